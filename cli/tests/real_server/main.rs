@@ -3,6 +3,8 @@
 //! namespaces.
 
 mod client_settings;
+mod bbd_check;
+mod bbd_json;
 mod commands;
 mod crashes;
 mod credentials;

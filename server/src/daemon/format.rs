@@ -22,10 +22,12 @@ use rustix::rand::{GetRandomFlags, getrandom};
 use serde::Serialize;
 
 use self::interrupt::Interrupt;
+pub(super) use self::join::get_map;
 use self::stores::Stores;
+pub(super) use self::stores::{head_bytes, ignored_size, is_device_node, link_target};
 pub use self::warnings::FormatWarning;
 use super::auth::Auth;
-use super::{DaemonError, check_providers, opener, ownership, pool};
+use super::{DaemonError, StoreReport, check_providers, kernel, opener, ownership, pool};
 use crate::bfs::ownership::{Marker, Owner, Past, cluster_of};
 use crate::bfs::posix::{self, OwnershipFiles};
 use crate::config::Config;
@@ -61,6 +63,8 @@ pub struct FormatReport {
     pub device_bytes: u64,
     /// Number of data devices.
     pub devices: usize,
+    /// The log and the data devices, with their real sizes.
+    pub stores: Vec<StoreReport>,
 }
 
 /// An error that only a format has.
@@ -115,6 +119,7 @@ pub fn format(
     if options.take_over && !config.cluster.join.is_empty() {
         return Err(FormatError::TakeOverWithJoin.into());
     }
+    kernel::require()?;
     let (executor, uring) = uring::executor(&UringOptions::for_reactor())?;
     let (rt, pool) = (executor.rt(), pool(config)?);
     let mut opener = opener(config, &rt, &uring, &pool);
@@ -240,6 +245,7 @@ impl<'a> Format<'a> {
         if joined.is_none() {
             all.extend(warnings::about_marker(self.marker, logged));
         }
+        all.extend(self.stores.ignored_sizes().map(FormatWarning::from));
         all
     }
 
@@ -277,6 +283,7 @@ impl<'a> Format<'a> {
             node,
             device_bytes: devices.iter().map(|device| device.info().capacity_bytes).sum(),
             devices: devices.len(),
+            stores: self.stores.reports(),
         })
     }
 

@@ -68,7 +68,15 @@ impl Listeners<'_> {
         };
         opened.map_err(|error| {
             let kind = if protocol == RailProtocol::Verbs { " (verbs)" } else { "" };
-            DaemonError::Listen { address: format!("{address}{kind}"), why: error.to_string() }
+            let errno = match &error {
+                LinkError::Io(error) => error.raw_os_error(),
+                _ => None,
+            };
+            DaemonError::Listen {
+                address: format!("{address}{kind}"),
+                why: error.to_string(),
+                errno,
+            }
         })
     }
 }

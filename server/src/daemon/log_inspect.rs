@@ -8,7 +8,7 @@ use bb_runtime::BufPool;
 use bb_runtime::uring::{self, UringOptions};
 use serde::Serialize;
 
-use super::{DaemonError, check_providers, open_devices, opener};
+use super::{DaemonError, ErrorReport, check_providers, kernel, open_devices, opener};
 use crate::config::Config;
 use crate::node::{LogInspection, RecordLine, ReplayVerdict, StartError, inspect_log};
 
@@ -35,6 +35,7 @@ pub fn log_inspect(
     out: &mut dyn Write,
 ) -> Result<(), DaemonError> {
     check_providers(config)?;
+    kernel::require()?;
     let map_failed = |error| DaemonError::Os { context: "cannot map memory for buffers", error };
     // SPDK needs reserved huge pages.
     let pool = BufPool::new(BUFFER_BYTES, config.node.huge_pages).map_err(map_failed)?;
@@ -59,8 +60,13 @@ pub fn log_inspect(
             .await
             .map_err(|error| StartError::Log(error).into())
     })?;
+    let failure = match &report.replay {
+        ReplayVerdict::WouldSucceed { .. } => None,
+        ReplayVerdict::WouldFail { why } => Some(DaemonError::Replay(why.clone())),
+    };
     let printed = printed.and_then(|()| {
-        if options.json { print_json(out, &report) } else { print_report(out, &report) }
+        let json = JsonReport { report: &report, error: failure.as_ref().map(Into::into) };
+        if options.json { print_json(out, &json) } else { print_report(out, &report) }
     });
     match printed {
         // The reader closed the pipe, as `head` does.
@@ -68,10 +74,15 @@ pub fn log_inspect(
         Err(error) => return Err(DaemonError::Os { context: "cannot write the report", error }),
         Ok(()) => {}
     }
-    match report.replay {
-        ReplayVerdict::WouldSucceed { .. } => Ok(()),
-        ReplayVerdict::WouldFail { why } => Err(DaemonError::Replay(why)),
-    }
+    failure.map_or(Ok(()), Err)
+}
+
+#[derive(Serialize)]
+struct JsonReport<'a> {
+    #[serde(flatten)]
+    report: &'a LogInspection,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<ErrorReport>,
 }
 
 fn print_json(out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {

@@ -3,7 +3,10 @@
 //! `bbd` is a thin wrapper around this module, so other programs can embed a server.
 
 mod auth;
+mod check;
+mod error_report;
 mod format;
+mod kernel;
 mod listen;
 mod log_inspect;
 mod ownership;
@@ -23,7 +26,13 @@ use crate::bfs::posix::SetupError;
 use crate::config::{Config, ConfigErrors};
 use crate::node::StartError;
 
+pub use check::{
+    BfsCheck, CheckReport, ClusterSettings, Finding, Severity, StoreReport, check,
+    first_node_geometry,
+};
+pub use error_report::ErrorReport;
 pub use format::{FormatError, FormatOptions, FormatReport, FormatWarning, check_format, format};
+pub use kernel::KernelError;
 pub use log_inspect::{InspectOptions, log_inspect};
 pub use ownership::take_over;
 pub use restart::Restart;
@@ -43,6 +52,9 @@ pub enum DaemonError {
         /// The missing provider.
         source: AttachError,
     },
+    /// The kernel lacks or forbids `io_uring`.
+    #[error(transparent)]
+    Kernel(#[from] KernelError),
     /// `io_uring` cannot be set up.
     #[error(transparent)]
     Ring(#[from] UringError),
@@ -95,6 +107,8 @@ pub enum DaemonError {
         address: String,
         /// The reason.
         why: String,
+        /// The errno, if a system call failed.
+        errno: Option<i32>,
     },
     /// The commit log has failed while the node was serving.
     #[error("the commit log has failed, so the server cannot acknowledge writes: {0}")]

@@ -8,7 +8,7 @@ use bb_commitlog::ClusterUuid;
 use bb_runtime::uring::{self, UringOptions};
 use bb_runtime::{Rt, ThreadPool};
 
-use super::{DaemonError, check_providers, opener, pool};
+use super::{DaemonError, check_providers, kernel, opener, pool};
 use crate::bfs::ownership::{Marker, NodeRecord, Owner, OwnershipError, cluster_of};
 use crate::bfs::posix::{OwnershipFiles, SetupError};
 use crate::blockstore::Uuid;
@@ -167,6 +167,7 @@ pub(super) async fn wait_for_exits(
 /// [`DaemonError`].
 pub fn take_over(config: &Config, warn: &mut dyn FnMut(&str)) -> Result<String, DaemonError> {
     check_providers(config)?;
+    kernel::require()?;
     let (executor, uring) = uring::executor(&UringOptions::for_reactor())?;
     let (rt, pool) = (executor.rt(), pool(config)?);
     let mut opener = opener(config, &rt, &uring, &pool);

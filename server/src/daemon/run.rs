@@ -15,9 +15,10 @@ use futures_util::future;
 use bb_transport::{Address, Client, ClientConfig, Identity, LogLimiter, Role, SystemNetwork};
 
 use super::auth::Auth;
+use super::check::differences;
 use super::listen::Listeners;
 use super::reactors::{ReactorSettings, SecondaryReactors, log_stopped};
-use super::{DaemonError, check_providers, open_devices, opener, ownership, pool};
+use super::{DaemonError, check_providers, kernel, open_devices, opener, ownership, pool};
 use crate::bfs::ownership::cluster_of;
 use crate::bfs::posix::{Limits, PosixBfs};
 use crate::blockstore;
@@ -55,6 +56,7 @@ pub fn run(
     ready: impl FnOnce() + 'static,
 ) -> Result<(), DaemonError> {
     check_providers(config)?;
+    kernel::require()?;
     // Do both before starting any thread, so that all inherit the signal mask and the policy.
     let signals = block_signals()?;
     if config.node.batch_scheduling {
@@ -165,6 +167,9 @@ async fn serve(
     let shared = node.context().shared.clone();
     caller.set_cluster(shared.map().cluster.clone());
     ownership::register_start(config, &shared);
+    for finding in differences(config, &shared.map(), Some(shared.node.0)) {
+        tracing::warn!("{}", finding.detail.message);
+    }
     let settings = ReactorSettings {
         reactors: config.node.reactors,
         address: config.node.listen.clone(),

@@ -2,53 +2,23 @@
 
 use std::path::Path;
 
-use bb_server::bfs::posix::{self, Findings, SetupError};
-use bb_server::daemon::DaemonError;
+use bb_server::bfs::posix::{self, Findings};
+use bb_server::daemon::{BfsCheck, DaemonError};
 use serde_json::{Value, json};
 
-/// Probes the backing file system for `bbd check`, and prints the findings. Fails if a server could
-/// not use the file system.
-pub fn check(path: &Path, json: bool) -> Result<(), DaemonError> {
-    // A configuration is often validated before the mount exists, or by an ordinary user.
-    let skipped = if !rustix::process::geteuid().is_root() {
-        Some("the probe needs root")
-    } else if matches!(path.try_exists(), Ok(false)) {
-        Some("the directory does not exist")
-    } else {
-        None
-    };
-    let name = path.display().to_string();
-    if let Some(why) = skipped {
-        if json {
-            println!(
-                "{}",
-                json!({ "bfs": { "path": name, "state": "not-probed", "reason": why } })
-            );
-        } else {
-            println!("note: the backing file system was not probed: {why}");
-        }
-        return Ok(());
-    }
-    let probed = posix::probe(path);
-    match &probed {
-        Ok(findings) if json => println!("{}", json!({ "bfs": to_json(&name, findings) })),
-        Ok(findings) => print(findings),
-        Err(error) if json => {
-            let reason = error.to_string();
-            println!(
-                "{}",
-                json!({ "bfs": { "path": name, "state": "refused", "reason": reason } })
-            );
-        }
-        Err(_) => {}
-    }
-    match probed?.replaced {
-        Some(why) => Err(SetupError::Replaced { path: name, why }.into()),
-        None => Ok(()),
+use crate::output::print_json;
+
+/// The object `bfs` of `bbd check --json`.
+pub fn to_json(path: &Path, check: &BfsCheck) -> Value {
+    let path = path.display().to_string();
+    match check {
+        BfsCheck::Skipped(why) => json!({ "path": path, "state": "not-probed", "reason": why }),
+        BfsCheck::Refused(why) => json!({ "path": path, "state": "refused", "reason": why }),
+        BfsCheck::Probed(findings) => findings_to_json(&path, findings),
     }
 }
 
-fn to_json(path: &str, findings: &Findings) -> Value {
+fn findings_to_json(path: &str, findings: &Findings) -> Value {
     let properties = findings.properties;
     json!({
         "path": path,
@@ -64,7 +34,16 @@ fn to_json(path: &str, findings: &Findings) -> Value {
     })
 }
 
-fn print(findings: &Findings) {
+/// Prints the result of the probe. A refusal is printed with the other errors.
+pub fn print(check: &BfsCheck) {
+    match check {
+        BfsCheck::Skipped(why) => println!("note: the backing file system was not probed: {why}"),
+        BfsCheck::Refused(_) => {}
+        BfsCheck::Probed(findings) => print_findings(findings),
+    }
+}
+
+fn print_findings(findings: &Findings) {
     let properties = findings.properties;
     let locks = if properties.locks_are_shared {
         "work; no mount option confines them to this node"
@@ -84,10 +63,13 @@ fn print(findings: &Findings) {
 }
 
 /// Runs `bbd adopt`.
-pub fn adopt(path: &Path) -> Result<(), DaemonError> {
+pub fn adopt(path: &Path, json: bool) -> Result<(), DaemonError> {
     let adoption = posix::adopt(path)?;
     let path = path.display();
-    if adoption.changed {
+    if json {
+        let (path, identity) = (path.to_string(), adoption.method.name());
+        print_json(&json!({ "path": path, "changed": adoption.changed, "identity": identity }));
+    } else if adoption.changed {
         println!("{path}: adopted the files, with the identity method {}", adoption.method.name());
         println!("dirty data of the previous files stays in the buffer; see `bbadm data`");
     } else {

@@ -3,17 +3,21 @@
 #[cfg(feature = "mimalloc")]
 mod allocator;
 mod backing;
+mod check;
+mod output;
 
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use bb_proto::DeviceId;
-use bb_server::config::{AuthConfig, Config};
+use bb_server::config::Config;
 use bb_server::daemon::{self, DaemonError, FormatOptions, InspectOptions, Restart, Slowdown};
-use bb_transport::auth::{ClusterKey, KeyError};
 use clap::{CommandFactory, Parser, Subcommand};
 use sd_notify::NotifyState;
+use serde_json::json;
+
+use crate::output::{print_json, print_warning};
 
 /// The Burstbay server. It stores data on this node's devices and moves it to and from the backing
 /// file system.
@@ -23,6 +27,9 @@ struct Arguments {
     /// Path of the node's configuration file.
     #[arg(long, short, default_value = "/etc/burstbay/bb.conf", global = true)]
     config: PathBuf,
+    /// Print results and errors as JSON on standard output, one object per line.
+    #[arg(long, global = true)]
+    json: bool,
     #[command(subcommand)]
     command: Command,
 }
@@ -78,28 +85,25 @@ enum Command {
         /// and the data that they have not synced is lost. This does not imply --force.
         #[arg(long)]
         take_over: bool,
-        /// Print JSON: one line per warning, then the result.
-        #[arg(long)]
-        json: bool,
     },
     /// Return the backing file system to this node's cluster after a takeover.
     ///
     /// The servers of the cluster that has it now stop, and their dirty data becomes unreachable.
     /// No device is changed. Run this on one stopped server, and then start all servers.
     TakeOver,
-    /// Validate the configuration, probe the backing file system, and print a summary.
+    /// Compare the configuration with this machine and with the formatted cluster.
     ///
-    /// The probe works in a temporary directory on the backing file system. It is skipped without
-    /// root, or if the configured directory does not exist. A note says if another cluster
-    /// would make `bbd format` refuse.
+    /// An error, such as a missing device or directory, prevents a format or a start. A warning,
+    /// such as a geometry that needs more nodes or a value that differs from the formatted cluster,
+    /// does not change the exit status.
     ///
-    /// Exit status: 0 = no problem found; 1 = the backing file system cannot be used; 2 = invalid
-    /// configuration.
-    Check {
-        /// Print the findings about the backing file system as JSON, instead of the summary.
-        #[arg(long)]
-        json: bool,
-    },
+    /// The server may be running. No device is changed. As root, the command also probes the
+    /// backing file system in a temporary directory.
+    ///
+    /// Exit status: 0 = no error; 1 = the backing file system or the kernel cannot be used; 2 =
+    /// invalid configuration; 3 = a device or the commit log is missing or unusable, or the backing
+    /// file system is another cluster's.
+    Check,
     /// Accept a backing file system whose files were restored or copied.
     ///
     /// Servers refuse such a file system, because the buffer's data belongs to the original files.
@@ -113,9 +117,6 @@ enum Command {
     /// Exit status: 0 = replay would succeed; 4 = replay would fail; 2 = invalid configuration; 3 =
     /// the log could not be inspected.
     LogInspect {
-        /// Print JSON.
-        #[arg(long)]
-        json: bool,
         /// Also list every record (with --json: one line per record, before the report).
         #[arg(long)]
         records: bool,
@@ -132,7 +133,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = Arguments::try_parse().unwrap_or_else(|error| output::exit_with_usage(&error));
     tracing_subscriber::fmt()
         .with_writer(std::io::stderr)
         .with_env_filter(
@@ -140,51 +141,41 @@ fn main() -> ExitCode {
                 .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info")),
         )
         .init();
-    match execute(&arguments) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            for line in error.to_string().lines() {
-                eprintln!("bbd: {line}");
-            }
-            ExitCode::from(error.exit_code())
+    execute(&arguments).unwrap_or_else(|error| {
+        // The report of `log-inspect` includes this error, and must remain the last line.
+        if arguments.json && !matches!(error, DaemonError::Replay(_)) {
+            output::print_json_error(&(&error).into());
         }
-    }
+        output::print_error(&error.to_string());
+        ExitCode::from(error.exit_code())
+    })
 }
 
-fn execute(arguments: &Arguments) -> Result<(), DaemonError> {
+fn execute(arguments: &Arguments) -> Result<ExitCode, DaemonError> {
+    let (path, json) = (&arguments.config, arguments.json);
     match &arguments.command {
         Command::Run { give_up, no_restart, testing_slow_devices, testing_slow_log } => {
             let slowdown = Slowdown { devices: *testing_slow_devices, log: *testing_slow_log };
-            run(&arguments.config, give_up, slowdown, *no_restart)
+            run(path, give_up, slowdown, *no_restart, json)?;
         }
-        &Command::Format { force, sparse, take_over, json } => {
-            format(&arguments.config, FormatOptions { force, sparse, take_over }, json)
+        &Command::Format { force, sparse, take_over } => {
+            format(path, FormatOptions { force, sparse, take_over }, json)?;
         }
-        Command::TakeOver => {
-            let config = Config::load(&arguments.config)?;
-            let cluster = daemon::take_over(&config, &mut print_warning)?;
-            println!("{} belongs to cluster {cluster}", config.bfs.path.display());
-            Ok(())
-        }
-        Command::Check { json } => check(&arguments.config, *json),
-        Command::Adopt => backing::adopt(&Config::load(&arguments.config)?.bfs.path),
-        Command::LogInspect { json, records } => {
-            let config = Config::load(&arguments.config)?;
-            let show = InspectOptions { json: *json, records: *records };
+        Command::TakeOver => take_over(path, json)?,
+        Command::Check => return Ok(check::run(path, json)),
+        Command::Adopt => backing::adopt(&Config::load(path)?.bfs.path, json)?,
+        &Command::LogInspect { records } => {
+            let config = Config::load(path)?;
             let mut out = std::io::BufWriter::new(std::io::stdout().lock());
-            daemon::log_inspect(&config, show, &mut out)
+            daemon::log_inspect(&config, InspectOptions { json, records }, &mut out)?;
         }
-        Command::Man => print_man(),
-        Command::Completions { shell } => {
-            clap_complete::generate(
-                *shell,
-                &mut Arguments::command(),
-                "bbd",
-                &mut std::io::stdout(),
-            );
+        Command::Man => print_document(json, |out| render_man(&Arguments::command(), out))?,
+        Command::Completions { shell } => print_document(json, |out| {
+            clap_complete::generate(*shell, &mut Arguments::command(), "bbd", out);
             Ok(())
-        }
+        })?,
     }
+    Ok(ExitCode::SUCCESS)
 }
 
 fn run(
@@ -192,11 +183,23 @@ fn run(
     give_up: &[u32],
     slowdown: Slowdown,
     no_restart: bool,
+    json: bool,
 ) -> Result<(), DaemonError> {
     let restart = Restart::capture()?;
     let config = Config::load(path)?;
     let give_up: Vec<DeviceId> = give_up.iter().copied().map(DeviceId).collect();
-    match daemon::run(&config, &give_up, slowdown, || notify(&[NotifyState::Ready])) {
+    let listen = config.node.listen.clone();
+    let announce = move |state: &str| {
+        if json {
+            print_json(&json!({ "state": state, "listen": listen }));
+        }
+    };
+    let on_ready = announce.clone();
+    let ready = move || {
+        notify(&[NotifyState::Ready]);
+        on_ready("serving");
+    };
+    match daemon::run(&config, &give_up, slowdown, ready) {
         Err(error @ DaemonError::MustRestart(_)) if config.node.restart && !no_restart => {
             // Report the restart to the service manager as a reload: the process ID stays the same.
             let why = error.to_string();
@@ -204,10 +207,13 @@ fn run(
                 Ok(time) => notify(&[NotifyState::Reloading, time, NotifyState::Status(&why)]),
                 Err(error) => tracing::warn!(%error, "cannot notify the service manager"),
             }
-            restart.exec()
+            announce("restarting");
+            restart.exec()?;
         }
-        outcome => outcome,
+        outcome => outcome?,
     }
+    announce("stopped");
+    Ok(())
 }
 
 /// Notifies systemd, if it started this process.
@@ -217,13 +223,21 @@ fn notify(states: &[NotifyState<'_>]) {
     }
 }
 
-fn print_warning(text: &str) {
-    eprintln!("bbd: warning: {text}");
-}
-
-fn print_json(value: &impl serde::Serialize) {
-    // A closed output must not end a format halfway.
-    let _ = serde_json::to_string(value).map(|line| writeln!(std::io::stdout(), "{line}"));
+fn take_over(path: &Path, json: bool) -> Result<(), DaemonError> {
+    let config = Config::load(path)?;
+    let cluster = daemon::take_over(&config, &mut |warning| {
+        print_warning(warning);
+        if json {
+            print_json(&json!({ "warning": warning }));
+        }
+    })?;
+    let bfs = config.bfs.path.display().to_string();
+    if json {
+        print_json(&json!({ "cluster": cluster, "path": bfs }));
+    } else {
+        println!("{bfs} belongs to cluster {cluster}");
+    }
+    Ok(())
 }
 
 fn format(path: &Path, options: FormatOptions, json: bool) -> Result<(), DaemonError> {
@@ -257,6 +271,9 @@ fn format(path: &Path, options: FormatOptions, json: bool) -> Result<(), DaemonE
         report.devices,
         report.device_bytes >> 20
     );
+    for store in &report.stores {
+        println!("{} {}: {} MiB", store.role, store.path, store.bytes.unwrap_or(0) >> 20);
+    }
     if report.key_created {
         println!(
             "created cluster key {}; copy it to every other server before running `bbd format` \
@@ -264,89 +281,28 @@ fn format(path: &Path, options: FormatOptions, json: bool) -> Result<(), DaemonE
             config.auth.key.display()
         );
     }
-    if let Some(note) = too_few_devices(&config) {
-        println!("{note}");
+    if let Some(finding) = daemon::first_node_geometry(&config) {
+        println!("note: {}", finding.detail.message);
     }
     Ok(())
 }
 
-fn check(path: &Path, json: bool) -> Result<(), DaemonError> {
-    let config = Config::load(path)?;
-    daemon::check_providers(&config)?;
-    if !json {
-        summarize(path, &config)?;
-    } else if config.auth.munge {
-        match ClusterKey::load(&config.auth.key) {
-            Ok(_) | Err(KeyError::Missing { .. }) => {}
-            Err(error) => return Err(error.into()),
-        }
+/// Prints the man page or a completion script.
+fn print_document(
+    json: bool,
+    render: impl FnOnce(&mut dyn Write) -> std::io::Result<()>,
+) -> Result<(), DaemonError> {
+    let failed = |error| DaemonError::Os { context: "cannot print the document", error };
+    let mut text = Vec::new();
+    render(&mut text).map_err(failed)?;
+    if json {
+        print_json(&json!({ "text": String::from_utf8_lossy(&text) }));
+        return Ok(());
     }
-    backing::check(&config.bfs.path, json)
+    std::io::stdout().write_all(&text).map_err(failed)
 }
 
-fn summarize(path: &Path, config: &Config) -> Result<(), DaemonError> {
-    println!("{}: configuration is valid", path.display());
-    let reactors = match config.node.reactors {
-        1 => "1 reactor".to_owned(),
-        count => format!("{count} reactors"),
-    };
-    println!("node {} on {}, {reactors}", config.node.id, config.node.listen);
-    config.rails.iter().for_each(|rail| println!("rail {rail}"));
-    println!(
-        "{} data devices, {}+{} parity, {} partitions, backing file system {}",
-        config.devices.len(),
-        config.cluster.data,
-        config.cluster.parity,
-        config.cluster.partitions,
-        config.bfs.path.display()
-    );
-    let roles = std::iter::once("log").chain(std::iter::repeat("device"));
-    for (role, store) in roles.zip(config.stores()) {
-        println!("{role} {} ({})", store.address, store.address.provider().name());
-    }
-    if config.auth.munge {
-        println!("authentication: munge, cluster key {}", config.auth.key.display());
-        // `bbd format` creates the key on the first server, so it may not exist yet.
-        match ClusterKey::load(&config.auth.key) {
-            Ok(_) => {}
-            Err(error @ KeyError::Missing { .. }) => println!("note: {error}"),
-            Err(error) => return Err(error.into()),
-        }
-    } else {
-        println!("note: {}", AuthConfig::NO_AUTH_WARNING);
-    }
-    if let Some(note) = too_few_devices(config) {
-        println!("{note}");
-    }
-    if let Err(error) = daemon::check_format(config) {
-        println!("note: `bbd format` would refuse: {}", error.to_string().replace('\n', "\n  "));
-    }
-    Ok(())
-}
-
-/// Returns a note if the first node has too few devices for a full-width parity group.
-fn too_few_devices(config: &Config) -> Option<String> {
-    let (data, parity) = (config.cluster.data, config.cluster.parity);
-    let (has, needs) = (config.devices.len(), usize::from(data) + usize::from(parity));
-    (config.cluster.join.is_empty() && has < needs).then(|| {
-        format!(
-            "note: geometry {data}+{parity} needs {needs} devices, but this node has {has}; \
-             until more nodes join, {}",
-            if has > usize::from(parity) {
-                "parity groups have fewer data blocks"
-            } else {
-                "nothing can be written"
-            }
-        )
-    })
-}
-
-/// Prints the man page, with a section for each subcommand.
-fn print_man() -> Result<(), DaemonError> {
-    let failed = |error| DaemonError::Os { context: "cannot print the man page", error };
-    render_man(&Arguments::command(), &mut std::io::stdout().lock()).map_err(failed)
-}
-
+/// Renders the man page, with a section for each subcommand.
 fn render_man(command: &clap::Command, out: &mut dyn std::io::Write) -> std::io::Result<()> {
     clap_mangen::Man::new(command.clone()).render(out)?;
     for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {

@@ -66,15 +66,8 @@ async fn fetch_map(rt: &Rt, client: &Client, peers: &[String]) -> Result<Cluster
     let peers: Vec<Address> = peers.iter().map(|peer| Address::from(peer.as_str())).collect();
     let mut why = String::new();
     for source in &peers {
-        let body = encode(&GetMap { epoch: 0, deltas: false });
-        let request = Outgoing::new(Kind::GetMap, ServiceClass::Control, REQUEST_TIMEOUT, body);
         let sent_at = rt.now();
-        let result = client.call(source, request).await;
-        let map = result.map_err(|error| error.to_string()).and_then(|result| {
-            let reply: GetMapReply = decode(&result.body).map_err(|f| f.to_string())?;
-            ClusterMap::decode_map(&reply.map).map_err(|error| error.to_string())
-        });
-        match map {
+        match get_map(client, source, REQUEST_TIMEOUT).await {
             Ok(map) => {
                 client.set_cluster(map.cluster.clone());
                 let nodes = map.nodes.iter().map(|n| (n.address.as_str(), n.is_active())).collect();
@@ -86,6 +79,19 @@ async fn fetch_map(rt: &Rt, client: &Client, peers: &[String]) -> Result<Cluster
         }
     }
     Err(why)
+}
+
+/// Asks one server for the whole map.
+pub async fn get_map(
+    client: &Client,
+    source: &Address,
+    timeout: Duration,
+) -> Result<ClusterMap, String> {
+    let body = encode(&GetMap { epoch: 0, deltas: false });
+    let request = Outgoing::new(Kind::GetMap, ServiceClass::Control, timeout, body);
+    let reply = client.call(source, request).await.map_err(|error| error.to_string())?;
+    let reply: GetMapReply = decode(&reply.body).map_err(|failure| failure.to_string())?;
+    ClusterMap::decode_map(&reply.map).map_err(|error| error.to_string())
 }
 
 /// Waits until a node accepts this server's key and holds a lease, which needs a quorum.

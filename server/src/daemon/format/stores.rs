@@ -14,7 +14,7 @@ use bb_runtime::{BufPool, Rt};
 use super::interrupt::Interrupt;
 use crate::blockstore::{self, Superblock};
 use crate::config::{Config, StoreConfig};
-use crate::daemon::{DaemonError, signature};
+use crate::daemon::{DaemonError, StoreReport, signature};
 use crate::node::{self, LoggedNode, Progress, StartError};
 
 /// A device is blank if it starts with this many zero bytes. That rules out a file system and a
@@ -102,6 +102,26 @@ impl Stores {
         clusters
     }
 
+    /// The warnings about stores that keep another size than the configured one.
+    pub fn ignored_sizes(&self) -> impl Iterator<Item = String> {
+        self.all.iter().filter(|store| store.new_file.is_none()).filter_map(|store| {
+            let DeviceAddress::Path(path) = &store.config.address else { return None };
+            let bytes = store.device.as_ref()?.info().capacity_bytes;
+            ignored_size(&store.config, bytes, !path.is_file())
+        })
+    }
+
+    /// Describes the stores, with the sizes of those that are open.
+    pub fn reports(&self) -> Vec<StoreReport> {
+        let report = |(at, store): (usize, &Store)| StoreReport {
+            role: if at == 0 { "log" } else { "device" },
+            path: store.config.address.to_string(),
+            provider: store.config.address.provider().name(),
+            bytes: store.device.as_ref().map(|device| device.info().capacity_bytes),
+        };
+        self.all.iter().enumerate().map(report).collect()
+    }
+
     /// Refuses a store that is not blank.
     pub fn require_blank(&self) -> Result<(), DaemonError> {
         self.all.iter().find(|store| !store.is_blank).map_or(Ok(()), |store| {
@@ -132,10 +152,13 @@ impl Stores {
         let short = file_systems.into_values().find(|(_, needed, free)| needed > free);
         short.map_or(Ok(()), |(path, needed, free)| {
             let (needed, free) = (needed >> 20, free >> 20);
-            Err(cannot_create(path)(io::Error::other(format!(
-                "No space left on device: the configured files need {needed} MiB on this file \
+            Err(cannot_create(path)(io::Error::new(
+                ErrorKind::StorageFull,
+                format!(
+                    "No space left on device: the configured files need {needed} MiB on this file \
                  system, and it has {free} MiB"
-            ))))
+                ),
+            )))
         })
     }
 
@@ -220,11 +243,17 @@ impl Store {
                 (Err(error), _) if error.kind() != ErrorKind::NotFound => {
                     return Err(cannot_create(path)(error));
                 }
+                (Err(_), Some(_)) if is_device_node(&target) => {
+                    let error =
+                        io::Error::new(ErrorKind::NotFound, "no such device; correct `path`");
+                    return Err(cannot_create(path)(error));
+                }
                 (Err(_), Some(bytes)) => {
                     return Ok(Self { new_file: Some((target, bytes)), ..store });
                 }
                 (Err(_), None) => {
-                    return Err(cannot_create(path)(io::Error::other(
+                    return Err(cannot_create(path)(io::Error::new(
+                        ErrorKind::NotFound,
                         "the file does not exist; set `size` in the configuration to create it",
                     )));
                 }
@@ -249,8 +278,36 @@ impl Store {
     }
 }
 
+/// A warning if a store has `bytes`, and `size` says otherwise.
+pub fn ignored_size(config: &StoreConfig, bytes: u64, is_block_device: bool) -> Option<String> {
+    let size = config.size_bytes.filter(|size| *size != bytes)?;
+    let why = if is_block_device {
+        "a block device is used as a whole"
+    } else {
+        "only `bbd format --force` resizes a file, and erases it"
+    };
+    let show = |one: u64| {
+        if size >> 20 == bytes >> 20 {
+            format!("{one} bytes")
+        } else {
+            format!("{} MiB", one >> 20)
+        }
+    };
+    Some(format!("{} has {}, but its `size` is {}; {why}", config.address, show(bytes), show(size)))
+}
+
+/// Whether `path` can only be meant as a device. A file that was created in its place would keep
+/// the data in memory.
+pub fn is_device_node(path: &Path) -> bool {
+    let on_devtmpfs = || {
+        let parent = path.ancestors().find_map(|one| fs::metadata(one).ok());
+        parent.map(|found| found.dev()) == fs::metadata("/dev").ok().map(|found| found.dev())
+    };
+    path.starts_with("/dev") && !path.starts_with("/dev/shm") && on_devtmpfs()
+}
+
 /// Follows symbolic links, also to a file that a failed format has removed.
-fn link_target(path: &Path) -> PathBuf {
+pub fn link_target(path: &Path) -> PathBuf {
     /// As in the kernel.
     const LINKS_MAX: usize = 40;
     let follow = |link: &PathBuf| Some(link.parent()?.join(fs::read_link(link).ok()?));
@@ -269,7 +326,8 @@ async fn blank(pool: &BufPool, device: &DeviceRef) -> Result<(), DeviceError> {
     Ok(())
 }
 
-fn head_bytes(device: &DeviceRef) -> usize {
+/// How many bytes at the start of `device` decide whether it is blank.
+pub fn head_bytes(device: &DeviceRef) -> usize {
     BLANK_BYTES.min(usize::try_from(device.info().capacity_bytes).unwrap_or(usize::MAX))
 }
 

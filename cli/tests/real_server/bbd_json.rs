@@ -1,0 +1,136 @@
+//! With `--json`, every command of `bbd` reports results and errors as JSON. The errors include a
+//! kernel that forbids `io_uring`.
+
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Output, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+
+use crate::second_cluster::{assert_exit, small};
+use crate::support::TestCluster;
+
+/// The last line of standard output. All lines must be JSON.
+#[track_caller]
+fn last_line(output: &Output, code: i32) -> Value {
+    assert_exit(output, code, &[]);
+    let text = String::from_utf8_lossy(&output.stdout);
+    let mut lines: Vec<Value> = text.lines().map(|line| line.parse().expect(line)).collect();
+    lines.pop().expect("a line")
+}
+
+#[track_caller]
+fn run(cluster: &TestCluster, arguments: &[&str], code: i32) -> Value {
+    last_line(&cluster.bbd(arguments).arg("--json").output().expect("bbd starts"), code)
+}
+
+#[test]
+fn real_every_bbd_command_reports_its_result_as_json() {
+    let cluster = TestCluster::unformatted(small(1));
+    let formatted = run(&cluster, &["format", "--sparse"], 0);
+    assert_eq!(formatted["stores"][1]["bytes"], 64 << 20);
+    assert_eq!(run(&cluster, &["check"], 0)["cluster"]["uuid"], formatted["cluster"]);
+    assert_eq!(run(&cluster, &["take-over"], 0)["cluster"], formatted["cluster"]);
+    assert_eq!(run(&cluster, &["adopt"], 0)["changed"], false);
+    assert!(run(&cluster, &["log-inspect"], 0).get("error").is_none());
+    assert!(run(&cluster, &["man"], 0)["text"].is_string());
+    assert!(run(&cluster, &["completions", "bash"], 0)["text"].is_string());
+    let error = &run(&cluster, &["format"], 3)["error"];
+    assert_eq!(
+        (&error["errno"], &error["path"]),
+        (&json!(null), &json!(cluster.server_file("log")))
+    );
+
+    let mut command = cluster.bbd(&["--json", "run"]);
+    let mut server = command.stdout(Stdio::piped()).spawn().expect("bbd starts");
+    let mut lines = BufReader::new(server.stdout.take().expect("a pipe")).lines();
+    let mut next = || lines.next().expect("a line").expect("text").parse::<Value>().expect("JSON");
+    assert_eq!(next(), json!({ "state": "serving", "listen": cluster.address() }));
+    kill_process(Pid::from_child(&server), Signal::TERM).expect("signals");
+    assert_eq!(next()["state"], "stopped");
+    assert!(server.wait().expect("exits").success());
+}
+
+#[test]
+fn real_every_bbd_command_reports_its_errors_as_json() {
+    let cluster = TestCluster::unformatted(small(1));
+    for (arguments, word) in [(&["frobnicate"][..], "frobnicate"), (&["run", "--give-up=x"], "x")] {
+        let error = &run(&cluster, arguments, 2)["error"];
+        assert!(error["message"].as_str().is_some_and(|text| text.contains(word)), "{error}");
+        assert_eq!(
+            (error.get("errno"), error.get("path")),
+            (Some(&json!(null)), Some(&json!(null)))
+        );
+    }
+    let error = &run(&cluster, &["log-inspect"], 3)["error"];
+    assert_eq!(
+        (&error["errno"], &error["path"]),
+        (&json!("ENOENT"), &json!(cluster.server_file("log")))
+    );
+
+    let (config, key) = (cluster.servers[0].config(), cluster.path("key"));
+    let text = fs::read_to_string(&config).expect("reads");
+    fs::write(&config, text.replace("listen", "lisen")).expect("writes");
+    assert_eq!(run(&cluster, &["check"], 2)["findings"][0]["line"], 3);
+    File::create(&key).and_then(|file| file.set_len(1 << 30)).expect("a sparse file");
+    rustix::fs::chmod(&key, rustix::fs::Mode::RUSR).expect("sets the mode");
+    let auth = "[auth]\nmethod = 'munge'\nkey = '../key'\nmunge_socket = 'absent'\n";
+    fs::write(&config, text + auth).expect("writes");
+    let error = &run(&cluster, &["check"], 2)["error"];
+    assert!(error["message"].as_str().is_some_and(|text| text.contains("wrong size")), "{error}");
+
+    fs::remove_file(&config).expect("removes");
+    for command in ["run", "format", "check", "adopt", "take-over", "log-inspect"] {
+        let error = &run(&cluster, &[command], 2)["error"];
+        assert_eq!((&error["errno"], &error["path"]), (&json!("ENOENT"), &json!(config)));
+    }
+}
+
+/// Makes one system call fail in the child, as a container's seccomp profile does.
+fn forbid(command: &mut Command, call: libc::c_long, errno: i32) -> &mut Command {
+    let rule = |code: u32, jf, k| libc::sock_filter {
+        code: u16::try_from(code).expect("an opcode"),
+        jt: 0,
+        jf,
+        k,
+    };
+    let mut rules = [
+        rule(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
+        rule(libc::BPF_JMP | libc::BPF_JEQ, 1, u32::try_from(call).expect("a call number")),
+        rule(libc::BPF_RET, 0, libc::SECCOMP_RET_ERRNO | errno.unsigned_abs()),
+        rule(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
+    ];
+    let install = move || {
+        let program = libc::sock_fprog { len: 4, filter: rules.as_mut_ptr() };
+        let mode = libc::c_ulong::from(libc::SECCOMP_MODE_FILTER);
+        // SAFETY: the kernel copies the program, which lives through the call.
+        let is_installed = unsafe {
+            libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_u64, 0_u64, 0_u64, 0_u64) == 0
+                && libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program) == 0
+        };
+        if is_installed { Ok(()) } else { Err(std::io::Error::last_os_error()) }
+    };
+    // SAFETY: the closure only makes system calls, and does not allocate.
+    unsafe { command.pre_exec(install) }
+}
+
+#[test]
+fn real_bbd_without_io_uring_names_the_requirement_the_kernel_and_the_cause() {
+    let cluster = TestCluster::unformatted(small(1));
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").expect("reads");
+    for (call, errno, name) in [
+        (libc::SYS_io_uring_setup, libc::EPERM, "EPERM"),
+        (libc::SYS_io_uring_setup, libc::ENOSYS, "ENOSYS"),
+        (libc::SYS_io_uring_enter, libc::EPERM, "EPERM"),
+    ] {
+        for command in ["run", "format", "check", "take-over", "log-inspect"] {
+            let mut bbd = cluster.bbd(&[command, "--json"]);
+            let output = forbid(&mut bbd, call, errno).output().expect("bbd starts");
+            assert_exit(&output, 1, &["io_uring from Linux 6.1", release.trim(), "seccomp"]);
+            assert_eq!(last_line(&output, 1)["error"]["errno"], name);
+        }
+    }
+    assert!(!cluster.server_file("log").exists());
+}

@@ -1,0 +1,113 @@
+//! Prints the result of `bbd check`.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use bb_server::config::{Config, ConfigErrors};
+use bb_server::daemon::{self, CheckReport, DaemonError, ErrorReport, Finding, Severity};
+use serde_json::{Value, json};
+
+use crate::backing;
+use crate::output::{print_error, print_json};
+
+/// Runs `bbd check`. With `json`, the output is one object, also after an error.
+pub fn run(path: &Path, json: bool) -> ExitCode {
+    let config = match Config::load(path) {
+        Ok(config) => config,
+        Err(errors) => return invalid(&errors, json),
+    };
+    let report = daemon::check(&config);
+    let errors = report.findings.iter().filter(|finding| finding.severity == Severity::Error);
+    let errors: Vec<&Finding> = errors.collect();
+    if json {
+        let mut object = to_json(&config, &report);
+        if let Some(first) = errors.first() {
+            object["error"] = json!(first.detail);
+        }
+        print_json(&object);
+    } else {
+        summarize(path, &config, &report, errors.len());
+    }
+    errors.iter().for_each(|error| print_error(&error.detail.message));
+    ExitCode::from(errors.first().map_or(0, |error| error.exit_code))
+}
+
+fn invalid(errors: &ConfigErrors, json: bool) -> ExitCode {
+    let error = DaemonError::Config(errors.clone());
+    if json {
+        let finding = |(line, message): &(usize, String)| {
+            let mut finding = Finding::of("syntax", &error);
+            finding.line = Some(*line).filter(|line| *line > 0);
+            finding.detail.message.clone_from(message);
+            finding
+        };
+        let findings: Vec<Finding> = errors.errors.iter().map(finding).collect();
+        print_json(&json!({ "findings": findings, "error": ErrorReport::from(&error) }));
+    }
+    print_error(&error.to_string());
+    ExitCode::from(error.exit_code())
+}
+
+fn to_json(config: &Config, report: &CheckReport) -> Value {
+    json!({
+        "bfs": backing::to_json(&config.bfs.path, &report.bfs),
+        "cluster": report.cluster,
+        "findings": report.findings,
+        "formatted": report.formatted,
+        "listen": config.node.listen,
+        "node": report.node,
+        "stores": report.stores,
+    })
+}
+
+fn summarize(path: &Path, config: &Config, report: &CheckReport, errors: usize) {
+    match errors {
+        0 => println!("{}: configuration is valid", path.display()),
+        _ => println!("{}: found {}", path.display(), count(errors, "error")),
+    }
+    let (file, reactors) = (&config.cluster, count(config.node.reactors as usize, "reactor"));
+    let node = report.node.or(file.join.is_empty().then_some(config.node.id));
+    let node = node.map_or("joining node".to_owned(), |id| format!("node {id}"));
+    println!("{node} on {}, {reactors}", config.node.listen);
+    config.rails.iter().for_each(|rail| println!("rail {rail}"));
+    let settings = match &report.cluster {
+        Some(found) => format!("{} parity, {} partitions", found.geometry, found.partitions),
+        None if file.join.is_empty() => {
+            format!("{}+{} parity, {} partitions", file.data, file.parity, file.partitions)
+        }
+        None => format!("joins {}", file.join.join(" ")),
+    };
+    let devices = count(config.devices.len(), "data device");
+    println!("{devices}, {settings}, backing file system {}", config.bfs.path.display());
+    match (report.formatted, &report.cluster) {
+        (Some(true), Some(cluster)) => println!("formatted for cluster {}", cluster.uuid),
+        (_, Some(cluster)) => println!("`bbd format` would join cluster {}", cluster.uuid),
+        (Some(false), None) => println!("not formatted"),
+        (_, None) => {}
+    }
+    for (store, configured) in report.stores.iter().zip(config.stores()) {
+        let size = match (store.bytes, configured.size_bytes) {
+            (Some(bytes), _) => format!(", {} MiB", bytes >> 20),
+            (None, Some(bytes)) => format!(", {} MiB configured", bytes >> 20),
+            (None, None) => String::new(),
+        };
+        println!("{} {} ({}){size}", store.role, store.path, store.provider);
+    }
+    if config.auth.munge {
+        println!("authentication: munge, cluster key {}", config.auth.key.display());
+    }
+    backing::print(&report.bfs);
+    for finding in &report.findings {
+        let label = match finding.severity {
+            Severity::Error => continue,
+            Severity::Warning => "warning",
+            Severity::Note => "note",
+        };
+        let line = finding.line.map(|line| format!("line {line}: ")).unwrap_or_default();
+        println!("{label}: {line}{}", finding.detail.message.replace('\n', "\n  "));
+    }
+}
+
+fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}

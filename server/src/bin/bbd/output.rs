@@ -1,0 +1,37 @@
+//! Prints results and errors, as text or as JSON.
+
+use std::ffi::OsString;
+use std::io::Write;
+
+use bb_server::daemon::ErrorReport;
+use serde_json::json;
+
+/// Prints one line of JSON.
+pub fn print_json(value: &impl serde::Serialize) {
+    // A closed output must not end a format halfway, or stop a server.
+    let _ = serde_json::to_string(value).map(|line| writeln!(std::io::stdout(), "{line}"));
+}
+
+pub fn print_json_error(error: &ErrorReport) {
+    print_json(&json!({ "error": error }));
+}
+
+pub fn print_error(text: &str) {
+    text.lines().for_each(|line| eprintln!("bbd: {line}"));
+}
+
+pub fn print_warning(text: &str) {
+    eprintln!("bbd: warning: {text}");
+}
+
+/// Reports a command line that clap rejected, and exits. `--help` and `--version` print text.
+pub fn exit_with_usage(error: &clap::Error) -> ! {
+    let is_json = |argument: OsString| argument == "--json";
+    if error.use_stderr() && std::env::args_os().take_while(|one| one != "--").any(is_json) {
+        let text = error.to_string();
+        let summary = text.split("\n\n").next().unwrap_or_default();
+        let message = summary.trim_start_matches("error: ").trim_end().to_owned();
+        print_json_error(&ErrorReport { message, errno: None, path: None });
+    }
+    error.exit()
+}

@@ -1,0 +1,120 @@
+//! Finds the map of the cluster that a node belongs to or would join.
+
+use std::time::Duration;
+
+use bb_cluster::ClusterMap;
+use bb_commitlog::LogIdentity;
+use bb_nvme::DeviceRef;
+use bb_transport::{Address, Client, ClientConfig, Identity, Role, Tcp};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+
+use super::store::{Contents, Store};
+use super::{Finding, Reactor};
+use crate::bfs::posix::OwnershipFiles;
+use crate::config::Config;
+use crate::daemon::auth::Auth;
+use crate::daemon::format::get_map;
+use crate::node::{self, StartError};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many running servers are asked, besides those that the configuration names.
+const PEERS_MAX: usize = 3;
+
+pub(super) struct Cluster {
+    pub map: ClusterMap,
+    /// This node's id, if it is a member.
+    pub node: Option<u32>,
+}
+
+/// Asks running servers first: their map is current, and a log that is being written cannot be
+/// replayed reliably. `device` is the open `log`.
+pub(super) async fn find(
+    config: &Config,
+    reactor: &Reactor,
+    log: &mut Store,
+    device: Option<&DeviceRef>,
+    findings: &mut Vec<Finding>,
+) -> Option<Cluster> {
+    if let (&Contents::Log(identity), Some(device)) = (&log.contents, device) {
+        if let Some(cluster) = ask_own_cluster(config, reactor, identity).await {
+            return Some(cluster);
+        }
+        match node::read_logged_node(&reactor.rt, &reactor.pool, device, &[]).await {
+            Ok(logged) => return Some(Cluster { map: logged.map, node: Some(logged.node) }),
+            Err(StartError::Unfinished) => {
+                findings.push(log.warning("was not formatted completely; run `bbd format` again"));
+                log.contents = Contents::Blank;
+            }
+            Err(error) => {
+                findings.push(log.error(&format!("cannot be replayed: {error}")));
+                return None;
+            }
+        }
+    }
+    let has_no_cluster = matches!(OwnershipFiles::new(&config.bfs.path).marker(), Ok(None));
+    let may_be_member = log.is_formatted_log().is_none() && !has_no_cluster;
+    let mut peers = config.cluster.join.clone();
+    peers.extend(may_be_member.then(|| config.node.listen.clone()));
+    if peers.is_empty() {
+        return None;
+    }
+    match ask(config, reactor, &peers, |_| true).await {
+        Ok(map) => {
+            let mut nodes = map.nodes.iter().filter(|node| may_be_member && !node.has_left());
+            let node = nodes.find(|node| node.address == config.node.listen).map(|node| node.id);
+            Some(Cluster { map, node })
+        }
+        Err(why) => {
+            let text = format!("the configuration was not compared with the cluster: {why}");
+            findings.push(Finding::warning("cluster", text));
+            None
+        }
+    }
+}
+
+async fn ask_own_cluster(config: &Config, reactor: &Reactor, log: LogIdentity) -> Option<Cluster> {
+    // `listen` may have been edited since this node's server started.
+    let files = OwnershipFiles::new(&config.bfs.path);
+    let evidence = files.marker().ok().flatten().and_then(|marker| files.evidence(marker).ok());
+    let running = evidence.into_iter().flat_map(|all| all.nodes.into_values());
+    let running = running.filter(|node| node.is_running).filter_map(|node| node.record);
+    let mut peers: Vec<String> = running.map(|record| record.address).take(PEERS_MAX).collect();
+    if !peers.contains(&config.node.listen) {
+        peers.push(config.node.listen.clone());
+    }
+    let own_id = |map: &ClusterMap| map.nodes.iter().find(|n| n.log == log.log.0).map(|n| n.id);
+    let map = ask(config, reactor, &peers, |map| own_id(map).is_some()).await.ok()?;
+    Some(Cluster { node: own_id(&map), map })
+}
+
+/// Returns the first map that one of `peers` sends and `is_wanted` accepts.
+async fn ask(
+    config: &Config,
+    reactor: &Reactor,
+    peers: &[String],
+    is_wanted: impl Fn(&ClusterMap) -> bool,
+) -> Result<ClusterMap, String> {
+    let auth = Auth::new(&config.auth).map_err(|error| error.to_string())?.method();
+    let host = "bbd check".into();
+    let identity = Identity { role: Role::Client, host, cluster: Vec::new(), incarnation: 0, auth };
+    let settings = ClientConfig::new(identity, reactor.pool.clone());
+    let client = &Client::new(&reactor.rt, Tcp::network(&reactor.uring), settings);
+    let request = |peer: &String| {
+        let peer = Address::from(peer.as_str());
+        async move {
+            let map = get_map(client, &peer, REQUEST_TIMEOUT).await;
+            map.map_err(|why| format!("{}: {why}", peer.0))
+        }
+    };
+    let mut replies: FuturesUnordered<_> = peers.iter().map(request).collect();
+    let mut result = Err(String::new());
+    while result.is_err()
+        && let Some(reply) = replies.next().await
+    {
+        if reply.as_ref().map_or(true, &is_wanted) {
+            result = reply;
+        }
+    }
+    client.close();
+    result
+}

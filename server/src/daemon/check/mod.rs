@@ -1,0 +1,192 @@
+//! `bbd check`: compares a configuration with the machine and with the formatted cluster.
+//!
+//! It takes no lock on a device, writes to none and attaches no controller, so it can run beside a
+//! server. It does not stop at the first problem.
+
+mod cluster;
+mod devices;
+mod finding;
+mod settings;
+mod store;
+
+use std::net::{SocketAddr, UdpSocket};
+
+use bb_runtime::uring::{self, Uring, UringOptions};
+use bb_runtime::{BufPool, Rt};
+use bb_transport::auth::{ClusterKey, KeyError, LibMunge};
+use serde::Serialize;
+
+use self::cluster::Cluster;
+pub use self::finding::{Finding, Severity};
+pub(super) use self::settings::differences;
+pub use self::settings::{ClusterSettings, first_node_geometry};
+use self::store::Store;
+use super::{DaemonError, check_format, check_providers, kernel, ownership};
+use crate::bfs::BfsError;
+use crate::bfs::ownership::cluster_of;
+use crate::bfs::posix::{self, SetupError};
+use crate::config::{AuthConfig, Config};
+
+/// Enough for log read-ahead and for a client's connections.
+const BUFFER_BYTES: usize = 64 << 20;
+
+/// The result of [`check`].
+pub struct CheckReport {
+    /// The findings. The first error determines the exit status.
+    pub findings: Vec<Finding>,
+    /// The result of the probe of the backing file system.
+    pub bfs: BfsCheck,
+    /// The log, followed by the data devices.
+    pub stores: Vec<StoreReport>,
+    /// Whether this node is formatted, or `None` if its log could not be examined.
+    pub formatted: Option<bool>,
+    /// The node's id in the cluster map.
+    pub node: Option<u32>,
+    /// The cluster that the node belongs to or would join, if it was found.
+    pub cluster: Option<ClusterSettings>,
+}
+
+/// The result of the probe of the backing file system.
+pub enum BfsCheck {
+    /// The probe did not run, for this reason.
+    Skipped(&'static str),
+    /// A server cannot use the file system, for this reason.
+    Refused(String),
+    /// The file system has these properties.
+    Probed(posix::Findings),
+}
+
+/// The log or a data device.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct StoreReport {
+    /// `log` or `device`.
+    pub role: &'static str,
+    /// Its path or address.
+    pub path: String,
+    /// The name of its provider.
+    pub provider: &'static str,
+    /// Its real size, if it exists and could be opened.
+    pub bytes: Option<u64>,
+}
+
+struct Reactor {
+    rt: Rt,
+    uring: Uring,
+    pool: BufPool,
+}
+
+/// Examines the node that `config` describes. Only the probe of the backing file system writes, to
+/// a temporary directory.
+pub fn check(config: &Config) -> CheckReport {
+    let mut findings = Vec::new();
+    findings.extend(check_providers(config).err().map(|error| Finding::of("device", &error)));
+    findings.extend(auth(&config.auth));
+    let bfs = probe(config, &mut findings);
+    findings.extend(foreign_addresses(config));
+    let mut stores = Store::find_all(config);
+    let mut cluster = None;
+    match read(config, &mut stores, &mut findings) {
+        Ok(found) => cluster = found,
+        Err(error) => findings.push(Finding::of("kernel", &error)),
+    }
+    let node = cluster.as_ref().and_then(|cluster| cluster.node);
+    let formatted = if node.is_some() { Some(true) } else { stores[0].is_formatted_log() };
+    findings.extend(devices::check(&stores, cluster.as_ref()));
+    if let Some(Cluster { map, .. }) = &cluster {
+        findings.extend(differences(config, map, node));
+        let joining = if formatted == Some(false) { config.devices.len() } else { 0 };
+        findings.extend(settings::cluster_geometry(map, joining));
+        if matches!(bfs, BfsCheck::Probed(_)) {
+            let marker = ownership::marker_for(config, map);
+            let admitted = marker.and_then(|marker| Ok(marker.owner.admit(cluster_of(map))?));
+            findings.extend(admitted.err().map(|error| Finding::of("bfs", &error)));
+        }
+    } else {
+        findings.extend(first_node_geometry(config));
+        // Without the log, the cluster on the file system may be this node's own.
+        if formatted == Some(false)
+            && config.bfs.path.is_dir()
+            && let Err(error) = check_format(config)
+        {
+            let mut finding = Finding::of("bfs", &error).into_warning();
+            finding.detail.message.insert_str(0, "`bbd format` would refuse: ");
+            findings.push(finding);
+        }
+    }
+    let stores = stores.iter().map(Store::report).collect();
+    let cluster = cluster.map(|cluster| ClusterSettings::of(&cluster.map));
+    CheckReport { findings, bfs, stores, formatted, node, cluster }
+}
+
+/// Reads the stores and finds the cluster. These steps need `io_uring`.
+fn read(
+    config: &Config,
+    stores: &mut [Store],
+    findings: &mut Vec<Finding>,
+) -> Result<Option<Cluster>, DaemonError> {
+    kernel::require()?;
+    let map_failed = |error| DaemonError::Os { context: "cannot map memory for buffers", error };
+    let pool = BufPool::new(BUFFER_BYTES, false).map_err(map_failed)?;
+    let (executor, uring) = uring::executor(&UringOptions::for_reactor())?;
+    let reactor = Reactor { rt: executor.rt(), uring, pool };
+    Ok(executor.block_on(async {
+        let log = stores[0].read(&reactor).await;
+        for store in &mut stores[1..] {
+            store.read(&reactor).await;
+        }
+        cluster::find(config, &reactor, &mut stores[0], log.as_ref(), findings).await
+    }))
+}
+
+fn auth(config: &AuthConfig) -> Vec<Finding> {
+    if !config.munge {
+        return vec![Finding::note("auth", AuthConfig::NO_AUTH_WARNING.to_owned())];
+    }
+    let key = ClusterKey::load(&config.key).err().map(|error| {
+        // `bbd format` creates the key on the first server, so it may not exist yet.
+        let is_missing = matches!(error, KeyError::Missing { .. });
+        let finding = Finding::of("auth", &error.into());
+        if is_missing { finding.into_warning() } else { finding }
+    });
+    let munge = LibMunge::inline(config.munge_socket.clone()).check().err();
+    let munge = munge.map(|error| Finding::of("auth", &error.into()).into_warning());
+    key.into_iter().chain(munge).collect()
+}
+
+fn probe(config: &Config, findings: &mut Vec<Finding>) -> BfsCheck {
+    let path = config.bfs.path.display().to_string();
+    let mut fail = |error: SetupError| findings.push(Finding::of("bfs", &error.into()));
+    if matches!(config.bfs.path.try_exists(), Ok(false)) {
+        fail(SetupError::Open { path, error: BfsError::Errno(libc::ENOENT) });
+        return BfsCheck::Skipped("the directory does not exist");
+    }
+    if !rustix::process::geteuid().is_root() {
+        return BfsCheck::Skipped("the probe needs root");
+    }
+    match posix::probe(&config.bfs.path) {
+        Ok(found) => {
+            if let Some(why) = found.replaced.clone() {
+                fail(SetupError::Replaced { path, why });
+            }
+            BfsCheck::Probed(found)
+        }
+        Err(error) => {
+            let reason = error.to_string();
+            fail(error);
+            BfsCheck::Refused(reason)
+        }
+    }
+}
+
+/// Warns about IP addresses that no interface has. The interface may come up later.
+fn foreign_addresses(config: &Config) -> impl Iterator<Item = Finding> {
+    let rails = config.rails.iter().map(|rail| ("rail", &rail.address));
+    std::iter::once(("listen", &config.node.listen)).chain(rails).filter_map(|(key, text)| {
+        let mut address = text.parse::<SocketAddr>().ok()?;
+        // The configured port is left to the server.
+        address.set_port(0);
+        let errno = UdpSocket::bind(address).err()?.raw_os_error();
+        let text = format!("{key}: no interface of this machine has the address {}", address.ip());
+        (errno == Some(libc::EADDRNOTAVAIL)).then(|| Finding::warning(key, text).with_errno(errno))
+    })
+}
