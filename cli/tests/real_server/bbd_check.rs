@@ -65,12 +65,12 @@ fn real_check_reports_everything_that_is_missing_before_a_format() {
 
     let missing = check(&[("path = \"/", "path = \"/no/such/"), ("1+0", "2+1")]);
     let expected = [
-        ("error", "cannot open the backing file system"),
+        ("warning", "does not exist; mount or create it"),
         ("error", "log does not exist, nor does the directory"),
         ("error", "device0 does not exist, nor does the directory"),
         ("warning", "nothing can be written"),
     ];
-    missing.assert(1, &expected);
+    missing.assert(3, &expected);
     assert_eq!(missing.json["error"]["errno"], "ENOENT");
 
     let device = cluster.server_file("device0").display().to_string();

@@ -93,7 +93,7 @@ enum Command {
     TakeOver,
     /// Compare the configuration with this machine and with the formatted cluster.
     ///
-    /// An error, such as a missing device or directory, prevents a format or a start. A warning,
+    /// An error, such as a missing device, prevents a format or a start. A warning,
     /// such as a geometry that needs more nodes or a value that differs from the formatted cluster,
     /// does not change the exit status.
     ///

@@ -22,7 +22,6 @@ pub(super) use self::settings::differences;
 pub use self::settings::{ClusterSettings, first_node_geometry};
 use self::store::Store;
 use super::{DaemonError, check_format, check_providers, kernel, ownership};
-use crate::bfs::BfsError;
 use crate::bfs::ownership::cluster_of;
 use crate::bfs::posix::{self, SetupError};
 use crate::config::{AuthConfig, Config};
@@ -155,14 +154,16 @@ fn auth(config: &AuthConfig) -> Vec<Finding> {
 
 fn probe(config: &Config, findings: &mut Vec<Finding>) -> BfsCheck {
     let path = config.bfs.path.display().to_string();
-    let mut fail = |error: SetupError| findings.push(Finding::of("bfs", &error.into()));
     if matches!(config.bfs.path.try_exists(), Ok(false)) {
-        fail(SetupError::Open { path, error: BfsError::Errno(libc::ENOENT) });
+        // A configuration is often checked before the file system is mounted.
+        let text = format!("the backing file system {path} does not exist; mount or create it");
+        findings.push(Finding::warning("bfs", text).at(&path).with_errno(Some(libc::ENOENT)));
         return BfsCheck::Skipped("the directory does not exist");
     }
     if !rustix::process::geteuid().is_root() {
         return BfsCheck::Skipped("the probe needs root");
     }
+    let mut fail = |error: SetupError| findings.push(Finding::of("bfs", &error.into()));
     match posix::probe(&config.bfs.path) {
         Ok(found) => {
             if let Some(why) = found.replaced.clone() {
