@@ -31,6 +31,7 @@ mod rpc;
 mod session;
 mod status;
 mod stranded;
+mod waiting;
 mod write;
 
 pub use bb_cluster::{
@@ -40,6 +41,7 @@ pub use bb_cluster::{
 #[cfg(feature = "mutants")]
 pub use bb_mutants::{Mutant, Mutant as Planted};
 pub use bb_pgio::PgStats;
+pub use bb_runtime::log_limit;
 pub use bb_transport::auth::{Choice as Authentication, Mode as AuthenticationMode};
 pub use bb_transport::rails::{InterfaceName, LOG_TARGET as RAILS_LOG_TARGET};
 pub use client::Client;
@@ -53,4 +55,5 @@ pub use read::stranded::{StrandedExtent, StrandedReader};
 pub use residency::Operation;
 pub use status::NodeReport;
 pub use stranded::StrandedListing;
+pub use waiting::{NOTICE_TARGET, notices_enabled};
 pub use write::packer;

@@ -35,6 +35,8 @@ pub trait View {
     fn evict_cached(&self) -> bool {
         false
     }
+    /// Receives the reason why an operation that fails at `deadline` has not completed yet.
+    fn obstructed(&self, _deadline: Instant, _obstacle: crate::Obstacle<'_>) {}
 }
 
 /// Timeouts and request settings.

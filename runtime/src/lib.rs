@@ -8,6 +8,7 @@ mod buf;
 mod compat;
 mod driver;
 mod executor;
+pub mod log_limit;
 pub mod mailbox;
 mod memory_region;
 mod open_files;
