@@ -44,7 +44,14 @@ pub enum Error {
     Protocol(String),
 }
 
+/// Starts the detail of an `ENOTCONN` that concerns the connection to a server. A network file
+/// system behind a server can return the same errno.
+const NOT_CONNECTED: &str = "not connected: ";
+
 fn describe_errno(errno: i32, detail: &str) -> String {
+    if errno == libc::ENOTCONN && detail.starts_with(NOT_CONNECTED) {
+        return detail.to_owned();
+    }
     let system = std::io::Error::from_raw_os_error(errno);
     if detail.is_empty() { system.to_string() } else { format!("{system}: {detail}") }
 }
@@ -55,6 +62,21 @@ pub type Result<T> = std::result::Result<T, Error>;
 impl Error {
     pub(crate) fn errno_of(errno: i32, detail: impl Into<String>) -> Self {
         Self::Errno { errno, detail: detail.into() }
+    }
+
+    /// The error for a request that found no connection. `cause` is why connecting failed.
+    pub(crate) fn not_connected(cause: Option<&str>) -> Self {
+        let cause = cause.unwrap_or("the connection was lost");
+        Self::errno_of(libc::ENOTCONN, format!("{NOT_CONNECTED}{cause}"))
+    }
+
+    /// If there was no connection to a server: the cause, such as "Connection refused". The errno
+    /// is `ENOTCONN` whatever the cause.
+    pub fn connection_failure(&self) -> Option<&str> {
+        match self {
+            Self::Errno { errno: libc::ENOTCONN, detail } => detail.strip_prefix(NOT_CONNECTED),
+            _ => None,
+        }
     }
 
     /// The corresponding errno.
@@ -125,6 +147,16 @@ impl From<Error> for std::io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn refused_connection_names_its_cause_and_keeps_its_errno() {
+        let error = Error::not_connected(Some("Connection refused"));
+        assert_eq!(error.errno(), libc::ENOTCONN);
+        assert_eq!(error.to_string(), "not connected: Connection refused");
+        let from_bfs = Error::from(Failure::errno(libc::ENOTCONN, "stat failed"));
+        assert_eq!(from_bfs.connection_failure(), None);
+        assert!(from_bfs.to_string().contains("Transport endpoint"), "{from_bfs}");
+    }
 
     #[test]
     fn unreachable_devices_are_not_reported_as_data_loss() {

@@ -181,8 +181,8 @@ impl Observer {
             Err(CallError::Refused(failure, _)) => Err(failure.into()),
             Err(CallError::Rejected(text)) => Err(Error::Rejected(text)),
             Err(CallError::TimedOut) => Err(Error::TimedOut { seconds: timeout.as_secs() }),
-            Err(error @ CallError::Disconnected { .. }) => {
-                Err(Error::errno_of(libc::ENOTCONN, error.to_string()))
+            Err(CallError::Disconnected { .. }) => {
+                Err(Error::not_connected(self.caller.connect_error(address).as_deref()))
             }
         }
     }

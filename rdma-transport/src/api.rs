@@ -140,6 +140,12 @@ pub trait Caller {
     /// Pins the cluster UUID. From then on, calls to a server of another cluster fail with
     /// [`CallError::Rejected`]. A caller that has no network ignores this.
     fn set_cluster(&self, _cluster: Vec<u8>) {}
+
+    /// Why the latest attempt to connect to `to` failed, such as "Connection refused". `None` if it
+    /// succeeded, or if none has ended yet.
+    fn connect_error(&self, _to: &Address) -> Option<String> {
+        None
+    }
 }
 
 /// The peer of a connection. It accompanies the connection's requests between reactors.

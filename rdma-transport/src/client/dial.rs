@@ -130,6 +130,7 @@ impl Inner {
             Ok((conn, cluster)) => {
                 state.cluster = cluster;
                 self.outages.ended(&slot.route);
+                self.connect_errors.borrow_mut().remove(&routes.peer);
                 (state.conn, state.is_monitored) = (Some(conn.clone()), false);
                 Ok(conn)
             }
@@ -138,6 +139,8 @@ impl Inner {
                 // Another route worked throughout, so the rail is down and the server is not.
                 if witness.is_some_and(|conn| !conn.is_closed()) {
                     self.outages.began(&slot.route, &why, self.rt.now());
+                } else if slot.route.address == routes.peer {
+                    self.connect_errors.borrow_mut().insert(routes.peer.clone(), why);
                 }
                 Err(error)
             }

@@ -105,6 +105,8 @@ struct Inner {
     verbs: OnceCell<Result<(), String>>,
     warned_of_no_verbs: Cell<bool>,
     outages: outages::Outages,
+    /// Why the latest attempt to connect to a peer's main address failed.
+    connect_errors: RefCell<BTreeMap<Address, String>>,
     local: RefCell<Option<(Address, LocalService)>>,
     closed: Latch,
     /// At least one server has accepted this client, so local authentication is known to work.
@@ -133,6 +135,7 @@ impl Client {
                 verbs: OnceCell::new(),
                 warned_of_no_verbs: Cell::new(false),
                 outages: outages::Outages::default(),
+                connect_errors: RefCell::default(),
                 local: RefCell::default(),
                 closed: Latch::default(),
                 is_accepted: Cell::new(false),
@@ -208,6 +211,12 @@ impl Caller for Client {
 
     fn set_cluster(&self, cluster: Vec<u8>) {
         Self::set_cluster(self, cluster);
+    }
+
+    fn connect_error(&self, to: &Address) -> Option<String> {
+        let errors = self.inner.connect_errors.borrow();
+        // The number adds nothing to the system's text.
+        errors.get(to)?.split(" (os error").next().map(str::to_owned)
     }
 }
 
