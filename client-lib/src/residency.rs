@@ -14,6 +14,7 @@ use crate::error::{Error, Result};
 use crate::file::File;
 use crate::inode::{Inode, InodeOpen};
 use crate::rpc::Request;
+use crate::waiting::Cause;
 
 /// Maximum time that one request waits at the server for an operation to finish.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -188,6 +189,8 @@ impl Operation {
     pub async fn wait(&self, mut progress: impl FnMut(&OperationState)) -> Result<OperationState> {
         let rpc = &self.client.inner.rpc;
         let (mut attempt, mut deadline) = (0, None);
+        // The bytes done, and the wait since they last changed.
+        let (mut bytes_done, mut stall) = (0, rpc.wait_until(rpc.deadline()));
         loop {
             let state = self.query(WAIT_MAX, false).await?;
             if let Some(failure) = &state.failure
@@ -195,6 +198,10 @@ impl Operation {
                 && !self.cancelled.get()
                 && rpc.rt().now() < *deadline.get_or_insert_with(|| rpc.deadline())
             {
+                if let Some(deadline) = deadline {
+                    let why = "the operation was lost with its server, and is being restarted";
+                    rpc.waiting(rpc.wait_until(deadline), Cause::Repeating(why));
+                }
                 rpc.back_off(attempt).await;
                 attempt += 1;
                 self.id.set(start(&self.client, &self.inode, &self.opened, self.spec).await?);
@@ -206,6 +213,11 @@ impl Operation {
             }
             if state.ended {
                 return Ok(state);
+            }
+            if state.bytes_done == bytes_done {
+                rpc.waiting(stall, Cause::Stalled);
+            } else {
+                (bytes_done, stall) = (state.bytes_done, rpc.wait_until(rpc.deadline()));
             }
         }
     }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::{ClusterMap, MapDelta};
-use bb_pgio::{Primary, partition_lost, while_current};
+use bb_pgio::{Obstacle, Primary, partition_lost, while_current};
 use bb_proto::meta::{self, GetMap, GetMapReply};
 use bb_proto::{Code, Incarnation, Kind, NodeId, PartitionId, ServiceClass, Tick};
 use bb_runtime::{Buf, BufMut, BufPool, Rt, sync::Notify};
@@ -18,11 +18,14 @@ use crate::counters::Counters;
 use crate::error::{Error, Result};
 use crate::options::ClientOptions;
 use crate::read::cache::PgCache;
+use crate::waiting::{Cause, Notices, Wait};
 
 /// Timeout for fetching the map from one server.
 const MAP_TIMEOUT: Duration = Duration::from_secs(2);
 const BACK_OFF_MIN: Duration = Duration::from_millis(5);
 const BACK_OFF_MAX: Duration = Duration::from_secs(1);
+/// A longer command timeout would saturate deadlines, from which a call's start is derived.
+const COMMAND_TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// The client's connection to the cluster. Cheap to clone.
 #[derive(Clone)]
@@ -45,6 +48,7 @@ struct Inner {
     command_timeout: Duration,
     slice: Option<Rc<str>>,
     counters: Cell<Counters>,
+    notices: Notices,
 }
 
 /// A request to a partition.
@@ -64,6 +68,14 @@ impl Request {
         let server_wait = Duration::ZERO;
         Self { kind, body, payload: Vec::new(), sink_bytes: 0, server_wait }
     }
+
+    /// The part of a call's wait in which the application is kept waiting for this request.
+    fn wait(&self, call: Wait) -> Wait {
+        match self.kind {
+            Kind::SessionRenew => call.in_background(),
+            _ => call.excluding(self.server_wait),
+        }
+    }
 }
 
 impl Rpc {
@@ -77,6 +89,7 @@ impl Rpc {
         options: &ClientOptions,
     ) -> Result<Self> {
         let rpc = Self(Rc::new(Inner {
+            notices: Notices::new(rt.clone(), caller.clone()),
             rt,
             cache: PgCache::new(pool.clone(), options.read_cache_bytes),
             pool,
@@ -88,13 +101,15 @@ impl Rpc {
             refreshed: Notify::new(),
             preferred_server: RefCell::default(),
             request_timeout: options.request_timeout,
-            command_timeout: options.command_timeout,
+            command_timeout: options.command_timeout.min(COMMAND_TIMEOUT_MAX),
             slice: options.slice.as_deref().map(Rc::from),
             counters: Cell::default(),
         }));
         let limit = options.connect_timeout.unwrap_or(options.command_timeout);
-        let retry_deadline = rpc.rt().now() + limit;
+        let wait = Wait::new(rpc.rt().now(), limit);
+        let retry_deadline = wait.deadline;
         for attempt in 0.. {
+            rpc.0.notices.awaits_map(wait);
             match rpc.fetch_map().await {
                 Ok((source, latency)) => {
                     rpc.pin_cluster(&source, latency).await?;
@@ -102,10 +117,17 @@ impl Rpc {
                 }
                 Err(error @ Error::Rejected(_)) => return Err(error),
                 Err(Error::TimedOut { .. }) if rpc.0.rt.now() >= retry_deadline => {
+                    rpc.0.notices.connect_timed_out();
                     return Err(Error::TimedOut { seconds: limit.as_secs() });
                 }
                 Err(error) if rpc.0.rt.now() >= retry_deadline => return Err(error),
-                Err(_) => rpc.back_off(attempt).await,
+                Err(error) => {
+                    // After a timeout, the fetch has reported the servers that it tried.
+                    if !matches!(error, Error::TimedOut { .. }) {
+                        rpc.waiting(wait, Cause::Failed(&error));
+                    }
+                    rpc.back_off(attempt).await;
+                }
             }
         }
         Ok(rpc)
@@ -174,6 +196,23 @@ impl Rpc {
         self.0.rt.now() + self.0.command_timeout
     }
 
+    /// The wait of a call that fails at `deadline`, which came from [`Self::deadline`].
+    pub fn wait_until(&self, deadline: bb_runtime::Instant) -> Wait {
+        Wait::until(deadline, self.0.command_timeout)
+    }
+
+    /// Reports why a call is still waiting. Every retry loop calls this before it retries.
+    pub fn waiting(&self, wait: Wait, cause: Cause<'_>) {
+        self.0.notices.waiting(&self.map(), wait, cause);
+    }
+
+    /// Reports that a call which fails at `deadline` waits for enough devices to write to.
+    pub fn waiting_for_devices(&self, deadline: bb_runtime::Instant, options: &ClientOptions) {
+        let parity = options.geometry.map_or(self.map().parity as usize, |g| g.parity());
+        let cause = Cause::TooFewDevices { parity, slice: self.0.slice.as_deref() };
+        self.waiting(self.wait_until(deadline), cause);
+    }
+
     pub fn timed_out(&self) -> Error {
         Error::TimedOut { seconds: self.0.command_timeout.as_secs() }
     }
@@ -207,25 +246,38 @@ impl Rpc {
         partition: PartitionId,
         mut partition_request: impl FnMut(bool) -> Request,
     ) -> Result<CallReply> {
-        let retry_deadline = self.deadline();
+        let mut wait = self.wait_until(self.deadline());
         let mut is_retry = false;
         for attempt in 0.. {
-            let result = self.call_once(partition, partition_request(is_retry)).await;
+            let result = {
+                let request = partition_request(is_retry);
+                if attempt == 0 {
+                    wait = request.wait(wait);
+                }
+                self.attempt(partition, request, wait)
+            }
+            .await;
             is_retry |= !matches!(result, Err(CallError::Disconnected { maybe_sent: false }));
+            if let Err(error) = &result
+                && is_transient(error)
+            {
+                wait = wait.failed_at(self.0.rt.now());
+                self.waiting(wait, Cause::Partition(partition, error));
+            }
             match result {
                 Ok(reply) => return Ok(reply),
                 Err(CallError::Refused(failure, _)) => match failure.kind() {
                     Code::Busy => {}
-                    Code::Fenced => self.refresh_map().await,
+                    Code::Fenced => self.refresh_map_for(wait).await,
                     _ => return Err(failure.into()),
                 },
                 Err(CallError::Rejected(text)) => return Err(Error::Rejected(text)),
                 Err(CallError::TimedOut | CallError::Disconnected { .. }) => {
                     self.count(|counters| counters.repeated += 1);
-                    self.refresh_map().await;
+                    self.refresh_map_for(wait).await;
                 }
             }
-            if self.0.rt.now() >= retry_deadline {
+            if self.0.rt.now() >= wait.deadline {
                 break;
             }
             self.back_off(attempt).await;
@@ -233,11 +285,21 @@ impl Rpc {
         Err(self.timed_out())
     }
 
-    /// Sends a request once.
-    pub async fn call_once(
+    /// Sends a request once, in the background.
+    pub fn call_once(
         &self,
         partition: PartitionId,
         partition_request: Request,
+    ) -> impl Future<Output = std::result::Result<CallReply, CallError>> {
+        self.attempt(partition, partition_request, Wait::BACKGROUND)
+    }
+
+    /// Sends a request once, for a call that the application waits for.
+    pub async fn attempt(
+        &self,
+        partition: PartitionId,
+        partition_request: Request,
+        wait: Wait,
     ) -> std::result::Result<CallReply, CallError> {
         let sink = match partition_request.sink_bytes {
             0 => None,
@@ -248,8 +310,8 @@ impl Rpc {
         };
         let primary = Primary::of(&self.map(), partition);
         let call = self.begin(&primary, partition, partition_request, sink)?;
-        let is_current = || primary.is_still(&self.map(), partition);
-        let result = while_current(&self.0.rt, self, call, is_current).await;
+        let view = InFlight { rpc: self, wait: &wait, target: (&primary, partition) };
+        let result = while_current(&self.0.rt, &view, call, || view.is_current()).await;
         match &result {
             Ok(reply) => self.observe_tick(reply.vitals.tick),
             Err(CallError::Refused(_, load_report)) => self.observe_tick(load_report.tick),
@@ -290,15 +352,21 @@ impl Rpc {
     /// Sends a request that has no specific target to any server. The body is rebuilt for each
     /// attempt.
     pub async fn call_any(&self, kind: Kind, body: impl Fn() -> Vec<u8>) -> Result<CallReply> {
-        let retry_deadline = self.deadline();
+        let wait = self.wait_until(self.deadline());
         for attempt in 0.. {
             let mut last = None;
             for address in self.servers() {
                 let request =
                     Outgoing::new(kind, ServiceClass::Client, self.0.request_timeout, body());
                 let call = self.0.caller.call(&address, request);
-                let serves = || self.may_serve(&address);
-                match while_current(&self.0.rt, self, call, serves).await {
+                let view = InFlight { rpc: self, wait: &wait, target: &address };
+                let result = while_current(&self.0.rt, &view, call, || view.is_current()).await;
+                if let Err(error) = &result
+                    && is_transient(error)
+                {
+                    self.waiting(wait, Cause::Server(&address, error));
+                }
+                match result {
                     Ok(reply) => {
                         self.observe_tick(reply.vitals.tick);
                         return Ok(reply);
@@ -316,7 +384,7 @@ impl Rpc {
             if let Some(error) = last {
                 return Err(error);
             }
-            if self.0.rt.now() >= retry_deadline {
+            if self.0.rt.now() >= wait.deadline {
                 break;
             }
             self.back_off(attempt).await;
@@ -333,8 +401,8 @@ impl Rpc {
             Err(CallError::Refused(failure, _)) => Err(failure.into()),
             Err(CallError::Rejected(text)) => Err(Error::Rejected(text)),
             Err(CallError::TimedOut) => Err(Error::TimedOut { seconds: timeout.as_secs() }),
-            Err(error @ CallError::Disconnected { .. }) => {
-                Err(Error::errno_of(libc::ENOTCONN, error.to_string()))
+            Err(CallError::Disconnected { .. }) => {
+                Err(Error::not_connected(self.0.caller.connect_error(&address.into()).as_deref()))
             }
         }
     }
@@ -390,6 +458,12 @@ impl Rpc {
         refreshed.await;
     }
 
+    /// Like [`Self::refresh_map`], for a call that the application waits for.
+    pub fn refresh_map_for(&self, wait: Wait) -> impl Future<Output = ()> {
+        self.0.notices.awaits_map(wait);
+        self.refresh_map()
+    }
+
     /// Returns the server that replied, and how long it took.
     async fn fetch_map(&self) -> Result<(Address, Duration)> {
         let mut rejected = None;
@@ -403,11 +477,13 @@ impl Rpc {
                     rejected = Some(Error::Rejected(text));
                     continue;
                 }
-                Err(_) => {
+                Err(error) => {
                     self.0.preferred_server.borrow_mut().take();
+                    self.0.notices.map_request_failed(&self.map(), &address, error);
                     continue;
                 }
             };
+            self.0.notices.map_fetch_ended(true);
             self.observe_tick(reply.vitals.tick);
             let before = self.map().epoch;
             let taken = self.apply_map_update(&meta::decode(&reply.body)?);
@@ -417,6 +493,7 @@ impl Rpc {
             *self.0.preferred_server.borrow_mut() = knows_more.then(|| address.clone());
             return taken.map(|()| (address, self.rt().now().since(sent_at)));
         }
+        self.0.notices.map_fetch_ended(false);
         Err(rejected.unwrap_or_else(|| self.timed_out()))
     }
 
@@ -442,6 +519,72 @@ impl Rpc {
     }
 }
 
+/// True for the errors after which a request is retried.
+fn is_transient(error: &CallError) -> bool {
+    match error {
+        CallError::Refused(failure, _) => matches!(failure.kind(), Code::Busy | Code::Fenced),
+        CallError::TimedOut | CallError::Disconnected { .. } => true,
+        CallError::Rejected(_) => false,
+    }
+}
+
+/// The destination of a request.
+trait Target {
+    /// False if the map shows that the request will get no reply.
+    fn is_current(&self, rpc: &Rpc) -> bool;
+    fn no_reply(&self) -> Cause<'_>;
+}
+
+impl Target for (&Primary, PartitionId) {
+    fn is_current(&self, rpc: &Rpc) -> bool {
+        self.0.is_still(&rpc.map(), self.1)
+    }
+
+    fn no_reply(&self) -> Cause<'_> {
+        Cause::Partition(self.1, &CallError::TimedOut)
+    }
+}
+
+impl Target for &Address {
+    fn is_current(&self, rpc: &Rpc) -> bool {
+        rpc.may_serve(self)
+    }
+
+    fn no_reply(&self) -> Cause<'_> {
+        Cause::Server(self, &CallError::TimedOut)
+    }
+}
+
+/// The view of one request in flight. While its reply is late, [`while_current`] polls the map
+/// through this view, and each poll reports the wait. A slow request thus needs no further timer.
+struct InFlight<'a, T> {
+    rpc: &'a Rpc,
+    wait: &'a Wait,
+    target: T,
+}
+
+impl<T: Target> InFlight<'_, T> {
+    fn is_current(&self) -> bool {
+        self.target.is_current(self.rpc)
+    }
+}
+
+impl<T: Target> bb_pgio::View for InFlight<'_, T> {
+    fn map(&self) -> Rc<ClusterMap> {
+        self.rpc.map()
+    }
+
+    fn observe_load(&self, load_report: LoadReport) {
+        self.rpc.observe_tick(load_report.tick);
+    }
+
+    fn refresh(&self) -> Pin<Box<dyn Future<Output = ()>>> {
+        let (rpc, wait) = (self.rpc.clone(), *self.wait);
+        rpc.waiting(wait, self.target.no_reply());
+        Box::pin(async move { rpc.refresh_map_for(wait).await })
+    }
+}
+
 /// Ends a refresh even if its task is dropped, so that waiters do not hang.
 struct RefreshGuard(Rpc);
 
@@ -463,7 +606,7 @@ impl bb_pgio::View for Rpc {
 
     fn refresh(&self) -> Pin<Box<dyn Future<Output = ()>>> {
         let rpc = self.clone();
-        Box::pin(async move { rpc.refresh_map().await })
+        Box::pin(async move { rpc.refresh_map_for(rpc.wait_until(rpc.deadline())).await })
     }
 
     fn slice(&self) -> Option<Rc<str>> {
@@ -472,5 +615,9 @@ impl bb_pgio::View for Rpc {
 
     fn evict_cached(&self) -> bool {
         self.0.cache.evict()
+    }
+
+    fn obstructed(&self, deadline: bb_runtime::Instant, obstacle: Obstacle<'_>) {
+        self.0.notices.obstructed(&self.map(), self.wait_until(deadline), obstacle);
     }
 }

@@ -12,6 +12,7 @@ use bb_proto::{Code, Kind, PartitionId, PgId, SessionId, Tick, partition_of_sess
 use crate::error::Result;
 use crate::options::ClientOptions;
 use crate::rpc::{Request, Rpc};
+use crate::waiting::Wait;
 
 /// A session and its sequence numbers.
 pub(crate) struct Session {
@@ -143,7 +144,8 @@ impl Session {
 
     /// Closes the session. If the request is lost, the session expires with its lease.
     pub async fn close(&self) {
-        let _ = self.rpc.call_once(self.partition(), self.renewal(Kind::SessionClose)).await;
+        let wait = Wait::new(self.rpc.rt().now(), self.options.request_timeout);
+        let _ = self.rpc.attempt(self.partition(), self.renewal(Kind::SessionClose), wait).await;
     }
 
     fn renewal(&self, kind: Kind) -> Request {
@@ -157,6 +159,8 @@ async fn renew(session: Weak<Session>, rt: bb_runtime::Rt) {
     loop {
         let Some(wait) = session.upgrade().map(|s| s.lease.get() / 3) else { return };
         rt.sleep(wait).await;
+        // Done here, so that the counts of suppressed warnings need no timer of their own.
+        bb_runtime::log_limit::report_due();
         let Some(session) = session.upgrade() else { return };
         // The next call that needs a lost session replaces it. Nothing depends on it until then.
         if let Err(error) =

@@ -2,6 +2,8 @@
 
 #[expect(dead_code, reason = "each test uses a part of it")]
 mod fake;
+#[path = "failover/waiting.rs"]
+mod waiting;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;

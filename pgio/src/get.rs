@@ -11,6 +11,7 @@ use bb_transport::{CallError, LoadReport, Outgoing};
 use crate::devices::IoKind;
 use crate::io::{DeviceRoute, PgIo};
 use crate::layout::BlockLayout;
+use crate::obstacle::Obstacle;
 
 /// Why a member did not deliver its chunks.
 #[derive(Debug, Clone)]
@@ -113,6 +114,10 @@ impl PgIo {
                 Err(error) => error,
             };
             self.record_error(device, &error);
+            self.view.obstructed(
+                began + self.limits.operation_timeout,
+                Obstacle::Device(device, &error),
+            );
             let CallError::Refused(failure, _) = error else { return Err(Miss::Unresponsive) };
             match failure.kind() {
                 Code::Stale => return Err(Miss::Stale),

@@ -21,7 +21,7 @@ use futures_util::stream::FuturesUnordered;
 use crate::devices::{AvoidReason, DeviceTracker, IoKind};
 use crate::io::{DeviceRoute, PgIo};
 use crate::sealed::Sealed;
-use crate::{PgLayout, WriteError};
+use crate::{Obstacle, PgLayout, WriteError};
 
 /// Why a device did not store a block.
 enum PutError {
@@ -132,6 +132,7 @@ impl PgIo {
             // Too few devices replied: a server may be restarting, or the map changing. Retry all
             // of them.
             write.unresponsive.clear();
+            self.view.obstructed(deadline, Obstacle::TooFewReplies);
             self.back_off(attempt).await;
             self.view.refresh().await;
         }
@@ -178,6 +179,10 @@ impl PgIo {
                 Err(error) => error,
             };
             self.record_error(device, &error);
+            self.view.obstructed(
+                began + self.limits.operation_timeout,
+                Obstacle::Device(device, &error),
+            );
             let CallError::Refused(failure, _) = error else { return Err(PutError::Unresponsive) };
             match failure.kind() {
                 Code::NoSpace => return Err(PutError::NoSpace),

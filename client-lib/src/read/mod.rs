@@ -34,6 +34,7 @@ use crate::error::{Error, Result};
 use crate::file::File;
 use crate::inode::Inode;
 use crate::rpc::Request;
+use crate::waiting::Cause;
 use amplification::{Amplification, pages};
 use cache::{CacheKey, FetchGuard, SEGMENT_BYTES};
 use map_cache::{GrantedGroup, LookupGuard, MapPage};
@@ -162,6 +163,7 @@ impl Inner {
         // that map.
         let mut holes = inode.overlay(&range, out);
         let mut confirm = None;
+        let mut deadline = None;
         for attempt in 0..STALE_TRIES {
             let mut plans = Vec::new();
             for hole in &holes {
@@ -179,6 +181,8 @@ impl Inner {
                         // The new map still lists the group, so ask its home partition to confirm
                         // the descriptor.
                         confirm = self.confirm_descriptor(&descriptor).await?;
+                        let deadline = *deadline.get_or_insert_with(|| self.rpc.deadline());
+                        self.rpc.waiting(self.rpc.wait_until(deadline), Cause::BlocksMoved);
                         self.rpc.back_off(attempt).await;
                     }
                 }

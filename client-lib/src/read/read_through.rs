@@ -23,6 +23,7 @@ use crate::copy::copy;
 use crate::error::{Error, Result};
 use crate::inode::Inode;
 use crate::rpc::Request;
+use crate::waiting::Cause;
 
 /// Gaps at most this far apart are read with one request. A request costs about as much as reading
 /// this many bytes.
@@ -167,6 +168,8 @@ impl Inner {
             if self.rt().now() >= deadline {
                 break;
             }
+            let why = "data from the backing file system is corrupted in transit";
+            self.rpc.waiting(self.rpc.wait_until(deadline), Cause::Repeating(why));
             self.rpc.back_off(attempt).await;
         }
         Err(Error::Lost(

@@ -56,12 +56,15 @@ impl StrandedReader {
     /// # Errors
     /// [`Error`]. `ESTALE` if the file was truncated, purged or discarded since it was listed.
     pub async fn next_batch(&mut self) -> Result<Option<Vec<StrandedExtent>>> {
-        let mut attempt = 0;
+        let (mut attempt, mut deadline) = (0, None);
         while let Some((region, range)) = self.next_range()? {
             let (reply, end) = self.lookup(region, range).await?;
             let Some(extents) = self.fetch(reply, attempt).await? else {
                 // The server has packed the data into another parity group.
-                self.inner.rpc.back_off(attempt).await;
+                let rpc = &self.inner.rpc;
+                let wait = rpc.wait_until(*deadline.get_or_insert_with(|| rpc.deadline()));
+                rpc.waiting(wait, crate::waiting::Cause::BlocksMoved);
+                rpc.back_off(attempt).await;
                 attempt += 1;
                 continue;
             };

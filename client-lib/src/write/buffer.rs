@@ -130,6 +130,7 @@ impl Inner {
             if self.rt().now() >= deadline {
                 break;
             }
+            self.rpc.waiting_for_devices(deadline, &self.options);
             self.rpc.back_off(attempt).await;
             self.rpc.refresh_map().await;
         }

@@ -15,6 +15,7 @@ use crate::client::Inner;
 use crate::error::{Error, Result};
 use crate::inode::{Inode, RUN_REGIONS, SealedGroup};
 use crate::rpc::Request;
+use crate::waiting::Cause;
 
 /// The fragments for one partition.
 pub(crate) struct CommitPart {
@@ -102,7 +103,11 @@ impl Inner {
                 };
                 Request { payload: payload.clone(), ..Request::new(Kind::Commit, commit.encode()) }
             };
-            let step = match self.rpc.call_once(part.partition, request()).await {
+            let step = match self
+                .rpc
+                .attempt(part.partition, request(), self.rpc.wait_until(deadline))
+                .await
+            {
                 Ok(reply) => {
                     if raise {
                         inode.size_raised(epoch, end, self.rt().now());
@@ -200,15 +205,28 @@ impl Inner {
         if matches!(error, CallError::TimedOut | CallError::Disconnected { .. }) {
             self.rpc.count(|counters| counters.repeated += 1);
         }
+        let wait = self.rpc.wait_until(deadline);
+        // The other errors end the commit, or are resolved by a request that reports its own wait.
+        let is_waiting = match &error {
+            CallError::Refused(failure, _) => match failure.kind() {
+                Code::Busy | Code::Fenced | Code::SlotAhead | Code::Corrupt => true,
+                Code::NoSpace => blocks,
+                _ => false,
+            },
+            other => !matches!(other, CallError::Rejected(_)),
+        };
+        if is_waiting {
+            self.rpc.waiting(wait, Cause::Partition(part.partition, &error));
+        }
         let failure = match error {
             CallError::Refused(failure, _) => failure,
             CallError::TimedOut | CallError::Disconnected { maybe_sent: true } => {
                 *maybe_applied = true;
-                self.rpc.refresh_map().await;
+                self.rpc.refresh_map_for(wait).await;
                 return CommitAction::Retry;
             }
             CallError::Disconnected { maybe_sent: false } => {
-                self.rpc.refresh_map().await;
+                self.rpc.refresh_map_for(wait).await;
                 return CommitAction::Retry;
             }
             CallError::Rejected(text) => {
@@ -227,7 +245,7 @@ impl Inner {
             }
             Code::Fenced => {
                 *maybe_applied = true;
-                self.rpc.refresh_map().await;
+                self.rpc.refresh_map_for(wait).await;
                 CommitAction::Retry
             }
             Code::OldTruncateEpoch => {
@@ -275,5 +293,21 @@ impl Inner {
             Code::StaleFile if self.reopen_after_restart(inode).await => CommitAction::Retry,
             _ => CommitAction::Finish(CommitOutcome::Rejected(failure.into())),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commit_future_fits_the_allocation_fast_path() {
+        fn size_of_result<A, B, C, D, E, F, G, H, I, J, R>(
+            _: impl FnOnce(A, B, C, D, E, F, G, H, I, J) -> R,
+        ) -> usize {
+            size_of::<R>()
+        }
+        let bytes = size_of_result(Inner::commit);
+        assert!(bytes <= 1_032, "{bytes} bytes");
     }
 }

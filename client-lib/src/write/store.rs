@@ -23,6 +23,7 @@ use crate::error::{Error, Result};
 use crate::inode::{GroupBytes, Inode, RUN_REGIONS, SealedGroup, for_slabs};
 use crate::ranges::overlap;
 use crate::rpc::Request;
+use crate::waiting::Cause;
 
 /// How long a node that had no space for an inline group is sent no others.
 const INLINE_FULL_BACKOFF: Duration = Duration::from_secs(1);
@@ -64,7 +65,15 @@ impl Inner {
                 Ok(()) | Err(StoreError::UseBlocks) => {}
                 // A truncate has removed the rest of the group.
                 Err(StoreError::Rewrite) if group.uncommitted.borrow().is_empty() => {}
-                Err(StoreError::Rewrite | StoreError::Smaller(_)) if self.rt().now() < deadline => {
+                Err(error @ (StoreError::Rewrite | StoreError::Smaller(_)))
+                    if self.rt().now() < deadline =>
+                {
+                    let cause = match error {
+                        StoreError::Smaller(Error::NoSpace) => Cause::BufferFull,
+                        StoreError::Smaller(_) => Cause::TooFewReplies,
+                        _ => Cause::Repeating("a write was cancelled, and is being stored again"),
+                    };
+                    self.rpc.waiting(self.rpc.wait_until(deadline), cause);
                     self.rpc.back_off(0).await;
                 }
                 Err(StoreError::Smaller(error)) => {
@@ -244,6 +253,7 @@ impl Inner {
             if self.rt().now() >= deadline {
                 break;
             }
+            self.rpc.waiting_for_devices(deadline, &self.options);
             self.rpc.back_off(attempt).await;
             self.rpc.refresh_map().await;
         }
@@ -293,6 +303,9 @@ impl Inner {
                 return Err(StoreError::Failed(error.into(), Vec::new()));
             }
             tracing::debug!(fid = %inode.fid, %error, "parity group write failed; will retry");
+            let is_full = matches!(error, WriteError::NoSpace { .. });
+            let cause = if is_full { Cause::BufferFull } else { Cause::TooFewReplies };
+            self.rpc.waiting(self.rpc.wait_until(deadline), cause);
             self.rpc.back_off(attempt.max(4)).await;
             self.rpc.refresh_map().await;
             // Space may have been freed on fewer devices than this layout needs.
@@ -420,6 +433,8 @@ impl Inner {
         pg: PgId,
         capability: &Capability,
     ) {
+        // Later writes to the same range wait for this, each until its own deadline.
+        let wait = self.rpc.wait_until(self.rpc.deadline());
         for attempt in 0.. {
             match self.cancel(partition, pg, capability).await {
                 // An errno means that the partition is lost, so nothing can be committed there any
@@ -427,7 +442,10 @@ impl Inner {
                 Ok(_) | Err(Error::Errno { .. }) => break,
                 // The commit would be denied too, whenever it arrives.
                 Err(error) if error.is(Code::Denied) => break,
-                Err(_) => self.rpc.back_off(attempt).await,
+                Err(error) => {
+                    self.rpc.waiting(wait, Cause::Failed(&error));
+                    self.rpc.back_off(attempt).await;
+                }
             }
         }
     }

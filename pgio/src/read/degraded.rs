@@ -122,6 +122,7 @@ impl PgIo {
                 }
                 Err(AttemptError::Retry) => {
                     drop(attempt);
+                    self.view.obstructed(deadline, crate::Obstacle::TooFewReplies);
                     self.back_off(round).await;
                     self.view.refresh().await;
                 }

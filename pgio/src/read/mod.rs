@@ -160,6 +160,9 @@ impl PgIo {
         let pg = descriptor.pg.into();
         let body = meta::encode(&GetInline { capability: capability.into(), pg });
         let deadline = self.rt.now() + self.limits.operation_timeout;
+        let obstructed = move |error: &CallError| {
+            self.view.obstructed(deadline, crate::Obstacle::Partition(home, error));
+        };
         for attempt in 0.. {
             let primary = Primary::of(&self.view.map(), home);
             let (address, fence) = match &primary {
@@ -167,6 +170,7 @@ impl PgIo {
                 Primary::Lost => return Err(ReadError::Refused(partition_lost(home))),
                 Primary::Down if self.rt.now() >= deadline => return Err(ReadError::Unreachable),
                 Primary::Down => {
+                    obstructed(&CallError::Disconnected { maybe_sent: false });
                     self.back_off(attempt).await;
                     self.view.refresh().await;
                     continue;
@@ -179,7 +183,10 @@ impl PgIo {
             request.sink = self.take_buffers(&[len]).await.pop();
             let call = self.caller.call(address, request);
             let is_current = || primary.is_still(&self.view.map(), home);
-            match while_current(&self.rt, &*self.view, call, is_current).await {
+            match while_current(&self.rt, &*self.view, call, is_current)
+                .await
+                .inspect_err(obstructed)
+            {
                 Ok(reply) => {
                     self.view.observe_load(reply.vitals);
                     let bytes = reply.payload.map(bb_runtime::BufMut::freeze);
