@@ -1,39 +1,56 @@
-//! Prints the client library's warnings about rails on standard error.
+//! Prints the client library's notices, and its warnings about rails, on standard error.
 
-use std::fmt;
+use std::io::Write;
+use std::sync::{Mutex, PoisonError};
 
+use bb_runtime::log_limit;
+use indicatif::{ProgressBar, WeakProgressBar};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::Targets;
-use tracing_subscriber::fmt::format::Writer;
-use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
-use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
-struct Line(&'static str);
+/// The progress bar that a warning must not be mixed into.
+static BAR: Mutex<Option<WeakProgressBar>> = Mutex::new(None);
 
-impl<S, N> FormatEvent<S, N> for Line
-where
-    S: Subscriber + for<'a> LookupSpan<'a>,
-    N: for<'a> FormatFields<'a> + 'static,
-{
-    fn format_event(
-        &self,
-        context: &FmtContext<'_, S, N>,
-        mut out: Writer<'_>,
-        event: &Event<'_>,
-    ) -> fmt::Result {
-        write!(out, "{}: warning: ", self.0)?;
-        context.format_fields(out.by_ref(), event)?;
-        writeln!(out)
+/// Makes warnings appear above `bar` for as long as it exists.
+pub fn print_above(bar: &ProgressBar) {
+    *BAR.lock().unwrap_or_else(PoisonError::into_inner) = Some(bar.downgrade());
+}
+
+struct Printer {
+    program: &'static str,
+}
+
+impl<S: Subscriber> Layer<S> for Printer {
+    fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
+        log_limit::admit(event)
     }
+
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let line = format!("{}: warning: {}\n", self.program, log_limit::line(event));
+        // Standard error may be closed.
+        let print = || drop(std::io::stderr().write_all(line.as_bytes()));
+        let bar = BAR.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        match bar.and_then(|bar| bar.upgrade()) {
+            Some(bar) => bar.suspend(print),
+            None => print(),
+        }
+    }
+}
+
+extern "C" fn report_suppressed() {
+    log_limit::report_all();
 }
 
 /// Installs the printer, unless the process already has a tracing subscriber.
 pub fn print_as(program: &'static str) {
-    let lines = tracing_subscriber::fmt::layer().event_format(Line(program));
-    let rails = Targets::new().with_target(bb_client::RAILS_LOG_TARGET, Level::WARN);
-    let rails = rails.with_target("bb_notice", Level::WARN);
-    let subscriber = tracing_subscriber::registry().with(lines.with_writer(std::io::stderr));
-    let _ = subscriber.with(rails).try_init();
+    let mut targets = Targets::new().with_target(bb_client::RAILS_LOG_TARGET, Level::WARN);
+    if bb_client::notices_enabled() {
+        targets = targets.with_target(bb_client::NOTICE_TARGET, Level::WARN);
+    }
+    if tracing_subscriber::registry().with(Printer { program }).with(targets).try_init().is_ok() {
+        // SAFETY: the function lives as long as the program.
+        unsafe { libc::atexit(report_suppressed) };
+    }
 }

@@ -2,11 +2,10 @@
 //! fork could leave held.
 
 use std::ffi::CString;
-use std::fmt::Write as _;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, Once};
 
-use tracing::field::{Field, Visit};
+use bb_client::{NOTICE_TARGET, log_limit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -19,8 +18,13 @@ static LEVEL: AtomicU8 = AtomicU8::new(3);
 static FD: AtomicI32 = AtomicI32::new(libc::STDERR_FILENO);
 static LINES: AtomicU64 = AtomicU64::new(0);
 static LINES_MAX: AtomicU64 = AtomicU64::new(0);
+/// Whether notices go to standard error.
+static NOTICES: AtomicBool = AtomicBool::new(true);
 static ROTATING: AtomicBool = AtomicBool::new(false);
 static PATH: Mutex<Option<CString>> = Mutex::new(None);
+
+/// The target of errors that are logged at every level.
+const ERROR_TARGET: &str = "bb_capi::error";
 
 /// The descriptor of the current log destination.
 pub fn fd() -> i32 {
@@ -39,16 +43,19 @@ fn number(level: Level) -> u8 {
 
 struct Lines;
 
-/// Collects an event's message and fields, in the order in which they are recorded.
-struct EventText(String);
-
-impl Visit for EventText {
-    fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
-        let _ = match field.name() {
-            "message" => write!(self.0, " {value:?}"),
-            name => write!(self.0, " {name}={value:?}"),
-        };
+/// Whether an event goes to the log.
+fn is_logged(metadata: &Metadata<'_>) -> bool {
+    match metadata.target() {
+        ERROR_TARGET => true,
+        // Only the setting for notices decides whether they appear on standard error.
+        NOTICE_TARGET => fd() != libc::STDERR_FILENO,
+        _ => number(*metadata.level()) >= LEVEL.load(Ordering::Relaxed),
     }
+}
+
+/// Whether an event goes to standard error, wherever the log is.
+fn is_shown(metadata: &Metadata<'_>) -> bool {
+    metadata.target() == NOTICE_TARGET && NOTICES.load(Ordering::Relaxed)
 }
 
 impl Subscriber for Lines {
@@ -58,7 +65,11 @@ impl Subscriber for Lines {
     }
 
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        number(*metadata.level()) >= LEVEL.load(Ordering::Relaxed)
+        is_logged(metadata) || is_shown(metadata)
+    }
+
+    fn event_enabled(&self, event: &Event<'_>) -> bool {
+        log_limit::admit(event)
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {
@@ -70,9 +81,13 @@ impl Subscriber for Lines {
     fn record_follows_from(&self, _: &Id, _: &Id) {}
 
     fn event(&self, event: &Event<'_>) {
-        let mut text = EventText(String::new());
-        event.record(&mut text);
-        line(event.metadata().level().as_str(), &text.0);
+        let line = format_line(event.metadata().level().as_str(), &log_limit::line(event));
+        if is_shown(event.metadata()) {
+            syscalls::write_all(libc::STDERR_FILENO, line.as_bytes());
+        }
+        if is_logged(event.metadata()) {
+            append(&line);
+        }
     }
 
     fn enter(&self, _: &Id) {}
@@ -110,13 +125,16 @@ const fn civil_date(days: i64) -> (i64, i64, i64) {
     (year, (months_since_march + 2) % 12 + 1, day)
 }
 
-fn line(level: &str, text: &str) {
+fn format_line(level: &str, text: &str) -> String {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `now` is a writable timespec.
     unsafe { libc::clock_gettime(libc::CLOCK_REALTIME, &raw mut now) };
     let time = rfc3339(now.tv_sec, now.tv_nsec);
-    let whole = format!("{time} burstbay[{}] {level}{text}\n", std::process::id());
-    syscalls::write_all(fd(), whole.as_bytes());
+    format!("{time} burstbay[{}] {level} {text}\n", std::process::id())
+}
+
+fn append(line: &str) {
+    syscalls::write_all(fd(), line.as_bytes());
     let lines_max = LINES_MAX.load(Ordering::Relaxed);
     if lines_max > 0 && LINES.fetch_add(1, Ordering::Relaxed) + 1 >= lines_max {
         rotate();
@@ -145,13 +163,25 @@ fn rotate() {
 
 const OPEN: i32 = libc::O_WRONLY | libc::O_CREAT | libc::O_APPEND | libc::O_CLOEXEC;
 
-/// Applies the log settings. The first call installs the subscriber.
-pub fn start(settings: &LogSettings) {
+extern "C" fn report_suppressed() {
+    log_limit::report_all();
+}
+
+/// Installs the subscriber, once. It writes to standard error until [`start`] names a file.
+pub fn install() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         // Another subscriber exists only in tests.
         let _ = tracing::subscriber::set_global_default(Lines);
+        // SAFETY: the C library runs the function at exit, or before it unloads this library.
+        unsafe { libc::atexit(report_suppressed) };
     });
+    NOTICES.store(bb_client::notices_enabled(), Ordering::Relaxed);
+}
+
+/// Applies the log settings.
+pub fn start(settings: &LogSettings) {
+    install();
     LEVEL.store(settings.level, Ordering::Relaxed);
     let rotates = settings.level > settings.no_rotation_level;
     LINES_MAX.store(if rotates { settings.lines_max } else { 0 }, Ordering::Relaxed);
@@ -180,7 +210,8 @@ pub fn start(settings: &LogSettings) {
 
 /// Logs an error regardless of the level, for failures that the program cannot otherwise see.
 pub fn error(text: &str) {
-    line("ERROR", &format!(" {text}"));
+    install();
+    tracing::error!(target: ERROR_TARGET, "{text}");
 }
 
 #[cfg(test)]

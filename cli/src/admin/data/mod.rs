@@ -31,7 +31,6 @@ pub fn run(command: &DataCommand, connection: &ConnectionArgs) -> ExitCode {
         eprintln!("bbadm: standard input is not a terminal; confirm the discard with --yes");
         return ExitCode::from(USAGE);
     }
-    crate::warnings::print_as("bbadm");
     let failures = Session::run("bbadm", connection, None, async |session| {
         match command {
             DataCommand::List => list(session).await,
