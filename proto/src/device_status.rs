@@ -41,6 +41,9 @@ pub struct DeviceStatus {
     /// SMART data, if the device reports any.
     #[prost(message, optional, tag = "12")]
     pub health: Option<DeviceHealth>,
+    /// Bytes that clients can still fill with blocks of any size. Older servers do not report it.
+    #[prost(uint64, optional, tag = "14")]
+    pub free_bytes: Option<u64>,
 }
 
 /// SMART data of an NVMe controller.

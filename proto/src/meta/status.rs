@@ -100,6 +100,12 @@ pub struct NodeStatus {
     /// The stranded files in the partitions that this node serves.
     #[prost(message, required, tag = "37")]
     pub stranded: crate::stranded::StrandedTotals,
+    /// Bytes of the commit log that clients' requests can use. Older servers do not report it.
+    #[prost(uint64, optional, tag = "39")]
+    pub log_free_bytes: Option<u64>,
+    /// Bytes of metadata that commits can still add. Older servers do not report it.
+    #[prost(uint64, optional, tag = "40")]
+    pub metadata_free_bytes: Option<u64>,
 }
 
 /// A node's replicas by role.
