@@ -265,3 +265,36 @@ fn smart_warning_is_listed_and_leaves_the_cluster_healthy() {
     assert_eq!(node["devices"][0]["health"]["wear_percent"], 7);
     assert!(node["log_health"].is_null() && node["devices"][1]["health"].is_null());
 }
+
+#[test]
+fn exhausted_space_is_a_warning_and_not_a_problem() {
+    let kinds = |change: &dyn Fn(&mut NodeStatus)| {
+        let mut view = view();
+        view.reports.iter_mut().flat_map(|report| &mut report.status).for_each(change);
+        let health = health(&view);
+        let json = super::super::json::object(&health);
+        assert_eq!((health.state().exit_code(), &json["problems"]), (0, &serde_json::json!([])));
+        let warnings = json["warnings"].as_array().expect("an array");
+        let text = super::super::table::text(&health, false);
+        assert_eq!(text.matches("\n! warning: ").count(), warnings.len(), "{text}");
+        let entries = warnings.iter().map(|w| format!("{} {}", w["kind"], w["nodes"]));
+        entries.collect::<Vec<_>>().join(" ")
+    };
+    let fill_nodes_up_to = |last: u32| {
+        move |status: &mut NodeStatus| {
+            let free_bytes = Some(if status.node <= last { 0 } else { 1 << 20 });
+            let device = |device| DeviceStatus { device, free_bytes, ..DeviceStatus::default() };
+            status.devices = vec![device(status.node * 2 - 1), device(status.node * 2)];
+        }
+    };
+    assert_eq!(kinds(&|_| {}), "", "older servers report no free space");
+    assert_eq!(kinds(&fill_nodes_up_to(0)), "");
+    assert_eq!(kinds(&fill_nodes_up_to(1)), r#""devices_full" [1]"#);
+    assert_eq!(kinds(&fill_nodes_up_to(2)), r#""buffer_full" [1,2]"#);
+    let log_and_metadata = |status: &mut NodeStatus| {
+        (status.log_bytes, status.metadata_bytes_max) = (1 << 30, 1 << 20);
+        status.log_free_bytes = Some(if status.node == 3 { 4096 } else { 1 << 29 });
+        status.metadata_free_bytes = Some(if status.node == 2 { 100 } else { 1 << 19 });
+    };
+    assert_eq!(kinds(&log_and_metadata), r#""metadata_full" [2] "log_full" [3]"#);
+}

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::health::{Health, HealthState, NodeHealth, Spread};
 use super::problem::Problem;
 use super::smart;
+use super::space::{self, SpaceWarning};
 use crate::output::uuid;
 use crate::statistics::counts;
 
@@ -19,6 +20,7 @@ pub fn object(health: &Health<'_>) -> Value {
         "cluster": uuid(&map.cluster),
         "state": state_value(health.state()),
         "problems": problems,
+        "warnings": space::warnings(health).iter().map(warning_object).collect::<Vec<_>>(),
         "epoch": map.epoch,
         "tick": health.tick,
         "data": map.data,
@@ -42,6 +44,10 @@ pub fn object(health: &Health<'_>) -> Value {
         "stranded": { "files": health.stranded.files, "bytes": health.stranded.bytes },
         "nodes": nodes,
     })
+}
+
+fn warning_object(warning: &SpaceWarning) -> Value {
+    json!({ "kind": warning.kind, "nodes": warning.nodes, "message": warning.message })
 }
 
 const fn state_value(state: HealthState) -> &'static str {

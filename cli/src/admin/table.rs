@@ -19,11 +19,15 @@ pub fn text(health: &Health<'_>, devices: bool) -> String {
         let _ = device_list(&mut out, health);
         let _ = rail_list(&mut out, health);
     }
-    if !health.problems.is_empty() {
+    let warnings = super::space::warnings(health);
+    if !health.problems.is_empty() || !warnings.is_empty() {
         out.push('\n');
     }
     for problem in &health.problems {
         let _ = writeln!(out, "! {problem}");
+    }
+    for warning in &warnings {
+        let _ = writeln!(out, "! warning: {}", warning.message);
     }
     out
 }

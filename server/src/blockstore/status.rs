@@ -104,6 +104,7 @@ impl BlockStore {
             flushes: done.flushes(),
             provider: self.dev.info().provider.name().to_owned(),
             health: device_health(&self.dev),
+            free_bytes: Some(state.space.client_free_bytes()),
         }
     }
 

@@ -221,6 +221,10 @@ impl Node {
             bfs_calls: bfs_calls.count,
             bfs_us: bfs_calls.took_us,
             stranded,
+            log_free_bytes: Some(usage.client_free_bytes),
+            metadata_free_bytes: Some(
+                self.metadata_bytes_max.saturating_sub(self.partitions.metadata_bytes()),
+            ),
         };
         Ok(Response::body(meta::encode(&status)))
     }

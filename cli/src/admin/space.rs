@@ -1,0 +1,86 @@
+//! The warnings of `bbadm cluster status` about exhausted space. They do not affect the cluster's
+//! state, because a full buffer has lost neither data nor redundancy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bb_client::{candidates, layout_over};
+use bb_proto::meta::NodeStatus;
+
+use super::health::Health;
+
+const REMEDY: &str = "run `bbctl sync` and then `bbctl purge`, or remove files";
+
+/// One kind of space that has run out.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SpaceWarning {
+    /// A JSON value. Scripts match on it.
+    pub kind: &'static str,
+    /// The nodes concerned.
+    pub nodes: Vec<u32>,
+    /// The text, which may change between versions.
+    pub message: String,
+}
+
+/// The warnings for a cluster. Servers that do not report their free space cause none.
+pub fn warnings(health: &Health<'_>) -> Vec<SpaceWarning> {
+    let metadata = on_nodes(health, |s| is_exhausted(s.metadata_free_bytes, s.metadata_bytes_max))
+        .map(|(nodes, named)| SpaceWarning {
+            kind: "metadata_full",
+            nodes,
+            message: format!("metadata space is full on {named}, so writers wait; {REMEDY}"),
+        });
+    let log =
+        on_nodes(health, |s| is_exhausted(s.log_free_bytes, s.log_bytes)).map(|(nodes, named)| {
+            SpaceWarning {
+                kind: "log_full",
+                nodes,
+                message: format!(
+                    "the commit log is full on {named}, so writers wait for a checkpoint; if this \
+                 lasts, check the log device"
+                ),
+            }
+        });
+    [devices(health), metadata, log].into_iter().flatten().collect()
+}
+
+/// A server rejects a request that does not fit, so the free space never quite reaches zero.
+fn is_exhausted(free_bytes: Option<u64>, total_bytes: u64) -> bool {
+    free_bytes.is_some_and(|free_bytes| free_bytes <= total_bytes / 100)
+}
+
+/// The nodes that meet a condition, as numbers and as text. `None` if there are none.
+fn on_nodes(
+    health: &Health<'_>,
+    condition: impl Fn(&NodeStatus) -> bool,
+) -> Option<(Vec<u32>, String)> {
+    let replies = health.nodes.iter().filter_map(|node| node.status);
+    let nodes: BTreeSet<u32> = replies.filter(|s| condition(s)).map(|s| s.node).collect();
+    let numbers: Vec<String> = nodes.iter().map(u32::to_string).collect();
+    let noun = if nodes.len() == 1 { "node" } else { "nodes" };
+    (!nodes.is_empty()).then(|| (Vec::from_iter(nodes), format!("{noun} {}", numbers.join(", "))))
+}
+
+fn devices(health: &Health<'_>) -> Option<SpaceWarning> {
+    let replies = health.nodes.iter().filter_map(|node| node.status);
+    let free_bytes: BTreeMap<u32, Option<u64>> =
+        replies.flat_map(|status| &status.devices).map(|d| (d.device, d.free_bytes)).collect();
+    let all = candidates(health.map, None, |_| 0);
+    let (full, rest): (Vec<_>, Vec<_>) =
+        all.iter().copied().partition(|c| free_bytes.get(&c.device.0) == Some(&Some(0)));
+    if full.is_empty() {
+        return None;
+    }
+    // A client reduces N to fit the devices with space, but does not put more blocks on one node.
+    let small = |count: u32| u8::try_from(count).unwrap_or(u8::MAX);
+    let (data, parity) = (small(health.map.data), small(health.map.parity));
+    let domain = |devices| layout_over(data, parity, devices).map(|layout| layout.apart);
+    let is_writable = domain(&rest).is_some() && domain(&rest) == domain(&all);
+    let counts = format!("{} of {} data devices have no free space", full.len(), all.len());
+    let (kind, message) = if is_writable {
+        ("devices_full", format!("{counts}, so writers use only the others; {REMEDY}"))
+    } else {
+        ("buffer_full", format!("the buffer is full, so writers wait: {counts}; {REMEDY}"))
+    };
+    let nodes: BTreeSet<u32> = full.iter().map(|candidate| candidate.node).collect();
+    Some(SpaceWarning { kind, nodes: Vec::from_iter(nodes), message })
+}
