@@ -17,9 +17,6 @@ use crate::connection::Connection;
 use crate::output::{client_error, connect_hint};
 use crate::stalls::StallTimer;
 
-/// If connecting takes longer than this, the user is told why the command is waiting.
-const SLOW_CONNECT: Duration = Duration::from_secs(3);
-
 /// The state that all `bbctl` commands share.
 pub struct Session {
     /// The program name, which prefixes error messages.
@@ -74,23 +71,22 @@ impl Session {
             let servers = &connection.servers;
             let connect =
                 Client::connect_tcp(&executor, &ring, servers, options, connection.pool_bytes);
-            let client =
-                match connect_with_notice(program, connection, &executor.rt(), connect).await {
-                    Ok(client) => client,
-                    Err(bb_client::Error::Errno { errno: libc::ENODEV, detail }) => {
-                        eprintln!("{program}: {detail}");
-                        return 1;
-                    }
-                    Err(error) => {
-                        let servers = servers.join(", ");
-                        eprintln!(
-                            "{program}: cannot connect to {servers}: {}{}",
-                            client_error(&error),
-                            connect_hint(&error)
-                        );
-                        return 1;
-                    }
-                };
+            let client = match connect.await {
+                Ok(client) => client,
+                Err(bb_client::Error::Errno { errno: libc::ENODEV, detail }) => {
+                    eprintln!("{program}: {detail}");
+                    return 1;
+                }
+                Err(error) => {
+                    let servers = servers.join(", ");
+                    eprintln!(
+                        "{program}: cannot connect to {servers}: {}{}",
+                        client_error(&error),
+                        connect_hint(&error)
+                    );
+                    return 1;
+                }
+            };
             let rt = executor.rt();
             let session = Self {
                 program,
@@ -193,21 +189,3 @@ impl Session {
     }
 }
 
-/// Awaits `connect`, and prints a notice if that is slow.
-async fn connect_with_notice<T>(
-    program: &str,
-    connection: &Connection,
-    rt: &Rt,
-    connect: impl Future<Output = T>,
-) -> T {
-    let mut connect = pin!(connect);
-    if let Either::Left((client, _)) = select(&mut connect, pin!(rt.sleep(SLOW_CONNECT))).await {
-        return client;
-    }
-    let (servers, seconds) =
-        (connection.servers.join(", "), connection.connect_timeout().as_secs());
-    eprintln!(
-        "{program}: no reply from {servers} yet; retrying for up to {seconds} s (see --timeout)"
-    );
-    connect.await
-}

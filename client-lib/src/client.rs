@@ -272,6 +272,8 @@ impl Inner {
         loop {
             match self.reopen(inode).await {
                 Err(error) if error.is(Code::BfsUnavailable) && self.rt().now() < deadline => {
+                    let cause = crate::waiting::Cause::Failed(&error);
+                    self.rpc.waiting(self.rpc.wait_until(deadline), cause);
                     self.rpc.back_off(attempt).await;
                     attempt += 1;
                 }

@@ -8,6 +8,7 @@ mod join;
 mod json;
 mod problem;
 mod smart;
+mod space;
 mod status;
 mod table;
 
@@ -27,6 +28,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs a `bbadm` command.
 pub fn bbadm(arguments: &Bbadm) -> ExitCode {
+    crate::warnings::print_as("bbadm");
     let connection = &arguments.connection;
     match &arguments.command {
         AdminCommand::Man => documents::man::<Bbadm>(),
