@@ -11,6 +11,9 @@ pub fn errno_text(errno: i32) -> String {
 /// A short message for a client error: the strerror(3) text if the error is an errno. `EIO` does not
 /// name its cause, so the server's explanation follows it.
 pub fn client_error(error: &bb_client::Error) -> String {
+    if let Some(cause) = error.connection_failure() {
+        return cause.to_owned();
+    }
     match error {
         bb_client::Error::Errno { errno: libc::EIO, detail } if !detail.is_empty() => {
             format!("{}: {detail}", errno_text(libc::EIO))

@@ -15,6 +15,7 @@ impl ProgressMeter {
             bar.set_style(style.progress_chars("=> "));
         }
         bar.set_prefix(what);
+        crate::warnings::print_above(&bar);
         Self(bar)
     }
 
