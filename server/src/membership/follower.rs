@@ -63,7 +63,10 @@ impl Membership {
                         self.accept_lease(requested_at, &reply);
                         self.rt.sleep(interval).await;
                     }
-                    Err(failure) => tracing::warn!(%failure, "cannot decode a lease reply"),
+                    Err(failure) => {
+                        tracing::warn!(%failure, "cannot decode a lease reply; will retry");
+                        self.rt.sleep(RETRY_DELAY.min(interval)).await;
+                    }
                 },
                 Err(failure) => {
                     tracing::debug!(%failure, "lease request failed; will retry");
@@ -146,5 +149,68 @@ impl Membership {
             }
             self.rt.sleep(BACKFILL_REPORT_INTERVAL).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::{Cell, RefCell};
+
+    use bb_runtime::Rt;
+    use bb_runtime::sync::Notify;
+    use bb_transport::{Address, CallFuture, CallReply, Caller, LoadReport, Outgoing};
+
+    use super::*;
+    use crate::membership::local::{LocalState, LocalStore};
+    use crate::partition::test_world::simulate;
+
+    /// A leader that answers every request with garbage after a millisecond.
+    struct Garbage {
+        rt: Rt,
+        requests: Cell<u32>,
+    }
+
+    impl Caller for Garbage {
+        fn call(&self, _: &Address, _: Outgoing) -> CallFuture {
+            self.requests.set(self.requests.get() + 1);
+            let rt = self.rt.clone();
+            Box::pin(async move {
+                rt.sleep(Duration::from_millis(1)).await;
+                Ok(CallReply { body: vec![0xff; 3], payload: None, vitals: LoadReport::default() })
+            })
+        }
+    }
+
+    #[test]
+    fn undecodable_lease_reply_is_retried_after_a_pause() {
+        simulate(1, |world| async move {
+            world.map.borrow_mut().lease_ms = 3_000;
+            let (rt, node) = (&world.rt, world.start().await);
+            let (log, map) = (Rc::new(node.log.clone()), node.shared.map());
+            let leader = Rc::new(Garbage { rt: rt.clone(), requests: Cell::new(0) });
+            let membership = Rc::new(Membership {
+                rt: rt.clone(),
+                local: LocalStore::new(rt.clone(), log.clone(), LocalState::new(NodeId(1), &map)),
+                log,
+                caller: leader.clone(),
+                shared: node.shared.clone(),
+                voter: RefCell::default(),
+                history: RefCell::new(crate::membership::MapHistory::new(&map)),
+                partitions: RefCell::default(),
+                joined: Cell::new(true),
+                changed: Notify::new(),
+                exit_reason: RefCell::default(),
+                removed: Cell::default(),
+                leader: Cell::default(),
+                backfilled: RefCell::default(),
+                leading: RefCell::default(),
+                limits: bb_cluster::PlanLimits::default(),
+                stopping: Cell::default(),
+                reporting: RefCell::default(),
+                fetching: Cell::default(),
+            });
+            let _ = rt.timeout(RETRY_DELAY * 10, membership.renew_lease_loop()).await;
+            assert_eq!(leader.requests.get(), 10);
+        });
     }
 }
