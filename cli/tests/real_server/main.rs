@@ -32,3 +32,4 @@ mod stranded;
 mod support;
 mod trace;
 mod truncate_race;
+mod waiting;

@@ -190,6 +190,7 @@ async fn serve(
         reactors = settings.reactors,
         "listening"
     );
+    rt.spawn(crate::log_limit::report_periodically(rt.clone()));
     let membership = node.membership().clone();
     rt.spawn(async move {
         membership.joined().await;

@@ -18,6 +18,8 @@ use sd_notify::NotifyState;
 use serde_json::json;
 
 use crate::output::{print_json, print_warning};
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 /// The Burstbay server. It stores data on this node's devices and moves it to and from the backing
 /// file system.
@@ -140,8 +142,12 @@ fn main() -> ExitCode {
             tracing_subscriber::EnvFilter::try_from_env("BB_LOG")
                 .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info")),
         )
+        .finish()
+        .with(bb_server::log_limit::RateLimit)
         .init();
-    execute(&arguments).unwrap_or_else(|error| {
+    let outcome = execute(&arguments);
+    bb_runtime::log_limit::report_all();
+    outcome.unwrap_or_else(|error| {
         // The report of `log-inspect` includes this error, and must remain the last line.
         if arguments.json && !matches!(error, DaemonError::Replay(_)) {
             output::print_json_error(&(&error).into());
@@ -199,7 +205,9 @@ fn run(
         notify(&[NotifyState::Ready]);
         on_ready("serving");
     };
-    match daemon::run(&config, &give_up, slowdown, ready) {
+    let outcome = daemon::run(&config, &give_up, slowdown, ready);
+    bb_runtime::log_limit::report_all();
+    match outcome {
         Err(error @ DaemonError::MustRestart(_)) if config.node.restart && !no_restart => {
             // Report the restart to the service manager as a reload: the process ID stays the same.
             let why = error.to_string();
