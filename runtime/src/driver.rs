@@ -15,6 +15,11 @@ pub trait Sleeper: Send + Sync {
     /// Sleeps until `deadline` (forever if `None`), an unreaped completion, or an unpark. May
     /// return early.
     fn sleep(&self, deadline: Option<Instant>);
+    /// True if the program has taken a descriptor that the driver cannot replace. No I/O completes
+    /// any more. This may cost a system call.
+    fn is_lost(&self) -> bool {
+        false
+    }
 }
 
 /// The sleeper of drivers that always sleep in `park`.

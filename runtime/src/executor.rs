@@ -454,7 +454,7 @@ impl Inner {
 }
 
 /// Yields once. `again` arranges for the task to be woken.
-async fn yield_once(again: impl Fn(&Waker)) {
+pub(crate) async fn yield_once(again: impl Fn(&Waker)) {
     let mut is_back = false;
     std::future::poll_fn(|cx| {
         if is_back {

@@ -1,5 +1,5 @@
 //! The async runtime: local tasks, timers, polled sources, mailboxes between reactors, and aligned
-//! buffers. It runs in real time on one `io_uring`, or in virtual time from one seed.
+//! buffers. It runs in real time on `io_uring` or epoll, or in virtual time from one seed.
 //!
 //! All decision-making code is written against [`Rt`] and never gets time, randomness or threads
 //! from the operating system, so the same code runs unchanged in the simulator.
@@ -12,8 +12,10 @@ pub mod log_limit;
 pub mod mailbox;
 mod memory_region;
 mod open_files;
+pub mod private_fd;
 pub mod reactor;
 mod scheduling;
+mod shortage;
 mod signals;
 pub mod sync;
 mod thread_pool;
@@ -29,6 +31,7 @@ pub use executor::{
 pub use memory_region::Pages;
 pub use open_files::allow_many_open_files;
 pub use scheduling::wake_without_preempting;
+pub use shortage::{probe_shortage, shortage_errno};
 pub use signals::without_signals;
 pub use thread_pool::{PoolError, ThreadPool, ThreadPoolStats};
 pub use time::{Instant, WallTime};

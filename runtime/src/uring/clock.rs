@@ -4,7 +4,7 @@ use crate::time::{Instant, WallTime};
 
 fn read(clock: libc::clockid_t) -> (i64, i64) {
     let mut at = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `at` is valid for writing; both clocks exist on every kernel that has io_uring.
+    // SAFETY: `at` is valid for writing; both clocks exist on every supported kernel.
     unsafe { libc::clock_gettime(clock, &raw mut at) };
     (at.tv_sec, at.tv_nsec)
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::ring::Ring;
 use super::sleeper::RingSleeper;
-use super::{RingOwner, Uring, UringError, UringOptions, clock};
+use super::{Backend, RingOwner, Uring, UringError, UringOptions, clock};
 use crate::driver::{Driver, NoSleeper, Sleeper, Unpark};
 use crate::time::{Instant, WallTime};
 
@@ -64,7 +64,7 @@ impl UringDriver {
             spin_backoff: Cell::new(SPIN_BACKOFF_MIN),
             sleeper,
         });
-        Ok((driver, Uring { ring }))
+        Ok((driver, Uring { backend: Backend::Ring(ring) }))
     }
 
     /// Submits queued requests and reaps completions. Returns true if there were any.
@@ -187,6 +187,10 @@ impl Driver for UringDriver {
         if self.sleeper.is_none() {
             self.park(deadline);
             return false;
+        }
+        if self.ring.is_lost() {
+            // The caller learns this from the sleeper.
+            return true;
         }
         if self.submit_and_reap() {
             return false;

@@ -3,7 +3,9 @@
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::rc::{Rc, Weak};
 
+use super::epoll::Readiness;
 use super::ring::Ring;
+use crate::private_fd::GuardedFd;
 
 /// A descriptor for use with a ring. It is closed once the last clone is dropped and its last
 /// operation has completed, so an operation can never reach another file that reuses the number.
@@ -15,12 +17,43 @@ pub struct RingFd {
 struct Inner {
     /// Index in the ring's table of registered files.
     registered: Option<(Weak<Ring>, u32)>,
-    fd: OwnedFd,
+    fd: GuardedFd,
+    /// Used only by the epoll driver.
+    readiness: Readiness,
+}
+
+/// A reference that does not keep the descriptor open.
+pub(super) struct WeakFd(Weak<Inner>);
+
+impl WeakFd {
+    pub(super) fn upgrade(&self) -> Option<RingFd> {
+        self.0.upgrade().map(|inner| RingFd { inner })
+    }
 }
 
 impl RingFd {
     pub(super) fn new(fd: OwnedFd, registered: Option<(Weak<Ring>, u32)>) -> Self {
-        Self { inner: Rc::new(Inner { registered, fd }) }
+        Self::guarded(GuardedFd::plain(fd), registered)
+    }
+
+    pub(super) fn guarded(fd: GuardedFd, registered: Option<(Weak<Ring>, u32)>) -> Self {
+        Self { inner: Rc::new(Inner { registered, fd, readiness: Readiness::default() }) }
+    }
+
+    pub(super) fn downgrade(&self) -> WeakFd {
+        WeakFd(Rc::downgrade(&self.inner))
+    }
+
+    pub(super) fn readiness(&self) -> &Readiness {
+        &self.inner.readiness
+    }
+
+    /// The descriptor's number, for immediate use.
+    ///
+    /// # Errors
+    /// The descriptor is private, and the program has closed or replaced it.
+    pub fn checked(&self) -> std::io::Result<RawFd> {
+        self.inner.fd.checked()
     }
 
     pub(super) fn index(&self) -> Option<u32> {
@@ -45,7 +78,7 @@ impl RingFd {
             std::net::Shutdown::Both => libc::SHUT_RDWR,
         };
         // SAFETY: takes no pointers.
-        match unsafe { libc::shutdown(self.as_raw_fd(), how) } {
+        match unsafe { libc::shutdown(self.checked()?, how) } {
             0 => Ok(()),
             _ => Err(std::io::Error::last_os_error()),
         }

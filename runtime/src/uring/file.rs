@@ -1,15 +1,20 @@
-//! Operations on files and block devices.
+//! Operations on files and block devices. Files have no readiness, so with the epoll driver each
+//! operation is a blocking system call.
 
-use std::future::Future;
-use std::io;
+use std::future::{Future, ready};
+use std::io::{self, IoSlice};
 use std::ops::Range;
+use std::rc::Rc;
 
+use futures_util::future::Either;
 use io_uring::squeue::Entry;
 use io_uring::{opcode, types};
+use rustix::io::ReadWriteFlags;
 
-use super::Uring;
 use super::fd::RingFd;
 use super::op::{CancelPolicy, Payload, count};
+use super::ring::Ring;
+use super::{Backend, Uring};
 use crate::buf::{Buf, BufMut};
 
 /// Builds a request for a descriptor by its number or by its index in the ring's table.
@@ -34,6 +39,12 @@ pub(super) fn length(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }
 
+/// Makes a blocking system call on `fd`, for the epoll driver.
+fn blocking<T>(fd: &RingFd, call: impl FnMut() -> rustix::io::Result<T>) -> io::Result<T> {
+    fd.checked()?;
+    Ok(rustix::io::retry_on_intr(call)?)
+}
+
 impl Uring {
     /// Reads from `offset` into `buf[range]`. Returns the number of bytes read and the buffer. The
     /// read is short at the end of the file or after a signal.
@@ -48,8 +59,12 @@ impl Uring {
         range: Range<usize>,
     ) -> impl Future<Output = (io::Result<usize>, BufMut)> + use<> {
         let target = &mut buf[range];
+        let Backend::Ring(ring) = &self.backend else {
+            let result = blocking(fd, || rustix::io::pread(fd, &mut *target, offset));
+            return Either::Right(ready((result, buf)));
+        };
         let (start, len) = (target.as_mut_ptr(), length(target.len()));
-        let entry = match self.ring.fixed_buffer(start, target.len()) {
+        let entry = match ring.fixed_buffer(start, target.len()) {
             Some(buf_index) => {
                 on_fd!(fd, |file| opcode::ReadFixed::new(file, start, len, buf_index)
                     .offset(offset)
@@ -59,14 +74,13 @@ impl Uring {
                 on_fd!(fd, |file| opcode::Read::new(file, start, len).offset(offset).build())
             }
         };
-        let op =
-            self.ring.start(entry, Some(fd.clone()), Payload::BufMut(buf), CancelPolicy::STORAGE);
-        async move {
+        let op = ring.start(entry, Some(fd.clone()), Payload::BufMut(buf), CancelPolicy::STORAGE);
+        Either::Left(async move {
             match op.await {
                 (result, Payload::BufMut(buf)) => (count(result), buf),
                 _ => unreachable!("an operation keeps its payload"),
             }
-        }
+        })
     }
 
     /// Writes `buf` at `offset` and returns the number of bytes written. With `durable`
@@ -78,9 +92,14 @@ impl Uring {
         buf: Buf,
         durable: bool,
     ) -> impl Future<Output = io::Result<usize>> + use<> {
+        let Backend::Ring(ring) = &self.backend else {
+            let flags = if durable { ReadWriteFlags::DSYNC } else { ReadWriteFlags::empty() };
+            let write = || rustix::io::pwritev2(fd, &[IoSlice::new(&buf)], offset, flags);
+            return Either::Right(ready(blocking(fd, write)));
+        };
         let flags = if durable { libc::RWF_DSYNC } else { 0 };
         let (start, len) = (buf.as_ptr(), length(buf.len()));
-        let entry = match self.ring.fixed_buffer(start, buf.len()) {
+        let entry = match ring.fixed_buffer(start, buf.len()) {
             Some(buf_index) => {
                 on_fd!(fd, |file| opcode::WriteFixed::new(file, start, len, buf_index)
                     .offset(offset)
@@ -92,34 +111,46 @@ impl Uring {
                 .rw_flags(flags)
                 .build()),
         };
-        self.counted(entry, fd, Payload::Buf(buf), CancelPolicy::STORAGE)
+        Either::Left(ring.counted(entry, fd, Payload::Buf(buf), CancelPolicy::STORAGE))
     }
 
     /// Flushes earlier writes to stable storage (`fdatasync`).
     pub fn fdatasync(&self, fd: &RingFd) -> impl Future<Output = io::Result<()>> + use<> {
+        let Backend::Ring(ring) = &self.backend else {
+            return Either::Right(ready(blocking(fd, || rustix::fs::fdatasync(fd))));
+        };
         let flags = types::FsyncFlags::DATASYNC;
         let entry = on_fd!(fd, |file| opcode::Fsync::new(file).flags(flags).build());
-        self.plain(entry, fd)
+        Either::Left(ring.plain(entry, fd))
     }
 
     /// Flushes earlier writes and the file's attributes to stable storage (`fsync`).
     pub fn fsync(&self, fd: &RingFd) -> impl Future<Output = io::Result<()>> + use<> {
+        let Backend::Ring(ring) = &self.backend else {
+            return Either::Right(ready(blocking(fd, || rustix::fs::fsync(fd))));
+        };
         let entry = on_fd!(fd, |file| opcode::Fsync::new(file).build());
-        self.plain(entry, fd)
+        Either::Left(ring.plain(entry, fd))
     }
+}
 
+impl Ring {
     pub(super) fn counted(
-        &self,
+        self: &Rc<Self>,
         entry: Entry,
         fd: &RingFd,
         payload: Payload,
         policy: CancelPolicy,
     ) -> impl Future<Output = io::Result<usize>> + use<> {
-        let op = self.ring.start(entry, Some(fd.clone()), payload, policy);
+        let op = self.start(entry, Some(fd.clone()), payload, policy);
         async move { count(op.await.0) }
     }
 
-    fn plain(&self, entry: Entry, fd: &RingFd) -> impl Future<Output = io::Result<()>> + use<> {
+    fn plain(
+        self: &Rc<Self>,
+        entry: Entry,
+        fd: &RingFd,
+    ) -> impl Future<Output = io::Result<()>> + use<> {
         let op = self.counted(entry, fd, Payload::None, CancelPolicy::STORAGE);
         async move { op.await.map(|_| ()) }
     }

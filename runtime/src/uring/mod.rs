@@ -1,4 +1,5 @@
-//! The production driver: one `io_uring` per executor.
+//! The production drivers: one `io_uring` per executor or, for a client, one epoll instance behind
+//! the same handle. `epoll/mod.rs` describes that driver, and the rest of this page the ring.
 //!
 //! Tasks queue operations through a [`Uring`] handle. The driver submits everything queued in one
 //! executor iteration with one system call, and reaps completions from shared memory. An
@@ -19,27 +20,33 @@
 //! callers do not notice. Only `connect` cannot be resubmitted; it polls the socket instead.
 //!
 //! If the submitting thread is in an uninterruptible system call, its requests complete only when
-//! that call returns. That is the cost of not having a dedicated thread.
+//! that call returns. That is the cost of not having a dedicated thread. A completion also interrupts
+//! the submitting thread as a signal would, so its own `epoll_wait` fails with EINTR (decision 31).
 
+mod choice;
 pub(crate) mod clock;
 mod driver;
+mod epoll;
 mod fd;
 mod file;
+mod guard;
 mod net;
 mod op;
 mod register;
 mod ring;
 mod sleeper;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod wakeup;
 
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use crate::driver::Driver;
 use crate::executor::{Executor, Order};
 
+pub use choice::{IoDriver, UnknownDriver};
 pub use driver::UringDriver;
 pub use fd::RingFd;
 pub use net::{Receive, SendBuffer};
@@ -50,14 +57,16 @@ pub enum RingOwner {
     /// The thread that creates it, and no other.
     Thread,
     /// Any thread of the process, one at a time, plus one sleeping thread. Child processes may not:
-    /// the ring is not mapped after a `fork`, so the child must leak the executor and everything
-    /// that holds the ring.
+    /// they share the ring with their parent, so a child must leak the executor and everything that
+    /// holds the ring. The ring's descriptors are [private](crate::private_fd).
     Process,
 }
 
 /// Options for creating a ring.
 #[derive(Clone, Debug)]
 pub struct UringOptions {
+    /// The driver that [`executor`] creates. The other options concern only `io_uring`.
+    pub driver: IoDriver,
     /// Which threads may drive the ring.
     pub owner: RingOwner,
     /// Size of the submission queue. It does not limit the operations in flight, but an iteration
@@ -74,6 +83,7 @@ impl UringOptions {
     /// Options for a server reactor.
     pub fn for_reactor() -> Self {
         Self {
+            driver: IoDriver::IoUring,
             owner: RingOwner::Thread,
             submission_entries: 512,
             // A loopback round trip takes 8-15 us between spinning threads, and over 50 us if it
@@ -87,6 +97,7 @@ impl UringOptions {
     /// gains nothing on an idle core, and is slower on a contended one.
     pub fn for_library() -> Self {
         Self {
+            driver: IoDriver::Auto,
             owner: RingOwner::Process,
             submission_entries: 128,
             spin: Duration::ZERO,
@@ -113,9 +124,22 @@ pub enum UringError {
     /// Any other error.
     #[error("cannot set up io_uring: {0}")]
     Io(#[from] io::Error),
+    /// The epoll driver could not be created.
+    #[error("cannot set up epoll: {0}")]
+    Epoll(io::Error),
 }
 
 impl UringError {
+    /// The errno for a caller: `ENOSYS` if there is no usable `io_uring`, and otherwise the cause.
+    pub fn errno(&self) -> i32 {
+        match self {
+            Self::Unavailable(_) | Self::TooOld(_) => libc::ENOSYS,
+            Self::Memory(error) | Self::Io(error) | Self::Epoll(error) => {
+                error.raw_os_error().unwrap_or(libc::EIO)
+            }
+        }
+    }
+
     fn from_setup(error: io::Error) -> Self {
         match error.raw_os_error() {
             Some(libc::ENOSYS | libc::EPERM | libc::EACCES) => Self::Unavailable(error),
@@ -129,7 +153,8 @@ impl UringError {
 /// Queues operations on a ring. Cheap to clone; belongs to the ring's executor.
 ///
 /// An operation is queued when its method is called, not when its future is first polled, and is
-/// submitted in the executor's next iteration.
+/// submitted in the executor's next iteration. With the epoll driver, a socket operation starts at
+/// its first poll, and a file operation blocks until it is complete.
 ///
 /// Dropping the future of a read, write, flush or allocation only discards the result. Dropping one
 /// that may wait forever (accept, receive, send, connect, poll) cancels it. A dropped receive loses
@@ -137,15 +162,44 @@ impl UringError {
 /// must then be closed.
 #[derive(Clone)]
 pub struct Uring {
-    ring: Rc<ring::Ring>,
+    backend: Backend,
 }
 
-/// Creates an executor on a new ring, with its RNG seeded by the kernel.
+#[derive(Clone)]
+enum Backend {
+    Ring(Rc<ring::Ring>),
+    Epoll(Rc<epoll::Poller>),
+}
+
+impl Uring {
+    /// The driver in use, which is never [`IoDriver::Auto`].
+    pub const fn driver(&self) -> IoDriver {
+        match self.backend {
+            Backend::Ring(_) => IoDriver::IoUring,
+            Backend::Epoll(_) => IoDriver::Epoll,
+        }
+    }
+}
+
+fn create_driver(options: &UringOptions) -> Result<(Rc<dyn Driver>, Uring), UringError> {
+    if options.driver != IoDriver::Epoll {
+        match UringDriver::new(options) {
+            Ok((driver, uring)) => return Ok((driver, uring)),
+            Err(error) if options.driver == IoDriver::IoUring => return Err(error),
+            Err(error) => tracing::debug!(%error, "using epoll instead of io_uring"),
+        }
+    }
+    let poller = epoll::Poller::new().map_err(UringError::Epoll)?;
+    Ok((poller.clone(), Uring { backend: Backend::Epoll(poller) }))
+}
+
+/// Creates an executor on a new driver, with its RNG seeded by the kernel.
 ///
 /// # Errors
-/// The kernel has no usable `io_uring`.
+/// The options require `io_uring` and the kernel has no usable one, or descriptors or memory are
+/// short.
 pub fn executor(options: &UringOptions) -> Result<(Executor, Uring), UringError> {
-    let (driver, uring) = UringDriver::new(options)?;
+    let (driver, uring) = create_driver(options)?;
     let mut seed = [0_u8; 8];
     // SAFETY: the buffer has eight writable bytes. Requests below 256 bytes are never short.
     if unsafe { libc::getrandom(seed.as_mut_ptr().cast(), 8, 0) } != 8 {

@@ -4,14 +4,15 @@ use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 
+use futures_util::future::Either;
 use io_uring::opcode;
 
 use super::fd::RingFd;
 use super::file::{length, on_fd};
 use super::op::{CancelPolicy, Payload, count};
-use super::{RingOwner, Uring};
+use super::{Backend, RingOwner, Uring};
 use crate::buf::{Buf, BufMut};
 
 /// The kernel accepts at most this many iovecs per call.
@@ -65,6 +66,10 @@ pub(super) struct Message {
 impl Uring {
     /// Waits for a connection on a listening socket. The new descriptor is close-on-exec.
     pub fn accept(&self, fd: &RingFd) -> impl Future<Output = io::Result<RingFd>> + use<> {
+        let ring = match &self.backend {
+            Backend::Ring(ring) => ring,
+            Backend::Epoll(poller) => return Either::Right(poller.clone().accept(fd.clone())),
+        };
         let entry = on_fd!(fd, |socket| opcode::Accept::new(
             socket,
             std::ptr::null_mut(),
@@ -72,22 +77,26 @@ impl Uring {
         )
         .flags(libc::SOCK_CLOEXEC)
         .build());
-        let op = self.ring.start(entry, Some(fd.clone()), Payload::None, CancelPolicy::ACCEPT);
-        async move {
+        let op = ring.start(entry, Some(fd.clone()), Payload::None, CancelPolicy::ACCEPT);
+        Either::Left(async move {
             let (result, _) = op.await;
             count(result)?;
             // SAFETY: the kernel just created this descriptor, and it has no other owner.
             let fd = unsafe { OwnedFd::from_raw_fd(result) };
             Ok(RingFd::new(fd, None))
-        }
+        })
     }
 
     /// Connects a socket.
     pub async fn connect(&self, fd: &RingFd, to: SocketAddr) -> io::Result<()> {
+        let ring = match &self.backend {
+            Backend::Ring(ring) => ring,
+            Backend::Epoll(poller) => return poller.connect(fd, to).await,
+        };
         let address = Box::new(KernelAddress::from(to));
         let (start, len) = ((&raw const address.storage).cast(), address.len);
         let entry = on_fd!(fd, |socket| opcode::Connect::new(socket, start, len).build());
-        match self.counted(entry, fd, Payload::Address(address), CancelPolicy::CONNECT).await {
+        match ring.counted(entry, fd, Payload::Address(address), CancelPolicy::CONNECT).await {
             // The submitting thread exited, but the connection attempt continues. A non-blocking
             // socket also returns EINPROGRESS.
             Err(error)
@@ -114,19 +123,24 @@ impl Uring {
         mut buf: BufMut,
         range: Range<usize>,
     ) -> impl Future<Output = (io::Result<usize>, BufMut)> + use<> {
+        let ring = match &self.backend {
+            Backend::Ring(ring) => ring,
+            Backend::Epoll(poller) => {
+                return Either::Right(poller.clone().recv(fd.clone(), buf, range, true));
+            }
+        };
         let target = &mut buf[range];
         let (start, len) = (target.as_mut_ptr(), length(target.len()));
         let entry = on_fd!(fd, |socket| opcode::Recv::new(socket, start, len)
             .flags(libc::MSG_WAITALL)
             .build());
-        let op =
-            self.ring.start(entry, Some(fd.clone()), Payload::BufMut(buf), CancelPolicy::WAITING);
-        async move {
+        let op = ring.start(entry, Some(fd.clone()), Payload::BufMut(buf), CancelPolicy::WAITING);
+        Either::Left(async move {
             match op.await {
                 (result, Payload::BufMut(buf)) => (count(result), buf),
                 _ => unreachable!("an operation keeps its payload"),
             }
-        }
+        })
     }
 
     /// Receives the available bytes, at least one, into `bytes[range]`. A result of 0 means end of
@@ -141,18 +155,23 @@ impl Uring {
         range: Range<usize>,
         when: Receive,
     ) -> impl Future<Output = (io::Result<usize>, Vec<u8>)> + use<> {
+        let ring = match &self.backend {
+            Backend::Ring(ring) => ring,
+            Backend::Epoll(poller) => {
+                return Either::Right(poller.clone().recv(fd.clone(), bytes, range, false));
+            }
+        };
         let target = &mut bytes[range];
         let (start, len) = (target.as_mut_ptr(), length(target.len()));
         let entry =
             on_fd!(fd, |socket| opcode::Recv::new(socket, start, len).ioprio(when as u16).build());
-        let op =
-            self.ring.start(entry, Some(fd.clone()), Payload::Bytes(bytes), CancelPolicy::WAITING);
-        async move {
+        let op = ring.start(entry, Some(fd.clone()), Payload::Bytes(bytes), CancelPolicy::WAITING);
+        Either::Left(async move {
             match op.await {
                 (result, Payload::Bytes(bytes)) => (count(result), bytes),
                 _ => unreachable!("an operation keeps its payload"),
             }
-        }
+        })
     }
 
     /// Sends all parts in order, with as few system calls as the socket permits.
@@ -161,10 +180,14 @@ impl Uring {
     /// its completion would needlessly wake the sleeping thread.
     pub async fn send(&self, fd: &RingFd, parts: Vec<SendBuffer>) -> io::Result<()> {
         let total: usize = parts.iter().map(|part| part.bytes().len()).sum();
+        let ring = match &self.backend {
+            Backend::Ring(ring) => ring,
+            Backend::Epoll(poller) => return poller.send(fd, &parts, total).await,
+        };
         let mut parts = parts;
         let mut sent = 0;
-        if self.ring.owner == RingOwner::Process && total > 0 {
-            sent = send_now(fd, &parts)?;
+        if ring.owner == RingOwner::Process && total > 0 {
+            sent = send_now(fd.checked()?, &parts, 0)?;
         }
         while sent < total {
             let message = Message::new(parts, sent);
@@ -173,7 +196,7 @@ impl Uring {
                     .flags(libc::MSG_NOSIGNAL.unsigned_abs())
                     .build());
             let payload = Payload::Message(message);
-            let op = self.ring.start(entry, Some(fd.clone()), payload, CancelPolicy::WAITING);
+            let op = ring.start(entry, Some(fd.clone()), payload, CancelPolicy::WAITING);
             let (result, payload) = op.await;
             let Payload::Message(message) = payload else {
                 unreachable!("an operation keeps its payload")
@@ -196,10 +219,17 @@ impl Uring {
         fd: &RingFd,
         events: i16,
     ) -> impl Future<Output = io::Result<i16>> + use<> {
+        let ring = match &self.backend {
+            Backend::Ring(ring) => ring,
+            Backend::Epoll(poller) => {
+                let (poller, fd) = (poller.clone(), fd.clone());
+                return Either::Right(async move { poller.wait_for_events(&fd, events).await });
+            }
+        };
         let mask = u32::from(events.cast_unsigned());
         let entry = on_fd!(fd, |file| opcode::PollAdd::new(file, mask).build());
-        let op = self.counted(entry, fd, Payload::None, CancelPolicy::WAITING);
-        async move { op.await.map(|mask| i16::try_from(mask).unwrap_or(i16::MAX)) }
+        let op = ring.counted(entry, fd, Payload::None, CancelPolicy::WAITING);
+        Either::Left(async move { op.await.map(|mask| i16::try_from(mask).unwrap_or(i16::MAX)) })
     }
 }
 
@@ -233,18 +263,18 @@ fn header_of(iovecs: &mut [libc::iovec]) -> libc::msghdr {
     header
 }
 
-/// Sends as much as the socket accepts without blocking. Returns the number of bytes, which may be
-/// 0.
-fn send_now(fd: &RingFd, parts: &[SendBuffer]) -> io::Result<usize> {
+/// Sends as much as the socket accepts without blocking, skipping the first `skip` bytes. Returns
+/// the number of bytes, which may be 0.
+pub(super) fn send_now(fd: RawFd, parts: &[SendBuffer], skip: usize) -> io::Result<usize> {
     if parts.len() > INLINE_IOVECS {
-        let mut iovecs: Vec<libc::iovec> = iovecs_of(parts, 0).take(IOVECS_MAX).collect();
+        let mut iovecs: Vec<libc::iovec> = iovecs_of(parts, skip).take(IOVECS_MAX).collect();
         // SAFETY: `parts` outlives the call.
         return unsafe { send_iovecs(fd, &mut iovecs) };
     }
     let empty = libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 };
     let mut iovecs = [empty; INLINE_IOVECS];
     let mut count = 0;
-    for (slot, iovec) in iovecs.iter_mut().zip(iovecs_of(parts, 0)) {
+    for (slot, iovec) in iovecs.iter_mut().zip(iovecs_of(parts, skip)) {
         *slot = iovec;
         count += 1;
     }
@@ -256,11 +286,11 @@ fn send_now(fd: &RingFd, parts: &[SendBuffer]) -> io::Result<usize> {
 ///
 /// # Safety
 /// The memory that the iovecs point to is readable until this returns.
-unsafe fn send_iovecs(fd: &RingFd, iovecs: &mut [libc::iovec]) -> io::Result<usize> {
+unsafe fn send_iovecs(fd: RawFd, iovecs: &mut [libc::iovec]) -> io::Result<usize> {
     let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
     let header = header_of(iovecs);
     // SAFETY: the header points to the iovecs, whose memory the caller keeps alive.
-    let sent = unsafe { libc::sendmsg(fd.as_raw_fd(), &raw const header, flags) };
+    let sent = unsafe { libc::sendmsg(fd, &raw const header, flags) };
     let Ok(sent) = usize::try_from(sent) else {
         let error = io::Error::last_os_error();
         return match error.kind() {
@@ -308,13 +338,13 @@ fn family(family: i32) -> libc::sa_family_t {
     libc::sa_family_t::try_from(family).unwrap_or(0)
 }
 
-fn socket_error(fd: &RingFd) -> io::Result<()> {
+pub(super) fn socket_error(fd: &RingFd) -> io::Result<()> {
     let mut error: libc::c_int = 0;
     let mut len = length(size_of::<libc::c_int>());
     // SAFETY: `error` and `len` are valid for writing and match each other.
     let result = unsafe {
         libc::getsockopt(
-            fd.as_raw_fd(),
+            fd.checked()?,
             libc::SOL_SOCKET,
             libc::SO_ERROR,
             (&raw mut error).cast(),

@@ -1,12 +1,14 @@
 //! Registration of buffers and files with the ring.
 
+use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::rc::Rc;
 
-use super::Uring;
 use super::fd::RingFd;
 use super::ring::Ring;
+use super::{Backend, RingOwner, Uring};
 use crate::buf::BufPool;
+use crate::private_fd::GuardedFd;
 
 /// The kernel's size limit for one registered buffer.
 const FIXED_BUFFER_BYTES_MAX: usize = 1 << 30;
@@ -66,7 +68,8 @@ impl Ring {
     }
 
     fn register_file(self: &Rc<Self>, fd: OwnedFd) -> RingFd {
-        let Some(index) = self.registered.borrow_mut().free_files.pop() else {
+        let index = self.may_enter().then(|| self.registered.borrow_mut().free_files.pop());
+        let Some(Some(index)) = index else {
             return RingFd::new(fd, None);
         };
         let result = self.uring().submitter().register_files_update(index, &[fd.as_raw_fd()]);
@@ -82,6 +85,9 @@ impl Ring {
     }
 
     pub(super) fn unregister_file(&self, index: u32) {
+        if !self.may_enter() {
+            return;
+        }
         let result = self.uring().submitter().register_files_update(index, &[-1]);
         match result {
             Ok(_) => self.registered.borrow_mut().free_files.push(index),
@@ -142,21 +148,57 @@ impl Uring {
         RingFd::new(fd, None)
     }
 
+    /// True if the process belongs to another program, which may take any descriptor.
+    pub fn shares_descriptors(&self) -> bool {
+        match &self.backend {
+            Backend::Ring(ring) => ring.owner == RingOwner::Process,
+            Backend::Epoll(_) => true,
+        }
+    }
+
+    /// Like [`Self::adopt`]. If [`Self::shares_descriptors`], the descriptor also becomes
+    /// [private](crate::private_fd), which changes its number.
+    ///
+    /// # Errors
+    /// A shortage of descriptors or memory.
+    pub fn adopt_private(&self, fd: OwnedFd) -> io::Result<RingFd> {
+        if self.shares_descriptors() {
+            Ok(RingFd::guarded(GuardedFd::private(fd)?, None))
+        } else {
+            Ok(self.adopt(fd))
+        }
+    }
+
+    /// Looks for private descriptors that the program has closed or replaced. That produces no
+    /// event and may disable wake-ups, so a library must call this from a periodic timer.
+    pub fn check_descriptors(&self) {
+        match &self.backend {
+            Backend::Ring(ring) => ring.check_descriptors(),
+            Backend::Epoll(poller) => poller.check_descriptors(),
+        }
+    }
+
     /// Takes ownership of a descriptor and registers it if the table has a free slot. Used for the
     /// few descriptors with most of the traffic (devices).
     pub fn register_fd(&self, fd: OwnedFd) -> RingFd {
-        self.ring.register_file(fd)
+        match &self.backend {
+            Backend::Ring(ring) => ring.register_file(fd),
+            Backend::Epoll(_) => self.adopt(fd),
+        }
     }
 
     /// Registers a pool's memory, so that I/O on its buffers need not pin pages each time. This
     /// faults in and pins the whole pool. Returns false, and warns once, if the kernel refuses. I/O
-    /// still works then.
+    /// still works then. The epoll driver registers nothing.
     pub fn register_pool(&self, pool: &BufPool) -> bool {
-        self.ring.register_pool(pool)
+        matches!(&self.backend, Backend::Ring(ring) if ring.may_enter() && ring.register_pool(pool))
     }
 
     /// Number of operations in flight.
     pub fn operations_running(&self) -> usize {
-        self.ring.tasks_running()
+        match &self.backend {
+            Backend::Ring(ring) => ring.tasks_running(),
+            Backend::Epoll(poller) => poller.operations_waiting(),
+        }
     }
 }

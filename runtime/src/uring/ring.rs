@@ -3,21 +3,25 @@
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::VecDeque;
 use std::io;
+use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use io_uring::squeue::Entry;
 use io_uring::types::{CancelBuilder, Fd, SubmitArgs, Timespec};
-use io_uring::{IoUring, opcode};
+use io_uring::{IoUring, Probe, opcode};
 
 use super::fd::RingFd;
+use super::guard::RingGuard;
 use super::op::{CancelPolicy, Op, OpSlot, Payload, Rearm, Running};
 use super::register::Registered;
 use super::sleeper::RingSleeper;
 use super::wakeup::Wakeup;
 use super::{RingOwner, UringError, UringOptions};
+use crate::private_fd;
 
 /// User data of requests that have no slot (cancellations).
 const NO_SLOT: u64 = u64::MAX;
@@ -30,7 +34,10 @@ const DRAIN_MS_MAX: u32 = 2000;
 
 pub(super) struct Ring {
     pub(super) owner: RingOwner,
-    uring: RefCell<IoUring>,
+    /// Leaked if the ring is lost, because dropping it closes its descriptor.
+    uring: RefCell<ManuallyDrop<IoUring>>,
+    /// Present for a process-owned ring.
+    guard: Option<RingGuard>,
     slots: RefCell<Vec<OpSlot>>,
     free: RefCell<Vec<usize>>,
     running: Cell<usize>,
@@ -46,9 +53,18 @@ pub(super) struct Ring {
 impl Ring {
     pub(super) fn new(options: &UringOptions) -> Result<Rc<Self>, UringError> {
         let uring = build(options)?;
+        let (uring, guard, wakeup) = match options.owner {
+            RingOwner::Thread => (uring, None, Wakeup::plain()?),
+            RingOwner::Process => {
+                probe(&uring)?;
+                let (uring, guard) = RingGuard::relocate(uring)?;
+                (uring, Some(guard), Wakeup::private()?)
+            }
+        };
         let ring = Rc::new(Self {
             owner: options.owner,
-            uring: RefCell::new(uring),
+            uring: RefCell::new(ManuallyDrop::new(uring)),
+            guard,
             slots: RefCell::new(Vec::new()),
             free: RefCell::new(Vec::new()),
             running: Cell::new(0),
@@ -56,7 +72,7 @@ impl Ring {
             completions: RefCell::new(Vec::new()),
             wakeup_armed: Cell::new(false),
             error_logged: Cell::new(false),
-            wakeup: Arc::new(Wakeup::new()?),
+            wakeup: Arc::new(wakeup),
             registered: RefCell::new(Registered::default()),
         });
         ring.make_file_table(options.registered_files);
@@ -64,7 +80,51 @@ impl Ring {
     }
 
     pub(super) fn uring(&self) -> RefMut<'_, IoUring> {
-        self.uring.borrow_mut()
+        RefMut::map(self.uring.borrow_mut(), |uring| &mut **uring)
+    }
+
+    /// False if the ring is lost. Checks its descriptor and those of the queued requests.
+    pub(super) fn may_enter(&self) -> bool {
+        self.guard.as_ref().is_none_or(|guard| guard.check(|slot| self.is_intact(slot)))
+    }
+
+    /// Whether the descriptor of the request in `slot` is intact.
+    fn is_intact(&self, slot: u64) -> bool {
+        match usize::try_from(slot).ok().and_then(|index| self.slots().get(index).map(descriptor)) {
+            Some(Descriptor::Wakeup) => self.wakeup.is_intact(),
+            Some(Descriptor::Task(fd)) => fd.checked().is_ok(),
+            Some(Descriptor::None) | None => true,
+        }
+    }
+
+    /// Declares the ring lost if the program has taken its descriptor or its eventfd.
+    pub(super) fn check_descriptors(&self) {
+        if let Some(guard) = &self.guard
+            && self.may_enter()
+            && !self.wakeup.is_intact()
+        {
+            guard.set_lost();
+        }
+    }
+
+    /// Whether the ring is known to be lost. This makes no system call.
+    pub(super) fn is_lost(&self) -> bool {
+        self.guard.as_ref().is_some_and(|guard| guard.is_lost.load(Ordering::Relaxed))
+    }
+
+    /// Enters the kernel with `enter`, unless the ring is lost.
+    fn enter(&self, enter: impl FnOnce(&IoUring) -> io::Result<usize>) {
+        let result = if self.may_enter() { enter(&self.uring()) } else { Err(private_fd::lost()) };
+        if let Some(guard) = &self.guard
+            && self.is_all_submitted()
+        {
+            guard.unsubmitted.borrow_mut().clear();
+        }
+        self.check(result);
+    }
+
+    fn is_all_submitted(&self) -> bool {
+        self.backlog.borrow().is_empty() && self.uring().submission().is_empty()
     }
 
     pub(super) fn slots(&self) -> RefMut<'_, Vec<OpSlot>> {
@@ -123,16 +183,18 @@ impl Ring {
     }
 
     fn push(&self, entry: Entry) {
-        if self.backlog.borrow().is_empty() {
-            if self.try_push(&entry) {
-                return;
-            }
-            self.submit();
-            if self.try_push(&entry) {
-                return;
-            }
+        let slot = entry.get_user_data();
+        let is_queued = self.backlog.borrow().is_empty()
+            && (self.try_push(&entry) || {
+                self.submit();
+                self.try_push(&entry)
+            });
+        if !is_queued {
+            self.backlog.borrow_mut().push_back(entry);
         }
-        self.backlog.borrow_mut().push_back(entry);
+        if let Some(guard) = &self.guard {
+            guard.unsubmitted.borrow_mut().push(slot);
+        }
     }
 
     fn try_push(&self, entry: &Entry) -> bool {
@@ -173,14 +235,15 @@ impl Ring {
         if !self.uring().submission().is_empty() {
             self.submit();
         }
-        self.backlog.borrow().is_empty() && self.uring().submission().is_empty()
+        self.is_all_submitted()
     }
 
     /// Creates a sleeper for a thread that waits on this ring without holding it.
     pub(super) fn sleeper(&self) -> io::Result<RingSleeper> {
         let uring = self.uring();
+        let is_lost = self.guard.as_ref().map(|guard| guard.is_lost.clone()).unwrap_or_default();
         // SAFETY: the descriptor is the ring's, which is not closed while it is borrowed here.
-        RingSleeper::new(unsafe { BorrowedFd::borrow_raw(uring.as_raw_fd()) })
+        RingSleeper::new(unsafe { BorrowedFd::borrow_raw(uring.as_raw_fd()) }, is_lost)
     }
 
     /// Whether [`Ring::submit_and_reap`] would find a completion, judging only by shared memory.
@@ -191,23 +254,18 @@ impl Ring {
     }
 
     fn submit(&self) {
-        let result = self.uring().submit();
-        self.check(result);
+        self.enter(IoUring::submit);
     }
 
     /// Submits, and sleeps until a completion or the timeout.
     pub(super) fn wait(&self, timeout: Option<Duration>) {
-        let result = {
-            let uring = self.uring();
-            match timeout {
-                None => uring.submit_and_wait(1),
-                Some(timeout) => {
-                    let timespec = Timespec::from(timeout);
-                    uring.submitter().submit_with_args(1, &SubmitArgs::new().timespec(&timespec))
-                }
+        self.enter(|uring| match timeout {
+            None => uring.submit_and_wait(1),
+            Some(timeout) => {
+                let timespec = Timespec::from(timeout);
+                uring.submitter().submit_with_args(1, &SubmitArgs::new().timespec(&timespec))
             }
-        };
-        self.check(result);
+        });
     }
 
     fn check(&self, result: io::Result<usize>) {
@@ -327,6 +385,21 @@ impl Ring {
     }
 }
 
+/// The descriptor that a request names.
+enum Descriptor {
+    None,
+    Wakeup,
+    Task(RingFd),
+}
+
+fn descriptor(slot: &OpSlot) -> Descriptor {
+    match slot {
+        OpSlot::Running(Running { fd: Some(fd), .. }) => Descriptor::Task(fd.clone()),
+        OpSlot::Running(Running { payload: Payload::Wakeup(_), .. }) => Descriptor::Wakeup,
+        _ => Descriptor::None,
+    }
+}
+
 impl Drop for Ring {
     /// The kernel may write to buffers until it reports each operation's completion, so cancel all
     /// operations and wait for them. Memory that a hung device still holds afterwards is leaked,
@@ -339,7 +412,7 @@ impl Drop for Ring {
         }
         self.push(opcode::AsyncCancel2::new(CancelBuilder::any()).build().user_data(NO_SLOT));
         let mut waited_ms = 0;
-        while self.running() > 0 && waited_ms < DRAIN_MS_MAX {
+        while self.running() > 0 && waited_ms < DRAIN_MS_MAX && self.may_enter() {
             self.push_backlog();
             let before = self.running();
             self.wait(Some(Duration::from_millis(20)));
@@ -356,7 +429,33 @@ impl Drop for Ring {
             let slots = std::mem::take(self.slots.get_mut());
             Box::leak(Box::new((slots, std::mem::take(self.registered.get_mut()))));
         }
+        if self.may_enter() {
+            // SAFETY: the ring is not used again.
+            unsafe { ManuallyDrop::drop(self.uring.get_mut()) };
+        }
     }
+}
+
+/// Checks what creating a ring does not show: a seccomp filter may forbid only the other two system
+/// calls, and a kernel before 6.1 may accept the setup flags but lack operations or their flags.
+fn probe(uring: &IoUring) -> Result<(), UringError> {
+    let mut probe = Probe::new();
+    uring.submitter().register_probe(&mut probe).map_err(UringError::from_setup)?;
+    uring.submit().map_err(UringError::from_setup)?;
+    let needed = [
+        opcode::AsyncCancel::CODE,
+        opcode::Connect::CODE,
+        opcode::PollAdd::CODE,
+        opcode::Read::CODE,
+        opcode::Recv::CODE,
+        opcode::SendMsg::CODE,
+        // Unused, but new in 6.1. The flags of an operation cannot be probed.
+        opcode::SendMsgZc::CODE,
+    ];
+    if needed.into_iter().all(|code| probe.is_supported(code)) {
+        return Ok(());
+    }
+    Err(UringError::TooOld(io::Error::from_raw_os_error(libc::EOPNOTSUPP)))
 }
 
 fn build(options: &UringOptions) -> Result<IoUring, UringError> {
@@ -390,13 +489,12 @@ fn build(options: &UringOptions) -> Result<IoUring, UringError> {
 fn try_build(owner: RingOwner, entries: u32) -> io::Result<IoUring> {
     let mut builder = IoUring::builder();
     builder
-        .dontfork()
         .setup_clamp()
         // One bad request must not stop the rest of its batch from being submitted.
         .setup_submit_all()
         .setup_cqsize(entries.saturating_mul(4));
     if owner == RingOwner::Thread {
-        builder.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag();
+        builder.dontfork().setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag();
     }
     builder.build(entries)
 }

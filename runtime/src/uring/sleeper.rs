@@ -1,12 +1,14 @@
 //! Sleeps on a ring while other threads use it.
 
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::clock;
 use crate::driver::Sleeper;
+use crate::private_fd::{self, GuardedFd};
 use crate::time::Instant;
 
 /// `IORING_ENTER_GETEVENTS | IORING_ENTER_EXT_ARG`
@@ -32,16 +34,22 @@ struct Timeout {
 /// with the kernel, which belongs to the thread that holds the executor.
 pub(super) struct RingSleeper {
     /// A duplicate descriptor, because the ring may be dropped while a thread sleeps on it.
-    ring: OwnedFd,
+    ring: GuardedFd,
+    /// Shared with the ring.
+    is_lost: Arc<AtomicBool>,
     error_logged: AtomicBool,
 }
 
 impl RingSleeper {
-    pub(super) fn new(ring: BorrowedFd<'_>) -> io::Result<Self> {
-        Ok(Self { ring: ring.try_clone_to_owned()?, error_logged: AtomicBool::new(false) })
+    pub(super) fn new(ring: BorrowedFd<'_>, is_lost: Arc<AtomicBool>) -> io::Result<Self> {
+        let ring = GuardedFd::private(ring.try_clone_to_owned()?)?;
+        Ok(Self { ring, is_lost, error_logged: AtomicBool::new(false) })
     }
 
     fn enter(&self, timeout: Option<&Timeout>) -> io::Result<()> {
+        if self.is_lost() {
+            return Err(private_fd::lost());
+        }
         let timeout = timeout.map_or(0, |timeout| std::ptr::from_ref(timeout) as u64);
         let argument =
             WaitArgument { signal_mask: 0, signal_mask_bytes: 0, min_wait_us: 0, timeout };
@@ -65,6 +73,13 @@ impl RingSleeper {
 }
 
 impl Sleeper for RingSleeper {
+    fn is_lost(&self) -> bool {
+        if !self.ring.is_intact() {
+            self.is_lost.store(true, Ordering::Relaxed);
+        }
+        self.is_lost.load(Ordering::Relaxed)
+    }
+
     fn sleep(&self, deadline: Option<Instant>) {
         let left = deadline.map(|at| at - clock::now());
         if left == Some(Duration::ZERO) {

@@ -9,6 +9,37 @@ use std::time::Duration;
 use super::*;
 use crate::buf::BufPool;
 
+/// Defines the tests `NAME::io_uring` and `NAME::epoll` for each function `NAME(IoDriver)`.
+macro_rules! on_both_drivers {
+    ($($name:ident),* $(,)?) => {$(
+        mod $name {
+            #[test]
+            fn io_uring() {
+                super::$name($crate::uring::IoDriver::IoUring);
+            }
+
+            #[test]
+            fn epoll() {
+                super::$name($crate::uring::IoDriver::Epoll);
+            }
+        }
+    )*};
+}
+pub(crate) use on_both_drivers;
+
+on_both_drivers!(
+    parts_arrive_in_order_through_a_full_socket,
+    a_refused_connection_and_a_closed_peer_are_errors,
+    dropped_write_still_completes,
+    dropped_accept_closes_its_connection,
+    timers_fire_and_other_threads_wake_a_sleeper,
+    partial_receive_loses_no_data_when_its_thread_exits,
+    requests_outlive_the_thread_that_submitted_them,
+    dropping_a_ring_releases_all_buffers,
+    write_then_read_with_and_without_registration,
+    operations_dropped_at_any_moment_leak_nothing,
+);
+
 fn pool() -> BufPool {
     BufPool::new(8 << 20, false).expect("memory")
 }
@@ -36,21 +67,21 @@ fn begin<F: Future>(future: std::pin::Pin<&mut F>) {
     assert!(future.poll(&mut Context::from_waker(Waker::noop())).is_pending());
 }
 
-#[test]
-fn write_then_read_with_and_without_registration() {
+fn write_then_read_with_and_without_registration(driver: IoDriver) {
     for registered in [false, true] {
-        let (executor, uring) = reactor();
+        let (executor, uring) =
+            executor(&UringOptions { driver, ..UringOptions::for_reactor() }).expect("a driver");
         // Keep it small: an ordinary user may lock 8 MiB across all processes.
         let pool = BufPool::new(2 << 20, false).expect("memory");
         if registered {
-            assert!(uring.register_pool(&pool));
+            assert_eq!(uring.register_pool(&pool), driver == IoDriver::IoUring);
         }
         let fd = if registered {
             uring.register_fd(scratch_file())
         } else {
             uring.adopt(scratch_file())
         };
-        assert_eq!(fd.is_registered(), registered);
+        assert_eq!(fd.is_registered(), registered && driver == IoDriver::IoUring);
         executor.block_on(async {
             let mut buf = pool.try_alloc(12_288).expect("a free buffer");
             buf.fill(7);
@@ -101,9 +132,9 @@ fn operations_beyond_queue_size_all_complete() {
     assert_eq!(uring.operations_running(), 0);
 }
 
-#[test]
-fn parts_arrive_in_order_through_a_full_socket() {
-    let (executor, uring) = reactor();
+fn parts_arrive_in_order_through_a_full_socket(driver: IoDriver) {
+    let (executor, uring) =
+        executor(&UringOptions { driver, ..UringOptions::for_reactor() }).expect("a driver");
     let rt = executor.rt();
     let pool = BufPool::new(64 << 20, false).expect("memory");
     executor.block_on(async {
@@ -157,9 +188,9 @@ fn parts_arrive_in_order_through_a_full_socket() {
     });
 }
 
-#[test]
-fn a_refused_connection_and_a_closed_peer_are_errors() {
-    let (executor, uring) = reactor();
+fn a_refused_connection_and_a_closed_peer_are_errors(driver: IoDriver) {
+    let (executor, uring) =
+        executor(&UringOptions { driver, ..UringOptions::for_reactor() }).expect("a driver");
     executor.block_on(async {
         let address = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("port");
         // SAFETY: takes no pointers.
@@ -203,9 +234,9 @@ fn dropped_receive_keeps_its_buffer_until_completion() {
     });
 }
 
-#[test]
-fn dropped_write_still_completes() {
-    let (executor, uring) = reactor();
+fn dropped_write_still_completes(driver: IoDriver) {
+    let (executor, uring) =
+        executor(&UringOptions { driver, ..UringOptions::for_reactor() }).expect("a driver");
     let rt = executor.rt();
     let pool = pool();
     executor.block_on(async {
@@ -223,10 +254,10 @@ fn dropped_write_still_completes() {
     });
 }
 
-#[test]
-fn dropped_accept_closes_its_connection() {
+fn dropped_accept_closes_its_connection(driver: IoDriver) {
     for iterations in [0, 3] {
-        let (executor, uring) = reactor();
+        let (executor, uring) =
+            executor(&UringOptions { driver, ..UringOptions::for_reactor() }).expect("a driver");
         let rt = executor.rt();
         executor.block_on(async {
             let listener = TcpListener::bind("127.0.0.1:0").expect("loopback");
@@ -284,9 +315,9 @@ fn descriptor_is_closed_and_unregistered_after_last_operation() {
     });
 }
 
-#[test]
-fn timers_fire_and_other_threads_wake_a_sleeper() {
-    let (executor, _uring) = reactor();
+fn timers_fire_and_other_threads_wake_a_sleeper(driver: IoDriver) {
+    let (executor, _uring) =
+        executor(&UringOptions { driver, ..UringOptions::for_reactor() }).expect("a driver");
     let rt = executor.rt();
     let start = rt.now();
     executor.block_on(rt.sleep(Duration::from_millis(20)));
@@ -325,9 +356,9 @@ fn on_another_thread<T, R>(value: T, run: impl FnOnce(&T) -> R) -> (T, R) {
     })
 }
 
-#[test]
-fn partial_receive_loses_no_data_when_its_thread_exits() {
-    let (executor, uring) = executor(&UringOptions::for_library()).expect("ring");
+fn partial_receive_loses_no_data_when_its_thread_exits(driver: IoDriver) {
+    let (executor, uring) =
+        executor(&UringOptions { driver, ..UringOptions::for_library() }).expect("a driver");
     let (rt, pool) = (executor.rt(), pool());
     let (near, mut far) = connected();
     let near = uring.adopt(near.into());
@@ -356,9 +387,9 @@ fn partial_receive_loses_no_data_when_its_thread_exits() {
     });
 }
 
-#[test]
-fn requests_outlive_the_thread_that_submitted_them() {
-    let (executor, uring) = executor(&UringOptions::for_library()).expect("ring");
+fn requests_outlive_the_thread_that_submitted_them(driver: IoDriver) {
+    let (executor, uring) =
+        executor(&UringOptions { driver, ..UringOptions::for_library() }).expect("a driver");
     let rt = executor.rt();
     let pool = pool();
     let (near, mut far) = connected();
@@ -411,12 +442,12 @@ fn requests_outlive_the_thread_that_submitted_them() {
     thread.expect("a thread").join().expect("ends");
 }
 
-#[test]
-fn dropping_a_ring_releases_all_buffers() {
+fn dropping_a_ring_releases_all_buffers(driver: IoDriver) {
     let pool = pool();
     let (near, _far) = connected();
     {
-        let (executor, uring) = reactor();
+        let (executor, uring) =
+            executor(&UringOptions { driver, ..UringOptions::for_reactor() }).expect("a driver");
         let rt = executor.rt();
         let near = uring.adopt(near.into());
         for _ in 0..10 {
@@ -432,10 +463,10 @@ fn dropping_a_ring_releases_all_buffers() {
     assert_eq!(pool.stats().used_bytes, 0);
 }
 
-#[test]
-fn operations_dropped_at_any_moment_leak_nothing() {
+fn operations_dropped_at_any_moment_leak_nothing(driver: IoDriver) {
     for owner in [RingOwner::Thread, RingOwner::Process] {
-        let options = UringOptions { submission_entries: 16, owner, ..UringOptions::for_reactor() };
+        let options =
+            UringOptions { driver, submission_entries: 16, owner, ..UringOptions::for_reactor() };
         let (executor, uring) = executor(&options).expect("ring");
         let rt = executor.rt();
         let pool = pool();
@@ -485,4 +516,20 @@ fn operations_dropped_at_any_moment_leak_nothing() {
         });
         assert_eq!(pool.stats().used_bytes, 0);
     }
+}
+
+#[test]
+fn queued_request_is_not_submitted_after_the_program_takes_its_descriptor() {
+    let options = UringOptions { driver: IoDriver::IoUring, ..UringOptions::for_library() };
+    let (executor, uring) = executor(&options).expect("ring");
+    let ((near, _far), (theirs, mut peer)) = (connected(), connected());
+    let near = uring.adopt_private(near.into()).expect("a free number");
+    peer.write_all(b"mine").expect("open");
+    let _receiving = uring.recv_bytes(&near, vec![0; 8], 0..8, Receive::AtOnce);
+    let number = near.checked().expect("intact");
+    let mut theirs = TcpStream::from(crate::private_fd::tests::take_number(number, &theirs));
+    executor.block_on(executor.rt().sleep(Duration::from_millis(5)));
+    assert!(executor.sleeper().is_lost());
+    theirs.set_read_timeout(Some(Duration::from_secs(5))).expect("a socket");
+    assert_eq!(theirs.read(&mut [0; 8]).expect("the data is still there"), 4);
 }

@@ -11,7 +11,17 @@ use super::*;
 use crate::driver::Driver;
 use crate::executor::{Order, Rt};
 use crate::time::WallTime;
-use crate::uring::{Receive, Uring, UringOptions, executor};
+use crate::uring::tests::on_both_drivers;
+use crate::uring::{IoDriver, Receive, Uring, UringOptions, executor};
+
+on_both_drivers!(
+    tasks_completed_in_assist_do_not_wake_the_leader,
+    timer_added_in_assist_wakes_the_leader,
+    no_timer_is_lost_in_a_race_with_the_leader,
+    leader_runs_tasks_left_over_from_assist,
+    request_completes_after_its_assisting_thread_exits,
+    cross_thread_wake_runs_task_while_leader_sleeps,
+);
 
 /// An executor behind a lock, with counters of its leader's activity.
 struct SharedExecutor {
@@ -31,8 +41,9 @@ struct Core {
 unsafe impl Send for Core {}
 
 impl SharedExecutor {
-    fn new() -> Self {
-        let (executor, uring) = executor(&UringOptions::for_library()).expect("io_uring");
+    fn new(driver: IoDriver) -> Self {
+        let options = UringOptions { driver, ..UringOptions::for_library() };
+        let (executor, uring) = executor(&options).expect("a driver");
         Self {
             unparker: executor.unparker(),
             core: Mutex::new(Core { executor, uring }),
@@ -94,9 +105,8 @@ impl Drop for Stop<'_> {
     }
 }
 
-#[test]
-fn tasks_completed_in_assist_do_not_wake_the_leader() {
-    let shared = SharedExecutor::new();
+fn tasks_completed_in_assist_do_not_wake_the_leader(driver: IoDriver) {
+    let shared = SharedExecutor::new(driver);
     let ran = Arc::new(AtomicU64::new(0));
     shared.with_sleeping_leader(|| {
         let before = shared.steps.load(Ordering::SeqCst);
@@ -116,9 +126,8 @@ fn tasks_completed_in_assist_do_not_wake_the_leader() {
     });
 }
 
-#[test]
-fn timer_added_in_assist_wakes_the_leader() {
-    let shared = SharedExecutor::new();
+fn timer_added_in_assist_wakes_the_leader(driver: IoDriver) {
+    let shared = SharedExecutor::new(driver);
     let (ended, end) = mpsc::channel();
     shared.with_sleeping_leader(|| {
         // Each timer is due before the leader's current deadline, which is initially infinite.
@@ -137,9 +146,8 @@ fn timer_added_in_assist_wakes_the_leader() {
     });
 }
 
-#[test]
-fn no_timer_is_lost_in_a_race_with_the_leader() {
-    let shared = SharedExecutor::new();
+fn no_timer_is_lost_in_a_race_with_the_leader(driver: IoDriver) {
+    let shared = SharedExecutor::new(driver);
     let (ended, end) = mpsc::channel();
     shared.with_sleeping_leader(|| {
         for n in 0..3_000_u64 {
@@ -163,9 +171,8 @@ fn no_timer_is_lost_in_a_race_with_the_leader() {
     });
 }
 
-#[test]
-fn leader_runs_tasks_left_over_from_assist() {
-    let shared = SharedExecutor::new();
+fn leader_runs_tasks_left_over_from_assist(driver: IoDriver) {
+    let shared = SharedExecutor::new(driver);
     let (ended, end) = mpsc::channel();
     shared.with_sleeping_leader(|| {
         shared.assist(|rt, _| {
@@ -178,9 +185,8 @@ fn leader_runs_tasks_left_over_from_assist() {
     });
 }
 
-#[test]
-fn request_completes_after_its_assisting_thread_exits() {
-    let shared = SharedExecutor::new();
+fn request_completes_after_its_assisting_thread_exits(driver: IoDriver) {
+    let shared = SharedExecutor::new(driver);
     let (ended, end) = mpsc::channel();
     let (reader, mut writer) = std::os::unix::net::UnixStream::pair().expect("sockets");
     shared.with_sleeping_leader(|| {
@@ -202,9 +208,8 @@ fn request_completes_after_its_assisting_thread_exits() {
     });
 }
 
-#[test]
-fn cross_thread_wake_runs_task_while_leader_sleeps() {
-    let shared = SharedExecutor::new();
+fn cross_thread_wake_runs_task_while_leader_sleeps(driver: IoDriver) {
+    let shared = SharedExecutor::new(driver);
     let (ended, end) = mpsc::channel();
     let slot = Arc::new(Mutex::new((0_u32, None::<Waker>)));
     shared.with_sleeping_leader(|| {
