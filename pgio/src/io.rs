@@ -425,6 +425,8 @@ impl PgIo {
     pub(crate) fn record_error(&self, device: DeviceId, error: &CallError) {
         let (map, now) = (self.view.map(), self.rt.now());
         match error {
+            // A local failure, such as a shortage of descriptors, says nothing about the device.
+            CallError::Refused(_, report) if *report == LoadReport::default() => {}
             CallError::Refused(_, report) => self.record_load(device, *report),
             CallError::TimedOut => self.devices.avoid(&map, device, AvoidReason::Unresponsive, now),
             CallError::Disconnected { .. } | CallError::Rejected(_) => {

@@ -104,7 +104,8 @@ pub type Answer = CallReply;
 /// Why a call failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CallError {
-    /// The server returned an error, along with its load report.
+    /// The server returned an error, along with its load report. A client also gets this, with an
+    /// errno and an empty report, if it lacks the descriptors or the memory to connect.
     #[error("{0}")]
     Refused(Failure, LoadReport),
     /// No reply arrived before the deadline. The request may have been executed, or may still be.

@@ -33,6 +33,12 @@ pub enum LinkError {
 }
 
 impl LinkError {
+    /// The errno, if the cause is a local shortage of descriptors or memory.
+    pub fn shortage_errno(&self) -> Option<i32> {
+        let Self::Io(error) = self else { return None };
+        bb_runtime::shortage_errno(error)
+    }
+
     /// Whether the peer misbehaved, as opposed to disconnecting.
     pub const fn is_protocol_violation(&self) -> bool {
         matches!(self, Self::Frame(_) | Self::Protocol(_))
@@ -237,6 +243,11 @@ pub trait Network {
     /// Describes what is missing.
     fn check_verbs(&self) -> Result<(), String> {
         Err("this transport supports only TCP".to_owned())
+    }
+
+    /// The errno of a local shortage that prevents opening a socket now, if there is one.
+    fn probe_shortage(&self) -> Option<i32> {
+        None
     }
 
     /// Listens on an address.

@@ -49,6 +49,10 @@ impl Network for SystemNetwork {
         self.verbs.check_verbs()
     }
 
+    fn probe_shortage(&self) -> Option<i32> {
+        self.tcp.probe_shortage()
+    }
+
     fn listen(&self, at: &Address) -> LocalFuture<'static, Result<Box<dyn Listener>, LinkError>> {
         self.tcp.listen(at)
     }

@@ -47,16 +47,20 @@ struct Library {
     ) -> c_int,
 }
 
-/// The library, loaded once and never unloaded.
+/// The library, loaded once and never unloaded. A failure is not cached, because its cause may be a
+/// temporary shortage of descriptors.
 fn library() -> Result<&'static Library, MungeError> {
-    static LOADED: OnceLock<Result<Library, String>> = OnceLock::new();
-    let loaded = LOADED.get_or_init(|| {
-        load().map_err(|why| {
-            let name = LIBRARY.to_string_lossy();
-            format!("cannot load {name} ({why}); install it (Debian package: libmunge2)")
-        })
-    });
-    loaded.as_ref().map_err(|why| MungeError::Unavailable(why.clone()))
+    static LOADED: OnceLock<Library> = OnceLock::new();
+    if let Some(library) = LOADED.get() {
+        return Ok(library);
+    }
+    let library = load().map_err(|why| {
+        let name = LIBRARY.to_string_lossy();
+        MungeError::Unavailable(format!(
+            "cannot load {name} ({why}); install it (Debian package: libmunge2)"
+        ))
+    })?;
+    Ok(LOADED.get_or_init(|| library))
 }
 
 fn load() -> Result<Library, String> {

@@ -1,4 +1,4 @@
-//! The TCP provider, on the reactor's `io_uring`.
+//! The TCP provider, on the executor's `io_uring` or epoll driver.
 
 mod sharing;
 mod socket;
@@ -45,11 +45,18 @@ impl Network for Tcp {
             for address in socket::resolve(&to.0).await? {
                 match connect_one(&uring, address, source).await {
                     Ok(link) => return Ok(link),
+                    Err(error) if bb_runtime::shortage_errno(&error).is_some() => {
+                        return Err(error.into());
+                    }
                     Err(error) => last = error,
                 }
             }
             Err(last.into())
         })
+    }
+
+    fn probe_shortage(&self) -> Option<i32> {
+        bb_runtime::probe_shortage()
     }
 
     fn listen(&self, at: &Address) -> LocalFuture<'static, Result<Box<dyn Listener>, LinkError>> {
@@ -76,7 +83,7 @@ async fn connect_one(
     address: SocketAddr,
     source: Option<IpAddr>,
 ) -> std::io::Result<Link> {
-    let fd = uring.adopt(socket::create(address, source)?);
+    let fd = uring.adopt_private(socket::create(address, source)?)?;
     uring.connect(&fd, address).await?;
     link(uring, &fd)
 }

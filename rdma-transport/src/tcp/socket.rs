@@ -1,8 +1,9 @@
 //! Socket creation, socket options and name resolution.
 
 use std::io;
+use std::mem::ManuallyDrop;
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
-use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 use bb_runtime::uring::RingFd;
 use futures_channel::oneshot;
@@ -38,18 +39,20 @@ pub(super) fn create(address: SocketAddr, source: Option<IpAddr>) -> io::Result<
 /// Sets the options of a connected socket and returns the peer's address. SO_RCVBUF and SO_SNDBUF
 /// are left unset, because setting them disables the kernel's autotuning, which performs better.
 pub(super) fn prepare(fd: &RingFd) -> io::Result<SocketAddr> {
-    let stream = TcpStream::from(fd.as_fd().try_clone_to_owned()?);
+    // SAFETY: `fd` keeps the socket open, and `stream` never closes it.
+    let borrowed = ManuallyDrop::new(unsafe { TcpStream::from_raw_fd(fd.checked()?) });
+    let stream = &*borrowed;
     // Accepted sockets need this too: without it, throughput fell to a third.
     stream.set_nodelay(true)?;
     let (near, far) = (stream.local_addr()?, stream.peer_addr()?);
-    set(&stream, libc::SOL_SOCKET, libc::SO_KEEPALIVE, &1_i32.to_ne_bytes())?;
+    set(stream, libc::SOL_SOCKET, libc::SO_KEEPALIVE, &1_i32.to_ne_bytes())?;
     for (name, value) in KEEPALIVE {
-        set(&stream, libc::IPPROTO_TCP, name, &value.to_ne_bytes())?;
+        set(stream, libc::IPPROTO_TCP, name, &value.to_ne_bytes())?;
     }
     if near.ip() == far.ip() || far.ip().to_canonical().is_loopback() {
         // Within one machine, congestion control has nothing to measure, and BBR (the default on
         // some systems) throttles itself. A kernel without cubic keeps its default.
-        let _ = set(&stream, libc::IPPROTO_TCP, libc::TCP_CONGESTION, b"cubic");
+        let _ = set(stream, libc::IPPROTO_TCP, libc::TCP_CONGESTION, b"cubic");
     }
     Ok(far)
 }
@@ -76,7 +79,10 @@ pub(crate) async fn resolve(text: &str) -> io::Result<Vec<SocketAddr>> {
     let (reply, result) = oneshot::channel();
     let name = text.to_owned();
     let look_up = move || {
-        let found = name.to_socket_addrs().map(Iterator::collect::<Vec<_>>);
+        let found = name.to_socket_addrs().map(Iterator::collect::<Vec<_>>).map_err(|error| {
+            // A resolver that cannot open its files reports that the name is unknown.
+            bb_runtime::probe_shortage().map_or(error, io::Error::from_raw_os_error)
+        });
         // The send fails only if the caller has stopped waiting.
         let _ = reply.send(found);
     };

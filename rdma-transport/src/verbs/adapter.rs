@@ -10,6 +10,7 @@ use bb_runtime::sync::Notify;
 use bb_runtime::uring::Uring;
 use bb_runtime::{BufMut, BufPool, Rt};
 
+use super::descriptors::Descriptors;
 use super::library::{Library, Owned, check, string};
 use super::{KeyScope, readiness, sys};
 use crate::rdma::LocalRange;
@@ -29,6 +30,7 @@ pub(super) struct Adapter {
     channel: Owned<sys::CompChannel>,
     pd: Owned<sys::Pd>,
     context: Owned<sys::Context>,
+    pub(super) descriptors: Descriptors,
     /// The task to wake for each completion queue, by address.
     waiters: RefCell<BTreeMap<usize, Notify>>,
     pub(super) library: &'static Library,
@@ -71,6 +73,7 @@ impl Adapter {
             channel,
             pd,
             context,
+            descriptors: Descriptors::default(),
             waiters: RefCell::default(),
             library,
             name,
@@ -83,12 +86,19 @@ impl Adapter {
     /// Starts the task that wakes connections when their completion queues have entries.
     pub(super) fn watch(self: &Rc<Self>, rt: &Rt, uring: &Uring) -> io::Result<()> {
         let adapter = self.clone();
-        // SAFETY: the channel is valid.
-        let fd = unsafe { (*self.channel.as_ptr()).fd };
+        let (context, channel) = (self.context.as_ptr(), self.channel.as_ptr());
+        // SAFETY: the context and the channel are valid, and belong to this adapter alone.
+        let fd = unsafe {
+            self.descriptors.relocate(uring, &raw mut (*context).cmd_fd)?;
+            self.descriptors.relocate(uring, &raw mut (*context).async_fd)?;
+            self.descriptors.relocate(uring, &raw mut (*channel).fd)?;
+            (*channel).fd
+        };
         readiness::watch(rt, uring, fd, move || adapter.take_event())
     }
 
     fn take_event(&self) -> io::Result<()> {
+        self.descriptors.check()?;
         let (mut cq, mut unused) = (std::ptr::null_mut(), std::ptr::null_mut());
         // SAFETY: the channel is valid, and an event names a queue that has not been destroyed.
         unsafe {
@@ -199,6 +209,17 @@ impl Adapter {
     }
 }
 
+impl Drop for Adapter {
+    fn drop(&mut self) {
+        if self.descriptors.check().is_err() {
+            self.registered.get_mut().iter_mut().for_each(|(mr, _)| mr.leak());
+            self.channel.leak();
+            self.pd.leak();
+            self.context.leak();
+        }
+    }
+}
+
 /// The completion queue of one connection. A queue of its own cannot overflow, whatever the number
 /// of connections.
 pub(super) struct CompletionQueue {
@@ -231,5 +252,8 @@ impl CompletionQueue {
 impl Drop for CompletionQueue {
     fn drop(&mut self) {
         self.adapter.waiters.borrow_mut().remove(&self.as_ptr().addr());
+        if self.adapter.descriptors.check().is_err() {
+            self.cq.leak();
+        }
     }
 }

@@ -12,6 +12,7 @@ use bb_runtime::Rt;
 use bb_runtime::sync::Notify;
 use bb_runtime::uring::Uring;
 
+use super::descriptors::Descriptors;
 use super::library::{Library, Owned, check, last_error, string, without_fork};
 use super::{readiness, sys};
 use crate::link::Lane;
@@ -31,6 +32,7 @@ const GREETING: [u8; 4] = *b"BBR1";
 struct RawChannel {
     library: &'static Library,
     pointer: *mut sys::EventChannel,
+    descriptors: Descriptors,
 }
 
 // SAFETY: an event channel is a descriptor, and librdmacm is thread-safe.
@@ -40,8 +42,10 @@ unsafe impl Sync for RawChannel {}
 
 impl Drop for RawChannel {
     fn drop(&mut self) {
-        // SAFETY: all identifiers of the channel are gone.
-        unsafe { (self.library.rdma_destroy_event_channel)(self.pointer) };
+        if self.descriptors.check().is_ok() {
+            // SAFETY: all identifiers of the channel are gone.
+            unsafe { (self.library.rdma_destroy_event_channel)(self.pointer) };
+        }
     }
 }
 
@@ -87,7 +91,9 @@ impl EventChannel {
             pointer if pointer.is_null() => Err(last_error("rdma_create_event_channel")),
             pointer => Ok(pointer),
         })?;
-        let raw = Arc::new(RawChannel { library, pointer });
+        let raw = Arc::new(RawChannel { library, pointer, descriptors: Descriptors::default() });
+        // SAFETY: the channel is valid, and has no other user yet.
+        unsafe { raw.descriptors.relocate(uring, &raw mut (*pointer).fd) }?;
         let channel = Rc::new(Self { raw, inboxes: RefCell::default() });
         let watched = channel.clone();
         // SAFETY: the channel is valid.
@@ -96,6 +102,7 @@ impl EventChannel {
     }
 
     fn take_event(&self) -> io::Result<()> {
+        self.raw.descriptors.check()?;
         let library = self.raw.library;
         let mut raw = std::ptr::null_mut();
         // SAFETY: the event is read before it is acknowledged. The connection parameters are valid
@@ -129,6 +136,7 @@ impl EventChannel {
     }
 
     pub(super) fn create_id(self: &Rc<Self>) -> io::Result<CmId> {
+        self.raw.descriptors.check()?;
         let library = self.raw.library;
         // SAFETY: the channel is valid, and the identifier keeps it. On failure `id` stays null.
         let id = unsafe {
@@ -284,6 +292,7 @@ impl CmId {
 
     /// Notifies the peer that the connection has ended. Fails if it was never established.
     pub(super) fn disconnect(&self) -> io::Result<()> {
+        self.channel.raw.descriptors.check()?;
         call!(self, rdma_disconnect)
     }
 }
@@ -291,6 +300,9 @@ impl CmId {
 impl Drop for CmId {
     fn drop(&mut self) {
         self.channel.inboxes.borrow_mut().remove(&self.id.as_ptr().addr());
+        if self.channel.raw.descriptors.check().is_err() {
+            self.id.leak();
+        }
     }
 }
 

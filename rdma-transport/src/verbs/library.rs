@@ -170,6 +170,14 @@ impl<T> Owned<T> {
         self.pointer
     }
 
+    /// Never destroys the object, because that would use a descriptor that the program has taken.
+    pub(super) fn leak(&mut self) {
+        extern "C" fn keep<T>(_: *mut T) -> c_int {
+            0
+        }
+        self.destroy = keep::<T>;
+    }
+
     /// Destroys the object now, and reports whether it is gone.
     pub(super) fn destroy(self, call: &str) -> io::Result<()> {
         let this = std::mem::ManuallyDrop::new(self);

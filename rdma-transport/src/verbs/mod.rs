@@ -6,6 +6,7 @@ mod adapter;
 mod cm;
 #[doc(hidden)]
 pub mod conformance;
+mod descriptors;
 #[cfg(test)]
 mod layout_tests;
 mod library;
@@ -104,7 +105,7 @@ impl Verbs {
         let Inner { rt, uring, pool, key_scope, adapters, .. } = &*self.inner;
         let device = id.device()?;
         if let Some(adapter) = adapters.borrow().get(&device.addr()) {
-            return Ok(adapter.clone());
+            return adapter.descriptors.check().map(|()| adapter.clone());
         }
         // SAFETY: the device is valid while `id` is.
         let adapter = unsafe { Adapter::open(library()?, device, *key_scope) }?;

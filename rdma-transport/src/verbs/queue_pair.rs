@@ -167,6 +167,11 @@ impl Endpoint {
     }
 
     fn destroy(mut self) -> bool {
+        if let Err(error) = self.adapter.descriptors.check() {
+            tracing::error!(%error, "cannot destroy a queue pair; its buffers stay reserved");
+            Box::leak(Box::new(self));
+            return false;
+        }
         let mut attr = sys::QpAttr::default();
         attr.qp_state = sys::IBV_QPS_ERR;
         // Both fail if the connection or the adapter is gone already.

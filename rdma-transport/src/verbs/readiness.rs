@@ -1,4 +1,4 @@
-//! Waits for rdma-core's event descriptors in the reactor's ring, so that an idle process sleeps.
+//! Waits for rdma-core's event descriptors in the executor's driver, so that an idle process sleeps.
 
 use std::io;
 use std::os::fd::{BorrowedFd, RawFd};
@@ -13,7 +13,7 @@ const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Makes `fd` non-blocking, and starts a task that calls `take_event` for each of its events. The
 /// task lives as long as the reactor, unless the descriptor fails, as it does when its adapter is
-/// removed. `take_event` keeps the descriptor's owner alive.
+/// removed or the program closes it. `take_event` keeps the descriptor's owner alive.
 pub(super) fn watch(
     rt: &Rt,
     uring: &Uring,
@@ -23,7 +23,7 @@ pub(super) fn watch(
     // SAFETY: the descriptor is open during this call.
     let fd = unsafe {
         check("fcntl", libc::fcntl(fd, libc::F_SETFL, libc::O_NONBLOCK))?;
-        uring.adopt(BorrowedFd::borrow_raw(fd).try_clone_to_owned()?)
+        uring.adopt_private(BorrowedFd::borrow_raw(fd).try_clone_to_owned()?)?
     };
     let (timers, uring) = (rt.clone(), uring.clone());
     rt.spawn(async move {
@@ -37,6 +37,7 @@ pub(super) fn watch(
             };
             if events & (libc::POLLERR | libc::POLLHUP) != 0
                 || error.raw_os_error() == Some(libc::EIO)
+                || error.kind() == io::ErrorKind::ConnectionAborted
             {
                 break error;
             }

@@ -54,12 +54,15 @@ pub(super) struct ContextOps {
     _before_post_send: [Unused; 12],
     pub(super) post_send: unsafe extern "C" fn(*mut Qp, *mut SendWr, *mut *mut SendWr) -> c_int,
     pub(super) post_recv: unsafe extern "C" fn(*mut Qp, *mut RecvWr, *mut *mut RecvWr) -> c_int,
+    _rest: [Unused; 5],
 }
 
 #[repr(C)]
 pub(super) struct Context {
     pub(super) device: *mut Device,
     pub(super) ops: ContextOps,
+    pub(super) cmd_fd: c_int,
+    pub(super) async_fd: c_int,
 }
 
 #[repr(C)]
