@@ -115,7 +115,7 @@ impl Rpc {
                     rpc.pin_cluster(&source, latency).await?;
                     break;
                 }
-                Err(error @ Error::Rejected(_)) => return Err(error),
+                Err(error @ (Error::Rejected(_) | Error::Errno { .. })) => return Err(error),
                 Err(Error::TimedOut { .. }) if rpc.0.rt.now() >= retry_deadline => {
                     rpc.0.notices.connect_timed_out();
                     return Err(Error::TimedOut { seconds: limit.as_secs() });
@@ -475,6 +475,11 @@ impl Rpc {
                 Ok(reply) => reply,
                 Err(CallError::Rejected(text)) => {
                     rejected = Some(Error::Rejected(text));
+                    continue;
+                }
+                // A local shortage of descriptors or memory.
+                Err(CallError::Refused(failure, _)) if failure.kind() == Code::Errno => {
+                    rejected = Some(failure.into());
                     continue;
                 }
                 Err(error) => {

@@ -3,15 +3,16 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_proto::Failure;
 use bb_runtime::Instant;
 
 use super::Inner;
 use super::routes::{Attempt, Connected, RouteSlot, Routes, SlotState};
-use crate::CallError;
 use crate::client_conn::Conn;
 use crate::handshake::{self, HandshakeError, Identity};
 use crate::link::{Lane, LinkError};
 use crate::rails::Route;
+use crate::{CallError, LoadReport, Role};
 
 /// How long control and metadata wait for a tier before they try the next one too: leases must
 /// not expire over a dead rail. Bulk waits for the whole attempt, to keep payload on the best rail.
@@ -136,6 +137,11 @@ impl Inner {
             }
             Err((error, why)) => {
                 self.back_off(&mut state);
+                if matches!(error, CallError::Refused(..)) {
+                    // A local shortage. The next call must not wait to learn whether it is over.
+                    state.not_before = self.rt.now();
+                    return Err(error);
+                }
                 // Another route worked throughout, so the rail is down and the server is not.
                 if witness.is_some_and(|conn| !conn.is_closed()) {
                     self.outages.began(&slot.route, &why, self.rt.now());
@@ -170,7 +176,10 @@ impl Inner {
     ) -> Result<(Rc<Conn>, Vec<u8>), (CallError, String)> {
         let mut link = self.network.connect_route(route, lane).await.map_err(|error| {
             tracing::debug!(%route, %error, "cannot connect");
-            (NOT_CONNECTED, error.to_string())
+            (
+                self.shortage(error.shortage_errno(), route).unwrap_or(NOT_CONNECTED),
+                error.to_string(),
+            )
         })?;
         let identity =
             Identity { cluster: self.cluster.borrow().clone(), ..self.config.identity.clone() };
@@ -189,6 +198,15 @@ impl Inner {
             _ => self.log_limiter.log_closed(&self.rt, &route.address.0, &error),
         }
         let why = error.to_string();
+        let errno = match &error {
+            HandshakeError::Link(error) => error.shortage_errno(),
+            // libmunge does not report why it could not reach munged.
+            HandshakeError::LocalUnavailable(_) => self.network.probe_shortage(),
+            _ => None,
+        };
+        if let Some(shortage) = self.shortage(errno, route) {
+            return Err((shortage, why));
+        }
         let error = match error {
             HandshakeError::LocalUnavailable(why) if !self.is_accepted.get() => {
                 CallError::Rejected(why)
@@ -197,5 +215,13 @@ impl Inner {
             _ => NOT_CONNECTED,
         };
         Err((error, why))
+    }
+
+    /// The error for a local shortage of descriptors or memory. A client reports it to the program,
+    /// which alone can end it. A server retries instead.
+    fn shortage(&self, errno: Option<i32>, route: &Route) -> Option<CallError> {
+        let errno = errno.filter(|_| self.config.identity.role == Role::Client)?;
+        let failure = Failure::errno(errno, format!("cannot open a connection to {route}"));
+        Some(CallError::Refused(failure, LoadReport::default()))
     }
 }
