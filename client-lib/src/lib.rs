@@ -42,6 +42,8 @@ pub use bb_cluster::{
 pub use bb_mutants::{Mutant, Mutant as Planted};
 pub use bb_pgio::PgStats;
 pub use bb_runtime::log_limit;
+#[doc(hidden)]
+pub use bb_runtime::private_fd;
 pub use bb_transport::auth::{Choice as Authentication, Mode as AuthenticationMode};
 pub use bb_transport::rails::{InterfaceName, LOG_TARGET as RAILS_LOG_TARGET};
 pub use client::Client;

@@ -1,23 +1,63 @@
 //! Sets up a client on the host's real networks.
 
 use std::rc::Rc;
+use std::time::Duration;
 
-use bb_runtime::uring::{self, Uring, UringOptions};
+use bb_runtime::uring::{self, IoDriver, Uring, UringOptions};
 use bb_runtime::{BufPool, Executor};
-use bb_transport::rails::Interface;
+use bb_transport::rails::{Interface, InterfaceError};
 use bb_transport::{Address, ClientConfig, Identity, Role, SystemNetwork};
 
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::options::ClientOptions;
 
-/// Creates an executor with an `io_uring` for this thread.
+/// How often the driver looks for descriptors that the program has closed or replaced. The first
+/// call after that may wait this long, because it cannot wake the thread that sleeps in the driver.
+const DESCRIPTOR_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Creates an executor for this thread. It uses `io_uring` if that works, and otherwise epoll. The
+/// environment variable `BB_IO_DRIVER` overrides the choice.
 ///
 /// # Errors
-/// The kernel has no usable `io_uring`.
+/// `EINVAL` if the variable is invalid, `ENOSYS` if it requires `io_uring` and the kernel has no
+/// usable one, or the errno of a shortage of descriptors or memory.
 pub fn executor() -> Result<(Executor, Uring)> {
-    let failed = |error: uring::UringError| Error::errno_of(libc::ENOSYS, error.to_string());
-    uring::executor(&UringOptions::for_library()).map_err(failed)
+    executor_with_default(IoDriver::Auto)
+}
+
+/// Like [`executor`], with the driver to use unless `BB_IO_DRIVER` names one.
+pub(crate) fn executor_with_default(default: IoDriver) -> Result<(Executor, Uring)> {
+    let driver = match IoDriver::from_environment() {
+        Ok(IoDriver::Auto) => default,
+        Ok(driver) => driver,
+        Err(error) => return Err(Error::errno_of(libc::EINVAL, error.to_string())),
+    };
+    let (executor, ring) = uring::executor(&UringOptions { driver, ..UringOptions::for_library() })
+        .map_err(|error| Error::errno_of(error.errno(), error.to_string()))?;
+    let (rt, checked) = (executor.rt(), ring.clone());
+    executor.rt().spawn(async move {
+        loop {
+            rt.sleep(DESCRIPTOR_CHECK_INTERVAL).await;
+            checked.check_descriptors();
+        }
+    });
+    Ok((executor, ring))
+}
+
+/// Creates a client's buffers.
+pub(crate) fn buffer_pool(bytes: usize) -> Result<BufPool> {
+    BufPool::new(bytes, true).map_err(|error| {
+        Error::errno_of(libc::ENOMEM, format!("cannot allocate {bytes} bytes of buffers: {error}"))
+    })
+}
+
+fn interface_error(error: &InterfaceError) -> Error {
+    let shortage = match error {
+        InterfaceError::Io(error) => bb_runtime::shortage_errno(error),
+        _ => None,
+    };
+    Error::errno_of(shortage.unwrap_or(libc::ENODEV), error.to_string())
 }
 
 /// Creates the client's transport, over TCP and verbs.
@@ -37,8 +77,8 @@ pub(crate) fn transport(
     let mut config = ClientConfig::new(identity, pool.clone());
     config.account.uid = options.credentials.uid;
     config.account.job = options.job;
-    config.interfaces = Interface::find_all(&options.interfaces)
-        .map_err(|error| Error::errno_of(libc::ENODEV, error.to_string()))?;
+    config.interfaces =
+        Interface::find_all(&options.interfaces).map_err(|error| interface_error(&error))?;
     let rt = executor.rt();
     Ok(bb_transport::Client::new(&rt, SystemNetwork::new(&rt, ring, pool), config))
 }
@@ -57,8 +97,7 @@ impl Client {
         options: ClientOptions,
         pool_bytes: usize,
     ) -> Result<Self> {
-        let failed = |error: std::io::Error| Error::errno_of(libc::ENOMEM, error.to_string());
-        let pool = BufPool::new(pool_bytes, true).map_err(failed)?;
+        let pool = buffer_pool(pool_bytes)?;
         let (rt, caller) = (executor.rt(), transport(executor, ring, &pool, &options)?);
         let addresses = addresses.iter().map(|a| Address::from(a.as_str())).collect();
         Self::connect(rt, pool, Rc::new(caller), addresses, options).await

@@ -29,6 +29,7 @@ impl Shared {
         let core = Core::connect(platform, options)?;
         let inbox = Inbox { jobs: VecDeque::new(), leader: Some(core.executor.unparker()) };
         let shared = Arc::new(Self {
+            sleeper: core.executor.sleeper(),
             core: Mutex::new(Some(core)),
             inbox: Mutex::new(inbox),
             outcome: Mutex::new(Leadership::new()),
@@ -41,7 +42,10 @@ impl Shared {
         let builder = thread::Builder::new().name("burstbay".into());
         let thread =
             bb_runtime::without_signals(|| builder.spawn(move || background.run_background()))
-                .map_err(|error| Error::errno_of(libc::EAGAIN, error.to_string()))?;
+                .map_err(|error| {
+                    let errno = error.raw_os_error().unwrap_or(libc::EAGAIN);
+                    Error::errno_of(errno, "cannot start the client's background thread")
+                })?;
         *lock(&shared.background) = Some(thread);
         Ok(shared)
     }
@@ -128,6 +132,9 @@ impl Shared {
     /// Shuts the client down when it is dropped or stopped, and closes what is still open.
     fn shut_down(&self) -> Result<()> {
         self.take_lead_for_shutdown();
+        if self.sleeper.is_lost() {
+            self.abandon_lost_driver(lock(&self.core));
+        }
         let core = lock(&self.core).take();
         let mut ended = Ok(());
         if let Some(core) = core {
@@ -150,7 +157,7 @@ impl Shared {
         ended
     }
 
-    /// Takes the lead for shutdown. On return, no caller is sleeping in the ring.
+    /// Takes the lead for shutdown. On return, no caller is sleeping in the driver.
     fn take_lead_for_shutdown(&self) {
         let mut leadership = lock(&self.outcome);
         while leadership.leader == Leader::Caller {

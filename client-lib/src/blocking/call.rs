@@ -116,7 +116,7 @@ impl Shared {
         //   `BorrowedJob` and outlives the future, so those are dropped first. Only an empty box
         //   outlives `done`.
         // - `broken` is set under the executor's lock, after the executor was taken out of it
-        //   (`poison`). Futures that had started are in an executor that is never polled or dropped
+        //   (`abandon`). Futures that had started are in an executor that is never polled or dropped
         //   again. Starting or polling a job needs that lock and finds it empty, and a leader that
         //   sleeps without the lock holds no part of the executor. The same thread dropped the jobs
         //   that had not started before it set `broken`.

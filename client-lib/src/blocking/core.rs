@@ -4,11 +4,10 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::thread::{self, Thread};
 
-use bb_runtime::uring::{self, UringOptions};
-use bb_runtime::{BufPool, Executor, Sleeper};
+use bb_runtime::uring::IoDriver;
+use bb_runtime::{BufPool, Executor};
 use bb_transport::{Address, Caller};
 
 use crate::error::{Error, Result};
@@ -23,16 +22,15 @@ pub struct Platform {
 }
 
 impl Platform {
-    /// io_uring, with TCP and verbs.
+    /// TCP and verbs. The default driver is epoll, because the program's own threads drive it, and
+    /// `io_uring` would interrupt their later system calls (decision 31).
     pub(crate) fn system(
         addresses: &[&str],
         options: &ClientOptions,
         pool_bytes: usize,
     ) -> Result<Self> {
-        let system = |error: String| Error::errno_of(libc::EIO, error);
-        let (executor, ring) =
-            uring::executor(&UringOptions::for_library()).map_err(|e| system(e.to_string()))?;
-        let pool = BufPool::new(pool_bytes, true).map_err(|e| system(e.to_string()))?;
+        let (executor, ring) = crate::network::executor_with_default(IoDriver::Epoll)?;
+        let pool = crate::network::buffer_pool(pool_bytes)?;
         let transport = crate::network::transport(&executor, &ring, &pool, options)?;
         Ok(Self {
             executor,
@@ -63,8 +61,6 @@ pub(crate) struct Core {
     // or gone.
     pub state: Rc<ClientState>,
     pub executor: Executor,
-    /// Lets the leader sleep without holding the lock on the rest.
-    pub sleeper: Arc<dyn Sleeper>,
 }
 
 // SAFETY: a `Core` contains `Rc`s and `Cell`s and moves between threads. That is sound because no
@@ -75,12 +71,12 @@ pub(crate) struct Core {
 //   `Platform::system` ensures it. No `Rc` escapes: calls reach the state through `Job`s, which run
 //   under the `Core`'s lock and take and return only `Send` values (`Shared::call`).
 // - The `Core` is in a `Mutex`, which orders the accesses. It is never accessed without the lock.
-//   The sleeping leader uses only a clone of `sleeper`.
+//   The sleeping leader uses only the executor's `Sleeper`.
 // - Everything that reaches in from outside the lock is thread-safe: wakers (`Arc`, atomics and a
 //   locked queue), buffers (`Arc` and a locked pool), `Unpark`, and `Sleeper`, which shares only
 //   the kernel object with the ring.
-// - Nothing in it is bound to a thread. There are no thread-locals, and the ring is created with
-//   `RingOwner::Process`.
+// - Nothing in it is bound to a thread. There are no thread-locals, and the driver is epoll or a
+//   ring with `RingOwner::Process`.
 unsafe impl Send for Core {}
 
 /// The async client, and the files and operations that callers refer to by id because they cannot
@@ -111,8 +107,7 @@ impl Core {
             completed: RefCell::default(),
             notify_immediately: Cell::new(false),
         });
-        let sleeper = executor.sleeper();
-        Ok(Self { state, executor, sleeper })
+        Ok(Self { state, executor })
     }
 }
 

@@ -27,7 +27,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::thread::{self, JoinHandle, Thread};
 
-use bb_runtime::{Step, Unpark};
+use bb_runtime::{Sleeper, Step, Unpark};
 
 use super::call::Job;
 use super::callbacks::Callbacks;
@@ -45,11 +45,13 @@ const SOLO_CALLS_MAX: u32 = 16;
 /// Everything that threads share.
 pub(crate) struct Shared {
     pub(super) core: Mutex<Option<Core>>,
+    /// Lets the leader sleep without holding the lock on the core.
+    pub(super) sleeper: Arc<dyn Sleeper>,
     pub(super) inbox: Mutex<Inbox>,
     pub(super) outcome: Mutex<Leadership>,
     /// The background thread waits here.
     pub(super) idle: Condvar,
-    /// Set after a panic in the executor. Its state is never touched again.
+    /// Set after a panic in the executor or the loss of its driver. Its state is never touched again.
     pub(super) broken: AtomicBool,
     /// Asynchronous requests and their callbacks.
     pub(super) callbacks: Callbacks,
@@ -129,7 +131,7 @@ impl Leadership {
 }
 
 impl Shared {
-    /// True after a panic in the executor. All further calls fail.
+    /// True once the executor has been abandoned. All further calls fail.
     pub fn is_broken(&self) -> bool {
         self.broken.load(Ordering::Acquire)
     }
@@ -265,14 +267,16 @@ impl Shared {
             let Some(led) = &*core else { return };
             let outcome = catch_unwind(AssertUnwindSafe(|| self.lead(led, job.take(), &enough)));
             let Ok(step) = outcome else { return self.poison(core) };
+            if matches!(step, Some(Step::Sleep(_))) && self.sleeper.is_lost() {
+                return self.abandon_lost_driver(core);
+            }
             let ended = led.state.take_completed();
-            let sleeper = led.sleeper.clone();
             drop(core);
             ended.iter().for_each(Thread::unpark);
             match step {
                 None => return,
                 Some(Step::Again) => {}
-                Some(Step::Sleep(until)) => sleeper.sleep(until),
+                Some(Step::Sleep(until)) => self.sleeper.sleep(until),
             }
         }
     }
@@ -328,11 +332,27 @@ impl Shared {
         }
     }
 
-    /// Handles a panic in the executor. Its state is undefined and its tasks hold callers' borrows,
-    /// so it is leaked. All waiters are woken.
-    fn poison(&self, mut core: MutexGuard<'_, Option<Core>>) {
-        let _never_dropped = core.take().map(ManuallyDrop::new);
+    /// Handles a panic in the executor, whose state is then undefined.
+    fn poison(&self, core: MutexGuard<'_, Option<Core>>) {
         tracing::error!("the client failed with an internal error; all further calls will fail");
+        self.abandon(core);
+    }
+
+    /// Handles an `io_uring` whose descriptor the program has taken. The kernel may still write to
+    /// the executor's buffers.
+    pub(super) fn abandon_lost_driver(&self, core: MutexGuard<'_, Option<Core>>) {
+        if core.is_some() {
+            tracing::error!(
+                "the program closed the client's io_uring, so unflushed writes fail; set \
+                 BB_IO_DRIVER=epoll to keep them"
+            );
+            self.abandon(core);
+        }
+    }
+
+    /// Leaks the executor, whose tasks hold callers' borrows, and wakes all waiters.
+    fn abandon(&self, mut core: MutexGuard<'_, Option<Core>>) {
+        let _never_dropped = core.take().map(ManuallyDrop::new);
         let inbox_leader = lock(&self.inbox).leader.clone();
         self.close_inbox();
         self.broken.store(true, Ordering::Release);

@@ -294,9 +294,10 @@ impl Client {
         self.shared.shared.stop_and_wait()
     }
 
-    /// True after an internal failure of the client. All further calls fail.
+    /// True after an internal failure of the client, or if the program has closed its `io_uring`. No
+    /// further call reaches the cluster.
     pub fn is_broken(&self) -> bool {
-        self.shared.shared.is_broken()
+        self.shared.shared.is_broken() || self.shared.shared.sleeper.is_lost()
     }
 }
 
