@@ -23,6 +23,7 @@ mod fork;
 mod learned_mount;
 mod library;
 mod log;
+mod log_descriptor;
 mod monitor;
 mod names;
 mod open_file;
