@@ -11,7 +11,7 @@ use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::config::LogSettings;
-use crate::syscalls;
+use crate::{log_descriptor, syscalls};
 
 /// The log level, numbered as in IME: 0 trace, 1 debug, 2 info, 3 warning, 4 error, 5 fatal.
 static LEVEL: AtomicU8 = AtomicU8::new(3);
@@ -26,9 +26,18 @@ static PATH: Mutex<Option<CString>> = Mutex::new(None);
 /// The target of errors that are logged at every level.
 const ERROR_TARGET: &str = "bb_capi::error";
 
-/// The descriptor of the current log destination.
+/// The descriptor of the current log destination. A log file whose descriptor the program has taken
+/// is opened again. The result is -1 if that is not possible now.
 pub fn fd() -> i32 {
-    FD.load(Ordering::Relaxed)
+    let fd = FD.load(Ordering::Relaxed);
+    if log_descriptor::is_usable(fd) {
+        return fd;
+    }
+    let Ok(path) = PATH.try_lock() else { return -1 };
+    let Some(Ok(new)) = path.as_deref().map(log_descriptor::open) else { return -1 };
+    // SAFETY: the swap removes the only stored copy of the number.
+    unsafe { log_descriptor::close(FD.swap(new, Ordering::Relaxed)) };
+    new
 }
 
 fn number(level: Level) -> u8 {
@@ -150,18 +159,12 @@ fn rotate() {
         && let Some(path) = &*path
         && let Ok(old) = CString::new([path.to_bytes(), b".1"].concat())
         && syscalls::rename(path, &old).is_ok()
-        && let Ok(new) = syscalls::open(path, OPEN, 0o644)
+        && log_descriptor::reopen(path, FD.load(Ordering::Relaxed)).is_ok()
     {
-        // Keep the descriptor number: another thread may be writing to it.
-        let _ = syscalls::dup2(new, fd());
-        let _ = syscalls::fcntl(fd(), libc::F_SETFD, libc::FD_CLOEXEC);
-        let _ = syscalls::close(new);
         LINES.store(0, Ordering::Relaxed);
     }
     ROTATING.store(false, Ordering::Release);
 }
-
-const OPEN: i32 = libc::O_WRONLY | libc::O_CREAT | libc::O_APPEND | libc::O_CLOEXEC;
 
 extern "C" fn report_suppressed() {
     log_limit::report_all();
@@ -190,7 +193,7 @@ pub fn start(settings: &LogSettings) {
     if *path == wanted {
         return;
     }
-    let opened = wanted.as_ref().map(|name| syscalls::open(name, OPEN, 0o644));
+    let opened = wanted.as_deref().map(log_descriptor::open);
     let new = match opened {
         None => libc::STDERR_FILENO,
         Some(Ok(fd)) => fd,
@@ -200,10 +203,8 @@ pub fn start(settings: &LogSettings) {
             return;
         }
     };
-    let old = FD.swap(new, Ordering::Relaxed);
-    if old > libc::STDERR_FILENO {
-        let _ = syscalls::close(old);
-    }
+    // SAFETY: the swap removes the only stored copy of the number.
+    unsafe { log_descriptor::close(FD.swap(new, Ordering::Relaxed)) };
     LINES.store(0, Ordering::Relaxed);
     *path = wanted;
 }
