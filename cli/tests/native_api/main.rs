@@ -6,6 +6,8 @@ mod conformance;
 mod effects;
 mod failures;
 mod headers;
+mod host_process;
+mod io_uring;
 mod mpi;
 mod settings;
 #[expect(dead_code, reason = "shared with the other test targets")]

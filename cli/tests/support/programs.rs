@@ -11,6 +11,9 @@ use tempfile::TempDir;
 
 use super::{artifact, now};
 
+/// The values of `BB_IO_DRIVER` that name a driver.
+pub const DRIVERS: [&str; 2] = ["epoll", "io_uring"];
+
 /// The directory of the C API's crate.
 pub fn crate_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../client-lib/c-api")
@@ -26,6 +29,7 @@ pub fn library() -> PathBuf {
 pub struct Programs {
     directory: TempDir,
     configuration: PathBuf,
+    driver: Option<&'static str>,
     /// The root of the backing file system.
     pub backing: PathBuf,
 }
@@ -50,7 +54,12 @@ impl Programs {
             backing.display()
         );
         fs::write(&configuration, text).expect("ime.conf");
-        Self { directory: temporary, configuration, backing: backing.to_path_buf() }
+        Self { directory: temporary, configuration, driver: None, backing: backing.to_path_buf() }
+    }
+
+    /// Selects the I/O driver of all programs. Without this, they inherit `BB_IO_DRIVER`.
+    pub fn with_driver(self, driver: &'static str) -> Self {
+        Self { driver: Some(driver), ..self }
     }
 
     /// A path in the installation.
@@ -106,6 +115,7 @@ impl Programs {
     pub fn prepare(&self, command: &mut Command) {
         command.env("LD_LIBRARY_PATH", self.path("lib")).stdin(Stdio::null());
         command.env("IM_CLIENT_CFG_FILE", &self.configuration);
+        command.envs(self.driver.map(|driver| ("BB_IO_DRIVER", driver)));
     }
 
     /// Creates a directory. Returns its `ime://` path and its path on the backing file system.
