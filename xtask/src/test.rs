@@ -148,7 +148,8 @@ fn tests() -> Outcome {
 fn long_tests() -> Outcome {
     build()?;
     let mut test = cargo();
-    test.args(["test", "--locked", "--workspace", "--test=real_server"]).env("BB_TEST_BUILT", "1");
+    test.args(["test", "--locked", "--workspace", "--test=real_server", "--test=native_api"]);
+    test.env("BB_TEST_BUILT", "1");
     start(test.args(["--", "--ignored", "--test-threads=1", "real_long_"]))
 }
 
