@@ -1,0 +1,133 @@
+//! Compares the sequential write and read rates of the client's two I/O drivers, against one local
+//! server. The drivers take turns, so that a change in the machine's load affects both.
+//!
+//! Example: `io_drivers --mib 256 --rounds 5`.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+use bb_client::ClientOptions;
+use bb_client::blocking::Client;
+use bb_testkit::clock::now;
+use bb_testkit::{ClusterSpec, LocalCluster, ServerSpec};
+use clap::Parser;
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+const DRIVERS: [&str; 2] = ["io_uring", "epoll"];
+/// The lowest acceptable ratio of epoll's rate to `io_uring`'s.
+const TARGET: f64 = 0.9;
+const MIB: usize = 1 << 20;
+/// The C library's default.
+const POOL_BYTES: usize = 128 * MIB;
+
+/// Measure the epoll driver's sequential rates as a ratio to the io_uring driver's
+#[derive(Parser)]
+struct Arguments {
+    /// Size of the file, in MiB
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..))]
+    mib: u32,
+    /// Measurements of each driver
+    #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
+    /// Directory for the server's devices [default: the temporary directory]
+    #[arg(long)]
+    directory: Option<PathBuf>,
+    /// Measure once against this server. The driver is chosen per process.
+    #[arg(long, hide = true)]
+    server: Option<String>,
+}
+
+/// Writes and reads a file in calls of 1 MiB, and returns both rates in MiB/s.
+fn measure(server: &str, mib: u32) -> Result<[f64; 2]> {
+    let client = Client::connect(&[server], ClientOptions::default(), POOL_BYTES)?;
+    let offsets = || (0..u64::from(mib)).map(|index| index << 20);
+    let mut data = vec![0x5a; MIB];
+
+    let file = client.open(b"/sequential", libc::O_WRONLY | libc::O_CREAT, 0o644)?;
+    let start = now();
+    offsets().try_for_each(|offset| file.pwrite(&data, offset).map(drop))?;
+    file.close()?;
+    let write_time = start.elapsed();
+
+    let file = client.open(b"/sequential", libc::O_RDONLY, 0)?;
+    let start = now();
+    for offset in offsets() {
+        if file.pread(&mut data, offset)? != MIB {
+            return Err(format!("short read at offset {offset}").into());
+        }
+    }
+    let read_time = start.elapsed();
+    file.close()?;
+
+    client.unlink(b"/sequential")?;
+    client.shut_down()?;
+    Ok([write_time, read_time].map(|time| f64::from(mib) / time.as_secs_f64()))
+}
+
+fn measure_in_child(program: &Path, driver: &str, server: &str, mib: u32) -> Result<[f64; 2]> {
+    let mut command = Command::new(program);
+    command.args(["--server", server, "--mib", &mib.to_string()]).env("BB_IO_DRIVER", driver);
+    let output = command.output()?;
+    if !output.status.success() {
+        return Err(format!("{driver}: {}", String::from_utf8_lossy(&output.stderr)).into());
+    }
+    Ok(serde_json::from_slice(&output.stdout)?)
+}
+
+fn median(values: impl Iterator<Item = f64>) -> f64 {
+    let mut values: Vec<f64> = values.collect();
+    values.sort_by(f64::total_cmp);
+    (values[(values.len() - 1) / 2] + values[values.len() / 2]) / 2.0
+}
+
+fn run() -> Result<()> {
+    let Arguments { mib, rounds, directory, server } = Arguments::parse();
+    if let Some(server) = server {
+        println!("{}", serde_json::to_string(&measure(&server, mib)?)?);
+        return Ok(());
+    }
+    let program = std::env::current_exe()?;
+    let programs = program.parent().ok_or("this program has no directory")?;
+    // A new server keeps removed files for a minute, so the four sparse devices have room for all.
+    let device_bytes = (u64::from(mib) * (u64::from(rounds) + 1) + 256) << 20;
+    let servers = vec![ServerSpec::on_files(128 << 20, 4, device_bytes)];
+    let mut cluster = LocalCluster::create(ClusterSpec {
+        format_arguments: vec!["--sparse".to_owned()],
+        ..ClusterSpec::new(programs, &directory.unwrap_or_else(std::env::temp_dir), servers)
+    })?;
+    cluster.bootstrap()?;
+    cluster.wait_until_balanced(60)?;
+    let server = cluster.addresses().remove(0);
+
+    // Warms up the server's buffers.
+    measure_in_child(&program, DRIVERS[0], &server, mib)?;
+    let mut samples = Vec::new();
+    for round in 0..rounds {
+        let mut rates = [[0.0; 2]; 2];
+        for index in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
+            rates[index] = measure_in_child(&program, DRIVERS[index], &server, mib)?;
+        }
+        samples.push(rates);
+    }
+    for (kind, name) in ["write", "read"].into_iter().enumerate() {
+        let [ring, epoll] = [0, 1].map(|index| median(samples.iter().map(|s| s[index][kind])));
+        let ratio = median(samples.iter().map(|sample| sample[1][kind] / sample[0][kind]));
+        let verdict = if ratio >= TARGET { "met" } else { "missed" };
+        println!(
+            "{name:<5}  io_uring {ring:5.0} MiB/s  epoll {epoll:5.0} MiB/s  ratio {ratio:.2}  \
+             (target {TARGET}: {verdict})"
+        );
+    }
+    Ok(())
+}
+
+fn main() -> ExitCode {
+    match run() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("io_drivers: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
