@@ -75,7 +75,7 @@ fn real_library_and_tools_work_without_io_uring() {
     library.args([&directory, "plain"]);
     let (mut bbctl, mut bbadm) = (cluster.client_command("bbctl"), cluster.client_command("bbadm"));
     bbctl.args(["stat", "/host/plain"]);
-    bbadm.args(["node", "list"]);
+    bbadm.args(["cluster", "status"]);
     // EINVAL is the reply of an old kernel, and ENOMEM that to a low limit on locked memory.
     let setup = [libc::EPERM, libc::ENOSYS, libc::EINVAL, libc::ENOMEM].map(|e| ("no-setup", e));
     for (calls, errno) in setup.into_iter().chain([("no-enter", libc::EPERM)]) {

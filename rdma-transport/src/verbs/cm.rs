@@ -194,8 +194,11 @@ pub(super) struct CmId {
 macro_rules! call {
     ($id:expr, $function:ident $(, $argument:expr)*) => {{
         let (function, id) = ($id.channel.raw.library.$function, $id.id.as_ptr());
-        // SAFETY: the identifier is valid, and each pointer argument outlives the call.
-        without_fork(|| check(stringify!($function), unsafe { function(id $(, $argument)*) }))
+        without_fork(|| {
+            $id.channel.raw.descriptors.check()?;
+            // SAFETY: the identifier is valid, and each pointer argument outlives the call.
+            check(stringify!($function), unsafe { function(id $(, $argument)*) })
+        })
     }};
 }
 
@@ -292,7 +295,6 @@ impl CmId {
 
     /// Notifies the peer that the connection has ended. Fails if it was never established.
     pub(super) fn disconnect(&self) -> io::Result<()> {
-        self.channel.raw.descriptors.check()?;
         call!(self, rdma_disconnect)
     }
 }
