@@ -75,13 +75,16 @@ fn real_library_and_tools_work_without_io_uring() {
     library.args([&directory, "plain"]);
     let (mut bbctl, mut bbadm) = (cluster.client_command("bbctl"), cluster.client_command("bbadm"));
     bbctl.args(["stat", "/host/plain"]);
-    bbadm.args(["cluster", "status"]);
+    bbadm.args(["--json", "cluster", "status"]);
     // EINVAL is the reply of an old kernel, and ENOMEM that to a low limit on locked memory.
     let setup = [libc::EPERM, libc::ENOSYS, libc::EINVAL, libc::ENOMEM].map(|e| ("no-setup", e));
     for (calls, errno) in setup.into_iter().chain([("no-enter", libc::EPERM)]) {
-        for inner in [&library, &bbctl, &bbadm] {
-            succeeds(&mut filtered(calls, errno, inner));
-        }
+        succeeds(&mut filtered(calls, errno, &library));
+        succeeds(&mut filtered(calls, errno, &bbctl));
+        // The exit status depends on the cluster's health.
+        let output = filtered(calls, errno, &bbadm).output().expect("it starts");
+        let status: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        assert_eq!(status["nodes"][0]["state"], "active", "{output:?}");
     }
     for inner in [&library, &bbctl] {
         for (driver, message) in

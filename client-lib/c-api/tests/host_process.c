@@ -143,6 +143,7 @@ static void closed(int finalizes_first)
 static void limited(int limit)
 {
     alarm(20);
+    ime_native_init();
     set_limit(limit);
     int fd = create("limited");
     if (fd < 0 || ime_native_write(fd, data, BYTES) != BYTES || ime_native_fsync(fd) != 0)
