@@ -221,7 +221,7 @@ impl Inner {
     /// which alone can end it. A server retries instead.
     fn shortage(&self, errno: Option<i32>, route: &Route) -> Option<CallError> {
         let errno = errno.filter(|_| self.config.identity.role == Role::Client)?;
-        let failure = Failure::errno(errno, format!("cannot open a connection to {route}"));
+        let failure = Failure::errno(errno, format!("cannot connect over {route}"));
         Some(CallError::Refused(failure, LoadReport::default()))
     }
 }
