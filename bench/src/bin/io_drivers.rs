@@ -1,5 +1,5 @@
-//! Compares the sequential write and read rates of the client's two I/O drivers, against one local
-//! server. The drivers take turns, so that a change in the machine's load affects both.
+//! Compares the sequential write and read rates of the client's two I/O drivers, against three
+//! local servers. The drivers take turns, so that a change in the machine's load affects both.
 //!
 //! Example: `io_drivers --mib 256 --rounds 5`.
 
@@ -30,7 +30,7 @@ struct Arguments {
     /// Measurements of each driver
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Directory for the server's devices [default: the temporary directory]
+    /// Directory for the servers' devices [default: the temporary directory]
     #[arg(long)]
     directory: Option<PathBuf>,
     /// Measure once against this server. The driver is chosen per process.
@@ -89,10 +89,11 @@ fn run() -> Result<()> {
     }
     let program = std::env::current_exe()?;
     let programs = program.parent().ok_or("this program has no directory")?;
-    // A new server keeps removed files for a minute, so the four sparse devices have room for all.
+    // A new server keeps removed files for a minute, so the devices have room for all of them.
     let device_bytes = (u64::from(mib) * (u64::from(rounds) + 1) + 256) << 20;
-    let servers = vec![ServerSpec::on_files(128 << 20, 4, device_bytes)];
+    let servers = vec![ServerSpec::on_files(128 << 20, 1, device_bytes); 3];
     let mut cluster = LocalCluster::create(ClusterSpec {
+        partitions: Some(16),
         format_arguments: vec!["--sparse".to_owned()],
         ..ClusterSpec::new(programs, &directory.unwrap_or_else(std::env::temp_dir), servers)
     })?;
@@ -100,7 +101,7 @@ fn run() -> Result<()> {
     cluster.wait_until_balanced(60)?;
     let server = cluster.addresses().remove(0);
 
-    // Warms up the server's buffers.
+    // Warms up the servers' buffers.
     measure_in_child(&program, DRIVERS[0], &server, mib)?;
     let mut samples = Vec::new();
     for round in 0..rounds {
