@@ -3,12 +3,51 @@
 //! An open of a setuid or setgid file grants only [`Rights::DEFERRED_WRITE`]. The client exchanges
 //! that right before its first write or truncate, and the server then clears the bits.
 
-use bb_proto::meta::{Attributes, NamespaceOp, Reopen};
-use bb_proto::{Capability, Code, Rights};
+use bb_proto::meta::{Attributes, NamespaceOp, OpOpen, Reopen};
+use bb_proto::{Capability, Code, Fid, Rights};
 
+use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::file::File;
 use crate::inode::{Inode, InodeOpen};
+
+/// Identifies an open file regardless of its name, and proves the access that the open granted.
+#[derive(Clone)]
+pub struct FileIdentity {
+    fid: Fid,
+    path: Vec<u8>,
+    proof: Option<Reopen>,
+}
+
+impl FileIdentity {
+    /// The name under which the file was known. It may name another file by now.
+    pub fn path(&self) -> &[u8] {
+        &self.path
+    }
+}
+
+impl Client {
+    /// Opens a file that this or another client of the same user has open, even if it was renamed
+    /// or unlinked. `flags` are those of open(2), but the call never creates or truncates.
+    ///
+    /// If the identity does not prove the requested access, the server opens the path instead, with
+    /// the usual permission checks.
+    ///
+    /// # Errors
+    /// [`Error`], with `ESTALE` if the file was deleted or the path names another file.
+    pub async fn reopen(&self, identity: &FileIdentity, flags: i32) -> Result<File> {
+        let FileIdentity { fid, path, proof } = identity;
+        let flags = flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC);
+        let op = OpOpen { path: path.clone(), flags, mode: 0, reopen: proof.clone() };
+        let file = self.open_with(path, flags, || self.namespace_op(NamespaceOp::Open(op))).await?;
+        // A file that is unlinked while open keeps a hidden link. Without any link, its handle may
+        // still resolve although its buffered data has been dropped.
+        if file.fid() == *fid && file.attributes.links > 0 {
+            return Ok(file);
+        }
+        Err(Error::errno_of(libc::ESTALE, "cannot reopen: the file was deleted or replaced"))
+    }
+}
 
 impl InodeOpen {
     /// True if this open must call [`File::begin_write`] before it changes the file.
@@ -27,6 +66,12 @@ impl File {
     fn proof(&self) -> Option<Reopen> {
         let capability = (&self.opened.capability.get()).into();
         Some(Reopen { capability, bfs_handle: self.inode.bfs_handle.clone()? })
+    }
+
+    /// The identity for [`Client::reopen`].
+    pub fn identity(&self) -> FileIdentity {
+        let path = self.inode.path.borrow().clone();
+        FileIdentity { fid: self.fid(), path, proof: self.proof() }
     }
 
     /// Obtains the right to write, if the open deferred it.

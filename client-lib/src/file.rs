@@ -36,7 +36,9 @@ pub struct File {
     pub(crate) inode: Rc<Inode>,
     pub(crate) opened: Rc<InodeOpen>,
     readahead: Rc<RefCell<ReadAhead>>,
-    attributes: Attributes,
+    /// The attributes at the time of the open.
+    pub(crate) attributes: Attributes,
+    append: Cell<bool>,
     closed: Cell<bool>,
     /// Number of writes in progress through this handle.
     writing: Cell<u32>,
@@ -63,6 +65,16 @@ impl Client {
     /// [`Error`], as open(2) would fail.
     pub async fn open(&self, path: &[u8], flags: i32, mode: u32) -> Result<File> {
         let path = validate_path(path)?;
+        self.open_with(&path, flags, || self.send_open(&path, flags, mode)).await
+    }
+
+    /// Runs `request`, which sends an open, and builds the file from its reply.
+    pub(crate) async fn open_with<F: Future<Output = Result<NamespaceReply>>>(
+        &self,
+        path: &[u8],
+        flags: i32,
+        request: impl FnOnce() -> F,
+    ) -> Result<File> {
         check_flags(flags)?;
         // Data written back while the server truncates the file would be rejected for its epoch,
         // resent, and applied after the truncate. The path is not resolved yet, so note all dirty
@@ -71,7 +83,7 @@ impl Client {
             if flags & libc::O_TRUNC == 0 { Vec::new() } else { self.inner.dirty_files() };
         let sent_at = self.inner.rt().now();
         let in_flight = self.inner.evicted_inodes.begin_request(sent_at);
-        let reply = self.send_open(&path, flags, mode).await?;
+        let reply = request().await?;
         let attributes = reply
             .attributes
             .ok_or_else(|| Error::Protocol("open reply has no attributes".into()))?;
@@ -87,7 +99,7 @@ impl Client {
             .ok_or_else(|| Error::errno_of(libc::EOPNOTSUPP, "only regular files can be opened"))?;
         let fid = bb_proto::Capability::from(&handle.capability).fid;
         let now = self.inner.rt().now();
-        let make = || Inode::new(&handle, &path, now);
+        let make = || Inode::new(&handle, path, now);
         let was_evicted_meanwhile = in_flight.was_evicted(fid);
         // Another reply arrived meanwhile, and either one may be the older.
         let reordered = self.inner.inodes.borrow().get(&fid).is_some_and(|inode| {
@@ -114,6 +126,7 @@ impl Client {
             opened,
             readahead: Rc::default(),
             attributes,
+            append: Cell::new(flags & libc::O_APPEND != 0),
             closed: Cell::new(false),
             writing: Cell::new(0),
         };
@@ -185,6 +198,11 @@ impl File {
         self.opened.flags
     }
 
+    /// Turns `O_APPEND` on or off for the writes that start from now on.
+    pub fn set_append(&self, append: bool) {
+        self.append.set(append);
+    }
+
     /// The file's id.
     pub fn fid(&self) -> bb_proto::Fid {
         self.inode.fid
@@ -250,7 +268,11 @@ impl File {
             let read = match now {
                 [out] => self.pread(out, offset + done as u64).await?,
                 several => {
-                    let mut bytes = vec![0; wanted];
+                    let mut bytes = Vec::new();
+                    bytes.try_reserve_exact(wanted).map_err(|_| {
+                        Error::errno_of(libc::ENOMEM, "no memory for a vectored read")
+                    })?;
+                    bytes.resize(wanted, 0);
                     let read = self.pread(&mut bytes, offset + done as u64).await?;
                     scatter(&bytes[..read], several);
                     read
@@ -281,15 +303,16 @@ impl File {
         }
         self.writing.set(self.writing.get() + 1);
         let _writing = WriteGuard(self);
+        let append = self.append.get();
         if self.opened.is_deferred() {
             // A write that is refused must leave the setuid bit alone.
-            if self.opened.flags & libc::O_APPEND == 0 {
+            if !append {
                 self.inode.writable_len(offset, len)?;
             }
             Box::pin(self.begin_write()).await?;
         }
         let mut at = offset;
-        if self.opened.flags & libc::O_APPEND != 0 {
+        if append {
             // Boxed to keep this future small, here and in `fsync`: few calls need it.
             at = Box::pin(self.inner().reserve_append(&self.inode, len as u64)).await?;
         }
