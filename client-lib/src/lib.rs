@@ -46,6 +46,7 @@ pub use bb_runtime::log_limit;
 pub use bb_runtime::private_fd;
 pub use bb_transport::auth::{Choice as Authentication, Mode as AuthenticationMode};
 pub use bb_transport::rails::{InterfaceName, LOG_TARGET as RAILS_LOG_TARGET};
+pub use by_handle::FileIdentity;
 pub use client::Client;
 pub use counters::Counters;
 pub use error::{Error, Result};

@@ -14,10 +14,12 @@
 //! all of them, so that they do not pass the lead around.
 
 mod background;
+mod by_handle;
 mod call;
 mod callbacks;
 mod core;
 mod drive;
+mod periodic;
 mod ring;
 #[cfg(test)]
 mod tests;
