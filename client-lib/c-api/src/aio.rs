@@ -4,6 +4,8 @@
 //! that holds no lock, so it may make any call. The library no longer uses the control block at
 //! that point.
 
+use std::cell::Cell;
+
 use bb_client::blocking::RawBuffer;
 use libc::{c_int, iovec, off_t, ssize_t};
 
@@ -11,6 +13,15 @@ use crate::fd_table::{self, find};
 use crate::ffi_boundary::{Errno, Result};
 use crate::transfer::vectors;
 use crate::{monitor, syscalls};
+
+thread_local! {
+    static IN_CALLBACK: Cell<bool> = const { Cell::new(false) };
+}
+
+/// True while this thread runs a callback of the program.
+pub fn is_in_callback() -> bool {
+    IN_CALLBACK.get()
+}
 
 /// The completion callback.
 pub type Complete = unsafe extern "C" fn(block: *mut ControlBlock, error: c_int, bytes: ssize_t);
@@ -55,9 +66,11 @@ impl PendingCallback {
             Ok(bytes) => (0, ssize_t::try_from(bytes).unwrap_or(ssize_t::MAX)),
             Err(Errno(errno)) => (errno, -1),
         };
+        let was_in_callback = IN_CALLBACK.replace(true);
         // SAFETY: this calls the caller's function with the caller's block. The block is not
         // accessed afterwards.
         unsafe { (self.complete)(self.block, error, bytes) };
+        IN_CALLBACK.set(was_in_callback);
     }
 }
 
@@ -73,17 +86,21 @@ pub unsafe fn submit(block: *mut ControlBlock, write: bool) -> Result<c_int> {
         ((*at).fd, (*at).iovcnt, (*at).iov, (*at).file_offset, (*at).complete_cb)
     };
     let complete = complete.ok_or(Errno(libc::EINVAL))?;
-    // SAFETY: guaranteed by the caller.
-    let all = unsafe { vectors(iov, iovcnt) }?;
-    let from = u64::try_from(offset).map_err(|_| Errno(libc::EINVAL))?;
     let callback = PendingCallback { block, complete };
     let Some(descriptor) = find(fd)? else {
         let move_now = if write { syscalls::pwritev } else { syscalls::preadv };
-        let moved = move_now(fd, all.as_ptr(), iovcnt, offset)?;
+        let moved = move_now(fd, iov, iovcnt, offset)?;
         callback.run(Ok(usize::try_from(moved).unwrap_or(0)));
         return Ok(0);
     };
-    descriptor.file.check_access(write)?;
+    // SAFETY: guaranteed by the caller.
+    let all = unsafe { vectors(iov, iovcnt) }?;
+    let from = u64::try_from(offset).map_err(|_| Errno(libc::EINVAL))?;
+    if write {
+        descriptor.prepare_write()?;
+    } else {
+        descriptor.file.check_access(false)?;
+    }
     let file = descriptor.file.file()?;
     let len: u64 = all.iter().map(|one| one.iov_len as u64).sum();
     let buffers =
@@ -94,8 +111,10 @@ pub unsafe fn submit(block: *mut ControlBlock, write: bool) -> Result<c_int> {
         let range = from..from.saturating_add(len);
         let done = move |result: bb_client::Result<usize>| {
             let result = open.wrote(range, result.map_err(Errno::from));
-            if let Ok(written @ 1..) = result {
-                fd_table::resize(fd, &open, from + written as u64, true);
+            if let Ok(written @ 1..) = result
+                && let Ok(end) = open.end_of_write(from, written)
+            {
+                fd_table::resize(fd, &open, end, true);
             }
             callback.run(result);
         };

@@ -4,15 +4,7 @@ use libc::{c_int, off_t};
 
 use crate::fd_table::{self, find};
 use crate::ffi_boundary::{Errno, Result};
-use crate::{library, syscalls};
-
-pub fn close(fd: c_int) -> Result<c_int> {
-    match find(fd) {
-        Ok(Some(descriptor)) => fd_table::close(&descriptor).map(|()| 0),
-        // This includes a duplicate whose file is already closed: release its number.
-        _ => syscalls::close(fd),
-    }
-}
+use crate::{closing, library, syscalls};
 
 pub fn fsync(fd: c_int) -> Result<c_int> {
     match find(fd)? {
@@ -57,12 +49,15 @@ pub fn lseek(fd: c_int, offset: off_t, whence: c_int) -> Result<off_t> {
     }
 }
 
-pub fn dup2(old: c_int, new: c_int) -> Result<c_int> {
-    fd_table::dup2(old, new)
+/// `finalize`, which first closes the files whose descriptors libc has closed.
+pub fn finalize() -> Result<c_int> {
+    closing::close_all_abandoned();
+    library::finalize().map(|()| 0)
 }
 
 /// Writes back the buffered data of all open files.
 pub fn sync() -> Result<c_int> {
+    closing::close_all_abandoned();
     let flushed = match library::connected() {
         Some(connection) => connection.client.flush().map_err(Errno::from),
         None => Ok(()),

@@ -2,6 +2,7 @@
 
 use bb_proto::meta::Credentials;
 
+use crate::ffi_boundary::{Errno, Result, fail};
 use crate::syscalls;
 
 /// The calling thread's credentials, for a call that creates nothing.
@@ -11,16 +12,28 @@ pub fn current() -> Credentials {
 }
 
 /// The calling thread's credentials, including the umask.
-pub fn for_create() -> Credentials {
-    Credentials { umask: umask(), ..current() }
+///
+/// # Errors
+/// The kernel's error, typically `EMFILE`. `EOPNOTSUPP` without /proc. A guessed umask could make a
+/// private file readable for others.
+pub fn for_create() -> Result<Credentials> {
+    Ok(Credentials { umask: umask()?, ..current() })
 }
 
 /// Reads the umask from /proc. umask(2) can read it only by changing it, which other threads would
 /// see.
-fn umask() -> u32 {
+fn umask() -> Result<u32> {
     let mut start = [0; 256];
-    let len = syscalls::read_start(c"/proc/thread-self/status", &mut start).unwrap_or(0);
-    from_status(&start[..len]).unwrap_or(0o022)
+    let len = match syscalls::read_start(c"/proc/thread-self/status", &mut start) {
+        Err(Errno(libc::ENOENT)) => {
+            return fail(libc::EOPNOTSUPP, "cannot read the umask: /proc is not mounted");
+        }
+        len => len?,
+    };
+    match from_status(&start[..len]) {
+        Some(umask) => Ok(umask),
+        None => fail(libc::EOPNOTSUPP, "/proc/thread-self/status does not report the umask"),
+    }
 }
 
 fn from_status(status: &[u8]) -> Option<u32> {
@@ -38,7 +51,7 @@ mod tests {
         // SAFETY: no preconditions. The mask is restored immediately, and nextest runs each test in
         // its own process.
         let mask = unsafe { libc::umask(0o031) };
-        assert_eq!(for_create().umask, 0o031);
+        assert_eq!(for_create().expect("credentials").umask, 0o031);
         // SAFETY: as above.
         unsafe { libc::umask(mask) };
     }

@@ -4,10 +4,13 @@ use libc::{c_char, c_int, c_void, dev_t, iovec, mode_t, off_t, size_t, ssize_t, 
 
 use crate::aio::ControlBlock;
 use crate::ffi_boundary::guard;
-use crate::{aio, calls, library, names, residency, transfer};
+use crate::{aio, calls, closing, library, names, residency, transfer};
 
 /// The result of `ime_native_version`. Programs print it, and some compare it.
 const VERSION: &str = concat!("1.4.1 (Burstbay ", env!("CARGO_PKG_VERSION"), ")\0");
+
+/// A `bool` argument. A caller without a prototype may pass other values than 0 and 1.
+type CBool = u8;
 
 /// Defines each function under both names. A body yields a `Result`. On failure, the function sets
 /// `errno` and returns the value given before the body. A body that relies on the caller's pointers
@@ -37,12 +40,13 @@ macro_rules! exports {
 exports! {
     ime_native_init ime_client_native2_init() -> () = (), checked ({ library::init(); Ok(()) });
     ime_native_finalize ime_client_native2_finalize() -> c_int = -1,
-        checked (library::finalize().map(|()| 0));
+        checked (calls::finalize());
     ime_native_version ime_client_native2_version() -> *const c_char = VERSION.as_ptr().cast(),
         checked (Ok(VERSION.as_ptr().cast()));
     ime_native_open ime_client_native2_open(path: *const c_char, flags: c_int, mode: mode_t)
         -> c_int = -1, trusting (names::open(path, flags, mode));
-    ime_native_close ime_client_native2_close(fd: c_int) -> c_int = -1, checked (calls::close(fd));
+    ime_native_close ime_client_native2_close(fd: c_int) -> c_int = -1,
+        checked (closing::close(fd));
     ime_native_access ime_client_native2_access(path: *const c_char, mode: c_int) -> c_int = -1,
         trusting (names::access(path, mode));
     ime_native_stat ime_client_native2_stat(path: *const c_char, out: *mut stat) -> c_int = -1,
@@ -80,13 +84,13 @@ exports! {
     ime_native_lseek ime_client_native2_lseek(fd: c_int, offset: off_t, whence: c_int)
         -> off_t = -1, checked (calls::lseek(fd, offset, whence));
     ime_native_dup2 ime_client_native2_dup2(old: c_int, new: c_int) -> c_int = -1,
-        checked (calls::dup2(old, new));
+        checked (closing::dup2(old, new));
     ime_native_aio_read ime_client_native2_aio_read(block: *mut ControlBlock) -> c_int = -1,
         trusting (aio::submit(block, false));
     ime_native_aio_write ime_client_native2_aio_write(block: *mut ControlBlock) -> c_int = -1,
         trusting (aio::submit(block, true));
-    ime_native_bfs_sync ime_client_native2_bfs_sync(fd: c_int, blocking: bool) -> c_int = -1,
-        checked (residency::bfs_sync(fd, blocking));
+    ime_native_bfs_sync ime_client_native2_bfs_sync(fd: c_int, blocking: CBool) -> c_int = -1,
+        checked (residency::bfs_sync(fd, blocking != 0));
     ime_native_async_fd ime_client_native2_async_fd(fd: c_int, on: c_int) -> c_int = -1,
         checked (residency::async_fd(fd, on != 0));
     ime_native_config_ctl ime_client_native2_config_ctl(ratio: c_int, kind: u32) -> c_int = -1,
@@ -99,13 +103,14 @@ exports! {
     ) -> c_int = -1, trusting (residency::frag_fstat(fd, dirty, syncing, clean, deletable));
     ime_native_get_ime_fsize ime_client_native2_get_ime_fsize(fd: c_int) -> ssize_t = -1,
         checked (residency::ime_fsize(fd));
-    ime_native_prestage ime_client_native2_prestage(fd: c_int, keep_clean: bool) -> c_int = -1,
-        checked (residency::prestage(fd, keep_clean, false));
-    ime_native_prestage_blocking ime_client_native2_prestage_blocking(fd: c_int, keep_clean: bool)
-        -> c_int = -1, checked (residency::prestage(fd, keep_clean, true));
+    ime_native_prestage ime_client_native2_prestage(fd: c_int, keep_clean: CBool) -> c_int = -1,
+        checked (residency::prestage(fd, keep_clean != 0, false));
+    ime_native_prestage_blocking ime_client_native2_prestage_blocking(fd: c_int, keep_clean: CBool)
+        -> c_int = -1, checked (residency::prestage(fd, keep_clean != 0, true));
     ime_native_sync_ctl ime_client_native2_sync_ctl(fd: c_int, disable: c_int) -> c_int = -1,
         checked (residency::sync_ctl(fd, disable != 0));
+    // The headers declare `bool`. A caller without a prototype reads a whole `int`.
     ime_native_is_fuse_path_and_convert ime_client_native2_is_fuse_path_and_convert(
         path: *const c_char, out: *mut c_char
-    ) -> bool = false, trusting (names::below_mount(path, out));
+    ) -> c_int = 0, trusting (names::below_mount(path, out).map(c_int::from));
 }

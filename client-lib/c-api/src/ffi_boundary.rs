@@ -1,7 +1,7 @@
 //! The FFI boundary. It converts results to return values and `errno`, converts panics to `EIO`,
 //! and defers thread cancellation during a call.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::ffi::CString;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -26,6 +26,7 @@ pub type Result<T> = std::result::Result<T, Errno>;
 
 thread_local! {
     static TEXT: RefCell<CString> = RefCell::default();
+    static IN_CALL: Cell<bool> = const { Cell::new(false) };
 }
 
 impl From<bb_client::Error> for Errno {
@@ -75,11 +76,19 @@ impl Drop for CancelGuard {
     }
 }
 
+/// True while this thread is inside an API call.
+pub fn is_in_call() -> bool {
+    IN_CALL.get()
+}
+
 /// Runs an API call. `errno` changes only if the call fails.
 pub fn guard<R>(failed: R, call: impl FnOnce() -> Result<R>) -> R {
     let _uncancelled = CancelGuard::begin();
     let before = syscalls::errno();
-    match catch_unwind(AssertUnwindSafe(call)) {
+    let was_in_call = IN_CALL.replace(true);
+    let result = catch_unwind(AssertUnwindSafe(call));
+    IN_CALL.set(was_in_call);
+    match result {
         Ok(Ok(value)) => {
             syscalls::set_errno(before);
             value

@@ -11,8 +11,10 @@
 //! - Every descriptor that it returns is a real kernel descriptor.
 
 mod aio;
+mod ancestors;
 mod bb_api;
 mod calls;
+mod closing;
 mod config;
 mod crash;
 mod credentials;
@@ -24,6 +26,7 @@ mod learned_mount;
 mod library;
 mod log;
 mod log_descriptor;
+mod memfd;
 mod monitor;
 mod names;
 mod open_file;

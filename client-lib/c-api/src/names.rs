@@ -10,8 +10,8 @@ use libc::{c_char, c_int, dev_t, mode_t};
 use crate::ffi_boundary::{Errno, Result, fail};
 use crate::library::{self, Connection};
 use crate::open_file::OpenFile;
-use crate::paths::MountPoints;
-use crate::{credentials, fd_table, monitor, syscalls};
+use crate::paths::{LastLink, Location, MountPoints};
+use crate::{ancestors, closing, credentials, fd_table, memfd, monitor, syscalls};
 
 /// Open flags that are ignored for buffer files. They include O_DIRECT, because there is no page
 /// cache between the program and the servers.
@@ -23,31 +23,24 @@ const IGNORED_FLAGS: c_int = libc::O_DIRECT
     | libc::O_ASYNC
     | 0o100_000; // the kernel's value of O_LARGEFILE
 
-/// A path, resolved to the buffer or to the kernel.
-enum ResolvedPath<'a> {
-    Buffer(Vec<u8>),
-    System(&'a CStr),
-}
-
 /// # Safety
 /// `path` is null or a C string.
-unsafe fn resolve_path<'a>(path: *const c_char) -> Result<ResolvedPath<'a>> {
+unsafe fn locate(path: *const c_char, last_link: LastLink) -> Result<Location> {
     if path.is_null() {
-        return Err(Errno(libc::EFAULT));
+        return Ok(Location::System);
     }
     // SAFETY: guaranteed by the caller, and not null.
     let path = unsafe { CStr::from_ptr(path) };
-    let resolved = match library::loaded_settings().settings {
-        Ok(settings) => crate::learned_mount::mounts_for(&settings, path)?.resolve(path)?,
+    match library::loaded_settings().settings {
+        Ok(settings) => crate::learned_mount::mounts_for(&settings, path)?.locate(path, last_link),
         // Without the settings, it is unknown whether the path belongs to the buffer.
         Err(error) if error.is_shortage() => return fail(error.errno(), &error.message),
         // Paths outside the buffer work even if the settings are invalid.
         Err(error) => match MountPoints::default().resolve(path) {
-            Ok(None) => None,
-            _ => return fail(libc::EINVAL, &error.message),
+            Ok(None) => Ok(Location::System),
+            _ => fail(libc::EINVAL, &error.message),
         },
-    };
-    Ok(resolved.map_or(ResolvedPath::System(path), ResolvedPath::Buffer))
+    }
 }
 
 /// Makes one client call with the given credentials. It holds the connection until the call
@@ -63,19 +56,25 @@ fn call_as<R>(
 /// # Safety
 /// `path` is null or a C string.
 pub unsafe fn open(path: *const c_char, flags: c_int, mode: mode_t) -> Result<c_int> {
-    // SAFETY: guaranteed by the caller.
-    let path = match unsafe { resolve_path(path) }? {
-        ResolvedPath::System(path) => return syscalls::open(path, flags, mode),
-        ResolvedPath::Buffer(path) => path,
-    };
-    // Allocate the descriptor first, so that the call cannot fail after creating the file.
-    let descriptor = fd_table::new_descriptor()?;
-    let connection: Arc<Connection> = library::connection()?;
     let creates = flags & libc::O_CREAT != 0;
-    let identity = if creates { credentials::for_create() } else { credentials::current() };
-    let file = OpenFile::open(connection, path, flags & !IGNORED_FLAGS, mode & 0o7777, identity)?;
+    let exclusive = creates && flags & libc::O_EXCL != 0;
+    let follows = !exclusive && flags & libc::O_NOFOLLOW == 0;
+    let last_link = if follows { LastLink::Follow } else { LastLink::Keep };
+    // SAFETY: guaranteed by the caller.
+    let path = match unsafe { locate(path, last_link) }? {
+        Location::System => return syscalls::open_raw(path, flags, mode),
+        Location::Ancestor(_) if exclusive => return ancestors::refuse(libc::EEXIST),
+        Location::Ancestor(_) => return ancestors::refuse(libc::EISDIR),
+        Location::Buffer(path) => path,
+    };
+    let identity = if creates { credentials::for_create()? } else { credentials::current() };
+    // Allocate the descriptor first, so that the call cannot fail after creating the file.
+    let descriptor = memfd::create()?;
+    let connection: Arc<Connection> = library::connection()?;
+    let file = OpenFile::open(connection, &path, flags & !IGNORED_FLAGS, mode & 0o7777, identity)?;
     let size = file.file()?.size_at_open();
-    let fd = descriptor.attach(file, size)?;
+    let fd = fd_table::attach(descriptor, file, flags, size)?;
+    closing::close_abandoned();
     monitor::OPENS.add(1);
     Ok(fd)
 }
@@ -84,9 +83,10 @@ pub unsafe fn open(path: *const c_char, flags: c_int, mode: mode_t) -> Result<c_
 /// As [`open`].
 pub unsafe fn access(path: *const c_char, mode: c_int) -> Result<c_int> {
     // SAFETY: guaranteed by the caller.
-    match unsafe { resolve_path(path) }? {
-        ResolvedPath::System(path) => syscalls::access(path, mode),
-        ResolvedPath::Buffer(path) => {
+    match unsafe { locate(path, LastLink::Follow) }? {
+        Location::System => syscalls::access(path, mode),
+        Location::Ancestor(_) => ancestors::access(mode),
+        Location::Buffer(path) => {
             let mode = u32::try_from(mode).map_err(|_| Errno(libc::EINVAL))?;
             call_as(credentials::current(), |client| client.access(&path, mode)).map(|()| 0)
         }
@@ -97,18 +97,17 @@ pub unsafe fn access(path: *const c_char, mode: c_int) -> Result<c_int> {
 /// As [`open`]; `out` is null or writable.
 pub unsafe fn stat(path: *const c_char, out: *mut libc::stat) -> Result<c_int> {
     // SAFETY: guaranteed by the caller.
-    match unsafe { resolve_path(path) }? {
-        ResolvedPath::System(path) => syscalls::stat(path, out),
-        ResolvedPath::Buffer(path) => {
-            let attributes = call_as(credentials::current(), |client| client.stat(&path))?;
-            if out.is_null() {
-                return Err(Errno(libc::EFAULT));
-            }
-            // SAFETY: guaranteed by the caller, and not null.
-            unsafe { out.write(as_stat(&attributes)) };
-            Ok(0)
-        }
+    let attributes = match unsafe { locate(path, LastLink::Follow) }? {
+        Location::System => return syscalls::stat(path, out),
+        Location::Ancestor(depth) => ancestors::attributes(depth),
+        Location::Buffer(path) => call_as(credentials::current(), |client| client.stat(&path))?,
+    };
+    if out.is_null() {
+        return Err(Errno(libc::EFAULT));
     }
+    // SAFETY: guaranteed by the caller, and not null.
+    unsafe { out.write(as_stat(&attributes)) };
+    Ok(0)
 }
 
 fn as_stat(attributes: &Attributes) -> libc::stat {
@@ -137,9 +136,10 @@ fn as_stat(attributes: &Attributes) -> libc::stat {
 /// As [`open`].
 pub unsafe fn unlink(path: *const c_char) -> Result<c_int> {
     // SAFETY: guaranteed by the caller.
-    match unsafe { resolve_path(path) }? {
-        ResolvedPath::System(path) => syscalls::unlink(path),
-        ResolvedPath::Buffer(path) => {
+    match unsafe { locate(path, LastLink::Keep) }? {
+        Location::System => syscalls::unlink(path),
+        Location::Ancestor(_) => ancestors::refuse(libc::EISDIR),
+        Location::Buffer(path) => {
             call_as(credentials::current(), |client| client.unlink(&path)).map(|()| 0)
         }
     }
@@ -149,10 +149,11 @@ pub unsafe fn unlink(path: *const c_char) -> Result<c_int> {
 /// As [`open`].
 pub unsafe fn mkdir(path: *const c_char, mode: mode_t) -> Result<c_int> {
     // SAFETY: guaranteed by the caller.
-    match unsafe { resolve_path(path) }? {
-        ResolvedPath::System(path) => syscalls::mkdir(path, mode),
-        ResolvedPath::Buffer(path) => {
-            call_as(credentials::for_create(), |client| client.mkdir(&path, mode & 0o7777))
+    match unsafe { locate(path, LastLink::Keep) }? {
+        Location::System => syscalls::mkdir(path, mode),
+        Location::Ancestor(_) => ancestors::refuse(libc::EEXIST),
+        Location::Buffer(path) => {
+            call_as(credentials::for_create()?, |client| client.mkdir(&path, mode & 0o7777))
                 .map(|()| 0)
         }
     }
@@ -162,9 +163,10 @@ pub unsafe fn mkdir(path: *const c_char, mode: mode_t) -> Result<c_int> {
 /// As [`open`].
 pub unsafe fn rmdir(path: *const c_char) -> Result<c_int> {
     // SAFETY: guaranteed by the caller.
-    match unsafe { resolve_path(path) }? {
-        ResolvedPath::System(path) => syscalls::rmdir(path),
-        ResolvedPath::Buffer(path) => {
+    match unsafe { locate(path, LastLink::Keep) }? {
+        Location::System => syscalls::rmdir(path),
+        Location::Ancestor(_) => ancestors::refuse(libc::ENOTEMPTY),
+        Location::Buffer(path) => {
             call_as(credentials::current(), |client| client.rmdir(&path)).map(|()| 0)
         }
     }
@@ -176,16 +178,17 @@ pub unsafe fn rmdir(path: *const c_char) -> Result<c_int> {
 /// As [`open`].
 pub unsafe fn mknod(path: *const c_char, mode: mode_t, device: dev_t) -> Result<c_int> {
     // SAFETY: guaranteed by the caller.
-    match unsafe { resolve_path(path) }? {
-        ResolvedPath::System(path) => syscalls::mknod(path, mode, device),
-        ResolvedPath::Buffer(path) => {
+    match unsafe { locate(path, LastLink::Keep) }? {
+        Location::System => syscalls::mknod(path, mode, device),
+        Location::Ancestor(_) => ancestors::refuse(libc::EEXIST),
+        Location::Buffer(path) => {
             if ![0, libc::S_IFREG].contains(&(mode & libc::S_IFMT)) {
                 return fail(libc::EOPNOTSUPP, "mknod supports only regular files");
             }
             // Open for reading, which is permitted whatever the mode is.
             let flags = libc::O_RDONLY | libc::O_CREAT | libc::O_EXCL;
             let create = |client: &Client| client.open(&path, flags, mode & 0o7777)?.close();
-            call_as(credentials::for_create(), create).map(|()| 0)
+            call_as(credentials::for_create()?, create).map(|()| 0)
         }
     }
 }
@@ -193,36 +196,49 @@ pub unsafe fn mknod(path: *const c_char, mode: mode_t, device: dev_t) -> Result<
 /// # Safety
 /// As [`open`]; `out` is null or writable.
 pub unsafe fn statvfs(path: *const c_char, out: *mut libc::statvfs) -> Result<c_int> {
-    // SAFETY: zeros are a valid `statvfs`.
-    let mut space: libc::statvfs = unsafe { std::mem::zeroed() };
     // SAFETY: guaranteed by the caller.
-    match unsafe { resolve_path(path) }? {
-        ResolvedPath::System(path) => {
-            let fs = syscalls::statfs(path)?;
-            let unsigned = |n: i64| u64::try_from(n).unwrap_or(0);
-            space.f_bsize = unsigned(fs.f_bsize);
-            space.f_frsize = unsigned(fs.f_frsize);
-            (space.f_blocks, space.f_bfree, space.f_bavail) =
-                (fs.f_blocks, fs.f_bfree, fs.f_bavail);
-            (space.f_files, space.f_ffree, space.f_favail) = (fs.f_files, fs.f_ffree, fs.f_ffree);
-            space.f_namemax = unsigned(fs.f_namelen);
-        }
-        ResolvedPath::Buffer(path) => {
-            let here = call_as(credentials::current(), |client| client.statvfs(&path))?;
-            (space.f_bsize, space.f_frsize) = (here.block_bytes, here.block_bytes);
-            (space.f_blocks, space.f_bfree, space.f_bavail) =
-                (here.blocks, here.free.saturating_add(here.reserved), here.free);
-            (space.f_files, space.f_ffree, space.f_favail) =
-                (here.files, here.files_free, here.files_free);
-            (space.f_fsid, space.f_namemax) = (0xbb, 255);
-        }
-    }
+    let space = match unsafe { locate(path, LastLink::Follow) }? {
+        Location::System => system_space(path)?,
+        Location::Ancestor(_) => buffer_space(b"/")?,
+        Location::Buffer(path) => buffer_space(&path)?,
+    };
     if out.is_null() {
         return Err(Errno(libc::EFAULT));
     }
     // SAFETY: guaranteed by the caller, and not null.
     unsafe { out.write(space) };
     Ok(0)
+}
+
+/// statvfs(3), which the C library builds from statfs(2).
+fn system_space(path: syscalls::RawPath) -> Result<libc::statvfs> {
+    /// Marks `f_flags` as supported, and is not a mount flag.
+    const ST_VALID: u64 = 0x20;
+    let fs = syscalls::statfs(path)?;
+    // SAFETY: zeros are a valid `statvfs`.
+    let mut space: libc::statvfs = unsafe { std::mem::zeroed() };
+    space.f_bsize = fs.f_bsize.cast_unsigned();
+    space.f_frsize = if fs.f_frsize == 0 { fs.f_bsize } else { fs.f_frsize }.cast_unsigned();
+    (space.f_blocks, space.f_bfree, space.f_bavail) = (fs.f_blocks, fs.f_bfree, fs.f_bavail);
+    (space.f_files, space.f_ffree, space.f_favail) = (fs.f_files, fs.f_ffree, fs.f_ffree);
+    // SAFETY: `fsid_t` consists of two ints, which the `libc` crate keeps private.
+    let [low, high] = unsafe { std::mem::transmute::<libc::fsid_t, [u32; 2]>(fs.f_fsid) };
+    space.f_fsid = (u64::from(high) << 32) | u64::from(low);
+    space.f_flag = fs.f_flags.cast_unsigned() & !ST_VALID;
+    space.f_namemax = fs.f_namelen.cast_unsigned();
+    Ok(space)
+}
+
+fn buffer_space(path: &[u8]) -> Result<libc::statvfs> {
+    let here = call_as(credentials::current(), |client| client.statvfs(path))?;
+    // SAFETY: zeros are a valid `statvfs`.
+    let mut space: libc::statvfs = unsafe { std::mem::zeroed() };
+    (space.f_bsize, space.f_frsize) = (here.block_bytes, here.block_bytes);
+    (space.f_blocks, space.f_bfree, space.f_bavail) =
+        (here.blocks, here.free.saturating_add(here.reserved), here.free);
+    (space.f_files, space.f_ffree, space.f_favail) = (here.files, here.files_free, here.files_free);
+    (space.f_fsid, space.f_namemax) = (0xbb, 255);
+    Ok(space)
 }
 
 /// True if the path is under the buffer's mount point. In that case, stores the path relative to
@@ -237,7 +253,7 @@ pub unsafe fn below_mount(path: *const c_char, out: *mut c_char) -> Result<bool>
     // SAFETY: guaranteed by the caller, and not null.
     let path = unsafe { CStr::from_ptr(path) };
     let settings = library::settings()?;
-    let Some(mut rest) = settings.mounts.below_mount(path.to_bytes()) else { return Ok(false) };
+    let Some(mut rest) = settings.mounts.below_mount(path.to_bytes())? else { return Ok(false) };
     if rest.is_empty() {
         rest.push(b'/');
     }

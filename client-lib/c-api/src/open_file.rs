@@ -1,33 +1,39 @@
 //! An open file description of a buffer file. Duplicated descriptors share it.
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 
+use bb_client::FileIdentity;
 use bb_client::blocking::File;
 use bb_proto::meta::Credentials;
 
 use crate::ffi_boundary::{Errno, Result};
 use crate::library::{self, Connection};
-use crate::monitor;
+use crate::{closing, monitor, syscalls};
 
 /// Maximum size of one client read. A read's plan takes memory in proportion to its size.
 const READ_BYTES_MAX: usize = 64 << 20;
 
 /// An open file description.
 pub struct OpenFile {
-    /// The path within the cluster.
-    pub path: Vec<u8>,
-    /// The open(2) flags, without those that apply only to the first open.
-    pub flags: i32,
+    identity: FileIdentity,
+    /// The open(2) flags, without `O_APPEND`.
+    flags: i32,
+    /// The `O_APPEND` setting of the client's file. It changes only under the lock on `backend`.
+    append: AtomicBool,
     credentials: Credentials,
     /// `None` if the file must be reopened: after a fork, or after a failure of the client.
     backend: Mutex<Option<Backend>>,
     wrote: AtomicBool,
+    /// The number of completed writes, and how many of them a finished fsync has covered.
+    writes: AtomicU64,
+    writes_synced: AtomicU64,
     failed: Mutex<Option<FailedWrite>>,
     async_close: AtomicBool,
     position: Mutex<()>,
     size: Mutex<()>,
+    close: Mutex<()>,
 }
 
 // The field order matters: the file is dropped before its connection.
@@ -59,40 +65,60 @@ impl OpenFile {
     /// As open(2).
     pub fn open(
         connection: Arc<Connection>,
-        path: Vec<u8>,
+        path: &[u8],
         flags: i32,
         mode: u32,
         credentials: Credentials,
     ) -> Result<Self> {
-        let file = connection.client.acting_as(credentials.clone()).open(&path, flags, mode)?;
+        let file = connection.client.acting_as(credentials.clone()).open(path, flags, mode)?;
+        let identity = file.identity()?;
+        closing::watch(&connection);
         let backend = Backend { file: Arc::new(file), connection };
-        let flags = flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC);
-        Ok(Self::new(path, flags, credentials, Some(backend)))
+        Ok(Self::new(identity, flags, credentials, Some(backend)))
     }
 
-    fn new(path: Vec<u8>, flags: i32, credentials: Credentials, backend: Option<Backend>) -> Self {
+    fn new(
+        identity: FileIdentity,
+        flags: i32,
+        credentials: Credentials,
+        backend: Option<Backend>,
+    ) -> Self {
         Self {
-            path,
-            flags,
+            identity,
+            flags: flags & !libc::O_APPEND,
+            append: AtomicBool::new(flags & libc::O_APPEND != 0),
             credentials,
             backend: Mutex::new(backend),
             wrote: AtomicBool::default(),
+            writes: AtomicU64::default(),
+            writes_synced: AtomicU64::default(),
             failed: Mutex::default(),
             async_close: AtomicBool::default(),
             position: Mutex::default(),
             size: Mutex::default(),
+            close: Mutex::default(),
         }
     }
 
     /// A copy for a forked child, which reopens the file on first use. It takes no lock, because a
     /// thread that does not exist in the child may hold one.
     pub fn clone_for_child(&self) -> Self {
-        let new = Self::new(self.path.clone(), self.flags, self.credentials.clone(), None);
+        let new =
+            Self::new(self.identity.clone(), self.current_flags(), self.credentials.clone(), None);
         new.async_close.store(self.async_close.load(Ordering::Relaxed), Ordering::Relaxed);
         new
     }
 
-    /// Returns the client's file, and reopens it first if necessary.
+    fn current_flags(&self) -> i32 {
+        if self.appends() { self.flags | libc::O_APPEND } else { self.flags }
+    }
+
+    /// The path within the cluster at the time of the open, for messages.
+    pub fn path(&self) -> &[u8] {
+        self.identity.path()
+    }
+
+    /// Returns the client's file, and reopens it by its identity first if necessary.
     ///
     /// # Errors
     /// As open(2).
@@ -110,7 +136,8 @@ impl OpenFile {
         }
         let connection = library::connection()?;
         let client = connection.client.acting_as(self.credentials.clone());
-        let file = Arc::new(client.open(&self.path, self.flags, 0)?);
+        let file = Arc::new(client.reopen(&self.identity, self.current_flags())?);
+        closing::watch(&connection);
         *slot = Some(Backend { file: file.clone(), connection });
         Ok(file)
     }
@@ -135,9 +162,55 @@ impl OpenFile {
         lock(&self.size)
     }
 
-    /// True if the file was opened with `O_APPEND`.
-    pub fn appends(&self) -> bool {
-        self.flags & libc::O_APPEND != 0
+    /// Serializes the closes of the file's descriptors.
+    pub fn lock_close(&self) -> MutexGuard<'_, ()> {
+        lock(&self.close)
+    }
+
+    /// Like [`Self::lock_close`], but returns `None` instead of waiting.
+    pub fn try_lock_close(&self) -> Option<MutexGuard<'_, ()>> {
+        match self.close.try_lock() {
+            Ok(guard) => Some(guard),
+            Err(TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
+            Err(TryLockError::WouldBlock) => None,
+        }
+    }
+
+    fn appends(&self) -> bool {
+        self.append.load(Ordering::Acquire)
+    }
+
+    /// Applies the `O_APPEND` flag of `fd`, which fcntl(2) may have changed in any process.
+    ///
+    /// # Errors
+    /// `EBADF`.
+    pub fn load_append(&self, fd: i32) -> Result<()> {
+        let append = syscalls::fcntl(fd, libc::F_GETFL, 0)? & libc::O_APPEND != 0;
+        if append != self.appends() {
+            let backend = lock(&self.backend);
+            if let Some(backend) = backend.as_ref().filter(|b| !b.connection.client.is_broken()) {
+                backend.file.set_append(append)?;
+            }
+            self.append.store(append, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// The offset at which a completed write ended. With `O_APPEND` that is the end of the file.
+    ///
+    /// # Errors
+    /// `EBADF` if the file was closed meanwhile.
+    pub fn end_of_write(&self, offset: u64, written: usize) -> Result<u64> {
+        if !self.appends() {
+            return Ok(offset + written as u64);
+        }
+        let file = lock(&self.backend).as_ref().map(|backend| backend.file.clone());
+        Ok(file.ok_or(Errno(libc::EBADF))?.size_hint()?)
+    }
+
+    /// True if a write has completed that no fsync has covered yet.
+    pub fn has_unsynced_writes(&self) -> bool {
+        self.writes.load(Ordering::Acquire) > self.writes_synced.load(Ordering::Acquire)
     }
 
     /// Checks that the access mode permits a write, or a read.
@@ -171,6 +244,7 @@ impl OpenFile {
     pub fn wrote(&self, range: Range<u64>, result: Result<usize>) -> Result<usize> {
         monitor::transferred(true, result.map_err(|errno| errno.0));
         self.wrote.store(true, Ordering::Release);
+        self.writes.fetch_add(1, Ordering::AcqRel);
         match result {
             Ok(bytes) => {
                 let mut failed = lock(&self.failed);
@@ -258,9 +332,11 @@ impl OpenFile {
     /// Also reports the errors of earlier writes.
     pub fn fsync(&self) -> Result<()> {
         monitor::FSYNCS.add(1);
+        let writes = self.writes.load(Ordering::Acquire);
         let is_open = lock(&self.backend).is_some();
         // If the file is not open in this process, nothing was written here.
         let synced = if is_open { self.file().and_then(|file| Ok(file.fsync()?)) } else { Ok(()) };
+        self.writes_synced.fetch_max(writes, Ordering::AcqRel);
         let result = self.check().and(synced);
         if let Err(errno) = result {
             monitor::FAILURES.add(1);

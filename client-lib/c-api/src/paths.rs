@@ -5,13 +5,14 @@
 //! | `ime:///abs`, `ime:/abs` | an absolute path under the backing file system's mount point |
 //! | `ime://rel`, `ime:rel` | relative to that mount point |
 //! | under the buffer's mount point | the same relative path on the backing file system |
+//! | with the prefix, above that mount point | an [ancestor](crate::ancestors) |
 //! | anything else | not a buffer path |
 //!
 //! Paths in the cluster start at the root of the backing file system.
 
 use std::ffi::{CStr, CString};
 
-use crate::ffi_boundary::{Result, fail};
+use crate::ffi_boundary::{Errno, Result, fail};
 use crate::syscalls;
 
 /// The prefix without slashes. It is matched case-insensitively.
@@ -26,6 +27,32 @@ pub struct MountPoints {
     backing: Vec<u8>,
     /// The buffer's mount point. Empty means none.
     mount: Vec<u8>,
+}
+
+/// What a path refers to.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Location {
+    /// This path within the cluster.
+    Buffer(Vec<u8>),
+    /// The directory with this many components above the backing file system's mount point.
+    Ancestor(usize),
+    /// Not a buffer path.
+    System,
+}
+
+/// Whether a call follows a symbolic link in the last component of its path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum LastLink {
+    /// The call acts on the link's target, as stat(2) does.
+    Follow,
+    /// The call acts on the link, as unlink(2) does.
+    Keep,
+}
+
+/// The part of `path` after the prefix and its two optional slashes.
+fn strip_prefix(path: &[u8]) -> Option<&[u8]> {
+    let (start, rest) = path.split_at_checked(PREFIX.len())?;
+    start.eq_ignore_ascii_case(PREFIX).then(|| rest.strip_prefix(b"//").unwrap_or(rest))
 }
 
 fn trimmed(path: &str) -> Vec<u8> {
@@ -75,17 +102,12 @@ impl MountPoints {
     /// system, and `EINVAL` if it is under the buffer's mount point.
     pub fn resolve(&self, path: &CStr) -> Result<Option<Vec<u8>>> {
         let path = path.to_bytes();
-        let has_prefix =
-            path.get(..PREFIX.len()).is_some_and(|start| start.eq_ignore_ascii_case(PREFIX));
-        if !has_prefix {
-            return Ok(self.below_mount(path).map(|rest| normalize(&rest)));
-        }
+        let Some(rest) = strip_prefix(path) else {
+            return Ok(self.below_mount(path)?.map(|rest| normalize(&rest)));
+        };
         if path.len() > PATH_BYTES_MAX {
             return fail(libc::ENAMETOOLONG, "path longer than 4095 bytes");
         }
-        let rest = &path[PREFIX.len()..];
-        // Two slashes belong to the prefix.
-        let rest = rest.strip_prefix(b"//").unwrap_or(rest);
         if rest.first() != Some(&b'/') {
             // "ime://" and "ime:" alone name the root directory.
             return Ok(Some(normalize(rest)));
@@ -111,29 +133,84 @@ impl MountPoints {
     }
 
     /// For a path without the prefix, the part under the buffer's mount point.
-    pub fn below_mount(&self, path: &[u8]) -> Option<Vec<u8>> {
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub fn below_mount(&self, path: &[u8]) -> Result<Option<Vec<u8>>> {
         if self.mount.is_empty() || path.is_empty() || path.len() > PATH_BYTES_MAX {
-            return None;
+            return Ok(None);
         }
         if path[0] == b'/' {
             let plain = normalize(path);
             if let Some(rest) = below(&plain, &self.mount) {
-                return Some(rest.to_vec());
+                return Ok(Some(rest.to_vec()));
             }
         }
         let real = resolve_links(path, &self.mount)?;
-        below(&real, &self.mount).map(<[u8]>::to_vec)
+        Ok(real.and_then(|real| below(&real, &self.mount).map(<[u8]>::to_vec)))
     }
+
+    /// Like [`Self::resolve`], but also recognizes the ancestors of the backing file system, and
+    /// leaves a link into the buffer to the system if the call acts on the link itself.
+    ///
+    /// # Errors
+    /// As [`Self::resolve`].
+    pub fn locate(&self, path: &CStr, last_link: LastLink) -> Result<Location> {
+        match self.resolve(path) {
+            Ok(Some(_)) if last_link == LastLink::Keep && self.is_link_to_mount(path)? => {
+                Ok(Location::System)
+            }
+            Ok(found) => Ok(found.map_or(Location::System, Location::Buffer)),
+            Err(error @ Errno(libc::ENOENT)) => {
+                self.ancestor_depth(path).map(Location::Ancestor).ok_or(error)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn ancestor_depth(&self, path: &CStr) -> Option<usize> {
+        let path = normalize(strip_prefix(path.to_bytes())?);
+        let path = path.strip_suffix(b"/").unwrap_or(&path);
+        below(&self.backing, path).map(|_| path.iter().filter(|byte| **byte == b'/').count())
+    }
+
+    /// For a buffer path, true if its last component is a symbolic link outside the buffer.
+    fn is_link_to_mount(&self, path: &CStr) -> Result<bool> {
+        let mut path = path.to_bytes();
+        if strip_prefix(path).is_some() {
+            return Ok(false);
+        }
+        while let Some(shorter) = path.strip_suffix(b"/") {
+            path = shorter;
+        }
+        let parent = path.iter().rposition(|byte| *byte == b'/').map_or(&b"."[..], |i| &path[..=i]);
+        Ok(self.below_mount(parent)?.is_none() && link_target(path)?.is_some())
+    }
+}
+
+/// Turns an error into `None`, except for a shortage of memory. That says nothing about the path, and
+/// must not send a buffer path to the system.
+fn unless_missing<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error @ Errno(libc::ENOMEM)) => Err(error),
+        result => Ok(result.ok()),
+    }
+}
+
+/// The target of `path`, if it is a symbolic link.
+fn link_target(path: &[u8]) -> Result<Option<Vec<u8>>> {
+    unless_missing(syscalls::readlink(&CString::new(path).unwrap_or_default()))
 }
 
 /// Follows symbolic links as far as the mount point. The cluster resolves the rest, and the buffer
 /// may not even be mounted.
-fn resolve_links(path: &[u8], mount: &[u8]) -> Option<Vec<u8>> {
+fn resolve_links(path: &[u8], mount: &[u8]) -> Result<Option<Vec<u8>>> {
     let mut todo: Vec<Vec<u8>> = Vec::new();
     push_parts(&mut todo, path);
     let mut at: Vec<u8> = Vec::new();
     if path[0] != b'/' {
-        at = syscalls::readlink(c"/proc/self/cwd").ok()?;
+        let Some(cwd) = unless_missing(syscalls::getcwd())? else { return Ok(None) };
+        at = cwd;
         if at == b"/" {
             at.clear();
         }
@@ -153,9 +230,8 @@ fn resolve_links(path: &[u8], mount: &[u8]) -> Option<Vec<u8>> {
         let mut next = at.clone();
         next.push(b'/');
         next.extend_from_slice(&part);
-        let name = CString::new(next.clone()).ok()?;
-        match syscalls::readlink(&name) {
-            Ok(target) if links < LINKS_MAX && !target.is_empty() => {
+        match link_target(&next)? {
+            Some(target) if links < LINKS_MAX && !target.is_empty() => {
                 links += 1;
                 if target[0] == b'/' {
                     at.clear();
@@ -166,7 +242,7 @@ fn resolve_links(path: &[u8], mount: &[u8]) -> Option<Vec<u8>> {
             _ => at = next,
         }
     }
-    Some(if below(&at, mount).is_some() { normalize(&at) } else { at })
+    Ok(Some(if below(&at, mount).is_some() { normalize(&at) } else { at }))
 }
 
 /// The components of a path in reverse, without empty ones and dots.
@@ -178,7 +254,6 @@ fn push_parts(todo: &mut Vec<Vec<u8>>, path: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ffi_boundary::Errno;
 
     fn mounts() -> MountPoints {
         MountPoints::new("/fsmnt/bfs/", "/imefusemnt")
@@ -225,6 +300,20 @@ mod tests {
         assert_eq!(resolved(&mounts(), "ime:///imefusemnt/x"), Err(Errno(libc::EINVAL)));
         let long = format!("ime://{}", "x/".repeat(3_000));
         assert_eq!(resolved(&mounts(), &long), Err(Errno(libc::ENAMETOOLONG)));
+    }
+
+    #[test]
+    fn only_whole_leading_components_are_ancestors() {
+        let locate = |path| mounts().locate(path, LastLink::Follow);
+        for (path, depth) in
+            [(c"ime:/", 0), (c"ime:///", 0), (c"ime:/fsmnt/", 1), (c"IME:///fsmnt/bfs/..", 1)]
+        {
+            assert_eq!(locate(path), Ok(Location::Ancestor(depth)), "{path:?}");
+        }
+        for path in [c"ime:/fs", c"ime:/fsmnt/b", c"ime:/fsmnt/other"] {
+            assert_eq!(locate(path), Err(Errno(libc::ENOENT)), "{path:?}");
+        }
+        assert_eq!(locate(c"/fsmnt"), Ok(Location::System));
     }
 
     #[test]

@@ -11,8 +11,8 @@ use crate::bb_api::bb_ring_completion;
 use crate::fd_table::{self, BufferFd, find};
 use crate::ffi_boundary::{Errno, Result, fail};
 use crate::library::{self, Connection};
+use crate::monitor;
 use crate::open_file::OpenFile;
-use crate::{credentials, monitor};
 
 /// The implementation of the opaque `struct bb_ring`.
 pub struct CRing {
@@ -86,8 +86,7 @@ impl Slots {
 impl CRing {
     pub fn new(depth: usize) -> Result<Self> {
         let connection = library::connection()?;
-        // The credentials do not matter here: each file has its own.
-        let ring = connection.client.acting_as(credentials::current()).ring(depth);
+        let ring = connection.client.ring(depth);
         Ok(Self {
             ring,
             slots: Mutex::default(),
@@ -183,6 +182,7 @@ impl CRing {
         let Some(BufferFd { file: open, .. }) = find(fd)? else {
             return fail(libc::EBADF, "a ring accepts only burst buffer files");
         };
+        open.load_append(fd)?;
         let found = CachedFd { fd, changes, file: open.file()?, open };
         fd_cache.retain(|l| l.fd != fd);
         if fd_cache.len() < FD_CACHE_MAX {
@@ -228,8 +228,10 @@ impl CRing {
             }
             Kind::Write(range) => {
                 let result = slot.file.wrote(range.clone(), result);
-                if let Ok(written @ 1..) = result {
-                    fd_table::resize(slot.fd, &slot.file, range.start + written as u64, true);
+                if let Ok(written @ 1..) = result
+                    && let Ok(end) = slot.file.end_of_write(range.start, written)
+                {
+                    fd_table::resize(slot.fd, &slot.file, end, true);
                 }
                 result
             }

@@ -4,7 +4,7 @@
 use std::ffi::CStr;
 use std::mem::MaybeUninit;
 
-use libc::{c_int, c_long, c_void, iovec, mode_t, off_t, size_t};
+use libc::{c_char, c_int, c_long, c_void, iovec, mode_t, off_t, size_t};
 
 use crate::ffi_boundary::{Errno, Result};
 
@@ -43,8 +43,16 @@ macro_rules! call {
 
 const HERE: c_int = libc::AT_FDCWD;
 
+/// A path as the program passed it, which may be null. The kernel decides which of several invalid
+/// arguments it reports.
+pub type RawPath = *const c_char;
+
 pub fn open(path: &CStr, flags: c_int, mode: mode_t) -> Result<c_int> {
-    int(call!(SYS_openat, HERE, path.as_ptr(), flags, mode))
+    open_raw(path.as_ptr(), flags, mode)
+}
+
+pub fn open_raw(path: RawPath, flags: c_int, mode: mode_t) -> Result<c_int> {
+    int(call!(SYS_openat, HERE, path, flags, mode))
 }
 
 pub fn close(fd: c_int) -> Result<c_int> {
@@ -97,27 +105,47 @@ pub fn dup2(old: c_int, new: c_int) -> Result<c_int> {
     if old == new {
         return fcntl(old, libc::F_GETFD, 0).map(|_| new);
     }
-    int(call!(SYS_dup3, old, new, 0))
+    dup3(old, new, 0)
 }
 
-pub fn access(path: &CStr, mode: c_int) -> Result<c_int> {
-    int(call!(SYS_faccessat, HERE, path.as_ptr(), mode))
+pub fn dup3(old: c_int, new: c_int, flags: c_int) -> Result<c_int> {
+    int(call!(SYS_dup3, old, new, flags))
 }
 
-pub fn unlink(path: &CStr) -> Result<c_int> {
-    int(call!(SYS_unlinkat, HERE, path.as_ptr(), 0))
+pub fn flock(fd: c_int, operation: c_int) -> Result<c_int> {
+    int(call!(SYS_flock, fd, operation))
 }
 
-pub fn rmdir(path: &CStr) -> Result<c_int> {
-    int(call!(SYS_unlinkat, HERE, path.as_ptr(), libc::AT_REMOVEDIR))
+pub fn fchmod(fd: c_int, mode: mode_t) -> Result<c_int> {
+    int(call!(SYS_fchmod, fd, mode))
 }
 
-pub fn mkdir(path: &CStr, mode: mode_t) -> Result<c_int> {
-    int(call!(SYS_mkdirat, HERE, path.as_ptr(), mode))
+/// Reads directory records into `out`, and returns them.
+pub fn getdents(fd: c_int, out: &mut [u8]) -> Result<&[u8]> {
+    let len = size(call!(SYS_getdents64, fd, out.as_mut_ptr(), out.len()))?;
+    Ok(&out[..len.cast_unsigned()])
 }
 
-pub fn mknod(path: &CStr, mode: mode_t, device: libc::dev_t) -> Result<c_int> {
-    int(call!(SYS_mknodat, HERE, path.as_ptr(), mode, device))
+pub fn access(path: RawPath, mode: c_int) -> Result<c_int> {
+    int(call!(SYS_faccessat, HERE, path, mode))
+}
+
+pub fn unlink(path: RawPath) -> Result<c_int> {
+    int(call!(SYS_unlinkat, HERE, path, 0))
+}
+
+pub fn rmdir(path: RawPath) -> Result<c_int> {
+    int(call!(SYS_unlinkat, HERE, path, libc::AT_REMOVEDIR))
+}
+
+pub fn mkdir(path: RawPath, mode: mode_t) -> Result<c_int> {
+    int(call!(SYS_mkdirat, HERE, path, mode))
+}
+
+pub fn mknod(path: RawPath, mode: mode_t, device: libc::dev_t) -> Result<c_int> {
+    // The kernel would truncate the number to 32 bits. The C library rejects it.
+    let device = u32::try_from(device).map_err(|_| Errno(libc::EINVAL))?;
+    int(call!(SYS_mknodat, HERE, path, mode, device))
 }
 
 pub fn rename(from: &CStr, to: &CStr) -> Result<c_int> {
@@ -125,8 +153,8 @@ pub fn rename(from: &CStr, to: &CStr) -> Result<c_int> {
 }
 
 /// The kernel's `struct stat` is the C library's on 64-bit machines.
-pub fn stat(path: &CStr, out: *mut libc::stat) -> Result<c_int> {
-    int(call!(SYS_newfstatat, HERE, path.as_ptr(), out, 0))
+pub fn stat(path: RawPath, out: *mut libc::stat) -> Result<c_int> {
+    int(call!(SYS_newfstatat, HERE, path, out, 0))
 }
 
 pub fn fstat(fd: c_int) -> Result<libc::stat> {
@@ -136,9 +164,9 @@ pub fn fstat(fd: c_int) -> Result<libc::stat> {
     Ok(unsafe { out.assume_init() })
 }
 
-pub fn statfs(path: &CStr) -> Result<libc::statfs> {
-    let mut out = MaybeUninit::<libc::statfs>::zeroed();
-    int(call!(SYS_statfs, path.as_ptr(), out.as_mut_ptr()))?;
+pub fn statfs(path: RawPath) -> Result<libc::statfs64> {
+    let mut out = MaybeUninit::<libc::statfs64>::zeroed();
+    int(call!(SYS_statfs, path, out.as_mut_ptr()))?;
     // SAFETY: as above.
     Ok(unsafe { out.assume_init() })
 }
@@ -153,6 +181,14 @@ pub fn file_size_max() -> u64 {
     let none: *const libc::rlimit = std::ptr::null();
     let _ = call!(SYS_prlimit64, 0, libc::RLIMIT_FSIZE, none, &raw mut limit);
     limit.rlim_cur
+}
+
+/// The working directory. It does not start with "/" if it is outside the process's root.
+pub fn getcwd() -> Result<Vec<u8>> {
+    let mut out = vec![0_u8; 4_096];
+    let len_with_nul = size(call!(SYS_getcwd, out.as_mut_ptr(), out.len()))?;
+    out.truncate(len_with_nul.cast_unsigned().saturating_sub(1));
+    Ok(out)
 }
 
 /// The target of a symbolic link.

@@ -76,11 +76,10 @@ pub unsafe fn vectors(iov: *const iovec, count: c_int) -> Result<Vec<iovec>> {
 /// Updates the memfd's size after a write, and returns the write's end offset. With `O_APPEND` that
 /// is the end of the file.
 fn after_write(descriptor: &BufferFd, offset: u64, written: usize) -> Result<u64> {
-    let end = offset + written as u64;
     if written == 0 {
-        return Ok(end);
+        return Ok(offset);
     }
-    let end = if descriptor.file.appends() { descriptor.file.file()?.size_hint()? } else { end };
+    let end = descriptor.file.end_of_write(offset, written)?;
     if end > descriptor.size {
         fd_table::resize(descriptor.fd, &descriptor.file, end, true);
     }
@@ -116,7 +115,7 @@ pub unsafe fn write(fd: c_int, buffer: *const c_void, len: size_t) -> Result<isi
     let Some(descriptor) = find(fd)? else { return syscalls::write(fd, buffer, len) };
     // SAFETY: guaranteed by the caller.
     let data = unsafe { bytes(buffer, len) }?;
-    descriptor.file.check_access(true)?;
+    descriptor.prepare_write()?;
     let _one = descriptor.file.lock_position();
     let offset = position(fd)?;
     let done = descriptor.file.pwrite(data, offset)?;
@@ -148,7 +147,7 @@ pub unsafe fn pwrite(
     // SAFETY: guaranteed by the caller.
     let data = unsafe { bytes(buffer, len) }?;
     let offset = offset_of(offset)?;
-    descriptor.file.check_access(true)?;
+    descriptor.prepare_write()?;
     let done = descriptor.file.pwrite(data, offset)?;
     after_write(&descriptor, offset, done)?;
     length(done)
@@ -175,7 +174,7 @@ pub unsafe fn pwritev(fd: c_int, iov: *const iovec, count: c_int, offset: off_t)
     // SAFETY: guaranteed by the caller.
     let all = unsafe { vectors(iov, count) }?;
     let offset = offset_of(offset)?;
-    descriptor.file.check_access(true)?;
+    descriptor.prepare_write()?;
     // SAFETY: as above; each element was checked.
     let datas = all.iter().map(|one| unsafe { bytes(one.iov_base, one.iov_len) });
     let datas: Vec<&[u8]> = datas.collect::<Result<_>>()?;

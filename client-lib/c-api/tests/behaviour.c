@@ -88,24 +88,10 @@ static void descriptors_are_kernel_descriptors(const char *dir)
     close(next);
 }
 
-static void duplicate_of_closed_file_is_rejected(const char *dir)
+static void own_memfds_go_to_the_kernel(void)
 {
     char back[8];
-    int fd = ime_native_open(name_in(dir, "copied"), O_RDWR | O_CREAT, 0600);
-    CHECK(fd >= 0 && ime_native_write(fd, "copied", 6) == 6 && ime_native_lseek(fd, 0, SEEK_SET) == 0);
-    /* The file is closed before the library has seen the duplicate, which must not read zeros. */
-    CHECK(dup2(fd, 250) == 250 && ime_native_close(fd) == 0);
-    FAILS(ime_native_read(250, back, 8), EBADF);
-    FAILS(ime_native_pread(250, back, 8, 0), EBADF);
-    FAILS(ime_native_write(250, "x", 1), EBADF);
-    FAILS(ime_native_fsync(250), EBADF);
-    FAILS(ime_native_ftruncate(250, 3), EBADF);
-    FAILS(ime_native_lseek(250, 0, SEEK_END), EBADF);
-    FAILS(ime_native_dup2(250, 251), EBADF);
-    CHECK(ime_native_close(250) == 0);
-    FAILS(ime_native_close(250), EBADF);
-    /* The program's own memfds are passed to the kernel. */
-    fd = memfd_create("own", MFD_ALLOW_SEALING);
+    int fd = memfd_create("own", MFD_ALLOW_SEALING);
     CHECK(fd >= 0 && ime_native_write(fd, "own", 3) == 3 && fcntl(fd, F_ADD_SEALS, F_SEAL_WRITE) == 0);
     CHECK(ime_native_pread(fd, back, 8, 0) == 3 && ime_native_close(fd) == 0);
 }
@@ -254,7 +240,7 @@ int main(int argc, char **argv)
     CHECK(ime_native_read(zero, back, 4) == 4 && ime_native_close(zero) == 0);
     transfers_are_never_short(argv[1]);
     descriptors_are_kernel_descriptors(argv[1]);
-    duplicate_of_closed_file_is_rejected(argv[1]);
+    own_memfds_go_to_the_kernel();
     dup2_of_invalid_fd_keeps_target(argv[1]);
     other_paths_go_to_the_kernel(argv[2]);
     sizes_are_those_of_the_buffer(argv[1], argv[2]);
