@@ -8,6 +8,8 @@
 #define IME_NATIVE_H
 
 #include "bb_ime_types.h"
+/* Programs that include only this header also call the functions by their older names. */
+#include "im_client_native2.h"
 
 #ifdef __cplusplus
 extern "C" {
