@@ -1,0 +1,41 @@
+/* A child's inherited descriptor refers to the parent's file, whatever happened to its name.
+ *
+ * Usage: inherited DIRECTORY */
+#include "children.h"
+
+int main(int argc, char **argv)
+{
+    char back[8];
+    CHECK(argc == 2);
+    const char *path = name_in(argv[1], "replaced");
+    int fd = create_with(path, "old"), reader = ime_native_open(path, O_RDONLY, 0);
+    CHECK(reader >= 0 && ime_native_fsync(fd) == 0 && ime_native_unlink(path) == 0);
+    IN_CHILD(CHECK(fd_contains(reader, "old")));
+    CHECK(ime_native_close(create_with(path, "the new file")) == 0);
+    IN_CHILD({
+        CHECK(fd_contains(reader, "old") && ime_native_write(fd, "er", 2) == 2);
+        FAILS(ime_native_write(reader, "x", 1), EBADF);
+        CHECK(ime_native_close(fd) == 0);
+        IN_CHILD(CHECK(fd_contains(reader, "older")));
+    });
+    CHECK(ime_native_fsync(fd) == 0 && fd_contains(fd, "older") && lseek(fd, 0, SEEK_CUR) == 5);
+    CHECK(file_contains(path, "the new file"));
+    CHECK(ime_native_close(fd) == 0 && ime_native_close(reader) == 0);
+
+    /* The file may be deleted before the child's first use. It never appears empty. */
+    int pipes[2];
+    fd = create_with(path, "gone");
+    CHECK(ime_native_fsync(fd) == 0 && pipe(pipes) == 0);
+    pid_t child = fork();
+    if (child == 0) {
+        CHECK(close(pipes[1]) == 0 && read(pipes[0], back, 1) == 0);
+        errno = 0;
+        CHECK(fd_contains(fd, "gone") || errno == ESTALE);
+        exit(0);
+    }
+    CHECK(ime_native_close(fd) == 0 && ime_native_unlink(path) == 0);
+    CHECK(ime_native_close(create_with(path, "another")) == 0 && close(pipes[1]) == 0);
+    expect_success(child);
+    CHECK(ime_native_finalize() == 0);
+    return 0;
+}
