@@ -3,6 +3,7 @@
 
 mod configuration;
 mod conformance;
+mod descriptors;
 mod effects;
 mod failures;
 mod headers;
