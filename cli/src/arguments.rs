@@ -1,5 +1,7 @@
 //! The command lines of `bbctl` and `bbadm`. The doc comments are the help texts and man pages.
 
+use std::ffi::OsString;
+
 use bb_client::InterfaceName;
 use clap::{Args, Parser, Subcommand};
 
@@ -25,9 +27,10 @@ pub struct ConnectionArgs {
 /// Copy files to and from the Burstbay burst buffer, list them, and move their data between the
 /// buffer and the backing file system.
 ///
-/// Paths in the buffer are absolute, and "/" is the root of the backing file system. `cp` needs the
-/// prefix "bb:" to tell them from local paths. The other commands accept the prefix but do not need
-/// it.
+/// In a path such as /dir/file or bb:/dir/file, "/" is the root of the backing file system. A path
+/// can also have the prefix "ime:", lie under the mount point of the backing file system or of the
+/// buffer, or be relative to a working directory there. Quoted wildcards (*, ? and [...]) are
+/// expanded in the buffer. `cp` takes a path without a prefix as a local path.
 ///
 /// Exit status: 0 on success, 1 if an operation failed, 2 for a usage error.
 #[derive(Parser, Debug)]
@@ -67,6 +70,8 @@ pub enum Command {
     Stat(Paths),
     /// Show how many bytes of each file are dirty, pending, clean and deletable
     FragStat(FragStatArgs),
+    /// Show the size, used space and free space of the buffer and the backing file system
+    Df(Df),
     /// Write dirty data to the backing file system
     Sync(TransferArgs),
     /// Load data from the backing file system into the buffer
@@ -81,7 +86,7 @@ pub enum Command {
     Rm(Rm),
     /// Create directories
     Mkdir(Mkdir),
-    /// Move or rename a file or directory
+    /// Move or rename files and directories
     Mv(Mv),
     /// Print the man page
     #[command(hide = true)]
@@ -99,7 +104,7 @@ pub enum Command {
 #[derive(Args, Debug)]
 pub struct Cp {
     /// Copy directories recursively; symbolic links and special files are skipped
-    #[arg(short, long)]
+    #[arg(short, visible_short_alias = 'R', long)]
     pub recursive: bool,
     /// Follow symbolic links in local sources
     #[arg(short = 'L', long)]
@@ -116,9 +121,10 @@ pub struct Cp {
     /// Number of files to copy concurrently
     #[arg(long, value_name = "COUNT", default_value_t = 128, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub jobs: u16,
-    /// One or more sources, followed by the destination; prefix paths in the buffer with "bb:"
+    /// One or more sources, followed by the destination; prefix paths in the buffer with "bb:" or
+    /// "ime:", and write "-" for standard input or output
     #[arg(required = true, num_args = 2.., value_names = ["SOURCE", "DESTINATION"])]
-    pub paths: Vec<String>,
+    pub paths: Vec<OsString>,
 }
 
 /// Paths in the buffer.
@@ -126,21 +132,28 @@ pub struct Cp {
 pub struct Paths {
     /// Paths in the buffer
     #[arg(required = true, value_name = "PATH")]
-    pub paths: Vec<String>,
+    pub paths: Vec<OsString>,
 }
 
 /// `frag-stat`
 #[derive(Args, Debug)]
 pub struct FragStatArgs {
     /// Include all files under directories
-    #[arg(short, long)]
+    #[arg(short, visible_short_alias = 'R', long)]
     pub recursive: bool,
     /// Print only the totals
     #[arg(short, long)]
     pub summarize: bool,
     /// Paths in the buffer
     #[arg(required = true, value_name = "PATH")]
-    pub paths: Vec<String>,
+    pub paths: Vec<OsString>,
+}
+
+/// `df`
+#[derive(Args, Debug)]
+pub struct Df {
+    /// Fail unless this path exists in the buffer; the figures are the same for all paths
+    pub path: Option<OsString>,
 }
 
 /// `ls`
@@ -153,25 +166,25 @@ pub struct Ls {
     #[arg(short, long)]
     pub all: bool,
     /// List subdirectories recursively
-    #[arg(short = 'R', long)]
+    #[arg(short = 'R', visible_short_alias = 'r', long)]
     pub recursive: bool,
     /// Paths in the buffer
     #[arg(value_name = "PATH", default_value = "/")]
-    pub paths: Vec<String>,
+    pub paths: Vec<OsString>,
 }
 
 /// Arguments of `pin` and `unpin`, which `sync`, `prestage` and `purge` also take.
 #[derive(Args, Debug)]
 pub struct ResidencyArgs {
     /// Apply to all files under directories
-    #[arg(short, long)]
+    #[arg(short, visible_short_alias = 'R', long)]
     pub recursive: bool,
     /// Start the operation and return without waiting for it to finish
     #[arg(long)]
     pub no_wait: bool,
     /// Paths in the buffer
     #[arg(required = true, value_name = "PATH")]
-    pub paths: Vec<String>,
+    pub paths: Vec<OsString>,
 }
 
 /// `sync`, `prestage`
@@ -221,14 +234,14 @@ pub struct Purge {
 #[derive(Args, Debug)]
 pub struct Rm {
     /// Remove directories and their contents recursively
-    #[arg(short, long)]
+    #[arg(short, visible_short_alias = 'R', long)]
     pub recursive: bool,
     /// Ignore paths that do not exist
     #[arg(short, long)]
     pub force: bool,
     /// Paths in the buffer
     #[arg(required = true, value_name = "PATH")]
-    pub paths: Vec<String>,
+    pub paths: Vec<OsString>,
 }
 
 /// `mkdir`
@@ -239,7 +252,7 @@ pub struct Mkdir {
     pub parents: bool,
     /// Paths in the buffer
     #[arg(required = true, value_name = "PATH")]
-    pub paths: Vec<String>,
+    pub paths: Vec<OsString>,
 }
 
 /// `mv`
@@ -248,10 +261,9 @@ pub struct Mv {
     /// Fail instead of overwriting an existing file
     #[arg(short, long)]
     pub no_clobber: bool,
-    /// Existing path in the buffer
-    pub from: String,
-    /// New path in the buffer, or a directory to move it into
-    pub to: String,
+    /// One or more paths in the buffer, followed by the new path or a directory to move them into
+    #[arg(required = true, num_args = 2.., value_names = ["SOURCE", "DESTINATION"])]
+    pub paths: Vec<OsString>,
 }
 
 /// Monitor a Burstbay cluster, recover stranded data and prepare NVMe devices.
@@ -419,6 +431,22 @@ mod tests {
         assert_eq!(parsed.connection.servers, ["h:1,h:2"]);
         let Command::Cp(cp) = parsed.command else { panic!("cp") };
         assert!(cp.recursive && cp.preserve && cp.paths.len() == 3);
+    }
+
+    #[test]
+    fn every_recursive_command_takes_both_letters() {
+        let mut checked = 0;
+        for command in Bbctl::command().get_subcommands() {
+            if command.get_arguments().any(|argument| argument.get_id() == "recursive") {
+                for flag in ["-r", "-R"] {
+                    let line = [command.get_name(), flag, "/a", "/b"];
+                    let matches = command.clone().try_get_matches_from(line).expect("valid");
+                    assert!(matches.get_flag("recursive"), "{line:?}");
+                }
+                checked += 1;
+            }
+        }
+        assert!(checked >= 9, "{checked}");
     }
 
     #[test]

@@ -3,42 +3,22 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::fs::DirBuilder;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 
 use bb_runtime::sync::Semaphore;
 use futures_util::stream::{self, StreamExt};
 use serde::Serialize;
+use serde_json::json;
 
-use crate::arguments::Cp;
-use crate::copy_file;
-use crate::location::{Location, means_directory};
-use crate::output::{bytes, client_error, local_error};
-use crate::progress::ProgressMeter;
+use crate::copy_plan::{CopyOptions, CopyPlan, Operand};
+use crate::error::CommandError;
+use crate::location::Location;
+use crate::paths::{Effect, Resolver};
+use crate::progress::{ProgressMeter, Total};
 use crate::session::Session;
 use crate::tree::{self, Entry, Kind, NAMESPACE_REQUESTS_MAX};
-
-/// The validated arguments of `cp`.
-pub struct CopyPlan {
-    sources: Vec<Location>,
-    destination: Location,
-    /// The destination argument ends with a slash, so it must be a directory.
-    to_directory: bool,
-    /// The copy options.
-    pub options: CopyOptions,
-}
-
-/// Options of `cp`.
-#[derive(Clone, Copy)]
-pub struct CopyOptions {
-    recursive: bool,
-    dereference: bool,
-    parents: bool,
-    /// Preserve permissions and timestamps.
-    pub preserve: bool,
-    /// Call fsync on each file before counting it as copied.
-    pub fsync: bool,
-    jobs: usize,
-}
+use crate::{copy_file, list, report};
 
 /// One source argument, with its entries and its destination.
 struct SourceTree<'s> {
@@ -88,84 +68,112 @@ pub struct Copy<'a> {
     skipped: Cell<u64>,
     /// Bytes copied.
     pub bytes: Cell<u64>,
-    errors: RefCell<Vec<String>>,
 }
 
-impl CopyPlan {
-    /// Validates the arguments without accessing any file system.
-    pub fn new(cp: &Cp) -> Result<Self, String> {
-        let mut sides =
-            cp.paths.iter().map(|text| Location::parse(text)).collect::<Result<Vec<_>, _>>()?;
-        let destination = sides.pop().ok_or("missing destination operand")?;
-        let local = |side: &Location| matches!(side, Location::Local(_));
-        if local(&destination) && sides.iter().any(local) {
-            return Err(
-                "source or destination must be in the buffer; prefix buffer paths with bb:, as \
-                 in bb:/dir/file"
-                    .to_owned(),
-            );
+/// Runs the copy, and reports its failures.
+///
+/// # Errors
+/// A usage error: an argument is not a valid path with the cluster's mount points.
+pub async fn run(session: &Session, plan: &CopyPlan) -> Result<(), CommandError> {
+    let resolver = Resolver::new(session, Effect::Harmless);
+    for operand in plan.sources.iter().chain([&plan.destination]) {
+        if let Operand::Buffer(text) = operand {
+            resolver.parse(text.as_bytes())?;
         }
-        let options = CopyOptions {
-            recursive: cp.recursive,
-            dereference: cp.dereference,
-            parents: cp.parents,
-            preserve: cp.preserve,
-            fsync: cp.fsync,
-            jobs: usize::from(cp.jobs),
-        };
-        let to_directory = cp.paths.last().is_some_and(|text| means_directory(text));
-        Ok(Self { sources: sides, destination, to_directory, options })
     }
-}
-
-/// Runs the copy. Returns the number of failures.
-pub async fn run(session: &Session, plan: &CopyPlan) -> u64 {
+    report::hold_errors();
     let copy = Copy {
         session,
         options: plan.options,
-        progress: ProgressMeter::bytes("copy"),
+        progress: ProgressMeter::new("copy"),
         memory: Semaphore::new(copy_file::BUFFERS_BYTES_MAX),
         created_parents: RefCell::default(),
         files: Cell::new(0),
         directories: Cell::new(0),
         skipped: Cell::new(0),
         bytes: Cell::new(0),
-        errors: RefCell::default(),
     };
-    let into = copy.is_directory(&plan.destination).await;
-    if (plan.sources.len() > 1 || plan.options.parents) && !into {
-        copy.report_error(format!("target '{}' is not a directory", plan.destination.display()));
-        return session.failures();
+    let result = copy.execute(&resolver, plan).await;
+    copy.progress.finish();
+    match result {
+        Ok(()) => copy.summarize(),
+        Err(error) => session.report_error(error),
     }
-    let mut trees = Vec::new();
-    for source in &plan.sources {
-        if let Some(destination) = copy.destination_of(source, plan, into).await {
-            let found = copy.scan_source(source, destination).await;
+    Ok(())
+}
+
+impl Copy<'_> {
+    /// Fails if the destination is unusable. Failures of single sources are reported instead.
+    async fn execute(&self, resolver: &Resolver<'_>, plan: &CopyPlan) -> Result<(), CommandError> {
+        let sources = self.resolve_sources(resolver, plan).await;
+        let target = match &plan.destination {
+            Operand::Local(path) => Location::Local(path.clone()),
+            Operand::Buffer(text) => Location::Buffer(resolver.destination(text.as_bytes()).await?),
+            Operand::Stream => {
+                let paths: Vec<_> = sources.iter().map(|from| from.as_bytes().to_vec()).collect();
+                let (files, bytes) = list::concatenate(self.session, &paths).await;
+                self.files.set(files);
+                self.bytes.set(bytes);
+                return Ok(());
+            }
+        };
+        let into = self.is_directory(&target).await;
+        if plan.sources == [Operand::Stream] {
+            if into || plan.to_directory {
+                let why = "standard input has no name; give the path of a file";
+                return Err(target.error("cannot copy into", CommandError::new(libc::EISDIR, why)));
+            }
+            match copy_file::copy_input(self, &target).await {
+                Ok(()) => self.files.set(1),
+                Err(error) => self.report_error(error),
+            }
+            return Ok(());
+        }
+        if (plan.sources.len().max(sources.len()) > 1 || plan.options.parents) && !into {
+            let why = format!("target '{}' is not a directory", target.display());
+            return Err(CommandError::new(libc::ENOTDIR, why).at(target.as_bytes()));
+        }
+        let mut trees = Vec::new();
+        for source in &sources {
+            let Some(destination) = self.destination_of(source, &target, into).await else {
+                continue;
+            };
+            let found = self.scan_source(source, destination).await;
             let is_directory = |tree: &SourceTree<'_>| {
                 tree.entries.iter().all(|e| !e.relative.is_empty() || e.kind == Kind::Directory)
             };
             if plan.to_directory && !into && !found.as_ref().is_none_or(is_directory) {
                 // Otherwise the name would become a file, which the next copy to it would
                 // overwrite.
-                let shown = plan.destination.display();
-                copy.report_error(format!("cannot create '{shown}/': Not a directory"));
+                let context = format!("cannot create '{}/'", target.display());
+                let error = CommandError::from_errno(libc::ENOTDIR).context(context);
+                self.report_error(error.at(target.as_bytes()));
                 continue;
             }
             trees.extend(found);
         }
+        self.trees(&trees).await;
+        Ok(())
     }
-    copy.trees(&trees).await;
-    if session.json {
-        copy.summarize();
-    }
-    session.failures()
-}
 
-impl Copy<'_> {
-    /// Reports a failure and records it for the JSON summary.
-    pub fn report_error(&self, text: String) {
-        self.progress.above(|| self.session.report_error(&text));
-        self.errors.borrow_mut().push(text);
+    /// The source paths, with wildcards expanded.
+    async fn resolve_sources(&self, resolver: &Resolver<'_>, plan: &CopyPlan) -> Vec<Location> {
+        let mut sources = Vec::new();
+        for operand in &plan.sources {
+            match operand {
+                Operand::Local(path) => sources.push(Location::Local(path.clone())),
+                Operand::Buffer(text) => match resolver.existing(text.as_bytes()).await {
+                    Ok(paths) => sources.extend(paths.into_iter().map(Location::Buffer)),
+                    Err(error) => self.report_error(error),
+                },
+                Operand::Stream => {}
+            }
+        }
+        sources
+    }
+
+    fn report_error(&self, error: CommandError) {
+        self.progress.above(|| self.session.report_error(error));
     }
 
     async fn is_directory(&self, side: &Location) -> bool {
@@ -182,17 +190,17 @@ impl Copy<'_> {
     async fn destination_of(
         &self,
         source: &Location,
-        plan: &CopyPlan,
+        target: &Location,
         into: bool,
     ) -> Option<Location> {
         match (into, source.name()) {
-            (true, Some(name)) if plan.options.parents => {
+            (true, Some(name)) if self.options.parents => {
                 let above = source.relative_parent();
-                let made = self.create_parents(source, &plan.destination, &above).await;
-                made.then(|| plan.destination.join(&above).join(&name))
+                let made = self.create_parents(source, target, &above).await;
+                made.then(|| target.join(&above).join(&name))
             }
-            (true, Some(name)) => Some(plan.destination.join(&name)),
-            _ => Some(plan.destination.clone()),
+            (true, Some(name)) => Some(target.join(&name)),
+            _ => Some(target.clone()),
         }
     }
 
@@ -208,19 +216,15 @@ impl Copy<'_> {
             && !self.options.recursive
             && entries.first().is_some_and(|root| root.kind == Kind::Directory)
         {
-            self.report_error(format!(
-                "-r not specified; omitting directory '{}'",
-                source.display()
-            ));
+            self.report_error(tree::omitted_directory(&source.display(), source.as_bytes()));
             return None;
         }
         let tree = SourceTree { source, destination, entries };
-        let sizes = tree.of(Kind::File).filter_map(|entry| entry.attributes);
-        self.progress.add_total(sizes.map(|facts| facts.size).sum());
         for link in tree.of(Kind::Link).chain(tree.of(Kind::Other)) {
             self.skipped.set(self.skipped.get() + 1);
             if link.relative.is_empty() {
-                self.report_error(format!("'{}' is not a regular file", source.display()));
+                let why = format!("'{}' is not a regular file", source.display());
+                self.report_error(CommandError::new(libc::EINVAL, why).at(source.as_bytes()));
             }
         }
         Some(tree)
@@ -229,6 +233,8 @@ impl Copy<'_> {
     /// Copies all trees concurrently, so that many small sources are as fast as one large source.
     async fn trees(&self, trees: &[SourceTree<'_>]) {
         let all = |kind| trees.iter().flat_map(move |tree| tree.of(kind).map(move |e| (tree, e)));
+        let sizes = all(Kind::File).filter_map(|(_, entry)| entry.attributes).map(|of| of.size);
+        self.progress.start(Total::Bytes(sizes.fold(0, u64::saturating_add)));
         let mut directories: Vec<(Location, &Entry)> = all(Kind::Directory)
             .map(|(tree, entry)| (tree.destination.join(&entry.relative), entry))
             .collect();
@@ -244,8 +250,10 @@ impl Copy<'_> {
             // A single source cannot produce the same destination twice.
             let free = trees.len() == 1 || taken.insert(to.clone());
             if !free {
-                let (from, to) = (tree.source.join(&entry.relative).display(), to.display());
-                self.report_error(format!("will not overwrite just-created '{to}' with '{from}'"));
+                let (from, to) = (tree.source.join(&entry.relative), to.display());
+                let why =
+                    format!("will not overwrite just-created '{to}' with '{}'", from.display());
+                self.report_error(CommandError::new(libc::EEXIST, why).at(from.as_bytes()));
             }
             free
         });
@@ -287,11 +295,11 @@ impl Copy<'_> {
                 let walk = move || Ok(tree::walk_local(&path, recursive, dereference));
                 match self.session.local(walk).await {
                     Ok((entries, errors)) => {
-                        errors.into_iter().for_each(|text| self.report_error(text));
+                        errors.into_iter().for_each(|error| self.report_error(error));
                         entries
                     }
                     Err(error) => {
-                        self.report_error(local_error(&error));
+                        self.report_error(error.into());
                         Vec::new()
                     }
                 }
@@ -310,7 +318,7 @@ impl Copy<'_> {
             let below = relative[end..].iter().filter(|b| **b == b'/').count();
             let mode = self.mode_of(&source.ancestor(below + 1)).await;
             if let Err(why) = self.create_directory(&at, mode).await {
-                self.report_error(format!("cannot create directory '{}': {why}", at.display()));
+                self.report_error(at.error("cannot create directory", why));
                 return false;
             }
         }
@@ -336,18 +344,13 @@ impl Copy<'_> {
                 let mode = entry.attributes.map_or(0o755, |facts| facts.mode);
                 match self.create_directory(at, mode).await {
                     Ok(()) => self.directories.set(self.directories.get() + 1),
-                    Err(why) => {
-                        self.report_error(format!(
-                            "cannot create directory '{}': {why}",
-                            at.display()
-                        ));
-                    }
+                    Err(why) => self.report_error(at.error("cannot create directory", why)),
                 }
             })
             .await;
     }
 
-    async fn create_directory(&self, at: &Location, mode: u32) -> Result<(), String> {
+    async fn create_directory(&self, at: &Location, mode: u32) -> Result<(), CommandError> {
         // The owner must be able to create files in it, whatever its final mode is.
         let mode = mode | 0o700;
         match at {
@@ -355,11 +358,11 @@ impl Copy<'_> {
                 Err(error) if error.errno() == libc::EEXIST && self.is_directory(at).await => {
                     Ok(())
                 }
-                other => other.map_err(|error| client_error(&error)),
+                other => other.map_err(CommandError::from),
             },
             Location::Local(path) => match DirBuilder::new().mode(mode).create(path) {
                 Err(error) if error.raw_os_error() == Some(libc::EEXIST) && path.is_dir() => Ok(()),
-                Err(error) => Err(local_error(&error)),
+                Err(error) => Err(error.into()),
                 Ok(()) => Ok(()),
             },
         }
@@ -374,7 +377,7 @@ impl Copy<'_> {
             Location::Local(path) => copy_file::finish_locally(path, &facts),
         };
         if let Err(why) = result {
-            self.report_error(format!("cannot preserve attributes of '{}': {why}", at.display()));
+            self.report_error(at.error("cannot preserve attributes of", why));
         }
     }
 
@@ -385,7 +388,7 @@ impl Copy<'_> {
             Ok(()) => self.files.set(self.files.get() + 1),
             Err(why) => self.report_error(why),
         }
-        self.progress.set_message(format!("{} files", self.files.get()));
+        self.progress.set_files(self.files.get());
     }
 
     fn summarize(&self) {
@@ -402,11 +405,8 @@ impl Copy<'_> {
             reconstructed_blocks: self.session.client.reconstructed_blocks(),
             longest_call_seconds: self.session.stalls.longest_call().as_secs_f64(),
             longest_gap_seconds: self.session.stalls.longest_gap().as_secs_f64(),
-            errors: self.errors.take(),
+            errors: report::held_messages(),
         };
-        match serde_json::to_string(&summary) {
-            Ok(line) => self.session.print(line),
-            Err(error) => self.session.report_error(&format!("{}: {error}", bytes(count))),
-        }
+        report::print_summary(self.session, json!(summary));
     }
 }

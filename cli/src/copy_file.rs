@@ -1,8 +1,8 @@
 //! Copies one file for `bbctl cp`, reading the next chunk while the previous one is written.
 
 use std::fs::{File, OpenOptions};
-use std::io;
-use std::os::fd::IntoRawFd;
+use std::io::{self, Read, Seek};
+use std::os::fd::{AsFd, AsRawFd, IntoRawFd};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::Path;
 use std::sync::Arc;
@@ -12,8 +12,9 @@ use futures_util::future::join;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 
 use crate::copy::Copy;
+use crate::error::CommandError;
 use crate::location::Location;
-use crate::output::{client_error, local_error};
+use crate::progress::Total;
 use crate::session::Session;
 use crate::tree::{self, SourceAttributes};
 
@@ -30,6 +31,8 @@ pub const BUFFERS_BYTES_MAX: u64 = 64 << 20;
 enum OpenFile {
     Local(Arc<File>),
     Buffer(bb_client::File),
+    /// Standard input. It is read sequentially from its current position.
+    Input(Arc<File>),
 }
 
 /// Copies one file. The error is a complete message for the user.
@@ -38,20 +41,45 @@ pub async fn copy(
     from: &Location,
     to: &Location,
     facts: &SourceAttributes,
-) -> Result<(), String> {
-    let session = run.session;
+) -> Result<(), CommandError> {
     // One chunk is read while another is written.
     let _memory = run.memory.acquire(buffer_bytes(facts.size) as u64 * 2).await;
-    let about =
-        |what: &str, side: &Location, why: &str| format!("{what} '{}': {why}", side.display());
-    let reader = open_source(session, from).await;
-    let reader = reader.map_err(|why| about("cannot open", from, &why))?;
+    let reader = open_source(run.session, from).await;
+    let reader = reader.map_err(|why| from.error("cannot open", why))?;
+    copy_from(run, reader, from, to, facts).await
+}
+
+/// Starts the progress bar, and copies standard input to a file.
+pub async fn copy_input(run: &Copy<'_>, to: &Location) -> Result<(), CommandError> {
+    let failed = |error| CommandError::from(error).context("cannot read standard input");
+    let mut input = File::from(io::stdin().as_fd().try_clone_to_owned().map_err(failed)?);
+    let metadata = input.metadata().map_err(failed)?;
+    // The first read would fail too, but only after the target was truncated.
+    if metadata.is_dir() {
+        return Err(failed(io::Error::from_raw_os_error(libc::EISDIR)));
+    }
+    let position = input.stream_position().ok().filter(|_| metadata.is_file());
+    let left = position.map(|position| metadata.len().saturating_sub(position));
+    run.progress.start(left.map_or(Total::Unknown, Total::Bytes));
+    let facts = SourceAttributes { size: u64::MAX, mode: 0o666, ..(&metadata).into() };
+    let reader = OpenFile::Input(Arc::new(input));
+    copy_from(run, reader, &Location::Local("-".into()), to, &facts).await
+}
+
+async fn copy_from(
+    run: &Copy<'_>,
+    reader: OpenFile,
+    from: &Location,
+    to: &Location,
+    facts: &SourceAttributes,
+) -> Result<(), CommandError> {
+    let session = run.session;
     let writer = create(session, to, facts.mode, run.options.preserve).await;
     let writer = match writer {
         Ok(writer) => writer,
         Err(why) => {
             let _ = reader.close().await;
-            return Err(about("cannot create", to, &why));
+            return Err(to.error("cannot create", why));
         }
     };
     let (source, target) = ((&reader, from), (&writer, to));
@@ -61,8 +89,8 @@ pub async fn copy(
         return Err(why);
     }
     let copied = copy_data(run, &reader, &writer, facts).await.map_err(|problem| match problem {
-        CopyError::Reading(why) => about("error reading", from, &why),
-        CopyError::Writing(why) => about("error writing", to, &why),
+        CopyError::Reading(why) => from.error("error reading", why),
+        CopyError::Writing(why) => to.error("error writing", why),
     });
     let written = match (&copied, run.options.fsync) {
         (Ok(()), true) => writer.fsync(session).await,
@@ -73,21 +101,21 @@ pub async fn copy(
     // The source was only read, so a failed close cannot lose data.
     let _ = reader.close().await;
     copied?;
-    written.map_err(|why| about("error syncing", to, &why))?;
-    closed.map_err(|why| about("error closing", to, &why))?;
+    written.map_err(|why| to.error("error syncing", why))?;
+    closed.map_err(|why| to.error("error closing", why))?;
     if run.options.preserve {
         let finished = match to {
             Location::Buffer(path) => finish_in_buffer(session, path, facts, now).await,
             Location::Local(path) => finish_locally(path, facts),
         };
-        finished.map_err(|why| about("cannot preserve attributes of", to, &why))?;
+        finished.map_err(|why| to.error("cannot preserve attributes of", why))?;
     }
     Ok(())
 }
 
 enum CopyError {
-    Reading(String),
-    Writing(String),
+    Reading(CommandError),
+    Writing(CommandError),
 }
 
 async fn copy_data(
@@ -142,8 +170,8 @@ async fn truncate_target(
     (reader, from): (&OpenFile, &Location),
     (writer, to): (&OpenFile, &Location),
     facts: &SourceAttributes,
-) -> Result<(), String> {
-    let failed = |why: String| format!("cannot truncate '{}': {why}", to.display());
+) -> Result<(), CommandError> {
+    let failed = |why| to.error("cannot truncate", why);
     let local = |file: &Arc<File>| {
         let file = file.clone();
         session.local(move || file.metadata())
@@ -152,19 +180,20 @@ async fn truncate_target(
         (OpenFile::Buffer(source), OpenFile::Buffer(target)) => {
             (target.size_hint(), source.fid() == target.fid())
         }
-        (OpenFile::Local(source), OpenFile::Buffer(target)) => {
+        (OpenFile::Local(source) | OpenFile::Input(source), OpenFile::Buffer(target)) => {
             let size = target.size_hint();
             // Skip the stat for an empty target, which is the common case of a new file.
             (size, size > 0 && is_same_file(session, source, to).await.map_err(failed)?)
         }
-        (_, OpenFile::Local(target)) => {
-            let found = local(target).await.map_err(|error| failed(local_error(&error)))?;
+        (_, OpenFile::Local(target) | OpenFile::Input(target)) => {
+            let found = local(target).await.map_err(|error| failed(error.into()))?;
             let alike = found.ino() == facts.inode;
             (found.len(), alike && is_same_file(session, target, from).await.map_err(failed)?)
         }
     };
     if same {
-        return Err(format!("'{}' and '{}' are the same file", from.display(), to.display()));
+        let why = format!("'{}' and '{}' are the same file", from.display(), to.display());
+        return Err(CommandError::new(libc::EINVAL, why).at(to.as_bytes()));
     }
     if size == 0 {
         return Ok(());
@@ -172,12 +201,12 @@ async fn truncate_target(
     let emptied = match writer {
         OpenFile::Buffer(file) => {
             let emptied = session.stalls.timed(file.truncate(0)).await;
-            emptied.map_err(|error| client_error(&error))
+            emptied.map_err(CommandError::from)
         }
-        OpenFile::Local(file) => {
+        OpenFile::Local(file) | OpenFile::Input(file) => {
             let file = file.clone();
             let emptied = session.local(move || file.set_len(0)).await;
-            emptied.map_err(|error| local_error(&error))
+            emptied.map_err(CommandError::from)
         }
     };
     emptied.map_err(failed)
@@ -190,33 +219,33 @@ async fn is_same_file(
     session: &Session,
     file: &Arc<File>,
     side: &Location,
-) -> Result<bool, String> {
+) -> Result<bool, CommandError> {
     let Location::Buffer(path) = side else { return Ok(false) };
     let stat_local = || {
         let file = file.clone();
         session.local(move || file.metadata().map(|of| (of.ino(), tree::changed_ns(&of))))
     };
-    let (inode, before) = stat_local().await.map_err(|error| local_error(&error))?;
-    let shown = session.client.stat(path).await.map_err(|error| client_error(&error))?;
+    let (inode, before) = stat_local().await?;
+    let shown = session.client.stat(path).await?;
     if shown.inode != inode {
         return Ok(false);
     }
-    let (_, after) = stat_local().await.map_err(|error| local_error(&error))?;
+    let (_, after) = stat_local().await?;
     Ok((before..=after).contains(&shown.ctime_ns))
 }
 
-async fn open_source(session: &Session, side: &Location) -> Result<OpenFile, String> {
+async fn open_source(session: &Session, side: &Location) -> Result<OpenFile, CommandError> {
     match side {
         Location::Buffer(path) => {
             let file = session.client.open(path, libc::O_RDONLY, 0).await;
-            file.map(OpenFile::Buffer).map_err(|error| client_error(&error))
+            file.map(OpenFile::Buffer).map_err(CommandError::from)
         }
         Location::Local(path) => {
             let path = path.clone();
             // O_NONBLOCK: if a FIFO has replaced the file, a plain open would block.
             let open =
                 move || OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&path);
-            let file = session.local(open).await.map_err(|error| local_error(&error))?;
+            let file = session.local(open).await?;
             Ok(OpenFile::Local(Arc::new(file)))
         }
     }
@@ -228,73 +257,86 @@ async fn create(
     side: &Location,
     mode: u32,
     preserve: bool,
-) -> Result<OpenFile, String> {
+) -> Result<OpenFile, CommandError> {
     // Start with owner-only permissions, so that a private file is never briefly readable.
     let mode = if preserve { mode & 0o700 | 0o200 } else { mode & 0o777 };
     match side {
         Location::Buffer(path) => {
             let flags = libc::O_WRONLY | libc::O_CREAT;
             let file = session.stalls.timed(session.client.open(path, flags, mode)).await;
-            file.map(OpenFile::Buffer).map_err(|error| client_error(&error))
+            file.map(OpenFile::Buffer).map_err(CommandError::from)
         }
         Location::Local(path) => {
             let path = path.clone();
             let open = move || {
                 OpenOptions::new().write(true).create(true).truncate(false).mode(mode).open(&path)
             };
-            let file = session.local(open).await.map_err(|error| local_error(&error))?;
+            let file = session.local(open).await?;
             Ok(OpenFile::Local(Arc::new(file)))
         }
     }
 }
 
 impl OpenFile {
-    async fn read(&self, session: &Session, offset: u64, len: usize) -> Result<Vec<u8>, String> {
+    async fn read(
+        &self,
+        session: &Session,
+        offset: u64,
+        len: usize,
+    ) -> Result<Vec<u8>, CommandError> {
         match self {
             Self::Buffer(file) => {
                 let mut chunk = vec![0; len];
                 let read = file.pread(&mut chunk, offset).await;
-                chunk.truncate(read.map_err(|error| client_error(&error))?);
+                chunk.truncate(read?);
                 Ok(chunk)
+            }
+            Self::Input(file) => {
+                let file = file.clone();
+                Ok(session.local(move || read_input(&file, len)).await?)
             }
             Self::Local(file) => {
                 let file = file.clone();
                 let read = session.local(move || read_chunk(&file, offset, len)).await;
-                read.map_err(|error| local_error(&error))
+                read.map_err(CommandError::from)
             }
         }
     }
 
-    async fn write(&self, session: &Session, offset: u64, chunk: Vec<u8>) -> Result<(), String> {
+    async fn write(
+        &self,
+        session: &Session,
+        offset: u64,
+        chunk: Vec<u8>,
+    ) -> Result<(), CommandError> {
         match self {
             Self::Buffer(file) => {
                 // After a short write, the next one reports the reason.
                 let mut done = 0;
                 while done < chunk.len() {
                     let write = file.pwrite(&chunk[done..], offset + done as u64);
-                    done +=
-                        session.stalls.timed(write).await.map_err(|error| client_error(&error))?;
+                    done += session.stalls.timed(write).await?;
                 }
                 Ok(())
             }
-            Self::Local(file) => {
+            Self::Local(file) | Self::Input(file) => {
                 let file = file.clone();
                 let written = session.local(move || file.write_all_at(&chunk, offset)).await;
-                written.map_err(|error| local_error(&error))
+                written.map_err(CommandError::from)
             }
         }
     }
 
-    async fn fsync(&self, session: &Session) -> Result<(), String> {
+    async fn fsync(&self, session: &Session) -> Result<(), CommandError> {
         match self {
             Self::Buffer(file) => {
                 let synced = session.stalls.timed(file.fsync()).await;
-                synced.map_err(|error| client_error(&error))
+                synced.map_err(CommandError::from)
             }
-            Self::Local(file) => {
+            Self::Local(file) | Self::Input(file) => {
                 let file = file.clone();
                 let synced = session.local(move || file.sync_all()).await;
-                synced.map_err(|error| local_error(&error))
+                synced.map_err(CommandError::from)
             }
         }
     }
@@ -303,29 +345,29 @@ impl OpenFile {
     async fn attributes(&self) -> Option<Attributes> {
         match self {
             Self::Buffer(file) => file.fstat().await.ok(),
-            Self::Local(_) => None,
+            Self::Local(_) | Self::Input(_) => None,
         }
     }
 
     /// Closes the target. For a file in the buffer, this first flushes the remaining writes.
-    async fn close_written(self, session: &Session) -> Result<(), String> {
+    async fn close_written(self, session: &Session) -> Result<(), CommandError> {
         match self {
             Self::Buffer(_) => session.stalls.timed(self.close()).await,
             // All calls have completed, so no other thread holds a reference.
-            Self::Local(file) => match Arc::into_inner(file) {
+            Self::Local(file) | Self::Input(file) => match Arc::into_inner(file) {
                 Some(file) => {
                     let closed = session.local(move || close_local(file)).await;
-                    closed.map_err(|error| local_error(&error))
+                    closed.map_err(CommandError::from)
                 }
                 None => Ok(()),
             },
         }
     }
 
-    async fn close(self) -> Result<(), String> {
+    async fn close(self) -> Result<(), CommandError> {
         match self {
-            Self::Buffer(file) => file.close().await.map_err(|error| client_error(&error)),
-            Self::Local(_) => Ok(()),
+            Self::Buffer(file) => file.close().await.map_err(CommandError::from),
+            Self::Local(_) | Self::Input(_) => Ok(()),
         }
     }
 }
@@ -347,7 +389,7 @@ pub async fn finish_in_buffer(
     path: &[u8],
     facts: &SourceAttributes,
     now: Option<Attributes>,
-) -> Result<(), String> {
+) -> Result<(), CommandError> {
     let client = &session.client;
     let is_theirs = now.as_ref().is_some_and(|a| (a.uid, a.gid) == (facts.uid, facts.gid));
     let give = !is_theirs && facts.should_preserve_owner();
@@ -356,20 +398,19 @@ pub async fn finish_in_buffer(
     // chown clears the setuid and setgid bits.
     if given || now.is_none_or(|a| a.mode & 0o7777 != mode) {
         let changed = client.chmod(path, mode).await;
-        changed.map_err(|error| client_error(&error))?;
+        changed?;
     }
     let timed = client.utimens(path, Some(facts.atime_ns), Some(facts.mtime_ns)).await;
-    timed.map_err(|error| client_error(&error))
+    timed.map_err(CommandError::from)
 }
 
 /// Sets the owner, permissions and timestamps of a local file or directory.
-pub fn finish_locally(path: &Path, facts: &SourceAttributes) -> Result<(), String> {
-    let why = |error: io::Error| local_error(&error);
+pub fn finish_locally(path: &Path, facts: &SourceAttributes) -> Result<(), CommandError> {
     let given =
         facts.should_preserve_owner() && chown(path, Some(facts.uid), Some(facts.gid)).is_ok();
     let permissions = std::fs::Permissions::from_mode(facts.mode_for(given));
-    std::fs::set_permissions(path, permissions).map_err(why)?;
-    set_times(path, facts).map_err(why)
+    std::fs::set_permissions(path, permissions)?;
+    Ok(set_times(path, facts)?)
 }
 
 /// Reads `len` bytes, or fewer at end of file.
@@ -386,6 +427,24 @@ fn read_chunk(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
     }
     chunk.truncate(done);
     Ok(chunk)
+}
+
+/// Reads the next `len` bytes of a stream, or fewer at its end.
+fn read_input(file: &File, len: usize) -> io::Result<Vec<u8>> {
+    let mut chunk = Vec::with_capacity(len);
+    let mut rest = file.take(len as u64);
+    loop {
+        match rest.read_to_end(&mut chunk) {
+            // Another process that shares the pipe can make it non-blocking.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                let mut wait =
+                    libc::pollfd { fd: file.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+                // SAFETY: the pointer is to one `pollfd` that outlives the call.
+                unsafe { libc::poll(&raw mut wait, 1, -1) };
+            }
+            result => return result.map(|_| chunk),
+        }
+    }
 }
 
 /// Sets the atime and mtime of a local file.

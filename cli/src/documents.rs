@@ -44,7 +44,8 @@ fn exit_code_of(result: io::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("cannot write to standard output: {error}");
+            let error = crate::error::CommandError::from(error);
+            crate::report::error(error.context("cannot write to standard output"));
             ExitCode::from(crate::FAILED)
         }
     }

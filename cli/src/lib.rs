@@ -3,17 +3,22 @@
 pub mod admin;
 pub mod arguments;
 pub mod documents;
+pub mod report;
 
 mod connection;
 mod copy;
 mod copy_file;
+mod copy_plan;
+mod error;
 mod list;
 mod location;
 mod namespace;
 mod output;
+mod paths;
 mod progress;
 mod residency;
 mod session;
+mod space;
 mod stalls;
 mod statistics;
 mod tree;
@@ -21,7 +26,8 @@ mod warnings;
 
 use std::process::ExitCode;
 
-use arguments::{Bbctl, Command};
+use arguments::{Bbctl, Command, Cp};
+use copy_plan::{CopyPlan, Operand};
 use session::Session;
 
 /// Exit status after a failed operation.
@@ -34,17 +40,12 @@ pub fn bbctl(arguments: &Bbctl) -> ExitCode {
     let failures = match &arguments.command {
         Command::Man => return documents::man::<Bbctl>(),
         Command::Completions { shell } => return documents::completions::<Bbctl>(*shell, "bbctl"),
-        Command::Cp(cp) => {
-            let plan = match copy::CopyPlan::new(cp) {
-                Ok(plan) => plan,
-                Err(text) => {
-                    eprintln!("bbctl: {text}");
-                    return ExitCode::from(USAGE);
-                }
-            };
-            with_session(arguments, async |session| copy::run(session, &plan).await)
+        Command::Cp(cp) => return run_cp(arguments, cp),
+        Command::Cat(cat) => {
+            report::reserve_stdout();
+            with_session(arguments, async |s| list::cat(s, &cat.paths).await)
         }
-        Command::Cat(cat) => with_session(arguments, async |s| list::cat(s, &cat.paths).await),
+        Command::Df(df) => with_session(arguments, async |s| space::df(s, df).await),
         Command::Ls(ls) => with_session(arguments, async |s| list::ls(s, ls).await),
         Command::Stat(stat) => with_session(arguments, async |s| list::stat(s, stat).await),
         Command::FragStat(what) => {
@@ -64,6 +65,28 @@ pub fn bbctl(arguments: &Bbctl) -> ExitCode {
         }
     };
     ExitCode::from(if failures == 0 { 0 } else { FAILED })
+}
+
+fn run_cp(arguments: &Bbctl, cp: &Cp) -> ExitCode {
+    let plan = match CopyPlan::new(cp) {
+        Ok(plan) => plan,
+        Err(error) => {
+            report::error(error);
+            return ExitCode::from(USAGE);
+        }
+    };
+    if plan.destination == Operand::Stream {
+        report::reserve_stdout();
+    }
+    let mut status = FAILED;
+    let failures = with_session(arguments, async |session| {
+        if let Err(error) = copy::run(session, &plan).await {
+            session.report_error(error);
+            status = USAGE;
+        }
+        session.failures()
+    });
+    ExitCode::from(if failures == 0 { 0 } else { status })
 }
 
 /// Connects, calls `run` and disconnects. Returns the number of failures.

@@ -1,47 +1,64 @@
 //! `cat`, `ls`, `stat`.
 
+use std::ffi::OsString;
+
 use bb_proto::meta::Attributes;
 use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 
 use crate::arguments::{Ls, Paths};
+use crate::error::CommandError;
 use crate::location::join;
 use crate::output;
+use crate::paths::{self, Effect};
 use crate::session::Session;
 use crate::tree::{Kind, NAMESPACE_REQUESTS_MAX, kind_of_mode};
 
 const CHUNK_BYTES: usize = 4 << 20;
 
 /// Writes the contents of files to standard output.
-pub async fn cat(session: &Session, paths: &[String]) -> u64 {
-    let mut chunk = vec![0; CHUNK_BYTES];
-    for path in session.paths(paths) {
-        if let Err(error) = cat_one(session, &path, &mut chunk).await {
-            let shown = output::path(&path);
-            session.report_error(&format!("{shown}: {error}"));
-        }
-    }
+pub async fn cat(session: &Session, texts: &[OsString]) -> u64 {
+    concatenate(session, &paths::existing(session, texts, Effect::Harmless).await).await;
     session.failures()
 }
 
-async fn cat_one(session: &Session, path: &[u8], chunk: &mut [u8]) -> Result<(), String> {
-    let why = |error: bb_client::Error| output::client_error(&error);
-    let file = session.client.open(path, libc::O_RDONLY, 0).await.map_err(why)?;
-    let mut offset = 0;
+/// Writes the contents of files to standard output. Returns the number of files that were written
+/// completely, and the number of bytes.
+pub async fn concatenate(session: &Session, paths: &[Vec<u8>]) -> (u64, u64) {
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let (mut files, mut bytes) = (0, 0);
+    for path in paths {
+        let mut offset = 0;
+        match cat_one(session, path, &mut chunk, &mut offset).await {
+            Ok(()) => files += 1,
+            Err(error) => session.report_error(error.context(output::path(path)).at(path)),
+        }
+        bytes += offset;
+    }
+    (files, bytes)
+}
+
+async fn cat_one(
+    session: &Session,
+    path: &[u8],
+    chunk: &mut [u8],
+    offset: &mut u64,
+) -> Result<(), CommandError> {
+    let file = session.client.open(path, libc::O_RDONLY, 0).await?;
     loop {
-        let read = file.pread(chunk, offset).await.map_err(why)?;
+        let read = file.pread(chunk, *offset).await?;
         if read == 0 {
             break;
         }
         session.write(&chunk[..read]);
-        offset += read as u64;
+        *offset += read as u64;
     }
-    file.close().await.map_err(why)
+    Ok(file.close().await?)
 }
 
 /// Prints file attributes.
 pub async fn stat(session: &Session, paths: &Paths) -> u64 {
-    for path in session.paths(&paths.paths) {
+    for path in paths::existing(session, &paths.paths, Effect::Harmless).await {
         match session.client.lstat(&path).await {
             Ok(attributes) if session.json => session.print(attributes_json(&path, &attributes)),
             Ok(attributes) => print_attributes(session, &path, &attributes),
@@ -77,7 +94,7 @@ fn attributes_json(path: &[u8], of: &Attributes) -> Value {
 
 /// Lists directories.
 pub async fn ls(session: &Session, ls: &Ls) -> u64 {
-    let mut paths = session.paths(&ls.paths);
+    let mut paths = paths::existing(session, &ls.paths, Effect::Harmless).await;
     let many = paths.len() > 1 || ls.recursive;
     paths.reverse();
     while let Some(path) = paths.pop() {

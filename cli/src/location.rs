@@ -4,6 +4,25 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use crate::error::CommandError;
+
+/// The directories in which this machine sees the files of the buffer.
+#[derive(Clone, Debug)]
+pub struct Mounts {
+    /// The mount point of the backing file system.
+    pub bfs: Option<PathBuf>,
+    /// The mount point of the buffer.
+    pub fuse: Option<PathBuf>,
+}
+
+impl Mounts {
+    /// Reads the same variables as the C library.
+    pub fn from_environment() -> Self {
+        let read = |name| std::env::var_os(name).map(PathBuf::from).filter(|at| at.is_absolute());
+        Self { bfs: read("IM_CLIENT_BFS_PATH"), fuse: read("BB_FUSE_MOUNT") }
+    }
+}
+
 /// A local path or a path in the buffer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Location {
@@ -14,12 +33,17 @@ pub enum Location {
 }
 
 impl Location {
-    /// Parses an argument of `cp`.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        match text.strip_prefix("bb:") {
-            Some(path) => buffer_path(path).map(Self::Buffer),
-            None => Ok(Self::Local(PathBuf::from(text))),
+    /// The path, without a prefix.
+    pub fn as_bytes(&self) -> &[u8] {
+        match self {
+            Self::Local(path) => path.as_os_str().as_bytes(),
+            Self::Buffer(path) => path,
         }
+    }
+
+    /// Attributes an error to this path, in the form "cannot open 'bb:/x': ...".
+    pub fn error(&self, what: &str, cause: CommandError) -> CommandError {
+        cause.context(format_args!("{what} '{}'", self.display())).at(self.as_bytes())
     }
 
     /// Appends a relative path.
@@ -46,10 +70,7 @@ impl Location {
 
     /// The parent directory, without a leading "/".
     pub fn relative_parent(&self) -> Vec<u8> {
-        let path = match self {
-            Self::Local(path) => path.as_os_str().as_bytes(),
-            Self::Buffer(path) => path,
-        };
+        let path = self.as_bytes();
         let parts = path.split(|b| *b == b'/').filter(|part| !part.is_empty() && *part != b".");
         let mut parts: Vec<&[u8]> = parts.collect();
         parts.pop();
@@ -105,62 +126,31 @@ pub fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
 }
 
 /// Whether the path can only name a directory, because it ends with "/" or "/.".
-pub fn means_directory(text: &str) -> bool {
-    text.ends_with('/') || text.ends_with("/.")
-}
-
-/// Parses and normalizes a path in the buffer, with or without "bb:".
-///
-/// ".." is rejected, because its meaning depends on symbolic links that only the servers can
-/// resolve.
-pub fn buffer_path(text: &str) -> Result<Vec<u8>, String> {
-    let path = text.strip_prefix("bb:").unwrap_or(text);
-    if !path.starts_with('/') {
-        return Err(format!(
-            "invalid path '{text}': paths in the buffer are absolute; start it with / or bb:/"
-        ));
-    }
-    let mut clean = Vec::new();
-    for part in path.split('/').filter(|part| !part.is_empty() && *part != ".") {
-        if part == ".." {
-            return Err(format!(
-                "invalid path '{text}': paths in the buffer cannot contain '..'; give the full \
-                 path instead"
-            ));
-        }
-        clean.push(b'/');
-        clean.extend_from_slice(part.as_bytes());
-    }
-    if clean.is_empty() {
-        clean.push(b'/');
-    }
-    Ok(clean)
+pub fn means_directory(text: &[u8]) -> bool {
+    text.ends_with(b"/") || text.ends_with(b"/.")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn buffer_paths_are_absolute_and_normalized() {
-        assert_eq!(buffer_path("bb://a/./b/"), Ok(b"/a/b".to_vec()));
-        assert_eq!(buffer_path("/"), Ok(b"/".to_vec()));
-        assert!(buffer_path("bb:a").is_err());
-        assert!(buffer_path("/a/../b").is_err());
+    fn location(text: &str) -> Location {
+        let local = Location::Local(text.into());
+        text.strip_prefix("bb:").map_or(local, |path| Location::Buffer(path.into()))
     }
 
     #[test]
     fn relative_parent_drops_the_name_and_the_root() {
-        let above = |text: &str| Location::parse(text).map(|side| side.relative_parent());
-        assert_eq!(above("/usr/lib/gcc"), Ok(b"usr/lib".to_vec()));
-        assert_eq!(above("./a"), Ok(Vec::new()));
-        assert_eq!(above("bb:/a/b"), Ok(b"a".to_vec()));
+        let above = |text: &str| location(text).relative_parent();
+        assert_eq!(above("/usr/lib/gcc"), b"usr/lib");
+        assert_eq!(above("./a"), b"");
+        assert_eq!(above("bb:/a/b"), b"a");
     }
 
     #[test]
     fn ancestor_removes_trailing_components() {
         for root in ["/", "bb:/"] {
-            let side = |text: &str| Location::parse(&format!("{root}{text}")).expect("valid path");
+            let side = |text: &str| location(&format!("{root}{text}"));
             for (parts, left) in [(0, "a/b/c"), (1, "a/b"), (2, "a"), (3, "")] {
                 assert_eq!(side("a/b/c").ancestor(parts), side(left), "{root} {parts}");
             }
@@ -169,7 +159,7 @@ mod tests {
 
     #[test]
     fn name_returns_the_joined_component() {
-        let root = Location::parse("bb:/").expect("valid path");
+        let root = location("bb:/");
         assert_eq!(root.name(), None);
         assert_eq!(root.join(b"x").name(), Some(b"x".to_vec()));
         assert_eq!(root.join(b"x").join(b""), Location::Buffer(b"/x".to_vec()));

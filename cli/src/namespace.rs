@@ -1,117 +1,214 @@
 //! `rm`, `mkdir`, `mv`.
 
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::os::unix::ffi::OsStrExt;
+
 use futures_util::stream::{self, StreamExt};
+use serde_json::json;
 
 use crate::arguments::{Mkdir, Mv, Rm};
-use crate::location::{buffer_path, join, means_directory};
+use crate::error::CommandError;
+use crate::location::{join, means_directory};
+use crate::paths::{self, Effect, Resolver, syntax};
 use crate::session::Session;
 use crate::tree::{self, Entry, Kind, NAMESPACE_REQUESTS_MAX, kind_of_mode};
+use crate::{output, report};
+
+/// One run of `rm`.
+struct Removal<'a> {
+    session: &'a Session,
+    files: Cell<u64>,
+    directories: Cell<u64>,
+}
 
 /// Removes files and directories.
 pub async fn rm(session: &Session, rm: &Rm) -> u64 {
-    for path in session.paths(&rm.paths) {
-        let attributes = match session.client.lstat(&path).await {
-            Ok(attributes) => attributes,
-            Err(error) if rm.force && error.errno() == libc::ENOENT => continue,
-            Err(error) => {
-                session.report_path_error("remove", &path, &error);
-                continue;
+    report::hold_errors();
+    let removal = Removal { session, files: Cell::new(0), directories: Cell::new(0) };
+    let resolver = Resolver::new(session, Effect::Destructive);
+    let resolved = resolver.each_existing(&rm.paths).await;
+    for (text, result) in rm.paths.iter().zip(resolved) {
+        // --force ignores a pattern without a match, but not an invalid path.
+        let forced = || rm.force && resolver.parse(text.as_bytes()).is_ok();
+        match result.and_then(|paths| protect(text.as_bytes(), paths)) {
+            Ok(paths) => {
+                for path in paths {
+                    removal.remove(&path, rm).await;
+                }
             }
-        };
-        if kind_of_mode(attributes.mode) != Kind::Directory {
-            unlink(session, &path).await;
-        } else if rm.recursive {
-            remove_tree(session, &path).await;
-        } else {
-            let shown = crate::output::path(&path);
-            session.report_error(&format!("cannot remove '{shown}': Is a directory"));
+            Err(error) if error.errno() == Some(libc::ENOENT) && forced() => {}
+            Err(error) => session.report_error(error),
         }
     }
+    let summary = json!({
+        "operation": "rm", "files": removal.files.get(),
+        "directories": removal.directories.get(), "failed": session.failures(),
+    });
+    report::print_summary(session, summary);
     session.failures()
 }
 
-async fn unlink(session: &Session, path: &[u8]) {
-    if let Err(error) = session.client.unlink(path).await {
-        session.report_path_error("remove", path, &error);
+/// Refuses "." and "..", as coreutils does, and the root, which `ime://$UNSET` also names. An
+/// absolute path in the buffer is taken at its word.
+fn protect(text: &[u8], paths: Vec<Vec<u8>>) -> Result<Vec<Vec<u8>>, CommandError> {
+    if matches!(syntax::exact(text), Some(Ok(exact)) if paths == [exact.path()]) {
+        return Ok(paths);
+    }
+    let rest = text.strip_prefix(b"bb:").or_else(|| syntax::strip_ime_prefix(text)).unwrap_or(text);
+    let why = match rest.rsplit(|byte| *byte == b'/').find(|name| !name.is_empty()) {
+        Some(b"." | b"..") => "the last component is '.' or '..'; name the directory instead",
+        _ if paths == [b"/"] => "it is the root of the buffer; write bb:/ to remove all files",
+        _ => return Ok(paths),
+    };
+    Err(CommandError::new(libc::EINVAL, why).cannot("remove", text))
+}
+
+impl Removal<'_> {
+    async fn remove(&self, path: &[u8], rm: &Rm) {
+        let session = self.session;
+        match session.client.lstat(path).await {
+            Ok(of) if kind_of_mode(of.mode) != Kind::Directory => self.unlink(path).await,
+            Ok(_) if rm.recursive => self.remove_tree(path).await,
+            Ok(_) => {
+                session.report_error(CommandError::from_errno(libc::EISDIR).cannot("remove", path));
+            }
+            Err(error) if rm.force && error.errno() == libc::ENOENT => {}
+            Err(error) => session.report_path_error("remove", path, &error),
+        }
+    }
+
+    async fn unlink(&self, path: &[u8]) {
+        match self.session.client.unlink(path).await {
+            Ok(()) => self.files.set(self.files.get() + 1),
+            Err(error) => self.session.report_path_error("remove", path, &error),
+        }
+    }
+
+    async fn remove_tree(&self, root: &[u8]) {
+        let session = self.session;
+        let mut entries = tree::walk_buffer(session, root, true, false).await;
+        let full = |entry: &Entry| match entry.relative.is_empty() {
+            true => root.to_vec(),
+            false => join(root, &entry.relative),
+        };
+        let files = entries.iter().filter(|entry| entry.kind != Kind::Directory);
+        stream::iter(files)
+            .for_each_concurrent(NAMESPACE_REQUESTS_MAX, async |entry| {
+                self.unlink(&full(entry)).await;
+            })
+            .await;
+        // The root directory cannot be removed.
+        entries.retain(|entry| entry.kind == Kind::Directory && full(entry) != b"/");
+        entries.reverse();
+        for level in entries.chunk_by(|a, b| a.depth() == b.depth()) {
+            stream::iter(level)
+                .for_each_concurrent(NAMESPACE_REQUESTS_MAX, async |entry| {
+                    let path = full(entry);
+                    match session.client.rmdir(&path).await {
+                        Ok(()) => self.directories.set(self.directories.get() + 1),
+                        Err(error) => session.report_path_error("remove", &path, &error),
+                    }
+                })
+                .await;
+        }
     }
 }
 
-async fn remove_tree(session: &Session, root: &[u8]) {
-    let mut entries = tree::walk_buffer(session, root, true, false).await;
-    let full = |entry: &Entry| match entry.relative.is_empty() {
-        true => root.to_vec(),
-        false => join(root, &entry.relative),
-    };
-    let files = entries.iter().filter(|entry| entry.kind != Kind::Directory);
-    stream::iter(files)
-        .for_each_concurrent(NAMESPACE_REQUESTS_MAX, async |entry| {
-            unlink(session, &full(entry)).await;
-        })
-        .await;
-    entries.retain(|entry| entry.kind == Kind::Directory);
-    entries.reverse();
-    for level in entries.chunk_by(|a, b| a.depth() == b.depth()) {
-        stream::iter(level)
-            .for_each_concurrent(NAMESPACE_REQUESTS_MAX, async |entry| {
-                let path = full(entry);
-                // The root directory cannot be removed.
-                if path != b"/"
-                    && let Err(error) = session.client.rmdir(&path).await
-                {
-                    session.report_path_error("remove", &path, &error);
-                }
-            })
-            .await;
-    }
+async fn is_directory(session: &Session, path: &[u8]) -> bool {
+    session.client.stat(path).await.is_ok_and(|of| kind_of_mode(of.mode) == Kind::Directory)
 }
 
 /// Creates directories.
 pub async fn mkdir(session: &Session, mkdir: &Mkdir) -> u64 {
-    for path in session.paths(&mkdir.paths) {
-        let borders = (1..=path.len()).filter(|&end| end == path.len() || path[end] == b'/');
-        let first = if mkdir.parents { 0 } else { path.len() };
-        for end in borders.filter(|&end| end >= first) {
-            let Err(error) = session.client.mkdir(&path[..end], 0o777).await else { continue };
-            if mkdir.parents && error.errno() == libc::EEXIST {
-                let there = session.client.stat(&path[..end]).await;
-                if there.is_ok_and(|a| kind_of_mode(a.mode) == Kind::Directory) {
-                    continue;
+    report::hold_errors();
+    let resolver = Resolver::new(session, Effect::Harmless);
+    let mut created = 0;
+    // One argument can create the parent of the next, so each is resolved in its turn.
+    for text in &mkdir.paths {
+        match resolver.new_names(text.as_bytes(), mkdir.parents).await {
+            Ok(paths) => {
+                for path in paths {
+                    created += create_directory(session, &path, mkdir.parents).await;
                 }
             }
-            session.report_path_error("create directory", &path[..end], &error);
+            Err(error) => session.report_error(error),
+        }
+    }
+    let summary =
+        json!({ "operation": "mkdir", "directories": created, "failed": session.failures() });
+    report::print_summary(session, summary);
+    session.failures()
+}
+
+/// Returns the number of directories that were created.
+async fn create_directory(session: &Session, path: &[u8], parents: bool) -> u64 {
+    let borders = (1..=path.len()).filter(|&end| end == path.len() || path[end] == b'/');
+    let mut created = 0;
+    for end in borders.filter(|&end| parents || end == path.len()) {
+        let path = &path[..end];
+        let Err(error) = session.client.mkdir(path, 0o777).await else {
+            created += 1;
+            continue;
+        };
+        if !(parents && error.errno() == libc::EEXIST && is_directory(session, path).await) {
+            session.report_path_error("create directory", path, &error);
             break;
         }
+    }
+    created
+}
+
+/// Renames files or directories.
+pub async fn mv(session: &Session, mv: &Mv) -> u64 {
+    report::hold_errors();
+    match move_all(session, mv).await {
+        Ok(moved) => {
+            let summary =
+                json!({ "operation": "mv", "moved": moved, "failed": session.failures() });
+            report::print_summary(session, summary);
+        }
+        Err(error) => session.report_error(error),
     }
     session.failures()
 }
 
-/// Renames a file or directory.
-pub async fn mv(session: &Session, mv: &Mv) -> u64 {
-    let (from, mut to) = match (buffer_path(&mv.from), buffer_path(&mv.to)) {
-        (Ok(from), Ok(to)) => (from, to),
-        (Err(why), _) | (_, Err(why)) => {
-            session.report_error(&why);
-            return session.failures();
-        }
-    };
-    let there = session.client.stat(&to).await;
-    if there.is_ok_and(|a| kind_of_mode(a.mode) == Kind::Directory) {
-        let name = from.rsplit(|b| *b == b'/').next().unwrap_or_default();
-        to = join(&to, name);
-    } else if means_directory(&mv.to) {
-        // Otherwise the name would become a file, which the next move to it would overwrite.
-        let moved = session.client.lstat(&from).await;
-        if moved.is_ok_and(|a| kind_of_mode(a.mode) != Kind::Directory) {
-            let (from, to) = (crate::output::path(&from), crate::output::path(&to));
-            session.report_error(&format!("cannot move '{from}' to '{to}/': Not a directory"));
-            return session.failures();
-        }
+/// Returns the number of sources that were moved.
+async fn move_all(session: &Session, mv: &Mv) -> Result<usize, CommandError> {
+    let (text, sources) = mv.paths.split_last().ok_or("missing destination operand")?;
+    let target = Resolver::new(session, Effect::Destructive).destination(text.as_bytes()).await?;
+    let paths = paths::existing(session, sources, Effect::Destructive).await;
+    let into = is_directory(session, &target).await;
+    if sources.len().max(paths.len()) > 1 && !into {
+        let why = format!("target '{}' is not a directory", output::path(&target));
+        return Err(CommandError::new(libc::ENOTDIR, why).at(&target));
     }
     let flags = if mv.no_clobber { libc::RENAME_NOREPLACE } else { 0 };
-    if let Err(error) = session.client.rename(&from, &to, flags).await {
-        let (from, to) = (crate::output::path(&from), crate::output::path(&to));
-        let why = crate::output::client_error(&error);
-        session.report_error(&format!("cannot move '{from}' to '{to}': {why}"));
+    let mut taken = BTreeSet::new();
+    for from in paths {
+        let name = from.rsplit(|b| *b == b'/').next().unwrap_or_default();
+        let to = if into { join(&target, name) } else { target.clone() };
+        let (source, mut shown) = (output::path(&from), output::path(&to));
+        let result = if taken.contains(&to) {
+            Err(CommandError::new(libc::EEXIST, "another source was just moved there"))
+        } else if !into && means_directory(text.as_bytes()) && is_file(session, &from).await {
+            // Otherwise the name would become a file, which the next move to it would overwrite.
+            shown.push('/');
+            Err(CommandError::from_errno(libc::ENOTDIR))
+        } else {
+            session.client.rename(&from, &to, flags).await.map_err(CommandError::from)
+        };
+        if let Err(error) = result {
+            let context = format!("cannot move '{source}' to '{shown}'");
+            session.report_error(error.context(context).at(&from));
+        } else {
+            taken.insert(to);
+        }
     }
-    session.failures()
+    Ok(taken.len())
+}
+
+/// Whether `path` exists and is not a directory.
+async fn is_file(session: &Session, path: &[u8]) -> bool {
+    session.client.lstat(path).await.is_ok_and(|of| kind_of_mode(of.mode) != Kind::Directory)
 }

@@ -49,6 +49,11 @@ pub fn bytes(count: u64) -> String {
     indicatif::BinaryBytes(count).to_string()
 }
 
+/// Formats a count with its noun, as in "1 file" and "2 files".
+pub fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 /// Formats a UUID in its canonical form.
 pub fn uuid(bytes: &[u8]) -> String {
     let mut text = String::new();

@@ -1,47 +1,79 @@
 //! A progress bar, shown only on a terminal.
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-/// A progress bar on standard error that counts bytes.
+// The fields have fixed widths, and the bar takes the rest of the line. With the longest label and
+// a billion files, they need 74 columns. No file name is shown.
+const BYTES: &str = "{prefix} [{wide_bar}] {binary_bytes:>11}/{binary_total_bytes:11} \
+                     {binary_bytes_per_sec:>13!} ETA {eta:3!} {msg}";
+const FILES: &str = "{prefix} [{wide_bar}] {pos}/{len} files ETA {eta:3!}";
+const STREAM: &str = "{prefix} {binary_bytes:>11} {binary_bytes_per_sec:>13!}";
+
+/// The amount of work, which is known before the bar appears.
+#[derive(Clone, Copy)]
+pub enum Total {
+    /// The bar counts bytes.
+    Bytes(u64),
+    /// The bar counts files.
+    Files(u64),
+    /// The bytes come from a pipe, so a counter replaces the bar.
+    Unknown,
+}
+
+/// A progress bar on standard error.
 pub struct ProgressMeter(ProgressBar);
 
 impl ProgressMeter {
-    /// Creates a bar labelled `what`. It is hidden unless standard error is a terminal.
-    pub fn bytes(what: &'static str) -> Self {
-        let bar = ProgressBar::new(0);
-        let template = "{prefix} [{bar:30}] {binary_bytes}/{binary_total_bytes} \
-                        {binary_bytes_per_sec}, {eta} left {msg}";
+    /// Creates a bar labelled `what`. It is hidden until [`Self::start`].
+    pub fn new(what: &'static str) -> Self {
+        Self(ProgressBar::hidden().with_prefix(what))
+    }
+
+    /// Whether a bar would be visible. If not, the caller need not measure its total.
+    pub fn is_wanted() -> bool {
+        !ProgressDrawTarget::stderr().is_hidden()
+    }
+
+    /// Shows the bar, if standard error is a terminal.
+    pub fn start(&self, total: Total) {
+        let (template, length) = match total {
+            Total::Bytes(bytes) => (BYTES, bytes),
+            Total::Files(files) => (FILES, files),
+            Total::Unknown => (STREAM, u64::MAX),
+        };
         if let Ok(style) = ProgressStyle::with_template(template) {
-            bar.set_style(style.progress_chars("=> "));
+            self.0.set_style(style.progress_chars("=> "));
         }
-        bar.set_prefix(what);
-        crate::warnings::print_above(&bar);
-        Self(bar)
+        self.0.set_length(length);
+        // The time that was spent on finding the total must not lower the rate.
+        self.0.reset();
+        self.0.set_draw_target(ProgressDrawTarget::stderr());
+        self.set_files(0);
     }
 
-    /// Increases the total.
-    pub fn add_total(&self, bytes: u64) {
-        self.0.inc_length(bytes);
+    /// Advances the bar, in the unit of its total.
+    pub fn advance(&self, amount: u64) {
+        self.0.inc(amount);
     }
 
-    /// Advances the bar.
-    pub fn advance(&self, bytes: u64) {
-        self.0.inc(bytes);
-    }
-
-    /// Sets the message beside the bar.
-    pub fn set_message(&self, text: String) {
-        self.0.set_message(text);
+    /// Sets the number of finished files that is shown beside a bar of bytes.
+    pub fn set_files(&self, files: u64) {
+        self.0.set_message(crate::output::counted(files, "file"));
     }
 
     /// Hides the bar while `print` runs, so that the output appears above it.
     pub fn above(&self, print: impl FnOnce()) {
         self.0.suspend(print);
     }
+
+    /// Removes the bar, so that the command can print its result.
+    pub fn finish(&self) {
+        self.0.finish_and_clear();
+    }
 }
 
 impl Drop for ProgressMeter {
     fn drop(&mut self) {
-        self.0.finish_and_clear();
+        self.finish();
     }
 }

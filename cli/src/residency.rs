@@ -2,17 +2,18 @@
 
 use std::cell::Cell;
 
-use bb_client::Error;
+use bb_client::{Error, File};
 use bb_proto::meta::Residency;
 use futures_util::stream::{self, StreamExt};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::arguments::{Command, Prestage, ResidencyArgs, Winner};
-use crate::location::join;
-use crate::output;
-use crate::progress::ProgressMeter;
+use crate::output::{bytes, counted};
+use crate::paths::{self, Effect};
+use crate::progress::{ProgressMeter, Total};
 use crate::session::Session;
-use crate::tree::{self, Kind};
+use crate::space::NodeStatuses;
+use crate::{report, tree};
 
 /// The maximum number of concurrent operations.
 const OPERATIONS_IN_FLIGHT: usize = 64;
@@ -38,41 +39,67 @@ pub async fn run(session: &Session, command: &Command) -> u64 {
         force,
         keep: matches!(command, Command::Prestage(Prestage { keep: true, .. })),
         residency,
-        progress: ProgressMeter::bytes(what),
+        progress: ProgressMeter::new(what),
         bytes: Cell::new(0),
         files: Cell::new(0),
+        dirty_files: Cell::new(0),
+        dirty_bytes: Cell::new(0),
     };
+    report::hold_errors();
+    let destroys = matches!(command, Command::Purge(_)) || force.is_some();
+    let effect = if destroys { Effect::Destructive } else { Effect::Harmless };
+    let roots = paths::existing(session, &arguments.paths, effect).await;
     let mut paths = Vec::new();
-    for root in session.paths(&arguments.paths) {
-        let entries = tree::walk_buffer(session, &root, arguments.recursive, false).await;
-        if !arguments.recursive && entries.first().is_some_and(|e| e.kind == Kind::Directory) {
-            let shown = output::path(&root);
-            session.report_error(&format!("-r not specified; omitting directory '{shown}'"));
-            continue;
-        }
-        paths.extend(entries.into_iter().filter(|e| e.kind == Kind::File).map(|entry| {
-            if entry.relative.is_empty() { root.clone() } else { join(&root, &entry.relative) }
-        }));
+    for root in &roots {
+        paths.extend(tree::regular_files(session, root, arguments.recursive).await);
     }
-    stream::iter(paths)
-        .for_each_concurrent(OPERATIONS_IN_FLIGHT, async |path| {
-            match job.one(&path).await {
+    let shares = job.start_progress(&paths).await;
+    stream::iter(paths.iter().zip(shares))
+        .for_each_concurrent(OPERATIONS_IN_FLIGHT, async |(path, share)| {
+            let left = Cell::new(share);
+            match job.one(path, &left).await {
                 Ok(()) => job.files.set(job.files.get() + 1),
-                Err(error) => {
-                    job.progress.above(|| session.report_path_error(what, &path, &error));
-                }
+                Err(error) => job.progress.above(|| session.report_path_error(what, path, &error)),
             }
-            job.progress.set_message(format!("{} files", job.files.get()));
+            job.progress.advance(left.get());
+            job.progress.set_files(job.files.get());
         })
         .await;
-    if session.json {
-        let line = json!({
-            "operation": what, "files": job.files.get(), "bytes": job.bytes.get(),
-            "failed": session.failures(), "seconds": session.seconds(),
-        });
-        session.print(line);
+    job.progress.finish();
+    let mut summary = json!({
+        "operation": what, "files": job.files.get(), "bytes": job.bytes.get(),
+        "failed": session.failures(), "seconds": session.seconds(),
+    });
+    if residency == Residency::Purge {
+        job.report_dirty(&mut summary);
     }
+    if residency == Residency::Sync && arguments.recursive && roots.iter().any(|at| at == b"/") {
+        report_stranded(session, &mut summary).await;
+    }
+    report::print_summary(session, summary);
     session.failures()
+}
+
+/// Warns about dirty data that a sync of the whole namespace cannot reach. Only root may list the
+/// paths of stranded files, so they cannot be attributed to a subdirectory.
+async fn report_stranded(session: &Session, summary: &mut Value) {
+    let nodes = NodeStatuses::query(session).await;
+    let files: u64 = nodes.replies.iter().map(|node| node.stranded.files).sum();
+    let dirty: u64 = nodes.replies.iter().map(|node| node.stranded.bytes).sum();
+    summary["stranded_files"] = json!(files);
+    summary["stranded_bytes"] = json!(dirty);
+    if files > 0 {
+        report::warning(format_args!(
+            "did not sync {} with {} of dirty data; such files were deleted or replaced directly \
+             on the backing file system; see `bbadm data list`",
+            counted(files, "stranded file"),
+            bytes(dirty)
+        ));
+    }
+    if nodes.unreachable > 0 {
+        let nodes = counted(nodes.unreachable, "node");
+        report::warning(format_args!("cannot check for stranded files: {nodes} did not reply"));
+    }
 }
 
 struct ResidencyJob<'a> {
@@ -85,18 +112,67 @@ struct ResidencyJob<'a> {
     progress: ProgressMeter,
     bytes: Cell<u64>,
     files: Cell<u64>,
+    /// The files in which a purge left dirty or pending data, and the size of that data.
+    dirty_files: Cell<u64>,
+    dirty_bytes: Cell<u64>,
 }
 
 impl ResidencyJob<'_> {
-    async fn one(&self, path: &[u8]) -> Result<(), Error> {
+    /// Shows the progress bar, and returns each file's share of its total.
+    async fn start_progress(&self, paths: &[Vec<u8>]) -> Vec<u64> {
+        let moves_data = !matches!(self.residency, Residency::Pin | Residency::Unpin);
+        // Measuring costs three requests per file, which only a visible bar justifies.
+        if !moves_data || self.arguments.no_wait || !ProgressMeter::is_wanted() {
+            self.progress.start(Total::Files(paths.len() as u64));
+            return vec![1; paths.len()];
+        }
+        // The operation itself reports a file that cannot be measured.
+        let shares = stream::iter(paths).map(async |path| self.measure(path).await.unwrap_or(0));
+        let shares: Vec<u64> = shares.buffered(OPERATIONS_IN_FLIGHT).collect().await;
+        self.progress.start(Total::Bytes(shares.iter().copied().fold(0, u64::saturating_add)));
+        shares
+    }
+
+    /// The bytes that the operation will process in one file.
+    async fn measure(&self, path: &[u8]) -> Result<u64, Error> {
+        let state = self.with_file(path, false, async |file| file.fragment_statistics().await);
+        let state = state.await?;
+        let held = state.bytes.unwrap_or_default();
+        let (unsynced, synced) = (held.dirty + held.pending, held.clean + held.deletable);
+        Ok(match self.residency {
+            Residency::Prestage => state.size,
+            Residency::Purge => synced,
+            Residency::PurgeDirty => synced + unsynced,
+            _ => unsynced,
+        })
+    }
+
+    /// `left` is the part of the file's share that the bar has not advanced by yet.
+    async fn one(&self, path: &[u8], left: &Cell<u64>) -> Result<(), Error> {
         // Discarding dirty data and resolving a conflict both modify the file, so they need write
         // access.
         let changes = self.residency == Residency::PurgeDirty || self.force.is_some();
+        self.with_file(path, changes, async |file| {
+            self.operate(file, left).await?;
+            if self.residency == Residency::Purge {
+                self.count_dirty(file).await;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    async fn with_file<T>(
+        &self,
+        path: &[u8],
+        changes: bool,
+        call: impl AsyncFn(&File) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         let attempt = async |flags| {
             let file = self.session.client.open(path, flags, 0).await?;
-            let done = self.operate(&file).await;
+            let done = call(&file).await;
             let closed = file.close().await;
-            done.and(closed)
+            done.and_then(|value| closed.map(|()| value))
         };
         match attempt(if changes { libc::O_WRONLY } else { libc::O_RDONLY }).await {
             // Write access permits every operation. If that is denied too, the first error says
@@ -108,7 +184,7 @@ impl ResidencyJob<'_> {
         }
     }
 
-    async fn operate(&self, file: &bb_client::File) -> Result<(), Error> {
+    async fn operate(&self, file: &File, left: &Cell<u64>) -> Result<(), Error> {
         let force = match self.force {
             None => 0,
             Some(Winner::Buffer) => 1,
@@ -122,15 +198,38 @@ impl ResidencyJob<'_> {
         if self.arguments.no_wait {
             return Ok(());
         }
-        let (mut total, mut done) = (0, 0);
+        let mut done = 0;
         let on_progress = |state: &bb_proto::meta::OperationState| {
-            self.progress.add_total(state.bytes_total.saturating_sub(total));
-            self.progress.advance(state.bytes_done.saturating_sub(done));
-            total = total.max(state.bytes_total);
+            // The file may have grown since it was measured.
+            let step = state.bytes_done.saturating_sub(done).min(left.get());
+            self.progress.advance(step);
+            left.set(left.get() - step);
             done = done.max(state.bytes_done);
         };
         let end = operation.wait(on_progress).await?;
         self.bytes.set(self.bytes.get() + end.bytes_done);
         Ok(())
+    }
+
+    /// The purge has succeeded, so a failure of this query does not count.
+    async fn count_dirty(&self, file: &File) {
+        let held = file.fragment_statistics().await.ok().and_then(|state| state.bytes);
+        let unsynced = held.map_or(0, |held| held.dirty + held.pending);
+        self.dirty_files.set(self.dirty_files.get() + u64::from(unsynced > 0));
+        self.dirty_bytes.set(self.dirty_bytes.get() + unsynced);
+    }
+
+    fn report_dirty(&self, summary: &mut Value) {
+        let (files, dirty) = (self.dirty_files.get(), self.dirty_bytes.get());
+        summary["dirty_files"] = json!(files);
+        summary["dirty_bytes"] = json!(dirty);
+        if files > 0 {
+            report::warning(format_args!(
+                "left {} of dirty data in {}; run `bbctl sync` and purge again, or discard it \
+                 with `bbctl purge --dirty`",
+                bytes(dirty),
+                counted(files, "file")
+            ));
+        }
     }
 }

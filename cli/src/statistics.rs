@@ -8,10 +8,10 @@ use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 
 use crate::arguments::FragStatArgs;
-use crate::location::join;
 use crate::output;
+use crate::paths::{self, Effect};
 use crate::session::Session;
-use crate::tree::{self, Kind, NAMESPACE_REQUESTS_MAX};
+use crate::tree::{self, NAMESPACE_REQUESTS_MAX};
 
 /// Prints each file's bytes by state, and the totals.
 pub async fn frag_stat(session: &Session, what: &FragStatArgs) -> u64 {
@@ -19,16 +19,8 @@ pub async fn frag_stat(session: &Session, what: &FragStatArgs) -> u64 {
         session.print(heading());
     }
     let (files, sums) = (Cell::new(0_u64), Cell::new(ByteCounts::default()));
-    for root in session.paths(&what.paths) {
-        let entries = tree::walk_buffer(session, &root, what.recursive, false).await;
-        if !what.recursive && entries.first().is_some_and(|e| e.kind == Kind::Directory) {
-            let shown = output::path(&root);
-            session.report_error(&format!("-r not specified; omitting directory '{shown}'"));
-            continue;
-        }
-        let paths = entries.into_iter().filter(|e| e.kind == Kind::File).map(|entry| {
-            if entry.relative.is_empty() { root.clone() } else { join(&root, &entry.relative) }
-        });
+    for root in paths::existing(session, &what.paths, Effect::Harmless).await {
+        let paths = tree::regular_files(session, &root, what.recursive).await;
         let mut states = stream::iter(paths)
             .map(async |path| (state(session, &path).await, path))
             .buffered(NAMESPACE_REQUESTS_MAX);

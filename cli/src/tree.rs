@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use bb_proto::meta::{Attributes, DirEntry};
 use futures_util::stream::{self, StreamExt};
 
+use crate::error::CommandError;
 use crate::location::{display_local, join};
-use crate::output::local_error;
+use crate::output;
 use crate::session::Session;
 
 /// The maximum number of namespace requests in flight.
@@ -169,6 +170,24 @@ pub async fn walk_buffer(
     entries
 }
 
+/// The error for a directory that is given without `-r`.
+pub fn omitted_directory(shown: &str, path: &[u8]) -> CommandError {
+    let why = format!("-r not specified; omitting directory '{shown}'");
+    CommandError::new(libc::EISDIR, why).at(path)
+}
+
+/// The paths of the regular files at or under `root`. Errors are reported.
+pub async fn regular_files(session: &Session, root: &[u8], recursive: bool) -> Vec<Vec<u8>> {
+    let entries = walk_buffer(session, root, recursive, false).await;
+    if !recursive && entries.first().is_some_and(|entry| entry.kind == Kind::Directory) {
+        session.report_error(omitted_directory(&output::path(root), root));
+    }
+    let files = entries.iter().filter(|entry| entry.kind == Kind::File);
+    files
+        .map(|e| if e.relative.is_empty() { root.to_vec() } else { join(root, &e.relative) })
+        .collect()
+}
+
 async fn list(
     session: &Session,
     root: &[u8],
@@ -215,23 +234,20 @@ struct Unvisited {
     ancestors: Vec<(u64, u64)>,
 }
 
-/// Lists the local tree at `root`. Also returns an error message for each unreadable entry.
-pub fn walk_local(root: &Path, recursive: bool, follow: bool) -> (Vec<Entry>, Vec<String>) {
+/// Lists the local tree at `root`. Also returns an error for each unreadable entry.
+pub fn walk_local(root: &Path, recursive: bool, follow: bool) -> (Vec<Entry>, Vec<CommandError>) {
     let (mut entries, mut errors) = (Vec::new(), Vec::new());
     let mut open =
         vec![Unvisited { path: root.to_owned(), relative: Vec::new(), ancestors: Vec::new() }];
     while let Some(Unvisited { path, relative, ancestors: above }) = open.pop() {
+        let raw = path.as_os_str().as_bytes();
         // A symbolic link that is given as the root is always followed.
         let metadata =
             if follow || relative.is_empty() { path.metadata() } else { path.symlink_metadata() };
         let metadata = match metadata {
             Ok(metadata) => metadata,
             Err(error) => {
-                errors.push(format!(
-                    "cannot stat '{}': {}",
-                    display_local(&path),
-                    local_error(&error)
-                ));
+                errors.push(CommandError::from(error).cannot("stat", raw));
                 continue;
             }
         };
@@ -243,14 +259,14 @@ pub fn walk_local(root: &Path, recursive: bool, follow: bool) -> (Vec<Entry>, Ve
         }
         let id = (metadata.dev(), metadata.ino());
         if above.contains(&id) {
-            errors.push(format!("'{}' leads back to itself", display_local(&path)));
+            let why = format!("'{}' leads back to itself", display_local(&path));
+            errors.push(CommandError::new(libc::ELOOP, why).at(raw));
             continue;
         }
         let mut names = match fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
             Ok(names) => names,
             Err(error) => {
-                let shown = display_local(&path);
-                errors.push(format!("cannot open directory '{shown}': {}", local_error(&error)));
+                errors.push(CommandError::from(error).cannot("open directory", raw));
                 continue;
             }
         };

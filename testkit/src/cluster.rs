@@ -139,9 +139,10 @@ impl LocalCluster {
         bbadm.args(["--json", "cluster", "status", "--timeout"]);
         bbadm.arg(self.spec.status_timeout_seconds.to_string());
         let output = bbadm.output().map_err(at(bbadm.get_program()))?;
+        let json: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         Ok(Status {
             code: output.status.code(),
-            json: serde_json::from_slice(&output.stdout).unwrap_or_default(),
+            json: if json.get("error").is_some() { Value::Null } else { json },
             errors: String::from_utf8_lossy(&output.stderr).into_owned(),
         })
     }

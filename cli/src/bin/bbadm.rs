@@ -2,8 +2,6 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
-
 fn main() -> ExitCode {
-    bb_cli::admin::bbadm(&bb_cli::arguments::Bbadm::parse())
+    bb_cli::report::main("bbadm", bb_cli::admin::bbadm)
 }

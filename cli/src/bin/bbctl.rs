@@ -2,8 +2,6 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
-
 fn main() -> ExitCode {
-    bb_cli::bbctl(&bb_cli::arguments::Bbctl::parse())
+    bb_cli::report::main("bbctl", bb_cli::bbctl)
 }

@@ -18,8 +18,10 @@ use serde_json::{Value, json};
 
 use self::arguments::{DataCommand, Discard};
 use crate::arguments::ConnectionArgs;
+use crate::error::CommandError;
+use crate::output::counted;
 use crate::session::Session;
-use crate::{FAILED, USAGE, output};
+use crate::{FAILED, USAGE, output, report};
 
 /// Maximum number of requests about single files in flight.
 const REQUESTS_IN_FLIGHT: usize = 32;
@@ -28,10 +30,11 @@ const REQUESTS_IN_FLIGHT: usize = 32;
 pub fn run(command: &DataCommand, connection: &ConnectionArgs) -> ExitCode {
     if matches!(command, DataCommand::Discard(what) if !what.yes) && !std::io::stdin().is_terminal()
     {
-        eprintln!("bbadm: standard input is not a terminal; confirm the discard with --yes");
+        report::error("standard input is not a terminal; confirm the discard with --yes");
         return ExitCode::from(USAGE);
     }
     let failures = Session::run("bbadm", connection, None, async |session| {
+        report::hold_errors();
         match command {
             DataCommand::List => list(session).await,
             DataCommand::Recover(what) => recover::run(session, what).await,
@@ -43,12 +46,13 @@ pub fn run(command: &DataCommand, connection: &ConnectionArgs) -> ExitCode {
 }
 
 /// The server's explanation of an error, which says more than its errno.
-fn explain(error: &Error) -> String {
-    match error {
+fn explain(error: &Error) -> CommandError {
+    let message = match error {
         Error::Errno { detail, .. } if !detail.is_empty() => detail.clone(),
         Error::Refused(failure) => failure.to_string(),
         other => output::client_error(other),
-    }
+    };
+    CommandError::new(error.errno(), message)
 }
 
 /// Finds the stranded files with these ids, or all if there are none. Reports the failures, and
@@ -57,7 +61,7 @@ async fn find(session: &Session, ids: &[Fid]) -> Option<Vec<StrandedFile>> {
     if !ids.is_empty() {
         let find_one = async |fid| {
             let found = session.client.stranded_file(fid).await;
-            found.map_err(|error| session.report_error(&format!("{fid}: {}", explain(&error)))).ok()
+            found.map_err(|error| session.report_error(explain(&error).context(fid))).ok()
         };
         let unique = stream::iter(ids.iter().copied().collect::<BTreeSet<_>>());
         let found: Vec<_> = unique.map(find_one).buffered(REQUESTS_IN_FLIGHT).collect().await;
@@ -65,9 +69,9 @@ async fn find(session: &Session, ids: &[Fid]) -> Option<Vec<StrandedFile>> {
         return (!files.is_empty()).then_some(files);
     }
     let listing = session.client.stranded_files().await;
-    let listing = listing.map_err(|error| session.report_error(&explain(&error))).ok()?;
+    let listing = listing.map_err(|error| session.report_error(explain(&error))).ok()?;
     if listing.unchecked_files > 0 || listing.unchecked_partitions > 0 {
-        session.report_error(&format!(
+        session.report_error(format!(
             "more files may be stranded; cannot check {} and {}: {}",
             counted(listing.unchecked_files, "file"),
             counted(listing.unchecked_partitions.into(), "partition"),
@@ -75,10 +79,6 @@ async fn find(session: &Session, ids: &[Fid]) -> Option<Vec<StrandedFile>> {
         ));
     }
     Some(listing.files)
-}
-
-fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn dirty_bytes(files: &[StrandedFile]) -> u64 {
@@ -92,6 +92,12 @@ fn summary(files: u64, dirty_bytes: u64) -> String {
 /// The last known path for text output, or the id if there is none.
 fn name(file: &StrandedFile) -> String {
     if file.path.is_empty() { file.fid().to_string() } else { output::path(&file.path) }
+}
+
+/// Attributes an error to a stranded file, in the form "cannot discard 'x': ...".
+fn failure(doing: &str, file: &StrandedFile, cause: CommandError) -> CommandError {
+    let error = cause.context(format_args!("cannot {doing} '{}'", name(file)));
+    if file.path.is_empty() { error } else { error.at(&file.path) }
 }
 
 /// The JSON keys that the list and the manifest share.
@@ -111,7 +117,10 @@ async fn list(session: &Session) {
     let Some(files) = find(session, &[]).await else { return };
     if session.json {
         let objects: Vec<Value> = files.iter().map(object).collect();
-        return session.print(json!({ "files": objects, "dirty_bytes": dirty_bytes(&files) }));
+        return report::print_summary(
+            session,
+            json!({ "files": objects, "dirty_bytes": dirty_bytes(&files) }),
+        );
     }
     if !files.is_empty() {
         session
@@ -138,15 +147,15 @@ async fn discard(session: &Session, what: &Discard) {
                 count.set(count.get() + 1);
                 bytes.set(bytes.get() + file.dirty_bytes());
             }
-            Err(error) => {
-                let (name, why) = (name(file), explain(&error));
-                session.report_error(&format!("cannot discard '{name}': {why}"));
-            }
+            Err(error) => session.report_error(failure("discard", file, explain(&error))),
         };
     stream::iter(&files).for_each_concurrent(REQUESTS_IN_FLIGHT, discard_one).await;
     let (files, bytes, failed) = (count.get(), bytes.get(), session.failures());
     if session.json {
-        session.print(json!({ "files": files, "dirty_bytes": bytes, "failed": failed }));
+        report::print_summary(
+            session,
+            json!({ "files": files, "dirty_bytes": bytes, "failed": failed }),
+        );
     } else {
         session.print(format!("discarded {}", summary(files, bytes)));
     }

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
@@ -14,9 +15,11 @@ use serde_json::json;
 use super::arguments::Recover;
 use super::confined::{ConfinedDirectory, NewFile};
 use super::manifest::Origins;
-use super::{counted, explain, find, name};
-use crate::output::{self, local_error};
-use crate::progress::ProgressMeter;
+use super::{explain, failure, find, name};
+use crate::error::CommandError;
+use crate::output::{self, counted};
+use crate::progress::{ProgressMeter, Total};
+use crate::report;
 use crate::session::Session;
 
 /// Maximum number of files that are copied concurrently.
@@ -41,14 +44,14 @@ pub async fn run(session: &Session, what: &Recover) {
     }
     let recovery = match Recovery::new(session, what) {
         Ok(recovery) => recovery,
-        Err(why) => return session.report_error(&why),
+        Err(why) => return session.report_error(why),
     };
     let totals = recovery.copy_all(&files).await;
     let manifest = recovery.manifest.clone();
     drop(recovery);
     let path = what.directory.join(output::json_path(&manifest.path));
     if let Err(error) = session.local(move || manifest.sync()).await {
-        session.report_error(&cannot("write", &path, &error));
+        session.report_error(cannot("write", &path, error));
     }
     print_summary(session, &totals, Some(&path));
 }
@@ -65,10 +68,13 @@ fn print_summary(session: &Session, totals: &Totals, manifest: Option<&Path>) {
     let Totals { files, incomplete, bytes } = *totals;
     let manifest = manifest.map(|path| path.display().to_string());
     if session.json {
-        return session.print(json!({
-            "files": files, "incomplete": incomplete, "bytes": bytes,
-            "failed": session.failures(), "manifest": manifest,
-        }));
+        return report::print_summary(
+            session,
+            json!({
+                "files": files, "incomplete": incomplete, "bytes": bytes,
+                "failed": session.failures(), "manifest": manifest,
+            }),
+        );
     }
     let (files, bytes) = (counted(files, "file"), output::bytes(bytes));
     session
@@ -79,25 +85,25 @@ fn print_summary(session: &Session, totals: &Totals, manifest: Option<&Path>) {
     }
 }
 
-fn cannot(doing: &str, path: &Path, error: &io::Error) -> String {
-    format!("cannot {doing} '{}': {}", path.display(), local_error(error))
+fn cannot(doing: &str, path: &Path, error: io::Error) -> CommandError {
+    CommandError::from(error).cannot(doing, path.as_os_str().as_bytes())
 }
 
 impl<'a> Recovery<'a> {
-    fn new(session: &'a Session, what: &Recover) -> Result<Self, String> {
-        let open = |root| ConfinedDirectory::open(root).map_err(|e| cannot("open", root, &e));
+    fn new(session: &'a Session, what: &Recover) -> Result<Self, CommandError> {
+        let open = |root| ConfinedDirectory::open(root).map_err(|e| cannot("open", root, e));
         let fill_from = what.fill_from.as_deref().map(open).transpose()?.map(Arc::new);
-        let failed = |error| cannot("write to", &what.directory, &error);
+        let failed = |error| cannot("write to", &what.directory, error);
         let directory = ConfinedDirectory::open_or_create(&what.directory).map_err(failed)?;
         // Create the manifest first, so that no recovered file can take its name.
         let manifest = directory.create_numbered("burstbay-manifest", ".jsonl").map_err(failed)?;
         let (directory, manifest) = (Arc::new(directory), Arc::new(manifest));
-        let progress = ProgressMeter::bytes("recover");
+        let progress = ProgressMeter::new("recover");
         Ok(Self { session, directory, fill_from, manifest, progress })
     }
 
     async fn copy_all(&self, files: &[StrandedFile]) -> Totals {
-        self.progress.add_total(files.iter().map(StrandedFile::buffered_bytes).sum());
+        self.progress.start(Total::Bytes(files.iter().map(StrandedFile::buffered_bytes).sum()));
         // Create the files in order, so that the newest of several with one path gets that path.
         let created =
             stream::iter(files).then(|file| async move { (file, self.create(file).await) });
@@ -111,20 +117,25 @@ impl<'a> Recovery<'a> {
                 let (path, origins) = copied?;
                 let (manifest, line) = (self.manifest.clone(), origins.line(file, &path));
                 let written = self.local(move || (&manifest.file).write_all(line.as_bytes())).await;
-                written.map(|()| origins).map_err(|why| format!("cannot write the manifest: {why}"))
+                written.map(|()| origins).map_err(|why| why.context("cannot write the manifest"))
             };
             let recorded = recorded.await;
             self.progress.above(|| self.report(file, recorded, &mut totals));
-            self.progress.set_message(format!("{} files", totals.files));
+            self.progress.set_files(totals.files);
         }
         totals
     }
 
-    fn report(&self, file: &StrandedFile, result: Result<Origins, String>, totals: &mut Totals) {
+    fn report(
+        &self,
+        file: &StrandedFile,
+        result: Result<Origins, CommandError>,
+        totals: &mut Totals,
+    ) {
         let (session, name) = (self.session, name(file));
         let origins = match result {
             Ok(origins) => origins,
-            Err(why) => return session.report_error(&format!("cannot recover '{name}': {why}")),
+            Err(why) => return session.report_error(failure("recover", file, why)),
         };
         totals.files += 1;
         totals.bytes += origins.buffer.bytes();
@@ -135,7 +146,8 @@ impl<'a> Recovery<'a> {
         totals.incomplete += 1;
         let text = format!("'{name}' is incomplete: {defect}");
         if origins.unreadable.bytes() > 0 {
-            session.report_error(&text);
+            let error = CommandError::new(libc::EIO, text);
+            session.report_error(if file.path.is_empty() { error } else { error.at(&file.path) });
         } else {
             eprintln!("bbadm: {text}");
         }
@@ -144,11 +156,11 @@ impl<'a> Recovery<'a> {
     async fn local<T: Send + 'static>(
         &self,
         call: impl FnOnce() -> io::Result<T> + Send + 'static,
-    ) -> Result<T, String> {
-        self.session.local(call).await.map_err(|error| local_error(&error))
+    ) -> Result<T, CommandError> {
+        self.session.local(call).await.map_err(CommandError::from)
     }
 
-    async fn create(&self, file: &StrandedFile) -> Result<Arc<NewFile>, String> {
+    async fn create(&self, file: &StrandedFile) -> Result<Arc<NewFile>, CommandError> {
         let (directory, path, id) = (self.directory.clone(), file.path.clone(), file.fid());
         let create = move || {
             directory.create(&path).or_else(|_| directory.create_numbered(&id.to_string(), ""))
@@ -162,7 +174,7 @@ impl<'a> Recovery<'a> {
         &self,
         file: &StrandedFile,
         target: Arc<NewFile>,
-    ) -> Result<(Vec<u8>, Origins), String> {
+    ) -> Result<(Vec<u8>, Origins), CommandError> {
         match self.copy(file, &target).await {
             Ok(origins) => Ok((target.path.clone(), origins)),
             Err(why) => {
@@ -172,7 +184,11 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    async fn copy(&self, file: &StrandedFile, target: &Arc<NewFile>) -> Result<Origins, String> {
+    async fn copy(
+        &self,
+        file: &StrandedFile,
+        target: &Arc<NewFile>,
+    ) -> Result<Origins, CommandError> {
         let mut origins = Origins::default();
         let mut reader = self.session.client.read_stranded(file);
         while let Some(extents) = reader.next_batch().await.map_err(|error| explain(&error))? {

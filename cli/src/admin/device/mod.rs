@@ -35,7 +35,7 @@ pub fn run(command: &DeviceCommand, json: bool) -> ExitCode {
         Ok(_) => ExitCode::from(FAILED),
         Err(problems) => {
             for problem in problems {
-                eprintln!("bbadm: {problem}");
+                crate::report::error(problem);
             }
             ExitCode::from(FAILED)
         }

@@ -1,0 +1,276 @@
+//! Resolves path arguments in the buffer's namespace: chooses between the readings of an argument,
+//! and expands wildcards.
+
+pub mod syntax;
+mod wildcard;
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+
+use bb_client::Error;
+use futures_util::stream::{self, StreamExt};
+
+use self::syntax::{Alternative, Part, Reading, Readings, Syntax, absolute};
+use crate::error::CommandError;
+use crate::location::{Mounts, join, means_directory};
+use crate::session::Session;
+use crate::tree::{Kind, NAMESPACE_REQUESTS_MAX, kind_of_mode};
+use crate::{output, report};
+
+/// The effect of a command on the files that its arguments name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Effect {
+    /// No data or name is lost if an argument is misread.
+    Harmless,
+    /// The command removes, replaces or evicts something, so it refuses an ambiguous argument.
+    Destructive,
+}
+
+type Paths = Result<Vec<Vec<u8>>, CommandError>;
+
+/// Resolves the arguments of one command.
+pub struct Resolver<'a> {
+    session: &'a Session,
+    syntax: Syntax,
+    effect: Effect,
+}
+
+/// Resolves arguments that name existing files. An argument that fails is reported and skipped.
+pub async fn existing(session: &Session, texts: &[OsString], effect: Effect) -> Vec<Vec<u8>> {
+    let resolver = Resolver::new(session, effect);
+    let mut paths = Vec::new();
+    for result in resolver.each_existing(texts).await {
+        match result {
+            Ok(found) => paths.extend(found),
+            Err(error) => session.report_error(error),
+        }
+    }
+    paths
+}
+
+fn is_absent(error: &Error) -> bool {
+    matches!(error.errno(), libc::ENOENT | libc::ENOTDIR)
+}
+
+fn is_pattern(part: &Part) -> bool {
+    part.typed && wildcard::is_pattern(&part.name)
+}
+
+impl<'a> Resolver<'a> {
+    /// Creates a resolver for the current working directory.
+    pub fn new(session: &'a Session, effect: Effect) -> Self {
+        let syntax = Syntax::new(Mounts::from_environment(), std::env::current_dir().ok());
+        Self { session, syntax, effect }
+    }
+
+    /// Parses an argument without sending a request.
+    pub fn parse(&self, text: &[u8]) -> Result<Readings, CommandError> {
+        self.syntax.parse(text, self.effect == Effect::Harmless)
+    }
+
+    /// Calls [`Self::existing`] for all arguments, before the command changes the namespace.
+    pub async fn each_existing(&self, texts: &[OsString]) -> Vec<Paths> {
+        let results = stream::iter(texts).map(|text| self.existing(text.as_bytes()));
+        results.buffered(NAMESPACE_REQUESTS_MAX).collect().await
+    }
+
+    /// The files that an argument names, in byte order. A path without wildcards is returned even
+    /// if it does not exist, so that the command reports that in its own words.
+    ///
+    /// # Errors
+    /// `ENOENT` if a wildcard matches nothing, and `EINVAL` for an invalid or ambiguous argument.
+    pub async fn existing(&self, text: &[u8]) -> Paths {
+        let Readings { first, alternative } = self.parse(text)?;
+        let Some(Alternative { reading: second, entrance }) = alternative else {
+            return self.expand(text, &first).await;
+        };
+        if !self.exists(&entrance).await? {
+            return self.expand(text, &second).await;
+        }
+        let destructive = self.effect == Effect::Destructive;
+        if self.exists(&first.path()).await? {
+            if destructive && self.exists(&second.path()).await.unwrap_or(false) {
+                let [taken, other] = [&first, &second].map(|one| output::path(&one.path()));
+                report::warning(format_args!("'{taken}' means bb:{taken}, not bb:{other}"));
+            }
+            return Ok(vec![first.path()]);
+        }
+        if !destructive && self.exists(&second.path()).await? {
+            return Ok(vec![second.path()]);
+        }
+        let directories = means_directory(text);
+        if !destructive {
+            let found = self.matches(&first.parts, directories).await?;
+            if !found.is_empty() {
+                return Ok(found);
+            }
+        }
+        let found = self.matches(&second.parts, directories).await?;
+        match (found.is_empty(), destructive) {
+            (true, _) => self.expand(text, &first).await,
+            (false, false) => Ok(found),
+            // Otherwise a repeated `rm` would remove a second file.
+            (false, true) => Err(ambiguous(&first, &second)),
+        }
+    }
+
+    /// The paths of an argument whose last component may not exist yet. Only the components before
+    /// it can be patterns. With `parents`, they may be missing too, and none is a pattern.
+    pub async fn new_names(&self, text: &[u8], parents: bool) -> Paths {
+        let Readings { first, alternative } = self.parse(text)?;
+        let reading = match alternative {
+            None => first,
+            Some(Alternative { reading: second, entrance }) => {
+                let parent = &first.parts[..first.parts.len().saturating_sub(1)];
+                let competes = self.exists(&entrance).await?;
+                if (parents && competes) || self.exists(&absolute(parent)).await? {
+                    first
+                } else if competes && self.effect == Effect::Destructive {
+                    return Err(ambiguous(&first, &second));
+                } else {
+                    second
+                }
+            }
+        };
+        self.check_cancelled(text, &reading).await?;
+        match reading.parts.split_last() {
+            Some((last, parent)) if !parents && parent.iter().any(is_pattern) => {
+                let found = require_match(text, self.matches(parent, true).await?)?;
+                Ok(found.iter().map(|directory| join(directory, &last.name)).collect())
+            }
+            _ => Ok(vec![reading.path()]),
+        }
+    }
+
+    /// The destination of `cp` or `mv`, which must be a single path.
+    pub async fn destination(&self, text: &[u8]) -> Result<Vec<u8>, CommandError> {
+        match <[Vec<u8>; 1]>::try_from(self.new_names(text, false).await?) {
+            Ok([path]) => Ok(path),
+            Err(paths) => {
+                let (shown, count) = (output::path(text), paths.len());
+                let why = format!("target '{shown}' matches {count} directories; name one of them");
+                Err(CommandError::new(libc::EINVAL, why).at(text))
+            }
+        }
+    }
+
+    /// An error other than absence is returned, because it must not change the choice of a reading.
+    async fn exists(&self, path: &[u8]) -> Result<bool, CommandError> {
+        match self.session.client.lstat(path).await {
+            Ok(_) => Ok(true),
+            Err(error) if is_absent(&error) => Ok(false),
+            Err(error) => Err(CommandError::from(error).cannot("access", path)),
+        }
+    }
+
+    /// Checks that each ".." of the argument follows a directory.
+    async fn check_cancelled(&self, text: &[u8], reading: &Reading) -> Result<(), CommandError> {
+        for path in &reading.cancelled {
+            let error = match self.session.client.lstat(path).await.map(|a| kind_of_mode(a.mode)) {
+                Ok(Kind::Directory) => continue,
+                Ok(Kind::Link) => CommandError::new(
+                    libc::EINVAL,
+                    "'..' follows a symbolic link; give the full path instead",
+                ),
+                Ok(_) => CommandError::from_errno(libc::ENOTDIR),
+                Err(error) => error.into(),
+            };
+            return Err(error.cannot("access", text));
+        }
+        Ok(())
+    }
+
+    async fn expand(&self, text: &[u8], reading: &Reading) -> Paths {
+        self.check_cancelled(text, reading).await?;
+        if !reading.parts.iter().any(is_pattern) {
+            return Ok(vec![reading.path()]);
+        }
+        require_match(text, self.matches(&reading.parts, means_directory(text)).await?)
+    }
+
+    /// The existing files that match `parts`. As in a shell, a directory that cannot be entered has
+    /// no matches. Its error is returned only if nothing else matches.
+    async fn matches(&self, parts: &[Part], only_directories: bool) -> Paths {
+        let (mut found, mut denied) = (vec![b"/".to_vec()], None);
+        for (depth, part) in parts.iter().enumerate() {
+            let is_last = depth + 1 == parts.len();
+            let steps = stream::iter(std::mem::take(&mut found))
+                .map(async |directory| (self.step(&directory, part, is_last).await, directory));
+            let steps: Vec<_> = steps.buffered(NAMESPACE_REQUESTS_MAX).collect().await;
+            for (result, directory) in steps {
+                match result {
+                    Ok(paths) => found.extend(paths),
+                    Err(error) => skip_or_fail(&error, &directory, &mut denied)?,
+                }
+            }
+        }
+        if only_directories {
+            let stats = stream::iter(std::mem::take(&mut found))
+                .map(async |path| (self.session.client.stat(&path).await, path));
+            let stats: Vec<_> = stats.buffered(NAMESPACE_REQUESTS_MAX).collect().await;
+            for (result, path) in stats {
+                match result {
+                    Ok(of) if kind_of_mode(of.mode) == Kind::Directory => found.push(path),
+                    Ok(_) => {}
+                    Err(error) => skip_or_fail(&error, &path, &mut denied)?,
+                }
+            }
+        }
+        found.sort_unstable();
+        denied.filter(|_| found.is_empty()).map_or(Ok(found), Err)
+    }
+
+    /// The matches of one component in `directory`. An existing name wins over the pattern.
+    async fn step(
+        &self,
+        directory: &[u8],
+        part: &Part,
+        is_last: bool,
+    ) -> Result<Vec<Vec<u8>>, Error> {
+        let (client, literal) = (&self.session.client, join(directory, &part.name));
+        if !is_last && !is_pattern(part) {
+            return Ok(vec![literal]);
+        }
+        match client.lstat(&literal).await {
+            Ok(_) => return Ok(vec![literal]),
+            // A pattern can be longer than any name.
+            Err(error)
+                if is_pattern(part)
+                    && matches!(error.errno(), libc::ENOENT | libc::ENAMETOOLONG) => {}
+            Err(error) => return Err(error),
+        }
+        let names = client.readdir(directory).await?.into_iter().map(|entry| entry.name);
+        let names = names.filter(|name| name != b"." && name != b"..");
+        let names = names.filter(|name| wildcard::matches(&part.name, name));
+        Ok(names.map(|name| join(directory, &name)).collect())
+    }
+}
+
+/// Fails unless `error` only means that `path` has no matches.
+fn skip_or_fail(
+    error: &Error,
+    path: &[u8],
+    denied: &mut Option<CommandError>,
+) -> Result<(), CommandError> {
+    let described = || CommandError::from(error).cannot("access", path);
+    if matches!(error.errno(), libc::EACCES | libc::EXDEV | libc::ELOOP) {
+        denied.get_or_insert_with(described);
+    } else if !is_absent(error) {
+        return Err(described());
+    }
+    Ok(())
+}
+
+fn require_match(text: &[u8], found: Vec<Vec<u8>>) -> Paths {
+    if found.is_empty() {
+        let why = format!("no file in the buffer matches '{}'", output::path(text));
+        return Err(CommandError::new(libc::ENOENT, why).at(text));
+    }
+    Ok(found)
+}
+
+fn ambiguous(first: &Reading, second: &Reading) -> CommandError {
+    let [a, b] = [first, second].map(|reading| output::path(&reading.path()));
+    let why = format!("'{a}' is ambiguous; write either bb:{a} or bb:{b}");
+    CommandError::new(libc::EINVAL, why).at(&first.path())
+}

@@ -1,0 +1,146 @@
+//! `df`: the space in the buffer and on the backing file system.
+
+use std::os::unix::ffi::OsStrExt;
+
+use bb_client::{candidates, layout_over};
+use bb_proto::meta::{ByteCounts, NodeStatus, Space};
+use serde::Serialize;
+use serde_json::json;
+
+use crate::arguments::Df;
+use crate::error::CommandError;
+use crate::output::{bytes, counted};
+use crate::paths::{Effect, Resolver};
+use crate::report;
+use crate::session::Session;
+use crate::statistics::sum;
+
+/// The status of the active nodes. Any user may request it.
+pub struct NodeStatuses {
+    /// The replies.
+    pub replies: Vec<NodeStatus>,
+    /// The number of active nodes that did not reply.
+    pub unreachable: u64,
+}
+
+impl NodeStatuses {
+    /// Queries all nodes.
+    pub async fn query(session: &Session) -> Self {
+        let reports = session.client.node_reports().await;
+        let map = session.client.map();
+        let is_active = |id| map.nodes.iter().any(|node| node.id == id && node.is_active());
+        let mut statuses = Self { replies: Vec::new(), unreachable: 0 };
+        for report in reports.into_iter().filter(|report| is_active(report.node)) {
+            match report.status {
+                Ok(status) => statuses.replies.push(status),
+                Err(_) => statuses.unreachable += 1,
+            }
+        }
+        statuses
+    }
+}
+
+#[derive(Clone, Copy, Default, Serialize)]
+struct Usage {
+    capacity_bytes: u64,
+    used_bytes: u64,
+    free_bytes: u64,
+}
+
+impl Usage {
+    /// Blocks that are reserved for root count as neither used nor free, as in df(1).
+    fn of_backing(space: &Space) -> Self {
+        let size = |blocks: u64| blocks.saturating_mul(space.block_bytes);
+        Self {
+            capacity_bytes: size(space.blocks),
+            used_bytes: size(
+                space.blocks.saturating_sub(space.free).saturating_sub(space.reserved),
+            ),
+            free_bytes: size(space.free),
+        }
+    }
+
+    /// The share that holds data with the geometry `data`+`parity`.
+    fn after_parity(self, data: u8, parity: u8) -> Self {
+        let blocks = (u64::from(data) + u64::from(parity)).max(1);
+        let share = |raw: u64| raw / blocks * u64::from(data);
+        let (capacity_bytes, free_bytes) = (share(self.capacity_bytes), share(self.free_bytes));
+        Self { capacity_bytes, used_bytes: capacity_bytes - free_bytes, free_bytes }
+    }
+
+    fn row(self, name: &str) -> String {
+        let [size, used, free] = [self.capacity_bytes, self.used_bytes, self.free_bytes].map(bytes);
+        let whole = u128::from(self.used_bytes) + u128::from(self.free_bytes);
+        let percent = (u128::from(self.used_bytes) * 100).div_ceil(whole.max(1));
+        format!("{name:<26} {size:>11} {used:>11} {free:>11} {percent:>4}%")
+    }
+}
+
+/// Prints the space. Returns the number of failures.
+pub async fn df(session: &Session, df: &Df) -> u64 {
+    report::hold_errors();
+    if let Some(text) = &df.path
+        && let Err(error) = check_path(session, text.as_bytes()).await
+    {
+        session.report_error(error);
+        return session.failures();
+    }
+    let nodes = NodeStatuses::query(session).await;
+    let map = session.client.map();
+    let writable = candidates(&map, None, |_| 0);
+    let mut raw = Usage::default();
+    for device in nodes.replies.iter().flat_map(|node| &node.devices) {
+        if writable.iter().any(|candidate| candidate.device.0 == device.device) {
+            raw.capacity_bytes += device.capacity_bytes;
+            raw.used_bytes += device.used_bytes;
+            raw.free_bytes += device.capacity_bytes.saturating_sub(device.used_bytes);
+        }
+    }
+    // New parity groups are narrower than configured if the cluster is too small for them.
+    let [data, parity] = [map.data, map.parity].map(|count| u8::try_from(count).unwrap_or(0));
+    let data = layout_over(data, parity, &writable).map_or(0, |layout| layout.data);
+    let usable = raw.after_parity(data, parity);
+    let held = nodes.replies.iter().fold(ByteCounts::default(), |all, node| sum(&all, &node.bytes));
+    let backing = match session.client.statvfs(b"/").await {
+        Ok(space) => Some(Usage::of_backing(&space)),
+        Err(error) => {
+            let context = "cannot query the backing file system";
+            session.report_error(CommandError::from(error).context(context));
+            None
+        }
+    };
+    if nodes.unreachable > 0 {
+        let nodes = counted(nodes.unreachable, "node");
+        report::warning(format_args!("the figures omit {nodes} that did not reply"));
+    }
+    if session.json {
+        let mut buffer = json!(raw);
+        buffer["dirty_bytes"] = json!(held.dirty);
+        buffer["pending_bytes"] = json!(held.pending);
+        buffer["clean_bytes"] = json!(held.clean);
+        let summary = json!({
+            "buffer": buffer, "usable": usable, "data": data, "parity": parity,
+            "backing": backing, "unreachable_nodes": nodes.unreachable,
+        });
+        report::print_summary(session, summary);
+        return session.failures();
+    }
+    session.print(format!("{:<26} {:>11} {:>11} {:>11}  use%", "", "size", "used", "free"));
+    session.print(raw.row("buffer, raw"));
+    session.print(usable.row(&format!("buffer, after {data}+{parity} parity")));
+    if let Some(backing) = backing {
+        session.print(backing.row("backing file system"));
+    }
+    let [dirty, pending, clean] = [held.dirty, held.pending, held.clean].map(bytes);
+    session.print(format!("buffered data: {dirty} dirty, {pending} pending, {clean} clean"));
+    session.failures()
+}
+
+/// Fails unless the argument names files in the buffer, to which the figures then apply.
+async fn check_path(session: &Session, text: &[u8]) -> Result<(), CommandError> {
+    for path in Resolver::new(session, Effect::Harmless).existing(text).await? {
+        let found = session.client.stat(&path).await;
+        found.map_err(|error| CommandError::from(error).cannot("stat", &path))?;
+    }
+    Ok(())
+}
