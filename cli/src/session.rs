@@ -14,7 +14,9 @@ use futures_util::future::{Either, select};
 
 use crate::arguments::{ConnectionArgs, Interfaces};
 use crate::connection::Connection;
+use crate::error::CommandError;
 use crate::output::{client_error, connect_hint};
+use crate::report;
 use crate::stalls::StallTimer;
 
 /// The state that all `bbctl` commands share.
@@ -56,12 +58,12 @@ impl Session {
         let Some(connection) = &Connection::configure(program, connection) else { return 1 };
         let (executor, ring) = match bb_client::executor() {
             Ok(both) => both,
-            Err(bb_client::Error::Errno { detail, .. }) => {
-                eprintln!("{program}: {detail}");
+            Err(bb_client::Error::Errno { errno, detail }) => {
+                report::error(CommandError::new(errno, detail));
                 return 1;
             }
             Err(error) => {
-                eprintln!("{program}: {error}");
+                report::error(CommandError::new(error.errno(), error.to_string()));
                 return 1;
             }
         };
@@ -69,24 +71,25 @@ impl Session {
             let interfaces = interfaces.unwrap_or_else(|| connection.options.interfaces.clone());
             let options = ClientOptions { interfaces, ..connection.options.clone() };
             let servers = &connection.servers;
-            let connect =
-                Client::connect_tcp(&executor, &ring, servers, options, connection.pool_bytes);
-            let client = match connect.await {
-                Ok(client) => client,
-                Err(bb_client::Error::Errno { errno: libc::ENODEV, detail }) => {
-                    eprintln!("{program}: {detail}");
-                    return 1;
-                }
-                Err(error) => {
-                    let servers = servers.join(", ");
-                    eprintln!(
-                        "{program}: cannot connect to {servers}: {}{}",
-                        client_error(&error),
-                        connect_hint(&error)
-                    );
-                    return 1;
-                }
-            };
+            let connect = Client::connect_tcp(&executor, &ring, servers, options, connection.pool_bytes);
+            let client =
+                match connect.await {
+                    Ok(client) => client,
+                    Err(bb_client::Error::Errno { errno: libc::ENODEV, detail }) => {
+                        report::error(CommandError::new(libc::ENODEV, detail));
+                        return 1;
+                    }
+                    Err(error) => {
+                        let servers = servers.join(", ");
+                        let message = format!(
+                            "cannot connect to {servers}: {}{}",
+                            client_error(&error),
+                            connect_hint(&error)
+                        );
+                        report::error(CommandError::new(error.errno(), message));
+                        return 1;
+                    }
+                };
             let rt = executor.rt();
             let session = Self {
                 program,
@@ -112,22 +115,22 @@ impl Session {
                 Either::Right(_) => session.failures(),
             };
             if let Err(error) = client.disconnect().await {
-                eprintln!(
-                    "{program}: cannot flush buffered writes to the cluster: {}; recently \
+                let message = format!(
+                    "cannot flush buffered writes to the cluster: {}; recently \
                      written files may be incomplete",
                     client_error(&error)
                 );
+                report::error(CommandError::new(error.errno(), message));
                 return failures + 1;
             }
             failures
         })
     }
 
-    /// Reports a failure on standard error in the style of coreutils, and counts it.
-    pub fn report_error(&self, text: &str) {
+    /// Reports a failure in the style of coreutils, and counts it.
+    pub fn report_error(&self, error: impl Into<CommandError>) {
         self.failures.set(self.failures.get() + 1);
-        // Standard error may be closed as well.
-        let _ = writeln!(io::stderr(), "{}: {text}", self.program);
+        report::error(error);
     }
 
     /// Prints a line.
@@ -147,14 +150,13 @@ impl Session {
         if error.kind() == io::ErrorKind::BrokenPipe {
             self.failures.set(self.failures.get() + 1);
         } else {
-            self.report_error(&format!("standard output: {}", crate::output::local_error(&error)));
+            self.report_error(CommandError::from(error).context("standard output"));
         }
     }
 
     /// Reports a client error in the form "cannot stat 'x': ...".
     pub fn report_path_error(&self, doing: &str, path: &[u8], error: &bb_client::Error) {
-        let path = crate::output::path(path);
-        self.report_error(&format!("cannot {doing} '{path}': {}", client_error(error)));
+        self.report_error(CommandError::from(error).cannot(doing, path));
     }
 
     /// The number of failures so far.
@@ -174,18 +176,6 @@ impl Session {
         F: FnOnce() -> std::io::Result<T> + Send + 'static,
     {
         self.threads.run(call).await.unwrap_or_else(|error| Err(std::io::Error::other(error)))
-    }
-
-    /// Parses arguments as paths in the buffer. Invalid paths are reported and skipped.
-    pub fn paths(&self, texts: &[String]) -> Vec<Vec<u8>> {
-        let good = |text: &String| match crate::location::buffer_path(text) {
-            Ok(path) => Some(path),
-            Err(why) => {
-                self.report_error(&why);
-                None
-            }
-        };
-        texts.iter().filter_map(good).collect()
     }
 }
 

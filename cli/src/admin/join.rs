@@ -116,7 +116,8 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &J
                 return FAILED;
             }
             let (address, seconds) = (&what.address, connection.timeout);
-            eprintln!("bbadm: {address} has not joined after {seconds} s: {}", progress.text());
+            let text = format!("{address} has not joined after {seconds} s: {}", progress.text());
+            crate::report::error(crate::error::CommandError::new(libc::ETIMEDOUT, text));
             return HealthState::Degraded.exit_code();
         }
         rt.sleep(POLL_INTERVAL).await;

@@ -68,7 +68,7 @@ fn observe(
             ExitCode::from(executor.block_on(async { run(&rt, &observer, connection).await }))
         }
         Err(error) => {
-            eprintln!("bbadm: {}", client_error(&error));
+            crate::report::error(error);
             ExitCode::from(FAILED)
         }
     }
@@ -77,5 +77,7 @@ fn observe(
 /// Reports that no server replied.
 fn report_unreachable(connection: &Connection, error: &bb_client::Error) {
     let servers = connection.servers.join(", ");
-    eprintln!("bbadm: cannot connect to {servers}: {}{}", client_error(error), connect_hint(error));
+    let text =
+        format!("cannot connect to {servers}: {}{}", client_error(error), connect_hint(error));
+    crate::report::error(crate::error::CommandError::new(error.errno(), text));
 }
