@@ -335,7 +335,9 @@ fn assert_only_root(cluster: &TestCluster, client: &Client, munge_socket: Option
     ] {
         let output = run(USER, arguments);
         assert_fails(&output, 1, "only root");
-        assert!(output.stdout.is_empty(), "{arguments:?}");
+        let printed: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        assert_eq!(printed, json!({ "error": printed["error"] }), "{arguments:?}");
+        assert_eq!(printed["error"]["errno"], "EPERM", "{arguments:?}");
     }
     let recovered = run(0, &["recover", "out"]);
     assert!(recovered.status.success(), "{}", errors(&recovered));

@@ -1,0 +1,155 @@
+//! With `--json`, every command reports its results and its errors as JSON.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::process::{Command, Output, Stdio};
+
+use bb_cli::arguments::{Bbadm, Bbctl};
+use clap::CommandFactory;
+use serde_json::{Value, json};
+
+use super::{errors, object, objects};
+use crate::support::cluster::single;
+use crate::support::{TestCluster, write};
+
+/// Each command, with arguments that succeed and arguments that fail. They run in this order.
+/// `bbadm device` must not change this machine, so it is only given a file that does not exist.
+const CASES: [(&str, Option<&str>, Option<&str>); 22] = [
+    ("bbctl mkdir", Some("/d"), Some("/d")),
+    ("bbctl cp", Some("bb:/f bb:/d/g"), Some("bb:/absent bb:/d")),
+    ("bbctl cat", Some("/f"), Some("/absent")),
+    ("bbctl ls", Some("/d"), Some("/absent")),
+    ("bbctl stat", Some("/f"), Some("/absent")),
+    ("bbctl frag-stat", Some("/f"), Some("/d")),
+    ("bbctl df", Some("/d"), Some("/absent")),
+    ("bbctl sync", Some("/f"), Some("/absent")),
+    ("bbctl purge", Some("/f"), Some("/absent*")),
+    ("bbctl prestage", Some("/f"), Some("/d")),
+    ("bbctl pin", Some("/f"), Some("/d/../f")),
+    ("bbctl unpin", Some("/f"), Some("/absent")),
+    ("bbctl mv", Some("/d/g /d/h"), Some("/d/g /d/h")),
+    ("bbctl rm", Some("-r /d"), Some("/d")),
+    ("bbadm cluster status", Some(""), None),
+    ("bbadm cluster join", Some("$SERVER"), Some("unknown:1 --timeout 0")),
+    ("bbadm data list", Some(""), None),
+    ("bbadm data recover", Some("out"), Some("out 0123456789abcdef0123456789abcdef")),
+    ("bbadm data discard", Some("--all --yes"), Some("--all")),
+    ("bbadm device list", Some(""), None),
+    ("bbadm device setup", None, Some("--config absent.conf")),
+    ("bbadm device release", None, Some("--config absent.conf")),
+];
+
+/// The full names of all commands below `command`.
+fn leaves(command: &clap::Command, name: &str) -> Vec<String> {
+    if !command.has_subcommands() {
+        return vec![name.to_owned()];
+    }
+    // These print documents in formats of their own.
+    let subcommands =
+        command.get_subcommands().filter(|sub| !["man", "completions"].contains(&sub.get_name()));
+    subcommands.flat_map(|sub| leaves(sub, &format!("{name} {}", sub.get_name()))).collect()
+}
+
+fn command(cluster: &TestCluster, name: &str, arguments: &str) -> Command {
+    let line = format!("{name} {arguments} --json").replace("$SERVER", cluster.address());
+    let mut words = line.split_whitespace();
+    let mut command = cluster.client_command(words.next().expect("a program"));
+    command.args(words).current_dir(cluster.directory());
+    command
+}
+
+fn run(cluster: &TestCluster, name: &str, arguments: &str) -> Output {
+    command(cluster, name, arguments).output().expect("starts")
+}
+
+/// Checks the shape of the first error in the output of a command that failed, and returns it.
+#[track_caller]
+fn first_error(name: &str, output: &Output) -> Value {
+    assert!(!output.status.success(), "{name}");
+    // Standard output carries file contents.
+    let is_raw = name == "bbctl cat" && output.status.code() != Some(2);
+    let lines = if is_raw {
+        assert!(output.stdout.is_empty());
+        errors(output).lines().filter_map(|line| line.parse().ok()).collect()
+    } else {
+        objects(&output.stdout)
+    };
+    let error = lines.iter().find_map(|line| line.get("error")).expect(name).clone();
+    let keys: Vec<_> = error.as_object().expect(name).keys().collect();
+    assert_eq!(keys, ["errno", "message", "path"], "{name}");
+    assert!(error["message"].as_str().is_some_and(|text| !text.is_empty()), "{name}");
+    error
+}
+
+#[test]
+fn every_command_has_a_case() {
+    let all = [leaves(&Bbctl::command(), "bbctl"), leaves(&Bbadm::command(), "bbadm")].concat();
+    let covered: BTreeSet<_> = CASES.iter().map(|case| case.0.to_owned()).collect();
+    assert_eq!(all.into_iter().collect::<BTreeSet<_>>(), covered);
+}
+
+#[test]
+fn results_and_errors_of_every_command_are_json() {
+    let mut cluster = TestCluster::started(single(64));
+    // The contents are JSON too, so that `cat` needs no exception.
+    write(&cluster.client(60), "/f", b"{}\n").expect("written");
+    for (name, good, bad) in CASES {
+        let usage = run(&cluster, name, "--no-such-flag");
+        assert_eq!(usage.status.code(), Some(2), "{name}");
+        assert!(first_error(name, &usage)["message"].to_string().contains("--no-such-flag"));
+        if let Some(good) = good {
+            let output = run(&cluster, name, good);
+            // A cluster of one server is degraded.
+            let code = if name == "bbadm cluster status" { 3 } else { 0 };
+            assert_eq!(output.status.code(), Some(code), "{name}: {}", errors(&output));
+            assert!(objects(&output.stdout).iter().all(|line| line.get("error").is_none()));
+        }
+        if let Some(bad) = bad {
+            first_error(name, &run(&cluster, name, bad));
+        }
+    }
+    for (name, arguments) in [("bbctl", ""), ("bbadm data", ""), ("bbctl cp", "a b")] {
+        let output = run(&cluster, name, arguments);
+        assert_eq!(output.status.code(), Some(2), "{name}");
+        first_error(name, &output);
+    }
+
+    cluster.stop(0);
+    let connecting = CASES.iter().filter(|case| !case.0.starts_with("bbadm device"));
+    let start = |&(name, good, _): &(&'static str, Option<&str>, _)| {
+        let mut command = command(&cluster, name, good.expect("arguments"));
+        command.args(["--timeout", "1"]).stdout(Stdio::piped()).stderr(Stdio::piped());
+        (name, command.spawn().expect("starts"))
+    };
+    let children: Vec<_> = connecting.map(start).collect();
+    for (name, child) in children {
+        let output = child.wait_with_output().expect("exits");
+        assert_eq!(output.status.code(), Some(1), "{name}");
+        let error = first_error(name, &output);
+        assert!(error["message"].to_string().contains("cannot connect"), "{name}: {error}");
+        assert!(error["errno"].is_string(), "{name}: {error}");
+    }
+}
+
+#[test]
+fn errors_of_single_files_do_not_hide_the_results() {
+    let cluster = TestCluster::started(single(64));
+    fs::write(cluster.path("f"), "text").expect("a file");
+    let absent = |path: &str| {
+        let message = format!("cannot stat '{path}': No such file or directory");
+        json!({ "message": message, "errno": "ENOENT", "path": path })
+    };
+    let cp = object(&run(&cluster, "bbctl cp", "x f bb:/").stdout);
+    assert!(cp["files"] == 1 && cp["failures"] == json!([absent("x")]), "{cp}");
+    assert_eq!(cp["errors"], json!([absent("x")["message"]]));
+
+    let sync = object(&run(&cluster, "bbctl sync", "/x /f /y").stdout);
+    assert!(sync["files"] == 1 && sync["failed"] == 2 && sync["error"] == absent("/x"), "{sync}");
+    assert_eq!(sync["failures"], json!([absent("/x"), absent("/y")]));
+
+    let stat = objects(&run(&cluster, "bbctl stat", "/x /f").stdout);
+    assert!(stat[0] == json!({ "error": absent("/x") }) && stat[1]["size"] == 4, "{stat:?}");
+
+    let rm = object(&run(&cluster, "bbctl rm", "/f").stdout);
+    assert_eq!(rm, json!({ "operation": "rm", "files": 1, "directories": 0, "failed": 0 }));
+}
