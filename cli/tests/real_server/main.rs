@@ -30,6 +30,7 @@ mod stranded;
 #[expect(dead_code, reason = "shared with the other test targets")]
 #[path = "../support/mod.rs"]
 mod support;
+mod tools;
 mod trace;
 mod truncate_race;
 mod waiting;
