@@ -41,9 +41,9 @@ pub use bb_cluster::{
 #[cfg(feature = "mutants")]
 pub use bb_mutants::{Mutant, Mutant as Planted};
 pub use bb_pgio::PgStats;
-pub use bb_runtime::log_limit;
 #[doc(hidden)]
 pub use bb_runtime::private_fd;
+pub use bb_runtime::{log_limit, without_signals};
 pub use bb_transport::auth::{Choice as Authentication, Mode as AuthenticationMode};
 pub use bb_transport::rails::{InterfaceName, LOG_TARGET as RAILS_LOG_TARGET};
 pub use by_handle::FileIdentity;

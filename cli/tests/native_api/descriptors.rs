@@ -24,6 +24,15 @@ fn real_libc_calls_on_descriptors_are_honoured_or_fail() {
 }
 
 #[test]
+fn real_library_works_without_proc() {
+    if !crate::support::is_root() {
+        return not_run("root, for a mount namespace");
+    }
+    let (_cluster, programs) = one_server();
+    programs.run("without_proc", &[]);
+}
+
+#[test]
 fn real_child_reopens_inherited_files_by_identity() {
     let (_cluster, programs) = one_server();
     programs.run("inherited", &[]);

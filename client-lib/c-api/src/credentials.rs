@@ -14,8 +14,8 @@ pub fn current() -> Credentials {
 /// The calling thread's credentials, including the umask.
 ///
 /// # Errors
-/// The kernel's error, typically `EMFILE`. `EOPNOTSUPP` without /proc. A guessed umask could make a
-/// private file readable for others.
+/// The kernel's error, typically `EMFILE`. A guessed umask could make a private file readable for
+/// others.
 pub fn for_create() -> Result<Credentials> {
     Ok(Credentials { umask: umask()?, ..current() })
 }
@@ -25,14 +25,19 @@ pub fn for_create() -> Result<Credentials> {
 fn umask() -> Result<u32> {
     let mut start = [0; 256];
     let len = match syscalls::read_start(c"/proc/thread-self/status", &mut start) {
-        Err(Errno(libc::ENOENT)) => {
-            return fail(libc::EOPNOTSUPP, "cannot read the umask: /proc is not mounted");
-        }
+        Err(Errno(libc::ENOENT)) => 0,
         len => len?,
     };
-    match from_status(&start[..len]) {
-        Some(umask) => Ok(umask),
-        None => fail(libc::EOPNOTSUPP, "/proc/thread-self/status does not report the umask"),
+    from_status(&start[..len]).map_or_else(umask_without_proc, Ok)
+}
+
+/// Reads the umask on a thread that has its own copy of it.
+fn umask_without_proc() -> Result<u32> {
+    let start = || std::thread::Builder::new().spawn(syscalls::unshare_and_clear_umask);
+    match bb_client::without_signals(start).map(std::thread::JoinHandle::join) {
+        Ok(Ok(Ok(umask))) => Ok(umask),
+        Err(error) => fail(error.raw_os_error().unwrap_or(libc::EAGAIN), "cannot start a thread"),
+        Ok(_) => fail(libc::EOPNOTSUPP, "cannot read the umask without /proc or unshare(2)"),
     }
 }
 

@@ -6,14 +6,18 @@
 
 use std::ffi::CString;
 use std::mem::ManuallyDrop;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::ffi_boundary::{Errno, Result, fail};
+use crate::ffi_boundary::{Errno, Result};
 use crate::syscalls;
 
 /// No read permission, so that an unprivileged open of `/dev/fd/N` cannot read zeros either.
 const MODE: u32 = 0o222;
 
+/// Without /proc, a scan tries the numbers below this one. That takes about a millisecond.
+const SCANNED_WITHOUT_PROC: i32 = 4_096;
+
+static WARNED_ABOUT_PROC: AtomicBool = AtomicBool::new(false);
 /// The largest size that a memfd can have.
 static SIZE_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
 
@@ -42,14 +46,20 @@ impl Descriptor {
 /// useless to another program. A second descriptor is needed during the call.
 ///
 /// # Errors
-/// The kernel's error, typically `EMFILE`. `EOPNOTSUPP` without /proc.
+/// The kernel's error, typically `EMFILE`.
 pub fn create() -> Result<Descriptor> {
     let memfd = Descriptor(syscalls::memfd(c"burstbay")?);
     syscalls::fcntl(memfd.0, libc::F_ADD_SEALS, libc::F_SEAL_WRITE)?;
     syscalls::fchmod(memfd.0, MODE)?;
     let write_only = match open_again(memfd.0) {
         Err(Errno(libc::ENOENT)) => {
-            return fail(libc::EOPNOTSUPP, "cannot create a descriptor: /proc is not mounted");
+            if !WARNED_ABOUT_PROC.swap(true, Ordering::Relaxed) {
+                tracing::warn!(
+                    target: bb_client::NOTICE_TARGET,
+                    "/proc is not mounted, so a read that bypasses this library returns zeros"
+                );
+            }
+            return Ok(memfd);
         }
         opened => opened?,
     };
@@ -66,11 +76,8 @@ fn open_again(fd: i32) -> Result<Descriptor> {
 
 /// True if `fd`, a memfd with these attributes, was made by [`create`].
 pub fn is_ours(fd: i32, stat: &libc::stat) -> bool {
-    let has =
-        |command, mask, wanted| syscalls::fcntl(fd, command, 0).is_ok_and(|v| v & mask == wanted);
-    stat.st_mode & 0o777 == MODE
-        && has(libc::F_GET_SEALS, libc::F_SEAL_WRITE, libc::F_SEAL_WRITE)
-        && has(libc::F_GETFL, libc::O_ACCMODE, libc::O_WRONLY)
+    let seals = || syscalls::fcntl(fd, libc::F_GET_SEALS, 0);
+    stat.st_mode & 0o777 == MODE && seals().is_ok_and(|seals| seals & libc::F_SEAL_WRITE != 0)
 }
 
 /// The attributes of `fd` if it is a memfd or a file on tmpfs, and `None` if it is of another kind
@@ -131,7 +138,7 @@ impl LastCloseProbe {
     }
 }
 
-/// Lists all descriptors of the process.
+/// Lists all descriptors of the process. Without /proc, it lists numbers that may not be open.
 ///
 /// # Errors
 /// The kernel's error, typically `EMFILE`.
@@ -140,7 +147,10 @@ pub fn all_descriptors() -> Result<Vec<i32>> {
     const RECORD_LEN_AT: usize = 16;
     const NAME_AT: usize = 19;
     let flags = libc::O_RDONLY | libc::O_DIRECTORY | libc::O_CLOEXEC;
-    let directory = Descriptor(syscalls::open(c"/proc/thread-self/fd", flags, 0)?);
+    let directory = match syscalls::open(c"/proc/thread-self/fd", flags, 0) {
+        Err(Errno(libc::ENOENT)) => return Ok((0..SCANNED_WITHOUT_PROC).collect()),
+        opened => Descriptor(opened?),
+    };
     let (mut all, mut buffer) = (Vec::new(), [0; 4_096]);
     loop {
         let mut records = syscalls::getdents(directory.0, &mut buffer)?;

@@ -222,6 +222,12 @@ pub fn groups() -> Vec<u32> {
     many
 }
 
+/// Returns the umask. Only the calling thread's copy is cleared.
+pub fn unshare_and_clear_umask() -> Result<u32> {
+    check(call!(SYS_unshare, libc::CLONE_FS))?;
+    Ok(u32::try_from(call!(SYS_umask, 0)).unwrap_or(0o777))
+}
+
 /// Reads the start of a file with a single read.
 pub fn read_start(path: &CStr, out: &mut [u8]) -> Result<usize> {
     let fd = open(path, libc::O_RDONLY | libc::O_CLOEXEC, 0)?;
