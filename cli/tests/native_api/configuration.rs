@@ -28,6 +28,8 @@ fn real_library_learns_the_mount_point_and_keeps_literal_paths() {
     let warning = "ime.conf: line 5: unknown key 'mountpoint' is ignored; did you mean";
     assert_eq!(root.matches(warning).count(), 1, "{root}");
 
+    programs.run_in("learned_ancestors", &[mount]);
+
     let literal = bfs.join(&mount[1..]).join("shadow");
     for directory in [&literal, &bfs.join("shadow"), &bfs.join("plain")] {
         fs::create_dir_all(directory).expect("a directory");

@@ -2,9 +2,9 @@
 //! loopback and files under the target directory. As root they also use a small tmpfs and network
 //! namespaces.
 
-mod client_settings;
 mod bbd_check;
 mod bbd_json;
+mod client_settings;
 mod commands;
 mod crashes;
 mod credentials;

@@ -64,7 +64,7 @@ pub fn warn(config: &Config) {
     config.warnings().hash(&mut hasher);
     if WARNED.swap(hasher.finish(), Ordering::Relaxed) != hasher.finish() {
         for warning in config.warnings() {
-            tracing::warn!(target: "bb_notice", "{warning}");
+            tracing::warn!(target: bb_client::NOTICE_TARGET, "{warning}");
         }
     }
 }

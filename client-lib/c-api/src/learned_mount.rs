@@ -36,6 +36,17 @@ pub fn mounts_for<'a>(settings: &'a Settings, path: &CStr) -> Result<Cow<'a, Mou
     Ok(Cow::Owned(MountPoints::new(&mount_point, "")))
 }
 
+/// The depth of `path` if it is above the cluster's mount point, and none is configured. Call this
+/// only after the literal reading has failed with `ENOENT`.
+pub fn ancestor_depth(path: &CStr) -> Option<usize> {
+    let settings = library::loaded_settings().settings.ok()?;
+    if !settings.mount_point.is_empty() || !is_prefixed_and_absolute(path.to_bytes()) {
+        return None;
+    }
+    let mount_point = library::connection().ok()?.client.mount_point()?;
+    MountPoints::new(&mount_point, "").ancestor_depth(path)
+}
+
 fn is_prefixed_and_absolute(path: &[u8]) -> bool {
     path.split_at_checked(4).is_some_and(|(prefix, rest)| {
         prefix.eq_ignore_ascii_case(b"ime:")

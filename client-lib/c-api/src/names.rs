@@ -34,13 +34,27 @@ unsafe fn locate(path: *const c_char, last_link: LastLink) -> Result<Location> {
     match library::loaded_settings().settings {
         Ok(settings) => crate::learned_mount::mounts_for(&settings, path)?.locate(path, last_link),
         // Without the settings, it is unknown whether the path belongs to the buffer.
-        Err(error) if error.is_shortage() => return fail(error.errno(), &error.message),
+        Err(error) if error.is_shortage() => fail(error.errno(), &error.message),
         // Paths outside the buffer work even if the settings are invalid.
         Err(error) => match MountPoints::default().resolve(path) {
             Ok(None) => Ok(Location::System),
             _ => fail(libc::EINVAL, &error.message),
         },
     }
+}
+
+/// Answers a failed lookup with `ancestor` if the path is above a learned mount point.
+///
+/// # Safety
+/// `path` is a C string.
+unsafe fn or_ancestor<R>(
+    found: Result<R>,
+    path: *const c_char,
+    ancestor: impl FnOnce(usize) -> Result<R>,
+) -> Result<R> {
+    let Err(Errno(libc::ENOENT)) = found else { return found };
+    // SAFETY: guaranteed by the caller.
+    crate::learned_mount::ancestor_depth(unsafe { CStr::from_ptr(path) }).map_or(found, ancestor)
 }
 
 /// Makes one client call with the given credentials. It holds the connection until the call
@@ -86,9 +100,11 @@ pub unsafe fn access(path: *const c_char, mode: c_int) -> Result<c_int> {
     match unsafe { locate(path, LastLink::Follow) }? {
         Location::System => syscalls::access(path, mode),
         Location::Ancestor(_) => ancestors::access(mode),
-        Location::Buffer(path) => {
-            let mode = u32::try_from(mode).map_err(|_| Errno(libc::EINVAL))?;
-            call_as(credentials::current(), |client| client.access(&path, mode)).map(|()| 0)
+        Location::Buffer(inner) => {
+            let bits = u32::try_from(mode).map_err(|_| Errno(libc::EINVAL))?;
+            let found = call_as(credentials::current(), |client| client.access(&inner, bits));
+            // SAFETY: guaranteed by the caller. A buffer path is not null.
+            unsafe { or_ancestor(found.map(|()| 0), path, |_| ancestors::access(mode)) }
         }
     }
 }
@@ -100,7 +116,11 @@ pub unsafe fn stat(path: *const c_char, out: *mut libc::stat) -> Result<c_int> {
     let attributes = match unsafe { locate(path, LastLink::Follow) }? {
         Location::System => return syscalls::stat(path, out),
         Location::Ancestor(depth) => ancestors::attributes(depth),
-        Location::Buffer(path) => call_as(credentials::current(), |client| client.stat(&path))?,
+        Location::Buffer(inner) => {
+            let found = call_as(credentials::current(), |client| client.stat(&inner));
+            // SAFETY: guaranteed by the caller. A buffer path is not null.
+            unsafe { or_ancestor(found, path, |depth| Ok(ancestors::attributes(depth))) }?
+        }
     };
     if out.is_null() {
         return Err(Errno(libc::EFAULT));

@@ -168,7 +168,8 @@ impl MountPoints {
         }
     }
 
-    fn ancestor_depth(&self, path: &CStr) -> Option<usize> {
+    /// The number of components of a prefixed path at or above the backing file system's mount point.
+    pub fn ancestor_depth(&self, path: &CStr) -> Option<usize> {
         let path = normalize(strip_prefix(path.to_bytes())?);
         let path = path.strip_suffix(b"/").unwrap_or(&path);
         below(&self.backing, path).map(|_| path.iter().filter(|byte| **byte == b'/').count())
