@@ -5,9 +5,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bb_client::config::{Config, ConfigError, Overrides, usable_servers};
-use bb_client::{ClientOptions, Error};
+use bb_client::{ClientOptions, Error, NOTICE_TARGET};
 
 use crate::arguments::ConnectionArgs;
+use crate::error::CommandError;
+use crate::report;
 
 /// The timeout if neither `--timeout` nor a setting gives one.
 const TIMEOUT_SECONDS: u64 = 600;
@@ -50,47 +52,38 @@ pub struct Connection {
     pub fuse_mount_point: Option<PathBuf>,
 }
 
-/// Why a command cannot try to connect.
-struct SetupError {
-    /// The cause, as an errno.
-    #[expect(dead_code, reason = "for errors in JSON")]
-    errno: i32,
-    /// Names the setting or the address.
-    message: String,
-}
-
 impl Connection {
     /// Reads the settings, and prints warnings about them. Returns `None` after it has reported an
     /// error.
     pub fn configure(program: &'static str, arguments: &ConnectionArgs) -> Option<Self> {
         crate::warnings::print_as(program);
-        Self::new(arguments).map_err(|error| eprintln!("{program}: {}", error.message)).ok()
+        Self::new(arguments).map_err(report::error).ok()
     }
 
-    fn new(arguments: &ConnectionArgs) -> Result<Self, SetupError> {
+    fn new(arguments: &ConnectionArgs) -> Result<Self, CommandError> {
         let mut overrides = Overrides::new();
         if !arguments.servers.is_empty() {
             let set = overrides.set("servers", Some(&arguments.servers.join(",")));
-            set.map_err(|message| SetupError { errno: libc::EINVAL, message })?;
+            set.map_err(|message| CommandError::new(libc::EINVAL, message))?;
         }
         let config = Config::load(&overrides);
         let names_servers = !arguments.servers.is_empty()
             || std::env::var("BB_SERVERS").is_ok_and(|list| !list.trim().is_empty());
         for warning in config.warnings() {
-            tracing::warn!(target: "bb_notice", "{warning}");
+            tracing::warn!(target: NOTICE_TARGET, "{warning}");
         }
         for error in config.errors() {
             if is_fatal(error, names_servers, config.is_set("config_file")) {
-                return Err(SetupError { errno: error.errno(), message: error.to_string() });
+                return Err(CommandError::new(error.errno(), error.to_string()));
             }
             let ignored = if error.setting.is_some() { "setting" } else { "file" };
-            tracing::warn!(target: "bb_notice", "{error}; ignoring the {ignored}");
+            tracing::warn!(target: NOTICE_TARGET, "{error}; ignoring the {ignored}");
         }
         let settings = config.valid_settings();
         let servers = usable_servers(&settings.servers).map_err(|error| {
             let message =
                 format!("cannot connect to {}: {}", settings.servers.join(", "), why(&error));
-            SetupError { errno: error.errno(), message }
+            CommandError::new(error.errno(), message)
         })?;
         let seconds = |name, setting: Duration| {
             arguments.timeout.or_else(|| config.is_set(name).then_some(setting.as_secs()))

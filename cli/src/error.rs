@@ -2,6 +2,7 @@
 
 use std::{fmt, io};
 
+use bb_runtime::errno_name;
 use serde_json::{Value, json};
 
 use crate::output;
@@ -91,29 +92,6 @@ impl From<bb_client::Error> for CommandError {
 impl From<io::Error> for CommandError {
     fn from(error: io::Error) -> Self {
         Self { message: output::local_error(&error), errno: error.raw_os_error(), path: None }
-    }
-}
-
-/// The symbolic name of an errno. strerrorname_np(3) would need glibc 2.32.
-fn errno_name(errno: i32) -> Option<&'static str> {
-    macro_rules! names {
-        ($($name:ident)*) => {
-            match errno {
-                $(libc::$name => Some(stringify!($name)),)*
-                _ => None,
-            }
-        };
-    }
-    names! {
-        EPERM ENOENT ESRCH EINTR EIO ENXIO E2BIG ENOEXEC EBADF ECHILD EAGAIN ENOMEM EACCES EFAULT
-        ENOTBLK EBUSY EEXIST EXDEV ENODEV ENOTDIR EISDIR EINVAL ENFILE EMFILE ENOTTY ETXTBSY EFBIG
-        ENOSPC ESPIPE EROFS EMLINK EPIPE EDOM ERANGE EDEADLK ENAMETOOLONG ENOLCK ENOSYS ENOTEMPTY
-        ELOOP ENOMSG EIDRM ENODATA ETIME EREMOTE ENOLINK ECOMM EPROTO EBADMSG EOVERFLOW EBADFD
-        EILSEQ EUSERS ENOTSOCK EDESTADDRREQ EMSGSIZE EPROTOTYPE ENOPROTOOPT EPROTONOSUPPORT
-        EOPNOTSUPP EAFNOSUPPORT EADDRINUSE EADDRNOTAVAIL ENETDOWN ENETUNREACH ENETRESET
-        ECONNABORTED ECONNRESET ENOBUFS EISCONN ENOTCONN ESHUTDOWN ETIMEDOUT ECONNREFUSED EHOSTDOWN
-        EHOSTUNREACH EALREADY EINPROGRESS ESTALE EUCLEAN EREMOTEIO EDQUOT ENOMEDIUM ECANCELED
-        ENOKEY EKEYEXPIRED EKEYREVOKED EKEYREJECTED ENOTRECOVERABLE EHWPOISON
     }
 }
 

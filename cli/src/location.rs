@@ -15,14 +15,6 @@ pub struct Mounts {
     pub fuse: Option<PathBuf>,
 }
 
-impl Mounts {
-    /// Reads the same variables as the C library.
-    pub fn from_environment() -> Self {
-        let read = |name| std::env::var_os(name).map(PathBuf::from).filter(|at| at.is_absolute());
-        Self { bfs: read("IM_CLIENT_BFS_PATH"), fuse: read("BB_FUSE_MOUNT") }
-    }
-}
-
 /// A local path or a path in the buffer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Location {

@@ -49,6 +49,7 @@ impl ProgressMeter {
         self.0.reset();
         self.0.set_draw_target(ProgressDrawTarget::stderr());
         self.set_files(0);
+        crate::warnings::print_above(&self.0);
     }
 
     /// Advances the bar, in the unit of its total.

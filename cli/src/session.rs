@@ -5,7 +5,6 @@ use std::fmt::Display;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::pin::pin;
-use std::time::Duration;
 
 use bb_client::{Client, ClientOptions};
 use bb_runtime::sync::Notify;
@@ -15,6 +14,7 @@ use futures_util::future::{Either, select};
 use crate::arguments::{ConnectionArgs, Interfaces};
 use crate::connection::Connection;
 use crate::error::CommandError;
+use crate::location::Mounts;
 use crate::output::{client_error, connect_hint};
 use crate::report;
 use crate::stalls::StallTimer;
@@ -33,12 +33,8 @@ pub struct Session {
     pub json: bool,
     /// Timing of the calls that write files.
     pub stalls: StallTimer,
-    /// The mount point of the backing file system: the configured one, or else the cluster's.
-    #[expect(dead_code, reason = "for the path syntax of bbctl")]
-    pub bfs_mount_point: Option<PathBuf>,
-    /// The configured mount point of the buffer.
-    #[expect(dead_code, reason = "for the path syntax of bbctl")]
-    pub fuse_mount_point: Option<PathBuf>,
+    /// The configured mount points. That of the backing file system defaults to the cluster's.
+    pub mounts: Mounts,
     failures: Cell<u64>,
     /// Set once a write to standard output has failed.
     stdout_closed: Cell<bool>,
@@ -71,25 +67,25 @@ impl Session {
             let interfaces = interfaces.unwrap_or_else(|| connection.options.interfaces.clone());
             let options = ClientOptions { interfaces, ..connection.options.clone() };
             let servers = &connection.servers;
-            let connect = Client::connect_tcp(&executor, &ring, servers, options, connection.pool_bytes);
-            let client =
-                match connect.await {
-                    Ok(client) => client,
-                    Err(bb_client::Error::Errno { errno: libc::ENODEV, detail }) => {
-                        report::error(CommandError::new(libc::ENODEV, detail));
-                        return 1;
-                    }
-                    Err(error) => {
-                        let servers = servers.join(", ");
-                        let message = format!(
-                            "cannot connect to {servers}: {}{}",
-                            client_error(&error),
-                            connect_hint(&error)
-                        );
-                        report::error(CommandError::new(error.errno(), message));
-                        return 1;
-                    }
-                };
+            let connect =
+                Client::connect_tcp(&executor, &ring, servers, options, connection.pool_bytes);
+            let client = match connect.await {
+                Ok(client) => client,
+                Err(bb_client::Error::Errno { errno: libc::ENODEV, detail }) => {
+                    report::error(CommandError::new(libc::ENODEV, detail));
+                    return 1;
+                }
+                Err(error) => {
+                    let servers = servers.join(", ");
+                    let message = format!(
+                        "cannot connect to {servers}: {}{}",
+                        client_error(&error),
+                        connect_hint(&error)
+                    );
+                    report::error(CommandError::new(error.errno(), message));
+                    return 1;
+                }
+            };
             let rt = executor.rt();
             let session = Self {
                 program,
@@ -99,11 +95,13 @@ impl Session {
                 rt,
                 threads: ThreadPool::new("files", 4, usize::MAX),
                 json: connection.json,
-                bfs_mount_point: connection
-                    .bfs_mount_point
-                    .clone()
-                    .or_else(|| client.mount_point().map(PathBuf::from)),
-                fuse_mount_point: connection.fuse_mount_point.clone(),
+                mounts: Mounts {
+                    bfs: connection
+                        .bfs_mount_point
+                        .clone()
+                        .or_else(|| client.mount_point().map(PathBuf::from)),
+                    fuse: connection.fuse_mount_point.clone(),
+                },
                 failures: Cell::new(0),
                 stdout_closed: Cell::new(false),
                 on_stdout_closed: Notify::new(),
@@ -178,4 +176,3 @@ impl Session {
         self.threads.run(call).await.unwrap_or_else(|error| Err(std::io::Error::other(error)))
     }
 }
-

@@ -7,6 +7,7 @@
 mod buf;
 mod compat;
 mod driver;
+mod errno;
 mod executor;
 pub mod log_limit;
 pub mod mailbox;
@@ -25,6 +26,7 @@ mod virtual_time;
 
 pub use buf::{Buf, BufMut, BufPool, PoolStats, SLAB_BYTES_MAX, SLAB_BYTES_MIN};
 pub use driver::{Demand, Driver, PollSource, Sleeper, Unpark};
+pub use errno::errno_name;
 pub use executor::{
     Aborted, DomainId, Elapsed, Executor, JoinHandle, Order, Rt, SourceId, Step, Timeout, boxed,
 };

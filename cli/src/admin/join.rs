@@ -13,6 +13,7 @@ use super::{POLL_TIMEOUT, report_unreachable};
 use crate::FAILED;
 use crate::arguments::Join;
 use crate::connection::{Connection, why};
+use crate::error::CommandError;
 
 /// Time between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -98,7 +99,8 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &J
             if matches!(progress, JoinProgress::Unknown(_))
                 && let Err(error) = usable_servers(&[&what.address])
             {
-                eprintln!("bbadm: cannot wait for {}: {}", what.address, why(&error));
+                let message = format!("cannot wait for {}: {}", what.address, why(&error));
+                crate::report::error(CommandError::new(error.errno(), message));
                 return FAILED;
             }
             print(&progress, connection.json, terminal);

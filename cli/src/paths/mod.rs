@@ -12,7 +12,7 @@ use futures_util::stream::{self, StreamExt};
 
 use self::syntax::{Alternative, Part, Reading, Readings, Syntax, absolute};
 use crate::error::CommandError;
-use crate::location::{Mounts, join, means_directory};
+use crate::location::{join, means_directory};
 use crate::session::Session;
 use crate::tree::{Kind, NAMESPACE_REQUESTS_MAX, kind_of_mode};
 use crate::{output, report};
@@ -59,7 +59,7 @@ fn is_pattern(part: &Part) -> bool {
 impl<'a> Resolver<'a> {
     /// Creates a resolver for the current working directory.
     pub fn new(session: &'a Session, effect: Effect) -> Self {
-        let syntax = Syntax::new(Mounts::from_environment(), std::env::current_dir().ok());
+        let syntax = Syntax::new(session.mounts.clone(), std::env::current_dir().ok());
         Self { session, syntax, effect }
     }
 

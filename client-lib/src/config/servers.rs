@@ -38,7 +38,7 @@ pub fn usable_servers(addresses: &[impl AsRef<str>]) -> Result<Vec<String>> {
     let (usable, missing) = split(addresses, look_up)?;
     for address in missing {
         let host = host_of(&address);
-        tracing::warn!(target: "bb_notice", "skipping server {address}: host '{host}' does not exist");
+        tracing::warn!(target: crate::NOTICE_TARGET, "skipping server {address}: host '{host}' does not exist");
     }
     Ok(usable)
 }

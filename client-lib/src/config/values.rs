@@ -4,6 +4,7 @@
 use std::ops::RangeInclusive;
 
 use bb_erasure::Geometry;
+use bb_proto::bb_conf::parse_size;
 use bb_transport::host_port;
 
 use crate::InterfaceName;
@@ -57,24 +58,10 @@ pub fn uid(text: &str) -> Parsed {
 
 /// A number of MiB, or a size with a unit, which is rounded down to MiB.
 pub fn buffers(text: &str) -> Parsed {
-    let mib = size_bytes(text).map_or_else(|| text.to_owned(), |bytes| (bytes >> 20).to_string());
+    // A number without a unit counts MiB.
+    let bytes = parse_size(text).ok().filter(|_| text.contains(char::is_alphabetic));
+    let mib = bytes.map_or_else(|| text.to_owned(), |bytes| (bytes >> 20).to_string());
     number_in(&mib, 32..=8_192, "is not a number of MiB from 32 to 8192, or a size such as 1.5GiB")
-}
-
-/// Parses a size that has a unit. `KB` to `TB` are decimal, and `K` and `KiB` to `TiB` are binary.
-fn size_bytes(text: &str) -> Option<u128> {
-    let (number, unit) = text.split_at(text.find(char::is_alphabetic)?);
-    let unit = unit.to_ascii_lowercase();
-    let mut prefixes = (1..).zip(['k', 'm', 'g', 't']);
-    let unit_bytes = match prefixes.find_map(|(power, k)| Some((power, unit.strip_prefix(k)?))) {
-        Some((power, "" | "i" | "ib")) => 1_024_u128.pow(power),
-        Some((power, "b")) => 1_000_u128.pow(power),
-        _ if unit == "b" => 1,
-        _ => return None,
-    };
-    let (whole, decimals) = number.trim().split_once('.').unwrap_or((number.trim(), ""));
-    let digits: u64 = format!("{whole}{decimals}").parse().ok()?;
-    Some(u128::from(digits) * unit_bytes / 10_u128.checked_pow(decimals.len().try_into().ok()?)?)
 }
 
 pub fn level(text: &str) -> Parsed {

@@ -1,6 +1,7 @@
 //! An error as `--json` prints it.
 
 use bb_nvme::OpenError;
+use bb_runtime::errno_name;
 use bb_runtime::uring::UringError;
 use bb_transport::auth::KeyError;
 use serde::Serialize;
@@ -96,24 +97,4 @@ const fn bfs_errno(error: &BfsError) -> Option<i32> {
         BfsError::Errno(errno) => Some(*errno),
         _ => None,
     }
-}
-
-/// `strerrorname_np` would need glibc 2.32.
-pub(super) const fn errno_name(errno: i32) -> Option<&'static str> {
-    macro_rules! names {
-        ($($name:ident)*) => {
-            match errno {
-                $(libc::$name => Some(stringify!($name)),)*
-                _ => None,
-            }
-        };
-    }
-    names!(
-        EPERM ENOENT ESRCH EINTR EIO ENXIO E2BIG ENOEXEC EBADF ECHILD EAGAIN ENOMEM EACCES EFAULT
-        ENOTBLK EBUSY EEXIST EXDEV ENODEV ENOTDIR EISDIR EINVAL ENFILE EMFILE ENOTTY ETXTBSY EFBIG
-        ENOSPC ESPIPE EROFS EMLINK EPIPE ERANGE EDEADLK ENAMETOOLONG ENOLCK ENOSYS ENOTEMPTY ELOOP
-        ENODATA EPROTO EBADMSG EOVERFLOW EPROTONOSUPPORT EOPNOTSUPP EAFNOSUPPORT EADDRINUSE
-        EADDRNOTAVAIL ENETDOWN ENETUNREACH ECONNABORTED ECONNRESET ENOBUFS ENOTCONN ESHUTDOWN
-        ETIMEDOUT ECONNREFUSED EHOSTDOWN EHOSTUNREACH ESTALE EUCLEAN EREMOTEIO EDQUOT ENOMEDIUM
-    )
 }

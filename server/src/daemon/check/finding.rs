@@ -1,8 +1,8 @@
 //! One result of `bbd check`.
 
+use bb_runtime::errno_name;
 use serde::Serialize;
 
-use crate::daemon::error_report::errno_name;
 use crate::daemon::{DaemonError, ErrorReport};
 
 /// How much a finding matters.
