@@ -31,6 +31,10 @@ pub fn client_error(error: &bb_client::Error) -> String {
 /// client.
 pub fn connect_hint(error: &bb_client::Error) -> &'static str {
     match error.errno() {
+        // This error's own message ends with advice.
+        _ if matches!(error, bb_client::Error::TimedOut { .. }) => {
+            ", and that --server, BB_SERVERS or the configuration file has their addresses"
+        }
         libc::ETIMEDOUT | libc::ENOTCONN | libc::ECONNREFUSED | libc::EHOSTUNREACH => {
             "; check that bbd is running and that --server, BB_SERVERS or the configuration file \
              has its address"

@@ -1,4 +1,4 @@
-//! Compares the sequential write and read rates of the client's two I/O drivers, against three
+//! Compares the sequential and small-read rates of the client's two I/O drivers, against three
 //! local servers. The drivers take turns, so that a change in the machine's load affects both.
 //!
 //! Example: `io_drivers --mib 256 --rounds 5`.
@@ -18,6 +18,9 @@ const DRIVERS: [&str; 2] = ["io_uring", "epoll"];
 /// The lowest acceptable ratio of epoll's rate to `io_uring`'s.
 const TARGET: f64 = 0.9;
 const MIB: usize = 1 << 20;
+const PAGE_BYTES: usize = 4_096;
+/// The number of random reads, which makes 16 MiB.
+const PAGES: u32 = 4_096;
 /// The C library's default.
 const POOL_BYTES: usize = 128 * MIB;
 
@@ -38,8 +41,8 @@ struct Arguments {
     server: Option<String>,
 }
 
-/// Writes and reads a file in calls of 1 MiB, and returns both rates in MiB/s.
-fn measure(server: &str, mib: u32) -> Result<[f64; 2]> {
+/// Writes and reads a file in calls of 1 MiB, then reads random pages. Returns the rates in MiB/s.
+fn measure(server: &str, mib: u32) -> Result<[f64; 3]> {
     let client = Client::connect(&[server], ClientOptions::default(), POOL_BYTES)?;
     let offsets = || (0..u64::from(mib)).map(|index| index << 20);
     let mut data = vec![0x5a; MIB];
@@ -58,14 +61,22 @@ fn measure(server: &str, mib: u32) -> Result<[f64; 2]> {
         }
     }
     let read_time = start.elapsed();
+
+    let mut random = fastrand::Rng::with_seed(1);
+    let start = now();
+    for _ in 0..PAGES {
+        file.pread(&mut data[..PAGE_BYTES], random.u64(..u64::from(mib) << 8) << 12)?;
+    }
+    let pages_time = start.elapsed();
     file.close()?;
 
     client.unlink(b"/sequential")?;
     client.shut_down()?;
-    Ok([write_time, read_time].map(|time| f64::from(mib) / time.as_secs_f64()))
+    let runs = [(mib, write_time), (mib, read_time), (PAGES >> 8, pages_time)];
+    Ok(runs.map(|(mib, time)| f64::from(mib) / time.as_secs_f64()))
 }
 
-fn measure_in_child(program: &Path, driver: &str, server: &str, mib: u32) -> Result<[f64; 2]> {
+fn measure_in_child(program: &Path, driver: &str, server: &str, mib: u32) -> Result<[f64; 3]> {
     let mut command = Command::new(program);
     command.args(["--server", server, "--mib", &mib.to_string()]).env("BB_IO_DRIVER", driver);
     let output = command.output()?;
@@ -105,13 +116,13 @@ fn run() -> Result<()> {
     measure_in_child(&program, DRIVERS[0], &server, mib)?;
     let mut samples = Vec::new();
     for round in 0..rounds {
-        let mut rates = [[0.0; 2]; 2];
+        let mut rates = [[0.0; 3]; 2];
         for index in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
             rates[index] = measure_in_child(&program, DRIVERS[index], &server, mib)?;
         }
         samples.push(rates);
     }
-    for (kind, name) in ["write", "read"].into_iter().enumerate() {
+    for (kind, name) in ["write", "read", "4 KiB"].into_iter().enumerate() {
         let [ring, epoll] = [0, 1].map(|index| median(samples.iter().map(|s| s[index][kind])));
         let ratio = median(samples.iter().map(|sample| sample[1][kind] / sample[0][kind]));
         let verdict = if ratio >= TARGET { "met" } else { "missed" };
