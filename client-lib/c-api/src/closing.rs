@@ -30,6 +30,8 @@ const CHECKED_FDS_MAX: usize = 512;
 /// A scan waits until one file in this many is unreferenced, or until the next check. Closing all
 /// files that a child has inherited then takes linear instead of quadratic time.
 const FILES_PER_SCAN: usize = 64;
+/// Bounds [`close_all_abandoned`] while other threads keep closing descriptors.
+const CLOSE_ALL_PASSES_MAX: usize = 4;
 
 /// Signalled when an asynchronous close completes.
 static CLOSED: Condvar = Condvar::new();
@@ -142,7 +144,15 @@ pub fn close_abandoned() {
 /// Closes all files that have lost their descriptors.
 pub fn close_all_abandoned() {
     fd_table::verify_known(0, usize::MAX);
-    scan_and_close();
+    // The scan skips a file that the background thread is writing back, so wait for that first.
+    // Repeat if the next check has already begun.
+    for _ in 0..CLOSE_ALL_PASSES_MAX {
+        let unreferenced = fd_table::read().unreferenced();
+        unreferenced.iter().for_each(|(_, file)| drop(file.lock_close()));
+        if !scan_and_close() || fd_table::read().counts().0 == 0 {
+            break;
+        }
+    }
 }
 
 fn close_async(file: &OpenFile) {
