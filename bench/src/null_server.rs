@@ -25,6 +25,7 @@ impl NullServer {
             node: 1,
             state: 0,
             capacity_bytes: 1 << 40,
+            draining: false,
         };
         let map = ClusterMap {
             format: 1,

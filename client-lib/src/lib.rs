@@ -6,6 +6,7 @@
 #[cfg(test)]
 extern crate self as bb_client;
 
+pub mod admin;
 pub mod blocking;
 mod by_handle;
 mod client;

@@ -168,7 +168,7 @@ impl Observer {
         ClusterMap::decode_map(&reply.map).map_err(|error| Error::Rejected(error.to_string()))
     }
 
-    async fn call(
+    pub(crate) async fn call(
         &self,
         address: &Address,
         kind: Kind,

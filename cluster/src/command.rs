@@ -6,9 +6,10 @@
 use prost::Message;
 
 use crate::map::{ClusterMap, PartitionEntry};
+use crate::policy::Policy;
 
 /// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
-pub const COMMAND_VERSION: u32 = 1;
+pub const COMMAND_VERSION: u32 = 2;
 
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Message)]
@@ -17,7 +18,7 @@ pub struct Command {
     #[prost(uint32, tag = "1")]
     pub version: u32,
     /// The requested change.
-    #[prost(oneof = "Change", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13")]
+    #[prost(oneof = "Change", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15")]
     pub change: Option<Change>,
     /// The proposer's Raft term, if the command must be rejected in any other term; otherwise 0.
     #[prost(uint64, tag = "12")]
@@ -60,6 +61,26 @@ pub enum Change {
     /// Marks a node's log as corrupt: it has lost acknowledged records.
     #[prost(message, tag = "13")]
     Damaged(NodeIncarnation),
+    /// Starts or cancels the draining of a node or device.
+    #[prost(message, tag = "14")]
+    Drain(Drain),
+    /// Changes the settings for ejection, rebuild, scrub and unmap.
+    #[prost(message, tag = "15")]
+    Policy(Policy),
+}
+
+/// See [`Change::Drain`].
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Drain {
+    /// The node.
+    #[prost(uint32, tag = "1")]
+    pub node: u32,
+    /// One device of the node. If it is absent, the command applies to the node.
+    #[prost(uint32, optional, tag = "2")]
+    pub device: Option<u32>,
+    /// True to start, false to cancel.
+    #[prost(bool, tag = "3")]
+    pub draining: bool,
 }
 
 /// See [`Change::Tick`].

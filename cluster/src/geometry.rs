@@ -42,7 +42,7 @@ pub fn layout(data: u8, parity: u8, nodes: usize, devices: usize) -> Option<Layo
 }
 
 /// Returns the active devices on the active data nodes of `slice`, or of all slices if it is
-/// `None`. `load` supplies the load of each device.
+/// `None`, except those that are draining. `load` supplies the load of each device.
 pub fn candidates(
     map: &ClusterMap,
     slice: Option<&str>,
@@ -54,7 +54,7 @@ pub fn candidates(
     };
     map.devices
         .iter()
-        .filter(|d| d.state == DeviceState::Active as i32 && fits(d.node))
+        .filter(|d| d.state == DeviceState::Active as i32 && fits(d.node) && !map.is_draining(d))
         .map(|d| Candidate { device: DeviceId(d.id), node: d.node, load: load(DeviceId(d.id)) })
         .collect()
 }

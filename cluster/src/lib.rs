@@ -15,14 +15,15 @@ mod limits;
 mod map;
 mod placement;
 mod plan;
+mod policy;
 mod redundancy;
 mod rendezvous;
 mod state;
 
 pub use command::{
-    COMMAND_VERSION, Change, Command, CommandError, CommandResult, DeviceIncarnation, Join, Leave,
-    NewDevice, NewReplicas, NodeIncarnation, Reconfigure, Settings, Started, Tick, VoterChange,
-    Voters,
+    COMMAND_VERSION, Change, Command, CommandError, CommandResult, DeviceIncarnation, Drain, Join,
+    Leave, NewDevice, NewReplicas, NodeIncarnation, Reconfigure, Settings, Started, Tick,
+    VoterChange, Voters,
 };
 pub use compat::Apart;
 pub use delta::MapDelta;
@@ -41,5 +42,6 @@ pub use placement::{
     Candidate, Placement, PlacementRules, RandomBelow, choose_additional_members, choose_members,
 };
 pub use plan::{Plan, PlanInput, PlanLimits, plan};
+pub use policy::Policy;
 pub use redundancy::{Redundancy, redundancy};
 pub use state::ClusterState;

@@ -3,6 +3,8 @@
 use bb_proto::{ConfigNumber, DeviceId, Epoch, Incarnation, NodeId, PartitionId, Rail};
 use prost::Message;
 
+use crate::policy::Policy;
+
 /// Version of the encoded map. A newer one is refused.
 pub(crate) const FORMAT_VERSION: u32 = 1;
 
@@ -68,6 +70,9 @@ pub struct NodeEntry {
     /// Endpoints in addition to `address`. Each process announces them when it starts.
     #[prost(message, repeated, tag = "11")]
     pub rails: Vec<Rail>,
+    /// The node is being emptied. It still serves, but receives no new blocks.
+    #[prost(bool, tag = "12")]
+    pub draining: bool,
 }
 
 impl NodeEntry {
@@ -113,6 +118,9 @@ pub struct DeviceEntry {
     /// Usable bytes.
     #[prost(uint64, tag = "6")]
     pub capacity_bytes: u64,
+    /// The device is being emptied. It still serves, but receives no new blocks.
+    #[prost(bool, tag = "7")]
+    pub draining: bool,
 }
 
 /// The replica set of a partition.
@@ -234,6 +242,9 @@ pub struct ClusterMap {
     /// The next unused voter id.
     #[prost(uint64, tag = "21")]
     pub next_voter: u64,
+    /// Settings that differ from their defaults. Read them with [`Self::policy`].
+    #[prost(message, optional, tag = "22")]
+    pub policy: Option<Policy>,
 }
 
 /// An error from decoding or updating a map.
@@ -362,6 +373,16 @@ impl ClusterMap {
         self.devices.binary_search_by_key(&id.0, |d| d.id).ok().map(|at| &self.devices[at])
     }
 
+    /// Whether a device or its node is being emptied.
+    pub fn is_draining(&self, device: &DeviceEntry) -> bool {
+        device.draining || self.node(NodeId(device.node)).is_some_and(|node| node.draining)
+    }
+
+    /// The settings for ejection, rebuild, scrub and unmap.
+    pub fn policy(&self) -> Policy {
+        self.policy.unwrap_or_default()
+    }
+
     /// Incarnation of a device.
     pub fn device_incarnation(&self, id: DeviceId) -> Incarnation {
         Incarnation(self.device(id).map_or(0, |entry| entry.incarnation))
@@ -392,6 +413,7 @@ mod tests {
                     node: 1,
                     state: 0,
                     capacity_bytes: 1 << 30,
+                    draining: false,
                 })
                 .collect(),
             partitions: vec![

@@ -23,6 +23,7 @@ fn map(devices: u32, partitions: usize) -> ClusterMap {
                 node: 1,
                 state: 0,
                 capacity_bytes: 1 << 30,
+                draining: false,
             })
             .collect(),
         partitions: vec![entry; partitions],

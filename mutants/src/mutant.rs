@@ -58,6 +58,16 @@ pub enum Mutant {
     ResendAfterTruncate,
     /// An out-of-band change on the BFS is ignored, and the old contents are served.
     IgnoreGuard,
+    /// Invariant 5: home lets a spare free a block that it has assigned to it.
+    FreeAssignedBlock,
+    /// Invariant 15: a device that returns does not ask about its confirmed blocks.
+    SkipRecheck,
+    /// Invariant 5: a reader reports a group as lost without asking home for its members.
+    TrustOldStub,
+    /// A repair treats a corrupt block like a repeated put, and writes nothing.
+    RepairWritesNothing,
+    /// Invariant 15: a rebuild cannot use a device's reserve.
+    RebuildWithoutReserve,
     /// A change of the ctime alone is ignored, and the old contents are served.
     IgnoreCtime,
     /// A timestamp is trusted although a second change could still leave it the same.

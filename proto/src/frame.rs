@@ -64,6 +64,8 @@ kinds! {
     Filled = 26,
     /// The Raft leader asks a primary to hand over. Target: none.
     HandOver = 27,
+    /// An administrator proposes a cluster map change through any node. Target: none.
+    AdminPropose = 28,
 
     /// Writes a block. Target: device. Payload: the block.
     PutBlock = 32,
@@ -143,6 +145,17 @@ kinds! {
     StrandedDiscard = 92,
     /// Asks a node which files its sessions are deleting. Target: none.
     RemovalQuery = 93,
+
+    /// Home tells a device to reconstruct or copy a block, and to store it. Target: device.
+    RebuildBlock = 94,
+    /// Home tells a device to ask again whether it is a member for some blocks. Target: device.
+    RecheckBlocks = 95,
+    /// Home tells a participant that the members of some groups have changed. Target: participant.
+    UpdateStubs = 96,
+    /// A server reports a corrupt block that it has verified. Target: home.
+    ReportCorrupt = 97,
+    /// Asks what the loss of some devices would mean for a node's groups. Target: none.
+    Risk = 98,
 }
 
 /// The priority of a request, most urgent first. Resources are reserved in the same order.

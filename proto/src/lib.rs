@@ -13,6 +13,7 @@ mod ids;
 mod lookup;
 pub mod meta;
 mod rail;
+pub mod rebuild;
 pub mod stranded;
 mod wire;
 

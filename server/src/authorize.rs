@@ -41,6 +41,20 @@ fn authenticated_uid(shared: &Shared, peer: &Peer) -> Result<Option<u32>, Failur
     }
 }
 
+/// Checks that the peer may change the cluster, and logs `action` with the caller.
+///
+/// # Errors
+/// [`Code::Denied`].
+#[expect(clippy::unused_async, reason = "a lookup of the caller's groups can wait")]
+pub async fn check_admin(shared: &Shared, peer: &Peer, action: &str) -> Result<(), Failure> {
+    let uid = authenticated_uid(shared, peer)?;
+    if uid.is_some_and(|uid| uid != 0) {
+        return Err(denied("only root may change the cluster"));
+    }
+    tracing::info!(action, ?uid, host = ?peer.host, "administrator's command");
+    Ok(())
+}
+
 /// Returns the owner of a new session or operation.
 ///
 /// # Errors

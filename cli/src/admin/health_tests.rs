@@ -19,6 +19,7 @@ fn view() -> ClusterView {
         node: id.div_ceil(2),
         state: 0,
         capacity_bytes: 1 << 30,
+        draining: false,
     });
     let partitions = (0..6).map(|at| PartitionEntry {
         config: 2,

@@ -607,7 +607,7 @@ impl Inner {
         self: &Rc<Self>,
         stale: &PgDescriptor,
     ) -> Result<Option<PgDescriptor>> {
-        let body = PgStatus { pgs: vec![stale.pg.into()], resolve: false };
+        let body = PgStatus { pgs: vec![stale.pg.into()], resolve: false, epoch: 0 };
         let request = Request::new(Kind::PgStatus, meta::encode(&body));
         let response = self.rpc.call(stale.pg.home, &request).await?;
         let reply: PgStatusReply = meta::decode(&response.body)?;

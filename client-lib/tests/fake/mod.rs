@@ -134,6 +134,7 @@ fn map(nodes: u32, devices: u32) -> ClusterMap {
         node: 1 + id % nodes,
         state: 0,
         capacity_bytes: 1 << 30,
+        draining: false,
     };
     ClusterMap {
         format: 1,

@@ -3,6 +3,7 @@
 //! The result must depend only on the state and the command, so that all voters stay
 //! byte-identical.
 
+mod drain;
 pub(crate) mod nodes;
 mod replicas;
 mod settings;
@@ -82,6 +83,8 @@ impl ClusterState {
             Change::Reconfigure(wanted) => replicas::reconfigure(map, wanted, executed),
             Change::Voters(wanted) => voters::voters(map, wanted),
             Change::Settings(wanted) => settings::settings(map, *wanted),
+            Change::Policy(wanted) => settings::policy(map, *wanted),
+            Change::Drain(wanted) => drain::drain(map, *wanted),
         }
     }
 

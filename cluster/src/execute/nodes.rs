@@ -55,6 +55,7 @@ pub(super) fn join(map: &mut ClusterMap, join: &Join, executed: &mut CommandResu
                 node: id,
                 state: DeviceState::Active as i32,
                 capacity_bytes: device.capacity_bytes,
+                draining: false,
             });
             added = true;
         }

@@ -1,9 +1,10 @@
-//! The `Settings` command. It applies all given settings or none.
+//! The `Settings` and `Policy` commands. Each applies all given settings or none.
 
 use super::{Effect, Outcome};
 use crate::command::Settings;
 use crate::limits::{BACKUPS_MAX, DRIFT_MS, INTERVAL_MS, LEASE_MS};
 use crate::map::ClusterMap;
+use crate::policy::Policy;
 
 fn ensure(holds: bool, why: &str) -> Result<(), String> {
     if holds { Ok(()) } else { Err(why.into()) }
@@ -50,6 +51,15 @@ pub(super) fn settings(map: &mut ClusterMap, new: Settings) -> Outcome {
     map.suspect_ms = suspect_ms;
     map.deterministic = deterministic;
     Ok(if values(map) == before { Effect::Unchanged } else { Effect::Changed })
+}
+
+pub(super) fn policy(map: &mut ClusterMap, new: Policy) -> Outcome {
+    let merged = map.policy().with(new)?;
+    if merged == map.policy() {
+        return Ok(Effect::Unchanged);
+    }
+    map.policy = Some(merged);
+    Ok(Effect::Changed)
 }
 
 const fn values(map: &ClusterMap) -> ([u32; 7], bool) {

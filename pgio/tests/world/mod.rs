@@ -178,6 +178,7 @@ pub fn world_of(rt: &Rt, nodes: u32, devices: u32) -> World {
         node: 1 + id % nodes,
         state: 0,
         capacity_bytes: 1 << 30,
+        draining: false,
     };
     let map = ClusterMap {
         format: 1,

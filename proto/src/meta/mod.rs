@@ -263,6 +263,10 @@ pub struct PgStatus {
     /// advances its horizon (invariant 1, orphan blocks).
     #[prost(bool, tag = "2")]
     pub resolve: bool,
+    /// Home replies `Busy` until its map has at least this epoch. A member that has returned sets
+    /// it, so that home knows of the return before it confirms a block.
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
 }
 
 /// The home partition's reply.

@@ -106,6 +106,9 @@ pub struct NodeStatus {
     /// Bytes of metadata that commits can still add. Older servers do not report it.
     #[prost(uint64, optional, tag = "40")]
     pub metadata_free_bytes: Option<u64>,
+    /// The rebuild of the groups whose home this node serves.
+    #[prost(message, required, tag = "41")]
+    pub rebuild: crate::rebuild::RebuildStatus,
 }
 
 /// A node's replicas by role.

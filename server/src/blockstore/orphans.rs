@@ -110,7 +110,11 @@ impl BlockStore {
     }
 
     async fn query_home(&self, home: PartitionId, keys: &[BlockKey]) -> Option<PgStatusReply> {
-        let query = PgStatus { pgs: keys.iter().map(|key| key.pg.into()).collect(), resolve: true };
+        let query = PgStatus {
+            pgs: keys.iter().map(|key| key.pg.into()).collect(),
+            resolve: true,
+            epoch: 0,
+        };
         let body = encode(&query);
         let request = Outgoing::new(Kind::PgStatus, ServiceClass::Reclaim, CALL_TIMEOUT, body);
         let env = &self.env;

@@ -15,6 +15,7 @@
 //!
 //! `docs/replication.md` is the specification.
 
+mod admin;
 mod follower;
 mod handover;
 mod heartbeat;

@@ -27,6 +27,9 @@ impl Membership {
         if request.header.kind == Kind::GetMap {
             return Ok(Response::body(encode(&self.get_map(decode(body)?))));
         }
+        if request.header.kind == Kind::AdminPropose {
+            return Ok(Response::body(encode(&self.handle_admin_propose(&request).await?)));
+        }
         check_server(&request.peer)?;
         let reply = match request.header.kind {
             Kind::Raft => {

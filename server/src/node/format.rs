@@ -127,6 +127,7 @@ pub async fn format(
             node: plan.node,
             state: 0,
             capacity_bytes,
+            draining: false,
         })
         .collect();
     let state = ClusterState::new(first_map(plan, identity, entries), Tick(1))?;

@@ -130,6 +130,7 @@ impl Node {
             Kind::GetMap
             | Kind::Raft
             | Kind::Propose
+            | Kind::AdminPropose
             | Kind::Lease
             | Kind::Heartbeat
             | Kind::Suspect
@@ -165,6 +166,11 @@ impl Node {
             Kind::StrandedList | Kind::StrandedDiscard | Kind::RemovalQuery => {
                 boxed(|| self.stranded.handle(request)).await
             }
+            Kind::RebuildBlock
+            | Kind::RecheckBlocks
+            | Kind::UpdateStubs
+            | Kind::ReportCorrupt
+            | Kind::Risk => Err(Failure::new(Code::Unsupported, "rebuild is not available")),
             Kind::Hello | Kind::Auth => {
                 Err(Failure::new(Code::Invalid, "handshake frame on an established connection"))
             }
@@ -221,6 +227,7 @@ impl Node {
             bfs_calls: bfs_calls.count,
             bfs_us: bfs_calls.took_us,
             stranded,
+            rebuild: bb_proto::rebuild::RebuildStatus::default(),
             log_free_bytes: Some(usage.client_free_bytes),
             metadata_free_bytes: Some(
                 self.metadata_bytes_max.saturating_sub(self.partitions.metadata_bytes()),

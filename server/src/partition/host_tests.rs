@@ -57,7 +57,7 @@ async fn submit(node: &TestNode, at: PartitionId, mutation: RegionMutation) -> R
 }
 
 async fn status(node: &TestNode, role: Role, pg: PgId, settle: bool) -> Result<u32, Failure> {
-    let request = encode(&PgStatus { pgs: vec![pg.into()], resolve: settle });
+    let request = encode(&PgStatus { pgs: vec![pg.into()], resolve: settle, epoch: 0 });
     let response = node.send(role, Kind::PgStatus, pg.home, request, None).await?;
     Ok(decode::<PgStatusReply>(&response.body).unwrap().entries[0].state)
 }

@@ -135,7 +135,7 @@ fn skip_horizon_lets_a_commit_follow_an_unknown_reply() {
             world.add_file(fid, EPOCH);
             let node = world.start().await;
             let pg = pg_at(at, 900, 1);
-            let body = encode(&PgStatus { pgs: vec![pg.into()], resolve: true });
+            let body = encode(&PgStatus { pgs: vec![pg.into()], resolve: true, epoch: 0 });
             let response = node.send(Role::Server, Kind::PgStatus, at, body, None).await.unwrap();
             let reply: PgStatusReply = decode(&response.body).unwrap();
             assert_eq!(reply.entries[0].state, 0);

@@ -189,7 +189,7 @@ fn invariant_1_recreated_partition_never_replies_unknown() {
         assert_eq!(partition.config(), ConfigNumber(4));
         assert!(partition.state().pgs.is_empty(), "the old state is discarded");
         drop(partition);
-        let request = || encode(&PgStatus { pgs: vec![pg.into()], resolve: true });
+        let request = || encode(&PgStatus { pgs: vec![pg.into()], resolve: true, epoch: 0 });
         let reply: PgStatusReply = call(&node, at, Kind::PgStatus, request()).await;
         assert_eq!(reply.entries[0].state, 3, "undecided forever");
         let list = encode(&PgList { pgs: vec![pg.into()], participant: at.0 });

@@ -180,6 +180,7 @@ fn sample_map() -> ClusterMap {
                 node: 1,
                 state: 0,
                 capacity_bytes: 1 << 30,
+                draining: false,
             })
             .collect(),
         partitions: vec![

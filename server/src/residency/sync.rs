@@ -360,7 +360,7 @@ impl ResidencyService {
         if !is_current(partition, job, read, descriptor, expected) {
             return Ok(None);
         }
-        let body = encode(&PgStatus { pgs: vec![descriptor.pg.into()], resolve: false });
+        let body = encode(&PgStatus { pgs: vec![descriptor.pg.into()], resolve: false, epoch: 0 });
         let class = ServiceClass::Reclaim;
         let request = Outgoing::new(Kind::PgStatus, class, HOME_TIMEOUT, body);
         let (rt, caller, home) = (&self.ctx.rt, &*self.ctx.caller, descriptor.pg.home);

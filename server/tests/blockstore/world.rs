@@ -62,6 +62,7 @@ fn map() -> ClusterMap {
             node: 1,
             state: 0,
             capacity_bytes: 0,
+            draining: false,
         }],
         partitions: vec![PartitionEntry { config: 1, primary: 1, ..PartitionEntry::default() }; 4],
         data: 2,

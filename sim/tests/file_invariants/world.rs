@@ -194,6 +194,7 @@ fn map() -> ClusterMap {
         node: 1,
         state: 0,
         capacity_bytes: 1 << 30,
+        draining: false,
     };
     let partition = PartitionEntry { config: 1, primary: 1, ..PartitionEntry::default() };
     ClusterMap {

@@ -250,6 +250,7 @@ fn map() -> ClusterMap {
         node: 1,
         state: 0,
         capacity_bytes: 1 << 30,
+        draining: false,
     };
     ClusterMap {
         format: 1,

@@ -1,0 +1,68 @@
+//! Requests of `bbadm` that need no session.
+
+use std::time::Duration;
+
+pub use bb_cluster::{Change, CommandResult, Drain, Policy, Settings};
+use bb_cluster::{ClusterMap, Command};
+use bb_proto::cluster::{Propose, ProposeReply};
+use bb_proto::rebuild::{Risk, RiskReply};
+use bb_proto::{Kind, meta};
+use bb_transport::Address;
+use futures_util::future::join_all;
+use prost::Message;
+
+use crate::error::{Error, Result};
+use crate::observe::Observer;
+
+impl Observer {
+    /// Sends one request to the server at `address`, without retrying.
+    ///
+    /// # Errors
+    /// The server's failure, or the reason why it did not reply within `timeout`.
+    pub async fn request<Q: Message, R: Message + Default>(
+        &self,
+        address: &str,
+        kind: Kind,
+        request: &Q,
+        timeout: Duration,
+    ) -> Result<R> {
+        let reply =
+            self.call(&Address::from(address), kind, meta::encode(request), timeout).await?;
+        Ok(meta::decode(&reply.body)?)
+    }
+
+    /// Proposes an idempotent change through each active node in turn, until one has a result. If
+    /// the cluster rejected the change, the result gives the reason.
+    ///
+    /// # Errors
+    /// The last node's error, or the first one that denies the caller.
+    pub async fn propose(
+        &self,
+        map: &ClusterMap,
+        change: Change,
+        timeout: Duration,
+    ) -> Result<CommandResult> {
+        let request = Propose { command: Command::new(change).encode_command() };
+        let mut last = Error::Rejected("no node is active".to_owned());
+        for node in map.nodes.iter().filter(|node| node.is_active()) {
+            let reply: Result<ProposeReply> =
+                self.request(&node.address, Kind::AdminPropose, &request, timeout).await;
+            match reply {
+                Ok(reply) => return Ok(meta::decode(&reply.outcome)?),
+                Err(error) if error.errno() == libc::EACCES => return Err(error),
+                Err(error) => last = error,
+            }
+        }
+        Err(last)
+    }
+
+    /// Asks all active nodes what the loss of `devices` would mean, and sums the replies. The sum
+    /// is complete only if it lists every partition of the map.
+    pub async fn risk(&self, map: &ClusterMap, devices: &[u32], timeout: Duration) -> RiskReply {
+        let request = Risk { devices: devices.to_vec() };
+        let calls = map
+            .data_nodes()
+            .map(|node| self.request::<_, RiskReply>(&node.address, Kind::Risk, &request, timeout));
+        RiskReply::sum(join_all(calls).await.into_iter().flatten())
+    }
+}
