@@ -45,7 +45,6 @@ fn authenticated_uid(shared: &Shared, peer: &Peer) -> Result<Option<u32>, Failur
 ///
 /// # Errors
 /// [`Code::Denied`].
-#[expect(clippy::unused_async, reason = "a lookup of the caller's groups can wait")]
 pub async fn check_admin(shared: &Shared, peer: &Peer, action: &str) -> Result<(), Failure> {
     let uid = authenticated_uid(shared, peer)?;
     if uid.is_some_and(|uid| uid != 0) {
