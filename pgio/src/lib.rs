@@ -8,6 +8,7 @@ mod io;
 mod layout;
 mod obstacle;
 mod read;
+mod reconstruct;
 mod sealed;
 mod write;
 
@@ -17,6 +18,7 @@ pub use layout::{BlockLayout, COPIES_BYTES_MAX, PgLayout, chunk_log2_for};
 pub use obstacle::Obstacle;
 pub use read::PgSlice;
 pub use read::degraded::{BlockChunks, ReadOptions, ReadReport};
+pub use reconstruct::{WantedBlock, WholeBlock};
 pub use sealed::Sealed;
 
 /// The warning that a reader logs for corrupt data from a member. The simulator watches for it.

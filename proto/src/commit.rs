@@ -203,6 +203,14 @@ pub(crate) fn count_u32(count: usize) -> U32 {
 }
 
 impl PgDescriptor {
+    /// The members by index. An inline group has none.
+    pub fn members(&self) -> &[Member] {
+        match &self.body {
+            PgBody::Blocks { members, .. } => members,
+            PgBody::Inline { .. } => &[],
+        }
+    }
+
     /// Appends the descriptor to `out`.
     pub fn encode(&self, out: &mut Writer) {
         let mut wire = DescriptorWire {

@@ -2,14 +2,15 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::ClusterMap;
 use bb_commitlog::{Log, StreamId};
-use bb_pgio::{Primary, partition_lost};
+use bb_pgio::{Primary, View, partition_lost};
 use bb_proto::{DeviceId, Incarnation, NodeId, PartitionId, Rail, Tick};
-use bb_runtime::{BufPool, Rt};
+use bb_runtime::{BufPool, Instant, Rt};
 use bb_transport::{Address, CallError, CallReply, Caller, LoadReport, Outgoing};
 use futures_util::future::{Either, select};
 
@@ -21,6 +22,8 @@ use crate::process_id::ProcessId;
 
 /// How often a call to a primary checks the map for a change of primary.
 const MAP_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long background work yields after a client's request.
+const CLIENT_ACTIVITY: Duration = Duration::from_secs(1);
 
 /// The owner of a log stream. The encoding is part of the on-disk format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -109,6 +112,8 @@ pub struct Shared {
     /// Cache of node addresses. Replication frames go to the same few nodes.
     addresses: RefCell<BTreeMap<NodeId, Address>>,
     tick: Cell<Tick>,
+    /// When a client last read or wrote a block here.
+    client_seen: Cell<Option<Instant>>,
 }
 
 impl Shared {
@@ -138,6 +143,7 @@ impl Shared {
             map: RefCell::new(Rc::new(map)),
             addresses: RefCell::default(),
             tick: Cell::new(tick),
+            client_seen: Cell::new(None),
         }
     }
 
@@ -171,6 +177,16 @@ impl Shared {
     /// Advances the tick. It never goes backwards.
     pub fn set_tick(&self, tick: Tick) {
         self.tick.set(self.tick.get().max(tick));
+    }
+
+    /// Records that a client is reading or writing a block.
+    pub fn note_client(&self, now: Instant) {
+        self.client_seen.set(Some(now));
+    }
+
+    /// Whether clients have used this node's devices recently, so that background work must yield.
+    pub fn has_clients(&self, now: Instant) -> bool {
+        self.client_seen.get().is_some_and(|seen| now < seen + CLIENT_ACTIVITY)
     }
 
     /// Calls the primary of a partition. The call ends early if the primary changes, because a
@@ -241,5 +257,18 @@ impl Shared {
         let entry = map.device(device)?;
         let node = map.node(NodeId(entry.node))?;
         Some((Address::from(node.address.as_str()), entry.incarnation))
+    }
+}
+
+/// A server follows the map by itself, so a refresh has nothing to do.
+impl View for Shared {
+    fn map(&self) -> Rc<ClusterMap> {
+        Self::map(self)
+    }
+
+    fn observe_load(&self, _load: LoadReport) {}
+
+    fn refresh(&self) -> Pin<Box<dyn Future<Output = ()>>> {
+        Box::pin(std::future::ready(()))
     }
 }

@@ -162,9 +162,14 @@ impl Inner {
         // Apply the overlay before fetching the map. Data that leaves the overlay afterwards is in
         // that map.
         let mut holes = inode.overlay(&range, out);
-        let mut confirm = None;
+        let mut confirmed: Vec<PgDescriptor> = Vec::new();
         let mut deadline = None;
-        for attempt in 0..STALE_TRIES {
+        for round in 0.. {
+            // A read can span many groups whose blocks have moved. Confirming one is progress.
+            let attempt = round - u32::try_from(confirmed.len()).unwrap_or(round);
+            if attempt >= STALE_TRIES {
+                break;
+            }
             let mut plans = Vec::new();
             for hole in &holes {
                 let capability = file.opened.capability.get();
@@ -173,14 +178,15 @@ impl Inner {
             if order == AccessPattern::Random {
                 self.prefetch_in_write_order(file, &plans);
             }
-            match self.fetch_all(file, &plans, &range, out, order, confirm.as_ref()).await {
+            match self.fetch_all(file, &plans, &range, out, order, &confirmed).await {
                 Ok(()) => return Ok(()),
                 Err(FetchError::Stale(descriptor)) => {
                     inode.maps.borrow_mut().invalidate();
                     if attempt > 0 {
                         // The new map still lists the group, so ask its home partition to confirm
                         // the descriptor.
-                        confirm = self.confirm_descriptor(&descriptor).await?;
+                        confirmed.retain(|known| known.pg != descriptor.pg);
+                        confirmed.extend(self.confirm_descriptor(&descriptor).await?);
                         let deadline = *deadline.get_or_insert_with(|| self.rpc.deadline());
                         self.rpc.waiting(self.rpc.wait_until(deadline), Cause::BlocksMoved);
                         self.rpc.back_off(attempt).await;
@@ -345,7 +351,7 @@ impl Inner {
         range: &Range<u64>,
         out: &mut [u8],
         order: AccessPattern,
-        confirmed: Option<&PgDescriptor>,
+        confirmed: &[PgDescriptor],
     ) -> std::result::Result<(), FetchError> {
         let mut parts = self.parts_of(plans, order);
         parts.extend(self.plan_read_through(&file.inode, range, plans, order));
@@ -452,7 +458,7 @@ impl Inner {
         file: &File,
         plan: &ReadExtent,
         order: AccessPattern,
-        confirmed: Option<&PgDescriptor>,
+        confirmed: &[PgDescriptor],
     ) -> std::result::Result<Fetched, FetchError> {
         let len = index(plan.range.end - plan.range.start);
         match &plan.source {
@@ -469,7 +475,7 @@ impl Inner {
                 })
             }
             ExtentSource::Group { descriptor, pg_offset } => {
-                let trusted = confirmed.filter(|c| c.pg == descriptor.pg);
+                let trusted = confirmed.iter().find(|c| c.pg == descriptor.pg);
                 let options = ReadOptions { stale_is_missing: trusted.is_some() };
                 let capability = self.capability_of(&file.inode, &file.opened.capability.get());
                 let capability = descriptor.capability(&capability);

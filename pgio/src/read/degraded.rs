@@ -6,12 +6,13 @@ use std::ops::Range;
 
 use bb_erasure::{codec, crc32c_chunks};
 use bb_mutants::Mutant;
-use bb_proto::{Capability, DeviceId, PgId};
+use bb_proto::{Capability, DeviceId, Member, PgId};
 use bb_runtime::{Buf, BufMut, Instant};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use super::hedged::HedgedRead;
+use super::home::HomeAnswer;
 use crate::ReadError;
 pub use crate::get::BlockChunks;
 use crate::get::Miss;
@@ -78,6 +79,7 @@ pub(crate) enum AttemptError {
 impl PgIo {
     /// Reads the chunks in `wants`, which must name each block at most once, and returns them in
     /// that order. Reconstructs missing chunks as long as N blocks of the group are available.
+    /// With fewer, it asks home whether a rebuild has changed the members.
     ///
     /// # Errors
     /// [`ReadError`]. Corrupt data is never returned.
@@ -97,14 +99,18 @@ impl PgIo {
         if !wants.iter().all(valid) {
             return Err(ReadError::Descriptor("chunk range exceeds the block".into()));
         }
-        let map = self.view.map();
-        if layout.members.iter().any(|member| map.device(member.device).is_none()) {
-            // The group's writer had a newer cluster map.
-            self.view.refresh().await;
-        }
         let deadline = self.rt.now() + self.limits.operation_timeout;
         let mut short_of_buffers = false;
+        let mut moved: Option<Vec<Member>> = None;
         for round in 0.. {
+            let members = moved.take();
+            let layout =
+                &BlockLayout { members: members.as_deref().unwrap_or(layout.members), ..*layout };
+            let map = self.view.map();
+            if layout.members.iter().any(|member| map.device(member.device).is_none()) {
+                // The group's writer or home had a newer cluster map.
+                self.view.refresh().await;
+            }
             let (held, missed) = (BTreeMap::new(), BTreeMap::new());
             let mut attempt =
                 ReadAttempt { io: self, capability, pg, layout, options, held, missed };
@@ -113,15 +119,30 @@ impl PgIo {
             } else {
                 attempt.run(wants, None).await
             };
-            match result {
+            let has_absent =
+                attempt.missed.values().any(|miss| !matches!(miss, Miss::Unresponsive));
+            drop(attempt);
+            let lost = match result {
                 Ok(done) => return Ok(done),
+                Err(AttemptError::Final(error @ ReadError::Lost { .. })) => Some(error),
                 Err(AttemptError::Final(error)) => return Err(error),
-                Err(AttemptError::Buffers) => short_of_buffers = true,
-                Err(AttemptError::Retry) if self.rt.now() >= deadline => {
-                    return Err(ReadError::Unreachable);
+                Err(AttemptError::Buffers) => {
+                    (short_of_buffers, moved) = (true, members);
+                    continue;
                 }
-                Err(AttemptError::Retry) => {
-                    drop(attempt);
+                Err(AttemptError::Retry) => None,
+            };
+            let answer = if (lost.is_some() || has_absent) && !Mutant::TrustOldStub.is_active() {
+                Box::pin(self.ask_home(pg, layout.members)).await
+            } else {
+                HomeAnswer::Unchanged
+            };
+            match (answer, lost) {
+                (HomeAnswer::Unchanged, Some(error)) => return Err(error),
+                (HomeAnswer::Moved(new), _) => moved = Some(new),
+                _ if self.rt.now() >= deadline => break,
+                _ => {
+                    moved = members;
                     self.view.obstructed(deadline, crate::Obstacle::TooFewReplies);
                     self.back_off(round).await;
                     self.view.refresh().await;
@@ -146,8 +167,13 @@ impl PgIo {
         let mut attempt = ReadAttempt { io: self, capability, pg, layout, options, held, missed };
         match attempt.run(wants, Some(awaited)).await {
             Ok(done) => Ok(Some(done)),
+            // Only the general path decides that a group is lost, because it asks home first.
+            Err(
+                AttemptError::Retry
+                | AttemptError::Buffers
+                | AttemptError::Final(ReadError::Lost { .. }),
+            ) => Ok(None),
             Err(AttemptError::Final(error)) => Err(error),
-            Err(AttemptError::Retry | AttemptError::Buffers) => Ok(None),
         }
     }
 }

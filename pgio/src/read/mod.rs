@@ -3,6 +3,7 @@
 pub(crate) mod degraded;
 pub(crate) mod fast_path;
 pub(crate) mod hedged;
+mod home;
 pub(crate) mod vectored;
 
 use bb_erasure::crc32c;

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | put | verify, allocate, write data and log record in parallel, flush, acknowledge | `put` |
 //! | get | look up, pin, read whole chunks | `get`, `read_coalescing` |
+//! | rebuild | read the other members, decode, put or rewrite | `rebuild` |
 //! | free | log, wait for durability and for readers, release the space | `free` |
 //!
 //! A block is identified by its parity group and index, never by its address. See invariant 4
@@ -34,6 +35,7 @@ mod orphans;
 mod page_crcs;
 mod put;
 mod read_coalescing;
+mod rebuild;
 mod record;
 mod recovery;
 mod serve;
@@ -102,9 +104,9 @@ impl From<&Context> for Env {
 /// Block store settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockStoreConfig {
-    /// The share of the device, in thousandths, that only [`ServiceClass::Reclaim`] and higher
-    /// classes may use. Without it a full device could not be repacked. See invariant 15 (space
-    /// reclamation).
+    /// The share of the device, in thousandths, that only reconstructed blocks and
+    /// [`ServiceClass::Reclaim`] may use. Without it a full cluster could not rebuild anything. See
+    /// invariant 15 (space reclamation).
     pub reserve_permille: u32,
     /// How long a request may wait for log space or a buffer before it fails with `Busy`.
     pub wait_max: Duration,
@@ -140,6 +142,9 @@ pub struct BlockStore {
     superblock: Superblock,
     state: RefCell<State>,
     flusher: Rc<Flusher>,
+    rebuilder: rebuild::Rebuilder,
+    /// Blocks that a query to their home or a rebuild is working on. The two exclude each other.
+    locked: RefCell<BTreeSet<BlockKey>>,
     /// Signaled when a put or free completes, or the store fails.
     changed: Notify,
     /// Once set, every request fails with this error.
@@ -190,6 +195,8 @@ impl BlockStore {
     ) -> Rc<Self> {
         let flusher = Flusher::new(env.rt.clone(), dev.clone());
         Rc::new(Self {
+            rebuilder: rebuild::Rebuilder::new(&env),
+            locked: RefCell::default(),
             env,
             config,
             dev,

@@ -4,24 +4,35 @@
 //! When an unconfirmed block is older than the commit window, the store queries its home partition.
 //! The reply is final: before it replies "unknown", the home advances its horizon, so that no
 //! commit can follow. The slot through which all blocks are confirmed is logged, so that a restart
-//! queries only newer blocks.
+//! knows which blocks are in doubt.
+//!
+//! A confirmed block becomes an orphan if a rebuild replaces it. Home then has it rechecked. It
+//! cannot reach a node that is down, so each start rechecks all blocks in the background.
 
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bb_commitlog::Class;
-use bb_proto::meta::{PgStatus, PgStatusReply, decode, encode};
-use bb_proto::{Kind, PartitionId, PgBody, PgDescriptor, Reader, ServiceClass, Tick};
+use bb_mutants::Mutant;
+use bb_proto::meta::{BlockName, PgStatus, PgStatusReply, decode, encode};
+use bb_proto::{
+    Code, Failure, Kind, PartitionId, PgBody, PgDescriptor, Reader, ServiceClass, Tick,
+};
 use bb_runtime::Rt;
 use bb_transport::Outgoing;
 
 use super::record::{DEVICE_PAGE, encode_confirmed};
-use super::table::{BlockKey, BlockState, CommitStatus};
+use super::serve::block_keys;
+use super::table::{BlockEntry, BlockKey, BlockState, CommitStatus};
 use super::{BlockStore, State as StoreState};
 
 const GROUPS_PER_CALL: usize = 256;
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Blocks per step of the recheck after a start. They are split among the homes.
+const RECHECK_BLOCKS: usize = 4096;
+/// The pause before each step. It limits a device to 40,000 blocks per second.
+const RECHECK_PAUSE: Duration = Duration::from_millis(100);
 
 /// The result of one orphan scan.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -32,6 +43,27 @@ pub struct OrphanReport {
     pub confirmed: usize,
     /// Number of blocks freed.
     pub freed: usize,
+}
+
+/// Keeps some blocks in [`BlockStore::locked`] until it is dropped.
+pub(super) struct BlockLock<'a> {
+    store: &'a BlockStore,
+    keys: Vec<BlockKey>,
+}
+
+impl BlockLock<'_> {
+    pub(super) fn keys(&self) -> &[BlockKey] {
+        &self.keys
+    }
+}
+
+impl Drop for BlockLock<'_> {
+    fn drop(&mut self) {
+        let locked = &mut *self.store.locked.borrow_mut();
+        for key in &self.keys {
+            locked.remove(key);
+        }
+    }
 }
 
 enum OrphanDecision {
@@ -51,17 +83,110 @@ pub(super) async fn run(store: Weak<BlockStore>, rt: Rt) {
     }
 }
 
+/// Rechecks all blocks, once the map shows this process as active.
+async fn recheck_all(store: Weak<BlockStore>, rt: Rt) {
+    let mut page = 0;
+    loop {
+        rt.sleep(RECHECK_PAUSE).await;
+        let Some(store) = store.upgrade().filter(|store| store.problem().is_none()) else { return };
+        let (shared, map) = (&store.env.shared, store.env.shared.map());
+        let this = map.node(shared.node).filter(|node| node.incarnation == shared.incarnation.0);
+        // A query from before that moment could still confirm a block behind the cursor.
+        let has_old_query = page == 0 && !store.locked.borrow().is_empty();
+        if !this.is_some_and(bb_cluster::NodeEntry::is_active) || has_old_query {
+            continue;
+        }
+        let mut keys = Vec::new();
+        {
+            let table = &store.state.borrow().table;
+            while keys.len() < RECHECK_BLOCKS && page < table.page_count() {
+                let confirmed =
+                    table.page(page).filter(|entry| entry.commit_status == CommitStatus::Confirmed);
+                keys.extend(confirmed.map(BlockEntry::key));
+                page += 1;
+            }
+        }
+        if keys.is_empty() {
+            return;
+        }
+        store.recheck(keys).await;
+    }
+}
+
 impl BlockStore {
+    /// Starts to recheck all blocks. A node does this once after each start.
+    pub fn start_recheck(self: &Rc<Self>) {
+        if !Mutant::SkipRecheck.is_active() {
+            self.env.rt.spawn(recheck_all(Rc::downgrade(self), self.env.rt.clone()));
+        }
+    }
+
+    /// Asks home again about blocks that it may have replaced.
+    pub(super) async fn handle_recheck(
+        self: &Rc<Self>,
+        blocks: &[BlockName],
+    ) -> Result<(), Failure> {
+        self.check_alive()?;
+        let (store, keys) = (self.clone(), block_keys(blocks)?);
+        // The answer to a query in flight may be older than the replacement.
+        let is_locked = keys.iter().any(|key| self.locked.borrow().contains(key));
+        // A separate task keeps the blocks locked until their free ends, even if the caller is gone.
+        if !is_locked
+            && matches!(self.env.rt.spawn(async move { store.recheck(keys).await }).await, Ok(true))
+        {
+            return Ok(());
+        }
+        Err(Failure::new(Code::Busy, "some blocks are undecided"))
+    }
+
+    /// Marks blocks as unconfirmed, and queries their homes. Returns false if some are left to the
+    /// orphan scan.
+    async fn recheck(self: &Rc<Self>, keys: Vec<BlockKey>) -> bool {
+        let mut by_home: BTreeMap<PartitionId, Vec<BlockKey>> = BTreeMap::new();
+        for key in keys {
+            let state = &mut *self.state.borrow_mut();
+            let Some(id) = state.table.find(key) else { continue };
+            let entry = state.table.get_mut(id);
+            if entry.commit_status == CommitStatus::Confirmed {
+                entry.commit_status = CommitStatus::UnconfirmedLate;
+                state.unconfirmed.insert((key.pg.slot, id));
+            }
+            by_home.entry(key.pg.home).or_default().push(key);
+        }
+        let report = self.resolve(by_home).await;
+        report.confirmed + report.freed == report.queried
+    }
+
+    /// Locks those of `keys` that are not locked already.
+    pub(super) fn lock_blocks(&self, keys: &[BlockKey]) -> BlockLock<'_> {
+        let locked = &mut *self.locked.borrow_mut();
+        BlockLock {
+            store: self,
+            keys: keys.iter().copied().filter(|key| locked.insert(*key)).collect(),
+        }
+    }
+
+    async fn resolve(
+        self: &Rc<Self>,
+        blocks: BTreeMap<PartitionId, Vec<BlockKey>>,
+    ) -> OrphanReport {
+        let mut report = OrphanReport::default();
+        for (home, keys) in blocks {
+            for keys in keys.chunks(GROUPS_PER_CALL) {
+                report.queried += keys.len();
+                let lock = self.lock_blocks(keys);
+                if !lock.keys().is_empty() {
+                    self.resolve_batch(home, lock.keys(), &mut report).await;
+                }
+            }
+        }
+        report
+    }
+
     /// Queries the home of every unconfirmed block that is older than the commit window, and
     /// confirms or frees the block.
     pub async fn scan_orphans(self: &Rc<Self>) -> OrphanReport {
-        let mut report = OrphanReport::default();
-        for (home, keys) in self.candidates() {
-            for keys in keys.chunks(GROUPS_PER_CALL) {
-                report.queried += keys.len();
-                self.resolve_batch(home, keys, &mut report).await;
-            }
-        }
+        let report = self.resolve(self.candidates()).await;
         if report.confirmed > 0 || report.freed > 0 {
             self.log_confirmed_through().await;
         }
@@ -113,7 +238,7 @@ impl BlockStore {
         let query = PgStatus {
             pgs: keys.iter().map(|key| key.pg.into()).collect(),
             resolve: true,
-            epoch: 0,
+            epoch: self.env.shared.map().epoch,
         };
         let body = encode(&query);
         let request = Outgoing::new(Kind::PgStatus, ServiceClass::Reclaim, CALL_TIMEOUT, body);

@@ -32,6 +32,15 @@ enum ExistingBlock {
     InFlight,
 }
 
+/// The resources that a put may use.
+#[derive(Clone, Copy)]
+pub(super) struct Admission {
+    /// The class of its log space.
+    pub class: ServiceClass,
+    /// Whether it may use the device's reserve.
+    pub use_reserve: bool,
+}
+
 struct StartedPut {
     id: EntryId,
     address: BlockAddress,
@@ -52,13 +61,25 @@ impl BlockStore {
         payload: Buf,
         class: ServiceClass,
     ) -> Result<(), Failure> {
+        let use_reserve = class <= ServiceClass::Reclaim;
+        self.put_admitted(put, payload, Admission { class, use_reserve }).await
+    }
+
+    pub(super) async fn put_admitted(
+        self: &Rc<Self>,
+        put: PutBlock,
+        payload: Buf,
+        admission: Admission,
+    ) -> Result<(), Failure> {
         self.check_alive()?;
         let prefix_crcs = self.check_put(&put, &payload)?;
         let store = self.clone();
         // Use a separate task, so that the put completes even if the caller is cancelled. Its space
         // is then never in doubt.
-        let task =
-            self.env.rt.spawn(async move { store.put(&put, payload, prefix_crcs, class).await });
+        let task = self
+            .env
+            .rt
+            .spawn(async move { store.put(&put, payload, prefix_crcs, admission).await });
         task.await.unwrap_or_else(|_| Err(Failure::new(Code::Busy, "the server is stopping")))
     }
 
@@ -102,7 +123,7 @@ impl BlockStore {
         put: &PutBlock,
         payload: Buf,
         prefix_crcs: PrefixCrcs,
-        class: ServiceClass,
+        Admission { class, use_reserve }: Admission,
     ) -> Result<(), Failure> {
         let started = self.env.rt.now();
         let crcs = ChunkCrcs::from(put.chunk_crcs.as_slice());
@@ -115,7 +136,7 @@ impl BlockStore {
                 ExistingBlock::Unreadable(id) => return self.rewrite(id, payload).await,
                 ExistingBlock::InFlight => changed.await,
                 ExistingBlock::Absent => match reservation.take() {
-                    Some(reservation) => break self.begin(put, crcs, class, reservation)?,
+                    Some(reservation) => break self.begin(put, crcs, use_reserve, reservation)?,
                     // Another put may take the key during this wait, so look it up again
                     // afterwards.
                     None => {
@@ -186,12 +207,12 @@ impl BlockStore {
         &self,
         put: &PutBlock,
         crcs: ChunkCrcs,
-        class: ServiceClass,
+        use_reserve: bool,
         mut reservation: Reservation,
     ) -> Result<StartedPut, Failure> {
+        self.check_accepts_blocks()?;
         let state = &mut *self.state.borrow_mut();
-        let may_use_reserve = class <= ServiceClass::Reclaim;
-        let Some(address) = state.space.allocate(put.block_log2, may_use_reserve) else {
+        let Some(address) = state.space.allocate(put.block_log2, use_reserve) else {
             if state.space.is_unmapping() {
                 return Err(Failure::new(Code::Busy, "the last free space is being unmapped"));
             }
@@ -227,9 +248,9 @@ impl BlockStore {
         self.fail_device("writing a block", error)
     }
 
-    /// Rewrites a block that recovery could not read, and whose data may never have arrived. The
-    /// same bytes go to the same address, so concurrent readers are unaffected.
-    async fn rewrite(&self, id: EntryId, payload: Buf) -> Result<(), Failure> {
+    /// Rewrites a block that is corrupt, or that recovery could not read. The same bytes go to the
+    /// same address, so concurrent readers are unaffected.
+    pub(super) async fn rewrite(&self, id: EntryId, payload: Buf) -> Result<(), Failure> {
         // The pin keeps a concurrent free from releasing the space for reuse.
         let pin = self.pin(id)?;
         let (key, lsn, offset) = {

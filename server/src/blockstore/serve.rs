@@ -2,9 +2,11 @@
 
 use std::rc::Rc;
 
-use bb_proto::meta::{Done, FreeBlocks, decode, encode};
+use bb_proto::meta::{BlockName, Done, FreeBlocks, decode, encode};
+use bb_proto::rebuild::RecheckBlocks;
 use bb_proto::{Code, DecodeError, Failure, GetBlock, Kind, MEMBERS_MAX, PutBlock};
-use bb_transport::{Incoming, Response};
+use bb_runtime::boxed;
+use bb_transport::{Incoming, Response, Role};
 
 use super::BlockStore;
 use super::table::BlockKey;
@@ -17,6 +19,9 @@ impl BlockStore {
     /// `Fenced`, `Invalid` for a malformed or unexpected request, or the handler's error.
     pub async fn serve(self: &Rc<Self>, request: Incoming) -> Result<Response, Failure> {
         self.check_fence(request.header.fence)?;
+        if request.peer.role == Role::Client {
+            self.env.shared.note_client(self.env.rt.cached_now());
+        }
         match request.header.kind {
             Kind::PutBlock => {
                 let put = PutBlock::decode(&request.body).map_err(malformed)?;
@@ -35,8 +40,20 @@ impl BlockStore {
             Kind::FreeBlocks => {
                 // A free carries no capability. Only home partitions may send it.
                 check_server(&request.peer)?;
-                self.handle_free(block_keys(&decode(&request.body)?)?).await?;
+                let free: FreeBlocks = decode(&request.body)?;
+                self.handle_free(block_keys(&free.blocks)?).await?;
                 Ok(Response::body(encode(&Done {})))
+            }
+            Kind::RecheckBlocks => {
+                check_server(&request.peer)?;
+                let recheck: RecheckBlocks = decode(&request.body)?;
+                boxed(|| self.handle_recheck(&recheck.blocks)).await?;
+                Ok(Response::body(encode(&Done {})))
+            }
+            Kind::RebuildBlock => {
+                check_server(&request.peer)?;
+                let rebuild = decode(&request.body)?;
+                Ok(Response::body(encode(&boxed(|| self.handle_rebuild(rebuild)).await?)))
             }
             kind => Err(Failure::new(Code::Invalid, format!("{kind:?} is not a device request"))),
         }
@@ -47,12 +64,12 @@ fn malformed(error: DecodeError) -> Failure {
     Failure::new(Code::Invalid, error.to_string())
 }
 
-fn block_keys(free: &FreeBlocks) -> Result<Vec<BlockKey>, Failure> {
-    let to_key = |block: &bb_proto::meta::BlockName| {
+pub(super) fn block_keys(blocks: &[BlockName]) -> Result<Vec<BlockKey>, Failure> {
+    let to_key = |block: &BlockName| {
         let index = u8::try_from(block.index).ok();
         let index = index.filter(|index| usize::from(*index) < MEMBERS_MAX)?;
         Some(BlockKey { pg: block.pg.into(), index })
     };
-    let block_keys: Option<Vec<BlockKey>> = free.blocks.iter().map(to_key).collect();
+    let block_keys: Option<Vec<BlockKey>> = blocks.iter().map(to_key).collect();
     block_keys.ok_or_else(|| Failure::new(Code::Invalid, "the block index is out of range"))
 }

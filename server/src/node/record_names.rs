@@ -36,6 +36,7 @@ const fn mutation(mutation: &Mutation) -> &'static str {
             PgMutation::Release { .. } => "pg release",
             PgMutation::ReleaseAcked { .. } => "pg release acked",
             PgMutation::Freed { .. } => "pg freed",
+            PgMutation::Repair(_) => "pg repair",
         },
         Mutation::Region(region) => match region {
             RegionMutation::Truncate { .. } => "region truncate",

@@ -60,6 +60,8 @@ const fn needs_lease(kind: Kind) -> bool {
             | Kind::PgStatus
             | Kind::PgRelease
             | Kind::PgHolds
+            | Kind::UpdateStubs
+            | Kind::ReportCorrupt
             | Kind::Lookup
             | Kind::GetInline
             | Kind::RegionTruncate
@@ -86,13 +88,14 @@ const fn needs_lease(kind: Kind) -> bool {
             | Kind::StrandedList
             | Kind::StrandedDiscard
             | Kind::RemovalQuery
+            | Kind::Risk
     )
 }
 
 impl Node {
     /// Returns the addressed partition and this node's tenure as its primary.
     fn tenure_of(&self, request: &Incoming) -> Option<(Rc<Partition>, u64)> {
-        if request.header.kind == Kind::SessionOpen {
+        if matches!(request.header.kind, Kind::SessionOpen | Kind::Risk) {
             return None;
         }
         let partition = self.partitions.partition(PartitionId(request.header.target))?;
@@ -106,7 +109,11 @@ impl Node {
         match request.header.kind {
             Kind::Ping => Ok(Response::default()),
             Kind::NodeStatus => boxed(|| self.node_status()).await,
-            Kind::PutBlock | Kind::GetBlock | Kind::FreeBlocks => {
+            Kind::PutBlock
+            | Kind::GetBlock
+            | Kind::FreeBlocks
+            | Kind::RebuildBlock
+            | Kind::RecheckBlocks => {
                 let device = DeviceId(request.header.target);
                 let store = self.stores.get(&device).ok_or_else(|| {
                     Failure::new(Code::Fenced, format!("device {device} is not on this node"))
@@ -118,6 +125,8 @@ impl Node {
             | Kind::PgStatus
             | Kind::PgRelease
             | Kind::PgHolds
+            | Kind::UpdateStubs
+            | Kind::ReportCorrupt
             | Kind::Lookup
             | Kind::GetInline
             | Kind::RegionTruncate
@@ -166,20 +175,22 @@ impl Node {
             Kind::StrandedList | Kind::StrandedDiscard | Kind::RemovalQuery => {
                 boxed(|| self.stranded.handle(request)).await
             }
-            Kind::RebuildBlock
-            | Kind::RecheckBlocks
-            | Kind::UpdateStubs
-            | Kind::ReportCorrupt
-            | Kind::Risk => Err(Failure::new(Code::Unsupported, "rebuild is not available")),
+            Kind::Risk => boxed(|| self.risk(&request)).await,
             Kind::Hello | Kind::Auth => {
                 Err(Failure::new(Code::Invalid, "handshake frame on an established connection"))
             }
         }
     }
 
+    async fn risk(&self, request: &Incoming) -> Result<Response, Failure> {
+        let reply = self.partitions.risk(&meta::decode(&request.body)?).await;
+        Ok(Response::body(meta::encode(&reply)))
+    }
+
     async fn node_status(&self) -> Result<Response, Failure> {
         let probe = self.bfs_probe.problem(&self.ctx.rt, || self.ctx.bfs.check());
         let (bfs_problem, stranded) = join(probe, self.stranded.totals()).await;
+        let rebuild = self.partitions.rebuild_status().await;
         let shared = &self.ctx.shared;
         let usage = self.ctx.log.usage();
         let bfs_calls = self.ctx.bfs.calls();
@@ -227,7 +238,7 @@ impl Node {
             bfs_calls: bfs_calls.count,
             bfs_us: bfs_calls.took_us,
             stranded,
-            rebuild: bb_proto::rebuild::RebuildStatus::default(),
+            rebuild,
             log_free_bytes: Some(usage.client_free_bytes),
             metadata_free_bytes: Some(
                 self.metadata_bytes_max.saturating_sub(self.partitions.metadata_bytes()),

@@ -187,8 +187,10 @@ impl Node {
         for (id, store) in &self.stores {
             self.watch_device_failure(*id, store);
             store.start();
+            store.start_recheck();
         }
         rt.spawn(background::run(Rc::downgrade(&self.partitions)));
+        self.partitions.start_rebuild();
         let served = self.partitions.clone();
         rt.spawn(self.sessions.clone().expire(move || served.partitions().collect()));
         self.residency.start();

@@ -35,22 +35,12 @@ pub async fn run(host: Weak<PartitionHost>) {
         return;
     };
     let mut last_query = rt.now();
-    let mut counted = None;
     loop {
         let Some(woken) = host.upgrade().map(|host| host.meter.work.notified()) else { return };
         let left = match host.upgrade() {
             Some(host) => {
                 host.maintain_backfills();
-                let left = host.reclaim().await;
-                let now = (host.env.shared.map().epoch, rt.now());
-                let old = |(epoch, at): (u64, bb_runtime::Instant)| {
-                    epoch != now.0 || now.1.since(at) >= config.query_interval
-                };
-                if counted.is_none_or(old) {
-                    counted = Some(now);
-                    host.count_degraded().await;
-                }
-                left
+                host.reclaim().await
             }
             None => return,
         };
@@ -172,8 +162,7 @@ impl PartitionHost {
         let map = self.env.shared.map();
         let entry = map.device(device);
         if entry.is_none_or(|entry| entry.state != i32::from(DeviceState::Active)) {
-            // The device has failed permanently. If it returns, it is either formatted or checks
-            // every block for orphans.
+            // The device has failed permanently. It can return only after a format.
             return blocks.to_vec();
         }
         let Some((address, incarnation)) = self.env.shared.device_owner(device) else {

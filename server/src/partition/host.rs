@@ -18,10 +18,10 @@ use bb_runtime::{BufPool, Rt};
 use bb_transport::{Address, CallError, CallReply, Caller, Incoming, Outgoing, Response, Role};
 use futures_util::future::join_all;
 
-use super::degraded::DegradedCounts;
 use super::handlers::single_flight::SingleFlight;
 use super::mutation::Mutation;
 use super::pg::mutation::PgMutation;
+use super::rebuild::Rebuild;
 use super::region::fragment_map::FragmentCounts;
 use super::replay::Replica;
 use super::replication::backfill::SNAPSHOTS_MAX;
@@ -130,7 +130,7 @@ pub struct PartitionHost {
     snapshots: Cell<u64>,
     /// The map epoch under which dead groups were parked.
     pub(super) parked_at: Cell<u64>,
-    pub(super) degraded: Cell<DegradedCounts>,
+    pub(super) rebuild: Rebuild,
     /// Partitions being recreated here, whose first snapshot is not yet durable.
     pub(super) recreating: RefCell<BTreeSet<PartitionId>>,
     /// Participants that confirmed holding fragments of a group, and so will report their release
@@ -171,7 +171,7 @@ impl PartitionHost {
             membership: RefCell::new(Rc::new(NoMembership)),
             snapshots: Cell::new(0),
             parked_at: Cell::new(0),
-            degraded: Cell::default(),
+            rebuild: Rebuild::default(),
             recreating: RefCell::default(),
             holders: RefCell::default(),
             truncate_fetches: SingleFlight::default(),
@@ -309,6 +309,8 @@ impl PartitionHost {
             Kind::PgStatus => self.serve_pg_status(&partition, &request).await,
             Kind::PgRelease => self.serve_pg_release(&partition, &request).await,
             Kind::PgHolds => self.serve_pg_holds(&partition, &request).await,
+            Kind::UpdateStubs => self.serve_update_stubs(&partition, &request).await,
+            Kind::ReportCorrupt => self.serve_report_corrupt(&partition, &request).await,
             Kind::Lookup => self.serve_lookup(&partition, &request),
             Kind::GetInline => self.serve_inline(&partition, &request),
             Kind::RegionTruncate => self.serve_truncate(&partition, &request).await,

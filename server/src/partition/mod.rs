@@ -13,17 +13,16 @@
 //! | `replication` | numbering, logging and replicating mutations; takeover and backfill |
 //! | `host` | this node's replicas, and request dispatch |
 //! | `handlers` | commit, parity group and region requests |
-//! | `background`, `degraded` | freeing blocks, reporting releases, counting degraded groups |
+//! | `background` | freeing blocks, reporting releases |
+//! | `redundancy`, `rebuild` | finding the blocks that must be replaced, and replacing them |
 //!
 //! Limits:
 //!
 //! - Inline data is part of the state, so every snapshot of its partition contains it. It may use
 //!   half of the metadata budget; further data goes into blocks (decision 9).
-//! - Groups that had absent members at commit are marked, but not yet rebuilt.
 
 pub mod apply_commit;
 pub mod background;
-pub mod degraded;
 pub mod file;
 pub mod handlers;
 pub mod host;
@@ -34,7 +33,9 @@ pub mod mutation;
 #[cfg(test)]
 mod offline_tests;
 pub mod pg;
+pub mod rebuild;
 pub mod record;
+pub mod redundancy;
 pub mod region;
 pub mod replay;
 pub mod replication;

@@ -5,7 +5,7 @@ use bb_proto::meta::{PgHoldsReply, PgList, PgStatus, PgStatusReply, decode, enco
 use bb_proto::{Code, ConfigNumber, DeviceId, Failure, Kind, PartitionId, PgId, Tick};
 use bb_transport::{Response, Role};
 
-use super::degraded::DegradedCounts;
+use super::rebuild::DegradedCounts;
 use super::test_world::{EPOCH, TestNode, WINDOW, World, commit_of, far_region, pg_at, simulate};
 
 /// Moves device 2, and so the third member of each group, to a second node.
@@ -135,6 +135,7 @@ fn degraded_counts_follow_the_current_map() {
             let commit = commit_of(fid, pg_at(at, 990, n), u64::from(n) * 100, 10);
             node.commit(at, &commit).await.unwrap();
         }
+        node.host.start_rebuild();
         // Groups are recounted periodically and when the map changes.
         world.wait_s(12).await;
         let counts = |groups, unreadable| (groups, unreadable);

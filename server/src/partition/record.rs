@@ -3,7 +3,7 @@
 //! ```text
 //! offset  bytes  field
 //!      0      4  magic "BBPR"
-//!      4      1  version, 2
+//!      4      1  version, 3
 //!      5      1  table
 //!      6      2  0
 //!      8      8  configuration number under which it was numbered
@@ -28,7 +28,7 @@ use super::mutation::{Mutation, TableKind};
 pub const RECORD_HEADER_BYTES: usize = 40;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"BBPR");
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy)]
 #[repr(C)]

@@ -3,7 +3,7 @@
 //! ```text
 //! offset  bytes  field
 //!      0      4  magic "BBPS"
-//!      4      4  version, 2
+//!      4      4  version, 3
 //!      8      8  length of the state
 //!     16         the state (canonical), then the logged tail: a count, and each record with its
 //!                length before it
@@ -21,7 +21,7 @@ use super::table::{Encoded, put_bytes, put_len, put_u32, put_u64, take_bytes, ta
 use super::table::{take_u32, take_u64};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"BBPS");
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 
 /// Position of the state's length field.
 const LENGTH_AT: Range<usize> = 8..16;

@@ -139,6 +139,7 @@ impl PartitionState {
             PgMutation::Freed { groups } => {
                 groups.iter().for_each(|freed| self.pgs.freed(freed.pg, freed.members));
             }
+            PgMutation::Repair(step) => self.pgs.apply_repair(step),
         }
         PgOutcome::Done
     }

@@ -42,19 +42,16 @@ mod tests;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::future::Future;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::ClusterMap;
 use bb_pgio::{Limits, PgIo, View};
 use bb_proto::{Code, Failure, Kind, ServiceClass};
 use bb_runtime::sync::Semaphore;
-use bb_transport::{Incoming, LoadReport, Response};
+use bb_transport::{Incoming, Response};
 
 pub use self::partitions::Partitions;
-use crate::context::{Context, Shared};
+use crate::context::Context;
 use crate::files::opens::FileLocks;
 use crate::files::{FileContext, FileService};
 use crate::partition::region::mutation::{RegionMutation, RegionOutcome};
@@ -97,26 +94,11 @@ pub struct ResidencyService {
     started: Cell<bool>,
 }
 
-/// The server's own view of the cluster.
-struct ServerView(Rc<Shared>);
-
-impl View for ServerView {
-    fn map(&self) -> Rc<ClusterMap> {
-        self.0.map()
-    }
-
-    fn observe_load(&self, _load: LoadReport) {}
-
-    fn refresh(&self) -> Pin<Box<dyn Future<Output = ()>>> {
-        Box::pin(std::future::ready(()))
-    }
-}
-
 impl ResidencyService {
     /// Creates the service with no jobs.
     pub fn new(ctx: Context, partitions: Rc<dyn Partitions>, files: Rc<FileService>) -> Rc<Self> {
         let io = |class| {
-            let view: Rc<dyn View> = Rc::new(ServerView(ctx.shared.clone()));
+            let view: Rc<dyn View> = ctx.shared.clone();
             let limits = Limits { class, ..Limits::default() };
             PgIo::new(ctx.rt.clone(), ctx.pool.clone(), ctx.caller.clone(), view, limits)
         };

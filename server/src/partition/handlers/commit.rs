@@ -128,6 +128,9 @@ impl PartitionHost {
         let mutation = Mutation::Pg(PgMutation::Commit(Box::new(record)));
         let catch_up = catch_up.into_iter().map(|m| partition.submit(class, Mutation::Region(m)));
         let (_, outcome) = join(join_all(catch_up), partition.submit(class, mutation)).await;
+        if absent_members != 0 {
+            self.rebuild.mark_outdated();
+        }
         match outcome?.pg()? {
             PgOutcome::Rejected(CommitRejection::RegionBehind(_)) => Ok(None),
             PgOutcome::Rejected(rejection) => Err(self.to_failure(rejection)),

@@ -50,6 +50,10 @@ impl PartitionHost {
     ) -> Result<Response, Failure> {
         let query: PgStatus = decode(&request.body)?;
         let pgs: Vec<PgId> = query.pgs.iter().map(|pg| (*pg).into()).collect();
+        if query.epoch > self.env.shared.map().epoch {
+            self.membership().refresh_map(None);
+            return Err(Failure::new(Code::Busy, "this node's cluster map is out of date"));
+        }
         if query.resolve {
             check_server(&request.peer)?;
             let open = pgs.iter().filter(|pg| !is_decided(&partition.state(), **pg));
@@ -67,6 +71,10 @@ impl PartitionHost {
                     && state.pgs.tombstone(*pg).is_none() =>
             {
                 PgStatusEntry { state: UNDECIDED, ..entry }
+            }
+            // A spare must keep its block until it is a member (invariant 5, member identity).
+            _ if query.resolve && is_assigned(&state, *pg) => {
+                PgStatusEntry { state: UNDECIDED, descriptor: Vec::new() }
             }
             entry => entry,
         });
@@ -179,6 +187,11 @@ impl PartitionHost {
 /// Whether it is final that the group was, or was not, committed here.
 fn is_decided(state: &PartitionState, pg: PgId) -> bool {
     pg.slot <= state.horizon() || state.pgs.find(pg).is_some() || state.pgs.tombstone(pg).is_some()
+}
+
+fn is_assigned(state: &PartitionState, pg: PgId) -> bool {
+    state.pgs.repair(pg).is_some_and(|repair| repair.assigned.is_some())
+        && !Mutant::FreeAssignedBlock.is_active()
 }
 
 fn is_awaited(state: &PartitionState, pg: PgId, participant: PartitionId) -> bool {

@@ -13,11 +13,12 @@
 
 pub(crate) mod inline_counts;
 pub mod mutation;
+pub mod repair;
 pub(crate) mod slab;
 pub(crate) mod snapshot;
 pub(crate) mod tombstones;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bb_mutants::Mutant;
 use bb_proto::{Fid, PartitionId, PgBody, PgDescriptor, PgId, Tick};
@@ -25,6 +26,7 @@ use bb_proto::{Fid, PartitionId, PgBody, PgDescriptor, PgId, Tick};
 use super::region::fragment_map::PgRef;
 use inline_counts::InlineCounts;
 use mutation::InlineBytes;
+use repair::{REPAIR_BYTES, Repair};
 use slab::PgSlab;
 use tombstones::Tombstones;
 
@@ -53,8 +55,8 @@ pub struct Participant {
 pub struct HomeRecord {
     /// The other partitions that received fragments, sorted.
     pub participants: Vec<Participant>,
-    /// Bitmap of the members that were unavailable at commit and need a rebuild. See invariant 5
-    /// (member identity).
+    /// Bitmap of the members that were unavailable at commit and have not been replaced. The
+    /// rebuild goes by the cluster map instead.
     pub absent_members: u32,
     /// Bitmap of the members that have freed their block.
     pub freed_members: u32,
@@ -120,6 +122,16 @@ impl Pg {
         }
     }
 
+    /// Size of one block in bytes, 0 for an inline group.
+    pub fn block_bytes(&self) -> u64 {
+        self.allocated_bytes().checked_div(self.member_count().into()).unwrap_or(0)
+    }
+
+    /// Whether this is the group's home, and the group still has references.
+    pub fn is_live_at_home(&self) -> bool {
+        self.home.as_ref().is_some_and(|home| !home.dead)
+    }
+
     fn memory_bytes(&self) -> u64 {
         let participants = self.home.as_deref().map(|home| home.participants.len());
         record_bytes(u64::from(self.member_count()), participants)
@@ -168,6 +180,7 @@ pub struct PgTable {
     /// Groups with their home here and no local fragment, for which a participant has not reported
     /// a release.
     silent: BTreeSet<PgId>,
+    repairs: BTreeMap<PgId, Repair>,
     inline_counts: InlineCounts,
     totals: PgTotals,
 }
@@ -212,6 +225,7 @@ impl PgTable {
             + self.totals.inline_bytes
             + self.tombstones.memory_bytes()
             + listed as u64 * LISTED_BYTES
+            + self.repairs.len() as u64 * REPAIR_BYTES
     }
 
     /// Looks up a group by id, including dead groups.
@@ -241,6 +255,17 @@ impl PgTable {
     /// All groups, in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = (PgRef, &Pg)> {
         self.slab.iter()
+    }
+
+    /// The groups whose table index is in `range`. A group keeps its index while it exists.
+    pub fn in_range(&self, range: std::ops::Range<u32>) -> impl Iterator<Item = &Pg> {
+        let end = range.end.min(self.index_end());
+        (range.start..end).filter_map(|at| self.slab.get(PgRef(at)))
+    }
+
+    /// All table indexes are below this one.
+    pub fn index_end(&self) -> u32 {
+        self.slab.index_end()
     }
 
     /// The table indexes of all groups, sorted by group id.
@@ -371,6 +396,7 @@ impl PgTable {
         home.dead = true;
         let members = pg.member_count();
         self.silent.remove(&id);
+        self.end_repair(id);
         if members == 0 {
             self.drop_record(at);
         } else {

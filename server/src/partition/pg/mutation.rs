@@ -7,6 +7,7 @@ use bb_proto::{
     Commit, DecodeError, PartitionId, PgBody, PgId, Reader, Tick, TruncateEpoch, Writer,
 };
 
+use super::repair::RepairMutation;
 use crate::partition::table::{
     Encoded, put_bytes, put_list, put_u8, put_u32, put_u64, take_bytes, take_list, take_u8,
     take_u32, take_u64,
@@ -36,8 +37,8 @@ impl Deref for InlineBytes {
 pub struct CommitRecord {
     /// The commit as the client sent it.
     pub commit: Commit,
-    /// Bitmap of the members that were unavailable when the commit was logged, and need a rebuild.
-    /// See invariant 5 (member identity).
+    /// Bitmap of the members that were unavailable when the commit was logged. See invariant 5
+    /// (member identity).
     pub absent_members: u32,
     /// The data of an inline group at its home; otherwise empty.
     pub inline: InlineBytes,
@@ -85,6 +86,8 @@ pub enum PgMutation {
         /// The groups and their freed members.
         groups: Vec<FreedMembers>,
     },
+    /// A step of rebuild or repair. See invariant 5 (member identity).
+    Repair(RepairMutation),
 }
 
 /// Why a commit was rejected. The state is unchanged.
@@ -185,6 +188,10 @@ impl Encoded for PgMutation {
                 put_u8(out, 6);
                 put_list(out, groups);
             }
+            Self::Repair(step) => {
+                put_u8(out, 7);
+                step.encode(out);
+            }
         }
     }
 
@@ -203,6 +210,7 @@ impl Encoded for PgMutation {
             },
             5 => Self::ReleaseAcked { pgs: take_list(reader)? },
             6 => Self::Freed { groups: take_list(reader)? },
+            7 => Self::Repair(RepairMutation::decode(reader)?),
             _ => return Err(DecodeError::Field("pg mutation")),
         })
     }

@@ -72,6 +72,11 @@ impl PgSlab {
         self.index.len()
     }
 
+    /// All table indexes are below this one.
+    pub(crate) fn index_end(&self) -> u32 {
+        u32::try_from(self.index.len() + self.free.len()).expect("the metadata budget is smaller")
+    }
+
     /// All groups, in arbitrary order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (PgRef, &Pg)> {
         (0..)

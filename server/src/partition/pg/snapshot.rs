@@ -4,6 +4,7 @@
 use bb_proto::{DecodeError, Fid, PartitionId, PgBody, PgDescriptor, PgId, Reader, Tick, Writer};
 
 use super::mutation::InlineBytes;
+use super::repair::Repair;
 use super::{HomeRecord, Participant, PgTable, Tombstone};
 use crate::partition::region::fragment_map::PgRef;
 use crate::partition::table::{
@@ -60,6 +61,11 @@ impl PgTable {
             put_u8(out, tombstone as u8);
         }
         put_list(out, &self.unreported_releases().collect::<Vec<PgId>>());
+        // The repairs fill the rest of the table, so a snapshot of version 2 has none.
+        for (id, repair) in self.repairs() {
+            id.encode(out);
+            repair.encode(out);
+        }
     }
 
     /// Decodes the table. Groups get the indexes 0, 1, 2, ... in id order. Referenced bytes are
@@ -97,6 +103,13 @@ impl PgTable {
             table.tombstones.insert(id, tombstone);
         }
         table.unreported_releases = take_list(reader)?.into_iter().collect();
+        while !reader.is_empty() {
+            let id = PgId::decode(reader)?;
+            if table.repairs.last_key_value().is_some_and(|(last, _)| *last >= id) {
+                return Err(DecodeError::Field("order of repairs"));
+            }
+            table.repairs.insert(id, Repair::decode(reader)?);
+        }
         Ok(table)
     }
 }

@@ -40,7 +40,7 @@ use crate::partition::replay::PartitionReplay;
 use crate::partition::replication::journal::Journal;
 use crate::partition::{InlineMeter, Mutation, Partition};
 use crate::process_id::ProcessId;
-use crate::residency::{Partitions, ResidencyService, ServerView};
+use crate::residency::{Partitions, ResidencyService};
 
 pub const PARTITIONS: u32 = 4;
 pub const REGION_LOG2: u8 = 20;
@@ -351,7 +351,7 @@ impl World {
         let residency = ResidencyService::new(ctx.clone(), seen, files.clone());
         *self.net.services.borrow_mut() = Some((host.clone(), files.clone(), residency.clone()));
         residency.start();
-        let view = Rc::new(ServerView(shared.clone()));
+        let view = shared.clone();
         let caller = ctx.caller.clone();
         let io = PgIo::new(process.clone(), ctx.pool, caller.clone(), view, Limits::default());
         ServerProcess { host, files, namespace: names, shared, process, elsewhere, io, caller }
