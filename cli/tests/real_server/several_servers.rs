@@ -21,12 +21,8 @@ fn real_cluster_loses_a_server_to_kill_9_and_no_call_fails() {
         let killed = now();
         println!("server {} killed after {} writes", victim + 1, writes.count());
         // The exit code is 4 until its partitions have failed over, and then 3.
-        let mut codes = vec![cluster.code_and_status().0];
-        let noticed = cluster
-            .wait("the server is down", 30, |status| status["nodes"][victim]["state"] == "down");
-        codes.push(cluster.code_and_status().0);
-        assert_ne!(codes[0], 0, "a dead server is noticed");
-        assert_eq!(codes[1], 3, "everything is served again");
+        assert_ne!(cluster.code_and_status().0, 0, "a dead server is noticed");
+        let noticed = cluster.wait_until_failed_over(victim, 30);
         while writes.first_after(killed + noticed).is_none() {
             pause(50);
         }
@@ -42,11 +38,8 @@ fn real_cluster_loses_a_server_to_kill_9_and_no_call_fails() {
         cluster.spawn(victim);
         let filled = cluster.wait_until_full(60);
         println!("full redundancy {:.2} s after its start", filled.as_secs_f64());
-        let (code, status) = cluster.code_and_status();
-        // Groups written during the outage have three blocks on two servers. The status reports
-        // them for as long as they exist.
-        assert!(status["groups"]["crowded"].as_u64().is_some_and(|count| count > 0), "{status:#}");
-        assert_eq!(code, 3, "{status:#}");
+        // Full redundancy includes the groups of the outage, which had three blocks on two servers.
+        let status = cluster.status();
         assert_eq!(status["nodes"][victim]["incarnation"], 2);
         assert_eq!(status["nodes"][victim]["copies"], 16, "it is a backup again");
     });
@@ -90,9 +83,8 @@ fn real_rolling_restart_does_not_stall_writers() {
             assert!(ended < Duration::from_secs(8), "{}", cluster.log(at));
             // Waiting for a lease to expire would take 3 s.
             assert!(longest < Duration::from_secs(2), "{}", cluster.log(at));
-            let (code, status) = cluster.code_and_status();
-            assert_eq!(status["nodes"][at]["state"], "down", "{status:#}");
-            assert_eq!(code, 3, "everything is served: {status:#}");
+            assert_eq!(cluster.status()["nodes"][at]["state"], "down");
+            cluster.wait_until_failed_over(at, 30);
             cluster.spawn(at);
             cluster.wait_until_full(60);
         }

@@ -237,16 +237,19 @@ impl TestCluster {
         elapsed
     }
 
-    /// Waits for full redundancy. Ignores parity groups that were written while too few servers
-    /// were up, because their blocks are never moved apart.
+    /// Waits until a server is down and all partitions are served again. The map shows it as down
+    /// before the new primaries have taken over.
+    #[track_caller]
+    pub fn wait_until_failed_over(&self, index: usize, seconds: u64) -> Duration {
+        self.wait("the failover", seconds, |status| {
+            status["nodes"][index]["state"] == "down" && status["state"] == "reduced"
+        })
+    }
+
+    /// Waits for full redundancy.
     #[track_caller]
     pub fn wait_until_full(&self, seconds: u64) -> Duration {
-        self.wait("full redundancy", seconds, |status| {
-            let problems = status["problems"].as_array();
-            problems.is_some_and(|all| {
-                all.iter().all(|text| text.as_str().is_some_and(|t| t.contains("share a node")))
-            })
-        })
+        self.wait("full redundancy", seconds, |status| status["state"] == "full")
     }
 }
 
