@@ -23,6 +23,7 @@ mod lustre;
 mod permissions;
 mod rails;
 mod reactors;
+mod rebuild;
 mod second_cluster;
 mod several_servers;
 mod size_limit;
