@@ -41,7 +41,7 @@ pub use map::{
 pub use placement::{
     Candidate, Placement, PlacementRules, RandomBelow, choose_additional_members, choose_members,
 };
-pub use plan::{Plan, PlanInput, PlanLimits, plan};
+pub use plan::{Plan, PlanInput, PlanLimits, plan, voter_target};
 pub use policy::Policy;
 pub use redundancy::{Redundancy, redundancy};
 pub use state::ClusterState;

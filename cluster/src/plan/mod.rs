@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bb_proto::{NodeId, PartitionId};
 
+pub use self::voters::voter_target;
 use crate::command::{Change, Command, NewReplicas, Reconfigure};
 use crate::map::{ClusterMap, PartitionEntry};
 use tally::Tally;

@@ -7,7 +7,7 @@ use crate::map::{ClusterMap, NodeEntry};
 /// Returns the number of voters for `eligible` nodes. An even number tolerates no more failures
 /// than the odd number below it. With two nodes both vote, because neither can tell alone what the
 /// other did.
-fn target(map: &ClusterMap, eligible: usize) -> usize {
+pub fn voter_target(map: &ClusterMap, eligible: usize) -> usize {
     let wanted = (2 * map.backups as usize + 1).clamp(3, 7).min(eligible);
     if wanted > 2 && wanted.is_multiple_of(2) { wanted - 1 } else { wanted }
 }
@@ -32,7 +32,7 @@ pub(super) fn plan_voters(
     let mut eligible: Vec<(u32, &NodeEntry)> =
         map.nodes.iter().filter_map(|n| Some((rank(n)?, n))).collect();
     eligible.sort_by_key(|(rank, n)| (*rank, n.id));
-    eligible.truncate(target(map, eligible.len()));
+    eligible.truncate(voter_target(map, eligible.len()));
     let chosen = |n: &NodeEntry| eligible.iter().any(|(_, other)| other.id == n.id);
     // Do not propose a command that would be rejected.
     let majority = |votes: &dyn Fn(&NodeEntry) -> bool| {
