@@ -11,6 +11,7 @@ use bb_proto::meta::Credentials;
 use bb_proto::{Capability, Code, Failure, Fid, Permission, PgId, Rights};
 use bb_transport::{Peer, Role};
 
+use crate::auth::signer::Group;
 use crate::context::Shared;
 
 /// A user id that no user has: the kernel reserves it to mean "unchanged".
@@ -41,17 +42,70 @@ fn authenticated_uid(shared: &Shared, peer: &Peer) -> Result<Option<u32>, Failur
     }
 }
 
-/// Checks that the peer may change the cluster, and logs `action` with the caller.
+/// Checks that the peer may change the cluster: with munge, it must be root or in the
+/// administrators' group. Logs `action` with the caller, whatever the outcome.
 ///
 /// # Errors
-/// [`Code::Denied`].
+/// [`Code::Denied`], or [`Code::Busy`] if the group lookup fails.
 pub async fn check_admin(shared: &Shared, peer: &Peer, action: &str) -> Result<(), Failure> {
-    let uid = authenticated_uid(shared, peer)?;
-    if uid.is_some_and(|uid| uid != 0) {
-        return Err(denied("only root may change the cluster"));
+    let verdict = async {
+        let (Some(uid @ 1..), Some(security)) =
+            (authenticated_uid(shared, peer)?, shared.security())
+        else {
+            return Ok(());
+        };
+        if is_in_admin_group(shared, peer).await? {
+            return Ok(());
+        }
+        Err(denied(match security.admin_group() {
+            Some(group) => {
+                format!("user {uid} may not change the cluster; that needs root or group {group}")
+            }
+            None => format!(
+                "user {uid} may not change the cluster; that needs root, because the server's \
+                 bb.conf has no admin_group"
+            ),
+        }))
+    };
+    let verdict = verdict.await;
+    log_command(peer, action, &verdict);
+    verdict
+}
+
+/// Whether munge has authenticated the peer as a member of the administrators' group.
+///
+/// # Errors
+/// [`Code::Busy`] if a lookup fails.
+pub async fn is_in_admin_group(shared: &Shared, peer: &Peer) -> Result<bool, Failure> {
+    let (Some(security), Some(proven)) = (shared.security(), peer.proven) else { return Ok(false) };
+    let busy = |why| Failure::new(Code::Busy, why);
+    let gid = match security.admin_group() {
+        None => return Ok(false),
+        Some(Group::Id(gid)) => *gid,
+        Some(Group::Name(name)) => {
+            let Some(gid) = security.groups().id_of(name).await.map_err(busy)? else {
+                tracing::warn!(group = name.as_str(), "admin_group in [auth] does not exist");
+                return Ok(false);
+            };
+            gid
+        }
+    };
+    Ok(proven.gid == gid
+        || security.groups().groups_of(proven.uid).await.map_err(busy)?.groups.contains(&gid))
+}
+
+/// Logs an administrator's command with its caller. A refusal is not a warning, because the rate
+/// limit for warnings would drop some.
+pub fn log_command(peer: &Peer, action: &str, verdict: &Result<(), Failure>) {
+    let uid = peer.proven.map_or_else(|| "unauthenticated".to_owned(), |user| user.uid.to_string());
+    let host = &*peer.host;
+    match verdict {
+        Ok(()) => tracing::info!(action, %uid, host, "administrator's command"),
+        Err(failure) => {
+            let reason = failure.detail.as_str();
+            tracing::info!(action, %uid, host, reason, "refused an administrator's command");
+        }
     }
-    tracing::info!(action, ?uid, host = ?peer.host, "administrator's command");
-    Ok(())
 }
 
 /// Returns the owner of a new session or operation.

@@ -10,7 +10,7 @@ use bb_transport::Address;
 use bb_transport::auth::{ClusterKey, KEY_BYTES, Proven};
 
 use super::*;
-use crate::auth::signer::{GroupDatabase, GroupsFuture, SecurityConfig, UserGroups};
+use crate::auth::signer::{GroupDatabase, GroupIdFuture, GroupsFuture, SecurityConfig, UserGroups};
 
 const USER: u32 = 1000;
 const OTHER: u32 = 1001;
@@ -30,6 +30,10 @@ impl GroupDatabase for FakeGroups {
         };
         Box::pin(std::future::ready(result))
     }
+
+    fn id_of(&self, name: &str) -> GroupIdFuture {
+        Box::pin(std::future::ready(Ok((name == "staff").then_some(50))))
+    }
 }
 
 struct World {
@@ -40,6 +44,10 @@ struct World {
 
 impl World {
     fn new(key: Option<u8>) -> Self {
+        Self::with_admin_group(key, None)
+    }
+
+    fn with_admin_group(key: Option<u8>, admin_group: Option<Group>) -> Self {
         let executor = Executor::simulated(1);
         let map = ClusterMap { cluster: vec![3; 16], ..ClusterMap::default() };
         let (node, address) = (NodeId(1), Address::from("node1"));
@@ -47,7 +55,8 @@ impl World {
         let database_works = Rc::new(Cell::new(true));
         if let Some(byte) = key {
             let groups = Rc::new(FakeGroups { works: database_works.clone() });
-            shared.enable_auth(SecurityConfig { key: ClusterKey::new([byte; KEY_BYTES]), groups });
+            let key = ClusterKey::new([byte; KEY_BYTES]);
+            shared.enable_auth(SecurityConfig { key, groups, admin_group });
         }
         Self { executor, shared, database_works }
     }
@@ -182,4 +191,31 @@ fn without_auth_clients_are_trusted_but_not_as_servers() {
     assert_eq!(signed(&world.shared, capability(), None), capability());
     assert_eq!(group_permission(&world.shared, pg(1), FID, None), None);
     assert!(is_denied(check_authentic(&world.shared, &Capability::server(FID), &trusted)));
+}
+
+#[test]
+fn only_root_and_the_administrators_group_may_change_the_cluster() {
+    let check = |world: &World, peer: &Peer| {
+        world.executor.block_on(check_admin(&world.shared, peer, "test")).map_err(|f| f.kind())
+    };
+    let name = |name: &str| Some(Group::Name(name.to_owned()));
+    for (group, expected) in [
+        (None, Err(Code::Denied)),
+        (Some(Group::Id(51)), Err(Code::Denied)),
+        (name("unknown"), Err(Code::Denied)),
+        (name("staff"), Ok(())),
+        (Some(Group::Id(50)), Ok(())),
+        // The group of the caller's process, which munge vouches for.
+        (Some(Group::Id(60)), Ok(())),
+    ] {
+        let world = World::with_admin_group(Some(1), group.clone());
+        assert_eq!(check(&world, &user(USER)), expected, "{group:?}");
+        assert_eq!(check(&world, &peer(Role::Client, None)), Err(Code::Denied));
+        world.database_works.set(false);
+        assert_eq!(check(&world, &user(0)), Ok(()));
+    }
+    let world = World::with_admin_group(Some(1), Some(Group::Id(50)));
+    world.database_works.set(false);
+    assert_eq!(check(&world, &user(USER)), Err(Code::Busy));
+    assert_eq!(check(&World::new(None), &peer(Role::Client, None)), Ok(()));
 }

@@ -1,6 +1,7 @@
 //! Capability signing and the group database, which a server needs in order to authorize untrusted
 //! clients. With authentication "none", neither is used.
 
+use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -18,10 +19,34 @@ pub struct UserGroups {
 /// The result of a group lookup.
 pub type GroupsFuture = Pin<Box<dyn Future<Output = Result<Rc<UserGroups>, String>>>>;
 
+/// The result of a lookup of a group's name: its id, or `None` if there is no such group.
+pub type GroupIdFuture = Pin<Box<dyn Future<Output = Result<Option<u32>, String>>>>;
+
+/// A Unix group, as the configuration gives it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Group {
+    /// By number.
+    Id(u32),
+    /// By name. It is resolved at each use, so that a server can start while LDAP is down.
+    Name(String),
+}
+
+impl fmt::Display for Group {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Id(id) => id.fmt(f),
+            Self::Name(name) => name.fmt(f),
+        }
+    }
+}
+
 /// The server's source of group memberships. An unknown user has no groups.
 pub trait GroupDatabase {
     /// Looks up a user's groups. Fails if the database is unavailable.
     fn groups_of(&self, uid: u32) -> GroupsFuture;
+
+    /// Looks up a group by its name. Fails if the database is unavailable.
+    fn id_of(&self, name: &str) -> GroupIdFuture;
 }
 
 /// The inputs for authorization with munge.
@@ -31,18 +56,27 @@ pub struct SecurityConfig {
     pub key: ClusterKey,
     /// The group database.
     pub groups: Rc<dyn GroupDatabase>,
+    /// The group whose members may change the cluster, besides root.
+    pub admin_group: Option<Group>,
 }
 
 /// The authorization state of a running server.
 pub struct Security {
     signer: Signer,
+    admin_group: Option<Group>,
     groups: Rc<dyn GroupDatabase>,
 }
 
 impl Security {
     /// Derives the signing keys for `cluster`.
     pub fn new(config: SecurityConfig, cluster: &[u8]) -> Self {
-        Self { signer: Signer::new(&config.key, cluster), groups: config.groups }
+        let SecurityConfig { key, groups, admin_group } = config;
+        Self { signer: Signer::new(&key, cluster), admin_group, groups }
+    }
+
+    /// The administrators' group, if one is configured.
+    pub const fn admin_group(&self) -> Option<&Group> {
+        self.admin_group.as_ref()
     }
 
     /// The signer of capabilities and group permissions.

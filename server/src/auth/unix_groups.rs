@@ -2,20 +2,20 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::ffi::CStr;
+use std::ffi::{CStr, CString};
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_runtime::{Instant, Rt, ThreadPool};
 
-use super::signer::{GroupDatabase, GroupsFuture, UserGroups};
+use super::signer::{GroupDatabase, GroupIdFuture, GroupsFuture, UserGroups};
 
 /// How long a result is cached. A change of a user's groups takes effect after this time.
 const CACHE_TTL: Duration = Duration::from_secs(60);
 /// A lookup may hang. The other threads keep serving other users.
 const THREADS: usize = 4;
 const QUEUE_MAX: usize = 256;
-/// Initial and maximum size of the `getpwuid_r` buffer.
+/// Initial and maximum size of the buffer for a database entry.
 const ENTRY_BYTES: usize = 4 << 10;
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// The kernel's limit on the groups of a process.
@@ -55,6 +55,42 @@ impl GroupDatabase for OsGroups {
             cache.insert(uid, (now, groups.clone()));
             Ok(groups)
         })
+    }
+
+    fn id_of(&self, name: &str) -> GroupIdFuture {
+        let name = name.to_owned();
+        let lookup = self.threads.run(move || lookup_group_id(&name));
+        Box::pin(async move { lookup.await.map_err(|error| error.to_string())? })
+    }
+}
+
+/// Looks up a group's id. Returns `None` for an unknown group. This function blocks.
+///
+/// # Errors
+/// A message, if the database is unavailable.
+pub fn lookup_group_id(name: &str) -> Result<Option<u32>, String> {
+    let Ok(c_name) = CString::new(name) else { return Ok(None) };
+    let mut buffer = vec![0; ENTRY_BYTES];
+    loop {
+        let mut found = std::ptr::null_mut();
+        // SAFETY: all-zero is valid for this struct of integers and pointers.
+        let mut entry: libc::group = unsafe { std::mem::zeroed() };
+        let (name_ptr, len) = (c_name.as_ptr(), buffer.len());
+        // SAFETY: the name is NUL-terminated. The entry, the buffer of `len` bytes and the result
+        // pointer are writable.
+        let error = unsafe {
+            libc::getgrnam_r(name_ptr, &raw mut entry, buffer.as_mut_ptr(), len, &raw mut found)
+        };
+        match error {
+            0 => return Ok((!found.is_null()).then_some(entry.gr_gid)),
+            libc::ENOENT | libc::ESRCH | libc::EPERM => return Ok(None),
+            libc::EINTR => {}
+            libc::ERANGE if len < ENTRY_BYTES_MAX => buffer.resize(len * 2, 0),
+            error => {
+                let error = std::io::Error::from_raw_os_error(error);
+                return Err(format!("cannot look up group {name}: {error}"));
+            }
+        }
     }
 }
 
@@ -113,5 +149,11 @@ mod tests {
     fn root_has_group_0_and_an_unknown_user_has_none() {
         assert!(lookup_groups(0).expect("known").contains(&0));
         assert!(lookup_groups(4_000_000_123).expect("lookup succeeds").is_empty());
+    }
+
+    #[test]
+    fn group_names_are_resolved() {
+        assert_eq!(lookup_group_id("root"), Ok(Some(0)));
+        assert_eq!(lookup_group_id("no-such-group"), Ok(None));
     }
 }

@@ -9,7 +9,9 @@ use bb_transport::{BudgetShare, host_port};
 use toml::Spanned;
 
 use super::raw::{RawAuth, RawCluster, RawConfig, RawNode};
+use super::values::scalar_text;
 use super::{AuthConfig, BfsConfig, ClusterConfig, Config, KeyLines, NodeConfig};
+use crate::auth::signer::Group;
 use crate::node::PARTITIONS_MAX;
 
 /// The smallest buffer pool that has space for every service class. See invariant 14 (no deadlock
@@ -140,6 +142,7 @@ impl Validator<'_> {
                 witness: node.witness,
                 restart: node.restart,
                 nvme_timeout: Duration::from_secs(nvme_timeout),
+                punch_holes: node.punch_holes,
             },
             rails: self.rails(&raw.rail, &listen),
             log,
@@ -175,7 +178,25 @@ impl Validator<'_> {
             munge: method == "munge",
             key: self.absolute(&raw.key),
             munge_socket: raw.munge_socket.as_ref().map(|socket| self.absolute(socket)),
+            admin_group: raw.admin_group.as_ref().and_then(|group| self.group(group)),
         }
+    }
+
+    /// An empty string means no group, which suits a generated file.
+    fn group(&mut self, raw: &Spanned<toml::Value>) -> Option<Group> {
+        let text = scalar_text(raw.get_ref());
+        if text.is_empty() {
+            return None;
+        }
+        let group = if text.trim_start_matches('-').bytes().all(|byte| byte.is_ascii_digit()) {
+            // The kernel reserves the highest id.
+            text.parse().ok().filter(|id| *id != u32::MAX).map(Group::Id)
+        } else {
+            let is_name = !text.contains(|c: char| c.is_control() || ":,".contains(c));
+            (raw.get_ref().is_str() && is_name).then_some(Group::Name(text))
+        };
+        self.require(raw, group.is_some(), "admin_group must be the name or number of one group");
+        group
     }
 
     fn cluster(&mut self, raw: &RawCluster) -> ClusterConfig {

@@ -22,6 +22,7 @@ use bb_proto::bb_conf;
 use serde::Deserialize;
 use toml::de::DeTable;
 
+use crate::auth::signer::Group;
 use check::Validator;
 use raw::RawConfig;
 
@@ -90,6 +91,8 @@ pub struct NodeConfig {
     pub restart: bool,
     /// A command to a user-space NVMe controller that takes longer causes a reset.
     pub nvme_timeout: Duration,
+    /// Automatic unmap punches holes in data devices that are files.
+    pub punch_holes: bool,
 }
 
 /// `[bfs]`
@@ -110,6 +113,8 @@ pub struct AuthConfig {
     pub key: PathBuf,
     /// Path of munged's socket, if it differs from Debian's default.
     pub munge_socket: Option<PathBuf>,
+    /// With munge, the group whose members may change the cluster, besides root.
+    pub admin_group: Option<Group>,
 }
 
 impl AuthConfig {

@@ -51,6 +51,8 @@ pub(super) struct RawNode {
     pub(super) restart: bool,
     #[serde(default = "default_nvme_timeout", deserialize_with = "number")]
     pub(super) nvme_timeout: Spanned<u64>,
+    #[serde(default, deserialize_with = "flag")]
+    pub(super) punch_holes: bool,
 }
 
 #[derive(Deserialize)]
@@ -67,6 +69,7 @@ pub(super) struct RawAuth {
     pub(super) method: Spanned<String>,
     pub(super) key: Spanned<PathBuf>,
     pub(super) munge_socket: Option<Spanned<PathBuf>>,
+    pub(super) admin_group: Option<Spanned<toml::Value>>,
 }
 
 impl Default for RawAuth {
@@ -75,6 +78,7 @@ impl Default for RawAuth {
             method: without_span("none".to_owned()),
             key: without_span(PathBuf::from("/etc/burstbay/cluster.key")),
             munge_socket: None,
+            admin_group: None,
         }
     }
 }

@@ -48,6 +48,24 @@ fn sample_parses_and_shows_the_real_defaults() {
 }
 
 #[test]
+fn admin_group_is_a_name_or_a_number() {
+    let with = |value: &str| {
+        let config = Config::parse(&format!("{GOOD}[auth]\nadmin_group = {value}\n"));
+        config.map(|config| config.auth.admin_group)
+    };
+    for number in ["970", "'970'"] {
+        assert_eq!(with(number), Ok(Some(Group::Id(970))));
+    }
+    for name in ["bb-admins", "' bb-admins '"] {
+        assert_eq!(with(name), Ok(Some(Group::Name("bb-admins".to_owned()))));
+    }
+    assert_eq!(with("''"), Ok(None));
+    for bad in ["-1", "4294967295", "true", "['a']", "'a,b'"] {
+        assert_eq!(with(bad).expect_err(bad)[0].0, 20, "{bad}");
+    }
+}
+
+#[test]
 fn auth_defaults_to_none_and_rejects_invalid_values() {
     assert!(!Config::parse(GOOD).expect("good").auth.munge);
     let with = |auth: &str| Config::parse(&format!("{GOOD}[auth]\n{auth}\n"));
