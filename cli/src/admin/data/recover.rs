@@ -39,6 +39,11 @@ struct Recovery<'a> {
 /// Runs the command, and reports its failures.
 pub async fn run(session: &Session, what: &Recover) {
     let Some(files) = find(session, &what.ids).await else { return };
+    // The administrators' group can list the files, but the servers refuse its reads.
+    if !rustix::process::geteuid().is_root() {
+        let why = "only root may recover stranded files";
+        return session.report_error(CommandError::new(libc::EPERM, why));
+    }
     if files.is_empty() {
         return print_summary(session, &Totals::default(), None);
     }

@@ -13,7 +13,7 @@ use prost::Message;
 
 use super::StrandedService;
 use super::examine::{Candidate, Verdict, is_worth_checking};
-use crate::authorize::{effective_credentials, owner, signed};
+use crate::authorize::{effective_credentials, is_in_admin_group, log_command, owner, signed};
 use crate::bfs::{BfsError, confirmed};
 use crate::files::context::{hidden_name, to_failure};
 use crate::files::fid_of;
@@ -38,23 +38,37 @@ impl StrandedService {
         let partition = self.host.addressed(&request.header)?;
         let reply = if request.header.kind == Kind::StrandedDiscard {
             let message: StrandedDiscard = decode(&request.body)?;
-            self.check_root(&message.credentials, &request.peer).await?;
+            let verdict = self.authorize(&message.credentials, &request.peer).await.map(drop);
+            let action = format!("discard stranded file {}", Fid::from(message.fid));
+            log_command(&request.peer, &action, &verdict);
+            verdict?;
             self.discard(&partition, &message).await?;
             encode(&Done {})
         } else {
             let message: StrandedList = decode(&request.body)?;
-            self.check_root(&message.credentials, &request.peer).await?;
-            encode(&self.list(&partition, &message, owner(&self.ctx.shared, &request.peer)?).await?)
+            let is_root = self.authorize(&message.credentials, &request.peer).await;
+            // A discard begins with a list, so this is where it is normally refused.
+            let is_root = is_root.inspect_err(|failure| {
+                log_command(&request.peer, "list stranded files", &Err(failure.clone()));
+            })?;
+            // A capability that is signed for no user lets the group read nothing.
+            let reader = owner(&self.ctx.shared, &request.peer)?.filter(|_| is_root);
+            encode(&self.list(&partition, &message, reader).await?)
         };
         Ok(Response::body(reply))
     }
 
-    /// A stranded file has no permissions left to check, so only root may access it.
-    async fn check_root(&self, claimed: &Credentials, peer: &Peer) -> Result<(), Failure> {
-        if effective_credentials(&self.ctx.shared, claimed.clone(), peer).await?.uid == 0 {
-            return Ok(());
+    /// A stranded file has no permissions left to check, so only root may read it. The
+    /// administrators' group may list and discard it. Returns true for root.
+    async fn authorize(&self, claimed: &Credentials, peer: &Peer) -> Result<bool, Failure> {
+        let shared = &self.ctx.shared;
+        let is_root = effective_credentials(shared, claimed.clone(), peer).await?.uid == 0;
+        if is_root || is_in_admin_group(shared, peer).await? {
+            return Ok(is_root);
         }
-        Err(Failure::errno(libc::EPERM, "only root may list, recover or discard stranded files"))
+        let why = "only root may recover stranded files; the administrators' group may also list \
+                   and discard them";
+        Err(Failure::errno(libc::EPERM, why))
     }
 
     async fn list(
