@@ -100,7 +100,7 @@ fn real_check_finds_differences_from_a_running_or_stopped_cluster() {
     let differences = [
         "log has 64 MiB, but its `size` is 128 MiB",
         "device0 has 64 MiB, but its `size` is 128 MiB",
-        "geometry is 1+1 in the configuration, but the cluster was formatted with 1+0",
+        "geometry is 1+1 in the configuration, but the cluster uses 1+0",
         "partitions is 8",
         "region is 1024MiB",
         "placement is deterministic",

@@ -22,6 +22,8 @@ pub(super) use self::settings::differences;
 pub use self::settings::{ClusterSettings, first_node_geometry};
 use self::store::Store;
 use super::{DaemonError, check_format, check_providers, kernel, ownership};
+use crate::auth::signer::Group;
+use crate::auth::unix_groups::lookup_group_id;
 use crate::bfs::ownership::cluster_of;
 use crate::bfs::posix::{self, SetupError};
 use crate::config::{AuthConfig, Config};
@@ -80,6 +82,7 @@ pub fn check(config: &Config) -> CheckReport {
     let mut findings = Vec::new();
     findings.extend(check_providers(config).err().map(|error| Finding::of("device", &error)));
     findings.extend(auth(&config.auth));
+    findings.extend(admin_group(&config.auth));
     let bfs = probe(config, &mut findings);
     findings.extend(foreign_addresses(config));
     let mut stores = Store::find_all(config);
@@ -150,6 +153,25 @@ fn auth(config: &AuthConfig) -> Vec<Finding> {
     let munge = LibMunge::inline(config.munge_socket.clone()).check().err();
     let munge = munge.map(|error| Finding::of("auth", &error.into()).into_warning());
     key.into_iter().chain(munge).collect()
+}
+
+/// Never an error: the server runs without the group, and root can still change the cluster.
+fn admin_group(config: &AuthConfig) -> Option<Finding> {
+    let text = match config.admin_group.as_ref()? {
+        _ if !config.munge => {
+            "admin_group has no effect without method \"munge\": anyone can change the cluster"
+                .to_owned()
+        }
+        Group::Id(_) => return None,
+        Group::Name(name) => match lookup_group_id(name) {
+            Ok(Some(_)) => return None,
+            Ok(None) => format!(
+                "admin_group: this machine has no group {name}, so only root can change the cluster"
+            ),
+            Err(why) => format!("admin_group: {why}"),
+        },
+    };
+    Some(Finding::warning("auth", text))
 }
 
 fn probe(config: &Config, findings: &mut Vec<Finding>) -> BfsCheck {

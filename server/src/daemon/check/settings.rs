@@ -9,7 +9,7 @@ use super::Finding;
 use crate::bfs::ownership::cluster_of;
 use crate::config::Config;
 
-/// The settings with which a cluster was formatted.
+/// The current settings of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ClusterSettings {
     /// The cluster's UUID.
@@ -69,10 +69,17 @@ pub fn differences(config: &Config, map: &ClusterMap, node: Option<u32>) -> Vec<
     let differing =
         keys.into_iter().filter(|(_, line, here, there)| line.is_some() && here != there);
     let differing = differing.map(|(key, line, here, there)| {
-        let text = format!(
-            "{key} is {here} in the configuration, but the cluster was formatted with {there}, \
-             which stays in effect"
-        );
+        let text = if matches!(key, "geometry" | "placement") {
+            format!(
+                "{key} is {here} in the configuration, but the cluster uses {there}; correct or \
+                 remove the key, or run `bbadm cluster set {key} {here}`"
+            )
+        } else {
+            format!(
+                "{key} is {here} in the configuration, but the cluster was formatted with \
+                 {there}, which stays in effect"
+            )
+        };
         Finding { line, ..Finding::warning(key, text) }
     });
     differing.chain(entry.into_iter().flat_map(|entry| membership(config, entry))).collect()
