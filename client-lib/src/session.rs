@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use bb_proto::meta::{self, SessionOpen, SessionOpenReply, SessionRenew};
+use bb_proto::meta::{self, SessionOpen, SessionOpenReply, SessionRenew, SessionRenewReply};
 use bb_proto::{Code, Kind, PartitionId, PgId, SessionId, Tick, partition_of_session};
 
 use crate::error::Result;
@@ -162,12 +162,20 @@ async fn renew(session: Weak<Session>, rt: bb_runtime::Rt) {
         // Done here, so that the counts of suppressed warnings need no timer of their own.
         bb_runtime::log_limit::report_due();
         let Some(session) = session.upgrade() else { return };
-        // The next call that needs a lost session replaces it. Nothing depends on it until then.
-        if let Err(error) =
-            session.rpc.call(session.partition(), &session.renewal(Kind::SessionRenew)).await
-            && !error.is(Code::NoSession)
-        {
-            tracing::warn!(%error, "failed to renew the session; will retry");
+        let rpc = &session.rpc;
+        match rpc.call(session.partition(), &session.renewal(Kind::SessionRenew)).await {
+            // A new geometry or a new node fails no request, so nothing else would reveal it.
+            Ok(reply) => {
+                let reply = meta::decode::<SessionRenewReply>(&reply.body);
+                if reply.is_ok_and(|reply| reply.epoch > rpc.map().epoch) {
+                    // A slow fetch must not delay the next renewal.
+                    let rpc = rpc.clone();
+                    rt.spawn(async move { rpc.refresh_map().await });
+                }
+            }
+            // The next call that needs a lost session replaces it. Nothing depends on it until then.
+            Err(error) if error.is(Code::NoSession) => {}
+            Err(error) => tracing::warn!(%error, "failed to renew the session; will retry"),
         }
     }
 }

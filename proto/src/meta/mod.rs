@@ -211,6 +211,14 @@ pub struct SessionRenew {
     pub acknowledged: u64,
 }
 
+/// The reply to a renewal.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct SessionRenewReply {
+    /// The epoch of the server's map. Older servers leave it at 0.
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+}
+
 /// An empty reply.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Done {}

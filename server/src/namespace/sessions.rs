@@ -6,7 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_proto::meta::{
-    Done, Namespace as Request, SessionOpen, SessionOpenReply, SessionRenew, decode, encode,
+    Done, Namespace as Request, SessionOpen, SessionOpenReply, SessionRenew, SessionRenewReply,
+    decode, encode,
 };
 use bb_proto::{Code, Failure, Kind, PartitionId, ServiceClass, SessionId, partition_of_session};
 use bb_runtime::Instant;
@@ -131,7 +132,8 @@ impl SessionService {
                 let session = SessionId(message.session);
                 self.authorize(&partition, session, &request.peer)?;
                 self.renew_lease(session);
-                Ok(Response::body(encode(&Done {})))
+                let epoch = self.ctx.shared.map().epoch;
+                Ok(Response::body(encode(&SessionRenewReply { epoch })))
             }
             // From a server, this ends the session's opens in one partition.
             Kind::SessionClose if request.peer.role == Role::Server => {
