@@ -31,6 +31,7 @@ mod space;
 mod streams;
 mod superblock;
 mod trim;
+mod unmap;
 mod writer;
 
 pub use completion::Durable;

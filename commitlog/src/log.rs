@@ -71,6 +71,10 @@ pub(crate) struct State {
     pub(crate) idle_bytes: Vec<Vec<u8>>,
     pub(crate) previous_crc: u32,
     pub(crate) durable_through: u64,
+    /// The ring from the head up to this LSN is unmapped, or has never been written.
+    pub(crate) unmapped_through: u64,
+    /// While an unmap is in flight: the LSN at which its range starts.
+    pub(crate) unmapping_from: Option<u64>,
     pub(crate) streams: Streams,
     pub(crate) externals: BTreeMap<u64, u64>,
     pub(crate) failed: Option<String>,

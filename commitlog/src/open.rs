@@ -346,6 +346,8 @@ async fn start(
         idle_bytes: Vec::new(),
         previous_crc: recovered.link.crc,
         durable_through: end.0,
+        unmapped_through: superblock.ring_bytes,
+        unmapping_from: None,
         streams: recovered.streams,
         externals: recovered.externals,
         failed: None,

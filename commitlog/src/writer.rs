@@ -44,6 +44,7 @@ impl Inner {
         let state = self.state.borrow();
         state.failed.is_none()
             && !state.idle_buffers.is_empty()
+            && !self.next_group_awaits_unmap(&state)
             && (state.forming.is_some() && state.submit_requested || !state.closed.is_empty())
     }
 

@@ -178,6 +178,14 @@ async fn checkpoint_loop(rt: Rt, log: Log, model: Shared) {
     }
 }
 
+/// Unmaps the free part of the ring, so that crashes also find unmaps in flight.
+async fn unmap_loop(rt: Rt, log: Log) {
+    loop {
+        log.unmap_free(4096 << rt.random_below(8)).await.unwrap();
+        rt.sleep(Duration::from_micros(rt.random_below(2000))).await;
+    }
+}
+
 pub async fn run_incarnations(
     world: World,
     options: Options,
@@ -204,6 +212,7 @@ pub async fn run_incarnations(
             process.spawn(client(process.clone(), log.clone(), model.clone()));
         }
         process.spawn(checkpoint_loop(process.clone(), log.clone(), model.clone()));
+        process.spawn(unmap_loop(process.clone(), log.clone()));
         let uptime_us = world.rt.random_below(round_us);
         world.rt.sleep(Duration::from_micros(uptime_us)).await;
         if world.rt.random_below(2) == 0 {

@@ -9,3 +9,4 @@ mod fixture;
 mod full;
 #[cfg(feature = "mutants")]
 mod mutants;
+mod unmap;
