@@ -162,6 +162,17 @@ pub trait Device {
     /// space stays reserved for the device, so a later write to it cannot run out of space.
     fn unmap(&self, offset: u64, len: u64) -> IoFuture<()>;
 
+    /// True for a file. [`Device::unmap`] leaves a file alone, to keep its space reserved.
+    fn is_file(&self) -> bool {
+        false
+    }
+
+    /// Like [`Device::unmap`], but a file returns the range to its file system. A later write to
+    /// the range is slower, and may fail for lack of space.
+    fn deallocate(&self, offset: u64, len: u64) -> IoFuture<()> {
+        self.unmap(offset, len)
+    }
+
     /// The statistics since the device was opened.
     fn stats(&self) -> DeviceStats;
 

@@ -107,6 +107,14 @@ impl Device for SlowDevice {
         self.submit(move |inner| inner.unmap(offset, len))
     }
 
+    fn is_file(&self) -> bool {
+        self.inner.is_file()
+    }
+
+    fn deallocate(&self, offset: u64, len: u64) -> IoFuture<()> {
+        self.submit(move |inner| inner.deallocate(offset, len))
+    }
+
     fn stats(&self) -> DeviceStats {
         self.inner.stats()
     }

@@ -7,6 +7,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_runtime::{Buf, BufMut, Rt};
+use rustix::fs::{FallocateFlags, fallocate};
+use rustix::io::retry_on_intr;
 
 use super::{Core, open};
 use crate::device::{BLOCK_BYTES, DeviceError, DeviceStats, Durability, OpStats};
@@ -179,6 +181,25 @@ impl Core {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    pub(super) async fn punch_hole(
+        self: Rc<Self>,
+        offset: u64,
+        len: u64,
+    ) -> Result<(), DeviceError> {
+        let start = self.rt.now();
+        let punch = async {
+            let fd = self.fd.as_fd().try_clone_to_owned()?;
+            let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            let call = move || retry_on_intr(|| fallocate(&fd, flags, offset, len));
+            self.threads.run(call).await.map_err(io::Error::other)?.map_err(io::Error::from)
+        };
+        let errno = |error: io::Error| error.raw_os_error().unwrap_or(libc::EIO);
+        let result = punch.await.map_err(|error| DeviceError::Io { errno: errno(error), offset });
+        let result = result.and_then(|()| self.alive());
+        self.record(|stats| &mut stats.unmap, result.is_ok(), len, start);
+        result
     }
 
     pub(super) async fn unmap(self: Rc<Self>, offset: u64, len: u64) -> Result<(), DeviceError> {

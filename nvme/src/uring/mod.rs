@@ -219,6 +219,18 @@ impl Device for UringDevice {
         }
     }
 
+    fn is_file(&self) -> bool {
+        !self.core.is_block_device
+    }
+
+    fn deallocate(&self, offset: u64, len: u64) -> IoFuture<()> {
+        match check_range(&self.core.info, offset, len) {
+            Ok(()) if self.is_file() => self.run_spawned(self.core.clone().punch_hole(offset, len)),
+            Ok(()) => self.unmap(offset, len),
+            Err(error) => rejected(error),
+        }
+    }
+
     fn stats(&self) -> DeviceStats {
         self.core.stats.borrow().clone()
     }
