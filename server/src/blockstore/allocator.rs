@@ -98,6 +98,8 @@ pub struct BlockAllocator {
     empty: BitTree,
     /// Empty chunks that have not been unmapped since their last use.
     needs_unmap: BitTree,
+    /// Empty chunks of a file whose unmap waits for an administrator's request.
+    deferred: BitTree,
     /// Per class: chunks with a free slot.
     partial: [BitTree; CLASSES],
     /// Chunks that are being unmapped.
@@ -132,6 +134,7 @@ impl BlockAllocator {
             chunks: (0..bound).map(|_| none()).collect(),
             empty,
             needs_unmap: BitTree::new(bound),
+            deferred: BitTree::new(bound),
             partial: std::array::from_fn(|_| BitTree::new(bound)),
             unmapping: 0,
             cursor: 0,
@@ -215,6 +218,7 @@ impl BlockAllocator {
     fn assign(&mut self, at: usize, block_log2: u8) {
         self.empty.remove(at);
         self.needs_unmap.remove(at);
+        self.deferred.remove(at);
         let chunk = &mut self.chunks[at];
         chunk.block_log2 = block_log2;
         chunk.free = Slots::all_free(slots_of(block_log2));
@@ -256,6 +260,30 @@ impl BlockAllocator {
         self.unmapping -= run.count;
     }
 
+    /// Sets aside the chunks that await an unmap, until [`Self::requeue_unmap`].
+    pub fn defer_unmap(&mut self) {
+        while let Some(at) = self.needs_unmap.first() {
+            self.needs_unmap.remove(at);
+            self.deferred.insert(at);
+        }
+    }
+
+    /// Queues the deferred chunks for an unmap, or with `all` every empty chunk.
+    pub fn requeue_unmap(&mut self, all: bool) {
+        let mut from = 0;
+        while let Some(at) = if all { &self.empty } else { &self.deferred }.first_from(from) {
+            self.deferred.remove(at);
+            self.needs_unmap.insert(at);
+            from = at + 1;
+        }
+    }
+
+    /// Bytes in chunks that are in use, or have been used since their last unmap.
+    pub const fn modified_bytes(&self) -> u64 {
+        let clean = self.empty.len() - self.needs_unmap.len() - self.deferred.len();
+        (self.chunks.len() - clean) as u64 * CHUNK_BYTES
+    }
+
     /// Size of the data area, in bytes.
     pub const fn capacity_bytes(&self) -> u64 {
         self.chunks.len() as u64 * CHUNK_BYTES
@@ -284,7 +312,7 @@ impl BlockAllocator {
     /// Bytes of memory.
     pub fn memory_bytes(&self) -> usize {
         let many = self.chunks.iter().filter(|chunk| matches!(chunk.free, Slots::Many(_))).count();
-        let trees = self.partial.iter().chain([&self.empty, &self.needs_unmap]);
+        let trees = self.partial.iter().chain([&self.empty, &self.needs_unmap, &self.deferred]);
         self.chunks.len() * size_of::<Chunk>()
             + many * size_of::<[u64; 4]>()
             + trees.map(BitTree::memory_bytes).sum::<usize>()
@@ -406,6 +434,25 @@ mod tests {
             }
             prop_assert_eq!(space.allocate(12, true), None);
         }
+    }
+
+    #[test]
+    fn chunk_is_modified_from_its_first_use_until_its_unmap() {
+        let mut space = BlockAllocator::new(4, 0);
+        let taken: Vec<_> = (0..3).map(|_| space.allocate(20, true).expect("free")).collect();
+        space.release(taken[0]);
+        space.release(taken[1]);
+        space.defer_unmap();
+        assert_eq!((space.modified_bytes(), space.unmap_bytes()), (3 << 20, 0));
+        // A deferred chunk that is used again must not be unmapped.
+        space.claim(taken[0], 20).expect("free");
+        space.requeue_unmap(false);
+        let run = space.begin_unmap(4).expect("a run");
+        assert_eq!(run.range(), (1 << 20, 1 << 20));
+        space.end_unmap(run);
+        assert_eq!(space.modified_bytes(), 2 << 20);
+        space.requeue_unmap(true);
+        assert_eq!(space.unmap_bytes(), 2 << 20);
     }
 
     #[test]

@@ -1,74 +1,69 @@
-//! Discards (unmaps) free chunks on the device. This runs when the device is idle, when a large
-//! share of it awaits discard, or on the operator's request.
+//! Discards (unmaps) free chunks on the device. [`crate::unmap`] decides when.
 //!
 //! Only whole chunks are unmapped. They cannot be allocated until the unmap completes, so an unmap
 //! never races with a write.
 
-use std::rc::Weak;
+use std::rc::Rc;
 
-use bb_runtime::Rt;
+use bb_cluster::Policy;
+use bb_nvme::DeviceError;
+use bb_proto::unmap::UnmapStatus;
 
-use super::BlockStore;
+use super::{BlockStore, CHUNK_BYTES};
+use crate::unmap::{Space, Target};
 
-/// Chunks per request. Small enough that a client that needs the last space waits briefly.
-const RUN_CHUNKS_MAX: u32 = 64;
+impl BlockStore {
+    pub(super) fn start_unmap(self: &Rc<Self>) {
+        let (rt, interval) = (&self.env.rt, self.config.unmap_interval);
+        rt.spawn(self.unmapper.clone().run(rt.clone(), Rc::downgrade(self), interval));
+    }
 
-pub(super) async fn run(store: Weak<BlockStore>, rt: Rt) {
-    let mut seen = 0;
-    while let Some(interval) = store.upgrade().map(|store| store.config.unmap_interval) {
-        rt.sleep(interval).await;
-        let Some(store) = store.upgrade() else { return };
-        store.check_device();
-        if store.problem().is_some() {
-            return;
-        }
-        let operations = store.load.operations();
-        let idle = operations == seen;
-        seen = operations;
-        store.unmap_while(idle).await;
+    /// Starts to unmap the freed chunks, even if the device is busy. `all` includes every empty
+    /// chunk: a restart forgets which of them were not unmapped yet.
+    pub fn request_unmap(&self, all: bool) {
+        self.state.borrow_mut().space.requeue_unmap(all);
+        self.unmapper.request(self);
+    }
+
+    /// The unmap counters.
+    pub fn unmap_status(&self) -> UnmapStatus {
+        let (device, name) = (Some(self.superblock.device.0), self.dev.info().name.clone());
+        UnmapStatus { device, name, ..self.unmapper.status(self) }
     }
 }
 
-impl BlockStore {
-    /// Requests that the next pass unmap all freed chunks, even if the device is busy.
-    pub fn request_unmap(&self) {
-        self.unmap_wanted.set(true);
+impl Target for BlockStore {
+    fn policy(&self) -> Option<Policy> {
+        self.check_device();
+        self.problem().is_none().then(|| self.env.shared.map().policy())
     }
 
-    async fn unmap_while(&self, idle: bool) {
-        let before = self.load.operations();
-        loop {
-            // Any new operation ends the idle period.
-            let still_idle = idle && self.load.operations() == before;
-            if !still_idle && !self.unmap_wanted.get() && !self.backlog_is_large() {
-                return;
-            }
-            if !self.unmap_some().await {
-                self.unmap_wanted.set(false);
-                return;
-            }
+    fn activity(&self) -> u64 {
+        self.load.operations()
+    }
+
+    fn space(&self) -> Space {
+        let space = &self.state.borrow().space;
+        Space {
+            capacity: space.capacity_bytes(),
+            modified: space.modified_bytes(),
+            waiting: space.unmap_bytes(),
         }
     }
 
-    fn backlog_is_large(&self) -> bool {
-        let state = self.state.borrow();
-        let share = u64::from(self.config.unmap_permille);
-        let limit = state.space.capacity_bytes() / 1000 * share;
-        state.space.unmap_bytes() > 0 && state.space.unmap_bytes() >= limit
-    }
-
-    /// Unmaps one run of chunks. Returns false if there is none or the unmap fails.
-    pub(super) async fn unmap_some(&self) -> bool {
-        let Some(run) = self.state.borrow_mut().space.begin_unmap(RUN_CHUNKS_MAX) else {
-            return false;
+    async fn unmap(&self, bytes_max: u64, is_requested: bool) -> Result<u64, DeviceError> {
+        // A hole costs the file its reserved space and its fast flushes (invariant 13).
+        if self.dev.is_file() && !self.config.punch_holes && !is_requested {
+            self.state.borrow_mut().space.defer_unmap();
+            return Ok(0);
+        }
+        let chunks_max = u32::try_from(bytes_max / CHUNK_BYTES).unwrap_or(u32::MAX);
+        let Some(run) = self.state.borrow_mut().space.begin_unmap(chunks_max) else {
+            return Ok(0);
         };
         let (offset, len) = run.range();
-        let result = self.dev.unmap(self.superblock.data_offset() + offset, len).await;
+        let result = self.dev.deallocate(self.superblock.data_offset() + offset, len).await;
         self.state.borrow_mut().space.end_unmap(run);
-        if let Err(error) = &result {
-            // Unmap is only a hint, so the space stays usable.
-            tracing::debug!(device = %self.dev.info().name, %error, "unmap failed");
-        }
-        result.is_ok()
+        result.map(|()| len)
     }
 }
