@@ -145,6 +145,8 @@ kinds! {
     StrandedDiscard = 92,
     /// Asks a node which files its sessions are deleting. Target: none.
     RemovalQuery = 93,
+    /// Starts an unmap of a node's devices, or asks for its progress. Target: none.
+    Unmap = 105,
 
     /// Home tells a device to reconstruct or copy a block, and to store it. Target: device.
     RebuildBlock = 94,

@@ -15,6 +15,7 @@ pub mod meta;
 mod rail;
 pub mod rebuild;
 pub mod stranded;
+pub mod unmap;
 mod wire;
 
 pub use block::{

@@ -220,6 +220,8 @@ const MESSAGES: &[fn(&[u8]) -> bool] = &[
     round_trips::<bb_proto::stranded::StrandedList>,
     round_trips::<bb_proto::stranded::StrandedListReply>,
     round_trips::<bb_proto::stranded::StrandedDiscard>,
+    round_trips::<bb_proto::unmap::Unmap>,
+    round_trips::<bb_proto::unmap::UnmapReply>,
     round_trips::<bb_proto::stranded::RemovalQuery>,
 ];
 

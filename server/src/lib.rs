@@ -22,3 +22,4 @@ pub mod node;
 pub mod partition;
 pub mod process_id;
 pub mod residency;
+pub mod unmap;

@@ -100,6 +100,9 @@ pub struct NodeStatus {
     /// The stranded files in the partitions that this node serves.
     #[prost(message, required, tag = "37")]
     pub stranded: crate::stranded::StrandedTotals,
+    /// The unmap counters of the node's devices. Older servers do not report them.
+    #[prost(message, optional, tag = "43")]
+    pub unmap: Option<crate::unmap::UnmapReply>,
     /// Bytes of the commit log that clients' requests can use. Older servers do not report it.
     #[prost(uint64, optional, tag = "39")]
     pub log_free_bytes: Option<u64>,

@@ -44,7 +44,7 @@ mod superblock;
 mod table;
 mod unmap;
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
@@ -57,6 +57,7 @@ use bb_runtime::{BufPool, Rt};
 use bb_transport::Caller;
 
 use crate::context::{Context, Shared, Stream};
+use crate::unmap::Unmapper;
 
 pub use allocator::CHUNK_BYTES;
 pub use error::{OpenError, ReplayFault};
@@ -114,9 +115,8 @@ pub struct BlockStoreConfig {
     pub orphan_interval: Duration,
     /// Interval between scans for chunks to unmap.
     pub unmap_interval: Duration,
-    /// When freed space reaches this share of the device, in thousandths, it is unmapped even if
-    /// the device is busy.
-    pub unmap_permille: u32,
+    /// Whether automatic unmap punches holes if the device is a file.
+    pub punch_holes: bool,
     /// Number of reads in flight while recovery verifies blocks.
     pub recovery_reads: usize,
 }
@@ -128,7 +128,7 @@ impl Default for BlockStoreConfig {
             wait_max: Duration::from_secs(5),
             orphan_interval: Duration::from_secs(10),
             unmap_interval: Duration::from_secs(2),
-            unmap_permille: 900,
+            punch_holes: false,
             recovery_reads: 16,
         }
     }
@@ -152,7 +152,7 @@ pub struct BlockStore {
     on_failure: RefCell<Option<FailureCallback>>,
     load: status::Load,
     coalescer: Rc<ReadCoalescer>,
-    unmap_wanted: Cell<bool>,
+    unmapper: Rc<Unmapper>,
 }
 
 type FailureCallback = Box<dyn Fn(&str)>;
@@ -208,7 +208,7 @@ impl BlockStore {
             on_failure: RefCell::new(None),
             load: status::Load::default(),
             coalescer: Rc::default(),
-            unmap_wanted: Cell::new(false),
+            unmapper: Rc::default(),
         })
     }
 
@@ -220,7 +220,7 @@ impl BlockStore {
     /// Starts the background tasks. They run until the store is dropped.
     pub fn start(self: &Rc<Self>) {
         self.env.rt.spawn(orphans::run(Rc::downgrade(self), self.env.rt.clone()));
-        self.env.rt.spawn(unmap::run(Rc::downgrade(self), self.env.rt.clone()));
+        self.start_unmap();
     }
 
     /// Registers a callback that is called once, with the reason, when the device fails.

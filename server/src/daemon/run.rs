@@ -145,7 +145,10 @@ async fn serve(
         failed_devices: failed_devices.to_vec(),
         bfs: bfs.clone(),
         caller: Rc::new(caller.clone()),
-        blocks: blockstore::BlockStoreConfig::default(),
+        blocks: blockstore::BlockStoreConfig {
+            punch_holes: config.node.punch_holes,
+            ..Default::default()
+        },
         host: HostConfig::default(),
         session_lease: SESSION_LEASE,
         metadata_bytes_max: config.node.metadata_bytes_max,

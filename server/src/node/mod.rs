@@ -8,6 +8,7 @@
 //! | `replay` | dispatches log records to the owners of their streams |
 //! | `serve` | routes requests |
 //! | `checkpoint` | keeps the log short |
+//! | `unmap` | unmaps the commit log, and serves the administrator's unmap request |
 //! | `bfs_probe` | probes the backing file system for status requests |
 //! | `inspect`, `record_names` | read-only inspection of a log |
 
@@ -20,6 +21,7 @@ mod record_names;
 mod replay;
 mod serve;
 mod start;
+mod unmap;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -109,6 +111,7 @@ pub struct Node {
     stranded: Rc<StrandedService>,
     metadata_bytes_max: u64,
     bfs_probe: Rc<bfs_probe::BfsProbe>,
+    log_unmapper: Rc<crate::unmap::Unmapper>,
     stopping: Cell<bool>,
 }
 

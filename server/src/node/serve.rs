@@ -109,6 +109,7 @@ impl Node {
         match request.header.kind {
             Kind::Ping => Ok(Response::default()),
             Kind::NodeStatus => boxed(|| self.node_status()).await,
+            Kind::Unmap => boxed(|| self.serve_unmap(&request)).await,
             Kind::PutBlock
             | Kind::GetBlock
             | Kind::FreeBlocks
@@ -239,6 +240,7 @@ impl Node {
             bfs_us: bfs_calls.took_us,
             stranded,
             rebuild,
+            unmap: Some(self.unmap_status()),
             log_free_bytes: Some(usage.client_free_bytes),
             metadata_free_bytes: Some(
                 self.metadata_bytes_max.saturating_sub(self.partitions.metadata_bytes()),

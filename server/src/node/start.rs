@@ -163,6 +163,7 @@ impl Node {
             residency,
             metadata_bytes_max,
             bfs_probe: Rc::default(),
+            log_unmapper: Rc::default(),
             stopping: false.into(),
         });
         node.start_background();
@@ -184,6 +185,7 @@ impl Node {
     fn start_background(self: &Rc<Self>) {
         let rt = &self.ctx.rt;
         rt.spawn(self.clone().run_checkpoints());
+        self.start_log_unmap();
         for (id, store) in &self.stores {
             self.watch_device_failure(*id, store);
             store.start();
