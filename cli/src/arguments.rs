@@ -266,7 +266,7 @@ pub struct Mv {
     pub paths: Vec<OsString>,
 }
 
-/// Monitor a Burstbay cluster, recover stranded data and prepare NVMe devices.
+/// Monitor and manage a Burstbay cluster, recover stranded data and prepare NVMe devices.
 #[derive(Parser, Debug)]
 #[command(name = "bbadm", version)]
 pub struct Bbadm {
@@ -281,7 +281,7 @@ pub struct Bbadm {
 /// Commands of `bbadm`.
 #[derive(Subcommand, Debug)]
 pub enum AdminCommand {
-    /// Show the cluster's health, or monitor a joining node
+    /// Show the cluster's health, and manage its nodes, data protection and settings
     Cluster {
         /// The operation
         #[command(subcommand)]
@@ -291,7 +291,8 @@ pub enum AdminCommand {
     ///
     /// A file is stranded if it has unsynced changes in the buffer, but cannot be reached on the
     /// backing file system. That happens if it is deleted or replaced there directly, or restored
-    /// from an archive. Its data stays in the buffer until you discard it.
+    /// from an archive. Its data stays in the buffer until you discard it. With munge, the
+    /// administrators' group may list and discard files, but not recover them.
     Data {
         /// The operation
         #[command(subcommand)]
@@ -320,19 +321,24 @@ const STATUS_REFERENCE: &str = "\
 Exit status:
   0  healthy: everything is fully redundant, and every node is active and reachable
   3  degraded: everything is served, but a node is missing, a replica is being
-     backfilled, a parity group is missing a block or has two on one node, the
-     cluster is too small for its configured redundancy, or files are stranded
-     (see `bbadm data`)
+     backfilled, a parity group has a missing or corrupt block or two blocks on one
+     node, the cluster is too small for its configured redundancy, or files are
+     stranded (see `bbadm data`)
   4  unavailable: some metadata is not served, too few devices are active for writes,
      or a parity group is missing more blocks than parity can reconstruct
+     (see `bbadm cluster lost`)
   1  no server replied within 5 s, or within --timeout if that is shorter
   2  usage error
+
+Warnings do not change the exit status. Neither do ejected nodes and failed devices,
+once their blocks are rebuilt.
 
 With --json, `state` is \"full\" (healthy), \"reduced\" (degraded) or \"interrupted\"
 (unavailable).
 
 Node states:
   active       serving
+  draining     serving, but its blocks are being moved away
   joining      formatted, but never started
   restarting   running, but has not rejoined the cluster yet
   no lease     running, but must not serve until its lease is renewed
@@ -372,12 +378,39 @@ pub enum ClusterCommand {
     /// the node with `bbd run` or its service.
     ///
     /// This command reports the node's progress and can run on any machine. It exits when the node
-    /// is active and its replicas are backfilled or, for a witness, when it is a Raft voter. It
-    /// changes nothing, so it is safe to interrupt. It can also monitor a node after a restart.
+    /// is active and its replicas are backfilled or, for a witness, when it is a Raft voter or is
+    /// not needed as one. With three or more nodes, it also waits until the Raft quorum has a spare
+    /// voter. It changes nothing, so it is safe to interrupt. It can also monitor a node after a
+    /// restart.
     ///
     /// Exit status: 0 if the node has joined, 3 if it has not joined within --timeout, 1 if no
     /// server is reachable.
     Join(Join),
+    /// Show the cluster's settings.
+    ///
+    /// With a name, only the value is printed. With --json, times are in seconds, rates in MiB/s and
+    /// shares in percent, and -1 means never.
+    Get(crate::admin::settings::Get),
+    /// Change a setting of the cluster.
+    ///
+    /// Servers apply the change at once, and running clients within 20 s. A new geometry or
+    /// placement applies to new writes only. With munge, this command needs root or the
+    /// administrators' group.
+    ///
+    /// Exit status: 0 if the setting has the value, 1 if the cluster refused it or cannot be
+    /// reached, 2 for an unknown name or a malformed value.
+    Set(crate::admin::settings::Set),
+    /// Deallocate the freed space of all data devices and commit logs now.
+    ///
+    /// Servers do this by themselves when a device is idle, or when its share of modified blocks
+    /// reaches the threshold. This command does it even on busy devices, at the rate of the setting
+    /// unmap-rate, and reports what was sent. In a data device that is a file, it punches holes, so
+    /// the file system may give that space to other files. With munge, it needs root or the
+    /// administrators' group.
+    ///
+    /// Exit status: 0 if all devices were unmapped, 1 if a node or device failed or --timeout
+    /// passed without progress.
+    Unmap(crate::admin::unmap::Unmap),
 }
 
 /// `status`

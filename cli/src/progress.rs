@@ -62,6 +62,11 @@ impl ProgressMeter {
         self.0.set_message(crate::output::counted(files, "file"));
     }
 
+    /// Removes the number of files, for work that is not about files.
+    pub fn hide_files(&self) {
+        self.0.set_message("");
+    }
+
     /// Hides the bar while `print` runs, so that the output appears above it.
     pub fn above(&self, print: impl FnOnce()) {
         self.0.suspend(print);

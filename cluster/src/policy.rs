@@ -23,7 +23,8 @@ pub struct Policy {
     /// Rate limit of the background scrub on each device, in MiB per second.
     #[prost(uint32, optional, tag = "5", default = "50")]
     pub scrub_mib_per_s: Option<u32>,
-    /// A device is unmapped when this share of it is modified, even if it is busy. Negative: never.
+    /// A busy device is unmapped when this share of it has been written since it was last unmapped.
+    /// Negative: never.
     #[prost(sint32, optional, tag = "6", default = "90")]
     pub unmap_percent: Option<i32>,
     /// Rate limit of unmap on each device, in MiB per second.

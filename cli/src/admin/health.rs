@@ -1,15 +1,15 @@
 //! Derives the health of a cluster from its map and its nodes' status replies.
 
-use std::collections::BTreeSet;
-
 use bb_client::{
-    ClusterMap, ClusterView, DeviceState, Error, FailureDomain, NodeEntry, NodeReport, NodeState,
-    Redundancy, candidates, layout_over, redundancy,
+    ClusterMap, ClusterView, DeviceEntry, DeviceState, Error, FailureDomain, NodeEntry, NodeReport,
+    NodeState, Redundancy, candidates, layout_over, redundancy,
 };
+use bb_proto::NodeId;
 use bb_proto::meta::{ByteCounts, NodeStatus};
 use bb_proto::stranded::StrandedTotals;
 
 use super::problem::Problem;
+use super::rebuild_status::Rebuild;
 use crate::output::client_error;
 use crate::statistics::sum;
 
@@ -75,6 +75,11 @@ impl NodeHealth<'_> {
             (NodeState::Active, Some(status)) if !status.has_lease => "no lease",
             (NodeState::Active, Some(_)) => "active",
         }
+    }
+
+    /// The node's state in text output. JSON has a separate key for draining.
+    pub fn state_text(&self) -> &'static str {
+        if self.entry.draining && self.state() == "active" { "draining" } else { self.state() }
     }
 
     fn is_healthy(&self) -> bool {
@@ -151,6 +156,8 @@ pub struct Health<'a> {
     pub bytes: ByteCounts,
     /// Parity group counts, summed over the partitions that are served.
     pub groups: Groups,
+    /// The state of the rebuild.
+    pub rebuild: Rebuild,
     /// Stranded files, summed over the partitions that are served.
     pub stranded: StrandedTotals,
     /// The problems found, most severe first.
@@ -161,6 +168,12 @@ impl Health<'_> {
     /// The state that the most severe problem implies.
     pub fn state(&self) -> HealthState {
         self.problems.iter().map(Problem::severity).max().unwrap_or(HealthState::Healthy)
+    }
+
+    /// Whether the rebuild only has to empty draining devices, which costs no redundancy.
+    pub fn only_drains(&self) -> bool {
+        self.groups == Groups::default()
+            && self.map.devices.iter().any(|device| self.map.is_draining(device))
     }
 }
 
@@ -180,6 +193,7 @@ pub fn health(view: &ClusterView) -> Health<'_> {
         tick: replies().map(|status| status.tick).max().unwrap_or(0),
         bytes: replies().fold(ByteCounts::default(), |all, status| sum(&all, &status.bytes)),
         groups: replies().fold(Groups::default(), Groups::with),
+        rebuild: Rebuild::of(map, &replies().collect::<Vec<_>>()),
         stranded: replies().fold(StrandedTotals::default(), |all, status| StrandedTotals {
             files: all.files + status.stranded.files,
             bytes: all.bytes + status.stranded.bytes,
@@ -190,11 +204,16 @@ pub fn health(view: &ClusterView) -> Health<'_> {
     let mut problems = Vec::new();
     check_partitions(&health, &mut problems);
     check_nodes(&health, &mut problems);
+    check_losses(&health, &mut problems);
     if let StrandedTotals { files: files @ 1.., bytes } = health.stranded {
         problems.push(Problem::FilesStranded { files, bytes });
     }
+    check_rebuild(&health, &mut problems);
     check_groups(&health, &mut problems);
     check_spread(&health, &mut problems);
+    if !health.rebuild.is_current && problems.iter().all(|p| p.severity() == HealthState::Healthy) {
+        problems.push(Problem::Counting);
+    }
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity()));
     health.problems = problems;
     health
@@ -302,23 +321,47 @@ fn check_nodes(health: &Health<'_>, problems: &mut Vec<Problem>) {
             }
         }
     }
-    let left: BTreeSet<u32> =
-        health.map.nodes.iter().filter(|node| node.has_left()).map(|node| node.id).collect();
-    let failed: Vec<String> = health
-        .map
-        .devices
-        .iter()
-        .filter(|device| device.state == DeviceState::Failed as i32 && !left.contains(&device.node))
-        .map(|device| format!("{} (node {})", device.id, device.node))
-        .collect();
+}
+
+/// The failed devices that still belong to a node of the cluster.
+pub fn failed_devices(map: &ClusterMap) -> Vec<&DeviceEntry> {
+    let is_member = |id| map.node(NodeId(id)).is_some_and(|node| !node.has_left());
+    map.devices.iter().filter(|d| d.state() == DeviceState::Failed && is_member(d.node)).collect()
+}
+
+/// Names devices with their nodes.
+pub fn device_list(devices: &[&DeviceEntry]) -> String {
+    let names: Vec<_> = devices.iter().map(|d| format!("{} (node {})", d.id, d.node)).collect();
+    names.join(", ")
+}
+
+/// Failed devices and ejected nodes are problems only until their blocks are rebuilt.
+fn check_losses(health: &Health<'_>, problems: &mut Vec<Problem>) {
+    if health.groups.degraded == 0 || !health.rebuild.is_unfinished() {
+        return;
+    }
+    let failed = failed_devices(health.map);
     if !failed.is_empty() {
-        problems.push(Problem::DevicesFailed(failed.join(", ")));
+        problems.push(Problem::DevicesFailed(device_list(&failed)));
     }
     // A node that was withdrawn before its first start never held anything.
     let removed = health.map.nodes.iter().filter(|node| node.has_left() && node.incarnation > 0);
     let all: Vec<String> = removed.map(|node| node.id.to_string()).collect();
     if !all.is_empty() {
         problems.push(Problem::NodesRemoved(all.join(", ")));
+    }
+}
+
+fn check_rebuild(health: &Health<'_>, problems: &mut Vec<Problem>) {
+    let counts = &health.rebuild.counts;
+    let mut report = |count, problem: fn(u64) -> Problem| {
+        problems.extend((count > 0).then(|| problem(count)));
+    };
+    report(counts.lost_groups, Problem::GroupsLost);
+    report(counts.corrupt_blocks, Problem::BlocksCorrupt);
+    if !health.only_drains() {
+        report(counts.unplaceable_groups, Problem::GroupsUnplaceable);
+        report(counts.no_space_blocks, Problem::RebuildWithoutSpace);
     }
 }
 
@@ -360,4 +403,4 @@ pub fn spread_text(health: &Health<'_>) -> String {
 
 #[cfg(test)]
 #[path = "health_tests.rs"]
-mod tests;
+pub(super) mod tests;

@@ -1,10 +1,15 @@
-use bb_client::{DeviceEntry, PartitionEntry};
+use std::collections::BTreeSet;
+
+use bb_client::PartitionEntry;
 use bb_proto::meta::{DeviceHealth, DeviceStatus, NodeStatus, ReplicaCounts};
+use bb_proto::rebuild::RebuildStatus;
+use bb_proto::unmap::UnmapReply;
+use serde_json::json;
 
 use super::*;
 
 /// A healthy cluster: three nodes with two devices each, 2+1, and one backup per partition.
-fn view() -> ClusterView {
+pub fn view() -> ClusterView {
     let nodes = (1..=3).map(|id| NodeEntry {
         id,
         address: format!("n{id}:1"),
@@ -48,6 +53,8 @@ fn view() -> ClusterView {
             has_lease: true,
             has_joined: true,
             replicas: ReplicaCounts { serving: 2, following: 2, ..ReplicaCounts::default() },
+            rebuild: RebuildStatus { epoch: 9, partitions: 2, ..RebuildStatus::default() },
+            unmap: Some(UnmapReply::default()),
             ..NodeStatus::default()
         }),
     });
@@ -59,7 +66,7 @@ fn make_unreachable(view: &mut ClusterView, node: usize) {
 }
 
 /// Changes the map as a failover does after node `dead` has failed.
-fn fail_over(view: &mut ClusterView, dead: u32) {
+pub fn fail_over(view: &mut ClusterView, dead: u32) {
     make_unreachable(view, dead as usize);
     view.map.nodes[dead as usize - 1].state = NodeState::Down as i32;
     for entry in &mut view.map.partitions {
@@ -183,11 +190,92 @@ fn single_node_reports_protection_against_device_failures_only() {
 }
 
 #[test]
-fn failed_device_degrades_the_cluster() {
+fn failed_device_degrades_the_cluster_until_it_is_rebuilt() {
     let mut view = view();
     view.map.devices[0].state = DeviceState::Failed as i32;
+    view.map.epoch += 1;
+    assert_eq!(health(&view).problems, [Problem::Counting]);
+    assert_eq!(summary(&view).0, 3);
+    for status in view.reports.iter_mut().flat_map(|report| &mut report.status) {
+        status.degraded_groups = 100;
+        status.rebuild = RebuildStatus {
+            epoch: 10,
+            pending_blocks: 100,
+            pending_bytes: 100 << 20,
+            bytes_per_second: 2 << 20,
+            ..status.rebuild
+        };
+    }
     let (state, text) = problems(&view);
     assert_eq!((state, text.contains("1 (node 1)")), (HealthState::Degraded, true), "{text}");
+    let rebuild = health(&view).rebuild;
+    assert_eq!(rebuild.text(), "running: 300 blocks (300.00 MiB) left, 6.00 MiB/s, about 50 s");
+    assert_eq!(rebuild.json()["seconds_left"], 50);
+    for status in view.reports.iter_mut().flat_map(|report| &mut report.status) {
+        (status.degraded_groups, status.rebuild.pending_blocks) = (0, 0);
+    }
+    assert_eq!(summary(&view), (0, vec!["devices_failed"]));
+}
+
+/// The exit status and the kinds of the warnings.
+fn summary(view: &ClusterView) -> (u8, Vec<&'static str>) {
+    let health = health(view);
+    let warnings = super::super::warning::warnings(&health);
+    (health.state().exit_code(), warnings.iter().map(|warning| warning.kind).collect())
+}
+
+fn first_counts(view: &mut ClusterView) -> &mut RebuildStatus {
+    &mut view.reports[0].status.as_mut().expect("the node replied").rebuild
+}
+
+#[test]
+fn old_counts_suffice_without_failed_devices_but_missing_counts_do_not() {
+    let mut view = view();
+    view.map.epoch += 1;
+    assert_eq!(summary(&view), (0, vec![]));
+    first_counts(&mut view).partitions = 1;
+    assert_eq!(health(&view).problems, [Problem::Counting]);
+    view.reports[0].status.as_mut().expect("the node replied").unmap = None;
+    assert_eq!(summary(&view), (0, vec![]), "an older server never counts");
+}
+
+#[test]
+fn rebuild_findings_set_the_exit_status() {
+    type Count = fn(&mut RebuildStatus) -> &mut u64;
+    let counts: [(Count, u8, &str); 4] = [
+        (|r| &mut r.lost_groups, 4, "7 parity groups are lost: run bbadm cluster lost"),
+        (|r| &mut r.corrupt_blocks, 3, "7 corrupt blocks are not repaired yet"),
+        (
+            |r| &mut r.unplaceable_groups,
+            3,
+            "7 parity groups cannot be rebuilt: too few nodes or devices",
+        ),
+        (|r| &mut r.no_space_blocks, 3, "7 blocks cannot be rebuilt: the devices are full"),
+    ];
+    for (count, code, words) in counts {
+        let mut view = view();
+        *count(first_counts(&mut view)) = 7;
+        let (state, text) = problems(&view);
+        assert_eq!((state.exit_code(), text.as_str()), (code, words));
+    }
+}
+
+#[test]
+fn blocked_drain_is_only_a_warning() {
+    let mut view = view();
+    view.map.nodes[0].draining = true;
+    first_counts(&mut view).unplaceable_groups = 7;
+    assert_eq!(summary(&view), (0, vec!["drain_blocked"]));
+}
+
+#[test]
+fn quorum_without_a_spare_voter_is_only_a_warning() {
+    let mut view = view();
+    view.map.nodes[2].voter = 0;
+    assert_eq!(summary(&view), (0, vec!["no_spare_voter"]));
+    view.map.nodes[2].voter = 3;
+    fail_over(&mut view, 3);
+    assert_eq!(summary(&view), (3, vec!["no_spare_voter"]));
 }
 
 #[test]
@@ -274,7 +362,7 @@ fn exhausted_space_is_a_warning_and_not_a_problem() {
         view.reports.iter_mut().flat_map(|report| &mut report.status).for_each(change);
         let health = health(&view);
         let json = super::super::json::object(&health);
-        assert_eq!((health.state().exit_code(), &json["problems"]), (0, &serde_json::json!([])));
+        assert_eq!((health.state().exit_code(), &json["problems"]), (0, &json!([])));
         let warnings = json["warnings"].as_array().expect("an array");
         let text = super::super::table::text(&health, false);
         assert_eq!(text.matches("\n! warning: ").count(), warnings.len(), "{text}");

@@ -9,7 +9,7 @@ use bb_runtime::Rt;
 use serde_json::json;
 
 use super::health::{Health, HealthState, NodeHealth, health};
-use super::{POLL_TIMEOUT, report_unreachable};
+use super::{POLL_TIMEOUT, report_unreachable, voters};
 use crate::FAILED;
 use crate::arguments::Join;
 use crate::connection::{Connection, why};
@@ -33,6 +33,10 @@ enum JoinProgress {
         id: u32,
         votes: bool,
     },
+    /// The witness is active, and the cluster has enough voters without it.
+    Standby(u32),
+    /// The node has joined, but the failure of one voter would stop the cluster.
+    NoSpareVoter(u32),
     Active {
         id: u32,
         replicas: u32,
@@ -44,7 +48,10 @@ enum JoinProgress {
 
 impl JoinProgress {
     const fn is_done(&self) -> bool {
-        matches!(self, Self::Witness { votes: true, .. } | Self::Active { done: true, .. })
+        matches!(
+            self,
+            Self::Standby(_) | Self::Witness { votes: true, .. } | Self::Active { done: true, .. }
+        )
     }
 
     /// The wording of the text output.
@@ -57,6 +64,12 @@ impl JoinProgress {
             Self::Inactive { id, state } => format!("node {id} is {state}"),
             Self::Witness { id, votes: true } => format!("witness {id} is a Raft voter"),
             Self::Witness { id, votes: false } => format!("witness {id} is not a Raft voter yet"),
+            Self::Standby(id) => {
+                format!("witness {id} is active; the cluster has enough Raft voters without it")
+            }
+            Self::NoSpareVoter(id) => {
+                format!("node {id} is active, but the Raft quorum has no spare voter yet")
+            }
             Self::Active { id, replicas, share, backfilling, done } => format!(
                 "node {id} is active: {replicas} of about {share} replicas, {backfilling} \
                  backfilling{}",
@@ -75,6 +88,8 @@ impl JoinProgress {
             Self::Inactive { id, state } => format!("node {id} is {state}"),
             Self::Witness { id, votes: true } => format!("witness {id} votes"),
             Self::Witness { id, votes: false } => format!("witness {id} does not vote yet"),
+            Self::Standby(id) => format!("witness {id} is not needed as a voter"),
+            Self::NoSpareVoter(id) => format!("node {id} is active; the quorum has no spare voter"),
             Self::Active { id, replicas, share, backfilling, done } => format!(
                 "node {id} is active: {replicas} of about {share} copies, {backfilling} being \
                  filled{}",
@@ -149,16 +164,24 @@ fn progress(view: &ClusterView, address: &str) -> JoinProgress {
     if node.state() != "active" {
         return JoinProgress::Inactive { id, state: node.state() };
     }
-    if node.entry.witness {
-        return JoinProgress::Witness { id, votes: node.entry.voter != 0 };
+    let votes = node.entry.voter != 0;
+    let progress = if !node.entry.witness {
+        JoinProgress::Active {
+            id,
+            replicas: node.replicas,
+            share: fair_share(&health),
+            backfilling: node.backfilling,
+            done: holds_its_share(&health, node),
+        }
+    } else if votes || voters::are_too_few(&health) {
+        JoinProgress::Witness { id, votes }
+    } else {
+        JoinProgress::Standby(id)
+    };
+    if progress.is_done() && voters::can_have_spare(&health) && voters::spare(&health) == 0 {
+        return JoinProgress::NoSpareVoter(id);
     }
-    JoinProgress::Active {
-        id,
-        replicas: node.replicas,
-        share: fair_share(&health),
-        backfilling: node.backfilling,
-        done: holds_its_share(&health, node),
-    }
+    progress
 }
 
 /// Host names ignore letter case, and an IPv6 address has several spellings.
@@ -181,7 +204,36 @@ fn holds_its_share(health: &Health<'_>, node: &NodeHealth<'_>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use bb_client::{NodeEntry, NodeReport, NodeState};
+
+    use super::super::health::tests::{fail_over, view};
     use super::*;
+
+    #[test]
+    fn three_nodes_have_joined_only_with_a_spare_voter() {
+        let mut view = view();
+        assert!(progress(&view, "n3:1").is_done());
+        // The map lists the third voter before the Raft group does.
+        view.reports[1].status.as_mut().expect("a reply").voters = vec![1, 2];
+        assert_eq!(progress(&view, "n3:1"), JoinProgress::NoSpareVoter(3));
+        (view.map.nodes[2].state, view.map.nodes[2].voter) = (NodeState::Joining as i32, 0);
+        view.map.partitions.iter_mut().for_each(|p| (p.primary, p.backups) = (1, vec![2]));
+        assert!(progress(&view, "n2:1").is_done(), "two nodes cannot have a spare");
+    }
+
+    #[test]
+    fn witness_waits_for_a_vote_only_if_it_is_needed() {
+        let mut view = view();
+        let (address, status) = ("w:1".to_owned(), view.reports[0].status.clone());
+        view.reports.push(NodeReport { node: 4, address: address.clone(), status });
+        view.map.nodes.push(NodeEntry { id: 4, address, witness: true, ..NodeEntry::default() });
+        assert_eq!(progress(&view, "w:1"), JoinProgress::Standby(4));
+        assert!(JoinProgress::Standby(4).is_done());
+        fail_over(&mut view, 3);
+        assert_eq!(progress(&view, "w:1"), JoinProgress::NoSpareVoter(4));
+        (view.map.nodes[2].state, view.map.nodes[2].voter) = (NodeState::Left as i32, 0);
+        assert_eq!(progress(&view, "w:1"), JoinProgress::Witness { id: 4, votes: false });
+    }
 
     #[test]
     fn progress_keeps_its_json_values() {

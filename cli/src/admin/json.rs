@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use super::health::{Health, HealthState, NodeHealth, Spread};
 use super::problem::Problem;
-use super::smart;
-use super::space::{self, SpaceWarning};
+use super::warning::{Warning, warnings};
+use super::{smart, voters};
 use crate::output::uuid;
 use crate::statistics::counts;
 
@@ -20,7 +20,7 @@ pub fn object(health: &Health<'_>) -> Value {
         "cluster": uuid(&map.cluster),
         "state": state_value(health.state()),
         "problems": problems,
-        "warnings": space::warnings(health).iter().map(warning_object).collect::<Vec<_>>(),
+        "warnings": warnings(health).iter().map(warning_object).collect::<Vec<_>>(),
         "epoch": map.epoch,
         "tick": health.tick,
         "data": map.data,
@@ -29,6 +29,7 @@ pub fn object(health: &Health<'_>) -> Value {
         "spread": spread_value(health.spread, map.parity),
         "raft": {
             "leader": health.leader, "term": health.term, "voters": health.voters,
+            "spare_voters": voters::spare(health),
         },
         "partitions": {
             "count": map.partitions.len(), "copies_wanted": copies.wanted,
@@ -38,15 +39,17 @@ pub fn object(health: &Health<'_>) -> Value {
         },
         "groups": {
             "degraded": health.groups.degraded, "unreadable": health.groups.unreadable,
-            "crowded": health.groups.colocated,
+            "crowded": health.groups.colocated, "lost": health.rebuild.counts.lost_groups,
+            "unplaceable": health.rebuild.counts.unplaceable_groups,
         },
+        "rebuild": health.rebuild.json(),
         "bytes": counts(&health.bytes),
         "stranded": { "files": health.stranded.files, "bytes": health.stranded.bytes },
         "nodes": nodes,
     })
 }
 
-fn warning_object(warning: &SpaceWarning) -> Value {
+fn warning_object(warning: &Warning) -> Value {
     json!({ "kind": warning.kind, "nodes": warning.nodes, "message": warning.message })
 }
 
@@ -86,6 +89,7 @@ fn node_object(health: &Health<'_>, node: &NodeHealth<'_>) -> Value {
         "incarnation": entry.incarnation,
         "raft": node.role(health.leader),
         "witness": entry.witness,
+        "draining": entry.draining,
         "primaries": node.primaries,
         "copies": node.replicas,
         "filling": node.backfilling,
@@ -110,6 +114,7 @@ fn node_object(health: &Health<'_>, node: &NodeHealth<'_>) -> Value {
         "log_flushes": status.log_flushes,
         "log_provider": smart::provider_json(&status.log_provider),
         "log_health": smart::health_json(status.log_health.as_ref()),
+        "log_unmapped_bytes": unmapped_bytes(node, None),
         "bfs_calls": status.bfs_calls,
         "bfs_us": status.bfs_us,
         "metadata_bytes": status.metadata_bytes,
@@ -129,24 +134,32 @@ fn node_object(health: &Health<'_>, node: &NodeHealth<'_>) -> Value {
     object
 }
 
+/// The bytes unmapped on a data device, or on the commit log if `device` is `None`.
+fn unmapped_bytes(node: &NodeHealth<'_>, device: Option<u32>) -> Option<u64> {
+    let all = &node.status?.unmap.as_ref()?.devices;
+    all.iter().find(|status| status.device == device).map(|status| status.sent_bytes)
+}
+
 /// The node's devices according to the map, with their statistics if the node replied.
 fn devices(health: &Health<'_>, node: &NodeHealth<'_>) -> Vec<Value> {
     let own = health.map.devices.iter().filter(|device| device.node == node.entry.id);
     own.map(|entry| {
         let failed = entry.state == DeviceState::Failed as i32;
+        let draining = health.map.is_draining(entry);
         let reported = node.status.and_then(|s| s.devices.iter().find(|d| d.device == entry.id));
         match reported {
             Some(device) => json!({
                 "device": entry.id, "given_up": failed, "name": device.name,
                 "problem": device.problem, "capacity_bytes": device.capacity_bytes,
                 "used_bytes": device.used_bytes, "unmap_bytes": device.unmap_bytes,
+                "unmapped_bytes": unmapped_bytes(node, Some(entry.id)), "draining": draining,
                 "blocks": device.blocks, "read_bytes": device.read_bytes,
                 "written_bytes": device.written_bytes, "flushes": device.flushes,
                 "provider": smart::provider_json(&device.provider),
                 "health": smart::health_json(device.health.as_ref()),
             }),
             None => json!({
-                "device": entry.id, "given_up": failed,
+                "device": entry.id, "given_up": failed, "draining": draining,
                 "capacity_bytes": entry.capacity_bytes, "provider": null, "health": null,
             }),
         }

@@ -7,15 +7,22 @@ mod health;
 mod join;
 mod json;
 mod problem;
+mod rebuild_status;
+mod setting_value;
+pub mod settings;
 mod smart;
 mod space;
 mod status;
 mod table;
+pub mod unmap;
+mod voters;
+mod warning;
 
+use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use bb_client::Observer;
+use bb_client::{ClusterView, Observer};
 use bb_runtime::Rt;
 
 use crate::arguments::{AdminCommand, Bbadm, ClusterCommand, ConnectionArgs};
@@ -45,6 +52,21 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
                 join::run(rt, observer, connection, what).await
             })
         }
+        AdminCommand::Cluster { command: ClusterCommand::Get(what) } => {
+            observe(connection, async |rt, observer, connection| {
+                settings::get(rt, observer, connection, what).await
+            })
+        }
+        AdminCommand::Cluster { command: ClusterCommand::Set(what) } => {
+            observe(connection, async |rt, observer, connection| {
+                settings::set(rt, observer, connection, what).await
+            })
+        }
+        AdminCommand::Cluster { command: ClusterCommand::Unmap(what) } => {
+            observe(connection, async |rt, observer, connection| {
+                unmap::run(rt, observer, connection, what).await
+            })
+        }
     }
 }
 
@@ -72,6 +94,26 @@ fn observe(
             ExitCode::from(FAILED)
         }
     }
+}
+
+/// Polls a cluster that may still be starting. Reports the failure if no server replies.
+async fn first_view(rt: &Rt, observer: &Observer, connection: &Connection) -> Option<ClusterView> {
+    let deadline = rt.now() + connection.connect_timeout().min(status::CONNECT_TIMEOUT_MAX);
+    loop {
+        match observer.poll(POLL_TIMEOUT).await {
+            Ok(view) => return Some(view),
+            Err(error) if rt.now() >= deadline || observer.spans_clusters() => {
+                report_unreachable(connection, &error);
+                return None;
+            }
+            Err(_) => rt.sleep(Duration::from_millis(200)).await,
+        }
+    }
+}
+
+/// Prints a command's result, and returns its exit status.
+fn print_result(text: impl std::fmt::Display) -> u8 {
+    if writeln!(std::io::stdout(), "{text}").is_ok() { 0 } else { FAILED }
 }
 
 /// Reports that no server replied.

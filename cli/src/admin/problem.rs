@@ -27,9 +27,9 @@ pub enum Problem {
     Bfs { node: u32, error: String },
     /// A data device or commit log reports SMART warnings.
     Smart { node: u32, device: String, warnings: String },
-    /// The list of devices that are marked failed.
+    /// The list of devices that are marked failed, while the rebuild is unfinished.
     DevicesFailed(String),
-    /// The list of nodes that have permanently left the cluster.
+    /// The list of nodes that have permanently left the cluster, while the rebuild is unfinished.
     NodesRemoved(String),
     /// Files with unsynced changes that cannot be reached on the backing file system.
     FilesStranded { files: u64, bytes: u64 },
@@ -39,6 +39,16 @@ pub enum Problem {
     GroupsDegraded(u64),
     /// Parity groups with two blocks on one node.
     GroupsColocated(u64),
+    /// Unreadable parity groups that no returning node can make readable.
+    GroupsLost(u64),
+    /// Corrupt blocks that are not repaired yet.
+    BlocksCorrupt(u64),
+    /// Parity groups whose redundancy cannot be restored with the remaining nodes and devices.
+    GroupsUnplaceable(u64),
+    /// Blocks that cannot be rebuilt because the devices are full.
+    RebuildWithoutSpace(u64),
+    /// Nothing is known to be wrong, but the nodes have not counted their groups under this map.
+    Counting,
     /// New parity groups cannot survive a node failure.
     TooFewNodesForParity { data: u32, parity: u32 },
     /// No parity group can be written.
@@ -61,12 +71,17 @@ impl Problem {
             | Self::FilesStranded { .. }
             | Self::GroupsDegraded(_)
             | Self::GroupsColocated(_)
+            | Self::BlocksCorrupt(_)
+            | Self::GroupsUnplaceable(_)
+            | Self::RebuildWithoutSpace(_)
+            | Self::Counting
             | Self::TooFewNodesForParity { .. } => HealthState::Degraded,
             Self::PartitionsLost(_)
             | Self::PartitionsDown(_)
             | Self::PartitionsWaiting(_)
             | Self::NoLeader
             | Self::GroupsUnreadable(_)
+            | Self::GroupsLost(_)
             | Self::TooFewDevices { .. } => HealthState::Unavailable,
         }
     }
@@ -115,6 +130,20 @@ impl Problem {
                 "{count} parity groups have blocks that share a node: a node that dies may take \
                  more than one of them"
             ),
+            Self::GroupsLost(count) => {
+                format!("{count} parity groups are lost: run bbadm cluster lost")
+            }
+            Self::BlocksCorrupt(count) => format!("{count} corrupt blocks are not repaired yet"),
+            Self::GroupsUnplaceable(count) => {
+                format!("{count} parity groups cannot be rebuilt: too few nodes or devices")
+            }
+            Self::RebuildWithoutSpace(count) => {
+                format!("{count} blocks cannot be rebuilt: the devices are full")
+            }
+            Self::Counting => {
+                "redundancy is not confirmed yet: the nodes are counting their parity groups"
+                    .to_owned()
+            }
             Self::TooFewNodesForParity { data, parity } => format!(
                 "{data}+{parity} groups need {} nodes at least: they protect against the loss of \
                  devices only",
@@ -160,14 +189,14 @@ impl fmt::Display for Problem {
                 write!(f, "partitions reset by an operator, with loss of files: {count}")
             }
             // These need no other wording than in JSON.
-            Self::NodeInactive { .. } | Self::Bfs { .. } | Self::Smart { .. } => {
+            Self::NodeInactive { .. } | Self::Bfs { .. } | Self::Smart { .. } | Self::Counting => {
                 f.write_str(&self.json_value())
             }
             Self::DevicesFailed(list) => {
-                write!(f, "failed devices, whose blocks are not rebuilt elsewhere: {list}")
+                write!(f, "the rebuild is unfinished; failed devices: {list}")
             }
             Self::NodesRemoved(list) => {
-                write!(f, "removed nodes, whose blocks are not rebuilt elsewhere: {list}")
+                write!(f, "the rebuild is unfinished; ejected nodes: {list}")
             }
             Self::FilesStranded { files, bytes } => write!(
                 f,
@@ -178,7 +207,7 @@ impl fmt::Display for Problem {
             Self::GroupsUnreadable(count) => write!(
                 f,
                 "unreadable parity groups: {count}; more blocks are missing than parity can \
-                 reconstruct; bring offline nodes and devices back"
+                 reconstruct; start any nodes that are down"
             ),
             Self::GroupsDegraded(count) => write!(
                 f,
@@ -188,6 +217,26 @@ impl fmt::Display for Problem {
                 f,
                 "parity groups with several blocks on one node: {count}; one node failure can \
                  take out more than one of their blocks"
+            ),
+            Self::GroupsLost(count) => write!(
+                f,
+                "lost parity groups: {count}; more blocks have failed than parity can \
+                 reconstruct; `bbadm cluster lost` lists the affected files"
+            ),
+            Self::BlocksCorrupt(count) => write!(
+                f,
+                "corrupt blocks that are not repaired yet: {count}; the servers' logs name the \
+                 devices"
+            ),
+            Self::GroupsUnplaceable(count) => write!(
+                f,
+                "parity groups that cannot regain full redundancy: {count}; too few nodes or \
+                 devices remain; add some, or sync and purge files"
+            ),
+            Self::RebuildWithoutSpace(count) => write!(
+                f,
+                "blocks that the rebuild has no space for: {count}; add devices, or sync and \
+                 purge files"
             ),
             Self::TooFewNodesForParity { data, parity } => write!(
                 f,

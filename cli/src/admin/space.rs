@@ -7,31 +7,21 @@ use bb_client::{candidates, layout_over};
 use bb_proto::meta::NodeStatus;
 
 use super::health::Health;
+use super::warning::Warning;
 
 const REMEDY: &str = "run `bbctl sync` and then `bbctl purge`, or remove files";
 
-/// One kind of space that has run out.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SpaceWarning {
-    /// A JSON value. Scripts match on it.
-    pub kind: &'static str,
-    /// The nodes concerned.
-    pub nodes: Vec<u32>,
-    /// The text, which may change between versions.
-    pub message: String,
-}
-
 /// The warnings for a cluster. Servers that do not report their free space cause none.
-pub fn warnings(health: &Health<'_>) -> Vec<SpaceWarning> {
+pub fn warnings(health: &Health<'_>) -> Vec<Warning> {
     let metadata = on_nodes(health, |s| is_exhausted(s.metadata_free_bytes, s.metadata_bytes_max))
-        .map(|(nodes, named)| SpaceWarning {
+        .map(|(nodes, named)| Warning {
             kind: "metadata_full",
             nodes,
             message: format!("metadata space is full on {named}, so writers wait; {REMEDY}"),
         });
     let log =
         on_nodes(health, |s| is_exhausted(s.log_free_bytes, s.log_bytes)).map(|(nodes, named)| {
-            SpaceWarning {
+            Warning {
                 kind: "log_full",
                 nodes,
                 message: format!(
@@ -60,7 +50,7 @@ fn on_nodes(
     (!nodes.is_empty()).then(|| (Vec::from_iter(nodes), format!("{noun} {}", numbers.join(", "))))
 }
 
-fn devices(health: &Health<'_>) -> Option<SpaceWarning> {
+fn devices(health: &Health<'_>) -> Option<Warning> {
     let replies = health.nodes.iter().filter_map(|node| node.status);
     let free_bytes: BTreeMap<u32, Option<u64>> =
         replies.flat_map(|status| &status.devices).map(|d| (d.device, d.free_bytes)).collect();
@@ -82,5 +72,5 @@ fn devices(health: &Health<'_>) -> Option<SpaceWarning> {
         ("buffer_full", format!("the buffer is full, so writers wait: {counts}; {REMEDY}"))
     };
     let nodes: BTreeSet<u32> = full.iter().map(|candidate| candidate.node).collect();
-    Some(SpaceWarning { kind, nodes: Vec::from_iter(nodes), message })
+    Some(Warning { kind, nodes: Vec::from_iter(nodes), message })
 }

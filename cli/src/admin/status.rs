@@ -7,20 +7,23 @@ use bb_client::{ClusterView, Observer};
 use bb_runtime::Rt;
 
 use super::health::health;
+use super::problem::Problem;
 use super::{POLL_TIMEOUT, json, report_unreachable, table};
 use crate::FAILED;
 use crate::arguments::Status;
 use crate::connection::Connection;
 
 /// Upper limit on `--timeout`: a status query must report an unreachable cluster promptly.
-const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
+pub const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
+/// How long to wait for the nodes to count their groups. They start within a second of a change.
+const COUNT_WAIT: Duration = Duration::from_secs(4);
 
 /// Prints the status once, or repeatedly with `--watch`. Returns the exit status.
 pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &Status) -> u8 {
     let deadline = rt.now() + connection.connect_timeout().min(CONNECT_TIMEOUT_MAX);
     let Some(seconds) = what.watch else {
         loop {
-            match observer.poll(POLL_TIMEOUT).await {
+            match poll_counted(rt, observer).await {
                 Ok(view) => return show(&view, connection, what.devices, ""),
                 Err(error) if rt.now() >= deadline || observer.spans_clusters() => {
                     report_unreachable(connection, &error);
@@ -38,7 +41,7 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &S
         ""
     };
     loop {
-        match observer.poll(POLL_TIMEOUT).await {
+        match poll_counted(rt, observer).await {
             Ok(view) => {
                 // Standard output was closed.
                 if show(&view, connection, what.devices, clear) == FAILED {
@@ -48,6 +51,19 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &S
             Err(error) => report_unreachable(connection, &error),
         }
         rt.sleep(Duration::from_secs_f64(seconds)).await;
+    }
+}
+
+/// Polls until the counts allow a verdict, so that a healthy cluster does not appear degraded after
+/// every change of its map.
+async fn poll_counted(rt: &Rt, observer: &Observer) -> bb_client::Result<ClusterView> {
+    let deadline = rt.now() + COUNT_WAIT;
+    loop {
+        let view = observer.poll(POLL_TIMEOUT).await?;
+        if !health(&view).problems.contains(&Problem::Counting) || rt.now() >= deadline {
+            return Ok(view);
+        }
+        rt.sleep(Duration::from_millis(200)).await;
     }
 }
 

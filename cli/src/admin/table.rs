@@ -19,7 +19,7 @@ pub fn text(health: &Health<'_>, devices: bool) -> String {
         let _ = device_list(&mut out, health);
         let _ = rail_list(&mut out, health);
     }
-    let warnings = super::space::warnings(health);
+    let warnings = super::warning::warnings(health);
     if !health.problems.is_empty() || !warnings.is_empty() {
         out.push('\n');
     }
@@ -61,6 +61,7 @@ fn heading(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
     )?;
     let spread = spread_text(health);
     writeln!(out, "parity   {}+{}, {placement} placement; {spread}", map.data, map.parity)?;
+    writeln!(out, "rebuild  {}", health.rebuild.text())?;
     let of = &health.bytes;
     writeln!(
         out,
@@ -94,7 +95,7 @@ fn nodes(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
             out,
             "{:>4} {:<11} {:<address$} {:>6} {:<role$} {:>9} {:>8} {:>9} {:>7}",
             node.entry.id,
-            node.state(),
+            node.state_text(),
             node.entry.address,
             node.entry.incarnation,
             node.role(health.leader),
@@ -151,7 +152,8 @@ fn device_list(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
         let failed = entry.state == DeviceState::Failed as i32;
         match device {
             Some(device) => {
-                let state = if device.problem.is_empty() { "healthy" } else { &device.problem };
+                let working = if health.map.is_draining(entry) { "draining" } else { "healthy" };
+                let state = if device.problem.is_empty() { working } else { &device.problem };
                 writeln!(
                     out,
                     "{:>6} {:>4} {:>5} {:>5} {:>7} {:>5} {:>5} {:>7} {:>7} {} {state} ({})",

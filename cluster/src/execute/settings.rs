@@ -20,7 +20,7 @@ pub(super) fn settings(map: &mut ClusterMap, new: Settings) -> Outcome {
     let suspect_ms = new.suspect_ms.unwrap_or(map.suspect_ms);
     let deterministic = new.deterministic.unwrap_or(map.deterministic);
     ensure((1..=16).contains(&data) && parity <= 4, "the geometry must be between 1+0 and 16+4")?;
-    ensure(backups <= BACKUPS_MAX, "too many metadata backups")?;
+    ensure(backups <= BACKUPS_MAX, "the metadata can have at most 4 backups")?;
     ensure(
         parity <= backups,
         "the geometry must not have more parity blocks than the metadata has backups",
@@ -39,6 +39,13 @@ pub(super) fn settings(map: &mut ClusterMap, new: Settings) -> Outcome {
         ensure(
             suspect_ms > heartbeat_ms,
             "the suspect timeout must exceed the heartbeat interval",
+        )?;
+        // A node renews its lease six times per lease, and is marked down after three suspect
+        // timeouts without a renewal.
+        ensure(
+            suspect_ms >= lease_ms / 10,
+            "the suspect timeout must be at least a tenth of the lease, or running nodes would be \
+             marked down between two renewals",
         )?;
     }
     let before = values(map);

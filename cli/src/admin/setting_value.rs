@@ -1,0 +1,185 @@
+//! The values of cluster settings: their spellings, and their forms in text and JSON. `set`
+//! accepts both forms that `get` prints.
+
+use std::fmt;
+
+use bb_proto::bb_conf::parse_size;
+use serde_json::json;
+
+/// The value of a setting.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Value {
+    Geometry(u32, u32),
+    Placement { deterministic: bool },
+    Count(u64),
+    Millis(u64),
+    Percent(u32),
+    MibPerSecond(u32),
+    Mib(u64),
+    Never,
+}
+
+/// The units of a duration, largest first: milliseconds, and the spellings.
+const TIME_UNITS: [(u64, &[&str]); 6] = [
+    (604_800_000, &["w", "week", "weeks"]),
+    (86_400_000, &["d", "day", "days"]),
+    (3_600_000, &["h", "hr", "hour", "hours"]),
+    (60_000, &["m", "min", "mins", "minute", "minutes"]),
+    (1000, &["s", "sec", "secs", "second", "seconds"]),
+    (1, &["ms", "msec"]),
+];
+
+impl fmt::Display for Value {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Geometry(data, parity) => write!(f, "{data}+{parity}"),
+            Self::Placement { deterministic: true } => f.write_str("deterministic"),
+            Self::Placement { deterministic: false } => f.write_str("least-loaded"),
+            Self::Count(count) => write!(f, "{count}"),
+            Self::Millis(ms) => {
+                let unit = TIME_UNITS[1..].iter().find(|unit| ms > 0 && ms.is_multiple_of(unit.0));
+                let (size, name) = unit.map_or((1000, "s"), |(size, names)| (*size, names[0]));
+                write!(f, "{}{name}", ms / size)
+            }
+            Self::Percent(share) => write!(f, "{share}%"),
+            Self::MibPerSecond(rate) => write!(f, "{rate}MiB/s"),
+            Self::Mib(size) => write!(f, "{size}MiB"),
+            Self::Never => f.write_str("never"),
+        }
+    }
+}
+
+impl Value {
+    pub fn json(self) -> serde_json::Value {
+        match self {
+            Self::Geometry(..) | Self::Placement { .. } => json!(self.to_string()),
+            Self::Count(count) => json!(count),
+            Self::Millis(ms) if ms.is_multiple_of(1000) => json!(ms / 1000),
+            Self::Millis(ms) => json!(ms as f64 / 1000.0),
+            Self::Percent(number) | Self::MibPerSecond(number) => json!(number),
+            Self::Mib(size) => json!(size << 20),
+            Self::Never => json!(-1),
+        }
+    }
+}
+
+/// A parsed value, or a description of the values that are accepted.
+pub type Parsed<T> = Result<T, &'static str>;
+
+pub fn geometry(text: &str) -> Parsed<(u32, u32)> {
+    let count = |text: &str| {
+        let digits = Some(text.trim()).filter(|text| !text.starts_with('+'));
+        digits?.parse::<u32>().ok()
+    };
+    let parsed = text.split_once('+').and_then(|(data, parity)| count(data).zip(count(parity)));
+    parsed.filter(|pair| matches!(pair, (1..=16, 0..=4))).ok_or("N+K from 1+0 to 16+4")
+}
+
+/// True for deterministic placement. IME calls the other one nondeterministic.
+pub fn placement(text: &str) -> Parsed<bool> {
+    match text.trim().to_ascii_lowercase().replace(['_', ' '], "-").as_str() {
+        "deterministic" => Ok(true),
+        "least-loaded" | "nondeterministic" => Ok(false),
+        _ => Err("least-loaded or deterministic"),
+    }
+}
+
+pub fn backups(text: &str) -> Parsed<u32> {
+    text.trim().parse().ok().filter(|count| *count <= 4).ok_or("a number from 0 to 4")
+}
+
+/// Seconds, or a sum of numbers with units such as `1h 30m`. Returns whole milliseconds.
+fn duration_ms(text: &str) -> Option<u64> {
+    let text = text.trim().to_ascii_lowercase();
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    let text = if text.chars().all(is_numeric) { text + "s" } else { text };
+    let (mut rest, mut sum) = (text.as_str(), 0_u64);
+    while !rest.is_empty() {
+        let (number, tail) = rest.split_at(rest.find(|c| !is_numeric(c))?);
+        let (unit, tail) = tail.split_at(tail.find(is_numeric).unwrap_or(tail.len()));
+        let (unit_ms, _) = TIME_UNITS.iter().find(|(_, names)| names.contains(&unit.trim()))?;
+        let (whole, decimals) = number.split_once('.').unwrap_or((number, ""));
+        let scale = 10_u64.checked_pow(u32::try_from(decimals.len()).ok()?)?;
+        let scaled = format!("{whole}{decimals}").parse::<u64>().ok()?.checked_mul(*unit_ms)?;
+        sum = sum.checked_add(scaled.is_multiple_of(scale).then_some(scaled / scale)?)?;
+        rest = tail;
+    }
+    Some(sum)
+}
+
+pub fn millis(text: &str) -> Parsed<u32> {
+    let ms = duration_ms(text).and_then(|ms| u32::try_from(ms).ok());
+    ms.ok_or("a time such as 3, 1.5s or 500ms; a plain number counts seconds")
+}
+
+fn is_never(text: &str) -> bool {
+    let text = text.trim().to_ascii_lowercase();
+    ["never", "off", "no", "none", "false", "disabled"].contains(&text.as_str())
+        || text.trim_end_matches('%').parse::<i64>().is_ok_and(|number| number < 0)
+}
+
+/// Whole seconds, or -1 for never.
+pub fn seconds_or_never(text: &str) -> Parsed<i32> {
+    if is_never(text) {
+        return Ok(-1);
+    }
+    let ms = duration_ms(text).filter(|ms| ms.is_multiple_of(1000));
+    ms.and_then(|ms| i32::try_from(ms / 1000).ok())
+        .ok_or("a time in whole seconds, such as 90, 10m, 1h30m or 7d, or never")
+}
+
+fn percent(text: &str) -> Option<u8> {
+    let text = text.trim();
+    text.strip_suffix('%').unwrap_or(text).trim().parse().ok().filter(|share| *share <= 100)
+}
+
+pub fn share(text: &str) -> Parsed<u32> {
+    percent(text).filter(|share| *share > 0).map(u32::from).ok_or("a percentage from 1 to 100")
+}
+
+/// A percentage, or -1 for never.
+pub fn threshold(text: &str) -> Parsed<i32> {
+    let share = if is_never(text) { Some(-1) } else { percent(text).map(i32::from) };
+    share.ok_or("a percentage from 0 to 100, or a negative number or never")
+}
+
+/// A number of MiB per second, or a size with a unit, which is rounded down to MiB.
+pub fn rate(text: &str) -> Parsed<u32> {
+    let text = text.trim().to_ascii_lowercase();
+    let size = text.strip_suffix("/s").unwrap_or(&text);
+    let unit = if size.contains(char::is_alphabetic) { "" } else { "MiB" };
+    let bytes = parse_size(&format!("{size}{unit}")).ok();
+    let mib = bytes.and_then(|bytes| u32::try_from(bytes >> 20).ok()).filter(|mib| *mib > 0);
+    mib.ok_or("a rate of at least 1 MiB/s, such as 50, 200MB/s or 1.5GiB/s")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_have_units_fractions_and_sums() {
+        for text in ["5400", "90m", "1.5h", "1h30m", " 1 Hour 30 min ", "5400000ms"] {
+            assert_eq!(seconds_or_never(text), Ok(5400), "{text}");
+        }
+        for text in ["never", "OFF", "-1", "-600"] {
+            assert_eq!(seconds_or_never(text), Ok(-1), "{text}");
+        }
+        for text in ["", ".", "m", "1h30", "0.5", "1e3", "1.2.3", "5x", "-5m", "9999w", "1é"] {
+            assert!(seconds_or_never(text).is_err(), "{text}");
+        }
+        assert_eq!((millis(".13"), millis("500 ms")), (Ok(130), Ok(500)));
+    }
+
+    #[test]
+    fn rates_shares_and_geometries_are_range_checked() {
+        for (text, mib) in [("50", 50), ("1.5GiB/s", 1536), ("200 MB/S", 190), ("1g", 1024)] {
+            assert_eq!(rate(text), Ok(mib), "{text}");
+        }
+        assert!(["0", "5KiB", "-1", "fast", ""].iter().all(|text| rate(text).is_err()));
+        assert_eq!((share("20 %"), threshold("0"), threshold("-5")), (Ok(20), Ok(0), Ok(-1)));
+        assert!(share("0").is_err() && threshold("101").is_err());
+        assert_eq!(geometry(" 8 + 2 "), Ok((8, 2)));
+        assert!(["8++2", "0+1", "17+1", "2+5", "8"].iter().all(|text| geometry(text).is_err()));
+    }
+}

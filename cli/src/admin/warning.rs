@@ -1,0 +1,56 @@
+//! The warnings of `bbadm cluster status`. They do not affect the cluster's state or the exit
+//! status.
+
+use std::collections::BTreeSet;
+
+use super::health::{Health, device_list, failed_devices};
+use super::problem::Problem;
+use super::{space, voters};
+
+/// A condition that needs attention, although data has its full redundancy.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Warning {
+    /// A JSON value. Scripts match on it.
+    pub kind: &'static str,
+    /// The nodes concerned.
+    pub nodes: Vec<u32>,
+    /// The text, which may change between versions.
+    pub message: String,
+}
+
+/// All warnings for a cluster.
+pub fn warnings(health: &Health<'_>) -> Vec<Warning> {
+    let others = [voters::warning(health), devices_failed(health), drain_blocked(health)];
+    space::warnings(health).into_iter().chain(others.into_iter().flatten()).collect()
+}
+
+fn devices_failed(health: &Health<'_>) -> Option<Warning> {
+    let failed = failed_devices(health.map);
+    let is_problem = health.problems.iter().any(|p| matches!(p, Problem::DevicesFailed(_)));
+    (!failed.is_empty() && !is_problem).then(|| Warning {
+        kind: "devices_failed",
+        nodes: Vec::from_iter(BTreeSet::from_iter(failed.iter().map(|device| device.node))),
+        message: format!(
+            "failed devices: {}; run `bbadm device replace` or `bbadm device remove`",
+            device_list(&failed)
+        ),
+    })
+}
+
+fn drain_blocked(health: &Health<'_>) -> Option<Warning> {
+    let (map, counts) = (health.map, &health.rebuild.counts);
+    let cause = match (counts.unplaceable_groups, counts.no_space_blocks) {
+        (0, 0) => return None,
+        (0, blocks) => format!("the other devices have no space for {blocks} blocks"),
+        (groups, _) => format!("too few other nodes or devices remain for {groups} parity groups"),
+    };
+    health.only_drains().then(|| Warning {
+        kind: "drain_blocked",
+        nodes: Vec::from_iter(BTreeSet::from_iter(
+            map.devices.iter().filter(|device| map.is_draining(device)).map(|device| device.node),
+        )),
+        message: format!(
+            "the drain cannot finish: {cause}; add capacity, sync and purge files, or cancel it"
+        ),
+    })
+}
