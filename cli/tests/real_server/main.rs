@@ -2,6 +2,7 @@
 //! loopback and files under the target directory. As root they also use a small tmpfs and network
 //! namespaces.
 
+mod authority;
 mod bbd_check;
 mod bbd_json;
 mod client_settings;
@@ -25,6 +26,7 @@ mod rails;
 mod reactors;
 mod rebuild;
 mod second_cluster;
+mod settings;
 mod several_servers;
 mod size_limit;
 mod stranded;
@@ -34,4 +36,5 @@ mod support;
 mod tools;
 mod trace;
 mod truncate_race;
+mod unmap;
 mod waiting;

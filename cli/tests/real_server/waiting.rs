@@ -84,7 +84,8 @@ fn real_full_buffer_is_named_by_writers_and_by_status() {
     let cluster = TestCluster::started(single(64));
     let programs = Programs::new(&cluster, 60);
     let (code, before) = cluster.code_and_status();
-    assert_eq!(before["warnings"], json!([]));
+    assert_eq!(before["warnings"][0]["kind"], "no_spare_voter");
+    assert_eq!(before["warnings"][1], json!(null));
     let (client, data) = (cluster.client(2), bytes(1, 4 << 20));
     let error = (0..100).find_map(|n| write(&client, &format!("/f{n}"), &data).err());
     assert_eq!(error.map(|error| error.errno()), Some(libc::ENOSPC));

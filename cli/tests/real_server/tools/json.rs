@@ -14,7 +14,7 @@ use crate::support::{TestCluster, write};
 
 /// Each command, with arguments that succeed and arguments that fail. They run in this order.
 /// `bbadm device` must not change this machine, so it is only given a file that does not exist.
-const CASES: [(&str, Option<&str>, Option<&str>); 22] = [
+const CASES: [(&str, Option<&str>, Option<&str>); 25] = [
     ("bbctl mkdir", Some("/d"), Some("/d")),
     ("bbctl cp", Some("bb:/f bb:/d/g"), Some("bb:/absent bb:/d")),
     ("bbctl cat", Some("/f"), Some("/absent")),
@@ -31,6 +31,9 @@ const CASES: [(&str, Option<&str>, Option<&str>); 22] = [
     ("bbctl rm", Some("-r /d"), Some("/d")),
     ("bbadm cluster status", Some(""), None),
     ("bbadm cluster join", Some("$SERVER"), Some("unknown:1 --timeout 0")),
+    ("bbadm cluster get", Some(""), Some("nothing")),
+    ("bbadm cluster set", Some("eject-after 1h"), Some("metadata-backups 0")),
+    ("bbadm cluster unmap", Some(""), Some("--threshold 101")),
     ("bbadm data list", Some(""), None),
     ("bbadm data recover", Some("out"), Some("out 0123456789abcdef0123456789abcdef")),
     ("bbadm data discard", Some("--all --yes"), Some("--all")),
