@@ -172,8 +172,8 @@ impl Health<'_> {
 
     /// Whether the rebuild only has to empty draining devices, which costs no redundancy.
     pub fn only_drains(&self) -> bool {
-        self.groups == Groups::default()
-            && self.map.devices.iter().any(|device| self.map.is_draining(device))
+        let mut active = self.map.devices.iter().filter(|d| d.state() == DeviceState::Active);
+        self.groups == Groups::default() && active.any(|device| self.map.is_draining(device))
     }
 }
 

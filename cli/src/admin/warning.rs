@@ -3,6 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use bb_client::DeviceState;
+
 use super::health::{Health, device_list, failed_devices};
 use super::problem::Problem;
 use super::{space, voters};
@@ -44,10 +46,11 @@ fn drain_blocked(health: &Health<'_>) -> Option<Warning> {
         (0, blocks) => format!("the other devices have no space for {blocks} blocks"),
         (groups, _) => format!("too few other nodes or devices remain for {groups} parity groups"),
     };
+    let active = map.devices.iter().filter(|device| device.state() == DeviceState::Active);
     health.only_drains().then(|| Warning {
         kind: "drain_blocked",
         nodes: Vec::from_iter(BTreeSet::from_iter(
-            map.devices.iter().filter(|device| map.is_draining(device)).map(|device| device.node),
+            active.filter(|device| map.is_draining(device)).map(|device| device.node),
         )),
         message: format!(
             "the drain cannot finish: {cause}; add capacity, sync and purge files, or cancel it"

@@ -1,4 +1,4 @@
-//! `bbadm cluster get` and `set`, and the spare voter in `status` and `join`.
+//! `bbadm cluster get` and `set`, the rebuild in `status`, and the spare voter.
 
 use std::fs;
 use std::process::Output;
@@ -116,4 +116,21 @@ fn join_waits_for_a_spare_voter_but_not_for_a_needless_vote() {
     let status = join(2, "done");
     assert_eq!((&status["raft"]["spare_voters"], &status["warnings"]), (&json!(1), &json!([])));
     join(3, "enough Raft voters without it");
+}
+
+#[test]
+fn status_is_healthy_only_after_a_failed_device_is_rebuilt() {
+    let mut cluster = TestCluster::balanced(2, "1+1", None);
+    write(&cluster.client(30), "/f", &bytes(1, 16 << 20)).expect("written");
+    let device = cluster.status()["nodes"][1]["devices"][0].clone();
+    assert!(device["blocks"].as_u64() > Some(0), "{device}");
+    cluster.kill(1);
+    cluster.servers[1].spec.run_arguments = vec!["--give-up".into(), device["device"].to_string()];
+    cluster.start(1);
+    let is_healthy = |status: &Value| {
+        status["nodes"][1]["devices"][0]["given_up"] == true && status["state"] == "full"
+    };
+    let status = cluster.wait_for("the rebuild", 60, is_healthy).expect("ends");
+    assert_eq!(status["rebuild"]["done_blocks"], device["blocks"], "{status:#}");
+    assert_output(&admin(&cluster, "status"), 0, "warning: failed devices");
 }
