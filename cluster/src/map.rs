@@ -378,6 +378,11 @@ impl ClusterMap {
         device.draining || self.node(NodeId(device.node)).is_some_and(|node| node.draining)
     }
 
+    /// Whether `node` is a voter, and a node that is not draining could take over its vote.
+    pub fn vote_can_move(&self, node: &NodeEntry) -> bool {
+        node.voter != 0 && self.nodes.iter().any(|n| n.is_active() && n.voter == 0 && !n.draining)
+    }
+
     /// The settings for ejection, rebuild, scrub and unmap.
     pub fn policy(&self) -> Policy {
         self.policy.unwrap_or_default()
