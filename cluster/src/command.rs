@@ -18,7 +18,7 @@ pub struct Command {
     #[prost(uint32, tag = "1")]
     pub version: u32,
     /// The requested change.
-    #[prost(oneof = "Change", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15")]
+    #[prost(oneof = "Change", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17")]
     pub change: Option<Change>,
     /// The proposer's Raft term, if the command must be rejected in any other term; otherwise 0.
     #[prost(uint64, tag = "12")]
@@ -67,6 +67,27 @@ pub enum Change {
     /// Changes the settings for ejection, rebuild, scrub and unmap.
     #[prost(message, tag = "15")]
     Policy(Policy),
+    /// Removes a node that is not active, unless the leader's judgement is outdated.
+    #[prost(message, tag = "16")]
+    Eject(Ejection),
+    /// Like `Down`, for a node that is to be ejected. It is not subject to the limit on nodes that
+    /// go down together.
+    #[prost(message, tag = "17")]
+    Suspend(NodeIncarnation),
+}
+
+/// See [`Change::Eject`].
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Ejection {
+    /// The node.
+    #[prost(uint32, tag = "1")]
+    pub node: u32,
+    /// The [`crate::membership_digest`] of the map under which the ejection was judged.
+    #[prost(fixed64, tag = "2")]
+    pub membership: u64,
+    /// As [`Leave::abandon_partitions`].
+    #[prost(bool, tag = "3")]
+    pub abandon_partitions: bool,
 }
 
 /// See [`Change::Drain`].

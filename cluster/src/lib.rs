@@ -5,6 +5,7 @@ mod check;
 mod command;
 mod compat;
 mod delta;
+mod eject;
 mod execute;
 mod failover;
 mod failure_detector;
@@ -21,12 +22,16 @@ mod rendezvous;
 mod state;
 
 pub use command::{
-    COMMAND_VERSION, Change, Command, CommandError, CommandResult, DeviceIncarnation, Drain, Join,
-    Leave, NewDevice, NewReplicas, NodeIncarnation, Reconfigure, Settings, Started, Tick,
-    VoterChange, Voters,
+    COMMAND_VERSION, Change, Command, CommandError, CommandResult, DeviceIncarnation, Drain,
+    Ejection, Join, Leave, NewDevice, NewReplicas, NodeIncarnation, Reconfigure, Settings, Started,
+    Tick, VoterChange, Voters,
 };
 pub use compat::Apart;
 pub use delta::MapDelta;
+pub use eject::{
+    EjectMode, EjectRefusal, EjectSurvey, devices_in_use, last_replicas, membership_digest,
+    overdue_nodes,
+};
 pub use failover::fail_over;
 pub use failure_detector::{
     DownDecision, LeaseHistory, LivenessView, Suspicion, decide_down, leases_expire_at,

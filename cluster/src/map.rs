@@ -70,7 +70,7 @@ pub struct NodeEntry {
     /// Endpoints in addition to `address`. Each process announces them when it starts.
     #[prost(message, repeated, tag = "11")]
     pub rails: Vec<Rail>,
-    /// The node is being emptied. It still serves, but receives no new blocks.
+    /// The node is being emptied. It still serves, but receives no new blocks or replicas.
     #[prost(bool, tag = "12")]
     pub draining: bool,
 }
@@ -317,10 +317,12 @@ impl ClusterMap {
         Ok(())
     }
 
-    /// The main address and the rails of each node that has not been removed.
+    /// The main address and the rails of each node that has not been removed. If several nodes
+    /// have one address, the active one comes last.
     pub fn rails(&self) -> Vec<(&str, &[Rail])> {
-        let nodes = self.nodes.iter().filter(|node| !node.has_left());
-        nodes.map(|node| (node.address.as_str(), &node.rails[..])).collect()
+        let mut nodes: Vec<&NodeEntry> = self.nodes.iter().filter(|n| !n.has_left()).collect();
+        nodes.sort_by_key(|node| node.is_active());
+        nodes.into_iter().map(|node| (node.address.as_str(), &node.rails[..])).collect()
     }
 
     /// Version of the contents.
@@ -376,6 +378,11 @@ impl ClusterMap {
     /// Whether a device or its node is being emptied.
     pub fn is_draining(&self, device: &DeviceEntry) -> bool {
         device.draining || self.node(NodeId(device.node)).is_some_and(|node| node.draining)
+    }
+
+    /// Whether the voter id was in use and has been retired, or belongs to an ejected node.
+    pub fn is_former_voter(&self, voter: u64) -> bool {
+        voter < self.next_voter && !self.nodes.iter().any(|n| n.voter == voter && !n.has_left())
     }
 
     /// Whether `node` is a voter, and a node that is not draining could take over its vote.

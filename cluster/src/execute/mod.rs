@@ -45,7 +45,7 @@ impl ClusterState {
             Some(_) if command.term != 0 && command.term != term => {
                 Err(format!("proposed in term {}, but the current term is {term}", command.term))
             }
-            Some(Change::Down(_)) if command.term == 0 => {
+            Some(Change::Down(_) | Change::Suspend(_)) if command.term == 0 => {
                 Err("Down must carry the leader's term".into())
             }
             Some(Change::Create(map)) => self.create(map),
@@ -76,7 +76,9 @@ impl ClusterState {
             Change::Tick(tick) => self.advance(Tick(tick.tick)),
             Change::Join(join) => nodes::join(map, join, executed),
             Change::Started(started) => nodes::started(map, started),
-            Change::Down(name) => nodes::down(map, tick, *name),
+            Change::Down(name) => nodes::down(map, tick, *name, map.backups.max(1) as usize),
+            Change::Suspend(name) => nodes::down(map, tick, *name, usize::MAX),
+            Change::Eject(ejection) => nodes::eject(map, *ejection, executed),
             Change::Damaged(name) => nodes::damaged(map, tick, *name),
             Change::Leave(leave) => nodes::leave(map, *leave, executed),
             Change::DeviceFailed(name) => nodes::device_failed(map, *name),

@@ -3,7 +3,10 @@
 use bb_proto::{NodeId, PartitionId, Tick};
 
 use super::{Effect, Outcome};
-use crate::command::{CommandResult, DeviceIncarnation, Join, Leave, NodeIncarnation, Started};
+use crate::command::{
+    CommandResult, DeviceIncarnation, Ejection, Join, Leave, NodeIncarnation, Started,
+};
+use crate::eject::membership_digest;
 use crate::failover::{fail_over, recreate_empty};
 use crate::limits::{MASS_FAILURE_TICKS, NAME_BYTES_MAX, NODES_MAX};
 use crate::map::{ClusterMap, DeviceEntry, DeviceState, NodeEntry, NodeState};
@@ -148,7 +151,13 @@ pub(super) fn started(map: &mut ClusterMap, started: &Started) -> Outcome {
     Ok(Effect::Changed)
 }
 
-pub(super) fn down(map: &mut ClusterMap, tick: Tick, name: NodeIncarnation) -> Outcome {
+/// Marks a node down, unless `recent_max` other nodes went down recently.
+pub(super) fn down(
+    map: &mut ClusterMap,
+    tick: Tick,
+    name: NodeIncarnation,
+    recent_max: usize,
+) -> Outcome {
     let entry = node(map, name.node)?;
     if entry.incarnation != name.incarnation {
         return Err(format!("node {} has incarnation {}", entry.id, entry.incarnation));
@@ -162,7 +171,7 @@ pub(super) fn down(map: &mut ClusterMap, tick: Tick, name: NodeIncarnation) -> O
     if entry.voter != 0 && !super::voters::majority_without(map, name.node) {
         return Err(format!("the voters would lose quorum without node {}", entry.id));
     }
-    if recently_down_count(map, tick, name.node) >= map.backups.max(1) as usize {
+    if recently_down_count(map, tick, name.node) >= recent_max {
         return Err(format!("K nodes already went down within {MASS_FAILURE_TICKS} ticks"));
     }
     mark_down(map, tick, name.node);
@@ -218,6 +227,30 @@ pub(super) fn damaged(map: &mut ClusterMap, tick: Tick, name: NodeIncarnation) -
     Ok(Effect::Changed)
 }
 
+/// Removes a node that the leader has judged dispensable. The planner then replaces its vote.
+pub(super) fn eject(
+    map: &mut ClusterMap,
+    ejection: Ejection,
+    executed: &mut CommandResult,
+) -> Outcome {
+    let Ejection { node: id, membership, abandon_partitions } = ejection;
+    let entry = node(map, id)?;
+    if entry.has_left() {
+        return Ok(Effect::Unchanged);
+    }
+    if membership != membership_digest(map) {
+        return Err("a node or device has changed since the ejection was judged".into());
+    }
+    if entry.is_active() {
+        return Err(format!("node {id} is active and may hold a lease"));
+    }
+    if !super::voters::majority_without(map, id) {
+        return Err(format!("the voters would lose quorum without node {id}"));
+    }
+    let incarnation = entry.incarnation;
+    leave(map, Leave { node: id, incarnation, abandon_partitions }, executed)
+}
+
 /// Removes a node and its devices permanently. The last replica of a partition is dropped only on
 /// the operator's request. The partition is then recreated empty on another node.
 pub(super) fn leave(map: &mut ClusterMap, leave: Leave, executed: &mut CommandResult) -> Outcome {
@@ -260,6 +293,7 @@ pub(super) fn leave(map: &mut ClusterMap, leave: Leave, executed: &mut CommandRe
     }
     if let Some(entry) = map.node_mut(leave.node) {
         entry.state = NodeState::Left as i32;
+        entry.draining = false;
     }
     Ok(Effect::Changed)
 }

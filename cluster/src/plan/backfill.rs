@@ -49,9 +49,10 @@ impl Round<'_> {
         }
     }
 
-    /// Returns the backup whose node has the fewest primaries.
+    /// Returns the backup whose node has the fewest primaries. Draining nodes come last.
     pub(super) fn backup_with_fewest_primaries(&self, entry: &PartitionEntry) -> Option<u32> {
-        entry.backups.iter().copied().min_by_key(|id| (self.tally.get(*id).primaries, *id))
+        let rank = |id: &u32| (self.tally.get(*id).draining, self.tally.get(*id).primaries, *id);
+        entry.backups.iter().copied().min_by_key(rank)
     }
 
     /// Starts backfills for missing replicas. Returns true if no replica is missing; one that is
@@ -72,7 +73,10 @@ impl Round<'_> {
             }
             let mut next = entry.clone();
             while next.all_nodes().count() < self.target_replicas {
-                let Some(to) = self.target(id, &next) else { break };
+                // A replica on a draining node is better than none.
+                let is_last_resort =
+                    self.tally.nodes().all(|(node, load)| load.draining || next.includes(node));
+                let Some(to) = self.target(id, &next, is_last_resort) else { break };
                 self.tally.start_backfill(next.primary, to);
                 next.filling.push(to);
                 next.filling.sort_unstable();
@@ -85,7 +89,12 @@ impl Round<'_> {
     }
 
     /// Returns the emptiest node that the entry does not list and that can accept another backfill.
-    fn target(&self, id: u32, entry: &PartitionEntry) -> Option<u32> {
+    pub(super) fn target(
+        &self,
+        id: u32,
+        entry: &PartitionEntry,
+        allows_draining: bool,
+    ) -> Option<u32> {
         let most = self.limits.backfills_per_node;
         if self.tally.get(entry.primary).backfills_out >= most {
             return None;
@@ -93,6 +102,7 @@ impl Round<'_> {
         self.tally
             .nodes()
             .filter(|(node, load)| load.backfills_in < most && !entry.includes(*node))
+            .filter(|(_, load)| allows_draining || !load.draining)
             .min_by_key(|(node, load)| {
                 let busy = self.input.load.get(&NodeId(*node)).copied().unwrap_or(0) / 100;
                 (load.replicas, busy, std::cmp::Reverse(weight(HashPurpose::Partition, id, *node)))

@@ -11,7 +11,12 @@ impl Round<'_> {
     pub(super) fn balance_replicas(&mut self) {
         let mut movable: BTreeMap<u32, Vec<(u32, &PartitionEntry)>> = BTreeMap::new();
         for (id, entry) in self.unchanged() {
-            if entry.filling.is_empty() && entry.replica_count() == self.target_replicas {
+            // The replica on a draining node would be removed instead of the one that is to move.
+            let is_draining = entry.replicas().any(|node| self.tally.get(node).draining);
+            if entry.filling.is_empty()
+                && entry.replica_count() == self.target_replicas
+                && !is_draining
+            {
                 entry
                     .replicas()
                     .for_each(|node| movable.entry(node).or_default().push((id, entry)));

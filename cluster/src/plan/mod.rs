@@ -1,8 +1,10 @@
 //! The planner: a pure function that computes the Raft leader's next commands. It restores missing
-//! replicas first, then rebalances, then adjusts the voters. Repeated planning converges.
+//! replicas first, then empties draining nodes, then rebalances, then adjusts the voters. Repeated
+//! planning converges.
 
 mod backfill;
 mod balance;
+mod evacuate;
 mod tally;
 mod voters;
 
@@ -34,10 +36,11 @@ impl PlanInput<'_> {
         self.time_in_state.get(&NodeId(node)).copied().unwrap_or_default()
     }
 
-    /// Whether rebalancing may move roles to the node. This excludes a flapping node.
+    /// Whether rebalancing may move roles to the node. This excludes a flapping or draining node.
     fn is_stable(&self, map: &ClusterMap, node: u32, limits: &PlanLimits) -> bool {
-        let first_incarnation = map.node(NodeId(node)).is_some_and(|entry| entry.incarnation <= 1);
-        first_incarnation || self.since(node) >= limits.stable_after
+        map.node(NodeId(node)).is_some_and(|entry| {
+            !entry.draining && (entry.incarnation <= 1 || self.since(node) >= limits.stable_after)
+        })
     }
 }
 
@@ -91,7 +94,8 @@ pub fn plan(map: &ClusterMap, input: &PlanInput<'_>, limits: &PlanLimits) -> Pla
     let mut round = Round::new(map, input, limits);
     round.finish_backfills();
     if round.start_backfills() {
-        // Rebalance only when no replica is missing.
+        // Move replicas only when none is missing.
+        round.evacuate();
         round.balance_replicas();
         round.balance_primaries();
     }

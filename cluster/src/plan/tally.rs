@@ -12,6 +12,7 @@ pub(super) struct NodeCounts {
     /// Backfills that the node receives, and that it sends as a primary.
     pub(super) backfills_in: u32,
     pub(super) backfills_out: u32,
+    pub(super) draining: bool,
 }
 
 /// Counts of the active nodes that hold data.
@@ -21,7 +22,8 @@ pub(super) struct Tally {
 
 impl Tally {
     pub(super) fn new(map: &ClusterMap) -> Self {
-        let nodes = map.data_nodes().map(|node| (node.id, NodeCounts::default())).collect();
+        let empty = |draining| NodeCounts { draining, ..NodeCounts::default() };
+        let nodes = map.data_nodes().map(|node| (node.id, empty(node.draining))).collect();
         let mut tally = Self { nodes };
         for entry in map.partitions.iter().filter(|entry| map.is_active(entry.primary)) {
             entry.all_nodes().for_each(|id| tally.add(id));
@@ -75,8 +77,8 @@ impl Tally {
     }
 
     /// For each partition with more replicas and backfill targets than `wanted`, discounts the one
-    /// on the fullest node. Returns those nodes by partition. On a tie, a backup goes before a
-    /// backfill target, whose work would be lost, and the primary goes last.
+    /// on a draining node, or else on the fullest node. Returns those nodes by partition. On a tie,
+    /// a backup goes before a backfill target, whose work would be lost, and the primary goes last.
     pub(super) fn project(&mut self, map: &ClusterMap, wanted: usize) -> BTreeMap<u32, u32> {
         let mut surplus = BTreeMap::new();
         for (id, entry) in map.numbered().filter(|(_, entry)| map.is_active(entry.primary)) {
@@ -96,7 +98,7 @@ impl Tally {
         backups
             .chain(filling)
             .chain([(entry.primary, 0)])
-            .max_by_key(|(id, kind)| (self.get(*id).replicas, *kind, *id))
+            .max_by_key(|(id, kind)| (self.get(*id).draining, self.get(*id).replicas, *kind, *id))
             .map(|(id, _)| id)
     }
 }

@@ -13,7 +13,7 @@ pub fn voter_target(map: &ClusterMap, eligible: usize) -> usize {
 }
 
 /// Returns the next change of voters, if one is due. A voter that is down stays until its grace
-/// period has ended and another node can replace it.
+/// period has ended and another node can replace it. A draining voter stays until one can.
 pub(super) fn plan_voters(
     map: &ClusterMap,
     known: &PlanInput<'_>,
@@ -21,18 +21,31 @@ pub(super) fn plan_voters(
 ) -> Option<Command> {
     let rank = |n: &NodeEntry| match (n.is_active(), n.voter != 0) {
         (true, true) if n.id == known.leader.0 => Some(0),
+        (true, true) if n.draining => Some(5),
+        (true, false) if n.draining => Some(6),
         (true, true) => Some(1),
         (false, true) if n.has_left() || n.damaged => None,
         (false, true) if known.since(n.id) < limits.voter_grace => Some(2),
         // Prefer a witness, whose only purpose is to vote.
         (true, false) => Some(if n.witness { 3 } else { 4 }),
-        (false, true) => Some(5),
+        (false, true) => Some(7),
         (false, false) => None,
     };
     let mut eligible: Vec<(u32, &NodeEntry)> =
         map.nodes.iter().filter_map(|n| Some((rank(n)?, n))).collect();
     eligible.sort_by_key(|(rank, n)| (*rank, n.id));
-    eligible.truncate(voter_target(map, eligible.len()));
+    let dismissed = eligible.split_off(voter_target(map, eligible.len()));
+    // Raft messages no longer reach a voter that the map has dropped. The voters that stay must
+    // therefore be a majority of the present ones, and the others go in a later round.
+    let is_live_voter = |(_, n): &(u32, &NodeEntry)| n.voter != 0 && n.is_active();
+    let needed = map.nodes.iter().filter(|n| n.voter != 0).count() / 2 + 1;
+    let missing = needed.saturating_sub(eligible.iter().filter(|n| is_live_voter(n)).count());
+    for kept in dismissed.into_iter().filter(is_live_voter).take(missing) {
+        match eligible.iter().rposition(|(_, n)| n.voter == 0) {
+            Some(newcomer) => eligible[newcomer] = kept,
+            None => eligible.push(kept),
+        }
+    }
     let chosen = |n: &NodeEntry| eligible.iter().any(|(_, other)| other.id == n.id);
     // Do not propose a command that would be rejected.
     let majority = |votes: &dyn Fn(&NodeEntry) -> bool| {

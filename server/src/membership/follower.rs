@@ -1,5 +1,6 @@
 //! The tasks of every node: joining the cluster, renewing the lease and fetching new maps.
 
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -7,19 +8,27 @@ use bb_cluster::{ClusterMap, MapDelta};
 use bb_proto::cluster::{Filled, Lease as LeaseRequest, LeaseReply};
 use bb_proto::meta::{GetMap, GetMapReply, decode};
 use bb_proto::{Code, Kind, NodeId, Tick};
+use futures_util::future::select;
 
-use super::{Membership, RETRY_DELAY};
+use super::{Membership, NODE_REMOVED, RETRY_DELAY};
 use crate::lease::{DenialTimer, exit_after};
 
 /// Interval between reports of completed backfills.
 const BACKFILL_REPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a process that cannot join or renew its lease asks a peer for the map.
+const PEER_MAP_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Membership {
     pub(super) async fn run(self: Rc<Self>) {
-        if let Err(why) = self.announce().await {
+        let announced =
+            select(pin!(self.wait_for_removal()), pin!(self.announce())).await.factor_first().0;
+        if let Err(why) = announced {
             return self.exit_permanently(why);
         }
         loop {
+            if self.is_removed_in_map() {
+                return self.exit_permanently(NODE_REMOVED.to_owned());
+            }
             let map = self.shared.map();
             let mine = map.node(self.shared.node);
             if mine.is_some_and(|node| node.incarnation == self.shared.incarnation.0) {
@@ -41,9 +50,36 @@ impl Membership {
         }
     }
 
+    fn is_removed_in_map(&self) -> bool {
+        self.shared.map().node(self.shared.node).is_some_and(|me| me.has_left() || me.damaged)
+    }
+
+    /// Fails once the map shows that this node may not rejoin. After a long absence, the node's own
+    /// map may list neither the leader nor any current voter, so it asks any peer.
+    async fn wait_for_removal(self: &Rc<Self>) -> Result<(), String> {
+        while !self.is_removed_in_map() {
+            self.rt.sleep(PEER_MAP_INTERVAL).await;
+            self.refresh_map_from_peer();
+        }
+        Err(NODE_REMOVED.to_owned())
+    }
+
+    /// Starts to fetch the map from a random other node.
+    fn refresh_map_from_peer(self: &Rc<Self>) {
+        let map = self.shared.map();
+        let others = map.nodes.iter().filter(|n| !n.has_left() && n.id != self.shared.node.0);
+        let peers: Vec<NodeId> = others.map(bb_cluster::NodeEntry::node_id).collect();
+        if !peers.is_empty() {
+            let at = usize::try_from(self.rt.random_below(peers.len() as u64)).unwrap_or(0);
+            let (this, peer) = (self.clone(), peers[at]);
+            self.rt.spawn(async move { this.fetch_map(Some(peer)).await });
+        }
+    }
+
     async fn renew_lease_loop(self: Rc<Self>) {
         let mut granted = (None, 0);
         let mut denials = DenialTimer::default();
+        let mut ask_peer_at = self.rt.now();
         while !self.stopping.get() && self.exit_reason.borrow().is_none() {
             let map = self.shared.map();
             let interval = Duration::from_millis(u64::from(map.lease_ms / 6).max(1));
@@ -78,6 +114,10 @@ impl Membership {
                         return self.request_exit(why.to_owned());
                     }
                     self.rt.sleep(RETRY_DELAY.min(interval)).await;
+                    if self.rt.now() >= ask_peer_at {
+                        ask_peer_at = self.rt.now() + PEER_MAP_INTERVAL;
+                        self.refresh_map_from_peer();
+                    }
                     // The leader may have marked this node down. The map would show that.
                     self.fetch_map(None).await;
                 }

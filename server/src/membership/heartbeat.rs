@@ -52,7 +52,7 @@ impl Membership {
         }
     }
 
-    fn heartbeat(&self, node: u32, incarnation: u64) -> Heartbeat {
+    pub(super) fn heartbeat(&self, node: u32, incarnation: u64) -> Heartbeat {
         Heartbeat { from: self.shared.node.0, node, incarnation, epoch: self.shared.map().epoch }
     }
 

@@ -22,6 +22,8 @@ use super::{LeaderState, Membership, outcome};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Iterations of the main loop per planning round.
 const POLLS_PER_PLAN: u32 = 5;
+/// Iterations of the main loop between two attempts of a draining leader to step down.
+const POLLS_PER_TRANSFER: u32 = 20;
 /// Time before a handover that did not happen is requested again in the same configuration. It is
 /// several times the drain timeout, because each attempt blocks requests for up to two seconds.
 const HANDOVER_RETRY_INTERVAL: Duration = Duration::from_secs(20);
@@ -56,6 +58,7 @@ impl Membership {
         }
         // The previous leader may have failed before it announced its last changes.
         self.broadcast_epoch();
+        self.rt.spawn(self.clone().eject_overdue_nodes(voter.clone(), term));
         let (mut ticked, mut polls) = (self.rt.now(), 0);
         while voter.is_leader() && voter.consensus.term() == term && !self.stopping.get() {
             self.track_node_states(voter);
@@ -70,9 +73,24 @@ impl Membership {
                 self.plan(voter, term);
                 self.change_voters(voter);
             }
+            if polls % POLLS_PER_TRANSFER == 0 {
+                self.step_down_if_draining(voter);
+            }
             self.rt.sleep(POLL_INTERVAL).await;
         }
         *self.leading.borrow_mut() = LeaderState::default();
+    }
+
+    /// The planner never replaces the leader's vote, so a draining leader must step down first.
+    fn step_down_if_draining(&self, voter: &Voter) {
+        let map = self.shared.map();
+        let must_move =
+            map.node(self.shared.node).is_some_and(|me| me.draining && map.vote_can_move(me));
+        let has_successor = map.nodes.iter().any(|n| n.voter != 0 && n.is_active() && !n.draining);
+        if must_move && has_successor && !is_changing_voters(voter) {
+            tracing::info!("this node is draining; transferring Raft leadership");
+            voter.consensus.transfer_leadership();
+        }
     }
 
     fn now(&self) -> Duration {
@@ -164,7 +182,12 @@ impl Membership {
                 );
             }
             if decision == DownDecision::DownNow || Mutant::SkipLeaseWait.is_active() {
-                let change = if is_corrupt { Change::Damaged(name) } else { Change::Down(name) };
+                let is_ejected = self.leading.borrow().ejections.current == Some(NodeId(name.node));
+                let change = match (is_corrupt, is_ejected) {
+                    (true, _) => Change::Damaged(name),
+                    (false, true) => Change::Suspend(name),
+                    (false, false) => Change::Down(name),
+                };
                 self.spawn_proposal(voter, Command::in_term(change, term));
             }
         }
@@ -195,6 +218,13 @@ impl Membership {
             plan(&state.map, &known, &self.limits)
         };
         for command in next.commands {
+            // The present Raft configuration may still need an active voter that the map would drop.
+            if let Some(Change::Voters(wanted)) = &command.change
+                && wanted.voters.iter().any(|v| !v.votes && self.shared.map().is_active(v.node))
+                && is_changing_voters(voter)
+            {
+                continue;
+            }
             self.spawn_proposal(voter, Command { term, ..command });
         }
         self.request_handovers(voter, next.handovers);
@@ -231,15 +261,7 @@ impl Membership {
 
     /// Makes the Raft group's membership match the map.
     fn change_voters(&self, voter: &Rc<Voter>) {
-        let wanted: BTreeSet<VoterNumber> = voter
-            .replicated
-            .state()
-            .map
-            .nodes
-            .iter()
-            .filter(|node| node.voter != 0)
-            .map(|node| VoterNumber(node.voter))
-            .collect();
+        let wanted = voters_in_map(voter);
         let status = voter.consensus.status();
         if wanted.is_empty() || wanted == status.voters || voter.changing.replace(true) {
             return;
@@ -349,6 +371,18 @@ impl Membership {
         let hint = self.leader().filter(|leader| *leader != self.shared.node);
         Failure::new(Code::NotLeader, "").with_value(hint.map_or(0, |node| node.0.into()))
     }
+}
+
+fn voters_in_map(voter: &Voter) -> BTreeSet<VoterNumber> {
+    let state = voter.replicated.state();
+    let voters = state.map.nodes.iter().filter(|node| node.voter != 0);
+    voters.map(|node| VoterNumber(node.voter)).collect()
+}
+
+/// Whether the Raft group's membership has yet to follow the map.
+fn is_changing_voters(voter: &Voter) -> bool {
+    let status = voter.consensus.status();
+    status.voters != voters_in_map(voter) || !status.voters_outgoing.is_empty()
 }
 
 fn is_current_backfill(state: &ClusterState, replica: &FilledReplica) -> bool {

@@ -8,6 +8,7 @@
 //! | `follower` | joining, lease renewal and map updates |
 //! | `propose` | sending commands to the leader |
 //! | `leader` | the tick, lease grants, failure detection and planning |
+//! | `eject` | ejecting nodes, on request and after the grace period |
 //! | `handover` | moving the primary role to a backup |
 //! | `shutdown` | handing over all roles before a clean exit |
 //! | `heartbeat` | monitoring peers |
@@ -16,6 +17,7 @@
 //! `docs/replication.md` is the specification.
 
 mod admin;
+mod eject;
 mod follower;
 mod handover;
 mod heartbeat;
@@ -52,7 +54,8 @@ use raft::voter::Voter;
 /// Timeout of one request between nodes.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 /// The error for a node that may not rejoin with its current log.
-const NODE_REMOVED: &str = "this node was removed from the cluster or its commit log is corrupt";
+const NODE_REMOVED: &str =
+    "this node was removed from the cluster (ejected) or its commit log is corrupt";
 /// Delay before a retry.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -101,6 +104,7 @@ struct LeaderState {
     states: BTreeMap<NodeId, (i32, u64, Duration)>,
     /// The configuration and time of the last handover request for each partition.
     handover_requests: BTreeMap<PartitionId, (ConfigNumber, Duration)>,
+    ejections: eject::Ejections,
 }
 
 /// The inputs of [`Membership::new`].
@@ -208,20 +212,24 @@ impl Membership {
 
     /// The current leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
-        let voter = self.voter.borrow();
-        let known = voter.as_ref().and_then(|voter| voter.leader_node(&self.shared.map()));
+        let known = self.current_voter().and_then(|voter| voter.leader_node(&self.shared.map()));
         known.or(self.leader.get())
+    }
+
+    /// This node's voter, unless the map has dropped it. Such a voter receives no more messages.
+    fn current_voter(&self) -> Option<Rc<Voter>> {
+        let map = self.shared.map();
+        self.voter.borrow().clone().filter(|voter| !map.is_former_voter(voter.consensus.number().0))
     }
 
     /// The Raft term as this node knows it, or 0 if it is not a voter.
     pub fn term(&self) -> u64 {
-        self.voter.borrow().as_ref().map_or(0, |voter| voter.consensus.term())
+        self.current_voter().map_or(0, |voter| voter.consensus.term())
     }
 
     /// The Raft voters as this node knows them. Empty if it is not a voter.
     pub fn raft_voters(&self) -> Vec<u64> {
-        let voter = self.voter.borrow();
-        let known = voter.as_ref().map(|voter| voter.consensus.status().voters);
+        let known = self.current_voter().map(|voter| voter.consensus.status().voters);
         known.unwrap_or_default().into_iter().map(|number| number.0).collect()
     }
 

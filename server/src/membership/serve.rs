@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use bb_cluster::{Command, MapUpdate, Reconfigure};
+use bb_cluster::{Command, MapUpdate, NodeEntry, Reconfigure};
 use bb_consensus::VoterNumber;
 use bb_proto::cluster::{
     Filled, HandOver, Heartbeat, Lease as LeaseRequest, Propose, ProposeReply, RaftMessages,
@@ -30,10 +30,13 @@ impl Membership {
         if request.header.kind == Kind::AdminPropose {
             return Ok(Response::body(encode(&self.handle_admin_propose(&request).await?)));
         }
+        if request.header.kind == Kind::Eject {
+            return Ok(Response::body(encode(&self.handle_eject(&request).await?)));
+        }
         check_server(&request.peer)?;
         let reply = match request.header.kind {
             Kind::Raft => {
-                self.handle_raft(&decode(body)?);
+                self.handle_raft(&decode(body)?)?;
                 encode(&Done {})
             }
             Kind::Propose => encode(&self.handle_propose(decode(body)?).await?),
@@ -97,9 +100,12 @@ impl Membership {
         }
     }
 
-    fn handle_raft(&self, messages: &RaftMessages) {
+    fn handle_raft(&self, messages: &RaftMessages) -> Result<(), Failure> {
+        if self.shared.map().is_former_voter(messages.from) {
+            return Err(Failure::new(Code::Denied, "the sender is no longer a voter"));
+        }
         let voter = self.voter.borrow().clone();
-        let Some(voter) = voter else { return };
+        let Some(voter) = voter else { return Ok(()) };
         let from = VoterNumber(messages.from);
         voter.moved.record(&self.shared.map(), from, &messages.address);
         for message in &messages.messages {
@@ -107,6 +113,7 @@ impl Membership {
                 tracing::debug!(%error, from = messages.from, "dropped a Raft message");
             }
         }
+        Ok(())
     }
 
     async fn handle_propose(self: &Rc<Self>, request: Propose) -> Result<ProposeReply, Failure> {
@@ -124,6 +131,9 @@ impl Membership {
     }
 
     fn handle_heartbeat(self: &Rc<Self>, request: Heartbeat) -> Result<(), Failure> {
+        if self.shared.map().node(NodeId(request.from)).is_some_and(NodeEntry::has_left) {
+            return Err(Failure::new(Code::Denied, "the sender was ejected"));
+        }
         if request.epoch > self.shared.map().epoch {
             self.refresh_map(Some(NodeId(request.from)));
         }

@@ -1,0 +1,405 @@
+//! Ejection. Any node forwards a request, and the leader takes these steps:
+//!
+//! 1. Survey the cluster, and judge ([`EjectSurvey::judge`]).
+//! 2. If the node is active, let its lease expire, mark it down, and go back to step 1. A home
+//!    cancels the commit of a group that cannot do without the node from then on, so the second
+//!    survey misses no such group. The node may not rejoin meanwhile.
+//! 3. Propose `Eject`, which is rejected if any node or device has changed since the survey.
+//!
+//! Only the last step is permanent. If the leader fails before it, the node rejoins.
+
+use std::collections::BTreeMap;
+use std::mem::discriminant;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_cluster::{
+    Change, ClusterMap, Command, EjectMode, EjectRefusal, EjectSurvey, Ejection, NodeEntry,
+    devices_in_use, last_replicas, membership_digest, overdue_nodes,
+};
+use bb_proto::eject::{DeferredEjection, Eject, EjectReply};
+use bb_proto::meta::{decode, encode};
+use bb_proto::rebuild::{Risk, RiskReply};
+use bb_proto::{Code, Failure, Kind, NodeId, ServiceClass};
+use bb_runtime::Instant;
+use bb_transport::{Address, CallError, Incoming, Outgoing, Role};
+use futures_util::future::{Either, join_all, select};
+
+use super::raft::voter::Voter;
+use super::{Membership, RETRY_DELAY};
+use crate::authorize::check_admin;
+
+/// How long a survey is repeated while it is incomplete. It covers a failover.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a node may take to scan its groups.
+const RISK_TIMEOUT: Duration = Duration::from_secs(30);
+/// The leader starts no further step of an ejection after this time.
+const EJECT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a node waits for the leader's reply.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a node looks for a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often the leader looks for overdue nodes.
+const OVERDUE_INTERVAL: Duration = Duration::from_secs(1);
+/// Seconds until a refused automatic ejection is judged again: the grace period, within these
+/// bounds. Each survey scans all groups.
+const RETRY_SECONDS: (u64, u64) = (2, 30);
+
+/// The leader's ejections in its term.
+#[derive(Default)]
+pub(super) struct Ejections {
+    /// The node that is being ejected on request. It may not rejoin, and other ejections wait.
+    pub(super) current: Option<NodeId>,
+    deferred: BTreeMap<NodeId, Deferral>,
+}
+
+/// A refused automatic ejection.
+struct Deferral {
+    refusal: EjectRefusal,
+    retry_at: Instant,
+}
+
+/// A decision, with the map and the survey that it holds for.
+struct Judgement {
+    map: ClusterMap,
+    node: NodeEntry,
+    survey: EjectSurvey,
+    verdict: Result<(), EjectRefusal>,
+}
+
+impl Judgement {
+    fn reply(&self) -> EjectReply {
+        EjectReply {
+            ejected: self.node.has_left(),
+            refusal: self.verdict.as_ref().err().map(ToString::to_string).unwrap_or_default(),
+            epoch: self.map.epoch,
+            risk: RiskReply { partitions: Vec::new(), ..self.survey.risk },
+            unknown_partitions: self.survey.unknown_partitions(&self.map, &self.node),
+            last_replicas: last_replicas(&self.map, &self.node),
+        }
+    }
+}
+
+const fn mode_of(request: Eject) -> EjectMode {
+    match request {
+        Eject { automatic: true, .. } => EjectMode::Automatic,
+        Eject { force: true, .. } => EjectMode::Forced,
+        _ => EjectMode::Requested,
+    }
+}
+
+impl Membership {
+    /// Ejects a node, or previews that, through the leader. A refusal is part of the reply.
+    ///
+    /// # Errors
+    /// [`Code::Invalid`] if there is no such node. [`Code::Busy`] if there is no leader, or if the
+    /// cluster did not settle; the node may have been ejected, and the call can be repeated.
+    pub async fn eject(self: &Rc<Self>, request: Eject) -> Result<EjectReply, Failure> {
+        let mut deadline = self.rt.now() + LEADER_TIMEOUT;
+        loop {
+            let began = self.rt.now();
+            let result = match self.leader() {
+                Some(leader) if leader != self.shared.node => self.forward(leader, request).await,
+                _ => self.eject_as_leader(request).await,
+            };
+            match result {
+                Err(failure) if failure.kind() == Code::NotLeader => {}
+                result => return result,
+            }
+            // The time that a former leader has worked on the request does not count.
+            deadline = deadline + self.rt.now().since(began);
+            if self.rt.now() >= deadline {
+                return Err(Failure::new(Code::Busy, "the cluster has no Raft leader"));
+            }
+            self.rt.sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// The overdue nodes that this node, as the leader, does not eject.
+    pub fn deferred_ejections(&self) -> Vec<DeferredEjection> {
+        let leading = self.leading.borrow();
+        let deferred = leading.ejections.deferred.iter();
+        deferred
+            .map(|(node, why)| DeferredEjection { node: node.0, reason: why.refusal.to_string() })
+            .collect()
+    }
+
+    pub(super) async fn handle_eject(
+        self: &Rc<Self>,
+        incoming: &Incoming,
+    ) -> Result<EjectReply, Failure> {
+        let request: Eject = decode(&incoming.body)?;
+        if incoming.peer.role == Role::Server {
+            return self.eject_as_leader(request).await;
+        }
+        let verb = if request.preview { "preview the ejection of" } else { "eject" };
+        let force = if request.force { " by force" } else { "" };
+        let action = format!("{verb} node {}{force}", request.node);
+        check_admin(&self.shared, &incoming.peer, &action).await?;
+        self.eject(request).await
+    }
+
+    /// Fails with [`Code::NotLeader`] if `leader` is unreachable or is replaced meanwhile.
+    async fn forward(&self, leader: NodeId, request: Eject) -> Result<EjectReply, Failure> {
+        let lost = || Failure::new(Code::NotLeader, "");
+        let address = self.shared.address_of(leader).ok_or_else(lost)?;
+        let outgoing =
+            Outgoing::new(Kind::Eject, ServiceClass::Control, FORWARD_TIMEOUT, encode(&request));
+        let replaced = async {
+            while self.leader() == Some(leader) {
+                self.rt.sleep(RETRY_DELAY).await;
+            }
+        };
+        match select(self.caller.call(&address, outgoing), pin!(replaced)).await {
+            Either::Left((Ok(reply), _)) => decode(&reply.body),
+            Either::Left((Err(CallError::Refused(failure, _)), _)) => Err(failure),
+            Either::Left((Err(CallError::TimedOut), _)) => {
+                Err(Failure::new(Code::Busy, "the Raft leader did not reply"))
+            }
+            _ => Err(lost()),
+        }
+    }
+
+    async fn eject_as_leader(self: &Rc<Self>, request: Eject) -> Result<EjectReply, Failure> {
+        let voter = self.leading_voter()?;
+        let term = voter.consensus.term();
+        if request.preview {
+            return Ok(self.judge(&voter, term, request).await?.reply());
+        }
+        // A task of its own, because the caller may be the node that has to stop.
+        let this = self.clone();
+        let task = self.rt.spawn(async move {
+            let deadline = this.rt.now() + EJECT_TIMEOUT;
+            while this.leading.borrow().ejections.current.is_some() {
+                this.pause(&voter, term, deadline).await?;
+            }
+            this.check_term(&voter, term)?;
+            this.leading.borrow_mut().ejections.current = Some(NodeId(request.node));
+            let result = this.run_ejection(&voter, term, request, deadline).await;
+            let mut leading = this.leading.borrow_mut();
+            if leading.term == term {
+                leading.ejections.current = None;
+            }
+            result
+        });
+        task.await.unwrap_or_else(|_| Err(Failure::new(Code::Busy, "the server is stopping")))
+    }
+
+    async fn run_ejection(
+        self: &Rc<Self>,
+        voter: &Rc<Voter>,
+        term: u64,
+        request: Eject,
+        deadline: Instant,
+    ) -> Result<EjectReply, Failure> {
+        let node = NodeId(request.node);
+        loop {
+            let judged = self.judge(voter, term, request).await?;
+            if judged.node.has_left() || judged.verdict.is_err() {
+                return Ok(judged.reply());
+            }
+            if node == self.shared.node {
+                tracing::info!("this node is to be ejected; transferring Raft leadership");
+                // Ends with `NotLeader`, and the caller turns to the successor.
+                loop {
+                    voter.consensus.transfer_leadership();
+                    self.pause(voter, term, deadline).await?;
+                }
+            }
+            if judged.node.is_active() {
+                tracing::info!(node = node.0, "withholding the lease of a node to eject it");
+                let incarnation = judged.node.incarnation;
+                let is_unchanged =
+                    |now: &NodeEntry| now.is_active() && now.incarnation == incarnation;
+                while voter.replicated.state().map.node(node).is_some_and(is_unchanged) {
+                    // The failure detector marks the node down once its lease has expired.
+                    self.leading.borrow_mut().going_down.insert(node);
+                    self.pause(voter, term, deadline).await?;
+                }
+            } else if self.propose_ejection(voter, term, &judged, mode_of(request)).await? {
+                let epoch = voter.replicated.state().map.epoch;
+                return Ok(EjectReply { ejected: true, epoch, ..judged.reply() });
+            } else {
+                self.pause(voter, term, deadline).await?;
+            }
+        }
+    }
+
+    /// Returns false if the command was rejected, because the judgement is outdated.
+    async fn propose_ejection(
+        self: &Rc<Self>,
+        voter: &Rc<Voter>,
+        term: u64,
+        judged: &Judgement,
+        mode: EjectMode,
+    ) -> Result<bool, Failure> {
+        let ejection = Ejection {
+            node: judged.node.id,
+            membership: membership_digest(&judged.map),
+            abandon_partitions: mode == EjectMode::Forced,
+        };
+        let command = Command::in_term(Change::Eject(ejection), term).encode_command();
+        let executed = match Self::propose_as_leader(voter, command).await {
+            Ok(executed) => executed,
+            // The command is idempotent, so the next leader can finish the request.
+            Err(_) => return Err(self.not_leader()),
+        };
+        if !executed.rejection.is_empty() {
+            tracing::debug!(why = executed.rejection, "an ejection was overtaken; will retry");
+            return Ok(false);
+        }
+        self.sync_from_raft(voter);
+        tracing::warn!(
+            node = judged.node.id,
+            address = judged.node.address,
+            ?mode,
+            blocks = judged.survey.risk.blocks,
+            lost_groups = judged.survey.risk.lost_groups,
+            abandoned_partitions = executed.last_replicas.len(),
+            "ejected a node"
+        );
+        Ok(true)
+    }
+
+    /// Surveys the cluster until it has settled, and judges.
+    async fn judge(&self, voter: &Voter, term: u64, request: Eject) -> Result<Judgement, Failure> {
+        let (mode, deadline) = (mode_of(request), self.rt.now() + SETTLE_TIMEOUT);
+        voter.consensus.read_barrier().await.map_err(|_| self.not_leader())?;
+        loop {
+            let map = voter.replicated.state().map.clone();
+            let Some(node) = map.node(NodeId(request.node)).cloned() else {
+                let text = format!("the cluster has no node {}", request.node);
+                return Err(Failure::new(Code::Invalid, text));
+            };
+            if node.has_left() {
+                return Ok(Judgement {
+                    map,
+                    node,
+                    survey: EjectSurvey::default(),
+                    verdict: Ok(()),
+                });
+            }
+            let survey = self.survey(voter, &map, &node).await;
+            self.check_term(voter, term)?;
+            let verdict = survey.judge(&map, &node, mode);
+            let ignores_risk = mode == EjectMode::Forced && !request.preview && verdict.is_ok();
+            if ignores_risk || survey.is_settled(&map, &node) || self.rt.now() >= deadline {
+                return Ok(Judgement { map, node, survey, verdict });
+            }
+            self.rt.sleep(2 * RETRY_DELAY).await;
+        }
+    }
+
+    async fn survey(&self, voter: &Voter, map: &ClusterMap, node: &NodeEntry) -> EjectSurvey {
+        let question = Risk { devices: devices_in_use(map, node) };
+        let ask = async |other: &NodeEntry| {
+            // The heartbeat also proves that no other node has taken the address.
+            let heartbeat = self.heartbeat(other.id, other.incarnation);
+            self.call_node(other.node_id(), Kind::Heartbeat, &heartbeat).await.ok()?;
+            let is_asked = !other.witness && !question.devices.is_empty();
+            let risk = if is_asked { self.ask_risk(other, &question).await } else { None };
+            Some((other.id, risk))
+        };
+        let replies = join_all(map.nodes.iter().filter(|other| other.is_active()).map(ask)).await;
+        let (reachable, risks): (Vec<u32>, Vec<_>) = replies.into_iter().flatten().unzip();
+        let leading = self.leading.borrow();
+        let status = voter.consensus.status();
+        let configurations = [status.voters, status.voters_outgoing].into_iter();
+        EjectSurvey {
+            reachable: (reachable.into_iter())
+                .filter(|id| !leading.going_down.contains(&NodeId(*id)))
+                .collect(),
+            raft_voters: configurations
+                .filter(|voters| !voters.is_empty())
+                .map(|voters| voters.iter().map(|voter| voter.0).collect())
+                .collect(),
+            // A node with an older map may not know of a failure, and may still accept commits.
+            risk: RiskReply::sum(risks.into_iter().flatten().filter(|r| r.epoch >= map.epoch)),
+        }
+    }
+
+    async fn ask_risk(&self, node: &NodeEntry, question: &Risk) -> Option<RiskReply> {
+        let request =
+            Outgoing::new(Kind::Risk, ServiceClass::Control, RISK_TIMEOUT, encode(question));
+        let reply = self.caller.call(&Address::from(node.address.as_str()), request).await.ok()?;
+        decode(&reply.body).ok()
+    }
+
+    fn check_term(&self, voter: &Voter, term: u64) -> Result<(), Failure> {
+        let leads = voter.is_leader() && voter.consensus.term() == term && !self.stopping.get();
+        if leads && self.leading.borrow().term == term { Ok(()) } else { Err(self.not_leader()) }
+    }
+
+    /// Waits before a retry. Fails if this node no longer leads, or if `deadline` has passed.
+    async fn pause(&self, voter: &Voter, term: u64, deadline: Instant) -> Result<(), Failure> {
+        self.rt.sleep(RETRY_DELAY).await;
+        self.check_term(voter, term)?;
+        if self.rt.now() >= deadline {
+            return Err(Failure::new(Code::Busy, "the cluster has not settled; retry"));
+        }
+        Ok(())
+    }
+
+    /// Ejects the nodes that stay down past the grace period, until the term ends.
+    pub(super) async fn eject_overdue_nodes(self: Rc<Self>, voter: Rc<Voter>, term: u64) {
+        let (elected_at, mut outage_at) = (self.rt.now(), None);
+        while self.check_term(&voter, term).is_ok() {
+            let now = self.rt.now();
+            let overdue = {
+                let state = voter.replicated.state();
+                let map = &state.map;
+                if map.partitions.iter().any(|entry| !map.is_active(entry.primary)) {
+                    outage_at = Some(now);
+                }
+                overdue_nodes(&state, now.since(elected_at), outage_at.map(|at| now.since(at)))
+            };
+            let next = {
+                let ejections = &mut self.leading.borrow_mut().ejections;
+                ejections.deferred.retain(|node, _| overdue.contains(node));
+                let is_due = |node: &NodeId| {
+                    ejections.deferred.get(node).is_none_or(|known| known.retry_at <= now)
+                };
+                overdue.into_iter().find(is_due).filter(|_| ejections.current.is_none())
+            };
+            // Nodes that are slow to start after a power cut are still active in the map.
+            if let Some(node) = next
+                && let Some(EjectRefusal::UnknownRisk(_)) =
+                    self.eject_overdue(&voter, term, node).await
+            {
+                outage_at = Some(self.rt.now());
+            }
+            self.rt.sleep(OVERDUE_INTERVAL).await;
+        }
+    }
+
+    /// Makes one attempt, and returns the refusal if there is one.
+    async fn eject_overdue(
+        self: &Rc<Self>,
+        voter: &Rc<Voter>,
+        term: u64,
+        node: NodeId,
+    ) -> Option<EjectRefusal> {
+        let down_since = voter.replicated.state().map.node(node)?.down_since;
+        let request = Eject { node: node.0, automatic: true, ..Eject::default() };
+        let judged = self.judge(voter, term, request).await.ok()?;
+        // The node may have returned during the survey.
+        if judged.node.has_left() || judged.node.down_since != down_since {
+            return None;
+        }
+        let Err(refusal) = judged.verdict.clone() else {
+            // After a failure, the next round tries again.
+            let _ = self.propose_ejection(voter, term, &judged, EjectMode::Automatic).await;
+            return None;
+        };
+        let grace = u64::try_from(judged.map.policy().eject_after_s()).unwrap_or(0);
+        let delay = Duration::from_secs(grace.clamp(RETRY_SECONDS.0, RETRY_SECONDS.1));
+        let deferral = Deferral { refusal: refusal.clone(), retry_at: self.rt.now() + delay };
+        let before = self.leading.borrow_mut().ejections.deferred.insert(node, deferral);
+        let kind_before = before.map(|known| discriminant(&known.refusal));
+        if kind_before != Some(discriminant(&refusal)) {
+            tracing::warn!(node = node.0, %refusal, "not ejecting a node that stays down");
+        }
+        Some(refusal)
+    }
+}
