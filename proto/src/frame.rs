@@ -158,6 +158,9 @@ kinds! {
     ReportCorrupt = 97,
     /// Asks what the loss of some devices would mean for a node's groups. Target: none.
     Risk = 98,
+
+    /// An administrator ejects a node, or previews that, through any node. Target: none.
+    Eject = 100,
 }
 
 /// The priority of a request, most urgent first. Resources are reserved in the same order.

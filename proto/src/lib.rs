@@ -7,6 +7,7 @@ mod block;
 pub mod cluster;
 mod commit;
 mod device_status;
+pub mod eject;
 mod error;
 mod frame;
 mod ids;

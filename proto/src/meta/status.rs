@@ -112,6 +112,9 @@ pub struct NodeStatus {
     /// The rebuild of the groups whose home this node serves.
     #[prost(message, required, tag = "41")]
     pub rebuild: crate::rebuild::RebuildStatus,
+    /// The overdue nodes that this node, as the Raft leader, does not eject.
+    #[prost(message, repeated, tag = "42")]
+    pub deferred_ejections: Vec<crate::eject::DeferredEjection>,
 }
 
 /// A node's replicas by role.

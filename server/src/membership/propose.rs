@@ -81,12 +81,18 @@ impl Membership {
     }
 
     /// Defers a `Damaged` command for an active node, which may still be serving. The leader
-    /// proposes the command itself once the node's leases have expired.
+    /// proposes the command itself once the node's leases have expired. Also defers the `Started`
+    /// of a node that is being ejected.
     pub(super) fn check_lease_expired(
         &self,
         voter: &Voter,
         command: &Command,
     ) -> Result<(), Failure> {
+        if let Some(Change::Started(started)) = &command.change
+            && self.leading.borrow().ejections.current == Some(NodeId(started.node))
+        {
+            return Err(Failure::new(Code::Busy, "the node is being ejected"));
+        }
         let Some(Change::Damaged(name)) = &command.change else { return Ok(()) };
         let is_serving = voter.replicated.state().map.is_active(name.node);
         if !is_serving || Mutant::SkipLeaseWait.is_active() {

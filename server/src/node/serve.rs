@@ -141,6 +141,7 @@ impl Node {
             | Kind::Raft
             | Kind::Propose
             | Kind::AdminPropose
+            | Kind::Eject
             | Kind::Lease
             | Kind::Heartbeat
             | Kind::Suspect
@@ -226,6 +227,7 @@ impl Node {
             term: self.membership.term(),
             voters: self.membership.raft_voters(),
             has_lease: shared.lease.is_valid(shared.map().epoch),
+            deferred_ejections: self.membership.deferred_ejections(),
             has_joined: self.membership.has_joined(),
             replicas: self.partitions.replica_counts(),
             degraded_groups: self.partitions.degraded().groups,
