@@ -94,8 +94,7 @@ impl Observer {
             let address = Address::from(node.address.as_str());
             let status = self.call(&address, Kind::NodeStatus, Vec::new(), timeout);
             let (status, map) = join(status, self.map_of(&address, timeout)).await;
-            let status = status.and_then(|reply| Ok(meta::decode(&reply.body)?));
-            (NodeReport { node: node.id, address: node.address.clone(), status }, map.ok())
+            (NodeReport::new(node, status), map.ok())
         });
         let (replies, checked) =
             join(join_all(replies), self.check_seeds(source, &first, timeout)).await;

@@ -436,11 +436,12 @@ impl Rpc {
         Some((primary, Incarnation(node.incarnation)))
     }
 
-    /// True unless the map shows the node at `address` as inactive.
+    /// True unless the map shows the node at `address` as inactive. A replaced node keeps its
+    /// address in the map, beside its successor.
     fn may_serve(&self, address: &Address) -> bool {
         let map = self.map();
-        let mut nodes = map.nodes.iter().filter(|node| *node.address == *address.0);
-        nodes.all(bb_cluster::NodeEntry::is_active)
+        let nodes = map.nodes.iter().filter(|node| *node.address == *address.0);
+        nodes.map(bb_cluster::NodeEntry::is_active).max().unwrap_or(true)
     }
 
     /// Fetches the map once for all concurrent callers. The fetch runs in its own task, because the

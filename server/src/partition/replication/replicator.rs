@@ -243,7 +243,7 @@ impl Replicator {
         let address =
             host.env.shared.address_of(self.node).ok_or("the node is not in the cluster map")?;
         let request = Outgoing::new(Kind::Replicate, ServiceClass::Replication, DEADLINE, body);
-        match host.env.caller.call(&address, request).await {
+        match host.env.caller.call(&address, request.to(0, self.node.0.into())).await {
             Ok(response) => decode(&response.body).map_err(|failure| failure.to_string()),
             Err(error) => Err(error.to_string()),
         }

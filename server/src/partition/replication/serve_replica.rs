@@ -35,6 +35,12 @@ impl PartitionHost {
     /// The handler's failure.
     pub async fn handle_replica(self: Rc<Self>, request: Incoming) -> Result<Response, Failure> {
         check_server(&request.peer)?;
+        // The fence is the addressed node. This one may have taken over its address, and must not
+        // acknowledge records in its name.
+        let me = self.env.shared.node.0;
+        if ![0, me.into()].contains(&request.header.fence) {
+            return Err(Failure::new(Code::Fenced, format!("this is node {me}")));
+        }
         let body = request.body.as_slice();
         let reply = match request.header.kind {
             Kind::Replicate => encode(&self.handle_frame(body).await?),

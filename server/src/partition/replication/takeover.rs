@@ -145,7 +145,7 @@ impl PartitionHost {
         let address =
             self.env.shared.address_of(node).ok_or("the node is not in the cluster map")?;
         let request = Outgoing::new(kind, ServiceClass::Replication, RPC_TIMEOUT, encode(message));
-        let reply = self.env.caller.call(&address, request).await;
+        let reply = self.env.caller.call(&address, request.to(0, node.0.into())).await;
         reply.map(|reply| reply.body).map_err(|error| error.to_string())
     }
 
