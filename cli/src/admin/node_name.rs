@@ -43,6 +43,11 @@ pub fn resolve<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a NodeEntry, Com
     }
 }
 
+/// Names a node in a message, with its address and its state.
+pub fn describe(node: &NodeEntry) -> String {
+    format!("node {} ({}, {})", node.id, output::path(node.address.as_bytes()), state(node))
+}
+
 /// The node's state according to the map.
 pub fn state(node: &NodeEntry) -> &'static str {
     match node.state() {

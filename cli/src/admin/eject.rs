@@ -1,0 +1,189 @@
+//! `bbadm cluster eject`. The Raft leader makes every decision; this command shows and confirms it.
+
+use std::io::{IsTerminal, Write};
+use std::time::Duration;
+
+use bb_client::{ClusterMap, ClusterView, NodeEntry, Observer};
+use bb_proto::Kind;
+use bb_proto::eject::{Eject, EjectReply};
+use bb_runtime::Rt;
+use clap::Args;
+use serde_json::json;
+
+use super::node_name::{describe, resolve};
+use super::rebuild_wait::{self, Goal};
+use super::{POLL_TIMEOUT, report_unreachable};
+use crate::connection::Connection;
+use crate::error::CommandError;
+use crate::output::{bytes, counted};
+use crate::{FAILED, report};
+
+/// How long a server may take to reply. It exceeds the servers' own limits.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(150);
+
+/// `eject`
+#[derive(Args, Debug)]
+pub struct EjectArgs {
+    /// The node's number in `bbadm cluster status`, or its HOST:PORT
+    pub node: String,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    pub yes: bool,
+    /// Eject the node even if data is lost, or if the risk cannot be determined
+    #[arg(long)]
+    pub force: bool,
+    /// Show the progress of the rebuild until it ends
+    #[arg(long)]
+    pub wait: bool,
+}
+
+/// Previews, confirms and ejects. Returns the exit status.
+pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &EjectArgs) -> u8 {
+    let view = match observer.poll(POLL_TIMEOUT).await {
+        Ok(view) => view,
+        Err(error) => {
+            report_unreachable(connection, &error);
+            return FAILED;
+        }
+    };
+    match eject(observer, &view, what, connection.json).await {
+        Ok(epoch) if what.wait => {
+            rebuild_wait::wait(rt, observer, connection, epoch, Goal::Rebuilt).await
+        }
+        Ok(_) => 0,
+        Err(error) => {
+            report::error(error);
+            FAILED
+        }
+    }
+}
+
+/// Returns the epoch of a map that shows the ejection.
+async fn eject(
+    observer: &Observer,
+    view: &ClusterView,
+    what: &EjectArgs,
+    as_json: bool,
+) -> Result<u64, CommandError> {
+    let node = resolve(&view.map, &what.node)?;
+    let cannot = |error: CommandError| error.context(format_args!("cannot eject node {}", node.id));
+    let ask = async |preview| {
+        let request = Eject { node: node.id, force: what.force, preview, automatic: false };
+        send(observer, view, request).await.map_err(cannot)
+    };
+    let check = |reply: &EjectReply| match reply.refusal.as_str() {
+        "" => Ok(()),
+        why => Err(cannot(CommandError::new(libc::EBUSY, why))),
+    };
+    let preview = if node.has_left() {
+        EjectReply { ejected: true, epoch: view.map.epoch, ..EjectReply::default() }
+    } else {
+        ask(true).await?
+    };
+    let mut epoch = preview.epoch;
+    if !preview.ejected {
+        let text = preview_text(&view.map, node, &preview);
+        // The preview belongs to the question, so it must be visible even if the output is not.
+        if !what.yes && (as_json || std::io::stdin().is_terminal()) {
+            let _ = write!(std::io::stderr(), "{text}");
+        } else if !as_json {
+            let _ = write!(std::io::stdout(), "{text}");
+        }
+        check(&preview)?;
+        if !what.yes {
+            confirm(node).map_err(cannot)?;
+        }
+        let reply = ask(false).await?;
+        check(&reply)?;
+        epoch = reply.epoch;
+    }
+    let result = if as_json {
+        let risk = &preview.risk;
+        json!({
+            "node": node.id,
+            "address": node.address,
+            "ejected": true,
+            "already_ejected": preview.ejected,
+            "blocks": risk.blocks,
+            "bytes": risk.bytes,
+            "exposed_groups": risk.exposed_groups,
+            "lost_groups": risk.lost_groups,
+            "lost_bytes": risk.lost_bytes,
+            "unplaceable_groups": risk.unplaceable_groups,
+            "lost_partitions": preview.last_replicas,
+            "unknown_partitions": preview.unknown_partitions,
+        })
+        .to_string()
+    } else if preview.ejected {
+        format!("node {} is already ejected", node.id)
+    } else {
+        format!("ejected node {}", node.id)
+    };
+    // The node is ejected even if the output is closed.
+    let _ = writeln!(std::io::stdout(), "{result}");
+    Ok(epoch)
+}
+
+/// Sends the request through the servers that replied to the poll, until one has a decision. The
+/// node to eject comes last, because it stops before it could reply.
+async fn send(
+    observer: &Observer,
+    view: &ClusterView,
+    request: Eject,
+) -> Result<EjectReply, CommandError> {
+    let mut servers: Vec<_> = view.reports.iter().filter(|report| report.status.is_ok()).collect();
+    servers.sort_by_key(|report| (report.node == request.node, !view.map.is_active(report.node)));
+    let mut last = CommandError::new(libc::ENOTCONN, "no node replies");
+    for server in servers {
+        match observer.request(&server.address, Kind::Eject, &request, REQUEST_TIMEOUT).await {
+            Ok(reply) => return Ok(reply),
+            Err(ref error @ bb_client::Error::Refused(ref failure)) => {
+                return Err(CommandError::new(error.errno(), failure.to_string()));
+            }
+            Err(error) => last = error.into(),
+        }
+    }
+    Err(last)
+}
+
+fn preview_text(map: &ClusterMap, node: &NodeEntry, reply: &EjectReply) -> String {
+    let risk = &reply.risk;
+    let mut text = format!(
+        "{} holds {} ({})\n",
+        describe(node),
+        counted(risk.blocks, "block"),
+        bytes(risk.bytes)
+    );
+    let lost = format!("would be LOST, with up to {} of data", bytes(risk.lost_bytes));
+    let (group, partition) = ("parity group", "metadata partition");
+    for (count, noun, effect) in [
+        (risk.lost_groups, group, lost.as_str()),
+        (reply.last_replicas.into(), partition, "would be LOST, and recreated empty"),
+        (reply.unknown_partitions.into(), partition, "could not be examined"),
+        (risk.exposed_groups, group, "would not survive another failure before the rebuild"),
+        (risk.unplaceable_groups, group, "could not regain full redundancy without a new node"),
+    ] {
+        if count > 0 {
+            text.extend(["  ", &counted(count, noun), " ", effect, "\n"]);
+        }
+    }
+    if node.voter != 0 && !map.vote_can_move(node) {
+        text.push_str("  no other node can take over its Raft vote\n");
+    }
+    text
+}
+
+fn confirm(node: &NodeEntry) -> Result<(), CommandError> {
+    if !std::io::stdin().is_terminal() {
+        let text = "standard input is not a terminal; confirm with --yes";
+        return Err(CommandError::new(libc::ECANCELED, text));
+    }
+    let id = node.id;
+    write!(std::io::stderr(), "Eject node {id}? It can return only as a new, empty node. [y/N] ")?;
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    match answer.trim().to_ascii_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(CommandError::new(libc::ECANCELED, "not confirmed")),
+    }
+}
