@@ -411,6 +411,31 @@ pub enum ClusterCommand {
     /// Exit status: 0 if all devices were unmapped, 1 if a node or device failed or --timeout
     /// passed without progress.
     Unmap(crate::admin::unmap::Unmap),
+    /// Remove a node permanently, and rebuild its blocks on the other nodes.
+    ///
+    /// The command shows what is at risk, and asks for confirmation. The cluster refuses if data
+    /// would be lost or the risk is unknown, unless --force is given. It always refuses if the Raft
+    /// voters would lose their majority. A running node is stopped first, but `drain` empties one
+    /// without lowering the redundancy. An ejected node can return only as a new, empty node.
+    ///
+    /// With --wait, --timeout limits the time without progress. The rebuild continues if the
+    /// command is interrupted, and the same command resumes the wait.
+    ///
+    /// Exit status: 0 if the node is ejected and, with --wait, redundancy is full again; 3 if too
+    /// few nodes remain for that, data was lost or the wait timed out; 1 if the ejection is refused
+    /// or fails.
+    Eject(crate::admin::eject::EjectArgs),
+    /// Move all blocks, metadata replicas and the Raft vote off a node.
+    ///
+    /// The node keeps serving, and each copy is removed only after its replacement is durable. The
+    /// command refuses if the remaining nodes cannot keep the redundancy. An empty node stays in
+    /// the cluster until it is ejected, or until the drain is cancelled.
+    ///
+    /// With --wait, --timeout limits the time without progress.
+    ///
+    /// Exit status: 0 if the drain has started and, with --wait, the node is empty; 3 if it cannot
+    /// be emptied or the wait timed out; 1 if the drain is refused or fails.
+    Drain(crate::admin::drain::DrainArgs),
 }
 
 /// `status`

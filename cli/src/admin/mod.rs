@@ -3,13 +3,17 @@
 
 pub mod data;
 pub mod device;
+pub mod drain;
+pub mod eject;
 mod health;
 mod join;
 mod json;
+mod node_name;
 mod problem;
 mod rebuild_status;
 mod setting_value;
 pub mod settings;
+mod rebuild_wait;
 mod smart;
 mod space;
 mod status;
@@ -45,6 +49,16 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
         AdminCommand::Cluster { command: ClusterCommand::Status(what) } => {
             observe(connection, async |rt, observer, connection| {
                 status::run(rt, observer, connection, what).await
+            })
+        }
+        AdminCommand::Cluster { command: ClusterCommand::Eject(what) } => {
+            observe(connection, async |rt, observer, connection| {
+                eject::run(rt, observer, connection, what).await
+            })
+        }
+        AdminCommand::Cluster { command: ClusterCommand::Drain(what) } => {
+            observe(connection, async |rt, observer, connection| {
+                drain::run(rt, observer, connection, what).await
             })
         }
         AdminCommand::Cluster { command: ClusterCommand::Join(what) } => {
