@@ -123,8 +123,35 @@ pub fn is_local_address(address: IpAddr) -> io::Result<bool> {
     Ok(system_entries()?.iter().any(has_it))
 }
 
+/// An address of this machine, and the state of its interface.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LinkState {
+    /// The kernel's name of the interface.
+    pub name: String,
+    /// The address.
+    pub address: IpAddr,
+    /// The interface is enabled and has a carrier.
+    pub is_up: bool,
+}
+
+/// Lists the addresses of this machine that peers can connect to.
+///
+/// # Errors
+/// The interfaces cannot be listed.
+pub fn link_states() -> io::Result<Vec<LinkState>> {
+    let up = (libc::IFF_UP | libc::IFF_RUNNING).cast_unsigned();
+    let state = |(name, subnet, flags): (String, Option<Subnet>, u32)| {
+        Some(LinkState { name, address: subnet?.address, is_up: flags & up == up })
+    };
+    Ok(entries_with_flags()?.into_iter().filter_map(state).collect())
+}
+
 /// One entry for each interface and for each address that peers can connect to.
 fn system_entries() -> io::Result<Vec<(String, Option<Subnet>)>> {
+    Ok(entries_with_flags()?.into_iter().map(|(name, subnet, _)| (name, subnet)).collect())
+}
+
+fn entries_with_flags() -> io::Result<Vec<(String, Option<Subnet>, u32)>> {
     let mut first = std::ptr::null_mut();
     // SAFETY: the call stores a list in `first`, which is freed below.
     if unsafe { libc::getifaddrs(&raw mut first) } != 0 {
@@ -147,7 +174,8 @@ fn system_entries() -> io::Result<Vec<(String, Option<Subnet>)>> {
                 address,
                 prefix_bits: mask.count_ones(),
             });
-            entries.push((CStr::from_ptr(entry.ifa_name).to_string_lossy().into_owned(), subnet));
+            let name = CStr::from_ptr(entry.ifa_name).to_string_lossy().into_owned();
+            entries.push((name, subnet, entry.ifa_flags));
             next = entry.ifa_next;
         }
         libc::freeifaddrs(first);

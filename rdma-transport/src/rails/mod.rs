@@ -6,7 +6,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use bb_proto::{Rail, RailProtocol, RailTraffic};
 
-pub use interfaces::{Interface, InterfaceError, InterfaceName, Subnet, is_local_address};
+pub use interfaces::{
+    Interface, InterfaceError, InterfaceName, LinkState, Subnet, is_local_address, link_states,
+};
 
 use crate::{Address, Role};
 

@@ -12,6 +12,8 @@ use super::DaemonError;
 
 /// Passes the number of consecutive quick restarts to the next process image.
 const QUICK_RESTARTS_VAR: &str = "BB_QUICK_RESTARTS";
+/// Tells the next process image that the node was ejected, and that it must stay idle.
+const IDLE_VAR: &str = "BB_EJECTED";
 /// The backoff is reset after a process has run for this long.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
 /// The initial backoff, which doubles with each quick restart.
@@ -64,18 +66,41 @@ impl Restart {
         {
             return Ok(());
         }
+        Err(self.exec_with(QUICK_RESTARTS_VAR, &quick_restarts.saturating_add(1).to_string()))
+    }
+
+    /// Executes the program again, to stay idle. That releases the devices, the sockets and the
+    /// lock on the backing file system, for which the node's successors wait (invariant 10).
+    /// Returns only on failure.
+    pub fn exec_idle(&self) -> DaemonError {
+        self.exec_with(IDLE_VAR, "1")
+    }
+
+    /// Whether [`Self::exec_idle`] started this process image.
+    pub fn is_idle() -> bool {
+        std::env::var_os(IDLE_VAR).is_some()
+    }
+
+    /// Waits for SIGTERM or SIGINT.
+    ///
+    /// # Errors
+    /// If the wait fails.
+    pub fn idle() -> Result<(), DaemonError> {
+        let failed = |error| DaemonError::Os { context: "cannot wait for signals", error };
+        while !signalled_within(Duration::from_secs(3600)).map_err(failed)? {}
+        Ok(())
+    }
+
+    fn exec_with(&self, variable: &str, value: &str) -> DaemonError {
         let mut command = Command::new(&self.program);
         let (name, rest) = match self.arguments.split_first() {
             Some((name, rest)) => (name.clone(), rest),
             None => (self.program.clone().into_os_string(), [].as_slice()),
         };
-        command
-            .arg0(name)
-            .args(rest)
-            .env(QUICK_RESTARTS_VAR, quick_restarts.saturating_add(1).to_string());
+        command.arg0(name).args(rest).env(variable, value);
         close_descriptors_on_exec();
         // `exec` returns only on failure.
-        Err(DaemonError::Os { context: "cannot restart", error: command.exec() })
+        DaemonError::Os { context: "cannot restart", error: command.exec() }
     }
 }
 

@@ -16,6 +16,7 @@ use bb_transport::{Address, Client, ClientConfig, Identity, LogLimiter, Role, Sy
 
 use super::auth::Auth;
 use super::check::differences;
+use super::ejection::{EjectionSettings, watch_links};
 use super::listen::Listeners;
 use super::reactors::{ReactorSettings, SecondaryReactors, log_stopped};
 use super::{DaemonError, check_providers, kernel, open_devices, opener, ownership, pool};
@@ -56,6 +57,7 @@ pub fn run(
     ready: impl FnOnce() + 'static,
 ) -> Result<(), DaemonError> {
     check_providers(config)?;
+    let ejection = EjectionSettings::from_environment()?;
     kernel::require()?;
     // Do both before starting any thread, so that all inherit the signal mask and the policy.
     let signals = block_signals()?;
@@ -75,6 +77,7 @@ pub fn run(
         config,
         failed_devices,
         slowdown,
+        ejection,
         &rt,
         &uring,
         &mut opener,
@@ -104,6 +107,7 @@ async fn serve(
     config: &Config,
     failed_devices: &[DeviceId],
     slowdown: Slowdown,
+    ejection: EjectionSettings,
     rt: &Rt,
     uring: &Uring,
     opener: &mut Opener,
@@ -195,6 +199,7 @@ async fn serve(
     );
     rt.spawn(crate::log_limit::report_periodically(rt.clone()));
     let membership = node.membership().clone();
+    watch_links(rt, config, ejection, membership.clone(), shared.node);
     rt.spawn(async move {
         membership.joined().await;
         tracing::info!("serving");

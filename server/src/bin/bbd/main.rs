@@ -43,6 +43,10 @@ enum Command {
     /// If the cluster marks this node down (after a network partition or a long stall), the server
     /// restarts itself under the same process ID.
     ///
+    /// An ejected server exits. With IM_STOP_ON_EJECTED=yes in the environment, it keeps running
+    /// instead, idle. With IM_SERVER_EJECT_NODE_ON_NET_DEV_FAILURE=1, the server asks to be ejected
+    /// when any of its network devices fails.
+    ///
     /// Exit status: 0 = clean shutdown; 2 = invalid configuration; 3 = a device or the commit log
     /// is unusable, the node was removed from the cluster, or another cluster has taken over the
     /// backing file system; 75 = the supervisor must restart the
@@ -200,6 +204,15 @@ fn run(
             print_json(&json!({ "state": state, "listen": listen }));
         }
     };
+    if Restart::is_idle() {
+        tracing::warn!("this node was ejected, and stays idle because IM_STOP_ON_EJECTED is yes");
+        notify(&[NotifyState::Ready, NotifyState::Status("ejected")]);
+        announce("ejected");
+        Restart::idle()?;
+        announce("stopped");
+        return Ok(());
+    }
+    let ejection = daemon::EjectionSettings::from_environment()?;
     let on_ready = announce.clone();
     let ready = move || {
         notify(&[NotifyState::Ready]);
@@ -217,6 +230,10 @@ fn run(
             }
             announce("restarting");
             restart.exec()?;
+        }
+        Err(error @ DaemonError::NodeRemoved(_)) if ejection.idles_when_ejected => {
+            tracing::error!("{error}");
+            return Err(restart.exec_idle());
         }
         outcome => outcome?,
     }

@@ -1,5 +1,6 @@
 //! Describes the data that a format would destroy or make unreachable.
 
+use bb_cluster::ClusterMap;
 use bb_commitlog::ClusterUuid;
 use serde::Serialize;
 
@@ -64,6 +65,19 @@ fn about_node(logged: &LoggedNode, joined: Option<ClusterUuid>) -> Option<Format
         )
     };
     Some(FormatWarning { warning, dirty_bytes: Some(*dirty_bytes) })
+}
+
+/// The warnings about the members of the cluster whose `address` the new node takes over. Those
+/// that never started are withdrawn by the format.
+pub(super) fn about_predecessors(map: &ClusterMap, address: &str) -> Vec<FormatWarning> {
+    let members = map.nodes.iter().filter(|node| node.incarnation > 0 && !node.has_left());
+    let warning = |id: u32| {
+        FormatWarning::from(format!(
+            "node {id} had the address {address}, and stays in the cluster beside the new node; \
+             start the new node, and then retire the old one with `bbadm cluster eject {id}`"
+        ))
+    };
+    members.filter(|node| node.address == address).map(|node| warning(node.id)).collect()
 }
 
 /// The warning about the backing file system on which a new cluster is created.

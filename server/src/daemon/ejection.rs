@@ -1,0 +1,141 @@
+//! IME's environment variables for ejection, and the watch on the server's network interfaces.
+
+use std::net::{IpAddr, ToSocketAddrs};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_proto::NodeId;
+use bb_proto::eject::Eject;
+use bb_runtime::{Rt, ThreadPool};
+use bb_transport::rails::{LinkState, link_states};
+
+use super::DaemonError;
+use crate::config::Config;
+use crate::membership::Membership;
+
+const STOP_ON_EJECTED: &str = "IM_STOP_ON_EJECTED";
+const EJECT_ON_LINK_FAILURE: &str = "IM_SERVER_EJECT_NODE_ON_NET_DEV_FAILURE";
+
+/// How often the interfaces are checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A link must be down in this many consecutive checks before it causes an ejection. It is down
+/// briefly when it renegotiates.
+const CHECKS_BEFORE_EJECTION: u32 = 3;
+/// Checks between two requests for an ejection that the leader refuses.
+const CHECKS_PER_REQUEST: u32 = 30;
+/// How long to wait for the leader before the links are checked again.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How the server behaves around its own ejection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EjectionSettings {
+    /// `IM_STOP_ON_EJECTED=yes`: an ejected server keeps running, idle, instead of exiting.
+    pub idles_when_ejected: bool,
+    /// `IM_SERVER_EJECT_NODE_ON_NET_DEV_FAILURE=1`: the server asks to be ejected when any of its
+    /// interfaces fails.
+    pub ejects_on_link_failure: bool,
+}
+
+impl EjectionSettings {
+    /// Reads the environment. An empty variable counts as unset.
+    ///
+    /// # Errors
+    /// [`DaemonError::Environment`].
+    pub fn from_environment() -> Result<Self, DaemonError> {
+        Ok(Self {
+            idles_when_ejected: flag(STOP_ON_EJECTED, ["no", "yes"])?,
+            ejects_on_link_failure: flag(EJECT_ON_LINK_FAILURE, ["0", "1"])?,
+        })
+    }
+}
+
+fn flag(name: &str, [off, on]: [&str; 2]) -> Result<bool, DaemonError> {
+    let value = std::env::var_os(name).unwrap_or_default();
+    match value.to_string_lossy().trim().to_ascii_lowercase().as_str() {
+        text if text == on => Ok(true),
+        text if text == off || text.is_empty() => Ok(false),
+        text => {
+            Err(DaemonError::Environment(format!("{name} must be {off} or {on}, not {text:?}")))
+        }
+    }
+}
+
+/// An interface that has one of the server's addresses.
+struct Link {
+    name: String,
+    address: IpAddr,
+    /// The consecutive checks in which it was down.
+    failed_checks: u32,
+}
+
+impl Link {
+    /// An interface that was removed, or that has lost the address, counts as down.
+    fn update(&mut self, states: &[LinkState]) {
+        let is_up = states.iter().any(|state| state.address == self.address && state.is_up);
+        let (interface, address) = (&self.name, self.address);
+        match (is_up, self.failed_checks) {
+            (false, 0) => tracing::warn!(interface, %address, "a network device has failed"),
+            (true, 1..) => tracing::info!(interface, %address, "a network device is up again"),
+            _ => {}
+        }
+        self.failed_checks = if is_up { 0 } else { self.failed_checks.saturating_add(1) };
+    }
+}
+
+/// Starts to watch the interfaces of the listen address and the rails, and logs their failures. If
+/// all fail, the leader marks the node down, and ejects it after the grace period.
+pub(super) fn watch_links(
+    rt: &Rt,
+    config: &Config,
+    settings: EjectionSettings,
+    membership: Rc<Membership>,
+    node: NodeId,
+) {
+    let rails = config.rails.iter().map(|rail| rail.address.clone());
+    let endpoints: Vec<String> = rails.chain([config.node.listen.clone()]).collect();
+    let clock = rt.clone();
+    rt.spawn(async move {
+        // The kernel can block the query for seconds while a driver resets its device.
+        let thread = ThreadPool::new("links", 1, 1);
+        let mut links = thread.run(move || find_links(&endpoints)).await.unwrap_or_default();
+        let mut checks_until_request = 0_u32;
+        while !links.is_empty() {
+            clock.sleep(CHECK_INTERVAL).await;
+            let Ok(Ok(states)) = thread.run(link_states).await else { continue };
+            links.iter_mut().for_each(|link| link.update(&states));
+            checks_until_request = checks_until_request.saturating_sub(1);
+            let has_failed = links.iter().any(|link| link.failed_checks >= CHECKS_BEFORE_EJECTION);
+            if settings.ejects_on_link_failure && has_failed && checks_until_request == 0 {
+                checks_until_request = CHECKS_PER_REQUEST;
+                request_ejection(&clock, &membership, node).await;
+            }
+        }
+    });
+}
+
+/// The loopback interface is no device that can fail, and a wildcard address has no interface.
+fn find_links(endpoints: &[String]) -> Vec<Link> {
+    let resolved = endpoints.iter().filter_map(|endpoint| endpoint.to_socket_addrs().ok());
+    let addresses: Vec<IpAddr> = resolved.flatten().map(|address| address.ip()).collect();
+    if addresses.iter().all(IpAddr::is_loopback) {
+        return Vec::new();
+    }
+    let states = link_states().unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot list the network devices; their failures go unnoticed");
+        Vec::new()
+    });
+    let own = states.into_iter().filter(|state| addresses.contains(&state.address));
+    own.map(|state| Link { name: state.name, address: state.address, failed_checks: 0 }).collect()
+}
+
+async fn request_ejection(rt: &Rt, membership: &Rc<Membership>, node: NodeId) {
+    tracing::warn!("asking the cluster to eject this node, because {EJECT_ON_LINK_FAILURE} is 1");
+    let request = Eject { node: node.0, automatic: true, ..Eject::default() };
+    let why = match rt.timeout(REQUEST_TIMEOUT, membership.eject(request)).await {
+        Ok(Ok(reply)) if reply.ejected => return,
+        Ok(Ok(reply)) => reply.refusal,
+        Ok(Err(failure)) => failure.to_string(),
+        Err(_) => "the Raft leader did not reply".to_owned(),
+    };
+    tracing::warn!(why, "this node was not ejected; will retry while the device is down");
+}
