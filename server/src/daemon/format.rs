@@ -245,6 +245,9 @@ impl<'a> Format<'a> {
         if joined.is_none() {
             all.extend(warnings::about_marker(self.marker, logged));
         }
+        if let Some(plan) = &self.join {
+            all.extend(warnings::about_predecessors(&plan.map, &plan.address));
+        }
         all.extend(self.stores.ignored_sizes().map(FormatWarning::from));
         all
     }

@@ -4,6 +4,7 @@
 
 mod auth;
 mod check;
+mod ejection;
 mod error_report;
 mod format;
 mod kernel;
@@ -30,6 +31,7 @@ pub use check::{
     BfsCheck, CheckReport, ClusterSettings, Finding, Severity, StoreReport, check,
     first_node_geometry,
 };
+pub use ejection::EjectionSettings;
 pub use error_report::ErrorReport;
 pub use format::{FormatError, FormatOptions, FormatReport, FormatWarning, check_format, format};
 pub use kernel::KernelError;
@@ -44,6 +46,9 @@ pub enum DaemonError {
     /// The configuration is invalid.
     #[error("{0}")]
     Config(#[from] ConfigErrors),
+    /// An environment variable has an invalid value.
+    #[error("{0}")]
+    Environment(String),
     /// The configuration needs a provider that this build lacks.
     #[error("{device}: {source}")]
     Unsupported {
@@ -160,6 +165,7 @@ impl DaemonError {
     pub const fn exit_code(&self) -> u8 {
         match self {
             Self::Config(_)
+            | Self::Environment(_)
             | Self::Unsupported { .. }
             | Self::Key(_)
             | Self::Munge(_)
