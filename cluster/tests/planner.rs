@@ -51,6 +51,10 @@ fn converge(state: &mut ClusterState, seed: u64) -> usize {
             );
             check_step(&before, state, &command);
             check_voters(&before.map, &state.map);
+            let full = (1 + state.map.backups as usize).min(state.map.data_nodes().count());
+            for (old, new) in before.map.partitions.iter().zip(&state.map.partitions) {
+                assert!(new.replica_count() >= old.replica_count().min(full), "{old:?} to {new:?}");
+            }
         }
         if !next.handovers.is_empty() {
             let executed = run(state, Change::Reconfigure(Reconfigure { changes: next.handovers }));
@@ -69,6 +73,8 @@ fn check_voters(before: &ClusterMap, after: &ClusterMap) {
     if old == new {
         return;
     }
+    let staying = old.intersection(&new).filter(|id| after.is_active(**id)).count();
+    assert!(2 * staying > old.len(), "the change from {old:?} to {new:?} needs a dropped voter");
     let mut now = old.clone();
     let mut steps: Vec<(u32, bool)> = new.difference(&old).map(|id| (*id, true)).collect();
     let mut gone: Vec<u32> = old.difference(&new).copied().collect();
@@ -169,4 +175,44 @@ fn rebalancing_uses_a_new_node_but_not_a_restarted_one() {
     let change = started(&state, id);
     run(&mut state, change);
     assert!(plan(&state.map, &known, &PlanLimits::default()).is_empty());
+}
+
+fn set_draining(state: &mut ClusterState, node: u32, draining: bool) -> String {
+    run(state, Change::Drain(Drain { node, device: None, draining })).rejection
+}
+
+#[test]
+fn draining_nodes_lose_their_replicas_and_votes_until_the_drain_is_cancelled() {
+    for (backups, seed) in [(0, 0), (1, 1), (1, 2), (2, 3)] {
+        let mut state = cluster(7, 200, backups);
+        converge(&mut state, seed);
+        let voters = |map: &ClusterMap| map.nodes.iter().filter(|n| n.voter != 0).count();
+        let before = voters(&state.map);
+        for node in [2, 3] {
+            assert_eq!(set_draining(&mut state, node, true), "");
+        }
+        converge(&mut state, seed);
+        assert!(state.map.partitions.iter().all(|p| !p.includes(2) && !p.includes(3)));
+        assert!(state.map.nodes.iter().all(|n| !n.draining || n.voter == 0));
+        assert!(redundancy(&state.map).is_full() && voters(&state.map) == before);
+        for node in [2, 3] {
+            assert_eq!(set_draining(&mut state, node, false), "");
+        }
+        converge(&mut state, seed);
+        assert_replicated_and_balanced(&state.map);
+    }
+}
+
+#[test]
+fn draining_node_keeps_the_roles_that_no_other_node_can_take() {
+    let mut state = cluster(3, 30, 1);
+    converge(&mut state, 0);
+    assert_eq!(set_draining(&mut state, 3, true), "");
+    assert!(set_draining(&mut state, 2, true).contains("too few nodes"));
+    converge(&mut state, 0);
+    assert_ne!(state.map.nodes[2].voter, 0);
+    let down = Change::Down(name(&state, 2));
+    assert_eq!(run(&mut state, down).rejection, "");
+    converge(&mut state, 0);
+    assert!(state.map.partitions.iter().all(|p| p.replica_count() == 2));
 }

@@ -217,6 +217,8 @@ const MESSAGES: &[fn(&[u8]) -> bool] = &[
     round_trips::<meta::ReadThrough>,
     round_trips::<meta::ReadThroughReply>,
     round_trips::<meta::NodeStatus>,
+    round_trips::<bb_proto::eject::Eject>,
+    round_trips::<bb_proto::eject::EjectReply>,
     round_trips::<bb_proto::stranded::StrandedList>,
     round_trips::<bb_proto::stranded::StrandedListReply>,
     round_trips::<bb_proto::stranded::StrandedDiscard>,

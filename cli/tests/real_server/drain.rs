@@ -1,0 +1,57 @@
+//! `bbadm cluster drain`.
+
+use crate::load::{check, under_load};
+use crate::membership::{
+    bbadm, blocks, expect, expect_ejected_exit, fill, leader, servers, start, voters,
+    wait_until_healthy,
+};
+use crate::support::random;
+
+#[test]
+fn real_drain_empties_the_leader_under_load_at_full_redundancy() {
+    let mut cluster = start(servers(4), 0);
+    let mut model = fill(&cluster);
+    let index = leader(&cluster);
+    let (node, other) = (index + 1, (index + 1) % 4);
+    assert!(blocks(&cluster.status(), index) > 0);
+    model.extend(under_load(&mut cluster, &mut random(), |cluster, _, _| {
+        let cluster = &*cluster;
+        std::thread::scope(|scope| {
+            let drain = scope.spawn(|| bbadm(cluster, &format!("drain {node} --wait")));
+            while !drain.is_finished() {
+                let status = cluster.status();
+                let lacking = [&status["partitions"]["reduced"], &status["groups"]["degraded"]];
+                assert!(lacking.iter().all(|count| count.as_u64() <= Some(0)), "{status:#}");
+            }
+            assert_eq!(drain.join().expect("runs").0, Some(0));
+        });
+    }));
+    let status = cluster.status();
+    assert_eq!(status["nodes"][index]["copies"], 0);
+    assert!(voters(&status).len() == 3 && !voters(&status).contains(&(node as u64)), "{status:#}");
+    expect(&cluster, &format!("drain {}", other + 1), 1, "too few nodes would remain");
+
+    expect(&cluster, &format!("eject {node} --yes"), 0, "holds 0 blocks");
+    assert_eq!(cluster.status()["groups"]["degraded"], 0);
+    expect_ejected_exit(&mut cluster, index);
+    expect(&cluster, &format!("drain {node}"), 1, "has been ejected");
+    wait_until_healthy(&cluster);
+    cluster.kill(other);
+    check(&cluster, &model);
+}
+
+#[test]
+fn real_cancelled_drain_lets_the_node_take_data_again() {
+    let mut cluster = start(servers(4), 0);
+    expect(&cluster, "drain 4 --wait", 0, "drain: finished");
+    fill(&cluster);
+    assert_eq!(blocks(&cluster.status(), 3), 0);
+    expect(&cluster, "drain 4 --cancel", 0, "is not draining");
+    cluster.wait("it has replicas again", 60, |status| {
+        status["nodes"][3]["copies"].as_u64() > Some(0)
+    });
+    let model = fill(&cluster);
+    assert!(blocks(&cluster.status(), 3) > 0);
+    cluster.kill(1);
+    check(&cluster, &model);
+}
