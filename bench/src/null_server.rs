@@ -26,6 +26,7 @@ impl NullServer {
             state: 0,
             capacity_bytes: 1 << 40,
             draining: false,
+            retired: false,
         };
         let map = ClusterMap {
             format: 1,

@@ -18,7 +18,7 @@ pub struct Command {
     #[prost(uint32, tag = "1")]
     pub version: u32,
     /// The requested change.
-    #[prost(oneof = "Change", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17")]
+    #[prost(oneof = "Change", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17, 20, 21")]
     pub change: Option<Change>,
     /// The proposer's Raft term, if the command must be rejected in any other term; otherwise 0.
     #[prost(uint64, tag = "12")]
@@ -88,6 +88,12 @@ pub struct Ejection {
     /// As [`Leave::abandon_partitions`].
     #[prost(bool, tag = "3")]
     pub abandon_partitions: bool,
+    /// Reserves an id for a new device of a running node, or enters that device.
+    #[prost(message, tag = "20")]
+    AddDevice(AddDevice),
+    /// Takes a device out of service permanently, with any blocks that it still holds.
+    #[prost(message, tag = "21")]
+    RetireDevice(DeviceIncarnation),
 }
 
 /// See [`Change::Drain`].
@@ -141,6 +147,24 @@ pub struct NewDevice {
     /// Usable bytes.
     #[prost(uint64, tag = "2")]
     pub capacity_bytes: u64,
+}
+
+/// See [`Change::AddDevice`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct AddDevice {
+    /// The node.
+    #[prost(uint32, tag = "1")]
+    pub node: u32,
+    /// The incarnation of the node that has the device open.
+    #[prost(uint64, tag = "2")]
+    pub incarnation: u64,
+    /// The reserved id with which the device was formatted. If it is absent, the command only
+    /// reserves an id. [`CommandResult::devices`] returns the id in both cases.
+    #[prost(uint32, optional, tag = "3")]
+    pub id: Option<u32>,
+    /// The device.
+    #[prost(message, required, tag = "4")]
+    pub device: NewDevice,
 }
 
 /// See [`Change::Started`].

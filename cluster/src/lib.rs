@@ -21,6 +21,7 @@ mod redundancy;
 mod rendezvous;
 mod state;
 
+pub use command::AddDevice;
 pub use command::{
     COMMAND_VERSION, Change, Command, CommandError, CommandResult, DeviceIncarnation, Drain,
     Ejection, Join, Leave, NewDevice, NewReplicas, NodeIncarnation, Reconfigure, Settings, Started,

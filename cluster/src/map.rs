@@ -121,6 +121,9 @@ pub struct DeviceEntry {
     /// The device is being emptied. It still serves, but receives no new blocks.
     #[prost(bool, tag = "7")]
     pub draining: bool,
+    /// The device was removed on request. Its state is failed, but that needs no attention.
+    #[prost(bool, tag = "8")]
+    pub retired: bool,
 }
 
 /// The replica set of a partition.
@@ -426,6 +429,7 @@ mod tests {
                     state: 0,
                     capacity_bytes: 1 << 30,
                     draining: false,
+                    retired: false,
                 })
                 .collect(),
             partitions: vec![

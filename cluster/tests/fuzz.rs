@@ -24,6 +24,7 @@ fn map(devices: u32, partitions: usize) -> ClusterMap {
                 state: 0,
                 capacity_bytes: 1 << 30,
                 draining: false,
+                retired: false,
             })
             .collect(),
         partitions: vec![entry; partitions],

@@ -25,6 +25,7 @@ pub fn view() -> ClusterView {
         state: 0,
         capacity_bytes: 1 << 30,
         draining: false,
+        retired: false,
     });
     let partitions = (0..6).map(|at| PartitionEntry {
         config: 2,

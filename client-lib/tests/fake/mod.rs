@@ -135,6 +135,7 @@ fn map(nodes: u32, devices: u32) -> ClusterMap {
         state: 0,
         capacity_bytes: 1 << 30,
         draining: false,
+        retired: false,
     };
     ClusterMap {
         format: 1,

@@ -3,6 +3,7 @@
 //! The result must depend only on the state and the command, so that all voters stay
 //! byte-identical.
 
+mod devices;
 mod drain;
 pub(crate) mod nodes;
 mod replicas;
@@ -82,6 +83,8 @@ impl ClusterState {
             Change::Damaged(name) => nodes::damaged(map, tick, *name),
             Change::Leave(leave) => nodes::leave(map, *leave, executed),
             Change::DeviceFailed(name) => nodes::device_failed(map, *name),
+            Change::AddDevice(add) => devices::add(map, add, executed),
+            Change::RetireDevice(name) => devices::retire(map, *name),
             Change::Reconfigure(wanted) => replicas::reconfigure(map, wanted, executed),
             Change::Voters(wanted) => voters::voters(map, wanted),
             Change::Settings(wanted) => settings::settings(map, *wanted),

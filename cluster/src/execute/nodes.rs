@@ -59,6 +59,7 @@ pub(super) fn join(map: &mut ClusterMap, join: &Join, executed: &mut CommandResu
                 state: DeviceState::Active as i32,
                 capacity_bytes: device.capacity_bytes,
                 draining: false,
+                retired: false,
             });
             added = true;
         }

@@ -179,6 +179,7 @@ pub fn world_of(rt: &Rt, nodes: u32, devices: u32) -> World {
         state: 0,
         capacity_bytes: 1 << 30,
         draining: false,
+        retired: false,
     };
     let map = ClusterMap {
         format: 1,

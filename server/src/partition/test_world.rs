@@ -181,6 +181,7 @@ fn sample_map() -> ClusterMap {
                 state: 0,
                 capacity_bytes: 1 << 30,
                 draining: false,
+                retired: false,
             })
             .collect(),
         partitions: vec![

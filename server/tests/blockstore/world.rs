@@ -63,6 +63,7 @@ fn map() -> ClusterMap {
             state: 0,
             capacity_bytes: 0,
             draining: false,
+            retired: false,
         }],
         partitions: vec![PartitionEntry { config: 1, primary: 1, ..PartitionEntry::default() }; 4],
         data: 2,

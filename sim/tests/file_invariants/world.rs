@@ -195,6 +195,7 @@ fn map() -> ClusterMap {
         state: 0,
         capacity_bytes: 1 << 30,
         draining: false,
+        retired: false,
     };
     let partition = PartitionEntry { config: 1, primary: 1, ..PartitionEntry::default() };
     ClusterMap {

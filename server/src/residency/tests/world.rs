@@ -251,6 +251,7 @@ fn map() -> ClusterMap {
         state: 0,
         capacity_bytes: 1 << 30,
         draining: false,
+        retired: false,
     };
     ClusterMap {
         format: 1,
