@@ -161,6 +161,11 @@ kinds! {
 
     /// An administrator ejects a node, or previews that, through any node. Target: none.
     Eject = 100,
+
+    /// An administrator tells a node to add a device from its configuration. Target: none.
+    AddDevice = 110,
+    /// Asks for the progress of that addition. Target: none.
+    AddDeviceStatus = 111,
 }
 
 /// The priority of a request, most urgent first. Resources are reserved in the same order.

@@ -6,6 +6,7 @@ pub mod bb_conf;
 mod block;
 pub mod cluster;
 mod commit;
+pub mod device_change;
 mod device_status;
 pub mod eject;
 mod error;
