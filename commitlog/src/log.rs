@@ -347,6 +347,12 @@ impl Log {
         Ok(())
     }
 
+    /// Omits the marks whose tag `keep` rejects from subsequent groups. Replay restores such a mark
+    /// while the ring has an older group.
+    pub fn retain_external_marks(&self, keep: impl Fn(u64) -> bool) {
+        self.inner.state.borrow_mut().externals.retain(|tag, _| keep(*tag));
+    }
+
     /// The highest LSN recorded for `tag`, by this process or in the replayed log.
     pub fn external_durable(&self, tag: u64) -> Option<Lsn> {
         self.inner.state.borrow().externals.get(&tag).map(|lsn| Lsn(*lsn))

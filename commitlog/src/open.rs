@@ -217,6 +217,10 @@ async fn recover(
         if link.is_some_and(|link| link.incarnation != info.incarnation) {
             cap(&mut externals, lsn);
         }
+        // Marks that the writer has dropped must not accumulate beyond what a group can hold.
+        if info.externals.len() + externals.len() > crate::format::EXTERNALS_MAX {
+            externals.retain(|tag, _| info.externals.iter().any(|(other, _)| other == tag));
+        }
         for (tag, through) in &info.externals {
             let known = externals.entry(*tag).or_default();
             *known = (*through).max(*known);

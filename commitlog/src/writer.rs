@@ -89,7 +89,9 @@ impl Inner {
             previous_crc: state.previous_crc,
             external_slots: group.external_slots,
         };
-        let externals = state.externals.iter().take(group.external_slots).map(|(t, l)| (*t, *l));
+        // Marks that were dropped since the group was opened leave entries of zeros.
+        let externals = state.externals.iter().map(|(t, l)| (*t, *l));
+        let externals = externals.chain(std::iter::repeat((0, 0))).take(group.external_slots);
         state.previous_crc = seal(buf, group.bytes.len(), &stamp, externals);
         state.next_sequence += 1;
         state.stats.groups += 1;
