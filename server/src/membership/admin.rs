@@ -44,6 +44,7 @@ fn describe(change: &Change) -> Option<String> {
             let device = drain.device.map(|id| format!("device {id} of ")).unwrap_or_default();
             Some(format!("{verb} {device}node {}", drain.node))
         }
+        Change::RetireDevice(name) => Some(format!("retire device {}", name.device)),
         _ => None,
     }
 }
