@@ -64,7 +64,7 @@ pub(crate) fn device_health(device: &DeviceRef) -> Option<DeviceHealth> {
 
 impl BlockStore {
     /// Marks the device as failed if it failed or was removed while no request was using it.
-    pub(super) fn check_device(&self) {
+    pub fn check_device(&self) {
         if let Some(why) = self.dev.failure() {
             self.fail_device("periodic check", &DeviceError::Failed(why));
         }
