@@ -360,6 +360,15 @@ impl Device for SimDevice {
         self.submit(self.op(|stats| &mut stats.unmap, offset, len).unmap())
     }
 
+    fn failure(&self) -> Option<String> {
+        let mut state = self.disk.state.borrow_mut();
+        if !state.removed {
+            return None;
+        }
+        state.faults.counts.hit(FaultKind::Removed);
+        Some("the device was removed".to_owned())
+    }
+
     fn stats(&self) -> DeviceStats {
         self.stats.borrow().clone()
     }

@@ -15,8 +15,8 @@ pub enum OpenError {
     /// There is no superblock. The device was never formatted or was overwritten, or the path names
     /// another device.
     #[error(
-        "{device} is not formatted as a data device, or was overwritten; check the path, or run \
-         `bbd format`, which destroys the device's contents"
+        "{device} is not formatted as a data device, or was overwritten; check the path. A new \
+         device needs `bbadm device add`, and a new node `bbd format`"
     )]
     NotFormatted {
         /// The device.

@@ -25,6 +25,7 @@
 mod allocator;
 mod bitmap;
 mod checkpoint;
+mod close;
 mod error;
 mod flush;
 mod free;

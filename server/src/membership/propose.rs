@@ -154,6 +154,18 @@ impl Membership {
         }
     }
 
+    /// Retries a proposal until it is applied or rejected, and then tries to fetch the new map.
+    pub(crate) async fn change_map(self: &Rc<Self>, change: Change) -> CommandResult {
+        let executed = self.propose(change).await;
+        self.update_map().await;
+        executed
+    }
+
+    /// Tries once to fetch the leader's map.
+    pub(crate) async fn update_map(self: &Rc<Self>) {
+        self.fetch_map(None).await;
+    }
+
     /// Marks a device of this node as permanently failed in the map.
     pub async fn mark_device_failed(self: &Rc<Self>, device: DeviceId) {
         let incarnation = self.shared.map().device_incarnation(device).0;

@@ -59,7 +59,7 @@ pub struct FormatPlan {
 /// A progress callback. It receives the device name, the bytes done and the total bytes.
 pub type Progress<'a> = &'a mut dyn FnMut(&str, u64, u64);
 
-fn uuid(rt: &Rt) -> [u8; 16] {
+pub(super) fn uuid(rt: &Rt) -> [u8; 16] {
     let bits = u128::from(rt.random_u64()) << 64 | u128::from(rt.random_u64());
     // Version 4, variant 1 of RFC 9562.
     let bits = bits & !(0xF << 76) & !(0x3 << 62) | 4 << 76 | 2 << 62;
@@ -128,6 +128,7 @@ pub async fn format(
             state: 0,
             capacity_bytes,
             draining: false,
+            retired: false,
         })
         .collect();
     let state = ClusterState::new(first_map(plan, identity, entries), Tick(1))?;

@@ -7,13 +7,17 @@
 //! | `start` | recovers a node from its log and devices, in a safe order |
 //! | `replay` | dispatches log records to the owners of their streams |
 //! | `serve` | routes requests |
+//! | `stores`, `devices` | the set of block stores; adds, drains and retires devices |
+//! | `additions` | queues the administrators' requests to add a device |
 //! | `checkpoint` | keeps the log short |
 //! | `unmap` | unmaps the commit log, and serves the administrator's unmap request |
 //! | `bfs_probe` | probes the backing file system for status requests |
 //! | `inspect`, `record_names` | read-only inspection of a log |
 
+mod additions;
 mod bfs_probe;
 mod checkpoint;
+mod devices;
 mod format;
 mod inspect;
 mod logged;
@@ -22,9 +26,9 @@ mod replay;
 mod serve;
 mod start;
 mod unmap;
+mod stores;
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
@@ -33,7 +37,7 @@ use bb_commitlog::LogError;
 use bb_proto::{DeviceId, PgId};
 
 use crate::bfs::BfsError;
-use crate::blockstore::{BlockStore, OpenError};
+use crate::blockstore::OpenError;
 use crate::context::Context;
 use crate::files::{FileService, StrandedService};
 use crate::membership::{Membership, VoterError};
@@ -41,6 +45,8 @@ use crate::namespace::SessionService;
 use crate::partition::{Partition, PartitionHost};
 use crate::residency::ResidencyService;
 
+pub(crate) use additions::Addition;
+pub use devices::DeviceChangeError;
 pub use format::{
     FormatPlan, JoinPlan, PARTITIONS_MAX, Progress, check_capacity, format, join, withdraw,
 };
@@ -103,7 +109,9 @@ pub enum StartError {
 pub struct Node {
     ctx: Context,
     membership: Rc<Membership>,
-    stores: BTreeMap<DeviceId, Rc<BlockStore>>,
+    stores: stores::Stores,
+    device_changes: devices::DeviceChanges,
+    additions: additions::Additions,
     partitions: Rc<PartitionHost>,
     files: Rc<FileService>,
     sessions: Rc<SessionService>,

@@ -178,6 +178,7 @@ impl Node {
                 boxed(|| self.stranded.handle(request)).await
             }
             Kind::Risk => boxed(|| self.risk(&request)).await,
+            Kind::AddDevice | Kind::AddDeviceStatus => boxed(|| self.serve_addition(request)).await,
             Kind::Hello | Kind::Auth => {
                 Err(Failure::new(Code::Invalid, "handshake frame on an established connection"))
             }
@@ -256,17 +257,11 @@ impl Node {
         let map = self.ctx.shared.map();
         map.devices
             .iter()
-            .filter(|entry| entry.node == self.ctx.shared.node.0)
+            .filter(|entry| entry.node == self.ctx.shared.node.0 && !entry.retired)
             .map(|entry| {
                 let failed = entry.state() == DeviceState::Failed;
-                let mut status = self.stores.get(&DeviceId(entry.id)).map_or_else(
-                    || DeviceStatus {
-                        device: entry.id,
-                        capacity_bytes: entry.capacity_bytes,
-                        ..DeviceStatus::default()
-                    },
-                    |store| store.status(),
-                );
+                let store = self.stores.get(&DeviceId(entry.id));
+                let mut status = store.map_or_else(|| self.closed_status(entry), |s| s.status());
                 if failed && status.problem.is_empty() {
                     status.problem = "given up".to_owned();
                 }

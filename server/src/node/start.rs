@@ -20,7 +20,9 @@ use bb_proto::{DeviceId, Incarnation, NodeId};
 use bb_runtime::{BufPool, Rt};
 use bb_transport::{Address, Caller};
 
+use super::devices::DeviceChanges;
 use super::replay::Replayed;
+use super::stores::Stores;
 use super::{Node, StartError};
 use crate::auth::signer::SecurityConfig;
 use crate::bfs::{Bfs, BfsError};
@@ -53,7 +55,7 @@ pub struct NodeResources {
     /// The data devices, in any order.
     pub devices: Vec<DeviceRef>,
     /// The name and error of each data device that could not be opened. The node starts without
-    /// them only if they are marked as failed.
+    /// them if all its active devices are present.
     pub unusable: Vec<(String, String)>,
     /// Devices that the operator marks as failed. Reads reconstruct their blocks.
     pub failed_devices: Vec<DeviceId>,
@@ -108,7 +110,9 @@ impl Node {
         let (superblocks, devices) = identify(&mut resources).await?;
         let mut replayed = Replayed::new(&superblocks);
         let log = open_log(rt, &resources, &superblocks, &mut replayed).await?;
-        let map = with_failed_devices(newest_map(&replayed)?, &resources.failed_devices);
+        let map = newest_map(&replayed)?;
+        check_own_devices(&map, replayed.local.node(), &resources.failed_devices)?;
+        let map = with_failed_devices(map, &resources.failed_devices);
         check_devices(&map, replayed.local.node(), &superblocks, &log, &resources.unusable)?;
         check_bfs(&map, &*resources.bfs)?;
         match resources.bfs.check().await {
@@ -156,7 +160,9 @@ impl Node {
             ctx,
             membership,
             stranded: StrandedService::new(files.clone(), partitions.clone()),
-            stores,
+            stores: Stores::new(stores),
+            device_changes: DeviceChanges::new(resources.blocks),
+            additions: Default::default(),
             partitions,
             files,
             sessions,
@@ -186,11 +192,8 @@ impl Node {
         let rt = &self.ctx.rt;
         rt.spawn(self.clone().run_checkpoints());
         self.start_log_unmap();
-        for (id, store) in &self.stores {
-            self.watch_device_failure(*id, store);
-            store.start();
-            store.start_recheck();
-        }
+        self.stores.values().for_each(|store| self.start_store(&store));
+        rt.spawn(self.clone().watch_devices());
         rt.spawn(background::run(Rc::downgrade(&self.partitions)));
         self.partitions.start_rebuild();
         let served = self.partitions.clone();
@@ -199,6 +202,13 @@ impl Node {
         rt.spawn(self.stranded.clone().run());
         self.membership.start(&self.partitions);
         rt.spawn(self.clone().watch_locks());
+    }
+
+    /// Starts the background work of a store, at start-up or when its device is added.
+    pub(super) fn start_store(self: &Rc<Self>, store: &Rc<BlockStore>) {
+        self.watch_device_failure(store.superblock().device, store);
+        store.start();
+        store.start_recheck();
     }
 
     /// Renews this process's lock, which an eviction or a remount can release, and keeps testing
@@ -265,19 +275,28 @@ pub(super) fn newest_map(replayed: &Replayed) -> Result<ClusterMap, StartError> 
 
 type Devices = BTreeMap<DeviceId, DeviceRef>;
 
-/// Reads the superblocks. A device whose superblock cannot be read is added to `unusable`.
+/// Reads the superblocks. A device is added to `unusable` if its superblock cannot be read, or if
+/// it was formatted with another log: it may be a used drive that has not been added yet.
 async fn identify(resources: &mut NodeResources) -> Result<(Vec<Superblock>, Devices), StartError> {
-    let mut superblocks: Vec<Superblock> = Vec::new();
-    let mut devices = BTreeMap::new();
+    let log = bb_commitlog::read_identity(&resources.log, &resources.pool).await?;
+    let expected = Expected { cluster: Uuid(log.cluster.0), nonce: log.nonce };
+    let mut formatted = Vec::new();
     for device in &resources.devices {
         let name = device.info().name.clone();
-        let superblock = match blockstore::read_superblock(device, &resources.pool).await {
-            Ok(superblock) => superblock,
-            Err(error) => {
-                resources.unusable.push((name, error.to_string()));
-                continue;
-            }
-        };
+        match blockstore::read_superblock(device, &resources.pool).await {
+            Ok(found) => formatted.push((found.check(&name, &expected), name, found, device)),
+            Err(error) => resources.unusable.push((name, error.to_string())),
+        }
+    }
+    // If no device matches, the log is more likely the wrong one, and opening it reports that.
+    let is_right_log = formatted.iter().any(|(checked, ..)| checked.is_ok());
+    let mut superblocks: Vec<Superblock> = Vec::new();
+    let mut devices = BTreeMap::new();
+    for (checked, name, superblock, device) in formatted {
+        if let Some(error) = checked.err().filter(|_| is_right_log) {
+            resources.unusable.push((name, error.to_string()));
+            continue;
+        }
         if devices.insert(superblock.device, device.clone()).is_some() {
             let text = format!(
                 "{name} has the same device id as another configured device (UUID {}); \
@@ -298,6 +317,16 @@ fn warn_if_codec_missing(map: &ClusterMap) {
     if let Err(error) = codec(id) {
         tracing::warn!(%error, "this build lacks the cluster's erasure code, so it cannot reconstruct lost blocks");
     }
+}
+
+/// Refuses to give up a device that is not this node's.
+fn check_own_devices(map: &ClusterMap, me: NodeId, named: &[DeviceId]) -> Result<(), StartError> {
+    let is_foreign = |id: &&DeviceId| map.device(**id).is_none_or(|entry| entry.node != me.0);
+    let Some(id) = named.iter().find(is_foreign) else { return Ok(()) };
+    let own = map.devices.iter().filter(|entry| entry.node == me.0 && !entry.retired);
+    let own: Vec<u32> = own.map(|entry| entry.id).collect();
+    let text = format!("cannot give up device {id}: node {me} has the devices {own:?}");
+    Err(StartError::Devices(text))
 }
 
 /// Marks devices as failed in the local copy of the map. The epoch is unchanged: only the cluster
@@ -322,6 +351,8 @@ impl Node {
             tracing::error!(device = %id, why, "data device failed; marking it as failed in the cluster map");
             let rt = node.ctx.rt.clone();
             rt.spawn(async move {
+                // The map from the log may lack a device that was added just before a crash.
+                node.membership.joined().await;
                 node.membership.mark_device_failed(id).await;
             });
         });
@@ -368,10 +399,11 @@ fn check_devices(
     for superblock in superblocks {
         let name = format!("device {}", superblock.device);
         superblock.check(&name, &expected)?;
-        let entry = map.device(superblock.device).filter(|entry| {
-            entry.uuid == superblock.uuid.0 && entry.incarnation == superblock.incarnation.0
+        // An id that the map lacks is from an interrupted addition.
+        let differs = map.device(superblock.device).is_some_and(|entry| {
+            entry.uuid != superblock.uuid.0 || entry.incarnation != superblock.incarnation.0
         });
-        if entry.is_none() && !Mutant::TrustAnyDevice.is_active() {
+        if differs && !Mutant::TrustAnyDevice.is_active() {
             let text = format!("{name} (UUID {}) is not in the cluster map", superblock.uuid);
             return Err(StartError::Devices(text));
         }
@@ -388,7 +420,8 @@ fn check_devices(
             tracing::warn!(
                 name,
                 why,
-                "starting without an unusable device; all active devices are present"
+                "starting without an unusable device; all active devices are present. To use a \
+                 new one, run `bbadm device add`"
             );
         }
         return Ok(());
@@ -475,7 +508,7 @@ async fn recover_stores(
     let mut stores = BTreeMap::new();
     for (id, device) in devices {
         let map = ctx.shared.map();
-        if map.device(id).is_none_or(|entry| entry.state() == DeviceState::Failed) {
+        if map.device(id).is_some_and(|entry| entry.state() == DeviceState::Failed) {
             // A failed device returns only after a format, under a new id.
             replayed.stores.remove(&id);
             continue;

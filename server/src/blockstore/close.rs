@@ -1,0 +1,34 @@
+//! Takes a device out of service for good, while the node continues.
+
+use bb_proto::{Code, Failure};
+
+use super::BlockStore;
+
+impl BlockStore {
+    /// The reason if the device has failed. Unlike [`Self::problem`], it ignores a failed log.
+    pub fn device_failure(&self) -> Option<String> {
+        let failure = self.check_alive().err()?;
+        (failure.kind() == Code::DeviceFailed).then_some(failure.detail)
+    }
+
+    /// Stops serving if the device holds no block, not even an uncommitted one. Returns false if it
+    /// holds one. After true, no commit can depend on this device.
+    pub fn stop_if_empty(&self) -> bool {
+        let is_empty = self.state.borrow().table.len() == 0;
+        if is_empty {
+            self.stop_serving(&Failure::new(Code::DeviceFailed, "the device was removed"));
+        }
+        is_empty
+    }
+
+    /// Stops serving and discards the block table in the log. The blocks are lost. The device is
+    /// released when the requests in flight have dropped the store.
+    pub fn discard(&self) {
+        self.stop_serving(&Failure::new(Code::DeviceFailed, "the device is out of service"));
+        for page in self.pages() {
+            // Most pages have no stream. After any other error, the checkpointer retires the stream
+            // once it is the oldest.
+            let _ = self.env.log.retire(self.stream(page).id());
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Queues the administrators' requests to add a device, and reports their progress.
+//!
+//! A node cannot open devices. The program that runs it takes each request from the queue, opens
+//! the device and calls [`Node::add_device`]. Zero-filling can take hours, so the client polls.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use bb_proto::device_change::{AddDevice, AddDeviceState, AddDeviceStatus};
+use bb_proto::meta::{decode, encode};
+use bb_proto::{Code, Failure, Kind};
+use bb_runtime::sync::Notify;
+use bb_transport::{Incoming, Response};
+
+use super::Node;
+use crate::authorize::check_admin;
+
+/// The number of additions that are remembered, whether they wait, run or have ended.
+const ADDITIONS_MAX: usize = 32;
+/// `PATH_MAX`.
+const NAME_BYTES_MAX: usize = 4096;
+
+/// One request to add a device.
+pub(crate) struct Addition {
+    pub(crate) request: AddDevice,
+    pub(crate) state: RefCell<AddDeviceState>,
+}
+
+impl Addition {
+    fn has_ended(&self) -> bool {
+        self.state.borrow().has_ended()
+    }
+}
+
+/// The additions in the order of their requests.
+#[derive(Default)]
+pub(super) struct Additions {
+    all: RefCell<VecDeque<Rc<Addition>>>,
+    queued: Notify,
+}
+
+impl Node {
+    /// Returns the oldest addition that has not ended, and waits if there is none.
+    pub(crate) async fn next_addition(&self) -> Rc<Addition> {
+        loop {
+            let queued = self.additions.queued.notified();
+            let next = self.additions.all.borrow().iter().find(|one| !one.has_ended()).cloned();
+            match next {
+                Some(next) => return next,
+                None => queued.await,
+            }
+        }
+    }
+
+    /// Handles `AddDevice` and `AddDeviceStatus`.
+    pub(super) async fn serve_addition(&self, request: Incoming) -> Result<Response, Failure> {
+        let addition = if request.header.kind == Kind::AddDevice {
+            self.queue_addition(&request).await?
+        } else {
+            let AddDeviceStatus { job } = decode(&request.body)?;
+            let all = self.additions.all.borrow();
+            let found = all.iter().find(|one| one.state.borrow().job == job).cloned();
+            found.ok_or_else(|| Failure::new(Code::Stale, "the node has no such addition"))?
+        };
+        let state = addition.state.borrow();
+        Ok(Response::body(encode(&*state)))
+    }
+
+    async fn queue_addition(&self, incoming: &Incoming) -> Result<Rc<Addition>, Failure> {
+        let (shared, request) = (&self.ctx.shared, decode::<AddDevice>(&incoming.body)?);
+        if request.name.len() > NAME_BYTES_MAX {
+            return Err(Failure::errno(libc::ENAMETOOLONG, "the device's name is too long"));
+        }
+        let force = if request.force { ", overwriting its contents" } else { "" };
+        let action = format!("add device {:?} to node {}{force}", request.name, request.node);
+        check_admin(shared, &incoming.peer, &action).await?;
+        if request.node != shared.node.0 {
+            let text =
+                format!("node {} now runs at the address of node {}", shared.node, request.node);
+            return Err(Failure::errno(libc::ENXIO, text));
+        }
+        if !self.membership.has_joined() || !self.has_lease() {
+            return Err(Failure::new(Code::Busy, "the node has no lease"));
+        }
+        let all = &mut *self.additions.all.borrow_mut();
+        if let Some(same) = all.iter().find(|one| !one.has_ended() && one.request == request) {
+            return Ok(same.clone());
+        }
+        if all.len() >= ADDITIONS_MAX {
+            if !all[0].has_ended() {
+                return Err(Failure::new(Code::Busy, "too many devices are being added"));
+            }
+            all.pop_front();
+        }
+        let state = AddDeviceState { job: self.ctx.rt.random_u64(), ..AddDeviceState::default() };
+        let addition = Rc::new(Addition { request, state: RefCell::new(state) });
+        all.push_back(addition.clone());
+        self.additions.queued.notify_all();
+        Ok(addition)
+    }
+}
