@@ -144,6 +144,12 @@ impl Opener {
         Ok(controller)
     }
 
+    /// Releases the controllers that have failed or have no open device. The next use of their
+    /// address attaches the controller that is there then.
+    pub fn release_unused(&mut self) {
+        self.controllers.retain(|(_, controller)| controller.is_in_use());
+    }
+
     async fn attach(
         &mut self,
         address: &ControllerAddress,

@@ -7,6 +7,7 @@
 mod create;
 mod io;
 mod open;
+mod presence;
 mod smart;
 #[cfg(test)]
 mod tests;
@@ -47,6 +48,7 @@ struct Core {
     path: PathBuf,
     info: DeviceInfo,
     is_block_device: bool,
+    presence: presence::Presence,
     stats: RefCell<DeviceStats>,
     health: Cell<Option<Health>>,
     /// Set to the reason once the device has failed.
@@ -92,6 +94,7 @@ impl UringDevice {
         let core = Rc::new(Core {
             rt: rt.clone(),
             uring: uring.clone(),
+            presence: presence::Presence::of(&opened.fd),
             fd: uring.register_fd(opened.fd),
             threads: threads.clone(),
             info: DeviceInfo {
@@ -240,6 +243,12 @@ impl Device for UringDevice {
     }
 
     fn failure(&self) -> Option<String> {
-        self.core.failed.borrow().clone()
+        let core = &self.core;
+        if core.presence.has_ended(&core.fd) {
+            core.fail(format!("{} was removed while in use", core.path.display()));
+        }
+        // A failure is recorded in `failed`.
+        let _ = core.check_size();
+        core.failed.borrow().clone()
     }
 }

@@ -67,6 +67,7 @@ impl World {
                 volatile_cache: true,
             },
             is_block_device: false,
+            presence: presence::Presence::Unknown,
             stats: RefCell::default(),
             health: Cell::default(),
             failed: RefCell::default(),

@@ -174,6 +174,11 @@ impl Controller {
         self.shared().queue.borrow().resets
     }
 
+    /// Whether the controller works, and a device or another clone refers to it.
+    pub(crate) fn is_in_use(&self) -> bool {
+        Rc::strong_count(&self.0) > 1 && self.shared().queue.borrow().failure.is_none()
+    }
+
     /// Releases the controller now, even if devices are open. Their operations fail.
     pub fn close(&self) {
         self.shared().close();
