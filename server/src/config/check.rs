@@ -150,6 +150,7 @@ impl Validator<'_> {
             bfs: BfsConfig { path: self.absolute(&bfs.path), threads },
             auth,
             cluster,
+            file: None,
             lines: KeyLines {
                 id: self.line(&node.id),
                 geometry: self.line(&raw.cluster.geometry),

@@ -48,6 +48,8 @@ pub struct Config {
     pub cluster: ClusterConfig,
     /// Which of those settings the file has.
     pub lines: KeyLines,
+    /// The absolute path of the file, if it can be read again.
+    pub file: Option<PathBuf>,
 }
 
 /// The line of each key that only `bbd format` applies, or `None` if the file omits the key.
@@ -184,7 +186,9 @@ impl Config {
             failed(error.raw_os_error(), vec![(0, text)])
         })?;
         let text = bb_conf::decode(&bytes).map_err(|why| failed(None, vec![(0, why)]))?;
-        Self::parse_in(&text, directory_of(path).as_deref()).map_err(|errors| failed(None, errors))
+        let directory = directory_of(path);
+        let config = Self::parse_in(&text, directory.as_deref()).map_err(|e| failed(None, e))?;
+        Ok(Self { file: directory.and_then(|_| std::path::absolute(path).ok()), ..config })
     }
 
     /// Parses and validates the text of a file, whose paths must be absolute.
