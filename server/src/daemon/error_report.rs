@@ -32,7 +32,7 @@ impl From<&DaemonError> for ErrorReport {
 /// An errno and a path.
 type Cause = (Option<i32>, Option<String>);
 
-fn cause(error: &DaemonError) -> Cause {
+pub(super) fn cause(error: &DaemonError) -> Cause {
     use DaemonError as E;
     match error {
         E::Config(errors) => (errors.errno, Some(errors.path.display().to_string())),

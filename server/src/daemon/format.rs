@@ -24,7 +24,9 @@ use serde::Serialize;
 use self::interrupt::Interrupt;
 pub(super) use self::join::get_map;
 use self::stores::Stores;
-pub(super) use self::stores::{head_bytes, ignored_size, is_device_node, link_target};
+pub(super) use self::stores::{
+    CheckedStore, head_bytes, ignored_size, is_device_node, link_target,
+};
 pub use self::warnings::FormatWarning;
 use super::auth::Auth;
 use super::{DaemonError, StoreReport, check_providers, kernel, opener, ownership, pool};

@@ -2,6 +2,7 @@
 //!
 //! `bbd` is a thin wrapper around this module, so other programs can embed a server.
 
+mod add_device;
 mod auth;
 mod check;
 mod ejection;
@@ -84,6 +85,14 @@ pub enum DaemonError {
         path: String,
         /// A description such as "an ext4 file system", if the data has a known signature.
         contents: Option<&'static str>,
+    },
+    /// A device to be added is a store that the cluster still uses, or a copy of one.
+    #[error("{path} contains {role}, which is in service; even --force does not overwrite it")]
+    InService {
+        /// The device's path or address.
+        path: String,
+        /// A description such as "device 3 of node 2".
+        role: String,
     },
     /// A device cannot be read.
     #[error("cannot read {device}: {source}")]

@@ -200,7 +200,7 @@ impl Node {
 
     /// Compares the devices with the map once. The node must have joined, so that its map has all
     /// changes that an earlier incarnation proposed.
-    pub(crate) async fn check_devices(&self) {
+    async fn check_devices(&self) {
         self.stores.values().for_each(|store| store.check_device());
         self.close_unused_stores();
         for entry in self.listed_devices() {

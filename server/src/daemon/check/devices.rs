@@ -76,8 +76,9 @@ fn lack_of_space(stores: &[Store]) -> Vec<Finding> {
     file_systems.into_values().filter_map(judge).collect()
 }
 
-/// Follows the rules of a start: every active device of the node must be present, no device may be
-/// another node's, and other stores are ignored.
+/// Follows the rules of a start: every active device of the node must be present, and other stores
+/// are ignored. Another node's device is ignored only if one of this node's shows that the log is
+/// the right one.
 fn against_map(stores: &[Store], map: &ClusterMap, node: u32) -> Vec<Finding> {
     let is_present = |uuid: &[u8]| {
         stores.iter().any(|s| matches!(&s.contents, Contents::Data(found) if found.uuid.0 == uuid))
@@ -86,16 +87,19 @@ fn against_map(stores: &[Store], map: &ClusterMap, node: u32) -> Vec<Finding> {
     let missing: Vec<u32> = active.filter(|d| !is_present(&d.uuid)).map(|d| d.id).collect();
     let unknown = stores[1..].iter().filter(|s| matches!(s.contents, Contents::Unknown(_))).count();
     let is_complete = missing.len() <= unknown;
+    let has_own = unknown > 0 || map.devices.iter().any(|d| d.node == node && is_present(&d.uuid));
     let mut findings = Vec::new();
     for (at, store) in stores.iter().enumerate() {
         let optional = |finding: Finding| {
-            if is_complete && at > 0 { finding.into_warning() } else { finding }
+            if is_complete && at > 0 { not_added(finding, store, node) } else { finding }
         };
         findings.extend(match &store.contents {
             Contents::Log(_) | Contents::Unknown(_) => None,
-            Contents::Data(superblock) => {
-                formatted_device(store, superblock, &stores[..at], map, node)
-            }
+            Contents::Data(superblock) => match foreign_owner(superblock, &stores[0], map, node) {
+                Some(text) if has_own => Some(optional(store.error(&text))),
+                Some(text) => Some(store.error(&text)),
+                None => formatted_device(store, superblock, &stores[..at], map, node),
+            },
             Contents::Unusable(finding) => Some(optional(finding.clone())),
             Contents::ToCreate if store.metadata.is_none() => {
                 let finding = store.error("does not exist, although this node is formatted");
@@ -115,6 +119,28 @@ fn against_map(stores: &[Store], map: &ClusterMap, node: u32) -> Vec<Finding> {
     findings
 }
 
+/// Turns the finding about a store that a start ignores into a warning with the remedy.
+fn not_added(mut finding: Finding, store: &Store, node: u32) -> Finding {
+    let address = &store.config.address;
+    let remedy =
+        format!("; the server starts without it until `bbadm device add {node} {address}`");
+    finding.detail.message.push_str(&remedy);
+    finding.into_warning()
+}
+
+/// Names the owner of a device that was not formatted with `log`.
+fn foreign_owner(found: &Superblock, log: &Store, map: &ClusterMap, node: u32) -> Option<String> {
+    if map.cluster != found.cluster.0 {
+        return Some(format!("belongs to another cluster, {}", found.cluster));
+    }
+    match map.device(found.device).filter(|entry| entry.uuid == found.uuid.0) {
+        Some(entry) if entry.node == node => None,
+        Some(entry) => Some(format!("belongs to node {}, not to node {node}", entry.node)),
+        None if matches!(log.contents, Contents::Log(own) if own.nonce == found.nonce) => None,
+        None => Some("is not in the cluster map".to_owned()),
+    }
+}
+
 fn formatted_device(
     store: &Store,
     superblock: &Superblock,
@@ -122,11 +148,8 @@ fn formatted_device(
     map: &ClusterMap,
     node: u32,
 ) -> Option<Finding> {
-    if map.cluster != superblock.cluster.0 {
-        return Some(store.error(&format!("belongs to another cluster, {}", superblock.cluster)));
-    }
     let Some(entry) = map.device(superblock.device).filter(|d| d.uuid == superblock.uuid.0) else {
-        return Some(store.error("is not in the cluster map"));
+        return Some(not_added(store.error("was not added completely"), store, node));
     };
     let is_original = |other: &&Store| {
         other.inode() != store.inode()
@@ -134,10 +157,17 @@ fn formatted_device(
     };
     if let Some(other) = earlier.iter().find(is_original) {
         Some(store.error(&format!("is a copy of {}", other.config.address)))
-    } else if entry.node != node {
-        Some(store.error(&format!("belongs to node {}, not to node {node}", entry.node)))
+    } else if entry.retired {
+        let text = format!("was removed (id {}), and is not used; delete its table", entry.id);
+        Some(store.warning(&text))
     } else if entry.state() == DeviceState::Failed {
-        Some(store.warning(&format!("is marked as failed (id {}), and is not used", entry.id)))
+        let id = entry.id;
+        let text = format!("is marked as failed (id {id}), and is not used; replace or remove it");
+        Some(store.warning(&text))
+    } else if entry.draining {
+        let text =
+            format!("is being drained (id {}); keep its table until it is removed", entry.id);
+        Some(store.warning(&text))
     } else {
         let (has, used) = (store.bytes? >> 20, superblock.capacity_bytes >> 20);
         let text = format!("has {has} MiB, but uses the {used} MiB that it was formatted with");

@@ -1,5 +1,7 @@
 //! The log and the data devices during a format: checks, creation of files, and rollback.
 
+mod added;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -11,6 +13,7 @@ use bb_commitlog::format::RING_OFFSET;
 use bb_nvme::{DeviceAddress, DeviceError, DeviceRef, Durability, OpenError, Opener, create_file};
 use bb_runtime::{BufPool, Rt};
 
+pub use self::added::CheckedStore;
 use super::interrupt::Interrupt;
 use crate::blockstore::{self, Superblock};
 use crate::config::{Config, StoreConfig};
