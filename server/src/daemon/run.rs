@@ -14,6 +14,7 @@ use futures_util::future;
 
 use bb_transport::{Address, Client, ClientConfig, Identity, LogLimiter, Role, SystemNetwork};
 
+use super::add_device::DeviceAdder;
 use super::auth::Auth;
 use super::check::differences;
 use super::ejection::{EjectionSettings, watch_links};
@@ -205,7 +206,10 @@ async fn serve(
         tracing::info!("serving");
         ready();
     });
-    let outcome = until_stopped(config, uring, &node, others.as_ref(), signals).await;
+    let wrap = &|device| slower_device(rt, device, slowdown.devices);
+    let adder = DeviceAdder { node: &node, config, uring, opener, wrap };
+    let stopped = until_stopped(config, uring, &node, others.as_ref(), signals);
+    let outcome = adder.serve_until(Box::pin(stopped)).await;
     if outcome.is_ok() {
         node.membership().shut_down_gracefully().await;
     }
