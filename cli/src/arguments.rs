@@ -298,7 +298,7 @@ pub enum AdminCommand {
         #[command(subcommand)]
         command: crate::admin::data::arguments::DataCommand,
     },
-    /// Manage this machine's NVMe controllers and huge pages; needs no running cluster
+    /// Add, replace and remove data devices, and prepare this machine's NVMe controllers
     Device {
         /// The operation
         #[command(subcommand)]

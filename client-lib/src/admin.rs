@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+pub use bb_cluster::DeviceIncarnation;
 pub use bb_cluster::{Change, CommandResult, Drain, Policy, Settings, voter_target};
 use bb_cluster::{ClusterMap, Command};
 use bb_proto::cluster::{Propose, ProposeReply};

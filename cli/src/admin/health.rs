@@ -326,7 +326,8 @@ fn check_nodes(health: &Health<'_>, problems: &mut Vec<Problem>) {
 /// The failed devices that still belong to a node of the cluster.
 pub fn failed_devices(map: &ClusterMap) -> Vec<&DeviceEntry> {
     let is_member = |id| map.node(NodeId(id)).is_some_and(|node| !node.has_left());
-    map.devices.iter().filter(|d| d.state() == DeviceState::Failed && is_member(d.node)).collect()
+    let has_failed = |d: &&DeviceEntry| d.state() == DeviceState::Failed && !d.retired;
+    map.devices.iter().filter(has_failed).filter(|d| is_member(d.node)).collect()
 }
 
 /// Names devices with their nodes.

@@ -143,6 +143,7 @@ fn unmapped_bytes(node: &NodeHealth<'_>, device: Option<u32>) -> Option<u64> {
 /// The node's devices according to the map, with their statistics if the node replied.
 fn devices(health: &Health<'_>, node: &NodeHealth<'_>) -> Vec<Value> {
     let own = health.map.devices.iter().filter(|device| device.node == node.entry.id);
+    let own = own.filter(|device| !device.retired);
     own.map(|entry| {
         let failed = entry.state == DeviceState::Failed as i32;
         let draining = health.map.is_draining(entry);

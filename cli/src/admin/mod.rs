@@ -45,7 +45,7 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
         AdminCommand::Man => documents::man::<Bbadm>(),
         AdminCommand::Completions { shell } => documents::completions::<Bbadm>(*shell, "bbadm"),
         AdminCommand::Data { command } => data::run(command, connection),
-        AdminCommand::Device { command } => device::run(command, connection.json),
+        AdminCommand::Device { command } => device::run(command, connection),
         AdminCommand::Cluster { command: ClusterCommand::Status(what) } => {
             observe(connection, async |rt, observer, connection| {
                 status::run(rt, observer, connection, what).await

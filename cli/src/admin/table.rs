@@ -145,7 +145,7 @@ fn device_list(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
         out,
         "\ndevice node  used  size  blocks unmap  read written flushes {HEADINGS} state"
     )?;
-    for entry in &health.map.devices {
+    for entry in health.map.devices.iter().filter(|entry| !entry.retired) {
         let status = health.nodes.iter().find(|node| node.entry.id == entry.node);
         let status = status.and_then(|node| node.status);
         let device = status.and_then(|s| s.devices.iter().find(|d| d.device == entry.id));
