@@ -6,10 +6,22 @@ use bb_proto::bb_conf::parse_size;
 use clap::{Args, Subcommand};
 
 pub use super::address::PciAddress;
+pub use super::change::arguments::ChangeCommand;
 
 /// Commands of `bbadm device`.
 #[derive(Subcommand, Debug)]
 pub enum DeviceCommand {
+    /// A command for this machine's controllers.
+    #[command(flatten)]
+    Local(LocalCommand),
+    /// A command for a running cluster.
+    #[command(flatten)]
+    Change(ChangeCommand),
+}
+
+/// The commands of `bbadm device` that need no cluster.
+#[derive(Subcommand, Debug)]
+pub enum LocalCommand {
     /// Show this machine's NVMe controllers, their namespaces and users, and the huge pages
     List,
     /// Reserve huge pages and bind controllers to vfio-pci, for the SPDK and VFIO providers.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::Parser;
 
+use super::arguments::DeviceCommand;
 use super::host::{Host, Kernel};
 use crate::arguments::{AdminCommand, Bbadm};
 
@@ -105,7 +106,10 @@ impl Machine {
     pub fn run(&self, line: &str) -> Result<String, String> {
         let words = ["bbadm", "device"].into_iter().chain(line.split(' '));
         let parsed = Bbadm::try_parse_from(words).map_err(|error| error.to_string())?;
-        let AdminCommand::Device { command } = &parsed.command else { panic!("another command") };
+        let AdminCommand::Device { command: DeviceCommand::Local(command) } = &parsed.command
+        else {
+            panic!("another command")
+        };
         super::execute(&self.host(), command, parsed.connection.json).map_err(|all| all.join("\n"))
     }
 

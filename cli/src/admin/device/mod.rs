@@ -1,9 +1,10 @@
-//! `bbadm device`: prepares this machine's NVMe controllers for the user-space providers. It works
-//! on sysfs and needs no cluster.
+//! `bbadm device`: prepares this machine's NVMe controllers for the user-space providers, which
+//! works on sysfs and needs no cluster. `change` has the commands for a running cluster.
 
 mod address;
 pub mod arguments;
 mod binding;
+mod change;
 mod configuration;
 mod contents;
 #[cfg(test)]
@@ -19,16 +20,28 @@ mod usage;
 use std::io::Write;
 use std::process::ExitCode;
 
-use self::arguments::DeviceCommand;
+use self::arguments::{DeviceCommand, LocalCommand};
 use self::configuration::Selection;
 use self::host::{Host, Linux};
 use crate::FAILED;
+use crate::arguments::ConnectionArgs;
 
 /// Every reason why a command was refused or failed, one message each.
 type Problems = Vec<String>;
 
 /// Runs a `bbadm device` command.
-pub fn run(command: &DeviceCommand, json: bool) -> ExitCode {
+pub fn run(command: &DeviceCommand, connection: &ConnectionArgs) -> ExitCode {
+    match command {
+        DeviceCommand::Local(command) => run_locally(command, connection.json),
+        DeviceCommand::Change(command) => {
+            super::observe(connection, async |rt, observer, connection| {
+                change::run(rt, observer, connection, command).await
+            })
+        }
+    }
+}
+
+fn run_locally(command: &LocalCommand, json: bool) -> ExitCode {
     let host = Host::new("/".into(), &Linux);
     match execute(&host, command, json) {
         Ok(text) if std::io::stdout().write_all(text.as_bytes()).is_ok() => ExitCode::SUCCESS,
@@ -43,15 +56,15 @@ pub fn run(command: &DeviceCommand, json: bool) -> ExitCode {
 }
 
 /// Returns the text for standard output.
-fn execute(host: &Host<'_>, command: &DeviceCommand, json: bool) -> Result<String, Problems> {
+fn execute(host: &Host<'_>, command: &LocalCommand, json: bool) -> Result<String, Problems> {
     let changes = match command {
-        DeviceCommand::List => return Ok(report::list(host, json)),
-        DeviceCommand::Setup(setup) => {
+        LocalCommand::List => return Ok(report::list(host, json)),
+        LocalCommand::Setup(setup) => {
             let selection = Selection::new(&setup.controllers)?;
             let huge_bytes = setup.huge_pages.unwrap_or(selection.huge_bytes);
             binding::setup(host, &selection.addresses, huge_bytes, setup.force)?
         }
-        DeviceCommand::Release(release) => {
+        LocalCommand::Release(release) => {
             let selection = Selection::new(&release.controllers)?;
             binding::release(host, &selection.addresses, release.free_huge_pages)?
         }
