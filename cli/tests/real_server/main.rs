@@ -10,6 +10,7 @@ mod commands;
 mod crashes;
 mod credentials;
 mod damage;
+mod devices;
 mod direct_changes;
 mod drain;
 mod eject;
