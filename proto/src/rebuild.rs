@@ -84,6 +84,10 @@ pub struct RiskReply {
     /// Groups that could not get one block per node again with the remaining nodes.
     #[prost(uint64, tag = "8")]
     pub unplaceable_groups: u64,
+    /// Groups with a block that a drain of the devices could not move, because no other device can
+    /// take it without lowering the redundancy.
+    #[prost(uint64, tag = "9")]
+    pub immovable_groups: u64,
 }
 
 impl RiskReply {
@@ -98,6 +102,7 @@ impl RiskReply {
             lost_groups: a.lost_groups + b.lost_groups,
             lost_bytes: a.lost_bytes + b.lost_bytes,
             unplaceable_groups: a.unplaceable_groups + b.unplaceable_groups,
+            immovable_groups: a.immovable_groups + b.immovable_groups,
         });
         let mut sum = sum.unwrap_or_default();
         sum.partitions.sort_unstable();

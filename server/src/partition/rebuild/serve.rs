@@ -9,6 +9,7 @@ use bb_transport::{Incoming, Response};
 
 use crate::authorize::check_server;
 use crate::partition::pg::repair::{BlockPlace, RepairMutation};
+use crate::partition::redundancy::{Need, Reason};
 use crate::partition::{Partition, PartitionHost};
 
 /// Marks a pair of partitions in [`super::Rebuild::updating`] until it is dropped.
@@ -116,6 +117,12 @@ impl PartitionHost {
                 };
                 reply.blocks += blocks;
                 reply.bytes += blocks * pg.block_bytes();
+                let mut leaving = (0..)
+                    .zip(pg.descriptor.members())
+                    .filter(|(_, member)| lost.binary_search(&member.device).is_ok())
+                    .map(|(index, _)| Need { index, reason: Reason::Draining });
+                let is_immovable = leaving.any(|need| group.spares(need).next().is_none());
+                reply.immovable_groups += u64::from(is_immovable);
                 if before.group(&pg.descriptor, corrupt).is_some_and(|group| group.assess().lost) {
                     return;
                 }
