@@ -240,7 +240,7 @@ impl Drain<'_> {
         if risk.blocks > 0 {
             *unreferenced_since = None;
             let left = counted(risk.blocks, "block");
-            let why = match (risk.unplaceable_groups, work.rebuild.lost_groups) {
+            let why = match (risk.immovable_groups, work.rebuild.lost_groups) {
                 (0, 0) => return Outcome::Running,
                 (0, _) => "their groups are unreadable; `bbadm cluster lost` lists the files",
                 _ => "too few nodes or devices remain; add one, or cancel the drain",
@@ -262,7 +262,7 @@ impl Drain<'_> {
     fn may_hold_blocks(&self) -> bool {
         let map = &self.view.map;
         let devices = map.devices.iter().filter(|device| self.devices.contains(&device.id));
-        devices.filter(|device| map.is_active(device.node)).any(|device| {
+        devices.filter(|device| map.is_active(device.node) && !device.retired).any(|device| {
             let status =
                 replies(self.view).find(|s| s.node == device.node && s.epoch >= self.epoch);
             let own = status.and_then(|s| s.devices.iter().find(|own| own.device == device.id));
