@@ -8,7 +8,7 @@ use std::time::Duration;
 use bb_runtime::sync::{Notify, Semaphore};
 use bb_runtime::{Instant, Rt};
 use futures_channel::oneshot;
-use raft::eraftpb::{ConfState, HardState, Snapshot};
+use raft::eraftpb::{ConfState, EntryType, HardState, Snapshot};
 use raft::{Config, RawNode, ReadOnlyOption};
 
 use crate::core::RaftCore;
@@ -64,6 +64,15 @@ pub struct Status {
     /// committed is never notified. It then starts elections that fail without disrupting the
     /// group. The caller's cluster map is authoritative.
     pub removed: bool,
+}
+
+/// The end of a voter's durable log.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Unapplied {
+    /// Term and index of the last entry. Raft elects the log that is highest in this order.
+    pub last: (u64, u64),
+    /// The term and the bytes of each command after the applied index. They may be uncommitted.
+    pub commands: Vec<(u64, Vec<u8>)>,
 }
 
 /// State that callers can read without borrowing the core.
@@ -163,17 +172,28 @@ impl Consensus {
         machine: &dyn StateMachine,
         store: &dyn Store,
     ) -> Result<RecoveredVoter, CreateError> {
+        Self::create_in_term(number, voters, 1, machine, store).await
+    }
+
+    /// Like [`Self::create`], for a group that replaces one whose terms were all below `term`.
+    pub async fn create_in_term(
+        number: VoterNumber,
+        voters: &BTreeSet<VoterNumber>,
+        term: u64,
+        machine: &dyn StateMachine,
+        store: &dyn Store,
+    ) -> Result<RecoveredVoter, CreateError> {
         if !is_valid_voter_set(voters) || !voters.contains(&number) {
             return Err(CreateError::InvalidVoters { count: voters.len() });
         }
-        // Pretend that an entry was committed in term 1: raft-rs treats index 0 as "no group".
+        // Pretend that an entry was committed: raft-rs treats index 0 as "no group".
         let mut hard = HardState::default();
-        (hard.term, hard.commit) = (1, 1);
+        (hard.term, hard.commit) = (term, 1);
         let voters = voters.iter().map(|voter| voter.0).collect();
         let conf = ConfState { voters, ..ConfState::default() };
         let mut snapshot = Snapshot::default();
         let meta = snapshot.mut_metadata();
-        (meta.index, meta.term) = (1, 1);
+        (meta.index, meta.term) = (1, term);
         *meta.mut_conf_state() = conf;
         snapshot.data = machine.snapshot().into();
         let bytes = encode_checkpoint(number, &hard, &snapshot, &[]);
@@ -401,6 +421,23 @@ impl Consensus {
     /// Why the voter has stopped, if it has.
     pub fn stopped(&self) -> Option<StopReason> {
         self.inner.stopped.borrow().clone()
+    }
+
+    /// Returns the commands that are logged but not applied, for a recovery without a quorum.
+    pub fn unapplied(&self) -> Unapplied {
+        let core = self.inner.core.borrow();
+        let mut unapplied =
+            Unapplied { last: (core.applied.1, core.applied.0), commands: Vec::new() };
+        for entry in core.node.store().retained(core.applied.0, 0) {
+            if entry.index <= core.applied.0 {
+                continue;
+            }
+            unapplied.last = (entry.term, entry.index);
+            if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
+                unapplied.commands.push((entry.term, entry.data.to_vec()));
+            }
+        }
+        unapplied
     }
 
     /// Returns a snapshot of the voter's state.

@@ -373,7 +373,10 @@ impl RaftCore {
                 EntryType::EntryNormal if entry.data.is_empty() => None,
                 EntryType::EntryNormal => {
                     let position = Position { index: entry.index, term: entry.term };
-                    Some(self.machine.apply(position, &entry.data))
+                    let applied = self.machine.apply(position, &entry.data);
+                    Some(applied.map_err(|error| StopReason::Log {
+                        what: format!("index {}: {error}", entry.index),
+                    })?)
                 }
                 EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
                     self.apply_change(&entry)?;

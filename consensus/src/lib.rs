@@ -42,7 +42,7 @@ mod traits;
 mod validate;
 mod wire;
 
-pub use consensus::{Consensus, Role, Status};
+pub use consensus::{Consensus, Role, Status, Unapplied};
 pub use encoding::VOTERS_MAX;
 pub use envelope::DecodeError;
 pub use errors::{
@@ -51,5 +51,6 @@ pub use errors::{
 pub use records::{RecoverError, RecoveredVoter};
 pub use settings::Settings;
 pub use traits::{
-    Durable, Net, Position, SnapshotRejected, StateMachine, Store, StoreFailed, VoterNumber,
+    CommandRejected, Durable, Net, Position, SnapshotRejected, StateMachine, Store, StoreFailed,
+    VoterNumber,
 };

@@ -61,6 +61,14 @@ pub struct SnapshotRejected {
     pub reason: String,
 }
 
+/// The state machine cannot apply a committed command, because it is corrupt or has a newer version.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{reason}")]
+pub struct CommandRejected {
+    /// The cause.
+    pub reason: String,
+}
+
 /// A command's position in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Position {
@@ -76,7 +84,8 @@ pub struct Position {
 /// No method may call back into `Consensus`.
 pub trait StateMachine {
     /// Applies a command. The result must depend only on the state, the command and its position.
-    fn apply(&mut self, position: Position, data: &[u8]) -> Vec<u8>;
+    /// An error stops the voter: it would diverge from the others if it skipped the command.
+    fn apply(&mut self, position: Position, data: &[u8]) -> Result<Vec<u8>, CommandRejected>;
 
     /// Serializes the whole state.
     fn snapshot(&self) -> Vec<u8>;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use crate::world::{World, seeds, simulate, small_limits};
 use bb_consensus::{
-    Consensus, DecodeError, Durable, Net, Position, RecoverError, RecoveredVoter, Role, Settings,
-    SnapshotRejected, StartError, StateMachine, StepError, StopReason, Store, StoreFailed,
-    VoterNumber,
+    CommandRejected, Consensus, DecodeError, Durable, Net, Position, RecoverError, RecoveredVoter,
+    Role, Settings, SnapshotRejected, StartError, StateMachine, StepError, StopReason, Store,
+    StoreFailed, VoterNumber,
 };
 use bb_runtime::Rt;
 use proptest::prelude::*;
@@ -274,8 +274,8 @@ impl Store for FailingStore {
 struct RejectingMachine;
 
 impl StateMachine for RejectingMachine {
-    fn apply(&mut self, _: Position, data: &[u8]) -> Vec<u8> {
-        data.to_vec()
+    fn apply(&mut self, _: Position, data: &[u8]) -> Result<Vec<u8>, CommandRejected> {
+        Ok(data.to_vec())
     }
 
     fn snapshot(&self) -> Vec<u8> {
@@ -291,8 +291,11 @@ impl StateMachine for RejectingMachine {
 struct Echo;
 
 impl StateMachine for Echo {
-    fn apply(&mut self, _: Position, data: &[u8]) -> Vec<u8> {
-        data.to_vec()
+    fn apply(&mut self, _: Position, data: &[u8]) -> Result<Vec<u8>, CommandRejected> {
+        if data == b"newer" {
+            return Err(CommandRejected { reason: "newer version".to_owned() });
+        }
+        Ok(data.to_vec())
     }
 
     fn snapshot(&self) -> Vec<u8> {
@@ -330,6 +333,28 @@ fn store_failure_stops_voter_without_acknowledging() {
         voter.read_barrier().await.unwrap_err();
         voter.propose(b"three".to_vec()).await.unwrap_err();
         assert!(matches!(voter.step(VoterNumber(2), &[]), Err(StepError::Stopped(_))));
+    });
+}
+
+#[test]
+fn command_that_cannot_be_applied_stops_the_voter() {
+    simulate(1, |rt| async move {
+        let (number, store) = (VoterNumber(1), Rc::new(FailingStore::default()));
+        let voters = BTreeSet::from([number]);
+        let log = Consensus::create_in_term(number, &voters, 70, &Echo, &*store).await.unwrap();
+        let (net, settings) = (Rc::new(NullNet), Settings::default());
+        let voter = Consensus::start(&rt, number, store, net, Box::new(Echo), log, settings);
+        let voter = voter.unwrap();
+        rt.sleep(Duration::from_millis(10)).await;
+        voter.propose(b"one".to_vec()).await.unwrap();
+        assert_eq!(voter.term(), 71);
+        assert_eq!(voter.unapplied().commands, []);
+        let applied = voter.status().applied;
+        voter.propose(b"newer".to_vec()).await.unwrap_err();
+        let reason = voter.stopped().unwrap().to_string();
+        assert_eq!(reason, "cannot apply a Raft log entry: index 4: newer version");
+        assert_eq!(voter.status().applied, applied);
+        assert_eq!(voter.unapplied().commands, [(71, b"newer".to_vec())]);
     });
 }
 

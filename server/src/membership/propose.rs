@@ -110,6 +110,9 @@ impl Membership {
         voter: &Rc<Voter>,
         command: Vec<u8>,
     ) -> Result<CommandResult, Failure> {
+        // A command in the log that cannot be decoded would stop every voter.
+        Command::decode_command(&command)
+            .map_err(|error| Failure::new(Code::Invalid, error.to_string()))?;
         let command = Self::stamp_term(command, voter.consensus.term());
         match voter.consensus.propose(command).await {
             Ok(bytes) => decode(&bytes),

@@ -118,7 +118,7 @@ impl Membership {
 
     async fn handle_propose(self: &Rc<Self>, request: Propose) -> Result<ProposeReply, Failure> {
         let voter = self.leading_voter()?;
-        // A command that cannot be decoded is rejected when it is applied.
+        // A command that cannot be decoded is rejected below, before it enters the log.
         if let Ok(command) = Command::decode_command(&request.command) {
             self.check_lease_expired(&voter, &command)?;
         }

@@ -9,8 +9,8 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bb_consensus::{
-    Consensus, Net, Position, RecoveredVoter, Role, Settings, SnapshotRejected, StateMachine,
-    VoterNumber,
+    CommandRejected, Consensus, Net, Position, RecoveredVoter, Role, Settings, SnapshotRejected,
+    StateMachine, VoterNumber,
 };
 use bb_runtime::{Executor, Rt};
 
@@ -59,7 +59,11 @@ pub struct ListMachine {
 }
 
 impl StateMachine for ListMachine {
-    fn apply(&mut self, Position { index, .. }: Position, data: &[u8]) -> Vec<u8> {
+    fn apply(
+        &mut self,
+        Position { index, .. }: Position,
+        data: &[u8],
+    ) -> Result<Vec<u8>, CommandRejected> {
         if index <= self.last_index {
             self.oracle
                 .borrow_mut()
@@ -71,7 +75,7 @@ impl StateMachine for ListMachine {
         let position = self.list.borrow().len();
         self.list.borrow_mut().push(id);
         self.oracle.borrow_mut().applied(position, id);
-        position.to_le_bytes().to_vec()
+        Ok(position.to_le_bytes().to_vec())
     }
 
     fn snapshot(&self) -> Vec<u8> {

@@ -3,8 +3,8 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use bb_cluster::{ClusterState, Command, CommandResult};
-use bb_consensus::{Position, SnapshotRejected, StateMachine};
+use bb_cluster::{ClusterState, Command};
+use bb_consensus::{CommandRejected, Position, SnapshotRejected, StateMachine};
 use bb_runtime::sync::Notify;
 use prost::Message;
 
@@ -32,16 +32,13 @@ impl ReplicatedState {
 pub(crate) struct MapStateMachine(pub(crate) Rc<ReplicatedState>);
 
 impl StateMachine for MapStateMachine {
-    fn apply(&mut self, position: Position, data: &[u8]) -> Vec<u8> {
-        let executed = match Command::decode_command(data) {
-            Ok(command) => self.0.state.borrow_mut().execute(position.term, &command),
-            // All voters reject it alike, because the handshake refuses peers of a newer version.
-            Err(error) => {
-                CommandResult { rejection: error.to_string(), ..CommandResult::default() }
-            }
-        };
+    fn apply(&mut self, position: Position, data: &[u8]) -> Result<Vec<u8>, CommandRejected> {
+        // The leader decoded the command before it proposed it, so other voters have applied it.
+        let command = Command::decode_command(data)
+            .map_err(|error| CommandRejected { reason: error.to_string() })?;
+        let executed = self.0.state.borrow_mut().execute(position.term, &command);
         self.0.changed.notify_all();
-        executed.encode_to_vec()
+        Ok(executed.encode_to_vec())
     }
 
     fn snapshot(&self) -> Vec<u8> {
@@ -54,5 +51,23 @@ impl StateMachine for MapStateMachine {
         *self.0.state.borrow_mut() = state;
         self.0.changed.notify_all();
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bb_cluster::{COMMAND_VERSION, Change, Tick};
+
+    use super::*;
+
+    #[test]
+    fn newer_or_undecodable_command_is_an_error() {
+        let mut machine = MapStateMachine(ReplicatedState::new(ClusterState::default()));
+        let mut apply = |bytes: &[u8]| machine.apply(Position { index: 2, term: 1 }, bytes);
+        let tick = Command::new(Change::Tick(Tick { tick: 5 }));
+        assert!(apply(&tick.encode_command()).is_ok());
+        let newer = Command { version: COMMAND_VERSION + 1, ..tick };
+        assert!(apply(&newer.encode_command()).unwrap_err().reason.contains("supports up to"));
+        assert!(apply(&[0xff; 3]).unwrap_err().reason.contains("cannot decode"));
     }
 }

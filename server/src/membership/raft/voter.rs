@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use bb_cluster::{ClusterMap, ClusterState};
 use bb_commitlog::{Log, LogError};
-use bb_consensus::{Consensus, CreateError, Role, Settings, StartError, VoterNumber};
+use bb_consensus::{Consensus, CreateError, Role, Settings, StartError, StopReason, VoterNumber};
 use bb_proto::NodeId;
 use bb_runtime::Rt;
 
@@ -28,6 +28,9 @@ pub enum VoterError {
     /// A new Raft group cannot be created.
     #[error("cannot create the Raft group: {0}")]
     Create(#[from] CreateError),
+    /// The log holds a command or a snapshot that this program cannot apply.
+    #[error("{0}; install the release that the other servers run")]
+    Incompatible(StopReason),
 }
 
 /// This node's member of the Raft group.
@@ -147,6 +150,16 @@ impl Membership {
         }
         if let Err(error) = self.start_voter(RaftReplay::default()) {
             self.request_exit(format!("cannot start the Raft voter: {error}"));
+        }
+    }
+
+    /// The error, if the voter has stopped at an entry that a restart would only find again.
+    pub fn voter_error(&self) -> Option<VoterError> {
+        match self.voter.borrow().as_ref()?.consensus.stopped()? {
+            reason @ (StopReason::Log { .. } | StopReason::Machine(_)) => {
+                Some(VoterError::Incompatible(reason))
+            }
+            _ => None,
         }
     }
 
