@@ -19,6 +19,7 @@ mod plan;
 mod policy;
 mod redundancy;
 mod rendezvous;
+mod restore;
 mod state;
 
 pub use command::AddDevice;
@@ -50,4 +51,5 @@ pub use placement::{
 pub use plan::{Plan, PlanInput, PlanLimits, plan, voter_target};
 pub use policy::Policy;
 pub use redundancy::{Redundancy, redundancy};
+pub use restore::{GENERATION_STRIDE, RestoreError, newest_survey, plan_restore};
 pub use state::ClusterState;

@@ -66,6 +66,10 @@ kinds! {
     HandOver = 27,
     /// An administrator proposes a cluster map change through any node. Target: none.
     AdminPropose = 28,
+    /// An administrator previews or starts the restore of a lost Raft majority. Target: none.
+    RestoreQuorum = 125,
+    /// Asks a node for its newest cluster map and its Raft state, for a restore. Target: none.
+    QuorumSurvey = 126,
 
     /// Writes a block. Target: device. Payload: the block.
     PutBlock = 32,

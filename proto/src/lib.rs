@@ -14,6 +14,7 @@ mod frame;
 mod ids;
 mod lookup;
 pub mod meta;
+pub mod quorum;
 mod rail;
 pub mod rebuild;
 pub mod stranded;

@@ -219,6 +219,8 @@ const MESSAGES: &[fn(&[u8]) -> bool] = &[
     round_trips::<meta::NodeStatus>,
     round_trips::<bb_proto::eject::Eject>,
     round_trips::<bb_proto::eject::EjectReply>,
+    round_trips::<bb_proto::quorum::RestoreQuorum>,
+    round_trips::<bb_proto::quorum::QuorumSurvey>,
     round_trips::<bb_proto::stranded::StrandedList>,
     round_trips::<bb_proto::stranded::StrandedListReply>,
     round_trips::<bb_proto::stranded::StrandedDiscard>,

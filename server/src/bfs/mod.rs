@@ -178,6 +178,17 @@ pub trait Bfs {
     /// [`crate::context::Shared::is_fenced`].
     fn inspect_lock(&self, process: ProcessId) -> BfsFuture<LockStatus>;
 
+    /// Creates a file in the private directory, atomically and durably. Fails with `EEXIST` if the
+    /// name exists, so only one of several writers succeeds.
+    fn create_private(&self, _name: &str, _writer: ProcessId, _bytes: Vec<u8>) -> BfsFuture<()> {
+        Box::pin(std::future::ready(Err(BfsError::Errno(libc::EOPNOTSUPP))))
+    }
+
+    /// Reads a file that [`Bfs::create_private`] made, if it exists. The file is durable afterwards.
+    fn read_private(&self, _name: &str) -> BfsFuture<Option<Vec<u8>>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+
     /// Looks up a path.
     fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<FoundFile>;
 

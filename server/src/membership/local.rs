@@ -1,7 +1,7 @@
 //! The node's local state, stored in its own log stream: its id, its incarnation, and a map with
-//! which it finds its peers after a restart.
+//! which it finds its peers after a restart, or restores a lost Raft majority.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use prost::Message;
 
 use crate::context::Stream;
 
-/// Delay before a retry.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Minimum time between two writes of the map. It bounds the log space that a burst of changes uses.
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Version of the records of this stream.
 const FORMAT_VERSION: u32 = 1;
@@ -111,12 +111,17 @@ pub struct LocalStore {
     rt: Rt,
     log: Rc<Log>,
     state: RefCell<LocalState>,
+    generation: Cell<u64>,
+    /// The map has changed since its last write began.
+    is_dirty: Cell<bool>,
+    is_writing: Cell<bool>,
 }
 
 impl LocalStore {
     /// Continues from the replayed state.
     pub fn new(rt: Rt, log: Rc<Log>, state: LocalState) -> Rc<Self> {
-        Rc::new(Self { rt, log, state: RefCell::new(state) })
+        let (generation, is_dirty, is_writing) = Default::default();
+        Rc::new(Self { rt, log, state: RefCell::new(state), generation, is_dirty, is_writing })
     }
 
     /// Logs the start of an incarnation. The process must not send any message until this is
@@ -137,39 +142,61 @@ impl LocalStore {
         Ok(())
     }
 
-    /// Persists a newer map if its devices, addresses or voters differ. This is redundant on a
-    /// voter, but cheap.
-    pub(super) fn persist_map(self: &Rc<Self>, map: &ClusterMap) {
-        let known = self.state.borrow().map();
-        let same = known.is_ok_and(|known| {
-            let endpoints = |map: &ClusterMap| -> Vec<_> {
-                map.nodes.iter().map(|n| (n.id, n.address.clone(), n.voter)).collect()
-            };
-            known.devices == map.devices && endpoints(&known) == endpoints(map)
-        });
-        if same {
-            return;
-        }
+    /// The last map that was persisted, without the changes that start-up makes to its copy.
+    pub(super) fn map(&self) -> Result<ClusterMap, MapError> {
+        self.state.borrow().map()
+    }
+
+    /// The generation in which this process runs. It must restart to follow a later one.
+    pub(super) fn generation(&self) -> u64 {
+        self.generation.get()
+    }
+
+    pub(super) fn set_generation(&self, generation: u64) {
+        self.generation.set(generation);
+    }
+
+    /// Makes a restored map durable, at start-up.
+    pub(super) async fn adopt(&self, map: &ClusterMap) -> Result<(), LogError> {
         self.state.borrow_mut().map = map.encode_map();
-        let this = self.clone();
-        self.rt.spawn(async move {
-            // Use a checkpoint, because a map can exceed the maximum record size.
-            loop {
-                let written = match this.log.checkpoint(Stream::Node.id(), this.snapshot()) {
-                    Ok(append) => append.durable.await,
-                    Err(error) => Err(error),
-                };
-                match written {
-                    Ok(()) => return,
-                    // The checkpoint in progress may hold an older map.
-                    Err(LogError::CheckpointInProgress { .. }) => this.rt.sleep(RETRY_DELAY).await,
-                    Err(error) => {
-                        tracing::warn!(%error, "failed to write the cluster map to the commit log");
-                        return;
-                    }
-                }
+        self.write().await
+    }
+
+    /// Persists a newer map in the background. If the voters are lost, the cluster continues from
+    /// the newest map of any node, so every change counts.
+    pub(super) fn persist_map(self: &Rc<Self>, map: &ClusterMap) {
+        self.state.borrow_mut().map = map.encode_map();
+        self.is_dirty.set(true);
+        if !self.is_writing.replace(true) {
+            let this = self.clone();
+            self.rt.spawn(async move {
+                this.write_while_dirty().await;
+                this.is_writing.set(false);
+            });
+        }
+    }
+
+    async fn write_while_dirty(&self) {
+        while self.is_dirty.replace(false) {
+            // A full log needs its reserve for the checkpoints that trim it (invariant 14).
+            let written = match self.log.admit(Class::Control, 1).await.map(drop) {
+                Ok(()) => self.write().await,
+                Err(error) => Err(error),
+            };
+            match written {
+                Ok(()) => {}
+                // The checkpoint in progress may hold an older map.
+                Err(LogError::CheckpointInProgress { .. }) => self.is_dirty.set(true),
+                // The log was closed, or has failed, which stops the node.
+                Err(error) => return tracing::debug!(%error, "failed to write the cluster map"),
             }
-        });
+            self.rt.sleep(WRITE_INTERVAL).await;
+        }
+    }
+
+    /// Uses a checkpoint, because a map can exceed the maximum record size.
+    async fn write(&self) -> Result<(), LogError> {
+        self.log.checkpoint(Stream::Node.id(), self.snapshot())?.durable.await
     }
 
     /// Encodes a snapshot for the checkpointer.

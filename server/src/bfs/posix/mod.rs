@@ -27,6 +27,7 @@ mod sys;
 mod tests;
 #[cfg(test)]
 mod user_tests;
+mod write_once;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -338,6 +339,16 @@ impl Bfs for PosixBfs {
 
     fn inspect_lock(&self, process: ProcessId) -> BfsFuture<super::LockStatus> {
         self.submit(&self.data, move |inner| inner.inspect_lock(process))
+    }
+
+    fn create_private(&self, name: &str, writer: ProcessId, bytes: Vec<u8>) -> BfsFuture<()> {
+        let name = name.to_owned();
+        self.submit(&self.data, move |inner| inner.create_private(&name, writer, &bytes))
+    }
+
+    fn read_private(&self, name: &str) -> BfsFuture<Option<Vec<u8>>> {
+        let name = name.to_owned();
+        self.submit(&self.data, move |inner| inner.read_private(&name))
     }
 
     fn commit_metadata(&self) -> BfsFuture<()> {

@@ -135,6 +135,13 @@ impl RaftStorage {
         self.enqueue(StoreOp::Rewrite)
     }
 
+    /// Returns what a replay of the stream would, given the voter's state. The storage must not be
+    /// used afterwards.
+    pub(crate) fn take_replay(&self, recovered: RecoveredVoter) -> RaftReplay {
+        let Mirror { checkpoint, records } = self.mirror.take();
+        RaftReplay { recovered, checkpoint, records }
+    }
+
     fn enqueue(self: &Rc<Self>, op: StoreOp) -> WriteFuture {
         let (sender, receiver) = oneshot::channel();
         self.queue.borrow_mut().push_back((op, sender));

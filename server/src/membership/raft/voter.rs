@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use bb_cluster::{ClusterMap, ClusterState};
+use bb_cluster::{ClusterMap, ClusterState, MapError};
 use bb_commitlog::{Log, LogError};
 use bb_consensus::{Consensus, CreateError, Role, Settings, StartError, StopReason, VoterNumber};
 use bb_proto::NodeId;
@@ -13,6 +13,7 @@ use bb_runtime::Rt;
 use super::network::{AddressOverrides, RaftNetwork};
 use super::state_machine::{MapStateMachine, ReplicatedState};
 use super::storage::{Mirror, RaftReplay, RaftStorage, StorageHandle};
+use crate::bfs::BfsError;
 use crate::context::Stream;
 use crate::membership::Membership;
 
@@ -28,6 +29,12 @@ pub enum VoterError {
     /// A new Raft group cannot be created.
     #[error("cannot create the Raft group: {0}")]
     Create(#[from] CreateError),
+    /// The backing file system cannot show whether the Raft majority was restored.
+    #[error("cannot look for a restored cluster map: {0}")]
+    Bfs(#[from] BfsError),
+    /// The map of a restore is invalid.
+    #[error("cannot create the Raft group: {0}")]
+    Map(#[from] MapError),
     /// The log holds a command or a snapshot that this program cannot apply.
     #[error("{0}; install the release that the other servers run")]
     Incompatible(StopReason),
@@ -53,11 +60,23 @@ pub async fn create_raft_group(
     number: u64,
     state: ClusterState,
 ) -> Result<(), VoterError> {
+    found_raft_group(rt, log, number, 1, state).await.map(drop)
+}
+
+/// Replaces the Raft stream with a new group of one voter, and returns the stream's contents.
+pub(crate) async fn found_raft_group(
+    rt: &Rt,
+    log: &Rc<Log>,
+    number: u64,
+    term: u64,
+    state: ClusterState,
+) -> Result<RaftReplay, VoterError> {
     let number = VoterNumber(number);
     let store = StorageHandle(RaftStorage::new(rt.clone(), log.clone(), Mirror::default()));
     let machine = MapStateMachine(ReplicatedState::new(state));
-    Consensus::create(number, &BTreeSet::from([number]), &machine, &store).await?;
-    Ok(())
+    let voters = BTreeSet::from([number]);
+    let recovered = Consensus::create_in_term(number, &voters, term, &machine, &store).await?;
+    Ok(store.0.take_replay(recovered))
 }
 
 impl Voter {
@@ -139,6 +158,10 @@ impl Membership {
     /// Starts voting, or restarts the process, if the map has given this node a new voter id.
     pub(crate) fn update_voter(self: &Rc<Self>) {
         let map = self.shared.map();
+        if map.generation() > self.local.generation() {
+            // A peer has sent the restored map before this process found it by itself.
+            return self.restart_after_restore();
+        }
         let wanted = map.node(self.shared.node).map_or(0, |node| node.voter);
         let own = self.voter.borrow().as_ref().map_or(0, |voter| voter.consensus.number().0);
         if wanted == own || wanted == 0 {
