@@ -251,7 +251,10 @@ async fn until_stopped(
             future::Either::Right((why, _)) if node.membership().is_removed() => {
                 DaemonError::NodeRemoved(why)
             }
-            future::Either::Right((why, _)) => DaemonError::MustRestart(why),
+            future::Either::Right((why, _)) => match node.membership().voter_error() {
+                Some(error) => DaemonError::Start(error.into()),
+                None => DaemonError::MustRestart(why),
+            },
         }
     };
     let reactor_ended = async {

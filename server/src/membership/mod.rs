@@ -12,6 +12,7 @@
 //! | `handover` | moving the primary role to a backup |
 //! | `shutdown` | handing over all roles before a clean exit |
 //! | `heartbeat` | monitoring peers |
+//! | `restore` | restoring a lost Raft majority |
 //! | `serve` | request handlers |
 //!
 //! `docs/replication.md` is the specification.
@@ -25,6 +26,7 @@ mod leader;
 mod local;
 mod propose;
 mod raft;
+mod restore;
 mod serve;
 mod shutdown;
 
@@ -48,6 +50,7 @@ pub use local::{LocalState, LocalStore};
 pub use raft::state_machine::ReplicatedState;
 pub use raft::storage::{RaftReplay, RaftStorage};
 pub use raft::voter::{VoterError, create_raft_group};
+pub use restore::adopt_restored_map;
 
 use raft::voter::Voter;
 
