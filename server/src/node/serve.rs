@@ -147,6 +147,9 @@ impl Node {
             | Kind::Suspect
             | Kind::Filled
             | Kind::HandOver => boxed(|| self.membership.handle(request)).await,
+            Kind::RestoreQuorum | Kind::QuorumSurvey => {
+                boxed(|| self.membership.handle_restore(&*self.ctx.bfs, request)).await
+            }
             Kind::SessionOpen => boxed(|| self.sessions.open(&request)).await,
             // A server announces the end of a session once per node, for all of that node's
             // partitions.

@@ -131,6 +131,7 @@ impl Node {
         let local = std::mem::take(&mut replayed.local);
         let local = LocalStore::new(rt.clone(), ctx.log.clone(), local);
         local.begin_incarnation(ctx.shared.incarnation).await?;
+        crate::membership::adopt_restored_map(&ctx, &local, &mut replayed.raft_log).await?;
         let stores = recover_stores(&ctx, &resources, &mut replayed, devices, on_progress).await?;
         let journal: Rc<dyn Journal> = ctx.log.clone();
         let host_config = HostConfig {
@@ -202,6 +203,7 @@ impl Node {
         rt.spawn(self.stranded.clone().run());
         self.membership.start(&self.partitions);
         rt.spawn(self.clone().watch_locks());
+        rt.spawn(self.membership.clone().watch_for_restore(self.ctx.bfs.clone()));
     }
 
     /// Starts the background work of a store, at start-up or when its device is added.
