@@ -436,6 +436,8 @@ pub enum ClusterCommand {
     /// Exit status: 0 if the drain has started and, with --wait, the node is empty; 3 if it cannot
     /// be emptied or the wait timed out; 1 if the drain is refused or fails.
     Drain(crate::admin::drain::DrainArgs),
+    #[expect(missing_docs, reason = "the help is that of the arguments")]
+    RestoreQuorum(crate::admin::restore_quorum::Arguments),
 }
 
 /// `status`

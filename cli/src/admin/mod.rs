@@ -14,6 +14,7 @@ mod rebuild_status;
 mod setting_value;
 pub mod settings;
 mod rebuild_wait;
+pub mod restore_quorum;
 mod smart;
 mod space;
 mod status;
@@ -59,6 +60,11 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
         AdminCommand::Cluster { command: ClusterCommand::Drain(what) } => {
             observe(connection, async |rt, observer, connection| {
                 drain::run(rt, observer, connection, what).await
+            })
+        }
+        AdminCommand::Cluster { command: ClusterCommand::RestoreQuorum(what) } => {
+            observe(connection, async |rt, observer, connection| {
+                restore_quorum::run(rt, observer, connection, what).await
             })
         }
         AdminCommand::Cluster { command: ClusterCommand::Join(what) } => {
