@@ -429,9 +429,6 @@ impl Consensus {
         let mut unapplied =
             Unapplied { last: (core.applied.1, core.applied.0), commands: Vec::new() };
         for entry in core.node.store().retained(core.applied.0, 0) {
-            if entry.index <= core.applied.0 {
-                continue;
-            }
             unapplied.last = (entry.term, entry.index);
             if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
                 unapplied.commands.push((entry.term, entry.data.to_vec()));

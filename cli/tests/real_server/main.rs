@@ -26,6 +26,7 @@ mod load;
 mod lustre;
 mod membership;
 mod permissions;
+mod quorum;
 mod rails;
 mod reactors;
 mod rebuild;

@@ -2,10 +2,11 @@
 
 use std::fs::File;
 use std::io::{Read, Write};
+use std::os::fd::AsFd;
 
 use rustix::fs::{AtFlags, linkat, unlinkat};
 
-use super::Inner;
+use super::{Inner, sys};
 use super::root::{Root, io_error};
 use crate::bfs::BfsError;
 use crate::process_id::ProcessId;
@@ -51,6 +52,6 @@ impl Inner {
 
 /// On Lustre, only an fsync of the file makes its name durable.
 fn make_durable(root: &Root, file: &File) -> Result<(), BfsError> {
-    let directory = File::from(root.open_private(".", libc::O_RDONLY | libc::O_DIRECTORY)?);
+    let directory = File::from(sys::open_beneath(root.private.as_fd(), c".", libc::O_RDONLY, 0)?);
     file.sync_all().and_then(|()| directory.sync_all()).map_err(|error| io_error(&error))
 }
