@@ -178,6 +178,30 @@ impl LocalCluster {
         })
     }
 
+    /// Waits until the cluster can take another failure: it has full redundancy, nothing to rebuild,
+    /// and a spare Raft voter.
+    pub fn wait_until_rebuilt(&self, seconds: u64) -> Result<Value> {
+        self.wait_for("the end of the rebuild, and a spare Raft voter", seconds, |status| {
+            status["state"] == "full"
+                && status["rebuild"]["state"] == "idle"
+                && status["raft"]["spare_voters"].as_u64() > Some(0)
+        })
+    }
+
+    /// Deletes the log and device files of a stopped server. Its next format joins the cluster
+    /// through any other server, so even the first server can be wiped.
+    pub fn wipe(&mut self, index: usize) -> Result<()> {
+        let server = &self.servers[index];
+        if server.pid().is_some() {
+            return Err(format!("server {} is still running", server.number()));
+        }
+        fs::remove_dir_all(server.directory())
+            .and_then(|()| fs::create_dir(server.directory()))
+            .map_err(at(server.directory()))?;
+        self.servers[index].spec.rejoins = true;
+        self.configure()
+    }
+
     /// Sends SIGTERM to all running servers together, because a server that stops alone first
     /// waits for the others to take over. Kills those that still run after `seconds`.
     pub fn shut_down(&mut self, seconds: u64) {

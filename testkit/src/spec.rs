@@ -46,6 +46,8 @@ pub struct ServerSpec {
     pub devices: Vec<Store>,
     /// This server's own mount of the backing file system. The default is [`ClusterSpec::bfs`].
     pub bfs: Option<PathBuf>,
+    /// `join` in `[cluster]` lists all other servers, instead of the first.
+    pub rejoins: bool,
     /// More tables for `bb.conf`, such as `[auth]` or `[[rail]]`.
     pub tables: String,
     /// A command that precedes every `bbd` command, such as `ip netns exec NAME`. It must keep the
@@ -69,6 +71,7 @@ impl ServerSpec {
             log,
             devices,
             bfs: None,
+            rejoins: false,
             tables: String::new(),
             wrapper: Vec::new(),
             run_wrapper: Vec::new(),
@@ -154,7 +157,10 @@ impl ClusterSpec {
         text += &format!("\n[bfs]\npath = {}\n", quoted(server.bfs.as_deref().unwrap_or(bfs)));
         text += &format!("\n[cluster]\ngeometry = \"{}\"\n", self.geometry);
         text.extend(self.partitions.map(|count| format!("partitions = {count}\n")));
-        if index > 0 {
+        if server.rejoins {
+            let others: Vec<_> = addresses.iter().filter(|a| **a != addresses[index]).collect();
+            text += &format!("join = {others:?}\n");
+        } else if index > 0 {
             text += &format!("join = [\"{}\"]\n", addresses[0]);
         }
         text + &server.tables
