@@ -1,4 +1,5 @@
-//! `./x demo`: copies real data through a real cluster, and kills a server meanwhile.
+//! `./x demo`: copies real data through a real cluster, and kills a server meanwhile. After its
+//! ejection and the rebuild, the data must survive the loss of another.
 
 pub mod appliance;
 mod commands;

@@ -37,6 +37,17 @@ impl Commands<'_> {
         self.spawn_bbctl(name, arguments)?.finish_json()
     }
 
+    /// Runs `bbadm`, which must succeed. Its output appears as it is printed.
+    pub fn show_bbadm(self, arguments: &[&str]) -> Outcome {
+        let name = format!("bbadm {}", arguments.join(" "));
+        println!("$ {name}");
+        let mut bbadm = self.cluster.client_command("bbadm");
+        match Process::spawn(bbadm.args(arguments), &name)?.wait(COMMAND_SECONDS)? {
+            status if status.success() => Ok(()),
+            status => Err(format!("{name} failed ({status})")),
+        }
+    }
+
     /// Prints the status table.
     pub fn print_status(self) -> Outcome {
         let mut bbadm = self.cluster.client_command("bbadm");

@@ -19,7 +19,7 @@ pub struct Row {
 pub struct Report {
     /// The steps, in order.
     pub rows: Vec<Row>,
-    /// Blocks reconstructed from parity during the read-back.
+    /// Blocks reconstructed from parity during the two read-backs.
     pub reconstructed_blocks: u64,
     /// The longest write call of the copy during which a server was killed.
     pub longest_call: Duration,

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::time::Duration;
 
-use bb_testkit::LocalCluster;
+use bb_testkit::{LocalCluster, Server};
 use serde_json::Value;
 
 use super::appliance;
@@ -13,7 +13,7 @@ use super::compare::{self, Comparison};
 use super::report::{Report, Row};
 use super::source::Source;
 use super::traffic::{self, Counters};
-use super::victim::{PROBE_BYTES, Probe, Victim, find_node};
+use super::victim::{PROBE_BYTES, Probe, Victim, find_node, written_bytes};
 use crate::cargo::list;
 use crate::clock;
 use crate::vm::Provider;
@@ -77,7 +77,9 @@ impl<'a> Demo<'a> {
         let victim = self.copy_in(Progress::Committed, &probe)?;
         self.all_dirty()?;
         self.read_back(&victim, probe)?;
-        self.restart_and_wait_for_redundancy(&victim)?;
+        self.eject(&victim)?;
+        let second = self.lose_another_server()?;
+        self.restart_and_wait_for_redundancy(&second)?;
         self.sync()?;
         self.purge()?;
         self.report.print();
@@ -87,7 +89,8 @@ impl<'a> Demo<'a> {
         if !keep {
             return Ok(None);
         }
-        let addresses = self.cluster.addresses().join(",");
+        let running = self.cluster.servers.iter().filter(|server| server.pid().is_some());
+        let addresses = running.map(Server::address).collect::<Vec<_>>().join(",");
         let pids: Vec<String> = self.cluster.detach().iter().map(u32::to_string).collect();
         let (programs, directory, pids) =
             (self.cluster.programs().display(), self.cluster.directory().display(), pids.join(" "));
@@ -227,33 +230,70 @@ impl<'a> Demo<'a> {
     }
 
     fn read_back(&mut self, victim: &Victim, probe: Probe) -> Result<(), String> {
-        let number = victim.number;
-        let what = format!("read everything back while server {number} is down");
-        let since = self.step(&what)?;
-        let back = self.cluster.directory().join("back");
-        let arguments = [OsStr::new("cp"), OsStr::new("-rp"), OsStr::new(TARGET), back.as_os_str()];
-        let summary = self.commands().bbctl("copy-out", &arguments)?;
-        let (bytes, files) = (self.source.bytes, self.source.files);
-        self.row("read back without the server", bytes, files, since);
+        let in_copy = self.copy_out("read back without the server", victim)?;
         let in_probe = probe.finish(self.commands())?;
-        let blocks = summary["reconstructed_blocks"].as_u64().unwrap_or(0) + in_probe;
+        let blocks = in_copy + in_probe;
         println!("{blocks} blocks reconstructed, {in_probe} of them in the probe file");
         self.report.reconstructed_blocks = blocks;
-        // The backing file system is still empty, so all data came from the buffer.
-        self.bfs_is_empty()?;
-        self.compare("compare what was read", &back)?;
-        std::fs::remove_dir_all(&back).map_err(|error| format!("{}: {error}", back.display()))?;
         if blocks == 0 {
             return Err(
                 "no block was reconstructed, although the killed server held data".to_owned()
             );
         }
+        self.wait_until_down(victim)
+    }
+
+    /// Reads everything while `victim` is down, and compares it with the source. Returns the number
+    /// of blocks that were reconstructed.
+    fn copy_out(&mut self, name: &'static str, victim: &Victim) -> Result<u64, String> {
+        let what = format!("read everything back while server {} is down", victim.number);
+        let since = self.step(&what)?;
+        let back = self.cluster.directory().join("back");
+        let arguments = [OsStr::new("cp"), OsStr::new("-rp"), OsStr::new(TARGET), back.as_os_str()];
+        let summary = self.commands().bbctl("copy-out", &arguments)?;
+        self.row(name, self.source.bytes, self.source.files, since);
+        // The backing file system is still empty, so all data came from the buffer.
+        self.bfs_is_empty()?;
+        self.compare("compare what was read", &back)?;
+        std::fs::remove_dir_all(&back).map_err(|error| format!("{}: {error}", back.display()))?;
+        Ok(summary["reconstructed_blocks"].as_u64().unwrap_or(0))
+    }
+
+    fn wait_until_down(&self, victim: &Victim) -> Result<(), String> {
         let dead = &self.cluster.servers[victim.index];
-        self.wait_for(&format!("server {number} down, the others serving"), |status| {
+        self.wait_for(&format!("server {} down, the others serving", victim.number), |status| {
             let node = find_node(status, dead);
             node.is_some_and(|node| node["state"] == "down") && status["state"] == "reduced"
         })?;
         self.commands().print_status()
+    }
+
+    fn eject(&mut self, victim: &Victim) -> Result<(), String> {
+        let number = victim.number.to_string();
+        let since = self.step(&format!("eject server {number}, and rebuild its blocks"))?;
+        let before = written_bytes(&self.cluster.status()?.into_json()?);
+        self.commands().show_bbadm(&["cluster", "eject", &number, "--yes", "--wait"])?;
+        let status = self.cluster.wait_until_rebuilt(SETTLE_SECONDS)?;
+        self.commands().print_status()?;
+        self.row("eject and rebuild", written_bytes(&status).saturating_sub(before), 0, since);
+        Ok(())
+    }
+
+    /// Without the rebuild, this second failure would lose data.
+    fn lose_another_server(&mut self) -> Result<Victim, String> {
+        self.step("kill another server")?;
+        let status = self.cluster.wait_until_rebuilt(SETTLE_SECONDS)?;
+        let victim = Victim::leader(&self.cluster.servers, &status)?;
+        self.cluster.servers[victim.index].kill()?;
+        println!(
+            "server {} (the Raft leader) killed: it served {} partitions",
+            victim.number, victim.primaries
+        );
+        let blocks = self.copy_out("read back after the second failure", &victim)?;
+        println!("{blocks} blocks reconstructed");
+        self.report.reconstructed_blocks += blocks;
+        self.wait_until_down(&victim)?;
+        Ok(victim)
     }
 
     fn restart_and_wait_for_redundancy(&mut self, victim: &Victim) -> Result<(), String> {

@@ -36,6 +36,18 @@ pub struct Victim {
     pub raft_role: String,
 }
 
+impl Victim {
+    /// The Raft leader.
+    pub fn leader(servers: &[Server], status: &Value) -> Result<Self, String> {
+        let leader = servers.iter().enumerate().find_map(|(index, server)| {
+            let node = find_node(status, server).filter(|node| node["raft"] == "leader")?;
+            let (number, primaries) = (node["node"].as_u64()?, node["primaries"].as_u64()?);
+            Some(Self { index, number, primaries, raft_role: "leader".to_owned() })
+        });
+        leader.ok_or_else(|| "the cluster has no Raft leader".to_owned())
+    }
+}
+
 /// A committed file, and the servers that hold its data blocks.
 pub struct Probe {
     data: Vec<u8>,
@@ -106,6 +118,11 @@ impl Probe {
 /// Finds the entry of `server` in a cluster status.
 pub fn find_node<'a>(status: &'a Value, server: &Server) -> Option<&'a Value> {
     list(&status["nodes"]).iter().find(|node| node["address"] == server.address())
+}
+
+/// The bytes that the running servers have written to their data devices.
+pub fn written_bytes(status: &Value) -> u64 {
+    list(&status["nodes"]).iter().filter_map(|node| device_sum(node, "written_bytes")).sum()
 }
 
 /// Sums a counter over a node's devices. Returns `None` if the node did not report it.
