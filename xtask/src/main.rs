@@ -38,7 +38,7 @@ struct Arguments {
 enum Command {
     /// List the commands
     Help,
-    /// Copy a directory tree through four local servers, killing one of them during the copy
+    /// Copy a directory tree through four local servers; kill and eject one, then kill another
     Demo(demo::Arguments),
     /// Compare Burstbay with ext4, GlusterFS and the machine's limits (see ./x bench --help)
     #[command(disable_help_flag = true)]
@@ -62,7 +62,8 @@ enum Command {
     Vm(vm::Arguments),
     #[command(hide = true, subcommand)]
     InGuest(vm::Task),
-    /// Randomly kill, pause and partition real servers under verifying clients (needs root)
+    /// Randomly kill, pause, partition and wipe real servers, and pull their devices, under verifying
+    /// clients (needs root)
     Thrash(thrash::Arguments),
     /// Feed mutated bytes to every decoder (a short form is part of the tests)
     Fuzz(fuzz::Arguments),

@@ -4,7 +4,7 @@ use crate::Outcome;
 use crate::cargo::{cargo, run as start};
 
 /// The test that this command runs for longer.
-const TEST: &str = "faults::real_faults_of_one_server_at_a_time_are_pauses_and_no_errors";
+const TEST: &str = "faults::real_wiped_servers_and_pulled_devices_lose_no_acknowledged_byte";
 
 /// Arguments of `./x thrash`.
 #[derive(clap::Args)]
@@ -12,7 +12,7 @@ pub struct Arguments {
     /// Duration; each kind of fault is injected at least once
     #[arg(long, default_value_t = 10)]
     minutes: u64,
-    /// Inject only these kinds of fault: Kill, Freeze, Link, Blackhole, Restart
+    /// Inject only these kinds of fault: Kill, Freeze, Link, Blackhole, Restart, Wipe, Pull
     #[arg(long, value_delimiter = ',', value_name = "FAULT")]
     only: Vec<String>,
     /// Use this seed (each run prints its own). It reproduces the faults and client operations, but

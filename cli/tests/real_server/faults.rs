@@ -1,14 +1,13 @@
 //! Injects faults into one server at a time, while clients verify what they read. Each server has
-//! its own network namespace. `./x thrash` runs this test for a longer time.
+//! its own network namespace. `./x thrash` runs all kinds of fault for a longer time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::destructive_faults::{pull_device, wipe};
 use crate::load::{WriteTimes, check, check_backing, under_load};
 use crate::support::namespaces::Namespaces;
 use crate::support::{TestCluster, not_run, now, pause, random};
-
-const SERVERS: usize = 3;
 
 /// A fault of one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,29 +22,48 @@ enum Fault {
     Blackhole,
     /// SIGTERM, and a new process at once.
     Restart,
+    /// SIGKILL, an ejection and a format. The server rejoins empty at the same address.
+    Wipe,
+    /// One data device disappears, and an empty one replaces it.
+    Pull,
 }
 
-const FAULTS: [Fault; 5] =
+const TRANSIENT: [Fault; 5] =
     [Fault::Kill, Fault::Freeze, Fault::Link, Fault::Blackhole, Fault::Restart];
+/// These destroy blocks. Before each, the cluster must have finished its rebuild.
+const DESTRUCTIVE: [Fault; 2] = [Fault::Wipe, Fault::Pull];
 
 #[test]
 fn real_faults_of_one_server_at_a_time_are_pauses_and_no_errors() {
-    let net = match Namespaces::new(SERVERS) {
+    thrash(3, &TRANSIENT, 0);
+}
+
+/// With four servers, every block can be rebuilt on a node without another block of its group.
+#[test]
+fn real_wiped_servers_and_pulled_devices_lose_no_acknowledged_byte() {
+    let Ok(minutes) = std::env::var("BB_THRASH_MINUTES") else { return thrash(4, &DESTRUCTIVE, 0) };
+    let all = [&TRANSIENT[..], &DESTRUCTIVE].concat();
+    let only = std::env::var("BB_THRASH_ONLY").unwrap_or_default();
+    let named = |name: &str| {
+        let fault = all.iter().find(|fault| format!("{fault:?}") == name);
+        *fault.unwrap_or_else(|| panic!("{name} is none of the faults {all:?}"))
+    };
+    let chosen = if only.is_empty() { all.clone() } else { only.split(',').map(named).collect() };
+    thrash(4, &chosen, minutes.parse().expect("BB_THRASH_MINUTES is a number"));
+}
+
+/// Injects each of the `chosen` faults once, and then random ones until `minutes` have passed.
+fn thrash(servers: usize, chosen: &[Fault], minutes: u64) {
+    let net = match Namespaces::new(servers) {
         Ok(net) => net,
         Err(why) => return not_run(&why),
     };
     let mut random = random();
-    let minutes: u64 = std::env::var("BB_THRASH_MINUTES")
-        .map_or(0, |text| text.parse().expect("BB_THRASH_MINUTES is a number"));
-    let only = std::env::var("BB_THRASH_ONLY").unwrap_or_default();
-    let is_chosen = |fault: &Fault| only.is_empty() || only.contains(&format!("{fault:?}"));
-    let chosen: Vec<Fault> = FAULTS.into_iter().filter(is_chosen).collect();
-    assert!(!chosen.is_empty(), "BB_THRASH_ONLY names no fault of {FAULTS:?}");
-    let mut cluster = TestCluster::balanced(SERVERS, "2+1", Some(&net));
+    let mut cluster = TestCluster::balanced(servers, "2+1", Some(&net));
     let mut counts: BTreeMap<Fault, u32> = BTreeMap::new();
     let start = now();
     let model = under_load(&mut cluster, &mut random, |cluster, random, writes| {
-        let mut all = chosen.clone();
+        let mut all = chosen.to_vec();
         random.shuffle(&mut all);
         for fault in all {
             inject(fault, cluster, &net, random, writes);
@@ -74,6 +92,9 @@ fn inject(
     let number = victim + 1;
     // A fault that outlasts a lease causes a failover. A shorter one does not.
     let length_ms = if random.u32(0..4) == 0 { random.u64(500..3_000) } else { 6_500 };
+    if DESTRUCTIVE.contains(&fault) {
+        cluster.wait_until_rebuilt(120).expect("the cluster recovers");
+    }
     let began = now();
     match fault {
         Fault::Kill => {
@@ -92,7 +113,8 @@ fn inject(
             net.link(number, true);
         }
         Fault::Blackhole => {
-            let others: Vec<usize> = (1..=SERVERS).filter(|other| *other != number).collect();
+            let others: Vec<usize> =
+                (1..=cluster.servers.len()).filter(|other| *other != number).collect();
             let targets = if random.bool() { &others[..1] } else { &others[..] };
             targets.iter().for_each(|other| net.blackhole(number, *other, true));
             pause(length_ms);
@@ -102,8 +124,13 @@ fn inject(
             cluster.stop(victim);
             cluster.spawn(victim);
         }
+        Fault::Wipe => wipe(cluster, victim, random.bool()),
+        Fault::Pull => pull_device(cluster, victim, random),
     }
     let over = now();
+    if DESTRUCTIVE.contains(&fault) {
+        cluster.wait_until_rebuilt(120).expect("the rebuild completes");
+    }
     cluster.wait_until_full(90);
     // The clients must also make progress before the next fault.
     while writes.first_after(over).is_none() {
@@ -111,8 +138,9 @@ fn inject(
         pause(20);
     }
     println!(
-        "{fault:?} of server {number} for {length_ms} ms: longest write {:.2} s, full redundancy \
+        "{fault:?} of server {number} for {} ms: longest write {:.2} s, full redundancy \
          {:.2} s after its end",
+        over.duration_since(began).as_millis(),
         writes.longest_after(began).as_secs_f64(),
         over.elapsed().as_secs_f64()
     );

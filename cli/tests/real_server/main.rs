@@ -11,6 +11,7 @@ mod crashes;
 mod credentials;
 mod damage;
 mod devices;
+mod destructive_faults;
 mod direct_changes;
 mod drain;
 mod eject;
