@@ -178,3 +178,18 @@ fn real_interrupted_run_leaves_no_process_or_file() {
     assert_eq!(scratch.leftovers(), Vec::<String>::new());
     assert_eq!(servers_in(scratch.0.path()), 0);
 }
+
+#[test]
+fn real_rebuild_benchmark_counts_the_device_traffic() {
+    let scratch = Scratch::new();
+    let file = scratch.0.path().join("rebuild.json");
+    let output = scratch.bench(&["--rebuild", "--json"]).arg(&file).output().expect("bench starts");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(scratch.leftovers(), Vec::<String>::new());
+    let report: Value = serde_json::from_slice(&fs::read(&file).expect("a file")).expect("JSON");
+    // With a dozen blocks, one retry on a busy machine exceeds the goal's 5 %.
+    for (name, expected) in [("blocks_read", 2.0), ("blocks_written", 1.0)] {
+        let ratio = report["goals"][name]["ratio"].as_f64().expect(name);
+        assert!((0.5..=1.5).contains(&(ratio / expected)), "{report:#}");
+    }
+}

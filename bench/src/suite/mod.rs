@@ -17,6 +17,7 @@ mod options;
 mod output;
 mod plot;
 mod profile;
+mod rebuild;
 mod reference_run;
 mod regression;
 mod report;

@@ -48,6 +48,9 @@ pub struct Options {
     /// valgrind)
     #[arg(long, conflicts_with_all = ["quick", "smoke", "only", "systems", "json", "svg", "against"])]
     pub instructions: bool,
+    /// Measure the rebuild after an ejection instead: its I/O, rate, throttling and memory
+    #[arg(long, conflicts_with_all = ["only", "systems", "svg", "instructions", "against", "rounds"])]
+    pub rebuild: bool,
     /// Write a flame graph of this benchmark to the --svg file (needs perf and root)
     #[arg(long, value_name = "BENCHMARK", requires = "svg")]
     #[arg(conflicts_with_all = ["quick", "smoke", "only", "systems", "json", "instructions", "against"])]

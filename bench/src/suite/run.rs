@@ -15,7 +15,7 @@ use super::shares::Machine;
 use super::statistic::Samples;
 use super::systems::{self, LIBRARY, OTHER, REFERENCE};
 use super::workdir::{Workdir, has_no_journal};
-use super::{clock, instructions, output, plot, table, workloads};
+use super::{clock, instructions, output, plot, rebuild, table, workloads};
 
 /// Time budget for the rounds of `--quick`.
 const QUICK: Duration = Duration::from_secs(180);
@@ -37,6 +37,9 @@ pub fn run(options: &Options) -> Result<(), String> {
     if options.instructions {
         let workdir = Workdir::create(&directory)?;
         return instructions::run(options, &workdir, &programs, &library(options, &programs)?);
+    }
+    if options.rebuild {
+        return rebuild::run(options, &Workdir::create(&directory)?, &programs);
     }
     let size = systems::size(options, &directory)?;
     let workdir = Workdir::create(&directory)?;
