@@ -6,8 +6,8 @@ use std::os::fd::AsFd;
 
 use rustix::fs::{AtFlags, linkat, unlinkat};
 
-use super::{Inner, sys};
 use super::root::{Root, io_error};
+use super::{Inner, sys};
 use crate::bfs::BfsError;
 use crate::process_id::ProcessId;
 

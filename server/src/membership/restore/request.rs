@@ -62,12 +62,14 @@ impl Membership {
             check_exited(bfs, &map, NodeId(node)).await?;
         }
         if wanted.confirmed {
-            record::publish(bfs, self.shared.process(), &map).await.map_err(|error| match error {
-                BfsError::Errno(libc::EEXIST) => {
-                    Failure::new(Code::Busy, "another restore is taking effect")
-                }
-                error => bfs_failure(&error),
-            })?;
+            record::publish(bfs, self.shared.process(), &map).await.map_err(
+                |error| match error {
+                    BfsError::Errno(libc::EEXIST) => {
+                        Failure::new(Code::Busy, "another restore is taking effect")
+                    }
+                    error => bfs_failure(&error),
+                },
+            )?;
             tracing::warn!(?plan, "restored the Raft majority at an administrator's request");
         }
         Ok(plan)
@@ -136,9 +138,8 @@ fn add_raft_state(survey: &mut QuorumSurvey, voter: &Voter, committed: &ClusterM
     survey.has_leader |= status.leader.is_some();
     let mut state = voter.replicated.state().clone();
     // The node may have fetched a committed map that its log does not lead to.
-    let agrees = |map: &ClusterMap| {
-        map.epoch == committed.epoch && map.partitions == committed.partitions
-    };
+    let agrees =
+        |map: &ClusterMap| map.epoch == committed.epoch && map.partitions == committed.partitions;
     let mut extends_committed = agrees(&state.map);
     for (term, bytes) in &unapplied.commands {
         let Ok(command) = Command::decode_command(bytes) else { break };
