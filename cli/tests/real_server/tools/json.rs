@@ -14,7 +14,7 @@ use crate::support::{TestCluster, write};
 
 /// Each command, with arguments that succeed and arguments that fail. They run in this order.
 /// `bbadm device` must not change this machine, so it is only given a file that does not exist.
-const CASES: [(&str, Option<&str>, Option<&str>); 25] = [
+const CASES: [(&str, Option<&str>, Option<&str>); 26] = [
     ("bbctl mkdir", Some("/d"), Some("/d")),
     ("bbctl cp", Some("bb:/f bb:/d/g"), Some("bb:/absent bb:/d")),
     ("bbctl cat", Some("/f"), Some("/absent")),
@@ -29,6 +29,7 @@ const CASES: [(&str, Option<&str>, Option<&str>); 25] = [
     ("bbctl unpin", Some("/f"), Some("/absent")),
     ("bbctl mv", Some("/d/g /d/h"), Some("/d/g /d/h")),
     ("bbctl rm", Some("-r /d"), Some("/d")),
+    ("bbadm cluster restore-quorum", None, Some("--yes")),
     ("bbadm cluster status", Some(""), None),
     ("bbadm cluster join", Some("$SERVER"), Some("unknown:1 --timeout 0")),
     ("bbadm cluster get", Some(""), Some("nothing")),
@@ -119,8 +120,8 @@ fn results_and_errors_of_every_command_are_json() {
 
     cluster.stop(0);
     let connecting = CASES.iter().filter(|case| !case.0.starts_with("bbadm device"));
-    let start = |&(name, good, _): &(&'static str, Option<&str>, _)| {
-        let mut command = command(&cluster, name, good.expect("arguments"));
+    let start = |&(name, good, bad): &(&'static str, Option<&str>, Option<&str>)| {
+        let mut command = command(&cluster, name, good.or(bad).expect("arguments"));
         command.args(["--timeout", "1"]).stdout(Stdio::piped()).stderr(Stdio::piped());
         (name, command.spawn().expect("starts"))
     };
