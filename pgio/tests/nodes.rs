@@ -328,10 +328,37 @@ fn read_waits_for_offline_members_and_fails_once_they_are_removed() {
         assert!(read.await.expect("runs").expect("reads").0 == contents);
         let gone = w.changed(|map| {
             map.nodes.iter_mut().filter(|n| nodes[..2].contains(&n.id)).for_each(|n| n.state = 3);
+            map.partitions[0].primary = nodes[2];
         });
         *w.map.now.borrow_mut() = Rc::new(gone);
         let lost = w.read(&d, 0, 200_000).await;
         assert!(matches!(lost, Err(ReadError::Lost { missing: 2, parity: 1 })), "{lost:?}");
+    });
+}
+
+#[test]
+fn invariant_5_reader_with_an_old_descriptor_asks_home_before_it_reports_a_loss() {
+    run(13, |rt| async move {
+        let w = world_of(&rt, 4, 4);
+        let contents = pattern(200_000);
+        let old = w.write((2, 1), &contents).await.expect("written");
+        let devices: Vec<u32> = old.members().iter().map(|member| member.device.0).collect();
+        let spare = (0..4).find(|device| !devices.contains(device)).expect("a fourth device");
+        let block = w.members.blocks.borrow_mut().remove(&(devices[0], old.pg, 0)).expect("stored");
+        w.members.blocks.borrow_mut().insert((spare, old.pg, 0), block);
+        let mut new = old.clone();
+        if let bb_proto::PgBody::Blocks { members, .. } = &mut new.body {
+            members[0].device.0 = spare;
+        }
+        *w.members.at_home.borrow_mut() = Some(new);
+        let failed = w.changed(|map| {
+            map.devices
+                .iter_mut()
+                .filter(|d| devices[..2].contains(&d.id))
+                .for_each(|d| d.state = 1);
+        });
+        *w.map.now.borrow_mut() = Rc::new(failed);
+        assert!(w.read(&old, 0, 200_000).await.expect("reads").0 == contents);
     });
 }
 

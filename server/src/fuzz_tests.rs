@@ -15,6 +15,7 @@ use crate::membership::LocalState;
 use crate::partition::file::record::{FileRecord, HandleKey, Run, Truncate};
 use crate::partition::file::{FileChange, FileMutation};
 use crate::partition::pg::mutation::{CommitRecord, FreedMembers, InlineBytes, PgMutation};
+use crate::partition::pg::repair::{BlockPlace, Notified, RepairMutation};
 use crate::partition::record::{RECORD_HEADER_BYTES, Record, RecordNumbers, number_record};
 use crate::partition::region::mutation::{PurgeMode, Range, RegionId, RegionMutation, Written};
 use crate::partition::session::{
@@ -68,6 +69,18 @@ fn commit(sequence: u32, body: PgBody, fragments: &[(u64, u32, u32)]) -> PgMutat
 fn blocks() -> PgBody {
     let members = (0..3).map(|d| Member { device: DeviceId(d), crc: 0 }).collect();
     PgBody::Blocks { data: 2, parity: 1, codec: 1, block_log2: 16, chunk_log2: 14, members }
+}
+
+fn repairs() -> [RepairMutation; 5] {
+    let place = |device| BlockPlace { index: 1, device: DeviceId(device) };
+    let notified = Notified { pg: pg(1), version: 0, retired: vec![place(1)], stubs: true };
+    [
+        RepairMutation::Corrupt { pg: pg(1), place: place(1), wrong_parity: false },
+        RepairMutation::Assign { pg: pg(1), spare: Some(place(5)) },
+        RepairMutation::Replace { pg: pg(1), spare: place(5), crc: 0, retire: true },
+        RepairMutation::Notified(vec![notified]),
+        RepairMutation::Stubs(vec![PgDescriptor { pg: pg(1), body: blocks() }]),
+    ]
 }
 
 fn regions() -> Vec<RegionMutation> {
@@ -191,6 +204,7 @@ pub(crate) fn sample_history() -> Vec<Mutation> {
         Mutation::Pg(commit(2, PgBody::Inline { len: 100, crc: 0 }, &[(100, 0, 100)])),
         Mutation::Pg(PgMutation::Cancel { pg: pg(3) }),
     ]);
+    sample_history.extend(repairs().map(|step| Mutation::Pg(PgMutation::Repair(step))));
     sample_history.extend(regions().into_iter().skip(1).take(3).map(Mutation::Region));
     sample_history.extend(sessions().into_iter().take(4).map(Mutation::Session));
     sample_history.extend(regions().into_iter().skip(4).map(Mutation::Region));

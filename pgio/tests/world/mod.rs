@@ -10,6 +10,7 @@ use std::time::Duration;
 use bb_cluster::{ClusterMap, DeviceEntry, NodeEntry, NodeState, PartitionEntry};
 use bb_erasure::{Geometry, crc32c};
 use bb_pgio::{Limits, PgIo, PgLayout, ReadError, ReadOptions, Sealed, View, WriteError};
+use bb_proto::meta::{PgStatusEntry, PgStatusReply, encode};
 use bb_proto::{
     Capability, Code, Failure, GetBlock, GetBlockReply, Kind, PartitionId, PgBody, PgDescriptor,
     PgId, PutBlock, SessionId, Tick,
@@ -41,6 +42,8 @@ pub struct Members {
     pub rt: Rt,
     pub blocks: RefCell<BTreeMap<(u32, PgId, u8), Block>>,
     pub faults: RefCell<BTreeMap<u32, Fault>>,
+    /// The descriptor that the home partition reports for every group.
+    pub at_home: RefCell<Option<PgDescriptor>>,
     pub gets: Cell<u32>,
     pub puts: Cell<u32>,
     /// The free space that every device reports.
@@ -74,6 +77,13 @@ impl Caller for Members {
 impl Members {
     fn serve(&self, request: Outgoing) -> Result<CallReply, CallError> {
         let refuse = |code| Err(CallError::Refused(Failure::new(code, ""), LoadReport::default()));
+        if request.kind == Kind::PgStatus {
+            let mut descriptor = bb_proto::Writer::default();
+            self.at_home.borrow().iter().for_each(|known| known.encode(&mut descriptor));
+            let entries = vec![PgStatusEntry { state: 1, descriptor: descriptor.finish() }];
+            let body = encode(&PgStatusReply { entries });
+            return Ok(CallReply { body, payload: None, vitals: LoadReport::default() });
+        }
         let device = request.target;
         let fault = self.faults.borrow().get(&device).copied();
         match fault {
@@ -202,6 +212,7 @@ pub fn world_of(rt: &Rt, nodes: u32, devices: u32) -> World {
         rt: rt.clone(),
         blocks: RefCell::default(),
         faults: RefCell::default(),
+        at_home: RefCell::default(),
         gets: Cell::new(0),
         puts: Cell::new(0),
         free_mib: Cell::new(1024),

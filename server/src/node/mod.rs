@@ -25,8 +25,8 @@ mod record_names;
 mod replay;
 mod serve;
 mod start;
-mod unmap;
 mod stores;
+mod unmap;
 
 use std::cell::Cell;
 use std::ops::Range;
