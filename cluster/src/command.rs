@@ -74,6 +74,12 @@ pub enum Change {
     /// go down together.
     #[prost(message, tag = "17")]
     Suspend(NodeIncarnation),
+    /// Reserves an id for a new device of a running node, or enters that device.
+    #[prost(message, tag = "20")]
+    AddDevice(AddDevice),
+    /// Takes a device out of service permanently, with any blocks that it still holds.
+    #[prost(message, tag = "21")]
+    RetireDevice(DeviceIncarnation),
 }
 
 /// See [`Change::Eject`].
@@ -88,12 +94,6 @@ pub struct Ejection {
     /// As [`Leave::abandon_partitions`].
     #[prost(bool, tag = "3")]
     pub abandon_partitions: bool,
-    /// Reserves an id for a new device of a running node, or enters that device.
-    #[prost(message, tag = "20")]
-    AddDevice(AddDevice),
-    /// Takes a device out of service permanently, with any blocks that it still holds.
-    #[prost(message, tag = "21")]
-    RetireDevice(DeviceIncarnation),
 }
 
 /// See [`Change::Drain`].
