@@ -138,6 +138,7 @@ pub struct PartitionHost {
     pub(super) holders: RefCell<BTreeSet<(PgId, PartitionId)>>,
     /// Fetches of a file's truncate state that are in flight.
     pub(super) truncate_fetches: SingleFlight,
+    pub(super) commits: super::commits_in_flight::CommitsInFlight,
 }
 
 impl PartitionHost {
@@ -175,6 +176,7 @@ impl PartitionHost {
             recreating: RefCell::default(),
             holders: RefCell::default(),
             truncate_fetches: SingleFlight::default(),
+            commits: Default::default(),
         });
         host.outbox.set_host(&host);
         let me = host.env.shared.node.0;

@@ -23,6 +23,7 @@
 
 pub mod apply_commit;
 pub mod background;
+mod commits_in_flight;
 pub mod file;
 pub mod handlers;
 pub mod host;

@@ -116,6 +116,7 @@ impl PartitionHost {
     ) -> Result<Option<Response>, Failure> {
         let _reservation = self.check_budget(partition, commit, inline.len())?;
         let absent_members = self.absent_members(partition, commit);
+        let _in_flight = self.commits.enter(self.env.shared.map().epoch);
         if too_many_absent(commit, absent_members) {
             return Box::pin(self.cancel_commit(partition, class, commit.descriptor.pg))
                 .await

@@ -1,6 +1,7 @@
 //! Handlers for corruption reports, stub updates and risk queries.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use bb_proto::meta::{Done, PgList, PgStatus, PgStatusReply, decode, encode};
 use bb_proto::rebuild::{ReportCorrupt, Risk, RiskReply};
@@ -11,6 +12,9 @@ use crate::authorize::check_server;
 use crate::partition::pg::repair::{BlockPlace, RepairMutation};
 use crate::partition::redundancy::{Need, Reason};
 use crate::partition::{Partition, PartitionHost};
+
+/// How long a risk query waits for older commits. After that, its reply covers no partition.
+const COMMIT_WAIT: Duration = Duration::from_secs(2);
 
 /// Marks a pair of partitions in [`super::Rebuild::updating`] until it is dropped.
 struct Updating<'a>(&'a super::Rebuild, (bb_proto::PartitionId, bb_proto::PartitionId));
@@ -105,6 +109,13 @@ impl PartitionHost {
         let mut reply = RiskReply { epoch: self.env.shared.map().epoch, ..RiskReply::default() };
         let before = self.devices();
         let after = before.clone().without(&lost);
+        let deadline = self.env.rt.now() + COMMIT_WAIT;
+        while self.commits.any_before(reply.epoch) {
+            if self.env.rt.now() >= deadline {
+                return reply;
+            }
+            self.env.rt.sleep(Duration::from_millis(5)).await;
+        }
         for partition in self.partitions() {
             let tenure = partition.tenure();
             self.scan(&partition, |pg, corrupt| {
