@@ -23,7 +23,36 @@ pub struct Warning {
 /// All warnings for a cluster.
 pub fn warnings(health: &Health<'_>) -> Vec<Warning> {
     let others = [voters::warning(health), devices_failed(health), drain_blocked(health)];
-    space::warnings(health).into_iter().chain(others.into_iter().flatten()).collect()
+    let all = space::warnings(health).into_iter().chain(others.into_iter().flatten());
+    all.chain(nodes_replaced(health)).chain(ejections_deferred(health)).collect()
+}
+
+fn nodes_replaced<'a>(health: &'a Health<'_>) -> impl Iterator<Item = Warning> + 'a {
+    let nodes = &health.map.nodes;
+    nodes.iter().filter(|old| !old.is_active() && !old.has_left()).filter_map(|old| {
+        let new = nodes.iter().find(|new| new.is_active() && new.address == old.address)?;
+        let (old, new) = (old.id, new.id);
+        Some(Warning {
+            kind: "node_replaced",
+            nodes: vec![old],
+            message: format!(
+                "node {new} has the address of node {old}; retire the old entry with \
+                 `bbadm cluster eject {old}`"
+            ),
+        })
+    })
+}
+
+fn ejections_deferred<'a>(health: &'a Health<'_>) -> impl Iterator<Item = Warning> + 'a {
+    let replies = health.nodes.iter().filter_map(|node| node.status);
+    replies.flat_map(|status| &status.deferred_ejections).map(|deferred| Warning {
+        kind: "ejection_deferred",
+        nodes: vec![deferred.node],
+        message: format!(
+            "node {} is not ejected automatically: {}",
+            deferred.node, deferred.reason
+        ),
+    })
 }
 
 fn devices_failed(health: &Health<'_>) -> Option<Warning> {
