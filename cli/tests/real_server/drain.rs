@@ -28,6 +28,7 @@ fn real_drain_empties_the_leader_under_load_at_full_redundancy() {
     }));
     let status = cluster.status();
     assert_eq!(status["nodes"][index]["copies"], 0);
+    assert_eq!(status["nodes"][index]["draining"], true);
     assert!(voters(&status).len() == 3 && !voters(&status).contains(&(node as u64)), "{status:#}");
     expect(&cluster, &format!("drain {}", other + 1), 1, "too few nodes would remain");
 

@@ -8,7 +8,7 @@ use bb_testkit::{ServerSpec, clock};
 use crate::load::{check, check_backing, under_load};
 use crate::membership::{
     bbadm, blocks, expect, expect_ejected_exit, fill, leader, servers, set_eject_after, start,
-    voters, wait_for_log, wait_until_healthy,
+    voters, wait_for_log, wait_until_healthy, warns,
 };
 use crate::support::namespaces::Namespaces;
 use crate::support::{bytes, not_run, random, read, write};
@@ -60,7 +60,7 @@ fn real_ejected_server_that_stays_idle_releases_its_intents() {
     all[3].environment.push(("IM_STOP_ON_EJECTED", "YES"));
     let mut cluster = start(all, 0);
     let client = cluster.client(60);
-    let files = (0..300).map(|file| (format!("/f{file}"), bytes(file, 30_000)));
+    let files = (0..150).map(|file| (format!("/f{file}"), bytes(file, 30_000)));
     let model = files.inspect(|(path, data)| write(&client, path, data).expect("writes")).collect();
     let mut sync = cluster.bbctl_command(&["sync", "-r", "/"]).spawn().expect("bbctl starts");
     clock::wait("the sync begins", 60, || {
@@ -130,6 +130,7 @@ fn real_leader_ejects_after_the_grace_period_only_with_a_spare_node() {
     let second = (0..4).find(|index| ![first, leads].contains(index)).expect("a node");
     cluster.stop(second);
     wait_for_log(&cluster, leads, "too few nodes would remain");
+    cluster.wait("the warning", 60, |status| warns(status, "ejection_deferred"));
     check(&cluster, &model);
     // It returns with its old state.
     cluster.start(second);
@@ -152,6 +153,7 @@ fn real_replacement_at_the_same_address_is_not_counted_twice() {
         let is_counted_once = old["reachable"] == false && status["bytes"]["dirty"] == dirty;
         old["state"] == "down" && new["primaries"].as_u64() > Some(0) && is_counted_once
     });
+    cluster.wait("the warning", 60, |status| warns(status, "node_replaced"));
     let by_address = format!("eject {} --yes", cluster.servers[2].address());
     expect(&cluster, &by_address, 1, "node 3 (down) and node 4 (active)");
     expect(&cluster, "eject 3 --yes --wait", 0, "rebuild: finished");

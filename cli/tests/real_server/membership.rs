@@ -89,6 +89,11 @@ pub fn blocks(status: &Value, index: usize) -> u64 {
     devices.filter_map(|device| device["blocks"].as_u64()).sum()
 }
 
+/// Whether the status has a warning of this kind.
+pub fn warns(status: &Value, kind: &str) -> bool {
+    status["warnings"].as_array().into_iter().flatten().any(|warning| warning["kind"] == kind)
+}
+
 /// Waits until a server has logged `words`.
 #[track_caller]
 pub fn wait_for_log(cluster: &TestCluster, index: usize, words: &str) {
