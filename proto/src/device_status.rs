@@ -44,6 +44,9 @@ pub struct DeviceStatus {
     /// Bytes that clients can still fill with blocks of any size. Older servers do not report it.
     #[prost(uint64, optional, tag = "14")]
     pub free_bytes: Option<u64>,
+    /// Corrupt blocks found since the server started, whether or not they are repaired.
+    #[prost(uint64, tag = "19")]
+    pub corrupt_blocks: u64,
 }
 
 /// SMART data of an NVMe controller.

@@ -172,9 +172,12 @@ fn real_corrupt_device_causes_few_lines_and_a_count() {
     let mut cluster = TestCluster::started(single(64));
     let programs = Programs::new(&cluster, 60);
     let client = cluster.client(30);
-    client.mkdir(b"/d", 0o755).expect("makes a directory");
-    for n in 0..FILES {
-        write(&client, &format!("/d/{n}"), &bytes(n, 128 << 10)).expect("writes");
+    // Blocks that a reader finds are repaired, so the library and the sync each get their own files.
+    for directory in ["/read", "/d"] {
+        client.mkdir(directory.as_bytes(), 0o755).expect("makes a directory");
+        for n in 0..FILES {
+            write(&client, &format!("{directory}/{n}"), &bytes(n, 128 << 10)).expect("writes");
+        }
     }
     client.disconnect().expect("ends");
     cluster.stop(0);
@@ -184,7 +187,7 @@ fn real_corrupt_device_causes_few_lines_and_a_count() {
     cluster.start(0);
 
     let mut reader = programs.command("read_files");
-    reader.arg(format!("ime://{}/d", programs.backing.display())).arg(FILES.to_string());
+    reader.arg(format!("ime://{}/read", programs.backing.display())).arg(FILES.to_string());
     let output = reader.output().expect("it starts");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{errors}");

@@ -2,8 +2,9 @@
 
 use std::rc::Rc;
 
-use bb_proto::meta::{BlockName, Done, FreeBlocks, decode, encode};
+use bb_proto::meta::{BlockName, Done, FreeBlocks, PPgId, decode, encode};
 use bb_proto::rebuild::RecheckBlocks;
+use bb_proto::scrub::{NoteDefect, VerifyBlock};
 use bb_proto::{Code, DecodeError, Failure, GetBlock, Kind, MEMBERS_MAX, PutBlock};
 use bb_runtime::boxed;
 use bb_transport::{Incoming, Response, Role};
@@ -35,7 +36,21 @@ impl BlockStore {
             Kind::GetBlock => {
                 let get = GetBlock::decode(&request.body).map_err(malformed)?;
                 check_block_read(&self.env.shared, &get.capability, get.pg, &request.peer)?;
-                self.handle_get(&get).await
+                let outcome = self.handle_get(&get).await;
+                self.inspect_read(&get, &request.peer.host, &outcome);
+                outcome
+            }
+            Kind::VerifyBlock => {
+                check_server(&request.peer)?;
+                let verify: VerifyBlock = decode(&request.body)?;
+                let key = block_key(verify.pg, verify.index)?;
+                boxed(|| self.handle_verify(key, &verify)).await
+            }
+            Kind::NoteDefect => {
+                check_server(&request.peer)?;
+                let note: NoteDefect = decode(&request.body)?;
+                self.note_defect(block_key(note.pg, note.index)?, note.fid.into(), note.defect());
+                Ok(Response::body(encode(&Done {})))
             }
             Kind::FreeBlocks => {
                 // A free carries no capability. Only home partitions may send it.
@@ -65,11 +80,12 @@ fn malformed(error: DecodeError) -> Failure {
 }
 
 pub(super) fn block_keys(blocks: &[BlockName]) -> Result<Vec<BlockKey>, Failure> {
-    let to_key = |block: &BlockName| {
-        let index = u8::try_from(block.index).ok();
-        let index = index.filter(|index| usize::from(*index) < MEMBERS_MAX)?;
-        Some(BlockKey { pg: block.pg.into(), index })
-    };
-    let block_keys: Option<Vec<BlockKey>> = blocks.iter().map(to_key).collect();
-    block_keys.ok_or_else(|| Failure::new(Code::Invalid, "the block index is out of range"))
+    blocks.iter().map(|block| block_key(block.pg, block.index)).collect()
+}
+
+fn block_key(pg: PPgId, index: u32) -> Result<BlockKey, Failure> {
+    match u8::try_from(index) {
+        Ok(index) if usize::from(index) < MEMBERS_MAX => Ok(BlockKey { pg: pg.into(), index }),
+        _ => Err(Failure::new(Code::Invalid, "the block index is out of range")),
+    }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bb_nvme::{DeviceError, DeviceRef};
 use bb_proto::meta::{DeviceHealth, DeviceStatus};
+use bb_runtime::Instant;
 use bb_transport::LoadReport;
 
 use super::BlockStore;
@@ -16,12 +17,16 @@ const DEPTH_FULL: u64 = 128;
 const PUT_US_FULL: u64 = 100_000;
 /// A new put has weight 1/8 in the moving average, so about the last ten count.
 const MEAN_SHIFT: u32 = 3;
+/// A device counts as busy for this long after a put or get.
+const RECENT: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(super) struct Load {
     operations: Cell<u64>,
     reads: Cell<u64>,
     put_us: Cell<u64>,
+    /// The count of operations when it was last seen to change, and the time of that observation.
+    last_change: Cell<(u64, Option<Instant>)>,
 }
 
 pub(super) struct ReadInFlight<'a>(&'a Load);
@@ -44,6 +49,15 @@ impl Load {
         let us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX) >> MEAN_SHIFT;
         let old = self.put_us.get();
         self.put_us.set(old - (old >> MEAN_SHIFT) + us);
+    }
+
+    /// Whether a put or get was noticed in the last [`RECENT`]. Changes are noticed only by calls of
+    /// this method, which keeps the clock off the data path.
+    pub(super) fn was_used_recently(&self, now: Instant) -> bool {
+        if self.last_change.get().0 != self.operations() {
+            self.last_change.set((self.operations(), Some(now)));
+        }
+        self.last_change.get().1.is_some_and(|at| now.since(at) < RECENT)
     }
 
     /// Puts and gets so far.
@@ -105,6 +119,7 @@ impl BlockStore {
             provider: self.dev.info().provider.name().to_owned(),
             health: device_health(&self.dev),
             free_bytes: Some(state.space.client_free_bytes()),
+            corrupt_blocks: self.corruption.found(),
         }
     }
 

@@ -14,9 +14,10 @@ use bb_commitlog::{
 };
 use bb_nvme::{Device, DeviceRef, SimDevice, SimDisk, SimDiskOptions};
 use bb_proto::meta::{PgStatus, PgStatusEntry, PgStatusReply, decode, encode};
+use bb_proto::rebuild::ReportCorrupt;
 use bb_proto::{
-    Capability, DeviceId, Failure, Fid, GetBlock, GetBlockReply, Incarnation, NodeId, PartitionId,
-    PgId, PutBlock, Rights, ServiceClass, SessionId, Tick,
+    Capability, DeviceId, Failure, Fid, GetBlock, GetBlockReply, Incarnation, Kind, NodeId,
+    PartitionId, PgId, PutBlock, Rights, ServiceClass, SessionId, Tick,
 };
 use bb_runtime::{Buf, BufPool, Executor, Rt};
 use bb_server::blockstore::{
@@ -82,12 +83,20 @@ pub struct Home {
     pub replies: RefCell<BTreeMap<PgId, (u32, Vec<u8>)>>,
     pub queried: RefCell<Vec<PgId>>,
     pub unresponsive: Cell<bool>,
+    pub reports: RefCell<Vec<ReportCorrupt>>,
 }
 
 impl Caller for Home {
     fn call(&self, _: &Address, request: Outgoing) -> CallFuture {
         if self.unresponsive.get() {
             return Box::pin(std::future::ready(Err(CallError::TimedOut)));
+        }
+        if request.kind != Kind::PgStatus {
+            if request.kind == Kind::ReportCorrupt {
+                self.reports.borrow_mut().push(decode(&request.body).unwrap());
+            }
+            let done = CallReply { body: Vec::new(), payload: None, vitals: LoadReport::default() };
+            return Box::pin(std::future::ready(Ok(done)));
         }
         let query: PgStatus = decode(&request.body).unwrap();
         assert!(query.resolve, "members request a final decision");
