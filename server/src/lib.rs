@@ -23,3 +23,4 @@ pub mod partition;
 pub mod process_id;
 pub mod residency;
 pub mod unmap;
+pub mod scrub;
