@@ -170,6 +170,17 @@ kinds! {
     AddDevice = 110,
     /// Asks for the progress of that addition. Target: none.
     AddDeviceStatus = 111,
+
+    /// An administrator starts a scrub pass on a node's partitions. Target: none.
+    StartScrub = 115,
+    /// Queries a node's part of a scrub pass. Target: none.
+    ScrubProgress = 116,
+    /// Home tells a member to verify a block. Target: device. Payload of the reply: the block.
+    VerifyBlock = 117,
+    /// Home tells a member to log and count a defective block. Target: device.
+    NoteDefect = 118,
+    /// A server asks for a file's last known path. Target: partition of (file, region 0).
+    FilePath = 119,
 }
 
 /// The priority of a request, most urgent first. Resources are reserved in the same order.

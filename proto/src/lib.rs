@@ -17,6 +17,7 @@ pub mod meta;
 pub mod quorum;
 mod rail;
 pub mod rebuild;
+pub mod scrub;
 pub mod stranded;
 pub mod unmap;
 mod wire;

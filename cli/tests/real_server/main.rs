@@ -31,6 +31,7 @@ mod quorum;
 mod rails;
 mod reactors;
 mod rebuild;
+mod scrub;
 mod second_cluster;
 mod settings;
 mod several_servers;

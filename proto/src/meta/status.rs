@@ -115,6 +115,9 @@ pub struct NodeStatus {
     /// The overdue nodes that this node, as the Raft leader, does not eject.
     #[prost(message, repeated, tag = "42")]
     pub deferred_ejections: Vec<crate::eject::DeferredEjection>,
+    /// The scrub of those groups. Older servers do not report it.
+    #[prost(message, optional, tag = "46")]
+    pub scrub: Option<crate::scrub::ScrubStatus>,
 }
 
 /// A node's replicas by role.
