@@ -6,6 +6,7 @@
 //! | get | look up, pin, read whole chunks | `get`, `read_coalescing` |
 //! | rebuild | read the other members, decode, put or rewrite | `rebuild` |
 //! | free | log, wait for durability and for readers, release the space | `free` |
+//! | verify | read, compare with the checksums, report a corrupt block | `verify`, `corruption` |
 //!
 //! A block is identified by its parity group and index, never by its address. See invariant 4
 //! (block identity). The device holds only a superblock and block data. The mapping is in the
@@ -26,6 +27,7 @@ mod allocator;
 mod bitmap;
 mod checkpoint;
 mod close;
+mod corruption;
 mod error;
 mod flush;
 mod free;
@@ -36,6 +38,7 @@ mod orphans;
 mod page_crcs;
 mod put;
 mod read_coalescing;
+mod read_retries;
 mod rebuild;
 mod record;
 mod recovery;
@@ -44,6 +47,7 @@ mod status;
 mod superblock;
 mod table;
 mod unmap;
+mod verify;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -152,6 +156,7 @@ pub struct BlockStore {
     failed: RefCell<Option<Failure>>,
     on_failure: RefCell<Option<FailureCallback>>,
     load: status::Load,
+    corruption: corruption::Corruption,
     coalescer: Rc<ReadCoalescer>,
     unmapper: Rc<Unmapper>,
 }
@@ -208,6 +213,7 @@ impl BlockStore {
             failed: RefCell::new(None),
             on_failure: RefCell::new(None),
             load: status::Load::default(),
+            corruption: corruption::Corruption::default(),
             coalescer: Rc::default(),
             unmapper: Rc::default(),
         })
@@ -220,6 +226,7 @@ impl BlockStore {
 
     /// Starts the background tasks. They run until the store is dropped.
     pub fn start(self: &Rc<Self>) {
+        self.env.rt.spawn(corruption::run(Rc::downgrade(self), self.env.rt.clone()));
         self.env.rt.spawn(orphans::run(Rc::downgrade(self), self.env.rt.clone()));
         self.start_unmap();
     }

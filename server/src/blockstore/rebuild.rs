@@ -106,6 +106,7 @@ impl BlockStore {
             // The reserve is for restoring redundancy, not for moving blocks.
             let use_reserve = reconstructed && !Mutant::RebuildWithoutReserve.is_active();
             self.store_rebuilt(put, bytes, use_reserve).await?;
+            self.corruption.forget(BlockKey { pg, index });
         }
         Ok(RebuildBlockReply { crc, corrupt, busy: self.env.shared.has_clients(self.env.rt.now()) })
     }

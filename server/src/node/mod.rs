@@ -44,6 +44,7 @@ use crate::membership::{Membership, VoterError};
 use crate::namespace::SessionService;
 use crate::partition::{Partition, PartitionHost};
 use crate::residency::ResidencyService;
+use crate::scrub::Scrubber;
 
 pub(crate) use additions::Addition;
 pub use devices::DeviceChangeError;
@@ -117,6 +118,7 @@ pub struct Node {
     sessions: Rc<SessionService>,
     residency: Rc<ResidencyService>,
     stranded: Rc<StrandedService>,
+    scrubber: Rc<Scrubber>,
     metadata_bytes_max: u64,
     bfs_probe: Rc<bfs_probe::BfsProbe>,
     log_unmapper: Rc<crate::unmap::Unmapper>,
@@ -132,6 +134,11 @@ impl Node {
     /// The node's membership service.
     pub const fn membership(&self) -> &Rc<Membership> {
         &self.membership
+    }
+
+    /// The node's scrubber.
+    pub const fn scrubber(&self) -> &Rc<Scrubber> {
+        &self.scrubber
     }
 
     /// The partitions that this node serves, in order.

@@ -113,6 +113,8 @@ impl Node {
             Kind::PutBlock
             | Kind::GetBlock
             | Kind::FreeBlocks
+            | Kind::VerifyBlock
+            | Kind::NoteDefect
             | Kind::RebuildBlock
             | Kind::RecheckBlocks => {
                 let device = DeviceId(request.header.target);
@@ -149,6 +151,9 @@ impl Node {
             | Kind::HandOver => boxed(|| self.membership.handle(request)).await,
             Kind::RestoreQuorum | Kind::QuorumSurvey => {
                 boxed(|| self.membership.handle_restore(&*self.ctx.bfs, request)).await
+            }
+            Kind::StartScrub | Kind::ScrubProgress | Kind::FilePath => {
+                boxed(|| self.scrubber.handle(request)).await
             }
             Kind::SessionOpen => boxed(|| self.sessions.open(&request)).await,
             // A server announces the end of a session once per node, for all of that node's
@@ -226,6 +231,7 @@ impl Node {
             incarnation: shared.incarnation.0,
             bfs_problem,
             reconstructed_blocks: self.residency.reconstructed_blocks(),
+            scrub: Some(self.scrubber.status()),
             sessions,
             leader: self.membership.leader().map_or(0, |node| node.0),
             term: self.membership.term(),

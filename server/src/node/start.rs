@@ -36,6 +36,7 @@ use crate::partition::replication::journal::Journal;
 use crate::partition::{HostConfig, OnServe, PartitionHost, background};
 use crate::process_id::ProcessId;
 use crate::residency::ResidencyService;
+use crate::scrub::Scrubber;
 
 /// The default session lease. It outlasts several lost renewals and a server restart.
 pub const SESSION_LEASE: Duration = Duration::from_secs(60);
@@ -158,6 +159,7 @@ impl Node {
         let on_serve = on_serve(&namespace, &files, &sessions, &residency);
         partitions.attach_membership(Rc::new(membership.clone()), on_serve);
         let node = Rc::new(Self {
+            scrubber: Scrubber::new((&ctx).into(), partitions.clone()),
             ctx,
             membership,
             stranded: StrandedService::new(files.clone(), partitions.clone()),
@@ -200,6 +202,7 @@ impl Node {
         let served = self.partitions.clone();
         rt.spawn(self.sessions.clone().expire(move || served.partitions().collect()));
         self.residency.start();
+        self.scrubber.spawn_tasks();
         rt.spawn(self.stranded.clone().run());
         self.membership.start(&self.partitions);
         rt.spawn(self.clone().watch_locks());
