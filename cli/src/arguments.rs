@@ -370,6 +370,20 @@ pub enum ClusterCommand {
     /// few seconds old.
     #[command(after_long_help = STATUS_REFERENCE)]
     Status(Status),
+    /// Verify all checksums and parity now, and repair corrupt blocks.
+    ///
+    /// Every block is read and compared with its checksums, and the parity of every group is computed
+    /// again. A block that is corrupt, unreadable, missing or wrong parity is rewritten from the rest of
+    /// its group. The pass yields to clients, but is not limited by the setting scrub-rate.
+    ///
+    /// Without --wait, the command exits when the pass has started. A server that restarts or fails
+    /// over then abandons its part. With --wait, the command starts that part again. Interrupting the
+    /// command does not stop the pass.
+    ///
+    /// Exit status: 0 if the pass has started or, with --wait, if everything was checked and all repairs
+    /// succeeded; 3 if blocks could not be checked or repaired, or nothing has progressed for --timeout;
+    /// 4 if data is lost; 1 if the request was refused or no server is reachable.
+    Scrub(crate::admin::scrub::Scrub),
     /// Wait until a joining node is active and holds its share of the metadata replicas.
     ///
     /// To add a node, mount the cluster's backing file system on it, and list existing nodes in its

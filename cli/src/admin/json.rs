@@ -44,6 +44,7 @@ pub fn object(health: &Health<'_>) -> Value {
         },
         "rebuild": health.rebuild.json(),
         "bytes": counts(&health.bytes),
+        "scrub": super::scrub_output::ScrubState::of(health).json(),
         "stranded": { "files": health.stranded.files, "bytes": health.stranded.bytes },
         "nodes": nodes,
     })
@@ -156,6 +157,7 @@ fn devices(health: &Health<'_>, node: &NodeHealth<'_>) -> Vec<Value> {
                 "unmapped_bytes": unmapped_bytes(node, Some(entry.id)), "draining": draining,
                 "blocks": device.blocks, "read_bytes": device.read_bytes,
                 "written_bytes": device.written_bytes, "flushes": device.flushes,
+                "corrupt_blocks": device.corrupt_blocks,
                 "provider": smart::provider_json(&device.provider),
                 "health": smart::health_json(device.health.as_ref()),
             }),

@@ -15,6 +15,8 @@ mod rebuild_wait;
 pub mod restore_quorum;
 mod setting_value;
 pub mod settings;
+pub mod scrub;
+mod scrub_output;
 mod smart;
 mod space;
 mod status;
@@ -65,6 +67,11 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
         AdminCommand::Cluster { command: ClusterCommand::RestoreQuorum(what) } => {
             observe(connection, async |rt, observer, connection| {
                 restore_quorum::run(rt, observer, connection, what).await
+            })
+        }
+        AdminCommand::Cluster { command: ClusterCommand::Scrub(what) } => {
+            observe(connection, async |rt, observer, connection| {
+                scrub::run(rt, observer, connection, what).await
             })
         }
         AdminCommand::Cluster { command: ClusterCommand::Join(what) } => {

@@ -62,6 +62,7 @@ fn heading(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
     let spread = spread_text(health);
     writeln!(out, "parity   {}+{}, {placement} placement; {spread}", map.data, map.parity)?;
     writeln!(out, "rebuild  {}", health.rebuild.text())?;
+    out.push_str(&super::scrub_output::ScrubState::of(health).text());
     let of = &health.bytes;
     writeln!(
         out,
