@@ -22,5 +22,5 @@ pub mod node;
 pub mod partition;
 pub mod process_id;
 pub mod residency;
-pub mod unmap;
 pub mod scrub;
+pub mod unmap;

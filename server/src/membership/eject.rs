@@ -280,7 +280,7 @@ impl Membership {
                     verdict: Ok(()),
                 });
             }
-            let survey = self.survey(voter, &map, &node).await;
+            let survey = self.survey_risk(voter, &map, &node).await;
             self.check_term(voter, term)?;
             let verdict = survey.judge(&map, &node, mode);
             let ignores_risk = mode == EjectMode::Forced && !request.preview && verdict.is_ok();
@@ -291,7 +291,7 @@ impl Membership {
         }
     }
 
-    async fn survey(&self, voter: &Voter, map: &ClusterMap, node: &NodeEntry) -> EjectSurvey {
+    async fn survey_risk(&self, voter: &Voter, map: &ClusterMap, node: &NodeEntry) -> EjectSurvey {
         let question = Risk { devices: devices_in_use(map, node) };
         let ask = async |other: &NodeEntry| {
             // The heartbeat also proves that no other node has taken the address.

@@ -36,7 +36,7 @@ impl Node {
     }
 
     fn unmappable_stores(&self) -> Vec<Rc<BlockStore>> {
-        self.stores.values().filter(|store| store.problem().is_none()).cloned().collect()
+        self.stores.values().filter(|store| store.problem().is_none()).collect()
     }
 
     pub(super) async fn serve_unmap(&self, request: &Incoming) -> Result<Response, Failure> {
