@@ -181,6 +181,17 @@ kinds! {
     NoteDefect = 118,
     /// A server asks for a file's last known path. Target: partition of (file, region 0).
     FilePath = 119,
+
+    /// An administrator lists the unreadable data in a node's partitions. Target: none.
+    LostList = 120,
+    /// Asks whether groups are lost or offline. Target: home.
+    GroupDamage = 121,
+    /// Home tells a partition to drop its clean fragments of lost groups. Target: participant.
+    DropClean = 122,
+    /// Asks for the last known paths of files. Target: partition of region 0.
+    FilePaths = 123,
+    /// A recreated partition asks for the records that refer to it. Target: any partition.
+    Survey = 124,
 }
 
 /// The priority of a request, most urgent first. Resources are reserved in the same order.

@@ -13,6 +13,7 @@ mod error;
 mod frame;
 mod ids;
 mod lookup;
+pub mod lost;
 pub mod meta;
 pub mod quorum;
 mod rail;

@@ -227,6 +227,14 @@ const MESSAGES: &[fn(&[u8]) -> bool] = &[
     round_trips::<bb_proto::unmap::Unmap>,
     round_trips::<bb_proto::unmap::UnmapReply>,
     round_trips::<bb_proto::stranded::RemovalQuery>,
+    round_trips::<bb_proto::lost::LostList>,
+    round_trips::<bb_proto::lost::LostListReply>,
+    round_trips::<bb_proto::lost::Groups>,
+    round_trips::<bb_proto::lost::GroupDamageReply>,
+    round_trips::<bb_proto::lost::FilePaths>,
+    round_trips::<bb_proto::lost::FilePathsReply>,
+    round_trips::<bb_proto::lost::Survey>,
+    round_trips::<bb_proto::lost::SurveyReply>,
 ];
 
 #[test]
