@@ -5,6 +5,7 @@ use std::time::Duration;
 pub use bb_cluster::DeviceIncarnation;
 pub use bb_cluster::{Change, CommandResult, Drain, Policy, Settings, voter_target};
 use bb_cluster::{ClusterMap, Command};
+pub use bb_cluster::{RecoverPartitions, Recovery, RecreatedPartition};
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::rebuild::{Risk, RiskReply};
 use bb_proto::{Kind, meta};

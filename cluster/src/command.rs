@@ -18,7 +18,10 @@ pub struct Command {
     #[prost(uint32, tag = "1")]
     pub version: u32,
     /// The requested change.
-    #[prost(oneof = "Change", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17, 20, 21")]
+    #[prost(
+        oneof = "Change",
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17, 20, 21, 23"
+    )]
     pub change: Option<Change>,
     /// The proposer's Raft term, if the command must be rejected in any other term; otherwise 0.
     #[prost(uint64, tag = "12")]
@@ -61,6 +64,9 @@ pub enum Change {
     /// Marks a node's log as corrupt: it has lost acknowledged records.
     #[prost(message, tag = "13")]
     Damaged(NodeIncarnation),
+    /// Advances recreated partitions to a later stage.
+    #[prost(message, tag = "23")]
+    Recover(RecoverPartitions),
     /// Starts or cancels the draining of a node or device.
     #[prost(message, tag = "14")]
     Drain(Drain),
@@ -108,6 +114,28 @@ pub struct Drain {
     /// True to start, false to cancel.
     #[prost(bool, tag = "3")]
     pub draining: bool,
+}
+
+/// See [`Change::Recover`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RecoverPartitions {
+    /// The partitions.
+    #[prost(message, repeated, tag = "1")]
+    pub partitions: Vec<RecreatedPartition>,
+    /// The stage. A partition that has reached it already is unchanged.
+    #[prost(enumeration = "crate::map::Recovery", tag = "2")]
+    pub recovery: i32,
+}
+
+/// One recreation of a partition.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct RecreatedPartition {
+    /// The partition.
+    #[prost(uint32, tag = "1")]
+    pub partition: u32,
+    /// Its [`PartitionEntry::born`].
+    #[prost(uint64, tag = "2")]
+    pub born: u64,
 }
 
 /// See [`Change::Tick`].

@@ -51,8 +51,8 @@ pub struct MapDelta {
     pub born: Vec<u64>,
 }
 
-/// A replica set: primary, backups, backfill targets, and the `lost` flag.
-type ReplicaSet<'a> = (u32, &'a [u32], &'a [u32], bool);
+/// A replica set: primary, backups, backfill targets, the `lost` flag and the recovery stage.
+type ReplicaSet<'a> = (u32, &'a [u32], &'a [u32], bool, i32);
 
 /// The map without nodes, devices and partitions.
 fn without_lists(map: &ClusterMap) -> ClusterMap {
@@ -88,7 +88,7 @@ impl MapDelta {
             delta.born.push(entry.born);
             let next = u32::try_from(known.len()).unwrap_or(u32::MAX);
             let which = *known
-                .entry((entry.primary, &entry.backups, &entry.filling, entry.lost))
+                .entry((entry.primary, &entry.backups, &entry.filling, entry.lost, entry.recovery))
                 .or_insert(next);
             if which == next {
                 delta.replicas.push(PartitionEntry {

@@ -28,6 +28,7 @@ pub use command::{
     Ejection, Join, Leave, NewDevice, NewReplicas, NodeIncarnation, Reconfigure, Settings, Started,
     Tick, VoterChange, Voters,
 };
+pub use command::{RecoverPartitions, RecreatedPartition};
 pub use compat::Apart;
 pub use delta::MapDelta;
 pub use eject::{
@@ -42,6 +43,7 @@ pub use geometry::{FailureDomain, Layout, candidates, layout, layout_over};
 pub use heartbeat_graph::{MONITORS_PER_NODE, monitored_by, monitors_of};
 pub use history::{MapHistory, MapUpdate};
 pub use limits::MASS_FAILURE_TICKS;
+pub use map::Recovery;
 pub use map::{
     ClusterMap, DeviceEntry, DeviceState, MapError, NodeEntry, NodeState, PartitionEntry,
 };

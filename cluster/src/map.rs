@@ -151,12 +151,38 @@ pub struct PartitionEntry {
     pub lost: bool,
     /// The configuration number at which the partition was recreated empty after the operator
     /// abandoned it, or 0 if it never was. Replica state from earlier configurations is stale. A
-    /// recreated partition never replies "unknown": see invariant 1 (orphan blocks).
+    /// recreated partition does not reply "unknown" until its loss is accepted: see invariant 1
+    /// (orphan blocks).
     #[prost(uint64, tag = "7")]
     pub born: u64,
+    /// The progress since the partition was recreated. It has no meaning if `born` is 0.
+    #[prost(enumeration = "Recovery", tag = "8")]
+    pub recovery: i32,
+}
+
+/// The stages of a recreated partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum Recovery {
+    /// The partition is collecting what the others know of its contents, and serves no file.
+    Unexamined = 0,
+    /// The partition serves. Blocks that it may have referred to are kept.
+    Examined = 1,
+    /// An administrator has accepted the loss. The partition acts like any other.
+    Accepted = 2,
 }
 
 impl PartitionEntry {
+    /// Whether the partition was recreated empty, and that loss is not yet accepted.
+    pub fn is_abandoned(&self) -> bool {
+        self.born != 0 && self.recovery() != Recovery::Accepted
+    }
+
+    /// Whether the partition was recreated empty, and serves no file yet.
+    pub fn is_unexamined(&self) -> bool {
+        self.born != 0 && self.recovery() == Recovery::Unexamined
+    }
+
     /// The primary and the backups. A mutation is committed when all of them have logged it.
     pub fn replicas(&self) -> impl Iterator<Item = u32> + '_ {
         std::iter::once(self.primary).chain(self.backups.iter().copied())

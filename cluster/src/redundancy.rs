@@ -20,7 +20,7 @@ pub struct Redundancy {
     pub lost: u32,
     /// Replicas that are being backfilled.
     pub filling: u32,
-    /// Partitions that the operator has abandoned. Their earlier contents are lost.
+    /// Partitions that the operator has abandoned, until their loss is accepted.
     pub given_up: u32,
 }
 
@@ -46,7 +46,7 @@ pub fn redundancy(map: &ClusterMap) -> Redundancy {
         }
         counts.filling += u32::try_from(entry.filling.len()).unwrap_or(u32::MAX);
         counts.lost += u32::from(entry.lost);
-        counts.given_up += u32::from(entry.born != 0);
+        counts.given_up += u32::from(entry.is_abandoned());
     }
     counts
 }

@@ -6,6 +6,7 @@
 mod devices;
 mod drain;
 pub(crate) mod nodes;
+mod recover;
 mod replicas;
 mod settings;
 mod voters;
@@ -86,6 +87,7 @@ impl ClusterState {
             Change::AddDevice(add) => devices::add(map, add, executed),
             Change::RetireDevice(name) => devices::retire(map, *name),
             Change::Reconfigure(wanted) => replicas::reconfigure(map, wanted, executed),
+            Change::Recover(wanted) => recover::recover(map, wanted),
             Change::Voters(wanted) => voters::voters(map, wanted),
             Change::Settings(wanted) => settings::settings(map, *wanted),
             Change::Policy(wanted) => settings::policy(map, *wanted),

@@ -52,6 +52,7 @@ fn next_entry(map: &ClusterMap, change: &NewReplicas) -> Result<PartitionEntry, 
     next.backups.sort_unstable();
     next.filling.sort_unstable();
     next.born = now.born;
+    next.recovery = now.recovery;
     next.lost = now.lost;
     ensure(next.all_nodes().count() <= REPLICAS_MAX, "there are too many replicas")?;
     let named: BTreeSet<u32> = next.all_nodes().collect();

@@ -45,6 +45,9 @@ fn describe(change: &Change) -> Option<String> {
             Some(format!("{verb} {device}node {}", drain.node))
         }
         Change::RetireDevice(name) => Some(format!("retire device {}", name.device)),
+        Change::Recover(wanted) if wanted.recovery() == bb_cluster::Recovery::Accepted => {
+            Some(format!("accept the loss of {} abandoned partitions", wanted.partitions.len()))
+        }
         _ => None,
     }
 }

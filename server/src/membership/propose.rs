@@ -178,6 +178,13 @@ impl Membership {
         self.fetch_map(None).await;
     }
 
+    /// Retries a proposal until it is applied or rejected, and fetches the resulting map.
+    pub async fn propose_and_fetch(self: &Rc<Self>, change: Change) -> CommandResult {
+        let executed = self.propose(change).await;
+        self.fetch_map(None).await;
+        executed
+    }
+
     /// Reports a node's log as corrupt. Retries if the node restarts meanwhile, because the new
     /// incarnation has the same log.
     pub(super) async fn report_corruption(self: &Rc<Self>, node: NodeId, why: &str) {
