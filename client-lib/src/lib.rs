@@ -17,6 +17,7 @@ mod error;
 mod evicted_inodes;
 mod file;
 mod inode;
+pub mod lost;
 mod mount_point;
 mod name_hints;
 mod namespace;

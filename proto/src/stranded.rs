@@ -105,7 +105,8 @@ impl StrandedFile {
 
     /// All buffered bytes.
     pub const fn buffered_bytes(&self) -> u64 {
-        self.dirty_bytes().saturating_add(self.bytes.clean).saturating_add(self.bytes.deletable)
+        let dirty = self.dirty_bytes().saturating_sub(self.bytes.unknown);
+        dirty.saturating_add(self.bytes.clean).saturating_add(self.bytes.deletable)
     }
 }
 

@@ -5,6 +5,7 @@
 pub(crate) mod amplification;
 pub(crate) mod cache;
 pub(crate) mod cache_share;
+mod fallback;
 pub(crate) mod map_cache;
 pub(crate) mod read_through;
 pub(crate) mod readahead;
@@ -78,6 +79,8 @@ impl ReadExtent {
 enum Fetched {
     Slices(usize, Vec<PgSlice>),
     Gaps(bb_runtime::Buf),
+    /// The whole extent, from the backing file system instead of its group.
+    Copied(Vec<u8>),
     Zeros,
 }
 
@@ -365,6 +368,7 @@ impl Inner {
                 [..index(plan.range.end - plan.range.start)];
             match got {
                 Fetched::Zeros => to.fill(0),
+                Fetched::Copied(bytes) => copy(to, &bytes),
                 Fetched::Gaps(bytes) => fill_gaps(plans, &plan.range, &bytes, to),
                 Fetched::Slices(pg_offset, slices) => {
                     copy_slices(pg_offset, &slices, to);
@@ -482,11 +486,11 @@ impl Inner {
                 let descriptor = trusted.unwrap_or(&descriptor.descriptor);
                 let small = descriptor.data_bytes() <= WHOLE_BYTES_MAX;
                 let order = if small { AccessPattern::Sequential } else { order };
-                let slices = self
-                    .read_group(&capability, descriptor, *pg_offset, len, options, order)
+                let read =
+                    || self.read_group(&capability, descriptor, *pg_offset, len, options, order);
+                self.read_group_or_backing(file, &plan.range, (descriptor, *pg_offset), read)
                     .await
-                    .map_err(|error| FetchError::of(error, descriptor, capability.session))?;
-                Ok(Fetched::Slices(*pg_offset, slices))
+                    .map_err(|error| FetchError::of(error, descriptor, capability.session))
             }
         }
     }

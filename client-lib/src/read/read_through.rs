@@ -81,7 +81,7 @@ impl Inner {
                 Err(error) => return Err(error),
             }
         }
-        self.read_through(inode, capability, range).await
+        self.read_backing(inode, capability, range, false).await
     }
 
     /// Prefetches the gaps in `plans` for a reader with this access pattern. The reader may
@@ -134,20 +134,23 @@ impl Inner {
             Ok(slices) => return Ok(slices[0].bytes.clone()),
             Err(fetching) => fetching,
         };
-        let bytes = self.read_through(inode, capability, range).await?;
+        let bytes = self.read_backing(inode, capability, range, false).await?;
         fetching.done(&Rc::new(vec![PgSlice { pg_offset: 0, bytes: bytes.clone() }]));
         Ok(bytes)
     }
 
     /// Reads a whole range within one region. Bytes past the end of the backing file are zeros.
-    async fn read_through(
+    /// With `only_if_synced`, it fails if the buffer has newer data in the range.
+    pub(super) async fn read_backing(
         &self,
         inode: &Inode,
         capability: &Capability,
         range: &Range<u64>,
+        only_if_synced: bool,
     ) -> Result<Buf> {
         let len = u32::try_from(range.end - range.start).unwrap_or(PAYLOAD_BYTES_MAX);
-        let body = ReadThrough { capability: capability.into(), offset: range.start, len };
+        let body =
+            ReadThrough { capability: capability.into(), offset: range.start, len, only_if_synced };
         let mut request = Request::new(Kind::ReadThrough, meta::encode(&body));
         request.sink_bytes = len as usize;
         let region = inode.region_of(range.start);
@@ -160,6 +163,9 @@ impl Inner {
                 Error::Protocol("read-through payload has the wrong length".into())
             })?;
             let reply: ReadThroughReply = meta::decode(&response.body)?;
+            if only_if_synced && !reply.is_synced {
+                return Err(Error::Protocol("the server did not check for unsynced data".into()));
+            }
             // Unlike blocks, this data has no other checksum.
             if reply.crc == crc32c(&payload) {
                 return Ok(payload.freeze());

@@ -480,7 +480,7 @@ impl Fake {
                 let mut bytes: Vec<u8> =
                     file.backing.iter().skip(from).take(read.len as usize).copied().collect();
                 bytes.resize(read.len as usize, 0);
-                let reply = meta::ReadThroughReply { crc: crc32c(&bytes) };
+                let reply = meta::ReadThroughReply { crc: crc32c(&bytes), is_synced: false };
                 Ok((meta::encode(&reply), bytes))
             }
             Kind::FileRegions => {

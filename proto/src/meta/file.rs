@@ -215,6 +215,9 @@ pub struct ByteCounts {
     /// Number of parity groups.
     #[prost(uint64, tag = "7")]
     pub groups: u64,
+    /// The part of `dirty` whose fragments were lost with an abandoned partition.
+    #[prost(uint64, tag = "8")]
+    pub unknown: u64,
 }
 
 /// Requests the state of a file.

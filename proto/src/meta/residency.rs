@@ -22,6 +22,10 @@ pub enum Residency {
     Pin = 5,
     /// Allow automatic sync and purge again.
     Unpin = 6,
+    /// Count the unsynced bytes that are lost. The result is the operation's `bytes_done`.
+    CountLost = 7,
+    /// Drop the unsynced bytes that are lost. Reads then return the backing file system's data.
+    PurgeLost = 8,
 }
 
 /// Starts an operation on a file.
@@ -188,6 +192,9 @@ pub struct ReadThrough {
     /// Length in bytes, at most one payload. Bytes past the end of the backing file read as zeros.
     #[prost(uint32, tag = "3")]
     pub len: u32,
+    /// The range is buffered, but unreadable. Read it only if it has no unsynced data.
+    #[prost(bool, tag = "4")]
+    pub only_if_synced: bool,
 }
 
 /// The checksum of the reply's payload. Transports do not check payloads.
@@ -196,4 +203,7 @@ pub struct ReadThroughReply {
     /// CRC32C of the payload.
     #[prost(fixed32, tag = "1")]
     pub crc: u32,
+    /// Confirms [`ReadThrough::only_if_synced`], which an older server ignores.
+    #[prost(bool, tag = "2")]
+    pub is_synced: bool,
 }

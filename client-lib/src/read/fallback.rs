@@ -1,0 +1,89 @@
+//! Reads clean data from the backing file system when its parity group cannot be read.
+//!
+//! A fragment map does not say which fragments are clean. The region's primary checks that, and
+//! refuses the read otherwise.
+
+use std::ops::Range;
+use std::pin::pin;
+use std::time::Duration;
+
+use bb_cluster::DeviceState;
+use bb_pgio::{PgSlice, ReadError};
+use bb_proto::{Member, PAYLOAD_BYTES_MAX, PgBody, PgDescriptor};
+use futures_util::future::{Either, select};
+
+use super::{Fetched, index};
+use crate::client::Inner;
+use crate::file::File;
+
+/// How often a waiting read checks whether the cluster map has made its group unreadable.
+const MAP_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+impl Inner {
+    /// Fetches `range` of a file with `read_group`, or else from the backing file system. The
+    /// range starts at `pg_offset` in the group.
+    pub(super) async fn read_group_or_backing<F>(
+        &self,
+        file: &File,
+        range: &Range<u64>,
+        (descriptor, pg_offset): (&PgDescriptor, usize),
+        read_group: impl Fn() -> F,
+    ) -> Result<Fetched, ReadError>
+    where
+        F: Future<Output = Result<Vec<PgSlice>, ReadError>>,
+    {
+        let mut has_tried = false;
+        loop {
+            // An unfinished read is dropped here, because it must not hold buffers while the
+            // fallback waits for one. See invariant 14 (no deadlock when full).
+            let error = {
+                let unreadable = async {
+                    while has_tried || !self.is_unreadable(descriptor) {
+                        self.rt().sleep(MAP_POLL_INTERVAL).await;
+                    }
+                };
+                match select(pin!(read_group()), pin!(unreadable)).await {
+                    Either::Left((Ok(slices), _)) => return Ok(Fetched::Slices(pg_offset, slices)),
+                    Either::Left((Err(error), _)) => Some(error),
+                    Either::Right(_) => None,
+                }
+            };
+            let may_help =
+                matches!(error, None | Some(ReadError::Lost { .. } | ReadError::Unreachable));
+            if may_help && let Some(bytes) = Box::pin(self.read_synced(file, range)).await {
+                return Ok(Fetched::Copied(bytes));
+            }
+            if let Some(error) = error {
+                return Err(error);
+            }
+            // The data is dirty. The wanted block may be available, or its node may return.
+            has_tried = true;
+        }
+    }
+
+    /// Whether the cluster map shows more members as failed or offline than there is parity.
+    fn is_unreadable(&self, descriptor: &PgDescriptor) -> bool {
+        let PgBody::Blocks { members, parity, .. } = &descriptor.body else { return false };
+        let map = self.rpc.map();
+        let is_missing = |member: &&Member| {
+            let device = map.device(member.device);
+            device.is_some_and(|d| d.state() != DeviceState::Active || !map.is_active(d.node))
+        };
+        members.iter().filter(is_missing).count() > usize::from(*parity)
+    }
+
+    /// Reads a range from the backing file system, if that has its current contents.
+    async fn read_synced(&self, file: &File, range: &Range<u64>) -> Option<Vec<u8>> {
+        let capability = self.capability_of(&file.inode, &file.opened.capability.get());
+        let mut bytes = Vec::with_capacity(index(range.end - range.start));
+        let mut at = range.start;
+        while at < range.end {
+            let region_end = (at | ((1 << file.inode.region_log2) - 1)).saturating_add(1);
+            let part = at..range.end.min(region_end).min(at + u64::from(PAYLOAD_BYTES_MAX));
+            let read = self.read_backing(&file.inode, &capability, &part, true).await;
+            bytes.extend_from_slice(&read.ok()?);
+            at = part.end;
+        }
+        Some(bytes)
+    }
+}
