@@ -17,7 +17,9 @@ use crate::partition::file::{FileChange, FileMutation};
 use crate::partition::pg::mutation::{CommitRecord, FreedMembers, InlineBytes, PgMutation};
 use crate::partition::pg::repair::{BlockPlace, Notified, RepairMutation};
 use crate::partition::record::{RECORD_HEADER_BYTES, Record, RecordNumbers, number_record};
-use crate::partition::region::mutation::{PurgeMode, Range, RegionId, RegionMutation, Written};
+use crate::partition::region::mutation::{
+    LostAction, PurgeMode, Range, RegionId, RegionMutation, Written,
+};
 use crate::partition::session::{
     LinkCount, NamespaceIntent, Removal, SessionChange, SessionMutation, StoredReply,
 };
@@ -103,6 +105,13 @@ fn regions() -> Vec<RegionMutation> {
         RegionMutation::Purge { id: REGION, range, mode: PurgeMode::Clean },
         RegionMutation::TruncateDone { id: REGION, epoch: EPOCH },
         RegionMutation::ProcessFenced { process: PROCESS },
+        RegionMutation::MarkUnknown { id: REGION, region_log2: 26, epoch: EPOCH, end: 1 << 21 },
+        RegionMutation::DropLost {
+            id: REGION,
+            range,
+            pgs: vec![pg(2)],
+            action: LostAction::DropAll,
+        },
         RegionMutation::Drop { id: REGION, tick: Tick(9) },
     ]
 }
@@ -156,6 +165,9 @@ fn files() -> Vec<FileMutation> {
         of(FileChange::DropBegin),
         of(FileChange::DropEnd),
         of(FileChange::Evict),
+        of(FileChange::Restore { region_log2: 26, epoch: EPOCH, end: 1 << 27 }),
+        of(FileChange::Identify { key: key(), stamp: GUARD, mtime_ns: 6 }),
+        of(FileChange::SetSynced { epoch: EPOCH, mtime_ns: 6 }),
     ]
 }
 
@@ -216,6 +228,11 @@ pub(crate) fn sample_history() -> Vec<Mutation> {
         Mutation::Pg(PgMutation::Freed { groups: freed }),
         Mutation::Pg(PgMutation::Release { participant: PartitionId(9), pgs: vec![pg(1)] }),
         Mutation::Pg(PgMutation::ReleaseAcked { pgs: vec![pg(2)] }),
+        Mutation::Pg(PgMutation::Restore {
+            fid: FID,
+            descriptor: PgDescriptor { pg: pg(40), body: blocks() },
+            participant: PartitionId(9),
+        }),
         Mutation::Pg(PgMutation::Horizon { slot: Tick(8) }),
     ]);
     sample_history.extend(sessions().into_iter().skip(4).map(Mutation::Session));
@@ -369,6 +386,7 @@ fn fuzz_file_records() {
         clean_ctime_ns: 0,
         path: None,
         region_log2: 26,
+        synced: false,
         runs: vec![Run { run: 0, regions: 1024 }, Run { run: 3, regions: 5 }],
         rare: None,
     };

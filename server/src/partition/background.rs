@@ -190,12 +190,17 @@ impl PartitionHost {
         let old = self.old_slots_end();
         let mut queries = Releases::new();
         let mut silent = std::collections::BTreeSet::new();
-        for partition in self.partitions() {
+        let map = self.env.shared.map();
+        // An unexamined home does not know all participants yet.
+        let is_examined = |id| map.partition(id).is_some_and(|entry| !entry.is_unexamined());
+        for partition in self.partitions().filter(|partition| is_examined(partition.id())) {
             for pg in partition.state().pgs.silent() {
                 let id = pg.descriptor.pg;
                 for participant in unreleased(pg) {
                     silent.insert((id, participant));
-                    let known_holder = self.holders.borrow().contains(&(id, participant));
+                    // A recreated participant never reports the fragments that it has lost.
+                    let known_holder = self.holders.borrow().contains(&(id, participant))
+                        && map.partition(participant).is_some_and(|entry| entry.born == 0);
                     if id.slot.0 < old && !known_holder {
                         queries.entry((partition.id(), participant)).or_default().push(id);
                     }

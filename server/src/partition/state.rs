@@ -139,6 +139,9 @@ impl PartitionState {
             PgMutation::Freed { groups } => {
                 groups.iter().for_each(|freed| self.pgs.freed(freed.pg, freed.members));
             }
+            PgMutation::Restore { fid, descriptor, participant } => {
+                self.pgs.restore(*fid, descriptor, *participant);
+            }
             PgMutation::Repair(step) => self.pgs.apply_repair(step),
         }
         PgOutcome::Done

@@ -155,9 +155,9 @@ impl PartitionHost {
         Ok(Response::body(encode(&PgHoldsReply { held: held.collect(), open })))
     }
 
-    /// Whether the partition was abandoned and recreated empty.
+    /// Whether the partition was abandoned and recreated empty, until that loss is accepted.
     fn was_recreated(&self, id: PartitionId) -> bool {
-        self.env.shared.map().partition(id).is_some_and(|entry| entry.born != 0)
+        self.env.shared.map().partition(id).is_some_and(bb_cluster::PartitionEntry::is_abandoned)
             && !Mutant::UnknownAfterLostState.is_active()
     }
 

@@ -14,6 +14,7 @@
 pub(crate) mod inline_counts;
 pub mod mutation;
 pub mod repair;
+mod restore;
 pub(crate) mod slab;
 pub(crate) mod snapshot;
 pub(crate) mod tombstones;

@@ -4,7 +4,8 @@ use std::ops::Deref;
 use std::rc::Rc;
 
 use bb_proto::{
-    Commit, DecodeError, PartitionId, PgBody, PgId, Reader, Tick, TruncateEpoch, Writer,
+    Commit, DecodeError, Fid, PartitionId, PgBody, PgDescriptor, PgId, Reader, Tick, TruncateEpoch,
+    Writer,
 };
 
 use super::repair::RepairMutation;
@@ -88,6 +89,15 @@ pub enum PgMutation {
     },
     /// A step of rebuild or repair. See invariant 5 (member identity).
     Repair(RepairMutation),
+    /// A recreated home restores a group's record from a participant's stub.
+    Restore {
+        /// The group's file.
+        fid: Fid,
+        /// The group, as the stub describes it.
+        descriptor: PgDescriptor,
+        /// The partition with the stub.
+        participant: PartitionId,
+    },
 }
 
 /// Why a commit was rejected. The state is unchanged.
@@ -188,6 +198,12 @@ impl Encoded for PgMutation {
                 put_u8(out, 6);
                 put_list(out, groups);
             }
+            Self::Restore { fid, descriptor, participant } => {
+                put_u8(out, 8);
+                fid.encode(out);
+                put_u32(out, participant.0);
+                descriptor.encode(out);
+            }
             Self::Repair(step) => {
                 put_u8(out, 7);
                 step.encode(out);
@@ -211,6 +227,11 @@ impl Encoded for PgMutation {
             5 => Self::ReleaseAcked { pgs: take_list(reader)? },
             6 => Self::Freed { groups: take_list(reader)? },
             7 => Self::Repair(RepairMutation::decode(reader)?),
+            8 => Self::Restore {
+                fid: Fid::decode(reader)?,
+                participant: PartitionId(take_u32(reader)?),
+                descriptor: PgDescriptor::decode(reader)?,
+            },
             _ => return Err(DecodeError::Field("pg mutation")),
         })
     }
