@@ -16,6 +16,7 @@ pub mod files;
 #[cfg(test)]
 mod fuzz_tests;
 pub mod log_limit;
+pub mod lost;
 pub mod membership;
 pub mod namespace;
 pub mod node;

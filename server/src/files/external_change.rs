@@ -9,6 +9,7 @@ use bb_proto::meta::{
 use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, Tick};
 
 use super::context::to_failure;
+use super::identify::is_unidentified;
 use super::service::FileService;
 use super::stamp::{Comparison, compare, stamp_of};
 use crate::partition::Partition;
@@ -24,6 +25,10 @@ impl FileService {
         request: &FileCheck,
     ) -> Result<FileState, Failure> {
         let fid = Fid::from(request.fid);
+        if is_unidentified(partition, fid) {
+            let _lock = self.locks.lock(fid).await;
+            self.identify(partition, fid, &request.bfs_handle).await?;
+        }
         let live = || self.record(partition, fid).filter(|record| !record.rare().dropping);
         let Some(record) = live() else {
             return match self.stamp_if_evicted(fid, &request.bfs_handle, Tick(request.tick)).await {

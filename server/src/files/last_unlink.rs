@@ -43,6 +43,7 @@ impl FileService {
     ) -> Result<(), Failure> {
         let fid = Fid::from(request.fid);
         let _lock = self.locks.lock(fid).await;
+        self.identify(partition, fid, &request.bfs_handle).await?;
         let Some(record) = self.record(partition, fid) else {
             // The file is not open and has no buffered data. It may still have a hidden link: if it
             // was open at the unlink, the last close may have removed the record before this

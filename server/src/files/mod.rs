@@ -14,6 +14,7 @@
 //! | `stamp` | comparing a file on the BFS with its record |
 //! | `eviction` | removing the metadata of files that have no buffered data |
 //! | `stranded` | files whose dirty data no name reaches |
+//! | `identify` | completing the records that an abandoned partition has restored |
 //! | `opens` | the table of open files, and per-file locks |
 //! | `dir_sync` | making new directory entries durable |
 //! | `context`, `broadcast` | requests to other partitions and to all nodes |
@@ -23,6 +24,7 @@ pub mod context;
 mod dir_sync;
 mod eviction;
 mod external_change;
+mod identify;
 mod last_unlink;
 mod limits;
 pub mod opens;

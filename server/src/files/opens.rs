@@ -101,6 +101,11 @@ impl Opens {
         self.files.borrow().range((fid, 0)..).next().is_some_and(|((next, _), _)| *next == fid)
     }
 
+    /// True if a known open of the file satisfies `condition`.
+    pub fn any(&self, fid: Fid, condition: impl Fn(&Open) -> bool) -> bool {
+        self.files.borrow().range((fid, 0)..=(fid, u64::MAX)).any(|(_, open)| condition(open))
+    }
+
     /// Removes a session's opens of the files that `here` selects. Returns each file and whether it
     /// was open for writing.
     pub fn end_session(

@@ -223,9 +223,15 @@ impl FileService {
         partition.submit_unawaited(ServiceClass::Client, mutation).await
     }
 
-    /// A copy of a file's record.
+    /// A copy of a file's record, unless it is unidentified.
     pub(super) fn record(&self, partition: &Partition, fid: Fid) -> Option<FileRecord> {
-        partition.file(fid)
+        partition.file(fid).filter(|record| !record.is_unidentified())
+    }
+
+    /// Whether a session other than `except` is known to have the file open for writing.
+    pub fn has_writer(&self, fid: Fid, except: Option<SessionId>) -> bool {
+        self.opens
+            .any(fid, |open| open.rights.allows(Rights::WRITE) && Some(open.session) != except)
     }
 
     /// Rebuilds the full BFS handle from a record's key.
@@ -263,6 +269,10 @@ impl FileService {
         }
         let _lock = self.locks.lock(fid).await;
         self.evictions.cancel(fid);
+        self.identify(partition, fid, &request.bfs_handle).await?;
+        // A reader's path only labels a record that has lost its own.
+        let is_reader = !Rights(request.rights).allows(Rights::WRITE);
+        let lacks_path = |record: &FileRecord| record.path.is_none() && record.mtime_ns != 0;
         let key = HandleKey {
             handle_type: request.bfs_handle.handle_type,
             handle: request.bfs_handle.handle.as_slice().into(),
@@ -281,7 +291,8 @@ impl FileService {
                 region_log2: u8::try_from(region_log2).unwrap_or(u8::MAX),
                 epoch: epoch.max(TruncateEpoch(seen + 1)),
                 stamp,
-                path: is_storable(&request.path).then(|| request.path.as_slice().into()),
+                path: (!is_reader && is_storable(&request.path))
+                    .then(|| request.path.as_slice().into()),
             };
             if known.is_none() {
                 if self.ctx.rt.now() < self.opens.grace_until() {
@@ -294,9 +305,11 @@ impl FileService {
                 self.change(partition, fid, create).await?;
             }
         }
-        if known.is_some() {
+        if let Some(known) = &known {
             self.check_external_change(partition, fid, request.stamp, request.ctime_ns).await?;
-            self.set_path(partition, fid, &request.path).await?;
+            if !is_reader || lacks_path(known) {
+                self.set_path(partition, fid, &request.path).await?;
+            }
         }
         let record = self.record(partition, fid).ok_or_else(stale)?;
         let session = SessionId(request.session);
@@ -305,7 +318,7 @@ impl FileService {
         if !self.opens.add(fid, request.open_id, Open { session, rights }) {
             return Err(session_ended());
         }
-        if !request.path.is_empty() {
+        if !is_reader && !request.path.is_empty() {
             self.dir_sync.on_open(&self.ctx, fid, request.bfs_handle.clone(), &request.path);
         }
         let capability = Capability { session, fid, rights, signature: [0; 16] };
@@ -487,6 +500,7 @@ impl FileService {
             total.end = total.end.max(one.end);
             total.fragments += one.fragments;
             total.groups += one.groups;
+            total.unknown += one.unknown;
         };
         self.ctx.call_regions(Kind::RegionStat, fid, record.regions(), name, add).await?;
         Ok(total)

@@ -148,7 +148,10 @@ impl WriteThrough {
         let mut attributes = self.visible_attributes(&found).await?;
         // The file's partition is not told of an exchange, so it counts the open as a writer.
         let rights = granted.after_exchange();
-        let path = if rights.allows(Rights::WRITE) { &op.path[..] } else { &[] };
+        // A record that was restored in an abandoned partition takes its path from any open.
+        let owner = self.ctx.partition_of(fid_of(&found.bfs_handle), bb_proto::RegionIndex(0));
+        let was_recreated = self.ctx.shared.map().partition(owner).is_some_and(|e| e.born != 0);
+        let path = if rights.allows(Rights::WRITE) || was_recreated { &op.path[..] } else { &[] };
         let mut file = self.open_record(request, &found, rights, path).await?;
         if granted != rights {
             file.capability = self.issue(request, fid_of(&found.bfs_handle), granted);

@@ -6,6 +6,10 @@ use bb_proto::{Code, Failure};
 use crate::bfs::{Bfs, BfsError, confirmed};
 use crate::partition::region::mutation::RegionRejection;
 
+/// Why an unknown range cannot be read or synced.
+pub(super) const UNKNOWN_RANGE: &str =
+    "part of the file was lost with an abandoned partition; see `bbadm cluster lost`";
+
 /// Converts the result of the BFS call `what`. An errno is trusted only if the file system is still
 /// the BFS. See invariant 11 (BFS identity).
 pub(super) async fn confirm<T>(
@@ -69,7 +73,10 @@ pub(super) fn from_read(error: &ReadError) -> Failure {
     let code = match error {
         ReadError::Stale | ReadError::Unreachable => Code::Busy,
         ReadError::Refused(failure) => return failure.clone(),
-        ReadError::Lost { .. } | ReadError::Descriptor(_) => Code::Corrupt,
+        ReadError::Lost { .. } => {
+            return Failure::new(Code::Corrupt, format!("{error}; see `bbadm cluster lost`"));
+        }
+        ReadError::Descriptor(_) => Code::Corrupt,
     };
     Failure::new(code, error.to_string())
 }

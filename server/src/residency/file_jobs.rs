@@ -62,7 +62,7 @@ pub(super) struct FileJob {
     result: RefCell<Option<Result<(), Failure>>>,
     ended: Notify,
     /// The operation id under which a client started the job.
-    client_op: Option<(SessionId, ClientSequence)>,
+    pub client_op: Option<(SessionId, ClientSequence)>,
 }
 
 impl FileJob {
@@ -218,7 +218,7 @@ impl ResidencyService {
         {
             return Ok(Response::body(encode(&job.state())));
         }
-        if partition.file(capability.fid).is_none() {
+        if partition.file(capability.fid).is_none_or(|record| record.is_unidentified()) {
             return Err(Failure::new(
                 Code::StaleFile,
                 "the server has no record of the file; open it again",

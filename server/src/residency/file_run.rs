@@ -53,7 +53,9 @@ impl ResidencyService {
         match job.residency {
             Kind::Pin => self.change_file(job, FileChange::SetPinned { pinned: true }).await,
             Kind::Unpin => self.change_file(job, FileChange::SetPinned { pinned: false }).await,
-            Kind::Purge | Kind::PurgeDirty => self.run_purge(job).await,
+            Kind::Purge | Kind::PurgeDirty | Kind::CountLost | Kind::PurgeLost => {
+                self.run_purge(job).await
+            }
             Kind::Prestage => self.run_prestage(job).await,
             _ => self.run_sync(job).await,
         }
@@ -62,12 +64,19 @@ impl ResidencyService {
     async fn run_sync(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         self.check_bfs_for(job).await?;
         let record = self.record(job)?;
+        // Another client can have reported the time of a write that it has not yet committed.
+        let is_alone = !self.files.has_writer(job.fid, job.client_op.map(|(session, _)| session));
+        let synced = FileChange::SetSynced { epoch: record.epoch, mtime_ns: record.mtime_ns };
+        let synced = (job.is_whole() && is_alone && !job.resumed).then_some(synced);
         let unsynced = self.unsynced(job, &record).await?;
         job.bytes_total.set(unsynced.bytes);
         let grown = job.is_whole() && record.size > record.stamp.size;
         // After a BFS outage, a truncate may still be unfinished. The sync must wait for it.
         let quiescent = !record.rare().conflict && record.rare().truncating.is_none();
         if unsynced.bytes == 0 && !grown && quiescent && !job.resumed {
+            if record.may_have_unsynced_data() {
+                self.note_synced(job, synced).await;
+            }
             return Ok(());
         }
         if job.resumed {
@@ -93,10 +102,19 @@ impl ResidencyService {
                 }
                 result => {
                     let result = result.and_then(|()| self.check_size_limit(job));
+                    self.note_synced(job, synced.filter(|_| result.is_ok())).await;
                     return self.end_session(job, result).await;
                 }
             }
         }
+    }
+
+    /// Logs [`FileChange::SetSynced`] without waiting. If the record is lost, the file only counts
+    /// as unsynced.
+    async fn note_synced(&self, job: &FileJob, synced: Option<FileChange>) {
+        let Some(change) = synced.filter(|_| self.record(job).is_ok()) else { return };
+        let mutation = Mutation::File(FileMutation { fid: job.fid, change });
+        let _ = job.partition.submit_unawaited(ServiceClass::Reclaim, mutation).await;
     }
 
     /// Checks for out-of-band changes and logs the start of the sync session. Returns false if
@@ -302,7 +320,8 @@ impl ResidencyService {
     }
 
     /// Runs the operation on each region. After a failure no new request starts, but those in
-    /// flight are awaited, because the sync session must not end before them.
+    /// flight are awaited, because the sync session must not end before them. Lost data is
+    /// the exception: it fails the operation, but the other regions are still saved.
     pub(super) async fn run_regions(
         &self,
         job: &FileJob,
@@ -316,10 +335,10 @@ impl ResidencyService {
                     return Ok(());
                 }
                 let result = self.run_region(job, region, job.residency).await;
-                if let Ok(reply) = &result {
-                    job.bytes_done.set(job.bytes_done.get() + reply.bytes);
-                } else {
-                    stop.set(true);
+                match &result {
+                    Ok(reply) => job.bytes_done.set(job.bytes_done.get() + reply.bytes),
+                    Err(failure) if failure.kind() == Code::Corrupt => {}
+                    Err(_) => stop.set(true),
                 }
                 result.map(drop)
             }
@@ -559,10 +578,11 @@ impl ResidencyService {
 }
 
 /// The regions in the job's range that can hold file data. Data beyond the file's size, which a
-/// client has not reported yet, is left alone.
+/// client has not reported yet, is left alone unless it is lost.
 fn regions_of(job: &FileJob, record: &FileRecord) -> Vec<RegionIndex> {
     let bytes = 1_u64 << record.region_log2;
-    let end = job.range.end.min(record.size);
+    let is_about_lost = matches!(job.residency, Kind::CountLost | Kind::PurgeLost);
+    let end = if is_about_lost { job.range.end } else { job.range.end.min(record.size) };
     let in_range = |region: &RegionIndex| {
         let start = u64::from(region.0) << record.region_log2;
         start < end && start.saturating_add(bytes) > job.range.start

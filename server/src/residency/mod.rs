@@ -14,6 +14,7 @@
 //! | `region_request` | validation and deduplication of region requests |
 //! | `region` | the region-level half, and purge |
 //! | `sync`, `batch` | the rounds of a sync, and planning of their I/O |
+//! | `lost` | counting and discarding lost data |
 //! | `prestage` | prestage of a region |
 //! | `pack` | packing inline groups into full parity groups |
 //! | `group` | writing parity groups for prestage and packing |
@@ -28,6 +29,7 @@ mod file_jobs;
 mod file_run;
 mod group;
 mod intent_recovery;
+mod lost;
 mod pack;
 mod partitions;
 mod prestage;

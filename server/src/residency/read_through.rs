@@ -15,9 +15,9 @@ use bb_proto::{
 use bb_transport::{Incoming, Response};
 
 use super::{ResidencyService, error};
-use crate::partition::Partition;
 use crate::partition::region::mutation::RegionId;
 use crate::partition::table::FileRecords;
+use crate::partition::{Partition, PartitionState};
 
 /// How long a read waits for buffer budget. This is shorter than the client's timeout.
 const BUDGET_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,6 +48,7 @@ impl ResidencyService {
         let end = end.filter(|end| *end <= crate::partition::file::FILE_BYTES_MAX);
         let end = end.ok_or_else(|| invalid("the read extends beyond the maximum file size"))?;
         let fid = capability.fid;
+        check_backed(&partition.state(), fid, &message, end)?;
         let file_state = self.read_through_state(fid).await?;
         let region = u32::try_from(message.offset >> file_state.region_log2).map(RegionIndex);
         let region =
@@ -75,13 +76,15 @@ impl ResidencyService {
         let (mut buffer, got) = error::confirm(&*self.ctx.bfs, read, "read").await?;
         buffer.set_len(len);
         // Check after the read, so that any truncate that began before the read is seen.
+        check_backed(&partition.state(), fid, &message, end)?;
         let id = RegionId { fid, region };
         let here = partition.state().regions.get(id).and_then(|region| region.truncating());
         let zeros_from = here.unwrap_or(u64::MAX).min(file_state.zeros_from);
         let valid_len =
             usize::try_from(zeros_from.saturating_sub(message.offset)).unwrap_or(usize::MAX);
         buffer[got.min(valid_len).min(len)..].fill(0);
-        let body = encode(&ReadThroughReply { crc: crc32c(&buffer) });
+        let body =
+            encode(&ReadThroughReply { crc: crc32c(&buffer), is_synced: message.only_if_synced });
         Ok(Response { body, payload: vec![buffer.freeze()] })
     }
 
@@ -92,7 +95,9 @@ impl ResidencyService {
         let owner = self.file_ctx.partition_of(fid, RegionIndex(0));
         if let Some(partition) = self.partitions.get(owner) {
             let state = partition.state();
-            let record = partition.file(fid).filter(|record| !record.rare().dropping);
+            let record = partition
+                .file(fid)
+                .filter(|record| !record.rare().dropping && !record.is_unidentified());
             let record = &record.ok_or_else(stale)?;
             let truncates =
                 state.files.truncate_state(fid, TruncateEpoch(record.epoch.0.saturating_sub(1)));
@@ -119,4 +124,23 @@ impl ResidencyService {
         let region_log2 = file.region_log2.clamp(20, 40);
         Ok(ReadThroughState { bfs_handle, region_log2, zeros_from })
     }
+}
+
+/// Fails if the BFS must not supply the requested range, which ends at `end`.
+fn check_backed(
+    state: &PartitionState,
+    fid: Fid,
+    request: &ReadThrough,
+    end: u64,
+) -> Result<(), Failure> {
+    // A later region has nothing in the range.
+    let region = state.regions.iter_from(fid, request.offset).next();
+    let Some((_, region)) = region.filter(|(id, _)| id.fid == fid) else { return Ok(()) };
+    if region.unknown(request.offset, end).next().is_some() {
+        return Err(Failure::errno(libc::EIO, error::UNKNOWN_RANGE));
+    }
+    if request.only_if_synced && !region.is_synced(request.offset, end) {
+        return Err(Failure::errno(libc::EIO, "the range has unsynced data"));
+    }
+    Ok(())
 }

@@ -78,6 +78,7 @@ impl ResidencyService {
             Kind::Prestage => self.prestage(job, partition).await,
             Kind::Purge => self.purge(job, partition, PurgeMode::Clean).await,
             Kind::PurgeDirty => self.purge(job, partition, PurgeMode::All).await,
+            Kind::CountLost | Kind::PurgeLost => self.purge_lost(job, partition).await,
             _ => Err(Failure::new(Code::Invalid, "the operation does not apply to a region")),
         }
     }

@@ -44,7 +44,10 @@ impl RegionRequest {
         let mut range = Range { start: message.offset.max(start), end: message.end.min(end) };
         match residency {
             Residency::Sync | Residency::Prestage => range.end = range.end.min(message.size),
-            Residency::Purge | Residency::PurgeDirty => {}
+            Residency::Purge
+            | Residency::PurgeDirty
+            | Residency::CountLost
+            | Residency::PurgeLost => {}
             _ => return Err(invalid("the operation does not apply to a region")),
         }
         Ok(Self {

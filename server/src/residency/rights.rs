@@ -2,9 +2,9 @@
 //!
 //! | operation | requires |
 //! |---|---|
-//! | sync, prestage, purge of clean data | any open, because the file's contents stay the same |
+//! | sync, prestage, purge of clean data, count of lost data | any open, because the file's contents stay the same |
 //! | pin, unpin | write access, or a read-only open by the owner or a user who may write |
-//! | purge of dirty data, either way of resolving a conflict | write access |
+//! | purge of dirty or lost data, either way of resolving a conflict | write access |
 
 use bb_proto::meta::Residency as Kind;
 use bb_proto::{Capability, Code, Failure, Rights};
@@ -24,7 +24,8 @@ pub(super) fn authorize(
 ) -> Result<Force, Failure> {
     let held = capability.rights;
     let write = [Rights::WRITE, Rights::DEFERRED_WRITE].into_iter().find(|w| held.allows(*w));
-    let discards_data = residency == Kind::PurgeDirty || force != Force::Stop;
+    let discards_data =
+        matches!(residency, Kind::PurgeDirty | Kind::PurgeLost) || force != Force::Stop;
     let wanted = write.unwrap_or(if discards_data { Rights::WRITE } else { Rights::READ });
     check_capability(shared, capability, wanted, peer)?;
     if matches!(residency, Kind::Pin | Kind::Unpin) && write.is_none() && !held.allows(Rights::PIN)

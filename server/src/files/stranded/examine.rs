@@ -127,6 +127,9 @@ impl StrandedService {
         whole: &Result<(), BfsError>,
     ) -> Result<bool, Failure> {
         let Some(record) = file.record() else { return Ok(true) };
+        if record.is_unidentified() {
+            return Ok(false);
+        }
         let found = match whole {
             Ok(()) => {
                 let _permit = self.bfs_permits.acquire(1).await;

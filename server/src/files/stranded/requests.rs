@@ -183,7 +183,9 @@ impl StrandedService {
         let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
         self.ctx.notify_regions(Kind::RegionDrop, fid, record.regions(), name).await?;
         self.files.change(partition, fid, FileChange::DropEnd).await?;
-        self.files.forget(fid, &self.files.bfs_handle(&record.key)).await;
+        if !record.is_unidentified() {
+            self.files.forget(fid, &self.files.bfs_handle(&record.key)).await;
+        }
         Ok(())
     }
 
@@ -219,8 +221,10 @@ fn describe(
     // A writer that died may not have reported its size. During a truncate, however, a region may
     // still hold bytes that were cut off.
     let size = if truncating.is_some() { record.size } else { record.size.max(bytes.end) };
-    // After a conflict, the size on the BFS is unknown.
-    let stamp = (!rare.conflict).then_some(record.stamp);
+    // After a conflict, the size on the BFS is unknown. After the loss of a partition, the BFS
+    // may never have had the bytes that are not buffered.
+    let is_known = !rare.conflict && !record.is_unidentified() && bytes.unknown == 0;
+    let stamp = is_known.then_some(record.stamp);
     let backing_size = stamp.map_or(u64::MAX, |stamp| stamp.size);
     let span = |run: &Run| RegionSpan { first: run.run * RUN_REGIONS, count: run.regions };
     StrandedFile {

@@ -150,6 +150,33 @@ pub enum FileChange {
     /// Removes an idle record and its regions in this partition, if they are empty. The primary has
     /// already evicted the regions in other partitions.
     EvictWithRegions,
+    /// Records a surviving region of a file whose record was lost with its partition. The first
+    /// such change creates an unidentified record.
+    Restore {
+        /// log2 of the file's region size in bytes.
+        region_log2: u8,
+        /// The region's truncate epoch.
+        epoch: TruncateEpoch,
+        /// The offset just past the region's data.
+        end: u64,
+    },
+    /// Completes an unidentified record.
+    Identify {
+        /// The file's identity.
+        key: HandleKey,
+        /// The file's size and mtime on the BFS.
+        stamp: BfsStamp,
+        /// The time that replaces the lost time of the last write.
+        mtime_ns: i64,
+    },
+    /// A sync has written the whole file. This has no effect if the file has changed since the
+    /// sync began.
+    SetSynced {
+        /// The truncate epoch when the sync began.
+        epoch: TruncateEpoch,
+        /// The time of the last write when the sync began.
+        mtime_ns: i64,
+    },
 }
 
 /// The reason why a change was rejected. The record is unchanged.
@@ -276,6 +303,23 @@ impl Encoded for FileMutation {
             }
             FileChange::SetDeleted => put_u8(out, 21),
             FileChange::EvictWithRegions => put_u8(out, 22),
+            FileChange::Restore { region_log2, epoch, end } => {
+                put_u8(out, 23);
+                put_u8(out, *region_log2);
+                put_u64(out, epoch.0);
+                put_u64(out, *end);
+            }
+            FileChange::Identify { key, stamp, mtime_ns } => {
+                put_u8(out, 24);
+                key.encode(out);
+                put_stamp(out, stamp);
+                put_i64(out, *mtime_ns);
+            }
+            FileChange::SetSynced { epoch, mtime_ns } => {
+                put_u8(out, 25);
+                put_u64(out, epoch.0);
+                put_i64(out, *mtime_ns);
+            }
         }
     }
 
@@ -327,6 +371,20 @@ impl Encoded for FileMutation {
             20 => FileChange::SetPath { path: take_path(reader)? },
             21 => FileChange::SetDeleted,
             22 => FileChange::EvictWithRegions,
+            23 => FileChange::Restore {
+                region_log2: take_region_log2(reader)?,
+                epoch: TruncateEpoch(take_u64(reader)?),
+                end: take_u64(reader)?,
+            },
+            24 => FileChange::Identify {
+                key: HandleKey::decode(reader)?,
+                stamp: take_stamp(reader)?,
+                mtime_ns: take_i64(reader)?,
+            },
+            25 => FileChange::SetSynced {
+                epoch: TruncateEpoch(take_u64(reader)?),
+                mtime_ns: take_i64(reader)?,
+            },
             26 => FileChange::AppendUpTo { len: take_u64(reader)?, size_max: take_u64(reader)? },
             _ => return Err(DecodeError::Field("file change")),
         };

@@ -111,6 +111,9 @@ pub struct FileRecord {
     pub path: Option<Arc<[u8]>>,
     /// log2 of the region size in bytes.
     pub region_log2: u8,
+    /// A sync has written all data, and no write has been reported since. It matters only if the
+    /// partition of a region is abandoned.
+    pub synced: bool,
     /// Registered runs, sorted.
     pub runs: Vec<Run>,
     /// Rarely used fields.
@@ -158,6 +161,18 @@ impl FileRecord {
             && rare.truncating.is_none()
             && rare.sync.is_none()
             && !(rare.pinned || rare.conflict || rare.hidden || rare.dropping)
+    }
+
+    /// True if the record was restored from surviving regions, and has no BFS handle yet.
+    pub fn is_unidentified(&self) -> bool {
+        self.key.handle.is_empty()
+    }
+
+    /// False if the record alone shows that no acknowledged write is unsynced.
+    pub fn may_have_unsynced_data(&self) -> bool {
+        // A truncate resets the mtime, so it can hide a write.
+        let was_written = self.mtime_ns != 0 || !self.rare().truncates.is_empty();
+        (was_written && !self.synced) || self.size != self.stamp.size
     }
 
     /// Adds a truncate to the history. Sizes are never merged: clients discard data beyond the
@@ -340,6 +355,7 @@ const DELETED: u8 = 16;
 const HAS_CLEAN_CTIME: u8 = 32;
 /// The path follows the flags and the clean ctime.
 const HAS_PATH: u8 = 64;
+const SYNCED: u8 = 128;
 
 /// The longest path in a record, in bytes.
 pub const PATH_BYTES_MAX: usize = 4096;
@@ -370,6 +386,7 @@ impl Encoded for FileRecord {
                 | bit(rare.hidden, HIDDEN)
                 | bit(rare.dropping, DROPPING)
                 | bit(rare.deleted, DELETED)
+                | bit(self.synced, SYNCED)
                 | bit(self.clean_ctime_ns != 0, HAS_CLEAN_CTIME)
                 | bit(self.path.is_some(), HAS_PATH),
         );
@@ -391,6 +408,7 @@ impl Encoded for FileRecord {
             clean_ctime_ns: 0,
             path: None,
             region_log2: take_u8(reader)?,
+            synced: false,
             runs: take_list(reader)?,
             rare: None,
         };
@@ -405,11 +423,7 @@ impl Encoded for FileRecord {
             ..RareFields::default()
         };
         let bits = take_u8(reader)?;
-        if bits & !(PINNED | CONFLICT | HIDDEN | DROPPING | DELETED | HAS_CLEAN_CTIME | HAS_PATH)
-            != 0
-        {
-            return Err(DecodeError::Field("file flags"));
-        }
+        record.synced = bits & SYNCED != 0;
         if bits & HAS_CLEAN_CTIME != 0 {
             record.clean_ctime_ns = take_i64(reader)?;
         }

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bb_mutants::Mutant;
+use bb_proto::meta::BfsStamp;
 use bb_proto::{DecodeError, Fid, Reader, RegionIndex, Tick, TruncateEpoch, Writer};
 
 use super::mutation::{FileChange, FileMutation, FileOutcome, FileRejection};
-use super::record::{FileRecord, RUN_REGIONS, SyncSession, Truncate};
+use super::record::{FileRecord, HandleKey, RUN_REGIONS, SyncSession, Truncate};
 use crate::partition::table::{
     ApplyContext, Encoded, FileRecords, PartitionTable, TruncateState, put_len, put_u64, take_len,
     take_u64,
@@ -108,6 +109,7 @@ impl FileTable {
             clean_ctime_ns: 0,
             path: path.clone(),
             region_log2: *region_log2,
+            synced: false,
             runs: Vec::new(),
             rare: None,
         })
@@ -128,6 +130,33 @@ impl FileTable {
         self.memory_bytes += record.memory_bytes();
         self.records.insert(fid, record);
         FileOutcome::Done
+    }
+
+    /// Applies [`FileChange::Restore`].
+    fn restore(
+        &mut self,
+        fid: Fid,
+        region_log2: u8,
+        epoch: TruncateEpoch,
+        end: u64,
+    ) -> FileOutcome {
+        let last = end.checked_sub(1).filter(|last| *last < FILE_BYTES_MAX);
+        let region = last.and_then(|last| u32::try_from(last >> region_log2).ok());
+        let Some(region) = region.filter(|region| has_run(region / RUN_REGIONS, region_log2))
+        else {
+            return FileOutcome::Rejected(FileRejection::TooLarge);
+        };
+        let key = HandleKey { handle_type: 0, handle: Box::default(), birth_ns: 0 };
+        let stamp = BfsStamp::default();
+        match self.create(fid, &FileChange::Create { key, region_log2, epoch, stamp, path: None }) {
+            FileOutcome::Done => self.change(fid, |record| {
+                (record.size, record.epoch) = (record.size.max(end), record.epoch.max(epoch));
+                record.register(0, 1);
+                record.register(region / RUN_REGIONS, region % RUN_REGIONS + 1);
+                FileOutcome::Done
+            }),
+            rejected => rejected,
+        }
     }
 }
 
@@ -179,12 +208,22 @@ fn apply_to(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
         }
         FileChange::SetCleanCtime { ctime_ns } => record.clean_ctime_ns = *ctime_ns,
         FileChange::SetPath { path } => record.path = Some(path.clone()),
+        FileChange::Identify { key, stamp, mtime_ns } => {
+            if record.is_unidentified() {
+                (record.key, record.stamp, record.mtime_ns) = (key.clone(), *stamp, *mtime_ns);
+                record.size = record.size.max(stamp.size);
+            }
+        }
+        FileChange::SetSynced { epoch, mtime_ns } => {
+            record.synced |= (record.epoch, record.mtime_ns) == (*epoch, *mtime_ns);
+        }
         FileChange::DropBegin => record.change_rare(|rare| rare.dropping = true),
         FileChange::TruncateBegin { .. }
         | FileChange::TruncateResume { .. }
         | FileChange::TruncateDone { .. } => return truncate(record, change),
         FileChange::SyncBegin { .. } | FileChange::SyncEnd { .. } => return sync(record, change),
         FileChange::Create { .. }
+        | FileChange::Restore { .. }
         | FileChange::DropEnd
         | FileChange::Evict
         | FileChange::EvictWithRegions => {}
@@ -200,6 +239,7 @@ fn raise(record: &mut FileRecord, epoch: TruncateEpoch, size: u64, mtime_ns: i64
     }
     if mtime_ns != 0 {
         record.mtime_ns = mtime_ns;
+        record.synced = false;
     }
 }
 
@@ -277,6 +317,9 @@ impl PartitionTable for FileTable {
         let FileMutation { fid, change } = mutation;
         match change {
             FileChange::Create { .. } => self.create(*fid, change),
+            FileChange::Restore { region_log2, epoch, end } => {
+                self.restore(*fid, *region_log2, *epoch, *end)
+            }
             FileChange::DropEnd => self.remove_if(*fid, |record| record.rare().dropping),
             FileChange::Evict => self.remove_if(*fid, FileRecord::is_redundant),
             FileChange::EvictWithRegions => self.remove_if(*fid, FileRecord::is_idle),

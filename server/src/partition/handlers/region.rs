@@ -215,7 +215,8 @@ pub fn byte_counts(region: &Region) -> ByteCounts {
         })
         .collect();
     ByteCounts {
-        dirty: counts.dirty,
+        dirty: counts.dirty + region.unknown_bytes(),
+        unknown: region.unknown_bytes(),
         pending: counts.pending,
         clean: counts.clean,
         deletable: counts.deletable,

@@ -2,6 +2,7 @@
 
 pub mod fragment_map;
 pub(crate) mod leaves;
+mod lost;
 pub mod mutation;
 pub(crate) mod snapshot;
 pub mod table;
@@ -10,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bb_mutants::Mutant;
 use bb_proto::meta::FragmentState;
-use bb_proto::{Fragment, OpId, TruncateEpoch};
+use bb_proto::{Fragment, OpId, RegionIndex, TruncateEpoch};
 
 use super::pg::RefChanges;
 use crate::process_id::ProcessId;
@@ -54,6 +55,8 @@ pub struct Region {
     pub(super) fragments: FragmentMap,
     pub(super) intents: BTreeMap<OpId, SyncIntent>,
     pub(super) stages: BTreeMap<OpId, Prestage>,
+    /// Boxed, because only the loss of a partition creates any.
+    unknown: Option<Box<lost::UnknownRanges>>,
 }
 
 impl Region {
@@ -66,12 +69,18 @@ impl Region {
             fragments: FragmentMap::default(),
             intents: BTreeMap::new(),
             stages: BTreeMap::new(),
+            unknown: None,
         }
     }
 
     /// log2 of the region size in bytes.
     pub const fn region_log2(&self) -> u8 {
         self.region_log2
+    }
+
+    /// The offset of the region's first byte, given its index.
+    pub fn start(&self, index: RegionIndex) -> u64 {
+        u64::from(index.0).saturating_mul(1 << self.region_log2)
     }
 
     /// The epoch of the last applied truncate.
@@ -99,9 +108,10 @@ impl Region {
         &self.stages
     }
 
-    /// True if the region has no fragments and no truncate, sync or prestage in flight.
+    /// True if the region has no fragments, no unknown ranges, and no truncate, sync or prestage in flight.
     pub fn is_unused(&self) -> bool {
         self.fragments.is_empty()
+            && self.unknown.is_none()
             && self.truncating.is_none()
             && self.intents.is_empty()
             && self.stages.is_empty()
@@ -188,7 +198,7 @@ impl Region {
     }
 
     fn unmap(&mut self, start: u64, end: u64, refs: &mut RefChanges) -> u64 {
-        let mut bytes = 0;
+        let mut bytes = self.forget_unknown(start, end);
         for extent in self.fragments.remove(start, end) {
             if let ExtentLocation::Pg { pg, .. } = extent.location {
                 refs.sub(pg, extent.len);
@@ -321,7 +331,7 @@ impl Region {
         if self.stages.contains_key(&op) {
             return RegionOutcome::Rejected(RegionRejection::Overlap);
         }
-        let gaps = self.fragments.gaps(range.start, range.end);
+        let gaps = self.backing_gaps(range);
         if gaps.is_empty() {
             return RegionOutcome::Bytes(0);
         }

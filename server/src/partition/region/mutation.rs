@@ -45,8 +45,20 @@ pub enum PurgeMode {
     Mark = 1,
     /// Clean and deletable bytes, and placeholders.
     Clean = 2,
-    /// All bytes, including dirty and pending ones, and placeholders.
+    /// All bytes, including dirty, pending and unknown ones, and placeholders.
     All = 3,
+}
+
+/// What happens to the fragments of lost groups.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u8)]
+pub enum LostAction {
+    /// Drops the clean and deletable ones.
+    DropClean = 1,
+    /// Drops all of them, and the unknown ranges.
+    DropAll = 2,
+    /// Drops all of them. The dirty and pending ones become unknown ranges.
+    MarkUnknown = 3,
 }
 
 /// A change of a region.
@@ -148,6 +160,28 @@ pub enum RegionMutation {
         id: RegionId,
         /// The current tick. Commits of groups sealed up to it are rejected.
         tick: Tick,
+    },
+    /// Drops fragments of lost groups.
+    DropLost {
+        /// The region.
+        id: RegionId,
+        /// The range in which to drop them.
+        range: Range,
+        /// The groups.
+        pgs: Vec<PgId>,
+        /// The states to drop.
+        action: LostAction,
+    },
+    /// Opens a region that was lost with its partition, and marks it as unknown up to `end`.
+    MarkUnknown {
+        /// The region.
+        id: RegionId,
+        /// log2 of the file's region size in bytes.
+        region_log2: u8,
+        /// The file's truncate epoch.
+        epoch: TruncateEpoch,
+        /// The exclusive end offset.
+        end: u64,
     },
 }
 
@@ -307,6 +341,20 @@ impl Encoded for RegionMutation {
                 put_u8(out, 11);
                 id.encode(out);
             }
+            Self::DropLost { id, range, pgs, action } => {
+                put_u8(out, 12);
+                id.encode(out);
+                range.encode(out);
+                put_u8(out, *action as u8);
+                put_list(out, pgs);
+            }
+            Self::MarkUnknown { id, region_log2, epoch, end } => {
+                put_u8(out, 13);
+                id.encode(out);
+                put_u8(out, *region_log2);
+                put_u64(out, epoch.0);
+                put_u64(out, *end);
+            }
         }
     }
 
@@ -344,6 +392,18 @@ impl Encoded for RegionMutation {
             9 => Self::Drop { id, tick: Tick(take_u64(reader)?) },
             10 => Self::Open { id },
             11 => Self::Evict { id },
+            12 => Self::DropLost {
+                id,
+                range: Range::decode(reader)?,
+                action: take_action(reader)?,
+                pgs: take_list(reader)?,
+            },
+            13 => Self::MarkUnknown {
+                id,
+                region_log2: take_region_log2(reader)?,
+                epoch: TruncateEpoch(take_u64(reader)?),
+                end: take_u64(reader)?,
+            },
             _ => return Err(DecodeError::Field("region mutation")),
         })
     }
@@ -353,6 +413,15 @@ impl Encoded for RegionMutation {
 pub(crate) fn take_region_log2(reader: &mut Reader<'_>) -> Result<u8, DecodeError> {
     let log2 = take_u8(reader)?;
     if (20..=40).contains(&log2) { Ok(log2) } else { Err(DecodeError::Field("region_log2")) }
+}
+
+fn take_action(reader: &mut Reader<'_>) -> Result<LostAction, DecodeError> {
+    match take_u8(reader)? {
+        1 => Ok(LostAction::DropClean),
+        2 => Ok(LostAction::DropAll),
+        3 => Ok(LostAction::MarkUnknown),
+        _ => Err(DecodeError::Field("action for lost groups")),
+    }
 }
 
 fn take_mode(reader: &mut Reader<'_>) -> Result<PurgeMode, DecodeError> {

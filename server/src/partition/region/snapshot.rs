@@ -14,7 +14,9 @@ use super::mutation::{Range, RegionId, take_region_log2};
 use super::table::RegionTable;
 use super::{Prestage, Region, SyncIntent};
 use crate::partition::pg::RefChanges;
-use crate::partition::table::{Encoded, put_len, put_u8, put_u64, take_bool, take_len, take_u64};
+use crate::partition::table::{
+    Encoded, put_len, put_list, put_u8, put_u64, take_len, take_list, take_u8, take_u64,
+};
 use crate::process_id::ProcessId;
 
 /// A fragment: 20 bytes.
@@ -31,6 +33,11 @@ struct FragmentRecord {
 
 const _: () = assert!(size_of::<FragmentRecord>() == 20);
 const PLACEHOLDER: u32 = 4;
+
+/// The flags of a region.
+const TRUNCATING: u8 = 1;
+/// A list of unknown ranges follows the fragments.
+const HAS_UNKNOWN: u8 = 2;
 
 impl RegionTable {
     /// Encodes the table. Groups are referenced by their position in `order`, the snapshot's order.
@@ -66,6 +73,7 @@ impl RegionTable {
                 table.truncating.insert(id);
             }
             table.totals.replace(&Default::default(), &region.fragments.counts());
+            table.unknown_bytes += region.unknown_bytes();
             if table.regions.insert(id, region).is_some() {
                 return Err(DecodeError::Field("region twice"));
             }
@@ -81,7 +89,12 @@ impl RegionTable {
 fn encode_region(region: &Region, positions: &FxHashMap<PgRef, u32>, out: &mut Writer) {
     put_u8(out, region.region_log2);
     put_u64(out, region.epoch.0);
-    put_u8(out, u8::from(region.truncating.is_some()));
+    let unknown: Vec<Range> = region.unknown(0, u64::MAX).collect();
+    let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+    put_u8(
+        out,
+        flag(region.truncating.is_some(), TRUNCATING) | flag(!unknown.is_empty(), HAS_UNKNOWN),
+    );
     put_u64(out, region.truncating.unwrap_or(0));
     put_len(out, region.intents.len());
     for (op, intent) in &region.intents {
@@ -111,6 +124,9 @@ fn encode_region(region: &Region, positions: &FxHashMap<PgRef, u32>, out: &mut W
             tail: U32::new(tail),
         });
     }
+    if !unknown.is_empty() {
+        put_list(out, &unknown);
+    }
 }
 
 fn decode_region(
@@ -120,8 +136,11 @@ fn decode_region(
 ) -> Result<Region, DecodeError> {
     let region_log2 = take_region_log2(reader)?;
     let mut region = Region::new(region_log2, TruncateEpoch(take_u64(reader)?));
-    let truncating = take_bool(reader)?;
-    region.truncating = Some(take_u64(reader)?).filter(|_| truncating);
+    let flags = take_u8(reader)?;
+    if flags & !(TRUNCATING | HAS_UNKNOWN) != 0 {
+        return Err(DecodeError::Field("region flags"));
+    }
+    region.truncating = Some(take_u64(reader)?).filter(|_| flags & TRUNCATING != 0);
     for _ in 0..take_len(reader)? {
         let op = OpId(take_u64(reader)?);
         let intent =
@@ -144,6 +163,14 @@ fn decode_region(
             refs.add(pg, extent.len);
         }
         region.fragments.insert(extent);
+    }
+    if flags & HAS_UNKNOWN != 0 {
+        for range in take_list::<Range>(reader)? {
+            if range.start >= range.end || range.end - range.start > 1 << region_log2 {
+                return Err(DecodeError::Field("unknown range"));
+            }
+            region.mark_unknown(range);
+        }
     }
     Ok(region)
 }

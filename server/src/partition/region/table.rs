@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bb_proto::{Fid, RegionIndex, Tick};
+use bb_proto::{Fid, RegionIndex, Tick, TruncateEpoch};
 
 use super::fragment_map::FragmentCounts;
-use super::mutation::{RegionId, RegionMutation, RegionOutcome, RegionRejection, Written};
+use super::mutation::{Range, RegionId, RegionMutation, RegionOutcome, RegionRejection, Written};
 use super::{Region, WrittenFragment};
 use crate::partition::pg::{PgTable, RefChanges};
 
@@ -25,6 +25,7 @@ pub struct RegionTable {
     /// reopening a region, and stay until the horizon rejects every group sealed by then.
     pub(crate) dropped: BTreeMap<RegionId, Tick>,
     pub(crate) totals: FragmentCounts,
+    pub(crate) unknown_bytes: u64,
     /// Regions with a truncate that is not known to be complete.
     pub(crate) truncating: BTreeSet<RegionId>,
 }
@@ -38,6 +39,13 @@ impl RegionTable {
     /// All regions, in order.
     pub fn iter(&self) -> impl Iterator<Item = (&RegionId, &Region)> {
         self.regions.iter()
+    }
+
+    /// The regions in order, starting with the one that contains `offset` of the file `fid`.
+    pub fn iter_from(&self, fid: Fid, offset: u64) -> impl Iterator<Item = (&RegionId, &Region)> {
+        let index = self.region_log2(fid).map_or(0, |log2| offset >> log2);
+        let region = RegionIndex(u32::try_from(index).unwrap_or(u32::MAX));
+        self.regions.range(RegionId { fid, region }..)
     }
 
     /// Regions of a file that are open here, in order.
@@ -66,6 +74,11 @@ impl RegionTable {
     /// Bytes by state, over all regions.
     pub const fn totals(&self) -> FragmentCounts {
         self.totals
+    }
+
+    /// The size of the unknown ranges of all regions, in bytes.
+    pub const fn unknown_bytes(&self) -> u64 {
+        self.unknown_bytes
     }
 
     /// Accounted memory, in bytes.
@@ -106,7 +119,9 @@ impl RegionTable {
     ) -> Option<T> {
         let region = self.regions.get_mut(&id)?;
         let before = region.fragments.counts();
+        self.unknown_bytes -= region.unknown_bytes();
         let result = change(region);
+        self.unknown_bytes += region.unknown_bytes();
         if region.truncating().is_some() {
             self.truncating.insert(id);
         } else {
@@ -165,6 +180,14 @@ impl RegionTable {
             RegionMutation::Purge { id, range, mode } => self
                 .change(*id, |region| RegionOutcome::Bytes(region.purge(*range, *mode, refs)))
                 .unwrap_or(RegionOutcome::Bytes(0)),
+            RegionMutation::DropLost { id, range, pgs: lost, action } => {
+                let lost = lost.iter().filter_map(|pg| pgs.reference(*pg)).collect();
+                let bytes = self.change(*id, |r| r.drop_lost(*range, &lost, *action, refs));
+                RegionOutcome::Bytes(bytes.unwrap_or(0))
+            }
+            RegionMutation::MarkUnknown { id, region_log2, epoch, end } => {
+                self.mark_unknown(*id, *region_log2, *epoch, *end)
+            }
             RegionMutation::Evict { id } => self.evict(*id),
             RegionMutation::Drop { id, tick } => {
                 let bytes = self.change(*id, |region| region.clear(refs));
@@ -179,6 +202,25 @@ impl RegionTable {
         }
     }
 
+    fn mark_unknown(
+        &mut self,
+        id: RegionId,
+        region_log2: u8,
+        epoch: TruncateEpoch,
+        end: u64,
+    ) -> RegionOutcome {
+        let is_inside = end > 0 && (end - 1) >> region_log2 == u64::from(id.region.0);
+        if !is_inside || self.region_log2(id.fid).is_some_and(|log2| log2 != region_log2) {
+            let why = "the range is outside the region";
+            return RegionOutcome::Rejected(RegionRejection::Invalid(why));
+        }
+        self.regions.entry(id).or_insert_with(|| Region::new(region_log2, epoch));
+        self.change(id, |region| {
+            region.mark_unknown(Range { start: region.start(id.region), end });
+        });
+        RegionOutcome::Done
+    }
+
     fn truncate(&mut self, mutation: &RegionMutation, refs: &mut RefChanges) -> RegionOutcome {
         let RegionMutation::Truncate { id, region_log2, epoch, size, done } = mutation else {
             unreachable!("called for truncates");
@@ -191,9 +233,7 @@ impl RegionTable {
                 "the region size differs from the file's",
             ));
         }
-        self.regions
-            .entry(*id)
-            .or_insert_with(|| Region::new(*region_log2, bb_proto::TruncateEpoch(0)));
+        self.regions.entry(*id).or_insert_with(|| Region::new(*region_log2, TruncateEpoch(0)));
         self.change(*id, |region| region.truncate(*epoch, *size, *done, refs));
         RegionOutcome::Done
     }

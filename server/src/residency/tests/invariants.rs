@@ -565,7 +565,12 @@ fn invariant_14_hung_bfs_reads_do_not_exhaust_buffers() {
         world.bfs.gate_closed.set(true);
         let reads = (0..READS).map(|region| {
             let (node, offset) = (node.clone(), u64::from(region) << 20);
-            let message = ReadThrough { capability: (&server()).into(), offset, len: 1 << 20 };
+            let message = ReadThrough {
+                capability: (&server()).into(),
+                offset,
+                len: 1 << 20,
+                only_if_synced: false,
+            };
             world
                 .rt
                 .spawn(async move { node.call(Kind::ReadThrough, region, encode(&message)).await })
