@@ -40,6 +40,7 @@ use crate::bfs::BfsError;
 use crate::blockstore::OpenError;
 use crate::context::Context;
 use crate::files::{FileService, StrandedService};
+use crate::lost::LostService;
 use crate::membership::{Membership, VoterError};
 use crate::namespace::SessionService;
 use crate::partition::{Partition, PartitionHost};
@@ -119,6 +120,7 @@ pub struct Node {
     residency: Rc<ResidencyService>,
     stranded: Rc<StrandedService>,
     scrubber: Rc<Scrubber>,
+    lost: Rc<LostService>,
     metadata_bytes_max: u64,
     bfs_probe: Rc<bfs_probe::BfsProbe>,
     log_unmapper: Rc<crate::unmap::Unmapper>,

@@ -36,6 +36,7 @@ const fn mutation(mutation: &Mutation) -> &'static str {
             PgMutation::Release { .. } => "pg release",
             PgMutation::ReleaseAcked { .. } => "pg release acked",
             PgMutation::Freed { .. } => "pg freed",
+            PgMutation::Restore { .. } => "pg restore",
             PgMutation::Repair(_) => "pg repair",
         },
         Mutation::Region(region) => match region {
@@ -50,6 +51,8 @@ const fn mutation(mutation: &Mutation) -> &'static str {
             RegionMutation::Drop { .. } => "region drop",
             RegionMutation::Evict { .. } => "region evict",
             RegionMutation::Open { .. } => "region open",
+            RegionMutation::DropLost { .. } => "region drop lost",
+            RegionMutation::MarkUnknown { .. } => "region mark unknown",
         },
         Mutation::File(file) => file_change(&file.change),
         Mutation::Session(session) => match session.change {
@@ -89,6 +92,9 @@ const fn file_change(change: &FileChange) -> &'static str {
         FileChange::SetCleanCtime { .. } => "file set clean ctime",
         FileChange::SetPath { .. } => "file set path",
         FileChange::SetDeleted => "file set deleted",
+        FileChange::Restore { .. } => "file restore",
+        FileChange::Identify { .. } => "file identify",
+        FileChange::SetSynced { .. } => "file set synced",
         FileChange::EvictWithRegions => "file evict with regions",
     }
 }

@@ -17,6 +17,9 @@ impl Service for Node {
     fn handle(self: Rc<Self>, request: Incoming) -> HandleFuture {
         boxed(|| async move {
             let leased = needs_lease(request.header.kind);
+            if leased {
+                self.lost.check_examined(&request.header)?;
+            }
             let addressed = if leased { self.tenure_of(&request) } else { None };
             let reply = self.route(request).await;
             // Check the lease after computing the reply, with no await before it is sent. The reply
@@ -87,6 +90,10 @@ const fn needs_lease(kind: Kind) -> bool {
             | Kind::ReadThrough
             | Kind::StrandedList
             | Kind::StrandedDiscard
+            | Kind::GroupDamage
+            | Kind::DropClean
+            | Kind::FilePaths
+            | Kind::Survey
             | Kind::RemovalQuery
             | Kind::Risk
     )
@@ -182,6 +189,11 @@ impl Node {
             | Kind::OperationStatus
             | Kind::RegionOperation
             | Kind::ReadThrough => boxed(|| self.residency.serve(request)).await,
+            Kind::LostList
+            | Kind::GroupDamage
+            | Kind::DropClean
+            | Kind::FilePaths
+            | Kind::Survey => boxed(|| self.lost.handle(request)).await,
             Kind::StrandedList | Kind::StrandedDiscard | Kind::RemovalQuery => {
                 boxed(|| self.stranded.handle(request)).await
             }
@@ -208,6 +220,8 @@ impl Node {
         let log_done = self.ctx.log.device_stats();
         let blocks_bytes: usize = self.stores.values().map(|s| s.memory_bytes()).sum();
         let counts = self.partitions.counts();
+        let unknown: u64 =
+            self.partitions.partitions().map(|p| p.state().regions.unknown_bytes()).sum();
         let sessions =
             self.partitions.partitions().map(|p| p.state().sessions.iter().count() as u64).sum();
         let status = NodeStatus {
@@ -216,7 +230,8 @@ impl Node {
             tick: shared.tick().0,
             devices: self.device_status(),
             bytes: ByteCounts {
-                dirty: counts.dirty,
+                dirty: counts.dirty + unknown,
+                unknown,
                 pending: counts.pending,
                 clean: counts.clean,
                 deletable: counts.deletable,

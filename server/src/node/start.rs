@@ -30,6 +30,7 @@ use crate::blockstore::{self, BlockStore, Env, Expected, RecoveryProgress, Super
 use crate::context::{Context, Shared};
 use crate::fencing::{LockTest, RENEWAL_INTERVAL, take_lock};
 use crate::files::{FileService, StrandedService};
+use crate::lost::LostService;
 use crate::membership::{LocalStore, Membership, MembershipInit};
 use crate::namespace::{FindPartition, NamespaceService, SessionService, WriteThrough};
 use crate::partition::replication::journal::Journal;
@@ -160,6 +161,12 @@ impl Node {
         partitions.attach_membership(Rc::new(membership.clone()), on_serve);
         let node = Rc::new(Self {
             scrubber: Scrubber::new((&ctx).into(), partitions.clone()),
+            lost: LostService::new(
+                (&ctx).into(),
+                files.clone(),
+                partitions.clone(),
+                membership.clone(),
+            ),
             ctx,
             membership,
             stranded: StrandedService::new(files.clone(), partitions.clone()),
@@ -204,6 +211,8 @@ impl Node {
         self.residency.start();
         self.scrubber.spawn_tasks();
         rt.spawn(self.stranded.clone().run());
+        let node = self.clone();
+        self.lost.start(move || node.stores.values().for_each(|store| store.start_recheck()));
         self.membership.start(&self.partitions);
         rt.spawn(self.clone().watch_locks());
         rt.spawn(self.membership.clone().watch_for_restore(self.ctx.bfs.clone()));
