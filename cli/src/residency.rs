@@ -44,6 +44,8 @@ pub async fn run(session: &Session, command: &Command) -> u64 {
         files: Cell::new(0),
         dirty_files: Cell::new(0),
         dirty_bytes: Cell::new(0),
+        lost_files: Cell::new(0),
+        lost_bytes: Cell::new(0),
     };
     report::hold_errors();
     let destroys = matches!(command, Command::Purge(_)) || force.is_some();
@@ -115,6 +117,9 @@ struct ResidencyJob<'a> {
     /// The files in which a purge left dirty or pending data, and the size of that data.
     dirty_files: Cell<u64>,
     dirty_bytes: Cell<u64>,
+    /// The files from which a purge discarded lost data, and the size of that data.
+    lost_files: Cell<u64>,
+    lost_bytes: Cell<u64>,
 }
 
 impl ResidencyJob<'_> {
@@ -152,14 +157,37 @@ impl ResidencyJob<'_> {
         // Discarding dirty data and resolving a conflict both modify the file, so they need write
         // access.
         let changes = self.residency == Residency::PurgeDirty || self.force.is_some();
-        self.with_file(path, changes, async |file| {
+        let purged = self.with_file(path, changes, async |file| {
             self.operate(file, left).await?;
-            if self.residency == Residency::Purge {
-                self.count_dirty(file).await;
-            }
-            Ok(())
-        })
-        .await
+            Ok(if self.residency == Residency::Purge { count_dirty(file).await } else { (0, 0) })
+        });
+        let (mut unsynced, lost) = purged.await?;
+        if lost > 0 {
+            unsynced = unsynced.saturating_sub(self.purge_lost(path).await?);
+        }
+        self.dirty_files.set(self.dirty_files.get() + u64::from(unsynced > 0));
+        self.dirty_bytes.set(self.dirty_bytes.get() + unsynced);
+        Ok(())
+    }
+
+    /// Discards a file's lost data, and returns its size. That changes what the file reads as, so
+    /// it needs write access.
+    async fn purge_lost(&self, path: &[u8]) -> Result<u64, Error> {
+        let purge = async |file: &File| run_to_end(file, Residency::PurgeLost).await;
+        let lost = self.with_file(path, true, purge).await?;
+        if lost > 0 {
+            self.lost_files.set(self.lost_files.get() + 1);
+            self.lost_bytes.set(self.lost_bytes.get() + lost);
+            self.progress.above(|| {
+                report::warning(format_args!(
+                    "discarded {} of lost data from '{}'; those ranges now read as on the backing \
+                     file system, which has older data or zeros",
+                    bytes(lost),
+                    crate::output::path(path)
+                ));
+            });
+        }
+        Ok(lost)
     }
 
     async fn with_file<T>(
@@ -211,18 +239,12 @@ impl ResidencyJob<'_> {
         Ok(())
     }
 
-    /// The purge has succeeded, so a failure of this query does not count.
-    async fn count_dirty(&self, file: &File) {
-        let held = file.fragment_statistics().await.ok().and_then(|state| state.bytes);
-        let unsynced = held.map_or(0, |held| held.dirty + held.pending);
-        self.dirty_files.set(self.dirty_files.get() + u64::from(unsynced > 0));
-        self.dirty_bytes.set(self.dirty_bytes.get() + unsynced);
-    }
-
     fn report_dirty(&self, summary: &mut Value) {
         let (files, dirty) = (self.dirty_files.get(), self.dirty_bytes.get());
         summary["dirty_files"] = json!(files);
         summary["dirty_bytes"] = json!(dirty);
+        summary["lost_files"] = json!(self.lost_files.get());
+        summary["lost_bytes"] = json!(self.lost_bytes.get());
         if files > 0 {
             report::warning(format_args!(
                 "left {} of dirty data in {}; run `bbctl sync` and purge again, or discard it \
@@ -232,4 +254,19 @@ impl ResidencyJob<'_> {
             ));
         }
     }
+}
+
+/// The dirty bytes that a purge has left, and the part of them that is lost. The purge has
+/// succeeded, so a failure of these queries does not count.
+async fn count_dirty(file: &File) -> (u64, u64) {
+    let held = file.fragment_statistics().await.ok().and_then(|state| state.bytes);
+    match held.map_or(0, |held| held.dirty + held.pending) {
+        0 => (0, 0),
+        unsynced => (unsynced, run_to_end(file, Residency::CountLost).await.unwrap_or(0)),
+    }
+}
+
+/// Runs an operation on a whole file, and returns the number of bytes that it processed.
+async fn run_to_end(file: &File, residency: Residency) -> Result<u64, Error> {
+    Ok(file.start(residency, 0, 0, 0).await?.wait(|_| ()).await?.bytes_done)
 }

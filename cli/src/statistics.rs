@@ -95,6 +95,7 @@ pub fn counts(of: &ByteCounts) -> Value {
 /// Adds two sets of counts.
 pub fn sum(a: &ByteCounts, b: &ByteCounts) -> ByteCounts {
     ByteCounts {
+        unknown: a.unknown + b.unknown,
         dirty: a.dirty + b.dirty,
         pending: a.pending + b.pending,
         clean: a.clean + b.clean,

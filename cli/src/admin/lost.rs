@@ -1,0 +1,228 @@
+//! `bbadm cluster lost`.
+
+use std::fmt::Write as _;
+use std::io::Write as _;
+use std::time::Duration;
+
+use bb_client::admin::{Change, RecoverPartitions, Recovery, RecreatedPartition};
+use bb_client::lost::{Damage, LostFile, LostListing, LostRange};
+use bb_client::{ClusterMap, Observer};
+use bb_proto::Fid;
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::{POLL_TIMEOUT, report_unreachable};
+use crate::connection::Connection;
+use crate::error::CommandError;
+use crate::output::{self, counted};
+use crate::{FAILED, report};
+
+/// The exit status if data is offline or the listing is incomplete.
+const UNCERTAIN: u8 = 3;
+/// The exit status if data is lost.
+const LOST: u8 = 4;
+/// How long one node may take to change the cluster map.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The tables in the help. Clap would reflow them in a doc comment.
+pub const REFERENCE: &str = "\
+States:
+  lost     more blocks have failed or are corrupt than parity can reconstruct
+  unknown  the range was recorded in an abandoned partition, and may have held
+           unsynced data
+  offline  the data is readable again when the nodes that are down return
+
+Exit status:
+  0  no data is lost or offline
+  3  data is offline, or some partitions did not reply
+  4  data is lost or unknown, or the loss of a partition is not yet accepted
+  1  no server replied, or the caller is not an administrator
+  2  usage error
+
+With --accept, the exit status is 0 on success and 1 on failure.";
+
+/// `lost`
+#[derive(Args, Debug)]
+pub struct Lost {
+    /// Instead of listing, accept the loss of the abandoned partitions. Status stops reporting
+    /// them, and blocks that no file refers to are freed. Listed ranges stay listed
+    #[arg(long)]
+    pub accept: bool,
+}
+
+/// Runs the command. Returns the exit status.
+pub async fn run(observer: &Observer, connection: &Connection, what: &Lost) -> u8 {
+    let map = match observer.poll(POLL_TIMEOUT).await {
+        Ok(view) => view.map,
+        Err(error) => {
+            report_unreachable(connection, &error);
+            return FAILED;
+        }
+    };
+    let done = if what.accept {
+        accept(observer, &map, connection.json).await
+    } else {
+        list(observer, &map, connection.json).await
+    };
+    match done {
+        Ok((text, status)) => {
+            let mut out = std::io::stdout().lock();
+            writeln!(out, "{text}").and_then(|()| out.flush()).map_or(FAILED, |()| status)
+        }
+        Err(error) => {
+            report::error(error);
+            FAILED
+        }
+    }
+}
+
+/// The abandoned partitions whose loss is not yet accepted.
+fn abandoned(map: &ClusterMap) -> Vec<RecreatedPartition> {
+    let entries = (0..).zip(&map.partitions).filter(|(_, entry)| entry.is_abandoned());
+    entries.map(|(partition, entry)| RecreatedPartition { partition, born: entry.born }).collect()
+}
+
+async fn accept(
+    observer: &Observer,
+    map: &ClusterMap,
+    json: bool,
+) -> Result<(String, u8), CommandError> {
+    let partitions = abandoned(map);
+    let ids: Vec<u32> = partitions.iter().map(|name| name.partition).collect();
+    if !ids.is_empty() {
+        let wanted = RecoverPartitions { partitions, recovery: Recovery::Accepted.into() };
+        let result = observer.propose(map, Change::Recover(wanted), PROPOSE_TIMEOUT).await;
+        let result = result.map_err(|e| CommandError::from(e).context("cannot accept the loss"))?;
+        if !result.rejection.is_empty() {
+            let why = result.rejection;
+            let remedy = "start or eject the nodes that are down, and retry";
+            return Err(format!("cannot accept the loss: {why}; {remedy}").into());
+        }
+    }
+    let text = if json {
+        json!({ "accepted_partitions": ids }).to_string()
+    } else {
+        format!("accepted the loss of {}", counted(ids.len() as u64, "abandoned partition"))
+    };
+    Ok((text, 0))
+}
+
+async fn list(
+    observer: &Observer,
+    map: &ClusterMap,
+    json: bool,
+) -> Result<(String, u8), CommandError> {
+    let listing = observer.lost_data(map).await;
+    let listing = listing.map_err(|e| CommandError::from(e).context("cannot list lost data"))?;
+    let abandoned: Vec<u32> = abandoned(map).iter().map(|name| name.partition).collect();
+    let status = if is_any_lost(&listing) || !abandoned.is_empty() {
+        LOST
+    } else if !listing.files.is_empty() || !listing.unchecked_partitions.is_empty() {
+        UNCERTAIN
+    } else {
+        0
+    };
+    let text =
+        if json { object(&listing, &abandoned).to_string() } else { text(&listing, &abandoned) };
+    Ok((text, status))
+}
+
+const fn name(damage: Damage) -> &'static str {
+    match damage {
+        Damage::Lost => "lost",
+        Damage::Offline => "offline",
+        Damage::Unknown | Damage::None => "unknown",
+    }
+}
+
+const fn length(range: &LostRange) -> u64 {
+    range.end.saturating_sub(range.start)
+}
+
+fn total_bytes(listing: &LostListing, damage: Damage) -> u64 {
+    let ranges = listing.files.iter().flat_map(|file| &file.ranges);
+    ranges.filter(|range| range.damage() == damage).map(length).fold(0, u64::saturating_add)
+}
+
+fn is_any_lost(listing: &LostListing) -> bool {
+    listing.files.iter().flat_map(|file| &file.ranges).any(|r| r.damage() != Damage::Offline)
+}
+
+fn object(listing: &LostListing, abandoned: &[u32]) -> Value {
+    let range = |range: &LostRange| json!({ "offset": range.start, "length": length(range), "state": name(range.damage()) });
+    let file = |file: &LostFile| {
+        json!({
+            "id": Fid::from(file.fid).to_string(),
+            "path": (!file.path.is_empty()).then(|| output::json_path(&file.path)),
+            "ranges": file.ranges.iter().map(range).collect::<Vec<_>>(),
+        })
+    };
+    json!({
+        "files": listing.files.iter().map(file).collect::<Vec<_>>(),
+        "lost_bytes": total_bytes(listing, Damage::Lost),
+        "unknown_bytes": total_bytes(listing, Damage::Unknown),
+        "offline_bytes": total_bytes(listing, Damage::Offline),
+        "complete": listing.unchecked_partitions.is_empty() && abandoned.is_empty(),
+        "unchecked_partitions": listing.unchecked_partitions,
+        "abandoned_partitions": abandoned,
+    })
+}
+
+fn text(listing: &LostListing, abandoned: &[u32]) -> String {
+    let mut text = String::new();
+    let mut line = |line: String| {
+        let _ = writeln!(text, "{line}");
+    };
+    if listing.files.is_empty() {
+        line("no lost or offline data was found".to_owned());
+    } else {
+        line(format!("{:<7} {:>16} {:>14} path", "state", "offset", "length"));
+        for file in &listing.files {
+            let path = if file.path.is_empty() {
+                format!("(unknown; id {})", Fid::from(file.fid))
+            } else {
+                output::path(&file.path)
+            };
+            for range in &file.ranges {
+                let state = name(range.damage());
+                line(format!("{state:<7} {:>16} {:>14} {path}", range.start, length(range)));
+            }
+        }
+        let total = |damage| output::bytes(total_bytes(listing, damage));
+        line(format!(
+            "{}: {} lost, {} unknown, {} offline",
+            counted(listing.files.len() as u64, "file"),
+            total(Damage::Lost),
+            total(Damage::Unknown),
+            total(Damage::Offline)
+        ));
+    }
+    if is_any_lost(listing) {
+        line(
+            "! to clear a file, rewrite or delete it, or run `bbctl sync` and `bbctl purge`".into(),
+        );
+    }
+    if !listing.unchecked_partitions.is_empty() {
+        line(format!(
+            "! the list is incomplete: {} did not reply; see `bbadm cluster status`",
+            counted(listing.unchecked_partitions.len() as u64, "partition")
+        ));
+    }
+    if !abandoned.is_empty() {
+        line(format!(
+            "! the list is incomplete: the cluster has {}",
+            counted(abandoned.len() as u64, "abandoned partition")
+        ));
+        line(
+            "! a file that had its record and all its unsynced data there cannot be listed; it \
+             reads as it is on the backing file system, which may be old or empty"
+                .to_owned(),
+        );
+        line(
+            "! run `bbctl sync -r /` to find unknown paths, check the files written before the \
+             failure, then run `bbadm cluster lost --accept`"
+                .to_owned(),
+        );
+    }
+    text.trim_end().to_owned()
+}
