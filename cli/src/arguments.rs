@@ -76,7 +76,10 @@ pub enum Command {
     Sync(TransferArgs),
     /// Load data from the backing file system into the buffer
     Prestage(Prestage),
-    /// Evict clean data from the buffer; it remains on the backing file system
+    /// Evict clean data from the buffer; it remains on the backing file system.
+    ///
+    /// Dirty data stays, unless it is lost (see `bbadm cluster lost`). Lost data is discarded with
+    /// a warning, which needs write access. Its ranges then read as on the backing file system.
     Purge(Purge),
     /// Exempt files from automatic sync and purge
     Pin(ResidencyArgs),
@@ -384,6 +387,14 @@ pub enum ClusterCommand {
     /// succeeded; 3 if blocks could not be checked or repaired, or nothing has progressed for --timeout;
     /// 4 if data is lost; 1 if the request was refused or no server is reachable.
     Scrub(crate::admin::scrub::Scrub),
+    /// List the files whose unsynced data cannot be read, by path and byte range.
+    ///
+    /// Reads of a lost range fail with EIO. To clear it, overwrite it, truncate or delete the file,
+    /// or run `bbctl purge`. Clean data is not listed, because it is read from the backing file
+    /// system. The path is the last one under which Burstbay saw the file. With munge, only
+    /// administrators may run this command.
+    #[command(after_long_help = crate::admin::lost::REFERENCE)]
+    Lost(crate::admin::lost::Lost),
     /// Wait until a joining node is active and holds its share of the metadata replicas.
     ///
     /// To add a node, mount the cluster's backing file system on it, and list existing nodes in its

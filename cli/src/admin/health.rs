@@ -298,6 +298,9 @@ fn check_partitions(health: &Health<'_>, problems: &mut Vec<Problem>) {
     if given_up > 0 {
         problems.push(Problem::PartitionsAbandoned(given_up));
     }
+    if health.bytes.unknown > 0 {
+        problems.push(Problem::RangesUnknown(health.bytes.unknown));
+    }
 }
 
 fn check_nodes(health: &Health<'_>, problems: &mut Vec<Problem>) {

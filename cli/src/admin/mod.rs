@@ -8,6 +8,7 @@ pub mod eject;
 mod health;
 mod join;
 mod json;
+pub mod lost;
 mod node_name;
 mod problem;
 mod rebuild_status;
@@ -72,6 +73,11 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
         AdminCommand::Cluster { command: ClusterCommand::Scrub(what) } => {
             observe(connection, async |rt, observer, connection| {
                 scrub::run(rt, observer, connection, what).await
+            })
+        }
+        AdminCommand::Cluster { command: ClusterCommand::Lost(what) } => {
+            observe(connection, async |_, observer, connection| {
+                lost::run(observer, connection, what).await
             })
         }
         AdminCommand::Cluster { command: ClusterCommand::Join(what) } => {

@@ -21,6 +21,8 @@ pub enum Problem {
     TooFewNodesForReplicas { wanted: u32, possible: u32 },
     /// Partitions that an operator has reset after they were lost.
     PartitionsAbandoned(u32),
+    /// Bytes of files whose fragments were lost with an abandoned partition.
+    RangesUnknown(u64),
     /// A node that is not serving. `error` is empty if the node replied or was not queried.
     NodeInactive { node: u32, state: &'static str, error: String },
     /// A node cannot use the backing file system.
@@ -78,6 +80,7 @@ impl Problem {
             | Self::TooFewNodesForParity { .. } => HealthState::Degraded,
             Self::PartitionsLost(_)
             | Self::PartitionsDown(_)
+            | Self::RangesUnknown(_)
             | Self::PartitionsWaiting(_)
             | Self::NoLeader
             | Self::GroupsUnreadable(_)
@@ -106,6 +109,9 @@ impl Problem {
             ),
             Self::PartitionsAbandoned(count) => {
                 format!("{count} partitions were given up once: files were lost")
+            }
+            Self::RangesUnknown(bytes) => {
+                format!("{bytes} bytes were lost with their partition: run bbadm cluster lost")
             }
             Self::NodeInactive { node, state, error } if error.is_empty() => {
                 format!("node {node} is {state}")
@@ -186,8 +192,16 @@ impl fmt::Display for Problem {
                  {possible}; add nodes"
             ),
             Self::PartitionsAbandoned(count) => {
-                write!(f, "partitions reset by an operator, with loss of files: {count}")
+                write!(
+                    f,
+                    "partitions reset by an operator, with loss of files: {count}; see `bbadm cluster lost`"
+                )
             }
+            Self::RangesUnknown(bytes) => write!(
+                f,
+                "file ranges lost with an abandoned partition: {}; run `bbadm cluster lost`",
+                crate::output::bytes(*bytes)
+            ),
             // These need no other wording than in JSON.
             Self::NodeInactive { .. } | Self::Bfs { .. } | Self::Smart { .. } | Self::Counting => {
                 f.write_str(&self.json_value())
