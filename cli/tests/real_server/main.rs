@@ -24,6 +24,7 @@ mod full;
 mod identity;
 mod inspect;
 mod load;
+mod lost;
 mod lustre;
 mod membership;
 mod permissions;
