@@ -17,7 +17,7 @@ use crate::support::{TestCluster, bytes, read, write};
 
 /// Every test writes one full 2+1 group per file, whose blocks have this size.
 const BLOCK: usize = 1 << 20;
-const DEVICE_MIB: u64 = 24;
+const DEVICE_MIB: u64 = 64;
 
 /// The location of a block in a device file.
 struct Block {

@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::process::{Child, Command, Stdio};
 use std::ptr::{null, null_mut};
 
+use bb_client::ClientOptions;
 use serde_json::{Value, json};
 
 use crate::support::cluster::single;
@@ -171,7 +172,9 @@ fn real_corrupt_device_causes_few_lines_and_a_count() {
     const FILES: u64 = 150;
     let mut cluster = TestCluster::started(single(64));
     let programs = Programs::new(&cluster, 60);
-    let client = cluster.client(30);
+    // Placement by load could leave the corrupt device almost empty.
+    let client =
+        cluster.client_with(ClientOptions { deterministic: Some(true), ..Default::default() });
     // Blocks that a reader finds are repaired, so the library and the sync each get their own files.
     for directory in ["/read", "/d"] {
         client.mkdir(directory.as_bytes(), 0o755).expect("makes a directory");
