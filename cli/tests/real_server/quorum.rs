@@ -93,7 +93,7 @@ fn real_restore_after_two_of_three_voters_are_lost_serves_all_data() {
     // The new group is durable, and can change the map.
     cluster.kill(2);
     cluster.start(2);
-    cluster.wait("all is served", 60, |status| status["state"] == "reduced");
+    cluster.wait("all is served", 60, |status| status["nodes"][2]["replicas"]["serving"] == 16);
     let ejected = bbadm(&cluster, &["eject", "1", "--yes"]);
     assert!(ejected.status.success(), "{ejected:?}");
     check_files(&cluster);
