@@ -196,7 +196,8 @@ fn surviving_replicas(
     {
         // The members of that configuration are unknown, so any other replica may lack committed
         // records. This one has all that any survivor has.
-        return (PartitionEntry { primary, born: entry.born, ..PartitionEntry::default() }, true);
+        let (backups, filling) = (Vec::new(), Vec::new());
+        return (PartitionEntry { primary, backups, filling, lost: false, ..*entry }, true);
     }
     let mut next = PartitionEntry { filling: Vec::new(), ..entry.clone() };
     // The last replica stays listed. Remove the old primary last, and before it any survivor that
