@@ -474,7 +474,12 @@ async fn close(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<InodeOpen>) -> Res
         inner.evict_if_unused(&inode);
         return Ok(());
     }
-    let raise = if flushed.is_ok() { inode.unacked_end.get() } else { 0 };
+    let raise = match (&flushed, inode.committed_end.get()) {
+        (Ok(_), _) => inode.unacked_end.get(),
+        // Committed data beyond the size could never be synced or purged.
+        (Err(_), (epoch, end)) if epoch == inode.epoch.get() => inode.unacked_end.get().min(end),
+        (Err(_), _) => 0,
+    };
     let mtime_ns = inode.mtime_ns.take();
     let durable_name = !inode.name_is_durable.get();
     let epoch = inode.epoch.get();
