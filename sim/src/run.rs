@@ -16,9 +16,11 @@ use crate::check::replicas::ReplicaChecker;
 use crate::nemesis::cluster::run_cluster_nemesis;
 use crate::nemesis::node::run_node_nemesis;
 use crate::nemesis::rails::fail_rails;
+use crate::nemesis::rebuild::run_rebuild_nemesis;
 use crate::scenario::directed::run_directed_test;
 use crate::scenario::file_systems::FileSystemTest;
 use crate::scenario::profile::{Feature, Features, Scenario};
+use crate::scenario::rebuild::RebuildTest;
 use crate::scenario::truncate_race;
 use crate::scenario::{local_locks, partition_loss};
 use crate::workload::{ClientHost, RunContext, register_names, run_client_host};
@@ -65,6 +67,8 @@ const LOG_CORRUPTION_ERRORS: [&str; 2] =
     ["commit log has lost acknowledged records", "a replica that is missing from its commit log"];
 /// Part of the error that a server reports after a failed commit log write.
 pub const LOG_FAILED: &str = "log has failed";
+/// Part of the error that a server logs when groups have lost more than K blocks.
+pub const GROUPS_LOST: &str = "more blocks than parity can reconstruct";
 /// The number of operation log lines in an outcome.
 const LOG_LINES: usize = 60;
 
@@ -112,6 +116,7 @@ pub fn run(spec: &RunSpec) -> RunOutcome {
     let replaced = happened("bfs: replaced by a copy");
     let explained = |line: &String| {
         (features.has(Feature::DeviceFails)
+            || spec.scenario.is_rebuild()
             || features.has(Feature::CorruptDevices) && spec.scenario.is_multi_node())
             && line.contains("data device")
             || corrupted && LOG_CORRUPTION_ERRORS.iter().any(|text| line.contains(text))
@@ -149,14 +154,21 @@ async fn simulate(rt: &Rt, spec: &RunSpec, shared: &RefCell<Option<Rc<RunContext
         Scenario::NodesAny => world.setup.nodes > 3,
         _ => false,
     };
-    let late = usize::from(may_join && world.one_in(2));
+    let late = match spec.scenario {
+        Scenario::RebuildGrow => world.setup.nodes - 1,
+        rebuild if rebuild.is_rebuild() => 1,
+        _ => usize::from(may_join && world.one_in(2)),
+    };
     if let Err(why) = world.start_cluster(late).await {
         return ctx.violation(why);
     }
     let count = 2 + usize::try_from(world.draw(3)).unwrap_or(0);
     register_names(&ctx, count);
     let hosts: Vec<Rc<ClientHost>> = (0..count).map(|_| Rc::default()).collect();
-    let nemesis = if spec.scenario.is_multi_node() {
+    let nemesis = if spec.scenario.is_rebuild() {
+        ctx.held_back.set(spec.operations);
+        rt.spawn(run_rebuild_nemesis(ctx.clone(), hosts.clone()))
+    } else if spec.scenario.is_multi_node() {
         rt.spawn(run_cluster_nemesis(ctx.clone(), hosts.clone()))
     } else {
         rt.spawn(run_node_nemesis(ctx.clone(), hosts.clone()))
@@ -211,6 +223,12 @@ async fn run_final_test(ctx: &Rc<RunContext>, spec: &RunSpec) {
         if let Err(why) = test.run(world).await {
             ctx.violation(format!("{test:?}: {why}"));
         }
+    } else if let Some(test) = RebuildTest::after(spec.scenario) {
+        ctx.log_event(|| format!("directed test: {test:?}"));
+        world.machines.iter().for_each(|machine| machine.take_out());
+        if let Err(why) = test.run(&world.rt).await {
+            ctx.violation(format!("{test:?}: {why}"));
+        }
     } else if !spec.scenario.is_multi_node() {
         run_directed_test(ctx).await;
     } else if spec.scenario == Scenario::NodesCrash {
@@ -220,7 +238,7 @@ async fn run_final_test(ctx: &Rc<RunContext>, spec: &RunSpec) {
         }
     } else if spec.scenario == Scenario::NodesCalm && partition_loss::is_applicable(world) {
         ctx.log_event(|| "directed test: a partition loses its state".to_owned());
-        if let Err(why) = partition_loss::lose_state(world).await {
+        if let Err(why) = logs::expecting(GROUPS_LOST, partition_loss::lose_state(world)).await {
             ctx.violation(format!("after a partition lost its state: {why}"));
         }
     }

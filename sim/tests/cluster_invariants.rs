@@ -3,6 +3,8 @@
 
 #[path = "cluster_invariants/lost.rs"]
 mod lost;
+#[path = "cluster_invariants/rebuild.rs"]
+mod rebuild;
 #[path = "cluster_invariants/stranded.rs"]
 mod stranded;
 
@@ -664,5 +666,24 @@ fn writes_after_a_graceful_shutdown_do_not_wait_for_a_lease() {
                 world.health_problems()
             );
         }
+    });
+}
+
+#[test]
+fn invariant_15_failed_close_leaves_no_committed_data_beyond_the_size() {
+    in_cluster(3, |world| async move {
+        let options =
+            ClientOptions { command_timeout: Duration::from_secs(3), ..ClientOptions::default() };
+        let writer = world.connect(options).await.expect("connected");
+        let (file, path) = spread_file(&world, &writer).await;
+        // The first 2 MiB fill a group, which is committed. The rest is written at the close.
+        file.pwrite(&bytes_of((2 << 20) + 50_000, 1), REGION_BYTES).await.expect("written");
+        world.rt.sleep(Duration::from_millis(100)).await;
+        let disks = || world.machines.iter().flat_map(|machine| &machine.disks);
+        disks().for_each(bb_nvme::SimDisk::stall);
+        file.close().await.expect_err("no device stores the last group");
+        disks().for_each(bb_nvme::SimDisk::release);
+        let size = client(&world).await.client.stat(&path).await.expect("exists").size;
+        assert_eq!(size, 3 * REGION_BYTES);
     });
 }

@@ -25,9 +25,13 @@ struct Arguments {
     /// Run only this scenario: calm, crash, power, net, rot, device-gone, full, bfs, names, hot,
     /// away, outage, mixed, any, nodes-calm, nodes-crash, nodes-power, nodes-net, nodes-slow,
     /// nodes-drift, nodes-rot, nodes-full, nodes-hot, nodes-mixed, nodes-any, rdma, nodes-rdma,
-    /// nodes-rails
+    /// nodes-rails, rebuild-device, rebuild-node, rebuild-return, rebuild-drain, rebuild-grow,
+    /// rebuild-rot, rebuild-full
     #[arg(long, alias = "family", value_name = "NAME")]
     scenario: Option<Scenario>,
+    /// Run only the rebuild scenarios, which the seeds take in turn
+    #[arg(long, conflicts_with_all = ["scenario", "mutants"])]
+    rebuild: bool,
     /// Number of client operations in each run
     #[arg(long, default_value_t = 2_200)]
     operations: u64,
@@ -92,11 +96,18 @@ fn main() -> ExitCode {
     }
 }
 
+impl Arguments {
+    /// The scenario that the options select for `seed`, if they restrict the choice.
+    fn scenario_of(&self, seed: u64) -> Option<Scenario> {
+        self.scenario.or(self.rebuild.then(|| Scenario::in_turn(Scenario::REBUILD, seed)))
+    }
+}
+
 fn batch(arguments: &Arguments, first: u64, count: u64) -> SeedBatch {
     SeedBatch {
         first,
         count,
-        scenario: arguments.scenario,
+        scenario: arguments.scenario_of(first),
         operations: arguments.operations,
         mutant: arguments.mutant.clone(),
         stop_at_failure: arguments.stop,
@@ -122,7 +133,7 @@ fn print_failure(seed: u64, scenario: Scenario, outcome: &RunOutcome, mutant: Op
 
 fn run_one(arguments: &Arguments, seed: u64) -> Result<(), String> {
     let mutant = arguments.mutant.as_deref().map(bb_sim::mutants::catalog::find).transpose()?;
-    let scenario = arguments.scenario.unwrap_or_else(|| Scenario::of_seed(seed));
+    let scenario = arguments.scenario_of(seed).unwrap_or_else(|| Scenario::of_seed(seed));
     let (operations, verbose) = (arguments.operations, arguments.verbose);
     let began = Instant::now();
     let outcome = run(&RunSpec { seed, scenario, operations, mutant, verbose });
@@ -140,8 +151,10 @@ fn run_one(arguments: &Arguments, seed: u64) -> Result<(), String> {
 
 fn run_many(arguments: &Arguments) -> Result<(), String> {
     let (first, count) = (arguments.seed.unwrap_or(0), arguments.seeds.unwrap_or(SEEDS));
-    let mut batches: Vec<SeedBatch> = (0..count.div_ceil(BATCH))
-        .map(|n| batch(arguments, first + n * BATCH, BATCH.min(count - n * BATCH)))
+    // A batch has one scenario, or the default ones.
+    let size = if arguments.rebuild { 1 } else { BATCH };
+    let mut batches: Vec<SeedBatch> = (0..count.div_ceil(size))
+        .map(|n| batch(arguments, first + n * size, size.min(count - n * size)))
         .collect();
     let again = (0..count.div_ceil(RERUN_INTERVAL))
         .map(|n| batch(arguments, first + n * RERUN_INTERVAL, 1));
@@ -197,7 +210,10 @@ fn run_many(arguments: &Arguments) -> Result<(), String> {
         return Err(format!("a run completed only {fewest} operations; expected at least {least}"));
     }
     let missing = totals.missing();
-    if arguments.scenario.is_none() && totals.runs >= RUNS_FOR_ALL_FAULTS && !missing.is_empty() {
+    if arguments.scenario_of(first).is_none()
+        && totals.runs >= RUNS_FOR_ALL_FAULTS
+        && !missing.is_empty()
+    {
         return Err(format!("these faults never occurred: {}", missing.join("; ")));
     }
     Ok(())

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_client::Error;
+use bb_cluster::DeviceState;
 use bb_proto::meta::{
     ByteCounts, DeviceStatus, FileStat, FileState, FragmentState, NodeStatus, decode, encode,
 };
@@ -171,13 +172,14 @@ async fn file_counts(
     Ok(state.bytes)
 }
 
-/// The status of each device, as its node reports it.
+/// The status of each device that the map has not marked as failed, as its node reports it.
 pub fn devices(nodes: &[Rc<Node>], status: &[NodeStatus]) -> Vec<DeviceStatus> {
     let mut all = Vec::new();
     for node in status {
         let Some(map) = nodes.first().map(|node| node.context().shared.map()) else { continue };
         let own = |device: &&DeviceStatus| {
-            map.device(DeviceId(device.device)).is_some_and(|entry| entry.node == node.node)
+            let entry = map.device(DeviceId(device.device));
+            entry.is_some_and(|it| it.node == node.node && it.state() != DeviceState::Failed)
         };
         all.extend(node.devices.iter().filter(own).cloned());
     }

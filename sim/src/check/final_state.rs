@@ -9,6 +9,7 @@ use bb_proto::meta::Residency;
 
 use super::accounting;
 use super::metadata;
+use super::redundancy;
 use super::replicas;
 use crate::nemesis::cluster::heal_cluster;
 use crate::nemesis::node::heal;
@@ -73,6 +74,9 @@ async fn check(ctx: &Rc<RunContext>, process: &Rc<ClientProcess>) -> Result<(), 
     check_appended(ctx, process).await?;
     quiesce(ctx).await;
     check_counts(ctx, process).await?;
+    if let Err(why) = redundancy::check_idle(&ctx.world).await {
+        ctx.violation(why);
+    }
     if ctx.scenario.is_multi_node() {
         replicas::check_replicas(ctx).await;
     }
@@ -95,7 +99,8 @@ async fn quiesce(ctx: &RunContext) {
     ctx.rt().sleep(QUIESCE_TIME).await;
 }
 
-async fn read_whole(
+/// Reads a workload file and checks it against the model.
+pub async fn read_whole(
     ctx: &RunContext,
     process: &ClientProcess,
     path: &str,

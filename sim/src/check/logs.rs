@@ -98,10 +98,29 @@ pub fn errors() -> Vec<String> {
     ERRORS.with_borrow(Clone::clone)
 }
 
+/// Runs `test`, and discards the ERROR messages that contain `text` and were logged meanwhile.
+pub async fn expecting<T>(text: &str, test: impl Future<Output = T>) -> T {
+    let before = ERRORS.with_borrow(Vec::len);
+    let result = test.await;
+    ERRORS.with_borrow_mut(|errors| {
+        let later = errors.split_off(before);
+        errors.extend(later.into_iter().filter(|line| !line.contains(text)));
+    });
+    result
+}
+
 /// The captured checksum mismatch warnings. Parity hides corrupt blocks from the application, so
 /// these warnings are the only sign that a server has mixed up its blocks.
 pub fn corrupt_blocks() -> Vec<String> {
     CORRUPTION.with_borrow(Clone::clone)
+}
+
+/// Runs `test`, and discards the checksum mismatch warnings that were logged meanwhile.
+pub async fn expecting_corruption<T>(test: impl Future<Output = T>) -> T {
+    let before = CORRUPTION.with_borrow(Vec::len);
+    let result = test.await;
+    CORRUPTION.with_borrow_mut(|warnings| warnings.truncate(before));
+    result
 }
 
 /// The message of the last panic.

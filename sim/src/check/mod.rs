@@ -5,4 +5,5 @@ pub(crate) mod final_state;
 pub mod logs;
 pub mod metadata;
 pub mod model;
+pub(crate) mod redundancy;
 pub(crate) mod replicas;

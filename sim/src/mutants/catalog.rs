@@ -113,6 +113,17 @@ pub const ALL: &[MutantTarget] = &[
     target("bfs", "trust-loose-change", Mutant::TrustLooseChange, Scenario::NodesPower, 0),
     target("read", "trust-crc", Mutant::TrustCrc, Scenario::Rot, 0),
     target("read", "send-pages-unseen", Mutant::SendPagesUnseen, Scenario::Rot, 9),
+    target("5", "free-assigned-block", Mutant::FreeAssignedBlock, Scenario::RebuildDrain, 0),
+    target("5", "trust-old-stub", Mutant::TrustOldStub, Scenario::RebuildNode, 0),
+    target("15", "skip-recheck", Mutant::SkipRecheck, Scenario::RebuildReturn, 0),
+    target(
+        "15",
+        "rebuild-without-reserve",
+        Mutant::RebuildWithoutReserve,
+        Scenario::RebuildFull,
+        0,
+    ),
+    target("repair", "repair-writes-nothing", Mutant::RepairWritesNothing, Scenario::RebuildRot, 0),
 ];
 
 /// Looks a mutant up by its name on the command line.

@@ -69,7 +69,7 @@ impl Search {
         let mut found = 0;
         let mut signatures = Signatures::new();
         println!(
-            "{:<26} {:<9} {:<12} {:>5} {:>6} detected by",
+            "{:<26} {:<9} {:<14} {:>5} {:>6} detected by",
             "mutant", "invariant", "scenario", "seed", "tried"
         );
         for target in ALL.iter().filter(|p| self.only.as_deref().is_none_or(|name| name == p.name))
@@ -83,7 +83,7 @@ impl Search {
             };
             let notes = tried.notes();
             println!(
-                "{:<26} {:<9} {scenario:<12} {seed:>5} {:>6} {message}{notes}",
+                "{:<26} {:<9} {scenario:<14} {seed:>5} {:>6} {message}{notes}",
                 target.name, target.breaks, tried.count
             );
             match find {

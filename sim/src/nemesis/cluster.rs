@@ -3,11 +3,10 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_nvme::{FaultKind, FaultRates, SimDisk};
+use bb_nvme::{FaultKind, FaultRates};
 use bb_proto::{DeviceId, PgBody, PgId};
 use bb_transport::sim::SimNetConfig;
 
@@ -121,6 +120,16 @@ impl Fault {
                 some.push(Self::Nothing);
                 return some;
             }
+            rebuild if rebuild.is_rebuild() => &[
+                S::Crash,
+                S::Crash,
+                S::Crash,
+                S::PowerCut,
+                S::PartitionServers,
+                S::IsolateServer,
+                S::Stall,
+                S::KillClient,
+            ],
             _ => &[
                 S::Crash,
                 S::Crash,
@@ -138,7 +147,7 @@ impl Fault {
 }
 
 /// The state of the nemesis.
-struct ClusterNemesis {
+pub(super) struct ClusterNemesis {
     ctx: Rc<RunContext>,
     hosts: Vec<Rc<ClientHost>>,
     faults: Vec<Fault>,
@@ -206,11 +215,8 @@ pub async fn run_cluster_nemesis(ctx: Rc<RunContext>, hosts: Vec<Rc<ClientHost>>
         };
     }
     world.bfs.set_faults(bfs);
+    let others = ClusterNemesis::new(&ctx, hosts);
     let nemesis = Rc::new(ClusterNemesis {
-        ctx: ctx.clone(),
-        hosts,
-        faults: Fault::for_run(&ctx),
-        faulty: RefCell::default(),
         // Not in every run, because such a run spends much of its time waiting for the operator and
         // gets few other faults. Three in four is enough for `./x test` to include this fault
         // reliably.
@@ -218,8 +224,7 @@ pub async fn run_cluster_nemesis(ctx: Rc<RunContext>, hosts: Vec<Rc<ClientHost>>
             matches!(scenario, Scenario::NodesPower | Scenario::NodesMixed) && !world.one_in(4),
         ),
         with_bad_device,
-        corrupted_groups: RefCell::default(),
-        joining: Cell::new(false),
+        ..others
     });
     // Inject as many concurrent faults as the cluster must survive.
     let count = if matches!(scenario, Scenario::NodesMixed | Scenario::NodesAny) {
@@ -234,6 +239,20 @@ pub async fn run_cluster_nemesis(ctx: Rc<RunContext>, hosts: Vec<Rc<ClientHost>>
 }
 
 impl ClusterNemesis {
+    /// Creates a nemesis that damages no log and no device.
+    pub(super) fn new(ctx: &Rc<RunContext>, hosts: Vec<Rc<ClientHost>>) -> Self {
+        Self {
+            ctx: ctx.clone(),
+            hosts,
+            faults: Fault::for_run(ctx),
+            faulty: RefCell::default(),
+            corrupts_log: Cell::new(false),
+            with_bad_device: Vec::new(),
+            corrupted_groups: RefCell::default(),
+            joining: Cell::new(false),
+        }
+    }
+
     async fn run(self: Rc<Self>) {
         let world = &self.ctx.world;
         while self.ctx.remaining.get() > 0 {
@@ -247,7 +266,8 @@ impl ClusterNemesis {
         }
     }
 
-    async fn inject_fault(self: &Rc<Self>) {
+    /// Injects one of the run's faults, and returns when it has ended.
+    pub(super) async fn inject_fault(self: &Rc<Self>) {
         let world = &self.ctx.world;
         // Corrupt the log as early as possible: it is no longer safe once a group is missing a
         // block.
@@ -697,27 +717,13 @@ impl ClusterNemesis {
         let before = corrupted_groups.len();
         for (pg, members) in whole {
             let index = usize::try_from(world.draw(members.len() as u64)).unwrap_or(0);
-            let Some((disk, range)) = self.find_block(pg, members[index], index) else { continue };
+            let Some((disk, range)) = world.find_block(members[index], pg, index) else { continue };
             disk.flip_bit(range.start + world.draw(range.end - range.start));
             corrupted_groups.insert(pg);
         }
         self.ctx.log_event(|| {
             format!("corrupted one block in each of {} groups", corrupted_groups.len() - before)
         });
-    }
-
-    /// The disk and byte range of a block, if its server is running.
-    fn find_block(
-        &self,
-        pg: PgId,
-        device: DeviceId,
-        index: usize,
-    ) -> Option<(&SimDisk, Range<u64>)> {
-        self.ctx.world.machines.iter().find_map(|machine| {
-            let at = machine.devices.borrow().iter().position(|number| *number == device.0)?;
-            let range = machine.node()?.block_range(device, pg, u8::try_from(index).ok()?)?;
-            Some((&machine.disks[at], range))
-        })
     }
 
     /// Stalls a disk for a while.

@@ -3,3 +3,4 @@
 pub(crate) mod cluster;
 pub(crate) mod node;
 pub(crate) mod rails;
+pub(crate) mod rebuild;

@@ -1,8 +1,10 @@
 //! Scenarios: the fault profile of a random run, and directed fault sequences that follow it.
 
+mod beyond_parity;
 pub mod directed;
 pub mod file_systems;
 pub mod local_locks;
 pub mod partition_loss;
 pub mod profile;
+pub mod rebuild;
 pub mod truncate_race;

@@ -121,6 +121,10 @@ const MULTI_NODE_FEATURES: [Feature; 8] = [
     Feature::CorruptBlocks,
 ];
 
+/// The features that the rebuild scenarios draw from.
+const REBUILD_FEATURES: [Feature; 3] =
+    [Feature::FaultyNetwork, Feature::DelayedMessages, Feature::ClockDrift];
+
 /// The features of `mixed`.
 const MIXED: [Feature; 7] = [
     Feature::Kills,
@@ -194,11 +198,25 @@ pub enum Scenario {
     NodesRdma,
     /// Several nodes over RDMA. Only rails fail, and no node may go down.
     NodesRails,
+    /// Devices are lost and replaced.
+    RebuildDevice,
+    /// Nodes are lost and ejected, by command or automatically. They return wiped, or not at all.
+    RebuildNode,
+    /// Nodes stay down until their blocks are replaced, and then return with their old state.
+    RebuildReturn,
+    /// Nodes and devices are drained.
+    RebuildDrain,
+    /// A cluster grows from one node, whose groups have all their blocks on it.
+    RebuildGrow,
+    /// Blocks rot, and readers and the scrubber find them.
+    RebuildRot,
+    /// A device is lost while the others are full.
+    RebuildFull,
 }
 
 impl Scenario {
     /// All scenarios.
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 35] = [
         Self::Calm,
         Self::Crash,
         Self::Power,
@@ -227,33 +245,48 @@ impl Scenario {
         Self::Rdma,
         Self::NodesRdma,
         Self::NodesRails,
+        Self::RebuildDevice,
+        Self::RebuildNode,
+        Self::RebuildReturn,
+        Self::RebuildDrain,
+        Self::RebuildGrow,
+        Self::RebuildRot,
+        Self::RebuildFull,
     ];
-    /// The number of scenarios with rails, which are last in [`Self::ALL`].
+    /// The scenarios that lose blocks permanently and have them rebuilt. They are last in
+    /// [`Self::ALL`].
+    pub const REBUILD: &[Self] = Self::ALL.split_at(Self::ALL.len() - 7).1;
+    /// The number of scenarios with rails, which precede [`Self::REBUILD`] in [`Self::ALL`].
     const WITH_RAILS: usize = 3;
     /// The number of targeted single-node scenarios that default seeds use. They are first in
     /// [`Self::ALL`].
     const TARGETED: usize = 11;
 
-    /// The default scenario for a seed. Many seeds get a mix of faults, one in six has several
-    /// nodes over TCP, and one in 18 has rails.
+    /// The default scenario for a seed. Many seeds get a mix of faults. Of 20 seeds, three have
+    /// several nodes over TCP, two more rebuild, and one has rails.
     pub fn of_seed(seed: u64) -> Self {
-        let (tcp, with_rails) = Self::ALL.split_at(Self::ALL.len() - Self::WITH_RAILS);
-        if seed % 18 == 14 {
-            return with_rails[usize::try_from(seed / 18 % with_rails.len() as u64).unwrap_or(0)];
-        }
+        let others = &Self::ALL[..Self::ALL.len() - Self::REBUILD.len()];
+        let (tcp, with_rails) = others.split_at(others.len() - Self::WITH_RAILS);
         let nodes = &tcp[Self::TARGETED + 3..];
-        if let at @ (13 | 15 | 17) = seed % 18 {
-            let number = seed / 18 * 3 + (at - 13) / 2;
-            let at = usize::try_from(number % nodes.len() as u64).unwrap_or(0);
-            return nodes[at];
+        let (cycle, at) = (seed / 20, seed % 20);
+        match at {
+            14 => return Self::in_turn(with_rails, cycle),
+            13 | 15 | 17 => return Self::in_turn(nodes, cycle * 3 + (at - 13) / 2),
+            18 | 19 => return Self::in_turn(Self::REBUILD, cycle * 2 + at - 18),
+            _ => {}
         }
         // `outage` is stalled most of the time, so it runs only on request.
         let targeted = &Self::ALL[..Self::TARGETED];
-        match usize::try_from(seed % 18) {
+        match usize::try_from(at) {
             Ok(at) if at < targeted.len() => targeted[at],
             Ok(12 | 16) => Self::Any,
             _ => Self::Mixed,
         }
+    }
+
+    /// The scenario of run `number`, if the runs take those of `all` in turn.
+    pub fn in_turn(all: &[Self], number: u64) -> Self {
+        all[usize::try_from(number % all.len() as u64).unwrap_or(0)]
     }
 
     /// The name on the command line.
@@ -287,6 +320,13 @@ impl Scenario {
             Self::Rdma => "rdma",
             Self::NodesRdma => "nodes-rdma",
             Self::NodesRails => "nodes-rails",
+            Self::RebuildDevice => "rebuild-device",
+            Self::RebuildNode => "rebuild-node",
+            Self::RebuildReturn => "rebuild-return",
+            Self::RebuildDrain => "rebuild-drain",
+            Self::RebuildGrow => "rebuild-grow",
+            Self::RebuildRot => "rebuild-rot",
+            Self::RebuildFull => "rebuild-full",
         }
     }
 
@@ -307,6 +347,20 @@ impl Scenario {
                 | Self::NodesAny
                 | Self::NodesRdma
                 | Self::NodesRails
+        ) || self.is_rebuild()
+    }
+
+    /// Whether the scenario is one of [`Self::REBUILD`].
+    pub const fn is_rebuild(self) -> bool {
+        matches!(
+            self,
+            Self::RebuildDevice
+                | Self::RebuildNode
+                | Self::RebuildReturn
+                | Self::RebuildDrain
+                | Self::RebuildGrow
+                | Self::RebuildRot
+                | Self::RebuildFull
         )
     }
 
@@ -340,6 +394,15 @@ impl Scenario {
             Self::Rdma => return Features::of(&MIXED).with(T::Rails),
             Self::NodesRdma => &[T::Rails, T::FaultyNetwork],
             Self::NodesRails => &[T::Rails],
+            Self::RebuildDevice
+            | Self::RebuildNode
+            | Self::RebuildReturn
+            | Self::RebuildDrain
+            | Self::RebuildGrow => return Features::random_subset(rt, &REBUILD_FEATURES),
+            Self::RebuildRot => {
+                return Features::random_subset(rt, &REBUILD_FEATURES).with(T::CorruptBlocks);
+            }
+            Self::RebuildFull => &[T::FillsUp],
         };
         Features::of(fixed)
     }
@@ -350,7 +413,7 @@ impl Scenario {
             Self::Any | Self::NodesAny => 4 + rt.random_below(8) * 8,
             Self::Names => 60,
             Self::Outage => 30,
-            Self::Full | Self::NodesFull | Self::Hot | Self::NodesHot => 4,
+            Self::Full | Self::NodesFull | Self::RebuildFull | Self::Hot | Self::NodesHot => 4,
             _ => 15,
         }
     }

@@ -42,6 +42,9 @@ pub struct RunContext {
     pub appended: RefCell<BTreeMap<u64, bool>>,
     /// Operations that have not been started yet.
     pub remaining: Cell<u64>,
+    /// The part of `remaining` that the nemesis holds back, so that the clients are busy during its
+    /// later faults.
+    pub held_back: Cell<u64>,
     /// Completed operations.
     pub completed: Cell<u64>,
     /// Operation counts by kind and result.
@@ -70,6 +73,7 @@ impl RunContext {
             external_versions: RefCell::default(),
             appended: RefCell::default(),
             remaining: Cell::new(operations),
+            held_back: Cell::new(0),
             completed: Cell::new(0),
             outcomes: RefCell::default(),
             violations: RefCell::default(),

@@ -71,7 +71,7 @@ pub fn register_names(ctx: &RunContext, hosts: usize) {
 
 /// Runs client processes on a host until the run's operations are used up.
 pub async fn run_client_host(ctx: Rc<RunContext>, host: Rc<ClientHost>, number: usize) {
-    let short_timeout = ctx.has(Feature::FillsUp);
+    let short_timeout = ctx.world.setup.stays_full();
     let mut refused = 0;
     while ctx.remaining.get() > 0 {
         let options = client_options(ctx.rt(), short_timeout);
@@ -150,6 +150,9 @@ impl Worker {
     async fn run(&self) {
         while self.ctx.remaining.get() > 0 {
             self.think().await;
+            while (1..=self.ctx.held_back.get()).contains(&self.ctx.remaining.get()) {
+                self.ctx.rt().sleep(Duration::from_millis(50)).await;
+            }
             let left = self.ctx.remaining.get();
             self.ctx.remaining.set(left.saturating_sub(1));
             if left > 0 {

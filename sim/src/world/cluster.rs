@@ -1,16 +1,14 @@
 //! Forms a cluster from the machines: the first is formatted, and the others join it.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{
-    Change, ClusterMap, Command, CommandResult, DeviceState, Leave, NodeEntry, redundancy,
-};
-use bb_nvme::DeviceRef;
-use bb_proto::cluster::{Propose, ProposeReply};
+use bb_cluster::{Change, ClusterMap, DeviceState, Leave, NodeEntry, redundancy};
+use bb_nvme::{DeviceRef, SimDisk};
 use bb_proto::meta::{GetMap, GetMapReply, decode, encode};
-use bb_proto::{Kind, NodeId, ServiceClass};
+use bb_proto::{DeviceId, Kind, NodeId, PgId, ServiceClass};
 use bb_runtime::{BufPool, Rt};
 use bb_server::fencing::test_locks_before_join;
 use bb_server::node::{self, FormatPlan, JoinPlan, Node};
@@ -18,12 +16,12 @@ use bb_transport::auth::NoAuth;
 use bb_transport::{Caller, Client, ClientConfig, Identity, Outgoing, Role};
 
 use super::machine::POOL_BYTES;
-use super::{Machine, World};
+use super::{Machine, Operator, World};
 use crate::scenario::profile::Feature;
 
 /// Time for a server to start serving in the absence of faults.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a join or a node removal is retried.
+/// How long a join is retried.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for all partitions to get all their replicas in the absence of faults.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -74,7 +72,7 @@ impl World {
     pub async fn start_cluster(&self, late: usize) -> Result<(), String> {
         self.format().await.map_err(|why| format!("cannot format the cluster: {why}"))?;
         let first = self.first();
-        if self.setup.has(Feature::FillsUp) && self.one_in(2) {
+        if self.setup.stays_full() && self.one_in(2) {
             self.metadata_bytes_max.set((64 + self.draw(512)) << 10);
         }
         if self.setup.has(Feature::ClockDrift) {
@@ -97,7 +95,7 @@ impl World {
         for machine in &self.machines[1..self.machines.len() - late] {
             self.add_machine(machine).await?;
         }
-        if self.machines.len() > 1 && !self.wait_until_healthy(REPLICATION_TIMEOUT).await {
+        if self.machines.len() - late > 1 && !self.wait_until_healthy(REPLICATION_TIMEOUT).await {
             return Err(format!("the cluster does not become healthy: {}", self.health_problems()));
         }
         Ok(())
@@ -109,6 +107,7 @@ impl World {
     /// The join failed.
     pub async fn add_machine(&self, machine: &Rc<Machine>) -> Result<(), String> {
         let address = &machine.address;
+        machine.devices.borrow_mut().clear();
         let rt = self.rt.new_domain();
         let joined = self.join(machine, &rt).await;
         self.rt.kill(rt.domain());
@@ -189,46 +188,28 @@ impl World {
     /// # Errors
     /// The cluster rejected the removal or did not reply.
     pub async fn remove_node(&self, node: &NodeEntry, force: bool) -> Result<(), String> {
-        let rt = self.rt.new_domain();
-        let pool = BufPool::new(1 << 20, false).map_err(text)?;
-        let cluster = self.map().map(|map| map.cluster.clone()).unwrap_or_default();
-        let identity = Identity {
-            role: Role::Server,
-            host: "operator".into(),
-            cluster,
-            incarnation: 0,
-            auth: NoAuth::shared(),
-        };
-        let network = self.net.host(&rt, "operator");
-        let caller = Client::new(&rt, network, ClientConfig::new(identity, pool));
         let leave =
             Leave { node: node.id, incarnation: node.incarnation, abandon_partitions: force };
-        let command = Command::new(Change::Leave(leave)).encode_command();
-        let body = encode(&Propose { command });
-        let mut why = "no server replied".to_owned();
-        let deadline = self.rt.now() + JOIN_TIMEOUT;
-        while self.rt.now() < deadline {
-            for machine in self.joined_machines() {
-                let wait = Duration::from_secs(2);
-                let request =
-                    Outgoing::new(Kind::Propose, ServiceClass::Control, wait, body.clone());
-                match caller.call(&machine.address, request).await {
-                    Ok(response) => {
-                        let reply: ProposeReply = decode(&response.body).map_err(text)?;
-                        let executed: CommandResult = decode(&reply.outcome).map_err(text)?;
-                        if executed.rejection.is_empty() {
-                            self.rt.kill(rt.domain());
-                            return Ok(());
-                        }
-                        why = executed.rejection;
-                    }
-                    Err(error) => why = error.to_string(),
-                }
-            }
-            self.rt.sleep(Duration::from_millis(500)).await;
-        }
-        self.rt.kill(rt.domain());
-        Err(why)
+        Operator::new(self)?.propose(Change::Leave(leave)).await
+    }
+
+    /// The disk and byte range of a block, if its server is running and has the block.
+    pub fn find_block(
+        &self,
+        device: DeviceId,
+        pg: PgId,
+        index: usize,
+    ) -> Option<(&SimDisk, Range<u64>)> {
+        let (machine, disk) = self.find_device(device)?;
+        Some((disk, machine.node()?.block_range(device, pg, u8::try_from(index).ok()?)?))
+    }
+
+    /// The machine and disk of a device, by the ids that the machines last recorded.
+    pub fn find_device(&self, device: DeviceId) -> Option<(&Rc<Machine>, &SimDisk)> {
+        self.machines.iter().find_map(|machine| {
+            let at = machine.devices.borrow().iter().position(|number| *number == device.0)?;
+            Some((machine, machine.disks.get(at)?))
+        })
     }
 
     /// The newest cluster map on any running node.

@@ -65,6 +65,26 @@ pub struct FaultTally {
     pub no_space: u64,
     /// Blocks that clients read by reconstruction.
     pub reconstructed: u64,
+    /// Devices that were lost permanently.
+    pub devices_lost: u64,
+    /// Failed devices that were replaced while their node ran.
+    pub devices_replaced: u64,
+    /// Lost nodes that the operator ejected.
+    pub nodes_ejected: u64,
+    /// Lost nodes that the leader ejected after the grace period.
+    pub nodes_expired: u64,
+    /// Machines that rejoined with blank disks before their old node was ejected.
+    pub wiped_returns: u64,
+    /// Nodes that returned with their old state after the early rebuild.
+    pub late_returns: u64,
+    /// Nodes and devices that were drained.
+    pub drains: u64,
+    /// Blocks that were corrupted for a repair to find.
+    pub rotten_blocks: u64,
+    /// Members that a home partition replaced.
+    pub members_replaced: u64,
+    /// Crashes and network faults that began while a rebuild had work left.
+    pub rebuild_faults: u64,
 }
 
 /// The network configuration for a run.
@@ -189,6 +209,16 @@ impl World {
             ("bfs: out-of-band changes", tally.external_changes),
             ("space: calls that failed with ENOSPC", tally.no_space),
             ("read: blocks reconstructed", tally.reconstructed),
+            ("rebuild: devices lost", tally.devices_lost),
+            ("rebuild: devices replaced", tally.devices_replaced),
+            ("rebuild: nodes ejected by command", tally.nodes_ejected),
+            ("rebuild: nodes ejected automatically", tally.nodes_expired),
+            ("rebuild: wiped nodes that returned before their ejection", tally.wiped_returns),
+            ("rebuild: nodes that returned after their blocks were replaced", tally.late_returns),
+            ("rebuild: nodes and devices drained", tally.drains),
+            ("rebuild: blocks corrupted", tally.rotten_blocks),
+            ("rebuild: members replaced", tally.members_replaced),
+            ("rebuild: faults during a rebuild", tally.rebuild_faults),
         ]);
         counts
     }

@@ -5,9 +5,9 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::PlanLimits;
+use bb_cluster::{NodeEntry, PlanLimits};
 use bb_commitlog::Options;
-use bb_nvme::{DeviceRef, SimDisk, SimDiskOptions};
+use bb_nvme::{DeviceRef, FaultRates, SimDisk, SimDiskOptions};
 use bb_proto::{DeviceId, Rail, RailProtocol};
 use bb_runtime::sync::Notify;
 use bb_runtime::{BufPool, Instant, Rt};
@@ -77,7 +77,7 @@ pub struct Machine {
     pub has_joined: Cell<bool>,
     /// Whether the server is restarted automatically after it exits.
     pub auto_restart: Cell<bool>,
-    /// The ids of its devices, as last recorded.
+    /// The id of the device on each data disk, once it is recorded.
     pub devices: RefCell<Vec<u32>>,
     /// The clock drift of future server processes, in parts per million.
     pub drift_ppm: Cell<i32>,
@@ -311,9 +311,16 @@ impl Machine {
         self.process.borrow().as_ref().and_then(|process| process.node.borrow().clone())
     }
 
-    /// Records the ids of its devices.
+    /// The map entry of the running node.
+    pub fn entry(&self) -> Option<NodeEntry> {
+        let node = self.node()?;
+        let shared = &node.context().shared;
+        shared.map().node(shared.node).cloned()
+    }
+
+    /// Records the ids of its devices, unless they are known.
     pub fn record_device_ids(&self) {
-        let Some(node) = self.node() else { return };
+        let Some(node) = self.node().filter(|_| self.devices.borrow().is_empty()) else { return };
         let shared = &node.context().shared;
         let map = shared.map();
         let own = map.devices.iter().filter(|device| device.node == shared.node.0);
@@ -323,6 +330,33 @@ impl Machine {
     /// Kills the server process immediately.
     pub fn kill(&self) {
         self.terminate(false);
+    }
+
+    /// Kills the server and keeps it down. The machine no longer counts as a part of the cluster.
+    pub fn take_out(&self) {
+        self.record_device_ids();
+        self.has_joined.set(false);
+        self.auto_restart.set(false);
+        self.kill();
+    }
+
+    /// Lets a machine that was taken out start again.
+    pub fn bring_back(&self) {
+        self.has_joined.set(true);
+        self.auto_restart.set(true);
+    }
+
+    /// Replaces all disks of a stopped machine with blank ones.
+    pub fn wipe(&self) {
+        self.all_disks().for_each(|disk| self.wipe_disk(disk));
+        *self.failure.borrow_mut() = None;
+    }
+
+    /// Replaces one disk with a blank one that has no faults.
+    pub fn wipe_disk(&self, disk: &SimDisk) {
+        disk.restore(&SimDisk::new(&self.site.rt, &SimDiskOptions::new("blank", 0)).image());
+        disk.set_removed(false);
+        disk.set_rates(FaultRates::default());
     }
 
     /// Cuts the machine's power.

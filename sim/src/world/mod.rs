@@ -8,6 +8,7 @@ mod client;
 mod cluster;
 mod faults;
 mod machine;
+mod operator;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -22,6 +23,7 @@ use bb_transport::sim::{SimNet, SimNetConfig};
 pub use self::client::{ClientProcess, client_options, pool_bytes};
 pub use self::faults::{FaultTally, disk_rates, network};
 pub use self::machine::{Machine, ServerProcess, StartFailure};
+pub use self::operator::Operator;
 
 use crate::bfs::SimBfs;
 use crate::scale::Traffic;
@@ -75,6 +77,9 @@ pub struct Setup {
 impl Setup {
     /// Draws a configuration for a scenario from `rt`.
     pub fn draw(rt: &Rt, scenario: Scenario) -> Self {
+        if scenario.is_rebuild() {
+            return Self::draw_for_rebuild(rt, scenario);
+        }
         if scenario.is_multi_node() {
             return Self::draw_cluster(rt, scenario);
         }
@@ -136,9 +141,36 @@ impl Setup {
         }
     }
 
+    /// Draws a cluster that survives K lost nodes. Its last machine is a spare that joins later.
+    fn draw_for_rebuild(rt: &Rt, scenario: Scenario) -> Self {
+        let pick = |all: &[(usize, u8, u8)]| {
+            all[usize::try_from(rt.random_below(all.len() as u64)).unwrap_or(0)]
+        };
+        // Some clusters have no node to spare, so that a lost block has to share a node.
+        let (nodes, data, parity) = match (scenario, rt.random_below(4)) {
+            (Scenario::RebuildFull, _) => (4, 2, 1),
+            (_, 0) => pick(&[(5, 2, 2), (5, 3, 2), (6, 2, 2)]),
+            _ => pick(&[(4, 2, 1), (4, 2, 1), (3, 2, 1), (3, 1, 1), (4, 3, 1), (5, 3, 1)]),
+        };
+        let (devices, device_mib) = match scenario {
+            Scenario::RebuildFull => (1, 32),
+            // The first node must hold whole groups by itself.
+            Scenario::RebuildGrow => (2 + usize::from(parity), 96),
+            _ => (1 + usize::from(rt.random_below(3) > 0), 96),
+        };
+        let (nodes, device_bytes) = (nodes + 1, device_mib << 20);
+        Self { nodes, data, parity, devices, device_bytes, ..Self::draw_cluster(rt, scenario) }
+    }
+
     /// Whether the run has this feature.
     pub const fn has(&self, feature: Feature) -> bool {
         self.features.has(feature)
+    }
+
+    /// Whether the workload itself exhausts the space. In a rebuild scenario the nemesis does, and
+    /// frees it again, so writers can wait.
+    pub const fn stays_full(&self) -> bool {
+        self.has(Feature::FillsUp) && !self.scenario.is_rebuild()
     }
 
     /// The number of nodes that may be faulty at a time: K.
@@ -231,6 +263,33 @@ impl Site {
     /// A random number below `bound`.
     pub fn draw(&self, bound: u64) -> u64 {
         self.rt.random_below(bound)
+    }
+
+    /// Up to `count` random elements of `all`, in random order.
+    pub fn choose<T>(&self, mut all: Vec<T>, count: usize) -> Vec<T> {
+        let count = count.min(all.len());
+        let mut take =
+            || all.swap_remove(usize::try_from(self.draw(all.len() as u64)).unwrap_or(0));
+        (0..count).map(|_| take()).collect()
+    }
+
+    /// Polls `problem` until it returns `None`.
+    ///
+    /// # Errors
+    /// The problem that remains after `limit`.
+    pub async fn wait_for(
+        &self,
+        limit: Duration,
+        mut problem: impl FnMut() -> Option<String>,
+    ) -> Result<(), String> {
+        let deadline = self.rt.now() + limit;
+        while let Some(problem) = problem() {
+            if self.rt.now() >= deadline {
+                return Err(format!("after {limit:?}, {problem}"));
+            }
+            self.rt.sleep(Duration::from_millis(100)).await;
+        }
+        Ok(())
     }
 
     /// Returns true with probability 1/`bound`.

@@ -1,0 +1,58 @@
+//! The event that corrupts blocks.
+
+use std::collections::BTreeSet;
+
+use bb_proto::PgId;
+use futures_util::future::try_join;
+
+use super::RebuildNemesis;
+use crate::check::redundancy::{Group, REBUILD_TIMEOUT, Survey, wait_until_steady};
+
+impl RebuildNemesis<'_> {
+    /// Corrupts blocks that a reader will find, and then blocks that only a scrub finds.
+    pub(super) async fn rot(&self) -> Result<(), String> {
+        let world = self.world;
+        // A reader needs the start of the first block, unless the group consists of copies.
+        let is_read = |group: &&Group| {
+            group.members.len() > 1 + group.parity && self.files.iter().any(|f| f.fid == group.fid)
+        };
+        for group in Survey::take(world).groups.iter().filter(is_read) {
+            self.corrupt(group, 0, false)?;
+        }
+        self.read_everything().await?;
+        self.wait_for_repairs().await.map_err(|why| format!("after reads: {why}"))?;
+
+        for group in Survey::take(world).groups.iter().filter(|_| world.one_in(2)) {
+            let count = 1 + usize::try_from(world.draw(group.parity as u64)).unwrap_or(0);
+            for index in world.choose((0..group.members.len()).collect(), count) {
+                self.corrupt(group, index, true)?;
+            }
+        }
+        try_join(self.operator.scrub(REBUILD_TIMEOUT), self.follow_rebuild()).await?;
+        self.wait_for_repairs().await.map_err(|why| format!("after a scrub: {why}"))
+    }
+
+    /// Flips a bit in the first page of a block, or in any page.
+    fn corrupt(&self, group: &Group, index: usize, anywhere: bool) -> Result<(), String> {
+        let world = self.world;
+        let found = world.find_block(group.members[index].device, group.id, index);
+        let (disk, range) = found.ok_or_else(|| format!("{} lacks block {index}", group.id))?;
+        disk.flip_bit(range.start + if anywhere { world.draw(range.end - range.start) } else { 0 });
+        world.tally.borrow_mut().rotten_blocks += 1;
+        self.rotten.borrow_mut().insert(group.id);
+        Ok(())
+    }
+
+    /// Waits until all corrupted groups are intact on the disks.
+    async fn wait_for_repairs(&self) -> Result<(), String> {
+        let rotten: BTreeSet<PgId> = self.rotten.borrow().clone();
+        self.ctx.log_event(|| format!("{} groups need a repair", rotten.len()));
+        let damage = || {
+            let survey = Survey::take(self.world);
+            let damage = || survey.check_blocks(self.world, true, |id| !rotten.contains(&id)).err();
+            survey.unfinished().or_else(damage)
+        };
+        wait_until_steady(self.world).await?;
+        self.world.wait_for(REBUILD_TIMEOUT, damage).await
+    }
+}
