@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use crate::Outcome;
-use crate::cargo::{cargo, command, has, run as start, target_directory};
+use crate::cargo::{cargo, command, has, output, run as start, target_directory};
 use crate::checks::{self, guarantees, installation, links, tidy};
 use crate::sim;
 use crate::step::{self, Step};
@@ -28,7 +28,7 @@ const STEPS: &[Step] = &[
     Step { name: "doc-tests", about: "examples in the documentation", run: doc_tests },
     Step { name: "tests", about: "unit and integration tests", run: tests },
     Step { name: "guest", about: "short tests and demo on NVMe and verbs in QEMU", run: guest },
-    Step { name: "sim", about: "200 simulated clusters, covering every fault", run: simulated },
+    Step { name: "sim", about: "200 fixed and 7 rotating simulated clusters", run: simulated },
 ];
 
 /// Steps that only `--long` or `--only` run.
@@ -183,7 +183,18 @@ fn test_packages(packages: &[&str]) -> Outcome {
 fn simulated() -> Outcome {
     // The build of the tests is almost as fast as the profile `sim`, which takes minutes to compile.
     build()?;
-    start(Command::new(target_directory()?.join("debug/sim")).args(["--seeds", "200"]))
+    let sim = target_directory()?.join("debug/sim");
+    start(Command::new(&sim).args(["--seeds", "200"]))?;
+    // One run of each rebuild scenario, with seeds that differ from commit to commit.
+    let arguments = ["--rebuild", "--seed", &commit_seed().to_string(), "--seeds", "7"];
+    println!("the seeds of this commit: ./x sim {}", arguments.join(" "));
+    start(Command::new(&sim).args(arguments))
+}
+
+/// The first eight digits of the commit id, or 0 outside a Git checkout.
+fn commit_seed() -> u64 {
+    let id = output(command("git").args(["rev-parse", "HEAD"])).unwrap_or_default();
+    id.get(..8).and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(0)
 }
 
 fn doc_tests() -> Outcome {
