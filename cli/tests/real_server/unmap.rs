@@ -35,7 +35,9 @@ fn start_and_free(cluster: &mut TestCluster, while_used: impl FnOnce()) {
     write(&client, "/kept", &bytes(1, 2 << 20)).expect("written");
     write(&client, "/freed", &bytes(2, 16 << 20)).expect("written");
     while_used();
-    client.unlink(b"/freed").expect("unlinked");
+    // An unlink would keep the data until the grace period after the server's start has ended.
+    let file = client.open(b"/freed", libc::O_WRONLY | libc::O_TRUNC, 0).expect("truncated");
+    file.close().expect("closes");
     cluster.wait("the blocks are freed", 30, |status| device(status)["used_bytes"] == 2 << 20);
 }
 
