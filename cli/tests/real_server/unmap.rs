@@ -122,7 +122,8 @@ fn real_idle_block_devices_are_unmapped_including_the_log() {
     file.close().expect("closes");
     cluster.wait("both devices are unmapped", 60, |status| {
         let node = &status["nodes"][0];
-        let live = node["log_used_bytes"].as_u64().unwrap_or(0);
+        // The superblocks precede the ring.
+        let live = (8 << 20) + node["log_used_bytes"].as_u64().unwrap_or(0);
         node["log_unmapped_bytes"].as_u64() > Some(1 << 20)
             && allocated(&log) < live + (2 << 20)
             && allocated(&data) < 5 << 20
