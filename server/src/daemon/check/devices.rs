@@ -158,7 +158,8 @@ fn formatted_device(
     if let Some(other) = earlier.iter().find(is_original) {
         Some(store.error(&format!("is a copy of {}", other.config.address)))
     } else if entry.retired {
-        let text = format!("was removed (id {}), and is not used; delete its table", entry.id);
+        let id = entry.id;
+        let text = format!("was removed (id {id}); delete its table, unless it is the only one");
         Some(store.warning(&text))
     } else if entry.state() == DeviceState::Failed {
         let id = entry.id;
