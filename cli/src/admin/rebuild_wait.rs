@@ -57,6 +57,8 @@ struct Work {
     impaired_groups: u64,
     /// Partition replicas that are missing, or have to move.
     replicas: u64,
+    /// Ticks until the uncommitted blocks on draining devices can no longer be committed.
+    commit_ticks: u64,
 }
 
 /// Waits for `goal`, after the change that produced the map of `epoch`. Returns the exit status: 0
@@ -75,12 +77,12 @@ pub async fn wait(
     loop {
         let polled = observer.poll(POLL_TIMEOUT).await;
         if let Some(view) = polled.as_ref().ok().filter(|view| view.map.epoch >= epoch) {
-            let work = Work::of(view, epoch, goal);
+            let mut work = Work::of(view, epoch, goal);
             let outcome = match goal {
                 Goal::Rebuilt => rebuilt(&view.map, &work),
                 Goal::Emptied { devices, node } => {
                     let drain = Drain { view, epoch, devices, node };
-                    drain.outcome(observer, &work, &mut unreferenced_since).await
+                    drain.outcome(observer, &mut work, &mut unreferenced_since).await
                 }
             };
             display.show(rt.now(), &work, &outcome);
@@ -93,7 +95,8 @@ pub async fn wait(
                     return HealthState::Degraded.exit_code();
                 }
             }
-            let counts = (work.rebuild.pending_blocks, work.rebuild.done_blocks, work.replicas);
+            let RebuildStatus { pending_blocks, done_blocks, .. } = work.rebuild;
+            let counts = (pending_blocks, done_blocks, work.replicas, work.commit_ticks);
             if last.replace(counts) != Some(counts) {
                 progressed_at = rt.now();
             }
@@ -172,6 +175,9 @@ impl Work {
         if self.replicas > 0 {
             parts.push(format!("{} left", counted(self.replicas, "metadata replica")));
         }
+        if self.commit_ticks > 0 {
+            parts.push("waiting for uncommitted blocks to expire".to_owned());
+        }
         if parts.is_empty() { "checking".to_owned() } else { parts.join(", ") }
     }
 }
@@ -216,7 +222,7 @@ impl Drain<'_> {
     async fn outcome(
         &self,
         observer: &Observer,
-        work: &Work,
+        work: &mut Work,
         unreferenced_since: &mut Option<u64>,
     ) -> Outcome {
         let map = &self.view.map;
@@ -251,11 +257,13 @@ impl Drain<'_> {
         // passes its slot (invariant 1). A block of an abandoned partition is never freed.
         let tick = replies(self.view).map(|status| status.tick).max().unwrap_or(0);
         let quiet_ticks = tick.saturating_sub(*unreferenced_since.get_or_insert(tick));
-        let may_commit = holds_blocks && quiet_ticks <= 2 * u64::from(map.window_ticks);
+        if holds_blocks {
+            work.commit_ticks = (2 * u64::from(map.window_ticks)).saturating_sub(quiet_ticks);
+        }
         let has_roles = node.is_some_and(|node| {
             map.partitions.iter().any(|entry| entry.includes(node.id)) || map.vote_can_move(node)
         });
-        if may_commit || has_roles { Outcome::Running } else { Outcome::Done }
+        if work.commit_ticks > 0 || has_roles { Outcome::Running } else { Outcome::Done }
     }
 
     /// False if each device is empty and already refuses new blocks, or is offline.

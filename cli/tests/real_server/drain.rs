@@ -14,6 +14,8 @@ fn real_drain_empties_the_leader_under_load_at_full_redundancy() {
     let index = leader(&cluster);
     let (node, other) = (index + 1, (index + 1) % 4);
     assert!(blocks(&cluster.status(), index) > 0);
+    // A write that the start of the drain interrupts can leave a block that expires in a minute.
+    expect(&cluster, &format!("drain {node}"), 0, "to move");
     model.extend(under_load(&mut cluster, &mut random(), |cluster, _, _| {
         let cluster = &*cluster;
         std::thread::scope(|scope| {
