@@ -87,7 +87,7 @@ impl RebuildTest {
             Self::LateReturn => late_return(&world, client).await?,
             Self::FullSpare => full_spare(&world, client).await?,
             Self::BeyondParity => {
-                let test = logs::expecting_corruption(beyond_parity::run(&world, client));
+                let test = logs::expecting_corruption(Box::pin(beyond_parity::run(&world, client)));
                 logs::expecting(GROUPS_LOST, test).await?;
             }
         }
