@@ -13,7 +13,7 @@ use crate::support::cluster::single;
 use crate::support::{TestCluster, bytes, read, write};
 
 const BLOCK_BYTES: usize = 128 << 10;
-/// Each file has 24 parity groups, so that some are lost whatever their placement.
+/// Each file has 24 parity groups, so that some are certain to be lost.
 const DATA_BYTES: usize = 24 * 2 * BLOCK_BYTES;
 /// The data starts here, so that it spans two regions, and one group has a participant.
 const START: u64 = (64 << 20) - 21 * BLOCK_BYTES as u64;
@@ -97,6 +97,10 @@ fn fail_two_devices(cluster: &mut TestCluster) {
 #[test]
 fn real_lost_ranges_fail_and_are_listed_until_they_are_cleared() {
     let mut cluster = TestCluster::started(single(128));
+    // By load, the groups of a file could all avoid the same device.
+    let mut set = cluster.client_command("bbadm");
+    let set = set.args(["cluster", "set", "placement", "deterministic"]).output().expect("starts");
+    assert!(set.status.success());
     let client = cluster.client(30);
     assert_eq!(lost(&cluster, &[]), (Some(0), "no lost or offline data was found\n".to_owned()));
     // The dirty files have older data on the backing file system, which no read may return.
@@ -164,8 +168,9 @@ fn real_lost_ranges_fail_and_are_listed_until_they_are_cleared() {
     assert_eq!(lost(&cluster, &[]).0, Some(0));
     cluster.bbctl_ok(&["sync", "-r", "/"]);
     cluster.bbctl_ok(&["purge", "-r", "/"]);
-    cluster.wait("all blocks are freed", 30, |status| {
-        let devices = status["nodes"][0]["devices"].as_array().expect("devices");
-        status["groups"]["unreadable"] == 0 && devices[2..].iter().all(|d| d["blocks"] == 0)
+    // Home keeps a group until its members have freed their blocks. The devices' own counts can
+    // include orphans of hedged writes for another minute.
+    cluster.wait("all groups are freed", 30, |status| {
+        status["groups"]["unreadable"] == 0 && status["bytes"]["groups"] == 0
     });
 }

@@ -131,7 +131,8 @@ fn clean_data_is_read_while_its_group_is_offline() {
         let mut ranges = listing.files.iter().flat_map(|file| &file.ranges);
         assert!(!listing.files.is_empty() && ranges.all(|r| r.damage() == Damage::Offline));
         let mut offline = BTreeSet::new();
-        for file in files.iter().filter(|file| (0..3).all(|region| is_up(file.fid, region))) {
+        // A client registers regions in powers of two, and an operation visits all of them.
+        for file in files.iter().filter(|file| (0..4).all(|region| is_up(file.fid, region))) {
             offline.extend(has_offline_group(&world, file.fid).then_some(file.is_synced));
             if file.is_synced {
                 assert_eq!(damage_at(&listing, file, DATA.start), Damage::None);
