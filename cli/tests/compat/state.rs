@@ -67,10 +67,17 @@ fn real_cluster_state_of_c3f7d93_is_read_written_and_synced() {
 
 #[test]
 fn real_cluster_state_of_format_2_is_read_written_and_synced() {
-    check_state(&fixture("../format-2"), |cluster, _| {
-        (0..3).for_each(|index| cluster.spawn(index));
-        cluster.wait("a healthy cluster", 60, |status| status["state"] == "full");
-    });
+    check_state(&fixture("../format-2"), start_all);
+}
+
+#[test]
+fn real_cluster_state_of_format_3_is_read_written_and_synced() {
+    check_state(&fixture("../format-3"), start_all);
+}
+
+fn start_all(cluster: &mut TestCluster, _: &Path) {
+    (0..3).for_each(|index| cluster.spawn(index));
+    cluster.wait("a healthy cluster", 60, |status| status["state"] == "full");
 }
 
 /// Starts a cluster of format version 1, and checks the migration of its marker.
