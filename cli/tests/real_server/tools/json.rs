@@ -13,8 +13,8 @@ use crate::support::cluster::single;
 use crate::support::{TestCluster, write};
 
 /// Each command, with arguments that succeed and arguments that fail. They run in this order.
-/// `bbadm device` must not change this machine, so it is only given a file that does not exist.
-const CASES: [(&str, Option<&str>, Option<&str>); 26] = [
+/// `bbadm device` must not change this machine, so it is only given names that do not exist.
+const CASES: [(&str, Option<&str>, Option<&str>); 33] = [
     ("bbctl mkdir", Some("/d"), Some("/d")),
     ("bbctl cp", Some("bb:/f bb:/d/g"), Some("bb:/absent bb:/d")),
     ("bbctl cat", Some("/f"), Some("/absent")),
@@ -35,9 +35,16 @@ const CASES: [(&str, Option<&str>, Option<&str>); 26] = [
     ("bbadm cluster get", Some(""), Some("nothing")),
     ("bbadm cluster set", Some("eject-after 1h"), Some("metadata-backups 0")),
     ("bbadm cluster unmap", Some(""), Some("--threshold 101")),
+    ("bbadm cluster eject", None, Some("9 --yes")),
+    ("bbadm cluster drain", None, Some("9")),
+    ("bbadm cluster scrub", Some("--wait"), None),
+    ("bbadm cluster lost", Some(""), None),
     ("bbadm data list", Some(""), None),
     ("bbadm data recover", Some("out"), Some("out 0123456789abcdef0123456789abcdef")),
     ("bbadm data discard", Some("--all --yes"), Some("--all")),
+    ("bbadm device add", None, Some("1 absent")),
+    ("bbadm device replace", None, Some("99 absent")),
+    ("bbadm device remove", None, Some("99 --yes")),
     ("bbadm device list", Some(""), None),
     ("bbadm device setup", None, Some("--config absent.conf")),
     ("bbadm device release", None, Some("--config absent.conf")),
@@ -119,7 +126,8 @@ fn results_and_errors_of_every_command_are_json() {
     }
 
     cluster.stop(0);
-    let connecting = CASES.iter().filter(|case| !case.0.starts_with("bbadm device"));
+    let local = ["bbadm device list", "bbadm device setup", "bbadm device release"];
+    let connecting = CASES.iter().filter(|case| !local.contains(&case.0));
     let start = |&(name, good, bad): &(&'static str, Option<&str>, Option<&str>)| {
         let mut command = command(&cluster, name, good.or(bad).expect("arguments"));
         command.args(["--timeout", "1"]).stdout(Stdio::piped()).stderr(Stdio::piped());
