@@ -10,7 +10,8 @@ use bb_proto::rebuild::RebuildStatus;
 use bb_runtime::{Instant, Rt};
 use serde_json::json;
 
-use super::health::HealthState;
+use super::health::{HealthState, health};
+use super::voters::are_settled;
 use super::{POLL_TIMEOUT, report_unreachable};
 use crate::FAILED;
 use crate::connection::Connection;
@@ -53,6 +54,8 @@ struct Work {
     rebuild: RebuildStatus,
     /// The counts cover every partition that has an active primary.
     is_complete: bool,
+    /// The Raft voters are being replaced, so one more failure could still stop the cluster.
+    voters_change: bool,
     /// Groups that status reports as degraded or co-located. The count lags behind the rebuild.
     impaired_groups: u64,
     /// Partition replicas that are missing, or have to move.
@@ -127,7 +130,7 @@ fn replies(view: &ClusterView) -> impl Iterator<Item = &NodeStatus> {
 impl Work {
     fn of(view: &ClusterView, epoch: u64, goal: Goal<'_>) -> Self {
         let map = &view.map;
-        let mut work = Self::default();
+        let mut work = Self { voters_change: !are_settled(&health(view)), ..Self::default() };
         for status in replies(view).filter(|status| status.rebuild.epoch >= epoch) {
             let (sum, part) = (&mut work.rebuild, &status.rebuild);
             sum.partitions += part.partitions;
@@ -183,8 +186,11 @@ impl Work {
 }
 
 fn rebuilt(map: &ClusterMap, work: &Work) -> Outcome {
-    let keeps_vote = map.nodes.iter().any(|node| node.has_left() && node.voter != 0);
-    if !work.is_complete || work.rebuild.pending_blocks > 0 || work.replicas > 0 || keeps_vote {
+    if !work.is_complete
+        || work.rebuild.pending_blocks > 0
+        || work.replicas > 0
+        || work.voters_change
+    {
         return Outcome::Running;
     }
     let blocked = |why: String| Outcome::Blocked(format!("redundancy is not restored: {why}"));

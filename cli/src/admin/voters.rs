@@ -39,6 +39,17 @@ pub fn are_too_few(health: &Health<'_>) -> bool {
     health.voters.len() < voter_target(health.map, eligible.count())
 }
 
+/// Whether the voters are as the leader wants them, and the Raft group has followed the map.
+pub fn are_settled(health: &Health<'_>) -> bool {
+    let leader = health.nodes.iter().find(|node| Some(node.entry.id) == health.leader);
+    let mut wanted: Vec<u64> = health.map.nodes.iter().map(|node| node.voter).collect();
+    wanted.retain(|voter| *voter != 0);
+    wanted.sort_unstable();
+    let group = leader.and_then(|node| node.status).map(|status| &status.voters);
+    let keeps_vote = health.map.nodes.iter().any(|node| node.has_left() && node.voter != 0);
+    group == Some(&wanted) && !keeps_vote && !are_too_few(health)
+}
+
 /// A warning if the failure of one more voter would stop the cluster. It has already stopped if it
 /// has no leader, which is reported as a problem.
 pub fn warning(health: &Health<'_>) -> Option<Warning> {

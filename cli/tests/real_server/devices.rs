@@ -24,7 +24,7 @@ fn start(nodes: usize, geometry: &str) -> TestCluster {
         status_timeout_seconds: 1,
         ..spec(vec![server; nodes])
     });
-    cluster.wait("a healthy cluster", 60, |status| status["state"] == "full");
+    cluster.wait_until_full(60);
     cluster
 }
 
@@ -108,7 +108,7 @@ fn real_device_added_under_load_takes_blocks_and_survives_a_crash() {
     });
     cluster.kill(1);
     cluster.start(1);
-    cluster.wait("a healthy cluster", 60, |status| status["state"] == "full");
+    cluster.wait_until_full(60);
     assert_eq!(bbadm_ok(&cluster, &line)["state"], "present");
     assert_eq!(ids(&cluster.status()), [1, 2, 3, 4, 7, 5, 6]);
     cluster.kill(2);
@@ -134,7 +134,7 @@ fn real_failed_and_healthy_devices_leave_without_loss_of_redundancy() {
     for index in [0, 1] {
         cluster.kill(index);
         cluster.start(index);
-        cluster.wait("a healthy cluster", 60, |status| status["state"] == "full");
+        cluster.wait_until_full(60);
     }
     let after = cluster.status();
     assert_eq!(ids(&after), [1, 4, 7, 5, 6]);

@@ -24,8 +24,10 @@ fn real_dead_voter_is_ejected_rebuilt_and_fenced() {
     assert_eq!(cluster.status()["nodes"][1]["state"], "down");
     let by_address = format!("eject {} --yes --wait", cluster.servers[1].address());
     expect(&cluster, &by_address, 0, "rebuild: finished");
+    let status = cluster.status();
+    assert_eq!(status["raft"]["spare_voters"], 1, "the wait includes the vote: {status:#}");
+    assert_eq!(voters(&status), [1, 3, 4]);
     wait_until_healthy(&cluster);
-    assert_eq!(voters(&cluster.status()), [1, 3, 4]);
     expect(&cluster, "eject 2 --wait --json", 0, "\"already_ejected\":true");
 
     // Its own map still lists it as an active voter.

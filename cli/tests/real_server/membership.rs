@@ -29,7 +29,9 @@ pub fn start(servers: Vec<ServerSpec>, spare: usize) -> TestCluster {
     cluster.wait("the cluster forms", 60, |status| {
         let nodes = status["nodes"].as_array().into_iter().flatten();
         let primaries = nodes.filter(|node| node["primaries"].as_u64() > Some(0));
-        status["state"] == "full" && primaries.count() == count && voters(status).len() == 3
+        status["state"] == "full"
+            && primaries.count() == count
+            && status["raft"]["spare_voters"] == 1
     });
     cluster
 }
@@ -103,7 +105,7 @@ pub fn wait_for_log(cluster: &TestCluster, index: usize, words: &str) {
 /// Waits until the status is healthy.
 #[track_caller]
 pub fn wait_until_healthy(cluster: &TestCluster) {
-    cluster.wait("a healthy cluster", 60, |status| status["state"] == "full");
+    cluster.wait_until_full(60);
 }
 
 /// Waits for a server to exit because it was ejected.

@@ -246,10 +246,14 @@ impl TestCluster {
         })
     }
 
-    /// Waits for full redundancy.
+    /// Waits for full redundancy, and with three or more nodes for a spare Raft voter.
     #[track_caller]
     pub fn wait_until_full(&self, seconds: u64) -> Duration {
-        self.wait("full redundancy", seconds, |status| status["state"] == "full")
+        self.wait("full redundancy", seconds, |status| {
+            let nodes = status["nodes"].as_array().into_iter().flatten();
+            let is_small = nodes.filter(|node| node["state"] == "active").count() < 3;
+            status["state"] == "full" && (is_small || status["raft"]["spare_voters"] != 0)
+        })
     }
 }
 

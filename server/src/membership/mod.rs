@@ -230,10 +230,12 @@ impl Membership {
         self.current_voter().map_or(0, |voter| voter.consensus.term())
     }
 
-    /// The Raft voters as this node knows them. Empty if it is not a voter.
+    /// The Raft voters as this node knows them. Empty if it is not a voter. During a change they
+    /// include those being replaced, because a majority of those is still needed too.
     pub fn raft_voters(&self) -> Vec<u64> {
-        let known = self.current_voter().map(|voter| voter.consensus.status().voters);
-        known.unwrap_or_default().into_iter().map(|number| number.0).collect()
+        let Some(voter) = self.current_voter() else { return Vec::new() };
+        let status = voter.consensus.status();
+        status.voters.union(&status.voters_outgoing).map(|number| number.0).collect()
     }
 
     /// Checkpoints the Raft stream. Returns `None` if this node is not a voter.
