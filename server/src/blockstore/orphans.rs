@@ -100,9 +100,8 @@ async fn recheck_all(store: Weak<BlockStore>, rt: Rt) {
         {
             let table = &store.state.borrow().table;
             while keys.len() < RECHECK_BLOCKS && page < table.page_count() {
-                let confirmed =
-                    table.page(page).filter(|entry| entry.commit_status == CommitStatus::Confirmed);
-                keys.extend(confirmed.map(BlockEntry::key));
+                let live = table.page(page).filter(|entry| entry.state == BlockState::Live);
+                keys.extend(live.map(BlockEntry::key));
                 page += 1;
             }
         }
