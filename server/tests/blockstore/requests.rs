@@ -319,9 +319,10 @@ fn enospc_on_write_does_not_fail_the_device() {
         let before = (process.store.status().blocks, process.store.status().used_bytes);
         for sequence in 2..6 {
             world.data.inject(FaultKind::NoSpace);
-            // The second put waits for the first, and then succeeds.
+            // The put that is scheduled second waits for the other, and then succeeds.
             let puts = join(process.put(key(sequence, 0), 18), process.put(key(sequence, 0), 18));
-            let (rejected, written) = puts.await;
+            let (a, b) = puts.await;
+            let (rejected, written) = if a.is_err() { (a, b) } else { (b, a) };
             assert_eq!(rejected.unwrap_err().kind(), Code::NoSpace);
             written.unwrap();
             process.free(key(sequence, 0)).await.unwrap();
