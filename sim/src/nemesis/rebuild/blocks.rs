@@ -1,12 +1,14 @@
 //! The event that corrupts blocks.
 
-use std::collections::BTreeSet;
+use std::time::Duration;
 
-use bb_proto::PgId;
 use futures_util::future::try_join;
 
 use super::RebuildNemesis;
 use crate::check::redundancy::{Group, REBUILD_TIMEOUT, Survey, wait_until_steady};
+
+/// How often all files are read until every corrupt block must have been found.
+const READS_MAX: usize = 10;
 
 impl RebuildNemesis<'_> {
     /// Corrupts blocks that a reader will find, and then blocks that only a scrub finds.
@@ -19,7 +21,14 @@ impl RebuildNemesis<'_> {
         for group in Survey::take(world).groups.iter().filter(is_read) {
             self.corrupt(group, 0, false)?;
         }
-        self.read_everything().await?;
+        // A hedged read, or one that loses its connection, gets by without the corrupt block.
+        for _ in 0..READS_MAX {
+            self.read_everything().await?;
+            world.rt.sleep(Duration::from_secs(3)).await;
+            if self.damage().is_none() {
+                break;
+            }
+        }
         self.wait_for_repairs().await.map_err(|why| format!("after reads: {why}"))?;
 
         for group in Survey::take(world).groups.iter().filter(|_| world.one_in(2)) {
@@ -43,16 +52,17 @@ impl RebuildNemesis<'_> {
         Ok(())
     }
 
+    /// Describes a corrupted block that is not intact on its disk.
+    fn damage(&self) -> Option<String> {
+        let rotten = self.rotten.borrow();
+        Survey::take(self.world).check_blocks(self.world, true, |id| !rotten.contains(&id)).err()
+    }
+
     /// Waits until all corrupted groups are intact on the disks.
     async fn wait_for_repairs(&self) -> Result<(), String> {
-        let rotten: BTreeSet<PgId> = self.rotten.borrow().clone();
-        self.ctx.log_event(|| format!("{} groups need a repair", rotten.len()));
-        let damage = || {
-            let survey = Survey::take(self.world);
-            let damage = || survey.check_blocks(self.world, true, |id| !rotten.contains(&id)).err();
-            survey.unfinished().or_else(damage)
-        };
+        self.ctx.log_event(|| format!("{} groups need a repair", self.rotten.borrow().len()));
+        let problem = || Survey::take(self.world).unfinished().or_else(|| self.damage());
         wait_until_steady(self.world).await?;
-        self.world.wait_for(REBUILD_TIMEOUT, damage).await
+        self.world.wait_for(REBUILD_TIMEOUT, problem).await
     }
 }
