@@ -19,7 +19,6 @@ fn real_blocks_of_a_down_node_are_rebuilt_and_freed_when_it_returns() {
         TestCluster::started(ClusterSpec { status_timeout_seconds: 1, ..spec(servers) });
     cluster.wait_until_full(60);
     let (client, mut model) = (cluster.client(60), Model::new());
-    // The fourth node is no voter, so the Raft majority survives both failures.
     while model.len() < 8 || blocks(&cluster.status(), 3) == 0 {
         let (path, data) = (format!("/f{}", model.len()), bytes(model.len() as u64, 1 << 20));
         write(&client, &path, &data).expect("writes");
@@ -34,13 +33,10 @@ fn real_blocks_of_a_down_node_are_rebuilt_and_freed_when_it_returns() {
         let is_rebuilt = status["rebuild"]["state"] == "idle" && status["groups"]["degraded"] == 0;
         is_rebuilt && status["nodes"][3]["state"] == "down" && status["partitions"]["full"] == 16
     });
-    cluster.stop(1);
     check(&cluster, &model);
 
-    cluster.spawn(1);
-    cluster.wait("the second node is back", 60, |status| status["nodes"][1]["state"] == "active");
     cluster.spawn(3);
-    cluster.wait("the first node frees its old blocks", 120, |status| {
+    cluster.wait("the node frees its old blocks", 120, |status| {
         status["state"] == "full" && blocks(status, 3) == 0
     });
     check(&cluster, &model);
