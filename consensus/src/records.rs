@@ -7,14 +7,14 @@
 
 use std::collections::VecDeque;
 
-use raft::eraftpb::{Entry, HardState, Snapshot};
+use raft::eraftpb::{Entry, EntryType, HardState, Snapshot};
 
-use crate::VoterNumber;
 use crate::encoding::{
     ENTRY_HEAD_BYTES, put_entries, put_hard_state, put_snapshot, take_entries, take_hard_state,
     take_snapshot,
 };
 use crate::envelope::{BodyWriter, DecodeError, EnvelopeType, open, seal};
+use crate::{Position, VoterNumber};
 
 const KIND_APPEND: u16 = 1;
 const KIND_CHECKPOINT: u16 = 1;
@@ -232,6 +232,18 @@ impl RecoveredVoter {
     pub fn machine(&self) -> Option<(u64, &[u8])> {
         let index = self.snapshot.get_metadata().index;
         (index > 0).then(|| (index, self.snapshot.get_data()))
+    }
+
+    /// The commands after the last checkpoint, including those that may not be committed.
+    pub fn commands(&self) -> impl Iterator<Item = (Position, &[u8])> {
+        let applied = self.snapshot.get_metadata().index;
+        let is_command = |entry: &Entry| {
+            entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty()
+        };
+        self.entries
+            .iter()
+            .filter(move |entry| entry.index > applied && is_command(entry))
+            .map(|entry| (Position { index: entry.index, term: entry.term }, &entry.data[..]))
     }
 
     /// Index of the last entry.

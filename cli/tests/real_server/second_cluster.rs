@@ -65,9 +65,9 @@ fn real_first_server_is_not_reformatted_while_another_has_joined() {
     cluster.start(0);
     let data = bytes(1, 300_000);
     write(&cluster.client(30), "/f", &data).expect("writes");
-    // The second server never starts.
+    // The second server never starts. The first is killed before it has stored the new map.
     cluster.format(1);
-    cluster.stop(0);
+    cluster.kill(0);
     assert_exit(&format(&cluster, 0, &["--force"]), 3, REFUSAL);
 
     let (log, aside) = (cluster.server_file("log"), cluster.path("aside"));

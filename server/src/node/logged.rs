@@ -1,6 +1,6 @@
 //! Reads what a stopped node's commit log says about the node, without changing the log.
 
-use bb_cluster::ClusterMap;
+use bb_cluster::{ClusterMap, ClusterState, Command};
 use bb_commitlog::{Options, dry_replay};
 use bb_nvme::DeviceRef;
 use bb_runtime::{BufPool, Rt};
@@ -40,7 +40,9 @@ pub async fn read_logged_node(
     if replayed.local.node().0 == 0 {
         return Err(StartError::Unfinished);
     }
-    let map = newest_map(&replayed)?;
+    let stored = newest_map(&replayed)?;
+    let map =
+        map_after_commands(&replayed).filter(|map| map.epoch > stored.epoch).unwrap_or(stored);
     let mut dirty_bytes = 0;
     for mut replica in replayed.partitions.finish().into_values() {
         // The last records may have been acknowledged, although the log does not say so.
@@ -50,4 +52,16 @@ pub async fn read_logged_node(
     }
     let (node, incarnation) = (replayed.local.node().0, replayed.local.incarnation().0);
     Ok(LoggedNode { node, incarnation, map, dirty_bytes })
+}
+
+/// The map after all commands in a voter's Raft log. A node stores its map in the background, so
+/// the stored map may lack a node whose join was acknowledged just before a stop.
+fn map_after_commands(replayed: &Replayed) -> Option<ClusterMap> {
+    let voter = replayed.raft_log.recovered();
+    let mut state = ClusterState::decode_snapshot(voter.machine()?.1).ok()?;
+    for (position, bytes) in voter.commands() {
+        let Ok(command) = Command::decode_command(bytes) else { break };
+        state.execute(position.term, &command);
+    }
+    Some(state.map)
 }
