@@ -45,8 +45,8 @@ pub enum EjectRefusal {
     LastDataNode,
     /// The node has the last replica of this many partitions.
     #[error(
-        "it has the last replica of {0} metadata partitions; start or drain the node, or accept \
-         the loss with --force"
+        "it has the last replica of {0} of the metadata partitions; start or drain the node, or \
+         accept the loss with --force"
     )]
     LastReplicas(u32),
     /// This many groups would become unreadable.

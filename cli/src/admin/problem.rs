@@ -202,6 +202,9 @@ impl fmt::Display for Problem {
                 "file ranges lost with an abandoned partition: {}; run `bbadm cluster lost`",
                 crate::output::bytes(*bytes)
             ),
+            Self::NodeInactive { node, state, .. } if *state == "no lease" => {
+                write!(f, "node {node} has no lease")
+            }
             // These need no other wording than in JSON.
             Self::NodeInactive { .. } | Self::Bfs { .. } | Self::Smart { .. } | Self::Counting => {
                 f.write_str(&self.json_value())
