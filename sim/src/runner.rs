@@ -9,8 +9,9 @@ use crate::report::{decode, encode};
 use crate::run::{RunOutcome, RunSpec, run};
 use crate::scenario::profile::Scenario;
 
-/// A run that takes longer than this in real time is hung.
-const RUN_SECONDS_MAX: u32 = 120;
+/// A run that uses more processor time than this is hung. Real time would also count the time in
+/// which other programs use the cores.
+const RUN_SECONDS_MAX: libc::time_t = 120;
 
 /// The work of one worker process: consecutive seeds, starting at `first`.
 #[derive(Clone, Debug)]
@@ -76,9 +77,7 @@ impl SeedBatch {
         for seed in self.first..self.first + self.count {
             let spec = self.run_spec(seed)?;
             println!("BEGIN\t{seed}\t{}", spec.scenario);
-            // SAFETY: alarm(2) has no preconditions. The default action of SIGALRM terminates the
-            // process.
-            unsafe { libc::alarm(RUN_SECONDS_MAX) };
+            restart_watchdog();
             let outcome = run(&spec);
             println!("{}", encode(seed, spec.scenario, &outcome));
             if self.stop_at_failure && !outcome.violations.is_empty() {
@@ -87,6 +86,14 @@ impl SeedBatch {
         }
         Ok(())
     }
+}
+
+/// Ends this process with SIGPROF after [`RUN_SECONDS_MAX`].
+fn restart_watchdog() {
+    let seconds = |tv_sec| libc::timeval { tv_sec, tv_usec: 0 };
+    let timer = libc::itimerval { it_interval: seconds(0), it_value: seconds(RUN_SECONDS_MAX) };
+    // SAFETY: `timer` is valid for the call, and the old value is not requested.
+    unsafe { libc::setitimer(libc::ITIMER_PROF, &raw const timer, std::ptr::null_mut()) };
 }
 
 /// The start of the violation for a run whose process died without reporting.

@@ -1,13 +1,10 @@
 //! `./x test`: all checks that must pass before a change lands.
 
-use std::process::Command;
-
-use crate::Outcome;
-use crate::cargo::{cargo, command, has, output, run as start, target_directory};
+use crate::cargo::{cargo, command, has, run as start};
 use crate::checks::{self, guarantees, installation, links, tidy};
-use crate::sim;
 use crate::step::{self, Step};
 use crate::vm::{self, Length, Provider};
+use crate::{Outcome, sim};
 
 /// The default steps, cheapest first. A step's function returns an error message if it fails.
 const STEPS: &[Step] = &[
@@ -19,20 +16,24 @@ const STEPS: &[Step] = &[
     Step { name: "shell", about: "shellcheck passes on every script", run: shell },
     Step { name: "clippy", about: "no warnings in any target", run: clippy },
     Step { name: "build", about: "all targets build", run: build },
-    Step {
-        name: "pure-rust",
-        about: "without ISA-L, the programs compile and the codec tests pass",
-        run: pure_rust,
-    },
+    Step { name: "pure-codec", about: "the codec tests pass without ISA-L", run: pure_codec },
     Step { name: "portable", about: "the installed client works with glibc 2.28", run: portable },
     Step { name: "doc-tests", about: "examples in the documentation", run: doc_tests },
     Step { name: "tests", about: "unit and integration tests", run: tests },
-    Step { name: "guest", about: "short tests and demo on NVMe and verbs in QEMU", run: guest },
     Step { name: "sim", about: "200 fixed and 7 rotating simulated clusters", run: simulated },
+    Step { name: "guest", about: "short tests and demo on NVMe and verbs in QEMU", run: guest },
 ];
+
+/// Replaces the step `tests` if the step `sim` follows.
+const TESTS_BESIDE_SIM: Step = Step {
+    name: "tests",
+    about: "unit and integration tests, with the simulator on idle cores",
+    run: tests_beside_sim,
+};
 
 /// Steps that only `--long` or `--only` run.
 const LONG_STEPS: &[Step] = &[
+    Step { name: "pure-rust", about: "the programs build without ISA-L (--long)", run: pure_rust },
     Step { name: "long-tests", about: "the tests named real_long_* (--long)", run: long_tests },
     Step {
         name: "install",
@@ -67,11 +68,16 @@ pub fn run(arguments: &Arguments) -> Outcome {
     if let Some(name) = arguments.only.iter().find(|&name| all().all(|s| s.name != name)) {
         return Err(format!("unknown step '{name}'; see ./x test --list"));
     }
-    let chosen: Vec<&Step> = match (arguments.only.as_slice(), arguments.long) {
+    let mut chosen: Vec<&Step> = match (arguments.only.as_slice(), arguments.long) {
         ([], false) => STEPS.iter().collect(),
         ([], true) => all().collect(),
         (names, _) => all().filter(|step| names.iter().any(|name| name == step.name)).collect(),
     };
+    if let Some(at) =
+        chosen.windows(2).position(|two| [two[0].name, two[1].name] == ["tests", "sim"])
+    {
+        chosen[at] = &TESTS_BESIDE_SIM;
+    }
     step::run(&chosen)
 }
 
@@ -145,12 +151,23 @@ fn tests() -> Outcome {
     test_packages(&["--workspace"])
 }
 
+/// The tests of real processes run one at a time and mostly wait, which leaves the cores idle.
+fn tests_beside_sim() -> Outcome {
+    build()?;
+    sim::start_test_seeds()?;
+    test_packages(&["--workspace"])
+}
+
 fn long_tests() -> Outcome {
     build()?;
     let mut test = cargo();
     test.args(["test", "--locked", "--workspace", "--test=real_server", "--test=native_api"]);
     test.env("BB_TEST_BUILT", "1");
     start(test.args(["--", "--ignored", "--test-threads=1", "real_long_"]))
+}
+
+fn pure_codec() -> Outcome {
+    test_packages(&["--package", "bb-erasure", "--no-default-features"])
 }
 
 fn pure_rust() -> Outcome {
@@ -178,23 +195,8 @@ fn test_packages(packages: &[&str]) -> Outcome {
     cargo_test(&["real_", "--test-threads=1"])
 }
 
-/// Takes about four minutes on two cores. It also fails if a fault never occurred, a seed produced
-/// two different traces, or a run did too little work.
 fn simulated() -> Outcome {
-    // The build of the tests is almost as fast as the profile `sim`, which takes minutes to compile.
-    build()?;
-    let sim = target_directory()?.join("debug/sim");
-    start(Command::new(&sim).args(["--seeds", "200"]))?;
-    // One run of each rebuild scenario, with seeds that differ from commit to commit.
-    let arguments = ["--rebuild", "--seed", &commit_seed().to_string(), "--seeds", "7"];
-    println!("the seeds of this commit: ./x sim {}", arguments.join(" "));
-    start(Command::new(&sim).args(arguments))
-}
-
-/// The first eight digits of the commit id, or 0 outside a Git checkout.
-fn commit_seed() -> u64 {
-    let id = output(command("git").args(["rev-parse", "HEAD"])).unwrap_or_default();
-    id.get(..8).and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(0)
+    sim::finish_test_seeds().unwrap_or_else(|| build().and_then(|()| sim::run_test_seeds()))
 }
 
 fn doc_tests() -> Outcome {
