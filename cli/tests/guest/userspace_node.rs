@@ -193,6 +193,35 @@ fn removed_device_shows_as_failed_and_server_keeps_serving() {
 
 #[test]
 #[ignore = "needs the QEMU guest: ./x vm"]
+fn devices_move_to_a_new_controller_while_the_server_runs() {
+    let controllers = Controllers::new(3);
+    let stores = controllers.through_vfio();
+    let mut node = TestCluster::started(on_stores([&stores[..4]]));
+    verify_and_add(&node, 0);
+
+    node.servers[0].spec.devices.extend_from_slice(&stores[4..]);
+    node.configure().expect("bb.conf");
+    for (old, namespace) in [("2", 1), ("3", 2)] {
+        let new = format!("{}/ns{namespace}", controllers.0[2]);
+        let mut bbadm = node.client_command("bbadm");
+        bbadm.args(["--timeout", "300", "device", "replace", old, &new, "--wait"]);
+        let output = bbadm.output().expect("bbadm starts");
+        assert!(output.status.success(), "{output:?}");
+    }
+    verify_and_add(&node, 1);
+    assert_provider_and_health(&node, "vfio");
+    let release = || bbadm_device(&["release", &controllers.0[1]]).status.success();
+    wait_until("the server to close the old controller", release);
+
+    node.servers[0].spec.devices.drain(1..3);
+    node.configure().expect("bb.conf");
+    node.kill(0);
+    node.start(0);
+    verify_and_add(&node, 2);
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
 fn a_server_that_restarts_by_exec_reopens_its_controller() {
     let controllers = Controllers::new(3);
     let stores = controllers.through_vfio();

@@ -48,14 +48,35 @@ fn real_munge_lets_only_administrators_change_the_cluster() {
         assert_output(&run(USER, "cluster set eject-after 1"), 1, &refusal);
     }
     assert_eq!(logged(["refused", "set eject-after to 1 s", "uid=4242"]), 5, "{}", cluster.log(0));
-    assert_output(&run(USER, "cluster unmap"), 1, &refusal);
-    assert_output(&run(USER, "cluster unmap --threshold 5"), 1, &refusal);
+    for line in [
+        "cluster unmap",
+        "cluster unmap --threshold 5",
+        "cluster set geometry 1+1",
+        "cluster eject 1 --yes --force",
+        "cluster drain 1",
+        "cluster drain 1 --cancel",
+        "cluster scrub",
+        "cluster lost",
+        "device add 1 new",
+        "device replace 1 new",
+        "device remove 1 --yes --force",
+        "device remove 1 --cancel",
+    ] {
+        assert_output(&run(USER, line), 1, &refusal);
+    }
     assert_output(&run(USER, "cluster get eject-after"), 0, "10m");
-    for (caller, line) in [(ADMIN, "cluster set eject-after 20m"), (ROOT, "cluster unmap")] {
+    for (caller, line) in [
+        (ADMIN, "cluster set eject-after 20m"),
+        (ROOT, "cluster unmap"),
+        (ADMIN, "cluster scrub --wait"),
+        (ADMIN, "cluster lost"),
+        (ADMIN, "device remove 4 --yes"),
+    ] {
         assert_output(&run(caller, line), 0, "");
     }
     assert_eq!(logged(["administrator's command", "set eject-after to 1200 s", "uid=4241"]), 1);
     assert_eq!(logged(["administrator's command", "unmap freed space", "uid=0"]), 1);
+    assert!(logged(["administrator's command", "device 4", "uid=4241"]) > 0, "{}", cluster.log(0));
 
     let options = ClientOptions { auth: munged.authentication(), ..ClientOptions::default() };
     write(&cluster.client_with(options), "/secret", &bytes(1, 300_000)).expect("written");

@@ -34,8 +34,19 @@ impl Block {
     }
 
     fn corrupt(&self) {
-        let flipped = [self.head()[63] ^ 1];
-        self.file.write_all_at(&flipped, self.offset + 63).expect("writes the device");
+        self.flip(&[1]);
+    }
+
+    /// Adds the generator polynomial of CRC32C.
+    fn change_but_keep_checksum(&self) {
+        self.flip(&[0xF1, 0x76, 0xEC, 0x05, 0x01]);
+    }
+
+    /// Flips `bits` at the end of the head.
+    fn flip(&self, bits: &[u8]) {
+        let mut head = self.head();
+        head[64 - bits.len()..].iter_mut().zip(bits).for_each(|(byte, bits)| *byte ^= bits);
+        self.file.write_all_at(&head, self.offset).expect("writes the device");
         self.file.sync_data().expect("flushes");
     }
 }
@@ -169,6 +180,21 @@ fn real_scrub_repairs_data_and_parity_and_admits_what_it_cannot_check() {
     let (code, result) = scrub(&cluster);
     assert_eq!((code, &result["unchecked_blocks"]), (3, &3.into()));
     assert!(result["problems"].to_string().contains(&format!("node {} is down", victim + 1)));
+}
+
+/// The result is that of a faulty client: all checksums match, but the parity belongs to other data.
+#[test]
+fn real_scrub_recomputes_wrong_parity() {
+    let cluster = TestCluster::started(single(DEVICE_MIB));
+    let (mut data, [first, ..]) = write_group(&cluster, "/f", 1);
+    first.change_but_keep_checksum();
+    data[..64].copy_from_slice(&first.head());
+    let (code, result) = scrub(&cluster);
+    assert!(code == 0 && result["wrong_parity_blocks"] == 1 && result["repaired_blocks"] == 1);
+    assert_eq!(scrub(&cluster).1["corrupt_blocks"], 0);
+    // The old parity would reconstruct the old data.
+    first.corrupt();
+    assert!(read(&cluster.client(60), "/f") == data);
 }
 
 #[test]
