@@ -31,6 +31,7 @@ pub fn run_test_seeds() -> Outcome {
 }
 
 /// Starts the seeds of `./x test` in the background. They end with this process.
+#[expect(clippy::disallowed_methods, reason = "the thread only waits for child processes")]
 pub fn start_test_seeds() -> Outcome {
     let mut commands = test_commands()?;
     let thread = thread::spawn(move || {
