@@ -80,6 +80,7 @@ impl NullServer {
                         bfs_handle: None,
                         start: None,
                         size_max: None,
+                        contents: None,
                     }),
                     ..NamespaceReply::default()
                 })

@@ -63,7 +63,7 @@ impl InodeOpen {
 }
 
 impl File {
-    fn proof(&self) -> Option<Reopen> {
+    pub(crate) fn proof(&self) -> Option<Reopen> {
         let capability = (&self.opened.capability.get()).into();
         Some(Reopen { capability, bfs_handle: self.inode.bfs_handle.clone()? })
     }

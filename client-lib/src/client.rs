@@ -17,7 +17,9 @@ use crate::counters::Counters;
 use crate::error::{Error, Result};
 use crate::evicted_inodes::EvictedInodes;
 use crate::inode::Inode;
+use crate::locks::Locks;
 use crate::name_hints::NameHints;
+use crate::namespace::ReplyDetail;
 use crate::open_reclaim::reclaim_opens;
 use crate::options::ClientOptions;
 use crate::read::cache::PgCache;
@@ -47,6 +49,8 @@ const REOPEN_GRACE: Duration = Duration::from_secs(1);
 pub struct Client {
     pub(crate) inner: Rc<Inner>,
     pub(crate) credentials: Rc<Credentials>,
+    /// What the operations that return an entry ask for.
+    pub(crate) detail: ReplyDetail,
 }
 
 pub(crate) struct Inner {
@@ -60,6 +64,9 @@ pub(crate) struct Inner {
     pub inodes: RefCell<BTreeMap<Fid, Rc<Inode>>>,
     pub evicted_inodes: EvictedInodes,
     pub name_hints: NameHints,
+    pub locks: Locks,
+    /// Number of namespace operations that have been sent.
+    pub namespace_requests: Cell<u64>,
     /// Bytes that may still be written before the cluster acknowledges some.
     pub budget: Semaphore,
     /// Limits the bytes of reads in flight. A read acquires its whole share before its first
@@ -120,6 +127,8 @@ impl Client {
             inodes: RefCell::default(),
             evicted_inodes: EvictedInodes::default(),
             name_hints: NameHints::default(),
+            locks: Locks::default(),
+            namespace_requests: Cell::new(0),
             budget: Semaphore::new(options.write_back_bytes),
             reading: Semaphore::new(share.max(4 << 20)),
             reading_bytes_max: share.max(4 << 20),
@@ -136,13 +145,13 @@ impl Client {
         let credentials = Rc::new(options.credentials.clone());
         let inner = Rc::new(inner);
         inner.rt().spawn(reclaim_opens(Rc::downgrade(&inner), inner.rt().clone()));
-        Ok(Self { inner, credentials })
+        Ok(Self { inner, credentials, detail: ReplyDetail::Entry })
     }
 
     /// Returns a handle to the same client that uses other credentials on the backing file system.
     #[must_use]
     pub fn acting_as(&self, credentials: Credentials) -> Self {
-        Self { inner: self.inner.clone(), credentials: Rc::new(credentials) }
+        Self { inner: self.inner.clone(), credentials: Rc::new(credentials), detail: self.detail }
     }
 
     /// Injects a mutant on this thread until the client is dropped.
@@ -188,6 +197,11 @@ impl Client {
             kept_bytes_max: self.inner.cache.used_bytes_max(),
             ..self.inner.rpc.counters()
         }
+    }
+
+    /// Number of namespace operations so far, such as lookups, listings and opens.
+    pub fn namespace_requests(&self) -> u64 {
+        self.inner.namespace_requests.get()
     }
 
     /// The cluster map.

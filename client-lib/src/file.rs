@@ -13,6 +13,7 @@ use bb_proto::meta::{
 use bb_proto::{Code, Kind, Rights};
 
 use crate::client::{Client, Inner};
+use crate::close_to_open::ContentsVersion;
 use crate::copy::copy;
 use crate::error::{Error, Result};
 use crate::inode::{Inode, InodeOpen};
@@ -38,6 +39,7 @@ pub struct File {
     readahead: Rc<RefCell<ReadAhead>>,
     /// The attributes at the time of the open.
     pub(crate) attributes: Attributes,
+    pub(crate) version: Option<ContentsVersion>,
     append: Cell<bool>,
     closed: Cell<bool>,
     /// Number of writes in progress through this handle.
@@ -126,6 +128,8 @@ impl Client {
             opened,
             readahead: Rc::default(),
             attributes,
+            version: ContentsVersion::of(&attributes, handle.contents)
+                .filter(|_| flags & libc::O_TRUNC == 0),
             append: Cell::new(flags & libc::O_APPEND != 0),
             closed: Cell::new(false),
             writing: Cell::new(0),
@@ -208,7 +212,7 @@ impl File {
         self.inode.fid
     }
 
-    fn check_access(&self, right: Rights) -> Result<()> {
+    pub(crate) fn check_access(&self, right: Rights) -> Result<()> {
         let mode = self.opened.flags & libc::O_ACCMODE;
         let refused = if right == Rights::READ { libc::O_WRONLY } else { libc::O_RDONLY };
         if mode == refused {
@@ -337,10 +341,7 @@ impl File {
     pub async fn fsync(&self) -> Result<()> {
         let inner = self.inner();
         inner.flush(&self.inode).await?;
-        // Invalidate the caches, so that data and size made durable by other clients become
-        // visible.
-        self.inode.maps.borrow_mut().invalidate();
-        self.inode.size_requested_at.set(bb_runtime::Instant::ZERO);
+        self.discard_cached_state();
         let inode = &self.inode;
         let raise = inode.unacked_end.get();
         let may_write = inode.write_capability.get().rights.after_exchange().allows(Rights::WRITE);
@@ -460,6 +461,12 @@ impl Drop for File {
 }
 
 async fn close(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<InodeOpen>) -> Result<()> {
+    let closed = end_open(inner.clone(), inode.clone(), opened).await;
+    inner.release_locks_after_close(&inode).await;
+    closed
+}
+
+async fn end_open(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<InodeOpen>) -> Result<()> {
     opened.closing.set(true);
     if opened.flags & libc::O_ACCMODE == libc::O_RDONLY || opened.leaves_writes_to_another(&inode) {
         inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));

@@ -471,6 +471,7 @@ mod tests {
             bfs_handle: None,
             start: None,
             size_max: None,
+            contents: None,
         };
         let at = |ns| Instant::ZERO + std::time::Duration::from_nanos(ns);
         let inode = Inode::new(&handle, b"/f", at(0));

@@ -7,16 +7,21 @@
 extern crate self as bb_client;
 
 pub mod admin;
+mod attributes;
 pub mod blocking;
 mod by_handle;
 mod client;
+mod close_to_open;
 pub mod config;
 mod copy;
 mod counters;
+mod entries;
 mod error;
 mod evicted_inodes;
 mod file;
+mod holes;
 mod inode;
+mod locks;
 pub mod lost;
 mod mount_point;
 mod name_hints;
@@ -25,6 +30,7 @@ mod network;
 mod observe;
 mod open_reclaim;
 mod options;
+mod place;
 mod process;
 mod ranges;
 mod read;
@@ -36,6 +42,7 @@ mod stranded;
 mod waiting;
 mod write;
 
+pub use attributes::{AttributeChanges, SetTime};
 pub use bb_cluster::{
     Apart, ClusterMap, DeviceEntry, DeviceState, FailureDomain, NodeEntry, NodeState,
     PartitionEntry, Redundancy, candidates, layout_over, redundancy,
@@ -50,12 +57,16 @@ pub use bb_transport::auth::{Choice as Authentication, Mode as AuthenticationMod
 pub use bb_transport::rails::{InterfaceName, LOG_TARGET as RAILS_LOG_TARGET};
 pub use by_handle::FileIdentity;
 pub use client::Client;
+pub use close_to_open::ContentsVersion;
 pub use counters::Counters;
+pub use entries::DirectoryCursor;
 pub use error::{Error, Result};
 pub use file::File;
+pub use locks::{Lock, LockConflict, LockOwner};
 pub use network::executor;
 pub use observe::{ClusterView, Observer};
 pub use options::ClientOptions;
+pub use place::{Entry, Handle, Place};
 pub use read::stranded::{StrandedExtent, StrandedReader};
 pub use residency::Operation;
 pub use status::NodeReport;

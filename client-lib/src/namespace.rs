@@ -17,6 +17,14 @@ use crate::rpc::Request;
 /// The longest path that open(2) accepts. It always fits in a frame body.
 const PATH_BYTES_MAX: usize = 4095;
 
+/// What a reply says about the file that the operation found or created.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReplyDetail {
+    Attributes,
+    Entry,
+    EntryAndXattrNames,
+}
+
 /// Validates a path for the protocol: it must be absolute, with no ".." component and no NUL.
 pub(crate) fn validate_path(path: &[u8]) -> Result<Vec<u8>> {
     if path.is_empty() {
@@ -79,14 +87,7 @@ impl Client {
         };
         let inode = fid.and_then(|fid| self.inner.inodes.borrow().get(&fid).cloned());
         if let Some(inode) = &inode {
-            // Buffered writes within an earlier, larger size count too: another client may have
-            // truncated the file since.
-            attributes.size = attributes.size.max(inode.unacked_end.get()).max(inode.dirty_end());
-            // So do writes that were acknowledged while the stat was in flight.
-            if inode.size_updated_at.get() >= sent_at {
-                attributes.size = attributes.size.max(inode.size());
-            }
-            attributes.mtime_ns = attributes.mtime_ns.max(inode.mtime_ns.get());
+            inode.add_local_writes(&mut attributes, sent_at);
         }
         Ok((attributes, inode))
     }
@@ -244,9 +245,18 @@ impl Inner {
         credentials: &meta::Credentials,
         op: NamespaceOp,
     ) -> Result<NamespaceReply> {
+        self.namespace_op_with(credentials, op, ReplyDetail::Attributes).await
+    }
+
+    pub async fn namespace_op_with(
+        self: &Rc<Self>,
+        credentials: &meta::Credentials,
+        op: NamespaceOp,
+        detail: ReplyDetail,
+    ) -> Result<NamespaceReply> {
         loop {
             let session = self.session.id();
-            match self.namespace_op_once(credentials, op.clone()).await {
+            match self.namespace_op_once(credentials, op.clone(), detail).await {
                 Err(error) if self.recover_session(&error, session).await => {}
                 result => return result,
             }
@@ -258,7 +268,9 @@ impl Inner {
         self: &Rc<Self>,
         credentials: &meta::Credentials,
         op: NamespaceOp,
+        detail: ReplyDetail,
     ) -> Result<NamespaceReply> {
+        self.namespace_requests.set(self.namespace_requests.get() + 1);
         let number = self.session.next_sequence();
         let mut request = Namespace {
             session: number.id.0,
@@ -269,6 +281,8 @@ impl Inner {
             sent_tick: self.rpc.tick().0,
             is_retry: false,
             defers_write: true,
+            with_entry: detail != ReplyDetail::Attributes,
+            with_xattr_names: detail == ReplyDetail::EntryAndXattrNames,
             op: Some(op),
         };
         let build = |is_retry| {
@@ -297,7 +311,8 @@ impl Inner {
             });
             let op = NamespaceOp::Open(OpOpen { path, flags, mode: 0, reopen });
             let sent_at = self.rt().now();
-            let reply = self.namespace_op_once(&opened.credentials, op).await?;
+            let reply =
+                self.namespace_op_once(&opened.credentials, op, ReplyDetail::Attributes).await?;
             match reply.file {
                 Some(handle) if Capability::from(&handle.capability).fid == inode.fid => {
                     let capability = Capability::from(&handle.capability);

@@ -128,6 +128,12 @@ kinds! {
     FileCheck = 74,
     /// Reports a file's new name.
     FileRenamed = 75,
+    /// Replaces an owner's advisory locks in a file. Target: partition of (file, region 0).
+    SetLocks = 76,
+    /// Tests or waits for an advisory lock. Target: as above.
+    TestLock = 77,
+    /// Sets a file's times. Target: as above.
+    FileTimes = 78,
 
     /// Applies a truncate to a region. Target: partition of the region.
     RegionTruncate = 80,

@@ -249,6 +249,26 @@ pub fn signed(shared: &Shared, capability: Capability, owner: Option<u32>) -> Ca
     Capability { signature, ..capability }
 }
 
+/// Signs the handle of a file for the sessions of `owner`. Empty if authentication is off.
+pub fn handle_signature(shared: &Shared, fid: Fid, owner: Option<u32>) -> Vec<u8> {
+    let Some(security) = shared.security() else { return Vec::new() };
+    security.signer().sign_handle(fid, owner.unwrap_or(NO_UID)).to_vec()
+}
+
+/// Whether the handle of a file was issued to `owner`. Always true if authentication is off.
+pub fn is_handle_authentic(
+    shared: &Shared,
+    fid: Fid,
+    owner: Option<u32>,
+    signature: &[u8],
+) -> bool {
+    shared.security().is_none_or(|security| {
+        <&[u8; 16]>::try_from(signature).is_ok_and(|signature| {
+            security.signer().verify_handle(fid, owner.unwrap_or(NO_UID), signature)
+        })
+    })
+}
+
 /// Returns the permission for the authenticated `user` to read a group of a file, or `None` if none
 /// is needed.
 pub fn group_permission(shared: &Shared, pg: PgId, fid: Fid, user: Option<u32>) -> Permission {

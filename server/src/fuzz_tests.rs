@@ -160,6 +160,7 @@ fn files() -> Vec<FileMutation> {
         of(FileChange::SetCleanCtime { ctime_ns: 7 }),
         of(FileChange::SetPath { path: b"/run/out".as_slice().into() }),
         of(FileChange::AppendUpTo { len: 1000, size_max: 1 << 40 }),
+        of(FileChange::SetLocked),
         of(FileChange::SetDeleted),
         of(FileChange::EvictWithRegions),
         of(FileChange::DropBegin),
@@ -387,6 +388,7 @@ fn fuzz_file_records() {
         path: None,
         region_log2: 26,
         synced: false,
+        was_locked: false,
         runs: vec![Run { run: 0, regions: 1024 }, Run { run: 3, regions: 5 }],
         rare: None,
     };

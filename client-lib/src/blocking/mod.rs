@@ -98,6 +98,9 @@ macro_rules! as_file {
     }};
 }
 
+// Declared after the macros, which it uses.
+mod posix;
+
 impl Client {
     /// Connects to a cluster, with `pool_bytes` of buffers. `addresses` must name at least one of
     /// its servers, as [`crate::config::usable_servers`] reads them.

@@ -31,6 +31,8 @@ pub struct Settings {
     pub command_timeout: Duration,
     /// How long a request waits for its reply before it is retried.
     pub request_timeout: Option<Duration>,
+    /// How long the mount lets the kernel cache names and attributes.
+    pub entry_timeout: Duration,
     /// Geometry of new parity groups. `None` uses the cluster's default.
     pub geometry: Option<Geometry>,
     /// Whether blocks are placed by rendezvous hashing. `None` uses the cluster's setting.
@@ -86,6 +88,11 @@ impl Config {
             init_timeout: seconds("init_timeout"),
             command_timeout: seconds("command_timeout"),
             request_timeout: Some(seconds("rpc_client_timeout")).filter(|time| !time.is_zero()),
+            entry_timeout: Duration::try_from_secs_f64(
+                text("entry_timeout").parse().unwrap_or(0.0),
+            )
+            .unwrap_or(Duration::MAX)
+            .min(Duration::from_secs(SECONDS_MAX)),
             geometry: text("pgeom").parse().ok(),
             deterministic: optional("data_placement_type").map(|kind| kind == "DETERMINISTIC"),
             read_ahead: !is_on("disable_ra"),

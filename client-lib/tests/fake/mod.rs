@@ -843,6 +843,7 @@ fn operation(
             let file = file.clone();
             reply.attributes = Some(attributes_of(&file));
             reply.file = Some(meta::FileHandle {
+                contents: None,
                 capability: (&capability).into(),
                 region_log2: REGION_LOG2,
                 epoch: file.epoch,
@@ -913,6 +914,7 @@ fn identity_handle(file: &FakeFile) -> meta::FileHandle {
         bfs_handle: None,
         start: None,
         size_max: None,
+        contents: None,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use super::{BfsHandle, BfsStamp, PCapability, PFid};
+use super::{BfsHandle, BfsStamp, Credentials, NewTime, PCapability, PFid};
 
 /// The state that a client needs to read and write an open file.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -34,6 +34,38 @@ pub struct FileHandle {
     /// The maximum file size in bytes, if the file was opened. Older servers omit it.
     #[prost(uint64, optional, tag = "12")]
     pub size_max: Option<u64>,
+    /// The state of the file's contents, if the open requested it.
+    #[prost(message, optional, tag = "13")]
+    pub contents: Option<ContentsState>,
+}
+
+/// Tells a client whether data that it cached during an earlier open is still valid.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct ContentsState {
+    /// The mtime in the file's record, as in [`FileState::mtime_ns`].
+    #[prost(int64, tag = "1")]
+    pub mtime_ns: i64,
+    /// True if any later change of the contents also changes the file's size or times. That is not
+    /// so while a client has the file open for writing.
+    #[prost(bool, tag = "2")]
+    pub is_settled: bool,
+}
+
+/// Sets a file's times. Sent by the session's partition to the file's partition.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FileTimes {
+    /// The file.
+    #[prost(message, required, tag = "1")]
+    pub bfs_handle: BfsHandle,
+    /// The caller's identity.
+    #[prost(message, required, tag = "2")]
+    pub credentials: Credentials,
+    /// The new access time, if it changes.
+    #[prost(message, optional, tag = "3")]
+    pub atime: Option<NewTime>,
+    /// The new modification time, if it changes.
+    #[prost(message, optional, tag = "4")]
+    pub mtime: Option<NewTime>,
 }
 
 /// Sent with the open of a small file, so that reading it takes fewer requests or none.
@@ -85,6 +117,9 @@ pub struct FileOpen {
     /// A tick from before `stamp` was read.
     #[prost(uint64, tag = "11")]
     pub tick: u64,
+    /// True if the reply should have [`FileHandle::contents`].
+    #[prost(bool, tag = "12")]
+    pub with_contents: bool,
 }
 
 /// Requests the state of a file after checking it for an out-of-band change. Sent by the session's
@@ -103,6 +138,9 @@ pub struct FileCheck {
     /// The file's BFS handle.
     #[prost(message, required, tag = "4")]
     pub bfs_handle: BfsHandle,
+    /// Also count bytes by state, if that is cheap and the file could have holes.
+    #[prost(bool, tag = "5")]
+    pub count_bytes: bool,
 }
 
 /// Reports a file's new name, which helps an administrator to recognize recovered data.
@@ -152,6 +190,7 @@ pub struct FileState {
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
     /// Modification time in nanoseconds since 1970, or 0 if the buffer has none on record.
+    /// `i64::MIN + 1` stands for the time 0.
     #[prost(int64, tag = "3")]
     pub mtime_ns: i64,
     /// Offset of the range reserved for an append.

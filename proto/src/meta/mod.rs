@@ -3,7 +3,9 @@
 //! The encoding is derived, so there are no `.proto` files. A tag is never reused for another
 //! meaning. The frame checksum covers every body.
 
+mod by_handle;
 mod file;
+mod lock;
 mod namespace;
 mod residency;
 mod status;
@@ -13,7 +15,9 @@ use prost::Message;
 use crate::ids::Fid;
 
 pub use crate::device_status::{DeviceHealth, DeviceStatus};
+pub use by_handle::*;
 pub use file::*;
+pub use lock::*;
 pub use namespace::*;
 pub use residency::*;
 pub use status::*;

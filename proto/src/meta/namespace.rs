@@ -2,7 +2,10 @@
 
 use prost::Message;
 
-use super::{Attributes, BfsHandle, Credentials, FileHandle, PCapability};
+use super::{
+    Attributes, BfsHandle, ByteRange, Credentials, FileHandle, FoundEntry, OpAt, OpLink,
+    OpLookupNames, OpMknod, OpNextData, OpSetAttributes, OpSymlink, OpXattr, PCapability,
+};
 
 /// A namespace operation, to the partition of the session.
 #[derive(Clone, PartialEq, Message)]
@@ -33,10 +36,17 @@ pub struct Namespace {
     /// the setuid and setgid bits.
     #[prost(bool, tag = "8")]
     pub defers_write: bool,
+    /// True if the reply to an open or a create should have [`NamespaceReply::entry`].
+    #[prost(bool, tag = "9")]
+    pub with_entry: bool,
+    /// True if a lookup should also list each file's extended attributes.
+    #[prost(bool, tag = "64")]
+    pub with_xattr_names: bool,
     /// The operation.
     #[prost(
         oneof = "NamespaceOp",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, \
+                31, 32, 33, 34, 35, 36, 37, 38, 39"
     )]
     pub op: Option<NamespaceOp>,
 }
@@ -92,6 +102,52 @@ pub enum NamespaceOp {
     /// deferred.
     #[prost(message, tag = "24")]
     BeginWrite(Reopen),
+    /// Runs another operation relative to handles. An older server refuses this tag, whereas it would
+    /// ignore a new field and act on another file.
+    #[prost(message, tag = "25")]
+    At(Box<OpAt>),
+    /// Attributes and a handle.
+    #[prost(message, tag = "26")]
+    Lookup(OpPath),
+    /// Attributes and handles for several names in one directory.
+    #[prost(message, tag = "27")]
+    LookupNames(OpLookupNames),
+    /// Lists a directory, with attributes and handles.
+    #[prost(message, tag = "28")]
+    ReaddirPlus(OpReaddir),
+    /// Creates a symbolic link.
+    #[prost(message, tag = "29")]
+    Symlink(OpSymlink),
+    /// Reads a symbolic link.
+    #[prost(message, tag = "30")]
+    Readlink(OpPath),
+    /// Creates a hard link.
+    #[prost(message, tag = "31")]
+    Link(OpLink),
+    /// Creates a special file.
+    #[prost(message, tag = "32")]
+    Mknod(OpMknod),
+    /// Changes mode, owner and times.
+    #[prost(message, tag = "33")]
+    SetAttributes(OpSetAttributes),
+    /// Reads an extended attribute.
+    #[prost(message, tag = "34")]
+    GetXattr(OpXattr),
+    /// Sets an extended attribute.
+    #[prost(message, tag = "35")]
+    SetXattr(OpXattr),
+    /// Lists the names of the extended attributes.
+    #[prost(message, tag = "36")]
+    ListXattr(OpXattr),
+    /// Removes an extended attribute.
+    #[prost(message, tag = "37")]
+    RemoveXattr(OpXattr),
+    /// Finds data in an open file on the backing file system.
+    #[prost(message, tag = "38")]
+    NextData(OpNextData),
+    /// Makes the entries of a directory durable.
+    #[prost(message, tag = "39")]
+    SyncDirectory(OpPath),
 }
 
 /// Opens a file.
@@ -236,6 +292,18 @@ pub struct NamespaceReply {
     /// The new capability (begin write).
     #[prost(message, optional, tag = "6")]
     pub capability: Option<PCapability>,
+    /// The file that was looked up, changed, opened or created.
+    #[prost(message, optional, tag = "7")]
+    pub entry: Option<FoundEntry>,
+    /// The files of a lookup of several names, or of `entries`. Any of them may be missing.
+    #[prost(message, repeated, tag = "8")]
+    pub found: Vec<FoundEntry>,
+    /// The text of a link, the value of an extended attribute, or a list of their names.
+    #[prost(bytes = "vec", tag = "9")]
+    pub bytes: Vec<u8>,
+    /// The next range with data, if there is one.
+    #[prost(message, optional, tag = "10")]
+    pub data: Option<ByteRange>,
 }
 
 /// An entry of a directory.

@@ -97,13 +97,25 @@ impl Security {
 pub struct Signer {
     capability: SubKey,
     group: SubKey,
+    handle: SubKey,
 }
 
 impl Signer {
     /// Derives the keys from the cluster key.
     pub fn new(key: &ClusterKey, cluster: &[u8]) -> Self {
         let capability = key.sub_key("capability", cluster);
-        Self { capability, group: key.sub_key("parity group", cluster) }
+        let handle = key.sub_key("handle", cluster);
+        Self { capability, group: key.sub_key("parity group", cluster), handle }
+    }
+
+    /// Signs the handle of the file `fid` for `uid`.
+    pub fn sign_handle(&self, fid: Fid, uid: u32) -> [u8; 16] {
+        self.handle.sign(&handle_message(fid, uid))
+    }
+
+    /// Whether `signature` is that of such a handle.
+    pub fn verify_handle(&self, fid: Fid, uid: u32, signature: &[u8; 16]) -> bool {
+        self.handle.verify(&handle_message(fid, uid), signature)
     }
 
     /// Signs a capability for `uid`.
@@ -135,6 +147,13 @@ fn capability_message(capability: &Capability, uid: u32) -> [u8; 32] {
     message[8..24].copy_from_slice(&capability.fid.0.to_le_bytes());
     message[24..28].copy_from_slice(&capability.rights.0.to_le_bytes());
     message[28..].copy_from_slice(&uid.to_le_bytes());
+    message
+}
+
+fn handle_message(fid: Fid, uid: u32) -> [u8; 20] {
+    let mut message = [0; 20];
+    message[..16].copy_from_slice(&fid.0.to_le_bytes());
+    message[16..].copy_from_slice(&uid.to_le_bytes());
     message
 }
 

@@ -6,12 +6,14 @@
 //! A call can hang in the kernel for minutes and complete late, even after its future was dropped or
 //! the process was killed. This module does not fence such calls. See invariant 10 (fencing).
 
+pub mod anchor;
 mod fsync_errors;
 mod locks;
 pub mod ownership;
 pub mod posix;
 
 use std::future::Future;
+use std::ops::Range;
 use std::pin::Pin;
 
 use crate::process_id::ProcessId;
@@ -120,6 +122,54 @@ pub struct Times {
     pub mtime_ns: Option<i64>,
 }
 
+/// A directory entry that [`Bfs::make`] creates.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NewEntry {
+    /// A symbolic link.
+    Symlink {
+        /// Its text.
+        target: Vec<u8>,
+    },
+    /// A FIFO, socket, device or empty regular file.
+    Special {
+        /// Type and permissions.
+        mode: u32,
+        /// The device number of a device.
+        rdev: u64,
+    },
+    /// Another name for a file.
+    HardLink {
+        /// The file.
+        file: BfsHandle,
+    },
+}
+
+/// A call on extended attributes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum XattrCall {
+    /// Returns a value.
+    Get {
+        /// The attribute.
+        name: Vec<u8>,
+    },
+    /// Returns the names, each followed by a NUL.
+    List,
+    /// Sets a value.
+    Set {
+        /// The attribute.
+        name: Vec<u8>,
+        /// The value.
+        value: Vec<u8>,
+        /// The flags of setxattr(2).
+        flags: u32,
+    },
+    /// Removes an attribute.
+    Remove {
+        /// The attribute.
+        name: Vec<u8>,
+    },
+}
+
 /// Burstbay's private directory in the BFS root, hidden from applications. It holds the marker, the
 /// lock files and the hidden links of files that were unlinked while open.
 pub const PRIVATE_DIRECTORY: &str = ".burstbay";
@@ -133,9 +183,9 @@ pub const fn set_id_bits(mode: u32) -> u32 {
 
 /// A backing file system.
 ///
-/// Paths are raw bytes, absolute within the file system, and have no ".." components. All changes
-/// to file data go through [`Bfs::write`] and [`Bfs::truncate`], so that the simulator sees every
-/// one.
+/// Paths are raw bytes without ".." components. They are absolute within the file system, or
+/// [anchored](anchor) at a handle. All changes to file data go through [`Bfs::write`] and
+/// [`Bfs::truncate`], so that the simulator sees every one.
 pub trait Bfs {
     /// Checks through the held root descriptor that the file system still has this cluster's marker
     /// (invariant 11).
@@ -206,6 +256,21 @@ pub trait Bfs {
     /// Creates a directory.
     fn mkdir(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<FoundFile>;
 
+    /// Creates a link or a special file.
+    fn make(&self, caller: &Credentials, path: &[u8], entry: NewEntry) -> BfsFuture<FoundFile>;
+
+    /// Reads a symbolic link.
+    fn readlink(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<Vec<u8>>;
+
+    /// Reads or changes extended attributes. Burstbay's own are hidden.
+    fn xattr(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+        no_follow: bool,
+        call: XattrCall,
+    ) -> BfsFuture<Vec<u8>>;
+
     /// Removes an empty directory.
     fn rmdir(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()>;
 
@@ -246,6 +311,10 @@ pub trait Bfs {
     /// Sets times as the caller.
     fn utimens(&self, caller: &Credentials, path: &[u8], times: Times) -> BfsFuture<()>;
 
+    /// Sets both times to the current time. Unlike [`Bfs::utimens`], this is permitted to any
+    /// caller who may write the file.
+    fn touch(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()>;
+
     /// Checks permissions as access(2).
     fn access(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<()>;
 
@@ -270,6 +339,21 @@ pub trait Bfs {
 
     /// Returns a file's attributes, or `ESTALE` if the file cannot be reached.
     fn stat(&self, bfs_handle: &BfsHandle) -> BfsFuture<Attributes>;
+
+    /// Returns a recent path of a file, if that is cheap to find.
+    fn path_of(&self, bfs_handle: &BfsHandle) -> BfsFuture<Option<Vec<u8>>>;
+
+    /// Returns where this node last saw a file, if other nodes need that in order to open it by
+    /// handle without a search.
+    fn location_of(&self, _bfs_handle: &BfsHandle) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Passes on the result of [`Bfs::location_of`] from another node. It may be wrong.
+    fn suggest_location(&self, _bfs_handle: &BfsHandle, _location: &[u8]) {}
+
+    /// Returns the first range at or after `offset` that is not a hole.
+    fn next_data(&self, bfs_handle: &BfsHandle, offset: u64) -> BfsFuture<Option<Range<u64>>>;
 
     /// Reads up to `buf.len()` bytes. Returns the buffer and the byte count, which is short only at
     /// end of file.

@@ -16,10 +16,33 @@ use crate::partition::Partition;
 use crate::partition::file::FileChange;
 use crate::partition::file::record::FileRecord;
 
+/// A stat does not count the bytes of a smaller file, because its holes do not matter.
+const COUNTED_BYTES_MIN: u64 = 64 << 10;
+/// A stat does not count the bytes of a file with more regions, because each takes a request.
+const COUNTED_REGIONS_MAX: usize = 16;
+
 impl FileService {
+    /// Like [`Self::check`], and also counts the buffered bytes if the request asks for that.
+    pub(super) async fn check_and_count(
+        &self,
+        partition: &Rc<Partition>,
+        request: &FileCheck,
+    ) -> Result<FileState, Failure> {
+        let (mut state, fid) = (self.check(partition, request).await?, Fid::from(request.fid));
+        if request.count_bytes
+            && state.size > COUNTED_BYTES_MIN
+            && !self.has_writer(fid, None)
+            && let Some(record) = self.record(partition, fid)
+            && record.regions().nth(COUNTED_REGIONS_MAX).is_none()
+        {
+            state.bytes = self.count(fid, &record).await.ok();
+        }
+        Ok(state)
+    }
+
     /// Serves a stat. The record's size and mtime replace those on the BFS, so they must first be
     /// brought up to date.
-    pub(super) async fn check(
+    async fn check(
         &self,
         partition: &Rc<Partition>,
         request: &FileCheck,

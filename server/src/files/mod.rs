@@ -8,6 +8,8 @@
 //! |---|---|
 //! | `service` | open, close, stat, size updates, region registration |
 //! | `truncate` | the truncate protocol, invariant 7 (truncate) |
+//! | `times` | setting times on the backing file system and in the record |
+//! | `lock_requests`, `lock_table` | the advisory locks of applications |
 //! | `limits` | refusing sizes and truncates that the backing file system would not accept |
 //! | `last_unlink` | dropping deleted files; resuming work after a restart |
 //! | `external_change` | detecting out-of-band changes at open and stat |
@@ -27,10 +29,13 @@ mod external_change;
 mod identify;
 mod last_unlink;
 mod limits;
+mod lock_requests;
+mod lock_table;
 pub mod opens;
 mod service;
 pub mod stamp;
 mod stranded;
+mod times;
 mod truncate;
 
 pub use broadcast::WHOLE_NODE;

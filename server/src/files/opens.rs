@@ -84,6 +84,11 @@ impl Opens {
         true
     }
 
+    /// True if this node has been notified of the end of the session.
+    pub fn has_ended(&self, session: SessionId) -> bool {
+        self.ended.borrow().contains(&session)
+    }
+
     /// Removes an open.
     pub fn remove(&self, fid: Fid, open_id: u64) {
         if let Some(open) = self.files.borrow_mut().remove(&(fid, open_id)) {

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_proto::meta::{
-    BfsHandle, BfsStamp, ByteCounts, Done, FileDrop, FileHandle, FileOpen, FileRegions,
+    BfsHandle, ByteCounts, ContentsState, Done, FileDrop, FileHandle, FileOpen, FileRegions,
     FileRenamed, FileSize, FileStart, FileStat, FileState, FileTruncate, RegionName, SessionRenew,
     decode, encode,
 };
@@ -19,9 +19,10 @@ use bb_runtime::sync::Semaphore;
 use bb_transport::{Incoming, Peer, Response};
 use futures_util::future::join;
 
-use super::context::{FileContext, fid_of, to_failure};
+use super::context::{FileContext, fid_of};
 use super::dir_sync::DirSync;
 use super::eviction::Evictions;
+use super::lock_requests::AdvisoryLocks;
 use super::opens::{FileLocks, Open, Opens};
 use crate::authorize::{check_capability, check_server, group_permission, signed};
 use crate::partition::file::record::{FileRecord, HandleKey, PATH_BYTES_MAX, RUN_REGIONS};
@@ -36,6 +37,7 @@ pub struct FileService {
     pub(super) opens: Opens,
     pub(super) dir_sync: Rc<DirSync>,
     pub(super) locks: FileLocks,
+    pub(super) advisory: AdvisoryLocks,
     pub(super) evictions: Evictions,
     /// Files that have a background task, with the tenure of their partition.
     pub(super) background_tasks: RefCell<BTreeSet<(Fid, u64)>>,
@@ -65,6 +67,7 @@ impl FileService {
             opens,
             dir_sync: names,
             locks,
+            advisory: AdvisoryLocks::new(grace),
             evictions: Evictions::default(),
             background_tasks,
             background_permits: finishing,
@@ -77,6 +80,7 @@ impl FileService {
     pub fn begin_grace(&self, partition: PartitionId) {
         let is_here = |fid| self.ctx.partition_of(fid, RegionIndex(0)) == partition;
         self.opens.remove_files(is_here);
+        self.advisory.begin_grace(partition, is_here, self.ctx.rt.now());
         self.evictions.begin_grace(is_here, self.ctx.shared.tick());
         self.opens.begin_grace(self.ctx.rt.now() + self.grace);
     }
@@ -111,8 +115,15 @@ impl FileService {
             Kind::FileStat => encode(&self.stat(&partition, &decode(body)?).await?),
             Kind::FileCheck => {
                 check_server(peer)?;
-                encode(&self.check(&partition, &decode(body)?).await?)
+                encode(&self.check_and_count(&partition, &decode(body)?).await?)
             }
+            Kind::FileTimes => {
+                check_server(peer)?;
+                self.set_times(&partition, &decode(body)?).await?;
+                encode(&Done {})
+            }
+            Kind::SetLocks => encode(&self.set_locks(&partition, peer, &decode(body)?).await?),
+            Kind::TestLock => encode(&self.test_lock(&partition, peer, &decode(body)?).await?),
             Kind::FileRenamed => {
                 check_server(peer)?;
                 let message: FileRenamed = decode(body)?;
@@ -331,6 +342,12 @@ impl FileService {
             open_id: request.open_id,
             runs: record.whole_runs(),
             size_max: Some(self.size_limit(&record).bytes()),
+            contents: request.with_contents.then(|| ContentsState {
+                mtime_ns: record.mtime_ns,
+                is_settled: !self.has_writer(fid, None)
+                    && self.ctx.rt.now() >= self.opens.grace_until()
+                    && self.ctx.is_settled(request.ctime_ns),
+            }),
             bfs_handle: Some(request.bfs_handle),
             start: if rights.allows(Rights::READ) {
                 self.small_file_data(partition, fid, record.size, request.owner)
@@ -422,11 +439,6 @@ impl FileService {
             if let FileOutcome::Reserved { at } = self.change(partition, fid, append).await? {
                 append_at = at;
             }
-        }
-        if capability.rights.allows(Rights::SERVER) && request.mtime_ns != 0 {
-            // The namespace service has set the times on the BFS. That is not an out-of-band
-            // change.
-            self.refresh_stamp(partition, fid).await?;
         }
         let record = self.record(partition, fid).ok_or_else(stale)?;
         if close {
@@ -572,6 +584,8 @@ impl FileService {
                 );
             }
         }
+        // The next holder of a lock must see the final sizes.
+        self.advisory.table.borrow_mut().end_session(session, |fid| at(fid).is_some());
     }
 
     async fn end_open(
@@ -608,22 +622,6 @@ impl FileService {
         }
         Ok(())
     }
-
-    /// Refreshes the BFS stamp after Burstbay itself set the file's times.
-    async fn refresh_stamp(&self, partition: &Rc<Partition>, fid: Fid) -> Result<(), Failure> {
-        let tenure = partition.tenure();
-        let Some(record) = self.record(partition, fid) else { return Ok(()) };
-        let bfs_handle = self.bfs_handle(&record.key);
-        let found = self.ctx.retry_if_stale(|| self.ctx.bfs.stat(&bfs_handle)).await;
-        let found = found.map_err(|error| to_failure(&error))?;
-        if record.stamp.mtime_ns == super::stamp::UNKNOWN_NS {
-            return Ok(());
-        }
-        // Keep the old size, so that an out-of-band size change is still detected.
-        let stamp = BfsStamp { size: record.stamp.size, mtime_ns: found.mtime_ns };
-        let change = FileChange::SetStamp { stamp };
-        self.change_within(partition, tenure, fid, change).await.map(drop)
-    }
 }
 
 fn is_storable(path: &[u8]) -> bool {
@@ -636,7 +634,7 @@ pub(super) fn stale() -> Failure {
 }
 
 /// The error for an open whose session has ended. The client then opens a new session.
-fn session_ended() -> Failure {
+pub(super) fn session_ended() -> Failure {
     Failure::new(Code::NoSession, "the session has ended")
 }
 

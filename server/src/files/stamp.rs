@@ -76,6 +76,11 @@ impl FileContext {
         )
     }
 
+    /// True if any further change would give a file a timestamp other than `timestamp_ns`.
+    pub fn is_settled(&self, timestamp_ns: i64) -> bool {
+        self.time_to_settle(timestamp_ns).is_zero()
+    }
+
     /// Waits until any further change would give a file a timestamp other than `timestamp_ns`.
     pub async fn settle(&self, timestamp_ns: i64) {
         let wait = self.time_to_settle(timestamp_ns);
@@ -88,8 +93,7 @@ impl FileContext {
     /// this before the clean data is purged, and log the changes afterwards.
     pub fn revalidation(&self, record: &FileRecord, found: &Attributes) -> Vec<FileChange> {
         let mut changes = Vec::new();
-        let is_settled = self.time_to_settle(found.ctime_ns).is_zero();
-        let ctime_ns = if is_settled { found.ctime_ns } else { UNKNOWN_NS };
+        let ctime_ns = if self.is_settled(found.ctime_ns) { found.ctime_ns } else { UNKNOWN_NS };
         // The ctime is not reset to 0, because a prestage in flight may add clean data.
         if ![0, ctime_ns].contains(&record.clean_ctime_ns) {
             changes.push(FileChange::SetCleanCtime { ctime_ns });

@@ -10,14 +10,15 @@ use std::rc::Rc;
 
 use bb_mutants::Mutant;
 use bb_proto::meta::{
-    Attributes, BfsStamp, FileHandle, FileOpen, Namespace as Request, NamespaceOp, NamespaceReply,
-    OpOpen, Reopen,
+    Attributes, BfsHandle, BfsStamp, FileHandle, FileOpen, Namespace as Request, NamespaceOp,
+    NamespaceReply, OpOpen, Reopen,
 };
 use bb_proto::{Code, Failure, Kind, Rights, SessionId, Tick};
 
 use super::exactly_once::is_ambiguous;
 use super::idempotent::is_regular;
 use super::write_through::{WriteThrough, check_tenure};
+use crate::bfs::anchor::is_anchored;
 use crate::bfs::{BfsError, FoundFile};
 use crate::files::fid_of;
 use crate::partition::Partition;
@@ -142,7 +143,7 @@ impl WriteThrough {
         mut found: FoundFile,
     ) -> Result<NamespaceReply, Failure> {
         if !is_regular(&found.attributes) {
-            return Ok(NamespaceReply { attributes: Some(found.attributes), ..Default::default() });
+            return Ok(self.reply_with_entry(request, &found, found.attributes));
         }
         let granted = self.grant(request, op, &mut found).await?;
         let mut attributes = self.visible_attributes(&found).await?;
@@ -151,8 +152,14 @@ impl WriteThrough {
         // A record that was restored in an abandoned partition takes its path from any open.
         let owner = self.ctx.partition_of(fid_of(&found.bfs_handle), bb_proto::RegionIndex(0));
         let was_recreated = self.ctx.shared.map().partition(owner).is_some_and(|e| e.born != 0);
-        let path = if rights.allows(Rights::WRITE) || was_recreated { &op.path[..] } else { &[] };
-        let mut file = self.open_record(request, &found, rights, path).await?;
+        let path = match rights.allows(Rights::WRITE) || was_recreated {
+            true => self.absolute_path(&op.path, &found.bfs_handle).await,
+            false => Vec::new(),
+        };
+        let mut file = self.open_record(request, &found, rights, &path).await?;
+        if let Some(contents) = file.contents {
+            self.apply_mtime(&mut attributes, contents.mtime_ns);
+        }
         if granted != rights {
             file.capability = self.issue(request, fid_of(&found.bfs_handle), granted);
         }
@@ -164,8 +171,18 @@ impl WriteThrough {
             (file.size, file.epoch, file.start) = (state.size, state.epoch, None);
         }
         attributes.size = file.size;
-        let (attributes, file) = (Some(attributes), Some(file));
-        Ok(NamespaceReply { attributes, file, ..Default::default() })
+        Ok(NamespaceReply {
+            file: Some(file),
+            ..self.reply_with_entry(request, &found, attributes)
+        })
+    }
+
+    /// The absolute path of a file that was reached through `path`. Empty if it is unknown.
+    pub(super) async fn absolute_path(&self, path: &[u8], file: &BfsHandle) -> Vec<u8> {
+        if !is_anchored(path) {
+            return path.to_vec();
+        }
+        self.ctx.bfs.path_of(file).await.ok().flatten().unwrap_or_default()
     }
 
     pub(super) async fn open_record(
@@ -189,6 +206,7 @@ impl WriteThrough {
             path: path.to_vec(),
             ctime_ns,
             tick: request.sent_tick,
+            with_contents: request.with_entry,
         };
         self.ctx.call_file(Kind::FileOpen, fid, &message).await
     }

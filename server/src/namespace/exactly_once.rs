@@ -1,4 +1,5 @@
-//! Operations that must run exactly once: unlink, rename, mkdir, rmdir and exclusive create.
+//! Operations that must run exactly once: unlink, rename, mkdir, rmdir, symlink, link, mknod and
+//! exclusive create.
 //!
 //! The primary logs an intent, calls the BFS and logs the result. An operation with an intent but
 //! no result is in doubt. It is resolved by checking on the BFS whether it took effect. See
@@ -8,15 +9,16 @@ use std::rc::Rc;
 
 use bb_mutants::Mutant;
 use bb_proto::meta::{
-    Attributes, Credentials, Done, FileRenamed, Namespace as Request, NamespaceOp, NamespaceReply,
-    OpMode, OpOpen, OpRename,
+    Credentials, Done, FileRenamed, Namespace as Request, NamespaceOp, NamespaceReply, OpRename,
 };
 use bb_proto::{ClientSequence, Code, Failure, Kind, ServiceClass, SessionId};
 
 use super::last_link::{Removed, link_count};
+use super::links::{created_by, with_type};
 use super::pending_removals::removal_of;
 use super::write_through::{WriteThrough, final_reply, no_session};
-use crate::bfs::{BfsError, FoundFile};
+use crate::bfs::anchor::is_anchored;
+use crate::bfs::{BfsError, FoundFile, NewEntry};
 use crate::files::context::to_failure;
 use crate::files::fid_of;
 use crate::partition::session::OperationRecord;
@@ -124,11 +126,16 @@ impl WriteThrough {
             Some(NamespaceOp::Open(op)) => &op.path,
             _ => return self.log(partition, op_id.0, undone(op_id.1)).await.map(drop),
         };
-        let change = match self.lookup_as_server(path).await? {
+        let found = match self.lookup_as_server(path).await {
+            Err(failure) if failure.kind() == Code::StaleFile => None,
+            found => found?,
+        };
+        let change = match found {
             Some(found) if self.was_created_by(&intent, path, &found).await? => {
+                let reply = self.reply_with_entry(&intent.request, &found, found.attributes);
                 SessionChange::End {
                     sequence: op_id.1,
-                    reply: StoredReply::Done(Box::new(created_reply(found.attributes))),
+                    reply: StoredReply::Done(Box::new(reply)),
                     removals: Vec::new(),
                 }
             }
@@ -219,20 +226,21 @@ impl WriteThrough {
 
     /// After a rename, sends the new name to the file's partition. The name only labels recovered
     /// data, so the reply to the client does not wait, and a failure is ignored.
-    fn report_new_name(&self, intent: &NamespaceIntent) {
+    fn report_new_name(self: &Rc<Self>, intent: &NamespaceIntent) {
         let (Some(NamespaceOp::Rename(op)), Some(source)) = (&intent.request.op, &intent.source)
         else {
             return;
         };
-        let (ctx, fid) = (self.ctx.clone(), fid_of(source));
-        let message = FileRenamed { fid: fid.into(), path: op.to.clone() };
+        let (this, source, to) = (self.clone(), source.clone(), op.to.clone());
         self.ctx.rt.spawn(async move {
-            let _ = ctx.call_file::<_, Done>(Kind::FileRenamed, fid, &message).await;
+            let (fid, path) = (fid_of(&source), this.absolute_path(&to, &source).await);
+            let message = FileRenamed { fid: fid.into(), path };
+            let _ = this.ctx.call_file::<_, Done>(Kind::FileRenamed, fid, &message).await;
         });
     }
 
     /// Looks up the operation's names before the intent is logged. Returns the object to be
-    /// removed or moved (the source) and the object that a rename replaces (the victim).
+    /// removed, moved or linked (the source) and the object that a rename replaces (the victim).
     ///
     /// A create or mkdir starts only if the name does not exist. Otherwise, after an I/O error, an
     /// existing object could be mistaken for the operation's result. This costs two lookups.
@@ -253,9 +261,16 @@ impl WriteThrough {
                 };
                 (Some(source), victim)
             }
-            Some(
-                NamespaceOp::Mkdir(OpMode { path, .. }) | NamespaceOp::Open(OpOpen { path, .. }),
-            ) => {
+            op => {
+                let Some((path, _)) = created_by(op.as_ref()) else { return Ok((None, None)) };
+                let source = match op {
+                    Some(NamespaceOp::Link(op)) => {
+                        let found =
+                            self.ctx.bfs.lookup(&request.credentials, &op.from, op.no_follow);
+                        Some(self.check_found(found.await).await?)
+                    }
+                    _ => None,
+                };
                 // One lookup may lose a race. If the create then failed with an I/O error, another
                 // client's new file would be mistaken for this one.
                 for _ in 0..PRECHECK_ATTEMPTS {
@@ -267,9 +282,8 @@ impl WriteThrough {
                         }
                     }
                 }
-                (None, None)
+                (source, None)
             }
-            _ => (None, None),
         })
     }
 
@@ -279,11 +293,11 @@ impl WriteThrough {
         &self,
         intent: &NamespaceIntent,
     ) -> Result<Option<NamespaceReply>, Failure> {
-        let (path, created) = match &intent.request.op {
-            Some(NamespaceOp::Unlink(op) | NamespaceOp::Rmdir(op)) => (&op.path, None),
-            Some(NamespaceOp::Rename(op)) => (&op.from, None),
-            Some(NamespaceOp::Mkdir(op)) => (&op.path, Some(None)),
-            Some(NamespaceOp::Open(op)) => (&op.path, Some(Some(op))),
+        let (request, created) = (&intent.request, created_by(intent.request.op.as_ref()));
+        let path = match (&request.op, created) {
+            (_, Some((path, _))) => path,
+            (Some(NamespaceOp::Unlink(op) | NamespaceOp::Rmdir(op)), _) => &op.path,
+            (Some(NamespaceOp::Rename(op)), _) => &op.from,
             _ => {
                 return Err(Failure::new(
                     Code::Unsupported,
@@ -300,16 +314,16 @@ impl WriteThrough {
                     found.is_some_and(|found| Some(&found.bfs_handle) == intent.source.as_ref());
                 Ok((!same).then(NamespaceReply::default))
             }
-            (Some(open), Some(found)) => {
+            (Some(_), Some(found)) => {
                 if !self.was_created_by(intent, path, &found).await? {
                     return Err(Failure::errno(libc::EEXIST, ""));
                 }
                 let found = FoundFile { created: true, ..found };
-                let reply = match open {
-                    Some(op) => self.finish_open(&intent.request, op, found).await?,
-                    None => created_reply(found.attributes),
-                };
-                Ok(Some(reply))
+                Ok(Some(match &request.op {
+                    Some(NamespaceOp::Open(op)) => self.finish_open(request, op, found).await?,
+                    Some(NamespaceOp::Link(_)) => self.linked_reply(request, &found).await?,
+                    _ => self.reply_with_entry(request, &found, found.attributes),
+                }))
             }
         }
     }
@@ -319,21 +333,29 @@ impl WriteThrough {
     ///
     /// The name counts as absent only if every lookup fails. One lookup may lose a race, and a
     /// wrong conclusion (such as "the rename happened") cannot be undone.
+    ///
+    /// Fails with `StaleFile` if the directory of an anchored path stays unreachable. It has
+    /// probably been removed, but that allows no conclusion about the name.
     pub(super) async fn lookup_as_server(&self, path: &[u8]) -> Result<Option<FoundFile>, Failure> {
+        let mut unreachable = None;
         for _ in 0..LOOKUP_ATTEMPTS {
             match self.ctx.bfs.lookup(&Credentials::default(), path, true).await {
                 Ok(found) => return Ok(Some(found)),
                 Err(BfsError::Errno(libc::ENOENT | libc::ENOTDIR | libc::EXDEV | libc::ELOOP)) => {
                     self.ctx.bfs.check().await.map_err(|error| still_in_doubt(&error))?;
                 }
+                Err(error @ BfsError::Errno(libc::ESTALE)) if is_anchored(path) => {
+                    self.ctx.bfs.check().await.map_err(|error| still_in_doubt(&error))?;
+                    unreachable = Some(to_failure(&error));
+                }
                 Err(error) => return Err(still_in_doubt(&error)),
             }
         }
-        Ok(None)
+        unreachable.map_or(Ok(None), Err)
     }
 
     /// True if `found` is the object that the intent created: it has the right type, is empty,
-    /// belongs to the caller and is not older than the intent.
+    /// belongs to the caller and is not older than the intent. A hard link must name its source.
     async fn was_created_by(
         &self,
         intent: &NamespaceIntent,
@@ -341,9 +363,8 @@ impl WriteThrough {
         found: &FoundFile,
     ) -> Result<bool, Failure> {
         let attributes = &found.attributes;
-        let kind = match intent.request.op {
-            Some(NamespaceOp::Mkdir(_)) => libc::S_IFDIR,
-            _ => libc::S_IFREG,
+        let Some((_, Some(kind))) = created_by(intent.request.op.as_ref()) else {
+            return Ok(Some(&found.bfs_handle) == intent.source.as_ref());
         };
         if attributes.mode & libc::S_IFMT != kind
             || attributes.uid != intent.request.credentials.uid
@@ -351,7 +372,11 @@ impl WriteThrough {
         {
             return Ok(false);
         }
-        if kind == libc::S_IFREG {
+        if let Some(NamespaceOp::Symlink(op)) = &intent.request.op {
+            let target = self.ctx.bfs.readlink(&Credentials::default(), path).await;
+            return Ok(target.map_err(|error| still_in_doubt(&error))? == op.target);
+        }
+        if kind != libc::S_IFDIR {
             return Ok(attributes.size == 0);
         }
         let page = self.ctx.bfs.readdir(&Credentials::default(), path, b"", 1).await;
@@ -366,11 +391,25 @@ impl WriteThrough {
         intent: &NamespaceIntent,
     ) -> Result<(NamespaceReply, Removed), Failure> {
         let (bfs, caller) = (&self.ctx.bfs, &intent.request.credentials);
+        let created_reply = |found: FoundFile| {
+            (self.reply_with_entry(&intent.request, &found, found.attributes), Removed::Nothing)
+        };
         let removed = match &intent.request.op {
             Some(NamespaceOp::Mkdir(op)) => {
                 let created = bfs.mkdir(caller, &op.path, op.mode).await;
                 let found = self.check_created(intent, created).await?;
-                return Ok((created_reply(found.attributes), Removed::Nothing));
+                return Ok(created_reply(found));
+            }
+            Some(NamespaceOp::Symlink(op)) => {
+                let entry = NewEntry::Symlink { target: op.target.clone() };
+                return self.make(intent, &op.path, entry).await.map(created_reply);
+            }
+            Some(NamespaceOp::Mknod(op)) => {
+                let entry = NewEntry::Special { mode: with_type(op.mode), rdev: op.rdev };
+                return self.make(intent, &op.path, entry).await.map(created_reply);
+            }
+            Some(NamespaceOp::Link(op)) => {
+                return Ok((self.link(intent, op).await?, Removed::Nothing));
             }
             Some(NamespaceOp::Open(op)) => {
                 let opened = bfs.open(caller, &op.path, op.flags, op.mode).await;
@@ -483,7 +522,7 @@ impl WriteThrough {
     }
 
     /// Checks the result of a create or mkdir.
-    async fn check_created(
+    pub(super) async fn check_created(
         &self,
         intent: &NamespaceIntent,
         result: Result<FoundFile, BfsError>,
@@ -527,8 +566,4 @@ pub(super) fn is_exclusive_create(intent: &NamespaceIntent) -> bool {
 
 pub(super) fn is_ambiguous(error: &BfsError) -> bool {
     matches!(error, BfsError::Errno(libc::EIO | libc::ETIMEDOUT | libc::EINTR))
-}
-
-fn created_reply(attributes: Attributes) -> NamespaceReply {
-    NamespaceReply { attributes: Some(attributes), ..Default::default() }
 }

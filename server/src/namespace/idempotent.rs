@@ -2,15 +2,17 @@
 //! harmless.
 
 use bb_proto::meta::{
-    Attributes, BfsStamp, FileCheck, FileHandle, FileSize, FileStat, FileState, FileTruncate,
-    Namespace as Request, NamespaceOp, NamespaceReply, OpPath, OpTimes, OpTruncate, Reopen,
+    Attributes, ByteRange, FileHandle, FileSize, FileStat, FileState, FileTruncate,
+    Namespace as Request, NamespaceOp, NamespaceReply, NewTime, OpLookupNames, OpNextData, OpPath,
+    OpReaddir, OpTimes, OpTruncate, Reopen,
 };
 use bb_proto::{Capability, Code, Failure, Fid, Kind, Rights, SessionId};
 
 use super::write_through::WriteThrough;
-use crate::bfs::{BfsError, FoundFile, Times, confirmed};
+use crate::bfs::anchor::anchored;
+use crate::bfs::{BfsError, DirPage, FoundFile, XattrCall, confirmed};
 use crate::files::context::{hidden_name, to_failure};
-use crate::files::fid_of;
+use crate::files::{fid_of, needs_barrier};
 
 impl WriteThrough {
     /// Converts a BFS result. An errno such as `ENOENT` or `EEXIST` is trusted only if the file
@@ -20,7 +22,7 @@ impl WriteThrough {
     }
 
     /// Like [`Self::check_result`], for a call on a single path.
-    async fn check_path<T>(&self, result: Result<T, BfsError>) -> Result<T, Failure> {
+    pub(super) async fn check_path<T>(&self, result: Result<T, BfsError>) -> Result<T, Failure> {
         self.check_result(result).await.map_err(|failure| match failure.errno {
             libc::EXDEV => Failure::errno(
                 libc::EXDEV,
@@ -53,19 +55,34 @@ impl WriteThrough {
         match &request.op {
             Some(NamespaceOp::Stat(op)) => reply = self.stat(request, op).await?,
             Some(NamespaceOp::Fstat(proof)) => reply.attributes = self.fstat(request, proof).await,
+            Some(NamespaceOp::Lookup(op)) => {
+                reply.entry = Some(self.lookup(request, &op.path, op.no_follow).await?);
+            }
+            Some(NamespaceOp::LookupNames(op)) => {
+                reply.found = self.lookup_names(request, op).await?;
+            }
             Some(NamespaceOp::Readdir(op)) => {
-                let scan = async |limit| {
-                    let page = self
-                        .check_path(bfs.readdir(caller, &op.path, &op.after, limit).await)
-                        .await?;
-                    // A listing carries no BFS handle, so it could come from the directory beneath
-                    // the mount point.
-                    bfs.check().await.map_err(|error| to_failure(&error))?;
-                    Ok(page)
-                };
-                let page = self.listings.page(caller, op, scan).await?;
+                let page = self.readdir(request, op).await?;
                 (reply.entries, reply.last) = (page.entries, page.last);
             }
+            Some(NamespaceOp::ReaddirPlus(op)) => {
+                let page = self.readdir(request, op).await?;
+                let names = page.entries.iter().map(|entry| entry.name.clone()).collect();
+                let names = OpLookupNames { path: op.path.clone(), names };
+                reply.found = self.lookup_names(request, &names).await?;
+                (reply.entries, reply.last) = (page.entries, page.last);
+            }
+            Some(NamespaceOp::Readlink(op)) => {
+                reply.bytes = self.check_path(bfs.readlink(caller, &op.path).await).await?;
+            }
+            Some(NamespaceOp::GetXattr(op)) => {
+                reply = self.xattr(request, op, XattrCall::Get { name: op.name.clone() }).await?;
+            }
+            Some(NamespaceOp::ListXattr(op)) => {
+                reply = self.xattr(request, op, XattrCall::List).await?;
+            }
+            Some(NamespaceOp::NextData(op)) => reply.data = self.next_data(request, op).await?,
+            Some(NamespaceOp::SyncDirectory(op)) => self.sync_directory(request, op).await?,
             Some(NamespaceOp::Access(op)) => {
                 let result = bfs.access(caller, &op.path, op.mode).await;
                 self.check_path(result).await?;
@@ -88,6 +105,9 @@ impl WriteThrough {
             Some(NamespaceOp::Truncate(op)) => return self.truncate(request, op).await,
             Some(NamespaceOp::Utimens(op)) => return self.utimens(request, op).await,
             Some(NamespaceOp::BeginWrite(proof)) => return self.begin_write(request, proof).await,
+            Some(NamespaceOp::SetAttributes(op)) => return self.set_attributes(request, op).await,
+            Some(NamespaceOp::SetXattr(op)) => return self.set_xattr(request, op).await,
+            Some(NamespaceOp::RemoveXattr(op)) => return self.remove_xattr(request, op).await,
             Some(NamespaceOp::Chmod(op)) => bfs.chmod(caller, &op.path, op.mode).await,
             Some(NamespaceOp::Chown(op)) => bfs.chown(caller, &op.path, op.uid, op.gid).await,
             _ => return Err(unsupported_operation()),
@@ -101,27 +121,52 @@ impl WriteThrough {
     async fn stat(&self, request: &Request, op: &OpPath) -> Result<NamespaceReply, Failure> {
         let found = self.ctx.bfs.lookup(&request.credentials, &op.path, op.no_follow).await;
         let found = self.check_found(found).await?;
-        let mut attributes = self.visible_attributes(&found).await?;
-        let mut file = None;
-        if is_regular(&attributes) {
-            let fid = fid_of(&found.bfs_handle);
-            let stamp = BfsStamp { size: attributes.size, mtime_ns: attributes.mtime_ns };
-            let check = FileCheck {
-                fid: fid.into(),
-                stamp,
-                tick: request.sent_tick,
-                bfs_handle: found.bfs_handle,
-            };
-            let state: FileState = self.ctx.call_file(Kind::FileCheck, fid, &check).await?;
-            file = Some(handle_without_rights(fid, &state));
-            if state.known {
-                attributes.size = state.size;
-            }
-            if state.mtime_ns != 0 {
-                attributes.mtime_ns = state.mtime_ns;
-            }
-        }
+        let (attributes, state) = self.current_attributes(request, &found, false).await?;
+        let file = state.map(|state| handle_without_rights(fid_of(&found.bfs_handle), &state));
         Ok(NamespaceReply { attributes: Some(attributes), file, ..Default::default() })
+    }
+
+    async fn readdir(&self, request: &Request, op: &OpReaddir) -> Result<DirPage, Failure> {
+        let (bfs, caller) = (&self.ctx.bfs, &request.credentials);
+        let scan = async |limit| {
+            let page =
+                self.check_path(bfs.readdir(caller, &op.path, &op.after, limit).await).await?;
+            // A listing carries no BFS handle, so it could come from the directory beneath the
+            // mount point.
+            bfs.check().await.map_err(|error| to_failure(&error))?;
+            Ok(page)
+        };
+        self.listings.page(caller, op, scan).await
+    }
+
+    async fn sync_directory(&self, request: &Request, op: &OpPath) -> Result<(), Failure> {
+        let bfs = &*self.ctx.bfs;
+        let found =
+            self.check_found(bfs.lookup(&request.credentials, &op.path, false).await).await?;
+        if found.attributes.mode & libc::S_IFMT != libc::S_IFDIR {
+            return Err(Failure::errno(libc::ENOTDIR, ""));
+        }
+        if needs_barrier(bfs) {
+            return self.check_result(bfs.commit_metadata().await).await;
+        }
+        let path = anchored(&found.bfs_handle, b"");
+        match self.check_result(bfs.fsync_removals(Some(&path)).await).await? {
+            true => Ok(()),
+            false => Err(to_failure(&BfsError::Errno(libc::ESTALE))),
+        }
+    }
+
+    async fn next_data(
+        &self,
+        request: &Request,
+        op: &OpNextData,
+    ) -> Result<Option<ByteRange>, Failure> {
+        if self.proven_rights(request, &op.file).is_none_or(|rights| rights == Rights(0)) {
+            return Err(Failure::new(Code::Denied, "the file is not open"));
+        }
+        let next = || self.ctx.bfs.next_data(&op.file.bfs_handle, op.offset);
+        let range = self.ctx.retry_if_stale(next).await.map_err(|error| to_failure(&error))?;
+        Ok(range.map(|range| ByteRange { start: range.start, end: range.end }))
     }
 
     /// Returns the attributes of a file that was found by name, without counting a hidden link.
@@ -187,45 +232,26 @@ impl WriteThrough {
         let fid = fid_of(&found.bfs_handle);
         let handle = self.open_record(request, &found, Rights::WRITE, &[]).await?;
         let result = self.truncate_file(request, fid, op.size).await;
-        let close = FileSize {
-            capability: (&Capability::server(fid)).into(),
-            epoch: 0,
-            size: 0,
-            append: 0,
-            durable_name: false,
-            open_id: handle.open_id,
-            mtime_ns: 0,
-        };
-        let closed: Result<FileState, Failure> =
-            self.ctx.call_file(Kind::FileClose, fid, &close).await;
+        let closed = self.close_record(fid, &handle).await;
         result?;
         closed?;
         Ok(NamespaceReply::default())
     }
 
+    /// Ends an open that this server made for the duration of an operation.
+    pub(super) async fn close_record(&self, fid: Fid, handle: &FileHandle) -> Result<(), Failure> {
+        let close = FileSize {
+            capability: (&Capability::server(fid)).into(),
+            open_id: handle.open_id,
+            ..FileSize::default()
+        };
+        self.ctx.call_file::<_, FileState>(Kind::FileClose, fid, &close).await.map(drop)
+    }
+
     async fn utimens(&self, request: &Request, op: &OpTimes) -> Result<NamespaceReply, Failure> {
-        let (bfs, caller) = (&self.ctx.bfs, &request.credentials);
-        let times = Times { atime_ns: op.atime_ns, mtime_ns: op.mtime_ns };
-        self.check_path(bfs.utimens(caller, &op.path, times).await).await?;
-        let Some(mtime_ns) = op.mtime_ns else { return Ok(NamespaceReply::default()) };
-        let found = self.check_found(bfs.lookup(caller, &op.path, false).await).await?;
-        if is_regular(&found.attributes) {
-            let fid = fid_of(&found.bfs_handle);
-            let update = FileSize {
-                capability: (&Capability::server(fid)).into(),
-                epoch: 0,
-                size: 0,
-                append: 0,
-                durable_name: false,
-                open_id: 0,
-                mtime_ns,
-            };
-            match self.ctx.call_file::<_, FileState>(Kind::FileSize, fid, &update).await {
-                // The file has no record, so the mtime on the BFS applies.
-                Err(failure) if failure.kind() == Code::StaleFile => {}
-                result => drop(result?),
-            }
-        }
+        let found = self.ctx.bfs.lookup(&request.credentials, &op.path, false).await;
+        let times = [op.atime_ns, op.mtime_ns].map(|ns| ns.map(|ns| NewTime { ns: Some(ns) }));
+        self.set_times(request, &self.check_found(found).await?, times).await?;
         Ok(NamespaceReply::default())
     }
 }
@@ -247,6 +273,7 @@ fn handle_without_rights(fid: Fid, state: &FileState) -> FileHandle {
         bfs_handle: None,
         start: None,
         size_max: None,
+        contents: None,
     }
 }
 

@@ -95,7 +95,11 @@ impl WriteThrough {
     }
 
     async fn is_named(&self, path: &[u8], bfs_handle: &BfsHandle) -> Result<bool, Failure> {
-        Ok(self.lookup_as_server(path).await?.is_some_and(|found| found.bfs_handle == *bfs_handle))
+        match self.lookup_as_server(path).await {
+            // The directory was removed too.
+            Err(failure) if failure.kind() == Code::StaleFile => Ok(false),
+            found => Ok(found?.is_some_and(|found| found.bfs_handle == *bfs_handle)),
+        }
     }
 
     /// Silly-rename: creates a hidden link to a file that is about to lose the link `path`, if that

@@ -37,7 +37,11 @@
 //! |---|---|
 //! | `sessions` | session open, renewal, close and expiry; the entry point of namespace requests |
 //! | `write_through` | duplicate detection and dispatch; recovery after a failover |
-//! | `exactly_once` | logged operations: unlink, rename, mkdir, rmdir, exclusive create |
+//! | `exactly_once` | logged operations: unlink, rename, mkdir, rmdir, links, exclusive create |
+//! | `handles` | signed handles, and the paths that start at them |
+//! | `entries` | stat and lookup, of one name or many |
+//! | `attributes` | mode, owner, times and extended attributes |
+//! | `links` | symbolic links, hard links and special files |
 //! | `create` | opens, and the blanket create intent |
 //! | `rights` | the rights that an open grants; setuid and setgid files |
 //! | `idempotent` | read-only and other idempotent operations |
@@ -45,10 +49,14 @@
 //! | `pending_removals` | files that may have lost their last link |
 //! | `listings` | paginated listings of large directories |
 
+mod attributes;
 mod create;
+mod entries;
 mod exactly_once;
+mod handles;
 mod idempotent;
 mod last_link;
+mod links;
 mod listings;
 mod pending_removals;
 mod rights;

@@ -3,11 +3,11 @@
 //!
 //! | operations | logged | stored reply |
 //! |---|---|---|
-//! | stat, fstat, readdir, access, statvfs | nothing | none |
-//! | chmod, chown, utimens, begin write, open without `O_CREAT` | nothing | in memory |
+//! | lookups, listings and other queries; fsync of a directory | nothing | none |
+//! | changes of attributes, begin write, open without `O_CREAT` | nothing | in memory |
 //! | truncate | an intent in the file's partition | in memory |
 //! | open with `O_CREAT`, without `O_EXCL` | a blanket create intent (`create`) | in memory |
-//! | unlink, rename, mkdir, rmdir, exclusive create | intent and result (`exactly_once`) | logged |
+//! | unlink, rename, mkdir, rmdir, symlink, link, mknod, exclusive create | intent and result (`exactly_once`) | logged |
 //!
 //! An operation whose reply is only in memory is idempotent and may run again after a crash. The
 //! result of an exclusive create is logged after the reply is sent (decision 16).
@@ -104,8 +104,9 @@ impl WriteThrough {
     async fn perform_once(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
-        request: Request,
+        mut request: Request,
     ) -> Result<NamespaceReply, Failure> {
+        self.anchor_paths(&mut request)?;
         let op_id = (SessionId(request.session), ClientSequence(request.sequence));
         if is_read_only(request.op.as_ref()) {
             self.check_session(partition, op_id.0)?;
@@ -332,6 +333,14 @@ fn is_read_only(op: Option<&NamespaceOp>) -> bool {
                 | NamespaceOp::Readdir(_)
                 | NamespaceOp::Access(_)
                 | NamespaceOp::Statvfs(_)
+                | NamespaceOp::Lookup(_)
+                | NamespaceOp::LookupNames(_)
+                | NamespaceOp::ReaddirPlus(_)
+                | NamespaceOp::Readlink(_)
+                | NamespaceOp::GetXattr(_)
+                | NamespaceOp::ListXattr(_)
+                | NamespaceOp::NextData(_)
+                | NamespaceOp::SyncDirectory(_)
         )
     )
 }
@@ -360,7 +369,10 @@ fn needs_intent(op: Option<&NamespaceOp>) -> bool {
             NamespaceOp::Mkdir(_)
             | NamespaceOp::Rmdir(_)
             | NamespaceOp::Unlink(_)
-            | NamespaceOp::Rename(_),
+            | NamespaceOp::Rename(_)
+            | NamespaceOp::Symlink(_)
+            | NamespaceOp::Link(_)
+            | NamespaceOp::Mknod(_),
         ) => true,
         _ => false,
     }

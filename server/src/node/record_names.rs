@@ -92,6 +92,7 @@ const fn file_change(change: &FileChange) -> &'static str {
         FileChange::SetCleanCtime { .. } => "file set clean ctime",
         FileChange::SetPath { .. } => "file set path",
         FileChange::SetDeleted => "file set deleted",
+        FileChange::SetLocked => "file set locked",
         FileChange::Restore { .. } => "file restore",
         FileChange::Identify { .. } => "file identify",
         FileChange::SetSynced { .. } => "file set synced",

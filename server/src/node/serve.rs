@@ -83,6 +83,9 @@ const fn needs_lease(kind: Kind) -> bool {
             | Kind::FileTruncate
             | Kind::FileCheck
             | Kind::FileRenamed
+            | Kind::FileTimes
+            | Kind::SetLocks
+            | Kind::TestLock
             | Kind::FileDrop
             | Kind::FileOperation
             | Kind::OperationStatus
@@ -181,6 +184,9 @@ impl Node {
             | Kind::FileTruncate
             | Kind::FileCheck
             | Kind::FileRenamed
+            | Kind::FileTimes
+            | Kind::SetLocks
+            | Kind::TestLock
             | Kind::FileDrop => {
                 let partition = self.partitions.addressed(&request.header)?;
                 boxed(|| self.files.clone().handle(partition, request)).await

@@ -249,8 +249,9 @@ impl ResidencyService {
             let grown = bfs.truncate(bfs_handle, record.size).await;
             error::confirm(&**bfs, grown, "setting the size").await?;
         }
-        if record.mtime_ns != 0 {
-            let times = crate::bfs::Times { atime_ns: None, mtime_ns: Some(record.mtime_ns) };
+        if let mtime_ns @ Some(_) = crate::partition::file::record::reported_mtime(record.mtime_ns)
+        {
+            let times = crate::bfs::Times { atime_ns: None, mtime_ns };
             let set = bfs.set_times(bfs_handle, times).await;
             error::confirm(&**bfs, set, "setting the times").await?;
         }

@@ -29,7 +29,9 @@ impl SimBfs {
     /// The errors of link.
     pub fn external_link(&self, existing: &[u8], new: &[u8]) -> Result<(), BfsError> {
         let mut tree = self.shared.current_tree();
-        tree.link(existing, new)?;
+        let root = Credentials::default();
+        let file = tree.lookup(&root, existing, false)?.bfs_handle;
+        tree.make(&root, new, bb_server::bfs::NewEntry::HardLink { file })?;
         tree.commit_metadata();
         Ok(())
     }

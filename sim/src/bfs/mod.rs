@@ -12,6 +12,7 @@ mod tree;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -19,7 +20,8 @@ use bb_proto::Fid;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, Space};
 use bb_runtime::{Buf, BufMut, Instant, Rt};
 use bb_server::bfs::{
-    Bfs, BfsError, BfsFuture, BfsProperties, DirPage, FoundFile, LockStatus, Times,
+    Bfs, BfsError, BfsFuture, BfsProperties, DirPage, FoundFile, LockStatus, NewEntry, Times,
+    XattrCall,
 };
 use bb_server::files::context::fid_of;
 use bb_server::process_id::ProcessId;
@@ -327,7 +329,8 @@ impl SimBfs {
     /// # Errors
     /// The errors of symlink.
     pub fn external_symlink(&self, path: &[u8], target: &[u8]) -> Result<(), BfsError> {
-        self.shared.current_tree().symlink(path, target)
+        let entry = NewEntry::Symlink { target: target.to_vec() };
+        self.shared.current_tree().make(&Credentials::default(), path, entry).map(drop)
     }
 }
 
@@ -555,6 +558,44 @@ impl Bfs for SimProcess {
     fn mkdir(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<FoundFile> {
         let (caller, path) = (caller.clone(), path.to_vec());
         self.call(CallKind::Other, move |tree| tree.mkdir(&caller, &path, mode))
+    }
+
+    fn make(&self, caller: &Credentials, path: &[u8], entry: NewEntry) -> BfsFuture<FoundFile> {
+        let (caller, path) = (caller.clone(), path.to_vec());
+        self.call(CallKind::Other, move |tree| tree.make(&caller, &path, entry))
+    }
+
+    fn readlink(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<Vec<u8>> {
+        let (caller, path) = (caller.clone(), path.to_vec());
+        self.call(CallKind::Lookup, move |tree| tree.readlink(&caller, &path))
+    }
+
+    fn xattr(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+        no_follow: bool,
+        call: XattrCall,
+    ) -> BfsFuture<Vec<u8>> {
+        let (caller, path) = (caller.clone(), path.to_vec());
+        self.call(CallKind::Other, move |tree| tree.xattr(&caller, &path, !no_follow, call))
+    }
+
+    fn touch(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()> {
+        let (caller, path) = (caller.clone(), path.to_vec());
+        self.call(CallKind::Other, move |tree| tree.set_times_to_now(&caller, &path))
+    }
+
+    fn path_of(&self, handle: &BfsHandle) -> BfsFuture<Option<Vec<u8>>> {
+        let handle = handle.clone();
+        self.call(CallKind::ByHandle, move |tree| tree.path_of(&handle))
+    }
+
+    fn next_data(&self, handle: &BfsHandle, offset: u64) -> BfsFuture<Option<Range<u64>>> {
+        let handle = handle.clone();
+        self.call(CallKind::ByHandle, move |tree| {
+            Ok(Some(offset..tree.stat(&handle)?.size).filter(|data| !data.is_empty()))
+        })
     }
 
     fn rmdir(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()> {

@@ -2,12 +2,13 @@
 //! which changes are durable.
 
 mod journal;
+mod links;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, DirEntry};
-use bb_server::bfs::{BfsError, DirPage, FoundFile, PRIVATE_DIRECTORY, Times};
+use bb_server::bfs::{BfsError, DirPage, FoundFile, PRIVATE_DIRECTORY, Times, anchor};
 
 use self::journal::Undo;
 use super::{HandleShape, Personality};
@@ -37,6 +38,8 @@ enum Kind {
     },
     Dir(BTreeMap<Vec<u8>, u64>),
     Link(Vec<u8>),
+    /// A FIFO or socket.
+    Special,
 }
 
 #[derive(Clone, Debug)]
@@ -53,6 +56,7 @@ struct SimInode {
     atime_ns: i64,
     mtime_ns: i64,
     ctime_ns: i64,
+    xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 /// The state of one file system.
@@ -92,6 +96,7 @@ impl Tree {
             atime_ns: 0,
             mtime_ns: 0,
             ctime_ns: 0,
+            xattrs: BTreeMap::new(),
         };
         Self {
             uuid,
@@ -151,6 +156,15 @@ impl Tree {
 
     /// Resolves a path. A symbolic link in the last component is followed only if `follow` is set.
     fn walk(&self, caller: &Credentials, path: &[u8], follow: bool) -> FsResult<ResolvedPath> {
+        if let Some((base, name)) = anchor::split(path)? {
+            let dir = self.inode_of(&base)?;
+            if name.is_empty() {
+                return Ok(ResolvedPath { dir, name: Vec::new(), inode: Some(dir) });
+            }
+            let inode = self.entries(dir)?.get(name).copied();
+            self.check_access(caller, dir, SEARCH)?;
+            return Ok(ResolvedPath { dir, name: name.to_vec(), inode });
+        }
         let mut left: Vec<Vec<u8>> = split(path);
         if left.iter().any(|part| part == b"..") {
             return err(libc::EINVAL);
@@ -232,6 +246,7 @@ impl Tree {
             Kind::File { data, .. } => data.len() as u64,
             Kind::Dir(_) => 4096,
             Kind::Link(target) => target.len() as u64,
+            Kind::Special => 0,
         };
         Attributes {
             inode,
@@ -309,6 +324,7 @@ impl Tree {
             atime_ns: now,
             mtime_ns: now,
             ctime_ns: now,
+            xattrs: BTreeMap::new(),
         };
         self.inodes.insert(inode, node);
         self.journal.push(Undo::Allocated(inode));
@@ -366,6 +382,7 @@ impl Tree {
         let writes = access != libc::O_RDONLY || flags & libc::O_TRUNC != 0;
         match &self.inode(inode).kind {
             Kind::Link(_) => return err(libc::ELOOP),
+            Kind::Special => return err(libc::ENXIO),
             Kind::Dir(_) if writes || create => return err(libc::EISDIR),
             Kind::File { .. } if flags & libc::O_DIRECTORY != 0 => return err(libc::ENOTDIR),
             _ => {}
@@ -388,28 +405,6 @@ impl Tree {
         let mode = libc::S_IFDIR | (mode & 0o7777 & !caller.umask);
         let inode = self.create_inode(caller, &resolved, mode, Kind::Dir(BTreeMap::new()))?;
         Ok(self.found(inode, true))
-    }
-
-    pub(super) fn symlink(&mut self, path: &[u8], target: &[u8]) -> FsResult<()> {
-        let root = Credentials::default();
-        let resolved = self.walk_to_change(&root, path, libc::EEXIST)?;
-        if resolved.inode.is_some() {
-            return err(libc::EEXIST);
-        }
-        self.create_inode(&root, &resolved, libc::S_IFLNK | 0o777, Kind::Link(target.to_vec()))
-            .map(drop)
-    }
-
-    pub(super) fn link(&mut self, existing: &[u8], new: &[u8]) -> FsResult<()> {
-        let root = Credentials::default();
-        let inode = self.existing(&root, existing, false)?;
-        let resolved = self.walk_to_change(&root, new, libc::EEXIST)?;
-        if resolved.inode.is_some() {
-            return err(libc::EEXIST);
-        }
-        self.set_entry(resolved.dir, &resolved.name, Some(inode));
-        self.set_links(inode, self.inode(inode).links + 1);
-        Ok(())
     }
 
     fn check_removable(
@@ -440,7 +435,7 @@ impl Tree {
         match (&self.inode(inode).kind, dir) {
             (Kind::Dir(entries), true) if !entries.is_empty() => return err(libc::ENOTEMPTY),
             (Kind::Dir(_), false) => return err(libc::EISDIR),
-            (Kind::File { .. } | Kind::Link(_), true) => return err(libc::ENOTDIR),
+            (Kind::File { .. } | Kind::Link(_) | Kind::Special, true) => return err(libc::ENOTDIR),
             _ => {}
         }
         self.set_entry(resolved.dir, &resolved.name, None);
@@ -799,7 +794,7 @@ impl Tree {
                 Kind::File { data, .. } => {
                     files.insert(path, data.clone());
                 }
-                Kind::Link(_) => {}
+                Kind::Link(_) | Kind::Special => {}
             }
         }
         files

@@ -1,12 +1,13 @@
 //! Operations by BFS handle, run with the credentials of the server or of the file's owner.
 
 use std::ffi::CString;
+use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Weak};
 
 use bb_proto::meta::{Attributes, BfsHandle};
 use bb_runtime::{Buf, BufMut};
-use rustix::fs::{Advice, Mode, OFlags, fadvise, fsync, ftruncate, syncfs};
+use rustix::fs::{Advice, Mode, OFlags, SeekFrom, fadvise, fsync, ftruncate, seek, syncfs};
 use rustix::io::Errno;
 
 use super::identity::method::Method;
@@ -107,6 +108,27 @@ impl Inner {
         Ok((buf, len))
     }
 
+    /// See `Bfs::next_data`. Reads and writes do not use the descriptor's position.
+    pub(super) fn next_data(
+        &self,
+        bfs_handle: &BfsHandle,
+        offset: u64,
+    ) -> Result<Option<Range<u64>>, BfsError> {
+        let (fd, attributes) = self.cached_fd(bfs_handle, false)?;
+        if offset >= attributes.size {
+            return Ok(None);
+        }
+        let found = seek(&fd, SeekFrom::Data(offset))
+            .and_then(|start| Ok(start..seek(&fd, SeekFrom::Hole(start))?));
+        match found {
+            Ok(range) => Ok(Some(range)),
+            Err(Errno::NXIO) => Ok(None),
+            // The file system does not report holes.
+            Err(Errno::INVAL | Errno::OPNOTSUPP) => Ok(Some(offset..attributes.size)),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+
     pub(super) fn write(
         &self,
         bfs_handle: &BfsHandle,
@@ -200,9 +222,9 @@ impl Inner {
         };
         match self.open_directory(&root, path) {
             Ok(there) => self.fsync_directory(&there).map(|()| true),
-            Err(BfsError::Errno(libc::ENOENT | libc::ENOTDIR | libc::ELOOP | libc::EXDEV)) => {
-                Ok(false)
-            }
+            Err(BfsError::Errno(
+                libc::ENOENT | libc::ENOTDIR | libc::ELOOP | libc::EXDEV | libc::ESTALE,
+            )) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -233,7 +255,7 @@ impl Inner {
 
 /// Turns an `O_PATH` descriptor into one with `flags`. Opening the path with those flags at once
 /// could open a device or a FIFO that has taken the file's place.
-fn reopen(fd: OwnedFd, flags: i32) -> Result<OwnedFd, BfsError> {
+pub(super) fn reopen(fd: OwnedFd, flags: i32) -> Result<OwnedFd, BfsError> {
     if flags & libc::O_PATH != 0 {
         return Ok(fd);
     }

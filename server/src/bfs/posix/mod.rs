@@ -5,6 +5,7 @@
 //! namespace operations and one for data, so that a long writeback does not delay a create. This
 //! module makes no decisions about Burstbay's own state.
 
+mod anchored;
 mod barrier;
 mod credentials;
 mod dir_fsync_batch;
@@ -12,6 +13,7 @@ mod fd_cache;
 mod files;
 mod hidden;
 mod identity;
+mod links;
 mod lock_files;
 mod marker;
 mod mount;
@@ -28,7 +30,9 @@ mod tests;
 #[cfg(test)]
 mod user_tests;
 mod write_once;
+mod xattrs;
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -45,7 +49,10 @@ pub use self::ownership_files::{LockedMarker, OwnershipFiles};
 pub use self::probe::{Findings, Refusal, check_before_format, probe};
 use self::root::{Root, display_path};
 pub use self::root::{SetupError, format};
-use super::{Bfs, BfsCalls, BfsError, BfsFuture, BfsProperties, DirPage, FoundFile, Times};
+use super::{
+    Bfs, BfsCalls, BfsError, BfsFuture, BfsProperties, DirPage, FoundFile, NewEntry, Times,
+    XattrCall,
+};
 use crate::process_id::ProcessId;
 
 /// Resource limits.
@@ -382,6 +389,27 @@ impl Bfs for PosixBfs {
         self.run_on_path(path, move |inner, path| inner.mkdir(&caller, path, mode))
     }
 
+    fn make(&self, caller: &Credentials, path: &[u8], entry: NewEntry) -> BfsFuture<FoundFile> {
+        let caller = caller.clone();
+        self.run_on_path(path, move |inner, path| inner.make(&caller, path, &entry))
+    }
+
+    fn readlink(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<Vec<u8>> {
+        let caller = caller.clone();
+        self.run_on_path(path, move |inner, path| inner.readlink(&caller, path))
+    }
+
+    fn xattr(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+        no_follow: bool,
+        call: XattrCall,
+    ) -> BfsFuture<Vec<u8>> {
+        let caller = caller.clone();
+        self.run_on_path(path, move |inner, path| inner.xattr(&caller, path, no_follow, &call))
+    }
+
     fn rmdir(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()> {
         let caller = caller.clone();
         self.run_on_path(path, move |inner, path| {
@@ -444,6 +472,11 @@ impl Bfs for PosixBfs {
         self.run_on_path(path, move |inner, path| inner.utimens(&caller, path, times))
     }
 
+    fn touch(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()> {
+        let caller = caller.clone();
+        self.run_on_path(path, move |inner, path| inner.touch(&caller, path))
+    }
+
     fn access(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<()> {
         let caller = caller.clone();
         self.run_on_path(path, move |inner, path| inner.access(&caller, path, mode))
@@ -482,6 +515,24 @@ impl Bfs for PosixBfs {
     fn stat(&self, bfs_handle: &BfsHandle) -> BfsFuture<Attributes> {
         let bfs_handle = bfs_handle.clone();
         self.run(&self.data, move |inner| inner.stat(&bfs_handle))
+    }
+
+    fn path_of(&self, bfs_handle: &BfsHandle) -> BfsFuture<Option<Vec<u8>>> {
+        let bfs_handle = bfs_handle.clone();
+        self.run(&self.names, move |inner| inner.path_of(&bfs_handle))
+    }
+
+    fn location_of(&self, bfs_handle: &BfsHandle) -> Option<Vec<u8>> {
+        self.inner.location_of(bfs_handle)
+    }
+
+    fn suggest_location(&self, bfs_handle: &BfsHandle, location: &[u8]) {
+        self.inner.suggest_location(bfs_handle, location);
+    }
+
+    fn next_data(&self, bfs_handle: &BfsHandle, offset: u64) -> BfsFuture<Option<Range<u64>>> {
+        let bfs_handle = bfs_handle.clone();
+        self.run(&self.data, move |inner| inner.next_data(&bfs_handle, offset))
     }
 
     fn read(&self, bfs_handle: &BfsHandle, offset: u64, buf: BufMut) -> BfsFuture<(BufMut, usize)> {

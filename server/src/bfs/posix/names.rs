@@ -7,8 +7,8 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use bb_proto::meta::{Credentials, DirEntry};
 use rustix::fs::{
-    AtFlags, FileType, Gid, RawDir, RenameFlags, Uid, chmod, chownat, mkdirat, renameat,
-    renameat_with, unlinkat,
+    AtFlags, FileType, Gid, RawDir, RenameFlags, Timespec, Timestamps, UTIME_NOW, Uid, chmod,
+    chownat, mkdirat, renameat, renameat_with, unlinkat, utimensat,
 };
 use rustix::io::Errno;
 
@@ -17,7 +17,7 @@ use super::hidden::move_local_names_out;
 use super::resolve::{c_path, is_internal};
 use super::root::Root;
 use super::{Inner, sys};
-use crate::bfs::{BfsError, DirPage, FoundFile, Times};
+use crate::bfs::{BfsError, DirPage, FoundFile, Times, anchor};
 
 /// Size of the buffer for getdents64(2). glibc's readdir(3) uses this size by default.
 const DIRENT_BUFFER_BYTES: usize = 32 << 10;
@@ -54,8 +54,23 @@ impl SplitPath {
 const NO_SUCH_FILE: BfsError = BfsError::Errno(libc::ENOENT);
 
 impl Inner {
+    /// Opens an absolute or anchored path.
+    fn open_as(
+        &self,
+        root: &Root,
+        caller: &Credentials,
+        path: &[u8],
+        flags: i32,
+        mode: u32,
+    ) -> Result<OwnedFd, BfsError> {
+        match anchor::split(path)? {
+            Some((base, name)) => self.open_anchored(root, caller, (&base, name), flags, mode),
+            None => self.open_path(root, Some(caller), &SplitPath::parse(path)?.whole, flags, mode),
+        }
+    }
+
     /// Opens a path with `O_PATH`.
-    fn resolve(
+    pub(super) fn resolve(
         &self,
         root: &Root,
         caller: &Credentials,
@@ -63,7 +78,7 @@ impl Inner {
         no_follow: bool,
     ) -> Result<OwnedFd, BfsError> {
         let flags = libc::O_PATH | if no_follow { libc::O_NOFOLLOW } else { 0 };
-        self.open_path(root, Some(caller), &SplitPath::parse(path)?.whole, flags, 0)
+        self.open_as(root, caller, path, flags, 0)
     }
 
     /// Opens the parent directory of `path`, as `caller` or else as the server, and returns it with
@@ -75,9 +90,16 @@ impl Inner {
         path: &[u8],
         root_errno: i32,
     ) -> Result<(OwnedFd, CString), BfsError> {
-        let name = SplitPath::parse(path)?;
-        let Some(last) = name.last else { return Err(BfsError::Errno(root_errno)) };
-        let fd = self.open_path(root, caller, &name.parent, libc::O_PATH | libc::O_DIRECTORY, 0)?;
+        let (fd, last) = match anchor::split(path)? {
+            Some((_, b"")) => return Err(BfsError::Errno(root_errno)),
+            Some((base, name)) => (self.open_base(root, &base)?, c_path(name)?),
+            None => {
+                let name = SplitPath::parse(path)?;
+                let Some(last) = name.last else { return Err(BfsError::Errno(root_errno)) };
+                let flags = libc::O_PATH | libc::O_DIRECTORY;
+                (self.open_path(root, caller, &name.parent, flags, 0)?, last)
+            }
+        };
         if is_internal(last.as_bytes(), true) && is_internal(last.as_bytes(), is_root(root, &fd)?) {
             // Only an attempt to create or replace an internal name reveals that it is reserved.
             return Err(BfsError::Errno(libc::EACCES));
@@ -85,7 +107,7 @@ impl Inner {
         Ok((fd, last))
     }
 
-    fn found(&self, fd: &OwnedFd, created: bool) -> Result<FoundFile, BfsError> {
+    pub(super) fn found(&self, fd: &OwnedFd, created: bool) -> Result<FoundFile, BfsError> {
         let mut attributes = sys::status(fd.as_fd(), c"")?.attributes;
         // The private directory's ".." is a link to the root. Some file systems always report 1.
         if attributes.links > 2 && attributes.inode == self.root().inode {
@@ -132,10 +154,9 @@ impl Inner {
         // terminal.
         let open_flags = passed | libc::O_NONBLOCK | libc::O_NOCTTY;
         let root = self.root();
-        let name = SplitPath::parse(path)?;
-        let open = |flags| self.open_path(&root, Some(caller), &name.whole, flags, mode);
+        let open = |flags| self.open_as(&root, caller, path, flags, mode);
         if passed & libc::O_CREAT != 0 {
-            if name.last.is_none() {
+            if !anchor::is_anchored(path) && SplitPath::parse(path)?.last.is_none() {
                 return Err(BfsError::Errno(libc::EISDIR));
             }
             match open(open_flags | libc::O_EXCL | libc::O_NOFOLLOW) {
@@ -262,9 +283,7 @@ impl Inner {
         limit: usize,
     ) -> Result<DirPage, BfsError> {
         let root = self.root();
-        let name = SplitPath::parse(path)?;
-        let flags = libc::O_RDONLY | libc::O_DIRECTORY;
-        let fd = self.open_path(&root, Some(caller), &name.whole, flags, 0)?;
+        let fd = self.open_as(&root, caller, path, libc::O_RDONLY | libc::O_DIRECTORY, 0)?;
         let in_root = is_root(&root, &fd)?;
         // The kernel returns entries in arbitrary order. Select the `limit` smallest names after
         // `after` in one pass with bounded memory. Each call therefore reads the whole directory.
@@ -330,6 +349,15 @@ impl Inner {
         as_caller(&self.credentials, caller, || sys::set_times(fd.as_fd(), times))
     }
 
+    pub(super) fn touch(&self, caller: &Credentials, path: &[u8]) -> Result<(), BfsError> {
+        let fd = self.resolve(&self.root(), caller, path, false)?;
+        let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+        let times = Timestamps { last_access: now, last_modification: now };
+        as_caller(&self.credentials, caller, || {
+            Ok(utimensat(&fd, c"", &times, AtFlags::EMPTY_PATH)?)
+        })
+    }
+
     pub(super) fn access(
         &self,
         caller: &Credentials,
@@ -341,7 +369,7 @@ impl Inner {
     }
 }
 
-fn is_root(root: &Root, directory: &OwnedFd) -> Result<bool, BfsError> {
+pub(super) fn is_root(root: &Root, directory: &OwnedFd) -> Result<bool, BfsError> {
     let status = sys::cached_status(directory.as_fd(), c"")?;
     Ok((status.dev, status.attributes.inode) == (root.dev, root.inode))
 }

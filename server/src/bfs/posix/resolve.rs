@@ -16,7 +16,7 @@ use rustix::fs::{Mode, OFlags, openat, readlinkat};
 use super::credentials::as_caller;
 use super::root::Root;
 use super::{Inner, hidden, sys};
-use crate::bfs::{BfsError, PRIVATE_DIRECTORY};
+use crate::bfs::{BfsError, PRIVATE_DIRECTORY, anchor};
 
 /// Maximum number of symbolic links in one lookup, as in Linux.
 const LINKS_MAX: u32 = 40;
@@ -66,8 +66,11 @@ impl Inner {
 
     /// Opens a directory as the server, for an fsync.
     pub(super) fn open_directory(&self, root: &Root, path: &[u8]) -> Result<OwnedFd, BfsError> {
-        let path = c_path(&[b"./", path, b"/."].concat())?;
-        self.open_path(root, None, &path, libc::O_RDONLY | libc::O_DIRECTORY, 0)
+        let flags = libc::O_RDONLY | libc::O_DIRECTORY;
+        if let Some((base, _)) = anchor::split(path)? {
+            return super::files::reopen(self.open_base(root, &base)?, flags);
+        }
+        self.open_path(root, None, &c_path(&[b"./", path, b"/."].concat())?, flags, 0)
     }
 }
 

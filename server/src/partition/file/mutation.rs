@@ -147,6 +147,8 @@ pub enum FileChange {
     },
     /// The last link of an open file was removed, and it has no hidden link.
     SetDeleted,
+    /// A client is about to get the first advisory lock in the file.
+    SetLocked,
     /// Removes an idle record and its regions in this partition, if they are empty. The primary has
     /// already evicted the regions in other partitions.
     EvictWithRegions,
@@ -302,6 +304,7 @@ impl Encoded for FileMutation {
                 put_bytes(out, path);
             }
             FileChange::SetDeleted => put_u8(out, 21),
+            FileChange::SetLocked => put_u8(out, 27),
             FileChange::EvictWithRegions => put_u8(out, 22),
             FileChange::Restore { region_log2, epoch, end } => {
                 put_u8(out, 23);
@@ -386,6 +389,7 @@ impl Encoded for FileMutation {
                 mtime_ns: take_i64(reader)?,
             },
             26 => FileChange::AppendUpTo { len: take_u64(reader)?, size_max: take_u64(reader)? },
+            27 => FileChange::SetLocked,
             _ => return Err(DecodeError::Field("file change")),
         };
         Ok(Self { fid, change })

@@ -114,6 +114,9 @@ pub struct FileRecord {
     /// A sync has written all data, and no write has been reported since. It matters only if the
     /// partition of a region is abandoned.
     pub synced: bool,
+    /// True once a client has had an advisory lock in the file. Only then does a new primary wait
+    /// for clients to reclaim their locks.
+    pub was_locked: bool,
     /// Registered runs, sorted.
     pub runs: Vec<Run>,
     /// Rarely used fields.
@@ -356,6 +359,25 @@ const HAS_CLEAN_CTIME: u8 = 32;
 /// The path follows the flags and the clean ctime.
 const HAS_PATH: u8 = 64;
 const SYNCED: u8 = 128;
+/// This flag shares the byte of `region_log2`, because the byte of flags is full.
+const WAS_LOCKED: u8 = 128;
+
+/// Stands for the mtime 0 in a record, in which 0 means that the file has not been written.
+const EPOCH_MTIME_NS: i64 = i64::MIN + 1;
+
+/// The value of [`FileRecord::mtime_ns`] for an mtime.
+pub const fn recorded_mtime(mtime_ns: i64) -> i64 {
+    if mtime_ns == 0 { EPOCH_MTIME_NS } else { mtime_ns }
+}
+
+/// The mtime for a value of [`FileRecord::mtime_ns`], if the record has one.
+pub const fn reported_mtime(recorded_ns: i64) -> Option<i64> {
+    match recorded_ns {
+        0 => None,
+        EPOCH_MTIME_NS => Some(0),
+        mtime_ns => Some(mtime_ns),
+    }
+}
 
 /// The longest path in a record, in bytes.
 pub const PATH_BYTES_MAX: usize = 4096;
@@ -372,7 +394,7 @@ impl Encoded for FileRecord {
         put_i64(out, self.mtime_ns);
         put_u64(out, self.epoch.0);
         put_stamp(out, &self.stamp);
-        put_u8(out, self.region_log2);
+        put_u8(out, self.region_log2 | if self.was_locked { WAS_LOCKED } else { 0 });
         put_list(out, &self.runs);
         let rare = self.rare();
         put_list(out, &rare.truncates);
@@ -409,9 +431,12 @@ impl Encoded for FileRecord {
             path: None,
             region_log2: take_u8(reader)?,
             synced: false,
+            was_locked: false,
             runs: take_list(reader)?,
             rare: None,
         };
+        record.was_locked = record.region_log2 & WAS_LOCKED != 0;
+        record.region_log2 &= !WAS_LOCKED;
         let sorted = record.runs.is_sorted_by(|a, b| a.run < b.run);
         if !sorted || !(20..=40).contains(&record.region_log2) {
             return Err(DecodeError::Field("file record"));

@@ -110,6 +110,7 @@ impl FileTable {
             path: path.clone(),
             region_log2: *region_log2,
             synced: false,
+            was_locked: false,
             runs: Vec::new(),
             rare: None,
         })
@@ -206,6 +207,7 @@ fn apply_to(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
         FileChange::SetDeleted => {
             record.change_rare(|rare| (rare.hidden, rare.deleted) = (true, true));
         }
+        FileChange::SetLocked => record.was_locked = true,
         FileChange::SetCleanCtime { ctime_ns } => record.clean_ctime_ns = *ctime_ns,
         FileChange::SetPath { path } => record.path = Some(path.clone()),
         FileChange::Identify { key, stamp, mtime_ns } => {

@@ -191,6 +191,7 @@ fn changes() -> impl Strategy<Value = FileChange> {
         (0..4_u32, 1..=1024_u32).prop_map(|(run, regions)| FileChange::Register { run, regions }),
         (0..120_u64, 0..2000_u64).prop_map(|(epoch, size)| raise(epoch, size)),
         (0..2000_u64).prop_map(|len| FileChange::Append { len }),
+        Just(FileChange::SetLocked),
         (0..2000_u64).prop_map(|len| FileChange::AppendUpTo { len, size_max: 3000 }),
         (0..2000_u64, 0..40_u64).prop_map(|(size, sequence)| truncate(size, sequence)),
         Just(FileChange::TruncateResume { process: PROCESS }),

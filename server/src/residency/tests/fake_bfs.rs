@@ -182,6 +182,30 @@ impl Bfs for Mounted {
     fn mkdir(&self, _: &Credentials, _: &[u8], _: u32) -> BfsFuture<FoundFile> {
         Self::unused()
     }
+    fn make(&self, _: &Credentials, _: &[u8], _: crate::bfs::NewEntry) -> BfsFuture<FoundFile> {
+        Self::unused()
+    }
+    fn readlink(&self, _: &Credentials, _: &[u8]) -> BfsFuture<Vec<u8>> {
+        Self::unused()
+    }
+    fn xattr(
+        &self,
+        _: &Credentials,
+        _: &[u8],
+        _: bool,
+        _: crate::bfs::XattrCall,
+    ) -> BfsFuture<Vec<u8>> {
+        Self::unused()
+    }
+    fn touch(&self, _: &Credentials, _: &[u8]) -> BfsFuture<()> {
+        Self::unused()
+    }
+    fn path_of(&self, _: &BfsHandle) -> BfsFuture<Option<Vec<u8>>> {
+        Self::unused()
+    }
+    fn next_data(&self, _: &BfsHandle, _: u64) -> BfsFuture<Option<std::ops::Range<u64>>> {
+        Self::unused()
+    }
     fn rmdir(&self, _: &Credentials, _: &[u8]) -> BfsFuture<()> {
         Self::unused()
     }

@@ -22,6 +22,9 @@ use crate::bfs::{BfsError, PRIVATE_DIRECTORY};
 /// Number of paths in each of the two generations of the memory cache.
 const PATHS_MAX: usize = 32_768;
 
+/// Number of suggested paths. Each is needed only for the request that brings it.
+const SUGGESTIONS_MAX: usize = 8192;
+
 /// Maximum length of a chain of hints. Stale hints can form a cycle.
 const DEPTH_MAX: u32 = 256;
 
@@ -49,6 +52,8 @@ struct Location {
 struct Memory {
     recent: BTreeMap<u64, Location>,
     older: BTreeMap<u64, Location>,
+    /// Paths from clients' handles. They are kept apart, so that a wrong one displaces no right one.
+    suggested: BTreeMap<u64, Vec<u8>>,
     /// The inode numbers of the directories whose hints this node has written since the last sweep.
     published: BTreeMap<Vec<u8>, u64>,
     /// When the search for an inode number and birth time last failed.
@@ -109,6 +114,10 @@ impl Locator {
         {
             return Ok(fd);
         }
+        let suggested = self.memory().suggested.get(&inode).cloned();
+        if let Ok(Some(fd)) = attempt(suggested, false) {
+            return Ok(fd);
+        }
         let hinted = hinted_path(root, inode, DEPTH_MAX);
         if let Some(fd) = attempt(hinted.clone(), false)? {
             return Ok(fd);
@@ -152,6 +161,20 @@ impl Locator {
         if let Some(path) = root.relative_path(fd) {
             self.memory().insert(inode, Location { path, moved: false });
         }
+    }
+
+    /// The path at which this node last saw a file.
+    pub fn known_path(&self, inode: u64) -> Option<Vec<u8>> {
+        self.location(inode).map(|location| location.path)
+    }
+
+    /// Notes the path at which another node saw a file. It is tried after this node's own.
+    pub fn suggest(&self, inode: u64, path: &[u8]) {
+        let suggested = &mut self.memory().suggested;
+        if suggested.len() >= SUGGESTIONS_MAX {
+            suggested.clear();
+        }
+        suggested.insert(inode, path.to_vec());
     }
 
     /// Shares the remembered path of a file with the other nodes.

@@ -9,7 +9,7 @@ use super::locator::Locator;
 use super::method::{Scheme, Tagging};
 use crate::bfs::posix::root::{Root, private_name};
 use crate::bfs::posix::{Inner, sys};
-use crate::bfs::{BfsError, FoundFile, PRIVATE_DIRECTORY};
+use crate::bfs::{BfsError, FoundFile, PRIVATE_DIRECTORY, anchor};
 
 /// Returns the scheme if files are reached through the locator.
 fn located_scheme(root: &Root) -> Option<Scheme> {
@@ -125,6 +125,20 @@ impl Inner {
         Ok(result)
     }
 
+    /// See `Bfs::location_of`.
+    pub(in crate::bfs::posix) fn location_of(&self, bfs_handle: &BfsHandle) -> Option<Vec<u8>> {
+        let root = self.root();
+        root.identity.locator.known_path(located_scheme(&root)?.inode_of(bfs_handle)?)
+    }
+
+    /// See `Bfs::suggest_location`.
+    pub(in crate::bfs::posix) fn suggest_location(&self, bfs_handle: &BfsHandle, path: &[u8]) {
+        let root = self.root();
+        if let Some(inode) = located_scheme(&root).and_then(|scheme| scheme.inode_of(bfs_handle)) {
+            root.identity.locator.suggest(inode, path);
+        }
+    }
+
     /// See `Bfs::forget`.
     pub(in crate::bfs::posix) fn forget(&self, bfs_handle: &BfsHandle) -> Result<(), BfsError> {
         let root = self.root();
@@ -153,7 +167,8 @@ impl Inner {
     /// this, a file created through one node would be missing on another.
     pub(in crate::bfs::posix) fn refresh_names(&self, path: &[u8]) {
         let root = self.root();
-        if !root.identity.mount.caches_names() {
+        // Opening a handle revalidates its directory.
+        if !root.identity.mount.caches_names() || anchor::is_anchored(path) {
             return;
         }
         let ends = path.iter().enumerate().filter(|(at, byte)| **byte == b'/' && *at > 0);

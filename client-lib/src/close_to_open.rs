@@ -1,0 +1,94 @@
+//! What a cache above the client needs for close-to-open consistency.
+
+use std::rc::Rc;
+
+use bb_proto::Rights;
+use bb_proto::meta::{Attributes, ContentsState};
+use bb_runtime::Instant;
+
+use crate::client::Inner;
+use crate::error::Result;
+use crate::file::File;
+use crate::inode::Inode;
+
+/// Identifies the contents of a file. Two opens with equal versions saw the same bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ContentsVersion {
+    size: u64,
+    mtime_ns: i64,
+    ctime_ns: i64,
+}
+
+impl ContentsVersion {
+    pub(crate) fn of(attributes: &Attributes, state: Option<ContentsState>) -> Option<Self> {
+        let Attributes { size, mtime_ns, ctime_ns, .. } = *attributes;
+        state?.is_settled.then_some(Self { size, mtime_ns, ctime_ns })
+    }
+}
+
+impl File {
+    /// The version of the contents when [`Client::open_at`](crate::Client::open_at) opened the
+    /// file. `None` if they could change without a new version, as while a client writes.
+    pub const fn version_at_open(&self) -> Option<ContentsVersion> {
+        self.version
+    }
+
+    /// Has the effects of a close on data, size and mtime, but leaves the file open. Does nothing
+    /// for a read-only open.
+    ///
+    /// # Errors
+    /// [`Error`](crate::Error), including errors of earlier writes.
+    pub async fn write_back(&self) -> Result<()> {
+        if self.flags() & libc::O_ACCMODE == libc::O_RDONLY {
+            return Ok(());
+        }
+        self.client.inner.write_back(&self.inode, !self.inode.name_is_durable.get()).await
+    }
+
+    /// Makes the next read fetch the size and the fragment map again, so that it sees the data that
+    /// other clients have made durable.
+    pub(crate) fn discard_cached_state(&self) {
+        self.inode.maps.borrow_mut().invalidate();
+        self.inode.size_requested_at.set(Instant::ZERO);
+    }
+}
+
+impl Inner {
+    /// Sends a file's buffered data, size and mtime. With `durable_name`, also makes its name
+    /// durable.
+    pub async fn write_back(self: &Rc<Self>, inode: &Rc<Inode>, durable_name: bool) -> Result<()> {
+        self.flush(inode).await?;
+        let (raise, mtime_ns) = (inode.unacked_end.get(), inode.mtime_ns.get());
+        let may_write = inode.write_capability.get().rights.after_exchange().allows(Rights::WRITE);
+        if may_write && (raise > 0 || mtime_ns != 0 || durable_name) {
+            self.update_size(inode, raise, 0, durable_name).await?;
+            inode.name_is_durable.set(inode.name_is_durable.get() || durable_name);
+            if inode.mtime_ns.get() == mtime_ns && inode.is_flushed() {
+                inode.mtime_ns.set(0);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Inode {
+    /// True if the servers lack data, the size or the mtime of one of this client's writes.
+    pub fn has_unsent_writes(&self) -> bool {
+        self.is_dirty() || self.mtime_ns.get() != 0
+    }
+
+    /// Adds this client's writes to the attributes that a request sent at `sent_at` has returned.
+    pub fn add_local_writes(&self, attributes: &mut Attributes, sent_at: Instant) {
+        // Buffered writes within an earlier, larger size count too: another client may have
+        // truncated the file since.
+        attributes.size = attributes.size.max(self.unacked_end.get()).max(self.dirty_end());
+        // So do writes that were acknowledged while the request was in flight.
+        if self.size_updated_at.get() >= sent_at {
+            attributes.size = attributes.size.max(self.size());
+        }
+        if let mtime_ns @ 1.. = self.mtime_ns.get() {
+            attributes.mtime_ns = attributes.mtime_ns.max(mtime_ns);
+            attributes.ctime_ns = attributes.ctime_ns.max(mtime_ns);
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Changes of a file's attributes and extended attributes. They are idempotent and need no intent.
+
+use bb_proto::meta::{
+    Done, FileTimes, Namespace as Request, NamespaceReply, NewTime, OpSetAttributes, OpXattr,
+};
+use bb_proto::{Failure, Kind};
+
+use super::idempotent::is_regular;
+use super::write_through::WriteThrough;
+use crate::bfs::anchor::anchored;
+use crate::bfs::{FoundFile, XattrCall};
+use crate::files::fid_of;
+
+impl WriteThrough {
+    /// Resolves the path once, so that all changes apply to the same file.
+    pub(super) async fn set_attributes(
+        &self,
+        request: &Request,
+        op: &OpSetAttributes,
+    ) -> Result<NamespaceReply, Failure> {
+        let (bfs, caller) = (&self.ctx.bfs, &request.credentials);
+        let found = self.check_found(bfs.lookup(caller, &op.path, op.no_follow).await).await?;
+        let path = anchored(&found.bfs_handle, b"");
+        if op.uid.is_some() || op.gid.is_some() {
+            self.check_result(bfs.chown(caller, &path, op.uid, op.gid).await).await?;
+        }
+        if let Some(mode) = op.mode {
+            if found.attributes.mode & libc::S_IFMT == libc::S_IFLNK {
+                return Err(Failure::errno(libc::EOPNOTSUPP, "a symbolic link has no mode"));
+            }
+            self.check_result(bfs.chmod(caller, &path, mode).await).await?;
+        }
+        if op.atime.is_some() || op.mtime.is_some() {
+            self.set_times(request, &found, [op.atime, op.mtime]).await?;
+        }
+        let entry = Some(self.lookup(request, &path, true).await?);
+        Ok(NamespaceReply { entry, ..Default::default() })
+    }
+
+    /// Sets the access and modification times. The partition of a regular file does that itself,
+    /// because it would otherwise take the new mtime for an out-of-band change.
+    pub(super) async fn set_times(
+        &self,
+        request: &Request,
+        found: &FoundFile,
+        [atime, mtime]: [Option<NewTime>; 2],
+    ) -> Result<(), Failure> {
+        let (bfs_handle, credentials) = (found.bfs_handle.clone(), request.credentials.clone());
+        let message = FileTimes { bfs_handle, credentials, atime, mtime };
+        if is_regular(&found.attributes) && mtime.is_some() {
+            let fid = fid_of(&found.bfs_handle);
+            return self.ctx.call_file::<_, Done>(Kind::FileTimes, fid, &message).await.map(drop);
+        }
+        self.ctx.set_times_on_bfs(&message).await
+    }
+
+    pub(super) async fn xattr(
+        &self,
+        request: &Request,
+        op: &OpXattr,
+        call: XattrCall,
+    ) -> Result<NamespaceReply, Failure> {
+        let result = self.ctx.bfs.xattr(&request.credentials, &op.path, op.no_follow, call).await;
+        Ok(NamespaceReply { bytes: self.check_path(result).await?, ..Default::default() })
+    }
+
+    /// Sets an extended attribute. After a failover, `XATTR_CREATE` may find the value that the
+    /// first attempt has set.
+    pub(super) async fn set_xattr(
+        &self,
+        request: &Request,
+        op: &OpXattr,
+    ) -> Result<NamespaceReply, Failure> {
+        let (name, value) = (op.name.clone(), op.value.clone());
+        match self.xattr(request, op, XattrCall::Set { name, value, flags: op.flags }).await {
+            Err(failure) if failure.errno == libc::EEXIST && request.is_retry => {
+                let there =
+                    self.xattr(request, op, XattrCall::Get { name: op.name.clone() }).await?;
+                if there.bytes == op.value { Ok(NamespaceReply::default()) } else { Err(failure) }
+            }
+            result => result,
+        }
+    }
+
+    /// Removes an extended attribute. After a failover, the first attempt may have removed it.
+    pub(super) async fn remove_xattr(
+        &self,
+        request: &Request,
+        op: &OpXattr,
+    ) -> Result<NamespaceReply, Failure> {
+        match self.xattr(request, op, XattrCall::Remove { name: op.name.clone() }).await {
+            Err(failure) if failure.errno == libc::ENODATA && request.is_retry => {
+                Ok(NamespaceReply::default())
+            }
+            result => result,
+        }
+    }
+}

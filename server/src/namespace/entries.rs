@@ -1,0 +1,178 @@
+//! Describes files for stat and lookup. The BFS has a file's attributes, and the file's record has
+//! the changes that are still in the buffer.
+
+use bb_proto::meta::{
+    Attributes, BfsStamp, FileCheck, FileState, FoundEntry, LOOKUP_NAMES_MAX, Namespace as Request,
+    NamespaceReply, OpLookupNames,
+};
+use bb_proto::{Code, Failure, Kind};
+use futures_util::stream::{self, StreamExt};
+use prost::Message;
+
+use super::idempotent::is_regular;
+use super::write_through::WriteThrough;
+use crate::bfs::anchor::{anchored, is_anchored, is_name};
+use crate::bfs::{BfsError, FoundFile, XattrCall};
+use crate::files::context::hidden_name;
+use crate::files::fid_of;
+use crate::partition::file::record::reported_mtime;
+
+/// Number of concurrent lookups for one request: half of the BFS threads.
+const LOOKUPS_IN_FLIGHT: usize = 8;
+/// The entries in one reply take at most this many bytes, which leaves room for a page of names.
+const ENTRIES_BYTES_MAX: usize = 640 << 10;
+/// A longer list of extended attributes is left out of an entry.
+const XATTR_NAMES_BYTES_MAX: usize = 256;
+
+impl WriteThrough {
+    /// Returns the attributes of a file as applications see them, and the state of a regular file.
+    pub(super) async fn current_attributes(
+        &self,
+        request: &Request,
+        found: &FoundFile,
+        count_bytes: bool,
+    ) -> Result<(Attributes, Option<FileState>), Failure> {
+        let mut attributes = self.visible_attributes(found).await?;
+        if !is_regular(&attributes) {
+            return Ok((attributes, None));
+        }
+        let fid = fid_of(&found.bfs_handle);
+        let check = FileCheck {
+            fid: fid.into(),
+            stamp: BfsStamp { size: attributes.size, mtime_ns: attributes.mtime_ns },
+            tick: request.sent_tick,
+            bfs_handle: found.bfs_handle.clone(),
+            count_bytes,
+        };
+        let state: FileState = self.ctx.call_file(Kind::FileCheck, fid, &check).await?;
+        if state.known {
+            attributes.size = state.size;
+        }
+        self.apply_mtime(&mut attributes, state.mtime_ns);
+        Ok((attributes, Some(state)))
+    }
+
+    /// Returns the attributes for an entry, whose blocks include the buffer's, and whether the file
+    /// may be open.
+    pub(super) async fn described_attributes(
+        &self,
+        request: &Request,
+        found: &FoundFile,
+    ) -> Result<(Attributes, bool), Failure> {
+        let (attributes, state) = self.current_attributes(request, found, true).await?;
+        let Some(state) = state else { return Ok((attributes, false)) };
+        Ok((
+            Attributes { blocks: blocks_with_buffer(&attributes, &state), ..attributes },
+            state.open,
+        ))
+    }
+
+    /// Applies the mtime in a file's record. A buffered write is a status change too.
+    pub(super) fn apply_mtime(&self, attributes: &mut Attributes, recorded_ns: i64) {
+        let Some(mtime_ns) = reported_mtime(recorded_ns) else { return };
+        // A time that utimens has set is on the BFS too, and may lie far in the future.
+        let granularity_ns = self.ctx.bfs.properties().timestamp_granularity_ns.cast_unsigned();
+        if mtime_ns.abs_diff(attributes.mtime_ns) >= granularity_ns {
+            attributes.ctime_ns = attributes.ctime_ns.max(mtime_ns);
+        }
+        attributes.mtime_ns = mtime_ns;
+    }
+
+    /// Looks up a path and describes its file.
+    pub(super) async fn lookup(
+        &self,
+        request: &Request,
+        path: &[u8],
+        no_follow: bool,
+    ) -> Result<FoundEntry, Failure> {
+        let found = self.ctx.bfs.lookup(&request.credentials, path, no_follow).await;
+        let found = self.check_found(found).await?;
+        let (mut attributes, is_open) = self.described_attributes(request, &found).await?;
+        // Only a handle reaches a file whose one link is the hidden one.
+        if is_open && attributes.links == 1 && is_anchored(path) && !path.contains(&b'/') {
+            let hidden = self.ctx.bfs.hidden_links(&hidden_name(fid_of(&found.bfs_handle)));
+            if self.check_result(hidden.await).await? == Some(1) {
+                attributes.links = 0;
+            }
+        }
+        let xattr_names = self.xattr_names(request, &found).await;
+        let handle = self.sign_handle(request, &found.bfs_handle);
+        Ok(FoundEntry { attributes, handle, xattr_names, index: 0 })
+    }
+
+    async fn xattr_names(&self, request: &Request, found: &FoundFile) -> Option<Vec<u8>> {
+        if !request.with_xattr_names {
+            return None;
+        }
+        let path = anchored(&found.bfs_handle, b"");
+        match self.ctx.bfs.xattr(&request.credentials, &path, true, XattrCall::List).await {
+            Ok(names) => Some(names).filter(|names| names.len() <= XATTR_NAMES_BYTES_MAX),
+            Err(BfsError::Errno(libc::EOPNOTSUPP)) => Some(Vec::new()),
+            Err(_) => None,
+        }
+    }
+
+    /// The reply of an operation that has created or opened a file.
+    pub(super) fn reply_with_entry(
+        &self,
+        request: &Request,
+        found: &FoundFile,
+        attributes: Attributes,
+    ) -> NamespaceReply {
+        let entry = request.with_entry.then(|| FoundEntry {
+            attributes,
+            handle: self.sign_handle(request, &found.bfs_handle),
+            xattr_names: None,
+            index: 0,
+        });
+        NamespaceReply { attributes: Some(attributes), entry, ..Default::default() }
+    }
+
+    /// Describes the files with the given names. Leaves out a file whose lookup fails, and those
+    /// that do not fit in the reply. The client looks those up one by one if it needs them.
+    pub(super) async fn lookup_names(
+        &self,
+        request: &Request,
+        op: &OpLookupNames,
+    ) -> Result<Vec<FoundEntry>, Failure> {
+        if op.names.len() > LOOKUP_NAMES_MAX || !op.names.iter().all(|name| is_name(name)) {
+            let detail = format!("a lookup takes at most {LOOKUP_NAMES_MAX} names without slashes");
+            return Err(Failure::new(Code::Invalid, detail));
+        }
+        let directory = self.ctx.bfs.lookup(&request.credentials, &op.path, false).await;
+        let directory = self.check_found(directory).await?.bfs_handle;
+        let lookups = (0..).zip(&op.names).map(|(index, name)| {
+            let path = anchored(&directory, name);
+            async move { Ok(FoundEntry { index, ..self.lookup(request, &path, true).await? }) }
+        });
+        let mut results = stream::iter(lookups).buffered(LOOKUPS_IN_FLIGHT);
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        while let Some(result) = results.next().await {
+            let entry: FoundEntry = match result {
+                Ok(entry) => entry,
+                // The other lookups would wait for the same outage.
+                Err(failure) if super::write_through::is_retryable(&failure) => break,
+                Err(_) => continue,
+            };
+            bytes += entry.encoded_len();
+            if bytes > ENTRIES_BYTES_MAX {
+                break;
+            }
+            entries.push(entry);
+        }
+        Ok(entries)
+    }
+}
+
+/// The space of a file in units of 512 bytes, with its unsynced data. If that was not counted, the
+/// file counts as having no holes. Too small a number would lose data, because tar does not read a
+/// file that has no blocks.
+fn blocks_with_buffer(attributes: &Attributes, state: &FileState) -> u64 {
+    let unsynced_bytes = match state.bytes {
+        Some(bytes) => bytes.dirty + bytes.pending,
+        None if state.runs.is_empty() && state.run_ends.is_empty() => 0,
+        None => attributes.size,
+    };
+    let with_buffer = attributes.blocks.saturating_add(unsynced_bytes.div_ceil(512));
+    with_buffer.min(attributes.size.div_ceil(512)).max(attributes.blocks)
+}
