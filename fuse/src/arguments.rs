@@ -1,0 +1,188 @@
+//! The command lines of `bbfs`, `ime-fuse` and `mount.bbfs`.
+
+use std::path::{Path, PathBuf};
+
+use clap::{CommandFactory, FromArgMatches, Parser};
+
+use crate::options::Options;
+
+const OPTIONS_HELP: &str = "\
+Mount options (-o):
+  ro, rw, exec, noexec, suid, nosuid, dev, nodev, sync, async
+      as in mount(8); the defaults are rw, exec, nosuid, nodev and async
+  allow_other
+      serve all users; this is the default for root
+  clients=N, threads=N, inodes=N
+      the number of connections to the cluster, of FUSE threads, and of cached files
+  SETTING=VALUE
+      any client setting, such as entry_timeout=1 or config_file=PATH
+
+Exit status: 0 if the file system was mounted, 1 if not, and 2 for a usage error.
+To unmount, run umount MOUNTPOINT, or fusermount3 -u MOUNTPOINT.";
+
+/// Mount the Burstbay burst buffer as a POSIX file system
+#[derive(Parser)]
+#[command(name = "bbfs", version, after_help = OPTIONS_HELP)]
+struct Arguments {
+    /// An existing directory [default: the setting fuse_mount_point, or MNTDIR in ime-fuse.conf]
+    #[arg(value_name = "MOUNTPOINT")]
+    mount_point: Option<PathBuf>,
+    /// Stay in the foreground until the file system is unmounted
+    #[arg(short, long)]
+    foreground: bool,
+    /// Mount options, separated by commas
+    #[arg(short, value_name = "OPTIONS")]
+    options: Vec<String>,
+    /// Servers of the cluster, separated by commas [default: BB_SERVERS, or the configuration file]
+    #[arg(long, value_name = "HOST[:PORT]")]
+    server: Vec<String>,
+    /// Data and parity blocks per parity group [default: IM_CLIENT_PGEOM, or the cluster's]
+    #[arg(long, value_name = "N+K")]
+    pgeom: Option<String>,
+    /// Network devices, such as ib0-verbs,ib1-verbs [default: IM_CLIENT_NET_IF]
+    #[arg(long = "network_device", alias = "network-device", value_name = "DEVICES")]
+    network_device: Option<String>,
+    /// CCI or OFI. Accepted for IME's scripts; the network devices select the transport
+    #[arg(long = "network_stack", alias = "network-stack", value_name = "STACK")]
+    network_stack: Option<String>,
+    /// Write the manual page and the shell completions into a directory
+    #[arg(long, value_name = "DIRECTORY", hide = true, exclusive = true)]
+    write_documents: Option<PathBuf>,
+}
+
+/// Mount the Burstbay burst buffer. mount(8) runs this for the type bbfs
+#[derive(Parser)]
+#[command(name = "mount.bbfs", version, after_help = OPTIONS_HELP.split("\n\n").next())]
+struct HelperArguments {
+    /// Servers, separated by commas, or "none" to take them from the configuration
+    source: String,
+    /// An existing directory
+    #[arg(value_name = "MOUNTPOINT")]
+    mount_point: PathBuf,
+    /// Mount options, separated by commas
+    #[arg(short, value_name = "OPTIONS")]
+    options: Vec<String>,
+    /// Ignore unknown options
+    #[arg(short)]
+    sloppy: bool,
+    /// Check the arguments, but do not mount
+    #[arg(short)]
+    fake: bool,
+    /// Log at the level info
+    #[arg(short)]
+    verbose: bool,
+    /// Do not write /etc/mtab, which this program never does
+    #[arg(short)]
+    no_mtab: bool,
+}
+
+enum Form {
+    Direct(Arguments),
+    Helper(HelperArguments),
+}
+
+/// The program's name and arguments.
+pub struct Invocation {
+    /// The name under which the program was started.
+    pub name: String,
+    form: Form,
+}
+
+impl Invocation {
+    /// Parses the command line. Exits after `--help` or a usage error.
+    pub fn parse() -> Self {
+        let program = std::env::args_os().next().unwrap_or_default();
+        let name = Path::new(&program).file_name().unwrap_or_default().to_string_lossy();
+        let form = if name.starts_with("mount.") {
+            Form::Helper(HelperArguments::try_parse().unwrap_or_else(|error| {
+                let _ = error.print();
+                std::process::exit(i32::from(error.use_stderr()))
+            }))
+        } else {
+            let shown = if name == "ime-fuse" { "ime-fuse" } else { "bbfs" };
+            let matches = Arguments::command().name(shown).get_matches();
+            Form::Direct(Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()))
+        };
+        if let Form::Direct(Arguments { write_documents: Some(directory), .. }) = &form {
+            let written = write_documents(directory);
+            let written =
+                written.inspect_err(|error| eprintln!("{}: {error}", directory.display()));
+            std::process::exit(i32::from(written.is_err()));
+        }
+        Self { name: name.into_owned(), form }
+    }
+
+    /// The exit status for wrong arguments. mount(8) has its own convention.
+    pub const fn usage_status(&self) -> u8 {
+        if matches!(self.form, Form::Helper(_)) { 1 } else { 2 }
+    }
+
+    /// The exit status if the mount fails.
+    pub const fn failure_status(&self) -> u8 {
+        if matches!(self.form, Form::Helper(_)) { 32 } else { 1 }
+    }
+
+    /// True for `mount -f`.
+    pub const fn is_dry_run(&self) -> bool {
+        matches!(self.form, Form::Helper(HelperArguments { fake: true, .. }))
+    }
+
+    /// The options of the mount. Those on the command line replace those in `ime-fuse.conf`.
+    pub fn options(&self) -> Result<Options, String> {
+        let mut options = Options::new();
+        let (lists, sloppy) = match &self.form {
+            Form::Direct(arguments) => (&arguments.options, false),
+            Form::Helper(arguments) => (&arguments.options, arguments.sloppy),
+        };
+        let items = || lists.iter().flat_map(|list| crate::options::split(list));
+        let mut config_file =
+            items().filter_map(|item| Some(item.strip_prefix("config_file=")?.into()));
+        crate::fuse_conf::apply(config_file.next_back(), &mut options)?;
+        for item in items() {
+            options.apply(&item, sloppy)?;
+        }
+        match &self.form {
+            Form::Direct(arguments) => {
+                let servers =
+                    Some(arguments.server.join(",")).filter(|_| !arguments.server.is_empty());
+                for (flag, value) in [
+                    ("--server", &servers),
+                    ("--pgeom", &arguments.pgeom),
+                    ("--network_device", &arguments.network_device),
+                    ("--network_stack", &arguments.network_stack),
+                ] {
+                    value.as_ref().map_or(Ok(()), |value| options.apply_flag(flag, value))?;
+                }
+                options.foreground = arguments.foreground;
+                options.mount_point = arguments.mount_point.clone().or(options.mount_point);
+            }
+            Form::Helper(arguments) => {
+                if arguments.source != "none" {
+                    options.settings.set("servers", Some(&arguments.source))?;
+                }
+                if arguments.verbose {
+                    options.settings.set("debug_level", Some("2"))?;
+                }
+                options.mount_point = Some(arguments.mount_point.clone());
+            }
+        }
+        Ok(options)
+    }
+}
+
+/// Writes `man8/` and `completions/`.
+fn write_documents(directory: &Path) -> std::io::Result<()> {
+    use clap_complete::Shell;
+    let (manuals, completions) = (directory.join("man8"), directory.join("completions"));
+    std::fs::create_dir_all(&manuals)?;
+    std::fs::create_dir_all(&completions)?;
+    for command in
+        [Arguments::command(), Arguments::command().name("ime-fuse"), HelperArguments::command()]
+    {
+        clap_mangen::Man::new(command).section("8").generate_to(&manuals)?;
+    }
+    for shell in [Shell::Bash, Shell::Fish, Shell::Zsh] {
+        clap_complete::generate_to(shell, &mut Arguments::command(), "bbfs", &completions)?;
+    }
+    Ok(())
+}

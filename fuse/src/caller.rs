@@ -1,0 +1,147 @@
+//! The credentials of the process that made a request.
+//!
+//! FUSE sends no supplementary groups. They come from /proc, which shows exactly those that the
+//! process has now. For a process that is not visible there, they come from the group database.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::mem::MaybeUninit;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use bb_proto::meta::Credentials;
+use fuser::{Errno, Request};
+
+use crate::id_map::IdMap;
+use crate::mount::{lock, now};
+
+/// How long a result of the group database is reused.
+const DATABASE_TTL: Duration = Duration::from_secs(60);
+/// The most groups that a process can have.
+const GROUPS_MAX: usize = 65_536;
+
+/// The process that made a request.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    /// The host's ids.
+    pub credentials: Credentials,
+    /// The id of the thread, or 0 if it is in a pid namespace that this process cannot see.
+    pub pid: u32,
+}
+
+/// Finds the credentials of requests.
+pub struct Callers {
+    /// Translates user ids.
+    pub users: IdMap,
+    /// Translates group ids.
+    pub groups: IdMap,
+    /// False if /proc is missing or belongs to another pid namespace.
+    has_proc: bool,
+    database: Mutex<BTreeMap<u32, (Instant, Vec<u32>)>>,
+}
+
+impl Callers {
+    pub fn new() -> Self {
+        let own = std::fs::read_link("/proc/self").unwrap_or_default();
+        Self {
+            users: IdMap::read("/proc/self/uid_map"),
+            groups: IdMap::read("/proc/self/gid_map"),
+            has_proc: own.to_string_lossy() == std::process::id().to_string(),
+            database: Mutex::default(),
+        }
+    }
+
+    /// Looks up the caller of a request. This can block, so it runs on a FUSE thread.
+    pub fn of(&self, request: &Request, umask: u32) -> Result<Caller, Errno> {
+        let (own_uid, own_gid) = request.uid().zip(request.gid()).ok_or(Errno::EPERM)?;
+        let ids = self.users.to_host(own_uid).zip(self.groups.to_host(own_gid));
+        let (uid, gid) = ids.ok_or(Errno::EPERM)?;
+        let pid = request.pid();
+        let groups = match uid {
+            // Root's permissions do not depend on groups.
+            0 => Vec::new(),
+            _ => self
+                .read_proc(pid, "status")
+                .and_then(|status| groups_in_status(&status, own_uid))
+                .unwrap_or_else(|| self.groups_in_database(own_uid)),
+        };
+        let groups = groups.into_iter().filter_map(|gid| self.groups.to_host(gid)).collect();
+        Ok(Caller { credentials: Credentials { uid, gid, groups, umask }, pid })
+    }
+
+    /// Reads a file of a thread in /proc, if the thread is visible.
+    pub fn read_proc(&self, pid: u32, file: &str) -> Option<String> {
+        if pid == 0 || !self.has_proc {
+            return None;
+        }
+        let mut bytes = Vec::with_capacity(4096);
+        std::fs::File::open(format!("/proc/{pid}/{file}")).ok()?.read_to_end(&mut bytes).ok()?;
+        Some(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    fn groups_in_database(&self, uid: u32) -> Vec<u32> {
+        if let Some((_, groups)) = lock(&self.database).get(&uid).filter(|(at, _)| now() < *at) {
+            return groups.clone();
+        }
+        let groups = look_up_groups(uid).unwrap_or_default();
+        let mut database = lock(&self.database);
+        database.retain(|_, (expires, _)| now() < *expires);
+        database.insert(uid, (now() + DATABASE_TTL, groups.clone()));
+        groups
+    }
+}
+
+/// The value of a line in /proc/PID/status.
+pub fn status_field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
+    status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
+}
+
+/// The groups in a status file, provided that it describes a process of the user `uid`.
+fn groups_in_status(status: &str, uid: u32) -> Option<Vec<u32>> {
+    let numbers = |name| -> Option<Vec<u32>> {
+        status_field(status, name)?.split_whitespace().map(|word| word.parse().ok()).collect()
+    };
+    numbers("Uid")?.contains(&uid).then(|| numbers("Groups"))?
+}
+
+fn look_up_groups(uid: u32) -> Option<Vec<u32>> {
+    let (mut entry, mut found) = (MaybeUninit::<libc::passwd>::uninit(), std::ptr::null_mut());
+    let mut strings = vec![0; 64 << 10];
+    // SAFETY: all pointers are valid, and the buffer has the given length.
+    unsafe {
+        libc::getpwuid_r(
+            uid,
+            entry.as_mut_ptr(),
+            strings.as_mut_ptr(),
+            strings.len(),
+            &raw mut found,
+        )
+    };
+    // SAFETY: `found` is null or points to `entry`, which the call has filled.
+    let user = unsafe { found.as_ref() }?;
+    let mut groups = vec![0; GROUPS_MAX];
+    let mut count = libc::c_int::try_from(groups.len()).ok()?;
+    // SAFETY: the name is a C string in `strings`, and `groups` has room for `count` ids.
+    let listed = unsafe {
+        libc::getgrouplist(user.pw_name, user.pw_gid, groups.as_mut_ptr(), &raw mut count)
+    };
+    groups.get(..usize::try_from(listed).ok()?).map(<[u32]>::to_vec)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn groups_come_only_from_a_process_of_the_same_user() {
+        let status = "Name:\tGroups: 0\nUid:\t7\t7\t7\t7\nGroups:\t10 20 \n";
+        assert_eq!(groups_in_status(status, 7), Some(vec![10, 20]));
+        assert_eq!(groups_in_status(status, 8), None);
+    }
+
+    #[test]
+    fn database_has_the_primary_group() {
+        assert!(look_up_groups(0).unwrap().contains(&0));
+        assert_eq!(look_up_groups(4_000_000_000), None);
+    }
+}

@@ -1,0 +1,588 @@
+//! The FUSE entry points. Each passes its request to a worker and returns.
+
+use std::ffi::OsStr;
+use std::future::Future;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::SystemTime;
+
+use bb_client::{AttributeChanges, LockOwner};
+use fuser::{
+    BsdFileFlags, Errno, FileHandle, Filesystem, INodeNo, InitFlags, KernelConfig, OpenFlags,
+    Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
+    ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
+    TimeOrNow, WriteFlags,
+};
+
+use crate::attributes::to_client;
+use crate::interrupt::Interruptible;
+use crate::mount::{Mount, REQUEST_BYTES_MAX, lock};
+use crate::nodes::Name;
+use crate::operations::{Call, Changes, FileCall, byte_range};
+use crate::replies::{Reply, XattrReply};
+use crate::workers::worker_of;
+
+/// The most requests that the kernel sends in the background, such as readahead and releases.
+const BACKGROUND_REQUESTS_MAX: u16 = 64;
+
+/// The file system.
+pub struct Bbfs(pub Arc<Mount>);
+
+/// What a request concerns.
+enum Subject {
+    Node(INodeNo),
+    Name(Name),
+}
+
+fn name(parent: INodeNo, name: &OsStr) -> Name {
+    (parent.0, name.as_bytes().into())
+}
+
+impl Bbfs {
+    /// Runs an operation on a node or a name, with the caller's credentials.
+    fn run<T, F: Future<Output = Result<T, Errno>> + 'static>(
+        &self,
+        (request, umask): (&Request, u32),
+        subject: &Subject,
+        reply: impl Reply<T>,
+        operation: impl FnOnce(Call) -> F + Send + 'static,
+    ) {
+        let mount = self.0.clone();
+        let found = mount.callers.of(request, umask).and_then(|caller| {
+            let (nodes, uid) = (lock(&mount.nodes), caller.credentials.uid);
+            let target = match subject {
+                Subject::Node(id) => nodes.target(id.0, uid),
+                Subject::Name(name) => nodes.child(name, uid),
+            };
+            Ok((caller, target?, nodes.clock()))
+        });
+        let (caller, (target, index), clock) = match found {
+            Ok(found) => found,
+            Err(error) => return reply.send(Err(error)),
+        };
+        let ids = (request.request_id().0, request.pid());
+        self.0.workers.send(index, async move |worker| {
+            let client = worker.client_for(&caller);
+            let call = Call {
+                mount: mount.clone(),
+                worker: worker.clone(),
+                caller,
+                client,
+                target,
+                clock,
+            };
+            reply.send(
+                worker.serve(ids, Interruptible::Normally, &mount.callers, operation(call)).await,
+            );
+        });
+    }
+
+    fn on_node<T, F: Future<Output = Result<T, Errno>> + 'static>(
+        &self,
+        request: &Request,
+        id: INodeNo,
+        reply: impl Reply<T>,
+        operation: impl FnOnce(Call) -> F + Send + 'static,
+    ) {
+        self.run((request, 0), &Subject::Node(id), reply, operation);
+    }
+
+    /// Like [`Self::run`], for an open or a change of names. Its path must not have been resolved
+    /// with entries that were fetched ahead.
+    fn run_on_fresh_path<T, F: Future<Output = Result<T, Errno>> + 'static>(
+        &self,
+        request: (&Request, u32),
+        subject: &Subject,
+        reply: impl Reply<T>,
+        operation: impl FnOnce(Call) -> F + Send + 'static,
+    ) {
+        if lock(&self.0.stat_ahead).end(request.0.pid()) {
+            return reply.send(Err(Errno::ESTALE));
+        }
+        self.run(request, subject, reply, operation);
+    }
+
+    fn change_name<T, F: Future<Output = Result<T, Errno>> + 'static>(
+        &self,
+        request: (&Request, u32),
+        name: Name,
+        reply: impl Reply<T>,
+        operation: impl FnOnce(Call, Name) -> F + Send + 'static,
+    ) {
+        self.run_on_fresh_path(request, &Subject::Name(name.clone()), reply, |call| {
+            operation(call, name)
+        });
+    }
+
+    /// Runs an operation on an open file.
+    fn on_file<T, F: Future<Output = Result<T, Errno>> + 'static>(
+        &self,
+        (request, how): (&Request, Interruptible),
+        handle: FileHandle,
+        reply: impl Reply<T>,
+        operation: impl FnOnce(FileCall) -> F + Send + 'static,
+    ) {
+        let (mount, ids) = (self.0.clone(), (request.request_id().0, request.pid()));
+        self.0.workers.send(worker_of(handle), async move |worker| {
+            let operation = async {
+                let open = worker.file(handle)?;
+                operation(FileCall { mount: mount.clone(), worker: worker.clone(), open }).await
+            };
+            reply.send(worker.serve(ids, how, &mount.callers, operation).await);
+        });
+    }
+}
+
+const fn normally(request: &Request) -> (&Request, Interruptible) {
+    (request, Interruptible::Normally)
+}
+
+const fn as_lock(request: &Request, kind: i32, waits: bool) -> (&Request, Interruptible) {
+    (
+        request,
+        if waits && kind != libc::F_UNLCK {
+            Interruptible::Immediately
+        } else {
+            Interruptible::Normally
+        },
+    )
+}
+
+impl Filesystem for Bbfs {
+    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
+        let wanted = InitFlags::FUSE_POSIX_LOCKS
+            | InitFlags::FUSE_FLOCK_LOCKS
+            | InitFlags::FUSE_POSIX_ACL
+            | InitFlags::FUSE_DONT_MASK
+            | InitFlags::FUSE_PARALLEL_DIROPS
+            | InitFlags::FUSE_ASYNC_DIO
+            | InitFlags::FUSE_CACHE_SYMLINKS
+            | InitFlags::FUSE_HANDLE_KILLPRIV_V2
+            | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP;
+        let granted = wanted & config.capabilities();
+        let refused = |flags| std::io::Error::other(format!("FUSE lacks {flags:?}"));
+        config.add_capabilities(granted).map_err(refused)?;
+        self.0
+            .can_map_direct_files
+            .store(granted.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP), Ordering::Relaxed);
+        // The defaults stay if the kernel refuses a value.
+        let _ = config.set_max_write(REQUEST_BYTES_MAX);
+        let _ = config.set_max_background(BACKGROUND_REQUESTS_MAX);
+        Ok(())
+    }
+
+    fn interrupt(&self, _: &Request, id: RequestId) -> Result<(), Errno> {
+        self.0.workers.interrupt(id.0);
+        Ok(())
+    }
+
+    fn lookup(&self, request: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEntry) {
+        let name = name(parent, entry);
+        self.run((request, 0), &Subject::Name(name.clone()), reply, |call| call.lookup(name));
+    }
+
+    fn forget(&self, _: &Request, id: INodeNo, lookups: u64) {
+        lock(&self.0.nodes).forget(id.0, lookups);
+    }
+
+    fn getattr(&self, request: &Request, id: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        self.on_node(request, id, reply, move |call| call.get_attributes(id.0));
+    }
+
+    fn setattr(
+        &self,
+        request: &Request,
+        id: INodeNo,
+        mode: Option<u32>,
+        uid: Option<u32>,
+        gid: Option<u32>,
+        size: Option<u64>,
+        atime: Option<TimeOrNow>,
+        mtime: Option<TimeOrNow>,
+        _ctime: Option<SystemTime>,
+        handle: Option<FileHandle>,
+        _crtime: Option<SystemTime>,
+        _chgtime: Option<SystemTime>,
+        _bkuptime: Option<SystemTime>,
+        _flags: Option<BsdFileFlags>,
+        // The servers clear these bits at a truncate or chown anyway.
+        _kill_suid_gid: bool,
+        reply: ReplyAttr,
+    ) {
+        let attributes = AttributeChanges {
+            mode,
+            uid,
+            gid,
+            atime: atime.map(to_client),
+            mtime: mtime.map(to_client),
+        };
+        self.on_node(request, id, reply, move |call| {
+            call.set_attributes(id.0, Changes { attributes, size, handle })
+        });
+    }
+
+    fn readlink(&self, request: &Request, id: INodeNo, reply: ReplyData) {
+        self.on_node(request, id, reply, Call::readlink);
+    }
+
+    fn mknod(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        entry: &OsStr,
+        mode: u32,
+        umask: u32,
+        rdev: u32,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
+        if mode & libc::S_IFMT == libc::S_IFSOCK {
+            // The kernel does not repeat a bind(2) after `ESTALE`.
+            lock(&self.0.stat_ahead).end(request.pid());
+        }
+        self.change_name((request, umask), name(parent, entry), reply, move |call, name| {
+            call.mknod(name, mode, rdev)
+        });
+    }
+
+    fn mkdir(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        entry: &OsStr,
+        mode: u32,
+        umask: u32,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
+        self.change_name((request, umask), name(parent, entry), reply, move |call, name| {
+            call.mkdir(name, mode)
+        });
+    }
+
+    fn unlink(&self, request: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
+        self.change_name((request, 0), name(parent, entry), reply, Call::unlink);
+    }
+
+    fn rmdir(&self, request: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
+        self.change_name((request, 0), name(parent, entry), reply, Call::rmdir);
+    }
+
+    fn symlink(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        entry: &OsStr,
+        text: &Path,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
+        let text = text.as_os_str().as_bytes().to_vec();
+        self.change_name((request, 0), name(parent, entry), reply, |call, name| {
+            call.symlink(name, text)
+        });
+    }
+
+    fn rename(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        entry: &OsStr,
+        new_parent: INodeNo,
+        new_entry: &OsStr,
+        flags: RenameFlags,
+        _: Option<Owner>,
+        reply: ReplyEmpty,
+    ) {
+        let to = name(new_parent, new_entry);
+        self.change_name((request, 0), name(parent, entry), reply, move |call, from| {
+            call.rename(from, to, flags.bits())
+        });
+    }
+
+    fn link(
+        &self,
+        request: &Request,
+        id: INodeNo,
+        parent: INodeNo,
+        entry: &OsStr,
+        reply: ReplyEntry,
+    ) {
+        let name = name(parent, entry);
+        self.run_on_fresh_path((request, 0), &Subject::Node(id), reply, move |call| {
+            call.link(id.0, name)
+        });
+    }
+
+    fn open(
+        &self,
+        request: &Request,
+        id: INodeNo,
+        flags: OpenFlags,
+        _kill_suid_gid: bool,
+        reply: ReplyOpen,
+    ) {
+        self.run_on_fresh_path((request, 0), &Subject::Node(id), reply, move |call| {
+            call.open(id.0, flags.0)
+        });
+    }
+
+    fn create(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        entry: &OsStr,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _kill_suid_gid: bool,
+        _: Owner,
+        reply: ReplyCreate,
+    ) {
+        self.change_name((request, umask), name(parent, entry), reply, move |call, name| {
+            call.create(name, flags, mode)
+        });
+    }
+
+    fn read(
+        &self,
+        request: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        size: u32,
+        _: OpenFlags,
+        owner: Option<fuser::LockOwner>,
+        reply: ReplyData,
+    ) {
+        // Only a read that bypasses the page cache has an owner.
+        let how =
+            if owner.is_some() { Interruptible::Normally } else { Interruptible::OnlyFatally };
+        self.on_file((request, how), handle, (reply, self.0.clone()), move |call| {
+            call.read(offset, size as usize)
+        });
+    }
+
+    fn write(
+        &self,
+        request: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        data: &[u8],
+        write_flags: WriteFlags,
+        flags: OpenFlags,
+        _: Option<fuser::LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        let (mut buffer, len) = (self.0.buffers.take(data.len()), data.len());
+        buffer[..len].copy_from_slice(data);
+        let flags = (!write_flags.contains(WriteFlags::FUSE_WRITE_CACHE)).then_some(flags.0);
+        self.on_file(normally(request), handle, reply, move |call| {
+            call.write(buffer, len, offset, flags)
+        });
+    }
+
+    fn flush(
+        &self,
+        request: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        owner: fuser::LockOwner,
+        reply: ReplyEmpty,
+    ) {
+        self.on_file((request, Interruptible::AsClose), handle, reply, move |call| {
+            call.flush(owner.0)
+        });
+    }
+
+    fn release(
+        &self,
+        request: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        _: OpenFlags,
+        owner: Option<fuser::LockOwner>,
+        _flush: bool,
+        reply: ReplyEmpty,
+    ) {
+        // The reply does not wait, because releases would fill the kernel's background queue while
+        // a server is down, and block the readahead of all other files.
+        reply.ok();
+        self.on_file((request, Interruptible::Never), handle, (), move |call| {
+            call.release(handle, owner.map(|owner| owner.0))
+        });
+    }
+
+    fn fsync(
+        &self,
+        request: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        _datasync: bool,
+        reply: ReplyEmpty,
+    ) {
+        self.on_file(normally(request), handle, reply, FileCall::fsync);
+    }
+
+    fn fallocate(
+        &self,
+        request: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        len: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        self.on_file(normally(request), handle, reply, move |call| {
+            call.allocate(mode, offset, len)
+        });
+    }
+
+    fn lseek(
+        &self,
+        request: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        offset: i64,
+        whence: i32,
+        reply: ReplyLseek,
+    ) {
+        self.on_file(normally(request), handle, reply, move |call| call.seek(offset, whence));
+    }
+
+    fn getlk(
+        &self,
+        request: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        owner: fuser::LockOwner,
+        first: u64,
+        last: u64,
+        kind: i32,
+        _pid: u32,
+        reply: ReplyLock,
+    ) {
+        self.on_file(normally(request), handle, reply, move |call| {
+            call.test_lock(owner.0, byte_range(first, last), kind)
+        });
+    }
+
+    fn setlk(
+        &self,
+        request: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        owner: fuser::LockOwner,
+        first: u64,
+        last: u64,
+        kind: i32,
+        pid: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        let (owner, range) = (LockOwner::Fcntl(owner.0), byte_range(first, last));
+        self.on_file(as_lock(request, kind, waits), handle, reply, move |call| {
+            call.set_lock(owner, range, kind, pid, waits)
+        });
+    }
+
+    fn flock(
+        &self,
+        request: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        owner: fuser::LockOwner,
+        kind: i32,
+        pid: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        let owner = LockOwner::Flock(owner.0);
+        self.on_file(as_lock(request, kind, waits), handle, reply, move |call| {
+            call.set_lock(owner, 0..u64::MAX, kind, pid, waits)
+        });
+    }
+
+    fn opendir(&self, request: &Request, id: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        self.on_node(request, id, reply, async move |call| {
+            Ok((call.open_directory(id.0).await?, fuser::FopenFlags::empty()))
+        });
+    }
+
+    fn readdir(
+        &self,
+        request: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        position: u64,
+        reply: ReplyDirectory,
+    ) {
+        let (mount, ids) = (self.0.clone(), (request.request_id().0, request.pid()));
+        self.0.workers.send(worker_of(handle), async move |worker| {
+            let directory = worker.directories.borrow().get(&handle.0).cloned();
+            let read = async { directory.ok_or(Errno::EBADF)?.read(&mount, position, ids.1).await };
+            reply.send(worker.serve(ids, Interruptible::Normally, &mount.callers, read).await);
+        });
+    }
+
+    fn releasedir(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        _: OpenFlags,
+        reply: ReplyEmpty,
+    ) {
+        self.0.workers.send(worker_of(handle), async move |worker| {
+            drop(worker.directories.borrow_mut().remove(&handle.0));
+        });
+        reply.ok();
+    }
+
+    fn fsyncdir(
+        &self,
+        request: &Request,
+        id: INodeNo,
+        _: FileHandle,
+        _datasync: bool,
+        reply: ReplyEmpty,
+    ) {
+        self.on_node(request, id, reply, Call::sync_directory);
+    }
+
+    fn statfs(&self, request: &Request, id: INodeNo, reply: ReplyStatfs) {
+        self.on_node(request, id, reply, Call::statfs);
+    }
+
+    fn getxattr(&self, request: &Request, id: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        let name = name.as_bytes().to_vec();
+        self.on_node(request, id, XattrReply(reply, size), move |call| call.get_xattr(id.0, name));
+    }
+
+    fn listxattr(&self, request: &Request, id: INodeNo, size: u32, reply: ReplyXattr) {
+        self.on_node(request, id, XattrReply(reply, size), move |call| call.list_xattr(id.0));
+    }
+
+    fn setxattr(
+        &self,
+        request: &Request,
+        id: INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        flags: i32,
+        _position: u32,
+        reply: ReplyEmpty,
+    ) {
+        let (name, value) = (name.as_bytes().to_vec(), (value.to_vec(), flags.cast_unsigned()));
+        self.on_node(request, id, reply, move |call| call.change_xattr(id.0, name, Some(value)));
+    }
+
+    fn removexattr(&self, request: &Request, id: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let name = name.as_bytes().to_vec();
+        self.on_node(request, id, reply, move |call| call.change_xattr(id.0, name, None));
+    }
+}

@@ -1,0 +1,89 @@
+//! The state that all threads of a mount share.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bb_client::config::Settings;
+use bb_proto::meta::Attributes;
+use fuser::FileAttr;
+
+use crate::attributes::to_kernel;
+use crate::caller::Callers;
+use crate::invalidate::Invalidator;
+use crate::nodes::Nodes;
+use crate::operations::{Buffers, Retries};
+use crate::options::Options;
+use crate::stat_ahead::StatAhead;
+use crate::workers::Workers;
+
+/// The size of the largest read or write request, which is the kernel's default limit.
+pub const REQUEST_BYTES_MAX: u32 = 1 << 20;
+
+/// Attributes stay valid at least this long, so that a system call does not fetch those again that
+/// its own lookup has returned. The next call on a path looks it up anew.
+const SAME_CALL_TTL: Duration = Duration::from_millis(20);
+
+/// A mount. Code that needs both `nodes` and `stat_ahead` locks them in that order.
+pub struct Mount {
+    pub workers: Workers,
+    pub nodes: Mutex<Nodes>,
+    pub stat_ahead: Mutex<StatAhead>,
+    pub retries: Mutex<Retries>,
+    pub callers: Callers,
+    pub invalidator: Invalidator,
+    pub buffers: Buffers,
+    /// How long the kernel may cache names and attributes.
+    pub entry_timeout: Duration,
+    /// True if the kernel allows shared mappings of files that bypass the page cache (Linux 6.6).
+    pub can_map_direct_files: AtomicBool,
+}
+
+impl Mount {
+    /// Connects to the cluster.
+    pub fn connect(settings: &Settings, options: &Options) -> Result<Arc<Self>, String> {
+        let (workers, root_inode) = Workers::connect(options.clients, settings)?;
+        Ok(Arc::new(Self {
+            nodes: Mutex::new(Nodes::new(root_inode, workers.count())),
+            workers,
+            stat_ahead: Mutex::default(),
+            retries: Mutex::default(),
+            callers: Callers::new(),
+            invalidator: Invalidator::new(options.inodes),
+            buffers: Buffers::default(),
+            entry_timeout: settings.entry_timeout,
+            can_map_direct_files: AtomicBool::new(false),
+        }))
+    }
+
+    /// Records a node's attributes. Returns them for the kernel, with the time for which they are
+    /// valid. Those of an open file are not cached, because other hosts may be extending it.
+    pub fn describe(
+        &self,
+        nodes: &mut Nodes,
+        id: u64,
+        attributes: &Attributes,
+        xattr_names: Option<&[u8]>,
+    ) -> (FileAttr, Duration) {
+        let mut ttl = self.entry_timeout.max(SAME_CALL_TTL);
+        if let Some(node) = nodes.get(id) {
+            node.attributes = *attributes;
+            node.xattr_names = xattr_names.map(|names| (names.to_vec(), now() + ttl));
+            if node.opens > 0 {
+                ttl = Duration::ZERO;
+            }
+        }
+        (to_kernel(id, attributes, &self.callers), ttl)
+    }
+}
+
+/// Locks a mutex. A panic ends the program, so no state is left half changed.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The current time.
+#[expect(clippy::disallowed_methods, reason = "several executors share the mount's state")]
+pub fn now() -> Instant {
+    Instant::now()
+}

@@ -1,0 +1,235 @@
+//! The inodes that the kernel knows, here called nodes.
+//!
+//! A node's id is its inode number on the backing file system, so that it is the same on every
+//! host. FUSE gives the root the id 1, so those two numbers are swapped. If the backing file system
+//! reuses a number, the new generation makes the kernel discard the old inode.
+
+use std::collections::BTreeMap;
+use std::hash::{Hash, Hasher};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bb_client::{ContentsVersion, Entry, Handle, Place};
+use bb_proto::meta::Attributes;
+use fuser::Errno;
+use rustc_hash::{FxHashMap, FxHasher};
+
+use crate::attributes::is_directory;
+use crate::mount::now;
+
+/// The id of the root directory.
+pub const ROOT: u64 = 1;
+
+/// For this long after its number was reused, a node serves only the user who has looked it up.
+/// Another user's request may still concern the old inode.
+const REUSE_GUARD: Duration = Duration::from_secs(1);
+
+/// A name in the directory with this id.
+pub type Name = (u64, Arc<[u8]>);
+
+/// An owned [`Place`]. The root is named by its path, which stays valid after a restore.
+#[derive(Clone)]
+pub struct Target {
+    base: Option<Handle>,
+    /// The name in `base`, or the whole path without one.
+    path: Vec<u8>,
+}
+
+impl Target {
+    pub fn place(&self) -> Place<'_> {
+        match &self.base {
+            None => Place::NoFollow(&self.path),
+            Some(base) if self.path.is_empty() => Place::Handle(base),
+            Some(base) => Place::Name(base, &self.path),
+        }
+    }
+
+    /// The entry `name` of this directory.
+    #[must_use]
+    pub fn child(mut self, name: &[u8]) -> Self {
+        self.path.extend_from_slice(name);
+        self
+    }
+}
+
+/// An inode.
+#[derive(Default)]
+pub struct Node {
+    /// `None` for the root.
+    pub handle: Option<Handle>,
+    /// The kernel's references.
+    lookups: u64,
+    /// The worker that has all opens of the file.
+    pub worker: usize,
+    /// The name under which the kernel last found the node.
+    pub name: Option<Name>,
+    /// The attributes that the kernel last got.
+    pub attributes: Attributes,
+    /// The names of the extended attributes, and when they expire.
+    pub xattr_names: Option<(Vec<u8>, Instant)>,
+    /// Number of opens: all, those for writing, and those that use the page cache.
+    pub opens: u32,
+    pub writers: u32,
+    pub cached_opens: u32,
+    /// The contents in the kernel's page cache, if they are known.
+    pub version: Option<ContentsVersion>,
+    /// The values of [`Nodes::clock`] at the last change through this mount, and the last lookup.
+    changed_at: u64,
+    seen_at: u64,
+    reused_for: Option<Box<(u32, Instant)>>,
+}
+
+/// All nodes.
+pub struct Nodes {
+    nodes: FxHashMap<u64, Node>,
+    /// Users choose names, so this map must not depend on a weak hash function.
+    by_name: BTreeMap<Name, u64>,
+    root_inode: u64,
+    workers: usize,
+    clock: u64,
+}
+
+impl Nodes {
+    pub fn new(root_inode: u64, workers: usize) -> Self {
+        let nodes = [(ROOT, Node::default())].into_iter().collect();
+        Self { nodes, by_name: BTreeMap::new(), root_inode, workers, clock: 0 }
+    }
+
+    /// Number of nodes.
+    pub fn len(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// The id for an inode number of the backing file system.
+    pub const fn id_of(&self, inode: u64) -> u64 {
+        match inode {
+            _ if inode == self.root_inode => ROOT,
+            ROOT => self.root_inode,
+            _ => inode,
+        }
+    }
+
+    /// A logical time, which every change and lookup advances.
+    pub const fn clock(&self) -> u64 {
+        self.clock
+    }
+
+    pub fn get(&mut self, id: u64) -> Option<&mut Node> {
+        self.nodes.get_mut(&id)
+    }
+
+    /// The node of an entry, if the kernel knows that file.
+    pub fn of_entry(&self, entry: &Entry) -> Option<&Node> {
+        let node = self.nodes.get(&self.id_of(entry.attributes.inode))?;
+        node.handle.as_ref().is_none_or(|handle| handle.fid() == entry.handle.fid()).then_some(node)
+    }
+
+    /// How a request of the user `uid` names a node, and the node's worker.
+    pub fn target(&self, id: u64, uid: u32) -> Result<(Target, usize), Errno> {
+        let node = self.nodes.get(&id).ok_or(Errno::ESTALE)?;
+        if node.reused_for.as_ref().is_some_and(|guard| guard.0 != uid && now() < guard.1) {
+            return Err(Errno::ESTALE);
+        }
+        let path = if node.handle.is_none() { b"/".to_vec() } else { Vec::new() };
+        Ok((Target { base: node.handle.clone(), path }, node.worker))
+    }
+
+    /// How a request names an entry of a directory, and the worker for it.
+    pub fn child(&self, name: &Name, uid: u32) -> Result<(Target, usize), Errno> {
+        let target = self.target(name.0, uid)?.0.child(&name.1);
+        let known = self.by_name.get(name).and_then(|id| self.nodes.get(id));
+        Ok((target, known.map_or_else(|| self.default_worker(name), |node| node.worker)))
+    }
+
+    /// Spreads names evenly over the workers.
+    pub fn default_worker(&self, name: &Name) -> usize {
+        let mut hasher = FxHasher::default();
+        name.hash(&mut hasher);
+        usize::try_from((hasher.finish() >> 32) % self.workers as u64).unwrap_or(0)
+    }
+
+    /// Counts a reference that the kernel is about to get, and returns the node's id. A new node is
+    /// assigned to `worker`.
+    pub fn add(&mut self, name: Name, entry: &Entry, worker: usize, uid: u32) -> u64 {
+        let (id, is_known) = (self.id_of(entry.attributes.inode), self.of_entry(entry).is_some());
+        self.clock += 1;
+        let node = self.nodes.entry(id).or_default();
+        if !is_known {
+            let reused_for = (node.lookups > 0).then(|| Box::new((uid, now() + REUSE_GUARD)));
+            *node = Node {
+                lookups: node.lookups,
+                name: node.name.take(),
+                worker,
+                reused_for,
+                ..Node::default()
+            };
+        } else if node.reused_for.as_ref().is_some_and(|guard| guard.0 != uid) {
+            node.reused_for = None;
+        }
+        node.lookups += 1;
+        node.seen_at = self.clock;
+        node.handle = (id != ROOT).then(|| entry.handle.clone());
+        self.set_name(id, Some(name));
+        id
+    }
+
+    /// Gives a node a name, which any other node loses.
+    pub fn set_name(&mut self, id: u64, name: Option<Name>) {
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.name != name) else { return };
+        if let Some(old) = std::mem::replace(&mut node.name, name.clone()) {
+            self.by_name.remove(&old);
+        }
+        let previous = name.and_then(|name| self.by_name.insert(name, id));
+        if let Some(previous) = previous.and_then(|id| self.nodes.get_mut(&id)) {
+            previous.name = None;
+        }
+    }
+
+    /// Drops references of the kernel.
+    pub fn forget(&mut self, id: u64, lookups: u64) {
+        let Some(node) = self.nodes.get_mut(&id).filter(|_| id != ROOT) else { return };
+        node.lookups = node.lookups.saturating_sub(lookups);
+        if node.lookups == 0 {
+            self.set_name(id, None);
+            self.nodes.remove(&id);
+        }
+    }
+
+    /// Records that this mount has changed a file or directory.
+    pub fn note_change(&mut self, id: u64) {
+        self.clock += 1;
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.changed_at = self.clock;
+        }
+    }
+
+    /// Records that a name was removed, and returns its node.
+    pub fn note_removal(&mut self, name: &Name) -> Option<u64> {
+        self.note_change(name.0);
+        let id = *self.by_name.get(name)?;
+        self.note_change(id);
+        self.set_name(id, None);
+        Some(id)
+    }
+
+    /// True if this mount is writing the node, or has changed it after the logical time `since`.
+    pub fn has_changed(&self, id: u64, since: u64) -> bool {
+        self.nodes.get(&id).is_some_and(|node| node.writers > 0 || node.changed_at > since)
+    }
+
+    /// Returns the names of at most `count` files that are not open and were looked up longest ago.
+    /// Directories stay: dropping one would detach a working directory or a mount within it.
+    pub fn take_oldest(&mut self, count: usize) -> Vec<Name> {
+        let is_unused = |node: &&mut Node| {
+            node.opens == 0 && node.name.is_some() && !is_directory(&node.attributes)
+        };
+        let mut unused: Vec<&mut Node> = self.nodes.values_mut().filter(is_unused).collect();
+        if count < unused.len() {
+            unused.select_nth_unstable_by_key(count, |node| node.seen_at);
+            unused.truncate(count);
+        }
+        // The kernel may keep a file, which must then not be the first choice again.
+        unused.iter_mut().for_each(|node| node.seen_at = self.clock);
+        unused.iter().filter_map(|node| node.name.clone()).collect()
+    }
+}

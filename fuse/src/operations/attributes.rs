@@ -1,0 +1,171 @@
+//! Reads and changes attributes and extended attributes.
+
+use std::time::Duration;
+
+use bb_client::{AttributeChanges, Entry, SetTime};
+use bb_proto::meta::{Attributes, Space};
+use fuser::{Errno, FileAttr, FileHandle};
+
+use super::{Call, errno};
+use crate::attributes::is_regular;
+use crate::mount::{lock, now};
+use crate::nodes::ROOT;
+
+/// This attribute of the root directory holds the mount's counters, as JSON.
+const STATISTICS_XATTR: &[u8] = b"burstbay.statistics";
+
+/// A sync would clear a file's capabilities, so the mount has none. The kernel asks for them before
+/// writes, which then needs no request to a server.
+const CAPABILITY_XATTR: &[u8] = b"security.capability";
+const ACL_PREFIX: &[u8] = b"system.posix_acl_";
+
+/// The arguments of a `setattr` request.
+pub struct Changes {
+    pub attributes: AttributeChanges,
+    pub size: Option<u64>,
+    pub handle: Option<FileHandle>,
+}
+
+type Described = Result<(FileAttr, Duration), Errno>;
+
+impl Call {
+    fn described(
+        &self,
+        id: u64,
+        attributes: &Attributes,
+        xattr_names: Option<&[u8]>,
+    ) -> (FileAttr, Duration) {
+        self.mount.describe(&mut lock(&self.mount.nodes), id, attributes, xattr_names)
+    }
+
+    pub async fn get_attributes(self, id: u64) -> Described {
+        let error = match self.client.lookup(self.target.place()).await {
+            Ok(Entry { attributes, xattr_names, .. }) => {
+                return Ok(self.described(id, &attributes, xattr_names.as_deref()));
+            }
+            Err(error) => errno(error),
+        };
+        if error != Errno::ESTALE {
+            return Err(error);
+        }
+        // The file is gone from the backing file system, but a program may still refer to it.
+        let last =
+            lock(&self.mount.nodes).get(id).map(|node| (node.attributes, node.name.is_some()));
+        let (last, has_name) = last.ok_or(error)?;
+        let attributes = match self.open_file_of(id) {
+            Some(open) => Attributes { size: open.size().await.map_err(errno)?, links: 0, ..last },
+            // The kernel looks the name up again.
+            None if is_regular(&last) || (has_name && !self.mount.entry_timeout.is_zero()) => {
+                return Err(error);
+            }
+            None => Attributes { links: 0, ..last },
+        };
+        Ok(self.described(id, &attributes, Some(b"")))
+    }
+
+    pub async fn set_attributes(self, id: u64, changes: Changes) -> Described {
+        let Changes { mut attributes, size, handle } = changes;
+        let host_id = |id: Option<u32>, map: &crate::id_map::IdMap| {
+            id.map(|id| map.to_host(id).ok_or(Errno::EINVAL)).transpose()
+        };
+        attributes.uid = host_id(attributes.uid, &self.mount.callers.users)?;
+        attributes.gid = host_id(attributes.gid, &self.mount.callers.groups)?;
+        lock(&self.mount.nodes).note_change(id);
+        if let Some(size) = size {
+            let open = handle.and_then(|handle| self.worker.file(handle).ok());
+            match open.filter(|open| open.is_writable()) {
+                Some(open) => open.file.truncate(size).await,
+                None => self.client.truncate_at(self.target.place(), size).await,
+            }
+            .map_err(errno)?;
+            // The truncate has set the mtime, which the caller may not be permitted to do directly.
+            attributes.mtime.take_if(|time| *time == SetTime::Now);
+        }
+        let described = if attributes == AttributeChanges::default() {
+            self.clone().get_attributes(id).await
+        } else {
+            let entry =
+                self.client.set_attributes(self.target.place(), attributes).await.map_err(errno);
+            entry.map(|entry| self.described(id, &entry.attributes, entry.xattr_names.as_deref()))
+        };
+        lock(&self.mount.nodes).note_change(id);
+        described
+    }
+
+    pub async fn statfs(self) -> Result<Space, Errno> {
+        self.worker.client.statvfs(b"/").await.map_err(errno)
+    }
+
+    /// The names of a node's extended attributes, if they came with its current attributes.
+    fn known_xattr_names(&self, id: u64) -> Option<Vec<u8>> {
+        let (names, expires) = lock(&self.mount.nodes).get(id)?.xattr_names.clone()?;
+        (now() < expires).then_some(names)
+    }
+
+    pub async fn get_xattr(self, id: u64, name: Vec<u8>) -> Result<Vec<u8>, Errno> {
+        if id == ROOT && name == STATISTICS_XATTR {
+            return self.statistics().await;
+        }
+        // Some file systems have attributes in their own namespaces that they do not list.
+        let is_always_listed =
+            [&b"user."[..], b"security.", ACL_PREFIX].iter().any(|prefix| name.starts_with(prefix));
+        let lacks = |names: Vec<u8>| !names.split(|byte| *byte == 0).any(|listed| listed == name);
+        if name == CAPABILITY_XATTR
+            || (is_always_listed && self.known_xattr_names(id).is_some_and(lacks))
+        {
+            return Err(Errno::ENODATA);
+        }
+        match self.client.get_xattr(self.target.place(), &name).await.map_err(errno) {
+            // The kernel would fail its permission check.
+            Err(Errno::EOPNOTSUPP) if name.starts_with(ACL_PREFIX) => Err(Errno::ENODATA),
+            result => result,
+        }
+    }
+
+    pub async fn list_xattr(self, id: u64) -> Result<Vec<u8>, Errno> {
+        let names = match self.known_xattr_names(id) {
+            Some(names) => names,
+            None => self.client.list_xattr(self.target.place()).await.map_err(errno)?,
+        };
+        // The cached names may come from root's lookup.
+        let is_root = self.caller.credentials.uid == 0;
+        let is_visible = |name: &&[u8]| {
+            name.strip_suffix(b"\0") != Some(CAPABILITY_XATTR)
+                && (is_root || !name.starts_with(b"trusted."))
+        };
+        Ok(names.split_inclusive(|byte| *byte == 0).filter(is_visible).flatten().copied().collect())
+    }
+
+    /// Sets an attribute to a value with the flags of setxattr(2), or removes it.
+    pub async fn change_xattr(
+        self,
+        id: u64,
+        name: Vec<u8>,
+        value: Option<(Vec<u8>, u32)>,
+    ) -> Result<(), Errno> {
+        let place = self.target.place();
+        let changed = match &value {
+            Some(_) if name == CAPABILITY_XATTR => return Err(Errno::EOPNOTSUPP),
+            Some((value, flags)) => self.client.set_xattr(place, &name, value, *flags).await,
+            None => self.client.remove_xattr(place, &name).await,
+        };
+        let mut nodes = lock(&self.mount.nodes);
+        nodes.note_change(id);
+        if let Some(node) = nodes.get(id) {
+            node.xattr_names = None;
+        }
+        changed.map_err(errno)
+    }
+
+    async fn statistics(&self) -> Result<Vec<u8>, Errno> {
+        let (workers, mut requests) = (&self.mount.workers, 0);
+        for index in 0..workers.count() {
+            requests +=
+                workers.call(index, async |worker| Ok(worker.client.namespace_requests())).await?;
+        }
+        let (pid, inodes) = (std::process::id(), lock(&self.mount.nodes).len());
+        // A program asks for the size first, so the value must not grow in between.
+        let json = format!(r#"{{"pid":{pid},"inodes":{inodes},"namespace_requests":{requests}}}"#);
+        Ok(format!("{json:<96}").into_bytes())
+    }
+}

@@ -1,0 +1,104 @@
+//! Reads and writes open files.
+
+use std::ops::Range;
+use std::sync::Mutex;
+
+use fuser::Errno;
+
+use super::{FileCall, errno};
+use crate::mount::lock;
+
+/// Number of buffers that are kept for reuse.
+const SPARE_BUFFERS_MAX: usize = 16;
+
+/// Buffers for the data of requests. A new one of 1 MiB would cost 256 page faults.
+#[derive(Default)]
+pub struct Buffers(Mutex<Vec<Vec<u8>>>);
+
+impl Buffers {
+    /// A buffer of at least `len` bytes, with arbitrary contents.
+    pub fn take(&self, len: usize) -> Vec<u8> {
+        let mut buffer = lock(&self.0).pop().unwrap_or_default();
+        buffer.resize(buffer.len().max(len), 0);
+        buffer
+    }
+
+    pub fn give_back(&self, buffer: Vec<u8>) {
+        let mut spare = lock(&self.0);
+        if spare.len() < SPARE_BUFFERS_MAX {
+            spare.push(buffer);
+        }
+    }
+}
+
+impl FileCall {
+    /// Drops a range of the file from the page cache, if any open uses that.
+    pub(super) async fn drop_cached_pages(&self, range: Range<u64>) {
+        let id = self.open.node;
+        if lock(&self.mount.nodes).get(id).is_some_and(|node| node.cached_opens > 0) {
+            let _ = self.mount.invalidator.pages(id, range).await;
+        }
+    }
+
+    /// Returns a buffer and the number of bytes in it.
+    pub async fn read(self, offset: u64, len: usize) -> Result<(Vec<u8>, usize), Errno> {
+        let mut buffer = self.mount.buffers.take(len);
+        let len = self.open.file.pread(&mut buffer[..len], offset).await.map_err(errno)?;
+        Ok((buffer, len))
+    }
+
+    /// Writes the first `len` bytes of `buffer`. `flags` are the open's current flags, or `None`
+    /// for the write-back of a mapped page.
+    pub async fn write(
+        self,
+        buffer: Vec<u8>,
+        len: usize,
+        offset: u64,
+        flags: Option<i32>,
+    ) -> Result<u32, Errno> {
+        let (file, has) = (&self.open.file, |flag| flags.is_some_and(|flags| flags & flag != 0));
+        // The server decides where an append goes, because other hosts may append too. The write
+        // reads the flag before it first waits.
+        file.set_append(has(libc::O_APPEND));
+        let written = file.pwrite(&buffer[..len], offset).await.map_err(errno);
+        self.mount.buffers.give_back(buffer);
+        let written = written? as u64;
+        if has(libc::O_DSYNC) {
+            file.fsync().await.map_err(errno)?;
+        }
+        let is_misplaced = has(libc::O_APPEND) && file.size_hint() != offset + written;
+        let range = offset..if is_misplaced { u64::MAX } else { offset + written };
+        if flags.is_some() && !self.open.is_cached {
+            // Older kernels leave the pages of other opens stale after a direct write.
+            self.drop_cached_pages(range).await;
+        } else if is_misplaced {
+            // The kernel holds the page's lock until it has the reply.
+            drop(self.mount.invalidator.pages(self.open.node, range));
+        }
+        u32::try_from(written).map_err(|_| Errno::EIO)
+    }
+
+    /// Also makes the data that other hosts have synced visible, as MPI-IO requires.
+    pub async fn fsync(self) -> Result<(), Errno> {
+        self.open.file.write_back().await.map_err(errno)?;
+        self.open.file.fsync().await.map_err(errno)?;
+        if self.open.is_cached {
+            self.drop_cached_pages(0..u64::MAX).await;
+        }
+        Ok(())
+    }
+
+    pub async fn allocate(self, mode: i32, offset: u64, len: u64) -> Result<(), Errno> {
+        self.open.file.allocate(mode, offset, len).await.map_err(errno)
+    }
+
+    pub async fn seek(self, offset: i64, whence: i32) -> Result<i64, Errno> {
+        let offset = u64::try_from(offset).map_err(|_| Errno::ENXIO)?;
+        let found = match whence {
+            libc::SEEK_DATA => self.open.file.seek_data(offset).await,
+            libc::SEEK_HOLE => self.open.file.seek_hole(offset).await,
+            _ => return Err(Errno::EINVAL),
+        };
+        found.map(u64::cast_signed).map_err(errno)
+    }
+}

@@ -1,0 +1,292 @@
+//! Opens, creates and closes files.
+//!
+//! The kernel first looks up a name and then opens the node. Another host may replace the file in
+//! between, or the lookup may come from the kernel's cache. The open then fails with `ESTALE`, and
+//! the kernel repeats the call once. So that the second attempt cannot lose the same race, its
+//! lookup opens the file at once and parks it for the open that follows.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use bb_client::{Entry, File, LockOwner, Place};
+use fuser::{Errno, FileHandle, FopenFlags};
+
+use super::names::Found;
+use super::{Call, FileCall, errno};
+use crate::mount::{lock, now};
+use crate::nodes::Name;
+
+/// How long the mount expects the kernel's second attempt.
+const RETRY_TIME: Duration = Duration::from_secs(2);
+/// The kernel's flag in an open for execve(2).
+const FMODE_EXEC: i32 = 0x20;
+
+/// A file that the kernel has open.
+pub struct OpenFile {
+    pub file: Rc<File>,
+    pub node: u64,
+    /// True if reads and writes go through the page cache.
+    pub is_cached: bool,
+    /// The owners that have locked through this open. The kernel does not release the locks of an
+    /// open file description.
+    pub lock_owners: RefCell<BTreeSet<u64>>,
+}
+
+impl OpenFile {
+    pub fn is_writable(&self) -> bool {
+        self.file.flags() & libc::O_ACCMODE != libc::O_RDONLY
+    }
+}
+
+/// The opens that the kernel is about to repeat, by thread.
+#[derive(Default)]
+pub struct Retries(BTreeMap<u32, Retry>);
+
+struct Retry {
+    name: Name,
+    flags: i32,
+    expires: Instant,
+}
+
+/// Files that a lookup has opened, by thread, each with its node.
+#[derive(Default)]
+pub struct ParkedFiles(RefCell<BTreeMap<u32, (u64, Rc<File>)>>);
+
+/// The flags for the server. The others apply to each write, or only to the kernel.
+const fn server_flags(flags: i32) -> i32 {
+    match flags & (libc::O_ACCMODE | libc::O_NOATIME) {
+        // This mode needs both permissions, and the kernel then allows neither call.
+        kept if kept & libc::O_ACCMODE == libc::O_ACCMODE => kept & !libc::O_WRONLY,
+        kept => kept,
+    }
+}
+
+impl Call {
+    /// Opens a file in a task of its own. An open that was dropped halfway would stay open on the
+    /// server for as long as the mount lives.
+    async fn open_target(
+        &self,
+        target: crate::nodes::Target,
+        flags: i32,
+        mode: u32,
+    ) -> Result<(File, Entry), Errno> {
+        let client = self.client.clone();
+        self.worker
+            .to_completion(async move {
+                client.open_at(target.place(), flags, mode).await.map_err(errno)
+            })
+            .await
+    }
+
+    /// Any open of a node.
+    pub(super) fn open_file_of(&self, id: u64) -> Option<Rc<File>> {
+        let (files, parked) = (self.worker.files.borrow(), self.worker.parked.0.borrow());
+        let mut all = files
+            .values()
+            .map(|open| (open.node, &open.file))
+            .chain(parked.values().map(|(node, file)| (*node, file)));
+        all.find(|(node, _)| *node == id).map(|(_, file)| file.clone())
+    }
+
+    /// If this lookup belongs to the second attempt of an open: opens and parks the file.
+    pub(super) async fn open_for_retry(&self, name: &Name) -> Option<Entry> {
+        let pid = self.caller.pid;
+        let flags = lock(&self.mount.retries)
+            .0
+            .get(&pid)
+            .filter(|retry| retry.name == *name && now() < retry.expires)?
+            .flags;
+        let (file, entry) = self.open_target(self.target.clone(), flags, 0).await.ok()?;
+        let (file, worker) = (Rc::new(file), self.worker.clone());
+        let parked = Rc::downgrade(&file);
+        worker
+            .parked
+            .0
+            .borrow_mut()
+            .insert(pid, (lock(&self.mount.nodes).id_of(entry.attributes.inode), file));
+        self.worker.rt.spawn(async move {
+            worker.rt.sleep(RETRY_TIME).await;
+            worker
+                .parked
+                .0
+                .borrow_mut()
+                .retain(|_, (_, file)| !std::ptr::eq(Rc::as_ptr(file), parked.as_ptr()));
+        });
+        Some(entry)
+    }
+
+    pub async fn open(self, id: u64, kernel_flags: i32) -> Result<(FileHandle, FopenFlags), Errno> {
+        let (pid, flags) = (self.caller.pid, server_flags(kernel_flags));
+        let is_retry =
+            lock(&self.mount.retries).0.remove(&pid).is_some_and(|retry| now() < retry.expires);
+        let Place::Handle(handle) = self.target.place() else { return Err(Errno::EISDIR) };
+        let parked = self.worker.parked.0.borrow_mut().remove(&pid).map(|(_, file)| file);
+        // Threads in another pid namespace all have the id 0, and may belong to different users.
+        // The kernel has checked this one's permissions.
+        if let Some(file) = parked.filter(|file| {
+            file.fid() == handle.fid() && file.flags() & libc::O_ACCMODE == flags & libc::O_ACCMODE
+        }) {
+            return Ok(self.register(id, file));
+        }
+        let (name, size, named) = {
+            let mut nodes = lock(&self.mount.nodes);
+            let node = nodes.get(id).ok_or(Errno::ESTALE)?;
+            let (name, size) =
+                (node.name.clone(), (node.writers == 0).then_some(node.attributes.size));
+            let named =
+                name.as_ref().and_then(|name| nodes.child(name, self.caller.credentials.uid).ok());
+            (name, size, named.map(|(target, _)| target))
+        };
+        // By name first: that revalidates a cached lookup, and tells the server the directory.
+        let must_match = !is_retry && !self.mount.entry_timeout.is_zero() && named.is_some();
+        let by_name = match named {
+            Some(named) => self.open_target(named, flags, 0).await,
+            None => Err(Errno::ENOENT),
+        };
+        let opened = match by_name {
+            // The kernel uses its cached size for mmap and exec.
+            Ok((file, _)) if must_match && size.is_some_and(|size| size != file.size_hint()) => {
+                Err(Errno::ESTALE)
+            }
+            Ok((file, _)) if file.fid() == handle.fid() => Ok(file),
+            Ok(_) | Err(Errno::ENOENT | Errno::ELOOP | Errno::EISDIR | Errno::ESTALE)
+                if must_match =>
+            {
+                Err(Errno::ESTALE)
+            }
+            Err(error @ Errno::ETIMEDOUT) => Err(error),
+            _ => self.open_by_handle(flags, kernel_flags & FMODE_EXEC != 0).await,
+        };
+        if let (Err(Errno::ESTALE), Some(name)) = (&opened, name) {
+            let mut retries = lock(&self.mount.retries);
+            retries.0.retain(|_, retry| now() < retry.expires);
+            retries.0.insert(pid, Retry { name, flags, expires: now() + RETRY_TIME });
+        }
+        Ok(self.register(id, Rc::new(opened?)))
+    }
+
+    async fn open_by_handle(&self, flags: i32, executes: bool) -> Result<File, Errno> {
+        let opened = match self.open_target(self.target.clone(), flags, 0).await {
+            // A program may be run without the permission to read it.
+            Err(Errno::EACCES) if executes => {
+                self.client
+                    .access_at(self.target.place(), libc::X_OK.cast_unsigned())
+                    .await
+                    .map_err(errno)?;
+                let as_mount = Self { client: self.worker.client.clone(), ..self.clone() };
+                as_mount.open_target(self.target.clone(), flags, 0).await
+            }
+            opened => opened,
+        };
+        opened.map(|(file, _)| file)
+    }
+
+    pub async fn create(
+        self,
+        name: Name,
+        kernel_flags: i32,
+        mode: u32,
+    ) -> Result<(Found, FileHandle, FopenFlags), Errno> {
+        let flags = server_flags(kernel_flags)
+            | libc::O_CREAT
+            | kernel_flags & (libc::O_EXCL | libc::O_TRUNC);
+        let opened = self.open_target(self.target.clone(), flags, mode).await;
+        lock(&self.mount.nodes).note_change(name.0);
+        // The name may have appeared since the kernel looked for it. The kernel must find it itself
+        // if it is not a regular file, or if it is a node of another worker.
+        let (file, entry) = opened.map_err(|error| {
+            if matches!(error, Errno::ELOOP | Errno::ENXIO) { Errno::ESTALE } else { error }
+        })?;
+        if lock(&self.mount.nodes)
+            .of_entry(&entry)
+            .is_some_and(|node| node.worker != self.worker.index)
+        {
+            return Err(Errno::ESTALE);
+        }
+        let found = self.found(name, &entry, self.worker.index);
+        let (handle, flags) = self.register(found.attributes.ino.0, Rc::new(file));
+        Ok((Found { attributes_ttl: Duration::ZERO, ..found }, handle, flags))
+    }
+
+    /// Records an open, and decides how the kernel caches it. See decision 34.
+    fn register(&self, id: u64, file: Rc<File>) -> (FileHandle, FopenFlags) {
+        let is_cached = match file.flags() & libc::O_ACCMODE {
+            libc::O_RDONLY => true,
+            libc::O_WRONLY => false,
+            _ => !self.mount.can_map_direct_files.load(Ordering::Relaxed),
+        };
+        let open = OpenFile { file, node: id, is_cached, lock_owners: RefCell::default() };
+        let mut flags = FopenFlags::empty();
+        if !is_cached {
+            flags = FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
+        }
+        if let Some(node) = lock(&self.mount.nodes).get(id) {
+            let version =
+                open.file.version_at_open().filter(|_| !open.is_writable() && node.writers == 0);
+            flags.set(FopenFlags::FOPEN_KEEP_CACHE, version.is_some() && version == node.version);
+            node.version = version;
+            node.opens += 1;
+            node.writers += u32::from(open.is_writable());
+            node.cached_opens += u32::from(is_cached);
+        }
+        self.mount.invalidator.attributes(id);
+        let handle = self.worker.new_handle();
+        self.worker.files.borrow_mut().insert(handle, Rc::new(open));
+        (FileHandle(handle), flags)
+    }
+}
+
+impl FileCall {
+    /// Serves each close(2): sends the buffered writes, and releases the process's locks.
+    pub async fn flush(self, owner: u64) -> Result<(), Errno> {
+        let open = self.open.clone();
+        self.worker
+            .to_completion(async move {
+                let written = open.file.write_back().await;
+                open.lock_owners.borrow_mut().remove(&owner);
+                let unlocked = open.file.unlock(LockOwner::Fcntl(owner), 0..u64::MAX).await;
+                written.and(unlocked).map_err(errno)
+            })
+            .await
+    }
+
+    /// Serves the end of an open. The program does not wait for it, and gets no error from it.
+    pub async fn release(self, handle: FileHandle, flock_owner: Option<u64>) -> Result<(), Errno> {
+        let Self { mount, worker, open } = self;
+        let (id, is_writable, is_cached) = (open.node, open.is_writable(), open.is_cached);
+        let (file, owners) = (open.file.clone(), open.lock_owners.take());
+        let mut result = Ok(());
+        for owner in flock_owner
+            .map(LockOwner::Flock)
+            .into_iter()
+            .chain(owners.into_iter().map(LockOwner::Fcntl))
+        {
+            result = result.and(file.unlock(owner, 0..u64::MAX).await);
+        }
+        // Pages of a mapping may have been written since the last close.
+        result = result.and(file.write_back().await);
+        worker.files.borrow_mut().remove(&handle.0);
+        drop(open);
+        let fid = file.fid();
+        // An interrupted request may still use the file. Dropping it then closes it.
+        if let Ok(file) = Rc::try_unwrap(file) {
+            result = result.and(file.close().await);
+        }
+        let mut nodes = lock(&mount.nodes);
+        if let Some(node) = nodes
+            .get(id)
+            .filter(|node| node.handle.as_ref().is_some_and(|handle| handle.fid() == fid))
+        {
+            node.opens = node.opens.saturating_sub(1);
+            node.writers = node.writers.saturating_sub(is_writable.into());
+            node.cached_opens = node.cached_opens.saturating_sub(is_cached.into());
+        }
+        if is_writable {
+            nodes.note_change(id);
+        }
+        result.map_err(errno)
+    }
+}
