@@ -5,11 +5,13 @@
 
 pub mod clock;
 mod cluster;
+mod mount;
 mod process;
 mod server;
 mod spec;
 
 pub use cluster::{LocalCluster, Status};
+pub use mount::Mount;
 pub use process::{Process, tie_to_parent};
 pub use server::Server;
 pub use spec::{ClusterSpec, ServerSpec, Store, free_addresses};

@@ -1,6 +1,7 @@
 //! Helpers that the test targets share.
 
 pub mod cluster;
+pub mod mount;
 pub mod munged;
 pub mod namespaces;
 pub mod programs;
