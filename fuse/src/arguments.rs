@@ -10,6 +10,8 @@ const OPTIONS_HELP: &str = "\
 Mount options (-o):
   ro, rw, exec, noexec, suid, nosuid, dev, nodev, sync, async
       as in mount(8); the defaults are rw, exec, nosuid, nodev and async
+  remount
+      change only the flags above, on an existing mount
   allow_other
       serve all users; this is the default for root
   clients=N, threads=N, inodes=N

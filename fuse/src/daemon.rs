@@ -7,10 +7,10 @@ use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use fuser::SessionUnmounter;
 use rustix::process::{Pid, WaitOptions, setsid, waitpid};
 
 use crate::mount::Mount;
+use crate::mount_point::MountPoint;
 
 /// The process that serves the mount. In the background, it has a pipe to its waiting parent.
 pub struct Daemon(Option<PipeWriter>);
@@ -66,7 +66,7 @@ pub fn spawn<T: Send + 'static>(
 
 /// Unmounts on SIGTERM, SIGINT or SIGHUP. Programs that still use the mount are served until they
 /// leave it, or until a second signal. Buffered writes are sent in both cases.
-pub fn handle_signals(mount: Arc<Mount>, mut unmounter: SessionUnmounter) -> Result<(), String> {
+pub fn handle_signals(mount: Arc<Mount>, mount_point: MountPoint) -> Result<(), String> {
     let mut set = MaybeUninit::<libc::sigset_t>::uninit();
     // SAFETY: `sigemptyset` initializes the set. Threads that start later inherit the mask.
     let set = unsafe {
@@ -84,11 +84,7 @@ pub fn handle_signals(mount: Arc<Mount>, mut unmounter: SessionUnmounter) -> Res
         mount.workers.flush_in_background();
         tracing::info!("unmounting; send the signal again to stop while the mount is in use");
         // The unmount may wait for the cluster, and this thread must get the second signal.
-        let _ = spawn("unmount", move || {
-            if let Err(error) = unmounter.unmount() {
-                tracing::warn!(%error, "cannot unmount");
-            }
-        });
+        let _ = spawn("unmount", move || mount_point.unmount());
         wait();
         let _ = spawn("stop", move || {
             let stopped = mount.workers.shut_down().inspect_err(|error| tracing::error!("{error}"));

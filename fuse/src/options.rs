@@ -44,6 +44,8 @@ pub struct Options {
     pub kernel: Vec<MountOption>,
     /// Whether a mount by a user other than root serves all users.
     pub allow_other: bool,
+    /// Whether only the kernel flags of an existing mount are changed.
+    pub remount: bool,
     /// Whether the program stays in the foreground.
     pub foreground: bool,
     /// Number of workers, each with its own client.
@@ -63,6 +65,7 @@ impl Options {
             settings: Overrides::new(),
             kernel: Vec::new(),
             allow_other: false,
+            remount: false,
             foreground: false,
             clients: (cores / 4).clamp(2, 8),
             threads: (cores / 2).clamp(2, 16),
@@ -94,7 +97,9 @@ impl Options {
         match item.split_once('=') {
             _ if WITHOUT_EFFECT.contains(&item) || item.to_lowercase().starts_with("x-") => {}
             None if item == "allow_other" => self.allow_other = true,
-            Some(("comment" | "user", _)) => {}
+            None if item == "remount" => self.remount = true,
+            // At a remount, mount(8) passes on what the mount table shows.
+            Some(("comment" | "user" | "user_id" | "group_id", _)) => {}
             Some(("clients", value)) => self.clients = number(value, CLIENTS_MAX)?,
             Some(("threads", value)) => self.threads = number(value, 256)?,
             Some(("inodes", value)) => self.inodes = number(value, 1_000_000_000)?,

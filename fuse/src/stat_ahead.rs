@@ -17,7 +17,8 @@ use crate::nodes::Name;
 
 /// How long a fetched entry is used.
 const ENTRY_TTL: Duration = Duration::from_secs(1);
-/// The size of a listing's first batch. Each further one is four times as large.
+/// The size of a listing's first batch. Each further one is four times as large, or half as large
+/// if the last one expired.
 const FIRST_BATCH: usize = 32;
 /// Limits, beyond which the oldest are dropped: threads, listings and entries per thread, and names
 /// over all threads.
@@ -31,6 +32,7 @@ struct Listing {
     directory: u64,
     /// In byte order, each with whether it has been fetched.
     names: VecDeque<(Vec<u8>, bool)>,
+    /// The size of the last batch.
     batch: usize,
 }
 
@@ -97,7 +99,7 @@ impl StatAhead {
         let earlier = at.and_then(|at| reader.listings.remove(at)).filter(|_| !is_first);
         let mut listing = earlier.unwrap_or_else(|| {
             reader.entries.retain(|(parent, _), _| *parent != directory);
-            Listing { directory, names: VecDeque::new(), batch: FIRST_BATCH }
+            Listing { directory, names: VecDeque::new(), batch: 0 }
         });
         listing.names.extend(names.into_iter().map(|name| (name, false)));
         reader.listings.push_back(listing);
@@ -133,16 +135,22 @@ impl StatAhead {
         }
         let listing = reader.listings.iter_mut().find(|listing| listing.directory == name.0);
         let Some(listing) = listing else { return Plan::Single };
+        // A slow thread has not got through its last batch in time, so it gets a smaller one.
+        let has_expired = cached.is_some_and(|fetched| now >= fetched.at + ENTRY_TTL);
         let first = match listing.names.binary_search_by(|(listed, _)| listed[..].cmp(&name.1)) {
-            Ok(first) if !listing.names[first].1 => first,
+            Ok(first) if has_expired || !listing.names[first].1 => first,
             _ => return Plan::Single,
+        };
+        listing.batch = match listing.batch {
+            0 => FIRST_BATCH,
+            last if has_expired => last.div_ceil(2),
+            last => (last * 4).min(LOOKUP_NAMES_MAX),
         };
         let following = listing.names.range_mut(first..).take(listing.batch);
         let batch = following.filter_map(|(name, fetched)| {
-            (!std::mem::replace(fetched, true)).then(|| name.clone())
+            (!std::mem::replace(fetched, true) || has_expired).then(|| name.clone())
         });
         let batch = batch.collect();
-        listing.batch = (listing.batch * 4).min(LOOKUP_NAMES_MAX);
         reader.last_batch_at = Some(now);
         Plan::Batch(batch)
     }

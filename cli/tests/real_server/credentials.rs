@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_client::blocking::Client;
-use bb_client::{Authentication, AuthenticationMode, ClientOptions, Error};
+use bb_client::{Authentication, AuthenticationMode, ClientOptions, Error, Handle, Place};
 use bb_proto::meta::{self, Credentials, Lookup, Namespace, NamespaceOp, OpPath, SessionRenew};
 use bb_proto::{Capability, Code, Fid, GetBlock, Kind, PartitionId, PgId, Rights};
 use bb_proto::{ServiceClass, SessionId, Tick};
@@ -61,6 +61,8 @@ fn populate(cluster: &TestCluster, auth: Authentication) {
     root.chmod(b"/secret", 0o600).expect("chmod");
     root.mkdir(b"/mine", 0o755).expect("mkdir");
     root.chown(b"/mine", Some(USER), Some(USER)).expect("chown");
+    let handle = root.lookup(Place::Path(b"/mine")).expect("looks up").handle;
+    write(&root, "/handle", &handle.to_bytes()).expect("written");
     assert_eq!(read(&root, "/secret"), bytes(1, 300_000));
     root.disconnect().expect("disconnects");
 }
@@ -124,6 +126,11 @@ fn unprivileged_part() {
     write(&user, "/mine/own", &bytes(2, 500_000)).expect("written");
     assert_eq!(read(&user, "/mine/own"), bytes(2, 500_000));
     assert_eq!(errno(open(&user, b"/secret")), libc::EACCES);
+    // A handle skips the permissions of the ancestors, so it works only for its own user.
+    let own = user.lookup(Place::Path(b"/mine")).expect("looks up").handle;
+    user.lookup(Place::Name(&own, b"own")).expect("the user's handle works");
+    let roots = Handle::from_bytes(&read(&user, "/handle")).expect("a handle");
+    assert!(user.lookup(Place::Name(&roots, b"own")).unwrap_err().is(Code::Denied));
     user.disconnect().expect("disconnects");
     // A second session of the same user reads blocks that it did not write.
     let again = connect(&address, USER, auth()).expect("connects");

@@ -27,6 +27,7 @@ mod load;
 mod lost;
 mod lustre;
 mod membership;
+mod mount;
 mod permissions;
 mod quorum;
 mod rails;

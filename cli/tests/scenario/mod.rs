@@ -4,6 +4,7 @@
 //! node, on which users change files directly.
 
 mod files;
+mod handles;
 pub mod mounts;
 mod remount;
 
@@ -38,6 +39,7 @@ const STEPS: &[(&str, Length, Step)] = &[
     ("check", Length::Essential, check_describes_the_file_system),
     ("round-trip", Length::Essential, files::round_trip),
     ("unlink", Length::Essential, files::unlink_while_open),
+    ("handles", Length::Essential, handles::by_handle),
     ("truncate", Length::Quick, files::truncate),
     ("rename", Length::Quick, files::rename_through_the_buffer),
     ("direct-rename", Length::Quick, files::rename_directly),

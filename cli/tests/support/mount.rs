@@ -79,6 +79,6 @@ pub fn output_of(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
     let [out, errors] =
         [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
-    assert!(output.status.success(), "{command:?}: {}\n{out}{errors}", output.status);
+    assert!(output.status.success(), "{}: {out}{errors}\nfrom {command:?}", output.status);
     out.into_owned()
 }

@@ -1,0 +1,37 @@
+//! The cost of listing and walking large trees.
+
+use std::fs;
+
+use bb_testkit::clock;
+
+use super::{counter, one_server};
+use crate::support::mount::{TestMount, can_mount, output_of};
+
+const FILES: u64 = 3_000;
+
+#[test]
+fn real_mount_lists_in_batches_and_evicts_inodes() {
+    if !can_mount() {
+        return;
+    }
+    let cluster = one_server();
+    let directory = cluster.bfs().join("a/b");
+    fs::create_dir_all(&directory).expect("mkdir");
+    (0..FILES)
+        .for_each(|number| fs::write(directory.join(number.to_string()), "x").expect("writes"));
+    let mount = TestMount::new(&cluster, &["-o", "inodes=500"]);
+    for script in ["ls -l a/b | grep -c ' 1 ... '", "find . -type f -size 1c | wc -l"] {
+        let before = counter(&mount, "namespace_requests");
+        assert_eq!(output_of(&mut mount.shell(script)).trim(), FILES.to_string());
+        let requests = counter(&mount, "namespace_requests") - before;
+        println!("{script}: {requests} requests");
+        // Fetched entries expire, so a very slow machine needs more than the usual few dozen.
+        assert!(requests < FILES / 2, "{script}: {requests} requests");
+    }
+    clock::wait("the eviction", 30, || Ok(counter(&mount, "inodes") <= 500)).expect("few inodes");
+    // A listing continues correctly while its entries are removed.
+    for entry in fs::read_dir(mount.join("a/b")).expect("lists").step_by(10) {
+        fs::remove_file(entry.expect("an entry").path()).expect("unlinks");
+    }
+    assert_eq!(fs::read_dir(&directory).expect("lists").count() as u64, FILES - FILES / 10);
+}

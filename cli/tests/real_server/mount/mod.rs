@@ -1,0 +1,60 @@
+//! The POSIX mount, `bbfs`. See docs/mount.md.
+
+mod failures;
+mod listings;
+mod locks;
+mod programs;
+mod starting;
+mod suites;
+mod two_mounts;
+mod users;
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
+
+use serde_json::Value;
+
+use crate::support::TestCluster;
+use crate::support::cluster::single;
+use crate::support::mount::TestMount;
+
+/// A cluster of one server, whose root directory every user may write.
+fn one_server() -> TestCluster {
+    let cluster = TestCluster::started(single(512));
+    fs::set_permissions(cluster.bfs(), fs::Permissions::from_mode(0o1777)).expect("chmod");
+    cluster
+}
+
+/// One of the mount's counters.
+fn counter(mount: &TestMount, name: &str) -> u64 {
+    let mut json = [0; 256];
+    let len =
+        rustix::fs::getxattr(mount.path(), "burstbay.statistics", &mut json).expect("counters");
+    serde_json::from_slice::<Value>(&json[..len]).expect("JSON")[name].as_u64().expect(name)
+}
+
+/// The errno of a call that must fail.
+#[track_caller]
+fn errno<T: std::fmt::Debug>(result: io::Result<T>) -> i32 {
+    result.expect_err("the call fails").raw_os_error().expect("an errno")
+}
+
+/// Asserts that no regular file below `directory` has data on the backing file system. Files may
+/// come and go meanwhile.
+fn assert_no_data_blocks(directory: &Path) {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        let (path, Ok(status)) = (entry.path(), entry.metadata()) else { continue };
+        if status.is_dir() && entry.file_name() != ".burstbay" {
+            assert_no_data_blocks(&path);
+        }
+        // An extended attribute can take a block too, so look for data and not only for blocks.
+        if status.is_file() && status.blocks() > 0 {
+            let flags = rustix::fs::OFlags::NONBLOCK | rustix::fs::OFlags::NOFOLLOW;
+            let data = rustix::fs::open(&path, flags, rustix::fs::Mode::empty())
+                .and_then(|file| rustix::fs::seek(file, rustix::fs::SeekFrom::Data(0)));
+            assert!(data.is_err(), "{} has data at {data:?}", path.display());
+        }
+    }
+}

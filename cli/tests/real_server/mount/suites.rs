@@ -1,0 +1,115 @@
+//! Other people's test suites: pjdfstest and fsx. `./x test` installs them.
+
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::Command;
+
+use bb_testkit::{Process, clock, tie_to_parent};
+
+use super::{assert_no_data_blocks, one_server};
+use crate::support::mount::{TestMount, can_mount};
+use crate::support::{TestCluster, not_run, pause};
+
+/// The least number of pjdfstest's 398 cases that must pass.
+const PASSED_MIN: u32 = 365;
+
+fn is_installed(program: &str) -> bool {
+    let is_installed = Command::new(program).arg("--version").output().is_ok();
+    if !is_installed {
+        not_run(&format!("{program} is not in PATH; ./x test installs it"));
+    }
+    is_installed
+}
+
+fn configuration(name: &str) -> std::path::PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/real_server/mount").join(name)
+}
+
+/// A suite that is running.
+struct Suite {
+    process: Process,
+    log: std::path::PathBuf,
+}
+
+impl Suite {
+    fn start(command: &mut Command, mount: &TestMount, name: &str) -> Self {
+        let log = mount.directory.path().join(format!("{name}.log"));
+        let file = File::create(&log).expect("a log");
+        command.stdout(file.try_clone().expect("dup")).stderr(file);
+        Self { process: Process::spawn(tie_to_parent(command), name).expect("starts"), log }
+    }
+
+    fn fsx(mount: &TestMount, name: &str, operations: u32, seed: u64) -> Self {
+        let mut fsx = Command::new("fsx");
+        fsx.args(["-N", &operations.to_string(), "-S", &seed.to_string(), "-f"]);
+        fsx.arg(configuration("fsx.toml")).arg("-P").arg(mount.directory.path());
+        Self::start(fsx.arg(mount.join(name)), mount, name)
+    }
+
+    /// Waits for success, and meanwhile checks that all data stays in the buffer. Returns the
+    /// output.
+    fn finish(mut self, cluster: &TestCluster, mount: &TestMount) -> String {
+        let status = loop {
+            let status = self.process.exit_status().expect("a status");
+            assert_no_data_blocks(cluster.bfs());
+            match status {
+                Some(status) => break status,
+                None => pause(100),
+            }
+        };
+        let output = fs::read_to_string(&self.log).expect("the log");
+        let lines: Vec<&str> = output.lines().filter(|line| !line.ends_with(" ok")).collect();
+        let end = lines[lines.len().saturating_sub(200)..].join("\n");
+        assert!(status.success(), "{status}:\n{end}\n{}", mount.log());
+        output
+    }
+}
+
+#[test]
+fn real_mount_passes_pjdfstest() {
+    if !can_mount() || !is_installed("pjdfstest") {
+        return;
+    }
+    let cluster = one_server();
+    let mount = TestMount::new(&cluster, &[]);
+    let mut command = Command::new("pjdfstest");
+    command.arg("-c").arg(configuration("pjdfstest.toml")).arg("-p").arg(mount.path());
+    command.arg("-s").arg(mount.directory.path()).env("NO_COLOR", "1");
+    let output = Suite::start(&mut command, &mount, "pjdfstest").finish(&cluster, &mount);
+    let summary = output.lines().last().expect("a summary");
+    println!("{summary}");
+    let count = |what| -> u32 {
+        let before = summary.split(what).next().expect("text");
+        before.split_whitespace().last().and_then(|count| count.parse().ok()).expect(summary)
+    };
+    assert!(count(" failed") == 0 && count(" passed") >= PASSED_MIN, "{summary}");
+    mount.mount.unmount().expect("unmounts");
+}
+
+/// Runs fsx on a healthy cluster, and then while a server is killed.
+fn fsx_with_a_failure(operations: u32) {
+    if !can_mount() || !is_installed("fsx") {
+        return;
+    }
+    let mut random = crate::support::random();
+    let mut cluster = TestCluster::balanced(4, "2+1", None);
+    let mount = TestMount::new(&cluster, &[]);
+    Suite::fsx(&mount, "healthy", operations, random.u64(1..)).finish(&cluster, &mount);
+    let mut suite = Suite::fsx(&mount, "degraded", operations, random.u64(1..));
+    // A truncate changes the backing file, so fsx has then run for a while.
+    let has_size =
+        || Ok(cluster.bfs().join("degraded").metadata().is_ok_and(|file| file.size() > 0));
+    clock::wait("fsx's first truncate", 60, has_size).expect("fsx runs");
+    cluster.kill(random.usize(..4));
+    assert_eq!(suite.process.exit_status(), Ok(None), "fsx ended before the failure");
+    suite.finish(&cluster, &mount);
+    mount.mount.unmount().expect("unmounts");
+}
+
+#[test]
+fn real_mount_passes_fsx_healthy_and_with_a_server_killed() {
+    // BB_FSX_OPERATIONS=1000000 gives the long run.
+    let operations = std::env::var("BB_FSX_OPERATIONS").map_or(Ok(20_000), |text| text.parse());
+    fsx_with_a_failure(operations.expect("BB_FSX_OPERATIONS is a number"));
+}

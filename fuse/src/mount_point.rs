@@ -1,0 +1,167 @@
+//! Mounts, remounts and unmounts.
+//!
+//! fuser gives its own mounts the type `fuse`. Tools such as df and updatedb need `fuse.bbfs`, so
+//! this module calls mount(2) itself. fuser runs fusermount3 for a user who may not do that.
+
+use std::ffi::CString;
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use fuser::{MountOption, Session, SessionACL};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use rustix::io::Errno;
+use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
+use rustix::process::{geteuid, getgid, getuid};
+
+use crate::filesystem::Bbfs;
+use crate::mount::REQUEST_BYTES_MAX;
+use crate::options::Options;
+
+const DEVICE: &str = "/dev/fuse";
+const TYPE: &str = "fuse.bbfs";
+
+/// A directory to mount on.
+#[derive(Clone)]
+pub struct MountPoint {
+    path: PathBuf,
+    /// The device number of this process's mount, once it exists.
+    device: Option<String>,
+}
+
+/// The device number of the file system at `path`. This sends no request to a FUSE server.
+fn device_of(path: &Path) -> Option<String> {
+    let status = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).ok()?;
+    Some(format!("{}:{}", status.stx_dev_major, status.stx_dev_minor))
+}
+
+fn flags_of(options: &Options) -> MountFlags {
+    let mut flags = MountFlags::empty();
+    for (flag, option, if_given) in [
+        (MountFlags::RDONLY, MountOption::RO, true),
+        (MountFlags::NOEXEC, MountOption::NoExec, true),
+        (MountFlags::SYNCHRONOUS, MountOption::Sync, true),
+        (MountFlags::NOSUID, MountOption::Suid, false),
+        (MountFlags::NODEV, MountOption::Dev, false),
+    ] {
+        flags.set(flag, options.kernel.contains(&option) == if_given);
+    }
+    flags
+}
+
+impl std::fmt::Display for MountPoint {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.path.to_string_lossy().escape_debug().fmt(f)
+    }
+}
+
+impl MountPoint {
+    /// Checks that `path` is a directory.
+    pub fn new(path: &Path) -> Result<Self, String> {
+        let given = Self { path: path.to_owned(), device: None };
+        let unusable = |error: io::Error| match error.raw_os_error() {
+            Some(libc::ENOTCONN) => {
+                format!("{given} has a mount whose program has exited; remove it with umount -l")
+            }
+            _ => format!("cannot use {given} as the mount point: {error}"),
+        };
+        if !path.metadata().map_err(unusable)?.is_dir() {
+            return Err(unusable(Errno::NOTDIR.into()));
+        }
+        Ok(Self { path: path.canonicalize().map_err(unusable)?, device: None })
+    }
+
+    /// True if the directory is in a Burstbay mount.
+    pub fn is_in_use(&self) -> bool {
+        let (table, device) = (std::fs::read("/proc/self/mountinfo"), device_of(&self.path));
+        let is_it = |line: &str| {
+            line.split(' ').nth(2) == device.as_deref() && line.contains(&format!(" - {TYPE} "))
+        };
+        String::from_utf8_lossy(&table.unwrap_or_default()).lines().any(is_it)
+    }
+
+    /// Changes the flags of an existing mount, such as `ro`.
+    pub fn remount(&self, options: &Options) -> Result<(), String> {
+        if !self.is_in_use() {
+            return Err(format!("{self} is not a Burstbay mount"));
+        }
+        mount_remount(&self.path, flags_of(options), "")
+            .map_err(|error| format!("cannot remount {self}: {error}"))
+    }
+
+    /// Mounts the file system. The mount table shows `source` as its origin.
+    pub fn mount(
+        &mut self,
+        filesystem: Bbfs,
+        source: &str,
+        options: &Options,
+    ) -> Result<Session<Bbfs>, String> {
+        let device = File::options().read(true).write(true).open(DEVICE).map_err(|error| {
+            format!("cannot open {DEVICE}: {error}; load the fuse module, or pass the device into the container")
+        })?;
+        let mut config = fuser::Config::default();
+        let for_all = options.allow_other || geteuid().is_root();
+        config.acl = if for_all { SessionACL::All } else { SessionACL::Owner };
+        config.n_threads = Some(options.threads);
+        let (fd, uid, gid) = (device.as_raw_fd(), getuid().as_raw(), getgid().as_raw());
+        let users = if for_all { ",allow_other" } else { "" };
+        let data = format!(
+            "fd={fd},rootmode=40000,user_id={uid},group_id={gid},default_permissions{users}"
+        );
+        let session = match mount(
+            source,
+            &self.path,
+            TYPE,
+            flags_of(options),
+            CString::new(data).ok().as_deref(),
+        ) {
+            Ok(()) => {
+                self.device = device_of(&self.path);
+                Session::from_fd(filesystem, device.into(), config.acl, config)
+                    .inspect_err(|_| self.unmount())
+            }
+            Err(Errno::PERM) => {
+                let names = [
+                    MountOption::FSName(source.to_owned()),
+                    MountOption::Subtype("bbfs".to_owned()),
+                ];
+                config.mount_options =
+                    [&names[..], &[MountOption::DefaultPermissions], &options.kernel].concat();
+                Session::new(filesystem, &self.path, &config)
+                    .inspect(|_| self.device = device_of(&self.path))
+            }
+            Err(errno) => Err(errno.into()),
+        };
+        let session = session.map_err(|error| format!("cannot mount on {self}: {error}"))?;
+        self.set_readahead();
+        Ok(session)
+    }
+
+    /// The kernel reads ahead only 128 KiB by default, and FUSE can only lower that. The setting
+    /// needs root and a writable /sys.
+    fn set_readahead(&self) {
+        let Some(device) = &self.device else { return };
+        let path = format!("/sys/class/bdi/{device}/read_ahead_kb");
+        if let Err(error) = std::fs::write(path, (REQUEST_BYTES_MAX >> 10).to_string()) {
+            tracing::debug!(%error, "cannot raise the kernel's readahead");
+        }
+    }
+
+    /// Detaches the mount, unless that has been done. It ends when its last user leaves it.
+    pub fn unmount(&self) {
+        if self.device.is_none() || device_of(&self.path) != self.device {
+            return;
+        }
+        let result = match unmount(&self.path, UnmountFlags::DETACH) {
+            Err(Errno::PERM) => {
+                Command::new("fusermount3").arg("-uz").arg(&self.path).status().map(drop)
+            }
+            result => result.map_err(io::Error::from),
+        };
+        if let Err(error) = result {
+            tracing::warn!(%error, "cannot unmount {self}");
+        }
+    }
+}
