@@ -15,6 +15,8 @@ TEST_PACKAGES="strace iproute2 munge libmunge2 g++ mpich libmpich-dev"
 TEST_PACKAGES="$TEST_PACKAGES libibverbs-dev librdmacm-dev shellcheck jq"
 # The tests of file identity mount a directory through FUSE.
 TEST_PACKAGES="$TEST_PACKAGES bindfs fuse3"
+# Programs that run on the mount. pjdfstest links libacl.
+TEST_PACKAGES="$TEST_PACKAGES acl attr libacl1-dev git rsync sqlite3 python3 python3-h5py"
 # Backing file systems. The GlusterFS client package brings the brick server too, and no service.
 TEST_PACKAGES="$TEST_PACKAGES mount e2fsprogs xfsprogs glusterfs-client"
 # The QEMU guest runs the host's programs. QEMU, the kernel and the NFS tools are unpacked, not
@@ -25,6 +27,8 @@ GUEST_PACKAGES="$GUEST_PACKAGES mount libtirpc-common netbase"
 CBINDGEN=0.29.4
 CARGO_DENY=0.19.0
 INFERNO=0.12.8
+PJDFSTEST=0.2.2
+FSX=0.3.2
 
 say() { printf '%s\n' "x: $*" >&2; }
 die() { say "$@"; exit 1; }
@@ -130,6 +134,12 @@ check_inferno() {
     use_tool inferno "$INFERNO" inferno-flamegraph || build_tool inferno "$INFERNO"
 }
 
+# These test suites are run as tools, and are not linked.
+check_suites() {
+    use_tool pjdfstest "$PJDFSTEST" pjdfstest || build_tool pjdfstest "$PJDFSTEST"
+    use_tool fsx "$FSX" fsx || build_tool fsx "$FSX"
+}
+
 command=${1:-help}
 [ $# -gt 0 ] || set -- help
 check_toolchain "$command"
@@ -138,6 +148,7 @@ case $command in
         check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" "$TEST_PACKAGES" "$GUEST_PACKAGES"
         check_cbindgen
         check_cargo_deny
+        check_suites
         ;;
     bench)
         check_packages "$BUILD_PACKAGES"

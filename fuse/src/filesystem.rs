@@ -187,8 +187,18 @@ impl Filesystem for Bbfs {
         lock(&self.0.nodes).forget(id.0, lookups);
     }
 
-    fn getattr(&self, request: &Request, id: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        self.on_node(request, id, reply, move |call| call.get_attributes(id.0));
+    fn getattr(
+        &self,
+        request: &Request,
+        id: INodeNo,
+        handle: Option<FileHandle>,
+        reply: ReplyAttr,
+    ) {
+        match handle {
+            // Only reads and seeks pass a handle, and they need only the size.
+            Some(handle) => self.on_file(normally(request), handle, reply, FileCall::refresh_size),
+            None => self.on_node(request, id, reply, move |call| call.get_attributes(id.0)),
+        }
     }
 
     fn setattr(

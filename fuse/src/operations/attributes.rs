@@ -45,22 +45,24 @@ impl Call {
             }
             Err(error) => errno(error),
         };
-        if error != Errno::ESTALE {
-            return Err(error);
-        }
-        // The file is gone from the backing file system, but a program may still refer to it.
+        // A program may still refer to a file that is gone, or keep using an open one while the
+        // backing file system is down.
         let last =
             lock(&self.mount.nodes).get(id).map(|node| (node.attributes, node.name.is_some()));
         let (last, has_name) = last.ok_or(error)?;
-        let attributes = match self.open_file_of(id) {
-            Some(open) => Attributes { size: open.size().await.map_err(errno)?, links: 0, ..last },
-            // The kernel looks the name up again.
-            None if is_regular(&last) || (has_name && !self.mount.entry_timeout.is_zero()) => {
-                return Err(error);
+        let links = if error == Errno::ESTALE { 0 } else { last.links };
+        // After `ESTALE`, the kernel looks the name up again.
+        let may_be_cached = has_name && !self.mount.entry_timeout.is_zero();
+        let attributes = match (error, self.open_file_of(id)) {
+            (Errno::ESTALE | Errno::EIO, Some(open)) => {
+                Attributes { size: open.size().await.map_err(errno)?, links, ..last }
             }
-            None => Attributes { links: 0, ..last },
+            (Errno::ESTALE, None) if !is_regular(&last) && !may_be_cached => {
+                Attributes { links, ..last }
+            }
+            _ => return Err(error),
         };
-        Ok(self.described(id, &attributes, Some(b"")))
+        Ok(self.described(id, &attributes, (links == 0).then_some(b"")))
     }
 
     pub async fn set_attributes(self, id: u64, changes: Changes) -> Described {

@@ -1,12 +1,20 @@
 //! Reads and writes open files.
 
 use std::ops::Range;
+use std::rc::Rc;
 use std::sync::Mutex;
+use std::time::Duration;
 
-use fuser::Errno;
+use fuser::{Errno, FileAttr};
 
 use super::{FileCall, errno};
+use crate::attributes::to_kernel;
 use crate::mount::lock;
+
+/// Buffered writes are sent after this time, so that a log can be followed from another host.
+const WRITE_BACK_DELAY: Duration = Duration::from_secs(5);
+/// An append has already raised the size, so other hosts read zeros until it is sent.
+const APPEND_DELAY: Duration = Duration::from_millis(2);
 
 /// Number of buffers that are kept for reuse.
 const SPARE_BUFFERS_MAX: usize = 16;
@@ -40,8 +48,24 @@ impl FileCall {
         }
     }
 
+    /// Returns the node's attributes with the current size. That needs no backing file system.
+    pub async fn refresh_size(self) -> Result<(FileAttr, Duration), Errno> {
+        let size = self.open.file.size().await.map_err(errno)?;
+        let mut nodes = lock(&self.mount.nodes);
+        let node = nodes.get(self.open.node).ok_or(Errno::ESTALE)?;
+        node.attributes.size = size;
+        Ok((to_kernel(self.open.node, &node.attributes, &self.mount.callers), Duration::ZERO))
+    }
+
     /// Returns a buffer and the number of bytes in it.
     pub async fn read(self, offset: u64, len: usize) -> Result<(Vec<u8>, usize), Errno> {
+        // The kernel may have seen a larger size in a stat.
+        let known = self.open.file.size_hint();
+        let seen =
+            lock(&self.mount.nodes).get(self.open.node).map_or(0, |node| node.attributes.size);
+        if seen.min(offset + len as u64) > known {
+            self.open.file.size().await.map_err(errno)?;
+        }
         let mut buffer = self.mount.buffers.take(len);
         let len = self.open.file.pread(&mut buffer[..len], offset).await.map_err(errno)?;
         Ok((buffer, len))
@@ -63,6 +87,7 @@ impl FileCall {
         let written = file.pwrite(&buffer[..len], offset).await.map_err(errno);
         self.mount.buffers.give_back(buffer);
         let written = written? as u64;
+        self.write_back_later(if has(libc::O_APPEND) { APPEND_DELAY } else { WRITE_BACK_DELAY });
         if has(libc::O_DSYNC) {
             file.fsync().await.map_err(errno)?;
         }
@@ -76,6 +101,21 @@ impl FileCall {
             drop(self.mount.invalidator.pages(self.open.node, range));
         }
         u32::try_from(written).map_err(|_| Errno::EIO)
+    }
+
+    /// Sends the buffered writes after `delay`, unless that is planned already.
+    fn write_back_later(&self, delay: Duration) {
+        if self.open.has_timer.replace(true) {
+            return;
+        }
+        let (open, due) = (Rc::downgrade(&self.open), self.worker.rt.sleep(delay));
+        self.worker.rt.spawn(async move {
+            due.await;
+            let Some(open) = open.upgrade() else { return };
+            open.has_timer.set(false);
+            // The next fsync or close reports an error.
+            let _ = open.file.write_back().await;
+        });
     }
 
     /// Also makes the data that other hosts have synced visible, as MPI-IO requires.

@@ -5,7 +5,7 @@
 //! the kernel repeats the call once. So that the second attempt cannot lose the same race, its
 //! lookup opens the file at once and parks it for the open that follows.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -30,6 +30,8 @@ pub struct OpenFile {
     pub node: u64,
     /// True if reads and writes go through the page cache.
     pub is_cached: bool,
+    /// True while a background write-back is planned.
+    pub has_timer: Cell<bool>,
     /// The owners that have locked through this open. The kernel does not release the locks of an
     /// open file description.
     pub lock_owners: RefCell<BTreeSet<u64>>,
@@ -218,7 +220,8 @@ impl Call {
             libc::O_WRONLY => false,
             _ => !self.mount.can_map_direct_files.load(Ordering::Relaxed),
         };
-        let open = OpenFile { file, node: id, is_cached, lock_owners: RefCell::default() };
+        let (has_timer, lock_owners) = Default::default();
+        let open = OpenFile { file, node: id, is_cached, has_timer, lock_owners };
         let mut flags = FopenFlags::empty();
         if !is_cached {
             flags = FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;

@@ -50,7 +50,7 @@ fn invariant_8_operations_by_handle_take_effect_once_despite_crashes() {
                 client.set_xattr(at(b"link"), b"user.a", b"1", create).await.expect("sets");
                 client.remove_xattr(at(b"file"), b"user.a").await.expect("removes");
                 client
-                    .rename_at(at(b"link"), Place::Name(&top, &[b'a' + round]), 0)
+                    .rename_at(at(b"link"), Place::Name(&top, &[b'A' + round]), 0)
                     .await
                     .expect("renames");
                 for name in [&b"file"[..], b"symlink", b"fifo"] {
@@ -70,7 +70,7 @@ fn invariant_8_operations_by_handle_take_effect_once_despite_crashes() {
         work.await.expect("completes");
         assert!(crashes > 10 && world.bfs.counts().completed_after_kill > 5, "{crashes}");
         for round in 0..25 {
-            super::expect_bytes(&world, &[b"/top/", &[b'a' + round][..]].concat(), &[round; 100])
+            super::expect_bytes(&world, &[b"/top/", &[b'A' + round][..]].concat(), &[round; 100])
                 .await;
         }
         world.rt.sleep(EXPIRY_TIME * 2).await;
@@ -106,7 +106,8 @@ fn invariant_18_locks_are_reclaimed_after_a_failover() {
         kill_and_keep_down(&old_primary);
         let attempt =
             b.rt.spawn(async move { (wanted.lock(&whole_file(), NO_WAIT).await, wanted) });
-        world.rt.sleep(super::FAILOVER_TIME).await;
+        // The failover ends before this, and the grace period of 8 s after it.
+        world.rt.sleep(Duration::from_secs(7)).await;
         world.net.heal_all();
         let (refused, wanted) = attempt.await.expect("alive");
         assert_eq!(refused.unwrap_err().errno(), libc::EAGAIN);
@@ -134,5 +135,21 @@ fn invariant_18_unreachable_client_loses_its_locks_and_learns_of_it() {
         world.net.heal_all();
         world.rt.sleep(Duration::from_secs(30)).await;
         assert_eq!(held.fsync().await.unwrap_err().errno(), libc::EIO);
+    });
+}
+
+#[test]
+fn reader_that_learns_a_larger_size_sees_the_new_data() {
+    in_cluster(4, async |world| {
+        let (a, b) = (client(&world).await, client(&world).await);
+        let writer = open(&a.client, b"/log").await;
+        let (reader, mut line) = (open(&b.client, b"/log").await, [0; 4]);
+        for (offset, text) in [(0, b"one\n"), (4, b"two\n")] {
+            writer.pwrite(text, offset).await.expect("writes");
+            writer.write_back().await.expect("sends");
+            assert_eq!(reader.size().await.expect("a size"), offset + 4);
+            reader.pread(&mut line, offset).await.expect("reads");
+            assert_eq!(&line, text);
+        }
     });
 }

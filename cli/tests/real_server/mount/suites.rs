@@ -87,8 +87,12 @@ fn real_mount_passes_pjdfstest() {
     mount.mount.unmount().expect("unmounts");
 }
 
-/// Runs fsx on a healthy cluster, and then while a server is killed.
-fn fsx_with_a_failure(operations: u32) {
+/// Half of the operations run on a healthy cluster, and half while a server is killed.
+/// `BB_FSX_OPERATIONS` sets their number.
+#[test]
+fn real_mount_passes_fsx_healthy_and_with_a_server_killed() {
+    let total = std::env::var("BB_FSX_OPERATIONS").map_or(Ok(20_000), |text| text.parse::<u32>());
+    let operations = total.expect("BB_FSX_OPERATIONS is a number") / 2;
     if !can_mount() || !is_installed("fsx") {
         return;
     }
@@ -105,11 +109,4 @@ fn fsx_with_a_failure(operations: u32) {
     assert_eq!(suite.process.exit_status(), Ok(None), "fsx ended before the failure");
     suite.finish(&cluster, &mount);
     mount.mount.unmount().expect("unmounts");
-}
-
-#[test]
-fn real_mount_passes_fsx_healthy_and_with_a_server_killed() {
-    // BB_FSX_OPERATIONS=1000000 gives the long run.
-    let operations = std::env::var("BB_FSX_OPERATIONS").map_or(Ok(20_000), |text| text.parse());
-    fsx_with_a_failure(operations.expect("BB_FSX_OPERATIONS is a number"));
 }

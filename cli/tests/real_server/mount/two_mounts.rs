@@ -26,6 +26,7 @@ fn real_two_mounts_see_each_others_changes() {
     }
     names_are_current(&a, &b);
     appends_do_not_overlap([&a, &b]);
+    open_log_can_be_followed(&a, &b);
     one_of_two_renames_wins([&a, &b]);
     setting_times_is_no_conflict(&cluster, &a, &b);
     locks::exclude_each_other(&a, &b);
@@ -87,6 +88,16 @@ fn appends_do_not_overlap(mounts: [&TestMount; 2]) {
     let text = fs::read_to_string(mounts[0].join("log")).expect("reads");
     let expected = (0..2).flat_map(|number| (0..100).map(move |line| format!("{number} {line}")));
     assert_eq!(text.lines().map(str::to_owned).collect::<BTreeSet<_>>(), expected.collect());
+}
+
+fn open_log_can_be_followed(writer: &TestMount, reader: &TestMount) {
+    let mut log = File::create(writer.join("followed")).expect("creates");
+    log.write_all(b"line\n").expect("writes");
+    let follower = File::open(reader.join("followed")).expect("opens");
+    let mut line = [0; 5];
+    let has_line = || Ok(follower.read_exact_at(&mut line, 0).is_ok());
+    bb_testkit::clock::wait("the background write-back", 60, has_line).expect("the line arrives");
+    assert_eq!(&line, b"line\n");
 }
 
 /// The usual atomic update: a reader gets one whole version, and never an error.
