@@ -1,7 +1,9 @@
 //! `bbctl cp`: resolves the destinations, creates the directories, then copies files concurrently.
+//!
+//! Symbolic links are copied last and never replace a directory, so no path leads through one.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::DirBuilder;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -11,25 +13,59 @@ use futures_util::stream::{self, StreamExt};
 use serde::Serialize;
 use serde_json::json;
 
+use crate::copy_file::ExistingLink;
 use crate::copy_plan::{CopyOptions, CopyPlan, Operand};
 use crate::error::CommandError;
 use crate::location::Location;
 use crate::paths::{Effect, Resolver};
 use crate::progress::{ProgressMeter, Total};
 use crate::session::Session;
-use crate::tree::{self, Entry, Kind, NAMESPACE_REQUESTS_MAX};
-use crate::{copy_file, list, report};
+use crate::tree::{self, Entry, Kind, NAMESPACE_REQUESTS_MAX, SourceAttributes};
+use crate::{copy_file, copy_links, list, report};
 
 /// One source argument, with its entries and its destination.
 struct SourceTree<'s> {
     source: &'s Location,
     destination: Location,
+    /// Whether `destination` may be a symbolic link. With `-r`, only the destination argument may.
+    follows_destination: bool,
     entries: Vec<Entry>,
 }
 
+/// An entry of a source, with the tree that it belongs to.
+#[derive(Clone, Copy)]
+struct Item<'t> {
+    tree: &'t SourceTree<'t>,
+    entry: &'t Entry,
+}
+
+impl Item<'_> {
+    fn source(&self) -> Location {
+        self.tree.source.join(&self.entry.relative)
+    }
+
+    fn destination(&self) -> Location {
+        self.tree.destination.join(&self.entry.relative)
+    }
+
+    fn follows_destination(&self) -> bool {
+        self.tree.follows_destination && self.entry.relative.is_empty()
+    }
+}
+
+/// The result of creating a directory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Directory {
+    /// It is new, so it has no links that a copy could write through.
+    Created,
+    Existing,
+    Failed,
+}
+
 impl SourceTree<'_> {
-    fn of(&self, kind: Kind) -> impl Iterator<Item = &Entry> {
-        self.entries.iter().filter(move |entry| entry.kind == kind)
+    fn of(&self, kind: Kind) -> impl Iterator<Item = Item<'_>> {
+        let entries = self.entries.iter().filter(move |entry| entry.kind == kind);
+        entries.map(|entry| Item { tree: self, entry })
     }
 }
 
@@ -38,8 +74,15 @@ impl SourceTree<'_> {
 struct Summary {
     files: u64,
     directories: u64,
+    /// The total size of `files`, including holes and every name of a file with hard links.
     bytes: u64,
+    /// Entries that are neither regular files nor directories. Released scripts rely on this value,
+    /// so it includes `symbolic_links`.
     skipped: u64,
+    /// Symbolic links that were copied as links.
+    symbolic_links: u64,
+    /// Those of `files` that became another name of an earlier copy.
+    hard_links: u64,
     failed: u64,
     seconds: f64,
     bytes_per_second: f64,
@@ -61,13 +104,14 @@ pub struct Copy<'a> {
     pub progress: ProgressMeter,
     /// Limits the total size of the copy buffers, in bytes.
     pub memory: Semaphore,
-    /// Directories that `--parents` has created.
-    created_parents: RefCell<BTreeSet<Location>>,
+    /// The destination directories so far.
+    destinations: RefCell<BTreeMap<Location, Directory>>,
     files: Cell<u64>,
     directories: Cell<u64>,
     skipped: Cell<u64>,
-    /// Bytes copied.
-    pub bytes: Cell<u64>,
+    symbolic_links: Cell<u64>,
+    hard_links: Cell<u64>,
+    bytes: Cell<u64>,
 }
 
 /// Runs the copy, and reports its failures.
@@ -87,10 +131,12 @@ pub async fn run(session: &Session, plan: &CopyPlan) -> Result<(), CommandError>
         options: plan.options,
         progress: ProgressMeter::new("copy"),
         memory: Semaphore::new(copy_file::BUFFERS_BYTES_MAX),
-        created_parents: RefCell::default(),
+        destinations: RefCell::default(),
         files: Cell::new(0),
         directories: Cell::new(0),
         skipped: Cell::new(0),
+        symbolic_links: Cell::new(0),
+        hard_links: Cell::new(0),
         bytes: Cell::new(0),
     };
     let result = copy.execute(&resolver, plan).await;
@@ -138,7 +184,8 @@ impl Copy<'_> {
             let Some(destination) = self.destination_of(source, &target, into).await else {
                 continue;
             };
-            let found = self.scan_source(source, destination).await;
+            let follow = !self.options.recursive || destination == target;
+            let found = self.scan_source(source, destination, follow).await;
             let is_directory = |tree: &SourceTree<'_>| {
                 tree.entries.iter().all(|e| !e.relative.is_empty() || e.kind == Kind::Directory)
             };
@@ -170,6 +217,12 @@ impl Copy<'_> {
             }
         }
         sources
+    }
+
+    /// Counts bytes of the sources as copied.
+    pub fn count_bytes(&self, count: u64) {
+        self.bytes.set(self.bytes.get().saturating_add(count));
+        self.progress.advance(count);
     }
 
     fn report_error(&self, error: CommandError) {
@@ -209,6 +262,7 @@ impl Copy<'_> {
         &self,
         source: &'s Location,
         destination: Location,
+        follows_destination: bool,
     ) -> Option<SourceTree<'s>> {
         let before = self.session.failures();
         let entries = self.walk(source).await;
@@ -219,10 +273,10 @@ impl Copy<'_> {
             self.report_error(tree::omitted_directory(&source.display(), source.as_bytes()));
             return None;
         }
-        let tree = SourceTree { source, destination, entries };
-        for link in tree.of(Kind::Link).chain(tree.of(Kind::Other)) {
+        let tree = SourceTree { source, destination, follows_destination, entries };
+        for special in tree.of(Kind::Other) {
             self.skipped.set(self.skipped.get() + 1);
-            if link.relative.is_empty() {
+            if special.entry.relative.is_empty() {
                 let why = format!("'{}' is not a regular file", source.display());
                 self.report_error(CommandError::new(libc::EINVAL, why).at(source.as_bytes()));
             }
@@ -232,12 +286,11 @@ impl Copy<'_> {
 
     /// Copies all trees concurrently, so that many small sources are as fast as one large source.
     async fn trees(&self, trees: &[SourceTree<'_>]) {
-        let all = |kind| trees.iter().flat_map(move |tree| tree.of(kind).map(move |e| (tree, e)));
-        let sizes = all(Kind::File).filter_map(|(_, entry)| entry.attributes).map(|of| of.size);
+        let all = |kind| trees.iter().flat_map(move |tree| tree.of(kind));
+        let sizes = all(Kind::File).filter_map(|item| item.entry.attributes).map(|of| of.size);
         self.progress.start(Total::Bytes(sizes.fold(0, u64::saturating_add)));
-        let mut directories: Vec<(Location, &Entry)> = all(Kind::Directory)
-            .map(|(tree, entry)| (tree.destination.join(&entry.relative), entry))
-            .collect();
+        let mut directories: Vec<_> =
+            all(Kind::Directory).map(|item| (item.destination(), item)).collect();
         directories.sort_by_key(|(at, _)| at.depth());
         let levels: Vec<_> =
             directories.chunk_by(|(a, _), (b, _)| a.depth() == b.depth()).collect();
@@ -245,30 +298,34 @@ impl Copy<'_> {
             self.create_directories(level).await;
         }
         let mut taken = BTreeSet::new();
-        let files = all(Kind::File).filter(|(tree, entry)| {
-            let to = tree.destination.join(&entry.relative);
+        let mut can_copy = |item: &Item<'_>| {
+            let to = item.destination();
+            if self.parent_of(&to) == Directory::Failed {
+                return false;
+            }
             // A single source cannot produce the same destination twice.
             let free = trees.len() == 1 || taken.insert(to.clone());
             if !free {
-                let (from, to) = (tree.source.join(&entry.relative), to.display());
+                let (from, to) = (item.source(), to.display());
                 let why =
                     format!("will not overwrite just-created '{to}' with '{}'", from.display());
                 self.report_error(CommandError::new(libc::EEXIST, why).at(from.as_bytes()));
             }
             free
-        });
-        stream::iter(files)
-            .for_each_concurrent(self.options.jobs, async |(tree, entry)| {
-                self.file(entry, tree.source, &tree.destination).await;
-            })
+        };
+        stream::iter(self.group_hard_links(all(Kind::File).filter(&mut can_copy)))
+            .for_each_concurrent(self.options.jobs, async |names| self.file(&names).await)
+            .await;
+        stream::iter(all(Kind::Link).filter(&mut can_copy))
+            .for_each_concurrent(NAMESPACE_REQUESTS_MAX, |item| self.symbolic_link(item))
             .await;
         if self.options.preserve {
             // Set directory attributes last, deepest first. Creating a child changes its parent's
             // mtime, and the final mode may deny search permission.
             for level in levels.iter().rev() {
                 stream::iter(level.iter())
-                    .for_each_concurrent(NAMESPACE_REQUESTS_MAX, async |(at, entry)| {
-                        self.finish_directory(entry, at).await;
+                    .for_each_concurrent(NAMESPACE_REQUESTS_MAX, async |(at, item)| {
+                        self.finish_directory(item.entry, at).await;
                     })
                     .await;
             }
@@ -277,11 +334,32 @@ impl Copy<'_> {
         if skipped > 0 && !self.session.json {
             self.progress.above(|| {
                 eprintln!(
-                    "{}: skipped {skipped} symbolic links and special files",
+                    "{}: skipped {skipped} special files or unsupported symbolic links",
                     self.session.program
                 );
             });
         }
+    }
+
+    /// Returns the names of each file. Without `-r`, every name counts as a file of its own.
+    fn group_hard_links<'t>(&self, files: impl Iterator<Item = Item<'t>>) -> Vec<Vec<Item<'t>>> {
+        let (mut groups, mut index_of) = (Vec::new(), BTreeMap::new());
+        for item in files {
+            let shared = item.entry.attributes.filter(|of| self.options.recursive && of.links > 1);
+            let new = groups.len();
+            let index =
+                shared.map_or(new, |of| *index_of.entry((of.device, of.inode)).or_insert(new));
+            match groups.get_mut(index) {
+                None => groups.push(vec![item]),
+                Some(names) => names.push(item),
+            }
+        }
+        groups
+    }
+
+    /// The state of the destination directory that contains `at`.
+    fn parent_of(&self, at: &Location) -> Directory {
+        self.destinations.borrow().get(&at.ancestor(1)).copied().unwrap_or(Directory::Existing)
     }
 
     async fn walk(&self, source: &Location) -> Vec<Entry> {
@@ -312,13 +390,15 @@ impl Copy<'_> {
         let ends = (1..=relative.len()).filter(|&end| relative.get(end).is_none_or(|b| *b == b'/'));
         for end in ends {
             let at = root.join(&relative[..end]);
-            if !self.created_parents.borrow_mut().insert(at.clone()) {
-                continue;
+            let known = self.destinations.borrow().get(&at).copied();
+            match known {
+                Some(Directory::Failed) => return false,
+                Some(_) => continue,
+                None => {}
             }
             let below = relative[end..].iter().filter(|b| **b == b'/').count();
             let mode = self.mode_of(&source.ancestor(below + 1)).await;
-            if let Err(why) = self.create_directory(&at, mode).await {
-                self.report_error(at.error("cannot create directory", why));
+            if !self.create_directory(&at, mode, !self.options.recursive).await {
                 return false;
             }
         }
@@ -338,38 +418,63 @@ impl Copy<'_> {
     }
 
     /// Creates directories of equal depth concurrently.
-    async fn create_directories(&self, level: &[(Location, &Entry)]) {
+    async fn create_directories(&self, level: &[(Location, Item<'_>)]) {
         stream::iter(level)
-            .for_each_concurrent(NAMESPACE_REQUESTS_MAX, async |(at, entry)| {
-                let mode = entry.attributes.map_or(0o755, |facts| facts.mode);
-                match self.create_directory(at, mode).await {
-                    Ok(()) => self.directories.set(self.directories.get() + 1),
-                    Err(why) => self.report_error(at.error("cannot create directory", why)),
+            .for_each_concurrent(NAMESPACE_REQUESTS_MAX, async |(at, item)| {
+                let mode = item.entry.attributes.map_or(0o755, |facts| facts.mode);
+                if self.create_directory(at, mode, item.follows_destination()).await {
+                    self.directories.set(self.directories.get() + 1);
                 }
             })
             .await;
     }
 
-    async fn create_directory(&self, at: &Location, mode: u32) -> Result<(), CommandError> {
+    /// Creates a directory unless it exists, and records the result. A failure is reported once,
+    /// and nothing is copied below that path. `follow` accepts a symbolic link to a directory.
+    async fn create_directory(&self, at: &Location, mode: u32, follow: bool) -> bool {
+        let state = match self.parent_of(at) {
+            Directory::Failed => Directory::Failed,
+            _ => self.mkdir(at, mode, follow).await.unwrap_or_else(|why| {
+                self.report_error(at.error("cannot create directory", why));
+                Directory::Failed
+            }),
+        };
+        self.destinations.borrow_mut().insert(at.clone(), state);
+        state != Directory::Failed
+    }
+
+    async fn mkdir(
+        &self,
+        at: &Location,
+        mode: u32,
+        follow: bool,
+    ) -> Result<Directory, CommandError> {
         // The owner must be able to create files in it, whatever its final mode is.
         let mode = mode | 0o700;
-        match at {
-            Location::Buffer(path) => match self.session.client.mkdir(path, mode).await {
-                Err(error) if error.errno() == libc::EEXIST && self.is_directory(at).await => {
-                    Ok(())
+        let made: Result<(), CommandError> = match at {
+            Location::Buffer(path) => {
+                self.session.client.mkdir(path, mode).await.map_err(Into::into)
+            }
+            Location::Local(path) => DirBuilder::new().mode(mode).create(path).map_err(Into::into),
+        };
+        match made {
+            Err(why) if why.errno() == Some(libc::EEXIST) => {
+                match copy_links::stat(self.session, at, follow).await {
+                    Ok((Kind::Directory, _)) => Ok(Directory::Existing),
+                    Ok((Kind::Link, _)) => Err(CommandError::new(
+                        libc::EEXIST,
+                        "it is a symbolic link; remove it, or give it as the destination",
+                    )),
+                    _ => Err(why),
                 }
-                other => other.map_err(CommandError::from),
-            },
-            Location::Local(path) => match DirBuilder::new().mode(mode).create(path) {
-                Err(error) if error.raw_os_error() == Some(libc::EEXIST) && path.is_dir() => Ok(()),
-                Err(error) => Err(error.into()),
-                Ok(()) => Ok(()),
-            },
+            }
+            made => made.map(|()| Directory::Created),
         }
     }
 
     async fn finish_directory(&self, entry: &Entry, at: &Location) {
-        let Some(facts) = entry.attributes else { return };
+        let failed = self.destinations.borrow().get(at) == Some(&Directory::Failed);
+        let Some(facts) = entry.attributes.filter(|_| !failed) else { return };
         let result = match at {
             Location::Buffer(path) => {
                 copy_file::finish_in_buffer(self.session, path, &facts, None).await
@@ -381,14 +486,51 @@ impl Copy<'_> {
         }
     }
 
-    async fn file(&self, entry: &Entry, source: &Location, destination: &Location) {
-        let Some(facts) = entry.attributes else { return };
-        let (from, to) = (source.join(&entry.relative), destination.join(&entry.relative));
-        match copy_file::copy(self, &from, &to, &facts).await {
-            Ok(()) => self.files.set(self.files.get() + 1),
+    /// Copies a file to its first name, and links the other names to that copy.
+    async fn file(&self, names: &[Item<'_>]) {
+        let mut copy = None;
+        for item in names {
+            let Some(facts) = item.entry.attributes else { continue };
+            match self.link_or_copy(item, &facts, &mut copy).await {
+                Ok(()) => self.files.set(self.files.get() + 1),
+                Err(why) => self.report_error(why),
+            }
+            self.progress.set_files(self.files.get());
+        }
+    }
+
+    /// `copy` holds the latest complete copy of the same file.
+    async fn link_or_copy(
+        &self,
+        item: &Item<'_>,
+        facts: &SourceAttributes,
+        copy: &mut Option<Location>,
+    ) -> Result<(), CommandError> {
+        let to = item.destination();
+        if let Some(copy) = copy
+            && copy_links::add_name(self, copy, &to, facts).await?
+        {
+            self.hard_links.set(self.hard_links.get() + 1);
+            self.count_bytes(facts.size);
+            return Ok(());
+        }
+        let existing = match self.parent_of(&to) {
+            _ if item.follows_destination() => ExistingLink::Follow,
+            Directory::Created => ExistingLink::Refuse,
+            _ => ExistingLink::Replace,
+        };
+        copy_file::copy(self, &item.source(), &to, facts, existing).await?;
+        *copy = Some(to);
+        Ok(())
+    }
+
+    async fn symbolic_link(&self, item: Item<'_>) {
+        let Some(facts) = item.entry.attributes else { return };
+        match copy_links::copy_symbolic(self, &item.source(), &item.destination(), &facts).await {
+            Ok(true) => self.symbolic_links.set(self.symbolic_links.get() + 1),
+            Ok(false) => self.skipped.set(self.skipped.get() + 1),
             Err(why) => self.report_error(why),
         }
-        self.progress.set_files(self.files.get());
     }
 
     fn summarize(&self) {
@@ -398,7 +540,9 @@ impl Copy<'_> {
             files: self.files.get(),
             directories: self.directories.get(),
             bytes: count,
-            skipped: self.skipped.get(),
+            skipped: self.skipped.get() + self.symbolic_links.get(),
+            symbolic_links: self.symbolic_links.get(),
+            hard_links: self.hard_links.get(),
             failed: self.session.failures(),
             seconds,
             bytes_per_second: copy_file::rate(count, seconds),

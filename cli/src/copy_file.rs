@@ -2,6 +2,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek};
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, IntoRawFd};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::Path;
@@ -9,9 +10,11 @@ use std::sync::Arc;
 
 use bb_proto::meta::Attributes;
 use futures_util::future::join;
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
+use rustix::fs::{AtFlags, CWD, SeekFrom, Timespec, Timestamps, seek, utimensat};
+use rustix::io::Errno;
 
 use crate::copy::Copy;
+use crate::copy_links;
 use crate::error::CommandError;
 use crate::location::Location;
 use crate::progress::Total;
@@ -26,6 +29,12 @@ const BUFFER_BYTES_MIN: usize = 32 << 10;
 /// Total memory for copy buffers: enough for 32 large files, or for the maximum `--jobs` of small
 /// ones.
 pub const BUFFERS_BYTES_MAX: u64 = 64 << 20;
+/// A file above this size is searched for holes whatever its block count says. That count can be too
+/// high, for example after a preallocation, and the search costs little beside the copy.
+const ALWAYS_SEEK_BYTES: u64 = 16 << 20;
+/// Data ranges are extended to a multiple of this size. The buffer's holes can be as small as a byte,
+/// and finding one takes several requests.
+const HOLE_ALIGNMENT_BYTES: u64 = 4096;
 
 /// An open file, local or in the buffer.
 enum OpenFile {
@@ -35,18 +44,37 @@ enum OpenFile {
     Input(Arc<File>),
 }
 
+/// How a copy treats a link at its destination.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ExistingLink {
+    /// Write to the file that it names.
+    Follow,
+    /// Replace a symbolic or hard link with a new file. The check costs a request.
+    Replace,
+    /// Expect none, and fail on a symbolic link.
+    Refuse,
+}
+
 /// Copies one file. The error is a complete message for the user.
 pub async fn copy(
     run: &Copy<'_>,
     from: &Location,
     to: &Location,
     facts: &SourceAttributes,
+    existing: ExistingLink,
 ) -> Result<(), CommandError> {
     // One chunk is read while another is written.
     let _memory = run.memory.acquire(buffer_bytes(facts.size) as u64 * 2).await;
     let reader = open_source(run.session, from).await;
     let reader = reader.map_err(|why| from.error("cannot open", why))?;
-    copy_from(run, reader, from, to, facts).await
+    // The source is open first, so that an unreadable source does not cost the old copy.
+    if existing == ExistingLink::Replace
+        && let Err(why) = copy_links::remove_if_link(run.session, to, facts).await
+    {
+        let _ = reader.close().await;
+        return Err(why);
+    }
+    copy_from(run, reader, from, to, facts, existing == ExistingLink::Follow).await
 }
 
 /// Starts the progress bar, and copies standard input to a file.
@@ -63,7 +91,7 @@ pub async fn copy_input(run: &Copy<'_>, to: &Location) -> Result<(), CommandErro
     run.progress.start(left.map_or(Total::Unknown, Total::Bytes));
     let facts = SourceAttributes { size: u64::MAX, mode: 0o666, ..(&metadata).into() };
     let reader = OpenFile::Input(Arc::new(input));
-    copy_from(run, reader, &Location::Local("-".into()), to, &facts).await
+    copy_from(run, reader, &Location::Local("-".into()), to, &facts, true).await
 }
 
 async fn copy_from(
@@ -72,9 +100,10 @@ async fn copy_from(
     from: &Location,
     to: &Location,
     facts: &SourceAttributes,
+    follow: bool,
 ) -> Result<(), CommandError> {
     let session = run.session;
-    let writer = create(session, to, facts.mode, run.options.preserve).await;
+    let writer = create(session, to, facts.mode, run.options.preserve, follow).await;
     let writer = match writer {
         Ok(writer) => writer,
         Err(why) => {
@@ -125,25 +154,64 @@ async fn copy_data(
     facts: &SourceAttributes,
 ) -> Result<(), CopyError> {
     let session = run.session;
-    let mut offset = 0;
-    let mut len = chunk_len(facts.size, offset);
-    let mut chunk = reader.read(session, offset, len).await.map_err(CopyError::Reading)?;
+    let may_be_sparse =
+        facts.blocks.saturating_mul(512) < facts.size || facts.size > ALWAYS_SEEK_BYTES;
+    let skips_holes = may_be_sparse && writer.can_have_holes(session).await;
+    let data_end = if skips_holes { 0 } else { u64::MAX };
+    let mut chunks =
+        Chunks { session, reader, size: facts.size, offset: 0, data_end, ended: false };
+    let mut written_end = 0;
+    let mut chunk = chunks.next().await.map_err(CopyError::Reading)?;
     while !chunk.is_empty() {
-        let count = chunk.len() as u64;
-        let end = chunk.len() < len;
-        let next_offset = offset + count;
-        len = chunk_len(facts.size, next_offset);
-        let next = async {
-            if end { Ok(Vec::new()) } else { reader.read(session, next_offset, len).await }
-        };
-        let (next, written) = join(next, writer.write(session, offset, chunk)).await;
+        let end = chunks.offset;
+        let write = writer.write(session, end - chunk.len() as u64, chunk);
+        let (next, written) = join(chunks.next(), write).await;
         written.map_err(CopyError::Writing)?;
         chunk = next.map_err(CopyError::Reading)?;
-        offset = next_offset;
-        run.bytes.set(run.bytes.get() + count);
-        run.progress.advance(count);
+        run.count_bytes(end - written_end);
+        written_end = end;
+    }
+    if chunks.offset > written_end {
+        writer.set_len(session, chunks.offset).await.map_err(CopyError::Writing)?;
+        run.count_bytes(chunks.offset - written_end);
     }
     Ok(())
+}
+
+/// Reads the data of a file in order, and skips its holes.
+struct Chunks<'a> {
+    session: &'a Session,
+    reader: &'a OpenFile,
+    /// The expected size of the file.
+    size: u64,
+    /// The end of the latest chunk. After the last chunk, it is the end of the file.
+    offset: u64,
+    /// The offset at which the next hole may begin.
+    data_end: u64,
+    ended: bool,
+}
+
+impl Chunks<'_> {
+    /// Returns the next chunk, which is empty at the end of the file.
+    async fn next(&mut self) -> Result<Vec<u8>, CommandError> {
+        if !self.ended && self.offset >= self.data_end {
+            let data = self.reader.next_data(self.session, self.offset).await?;
+            self.ended = data.is_empty();
+            self.offset = self.offset.max(data.start);
+            // If the data reaches the end of the file, a short read ends the copy without a search.
+            let aligned = data.end.checked_next_multiple_of(HOLE_ALIGNMENT_BYTES);
+            self.data_end = aligned.filter(|_| data.end < self.size).unwrap_or(u64::MAX);
+        }
+        if self.ended {
+            return Ok(Vec::new());
+        }
+        let left = usize::try_from(self.data_end - self.offset).unwrap_or(usize::MAX);
+        let len = chunk_len(self.size, self.offset).min(left);
+        let chunk = self.reader.read(self.session, self.offset, len).await?;
+        self.ended = chunk.len() < len;
+        self.offset += chunk.len() as u64;
+        Ok(chunk)
+    }
 }
 
 /// The copy buffer size for a file of `size` bytes.
@@ -192,24 +260,12 @@ async fn truncate_target(
         }
     };
     if same {
-        let why = format!("'{}' and '{}' are the same file", from.display(), to.display());
-        return Err(CommandError::new(libc::EINVAL, why).at(to.as_bytes()));
+        return Err(from.same_file_error(to));
     }
     if size == 0 {
         return Ok(());
     }
-    let emptied = match writer {
-        OpenFile::Buffer(file) => {
-            let emptied = session.stalls.timed(file.truncate(0)).await;
-            emptied.map_err(CommandError::from)
-        }
-        OpenFile::Local(file) | OpenFile::Input(file) => {
-            let file = file.clone();
-            let emptied = session.local(move || file.set_len(0)).await;
-            emptied.map_err(CommandError::from)
-        }
-    };
-    emptied.map_err(failed)
+    writer.set_len(session, 0).await.map_err(failed)
 }
 
 /// Whether a local file is the buffer's file at `side`, reached through a mount of the backing file
@@ -257,20 +313,21 @@ async fn create(
     side: &Location,
     mode: u32,
     preserve: bool,
+    follow: bool,
 ) -> Result<OpenFile, CommandError> {
+    let flags = libc::O_CREAT | if follow { 0 } else { libc::O_NOFOLLOW };
     // Start with owner-only permissions, so that a private file is never briefly readable.
     let mode = if preserve { mode & 0o700 | 0o200 } else { mode & 0o777 };
     match side {
         Location::Buffer(path) => {
-            let flags = libc::O_WRONLY | libc::O_CREAT;
+            let flags = libc::O_WRONLY | flags;
             let file = session.stalls.timed(session.client.open(path, flags, mode)).await;
             file.map(OpenFile::Buffer).map_err(CommandError::from)
         }
         Location::Local(path) => {
             let path = path.clone();
-            let open = move || {
-                OpenOptions::new().write(true).create(true).truncate(false).mode(mode).open(&path)
-            };
+            let open =
+                move || OpenOptions::new().write(true).custom_flags(flags).mode(mode).open(&path);
             let file = session.local(open).await?;
             Ok(OpenFile::Local(Arc::new(file)))
         }
@@ -327,6 +384,48 @@ impl OpenFile {
         }
     }
 
+    /// Finds the first range of data at or after `offset`. If there is none, the result is an empty
+    /// range at the end of the file.
+    async fn next_data(&self, session: &Session, offset: u64) -> Result<Range<u64>, CommandError> {
+        let found = match self {
+            Self::Buffer(file) => next_buffer_data(file, offset).await.map_err(CommandError::from),
+            Self::Local(file) => {
+                let file = file.clone();
+                let found = session.local(move || next_local_data(&file, offset)).await;
+                found.map_err(CommandError::from)
+            }
+            Self::Input(_) => return Ok(offset..u64::MAX),
+        };
+        match found {
+            // The server or the file system cannot report holes.
+            Err(why) if matches!(why.errno(), Some(libc::EOPNOTSUPP | libc::EINVAL)) => {
+                Ok(offset..u64::MAX)
+            }
+            found => found,
+        }
+    }
+
+    /// False for a device, on which a skipped range would keep its old contents.
+    async fn can_have_holes(&self, session: &Session) -> bool {
+        match self {
+            Self::Buffer(_) => true,
+            Self::Local(file) | Self::Input(file) => {
+                let file = file.clone();
+                session.local(move || file.metadata()).await.is_ok_and(|of| of.is_file())
+            }
+        }
+    }
+
+    async fn set_len(&self, session: &Session, size: u64) -> Result<(), CommandError> {
+        match self {
+            Self::Buffer(file) => Ok(session.stalls.timed(file.truncate(size)).await?),
+            Self::Local(file) | Self::Input(file) => {
+                let file = file.clone();
+                Ok(session.local(move || file.set_len(size)).await?)
+            }
+        }
+    }
+
     async fn fsync(&self, session: &Session) -> Result<(), CommandError> {
         match self {
             Self::Buffer(file) => {
@@ -372,6 +471,29 @@ impl OpenFile {
     }
 }
 
+async fn next_buffer_data(file: &bb_client::File, offset: u64) -> bb_client::Result<Range<u64>> {
+    let data = async {
+        let start = file.seek_data(offset).await?;
+        Ok::<_, bb_client::Error>(start..file.seek_hole(start).await?.max(start + 1))
+    };
+    match data.await {
+        Err(error) if error.errno() == libc::ENXIO => Ok(file.size_hint()..file.size_hint()),
+        data => data,
+    }
+}
+
+fn next_local_data(file: &File, offset: u64) -> io::Result<Range<u64>> {
+    let data = seek(file, SeekFrom::Data(offset))
+        .and_then(|start| Ok(start..seek(file, SeekFrom::Hole(start))?));
+    match data {
+        Ok(data) if data.start >= offset && !data.is_empty() => Ok(data),
+        // Some file systems accept any seek without carrying it out.
+        Ok(_) | Err(Errno::SPIPE) => Ok(offset..u64::MAX),
+        Err(Errno::NXIO) => file.metadata().map(|of| of.len()..of.len()),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
 /// Closes a file and returns the result of close(2), where NFS reports ENOSPC.
 fn close_local(file: File) -> io::Result<()> {
     // SAFETY: `into_raw_fd` transfers ownership of the descriptor to this call.
@@ -410,7 +532,7 @@ pub fn finish_locally(path: &Path, facts: &SourceAttributes) -> Result<(), Comma
         facts.should_preserve_owner() && chown(path, Some(facts.uid), Some(facts.gid)).is_ok();
     let permissions = std::fs::Permissions::from_mode(facts.mode_for(given));
     std::fs::set_permissions(path, permissions)?;
-    Ok(set_times(path, facts)?)
+    Ok(set_times(path, facts, AtFlags::empty())?)
 }
 
 /// Reads `len` bytes, or fewer at end of file.
@@ -448,14 +570,14 @@ fn read_input(file: &File, len: usize) -> io::Result<Vec<u8>> {
 }
 
 /// Sets the atime and mtime of a local file.
-fn set_times(path: &Path, facts: &SourceAttributes) -> io::Result<()> {
+pub fn set_times(path: &Path, facts: &SourceAttributes, flags: AtFlags) -> io::Result<()> {
     let time = |ns: i64| Timespec {
         tv_sec: ns.div_euclid(1_000_000_000),
         tv_nsec: ns.rem_euclid(1_000_000_000),
     };
     let times =
         Timestamps { last_access: time(facts.atime_ns), last_modification: time(facts.mtime_ns) };
-    Ok(utimensat(CWD, path, &times, AtFlags::empty())?)
+    Ok(utimensat(CWD, path, &times, flags)?)
 }
 
 /// Bytes per second.

@@ -8,6 +8,7 @@ pub mod report;
 mod connection;
 mod copy;
 mod copy_file;
+mod copy_links;
 mod copy_plan;
 mod error;
 mod list;

@@ -3,7 +3,6 @@
 use std::ffi::OsString;
 
 use bb_proto::meta::Attributes;
-use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 
 use crate::arguments::{Ls, Paths};
@@ -12,7 +11,7 @@ use crate::location::join;
 use crate::output;
 use crate::paths::{self, Effect};
 use crate::session::Session;
-use crate::tree::{Kind, NAMESPACE_REQUESTS_MAX, kind_of_mode};
+use crate::tree::{Kind, Listed, kind_of_mode, list_directory};
 
 const CHUNK_BYTES: usize = 4 << 20;
 
@@ -114,45 +113,17 @@ pub async fn ls(session: &Session, ls: &Ls) -> u64 {
 
 /// Prints one directory and returns its subdirectories.
 async fn directory(session: &Session, ls: &Ls, path: &[u8], headed: bool) -> Vec<Vec<u8>> {
-    let entries = match session.client.readdir(path).await {
-        Ok(entries) => entries,
-        Err(error) => {
-            session.report_path_error("open directory", path, &error);
-            return Vec::new();
-        }
-    };
+    let is_shown = |name: &[u8]| ls.all || !name.starts_with(b".");
+    let listed = list_directory(session, path, ls.long || session.json, is_shown, "access").await;
+    let Some(listed) = listed else { return Vec::new() };
     if headed && !session.json {
         session.print(format_args!("{}:", output::path(path)));
     }
-    let shown = entries.into_iter().filter(|entry| {
-        let dots = entry.name == b"." || entry.name == b"..";
-        !dots && (ls.all || entry.name.first() != Some(&b'.'))
-    });
-    let listed: Vec<_> = stream::iter(shown)
-        .map(async |entry| {
-            let full = join(path, &entry.name);
-            let wanted = ls.long || session.json || entry.kind == u32::from(libc::DT_UNKNOWN);
-            let attributes = if wanted { Some(session.client.lstat(&full).await) } else { None };
-            (entry, full, attributes)
-        })
-        .buffered(NAMESPACE_REQUESTS_MAX)
-        .collect()
-        .await;
     let mut below = Vec::new();
-    for (entry, full, attributes) in listed {
-        let attributes = match attributes.transpose() {
-            Ok(attributes) => attributes,
-            Err(error) => {
-                session.report_path_error("access", &full, &error);
-                continue;
-            }
-        };
-        line(session, ls, &entry.name, &full, attributes.as_ref());
-        let is_directory = attributes.map_or_else(
-            || entry.kind == u32::from(libc::DT_DIR),
-            |a| kind_of_mode(a.mode) == Kind::Directory,
-        );
-        if is_directory {
+    for Listed { name, kind, attributes } in listed {
+        let full = join(path, &name);
+        line(session, ls, &name, &full, attributes.as_ref());
+        if kind == Kind::Directory {
             below.push(full);
         }
     }

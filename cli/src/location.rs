@@ -38,6 +38,12 @@ impl Location {
         cause.context(format_args!("{what} '{}'", self.display())).at(self.as_bytes())
     }
 
+    /// The error for a copy from this path that would destroy its own source.
+    pub fn same_file_error(&self, to: &Self) -> CommandError {
+        let why = format!("'{}' and '{}' are the same file", self.display(), to.display());
+        CommandError::new(libc::EINVAL, why).at(to.as_bytes())
+    }
+
     /// Appends a relative path.
     pub fn join(&self, relative: &[u8]) -> Self {
         if relative.is_empty() {

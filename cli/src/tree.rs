@@ -5,6 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use bb_client::{DirectoryCursor, Place};
 use bb_proto::meta::{Attributes, DirEntry};
 use futures_util::stream::{self, StreamExt};
 
@@ -56,6 +57,12 @@ pub struct SourceAttributes {
     pub gid: u32,
     /// Inode number.
     pub inode: u64,
+    /// The device of a local file; `None` in the buffer.
+    pub device: Option<u64>,
+    /// Number of hard links.
+    pub links: u64,
+    /// Allocated space in units of 512 bytes.
+    pub blocks: u64,
     /// Access time in nanoseconds since the Unix epoch.
     pub atime_ns: i64,
     /// Modification time in nanoseconds since the Unix epoch.
@@ -74,8 +81,9 @@ impl Entry {
 
 impl From<&Attributes> for SourceAttributes {
     fn from(of: &Attributes) -> Self {
-        let Attributes { size, uid, gid, inode, atime_ns, mtime_ns, .. } = *of;
-        Self { size, mode: of.mode & 0o7777, uid, gid, inode, atime_ns, mtime_ns }
+        let Attributes { size, uid, gid, inode, blocks, atime_ns, mtime_ns, .. } = *of;
+        let (mode, links) = (of.mode & 0o7777, u64::from(of.links));
+        Self { size, mode, uid, gid, inode, device: None, links, blocks, atime_ns, mtime_ns }
     }
 }
 
@@ -87,6 +95,9 @@ impl From<&fs::Metadata> for SourceAttributes {
             uid: of.uid(),
             gid: of.gid(),
             inode: of.ino(),
+            device: Some(of.dev()),
+            links: of.nlink(),
+            blocks: of.blocks(),
             atime_ns: ns(of.atime(), of.atime_nsec()),
             mtime_ns: ns(of.mtime(), of.mtime_nsec()),
         }
@@ -103,6 +114,12 @@ pub fn changed_ns(of: &fs::Metadata) -> i64 {
 }
 
 impl SourceAttributes {
+    /// False if the two are certainly different files. A local file can be a file of the buffer,
+    /// reached through a mount.
+    pub fn may_be_same_file(&self, other: &Self) -> bool {
+        self.inode == other.inode && self.device.zip(other.device).is_none_or(|(a, b)| a == b)
+    }
+
     /// Whether a copy should keep the source's owner: if root copies it, or if it is setuid or
     /// setgid.
     pub fn should_preserve_owner(&self) -> bool {
@@ -144,7 +161,7 @@ pub async fn walk_buffer(
     recursive: bool,
     with_attributes: bool,
 ) -> Vec<Entry> {
-    let attributes = match session.client.stat(root).await {
+    let attributes = match stat_root(session, root, with_attributes).await {
         Ok(attributes) => attributes,
         Err(error) => {
             session.report_path_error("stat", root, &error);
@@ -170,6 +187,21 @@ pub async fn walk_buffer(
     entries
 }
 
+/// Only a lookup counts the buffer's data in the blocks, which `cp` uses to detect holes.
+async fn stat_root(
+    session: &Session,
+    root: &[u8],
+    with_blocks: bool,
+) -> bb_client::Result<Attributes> {
+    if with_blocks {
+        match session.client.lookup(Place::Path(root)).await {
+            Err(error) if error.errno() == libc::EOPNOTSUPP => {}
+            found => return found.map(|entry| entry.attributes),
+        }
+    }
+    session.client.stat(root).await
+}
+
 /// The error for a directory that is given without `-r`.
 pub fn omitted_directory(shown: &str, path: &[u8]) -> CommandError {
     let why = format!("-r not specified; omitting directory '{shown}'");
@@ -188,6 +220,72 @@ pub async fn regular_files(session: &Session, root: &[u8], recursive: bool) -> V
         .collect()
 }
 
+/// A name in a directory of the buffer.
+pub struct Listed {
+    /// The name.
+    pub name: Vec<u8>,
+    /// The file type.
+    pub kind: Kind,
+    /// The attributes. They are present at least if the caller requested them.
+    pub attributes: Option<Attributes>,
+}
+
+/// Lists the names of a directory in the buffer that `is_wanted` accepts. Errors are reported:
+/// `doing` is the verb for an entry that cannot be examined, and an unreadable directory gives
+/// `None`.
+pub async fn list_directory(
+    session: &Session,
+    path: &[u8],
+    with_attributes: bool,
+    is_wanted: impl Fn(&[u8]) -> bool,
+    doing: &str,
+) -> Option<Vec<Listed>> {
+    let entries = read_directory(session, path, with_attributes).await;
+    let entries =
+        entries.inspect_err(|error| session.report_path_error("open directory", path, error));
+    let wanted = entries
+        .ok()?
+        .into_iter()
+        .filter(|(entry, _)| entry.name != b"." && entry.name != b".." && is_wanted(&entry.name));
+    let listed = stream::iter(wanted).map(async |(entry, attributes)| {
+        let (known, name) = (kind_of_entry(&entry), entry.name);
+        let attributes = match (attributes, known) {
+            (Some(attributes), _) => attributes,
+            (None, Some(kind)) if !with_attributes => {
+                return Some(Listed { name, kind, attributes: None });
+            }
+            (None, _) => {
+                let full = join(path, &name);
+                let found = session.client.lstat(&full).await;
+                found.inspect_err(|error| session.report_path_error(doing, &full, error)).ok()?
+            }
+        };
+        Some(Listed { name, kind: kind_of_mode(attributes.mode), attributes: Some(attributes) })
+    });
+    Some(listed.buffered(NAMESPACE_REQUESTS_MAX).filter_map(async |entry| entry).collect().await)
+}
+
+/// Reads a directory with one request per batch. An older server sends no attributes, and any
+/// server may omit some.
+async fn read_directory(
+    session: &Session,
+    path: &[u8],
+    with_attributes: bool,
+) -> bb_client::Result<Vec<(DirEntry, Option<Attributes>)>> {
+    let (mut entries, mut cursor) = (Vec::new(), DirectoryCursor::default());
+    while with_attributes && !cursor.is_done() {
+        let page = match session.client.read_directory_plus(Place::Path(path), &mut cursor).await {
+            Err(error) if error.errno() == libc::EOPNOTSUPP => break,
+            page => page?.into_iter(),
+        };
+        entries.extend(page.map(|(entry, found)| (entry, found.map(|of| of.attributes))));
+    }
+    if cursor.is_done() {
+        return Ok(entries);
+    }
+    Ok(session.client.readdir(path).await?.into_iter().map(|entry| (entry, None)).collect())
+}
+
 async fn list(
     session: &Session,
     root: &[u8],
@@ -195,35 +293,13 @@ async fn list(
     with_attributes: bool,
 ) -> Vec<Entry> {
     let path = if directory.is_empty() { root.to_vec() } else { join(root, &directory) };
-    let names = match session.client.readdir(&path).await {
-        Ok(names) => names,
-        Err(error) => {
-            session.report_path_error("open directory", &path, &error);
-            return Vec::new();
-        }
+    let listed = list_directory(session, &path, with_attributes, |_| true, "stat").await;
+    let entry = |Listed { name, kind, attributes }| Entry {
+        relative: if directory.is_empty() { name } else { join(&directory, &name) },
+        kind,
+        attributes: attributes.as_ref().map(SourceAttributes::from),
     };
-    let names = names.into_iter().filter(|entry| entry.name != b"." && entry.name != b"..");
-    let entries = stream::iter(names).map(async |entry| {
-        let relative =
-            if directory.is_empty() { entry.name.clone() } else { join(&directory, &entry.name) };
-        let known = kind_of_entry(&entry);
-        if let (Some(kind), false) = (known, with_attributes) {
-            return Some(Entry { relative, kind, attributes: None });
-        }
-        let full = join(&path, &entry.name);
-        match session.client.lstat(&full).await {
-            Ok(attributes) => Some(Entry {
-                relative,
-                kind: kind_of_mode(attributes.mode),
-                attributes: Some(SourceAttributes::from(&attributes)),
-            }),
-            Err(error) => {
-                session.report_path_error("stat", &full, &error);
-                None
-            }
-        }
-    });
-    entries.buffered(NAMESPACE_REQUESTS_MAX).filter_map(async |entry| entry).collect().await
+    listed.into_iter().flatten().map(entry).collect()
 }
 
 /// A local path that has not been visited yet.

@@ -86,7 +86,7 @@ fn real_commands_copy_list_move_and_remove() {
 
     cluster.bbctl_ok(&["mv", "/tree/empty", "/tree/a"]);
     cluster.bbctl_ok(&["mkdir", "-p", "/tree/x/y", "/tree/a"]);
-    assert_eq!(cluster.bbctl_ok(&["ls", "/tree/a"]), "b\nempty\nsmall\n");
+    assert_eq!(cluster.bbctl_ok(&["ls", "/tree/a"]), "b\nempty\nlink\nsmall\n");
     cluster.bbctl_ok(&["pin", "-r", "/tree"]);
     assert!(cluster.bbctl_ok(&["frag-stat", "/tree/a/small"]).contains("(pinned)"));
     cluster.bbctl_ok(&["unpin", "-r", "/tree"]);

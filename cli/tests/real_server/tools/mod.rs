@@ -1,6 +1,7 @@
-//! The path syntax, JSON output, progress bars and streams of `bbctl` and `bbadm`.
+//! The path syntax, JSON output, progress bars, links and streams of `bbctl` and `bbadm`.
 
 mod json;
+mod links;
 mod paths;
 mod progress;
 mod space;
