@@ -60,7 +60,7 @@ pub type Interfaces = Vec<InterfaceName>;
 /// Commands of `bbctl`.
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Copy files between the buffer (bb:/path) and local file systems
+    /// Copy files between the buffer (bb:/path) and local file systems, keeping their holes
     Cp(Cp),
     /// Write the contents of files to standard output
     Cat(Paths),
@@ -106,7 +106,8 @@ pub enum Command {
 /// `cp`
 #[derive(Args, Debug)]
 pub struct Cp {
-    /// Copy directories recursively; symbolic links and special files are skipped
+    /// Copy directories recursively, keeping symbolic and hard links; special files are skipped,
+    /// and symbolic links below the destination are never followed
     #[arg(short, visible_short_alias = 'R', long)]
     pub recursive: bool,
     /// Follow symbolic links in local sources
