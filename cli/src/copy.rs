@@ -347,8 +347,9 @@ impl Copy<'_> {
         for item in files {
             let shared = item.entry.attributes.filter(|of| self.options.recursive && of.links > 1);
             let new = groups.len();
-            let index =
-                shared.map_or(new, |of| *index_of.entry((of.device, of.inode)).or_insert(new));
+            // Inode numbers repeat in some file systems, for example in Btrfs subvolumes.
+            let key = shared.map(|of| (of.device, of.inode, of.size, of.mtime_ns));
+            let index = key.map_or(new, |key| *index_of.entry(key).or_insert(new));
             match groups.get_mut(index) {
                 None => groups.push(vec![item]),
                 Some(names) => names.push(item),
