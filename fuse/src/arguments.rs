@@ -184,7 +184,9 @@ fn write_documents(directory: &Path) -> std::io::Result<()> {
         clap_mangen::Man::new(command).section("8").generate_to(&manuals)?;
     }
     for shell in [Shell::Bash, Shell::Fish, Shell::Zsh] {
-        clap_complete::generate_to(shell, &mut Arguments::command(), "bbfs", &completions)?;
+        for name in ["bbfs", "ime-fuse"] {
+            clap_complete::generate_to(shell, &mut Arguments::command(), name, &completions)?;
+        }
     }
     Ok(())
 }
