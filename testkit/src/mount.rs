@@ -19,15 +19,19 @@ impl Mount {
     /// Mounts `cluster` on the directory `path`, which is created if necessary. `arguments` go to
     /// `bbfs`, whose log is written to the cluster's directory.
     pub fn start(cluster: &LocalCluster, path: &Path, arguments: &[&str]) -> Result<Self> {
+        Self::start_with(cluster.client_command("bbfs").args(arguments), cluster, path)
+    }
+
+    /// Like [`Self::start`], with the caller's command for `bbfs`.
+    pub fn start_with(command: &mut Command, cluster: &LocalCluster, path: &Path) -> Result<Self> {
         std::fs::create_dir_all(path).map_err(at(path))?;
         let device = || Ok::<_, String>(path.metadata().map_err(at(path))?.dev());
         let before = device()?;
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let log = cluster.directory().join(format!("bbfs-{name}.log"));
-        let mut command = cluster.client_command("bbfs");
-        command.arg("-f").args(arguments).arg(path).stdout(Stdio::null());
+        command.arg("-f").arg(path).stdout(Stdio::null());
         command.stderr(File::create(&log).map_err(at(&log))?);
-        let process = Process::spawn(&mut command, "bbfs")?;
+        let process = Process::spawn(command, "bbfs")?;
         let mut mount = Self { process, path: path.to_owned(), log };
         clock::wait("the mount", 90, || match mount.process.exit_status()? {
             Some(status) => Err(format!("bbfs exited ({status}): {}", mount.log())),
