@@ -5,6 +5,7 @@ pub mod appliance;
 mod commands;
 mod compare;
 mod host;
+mod keep;
 mod report;
 mod source;
 mod steps;
@@ -25,7 +26,7 @@ use steps::Demo;
 /// Arguments of `./x demo`.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// Leave the servers running, and print how to use and stop them
+    /// Leave the servers and a mount running, and print how to use and stop them
     #[arg(long)]
     keep: bool,
     /// Approximate amount of data to copy (K, M and G are powers of 1024) [default: 1200M; 64M with
@@ -56,14 +57,12 @@ pub fn run(arguments: &Arguments) -> Outcome {
         let source = source::choose(arguments.source.as_deref(), wanted)?;
         return appliance::run(&programs, provider, &source);
     }
-    start(cargo().args([
-        "build",
-        "--locked",
-        "--profile=demo",
-        "--package=bb-server",
-        "--package=bb-cli",
-        "--bins",
-    ]))?;
+    let mut build = cargo();
+    build.args(["build", "--locked", "--profile=demo", "--package=bb-server", "--package=bb-cli"]);
+    if arguments.keep {
+        build.arg("--package=bb-fuse");
+    }
+    start(&mut build)?;
     println!("\n== choose what to copy");
     let bytes = arguments.size.unwrap_or(1200 << 20);
     let wanted = Wanted { bytes, files_min: 2_000, files_max: 12_000 };

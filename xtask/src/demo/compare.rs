@@ -37,8 +37,8 @@ impl Comparison {
     }
 }
 
-/// Compares directories, regular files, permissions and modification times below `source` with
-/// those below `copy`. Symbolic links and special files of the source are not copied.
+/// Compares directories, regular files, symbolic links, permissions and modification times below
+/// `source` with those below `copy`. Special files of the source are not copied.
 pub fn trees(source: &Path, copy: &Path, sum: &mut Comparison) -> Result<(), String> {
     let mut open: Vec<(PathBuf, PathBuf)> = vec![(source.to_owned(), copy.to_owned())];
     while let Some((source, copy)) = open.pop() {
@@ -58,6 +58,11 @@ pub fn trees(source: &Path, copy: &Path, sum: &mut Comparison) -> Result<(), Str
             } else if metadata.is_file() {
                 names.push(entry.file_name());
                 file(&path, &metadata, &other, sum)?;
+            } else if metadata.is_symlink() {
+                names.push(entry.file_name());
+                if other.read_link().ok() != path.read_link().ok() {
+                    sum.differs(&other, "is not the source's symbolic link");
+                }
             }
         }
         report_extra_names(&copy, &names, sum);
@@ -203,5 +208,9 @@ mod tests {
         fs::write(b.join("d/other"), b"").unwrap();
         let sum = compare();
         assert_eq!((sum.lost_bytes, sum.differences.len()), (10, 2), "{sum:?}");
+        std::os::unix::fs::symlink("d", a.join("link")).unwrap();
+        assert_eq!(compare().differences.len(), 3);
+        std::os::unix::fs::symlink("d", b.join("link")).unwrap();
+        assert_eq!(compare().differences.len(), 2);
     }
 }

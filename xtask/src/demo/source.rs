@@ -26,6 +26,9 @@ pub struct Source {
     pub roots: Vec<PathBuf>,
     /// Bytes in their regular files.
     pub bytes: u64,
+    /// A lower bound of the bytes that a copy writes. It equals `bytes` unless files have holes or
+    /// hard links.
+    pub data_bytes_min: u64,
     /// The number of their regular files.
     pub files: u64,
 }
@@ -33,6 +36,7 @@ pub struct Source {
 #[derive(Clone, Copy, Default)]
 struct Measure {
     bytes: u64,
+    data_bytes_min: u64,
     files: u64,
     unreadable: bool,
 }
@@ -53,7 +57,7 @@ impl Source {
 
 /// Takes the directory `named`, or else enough system directories to satisfy `wanted`.
 pub fn choose(named: Option<&Path>, wanted: Wanted) -> Result<Source, String> {
-    let mut source = Source { roots: Vec::new(), bytes: 0, files: 0 };
+    let mut source = Source { roots: Vec::new(), bytes: 0, data_bytes_min: 0, files: 0 };
     if let Some(path) = named {
         let path = path.canonicalize().map_err(|error| format!("{}: {error}", path.display()))?;
         let measure = measure(&path)?;
@@ -138,6 +142,7 @@ fn directories(path: &Path) -> Vec<PathBuf> {
 impl Source {
     fn take(&mut self, path: PathBuf, measure: Measure) {
         self.bytes += measure.bytes;
+        self.data_bytes_min += measure.data_bytes_min;
         self.files += measure.files;
         self.roots.push(path);
     }
@@ -187,15 +192,20 @@ fn measure(directory: &Path) -> Result<Measure, String> {
             } else if metadata.is_file() {
                 sum.files += 1;
                 sum.bytes += metadata.size();
-                sum.unreadable |= !readable(&entry.path());
+                match first_hole(&entry.path()) {
+                    Some(hole) => sum.data_bytes_min += hole / metadata.nlink().max(1),
+                    None => sum.unreadable = true,
+                }
             }
         }
     }
     Ok(sum)
 }
 
-fn readable(path: &Path) -> bool {
-    rustix::fs::access(path, rustix::fs::Access::READ_OK).is_ok()
+/// The offset of a file's first hole or of its end. Returns `None` if the file is unreadable.
+fn first_hole(path: &Path) -> Option<u64> {
+    let file = std::fs::File::open(path).ok()?;
+    Some(rustix::fs::seek(file, rustix::fs::SeekFrom::Hole(0)).unwrap_or(0))
 }
 
 #[cfg(test)]

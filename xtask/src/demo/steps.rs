@@ -4,16 +4,16 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::time::Duration;
 
-use bb_testkit::{LocalCluster, Server};
+use bb_testkit::LocalCluster;
 use serde_json::Value;
 
-use super::appliance;
 use super::commands::{Commands, Job};
 use super::compare::{self, Comparison};
 use super::report::{Report, Row};
 use super::source::Source;
 use super::traffic::{self, Counters};
 use super::victim::{PROBE_BYTES, Probe, Victim, find_node, written_bytes};
+use super::{appliance, keep};
 use crate::cargo::list;
 use crate::clock;
 use crate::vm::Provider;
@@ -86,23 +86,7 @@ impl<'a> Demo<'a> {
         if self.report.lost_bytes > 0 {
             return Err("bytes were lost".to_owned());
         }
-        if !keep {
-            return Ok(None);
-        }
-        let running = self.cluster.servers.iter().filter(|server| server.pid().is_some());
-        let addresses = running.map(Server::address).collect::<Vec<_>>().join(",");
-        let pids: Vec<String> = self.cluster.detach().iter().map(u32::to_string).collect();
-        let (programs, directory, pids) =
-            (self.cluster.programs().display(), self.cluster.directory().display(), pids.join(" "));
-        Ok(Some(format!(
-            "The servers are still running (processes {pids}). Try:\n  \
-             export BB_SERVERS={addresses}\n  \
-             {programs}/bbadm cluster status --watch\n  \
-             {programs}/bbctl cp -r SOME_DIRECTORY bb:/\n  \
-             {programs}/bbctl ls -l /\n\
-             Their backing file system is {directory}/bfs. To stop them and remove everything:\n  \
-             kill {pids}; rm -r {directory}"
-        )))
+        Ok(keep.then(|| keep::leave_running(&mut self.cluster)))
     }
 
     fn step(&self, text: &str) -> Result<std::time::Instant, String> {
@@ -162,7 +146,7 @@ impl<'a> Demo<'a> {
                     copy.bytes_read()
                 }
             };
-            if copied >= bytes * 2 / 5 {
+            if copied >= self.source.data_bytes_min * 2 / 5 {
                 break copied;
             }
         };
@@ -219,7 +203,8 @@ impl<'a> Demo<'a> {
         let since = self.step("fragment statistics")?;
         let total = self.fragments("frag-stat-dirty")?;
         let is = |state: &str| total[state].as_u64();
-        if is("dirty") != Some(self.source.bytes)
+        let expected = self.source.data_bytes_min..=self.source.bytes;
+        if !is("dirty").is_some_and(|dirty| expected.contains(&dirty))
             || [is("pending"), is("clean"), is("deletable")] != [Some(0); 3]
         {
             return Err(format!("all {} bytes should be dirty", self.source.bytes));
