@@ -6,9 +6,9 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use crate::Outcome;
-use crate::cargo::{command, output, root, run as start, target_directory};
-use crate::pgo;
+use crate::cargo::{quoted, root, run as start, target_directory};
 use crate::portable::{self, Toolkit};
+use crate::{man, pgo};
 
 /// Arguments of `./x install`.
 #[derive(clap::Args)]
@@ -22,7 +22,7 @@ pub struct Arguments {
     /// Install only the client library, without the programs
     #[arg(long)]
     library_only: bool,
-    /// Install only the client library, bbctl and bbadm, without the server
+    /// Install only the client libraries, bbctl, bbadm and bbfs, without the server
     #[arg(long, conflicts_with = "library_only")]
     client_only: bool,
     /// Install a debug build
@@ -38,7 +38,7 @@ pub struct Arguments {
 pub enum Parts {
     /// The client library.
     Library,
-    /// The client library and the tools.
+    /// The client libraries, the tools and the mount.
     Client,
     /// The client and the server.
     All,
@@ -60,14 +60,14 @@ const LIBRARY: &str = "libbb_client.so.1";
 const LIBRARY_NAMES: [&str; 2] = ["libbb_client.so", "libim_client.so"];
 const HEADERS: [&str; 4] = ["ime_native.h", "im_client_native2.h", "bb_ime_types.h", "bb_client.h"];
 /// The programs, and the package of each.
-const TOOLS: [(&str, &str); 2] = [("bbctl", "bb-cli"), ("bbadm", "bb-cli")];
+const TOOLS: [(&str, &str); 3] = [("bbctl", "bb-cli"), ("bbadm", "bb-cli"), ("bbfs", "bb-fuse")];
 const SERVER: (&str, &str) = ("bbd", "bb-server");
-/// Where each shell looks for completions, relative to `share`.
-const COMPLETIONS: [(&str, &str); 3] = [
-    ("bash", "bash-completion/completions/NAME"),
-    ("zsh", "zsh/site-functions/_NAME"),
-    ("fish", "fish/vendor_completions.d/NAME.fish"),
-];
+/// The other names of `bbfs`, and the text of each link. Relative links let the prefix move.
+const MOUNT_LINKS: [(&str, &str); 2] = [("bin/ime-fuse", "bbfs"), (MOUNT_HELPER, "../bin/bbfs")];
+const MOUNT_HELPER: &str = "sbin/mount.bbfs";
+/// The crates that [`Build::Unoptimised`] does not optimise.
+const LARGE_CRATES: [&str; 9] =
+    ["capi", "cli", "client", "cluster", "fuse", "pgio", "proto", "runtime", "transport"];
 const MAN: &str = "ime-native-api.3";
 
 /// Builds and installs.
@@ -94,7 +94,22 @@ pub fn run(arguments: &Arguments) -> Outcome {
         "to compile: cc -I {0}/include -L {0}/lib ... -lim_client",
         arguments.prefix.display()
     );
+    if parts != Parts::Library {
+        explain_mount_helper(&arguments.prefix.join(MOUNT_HELPER));
+    }
     Ok(())
+}
+
+/// mount(8) searches only /sbin for helpers, and an installation must stay inside its prefix.
+fn explain_mount_helper(helper: &Path) {
+    let searched = Path::new("/").join(MOUNT_HELPER);
+    let is_found = helper == searched
+        || helper == Path::new("/usr").join(MOUNT_HELPER)
+        || searched.canonicalize().is_ok_and(|to| helper.canonicalize().is_ok_and(|of| of == to));
+    if !is_found {
+        let (helper, searched) = (quoted(helper), searched.display());
+        println!("to use `mount -t bbfs` and /etc/fstab, run as root: ln -sf {helper} {searched}");
+    }
 }
 
 /// Builds the parts and copies them into `prefix`, for use at `final_prefix`. With a toolkit the
@@ -106,7 +121,7 @@ pub fn install(
     settings: Build,
     toolkit: Option<&Toolkit>,
 ) -> Outcome {
-    let (library, programs) = build(parts, settings, toolkit)?;
+    let Binaries { library, programs } = build(parts, settings, toolkit)?;
     if let Some(toolkit) = toolkit {
         programs.iter().chain([&library]).try_for_each(|binary| portable::verify(binary))?;
         for (name, licence) in &toolkit.licences {
@@ -132,56 +147,67 @@ pub fn install(
     for name in ["BurstbayConfig.cmake", "BurstbayConfigVersion.cmake"] {
         fill(&here.join("install").join(format!("{name}.in")), &cmake.join(name), final_prefix)?;
     }
-    let man = prefix.join("share/man");
-    copy(&here.join("install").join(MAN), &man.join("man3").join(MAN), 0o644)?;
+    let share = prefix.join("share");
+    copy(&here.join("install").join(MAN), &share.join("man/man3").join(MAN), 0o644)?;
     for path in &programs {
         let name = path.file_name().unwrap_or_default();
         copy(path, &prefix.join("bin").join(name), 0o755)?;
-        let section = if name == "bbctl" { 1 } else { 8 };
-        let page = output(command(&path.to_string_lossy()).arg("man"))?;
-        let file = format!("man{section}/{}.{section}", name.to_string_lossy());
-        write(&man.join(file), page.as_bytes(), 0o644)?;
-        for (shell, pattern) in COMPLETIONS {
-            let text = output(command(&path.to_string_lossy()).args(["completions", shell]))?;
-            let file = pattern.replace("NAME", &name.to_string_lossy());
-            write(&prefix.join("share").join(file), text.as_bytes(), 0o644)?;
+        for document in man::documents(path)? {
+            write(&share.join(document.installed_as), document.text.as_bytes(), 0o644)?;
         }
+    }
+    if parts != Parts::Library {
+        MOUNT_LINKS.iter().try_for_each(|(name, target)| link(target, &prefix.join(name)))?;
     }
     Ok(())
 }
 
-/// Builds the library and the programs. The library has its own cargo profile, which unwinds so
-/// that a panic becomes an error return. The programs abort on a panic.
-fn build(
-    parts: Parts,
-    settings: Build,
-    toolkit: Option<&Toolkit>,
-) -> Result<(PathBuf, Vec<PathBuf>), String> {
+/// The files that cargo has built.
+struct Binaries {
+    library: PathBuf,
+    programs: Vec<PathBuf>,
+}
+
+/// Builds the libraries and the programs. The libraries have their own cargo profile, which unwinds
+/// so that a panic becomes an error return. The programs abort on a panic.
+///
+/// Each profile takes one cargo command. Packages that are built separately enable different
+/// features of their dependencies, and each would compile the whole client again.
+fn build(parts: Parts, settings: Build, toolkit: Option<&Toolkit>) -> Result<Binaries, String> {
     let target = target_directory()?;
     let is_release = settings == Build::Release;
     let pgo_profile = if is_release { pgo::find_profile()? } else { None };
-    let link = |package: &str, selection: &str, release_profile: &str, file: &str| {
-        // `cargo rustc` passes its arguments only to the final crate, so other builds can share the
-        // dependencies.
+    let wrapper = toolkit.map(Toolkit::rustc_wrapper).transpose()?;
+    let build = |profile: &str, selection: &[String]| {
         let mut cargo = pgo::release_cargo(pgo_profile.as_deref());
-        cargo.args(["rustc", "--locked", "--package", package, selection]);
-        if is_release {
-            cargo.args(["--profile", release_profile]);
-        }
+        cargo.args(["build", "--locked", "--profile", profile]).args(selection);
         if settings == Build::Unoptimised {
-            let crates =
-                ["capi", "cli", "client", "cluster", "pgio", "proto", "runtime", "transport"];
-            cargo.args(crates.map(|c| format!("--config=profile.dev.package.bb-{c}.opt-level=0")));
+            cargo.args(
+                LARGE_CRATES.map(|c| format!("--config=profile.dev.package.bb-{c}.opt-level=0")),
+            );
         }
-        start(cargo.arg("--").args(toolkit.map(Toolkit::rustc_arguments).unwrap_or_default()))?;
-        Ok::<_, String>(target.join(if is_release { release_profile } else { "debug" }).join(file))
+        start(cargo.envs(wrapper.iter().map(|path| ("RUSTC_WORKSPACE_WRAPPER", path))))
     };
-    let library = link("bb-capi", "--lib", "library", "libbb_capi.so")?;
+    let of_libraries = vec!["--lib".to_owned(), "--package=bb-capi".to_owned()];
     let tools = TOOLS.into_iter().filter(|_| parts != Parts::Library);
-    let programs = tools.chain((parts == Parts::All).then_some(SERVER));
-    let programs =
-        programs.map(|(name, package)| link(package, &format!("--bin={name}"), "release", name));
-    Ok((library, programs.collect::<Result<_, _>>()?))
+    let programs: Vec<_> = tools.chain((parts == Parts::All).then_some(SERVER)).collect();
+    let select =
+        |(name, package): &(&str, &str)| [format!("--package={package}"), format!("--bin={name}")];
+    let of_programs: Vec<String> = programs.iter().flat_map(select).collect();
+    let (libraries_in, programs_in) = if is_release {
+        build("library", &of_libraries)?;
+        if !programs.is_empty() {
+            build("release", &of_programs)?;
+        }
+        (target.join("library"), target.join("release"))
+    } else {
+        build("dev", &[of_libraries, of_programs].concat())?;
+        (target.join("debug"), target.join("debug"))
+    };
+    Ok(Binaries {
+        library: libraries_in.join("libbb_capi.so"),
+        programs: programs.iter().map(|(name, _)| programs_in.join(name)).collect(),
+    })
 }
 
 fn failed(path: &Path) -> impl Fn(std::io::Error) -> String + '_ {
@@ -203,6 +229,8 @@ fn copy(from: &Path, to: &Path, mode: u32) -> Outcome {
 }
 
 fn link(target: &str, path: &Path) -> Outcome {
+    let folder = path.parent().unwrap_or(Path::new("/"));
+    fs::create_dir_all(folder).map_err(failed(folder))?;
     match fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             return Err(failed(path)(error));

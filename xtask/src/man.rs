@@ -1,43 +1,86 @@
 //! `./x man`: writes the man pages and shell completions that the programs generate.
 
+use std::fs;
 use std::path::Path;
 
 use crate::Outcome;
 use crate::cargo::{cargo, command, output, run as start, target_directory};
+use crate::vm::at;
 
-const PROGRAMS: [&str; 3] = ["bbctl", "bbadm", "bbd"];
-const SHELLS: [(&str, &str); 3] = [("bash", ""), ("zsh", "_"), ("fish", "")];
+const PROGRAMS: [&str; 4] = ["bbctl", "bbadm", "bbd", "bbfs"];
+/// Each shell, the name of its completion file, and that file's installed path below `share`.
+const SHELLS: [(&str, &str, &str); 3] = [
+    ("bash", "NAME.bash", "bash-completion/completions/NAME"),
+    ("zsh", "_NAME", "zsh/site-functions/_NAME"),
+    ("fish", "NAME.fish", "fish/vendor_completions.d/NAME.fish"),
+];
+
+/// A man page or a completion script.
+pub struct Document {
+    /// Its path below the target directory.
+    written_as: String,
+    /// Its path below an installation's `share`.
+    pub installed_as: String,
+    /// Its contents.
+    pub text: String,
+}
 
 /// Writes target/man and target/completions.
 pub fn run() -> Outcome {
-    start(cargo().args([
-        "build",
-        "--locked",
-        "--package=bb-server",
-        "--package=bb-cli",
-        "--bins",
-    ]))?;
+    let packages = ["--package=bb-server", "--package=bb-cli", "--package=bb-fuse"];
+    start(cargo().args(["build", "--locked", "--bins"]).args(packages))?;
     let target = target_directory()?;
     let (man, completions) = (target.join("man"), target.join("completions"));
     for directory in [&man, &completions] {
-        std::fs::create_dir_all(directory)
-            .map_err(|error| format!("{}: {error}", directory.display()))?;
+        fs::create_dir_all(directory).map_err(at(directory))?;
     }
     for program in PROGRAMS {
-        let path = target.join("debug").join(program);
-        let print = |arguments: &[&str]| output(command(&path.to_string_lossy()).args(arguments));
-        let section = if program == "bbctl" { 1 } else { 8 };
-        write(&man.join(format!("{program}.{section}")), &print(&["man"])?)?;
-        for (shell, prefix) in SHELLS {
-            let extension = if prefix.is_empty() { format!(".{shell}") } else { String::new() };
-            let name = format!("{prefix}{program}{extension}");
-            write(&completions.join(name), &print(&["completions", shell])?)?;
+        for document in documents(&target.join("debug").join(program))? {
+            let path = target.join(document.written_as);
+            fs::write(&path, document.text).map_err(at(&path))?;
         }
     }
     println!("man pages are in {}, completions in {}", man.display(), completions.display());
     Ok(())
 }
 
-fn write(path: &Path, text: &str) -> Outcome {
-    std::fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))
+/// Runs a program to generate its documents.
+pub fn documents(program: &Path) -> Result<Vec<Document>, String> {
+    let name = program.file_name().unwrap_or_default().to_string_lossy();
+    let print = |arguments: &[&str]| output(command(&program.to_string_lossy()).args(arguments));
+    let page = |name: &str, section: u8, text| Document {
+        written_as: format!("man/{name}.{section}"),
+        installed_as: format!("man/man{section}/{name}.{section}"),
+        text,
+    };
+    let completion = |name: &str, file: &str, installed: &str, text| Document {
+        written_as: format!("completions/{}", file.replace("NAME", name)),
+        installed_as: installed.replace("NAME", name),
+        text,
+    };
+    let mut all = Vec::new();
+    if name != "bbfs" {
+        all.push(page(&name, if name == "bbctl" { 1 } else { 8 }, print(&["man"])?));
+        for (shell, file, installed) in SHELLS {
+            all.push(completion(&name, file, installed, print(&["completions", shell])?));
+        }
+        return Ok(all);
+    }
+    // bbfs has no subcommands, because its argument is a mount point.
+    let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
+    print(&["--write-documents", &directory.path().to_string_lossy()])?;
+    let read = |file: String| {
+        let path = directory.path().join(file);
+        fs::read_to_string(&path).map_err(at(&path))
+    };
+    for name in ["bbfs", "ime-fuse", "mount.bbfs"] {
+        all.push(page(name, 8, read(format!("man8/{name}.8"))?));
+    }
+    for name in ["bbfs", "ime-fuse"] {
+        for (_, file, installed) in SHELLS {
+            let text = read(format!("completions/{}", file.replace("NAME", name)))?;
+            all.push(completion(name, file, installed, text));
+        }
+    }
+    Ok(all)
 }

@@ -3,13 +3,15 @@
 
 use std::ffi::OsString;
 use std::fs;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use cargo_metadata::{CargoOpt, MetadataCommand, Package};
 
 use crate::Outcome;
-use crate::cargo::{command, output, root, target_directory};
+use crate::cargo::{command, output, quoted, root, target_directory};
 use crate::debian;
 use crate::vm::at;
 
@@ -83,13 +85,21 @@ impl Toolkit {
         [joined("--sysroot=", &self.sysroot), joined("-B", &self.sysroot.join("usr/lib64"))]
     }
 
-    /// The arguments for the rustc call that links a binary. The linker searches `-L` directories
-    /// first, and these hold only archives.
-    pub fn rustc_arguments(&self) -> Vec<OsString> {
+    /// Writes a script for `RUSTC_WORKSPACE_WRAPPER` that links every binary with this toolkit.
+    /// Unlike `RUSTFLAGS`, it lets other builds share the third-party crates.
+    pub fn rustc_wrapper(&self) -> Result<PathBuf, String> {
         let link =
             self.compiler_arguments().map(|argument| joined("-Clink-arg=", argument.as_ref()));
+        // The linker searches `-L` directories first, and these hold only archives.
         let search = self.archives.iter().map(|directory| joined("-Lnative=", directory));
-        link.into_iter().chain(search).collect()
+        let words: Vec<_> = link.into_iter().chain(search).map(|a| quoted(a.as_ref())).collect();
+        let script = format!("#!/bin/sh\nexec \"$@\" {}\n", words.join(" "));
+        // Cargo notices a change of the wrapper's path, but not of its contents.
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&script);
+        let path = target_directory()?.join(format!("tools/rustc-portable-{hash:016x}.sh"));
+        fs::write(&path, script).map_err(at(&path))?;
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).map_err(at(&path))?;
+        Ok(path)
     }
 }
 

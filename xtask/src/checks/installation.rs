@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use bb_testkit::{ClusterSpec, LocalCluster, ServerSpec};
+use bb_testkit::{ClusterSpec, LocalCluster, Mount, ServerSpec, tie_to_parent};
 
 use crate::Outcome;
 use crate::cargo::{command, output, root, target_directory};
@@ -100,9 +100,46 @@ fn use_cluster(installed: &Installation, cluster: &mut LocalCluster, scratch: &P
             return Err(format!("{} differs from the file that was written", path.display()));
         }
     }
+    use_mount(installed, cluster, scratch, &data)?;
     let written = cluster.bfs().join("written");
     match fs::metadata(&written).map_err(at(&written))?.len() {
         0x20_0000 => Ok(()),
         bytes => Err(format!("the C program wrote 2 MiB, but its file has {bytes} bytes")),
     }
+}
+
+/// Checks the names and documents of `bbfs`, and reads `/data` and writes a file through a mount.
+fn use_mount(
+    installed: &Installation,
+    cluster: &LocalCluster,
+    scratch: &Path,
+    data: &[u8],
+) -> Outcome {
+    for document in [
+        "man/man8/bbfs.8",
+        "man/man8/ime-fuse.8",
+        "man/man8/mount.bbfs.8",
+        "bash-completion/completions/bbfs",
+        "zsh/site-functions/_ime-fuse",
+    ] {
+        let path = installed.prefix.join("share").join(document);
+        fs::metadata(&path).map_err(at(&path))?;
+    }
+    // Only the helper's command line has a source before the mount point. With -f it does not mount.
+    output(installed.command("../sbin/mount.bbfs", cluster).arg("none").arg(scratch).arg("-f"))?;
+    let can_mount = rustix::process::geteuid().is_root() && Path::new("/dev/fuse").exists();
+    if !can_mount && std::env::var("CI").is_ok_and(|ci| !matches!(&*ci, "" | "0" | "false")) {
+        return Err("CI must mount the installed bbfs, which needs root and /dev/fuse".to_owned());
+    } else if !can_mount {
+        println!("not run: a mount needs root and /dev/fuse");
+        return Ok(());
+    }
+    let mut bbfs = installed.command("ime-fuse", cluster);
+    let mount = Mount::start_with(tie_to_parent(&mut bbfs), cluster, &scratch.join("mount"))?;
+    let (original, copy) = (mount.path().join("data"), mount.path().join("mounted"));
+    fs::copy(&original, &copy).map_err(at(&copy))?;
+    if fs::read(&copy).map_err(at(&copy))? != data {
+        return Err("a copy within the mount differs from the file that was written".to_owned());
+    }
+    mount.unmount()
 }
