@@ -17,13 +17,25 @@ fn programs() -> PathBuf {
     BUILT.call_once(|| {
         let built = std::env::var_os("BB_TEST_BUILT").is_some();
         let Some(cargo) = std::env::var_os("CARGO").filter(|_| !built) else { return };
-        let arguments =
-            ["build", "--quiet", "--locked", "-p", "bb-server", "-p", "bb-cli", "-p", "bb-capi"];
-        let status = Command::new(cargo).args(arguments).status().expect("cargo starts");
+        let packages = ["server", "cli", "capi", "fuse"].map(|name| format!("--package=bb-{name}"));
+        let mut build = Command::new(cargo);
+        build.args(["build", "--quiet", "--locked"]).args(packages);
+        let status = build.status().expect("cargo starts");
         assert!(status.success(), "the programs under test build");
     });
     let folder = Path::new(env!("CARGO_BIN_EXE_bench")).parent().expect("a folder");
     folder.to_path_buf()
+}
+
+/// Returns whether this machine can mount. In CI it must.
+fn can_mount() -> bool {
+    let can = rustix::process::geteuid().is_root() && Path::new("/dev/fuse").exists();
+    if !can {
+        let ci = std::env::var("CI").unwrap_or_default();
+        assert!(matches!(ci.as_str(), "" | "0" | "false"), "CI needs root and /dev/fuse");
+        println!("not run: a mount needs root and /dev/fuse");
+    }
+    can
 }
 
 /// A temporary directory for one test.
@@ -122,7 +134,13 @@ fn real_every_benchmark_runs_and_reports_its_work() {
         assert!(sample["latency_us"]["p50"].as_f64().is_some(), "{sample}");
     }
     assert!(of("fsync-64", "direct")["latency_us"]["p99.9"].as_f64().is_some());
-    assert_eq!(report["goals"].as_array().map(Vec::len), Some(31));
+    // The mount's process counts beside the servers.
+    if can_mount() {
+        let processes = of("shared-write", "mount-2+1")["servers"].as_array().expect("servers");
+        let mount = processes.iter().find(|process| process["process"] == "bbfs").expect("bbfs");
+        assert!(mount["cpu_seconds"].as_f64() > Some(0.0), "{mount}");
+    }
+    assert_eq!(report["goals"].as_array().map(Vec::len), Some(37));
     assert!(fs::read_to_string(&plot).is_ok_and(|text| text.contains("burstbay-2+1")));
 }
 
@@ -164,6 +182,7 @@ fn real_interrupted_run_leaves_no_process_or_file() {
     use std::io::{BufRead, BufReader};
     let scratch = Scratch::new();
     let mut command = scratch.bench(&["--rounds=1000000", "--only=seq-write"]);
+    command.arg("--systems=floor-2+1,ext4,burstbay-2+1,mount-2+1");
     let mut child =
         command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("bench starts");
     let mut lines = BufReader::new(child.stderr.take().expect("a pipe")).lines();
@@ -192,4 +211,22 @@ fn real_rebuild_benchmark_counts_the_device_traffic() {
         let ratio = report["goals"][name]["ratio"].as_f64().expect(name);
         assert!((0.5..=1.5).contains(&(ratio / expected)), "{report:#}");
     }
+}
+
+#[test]
+fn real_listing_and_walk_count_requests_and_memory() {
+    if !can_mount() {
+        return;
+    }
+    let scratch = Scratch::new();
+    let file = scratch.0.path().join("files.json");
+    let mut command = scratch.bench(&["--listing=500", "--walk=2000", "--json"]);
+    let output = command.arg(&file).output().expect("bench starts");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(scratch.leftovers(), Vec::<String>::new());
+    let report: Value = serde_json::from_slice(&fs::read(&file).expect("a file")).expect("JSON");
+    assert!(report["listing"]["requests"].as_u64() > Some(0), "{report:#}");
+    let [tenth, whole] = [0, 1].map(|stage| &report["walk"]["stages"][stage]);
+    assert!(tenth["files"] == 200 && whole["files"] == 2000, "{report:#}");
+    assert!(report["walk"]["ratio"].as_f64() >= Some(1.0), "{report:#}");
 }

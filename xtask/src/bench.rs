@@ -9,8 +9,9 @@ use crate::pgo;
 
 /// Builds the benchmark and the programs under test, with the command that `cargo` returns.
 pub fn build(cargo: impl Fn() -> Command) -> Outcome {
-    let packages = ["--package=bb-server", "--package=bb-cli", "--package=bb-bench"];
-    let programs = ["--bin=bbd", "--bin=bbctl", "--bin=bbadm", "--bin=bench"];
+    let packages =
+        ["--package=bb-server", "--package=bb-cli", "--package=bb-fuse", "--package=bb-bench"];
+    let programs = ["--bin=bbd", "--bin=bbctl", "--bin=bbadm", "--bin=bbfs", "--bin=bench"];
     start(cargo().args(["build", "--locked", "--release"]).args(packages).args(programs))?;
     // Build the library with the same cargo profile as `./x install`.
     start(cargo().args(["build", "--locked", "--profile=library", "--package=bb-capi"]))

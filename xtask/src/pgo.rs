@@ -72,7 +72,7 @@ pub fn run() -> Outcome {
     // Empty the directory: build scripts and procedural macros also write counts to it.
     fs::create_dir_all(&raw).and_then(|()| fs::remove_dir_all(&raw)).map_err(at(&raw))?;
     let program = instrumented.join("release/bench");
-    let arguments = ["--quick", "--rounds", "1", "--systems", "burstbay-1+0", "burstbay-2+1"];
+    let arguments = ["--quick", "--rounds=1", "--systems=burstbay-1+0,burstbay-2+1,mount-2+1"];
     start(command(&program.to_string_lossy()).args(arguments))?;
     let files = fs::read_dir(&raw).map_err(at(&raw))?.flatten().map(|entry| entry.path());
     let profile = target.join(PROFILE);

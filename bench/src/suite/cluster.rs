@@ -4,12 +4,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use bb_testkit::{ClusterSpec, LocalCluster, Server, ServerSpec, Store};
+use bb_testkit::{ClusterSpec, LocalCluster, Mount, Server, ServerSpec, Store};
 use serde_json::Value;
 
+use super::load::remove_user_settings;
 use super::workdir::Workdir;
 use crate::process::{output, tie_to_parent};
 
+/// The mount's name among a cluster's processes.
+pub const MOUNT_PROCESS: &str = "bbfs";
 /// Data devices per server.
 const DEVICES: u64 = 2;
 /// Limit for a clean shutdown.
@@ -100,6 +103,7 @@ pub struct Cluster {
     pub configuration: PathBuf,
     /// The clients' working directory, as an `ime://` path.
     pub work: String,
+    mount: Option<Mount>,
     local: LocalCluster,
 }
 
@@ -160,7 +164,24 @@ impl Cluster {
             .map_err(|error| format!("{}: {error}", local.directory().display()))?;
         local.bootstrap()?;
         local.wait_until_balanced(SETTLE_SECONDS)?;
-        Ok(Self { shape, configuration, work: format!("ime://{}", work.display()), local })
+        let work = format!("ime://{}", work.display());
+        Ok(Self { shape, configuration, work, mount: None, local })
+    }
+
+    /// Mounts the cluster until it is dropped.
+    ///
+    /// # Errors
+    /// This machine or user cannot mount.
+    pub fn mount(&mut self) -> Result<(), String> {
+        let (mut bbfs, path) = (self.local.client_command("bbfs"), self.mount_point());
+        remove_user_settings(&mut bbfs).env("IM_CLIENT_CFG_FILE", &self.configuration);
+        self.mount = Some(Mount::start_with(&mut bbfs, &self.local, &path)?);
+        Ok(())
+    }
+
+    /// The mount point, which exists only after [`Self::mount`].
+    pub fn mount_point(&self) -> PathBuf {
+        self.local.directory().join("mount")
     }
 
     /// The output of `bbadm cluster status --json`.
@@ -171,10 +192,13 @@ impl Cluster {
         self.local.status()?.into_json()
     }
 
-    /// The name and process id of each running server.
+    /// The name and process id of each running server, and of the mount.
     pub fn pids(&self) -> Vec<(String, u32)> {
         let servers = self.local.servers.iter();
-        servers.filter_map(|server| Some((process_name(server), server.pid()?))).collect()
+        let servers = servers.filter_map(|server| Some((process_name(server), server.pid()?)));
+        servers
+            .chain(self.mount.iter().map(|mount| (MOUNT_PROCESS.to_owned(), mount.pid())))
+            .collect()
     }
 
     /// The name of the server that listens on `address`.
@@ -210,6 +234,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
+        let _ = self.mount.take().map(Mount::unmount);
         // A server that is instrumented for PGO writes its profile only on a clean exit.
         self.local.shut_down(END_SECONDS);
     }

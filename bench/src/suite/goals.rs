@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::sample::Sample;
 use super::shares::Machine;
 use super::statistic::{Samples, Spread, spread};
-use super::systems::{DIRECT, EXT4, GLUSTER, REFERENCE, SLOW, THREE};
+use super::systems::{DIRECT, EXT4, GLUSTER, MOUNT, PRELOAD, REFERENCE, SLOW, THREE};
 use super::workloads;
 use crate::process::Counters;
 
@@ -91,6 +91,7 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
         all.ratio((a, ours), rate, by)
     };
     let rates = |a: &str, benchmark, system| rates_of(OURS, a, benchmark, system);
+    let writes = |benchmark, system, baseline| rates_of(system, benchmark, benchmark, baseline);
     let cpu_to_reference = |benchmark: &str| {
         let by = |round| all.find(round, "seq-write", REFERENCE).and_then(cpu);
         all.ratio((benchmark, OURS), cpu, by)
@@ -296,6 +297,37 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
             bytes_per_fragment(machine),
         ),
         goal("8b", "peak server memory, last run / second run", most(1.05), growth(machine)),
+        goal(
+            "9a",
+            "sequential writes: preload / C API",
+            least(0.9),
+            writes("seq-write", PRELOAD, OURS),
+        ),
+        goal(
+            "9b",
+            "shared writes: preload / C API",
+            least(0.9),
+            writes("shared-write", PRELOAD, OURS),
+        ),
+        goal(
+            "9c",
+            "sequential writes: mount / C API",
+            least(0.7),
+            writes("seq-write", MOUNT, OURS),
+        ),
+        goal(
+            "9cg",
+            "sequential writes: mount / GlusterFS",
+            Bound::None,
+            writes("seq-write", MOUNT, GLUSTER),
+        ),
+        goal("9d", "shared writes: mount / C API", least(0.5), writes("shared-write", MOUNT, OURS)),
+        goal(
+            "9dg",
+            "shared writes: mount / GlusterFS",
+            Bound::None,
+            writes("shared-write", MOUNT, GLUSTER),
+        ),
     ]
 }
 

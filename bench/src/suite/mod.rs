@@ -13,6 +13,7 @@ mod goals;
 mod histogram;
 mod instructions;
 mod load;
+mod many_files;
 mod options;
 mod output;
 mod plot;

@@ -6,6 +6,10 @@ use super::goals::OURS;
 use super::systems::OTHER;
 use super::workloads::{Benchmark, READ_CACHE_BYTES};
 
+/// The options that do not apply to `--listing` and `--walk`.
+const OTHER_MODES: [&str; 9] =
+    ["quick", "only", "systems", "rounds", "size", "svg", "instructions", "rebuild", "against"];
+
 /// Arguments of `bench`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Options {
@@ -19,7 +23,8 @@ pub struct Options {
     #[arg(long, value_name = "BENCHMARK", num_args = 1.., value_delimiter = ',')]
     pub only: Vec<String>,
     /// Measure only these systems: direct, floor-2+1 (the reference data path), ext4, burstbay-1+0,
-    /// burstbay-2+1, burstbay-4+2, gluster-2+1, three-2+1, slow-2+1, slow-log-2+1
+    /// burstbay-2+1, burstbay-4+2, mount-2+1, preload-2+1, gluster-2+1, three-2+1, slow-2+1,
+    /// slow-log-2+1
     #[arg(long, value_name = "SYSTEM", num_args = 1.., value_delimiter = ',')]
     pub systems: Vec<String>,
     /// Number of rounds [default: 5; quick: 2; smoke: 1]
@@ -51,6 +56,15 @@ pub struct Options {
     /// Measure the rebuild after an ejection instead: its I/O, rate, throttling and memory
     #[arg(long, conflicts_with_all = ["only", "systems", "svg", "instructions", "against", "rounds"])]
     pub rebuild: bool,
+    /// Count the mount's requests for `ls -l` of a directory of this many files instead [default:
+    /// 10000]
+    #[arg(long, value_name = "FILES", num_args = 0..=1, default_missing_value = "10000")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..), conflicts_with_all = OTHER_MODES)]
+    pub listing: Option<u64>,
+    /// Measure the mount's memory during a walk of this many files instead [default: 1000000]
+    #[arg(long, value_name = "FILES", num_args = 0..=1, default_missing_value = "1000000")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1000..), conflicts_with_all = OTHER_MODES)]
+    pub walk: Option<u64>,
     /// Write a flame graph of this benchmark to the --svg file (needs perf and root)
     #[arg(long, value_name = "BENCHMARK", requires = "svg")]
     #[arg(conflicts_with_all = ["quick", "smoke", "only", "systems", "json", "instructions", "against"])]
@@ -61,10 +75,11 @@ pub struct Options {
     /// A directory on the disk to measure [default: the parent of --programs]
     #[arg(long, value_name = "DIRECTORY")]
     pub directory: Option<PathBuf>,
-    /// Directory of bbd and bbadm [default: this program's directory]
+    /// Directory of bbd, bbadm and bbfs [default: this program's directory]
     #[arg(long, value_name = "DIRECTORY")]
     pub programs: Option<PathBuf>,
-    /// The client library [default: libbb_capi.so in ../library or in --programs]
+    /// The client library [default: libbb_capi.so in ../library or in --programs]. preload-2+1 uses
+    /// the libbb_preload.so beside it
     #[arg(long, value_name = "FILE")]
     pub library: Option<PathBuf>,
     /// Also measure another build, as system other-2+1. The directory holds its bbd, bbadm and

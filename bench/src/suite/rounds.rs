@@ -16,7 +16,7 @@ use super::reference_run::Reference;
 use super::sample::{ClusterUsage, Sample};
 use super::stores::{self, Store};
 use super::system::{Kind, System};
-use super::systems::{REFERENCE, Systems};
+use super::systems::{MOUNT, REFERENCE, Systems};
 use super::validation::{Claim, disagreements, violations};
 use super::workloads::{Benchmark, RECORD, Ranks, Scope, Unit};
 use crate::limits::{self, Limits};
@@ -290,7 +290,13 @@ impl<'a> Runner<'a> {
     ) -> Result<(), String> {
         // Killing a server and waiting for the cluster to recover takes half a minute.
         let skip = benchmark.degraded && self.options.quick && round > 0;
-        if skip || !self.systems.all[index].supports(benchmark) {
+        let system = &self.systems.all[index];
+        // A quick run has time for only the large transfers on the mount and the preload library.
+        let is_extra = self.options.quick
+            && self.options.only.is_empty()
+            && system.is_burstbay_by_posix()
+            && benchmark.unit != Unit::Bytes;
+        if skip || is_extra || !system.supports(benchmark) {
             return Ok(());
         }
         let name = self.systems.all[index].name.clone();
@@ -444,7 +450,6 @@ impl<'a> Runner<'a> {
             "fsync" => JOB_BYTES,
             _ => each >> 20 << 20,
         };
-        let ours = system.geometry().is_some();
         let of_rank = |rank: u64| {
             let created = benchmark.needs.and_then(|needs| {
                 let created = self.created.get(&(system.name.clone(), needs))?;
@@ -472,8 +477,8 @@ impl<'a> Runner<'a> {
                 format!("seed={}", round + 1),
                 format!("direct={}", u8::from(matches!(system.kind, Kind::Direct))),
                 format!("malloc={}", u8::from(benchmark.malloc)),
-                // Burstbay's close makes written data durable. Other systems need an fsync.
-                format!("durable={}", u8::from(!ours)),
+                // The C API's close makes written data durable. POSIX programs need an fsync.
+                format!("durable={}", u8::from(!system.uses_c_api())),
             ]
             .into_iter()
             .chain(benchmark.deterministic.then(|| "placement=DETERMINISTIC".to_owned()))
@@ -604,6 +609,9 @@ fn drop_page_cache(system: &System) {
         Kind::Plain | Kind::Direct => drop_cached_files(Path::new(&system.path)),
         Kind::Burstbay(cluster) => {
             drop_cached_files(Path::new(cluster.work.trim_start_matches("ime://")));
+            if system.name == MOUNT {
+                drop_cached_files(Path::new(&system.path));
+            }
         }
         Kind::Gluster(gluster) => {
             drop_cached_files(&gluster.mount);

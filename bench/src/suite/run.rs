@@ -13,9 +13,9 @@ use super::report::{Run, builds, devices, json, small_files, summaries};
 use super::rounds::Runner;
 use super::shares::Machine;
 use super::statistic::Samples;
-use super::systems::{self, LIBRARY, OTHER, REFERENCE};
+use super::systems::{self, LIBRARY, OTHER, Posix, REFERENCE};
 use super::workdir::{Workdir, has_no_journal};
-use super::{clock, instructions, output, plot, rebuild, table, workloads};
+use super::{clock, instructions, many_files, output, plot, rebuild, table, workloads};
 
 /// Time budget for the rounds of `--quick`.
 const QUICK: Duration = Duration::from_secs(180);
@@ -41,6 +41,9 @@ pub fn run(options: &Options) -> Result<(), String> {
     if options.rebuild {
         return rebuild::run(options, &Workdir::create(&directory)?, &programs);
     }
+    if options.listing.is_some() || options.walk.is_some() {
+        return many_files::run(options, &Workdir::create(&directory)?, &programs);
+    }
     let size = systems::size(options, &directory)?;
     let workdir = Workdir::create(&directory)?;
     output::progress(&format!(
@@ -51,12 +54,16 @@ pub fn run(options: &Options) -> Result<(), String> {
         options.rounds()
     ));
     let (busy, cores_before) = (load_average(), CoreTime::now());
-    let loader = Loader::compile(&workdir.folder("client")?, &library(options, &programs)?)?;
+    let library = library(options, &programs)?;
+    let loader = Loader::compile(&workdir.folder("client")?, &library)?;
     let reference = match options.wants(REFERENCE) {
         true => Some(Reference::prepare(&workdir, options.clients, size)?),
         false => None,
     };
-    let started = systems::start(options, &workdir, &programs, size)?;
+    let mut started = systems::start(options, &workdir, &programs, size)?;
+    let posix = Posix { options, workdir: &workdir, programs: &programs, size };
+    posix.add_mount(&mut started)?;
+    posix.add_preload(&mut started, &loader, &library)?;
     let mut runner = Runner::new(options, size, workdir.device, &loader, started, reference);
     if busy > cores() / 4.0 {
         let note = format!(

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::cluster::{Cluster, Geometry};
 use super::gluster::Gluster;
 use super::load::Loader;
-use super::systems::SLOW_SYSTEMS;
+use super::systems::{MOUNT, PRELOAD, SLOW_SYSTEMS};
 use super::workloads::{Benchmark, Scope};
 
 /// The type of a system.
@@ -28,7 +28,7 @@ pub struct System {
     pub path: String,
     /// The system's type and processes.
     pub kind: Kind,
-    /// Its own load generator, if it needs another client library.
+    /// Its own load generator, if it needs another client library or the preload library.
     pub loader: Option<Loader>,
 }
 
@@ -38,11 +38,21 @@ impl System {
         match benchmark.scope {
             Scope::All => true,
             Scope::Files => !matches!(self.kind, Kind::Direct),
-            Scope::Burstbay => self.geometry().is_some(),
+            Scope::Burstbay => self.uses_c_api(),
             Scope::Reference => false,
             Scope::Slow => SLOW_SYSTEMS.contains(&self.name.as_str()),
-            Scope::Parity => self.geometry().is_some_and(|geometry| geometry.parity > 0),
+            Scope::Parity => self.uses_c_api() && self.geometry().is_some_and(|of| of.parity > 0),
         }
+    }
+
+    /// Returns whether this is Burstbay through the mount or the preload library.
+    pub fn is_burstbay_by_posix(&self) -> bool {
+        [MOUNT, PRELOAD].contains(&self.name.as_str())
+    }
+
+    /// Returns whether the load generator calls the C API instead of POSIX functions.
+    pub fn uses_c_api(&self) -> bool {
+        self.geometry().is_some() && !self.is_burstbay_by_posix()
     }
 
     /// Returns the geometry of a Burstbay system.

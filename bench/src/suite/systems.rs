@@ -20,6 +20,12 @@ const CLUSTERS: [(&str, u64, Geometry); 4] = [
 pub const OTHER: &str = "other-2+1";
 /// The client library's file name in the build directory.
 pub const LIBRARY: &str = "libbb_capi.so";
+/// The preload library's file name.
+const PRELOAD_LIBRARY: &str = "libbb_preload.so";
+/// A cluster like `burstbay-2+1`, through `bbfs`.
+pub const MOUNT: &str = "mount-2+1";
+/// A cluster like `burstbay-2+1`, through the preload library.
+pub const PRELOAD: &str = "preload-2+1";
 /// The reference data path.
 pub const REFERENCE: &str = "floor-2+1";
 /// The disk itself, with O_DIRECT.
@@ -51,9 +57,22 @@ pub struct Systems {
     pub missing: Vec<(String, String)>,
 }
 
+impl Systems {
+    fn add_missing(&mut self, name: &str, why: String) {
+        super::output::progress(&format!("bench: {name}: {why}"));
+        self.missing.push((name.to_owned(), why));
+    }
+}
+
 fn shape(options: &Options, servers: u64, geometry: Geometry, size: u64) -> Dimensions {
     let (user_bytes, log_bytes) = (size + EXTRA_BYTES, options.log_bytes());
     Dimensions { servers, geometry, user_bytes, log_bytes, slower: NO_SLOWDOWN }
+}
+
+fn posix_shape(options: &Options, size: u64) -> Dimensions {
+    // Four servers take seconds to balance their partitions, and a smoke run times nothing.
+    let (servers, data, parity) = if options.smoke { (1, 1, 0) } else { (4, 2, 1) };
+    shape(options, servers, Geometry { data, parity }, size)
 }
 
 fn slow_shape(options: &Options, name: &str, size: u64) -> Dimensions {
@@ -74,6 +93,9 @@ fn disk_bytes(options: &Options, size: u64) -> u64 {
         if options.wants(name) {
             sum += shape(options, servers, geometry, size).disk_bytes();
         }
+    }
+    for name in [MOUNT, PRELOAD] {
+        sum += u64::from(options.wants(name)) * posix_shape(options, size).disk_bytes();
     }
     for (name, halves) in [(DIRECT, 2), (EXT4, 2), (REFERENCE, 3), (GLUSTER, 3)] {
         sum += u64::from(options.wants(name)) * (halves * size / 2 + EXTRA_BYTES);
@@ -146,12 +168,85 @@ pub fn start(
                     Missing::NotInstalled => "not installed".to_owned(),
                     Missing::Failed(why) => why,
                 };
-                super::output::progress(&format!("bench: {GLUSTER}: {why}"));
-                systems.missing.push((GLUSTER.to_owned(), why));
+                systems.add_missing(GLUSTER, why);
             }
         }
     }
     Ok(systems)
+}
+
+/// Starts the systems that reach Burstbay through POSIX calls. Each has a cluster of its own, so
+/// that its files do not use the space of another.
+pub struct Posix<'a> {
+    /// Command-line options.
+    pub options: &'a Options,
+    /// The directory of the run.
+    pub workdir: &'a Workdir,
+    /// The directory of `bbd`, `bbadm` and `bbfs`.
+    pub programs: &'a Path,
+    /// The size of a large transfer in bytes.
+    pub size: u64,
+}
+
+impl Posix<'_> {
+    /// Adds [`MOUNT`] if it is selected. It is missing if this machine cannot mount.
+    ///
+    /// # Errors
+    /// Fails if the cluster does not start.
+    pub fn add_mount(&self, systems: &mut Systems) -> Result<(), String> {
+        if self.options.wants(MOUNT) {
+            let mut cluster = self.cluster(MOUNT)?;
+            match cluster.mount() {
+                Ok(()) => systems.all.push(Self::system(MOUNT, cluster, None)),
+                Err(why) => systems.add_missing(MOUNT, why),
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds [`PRELOAD`] if it is selected. It is missing unless its library is beside `c_library`.
+    ///
+    /// # Errors
+    /// Fails if the cluster does not start.
+    pub fn add_preload(
+        &self,
+        systems: &mut Systems,
+        loader: &Loader,
+        c_library: &Path,
+    ) -> Result<(), String> {
+        let library = c_library.with_file_name(PRELOAD_LIBRARY);
+        match library.canonicalize() {
+            _ if !self.options.wants(PRELOAD) => {}
+            Ok(library) => {
+                // Nothing is mounted, so a call that the library does not intercept fails.
+                let cluster = self.cluster(PRELOAD)?;
+                let loader = loader.preloading(library, cluster.mount_point());
+                systems.all.push(Self::system(PRELOAD, cluster, Some(loader)));
+            }
+            Err(error) => systems.add_missing(PRELOAD, format!("{}: {error}", library.display())),
+        }
+        Ok(())
+    }
+
+    fn cluster(&self, name: &str) -> Result<Cluster, String> {
+        start_servers(self.workdir, self.programs, name, posix_shape(self.options, self.size))
+    }
+
+    fn system(name: &str, cluster: Cluster, loader: Option<Loader>) -> System {
+        let path = cluster.mount_point().join("work").display().to_string();
+        System { name: name.to_owned(), path, kind: Kind::Burstbay(Box::new(cluster)), loader }
+    }
+}
+
+fn start_servers(
+    workdir: &Workdir,
+    programs: &Path,
+    name: &str,
+    shape: Dimensions,
+) -> Result<Cluster, String> {
+    let servers = shape.servers;
+    super::output::progress(&format!("bench: {name}: formatting and starting {servers} servers"));
+    Cluster::start(workdir, programs, name, shape).map_err(|error| format!("{name}: {error}"))
 }
 
 fn start_cluster(
@@ -160,10 +255,7 @@ fn start_cluster(
     name: &str,
     shape: Dimensions,
 ) -> Result<System, String> {
-    let servers = shape.servers;
-    super::output::progress(&format!("bench: {name}: formatting and starting {servers} servers"));
-    let cluster = Cluster::start(workdir, programs, name, shape)
-        .map_err(|error| format!("{name}: {error}"))?;
+    let cluster = start_servers(workdir, programs, name, shape)?;
     let path = cluster.work.clone();
     let kind = Kind::Burstbay(Box::new(cluster));
     Ok(System { name: name.to_owned(), path, kind, loader: None })

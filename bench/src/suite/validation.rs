@@ -1,7 +1,7 @@
 //! Validates write results. The kernel's counters show how many bytes the servers wrote, and the
 //! cluster's status shows in which blocks.
 
-use super::cluster::Geometry;
+use super::cluster::{Geometry, MOUNT_PROCESS};
 use super::sample::ClusterUsage;
 use super::stores::{Store, written};
 use crate::process::Counters;
@@ -69,6 +69,7 @@ pub fn violations(claim: &Claim) -> Vec<String> {
 /// flight during a reading appear in only one of the counts.
 pub fn disagreements(servers: &[(String, Counters)], stores: &[Store], names: u64) -> Vec<String> {
     let mut all = Vec::new();
+    let servers: Vec<_> = servers.iter().filter(|(name, _)| name != MOUNT_PROCESS).collect();
     let of_names = names * NAME_BYTES / servers.len().max(1) as u64;
     for (name, counters) in servers {
         let (kernel, own) = (counters.write_bytes, written(stores, name));
