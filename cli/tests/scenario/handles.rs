@@ -35,7 +35,7 @@ pub fn by_handle(site: &mut Site, directory: &str) {
         (&b"link"[..], 70_000, 5_000_000_000)
     );
     for name in [&b".."[..], b"a/b"] {
-        assert_eq!(client.lookup(at(name)).unwrap_err().errno(), libc::EINVAL);
+        assert_eq!(client.lookup(at(name)).expect_err("not a name").errno(), libc::EINVAL);
     }
     site.assert_syncs(&format!("{directory}/after/link"), &data);
 }
