@@ -80,7 +80,7 @@ fn appends_do_not_overlap(mounts: [&TestMount; 2]) {
                     .open(mount.join("log"))
                     .expect("opens");
                 (0..100).for_each(|line| {
-                    log.write_all(format!("{number} {line}\n").as_bytes()).expect("appends")
+                    log.write_all(format!("{number} {line}\n").as_bytes()).expect("appends");
                 });
             });
         }
@@ -111,7 +111,7 @@ fn readers_race_with_replacement(writer: &TestMount, reader: &TestMount) {
     scope(|threads| {
         threads.spawn(|| {
             let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-                (1..=100).for_each(publish)
+                (1..=100).for_each(publish);
             }));
             is_done.store(true, Ordering::SeqCst);
             result.expect("the writer succeeds");
