@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use bb_proto::meta::{BfsStamp, FileTimes, NewTime};
-use bb_proto::{Failure, TruncateEpoch};
+use bb_proto::{Code, Failure, TruncateEpoch};
 
 use super::context::{FileContext, fid_of, to_failure};
 use super::service::FileService;
@@ -53,7 +53,11 @@ impl FileService {
         let mtime_ns = request.mtime.and_then(|time| time.ns).unwrap_or(found.mtime_ns);
         let (epoch, mtime_ns) = (TruncateEpoch(0), recorded_mtime(mtime_ns));
         let raise = FileChange::RaiseSize { epoch, size: 0, mtime_ns };
-        self.change_within(partition, tenure, fid, raise).await?;
+        match self.change_within(partition, tenure, fid, raise).await {
+            // An eviction releases the lock before the log has applied it.
+            Err(failure) if failure.kind() == Code::StaleFile => return Ok(()),
+            result => result?,
+        };
         let record = self.record(partition, fid).unwrap_or(record);
         if record.stamp.mtime_ns == UNKNOWN_NS {
             return Ok(());

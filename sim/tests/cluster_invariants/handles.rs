@@ -153,3 +153,19 @@ fn reader_that_learns_a_larger_size_sees_the_new_data() {
         }
     });
 }
+
+#[test]
+fn times_can_be_set_while_the_close_of_an_empty_file_evicts_its_record() {
+    in_cluster(4, async |world| {
+        let process = client(&world).await;
+        for (number, flags) in (1..=40).zip([libc::O_RDONLY, libc::O_WRONLY].into_iter().cycle()) {
+            let path = format!("/empty{number}").into_bytes();
+            let file = process.client.open(&path, flags | libc::O_CREAT, 0o644).await;
+            file.expect("creates").close().await.expect("closes");
+            process.client.utimens(&path, Some(number), Some(number)).await.expect("sets times");
+            assert_eq!(process.client.stat(&path).await.expect("stat").mtime_ns, number);
+            open(&process.client, &path).await.close().await.expect("closes");
+            process.client.unlink(&path).await.expect("unlinks");
+        }
+    });
+}
