@@ -140,7 +140,7 @@ fn real_every_benchmark_runs_and_reports_its_work() {
         let mount = processes.iter().find(|process| process["process"] == "bbfs").expect("bbfs");
         assert!(mount["cpu_seconds"].as_f64() > Some(0.0), "{mount}");
     }
-    assert_eq!(report["goals"].as_array().map(Vec::len), Some(35));
+    assert_eq!(report["goals"].as_array().map(Vec::len), Some(37));
     assert!(fs::read_to_string(&plot).is_ok_and(|text| text.contains("burstbay-2+1")));
 }
 

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::sample::Sample;
 use super::shares::Machine;
 use super::statistic::{Samples, Spread, spread};
-use super::systems::{DIRECT, EXT4, GLUSTER, MOUNT, REFERENCE, SLOW, THREE};
+use super::systems::{DIRECT, EXT4, GLUSTER, MOUNT, PRELOAD, REFERENCE, SLOW, THREE};
 use super::workloads;
 use crate::process::Counters;
 
@@ -299,19 +299,31 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
         goal("8b", "peak server memory, last run / second run", most(1.05), growth(machine)),
         goal(
             "9a",
+            "sequential writes: preload / C API",
+            least(0.9),
+            writes("seq-write", PRELOAD, OURS),
+        ),
+        goal(
+            "9b",
+            "shared writes: preload / C API",
+            least(0.9),
+            writes("shared-write", PRELOAD, OURS),
+        ),
+        goal(
+            "9c",
             "sequential writes: mount / C API",
             least(0.7),
             writes("seq-write", MOUNT, OURS),
         ),
         goal(
-            "9ag",
+            "9cg",
             "sequential writes: mount / GlusterFS",
             Bound::None,
             writes("seq-write", MOUNT, GLUSTER),
         ),
-        goal("9b", "shared writes: mount / C API", least(0.5), writes("shared-write", MOUNT, OURS)),
+        goal("9d", "shared writes: mount / C API", least(0.5), writes("shared-write", MOUNT, OURS)),
         goal(
-            "9bg",
+            "9dg",
             "shared writes: mount / GlusterFS",
             Bound::None,
             writes("shared-write", MOUNT, GLUSTER),

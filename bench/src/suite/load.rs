@@ -21,6 +21,7 @@ const READY_SECONDS: u64 = 60;
 #[derive(Debug)]
 pub struct Loader {
     folder: PathBuf,
+    environment: Vec<(&'static str, PathBuf)>,
 }
 
 /// The combined results of a benchmark's ranks.
@@ -65,7 +66,14 @@ impl Loader {
             command.args(["-lim_client", "-pthread", "-lm"]);
             command
         })?;
-        Ok(Self { folder: folder.to_path_buf() })
+        Ok(Self { folder: folder.to_path_buf(), environment: Vec::new() })
+    }
+
+    /// Returns the same program under the preload library, which serves `mount_point`.
+    #[must_use]
+    pub fn preloading(&self, library: PathBuf, mount_point: PathBuf) -> Self {
+        let environment = vec![("LD_PRELOAD", library), ("BB_FUSE_MOUNT", mount_point)];
+        Self { folder: self.folder.clone(), environment }
     }
 
     /// Runs one process per argument list with [`run_ranks`]. `configuration` is the client
@@ -101,7 +109,7 @@ impl Loader {
         let line = [tool, &[program], arguments].concat();
         let mut command = Command::new(&line[0]);
         command.args(&line[1..]).env("LD_LIBRARY_PATH", &self.folder);
-        remove_user_settings(&mut command);
+        remove_user_settings(&mut command).envs(self.environment.iter().cloned());
         if let Some(path) = configuration {
             command.env("IM_CLIENT_CFG_FILE", path);
         }

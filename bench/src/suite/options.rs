@@ -23,7 +23,8 @@ pub struct Options {
     #[arg(long, value_name = "BENCHMARK", num_args = 1.., value_delimiter = ',')]
     pub only: Vec<String>,
     /// Measure only these systems: direct, floor-2+1 (the reference data path), ext4, burstbay-1+0,
-    /// burstbay-2+1, burstbay-4+2, mount-2+1, gluster-2+1, three-2+1, slow-2+1, slow-log-2+1
+    /// burstbay-2+1, burstbay-4+2, mount-2+1, preload-2+1, gluster-2+1, three-2+1, slow-2+1,
+    /// slow-log-2+1
     #[arg(long, value_name = "SYSTEM", num_args = 1.., value_delimiter = ',')]
     pub systems: Vec<String>,
     /// Number of rounds [default: 5; quick: 2; smoke: 1]
@@ -77,7 +78,8 @@ pub struct Options {
     /// Directory of bbd, bbadm and bbfs [default: this program's directory]
     #[arg(long, value_name = "DIRECTORY")]
     pub programs: Option<PathBuf>,
-    /// The client library [default: libbb_capi.so in ../library or in --programs]
+    /// The client library [default: libbb_capi.so in ../library or in --programs]. preload-2+1 uses
+    /// the libbb_preload.so beside it
     #[arg(long, value_name = "FILE")]
     pub library: Option<PathBuf>,
     /// Also measure another build, as system other-2+1. The directory holds its bbd, bbadm and

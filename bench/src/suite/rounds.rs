@@ -291,7 +291,7 @@ impl<'a> Runner<'a> {
         // Killing a server and waiting for the cluster to recover takes half a minute.
         let skip = benchmark.degraded && self.options.quick && round > 0;
         let system = &self.systems.all[index];
-        // A quick run has time for only the large transfers on the mount.
+        // A quick run has time for only the large transfers on the mount and the preload library.
         let is_extra = self.options.quick
             && self.options.only.is_empty()
             && system.is_burstbay_by_posix()

@@ -63,6 +63,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     let mut started = systems::start(options, &workdir, &programs, size)?;
     let posix = Posix { options, workdir: &workdir, programs: &programs, size };
     posix.add_mount(&mut started)?;
+    posix.add_preload(&mut started, &loader, &library)?;
     let mut runner = Runner::new(options, size, workdir.device, &loader, started, reference);
     if busy > cores() / 4.0 {
         let note = format!(

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::cluster::{Cluster, Geometry};
 use super::gluster::Gluster;
 use super::load::Loader;
-use super::systems::{MOUNT, SLOW_SYSTEMS};
+use super::systems::{MOUNT, PRELOAD, SLOW_SYSTEMS};
 use super::workloads::{Benchmark, Scope};
 
 /// The type of a system.
@@ -28,7 +28,7 @@ pub struct System {
     pub path: String,
     /// The system's type and processes.
     pub kind: Kind,
-    /// Its own load generator, if it needs another client library.
+    /// Its own load generator, if it needs another client library or the preload library.
     pub loader: Option<Loader>,
 }
 
@@ -45,9 +45,9 @@ impl System {
         }
     }
 
-    /// Returns whether this is Burstbay through the mount.
+    /// Returns whether this is Burstbay through the mount or the preload library.
     pub fn is_burstbay_by_posix(&self) -> bool {
-        self.name == MOUNT
+        [MOUNT, PRELOAD].contains(&self.name.as_str())
     }
 
     /// Returns whether the load generator calls the C API instead of POSIX functions.

@@ -20,8 +20,12 @@ const CLUSTERS: [(&str, u64, Geometry); 4] = [
 pub const OTHER: &str = "other-2+1";
 /// The client library's file name in the build directory.
 pub const LIBRARY: &str = "libbb_capi.so";
+/// The preload library's file name.
+const PRELOAD_LIBRARY: &str = "libbb_preload.so";
 /// A cluster like `burstbay-2+1`, through `bbfs`.
 pub const MOUNT: &str = "mount-2+1";
+/// A cluster like `burstbay-2+1`, through the preload library.
+pub const PRELOAD: &str = "preload-2+1";
 /// The reference data path.
 pub const REFERENCE: &str = "floor-2+1";
 /// The disk itself, with O_DIRECT.
@@ -90,7 +94,9 @@ fn disk_bytes(options: &Options, size: u64) -> u64 {
             sum += shape(options, servers, geometry, size).disk_bytes();
         }
     }
-    sum += u64::from(options.wants(MOUNT)) * posix_shape(options, size).disk_bytes();
+    for name in [MOUNT, PRELOAD] {
+        sum += u64::from(options.wants(name)) * posix_shape(options, size).disk_bytes();
+    }
     for (name, halves) in [(DIRECT, 2), (EXT4, 2), (REFERENCE, 3), (GLUSTER, 3)] {
         sum += u64::from(options.wants(name)) * (halves * size / 2 + EXTRA_BYTES);
     }
@@ -191,9 +197,33 @@ impl Posix<'_> {
         if self.options.wants(MOUNT) {
             let mut cluster = self.cluster(MOUNT)?;
             match cluster.mount() {
-                Ok(()) => systems.all.push(Self::system(MOUNT, cluster)),
+                Ok(()) => systems.all.push(Self::system(MOUNT, cluster, None)),
                 Err(why) => systems.add_missing(MOUNT, why),
             }
+        }
+        Ok(())
+    }
+
+    /// Adds [`PRELOAD`] if it is selected. It is missing unless its library is beside `c_library`.
+    ///
+    /// # Errors
+    /// Fails if the cluster does not start.
+    pub fn add_preload(
+        &self,
+        systems: &mut Systems,
+        loader: &Loader,
+        c_library: &Path,
+    ) -> Result<(), String> {
+        let library = c_library.with_file_name(PRELOAD_LIBRARY);
+        match library.canonicalize() {
+            _ if !self.options.wants(PRELOAD) => {}
+            Ok(library) => {
+                // Nothing is mounted, so a call that the library does not intercept fails.
+                let cluster = self.cluster(PRELOAD)?;
+                let loader = loader.preloading(library, cluster.mount_point());
+                systems.all.push(Self::system(PRELOAD, cluster, Some(loader)));
+            }
+            Err(error) => systems.add_missing(PRELOAD, format!("{}: {error}", library.display())),
         }
         Ok(())
     }
@@ -202,14 +232,9 @@ impl Posix<'_> {
         start_servers(self.workdir, self.programs, name, posix_shape(self.options, self.size))
     }
 
-    fn system(name: &str, cluster: Cluster) -> System {
+    fn system(name: &str, cluster: Cluster, loader: Option<Loader>) -> System {
         let path = cluster.mount_point().join("work").display().to_string();
-        System {
-            name: name.to_owned(),
-            path,
-            kind: Kind::Burstbay(Box::new(cluster)),
-            loader: None,
-        }
+        System { name: name.to_owned(), path, kind: Kind::Burstbay(Box::new(cluster)), loader }
     }
 }
 
