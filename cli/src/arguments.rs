@@ -91,6 +91,14 @@ pub enum Command {
     Mkdir(Mkdir),
     /// Move or rename files and directories
     Mv(Mv),
+    /// Run a program with the preload library, so that it reaches the buffer without a mount.
+    ///
+    /// The program and its children use the client library for paths under the mount point and for
+    /// paths with the prefix "ime:". The options --server, --timeout and --net-if apply to them.
+    ///
+    /// The exit status is the program's. It is 127 if the program was not found, 126 if it could
+    /// not be started, and 125 if the library is missing or a setting is invalid.
+    Run(Run),
     /// Print the man page
     #[command(hide = true)]
     Man,
@@ -101,6 +109,18 @@ pub enum Command {
         #[arg(ignore_case = true)]
         shell: clap_complete::Shell,
     },
+}
+
+/// `run`
+#[derive(Args, Debug)]
+pub struct Run {
+    /// The directory at which the buffer appears; it need not exist [default: BB_FUSE_MOUNT, then
+    /// the configuration file]
+    #[arg(long, value_name = "DIRECTORY")]
+    pub mount_point: Option<std::path::PathBuf>,
+    /// The program and its arguments
+    #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
+    pub command: Vec<OsString>,
 }
 
 /// `cp`

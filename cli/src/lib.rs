@@ -18,6 +18,7 @@ mod output;
 mod paths;
 mod progress;
 mod residency;
+mod run;
 mod session;
 mod space;
 mod stalls;
@@ -42,6 +43,7 @@ pub fn bbctl(arguments: &Bbctl) -> ExitCode {
         Command::Man => return documents::man::<Bbctl>(),
         Command::Completions { shell } => return documents::completions::<Bbctl>(*shell, "bbctl"),
         Command::Cp(cp) => return run_cp(arguments, cp),
+        Command::Run(run) => return run::run(arguments, run),
         Command::Cat(cat) => {
             report::reserve_stdout();
             with_session(arguments, async |s| list::cat(s, &cat.paths).await)

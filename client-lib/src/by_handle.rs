@@ -3,7 +3,7 @@
 //! An open of a setuid or setgid file grants only [`Rights::DEFERRED_WRITE`]. The client exchanges
 //! that right before its first write or truncate, and the server then clears the bits.
 
-use bb_proto::meta::{Attributes, NamespaceOp, OpOpen, Reopen};
+use bb_proto::meta::{self, Attributes, NamespaceOp, OpOpen, Reopen};
 use bb_proto::{Capability, Code, Fid, Rights};
 
 use crate::client::Client;
@@ -23,6 +23,19 @@ impl FileIdentity {
     /// The name under which the file was known. It may name another file by now.
     pub fn path(&self) -> &[u8] {
         &self.path
+    }
+
+    /// Encodes the identity, to pass it to another process.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let open =
+            OpOpen { path: self.path.clone(), flags: 0, mode: 0, reopen: self.proof.clone() };
+        meta::encode(&open)
+    }
+
+    /// Decodes the result of [`Self::to_bytes`] for the file `fid`.
+    pub fn from_bytes(fid: Fid, bytes: &[u8]) -> Option<Self> {
+        let open: OpOpen = meta::decode(bytes).ok()?;
+        Some(Self { fid, path: open.path, proof: open.reopen })
     }
 }
 

@@ -47,7 +47,7 @@ impl File {
 
     /// Makes the next read fetch the size and the fragment map again, so that it sees the data that
     /// other clients have made durable.
-    pub(crate) fn discard_cached_state(&self) {
+    pub fn discard_cached_state(&self) {
         self.inode.maps.borrow_mut().invalidate();
         self.inode.size_requested_at.set(Instant::ZERO);
     }

@@ -13,8 +13,9 @@ pub fn build(cargo: impl Fn() -> Command) -> Outcome {
         ["--package=bb-server", "--package=bb-cli", "--package=bb-fuse", "--package=bb-bench"];
     let programs = ["--bin=bbd", "--bin=bbctl", "--bin=bbadm", "--bin=bbfs", "--bin=bench"];
     start(cargo().args(["build", "--locked", "--release"]).args(packages).args(programs))?;
-    // Build the library with the same cargo profile as `./x install`.
-    start(cargo().args(["build", "--locked", "--profile=library", "--package=bb-capi"]))
+    // Build the libraries with the same cargo profile as `./x install`.
+    let libraries = ["--package=bb-capi", "--package=bb-preload"];
+    start(cargo().args(["build", "--locked", "--profile=library"]).args(libraries))
 }
 
 /// Builds, then passes all arguments to the benchmark program, including `--help`.

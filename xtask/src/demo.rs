@@ -60,7 +60,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
     let mut build = cargo();
     build.args(["build", "--locked", "--profile=demo", "--package=bb-server", "--package=bb-cli"]);
     if arguments.keep {
-        build.arg("--package=bb-fuse");
+        build.args(["--package=bb-fuse", "--package=bb-preload"]);
     }
     start(&mut build)?;
     println!("\n== choose what to copy");

@@ -19,7 +19,7 @@ pub struct Arguments {
     /// Stage the files under this directory instead of /, for packaging
     #[arg(long, value_name = "DIRECTORY")]
     destdir: Option<PathBuf>,
-    /// Install only the client library, without the programs
+    /// Install only the client libraries, without the programs
     #[arg(long)]
     library_only: bool,
     /// Install only the client libraries, bbctl, bbadm and bbfs, without the server
@@ -36,7 +36,7 @@ pub struct Arguments {
 /// The parts to install.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Parts {
-    /// The client library.
+    /// The client libraries.
     Library,
     /// The client libraries, the tools and the mount.
     Client,
@@ -58,6 +58,7 @@ pub enum Build {
 /// The library's soname, which linked programs record. The other names are symbolic links to it.
 const LIBRARY: &str = "libbb_client.so.1";
 const LIBRARY_NAMES: [&str; 2] = ["libbb_client.so", "libim_client.so"];
+const PRELOAD_LIBRARY: &str = "libbb_preload.so";
 const HEADERS: [&str; 4] = ["ime_native.h", "im_client_native2.h", "bb_ime_types.h", "bb_client.h"];
 /// The programs, and the package of each.
 const TOOLS: [(&str, &str); 3] = [("bbctl", "bb-cli"), ("bbadm", "bb-cli"), ("bbfs", "bb-fuse")];
@@ -121,15 +122,19 @@ pub fn install(
     settings: Build,
     toolkit: Option<&Toolkit>,
 ) -> Outcome {
-    let Binaries { library, programs } = build(parts, settings, toolkit)?;
+    let Binaries { library, preload, programs } = build(parts, settings, toolkit)?;
     if let Some(toolkit) = toolkit {
-        programs.iter().chain([&library]).try_for_each(|binary| portable::verify(binary))?;
+        programs
+            .iter()
+            .chain([&library, &preload])
+            .try_for_each(|binary| portable::verify(binary))?;
         for (name, licence) in &toolkit.licences {
             copy(licence, &prefix.join(format!("share/doc/burstbay/LICENSE-{name}")), 0o644)?;
         }
     }
     let here = root().join("client-lib/c-api");
     copy(&library, &prefix.join("lib").join(LIBRARY), 0o755)?;
+    copy(&preload, &prefix.join("lib").join(PRELOAD_LIBRARY), 0o755)?;
     for name in LIBRARY_NAMES {
         link(LIBRARY, &prefix.join("lib").join(name))?;
     }
@@ -165,6 +170,7 @@ pub fn install(
 /// The files that cargo has built.
 struct Binaries {
     library: PathBuf,
+    preload: PathBuf,
     programs: Vec<PathBuf>,
 }
 
@@ -188,7 +194,8 @@ fn build(parts: Parts, settings: Build, toolkit: Option<&Toolkit>) -> Result<Bin
         }
         start(cargo.envs(wrapper.iter().map(|path| ("RUSTC_WORKSPACE_WRAPPER", path))))
     };
-    let of_libraries = vec!["--lib".to_owned(), "--package=bb-capi".to_owned()];
+    let of_libraries =
+        ["--lib", "--package=bb-capi", "--package=bb-preload"].map(str::to_owned).to_vec();
     let tools = TOOLS.into_iter().filter(|_| parts != Parts::Library);
     let programs: Vec<_> = tools.chain((parts == Parts::All).then_some(SERVER)).collect();
     let select =
@@ -206,6 +213,7 @@ fn build(parts: Parts, settings: Build, toolkit: Option<&Toolkit>) -> Result<Bin
     };
     Ok(Binaries {
         library: libraries_in.join("libbb_capi.so"),
+        preload: libraries_in.join(PRELOAD_LIBRARY),
         programs: programs.iter().map(|(name, _)| programs_in.join(name)).collect(),
     })
 }

@@ -1,5 +1,5 @@
-//! Tests of the C API. C programs are linked with the library under its installed names, and run
-//! against real servers.
+//! Tests of the C API and the preload library, against real servers. The C API's programs are linked
+//! with the library under its installed names.
 
 mod configuration;
 mod conformance;
@@ -10,6 +10,7 @@ mod headers;
 mod host_process;
 mod io_uring;
 mod mpi;
+mod preload;
 mod settings;
 #[expect(dead_code, reason = "shared with the other test targets")]
 #[path = "../support/mod.rs"]

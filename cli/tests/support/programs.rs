@@ -143,3 +143,23 @@ impl Programs {
         String::from_utf8(output.stdout).expect("UTF-8")
     }
 }
+
+/// The command `bbctl run`, before the program's name. The buffer appears at `mount_point`.
+pub fn preloaded(cluster: &LocalCluster, mount_point: &Path) -> Command {
+    static BUILT: Once = Once::new();
+    artifact(&BUILT, "libbb_preload.so", &["--package", "bb-preload"]);
+    let mut command = cluster.client_command("bbctl");
+    command.args(["run", "--timeout", "60", "--mount-point"]).arg(mount_point).arg("--");
+    command.env("LC_ALL", "C").stdin(Stdio::null());
+    command
+}
+
+/// Compiles a program of preload/library/tests into `directory`. It uses only the C library.
+pub fn compile_posix(compiler: &str, program: &str, flags: &[&str], directory: &Path) -> PathBuf {
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../preload/library/tests");
+    let (mut command, binary) = (Command::new(compiler), directory.join(program));
+    command.args(["-std=gnu11", "-D_GNU_SOURCE", "-Wall", "-Wextra", "-Werror", "-g", "-pthread"]);
+    command.args(flags).arg("-o").arg(&binary).arg(tests.join(program).with_extension("c"));
+    super::mount::output_of(&mut command);
+    binary
+}

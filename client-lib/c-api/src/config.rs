@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use bb_client::ClientOptions;
 use bb_client::config::{self, Overrides};
 
-pub use bb_client::config::{Config, ConfigError, LogSettings};
+pub use bb_client::config::{Config, ConfigError};
 
 use crate::paths::MountPoints;
 

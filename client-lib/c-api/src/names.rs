@@ -4,14 +4,15 @@ use std::ffi::CStr;
 use std::sync::Arc;
 
 use bb_client::blocking::Client;
-use bb_proto::meta::{Attributes, Credentials};
+use bb_hosted::status::{as_stat, as_statvfs};
+use bb_proto::meta::Credentials;
 use libc::{c_char, c_int, dev_t, mode_t};
 
 use crate::ffi_boundary::{Errno, Result, fail};
 use crate::library::{self, Connection};
 use crate::open_file::OpenFile;
 use crate::paths::{LastLink, Location, MountPoints};
-use crate::{ancestors, closing, credentials, fd_table, memfd, monitor, syscalls};
+use crate::{ancestors, closing, credentials, fd_table, learned_mount, memfd, monitor, syscalls};
 
 /// Open flags that are ignored for buffer files. They include O_DIRECT, because there is no page
 /// cache between the program and the servers.
@@ -32,7 +33,9 @@ unsafe fn locate(path: *const c_char, last_link: LastLink) -> Result<Location> {
     // SAFETY: guaranteed by the caller, and not null.
     let path = unsafe { CStr::from_ptr(path) };
     match library::loaded_settings().settings {
-        Ok(settings) => crate::learned_mount::mounts_for(&settings, path)?.locate(path, last_link),
+        Ok(settings) => {
+            learned_mount::mounts_for(&settings.mounts, path, client)?.locate(path, last_link)
+        }
         // Without the settings, it is unknown whether the path belongs to the buffer.
         Err(error) if error.is_shortage() => fail(error.errno(), &error.message),
         // Paths outside the buffer work even if the settings are invalid.
@@ -53,8 +56,14 @@ unsafe fn or_ancestor<R>(
     ancestor: impl FnOnce(usize) -> Result<R>,
 ) -> Result<R> {
     let Err(Errno(libc::ENOENT)) = found else { return found };
+    let Ok(settings) = library::loaded_settings().settings else { return found };
     // SAFETY: guaranteed by the caller.
-    crate::learned_mount::ancestor_depth(unsafe { CStr::from_ptr(path) }).map_or(found, ancestor)
+    let path = unsafe { CStr::from_ptr(path) };
+    learned_mount::ancestor_depth(&settings.mounts, path, client).map_or(found, ancestor)
+}
+
+fn client() -> Result<bb_client::blocking::Client> {
+    library::connection().map(|connection| connection.client.clone())
 }
 
 /// Makes one client call with the given credentials. It holds the connection until the call
@@ -128,28 +137,6 @@ pub unsafe fn stat(path: *const c_char, out: *mut libc::stat) -> Result<c_int> {
     // SAFETY: guaranteed by the caller, and not null.
     unsafe { out.write(as_stat(&attributes)) };
     Ok(0)
-}
-
-fn as_stat(attributes: &Attributes) -> libc::stat {
-    // SAFETY: zeros are a valid `stat`.
-    let mut stat: libc::stat = unsafe { std::mem::zeroed() };
-    let time = |ns: i64| (ns.div_euclid(1_000_000_000), ns.rem_euclid(1_000_000_000));
-    stat.st_dev = 0xbb;
-    stat.st_ino = attributes.inode;
-    stat.st_mode = attributes.mode;
-    stat.st_nlink = attributes.links.into();
-    (stat.st_uid, stat.st_gid) = (attributes.uid, attributes.gid);
-    stat.st_rdev = attributes.rdev;
-    stat.st_size = i64::try_from(attributes.size).unwrap_or(i64::MAX);
-    stat.st_blksize = 1 << 20;
-    // Include data that is only in the buffer. With fewer blocks, tools would treat the file as
-    // sparse.
-    let blocks = attributes.blocks.max(attributes.size.div_ceil(512));
-    stat.st_blocks = i64::try_from(blocks).unwrap_or(i64::MAX);
-    (stat.st_atime, stat.st_atime_nsec) = time(attributes.atime_ns);
-    (stat.st_mtime, stat.st_mtime_nsec) = time(attributes.mtime_ns);
-    (stat.st_ctime, stat.st_ctime_nsec) = time(attributes.ctime_ns);
-    stat
 }
 
 /// # Safety
@@ -250,15 +237,7 @@ fn system_space(path: syscalls::RawPath) -> Result<libc::statvfs> {
 }
 
 fn buffer_space(path: &[u8]) -> Result<libc::statvfs> {
-    let here = call_as(credentials::current(), |client| client.statvfs(path))?;
-    // SAFETY: zeros are a valid `statvfs`.
-    let mut space: libc::statvfs = unsafe { std::mem::zeroed() };
-    (space.f_bsize, space.f_frsize) = (here.block_bytes, here.block_bytes);
-    (space.f_blocks, space.f_bfree, space.f_bavail) =
-        (here.blocks, here.free.saturating_add(here.reserved), here.free);
-    (space.f_files, space.f_ffree, space.f_favail) = (here.files, here.files_free, here.files_free);
-    (space.f_fsid, space.f_namemax) = (0xbb, 255);
-    Ok(space)
+    call_as(credentials::current(), |client| client.statvfs(path)).map(|space| as_statvfs(&space))
 }
 
 /// True if the path is under the buffer's mount point. In that case, stores the path relative to

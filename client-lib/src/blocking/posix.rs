@@ -49,6 +49,18 @@ impl Client {
         fn remove_xattr(place: Place<'_>, name: &[u8]) -> ();
     }
 
+    /// Like [`Self::lookup_names`], and also returns the names of extended attributes.
+    ///
+    /// # Errors
+    /// [`crate::Error`].
+    pub fn lookup_names_with_xattr_names(
+        &self,
+        directory: Place<'_>,
+        names: &[Vec<u8>],
+    ) -> Result<Vec<Option<Entry>>> {
+        as_client!(self, client, client.with_xattr_names().lookup_names(directory, names))
+    }
+
     /// See the async [`crate::Client::open_at`].
     ///
     /// # Errors
@@ -78,5 +90,16 @@ impl File {
         fn lock(lock: &Lock, patience: Option<Duration>) -> ();
         fn unlock(owner: LockOwner, range: Range<u64>) -> ();
         fn test_lock(lock: &Lock) -> Option<LockConflict>;
+    }
+
+    /// See the async [`crate::File::discard_cached_state`].
+    ///
+    /// # Errors
+    /// `EBADF` if the file is closed.
+    pub fn discard_cached_state(&self) -> Result<()> {
+        let id = self.id;
+        self.shared.shared.call(move |state| async move {
+            state.file(id).map(|file| file.discard_cached_state())
+        })
     }
 }

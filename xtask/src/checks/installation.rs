@@ -100,12 +100,32 @@ fn use_cluster(installed: &Installation, cluster: &mut LocalCluster, scratch: &P
             return Err(format!("{} differs from the file that was written", path.display()));
         }
     }
+    use_preload(installed, cluster, &data)?;
     use_mount(installed, cluster, scratch, &data)?;
     let written = cluster.bfs().join("written");
     match fs::metadata(&written).map_err(at(&written))?.len() {
         0x20_0000 => Ok(()),
         bytes => Err(format!("the C program wrote 2 MiB, but its file has {bytes} bytes")),
     }
+}
+
+/// Runs the preload library's test program under glibc 2.28, and one of the host's programs through
+/// `bbctl run`.
+fn use_preload(installed: &Installation, cluster: &LocalCluster, data: &[u8]) -> Outcome {
+    let (mut cc, program) = (command("cc"), installed.prefix.join("bin/calls"));
+    cc.args(installed.toolkit.compiler_arguments()).args(["-std=gnu11", "-D_GNU_SOURCE", "-o"]);
+    cc.arg(program).arg(root().join("preload/library/tests/calls.c"));
+    output(cc.args(["-pthread", "-lrt"]))?;
+    let mut calls = installed.command("calls", cluster);
+    calls.env("LD_PRELOAD", installed.prefix.join("lib/libbb_preload.so"));
+    output(calls.env("BB_FUSE_MOUNT", "/not-mounted").args(["/not-mounted/calls", "unmounted"]))?;
+    let mut run = Command::new(installed.prefix.join("bin/bbctl"));
+    run.args(["run", "--server", &cluster.addresses().join(",")]);
+    let counted = output(run.args(["sh", "-c", "cat ime://data | wc -c"]))?;
+    if counted.trim() != data.len().to_string() {
+        return Err(format!("`bbctl run` read {counted} bytes instead of {}", data.len()));
+    }
+    Ok(())
 }
 
 /// Checks the names and documents of `bbfs`, and reads `/data` and writes a file through a mount.

@@ -26,9 +26,12 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
         "mutants proto runtime erasure nvme commitlog rdma-transport consensus cluster pgio",
     ),
     ("client-lib", "mutants proto runtime erasure rdma-transport cluster pgio"),
-    ("client-lib/c-api", "proto erasure client-lib"),
+    ("client-lib/hosted", "proto client-lib"),
+    ("client-lib/c-api", "proto erasure client-lib client-lib/hosted"),
+    ("preload/intercept", ""),
+    ("preload/library", "proto client-lib client-lib/hosted preload/intercept"),
     ("fuse", "proto runtime client-lib"),
-    ("cli", "proto runtime client-lib"),
+    ("cli", "proto runtime client-lib client-lib/hosted"),
     // Benchmarks also measure single components.
     (
         "bench",

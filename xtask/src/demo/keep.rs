@@ -41,7 +41,8 @@ pub fn leave_running(cluster: &mut LocalCluster) -> String {
          export BB_FUSE_MOUNT={mount_point}\n  \
          {programs}/bbadm cluster status --watch\n  \
          {programs}/bbctl cp -r SOME_DIRECTORY bb:/\n  \
-         {programs}/bbctl ls -l /\n\
+         {programs}/bbctl ls -l /\n  \
+         {programs}/bbctl run -- du -sh ime://data\n\
          {about_mount}\n\
          The backing file system is {directory}/bfs. To stop and remove everything:\n  \
          {unmount}kill {pids}; rm -rf {directory}"

@@ -14,7 +14,7 @@ use crate::support::{TestCluster, write};
 
 /// Each command, with arguments that succeed and arguments that fail. They run in this order.
 /// `bbadm device` must not change this machine, so it is only given names that do not exist.
-const CASES: [(&str, Option<&str>, Option<&str>); 33] = [
+const CASES: [(&str, Option<&str>, Option<&str>); 34] = [
     ("bbctl mkdir", Some("/d"), Some("/d")),
     ("bbctl cp", Some("bb:/f bb:/d/g"), Some("bb:/absent bb:/d")),
     ("bbctl cat", Some("/f"), Some("/absent")),
@@ -29,6 +29,7 @@ const CASES: [(&str, Option<&str>, Option<&str>); 33] = [
     ("bbctl unpin", Some("/f"), Some("/absent")),
     ("bbctl mv", Some("/d/g /d/h"), Some("/d/g /d/h")),
     ("bbctl rm", Some("-r /d"), Some("/d")),
+    ("bbctl run", None, Some("--json ./absent")),
     ("bbadm cluster restore-quorum", None, Some("--yes")),
     ("bbadm cluster status", Some(""), None),
     ("bbadm cluster join", Some("$SERVER"), Some("unknown:1 --timeout 0")),
@@ -126,7 +127,7 @@ fn results_and_errors_of_every_command_are_json() {
     }
 
     cluster.stop(0);
-    let local = ["bbadm device list", "bbadm device setup", "bbadm device release"];
+    let local = ["bbctl run", "bbadm device list", "bbadm device setup", "bbadm device release"];
     let connecting = CASES.iter().filter(|case| !local.contains(&case.0));
     let start = |&(name, good, bad): &(&'static str, Option<&str>, Option<&str>)| {
         let mut command = command(&cluster, name, good.or(bad).expect("arguments"));

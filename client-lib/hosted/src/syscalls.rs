@@ -1,6 +1,9 @@
 //! Raw system calls. They bypass the C library, because a preloaded shim would route its functions
 //! back into this library.
 
+#![expect(missing_docs, reason = "each function is the system call of the same name")]
+#![expect(clippy::not_unsafe_ptr_arg_deref, reason = "the kernel checks the addresses")]
+
 use std::ffi::CStr;
 use std::mem::MaybeUninit;
 

@@ -5,12 +5,12 @@ use std::ffi::CString;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, Once};
 
+use bb_client::config::LogSettings;
 use bb_client::{NOTICE_TARGET, log_limit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber};
 
-use crate::config::LogSettings;
 use crate::{log_descriptor, syscalls};
 
 /// The log level, numbered as in IME: 0 trace, 1 debug, 2 info, 3 warning, 4 error, 5 fatal.

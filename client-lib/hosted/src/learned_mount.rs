@@ -7,26 +7,31 @@
 use std::borrow::Cow;
 use std::ffi::CStr;
 
-use crate::config::Settings;
+use bb_client::blocking::Client;
+
+use crate::credentials;
 use crate::ffi_boundary::Result;
 use crate::paths::MountPoints;
-use crate::{credentials, library};
 
 /// The mount points with which to resolve `path`. Connects only for an absolute path that has the
 /// prefix, which needs the cluster in any case.
-pub fn mounts_for<'a>(settings: &'a Settings, path: &CStr) -> Result<Cow<'a, MountPoints>> {
-    let configured = Cow::Borrowed(&settings.mounts);
-    if !settings.mount_point.is_empty() || !is_prefixed_and_absolute(path.to_bytes()) {
+pub fn mounts_for<'a>(
+    mounts: &'a MountPoints,
+    path: &CStr,
+    connect: impl FnOnce() -> Result<Client>,
+) -> Result<Cow<'a, MountPoints>> {
+    let configured = Cow::Borrowed(mounts);
+    if mounts.has_backing() || !is_prefixed_and_absolute(path.to_bytes()) {
         return Ok(configured);
     }
     let literal = MountPoints::default().resolve(path)?;
     // The two differ for a path under the buffer's mount point.
-    let is_literal = literal == settings.mounts.resolve(path)?;
+    let is_literal = literal == mounts.resolve(path)?;
     let Some(literal) = literal.filter(|_| is_literal) else { return Ok(configured) };
-    let connection = library::connection()?;
-    let Some(mount_point) = connection.client.mount_point() else { return Ok(configured) };
+    let client = connect()?;
+    let Some(mount_point) = client.mount_point() else { return Ok(configured) };
     let Some(evidence) = evidence(&literal, mount_point.as_bytes()) else { return Ok(configured) };
-    match connection.client.acting_as(credentials::current()).stat(evidence) {
+    match client.acting_as(credentials::current()).stat(evidence) {
         Ok(found) if found.mode & libc::S_IFMT == libc::S_IFDIR => return Ok(configured),
         Ok(_) if evidence == literal => return Ok(configured),
         Ok(_) => {}
@@ -38,12 +43,15 @@ pub fn mounts_for<'a>(settings: &'a Settings, path: &CStr) -> Result<Cow<'a, Mou
 
 /// The depth of `path` if it is above the cluster's mount point, and none is configured. Call this
 /// only after the literal reading has failed with `ENOENT`.
-pub fn ancestor_depth(path: &CStr) -> Option<usize> {
-    let settings = library::loaded_settings().settings.ok()?;
-    if !settings.mount_point.is_empty() || !is_prefixed_and_absolute(path.to_bytes()) {
+pub fn ancestor_depth(
+    mounts: &MountPoints,
+    path: &CStr,
+    connect: impl FnOnce() -> Result<Client>,
+) -> Option<usize> {
+    if mounts.has_backing() || !is_prefixed_and_absolute(path.to_bytes()) {
         return None;
     }
-    let mount_point = library::connection().ok()?.client.mount_point()?;
+    let mount_point = connect().ok()?.mount_point()?;
     MountPoints::new(&mount_point, "").ancestor_depth(path)
 }
 

@@ -5,7 +5,7 @@
 //! | `ime:///abs`, `ime:/abs` | an absolute path under the backing file system's mount point |
 //! | `ime://rel`, `ime:rel` | relative to that mount point |
 //! | under the buffer's mount point | the same relative path on the backing file system |
-//! | with the prefix, above that mount point | an [ancestor](crate::ancestors) |
+//! | with the prefix, above that mount point | an [ancestor](Location::Ancestor) |
 //! | anything else | not a buffer path |
 //!
 //! Paths in the cluster start at the root of the backing file system.
@@ -25,6 +25,8 @@ const LINKS_MAX: u32 = 40;
 pub struct MountPoints {
     /// The backing file system's mount point. Empty means "/".
     backing: Vec<u8>,
+    /// Whether that mount point is configured.
+    has_backing: bool,
     /// The buffer's mount point. Empty means none.
     mount: Vec<u8>,
 }
@@ -53,6 +55,11 @@ pub enum LastLink {
 fn strip_prefix(path: &[u8]) -> Option<&[u8]> {
     let (start, rest) = path.split_at_checked(PREFIX.len())?;
     start.eq_ignore_ascii_case(PREFIX).then(|| rest.strip_prefix(b"//").unwrap_or(rest))
+}
+
+/// True if `path` starts with `ime:`.
+pub fn has_prefix(path: &[u8]) -> bool {
+    strip_prefix(path).is_some()
 }
 
 fn trimmed(path: &str) -> Vec<u8> {
@@ -92,7 +99,11 @@ fn normalize(path: &[u8]) -> Vec<u8> {
 impl MountPoints {
     /// Each argument is an absolute path or empty.
     pub fn new(backing: &str, mount: &str) -> Self {
-        Self { backing: trimmed(backing), mount: trimmed(mount) }
+        Self { backing: trimmed(backing), has_backing: !backing.is_empty(), mount: trimmed(mount) }
+    }
+
+    pub(crate) const fn has_backing(&self) -> bool {
+        self.has_backing
     }
 
     /// Returns the path within the cluster, or `None` if it is not a buffer path.
@@ -168,7 +179,8 @@ impl MountPoints {
         }
     }
 
-    /// The number of components of a prefixed path at or above the backing file system's mount point.
+    /// The number of components of a prefixed path at or above the backing file system's mount
+    /// point.
     pub fn ancestor_depth(&self, path: &CStr) -> Option<usize> {
         let path = normalize(strip_prefix(path.to_bytes())?);
         let path = path.strip_suffix(b"/").unwrap_or(&path);
@@ -189,8 +201,8 @@ impl MountPoints {
     }
 }
 
-/// Turns an error into `None`, except for a shortage of memory. That says nothing about the path, and
-/// must not send a buffer path to the system.
+/// Turns an error into `None`, except for a shortage of memory. That says nothing about the path,
+/// and must not send a buffer path to the system.
 fn unless_missing<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error @ Errno(libc::ENOMEM)) => Err(error),

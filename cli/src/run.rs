@@ -1,0 +1,116 @@
+//! `bbctl run`: starts a program under the preload library.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+use bb_client::config::{Config, Overrides};
+use bb_hosted::preloading::{self, LIBRARY};
+
+use crate::arguments::{Bbctl, Run};
+use crate::error::CommandError;
+use crate::report;
+
+/// The exit statuses of env(1).
+const NOT_PREPARED: u8 = 125;
+const NOT_STARTED: u8 = 126;
+const NOT_FOUND: u8 = 127;
+
+/// Replaces this process with the program. Returns only after an error.
+pub fn run(arguments: &Bbctl, run: &Run) -> ExitCode {
+    let [program, words @ ..] = &run.command[..] else { return ExitCode::from(crate::USAGE) };
+    let environment = match environment(arguments, run) {
+        Ok(environment) => environment,
+        Err(error) => {
+            report::error(error);
+            return ExitCode::from(NOT_PREPARED);
+        }
+    };
+    let name = program.as_bytes().escape_ascii();
+    if let Some(why) = find(program).and_then(|path| preloading::obstacle(&path)) {
+        report::warning(format_args!(
+            "'{name}' {why}, so it can reach the buffer only through a mount"
+        ));
+    }
+    let error = Command::new(program).args(words).envs(environment).exec();
+    let errno = error.raw_os_error().unwrap_or(libc::EINVAL);
+    report::error(CommandError::new(errno, format!("cannot run '{name}': {error}")));
+    ExitCode::from(if errno == libc::ENOENT { NOT_FOUND } else { NOT_STARTED })
+}
+
+/// The variables that load the library and pass the options to it.
+fn environment(
+    arguments: &Bbctl,
+    run: &Run,
+) -> Result<Vec<(&'static str, OsString)>, CommandError> {
+    let invalid = |message| CommandError::new(libc::EINVAL, message);
+    let mut settings = Vec::new();
+    if !arguments.connection.servers.is_empty() {
+        settings.push(("servers", "BB_SERVERS", arguments.connection.servers.join(",")));
+    }
+    if let Some(seconds) = arguments.connection.timeout {
+        settings.push(("command_timeout", "IM_CLIENT_COMMAND_TIMEOUT", seconds.to_string()));
+        settings.push(("init_timeout", "IM_CLIENT_INIT_TIMEOUT", seconds.to_string()));
+    }
+    if let Some(interfaces) = &arguments.net_if {
+        let names: Vec<String> =
+            interfaces.iter().map(|one| format!("{}-{}", one.name, one.protocol.name())).collect();
+        settings.push(("net_if", "IM_CLIENT_NET_IF", names.join(",")));
+    }
+    if let Some(directory) = &run.mount_point {
+        let absolute = std::path::absolute(directory).ok().filter(|path| path.parent().is_some());
+        let text = absolute.and_then(|path| path.into_os_string().into_string().ok());
+        let text = text
+            .ok_or_else(|| invalid("--mount-point needs a UTF-8 path other than /".to_owned()))?;
+        settings.push(("fuse_mount_point", "BB_FUSE_MOUNT", text));
+    }
+    let mut overrides = Overrides::new();
+    for (setting, _, value) in &settings {
+        overrides.set(setting, Some(value)).map_err(invalid)?;
+    }
+    // The library would report this only when the program first uses the buffer.
+    let checked = Config::load(&overrides).settings();
+    checked.map_err(|error| CommandError::new(error.errno(), error.to_string()))?;
+    let variables = settings.into_iter().map(|(_, variable, value)| (variable, value.into()));
+    Ok(variables.chain([("LD_PRELOAD", preload_list(&library()?))]).collect())
+}
+
+/// The library of this installation, or of this build directory.
+fn library() -> Result<PathBuf, CommandError> {
+    let program = std::env::current_exe().unwrap_or_default();
+    let beside = program.parent().unwrap_or(Path::new("/"));
+    let installed = beside.parent().unwrap_or(beside).join("lib").join(LIBRARY);
+    let missing = format!("cannot find the preload library {}", installed.display());
+    let found = [installed, beside.join(LIBRARY)].into_iter().find(|path| path.is_file());
+    let found = found.ok_or_else(|| CommandError::new(libc::ENOENT, missing))?;
+    if found.as_os_str().as_bytes().iter().any(|byte| b" :".contains(byte)) {
+        let message =
+            format!("cannot preload {}: the path has a space or a colon", found.display());
+        return Err(CommandError::new(libc::EINVAL, message));
+    }
+    Ok(found)
+}
+
+/// Appends the library to `LD_PRELOAD`, so that a tracer before it still sees the calls. A second
+/// copy of the library is left out.
+fn preload_list(library: &Path) -> OsString {
+    let present = std::env::var_os("LD_PRELOAD").unwrap_or_default();
+    let others =
+        preloading::entries(present.as_bytes()).filter(|path| !preloading::is_library(path));
+    others.chain([library.as_os_str()]).collect::<Vec<_>>().join(OsStr::new(":"))
+}
+
+/// The file that execvp(3) would run.
+fn find(program: &OsStr) -> Option<PathBuf> {
+    if program.as_bytes().contains(&b'/') {
+        return Some(program.into());
+    }
+    let is_program =
+        |path: &PathBuf| path.metadata().is_ok_and(|of| of.is_file() && of.mode() & 0o111 != 0);
+    std::env::split_paths(&std::env::var_os("PATH")?)
+        .map(|directory| directory.join(program))
+        .find(is_program)
+}

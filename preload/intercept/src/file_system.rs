@@ -1,0 +1,162 @@
+//! A file system in user space, which takes over the paths under one directory.
+
+use std::ffi::CStr;
+
+use libc::c_int;
+
+use crate::boundary::Result;
+use crate::layer::File;
+
+/// A position that does not depend on the names of its ancestors.
+#[derive(Clone, Debug)]
+pub struct Anchor {
+    /// The [`Opened::token`] of an open file or directory.
+    pub token: Vec<u8>,
+    /// One name in that directory. An empty name means the file itself.
+    pub name: Vec<u8>,
+}
+
+/// The file that a call concerns.
+#[derive(Clone, Debug)]
+pub struct Target {
+    /// The path below the root. It starts with "/" and has no "." or ".." component. A trailing
+    /// slash requires a directory.
+    pub path: Vec<u8>,
+    /// Whether a symbolic link at the end of the path is followed.
+    pub follow: bool,
+    /// The same file, if the call named it through a descriptor.
+    pub anchor: Option<Anchor>,
+}
+
+/// The result of an open.
+pub struct Opened {
+    /// The file type, as in `st_mode`.
+    pub kind: u32,
+    /// The inode number.
+    pub inode: u64,
+    /// Identifies the file, in this process and in its descendants.
+    pub token: Vec<u8>,
+    /// The bottom of the stack. `None` for a directory, and with `O_PATH`.
+    pub file: Option<Box<dyn File>>,
+}
+
+/// An entry of a directory.
+#[derive(Clone, Debug)]
+pub struct DirectoryEntry {
+    /// The name.
+    pub name: Vec<u8>,
+    /// The inode number.
+    pub inode: u64,
+    /// The type, as in `d_type`.
+    pub kind: u8,
+}
+
+/// Returns the next entries of a directory, without "." and "..". No entries mean the end.
+pub type Listing = Box<dyn FnMut() -> Result<Vec<DirectoryEntry>> + Send>;
+
+/// A new value of a timestamp.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NewTime {
+    /// The current time.
+    Now,
+    /// Nanoseconds since 1970.
+    At(i64),
+}
+
+/// A change of attributes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Changes {
+    /// The permissions.
+    Mode(u32),
+    /// The owner and the group. `u32::MAX` leaves one unchanged.
+    Owner(u32, u32),
+    /// The access and modification times. `None` leaves one unchanged.
+    Times(Option<NewTime>, Option<NewTime>),
+    /// The size.
+    Size(u64),
+}
+
+/// Why a program ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// The process exits.
+    Exit,
+    /// The process calls exec, and the next program may restore its files.
+    Exec,
+}
+
+/// The calls on names. Each fails with the errno of the system call that it is named after.
+///
+/// `EXDEV` means that a symbolic link leads out of the file system. The caller then resolves the
+/// links itself and tries again.
+pub trait FileSystem: Send + Sync {
+    /// The absolute path at which the file system appears, without a trailing slash. It need not
+    /// exist.
+    fn root(&self) -> &[u8];
+    /// True if the kernel has the same file system mounted at the root.
+    fn is_mounted(&self) -> bool;
+    /// True if `path` has a syntax of this file system's own, such as a URL. This must not
+    /// allocate.
+    fn is_alias(&self, path: &[u8]) -> bool;
+    /// The path below the root that an alias names.
+    fn expand_alias(&self, path: &CStr) -> Result<Vec<u8>>;
+
+    /// open(2). After `EOPNOTSUPP`, the caller tries the kernel's mount.
+    fn open(&self, target: &Target, flags: c_int, mode: u32) -> Result<Opened>;
+    /// Recreates a file that was inherited over fork or exec. This must not block, so any error
+    /// appears on first use. `path` is below the root.
+    fn restore(&self, path: &[u8], token: &[u8], flags: c_int) -> Box<dyn File>;
+    /// Starts to list an open directory.
+    fn list(&self, target: &Target) -> Result<Listing>;
+    /// fsync(2) on a directory.
+    fn sync_directory(&self, target: &Target) -> Result<()>;
+
+    /// stat(2).
+    fn stat(&self, target: &Target) -> Result<libc::stat>;
+    /// statvfs(3).
+    fn statvfs(&self) -> Result<libc::statvfs>;
+    /// access(2).
+    fn access(&self, target: &Target, mode: u32) -> Result<()>;
+    /// chmod(2), chown(2), utimensat(2) or truncate(2).
+    fn change(&self, target: &Target, changes: Changes) -> Result<()>;
+
+    /// mkdir(2).
+    fn mkdir(&self, target: &Target, mode: u32) -> Result<()>;
+    /// mknod(2).
+    fn mknod(&self, target: &Target, mode: u32, device: u64) -> Result<()>;
+    /// symlink(2).
+    fn symlink(&self, text: &[u8], target: &Target) -> Result<()>;
+    /// readlink(2).
+    fn readlink(&self, target: &Target) -> Result<Vec<u8>>;
+    /// link(2).
+    fn link(&self, from: &Target, to: &Target) -> Result<()>;
+    /// unlink(2).
+    fn unlink(&self, target: &Target) -> Result<()>;
+    /// rmdir(2).
+    fn rmdir(&self, target: &Target) -> Result<()>;
+    /// renameat2(2).
+    fn rename(&self, from: &Target, to: &Target, flags: u32) -> Result<()>;
+
+    /// getxattr(2).
+    fn get_xattr(&self, target: &Target, name: &[u8]) -> Result<Vec<u8>>;
+    /// setxattr(2).
+    fn set_xattr(&self, target: &Target, name: &[u8], value: &[u8], flags: u32) -> Result<()>;
+    /// listxattr(2).
+    fn list_xattr(&self, target: &Target) -> Result<Vec<u8>>;
+    /// removexattr(2).
+    fn remove_xattr(&self, target: &Target, name: &[u8]) -> Result<()>;
+
+    /// True if the file system itself uses `fd`. The program is not allowed to close it.
+    fn owns_descriptor(&self, fd: c_int) -> bool;
+    /// True if `program` would load this library too, when it is started with `environment`.
+    fn is_inherited_by(&self, program: &CStr, environment: &[&CStr]) -> bool;
+    /// Called before another process starts, which may change files.
+    fn drop_caches(&self);
+    /// Called in a forked child, before any other method. Another thread of the parent may have
+    /// held any lock.
+    fn reset_after_fork(&self);
+    /// Called after all files were written back. Calls may still follow, for example if exec fails.
+    fn end(&self, ending: Ending);
+    /// Reports a failed write-back that no call can return. `path` is absolute.
+    fn report_loss(&self, path: &[u8], errno: i32);
+}

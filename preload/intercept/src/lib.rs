@@ -1,0 +1,35 @@
+//! Replaces the C library's file functions in a preloaded library.
+//!
+//! A shared library that links this crate exports `open`, `read`, `stat` and their relatives. They
+//! pass every call on until [`install`] has run. From then on, the paths under the root of a
+//! [`FileSystem`] go to that file system instead of the kernel, and each [`Layer`] can wrap any
+//! regular file that the program opens.
+
+#[macro_use]
+mod boundary;
+
+mod calls;
+mod description;
+mod file_system;
+mod handover;
+mod kernel_file;
+mod layer;
+mod locate;
+mod mapped_copy;
+mod placeholder;
+mod process;
+mod slot;
+mod streams;
+mod sys;
+mod table;
+#[cfg(test)]
+mod tests;
+mod working_directory;
+
+pub use boundary::{Errno, Result};
+pub use file_system::{
+    Anchor, Changes, DirectoryEntry, Ending, FileSystem, Listing, NewTime, Opened, Target,
+};
+pub use kernel_file::KernelFile;
+pub use layer::{File, Layer, Lock, LockKind, LockOwner, Opening};
+pub use process::install;

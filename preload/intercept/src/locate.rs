@@ -1,0 +1,375 @@
+//! Decides whether a path belongs to the kernel or to the installed file system.
+//!
+//! Most paths are decided by their text, without a system call. Symbolic links are resolved here
+//! only if the path has "..", or after a failure that a link across the boundary would explain.
+
+use std::ffi::CString;
+use std::sync::atomic::{AtomicU8, Ordering};
+
+use libc::c_int;
+
+use crate::boundary::{Errno, Result, Status, Text, errno, fail, finish, inside, is_inside};
+use crate::file_system::{Anchor, FileSystem, Target};
+use crate::{process, sys, table, working_directory};
+
+const LINKS_MAX: u32 = 40;
+const PATH_BYTES_MAX: usize = 4_095;
+
+/// A path argument, with the directory that it is relative to.
+#[derive(Clone, Copy)]
+pub struct Named<'a> {
+    pub directory: c_int,
+    pub path: Text<'a>,
+    /// `AT_SYMLINK_NOFOLLOW` and `AT_EMPTY_PATH`.
+    flags: c_int,
+    is_careful: bool,
+}
+
+impl<'a> Named<'a> {
+    pub const fn new(directory: c_int, path: Text<'a>, flags: c_int) -> Self {
+        Self { directory, path, flags, is_careful: false }
+    }
+
+    /// A name that the call creates, removes or renames.
+    pub const fn entry(directory: c_int, path: Text<'a>) -> Self {
+        Self::new(directory, path, libc::AT_SYMLINK_NOFOLLOW).careful(true)
+    }
+
+    /// Marks a call that would succeed wrongly if a link led it to the unmounted mount point.
+    pub const fn careful(self, is_careful: bool) -> Self {
+        Self { is_careful, ..self }
+    }
+}
+
+enum Location {
+    /// The kernel's, as the program named it.
+    Kernel,
+    /// The kernel's, under this path. The original passes through the file system or a stand-in.
+    Moved(CString),
+    /// A missing ancestor of the root. The path leads to its stand-in, which the descriptor keeps.
+    StandIn {
+        path: CString,
+        _open: sys::Fd,
+    },
+    Inside(Target),
+}
+
+fn components(path: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
+    path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."))
+}
+
+/// The last component of `path`, which may be "." or "..".
+pub fn last_component(path: &[u8]) -> &[u8] {
+    path.rsplit(|byte| *byte == b'/').find(|name| !name.is_empty()).unwrap_or_default()
+}
+
+fn below<'a>(path: &'a [u8], directory: &[u8]) -> Option<&'a [u8]> {
+    path.strip_prefix(directory).filter(|rest| rest.first().is_none_or(|byte| *byte == b'/'))
+}
+
+/// The part of a normalized absolute path below the root. It is empty or starts with "/".
+pub fn below_root(path: &[u8]) -> Option<&[u8]> {
+    below(path, process::file_system().ok()?.root())
+}
+
+/// What the kernel has at the root. It is examined once.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Root {
+    Missing = 1,
+    Unmounted,
+    Mounted,
+}
+
+fn root() -> Root {
+    static KNOWN: AtomicU8 = AtomicU8::new(0);
+    let known = KNOWN.load(Ordering::Relaxed);
+    let all = [Root::Missing, Root::Unmounted, Root::Mounted];
+    all.into_iter().find(|root| *root as u8 == known).unwrap_or_else(|| {
+        let path = sys::c_string(process::absolute(b""));
+        let root = match path.and_then(|path| sys::stat_at(libc::AT_FDCWD, &path, 0)) {
+            Ok(_) if process::is_mounted() => Root::Mounted,
+            Ok(_) => Root::Unmounted,
+            Err(_) => Root::Missing,
+        };
+        KNOWN.store(root as u8, Ordering::Relaxed);
+        root
+    })
+}
+
+/// The descriptor that a path such as /dev/stdout or /proc/self/fd/3 names.
+pub fn named_descriptor(path: &[u8]) -> Option<c_int> {
+    let streams: [&[u8]; 3] = [b"/dev/stdin", b"/dev/stdout", b"/dev/stderr"];
+    let standard = streams.iter().position(|stream| *stream == path);
+    standard.map(sys::int).or_else(|| {
+        let directories: [&[u8]; 3] = [b"/dev/fd/", b"/proc/self/fd/", b"/proc/thread-self/fd/"];
+        let number = directories.iter().find_map(|directory| path.strip_prefix(*directory))?;
+        str::from_utf8(number).ok()?.parse().ok()
+    })
+}
+
+/// Splits a path such as /proc/self/fd/3/name, which programs use for calls that lack an `at` form.
+fn through_descriptor(path: &[u8]) -> Option<(c_int, &[u8])> {
+    if !(path.starts_with(b"/dev/") || path.starts_with(b"/proc/")) {
+        return None;
+    }
+    let ends = (1..=path.len()).filter(|end| path.get(*end).is_none_or(|byte| *byte == b'/'));
+    let mut found =
+        ends.take(4).filter_map(|end| Some((named_descriptor(&path[..end])?, &path[end..])));
+    found.next().filter(|(fd, _)| table::has_entry(*fd))
+}
+
+/// False if only a symbolic link could lead the path into the file system. This does not allocate.
+fn may_be_inside(file_system: &dyn FileSystem, named: Named<'_>) -> bool {
+    let Ok(path) = named.path.bytes() else { return false };
+    let starts_inside = match named.directory {
+        _ if path.starts_with(b"/") => through_descriptor(path).is_some(),
+        libc::AT_FDCWD => working_directory::is_inside(),
+        directory => table::has_entry(directory),
+    };
+    let root_name = last_component(file_system.root());
+    starts_inside || file_system.is_alias(path) || components(path).any(|name| name == root_name)
+}
+
+/// Where a path starts.
+struct Start {
+    path: Vec<u8>,
+    token: Option<Vec<u8>>,
+}
+
+/// True if `path` is an ancestor of the root that the kernel does not have.
+fn is_missing_ancestor(file_system: &dyn FileSystem, path: &[u8]) -> bool {
+    let stat = || sys::stat_at(libc::AT_FDCWD, &sys::c_string(path)?, 0).map(drop);
+    !path.is_empty()
+        && below(file_system.root(), path).is_some()
+        && stat() == Err(Errno(libc::ENOENT))
+}
+
+/// `None` if the kernel has to report the error.
+fn start_of(directory: c_int) -> Result<Option<Start>> {
+    if let Some(description) = table::verified(directory) {
+        let Some(placeholder) = description.placeholder() else { return Ok(None) };
+        if !description.is_directory() {
+            return Err(Errno(libc::ENOTDIR));
+        }
+        let token = Some(placeholder.token().to_vec());
+        return Ok(Some(Start { path: description.path().to_vec(), token }));
+    }
+    let path = match directory {
+        libc::AT_FDCWD => {
+            working_directory::get().map_or_else(sys::getcwd, |path| Ok(path.to_vec()))
+        }
+        _ => sys::readlink(&sys::proc_path(directory))
+            .map(|link| working_directory::stands_for(&link).unwrap_or(&link).to_vec()),
+    };
+    Ok(path.ok().filter(|path| path.starts_with(b"/")).map(|path| Start { path, token: None }))
+}
+
+/// With `is_thorough`, this resolves all symbolic links.
+fn locate(file_system: &dyn FileSystem, named: Named<'_>, is_thorough: bool) -> Result<Location> {
+    let Ok(text) = named.path.get() else { return Ok(Location::Kernel) };
+    let (mut directory, mut path) = (named.directory, text.to_bytes());
+    if path.len() > PATH_BYTES_MAX {
+        return Err(Errno(libc::ENAMETOOLONG));
+    }
+    let needs_directory = path.ends_with(b"/") || matches!(last_component(path), b"." | b"..");
+    let follows_link = named.flags & libc::AT_SYMLINK_NOFOLLOW == 0;
+    let mut may_be_empty = named.flags & libc::AT_EMPTY_PATH != 0;
+    if let Some((fd, rest)) =
+        through_descriptor(path).filter(|(_, rest)| follows_link || !rest.is_empty())
+    {
+        let name_start = rest.iter().position(|byte| *byte != b'/').unwrap_or(rest.len());
+        (directory, path, may_be_empty) = (fd, &rest[name_start..], true);
+    }
+    if path.is_empty() && !(may_be_empty && directory == libc::AT_FDCWD) {
+        let itself =
+            table::verified(directory).filter(|_| may_be_empty).and_then(|open| open.target().ok());
+        return Ok(itself.map_or(Location::Kernel, Location::Inside));
+    }
+    let expanded;
+    let start = if file_system.is_alias(path) {
+        expanded = file_system.expand_alias(text)?;
+        path = &expanded;
+        Start { path: file_system.root().to_vec(), token: None }
+    } else if path.starts_with(b"/") {
+        Start { path: Vec::new(), token: None }
+    } else {
+        let Some(start) = start_of(directory)? else { return Ok(Location::Kernel) };
+        start
+    };
+    let follow = follows_link || needs_directory;
+    let mut walk = Walk { file_system, is_thorough, at: Vec::new(), was_inside: false };
+    walk.run(&[&start.path, &b"/"[..], path].concat(), follow)?;
+    let slash: &[u8] = if needs_directory { b"/" } else { b"" };
+    let Some(rest) = below(&walk.at, file_system.root()) else {
+        if is_missing_ancestor(file_system, &walk.at) {
+            let open = working_directory::open(&walk.at)?;
+            let path = sys::c_string([sys::proc_path(open.0).as_bytes(), b"/"].concat())?;
+            return Ok(Location::StandIn { path, _open: open });
+        }
+        if !walk.was_inside && !is_missing_ancestor(file_system, &start.path) {
+            return Ok(Location::Kernel);
+        }
+        let slash = if walk.at.is_empty() { b"/" } else { slash };
+        return sys::c_string([&walk.at, slash].concat()).map(Location::Moved);
+    };
+    let name = match path {
+        _ if is_thorough => None,
+        b"." => Some(Vec::new()),
+        name => (!needs_directory && !name.contains(&b'/')).then(|| name.to_vec()),
+    };
+    let anchor = start.token.zip(name).map(|(token, name)| Anchor { token, name });
+    let path = if rest.is_empty() { b"/".to_vec() } else { [rest, slash].concat() };
+    Ok(Location::Inside(Target { path, follow, anchor }))
+}
+
+/// Resolves a path one component at a time, on both sides of the boundary.
+struct Walk<'a> {
+    file_system: &'a dyn FileSystem,
+    /// Without this, links are resolved only before a "..".
+    is_thorough: bool,
+    /// The normalized path so far. It is empty for "/".
+    at: Vec<u8>,
+    was_inside: bool,
+}
+
+impl Walk<'_> {
+    fn run(&mut self, path: &[u8], follow: bool) -> Result<()> {
+        let mut ahead: Vec<Vec<u8>> = components(path).rev().map(<[u8]>::to_vec).collect();
+        let mut links = 0;
+        while let Some(name) = ahead.pop() {
+            if name == b".." {
+                self.at.truncate(self.at.iter().rposition(|byte| *byte == b'/').unwrap_or(0));
+                continue;
+            }
+            let parent_len = self.at.len();
+            self.at.push(b'/');
+            self.at.extend_from_slice(&name);
+            self.was_inside |= below(&self.at, self.file_system.root()).is_some();
+            let is_last = ahead.is_empty();
+            let matters = self.is_thorough || ahead.iter().any(|name| name == b"..");
+            if !matters || is_last && !follow {
+                continue;
+            }
+            let text = match self.link_text(is_last) {
+                Ok(None) => continue,
+                Ok(Some(text)) => text,
+                Err(Errno(libc::ENOENT)) if is_last => return Ok(()),
+                Err(error) if self.was_inside => return Err(error),
+                // The kernel reports the error.
+                Err(_) => return Ok(()),
+            };
+            links += 1;
+            if links > LINKS_MAX {
+                return Err(Errno(libc::ELOOP));
+            }
+            self.at.truncate(if text.starts_with(b"/") { 0 } else { parent_len });
+            ahead.extend(components(&text).rev().map(<[u8]>::to_vec));
+        }
+        Ok(())
+    }
+
+    /// The text of the link at the current position, if there is one.
+    fn link_text(&self, is_last: bool) -> Result<Option<Vec<u8>>> {
+        let root = self.file_system.root();
+        // The root and its ancestors count as directories, even if they do not exist.
+        if below(root, &self.at).is_some() {
+            return Ok(None);
+        }
+        let Some(rest) = below(&self.at, root) else {
+            return match sys::readlink(&sys::c_string(self.at.clone())?) {
+                Err(Errno(libc::EINVAL)) => Ok(None),
+                text => text.map(Some),
+            };
+        };
+        let target = Target { path: rest.to_vec(), follow: false, anchor: None };
+        match self.file_system.stat(&target)?.st_mode & libc::S_IFMT {
+            libc::S_IFLNK => self.file_system.readlink(&target).map(Some),
+            kind if kind == libc::S_IFDIR || is_last => Ok(None),
+            _ => Err(Errno(libc::ENOTDIR)),
+        }
+    }
+}
+
+/// The absolute path of an existing `target`, without symbolic links. It fails with `EXDEV` if a
+/// link leads out of the file system.
+pub fn canonical(file_system: &dyn FileSystem, target: &Target) -> Result<Vec<u8>> {
+    let mut walk = Walk { file_system, is_thorough: true, at: Vec::new(), was_inside: false };
+    walk.run(&process::absolute(&target.path), true)?;
+    below(&walk.at, file_system.root()).ok_or(Errno(libc::EXDEV))?;
+    Ok(walk.at)
+}
+
+/// Runs `ours` if all paths are inside the file system, and `next` if none is. Otherwise the call
+/// fails with `EXDEV`.
+pub fn on_paths<T: Status, const N: usize>(
+    names: [Named<'_>; N],
+    next: impl Fn([Named<'_>; N]) -> T,
+    ours: impl Fn(&dyn FileSystem, [&Target; N]) -> Result<T>,
+) -> T {
+    let Some(file_system) = process::file_system().ok().filter(|_| !is_inside()) else {
+        return next(names);
+    };
+    let is_root = |wanted| inside(|| Ok(root())) == Ok(wanted);
+    let mut is_thorough = names.iter().any(|named| named.is_careful) && is_root(Root::Unmounted);
+    // Whether `next` has already failed with `ENOENT`.
+    let mut has_failed = false;
+    if names.iter().any(|named| may_be_inside(file_system, *named)) {
+        is_thorough = false;
+    } else if !is_thorough {
+        let status = next(names);
+        if status != T::FAILED || errno() != libc::ENOENT || is_root(Root::Mounted) {
+            return status;
+        }
+        (is_thorough, has_failed) = (true, true);
+    }
+    loop {
+        let attempt = inside(|| {
+            let found = names.iter().map(|named| locate(file_system, *named, is_thorough));
+            let found = found.collect::<Result<Vec<_>>>()?;
+            let targets = found.iter().filter_map(|location| match location {
+                Location::Inside(target) => Some(target),
+                _ => None,
+            });
+            match <[&Target; N]>::try_from(targets.collect::<Vec<_>>()) {
+                Ok(targets) => ours(file_system, targets).map(Ok),
+                Err(targets) if targets.is_empty() => Ok(Err(found)),
+                Err(_) => Err(Errno(libc::EXDEV)),
+            }
+        });
+        match attempt {
+            Ok(Ok(value)) => return value,
+            Err(Errno(libc::EXDEV)) if !is_thorough => {}
+            Err(error) => return finish(Err(error)),
+            Ok(Err(found))
+                if has_failed && found.iter().all(|at| matches!(at, Location::Kernel)) =>
+            {
+                return fail(libc::ENOENT);
+            }
+            Ok(Err(found)) => {
+                let status = next(std::array::from_fn(|index| match &found[index] {
+                    Location::Moved(path) | Location::StandIn { path, .. } => {
+                        Named::new(libc::AT_FDCWD, path.as_c_str().into(), 0)
+                    }
+                    _ => names[index],
+                }));
+                if is_thorough || status != T::FAILED || errno() != libc::ENOENT {
+                    return status;
+                }
+            }
+        }
+        is_thorough = true;
+    }
+}
+
+/// [`on_paths`] for one path. `next` gets a directory and a path.
+pub fn on_path<T: Status>(
+    named: Named<'_>,
+    next: impl Fn(c_int, Text<'_>) -> T,
+    ours: impl Fn(&dyn FileSystem, &Target) -> Result<T>,
+) -> T {
+    on_paths(
+        [named],
+        |[named]| next(named.directory, named.path),
+        |system, [target]| ours(system, target),
+    )
+}

@@ -1,0 +1,183 @@
+//! The life of the process: installation, inherited descriptors, fork, exec and exit.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use libc::{c_int, c_void};
+
+use crate::boundary::{Errno, Result, inside, is_inside};
+use crate::description::Description;
+use crate::file_system::{Ending, FileSystem};
+use crate::layer::Layer;
+use crate::placeholder::Placeholder;
+use crate::sys::call;
+use crate::{table, working_directory};
+
+/// `EX_IOERR`, the exit status of a program that would report success although it has lost data.
+const LOST_DATA: c_int = 74;
+
+struct Installed {
+    file_system: Option<Box<dyn FileSystem>>,
+    layers: Vec<Box<dyn Layer>>,
+}
+
+static INSTALLED: OnceLock<Installed> = OnceLock::new();
+/// The process that this state belongs to. A child made without the fork handlers has another id.
+static OWNER: AtomicU32 = AtomicU32::new(0);
+static CHILDREN: AtomicU32 = AtomicU32::new(0);
+static IS_EXITING: AtomicBool = AtomicBool::new(false);
+
+unsafe extern "C" {
+    fn on_exit(function: extern "C" fn(c_int, *mut c_void), argument: *mut c_void) -> c_int;
+    fn fcloseall() -> c_int;
+}
+
+/// Starts to intercept calls. The first of `layers` is the lowest. Call this once, from a
+/// constructor of the shared library.
+pub fn install(file_system: Option<Box<dyn FileSystem>>, layers: Vec<Box<dyn Layer>>) {
+    if INSTALLED.set(Installed { file_system, layers }).is_err() {
+        return;
+    }
+    OWNER.store(std::process::id(), Ordering::Relaxed);
+    crate::calls::find_next_mmap();
+    // SAFETY: the functions have the right signatures, and a preloaded library is never unloaded.
+    unsafe {
+        libc::pthread_atfork(Some(before_fork), None, Some(in_child));
+        // Registered before the program starts, so it runs after all destructors, which may write.
+        on_exit(at_exit, std::ptr::null_mut());
+    }
+    let _ = inside(|| {
+        working_directory::load();
+        adopt_descriptors();
+        Ok(())
+    });
+}
+
+pub fn file_system() -> Result<&'static dyn FileSystem> {
+    INSTALLED.get().and_then(|all| all.file_system.as_deref()).ok_or(Errno(libc::ENODEV))
+}
+
+pub fn layers() -> &'static [Box<dyn Layer>] {
+    INSTALLED.get().map_or(&[], |all| &all.layers)
+}
+
+/// The absolute form of a path below the root.
+pub fn absolute(path: &[u8]) -> Vec<u8> {
+    let root = file_system().map_or(&[][..], |file_system| file_system.root());
+    [root, path.strip_suffix(b"/").unwrap_or(path)].concat()
+}
+
+/// True if the kernel has mounted the file system, and so can do what this library cannot.
+pub fn is_mounted() -> bool {
+    file_system().is_ok_and(FileSystem::is_mounted)
+}
+
+/// True once the final write-back has run. Each later write must be written back at once.
+pub fn is_exiting() -> bool {
+    IS_EXITING.load(Ordering::Relaxed)
+}
+
+/// The numbers of the process's descriptors, in ascending order. One is closed already.
+pub fn open_descriptors() -> Vec<c_int> {
+    let listing = std::fs::read_dir("/proc/thread-self/fd").into_iter().flatten();
+    listing.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect()
+}
+
+/// Enters the descriptors that were inherited over exec into the table.
+fn adopt_descriptors() {
+    let mut adopted = BTreeMap::new();
+    for fd in open_descriptors() {
+        let description = match Placeholder::inode_of(fd) {
+            Some(inode) => {
+                let adopt = || Some(Description::inherited(Placeholder::adopt(fd)?.into()).into());
+                adopted.entry(inode).or_insert_with(adopt).clone()
+            }
+            None => Description::of_kernel_file(fd).map(Arc::new),
+        };
+        if let Some(description) = description {
+            // Calls on a descriptor beyond the table fail with `EBADF`.
+            let _ = table::insert(fd, description);
+        }
+    }
+}
+
+/// False in a signal handler that has interrupted this library, and in a child that has bypassed
+/// the fork handlers. Locks may be held in both cases.
+pub fn is_usable() -> bool {
+    !is_inside() && OWNER.load(Ordering::Relaxed) == std::process::id()
+}
+
+/// Writes back all files. Returns false if that failed for one.
+fn write_back(is_last_chance: bool) -> bool {
+    let all = || {
+        let open = table::descriptors().filter_map(|fd| Some((fd, table::get(fd)?)));
+        let failed = open.filter(|(fd, description)| {
+            let result = description.write_back(*fd);
+            result.is_err() && (!is_last_chance || description.report(result))
+        });
+        Ok(failed.count() == 0)
+    };
+    inside(all) == Ok(true)
+}
+
+/// Makes all writes visible to a process that is about to start. An error stays with its file.
+pub fn prepare_for_child() {
+    write_back_all();
+    CHILDREN.fetch_add(1, Ordering::Relaxed);
+    let _ = file_system().map(FileSystem::drop_caches);
+}
+
+/// Counts the processes that were started. Each shares the descriptions of that moment.
+pub fn children() -> u32 {
+    CHILDREN.load(Ordering::Relaxed)
+}
+
+/// Writes back all files. Returns false if that failed for one.
+pub fn write_back_all() -> bool {
+    !is_usable() || write_back(false)
+}
+
+/// Writes back all files for the last time. Returns false if data was lost.
+pub fn end(ending: Ending) -> bool {
+    if !is_usable() {
+        return true;
+    }
+    IS_EXITING.store(ending == Ending::Exit, Ordering::Relaxed);
+    let is_complete = write_back(true);
+    let _ = inside(|| file_system().map(|file_system| file_system.end(ending)));
+    is_complete
+}
+
+/// Ends the program, and returns the status to exit with.
+pub fn exit_status(status: c_int) -> c_int {
+    if !end(Ending::Exit) && status == 0 { LOST_DATA } else { status }
+}
+
+extern "C" fn at_exit(status: c_int, _: *mut c_void) {
+    if is_usable() && table::descriptors().next().is_some() {
+        // SAFETY: glibc's function only flushes the streams, as exit(3) is about to. Unlike
+        // fflush(3), it does not wait for a thread that is blocked on a stream.
+        unsafe { fcloseall() };
+    }
+    let new_status = exit_status(status);
+    if new_status != status {
+        let _ = call!(SYS_exit_group, new_status);
+    }
+}
+
+extern "C" fn before_fork() {
+    prepare_for_child();
+}
+
+extern "C" fn in_child() {
+    OWNER.store(std::process::id(), Ordering::Relaxed);
+    let _ = inside(|| {
+        if let Ok(file_system) = file_system() {
+            file_system.reset_after_fork();
+        }
+        working_directory::reset_after_fork();
+        table::reset_after_fork();
+        Ok(())
+    });
+}

@@ -1,0 +1,156 @@
+//! Routes the I/O of glibc's streams through this library.
+//!
+//! stdio calls no replaceable function. It reaches the kernel through five entries of two exported
+//! tables, one for byte streams and one for wide streams. Replacing those entries covers every
+//! stream, including `stdout` after a `dup2`, and the C++ streams that are built on it.
+//!
+//! If the tables cannot be changed, stdio on a placeholder fails with `EBADF`.
+
+use std::ffi::CStr;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use libc::{c_int, c_void};
+
+use crate::boundary::{bytes, bytes_mut, store};
+use crate::sys::call;
+use crate::table::{self, on_layered, on_placeholder};
+
+/// The number of words in `struct _IO_jump_t`.
+const TABLE_WORDS: usize = 21;
+/// `_IO_ERR_SEEN`.
+const ERROR_SEEN: c_int = 0x20;
+
+/// The start of `FILE`, as in `<bits/types/struct_FILE.h>`.
+#[repr(C)]
+struct Stream {
+    flags: c_int,
+    pointers: [usize; 13],
+    fd: c_int,
+    unused: [u32; 7],
+    /// The descriptor's offset, or -1 if it is unknown.
+    offset: i64,
+}
+
+const _: () =
+    assert!(std::mem::offset_of!(Stream, fd) == 112 && std::mem::offset_of!(Stream, offset) == 144);
+
+/// Replaces the entries, once. A process that never has such a descriptor is left alone.
+pub fn redirect() {
+    static IS_DONE: AtomicBool = AtomicBool::new(false);
+    static LOCK: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    if IS_DONE.load(Ordering::Acquire) {
+        return;
+    }
+    let _locked = LOCK.lock();
+    let replacements = [
+        (next_address!(_IO_file_read), read as *const ()),
+        (next_address!(_IO_file_write), write as *const ()),
+        (next_address!(_IO_file_seek), seek as *const ()),
+        (next_address!(_IO_file_close), close as *const ()),
+        (next_address!(_IO_file_stat), stat as *const ()),
+    ];
+    for entry in [c"_IO_file_jumps", c"_IO_wfile_jumps"].into_iter().flat_map(entries) {
+        let old = entry.load(Ordering::Relaxed);
+        if let Some((_, new)) =
+            replacements.iter().find(|(original, _)| old != 0 && *original == old)
+        {
+            overwrite(entry, new.expose_provenance());
+        }
+    }
+    IS_DONE.store(true, Ordering::Release);
+}
+
+fn entries(table: &CStr) -> &'static [AtomicUsize] {
+    // SAFETY: the symbol, if it exists, is a table of this size that is never unmapped.
+    unsafe {
+        let start = libc::dlsym(libc::RTLD_NEXT, table.as_ptr());
+        if start.is_null() { &[] } else { std::slice::from_raw_parts(start.cast(), TABLE_WORDS) }
+    }
+}
+
+/// Stores a word in memory that may be read-only, and leaves its protection as it was.
+fn overwrite(entry: &AtomicUsize, value: usize) {
+    // This futex operation ORs the word with 0, and so only tests whether it is writable.
+    let operation = libc::FUTEX_WAKE_OP | libc::FUTEX_PRIVATE_FLAG;
+    let (word, or_zero) = (entry.as_ptr(), libc::FUTEX_OP_OR << 28);
+    if call!(SYS_futex, word, operation, 0, 0, word, or_zero).is_ok() {
+        return entry.store(value, Ordering::Release);
+    }
+    let page_bytes = crate::sys::page_bytes();
+    let page = word.addr() / page_bytes * page_bytes;
+    if call!(SYS_mprotect, page, page_bytes, libc::PROT_READ | libc::PROT_WRITE).is_ok() {
+        entry.store(value, Ordering::Release);
+        let _ = call!(SYS_mprotect, page, page_bytes, libc::PROT_READ);
+    }
+}
+
+unsafe extern "C-unwind" fn read(stream: *mut Stream, out: *mut c_void, len: isize) -> isize {
+    // SAFETY: glibc passes a stream and a buffer of this length.
+    unsafe {
+        let fd = (*stream).fd;
+        on_layered(
+            fd,
+            || next!(_IO_file_read(stream, out, len)),
+            |open| {
+                open.read(fd, &mut [bytes_mut(out, len.cast_unsigned())?], None)
+                    .map(usize::cast_signed)
+            },
+        )
+    }
+}
+
+/// Returns the number of bytes written, also after an error.
+unsafe extern "C-unwind" fn write(stream: *mut Stream, data: *const c_void, len: isize) -> isize {
+    // SAFETY: glibc passes a locked stream and a buffer of this length.
+    unsafe {
+        let fd = (*stream).fd;
+        if !table::has(fd) {
+            return next!(_IO_file_write(stream, data, len));
+        }
+        let mut done = 0;
+        while done < len {
+            let (rest, rest_len) = (data.byte_offset(done), (len - done).cast_unsigned());
+            let written = on_layered(
+                fd,
+                || next!(write(fd, rest, rest_len)),
+                |open| {
+                    open.write(fd, &[bytes(rest, rest_len)?], None, false).map(usize::cast_signed)
+                },
+            );
+            if written <= 0 {
+                (*stream).flags |= ERROR_SEEN;
+                break;
+            }
+            done += written;
+        }
+        if (*stream).offset >= 0 {
+            (*stream).offset += done as i64;
+        }
+        done
+    }
+}
+
+unsafe extern "C-unwind" fn seek(stream: *mut Stream, distance: i64, whence: c_int) -> i64 {
+    // SAFETY: glibc passes a stream.
+    unsafe {
+        let fd = (*stream).fd;
+        on_placeholder(
+            fd,
+            || next!(_IO_file_seek(stream, distance, whence)),
+            |open| open.seek(fd, distance, whence),
+        )
+    }
+}
+
+unsafe extern "C-unwind" fn close(stream: *mut Stream) -> c_int {
+    // SAFETY: glibc passes a stream.
+    unsafe { crate::calls::close_with((*stream).fd, || next!(_IO_file_close(stream))) }
+}
+
+unsafe extern "C-unwind" fn stat(stream: *mut Stream, out: *mut libc::stat) -> c_int {
+    // SAFETY: glibc passes a stream and room for the result.
+    unsafe {
+        let fd = (*stream).fd;
+        on_placeholder(fd, || next!(_IO_file_stat(stream, out)), |open| store(out, open.stat(fd)?))
+    }
+}

@@ -1,0 +1,342 @@
+//! The buffer as a file system: the calls on names.
+
+use std::ffi::{CStr, CString, OsStr};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+
+use bb_client::blocking::Client;
+use bb_client::{AttributeChanges, DirectoryCursor, Entry, Place, SetTime};
+use bb_hosted::paths::{self, MountPoints};
+use bb_hosted::status::as_statvfs;
+use bb_hosted::{credentials, learned_mount, log, preloading};
+use bb_intercept::{
+    Changes, DirectoryEntry, Ending, Errno, File, FileSystem, Listing, NewTime, Opened, Result,
+    Target,
+};
+use libc::c_int;
+
+use crate::connection::{self, CONFIG, connection, errno, lock, process};
+use crate::file::{BufferFile, Open};
+use crate::position::{Position, kind_of, stat_of};
+use crate::{stat_ahead, token};
+
+/// Stands for the mount point if none is configured. Directories that were reached through an
+/// `ime:` path need an absolute name too.
+const DEFAULT_ROOT: &str = "/.burstbay";
+
+pub struct Buffer {
+    root: Vec<u8>,
+    mounts: MountPoints,
+}
+
+impl Buffer {
+    pub fn new() -> Self {
+        let settings = CONFIG.valid_settings();
+        let configured = Some(settings.fuse_mount_point.trim_end_matches('/'));
+        let root = configured.filter(|root| !root.is_empty()).unwrap_or(DEFAULT_ROOT).into();
+        Self { root, mounts: MountPoints::new(&settings.mount_point, &settings.fuse_mount_point) }
+    }
+}
+
+/// The client, with the calling thread's credentials.
+fn client() -> Result<Client> {
+    Ok(connection()?.client.acting_as(credentials::current()))
+}
+
+/// Like [`client`], with the umask.
+fn creating_client() -> Result<Client> {
+    Ok(connection()?.client.acting_as(credentials::for_create().map_err(errno)?))
+}
+
+/// Runs a call that changes nothing.
+fn examine<T>(
+    target: &Target,
+    call: impl FnOnce(&Client, Place<'_>) -> bb_client::Result<T>,
+) -> Result<T> {
+    let client = client()?;
+    call(&client, Position::resolved(&client, target)?.place()).map_err(errno)
+}
+
+/// Runs a call that changes a file or a name.
+fn modify<T>(
+    client: &Client,
+    target: &Target,
+    call: impl FnOnce(&Client, Place<'_>) -> bb_client::Result<T>,
+) -> Result<()> {
+    let result = call(client, Position::resolved(client, target)?.place());
+    stat_ahead::note_change();
+    result.map(drop).map_err(errno)
+}
+
+/// Notes that the session may be all that keeps an open file from being deleted.
+fn note_unlink() -> Result<()> {
+    let connection = connection()?;
+    connection
+        .is_irreplaceable
+        .fetch_or(connection.files.load(Ordering::Acquire) > 0, Ordering::AcqRel);
+    Ok(())
+}
+
+/// The entry of `target` from a batch, if the program has listed its directory.
+fn entry_from_batch(target: &Target) -> Option<Entry> {
+    let ahead = || lock(&process().stat_ahead);
+    if let Some(entry) = ahead().take(target) {
+        return Some(entry);
+    }
+    let (batch, client) = (ahead().plan(target)?, client().ok()?);
+    if target.anchor.is_none() {
+        let parent = &target.path[..=target.path.iter().rposition(|byte| *byte == b'/')?];
+        if !client
+            .lookup(Place::Path(parent))
+            .is_ok_and(|now| now.handle.fid() == batch.directory.fid())
+        {
+            ahead().forget(&batch.directory);
+            return None;
+        }
+    }
+    let found = client.lookup_names_with_xattr_names(Place::Handle(&batch.directory), &batch.names);
+    ahead().fill(batch, found.ok()?);
+    ahead().take(target)
+}
+
+/// Opens a directory, or any file with `O_PATH`.
+fn open_without_data(target: &Target, flags: c_int) -> Result<Opened> {
+    let client = client()?;
+    let entry = Position::of(target)?.lookup(&client)?;
+    let (kind, attributes) = (kind_of(&entry), &entry.attributes);
+    if flags & libc::O_DIRECTORY != 0 && kind != libc::S_IFDIR {
+        return Err(Errno(libc::ENOTDIR));
+    }
+    if flags & libc::O_PATH == 0 {
+        if flags & (libc::O_ACCMODE | libc::O_TRUNC) != libc::O_RDONLY {
+            return Err(Errno(libc::EISDIR));
+        }
+        // The listing would fail too, but programs expect the error here.
+        if attributes.uid != credentials::current().uid || attributes.mode & libc::S_IRUSR == 0 {
+            client
+                .access_at(Place::Handle(&entry.handle), libc::R_OK.cast_unsigned())
+                .map_err(errno)?;
+        }
+    }
+    Ok(Opened {
+        kind,
+        inode: attributes.inode,
+        token: token::encode(&entry.handle, None),
+        file: None,
+    })
+}
+
+impl FileSystem for Buffer {
+    fn root(&self) -> &[u8] {
+        &self.root
+    }
+
+    fn is_mounted(&self) -> bool {
+        let Ok(root) = CString::new(self.root.clone()) else { return false };
+        let (root, name) = (root.as_ptr(), c"burstbay.statistics".as_ptr());
+        // SAFETY: both are C strings, and a buffer of length 0 is not written.
+        unsafe { libc::syscall(libc::SYS_getxattr, root, name, 0_usize, 0_usize) >= 0 }
+    }
+
+    fn is_alias(&self, path: &[u8]) -> bool {
+        paths::has_prefix(path)
+    }
+
+    fn expand_alias(&self, path: &CStr) -> Result<Vec<u8>> {
+        let connect = || client().map_err(|Errno(errno)| bb_hosted::ffi_boundary::Errno(errno));
+        let mounts = learned_mount::mounts_for(&self.mounts, path, connect).map_err(errno)?;
+        mounts.resolve(path).map_err(errno)?.ok_or(Errno(libc::ENOENT))
+    }
+
+    fn open(&self, target: &Target, flags: c_int, mode: u32) -> Result<Opened> {
+        if flags & libc::O_TMPFILE == libc::O_TMPFILE {
+            return Err(Errno(libc::EOPNOTSUPP));
+        }
+        if flags & (libc::O_DIRECTORY | libc::O_PATH) != 0 {
+            return open_without_data(target, flags);
+        }
+        let creates = flags & libc::O_CREAT != 0;
+        let client = if creates { creating_client() } else { client() }?;
+        let (position, client_flags) =
+            (Position::checked(&client, target)?, flags & !libc::O_APPEND);
+        let opened = match client.open_at(position.place(), client_flags, mode) {
+            Err(error) if error.errno() == libc::ELOOP && position.stops_at_link() => {
+                client.open_at(Place::Path(&target.path), client_flags, mode)
+            }
+            opened => opened,
+        };
+        if flags & (libc::O_CREAT | libc::O_TRUNC) != 0 {
+            stat_ahead::note_change();
+        }
+        let (file, entry) = match opened.map_err(errno) {
+            Err(Errno(libc::EISDIR)) if !creates => {
+                return open_without_data(target, flags | libc::O_DIRECTORY);
+            }
+            Err(error @ Errno(libc::EINVAL | libc::ENXIO)) => {
+                let is_special =
+                    position.lookup(&client).is_ok_and(|entry| kind_of(&entry) != libc::S_IFREG);
+                return Err(if is_special { Errno(libc::EOPNOTSUPP) } else { error });
+            }
+            opened => opened?,
+        };
+        let token = token::encode(&entry.handle, Some(&file.identity().map_err(errno)?));
+        let open = Some(Open::new(file, connection()?));
+        let file =
+            BufferFile::new(token.clone(), flags, [&self.root[..], &target.path].concat(), open);
+        Ok(Opened {
+            kind: libc::S_IFREG,
+            inode: entry.attributes.inode,
+            token,
+            file: Some(Box::new(file)),
+        })
+    }
+
+    fn restore(&self, path: &[u8], token: &[u8], flags: c_int) -> Box<dyn File> {
+        Box::new(BufferFile::new(token.to_vec(), flags, [&self.root, path].concat(), None))
+    }
+
+    fn list(&self, target: &Target) -> Result<Listing> {
+        let handle = token::handle(&target.anchor.as_ref().ok_or(Errno(libc::EBADF))?.token)?;
+        lock(&process().stat_ahead).begin(&target.path, &handle);
+        let mut cursor = DirectoryCursor::default();
+        Ok(Box::new(move || {
+            let entries =
+                client()?.read_directory(Place::Handle(&handle), &mut cursor).map_err(errno)?;
+            lock(&process().stat_ahead)
+                .add(&handle, entries.iter().map(|entry| entry.name.clone()));
+            let convert = |entry: bb_proto::meta::DirEntry| DirectoryEntry {
+                name: entry.name,
+                inode: entry.inode,
+                kind: u8::try_from(entry.kind).unwrap_or(libc::DT_UNKNOWN),
+            };
+            Ok(entries.into_iter().map(convert).collect())
+        }))
+    }
+
+    fn sync_directory(&self, target: &Target) -> Result<()> {
+        examine(target, Client::sync_directory)
+    }
+
+    fn stat(&self, target: &Target) -> Result<libc::stat> {
+        let entry = entry_from_batch(target)
+            .map_or_else(|| Position::of(target)?.lookup(&client()?), Ok)?;
+        Ok(stat_of(&entry))
+    }
+
+    fn statvfs(&self) -> Result<libc::statvfs> {
+        Ok(as_statvfs(&client()?.statvfs(b"/").map_err(errno)?))
+    }
+
+    fn access(&self, target: &Target, mode: u32) -> Result<()> {
+        examine(target, |client, place| client.access_at(place, mode))
+    }
+
+    fn change(&self, target: &Target, changes: Changes) -> Result<()> {
+        let time = |time| match time {
+            NewTime::Now => SetTime::Now,
+            NewTime::At(ns) => SetTime::At(ns),
+        };
+        let none = AttributeChanges::default();
+        modify(&client()?, target, |client, place| {
+            let changes = match changes {
+                Changes::Size(size) => return client.truncate_at(place, size),
+                Changes::Mode(mode) => AttributeChanges { mode: Some(mode), ..none },
+                Changes::Owner(uid, gid) => {
+                    AttributeChanges { uid: Some(uid), gid: Some(gid), ..none }
+                }
+                Changes::Times(atime, mtime) => {
+                    AttributeChanges { atime: atime.map(time), mtime: mtime.map(time), ..none }
+                }
+            };
+            client.set_attributes(place, changes).map(drop)
+        })
+    }
+
+    fn mkdir(&self, target: &Target, mode: u32) -> Result<()> {
+        modify(&creating_client()?, target, |client, place| client.mkdir_at(place, mode))
+    }
+
+    fn mknod(&self, target: &Target, mode: u32, device: u64) -> Result<()> {
+        modify(&creating_client()?, target, |client, place| client.mknod(place, mode, device))
+    }
+
+    fn symlink(&self, text: &[u8], target: &Target) -> Result<()> {
+        modify(&client()?, target, |client, place| client.symlink(text, place))
+    }
+
+    fn readlink(&self, target: &Target) -> Result<Vec<u8>> {
+        examine(target, Client::readlink)
+    }
+
+    fn link(&self, from: &Target, to: &Target) -> Result<()> {
+        let to = Position::of(to)?;
+        modify(&client()?, from, |client, from| client.link(from, to.place()))
+    }
+
+    fn unlink(&self, target: &Target) -> Result<()> {
+        note_unlink()?;
+        modify(&client()?, target, Client::unlink_at)
+    }
+
+    fn rmdir(&self, target: &Target) -> Result<()> {
+        modify(&client()?, target, Client::rmdir_at)
+    }
+
+    fn rename(&self, from: &Target, to: &Target, flags: u32) -> Result<()> {
+        let to = Position::of(to)?;
+        note_unlink()?;
+        modify(&client()?, from, |client, from| client.rename_at(from, to.place(), flags))
+    }
+
+    fn get_xattr(&self, target: &Target, name: &[u8]) -> Result<Vec<u8>> {
+        let names = lock(&process().stat_ahead).xattr_names(target);
+        if names.is_some_and(|names| !names.split(|byte| *byte == 0).any(|other| other == name)) {
+            return Err(Errno(libc::ENODATA));
+        }
+        examine(target, |client, place| client.get_xattr(place, name))
+    }
+
+    fn set_xattr(&self, target: &Target, name: &[u8], value: &[u8], flags: u32) -> Result<()> {
+        modify(&client()?, target, |client, place| client.set_xattr(place, name, value, flags))
+    }
+
+    fn list_xattr(&self, target: &Target) -> Result<Vec<u8>> {
+        let names = lock(&process().stat_ahead).xattr_names(target);
+        names.map_or_else(|| examine(target, Client::list_xattr), Ok)
+    }
+
+    fn remove_xattr(&self, target: &Target, name: &[u8]) -> Result<()> {
+        modify(&client()?, target, |client, place| client.remove_xattr(place, name))
+    }
+
+    fn owns_descriptor(&self, fd: c_int) -> bool {
+        connection::is_in_use() && bb_client::private_fd::is_private(fd)
+    }
+
+    fn is_inherited_by(&self, program: &CStr, environment: &[&CStr]) -> bool {
+        let loads_library = |variable: &&CStr| {
+            let list = variable.to_bytes().strip_prefix(b"LD_PRELOAD=").unwrap_or_default();
+            preloading::entries(list).any(preloading::is_library)
+        };
+        let program = Path::new(OsStr::from_bytes(program.to_bytes()));
+        environment.iter().any(loads_library) && preloading::obstacle(program).is_none()
+    }
+
+    fn drop_caches(&self) {
+        stat_ahead::note_change();
+    }
+
+    fn reset_after_fork(&self) {
+        connection::reset_after_fork();
+    }
+
+    fn end(&self, ending: Ending) {
+        connection::end(ending);
+    }
+
+    fn report_loss(&self, path: &[u8], errno: i32) {
+        let error = std::io::Error::from_raw_os_error(errno);
+        log::error(&format!("cannot write back '{}': {error}", path.escape_ascii()));
+    }
+}

@@ -1,0 +1,83 @@
+//! Converts the target of a call to the client's [`Place`], and looks it up.
+
+use bb_client::blocking::Client;
+use bb_client::{Entry, Handle, Place};
+use bb_intercept::{Errno, Result, Target};
+
+use crate::connection::errno;
+use crate::token;
+
+pub const fn kind_of(entry: &Entry) -> u32 {
+    entry.attributes.mode & libc::S_IFMT
+}
+
+/// The result of stat(2). An entry's blocks include the buffered data, and leave out holes.
+pub fn stat_of(entry: &Entry) -> libc::stat {
+    let mut stat = bb_hosted::status::as_stat(&entry.attributes);
+    stat.st_blocks = entry.attributes.blocks.cast_signed();
+    stat
+}
+
+/// A target whose anchor is decoded.
+pub struct Position<'a> {
+    target: &'a Target,
+    anchor: Option<(Handle, &'a [u8])>,
+}
+
+impl<'a> Position<'a> {
+    /// A final symbolic link after an anchor is not followed.
+    pub fn of(target: &'a Target) -> Result<Self> {
+        let anchor = target
+            .anchor
+            .as_ref()
+            .map(|anchor| Ok((token::handle(&anchor.token)?, &anchor.name[..])));
+        Ok(Self { target, anchor: anchor.transpose()? })
+    }
+
+    /// Like [`Self::of`], but follows that link if the target asks for it.
+    pub fn resolved(client: &Client, target: &'a Target) -> Result<Self> {
+        let position = Self::checked(client, target)?;
+        if !position.stops_at_link() {
+            return Ok(position);
+        }
+        Ok(Self { target, anchor: Some((position.lookup(client)?.handle, b"")) })
+    }
+
+    /// Like [`Self::of`], but fails if a trailing slash follows a file that is not a directory.
+    pub fn checked(client: &Client, target: &'a Target) -> Result<Self> {
+        let position = Self::of(target)?;
+        match position.needs_directory().then(|| position.lookup(client)) {
+            Some(Err(error @ Errno(libc::ENOTDIR))) => Err(error),
+            _ => Ok(position),
+        }
+    }
+
+    fn needs_directory(&self) -> bool {
+        self.target.path.ends_with(b"/")
+    }
+
+    pub fn place(&self) -> Place<'_> {
+        match &self.anchor {
+            Some((handle, b"")) => Place::Handle(handle),
+            Some((handle, name)) => Place::Name(handle, name),
+            None if self.target.follow => Place::Path(&self.target.path),
+            None => Place::NoFollow(&self.target.path),
+        }
+    }
+
+    /// True if [`Self::place`] would not follow a link that has to be followed.
+    pub fn stops_at_link(&self) -> bool {
+        self.target.follow && matches!(self.place(), Place::Name(..))
+    }
+
+    pub fn lookup(&self, client: &Client) -> Result<Entry> {
+        let mut entry = client.lookup(self.place()).map_err(errno)?;
+        if kind_of(&entry) == libc::S_IFLNK && self.stops_at_link() {
+            entry = client.lookup(Place::Path(&self.target.path)).map_err(errno)?;
+        }
+        if self.needs_directory() && kind_of(&entry) != libc::S_IFDIR {
+            return Err(Errno(libc::ENOTDIR));
+        }
+        Ok(entry)
+    }
+}
