@@ -27,7 +27,8 @@ const ON_THE_MOUNT: &str = r"
 
 #[test]
 fn real_preloaded_calls_behave_as_those_of_the_kernel() {
-    let cluster = TestCluster::started(single(128));
+    // With several servers, the end of a session does not release its locks at once.
+    let cluster = TestCluster::balanced(3, "2+1", None);
     let check = |mut command: Command, directory: &Path, kind| {
         assert_eq!(output_of(command.arg(directory).arg(kind)), "done\n", "{kind}");
     };

@@ -375,6 +375,19 @@ impl Description {
         file.set_lock(fd, owner, lock, patience)
     }
 
+    /// Releases the process's locks in the file, and with `is_last` those of this description too.
+    pub fn release_locks(&self, fd: c_int, is_last: bool) {
+        let may_hold = self.placeholder().is_some() && MAY_HOLD_LOCKS.load(Relaxed);
+        let Some(file) = self.file.as_ref().filter(|_| may_hold) else { return };
+        let number = self.lock_number();
+        let owners = [LockOwner::Process, LockOwner::Description(number), LockOwner::Flock(number)];
+        let all = Lock { kind: LockKind::Unlocked, range: 0..u64::MAX, pid: 0 };
+        for owner in owners.into_iter().take(if is_last { 3 } else { 1 }) {
+            // close(2) has no error for this, and the file system keeps trying.
+            let _ = file.set_lock(fd, owner, &all, Duration::ZERO);
+        }
+    }
+
     pub fn add_descriptor(&self) {
         self.descriptors.fetch_add(1, AcqRel);
     }
@@ -383,16 +396,7 @@ impl Description {
     pub fn remove_descriptor(&self, fd: c_int) -> Result<()> {
         let is_last = self.descriptors.fetch_sub(1, AcqRel) == 1;
         let Some(file) = &self.file else { return Ok(()) };
-        if self.placeholder().is_some() && MAY_HOLD_LOCKS.load(Relaxed) {
-            let number = self.lock_number();
-            let owners =
-                [LockOwner::Process, LockOwner::Description(number), LockOwner::Flock(number)];
-            let all = Lock { kind: LockKind::Unlocked, range: 0..u64::MAX, pid: 0 };
-            for owner in owners.into_iter().take(if is_last { 3 } else { 1 }) {
-                // close(2) has no error for this, and the file system keeps trying.
-                let _ = file.set_lock(fd, owner, &all, Duration::ZERO);
-            }
-        }
+        self.release_locks(fd, is_last);
         if !is_last {
             return self.write_back(fd);
         }

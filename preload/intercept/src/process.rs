@@ -145,7 +145,13 @@ pub fn end(ending: Ending) -> bool {
     }
     IS_EXITING.store(ending == Ending::Exit, Ordering::Relaxed);
     let is_complete = write_back(true);
-    let _ = inside(|| file_system().map(|file_system| file_system.end(ending)));
+    let _ = inside(|| {
+        // A parent expects the locks to be free once it has waited for this process.
+        for fd in table::descriptors().filter(|_| ending == Ending::Exit) {
+            table::get(fd).inspect(|description| description.release_locks(fd, true));
+        }
+        file_system().map(|file_system| file_system.end(ending))
+    });
     is_complete
 }
 
