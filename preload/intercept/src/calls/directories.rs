@@ -177,7 +177,7 @@ impl Stream {
         })
     }
 
-    /// Lists the directory anew, and skips `position` entries.
+    /// Restarts the listing, and skips `position` entries.
     fn seek(&self, position: c_long) {
         let mut state = self.state();
         (state.listing, state.position) = (None, 0);
