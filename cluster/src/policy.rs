@@ -1,4 +1,4 @@
-//! Cluster settings for ejection, rebuild, scrub and unmap.
+//! Cluster settings for ejection, rebuild, scrub, unmap, and automatic sync and purge.
 
 use prost::Message;
 
@@ -30,6 +30,14 @@ pub struct Policy {
     /// Rate limit of unmap on each device, in MiB per second.
     #[prost(uint32, optional, tag = "7", default = "4096")]
     pub unmap_mib_per_s: Option<u32>,
+    /// Files are synced automatically while dirty data takes more than this share of the buffer.
+    /// Negative: never.
+    #[prost(sint32, optional, tag = "8", default = "50")]
+    pub sync_percent: Option<i32>,
+    /// Clean data is purged automatically while less than this share of the buffer is free.
+    /// Negative: never.
+    #[prost(sint32, optional, tag = "9", default = "20")]
+    pub purge_percent: Option<i32>,
 }
 
 impl Policy {
@@ -46,12 +54,17 @@ impl Policy {
             scrub_mib_per_s: new.scrub_mib_per_s.or(self.scrub_mib_per_s),
             unmap_percent: new.unmap_percent.or(self.unmap_percent),
             unmap_mib_per_s: new.unmap_mib_per_s.or(self.unmap_mib_per_s),
+            sync_percent: new.sync_percent.or(self.sync_percent),
+            purge_percent: new.purge_percent.or(self.purge_percent),
         };
         if !(1..=100).contains(&merged.rebuild_percent()) {
             return Err("the rebuild share must be 1 to 100 %".into());
         }
         if merged.unmap_percent() > 100 {
             return Err("the unmap threshold must be at most 100 %".into());
+        }
+        if merged.sync_percent() > 100 || merged.purge_percent() > 100 {
+            return Err("the sync and purge thresholds must be at most 100 %".into());
         }
         if merged.scrub_mib_per_s() == 0 || merged.unmap_mib_per_s() == 0 {
             return Err("a rate limit must be at least 1 MiB/s".into());

@@ -9,6 +9,7 @@ mod commit;
 pub mod device_change;
 mod device_status;
 pub mod eject;
+pub mod engine;
 mod error;
 mod frame;
 mod ids;

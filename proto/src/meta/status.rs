@@ -118,6 +118,9 @@ pub struct NodeStatus {
     /// The scrub of those groups. Older servers do not report it.
     #[prost(message, optional, tag = "46")]
     pub scrub: Option<crate::scrub::ScrubStatus>,
+    /// Automatic sync and purge. Older servers do not report it.
+    #[prost(message, optional, tag = "50")]
+    pub engine: Option<crate::engine::EngineStatus>,
 }
 
 /// A node's replicas by role.

@@ -25,6 +25,7 @@ mod record_names;
 mod replay;
 mod serve;
 mod start;
+mod status;
 mod stores;
 mod unmap;
 
