@@ -230,3 +230,16 @@ fn real_listing_and_walk_count_requests_and_memory() {
     assert!(tenth["files"] == 200 && whole["files"] == 2000, "{report:#}");
     assert!(report["walk"]["ratio"].as_f64() >= Some(1.0), "{report:#}");
 }
+
+#[test]
+fn real_engine_benchmark_measures_all_goals() {
+    let scratch = Scratch::new();
+    let file = scratch.0.path().join("engine.json");
+    let output = scratch.bench(&["--engine", "--json"]).arg(&file).output().expect("bench starts");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(scratch.leftovers(), Vec::<String>::new());
+    let report: Value = serde_json::from_slice(&fs::read(&file).expect("a file")).expect("JSON");
+    assert!(report["random"]["request_bytes"].as_u64() >= Some(1 << 20), "{report:#}");
+    assert!(report["full"]["write_rate"].as_f64() > Some(0.0), "{report:#}");
+    assert!(report["choice"][1]["synced"].as_u64() >= Some(16), "{report:#}");
+}

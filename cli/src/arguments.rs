@@ -85,6 +85,11 @@ pub enum Command {
     Pin(ResidencyArgs),
     /// Allow automatic sync and purge again
     Unpin(ResidencyArgs),
+    /// List, await or cancel syncs, prestages and purges.
+    ///
+    /// A sync or prestage is queued on the servers, and continues after its command has exited and
+    /// after a failover. With munge, you see only your own operations, unless you are root.
+    Ops(crate::operations::Ops),
     /// Remove files or directories
     Rm(Rm),
     /// Create directories
@@ -446,6 +451,21 @@ pub enum ClusterCommand {
     /// Exit status: 0 if the setting has the value, 1 if the cluster refused it or cannot be
     /// reached, 2 for an unknown name or a malformed value.
     Set(crate::admin::settings::Set),
+    /// Sync all dirty data to the backing file system, for example before a shutdown.
+    ///
+    /// Pinned files are synced too, and stay pinned. Nothing is purged. Stop the writers first,
+    /// because the command gives up if dirty data keeps arriving. It continues through a failover.
+    /// With munge, it needs root or the administrators' group.
+    ///
+    /// Exit status: 0 if no dirty data is left; 1 if a file could not be synced, dirty data
+    /// remains, or --timeout passed without progress.
+    Flush,
+    /// Show or change the directories with auto-prestage.
+    ///
+    /// When a program reads a file below such a directory from the backing file system, the region
+    /// that it missed is prestaged in the background. A change applies to files that are opened
+    /// afterwards. With munge, a change needs root or the administrators' group.
+    AutoPrestage(crate::admin::auto_prestage::AutoPrestageArgs),
     /// Deallocate the freed space of all data devices and commit logs now.
     ///
     /// Servers do this by themselves when a device is idle, or when its share of modified blocks

@@ -14,6 +14,7 @@ mod error;
 mod list;
 mod location;
 mod namespace;
+mod operations;
 mod output;
 mod paths;
 mod progress;
@@ -54,6 +55,7 @@ pub fn bbctl(arguments: &Bbctl) -> ExitCode {
         Command::FragStat(what) => {
             with_session(arguments, async |s| statistics::frag_stat(s, what).await)
         }
+        Command::Ops(ops) => with_session(arguments, async |s| operations::run(s, ops).await),
         Command::Rm(rm) => with_session(arguments, async |s| namespace::rm(s, rm).await),
         Command::Mkdir(mkdir) => {
             with_session(arguments, async |s| namespace::mkdir(s, mkdir).await)

@@ -1,9 +1,9 @@
-//! Requests of `bbadm` that need no session.
+//! The requests of administrators.
 
 use std::time::Duration;
 
 pub use bb_cluster::DeviceIncarnation;
-pub use bb_cluster::{Change, CommandResult, Drain, Policy, Settings, voter_target};
+pub use bb_cluster::{AutoPrestage, Change, CommandResult, Drain, Policy, Settings, voter_target};
 use bb_cluster::{ClusterMap, Command};
 pub use bb_cluster::{RecoverPartitions, Recovery, RecreatedPartition};
 use bb_proto::cluster::{Propose, ProposeReply};
@@ -13,8 +13,33 @@ use bb_transport::Address;
 use futures_util::future::join_all;
 use prost::Message;
 
+use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::observe::Observer;
+
+impl Client {
+    /// Applies an idempotent change to the cluster map. With
+    /// authentication, this needs the rights of an administrator.
+    ///
+    /// # Errors
+    /// `EACCES` without those rights, `EINVAL` if the cluster rejects the change, or a timeout.
+    pub async fn change_cluster(&self, change: Change) -> Result<()> {
+        let body = meta::encode(&Propose { command: Command::new(change).encode_command() });
+        let reply = self.inner.rpc.call_any(Kind::AdminPropose, || body.clone()).await?;
+        let result: CommandResult =
+            meta::decode(&meta::decode::<ProposeReply>(&reply.body)?.outcome)?;
+        if result.rejection.is_empty() {
+            Ok(())
+        } else {
+            Err(Error::errno_of(libc::EINVAL, result.rejection))
+        }
+    }
+
+    /// The directories with auto-prestage, as of the client's cluster map.
+    pub fn auto_prestage_directories(&self) -> Vec<Vec<u8>> {
+        self.inner.rpc.map().auto_prestage.clone()
+    }
+}
 
 impl Observer {
     /// Sends one request to the server at `address`, without retrying.

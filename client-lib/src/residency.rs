@@ -4,9 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_proto::meta::{
-    self, FileOperation, FileStat, FileState, OperationState, OperationStatus, Residency,
-};
+use bb_proto::meta::{self, FileOperation, FileStat, FileState, OperationState, Residency};
 use bb_proto::{Code, Failure, Kind, OpId};
 
 use crate::client::Client;
@@ -22,9 +20,9 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 /// The value of `force` that keeps the buffer's data.
 const FORCE_BUFFER: u32 = 1;
 
-/// An operation that runs on the servers, whether or not the client waits for it. Only the primary
-/// of the file's partition tracks it. After a failover or restart, [`Operation::wait`] starts it
-/// again, which is safe because all operations are idempotent.
+/// An operation that runs on the servers, whether or not the client waits for it. A sync or
+/// prestage survives a failover or restart. [`Operation::wait`] starts any other operation again,
+/// which is safe because all are idempotent.
 #[derive(Clone)]
 pub struct Operation {
     client: Client,
@@ -82,7 +80,7 @@ async fn start(
 }
 
 /// True if the operation was lost with its server, rather than having failed.
-fn is_lost(failure: &Failure) -> bool {
+pub(crate) fn is_lost(failure: &Failure) -> bool {
     match failure.kind() {
         Code::Fenced => true,
         Code::Cancelled => failure.value == meta::OPERATION_UNKNOWN,
@@ -223,12 +221,6 @@ impl Operation {
     }
 
     async fn query(&self, wait: Duration, cancel: bool) -> Result<OperationState> {
-        let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
-        let body = meta::encode(&OperationStatus { op: self.id.get().0, wait_ms, cancel });
-        let mut request = Request::new(Kind::OperationStatus, body);
-        request.server_wait = wait;
-        let inner = &self.client.inner;
-        let reply = inner.rpc.call(inner.record_partition(self.inode.fid), &request).await?;
-        Ok(meta::decode(&reply.body)?)
+        self.client.query_operation(self.inode.fid, self.id.get(), wait, cancel).await
     }
 }

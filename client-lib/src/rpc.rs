@@ -393,9 +393,9 @@ impl Rpc {
     }
 
     /// Sends one request to the node at `address`.
-    pub async fn call_node(&self, address: &str, kind: Kind) -> Result<CallReply> {
+    pub async fn call_node(&self, address: &str, kind: Kind, body: Vec<u8>) -> Result<CallReply> {
         let timeout = self.0.request_timeout;
-        let request = Outgoing::new(kind, ServiceClass::Control, timeout, Vec::new());
+        let request = Outgoing::new(kind, ServiceClass::Control, timeout, body);
         match self.0.caller.call(&Address::from(address), request).await {
             Ok(reply) => Ok(reply),
             Err(CallError::Refused(failure, _)) => Err(failure.into()),

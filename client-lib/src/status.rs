@@ -41,7 +41,7 @@ impl Client {
         rpc.refresh_map().await;
         let map = rpc.map();
         join_all(map.nodes.iter().filter(|node| !node.has_left()).map(async |node| {
-            NodeReport::new(node, rpc.call_node(&node.address, Kind::NodeStatus).await)
+            NodeReport::new(node, rpc.call_node(&node.address, Kind::NodeStatus, Vec::new()).await)
         }))
         .await
     }

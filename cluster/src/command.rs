@@ -9,7 +9,7 @@ use crate::map::{ClusterMap, PartitionEntry};
 use crate::policy::Policy;
 
 /// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
-pub const COMMAND_VERSION: u32 = 2;
+pub const COMMAND_VERSION: u32 = 3;
 
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Message)]
@@ -20,7 +20,7 @@ pub struct Command {
     /// The requested change.
     #[prost(
         oneof = "Change",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17, 20, 21, 23"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17, 20, 21, 23, 24"
     )]
     pub change: Option<Change>,
     /// The proposer's Raft term, if the command must be rejected in any other term; otherwise 0.
@@ -70,7 +70,7 @@ pub enum Change {
     /// Starts or cancels the draining of a node or device.
     #[prost(message, tag = "14")]
     Drain(Drain),
-    /// Changes the settings for ejection, rebuild, scrub and unmap.
+    /// Changes the settings of background work.
     #[prost(message, tag = "15")]
     Policy(Policy),
     /// Removes a node that is not active, unless the leader's judgement is outdated.
@@ -86,6 +86,20 @@ pub enum Change {
     /// Takes a device out of service permanently, with any blocks that it still holds.
     #[prost(message, tag = "21")]
     RetireDevice(DeviceIncarnation),
+    /// Switches auto-prestage on or off for a directory.
+    #[prost(message, tag = "24")]
+    AutoPrestage(AutoPrestage),
+}
+
+/// See [`Change::AutoPrestage`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct AutoPrestage {
+    /// The directory's path from the root of the backing file system.
+    #[prost(bytes = "vec", tag = "1")]
+    pub directory: Vec<u8>,
+    /// True to switch it on.
+    #[prost(bool, tag = "2")]
+    pub on: bool,
 }
 
 /// See [`Change::Eject`].

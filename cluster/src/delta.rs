@@ -59,6 +59,7 @@ fn without_lists(map: &ClusterMap) -> ClusterMap {
     ClusterMap {
         cluster: map.cluster.clone(),
         bfs: map.bfs.clone(),
+        auto_prestage: map.auto_prestage.clone(),
         nodes: Vec::new(),
         devices: Vec::new(),
         partitions: Vec::new(),

@@ -23,6 +23,7 @@ mod restore;
 mod state;
 
 pub use command::AddDevice;
+pub use command::AutoPrestage;
 pub use command::{
     COMMAND_VERSION, Change, Command, CommandError, CommandResult, DeviceIncarnation, Drain,
     Ejection, Join, Leave, NewDevice, NewReplicas, NodeIncarnation, Reconfigure, Settings, Started,

@@ -274,6 +274,9 @@ pub struct ClusterMap {
     /// Settings that differ from their defaults. Read them with [`Self::policy`].
     #[prost(message, optional, tag = "22")]
     pub policy: Option<Policy>,
+    /// The directories with auto-prestage, sorted. Each starts with a slash and has no empty names.
+    #[prost(bytes = "vec", repeated, tag = "23")]
+    pub auto_prestage: Vec<Vec<u8>>,
 }
 
 /// An error from decoding or updating a map.
@@ -419,7 +422,15 @@ impl ClusterMap {
         node.voter != 0 && self.nodes.iter().any(|n| n.is_active() && n.voter == 0 && !n.draining)
     }
 
-    /// The settings for ejection, rebuild, scrub and unmap.
+    /// Whether the absolute `path` is below a directory with auto-prestage.
+    pub fn has_auto_prestage(&self, path: &[u8]) -> bool {
+        self.auto_prestage.iter().any(|directory| {
+            let rest = path.strip_prefix(directory.as_slice());
+            rest.is_some_and(|rest| directory == b"/" || rest.starts_with(b"/"))
+        })
+    }
+
+    /// The settings for ejection, rebuild, scrub, unmap, and automatic sync and purge.
     pub fn policy(&self) -> Policy {
         self.policy.unwrap_or_default()
     }

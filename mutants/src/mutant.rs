@@ -76,6 +76,10 @@ pub enum Mutant {
     TrustEstale,
     /// The log records a change on the BFS that a power cut can still undo.
     TrustLooseChange,
+    /// Automatic sync and purge process pinned files.
+    IgnorePin,
+    /// A requested sync or prestage is acknowledged without being logged.
+    ForgetQueuedOperation,
     /// Invariant 11: ENOENT from an unmounted BFS is trusted.
     TrustUnmounted,
 

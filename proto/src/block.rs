@@ -21,6 +21,8 @@ impl Rights {
     pub const DEFERRED_WRITE: Self = Self(4);
     /// Pinning and unpinning a file that is open only for reading.
     pub const PIN: Self = Self(8);
+    /// A read from the backing file system also prestages the region (auto-prestage).
+    pub const PROMOTE: Self = Self(16);
     /// All rights. Used between servers.
     pub const SERVER: Self = Self(1 << 31);
 

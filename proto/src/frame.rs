@@ -158,6 +158,15 @@ kinds! {
     /// Starts an unmap of a node's devices, or asks for its progress. Target: none.
     Unmap = 105,
 
+    /// A node reports how full it is, and learns how full the cluster is. Target: none.
+    UsageReport = 106,
+    /// A region asks for its automatic sync, purge or prestage. Target: partition of region 0.
+    AutoOperation = 107,
+    /// Lists a node's residency operations. Target: none.
+    OperationList = 108,
+    /// An administrator starts a node's flush, or asks for its progress. Target: none.
+    Flush = 109,
+
     /// Home tells a device to reconstruct or copy a block, and to store it. Target: device.
     RebuildBlock = 94,
     /// Home tells a device to ask again whether it is a member for some blocks. Target: device.

@@ -169,6 +169,15 @@ fn files() -> Vec<FileMutation> {
         of(FileChange::Restore { region_log2: 26, epoch: EPOCH, end: 1 << 27 }),
         of(FileChange::Identify { key: key(), stamp: GUARD, mtime_ns: 6 }),
         of(FileChange::SetSynced { epoch: EPOCH, mtime_ns: 6 }),
+        of(FileChange::Enqueue(crate::partition::file::queued::QueuedOperation {
+            op,
+            range: Range::ALL,
+            is_prestage: true,
+            refresh: true,
+            force: crate::partition::file::queued::Force::Buffer,
+            owner: Some(1000),
+        })),
+        of(FileChange::Dequeue { op: OpId(9) }),
     ]
 }
 

@@ -24,7 +24,7 @@ use crate::scenario::rebuild::RebuildTest;
 use crate::scenario::truncate_race;
 use crate::scenario::{local_locks, partition_loss};
 use crate::workload::{ClientHost, RunContext, register_names, run_client_host};
-use crate::world::{Setup, World};
+use crate::world::{Operator, Setup, World};
 
 /// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
@@ -135,7 +135,9 @@ pub fn run(spec: &RunSpec) -> RunOutcome {
 }
 
 async fn simulate(rt: &Rt, spec: &RunSpec, shared: &RefCell<Option<Rc<RunContext>>>) {
-    let setup = Setup::draw(rt, spec.scenario);
+    let mut setup = Setup::draw(rt, spec.scenario);
+    let automatic = spec.scenario.automatic_policy(spec.seed);
+    setup.policy = automatic.unwrap_or(setup.policy);
     let world = World::new(rt, setup);
     world.bfs.draw_personality(spec.seed);
     if world.machines.len() == 1 && world.bfs.draw(4) == 0 {
@@ -200,6 +202,13 @@ async fn simulate(rt: &Rt, spec: &RunSpec, shared: &RefCell<Option<Rc<RunContext
     let _ = nemesis.await;
     if let Some(rails) = rails {
         let _ = rails.await;
+    }
+    if !ctx.has_failed() && automatic.is_some() {
+        // The final checks and the directed tests need data to stay in its state.
+        let stopped = async { Operator::new(&world)?.set(Setup::manual()).await };
+        if let Err(why) = stopped.await {
+            ctx.violation(format!("cannot switch automatic sync off: {why}"));
+        }
     }
     if !ctx.has_failed() {
         check_all(&ctx).await;

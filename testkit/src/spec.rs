@@ -100,6 +100,9 @@ pub struct ClusterSpec {
     pub geometry: String,
     /// The number of metadata partitions, if not the product's default.
     pub partitions: Option<u32>,
+    /// Whether the cluster syncs and purges by itself, with the product's default thresholds.
+    /// Otherwise data stays in the state in which a test leaves it.
+    pub automatic: bool,
     /// The root of the backing file system. The default is `bfs` in the cluster's directory.
     pub bfs: Option<PathBuf>,
     /// A directory for the servers' logs that survives the cluster. The default is the cluster's
@@ -126,6 +129,7 @@ impl ClusterSpec {
             servers,
             geometry: "2+1".to_owned(),
             partitions: None,
+            automatic: false,
             bfs: None,
             logs: None,
             format_arguments: Vec::new(),
@@ -157,6 +161,9 @@ impl ClusterSpec {
         text += &format!("\n[bfs]\npath = {}\n", quoted(server.bfs.as_deref().unwrap_or(bfs)));
         text += &format!("\n[cluster]\ngeometry = \"{}\"\n", self.geometry);
         text.extend(self.partitions.map(|count| format!("partitions = {count}\n")));
+        if index == 0 && !self.automatic {
+            text += "sync_threshold = \"never\"\npurge_threshold = \"never\"\n";
+        }
         if server.rejoins {
             let others: Vec<_> = addresses.iter().filter(|a| **a != addresses[index]).collect();
             text += &format!("join = {others:?}\n");

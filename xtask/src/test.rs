@@ -129,7 +129,15 @@ fn mutants() -> Outcome {
     let mut test = cargo();
     test.args(["test", "--locked", "--lib", "--features=mutants"]);
     test.args(packages.map(|name| format!("--package=bb-{name}")));
-    let targets = ["blockstore", "file_invariants", "files", "it", "nemesis", "node_invariants"];
+    let targets = [
+        "blockstore",
+        "cluster_invariants",
+        "file_invariants",
+        "files",
+        "it",
+        "nemesis",
+        "node_invariants",
+    ];
     test.args(targets.map(|name| format!("--test={name}")));
     start(test.args(["--", "mutant", "injected", "invariant_"]))?;
     sim::run(&["--mutants".to_owned()])

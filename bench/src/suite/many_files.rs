@@ -47,11 +47,16 @@ pub fn run(options: &Options, workdir: &Workdir, programs: &Path) -> Result<(), 
         goal("10b", "the mount's peak memory, whole walk / first tenth", 1.25, &walk),
     ];
     let goals: Vec<Goal> = goals.into_iter().flatten().collect();
-    output::out(&table::goals(&goals));
+    report(options, &goals, json!({"listing": listing, "walk": walk}))
+}
+
+/// Prints `goals`, and saves them with the object `results` if `--json` is given.
+pub fn report(options: &Options, goals: &[Goal], mut results: Value) -> Result<(), String> {
+    output::out(&table::goals(goals));
     if let Some(file) = &options.json {
-        let goals: Vec<Value> = goals.iter().map(Goal::json).collect();
-        let report = json!({"version": 1, "listing": listing, "walk": walk, "goals": goals});
-        fs::write(file, format!("{report:#}\n")).map_err(at(file))?;
+        results["version"] = json!(1);
+        results["goals"] = goals.iter().map(Goal::json).collect();
+        fs::write(file, format!("{results:#}\n")).map_err(at(file))?;
     }
     match goals.iter().find(|goal| options.strict && goal.met() == Some(false)) {
         Some(goal) => Err(format!("{}: {}", goal.text, goal.verdict())),
@@ -162,6 +167,6 @@ fn counter(mount: &Mount, name: &str) -> Result<u64, String> {
     statistics[name].as_u64().ok_or_else(|| format!("the mount's statistics lack {name}"))
 }
 
-fn at(path: &Path) -> impl FnOnce(std::io::Error) -> String {
+pub fn at(path: &Path) -> impl FnOnce(std::io::Error) -> String {
     move |error| format!("{}: {error}", path.display())
 }

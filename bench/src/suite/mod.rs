@@ -8,6 +8,7 @@
 mod callgrind;
 mod cluster;
 mod core_time;
+mod engine;
 mod gluster;
 mod goals;
 mod histogram;
@@ -34,6 +35,7 @@ mod table;
 mod validation;
 mod workdir;
 mod workloads;
+mod writers;
 
 pub use options::Options;
 pub use run::run;

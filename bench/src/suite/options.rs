@@ -7,8 +7,18 @@ use super::systems::OTHER;
 use super::workloads::{Benchmark, READ_CACHE_BYTES};
 
 /// The options that do not apply to `--listing` and `--walk`.
-const OTHER_MODES: [&str; 9] =
-    ["quick", "only", "systems", "rounds", "size", "svg", "instructions", "rebuild", "against"];
+const OTHER_MODES: [&str; 10] = [
+    "quick",
+    "only",
+    "systems",
+    "rounds",
+    "size",
+    "svg",
+    "instructions",
+    "rebuild",
+    "engine",
+    "against",
+];
 
 /// Arguments of `bench`.
 #[derive(clap::Args, Clone, Debug)]
@@ -56,6 +66,9 @@ pub struct Options {
     /// Measure the rebuild after an ejection instead: its I/O, rate, throttling and memory
     #[arg(long, conflicts_with_all = ["only", "systems", "svg", "instructions", "against", "rounds"])]
     pub rebuild: bool,
+    /// Measure automatic sync and purge instead, on a buffer of --size
+    #[arg(long, conflicts_with_all = ["only", "systems", "svg", "instructions", "against", "rounds", "rebuild"])]
+    pub engine: bool,
     /// Count the mount's requests for `ls -l` of a directory of this many files instead [default:
     /// 10000]
     #[arg(long, value_name = "FILES", num_args = 0..=1, default_missing_value = "10000")]

@@ -15,7 +15,7 @@ use super::shares::Machine;
 use super::statistic::Samples;
 use super::systems::{self, LIBRARY, OTHER, Posix, REFERENCE};
 use super::workdir::{Workdir, has_no_journal};
-use super::{clock, instructions, many_files, output, plot, rebuild, table, workloads};
+use super::{clock, engine, instructions, many_files, output, plot, rebuild, table, workloads};
 
 /// Time budget for the rounds of `--quick`.
 const QUICK: Duration = Duration::from_secs(180);
@@ -37,6 +37,9 @@ pub fn run(options: &Options) -> Result<(), String> {
     if options.instructions {
         let workdir = Workdir::create(&directory)?;
         return instructions::run(options, &workdir, &programs, &library(options, &programs)?);
+    }
+    if options.engine {
+        return engine::run(options, &Workdir::create(&directory)?, &programs);
     }
     if options.rebuild {
         return rebuild::run(options, &Workdir::create(&directory)?, &programs);

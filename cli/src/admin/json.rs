@@ -44,6 +44,7 @@ pub fn object(health: &Health<'_>) -> Value {
         },
         "rebuild": health.rebuild.json(),
         "bytes": counts(&health.bytes),
+        "engine": super::engine_status::object(health),
         "scrub": super::scrub_output::ScrubState::of(health).json(),
         "stranded": { "files": health.stranded.files, "bytes": health.stranded.bytes },
         "nodes": nodes,

@@ -1,10 +1,13 @@
 //! `bbadm`: the administrator's commands. The `cluster` commands observe the cluster without a
 //! session, so they also work while it is unavailable.
 
+pub mod auto_prestage;
 pub mod data;
 pub mod device;
 pub mod drain;
 pub mod eject;
+mod engine_status;
+mod flush;
 mod health;
 mod join;
 mod json;
@@ -94,6 +97,10 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
             observe(connection, async |rt, observer, connection| {
                 settings::set(rt, observer, connection, what).await
             })
+        }
+        AdminCommand::Cluster { command: ClusterCommand::Flush } => observe(connection, flush::run),
+        AdminCommand::Cluster { command: ClusterCommand::AutoPrestage(what) } => {
+            auto_prestage::run(what, connection)
         }
         AdminCommand::Cluster { command: ClusterCommand::Unmap(what) } => {
             observe(connection, async |rt, observer, connection| {

@@ -32,6 +32,12 @@ pub enum Name {
     /// Backups of each metadata partition; at least K
     #[value(alias = "metadata_backups", alias = "backups")]
     MetadataBackups,
+    /// Share of the buffer that dirty data may take before it is synced, or never
+    #[value(alias = "sync_threshold")]
+    SyncThreshold,
+    /// Share of the buffer that is kept free by purging clean data, or never
+    #[value(alias = "purge_threshold")]
+    PurgeThreshold,
     /// How long a node may be down before it is ejected, or never
     #[value(alias = "eject_after")]
     EjectAfter,
@@ -100,7 +106,10 @@ impl Name {
     fn read(self, map: &ClusterMap) -> Value {
         let policy = map.policy();
         let seconds = |s: i32| u64::try_from(s).map_or(Value::Never, |s| Value::Millis(s * 1000));
+        let percent = |share: i32| u32::try_from(share).map_or(Value::Never, Value::Percent);
         match self {
+            Self::SyncThreshold => percent(policy.sync_percent()),
+            Self::PurgeThreshold => percent(policy.purge_percent()),
             Self::Geometry => Value::Geometry(map.data, map.parity),
             Self::Placement => Value::Placement { deterministic: map.deterministic },
             Self::MetadataBackups => Value::Count(map.backups.into()),
@@ -109,9 +118,7 @@ impl Name {
             Self::RebuildShare => Value::Percent(policy.rebuild_percent()),
             Self::ScrubInterval => seconds(policy.scrub_interval_s()),
             Self::ScrubRate => Value::MibPerSecond(policy.scrub_mib_per_s()),
-            Self::UnmapThreshold => {
-                u32::try_from(policy.unmap_percent()).map_or(Value::Never, Value::Percent)
-            }
+            Self::UnmapThreshold => percent(policy.unmap_percent()),
             Self::UnmapRate => Value::MibPerSecond(policy.unmap_mib_per_s()),
             Self::Lease => Value::Millis(map.lease_ms.into()),
             Self::LeaseDrift => Value::Millis(map.drift_ms.into()),
@@ -131,6 +138,8 @@ impl Name {
             }
             Self::Placement => settings.deterministic = Some(parse::placement(text)?),
             Self::MetadataBackups => settings.backups = Some(parse::backups(text)?),
+            Self::SyncThreshold => policy.sync_percent = Some(parse::threshold(text)?),
+            Self::PurgeThreshold => policy.purge_percent = Some(parse::threshold(text)?),
             Self::EjectAfter => policy.eject_after_s = Some(parse::seconds_or_never(text)?),
             Self::RebuildAfter => policy.rebuild_after_s = Some(parse::seconds_or_never(text)?),
             Self::RebuildShare => policy.rebuild_percent = Some(parse::share(text)?),

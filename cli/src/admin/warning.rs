@@ -22,7 +22,12 @@ pub struct Warning {
 
 /// All warnings for a cluster.
 pub fn warnings(health: &Health<'_>) -> Vec<Warning> {
-    let others = [voters::warning(health), devices_failed(health), drain_blocked(health)];
+    let others = [
+        voters::warning(health),
+        devices_failed(health),
+        drain_blocked(health),
+        super::engine_status::warning(health),
+    ];
     let all = space::warnings(health).into_iter().chain(others.into_iter().flatten());
     all.chain(nodes_replaced(health)).chain(ejections_deferred(health)).collect()
 }

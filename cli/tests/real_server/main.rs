@@ -3,6 +3,7 @@
 //! namespaces.
 
 mod authority;
+mod automatic;
 mod bbd_check;
 mod bbd_json;
 mod client_settings;

@@ -88,7 +88,7 @@ pub unsafe extern "C" fn bb_settings(buffer: *mut c_char, len: size_t) -> ssize_
         let ratios = library::state().ratios;
         for (name, ratio) in ["sync", "purge"].iter().zip(ratios) {
             if let Some(ratio) = ratio {
-                all += &format!("ratio_{name} = {ratio} (config_ctl; not yet in use)\n");
+                all += &format!("ratio_{name} = {ratio} (config_ctl)\n");
             }
         }
         if let Err(error) = &loaded.settings {

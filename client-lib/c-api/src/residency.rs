@@ -1,6 +1,7 @@
 //! Calls that move data between the buffer and the backing file system, or report how much is
 //! buffered.
 
+use bb_client::admin::{Change, Policy};
 use bb_client::blocking::{File, Operation};
 use bb_proto::meta::{FileState, Residency};
 use libc::{c_int, size_t};
@@ -105,16 +106,22 @@ pub fn async_fd(fd: c_int, on: bool) -> Result<c_int> {
     Ok(0)
 }
 
-/// Stores the ratio for `bb_settings` to display. Automatic sync and purge are not implemented yet.
+/// Sets a threshold of automatic sync or purge for the whole cluster.
 pub fn config_ctl(ratio: c_int, kind: u32) -> Result<c_int> {
     if !(0..=100).contains(&ratio) {
         return fail(libc::EINVAL, "the ratio must be a percentage from 0 to 100");
     }
-    match kind {
-        RATIO_SYNC | RATIO_PURGE => {
-            library::state().ratios[kind as usize] = Some(ratio);
-            Ok(0)
+    let policy = match kind {
+        RATIO_SYNC => Policy { sync_percent: Some(ratio), ..Policy::default() },
+        RATIO_PURGE => Policy { purge_percent: Some(ratio), ..Policy::default() },
+        _ => {
+            return fail(
+                libc::EINVAL,
+                "unknown ratio type; use BB_RATIO_SYNC (0) or BB_RATIO_PURGE (1)",
+            );
         }
-        _ => fail(libc::EINVAL, "unknown ratio type; use BB_RATIO_SYNC (0) or BB_RATIO_PURGE (1)"),
-    }
+    };
+    library::connection()?.client.change_cluster(Change::Policy(policy))?;
+    library::state().ratios[kind as usize] = Some(ratio);
+    Ok(0)
 }

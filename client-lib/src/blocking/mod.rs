@@ -244,6 +244,14 @@ impl Client {
         as_client!(self, client, client.statvfs(path))
     }
 
+    /// See [`crate::Client::change_cluster`].
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub fn change_cluster(&self, change: crate::admin::Change) -> Result<()> {
+        as_client!(self, client, client.change_cluster(change))
+    }
+
     /// Truncates by path.
     ///
     /// # Errors

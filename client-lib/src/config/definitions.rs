@@ -118,6 +118,6 @@ pub const DEFINITIONS: &[Definition] = settings! {
     "eject_node_on_net_dev_failure" ["IM_SERVER_EJECT_NODE_ON_NET_DEV_FAILURE"] [] = "1", None, flag, ("1", "0", "1");
     "spatial_read_obj_pool_size" ["IM_SPATIAL_READ_OBJ_POOL_SIZE"] [] = "0", None, integer, ("7", "8", "9");
     "stop_on_ejected" ["IM_STOP_ON_EJECTED"] [] = "", None, any, ("yes", "NO", "no");
-    "sync_threshold" [] ["sync_threshold", "flush_threshold_ratio"] = "", NotYet, percent, ("10", "20", "30");
-    "min_free_space_ratio" [] ["min_free_space_ratio"] = "", NotYet, percent, ("10", "20", "30");
+    "sync_threshold" [] ["sync_threshold", "flush_threshold_ratio"] = "", None, percent, ("10", "20", "30");
+    "min_free_space_ratio" [] ["min_free_space_ratio"] = "", None, percent, ("10", "20", "30");
 };

@@ -91,6 +91,7 @@ impl ClusterState {
             Change::Voters(wanted) => voters::voters(map, wanted),
             Change::Settings(wanted) => settings::settings(map, *wanted),
             Change::Policy(wanted) => settings::policy(map, *wanted),
+            Change::AutoPrestage(wanted) => settings::auto_prestage(map, wanted),
             Change::Drain(wanted) => drain::drain(map, *wanted),
         }
     }

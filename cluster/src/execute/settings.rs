@@ -1,10 +1,13 @@
-//! The `Settings` and `Policy` commands. Each applies all given settings or none.
+//! The `Settings`, `Policy` and `AutoPrestage` commands. Each applies all given settings or none.
 
 use super::{Effect, Outcome};
-use crate::command::Settings;
+use crate::command::{AutoPrestage, Settings};
 use crate::limits::{BACKUPS_MAX, DRIFT_MS, INTERVAL_MS, LEASE_MS};
 use crate::map::ClusterMap;
 use crate::policy::Policy;
+
+/// Every map and every delta carries the directories, so their paths must stay small.
+const AUTO_PRESTAGE_BYTES_MAX: usize = 16 << 10;
 
 fn ensure(holds: bool, why: &str) -> Result<(), String> {
     if holds { Ok(()) } else { Err(why.into()) }
@@ -66,6 +69,28 @@ pub(super) fn policy(map: &mut ClusterMap, new: Policy) -> Outcome {
         return Ok(Effect::Unchanged);
     }
     map.policy = Some(merged);
+    Ok(Effect::Changed)
+}
+
+pub(super) fn auto_prestage(map: &mut ClusterMap, new: &AutoPrestage) -> Outcome {
+    let is_name = |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !name.contains(&0);
+    let names = new.directory.strip_prefix(b"/");
+    ensure(
+        names.is_some_and(|names| names.is_empty() || names.split(|c| *c == b'/').all(is_name)),
+        "the directory must be an absolute path in normal form",
+    )?;
+    match (map.auto_prestage.binary_search(&new.directory), new.on) {
+        (Ok(at), false) => drop(map.auto_prestage.remove(at)),
+        (Err(at), true) => {
+            let bytes: usize = map.auto_prestage.iter().map(Vec::len).sum();
+            ensure(
+                bytes + new.directory.len() <= AUTO_PRESTAGE_BYTES_MAX,
+                "the paths with auto-prestage would exceed 16 KiB; name a parent directory instead",
+            )?;
+            map.auto_prestage.insert(at, new.directory.clone());
+        }
+        _ => return Ok(Effect::Unchanged),
+    }
     Ok(Effect::Changed)
 }
 

@@ -289,6 +289,11 @@ impl BlockAllocator {
         self.chunks.len() as u64 * CHUNK_BYTES
     }
 
+    /// The capacity without the reserve.
+    pub const fn client_capacity_bytes(&self) -> u64 {
+        self.chunks.len().saturating_sub(self.reserve_chunks) as u64 * CHUNK_BYTES
+    }
+
     /// Bytes in allocated slots.
     pub const fn used_bytes(&self) -> u64 {
         self.used_bytes

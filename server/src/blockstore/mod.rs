@@ -236,6 +236,17 @@ impl BlockStore {
         *self.on_failure.borrow_mut() = Some(Box::new(callback));
     }
 
+    /// The capacity and the free space that clients can use, in bytes.
+    pub fn client_space(&self) -> (u64, u64) {
+        let space = &self.state.borrow().space;
+        (space.client_capacity_bytes(), space.client_free_bytes())
+    }
+
+    /// The number of stored blocks.
+    pub fn block_count(&self) -> u64 {
+        self.state.borrow().table.len() as u64
+    }
+
     /// The reason why the store has stopped serving, if the device or the commit log has failed.
     pub fn problem(&self) -> Option<String> {
         self.failed.borrow().as_ref().map(|failure| failure.detail.clone())

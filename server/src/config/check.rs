@@ -154,6 +154,8 @@ impl Validator<'_> {
             lines: KeyLines {
                 id: self.line(&node.id),
                 geometry: self.line(&raw.cluster.geometry),
+                sync_threshold: raw.cluster.sync_threshold.as_ref().and_then(|at| self.line(at)),
+                purge_threshold: raw.cluster.purge_threshold.as_ref().and_then(|at| self.line(at)),
                 partitions: self.line(&raw.cluster.partitions),
                 region: self.line(&raw.cluster.region),
                 placement: self.line(&raw.cluster.placement),
@@ -229,8 +231,23 @@ impl Validator<'_> {
             partitions,
             region_bytes: region,
             deterministic: placement == "deterministic",
+            sync_percent: self.threshold(raw.sync_threshold.as_ref(), "sync_threshold"),
+            purge_percent: self.threshold(raw.purge_threshold.as_ref(), "purge_threshold"),
             join: self.join(&raw.join),
         }
+    }
+
+    /// A percentage, or -1 for "never".
+    fn threshold(&mut self, raw: Option<&Spanned<toml::Value>>, key: &str) -> Option<i32> {
+        let raw = raw?;
+        let text = super::values::scalar_text(raw.get_ref()).to_ascii_lowercase();
+        let percent = match text.as_str() {
+            "never" | "off" | "false" => Some(-1),
+            text => text.trim_end_matches('%').trim().parse().ok().filter(|n| *n <= 100),
+        };
+        let why = format!("{key} must be a percentage from 0 to 100, or \"never\"");
+        self.require(raw, percent.is_some(), why);
+        percent.map(|percent| percent.max(-1))
     }
 }
 

@@ -93,6 +93,8 @@ pub(super) struct RawCluster {
     pub(super) partitions: Spanned<u32>,
     pub(super) region: Spanned<Bytes>,
     pub(super) placement: Spanned<String>,
+    pub(super) sync_threshold: Option<Spanned<toml::Value>>,
+    pub(super) purge_threshold: Option<Spanned<toml::Value>>,
 }
 
 impl Default for RawCluster {
@@ -103,6 +105,8 @@ impl Default for RawCluster {
             partitions: without_span(64),
             region: without_span(Bytes(64 << 20)),
             placement: without_span("least-loaded".to_owned()),
+            sync_threshold: None,
+            purge_threshold: None,
         }
     }
 }

@@ -423,6 +423,11 @@ fn plan(config: &Config, bfs: [u8; 16]) -> FormatPlan {
         region_log2: cluster.region_bytes.trailing_zeros(),
         window_ticks: WINDOW_TICKS,
         deterministic: cluster.deterministic,
+        policy: bb_cluster::Policy {
+            sync_percent: cluster.sync_percent,
+            purge_percent: cluster.purge_percent,
+            ..Default::default()
+        },
         // Files were zero-filled when they were created, and block devices do not need it.
         zero_fill: false,
     }

@@ -140,6 +140,9 @@ impl Opens {
 #[derive(Default)]
 pub struct FileLocks {
     locks: RefCell<BTreeMap<Fid, Weak<Semaphore>>>,
+    /// The size of the table after released locks were last removed. They are removed again when it
+    /// has doubled, so that the cost per lock is constant.
+    swept_len: std::cell::Cell<usize>,
 }
 
 /// Held while an operation works on a file.
@@ -156,7 +159,10 @@ impl FileLocks {
             if let Some(semaphore) = locks.get(&fid).and_then(Weak::upgrade) {
                 semaphore
             } else {
-                locks.retain(|_, lock| lock.strong_count() > 0);
+                if locks.len() > 2 * self.swept_len.get() {
+                    locks.retain(|_, lock| lock.strong_count() > 0);
+                    self.swept_len.set(locks.len());
+                }
                 let semaphore = Rc::new(Semaphore::new(1));
                 locks.insert(fid, Rc::downgrade(&semaphore));
                 semaphore

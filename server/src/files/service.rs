@@ -501,7 +501,7 @@ impl FileService {
     }
 
     /// Sums the bytes in each state over all regions.
-    pub(super) async fn count(&self, fid: Fid, record: &FileRecord) -> Result<ByteCounts, Failure> {
+    pub(crate) async fn count(&self, fid: Fid, record: &FileRecord) -> Result<ByteCounts, Failure> {
         let mut total = ByteCounts::default();
         let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
         let add = |one: ByteCounts| {
@@ -609,7 +609,7 @@ impl FileService {
     }
 
     /// Raises the file's size to the end of the data in its regions.
-    async fn raise_to_regions(
+    pub(crate) async fn raise_to_regions(
         &self,
         partition: &Rc<Partition>,
         fid: Fid,
@@ -648,6 +648,9 @@ fn rejection_to_failure(rejection: FileRejection) -> Failure {
         FileRejection::Syncing => Failure::new(Code::Busy, "a sync of the file is in progress"),
         FileRejection::TooLarge => {
             Failure::errno(libc::EFBIG, "the maximum file size would be exceeded")
+        }
+        FileRejection::QueueFull => {
+            Failure::new(Code::Busy, "too many operations on the file are queued")
         }
         FileRejection::Needed => Failure::new(Code::Busy, "the file record is still in use"),
     }

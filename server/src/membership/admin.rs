@@ -39,6 +39,10 @@ fn describe(change: &Change) -> Option<String> {
     match change {
         Change::Settings(settings) => Some(describe_settings(settings)),
         Change::Policy(policy) => Some(describe_policy(policy)),
+        Change::AutoPrestage(new) => {
+            let state = if new.on { "on" } else { "off" };
+            Some(format!("switch auto-prestage {state} for {}", new.directory.escape_ascii()))
+        }
         Change::Drain(drain) => {
             let verb = if drain.draining { "drain" } else { "stop draining" };
             let device = drain.device.map(|id| format!("device {id} of ")).unwrap_or_default();
@@ -82,6 +86,8 @@ fn describe_policy(new: &Policy) -> String {
         ("scrub-rate", rate(new.scrub_mib_per_s)),
         ("unmap-threshold", or_never(new.unmap_percent, "%")),
         ("unmap-rate", rate(new.unmap_mib_per_s)),
+        ("sync-threshold", or_never(new.sync_percent, "%")),
+        ("purge-threshold", or_never(new.purge_percent, "%")),
     ])
 }
 

@@ -146,6 +146,7 @@ impl WriteThrough {
             return Ok(self.reply_with_entry(request, &found, found.attributes));
         }
         let granted = self.grant(request, op, &mut found).await?;
+        let granted = self.with_auto_prestage(granted, &op.path, &found.bfs_handle).await;
         let mut attributes = self.visible_attributes(&found).await?;
         // The file's partition is not told of an exchange, so it counts the open as a writer.
         let rights = granted.after_exchange();
@@ -183,6 +184,18 @@ impl WriteThrough {
             return path.to_vec();
         }
         self.ctx.bfs.path_of(file).await.ok().flatten().unwrap_or_default()
+    }
+
+    /// Adds [`Rights::PROMOTE`] for a reader of a file below a directory with auto-prestage.
+    async fn with_auto_prestage(&self, rights: Rights, path: &[u8], file: &BfsHandle) -> Rights {
+        let map = self.ctx.shared.map();
+        if map.auto_prestage.is_empty() || !rights.allows(Rights::READ) {
+            return rights;
+        }
+        // The path that the client used may lead through a symbolic link.
+        let found = self.ctx.bfs.path_of(file).await.ok().flatten();
+        let is_below = map.has_auto_prestage(found.as_deref().unwrap_or(path));
+        if is_below { rights.with(Rights::PROMOTE) } else { rights }
     }
 
     pub(super) async fn open_record(

@@ -52,6 +52,8 @@ pub struct FormatPlan {
     pub window_ticks: u32,
     /// Use rendezvous placement instead of least-loaded placement.
     pub deterministic: bool,
+    /// The settings of background work.
+    pub policy: bb_cluster::Policy,
     /// Zero-fill the devices first. See invariant 13 (volatile caches).
     pub zero_fill: bool,
 }
@@ -376,6 +378,7 @@ fn first_map(plan: &FormatPlan, identity: LogIdentity, devices: Vec<DeviceEntry>
         next_node: plan.node + 1,
         next_device,
         next_voter: 2,
+        policy: Some(plan.policy).filter(|policy| *policy != Default::default()),
         ..ClusterMap::default()
     }
 }
@@ -427,6 +430,7 @@ mod tests {
             region_log2: 26,
             window_ticks: 60,
             deterministic: false,
+            policy: Default::default(),
             zero_fill: false,
         }
     }

@@ -7,6 +7,7 @@
 //! | `start` | recovers a node from its log and devices, in a safe order |
 //! | `replay` | dispatches log records to the owners of their streams |
 //! | `serve` | routes requests |
+//! | `status`, `space` | the node's status; its space, for automatic sync and purge |
 //! | `stores`, `devices` | the set of block stores; adds, drains and retires devices |
 //! | `additions` | queues the administrators' requests to add a device |
 //! | `checkpoint` | keeps the log short |
@@ -24,6 +25,7 @@ mod logged;
 mod record_names;
 mod replay;
 mod serve;
+mod space;
 mod start;
 mod status;
 mod stores;

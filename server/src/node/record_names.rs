@@ -93,6 +93,8 @@ const fn file_change(change: &FileChange) -> &'static str {
         FileChange::SetPath { .. } => "file set path",
         FileChange::SetDeleted => "file set deleted",
         FileChange::SetLocked => "file set locked",
+        FileChange::Enqueue(_) => "file enqueue",
+        FileChange::Dequeue { .. } => "file dequeue",
         FileChange::Restore { .. } => "file restore",
         FileChange::Identify { .. } => "file identify",
         FileChange::SetSynced { .. } => "file set synced",

@@ -87,6 +87,7 @@ const fn needs_lease(kind: Kind) -> bool {
             | Kind::FileOperation
             | Kind::OperationStatus
             | Kind::RegionOperation
+            | Kind::AutoOperation
             | Kind::ReadThrough
             | Kind::StrandedList
             | Kind::StrandedDiscard
@@ -130,7 +131,12 @@ impl Node {
                 })?;
                 store.serve(request).await
             }
-            Kind::Commit => boxed(|| self.files.commit(&self.partitions, request)).await,
+            Kind::Commit => {
+                if let Some(delay) = self.residency.commit_delay(&request) {
+                    self.ctx.rt.sleep(delay).await;
+                }
+                boxed(|| self.files.commit(&self.partitions, request)).await
+            }
             Kind::CancelCommit
             | Kind::PgStatus
             | Kind::PgRelease
@@ -191,6 +197,10 @@ impl Node {
             Kind::FileOperation
             | Kind::OperationStatus
             | Kind::RegionOperation
+            | Kind::AutoOperation
+            | Kind::UsageReport
+            | Kind::OperationList
+            | Kind::Flush
             | Kind::ReadThrough => boxed(|| self.residency.serve(request)).await,
             Kind::LostList
             | Kind::GroupDamage

@@ -209,6 +209,8 @@ impl Node {
         let served = self.partitions.clone();
         rt.spawn(self.sessions.clone().expire(move || served.partitions().collect()));
         self.residency.start();
+        let node = self.clone();
+        rt.spawn(self.residency.clone().run_engine(move || node.space()));
         self.scrubber.spawn_tasks();
         rt.spawn(self.stranded.clone().run());
         let node = self.clone();

@@ -12,6 +12,7 @@ impl Node {
     pub(super) async fn node_status(&self) -> Result<Response, Failure> {
         let probe = self.bfs_probe.problem(&self.ctx.rt, || self.ctx.bfs.check());
         let (bfs_problem, stranded) = join(probe, self.stranded.totals()).await;
+        let engine = self.residency.engine_status().await;
         let rebuild = self.partitions.rebuild_status().await;
         let shared = &self.ctx.shared;
         let usage = self.ctx.log.usage();
@@ -46,7 +47,7 @@ impl Node {
             bfs_problem,
             reconstructed_blocks: self.residency.reconstructed_blocks(),
             scrub: Some(self.scrubber.status()),
-            engine: None,
+            engine: Some(engine),
             sessions,
             leader: self.membership.leader().map_or(0, |node| node.0),
             term: self.membership.term(),

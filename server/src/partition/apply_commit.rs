@@ -141,6 +141,9 @@ impl PartitionState {
         let id = region_of(fid, fragment, region_log2).expect("validated by check_commit");
         self.regions
             .change(id, |region| {
+                if commit.packed.is_empty() {
+                    region.note_written(commit.descriptor.pg.slot);
+                }
                 if commit.stage != OpId(0) {
                     region.stage(commit.stage, at, fragment, refs);
                 } else if !commit.packed.is_empty() {

@@ -7,6 +7,7 @@ use super::mutation::{Mutation, Outcome};
 use super::pg::mutation::{PgMutation, PgOutcome};
 use super::pg::{PgTable, RefChanges};
 use super::region::mutation::{RegionId, RegionMutation, RegionOutcome, RegionRejection};
+use super::region::queues::Work;
 use super::region::table::RegionTable;
 use super::session::SessionTable;
 use super::table::{ApplyContext, Encoded, FileRecords, PartitionTable, TruncateState};
@@ -148,6 +149,11 @@ impl PartitionState {
     }
 
     fn apply_file(&mut self, context: &ApplyContext, mutation: &FileMutation) -> FileOutcome {
+        if matches!(mutation.change, FileChange::SetPinned { pinned: false }) {
+            for work in Work::ALL {
+                self.regions.set_file_exempt(mutation.fid, work, false);
+            }
+        }
         if mutation.change != FileChange::EvictWithRegions {
             return self.files.apply(context, mutation);
         }
@@ -231,8 +237,9 @@ impl Encoded for PartitionState {
         let applied_config = ConfigNumber(take_u64(reader)?);
         let mut pgs = take_table(reader, PgTable::decode)?;
         let mut refs = RefChanges::default();
-        let regions = RegionTable::decode(reader, pgs.len(), &mut refs)?;
+        let mut regions = RegionTable::decode(reader, pgs.len(), &mut refs)?;
         pgs.finish_load(&refs).map_err(|_| DecodeError::Field("a group without references"))?;
+        regions.fill_queues(&pgs);
         let files = take_table(reader, Encoded::decode)?;
         let sessions = take_table(reader, Encoded::decode)?;
         Ok(Self { id, applied, applied_config, pgs, regions, files, sessions })

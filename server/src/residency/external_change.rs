@@ -37,7 +37,11 @@ impl ResidencyService {
             }
             return Ok(true);
         }
-        let has_unsynced = self.unsynced(job, &record).await?.bytes > 0;
+        // Dirty data outside the job's range conflicts too.
+        let in_file =
+            |region: &RegionIndex| (u64::from(region.0) << record.region_log2) < record.size;
+        let regions = record.regions().filter(in_file).collect();
+        let has_unsynced = self.unsynced(job.fid, regions).await?.bytes > 0;
         let has_local_changes =
             has_unsynced || record.rare().conflict || record.size != record.stamp.size;
         match (has_local_changes, job.force) {
@@ -83,7 +87,7 @@ impl ResidencyService {
         record: &FileRecord,
         residency: Kind,
     ) -> Result<(), Failure> {
-        self.purge_range(job, record, residency, Range { start: 0, end: u64::MAX }).await
+        self.purge_range(job, record, residency, Range::ALL).await
     }
 
     /// Purges a range on behalf of `job`, without counting the bytes as its progress.

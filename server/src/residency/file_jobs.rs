@@ -1,7 +1,8 @@
 //! File-level residency jobs: start, deduplication of retries, status, wait and cancel.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use super::rights::authorize;
 use crate::context::Shared;
 use crate::expiry_queue::{ExpiryQueue, Retention};
 use crate::partition::Partition;
+pub(super) use crate::partition::file::queued::Force;
 use crate::partition::region::mutation::Range;
 
 /// How long a job's status stays available after it ends.
@@ -28,20 +30,31 @@ const RESULT_RETENTION: Retention =
 /// Longest wait within one request.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// How to resolve a conflict between dirty data and an out-of-band change.
+/// What started a job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Force {
-    /// Report the conflict and stop.
-    Stop,
-    /// The dirty data in the buffer wins.
-    Buffer,
-    /// The file on the BFS wins. All buffered data is discarded.
-    Backing,
+pub(super) enum Origin {
+    /// A client's request to this node.
+    Client,
+    /// A request that a previous primary had queued. It is retried until it can run.
+    Recovered,
+    /// Automatic sync, purge or prestage.
+    Engine,
+    /// A flush of the cluster.
+    Flush,
 }
 
 /// A residency operation on a file.
 pub(super) struct FileJob {
     pub op: OpId,
+    /// The id of its region requests. Regions remember results, so a new attempt needs a new id.
+    pub region_op: Cell<OpId>,
+    pub origin: Origin,
+    /// Whether the file's record lists the job.
+    pub is_queued: Cell<bool>,
+    /// Whether the job has its locks.
+    pub started: Cell<bool>,
+    /// The regions to which the job is limited, if any.
+    pub regions: RefCell<Option<BTreeSet<RegionIndex>>>,
     pub fid: Fid,
     pub partition: Rc<Partition>,
     /// This node's tenure when the job started. The job's state is invalid in a later tenure,
@@ -75,6 +88,11 @@ impl FileJob {
     ) -> Self {
         Self {
             op,
+            region_op: Cell::new(op),
+            origin: Origin::Client,
+            is_queued: Cell::new(false),
+            started: Cell::new(false),
+            regions: RefCell::new(None),
             fid,
             tenure: partition.tenure(),
             partition,
@@ -94,8 +112,39 @@ impl FileJob {
     }
 
     /// True if the job covers the whole file.
-    pub(super) const fn is_whole(&self) -> bool {
-        self.range.start == 0 && self.range.end == u64::MAX
+    pub(super) fn is_whole(&self) -> bool {
+        self.range == Range::ALL && self.regions.borrow().is_none()
+    }
+
+    /// True if no user requested the job.
+    pub(super) const fn is_automatic(&self) -> bool {
+        matches!(self.origin, Origin::Engine | Origin::Flush)
+    }
+
+    /// True for the jobs that the file's record must list.
+    pub(super) const fn is_requested_transfer(&self) -> bool {
+        !self.is_automatic() && matches!(self.residency, Kind::Sync | Kind::Prestage)
+    }
+
+    /// Waits until `holds` is true. It is checked after each [`Self::notify`].
+    async fn wait_for(&self, holds: impl Fn() -> bool) {
+        loop {
+            let changed = self.ended.notified();
+            if holds() {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    pub(super) fn notify(&self) {
+        self.ended.notify_all();
+    }
+
+    /// Waits for the result.
+    pub(super) async fn result(&self) -> Result<(), Failure> {
+        self.wait_for(|| self.has_ended()).await;
+        self.result.borrow().clone().unwrap_or(Ok(()))
     }
 
     pub(super) fn is_cancelled(&self) -> bool {
@@ -104,13 +153,7 @@ impl FileJob {
 
     /// Waits until the job is cancelled.
     pub(super) async fn cancelled(&self) {
-        loop {
-            let changed = self.ended.notified();
-            if self.cancelled.get() {
-                return;
-            }
-            changed.await;
-        }
+        self.wait_for(|| self.cancelled.get()).await;
     }
 
     /// Publishes the result. Cleanup may still continue.
@@ -122,11 +165,11 @@ impl FileJob {
         self.ended.notify_all();
     }
 
-    fn has_ended(&self) -> bool {
+    pub(super) fn has_ended(&self) -> bool {
         self.result.borrow().is_some()
     }
 
-    fn state(&self) -> OperationState {
+    pub(super) fn state(&self) -> OperationState {
         let result = self.result.borrow();
         OperationState {
             op: self.op.0,
@@ -146,6 +189,7 @@ pub(super) struct FileJobs {
     by_client_op: RefCell<BTreeMap<(SessionId, ClientSequence), OpId>>,
     done: RefCell<ExpiryQueue<OpId>>,
     counter: Cell<u64>,
+    unfinished: Cell<u64>,
 }
 
 impl FileJobs {
@@ -163,6 +207,23 @@ impl FileJobs {
         self.jobs.borrow().get(&op).cloned()
     }
 
+    /// The number of jobs that run or wait.
+    pub(super) const fn unfinished(&self) -> u64 {
+        self.unfinished.get()
+    }
+
+    /// The first `count` wanted jobs with an id above `after`.
+    pub(super) fn list(
+        &self,
+        after: OpId,
+        count: usize,
+        wanted: impl Fn(&FileJob) -> bool,
+    ) -> Vec<Rc<FileJob>> {
+        let jobs = self.jobs.borrow();
+        let later = jobs.range((Bound::Excluded(after), Bound::Unbounded)).map(|(_, job)| job);
+        later.filter(|job| wanted(job)).take(count).cloned().collect()
+    }
+
     fn find_by_client_op(&self, client_op: (SessionId, ClientSequence)) -> Option<Rc<FileJob>> {
         let op = self.by_client_op.borrow().get(&client_op).copied()?;
         self.get(op)
@@ -171,22 +232,48 @@ impl FileJobs {
     fn add(&self, job: Rc<FileJob>) {
         self.by_client_op.borrow_mut().extend(job.client_op.map(|client_op| (client_op, job.op)));
         self.jobs.borrow_mut().insert(job.op, job);
+        self.unfinished.update(|count| count + 1);
     }
 
-    /// Marks a job as finished, including its cleanup, and expires old jobs.
-    fn finished(&self, op: OpId, now: Instant) {
-        self.done.borrow_mut().push(now, op, RESULT_RETENTION, |old| {
-            if let Some(client_op) =
-                self.jobs.borrow_mut().remove(&old).and_then(|job| job.client_op)
-            {
-                self.by_client_op.borrow_mut().remove(&client_op);
-            }
-        });
+    /// Marks a job as finished, including its cleanup, and expires old jobs. An automatic job is
+    /// removed at once, so that it does not displace the results of users.
+    fn finished(&self, job: &FileJob, now: Instant) {
+        self.unfinished.update(|count| count - 1);
+        if job.is_automatic() {
+            return self.remove(job.op);
+        }
+        self.done.borrow_mut().push(now, job.op, RESULT_RETENTION, |old| self.remove(old));
+    }
+
+    /// Removes a job that has ended. A later tenure may have started another job with its id.
+    fn remove(&self, op: OpId) {
+        let Some(job) = self.get(op).filter(|job| job.has_ended()) else { return };
+        self.jobs.borrow_mut().remove(&op);
+        self.forget_client_op(&job);
+    }
+
+    /// Makes a retry of the job's request start a new job.
+    pub(super) fn forget_client_op(&self, job: &FileJob) {
+        let mut by_client_op = self.by_client_op.borrow_mut();
+        if let Some(client_op) = job.client_op.filter(|id| by_client_op.get(id) == Some(&job.op)) {
+            by_client_op.remove(&client_op);
+        }
     }
 }
 
+/// The reply to the request that started `job`. A transfer is acknowledged once it is logged.
+async fn acknowledge(job: &FileJob) -> Result<Response, Failure> {
+    if job.is_requested_transfer() {
+        job.wait_for(|| job.is_queued.get() || job.has_ended()).await;
+        if !job.is_queued.get() {
+            job.result().await?;
+        }
+    }
+    Ok(Response::body(encode(&job.state())))
+}
+
 impl ResidencyService {
-    pub(super) fn serve_file_operation(
+    pub(super) async fn serve_file_operation(
         self: &Rc<Self>,
         partition: Rc<Partition>,
         request: &Incoming,
@@ -198,12 +285,8 @@ impl ResidencyService {
         if residency == Kind::None {
             return Err(invalid("unknown residency operation"));
         }
-        let force = match message.force {
-            0 => Force::Stop,
-            1 => Force::Buffer,
-            2 => Force::Backing,
-            _ => return Err(invalid("the force mode must be 0, 1 or 2")),
-        };
+        let force = Force::from_number(message.force);
+        let force = force.ok_or_else(|| invalid("the force mode must be 0, 1 or 2"))?;
         let force = authorize(&self.ctx.shared, &capability, residency, force, &request.peer)?;
         let owner = owner(&self.ctx.shared, &request.peer)?;
         if self.file_ctx.partition_of(capability.fid, RegionIndex(0)) != partition.id() {
@@ -216,7 +299,7 @@ impl ResidencyService {
             // The session in the message is not verified, so another user may have sent this id.
             && (job.fid, job.owner) == (capability.fid, owner)
         {
-            return Ok(Response::body(encode(&job.state())));
+            return acknowledge(&job).await;
         }
         if partition.file(capability.fid).is_none_or(|record| record.is_unidentified()) {
             return Err(Failure::new(
@@ -235,7 +318,7 @@ impl ResidencyService {
         job.refresh = message.refresh;
         job.owner = owner;
         job.client_op = client_op;
-        Ok(Response::body(encode(&self.spawn_job(job).state())))
+        acknowledge(&self.spawn_job(job)).await
     }
 
     /// Spawns a job as its own task.
@@ -245,13 +328,8 @@ impl ResidencyService {
         let (this, running) = (self.clone(), job.clone());
         let hold = self.files.hold(&job.partition, job.fid);
         self.ctx.rt.spawn(async move {
-            let result = this.run_file(&running).await;
-            if let Err(failure) = &result {
-                let op = running.op.0;
-                tracing::info!(op, fid = %running.fid, %failure, "residency operation failed");
-            }
-            running.end(result);
-            this.file_jobs.finished(running.op, this.ctx.rt.now());
+            this.run_queued(&running).await;
+            this.file_jobs.finished(&running, this.ctx.rt.now());
             hold.release();
         });
         job
@@ -276,18 +354,9 @@ impl ResidencyService {
             job.ended.notify_all();
         }
         let wait = Duration::from_millis(u64::from(message.wait_ms)).min(WAIT_MAX);
-        let ended = async {
-            loop {
-                let changed = job.ended.notified();
-                if job.has_ended() {
-                    return;
-                }
-                changed.await;
-            }
-        };
         if !wait.is_zero() {
             // On timeout, the reply shows that the job is still running.
-            let _ = self.ctx.rt.timeout(wait, ended).await;
+            let _ = self.ctx.rt.timeout(wait, job.result()).await;
         }
         Ok(Response::body(encode(&job.state())))
     }

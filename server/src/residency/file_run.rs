@@ -14,7 +14,7 @@ use bb_transport::{CallError, Outgoing};
 use futures_util::future::{Either, join, select};
 use futures_util::stream::{self, StreamExt};
 
-use super::file_jobs::FileJob;
+use super::file_jobs::{FileJob, Origin};
 use super::region::STILL_RUNNING;
 use super::{ResidencyService, error};
 use crate::files::stamp::{UNKNOWN_NS, stamp_of};
@@ -45,13 +45,43 @@ pub(super) struct UnsyncedData {
 
 impl ResidencyService {
     pub(super) async fn run_file(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
-        // Run one operation per file at a time: a purge must not overlap with a sync.
-        let _job_lock = self.job_locks.lock(job.fid).await;
-        if job.is_cancelled() {
-            return Err(cancelled());
+        if job.origin == Origin::Engine && job.residency != Kind::Prestage {
+            return self.run_automatic(job).await;
         }
+        // Run one operation per file at a time: a purge of dirty data must not overlap with a sync.
+        let _job_lock = unless_cancelled(job, self.job_locks.lock(job.fid)).await?;
+        loop {
+            let result = self.attempt(job).await;
+            let is_transient = result.as_ref().is_err_and(|failure| match failure.kind() {
+                // The previous primary may not be fenced yet, or the BFS not be mounted again.
+                Code::Busy | Code::BfsUnavailable => job.origin == Origin::Recovered,
+                // A handover may be abandoned, and no other node would then run the job.
+                Code::Fenced => job.is_queued.get(),
+                _ => false,
+            });
+            if !is_transient || job.has_ended() {
+                return result;
+            }
+            self.record(job)?;
+            unless_cancelled(job, self.ctx.rt.sleep(OUTAGE_RETRY_INTERVAL)).await?;
+        }
+    }
+
+    async fn attempt(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
+        let _turn = match job.is_requested_transfer() && !job.resumed {
+            true => Some(unless_cancelled(job, self.transfers.acquire(1)).await?),
+            false => None,
+        };
+        if job.origin == Origin::Recovered && !job.resumed {
+            job.region_op.set(self.file_jobs.new_op(&self.ctx.shared));
+            job.bytes_done.set(0);
+        }
+        job.started.set(true);
         match job.residency {
-            Kind::Pin => self.change_file(job, FileChange::SetPinned { pinned: true }).await,
+            Kind::Pin => {
+                let _purge_lock = self.purge_locks.lock(job.fid).await;
+                self.change_file(job, FileChange::SetPinned { pinned: true }).await
+            }
             Kind::Unpin => self.change_file(job, FileChange::SetPinned { pinned: false }).await,
             Kind::Purge | Kind::PurgeDirty | Kind::CountLost | Kind::PurgeLost => {
                 self.run_purge(job).await
@@ -61,14 +91,14 @@ impl ResidencyService {
         }
     }
 
-    async fn run_sync(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
+    pub(super) async fn run_sync(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         self.check_bfs_for(job).await?;
         let record = self.record(job)?;
         // Another client can have reported the time of a write that it has not yet committed.
         let is_alone = !self.files.has_writer(job.fid, job.client_op.map(|(session, _)| session));
         let synced = FileChange::SetSynced { epoch: record.epoch, mtime_ns: record.mtime_ns };
         let synced = (job.is_whole() && is_alone && !job.resumed).then_some(synced);
-        let unsynced = self.unsynced(job, &record).await?;
+        let unsynced = self.unsynced(job.fid, regions_of(job, &record)).await?;
         job.bytes_total.set(unsynced.bytes);
         let grown = job.is_whole() && record.size > record.stamp.size;
         // After a BFS outage, a truncate may still be unfinished. The sync must wait for it.
@@ -98,7 +128,8 @@ impl ResidencyService {
                         "cannot resume a sync session; will retry"
                     );
                     self.ctx.rt.sleep(OUTAGE_RETRY_INTERVAL).await;
-                    regions = self.unsynced(job, &self.record(job)?).await?.regions;
+                    regions =
+                        self.unsynced(job.fid, regions_of(job, &self.record(job)?)).await?.regions;
                 }
                 result => {
                     let result = result.and_then(|()| self.check_size_limit(job));
@@ -434,7 +465,7 @@ impl ResidencyService {
         RegionOperation {
             fid: job.fid.into(),
             region: region.0,
-            op: job.op.0,
+            op: job.region_op.get().0,
             residency: residency.into(),
             offset: job.range.start,
             end: job.range.end,
@@ -446,20 +477,19 @@ impl ResidencyService {
         }
     }
 
-    /// Finds the regions that hold data not yet on the BFS.
+    /// Finds those of `regions` that hold data not yet on the BFS.
     pub(super) async fn unsynced(
         &self,
-        job: &FileJob,
-        record: &FileRecord,
+        fid: Fid,
+        regions: Vec<RegionIndex>,
     ) -> Result<UnsyncedData, Failure> {
         let count = |region: RegionIndex| async move {
-            let name = RegionName { fid: job.fid.into(), region: region.0 };
-            let to = self.file_ctx.partition_of(job.fid, region);
+            let name = RegionName { fid: fid.into(), region: region.0 };
+            let to = self.file_ctx.partition_of(fid, region);
             let counts: ByteCounts =
                 self.file_ctx.call(bb_proto::Kind::RegionStat, to, &name).await?;
             Ok::<_, Failure>((region, counts.dirty + counts.pending))
         };
-        let regions = regions_of(job, record);
         let mut replies = stream::iter(regions).map(count).buffer_unordered(COUNTS_IN_FLIGHT);
         let mut unsynced = UnsyncedData { regions: Vec::new(), bytes: 0 };
         while let Some(reply) = replies.next().await {
@@ -566,6 +596,9 @@ impl ResidencyService {
             FileOutcome::Rejected(FileRejection::Truncating) => {
                 Err(Failure::new(Code::Busy, "a truncate of the file is in progress"))
             }
+            FileOutcome::Rejected(FileRejection::QueueFull) => {
+                Err(Failure::new(Code::Busy, "too many operations on the file are queued"))
+            }
             FileOutcome::Rejected(rejection) => {
                 let detail = format!(
                     "cannot update the file's record ({rejection:?}); the file may have been \
@@ -588,7 +621,22 @@ fn regions_of(job: &FileJob, record: &FileRecord) -> Vec<RegionIndex> {
         let start = u64::from(region.0) << record.region_log2;
         start < end && start.saturating_add(bytes) > job.range.start
     };
-    record.regions().filter(in_range).collect()
+    match &*job.regions.borrow() {
+        Some(chosen) => chosen.iter().copied().filter(in_range).collect(),
+        None => record.regions().filter(in_range).collect(),
+    }
+}
+
+/// Awaits `future`, unless the job is cancelled first. A resumed sync session must be ended, so it
+/// continues regardless.
+async fn unless_cancelled<T>(job: &FileJob, future: impl Future<Output = T>) -> Result<T, Failure> {
+    if job.resumed {
+        return Ok(future.await);
+    }
+    match select(std::pin::pin!(job.cancelled()), std::pin::pin!(future)).await {
+        Either::Left(_) => Err(cancelled()),
+        Either::Right((value, _)) => Ok(value),
+    }
 }
 
 fn cancelled() -> Failure {

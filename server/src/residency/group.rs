@@ -1,9 +1,10 @@
-//! Writes and commits the parity groups that a server creates for prestage and packing.
+//! Writes and commits the parity groups that a server creates for prestage, packing and
+//! compaction.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_pgio::{PgLayout, Sealed, WriteError};
+use bb_pgio::{PgIo, PgLayout, Sealed, WriteError};
 use bb_proto::{
     Capability, Code, Commit, Failure, Fid, Fragment, Kind, OpId, PgId, Rights, ServiceClass,
     SessionId, Tick, TruncateEpoch,
@@ -29,7 +30,7 @@ pub(super) struct GroupContents {
     pub epoch: TruncateEpoch,
     /// The prestage operation that read the data, or 0.
     pub stage: OpId,
-    /// The inline groups that the data was packed from, if any.
+    /// The groups that the data was packed from, if any.
     pub packed: Vec<PgId>,
     /// The file ranges in the group.
     pub fragments: Vec<Fragment>,
@@ -66,6 +67,7 @@ impl ResidencyService {
     /// fragments.
     pub(super) async fn write_group(
         &self,
+        io: &PgIo,
         partition: &Rc<Partition>,
         sealed: &Sealed,
         contents: &GroupContents,
@@ -80,7 +82,7 @@ impl ResidencyService {
             // yet.
             let slot = Tick(self.ctx.shared.tick().0.saturating_sub(1));
             let pg = PgId { slot, session, sequence, home: partition.id() };
-            let descriptor = match self.writes.write(&capability, pg, sealed).await {
+            let descriptor = match io.write(&capability, pg, sealed).await {
                 Ok(descriptor) => descriptor,
                 Err(WriteError::Refused(failure)) if needs_new_id(&failure) => {
                     self.wait_before_retry(&failure, deadline).await?;

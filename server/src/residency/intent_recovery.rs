@@ -31,21 +31,32 @@ impl ResidencyService {
         self.partitions.all().iter().for_each(|partition| self.resume(partition));
     }
 
-    /// Resumes the sync sessions of one newly served partition.
+    /// Resumes the sync sessions and the queued operations of one newly served partition.
     pub fn resume(self: &Rc<Self>, partition: &Rc<Partition>) {
-        let this_process = self.process();
-        let open: Vec<_> = {
-            let state = partition.state();
-            let left = state.files.iter().filter(|(_, record)| !record.rare().dropping);
-            left.filter_map(|(fid, record)| Some((fid, record.rare().sync?)))
-                .filter(|(_, sync)| sync.process != this_process)
-                .collect()
-        };
-        for (fid, sync) in open {
-            let range = Range { start: 0, end: u64::MAX };
-            let mut job = FileJob::new(sync.op, fid, partition.clone(), Kind::Sync, range);
-            job.resumed = true;
-            self.spawn_job(job);
+        let mut jobs = Vec::new();
+        for (fid, record) in partition.state().files.iter() {
+            let rare = record.rare();
+            if rare.dropping {
+                continue;
+            }
+            let session =
+                rare.sync.filter(|sync| sync.process != self.process()).map(|sync| sync.op);
+            if let Some(op) = session {
+                let mut job = FileJob::new(op, fid, partition.clone(), Kind::Sync, Range::ALL);
+                job.resumed = true;
+                if let Some(queued) = rare.queue.iter().find(|queued| queued.op == op) {
+                    job.owner = queued.owner;
+                    job.is_queued.set(true);
+                }
+                jobs.push(job);
+            }
+            let waiting = rare.queue.iter().filter(|queued| Some(queued.op) != session);
+            jobs.extend(waiting.map(|queued| FileJob::recovered(fid, partition.clone(), queued)));
+        }
+        for job in jobs {
+            if self.file_jobs.get(job.op).is_none_or(|known| known.tenure != job.tenure) {
+                self.spawn_job(job);
+            }
         }
     }
 

@@ -9,6 +9,9 @@
 //! | module | purpose |
 //! |---|---|
 //! | `file_jobs`, `file_run` | file-level jobs and their execution |
+//! | `queue` | the logged queue of syncs and prestages, and the list of operations |
+//! | `auto` | the engine: automatic sync, purge and prestage |
+//! | `flush` | the sync of all files |
 //! | `rights` | the rights that each operation requires |
 //! | `external_change` | out-of-band changes found at the start of an operation |
 //! | `region_request` | validation and deduplication of region requests |
@@ -17,22 +20,27 @@
 //! | `lost` | counting and discarding lost data |
 //! | `prestage` | prestage of a region |
 //! | `pack` | packing inline groups into full parity groups |
-//! | `group` | writing parity groups for prestage and packing |
+//! | `compact` | reclaiming mostly overwritten parity groups |
+//! | `group` | writing parity groups for prestage, packing and compaction |
 //! | `intent_recovery` | intents left by previous primaries |
 //! | `read_through` | reads of unbuffered data from the BFS |
 //! | `partitions`, `error` | access to this node's partitions; error conversion |
 
+mod auto;
 mod batch;
+mod compact;
 mod error;
 mod external_change;
 mod file_jobs;
 mod file_run;
+mod flush;
 mod group;
 mod intent_recovery;
 mod lost;
 mod pack;
 mod partitions;
 mod prestage;
+mod queue;
 mod read_through;
 mod region;
 mod region_request;
@@ -52,6 +60,7 @@ use bb_proto::{Code, Failure, Kind, ServiceClass};
 use bb_runtime::sync::Semaphore;
 use bb_transport::{Incoming, Response};
 
+pub use self::auto::NodeSpace;
 pub use self::partitions::Partitions;
 use crate::context::Context;
 use crate::files::opens::FileLocks;
@@ -77,8 +86,8 @@ pub struct ResidencyService {
     file_ctx: FileContext,
     partitions: Rc<dyn Partitions>,
     files: Rc<FileService>,
-    /// I/O for the reads of a sync. A sync frees space, so it may use the reclaim reserves.
-    reads: PgIo,
+    /// I/O for sync and compaction. They free space, so they may use the reclaim reserves.
+    reclaim: PgIo,
     /// I/O for the writes of prestage and packing, at background priority.
     writes: PgIo,
     /// Buffer budget of sync, prestage and packing, in bytes.
@@ -89,6 +98,12 @@ pub struct ResidencyService {
     file_jobs: file_jobs::FileJobs,
     /// Allows one operation per file at a time.
     job_locks: FileLocks,
+    /// Orders the automatic purges of a file with its pin.
+    purge_locks: FileLocks,
+    /// Limits the requested syncs and prestages that run at a time.
+    transfers: Semaphore,
+    engine: auto::Engine,
+    flushes: flush::Flushes,
     /// Sequence number of the last parity group that this process wrote.
     pg_sequence: Cell<u32>,
     /// Processes known to be fenced.
@@ -109,13 +124,17 @@ impl ResidencyService {
             file_ctx: FileContext::from(&ctx),
             partitions,
             files,
-            reads: io(ServiceClass::Reclaim),
+            reclaim: io(ServiceClass::Reclaim),
             writes: io(ServiceClass::Background),
             budget: Semaphore::new(budget),
             read_through_budget: Semaphore::new(budget),
             jobs: region_request::RegionJobs::default(),
             file_jobs: file_jobs::FileJobs::default(),
             job_locks: FileLocks::default(),
+            purge_locks: FileLocks::default(),
+            transfers: Semaphore::new(queue::TRANSFERS_MAX),
+            engine: auto::Engine::default(),
+            flushes: flush::Flushes::default(),
             pg_sequence: Cell::new(0),
             fenced: RefCell::default(),
             started: Cell::new(false),
@@ -125,7 +144,7 @@ impl ResidencyService {
 
     /// Blocks that this process reconstructed because it could not read them.
     pub fn reconstructed_blocks(&self) -> u64 {
-        self.reads.stats().reconstructed
+        self.reclaim.stats().reconstructed
     }
 
     /// Starts the background tasks. Call it once, before serving requests.
@@ -143,6 +162,8 @@ impl ResidencyService {
         });
         let this = self.clone();
         self.ctx.rt.spawn(async move { this.pack_loop().await });
+        let this = self.clone();
+        self.ctx.rt.spawn(async move { this.compact_loop().await });
         let (rt, bfs) = (self.ctx.rt.clone(), self.ctx.bfs.clone());
         self.ctx.rt.spawn(async move {
             loop {
@@ -159,12 +180,19 @@ impl ResidencyService {
     /// The handler's error.
     pub async fn serve(self: &Rc<Self>, request: Incoming) -> Result<Response, Failure> {
         let partition =
-            partitions::addressed(&*self.partitions, &self.ctx.shared, &request.header)?;
+            || partitions::addressed(&*self.partitions, &self.ctx.shared, &request.header);
         match request.header.kind {
-            Kind::FileOperation => self.serve_file_operation(partition, &request),
-            Kind::OperationStatus => self.serve_operation_status(&request).await,
-            Kind::ReadThrough => self.serve_read_through(&partition, &request).await,
-            Kind::RegionOperation => self.serve_region(partition, &request).await,
+            Kind::FileOperation => self.serve_file_operation(partition()?, &request).await,
+            Kind::OperationStatus => {
+                partition()?;
+                self.serve_operation_status(&request).await
+            }
+            Kind::ReadThrough => self.serve_read_through(&partition()?, &request).await,
+            Kind::RegionOperation => self.serve_region(partition()?, &request).await,
+            Kind::AutoOperation => self.serve_automatic(partition()?, &request).await,
+            Kind::UsageReport => self.serve_usage_report(&request),
+            Kind::OperationList => self.serve_operation_list(&request).await,
+            Kind::Flush => self.serve_flush(&request).await,
             kind => {
                 Err(Failure::new(Code::Unsupported, format!("{kind:?} is not a residency request")))
             }

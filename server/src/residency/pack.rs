@@ -23,7 +23,7 @@ use crate::partition::region::is_packable;
 use crate::partition::region::mutation::RegionId;
 
 /// Maximum number of groups packed into one. The commit lists each of them.
-const GROUPS_MAX: usize = 2048;
+pub(super) const GROUPS_MAX: usize = 2048;
 /// Maximum number of new groups in flight.
 const PACKS_IN_FLIGHT: usize = 2;
 /// Initial backoff after a pass that packed nothing although memory is above the high watermark.
@@ -31,20 +31,20 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum backoff. It is reached with many small files that each have their own group.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// A fragment of an inline group.
-struct InlineFragment {
-    pg: PgId,
-    offset: u64,
-    bytes: InlineBytes,
-    from: usize,
-    len: usize,
+/// A fragment that moves to a new group. Its data is `len` bytes at `from` in `bytes`.
+pub(super) struct PackedFragment {
+    pub pg: PgId,
+    pub offset: u64,
+    pub bytes: InlineBytes,
+    pub from: usize,
+    pub len: usize,
 }
 
-/// The inline fragments of a region that form one new group, in file order.
-struct Packing {
-    fid: Fid,
-    epoch: TruncateEpoch,
-    parts: Vec<InlineFragment>,
+/// The fragments of a region that form one new group, in file order.
+pub(super) struct Packing {
+    pub fid: Fid,
+    pub epoch: TruncateEpoch,
+    pub parts: Vec<PackedFragment>,
 }
 
 impl ResidencyService {
@@ -109,13 +109,27 @@ impl ResidencyService {
         let Some(packing) = packing.filter(|packing| packing.groups().len() >= groups_min) else {
             return Ok(0);
         };
+        self.write_packing(partition, &packing, geometry, 0).await
+    }
+
+    /// Writes and commits the new group, and returns the size of its data. It may use the devices'
+    /// reserve if it takes less space than `freed_bytes`.
+    pub(super) async fn write_packing(
+        &self,
+        partition: &Rc<Partition>,
+        packing: &Packing,
+        geometry: Geometry,
+        freed_bytes: u64,
+    ) -> Result<u64, Failure> {
         let len = packing.len();
         let chunk = chunk_log2_for(len, packing.parts.len());
         let layout = PgLayout::fit(geometry, len, chunk).with_codec(self.ctx.shared.map().codec);
+        let takes_bytes = (layout.block_bytes() * layout.geometry.total()) as u64;
+        let io = if takes_bytes < freed_bytes { &self.reclaim } else { &self.writes };
         let (_permit, data, parity) = self.group_buffers(&layout).await;
         let data = packing.fill(data, layout.block_bytes());
         let sealed = Sealed::new(layout, data, parity).map_err(|e| error::from_write(&e))?;
-        self.write_group(partition, &sealed, &packing.contents()).await?;
+        self.write_group(io, partition, &sealed, &packing.contents()).await?;
         Ok(len as u64)
     }
 }
@@ -140,7 +154,7 @@ impl Packing {
                 break;
             }
             len += extent_len;
-            parts.push(InlineFragment {
+            parts.push(PackedFragment {
                 pg: group.descriptor.pg,
                 offset: extent.offset,
                 bytes: group.inline.clone(),
@@ -192,7 +206,7 @@ impl Packing {
         let mut fragments: Vec<Fragment> = Vec::new();
         let mut at = 0;
         for part in &self.parts {
-            let len = u32::try_from(part.len).expect("an inline fragment is small");
+            let len = u32::try_from(part.len).expect("a fragment fits in a group");
             match fragments.last_mut() {
                 Some(last) if last.end() == part.offset => last.len += len,
                 _ => fragments.push(Fragment { offset: part.offset, pg_offset: at, len }),

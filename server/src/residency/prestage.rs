@@ -207,7 +207,7 @@ impl ResidencyService {
             packed: Vec::new(),
             fragments: vec![Fragment { offset: range.start, pg_offset: 0, len }],
         };
-        self.write_group(partition, &sealed, &contents).await?;
+        self.write_group(&self.writes, partition, &sealed, &contents).await?;
         Ok(used as u64)
     }
 
@@ -234,7 +234,7 @@ impl ResidencyService {
 }
 
 /// Maximum number of data bytes in a group.
-fn window_of(geometry: Geometry) -> u64 {
+pub(super) fn window_of(geometry: Geometry) -> u64 {
     PgLayout::full(geometry, 14).data_bytes().min(PG_DATA_BYTES_MAX) as u64
 }
 

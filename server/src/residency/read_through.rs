@@ -32,7 +32,7 @@ struct ReadThroughState {
 
 impl ResidencyService {
     pub(super) async fn serve_read_through(
-        &self,
+        self: &Rc<Self>,
         partition: &Rc<Partition>,
         request: &Incoming,
     ) -> Result<Response, Failure> {
@@ -78,6 +78,9 @@ impl ResidencyService {
         // Check after the read, so that any truncate that began before the read is seen.
         check_backed(&partition.state(), fid, &message, end)?;
         let id = RegionId { fid, region };
+        if got > 0 && capability.rights.allows(Rights::PROMOTE) {
+            self.promote(id);
+        }
         let here = partition.state().regions.get(id).and_then(|region| region.truncating());
         let zeros_from = here.unwrap_or(u64::MAX).min(file_state.zeros_from);
         let valid_len =

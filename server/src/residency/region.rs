@@ -24,6 +24,15 @@ pub(super) const STILL_RUNNING: u64 = 1;
 /// How long a request waits for the result if the caller gives no deadline.
 const REPLY_WAIT_MAX: Duration = Duration::from_secs(60);
 
+/// How long a request waits for its job. That is a little less than the caller waits, so that it
+/// learns that the job is still running.
+pub(super) fn reply_wait(header: &bb_proto::Header) -> Duration {
+    match header.deadline_ms {
+        0 => REPLY_WAIT_MAX,
+        ms => Duration::from_millis(u64::from(ms)) * 3 / 4,
+    }
+}
+
 impl ResidencyService {
     pub(super) async fn serve_region(
         self: &Rc<Self>,
@@ -51,12 +60,7 @@ impl ResidencyService {
                 this.jobs.end(&this.ctx.rt, &job, result);
             });
         }
-        // Wait a little less than the caller does, so that it learns that the job is still running.
-        let limit = match request.header.deadline_ms {
-            0 => REPLY_WAIT_MAX,
-            ms => Duration::from_millis(u64::from(ms)) * 3 / 4,
-        };
-        let result = self.ctx.rt.timeout(limit, job.result()).await;
+        let result = self.ctx.rt.timeout(reply_wait(&request.header), job.result()).await;
         let still_running = |_| {
             Failure::new(Code::Busy, "the operation is still running").with_value(STILL_RUNNING)
         };

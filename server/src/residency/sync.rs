@@ -255,7 +255,7 @@ impl ResidencyService {
         // when full).
         let _budget = self.budget.acquire(batch.buffer_bytes().min(2 * BATCH_BYTES)).await;
         let sizes: Vec<usize> = batch.spans.iter().map(|span| span.len).collect();
-        let mut buffers = self.reads.take_buffers(&sizes).await;
+        let mut buffers = self.reclaim.take_buffers(&sizes).await;
         for (buffer, size) in buffers.iter_mut().zip(&sizes) {
             buffer.set_len(*size);
         }
@@ -348,7 +348,7 @@ impl ResidencyService {
             signature: [0; 16],
         };
         let (from, len) = (read.from as usize, (read.to - read.from) as usize);
-        let fetched = self.reads.fetch(&capability, descriptor, from, len, options).await;
+        let fetched = self.reclaim.fetch(&capability, descriptor, from, len, options).await;
         fetched.map(|(chunks, _report)| chunks)
     }
 
@@ -503,7 +503,7 @@ fn slice_buffers(batch: &ExtentBatch, buffers: &[Buf], start: u64, end: u64) -> 
 }
 
 /// Copies a range of a group from `chunks`, which must cover it, into `out`.
-fn copy(chunks: &[bb_pgio::PgSlice], pg_offset: usize, out: &mut [u8]) {
+pub(super) fn copy(chunks: &[bb_pgio::PgSlice], pg_offset: usize, out: &mut [u8]) {
     let end = pg_offset + out.len();
     for chunk in chunks {
         let chunk_end = chunk.pg_offset + chunk.bytes.len();

@@ -9,6 +9,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use bb_cluster::Policy;
 use bb_runtime::Rt;
 
 /// A kind of fault or workload property that a run can have.
@@ -405,6 +406,19 @@ impl Scenario {
             Self::RebuildFull => &[T::FillsUp],
         };
         Features::of(fixed)
+    }
+
+    /// The thresholds of a run with automatic sync and purge. Half of the runs with mixed faults
+    /// have them. They are extreme, because the workloads fill little of the buffer.
+    pub fn automatic_policy(self, seed: u64) -> Option<Policy> {
+        let is_mixed = matches!(self, Self::Mixed | Self::Any | Self::NodesMixed | Self::NodesAny);
+        let (sync, purge) = match seed / 20 % 4 {
+            1 => (0, 100),
+            3 => (1, 95),
+            _ => return None,
+        };
+        let (sync_percent, purge_percent) = (Some(sync), Some(purge));
+        is_mixed.then(|| Policy { sync_percent, purge_percent, ..Policy::default() })
     }
 
     /// The percentage of operations that are namespace operations.

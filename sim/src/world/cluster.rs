@@ -56,6 +56,7 @@ impl World {
             region_log2: self.setup.region_log2,
             window_ticks: self.setup.window_ticks,
             deterministic: self.setup.deterministic,
+            policy: self.setup.policy,
             zero_fill: false,
         };
         node::format(&self.rt, &pool, &log, &devices, &plan, &mut |_, _, _| {})

@@ -25,6 +25,8 @@ pub use self::faults::{FaultTally, disk_rates, network};
 pub use self::machine::{Machine, ServerProcess, StartFailure};
 pub use self::operator::Operator;
 
+use bb_cluster::Policy;
+
 use crate::bfs::SimBfs;
 use crate::scale::Traffic;
 use crate::scenario::profile::{Feature, Features, Scenario};
@@ -66,6 +68,8 @@ pub struct Setup {
     pub window_ticks: u32,
     /// Rendezvous placement instead of least loaded.
     pub deterministic: bool,
+    /// The initial settings. Automatic sync and purge are off unless a run or test sets them.
+    pub policy: Policy,
     /// The server's calls to itself go through the network, too.
     pub calls_itself_by_network: bool,
     /// The traffic of each verbs rail that every server offers.
@@ -102,6 +106,7 @@ impl Setup {
             region_log2: REGION_LOG2,
             window_ticks: 5,
             deterministic: rt.random_below(4) == 0,
+            policy: Self::manual(),
             calls_itself_by_network: rt.random_below(2) == 0,
             rails: draw_rails(rt, features),
             counts_traffic: false,
@@ -135,6 +140,7 @@ impl Setup {
             region_log2: REGION_LOG2,
             window_ticks: 15,
             deterministic: rt.random_below(4) == 0,
+            policy: Self::manual(),
             calls_itself_by_network: rt.random_below(2) == 0,
             rails: draw_rails(rt, features),
             counts_traffic: false,
@@ -160,6 +166,11 @@ impl Setup {
         };
         let (nodes, device_bytes) = (nodes + 1, device_mib << 20);
         Self { nodes, data, parity, devices, device_bytes, ..Self::draw_cluster(rt, scenario) }
+    }
+
+    /// The settings without automatic sync and purge.
+    pub fn manual() -> Policy {
+        Policy { sync_percent: Some(-1), purge_percent: Some(-1), ..Policy::default() }
     }
 
     /// Whether the run has this feature.

@@ -20,7 +20,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(300);
 const AFTER_GRACE: Duration = Duration::from_secs(65);
 
 /// Waits until `is_done`. Idle virtual time costs CPU time too.
-async fn settle(world: &World, what: &str, is_done: impl AsyncFn() -> bool) {
+pub(super) async fn settle(world: &World, what: &str, is_done: impl AsyncFn() -> bool) {
     let deadline = world.rt.now() + SETTLE_TIME;
     while !is_done().await {
         assert!(world.rt.now() < deadline, "{what}");
@@ -28,7 +28,7 @@ async fn settle(world: &World, what: &str, is_done: impl AsyncFn() -> bool) {
     }
 }
 
-async fn write(client: &Client, path: &str, offset: u64, data: &[u8]) -> Fid {
+pub(super) async fn write(client: &Client, path: &str, offset: u64, data: &[u8]) -> Fid {
     let file = client.open(path.as_bytes(), FLAGS, 0o644).await.expect("opened");
     file.pwrite(data, offset).await.expect("written");
     let fid = file.fid();
@@ -36,7 +36,7 @@ async fn write(client: &Client, path: &str, offset: u64, data: &[u8]) -> Fid {
     fid
 }
 
-async fn run(client: &Client, path: &str, residency: Residency) {
+pub(super) async fn run(client: &Client, path: &str, residency: Residency) {
     let file = client.open(path.as_bytes(), FLAGS, 0o644).await.expect("opened");
     let operation = file.start(residency, 0, 0, 0).await.expect("started");
     operation.wait(|_| ()).await.expect("completed");
@@ -44,7 +44,7 @@ async fn run(client: &Client, path: &str, residency: Residency) {
 }
 
 /// Sums a value over one status request to each node that replies.
-async fn total(client: &Client, value: impl Fn(&NodeStatus) -> u64) -> u64 {
+pub(super) async fn total(client: &Client, value: impl Fn(&NodeStatus) -> u64) -> u64 {
     let reports = client.node_reports().await;
     reports.iter().filter_map(|report| report.status.as_ref().ok()).map(value).sum()
 }
@@ -66,7 +66,7 @@ async fn recover(client: &Client, file: &StrandedFile) -> Vec<u8> {
 }
 
 /// The memory of all tables except the sessions, over all replicas.
-fn metadata(world: &World) -> (usize, u64, usize) {
+pub(super) fn metadata(world: &World) -> (usize, u64, usize) {
     let replicas = world.nodes().into_iter().flat_map(|node| node.replicas());
     replicas.fold((0, 0, 0), |(files, regions, groups), replica| {
         let state = replica.state();

@@ -2,18 +2,18 @@
 //! README.md.
 
 mod ejection;
-mod writers;
 
 use std::path::Path;
 
 use bb_testkit::{ClusterSpec, LocalCluster, ServerSpec};
 use serde_json::{Map, Value, json};
 
-use self::ejection::{Ejection, Rebuild, bbadm};
-use self::writers::Writers;
+pub use self::ejection::bbadm;
+use self::ejection::{Ejection, Rebuild};
 use super::options::Options;
 use super::output;
 use super::workdir::{Workdir, free_bytes};
+use super::writers::Writers;
 
 /// Three servers are ejected, and three remain for the geometry 2+1.
 const SERVERS: usize = 6;

@@ -61,6 +61,17 @@ pub fn differences(config: &Config, map: &ClusterMap, node: Option<u32>) -> Vec<
             cluster.placement.into(),
         ),
     ];
+    let percent = |value: i32| if value < 0 { "never".to_owned() } else { format!("{value}%") };
+    let policy = map.policy();
+    let thresholds = [
+        ("sync_threshold", lines.sync_threshold, file.sync_percent, policy.sync_percent()),
+        ("purge_threshold", lines.purge_threshold, file.purge_percent, policy.purge_percent()),
+    ];
+    keys.extend(
+        thresholds.into_iter().filter_map(|(key, line, here, there)| {
+            Some((key, line, percent(here?), percent(there)))
+        }),
+    );
     let entry = node.and_then(|node| map.node(NodeId(node)));
     // The cluster assigns the id of a node that joins.
     if let Some(entry) = entry.filter(|_| file.join.is_empty()) {
@@ -69,7 +80,8 @@ pub fn differences(config: &Config, map: &ClusterMap, node: Option<u32>) -> Vec<
     let differing =
         keys.into_iter().filter(|(_, line, here, there)| line.is_some() && here != there);
     let differing = differing.map(|(key, line, here, there)| {
-        let text = if matches!(key, "geometry" | "placement") {
+        let text = if matches!(key, "geometry" | "placement" | "sync_threshold" | "purge_threshold")
+        {
             format!(
                 "{key} is {here} in the configuration, but the cluster uses {there}; correct or \
                  remove the key, or run `bbadm cluster set {key} {here}`"

@@ -6,6 +6,7 @@ use bb_proto::Writer;
 use bb_proto::meta::BfsStamp;
 use bb_proto::{ClientSequence, DecodeError, Fid, OpId, Reader, SessionId, TruncateEpoch};
 
+use super::queued::QueuedOperation;
 use super::record::{HandleKey, RUN_REGIONS, put_i64, put_stamp, take_i64, take_path, take_stamp};
 use crate::partition::table::{
     Encoded, put_bytes, put_u8, put_u32, put_u64, take_bool, take_u8, take_u32, take_u64,
@@ -179,6 +180,13 @@ pub enum FileChange {
         /// The time of the last write when the sync began.
         mtime_ns: i64,
     },
+    /// A client has requested a sync or prestage.
+    Enqueue(QueuedOperation),
+    /// A queued operation has ended.
+    Dequeue {
+        /// The operation.
+        op: OpId,
+    },
 }
 
 /// The reason why a change was rejected. The record is unchanged.
@@ -198,6 +206,8 @@ pub enum FileRejection {
     TooLarge,
     /// The record is still needed.
     Needed,
+    /// The file has too many queued operations.
+    QueueFull,
 }
 
 /// The result of applying a change.
@@ -305,6 +315,14 @@ impl Encoded for FileMutation {
             }
             FileChange::SetDeleted => put_u8(out, 21),
             FileChange::SetLocked => put_u8(out, 27),
+            FileChange::Enqueue(operation) => {
+                put_u8(out, 28);
+                operation.encode(out);
+            }
+            FileChange::Dequeue { op } => {
+                put_u8(out, 29);
+                put_u64(out, op.0);
+            }
             FileChange::EvictWithRegions => put_u8(out, 22),
             FileChange::Restore { region_log2, epoch, end } => {
                 put_u8(out, 23);
@@ -390,6 +408,8 @@ impl Encoded for FileMutation {
             },
             26 => FileChange::AppendUpTo { len: take_u64(reader)?, size_max: take_u64(reader)? },
             27 => FileChange::SetLocked,
+            28 => FileChange::Enqueue(QueuedOperation::decode(reader)?),
+            29 => FileChange::Dequeue { op: OpId(take_u64(reader)?) },
             _ => return Err(DecodeError::Field("file change")),
         };
         Ok(Self { fid, change })

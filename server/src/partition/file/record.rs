@@ -6,6 +6,7 @@ use bb_proto::meta::BfsStamp;
 use bb_proto::{ClientSequence, DecodeError, OpId, Reader, RegionIndex, SessionId};
 use bb_proto::{TruncateEpoch, Writer};
 
+use super::queued::QueuedOperation;
 use crate::partition::table::{
     Encoded, TruncateState, put_bytes, put_list, put_u8, put_u32, put_u64, take_bool, take_bytes,
     take_list, take_u8, take_u32, take_u64,
@@ -84,13 +85,15 @@ pub struct RareFields {
     pub deleted: bool,
     /// The file's data is being dropped. The record is removed when all regions are done.
     pub dropping: bool,
+    /// The requested syncs and prestages that have not ended, oldest first.
+    pub queue: Vec<QueuedOperation>,
 }
 
 /// A file record.
 ///
 /// It takes 136 bytes, plus 16 for the id, about 30 in the map, the handle, the runs and the
-/// path. If any field of [`RareFields`] is set, add 56 bytes, and 40 per recorded
-/// truncate.
+/// path. If any field of [`RareFields`] is set, add 88 bytes, and 40 per recorded
+/// truncate or queued operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileRecord {
     /// Identity.
@@ -137,6 +140,7 @@ impl FileRecord {
             hidden: false,
             deleted: false,
             dropping: false,
+            queue: Vec::new(),
         };
         self.rare.as_deref().unwrap_or(&NONE)
     }
@@ -163,6 +167,7 @@ impl FileRecord {
         self.size == self.stamp.size
             && rare.truncating.is_none()
             && rare.sync.is_none()
+            && rare.queue.is_empty()
             && !(rare.pinned || rare.conflict || rare.hidden || rare.dropping)
     }
 
@@ -252,7 +257,9 @@ impl FileRecord {
     /// Memory in bytes.
     pub fn memory_bytes(&self) -> u64 {
         let rare = self.rare.as_ref().map_or(0, |rare| {
-            size_of::<RareFields>() + rare.truncates.capacity() * size_of::<Truncate>()
+            size_of::<RareFields>()
+                + rare.truncates.capacity() * size_of::<Truncate>()
+                + rare.queue.len() * size_of::<QueuedOperation>()
         });
         let runs = self.runs.capacity() * size_of::<Run>();
         // A B-tree is two thirds full on average.
@@ -361,6 +368,8 @@ const HAS_PATH: u8 = 64;
 const SYNCED: u8 = 128;
 /// This flag shares the byte of `region_log2`, because the byte of flags is full.
 const WAS_LOCKED: u8 = 128;
+/// The queued operations end the record. This flag is also in the byte of `region_log2`.
+const HAS_QUEUE: u8 = 64;
 
 /// Stands for the mtime 0 in a record, in which 0 means that the file has not been written.
 const EPOCH_MTIME_NS: i64 = i64::MIN + 1;
@@ -394,13 +403,17 @@ impl Encoded for FileRecord {
         put_i64(out, self.mtime_ns);
         put_u64(out, self.epoch.0);
         put_stamp(out, &self.stamp);
-        put_u8(out, self.region_log2 | if self.was_locked { WAS_LOCKED } else { 0 });
-        put_list(out, &self.runs);
         let rare = self.rare();
+        let bit = |set: bool, bit: u8| if set { bit } else { 0 };
+        let has_queue = !rare.queue.is_empty();
+        put_u8(
+            out,
+            self.region_log2 | bit(self.was_locked, WAS_LOCKED) | bit(has_queue, HAS_QUEUE),
+        );
+        put_list(out, &self.runs);
         put_list(out, &rare.truncates);
         put_option(out, rare.truncating.as_ref());
         put_option(out, rare.sync.as_ref());
-        let bit = |set: bool, bit: u8| if set { bit } else { 0 };
         put_u8(
             out,
             bit(rare.pinned, PINNED)
@@ -417,6 +430,9 @@ impl Encoded for FileRecord {
         }
         if let Some(path) = &self.path {
             put_bytes(out, path);
+        }
+        if has_queue {
+            put_list(out, &rare.queue);
         }
     }
 
@@ -436,7 +452,8 @@ impl Encoded for FileRecord {
             rare: None,
         };
         record.was_locked = record.region_log2 & WAS_LOCKED != 0;
-        record.region_log2 &= !WAS_LOCKED;
+        let has_queue = record.region_log2 & HAS_QUEUE != 0;
+        record.region_log2 &= !(WAS_LOCKED | HAS_QUEUE);
         let sorted = record.runs.is_sorted_by(|a, b| a.run < b.run);
         if !sorted || !(20..=40).contains(&record.region_log2) {
             return Err(DecodeError::Field("file record"));
@@ -455,8 +472,10 @@ impl Encoded for FileRecord {
         if bits & HAS_PATH != 0 {
             record.path = Some(take_path(reader)?);
         }
+        let queue = if has_queue { take_list(reader)? } else { Vec::new() };
         record.change_rare(|all| {
             *all = RareFields {
+                queue,
                 pinned: bits & PINNED != 0,
                 conflict: bits & CONFLICT != 0,
                 hidden: bits & HIDDEN != 0,

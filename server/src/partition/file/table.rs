@@ -1,6 +1,6 @@
 //! A partition's table of file records, and how mutations are applied to it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bb_mutants::Mutant;
@@ -8,6 +8,7 @@ use bb_proto::meta::BfsStamp;
 use bb_proto::{DecodeError, Fid, Reader, RegionIndex, Tick, TruncateEpoch, Writer};
 
 use super::mutation::{FileChange, FileMutation, FileOutcome, FileRejection};
+use super::queued::QUEUE_MAX;
 use super::record::{FileRecord, HandleKey, RUN_REGIONS, SyncSession, Truncate};
 use crate::partition::table::{
     ApplyContext, Encoded, FileRecords, PartitionTable, TruncateState, put_len, put_u64, take_len,
@@ -33,6 +34,7 @@ pub struct FileTable {
     /// per tick.
     epoch_floor: TruncateEpoch,
     memory_bytes: u64,
+    pinned: BTreeSet<Fid>,
 }
 
 impl FileTable {
@@ -52,6 +54,12 @@ impl FileTable {
         self.records.range((from, Bound::Unbounded)).map(|(fid, record)| (*fid, record))
     }
 
+    /// The first pinned file with an id above `after`.
+    pub fn next_pinned(&self, after: Option<Fid>) -> Option<Fid> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        self.pinned.range((from, Bound::Unbounded)).next().copied()
+    }
+
     /// Number of records.
     pub fn len(&self) -> usize {
         self.records.len()
@@ -69,6 +77,7 @@ impl FileTable {
         }
         if let Some(record) = self.records.remove(&fid) {
             self.memory_bytes -= record.memory_bytes();
+            self.pinned.remove(&fid);
             self.epoch_floor = self.epoch_floor.max(record.epoch);
         }
         FileOutcome::Done
@@ -83,8 +92,13 @@ impl FileTable {
         let Some(record) = self.records.get_mut(&fid) else {
             return FileOutcome::Rejected(FileRejection::Unknown);
         };
-        let before = record.memory_bytes();
+        let (before, was_pinned) = (record.memory_bytes(), record.rare().pinned);
         let outcome = change(record);
+        match (was_pinned, record.rare().pinned) {
+            (false, true) => _ = self.pinned.insert(fid),
+            (true, false) => _ = self.pinned.remove(&fid),
+            _ => {}
+        }
         self.memory_bytes = self.memory_bytes - before + record.memory_bytes();
         outcome
     }
@@ -220,6 +234,14 @@ fn apply_to(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
             record.synced |= (record.epoch, record.mtime_ns) == (*epoch, *mtime_ns);
         }
         FileChange::DropBegin => record.change_rare(|rare| rare.dropping = true),
+        FileChange::Enqueue(_) if record.rare().queue.len() >= QUEUE_MAX => {
+            return FileOutcome::Rejected(FileRejection::QueueFull);
+        }
+        FileChange::Enqueue(operation) => record.change_rare(|rare| rare.queue.push(*operation)),
+        FileChange::Dequeue { op } => record.change_rare(|rare| {
+            rare.queue.retain(|queued| queued.op != *op);
+            rare.queue.shrink_to_fit();
+        }),
         FileChange::TruncateBegin { .. }
         | FileChange::TruncateResume { .. }
         | FileChange::TruncateDone { .. } => return truncate(record, change),
@@ -350,6 +372,7 @@ impl Encoded for FileTable {
             let fid = Fid::decode(reader)?;
             let record = FileRecord::decode(reader)?;
             table.memory_bytes += record.memory_bytes();
+            table.pinned.extend(record.rare().pinned.then_some(fid));
             if table.records.insert(fid, record).is_some() {
                 return Err(DecodeError::Field("duplicate file"));
             }

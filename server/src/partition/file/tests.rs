@@ -9,6 +9,8 @@ use proptest::prelude::*;
 
 use super::record::HandleKey;
 use super::*;
+use crate::partition::file::queued::{Force, QueuedOperation};
+use crate::partition::region::mutation::Range;
 use crate::partition::table::{ApplyContext, Encoded, FileRecords, PartitionTable};
 use crate::process_id::ProcessId;
 
@@ -192,6 +194,18 @@ fn changes() -> impl Strategy<Value = FileChange> {
         (0..120_u64, 0..2000_u64).prop_map(|(epoch, size)| raise(epoch, size)),
         (0..2000_u64).prop_map(|len| FileChange::Append { len }),
         Just(FileChange::SetLocked),
+        (0..3_u64, any::<bool>(), any::<Option<u32>>()).prop_map(|(op, is_prestage, owner)| {
+            let (op, range, force) = (OpId(op), Range::ALL, Force::Stop);
+            FileChange::Enqueue(QueuedOperation {
+                op,
+                range,
+                is_prestage,
+                refresh: is_prestage,
+                force,
+                owner,
+            })
+        }),
+        (0..3_u64).prop_map(|op| FileChange::Dequeue { op: OpId(op) }),
         (0..2000_u64).prop_map(|len| FileChange::AppendUpTo { len, size_max: 3000 }),
         (0..2000_u64, 0..40_u64).prop_map(|(size, sequence)| truncate(size, sequence)),
         Just(FileChange::TruncateResume { process: PROCESS }),

@@ -13,6 +13,7 @@
 
 pub(crate) mod inline_counts;
 pub mod mutation;
+mod overwritten;
 pub mod repair;
 mod restore;
 pub(crate) mod slab;
@@ -27,6 +28,7 @@ use bb_proto::{Fid, PartitionId, PgBody, PgDescriptor, PgId, Tick};
 use super::region::fragment_map::PgRef;
 use inline_counts::InlineCounts;
 use mutation::InlineBytes;
+use overwritten::OverwrittenBytes;
 use repair::{REPAIR_BYTES, Repair};
 use slab::PgSlab;
 use tombstones::Tombstones;
@@ -78,6 +80,8 @@ pub struct Pg {
     pub inline: InlineBytes,
     /// Bytes referenced by this partition's fragments.
     live_bytes: u64,
+    /// The highest value of `live_bytes`. It is not replicated.
+    peak_bytes: u32,
 }
 
 /// Running totals over the groups of a partition.
@@ -87,6 +91,8 @@ pub struct PgTotals {
     pub live_bytes: u64,
     /// Device space, including parity, of the groups whose home is here.
     pub allocated_bytes: u64,
+    /// The part of `allocated_bytes` in dead groups.
+    pub dead_bytes: u64,
     /// Bytes of inline groups.
     pub inline_bytes: u64,
     /// Memory of records and stubs, without inline bytes.
@@ -178,11 +184,13 @@ pub struct PgTable {
     /// Dead groups whose unfreed members are all on offline nodes. They wait for a new map. This
     /// set is not replicated.
     parked: BTreeSet<PgId>,
+    parked_bytes: u64,
     /// Groups with their home here and no local fragment, for which a participant has not reported
     /// a release.
     silent: BTreeSet<PgId>,
     repairs: BTreeMap<PgId, Repair>,
     inline_counts: InlineCounts,
+    overwritten: OverwrittenBytes,
     totals: PgTotals,
 }
 
@@ -206,6 +214,16 @@ impl PgTable {
     /// Inline group counts by file.
     pub const fn inline_counts(&self) -> &InlineCounts {
         &self.inline_counts
+    }
+
+    /// The files with mostly overwritten groups.
+    pub const fn overwritten(&self) -> &OverwrittenBytes {
+        &self.overwritten
+    }
+
+    /// Device space of the dead groups that can be freed now.
+    pub const fn freeing_bytes(&self) -> u64 {
+        self.totals.dead_bytes - self.parked_bytes
     }
 
     /// Number of records and stubs.
@@ -287,6 +305,7 @@ impl PgTable {
         for id in ids {
             if self.dead.remove(id) {
                 self.parked.insert(*id);
+                self.parked_bytes += self.find(*id).map_or(0, Pg::allocated_bytes);
             }
         }
     }
@@ -294,6 +313,7 @@ impl PgTable {
     /// Unparks all groups after a map change.
     pub fn unpark(&mut self) {
         self.dead.append(&mut self.parked);
+        self.parked_bytes = 0;
     }
 
     /// Groups released here whose home has not acknowledged the release.
@@ -321,14 +341,16 @@ impl PgTable {
     ) -> PgRef {
         let id = descriptor.pg;
         assert!(self.reference(id).is_none(), "{id:?} already exists");
-        let pg = Pg { fid, descriptor, home: home.map(Box::new), inline, live_bytes: 0 };
+        let home = home.map(Box::new);
+        let pg = Pg { fid, descriptor, home, inline, live_bytes: 0, peak_bytes: 0 };
         self.count(&pg, true);
         self.slab.put(pg)
     }
 
-    /// Marks a group loaded from a snapshot as dead.
+    /// Lists a group whose blocks must be freed.
     pub(super) fn mark_dead(&mut self, id: PgId) {
         self.dead.insert(id);
+        self.totals.dead_bytes += self.find(id).map_or(0, Pg::allocated_bytes);
     }
 
     /// Finishes loading a snapshot: sets the referenced bytes and rebuilds the set of silent
@@ -341,6 +363,12 @@ impl PgTable {
             let pg = self.get_mut(*at);
             pg.live_bytes = pg.live_bytes.checked_add_signed(*change).ok_or(pg.descriptor.pg)?;
             self.totals.live_bytes += change.unsigned_abs();
+        }
+        for at in (0..self.index_end()).map(PgRef) {
+            if let Some(pg) = self.slab.get_mut(at) {
+                pg.estimate_peak();
+                self.overwritten.update(pg.fid, 0, pg.overwritten_bytes());
+            }
         }
         let unreferenced: Vec<PgRef> =
             self.iter().filter(|(_, pg)| pg.live_bytes == 0).map(|(at, _)| at).collect();
@@ -360,8 +388,12 @@ impl PgTable {
     pub fn apply_ref_changes(&mut self, refs: &RefChanges) {
         for (at, change) in &refs.entries {
             let pg = self.get_mut(*at);
+            let before = pg.overwritten_bytes();
             pg.live_bytes =
                 pg.live_bytes.checked_add_signed(*change).expect("no byte is released twice");
+            pg.note_peak();
+            let (fid, after) = (pg.fid, pg.overwritten_bytes());
+            self.overwritten.update(fid, before, after);
             self.totals.live_bytes = self
                 .totals
                 .live_bytes
@@ -401,7 +433,7 @@ impl PgTable {
         if members == 0 {
             self.drop_record(at);
         } else {
-            self.dead.insert(id);
+            self.mark_dead(id);
         }
     }
 
@@ -472,12 +504,15 @@ impl PgTable {
     pub fn freed(&mut self, id: PgId, members: u32) {
         let Some(at) = self.reference(id) else { return };
         let pg = self.get_mut(at);
-        let all = (1 << pg.member_count()) - 1;
+        let (all, bytes) = ((1 << pg.member_count()) - 1, pg.allocated_bytes());
         let Some(home) = pg.home.as_mut().filter(|home| home.dead) else { return };
         home.freed_members |= members & all;
         if home.freed_members == all {
             self.dead.remove(&id);
-            self.parked.remove(&id);
+            self.totals.dead_bytes -= bytes;
+            if self.parked.remove(&id) {
+                self.parked_bytes -= bytes;
+            }
             self.drop_record(at);
         }
     }

@@ -4,6 +4,7 @@ pub mod fragment_map;
 pub(crate) mod leaves;
 mod lost;
 pub mod mutation;
+pub mod queues;
 pub(crate) mod snapshot;
 pub mod table;
 
@@ -57,6 +58,7 @@ pub struct Region {
     pub(super) stages: BTreeMap<OpId, Prestage>,
     /// Boxed, because only the loss of a partition creates any.
     unknown: Option<Box<lost::UnknownRanges>>,
+    queue: queues::QueueState,
 }
 
 impl Region {
@@ -70,6 +72,7 @@ impl Region {
             intents: BTreeMap::new(),
             stages: BTreeMap::new(),
             unknown: None,
+            queue: queues::QueueState::default(),
         }
     }
 
@@ -421,6 +424,9 @@ impl MappedExtent {
 }
 
 impl Range {
+    /// A whole file.
+    pub const ALL: Self = Self { start: 0, end: u64::MAX };
+
     /// Whether the ranges share a byte.
     pub const fn overlaps(&self, other: Self) -> bool {
         self.start < other.end && other.start < self.end

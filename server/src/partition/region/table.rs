@@ -4,16 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bb_proto::{Fid, RegionIndex, Tick, TruncateEpoch};
 
-use super::fragment_map::FragmentCounts;
+use super::fragment_map::{ExtentLocation, FragmentCounts};
 use super::mutation::{Range, RegionId, RegionMutation, RegionOutcome, RegionRejection, Written};
+use super::queues::{Queues, Standing, Work};
 use super::{Region, WrittenFragment};
 use crate::partition::pg::{PgTable, RefChanges};
 
 /// Memory of a fragment or placeholder: 16 bytes plus its share of leaf overhead and spare
 /// capacity. `tests/metadata_bytes.rs` measures it.
 pub const FRAGMENT_BYTES: u64 = 24;
-/// Memory of a region without its fragments, including the extra spare capacity of a small leaf.
-const REGION_BYTES: u64 = 448;
+/// Memory of a region without its fragments, including the extra spare capacity of a small leaf and
+/// an entry in the queues.
+const REGION_BYTES: u64 = 512;
 /// Memory of a dropped region's tombstone.
 const DROPPED_BYTES: u64 = 64;
 
@@ -28,6 +30,7 @@ pub struct RegionTable {
     pub(crate) unknown_bytes: u64,
     /// Regions with a truncate that is not known to be complete.
     pub(crate) truncating: BTreeSet<RegionId>,
+    queues: Queues,
 }
 
 impl RegionTable {
@@ -118,7 +121,7 @@ impl RegionTable {
         change: impl FnOnce(&mut Region) -> T,
     ) -> Option<T> {
         let region = self.regions.get_mut(&id)?;
-        let before = region.fragments.counts();
+        let (before, standing) = (region.fragments.counts(), region.standing());
         self.unknown_bytes -= region.unknown_bytes();
         let result = change(region);
         self.unknown_bytes += region.unknown_bytes();
@@ -128,7 +131,38 @@ impl RegionTable {
             self.truncating.remove(&id);
         }
         self.totals.replace(&before, &region.fragments.counts());
+        self.queues.update(id, &standing, &region.standing());
         Some(result)
+    }
+
+    /// The regions that automatic sync and purge may choose.
+    pub const fn queues(&self) -> &Queues {
+        &self.queues
+    }
+
+    /// Takes a region out of a queue, or puts it back. This is not a replicated change.
+    pub fn set_exempt(&mut self, id: RegionId, work: Work, exempt: bool) {
+        self.change(id, |region| region.queue.exempt[work as usize] = exempt);
+    }
+
+    /// Like [`Self::set_exempt`], for all regions of a file that are open here.
+    pub fn set_file_exempt(&mut self, fid: Fid, work: Work, exempt: bool) {
+        for id in self.of_file(fid).collect::<Vec<_>>() {
+            self.set_exempt(id, work, exempt);
+        }
+    }
+
+    /// Fills the queues after a snapshot was loaded. A region is as old as its newest group.
+    pub(crate) fn fill_queues(&mut self, pgs: &PgTable) {
+        for (id, region) in &mut self.regions {
+            let slots = region.fragments.extents(0, u64::MAX).filter_map(|e| match e.location {
+                ExtentLocation::Pg { pg, .. } => Some(pgs.get(pg).descriptor.pg.slot),
+                ExtentLocation::Placeholder(_) => None,
+            });
+            let newest = slots.max().unwrap_or_default();
+            region.note_written(newest);
+            self.queues.update(*id, &Standing::default(), &region.standing());
+        }
     }
 
     /// Expires the tombstones up to `horizon`.

@@ -27,6 +27,8 @@ use super::role::{Phase, ReplicaRole};
 use super::tail::{Tail, TailRecord};
 use crate::partition::mutation::{Mutation, Outcome};
 use crate::partition::record::{RecordNumbers, number_record};
+use crate::partition::region::mutation::RegionId;
+use crate::partition::region::queues::Work;
 use crate::partition::replay::Replica;
 use crate::partition::snapshot::encode_snapshot;
 use crate::partition::state::PartitionState;
@@ -264,6 +266,16 @@ impl Partition {
             }
             _ => None,
         })
+    }
+
+    /// Takes a region out of a queue of automatic work, or puts it back.
+    pub fn set_exempt(&self, id: RegionId, work: Work, exempt: bool) {
+        self.state.borrow_mut().regions.set_exempt(id, work, exempt);
+    }
+
+    /// Like [`Partition::set_exempt`], for all regions of a file in this partition.
+    pub fn set_file_exempt(&self, fid: Fid, work: Work, exempt: bool) {
+        self.state.borrow_mut().regions.set_file_exempt(fid, work, exempt);
     }
 
     /// Whether an unapplied mutation may remove the file's record.

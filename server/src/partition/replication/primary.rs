@@ -73,6 +73,11 @@ impl Partition {
         self.role.borrow().phase()
     }
 
+    /// Whether the partition waits for its intents to end, in order to hand over.
+    pub fn is_draining(&self) -> bool {
+        self.phase() == Some(Phase::Draining)
+    }
+
     pub(crate) fn set_phase(&self, phase: Phase) {
         self.with_primary(|primary| primary.phase = phase);
         self.advance();

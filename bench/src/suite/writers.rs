@@ -66,7 +66,7 @@ impl Writers {
         client.disconnect().map_err(failed)
     }
 
-    fn connect(&self) -> Result<Client, String> {
+    pub fn connect(&self) -> Result<Client, String> {
         let servers: Vec<&str> = self.servers.iter().map(String::as_str).collect();
         Client::connect(&servers, ClientOptions::default(), POOL_BYTES).map_err(failed)
     }
@@ -91,6 +91,6 @@ fn stamp(data: &mut [u8], number: usize, index: u64) {
     data[8..16].copy_from_slice(&index.to_le_bytes());
 }
 
-fn failed(error: impl std::fmt::Display) -> String {
+pub fn failed(error: impl std::fmt::Display) -> String {
     format!("client: {error}")
 }

@@ -1,0 +1,190 @@
+//! `bbadm cluster flush`. It runs passes until the cluster's status shows no dirty data.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bb_client::{ClusterView, Error, NodeEntry, Observer};
+use bb_proto::engine::{Flush, FlushProgress};
+use bb_proto::{Fid, Kind};
+use bb_runtime::{Instant, Rt};
+use futures_util::future::{Either, join_all, select};
+use serde_json::json;
+
+use super::settings::explain;
+use super::{POLL_TIMEOUT, first_view, print_result};
+use crate::connection::Connection;
+use crate::error::CommandError;
+use crate::output::{bytes, client_error, counted};
+use crate::progress::{ProgressMeter, Total};
+use crate::{FAILED, report};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between status requests, and between passes after a node has failed.
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of complete passes after which remaining dirty data is a failure.
+const PASSES_MAX: u32 = 3;
+
+struct Job<'a> {
+    rt: &'a Rt,
+    observer: &'a Observer,
+    connection: &'a Connection,
+    meter: ProgressMeter,
+    files: Cell<u64>,
+    bytes: Cell<u64>,
+    /// The dirty bytes in the last status.
+    dirty_bytes: Cell<u64>,
+    progressed_at: Cell<Instant>,
+}
+
+/// Flushes the cluster. Returns the exit status.
+pub(super) async fn run(rt: &Rt, observer: &Observer, connection: &Connection) -> u8 {
+    let Some(view) = first_view(rt, observer, connection).await else { return FAILED };
+    let job = Job {
+        rt,
+        observer,
+        connection,
+        meter: ProgressMeter::new("flush"),
+        files: Cell::new(0),
+        bytes: Cell::new(0),
+        dirty_bytes: Cell::new(dirty_bytes(&view)),
+        progressed_at: Cell::new(rt.now()),
+    };
+    job.meter.start(Total::Bytes(job.dirty_bytes.get()));
+    job.meter.hide_files();
+    let failures = match select(Box::pin(job.passes(view)), Box::pin(job.watch())).await {
+        Either::Left((failures, _)) => failures,
+        Either::Right((timeout, _)) => vec![timeout],
+    };
+    job.meter.finish();
+    let (files, synced, dirty) = (job.files.get(), job.bytes.get(), job.dirty_bytes.get());
+    let status = if connection.json {
+        let mut object = json!({ "files": files, "bytes": synced, "dirty_bytes": dirty });
+        if let Some(first) = failures.first() {
+            object["error"] = first.to_json();
+            object["failures"] = failures.iter().map(CommandError::to_json).collect();
+        }
+        print_result(object)
+    } else {
+        failures.iter().cloned().for_each(report::error);
+        let rest =
+            if failures.is_empty() { "no dirty data is left" } else { "the flush is incomplete" };
+        print_result(format!("synced {} in {}; {rest}", bytes(synced), counted(files, "file")))
+    };
+    if failures.is_empty() { status } else { FAILED }
+}
+
+fn dirty_bytes(view: &ClusterView) -> u64 {
+    let replies = view.reports.iter().filter_map(|report| report.status.as_ref().ok());
+    replies.map(|status| status.bytes.dirty + status.bytes.pending).sum()
+}
+
+/// Whether every partition is counted in the view.
+fn is_complete(view: &ClusterView) -> bool {
+    let replies = view.reports.iter().filter_map(|report| report.status.as_ref().ok());
+    replies.map(|status| status.replicas.serving).sum::<u32>() >= view.map.partition_count()
+}
+
+impl Job<'_> {
+    /// Returns the reasons why dirty data remains.
+    async fn passes(&self, mut view: ClusterView) -> Vec<CommandError> {
+        let mut complete_passes = 0;
+        loop {
+            let flush = Flush { id: self.rt.random_u64() };
+            let replies =
+                join_all(view.map.data_nodes().map(|node| self.flush_node(node, flush))).await;
+            let is_refusal =
+                |error: &&Error| matches!(error.errno(), libc::EACCES | libc::EOPNOTSUPP);
+            if let Some(refusal) =
+                replies.iter().filter_map(|reply| reply.as_ref().err()).find(is_refusal)
+            {
+                return vec![explain(refusal).context("cannot flush the buffer")];
+            }
+            let ended: Vec<FlushProgress> = replies.into_iter().flatten().collect();
+            let covered: BTreeSet<&u32> = ended.iter().flat_map(|node| &node.partitions).collect();
+            let polled = self.poll().await;
+            let is_counted = polled.as_ref().is_some_and(is_complete);
+            view = polled.unwrap_or(view);
+            if !is_counted || covered.len() < view.map.partitions.len() {
+                self.rt.sleep(STATUS_INTERVAL).await;
+                continue;
+            }
+            complete_passes += 1;
+            let (failures, dirty) = (failures(&ended), self.dirty_bytes.get());
+            if failures.is_empty() && dirty == 0 || !failures.is_empty() && complete_passes > 1 {
+                return failures;
+            }
+            if complete_passes == PASSES_MAX {
+                let text = format!(
+                    "{} of dirty data remains; stop the programs that are writing, and repeat the command",
+                    bytes(dirty)
+                );
+                return vec![CommandError::new(libc::EBUSY, text)];
+            }
+        }
+    }
+
+    /// Runs one node's part of a pass to its end.
+    async fn flush_node(&self, node: &NodeEntry, flush: Flush) -> Result<FlushProgress, Error> {
+        let mut last = FlushProgress::default();
+        while !last.ended {
+            let now: FlushProgress =
+                self.observer.request(&node.address, Kind::Flush, &flush, POLL_TIMEOUT * 5).await?;
+            if (now.bytes, now.files) != (last.bytes, last.files) {
+                self.progressed_at.set(self.rt.now());
+            }
+            // The counters restart with the server.
+            self.files.update(|files| files + now.files.saturating_sub(last.files));
+            self.bytes.update(|bytes| bytes + now.bytes.saturating_sub(last.bytes));
+            last = now;
+            if !last.ended {
+                self.rt.sleep(POLL_INTERVAL).await;
+            }
+        }
+        Ok(last)
+    }
+
+    /// Polls the cluster, and follows its dirty bytes.
+    async fn poll(&self) -> Option<ClusterView> {
+        let view = self.observer.poll(POLL_TIMEOUT).await.ok()?;
+        if is_complete(&view) {
+            let before = self.dirty_bytes.replace(dirty_bytes(&view));
+            if before > self.dirty_bytes.get() {
+                self.meter.advance(before - self.dirty_bytes.get());
+                self.progressed_at.set(self.rt.now());
+            }
+        }
+        Some(view)
+    }
+
+    /// Updates the progress bar. Returns when nothing has progressed for the timeout.
+    async fn watch(&self) -> CommandError {
+        let seconds = self.connection.timeout;
+        while self.rt.now().since(self.progressed_at.get()) <= Duration::from_secs(seconds) {
+            self.rt.sleep(STATUS_INTERVAL).await;
+            self.poll().await;
+        }
+        let text = format!("no progress for {seconds} s; see `bbadm cluster status`");
+        CommandError::new(libc::ETIMEDOUT, text)
+    }
+}
+
+fn failures(nodes: &[FlushProgress]) -> Vec<CommandError> {
+    let listed = nodes.iter().flat_map(|node| &node.failures).map(|file| {
+        let error = Error::from(file.failure.clone());
+        let reason = CommandError::new(error.errno(), client_error(&error));
+        match file.path.as_slice() {
+            [] => reason.context(format_args!("cannot sync file {}", Fid::from(file.fid))),
+            path => reason.cannot("sync", path),
+        }
+    });
+    let mut errors: Vec<CommandError> = listed.collect();
+    let failed_files: u64 = nodes.iter().map(|node| node.failed_files).sum();
+    if let more @ 1.. = failed_files.saturating_sub(errors.len() as u64) {
+        errors.push(CommandError::new(
+            libc::EIO,
+            format!("cannot sync {}", counted(more, "more file")),
+        ));
+    }
+    errors
+}

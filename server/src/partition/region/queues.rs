@@ -1,0 +1,173 @@
+//! The regions of a partition that automatic sync and purge may choose, in the order of choice.
+//!
+//! A region's priority is its age times the square root of its volume. Old data has usually stopped
+//! changing and is least likely to be read, and a large region frees more space per operation.
+//! Priorities change with time, but not within a class of similar volume. Each class is therefore
+//! sorted by age, and a choice compares only the oldest region of each class.
+//!
+//! The queues are derived from the region table. They are neither logged nor replicated.
+
+use std::collections::BTreeSet;
+
+use bb_proto::engine::Volume;
+use bb_proto::{Fid, RegionIndex, Tick};
+
+use super::Region;
+use super::mutation::RegionId;
+
+/// A fragment adds this many bytes to a region's volume, for the metadata that it takes.
+const FRAGMENT_WEIGHT: u64 = 16 << 10;
+
+/// The kinds of automatic work.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Work {
+    /// Write dirty data to the backing file system.
+    Sync,
+    /// Drop clean data.
+    Purge,
+}
+
+impl Work {
+    /// Both kinds.
+    pub const ALL: [Self; 2] = [Self::Sync, Self::Purge];
+}
+
+/// The part of a region that only the queues use.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct QueueState {
+    /// The tick of the last write or prestage.
+    written: u32,
+    /// Whether the region is kept out of each queue.
+    pub exempt: [bool; 2],
+}
+
+/// A position in a queue. The id is split so that an entry takes 32 bytes instead of 48.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+struct Entry {
+    class: u8,
+    written: u32,
+    fid: [u8; 16],
+    region: u32,
+}
+
+/// A region's contribution to the queues.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct Standing {
+    written: u32,
+    /// The data that each kind of work may process.
+    eligible: [Volume; 2],
+    unsynced: Volume,
+}
+
+/// The region that a queue offers next.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Choice {
+    /// Regions with a higher priority go first.
+    pub priority: u64,
+    /// The region.
+    pub id: RegionId,
+}
+
+impl Region {
+    /// Notes that a group which was sealed at `tick` added data.
+    pub fn note_written(&mut self, tick: Tick) {
+        self.queue.written = self.queue.written.max(u32::try_from(tick.0).unwrap_or(u32::MAX));
+    }
+
+    /// The data that `work` would process.
+    pub const fn volume(&self, work: Work) -> Volume {
+        let counts = self.fragments.counts();
+        self.volume_of(match work {
+            Work::Sync => counts.dirty,
+            Work::Purge => counts.clean + counts.deletable,
+        })
+    }
+
+    const fn volume_of(&self, bytes: u64) -> Volume {
+        Volume { bytes, fragments: if bytes == 0 { 0 } else { self.fragments.counts().fragments } }
+    }
+
+    pub(super) fn standing(&self) -> Standing {
+        let counts = self.fragments.counts();
+        // A purge would drop the placeholders of a prestage.
+        let is_eligible = |work: Work| {
+            !self.queue.exempt[work as usize] && (work == Work::Sync || self.stages.is_empty())
+        };
+        let eligible = |work| if is_eligible(work) { self.volume(work) } else { Volume::default() };
+        Standing {
+            written: self.queue.written,
+            eligible: Work::ALL.map(eligible),
+            unsynced: self.volume_of(counts.dirty + counts.pending),
+        }
+    }
+}
+
+impl Standing {
+    /// The class is the base-4 logarithm of the volume, so `1 << class` is about its square root.
+    fn entry(&self, id: RegionId, at: usize) -> Option<Entry> {
+        let Volume { bytes, fragments } = self.eligible[at];
+        let log2 = (bytes + fragments * FRAGMENT_WEIGHT).checked_ilog2()?;
+        Some(Entry {
+            class: u8::try_from(log2 / 2).unwrap_or(u8::MAX),
+            written: self.written,
+            fid: id.fid.0.to_be_bytes(),
+            region: id.region.0,
+        })
+    }
+}
+
+/// One queue for each kind of work, and running totals.
+#[derive(Default, Debug)]
+pub struct Queues {
+    entries: [BTreeSet<Entry>; 2],
+    eligible: [Volume; 2],
+    unsynced: Volume,
+}
+
+impl Queues {
+    /// Accounts for a change of one region.
+    pub(super) fn update(&mut self, id: RegionId, before: &Standing, after: &Standing) {
+        self.unsynced = self.unsynced.minus(before.unsynced).plus(after.unsynced);
+        for (at, entries) in self.entries.iter_mut().enumerate() {
+            self.eligible[at] =
+                self.eligible[at].minus(before.eligible[at]).plus(after.eligible[at]);
+            let (old, new) = (before.entry(id, at), after.entry(id, at));
+            if old != new {
+                if let Some(old) = old {
+                    entries.remove(&old);
+                }
+                entries.extend(new);
+            }
+        }
+    }
+
+    /// The data in the queue of `work`.
+    pub const fn eligible(&self, work: Work) -> Volume {
+        self.eligible[work as usize]
+    }
+
+    /// All dirty and pending data, whether it is queued or exempt.
+    pub const fn unsynced(&self) -> Volume {
+        self.unsynced
+    }
+
+    /// The region with the highest priority. The cost is logarithmic in the length of the queue.
+    pub fn next(&self, work: Work, now: Tick) -> Option<Choice> {
+        let entries = &self.entries[work as usize];
+        let next_class = |entry: &&Entry| {
+            entries.range(Entry { class: entry.class + 1, ..Entry::default() }..).next()
+        };
+        let choice = |entry: &Entry| Choice {
+            priority: (now.0.saturating_sub(entry.written.into()) + 1) << entry.class,
+            id: RegionId {
+                fid: Fid(u128::from_be_bytes(entry.fid)),
+                region: RegionIndex(entry.region),
+            },
+        };
+        std::iter::successors(entries.first(), next_class).map(choice).max()
+    }
+}
+
+#[cfg(test)]
+#[path = "queues_tests.rs"]
+mod tests;

@@ -1,0 +1,123 @@
+//! Runs a region's automatic operation on the primary of its file, which knows the pin and owns the
+//! sync session.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use bb_mutants::Mutant;
+use bb_proto::engine::{AutoOperation, AutoReply};
+use bb_proto::meta::{Residency as Kind, decode, encode};
+use bb_proto::{Code, Failure, Fid, RegionIndex, TruncateEpoch};
+use bb_transport::{Incoming, Response};
+
+use crate::authorize::check_server;
+use crate::partition::Partition;
+use crate::partition::file::{FileChange, FileRecord};
+use crate::partition::region::mutation::Range;
+use crate::partition::region::queues::Work;
+use crate::residency::ResidencyService;
+use crate::residency::file_jobs::{FileJob, Origin};
+use crate::residency::region::reply_wait;
+
+/// A file of up to this many regions is synced as a whole. Of a larger file only the chosen regions
+/// are synced, which keeps each job short.
+const WHOLE_FILE_REGIONS: u64 = 4;
+
+impl ResidencyService {
+    pub(in crate::residency) async fn serve_automatic(
+        self: &Rc<Self>,
+        partition: Rc<Partition>,
+        request: &Incoming,
+    ) -> Result<Response, Failure> {
+        check_server(&request.peer)?;
+        let message: AutoOperation = decode(&request.body)?;
+        let fid = Fid::from(message.fid);
+        if self.file_ctx.partition_of(fid, RegionIndex(0)) != partition.id() {
+            return Err(Failure::new(Code::Invalid, "the file belongs to another partition"));
+        }
+        if partition.is_draining() {
+            return Err(Failure::new(Code::Busy, "the partition is changing its primary"));
+        }
+        // The regions of a deleted file are about to be dropped.
+        let Some(record) = partition.file(fid).filter(|record| !record.rare().dropping) else {
+            return Ok(Response::body(encode(&AutoReply::default())));
+        };
+        if record.is_unidentified() {
+            let why = "the file's record was lost; see `bbadm data list`";
+            return Err(Failure::new(Code::StaleFile, why));
+        }
+        let start = u64::from(message.region).saturating_mul(1 << record.region_log2);
+        let range = Range { start, end: start.saturating_add(1 << record.region_log2) };
+        let op = self.file_jobs.new_op(&self.ctx.shared);
+        let mut job = FileJob::new(op, fid, partition.clone(), message.residency(), range);
+        job.origin = Origin::Engine;
+        let job = match job.residency {
+            Kind::Sync => self.join_sync(job, &record, &message).await?,
+            Kind::Purge | Kind::Prestage => self.spawn_job(job),
+            _ => return Err(Failure::new(Code::Invalid, "the operation is never automatic")),
+        };
+        let ended = self.ctx.rt.timeout(reply_wait(&request.header), job.result()).await;
+        ended.map_err(|_| Failure::new(Code::Busy, "the operation is still running"))??;
+        let pinned = partition.file(fid).is_some_and(|record| record.rare().pinned);
+        Ok(Response::body(encode(&AutoReply { pinned, bytes: job.bytes_done.get() })))
+    }
+
+    /// Adds a region to the file's automatic sync that has not started yet, or else spawns `job`.
+    /// The syncs of a file run one at a time, so each must serve the requests of many nodes.
+    async fn join_sync(
+        self: &Rc<Self>,
+        mut job: FileJob,
+        record: &FileRecord,
+        message: &AutoOperation,
+    ) -> Result<Rc<FileJob>, Failure> {
+        // A sync stops at the file's size, which a writer reports only at fsync and close.
+        if message.end > record.size && !record.rare().pinned {
+            let (epoch, size) = (TruncateEpoch(message.epoch), message.end);
+            self.change_file(&job, FileChange::RaiseSize { epoch, size, mtime_ns: 0 }).await?;
+        }
+        let region = RegionIndex(message.region);
+        let waiting = self.engine.waiting.borrow().get(&job.fid).cloned();
+        if let Some(waiting) = waiting.filter(|waiting| waiting.tenure == job.tenure) {
+            if let Some(regions) = waiting.regions.borrow_mut().as_mut() {
+                regions.insert(region);
+            }
+            return Ok(waiting);
+        }
+        job.range = Range::ALL;
+        if record.size.max(message.end) > WHOLE_FILE_REGIONS << record.region_log2 {
+            job.regions.replace(Some(BTreeSet::from([region])));
+        }
+        let job = self.spawn_job(job);
+        self.engine.waiting.borrow_mut().insert(job.fid, job.clone());
+        Ok(job)
+    }
+
+    /// Runs an automatic sync or purge, unless the file is pinned. A pin takes both locks, so it
+    /// takes effect only after the automatic operations in flight.
+    pub(in crate::residency) async fn run_automatic(
+        &self,
+        job: &Rc<FileJob>,
+    ) -> Result<(), Failure> {
+        // A purge does not wait for the file's syncs, because writers may be waiting for it. It
+        // drops only clean data, which a sync does not use.
+        let is_sync = job.residency == Kind::Sync;
+        let _lock = if is_sync { &self.job_locks } else { &self.purge_locks }.lock(job.fid).await;
+        if is_sync {
+            self.engine.waiting.borrow_mut().remove(&job.fid);
+        }
+        job.started.set(true);
+        let record = self.record(job)?;
+        // Without a hidden link, the buffer holds the only copy of an unlinked open file.
+        if record.rare().pinned && !Mutant::IgnorePin.is_active() || record.rare().deleted {
+            return Ok(());
+        }
+        let (work, result) = if is_sync {
+            (Work::Sync, self.run_sync(job).await)
+        } else {
+            let region = u32::try_from(job.range.start >> record.region_log2).unwrap_or(u32::MAX);
+            (Work::Purge, self.run_regions(job, &[RegionIndex(region)]).await)
+        };
+        self.engine.schedule.count_done(work, job.bytes_done.get());
+        result
+    }
+}

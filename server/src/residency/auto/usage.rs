@@ -1,0 +1,147 @@
+//! Measures how full this node is, and sums the reports of all nodes.
+//!
+//! A region's blocks are on other nodes than its metadata, so no node can judge by its own devices.
+//! Each node therefore reports to the *coordinator*, the active data node with the lowest id, and
+//! gets the sum in the reply. The coordinator stores nothing, so any node can take over.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bb_cluster::ClusterMap;
+use bb_proto::engine::{Usage, Volume};
+use bb_proto::meta::{decode, encode};
+use bb_proto::{Code, Failure, Kind, NodeId, ServiceClass};
+use bb_runtime::Instant;
+use bb_transport::{Incoming, Outgoing, Response};
+
+use super::pressure::{WHOLE, share};
+use crate::authorize::check_server;
+use crate::partition::region::queues::Work;
+use crate::residency::ResidencyService;
+
+/// A report counts for this long. A node renews it every second.
+const REPORT_LIFETIME: Duration = Duration::from_secs(5);
+/// How long a new coordinator waits for missing reports before it replies with a partial sum.
+const COLLECTION_TIME: Duration = Duration::from_secs(3);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What a node has, apart from its partitions.
+pub struct NodeSpace {
+    /// The capacity and the free bytes of each working device, without its reserve.
+    pub devices: Vec<(u64, u64)>,
+    /// The used and the available bytes of metadata memory.
+    pub metadata: (u64, u64),
+    /// The bytes that checkpoints of all streams take in the log, and the limit for them.
+    pub log: (u64, u64),
+}
+
+/// The coordinator's table.
+#[derive(Default)]
+pub(super) struct Reports {
+    by_node: RefCell<BTreeMap<u32, (Instant, Usage)>>,
+    /// When the table last became non-empty.
+    since: Cell<Instant>,
+}
+
+/// The `rank`-th highest of the free shares, or the lowest if there are fewer.
+fn bottleneck(free_shares: impl Iterator<Item = u64>, rank: usize) -> u64 {
+    let mut shares: Vec<u64> = free_shares.collect();
+    shares.sort_unstable_by(|a, b| b.cmp(a));
+    shares.iter().take(rank.max(1)).next_back().copied().unwrap_or(WHOLE)
+}
+
+fn width(map: &ClusterMap) -> usize {
+    (map.data + map.parity) as usize
+}
+
+fn sum(reports: &[Usage], width: usize) -> Usage {
+    let mut total = Usage::default();
+    for one in reports {
+        total.capacity_bytes = total.capacity_bytes.saturating_add(one.capacity_bytes);
+        total.free_bytes = total.free_bytes.saturating_add(one.free_bytes);
+        total.held_bytes = total.held_bytes.saturating_add(one.held_bytes);
+        total.freeing_bytes = total.freeing_bytes.saturating_add(one.freeing_bytes);
+        total.in_flight = total.in_flight.saturating_add(one.in_flight);
+        total.buffered = total.buffered.plus(one.buffered);
+        total.unsynced = total.unsynced.plus(one.unsynced);
+        total.purgeable = total.purgeable.plus(one.purgeable);
+        total.metadata_ppm = total.metadata_ppm.max(one.metadata_ppm);
+    }
+    let with_devices = reports.iter().filter(|one| one.capacity_bytes > 0);
+    total.bottleneck_free_ppm = bottleneck(with_devices.map(|one| one.bottleneck_free_ppm), width);
+    total
+}
+
+impl ResidencyService {
+    /// This node's usage. The cost is constant per partition and device.
+    pub(super) fn measure(&self, space: &NodeSpace) -> Usage {
+        let map = self.ctx.shared.map();
+        let devices_per_group = width(&map).div_ceil(map.data_nodes().count().max(1));
+        let free_shares = space.devices.iter().map(|(capacity, free)| share(*free, *capacity));
+        let mut usage = Usage {
+            node: self.ctx.shared.node.0,
+            capacity_bytes: space.devices.iter().map(|(capacity, _)| capacity).sum(),
+            free_bytes: space.devices.iter().map(|(_, free)| free).sum(),
+            bottleneck_free_ppm: bottleneck(free_shares, devices_per_group),
+            metadata_ppm: share(space.metadata.0, space.metadata.1)
+                .max(share(space.log.0, space.log.1)),
+            in_flight: self.engine.schedule.in_flight(),
+            ..Usage::default()
+        };
+        for partition in self.partitions.all() {
+            let state = partition.state();
+            let (groups, counts) = (state.pgs.totals(), state.regions.totals());
+            let buffered = Volume { bytes: counts.bytes(), fragments: counts.fragments };
+            usage.held_bytes += groups.allocated_bytes - groups.dead_bytes;
+            usage.freeing_bytes += state.pgs.freeing_bytes();
+            usage.buffered = usage.buffered.plus(buffered);
+            usage.unsynced = usage.unsynced.plus(state.regions.queues().unsynced());
+            usage.purgeable = usage.purgeable.plus(state.regions.queues().eligible(Work::Purge));
+        }
+        usage
+    }
+
+    /// Reports this node's usage. Returns the cluster's, unless the coordinator cannot tell.
+    pub(super) async fn report(&self, own: &Usage) -> Option<Usage> {
+        let coordinator = NodeId(self.ctx.shared.map().data_nodes().next()?.id);
+        let address = self.ctx.shared.address_of(coordinator)?;
+        let request =
+            Outgoing::new(Kind::UsageReport, ServiceClass::Reclaim, REPORT_TIMEOUT, encode(own));
+        decode(&self.ctx.caller.call(&address, request).await.ok()?.body).ok()
+    }
+
+    pub(in crate::residency) fn serve_usage_report(
+        &self,
+        request: &Incoming,
+    ) -> Result<Response, Failure> {
+        check_server(&request.peer)?;
+        let report: Usage = decode(&request.body)?;
+        let (now, map, table) = (self.ctx.rt.now(), self.ctx.shared.map(), &self.engine.reports);
+        let mut by_node = table.by_node.borrow_mut();
+        by_node.retain(|_, (at, _)| now < *at + REPORT_LIFETIME);
+        if by_node.is_empty() {
+            table.since.set(now);
+        }
+        by_node.insert(report.node, (now, report));
+        let reports: Vec<Usage> =
+            map.data_nodes().filter_map(|node| Some(by_node.get(&node.id)?.1)).collect();
+        if reports.len() < map.data_nodes().count() && now < table.since.get() + COLLECTION_TIME {
+            return Err(Failure::new(Code::Busy, "some nodes have not reported their usage yet"));
+        }
+        Ok(Response::body(encode(&sum(&reports, width(&map)))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_node_is_the_bottleneck_only_if_groups_cannot_avoid_it() {
+        let node =
+            |free| Usage { capacity_bytes: 1, bottleneck_free_ppm: free, ..Usage::default() };
+        let nodes = [node(0), node(900), node(500), node(700)];
+        assert_eq!([3, 4, 6].map(|width| sum(&nodes, width).bottleneck_free_ppm), [500, 0, 0]);
+    }
+}

@@ -1,0 +1,125 @@
+//! A node's part of `bbadm cluster flush`: a sync of every file whose record it serves, pinned files
+//! included. It lives in memory. The command starts another one after a failover.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use bb_proto::engine::{Flush, FlushFailure, FlushProgress};
+use bb_proto::meta::{Residency as Kind, decode, encode};
+use bb_proto::{Failure, Fid};
+use bb_transport::{Incoming, Response};
+use futures_util::stream::{self, StreamExt};
+
+use super::ResidencyService;
+use super::file_jobs::{FileJob, Origin};
+use crate::authorize::check_admin;
+use crate::partition::Partition;
+use crate::partition::file::FileRecord;
+use crate::partition::region::mutation::Range;
+
+/// The number of flushes whose progress a node keeps.
+const FLUSHES_KEPT: usize = 8;
+const FILES_IN_FLIGHT: usize = 64;
+/// The number of failures that the progress lists.
+const FAILURES_LISTED: usize = 20;
+
+/// One flush.
+struct FlushRun {
+    id: u64,
+    /// The user who may ask for the progress, if authentication is on.
+    caller: Option<u32>,
+    progress: RefCell<FlushProgress>,
+}
+
+/// The recent flushes, oldest first.
+#[derive(Default)]
+pub(super) struct Flushes(RefCell<VecDeque<Rc<FlushRun>>>);
+
+impl Flushes {
+    fn find(&self, id: u64, caller: Option<u32>) -> Option<Rc<FlushRun>> {
+        self.0.borrow().iter().find(|run| (run.id, run.caller) == (id, caller)).cloned()
+    }
+}
+
+impl ResidencyService {
+    pub(super) async fn serve_flush(
+        self: &Rc<Self>,
+        request: &Incoming,
+    ) -> Result<Response, Failure> {
+        let Flush { id } = decode(&request.body)?;
+        let caller = request.peer.proven.map(|user| user.uid);
+        if self.flushes.find(id, caller).is_none() {
+            check_admin(&self.ctx.shared, &request.peer, "flush the buffer").await?;
+        }
+        let run = self.flushes.find(id, caller).unwrap_or_else(|| self.start_flush(id, caller));
+        Ok(Response::body(encode(&*run.progress.borrow())))
+    }
+
+    fn start_flush(self: &Rc<Self>, id: u64, caller: Option<u32>) -> Rc<FlushRun> {
+        let run = Rc::new(FlushRun { id, caller, progress: RefCell::default() });
+        let mut runs = self.flushes.0.borrow_mut();
+        if runs.len() == FLUSHES_KEPT {
+            runs.pop_front();
+        }
+        runs.push_back(run.clone());
+        let (this, running) = (self.clone(), run.clone());
+        self.ctx.rt.spawn(async move { this.flush(&running.progress).await });
+        run
+    }
+
+    async fn flush(self: &Rc<Self>, progress: &RefCell<FlushProgress>) {
+        let partitions: Vec<_> =
+            self.partitions.all().into_iter().map(|p| (p.tenure(), p)).collect();
+        let files = partitions.iter().flat_map(|(_, partition)| {
+            let next =
+                move |after| partition.state().files.iter_after(after).next().map(|(fid, _)| fid);
+            std::iter::successors(next(None), move |fid| next(Some(*fid)))
+                .map(move |fid| (partition, fid))
+        });
+        let flush = |(partition, fid)| self.flush_file(partition, fid, progress);
+        stream::iter(files).for_each_concurrent(FILES_IN_FLIGHT, flush).await;
+        let kept = partitions.iter().filter(|(tenure, partition)| partition.tenure() == *tenure);
+        let mut progress = progress.borrow_mut();
+        progress.partitions = kept.map(|(_, partition)| partition.id().0).collect();
+        progress.ended = true;
+    }
+
+    async fn flush_file(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        fid: Fid,
+        progress: &RefCell<FlushProgress>,
+    ) {
+        // There may be millions of clean files.
+        self.ctx.rt.yield_now().await;
+        let Some(record) = partition.file(fid).filter(may_need_sync) else { return };
+        // A writer that has not closed the file may not have reported its size. A failure here
+        // fails the sync too.
+        if record.rare().truncating.is_none() {
+            let _ = self.files.raise_to_regions(partition, fid, &record).await;
+        }
+        let op = self.file_jobs.new_op(&self.ctx.shared);
+        let mut job = FileJob::new(op, fid, partition.clone(), Kind::Sync, Range::ALL);
+        job.origin = Origin::Flush;
+        let job = self.spawn_job(job);
+        // The partition is reported as unfinished if it has moved. A deleted file needs no sync.
+        let failure = job.result().await.err().filter(|_| self.record(&job).is_ok());
+        let path = if failure.is_some() { self.path_of(&job).await } else { Vec::new() };
+        let mut progress = progress.borrow_mut();
+        progress.bytes += job.bytes_done.get();
+        let Some(failure) = failure else {
+            progress.files += u64::from(job.bytes_done.get() > 0);
+            return;
+        };
+        progress.failed_files += 1;
+        if progress.failures.len() < FAILURES_LISTED {
+            progress.failures.push(FlushFailure { fid: fid.into(), path, failure });
+        }
+    }
+}
+
+fn may_need_sync(record: &FileRecord) -> bool {
+    let holds_changes = !record.runs.is_empty() || record.size != record.stamp.size;
+    holds_changes && !record.rare().dropping && !record.rare().deleted
+}
