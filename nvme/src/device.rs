@@ -4,6 +4,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bb_runtime::{Buf, BufMut};
 
@@ -110,6 +111,8 @@ pub struct OpStats {
     pub errors: u64,
     /// Bytes transferred.
     pub bytes: u64,
+    /// Sum of the latencies of all operations, including those that failed.
+    pub took: Duration,
     /// Latency histogram: entry `i` counts operations that took `2^i ..2^(i+1)` microseconds
     /// (entry 0 also those below one).
     pub latency_us_log2: [u64; 32],

@@ -10,6 +10,7 @@ impl OpStats {
         let us = took.as_micros().max(1);
         let bucket = usize::try_from(us.ilog2()).unwrap_or(usize::MAX);
         self.latency_us_log2[bucket.min(self.latency_us_log2.len() - 1)] += 1;
+        self.took = self.took.saturating_add(took);
         if ok {
             self.count += 1;
             self.bytes += bytes;
@@ -33,5 +34,13 @@ mod tests {
         }
         stats.record(false, 7, Duration::ZERO);
         assert_eq!((stats.count, stats.errors, stats.bytes), (5, 1, 5));
+    }
+
+    #[test]
+    fn latency_sum_includes_failed_and_very_short_operations() {
+        let mut stats = OpStats::default();
+        stats.record(true, 1, Duration::from_nanos(600));
+        stats.record(false, 1, Duration::from_nanos(2400));
+        assert_eq!(stats.took, Duration::from_micros(3));
     }
 }

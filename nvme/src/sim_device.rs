@@ -131,17 +131,8 @@ impl Op {
     }
 
     fn finish<T>(&self, result: Result<T, DeviceError>) -> Result<T, DeviceError> {
-        let mut stats = self.stats.borrow_mut();
-        let op = (self.pick)(&mut stats);
-        let took_us = self.disk.rt.now().since(self.started).as_micros();
-        let bucket = usize::try_from(took_us.max(1).ilog2()).unwrap_or(0).min(31);
-        op.latency_us_log2[bucket] += 1;
-        if result.is_ok() {
-            op.count += 1;
-            op.bytes += self.len;
-        } else {
-            op.errors += 1;
-        }
+        let took = self.disk.rt.now().since(self.started);
+        (self.pick)(&mut self.stats.borrow_mut()).record(result.is_ok(), self.len, took);
         result
     }
 

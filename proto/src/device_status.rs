@@ -47,6 +47,12 @@ pub struct DeviceStatus {
     /// Corrupt blocks found since the server started, whether or not they are repaired.
     #[prost(uint64, tag = "19")]
     pub corrupt_blocks: u64,
+    /// Operations and their latencies. Older servers do not report them.
+    #[prost(message, optional, tag = "20")]
+    pub traffic: Option<crate::traffic::DeviceTraffic>,
+    /// Block reads and writes that are in progress now. Older servers do not report it.
+    #[prost(uint64, optional, tag = "21")]
+    pub in_flight: Option<u64>,
 }
 
 /// SMART data of an NVMe controller.

@@ -21,6 +21,7 @@ mod rail;
 pub mod rebuild;
 pub mod scrub;
 pub mod stranded;
+pub mod traffic;
 pub mod unmap;
 mod wire;
 

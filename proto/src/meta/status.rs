@@ -100,6 +100,9 @@ pub struct NodeStatus {
     /// The stranded files in the partitions that this node serves.
     #[prost(message, required, tag = "37")]
     pub stranded: crate::stranded::StrandedTotals,
+    /// The I/O of the commit log and the backing file system. Older servers do not report it.
+    #[prost(message, optional, tag = "60")]
+    pub traffic: Option<crate::traffic::NodeTraffic>,
     /// The unmap counters of the node's devices. Older servers do not report them.
     #[prost(message, optional, tag = "43")]
     pub unmap: Option<crate::unmap::UnmapReply>,

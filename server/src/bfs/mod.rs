@@ -18,6 +18,7 @@ use std::pin::Pin;
 
 use crate::process_id::ProcessId;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, DirEntry, Space};
+use bb_proto::traffic::BfsTraffic;
 use bb_runtime::{Buf, BufMut};
 
 pub use fsync_errors::{WriterRegistration, Writers};
@@ -217,6 +218,11 @@ pub trait Bfs {
     /// Call statistics. Zero if the implementation keeps none.
     fn calls(&self) -> BfsCalls {
         BfsCalls::default()
+    }
+
+    /// Calls by kind, and bytes transferred. Zero if the implementation keeps no counters.
+    fn traffic(&self) -> BfsTraffic {
+        BfsTraffic::default()
     }
 
     /// Takes this incarnation's lock file and holds it until the process exits. Fails with

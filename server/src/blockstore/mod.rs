@@ -68,7 +68,7 @@ pub use allocator::CHUNK_BYTES;
 pub use error::{OpenError, ReplayFault};
 pub use record::{DEVICE_PAGE, kind_name};
 pub use recovery::{Recovery, RecoveryProgress, RecoveryReport};
-pub(crate) use status::device_health;
+pub(crate) use status::{device_health, device_traffic};
 pub use superblock::{
     DeviceIdentity, Expected, Superblock, Uuid, VERSION, format_device, peek_superblock,
     read_superblock,

@@ -3,8 +3,9 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use bb_nvme::{DeviceError, DeviceRef};
+use bb_nvme::{DeviceError, DeviceRef, DeviceStats, OpStats};
 use bb_proto::meta::{DeviceHealth, DeviceStatus};
+use bb_proto::traffic::{DeviceTraffic, OpCounters};
 use bb_runtime::Instant;
 use bb_transport::LoadReport;
 
@@ -76,6 +77,21 @@ pub(crate) fn device_health(device: &DeviceRef) -> Option<DeviceHealth> {
     })
 }
 
+/// A device's operations, as the status message carries them.
+pub(crate) fn device_traffic(done: &DeviceStats) -> DeviceTraffic {
+    let counters = |of: &OpStats| OpCounters {
+        count: of.count,
+        errors: of.errors,
+        took_us: u64::try_from(of.took.as_micros()).unwrap_or(u64::MAX),
+    };
+    DeviceTraffic {
+        read: counters(&done.read),
+        write: counters(&done.write),
+        flush: counters(&done.flush),
+        unmap: counters(&done.unmap),
+    }
+}
+
 impl BlockStore {
     /// Marks the device as failed if it failed or was removed while no request was using it.
     pub fn check_device(&self) {
@@ -84,9 +100,14 @@ impl BlockStore {
         }
     }
 
+    /// Block reads and writes that are in progress.
+    fn in_flight(&self) -> u64 {
+        u64::from(self.flusher.depth()) + self.load.reads.get()
+    }
+
     /// The load report that accompanies every reply.
     pub fn load_report(&self) -> LoadReport {
-        let depth = u64::from(self.flusher.depth()) + self.load.reads.get();
+        let depth = self.in_flight();
         let by_depth = depth * 1000 / DEPTH_FULL;
         // An idle device is not reported as slow because of its last put.
         let by_time = if depth == 0 { 0 } else { self.load.put_us.get() * 1000 / PUT_US_FULL };
@@ -120,6 +141,8 @@ impl BlockStore {
             health: device_health(&self.dev),
             free_bytes: Some(state.space.client_free_bytes()),
             corrupt_blocks: self.corruption.found(),
+            traffic: Some(device_traffic(&done)),
+            in_flight: Some(self.in_flight()),
         }
     }
 

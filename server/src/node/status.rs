@@ -2,6 +2,7 @@
 
 use bb_cluster::DeviceState;
 use bb_proto::meta::{self, ByteCounts, DeviceStatus, NodeStatus};
+use bb_proto::traffic::NodeTraffic;
 use bb_proto::{DeviceId, Failure};
 use bb_transport::Response;
 use futures_util::future::join;
@@ -66,6 +67,12 @@ impl Node {
             log_health: crate::blockstore::device_health(self.ctx.log.device()),
             bfs_calls: bfs_calls.count,
             bfs_us: bfs_calls.took_us,
+            traffic: Some(NodeTraffic {
+                sampled_ns: self.ctx.rt.now().as_nanos(),
+                log_name: self.ctx.log.device().info().name.clone(),
+                log: crate::blockstore::device_traffic(&log_done),
+                bfs: self.ctx.bfs.traffic(),
+            }),
             stranded,
             rebuild,
             unmap: Some(self.unmap_status()),

@@ -27,6 +27,7 @@ mod root;
 mod sys;
 #[cfg(test)]
 mod tests;
+mod traffic;
 #[cfg(test)]
 mod user_tests;
 mod write_once;
@@ -38,6 +39,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bb_commitlog::ClusterUuid;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, Space};
+use bb_proto::traffic::BfsTraffic;
 use bb_runtime::{Buf, BufMut, ThreadPool};
 
 use self::credentials::ServerCredentials;
@@ -97,6 +99,7 @@ struct Inner {
     pending_renames: hidden::PendingRenames,
     /// Determined at the first write-back.
     is_nfs: OnceLock<bool>,
+    traffic: traffic::Traffic,
 }
 
 impl PosixBfs {
@@ -123,6 +126,7 @@ impl PosixBfs {
             directories: dir_fsync_batch::DirFsyncBatcher::default(),
             pending_renames: hidden::PendingRenames::default(),
             is_nfs: OnceLock::new(),
+            traffic: traffic::Traffic::default(),
         };
         inner.test_handles()?;
         Ok(Self {
@@ -156,7 +160,7 @@ impl PosixBfs {
         let path = path.to_vec();
         self.run(&self.names, move |inner| {
             inner.refresh_names(&path);
-            call(inner, &path)
+            inner.traffic.by_path.count(call(inner, &path))
         })
     }
 
@@ -340,6 +344,16 @@ impl Bfs for PosixBfs {
         }
     }
 
+    fn traffic(&self) -> BfsTraffic {
+        let pools = [self.names.stats(), self.data.stats()];
+        BfsTraffic {
+            path: self.inner.path.to_string_lossy().into_owned(),
+            kind: self.inner.root().identity.mount.kind.clone(),
+            in_flight: pools.iter().map(|pool| (pool.running + pool.queued) as u64).sum(),
+            ..self.inner.traffic.counters()
+        }
+    }
+
     fn hold_lock(&self, process: ProcessId) -> BfsFuture<()> {
         self.submit(&self.data, move |inner| inner.hold_lock(process))
     }
@@ -378,7 +392,8 @@ impl Bfs for PosixBfs {
     ) -> BfsFuture<FoundFile> {
         let caller = caller.clone();
         self.run_on_path(path, move |inner, path| {
-            let found = inner.verified(|| inner.open(&caller, path, flags, mode))?;
+            let opened = inner.verified(|| inner.open(&caller, path, flags, mode));
+            let found = inner.traffic.count_open(flags, opened)?;
             inner.publish(&found);
             Ok(found)
         })
@@ -420,7 +435,8 @@ impl Bfs for PosixBfs {
     fn unlink(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<Option<u64>> {
         let caller = caller.clone();
         self.run_on_path(path, move |inner, path| {
-            inner.track_removal(&caller, path, || inner.remove(&caller, path, 0))
+            let removed = inner.track_removal(&caller, path, || inner.remove(&caller, path, 0));
+            inner.traffic.unlink.count(removed)
         })
     }
 
@@ -514,7 +530,7 @@ impl Bfs for PosixBfs {
 
     fn stat(&self, bfs_handle: &BfsHandle) -> BfsFuture<Attributes> {
         let bfs_handle = bfs_handle.clone();
-        self.run(&self.data, move |inner| inner.stat(&bfs_handle))
+        self.run(&self.data, move |inner| inner.traffic.stat.count(inner.stat(&bfs_handle)))
     }
 
     fn path_of(&self, bfs_handle: &BfsHandle) -> BfsFuture<Option<Vec<u8>>> {
@@ -537,17 +553,22 @@ impl Bfs for PosixBfs {
 
     fn read(&self, bfs_handle: &BfsHandle, offset: u64, buf: BufMut) -> BfsFuture<(BufMut, usize)> {
         let bfs_handle = bfs_handle.clone();
-        self.run(&self.data, move |inner| inner.read(&bfs_handle, offset, buf))
+        self.run(&self.data, move |inner| {
+            inner.traffic.read.count_transfer(inner.read(&bfs_handle, offset, buf), |(_, len)| *len)
+        })
     }
 
     fn write(&self, bfs_handle: &BfsHandle, extents: Vec<(u64, Buf)>) -> BfsFuture<()> {
         let bfs_handle = bfs_handle.clone();
-        self.run(&self.data, move |inner| inner.write(&bfs_handle, &extents))
+        self.run(&self.data, move |inner| {
+            let bytes = extents.iter().map(|(_, buf)| buf.len()).sum();
+            inner.traffic.write.count_transfer(inner.write(&bfs_handle, &extents), |()| bytes)
+        })
     }
 
     fn fsync(&self, bfs_handle: &BfsHandle) -> BfsFuture<()> {
         let bfs_handle = bfs_handle.clone();
-        self.run(&self.data, move |inner| inner.fsync(&bfs_handle))
+        self.run(&self.data, move |inner| inner.traffic.fsync.count(inner.fsync(&bfs_handle)))
     }
 
     fn release(&self, bfs_handle: &BfsHandle) -> BfsFuture<()> {
@@ -601,7 +622,9 @@ impl Bfs for PosixBfs {
 
     fn truncate(&self, bfs_handle: &BfsHandle, size: u64) -> BfsFuture<()> {
         let bfs_handle = bfs_handle.clone();
-        self.run(&self.data, move |inner| inner.truncate(&bfs_handle, size))
+        self.run(&self.data, move |inner| {
+            inner.traffic.truncate.count(inner.truncate(&bfs_handle, size))
+        })
     }
 
     fn set_times(&self, bfs_handle: &BfsHandle, times: Times) -> BfsFuture<()> {
