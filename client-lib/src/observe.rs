@@ -3,7 +3,7 @@
 use std::cell::OnceCell;
 use std::time::Duration;
 
-use bb_cluster::ClusterMap;
+use bb_cluster::{ClusterMap, NodeEntry};
 use bb_proto::meta::{self, GetMap, GetMapReply};
 use bb_proto::{Kind, ServiceClass};
 use bb_runtime::uring::Uring;
@@ -92,9 +92,9 @@ impl Observer {
         let present = first.nodes.iter().filter(|node| !node.has_left());
         let replies = present.map(async |node| {
             let address = Address::from(node.address.as_str());
-            let status = self.call(&address, Kind::NodeStatus, Vec::new(), timeout);
-            let (status, map) = join(status, self.map_of(&address, timeout)).await;
-            (NodeReport::new(node, status), map.ok())
+            let (report, map) =
+                join(self.report(node, timeout), self.map_of(&address, timeout)).await;
+            (report, map.ok())
         });
         let (replies, checked) =
             join(join_all(replies), self.check_seeds(source, &first, timeout)).await;
@@ -108,6 +108,39 @@ impl Observer {
         }
         // Nodes that joined since the first map appear in the next poll.
         Ok(view)
+    }
+
+    /// Polls the nodes of `map`, which an earlier poll returned. This works while the servers that
+    /// the observer was created with are down, and fetches a map only if a node has a newer one.
+    pub async fn poll_again(&self, map: ClusterMap, timeout: Duration) -> ClusterView {
+        let present = map.nodes.iter().filter(|node| !node.has_left());
+        let reports = join_all(present.map(|node| self.report(node, timeout))).await;
+        let epochs =
+            reports.iter().filter_map(|report| Some((report.status.as_ref().ok()?.epoch, report)));
+        let newer = match epochs.max_by_key(|(epoch, _)| *epoch) {
+            Some((epoch, report)) if epoch > map.epoch => {
+                self.map_of(&Address::from(report.address.as_str()), timeout).await.ok()
+            }
+            _ => None,
+        };
+        ClusterView { map: newer.unwrap_or(map), reports }
+    }
+
+    /// Fetches the cluster map, without the status of any node.
+    ///
+    /// # Errors
+    /// As for [`Self::poll`].
+    pub async fn map(&self, timeout: Duration) -> Result<ClusterMap> {
+        let (source, map) = self.first_map(timeout).await?;
+        self.caller.set_cluster(map.cluster.clone());
+        self.check_seeds(source, &map, timeout).await?;
+        Ok(map)
+    }
+
+    /// Queries the status of one node.
+    pub async fn report(&self, node: &NodeEntry, timeout: Duration) -> NodeReport {
+        let address = Address::from(node.address.as_str());
+        NodeReport::new(node, self.call(&address, Kind::NodeStatus, Vec::new(), timeout).await)
     }
 
     /// True if a poll has found that the addresses belong to more than one cluster. All later polls
