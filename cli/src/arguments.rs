@@ -316,6 +316,16 @@ pub enum AdminCommand {
         #[command(subcommand)]
         command: ClusterCommand,
     },
+    /// Show the operations, latency, throughput, space and queues of all nodes and devices.
+    ///
+    /// On a terminal, the command shows a screen that is updated at every interval. Otherwise, and
+    /// with --count, it prints the same tables as text after every interval. With --json, it prints
+    /// one object per line. It keeps running while nodes are down.
+    ///
+    /// Exit status: 0 after q or --count, 1 if no server replies at the start or the output is
+    /// closed, 2 for a usage error.
+    #[command(after_long_help = crate::admin::top::REFERENCE)]
+    Top(crate::admin::top::Top),
     /// List, recover or discard stranded files; needs root.
     ///
     /// A file is stranded if it has unsynced changes in the buffer, but cannot be reached on the
@@ -521,7 +531,7 @@ fn parse_servers(text: &str) -> Result<String, bb_client::config::AddressError> 
     bb_client::config::parse_addresses(text).map(|list| list.join(","))
 }
 
-fn parse_interval(text: &str) -> Result<f64, String> {
+pub(crate) fn parse_interval(text: &str) -> Result<f64, String> {
     let seconds: f64 =
         text.parse().map_err(|_| "expected a number of seconds, such as 2 or 0.5")?;
     if (0.1..=86_400.0).contains(&seconds) {

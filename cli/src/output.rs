@@ -1,5 +1,6 @@
 //! Formats errors, sizes, modes, times and paths as coreutils does.
 
+use std::ffi::CStr;
 use std::fmt::Write as _;
 
 /// The strerror(3) text for `errno`.
@@ -100,6 +101,11 @@ pub fn mode(mode: u32) -> String {
 
 /// Formats nanoseconds since the Unix epoch in the local time zone.
 pub fn time(ns: i64) -> String {
+    format_time(ns, c"%Y-%m-%d %H:%M:%S")
+}
+
+/// Like [`time`], with a format of strftime(3).
+pub fn format_time(ns: i64, format: &CStr) -> String {
     let seconds: libc::time_t = ns.div_euclid(1_000_000_000);
     // SAFETY: all-zero is a valid `tm`.
     let mut tm: libc::tm = unsafe { std::mem::zeroed() };
@@ -107,11 +113,12 @@ pub fn time(ns: i64) -> String {
     if unsafe { libc::localtime_r(&raw const seconds, &raw mut tm) }.is_null() {
         return seconds.to_string();
     }
-    let (year, month) = (i64::from(tm.tm_year) + 1900, tm.tm_mon + 1);
-    format!(
-        "{year:04}-{month:02}-{:02} {:02}:{:02}:{:02}",
-        tm.tm_mday, tm.tm_hour, tm.tm_min, tm.tm_sec
-    )
+    let mut text = [0_u8; 64];
+    // SAFETY: the length is that of `text`, `format` ends with a NUL, and `tm` has been filled in.
+    let len = unsafe {
+        libc::strftime(text.as_mut_ptr().cast(), text.len(), format.as_ptr(), &raw const tm)
+    };
+    String::from_utf8_lossy(&text[..len]).into_owned()
 }
 
 /// Formats a path for display, escaping control characters and invalid UTF-8.

@@ -9,6 +9,7 @@ pub mod eject;
 mod engine_status;
 mod flush;
 mod health;
+pub mod ime_monitor;
 mod join;
 mod json;
 pub mod lost;
@@ -25,6 +26,7 @@ mod smart;
 mod space;
 mod status;
 mod table;
+pub mod top;
 pub mod unmap;
 mod voters;
 mod warning;
@@ -51,6 +53,9 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
     match &arguments.command {
         AdminCommand::Man => documents::man::<Bbadm>(),
         AdminCommand::Completions { shell } => documents::completions::<Bbadm>(*shell, "bbadm"),
+        AdminCommand::Top(what) => observe(connection, async |rt, observer, connection| {
+            top::run(rt, observer, connection, what).await
+        }),
         AdminCommand::Data { command } => data::run(command, connection),
         AdminCommand::Device { command } => device::run(command, connection),
         AdminCommand::Cluster { command: ClusterCommand::Status(what) } => {
@@ -115,7 +120,16 @@ fn observe(
     connection: &ConnectionArgs,
     run: impl AsyncFnOnce(&Rt, &Observer, &Connection) -> u8,
 ) -> ExitCode {
-    let Some(connection) = &Connection::configure("bbadm", connection) else {
+    observe_as("bbadm", connection, run)
+}
+
+/// Like [`observe`], for another name of the program.
+fn observe_as(
+    program: &'static str,
+    connection: &ConnectionArgs,
+    run: impl AsyncFnOnce(&Rt, &Observer, &Connection) -> u8,
+) -> ExitCode {
+    let Some(connection) = &Connection::configure(program, connection) else {
         return ExitCode::from(FAILED);
     };
     let prepared = bb_client::executor().and_then(|(executor, ring)| {
@@ -138,10 +152,20 @@ fn observe(
 
 /// Polls a cluster that may still be starting. Reports the failure if no server replies.
 async fn first_view(rt: &Rt, observer: &Observer, connection: &Connection) -> Option<ClusterView> {
+    first_reply(rt, observer, connection, async || observer.poll(POLL_TIMEOUT).await).await
+}
+
+/// Like [`first_view`], for any query of `observer`.
+async fn first_reply<T>(
+    rt: &Rt,
+    observer: &Observer,
+    connection: &Connection,
+    query: impl AsyncFn() -> bb_client::Result<T>,
+) -> Option<T> {
     let deadline = rt.now() + connection.connect_timeout().min(status::CONNECT_TIMEOUT_MAX);
     loop {
-        match observer.poll(POLL_TIMEOUT).await {
-            Ok(view) => return Some(view),
+        match query().await {
+            Ok(reply) => return Some(reply),
             Err(error) if rt.now() >= deadline || observer.spans_clusters() => {
                 report_unreachable(connection, &error);
                 return None;

@@ -28,6 +28,7 @@ mod load;
 mod lost;
 mod lustre;
 mod membership;
+mod monitoring;
 mod mount;
 mod permissions;
 mod quorum;

@@ -1,0 +1,97 @@
+//! `bbadm top --json`. Scripts depend on the keys, which `docs/monitoring.md` lists.
+
+use serde_json::{Value, json};
+
+use super::figures::{Device, Node, Snapshot, Usage};
+use super::rates::{IoRates, OpRates};
+
+/// One interval as one object.
+pub fn object(snapshot: &Snapshot) -> Value {
+    json!({
+        "time_ns": snapshot.time.0,
+        "cluster": snapshot.cluster,
+        "total": usage_object(&snapshot.total),
+        "nodes": snapshot.nodes.iter().map(node_object).collect::<Vec<_>>(),
+    })
+}
+
+/// An element of `nodes`.
+pub fn node_object(node: &Node) -> Value {
+    let mut object = usage_object(&node.usage);
+    object["node"] = json!(node.id);
+    object["address"] = json!(node.address);
+    object["state"] = json!(node.state);
+    object["error"] = text(&node.error);
+    object["devices"] = node.devices.iter().map(device_object).collect();
+    object
+}
+
+fn usage_object(usage: &Usage) -> Value {
+    json!({
+        "io": io_object(&usage.io),
+        "space": usage.space,
+        "log": usage.log,
+        "metadata": usage.metadata,
+        "dirty_bytes": usage.dirty_bytes,
+        "pending_bytes": usage.pending_bytes,
+        "clean_bytes": usage.clean_bytes,
+        "deletable_bytes": usage.deletable_bytes,
+        "pinned_bytes": usage.pinned_bytes,
+        "engine": {
+            "operations": usage.operations,
+            "paused_files": usage.paused_files,
+            "synced_bytes_per_s": number(usage.synced_bytes_per_s),
+            "purged_bytes_per_s": number(usage.purged_bytes_per_s),
+        },
+        "bfs": {
+            "read_bytes_per_s": number(usage.bfs_read_bytes_per_s),
+            "written_bytes_per_s": number(usage.bfs_written_bytes_per_s),
+            "calls_per_s": number(usage.bfs_calls.ops_per_s),
+            "latency_us": number(usage.bfs_calls.latency_us()),
+            "in_flight": usage.bfs_in_flight,
+        },
+    })
+}
+
+fn device_object(device: &Device) -> Value {
+    json!({
+        "device": device.id,
+        "name": text(&device.name),
+        "state": device.state,
+        "problem": text(&device.problem),
+        "io": io_object(&device.io),
+        "in_flight": device.in_flight,
+        "space": device.space,
+    })
+}
+
+fn io_object(io: &IoRates) -> Value {
+    let ops = |of: &OpRates| {
+        json!({
+            "ops_per_s": number(of.ops_per_s),
+            "errors_per_s": number(of.errors_per_s),
+            "latency_us": number(of.latency_us()),
+        })
+    };
+    let transfers = |of: &OpRates| {
+        let mut object = ops(of);
+        object["bytes_per_s"] = number(of.bytes_per_s);
+        object
+    };
+    json!({
+        "read": transfers(&io.read),
+        "write": transfers(&io.write),
+        "flush": ops(&io.flush),
+        "unmap": ops(&io.unmap),
+        "queue_depth": number(io.queue_depth()),
+    })
+}
+
+/// Six decimals keep one event per day visible, and the lines short.
+fn number(value: Option<f64>) -> Value {
+    json!(value.map(|value| (value * 1e6).round() / 1e6))
+}
+
+fn text(text: &str) -> Value {
+    json!((!text.is_empty()).then_some(text))
+}

@@ -1,0 +1,165 @@
+//! `bbadm top`: the traffic and the space of all nodes and devices, as a screen, as text or as JSON.
+
+mod backend;
+pub(super) mod figures;
+pub(super) mod json;
+mod keys;
+pub(super) mod rates;
+mod screen;
+mod tables;
+mod terminal;
+#[cfg(test)]
+pub(super) mod tests;
+
+use std::io::{self, IsTerminal};
+use std::pin::pin;
+use std::time::Duration;
+
+use bb_client::{ClusterMap, ClusterView, Observer};
+use bb_runtime::{Instant, Rt};
+use clap::Args;
+use ratatui_core::terminal::Terminal;
+
+use self::figures::{History, Snapshot};
+use self::keys::Key;
+use self::screen::Screen;
+use super::{POLL_TIMEOUT, first_view, print_result};
+use crate::FAILED;
+use crate::connection::Connection;
+use crate::error::CommandError;
+
+/// How often the screen checks for keys, signals and a new size.
+const INPUT_INTERVAL: Duration = Duration::from_millis(40);
+
+/// The tables in the help. Clap would reflow them in a doc comment.
+pub const REFERENCE: &str = "\
+Keys:
+  q, Ctrl-C    quit
+  arrows, Page Up, Page Down, Home, End
+               scroll
+  Tab          go to the next table
+  Ctrl-L       redraw
+
+Columns (\"-\" means unknown, or no operation in the interval):
+  r/s, w/s     device reads and writes per second
+  read, write  their bytes per second, including parity
+  r-lat, w-lat their mean latency
+  queue        mean number of device operations in progress
+  now          block reads and writes in progress at the end of the interval
+  free, free%  space that clients can still fill
+  log%, meta%  used share of the commit log and of metadata memory
+  dirty, pending, clean, pinned
+               bytes in each state, in the partitions that the node serves
+  ops          syncs, prestages and purges that run or wait
+  bfs-read, bfs-write
+               bytes per second from and to the backing file system
+  bfs/s, bfs-lat, bfs-queue
+               calls on it per second, their mean duration, and calls in progress
+  synced, purged
+               bytes per second of automatic sync and purge
+  paused       files whose automatic sync is paused after an error";
+
+/// `top`
+#[derive(Args, Debug)]
+pub struct Top {
+    /// Time between updates
+    #[arg(long, value_name = "SECONDS", default_value = "2", value_parser = crate::arguments::parse_interval)]
+    pub interval: f64,
+    /// Print this many updates as text or JSON, and exit [default: run until interrupted]
+    #[arg(long, value_name = "N", value_parser = parse_count)]
+    pub count: Option<u64>,
+}
+
+fn parse_count(text: &str) -> Result<u64, &'static str> {
+    text.parse().ok().filter(|count| *count > 0).ok_or("expected a whole number of at least 1")
+}
+
+/// Polls the cluster at a fixed rate.
+struct Poller<'a> {
+    rt: &'a Rt,
+    observer: &'a Observer,
+    interval: Duration,
+    /// When the last poll started.
+    polled: Instant,
+    map: ClusterMap,
+    history: History,
+}
+
+impl Poller<'_> {
+    async fn next(&mut self) -> Snapshot {
+        self.rt.sleep_until(self.polled + self.interval).await;
+        self.polled = self.rt.now();
+        let view = self.observer.poll_again(self.map.clone(), POLL_TIMEOUT).await;
+        self.record(view)
+    }
+
+    fn record(&mut self, view: ClusterView) -> Snapshot {
+        let snapshot = self.history.advance(&view, self.polled, self.rt.wall());
+        self.map = view.map;
+        snapshot
+    }
+}
+
+/// Runs the command, and returns its exit status.
+pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &Top) -> u8 {
+    let Some(view) = first_view(rt, observer, connection).await else { return FAILED };
+    let mut poller = Poller {
+        rt,
+        observer,
+        interval: Duration::from_secs_f64(what.interval),
+        polled: rt.now(),
+        map: ClusterMap::default(),
+        history: History::default(),
+    };
+    // The first poll has no rates, so only the screen shows it.
+    let first = poller.record(view);
+    let has_screen = io::stdout().is_terminal() && std::env::var("TERM").as_deref() != Ok("dumb");
+    if has_screen && !connection.json && what.count.is_none() {
+        let Err(error) = show(&mut poller, &first).await else { return 0 };
+        crate::report::error(CommandError::from(error).context("cannot use the terminal"));
+        return FAILED;
+    }
+    for _ in 0..what.count.unwrap_or(u64::MAX) {
+        let snapshot = poller.next().await;
+        let text = if connection.json {
+            json::object(&snapshot).to_string()
+        } else {
+            tables::text(&snapshot)
+        };
+        if print_result(text) == FAILED {
+            return FAILED;
+        }
+    }
+    0
+}
+
+/// Runs the screen until the user quits. Keys work while a poll waits for a slow node.
+async fn show(poller: &mut Poller<'_>, first: &Snapshot) -> io::Result<()> {
+    let takeover = terminal::Takeover::start()?;
+    let mut terminal = Terminal::new(backend::AnsiBackend::default())?;
+    let (rt, mut screen) = (poller.rt, Screen::new(first));
+    // A terminal without an alternate screen still has its old contents.
+    let mut area = terminal.size()?.into();
+    terminal.resize(area)?;
+    loop {
+        let mut next = pin!(poller.next());
+        let mut has_changed = true;
+        let snapshot = loop {
+            for key in takeover.keys()? {
+                has_changed = true;
+                match key {
+                    Key::Quit => return Ok(()),
+                    Key::Redraw => terminal.resize(area)?,
+                    Key::Scroll(motion) => screen.scroll(motion, area),
+                }
+            }
+            if std::mem::take(&mut has_changed) || area != terminal.size()?.into() {
+                area = terminal.draw(|frame| screen.draw(frame.buffer_mut()))?.area;
+            }
+            if let Ok(snapshot) = rt.timeout(INPUT_INTERVAL, next.as_mut()).await {
+                break snapshot;
+            }
+        };
+        screen.update(&snapshot);
+    }
+}

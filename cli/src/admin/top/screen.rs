@@ -1,0 +1,148 @@
+//! Lays out the tables on a screen of any size, and scrolls them.
+
+use ratatui_core::buffer::Buffer;
+use ratatui_core::layout::Rect;
+use ratatui_core::style::{Color, Modifier, Style};
+
+use super::figures::Snapshot;
+use super::keys::Motion;
+use super::tables::{self, Table};
+
+const HEADING: Style = Style::new().add_modifier(Modifier::REVERSED);
+const ALARM: Style = Style::new().fg(Color::Red);
+const TITLE: Style = Style::new().add_modifier(Modifier::BOLD);
+
+/// The most lines that problems take from the tables.
+const PROBLEM_LINES_MAX: usize = 3;
+/// A lower screen has no room for the line that names the keys.
+const FOOTER_HEIGHT_MIN: usize = 6;
+
+/// A line of the scrolling part: a table's index, and the line's index within the table. The
+/// heading is line 0, and a blank line follows the rows.
+type Place = (usize, usize);
+
+/// The figures on the screen, and the part of them that is visible.
+pub struct Screen {
+    title: String,
+    problems: Vec<String>,
+    tables: [Table; 3],
+    /// The first visible line. A row that is hidden by the table's heading counts as visible.
+    top: usize,
+    /// The number of columns that are scrolled out to the left.
+    skip: usize,
+}
+
+impl Screen {
+    /// Shows the start of `snapshot`.
+    pub fn new(snapshot: &Snapshot) -> Self {
+        Self {
+            title: tables::title(snapshot),
+            problems: tables::problems(snapshot).collect(),
+            tables: tables::tables(snapshot),
+            top: 0,
+            skip: 0,
+        }
+    }
+
+    /// Replaces the figures, and keeps the scroll position.
+    pub fn update(&mut self, snapshot: &Snapshot) {
+        *self = Self { top: self.top, skip: self.skip, ..Self::new(snapshot) };
+    }
+
+    /// Scrolls on a screen of the size of `area`.
+    pub fn scroll(&mut self, motion: Motion, area: Rect) {
+        let page = self.body_height(area).saturating_sub(1).max(1);
+        match motion {
+            Motion::Up => self.top = self.top.saturating_sub(1),
+            Motion::Down => self.top += 1,
+            Motion::PageUp => self.top = self.top.saturating_sub(page),
+            Motion::PageDown => self.top += page,
+            Motion::Home => (self.top, self.skip) = (0, 0),
+            Motion::End => self.top = usize::MAX,
+            Motion::Left => self.skip = self.skip.saturating_sub(1),
+            Motion::Right => self.skip += 1,
+            Motion::NextTable => {
+                let next = self.places().iter().skip(self.top + 1).position(|(_, line)| *line == 0);
+                let next = next.filter(|_| self.top < self.top_max(area));
+                self.top = next.map_or(0, |distance| self.top + 1 + distance);
+            }
+        }
+        self.clamp(area);
+    }
+
+    /// Draws on the whole of `buffer`.
+    pub fn draw(&mut self, buffer: &mut Buffer) {
+        let area = buffer.area;
+        self.clamp(area);
+        let (width, height) = (usize::from(area.width), self.body_height(area));
+        let mut lines = vec![(self.title.clone(), TITLE)];
+        lines.extend(self.problem_lines(area).into_iter().map(|line| (line, ALARM)));
+        let body_end = lines.len() + height;
+        let places = self.places();
+        for (at, &(table, line)) in places.iter().skip(self.top).take(height).enumerate() {
+            let table = &self.tables[table];
+            let skip = self.skip.min(table.skip_max(width));
+            // The heading of a table stays while its rows scroll.
+            let is_heading = line == 0 || at == 0 && height > 1 && line < table.rows.len();
+            lines.push(match table.rows.get(line.wrapping_sub(1)) {
+                _ if is_heading => (format!("{:width$}", table.heading(skip, width)), HEADING),
+                Some(row) if row.is_alarming => (table.line(row, skip, width), ALARM),
+                Some(row) => (table.line(row, skip, width), Style::new()),
+                None => Default::default(),
+            });
+        }
+        lines.resize(body_end, Default::default());
+        lines.push((self.footer(area, places.len()), TITLE));
+        for (y, (text, style)) in (area.top()..area.bottom()).zip(lines) {
+            buffer.set_stringn(area.x, y, text, width, style);
+        }
+    }
+
+    fn places(&self) -> Vec<Place> {
+        let lines = |(at, table): (usize, &Table)| (0..table.rows.len() + 2).map(move |n| (at, n));
+        let mut places: Vec<Place> = self.tables.iter().enumerate().flat_map(lines).collect();
+        places.pop();
+        places
+    }
+
+    fn problem_lines(&self, area: Rect) -> Vec<String> {
+        let room = PROBLEM_LINES_MAX.min(usize::from(area.height) / 6);
+        let mut lines: Vec<String> = self.problems.iter().take(room).cloned().collect();
+        if let (2.., more @ 1..) = (room, self.problems.len() - lines.len()) {
+            lines[room - 1] = format!("! and {} more; see `bbadm cluster status`", more + 1);
+        }
+        lines
+    }
+
+    fn body_height(&self, area: Rect) -> usize {
+        let height = usize::from(area.height);
+        let footer = usize::from(height >= FOOTER_HEIGHT_MIN);
+        height.saturating_sub(1 + self.problem_lines(area).len() + footer)
+    }
+
+    fn top_max(&self, area: Rect) -> usize {
+        self.places().len().saturating_sub(self.body_height(area).max(1))
+    }
+
+    fn skip_max(&self, area: Rect) -> usize {
+        self.tables.iter().map(|table| table.skip_max(area.width.into())).max().unwrap_or(0)
+    }
+
+    fn clamp(&mut self, area: Rect) {
+        self.top = self.top.min(self.top_max(area));
+        self.skip = self.skip.min(self.skip_max(area));
+    }
+
+    fn footer(&self, area: Rect, lines: usize) -> String {
+        let mut parts = vec!["q quit".to_owned()];
+        if self.top_max(area) > 0 {
+            let last = lines.min(self.top + self.body_height(area));
+            parts.push(format!("up/down lines {}-{last} of {lines}", self.top + 1));
+            parts.push("tab next table".to_owned());
+        }
+        if self.skip_max(area) > 0 {
+            parts.push("left/right columns".to_owned());
+        }
+        parts.join("   ")
+    }
+}
