@@ -50,6 +50,8 @@ pub struct Connection {
     pub bfs_mount_point: Option<PathBuf>,
     /// The configured mount point of the buffer.
     pub fuse_mount_point: Option<PathBuf>,
+    /// Whether a path without a prefix is always a local path, as in IME's commands.
+    pub has_posix_paths: bool,
 }
 
 impl Connection {
@@ -66,7 +68,11 @@ impl Connection {
             let set = overrides.set("servers", Some(&arguments.servers.join(",")));
             set.map_err(|message| CommandError::new(libc::EINVAL, message))?;
         }
-        let config = Config::load(&overrides);
+        Self::from_config(&Config::load(&overrides), arguments)
+    }
+
+    /// Applies settings that the caller has loaded, and prints warnings about them.
+    pub fn from_config(config: &Config, arguments: &ConnectionArgs) -> Result<Self, CommandError> {
         let names_servers = !arguments.servers.is_empty()
             || std::env::var("BB_SERVERS").is_ok_and(|list| !list.trim().is_empty());
         for warning in config.warnings() {
@@ -107,6 +113,7 @@ impl Connection {
             pool_bytes: settings.pool_bytes().max(POOL_BYTES),
             bfs_mount_point: path(&settings.mount_point),
             fuse_mount_point: path(&settings.fuse_mount_point),
+            has_posix_paths: false,
         })
     }
 

@@ -3,6 +3,7 @@
 pub mod admin;
 pub mod arguments;
 pub mod documents;
+pub mod ime;
 pub mod report;
 
 mod connection;

@@ -67,7 +67,8 @@ pub async fn stat(session: &Session, paths: &Paths) -> u64 {
     session.failures()
 }
 
-fn print_attributes(session: &Session, path: &[u8], of: &Attributes) {
+/// Prints attributes in the form of stat(1).
+pub fn print_attributes(session: &Session, path: &[u8], of: &Attributes) {
     session.print(format_args!("  File: {}", output::path(path)));
     session
         .print(format_args!("  Size: {:<15} Links: {:<5} Inode: {}", of.size, of.links, of.inode));

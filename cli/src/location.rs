@@ -13,6 +13,9 @@ pub struct Mounts {
     pub bfs: Option<PathBuf>,
     /// The mount point of the buffer.
     pub fuse: Option<PathBuf>,
+    /// Whether a path without a prefix must lie under one of them. Otherwise it can also start at
+    /// the root of the buffer.
+    pub has_posix_paths: bool,
 }
 
 /// A local path or a path in the buffer.

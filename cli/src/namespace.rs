@@ -18,14 +18,22 @@ use crate::{output, report};
 /// One run of `rm`.
 struct Removal<'a> {
     session: &'a Session,
+    empties_linked: bool,
     files: Cell<u64>,
     directories: Cell<u64>,
 }
 
 /// Removes files and directories.
 pub async fn rm(session: &Session, rm: &Rm) -> u64 {
+    remove_all(session, rm, false).await
+}
+
+/// Like [`rm`]. With `empties_linked`, an argument that is a symbolic link to a directory also
+/// stands for the contents of that directory.
+pub async fn remove_all(session: &Session, rm: &Rm, empties_linked: bool) -> u64 {
     report::hold_errors();
-    let removal = Removal { session, files: Cell::new(0), directories: Cell::new(0) };
+    let removal =
+        Removal { session, empties_linked, files: Cell::new(0), directories: Cell::new(0) };
     let resolver = Resolver::new(session, Effect::Destructive);
     let resolved = resolver.each_existing(&rm.paths).await;
     for (text, result) in rm.paths.iter().zip(resolved) {
@@ -68,8 +76,12 @@ impl Removal<'_> {
     async fn remove(&self, path: &[u8], rm: &Rm) {
         let session = self.session;
         match session.client.lstat(path).await {
+            Ok(of) if kind_of_mode(of.mode) == Kind::Link && self.empties_linked => {
+                self.remove_link_and_contents(path).await;
+            }
             Ok(of) if kind_of_mode(of.mode) != Kind::Directory => self.unlink(path).await,
-            Ok(_) if rm.recursive => self.remove_tree(path).await,
+            // The root directory cannot be removed.
+            Ok(_) if rm.recursive => self.remove_tree(path, path == b"/").await,
             Ok(_) => {
                 session.report_error(CommandError::from_errno(libc::EISDIR).cannot("remove", path));
             }
@@ -85,7 +97,26 @@ impl Removal<'_> {
         }
     }
 
-    async fn remove_tree(&self, root: &[u8]) {
+    async fn remove_link_and_contents(&self, link: &[u8]) {
+        let (session, failures) = (self.session, self.session.failures());
+        let target = session.client.stat(link).await.ok();
+        if let Some(target) = target.filter(|of| kind_of_mode(of.mode) == Kind::Directory) {
+            match session.client.stat(b"/").await {
+                Ok(root) if root.inode != target.inode => self.remove_tree(link, true).await,
+                Ok(_) => session.report_error(
+                    CommandError::new(libc::EINVAL, "it leads to the root of the buffer")
+                        .cannot("remove", link),
+                ),
+                Err(error) => session.report_path_error("remove", link, &error),
+            }
+        }
+        // The link stays after a failure, so that the command can be repeated.
+        if session.failures() == failures {
+            self.unlink(link).await;
+        }
+    }
+
+    async fn remove_tree(&self, root: &[u8], keeps_root: bool) {
         let session = self.session;
         let mut entries = tree::walk_buffer(session, root, true, false).await;
         let full = |entry: &Entry| match entry.relative.is_empty() {
@@ -98,8 +129,8 @@ impl Removal<'_> {
                 self.unlink(&full(entry)).await;
             })
             .await;
-        // The root directory cannot be removed.
-        entries.retain(|entry| entry.kind == Kind::Directory && full(entry) != b"/");
+        entries
+            .retain(|entry| entry.kind == Kind::Directory && !(keeps_root && entry.depth() == 0));
         entries.reverse();
         for level in entries.chunk_by(|a, b| a.depth() == b.depth()) {
             stream::iter(level)

@@ -66,8 +66,13 @@ pub fn main<C: Parser>(program: &'static str, run: impl FnOnce(&C) -> ExitCode) 
     status
 }
 
+/// Sets the name that prefixes errors, for a program that does not use [`main`].
+pub(crate) fn set_program(program: &'static str) {
+    reporter().program = program;
+}
+
 /// The parser's message on one line, without the usage text.
-fn usage_message(error: &clap::Error) -> String {
+pub(crate) fn usage_message(error: &clap::Error) -> String {
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
         return "a subcommand is required; see --help".to_owned();
     }

@@ -1,13 +1,14 @@
 //! `sync`, `prestage`, `purge`, `pin` and `unpin`, run on many files concurrently.
 
 use std::cell::Cell;
+use std::fmt::Display;
 
 use bb_client::{Error, File};
 use bb_proto::meta::Residency;
 use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 
-use crate::arguments::{Command, Prestage, ResidencyArgs, Winner};
+use crate::arguments::{Command, Prestage, Winner};
 use crate::output::{bytes, counted};
 use crate::paths::{self, Effect};
 use crate::progress::{ProgressMeter, Total};
@@ -18,34 +19,71 @@ use crate::{report, tree};
 /// The maximum number of concurrent operations.
 const OPERATIONS_IN_FLIGHT: usize = 64;
 
-/// Runs the command. Returns the number of failures.
+/// An operation to run on whole files.
+pub struct Task {
+    /// The kind of operation.
+    pub residency: Residency,
+    /// The version to keep after a conflict.
+    pub force: Option<Winner>,
+    /// Whether a prestage keeps the clean data that is already buffered.
+    pub keep: bool,
+    /// Whether the command only starts each operation.
+    pub no_wait: bool,
+    /// Whether a purge of clean data also discards lost data, and warns about dirty data.
+    pub examines_dirty: bool,
+    /// How the command shows its progress.
+    pub feedback: Feedback,
+}
+
+/// A way to show progress.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Feedback {
+    /// Nothing is shown.
+    Silent,
+    /// A bar, if standard error is a terminal.
+    Bar,
+    /// Lines on standard output, which also suit a job's log.
+    Lines,
+}
+
+/// The name of an operation in messages.
+pub const fn verb(residency: Residency) -> &'static str {
+    match residency {
+        Residency::Sync => "sync",
+        Residency::Prestage => "prestage",
+        Residency::Pin => "pin",
+        Residency::Unpin => "unpin",
+        _ => "purge",
+    }
+}
+
+/// A line of [`Feedback::Lines`].
+pub fn progress_line(residency: Residency, path: &[u8], state: impl Display) -> String {
+    format!("{} '{}': {state}", verb(residency), crate::output::path(path))
+}
+
+/// Runs a command of `bbctl`. Returns the number of failures.
 pub async fn run(session: &Session, command: &Command) -> u64 {
-    let (what, residency, arguments) = match command {
-        Command::Sync(s) => ("sync", Residency::Sync, &s.residence),
-        Command::Prestage(s) => ("prestage", Residency::Prestage, &s.transfer.residence),
-        Command::Purge(p) if p.dirty => ("purge", Residency::PurgeDirty, &p.residence),
-        Command::Purge(p) => ("purge", Residency::Purge, &p.residence),
-        Command::Pin(r) => ("pin", Residency::Pin, r),
-        Command::Unpin(r) => ("unpin", Residency::Unpin, r),
+    let (residency, arguments) = match command {
+        Command::Sync(s) => (Residency::Sync, &s.residence),
+        Command::Prestage(s) => (Residency::Prestage, &s.transfer.residence),
+        Command::Purge(p) if p.dirty => (Residency::PurgeDirty, &p.residence),
+        Command::Purge(p) => (Residency::Purge, &p.residence),
+        Command::Pin(r) => (Residency::Pin, r),
+        Command::Unpin(r) => (Residency::Unpin, r),
         _ => return 0,
     };
     let force = match command {
         Command::Sync(transfer) | Command::Prestage(Prestage { transfer, .. }) => transfer.force,
         _ => None,
     };
-    let job = ResidencyJob {
-        session,
-        arguments,
+    let task = Task {
+        residency,
         force,
         keep: matches!(command, Command::Prestage(Prestage { keep: true, .. })),
-        residency,
-        progress: ProgressMeter::new(what),
-        bytes: Cell::new(0),
-        files: Cell::new(0),
-        dirty_files: Cell::new(0),
-        dirty_bytes: Cell::new(0),
-        lost_files: Cell::new(0),
-        lost_bytes: Cell::new(0),
+        no_wait: arguments.no_wait,
+        examines_dirty: residency == Residency::Purge,
+        feedback: Feedback::Bar,
     };
     report::hold_errors();
     let destroys = matches!(command, Command::Purge(_)) || force.is_some();
@@ -55,7 +93,29 @@ pub async fn run(session: &Session, command: &Command) -> u64 {
     for root in &roots {
         paths.extend(tree::regular_files(session, root, arguments.recursive).await);
     }
-    let shares = job.start_progress(&paths).await;
+    let mut summary = apply(session, &task, &paths).await;
+    if residency == Residency::Sync && arguments.recursive && roots.iter().any(|at| at == b"/") {
+        report_stranded(session, &mut summary).await;
+    }
+    report::print_summary(session, summary);
+    session.failures()
+}
+
+/// Runs `task` on regular files, and reports the failures. Returns the summary for `--json`.
+pub async fn apply(session: &Session, task: &Task, paths: &[Vec<u8>]) -> Value {
+    let what = verb(task.residency);
+    let job = ResidencyJob {
+        session,
+        task,
+        progress: ProgressMeter::new(what),
+        bytes: Cell::new(0),
+        files: Cell::new(0),
+        dirty_files: Cell::new(0),
+        dirty_bytes: Cell::new(0),
+        lost_files: Cell::new(0),
+        lost_bytes: Cell::new(0),
+    };
+    let shares = job.start_progress(paths).await;
     stream::iter(paths.iter().zip(shares))
         .for_each_concurrent(OPERATIONS_IN_FLIGHT, async |(path, share)| {
             let left = Cell::new(share);
@@ -72,14 +132,10 @@ pub async fn run(session: &Session, command: &Command) -> u64 {
         "operation": what, "files": job.files.get(), "bytes": job.bytes.get(),
         "failed": session.failures(), "seconds": session.seconds(),
     });
-    if residency == Residency::Purge {
+    if task.examines_dirty {
         job.report_dirty(&mut summary);
     }
-    if residency == Residency::Sync && arguments.recursive && roots.iter().any(|at| at == b"/") {
-        report_stranded(session, &mut summary).await;
-    }
-    report::print_summary(session, summary);
-    session.failures()
+    summary
 }
 
 /// Warns about dirty data that a sync of the whole namespace cannot reach. Only root may list the
@@ -106,11 +162,7 @@ async fn report_stranded(session: &Session, summary: &mut Value) {
 
 struct ResidencyJob<'a> {
     session: &'a Session,
-    arguments: &'a ResidencyArgs,
-    force: Option<Winner>,
-    /// Whether a prestage keeps the clean data that is already buffered.
-    keep: bool,
-    residency: Residency,
+    task: &'a Task,
     progress: ProgressMeter,
     bytes: Cell<u64>,
     files: Cell<u64>,
@@ -125,9 +177,12 @@ struct ResidencyJob<'a> {
 impl ResidencyJob<'_> {
     /// Shows the progress bar, and returns each file's share of its total.
     async fn start_progress(&self, paths: &[Vec<u8>]) -> Vec<u64> {
-        let moves_data = !matches!(self.residency, Residency::Pin | Residency::Unpin);
+        if self.task.feedback != Feedback::Bar {
+            return vec![0; paths.len()];
+        }
+        let moves_data = !matches!(self.task.residency, Residency::Pin | Residency::Unpin);
         // Measuring costs three requests per file, which only a visible bar justifies.
-        if !moves_data || self.arguments.no_wait || !ProgressMeter::is_wanted() {
+        if !moves_data || self.task.no_wait || !ProgressMeter::is_wanted() {
             self.progress.start(Total::Files(paths.len() as u64));
             return vec![1; paths.len()];
         }
@@ -144,7 +199,7 @@ impl ResidencyJob<'_> {
         let state = state.await?;
         let held = state.bytes.unwrap_or_default();
         let (unsynced, synced) = (held.dirty + held.pending, held.clean + held.deletable);
-        Ok(match self.residency {
+        Ok(match self.task.residency {
             Residency::Prestage => state.size,
             Residency::Purge => synced,
             Residency::PurgeDirty => synced + unsynced,
@@ -156,10 +211,10 @@ impl ResidencyJob<'_> {
     async fn one(&self, path: &[u8], left: &Cell<u64>) -> Result<(), Error> {
         // Discarding dirty data and resolving a conflict both modify the file, so they need write
         // access.
-        let changes = self.residency == Residency::PurgeDirty || self.force.is_some();
+        let changes = self.task.residency == Residency::PurgeDirty || self.task.force.is_some();
         let purged = self.with_file(path, changes, async |file| {
-            self.operate(file, left).await?;
-            Ok(if self.residency == Residency::Purge { count_dirty(file).await } else { (0, 0) })
+            self.operate(file, path, left).await?;
+            Ok(if self.task.examines_dirty { count_dirty(file).await } else { (0, 0) })
         });
         let (mut unsynced, lost) = purged.await?;
         if lost > 0 {
@@ -212,18 +267,24 @@ impl ResidencyJob<'_> {
         }
     }
 
-    async fn operate(&self, file: &File, left: &Cell<u64>) -> Result<(), Error> {
-        let force = match self.force {
+    async fn operate(&self, file: &File, path: &[u8], left: &Cell<u64>) -> Result<(), Error> {
+        let force = match self.task.force {
             None => 0,
             Some(Winner::Buffer) => 1,
             Some(Winner::Backing) => 2,
         };
-        let operation = if self.keep {
+        let operation = if self.task.keep {
             file.start_prestage_keeping(0, 0, force).await?
         } else {
-            file.start(self.residency, 0, 0, force).await?
+            file.start(self.task.residency, 0, 0, force).await?
         };
-        if self.arguments.no_wait {
+        let tell = |state: &dyn Display| {
+            if self.task.feedback == Feedback::Lines {
+                self.session.print(progress_line(self.task.residency, path, state));
+            }
+        };
+        if self.task.no_wait {
+            tell(&"started");
             return Ok(());
         }
         let mut done = 0;
@@ -233,8 +294,12 @@ impl ResidencyJob<'_> {
             self.progress.advance(step);
             left.set(left.get() - step);
             done = done.max(state.bytes_done);
+            if !state.ended {
+                tell(&format_args!("{} of {} bytes", state.bytes_done, state.bytes_total));
+            }
         };
         let end = operation.wait(on_progress).await?;
+        tell(&format_args!("done, {} bytes", end.bytes_done));
         self.bytes.set(self.bytes.get() + end.bytes_done);
         Ok(())
     }

@@ -52,6 +52,16 @@ impl Session {
         run: impl AsyncFnOnce(&Session) -> u64,
     ) -> u64 {
         let Some(connection) = &Connection::configure(program, connection) else { return 1 };
+        Self::run_on(program, connection, interfaces, run)
+    }
+
+    /// Like [`Self::run`], with settings that the caller has prepared.
+    pub fn run_on(
+        program: &'static str,
+        connection: &Connection,
+        interfaces: Option<Interfaces>,
+        run: impl AsyncFnOnce(&Session) -> u64,
+    ) -> u64 {
         let (executor, ring) = match bb_client::executor() {
             Ok(both) => both,
             Err(bb_client::Error::Errno { errno, detail }) => {
@@ -101,6 +111,7 @@ impl Session {
                         .clone()
                         .or_else(|| client.mount_point().map(PathBuf::from)),
                     fuse: connection.fuse_mount_point.clone(),
+                    has_posix_paths: connection.has_posix_paths,
                 },
                 failures: Cell::new(0),
                 stdout_closed: Cell::new(false),

@@ -49,7 +49,8 @@ pub async fn frag_stat(session: &Session, what: &FragStatArgs) -> u64 {
     session.failures()
 }
 
-async fn state(session: &Session, path: &[u8]) -> Result<FileState, Error> {
+/// The state of a file, with its bytes by state.
+pub async fn state(session: &Session, path: &[u8]) -> Result<FileState, Error> {
     let file = session.client.open(path, libc::O_RDONLY, 0).await?;
     let state = file.fragment_statistics().await;
     let closed = file.close().await;

@@ -1,6 +1,7 @@
 //! Queries a cluster's state without a session, so that it works even if no partition is available.
 
 use std::cell::OnceCell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::{ClusterMap, NodeEntry};
@@ -26,7 +27,7 @@ const UNLISTED_WAIT: Duration = Duration::from_millis(500);
 
 /// Queries servers for the cluster map and their status.
 pub struct Observer {
-    caller: bb_transport::Client,
+    caller: Rc<dyn Caller>,
     seeds: Vec<Address>,
     /// Kept once it is found, because a later poll could miss a seed that is in its backoff.
     mixed: OnceCell<MixedClusters>,
@@ -77,7 +78,12 @@ impl Observer {
         let config = ClientConfig::new(identity, pool);
         let caller = bb_transport::Client::new(&executor.rt(), Tcp::network(ring), config);
         let seeds = addresses.iter().map(|a| Address::from(a.as_str())).collect();
-        Ok(Self { caller, seeds, mixed: OnceCell::new() })
+        Ok(Self { seeds, ..Self::over(Rc::new(caller)) })
+    }
+
+    /// An observer on existing connections. It has no seeds, so it cannot poll.
+    pub(crate) fn over(caller: Rc<dyn Caller>) -> Self {
+        Self { caller, seeds: Vec::new(), mixed: OnceCell::new() }
     }
 
     /// Polls the cluster once. A server that does not reply within `timeout` counts as unreachable.
@@ -169,7 +175,7 @@ impl Observer {
             // The poll waits for the nodes of the map anyway.
             let is_polled = map.nodes.iter().any(|n| *n.address == *seed.0 && !n.has_left());
             let wait = if is_polled { timeout } else { timeout.min(UNLISTED_WAIT) };
-            server_list::is_foreign(&self.caller, seed, wait).await.then(|| seed.0.to_string())
+            server_list::is_foreign(&*self.caller, seed, wait).await.then(|| seed.0.to_string())
         });
         let others: Vec<String> = join_all(results).await.into_iter().flatten().collect();
         if !others.is_empty() {

@@ -147,6 +147,11 @@ impl Rpc {
         &self.0.rt
     }
 
+    /// The connections to the servers.
+    pub fn caller(&self) -> Rc<dyn Caller> {
+        self.0.caller.clone()
+    }
+
     /// Updates the counters.
     pub fn count(&self, change: impl FnOnce(&mut Counters)) {
         let mut counters = self.0.counters.get();

@@ -96,9 +96,21 @@ impl Client {
     /// # Errors
     /// As [`Self::stranded_file`], and `EBUSY` if a client has the file open.
     pub async fn discard_stranded(&self, fid: Fid) -> Result<()> {
+        self.discard(fid, false).await
+    }
+
+    /// Like [`Self::discard_stranded`], but also for an unreachable file that has only clean data.
+    ///
+    /// # Errors
+    /// As [`Self::discard_stranded`].
+    pub async fn purge_stale(&self, fid: Fid) -> Result<()> {
+        self.discard(fid, true).await
+    }
+
+    async fn discard(&self, fid: Fid, even_if_clean: bool) -> Result<()> {
         let request = |is_retry| {
-            let credentials = (*self.credentials).clone();
-            let body = meta::encode(&StrandedDiscard { credentials, fid: fid.into(), is_retry });
+            let (credentials, fid) = ((*self.credentials).clone(), fid.into());
+            let body = meta::encode(&StrandedDiscard { credentials, fid, is_retry, even_if_clean });
             Request { server_wait: SERVER_WAIT, ..Request::new(Kind::StrandedDiscard, body) }
         };
         self.inner.rpc.call_with(self.inner.record_partition(fid), request).await.map(drop)

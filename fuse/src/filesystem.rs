@@ -9,11 +9,12 @@ use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 use bb_client::{AttributeChanges, LockOwner};
+use bb_proto::mount_control;
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, Filesystem, INodeNo, InitFlags, KernelConfig, OpenFlags,
-    Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
-    ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
-    TimeOrNow, WriteFlags,
+    BsdFileFlags, Errno, FileHandle, Filesystem, INodeNo, InitFlags, IoctlFlags, KernelConfig,
+    OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
+    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr,
+    Request, RequestId, TimeOrNow, WriteFlags,
 };
 
 use crate::attributes::to_client;
@@ -462,6 +463,34 @@ impl Filesystem for Bbfs {
         reply: ReplyLseek,
     ) {
         self.on_file(normally(request), handle, reply, move |call| call.seek(offset, whence));
+    }
+
+    fn ioctl(
+        &self,
+        request: &Request,
+        id: INodeNo,
+        handle: FileHandle,
+        flags: IoctlFlags,
+        number: u32,
+        argument: &[u8],
+        _reply_bytes: u32,
+        reply: ReplyIoctl,
+    ) {
+        if number != mount_control::IOCTL {
+            return reply.error(Errno::ENOTTY);
+        }
+        let command = match mount_control::unpack(argument) {
+            Some(mount_control::Request { command: Some(command) }) => command,
+            Some(_) => return reply.error(Errno::EOPNOTSUPP),
+            None => return reply.error(Errno::EINVAL),
+        };
+        if flags.contains(IoctlFlags::FUSE_IOCTL_DIR) {
+            self.on_node(request, id, reply, async move |call| Ok(call.control(command).await));
+        } else {
+            self.on_file(normally(request), handle, reply, async move |call| {
+                Ok(call.control(command).await)
+            });
+        }
     }
 
     fn getlk(

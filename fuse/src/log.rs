@@ -4,35 +4,44 @@
 use std::ffi::CString;
 use std::fs::File;
 use std::io::{self, Write};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bb_client::config::LogSettings;
+use bb_runtime::log_level;
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, Metadata};
-use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::{self, MakeWriter};
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{Registry, reload};
 
+static FILTER: OnceLock<reload::Handle<LevelFilter, Registry>> = OnceLock::new();
 static HAS_TERMINAL: AtomicBool = AtomicBool::new(true);
 
 /// Starts the log.
 pub fn start(settings: &LogSettings, program: &str) -> Result<(), String> {
-    let level = match settings.level {
-        0 => LevelFilter::TRACE,
-        1 => LevelFilter::DEBUG,
-        2 => LevelFilter::INFO,
-        3 => LevelFilter::WARN,
-        _ => LevelFilter::ERROR,
-    };
-    let builder = tracing_subscriber::fmt().with_max_level(level).with_target(false);
+    let (filter, handle) = reload::Layer::new(log_level::filter(settings.level.into()));
+    FILTER.get_or_init(|| handle);
+    let (registry, output) =
+        (tracing_subscriber::registry().with(filter), fmt::layer().with_target(false));
     if settings.file.is_empty() {
-        builder.without_time().with_level(false).with_writer(Console(program.to_owned())).init();
+        let console = Console(program.to_owned());
+        registry.with(output.without_time().with_level(false).with_writer(console)).init();
     } else {
         let path = settings.file.replace("%p", &std::process::id().to_string());
         let file = File::options().append(true).create(true).open(&path);
-        builder
-            .with_writer(file.map_err(|error| format!("cannot open the log {path}: {error}"))?)
-            .init();
+        let file = file.map_err(|error| format!("cannot open the log {path}: {error}"))?;
+        registry.with(output.with_writer(file)).init();
     }
     Ok(())
+}
+
+/// Changes the level, from 0 (trace) to 5 (fatal).
+pub fn set_level(level: u32) {
+    // The reload fails only if the subscriber is gone, and it lives as long as the process.
+    let _ = FILTER.get().map(|handle| handle.reload(log_level::filter(level)));
+    tracing::info!("the log level is now {level}");
 }
 
 /// Sends later messages to syslog instead of standard error.

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bb_proto::meta::Space;
+use bb_proto::mount_control;
 use fuser::{
     Errno, FileAttr, FileHandle, FopenFlags, INodeNo, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs,
-    ReplyWrite, ReplyXattr,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen,
+    ReplyStatfs, ReplyWrite, ReplyXattr,
 };
 
 use crate::mount::Mount;
@@ -42,6 +43,10 @@ replies! {
     ReplyWrite, |reply, len => u32| reply.written(len);
     ReplyLseek, |reply, offset => i64| reply.offset(offset);
     ReplyLock, |reply, lock => (u64, u64, i32, u32)| reply.locked(lock.0, lock.1, lock.2, lock.3);
+    ReplyIoctl, |reply, message => mount_control::Reply| match mount_control::pack(&message) {
+        Some(buffer) => reply.ioctl(0, &buffer),
+        None => reply.error(Errno::EOVERFLOW),
+    };
     ReplyEntry, |reply, found => Found| {
         let Found { attributes, attributes_ttl, entry_ttl, generation } = found;
         reply.entry_with_ttls(&attributes_ttl, &entry_ttl, &attributes, generation);

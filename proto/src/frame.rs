@@ -186,6 +186,11 @@ kinds! {
     /// Asks for the progress of that addition. Target: none.
     AddDeviceStatus = 111,
 
+    /// Lists the buffered files under a directory. Target: partition of (file, region 0).
+    BufferedList = 112,
+    /// An administrator changes a server's log level. Target: none.
+    SetLogLevel = 113,
+
     /// An administrator starts a scrub pass on a node's partitions. Target: none.
     StartScrub = 115,
     /// Queries a node's part of a scrub pass. Target: none.

@@ -4,6 +4,7 @@
 
 pub mod bb_conf;
 mod block;
+pub mod buffered;
 pub mod cluster;
 mod commit;
 pub mod device_change;
@@ -13,9 +14,11 @@ pub mod engine;
 mod error;
 mod frame;
 mod ids;
+pub mod log_level;
 mod lookup;
 pub mod lost;
 pub mod meta;
+pub mod mount_control;
 pub mod quorum;
 mod rail;
 pub mod rebuild;

@@ -133,6 +133,9 @@ pub struct StrandedDiscard {
     /// An earlier attempt may have taken effect, so an unknown file is not an error.
     #[prost(bool, tag = "3")]
     pub is_retry: bool,
+    /// Also drops an unreachable file that has no unsynced changes.
+    #[prost(bool, tag = "4")]
+    pub even_if_clean: bool,
 }
 
 /// Asks a node which of these files are being unlinked or replaced by one of its sessions. The

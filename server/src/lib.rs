@@ -15,6 +15,7 @@ pub mod fencing;
 pub mod files;
 #[cfg(test)]
 mod fuzz_tests;
+pub mod log_level;
 pub mod log_limit;
 pub mod lost;
 pub mod membership;

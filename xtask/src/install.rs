@@ -22,7 +22,7 @@ pub struct Arguments {
     /// Install only the client libraries, without the programs
     #[arg(long)]
     library_only: bool,
-    /// Install only the client libraries, bbctl, bbadm and bbfs, without the server
+    /// Install only the client libraries, bbctl, bbadm, bbfs and the ime-* commands, without the server
     #[arg(long, conflicts_with = "library_only")]
     client_only: bool,
     /// Install a debug build
@@ -69,7 +69,8 @@ const MOUNT_HELPER: &str = "sbin/mount.bbfs";
 /// The crates that [`Build::Unoptimised`] does not optimise.
 const LARGE_CRATES: [&str; 9] =
     ["capi", "cli", "client", "cluster", "fuse", "pgio", "proto", "runtime", "transport"];
-const MAN: &str = "ime-native-api.3";
+/// The man pages that are not generated, and the section of each.
+const MAN_PAGES: [(&str, u8); 2] = [("ime-native-api", 3), ("ime-environment-variables", 7)];
 
 /// Builds and installs.
 pub fn run(arguments: &Arguments) -> Outcome {
@@ -153,10 +154,16 @@ pub fn install(
         fill(&here.join("install").join(format!("{name}.in")), &cmake.join(name), final_prefix)?;
     }
     let share = prefix.join("share");
-    copy(&here.join("install").join(MAN), &share.join("man/man3").join(MAN), 0o644)?;
+    for (name, section) in MAN_PAGES {
+        let installed = share.join(format!("man/man{section}/{name}.{section}"));
+        copy(&here.join(format!("install/{name}.{section}")), &installed, 0o644)?;
+    }
     for path in &programs {
         let name = path.file_name().unwrap_or_default();
         copy(path, &prefix.join("bin").join(name), 0o755)?;
+        for (other, _) in man::other_names(path) {
+            link(&name.to_string_lossy(), &prefix.join("bin").join(other))?;
+        }
         for document in man::documents(path)? {
             write(&share.join(document.installed_as), document.text.as_bytes(), 0o644)?;
         }

@@ -1,6 +1,7 @@
 //! `./x man`: writes the man pages and shell completions that the programs generate.
 
 use std::fs;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 
 use crate::Outcome;
@@ -8,6 +9,22 @@ use crate::cargo::{cargo, command, output, run as start, target_directory};
 use crate::vm::at;
 
 const PROGRAMS: [&str; 4] = ["bbctl", "bbadm", "bbd", "bbfs"];
+/// The other names of the programs: each name, its program and its section of the manual. Under
+/// such a name, the program prints its documents for `--man` and `--completions SHELL`.
+pub const OTHER_NAMES: &[(&str, &str, u8)] = &[
+    ("ime-cat", "bbctl", 1),
+    ("ime-ctl", "bbctl", 1),
+    ("ime-file-to-fid", "bbctl", 1),
+    ("ime-frag-stat", "bbctl", 1),
+    ("ime-lsfiles", "bbctl", 1),
+    ("ime-pin", "bbctl", 1),
+    ("ime-prestage", "bbctl", 1),
+    ("ime-release", "bbctl", 1),
+    ("ime-rm", "bbctl", 1),
+    ("ime-stat", "bbctl", 1),
+    ("ime-sync", "bbctl", 1),
+    ("ime-server", "bbd", 8),
+];
 /// Each shell, the name of its completion file, and that file's installed path below `share`.
 const SHELLS: [(&str, &str, &str); 3] = [
     ("bash", "NAME.bash", "bash-completion/completions/NAME"),
@@ -44,7 +61,13 @@ pub fn run() -> Outcome {
     Ok(())
 }
 
-/// Runs a program to generate its documents.
+/// The other names of the program at `path`, each with its section of the manual.
+pub fn other_names(path: &Path) -> impl Iterator<Item = (&'static str, u8)> {
+    let names = OTHER_NAMES.iter().filter(|(_, program, _)| path.ends_with(program));
+    names.map(|(name, _, section)| (*name, *section))
+}
+
+/// Runs a program to generate its documents, and those of its other names.
 pub fn documents(program: &Path) -> Result<Vec<Document>, String> {
     let name = program.file_name().unwrap_or_default().to_string_lossy();
     let print = |arguments: &[&str]| output(command(&program.to_string_lossy()).args(arguments));
@@ -59,6 +82,15 @@ pub fn documents(program: &Path) -> Result<Vec<Document>, String> {
         text,
     };
     let mut all = Vec::new();
+    for (name, section) in other_names(program) {
+        let print = |arguments: &[&str]| {
+            output(command(&program.to_string_lossy()).arg0(name).args(arguments))
+        };
+        all.push(page(name, section, print(&["--man"])?));
+        for (shell, file, installed) in SHELLS {
+            all.push(completion(name, file, installed, print(&["--completions", shell])?));
+        }
+    }
     if name != "bbfs" {
         all.push(page(&name, if name == "bbctl" { 1 } else { 8 }, print(&["man"])?));
         for (shell, file, installed) in SHELLS {

@@ -36,7 +36,7 @@ pub struct Unmap {
     pub all: bool,
 }
 
-fn parse_threshold(text: &str) -> Result<i32, String> {
+pub(crate) fn parse_threshold(text: &str) -> Result<i32, String> {
     threshold(text).map_err(|expected| format!("expected {expected}"))
 }
 

@@ -2,7 +2,7 @@
 //! and expands wildcards.
 
 pub mod syntax;
-mod wildcard;
+pub mod wildcard;
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -112,6 +112,13 @@ impl<'a> Resolver<'a> {
             // Otherwise a repeated `rm` would remove a second file.
             (false, true) => Err(ambiguous(&first, &second)),
         }
+    }
+
+    /// The preferred reading of an argument, with wildcard characters taken literally.
+    pub async fn literal(&self, text: &[u8]) -> Result<Vec<u8>, CommandError> {
+        let reading = self.parse(text)?.first;
+        self.check_cancelled(text, &reading).await?;
+        Ok(reading.path())
     }
 
     /// The paths of an argument whose last component may not exist yet. Only the components before

@@ -7,6 +7,8 @@
 //! | `ime://a`, `ime:a`, `ime:///BFS/a`, `ime:/BFS/a` | `/a`, as in the C library |
 //! | `a`, `bb:a` | relative to the working directory; the result must be under a mount point |
 //! | `/BFS/a`, `/MOUNT/a` | the path as written, with `/a` as the alternative |
+//!
+//! In IME's commands, a path without a prefix has only its reading under a mount point.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -154,7 +156,11 @@ impl Syntax {
         if text.starts_with(b"bb:") || text.is_empty() {
             return first.map(only);
         }
-        match (first, self.enter(split(text, true), follow)) {
+        let entered = self.enter(split(text, true), follow);
+        if self.mounts.has_posix_paths {
+            return entered.map(|found| only(found.reading)).ok_or_else(|| self.outside(text));
+        }
+        match (first, entered) {
             (Ok(first), alternative) => {
                 let alternative = alternative.filter(|other| other.reading.path() != first.path());
                 Ok(Readings { first, alternative })
@@ -202,15 +208,23 @@ impl Syntax {
         if let Some(found) = start.and_then(|start| self.enter([start, path].concat(), follow)) {
             return Ok(found.reading);
         }
-        let points: Vec<_> =
-            self.mounts.bfs.iter().chain(&self.mounts.fuse).map(|at| display_local(at)).collect();
-        let rule = if points.is_empty() {
-            String::new()
-        } else {
-            format!(", unless they lead to a file under {}", points.join(" or "))
+        Err(self.outside(text))
+    }
+
+    /// The error for a local path that does not end under a mount point.
+    fn outside(&self, text: &[u8]) -> CommandError {
+        let points = self.mounts.bfs.iter().chain(&self.mounts.fuse).map(|at| display_local(at));
+        let points = points.collect::<Vec<_>>().join(" or ");
+        let why = match (self.mounts.has_posix_paths, points.is_empty()) {
+            (true, true) => "no mount point is known; start it with ime://".to_owned(),
+            (true, false) => format!("it is not under {points}, and does not start with ime://"),
+            (false, true) => "paths in the buffer are absolute; start it with / or bb:/".to_owned(),
+            (false, false) => format!(
+                "paths in the buffer are absolute, unless they lead to a file under {points}; \
+                 start it with / or bb:/"
+            ),
         };
-        let why = format!("paths in the buffer are absolute{rule}; start it with / or bb:/");
-        Err(invalid(text, libc::EINVAL, why))
+        invalid(text, libc::EINVAL, why)
     }
 
     /// Reads `parts` as a local path. Returns `None` if it does not end under a mount point.
@@ -267,7 +281,8 @@ mod tests {
     use super::*;
 
     fn syntax(bfs: Option<&str>, working_directory: &str) -> Syntax {
-        let mounts = Mounts { bfs: bfs.map(PathBuf::from), fuse: Some("/imefusemnt".into()) };
+        let (bfs, fuse) = (bfs.map(PathBuf::from), Some("/imefusemnt".into()));
+        let mounts = Mounts { bfs, fuse, has_posix_paths: false };
         Syntax::new(mounts, Some(working_directory.into()))
     }
 

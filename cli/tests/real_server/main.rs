@@ -23,6 +23,7 @@ mod file_systems;
 mod format;
 mod full;
 mod identity;
+mod ime;
 mod inspect;
 mod load;
 mod lost;

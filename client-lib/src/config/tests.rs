@@ -274,3 +274,14 @@ proptest::proptest! {
         let _ = syntax::parse(&text).map(|document| keys::assign(&document));
     }
 }
+
+#[test]
+fn man_page_and_migration_guide_name_every_variable() {
+    let page = include_str!("../../c-api/install/ime-environment-variables.7");
+    let guide = include_str!("../../../docs/ime-migration.md");
+    for variable in DEFINITIONS.iter().flat_map(|definition| definition.variables) {
+        assert!(page.contains(&format!("{variable}\n")), "{variable}");
+        let row = format!("| `{variable}` |");
+        assert!(variable.starts_with("BB_") || guide.contains(&row), "{variable}");
+    }
+}

@@ -1,6 +1,7 @@
 //! The requests. Each function runs on a worker, and returns what [`crate::filesystem`] replies.
 
 mod attributes;
+mod control;
 mod directories;
 mod io;
 mod locks;

@@ -16,12 +16,14 @@
 //! | `stamp` | comparing a file on the BFS with its record |
 //! | `eviction` | removing the metadata of files that have no buffered data |
 //! | `stranded` | files whose dirty data no name reaches |
+//! | `buffered` | listing the files that have data in the buffer |
 //! | `identify` | completing the records that an abandoned partition has restored |
 //! | `opens` | the table of open files, and per-file locks |
 //! | `dir_sync` | making new directory entries durable |
 //! | `context`, `broadcast` | requests to other partitions and to all nodes |
 
 mod broadcast;
+mod buffered;
 pub mod context;
 mod dir_sync;
 mod eviction;

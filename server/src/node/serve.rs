@@ -89,6 +89,7 @@ const fn needs_lease(kind: Kind) -> bool {
             | Kind::RegionOperation
             | Kind::AutoOperation
             | Kind::ReadThrough
+            | Kind::BufferedList
             | Kind::StrandedList
             | Kind::StrandedDiscard
             | Kind::GroupDamage
@@ -209,6 +210,13 @@ impl Node {
             | Kind::Survey => boxed(|| self.lost.handle(request)).await,
             Kind::StrandedList | Kind::StrandedDiscard | Kind::RemovalQuery => {
                 boxed(|| self.stranded.handle(request)).await
+            }
+            Kind::BufferedList => {
+                let partition = self.partitions.addressed(&request.header)?;
+                boxed(|| self.files.list_buffered(partition, request)).await
+            }
+            Kind::SetLogLevel => {
+                boxed(|| crate::log_level::serve(&self.ctx.shared, &request)).await
             }
             Kind::Risk => boxed(|| self.risk(&request)).await,
             Kind::AddDevice | Kind::AddDeviceStatus => boxed(|| self.serve_addition(request)).await,

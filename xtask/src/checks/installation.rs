@@ -9,6 +9,7 @@ use bb_testkit::{ClusterSpec, LocalCluster, Mount, ServerSpec, tie_to_parent};
 use crate::Outcome;
 use crate::cargo::{command, output, root, target_directory};
 use crate::install::{self, Build, Parts};
+use crate::man::OTHER_NAMES;
 use crate::portable::Toolkit;
 use crate::vm::at;
 
@@ -46,6 +47,14 @@ impl Installation {
         command
     }
 
+    /// Fails unless these files exist below `share`.
+    fn require_documents(&self, documents: impl IntoIterator<Item: AsRef<Path>>) -> Outcome {
+        documents.into_iter().try_for_each(|document| {
+            let path = self.prefix.join("share").join(document);
+            fs::metadata(&path).map(drop).map_err(at(&path))
+        })
+    }
+
     /// Compiles a test program of the C API as a user of glibc 2.28 would.
     fn compile(&self, program: &str) -> Outcome {
         let source = root().join("client-lib/c-api/tests").join(program).with_extension("c");
@@ -78,7 +87,29 @@ fn check(parts: Parts, build: Build) -> Outcome {
     let mut cluster = LocalCluster::create(spec)?;
     cluster.bootstrap()?;
     cluster.wait_until_balanced(120)?;
+    check_other_names(&installation, &cluster, parts)?;
     use_cluster(&installation, &mut cluster, directory.path())
+}
+
+/// Checks that each of IME's commands is installed with its documents, and runs under its name.
+fn check_other_names(installed: &Installation, cluster: &LocalCluster, parts: Parts) -> Outcome {
+    let mut documents = vec!["man/man7/ime-environment-variables.7".to_owned()];
+    for (name, program, section) in OTHER_NAMES {
+        if *program == "bbd" && parts != Parts::All {
+            continue;
+        }
+        let version = output(installed.command(name, cluster).arg("--version"))?;
+        if !version.starts_with(&format!("{name} ")) {
+            return Err(format!("{name} reports its version as {version}"));
+        }
+        documents.extend([
+            format!("man/man{section}/{name}.{section}"),
+            format!("bash-completion/completions/{name}"),
+            format!("zsh/site-functions/_{name}"),
+            format!("fish/vendor_completions.d/{name}.fish"),
+        ]);
+    }
+    installed.require_documents(documents)
 }
 
 fn use_cluster(installed: &Installation, cluster: &mut LocalCluster, scratch: &Path) -> Outcome {
@@ -128,23 +159,21 @@ fn use_preload(installed: &Installation, cluster: &LocalCluster, data: &[u8]) ->
     Ok(())
 }
 
-/// Checks the names and documents of `bbfs`, and reads `/data` and writes a file through a mount.
+/// Checks the names and documents of `bbfs`, and reads `/data` and writes and syncs a file
+/// through a mount.
 fn use_mount(
     installed: &Installation,
     cluster: &LocalCluster,
     scratch: &Path,
     data: &[u8],
 ) -> Outcome {
-    for document in [
+    installed.require_documents([
         "man/man8/bbfs.8",
         "man/man8/ime-fuse.8",
         "man/man8/mount.bbfs.8",
         "bash-completion/completions/bbfs",
         "zsh/site-functions/_ime-fuse",
-    ] {
-        let path = installed.prefix.join("share").join(document);
-        fs::metadata(&path).map_err(at(&path))?;
-    }
+    ])?;
     // Only the helper's command line has a source before the mount point. With -f it does not mount.
     output(installed.command("../sbin/mount.bbfs", cluster).arg("none").arg(scratch).arg("-f"))?;
     let can_mount = rustix::process::geteuid().is_root() && Path::new("/dev/fuse").exists();
@@ -160,6 +189,11 @@ fn use_mount(
     fs::copy(&original, &copy).map_err(at(&copy))?;
     if fs::read(&copy).map_err(at(&copy))? != data {
         return Err("a copy within the mount differs from the file that was written".to_owned());
+    }
+    output(installed.command("ime-ctl", cluster).args(["--sync", "--block"]).arg(&copy))?;
+    let state = output(installed.command("ime-frag-stat", cluster).arg("ime://mounted"))?;
+    if !state.contains(&format!("  Dirty: 0\n  Clean: {}\n", data.len())) {
+        return Err(format!("ime-ctl did not sync the copy:\n{state}"));
     }
     mount.unmount()
 }

@@ -61,7 +61,7 @@ pub struct Discard {
     pub ids: Vec<Fid>,
 }
 
-fn parse_id(text: &str) -> Result<Fid, &'static str> {
+pub(crate) fn parse_id(text: &str) -> Result<Fid, &'static str> {
     let is_id = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let id = u128::from_str_radix(text, 16).ok().filter(|_| is_id);
     id.map(Fid).ok_or("expected 32 hexadecimal digits, as shown by `bbadm data list`")

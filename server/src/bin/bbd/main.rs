@@ -4,6 +4,8 @@
 mod allocator;
 mod backing;
 mod check;
+mod core_dump;
+mod ime_server;
 mod output;
 
 use std::io::{IsTerminal, Write};
@@ -13,13 +15,11 @@ use std::process::ExitCode;
 use bb_proto::DeviceId;
 use bb_server::config::Config;
 use bb_server::daemon::{self, DaemonError, FormatOptions, InspectOptions, Restart, Slowdown};
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use sd_notify::NotifyState;
 use serde_json::json;
 
 use crate::output::{print_json, print_warning};
-use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::util::SubscriberInitExt;
 
 /// The Burstbay server. It stores data on this node's devices and moves it to and from the backing
 /// file system.
@@ -51,21 +51,7 @@ enum Command {
     /// is unusable, the node was removed from the cluster, or another cluster has taken over the
     /// backing file system; 75 = the supervisor must restart the
     /// server; 1 = any other error.
-    Run {
-        /// Mark this device as failed permanently and start without it. DEVICE is its id in the
-        /// cluster map. Reads reconstruct its data from the other devices. May be repeated.
-        #[arg(long, value_name = "DEVICE")]
-        give_up: Vec<u32>,
-        /// Exit with status 75 instead of restarting (same as `restart = false` in `[node]`).
-        #[arg(long)]
-        no_restart: bool,
-        /// For placement tests: slow down every data device operation by this factor.
-        #[arg(long, value_name = "TIMES", default_value_t = 1, hide = true)]
-        testing_slow_devices: u32,
-        /// For tests: slow down every commit log operation by this factor.
-        #[arg(long, value_name = "TIMES", default_value_t = 1, hide = true)]
-        testing_slow_log: u32,
-    },
+    Run(RunOptions),
     /// Format this node's devices and commit log, and create or join a cluster.
     ///
     /// The node joins an existing cluster if the configuration sets `join`. Otherwise this command
@@ -138,17 +124,32 @@ enum Command {
     },
 }
 
+#[derive(Args)]
+struct RunOptions {
+    /// Write a core dump into this directory if the server crashes. This needs a relative
+    /// kernel.core_pattern. The dump contains the cluster key and users' data.
+    #[arg(long, value_name = "DIRECTORY")]
+    coredump_dir: Option<PathBuf>,
+    /// Mark this device as failed permanently and start without it. DEVICE is its id in the
+    /// cluster map. Reads reconstruct its data from the other devices. May be repeated.
+    #[arg(long, value_name = "DEVICE")]
+    give_up: Vec<u32>,
+    /// Exit with status 75 instead of restarting (same as `restart = false` in `[node]`).
+    #[arg(long)]
+    no_restart: bool,
+    /// For placement tests: slow down every data device operation by this factor.
+    #[arg(long, value_name = "TIMES", default_value_t = 1, hide = true)]
+    testing_slow_devices: u32,
+    /// For tests: slow down every commit log operation by this factor.
+    #[arg(long, value_name = "TIMES", default_value_t = 1, hide = true)]
+    testing_slow_log: u32,
+}
+
 fn main() -> ExitCode {
-    let arguments = Arguments::try_parse().unwrap_or_else(|error| output::exit_with_usage(&error));
-    tracing_subscriber::fmt()
-        .with_writer(std::io::stderr)
-        .with_env_filter(
-            tracing_subscriber::EnvFilter::try_from_env("BB_LOG")
-                .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info")),
-        )
-        .finish()
-        .with(bb_server::log_limit::RateLimit)
-        .init();
+    bb_server::log_level::start();
+    let arguments =
+        if ime_server::is_invoked() { ime_server::parse() } else { Arguments::try_parse() };
+    let arguments = arguments.unwrap_or_else(|error| output::exit_with_usage(&error));
     let outcome = execute(&arguments);
     bb_runtime::log_limit::report_all();
     outcome.unwrap_or_else(|error| {
@@ -161,13 +162,15 @@ fn main() -> ExitCode {
     })
 }
 
+/// The command line of the name under which the program was started.
+fn definition() -> clap::Command {
+    if ime_server::is_invoked() { ime_server::ImeServer::command() } else { Arguments::command() }
+}
+
 fn execute(arguments: &Arguments) -> Result<ExitCode, DaemonError> {
     let (path, json) = (&arguments.config, arguments.json);
     match &arguments.command {
-        Command::Run { give_up, no_restart, testing_slow_devices, testing_slow_log } => {
-            let slowdown = Slowdown { devices: *testing_slow_devices, log: *testing_slow_log };
-            run(path, give_up, slowdown, *no_restart, json)?;
-        }
+        Command::Run(options) => run(path, options, json)?,
         &Command::Format { force, sparse, take_over } => {
             format(path, FormatOptions { force, sparse, take_over }, json)?;
         }
@@ -179,25 +182,26 @@ fn execute(arguments: &Arguments) -> Result<ExitCode, DaemonError> {
             let mut out = std::io::BufWriter::new(std::io::stdout().lock());
             daemon::log_inspect(&config, InspectOptions { json, records }, &mut out)?;
         }
-        Command::Man => print_document(json, |out| render_man(&Arguments::command(), out))?,
+        Command::Man => print_document(json, |out| render_man(&definition(), out))?,
         Command::Completions { shell } => print_document(json, |out| {
-            clap_complete::generate(*shell, &mut Arguments::command(), "bbd", out);
+            let name = definition().get_name().to_owned();
+            clap_complete::generate(*shell, &mut definition(), name, out);
             Ok(())
         })?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn run(
-    path: &Path,
-    give_up: &[u32],
-    slowdown: Slowdown,
-    no_restart: bool,
-    json: bool,
-) -> Result<(), DaemonError> {
+fn run(path: &Path, options: &RunOptions, json: bool) -> Result<(), DaemonError> {
     let restart = Restart::capture()?;
+    if let Some(directory) = &options.coredump_dir {
+        let context = "cannot use the directory for core dumps";
+        core_dump::enable(directory).map_err(|error| DaemonError::Os { context, error })?;
+    }
     let config = Config::load(path)?;
-    let give_up: Vec<DeviceId> = give_up.iter().copied().map(DeviceId).collect();
+    let slowdown =
+        Slowdown { devices: options.testing_slow_devices, log: options.testing_slow_log };
+    let give_up: Vec<DeviceId> = options.give_up.iter().copied().map(DeviceId).collect();
     let listen = config.node.listen.clone();
     let announce = move |state: &str| {
         if json {
@@ -221,7 +225,7 @@ fn run(
     let outcome = daemon::run(&config, &give_up, slowdown, ready);
     bb_runtime::log_limit::report_all();
     match outcome {
-        Err(error @ DaemonError::MustRestart(_)) if config.node.restart && !no_restart => {
+        Err(error @ DaemonError::MustRestart(_)) if config.node.restart && !options.no_restart => {
             // Report the restart to the service manager as a reload: the process ID stays the same.
             let why = error.to_string();
             match NotifyState::monotonic_usec_now() {
@@ -329,7 +333,7 @@ fn print_document(
 
 /// Renders the man page, with a section for each subcommand.
 fn render_man(command: &clap::Command, out: &mut dyn std::io::Write) -> std::io::Result<()> {
-    clap_mangen::Man::new(command.clone()).render(out)?;
+    clap_mangen::Man::new(command.clone()).section("8").render(out)?;
     for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
         let name = format!("{} {}", command.get_name(), sub.get_name());
         writeln!(out, ".SH \"{}\"", name.to_uppercase())?;

@@ -85,7 +85,7 @@ impl StrandedService {
         };
         let mut reply = StrandedListReply::default();
         if let Some(fid) = request.only {
-            let (file, bytes) = self.find_stranded(partition, fid.into()).await?;
+            let (file, bytes) = self.find_stranded(partition, fid.into(), false).await?;
             reply.files.push(describe(&file, bytes).ok_or_else(unknown_file)?);
             return Ok(reply);
         }
@@ -126,11 +126,13 @@ impl StrandedService {
         &self,
         partition: &Rc<Partition>,
         fid: Fid,
+        even_if_clean: bool,
     ) -> Result<(Candidate, ByteCounts), Failure> {
         let file = Candidate::new(partition, fid).filter(|file| file.record().is_some());
         let file = file.ok_or_else(unknown_file)?;
         match self.examine(std::slice::from_ref(&file)).await.pop() {
             Some(Verdict::Stranded(bytes)) => Ok((file, bytes)),
+            Some(Verdict::Unchanged { bytes, .. }) if even_if_clean => Ok((file, bytes)),
             Some(Verdict::Unknown(failure)) => Err(failure),
             Some(Verdict::Reachable) => Err(reachable()),
             Some(Verdict::Unchanged { .. }) => Err(not_stranded("it has no unsynced changes")),
@@ -147,7 +149,7 @@ impl StrandedService {
         if request.is_retry && partition.file(fid).is_none_or(|record| record.rare().dropping) {
             return Ok(());
         }
-        let (file, bytes) = self.find_stranded(partition, fid).await?;
+        let (file, bytes) = self.find_stranded(partition, fid, request.even_if_clean).await?;
         // The lock keeps the file from being opened between the last check and the drop.
         let _lock = self.files.lock(fid).await;
         let record = file.record().ok_or_else(unknown_file)?;

@@ -1,0 +1,71 @@
+//! Applies the common options, starts the log and opens the session.
+
+use std::fs::File;
+
+use bb_client::config::{Config, Overrides};
+
+use super::arguments::Common;
+use super::mount_table;
+use crate::arguments::ConnectionArgs;
+use crate::connection::Connection;
+use crate::error::CommandError;
+use crate::report;
+use crate::session::Session;
+
+/// Connects, calls `run` and disconnects. Returns the number of failures.
+pub fn with_session(name: &'static str, common: &Common, run: impl AsyncFnOnce(&Session)) -> u64 {
+    let Ok((connection, failures)) = configure(common).map_err(report::error) else { return 1 };
+    let run = async |session: &Session| {
+        tracing::info!("{name} is connected to {}", connection.servers.join(", "));
+        run(session).await;
+        tracing::info!(failures = session.failures(), "{name} has finished");
+        session.failures()
+    };
+    failures + Session::run_on(name, &connection, None, run)
+}
+
+/// Also returns the number of failures that do not prevent the command.
+fn configure(common: &Common) -> Result<(Connection, u64), CommandError> {
+    let invalid =
+        |message: String| CommandError::new(libc::EINVAL, crate::output::path(message.as_bytes()));
+    let (mut overrides, level) = (Overrides::new(), common.log_level.map(|l| l.to_string()));
+    for (setting, value) in
+        [("config_file", &common.config), ("log_file", &common.log_file), ("debug_level", &level)]
+    {
+        overrides.set(setting, value.as_deref()).map_err(invalid)?;
+    }
+    let mut config = Config::load(&overrides);
+    // With BB_SERVERS, an unusable file would only cause a warning. The file that -c names may be
+    // that of another cluster.
+    let unusable = config.errors().iter().find(|error| error.setting.is_none());
+    if let Some(error) = unusable.filter(|_| common.config.is_some()) {
+        return Err(invalid(error.to_string()));
+    }
+    let mount = mount_table::find(&common.paths);
+    if let Some(mount) = mount.as_ref().filter(|_| !config.is_set("servers")) {
+        overrides.set("servers", Some(&mount.server)).map_err(invalid)?;
+        config = Config::load(&overrides);
+    }
+    let failures = u64::from(start_log(&config).map_err(report::error).is_err());
+    let arguments = ConnectionArgs { servers: Vec::new(), timeout: None, json: false };
+    let mut connection = Connection::from_config(&config, &arguments)?;
+    connection.has_posix_paths = true;
+    // The paths under another cluster's mount would name the wrong files.
+    let mount = mount.filter(|mount| connection.servers.contains(&mount.server));
+    connection.fuse_mount_point = connection.fuse_mount_point.or(mount.map(|mount| mount.path));
+    Ok((connection, failures))
+}
+
+/// Starts the library's log. It goes to standard error if its file cannot be opened.
+fn start_log(config: &Config) -> Result<(), CommandError> {
+    let mut log = config.valid_settings().log;
+    let mut result = Ok(());
+    if !log.file.is_empty()
+        && let Err(error) = File::options().append(true).create(true).open(&log.file)
+    {
+        let path = std::mem::take(&mut log.file);
+        result = Err(CommandError::from(error).cannot("open the log", path.as_bytes()));
+    }
+    bb_hosted::log::start(&log);
+    result
+}

@@ -1,0 +1,120 @@
+//! Finds files in a mount, through the kernel.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use super::ioctl::check_mounted;
+use crate::error::CommandError;
+use crate::ime::walk::{Tree, is_dangling};
+use crate::location::means_directory;
+use crate::paths::syntax::strip_ime_prefix;
+use crate::paths::wildcard;
+use crate::tree::{Entry, Kind, kind_of_mode, walk_local};
+use crate::{output, report};
+
+/// The local namespace.
+#[derive(Default)]
+pub struct Local {
+    /// The number of failures that have been reported.
+    pub failures: Cell<u64>,
+}
+
+fn as_path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}
+
+impl Local {
+    /// The absolute paths that the arguments name in a mount. The others are reported.
+    pub fn resolve(&self, arguments: &[OsString]) -> Vec<Vec<u8>> {
+        let expanded = arguments.iter().map(|text| expand(text.as_bytes()));
+        let paths = expanded.filter_map(|paths| paths.map_err(|error| self.fail(error)).ok());
+        let paths = paths.flatten().map(|path| path.into_os_string().into_vec());
+        let is_mounted = |path: &Vec<u8>| {
+            check_mounted(path).map_err(|error| self.fail(error.cannot("use", path))).is_ok()
+        };
+        paths.filter(is_mounted).collect()
+    }
+
+    /// One directory in each mount that contains any of the `paths`.
+    pub fn directory_per_mount(&self, paths: &[Vec<u8>]) -> Vec<Vec<u8>> {
+        let mut by_device = BTreeMap::new();
+        for bytes in paths {
+            match as_path(bytes).canonicalize().and_then(|path| Ok((path.metadata()?, path))) {
+                Ok((of, mut path)) => {
+                    if !of.is_dir() {
+                        path.pop();
+                    }
+                    by_device.entry(of.dev()).or_insert(path.into_os_string().into_vec());
+                }
+                Err(error) => self.fail(CommandError::from(error).cannot("use", bytes)),
+            }
+        }
+        by_device.into_values().collect()
+    }
+}
+
+/// Expands the wildcards of an argument. An existing name wins over the pattern.
+fn expand(text: &[u8]) -> Result<Vec<PathBuf>, CommandError> {
+    if strip_ime_prefix(text).is_some() {
+        let why = "give a path in the mount, or use a command that needs none, such as ime-sync";
+        return Err(CommandError::new(libc::EINVAL, why).cannot("use", text));
+    }
+    let absolute = |path: &Path| {
+        std::path::absolute(path).map_err(|e| CommandError::from(e).cannot("use", text))
+    };
+    if !wildcard::is_pattern(text) {
+        return Ok(vec![absolute(as_path(text))?]);
+    }
+    let mut found = vec![absolute(Path::new("."))?];
+    for part in as_path(text).components().map(|part| part.as_os_str()) {
+        let matches = |directory: &PathBuf| {
+            let literal = directory.join(part);
+            if literal.symlink_metadata().is_ok() {
+                return vec![literal];
+            }
+            let names = directory.read_dir().into_iter().flatten().flatten();
+            let names =
+                names.filter(|e| wildcard::matches(part.as_bytes(), e.file_name().as_bytes()));
+            names.map(|entry| entry.path()).collect()
+        };
+        found = found.iter().flat_map(matches).collect();
+    }
+    found.retain(|path| !means_directory(text) || path.is_dir());
+    found.sort_unstable();
+    if found.is_empty() {
+        let why = format!("no file matches '{}'", output::path(text));
+        return Err(CommandError::new(libc::ENOENT, why));
+    }
+    // The components omit each ".".
+    Ok(found.iter().map(|path| path.components().collect()).collect())
+}
+
+impl Tree for Local {
+    async fn list(&self, root: &[u8], recursive: bool) -> Vec<Entry> {
+        let (entries, errors) = walk_local(as_path(root), recursive, false);
+        errors.into_iter().for_each(|error| self.fail(error));
+        entries
+    }
+
+    async fn target(&self, link: &[u8]) -> Option<(Kind, u64)> {
+        let path = as_path(link);
+        match path.symlink_metadata().and_then(|link| Ok((link, path.metadata()?))) {
+            Ok((link, of)) => (link.dev() == of.dev()).then(|| (kind_of_mode(of.mode()), of.ino())),
+            Err(error) => {
+                if !error.raw_os_error().is_some_and(is_dangling) {
+                    self.fail(CommandError::from(error).cannot("follow", link));
+                }
+                None
+            }
+        }
+    }
+
+    fn fail(&self, error: CommandError) {
+        self.failures.set(self.failures.get() + 1);
+        report::error(error);
+    }
+}

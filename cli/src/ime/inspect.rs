@@ -1,0 +1,174 @@
+//! `ime-frag-stat`, `ime-stat`, `ime-file-to-fid` and `ime-lsfiles`.
+
+use std::os::unix::ffi::OsStrExt;
+
+use bb_client::{Error, Place};
+use bb_proto::meta::ByteCounts;
+use futures_util::stream::{self, Stream, StreamExt};
+
+use super::arguments::{FileToFid, FragStat, Lsfiles, Stat};
+use super::connect::with_session;
+use super::walk::{self, Found, Reach};
+use super::{Tool, forms};
+use crate::error::CommandError;
+use crate::location::join;
+use crate::paths::{self, Effect, Resolver};
+use crate::session::Session;
+use crate::tree::{Kind, NAMESPACE_REQUESTS_MAX, kind_of_mode};
+use crate::{list, output, statistics};
+
+/// A file's path under the mount point of the backing file system, which these commands accept as
+/// an argument.
+fn full_path(session: &Session, path: &[u8]) -> Vec<u8> {
+    let root = session.mounts.bfs.as_ref().map_or(&b"/"[..], |root| root.as_os_str().as_bytes());
+    join(root, path.strip_prefix(b"/").unwrap_or(path))
+}
+
+async fn byte_counts(session: &Session, path: &[u8]) -> Result<ByteCounts, Error> {
+    Ok(statistics::state(session, path).await?.bytes.unwrap_or_default())
+}
+
+/// The bytes by state of many files, in their order.
+fn each_byte_counts(
+    session: &Session,
+    files: Vec<Vec<u8>>,
+) -> impl Stream<Item = (Result<ByteCounts, Error>, Vec<u8>)> {
+    let counts = stream::iter(files).map(async |path| (byte_counts(session, &path).await, path));
+    counts.buffered(NAMESPACE_REQUESTS_MAX)
+}
+
+impl Tool for FragStat {
+    const NAME: &'static str = "ime-frag-stat";
+
+    fn run(&self) -> u64 {
+        with_session(Self::NAME, &self.common, async |session| {
+            let roots = paths::existing(session, &self.common.paths, Effect::Harmless).await;
+            let files = walk::regular_files(session, &roots, Reach::new(self.recursive)).await;
+            let print = async |(bytes, path): (Result<ByteCounts, Error>, Vec<u8>)| match bytes {
+                Ok(bytes) => {
+                    session.print(forms::frag_stat(&full_path(session, &path), &bytes, false));
+                }
+                Err(error) => session.report_path_error("stat", &path, &error),
+            };
+            each_byte_counts(session, files).for_each(print).await;
+        })
+    }
+}
+
+impl Tool for Stat {
+    const NAME: &'static str = "ime-stat";
+
+    fn run(&self) -> u64 {
+        with_session(Self::NAME, &self.common, async |session| {
+            for root in paths::existing(session, &self.common.paths, Effect::Harmless).await {
+                let is_directory =
+                    |of: bb_proto::meta::Attributes| kind_of_mode(of.mode) == Kind::Directory;
+                if !(self.recursive && session.client.stat(&root).await.is_ok_and(is_directory)) {
+                    stat_one(session, &root, self.follow).await;
+                    continue;
+                }
+                for Found { path, kind, is_linked } in
+                    walk::entries(session, &root, Reach::Links).await
+                {
+                    if is_linked && kind != Kind::Directory && !self.follow {
+                        let why = "it is a symbolic link; use -f to show its target";
+                        session.report_error(
+                            CommandError::new(libc::ELOOP, why).cannot("stat", &path),
+                        );
+                    } else {
+                        stat_one(session, &path, self.follow).await;
+                    }
+                }
+            }
+        })
+    }
+}
+
+async fn stat_one(session: &Session, path: &[u8], follow: bool) {
+    let client = &session.client;
+    let attributes = match if follow { client.stat(path).await } else { client.lstat(path).await } {
+        Ok(attributes) => attributes,
+        Err(error) => return session.report_path_error("stat", path, &error),
+    };
+    list::print_attributes(session, &full_path(session, path), &attributes);
+    if kind_of_mode(attributes.mode) != Kind::File {
+        return;
+    }
+    match byte_counts(session, path).await {
+        Ok(bytes) => {
+            let [dirty, clean, syncing] = forms::sizes(&bytes, false);
+            session.print(format_args!(" Dirty: {dirty}  Clean: {clean}  Syncing: {syncing}"));
+        }
+        // The counts need read permission, which the attributes do not.
+        Err(error) if error.errno() == libc::EACCES => {}
+        Err(error) => session.report_path_error("stat", path, &error),
+    }
+}
+
+impl Tool for FileToFid {
+    const NAME: &'static str = "ime-file-to-fid";
+
+    fn run(&self) -> u64 {
+        with_session(Self::NAME, &self.common, async |session| {
+            let resolver = Resolver::new(session, Effect::Harmless);
+            let look_up = async |text: &[u8]| {
+                let path = resolver.literal(text).await?;
+                let found = session.client.lookup(Place::Path(&path)).await;
+                found.map_err(|error| CommandError::from(error).cannot("stat", text))
+            };
+            let is_named = self.common.paths.len() > 1;
+            for text in self.common.paths.iter().map(|text| text.as_bytes()) {
+                match look_up(text).await {
+                    Ok(of) => session.print(forms::fid(of.handle.fid(), is_named.then_some(text))),
+                    Err(error) => session.report_error(error),
+                }
+            }
+        })
+    }
+}
+
+impl Tool for Lsfiles {
+    const NAME: &'static str = "ime-lsfiles";
+
+    fn run(&self) -> u64 {
+        with_session(Self::NAME, &self.common, async |session| {
+            for root in paths::existing(session, &self.common.paths, Effect::Harmless).await {
+                match buffered_files(session, &root).await {
+                    Ok(mut files) => {
+                        files.sort_unstable();
+                        for path in files {
+                            session.print(output::path(&full_path(session, &path)));
+                        }
+                    }
+                    Err(error) => session.report_path_error("list", &root, &error),
+                }
+            }
+        })
+    }
+}
+
+/// The files at or under `root` that have data in the buffer.
+async fn buffered_files(session: &Session, root: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
+    match kind_of_mode(session.client.stat(root).await?.mode) {
+        Kind::Directory => session.client.access(root, libc::R_OK.cast_unsigned()).await?,
+        Kind::File if forms::is_buffered(&byte_counts(session, root).await?) => {
+            return Ok(vec![root.to_vec()]);
+        }
+        _ => return Ok(Vec::new()),
+    }
+    if let Some(listed) = session.client.buffered_files(root).await? {
+        return Ok(listed.iter().map(|relative| join(root, relative)).collect());
+    }
+    tracing::info!("the servers do not know the names of all buffered files; walking the tree");
+    let files = crate::tree::regular_files(session, root, true).await;
+    let select = async |(bytes, path): (Result<ByteCounts, Error>, Vec<u8>)| match bytes {
+        Ok(bytes) => forms::is_buffered(&bytes).then_some(path),
+        Err(error) => {
+            if !matches!(error.errno(), libc::EACCES | libc::ENOENT) {
+                session.report_path_error("stat", &path, &error);
+            }
+            None
+        }
+    };
+    Ok(each_byte_counts(session, files).filter_map(select).collect().await)
+}

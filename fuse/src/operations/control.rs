@@ -1,0 +1,78 @@
+//! The commands of `ime-ctl`. See [`bb_proto::mount_control`].
+
+use bb_client::{Error, Result};
+use bb_proto::log_level::LEVEL_MAX;
+use bb_proto::meta::{FileState, Residency};
+use bb_proto::mount_control::{Command, Reply, Start};
+
+use super::{Call, FileCall};
+
+fn reply_for(result: Result<Reply>) -> Reply {
+    result.unwrap_or_else(|error| match &error {
+        Error::Errno { errno, detail } => Reply::failure(*errno, detail),
+        other => Reply::failure(other.errno(), &other.to_string()),
+    })
+}
+
+impl FileCall {
+    /// Runs a command on an open file. The servers check it against the rights of that open.
+    pub async fn control(self, command: Command) -> Reply {
+        match command {
+            Command::Start(start) => reply_for(self.start(start).await),
+            Command::Describe(with_state) => reply_for(self.describe(with_state).await),
+            _ => Reply::failure(libc::ENOTDIR, "the command needs a directory of the mount"),
+        }
+    }
+
+    async fn start(&self, start: Start) -> Result<Reply> {
+        let (file, residency) = (&self.open.file, start.residency());
+        let operation = match residency {
+            Residency::Prestage if start.keep => file.start_prestage_keeping(0, 0, 0).await?,
+            _ => file.start(residency, 0, 0, 0).await?,
+        };
+        let bytes_done = if start.wait { operation.wait(|_| ()).await?.bytes_done } else { 0 };
+        // These change what the programs that have the file open will read.
+        if matches!(residency, Residency::PurgeDirty | Residency::Prestage) {
+            file.discard_cached_state();
+            self.mount.invalidator.attributes(self.open.node);
+            self.drop_cached_pages(0..u64::MAX).await;
+        }
+        Ok(Reply { bytes_done, ..Reply::default() })
+    }
+
+    async fn describe(&self, with_state: bool) -> Result<Reply> {
+        let mut reply = Reply { fid: Some(self.open.file.fid().into()), ..Reply::default() };
+        if with_state {
+            // The other fields can be too long for the ioctl's buffer.
+            let FileState { size, bytes, pinned, conflict, .. } =
+                self.open.file.fragment_statistics().await?;
+            reply.state = Some(FileState { size, bytes, pinned, conflict, ..FileState::default() });
+        }
+        Ok(reply)
+    }
+}
+
+impl Call {
+    /// Runs a command that concerns the whole mount or cluster.
+    pub async fn control(self, command: Command) -> Reply {
+        // The servers see only the user who runs the mount, so they cannot check the caller.
+        let owner = self.mount.callers.users.to_host(rustix::process::geteuid().as_raw());
+        let uid = self.caller.credentials.uid;
+        if uid != 0 && Some(uid) != owner {
+            return Reply::failure(libc::EPERM, "this needs root, or the user who runs the mount");
+        }
+        let done = match command {
+            Command::PurgeStale(fid) => self.client.purge_stale(fid.into()).await,
+            Command::Unmap(()) => self.client.start_unmap().await,
+            Command::UnmapThreshold(percent) => self.client.set_unmap_threshold(percent).await,
+            Command::ServerLogLevel(level) => self.client.set_server_log_level(level).await,
+            Command::ClientLogLevel(level @ ..=LEVEL_MAX) => {
+                crate::log::set_level(level);
+                Ok(())
+            }
+            Command::ClientLogLevel(_) => return Reply::failure(libc::EINVAL, "unknown log level"),
+            Command::Start(_) | Command::Describe(_) => return Reply::failure(libc::EISDIR, ""),
+        };
+        reply_for(done.map(|()| Reply::default()))
+    }
+}
