@@ -25,6 +25,9 @@ pub struct EngineStatus {
     /// The first few of those files.
     #[prost(message, repeated, tag = "6")]
     pub paused: Vec<PausedFile>,
+    /// Bytes that the queued and running prestages have yet to load.
+    #[prost(uint64, tag = "7")]
+    pub prestage_bytes: u64,
 }
 
 /// A file whose automatic sync failed. The engine retries it at growing intervals.

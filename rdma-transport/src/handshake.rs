@@ -18,9 +18,9 @@ use crate::link::{Frame, Lane, Limits, Link, LinkError};
 /// Oldest protocol version that this build supports.
 pub const VERSION_MIN: u32 = 3;
 /// Newest protocol version that this build supports.
-pub const VERSION_MAX: u32 = 6;
+pub const VERSION_MAX: u32 = 7;
 /// Oldest protocol version between servers. An older server cannot apply this one's records.
-const SERVER_VERSION_MIN: u32 = 6;
+const SERVER_VERSION_MIN: u32 = 7;
 
 /// Oldest protocol version for a connection that a process with this role opens.
 const fn version_min(role: Role) -> u32 {

@@ -17,6 +17,7 @@ pub const OTHER_NAMES: &[(&str, &str, u8)] = &[
     ("ime-file-to-fid", "bbctl", 1),
     ("ime-frag-stat", "bbctl", 1),
     ("ime-lsfiles", "bbctl", 1),
+    ("ime-monitor", "bbadm", 8),
     ("ime-pin", "bbctl", 1),
     ("ime-prestage", "bbctl", 1),
     ("ime-release", "bbctl", 1),

@@ -73,6 +73,12 @@ fn real_queued_operations_are_listed_cancelled_and_resumed_after_a_restart() {
     cluster.kill(0);
     cluster.start(0);
 
+    let mut monitor = cluster.client_command("bbadm");
+    let monitor =
+        std::os::unix::process::CommandExt::arg0(&mut monitor, "ime-monitor").arg("--frgbs");
+    let figures = String::from_utf8(monitor.output().expect("starts").stdout).expect("UTF-8");
+    let largest = figures.split_whitespace().filter_map(|word| word.parse::<u64>().ok()).max();
+    assert!(largest > Some(10 << 30), "the bytes of the queued prestages: {figures}");
     let text = cluster.bbctl_ok(&["ops"]);
     assert!(
         text.lines()

@@ -28,7 +28,7 @@ use super::mutation::{Mutation, TableKind};
 pub const RECORD_HEADER_BYTES: usize = 40;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"BBPR");
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy)]
 #[repr(C)]

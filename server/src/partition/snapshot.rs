@@ -21,7 +21,7 @@ use super::table::{Encoded, put_bytes, put_len, put_u32, put_u64, take_bytes, ta
 use super::table::{take_u32, take_u64};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"BBPS");
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
 
 /// Position of the state's length field.
 const LENGTH_AT: Range<usize> = 8..16;

@@ -123,6 +123,24 @@ impl ResidencyService {
         Ok(Response::body(encode(&OperationListReply { operations, more })))
     }
 
+    /// The bytes that the queued and running prestages have yet to load.
+    pub(super) fn prestage_backlog(&self) -> u64 {
+        let is_due = |job: &FileJob| job.residency == Kind::Prestage && !job.has_ended();
+        let left = |job: &Rc<FileJob>| {
+            let size = job.partition.state().files.get(job.fid).map_or(0, |record| record.size);
+            job.range
+                .end
+                .min(size)
+                .saturating_sub(job.range.start)
+                .saturating_sub(job.bytes_done.get())
+        };
+        self.file_jobs
+            .list(OpId(0), usize::MAX, is_due)
+            .iter()
+            .map(left)
+            .fold(0, u64::saturating_add)
+    }
+
     /// The last known path of the job's file, or nothing.
     pub(super) async fn path_of(&self, job: &FileJob) -> Vec<u8> {
         let Some(record) = job.partition.file(job.fid) else { return Vec::new() };

@@ -43,8 +43,7 @@ pub fn utilization(map: &ClusterMap, usage: &Usage) -> String {
         ("S", "-".to_owned()),
     ];
     let migration = [
-        // Servers do not report the bytes that wait for a prestage.
-        ("PrestageQueued", "0".to_owned()),
+        ("PrestageQueued", usage.prestage_bytes.unwrap_or_default().to_string()),
         ("SyncQueued", pending.to_string()),
         ("Clean", clean.to_string()),
         ("Pinned", pinned.to_string()),

@@ -116,6 +116,7 @@ impl ResidencyService {
             purged_bytes: schedule.done_bytes(Work::Purge),
             paused_files,
             paused,
+            prestage_bytes: self.prestage_backlog(),
         }
     }
 }
