@@ -80,6 +80,11 @@ fn real_cluster_state_of_format_4_is_read_written_and_synced() {
     check_state(&fixture("../format-4"), start_all);
 }
 
+#[test]
+fn real_cluster_state_of_format_5_is_read_written_and_synced() {
+    check_state(&fixture("../format-5"), start_all);
+}
+
 fn start_all(cluster: &mut TestCluster, _: &Path) {
     (0..3).for_each(|index| cluster.spawn(index));
     cluster.wait("a healthy cluster", 60, |status| status["state"] == "full");

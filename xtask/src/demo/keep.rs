@@ -13,6 +13,11 @@ const USING_THE_MOUNT: &str = r#"The buffer is mounted, so any program can use i
 
 /// Detaches the servers, mounts them if this machine allows it, and returns the instructions.
 pub fn leave_running(cluster: &mut LocalCluster) -> String {
+    // The demo runs without automatic sync, so that it can show dirty data.
+    let about_sync = match enable_automatic_sync(cluster) {
+        Ok(()) => String::new(),
+        Err(why) => format!("Automatic sync and purge are off: {}\n", why.trim()),
+    };
     let running = cluster.servers.iter().filter(|server| server.pid().is_some());
     let servers = running.map(Server::address).collect::<Vec<_>>().join(",");
     let pids = cluster.detach().iter().map(u32::to_string).collect::<Vec<_>>().join(" ");
@@ -39,14 +44,22 @@ pub fn leave_running(cluster: &mut LocalCluster) -> String {
         "The servers are still running (processes {pids}). Try:\n  \
          export BB_SERVERS={servers}\n  \
          export BB_FUSE_MOUNT={mount_point}\n  \
-         {programs}/bbadm cluster status --watch\n  \
+         {programs}/bbadm cluster status\n  \
+         {programs}/bbadm top\n  \
          {programs}/bbctl cp -r SOME_DIRECTORY bb:/\n  \
          {programs}/bbctl ls -l /\n  \
          {programs}/bbctl run -- du -sh ime://data\n\
-         {about_mount}\n\
+         {about_mount}\n{about_sync}\
          The backing file system is {directory}/bfs. To stop and remove everything:\n  \
          {unmount}kill {pids}; rm -rf {directory}"
     )
+}
+
+/// Sets the product's default thresholds.
+fn enable_automatic_sync(cluster: &LocalCluster) -> Result<(), String> {
+    [["sync-threshold", "50"], ["purge-threshold", "20"]].iter().try_for_each(|setting| {
+        output(cluster.client_command("bbadm").args(["cluster", "set"]).args(setting)).map(drop)
+    })
 }
 
 /// Starts `bbfs`, which returns once it has mounted and then outlives this process.
