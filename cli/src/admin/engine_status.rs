@@ -32,7 +32,7 @@ pub fn warning(health: &Health<'_>) -> Option<Warning> {
     let (count, listed) = paused(health);
     let name = |(fid, reason): (&Fid, &&str)| format!("file {fid}: {}", path(reason.as_bytes()));
     let named: Vec<String> = listed.iter().take(FILES_NAMED).map(name).collect();
-    (count > 0).then(|| Warning {
+    (!named.is_empty()).then(|| Warning {
         kind: "sync_paused",
         nodes: engines(health)
             .filter(|(_, engine)| engine.paused_files > 0)

@@ -39,7 +39,7 @@ fn real_settings_take_effect_in_order_of_precedence() {
     assert_eq!(line(&text, "pgeom"), "pgeom = 1+1 (environment IM_CLIENT_PGEOM)");
     let config = programs.path("ime.conf").display().to_string();
     assert_eq!(line(&text, "command_timeout"), format!("command_timeout = 60 (file {config})"));
-    assert_eq!(line(&text, "sync_threshold"), "sync_threshold =  (default; not yet in use)");
+    assert_eq!(line(&text, "sync_threshold"), "sync_threshold =  (default; has no effect)");
 
     // A file named by the program overrides IM_CLIENT_CFG_FILE. It may be in TOML.
     let other = programs.path("other.conf");

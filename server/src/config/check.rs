@@ -225,14 +225,17 @@ impl Validator<'_> {
             ["least-loaded", "deterministic"].contains(&placement.as_str()),
             "placement must be \"least-loaded\" or \"deterministic\"",
         );
+        let sync_percent = self.threshold(raw.sync_threshold.as_ref(), "sync_threshold");
+        let purge_percent = self.threshold(raw.purge_threshold.as_ref(), "purge_threshold");
+        let defaults = bb_cluster::Policy::default();
         ClusterConfig {
             data,
             parity,
             partitions,
             region_bytes: region,
             deterministic: placement == "deterministic",
-            sync_percent: self.threshold(raw.sync_threshold.as_ref(), "sync_threshold"),
-            purge_percent: self.threshold(raw.purge_threshold.as_ref(), "purge_threshold"),
+            sync_percent: sync_percent.unwrap_or(defaults.sync_percent()),
+            purge_percent: purge_percent.unwrap_or(defaults.purge_percent()),
             join: self.join(&raw.join),
         }
     }

@@ -142,10 +142,10 @@ pub struct ClusterConfig {
     pub region_bytes: u64,
     /// Use rendezvous placement instead of least-loaded placement.
     pub deterministic: bool,
-    /// See [`bb_cluster::Policy::sync_percent`]. `None` selects the default.
-    pub sync_percent: Option<i32>,
-    /// See [`bb_cluster::Policy::purge_percent`]. `None` selects the default.
-    pub purge_percent: Option<i32>,
+    /// See [`bb_cluster::Policy::sync_percent`].
+    pub sync_percent: i32,
+    /// See [`bb_cluster::Policy::purge_percent`].
+    pub purge_percent: i32,
     /// Addresses of nodes in an existing cluster. If set, `bbd format` joins that cluster and
     /// ignores the fields above.
     pub join: Vec<String>,

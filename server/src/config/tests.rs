@@ -48,6 +48,28 @@ fn sample_parses_and_shows_the_real_defaults() {
 }
 
 #[test]
+fn thresholds_are_percentages_or_never() {
+    let with = |value: &str| {
+        let config = Config::parse(&format!("{GOOD}[cluster]\nsync_threshold = {value}\n"));
+        config.map(|config| (config.cluster.sync_percent, config.cluster.purge_percent)).ok()
+    };
+    for (value, percent) in [
+        ("70", 70),
+        ("'70'", 70),
+        ("' 70 % '", 70),
+        ("0", 0),
+        ("'Never'", -1),
+        ("-5", -1),
+        ("false", -1),
+    ] {
+        assert_eq!(with(value), Some((percent, 20)), "{value}");
+    }
+    for bad in ["101", "0.5", "''", "true", "'half'"] {
+        assert_eq!(with(bad), None, "{bad}");
+    }
+}
+
+#[test]
 fn admin_group_is_a_name_or_a_number() {
     let with = |value: &str| {
         let config = Config::parse(&format!("{GOOD}[auth]\nadmin_group = {value}\n"));

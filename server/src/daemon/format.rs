@@ -424,8 +424,8 @@ fn plan(config: &Config, bfs: [u8; 16]) -> FormatPlan {
         window_ticks: WINDOW_TICKS,
         deterministic: cluster.deterministic,
         policy: bb_cluster::Policy {
-            sync_percent: cluster.sync_percent,
-            purge_percent: cluster.purge_percent,
+            sync_percent: Some(cluster.sync_percent),
+            purge_percent: Some(cluster.purge_percent),
             ..Default::default()
         },
         // Files were zero-filled when they were created, and block devices do not need it.

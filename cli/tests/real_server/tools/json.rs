@@ -14,7 +14,7 @@ use crate::support::{TestCluster, write};
 
 /// Each command, with arguments that succeed and arguments that fail. They run in this order.
 /// `bbadm device` must not change this machine, so it is only given names that do not exist.
-const CASES: [(&str, Option<&str>, Option<&str>); 34] = [
+const CASES: [(&str, Option<&str>, Option<&str>); 40] = [
     ("bbctl mkdir", Some("/d"), Some("/d")),
     ("bbctl cp", Some("bb:/f bb:/d/g"), Some("bb:/absent bb:/d")),
     ("bbctl cat", Some("/f"), Some("/absent")),
@@ -27,6 +27,12 @@ const CASES: [(&str, Option<&str>, Option<&str>); 34] = [
     ("bbctl prestage", Some("/f"), Some("/d")),
     ("bbctl pin", Some("/f"), Some("/d/../f")),
     ("bbctl unpin", Some("/f"), Some("/absent")),
+    ("bbctl ops list", Some("--all"), None),
+    ("bbctl ops wait", Some(""), Some("abc")),
+    ("bbctl ops cancel", Some("--all"), Some("abc")),
+    ("bbadm cluster auto-prestage", Some("/d"), Some("/f")),
+    ("bbadm cluster flush", Some(""), None),
+    ("bbadm top", Some("--count 1 --interval 0.1"), None),
     ("bbctl mv", Some("/d/g /d/h"), Some("/d/g /d/h")),
     ("bbctl rm", Some("-r /d"), Some("/d")),
     ("bbctl run", None, Some("--json ./absent")),

@@ -68,9 +68,7 @@ pub fn differences(config: &Config, map: &ClusterMap, node: Option<u32>) -> Vec<
         ("purge_threshold", lines.purge_threshold, file.purge_percent, policy.purge_percent()),
     ];
     keys.extend(
-        thresholds.into_iter().filter_map(|(key, line, here, there)| {
-            Some((key, line, percent(here?), percent(there)))
-        }),
+        thresholds.map(|(key, line, here, there)| (key, line, percent(here), percent(there))),
     );
     let entry = node.and_then(|node| map.node(NodeId(node)));
     // The cluster assigns the id of a node that joins.
