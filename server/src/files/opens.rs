@@ -12,6 +12,7 @@ use std::time::Duration;
 use bb_proto::{Fid, Rights, SessionId};
 use bb_runtime::Instant;
 use bb_runtime::sync::{Permit, Semaphore};
+use futures_util::future::{FutureExt, LocalBoxFuture};
 
 use crate::expiry_queue::{ExpiryQueue, Retention};
 
@@ -154,6 +155,19 @@ pub struct FileLock {
 impl FileLocks {
     /// Acquires the lock of a file.
     pub async fn lock(&self, fid: Fid) -> FileLock {
+        self.acquire(fid).await
+    }
+
+    /// Takes a place in the line for a file's lock now, instead of when the result is awaited.
+    pub fn line_up(&self, fid: Fid) -> LocalBoxFuture<'static, FileLock> {
+        let mut lock = self.acquire(fid).boxed_local();
+        match (&mut lock).now_or_never() {
+            Some(held) => std::future::ready(held).boxed_local(),
+            None => lock,
+        }
+    }
+
+    fn acquire(&self, fid: Fid) -> impl Future<Output = FileLock> + use<> {
         let semaphore = {
             let mut locks = self.locks.borrow_mut();
             if let Some(semaphore) = locks.get(&fid).and_then(Weak::upgrade) {
@@ -168,7 +182,7 @@ impl FileLocks {
                 semaphore
             }
         };
-        FileLock { _permit: semaphore.acquire(1).await, _semaphore: semaphore }
+        async move { FileLock { _permit: semaphore.acquire(1).await, _semaphore: semaphore } }
     }
 }
 
@@ -197,6 +211,17 @@ mod tests {
         assert!(opens.is_open(FID, at(10)), "the other session's");
         opens.remove(FID, 2);
         assert!(!opens.is_open(FID, at(10)));
+    }
+
+    #[test]
+    fn lock_is_granted_in_the_order_of_lining_up() {
+        let locks = FileLocks::default();
+        let [mut first, mut second, mut third] = [(); 3].map(|()| locks.line_up(FID));
+        assert!((&mut third).now_or_never().is_none() && (&mut second).now_or_never().is_none());
+        drop((&mut first).now_or_never().expect("it was free"));
+        assert!((&mut third).now_or_never().is_none());
+        drop(second);
+        assert!(third.now_or_never().is_some());
     }
 
     #[test]

@@ -30,6 +30,11 @@ const RESULT_RETENTION: Retention =
 /// Longest wait within one request.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
+/// A job's place in the line for its file's lock. The operations of a file run one at a time, so
+/// that a purge of dirty data never overlaps with a sync. An automatic purge has a line of its own,
+/// because writers may be waiting for it. It drops only clean data, which a sync does not use.
+pub(super) type Turn = futures_util::future::LocalBoxFuture<'static, crate::files::opens::FileLock>;
+
 /// What started a job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Origin {
@@ -327,8 +332,13 @@ impl ResidencyService {
         self.file_jobs.add(job.clone());
         let (this, running) = (self.clone(), job.clone());
         let hold = self.files.hold(&job.partition, job.fid);
+        // Line up now, because tasks may start in any order. A recovered sync that overtook the
+        // file's open sync session would wait for it forever.
+        let is_engine_purge = job.origin == Origin::Engine && job.residency == Kind::Purge;
+        let turn =
+            if is_engine_purge { &self.purge_locks } else { &self.job_locks }.line_up(job.fid);
         self.ctx.rt.spawn(async move {
-            this.run_queued(&running).await;
+            this.run_queued(&running, turn).await;
             this.file_jobs.finished(&running, this.ctx.rt.now());
             hold.release();
         });

@@ -14,7 +14,7 @@ use bb_transport::{CallError, Outgoing};
 use futures_util::future::{Either, join, select};
 use futures_util::stream::{self, StreamExt};
 
-use super::file_jobs::{FileJob, Origin};
+use super::file_jobs::{FileJob, Origin, Turn};
 use super::region::STILL_RUNNING;
 use super::{ResidencyService, error};
 use crate::files::stamp::{UNKNOWN_NS, stamp_of};
@@ -44,12 +44,12 @@ pub(super) struct UnsyncedData {
 }
 
 impl ResidencyService {
-    pub(super) async fn run_file(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
+    pub(super) async fn run_file(&self, job: &Rc<FileJob>, turn: Turn) -> Result<(), Failure> {
         if job.origin == Origin::Engine && job.residency != Kind::Prestage {
+            let _lock = turn.await;
             return self.run_automatic(job).await;
         }
-        // Run one operation per file at a time: a purge of dirty data must not overlap with a sync.
-        let _job_lock = unless_cancelled(job, self.job_locks.lock(job.fid)).await?;
+        let _lock = unless_cancelled(job, turn).await?;
         loop {
             let result = self.attempt(job).await;
             let is_transient = result.as_ref().is_err_and(|failure| match failure.kind() {

@@ -12,7 +12,7 @@ use bb_transport::{Incoming, Response};
 use futures_util::stream::{self, StreamExt};
 
 use super::ResidencyService;
-use super::file_jobs::{FileJob, Force, Origin};
+use super::file_jobs::{FileJob, Force, Origin, Turn};
 use crate::authorize::check_operation;
 use crate::partition::Partition;
 use crate::partition::file::FileChange;
@@ -43,7 +43,7 @@ impl FileJob {
 
 impl ResidencyService {
     /// Runs a job and publishes its result. A requested transfer is logged before and after.
-    pub(super) async fn run_queued(&self, job: &Rc<FileJob>) {
+    pub(super) async fn run_queued(&self, job: &Rc<FileJob>, turn: Turn) {
         if job.origin == Origin::Client && job.is_requested_transfer() && !job.resumed {
             if let Err(failure) = self.enqueue(job).await {
                 self.file_jobs.forget_client_op(job);
@@ -52,7 +52,7 @@ impl ResidencyService {
             job.is_queued.set(true);
             job.notify();
         }
-        let result = self.run_file(job).await;
+        let result = self.run_file(job, turn).await;
         if let Err(failure) = &result
             && job.origin != Origin::Engine
         {

@@ -98,10 +98,7 @@ impl ResidencyService {
         &self,
         job: &Rc<FileJob>,
     ) -> Result<(), Failure> {
-        // A purge does not wait for the file's syncs, because writers may be waiting for it. It
-        // drops only clean data, which a sync does not use.
         let is_sync = job.residency == Kind::Sync;
-        let _lock = if is_sync { &self.job_locks } else { &self.purge_locks }.lock(job.fid).await;
         if is_sync {
             self.engine.waiting.borrow_mut().remove(&job.fid);
         }
