@@ -57,7 +57,7 @@ fn queues_match_a_full_scan() {
             3 => {
                 _ = table.change(at, |r| {
                     r.purge(Range::ALL, PurgeMode::Clean, &mut RefChanges::default())
-                })
+                });
             }
             _ => table.set_exempt(at, work, rng.u32(..3) == 0),
         }
