@@ -40,12 +40,8 @@ impl Client {
     /// # Errors
     /// `EINVAL` if the cluster rejects the value, or the reason why no node confirmed it.
     pub async fn set_unmap_threshold(&self, percent: i32) -> Result<()> {
-        let change = Change::Policy(Policy { unmap_percent: Some(percent), ..Policy::default() });
-        let result = self.observer().await.propose(&self.map(), change, REQUEST_TIMEOUT).await?;
-        if result.rejection.is_empty() {
-            return Ok(());
-        }
-        Err(Error::errno_of(libc::EINVAL, result.rejection))
+        let policy = Policy { unmap_percent: Some(percent), ..Policy::default() };
+        self.change_cluster(Change::Policy(policy)).await
     }
 
     /// Also refreshes the map.
