@@ -32,6 +32,14 @@ pub enum AddressError {
 /// # Errors
 /// [`AddressError`].
 pub fn parse(text: &str) -> Result<String, AddressError> {
+    parse_with_default(text, DEFAULT_PORT)
+}
+
+/// Like [`parse`], with another default port.
+///
+/// # Errors
+/// [`AddressError`].
+pub fn parse_with_default(text: &str, default_port: u16) -> Result<String, AddressError> {
     let text = text.trim();
     if text.is_empty() {
         return Err(AddressError::Empty);
@@ -40,11 +48,11 @@ pub fn parse(text: &str) -> Result<String, AddressError> {
     let split = text.rsplit_once(':').filter(|(host, _)| is_host(host) || is_ipv6(host));
     match split {
         Some((_, port)) if is_port(port) => Ok(text.to_owned()),
-        _ if is_ipv6(text) => Ok(format!("[{text}]:{DEFAULT_PORT}")),
+        _ if is_ipv6(text) => Ok(format!("[{text}]:{default_port}")),
         Some(_) if !text.contains("//") => Err(AddressError::Port(text.to_owned())),
         // A single number is more likely a port that lost its host than a 32-bit IPv4 address.
         None if is_host(text) && text.parse::<u32>().is_err() => {
-            Ok(format!("{text}:{DEFAULT_PORT}"))
+            Ok(format!("{text}:{default_port}"))
         }
         _ => Err(AddressError::Host(text.to_owned())),
     }

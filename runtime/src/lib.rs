@@ -9,6 +9,7 @@ mod compat;
 mod driver;
 mod errno;
 mod executor;
+pub mod journal;
 pub mod log_level;
 pub mod log_limit;
 pub mod mailbox;

@@ -1,14 +1,18 @@
-//! Starts the server's log, and changes its level at an administrator's request.
+//! Starts the server's log, and changes its level from the configuration or at an administrator's
+//! request.
 
 use std::sync::OnceLock;
 
 use bb_proto::log_level::{LEVEL_MAX, SetLogLevel};
 use bb_proto::meta::decode;
 use bb_proto::{Code, Failure};
+use bb_runtime::journal;
 use bb_transport::{Incoming, Response};
+use tracing::{Level, Metadata};
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
+use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
 
 use crate::authorize::check_admin;
 use crate::context::Shared;
@@ -18,11 +22,46 @@ static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
 /// Sends the process's log to standard error, with the filter in `BB_LOG`. Call it only once.
 pub fn start() {
-    let filter = EnvFilter::try_from_env("BB_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
-    let (filter, handle) = reload::Layer::new(filter);
-    let output = fmt::layer().with_writer(std::io::stderr);
+    let (filter, handle) = reload::Layer::new(from_environment().unwrap_or_else(|| "info".into()));
+    // The journal has its own fields for the time and the priority.
+    let output = if journal::is_stderr() {
+        fmt::layer().without_time().with_level(false).with_writer(Journal).boxed()
+    } else {
+        fmt::layer().with_writer(std::io::stderr).boxed()
+    };
     tracing_subscriber::registry().with(filter).with(output).with(RateLimit).init();
     FILTER.get_or_init(|| handle);
+}
+
+struct Journal;
+
+impl MakeWriter<'_> for Journal {
+    type Writer = journal::Writer;
+
+    fn make_writer(&self) -> Self::Writer {
+        journal::Writer(Level::INFO)
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Self::Writer {
+        journal::Writer(*event.level())
+    }
+}
+
+fn from_environment() -> Option<EnvFilter> {
+    EnvFilter::try_from_env("BB_LOG").ok()
+}
+
+/// Applies the configuration's `log_level`, or else `BB_LOG`. Returns false in the latter case.
+pub fn configure(log_level: &str) -> bool {
+    let overriding = from_environment();
+    let is_applied = overriding.is_none();
+    set(overriding.unwrap_or_else(|| log_level.into()));
+    is_applied
+}
+
+/// Returns false if [`start`] was not called.
+fn set(filter: EnvFilter) -> bool {
+    FILTER.get().is_some_and(|handle| handle.reload(filter).is_ok())
 }
 
 /// Handles `SetLogLevel`.
@@ -33,8 +72,6 @@ pub(crate) async fn serve(shared: &Shared, request: &Incoming) -> Result<Respons
     }
     check_admin(shared, &request.peer, &format!("set the log level to {level}")).await?;
     let filter = EnvFilter::default().add_directive(bb_runtime::log_level::filter(level).into());
-    match FILTER.get().map(|handle| handle.reload(filter)) {
-        Some(Ok(())) => Ok(Response::default()),
-        _ => Err(Failure::new(Code::Unsupported, "the log of this server cannot be changed")),
-    }
+    let refusal = || Failure::new(Code::Unsupported, "the log of this server cannot be changed");
+    set(filter).then(Response::default).ok_or_else(refusal)
 }

@@ -5,6 +5,7 @@ use serde::de::{Deserialize, Deserializer, Error as _, Visitor};
 use toml::de::{DeTable, DeValue};
 
 use super::check::Validator;
+use super::monitoring::RawMetrics;
 use super::rails::RawRail;
 use super::raw::{RawAuth, RawBfs, RawCluster, RawNode};
 use super::store::RawStore;
@@ -26,7 +27,7 @@ impl Section {
     }
 }
 
-fn sections() -> [Section; 8] {
+fn sections() -> [Section; 9] {
     [
         ("node", false, keys_of::<RawNode>()),
         ("rail", true, keys_of::<RawRail>()),
@@ -34,6 +35,7 @@ fn sections() -> [Section; 8] {
         ("device", true, keys_of::<RawStore>()),
         ("bfs", false, keys_of::<RawBfs>()),
         ("auth", false, keys_of::<RawAuth>()),
+        ("metrics", false, keys_of::<RawMetrics>()),
         ("cluster", false, keys_of::<RawCluster>()),
         ("client", false, None),
     ]

@@ -3,6 +3,7 @@
 mod bytes;
 mod check;
 mod keys;
+mod monitoring;
 mod rails;
 mod raw;
 #[cfg(test)]
@@ -27,6 +28,7 @@ use check::Validator;
 use raw::RawConfig;
 
 pub use bytes::{Bytes, parse_bytes};
+pub use monitoring::MetricsConfig;
 pub use store::StoreConfig;
 
 /// The validated configuration.
@@ -44,6 +46,8 @@ pub struct Config {
     pub bfs: BfsConfig,
     /// Authentication of clients and servers.
     pub auth: AuthConfig,
+    /// The HTTP server for metrics and the status page, if it is enabled.
+    pub metrics: Option<MetricsConfig>,
     /// The settings that `bbd format` writes to the cluster map.
     pub cluster: ClusterConfig,
     /// Which of those settings the file has.
@@ -99,6 +103,8 @@ pub struct NodeConfig {
     pub nvme_timeout: Duration,
     /// Automatic unmap punches holes in data devices that are files.
     pub punch_holes: bool,
+    /// The log filter, in the syntax of `BB_LOG`.
+    pub log_level: String,
 }
 
 /// `[bfs]`

@@ -24,6 +24,8 @@ pub(super) struct RawConfig {
     pub(super) auth: RawAuth,
     #[serde(default)]
     pub(super) cluster: RawCluster,
+    #[serde(default)]
+    pub(super) metrics: super::monitoring::RawMetrics,
     /// The table of the client library, which reads the same file.
     #[serde(default, rename = "client")]
     _client: serde::de::IgnoredAny,
@@ -53,6 +55,7 @@ pub(super) struct RawNode {
     pub(super) nvme_timeout: Spanned<u64>,
     #[serde(default, deserialize_with = "flag")]
     pub(super) punch_holes: bool,
+    pub(super) log_level: Option<Spanned<toml::Value>>,
 }
 
 #[derive(Deserialize)]

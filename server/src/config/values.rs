@@ -18,6 +18,12 @@ pub(super) fn flag<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D
     }
 }
 
+pub(super) fn optional_flag<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<bool>, D::Error> {
+    flag(deserializer).map(Some)
+}
+
 /// A whole number, with or without quotes.
 pub(super) fn number<'de, D: Deserializer<'de>, T: TryFrom<i64>>(
     deserializer: D,

@@ -15,6 +15,8 @@ mod ownership;
 mod reactors;
 mod restart;
 mod run;
+mod service_manager;
+mod signals;
 mod signature;
 
 use bb_commitlog::LogError;
@@ -40,6 +42,7 @@ pub use log_inspect::{InspectOptions, log_inspect};
 pub use ownership::take_over;
 pub use restart::Restart;
 pub use run::{Slowdown, run};
+pub use service_manager::notify_restart;
 
 /// An error that ends the process.
 #[derive(Debug, thiserror::Error)]

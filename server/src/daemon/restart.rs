@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use super::DaemonError;
+use super::{DaemonError, service_manager};
 
 /// Passes the number of consecutive quick restarts to the next process image.
 const QUICK_RESTARTS_VAR: &str = "BB_QUICK_RESTARTS";
@@ -81,14 +81,18 @@ impl Restart {
         std::env::var_os(IDLE_VAR).is_some()
     }
 
-    /// Waits for SIGTERM or SIGINT.
+    /// Waits for SIGTERM or SIGINT, and keeps the watchdog from firing meanwhile.
     ///
     /// # Errors
     /// If the wait fails.
     pub fn idle() -> Result<(), DaemonError> {
         let failed = |error| DaemonError::Os { context: "cannot wait for signals", error };
-        while !signalled_within(Duration::from_secs(3600)).map_err(failed)? {}
-        Ok(())
+        loop {
+            service_manager::notify_idle();
+            if signalled_within(service_manager::interval()).map_err(failed)? {
+                return Ok(());
+            }
+        }
     }
 
     fn exec_with(&self, variable: &str, value: &str) -> DaemonError {

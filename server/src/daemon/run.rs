@@ -1,6 +1,6 @@
 //! `bbd run`: serves until SIGTERM or SIGINT.
 
-use std::os::fd::{FromRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -20,6 +20,8 @@ use super::check::differences;
 use super::ejection::{EjectionSettings, watch_links};
 use super::listen::Listeners;
 use super::reactors::{ReactorSettings, SecondaryReactors, log_stopped};
+use super::service_manager::{Phase, ServiceManager};
+use super::signals::{Signals, reload_on_hangup};
 use super::{DaemonError, check_providers, kernel, open_devices, opener, ownership, pool};
 use crate::bfs::ownership::cluster_of;
 use crate::bfs::posix::{Limits, PosixBfs};
@@ -61,7 +63,7 @@ pub fn run(
     let ejection = EjectionSettings::from_environment()?;
     kernel::require()?;
     // Do both before starting any thread, so that all inherit the signal mask and the policy.
-    let signals = block_signals()?;
+    let signals = Signals::block()?;
     if config.node.batch_scheduling {
         wake_without_preempting();
     }
@@ -115,9 +117,11 @@ async fn serve(
     pool: BufPool,
     bfs: PosixBfs,
     auth: Auth,
-    signals: OwnedFd,
+    signals: Signals,
     ready: impl FnOnce() + 'static,
 ) -> Result<(), DaemonError> {
+    let manager = ServiceManager::start(rt);
+    rt.spawn(reload_on_hangup(uring.clone(), signals.reload, config.file.clone()));
     let log = slower_device(rt, opener.open(&config.log.address).await?, slowdown.log);
     let (devices, unusable) = open_devices(opener, config).await;
     let devices = devices.into_iter().map(|dev| slower_device(rt, dev, slowdown.devices)).collect();
@@ -201,16 +205,20 @@ async fn serve(
     rt.spawn(crate::log_limit::report_periodically(rt.clone()));
     let membership = node.membership().clone();
     watch_links(rt, config, ejection, membership.clone(), shared.node);
+    let starting = manager.clone();
     rt.spawn(async move {
+        starting.enter(Phase::Joining).await;
         membership.joined().await;
         tracing::info!("serving");
         ready();
+        starting.enter(Phase::Serving).await;
     });
     let wrap = &|device| slower_device(rt, device, slowdown.devices);
     let adder = DeviceAdder { node: &node, config, uring, opener, wrap };
-    let stopped = until_stopped(config, uring, &node, others.as_ref(), signals);
+    let stopped = until_stopped(config, uring, &node, others.as_ref(), signals.stop);
     let outcome = adder.serve_until(Box::pin(stopped)).await;
     if outcome.is_ok() {
+        rt.spawn(async move { manager.enter(Phase::Stopping).await });
         node.membership().shut_down_gracefully().await;
     }
     let limit = if outcome.is_ok() { STOP_TIMEOUT } else { ABORT_TIMEOUT };
@@ -284,32 +292,5 @@ async fn until_stopped(
             Ok(())
         }
         future::Either::Right((error, _)) => Err(error),
-    }
-}
-
-/// Blocks SIGTERM and SIGINT, and returns a signalfd that is readable while either is pending.
-///
-/// The server polls the descriptor and never reads it. A blocked signal stays pending across
-/// `exec`, so a signal that arrives during a restart stops the next process image. A handler, such
-/// as signal-hook's, would consume the signal in the old image and would interrupt system calls.
-fn block_signals() -> Result<OwnedFd, DaemonError> {
-    let failed = |context| {
-        let error = std::io::Error::last_os_error();
-        DaemonError::Os { context, error }
-    };
-    // SAFETY: `set` is initialised by sigemptyset before it is used, and lives through all calls.
-    unsafe {
-        let mut set = std::mem::zeroed();
-        libc::sigemptyset(&raw mut set);
-        libc::sigaddset(&raw mut set, libc::SIGTERM);
-        libc::sigaddset(&raw mut set, libc::SIGINT);
-        if libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) != 0 {
-            return Err(failed("cannot block signals"));
-        }
-        let fd = libc::signalfd(-1, &raw const set, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK);
-        if fd < 0 {
-            return Err(failed("cannot create a signalfd"));
-        }
-        Ok(OwnedFd::from_raw_fd(fd))
     }
 }

@@ -16,7 +16,6 @@ use bb_proto::DeviceId;
 use bb_server::config::Config;
 use bb_server::daemon::{self, DaemonError, FormatOptions, InspectOptions, Restart, Slowdown};
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use sd_notify::NotifyState;
 use serde_json::json;
 
 use crate::output::{print_json, print_warning};
@@ -38,7 +37,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run the server until SIGTERM or SIGINT.
+    /// Run the server until SIGTERM or SIGINT. SIGHUP reloads `log_level` from the configuration.
     ///
     /// If the cluster marks this node down (after a network partition or a long stall), the server
     /// restarts itself under the same process ID.
@@ -199,6 +198,7 @@ fn run(path: &Path, options: &RunOptions, json: bool) -> Result<(), DaemonError>
         core_dump::enable(directory).map_err(|error| DaemonError::Os { context, error })?;
     }
     let config = Config::load(path)?;
+    bb_server::log_level::configure(&config.node.log_level);
     let slowdown =
         Slowdown { devices: options.testing_slow_devices, log: options.testing_slow_log };
     let give_up: Vec<DeviceId> = options.give_up.iter().copied().map(DeviceId).collect();
@@ -210,7 +210,6 @@ fn run(path: &Path, options: &RunOptions, json: bool) -> Result<(), DaemonError>
     };
     if Restart::is_idle() {
         tracing::warn!("this node was ejected, and stays idle because IM_STOP_ON_EJECTED is yes");
-        notify(&[NotifyState::Ready, NotifyState::Status("ejected")]);
         announce("ejected");
         Restart::idle()?;
         announce("stopped");
@@ -218,20 +217,12 @@ fn run(path: &Path, options: &RunOptions, json: bool) -> Result<(), DaemonError>
     }
     let ejection = daemon::EjectionSettings::from_environment()?;
     let on_ready = announce.clone();
-    let ready = move || {
-        notify(&[NotifyState::Ready]);
-        on_ready("serving");
-    };
+    let ready = move || on_ready("serving");
     let outcome = daemon::run(&config, &give_up, slowdown, ready);
     bb_runtime::log_limit::report_all();
     match outcome {
         Err(error @ DaemonError::MustRestart(_)) if config.node.restart && !options.no_restart => {
-            // Report the restart to the service manager as a reload: the process ID stays the same.
-            let why = error.to_string();
-            match NotifyState::monotonic_usec_now() {
-                Ok(time) => notify(&[NotifyState::Reloading, time, NotifyState::Status(&why)]),
-                Err(error) => tracing::warn!(%error, "cannot notify the service manager"),
-            }
+            daemon::notify_restart(&error.to_string());
             announce("restarting");
             restart.exec()?;
         }
@@ -243,13 +234,6 @@ fn run(path: &Path, options: &RunOptions, json: bool) -> Result<(), DaemonError>
     }
     announce("stopped");
     Ok(())
-}
-
-/// Notifies systemd, if it started this process.
-fn notify(states: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(states) {
-        tracing::warn!(%error, "cannot notify the service manager");
-    }
 }
 
 fn take_over(path: &Path, json: bool) -> Result<(), DaemonError> {

@@ -3,8 +3,10 @@
 use std::ffi::OsString;
 use std::io::Write;
 
+use bb_runtime::journal;
 use bb_server::daemon::ErrorReport;
 use serde_json::json;
+use tracing::Level;
 
 /// Prints one line of JSON.
 pub fn print_json(value: &impl serde::Serialize) {
@@ -17,11 +19,19 @@ pub fn print_json_error(error: &ErrorReport) {
 }
 
 pub fn print_error(text: &str) {
-    text.lines().for_each(|line| eprintln!("bbd: {line}"));
+    text.lines().for_each(|line| print_line(Level::ERROR, line));
 }
 
 pub fn print_warning(text: &str) {
-    eprintln!("bbd: warning: {text}");
+    print_line(Level::WARN, &format!("warning: {text}"));
+}
+
+fn print_line(level: Level, text: &str) {
+    if journal::is_stderr() {
+        let _ = journal::Writer(level).write_all(format!("{text}\n").as_bytes());
+    } else {
+        eprintln!("bbd: {text}");
+    }
 }
 
 /// Reports a command line that clap rejected, and exits. `--help` and `--version` print text.
