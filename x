@@ -19,6 +19,9 @@ TEST_PACKAGES="$TEST_PACKAGES bindfs fuse3"
 TEST_PACKAGES="$TEST_PACKAGES acl attr libacl1-dev git rsync sqlite3 python3 python3-h5py"
 # Backing file systems. The GlusterFS client package brings the brick server too, and no service.
 TEST_PACKAGES="$TEST_PACKAGES mount e2fsprogs xfsprogs glusterfs-client"
+# The status page is tested in a browser, and its script is checked with tools from npm.
+TEST_PACKAGES="$TEST_PACKAGES chromium"
+command -v npm >/dev/null 2>&1 || TEST_PACKAGES="$TEST_PACKAGES npm"
 # The QEMU guest runs the host's programs. QEMU, the kernel and the NFS tools are unpacked, not
 # installed: see docs/guest.md.
 GUEST_PACKAGES="kmod xz-utils e2fsprogs iproute2 libibverbs1 ibverbs-providers librdmacm1"
@@ -29,6 +32,8 @@ CARGO_DENY=0.19.0
 INFERNO=0.12.8
 PJDFSTEST=0.2.2
 FSX=0.3.2
+BIOME=2.6.11
+TYPESCRIPT=5.9.3
 
 say() { printf '%s\n' "x: $*" >&2; }
 die() { say "$@"; exit 1; }
@@ -140,6 +145,27 @@ check_suites() {
     use_tool fsx "$FSX" fsx || build_tool fsx "$FSX"
 }
 
+# Debian's package is unpacked and not installed, because it would start Prometheus.
+check_promtool() {
+    use_tool promtool debian promtool && return 0
+    command -v promtool >/dev/null 2>&1 && return 0
+    say "unpacking promtool"
+    mkdir -p "$prefix/bin"
+    (
+        cd "$prefix" &&
+            { apt-get -q download prometheus || { apt-get -q update && apt-get -q download prometheus; }; } &&
+            dpkg-deb --extract prometheus_*.deb package && mv package/usr/bin/promtool bin/ &&
+            rm -r package prometheus_*.deb
+    ) >&2 || die "cannot get promtool from Debian's package prometheus (see above)"
+}
+
+check_script_tools() {
+    use_tool biome-typescript "$BIOME-$TYPESCRIPT" tsc && return 0
+    say "installing biome $BIOME and TypeScript $TYPESCRIPT"
+    npm install --global --prefix "$prefix" --ignore-scripts --no-audit --no-fund \
+        "@biomejs/biome@$BIOME" "typescript@$TYPESCRIPT" >&2 || die "npm failed (see above)"
+}
+
 command=${1:-help}
 [ $# -gt 0 ] || set -- help
 check_toolchain "$command"
@@ -149,6 +175,8 @@ case $command in
         check_cbindgen
         check_cargo_deny
         check_suites
+        check_promtool
+        check_script_tools
         ;;
     bench)
         check_packages "$BUILD_PACKAGES"

@@ -1,7 +1,8 @@
 //! Formats errors, sizes, modes, times and paths as coreutils does.
 
 use std::ffi::CStr;
-use std::fmt::Write as _;
+
+pub use bb_health::text::{bytes, counted, path, uuid};
 
 /// The strerror(3) text for `errno`.
 pub fn errno_text(errno: i32) -> String {
@@ -47,28 +48,6 @@ pub fn connect_hint(error: &bb_client::Error) -> &'static str {
 /// A short message for a local I/O error.
 pub fn local_error(error: &std::io::Error) -> String {
     error.raw_os_error().map_or_else(|| error.to_string(), errno_text)
-}
-
-/// Formats a size with a binary unit.
-pub fn bytes(count: u64) -> String {
-    indicatif::BinaryBytes(count).to_string()
-}
-
-/// Formats a count with its noun, as in "1 file" and "2 files".
-pub fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
-}
-
-/// Formats a UUID in its canonical form.
-pub fn uuid(bytes: &[u8]) -> String {
-    let mut text = String::new();
-    for (at, byte) in bytes.iter().enumerate() {
-        if [4, 6, 8, 10].contains(&at) {
-            text.push('-');
-        }
-        let _ = write!(text, "{byte:02x}");
-    }
-    text
 }
 
 /// Type and permissions as `ls -l` prints them.
@@ -121,24 +100,6 @@ pub fn format_time(ns: i64, format: &CStr) -> String {
     String::from_utf8_lossy(&text[..len]).into_owned()
 }
 
-/// Formats a path for display, escaping control characters and invalid UTF-8.
-pub fn path(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len());
-    for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            if c.is_control() {
-                let _ = write!(text, "{}", c.escape_default());
-            } else {
-                text.push(c);
-            }
-        }
-        for byte in chunk.invalid() {
-            let _ = write!(text, "\\x{byte:02x}");
-        }
-    }
-    text
-}
-
 /// Converts a path for JSON output, without escaping. Invalid UTF-8 becomes U+FFFD.
 pub fn json_path(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
@@ -160,10 +121,5 @@ mod tests {
         assert_eq!(mode(0o100_644), "-rw-r--r--");
         assert_eq!(mode(0o041_777), "drwxrwxrwt");
         assert_eq!(mode(0o104_655), "-rwSr-xr-x");
-    }
-
-    #[test]
-    fn paths_escape_unprintable_bytes() {
-        assert_eq!(path(b"a\nb\xffc\xc3\xa4"), "a\\nb\\xffc\u{e4}");
     }
 }

@@ -13,7 +13,6 @@ use crate::output::{bytes, counted};
 use crate::paths::{Effect, Resolver};
 use crate::report;
 use crate::session::Session;
-use crate::statistics::sum;
 
 /// The status of the active nodes. Any user may request it.
 pub struct NodeStatuses {
@@ -100,7 +99,7 @@ pub async fn df(session: &Session, df: &Df) -> u64 {
     let [data, parity] = [map.data, map.parity].map(|count| u8::try_from(count).unwrap_or(0));
     let data = layout_over(data, parity, &writable).map_or(0, |layout| layout.data);
     let usable = raw.after_parity(data, parity);
-    let held = nodes.replies.iter().fold(ByteCounts::default(), |all, node| sum(&all, &node.bytes));
+    let held = nodes.replies.iter().fold(ByteCounts::default(), |all, node| all.plus(&node.bytes));
     let backing = match session.client.statvfs(b"/").await {
         Ok(space) => Some(Usage::of_backing(&space)),
         Err(error) => {

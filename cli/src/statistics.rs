@@ -29,7 +29,7 @@ pub async fn frag_stat(session: &Session, what: &FragStatArgs) -> u64 {
                 Ok(state) => {
                     let bytes = state.bytes.unwrap_or_default();
                     files.set(files.get() + 1);
-                    sums.set(sum(&sums.get(), &bytes));
+                    sums.set(sums.get().plus(&bytes));
                     if !what.summarize {
                         print(session, &path, &state, &bytes);
                     }
@@ -91,18 +91,4 @@ pub fn counts(of: &ByteCounts) -> Value {
         "dirty": of.dirty, "pending": of.pending, "clean": of.clean, "deletable": of.deletable,
         "fragments": of.fragments, "groups": of.groups,
     })
-}
-
-/// Adds two sets of counts.
-pub fn sum(a: &ByteCounts, b: &ByteCounts) -> ByteCounts {
-    ByteCounts {
-        unknown: a.unknown + b.unknown,
-        dirty: a.dirty + b.dirty,
-        pending: a.pending + b.pending,
-        clean: a.clean + b.clean,
-        deletable: a.deletable + b.deletable,
-        end: a.end.max(b.end),
-        fragments: a.fragments + b.fragments,
-        groups: a.groups + b.groups,
-    }
 }

@@ -19,6 +19,7 @@ pub mod log_level;
 pub mod log_limit;
 pub mod lost;
 pub mod membership;
+mod monitoring;
 pub mod namespace;
 pub mod node;
 pub mod partition;

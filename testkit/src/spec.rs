@@ -40,6 +40,8 @@ pub struct ServerSpec {
     pub buffer_bytes: Option<u64>,
     /// `reactors` in `[node]`.
     pub reactors: Option<u32>,
+    /// `listen` in `[metrics]`.
+    pub metrics: Option<String>,
     /// The commit log.
     pub log: Store,
     /// The data devices.
@@ -68,6 +70,7 @@ impl ServerSpec {
             address: None,
             buffer_bytes: None,
             reactors: None,
+            metrics: None,
             log,
             devices,
             bfs: None,
@@ -140,6 +143,17 @@ impl ClusterSpec {
         }
     }
 
+    /// Gives each server a free loopback port for its metrics and its status page.
+    pub fn serve_metrics(&mut self) -> Result<()> {
+        // One search for both ports of all servers cannot return a port twice.
+        let addresses = free_addresses(2 * self.servers.len())?;
+        for (server, pair) in self.servers.iter_mut().zip(addresses.chunks(2)) {
+            server.address.get_or_insert_with(|| pair[0].clone());
+            server.metrics = Some(pair[1].clone());
+        }
+        Ok(())
+    }
+
     /// The `bb.conf` of server `index`, whose files are in `directory`. `addresses` has the address
     /// of every server.
     pub(crate) fn configuration(
@@ -159,6 +173,7 @@ impl ClusterSpec {
             text += &format!("\n[[device]]\n{}\n", device.keys(&file));
         }
         text += &format!("\n[bfs]\npath = {}\n", quoted(server.bfs.as_deref().unwrap_or(bfs)));
+        text.extend(server.metrics.iter().map(|at| format!("\n[metrics]\nlisten = \"{at}\"\n")));
         text += &format!("\n[cluster]\ngeometry = \"{}\"\n", self.geometry);
         text.extend(self.partitions.map(|count| format!("partitions = {count}\n")));
         if index == 0 && !self.automatic {

@@ -4,6 +4,7 @@ mod cycles;
 pub mod guarantees;
 pub mod installation;
 pub mod links;
+pub mod monitoring;
 pub mod tidy;
 
 use crate::Outcome;

@@ -72,6 +72,9 @@ pub fn run(arguments: &Arguments) -> Outcome {
     let programs = target_directory()?.join("demo");
     let mut spec = host::spec(&programs, source.bytes)?;
     (spec.logs, spec.detachable) = (Some(logs.clone()), arguments.keep);
+    if arguments.keep {
+        spec.serve_metrics()?;
+    }
     match Demo::new(LocalCluster::create(spec)?, &logs, source).run(arguments.keep) {
         Ok(kept) => {
             if let Some(how) = kept {

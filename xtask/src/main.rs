@@ -12,6 +12,7 @@ mod man;
 mod pgo;
 mod portable;
 mod power_cuts;
+mod previous_release;
 mod scale;
 mod sim;
 mod step;

@@ -1,7 +1,7 @@
 //! `./x test`: all checks that must pass before a change lands.
 
 use crate::cargo::{cargo, command, has, run as start};
-use crate::checks::{self, guarantees, installation, links, tidy};
+use crate::checks::{self, guarantees, installation, links, monitoring, tidy};
 use crate::step::{self, Step};
 use crate::vm::{self, Length, Provider};
 use crate::{Outcome, sim};
@@ -14,6 +14,7 @@ const STEPS: &[Step] = &[
     Step { name: "guarantees", about: "the failure model's tests exist", run: guarantees::check },
     Step { name: "licences", about: "dependencies comply with deny.toml", run: licences },
     Step { name: "shell", about: "shellcheck passes on every script", run: shell },
+    Step { name: "monitoring", about: "alerts, dashboard, status page", run: monitoring::check },
     Step { name: "clippy", about: "no warnings in any target", run: clippy },
     Step { name: "build", about: "all targets build", run: build },
     Step { name: "pure-codec", about: "the codec tests pass without ISA-L", run: pure_codec },
@@ -39,6 +40,11 @@ const LONG_STEPS: &[Step] = &[
         name: "install",
         about: "the release build works with glibc 2.28 (--long)",
         run: installation::release,
+    },
+    Step {
+        name: "upgrade",
+        about: "a rolling upgrade from the last release (--long)",
+        run: upgrade,
     },
     Step { name: "vm", about: "all tests and the whole demo in QEMU (--long)", run: whole_guest },
     Step { name: "mutants", about: "every injected bug is detected (--long)", run: mutants },
@@ -172,6 +178,14 @@ fn long_tests() -> Outcome {
     test.args(["test", "--locked", "--workspace", "--test=real_server", "--test=native_api"]);
     test.env("BB_TEST_BUILT", "1");
     start(test.args(["--", "--ignored", "--test-threads=1", "real_long_"]))
+}
+
+fn upgrade() -> Outcome {
+    let previous = crate::previous_release::programs()?;
+    build()?;
+    let mut test = cargo();
+    test.args(["test", "--locked", "--workspace", "--test=real_server", "--", "upgrade::"]);
+    start(test.env("BB_TEST_BUILT", "1").env("BB_PREVIOUS_PROGRAMS", previous))
 }
 
 fn pure_codec() -> Outcome {

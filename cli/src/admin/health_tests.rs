@@ -1,6 +1,9 @@
 use std::collections::BTreeSet;
 
-use bb_client::PartitionEntry;
+use bb_client::{
+    ClusterMap, DeviceEntry, DeviceState, NodeEntry, NodeReport, NodeState, PartitionEntry,
+};
+use bb_health::Problem;
 use bb_proto::meta::{DeviceHealth, DeviceStatus, NodeStatus, ReplicaCounts};
 use bb_proto::rebuild::RebuildStatus;
 use bb_proto::unmap::UnmapReply;
@@ -221,7 +224,7 @@ fn failed_device_degrades_the_cluster_until_it_is_rebuilt() {
 /// The exit status and the kinds of the warnings.
 fn summary(view: &ClusterView) -> (u8, Vec<&'static str>) {
     let health = health(view);
-    let warnings = super::super::warning::warnings(&health);
+    let warnings = bb_health::warnings(&health);
     (health.state().exit_code(), warnings.iter().map(|warning| warning.kind).collect())
 }
 
@@ -259,6 +262,27 @@ fn rebuild_findings_set_the_exit_status() {
         let (state, text) = problems(&view);
         assert_eq!((state.exit_code(), text.as_str()), (code, words));
     }
+}
+
+#[test]
+fn missing_authentication_is_a_warning_unless_all_addresses_are_loopback() {
+    let mut view = view();
+    assert_eq!(summary(&view), (0, vec![]), "an older server does not report its method");
+    for report in &mut view.reports {
+        report.status.as_mut().unwrap().authenticates = Some(false);
+    }
+    assert_eq!(summary(&view), (0, vec!["no_authentication"]));
+    for (node, address) in view.map.nodes.iter_mut().zip(["127.0.0.2:1", "[::1]:1", "LocalHost:1"])
+    {
+        node.address = address.to_owned();
+    }
+    assert_eq!(summary(&view), (0, vec![]));
+    view.map.nodes[1]
+        .rails
+        .push(bb_proto::Rail { address: "192.0.2.1:1".into(), ..Default::default() });
+    assert_eq!(bb_health::warnings(&health(&view))[0].nodes, [2]);
+    view.reports[1].status.as_mut().unwrap().authenticates = Some(true);
+    assert_eq!(summary(&view), (0, vec![]));
 }
 
 #[test]

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use bb_client::config::usable_servers;
 use bb_client::{ClusterView, Observer};
+use bb_health::voters;
 use bb_runtime::Rt;
 use serde_json::json;
 
 use super::health::{Health, HealthState, NodeHealth, health};
-use super::{POLL_TIMEOUT, report_unreachable, voters};
+use super::{POLL_TIMEOUT, report_unreachable};
 use crate::FAILED;
 use crate::arguments::Join;
 use crate::connection::{Connection, why};

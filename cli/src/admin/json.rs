@@ -2,12 +2,12 @@
 //! so they do not follow the wording of the text output.
 
 use bb_client::DeviceState;
+use bb_health::Problem;
+use bb_health::{Warning, warnings};
+use bb_health::{smart, voters};
 use serde_json::{Value, json};
 
 use super::health::{Health, HealthState, NodeHealth, Spread};
-use super::problem::Problem;
-use super::warning::{Warning, warnings};
-use super::{smart, voters};
 use crate::output::uuid;
 use crate::statistics::counts;
 
@@ -44,7 +44,7 @@ pub fn object(health: &Health<'_>) -> Value {
         },
         "rebuild": health.rebuild.json(),
         "bytes": counts(&health.bytes),
-        "engine": super::engine_status::object(health),
+        "engine": bb_health::engine::object(health),
         "scrub": super::scrub_output::ScrubState::of(health).json(),
         "stranded": { "files": health.stranded.files, "bytes": health.stranded.bytes },
         "nodes": nodes,
@@ -108,6 +108,7 @@ fn node_object(health: &Health<'_>, node: &NodeHealth<'_>) -> Value {
         "term": status.term,
         "leader": status.leader,
         "has_lease": status.has_lease,
+        "version": (!status.version.is_empty()).then_some(&status.version),
         "bytes": counts(&status.bytes),
         "log_bytes": status.log_bytes,
         "log_used_bytes": status.log_used_bytes,

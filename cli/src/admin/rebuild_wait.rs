@@ -4,6 +4,7 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use bb_client::{ClusterMap, ClusterView, NodeEntry, NodeState, Observer, redundancy};
+use bb_health::voters::are_settled;
 use bb_proto::NodeId;
 use bb_proto::meta::NodeStatus;
 use bb_proto::rebuild::RebuildStatus;
@@ -11,7 +12,6 @@ use bb_runtime::{Instant, Rt};
 use serde_json::json;
 
 use super::health::{HealthState, health};
-use super::voters::are_settled;
 use super::{POLL_TIMEOUT, report_unreachable};
 use crate::FAILED;
 use crate::connection::Connection;

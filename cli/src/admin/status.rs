@@ -4,10 +4,10 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use bb_client::{ClusterView, Observer};
+use bb_health::Problem;
 use bb_runtime::Rt;
 
 use super::health::health;
-use super::problem::Problem;
 use super::{POLL_TIMEOUT, json, report_unreachable, table};
 use crate::FAILED;
 use crate::arguments::Status;

@@ -3,10 +3,10 @@
 use std::fmt::Write as _;
 
 use bb_client::DeviceState;
+use bb_health::smart::{self, HEADINGS};
 use bb_proto::meta::DeviceStatus;
 
 use super::health::{Health, NodeHealth, spread_text};
-use super::smart::{self, HEADINGS};
 use crate::output::uuid;
 
 /// Formats the status. `devices` adds the tables of devices, commit logs and rails.
@@ -19,7 +19,7 @@ pub fn text(health: &Health<'_>, devices: bool) -> String {
         let _ = device_list(&mut out, health);
         let _ = rail_list(&mut out, health);
     }
-    let warnings = super::warning::warnings(health);
+    let warnings = bb_health::warnings(health);
     if !health.problems.is_empty() || !warnings.is_empty() {
         out.push('\n');
     }

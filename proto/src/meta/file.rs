@@ -259,6 +259,23 @@ pub struct ByteCounts {
     pub unknown: u64,
 }
 
+impl ByteCounts {
+    /// The counts of two disjoint sets of regions together.
+    #[must_use]
+    pub fn plus(&self, other: &Self) -> Self {
+        Self {
+            unknown: self.unknown + other.unknown,
+            dirty: self.dirty + other.dirty,
+            pending: self.pending + other.pending,
+            clean: self.clean + other.clean,
+            deletable: self.deletable + other.deletable,
+            end: self.end.max(other.end),
+            fragments: self.fragments + other.fragments,
+            groups: self.groups + other.groups,
+        }
+    }
+}
+
 /// Requests the state of a file.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FileStat {

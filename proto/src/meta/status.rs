@@ -124,6 +124,21 @@ pub struct NodeStatus {
     /// Automatic sync and purge. Older servers do not report it.
     #[prost(message, optional, tag = "50")]
     pub engine: Option<crate::engine::EngineStatus>,
+    /// Whether the server authenticates its peers. Older servers do not report it.
+    #[prost(bool, optional, tag = "61")]
+    pub authenticates: Option<bool>,
+    /// The server's release, such as "0.1.0". Empty for older servers.
+    #[prost(string, tag = "62")]
+    pub version: String,
+}
+
+/// The body of a status request. It may be empty, and older servers ignore it.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct StatusRequest {
+    /// Report the stranded files that are known, without starting a search. Periodic monitoring
+    /// would otherwise keep the search running on the backing file system.
+    #[prost(bool, tag = "1")]
+    pub passive: bool,
 }
 
 /// A node's replicas by role.

@@ -122,6 +122,11 @@ impl BlockStore {
         }
     }
 
+    /// The device's number, and its operations with their latencies.
+    pub(crate) fn device_stats(&self) -> (bb_proto::DeviceId, DeviceStats) {
+        (self.superblock.device, self.dev.stats())
+    }
+
     /// For `bbadm cluster status`.
     pub fn status(&self) -> DeviceStatus {
         let state = self.state.borrow();

@@ -26,7 +26,8 @@ use super::{DaemonError, check_providers, kernel, open_devices, opener, ownershi
 use crate::bfs::ownership::cluster_of;
 use crate::bfs::posix::{Limits, PosixBfs};
 use crate::blockstore;
-use crate::config::{AuthConfig, Config};
+use crate::config::{AuthConfig, Config, MetricsConfig};
+use crate::monitoring::Monitoring;
 use crate::node::{Node, NodeResources, SESSION_LEASE};
 use crate::partition::HostConfig;
 
@@ -100,6 +101,14 @@ fn slower_device(rt: &Rt, device: DeviceRef, times: u32) -> DeviceRef {
     Rc::new(SlowDevice::new(rt, device, times))
 }
 
+fn start_monitoring(config: &MetricsConfig) -> Result<Monitoring, DaemonError> {
+    Monitoring::start(&config.listen).map_err(|error| DaemonError::Listen {
+        address: format!("{} (metrics)", config.listen),
+        why: error.to_string(),
+        errno: error.raw_os_error(),
+    })
+}
+
 fn bfs_limits(config: &Config) -> Limits {
     let threads = config.bfs.threads;
     Limits { name_threads: threads, data_threads: threads, ..Limits::default() }
@@ -122,6 +131,7 @@ async fn serve(
 ) -> Result<(), DaemonError> {
     let manager = ServiceManager::start(rt);
     rt.spawn(reload_on_hangup(uring.clone(), signals.reload, config.file.clone()));
+    let mut monitoring = config.metrics.as_ref().map(start_monitoring).transpose()?;
     let log = slower_device(rt, opener.open(&config.log.address).await?, slowdown.log);
     let (devices, unusable) = open_devices(opener, config).await;
     let devices = devices.into_iter().map(|dev| slower_device(rt, dev, slowdown.devices)).collect();
@@ -178,6 +188,9 @@ async fn serve(
     caller.set_local(address, node.clone());
     let shared = node.context().shared.clone();
     caller.set_cluster(shared.map().cluster.clone());
+    if let Some(monitoring) = &mut monitoring {
+        monitoring.attach(&node);
+    }
     ownership::register_start(config, &shared);
     for finding in differences(config, &shared.map(), Some(shared.node.0)) {
         tracing::warn!("{}", finding.detail.message);

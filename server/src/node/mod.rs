@@ -6,7 +6,7 @@
 //! | `logged` | reads what a stopped node's log says about it |
 //! | `start` | recovers a node from its log and devices, in a safe order |
 //! | `replay` | dispatches log records to the owners of their streams |
-//! | `serve` | routes requests |
+//! | `serve`, `request_stats` | routes requests; counts them |
 //! | `status`, `space` | the node's status; its space, for automatic sync and purge |
 //! | `stores`, `devices` | the set of block stores; adds, drains and retires devices |
 //! | `additions` | queues the administrators' requests to add a device |
@@ -24,6 +24,7 @@ mod inspect;
 mod logged;
 mod record_names;
 mod replay;
+pub(crate) mod request_stats;
 mod serve;
 mod space;
 mod start;
@@ -31,7 +32,7 @@ mod status;
 mod stores;
 mod unmap;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
@@ -128,6 +129,7 @@ pub struct Node {
     bfs_probe: Rc<bfs_probe::BfsProbe>,
     log_unmapper: Rc<crate::unmap::Unmapper>,
     stopping: Cell<bool>,
+    requests: RefCell<request_stats::RequestStats>,
 }
 
 impl Node {
@@ -139,6 +141,11 @@ impl Node {
     /// The node's membership service.
     pub const fn membership(&self) -> &Rc<Membership> {
         &self.membership
+    }
+
+    /// The requests served so far.
+    pub(crate) fn request_stats(&self) -> request_stats::RequestStats {
+        self.requests.borrow().clone()
     }
 
     /// The node's scrubber.

@@ -13,21 +13,27 @@ use crate::partition::Partition;
 impl Service for Node {
     fn handle(self: Rc<Self>, request: Incoming) -> HandleFuture {
         boxed(|| async move {
-            let leased = needs_lease(request.header.kind);
-            if leased {
-                self.lost.check_examined(&request.header)?;
+            let (kind, began) = (request.header.kind, self.ctx.rt.cached_now());
+            let leased = needs_lease(kind);
+            if leased && let Err(failure) = self.lost.check_examined(&request.header) {
+                self.requests.borrow_mut().count_failure(&failure);
+                return Err(failure);
             }
             let addressed = if leased { self.tenure_of(&request) } else { None };
-            let reply = self.route(request).await;
+            let mut reply = self.route(request).await;
             // Check the lease after computing the reply, with no await before it is sent. The reply
             // then cannot miss a change made by a later primary.
             if leased && !self.has_lease() {
-                return Err(Failure::new(Code::Fenced, "this node has no valid lease"));
-            }
-            if addressed.is_some_and(|(partition, tenure)| {
+                reply = Err(Failure::new(Code::Fenced, "this node has no valid lease"));
+            } else if addressed.is_some_and(|(partition, tenure)| {
                 !partition.serves() || partition.tenure() != Some(tenure)
             }) {
-                return Err(Failure::new(Code::Fenced, "the partition's primary has changed"));
+                reply = Err(Failure::new(Code::Fenced, "the partition's primary has changed"));
+            }
+            let mut requests = self.requests.borrow_mut();
+            requests.record(kind, self.ctx.rt.cached_now().as_nanos() - began.as_nanos());
+            if let Err(failure) = &reply {
+                requests.count_failure(failure);
             }
             reply
         })
@@ -117,7 +123,7 @@ impl Node {
     async fn route(&self, request: Incoming) -> Result<Response, Failure> {
         match request.header.kind {
             Kind::Ping => Ok(Response::default()),
-            Kind::NodeStatus => boxed(|| self.node_status()).await,
+            Kind::NodeStatus => boxed(|| self.serve_status(&request)).await,
             Kind::Unmap => boxed(|| self.serve_unmap(&request)).await,
             Kind::PutBlock
             | Kind::GetBlock

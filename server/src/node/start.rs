@@ -181,6 +181,7 @@ impl Node {
             bfs_probe: Rc::default(),
             log_unmapper: Rc::default(),
             stopping: false.into(),
+            requests: std::cell::RefCell::default(),
         });
         node.start_background();
         node.mark_devices_failed(resources.failed_devices);

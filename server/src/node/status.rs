@@ -1,18 +1,32 @@
 //! The reply to a status request.
 
 use bb_cluster::DeviceState;
-use bb_proto::meta::{self, ByteCounts, DeviceStatus, NodeStatus};
+use bb_nvme::DeviceStats;
+use bb_proto::meta::{self, ByteCounts, DeviceStatus, NodeStatus, StatusRequest};
 use bb_proto::traffic::NodeTraffic;
 use bb_proto::{DeviceId, Failure};
-use bb_transport::Response;
+use bb_transport::{Incoming, Response};
 use futures_util::future::join;
 
 use super::Node;
 
 impl Node {
-    pub(super) async fn node_status(&self) -> Result<Response, Failure> {
+    pub(super) async fn serve_status(&self, request: &Incoming) -> Result<Response, Failure> {
+        Ok(Response::body(meta::encode(&self.status(meta::decode(&request.body)?).await)))
+    }
+
+    /// The statistics of the data devices that are open.
+    pub(crate) fn device_stats(&self) -> Vec<(DeviceId, DeviceStats)> {
+        self.stores.values().map(|store| store.device_stats()).collect()
+    }
+
+    pub(crate) async fn status(&self, request: StatusRequest) -> NodeStatus {
         let probe = self.bfs_probe.problem(&self.ctx.rt, || self.ctx.bfs.check());
-        let (bfs_problem, stranded) = join(probe, self.stranded.totals()).await;
+        let (bfs_problem, stranded) = if request.passive {
+            (probe.await, self.stranded.known_totals())
+        } else {
+            join(probe, self.stranded.totals()).await
+        };
         let engine = self.residency.engine_status().await;
         let rebuild = self.partitions.rebuild_status().await;
         let shared = &self.ctx.shared;
@@ -25,7 +39,7 @@ impl Node {
             self.partitions.partitions().map(|p| p.state().regions.unknown_bytes()).sum();
         let sessions =
             self.partitions.partitions().map(|p| p.state().sessions.iter().count() as u64).sum();
-        let status = NodeStatus {
+        NodeStatus {
             node: shared.node.0,
             epoch: shared.map().epoch,
             tick: shared.tick().0,
@@ -80,8 +94,9 @@ impl Node {
             metadata_free_bytes: Some(
                 self.metadata_bytes_max.saturating_sub(self.partitions.metadata_bytes()),
             ),
-        };
-        Ok(Response::body(meta::encode(&status)))
+            authenticates: Some(shared.security().is_some()),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+        }
     }
 
     /// The status of this node's devices, including those that the map lists as failed.

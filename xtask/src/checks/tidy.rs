@@ -20,10 +20,11 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ("rdma-transport", "mutants proto runtime erasure"),
     ("consensus", "mutants proto runtime"),
     ("cluster", "proto runtime rdma-transport"),
+    ("health", "proto cluster"),
     ("pgio", "mutants proto runtime erasure rdma-transport cluster"),
     (
         "server",
-        "mutants proto runtime erasure nvme commitlog rdma-transport consensus cluster pgio",
+        "mutants proto runtime erasure nvme commitlog rdma-transport consensus cluster health pgio",
     ),
     ("client-lib", "mutants proto runtime erasure rdma-transport cluster pgio"),
     ("client-lib/hosted", "proto client-lib"),
@@ -31,7 +32,7 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ("preload/intercept", ""),
     ("preload/library", "proto client-lib client-lib/hosted preload/intercept"),
     ("fuse", "proto runtime client-lib"),
-    ("cli", "proto runtime client-lib client-lib/hosted"),
+    ("cli", "proto runtime health client-lib client-lib/hosted"),
     // Benchmarks also measure single components.
     (
         "bench",

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use bb_client::{ClusterView, DeviceEntry, DeviceState};
+use bb_health::warnings;
 use bb_proto::meta::NodeStatus;
 use bb_runtime::{Instant, WallTime};
 
 use super::rates::{Interval, IoRates, OpRates, Sample, total};
 use crate::admin::health::{HealthState, NodeHealth, health};
-use crate::admin::warning::warnings;
 use crate::output::uuid;
 
 /// The figures of a cluster.

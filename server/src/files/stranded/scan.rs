@@ -110,6 +110,11 @@ impl StrandedService {
             };
             let _ = rt.timeout(STATUS_WAIT, ended).await;
         }
+        self.known_totals()
+    }
+
+    /// The totals that the passes so far have found.
+    pub fn known_totals(&self) -> StrandedTotals {
         self.forget_ended_tenures();
         self.findings.borrow().totals()
     }

@@ -2,10 +2,11 @@
 
 use std::fmt;
 
-use super::health::HealthState;
+use super::evaluate::HealthState;
 
 /// One finding about the cluster. `Display` gives the wording of the text output.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[expect(missing_docs, reason = "each variant's comment explains its fields")]
 pub enum Problem {
     /// Partitions whose last replica is in a corrupt commit log.
     PartitionsLost(u32),
@@ -200,7 +201,7 @@ impl fmt::Display for Problem {
             Self::RangesUnknown(bytes) => write!(
                 f,
                 "file ranges lost with an abandoned partition: {}; run `bbadm cluster lost`",
-                crate::output::bytes(*bytes)
+                crate::text::bytes(*bytes)
             ),
             Self::NodeInactive { node, state, .. } if *state == "no lease" => {
                 write!(f, "node {node} has no lease")
@@ -219,7 +220,7 @@ impl fmt::Display for Problem {
                 f,
                 "stranded files: {files}, with {} of dirty data; they cannot be reached on the \
                  backing file system; run `bbadm data list`, then `bbadm data recover DIRECTORY`",
-                crate::output::bytes(*bytes)
+                crate::text::bytes(*bytes)
             ),
             Self::GroupsUnreadable(count) => write!(
                 f,

@@ -1,9 +1,9 @@
 //! How many more failures the Raft quorum can take.
 
-use bb_client::NodeState;
-use bb_client::admin::voter_target;
+use bb_cluster::NodeState;
+use bb_cluster::voter_target;
 
-use super::health::{Health, NodeHealth};
+use super::evaluate::{Health, NodeHealth};
 use super::warning::Warning;
 
 /// The voters that are up, and the number of all voters.

@@ -1,11 +1,11 @@
 //! The state of the rebuild in `bbadm cluster status`.
 
-use bb_client::{ClusterMap, DeviceState};
+use bb_cluster::{ClusterMap, DeviceState};
 use bb_proto::meta::NodeStatus;
 use bb_proto::rebuild::RebuildStatus;
 use serde_json::{Value, json};
 
-use crate::output::{bytes, counted};
+use crate::text::{bytes, counted};
 
 /// The rebuild of the whole cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,7 +62,7 @@ impl Rebuild {
     }
 
     /// A JSON value.
-    const fn state(&self) -> &'static str {
+    pub const fn state(&self) -> &'static str {
         if self.counts.pending_blocks > self.counts.no_space_blocks {
             "running"
         } else if self.is_unfinished() {

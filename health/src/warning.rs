@@ -2,10 +2,11 @@
 //! status.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
-use bb_client::DeviceState;
+use bb_cluster::DeviceState;
 
-use super::health::{Health, device_list, failed_devices};
+use super::evaluate::{Health, NodeHealth, device_list, failed_devices};
 use super::problem::Problem;
 use super::{space, voters};
 
@@ -26,10 +27,35 @@ pub fn warnings(health: &Health<'_>) -> Vec<Warning> {
         voters::warning(health),
         devices_failed(health),
         drain_blocked(health),
-        super::engine_status::warning(health),
+        super::engine::warning(health),
+        no_authentication(health),
     ];
     let all = space::warnings(health).into_iter().chain(others.into_iter().flatten());
     all.chain(nodes_replaced(health)).chain(ejections_deferred(health)).collect()
+}
+
+fn no_authentication(health: &Health<'_>) -> Option<Warning> {
+    let is_exposed = |node: &&NodeHealth<'_>| {
+        let rails = node.entry.rails.iter().map(|rail| &rail.address);
+        node.status.is_some_and(|status| status.authenticates == Some(false))
+            && !rails.chain([&node.entry.address]).all(|address| is_loopback(address))
+    };
+    let nodes: Vec<u32> =
+        health.nodes.iter().filter(is_exposed).map(|node| node.entry.id).collect();
+    (!nodes.is_empty()).then(|| Warning {
+        kind: "no_authentication",
+        nodes,
+        message: "authentication is off, so anyone who can connect can act as any user or as a \
+                  server; set method = \"munge\" under [auth] in bb.conf"
+            .to_owned(),
+    })
+}
+
+/// Names are not resolved, so only `localhost` counts.
+fn is_loopback(address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    host.eq_ignore_ascii_case("localhost")
+        || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
 fn nodes_replaced<'a>(health: &'a Health<'_>) -> impl Iterator<Item = Warning> + 'a {

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bb_client::{candidates, layout_over};
+use bb_cluster::{candidates, layout_over};
 use bb_proto::meta::NodeStatus;
 
-use super::health::Health;
+use super::evaluate::Health;
 use super::warning::Warning;
 
 const REMEDY: &str = "run `bbctl sync` and then `bbctl purge`, or remove files";

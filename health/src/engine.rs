@@ -6,9 +6,9 @@ use bb_proto::Fid;
 use bb_proto::engine::EngineStatus;
 use serde_json::{Value, json};
 
-use super::health::Health;
+use super::evaluate::Health;
 use super::warning::Warning;
-use crate::output::{counted, path};
+use crate::text::{counted, path};
 
 /// The number of paused files that the warning names.
 const FILES_NAMED: usize = 3;

@@ -1,0 +1,16 @@
+//! The health of a cluster, derived from its map and its nodes' status replies.
+
+pub mod engine;
+mod evaluate;
+mod problem;
+mod rebuild;
+pub mod smart;
+mod space;
+pub mod text;
+pub mod voters;
+mod warning;
+
+pub use evaluate::{Groups, Health, HealthState, NodeHealth, Spread, evaluate, spread_text};
+pub use problem::Problem;
+pub use rebuild::Rebuild;
+pub use warning::{Warning, warnings};

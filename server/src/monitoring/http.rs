@@ -1,0 +1,149 @@
+//! A read-only HTTP/1.1 server: one GET or HEAD request per connection, with fixed limits.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{Shutdown, TcpListener};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_runtime::Rt;
+use bb_runtime::uring::{Receive, RingFd, SendBuffer, Uring};
+
+/// The limit for the request line and the headers. Browsers send the cookies of all ports of a host.
+const HEAD_BYTES_MAX: usize = 16 << 10;
+const HEADERS_MAX: usize = 100;
+/// A further connection closes the oldest, so idle connections cannot block a scrape.
+const CONNECTIONS_MAX: usize = 64;
+/// The time for receiving a request, and again for sending its reply.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// How long unread input is discarded after a reply. Closing earlier would reset the connection,
+/// and the peer could lose the reply.
+const LINGER: Duration = Duration::from_secs(1);
+/// The pause after a failed accept, which usually lacked a descriptor.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// The page's own inline code may run, and may fetch only from this server.
+const SECURITY_HEADERS: &str = "Content-Security-Policy: default-src 'none'; \
+    script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'; img-src data:; \
+    base-uri 'none'; form-action 'none'\r\nX-Content-Type-Options: nosniff\r\n";
+
+#[derive(Clone)]
+pub(super) struct Reply {
+    status: u16,
+    reason: &'static str,
+    content_type: &'static str,
+    body: Rc<str>,
+}
+
+impl Reply {
+    pub fn ok(content_type: &'static str, body: &str) -> Self {
+        Self { status: 200, reason: "OK", content_type, body: body.into() }
+    }
+
+    pub fn error(status: u16, reason: &'static str, text: &str) -> Self {
+        Self { status, reason, ..Self::ok("text/plain; charset=utf-8", &format!("{text}\n")) }
+    }
+
+    fn encode(&self, with_body: bool) -> Vec<u8> {
+        let Self { status, reason, content_type, body } = self;
+        let head = format!(
+            "HTTP/1.1 {status} {reason}\r\nContent-Type: {content_type}\r\nContent-Length: {}\r\n\
+             Allow: GET, HEAD\r\nCache-Control: no-store\r\nConnection: close\r\n\
+             {SECURITY_HEADERS}\r\n",
+            body.len()
+        );
+        (head + if with_body { body } else { "" }).into_bytes()
+    }
+}
+
+/// Serves for ever. `get` receives the path of a request, without its query.
+pub(super) async fn serve<F: Future<Output = Reply> + 'static>(
+    rt: Rt,
+    uring: Uring,
+    listener: TcpListener,
+    get: impl Fn(String) -> F + 'static,
+) {
+    let (listener, get) = (uring.adopt(listener.into()), Rc::new(get));
+    let open = Rc::new(RefCell::new(BTreeMap::new()));
+    for number in 0_u64.. {
+        let Ok(socket) = uring.accept(&listener).await else {
+            rt.sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        let (clock, uring, get, all) = (rt.clone(), uring.clone(), get.clone(), open.clone());
+        let task = rt.spawn(async move {
+            // An error or a timeout concerns only this peer.
+            let _ = exchange(&clock, &uring, &socket, &*get).await;
+            all.borrow_mut().remove(&number);
+        });
+        let oldest = {
+            let mut open = open.borrow_mut();
+            open.insert(number, task);
+            if open.len() > CONNECTIONS_MAX { open.pop_first() } else { None }
+        };
+        oldest.inspect(|(_, task)| task.abort());
+    }
+}
+
+async fn exchange<F: Future<Output = Reply>>(
+    rt: &Rt,
+    uring: &Uring,
+    socket: &RingFd,
+    get: &impl Fn(String) -> F,
+) -> io::Result<()> {
+    let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
+    let bytes = match rt.timeout(TIMEOUT, receive(uring, socket)).await.map_err(timed_out)?? {
+        Ok(Request { path, is_head }) => get(path).await.encode(!is_head),
+        Err(refusal) => refusal.encode(true),
+    };
+    let sent = uring.send(socket, vec![SendBuffer::Bytes(bytes)]);
+    rt.timeout(TIMEOUT, sent).await.map_err(timed_out)??;
+    socket.shutdown(Shutdown::Write)?;
+    let discard = async {
+        let read = || uring.recv_bytes(socket, vec![0; 4096], 0..4096, Receive::AtOnce);
+        while read().await.0.is_ok_and(|bytes| bytes > 0) {
+            rt.yield_now().await;
+        }
+    };
+    rt.timeout(LINGER, discard).await.map_err(timed_out)
+}
+
+struct Request {
+    path: String,
+    is_head: bool,
+}
+
+async fn receive(uring: &Uring, socket: &RingFd) -> io::Result<Result<Request, Reply>> {
+    let (mut head, mut len) = (vec![0; HEAD_BYTES_MAX], 0);
+    loop {
+        let (read, back) =
+            uring.recv_bytes(socket, head, len..HEAD_BYTES_MAX, Receive::AtOnce).await;
+        head = back;
+        len += Some(read?).filter(|bytes| *bytes > 0).ok_or(io::ErrorKind::UnexpectedEof)?;
+        if let Some(parsed) = parse(&head[..len]).transpose() {
+            return Ok(parsed);
+        }
+    }
+}
+
+/// Returns `None` if the request is incomplete.
+fn parse(head: &[u8]) -> Result<Option<Request>, Reply> {
+    let too_large =
+        || Reply::error(431, "Request Header Fields Too Large", "the request is too large");
+    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+    let mut request = httparse::Request::new(&mut headers);
+    match request.parse(head) {
+        Ok(httparse::Status::Complete(_)) => {}
+        Ok(httparse::Status::Partial) if head.len() < HEAD_BYTES_MAX => return Ok(None),
+        Ok(httparse::Status::Partial) | Err(httparse::Error::TooManyHeaders) => {
+            return Err(too_large());
+        }
+        Err(_) => return Err(Reply::error(400, "Bad Request", "this port speaks plain HTTP/1.1")),
+    }
+    if !matches!(request.method, Some("GET" | "HEAD")) {
+        return Err(Reply::error(405, "Method Not Allowed", "this server is read-only"));
+    }
+    let path = request.path.and_then(|target| target.split('?').next()).unwrap_or_default();
+    Ok(Some(Request { path: path.to_owned(), is_head: request.method == Some("HEAD") }))
+}

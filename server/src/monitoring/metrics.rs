@@ -1,0 +1,214 @@
+//! The list of metrics. Their names, labels and units are part of the interface, and
+//! docs/monitoring.md lists them.
+
+use bb_health::{Health, HealthState, text};
+use bb_nvme::DeviceStats;
+use bb_proto::meta::{DeviceHealth, NodeStatus};
+
+use super::families::{Families, Labels};
+use super::http::Reply;
+use super::sample::Sample;
+use crate::node::request_stats::{CLASSES, RequestStats};
+
+pub(super) fn render(sample: &Sample) -> Reply {
+    let (cluster, node) = (text::uuid(&sample.cluster_id), sample.status.node.to_string());
+    let mut out = Families::new(&[("cluster_id", &cluster), ("node_id", &node)]);
+    let about = [("version", sample.status.version.as_str()), ("address", &sample.address)];
+    out.add("info", "The release and the listen address of the server.", &about, 1.0);
+    membership(&mut out, &sample.status);
+    requests(&mut out, &sample.requests);
+    devices(&mut out, sample);
+    data(&mut out, &sample.status);
+    backing_file_system(&mut out, &sample.status);
+    rebuild(&mut out, &sample.status);
+    if let Some(health) = sample.health() {
+        whole_cluster(&mut out, &health);
+    }
+    match out.encode() {
+        Ok(text) => Reply::ok("text/plain; version=0.0.4; charset=utf-8", &text),
+        Err(error) => Reply::error(500, "Internal Server Error", &error.to_string()),
+    }
+}
+
+#[rustfmt::skip]
+fn membership(out: &mut Families, status: &NodeStatus) {
+    let is_serving = status.has_joined && status.has_lease;
+    out.add_all(&[], &[
+        ("serving", "1 if the server has joined the cluster and holds a lease.", is_serving.into()),
+        ("incarnation", "A number that rises with each start of the server.", status.incarnation),
+        ("map_epoch", "The version of the server's cluster map.", status.epoch),
+        ("raft_term", "The Raft term, or 0 if the server is not a voter.", status.term),
+        ("raft_has_leader", "1 if the server knows a Raft leader.", (status.leader != 0).into()),
+        ("raft_is_leader", "1 if the server is the Raft leader.", (status.leader == status.node).into()),
+        ("sessions", "Client sessions in the partitions that the server serves.", status.sessions),
+    ]);
+    let replicas = status.replicas;
+    out.add_by("replicas", "The server's metadata replicas.", "role", &[
+        ("primary", replicas.serving.into()),
+        ("changing", replicas.changing.into()),
+        ("backup", replicas.following.into()),
+        ("backfill", replicas.filling.into()),
+        ("absent", replicas.absent.into()),
+    ]);
+    let (errors, warnings) = crate::log_limit::counts();
+    let help = "Errors and warnings in the server's log, including suppressed repeats.";
+    out.add_by("log_messages_total", help, "level", &[("error", errors), ("warning", warnings)]);
+}
+
+fn requests(out: &mut Families, stats: &RequestStats) {
+    let metric = ("request_duration_seconds", "The time that the server took to handle requests.");
+    for (class, latencies) in CLASSES.iter().zip(&stats.latencies) {
+        let sum_seconds = latencies.sum_ns as f64 / 1e9;
+        out.add_latencies(metric, &[("class", class)], &latencies.us_log2, sum_seconds);
+    }
+    for (code, count) in stats.failures() {
+        let help = "Requests that the server answered with an error.";
+        out.add("request_errors_total", help, &[("code", &format!("{code:?}"))], count as f64);
+    }
+}
+
+#[rustfmt::skip]
+fn devices(out: &mut Families, sample: &Sample) {
+    const INFO: &str = "The path or address of a device, and its provider.";
+    let status = &sample.status;
+    let log = [("device", "log")];
+    let name = status.traffic.as_ref().map_or("", |traffic| &traffic.log_name);
+    out.add("device_info", INFO, &[log[0], ("name", name), ("provider", &status.log_provider)], 1.0);
+    device_io(out, &log, &sample.log);
+    smart(out, &log, status.log_health);
+    for device in &status.devices {
+        let id = device.device.to_string();
+        let labels = [("device", id.as_str())];
+        let about = [labels[0], ("name", &device.name), ("provider", &device.provider)];
+        out.add("device_info", INFO, &about, 1.0);
+        out.add_all(&labels, &[
+            ("device_up", "1 if a data device works, and 0 if it has failed.", device.problem.is_empty().into()),
+            ("device_capacity_bytes", "The size of a data device.", device.capacity_bytes),
+            ("device_used_bytes", "The allocated space of a data device.", device.used_bytes),
+            ("device_free_bytes", "The space that clients can still fill, without reserves.", device.free_bytes.unwrap_or(0)),
+            ("device_in_flight", "Block reads and writes in progress.", device.in_flight.unwrap_or(0)),
+            ("device_corrupt_blocks_total", "Corrupt blocks found on a data device.", device.corrupt_blocks),
+        ]);
+        smart(out, &labels, device.health);
+    }
+    for (id, stats) in &sample.devices {
+        device_io(out, &[("device", &id.0.to_string())], stats);
+    }
+}
+
+#[rustfmt::skip]
+fn device_io(out: &mut Families, device: Labels<'_>, stats: &DeviceStats) {
+    out.add_all(device, &[
+        ("device_read_bytes_total", "Bytes read from a device.", stats.read.bytes),
+        ("device_written_bytes_total", "Bytes written to a device, with parity.", stats.write.bytes),
+    ]);
+    let metric = ("device_operation_duration_seconds", "The latency of a device's operations.");
+    let all = [("read", &stats.read), ("write", &stats.write), ("flush", &stats.flush), ("unmap", &stats.unmap)];
+    for (name, done) in all {
+        let labels = [device, &[("operation", name)]].concat();
+        out.add_latencies(metric, &labels, &done.latency_us_log2, done.took.as_secs_f64());
+        out.add("device_errors_total", "Failed operations of a device.", &labels, done.errors as f64);
+    }
+}
+
+#[rustfmt::skip]
+fn smart(out: &mut Families, device: Labels<'_>, health: Option<DeviceHealth>) {
+    let Some(health) = health else { return };
+    out.add_all(device, &[
+        ("device_critical_warning", "The Critical Warning bits of NVMe's SMART log.", health.critical_warning.into()),
+        ("device_media_errors_total", "Media errors in the life of a device.", health.media_errors),
+    ]);
+    let wear = f64::from(health.wear_percent) / 100.0;
+    out.add("device_wear_ratio", "The used share of a device's rated life.", device, wear);
+    if let Some(celsius) = health.temperature_celsius {
+        out.add("device_temperature_celsius", "A device's temperature.", device, celsius.into());
+    }
+}
+
+#[rustfmt::skip]
+fn data(out: &mut Families, status: &NodeStatus) {
+    let (bytes, engine) = (&status.bytes, status.engine.clone().unwrap_or_default());
+    let help = "File data in the partitions that the server serves, without parity.";
+    out.add_by("buffered_bytes", help, "state", &[
+        ("dirty", bytes.dirty),
+        ("pending", bytes.pending),
+        ("clean", bytes.clean),
+        ("deletable", bytes.deletable),
+    ]);
+    out.add_all(&[], &[
+        ("pinned_bytes", "Buffered bytes of pinned files.", engine.pinned_bytes),
+        ("fragments", "Fragments in the partitions that the server serves.", bytes.fragments),
+        ("parity_groups", "Parity groups in the partitions that the server serves.", bytes.groups),
+        ("stranded_files", "Files with dirty data that are gone from the backing file system.", status.stranded.files),
+        ("stranded_bytes", "The dirty data of the stranded files.", status.stranded.bytes),
+        ("commit_log_capacity_bytes", "The size of the commit log's ring.", status.log_bytes),
+        ("commit_log_used_bytes", "The used part of the commit log's ring.", status.log_used_bytes),
+        ("metadata_capacity_bytes", "The memory budget for metadata.", status.metadata_bytes_max),
+        ("metadata_used_bytes", "The memory that metadata uses.", status.metadata_bytes),
+        ("file_operations", "Syncs, prestages and purges that run or wait.", engine.operations),
+        ("prestage_queued_bytes", "Bytes that prestages have yet to load.", engine.prestage_bytes),
+        ("auto_synced_bytes_total", "Bytes that automatic syncs wrote.", engine.synced_bytes),
+        ("auto_purged_bytes_total", "Bytes that automatic purges dropped.", engine.purged_bytes),
+        ("auto_sync_paused_files", "Files whose automatic sync is paused after an error.", engine.paused_files),
+    ]);
+}
+
+#[rustfmt::skip]
+fn backing_file_system(out: &mut Families, status: &NodeStatus) {
+    let Some(bfs) = status.traffic.as_ref().map(|traffic| &traffic.bfs) else { return };
+    out.add_all(&[], &[
+        ("bfs_up", "1 if the backing file system is mounted and responds.", status.bfs_problem.is_empty().into()),
+        ("bfs_read_bytes_total", "File data read from the backing file system.", bfs.read_bytes),
+        ("bfs_written_bytes_total", "File data written to the backing file system.", bfs.written_bytes),
+        ("bfs_calls_total", "Completed calls on the backing file system.", status.bfs_calls),
+        ("bfs_in_flight", "Calls on the backing file system that run or wait for a thread.", bfs.in_flight),
+    ]);
+    out.add("bfs_call_seconds_total", "The time that the completed calls took.", &[], status.bfs_us as f64 / 1e6);
+    out.add_by("bfs_errors_total", "Failed calls on file data.", "call", &[
+        ("read", bfs.read.errors),
+        ("write", bfs.write.errors),
+        ("fsync", bfs.fsync.errors),
+        ("truncate", bfs.truncate.errors),
+    ]);
+}
+
+#[rustfmt::skip]
+fn rebuild(out: &mut Families, status: &NodeStatus) {
+    let rebuild = &status.rebuild;
+    out.add_by("impaired_groups", "Parity groups without full redundancy.", "state", &[
+        ("degraded", status.degraded_groups),
+        ("unreadable", status.unreadable_groups),
+        ("lost", rebuild.lost_groups),
+        ("colocated", status.crowded_groups),
+        ("unplaceable", rebuild.unplaceable_groups),
+    ]);
+    out.add_all(&[], &[
+        ("rebuild_pending_bytes", "Blocks that wait to be rebuilt, moved or repaired.", rebuild.pending_bytes),
+        ("rebuild_done_bytes_total", "Blocks that were rebuilt, moved or repaired.", rebuild.done_bytes),
+        ("rebuild_no_space_blocks", "Pending blocks that found no space.", rebuild.no_space_blocks),
+        ("corrupt_blocks", "Corrupt blocks that are not repaired yet.", rebuild.corrupt_blocks),
+    ]);
+}
+
+/// Only the Raft leader reports these.
+#[rustfmt::skip]
+fn whole_cluster(out: &mut Families, health: &Health<'_>) {
+    let states = [HealthState::Healthy, HealthState::Degraded, HealthState::Unavailable];
+    let states = states.map(|state| (state.name(), (state == health.state()).into()));
+    out.add_by("cluster_health", "1 for the state that bbadm cluster status reports.", "state", &states);
+    let states = ["active", "joining", "restarting", "no lease", "unreachable", "down", "damaged"];
+    let count = |state| health.nodes.iter().filter(|node| node.state() == state).count() as u64;
+    out.add_by("cluster_nodes", "The nodes of the cluster.", "state", &states.map(|state| (state, count(state))));
+    let partitions = &health.redundancy;
+    out.add_by("cluster_partitions", "The metadata partitions of the cluster.", "state", &[
+        ("healthy", partitions.full.into()),
+        ("degraded", partitions.reduced.into()),
+        ("down", partitions.down.into()),
+    ]);
+    let spare = bb_health::voters::spare(health) as f64;
+    out.add("cluster_spare_voters", "How many more Raft voters may fail.", &[], spare);
+    let kinds = std::collections::BTreeSet::from_iter(bb_health::warnings(health).into_iter().map(|w| w.kind));
+    for kind in kinds {
+        out.add("cluster_warning", "1 for each warning of bbadm cluster status.", &[("kind", kind)], 1.0);
+    }
+}

@@ -1,0 +1,113 @@
+//! Takes samples on the first reactor, for the monitoring thread.
+
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use bb_cluster::{ClusterMap, NodeEntry};
+use bb_health::Health;
+use bb_nvme::DeviceStats;
+use bb_proto::meta::{self, NodeStatus, StatusRequest};
+use bb_proto::{DeviceId, Kind, ServiceClass};
+use bb_runtime::mailbox::Receiver;
+use bb_transport::{Address, CallError, Outgoing};
+use futures_channel::oneshot;
+use futures_util::future::{join, join_all};
+
+use crate::node::Node;
+use crate::node::request_stats::RequestStats;
+
+/// As in `bbadm cluster status`.
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+const PASSIVE: StatusRequest = StatusRequest { passive: true };
+
+/// What a sample is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    /// Only the Raft leader polls the cluster, so a scrape of N servers causes N requests.
+    Metrics,
+    /// Any server polls the cluster.
+    Cluster,
+}
+
+pub(super) struct Query {
+    pub scope: Scope,
+    pub reply: oneshot::Sender<Sample>,
+}
+
+/// The figures of this node at one time.
+pub(super) struct Sample {
+    pub cluster_id: Vec<u8>,
+    pub address: String,
+    pub status: NodeStatus,
+    pub requests: RequestStats,
+    pub log: DeviceStats,
+    pub devices: Vec<(DeviceId, DeviceStats)>,
+    pub cluster: Option<ClusterSample>,
+}
+
+/// The map, and the replies of the other nodes.
+pub(super) struct ClusterSample {
+    map: ClusterMap,
+    replies: BTreeMap<u32, Result<NodeStatus, String>>,
+}
+
+impl Sample {
+    /// `None` if the cluster was not polled.
+    pub fn health(&self) -> Option<Health<'_>> {
+        let ClusterSample { map, replies } = self.cluster.as_ref()?;
+        Some(bb_health::evaluate(map, |node| match replies.get(&node.0) {
+            _ if node.0 == self.status.node => Ok(&self.status),
+            reply => reply.ok_or_else(String::new)?.as_ref().map_err(String::clone),
+        }))
+    }
+}
+
+/// Answers queries until the monitoring thread or the node ends.
+pub(super) async fn answer(node: Weak<Node>, mut queries: Receiver<Query>) {
+    while let Some(Query { scope, reply }) = queries.recv().await {
+        let Some(node) = node.upgrade() else { return };
+        // A scrape must not wait for a status page's poll of a dead node.
+        node.context().rt.clone().spawn(async move { drop(reply.send(take(&node, scope).await)) });
+    }
+}
+
+async fn take(node: &Rc<Node>, scope: Scope) -> Sample {
+    let shared = &node.context().shared;
+    let polls = scope == Scope::Cluster || node.membership().leader() == Some(shared.node);
+    let map = shared.map();
+    let others = map.nodes.iter().filter(|n| polls && n.id != shared.node.0 && !n.has_left());
+    let replies = join_all(others.map(async |entry| (entry.id, poll(node, entry).await)));
+    // The local counters are read together, so that they agree with each other.
+    let local = async {
+        let status = node.status(PASSIVE).await;
+        (status, node.request_stats(), node.context().log.device_stats(), node.device_stats())
+    };
+    let ((status, requests, log, devices), replies) = join(local, replies).await;
+    let cluster = || ClusterSample { map: (*map).clone(), replies: BTreeMap::from_iter(replies) };
+    Sample {
+        cluster_id: map.cluster.clone(),
+        address: shared.address.0.to_string(),
+        status,
+        requests,
+        log,
+        devices,
+        cluster: polls.then(cluster),
+    }
+}
+
+async fn poll(node: &Node, entry: &NodeEntry) -> Result<NodeStatus, String> {
+    let body = meta::encode(&PASSIVE);
+    let request = Outgoing::new(Kind::NodeStatus, ServiceClass::Control, POLL_TIMEOUT, body);
+    let reply = node.context().caller.call(&Address::from(entry.address.as_str()), request).await;
+    let reply = reply.map_err(|error| match error {
+        CallError::TimedOut => format!("no answer for {} s", POLL_TIMEOUT.as_secs()),
+        CallError::Disconnected { .. } => "no connection".to_owned(),
+        other => other.to_string(),
+    })?;
+    match meta::decode::<NodeStatus>(&reply.body) {
+        Ok(status) if status.node == entry.id => Ok(status),
+        Ok(status) => Err(format!("node {} has its address", status.node)),
+        Err(failure) => Err(failure.to_string()),
+    }
+}

@@ -1,0 +1,84 @@
+//! Counts the requests that a node has served, with their latencies and failures.
+
+use bb_proto::{Code, Failure, Kind};
+
+/// The classes of requests that have a histogram. One per kind would be too many time series.
+pub const CLASSES: [&str; 8] =
+    ["put", "get", "commit", "lookup", "namespace", "file", "replicate", "read_through"];
+
+/// The index into [`CLASSES`]. Control requests have none, because some wait for an event.
+const fn class_of(kind: Kind) -> Option<usize> {
+    Some(match kind {
+        Kind::PutBlock => 0,
+        Kind::GetBlock => 1,
+        Kind::Commit => 2,
+        Kind::Lookup | Kind::GetInline => 3,
+        Kind::Namespace => 4,
+        Kind::FileOpen | Kind::FileClose | Kind::FileStat | Kind::FileSize | Kind::FileTruncate => {
+            5
+        }
+        Kind::Replicate => 6,
+        Kind::ReadThrough => 7,
+        _ => return None,
+    })
+}
+
+/// The latencies of one class.
+#[derive(Clone, Default)]
+pub struct Latencies {
+    /// Entry `i` counts requests that took `2^i..2^(i+1)` microseconds, as for devices.
+    pub us_log2: [u64; 32],
+    /// Their sum. It wraps after 584 years of requests.
+    pub sum_ns: u64,
+}
+
+/// The counters, since the start of the process.
+#[derive(Clone, Default)]
+pub struct RequestStats {
+    /// In the order of [`CLASSES`].
+    pub latencies: [Latencies; CLASSES.len()],
+    /// By the wire value of the code.
+    failures: [u64; 32],
+}
+
+impl RequestStats {
+    pub(super) fn record(&mut self, kind: Kind, took_ns: u64) {
+        let Some(class) = class_of(kind) else { return };
+        let latencies = &mut self.latencies[class];
+        latencies.us_log2[(took_ns / 1000 | 1).ilog2().min(31) as usize] += 1;
+        latencies.sum_ns = latencies.sum_ns.wrapping_add(took_ns);
+    }
+
+    pub(super) fn count_failure(&mut self, failure: &Failure) {
+        if let Some(count) = self.failures.get_mut(Code::from_wire(failure.code) as usize) {
+            *count += 1;
+        }
+    }
+
+    /// Every code, with the number of replies that had it.
+    pub fn failures(&self) -> impl Iterator<Item = (Code, u64)> {
+        let all = (0..).map(Code::from_wire).zip(self.failures).skip(1);
+        all.take_while(|(code, _)| *code != Code::Unknown)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_are_counted_by_class_latency_and_code() {
+        let mut stats = RequestStats::default();
+        for took_ns in [0, 1_999, 2_000, 1_000_000, 1 << 60] {
+            stats.record(Kind::Commit, took_ns);
+        }
+        stats.record(Kind::GetMap, 5);
+        let commits = &stats.latencies[CLASSES.iter().position(|name| *name == "commit").unwrap()];
+        assert_eq!([0, 1, 9, 31].map(|bucket| commits.us_log2[bucket]), [2, 1, 1, 1]);
+        assert_eq!(stats.latencies.iter().flat_map(|one| one.us_log2).sum::<u64>(), 5);
+        stats.count_failure(&Failure::new(Code::NotLeader, ""));
+        let failed: Vec<_> = stats.failures().filter(|(_, count)| *count > 0).collect();
+        assert_eq!(failed, [(Code::NotLeader, 1)]);
+        assert_eq!(Code::from_wire(32), Code::Unknown, "the table needs more entries");
+    }
+}
