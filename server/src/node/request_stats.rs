@@ -45,7 +45,7 @@ impl RequestStats {
     pub(super) fn record(&mut self, kind: Kind, took_ns: u64) {
         let Some(class) = class_of(kind) else { return };
         let latencies = &mut self.latencies[class];
-        latencies.us_log2[(took_ns / 1000 | 1).ilog2().min(31) as usize] += 1;
+        latencies.us_log2[(took_ns / 1000).max(1).ilog2().min(31) as usize] += 1;
         latencies.sum_ns = latencies.sum_ns.wrapping_add(took_ns);
     }
 
