@@ -63,6 +63,9 @@ pub struct Setup {
     /// Also bind a controller that contains a file system or partition table, or cannot be checked
     #[arg(long)]
     pub force: bool,
+    /// Do nothing, and reserve no huge pages, if the configuration has no `pci` device
+    #[arg(long)]
+    pub if_pci: bool,
 }
 
 /// `release`

@@ -61,6 +61,9 @@ fn execute(host: &Host<'_>, command: &LocalCommand, json: bool) -> Result<String
         LocalCommand::List => return Ok(report::list(host, json)),
         LocalCommand::Setup(setup) => {
             let selection = Selection::new(&setup.controllers)?;
+            if setup.if_pci && selection.addresses.is_empty() {
+                return Ok(if json { report::changes(host, &[], json) } else { String::new() });
+            }
             let huge_bytes = setup.huge_pages.unwrap_or(selection.huge_bytes);
             binding::setup(host, &selection.addresses, huge_bytes, setup.force)?
         }

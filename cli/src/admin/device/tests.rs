@@ -258,3 +258,15 @@ fn configuration_files_select_controllers_and_size_the_pool() {
     assert_eq!([FIRST, SECOND].map(|address| machine.driver(address).unwrap()), ["vfio-pci"; 2]);
     assert_eq!(machine.huge_pages(), (1024 + 128 + 256 + 128) / 2);
 }
+
+#[test]
+fn if_pci_changes_the_machine_only_for_a_configuration_with_controllers() {
+    let machine = Machine::new();
+    machine.put("/files.conf", "[node]\n[log]\npath = \"/l\"\n");
+    machine.put("/pci.conf", format!("[node]\n[log]\npci = \"{FIRST}\"\n"));
+    let setup = |file| format!("setup --if-pci --config={}", machine.path(file).display());
+    assert_eq!(machine.run(&setup("/files.conf")).unwrap(), "");
+    assert_eq!(machine.huge_pages(), 0);
+    machine.run(&setup("/pci.conf")).unwrap();
+    assert_eq!((machine.driver(FIRST).unwrap().as_str(), machine.huge_pages()), ("vfio-pci", 192));
+}
