@@ -32,6 +32,15 @@ struct Arguments {
     /// Stay in the foreground until the file system is unmounted
     #[arg(short, long)]
     foreground: bool,
+    /// After a signal, serve the programs that still use the mount for at most this long [default:
+    /// until they leave it]
+    #[arg(long, value_name = "SECONDS")]
+    stop_timeout: Option<u32>,
+    /// Do not mount, but detach the mount that a killed bbfs has left on MOUNTPOINT, if any
+    #[arg(long, requires = "mount_point", conflicts_with_all = [
+        "foreground", "stop_timeout", "options", "server", "pgeom", "network_device", "network_stack",
+    ])]
+    clean_up: bool,
     /// Mount options, separated by commas
     #[arg(short, value_name = "OPTIONS")]
     options: Vec<String>,
@@ -129,6 +138,14 @@ impl Invocation {
         matches!(self.form, Form::Helper(HelperArguments { fake: true, .. }))
     }
 
+    /// The mount point, if `--clean-up` was given.
+    pub fn to_clean_up(&self) -> Option<&Path> {
+        match &self.form {
+            Form::Direct(Arguments { clean_up: true, mount_point, .. }) => mount_point.as_deref(),
+            _ => None,
+        }
+    }
+
     /// The options of the mount. Those on the command line replace those in `ime-fuse.conf`.
     pub fn options(&self) -> Result<Options, String> {
         let mut options = Options::new();
@@ -156,6 +173,7 @@ impl Invocation {
                     value.as_ref().map_or(Ok(()), |value| options.apply_flag(flag, value))?;
                 }
                 options.foreground = arguments.foreground;
+                options.stop_timeout_seconds = arguments.stop_timeout;
                 options.mount_point = arguments.mount_point.clone().or(options.mount_point);
             }
             Form::Helper(arguments) => {

@@ -65,8 +65,12 @@ pub fn spawn<T: Send + 'static>(
 }
 
 /// Unmounts on SIGTERM, SIGINT or SIGHUP. Programs that still use the mount are served until they
-/// leave it, or until a second signal. Buffered writes are sent in both cases.
-pub fn handle_signals(mount: Arc<Mount>, mount_point: MountPoint) -> Result<(), String> {
+/// leave it, until a second signal, or until the timeout. Buffered writes are sent in all cases.
+pub fn handle_signals(
+    mount: Arc<Mount>,
+    mount_point: MountPoint,
+    timeout_seconds: Option<u32>,
+) -> Result<(), String> {
     let mut set = MaybeUninit::<libc::sigset_t>::uninit();
     // SAFETY: `sigemptyset` initializes the set. Threads that start later inherit the mask.
     let set = unsafe {
@@ -85,7 +89,10 @@ pub fn handle_signals(mount: Arc<Mount>, mount_point: MountPoint) -> Result<(), 
         tracing::info!("unmounting; send the signal again to stop while the mount is in use");
         // The unmount may wait for the cluster, and this thread must get the second signal.
         let _ = spawn("unmount", move || mount_point.unmount());
-        wait();
+        match timeout_seconds {
+            Some(seconds) => wait_at_most(&set, seconds),
+            None => drop(wait()),
+        }
         let _ = spawn("stop", move || {
             let stopped = mount.workers.shut_down().inspect_err(|error| tracing::error!("{error}"));
             std::process::exit(i32::from(stopped.is_err()))
@@ -95,4 +102,14 @@ pub fn handle_signals(mount: Arc<Mount>, mount_point: MountPoint) -> Result<(), 
         std::process::exit(1)
     })
     .map(drop)
+}
+
+fn wait_at_most(signals: &libc::sigset_t, seconds: u32) {
+    let limit = libc::timespec { tv_sec: seconds.into(), tv_nsec: 0 };
+    // SAFETY: both pointers are valid during the call, and the third may be null.
+    while unsafe { libc::sigtimedwait(signals, std::ptr::null_mut(), &raw const limit) } < 0 {
+        if std::io::Error::last_os_error().kind() != std::io::ErrorKind::Interrupted {
+            return tracing::warn!("stopping, although the mount was not released in {seconds} s");
+        }
+    }
 }

@@ -1,5 +1,5 @@
 //! The log. It goes to the file that `log_file` names. Without one, it goes to standard error, and
-//! to syslog once the program is in the background.
+//! to syslog once the program is in the background. The journal gets the priority of each line.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bb_client::config::LogSettings;
-use bb_runtime::log_level;
+use bb_runtime::{journal, log_level};
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::{self, MakeWriter};
@@ -26,7 +26,7 @@ pub fn start(settings: &LogSettings, program: &str) -> Result<(), String> {
     let (registry, output) =
         (tracing_subscriber::registry().with(filter), fmt::layer().with_target(false));
     if settings.file.is_empty() {
-        let console = Console(program.to_owned());
+        let console = Console::new(program);
         registry.with(output.without_time().with_level(false).with_writer(console)).init();
     } else {
         let path = settings.file.replace("%p", &std::process::id().to_string());
@@ -49,42 +49,53 @@ pub fn leave_terminal() {
     HAS_TERMINAL.store(false, Ordering::Relaxed);
 }
 
-/// Holds the program's name.
-struct Console(String);
+/// Reports the error that ends the program. It never goes to the log file.
+pub fn print_error(program: &str, message: &str) {
+    let console = Console::new(program);
+    let _ =
+        Message { console: &console, level: Level::ERROR }.write(format!("{message}\n").as_bytes());
+}
+
+struct Console {
+    program: String,
+    is_journal: bool,
+}
+
+impl Console {
+    fn new(program: &str) -> Self {
+        Self { program: program.to_owned(), is_journal: journal::is_stderr() }
+    }
+}
 
 /// Writes one message.
 struct Message<'a> {
-    program: &'a str,
-    priority: libc::c_int,
+    console: &'a Console,
+    level: Level,
 }
 
 impl<'a> MakeWriter<'a> for Console {
     type Writer = Message<'a>;
 
     fn make_writer(&'a self) -> Message<'a> {
-        Message { program: &self.0, priority: libc::LOG_INFO }
+        Message { console: self, level: Level::INFO }
     }
 
     fn make_writer_for(&'a self, metadata: &Metadata<'_>) -> Message<'a> {
-        let priority = match *metadata.level() {
-            Level::ERROR => libc::LOG_ERR,
-            Level::WARN => libc::LOG_WARNING,
-            Level::INFO => libc::LOG_INFO,
-            _ => libc::LOG_DEBUG,
-        };
-        Message { program: &self.0, priority }
+        Message { console: self, level: *metadata.level() }
     }
 }
 
 impl Write for Message<'_> {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-        if HAS_TERMINAL.load(Ordering::Relaxed) {
-            io::stderr().write_all(&[self.program.as_bytes(), b": ", text].concat())?;
+        let has_terminal = HAS_TERMINAL.load(Ordering::Relaxed);
+        if has_terminal && self.console.is_journal {
+            journal::Writer(self.level).write_all(text)?;
+        } else if has_terminal {
+            io::stderr().write_all(&[self.console.program.as_bytes(), b": ", text].concat())?;
         } else if let Ok(text) = CString::new(text.trim_ascii()) {
+            let priority = libc::LOG_DAEMON | libc::c_int::from(journal::priority(self.level));
             // SAFETY: the format takes one C string.
-            unsafe {
-                libc::syslog(libc::LOG_DAEMON | self.priority, c"%s".as_ptr(), text.as_ptr());
-            };
+            unsafe { libc::syslog(priority, c"%s".as_ptr(), text.as_ptr()) };
         }
         Ok(text.len())
     }

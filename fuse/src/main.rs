@@ -16,15 +16,14 @@ mod nodes;
 mod operations;
 mod options;
 mod replies;
+mod service;
 mod stat_ahead;
 mod workers;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
 
 use bb_client::config::Config;
-use fuser::Session;
 
 use crate::arguments::Invocation;
 use crate::daemon::Daemon;
@@ -32,13 +31,17 @@ use crate::filesystem::Bbfs;
 use crate::mount::Mount;
 use crate::mount_point::MountPoint;
 use crate::options::Options;
+use crate::service::Service;
 
 fn main() -> ExitCode {
     let invocation = Invocation::parse();
     let fail = |message: String, status: u8| {
-        eprintln!("{}: {message}", invocation.name);
+        log::print_error(&invocation.name, &message);
         ExitCode::from(status)
     };
+    if let Some(path) = invocation.to_clean_up() {
+        return MountPoint::clean_up(path).map_or_else(|why| fail(why, 1), |()| ExitCode::SUCCESS);
+    }
     let options = match invocation.options() {
         Ok(options) => options,
         Err(message) => return fail(message, invocation.usage_status()),
@@ -71,26 +74,21 @@ fn run(invocation: &Invocation, options: &Options) -> Result<(), String> {
     let daemon = Daemon::start(options.foreground)?;
     log::start(&settings.log, &invocation.name)?;
     config.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
-    let mount = Mount::connect(&settings, options)?;
+    let service = Service::new(options.foreground);
+    let mount =
+        service.while_connecting(&settings.servers, || Mount::connect(&settings, options))?;
     let source = settings.servers.first().map_or("none", String::as_str);
     let session = mount_point.mount(Bbfs(mount.clone()), source, options);
-    let result = session.and_then(|session| serve(session, &mount, &mount_point, daemon));
+    let result = session.and_then(|session| {
+        invalidate::start(&mount, session.notifier())?;
+        daemon::handle_signals(mount.clone(), mount_point.clone(), options.stop_timeout_seconds)?;
+        tracing::info!("mounted on {mount_point}");
+        service.report_ready(&mount, &mount_point)?;
+        daemon.detach();
+        session.run().map_err(|error| format!("cannot serve the mount: {error}"))
+    });
     if result.is_err() {
         mount_point.unmount();
     }
     result.and(mount.workers.shut_down())
-}
-
-/// Serves the file system until it is unmounted.
-fn serve(
-    session: Session<Bbfs>,
-    mount: &Arc<Mount>,
-    mount_point: &MountPoint,
-    daemon: Daemon,
-) -> Result<(), String> {
-    invalidate::start(mount, session.notifier())?;
-    daemon::handle_signals(mount.clone(), mount_point.clone())?;
-    tracing::info!("mounted on {mount_point}");
-    daemon.detach();
-    session.run().map_err(|error| format!("cannot serve the mount: {error}"))
 }

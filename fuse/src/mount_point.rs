@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use fuser::{MountOption, Session, SessionACL};
-use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statfs, statx};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
 use rustix::process::{geteuid, getgid, getuid};
@@ -71,6 +71,14 @@ impl MountPoint {
             return Err(unusable(Errno::NOTDIR.into()));
         }
         Ok(Self { path: path.canonicalize().map_err(unusable)?, device: None })
+    }
+
+    /// Detaches a Burstbay mount on `path` whose program has exited. Leaves any other mount alone.
+    pub fn clean_up(path: &Path) -> Result<(), String> {
+        let found = Self { path: path.to_owned(), device: device_of(path) };
+        // Unlike stat, statfs is never answered from the kernel's cache.
+        let is_dead = || matches!(statfs(path), Err(Errno::NOTCONN | Errno::CONNABORTED));
+        if found.is_in_use() && is_dead() { found.detach() } else { Ok(()) }
     }
 
     /// True if the directory is in a Burstbay mount.
@@ -154,14 +162,22 @@ impl MountPoint {
         if self.device.is_none() || device_of(&self.path) != self.device {
             return;
         }
+        if let Err(message) = self.detach() {
+            tracing::warn!("{message}");
+        }
+    }
+
+    fn detach(&self) -> Result<(), String> {
         let result = match unmount(&self.path, UnmountFlags::DETACH) {
             Err(Errno::PERM) => {
-                Command::new("fusermount3").arg("-uz").arg(&self.path).status().map(drop)
+                let status =
+                    Command::new("fusermount3").args(["-uz", "--"]).arg(&self.path).status();
+                status.and_then(
+                    |status| if status.success() { Ok(()) } else { Err(Errno::PERM.into()) },
+                )
             }
             result => result.map_err(io::Error::from),
         };
-        if let Err(error) = result {
-            tracing::warn!(%error, "cannot unmount {self}");
-        }
+        result.map_err(|error| format!("cannot unmount {self}: {error}"))
     }
 }

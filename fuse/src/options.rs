@@ -48,6 +48,8 @@ pub struct Options {
     pub remount: bool,
     /// Whether the program stays in the foreground.
     pub foreground: bool,
+    /// How long programs may keep using the mount after a signal, if that is limited.
+    pub stop_timeout_seconds: Option<u32>,
     /// Number of workers, each with its own client.
     pub clients: usize,
     /// Number of threads that read requests from the kernel.
@@ -67,6 +69,7 @@ impl Options {
             allow_other: false,
             remount: false,
             foreground: false,
+            stop_timeout_seconds: None,
             clients: (cores / 4).clamp(2, 8),
             threads: (cores / 2).clamp(2, 16),
             inodes: 65_536,

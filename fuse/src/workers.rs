@@ -160,6 +160,17 @@ impl Workers {
         }
     }
 
+    /// Returns once every worker has run a job that needs no server, or has been shut down.
+    pub fn wait_for_each(&self) {
+        let (held, all_dropped) = mpsc::channel::<()>();
+        for index in 0..self.count() {
+            let held = held.clone();
+            self.send(index, async move |_| drop(held));
+        }
+        drop(held);
+        let _ = all_dropped.recv();
+    }
+
     /// Starts to send all buffered writes. Their errors stay for fsync and close.
     pub fn flush_in_background(&self) {
         for index in 0..self.count() {

@@ -4,6 +4,7 @@ mod failures;
 mod listings;
 mod locks;
 mod programs;
+mod service;
 mod starting;
 mod suites;
 mod two_mounts;
