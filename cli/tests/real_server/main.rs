@@ -49,6 +49,7 @@ mod stranded;
 mod support;
 mod tools;
 mod trace;
+mod trial_cluster;
 mod truncate_race;
 mod unmap;
 mod upgrade;

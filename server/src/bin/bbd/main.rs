@@ -5,6 +5,7 @@ mod allocator;
 mod backing;
 mod check;
 mod core_dump;
+mod dev;
 mod ime_server;
 mod output;
 
@@ -20,13 +21,15 @@ use serde_json::json;
 
 use crate::output::{print_json, print_warning};
 
+const DEFAULT_CONFIG: &str = "/etc/burstbay/bb.conf";
+
 /// The Burstbay server. It stores data on this node's devices and moves it to and from the backing
 /// file system.
 #[derive(Parser)]
 #[command(name = "bbd", version)]
 struct Arguments {
     /// Path of the node's configuration file.
-    #[arg(long, short, default_value = "/etc/burstbay/bb.conf", global = true)]
+    #[arg(long, short, default_value = DEFAULT_CONFIG, global = true)]
     config: PathBuf,
     /// Print results and errors as JSON on standard output, one object per line.
     #[arg(long, global = true)]
@@ -112,6 +115,17 @@ enum Command {
         #[arg(long)]
         records: bool,
     },
+    /// Run a trial cluster on files and loopback, and print how to use it.
+    ///
+    /// DIR gets the servers' devices and the backing file system. If it already holds a trial
+    /// cluster, that cluster starts again with its data. The command needs root, and the cluster has
+    /// no authentication.
+    ///
+    /// SIGINT, SIGTERM and SIGHUP stop the cluster. If a server exits, the others keep running, and
+    /// SIGUSR1 starts it again.
+    ///
+    /// Exit status: 0 = stopped by a signal; 1 = the cluster did not start, or all servers exited.
+    Dev(dev::Options),
     /// Print the man page.
     #[command(hide = true)]
     Man,
@@ -180,6 +194,9 @@ fn execute(arguments: &Arguments) -> Result<ExitCode, DaemonError> {
             let config = Config::load(path)?;
             let mut out = std::io::BufWriter::new(std::io::stdout().lock());
             daemon::log_inspect(&config, InspectOptions { json, records }, &mut out)?;
+        }
+        Command::Dev(options) => {
+            return Ok(dev::run(options, path != Path::new(DEFAULT_CONFIG), json));
         }
         Command::Man => print_document(json, |out| render_man(&definition(), out))?,
         Command::Completions { shell } => print_document(json, |out| {
