@@ -156,3 +156,24 @@ impl<'de> Deserializer<'de> for FieldNames<'_> {
         unit_struct newtype_struct seq tuple tuple_struct map enum identifier ignored_any
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// bb.conf(5) is generated from the sample.
+    #[test]
+    fn sample_describes_every_key() {
+        let sample = include_str!("../../../docs/bb.conf");
+        // The sample describes the keys of [log] under [[device]].
+        for section in sections().iter().filter(|section| section.name != "log") {
+            let header = section.header();
+            let tables = sample.split("\n[").filter(|table| table.starts_with(&header[1..]));
+            let text: String = tables.collect();
+            for key in section.keys.unwrap_or_default() {
+                let forms = [format!("\n{key} = "), format!("\n#{key} = "), format!("`{key}`")];
+                assert!(forms.iter().any(|form| text.contains(form)), "{key} in {header}");
+            }
+        }
+    }
+}
