@@ -18,7 +18,8 @@ pub fn completions<C: CommandFactory>(shell: clap_complete::Shell, name: &str) -
 }
 
 fn render(command: &clap::Command, out: &mut dyn Write) -> io::Result<()> {
-    clap_mangen::Man::new(command.clone()).render(out)?;
+    let section = if matches!(command.get_name(), "bbadm" | "ime-monitor") { "8" } else { "1" };
+    clap_mangen::Man::new(command.clone()).section(section).render(out)?;
     sections(command, command.get_name(), out)
 }
 
