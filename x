@@ -8,6 +8,8 @@ BUILD_PACKAGES="gcc libc6-dev libisal-dev libmimalloc-dev pkg-config"
 # `./x install` builds a static ISA-L. Without micromamba, it needs pip to download glibc 2.28.
 INSTALL_PACKAGES="make nasm binutils"
 command -v micromamba >/dev/null 2>&1 || INSTALL_PACKAGES="$INSTALL_PACKAGES python3-pip ca-certificates"
+# `./x dist` packs and checks the packages. None of these starts a service.
+DIST_PACKAGES="dpkg-dev rpm lintian"
 # Process-level tests trace the server and create network namespaces. The C API tests compile C and
 # C++ programs, and run one of them with MPI.
 TEST_PACKAGES="strace iproute2 munge libmunge2 g++ mpich libmpich-dev"
@@ -22,6 +24,8 @@ TEST_PACKAGES="$TEST_PACKAGES mount e2fsprogs xfsprogs glusterfs-client"
 # The status page is tested in a browser, and its script is checked with tools from npm.
 TEST_PACKAGES="$TEST_PACKAGES chromium"
 command -v npm >/dev/null 2>&1 || TEST_PACKAGES="$TEST_PACKAGES npm"
+# The units and man pages of the packages are checked with systemd-analyze and groff.
+TEST_PACKAGES="$TEST_PACKAGES systemd groff-base"
 # The QEMU guest runs the host's programs. QEMU, the kernel and the NFS tools are unpacked, not
 # installed: see docs/guest.md.
 GUEST_PACKAGES="kmod xz-utils e2fsprogs iproute2 libibverbs1 ibverbs-providers librdmacm1"
@@ -171,7 +175,7 @@ command=${1:-help}
 check_toolchain "$command"
 case $command in
     test)
-        check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" "$TEST_PACKAGES" "$GUEST_PACKAGES"
+        check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" "$DIST_PACKAGES" "$TEST_PACKAGES" "$GUEST_PACKAGES"
         check_cbindgen
         check_cargo_deny
         check_suites
@@ -185,6 +189,7 @@ case $command in
         esac
         ;;
     install) check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" ;;
+    dist) check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" "$DIST_PACKAGES" ;;
     headers) check_packages "$BUILD_PACKAGES" && check_cbindgen ;;
     vm) check_packages "$BUILD_PACKAGES" "$GUEST_PACKAGES" ;;
     demo)

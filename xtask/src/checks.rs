@@ -5,6 +5,7 @@ pub mod guarantees;
 pub mod installation;
 pub mod links;
 pub mod monitoring;
+pub mod packages;
 pub mod tidy;
 
 use crate::Outcome;

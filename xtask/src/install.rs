@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use crate::Outcome;
 use crate::cargo::{quoted, root, run as start, target_directory};
 use crate::portable::{self, Toolkit};
-use crate::{man, pgo};
+use crate::{bb_conf, man, pgo};
 
 /// Arguments of `./x install`.
 #[derive(clap::Args)]
@@ -58,7 +58,8 @@ pub enum Build {
 /// The library's soname, which linked programs record. The other names are symbolic links to it.
 const LIBRARY: &str = "libbb_client.so.1";
 const LIBRARY_NAMES: [&str; 2] = ["libbb_client.so", "libim_client.so"];
-const PRELOAD_LIBRARY: &str = "libbb_preload.so";
+/// The file name of the preload library.
+pub const PRELOAD_LIBRARY: &str = "libbb_preload.so";
 const HEADERS: [&str; 4] = ["ime_native.h", "im_client_native2.h", "bb_ime_types.h", "bb_client.h"];
 /// The programs, and the package of each.
 const TOOLS: [(&str, &str); 3] = [("bbctl", "bb-cli"), ("bbadm", "bb-cli"), ("bbfs", "bb-fuse")];
@@ -123,19 +124,28 @@ pub fn install(
     settings: Build,
     toolkit: Option<&Toolkit>,
 ) -> Outcome {
-    let Binaries { library, preload, programs } = build(parts, settings, toolkit)?;
-    if let Some(toolkit) = toolkit {
-        programs
-            .iter()
-            .chain([&library, &preload])
-            .try_for_each(|binary| portable::verify(binary))?;
-        for (name, licence) in &toolkit.licences {
-            copy(licence, &prefix.join(format!("share/doc/burstbay/LICENSE-{name}")), 0o644)?;
-        }
+    let binaries = build(parts, settings, toolkit)?;
+    lay_out(final_prefix, prefix, &binaries, toolkit.map_or(&[], |toolkit| &toolkit.licences))
+}
+
+/// The path, below the prefix, of the licence of a C library that the binaries contain.
+pub fn licence_path(library: &str) -> String {
+    format!("share/doc/burstbay/LICENSE-{library}")
+}
+
+/// Copies the binaries into `prefix`, with their links, headers, documents and `licences`.
+pub fn lay_out(
+    final_prefix: &Path,
+    prefix: &Path,
+    Binaries { library, preload, programs }: &Binaries,
+    licences: &[(&str, PathBuf)],
+) -> Outcome {
+    for (name, licence) in licences {
+        copy(licence, &prefix.join(licence_path(name)), 0o644)?;
     }
     let here = root().join("client-lib/c-api");
-    copy(&library, &prefix.join("lib").join(LIBRARY), 0o755)?;
-    copy(&preload, &prefix.join("lib").join(PRELOAD_LIBRARY), 0o755)?;
+    copy(library, &prefix.join("lib").join(LIBRARY), 0o755)?;
+    copy(preload, &prefix.join("lib").join(PRELOAD_LIBRARY), 0o755)?;
     for name in LIBRARY_NAMES {
         link(LIBRARY, &prefix.join("lib").join(name))?;
     }
@@ -158,7 +168,8 @@ pub fn install(
         let installed = share.join(format!("man/man{section}/{name}.{section}"));
         copy(&here.join(format!("install/{name}.{section}")), &installed, 0o644)?;
     }
-    for path in &programs {
+    write(&share.join("man/man5/bb.conf.5"), bb_conf::man_page()?.as_bytes(), 0o644)?;
+    for path in programs {
         let name = path.file_name().unwrap_or_default();
         copy(path, &prefix.join("bin").join(name), 0o755)?;
         for (other, _) in man::other_names(path) {
@@ -168,17 +179,45 @@ pub fn install(
             write(&share.join(document.installed_as), document.text.as_bytes(), 0o644)?;
         }
     }
-    if parts != Parts::Library {
+    if !programs.is_empty() {
         MOUNT_LINKS.iter().try_for_each(|(name, target)| link(target, &prefix.join(name)))?;
     }
     Ok(())
 }
 
-/// The files that cargo has built.
-struct Binaries {
+/// The paths of the libraries and programs.
+pub struct Binaries {
     library: PathBuf,
     preload: PathBuf,
-    programs: Vec<PathBuf>,
+    /// The programs.
+    pub programs: Vec<PathBuf>,
+}
+
+impl Binaries {
+    /// Those of a complete installation.
+    pub fn installed(prefix: &Path) -> Self {
+        let library = prefix.join("lib").join(LIBRARY);
+        Self { library, ..Self::built(Parts::All, &prefix.join("lib"), &prefix.join("bin")) }
+    }
+
+    /// Those in cargo's output directories.
+    pub fn built(parts: Parts, libraries_in: &Path, programs_in: &Path) -> Self {
+        Self {
+            library: libraries_in.join("libbb_capi.so"),
+            preload: libraries_in.join(PRELOAD_LIBRARY),
+            programs: programs(parts).map(|(name, _)| programs_in.join(name)).collect(),
+        }
+    }
+
+    /// Every library and program.
+    pub fn all(&self) -> impl Iterator<Item = &PathBuf> {
+        self.programs.iter().chain([&self.library, &self.preload])
+    }
+}
+
+fn programs(parts: Parts) -> impl Iterator<Item = (&'static str, &'static str)> {
+    let tools = TOOLS.into_iter().filter(move |_| parts != Parts::Library);
+    tools.chain((parts == Parts::All).then_some(SERVER))
 }
 
 /// Builds the libraries and the programs. The libraries have their own cargo profile, which unwinds
@@ -186,7 +225,7 @@ struct Binaries {
 ///
 /// Each profile takes one cargo command. Packages that are built separately enable different
 /// features of their dependencies, and each would compile the whole client again.
-fn build(parts: Parts, settings: Build, toolkit: Option<&Toolkit>) -> Result<Binaries, String> {
+pub fn build(parts: Parts, settings: Build, toolkit: Option<&Toolkit>) -> Result<Binaries, String> {
     let target = target_directory()?;
     let is_release = settings == Build::Release;
     let pgo_profile = if is_release { pgo::find_profile()? } else { None };
@@ -203,14 +242,12 @@ fn build(parts: Parts, settings: Build, toolkit: Option<&Toolkit>) -> Result<Bin
     };
     let of_libraries =
         ["--lib", "--package=bb-capi", "--package=bb-preload"].map(str::to_owned).to_vec();
-    let tools = TOOLS.into_iter().filter(|_| parts != Parts::Library);
-    let programs: Vec<_> = tools.chain((parts == Parts::All).then_some(SERVER)).collect();
     let select =
-        |(name, package): &(&str, &str)| [format!("--package={package}"), format!("--bin={name}")];
-    let of_programs: Vec<String> = programs.iter().flat_map(select).collect();
+        |(name, package): (&str, &str)| [format!("--package={package}"), format!("--bin={name}")];
+    let of_programs: Vec<String> = programs(parts).flat_map(select).collect();
     let (libraries_in, programs_in) = if is_release {
         build("library", &of_libraries)?;
-        if !programs.is_empty() {
+        if !of_programs.is_empty() {
             build("release", &of_programs)?;
         }
         (target.join("library"), target.join("release"))
@@ -218,11 +255,11 @@ fn build(parts: Parts, settings: Build, toolkit: Option<&Toolkit>) -> Result<Bin
         build("dev", &[of_libraries, of_programs].concat())?;
         (target.join("debug"), target.join("debug"))
     };
-    Ok(Binaries {
-        library: libraries_in.join("libbb_capi.so"),
-        preload: libraries_in.join(PRELOAD_LIBRARY),
-        programs: programs.iter().map(|(name, _)| programs_in.join(name)).collect(),
-    })
+    let binaries = Binaries::built(parts, &libraries_in, &programs_in);
+    if toolkit.is_some() {
+        binaries.all().try_for_each(|binary| portable::verify(binary))?;
+    }
+    Ok(binaries)
 }
 
 fn failed(path: &Path) -> impl Fn(std::io::Error) -> String + '_ {
@@ -230,7 +267,7 @@ fn failed(path: &Path) -> impl Fn(std::io::Error) -> String + '_ {
 }
 
 /// Replaces the file by rename, so that running programs keep the version that they loaded.
-fn write(path: &Path, bytes: &[u8], mode: u32) -> Outcome {
+pub fn write(path: &Path, bytes: &[u8], mode: u32) -> Outcome {
     let folder = path.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(folder).map_err(failed(folder))?;
     let new = path.with_extension("new");
@@ -239,11 +276,13 @@ fn write(path: &Path, bytes: &[u8], mode: u32) -> Outcome {
     fs::rename(&new, path).map_err(failed(path))
 }
 
-fn copy(from: &Path, to: &Path, mode: u32) -> Outcome {
+/// Copies a file as [`write`] does.
+pub fn copy(from: &Path, to: &Path, mode: u32) -> Outcome {
     write(to, &fs::read(from).map_err(failed(from))?, mode)
 }
 
-fn link(target: &str, path: &Path) -> Outcome {
+/// Creates or replaces a symbolic link.
+pub fn link(target: &str, path: &Path) -> Outcome {
     let folder = path.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(folder).map_err(failed(folder))?;
     match fs::remove_file(path) {

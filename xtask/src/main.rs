@@ -1,10 +1,12 @@
 //! The developer commands behind `./x`.
 
+mod bb_conf;
 mod bench;
 mod cargo;
 mod checks;
 mod debian;
 mod demo;
+mod dist;
 mod fuzz;
 mod headers;
 mod install;
@@ -55,6 +57,8 @@ enum Command {
     Man,
     /// Build and install programs, the client library, its headers and man pages
     Install(install::Arguments),
+    /// Build .deb and .rpm packages (target/dist)
+    Dist(dist::Arguments),
     /// Generate client-lib/c-api/include/bb_client.h (needs cbindgen)
     Headers,
     /// Run all tests and checks (what CI runs)
@@ -93,6 +97,7 @@ fn main() -> ExitCode {
         Command::Pgo => pgo::run(),
         Command::Man => man::run(),
         Command::Install(arguments) => install::run(&arguments),
+        Command::Dist(arguments) => dist::run(&arguments),
         Command::Headers => headers::run(),
         Command::Test(arguments) => test::run(&arguments),
         Command::Vm(arguments) => vm::run(&arguments),

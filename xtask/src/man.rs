@@ -58,6 +58,8 @@ pub fn run() -> Outcome {
             fs::write(&path, document.text).map_err(at(&path))?;
         }
     }
+    let path = man.join("bb.conf.5");
+    fs::write(&path, crate::bb_conf::man_page()?).map_err(at(&path))?;
     println!("man pages are in {}, completions in {}", man.display(), completions.display());
     Ok(())
 }

@@ -16,7 +16,7 @@ use crate::debian;
 use crate::vm::at;
 
 /// The newest glibc version that an installed binary may require.
-const GLIBC: (u32, u32) = (2, 28);
+pub const GLIBC: (u32, u32) = (2, 28);
 /// The conda-forge package with that glibc's headers and libraries.
 const SYSROOT_VERSION: &str = "2.28";
 /// The conda client to take from PyPI if micromamba is missing.
@@ -33,6 +33,9 @@ const UNWINDER: &str = "libunwind-14-dev";
 /// The shared libraries that an installed binary may need: glibc's.
 const SYSTEM_LIBRARIES: [&str; 7] =
     ["ld-linux", "libc.so", "libdl.so", "libm.so", "libpthread.so", "librt.so", "libutil.so"];
+
+/// The static libraries, by the names of their installed licences.
+pub const LICENSED: [&str; 3] = ["isa-l", "mimalloc", "libunwind"];
 
 /// The sysroot and the static libraries.
 pub struct Toolkit {
@@ -71,11 +74,12 @@ impl Toolkit {
             cached(&tools, &isal_name, |into| build_isal(&isal, &sysroot, into))?,
             cached(&tools, &mimalloc_name, |into| build_mimalloc(&mimalloc, &sysroot, into))?,
         ];
-        let licences = vec![
-            ("isa-l", isal.join("LICENSE")),
-            ("mimalloc", mimalloc.join("LICENSE")),
-            ("libunwind", unwinder.join(format!("usr/share/doc/{UNWINDER}/copyright"))),
+        let texts = [
+            isal.join("LICENSE"),
+            mimalloc.join("LICENSE"),
+            unwinder.join(format!("usr/share/doc/{UNWINDER}/copyright")),
         ];
+        let licences = LICENSED.into_iter().zip(texts).collect();
         Ok(Self { sysroot, archives, licences })
     }
 
@@ -162,8 +166,8 @@ fn unpack_unwinder(into: &Path) -> Outcome {
     fs::copy(&archive, into.join("libgcc_s.a")).map(drop).map_err(at(&archive))
 }
 
-/// Downloads the crates that carry the C sources. Their own build scripts never run.
-fn source_packages(arch: &str) -> Result<Vec<Package>, String> {
+/// Downloads all crates, including those that carry the C sources, whose build scripts never run.
+pub fn source_packages(arch: &str) -> Result<Vec<Package>, String> {
     let options = ["--locked".to_owned(), format!("--filter-platform={arch}-unknown-linux-gnu")];
     let mut metadata = MetadataCommand::new();
     metadata.current_dir(root()).other_options(options);

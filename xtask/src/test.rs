@@ -1,7 +1,7 @@
 //! `./x test`: all checks that must pass before a change lands.
 
 use crate::cargo::{cargo, command, has, run as start};
-use crate::checks::{self, guarantees, installation, links, monitoring, tidy};
+use crate::checks::{self, guarantees, installation, links, monitoring, packages, tidy};
 use crate::step::{self, Step};
 use crate::vm::{self, Length, Provider};
 use crate::{Outcome, sim};
@@ -17,6 +17,7 @@ const STEPS: &[Step] = &[
     Step { name: "monitoring", about: "alerts, dashboard, status page", run: monitoring::check },
     Step { name: "clippy", about: "no warnings in any target", run: clippy },
     Step { name: "build", about: "all targets build", run: build },
+    Step { name: "packages", about: "contents and units of the debug packages", run: packaged },
     Step { name: "pure-codec", about: "the codec tests pass without ISA-L", run: pure_codec },
     Step { name: "portable", about: "the installed client works with glibc 2.28", run: portable },
     Step { name: "doc-tests", about: "examples in the documentation", run: doc_tests },
@@ -45,6 +46,11 @@ const LONG_STEPS: &[Step] = &[
         name: "upgrade",
         about: "a rolling upgrade from the last release (--long)",
         run: upgrade,
+    },
+    Step {
+        name: "dist",
+        about: "the release packages pass lintian (--long)",
+        run: packages::release,
     },
     Step { name: "vm", about: "all tests and the whole demo in QEMU (--long)", run: whole_guest },
     Step { name: "mutants", about: "every injected bug is detected (--long)", run: mutants },
@@ -151,6 +157,11 @@ fn mutants() -> Outcome {
 
 fn build() -> Outcome {
     start(cargo().args(["build", "--locked", "--workspace", "--all-targets"]))
+}
+
+fn packaged() -> Outcome {
+    build()?;
+    packages::debug()
 }
 
 fn portable() -> Outcome {
