@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::net::TcpListener;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -115,6 +116,8 @@ fn real_trial_cluster_keeps_its_data_through_kills_and_taken_ports() {
     let trial = Trial::spawn(&directory);
     let first = trial.event("serving");
     assert_eq!(addresses(&first).len(), 3);
+    let device = fs::metadata(directory.join("server1/device1")).expect("a device");
+    assert!(device.len() == 1 << 30 && device.blocks() * 512 < 64 << 20, "{device:?}");
     assert_refused(&mut dev(&directory), "is in use");
     bbctl(&first, &["cp", "--fsync", local, "bb:/file"]);
 

@@ -170,7 +170,7 @@ fn announce(
         "The trial cluster is serving:\n{table}
 In another shell, as root:
   export IM_CLIENT_CFG_FILE={client}
-  bbadm cluster status
+  bbadm cluster status          # healthy after a few seconds
   bbctl cp /bin/sh bb:/hello    # write into the buffer
   bbctl sync /hello             # copy to the backing file system
   ls -l {synced}

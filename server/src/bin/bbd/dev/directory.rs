@@ -10,7 +10,7 @@
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{ErrorKind, Write};
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use bb_server::config::Config;
@@ -20,6 +20,7 @@ use super::servers::{POLL_INTERVAL, pause};
 use super::{Options, at};
 
 const MARKER: &str = "trial-cluster.json";
+const DEVICES: [&str; 2] = ["device1", "device2"];
 /// The servers of a killed `bbd dev` hold the lock until the kernel has ended them.
 const LOCK_WAIT_MS: u128 = 2000;
 
@@ -94,9 +95,8 @@ impl Marker {
         let store = |name: &str, bytes: u64| {
             format!("path = {}\nsize = {bytes}", toml_path(&self.server(index).join(name)))
         };
-        let [log, one, two] =
-            [("log", 128 << 20), ("device1", self.device_bytes), ("device2", self.device_bytes)]
-                .map(|(name, bytes)| store(name, bytes));
+        let log = store("log", 128 << 20);
+        let [one, two] = DEVICES.map(|name| store(name, self.device_bytes));
         let bfs = toml_path(&self.directory.join("bfs"));
         let cluster = match index {
             0 => format!("geometry = {}\npartitions = 16", toml::Value::from(&*self.geometry)),
@@ -195,7 +195,7 @@ impl Directory {
         self.marker.directory.join("client.conf")
     }
 
-    /// Creates the directories and the configuration files of a new cluster.
+    /// Creates the directories, devices and configuration files of a new cluster.
     pub fn configure(&self, addresses: &[Addresses]) -> Result<(), String> {
         let servers = (0..self.count()).map(|index| self.marker.server(index));
         for path in servers.chain([self.bfs(), self.mount_point()]) {
@@ -203,6 +203,11 @@ impl Directory {
         }
         fs::set_permissions(self.bfs(), Permissions::from_mode(0o1777)).map_err(at(&self.bfs()))?;
         addresses.iter().enumerate().try_for_each(|(index, own)| {
+            // `bbd format` would allocate all the space of a file that it creates.
+            for path in DEVICES.map(|name| self.marker.server(index).join(name)) {
+                let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
+                file.and_then(|file| file.set_len(self.marker.device_bytes)).map_err(at(&path))?;
+            }
             let text = self.marker.configuration(index, *own, addresses[0].listen);
             replace(&self.config(index), &text)
         })
