@@ -12,7 +12,8 @@ use super::syntax::{Document, Entry};
 const CLIENT: &str = "client";
 const SECTIONS: [&str; 3] = [CLIENT, "ime_bfs", "ime_fuse"];
 /// The tables of bb.conf that the server checks.
-const SERVER_TABLES: [&str; 7] = ["node", "rail", "log", "device", "bfs", "auth", "cluster"];
+const SERVER_TABLES: [&str; 8] =
+    ["node", "rail", "log", "device", "bfs", "auth", "metrics", "cluster"];
 /// Settings whose names IME's servers are likely to use too.
 const COMMON_NAMES: [&str; 3] = ["auth", "debug_level", "log_file"];
 /// A file with more mistakes is probably not a configuration file.

@@ -66,6 +66,9 @@ pub struct Setup {
     /// Do nothing, and reserve no huge pages, if the configuration has no `pci` device
     #[arg(long)]
     pub if_pci: bool,
+    /// Warn about a controller that is not on the bus, and bind the others
+    #[arg(long)]
+    pub skip_missing: bool,
 }
 
 /// `release`

@@ -59,6 +59,11 @@ pub fn controllers(host: &Host<'_>) -> Vec<Controller> {
     addresses.filter_map(|address| controller(host, address).ok()).collect()
 }
 
+/// Whether the bus has a device at `address`.
+pub fn is_present(host: &Host<'_>, address: PciAddress) -> bool {
+    host.exists(&directory(address))
+}
+
 /// The controller at `address`, or why there is none.
 pub fn controller(host: &Host<'_>, address: PciAddress) -> Result<Controller, String> {
     let pci = directory(address);

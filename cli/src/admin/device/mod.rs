@@ -60,9 +60,13 @@ fn execute(host: &Host<'_>, command: &LocalCommand, json: bool) -> Result<String
     let changes = match command {
         LocalCommand::List => return Ok(report::list(host, json)),
         LocalCommand::Setup(setup) => {
-            let selection = Selection::new(&setup.controllers)?;
+            let mut selection = Selection::new(&setup.controllers)?;
             if setup.if_pci && selection.addresses.is_empty() {
                 return Ok(if json { report::changes(host, &[], json) } else { String::new() });
+            }
+            let is_missing = |at: &_| setup.skip_missing && !inventory::is_present(host, *at);
+            for address in selection.addresses.extract_if(.., is_missing) {
+                eprintln!("bbadm: warning: there is no PCI device {address}; skipping it");
             }
             let huge_bytes = setup.huge_pages.unwrap_or(selection.huge_bytes);
             binding::setup(host, &selection.addresses, huge_bytes, setup.force)?

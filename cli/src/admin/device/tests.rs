@@ -270,3 +270,12 @@ fn if_pci_changes_the_machine_only_for_a_configuration_with_controllers() {
     machine.run(&setup("/pci.conf")).unwrap();
     assert_eq!((machine.driver(FIRST).unwrap().as_str(), machine.huge_pages()), ("vfio-pci", 192));
 }
+
+#[test]
+fn missing_controller_blocks_the_others_unless_it_is_skipped() {
+    let machine = Machine::new();
+    assert!(machine.run(&format!("setup {FIRST} 0000:ee:00.0")).is_err());
+    assert_eq!(machine.driver(FIRST).unwrap(), "nvme");
+    machine.run(&format!("setup --skip-missing {FIRST} 0000:ee:00.0")).unwrap();
+    assert_eq!(machine.driver(FIRST).unwrap(), "vfio-pci");
+}
