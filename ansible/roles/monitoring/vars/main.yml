@@ -1,0 +1,2 @@
+---
+bb_directory: "{{ bb.prometheus_config | dirname }}/burstbay"

@@ -1,0 +1,73 @@
+---
+- name: Check that the hosts are in burstbay_servers
+  ansible.builtin.assert:
+    that: ansible_play_hosts | difference(groups.burstbay_servers | default([])) | length == 0
+    fail_msg: This role is only for hosts of the group burstbay_servers.
+    quiet: true
+  run_once: true
+
+- name: Install keys and packages
+  ansible.builtin.import_role:
+    name: burstbay.deploy.common
+
+- name: Write the configuration
+  burstbay.deploy.files:
+    directories: "{{ bb.server.directories }}"
+    files: "{{ bb.server.files }}"
+  register: bb_files
+
+- name: Reserve huge pages, bind the controllers and read the commit log
+  burstbay.deploy.prepare:
+    controllers: "{{ bb.server.controllers }}"
+    huge_page_bytes: "{{ bb.server.huge_page_bytes }}"
+  register: bb_prepared
+
+- name: Create the cluster
+  ansible.builtin.include_tasks: create.yml
+  when: bb_plan.creates_cluster
+
+- name: Start the formatted servers
+  burstbay.deploy.server:
+    node: "{{ bb.server.node }}"
+    state: started
+  when: bb_is_member
+  register: bb_started
+
+- name: Wait until they serve
+  burstbay.deploy.server:
+    node: "{{ bb.server.node }}"
+    state: serving
+  when: bb_is_member and not bb_started.was_serving
+
+- name: Join the new servers
+  ansible.builtin.include_tasks: join.yml
+  when: not bb_is_member
+
+- name: Apply the log level
+  burstbay.deploy.server:
+    node: "{{ bb.server.node }}"
+    state: reloaded
+  when:
+    - bb_started.was_serving | default(false)
+    - "'/etc/burstbay/bb.conf' in bb_files.paths"
+
+# replace_device.yml handles a node with a failed device.
+- name: Add the new devices
+  burstbay.deploy.devices:
+    node: "{{ bb.server.node }}"
+    devices: "{{ bb.devices }}"
+    config: "{{ bb.server.config }}"
+    remove: false
+  when:
+    - bb_survey.server.new_devices | length > 0
+    - bb_survey.server.failed_devices | length == 0
+
+- name: Restart the servers whose settings have changed, one at a time
+  ansible.builtin.include_tasks: restart.yml
+  loop: >-
+    {{ ansible_play_hosts | map('extract', hostvars)
+       | selectattr('bb_started.outdated', 'defined') | selectattr('bb_started.outdated')
+       | map(attribute='inventory_hostname') | list }}
+  loop_control:
+    loop_var: bb_host
+  when: inventory_hostname == ansible_play_hosts[0]
