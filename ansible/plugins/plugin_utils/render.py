@@ -139,9 +139,8 @@ def _server_config(name: str, host: Settings, cluster: Json, *, is_founder: bool
 
 def _drop_in(host: Settings, directories: list[str], digest: str) -> str:
     mounts = " ".join(map(unit_word, [host["bfs_path"], *directories]))
-    munge = "Wants=munge.service\nAfter=munge.service\n" if host["auth"] == "munge" else ""
     return (
-        f"{HEADER}[Unit]\nRequiresMountsFor={mounts}\n{munge}\n[Service]\n"
+        f"{HEADER}[Unit]\nRequiresMountsFor={mounts}\n\n[Service]\n"
         "# The playbooks restart a server whose process has another value.\n"
         f"Environment={SETTINGS_VARIABLE}={digest}\n"
     )
@@ -181,9 +180,7 @@ def _server(name: str, host: Settings, cluster: Json) -> Json:
 
 
 def _client(host: Settings, cluster: Json) -> Json:
-    # Verbs registers the whole buffer pool of each process.
-    limits = HEADER + "* - memlock unlimited\n" if cluster["has_client_verbs"] else ""
-    files = [{"path": "/etc/security/limits.d/60-burstbay.conf", "content": limits}]
+    files = []
     if "server" not in host["roles"]:
         files.append({"path": CONFIG, "content": HEADER + _client_table(host, cluster)})
     if host["mount_point"]:

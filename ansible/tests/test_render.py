@@ -1,0 +1,78 @@
+"""The files of a host, and which changes make a server restart."""
+
+from typing import Any
+
+import pytest
+import tomllib
+from sites import server, site
+
+from plugins.module_utils import quoting, stores
+from plugins.plugin_utils.render import describe_cluster, describe_host
+from plugins.plugin_utils.variables import Settings
+
+
+def rendered(hosts: dict[str, Settings], name: str = "b") -> dict[str, Any]:
+    return describe_host(name, hosts[name], describe_cluster(hosts))["server"]
+
+
+def drop_in(hosts: dict[str, Settings]) -> str:
+    return rendered(hosts)["files"][2]["content"]
+
+
+def test_any_path_stays_one_toml_value() -> None:
+    path = '/srv/it\'s "a" \\ b # é 🚀'
+    config = tomllib.loads(rendered(site(log={"path": path}))["config"])
+    assert config["log"] == {"path": path}
+
+
+def test_only_the_founders_temporary_file_can_create_a_cluster() -> None:
+    first = rendered(site(), "a")
+    assert tomllib.loads(first["config"])["cluster"] == {
+        "join": ["192.0.2.2:7400", "192.0.2.3:7400"]
+    }
+    assert tomllib.loads(first["founder_config"])["cluster"] == {"geometry": "2+1"}
+
+
+def test_munge_is_on_and_metrics_stay_local_by_default() -> None:
+    config = tomllib.loads(rendered(site(metrics=True))["config"])
+    assert config["auth"]["method"] == config["client"]["auth"] == "munge"
+    assert config["metrics"] == {"enabled": True, "listen": "127.0.0.1:9740"}
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {"buffers": "1GiB"},
+        {"rails": [{"address": "192.0.2.7"}]},
+        {"server_environment": {"A": "1"}},
+    ],
+)
+def test_setting_that_is_read_at_start_needs_a_restart(variables: dict[str, Any]) -> None:
+    assert drop_in(site(**variables)) != drop_in(site())
+
+
+def test_new_node_device_or_log_level_needs_no_restart() -> None:
+    hosts = site(log_level="debug", devices=[{"path": "/dev/data0"}, {"path": "/dev/data1"}])
+    assert drop_in({**hosts, "d": server(4)}) == drop_in(site())
+
+
+def test_only_user_space_drivers_get_huge_pages() -> None:
+    assert rendered(site())["huge_page_bytes"] == 0
+    assert rendered(site(log={"pci": "0000:01:00.0"}))["huge_page_bytes"] == 384 << 20
+
+
+def test_systemd_quoting() -> None:
+    assert quoting.unit_word('/a "b" 100%') == r'"/a \"b\" 100%%"'
+    assert quoting.environment_file({"A": '$b "c"'}) == 'A="\\$b \\"c\\""\n'
+    assert quoting.unit_instance("/.mnt/a-b é") == r"\x2emnt-a\x2db\x20\xc3\xa9"
+
+
+def test_failed_device_is_replaced_in_its_slot() -> None:
+    reported = [
+        {"device": 1, "name": "/a", "given_up": True},
+        {"device": 2, "name": "/b", "given_up": False},
+        {"device": 3, "name": "0000:5e:00.0/ns2", "given_up": False, "provider": "vfio"},
+    ]
+    new, old = stores.compare(["/a", "/b"], reported)
+    assert (new, [device["device"] for device in old]) == (["/a"], [1, 3])
+    assert stores.table_of(old[1]) == {"pci": "0000:5e:00.0", "namespace": 2, "driver": "vfio"}
