@@ -18,6 +18,7 @@ OPTIONS: Json = {
     "devices": {"type": "list", "elements": "dict", "required": True},
     # The node's bb.conf, which lists `devices`.
     "config": {"type": "str", "required": True},
+    # Without this, a node that has a device to remove is left as it is.
     "remove": {"type": "bool", "required": True},
 }
 
@@ -39,7 +40,10 @@ def apply(host: Host) -> Json:
         )
     listed = {stores.name_of(device): device for device in host.params["devices"]}
     new, old = stores.compare(list(listed), own[0]["devices"])
-    removed = [device["device"] for device in old if host.params["remove"]]
+    if old and not host.params["remove"]:
+        host.module.warn("this server has a failed or unlisted device; run replace_device.yml")
+        return {"changed": False}
+    removed = [device["device"] for device in old]
     result = {"changed": bool(new or removed), "added": new, "removed": removed}
     if host.check_mode:
         return result

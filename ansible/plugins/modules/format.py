@@ -26,19 +26,26 @@ OPTIONS: Json = {
 def run_format(host: Host, config: str) -> None:
     output = host.attempt("bbd", "--config", config, "format")
     if output.status != 0:
-        raise HostError(
-            f"{output.stderr.strip()}\nThis node was not formatted. The playbooks never overwrite "
-            "data: if a device's contents are not needed, erase it by hand and run them again."
+        advice = (
+            "\nThe playbooks never overwrite data. If the device's contents are not needed, "
+            "erase it by hand and run them again."
         )
+        raise HostError(output.stderr.strip() + (advice if "--force" in output.stderr else ""))
 
 
-def require_free_address(host: Host) -> None:
+def check_cluster(host: Host) -> None:
     status = cluster_of(host).status()
+    # The only server of an inventory has no `join`, so `bbd format` would create a new cluster.
+    if not status["nodes"]:
+        raise HostError(
+            f"this server is not formatted ({host.params['reason']}), and no server of the cluster "
+            "that owns the backing file system replies. Start that cluster. If it no longer "
+            "exists, remove the directory .burstbay from the backing file system."
+        )
     # `bbd format` itself withdraws an entry that never started.
-    members = [
-        n for n in members_at(status, host.params["node"]["listen"]) if n["state"] != "joining"
-    ]
-    if members:
+    listen = host.params["node"]["listen"]
+    members = [node for node in members_at(status, listen) if node["state"] != "joining"]
+    if members and not host.params["replaces"]:
         raise HostError(
             f"node {members[-1]['node']} of the cluster has this host's address, but its commit "
             f"log is not usable here ({host.params['reason']}). Correct burstbay_log, or run "
@@ -47,15 +54,13 @@ def require_free_address(host: Host) -> None:
 
 
 def format_node(host: Host) -> Json:
-    founder_config = host.params["founder_config"]
-    if not founder_config and not host.params["replaces"] and not host.check_mode:
-        require_free_address(host)
     if host.check_mode:
         return {"changed": True}
-    if founder_config:
-        with atomic.temporary_beside(CONFIG, founder_config.encode()) as config:
+    if host.params["founder_config"]:
+        with atomic.temporary_beside(CONFIG, host.params["founder_config"].encode()) as config:
             run_format(host, config)
     else:
+        check_cluster(host)
         run_format(host, CONFIG)
     return {"changed": True}
 

@@ -11,8 +11,7 @@
 """
 
 import os
-import re
-from typing import Dict
+from typing import Dict, Optional
 
 from ..module_utils import atomic
 from ..module_utils.host import (
@@ -32,7 +31,7 @@ from ..module_utils.host import (
 RESTARTS_MAX = 3
 
 
-def is_outdated(unit: Dict[str, str]) -> bool:
+def is_outdated(unit: Dict[str, str], digest: Optional[str]) -> bool:
     """Asks the process itself, so that a restart is not forgotten if a run is interrupted."""
     process = f"/proc/{unit['MainPID']}"
     try:
@@ -41,18 +40,17 @@ def is_outdated(unit: Dict[str, str]) -> bool:
         environment = atomic.read(f"{process}/environ")
     except (FileNotFoundError, ProcessLookupError):
         return False
-    wanted = re.search(rf"{SETTINGS_VARIABLE}=\w+", unit.get("Environment", ""))
     # Until systemd has executed a starting server, the process has systemd's environment.
-    if wanted is None or environment is None or unit["ActiveState"] != "active":
+    if digest is None or environment is None or unit["ActiveState"] != "active":
         return False
-    return wanted.group() not in environment.split("\0")
+    return f"{SETTINGS_VARIABLE}={digest}" not in environment.split("\0")
 
 
 def started(host: Host) -> Json:
     unit = host.unit(SERVER_UNIT)
     enabled = host.enable(SERVER_UNIT, unit)
     if is_running(unit):
-        outdated = is_outdated(host.unit(SERVER_UNIT))
+        outdated = is_outdated(unit, host.params["digest"])
         return {
             "changed": enabled,
             "was_serving": unit["ActiveState"] == "active",
@@ -121,9 +119,7 @@ def current(host: Host) -> Json:
 
 def reloaded(host: Host) -> Json:
     unit = host.unit(SERVER_UNIT)
-    # SIGHUP kills a server from before the packages, whose unit cannot reload.
-    changed = unit["ActiveState"] == "active" and unit["CanReload"] == "yes"
-    changed = changed and not is_outdated(unit)
+    changed = unit["ActiveState"] == "active"
     if changed and not host.check_mode:
         host.run("systemctl", "reload", SERVER_UNIT)
     return {"changed": changed}
@@ -141,6 +137,8 @@ STATES = {
 }
 OPTIONS: Json = {
     **NODE_OPTIONS,
+    # The digest of the settings that the server is to run with. Without it, they do not count.
+    "digest": {"type": "str"},
     "state": {"type": "str", "required": True, "choices": list(STATES)},
 }
 

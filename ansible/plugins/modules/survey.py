@@ -77,14 +77,12 @@ def survey_server(host: Host, server: Json) -> Json:
         "not_blank": [n for n in names if n.startswith("/") and any(head(n) or b"")],
         "new_devices": [],
         "unlisted_devices": [],
-        "failed_devices": [],
     }
     if unit["ActiveState"] == "active":
         status = Cluster(host, [server["listen"]], STATUS_TIMEOUT_SECONDS).status()
         for node in members_at(status, server["listen"])[-1:]:
             if node["reachable"]:
                 result["new_devices"], old = stores.compare(server["devices"], node["devices"])
-                result["failed_devices"] = [d["device"] for d in old if d["given_up"]]
                 result["unlisted_devices"] = [d.get("name") for d in old if not d["given_up"]]
     return result
 

@@ -164,6 +164,7 @@ def _server(name: str, host: Settings, cluster: Json) -> Json:
             "timeout": host["timeout"],
         },
         "config": config,
+        "digest": digest,
         "founder_config": _server_config(name, host, cluster, is_founder=True),
         "controllers": sorted({store["pci"].lower() for store in stores if store["pci"]}),
         "huge_page_bytes": size_bytes(host["huge_pages"] or str(huge_page_bytes)),

@@ -30,6 +30,7 @@
   burstbay.deploy.server:
     node: "{{ bb.server.node }}"
     state: started
+    digest: "{{ bb.server.digest }}"
   when: bb_is_member
   register: bb_started
 
@@ -48,10 +49,10 @@
     node: "{{ bb.server.node }}"
     state: reloaded
   when:
-    - bb_started.was_serving | default(false)
+    - bb_started.was_serving | default(false) and not bb_started.outdated
     - "'/etc/burstbay/bb.conf' in bb_files.paths"
 
-# replace_device.yml handles a node with a failed device.
+# The survey knows the devices only of a server that was already running.
 - name: Add the new devices
   burstbay.deploy.devices:
     node: "{{ bb.server.node }}"
@@ -59,8 +60,8 @@
     config: "{{ bb.server.config }}"
     remove: false
   when:
-    - bb_survey.server.new_devices | length > 0
-    - bb_survey.server.failed_devices | length == 0
+    - bb_prepared.formatted
+    - bb_survey.server.new_devices | length > 0 or not (bb_started.was_serving or ansible_check_mode)
 
 - name: Restart the servers whose settings have changed, one at a time
   ansible.builtin.include_tasks: restart.yml

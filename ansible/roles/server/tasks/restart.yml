@@ -4,5 +4,6 @@
   burstbay.deploy.server:
     node: "{{ hostvars[bb_host].bb.server.node }}"
     state: current
+    digest: "{{ hostvars[bb_host].bb.server.digest }}"
   delegate_to: "{{ bb_host }}"
   any_errors_fatal: true
