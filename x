@@ -31,6 +31,8 @@ TEST_PACKAGES="$TEST_PACKAGES systemd groff-base"
 GUEST_PACKAGES="kmod xz-utils e2fsprogs iproute2 libibverbs1 ibverbs-providers librdmacm1"
 # The NFS tools read /etc/netconfig, /etc/protocols and /etc/rpc.
 GUEST_PACKAGES="$GUEST_PACKAGES mount libtirpc-common netbase"
+# `./x deploy-test` boots Debian containers, and reaches them over ssh.
+DEPLOY_PACKAGES="debootstrap systemd-container openssh-client iproute2 dpkg-dev"
 CBINDGEN=0.29.4
 CARGO_DENY=0.19.0
 INFERNO=0.12.8
@@ -170,6 +172,18 @@ check_script_tools() {
         "@biomejs/biome@$BIOME" "typescript@$TYPESCRIPT" >&2 || die "npm failed (see above)"
 }
 
+# Ansible and the Python linters. The environment is rebuilt when their pinned versions change.
+check_ansible() {
+    check_packages python3-venv
+    requirements=ansible/tests/requirements.txt
+    use_tool ansible venv ansible-lint && cmp -s "$requirements" "$prefix/requirements.txt" && return 0
+    say "installing Ansible and its linters (half a minute, once)"
+    { python3 -m venv --clear "$prefix" &&
+        "$prefix/bin/pip" install --quiet --disable-pip-version-check --requirement "$requirements"; } >&2 ||
+        die "pip could not install $requirements, which needs Python 3.11 or later (see above)"
+    cp "$requirements" "$prefix/"
+}
+
 command=${1:-help}
 [ $# -gt 0 ] || set -- help
 check_toolchain "$command"
@@ -181,6 +195,7 @@ case $command in
         check_suites
         check_promtool
         check_script_tools
+        check_ansible
         ;;
     bench)
         check_packages "$BUILD_PACKAGES"
@@ -197,6 +212,10 @@ case $command in
             *" --appliance "*) check_packages "$BUILD_PACKAGES" "$GUEST_PACKAGES" ;;
             *) check_packages "$BUILD_PACKAGES" ;;
         esac
+        ;;
+    deploy-test)
+        check_packages "$BUILD_PACKAGES" "$DEPLOY_PACKAGES"
+        check_ansible
         ;;
     thrash) check_packages "$BUILD_PACKAGES" "$TEST_PACKAGES" ;;
     *) check_packages "$BUILD_PACKAGES" ;;

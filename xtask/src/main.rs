@@ -1,11 +1,13 @@
 //! The developer commands behind `./x`.
 
+mod ansible;
 mod bb_conf;
 mod bench;
 mod cargo;
 mod checks;
 mod debian;
 mod demo;
+mod deploy_test;
 mod dist;
 mod fuzz;
 mod headers;
@@ -70,6 +72,8 @@ enum Command {
     /// Randomly kill, pause, partition and wipe real servers, and pull their devices, under verifying
     /// clients (needs root)
     Thrash(thrash::Arguments),
+    /// Deploy, upgrade and repair a cluster of four systemd containers with Ansible (needs root)
+    DeployTest(deploy_test::Arguments),
     /// Feed mutated bytes to every decoder (a short form is part of the tests)
     Fuzz(fuzz::Arguments),
     /// Run simulated clusters; all arguments go to the simulator (--seeds N, --seed S, --scenario
@@ -103,6 +107,7 @@ fn main() -> ExitCode {
         Command::Vm(arguments) => vm::run(&arguments),
         Command::InGuest(task) => vm::run_task(&task),
         Command::Thrash(arguments) => thrash::run(&arguments),
+        Command::DeployTest(arguments) => deploy_test::run(&arguments),
         Command::Fuzz(arguments) => fuzz::run(&arguments),
         Command::Sim { arguments } => sim::run(&arguments),
         Command::Scale { arguments } => scale::run(&arguments),

@@ -4,7 +4,7 @@ use crate::cargo::{cargo, command, has, run as start};
 use crate::checks::{self, guarantees, installation, links, monitoring, packages, tidy};
 use crate::step::{self, Step};
 use crate::vm::{self, Length, Provider};
-use crate::{Outcome, sim};
+use crate::{Outcome, ansible, sim};
 
 /// The default steps, cheapest first. A step's function returns an error message if it fails.
 const STEPS: &[Step] = &[
@@ -18,6 +18,7 @@ const STEPS: &[Step] = &[
     Step { name: "clippy", about: "no warnings in any target", run: clippy },
     Step { name: "build", about: "all targets build", run: build },
     Step { name: "packages", about: "contents and units of the debug packages", run: packaged },
+    Step { name: "ansible", about: "the collection's linters and tests", run: collection },
     Step { name: "pure-codec", about: "the codec tests pass without ISA-L", run: pure_codec },
     Step { name: "portable", about: "the installed client works with glibc 2.28", run: portable },
     Step { name: "doc-tests", about: "examples in the documentation", run: doc_tests },
@@ -162,6 +163,11 @@ fn build() -> Outcome {
 fn packaged() -> Outcome {
     build()?;
     packages::debug()
+}
+
+fn collection() -> Outcome {
+    build()?;
+    ansible::check()
 }
 
 fn portable() -> Outcome {

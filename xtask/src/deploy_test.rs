@@ -1,0 +1,127 @@
+//! `./x deploy-test`: runs the playbooks against four systemd containers.
+
+mod faults;
+mod hosts;
+mod image;
+mod installation;
+mod maintenance;
+mod monitoring;
+mod playbook;
+mod site;
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use bb_testkit::clock;
+
+use self::site::Site;
+use crate::Outcome;
+use crate::cargo::{quoted, run as start, target_directory};
+use crate::vm::at;
+
+/// A step's description, and the function that performs and checks it.
+type Step = (&'static str, fn(&mut Site) -> Outcome);
+
+/// Each step starts from the state that the previous one has left.
+const STEPS: &[Step] = &[
+    ("boot four hosts", installation::boot),
+    ("--check on fresh hosts changes nothing", installation::check_fresh_hosts),
+    ("unsafe first deployments are refused", installation::refusals),
+    ("deploy, without keys in the output", installation::deploy),
+    ("a second run and --check report no change", installation::deploy_again),
+    ("a user runs an IME job script through the mount", installation::job),
+    ("start the verifying workload", Site::start_workload),
+    ("every dashboard query returns data", monitoring::dashboard),
+    ("the log level reloads, and the journal has priorities", faults::reload),
+    ("the watchdog restarts a frozen server", faults::watchdog),
+    ("a changed setting restarts one server at a time", maintenance::change_setting),
+    ("a rolling upgrade stops at a failure, and resumes", maintenance::upgrade),
+    ("an alert fires when the first node dies", monitoring::alert),
+    ("replace the first node", maintenance::replace_node),
+    ("add a node", maintenance::add_node),
+    ("replace a working and a failed device", maintenance::replace_devices),
+    ("a shutdown spares a mount that is in use", maintenance::busy_shutdown),
+    ("the workload has read back all its data", Site::finish_workload),
+    ("shut down with a flush, and start", maintenance::shutdown_and_start),
+    ("deploy starts a stopped cluster with dirty data", maintenance::deploy_stopped),
+    ("purging the packages leaves data and configuration", installation::purge),
+];
+
+/// Arguments of `./x deploy-test`.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Deploy the packages in this directory [default: build release 1 with `./x dist`]
+    #[arg(long, value_name = "DIRECTORY", requires = "upgrade_packages")]
+    packages: Option<PathBuf>,
+    /// Upgrade to the packages in this directory [default: build release 2]
+    #[arg(long, value_name = "DIRECTORY", requires = "packages")]
+    upgrade_packages: Option<PathBuf>,
+    /// After a failure or the last step, keep the hosts running until Ctrl-C
+    #[arg(long)]
+    keep: bool,
+}
+
+/// Runs all steps up to the first failure.
+pub fn run(arguments: &Arguments) -> Outcome {
+    if !rustix::process::geteuid().is_root() {
+        return Err("deploy-test boots containers, so it needs root".to_owned());
+    }
+    let directory = target_directory()?.join("deploy-test");
+    std::fs::create_dir_all(&directory).map_err(at(&directory))?;
+    let lock = std::fs::File::create(directory.join("lock")).map_err(at(&directory))?;
+    lock.try_lock().map_err(|_| "another deploy-test is running in this tree".to_owned())?;
+    let old = packages(arguments.packages.as_deref(), 1, &directory)?;
+    let new = packages(arguments.upgrade_packages.as_deref(), 2, &directory)?;
+    let image = image::get(&directory)?;
+    clock::watch_signals();
+    let mut site = Site::new(&directory, &image, old, new)?;
+    let outcome = run_steps(&mut site);
+    if arguments.keep && !clock::interrupted() {
+        outcome.iter().for_each(|()| println!("All steps passed."));
+        outcome.as_ref().err().inspect(|error| println!("{error}"));
+        let (pid, config) = (std::process::id(), quoted(&site.hosts.ssh_config()));
+        println!("To log in: nsenter --target {pid} --net --mount ssh -F {config} bb1");
+        println!("Ctrl-C stops and removes the hosts.");
+        while !clock::interrupted() {
+            clock::pause(200);
+        }
+    }
+    outcome.map_err(|error| format!("{error}\nx: the logs are in {}", site.logs.display()))
+}
+
+fn run_steps(site: &mut Site) -> Outcome {
+    let start = clock::now();
+    for (number, (about, step)) in (1..).zip(STEPS) {
+        println!("[{number:>2}/{}] {about}", STEPS.len());
+        let step_start = clock::now();
+        if let Err(error) = clock::check().and_then(|()| step(site)) {
+            site.save_journals();
+            return Err(format!("step '{about}' failed: {error}"));
+        }
+        println!("        ok in {:.0} s", step_start.elapsed().as_secs_f64());
+    }
+    println!("steps: {} passed in {:.0} s", STEPS.len(), start.elapsed().as_secs_f64());
+    Ok(())
+}
+
+/// Returns the absolute path of the given packages, or builds that release.
+fn packages(given: Option<&Path>, release: u32, directory: &Path) -> Result<PathBuf, String> {
+    if let Some(given) = given {
+        return given.canonicalize().map_err(at(given));
+    }
+    let output = directory.join(format!("release-{release}"));
+    remove(&output)?;
+    let mut dist = crate::cargo::command("./x");
+    start(dist.args(["dist", "--release", &release.to_string(), "--output"]).arg(&output))?;
+    Ok(output)
+}
+
+/// Removes a directory tree, if it exists.
+fn remove(path: &Path) -> Outcome {
+    crate::cargo::output(Command::new("rm").args(["-rf", "--one-file-system"]).arg(path)).map(drop)
+}
+
+/// Fails with `problem` unless `condition` holds.
+fn ensure(condition: bool, problem: impl Into<String>) -> Outcome {
+    if condition { Ok(()) } else { Err(problem.into()) }
+}

@@ -1,0 +1,58 @@
+//! Builds the Debian root that all hosts share, and package repositories for it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::remove;
+use crate::Outcome;
+use crate::cargo::output;
+use crate::vm::at;
+
+/// What a host has before the playbooks run.
+const INSTALLED: &str = "systemd,systemd-sysv,dbus,python3,openssh-server,iproute2,procps";
+/// What the playbooks may install. The hosts have no route to a mirror, so the image contains one.
+const AVAILABLE: &str = "munge libmunge2 fuse3 prometheus libisal2 libmimalloc2.0";
+const SOURCES: &str =
+    "deb [trusted=yes] file:/srv/debian ./\ndeb [trusted=yes] file:/srv/burstbay ./\n";
+
+/// Returns the image, which is built once for each choice of packages.
+pub fn get(directory: &Path) -> Result<PathBuf, String> {
+    let (image, stamp) = (directory.join("image"), directory.join("image.packages"));
+    let recipe = format!("{INSTALLED}\n{AVAILABLE}\n");
+    if fs::read_to_string(&stamp).is_ok_and(|found| found == recipe) && image.is_dir() {
+        return Ok(image);
+    }
+    println!("building a Debian 12 image with debootstrap (about three minutes, once)");
+    remove(&stamp)?;
+    remove(&image)?;
+    // Its mounts disappear with the namespace, also after an interruption.
+    let mut debootstrap = Command::new("unshare");
+    debootstrap.args(["--mount", "debootstrap", "--variant=minbase", "--include", INSTALLED]);
+    output(debootstrap.arg("bookworm").arg(&image))?;
+    add_mirror(&image)?;
+    fs::write(&stamp, recipe).map_err(at(&stamp))?;
+    Ok(image)
+}
+
+fn add_mirror(image: &Path) -> Outcome {
+    let script = format!(
+        "apt-get -q update
+         mkdir -p /srv/debian/partial /srv/burstbay
+         apt-get -q -y --download-only --no-install-recommends -o Dir::Cache::Archives=/srv/debian \
+             install {AVAILABLE}
+         apt-get clean
+         rm -r /srv/debian/partial /var/lib/apt/lists/*
+         : >/etc/machine-id"
+    );
+    output(Command::new("chroot").arg(image).args(["sh", "-ec", &script]))?;
+    index(&image.join("srv/debian"))?;
+    let sources = image.join("etc/apt/sources.list");
+    fs::write(&sources, SOURCES).map_err(at(&sources))
+}
+
+/// Makes a directory of packages a repository.
+pub fn index(directory: &Path) -> Outcome {
+    let packages = output(Command::new("dpkg-scanpackages").arg(".").current_dir(directory))?;
+    fs::write(directory.join("Packages"), packages).map_err(at(directory))
+}
