@@ -13,9 +13,11 @@ const SCRIPT: &str = "server/src/monitoring/page/page.js";
 
 /// The step `monitoring`.
 pub fn check() -> Outcome {
+    let path = root().join(DASHBOARD);
+    let queries = dashboard_queries(&std::fs::read_to_string(&path).map_err(at(&path))?)?;
     // promtool parses queries only as part of rules. JSON is valid YAML.
     let record = |(number, query)| json!({ "record": format!("query{number}"), "expr": query });
-    let rules: Vec<Value> = dashboard_queries()?.into_iter().enumerate().map(record).collect();
+    let rules: Vec<Value> = queries.into_iter().enumerate().map(record).collect();
     let file = tempfile::NamedTempFile::new().map_err(|error| error.to_string())?;
     let groups = json!({ "groups": [{ "name": "dashboard", "rules": rules }] });
     std::fs::write(file.path(), groups.to_string()).map_err(at(file.path()))?;
@@ -31,9 +33,7 @@ pub fn check() -> Outcome {
 }
 
 /// The queries of all panels, for all clusters and servers.
-pub fn dashboard_queries() -> Result<Vec<String>, String> {
-    let path = root().join(DASHBOARD);
-    let text = std::fs::read_to_string(&path).map_err(at(&path))?;
+pub fn dashboard_queries(text: &str) -> Result<Vec<String>, String> {
     let text = text.replace("$cluster", ".*").replace("$instance", ".*");
     let dashboard: Value = serde_json::from_str(&text.replace("$__rate_interval", "1m"))
         .map_err(|error| format!("{DASHBOARD}: {error}"))?;

@@ -1,6 +1,5 @@
 //! The steps that query the Prometheus which the monitoring role has set up.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde_json::Value;
@@ -10,6 +9,7 @@ use super::hosts::address;
 use super::site::{CLIENT, Site, poll};
 use crate::Outcome;
 use crate::cargo::{list, quoted};
+use crate::checks::monitoring::dashboard_queries;
 
 const PROVISIONING: &str = "/etc/grafana/provisioning";
 const QUERY: &str = "import sys, urllib.parse as p, urllib.request as r; \
@@ -39,17 +39,11 @@ pub fn dashboard(site: &mut Site) -> Outcome {
          test -s datasources/burstbay.yml
          cat \"$(sed -n 's/.*path: //p' dashboards/burstbay.yml)\"/*.json"
     );
-    let dashboard: Value =
-        serde_json::from_str(&site.hosts.run(CLIENT, &script)?).map_err(|e| e.to_string())?;
-    let targets = list(&dashboard["panels"]).iter().flat_map(|panel| list(&panel["targets"]));
-    let expressions: BTreeSet<_> = targets.filter_map(|target| target["expr"].as_str()).collect();
-    ensure(!expressions.is_empty(), "the dashboard has no queries")?;
-    for expression in &expressions {
-        let text = expression.replace("$cluster", ".*").replace("$instance", ".*");
-        let text = text.replace("$__rate_interval", "1m");
-        poll(&format!("data for {text}"), 60, || Ok(!query(site, &text)?.is_empty()))?;
+    let queries = dashboard_queries(&site.hosts.run(CLIENT, &script)?)?;
+    for text in &queries {
+        poll(&format!("data for {text}"), 60, || Ok(!query(site, text)?.is_empty()))?;
     }
-    println!("        {} queries", expressions.len());
+    println!("        {} queries", queries.len());
     Ok(())
 }
 
