@@ -19,14 +19,27 @@
   hosts: burstbay_clients
   gather_facts: false
   become: true
-  any_errors_fatal: true
-  ignore_unreachable: true
   tasks:
+    # A client that is down must not prevent the shutdown, as it would under any_errors_fatal.
     - name: Unmount, unless the mount is in use
       burstbay.deploy.mount:
         path: "{{ bb.mount_point }}"
         state: unmounted
       when: bb.mount_point | length > 0
+      ignore_unreachable: true
+      ignore_errors: true
+      register: bb_unmounted
+
+    - name: Check that no client still has its mount
+      ansible.builtin.assert:
+        that: bb_mounted | length == 0
+        fail_msg: No server was stopped, because the buffer is still mounted on {{ bb_mounted | join(', ') }}.
+        quiet: true
+      vars:
+        bb_mounted: >-
+          {{ ansible_play_hosts | map('extract', hostvars) | selectattr('bb_unmounted', 'failed')
+             | rejectattr('bb_unmounted', 'unreachable') | map(attribute='inventory_hostname') | list }}
+      run_once: true
 
 - name: Stop the servers
   hosts: burstbay_servers

@@ -87,6 +87,8 @@ fn nodes_at<'a>(status: &'a Value, name: &str) -> Vec<&'a Value> {
 /// The host that created the cluster returns empty, and must not create another.
 pub fn replace_node(site: &mut Site) -> Outcome {
     let before = site.status()?;
+    site.play("upgrade")?.failed_with("bb1 is unreachable")?;
+    site.play("deploy --limit bb2")?.unchanged()?;
     installation::boot_host(site, "bb1")?;
     site.play("replace_node -e burstbay_node=bb1 --check")?.changed()?;
     site.play("deploy --limit bb1")?.failed_with("replace_node.yml")?;
@@ -161,7 +163,7 @@ pub fn replace_devices(site: &mut Site) -> Outcome {
 /// The workload's directory is in the mount.
 pub fn busy_shutdown(site: &mut Site) -> Outcome {
     let before = site.server_processes()?;
-    site.play("shutdown")?.failed_with("busy")?;
+    site.play("shutdown")?.failed_with("still mounted on bb4")?;
     ensure(site.server_processes()? == before, "a server has stopped")
 }
 
@@ -182,7 +184,10 @@ pub fn shutdown_and_start(site: &mut Site) -> Outcome {
     let before = site.server_processes()?;
     site.play("shutdown --check")?.changed()?;
     ensure(site.server_processes()? == before, "--check has stopped a server")?;
+    let clients = site.inventory["burstbay_clients"]["hosts"].clone();
+    site.inventory["burstbay_clients"]["hosts"]["dead"] = json!({ "ansible_host": address("bb9") });
     site.play("shutdown")?.changed()?;
+    site.inventory["burstbay_clients"]["hosts"] = clients;
     site.hosts.run(CLIENT, &in_backing_file_system)?;
     site.play("shutdown")?.unchanged()?;
     site.play("start --check")?.changed()?;
