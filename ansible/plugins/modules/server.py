@@ -57,6 +57,8 @@ def started(host: Host) -> Json:
             "outdated": outdated,
         }
     if not host.check_mode:
+        # NeedDaemonReload does not report a new drop-in directory.
+        host.run("systemctl", "daemon-reload")
         host.attempt("systemctl", "reset-failed", SERVER_UNIT)
         host.run("systemctl", "start", "--no-block", SERVER_UNIT)
     return {"changed": True, "was_serving": False, "outdated": False}

@@ -66,9 +66,11 @@ def survey_server(host: Host, server: Json) -> Json:
     is_configured = re.search(r"(?m)^\s*\[node\]", config) is not None
     uses_munge = re.search(r"""(?mi)^\s*method\s*=\s*["']?munge""", config) is not None
     names = [] if is_configured else [server["log"], *server["devices"]]
+    # systemd remembers a deleted unit file until its next reload.
+    unit_path = unit.get("FragmentPath", "")
     result = {
         "running": is_running(unit),
-        "unit_path": unit.get("FragmentPath", ""),
+        "unit_path": unit_path if os.path.exists(unit_path) else "",
         "auth": "munge" if uses_munge else "none",
         "has_bfs": os.path.isdir(server["bfs_path"]),
         "has_marker": os.path.exists(os.path.join(server["bfs_path"], ".burstbay", "marker")),
