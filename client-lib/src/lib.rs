@@ -14,6 +14,7 @@ mod by_handle;
 mod client;
 mod close_to_open;
 mod cluster_control;
+mod commit_batcher;
 pub mod config;
 mod copy;
 mod counters;

@@ -14,6 +14,7 @@ use bb_runtime::{Buf, BufMut, BufPool, Rt, sync::Notify};
 use bb_transport::server_list::{self, FirstMap};
 use bb_transport::{Address, CallError, CallFuture, CallReply, Caller, LoadReport, Outgoing};
 
+use crate::commit_batcher::CommitBatcher;
 use crate::counters::Counters;
 use crate::error::{Error, Result};
 use crate::options::ClientOptions;
@@ -37,6 +38,7 @@ struct Inner {
     /// Evicted from when the pool is empty.
     cache: Rc<PgCache>,
     caller: Rc<dyn Caller>,
+    batcher: Rc<CommitBatcher>,
     seeds: Vec<Address>,
     map: RefCell<Rc<ClusterMap>>,
     tick: Cell<Tick>,
@@ -61,12 +63,14 @@ pub(crate) struct Request {
     pub sink_bytes: usize,
     /// Extra time that the server may take to reply, on top of the request timeout.
     pub server_wait: Duration,
+    /// For a commit without payload: it may share a request with others for the same node.
+    pub is_batched: bool,
 }
 
 impl Request {
     pub fn new(kind: Kind, body: Vec<u8>) -> Self {
         let server_wait = Duration::ZERO;
-        Self { kind, body, payload: Vec::new(), sink_bytes: 0, server_wait }
+        Self { kind, body, payload: Vec::new(), sink_bytes: 0, server_wait, is_batched: false }
     }
 
     /// The part of a call's wait in which the application is kept waiting for this request.
@@ -90,6 +94,7 @@ impl Rpc {
     ) -> Result<Self> {
         let rpc = Self(Rc::new(Inner {
             notices: Notices::new(rt.clone(), caller.clone()),
+            batcher: CommitBatcher::new(rt.clone(), caller.clone()),
             rt,
             cache: PgCache::new(pool.clone(), options.read_cache_bytes),
             pool,
@@ -150,6 +155,10 @@ impl Rpc {
     /// The connections to the servers.
     pub fn caller(&self) -> Rc<dyn Caller> {
         self.0.caller.clone()
+    }
+
+    pub fn batcher(&self) -> &CommitBatcher {
+        &self.0.batcher
     }
 
     /// Updates the counters.
@@ -351,6 +360,9 @@ impl Rpc {
         .to(partition.0, fence)
         .with_payload(partition_request.payload);
         request.sink = sink;
+        if partition_request.is_batched {
+            return Ok(self.0.batcher.call(address, request));
+        }
         Ok(self.0.caller.call(address, request))
     }
 

@@ -190,6 +190,8 @@ kinds! {
     BufferedList = 112,
     /// An administrator changes a server's log level. Target: none.
     SetLogLevel = 113,
+    /// Commits for several partitions of one node. Target: none.
+    CommitBatch = 114,
 
     /// An administrator starts a scrub pass on a node's partitions. Target: none.
     StartScrub = 115,

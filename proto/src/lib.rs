@@ -7,6 +7,7 @@ mod block;
 pub mod buffered;
 pub mod cluster;
 mod commit;
+pub mod commit_batch;
 pub mod device_change;
 mod device_status;
 pub mod eject;

@@ -17,7 +17,8 @@ pub struct LookupReply {
     /// While a truncate is in progress, uncovered bytes from this offset on read as zeros,
     /// regardless of the backing file system. `u64::MAX` otherwise.
     pub zeros_from: u64,
-    /// Each fragment with the index of its parity group in `groups`.
+    /// Each fragment with the index of its parity group in `groups`. Beyond `end` there are only
+    /// those that `rest_of_group` asked for, and the bytes between them are not described.
     pub fragments: Vec<(Fragment, u32)>,
     /// The location of each group's data, and the permission to read it.
     pub groups: Vec<(PgDescriptor, Permission)>,

@@ -251,6 +251,9 @@ const MESSAGES: &[fn(&[u8]) -> bool] = &[
     round_trips::<bb_proto::lost::FilePathsReply>,
     round_trips::<bb_proto::lost::Survey>,
     round_trips::<bb_proto::lost::SurveyReply>,
+    round_trips::<bb_proto::commit_batch::CommitBatch>,
+    round_trips::<bb_proto::commit_batch::CommitBatchReply>,
+    round_trips::<bb_proto::meta::StatusRequest>,
 ];
 
 #[test]

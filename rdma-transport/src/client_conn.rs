@@ -12,6 +12,7 @@ use bb_runtime::{Buf, BufMut, Instant, Rt};
 use futures_channel::oneshot;
 
 use crate::client::ClientConfig;
+use crate::handshake::{Negotiated, version_of};
 use crate::link::{Frame, Link, LinkError, LinkRecv, next_head};
 use crate::outbox::Outbox;
 use crate::server_conn::load_report_of;
@@ -74,6 +75,7 @@ pub(crate) struct Conn {
     /// Notified when an idle connection gets a request, or the connection ends.
     busy: Notify,
     remote: Rc<str>,
+    version: u32,
 }
 
 impl Conn {
@@ -81,11 +83,11 @@ impl Conn {
     pub(crate) fn start(
         rt: &Rt,
         link: Link,
-        window_bytes: u32,
+        agreed: &Negotiated,
         config: Rc<ClientConfig>,
     ) -> Rc<Self> {
         let Link { mut recv, send, remote } = link;
-        let state = State { window_bytes: u64::from(window_bytes), ..State::default() };
+        let state = State { window_bytes: u64::from(agreed.credit_bytes), ..State::default() };
         let conn = Rc::new(Self {
             rt: rt.clone(),
             outbox: Outbox::new(send),
@@ -97,6 +99,7 @@ impl Conn {
             replies: Cell::new(0),
             busy: Notify::new(),
             remote,
+            version: agreed.version,
         });
         let writer = conn.clone();
         rt.spawn(async move {
@@ -115,6 +118,11 @@ impl Conn {
             }
         });
         conn
+    }
+
+    /// Whether the server knows this kind of request.
+    pub(crate) const fn supports(&self, kind: Kind) -> bool {
+        self.version >= version_of(kind)
     }
 
     pub(crate) fn is_closed(&self) -> bool {

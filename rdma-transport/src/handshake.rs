@@ -18,7 +18,7 @@ use crate::link::{Frame, Lane, Limits, Link, LinkError};
 /// Oldest protocol version that this build supports.
 pub const VERSION_MIN: u32 = 3;
 /// Newest protocol version that this build supports.
-pub const VERSION_MAX: u32 = 7;
+pub const VERSION_MAX: u32 = 8;
 /// Oldest protocol version between servers. An older server cannot apply this one's records.
 const SERVER_VERSION_MIN: u32 = 7;
 
@@ -27,6 +27,15 @@ const fn version_min(role: Role) -> u32 {
     match role {
         Role::Server => SERVER_VERSION_MIN,
         Role::Client => VERSION_MIN,
+    }
+}
+
+/// The protocol version that a connection needs for this kind of request. A server closes the
+/// connection at a kind that it does not know. Kinds from before rolling upgrades are not listed.
+pub(crate) const fn version_of(kind: Kind) -> u32 {
+    match kind {
+        Kind::CommitBatch => 8,
+        _ => VERSION_MIN,
     }
 }
 
@@ -63,6 +72,8 @@ pub(crate) struct Negotiated {
     pub(crate) proven: Option<Proven>,
     /// Window granted to the connecting side.
     pub(crate) credit_bytes: u32,
+    /// The protocol version.
+    pub(crate) version: u32,
 }
 
 /// Why a handshake failed.
@@ -173,6 +184,7 @@ pub(crate) async fn initiate(
                     lane,
                     proven: None,
                     credit_bytes: reply.credit_bytes,
+                    version: reply.version_max,
                 });
                 reply.auth
             }
@@ -242,6 +254,7 @@ pub(crate) async fn respond(
         lane,
         proven: None,
         credit_bytes,
+        version,
     };
     let mut bytes = request.auth;
     let mut kind = Kind::Hello;

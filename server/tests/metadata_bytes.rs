@@ -318,6 +318,26 @@ fn invariant_16_budget_covers_parity_groups() {
 }
 
 #[test]
+fn invariant_16_budget_covers_stubs_and_their_snapshot() {
+    // The index is emptiest just after it has grown, at 7,169 entries.
+    for (groups, members) in [(7_200, 3), (14_000, 3), (7_200, 10), (7_200, 20)] {
+        let mut state = PartitionState::new(PartitionId(1));
+        open(&mut state, RegionIndex(0), 40);
+        let commits: Vec<Mutation> =
+            (0..groups).map(|n| commit(n, members, scattered(u64::from(n) * 4096, 1, 1))).collect();
+        let (before, counted_before) = (live(), state.memory_bytes());
+        commits.iter().for_each(|group| apply(&mut state, group));
+        assert!(state.pgs.iter().all(|(_, pg)| pg.home.is_none()));
+        let used = u64::try_from(live() - before).unwrap() / u64::from(groups);
+        let counted = (state.memory_bytes() - counted_before) / u64::from(groups);
+        println!("{members} members: {used} bytes a stub with one fragment, {counted} counted");
+        assert!(used <= counted && counted <= 90 + 8 * u64::from(members));
+        let logged = encode_snapshot(&state, std::iter::empty::<&[u8]>()).len() as u64;
+        assert!(logged <= state.memory_bytes(), "a snapshot of {logged} bytes");
+    }
+}
+
+#[test]
 fn invariant_16_budget_covers_tombstones() {
     const SLOTS: u32 = 60;
     for each in [1, 4, 30, 500, 5000] {

@@ -51,7 +51,11 @@ fn check_shared_writes(spec: &ScaleSpec, counted: &PhaseCounts) {
 
     let participants: u64 = groups.spread.iter().map(|(partitions, _)| *partitions as u64).sum();
     assert_eq!(requests(write, Kind::PutBlock, Origin::Client), 3 * number);
-    assert_eq!(requests(write, Kind::Commit, Origin::Client), participants);
+    // Each group commits at its home alone, and at each other server at most once.
+    let [single, batches] =
+        [Kind::Commit, Kind::CommitBatch].map(|kind| requests(write, kind, Origin::Client));
+    assert!(single >= number && batches > 0, "{single} and {batches}");
+    assert!(single + batches <= (number * (1 + spec.servers as u64)).min(participants - number));
     let puts = write.traffic.sum(|class| class.kind == Kind::PutBlock);
     assert!(puts.bytes >= spec.shared_bytes() / 2 * 3);
     // Creating a region's record is a separate mutation.

@@ -172,8 +172,13 @@ async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring,
     let partition = (3, map.partition(PartitionId(3)).expect("there").config);
     assert_eq!(map.devices.len(), 4);
     for rights in [Rights::READ, Rights::SERVER] {
-        let lookup =
-            Lookup { capability: (&forged(rights)).into(), offset: 0, len: 10, readahead: 0 };
+        let lookup = Lookup {
+            capability: (&forged(rights)).into(),
+            offset: 0,
+            len: 10,
+            readahead: 0,
+            rest_of_group: None,
+        };
         let reply = send(&authenticated, Kind::Lookup, partition, meta::encode(&lookup)).await;
         assert_eq!(reply, Err(Code::Denied), "{rights:?}");
         let pg = PgId { slot: Tick(1), session: SessionId(5), sequence: 1, home: PartitionId(1) };

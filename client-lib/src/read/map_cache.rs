@@ -155,6 +155,26 @@ impl MapCache {
         self.pages.insert(page.range.start, page.clone());
     }
 
+    /// Caches each fragment as a page of its own, because the bytes between them are unknown. A
+    /// current page that covers more is kept.
+    pub fn put_fragments(
+        &mut self,
+        fragments: Vec<(Fragment, Rc<GrantedGroup>)>,
+        fetched: Instant,
+        age_max: Duration,
+        generation: u64,
+    ) {
+        for (fragment, group) in fragments {
+            if self.get(fragment.offset, fetched, age_max).is_none() {
+                let page = MapPage::new(fragment.offset..fragment.end(), fetched);
+                self.put(
+                    &Rc::new(MapPage { fragments: vec![(fragment, group)], ..page }),
+                    generation,
+                );
+            }
+        }
+    }
+
     /// The next group that the same session wrote, among those in the cached pages.
     pub fn group_after(&self, pg: PgId) -> Option<Rc<GrantedGroup>> {
         let groups = self.pages.values().flat_map(|page| &page.fragments).map(|(_, group)| group);

@@ -294,6 +294,7 @@ impl Inner {
                 offset: from,
                 len: end - from,
                 readahead: if reach == LookupScope::Forward { u64::MAX } else { 0 },
+                rest_of_group: (reach == LookupScope::Narrow).then_some(at),
             };
             let request = Request::new(Kind::Lookup, meta::encode(&body));
             let reply = match self.rpc.call(partition, &request).await {
@@ -308,8 +309,13 @@ impl Inner {
         // End on a page boundary. Otherwise the next page would overlap this one and evict it.
         let covered = from.min((start | (region_bytes - 1)).saturating_add(1));
         page.range.end = end.max(covered & !(page_bytes - 1));
+        let rest =
+            page.fragments.split_off(page.fragments.partition_point(|(f, _)| f.offset < from));
         let page = Rc::new(page);
-        inode.maps.borrow_mut().put(&page, lookup.generation);
+        let mut maps = inode.maps.borrow_mut();
+        maps.put(&page, lookup.generation);
+        maps.put_fragments(rest, now, self.options.map_age_max, lookup.generation);
+        drop(maps);
         Ok(page)
     }
 

@@ -52,7 +52,8 @@ pub(crate) enum AccessPattern {
 /// How much of the fragment map to look up beyond the range being read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LookupScope {
-    /// A small page, because the next read is far away.
+    /// A small page, because the next read is far away, and the rest of the group that is being
+    /// read.
     Narrow,
     /// The surrounding page.
     Page,

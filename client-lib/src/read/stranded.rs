@@ -97,7 +97,13 @@ impl StrandedReader {
         let (rpc, file) = (&self.inner.rpc, &self.file);
         let partition = partition_of(file.fid(), region, rpc.map().partition_count());
         let (capability, len) = (file.capability.clone(), range.end - range.start);
-        let body = meta::encode(&Lookup { capability, offset: range.start, len, readahead: 0 });
+        let body = meta::encode(&Lookup {
+            capability,
+            offset: range.start,
+            len,
+            readahead: 0,
+            rest_of_group: None,
+        });
         let response = rpc.call(partition, &Request::new(Kind::Lookup, body)).await?;
         let mut reply = LookupReply::decode(&response.body)
             .map_err(|error| Error::Protocol(format!("fragment map: {error}")))?;

@@ -21,6 +21,8 @@ use crate::waiting::Cause;
 pub(crate) struct CommitPart {
     pub partition: PartitionId,
     pub fragments: Vec<Fragment>,
+    /// The partition is one of several participants, whose commits are sent in batches.
+    pub is_batched: bool,
 }
 
 /// The outcome of a commit.
@@ -101,7 +103,10 @@ impl Inner {
                     participants: others.to_vec(),
                     fragments: part.fragments.clone(),
                 };
-                Request { payload: payload.clone(), ..Request::new(Kind::Commit, commit.encode()) }
+                // A retry goes alone, so that an unavailable partition delays no other.
+                let is_batched = part.is_batched && attempt == 0;
+                let request = Request::new(Kind::Commit, commit.encode());
+                Request { payload: payload.clone(), is_batched, ..request }
             };
             let step = match self
                 .rpc

@@ -28,6 +28,10 @@ use crate::waiting::Cause;
 /// How long a node that had no space for an inline group is sent no others.
 const INLINE_FULL_BACKOFF: Duration = Duration::from_secs(1);
 
+/// A group with fragments in this many partitions commits in batches. A sequential writer's groups
+/// have one or two.
+const WIDE_PARTITIONS: usize = 3;
+
 /// The part of a sealed group that is stored under one id. It is the whole group, unless fewer
 /// devices are available than when it was packed.
 struct Share {
@@ -118,6 +122,7 @@ impl Inner {
         for part in parts.iter().filter(|part| part.partition != record_at) {
             Box::pin(self.register_all(inode, &part.fragments)).await.map_err(failed)?;
         }
+        let approach = (parts.len() >= WIDE_PARTITIONS).then(|| self.rpc.batcher().approach());
         let first = inode.region_of(share.fragments[0].offset);
         self.writable(inode).await.map_err(failed)?;
         let capability = inode.write_capability.get();
@@ -175,6 +180,10 @@ impl Inner {
         }
         if parts.is_empty() {
             return Ok(());
+        }
+        if let Some(approach) = approach {
+            parts.iter_mut().for_each(|part| part.is_batched = true);
+            Box::pin(approach.gather()).await;
         }
         Box::pin(self.commit_parts(inode, group, &descriptor, parts, capability, deadline)).await
     }
@@ -268,7 +277,10 @@ impl Inner {
             let partition = partition_of(inode.fid, inode.region_of(fragment.offset), count);
             match parts.binary_search_by_key(&partition, |part| part.partition) {
                 Ok(at) => parts[at].fragments.push(*fragment),
-                Err(at) => parts.insert(at, CommitPart { partition, fragments: vec![*fragment] }),
+                Err(at) => parts.insert(
+                    at,
+                    CommitPart { partition, fragments: vec![*fragment], is_batched: false },
+                ),
             }
         }
         parts

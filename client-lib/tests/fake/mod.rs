@@ -314,6 +314,11 @@ impl Caller for Handle {
                 rt.sleep(deadline).await;
                 return Err(CallError::TimedOut);
             }
+            if request.kind == Kind::CommitBatch {
+                // Like an older server, so that hooks see every commit.
+                let failure = Failure::new(Code::Unsupported, "");
+                return Err(CallError::Refused(failure, Default::default()));
+            }
             if let Some(failure) = fake.misaddressed(node, &request) {
                 rt.sleep(delay()).await;
                 return Err(CallError::Refused(

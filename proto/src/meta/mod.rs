@@ -340,6 +340,10 @@ pub struct Lookup {
     /// the region, as long as the reply stays small.
     #[prost(uint64, tag = "4")]
     pub readahead: u64,
+    /// For strided reads: also return, beyond the reply's `end`, the region's fragments of the group
+    /// at this offset and of its writer's later groups. Older servers ignore it.
+    #[prost(uint64, optional, tag = "5")]
+    pub rest_of_group: Option<u64>,
 }
 
 /// A capability inside a protocol buffer.

@@ -322,6 +322,11 @@ impl Inner {
                 connected.map_err(|_| CallError::TimedOut)??
             }
         };
+        if !conn.supports(request.kind) {
+            let why = "the server's release lacks this request";
+            let failure = bb_proto::Failure::new(bb_proto::Code::Unsupported, why);
+            return Err(CallError::Refused(failure, crate::LoadReport::default()));
+        }
         let call = conn.send(frame, held, request.sink, deadline);
         call.outcome(deadline.since(self.rt.cached_now())).await
     }

@@ -27,7 +27,7 @@ use super::opens::{FileLocks, Open, Opens};
 use crate::authorize::{check_capability, check_server, group_permission, signed};
 use crate::partition::file::record::{FileRecord, HandleKey, PATH_BYTES_MAX, RUN_REGIONS};
 use crate::partition::file::{FileChange, FileMutation, FileOutcome, FileRejection, has_run};
-use crate::partition::handlers::region::lookup_fragments;
+use crate::partition::handlers::lookup::lookup_fragments;
 use crate::partition::table::FileRecords;
 use crate::partition::{Mutation, Partition, PartitionHost};
 

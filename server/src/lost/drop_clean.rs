@@ -127,7 +127,7 @@ pub(super) fn drops(
     for (fid, lost) in by_file {
         for id in state.regions.of_file(fid) {
             let found = state.regions.get(id).map(|region| region.droppable(&lost, action));
-            let name = |at| state.pgs.get(at).descriptor.pg;
+            let name = |at| state.pgs.id(at);
             let pgs: Vec<PgId> = found.into_iter().flatten().map(name).collect();
             if !pgs.is_empty() {
                 mutations.push(Mutation::Region(RegionMutation::DropLost {

@@ -72,7 +72,7 @@ impl Page {
                 let limit = unknown.peek().map_or(u64::MAX, |range| range.start);
                 let (range, pg, is_unsynced) = match extents.next_if(|e| e.offset < limit) {
                     Some(extent) => {
-                        let pg = extent.unsynced_group().map(|at| state.pgs.get(at).descriptor.pg);
+                        let pg = extent.unsynced_group().map(|at| state.pgs.id(at));
                         (Range { start: extent.offset, end: extent.end() }, pg, pg.is_some())
                     }
                     None => match unknown.next() {

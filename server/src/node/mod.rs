@@ -6,7 +6,7 @@
 //! | `logged` | reads what a stopped node's log says about it |
 //! | `start` | recovers a node from its log and devices, in a safe order |
 //! | `replay` | dispatches log records to the owners of their streams |
-//! | `serve`, `request_stats` | routes requests; counts them |
+//! | `serve`, `commit_batch`, `request_stats` | routes requests; unpacks batches; counts requests |
 //! | `status`, `space` | the node's status; its space, for automatic sync and purge |
 //! | `stores`, `devices` | the set of block stores; adds, drains and retires devices |
 //! | `additions` | queues the administrators' requests to add a device |
@@ -18,6 +18,7 @@
 mod additions;
 mod bfs_probe;
 mod checkpoint;
+mod commit_batch;
 mod devices;
 mod format;
 mod inspect;

@@ -120,7 +120,7 @@ impl Node {
 
     /// The returned future is as large as its largest unboxed branch. Only block I/O is unboxed, so
     /// that a small read does not pay for the two kilobytes of a commit's state.
-    async fn route(&self, request: Incoming) -> Result<Response, Failure> {
+    async fn route(self: &Rc<Self>, request: Incoming) -> Result<Response, Failure> {
         match request.header.kind {
             Kind::Ping => Ok(Response::default()),
             Kind::NodeStatus => boxed(|| self.serve_status(&request)).await,
@@ -144,6 +144,7 @@ impl Node {
                 }
                 boxed(|| self.files.commit(&self.partitions, request)).await
             }
+            Kind::CommitBatch => boxed(|| super::commit_batch::serve(self.clone(), request)).await,
             Kind::CancelCommit
             | Kind::PgStatus
             | Kind::PgRelease

@@ -21,6 +21,7 @@ use futures_util::future::join_all;
 use super::handlers::single_flight::SingleFlight;
 use super::mutation::Mutation;
 use super::pg::mutation::PgMutation;
+use super::pieces::PieceLimits;
 use super::rebuild::Rebuild;
 use super::region::fragment_map::FragmentCounts;
 use super::replay::Replica;
@@ -57,6 +58,8 @@ pub struct HostConfig {
     pub query_interval: Duration,
     /// For unit tests: serve partitions without backups at once, without a takeover.
     pub serve_at_once: bool,
+    /// How snapshots are divided, so that a large partition does not stall the reactor.
+    pub snapshot_pieces: PieceLimits,
 }
 
 impl HostConfig {
@@ -77,6 +80,7 @@ impl Default for HostConfig {
             work_interval: Duration::from_secs(1),
             query_interval: Duration::from_secs(10),
             serve_at_once: true,
+            snapshot_pieces: PieceLimits::default(),
         }
     }
 }
@@ -335,7 +339,7 @@ impl PartitionHost {
             Failure::new(Code::Fenced, "this node has no replica of the partition")
         })?;
         self.move_horizon(&partition).await;
-        partition.checkpoint().await
+        partition.checkpoint(self.config.snapshot_pieces).await
     }
 
     /// Advances the horizon of each partition with tombstones older than the window W. See

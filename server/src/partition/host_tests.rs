@@ -39,7 +39,7 @@ fn code<T>(result: Result<T, Failure>) -> (Code, u64) {
 
 fn lookup_region(node: &TestNode, fid: Fid, at: PartitionId) -> LookupReply {
     let partition = node.host.partition(at).unwrap();
-    crate::partition::handlers::region::lookup_fragments(
+    crate::partition::handlers::lookup::lookup_fragments(
         &partition.state(),
         fid,
         REGION_START,
@@ -403,7 +403,7 @@ fn invariant_5_commit_records_absent_members_and_rejects_more_than_k() {
         let absent = {
             let partition = node.host.partition(at).unwrap();
             let state = partition.state();
-            state.pgs.find(pg).unwrap().home.as_ref().unwrap().absent_members
+            state.pgs.find_at_home(pg).unwrap().home.as_ref().unwrap().absent_members
         };
         assert_eq!(absent, 0b010);
         let mut map = world.map.borrow().clone();
@@ -575,7 +575,13 @@ fn invariant_17_capability_must_permit_the_request() {
 async fn page(node: &TestNode, fid: Fid, at: PartitionId, offset: u64) -> LookupReply {
     let capability = commit_of(fid, pg_at(at, 1, 1), 0, 1).capability;
     let len = 2 * REGION_START - offset;
-    let body = encode(&Lookup { capability: (&capability).into(), offset, len, readahead: 0 });
+    let body = encode(&Lookup {
+        capability: (&capability).into(),
+        offset,
+        len,
+        readahead: 0,
+        rest_of_group: None,
+    });
     let response: Response = node.send(Role::Client, Kind::Lookup, at, body, None).await.unwrap();
     assert!(response.body.len() < 1 << 20);
     LookupReply::decode(&response.body).unwrap()
@@ -613,7 +619,7 @@ fn paged_lookup_returns_every_fragment() {
         // A lookup with read-ahead returns more than the requested range, if that is cheap.
         let lookup = |from: u64, ahead: u64| {
             let partition = node.host.partition(at).unwrap();
-            crate::partition::handlers::region::lookup_fragments(
+            crate::partition::handlers::lookup::lookup_fragments(
                 &partition.state(),
                 fid,
                 REGION_START + from,

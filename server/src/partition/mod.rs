@@ -9,7 +9,7 @@
 //! | `region` | regions and their fragment maps |
 //! | `file`, `session` | file records and client sessions |
 //! | `size_limit` | the maximum file size |
-//! | `record`, `snapshot`, `replay` | log formats and recovery |
+//! | `record`, `snapshot`, `pieces`, `replay` | log formats, snapshots in pieces, and recovery |
 //! | `replication` | numbering, logging and replicating mutations; takeover and backfill |
 //! | `host` | this node's replicas, and request dispatch |
 //! | `handlers` | commit, parity group and region requests |
@@ -34,6 +34,7 @@ pub mod mutation;
 #[cfg(test)]
 mod offline_tests;
 pub mod pg;
+pub mod pieces;
 pub mod rebuild;
 pub mod record;
 pub mod redundancy;
@@ -41,6 +42,8 @@ pub mod region;
 pub mod replay;
 pub mod replication;
 pub mod session;
+#[cfg(test)]
+mod shared_file_tests;
 pub mod size_limit;
 pub mod snapshot;
 pub mod state;

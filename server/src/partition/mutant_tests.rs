@@ -59,9 +59,7 @@ impl Subject {
     fn first(&self) -> Option<(u32, FragmentState)> {
         let region = self.state.regions.get(self.id)?;
         match region.fragments().extents(START, START + 1).next()?.location {
-            ExtentLocation::Pg { pg, state, .. } => {
-                Some((self.state.pgs.get(pg).descriptor.pg.sequence, state))
-            }
+            ExtentLocation::Pg { pg, state, .. } => Some((self.state.pgs.id(pg).sequence, state)),
             ExtentLocation::Placeholder(_) => None,
         }
     }

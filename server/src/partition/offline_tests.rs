@@ -112,7 +112,7 @@ fn invariant_5_member_offline_at_commit_is_recorded_as_absent() {
         {
             let partition = node.host.partition(at).unwrap();
             let state = partition.state();
-            let home = state.pgs.find(pg).and_then(|pg| pg.home.as_ref()).unwrap();
+            let home = state.pgs.find_at_home(pg).and_then(|pg| pg.home.as_ref()).unwrap();
             assert_eq!(home.absent_members, 0b100);
         }
         // More members are absent than parity covers, so the client must rewrite the data

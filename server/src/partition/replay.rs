@@ -5,9 +5,10 @@ use std::rc::Rc;
 
 use bb_proto::{ConfigNumber, PartitionId};
 
+use super::pieces::{Pieces, at_once};
 use super::record::{Record, RecordError};
 use super::replication::tail::{Tail, TailRecord};
-use super::snapshot::{decode_snapshot, encode_snapshot};
+use super::snapshot::{decode_in_pieces, encode_snapshot};
 use super::state::PartitionState;
 
 /// A recovered replica. Records known to be committed are applied, and the rest form its tail.
@@ -45,7 +46,15 @@ impl Replica {
     /// # Errors
     /// [`RecordError`].
     pub fn decode(partition: PartitionId, bytes: &[u8]) -> Result<Self, RecordError> {
-        let (state, records) = decode_snapshot(partition, bytes)?;
+        at_once(Self::decode_in_pieces(partition, bytes, &Pieces::whole()))
+    }
+
+    pub(crate) async fn decode_in_pieces(
+        partition: PartitionId,
+        bytes: &[u8],
+        pieces: &Pieces,
+    ) -> Result<Self, RecordError> {
+        let (state, records) = decode_in_pieces(partition, bytes, pieces).await?;
         let mut replica = Self::from_state(state);
         records.iter().try_for_each(|record| replica.replay_record(partition, record))?;
         Ok(replica)

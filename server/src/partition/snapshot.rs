@@ -3,7 +3,7 @@
 //! ```text
 //! offset  bytes  field
 //!      0      4  magic "BBPS"
-//!      4      4  version, 3
+//!      4      4  version, 5
 //!      8      8  length of the state
 //!     16         the state (canonical), then the logged tail: a count, and each record with its
 //!                length before it
@@ -12,12 +12,13 @@
 
 use std::ops::Range;
 
-use bb_erasure::crc32c;
+use bb_erasure::crc32c_append;
 use bb_proto::{DecodeError, PartitionId, Reader, Writer};
 
+use super::pieces::{Discarded, Pieces, Source, at_once};
 use super::record::RecordError;
-use super::state::PartitionState;
-use super::table::{Encoded, put_bytes, put_len, put_u32, put_u64, take_bytes, take_len};
+use super::state::{PartitionState, encode_state};
+use super::table::{put_bytes, put_len, put_u32, put_u64, take_bytes, take_len};
 use super::table::{take_u32, take_u64};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"BBPS");
@@ -28,29 +29,46 @@ const LENGTH_AT: Range<usize> = 8..16;
 /// Enough for an empty partition: the header, the table lengths and the checksum.
 const EMPTY_BYTES: usize = 128;
 
-/// Encodes a snapshot. The buffer is preallocated, because a partition can be large.
+/// Encodes a snapshot in one piece.
 pub fn encode_snapshot<'a>(
     state: &PartitionState,
-    tail: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+    tail: impl ExactSizeIterator<Item = &'a [u8]>,
 ) -> Vec<u8> {
-    let tail_bytes =
-        size_of::<u32>() * (1 + tail.len()) + tail.clone().map(<[u8]>::len).sum::<usize>();
-    let state_bytes = usize::try_from(state.memory_bytes()).unwrap_or(0);
-    let mut out = Writer::with_capacity(EMPTY_BYTES + state_bytes + tail_bytes);
-    put_u32(&mut out, MAGIC);
-    put_u32(&mut out, VERSION);
-    put_u64(&mut out, 0);
-    state.encode(&mut out);
-    put_len(&mut out, tail.len());
-    for record in tail {
-        put_bytes(&mut out, record);
+    let head = at_once(SnapshotHead::encode(state, &Pieces::whole()));
+    head.expect("a borrowed state cannot be discarded").finish(tail)
+}
+
+/// A snapshot up to the end of its state.
+pub(crate) struct SnapshotHead {
+    out: Writer,
+    crc: u32,
+}
+
+impl SnapshotHead {
+    /// The buffer is preallocated, because a partition can be large.
+    pub async fn encode(source: &impl Source, pieces: &Pieces) -> Result<Self, Discarded> {
+        let state_bytes = usize::try_from(source.item(PartitionState::memory_bytes).await?);
+        let mut out = Writer::with_capacity(EMPTY_BYTES + state_bytes.unwrap_or(0));
+        put_u32(&mut out, MAGIC);
+        put_u32(&mut out, VERSION);
+        put_u64(&mut out, 0);
+        encode_state(source, &mut out).await?;
+        let state_bytes = (out.written().len() - LENGTH_AT.end) as u64;
+        out.written()[LENGTH_AT].copy_from_slice(&state_bytes.to_le_bytes());
+        let crc = pieces.checksum(out.written()).await;
+        Ok(Self { out, crc })
     }
-    let mut bytes = out.finish();
-    let state_bytes = (bytes.len() - LENGTH_AT.end - tail_bytes) as u64;
-    bytes[LENGTH_AT].copy_from_slice(&state_bytes.to_le_bytes());
-    let crc = crc32c(&bytes);
-    bytes.extend_from_slice(&crc.to_le_bytes());
-    bytes
+
+    /// Appends the records that follow the state.
+    pub fn finish<'a>(self, tail: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<u8> {
+        let Self { mut out, crc } = self;
+        let head_bytes = out.written().len();
+        put_len(&mut out, tail.len());
+        tail.for_each(|record| put_bytes(&mut out, record));
+        let crc = crc32c_append(crc, &out.written()[head_bytes..]);
+        put_u32(&mut out, crc);
+        out.finish()
+    }
 }
 
 /// Decodes a snapshot of `partition` into its state and tail records.
@@ -61,9 +79,17 @@ pub fn decode_snapshot(
     partition: PartitionId,
     bytes: &[u8],
 ) -> Result<(PartitionState, Vec<Vec<u8>>), RecordError> {
+    at_once(decode_in_pieces(partition, bytes, &Pieces::whole()))
+}
+
+pub(crate) async fn decode_in_pieces(
+    partition: PartitionId,
+    bytes: &[u8],
+    pieces: &Pieces,
+) -> Result<(PartitionState, Vec<Vec<u8>>), RecordError> {
     let (bytes, crc) =
         bytes.split_last_chunk::<4>().ok_or(RecordError::Corrupt("snapshot too short"))?;
-    if crc32c(bytes) != u32::from_le_bytes(*crc) {
+    if pieces.checksum(bytes).await != u32::from_le_bytes(*crc) {
         return Err(RecordError::Corrupt("snapshot checksum mismatch"));
     }
     let mut reader = Reader::new(bytes);
@@ -76,7 +102,7 @@ pub fn decode_snapshot(
     }
     let len = usize::try_from(take_u64(&mut reader)?).map_err(|_| DecodeError::Field("length"))?;
     let mut body = Reader::new(reader.take_bytes(len)?);
-    let state = PartitionState::decode(&mut body)?;
+    let state = PartitionState::decode_in_pieces(&mut body, pieces).await?;
     body.finish()?;
     if state.id() != partition {
         return Err(RecordError::Corrupt("snapshot of another partition"));

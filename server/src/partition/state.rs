@@ -6,12 +6,13 @@ use super::file::{FileChange, FileMutation, FileOutcome, FileRejection, FileTabl
 use super::mutation::{Mutation, Outcome};
 use super::pg::mutation::{PgMutation, PgOutcome};
 use super::pg::{PgTable, RefChanges};
+use super::pieces::{Discarded, Pieces, Source, at_once};
 use super::region::mutation::{RegionId, RegionMutation, RegionOutcome, RegionRejection};
 use super::region::queues::Work;
 use super::region::table::RegionTable;
 use super::session::SessionTable;
 use super::table::{ApplyContext, Encoded, FileRecords, PartitionTable, TruncateState};
-use super::table::{put_u32, put_u64, take_bytes, take_u32, take_u64};
+use super::table::{fill_len, put_u32, put_u64, reserve_len, take_bytes, take_u32, take_u64};
 
 /// All tables of a partition.
 #[derive(Debug)]
@@ -198,51 +199,73 @@ impl PartitionState {
     }
 }
 
-/// Writes a length-prefixed table in place. That avoids a copy of the group table, which contains
-/// all inline data.
-fn put_table(out: &mut Writer, encode: impl FnOnce(&mut Writer)) {
-    put_u32(out, 0);
-    let start = out.written().len();
-    encode(out);
-    let (before, table) = out.written().split_at_mut(start);
-    let len = u32::try_from(table.len()).expect("tables of a partition are smaller than 4 GiB");
-    *before.last_chunk_mut().expect("put above") = len.to_le_bytes();
+/// Encodes a state. Tables with a length before them are written in place, which avoids a copy of
+/// the group table and its inline data.
+pub(crate) async fn encode_state(source: &impl Source, out: &mut Writer) -> Result<(), Discarded> {
+    let end_table = |out: &mut Writer, at: usize| {
+        let len = out.written().len() - at - size_of::<u32>();
+        fill_len(out, at, len);
+    };
+    let head = source.item(|state| {
+        put_u32(out, state.id.0);
+        put_u64(out, state.applied);
+        put_u64(out, state.applied_config.0);
+    });
+    head.await?;
+    let at = reserve_len(out);
+    let positions = super::pg::snapshot::encode(source, out).await?;
+    end_table(out, at);
+    super::region::snapshot::encode(source, &positions, out).await?;
+    let (at, mut after) = (reserve_len(out), None);
+    while let Some(fid) = source.item(|state| state.files.encode_next(after, out)).await? {
+        after = Some(fid);
+    }
+    end_table(out, at);
+    let at = reserve_len(out);
+    source.item(|state| state.sessions.encode(out)).await?;
+    end_table(out, at);
+    Ok(())
 }
 
-fn take_table<T>(
-    reader: &mut Reader<'_>,
-    decode: impl FnOnce(&mut Reader<'_>) -> Result<T, DecodeError>,
+async fn take_table<'a, T>(
+    reader: &mut Reader<'a>,
+    decode: impl AsyncFnOnce(&mut Reader<'a>) -> Result<T, DecodeError>,
 ) -> Result<T, DecodeError> {
     let mut bytes = Reader::new(take_bytes(reader)?);
-    let table = decode(&mut bytes)?;
+    let table = decode(&mut bytes).await?;
     bytes.finish()?;
     Ok(table)
 }
 
-impl Encoded for PartitionState {
-    fn encode(&self, out: &mut Writer) {
-        put_u32(out, self.id.0);
-        put_u64(out, self.applied);
-        put_u64(out, self.applied_config.0);
-        let groups = self.pgs.in_order();
-        put_table(out, |out| self.pgs.encode(&groups, out));
-        self.regions.encode(&groups, out);
-        put_table(out, |out| self.files.encode(out));
-        put_table(out, |out| self.sessions.encode(out));
-    }
-
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+impl PartitionState {
+    pub(crate) async fn decode_in_pieces(
+        reader: &mut Reader<'_>,
+        pieces: &Pieces,
+    ) -> Result<Self, DecodeError> {
         let id = PartitionId(take_u32(reader)?);
         let applied = take_u64(reader)?;
         let applied_config = ConfigNumber(take_u64(reader)?);
-        let mut pgs = take_table(reader, PgTable::decode)?;
+        let (mut pgs, groups) =
+            take_table(reader, async |r| PgTable::decode(r, pieces).await).await?;
         let mut refs = RefChanges::default();
-        let mut regions = RegionTable::decode(reader, pgs.len(), &mut refs)?;
-        pgs.finish_load(&refs).map_err(|_| DecodeError::Field("a group without references"))?;
-        regions.fill_queues(&pgs);
-        let files = take_table(reader, Encoded::decode)?;
-        let sessions = take_table(reader, Encoded::decode)?;
+        let mut regions = RegionTable::decode(reader, &groups, &mut refs, pieces).await?;
+        let loaded = pgs.finish_load(&refs, pieces).await;
+        loaded.map_err(|_| DecodeError::Field("a group without references"))?;
+        regions.fill_queues(&pgs, pieces).await;
+        let files =
+            take_table(reader, async |r| FileTable::decode_in_pieces(r, pieces).await).await?;
+        let sessions = take_table(reader, async |r| Encoded::decode(r)).await?;
         Ok(Self { id, applied, applied_config, pgs, regions, files, sessions })
+    }
+}
+
+impl Encoded for PartitionState {
+    fn encode(&self, out: &mut Writer) {
+        at_once(encode_state(self, out)).expect("a borrowed state cannot be discarded");
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        at_once(Self::decode_in_pieces(reader, &Pieces::whole()))
     }
 }
 

@@ -117,7 +117,7 @@ fn at_participant() -> PartitionState {
 fn state_at(state: &PartitionState, offset: u64) -> Option<(PgId, FragmentState)> {
     let extent = state.regions.get(REGION)?.fragments().extents(offset, offset + 1).next()?;
     let ExtentLocation::Pg { pg, state: fragment, .. } = extent.location else { return None };
-    Some((state.pgs.get(pg).descriptor.pg, fragment))
+    Some((state.pgs.id(pg), fragment))
 }
 
 const APPLIED: PgOutcome = PgOutcome::Committed { duplicate: false };

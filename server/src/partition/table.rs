@@ -109,6 +109,18 @@ pub fn put_len(out: &mut Writer, len: usize) {
     put_u32(out, u32::try_from(len).expect("lists of a partition have fewer than 2^32 entries"));
 }
 
+/// Appends a length that is known only later, and returns its position for [`fill_len`].
+pub(crate) fn reserve_len(out: &mut Writer) -> usize {
+    put_u32(out, 0);
+    out.written().len() - size_of::<u32>()
+}
+
+/// Sets a length that [`reserve_len`] has appended.
+pub(crate) fn fill_len(out: &mut Writer, at: usize, len: usize) {
+    let len = u32::try_from(len).expect("tables of a partition are smaller than 4 GiB");
+    out.written()[at..][..size_of::<u32>()].copy_from_slice(&len.to_le_bytes());
+}
+
 /// Encodes a length-prefixed byte string.
 pub fn put_bytes(out: &mut Writer, bytes: &[u8]) {
     put_len(out, bytes.len());

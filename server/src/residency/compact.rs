@@ -173,7 +173,7 @@ fn freed_bytes(partition: &Partition, packing: &Packing) -> u64 {
     }
     let state = partition.state();
     let emptied = moved.iter().filter_map(|(id, bytes)| {
-        state.pgs.find(*id).filter(|group| group.is_local() && group.live_bytes() <= *bytes)
+        state.pgs.find_at_home(*id).filter(|group| group.is_local() && group.live_bytes() <= *bytes)
     });
     emptied.map(|group| group.allocated_bytes()).sum()
 }

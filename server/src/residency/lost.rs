@@ -59,7 +59,7 @@ fn next_groups(state: &PartitionState, id: RegionId, range: Range) -> (BTreeSet<
         if groups.len() == GROUPS_MAX {
             return (groups, Range { start: range.start, end: extent.offset });
         }
-        groups.extend(extent.unsynced_group().map(|at| state.pgs.get(at).descriptor.pg));
+        groups.extend(extent.unsynced_group().map(|at| state.pgs.id(at)));
     }
     (groups, range)
 }

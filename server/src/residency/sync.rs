@@ -458,7 +458,7 @@ fn collect_round(
             continue;
         }
         let group = *known.entry(pg).or_insert_with(|| {
-            round.groups.push(state.pgs.get(pg).descriptor.clone());
+            round.groups.push(state.pgs.descriptor(pg));
             round.groups.len() - 1
         });
         let fragment = Fragment { offset: entry.offset, pg_offset, len: entry.len };

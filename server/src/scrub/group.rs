@@ -43,7 +43,7 @@ struct Record {
 impl Record {
     fn of(partition: &Partition, id: PgId) -> Option<Self> {
         let pgs = &partition.state().pgs;
-        let pg = pgs.find(id).filter(|pg| pg.is_live_at_home() && partition.serves())?;
+        let pg = pgs.find_at_home(id).filter(|pg| pg.is_live_at_home() && partition.serves())?;
         Some(Self {
             fid: pg.fid,
             descriptor: pg.descriptor.clone(),
@@ -312,7 +312,7 @@ fn check_parity(
 fn check_inline(partition: &Partition, id: PgId) -> ScrubCounts {
     let state = partition.state();
     let mut counts = ScrubCounts { groups: 1, ..ScrubCounts::default() };
-    let Some(pg) = state.pgs.find(id) else { return counts };
+    let Some(pg) = state.pgs.find_at_home(id) else { return counts };
     match pg.descriptor.body {
         PgBody::Inline { crc, .. } if crc32c(&pg.inline) != crc => {
             tracing::error!(pg = %id, fid = %pg.fid, "inline data is corrupt; rewrite the file");

@@ -77,7 +77,7 @@ impl Scrubber {
             reply.served.push(partition.id().0);
             let pgs = &partition.state().pgs;
             for (pg, corrupt) in pgs.corrupt() {
-                let Some(pg) = pgs.find(pg).filter(|pg| pg.is_live_at_home()) else {
+                let Some(pg) = pgs.find_at_home(pg).filter(|pg| pg.is_live_at_home()) else {
                     continue;
                 };
                 if is_lost(&map, &pg.descriptor, corrupt) {

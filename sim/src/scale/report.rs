@@ -116,7 +116,13 @@ fn print_write(spec: &ScaleSpec, counted: &PhaseCounts) {
     print_kinds(write, number, "group");
     print_mutations(write, number, "group");
     print_log(write, number, "group");
-    print_load(write, Kind::Commit, spec.partitions);
+    let is_commit = |class: &RequestClass| matches!(class.kind, Kind::Commit | Kind::CommitBatch);
+    let by_server = write.traffic.by(|class| is_commit(class).then_some(class.server));
+    let (most, mean, _) = load(&by_server);
+    println!(
+        "  commit requests per group: {:.2}; by server: max {most}, mean {mean:.1}",
+        per(write.traffic.sum(is_commit).requests, number),
+    );
     let copies = u64::from(spec.parity) + 1;
     println!(
         "  accounted metadata memory: {:.1} bytes per fragment and replica, groups \

@@ -519,8 +519,13 @@ async fn unauthorized_client(world: &Rc<World>) -> Result<(), String> {
         let block = Outgoing::new(Kind::GetBlock, ServiceClass::Client, second, get)
             .to(1, incarnation)
             .with_sink(pool.alloc(4096).await);
-        let lookup =
-            encode(&Lookup { capability: (&capability).into(), offset: 0, len: 1, readahead: 0 });
+        let lookup = encode(&Lookup {
+            capability: (&capability).into(),
+            offset: 0,
+            len: 1,
+            readahead: 0,
+            rest_of_group: None,
+        });
         let map = Outgoing::new(Kind::Lookup, ServiceClass::Client, second, lookup);
         let map = map.to(0, config);
         for (what, request) in [("a block", block), ("a fragment map", map)] {

@@ -201,6 +201,11 @@ impl Machine {
                 call_deadline: Duration::from_secs(2),
                 work_interval: Duration::from_millis(300),
                 query_interval: Duration::from_secs(2),
+                // Small partitions then stay frozen while requests and faults arrive.
+                snapshot_pieces: bb_server::partition::pieces::PieceLimits {
+                    items: 32,
+                    pause: Duration::from_micros(300),
+                },
                 ..HostConfig::default()
             },
             metadata_bytes_max: self.site.metadata_bytes_max.get(),

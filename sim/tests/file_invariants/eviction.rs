@@ -74,7 +74,13 @@ fn invariant_7_delayed_region_truncate_does_not_hide_data_after_an_eviction() {
             .await
             .expect("ignored");
         let offset = u64::from(region.0) << 20;
-        let lookup = Lookup { capability: handle.capability, offset, len: 10, readahead: 0 };
+        let lookup = Lookup {
+            capability: handle.capability,
+            offset,
+            len: 10,
+            readahead: 0,
+            rest_of_group: None,
+        };
         let reply = world.call(Kind::Lookup, to, encode(&lookup)).await.expect("looks up");
         assert_eq!(LookupReply::decode(&reply).expect("decodes").zeros_from, u64::MAX);
     });

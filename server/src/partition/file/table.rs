@@ -10,6 +10,7 @@ use bb_proto::{DecodeError, Fid, Reader, RegionIndex, Tick, TruncateEpoch, Write
 use super::mutation::{FileChange, FileMutation, FileOutcome, FileRejection};
 use super::queued::QUEUE_MAX;
 use super::record::{FileRecord, HandleKey, RUN_REGIONS, SyncSession, Truncate};
+use crate::partition::pieces::{Pieces, at_once};
 use crate::partition::table::{
     ApplyContext, Encoded, FileRecords, PartitionTable, TruncateState, put_len, put_u64, take_len,
     take_u64,
@@ -358,15 +359,36 @@ impl PartitionTable for FileTable {
 
 impl Encoded for FileTable {
     fn encode(&self, out: &mut Writer) {
-        put_u64(out, self.epoch_floor.0);
-        put_len(out, self.records.len());
-        for (fid, record) in &self.records {
-            fid.encode(out);
-            record.encode(out);
+        let mut after = self.encode_next(None, out);
+        while after.is_some() {
+            after = self.encode_next(after, out);
         }
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        at_once(Self::decode_in_pieces(reader, &Pieces::whole()))
+    }
+}
+
+impl FileTable {
+    /// Encodes the record that follows `after`, or else the table's head and first record. Returns
+    /// that record's file, or `None` at the end.
+    pub(crate) fn encode_next(&self, after: Option<Fid>, out: &mut Writer) -> Option<Fid> {
+        if after.is_none() {
+            put_u64(out, self.epoch_floor.0);
+            put_len(out, self.records.len());
+        }
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let (fid, record) = self.records.range((from, Bound::Unbounded)).next()?;
+        fid.encode(out);
+        record.encode(out);
+        Some(*fid)
+    }
+
+    pub(crate) async fn decode_in_pieces(
+        reader: &mut Reader<'_>,
+        pieces: &Pieces,
+    ) -> Result<Self, DecodeError> {
         let mut table = Self { epoch_floor: TruncateEpoch(take_u64(reader)?), ..Self::default() };
         for _ in 0..take_len(reader)? {
             let fid = Fid::decode(reader)?;
@@ -376,6 +398,7 @@ impl Encoded for FileTable {
             if table.records.insert(fid, record).is_some() {
                 return Err(DecodeError::Field("duplicate file"));
             }
+            pieces.count(1).await;
         }
         Ok(table)
     }

@@ -150,7 +150,7 @@ impl PartitionHost {
         let open: Vec<bool> = pgs.iter().map(is_open).collect();
         let held = pgs.iter().zip(&open).map(|(pg, open)| {
             let maybe_lost = was_recreated && state.pgs.tombstone(*pg).is_none();
-            state.pgs.find(*pg).is_some() || *open || maybe_lost
+            state.pgs.reference(*pg).is_some() || *open || maybe_lost
         });
         Ok(Response::body(encode(&PgHoldsReply { held: held.collect(), open })))
     }
@@ -186,7 +186,9 @@ impl PartitionHost {
 
 /// Whether it is final that the group was, or was not, committed here.
 fn is_decided(state: &PartitionState, pg: PgId) -> bool {
-    pg.slot <= state.horizon() || state.pgs.find(pg).is_some() || state.pgs.tombstone(pg).is_some()
+    pg.slot <= state.horizon()
+        || state.pgs.reference(pg).is_some()
+        || state.pgs.tombstone(pg).is_some()
 }
 
 fn is_assigned(state: &PartitionState, pg: PgId) -> bool {
@@ -195,7 +197,7 @@ fn is_assigned(state: &PartitionState, pg: PgId) -> bool {
 }
 
 fn is_awaited(state: &PartitionState, pg: PgId, participant: PartitionId) -> bool {
-    let home = state.pgs.find(pg).and_then(|pg| pg.home.as_ref());
+    let home = state.pgs.find_at_home(pg).and_then(|pg| pg.home.as_ref());
     home.is_some_and(|home| {
         home.participants.iter().any(|entry| entry.partition == participant && !entry.released)
     })

@@ -1,17 +1,14 @@
-//! Handlers for region requests: lookup, truncate, evict, drop and byte counts.
+//! Handlers for region requests: truncate, evict, drop and byte counts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_proto::meta::{ByteCounts, Done, Lookup, RegionName, RegionTruncate, decode, encode};
-use bb_proto::{
-    Capability, Code, Failure, Fid, Fragment, LookupReply, Permission, PgBody, PgId, RegionIndex,
-    Rights, TruncateEpoch,
-};
+use bb_proto::meta::{ByteCounts, Done, RegionName, RegionTruncate, decode, encode};
+use bb_proto::{Code, Failure, Fid, RegionIndex, TruncateEpoch};
 use bb_transport::{Incoming, Response};
 
-use crate::authorize::{check_capability, check_server, group_permission};
+use crate::authorize::check_server;
 use crate::partition::host::{PartitionHost, class_of};
 use crate::partition::mutation::Mutation;
 use crate::partition::region::Region;
@@ -20,42 +17,8 @@ use crate::partition::region::mutation::{
     RegionId, RegionMutation, RegionOutcome, RegionRejection,
 };
 use crate::partition::replication::engine::Partition;
-use crate::partition::state::PartitionState;
-
-/// Size of one page of a lookup reply, well below the maximum body size.
-const PAGE_BYTES: usize = 512 << 10;
-/// Reply size up to which fragments past the requested range are added. More would take longer than
-/// a second request.
-const AHEAD_BYTES: usize = 24 << 10;
-/// Encoded size of a group without its members, and of one member.
-const GROUP_BYTES: usize = 57;
-const MEMBER_BYTES: usize = 8;
 
 impl PartitionHost {
-    pub(crate) fn serve_lookup(
-        &self,
-        partition: &Rc<Partition>,
-        request: &Incoming,
-    ) -> Result<Response, Failure> {
-        let lookup: Lookup = decode(&request.body)?;
-        let capability = Capability::from(&lookup.capability);
-        check_capability(&self.env.shared, &capability, Rights::READ, &request.peer)?;
-        let end = lookup.offset.checked_add(lookup.len).filter(|_| lookup.len > 0);
-        let end =
-            end.ok_or_else(|| Failure::new(Code::Invalid, "the range is empty or overflows"))?;
-        let user = request.peer.proven.map(|proven| proven.uid);
-        let permit = |pg| group_permission(&self.env.shared, pg, capability.fid, user);
-        let reply = lookup_fragments(
-            &partition.state(),
-            capability.fid,
-            lookup.offset,
-            end,
-            lookup.readahead,
-            permit,
-        )?;
-        Ok(Response::body(reply.encode()))
-    }
-
     /// Applies a truncate and waits until the region has no sync in flight, or records that a
     /// truncate is complete. See invariant 7 (truncate).
     pub(crate) async fn serve_truncate(
@@ -224,56 +187,4 @@ pub fn byte_counts(region: &Region) -> ByteCounts {
         fragments: counts.fragments,
         groups: groups.len() as u64,
     }
-}
-
-/// Returns one page of the fragments in `offset .. end`, with a read permission for each group.
-/// Fragments in the next `ahead` bytes are added while the reply stays small.
-///
-/// # Errors
-/// [`Code::Invalid`] if the range crosses a region boundary.
-pub fn lookup_fragments(
-    state: &PartitionState,
-    fid: Fid,
-    offset: u64,
-    end: u64,
-    ahead: u64,
-    permit: impl Fn(PgId) -> Permission,
-) -> Result<LookupReply, Failure> {
-    let mut reply = LookupReply::empty(end);
-    let Some(region_log2) = state.regions.region_log2(fid) else { return Ok(reply) };
-    let number = offset >> region_log2;
-    if number != (end - 1) >> region_log2 {
-        return Err(Failure::new(Code::Invalid, "the range crosses a region boundary"));
-    }
-    let wanted = end;
-    let end = end.saturating_add(ahead).min((number + 1) << region_log2);
-    reply.end = end;
-    let region = u32::try_from(number).ok().map(RegionIndex);
-    let region = region.and_then(|region| state.regions.get(RegionId { fid, region }));
-    let Some(region) = region else { return Ok(reply) };
-    reply.epoch = region.epoch().0;
-    reply.zeros_from = region.truncating().unwrap_or(u64::MAX);
-    let (mut bytes, mut groups) = (0, BTreeMap::new());
-    for extent in region.fragments().extents(offset, end) {
-        let ExtentLocation::Pg { pg, pg_offset, .. } = extent.location else { continue };
-        if bytes > PAGE_BYTES || extent.offset >= wanted && bytes > AHEAD_BYTES {
-            reply.end = extent.offset;
-            break;
-        }
-        let next = u32::try_from(reply.groups.len()).expect("a page is small");
-        let group = *groups.entry(pg).or_insert(next);
-        if group == next {
-            let found = &state.pgs.get(pg).descriptor;
-            let members = match &found.body {
-                PgBody::Blocks { members, .. } => members.len(),
-                PgBody::Inline { .. } => 0,
-            };
-            bytes += GROUP_BYTES + members * MEMBER_BYTES;
-            reply.groups.push((found.clone(), permit(found.pg)));
-        }
-        bytes += LookupReply::FRAGMENT_BYTES;
-        let fragment = Fragment { offset: extent.offset, pg_offset, len: extent.len };
-        reply.fragments.push((fragment, group));
-    }
-    Ok(reply)
 }

@@ -18,13 +18,16 @@ pub mod repair;
 mod restore;
 pub(crate) mod slab;
 pub(crate) mod snapshot;
+mod stubs;
 pub(crate) mod tombstones;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bb_mutants::Mutant;
 use bb_proto::{Fid, PartitionId, PgBody, PgDescriptor, PgId, Tick};
 
+use super::pieces::Pieces;
 use super::region::fragment_map::PgRef;
 use inline_counts::InlineCounts;
 use mutation::InlineBytes;
@@ -99,7 +102,7 @@ pub struct PgTotals {
     pub record_bytes: u64,
 }
 
-/// Memory of a record or stub without its members: slab entry, index entry, inline count and
+/// Memory of a record, or of the stub of an inline group, without its members: slab entry, index entry, inline count and
 /// allocator overhead. `tests/metadata_bytes.rs` measures it.
 const PG_BYTES: u64 = 208;
 /// Memory of a [`HomeRecord`] without its participants.
@@ -148,6 +151,9 @@ impl Pg {
 /// Memory of a group with `members` members: a home record if `participants` is given, otherwise a
 /// stub.
 pub fn record_bytes(members: u64, participants: Option<usize>) -> u64 {
+    if participants.is_none() && members > 0 {
+        return stubs::STUB_BYTES + members * 8;
+    }
     let home = participants.map_or(0, |others| HOME_BYTES + others as u64 * 8);
     PG_BYTES + members * 8 + home
 }
@@ -241,15 +247,21 @@ impl PgTable {
         let dead = self.dead.len() + self.parked.len();
         let listed = self.unreported_releases.len() + dead + self.silent.len();
         self.totals.record_bytes
+            + self.slab.shared_bytes()
             + self.totals.inline_bytes
             + self.tombstones.memory_bytes()
             + listed as u64 * LISTED_BYTES
             + self.repairs.len() as u64 * REPAIR_BYTES
     }
 
-    /// Looks up a group by id, including dead groups.
-    pub fn find(&self, id: PgId) -> Option<&Pg> {
+    /// Looks up a group by id, including dead groups. A stub is copied.
+    pub fn find(&self, id: PgId) -> Option<Cow<'_, Pg>> {
         self.reference(id).map(|at| self.get(at))
+    }
+
+    /// Looks up a group whose home is here.
+    pub fn find_at_home(&self, id: PgId) -> Option<&Pg> {
+        self.slab.record(self.reference(id)?).filter(|pg| pg.home.is_some())
     }
 
     /// Returns the table index of a group.
@@ -257,13 +269,26 @@ impl PgTable {
         self.slab.find(id)
     }
 
-    /// Returns a group by table index.
-    pub fn get(&self, at: PgRef) -> &Pg {
+    /// Returns a group by table index. A stub is copied.
+    pub fn get(&self, at: PgRef) -> Cow<'_, Pg> {
         self.slab.get(at).expect("fragments reference only existing groups")
     }
 
-    fn get_mut(&mut self, at: PgRef) -> &mut Pg {
-        self.slab.get_mut(at).expect("fragments reference only existing groups")
+    /// The id of a group, without a copy of its stub.
+    pub fn id(&self, at: PgRef) -> PgId {
+        self.slab.id(at).expect("fragments reference only existing groups")
+    }
+
+    /// A copy of a group's descriptor.
+    pub fn descriptor(&self, at: PgRef) -> PgDescriptor {
+        match self.get(at) {
+            Cow::Borrowed(pg) => pg.descriptor.clone(),
+            Cow::Owned(pg) => pg.descriptor,
+        }
+    }
+
+    fn change<R>(&mut self, at: PgRef, change: impl FnOnce(&mut Pg) -> R) -> R {
+        self.slab.change(at, change).expect("fragments reference only existing groups")
     }
 
     /// Returns a group's tombstone, if it has one.
@@ -272,32 +297,24 @@ impl PgTable {
     }
 
     /// All groups, in arbitrary order.
-    pub fn iter(&self) -> impl Iterator<Item = (PgRef, &Pg)> {
+    pub fn iter(&self) -> impl Iterator<Item = (PgRef, Cow<'_, Pg>)> {
         self.slab.iter()
     }
 
-    /// The groups whose table index is in `range`. A group keeps its index while it exists.
+    /// The groups whose table index is in `range`, without the stubs of groups with blocks. A group keeps its index while it exists.
     pub fn in_range(&self, range: std::ops::Range<u32>) -> impl Iterator<Item = &Pg> {
         let end = range.end.min(self.index_end());
-        (range.start..end).filter_map(|at| self.slab.get(PgRef(at)))
+        (range.start..end).filter_map(|at| self.slab.record(PgRef(at)))
     }
 
-    /// All table indexes are below this one.
+    /// The end of the indexes for [`Self::in_range`].
     pub fn index_end(&self) -> u32 {
         self.slab.index_end()
     }
 
-    /// The table indexes of all groups, sorted by group id.
-    pub fn in_order(&self) -> Vec<PgRef> {
-        let mut all: Vec<(PgId, PgRef)> =
-            self.iter().map(|(at, pg)| (pg.descriptor.pg, at)).collect();
-        all.sort_unstable();
-        all.into_iter().map(|(_, at)| at).collect()
-    }
-
     /// The dead groups that are not parked, in id order.
     pub fn dead(&self) -> impl Iterator<Item = &Pg> {
-        self.dead.iter().filter_map(|id| self.find(*id))
+        self.dead.iter().filter_map(|id| self.find_at_home(*id))
     }
 
     /// Parks dead groups whose blocks cannot be freed under the current map.
@@ -305,7 +322,7 @@ impl PgTable {
         for id in ids {
             if self.dead.remove(id) {
                 self.parked.insert(*id);
-                self.parked_bytes += self.find(*id).map_or(0, Pg::allocated_bytes);
+                self.parked_bytes += self.find_at_home(*id).map_or(0, Pg::allocated_bytes);
             }
         }
     }
@@ -323,7 +340,7 @@ impl PgTable {
 
     /// Groups with their home here that only unreported participants keep alive.
     pub fn silent(&self) -> impl Iterator<Item = &Pg> {
-        self.silent.iter().filter_map(|id| self.find(*id))
+        self.silent.iter().filter_map(|id| self.find_at_home(*id))
     }
 
     /// Whether there are blocks to free or releases to report.
@@ -350,7 +367,7 @@ impl PgTable {
     /// Lists a group whose blocks must be freed.
     pub(super) fn mark_dead(&mut self, id: PgId) {
         self.dead.insert(id);
-        self.totals.dead_bytes += self.find(id).map_or(0, Pg::allocated_bytes);
+        self.totals.dead_bytes += self.find_at_home(id).map_or(0, Pg::allocated_bytes);
     }
 
     /// Finishes loading a snapshot: sets the referenced bytes and rebuilds the set of silent
@@ -358,28 +375,37 @@ impl PgTable {
     ///
     /// # Errors
     /// The id of a group that should have died before the snapshot was taken.
-    pub(super) fn finish_load(&mut self, refs: &RefChanges) -> Result<(), PgId> {
+    pub(super) async fn finish_load(
+        &mut self,
+        refs: &RefChanges,
+        pieces: &Pieces,
+    ) -> Result<(), PgId> {
         for (at, change) in &refs.entries {
-            let pg = self.get_mut(*at);
-            pg.live_bytes = pg.live_bytes.checked_add_signed(*change).ok_or(pg.descriptor.pg)?;
+            self.change(*at, |pg| {
+                let sum = pg.live_bytes.checked_add_signed(*change);
+                pg.live_bytes =
+                    sum.filter(|sum| sum >> stubs::LIVE_BITS == 0).ok_or(pg.descriptor.pg)?;
+                Ok::<(), PgId>(())
+            })?;
             self.totals.live_bytes += change.unsigned_abs();
+            pieces.count(1).await;
         }
-        for at in (0..self.index_end()).map(PgRef) {
-            if let Some(pg) = self.slab.get_mut(at) {
+        for ordinal in 0..self.slab.ordinals() {
+            let at = self.slab.at_ordinal(ordinal);
+            let (fid, overwritten) = self.change(at, |pg| {
                 pg.estimate_peak();
-                self.overwritten.update(pg.fid, 0, pg.overwritten_bytes());
+                (pg.fid, pg.overwritten_bytes())
+            });
+            self.overwritten.update(fid, 0, overwritten);
+            if self.slab.live_bytes(at) == Some(0) {
+                let id = self.id(at);
+                let home = self.slab.record(at).and_then(|pg| pg.home.as_ref()).ok_or(id)?;
+                if !home.dead {
+                    let silent = home.participants.iter().any(|participant| !participant.released);
+                    silent.then(|| self.silent.insert(id)).ok_or(id)?;
+                }
             }
-        }
-        let unreferenced: Vec<PgRef> =
-            self.iter().filter(|(_, pg)| pg.live_bytes == 0).map(|(at, _)| at).collect();
-        for at in unreferenced {
-            let pg = self.get(at);
-            let id = pg.descriptor.pg;
-            let home = pg.home.as_ref().ok_or(id)?;
-            if !home.dead {
-                let silent = home.participants.iter().any(|participant| !participant.released);
-                silent.then(|| self.silent.insert(id)).ok_or(id)?;
-            }
+            pieces.count(1).await;
         }
         Ok(())
     }
@@ -387,12 +413,13 @@ impl PgTable {
     /// Applies a mutation's reference changes. A group left without references is released or dies.
     pub fn apply_ref_changes(&mut self, refs: &RefChanges) {
         for (at, change) in &refs.entries {
-            let pg = self.get_mut(*at);
-            let before = pg.overwritten_bytes();
-            pg.live_bytes =
-                pg.live_bytes.checked_add_signed(*change).expect("no byte is released twice");
-            pg.note_peak();
-            let (fid, after) = (pg.fid, pg.overwritten_bytes());
+            let (fid, before, after) = self.change(*at, |pg| {
+                let before = pg.overwritten_bytes();
+                pg.live_bytes =
+                    pg.live_bytes.checked_add_signed(*change).expect("no byte is released twice");
+                pg.note_peak();
+                (pg.fid, before, pg.overwritten_bytes())
+            });
             self.overwritten.update(fid, before, after);
             self.totals.live_bytes = self
                 .totals
@@ -402,19 +429,16 @@ impl PgTable {
         }
         for (at, _) in &refs.entries {
             // A group listed twice may already be removed. Its index has not been reused yet.
-            if self.slab.get(*at).is_some() {
-                self.check_references(*at);
-            }
+            self.check_references(*at);
         }
     }
 
     fn check_references(&mut self, at: PgRef) {
-        let pg = self.get_mut(at);
-        let id = pg.descriptor.pg;
-        if pg.live_bytes > 0 {
+        if self.slab.live_bytes(at) != Some(0) {
             return;
         }
-        let Some(home) = &mut pg.home else {
+        let id = self.id(at);
+        let Some(Pg { home: Some(home), descriptor, .. }) = self.slab.record_mut(at) else {
             self.drop_record(at);
             self.unreported_releases.insert(id);
             return;
@@ -427,7 +451,7 @@ impl PgTable {
             return;
         }
         home.dead = true;
-        let members = pg.member_count();
+        let members = descriptor.members().len();
         self.silent.remove(&id);
         self.end_repair(id);
         if members == 0 {
@@ -487,7 +511,7 @@ impl PgTable {
     /// Records that `participant` no longer holds any fragment of `id`.
     pub fn release(&mut self, participant: PartitionId, id: PgId) {
         let Some(at) = self.reference(id) else { return };
-        let Some(home) = &mut self.get_mut(at).home else { return };
+        let Some(Pg { home: Some(home), .. }) = self.slab.record_mut(at) else { return };
         for entry in &mut home.participants {
             entry.released |=
                 entry.partition == participant || Mutant::FreeAtFirstRelease.is_active();
@@ -503,7 +527,7 @@ impl PgTable {
     /// Records that `members` of a dead group have freed their blocks.
     pub fn freed(&mut self, id: PgId, members: u32) {
         let Some(at) = self.reference(id) else { return };
-        let pg = self.get_mut(at);
+        let Some(pg) = self.slab.record_mut(at) else { return };
         let (all, bytes) = ((1 << pg.member_count()) - 1, pg.allocated_bytes());
         let Some(home) = pg.home.as_mut().filter(|home| home.dead) else { return };
         home.freed_members |= members & all;

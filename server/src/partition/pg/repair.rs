@@ -130,7 +130,7 @@ impl PgTable {
 
     /// The device that holds a block of a live group whose home is here.
     pub fn member(&self, id: PgId, index: u8) -> Option<DeviceId> {
-        let pg = self.find(id).filter(|pg| pg.is_live_at_home())?;
+        let pg = self.find_at_home(id).filter(|pg| pg.is_live_at_home())?;
         pg.descriptor.members().get(usize::from(index)).map(|member| member.device)
     }
 
@@ -189,7 +189,7 @@ impl PgTable {
     fn replace(&mut self, id: PgId, spare: BlockPlace, crc: u32, retire: bool) {
         let is_assigned = self.repair(id).is_some_and(|repair| repair.assigned == Some(spare));
         let Some(at) = self.reference(id).filter(|_| is_assigned) else { return };
-        let pg = self.get_mut(at);
+        let Some(pg) = self.slab.record_mut(at) else { return };
         let (PgBody::Blocks { members, .. }, Some(home)) = (&mut pg.descriptor.body, &mut pg.home)
         else {
             return;
@@ -215,14 +215,15 @@ impl PgTable {
 
     fn update_stub(&mut self, descriptor: &PgDescriptor) {
         let Some(at) = self.reference(descriptor.pg) else { return };
-        let pg = self.get_mut(at);
         // The running totals depend on the number of members.
-        if let (None, PgBody::Blocks { members, .. }, PgBody::Blocks { members: new, .. }) =
-            (&pg.home, &mut pg.descriptor.body, &descriptor.body)
-            && members.len() == new.len()
-        {
-            members.copy_from_slice(new);
-        }
+        self.change(at, |pg| {
+            if let (None, PgBody::Blocks { members, .. }, PgBody::Blocks { members: new, .. }) =
+                (&pg.home, &mut pg.descriptor.body, &descriptor.body)
+                && members.len() == new.len()
+            {
+                members.copy_from_slice(new);
+            }
+        });
     }
 }
 
@@ -361,7 +362,10 @@ mod tests {
 
     use super::*;
     use crate::partition::pg::mutation::InlineBytes;
+    use crate::partition::pg::snapshot;
     use crate::partition::pg::{HomeRecord, Participant};
+    use crate::partition::pieces::{Pieces, at_once};
+    use crate::partition::state::PartitionState;
 
     const PG: PgId =
         PgId { slot: Tick(1), session: SessionId(1), sequence: 1, home: PartitionId(0) };
@@ -394,12 +398,12 @@ mod tests {
         mutation.encode(&mut out);
         assert_eq!(&RepairMutation::decode(&mut Reader::new(&out.finish())).unwrap(), mutation);
         table.apply_repair(mutation);
-        let mut out = Writer::default();
-        table.encode(&table.in_order(), &mut out);
-        assert_eq!(
-            PgTable::decode(&mut Reader::new(&out.finish())).unwrap().repairs,
-            table.repairs
-        );
+        let (mut state, mut out) = (PartitionState::new(PG.home), Writer::default());
+        std::mem::swap(&mut state.pgs, table);
+        at_once(snapshot::encode(&state, &mut out)).unwrap();
+        std::mem::swap(&mut state.pgs, table);
+        let decoded = at_once(PgTable::decode(&mut Reader::new(&out.finish()), &Pieces::whole()));
+        assert_eq!(decoded.unwrap().0.repairs, table.repairs);
     }
 
     fn move_block(table: &mut PgTable, spare: BlockPlace) {

@@ -20,7 +20,7 @@ impl PgTable {
                 InlineBytes::default(),
             )
         });
-        let pg = self.get_mut(at);
+        let Some(pg) = self.slab.record_mut(at) else { return };
         let before = pg.memory_bytes();
         let Some(home) = pg.home.as_mut().filter(|home| !home.dead) else { return };
         if let Err(place) = home.participants.binary_search_by_key(&participant, |p| p.partition) {

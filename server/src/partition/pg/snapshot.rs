@@ -1,11 +1,15 @@
 //! The snapshot encoding of parity groups. It is canonical: groups are sorted by id. Referenced
 //! bytes are not stored, because they follow from the regions.
 
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
 use bb_proto::{DecodeError, Fid, PartitionId, PgBody, PgDescriptor, PgId, Reader, Tick, Writer};
 
 use super::mutation::InlineBytes;
 use super::repair::Repair;
 use super::{HomeRecord, Participant, PgTable, Tombstone};
+use crate::partition::pieces::{Discarded, Pieces, Source, items_of};
 use crate::partition::region::fragment_map::PgRef;
 use crate::partition::table::{
     Encoded, put_bytes, put_len, put_list, put_u8, put_u32, put_u64, take_bool, take_bytes,
@@ -41,12 +45,69 @@ impl Encoded for HomeRecord {
     }
 }
 
-impl PgTable {
-    /// Encodes the table. `order` must come from [`PgTable::in_order`].
-    pub fn encode(&self, order: &[PgRef], out: &mut Writer) {
-        put_u64(out, self.horizon().0);
-        put_len(out, order.len());
-        for pg in order.iter().map(|at| self.get(*at)) {
+/// The groups are sorted in runs of this many, which are then merged.
+const RUN_GROUPS: u32 = 2048;
+
+/// The position of each group in a snapshot.
+pub(crate) struct Positions(Vec<u32>);
+
+impl Positions {
+    pub fn of(&self, table: &PgTable, at: PgRef) -> u32 {
+        self.0[table.slab.ordinal_of(at) as usize]
+    }
+}
+
+/// Encodes the table of groups.
+pub(crate) async fn encode(source: &impl Source, out: &mut Writer) -> Result<Positions, Discarded> {
+    let positions = encode_groups(source, out).await?;
+    source.item(|state| put_len(out, state.pgs.tombstones.len())).await?;
+    let mut after = None;
+    while let Some(slot) = source.piece(|state| encode_tombstones(&state.pgs, after, out)).await? {
+        after = Some(slot);
+    }
+    let rest = source.piece(|state| {
+        let releases: Vec<PgId> = state.pgs.unreported_releases().collect();
+        put_list(out, &releases);
+        // The repairs fill the rest of the table, so a snapshot of version 2 has none.
+        for (id, repair) in state.pgs.repairs() {
+            id.encode(out);
+            repair.encode(out);
+        }
+        ((), releases.len())
+    });
+    rest.await.map(|()| positions)
+}
+
+async fn encode_groups(source: &impl Source, out: &mut Writer) -> Result<Positions, Discarded> {
+    let ordinals = source.item(|state| {
+        put_u64(out, state.pgs.horizon().0);
+        put_len(out, state.pgs.len());
+        state.pgs.slab.ordinals()
+    });
+    let ordinals = ordinals.await?;
+    // Each run is in descending order, and the heap has the lowest id of each.
+    let (mut runs, mut heads) = (Vec::new(), BinaryHeap::new());
+    for first in (0..ordinals).step_by(RUN_GROUPS as usize) {
+        let sorted = source.piece(|state| {
+            let (slab, range) = (&state.pgs.slab, first..ordinals.min(first + RUN_GROUPS));
+            let ids =
+                range.filter_map(|ordinal| Some((slab.id(slab.at_ordinal(ordinal))?, ordinal)));
+            let mut run: Vec<(PgId, u32)> = ids.collect();
+            run.sort_unstable_by_key(|group| Reverse(*group));
+            let items = run.len();
+            (run, items)
+        });
+        let mut run = sorted.await?;
+        heads.extend(run.pop().map(|head| Reverse((head, runs.len()))));
+        runs.push(run);
+    }
+    let (mut positions, mut position) = (vec![0; ordinals as usize], 0);
+    while let Some(Reverse(((_, ordinal), run))) = heads.pop() {
+        heads.extend(runs[run].pop().map(|head| Reverse((head, run))));
+        positions[ordinal as usize] = position;
+        position += 1;
+        let encoded = source.piece(|state| {
+            let pg = state.pgs.get(state.pgs.slab.at_ordinal(ordinal));
             pg.fid.encode(out);
             pg.descriptor.encode(out);
             put_u8(out, u8::from(pg.home.is_some()));
@@ -54,28 +115,36 @@ impl PgTable {
                 home.encode(out);
             }
             put_bytes(out, &pg.inline);
-        }
-        put_len(out, self.tombstones.len());
-        for (id, tombstone) in self.tombstones.in_order() {
-            id.encode(out);
-            put_u8(out, tombstone as u8);
-        }
-        put_list(out, &self.unreported_releases().collect::<Vec<PgId>>());
-        // The repairs fill the rest of the table, so a snapshot of version 2 has none.
-        for (id, repair) in self.repairs() {
-            id.encode(out);
-            repair.encode(out);
-        }
+            ((), items_of(pg.inline.len()))
+        });
+        encoded.await?;
     }
+    Ok(Positions(positions))
+}
 
-    /// Decodes the table. Groups get the indexes 0, 1, 2, ... in id order. Referenced bytes are
-    /// zero until the regions are decoded.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
-    pub fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+/// Encodes the tombstones of the slot that follows `after`. Returns that slot, and their number.
+fn encode_tombstones(
+    table: &PgTable,
+    after: Option<Tick>,
+    out: &mut Writer,
+) -> (Option<Tick>, usize) {
+    let slot = table.tombstones.next_slot(after);
+    for (id, tombstone) in &slot {
+        id.encode(out);
+        put_u8(out, *tombstone as u8);
+    }
+    (slot.first().map(|(id, _)| id.slot), slot.len())
+}
+
+impl PgTable {
+    /// Decodes the table. Also returns the table index of the group at each position. Referenced
+    /// bytes are zero until the regions are decoded.
+    pub(crate) async fn decode(
+        reader: &mut Reader<'_>,
+        pieces: &Pieces,
+    ) -> Result<(Self, Vec<PgRef>), DecodeError> {
         let mut table = Self { horizon: Tick(take_u64(reader)?), ..Self::default() };
-        let mut last = None;
+        let (mut last, mut groups) = (None, Vec::new());
         for _ in 0..take_len(reader)? {
             let fid = Fid::decode(reader)?;
             let descriptor = PgDescriptor::decode(reader)?;
@@ -88,7 +157,8 @@ impl PgTable {
                 return Err(DecodeError::Field("order of groups"));
             }
             let (id, dead) = (descriptor.pg, home.as_ref().is_some_and(|home| home.dead));
-            table.insert(fid, descriptor, home, inline);
+            pieces.count(items_of(inline.len())).await;
+            groups.push(table.insert(fid, descriptor, home, inline));
             if dead {
                 table.mark_dead(id);
             }
@@ -101,6 +171,7 @@ impl PgTable {
                 _ => return Err(DecodeError::Field("tombstone")),
             };
             table.tombstones.insert(id, tombstone);
+            pieces.count(1).await;
         }
         table.unreported_releases = take_list(reader)?.into_iter().collect();
         while !reader.is_empty() {
@@ -110,6 +181,6 @@ impl PgTable {
             }
             table.repairs.insert(id, Repair::decode(reader)?);
         }
-        Ok(table)
+        Ok((table, groups))
     }
 }

@@ -2,6 +2,7 @@
 //! grouped by slot, so a slot expires without a scan and its entries need not store it.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use bb_proto::{PartitionId, PgId, SessionId, Tick};
 use rustc_hash::FxHashSet;
@@ -89,15 +90,17 @@ impl Tombstones {
         self.len as u64 * ID_BYTES + self.slots.len() as u64 * SLOT_BYTES
     }
 
-    /// All tombstones, in id order.
-    pub(crate) fn in_order(&self) -> impl Iterator<Item = (PgId, Tombstone)> {
-        self.slots.iter().flat_map(|(tick, slot)| {
-            let removed = slot.removed.iter().map(|key| (*key, Tombstone::Removed));
-            let cancelled = slot.cancelled.iter().map(|key| (*key, Tombstone::Cancelled));
-            let mut all: Vec<(IdInSlot, Tombstone)> = removed.chain(cancelled).collect();
-            all.sort_unstable_by_key(|(key, _)| *key);
-            all.into_iter().map(|(key, tombstone)| (key.at(*tick), tombstone))
-        })
+    /// The tombstones of the first slot after `after`, in id order. Empty if there is none.
+    pub(crate) fn next_slot(&self, after: Option<Tick>) -> Vec<(PgId, Tombstone)> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let Some((tick, slot)) = self.slots.range((from, Bound::Unbounded)).next() else {
+            return Vec::new();
+        };
+        let removed = slot.removed.iter().map(|key| (key.at(*tick), Tombstone::Removed));
+        let cancelled = slot.cancelled.iter().map(|key| (key.at(*tick), Tombstone::Cancelled));
+        let mut all: Vec<(PgId, Tombstone)> = removed.chain(cancelled).collect();
+        all.sort_unstable_by_key(|(id, _)| *id);
+        all
     }
 }
 
@@ -127,7 +130,10 @@ mod tests {
                 expected.retain(|id, _| id.slot > horizon);
                 let all: Vec<_> =
                     expected.iter().map(|(id, tombstone)| (*id, *tombstone)).collect();
-                assert_eq!(tombstones.in_order().collect::<Vec<_>>(), all);
+                let next =
+                    |slot: &Vec<(PgId, _)>| Some(tombstones.next_slot(Some(slot.first()?.0.slot)));
+                let slots = std::iter::successors(Some(tombstones.next_slot(None)), next);
+                assert_eq!(slots.flatten().collect::<Vec<_>>(), all);
             }
             assert_eq!(tombstones.len(), expected.len());
             most = most.max(tombstones.len());

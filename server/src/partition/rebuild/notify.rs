@@ -87,7 +87,7 @@ impl PartitionHost {
         let mut blocks: BTreeMap<DeviceId, Vec<BlockName>> = BTreeMap::new();
         for (id, repair) in batch {
             let state = partition.state();
-            let home = state.pgs.find(*id).and_then(|pg| pg.home.as_ref());
+            let home = state.pgs.find_at_home(*id).and_then(|pg| pg.home.as_ref());
             let participants = home.filter(|_| repair.stale_stubs).map(|home| &home.participants);
             for participant in participants.into_iter().flatten().filter(|p| !p.released) {
                 stubs.entry(participant.partition).or_default().push(*id);

@@ -212,7 +212,7 @@ impl PartitionHost {
 
 fn next_task<'a>(devices: &Devices, partition: &'a Rc<Partition>, id: PgId) -> Option<Task<'a>> {
     let state = partition.state();
-    let pg = state.pgs.find(id).filter(|pg| pg.is_live_at_home() && partition.serves())?;
+    let pg = state.pgs.find_at_home(id).filter(|pg| pg.is_live_at_home() && partition.serves())?;
     let repair = state.pgs.repair(id).cloned().unwrap_or_default();
     let group = devices.group(&pg.descriptor, repair.corrupt)?;
     let need = group.assess().next.or_else(|| group.doubtful_loss())?;

@@ -2,10 +2,10 @@
 //! the snapshot, so the bytes do not depend on in-memory indexes.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use bb_proto::meta::FragmentState;
 use bb_proto::{DecodeError, OpId, Reader, Tick, TruncateEpoch, Writer};
-use rustc_hash::FxHashMap;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -14,8 +14,11 @@ use super::mutation::{Range, RegionId, take_region_log2};
 use super::table::RegionTable;
 use super::{Prestage, Region, SyncIntent};
 use crate::partition::pg::RefChanges;
+use crate::partition::pg::snapshot::Positions;
+use crate::partition::pieces::{Discarded, Pieces, Source};
 use crate::partition::table::{
-    Encoded, put_len, put_list, put_u8, put_u64, take_len, take_list, take_u8, take_u64,
+    Encoded, fill_len, put_len, put_list, put_u8, put_u64, reserve_len, take_len, take_list,
+    take_u8, take_u64,
 };
 use crate::process_id::ProcessId;
 
@@ -39,36 +42,70 @@ const TRUNCATING: u8 = 1;
 /// A list of unknown ranges follows the fragments.
 const HAS_UNKNOWN: u8 = 2;
 
-impl RegionTable {
-    /// Encodes the table. Groups are referenced by their position in `order`, the snapshot's order.
-    pub fn encode(&self, order: &[PgRef], out: &mut Writer) {
-        let positions: FxHashMap<PgRef, u32> = order.iter().copied().zip(0..).collect();
-        put_len(out, self.regions.len());
-        for (id, region) in &self.regions {
+/// Fragments that are encoded without a chance to pause.
+const FRAGMENTS_PER_STEP: usize = 256;
+
+/// Encodes the table of regions.
+pub(crate) async fn encode(
+    source: &impl Source,
+    positions: &Positions,
+    out: &mut Writer,
+) -> Result<(), Discarded> {
+    source.item(|state| put_len(out, state.regions.regions.len())).await?;
+    let mut after = Bound::Unbounded;
+    loop {
+        let head = source.item(|state| {
+            let (id, region) = state.regions.regions.range((after, Bound::Unbounded)).next()?;
             id.encode(out);
-            encode_region(region, &positions, out);
+            Some((*id, encode_head(region, out)))
+        });
+        let Some((id, stages)) = head.await? else { break };
+        after = Bound::Excluded(id);
+        let (count_at, mut count, mut from) = (reserve_len(out), 0, Some(0));
+        while let Some(start) = from {
+            let step = source.piece(|state| {
+                let region = &state.regions.regions[&id];
+                let mut extents = region.fragments.extents(start, u64::MAX);
+                let before = count;
+                for extent in extents.by_ref().take(FRAGMENTS_PER_STEP) {
+                    out.put(&record_of(&extent, |pg| positions.of(&state.pgs, pg), &stages));
+                    count += 1;
+                }
+                let next = extents.next().map(|extent| extent.offset);
+                if next.is_none() && region.unknown_bytes() > 0 {
+                    put_list(out, &region.unknown(0, u64::MAX).collect::<Vec<Range>>());
+                }
+                (next, count - before)
+            });
+            from = step.await?;
         }
-        put_len(out, self.dropped.len());
-        for (id, tick) in &self.dropped {
+        fill_len(out, count_at, count);
+    }
+    let dropped = source.piece(|state| {
+        put_len(out, state.regions.dropped.len());
+        for (id, tick) in &state.regions.dropped {
             id.encode(out);
             put_u64(out, tick.0);
         }
-    }
+        ((), state.regions.dropped.len())
+    });
+    dropped.await
+}
 
-    /// Decodes the table. `groups` is the number of groups in the snapshot. The fragments'
-    /// references are added to `refs`.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
-    pub fn decode(
+impl RegionTable {
+    /// Decodes the table. `groups` has the table index for each position in the snapshot. The
+    /// fragments' references are added to `refs`.
+    pub(crate) async fn decode(
         reader: &mut Reader<'_>,
-        groups: usize,
+        groups: &[PgRef],
         refs: &mut RefChanges,
+        pieces: &Pieces,
     ) -> Result<Self, DecodeError> {
         let mut table = Self::default();
         for _ in 0..take_len(reader)? {
             let id = RegionId::decode(reader)?;
-            let region = decode_region(reader, groups, refs)?;
+            let region = decode_region(reader, groups, refs, pieces).await?;
+            pieces.count(1).await;
             if region.truncating().is_some() {
                 table.truncating.insert(id);
             }
@@ -86,14 +123,15 @@ impl RegionTable {
     }
 }
 
-fn encode_region(region: &Region, positions: &FxHashMap<PgRef, u32>, out: &mut Writer) {
+/// Encodes what precedes the fragments. Returns the position of each prestage.
+fn encode_head(region: &Region, out: &mut Writer) -> BTreeMap<StageRef, u32> {
     put_u8(out, region.region_log2);
     put_u64(out, region.epoch.0);
-    let unknown: Vec<Range> = region.unknown(0, u64::MAX).collect();
     let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
     put_u8(
         out,
-        flag(region.truncating.is_some(), TRUNCATING) | flag(!unknown.is_empty(), HAS_UNKNOWN),
+        flag(region.truncating.is_some(), TRUNCATING)
+            | flag(region.unknown_bytes() > 0, HAS_UNKNOWN),
     );
     put_u64(out, region.truncating.unwrap_or(0));
     put_len(out, region.intents.len());
@@ -109,30 +147,33 @@ fn encode_region(region: &Region, positions: &FxHashMap<PgRef, u32>, out: &mut W
         stage.process.encode(out);
         stages.insert(stage.local, number);
     }
-    put_len(out, region.fragments.extents(0, u64::MAX).count());
-    for extent in region.fragments.extents(0, u64::MAX) {
-        let (reference, tail) = match extent.location {
-            ExtentLocation::Pg { pg, pg_offset, state } => {
-                (positions[&pg], pg_offset << 3 | u32::try_from(i32::from(state)).unwrap_or(0))
-            }
-            ExtentLocation::Placeholder(stage) => (stages[&stage], PLACEHOLDER),
-        };
-        out.put(&FragmentRecord {
-            offset: U64::new(extent.offset),
-            len: U32::new(extent.len),
-            reference: U32::new(reference),
-            tail: U32::new(tail),
-        });
-    }
-    if !unknown.is_empty() {
-        put_list(out, &unknown);
+    stages
+}
+
+fn record_of(
+    extent: &MappedExtent,
+    position_of: impl Fn(PgRef) -> u32,
+    stages: &BTreeMap<StageRef, u32>,
+) -> FragmentRecord {
+    let (reference, tail) = match extent.location {
+        ExtentLocation::Pg { pg, pg_offset, state } => {
+            (position_of(pg), pg_offset << 3 | u32::try_from(i32::from(state)).unwrap_or(0))
+        }
+        ExtentLocation::Placeholder(stage) => (stages[&stage], PLACEHOLDER),
+    };
+    FragmentRecord {
+        offset: U64::new(extent.offset),
+        len: U32::new(extent.len),
+        reference: U32::new(reference),
+        tail: U32::new(tail),
     }
 }
 
-fn decode_region(
+async fn decode_region(
     reader: &mut Reader<'_>,
-    groups: usize,
+    groups: &[PgRef],
     refs: &mut RefChanges,
+    pieces: &Pieces,
 ) -> Result<Region, DecodeError> {
     let region_log2 = take_region_log2(reader)?;
     let mut region = Region::new(region_log2, TruncateEpoch(take_u64(reader)?));
@@ -163,6 +204,7 @@ fn decode_region(
             refs.add(pg, extent.len);
         }
         region.fragments.insert(extent);
+        pieces.count(1).await;
     }
     if flags & HAS_UNKNOWN != 0 {
         for range in take_list::<Range>(reader)? {
@@ -177,12 +219,12 @@ fn decode_region(
 
 fn decode_extent(
     record: &FragmentRecord,
-    groups: usize,
+    groups: &[PgRef],
     stages: usize,
 ) -> Result<MappedExtent, DecodeError> {
     let (offset, len) = (record.offset.get(), record.len.get());
     let (reference, tail) = (record.reference.get(), record.tail.get());
-    let limit = if tail & 7 == PLACEHOLDER { stages } else { groups };
+    let limit = if tail & 7 == PLACEHOLDER { stages } else { groups.len() };
     if usize::try_from(reference).is_ok_and(|reference| reference >= limit) {
         return Err(DecodeError::Field("reference"));
     }
@@ -192,7 +234,7 @@ fn decode_extent(
     let location = match tail & 7 {
         PLACEHOLDER => ExtentLocation::Placeholder(StageRef(reference)),
         state => ExtentLocation::Pg {
-            pg: PgRef(reference),
+            pg: groups[reference as usize],
             pg_offset: tail >> 3,
             state: i32::try_from(state)
                 .ok()

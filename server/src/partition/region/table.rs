@@ -153,13 +153,19 @@ impl RegionTable {
     }
 
     /// Fills the queues after a snapshot was loaded. A region is as old as its newest group.
-    pub(crate) fn fill_queues(&mut self, pgs: &PgTable) {
+    pub(crate) async fn fill_queues(
+        &mut self,
+        pgs: &PgTable,
+        pieces: &crate::partition::pieces::Pieces,
+    ) {
         for (id, region) in &mut self.regions {
-            let slots = region.fragments.extents(0, u64::MAX).filter_map(|e| match e.location {
-                ExtentLocation::Pg { pg, .. } => Some(pgs.get(pg).descriptor.pg.slot),
-                ExtentLocation::Placeholder(_) => None,
-            });
-            let newest = slots.max().unwrap_or_default();
+            let mut newest = Tick::default();
+            for extent in region.fragments.extents(0, u64::MAX) {
+                if let ExtentLocation::Pg { pg, .. } = extent.location {
+                    newest = newest.max(pgs.id(pg).slot);
+                }
+                pieces.count(1).await;
+            }
             region.note_written(newest);
             self.queues.update(*id, &Standing::default(), &region.standing());
         }

@@ -79,9 +79,16 @@ impl PartitionHost {
             if !is_current(self) {
                 break;
             }
-            partition.tail.borrow_mut().start_retaining();
-            let (snapshot, end) = (partition.snapshot(), partition.tail.borrow().end());
-            partition.with_primary(|primary| primary.snapshots.insert(node, end));
+            let retain_the_rest = |snapshot| {
+                let end = partition.tail.borrow().end();
+                is_current(self).then(|| {
+                    partition.tail.borrow_mut().start_retaining();
+                    partition.with_primary(|primary| primary.snapshots.insert(node, end));
+                    (snapshot, end)
+                })
+            };
+            let taken = partition.with_snapshot(self.config.snapshot_pieces, retain_the_rest).await;
+            let Ok(Some((snapshot, end))) = taken else { break };
             let number = self.next_snapshot();
             if self.send_snapshot(partition, node, since, number, &snapshot, &is_current).await {
                 let joined = is_current(self)

@@ -30,7 +30,6 @@ use crate::partition::record::{RecordNumbers, number_record};
 use crate::partition::region::mutation::RegionId;
 use crate::partition::region::queues::Work;
 use crate::partition::replay::Replica;
-use crate::partition::snapshot::encode_snapshot;
 use crate::partition::state::PartitionState;
 
 /// A replica of a partition on this node.
@@ -56,6 +55,9 @@ pub struct Partition {
     /// Number of operations in flight on the backing file system that have no log record of their
     /// own.
     pub(crate) unlogged_ops: Cell<usize>,
+    /// Number of snapshots that are being taken. No record is applied meanwhile.
+    pub(super) freezes: Cell<usize>,
+    pub(super) is_discarded: Cell<bool>,
 }
 
 /// Marks an unlogged operation on the backing file system as in flight until it is dropped.
@@ -239,6 +241,8 @@ impl Partition {
             outbox,
             meter,
             unlogged_ops: Cell::new(0),
+            freezes: Cell::new(0),
+            is_discarded: Cell::new(false),
         })
     }
 
@@ -447,10 +451,10 @@ impl Partition {
         known.min(tail.durable()).max(tail.applied())
     }
 
-    /// Applies all committed records.
+    /// Applies all committed records, unless a snapshot is being taken.
     pub(crate) fn advance(&self) {
-        let point = self.commit_point();
         let before = self.tail.borrow().applied();
+        let point = if self.freezes.get() > 0 { before } else { self.commit_point() };
         while self.tail.borrow().applied() < point {
             self.apply_next();
         }
@@ -542,24 +546,9 @@ impl Partition {
         }
     }
 
-    /// Encodes the state and the tail, which together cover every appended record.
-    pub fn snapshot(&self) -> Vec<u8> {
-        let tail = self.tail.borrow();
-        encode_snapshot(&self.state.borrow(), tail.records().map(|logged| logged.record.as_slice()))
-    }
-
-    /// Writes a checkpoint and waits until the stream starts there.
-    ///
-    /// # Errors
-    /// If the log fails.
-    pub async fn checkpoint(&self) -> Result<(), Failure> {
-        // No await here: nothing may be appended between taking the snapshot and submitting it.
-        let written = self.journal.checkpoint(self.id, self.snapshot())?;
-        written.await
-    }
-
     /// Discards the replica's state and releases its memory from the meter.
     pub(crate) fn discard(&self) {
+        self.is_discarded.set(true);
         self.fail_waiters();
         *self.role.borrow_mut() = ReplicaRole::Absent;
         self.meter.replace(MemoryUsage::of(&self.state.borrow()), MemoryUsage::default());

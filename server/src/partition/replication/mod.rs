@@ -5,6 +5,7 @@ pub(crate) mod assignment;
 pub(crate) mod backfill;
 pub(crate) mod backup;
 pub(crate) mod engine;
+mod freeze;
 pub mod journal;
 pub(crate) mod primary;
 pub(crate) mod replicator;

@@ -16,7 +16,9 @@ use bb_transport::{Incoming, Response};
 use super::engine::Partition;
 use crate::authorize::check_server;
 use crate::partition::host::PartitionHost;
+use crate::partition::pieces::Pieces;
 use crate::partition::record::Record;
+use crate::partition::replay::Replica;
 
 /// Approximate maximum bytes of records in a `FetchTail` reply.
 const FETCH_BYTES: usize = 512 << 10;
@@ -181,10 +183,13 @@ impl PartitionHost {
         // A retry of the last chunk gets the same reply, but only once the snapshot is installed.
         let whole = self.incoming.borrow_mut().finish(&chunk)?;
         let Some(snapshot) = whole else { return Ok(InstallSnapshotReply { received: have }) };
-        let result = self.install(id, chunk.since, &snapshot).await;
+        let result = self.install(&chunk, snapshot).await;
         match &result {
             Ok(()) => self.incoming.borrow_mut().installed(&chunk),
-            Err(_) => self.incoming.borrow_mut().discard(id),
+            Err(_) if self.incoming.borrow().is_newest(&chunk) => {
+                self.incoming.borrow_mut().discard(id)
+            }
+            Err(_) => {}
         }
         result.map(|()| InstallSnapshotReply { received: have })
     }
@@ -201,19 +206,21 @@ impl PartitionHost {
     /// Installs a received snapshot as this node's backfilling replica.
     async fn install(
         self: &Rc<Self>,
-        id: PartitionId,
-        since: u64,
-        snapshot: &[u8],
+        last: &InstallSnapshot,
+        snapshot: Vec<u8>,
     ) -> Result<(), Failure> {
+        let id = PartitionId(last.partition);
+        let pieces = Pieces::new(&self.env.rt, self.config.snapshot_pieces);
+        let replica = Replica::decode_in_pieces(id, &snapshot, &pieces).await;
+        let replica = replica.map_err(|error| Failure::new(Code::Corrupt, error.to_string()))?;
         let sizes = snapshot.chunks(RESERVATION_UNIT_BYTES).map(<[u8]>::len).collect();
         let reservation = self.journal.admit_frame(ServiceClass::Background, sizes).await?;
-        let replica = crate::partition::replay::Replica::decode(id, snapshot)
-            .map_err(|error| Failure::new(Code::Corrupt, error.to_string()))?;
         drop(reservation);
-        if !self.is_backfill_target(id, since) {
+        // A newer snapshot may have arrived meanwhile, and may already be installed.
+        if !self.is_backfill_target(id, last.since) || !self.incoming.borrow().is_newest(last) {
             return Err(stale(id));
         }
-        let written = self.journal.checkpoint(id, snapshot.to_vec())?;
+        let written = self.journal.checkpoint(id, snapshot)?;
         let partition = self.adopt_replica(replica);
         written.await?;
         partition.installed();
@@ -307,6 +314,11 @@ impl IncomingSnapshots {
                 Ok(None)
             }
         }
+    }
+
+    fn is_newest(&self, chunk: &InstallSnapshot) -> bool {
+        let partial = self.snapshots.get(&PartitionId(chunk.partition));
+        partial.is_some_and(|p| (p.since, p.snapshot) == (chunk.since, chunk.snapshot))
     }
 
     fn installed(&mut self, chunk: &InstallSnapshot) {

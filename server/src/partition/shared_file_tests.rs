@@ -1,0 +1,124 @@
+//! Tests of what a large shared file needs: lookups by group, and snapshots in pieces.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_proto::meta::{Lookup, decode, encode};
+use bb_proto::{Fid, Fragment, Kind, LookupReply, PartitionId, PgId, SessionId};
+use bb_transport::Role;
+use futures_util::future::join;
+
+use super::pieces::{PieceLimits, Pieces};
+use super::replay::Replica;
+use super::test_world::{
+    EPOCH, REGION_LOG2, TestNode, World, commit_of, far_region, pg_at, simulate,
+};
+
+const START: u64 = 1 << REGION_LOG2;
+const RANKS: u32 = 4;
+/// Groups per rank, and records per group. Each record is one byte.
+const GROUPS: u32 = 3;
+const RECORDS: u32 = 50;
+const SMALL_PIECES: PieceLimits = PieceLimits { items: 16, pause: Duration::from_millis(10) };
+
+/// Writes interleaved records into one region. The session of each rank is its number plus one.
+async fn shared_file(world: &World) -> (TestNode, Fid, PartitionId) {
+    let (fid, _, at) = far_region(1);
+    world.add_file(fid, EPOCH);
+    let node = world.start().await;
+    for (rank, group) in (0..RANKS).flat_map(|rank| (0..GROUPS).map(move |group| (rank, group))) {
+        let session = SessionId((rank + 1).into());
+        // Every other group has its home elsewhere, and a stub here.
+        let home = PartitionId(at.0 ^ (group % 2));
+        let mut commit = commit_of(fid, PgId { session, ..pg_at(home, 990, group) }, 0, 1);
+        commit.capability.session = session;
+        let offset = |record| START + u64::from((group * RECORDS + record) * RANKS + rank);
+        let fragment = |record| Fragment { offset: offset(record), pg_offset: record, len: 1 };
+        commit.fragments = (0..RECORDS).map(fragment).collect();
+        node.commit(at, &commit).await.unwrap();
+    }
+    (node, fid, at)
+}
+
+#[test]
+fn lookup_adds_the_writers_later_fragments_only_on_request() {
+    simulate(1, |world| async move {
+        let (node, fid, at) = shared_file(&world).await;
+        let beyond_the_end = async |from: u64, rest_of_group: Option<u64>| {
+            let capability = (&commit_of(fid, pg_at(at, 1, 1), 0, 1).capability).into();
+            let rest_of_group = rest_of_group.map(|at| START + at);
+            let lookup =
+                Lookup { capability, offset: START + from, len: 4, readahead: 0, rest_of_group };
+            let reply = node.send(Role::Client, Kind::Lookup, at, encode(&lookup), None).await;
+            let reply = LookupReply::decode(&reply.unwrap().body).unwrap();
+            assert_eq!(reply.end, START + from + 4);
+            Vec::from_iter(reply.fragments[4..].iter().map(|(fragment, _)| fragment.offset - START))
+        };
+        assert_eq!(beyond_the_end(0, None).await, [0_u64; 0]);
+        // The limit of 64 reaches into the rank's next group.
+        assert_eq!(beyond_the_end(0, Some(1)).await, Vec::from_iter((1..=64).map(|n| 4 * n + 1)));
+        assert_eq!(beyond_the_end(588, Some(590)).await, [594, 598]);
+        assert_eq!(beyond_the_end(0, Some(5_000)).await, [0_u64; 0], "no group is at that offset");
+    });
+}
+
+#[test]
+fn checkpoint_in_pieces_serves_reads_and_includes_the_commits_that_arrive_meanwhile() {
+    simulate(1, |world| async move {
+        let (node, fid, at) = shared_file(&world).await;
+        let (partition, is_done) = (node.host.partition(at).unwrap(), Rc::new(Cell::new(false)));
+        let frozen = partition.state_bytes();
+        let checkpoint = async {
+            partition.checkpoint(SMALL_PIECES).await.unwrap();
+            is_done.set(true);
+        };
+        let late = pg_at(at, 990, 77);
+        let meanwhile = async {
+            let commit = commit_of(fid, late, START, 100);
+            let read = async {
+                world.rt.sleep(3 * SMALL_PIECES.pause).await;
+                assert!(!is_done.get() && partition.tail.borrow().records().len() == 1);
+                assert_eq!(partition.state_bytes(), frozen);
+                let name = encode(&bb_proto::meta::RegionName { fid: fid.into(), region: 1 });
+                let counts = node.send(Role::Server, Kind::RegionStat, at, name, None).await;
+                assert_eq!(
+                    decode::<bb_proto::meta::ByteCounts>(&counts.unwrap().body).unwrap().dirty,
+                    600
+                );
+            };
+            join(node.commit(at, &commit), read).await.0.unwrap();
+        };
+        join(checkpoint, meanwhile).await;
+        let expected = partition.state_bytes();
+        assert!(partition.state().pgs.find(late).is_some());
+        drop(partition);
+        world.power_cut(node);
+        assert_eq!(world.start().await.host.partition(at).unwrap().state_bytes(), expected);
+    });
+}
+
+#[test]
+fn snapshot_is_the_same_in_pieces_and_is_abandoned_with_its_replica() {
+    simulate(1, |world| async move {
+        let (node, _, at) = shared_file(&world).await;
+        let partition = node.host.partition(at).unwrap();
+        let take = async |limits| partition.with_snapshot(limits, |bytes| bytes).await;
+        let whole = take(PieceLimits::default()).await.unwrap();
+        assert_eq!(take(SMALL_PIECES).await.unwrap(), whole);
+
+        let (began, pieces) = (world.rt.now(), Pieces::new(&world.rt, SMALL_PIECES));
+        let decoded = Replica::decode_in_pieces(at, &whole, &pieces).await.unwrap();
+        assert_eq!(decoded.snapshot(), whole);
+        assert!(
+            world.rt.now().since(began) > 100 * SMALL_PIECES.pause,
+            "600 fragments, three times"
+        );
+
+        let discard = async {
+            world.rt.sleep(2 * SMALL_PIECES.pause).await;
+            partition.discard();
+        };
+        assert!(join(take(SMALL_PIECES), discard).await.0.is_err());
+    });
+}
