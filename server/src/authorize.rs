@@ -227,10 +227,7 @@ pub fn check_block_read(
     pg: PgId,
     peer: &Peer,
 ) -> Result<(), Failure> {
-    if let (Some(uid), Some(security)) = (authenticated_uid(shared, peer)?, shared.security())
-        && security.signer().verify_group(pg, capability.fid, uid, &capability.signature)
-        && !capability.rights.allows(Rights::SERVER)
-    {
+    if has_group_permission(shared, capability, pg, peer)? {
         return Ok(());
     }
     check_authentic(shared, capability, peer)?;
@@ -240,6 +237,37 @@ pub fn check_block_read(
         }
         _ => Ok(()),
     }
+}
+
+/// Checks that the peer may read the data of an inline group. It needs the group permission, as for
+/// blocks, or a capability to read the file.
+///
+/// # Errors
+/// [`Code::Denied`].
+pub fn check_inline_read(
+    shared: &Shared,
+    capability: &Capability,
+    pg: PgId,
+    peer: &Peer,
+) -> Result<(), Failure> {
+    if has_group_permission(shared, capability, pg, peer)? {
+        return Ok(());
+    }
+    check_capability(shared, capability, Rights::READ, peer)
+}
+
+/// Whether the capability's signature field holds the peer's permission for the group.
+fn has_group_permission(
+    shared: &Shared,
+    capability: &Capability,
+    pg: PgId,
+    peer: &Peer,
+) -> Result<bool, Failure> {
+    let (Some(uid), Some(security)) = (authenticated_uid(shared, peer)?, shared.security()) else {
+        return Ok(false);
+    };
+    Ok(security.signer().verify_group(pg, capability.fid, uid, &capability.signature)
+        && !capability.rights.allows(Rights::SERVER))
 }
 
 /// Signs a capability for a session of `owner`.

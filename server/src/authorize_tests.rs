@@ -129,6 +129,7 @@ fn invariant_17_block_read_needs_a_permission_or_the_writing_session() {
         Capability { signature, ..capability() }
     };
     check(&permit(pg(6), FID, USER), pg(6), USER).unwrap();
+    check_inline_read(&shared, &permit(pg(6), FID, USER), pg(6), &user(USER)).unwrap();
     for (other, wanted, uid) in [
         (permit(pg(6), FID, USER), pg(7), USER),
         (permit(pg(6), FID, OTHER), pg(6), USER),
@@ -136,6 +137,7 @@ fn invariant_17_block_read_needs_a_permission_or_the_writing_session() {
         (permit(pg(6), Fid(8), USER), pg(6), USER),
     ] {
         assert!(is_denied(check(&other, wanted, uid)));
+        assert!(is_denied(check_inline_read(&shared, &other, wanted, &user(uid))));
     }
     // A group permission is not valid as a capability.
     let reading = check_capability(&shared, &permit(pg(5), FID, USER), Rights::READ, &user(USER));

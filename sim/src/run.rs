@@ -138,6 +138,8 @@ async fn simulate(rt: &Rt, spec: &RunSpec, shared: &RefCell<Option<Rc<RunContext
     let mut setup = Setup::draw(rt, spec.scenario);
     let automatic = spec.scenario.automatic_policy(spec.seed);
     setup.policy = automatic.unwrap_or(setup.policy);
+    // Three shares no factor with the cycle of the scenarios.
+    setup.authenticates = !spec.seed.is_multiple_of(3);
     let world = World::new(rt, setup);
     world.bfs.draw_personality(spec.seed);
     if world.machines.len() == 1 && world.bfs.draw(4) == 0 {

@@ -112,6 +112,11 @@ fn real_munge_authenticates_users_and_enforces_permissions() {
     // with the fragment map.
     let root = connect(cluster.address(), 0, munged.authentication()).expect("root connects");
     assert_eq!(read(&root, "/mine/own"), bytes(2, 500_000));
+    // The last byte is an inline group, in a file that is too large for the open reply.
+    write(&root, "/tail", &bytes(3, (2 << 20) + 1)).expect("written");
+    root.disconnect().expect("disconnects");
+    let root = connect(cluster.address(), 0, munged.authentication()).expect("root connects");
+    assert_eq!(read(&root, "/tail"), bytes(3, (2 << 20) + 1));
     root.disconnect().expect("disconnects");
 }
 

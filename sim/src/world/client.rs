@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bb_client::{Client, ClientOptions};
 use bb_runtime::{BufPool, Rt};
-use bb_transport::auth::NoAuth;
 use bb_transport::{Address, Caller, ClientConfig, Identity, Role};
 
 use super::World;
@@ -76,7 +75,7 @@ impl World {
             host: name.as_str().into(),
             cluster: Vec::new(),
             incarnation: 0,
-            auth: NoAuth::shared(),
+            auth: self.setup.auth_method(),
         };
         let network = self.net.host(&rt, name.as_str());
         let config = ClientConfig::new(identity, pool.clone());

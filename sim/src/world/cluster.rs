@@ -12,7 +12,6 @@ use bb_proto::{DeviceId, Kind, NodeId, PgId, ServiceClass};
 use bb_runtime::{BufPool, Rt};
 use bb_server::fencing::test_locks_before_join;
 use bb_server::node::{self, FormatPlan, JoinPlan, Node};
-use bb_transport::auth::NoAuth;
 use bb_transport::{Caller, Client, ClientConfig, Identity, Outgoing, Role};
 
 use super::machine::POOL_BYTES;
@@ -128,7 +127,7 @@ impl World {
                 host: machine.address.0.clone(),
                 cluster,
                 incarnation: 0,
-                auth: NoAuth::shared(),
+                auth: self.setup.auth_method(),
             };
             Client::new(rt, network.clone(), ClientConfig::new(identity, pool.clone()))
         };

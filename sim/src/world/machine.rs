@@ -13,7 +13,6 @@ use bb_runtime::sync::Notify;
 use bb_runtime::{BufPool, Instant, Rt};
 use bb_server::node::{Node, NodeResources};
 use bb_server::{blockstore, partition::HostConfig};
-use bb_transport::auth::NoAuth;
 use bb_transport::{Address, Client, ClientConfig, Identity, Role, Server, ServerConfig, Service};
 
 use super::Site;
@@ -170,7 +169,7 @@ impl Machine {
             host: address.0.clone(),
             cluster: Vec::new(),
             incarnation: 0,
-            auth: NoAuth::shared(),
+            auth: self.site.setup.auth_method(),
         };
         let caller =
             Client::new(rt, network.clone(), ClientConfig::new(identity.clone(), pool.clone()));
@@ -179,7 +178,7 @@ impl Machine {
         let bfs = self.site.bfs.process_on(self.number);
         *process.bfs.borrow_mut() = Some(bfs.clone());
         let parts = NodeResources {
-            security: None,
+            security: self.site.setup.security(),
             address: address.clone(),
             rails: self.rails(),
             pool: pool.clone(),

@@ -4,6 +4,7 @@
 //! The disks, the network and the backing file system outlive every process. A process is a domain
 //! of tasks that is killed as a whole.
 
+mod auth;
 mod client;
 mod cluster;
 mod faults;
@@ -76,6 +77,8 @@ pub struct Setup {
     pub rails: &'static [RailTraffic],
     /// Whether the servers' requests are counted.
     pub counts_traffic: bool,
+    /// Whether the servers authenticate their peers and verify signatures.
+    pub authenticates: bool,
 }
 
 impl Setup {
@@ -110,6 +113,7 @@ impl Setup {
             calls_itself_by_network: rt.random_below(2) == 0,
             rails: draw_rails(rt, features),
             counts_traffic: false,
+            authenticates: false,
         }
     }
 
@@ -144,6 +148,7 @@ impl Setup {
             calls_itself_by_network: rt.random_below(2) == 0,
             rails: draw_rails(rt, features),
             counts_traffic: false,
+            authenticates: false,
         }
     }
 

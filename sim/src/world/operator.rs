@@ -9,7 +9,6 @@ use bb_proto::meta::{NodeStatus, decode, encode};
 use bb_proto::scrub::{ScrubProgressReply, StartScrub};
 use bb_proto::{Kind, ServiceClass};
 use bb_runtime::{BufPool, Rt};
-use bb_transport::auth::NoAuth;
 use bb_transport::{Address, Caller, Client, ClientConfig, Identity, Outgoing, Role};
 
 use super::World;
@@ -49,7 +48,7 @@ impl<'a> Operator<'a> {
             host: "operator".into(),
             cluster: world.map().map(|map| map.cluster.clone()).unwrap_or_default(),
             incarnation: 0,
-            auth: NoAuth::shared(),
+            auth: world.setup.auth_method(),
         };
         let network = world.net.host(&rt, "operator");
         let caller = Client::new(&rt, network, ClientConfig::new(identity, pool));

@@ -10,7 +10,7 @@ use bb_proto::meta::{
 use bb_proto::{Capability, Code, Failure, PartitionId, PgId, Rights, ServiceClass, Tick, Writer};
 use bb_transport::{Incoming, Response};
 
-use crate::authorize::{check_capability, check_server};
+use crate::authorize::{check_capability, check_inline_read, check_server};
 use crate::partition::host::{PartitionHost, class_of};
 use crate::partition::mutation::Mutation;
 use crate::partition::pg::Tombstone;
@@ -168,7 +168,7 @@ impl PartitionHost {
     ) -> Result<Response, Failure> {
         let wanted: GetInline = decode(&request.body)?;
         let capability = Capability::from(&wanted.capability);
-        check_capability(&self.env.shared, &capability, Rights::READ, &request.peer)?;
+        check_inline_read(&self.env.shared, &capability, wanted.pg.into(), &request.peer)?;
         let state = partition.state();
         let pg = state.pgs.find(wanted.pg.into());
         let pg = pg.filter(|pg| pg.fid == capability.fid && !pg.inline.is_empty());
