@@ -57,6 +57,7 @@ impl Log {
             trim: 0,
             durable_through: 0,
             formatted_at_ns: u64::try_from(rt.wall().0).unwrap_or(0),
+            further_rings: options.further_rings,
             table: Vec::new(),
         };
         superblock.write(&**dev, pool).await?;

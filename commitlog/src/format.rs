@@ -97,8 +97,11 @@ pub struct SuperblockHeader {
     pub durable_through: U64,
     /// Format time, in nanoseconds since 1970. Informational.
     pub formatted_at: U64,
+    /// The number of logs that follow this one on the device, each in `device_bytes`. Without it,
+    /// the other shards' logs would be overlooked.
+    pub further_rings: U32,
     /// Zero.
-    pub reserved: [u8; 64],
+    pub reserved: [u8; 60],
 }
 
 /// A stream's start in the superblock's table.

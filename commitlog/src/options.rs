@@ -15,12 +15,20 @@ pub struct FormatOptions {
     /// Zero-fill the ring so that a backing file has all its blocks allocated. A flush that must
     /// also commit the file system's journal costs 2.6 times as much.
     pub zero_ring: bool,
+    /// The number of logs that follow this one on the device. See [`Layout`](crate::Layout).
+    pub further_rings: u32,
 }
 
 impl FormatOptions {
     /// The defaults: a zero-filled ring as large as the device, and groups of up to 1 MiB.
     pub fn new(identity: LogIdentity) -> Self {
-        Self { identity, ring_bytes: None, group_bytes_max: 1 << 20, zero_ring: true }
+        Self {
+            identity,
+            ring_bytes: None,
+            group_bytes_max: 1 << 20,
+            zero_ring: true,
+            further_rings: 0,
+        }
     }
 }
 

@@ -28,6 +28,7 @@ pub(crate) struct LogSuperblock {
     pub(crate) trim: u64,
     pub(crate) durable_through: u64,
     pub(crate) formatted_at_ns: u64,
+    pub(crate) further_rings: u32,
     pub(crate) table: Vec<(StreamId, Start)>,
 }
 
@@ -74,7 +75,8 @@ impl LogSuperblock {
             trim: U64::new(self.trim),
             durable_through: U64::new(self.durable_through),
             formatted_at: U64::new(self.formatted_at_ns),
-            reserved: [0; 64],
+            further_rings: U32::new(self.further_rings),
+            reserved: [0; 60],
         };
         bytes[..size_of::<SuperblockHeader>()].copy_from_slice(header.as_bytes());
         header.crc = U32::new(bb_erasure::crc32c(&bytes));
@@ -130,6 +132,7 @@ impl LogSuperblock {
             trim: header.trim.get(),
             durable_through: header.durable_through.get(),
             formatted_at_ns: header.formatted_at.get(),
+            further_rings: header.further_rings.get(),
             table,
         })
     }

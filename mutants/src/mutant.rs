@@ -146,6 +146,18 @@ pub enum Mutant {
     /// Invariant 12: replay takes corruption for a torn tail.
     IgnoreCorruption,
 
+    // Shards
+    /// A shard uses a lease before it has the map under which the lease was granted.
+    ShardIgnoresLeaseEpoch,
+    /// A stopping node marks itself down before all its shards have ended their lease.
+    DownBeforeShardsConfirm,
+    /// A failed fsync on the backing file system reaches only the writers of one shard.
+    FsyncErrorsPerShard,
+    /// The node keeps running after the log ring of a shard other than the first has failed.
+    IgnoreFailedRing,
+    /// The end of a session reaches only the first shard of each node.
+    EndSessionInFirstShard,
+
     // Transport
     /// Invariant 6: the receive buffer of a timed-out request returns to its pool, and a delayed
     /// reply is still written to it.

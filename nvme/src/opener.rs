@@ -1,5 +1,6 @@
 //! Opens a device by its address, with any provider.
 
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -124,6 +125,15 @@ impl Opener {
                 Ok(Rc::new(device.map_err(failed)?))
             }
         }
+    }
+
+    /// Opens a file or block device that another reactor of this process has open. That reactor's
+    /// lock keeps other processes out, and the callers must write to different ranges.
+    ///
+    /// # Errors
+    /// [`OpenError`].
+    pub async fn open_shared(&self, path: PathBuf) -> Result<DeviceRef, OpenError> {
+        Ok(Rc::new(UringDevice::open_shared(&self.rt, &self.uring, &self.threads, path).await?))
     }
 
     /// Returns the controller at `address`, attaching it on first use.

@@ -2,9 +2,28 @@
 
 use std::time::Duration;
 
-use crate::device::OpStats;
+use crate::device::{DeviceStats, OpStats};
+
+impl DeviceStats {
+    /// Adds the statistics of another slice of the device.
+    pub fn add(&mut self, other: &Self) {
+        self.read.add(&other.read);
+        self.write.add(&other.write);
+        self.flush.add(&other.flush);
+        self.unmap.add(&other.unmap);
+        self.durable_writes += other.durable_writes;
+    }
+}
 
 impl OpStats {
+    fn add(&mut self, other: &Self) {
+        self.count += other.count;
+        self.errors += other.errors;
+        self.bytes += other.bytes;
+        self.took = self.took.saturating_add(other.took);
+        self.latency_us_log2.iter_mut().zip(other.latency_us_log2).for_each(|(sum, n)| *sum += n);
+    }
+
     /// Records one operation with its size and latency.
     pub(crate) fn record(&mut self, ok: bool, bytes: u64, took: Duration) {
         let us = took.as_micros().max(1);

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bb_runtime::mailbox::{self, Receiver, Sender, TrySendError};
 
+use crate::link::Lane;
 use crate::tcp::Socket;
 
 /// Counts a connection against its reactor from hand-over until drop.
@@ -20,12 +21,22 @@ impl Drop for ConnectionCount {
 /// The sending end of a hand-over, which stands for one target reactor. Each listener has a clone.
 pub struct HandoverSender<T = Socket> {
     to: Sender<(T, ConnectionCount)>,
-    connections: Arc<AtomicUsize>,
+    /// The reactor's connections on each lane that it takes.
+    connections: [Option<Arc<AtomicUsize>>; Lane::COUNT],
 }
 
 impl<T> Clone for HandoverSender<T> {
     fn clone(&self) -> Self {
         Self { to: self.to.clone(), connections: self.connections.clone() }
+    }
+}
+
+impl<T> HandoverSender<T> {
+    /// Lets the reactor take connections of the metadata lane too, not only of the bulk lane.
+    #[must_use]
+    pub fn with_metadata_lane(mut self) -> Self {
+        self.connections[Lane::Metadata as usize] = Some(Arc::default());
+        self
     }
 }
 
@@ -37,7 +48,10 @@ pub struct HandoverReceiver<T = Socket> {
 /// Creates the two ends of a hand-over.
 pub fn hand_over<T: Send>() -> (HandoverSender<T>, HandoverReceiver<T>) {
     let (to, at) = mailbox::unbounded();
-    (HandoverSender { to, connections: Arc::default() }, HandoverReceiver { at })
+    (
+        HandoverSender { to, connections: [None, None, Some(Arc::default())] },
+        HandoverReceiver { at },
+    )
 }
 
 impl<T: Send> HandoverReceiver<T> {
@@ -63,15 +77,17 @@ impl<T: Send> HandoverTargets<T> {
     }
 
     /// Hands a connection over, or returns it if no reactor accepts it.
-    pub(crate) fn dispatch(&self, mut connection: T) -> Result<(), T> {
-        let first = self.next.replace(self.next.get().wrapping_add(1));
+    pub(crate) fn dispatch(&self, lane: Lane, mut connection: T) -> Result<(), T> {
         let count = self.all.len();
-        let mut order: Vec<_> =
-            (0..count).map(|at| &self.all[first.wrapping_add(at) % count]).collect();
-        order.sort_by_key(|target| target.connections.load(Ordering::Relaxed));
-        for target in order {
-            target.connections.fetch_add(1, Ordering::Relaxed);
-            match target.to.try_send((connection, ConnectionCount(target.connections.clone()))) {
+        let targets = (0..count).map(|at| &self.all[self.next.get().wrapping_add(at) % count]);
+        let mut order: Vec<_> = targets
+            .filter_map(|target| Some((target, target.connections[lane as usize].as_ref()?)))
+            .collect();
+        self.next.update(|next| next.wrapping_add(usize::from(!order.is_empty())));
+        order.sort_by_key(|(_, connections)| connections.load(Ordering::Relaxed));
+        for (target, connections) in order {
+            connections.fetch_add(1, Ordering::Relaxed);
+            match target.to.try_send((connection, ConnectionCount(connections.clone()))) {
                 Ok(()) => return Ok(()),
                 Err(TrySendError::Full(back) | TrySendError::Closed(back)) => connection = back.0,
             }

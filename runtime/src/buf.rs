@@ -4,13 +4,19 @@
 //! The region is divided into pages of 1 MiB. A page serves one slab class (4 KiB, 8 KiB, ... 1
 //! MiB) at a time, and returns to the free list when all its slabs are free. No class needs to be
 //! sized in advance.
+//!
+//! A server with several shards divides its pool into *arenas*, so that its reactors share no lock.
+
+mod arena;
 
 use std::fmt;
 use std::future::Future;
 use std::ops::{Bound, Deref, DerefMut, RangeBounds};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
+use self::arena::Arena;
 use crate::memory_region::{MemoryRegion, Pages};
 
 /// Size of the smallest slab class, in bytes; also the alignment of every buffer.
@@ -18,40 +24,31 @@ pub const SLAB_BYTES_MIN: usize = 4 << 10;
 /// Size of the largest slab class, in bytes.
 pub const SLAB_BYTES_MAX: usize = 1 << 20;
 
-const CLASSES: usize = 9;
-
 /// A pool of buffers. Cheap to clone; may be used from any thread.
 #[derive(Clone)]
 pub struct BufPool {
+    handle: Arc<Handle>,
+}
+
+/// Each arena has its own handle, so that reactors do not share a reference count either.
+#[repr(align(128))]
+struct Handle {
     shared: Arc<Shared>,
+    /// The arena that is tried first.
+    arena: usize,
 }
 
 struct Shared {
     region: MemoryRegion,
-    state: Mutex<State>,
-}
-
-struct State {
-    /// The state of each page.
-    pages: Vec<Page>,
-    free_pages: Vec<u32>,
-    /// Pages of each class with at least one free slab.
-    partial: [Vec<u32>; CLASSES],
-    used_bytes: u64,
-    used_bytes_max: u64,
-    waiting: Vec<Waker>,
+    arenas: Box<[Arena]>,
+    /// The size of an arena in bytes. The last one also has the remainder.
+    arena_bytes: usize,
+    waiting: Mutex<Vec<Waker>>,
     /// Number of [`BufPool::alloc`] futures that are waiting.
-    waiting_count: usize,
+    waiting_count: AtomicUsize,
 }
 
-struct Page {
-    class: u8,
-    free_slabs: u16,
-    /// A set bit is a free slab.
-    free: [u64; 4],
-}
-
-/// Usage of a pool.
+/// Usage of a pool, or of one arena of a divided pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PoolStats {
     /// Size of the region, in bytes.
@@ -81,7 +78,7 @@ impl BufPool {
     /// The memory cannot be mapped.
     pub fn new(bytes: usize, try_huge: bool) -> std::io::Result<Self> {
         let huge = if try_huge { MemoryRegion::reserved_huge(bytes).ok() } else { None };
-        Self::of(huge.map_or_else(|| MemoryRegion::plain(bytes), Ok)?)
+        Ok(Self::whole(huge.map_or_else(|| MemoryRegion::plain(bytes), Ok)?))
     }
 
     /// Creates a pool of `bytes`, rounded up to 2 MiB, for direct I/O. It uses reserved huge pages,
@@ -93,25 +90,42 @@ impl BufPool {
     /// # Errors
     /// The memory cannot be mapped.
     pub fn for_devices(bytes: usize) -> std::io::Result<Self> {
-        Self::of(
-            MemoryRegion::reserved_huge(bytes)
-                .or_else(|_| MemoryRegion::transparent_huge(bytes))?,
-        )
+        let reserved = MemoryRegion::reserved_huge(bytes);
+        Ok(Self::whole(reserved.or_else(|_| MemoryRegion::transparent_huge(bytes))?))
     }
 
-    fn of(region: MemoryRegion) -> std::io::Result<Self> {
-        let count =
-            u32::try_from(region.bytes() / SLAB_BYTES_MAX).map_err(std::io::Error::other)?;
-        let state = State {
-            pages: (0..count).map(|_| Page { class: 0, free_slabs: 0, free: [0; 4] }).collect(),
-            free_pages: (0..count).rev().collect(),
-            partial: Default::default(),
-            used_bytes: 0,
-            used_bytes_max: 0,
-            waiting: Vec::new(),
-            waiting_count: 0,
+    /// Creates one pool with an arena for each entry of `numa_nodes`, on that node if possible.
+    /// Returns a handle for each arena. A handle allocates from the other arenas only when its own
+    /// is exhausted. `huge` selects the pages of [`BufPool::for_devices`].
+    ///
+    /// # Errors
+    /// The memory cannot be mapped.
+    pub fn divided(
+        bytes: usize,
+        huge: bool,
+        numa_nodes: &[Option<u32>],
+    ) -> std::io::Result<Vec<Self>> {
+        let region = if huge {
+            MemoryRegion::untouched_huge(bytes)
+                .or_else(|_| MemoryRegion::transparent_huge(bytes))?
+        } else {
+            MemoryRegion::plain(bytes)?
         };
-        Ok(Self { shared: Arc::new(Shared { region, state: Mutex::new(state) }) })
+        let shared = Shared::new(region, numa_nodes.len().max(1));
+        for (arena, node) in shared.arenas.iter().zip(numa_nodes) {
+            node.iter().for_each(|node| shared.region.prefer_node(arena.range(), *node));
+        }
+        shared.region.populate_reserved();
+        let handle = |arena| Self { handle: Arc::new(Handle { shared: shared.clone(), arena }) };
+        Ok((0..shared.arenas.len()).map(handle).collect())
+    }
+
+    fn whole(region: MemoryRegion) -> Self {
+        Self { handle: Arc::new(Handle { shared: Shared::new(region, 1), arena: 0 }) }
+    }
+
+    fn shared(&self) -> &Shared {
+        &self.handle.shared
     }
 
     /// A buffer of `len` bytes (at most 1 MiB) with undefined contents, or `None` when the pool is
@@ -122,9 +136,10 @@ impl BufPool {
     pub fn try_alloc(&self, len: usize) -> Option<BufMut> {
         assert!(len <= SLAB_BYTES_MAX, "a buffer holds at most 1 MiB");
         let class = class_of(len);
-        let (page, slab) = self.shared.lock().take(class)?;
-        let offset = page as usize * SLAB_BYTES_MAX + slab * class_bytes(class);
-        let raw = RawBuf { shared: self.shared.clone(), offset, class };
+        let (arenas, own) = (&self.shared().arenas, self.handle.arena);
+        let others = || arenas[own + 1..].iter().chain(&arenas[..own]).find_map(|a| a.take(class));
+        let offset = arenas[own].take(class).or_else(others)?;
+        let raw = RawBuf { handle: self.handle.clone(), offset, class };
         Some(BufMut { raw, len })
     }
 
@@ -138,7 +153,7 @@ impl BufPool {
                 return Poll::Ready(buf);
             }
             counted.get_or_insert_with(|| WaiterCount::new(&pool));
-            crate::sync::register_waker(&mut pool.shared.lock().waiting, cx.waker());
+            crate::sync::register_waker(&mut pool.shared().waiting(), cx.waker());
             // A slab may have been freed between the first attempt and the registration.
             match pool.try_alloc(len) {
                 Some(buf) => {
@@ -152,7 +167,7 @@ impl BufPool {
 
     /// Whether a task is waiting for a buffer. Caches should not hold on to buffers then.
     pub fn is_waited_for(&self) -> bool {
-        self.shared.lock().waiting_count > 0
+        self.shared().waiting_count.load(Ordering::Relaxed) > 0
     }
 
     /// A zeroed buffer of `len` bytes, or `None` when the pool is exhausted.
@@ -164,23 +179,20 @@ impl BufPool {
 
     /// Returns the pool's usage.
     pub fn stats(&self) -> PoolStats {
-        let state = self.shared.lock();
-        PoolStats {
-            total_bytes: self.shared.region.bytes() as u64,
-            used_bytes: state.used_bytes,
-            used_bytes_max: state.used_bytes_max,
-            pages: self.shared.region.pages(),
-        }
+        let arena = &self.shared().arenas[self.handle.arena];
+        let (used_bytes, used_bytes_max) = arena.used_bytes();
+        let (total_bytes, pages) = (arena.range().len() as u64, self.shared().region.pages());
+        PoolStats { total_bytes, used_bytes, used_bytes_max, pages }
     }
 
     /// Start and length of the region, for registration with a ring or an adapter.
     pub fn region(&self) -> (*mut u8, usize) {
-        (self.shared.region.base(), self.shared.region.bytes())
+        (self.shared().region.base(), self.shared().region.bytes())
     }
 
     /// True if `other` is the same pool.
     pub fn same_as(&self, other: &BufPool) -> bool {
-        Arc::ptr_eq(&self.shared, &other.shared)
+        Arc::ptr_eq(&self.handle.shared, &other.handle.shared)
     }
 }
 
@@ -189,71 +201,48 @@ struct WaiterCount(BufPool);
 
 impl WaiterCount {
     fn new(pool: &BufPool) -> Self {
-        pool.shared.lock().waiting_count += 1;
+        pool.shared().waiting_count.fetch_add(1, Ordering::SeqCst);
         Self(pool.clone())
     }
 }
 
 impl Drop for WaiterCount {
     fn drop(&mut self) {
-        self.0.shared.lock().waiting_count -= 1;
+        self.0.shared().waiting_count.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl State {
-    fn take(&mut self, class: usize) -> Option<(u32, usize)> {
-        if self.partial[class].is_empty() {
-            let page = self.free_pages.pop()?;
-            let slabs = SLAB_BYTES_MAX / class_bytes(class);
-            let entry = &mut self.pages[page as usize];
-            entry.class = u8::try_from(class).unwrap_or(u8::MAX);
-            entry.free_slabs = u16::try_from(slabs).unwrap_or(u16::MAX);
-            for (word, bits) in entry.free.iter_mut().enumerate() {
-                let left = slabs.saturating_sub(word * 64).min(64);
-                *bits = if left == 64 { u64::MAX } else { (1_u64 << left) - 1 };
-            }
-            self.partial[class].push(page);
-        }
-        let page = *self.partial[class].last()?;
-        let entry = &mut self.pages[page as usize];
-        let word = entry.free.iter().position(|bits| *bits != 0)?;
-        let bit = entry.free[word].trailing_zeros() as usize;
-        entry.free[word] &= !(1_u64 << bit);
-        entry.free_slabs -= 1;
-        if entry.free_slabs == 0 {
-            self.partial[class].pop();
-        }
-        self.used_bytes += class_bytes(class) as u64;
-        self.used_bytes_max = self.used_bytes_max.max(self.used_bytes);
-        Some((page, word * 64 + bit))
+    fn new(region: MemoryRegion, count: usize) -> Arc<Self> {
+        // Whole huge pages, because one page is on one NUMA node.
+        let arena_bytes = region.bytes() / count / (2 * SLAB_BYTES_MAX) * (2 * SLAB_BYTES_MAX);
+        let arena = |at: usize| {
+            let end = if at + 1 == count { region.bytes() } else { (at + 1) * arena_bytes };
+            Arena::new(at * arena_bytes..end, count > 1)
+        };
+        let (arenas, (waiting, waiting_count)) =
+            ((0..count).map(arena).collect(), Default::default());
+        Arc::new(Self { region, arenas, arena_bytes, waiting, waiting_count })
     }
 
-    fn release(&mut self, page: u32, slab: usize, class: usize) {
-        let slabs = SLAB_BYTES_MAX / class_bytes(class);
-        let entry = &mut self.pages[page as usize];
-        let mask = 1_u64 << (slab % 64);
-        assert!(entry.free[slab / 64] & mask == 0, "double free of a slab");
-        entry.free[slab / 64] |= mask;
-        entry.free_slabs += 1;
-        let now_free = entry.free_slabs as usize;
-        if now_free == slabs {
-            self.partial[class].retain(|p| *p != page);
-            self.free_pages.push(page);
-        } else if now_free == 1 {
-            self.partial[class].push(page);
+    fn waiting(&self) -> MutexGuard<'_, Vec<Waker>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn release(&self, offset: usize) {
+        let last = self.arenas.len() - 1;
+        let at = if last == 0 { 0 } else { offset.checked_div(self.arena_bytes).unwrap_or(last) };
+        self.arenas[at.min(last)].release(offset);
+        // A waiter is counted before its last attempt, so either it or this thread sees the other.
+        if self.waiting_count.load(Ordering::SeqCst) > 0 {
+            let wakers = std::mem::take(&mut *self.waiting());
+            wakers.into_iter().for_each(Waker::wake);
         }
-        self.used_bytes -= class_bytes(class) as u64;
     }
 }
 
 struct RawBuf {
-    shared: Arc<Shared>,
+    handle: Arc<Handle>,
     offset: usize,
     class: usize,
 }
@@ -261,22 +250,13 @@ struct RawBuf {
 impl RawBuf {
     fn ptr(&self) -> *mut u8 {
         // SAFETY: `offset` is inside the region, because it was computed from a page of the pool.
-        unsafe { self.shared.region.base().add(self.offset) }
+        unsafe { self.handle.shared.region.base().add(self.offset) }
     }
 }
 
 impl Drop for RawBuf {
     fn drop(&mut self) {
-        let page = u32::try_from(self.offset / SLAB_BYTES_MAX).unwrap_or(u32::MAX);
-        let slab = (self.offset % SLAB_BYTES_MAX) / class_bytes(self.class);
-        let wakers = {
-            let mut state = self.shared.lock();
-            state.release(page, slab, self.class);
-            std::mem::take(&mut state.waiting)
-        };
-        for waker in wakers {
-            waker.wake();
-        }
+        self.handle.shared.release(self.offset);
     }
 }
 
@@ -289,7 +269,7 @@ pub struct BufMut {
 impl BufMut {
     /// The pool that this buffer belongs to.
     pub fn pool(&self) -> BufPool {
-        BufPool { shared: self.raw.shared.clone() }
+        BufPool { handle: self.raw.handle.clone() }
     }
 
     /// The size of the buffer's slab, which is its maximum length.
@@ -340,7 +320,7 @@ pub struct Buf {
 impl Buf {
     /// The pool that this buffer belongs to.
     pub fn pool(&self) -> BufPool {
-        BufPool { shared: self.raw.shared.clone() }
+        BufPool { handle: self.raw.handle.clone() }
     }
 
     /// Returns a view of a subrange.
@@ -424,6 +404,47 @@ mod tests {
         assert!(pool.try_alloc(SLAB_BYTES_MAX).is_some(), "an empty page serves any class");
         drop(held);
         assert_eq!(pool.stats().used_bytes, 0);
+    }
+
+    #[test]
+    fn arena_borrows_from_the_others_only_when_it_is_exhausted() {
+        let pools = BufPool::divided(14 << 20, false, &[Some(0), None, None]).expect("memory");
+        let mib = |of: fn(PoolStats) -> u64| pools.iter().map(move |pool| of(pool.stats()) >> 20);
+        assert!(mib(|stats| stats.total_bytes).eq([4, 4, 6]) && pools[0].same_as(&pools[2]));
+        let take = |count| (0..count).map(|_| pools[1].try_alloc(SLAB_BYTES_MAX).expect("a slab"));
+        let mut held: Vec<_> = take(5).collect();
+        assert!(mib(|stats| stats.used_bytes).eq([0, 4, 1]));
+        held.extend(take(9));
+        assert!(pools.iter().all(|pool| pool.try_alloc(1).is_none()));
+        drop(held);
+        assert!(mib(|stats| stats.used_bytes).eq([0, 0, 0]));
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "tests the use from several threads")]
+    fn buffers_that_other_threads_free_are_reused_and_never_shared() {
+        let pools = BufPool::divided(4 << 20, false, &[None, None]).expect("memory");
+        let (sender, receiver) = std::sync::mpsc::channel::<(u8, BufMut)>();
+        let allocate = |(pool, sender): (BufPool, std::sync::mpsc::Sender<_>)| {
+            std::thread::spawn(move || {
+                let (executor, _) =
+                    crate::uring::executor(&crate::uring::UringOptions::for_reactor())
+                        .expect("a ring");
+                for round in 0..3000_usize {
+                    let mut buf = executor.block_on(pool.alloc(SLAB_BYTES_MIN << (round % 9)));
+                    let tag = u8::try_from(round % 251).expect("small");
+                    buf.chunks_mut(SLAB_BYTES_MIN).for_each(|page| page[0] = tag);
+                    sender.send((tag, buf)).expect("the receiver runs");
+                }
+            })
+        };
+        let threads: Vec<_> =
+            pools.iter().cloned().zip([sender.clone(), sender]).map(allocate).collect();
+        for (tag, buf) in receiver {
+            assert!(buf.chunks(SLAB_BYTES_MIN).all(|page| page[0] == tag));
+        }
+        threads.into_iter().for_each(|thread| thread.join().expect("no panic"));
+        assert!(pools.iter().all(|pool| pool.stats().used_bytes == 0));
     }
 
     #[test]

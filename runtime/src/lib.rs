@@ -6,6 +6,7 @@
 
 mod buf;
 mod compat;
+pub mod cores;
 mod driver;
 mod errno;
 mod executor;

@@ -1,6 +1,7 @@
 //! The memory behind a buffer pool: one anonymous mapping whose length is a multiple of 2 MiB.
 
 use std::io;
+use std::ops::Range;
 
 /// Size of a huge page on systems with 4 KiB base pages.
 const HUGE_BYTES: usize = 2 << 20;
@@ -38,6 +39,37 @@ impl MemoryRegion {
 
     pub(crate) fn reserved_huge(bytes: usize) -> io::Result<Self> {
         Self::map(bytes, libc::MAP_HUGETLB | libc::MAP_POPULATE, Pages::ReservedHuge)
+    }
+
+    /// Reserves huge pages without allocating them, so that their NUMA nodes can still be chosen.
+    pub(crate) fn untouched_huge(bytes: usize) -> io::Result<Self> {
+        Self::map(bytes, libc::MAP_HUGETLB, Pages::ReservedHuge)
+    }
+
+    /// Allocates the pages of a region from [`Self::untouched_huge`]. After a failure, each page is
+    /// allocated at its first use.
+    pub(crate) fn populate_reserved(&self) {
+        if self.pages == Pages::ReservedHuge {
+            // SAFETY: the range is the mapping, and this advice does not change its contents.
+            unsafe { libc::madvise(self.base.cast(), self.bytes, libc::MADV_POPULATE_WRITE) };
+        }
+    }
+
+    /// Asks for the untouched pages of a byte range on a NUMA node.
+    pub(crate) fn prefer_node(&self, range: Range<usize>, node: u32) {
+        let mut mask = [0_u64; 16];
+        let Some(word) = mask.get_mut(node as usize / 64) else { return };
+        *word = 1 << (node % 64);
+        let (start, bits) = (self.base.wrapping_add(range.start), mask.len() * 64 + 1);
+        // SAFETY: the kernel reads `bits - 1` bits of the mask. A policy changes no contents.
+        let result = unsafe {
+            let policy = libc::MPOL_PREFERRED;
+            libc::syscall(libc::SYS_mbind, start, range.len(), policy, mask.as_ptr(), bits, 0)
+        };
+        if result != 0 {
+            let error = io::Error::last_os_error();
+            tracing::warn!(node, %error, "cannot place buffers on their NUMA node");
+        }
     }
 
     /// Falls back to plain pages on a kernel without transparent huge pages.
@@ -118,6 +150,20 @@ mod tests {
         }
         let plain = MemoryRegion::plain(1).expect("memory");
         assert!(!is_advised(plain.base().addr()));
+    }
+
+    #[test]
+    fn preferred_node_applies_to_its_range_alone() {
+        if !std::path::Path::new("/proc/self/numa_maps").exists() {
+            return;
+        }
+        let region = MemoryRegion::plain(3 * HUGE_BYTES).expect("memory");
+        region.prefer_node(HUGE_BYTES..2 * HUGE_BYTES, 0);
+        let maps = std::fs::read_to_string("/proc/self/numa_maps").expect("numa_maps");
+        let has = |at: usize, policy| {
+            maps.contains(&format!("{:x} {policy}", region.base().addr() + at * HUGE_BYTES))
+        };
+        assert!(has(1, "prefer:0") && has(2, "default"), "{maps}");
     }
 
     #[test]

@@ -18,6 +18,8 @@ pub struct ReactorOptions {
     pub pin: bool,
     /// Number of leading cores to skip, because other reactors of the process use them.
     pub cores_before: usize,
+    /// If it is not empty, the core of each reactor. It replaces the choice that `pin` makes.
+    pub cores: Vec<usize>,
     /// Prefix of the thread names.
     pub name: String,
     /// Options for each reactor's ring.
@@ -29,7 +31,7 @@ impl ReactorOptions {
     pub fn new(count: usize) -> Self {
         let uring = UringOptions::for_reactor();
         let name = "reactor".to_owned();
-        Self { count: count.max(1), pin: true, cores_before: 0, name, uring }
+        Self { count: count.max(1), pin: true, cores_before: 0, cores: Vec::new(), name, uring }
     }
 }
 
@@ -59,14 +61,14 @@ where
     for index in 0..options.count {
         let (make, ready, uring_options) =
             (make.clone(), ready_sender.clone(), options.uring.clone());
-        let core = cores.get(before + index).copied();
+        let core = options.cores.get(index).or(cores.get(before + index)).copied();
         let (start, started) = mpsc::channel::<()>();
         starts.push(start);
         let thread = std::thread::Builder::new()
             .name(format!("{}-{}", options.name, before + index))
             .spawn(move || {
                 if let Some(core) = core {
-                    pin_to(core);
+                    crate::cores::pin(&[core]);
                 }
                 let (executor, uring) = match executor(&uring_options) {
                     Ok(made) => made,
@@ -106,17 +108,7 @@ impl<T> Reactors<T> {
 
 /// The cores that this process may use, if there are at least `count`.
 fn cores(count: usize) -> io::Result<Vec<usize>> {
-    // SAFETY: all zeros is a valid (empty) set.
-    let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
-    // SAFETY: `set` is writable and has the given size.
-    if unsafe { libc::sched_getaffinity(0, size_of::<libc::cpu_set_t>(), &raw mut set) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    let cores: Vec<usize> = (0..libc::CPU_SETSIZE)
-        .filter_map(|core| usize::try_from(core).ok())
-        // SAFETY: `core` is within the set's range.
-        .filter(|core| unsafe { libc::CPU_ISSET(*core, &set) })
-        .collect();
+    let cores = crate::cores::affinity()?;
     if cores.len() < count {
         tracing::info!(
             cores = cores.len(),
@@ -126,19 +118,6 @@ fn cores(count: usize) -> io::Result<Vec<usize>> {
         return Ok(Vec::new());
     }
     Ok(cores)
-}
-
-fn pin_to(core: usize) {
-    // SAFETY: all zeros is a valid (empty) set.
-    let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
-    // SAFETY: `core` came from a set of this type. `set` is readable and has the given size.
-    let result = unsafe {
-        libc::CPU_SET(core, &mut set);
-        libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &raw const set)
-    };
-    if result != 0 {
-        tracing::warn!(core, error = %io::Error::last_os_error(), "cannot pin a reactor");
-    }
 }
 
 #[cfg(test)]
@@ -188,6 +167,18 @@ mod tests {
         for cores in more.expect("rings").join() {
             assert_eq!(cores.expect("no panic").expect("affinity"), count);
         }
+    }
+
+    #[test]
+    fn pool_threads_do_not_inherit_the_core_of_a_reactor() {
+        let all = cores(1).expect("affinity");
+        let options = ReactorOptions { cores: vec![all[0]], ..ReactorOptions::new(1) };
+        let reactors = start(&options, |_, _, _| async {
+            let in_pool = crate::ThreadPool::new("test", 1, 1).run(|| cores(1)).await;
+            (cores(1).expect("affinity"), in_pool.expect("runs").expect("affinity"))
+        });
+        let found = reactors.expect("rings").join().remove(0).expect("no panic");
+        assert_eq!(found, (vec![all[0]], all));
     }
 
     #[test]

@@ -163,6 +163,8 @@ impl Shared {
     }
 
     fn work(&self) {
+        // The thread that queued the first call may be a pinned reactor.
+        crate::cores::unpin();
         let mut state = self.lock();
         loop {
             let Some(job) = state.queue.pop_front() else {

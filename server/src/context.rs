@@ -4,6 +4,8 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bb_cluster::ClusterMap;
@@ -19,11 +21,14 @@ use crate::bfs::{Bfs, BfsError, Writers};
 use crate::fencing::Fencing;
 use crate::lease::Lease;
 use crate::process_id::ProcessId;
+use crate::shard_id::ShardId;
 
 /// How often a call to a primary checks the map for a change of primary.
 const MAP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long background work yields after a client's request.
 const CLIENT_ACTIVITY: Duration = Duration::from_secs(1);
+/// The shards of a node note a client's request at most this often, because they share the note.
+const CLIENT_NOTE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The owner of a log stream. The encoding is part of the on-disk format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -91,10 +96,23 @@ pub struct Context {
     pub shared: Rc<Shared>,
 }
 
-/// The node's own view of the cluster.
+/// The state that all shards of a process share. No block or commit waits for it.
+#[derive(Clone, Default)]
+pub struct ProcessWide {
+    /// The files that are being written on the backing file system.
+    pub writers: Writers,
+    /// What this server knows about the locks of the others.
+    pub fencing: Arc<Fencing>,
+    /// Until when background work yields to clients, in nanoseconds on the clock of the runtime.
+    clients_until_ns: Arc<AtomicU64>,
+}
+
+/// A shard's view of the cluster.
 pub struct Shared {
     /// This node.
     pub node: NodeId,
+    /// This shard.
+    pub shard: ShardId,
     /// This node's listen address.
     pub address: Address,
     /// This node's additional endpoints, which it announces in the map.
@@ -103,17 +121,13 @@ pub struct Shared {
     pub incarnation: Incarnation,
     /// The lease that allows this node to serve as a primary.
     pub lease: Lease,
-    /// The files that are being written on the backing file system.
-    pub writers: Writers,
-    /// What this server knows about the locks of the others.
-    pub fencing: Fencing,
+    /// The state that the other shards see too.
+    pub process_wide: ProcessWide,
     security: OnceCell<Security>,
     map: RefCell<Rc<ClusterMap>>,
     /// Cache of node addresses. Replication frames go to the same few nodes.
     addresses: RefCell<BTreeMap<NodeId, Address>>,
     tick: Cell<Tick>,
-    /// When a client last read or wrote a block here.
-    client_seen: Cell<Option<Instant>>,
 }
 
 impl Shared {
@@ -137,13 +151,12 @@ impl Shared {
             rails: Vec::new(),
             incarnation,
             lease: Lease::new(rt.clone()),
-            writers: Writers::default(),
-            fencing: Fencing::default(),
+            shard: ShardId::ONLY,
+            process_wide: ProcessWide::default(),
             security: OnceCell::new(),
             map: RefCell::new(Rc::new(map)),
             addresses: RefCell::default(),
             tick: Cell::new(tick),
-            client_seen: Cell::new(None),
         }
     }
 
@@ -181,12 +194,15 @@ impl Shared {
 
     /// Records that a client is reading or writing a block.
     pub fn note_client(&self, now: Instant) {
-        self.client_seen.set(Some(now));
+        let (noted, until) = (&self.process_wide.clients_until_ns, now + CLIENT_ACTIVITY);
+        if Instant::from_nanos(noted.load(Ordering::Relaxed)) + CLIENT_NOTE_INTERVAL <= until {
+            noted.store(until.as_nanos(), Ordering::Relaxed);
+        }
     }
 
     /// Whether clients have used this node's devices recently, so that background work must yield.
     pub fn has_clients(&self, now: Instant) -> bool {
-        self.client_seen.get().is_some_and(|seen| now < seen + CLIENT_ACTIVITY)
+        now.as_nanos() < self.process_wide.clients_until_ns.load(Ordering::Relaxed)
     }
 
     /// Calls the primary of a partition. The call ends early if the primary changes, because a
@@ -237,7 +253,7 @@ impl Shared {
         bfs: &dyn Bfs,
         process: ProcessId,
     ) -> Result<bool, BfsError> {
-        self.fencing.is_fenced(rt, bfs, &self.map(), self.node, process).await
+        self.process_wide.fencing.is_fenced(rt, bfs, &self.map(), self.node, process).await
     }
 
     /// Returns the listen address of a node.

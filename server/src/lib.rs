@@ -26,4 +26,6 @@ pub mod partition;
 pub mod process_id;
 pub mod residency;
 pub mod scrub;
+pub mod shard_id;
+pub mod shards;
 pub mod unmap;

@@ -9,6 +9,8 @@ mod handles;
 mod lost;
 #[path = "cluster_invariants/rebuild.rs"]
 mod rebuild;
+#[path = "cluster_invariants/shards.rs"]
+mod shards;
 #[path = "cluster_invariants/stranded.rs"]
 mod stranded;
 
@@ -225,7 +227,7 @@ fn invariant_12_site_power_cut_with_one_corrupt_log_loses_no_data() {
         let writer = client(&world).await;
         let file = writer.client.open(b"/power", FLAGS, 0o644).await.expect("created");
         let victim = primary(&world, home_of(file.fid(), 0));
-        let size = usize::try_from(world.setup.log_bytes).expect("small");
+        let size = victim.log_bytes();
         let before = victim.log_disk.peek(0, size);
         let expected = bytes_of(300_000, 11);
         for at in (0..expected.len()).step_by(10_000) {

@@ -121,7 +121,7 @@ fn top_and_ime_monitor_report_traffic_and_a_dead_server() {
     let bfs = words(&ime_monitor(&cluster, "--bfs --node 1"));
     assert!(bfs.contains("ns_multi") && !bfs.contains('|'), "{bfs}");
     assert_output(&ime_monitor(&cluster, "--node 7"), 1, "ime-monitor: the cluster has no node 7");
-    assert_output(&ime_monitor(&cluster, "--man"), 0, ".TH ime-monitor 1");
+    assert_output(&ime_monitor(&cluster, "--man"), 0, ".TH ime-monitor 8");
     assert_output(&ime_monitor(&cluster, "--completions bash"), 0, "--nvm-stat");
 
     let quit = run_screen(&cluster, |keys, _| keys.write_all(b"q").expect("types"));

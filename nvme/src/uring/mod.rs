@@ -83,6 +83,16 @@ impl UringDevice {
         Self::open_with(rt, uring, threads, path.into(), Access::ReadOnly).await
     }
 
+    /// Opens a device that another reactor of this process has opened and locked.
+    pub(crate) async fn open_shared(
+        rt: &Rt,
+        uring: &Uring,
+        threads: &ThreadPool,
+        path: PathBuf,
+    ) -> Result<Self, OpenError> {
+        Self::open_with(rt, uring, threads, path, Access::Shared).await
+    }
+
     async fn open_with(
         rt: &Rt,
         uring: &Uring,

@@ -96,6 +96,8 @@ impl OpenError {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
     Exclusive,
+    /// For writing, while another reactor of this process holds the lock.
+    Shared,
     ReadOnly,
 }
 
@@ -115,10 +117,10 @@ pub(super) async fn open(rt: &Rt, path: &Path, access: Access) -> Result<Opened,
         return Err(OpenError::Kind { path: path.to_owned() });
     }
     // On a block device, O_EXCL excludes mounts and volume managers.
-    let writes = access == Access::Exclusive;
-    let exclusive = if is_block_device && writes { libc::O_EXCL } else { 0 };
+    let locks = access == Access::Exclusive;
+    let exclusive = if is_block_device && locks { libc::O_EXCL } else { 0 };
     let mut options = OpenOptions::new();
-    options.read(true).write(writes);
+    options.read(true).write(access != Access::ReadOnly);
     options.custom_flags(libc::O_DIRECT | libc::O_CLOEXEC | exclusive);
     let mut tries = LOCK_ATTEMPTS;
     let file = loop {
@@ -139,7 +141,7 @@ pub(super) async fn open(rt: &Rt, path: &Path, access: Access) -> Result<Opened,
         tries -= 1;
         rt.sleep(LOCK_RETRY_INTERVAL).await;
     };
-    if writes {
+    if locks {
         lock(rt, &file, path, tries).await?;
     }
     // Check the open file, because the path may have changed since the first stat.

@@ -130,6 +130,29 @@ pub struct NodeStatus {
     /// The server's release, such as "0.1.0". Empty for older servers.
     #[prost(string, tag = "62")]
     pub version: String,
+    /// The node's shards, in order. Older servers do not report them.
+    #[prost(message, repeated, tag = "63")]
+    pub shards: Vec<ShardStatus>,
+}
+
+/// One shard's part of a [`NodeStatus`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct ShardStatus {
+    /// The ids of its data devices.
+    #[prost(uint32, repeated, tag = "1")]
+    pub devices: Vec<u32>,
+    /// The partitions that it serves as their primary.
+    #[prost(uint32, tag = "2")]
+    pub partitions: u32,
+    /// Requests that it has served since the server started.
+    #[prost(uint64, tag = "3")]
+    pub requests: u64,
+    /// Bytes in use in its ring of the commit log.
+    #[prost(uint64, tag = "4")]
+    pub log_used_bytes: u64,
+    /// Memory accounted to its metadata, in bytes.
+    #[prost(uint64, tag = "5")]
+    pub metadata_bytes: u64,
 }
 
 /// The body of a status request. It may be empty, and older servers ignore it.

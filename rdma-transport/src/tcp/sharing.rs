@@ -1,9 +1,9 @@
 //! Spreads the connections of one listening address over several reactors.
 //!
 //! The first reactor accepts, and peeks at the service class of each connection's first frame. It
-//! keeps control and metadata connections (leases, heartbeats, Raft, replication), away from the
-//! reactors that clients keep busy. Every other connection goes to the reactor with the fewest
-//! connections. SO_REUSEPORT would distribute by a hash of the addresses instead, which can put
+//! keeps control connections (leases, heartbeats, Raft), and metadata connections unless other
+//! reactors take that lane. Every other connection goes to the reactor with the fewest connections
+//! on its lane. SO_REUSEPORT would distribute by a hash of the addresses instead, which can put
 //! four connections on one reactor for days.
 //!
 //! The peek decides only placement. The reactor that receives the connection runs the handshake and
@@ -102,12 +102,12 @@ impl Dispatcher {
                         match lane {
                             // The listener is gone.
                             None => {}
-                            Some(Some(Lane::Control | Lane::Metadata)) => this.keep(Ok(fd)),
-                            Some(Some(Lane::Bulk) | None) => this.dispatch(fd),
+                            Some(Some(Lane::Control)) => this.keep(Ok(fd)),
+                            Some(lane) => this.dispatch(lane.unwrap_or(Lane::Bulk), fd),
                         }
                     });
                 }
-                Ok(fd) => self.dispatch(fd),
+                Ok(fd) => self.dispatch(Lane::Bulk, fd),
                 Err(error) => {
                     self.keep(Err(error));
                     self.rt.sleep(ACCEPT_BACKOFF).await;
@@ -144,8 +144,9 @@ impl Dispatcher {
     }
 
     /// Hands a connection to the reactor with the fewest, or keeps it if none accepts it.
-    fn dispatch(&self, fd: RingFd) {
-        match fd.as_fd().try_clone_to_owned().map(|socket| self.targets.dispatch(Socket(socket))) {
+    fn dispatch(&self, lane: Lane, fd: RingFd) {
+        let socket = fd.as_fd().try_clone_to_owned().map(Socket);
+        match socket.map(|socket| self.targets.dispatch(lane, socket)) {
             Ok(Ok(())) => {}
             Ok(Err(_)) => self.keep(Ok(fd)),
             Err(error) => self.keep(Err(error)),

@@ -15,7 +15,7 @@ use crate::link::{Lane, Link, LinkError, Listener, LocalFuture};
 const LISTEN_RETRY: Duration = Duration::from_secs(1);
 
 impl Verbs {
-    /// Listens at an address of this machine. Bulk connections go to `targets`, if there are any.
+    /// Listens at an address of this machine. `targets` get the connections of their lanes.
     /// If the address has no working adapter, now or later, the listener keeps trying: a server
     /// must start, and keep running, with one rail down.
     ///
@@ -126,11 +126,8 @@ impl Listener for VerbsAcceptor {
         Box::pin(async move {
             loop {
                 let request = self.next_request().await;
-                // Control and metadata stay on this reactor, as they do on TCP.
-                let is_bulk = request.lane == Some(Lane::Bulk);
-                let local =
-                    if is_bulk { self.targets.dispatch(request).err() } else { Some(request) };
-                if let Some(request) = local {
+                let lane = request.lane.unwrap_or(Lane::Bulk);
+                if let Err(request) = self.targets.dispatch(lane, request) {
                     return self.verbs.accept(request, None);
                 }
             }

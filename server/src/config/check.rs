@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bb_commitlog::RINGS_MAX;
 use bb_erasure::Geometry;
 use bb_transport::{BudgetShare, host_port};
 use toml::Spanned;
@@ -14,13 +15,10 @@ use super::{AuthConfig, BfsConfig, ClusterConfig, Config, KeyLines, NodeConfig};
 use crate::auth::signer::Group;
 use crate::node::PARTITIONS_MAX;
 
-/// The smallest buffer pool that has space for every service class. See invariant 14 (no deadlock
+/// The buffer space with which a shard can serve every service class. See invariant 14 (no deadlock
 /// when full).
-const BUFFER_BYTES_MIN: u64 = 64 << 20;
+pub(crate) const BUFFER_BYTES_MIN: u64 = 64 << 20;
 
-/// The first reactor does part of the work of every request, so more reactors would only wait for
-/// it.
-const REACTORS_MAX: u32 = 64;
 /// Buffer space per reactor: enough for one payload of every service class (invariant 14), given
 /// that connections get half of the pool.
 const REACTOR_BUFFER_BYTES_MIN: u64 = 2 * BudgetShare::bytes_min(1);
@@ -108,7 +106,9 @@ impl Validator<'_> {
         let listen = self.listen(&node.listen);
         let text = format!("buffers must be at least {} MiB", BUFFER_BYTES_MIN >> 20);
         self.require(&node.buffers, node.buffers.get_ref().0 >= BUFFER_BYTES_MIN, text);
-        self.reactors(node);
+        let reactors =
+            self.count(node, node.reactors.as_ref(), "reactors", REACTOR_BUFFER_BYTES_MIN);
+        let shards = self.count(node, node.shards.as_ref(), "shards", BUFFER_BYTES_MIN);
         let metadata = node.metadata_memory.get_ref().0;
         self.require(
             &node.metadata_memory,
@@ -135,7 +135,8 @@ impl Validator<'_> {
                 id: *node.id.get_ref(),
                 listen: listen.clone(),
                 buffer_bytes: node.buffers.get_ref().0,
-                reactors: *node.reactors.get_ref(),
+                shards,
+                reactors,
                 batch_scheduling: node.batch_scheduling,
                 huge_pages: node.huge_pages,
                 metadata_bytes_max: metadata,
@@ -165,14 +166,22 @@ impl Validator<'_> {
         }
     }
 
-    fn reactors(&mut self, node: &RawNode) {
-        let count = *node.reactors.get_ref();
-        let valid = (1..=REACTORS_MAX).contains(&count);
-        self.require(&node.reactors, valid, format!("reactors must be 1 to {REACTORS_MAX}"));
-        let needed = u64::from(count) * REACTOR_BUFFER_BYTES_MIN;
-        let text = format!("buffers must be at least {} MiB for {count} reactors", needed >> 20);
+    /// Checks the number of reactors or shards, each of which needs `buffer_bytes`.
+    fn count(
+        &mut self,
+        node: &RawNode,
+        value: Option<&Spanned<u32>>,
+        key: &str,
+        buffer_bytes: u64,
+    ) -> Option<u32> {
+        let (at, count) = (value?, *value?.get_ref());
+        let valid = (1..=RINGS_MAX).contains(&count);
+        self.require(at, valid, format!("{key} must be 1 to {RINGS_MAX}"));
+        let needed = u64::from(count) * buffer_bytes;
+        let text = format!("buffers must be at least {} MiB for {count} {key}", needed >> 20);
         let enough = count < 2 || needed <= node.buffers.get_ref().0;
-        self.require(&node.reactors, !valid || enough, text);
+        self.require(at, !valid || enough, text);
+        Some(count)
     }
 
     fn auth(&mut self, raw: &RawAuth) -> AuthConfig {

@@ -28,6 +28,7 @@ use check::Validator;
 use raw::RawConfig;
 
 pub use bytes::{Bytes, parse_bytes};
+pub(crate) use check::BUFFER_BYTES_MIN;
 pub use monitoring::MetricsConfig;
 pub use store::StoreConfig;
 
@@ -84,9 +85,10 @@ pub struct NodeConfig {
     pub listen: String,
     /// Size of the buffer pool.
     pub buffer_bytes: u64,
-    /// Number of threads that serve connections, including the one that owns the devices, log and
-    /// partitions.
-    pub reactors: u32,
+    /// The number of shards that a format creates. `None` lets it choose.
+    pub shards: Option<u32>,
+    /// Number of threads that run the shards and serve connections. `None` means one per shard.
+    pub reactors: Option<u32>,
     /// Use `SCHED_BATCH`, so that wake-ups do not preempt other processes.
     pub batch_scheduling: bool,
     /// Use huge pages for buffers: reserved ones if enough are free, otherwise transparent ones.

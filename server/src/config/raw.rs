@@ -8,7 +8,7 @@ use toml::Spanned;
 
 use super::Bytes;
 use super::store::RawStore;
-use super::values::{flag, list, number};
+use super::values::{flag, list, number, optional_number};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -39,8 +39,10 @@ pub(super) struct RawNode {
     pub(super) listen: Spanned<String>,
     #[serde(default = "default_buffers")]
     pub(super) buffers: Spanned<Bytes>,
-    #[serde(default = "default_reactors", deserialize_with = "number")]
-    pub(super) reactors: Spanned<u32>,
+    #[serde(default, deserialize_with = "optional_number")]
+    pub(super) shards: Option<Spanned<u32>>,
+    #[serde(default, deserialize_with = "optional_number")]
+    pub(super) reactors: Option<Spanned<u32>>,
     #[serde(default = "default_true", deserialize_with = "flag")]
     pub(super) batch_scheduling: bool,
     #[serde(default = "default_true", deserialize_with = "flag")]
@@ -119,9 +121,6 @@ fn without_span<T>(value: T) -> Spanned<T> {
 }
 
 fn default_id() -> Spanned<u32> {
-    without_span(1)
-}
-fn default_reactors() -> Spanned<u32> {
     without_span(1)
 }
 fn default_buffers() -> Spanned<Bytes> {

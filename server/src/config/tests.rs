@@ -125,16 +125,19 @@ fn listen_rejects_wildcard_addresses() {
 
 #[test]
 fn reactors_default_to_one_and_need_enough_buffers() {
-    assert_eq!(Config::parse(GOOD).expect("good").node.reactors, 1);
+    assert_eq!(Config::parse(GOOD).expect("good").node.reactors, None);
     let with = |more: &str| Config::parse(&GOOD.replace("[log]", &format!("{more}\n[log]")));
-    assert_eq!(with("reactors = 8").expect("the default is enough").node.reactors, 8);
+    assert_eq!(with("reactors = 8").expect("the default is enough").node.reactors, Some(8));
     let two = with("buffers = \"64MiB\"\nreactors = 2").expect("just enough");
-    assert_eq!(two.node.reactors, 2);
+    assert_eq!(two.node.reactors, Some(2));
     for bad in ["reactors = 0", "reactors = 65", "reactors = 9", "reactors = \"two\""] {
         let errors = with(bad).expect_err(bad);
         assert_eq!((errors.len(), errors[0].0), (1, 5), "{bad}: {errors:?}");
     }
     assert!(with("reactors = 9").expect_err("buffers")[0].1.contains("288 MiB"));
+    assert_eq!(with("shards = '4'").expect("the default is enough").node.shards, Some(4));
+    assert!(with("shards = 5").expect_err("buffers")[0].1.contains("320 MiB for 5 shards"));
+    assert!(with("shards = 0").expect_err("too few")[0].1.contains("shards must be 1 to 64"));
     assert!(with("buffers = \"288MiB\"\nreactors = 9").is_ok());
 }
 

@@ -37,9 +37,9 @@ pub(super) fn number<'de, D: Deserializer<'de>, T: TryFrom<i64>>(
     Ok(Spanned::new(value.span(), number))
 }
 
-pub(super) fn optional_number<'de, D: Deserializer<'de>>(
+pub(super) fn optional_number<'de, D: Deserializer<'de>, T: TryFrom<i64>>(
     deserializer: D,
-) -> Result<Option<Spanned<i64>>, D::Error> {
+) -> Result<Option<Spanned<T>>, D::Error> {
     number(deserializer).map(Some)
 }
 

@@ -2,56 +2,119 @@
 //!
 //! A request only selects a device from the configuration file, which is read again for it. A peer
 //! thus cannot make the server open a path of its choice, and the next start finds the device.
+//! The first reactor chooses the shard, whose own reactor then opens the device.
 
 use std::convert::Infallible;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bb_nvme::{ControllerAddress, DeviceAddress, DeviceRef, Opener, UringDevice};
 use bb_proto::{DeviceId, Failure};
 use bb_runtime::ThreadPool;
-use bb_runtime::uring::Uring;
-use futures_util::future::{Either, select};
+use bb_runtime::mailbox::{Receiver, Sender};
+use futures_channel::oneshot;
+use futures_util::future::{Either, pending, select};
 
 use super::format::CheckedStore;
+use super::reactor_shards::Reactor;
 use super::{DaemonError, error_report};
-use crate::blockstore;
+use crate::blockstore::{self, Uuid};
 use crate::config::{Config, StoreConfig};
-use crate::node::{Addition, Node};
+use crate::node::{Addition, Shard};
 
 /// How often the controllers of closed devices are released.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Serves the additions of one node, one at a time.
+/// The id, UUID and name of each device that a shard has in service.
+type ServingDevices = Vec<(DeviceId, Uuid, String)>;
+
+/// A device that a reactor is to add to one of its shards.
+pub(super) struct DeviceJob {
+    addition: Arc<Addition>,
+    store: StoreConfig,
+    shard: u32,
+    result: oneshot::Sender<Result<DeviceId, Failure>>,
+}
+
+/// Runs `work` until `end` completes. An addition in progress is then abandoned, as by a crash.
+async fn until<T>(end: impl Future<Output = T>, work: impl Future<Output = Infallible>) -> T {
+    match select(std::pin::pin!(end), Box::pin(work)).await {
+        Either::Left((outcome, _)) => outcome,
+        Either::Right((never, _)) => match never {},
+    }
+}
+
+/// Adds devices to the shards of one reactor.
 pub(super) struct DeviceAdder<'a> {
-    pub node: &'a Rc<Node>,
-    /// The configuration with which the node started.
-    pub config: &'a Config,
-    pub uring: &'a Uring,
+    pub reactor: &'a Reactor,
+    pub shards: &'a [Rc<Shard>],
     pub opener: &'a mut Opener,
-    /// Applied to each new device.
-    pub wrap: &'a dyn Fn(DeviceRef) -> DeviceRef,
 }
 
 impl DeviceAdder<'_> {
-    /// Serves until `end` completes. An addition in progress is then abandoned, as by a crash.
-    pub async fn serve_until<T>(self, end: impl Future<Output = T>) -> T {
-        match select(std::pin::pin!(end), Box::pin(self.serve())).await {
-            Either::Left((outcome, _)) => outcome,
-            Either::Right((never, _)) => match never {},
+    /// Serves until `end` completes.
+    pub async fn serve_until<T>(
+        self,
+        jobs: Receiver<DeviceJob>,
+        end: impl Future<Output = T>,
+    ) -> T {
+        until(end, self.serve(jobs)).await
+    }
+
+    async fn serve(mut self, mut jobs: Receiver<DeviceJob>) -> Infallible {
+        let threads = ThreadPool::new("add-device", 1, 4);
+        loop {
+            let next = self.reactor.rt.timeout(RELEASE_INTERVAL, jobs.recv()).await;
+            self.opener.release_unused();
+            match next {
+                Ok(Some(job)) => {
+                    let added = self.add(&job, &threads).await;
+                    drop(job.result.send(added));
+                }
+                Ok(None) => return pending().await,
+                Err(_) => {}
+            }
         }
     }
 
-    async fn serve(mut self) -> Infallible {
+    async fn add(&mut self, job: &DeviceJob, threads: &ThreadPool) -> Result<DeviceId, Failure> {
+        let shard = &self.shards[(job.shard / self.reactor.process.reactors) as usize];
+        let (ctx, request) = (shard.context(), &job.addition.request);
+        let checked = CheckedStore::open(ctx, self.opener, &job.store, request.force).await;
+        let progress = |done, total| {
+            let state = &mut *job.addition.state();
+            (state.bytes_done, state.bytes_total) = (done, total);
+        };
+        let checked = checked.map_err(|error| to_failure(&error))?;
+        let device = checked.prepare(&ctx.rt, self.opener, threads, request.sparse, progress).await;
+        let device = device.map_err(|error| to_failure(&error))?;
+        let device = self.reactor.slower(device, self.reactor.process.slowdown.devices);
+        shard.add_device(device).await.map_err(|error| Failure::errno(libc::EIO, error.to_string()))
+    }
+}
+
+/// Serves the additions of a node, one at a time, on its first reactor.
+pub(super) struct DeviceDispatcher<'a> {
+    pub reactor: &'a Reactor,
+    pub node: &'a Rc<Shard>,
+    /// The job queue of each reactor.
+    pub reactors: Vec<Sender<DeviceJob>>,
+}
+
+impl DeviceDispatcher<'_> {
+    /// Serves until `end` completes.
+    pub async fn serve_until<T>(self, end: impl Future<Output = T>) -> T {
+        until(end, self.serve()).await
+    }
+
+    async fn serve(self) -> Infallible {
         let threads = ThreadPool::new("add-device", 1, 4);
         loop {
-            let next = self.node.context().rt.timeout(RELEASE_INTERVAL, self.node.next_addition());
-            let next = next.await;
-            self.opener.release_unused();
-            let Ok(addition) = next else { continue };
+            let addition = self.node.next_addition().await;
             let result = self.add(&addition, &threads).await;
-            let state = &mut *addition.state.borrow_mut();
+            let state = &mut *addition.state();
             match result {
                 Ok(id) => state.device = Some(id.0),
                 Err(failure) => {
@@ -64,31 +127,27 @@ impl DeviceAdder<'_> {
     }
 
     async fn add(
-        &mut self,
-        addition: &Addition,
+        &self,
+        addition: &Arc<Addition>,
         threads: &ThreadPool,
     ) -> Result<DeviceId, Failure> {
-        let (ctx, request) = (self.node.context(), &addition.request);
-        let store = self.configured(&request.name, threads).await?;
-        if let Some(id) = self.serving_at(&store.address, threads).await {
-            addition.state.borrow_mut().was_present = true;
+        let store = self.configured(&addition.request.name, threads).await?;
+        let serving = self.node.links().call_all(async |shard| shard.serving_devices()).await;
+        if let Some(id) = self.serving_at(&store.address, serving.concat(), threads).await {
+            addition.state().was_present = true;
             return Ok(id);
         }
-        let checked = CheckedStore::open(ctx, self.opener, &store, request.force).await;
-        let progress = |done, total| {
-            let state = &mut *addition.state.borrow_mut();
-            (state.bytes_done, state.bytes_total) = (done, total);
-        };
-        let checked = checked.map_err(|error| to_failure(&error))?;
-        let device = checked.prepare(&ctx.rt, self.opener, threads, request.sparse, progress).await;
-        let device = (self.wrap)(device.map_err(|error| to_failure(&error))?);
-        let added = self.node.add_device(device).await;
-        added.map_err(|error| Failure::errno(libc::EIO, error.to_string()))
+        let shard =
+            choose_shard(&store.address, &self.reactor.process.config.log.address, &serving);
+        let (result, added) = oneshot::channel();
+        let job = DeviceJob { addition: addition.clone(), store, shard, result };
+        drop(self.reactors[shard as usize % self.reactors.len()].try_send(job));
+        added.await.unwrap_or_else(|_| Err(Failure::errno(libc::EIO, "the server is stopping")))
     }
 
     /// Reads the configuration file, and returns its device with this name.
     async fn configured(&self, name: &str, threads: &ThreadPool) -> Result<StoreConfig, Failure> {
-        let Some(file) = self.config.file.clone() else {
+        let Some(file) = self.reactor.process.config.file.clone() else {
             let text = "the server's configuration did not come from a file, so it cannot be read \
                         again; restart the server with a configuration file";
             return Err(Failure::errno(libc::EOPNOTSUPP, text));
@@ -101,20 +160,43 @@ impl DeviceAdder<'_> {
 
     /// Returns the device that is in service at `address`. A path can lead to another drive than
     /// the open one, so its contents decide.
-    async fn serving_at(&self, address: &DeviceAddress, threads: &ThreadPool) -> Option<DeviceId> {
+    async fn serving_at(
+        &self,
+        address: &DeviceAddress,
+        mut serving: ServingDevices,
+        threads: &ThreadPool,
+    ) -> Option<DeviceId> {
         let ctx = self.node.context();
-        let mut serving = self.node.serving_devices();
         serving.retain(|(_, _, name)| *name == address.to_string());
         if let DeviceAddress::Path(path) = address
             && !serving.is_empty()
         {
-            let opened = UringDevice::open_read_only(&ctx.rt, self.uring, threads, path).await;
+            let opened =
+                UringDevice::open_read_only(&ctx.rt, &self.reactor.uring, threads, path).await;
             let device: DeviceRef = Rc::new(opened.ok()?);
             let found = blockstore::peek_superblock(&device, &ctx.pool).await.ok()?;
             serving.retain(|(_, uuid, _)| *uuid == found.uuid);
         }
         serving.first().map(|(id, ..)| *id)
     }
+}
+
+/// The shard that already drives the device's controller or IOMMU group, or else the one with the
+/// fewest devices. The first shard loses a tie, because it has other work.
+fn choose_shard(address: &DeviceAddress, log: &DeviceAddress, serving: &[ServingDevices]) -> u32 {
+    let attachment = address.location().attachment;
+    let is_tied =
+        |other: &DeviceAddress| attachment.is_some() && other.location().attachment == attachment;
+    let has_tied = |devices: &ServingDevices| {
+        let namespaces = devices.iter().filter_map(|(_, _, name)| parse_namespace(name));
+        namespaces
+            .into_iter()
+            .any(|(controller, _)| is_tied(&DeviceAddress::Namespace { controller, id: 1 }))
+    };
+    let shards = (0..).zip(serving).filter(|_| !is_tied(log));
+    let best =
+        shards.min_by_key(|(shard, devices)| (!has_tied(devices), devices.len(), *shard == 0));
+    best.map_or(0, |(shard, _)| shard)
 }
 
 fn to_failure(error: &DaemonError) -> Failure {
@@ -193,6 +275,18 @@ mod tests {
         );
         let selected = select_device(config.expect("parses").devices, name, "bb.conf");
         selected.map(|store| store.address.to_string())
+    }
+
+    #[test]
+    fn new_device_joins_the_shard_of_its_controller_or_the_emptiest_one() {
+        let namespace = |name: &str| {
+            let (controller, id) = parse_namespace(name).expect("an address");
+            DeviceAddress::Namespace { controller, id: id.expect("a namespace") }
+        };
+        let shard = |name: &str| vec![(DeviceId(1), Uuid([0; 16]), name.to_owned())];
+        let serving = [Vec::new(), shard("0000:5e:00.0/ns1"), Vec::new(), shard("/dev/nvme0n1")];
+        let choose = |new| choose_shard(&namespace(new), &namespace("5d:00.0/ns1"), &serving);
+        assert_eq!(["5d:00.0/ns2", "5e:00.0/ns2", "5f:00.0/ns1"].map(choose), [0, 1, 2]);
     }
 
     #[test]

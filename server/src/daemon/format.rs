@@ -29,12 +29,15 @@ pub(super) use self::stores::{
 };
 pub use self::warnings::FormatWarning;
 use super::auth::Auth;
-use super::{DaemonError, StoreReport, check_providers, kernel, opener, ownership, pool};
+use super::{
+    DaemonError, StoreReport, check_providers, kernel, opener, ownership, pool, shard_count,
+};
 use crate::bfs::ownership::{Marker, Owner, Past, cluster_of};
 use crate::bfs::posix::{self, OwnershipFiles};
 use crate::config::Config;
 use crate::fencing::test_locks_before_join;
 use crate::node::{self, FormatPlan, JoinPlan, LoggedNode, Progress};
+use crate::shards::ShardPlan;
 
 /// The window W of invariant 1 (orphan blocks). It exceeds the time for which a client may hold a
 /// sealed group, plus a failover.
@@ -65,6 +68,8 @@ pub struct FormatReport {
     pub device_bytes: u64,
     /// Number of data devices.
     pub devices: usize,
+    /// Number of shards.
+    pub shards: u32,
     /// The log and the data devices, with their real sizes.
     pub stores: Vec<StoreReport>,
 }
@@ -165,6 +170,7 @@ struct Format<'a> {
     pool: &'a BufPool,
     files: OwnershipFiles,
     stores: Stores,
+    shards: ShardPlan,
     /// The marker and the node from before the format.
     marker: Option<Marker>,
     logged: Option<LoggedNode>,
@@ -197,7 +203,10 @@ impl<'a> Format<'a> {
         let is_complete =
             marker.zip(logged.as_ref()).is_some_and(|(m, node)| m.belongs_to(&node.map));
         stores.adopt_leftovers(rt, logged.as_ref(), is_complete).await;
+        let devices: Vec<_> = config.devices.iter().map(|store| store.address.location()).collect();
+        let count = shard_count::at_format(config, stores.log_bytes())?;
         let mut run = Self {
+            shards: ShardPlan::new(count, &config.log.address.location(), &devices),
             config,
             options,
             rt,
@@ -210,7 +219,7 @@ impl<'a> Format<'a> {
             key_paths: Vec::new(),
         };
         if let Some(auth) = auth.filter(|_| !creates_cluster) {
-            let plan = join::plan(config, &auth, rt, uring, pool).await?;
+            let plan = join::plan(config, &auth, run.shards.clone(), rt, uring, pool).await?;
             ownership::marker_for(config, &plan.map)?.owner.admit(cluster_of(&plan.map))?;
             let bfs = posix::PosixBfs::open(&config.bfs.path, posix::Limits::default())?;
             let tested = test_locks_before_join(rt, &bfs, &*plan.caller, &plan.map).await;
@@ -269,7 +278,7 @@ impl<'a> Format<'a> {
             (cluster_of(&plan.map), self.join(plan, &log, &devices, interrupt, progress).await?)
         } else {
             let bfs = self.marker.map_or_else(new_uuid, |marker| Ok(marker.bfs))?;
-            let plan = plan(self.config, bfs);
+            let plan = plan(self.config, bfs, self.shards.clone());
             let map = node::format(self.rt, self.pool, &log, &devices, &plan, progress).await?;
             self.create_key()?;
             if interrupt.is_pending() {
@@ -288,6 +297,7 @@ impl<'a> Format<'a> {
             node,
             device_bytes: devices.iter().map(|device| device.info().capacity_bytes).sum(),
             devices: devices.len(),
+            shards: self.shards.count(),
             stores: self.stores.reports(),
         })
     }
@@ -409,7 +419,7 @@ impl<'a> Format<'a> {
     }
 }
 
-fn plan(config: &Config, bfs: [u8; 16]) -> FormatPlan {
+fn plan(config: &Config, bfs: [u8; 16], shards: ShardPlan) -> FormatPlan {
     let cluster = &config.cluster;
     let codec = if cfg!(feature = "isal") { CodecId::ISAL } else { CodecId::REED_SOLOMON_SIMD };
     FormatPlan {
@@ -430,6 +440,7 @@ fn plan(config: &Config, bfs: [u8; 16]) -> FormatPlan {
         },
         // Files were zero-filled when they were created, and block devices do not need it.
         zero_fill: false,
+        shards,
     }
 }
 

@@ -3,51 +3,130 @@
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use bb_proto::{Rail, RailProtocol};
-use bb_runtime::Rt;
-use bb_runtime::uring::Uring;
+use bb_proto::RailProtocol;
 use bb_transport::link::{LinkError, Listener, Network};
-use bb_transport::{Address, Server, Service, SystemNetwork, Tcp};
+use bb_transport::verbs::ConnectRequest;
+use bb_transport::{
+    Address, BudgetShare, HandoverReceiver, HandoverSender, Identity, LogLimiter, Role, Server,
+    ServerConfig, Service, Tcp, hand_over,
+};
 
 use super::DaemonError;
-use super::reactors::{ConnectionSenders, ReactorSettings, SecondaryReactors};
+use super::reactor_shards::Reactor;
+use super::reactors::SecondaryReactors;
 
-/// The networks of the first reactor.
-pub(super) struct Listeners<'a> {
-    pub rt: &'a Rt,
-    pub uring: &'a Uring,
-    pub network: &'a SystemNetwork,
-    pub rails: &'a [Rail],
+/// What the servers of all reactors share, once the node has started.
+#[derive(Clone)]
+pub(super) struct ServerIdentity {
+    /// UUID of the cluster.
+    pub cluster: Vec<u8>,
+    /// Incarnation of the process.
+    pub incarnation: u64,
+    /// Rate limiter for log messages about peers.
+    pub log_limiter: LogLimiter,
 }
 
-impl Listeners<'_> {
+/// Channels through which listeners pass connections to reactors.
+#[derive(Default)]
+struct ConnectionSenders {
+    tcp: Vec<HandoverSender>,
+    verbs: Vec<HandoverSender<ConnectRequest>>,
+}
+
+/// One reactor's ends of those channels.
+pub(super) struct HandedConnections {
+    tcp: HandoverReceiver,
+    verbs: HandoverReceiver<ConnectRequest>,
+}
+
+impl ConnectionSenders {
+    /// Adds a reactor. With several shards, replication and sync would overload the first reactor,
+    /// so their lane is spread too.
+    fn add(&mut self, has_shards: bool) -> HandedConnections {
+        let ((to_tcp, tcp), (to_verbs, verbs)) = (hand_over(), hand_over());
+        self.tcp.push(if has_shards { to_tcp.with_metadata_lane() } else { to_tcp });
+        self.verbs.push(if has_shards { to_verbs.with_metadata_lane() } else { to_verbs });
+        HandedConnections { tcp, verbs }
+    }
+}
+
+impl HandedConnections {
+    fn into_listeners(self, reactor: &Reactor) -> [Box<dyn Listener>; 2] {
+        let address = Address::from(reactor.process.config.node.listen.as_str());
+        let tcp = Tcp::listen_to(&reactor.uring, self.tcp, address.clone());
+        [tcp, reactor.network.verbs().listen_to(self.verbs, address)]
+    }
+
+    /// Serves the connections on a secondary reactor.
+    pub fn serve(
+        self,
+        reactor: &Reactor,
+        service: Rc<dyn Service>,
+        identity: &ServerIdentity,
+    ) -> Server {
+        let [tcp, verbs] = self.into_listeners(reactor);
+        let server = Server::start(&reactor.rt, tcp, service, reactor.server_config(identity));
+        server.add_listener(verbs);
+        server
+    }
+}
+
+impl Reactor {
+    fn server_config(&self, shared: &ServerIdentity) -> ServerConfig {
+        let process = &self.process;
+        let identity = Identity {
+            role: Role::Server,
+            host: process.host().as_str().into(),
+            cluster: shared.cluster.clone(),
+            incarnation: shared.incarnation,
+            auth: process.auth.method(),
+        };
+        let mut config = ServerConfig::new(identity, process.pool(self.number).clone());
+        config.log_limiter = shared.log_limiter.clone();
+        let others = u64::from(process.reactors - 1);
+        if process.survey.layout.shards() > 1 {
+            let share = process.config.node.buffer_bytes / 2 / (others + 1);
+            config.budget_bytes = share.max(BudgetShare::bytes_min(1));
+        } else if others > 0 && self.number == 0 {
+            config.budget_share = BudgetShare::First { others };
+        } else if others > 0 {
+            config.budget_share = BudgetShare::Other { others };
+        }
+        config
+    }
+
     /// Opens and closes each rail. A mistake then shows before the log is replayed, and the slow
     /// registration of the buffers with each adapter is over before the node holds a lease.
     pub async fn check_rails(&self) -> Result<(), DaemonError> {
-        for rail in self.rails {
+        for rail in &self.process.config.rails {
             self.open(&rail.address, rail.protocol(), &ConnectionSenders::default()).await?;
         }
         Ok(())
     }
 
-    /// Serves `service` on the main address and all rails, with the number of reactors in
-    /// `settings`.
-    pub async fn serve(
+    /// Listens on the main address and all rails, on the first reactor.
+    pub async fn listen(
         &self,
         service: Rc<dyn Service>,
-        settings: &ReactorSettings,
-    ) -> Result<(Server, Option<SecondaryReactors>), DaemonError> {
-        let started =
-            (settings.reactors > 1).then(|| SecondaryReactors::start(self.rt, &service, settings));
-        let (others, takers) = started.transpose()?.unzip();
-        let takers = takers.unwrap_or_default();
-        let main = self.open(&settings.address, RailProtocol::Tcp, &takers).await?;
-        let server = Server::start(self.rt, main, service, settings.server(0));
-        for rail in self.rails {
+        identity: &ServerIdentity,
+        others: &SecondaryReactors,
+    ) -> Result<Server, DaemonError> {
+        let (process, mut takers) = (&self.process, ConnectionSenders::default());
+        let has_shards = process.survey.layout.shards() > 1;
+        others.serve(identity, (1..process.reactors).map(|_| takers.add(has_shards)).collect());
+        // The first reactor takes a share unless it has no devices, or those of the whole node.
+        let has_devices = !process.survey.devices[0].is_empty();
+        let own = (has_shards && has_devices && process.reactors > 1).then(|| takers.add(true));
+        let main = self.open(&process.config.node.listen, RailProtocol::Tcp, &takers).await?;
+        let server = Server::start(&self.rt, main, service, self.server_config(identity));
+        for listener in own.into_iter().flat_map(|own| own.into_listeners(self)) {
+            server.add_listener(listener);
+        }
+        for rail in &process.config.rails {
             server.add_listener(self.open(&rail.address, rail.protocol(), &takers).await?);
             tracing::info!(%rail, "added a rail");
         }
-        Ok((server, others))
+        Ok(server)
     }
 
     async fn open(
@@ -60,7 +139,7 @@ impl Listeners<'_> {
         let opened = match protocol {
             RailProtocol::Tcp if takers.tcp.is_empty() => self.network.listen(&at).await,
             RailProtocol::Tcp => {
-                Tcp::listen_and_share(self.rt, self.uring, &at, takers.tcp.clone()).await
+                Tcp::listen_and_share(&self.rt, &self.uring, &at, takers.tcp.clone()).await
             }
             RailProtocol::Verbs => (address.parse::<SocketAddr>().map_err(std::io::Error::other))
                 .and_then(|at| self.network.verbs().listen_and_share(at, takers.verbs.clone()))

@@ -49,7 +49,8 @@ pub fn log_inspect(
             Err(error) if error.is_in_use() => return Err(DaemonError::LogInUse(error)),
             other => other?,
         };
-        let (devices, unusable) = open_devices(&mut opener, config).await;
+        let (devices, unusable) =
+            open_devices(&mut opener, config.devices.iter().map(|store| &store.address)).await;
         let visit = &mut |line: &RecordLine| {
             if options.records && printed.is_ok() {
                 printed =
@@ -60,13 +61,10 @@ pub fn log_inspect(
             .await
             .map_err(|error| StartError::Log(error).into())
     })?;
-    let failure = match &report.replay {
-        ReplayVerdict::WouldSucceed { .. } => None,
-        ReplayVerdict::WouldFail { why } => Some(DaemonError::Replay(why.clone())),
-    };
+    let failure = report.replay_failure().map(|why| DaemonError::Replay(why.to_owned()));
     let printed = printed.and_then(|()| {
         let json = JsonReport { report: &report, error: failure.as_ref().map(Into::into) };
-        if options.json { print_json(out, &json) } else { print_report(out, &report) }
+        if options.json { print_json(out, &json) } else { print_rings(out, &report) }
     });
     match printed {
         // The reader closed the pipe, as `head` does.
@@ -91,9 +89,22 @@ fn print_json(out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {
 }
 
 fn print_record(out: &mut dyn Write, line: &RecordLine) -> io::Result<()> {
-    let RecordLine { lsn, owner, page, kind, payload_bytes } = line;
+    let RecordLine { shard, lsn, owner, page, kind, payload_bytes } = line;
+    let shard = if *shard == 0 { String::new() } else { format!(" in shard {shard}") };
     let page = page.map(|page| format!(" page {page}")).unwrap_or_default();
-    writeln!(out, "{:>14}  {payload_bytes:>9}  {kind:<22}  {owner}{page}", lsn.0)
+    writeln!(out, "{:>14}  {payload_bytes:>9}  {kind:<22}  {owner}{page}{shard}", lsn.0)
+}
+
+fn print_rings(out: &mut dyn Write, first: &LogInspection) -> io::Result<()> {
+    if !first.other_shards.is_empty() {
+        writeln!(out, "shard 0")?;
+    }
+    print_report(out, first)?;
+    for (shard, report) in (1..).zip(&first.other_shards) {
+        writeln!(out, "\nshard {shard}")?;
+        print_report(out, report)?;
+    }
+    Ok(())
 }
 
 fn print_report(out: &mut dyn Write, report: &LogInspection) -> io::Result<()> {

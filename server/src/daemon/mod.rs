@@ -12,15 +12,19 @@ mod kernel;
 mod listen;
 mod log_inspect;
 mod ownership;
+mod placement;
+mod reactor_shards;
 mod reactors;
 mod restart;
 mod run;
 mod service_manager;
+mod shard_count;
 mod signals;
 mod signature;
+mod survey;
 
 use bb_commitlog::LogError;
-use bb_nvme::{AttachError, DeviceRef, HAS_SPDK, Opener, Provider};
+use bb_nvme::{AttachError, DeviceAddress, DeviceRef, HAS_SPDK, Opener, Provider};
 use bb_runtime::uring::{Uring, UringError};
 use bb_runtime::{BufPool, Rt, ThreadPool};
 use bb_transport::auth::{KeyError, MungeError};
@@ -53,6 +57,9 @@ pub enum DaemonError {
     /// An environment variable has an invalid value.
     #[error("{0}")]
     Environment(String),
+    /// The log or the buffers are too small for the node's shards.
+    #[error("{0}")]
+    Shards(String),
     /// The configuration needs a provider that this build lacks.
     #[error("{device}: {source}")]
     Unsupported {
@@ -178,6 +185,7 @@ impl DaemonError {
         match self {
             Self::Config(_)
             | Self::Environment(_)
+            | Self::Shards(_)
             | Self::Unsupported { .. }
             | Self::Key(_)
             | Self::Munge(_)
@@ -226,13 +234,13 @@ fn opener(config: &Config, rt: &Rt, uring: &Uring, pool: &BufPool) -> Opener {
 /// Opens the data devices. Returns those that opened, and the address and error of each other one.
 async fn open_devices(
     opener: &mut Opener,
-    config: &Config,
+    addresses: impl IntoIterator<Item = &DeviceAddress>,
 ) -> (Vec<DeviceRef>, Vec<(String, String)>) {
     let (mut devices, mut unusable) = (Vec::new(), Vec::new());
-    for store in &config.devices {
-        match opener.open(&store.address).await {
+    for address in addresses {
+        match opener.open(address).await {
             Ok(device) => devices.push(device),
-            Err(error) => unusable.push((store.address.to_string(), error.to_string())),
+            Err(error) => unusable.push((address.to_string(), error.to_string())),
         }
     }
     (devices, unusable)

@@ -1,150 +1,95 @@
 //! The secondary reactors of a process.
 //!
-//! The first reactor owns the devices, the log, the partitions and cluster membership. It accepts
-//! all connections and keeps those of the control and metadata lanes. Each secondary reactor owns
-//! client connections: handshake, authentication, receiving into pool buffers, decoding and
-//! sending. It relays requests to the first reactor and gets the replies back
-//! ([`bb_transport::relay`]).
+//! The first reactor runs the first shard, accepts all connections and keeps those of the control
+//! lane. A secondary reactor runs its shards, if it has any, and serves the connections that it is
+//! handed: handshake, authentication, receiving into pool buffers, decoding and sending.
 
 use std::cell::RefCell;
-use std::rc::Rc;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
+use bb_runtime::Rt;
+use bb_runtime::mailbox::{self, Receiver, Sender};
 use bb_runtime::reactor::{self, ReactorOptions, Reactors};
-use bb_runtime::uring::Uring;
-use bb_runtime::{BufPool, Rt};
-use bb_transport::relay::{self, Relay, RelayEnd, RelayHost};
-use bb_transport::verbs::{ConnectRequest, Verbs};
-use bb_transport::{
-    Address, BudgetShare, HandoverReceiver, HandoverSender, Identity, LogLimiter, Role, Server,
-    ServerConfig, ServerStats, Service, Tcp, hand_over,
-};
+use bb_transport::ServerStats;
 use futures_channel::oneshot;
 use futures_util::{FutureExt, future};
 
-use super::DaemonError;
-use super::auth::Auth;
+use super::add_device::{DeviceAdder, DeviceJob};
+use super::listen::{HandedConnections, ServerIdentity};
+use super::reactor_shards::{Process, Reactor};
+use super::{DaemonError, opener};
+use crate::shards::ReactorWiring;
 
 /// Extra time to wait for a reactor, beyond the stop timeout of its server.
 const EXIT_GRACE: Duration = Duration::from_secs(1);
 
-/// Settings shared by the servers of all reactors.
-#[derive(Clone)]
-pub(super) struct ReactorSettings {
-    /// Number of reactors.
-    pub reactors: u32,
-    /// The listen address.
-    pub address: String,
-    /// The host name to present in the handshake.
-    pub host: String,
-    /// UUID of the cluster.
-    pub cluster: Vec<u8>,
-    /// Incarnation of the process.
-    pub incarnation: u64,
-    /// Authentication settings.
-    pub auth: Auth,
-    /// The buffer pool.
-    pub pool: BufPool,
-    /// Rate limiter for log messages about peers.
-    pub log_limiter: LogLimiter,
-}
-
-impl ReactorSettings {
-    /// Returns the server configuration for a reactor. Reactor 0 is the first.
-    pub fn server(&self, reactor: u32) -> ServerConfig {
-        let identity = Identity {
-            role: Role::Server,
-            host: self.host.as_str().into(),
-            cluster: self.cluster.clone(),
-            incarnation: self.incarnation,
-            auth: self.auth.method(),
-        };
-        let others = u64::from(self.reactors - 1);
-        let budget_part = match reactor {
-            _ if others == 0 => BudgetShare::Whole,
-            0 => BudgetShare::First { others },
-            _ => BudgetShare::Other { others },
-        };
-        let log_limiter = self.log_limiter.clone();
-        ServerConfig {
-            budget_share: budget_part,
-            log_limiter,
-            ..ServerConfig::new(identity, self.pool.clone())
-        }
-    }
-}
-
-/// Channels through which listeners pass connections to the secondary reactors.
-#[derive(Default)]
-pub(super) struct ConnectionSenders {
-    pub tcp: Vec<HandoverSender>,
-    pub verbs: Vec<HandoverSender<ConnectRequest>>,
+/// The steps of a secondary reactor after its shards have started. It exits when its mailbox closes.
+enum Command {
+    Serve(ServerIdentity, HandedConnections),
+    /// Finish the accepted requests for at most this long. The shards keep running.
+    Stop(Duration),
+    Disconnect(oneshot::Sender<()>),
 }
 
 /// The start arguments of a secondary reactor.
 struct ReactorArgs {
-    number: u32,
-    relay: RelayEnd,
-    handed: HandoverReceiver,
-    verbs: HandoverReceiver<ConnectRequest>,
-    stop: oneshot::Receiver<Duration>,
+    wiring: ReactorWiring,
+    commands: Receiver<Command>,
+    jobs: Receiver<DeviceJob>,
     ended: oneshot::Sender<ServerStats>,
 }
 
-/// The secondary reactors, which run until they are stopped.
+/// The secondary reactors, of which there may be none.
 pub(super) struct SecondaryReactors {
-    threads: Reactors<()>,
-    hosts: Vec<RelayHost>,
-    stops: Vec<oneshot::Sender<Duration>>,
+    threads: Option<Reactors<Option<()>>>,
+    commands: Vec<Sender<Command>>,
+    /// For each reactor, the devices that it is to add.
+    pub device_jobs: Vec<Sender<DeviceJob>>,
     ended: RefCell<Vec<oneshot::Receiver<ServerStats>>>,
     all_ended: bool,
 }
 
 impl SecondaryReactors {
-    /// Starts the reactors, which relay their requests to `service`. Also returns the channels for
-    /// passing connections to them.
+    /// Starts a reactor for each of `wirings`, which starts its shards at once.
     pub fn start(
-        rt: &Rt,
-        service: &Rc<dyn Service>,
-        settings: &ReactorSettings,
-    ) -> Result<(Self, ConnectionSenders), DaemonError> {
-        let (mut all_args, mut senders) = (Vec::new(), ConnectionSenders::default());
-        let (mut hosts, mut stops, mut ended) = (Vec::new(), Vec::new(), Vec::new());
-        for number in 1..settings.reactors {
-            let (relay, host) = relay::pair();
-            let (taker, handed) = hand_over();
-            let (verbs_taker, verbs) = hand_over();
-            let (stop, at_stop) = oneshot::channel();
-            let (end, at_end) = oneshot::channel();
-            hosts.push(RelayHost::start(rt, service.clone(), host));
-            senders.tcp.push(taker);
-            senders.verbs.push(verbs_taker);
-            stops.push(stop);
-            ended.push(at_end);
-            all_args.push(Some(ReactorArgs {
-                number,
-                relay,
-                handed,
-                verbs,
-                stop: at_stop,
-                ended: end,
-            }));
+        process: &Arc<Process>,
+        wirings: Vec<ReactorWiring>,
+        cores: Vec<usize>,
+    ) -> Result<Self, DaemonError> {
+        let (commands, device_jobs, ended) = Default::default();
+        let mut this = Self { threads: None, commands, device_jobs, ended, all_ended: false };
+        let mut all_args = Vec::new();
+        for wiring in wirings {
+            let ((command, commands), (job, jobs)) = (mailbox::unbounded(), mailbox::unbounded());
+            let (ended, at_end) = oneshot::channel();
+            this.commands.push(command);
+            this.device_jobs.push(job);
+            this.ended.get_mut().push(at_end);
+            all_args.push(Some(ReactorArgs { wiring, commands, jobs, ended }));
         }
-        let options = ReactorOptions { cores_before: 1, ..ReactorOptions::new(all_args.len()) };
-        let (all_args, settings) = (Mutex::new(all_args), settings.clone());
-        let threads = reactor::start(&options, move |index, rt, uring| {
+        if all_args.is_empty() {
+            return Ok(this);
+        }
+        let options =
+            ReactorOptions { cores_before: 1, cores, ..ReactorOptions::new(all_args.len()) };
+        let (all_args, process) = (Mutex::new(all_args), process.clone());
+        this.threads = Some(reactor::start(&options, move |index, rt, uring| {
             let args = all_args.lock().ok().and_then(|mut all_args| all_args[index].take());
-            let settings = settings.clone();
-            async move {
-                if let Some(args) = args {
-                    serve(&rt, &uring, args, &settings).await;
-                }
-            }
-        })?;
-        let ended = RefCell::new(ended);
-        Ok((Self { threads, hosts, stops, ended, all_ended: false }, senders))
+            let number = u32::try_from(index + 1).unwrap_or(u32::MAX);
+            let reactor = Reactor::new(&process, number, &rt, &uring);
+            async move { Box::pin(run(reactor, args?)).await }
+        })?);
+        Ok(this)
+    }
+
+    /// Lets each reactor serve the connections that are handed to it.
+    pub fn serve(&self, identity: &ServerIdentity, connections: Vec<HandedConnections>) {
+        for (reactor, connections) in self.commands.iter().zip(connections) {
+            // `any_exited` reports a reactor that is gone.
+            drop(reactor.try_send(Command::Serve(identity.clone(), connections)));
+        }
     }
 
     /// Resolves when a reactor exits without being stopped, which means that it panicked.
@@ -161,11 +106,8 @@ impl SecondaryReactors {
     }
 
     /// Lets each reactor finish its requests for at most `limit`, then cancels the rest.
-    pub async fn stop(&mut self, rt: &Rt, limit: Duration) {
-        for stop in self.stops.drain(..) {
-            // The send fails if the reactor has panicked.
-            let _ = stop.send(limit);
-        }
+    pub async fn stop_servers(&mut self, rt: &Rt, limit: Duration) {
+        self.commands.iter().for_each(|reactor| drop(reactor.try_send(Command::Stop(limit))));
         let ended = future::join_all(self.ended.take());
         match rt.timeout(limit + EXIT_GRACE, ended).await {
             Ok(ended) => {
@@ -176,14 +118,25 @@ impl SecondaryReactors {
             }
             Err(_) => tracing::warn!("a reactor did not stop in time"),
         }
-        self.hosts.iter().for_each(RelayHost::stop);
     }
 
-    /// Joins the threads. Call `stop` first.
+    /// Disconnects the shards of each reactor. Returns false if a reactor is stuck or gone.
+    pub async fn disconnect(&self, rt: &Rt) -> bool {
+        let disconnect = |reactor: &Sender<Command>| {
+            let (done, confirmed) = oneshot::channel();
+            drop(reactor.try_send(Command::Disconnect(done)));
+            confirmed
+        };
+        let all = future::try_join_all(self.commands.iter().map(disconnect));
+        self.all_ended && matches!(rt.timeout(EXIT_GRACE, all).await, Ok(Ok(_)))
+    }
+
+    /// Ends the reactors, and waits until they have released their devices, unless one is stuck.
     pub fn join(self) {
-        if self.all_ended {
-            // All reactors have reported their exit. A later panic has already printed its message.
-            drop(self.threads.join());
+        drop(self.commands);
+        if let Some(threads) = self.threads.filter(|_| self.all_ended) {
+            // A panic has already printed its message.
+            drop(threads.join());
         }
     }
 }
@@ -194,16 +147,24 @@ pub(super) fn log_stopped(reactor: u32, stats: ServerStats) {
     tracing::info!(reactor, connections, requests, "reactor stopped");
 }
 
-/// The main task of a secondary reactor.
-async fn serve(rt: &Rt, uring: &Uring, args: ReactorArgs, settings: &ReactorSettings) {
-    let listener = Tcp::listen_to(uring, args.handed, Address::from(settings.address.as_str()));
-    let relay = Relay::start(rt, args.relay);
-    let server = Server::start(rt, listener, relay, settings.server(args.number));
-    let verbs = Verbs::new(rt, uring, &settings.pool);
-    server.add_listener(verbs.listen_to(args.verbs, server.address().clone()));
-    // If the first reactor is gone, no request can complete, so stop at once.
-    let limit = args.stop.await.unwrap_or_default();
+/// The main task of a secondary reactor. It returns early if the first reactor gives up.
+async fn run(reactor: Reactor, args: ReactorArgs) -> Option<()> {
+    let ReactorArgs { wiring, mut commands, jobs, ended } = args;
+    let Reactor { process, rt, uring, .. } = &reactor;
+    let pool = process.pool(reactor.number);
+    if !wiring.shards.is_empty() {
+        uring.register_pool(pool);
+    }
+    let mut opener = opener(&process.config, rt, uring, pool);
+    let local = reactor.start_shards(&mut opener, None, wiring).await.ok()?;
+    let Command::Serve(identity, connections) = commands.recv().await? else { return None };
+    let server = connections.serve(&reactor, local.service.clone(), &identity);
+    let adder = DeviceAdder { reactor: &reactor, shards: &local.shards, opener: &mut opener };
+    let Command::Stop(limit) = adder.serve_until(jobs, commands.recv()).await? else { return None };
     server.stop(limit).await;
-    // The send fails if the first reactor has stopped waiting.
-    let _ = args.ended.send(server.stats());
+    ended.send(server.stats()).ok()?;
+    let Command::Disconnect(done) = commands.recv().await? else { return None };
+    local.disconnect();
+    done.send(()).ok()?;
+    commands.recv().await.map(drop)
 }

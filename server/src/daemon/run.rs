@@ -2,34 +2,32 @@
 
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bb_cluster::ClusterMap;
-use bb_commitlog::Options;
-use bb_nvme::{DeviceRef, Opener, SlowDevice};
+use bb_nvme::{DeviceAddress, DeviceLoan, DeviceRef, Opener};
 use bb_proto::DeviceId;
 use bb_runtime::uring::{self, Uring, UringOptions};
-use bb_runtime::{BufPool, Rt, allow_many_open_files, wake_without_preempting};
+use bb_runtime::{allow_many_open_files, mailbox, wake_without_preempting};
+use bb_transport::LogLimiter;
 use futures_util::future;
 
-use bb_transport::{Address, Client, ClientConfig, Identity, LogLimiter, Role, SystemNetwork};
-
-use super::add_device::DeviceAdder;
+use super::add_device::{DeviceAdder, DeviceDispatcher};
 use super::auth::Auth;
 use super::check::differences;
 use super::ejection::{EjectionSettings, watch_links};
-use super::listen::Listeners;
-use super::reactors::{ReactorSettings, SecondaryReactors, log_stopped};
+use super::listen::ServerIdentity;
+use super::placement::Placement;
+use super::reactor_shards::{Process, Reactor};
+use super::reactors::{SecondaryReactors, log_stopped};
 use super::service_manager::{Phase, ServiceManager};
 use super::signals::{Signals, reload_on_hangup};
-use super::{DaemonError, check_providers, kernel, open_devices, opener, ownership, pool};
-use crate::bfs::ownership::cluster_of;
+use super::survey::survey;
+use super::{DaemonError, check_providers, kernel, opener, ownership, shard_count};
 use crate::bfs::posix::{Limits, PosixBfs};
-use crate::blockstore;
 use crate::config::{AuthConfig, Config, MetricsConfig};
 use crate::monitoring::Monitoring;
-use crate::node::{Node, NodeResources, SESSION_LEASE};
-use crate::partition::HostConfig;
+use crate::node::Shard;
 
 /// How long requests in flight may run after a signal. It is short because some of them wait for
 /// other servers, which may in turn wait for this one.
@@ -71,34 +69,37 @@ pub fn run(
     allow_many_open_files();
     let auth = Auth::new(&config.auth)?;
     let bfs = PosixBfs::open(&config.bfs.path, bfs_limits(config))?;
-    let pool = pool(config)?;
     let (executor, uring) = uring::executor(&UringOptions::for_reactor())?;
-    uring.register_pool(&pool);
     let rt = executor.rt();
+    let manager = ServiceManager::start(&rt);
+    rt.spawn(reload_on_hangup(uring.clone(), signals.reload, config.file.clone()));
+    let monitoring = config.metrics.as_ref().map(start_monitoring).transpose()?;
+    let survey = executor.block_on(Box::pin(survey(config, &rt, &uring)))?;
+    let shards = survey.layout.shards();
+    shard_count::difference(config, shards).inspect(|text| tracing::warn!("{text}"));
+    let reactors = shard_count::reactors(config, shards)?;
+    let placement = Placement::new(config, reactors, &survey.devices);
+    let pools = placement.pools(config, shards)?;
+    uring.register_pool(&pools[0]);
     // Dropped before this function returns, so a restart by exec finds the controllers released.
-    let mut opener = opener(config, &rt, &uring, &pool);
-    executor.block_on(serve(
-        config,
-        failed_devices,
-        slowdown,
-        ejection,
-        &rt,
-        &uring,
-        &mut opener,
-        pool,
-        bfs,
-        auth,
-        signals,
-        ready,
-    ))
+    let mut opener = opener(config, &rt, &uring, &pools[0]);
+    let log = executor.block_on(opener.open(&config.log.address))?;
+    let is_user_space = matches!(config.log.address, DeviceAddress::Namespace { .. });
+    let log_loan = (is_user_space && shards > 1).then(|| DeviceLoan::new(&rt, log.clone()));
+    let (config, failed_devices) = (config.clone(), failed_devices.to_vec());
+    let process =
+        Process { config, failed_devices, slowdown, auth, bfs, survey, reactors, pools, log_loan };
+    let reactor = Reactor::new(&Arc::new(process), 0, &rt, &uring);
+    let services = Services { manager, monitoring, ejection, stop: signals.stop };
+    executor.block_on(Box::pin(serve(&reactor, &mut opener, log, &placement, services, ready)))
 }
 
-fn slower_device(rt: &Rt, device: DeviceRef, times: u32) -> DeviceRef {
-    if times <= 1 {
-        return device;
-    }
-    tracing::warn!(device = device.info().name, times, "slowing the device down for a test");
-    Rc::new(SlowDevice::new(rt, device, times))
+/// The parts of the process that only the first reactor has.
+struct Services {
+    manager: Rc<ServiceManager>,
+    monitoring: Option<Monitoring>,
+    ejection: EjectionSettings,
+    stop: OwnedFd,
 }
 
 fn start_monitoring(config: &MetricsConfig) -> Result<Monitoring, DaemonError> {
@@ -114,80 +115,24 @@ fn bfs_limits(config: &Config) -> Limits {
     Limits { name_threads: threads, data_threads: threads, ..Limits::default() }
 }
 
-#[expect(clippy::too_many_arguments, reason = "assembles the whole process, once")]
 async fn serve(
-    config: &Config,
-    failed_devices: &[DeviceId],
-    slowdown: Slowdown,
-    ejection: EjectionSettings,
-    rt: &Rt,
-    uring: &Uring,
+    reactor: &Reactor,
     opener: &mut Opener,
-    pool: BufPool,
-    bfs: PosixBfs,
-    auth: Auth,
-    signals: Signals,
+    log: DeviceRef,
+    placement: &Placement,
+    Services { manager, mut monitoring, ejection, stop }: Services,
     ready: impl FnOnce() + 'static,
 ) -> Result<(), DaemonError> {
-    let manager = ServiceManager::start(rt);
-    rt.spawn(reload_on_hangup(uring.clone(), signals.reload, config.file.clone()));
-    let mut monitoring = config.metrics.as_ref().map(start_monitoring).transpose()?;
-    let log = slower_device(rt, opener.open(&config.log.address).await?, slowdown.log);
-    let (devices, unusable) = open_devices(opener, config).await;
-    let devices = devices.into_iter().map(|dev| slower_device(rt, dev, slowdown.devices)).collect();
-    let network = SystemNetwork::new(rt, uring, &pool);
-    let listeners = Listeners { rt, uring, network: &network, rails: &config.rails };
-    listeners.check_rails().await?;
-    let host = format!("node{}", config.node.id);
-    let identity = Identity {
-        role: Role::Server,
-        host: host.as_str().into(),
-        cluster: Vec::new(),
-        incarnation: 0,
-        auth: auth.method(),
-    };
-    let caller = Client::new(rt, network.clone(), ClientConfig::new(identity, pool.clone()));
-    let address = Address::from(config.node.listen.as_str());
-    let bfs = Rc::new(bfs);
-    let admit = |map: &ClusterMap, process| {
-        bfs.bind(cluster_of(map));
-        ownership::admit(config, map, process)
-    };
-    let parts = NodeResources {
-        address: address.clone(),
-        rails: config.rails.clone(),
-        pool: pool.clone(),
-        log,
-        log_options: Options::default(),
-        devices,
-        unusable,
-        failed_devices: failed_devices.to_vec(),
-        bfs: bfs.clone(),
-        caller: Rc::new(caller.clone()),
-        blocks: blockstore::BlockStoreConfig {
-            punch_holes: config.node.punch_holes,
-            ..Default::default()
-        },
-        host: HostConfig::default(),
-        session_lease: SESSION_LEASE,
-        metadata_bytes_max: config.node.metadata_bytes_max,
-        plan: bb_cluster::PlanLimits::default(),
-        security: auth.secured(rt),
-    };
-    let node = Node::start_if(rt, parts, &admit, &|device, progress| {
-        if progress.blocks_done.is_multiple_of(1000) {
-            tracing::info!(
-                device,
-                done = progress.blocks_done,
-                total = progress.blocks_total,
-                "checking blocks after a restart"
-            );
-        }
-    })
-    .await?;
-    caller.set_local(address, node.clone());
+    let Reactor { process, rt, uring, .. } = reactor;
+    let config = &process.config;
+    reactor.check_rails().await?;
+    let mut wirings = process.survey.layout.wire(process.reactors);
+    let own_wiring = wirings.remove(0);
+    let mut others = SecondaryReactors::start(process, wirings, placement.secondary_cores())?;
+    placement.pin_first();
+    let local = reactor.start_shards(opener, Some(log), own_wiring).await?;
+    let node = local.shards[0].clone();
     let shared = node.context().shared.clone();
-    caller.set_cluster(shared.map().cluster.clone());
     if let Some(monitoring) = &mut monitoring {
         monitoring.attach(&node);
     }
@@ -195,24 +140,20 @@ async fn serve(
     for finding in differences(config, &shared.map(), Some(shared.node.0)) {
         tracing::warn!("{}", finding.detail.message);
     }
-    let settings = ReactorSettings {
-        reactors: config.node.reactors,
-        address: config.node.listen.clone(),
-        host,
+    let identity = ServerIdentity {
         cluster: shared.map().cluster.clone(),
         incarnation: shared.incarnation.0,
-        auth,
-        pool,
         log_limiter: LogLimiter::default(),
     };
-    let (server, mut others) = listeners.serve(node.clone(), &settings).await?;
-    if node.context().shared.security().is_none() {
+    let server = reactor.listen(local.service.clone(), &identity, &others).await?;
+    if shared.security().is_none() {
         tracing::warn!("{}", AuthConfig::NO_AUTH_WARNING);
     }
     tracing::info!(
         address = %server.address().0,
         incarnation = %shared.incarnation,
-        reactors = settings.reactors,
+        reactors = process.reactors,
+        shards = shared.shard.count,
         "listening"
     );
     rt.spawn(crate::log_limit::report_periodically(rt.clone()));
@@ -226,31 +167,30 @@ async fn serve(
         ready();
         starting.enter(Phase::Serving).await;
     });
-    let wrap = &|device| slower_device(rt, device, slowdown.devices);
-    let adder = DeviceAdder { node: &node, config, uring, opener, wrap };
-    let stopped = until_stopped(config, uring, &node, others.as_ref(), signals.stop);
-    let outcome = adder.serve_until(Box::pin(stopped)).await;
+    let (own_jobs, jobs) = mailbox::unbounded();
+    let reactors = std::iter::once(own_jobs).chain(others.device_jobs.iter().cloned()).collect();
+    let dispatcher = DeviceDispatcher { reactor, node: &node, reactors };
+    let stopped =
+        dispatcher.serve_until(Box::pin(until_stopped(config, uring, &node, &others, stop)));
+    let adder = DeviceAdder { reactor, shards: &local.shards, opener };
+    let outcome = adder.serve_until(jobs, stopped).await;
     if outcome.is_ok() {
         rt.spawn(async move { manager.enter(Phase::Stopping).await });
         node.membership().shut_down_gracefully().await;
     }
     let limit = if outcome.is_ok() { STOP_TIMEOUT } else { ABORT_TIMEOUT };
-    let others_end = async {
-        if let Some(others) = &mut others {
-            others.stop(rt, limit).await;
-        }
-    };
-    future::join(server.stop(limit), others_end).await;
+    future::join(server.stop(limit), others.stop_servers(rt, limit)).await;
     log_stopped(0, server.stats());
-    caller.close();
+    local.disconnect();
+    // A shard on a reactor that is stuck would never close its ring.
+    let can_close = others.disconnect(rt).await || shared.shard.count == 1;
     if outcome.is_ok()
+        && can_close
         && let Err(error) = node.stop().await
     {
         tracing::warn!(%error, "failed to close the commit log; no data is lost");
     }
-    if let Some(others) = others {
-        others.join();
-    }
+    others.join();
     outcome
 }
 
@@ -258,16 +198,15 @@ async fn serve(
 async fn until_stopped(
     config: &Config,
     uring: &Uring,
-    node: &Node,
-    others: Option<&SecondaryReactors>,
+    node: &Shard,
+    others: &SecondaryReactors,
     signals: OwnedFd,
 ) -> Result<(), DaemonError> {
     let signals = uring.adopt(signals);
     let signal = std::pin::pin!(uring.poll_fd(&signals, libc::POLLIN));
-    let log = node.context().log.clone();
     let failed = async {
         let ends = std::pin::pin!(node.membership().wait_for_exit());
-        match future::select(std::pin::pin!(log.failed()), ends).await {
+        match future::select(std::pin::pin!(node.log_failed()), ends).await {
             future::Either::Left((error, _)) => DaemonError::LogFailed(error),
             future::Either::Right((why, _)) if node.membership().is_removed() => {
                 DaemonError::NodeRemoved(why)
@@ -279,10 +218,7 @@ async fn until_stopped(
         }
     };
     let reactor_ended = async {
-        match others {
-            Some(others) => others.any_exited().await,
-            None => future::pending().await,
-        }
+        others.any_exited().await;
         DaemonError::ReactorEnded
     };
     let failed = async {

@@ -9,8 +9,8 @@
 
 mod peer_test;
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bb_cluster::ClusterMap;
@@ -36,11 +36,11 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// What one server knows about the locks of the others.
 #[derive(Default)]
 pub struct Fencing {
-    evidence: RefCell<Evidence>,
+    evidence: Mutex<Evidence>,
     /// Processes whose lock was free while they were running. Their lock proves nothing.
-    unlocked: RefCell<BTreeSet<ProcessId>>,
+    unlocked: Mutex<BTreeSet<ProcessId>>,
     /// For each process that work is waiting for: when the wait began, and when to log it next.
-    waits: RefCell<BTreeMap<ProcessId, (Instant, Instant)>>,
+    waits: Mutex<BTreeMap<ProcessId, (Instant, Instant)>>,
 }
 
 /// The locks that were seen held through one mount.
@@ -58,6 +58,10 @@ struct Evidence {
 enum Obstacle {
     LockHeld,
     LockUntested,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Fencing {
@@ -104,7 +108,7 @@ impl Fencing {
         if status.origin == LockOrigin::Missing || Mutant::TrustLocalLock.is_active() {
             return true;
         }
-        let evidence = self.evidence.borrow();
+        let evidence = lock(&self.evidence);
         if status.mount != evidence.mount {
             return false;
         }
@@ -116,13 +120,13 @@ impl Fencing {
         let is_visible = status.origin == LockOrigin::Local
             || seen_held == Some(process.incarnation)
             || evidence.crosses_hosts && bfs.properties().locks_are_shared;
-        is_visible && !self.unlocked.borrow().contains(&process)
+        is_visible && !lock(&self.unlocked).contains(&process)
     }
 
     /// Inspects a lock and records the evidence.
     async fn inspect(&self, bfs: &dyn Bfs, process: ProcessId) -> Result<LockStatus, BfsError> {
         let status = bfs.inspect_lock(process).await?;
-        let mut evidence = self.evidence.borrow_mut();
+        let mut evidence = lock(&self.evidence);
         if status.mount > evidence.mount {
             *evidence = Evidence { mount: status.mount, ..Evidence::default() };
         }
@@ -130,25 +134,25 @@ impl Fencing {
             let latest = evidence.held.entry(process.node).or_insert(process.incarnation);
             *latest = process.incarnation.max(*latest);
             evidence.crosses_hosts |= status.origin == LockOrigin::OtherHost;
-            self.unlocked.borrow_mut().remove(&process);
+            lock(&self.unlocked).remove(&process);
         }
         Ok(status)
     }
 
     /// True if the lock of `process` was held when it was last tested through the current mount.
     fn has_seen_held(&self, process: ProcessId) -> bool {
-        self.evidence.borrow().held.get(&process.node) >= Some(&process.incarnation)
-            && !self.unlocked.borrow().contains(&process)
+        lock(&self.evidence).held.get(&process.node) >= Some(&process.incarnation)
+            && !lock(&self.unlocked).contains(&process)
     }
 
     /// True if the current mount has shown a lock that another host holds.
     fn sees_other_hosts(&self) -> bool {
-        self.evidence.borrow().crosses_hosts
+        lock(&self.evidence).crosses_hosts
     }
 
     fn report_wait(&self, rt: &Rt, process: ProcessId, obstacle: Obstacle) {
         let now = rt.now();
-        let mut waits = self.waits.borrow_mut();
+        let mut waits = lock(&self.waits);
         let (since, next_report) = waits.entry(process).or_insert((now, now + FIRST_REPORT_DELAY));
         if now < *next_report {
             return;
@@ -177,7 +181,7 @@ impl Fencing {
     }
 
     fn end_wait(&self, rt: &Rt, process: ProcessId) {
-        let Some((since, _)) = self.waits.borrow_mut().remove(&process) else { return };
+        let Some((since, _)) = lock(&self.waits).remove(&process) else { return };
         let waited = rt.now().since(since);
         if waited >= FIRST_REPORT_DELAY {
             let (node, seconds) = (process.node.0, waited.as_secs());

@@ -210,7 +210,7 @@ impl LockTest<'_> {
         if !is_free || self.running_process(peer).await != Some(process) {
             return false;
         }
-        if self.fencing.unlocked.borrow_mut().insert(process) {
+        if super::lock(&self.fencing.unlocked).insert(process) {
             tracing::warn!(
                 node = peer.id,
                 address = peer.address,

@@ -133,7 +133,13 @@ impl FileService {
             if Mutant::TrustLooseChange.is_active() {
                 return Ok(());
             }
-            self.ctx.shared.writers.begin(fid_of(&bfs_handle)).fsync(&**bfs, &bfs_handle).await
+            self.ctx
+                .shared
+                .process_wide
+                .writers
+                .begin(fid_of(&bfs_handle))
+                .fsync(&**bfs, &bfs_handle)
+                .await
         };
         match self.ctx.retry_if_stale(truncate).await {
             Ok(()) => {}

@@ -31,8 +31,8 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use crate::authorize::{check_admin, check_server};
 use crate::files::{FileContext, FileService};
-use crate::membership::Membership;
 use crate::partition::{Mutation, Partition, PartitionHost};
+use crate::shards::Links;
 
 /// Timeout of a request to another partition. A listing waits for two rounds of them.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,20 +48,20 @@ pub struct LostService {
     ctx: FileContext,
     files: Rc<FileService>,
     host: Rc<PartitionHost>,
-    membership: Rc<Membership>,
+    links: Rc<Links>,
     /// The recreated partitions that this node is examining.
     examinations: RefCell<BTreeMap<PartitionId, examine::Progress>>,
 }
 
 impl LostService {
     /// Creates the service.
-    pub fn new(
+    pub(crate) fn new(
         ctx: FileContext,
         files: Rc<FileService>,
         host: Rc<PartitionHost>,
-        membership: Rc<Membership>,
+        links: Rc<Links>,
     ) -> Rc<Self> {
-        Rc::new(Self { ctx, files, host, membership, examinations: RefCell::default() })
+        Rc::new(Self { ctx, files, host, links, examinations: RefCell::default() })
     }
 
     /// Starts the background tasks. `recheck_blocks` makes this node's devices ask the homes about

@@ -10,7 +10,7 @@ use bb_proto::meta::{GetMap, GetMapReply, decode};
 use bb_proto::{Code, Kind, NodeId, Tick};
 use futures_util::future::select;
 
-use super::{Membership, NODE_REMOVED, RETRY_DELAY};
+use super::{Grant, Membership, NODE_REMOVED, RETRY_DELAY, ViewChange};
 use crate::lease::{DenialTimer, exit_after};
 
 /// Interval between reports of completed backfills.
@@ -39,7 +39,7 @@ impl Membership {
         }
         self.joined.set(true);
         self.changed.notify_all();
-        self.update_replicas();
+        self.publish(ViewChange { moves_replicas: true, ..ViewChange::default() });
         let tasks: [std::pin::Pin<Box<dyn Future<Output = ()>>>; 3] = [
             Box::pin(self.clone().renew_lease_loop()),
             Box::pin(self.clone().heartbeat_loop()),
@@ -134,10 +134,10 @@ impl Membership {
             self.apply_map_update(update);
         }
         self.shared.lease.is_valid(self.shared.map().epoch);
-        if !held && self.shared.lease.was_held() {
-            // The map is now recent enough to delete the local replicas that it does not list.
-            self.update_replicas();
-        }
+        // With the first lease, the map is recent enough to delete the replicas that it lacks.
+        let moves_replicas = !held && self.shared.lease.was_held();
+        let grant = Some(Grant { requested_at, length, epoch: reply.epoch });
+        self.publish(ViewChange { map: false, grant, moves_replicas });
     }
 
     /// Fetches the latest map from `from`, or from the leader.
@@ -236,7 +236,7 @@ mod tests {
                 shared: node.shared.clone(),
                 voter: RefCell::default(),
                 history: RefCell::new(crate::membership::MapHistory::new(&map)),
-                partitions: RefCell::default(),
+                shards: RefCell::default(),
                 joined: Cell::new(true),
                 changed: Notify::new(),
                 exit_reason: RefCell::default(),

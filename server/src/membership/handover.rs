@@ -5,32 +5,29 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::{Change, NewReplicas, Reconfigure};
-use bb_proto::ConfigNumber;
+use bb_proto::{ConfigNumber, PartitionId};
 
 use super::Membership;
-use crate::partition::Partition;
 
 /// How long new requests are blocked while operations in flight drain. After that the handover is
 /// abandoned.
-pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Membership {
-    pub(super) async fn hand_over_one(
-        self: &Rc<Self>,
-        partition: &Rc<Partition>,
-        change: NewReplicas,
-    ) {
-        let config = ConfigNumber(change.entry.config);
-        if !partition.begin_hand_over(config) {
+    /// Drains the partition of `change`. If that fails, nothing has been proposed yet, so the
+    /// partition simply keeps serving.
+    pub(super) async fn drain(&self, change: &NewReplicas) -> bool {
+        let Some(shards) = self.shards() else { return false };
+        let (partition, config) =
+            (PartitionId(change.partition), ConfigNumber(change.entry.config));
+        shards.drain(partition, config, DRAIN_TIMEOUT).await
+    }
+
+    pub(super) async fn hand_over_one(self: &Rc<Self>, change: NewReplicas) {
+        if !self.drain(&change).await {
             return;
         }
-        let process = self.shared.process();
-        let drained = self.rt.timeout(DRAIN_TIMEOUT, partition.drained(config, process)).await;
-        if !drained.unwrap_or(false) {
-            // Nothing has been proposed yet, so this node can simply resume.
-            partition.end_hand_over(config);
-            return;
-        }
+        let (partition, config) = (PartitionId(change.partition), change.entry.config);
         let executed = self.reconfigure(change.clone()).await;
         if executed {
             return self.fetch_map(None).await;
@@ -38,8 +35,8 @@ impl Membership {
         // The command may still be applied later. Supersede it with one that keeps the role here.
         loop {
             let map = self.shared.map();
-            let entry = map.partition(partition.id()).cloned().unwrap_or_default();
-            if entry.config != config.0 || entry.primary != self.shared.node.0 {
+            let entry = map.partition(partition).cloned().unwrap_or_default();
+            if entry.config != config || entry.primary != self.shared.node.0 {
                 return;
             }
             if self.reconfigure(NewReplicas { entry, ..change.clone() }).await {

@@ -16,8 +16,8 @@ use crate::context::Stream;
 /// Minimum time between two writes of the map. It bounds the log space that a burst of changes uses.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Version of the records of this stream.
-const FORMAT_VERSION: u32 = 1;
+/// The newest version of the records of this stream.
+const FORMAT_VERSION: u32 = 2;
 
 /// A record or snapshot of the stream. Fields that are set replace the previous values.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -32,6 +32,9 @@ struct LocalRecord {
     incarnation: Option<u64>,
     #[prost(uint32, optional, tag = "5")]
     node: Option<u32>,
+    /// From version 2 on.
+    #[prost(uint32, optional, tag = "6")]
+    shards: Option<u32>,
 }
 
 /// The local state after replay.
@@ -41,12 +44,30 @@ pub struct LocalState {
     tick: u64,
     incarnation: u64,
     node: u32,
+    /// `None` for one shard.
+    shards: Option<u32>,
 }
 
 impl LocalState {
     /// State of a node that was just formatted.
     pub fn new(node: NodeId, map: &ClusterMap) -> Self {
-        Self { map: map.encode_map(), tick: 1, incarnation: 0, node: node.0 }
+        Self { map: map.encode_map(), tick: 1, incarnation: 0, node: node.0, shards: None }
+    }
+
+    /// The same for a node with this many shards.
+    #[must_use]
+    pub fn with_shards(self, shards: u32) -> Self {
+        Self { shards: (shards > 1).then_some(shards), ..self }
+    }
+
+    /// The number of the node's shards.
+    pub fn shards(&self) -> u32 {
+        self.shards.unwrap_or(1)
+    }
+
+    /// A release without shards can still open a node that has one, and must refuse any other.
+    const fn version(&self) -> u32 {
+        if self.shards.is_some() { FORMAT_VERSION } else { 1 }
     }
 
     /// Applies a record or a snapshot.
@@ -67,13 +88,15 @@ impl LocalState {
         self.tick = self.tick.max(record.tick.unwrap_or(0));
         self.incarnation = self.incarnation.max(record.incarnation.unwrap_or(0));
         self.node = record.node.unwrap_or(self.node);
+        self.shards = record.shards.or(self.shards);
         Ok(())
     }
 
     /// Encodes a snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
         LocalRecord {
-            version: FORMAT_VERSION,
+            version: self.version(),
+            shards: self.shards,
             map: Some(self.map.clone()),
             tick: Some(self.tick),
             incarnation: Some(self.incarnation),
@@ -131,7 +154,7 @@ impl LocalStore {
     /// If the log fails.
     pub async fn begin_incarnation(&self, incarnation: Incarnation) -> Result<(), LogError> {
         let record = LocalRecord {
-            version: FORMAT_VERSION,
+            version: self.state.borrow().version(),
             incarnation: Some(incarnation.0),
             ..LocalRecord::default()
         };

@@ -14,6 +14,7 @@
 //! | `heartbeat` | monitoring peers |
 //! | `restore` | restoring a lost Raft majority |
 //! | `serve` | request handlers |
+//! | `shards` | the interface to the shards of this node |
 //!
 //! `docs/replication.md` is the specification.
 
@@ -28,14 +29,17 @@ mod propose;
 mod raft;
 mod restore;
 mod serve;
+mod shards;
 mod shutdown;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{ClusterMap, CommandResult, LeaseHistory, MapHistory, PlanLimits, Suspicion};
+use bb_cluster::{
+    ClusterMap, CommandResult, LeaseHistory, MapHistory, NodeEntry, PlanLimits, Suspicion,
+};
 use bb_commitlog::Log;
 use bb_proto::cluster::FilledReplica;
 use bb_proto::{ConfigNumber, NodeId, PartitionId};
@@ -44,13 +48,13 @@ use bb_runtime::sync::Notify;
 use bb_transport::Caller;
 
 use crate::context::{Context, Shared};
-use crate::partition::PartitionHost;
 
 pub use local::{LocalState, LocalStore};
 pub use raft::state_machine::ReplicatedState;
 pub use raft::storage::{RaftReplay, RaftStorage};
 pub use raft::voter::{VoterError, create_raft_group};
 pub use restore::adopt_restored_map;
+pub use shards::{Grant, LocalShards, ViewChange};
 
 use raft::voter::Voter;
 
@@ -72,7 +76,7 @@ pub struct Membership {
     voter: RefCell<Option<Rc<Voter>>>,
     /// Computes deltas up to this node's current map.
     history: RefCell<MapHistory>,
-    partitions: RefCell<Weak<PartitionHost>>,
+    shards: RefCell<Option<Rc<dyn LocalShards>>>,
     /// This process's `Started` command was applied, and the current map shows it.
     joined: Cell<bool>,
     changed: Notify,
@@ -132,7 +136,7 @@ impl Membership {
             local: init.local,
             voter: RefCell::default(),
             history: RefCell::new(MapHistory::new(&map)),
-            partitions: RefCell::default(),
+            shards: RefCell::default(),
             joined: Cell::new(false),
             changed: Notify::new(),
             exit_reason: RefCell::default(),
@@ -149,9 +153,10 @@ impl Membership {
         Ok(membership)
     }
 
-    /// Joins the cluster as a new incarnation, and then keeps `partitions` in step with the map.
-    pub fn start(self: &Rc<Self>, partitions: &Rc<PartitionHost>) {
-        *self.partitions.borrow_mut() = Rc::downgrade(partitions);
+    /// Joins the cluster as a new incarnation, and then keeps `shards` in step with the map.
+    /// Call it right after [`Membership::new`], so that they miss no map.
+    pub fn start(self: &Rc<Self>, shards: Rc<dyn LocalShards>) {
+        *self.shards.borrow_mut() = Some(shards);
         let this = self.clone();
         self.rt.spawn(async move { this.run().await });
     }
@@ -199,7 +204,7 @@ impl Membership {
     /// Ends the lease and makes this process exit, so that it can restart as a new incarnation.
     pub(crate) fn request_exit(&self, why: String) {
         tracing::warn!(why, "this process must exit");
-        self.shared.lease.end();
+        drop(self.end_lease());
         self.exit_reason.borrow_mut().get_or_insert(why);
         self.changed.notify_all();
     }
@@ -207,7 +212,7 @@ impl Membership {
     /// Stops the service, ends the lease and shuts the voter down.
     pub fn stop(&self) {
         self.stopping.set(true);
-        self.shared.lease.end();
+        drop(self.end_lease());
         if let Some(voter) = &*self.voter.borrow() {
             voter.consensus.shutdown();
         }
@@ -260,9 +265,12 @@ impl Membership {
         self.shared.set_map(map);
         self.local.persist_map(&self.shared.map());
         self.update_voter();
-        if !self.joined.get() {
-            return;
-        }
+        let moves_replicas = self.joined.get() && self.stays_member(entry);
+        self.publish(ViewChange { map: true, moves_replicas, ..ViewChange::default() });
+    }
+
+    /// Returns true if this process is active in the new map, and otherwise makes it exit.
+    fn stays_member(self: &Rc<Self>, entry: Option<NodeEntry>) -> bool {
         if self.leading_voter().is_ok() {
             self.broadcast_epoch();
         }
@@ -271,16 +279,11 @@ impl Membership {
                 self.exit_permanently(NODE_REMOVED.to_owned());
             }
             Some(node) if node.is_active() && node.incarnation == self.shared.incarnation.0 => {
-                self.update_replicas();
+                return true;
             }
             _ => self.request_exit("the cluster has marked this node down".to_owned()),
         }
-    }
-
-    fn update_replicas(&self) {
-        if let Some(host) = self.partitions.borrow().upgrade() {
-            host.follow_map(self.shared.lease.was_held());
-        }
+        false
     }
 }
 

@@ -180,9 +180,7 @@ impl Membership {
 
     /// Retries a proposal until it is applied or rejected, and fetches the resulting map.
     pub async fn propose_and_fetch(self: &Rc<Self>, change: Change) -> CommandResult {
-        let executed = self.propose(change).await;
-        self.fetch_map(None).await;
-        executed
+        self.change_map(change).await
     }
 
     /// Reports a node's log as corrupt. Retries if the node restarts meanwhile, because the new

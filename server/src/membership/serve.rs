@@ -9,11 +9,11 @@ use bb_proto::cluster::{
     Suspect,
 };
 use bb_proto::meta::{Done, GetMap, GetMapReply, decode, encode};
-use bb_proto::{Code, Failure, Kind, NodeId, PartitionId};
+use bb_proto::{Code, Failure, Kind, NodeId};
 use bb_transport::{Incoming, Response};
 
-use super::Membership;
 use super::raft::voter::Voter;
+use super::{Membership, ViewChange};
 use crate::authorize::check_server;
 use crate::partition::MembershipHooks as _;
 
@@ -76,6 +76,7 @@ impl Membership {
 
     /// Installs the map and tick from this voter's applied state.
     pub(super) fn sync_from_raft(self: &Rc<Self>, voter: &Voter) {
+        let tick = self.shared.tick();
         let newer = {
             let state = voter.replicated.state();
             self.shared.set_tick(state.tick);
@@ -83,6 +84,8 @@ impl Membership {
         };
         if let Some(map) = newer {
             self.install_map(map);
+        } else if self.shared.tick() != tick {
+            self.publish(ViewChange::default());
         }
     }
 
@@ -148,13 +151,9 @@ impl Membership {
 
     fn handle_handover(self: &Rc<Self>, request: &HandOver) -> Result<(), Failure> {
         let wanted: Reconfigure = decode(&request.reconfigure)?;
-        let host = self.partitions.borrow().upgrade();
-        let Some(host) = host else { return Ok(()) };
         for change in wanted.changes {
-            if let Some(partition) = host.partition(PartitionId(change.partition)) {
-                let this = self.clone();
-                self.rt.spawn(async move { this.hand_over_one(&partition, change).await });
-            }
+            let this = self.clone();
+            self.rt.spawn(async move { this.hand_over_one(change).await });
         }
         Ok(())
     }

@@ -10,13 +10,12 @@ use std::time::Duration;
 use bb_cluster::{
     Change, Command, NewReplicas, NodeIncarnation, PartitionEntry, Reconfigure, fail_over,
 };
-use bb_proto::{ConfigNumber, PartitionId};
+use bb_mutants::Mutant;
+use bb_proto::PartitionId;
 use futures_util::future::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
-use super::handover::DRAIN_TIMEOUT;
 use super::{Membership, RETRY_DELAY};
-use crate::partition::Partition;
 
 /// Timeout for handing over all partitions: the drain timeout plus two map updates.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,8 +33,6 @@ impl Membership {
         let began = self.rt.now();
         let given = self.rt.timeout(HANDOVER_TIMEOUT, self.hand_over_all()).await;
         let lead = self.rt.timeout(MAP_UPDATE_TIMEOUT, self.transfer_leadership()).await;
-        // The remaining partitions stop serving now, so the map may fail them over at once.
-        self.shared.lease.end();
         let down = self.rt.timeout(MAP_UPDATE_TIMEOUT, self.mark_self_down()).await;
         tracing::info!(
             handover_finished = given.is_ok(),
@@ -53,16 +50,11 @@ impl Membership {
     }
 
     async fn hand_over_all(self: &Rc<Self>) {
-        let host = self.partitions.borrow().upgrade();
-        let Some(host) = host else { return };
         let map = self.shared.map();
-        let wanted = host.replicas().into_iter().filter_map(|partition| {
-            let entry = map.partition(partition.id())?;
-            let change = self.handover_change(partition.id(), entry)?;
-            Some((partition, change))
-        });
-        let mut drains: FuturesUnordered<_> =
-            wanted.map(|(partition, change)| self.drain(partition, change)).collect();
+        let entries = (0..).map(PartitionId).zip(&map.partitions);
+        let wanted = entries.filter_map(|(id, entry)| self.handover_change(id, entry));
+        let drain = async |change| self.drain(&change).await.then_some(change);
+        let mut drains: FuturesUnordered<_> = wanted.map(drain).collect();
         // Idle partitions go in one command. The others follow as they finish draining.
         while let Some(first) = drains.next().await {
             let mut changes: Vec<NewReplicas> = first.into_iter().collect();
@@ -95,22 +87,6 @@ impl Membership {
         Some(NewReplicas { partition: id.0, entry: next })
     }
 
-    /// Drains the partition and returns the change to propose. A partition that does not drain in
-    /// time keeps serving until shutdown.
-    async fn drain(&self, partition: Rc<Partition>, change: NewReplicas) -> Option<NewReplicas> {
-        let config = ConfigNumber(change.entry.config);
-        if !partition.begin_hand_over(config) {
-            return None;
-        }
-        let process = self.shared.process();
-        let drained = self.rt.timeout(DRAIN_TIMEOUT, partition.drained(config, process)).await;
-        if drained.unwrap_or(false) {
-            return Some(change);
-        }
-        partition.end_hand_over(config);
-        None
-    }
-
     async fn transfer_leadership(&self) {
         let voter = self.voter.borrow().clone();
         let Some(voter) = voter else { return };
@@ -123,8 +99,13 @@ impl Membership {
         }
     }
 
-    /// Proposes `Down` for this process, which has already ended its lease.
+    /// Ends the lease and proposes `Down` for this process. Once every shard has confirmed, the
+    /// remaining partitions no longer serve, so the map may fail them over at once.
     async fn mark_self_down(self: &Rc<Self>) {
+        let confirmed = self.end_lease();
+        if !Mutant::DownBeforeShardsConfirm.is_active() {
+            confirmed.await;
+        }
         let name =
             NodeIncarnation { node: self.shared.node.0, incarnation: self.shared.incarnation.0 };
         let executed = self.propose(Change::Down(name)).await;

@@ -19,6 +19,7 @@ pub(super) fn render(sample: &Sample) -> Reply {
     requests(&mut out, &sample.requests);
     devices(&mut out, sample);
     data(&mut out, &sample.status);
+    shards(&mut out, &sample.status);
     backing_file_system(&mut out, &sample.status);
     rebuild(&mut out, &sample.status);
     if let Some(health) = sample.health() {
@@ -151,6 +152,18 @@ fn data(out: &mut Families, status: &NodeStatus) {
         ("auto_purged_bytes_total", "Bytes that automatic purges dropped.", engine.purged_bytes),
         ("auto_sync_paused_files", "Files whose automatic sync is paused after an error.", engine.paused_files),
     ]);
+}
+
+#[rustfmt::skip]
+fn shards(out: &mut Families, status: &NodeStatus) {
+    for (number, shard) in status.shards.iter().enumerate() {
+        out.add_all(&[("shard", &number.to_string())], &[
+            ("shard_requests_total", "Requests that a shard has served.", shard.requests),
+            ("shard_partitions", "Partitions whose primary is a shard.", shard.partitions.into()),
+            ("shard_commit_log_used_bytes", "The used part of a shard's ring.", shard.log_used_bytes),
+            ("shard_metadata_used_bytes", "The memory that a shard's metadata uses.", shard.metadata_bytes),
+        ]);
+    }
 }
 
 #[rustfmt::skip]

@@ -30,7 +30,7 @@ use bb_runtime::{Instant, Rt};
 use futures_channel::oneshot;
 use futures_util::future;
 
-use crate::node::Node;
+use crate::node::Shard;
 use http::Reply;
 use sample::{Query, Sample, Scope};
 
@@ -62,7 +62,7 @@ impl Monitoring {
     }
 
     /// Starts to answer with the figures of `node`. Call it on the node's reactor.
-    pub fn attach(&mut self, node: &Rc<Node>) {
+    pub fn attach(&mut self, node: &Rc<Shard>) {
         let (sender, queries): (_, Receiver<Query>) = mailbox::bounded(2);
         if self.node.take().is_some_and(|attach| attach.send(sender).is_ok()) {
             node.context().rt.spawn(sample::answer(Rc::downgrade(node), queries));

@@ -14,8 +14,8 @@ use bb_transport::{Address, CallError, Outgoing};
 use futures_channel::oneshot;
 use futures_util::future::{join, join_all};
 
-use crate::node::Node;
 use crate::node::request_stats::RequestStats;
+use crate::node::{Figures, Shard};
 
 /// As in `bbadm cluster status`.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -64,7 +64,7 @@ impl Sample {
 }
 
 /// Answers queries until the monitoring thread or the node ends.
-pub(super) async fn answer(node: Weak<Node>, mut queries: Receiver<Query>) {
+pub(super) async fn answer(node: Weak<Shard>, mut queries: Receiver<Query>) {
     while let Some(Query { scope, reply }) = queries.recv().await {
         let Some(node) = node.upgrade() else { return };
         // A scrape must not wait for a status page's poll of a dead node.
@@ -72,18 +72,14 @@ pub(super) async fn answer(node: Weak<Node>, mut queries: Receiver<Query>) {
     }
 }
 
-async fn take(node: &Rc<Node>, scope: Scope) -> Sample {
+async fn take(node: &Rc<Shard>, scope: Scope) -> Sample {
     let shared = &node.context().shared;
     let polls = scope == Scope::Cluster || node.membership().leader() == Some(shared.node);
     let map = shared.map();
     let others = map.nodes.iter().filter(|n| polls && n.id != shared.node.0 && !n.has_left());
     let replies = join_all(others.map(async |entry| (entry.id, poll(node, entry).await)));
-    // The local counters are read together, so that they agree with each other.
-    let local = async {
-        let status = node.status(PASSIVE).await;
-        (status, node.request_stats(), node.context().log.device_stats(), node.device_stats())
-    };
-    let ((status, requests, log, devices), replies) = join(local, replies).await;
+    let (figures, replies) = join(node.figures(PASSIVE), replies).await;
+    let Figures { status, requests, log, devices } = figures;
     let cluster = || ClusterSample { map: (*map).clone(), replies: BTreeMap::from_iter(replies) };
     Sample {
         cluster_id: map.cluster.clone(),
@@ -96,7 +92,7 @@ async fn take(node: &Rc<Node>, scope: Scope) -> Sample {
     }
 }
 
-async fn poll(node: &Node, entry: &NodeEntry) -> Result<NodeStatus, String> {
+async fn poll(node: &Shard, entry: &NodeEntry) -> Result<NodeStatus, String> {
     let body = meta::encode(&PASSIVE);
     let request = Outgoing::new(Kind::NodeStatus, ServiceClass::Control, POLL_TIMEOUT, body);
     let reply = node.context().caller.call(&Address::from(entry.address.as_str()), request).await;

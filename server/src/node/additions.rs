@@ -1,11 +1,11 @@
 //! Queues the administrators' requests to add a device, and reports their progress.
 //!
 //! A node cannot open devices. The program that runs it takes each request from the queue, opens
-//! the device and calls [`Node::add_device`]. Zero-filling can take hours, so the client polls.
+//! the device and calls [`Shard::add_device`]. Zero-filling can take hours, so the client polls.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bb_proto::device_change::{AddDevice, AddDeviceState, AddDeviceStatus};
 use bb_proto::meta::{decode, encode};
@@ -13,7 +13,7 @@ use bb_proto::{Code, Failure, Kind};
 use bb_runtime::sync::Notify;
 use bb_transport::{Incoming, Response};
 
-use super::Node;
+use super::Shard;
 use crate::authorize::check_admin;
 
 /// The number of additions that are remembered, whether they wait, run or have ended.
@@ -21,28 +21,32 @@ const ADDITIONS_MAX: usize = 32;
 /// `PATH_MAX`.
 const NAME_BYTES_MAX: usize = 4096;
 
-/// One request to add a device.
+/// One request to add a device. The reactor that opens the device updates its state.
 pub(crate) struct Addition {
     pub(crate) request: AddDevice,
-    pub(crate) state: RefCell<AddDeviceState>,
+    state: Mutex<AddDeviceState>,
 }
 
 impl Addition {
+    pub(crate) fn state(&self) -> MutexGuard<'_, AddDeviceState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn has_ended(&self) -> bool {
-        self.state.borrow().has_ended()
+        self.state().has_ended()
     }
 }
 
 /// The additions in the order of their requests.
 #[derive(Default)]
 pub(super) struct Additions {
-    all: RefCell<VecDeque<Rc<Addition>>>,
+    all: RefCell<VecDeque<Arc<Addition>>>,
     queued: Notify,
 }
 
-impl Node {
+impl Shard {
     /// Returns the oldest addition that has not ended, and waits if there is none.
-    pub(crate) async fn next_addition(&self) -> Rc<Addition> {
+    pub(crate) async fn next_addition(&self) -> Arc<Addition> {
         loop {
             let queued = self.additions.queued.notified();
             let next = self.additions.all.borrow().iter().find(|one| !one.has_ended()).cloned();
@@ -60,14 +64,14 @@ impl Node {
         } else {
             let AddDeviceStatus { job } = decode(&request.body)?;
             let all = self.additions.all.borrow();
-            let found = all.iter().find(|one| one.state.borrow().job == job).cloned();
+            let found = all.iter().find(|one| one.state().job == job).cloned();
             found.ok_or_else(|| Failure::new(Code::Stale, "the node has no such addition"))?
         };
-        let state = addition.state.borrow();
+        let state = addition.state();
         Ok(Response::body(encode(&*state)))
     }
 
-    async fn queue_addition(&self, incoming: &Incoming) -> Result<Rc<Addition>, Failure> {
+    async fn queue_addition(&self, incoming: &Incoming) -> Result<Arc<Addition>, Failure> {
         let (shared, request) = (&self.ctx.shared, decode::<AddDevice>(&incoming.body)?);
         if request.name.len() > NAME_BYTES_MAX {
             return Err(Failure::errno(libc::ENAMETOOLONG, "the device's name is too long"));
@@ -80,7 +84,7 @@ impl Node {
                 format!("node {} now runs at the address of node {}", shared.node, request.node);
             return Err(Failure::errno(libc::ENXIO, text));
         }
-        if !self.membership.has_joined() || !self.has_lease() {
+        if !self.membership().has_joined() || !self.has_lease() {
             return Err(Failure::new(Code::Busy, "the node has no lease"));
         }
         let all = &mut *self.additions.all.borrow_mut();
@@ -94,7 +98,7 @@ impl Node {
             all.pop_front();
         }
         let state = AddDeviceState { job: self.ctx.rt.random_u64(), ..AddDeviceState::default() };
-        let addition = Rc::new(Addition { request, state: RefCell::new(state) });
+        let addition = Arc::new(Addition { request, state: Mutex::new(state) });
         all.push_back(addition.clone());
         self.additions.queued.notify_all();
         Ok(addition)

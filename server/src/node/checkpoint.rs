@@ -7,7 +7,7 @@ use std::time::Duration;
 use bb_commitlog::{LogError, LogErrorKind, StreamId};
 use bb_proto::Code;
 
-use super::Node;
+use super::Shard;
 use crate::context::Stream;
 
 /// Polling interval. Even the smallest log takes at least this long to fill by half.
@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// plus what is appended while the snapshots are written.
 const START_PERMILLE: u64 = 400;
 
-impl Node {
+impl Shard {
     /// Keeps log usage below the threshold until the node stops.
     pub(super) async fn run_checkpoints(self: Rc<Self>) {
         loop {
@@ -48,13 +48,13 @@ impl Node {
 
     async fn checkpoint(&self, id: StreamId) -> Result<(), LogError> {
         let append = match Stream::from_id(id) {
-            Some(Stream::Map) => match self.membership.checkpoint_raft_log() {
+            Some(Stream::Map) => match self.membership().checkpoint_raft_log() {
                 Some(written) => return written.await,
                 // The stream belongs to a former voter.
                 None => self.ctx.log.retire(id)?,
             },
             Some(Stream::Node) => {
-                self.ctx.log.checkpoint(id, self.membership.local().snapshot())?
+                self.ctx.log.checkpoint(id, self.membership().local().snapshot())?
             }
             Some(Stream::Blocks { device, page }) => match self.stores.get(&device) {
                 Some(store) => store.checkpoint(page)?,

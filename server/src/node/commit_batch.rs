@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 
 /// Passes each commit to `service` as a request of its own, so that every check of a single commit
 /// applies. A result that waits for the others is like a reply that the network delays.
-pub(super) async fn serve(
+pub(crate) async fn serve(
     service: Rc<impl Service>,
     request: Incoming,
 ) -> Result<Response, Failure> {

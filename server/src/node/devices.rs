@@ -24,7 +24,7 @@ use bb_proto::meta::DeviceStatus;
 use bb_proto::{DeviceId, Incarnation};
 use bb_runtime::sync::Semaphore;
 
-use super::Node;
+use super::Shard;
 use super::format::uuid;
 use crate::blockstore::{self, BlockStore, BlockStoreConfig, OpenError, Recovery, Uuid};
 use crate::context::Stream;
@@ -73,9 +73,9 @@ impl DeviceChanges {
     }
 }
 
-impl Node {
-    /// Formats `device` and puts it into service under a new id. Its contents are lost, so the
-    /// caller must have checked them. Waits while the cluster has no quorum.
+impl Shard {
+    /// Formats `device` and puts it into service in this shard, under a new id. Its contents are lost,
+    /// so the caller must have checked them. Waits while the cluster has no quorum.
     ///
     /// # Errors
     /// [`DeviceChangeError`]. The node's other devices are unaffected.
@@ -84,7 +84,7 @@ impl Node {
         device: DeviceRef,
     ) -> Result<DeviceId, DeviceChangeError> {
         let _turn = self.device_changes.turn.acquire(1).await;
-        self.membership.joined().await;
+        self.links.joined().await;
         let (shared, uuid) = (&self.ctx.shared, uuid(&self.ctx.rt));
         let command = |id| {
             Change::AddDevice(AddDevice {
@@ -97,18 +97,19 @@ impl Node {
                 },
             })
         };
-        let reserved = self.membership.change_map(command(None)).await;
+        let reserved = self.links.change_map(command(None)).await;
         let id =
             *reserved.devices.first().ok_or(DeviceChangeError::Rejected(reserved.rejection))?;
         let id = DeviceId(id);
         let store = self.format_store(&device, id, Uuid(uuid)).await?;
         self.device_changes.entering.set(Some(id));
+        self.device_table.insert(id, self.id().index);
         self.stores.insert(store.clone());
         self.start_store(&store);
-        let entered = self.membership.change_map(command(Some(id.0))).await;
+        let entered = self.links.change_map(command(Some(id.0))).await;
         while entered.rejection.is_empty() && shared.map().device(id).is_none() {
             self.ctx.rt.sleep(MAP_RETRY_DELAY).await;
-            self.membership.update_map().await;
+            self.links.update_map().await;
         }
         self.device_changes.entering.set(None);
         if !entered.rejection.is_empty() {
@@ -117,7 +118,7 @@ impl Node {
         }
         if let Some(why) = store.device_failure() {
             // The store may have reported its failure before the map had the device.
-            self.membership.mark_device_failed(id).await;
+            self.links.mark_device_failed(id).await;
             return Err(DeviceChangeError::Failed(why));
         }
         tracing::info!(device = %id, name = device.info().name, "added a data device");
@@ -144,7 +145,7 @@ impl Node {
         Ok(Recovery::new(superblock).finish(env, device.clone(), config, |_| {}).await?.0)
     }
 
-    /// Retires one of this node's devices at once, and closes it. The blocks that it still holds
+    /// Retires one of this shard's devices at once, and closes it. The blocks that it still holds
     /// are lost, as after a failure. To move them first, propose [`Change::Drain`] for the device
     /// instead: the node then retires it when it is empty. Waits while the cluster has no quorum.
     ///
@@ -154,7 +155,7 @@ impl Node {
         let entry = self.own_devices().into_iter().find(|entry| entry.id == id.0);
         let incarnation = entry.ok_or(DeviceChangeError::NotHere(id))?.incarnation;
         let name = DeviceIncarnation { device: id.0, incarnation };
-        let executed = self.membership.change_map(Change::RetireDevice(name)).await;
+        let executed = self.links.change_map(Change::RetireDevice(name)).await;
         if !executed.rejection.is_empty() {
             return Err(DeviceChangeError::Rejected(executed.rejection));
         }
@@ -169,14 +170,17 @@ impl Node {
         serving.map(|s| (s.superblock().device, s.superblock().uuid, s.status().name)).collect()
     }
 
-    /// This node's entries in the map, except the retired ones.
-    fn listed_devices(&self) -> impl Iterator<Item = DeviceEntry> + use<> {
+    /// This shard's entries in the map, except the retired ones.
+    pub(super) fn listed_devices(&self) -> impl Iterator<Item = DeviceEntry> + use<> {
         self.own_devices().into_iter().filter(|entry| !entry.retired)
     }
 
+    /// The first shard answers for the devices that this process has never seen.
     fn own_devices(&self) -> Vec<DeviceEntry> {
         let (map, node) = (self.ctx.shared.map(), self.ctx.shared.node.0);
-        map.devices.iter().filter(|entry| entry.node == node).cloned().collect()
+        let shard = |entry: &DeviceEntry| self.device_table.get(DeviceId(entry.id)).unwrap_or(0);
+        let is_own = |entry: &&DeviceEntry| entry.node == node && shard(entry) == self.id().index;
+        map.devices.iter().filter(is_own).cloned().collect()
     }
 
     /// The status of a device without a store. It names the device if this process has closed it.
@@ -191,7 +195,7 @@ impl Node {
 
     /// Keeps the stores and the map in step until the node stops.
     pub(super) async fn watch_devices(self: Rc<Self>) {
-        self.membership.joined().await;
+        self.links.joined().await;
         while !self.stopping.get() {
             self.check_devices().await;
             self.ctx.rt.sleep(WATCH_INTERVAL).await;
@@ -214,7 +218,7 @@ impl Node {
             } else if entry.state() == DeviceState::Active && store.is_none() {
                 // The start did not miss the device, because its copy of the map was older.
                 tracing::error!(device = %id, "data device is missing; marking it as failed");
-                self.membership.mark_device_failed(id).await;
+                self.links.mark_device_failed(id).await;
             }
         }
     }

@@ -9,7 +9,8 @@ use bb_cluster::{
 };
 use bb_commitlog::format::RING_OFFSET;
 use bb_commitlog::{
-    ClusterUuid, FormatOptions as LogFormat, Log, LogError, LogIdentity, LogUuid, Nonce, Options,
+    ClusterUuid, FormatOptions as LogFormat, Layout, Log, LogError, LogIdentity, LogUuid, Nonce,
+    Options,
 };
 use bb_nvme::DeviceRef;
 use bb_proto::cluster::{Propose, ProposeReply};
@@ -25,6 +26,8 @@ use crate::context::Stream;
 use crate::membership::{LocalState, create_raft_group};
 use crate::partition::PartitionState;
 use crate::partition::snapshot::encode_snapshot;
+use crate::shard_id::shard_of;
+use crate::shards::ShardPlan;
 
 /// Maximum number of partitions. Each needs one of the commit log's 65,536 streams.
 pub const PARTITIONS_MAX: u32 = 32_768;
@@ -56,6 +59,8 @@ pub struct FormatPlan {
     pub policy: bb_cluster::Policy,
     /// Zero-fill the devices first. See invariant 13 (volatile caches).
     pub zero_fill: bool,
+    /// The node's shards.
+    pub shards: ShardPlan,
 }
 
 /// A progress callback. It receives the device name, the bytes done and the total bytes.
@@ -68,13 +73,14 @@ pub(super) fn uuid(rt: &Rt) -> [u8; 16] {
     bits.to_be_bytes()
 }
 
+/// The superblocks, and a ring of 16 groups of the largest size.
+pub const LOG_BYTES_MIN: u64 = RING_OFFSET + 16 * bb_runtime::SLAB_BYTES_MAX as u64;
+
 /// Checks that `device` is large enough for a commit log, or else for data.
 ///
 /// # Errors
 /// [`StartError`].
 pub fn check_capacity(device: &DeviceRef, is_log: bool) -> Result<(), StartError> {
-    /// The superblocks, and a ring of 16 groups of the largest size.
-    const LOG_BYTES_MIN: u64 = RING_OFFSET + 16 * bb_runtime::SLAB_BYTES_MAX as u64;
     /// The superblocks, and one chunk.
     const DATA_BYTES_MIN: u64 = 2 * blockstore::CHUNK_BYTES;
     let found = device.info().capacity_bytes;
@@ -116,9 +122,11 @@ pub async fn format(
         nonce: Nonce(rt.random_u64()),
     };
     let named: Vec<(u32, [u8; 16])> = (1..).zip(devices.iter().map(|_| uuid(rt))).collect();
-    let log = format_log(rt, pool, log_device, identity, plan.zero_fill, progress).await?;
-    let capacities =
-        format_devices(pool, devices, &named, identity, plan.zero_fill, progress).await?;
+    let layout = Layout::new(identity, plan.shards.count(), log_device.info().capacity_bytes);
+    let stores =
+        NewStores { rt, pool, log_device, layout, shards: &plan.shards, zero_fill: plan.zero_fill };
+    let log = stores.format_log(plan.partitions, progress).await?;
+    let capacities = stores.format_devices(devices, &named, progress).await?;
     let entries = named
         .iter()
         .zip(capacities)
@@ -136,8 +144,7 @@ pub async fn format(
     let state = ClusterState::new(first_map(plan, identity, entries), Tick(1))?;
     let map = state.map.clone();
     create_raft_group(rt, &log, 1, state).await?;
-    create_partitions(&log, plan.partitions).await?;
-    write_local_state(&log, NodeId(plan.node), &map).await?;
+    write_local_state(&log, NodeId(plan.node), &map, layout).await?;
     log.close().await?;
     Ok(map)
 }
@@ -176,13 +183,16 @@ pub async fn join(
         witness: plan.witness,
         ..Join::default()
     };
-    let log = format_log(rt, pool, log_device, identity, plan.zero_fill, progress).await?;
+    let layout = Layout::new(identity, plan.shards.count(), log_device.info().capacity_bytes);
+    let stores =
+        NewStores { rt, pool, log_device, layout, shards: &plan.shards, zero_fill: plan.zero_fill };
+    let log = stores.format_log(0, progress).await?;
     let (joined, map) = propose(rt, plan, Change::Join(join)).await?;
     let node = NodeId(joined.node);
     let named: Vec<(u32, [u8; 16])> = joined.devices.into_iter().zip(uuids).collect();
     let finish = async {
-        format_devices(pool, devices, &named, identity, plan.zero_fill, progress).await?;
-        write_local_state(&log, node, &map).await?;
+        stores.format_devices(devices, &named, progress).await?;
+        write_local_state(&log, node, &map, layout).await?;
         Ok(log.close().await?)
     };
     let finished = finish.await;
@@ -213,6 +223,8 @@ pub struct JoinPlan {
     pub witness: bool,
     /// Zero-fill the devices first (invariant 13).
     pub zero_fill: bool,
+    /// The node's shards.
+    pub shards: ShardPlan,
     /// Sends requests to the cluster's nodes.
     pub caller: Rc<dyn Caller>,
     /// How long to retry.
@@ -275,66 +287,93 @@ async fn propose(
     Err(refused(last))
 }
 
-/// Formats devices with the given ids and UUIDs, and returns their usable sizes in bytes.
-async fn format_devices(
-    pool: &BufPool,
-    devices: &[DeviceRef],
-    named: &[(u32, [u8; 16])],
-    identity: LogIdentity,
+/// The log and the data devices of a new node.
+struct NewStores<'a> {
+    rt: &'a Rt,
+    pool: &'a BufPool,
+    log_device: &'a DeviceRef,
+    layout: Layout,
+    shards: &'a ShardPlan,
     zero_fill: bool,
-    progress: Progress<'_>,
-) -> Result<Vec<u64>, StartError> {
-    let mut capacities = Vec::new();
-    for (device, (id, uuid)) in devices.iter().zip(named) {
-        let id = blockstore::DeviceIdentity {
-            device: DeviceId(*id),
-            uuid: Uuid(*uuid),
-            incarnation: Incarnation(1),
-            cluster: Uuid(identity.cluster.0),
-            nonce: identity.nonce,
+}
+
+impl NewStores<'_> {
+    /// Formats devices with the given ids and UUIDs, and returns their usable sizes in bytes.
+    async fn format_devices(
+        &self,
+        devices: &[DeviceRef],
+        named: &[(u32, [u8; 16])],
+        progress: Progress<'_>,
+    ) -> Result<Vec<u64>, StartError> {
+        let mut capacities = Vec::new();
+        for (at, (device, (id, uuid))) in devices.iter().zip(named).enumerate() {
+            let ring = self.layout.identity(self.shards.shard_of(at));
+            let id = blockstore::DeviceIdentity {
+                device: DeviceId(*id),
+                uuid: Uuid(*uuid),
+                incarnation: Incarnation(1),
+                cluster: Uuid(ring.cluster.0),
+                nonce: ring.nonce,
+            };
+            let info = device.info();
+            let report = |done| progress(&info.name, done, info.capacity_bytes);
+            let formatted =
+                blockstore::format_device(device, self.pool, id, self.zero_fill, report);
+            capacities.push(formatted.await?.capacity_bytes);
+        }
+        Ok(capacities)
+    }
+
+    /// Formats every ring with its share of the first `partitions`. Returns the first ring, open.
+    async fn format_log(
+        &self,
+        partitions: u32,
+        progress: Progress<'_>,
+    ) -> Result<Rc<Log>, StartError> {
+        let first = self.format_ring(0, partitions, progress).await?;
+        for ring in 1..self.layout.rings() {
+            self.format_ring(ring, partitions, progress).await?.close().await?;
+        }
+        Ok(Rc::new(first))
+    }
+
+    /// Each partition gets an empty snapshot. A stream that is missing later is then known to be
+    /// lost rather than empty.
+    async fn format_ring(
+        &self,
+        ring: u32,
+        partitions: u32,
+        progress: Progress<'_>,
+    ) -> Result<Log, StartError> {
+        let Self { rt, pool, layout, .. } = *self;
+        let (device, rings) = (layout.device(rt, self.log_device, ring)?, layout.rings());
+        let options = LogFormat { zero_ring: self.zero_fill, ..layout.format_options(ring) };
+        let mut report = |done, all| {
+            progress(&device.info().name, u64::from(ring) * all + done, u64::from(rings) * all);
         };
-        let info = device.info();
-        let superblock = blockstore::format_device(device, pool, id, zero_fill, |done| {
-            progress(&info.name, done, info.capacity_bytes);
-        })
-        .await?;
-        capacities.push(superblock.capacity_bytes);
+        Log::format(rt, pool, &device, &options, &mut report).await?;
+        let log =
+            Log::open(rt, pool, &device, Options::default(), &mut Replayed::default()).await?;
+        let mut written = Vec::new();
+        for id in (0..partitions).map(PartitionId).filter(|id| shard_of(*id, rings) == ring) {
+            let empty = encode_snapshot(&PartitionState::new(id), std::iter::empty());
+            written.push(log.checkpoint(Stream::Partition(id).id(), empty)?.durable);
+        }
+        for durable in written {
+            durable.await?;
+        }
+        Ok(log)
     }
-    Ok(capacities)
 }
 
-async fn format_log(
-    rt: &Rt,
-    pool: &BufPool,
-    device: &DeviceRef,
-    identity: LogIdentity,
-    zero_fill: bool,
-    progress: Progress<'_>,
-) -> Result<Rc<Log>, StartError> {
-    let name = device.info().name.clone();
-    let options = LogFormat { zero_ring: zero_fill, ..LogFormat::new(identity) };
-    Log::format(rt, pool, device, &options, &mut |done, all| progress(&name, done, all)).await?;
-    let mut nothing = Replayed::default();
-    Ok(Rc::new(Log::open(rt, pool, device, Options::default(), &mut nothing).await?))
-}
-
-/// Writes an empty snapshot for each partition. A stream that is missing later is then known to be
-/// lost rather than empty.
-async fn create_partitions(log: &Log, count: u32) -> Result<(), StartError> {
-    let mut written = Vec::new();
-    for id in (0..count).map(PartitionId) {
-        let empty = encode_snapshot(&PartitionState::new(id), std::iter::empty());
-        written.push(log.checkpoint(Stream::Partition(id).id(), empty)?.durable);
-    }
-    for durable in written {
-        durable.await?;
-    }
-    Ok(())
-}
-
-async fn write_local_state(log: &Log, node: NodeId, map: &ClusterMap) -> Result<(), StartError> {
+async fn write_local_state(
+    log: &Log,
+    node: NodeId,
+    map: &ClusterMap,
+    layout: Layout,
+) -> Result<(), StartError> {
     // Use a checkpoint, because a map can exceed the maximum record size.
-    let first = LocalState::new(node, map).snapshot();
+    let first = LocalState::new(node, map).with_shards(layout.rings()).snapshot();
     Ok(log.checkpoint(Stream::Node.id(), first)?.durable.await?)
 }
 
@@ -432,6 +471,7 @@ mod tests {
             deterministic: false,
             policy: Default::default(),
             zero_fill: false,
+            shards: ShardPlan::default(),
         }
     }
 
@@ -469,6 +509,7 @@ mod tests {
             address: "n2".into(),
             witness: false,
             zero_fill: false,
+            shards: ShardPlan::default(),
             caller: leader.clone(),
             timeout: Duration::from_secs(10),
         };
@@ -491,7 +532,15 @@ mod tests {
         let leader = Rc::new(Leader { state: RefCell::new(state), requests: RefCell::default() });
         let (address, timeout) = ("n2".into(), Duration::from_secs(10));
         let caller = leader.clone();
-        let plan = JoinPlan { map, address, witness: false, zero_fill: false, caller, timeout };
+        let plan = JoinPlan {
+            map,
+            address,
+            witness: false,
+            zero_fill: false,
+            shards: ShardPlan::new(2, &Default::default(), &[]),
+            caller,
+            timeout,
+        };
         let disk = |name, bytes| SimDisk::new(&rt, &SimDiskOptions::new(name, bytes));
         let (log, too_small) = (disk("log", 64 << 20), disk("data", 1 << 20));
         let pool = BufPool::new(64 << 20, false).expect("memory");

@@ -7,15 +7,16 @@ use bb_commitlog::format::RecordType;
 use bb_commitlog::inspect::{
     EndReason, Finding, GroupReport, StrayReport, SuperblockReport, inspect,
 };
-use bb_commitlog::{LogError, Lsn, Options, StreamId, dry_replay};
+use bb_commitlog::{Layout, LogError, Lsn, Options, StreamId, dry_replay};
 use bb_nvme::DeviceRef;
 use bb_runtime::{BufPool, Rt};
 use serde::Serialize;
 
+use super::logged::devices_of_ring;
 use super::record_names;
 use super::replay::Replayed;
 use super::start::with_expected_identity;
-use crate::blockstore::{self, DEVICE_PAGE};
+use crate::blockstore::{self, DEVICE_PAGE, Superblock};
 use crate::context::Stream;
 
 /// The owner of a stream.
@@ -61,7 +62,9 @@ impl fmt::Display for StreamOwner {
 /// One record in a listing.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct RecordLine {
-    /// The record's position.
+    /// The shard whose ring has the record.
+    pub shard: u32,
+    /// The record's position in that ring.
     pub lsn: Lsn,
     /// The owner of the record's stream.
     #[serde(flatten)]
@@ -127,7 +130,7 @@ pub enum ReplayVerdict {
     },
 }
 
-/// The inspection report.
+/// The inspection report of one ring.
 #[derive(Clone, Debug, Serialize)]
 pub struct LogInspection {
     /// UUID of the log.
@@ -163,12 +166,24 @@ pub struct LogInspection {
     pub unusable: Vec<(String, String)>,
     /// The predicted result of replay.
     pub replay: ReplayVerdict,
+    /// In the report of the first shard's ring, those of the other shards.
+    pub other_shards: Vec<LogInspection>,
 }
 
 impl LogInspection {
-    /// Whether replay would succeed.
-    pub const fn is_replayable(&self) -> bool {
-        matches!(self.replay, ReplayVerdict::WouldSucceed { .. })
+    /// Whether replay would succeed, in all rings.
+    pub fn is_replayable(&self) -> bool {
+        self.replay_failure().is_none()
+    }
+
+    /// The first reason why replay would fail.
+    pub fn replay_failure(&self) -> Option<&str> {
+        match &self.replay {
+            ReplayVerdict::WouldFail { why } => Some(why),
+            ReplayVerdict::WouldSucceed { .. } => {
+                self.other_shards.iter().find_map(Self::replay_failure)
+            }
+        }
     }
 }
 
@@ -189,6 +204,7 @@ fn as_list<S: serde::Serializer>(
 /// Totals accumulated during the scan.
 #[derive(Default)]
 struct ScanTotals {
+    shard: u32,
     groups: u64,
     last_incarnation: Option<u64>,
     externals: Vec<(u64, Lsn)>,
@@ -235,7 +251,14 @@ impl ScanTotals {
                 _ => None,
             };
             let payload_bytes = record.payload_bytes;
-            visit(&RecordLine { lsn: record.lsn, owner, page, kind, payload_bytes });
+            visit(&RecordLine {
+                shard: self.shard,
+                lsn: record.lsn,
+                owner,
+                page,
+                kind,
+                payload_bytes,
+            });
             self.kinds.entry(kind).or_default().add(payload_bytes);
             let sum = self.streams.entry(owner).or_default();
             sum.records.add(payload_bytes);
@@ -258,7 +281,40 @@ pub async fn inspect_log(
     mut unusable: Vec<(String, String)>,
     visit: &mut dyn FnMut(&RecordLine),
 ) -> Result<LogInspection, LogError> {
-    let mut totals = ScanTotals::default();
+    let mut superblocks = Vec::new();
+    for device in devices {
+        match blockstore::peek_superblock(device, pool).await {
+            Ok(superblock) => superblocks.push(superblock),
+            Err(error) => unusable.push((device.info().name.clone(), error.to_string())),
+        }
+    }
+    let layout = Layout::read(log, pool).await?;
+    let mut inspect_shard = async |shard, node| {
+        let (ring, own) =
+            (layout.device(rt, log, shard)?, devices_of_ring(layout, shard, &superblocks));
+        let replay = predict_replay(rt, pool, &ring, &own, node).await;
+        inspect_ring(rt, pool, (shard, &ring), &own, replay, visit).await
+    };
+    let mut first = inspect_shard(0, None).await?;
+    let node = match first.replay {
+        ReplayVerdict::WouldSucceed { map_epoch, incarnation, .. } => (map_epoch, incarnation),
+        ReplayVerdict::WouldFail { .. } => (0, 0),
+    };
+    for shard in 1..layout.rings() {
+        first.other_shards.push(inspect_shard(shard, Some(node)).await?);
+    }
+    Ok(LogInspection { unusable, ..first })
+}
+
+async fn inspect_ring(
+    rt: &Rt,
+    pool: &BufPool,
+    (shard, log): (u32, &DeviceRef),
+    devices: &[Superblock],
+    replay: ReplayVerdict,
+    visit: &mut dyn FnMut(&RecordLine),
+) -> Result<LogInspection, LogError> {
+    let mut totals = ScanTotals { shard, ..ScanTotals::default() };
     let superblock = inspect(rt, pool, log, &mut |finding| totals.add(finding, visit)).await?;
     for stream in &superblock.streams {
         let sum = totals.streams.entry(StreamOwner::of(stream.stream)).or_default();
@@ -267,7 +323,6 @@ pub async fn inspect_log(
         let oldest = sum.oldest_start.get_or_insert(stream.start);
         *oldest = stream.start.min(*oldest);
     }
-    let (replay, known) = predict_replay(rt, pool, log, devices, &mut unusable).await;
     Ok(LogInspection {
         log: superblock.identity.log.to_string(),
         cluster: superblock.identity.cluster.to_string(),
@@ -281,41 +336,35 @@ pub async fn inspect_log(
         ending: totals.ending,
         strays: totals.strays,
         first_stray: totals.first_stray,
-        devices: known,
-        unusable,
+        devices: devices.iter().map(|superblock| superblock.device.0).collect(),
+        unusable: Vec::new(),
+        other_shards: Vec::new(),
         replay,
         superblock,
     })
 }
 
-/// Does a dry run of replay. Also returns the ids of the readable data devices.
+/// Does a dry run of replay. Only the first ring has the map's epoch and the node's incarnation,
+/// which `node` gives for the others.
 async fn predict_replay(
     rt: &Rt,
     pool: &BufPool,
     log: &DeviceRef,
-    devices: &[DeviceRef],
-    unusable: &mut Vec<(String, String)>,
-) -> (ReplayVerdict, Vec<u32>) {
+    devices: &[Superblock],
+    node: Option<(u64, u64)>,
+) -> ReplayVerdict {
     let fail = |why: String| ReplayVerdict::WouldFail { why };
-    let mut superblocks = Vec::new();
-    for device in devices {
-        match blockstore::peek_superblock(device, pool).await {
-            Ok(superblock) => superblocks.push(superblock),
-            Err(error) => unusable.push((device.info().name.clone(), error.to_string())),
-        }
-    }
-    let known = superblocks.iter().map(|superblock| superblock.device.0).collect();
-    let mut replayed = Replayed::new(&superblocks);
-    let options = with_expected_identity(Options::default(), &superblocks);
+    let mut replayed = Replayed::new(devices);
+    let options = with_expected_identity(Options::default(), devices);
     let end = match dry_replay(rt, pool, log, &options, &mut replayed).await {
         Ok(end) => end,
-        Err(error) => return (fail(error.to_string()), known),
+        Err(error) => return fail(error.to_string()),
     };
-    let map_epoch = match replayed.local.map() {
-        Ok(map) => map.epoch,
-        Err(error) => return (fail(error.to_string()), known),
+    let (map_epoch, incarnation) = match (node, replayed.local.map()) {
+        (Some(node), _) => node,
+        (None, Ok(map)) => (map.epoch, replayed.local.incarnation().0),
+        (None, Err(error)) => return fail(error.to_string()),
     };
-    let incarnation = replayed.local.incarnation().0;
     let partitions = replayed.partitions.finish().len();
-    (ReplayVerdict::WouldSucceed { end, map_epoch, incarnation, partitions }, known)
+    ReplayVerdict::WouldSucceed { end, map_epoch, incarnation, partitions }
 }

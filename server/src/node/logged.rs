@@ -1,14 +1,16 @@
 //! Reads what a stopped node's commit log says about the node, without changing the log.
 
 use bb_cluster::{ClusterMap, ClusterState, Command};
-use bb_commitlog::{Options, dry_replay};
+use bb_commitlog::{Layout, Options, dry_replay};
 use bb_nvme::DeviceRef;
 use bb_runtime::{BufPool, Rt};
 
 use super::StartError;
+use super::admission::newest_map;
 use super::replay::Replayed;
-use super::start::{newest_map, with_expected_identity};
+use super::start::with_expected_identity;
 use crate::blockstore::Superblock;
+use crate::partition::replay::Replica;
 
 /// A node, as its commit log describes it.
 #[derive(Clone, Debug)]
@@ -33,9 +35,14 @@ pub async fn read_logged_node(
     log: &DeviceRef,
     devices: &[Superblock],
 ) -> Result<LoggedNode, StartError> {
-    let mut replayed = Replayed::default();
-    let options = with_expected_identity(Options::default(), devices);
-    dry_replay(rt, pool, log, &options, &mut replayed).await?;
+    let layout = Layout::read(log, pool).await?;
+    let replay = async |ring| {
+        let (mut replayed, own) = (Replayed::default(), devices_of_ring(layout, ring, devices));
+        let options = with_expected_identity(Options::default(), &own);
+        dry_replay(rt, pool, &layout.device(rt, log, ring)?, &options, &mut replayed).await?;
+        Ok::<_, StartError>(replayed)
+    };
+    let replayed = replay(0).await?;
     // A format writes the node id last.
     if replayed.local.node().0 == 0 {
         return Err(StartError::Unfinished);
@@ -43,15 +50,27 @@ pub async fn read_logged_node(
     let stored = newest_map(&replayed)?;
     let map =
         map_after_commands(&replayed).filter(|map| map.epoch > stored.epoch).unwrap_or(stored);
-    let mut dirty_bytes = 0;
-    for mut replica in replayed.partitions.finish().into_values() {
+    let (node, incarnation) = (replayed.local.node().0, replayed.local.incarnation().0);
+    let mut dirty_bytes = dirty_bytes_of(replayed);
+    for ring in 1..layout.rings() {
+        dirty_bytes += dirty_bytes_of(replay(ring).await?);
+    }
+    Ok(LoggedNode { node, incarnation, map, dirty_bytes })
+}
+
+/// The devices that must belong to a ring. Those of another log go to the first, which rejects them.
+pub(super) fn devices_of_ring(layout: Layout, ring: u32, all: &[Superblock]) -> Vec<Superblock> {
+    all.iter().filter(|one| layout.ring_of(one.nonce).unwrap_or(0) == ring).copied().collect()
+}
+
+fn dirty_bytes_of(replayed: Replayed) -> u64 {
+    let of_replica = |mut replica: Replica| {
         // The last records may have been acknowledged, although the log does not say so.
         replica.commit_all();
         let counts = replica.state.regions.totals();
-        dirty_bytes += counts.dirty + counts.pending;
-    }
-    let (node, incarnation) = (replayed.local.node().0, replayed.local.incarnation().0);
-    Ok(LoggedNode { node, incarnation, map, dirty_bytes })
+        counts.dirty + counts.pending
+    };
+    replayed.partitions.finish().into_values().map(of_replica).sum()
 }
 
 /// The map after all commands in a voter's Raft log. A node stores its map in the background, so

@@ -1,10 +1,12 @@
-//! A node: assembles the parts of a server.
+//! A shard: assembles the parts of a server. A node has one or more, which [`crate::shards`]
+//! connects.
 //!
 //! | module | responsibility |
 //! |---|---|
 //! | `format` | formats a new node |
 //! | `logged` | reads what a stopped node's log says about it |
-//! | `start` | recovers a node from its log and devices, in a safe order |
+//! | `start`, `admission` | recovers a shard from its log and devices, in a safe order; checks the node |
+//! | `supervision` | ends the process if a shard fails |
 //! | `replay` | dispatches log records to the owners of their streams |
 //! | `serve`, `commit_batch`, `request_stats` | routes requests; unpacks batches; counts requests |
 //! | `status`, `space` | the node's status; its space, for automatic sync and purge |
@@ -16,9 +18,10 @@
 //! | `inspect`, `record_names` | read-only inspection of a log |
 
 mod additions;
+mod admission;
 mod bfs_probe;
 mod checkpoint;
-mod commit_batch;
+pub(crate) mod commit_batch;
 mod devices;
 mod format;
 mod inspect;
@@ -31,9 +34,10 @@ mod space;
 mod start;
 mod status;
 mod stores;
+mod supervision;
 mod unmap;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
@@ -51,17 +55,23 @@ use crate::namespace::SessionService;
 use crate::partition::{Partition, PartitionHost};
 use crate::residency::ResidencyService;
 use crate::scrub::Scrubber;
+use crate::shard_id::ShardId;
+use crate::shards::{DeviceTable, Links};
 
 pub(crate) use additions::Addition;
+pub use admission::{Admission, check_bfs};
 pub use devices::DeviceChangeError;
 pub use format::{
-    FormatPlan, JoinPlan, PARTITIONS_MAX, Progress, check_capacity, format, join, withdraw,
+    FormatPlan, JoinPlan, LOG_BYTES_MIN, PARTITIONS_MAX, Progress, check_capacity, format, join,
+    withdraw,
 };
 pub use inspect::{
     LogInspection, RecordLine, RecordTotals, ReplayVerdict, StreamOwner, inspect_log,
 };
 pub use logged::{LoggedNode, read_logged_node};
-pub use start::{Admission, NodeResources, RecoveryCallback, SESSION_LEASE, check_bfs};
+pub(crate) use serve::{Scope, scope_of};
+pub use start::{NodeResources, RecoveryCallback, SESSION_LEASE};
+pub(crate) use status::Figures;
 
 /// An error from starting or formatting a node.
 #[derive(Debug, thiserror::Error)]
@@ -110,12 +120,22 @@ pub enum StartError {
     /// The configured devices do not match the cluster map.
     #[error("{0}")]
     Devices(String),
+    /// Another shard could not start. The first shard returns the reason, unless a reactor panicked.
+    #[error("another shard could not start")]
+    OtherShard,
 }
 
-/// A running node.
-pub struct Node {
+/// Former name of [`Shard`].
+pub type Node = Shard;
+
+/// A running shard: its ring of the commit log, its devices and its partitions. The first shard
+/// also runs the membership service, and speaks for the node.
+pub struct Shard {
     ctx: Context,
-    membership: Rc<Membership>,
+    links: Rc<Links>,
+    device_table: DeviceTable,
+    membership: OnceCell<Rc<Membership>>,
+    supervision: supervision::Supervision,
     stores: stores::Stores,
     device_changes: devices::DeviceChanges,
     additions: additions::Additions,
@@ -133,15 +153,31 @@ pub struct Node {
     requests: RefCell<request_stats::RequestStats>,
 }
 
-impl Node {
-    /// The resources that the node's parts share.
+impl Shard {
+    /// The resources that the shard's parts share.
     pub const fn context(&self) -> &Context {
         &self.ctx
     }
 
+    /// The shard's position in its node.
+    pub fn id(&self) -> ShardId {
+        self.ctx.shared.shard
+    }
+
     /// The node's membership service.
-    pub const fn membership(&self) -> &Rc<Membership> {
-        &self.membership
+    ///
+    /// # Panics
+    /// On any shard but the first.
+    pub fn membership(&self) -> &Rc<Membership> {
+        self.membership.get().expect("the first shard has the membership service")
+    }
+
+    pub(crate) const fn links(&self) -> &Rc<Links> {
+        &self.links
+    }
+
+    pub(crate) const fn host(&self) -> &Rc<PartitionHost> {
+        &self.partitions
     }
 
     /// The requests served so far.
@@ -149,41 +185,44 @@ impl Node {
         self.requests.borrow().clone()
     }
 
-    /// The node's scrubber.
+    /// The shard's scrubber.
     pub const fn scrubber(&self) -> &Rc<Scrubber> {
         &self.scrubber
     }
 
-    /// The partitions that this node serves, in order.
+    /// The partitions that this shard serves, in order.
     pub fn partitions(&self) -> impl Iterator<Item = Rc<Partition>> + use<> {
         self.partitions.partitions()
     }
 
-    /// All replicas of this node, whatever their role.
+    /// All replicas of this shard, whatever their role.
     pub fn replicas(&self) -> Vec<Rc<Partition>> {
         self.partitions.replicas()
     }
 
-    /// The byte range that the written part of a block occupies on one of this node's devices.
+    /// The byte range that the written part of a block occupies on one of this shard's devices.
     pub fn block_range(&self, device: DeviceId, pg: PgId, index: u8) -> Option<Range<u64>> {
         self.stores.get(&device)?.device_range_of(pg, index)
     }
 
-    /// Whether this node may reply as the primary of its partitions.
+    /// Whether this shard may reply as the primary of its partitions.
     pub fn has_lease(&self) -> bool {
         self.ctx.shared.lease.is_valid(self.ctx.shared.map().epoch)
     }
 
-    /// Shuts the node down. Stop the transport first. Acknowledged data is already durable; a clean
+    /// Shuts all shards of the node down. Stop the transport first. Acknowledged data is already durable; a clean
     /// close only saves the next start from searching for a torn tail.
     ///
     /// # Errors
     /// If the log fails.
     pub async fn stop(&self) -> Result<(), LogError> {
-        self.stopping.set(true);
-        self.membership.stop();
-        // Background work may still have mutations in flight to the log.
-        self.ctx.rt.sleep(Duration::from_millis(10)).await;
-        self.ctx.log.close().await
+        self.membership().stop();
+        let stopped = self.links.call_all(async |shard| {
+            shard.stopping.set(true);
+            // Background work may still have mutations in flight to the log.
+            shard.ctx.rt.sleep(Duration::from_millis(10)).await;
+            shard.ctx.log.close().await
+        });
+        stopped.await.into_iter().collect()
     }
 }

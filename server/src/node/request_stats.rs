@@ -37,16 +37,32 @@ pub struct Latencies {
 pub struct RequestStats {
     /// In the order of [`CLASSES`].
     pub latencies: [Latencies; CLASSES.len()],
+    /// Requests of all kinds.
+    pub count: u64,
     /// By the wire value of the code.
     failures: [u64; 32],
 }
 
 impl RequestStats {
     pub(super) fn record(&mut self, kind: Kind, took_ns: u64) {
+        self.count += 1;
         let Some(class) = class_of(kind) else { return };
         let latencies = &mut self.latencies[class];
         latencies.us_log2[(took_ns / 1000).max(1).ilog2().min(31) as usize] += 1;
         latencies.sum_ns = latencies.sum_ns.wrapping_add(took_ns);
+    }
+
+    /// Adds the counters of another shard.
+    pub fn add(&mut self, other: &Self) {
+        let add = |sums: &mut [u64; 32], more: [u64; 32]| {
+            sums.iter_mut().zip(more).for_each(|(sum, count)| *sum += count);
+        };
+        for (sum, more) in self.latencies.iter_mut().zip(&other.latencies) {
+            add(&mut sum.us_log2, more.us_log2);
+            sum.sum_ns = sum.sum_ns.wrapping_add(more.sum_ns);
+        }
+        add(&mut self.failures, other.failures);
+        self.count += other.count;
     }
 
     pub(super) fn count_failure(&mut self, failure: &Failure) {

@@ -1,4 +1,5 @@
-//! Routes each request to its handler.
+//! Routes each request of a shard to its handler. A kind that concerns all shards of the node must
+//! also be listed in the [router](crate::shards).
 
 use std::rc::Rc;
 
@@ -6,11 +7,11 @@ use bb_proto::{Code, DeviceId, Failure, Kind, PartitionId, meta};
 use bb_runtime::boxed;
 use bb_transport::{HandleFuture, Incoming, LoadReport, Peer, Response, Service};
 
-use super::Node;
+use super::Shard;
 use crate::files::WHOLE_NODE;
 use crate::partition::Partition;
 
-impl Service for Node {
+impl Service for Shard {
     fn handle(self: Rc<Self>, request: Incoming) -> HandleFuture {
         boxed(|| async move {
             let (kind, began) = (request.header.kind, self.ctx.rt.cached_now());
@@ -54,6 +55,31 @@ impl Service for Node {
 
     fn disconnected(&self, peer: &Peer) {
         tracing::debug!(connection = peer.connection, host = %peer.host, "connection closed");
+    }
+}
+
+/// What a request's target names.
+#[derive(Clone, Copy)]
+pub(crate) enum Scope {
+    Device,
+    Partition,
+    /// Nothing: the request concerns the node, or its body names the partitions.
+    Node,
+}
+
+pub(crate) const fn scope_of(kind: Kind) -> Scope {
+    match kind {
+        Kind::PutBlock
+        | Kind::GetBlock
+        | Kind::FreeBlocks
+        | Kind::VerifyBlock
+        | Kind::NoteDefect
+        | Kind::RebuildBlock
+        | Kind::RecheckBlocks => Scope::Device,
+        Kind::RemovalQuery | Kind::Risk => Scope::Node,
+        Kind::FilePath => Scope::Partition,
+        _ if needs_lease(kind) => Scope::Partition,
+        _ => Scope::Node,
     }
 }
 
@@ -107,7 +133,7 @@ const fn needs_lease(kind: Kind) -> bool {
     )
 }
 
-impl Node {
+impl Shard {
     /// Returns the addressed partition and this node's tenure as its primary.
     fn tenure_of(&self, request: &Incoming) -> Option<(Rc<Partition>, u64)> {
         if matches!(request.header.kind, Kind::SessionOpen | Kind::Risk) {
@@ -169,9 +195,9 @@ impl Node {
             | Kind::Heartbeat
             | Kind::Suspect
             | Kind::Filled
-            | Kind::HandOver => boxed(|| self.membership.handle(request)).await,
+            | Kind::HandOver => boxed(|| self.membership().handle(request)).await,
             Kind::RestoreQuorum | Kind::QuorumSurvey => {
-                boxed(|| self.membership.handle_restore(&*self.ctx.bfs, request)).await
+                boxed(|| self.membership().handle_restore(&*self.ctx.bfs, request)).await
             }
             Kind::StartScrub | Kind::ScrubProgress | Kind::FilePath => {
                 boxed(|| self.scrubber.handle(request)).await

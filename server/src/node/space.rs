@@ -2,13 +2,13 @@
 
 use bb_cluster::DeviceState;
 
-use super::Node;
+use super::Shard;
 use crate::residency::NodeSpace;
 
 /// About the size of a block's record in a checkpoint.
 const BLOCK_RECORD_BYTES: u64 = 96;
 
-impl Node {
+impl Shard {
     /// The node's space, or `None` once it stops.
     pub(super) fn space(&self) -> Option<NodeSpace> {
         let map = self.ctx.shared.map();

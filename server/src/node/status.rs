@@ -2,48 +2,107 @@
 
 use bb_cluster::DeviceState;
 use bb_nvme::DeviceStats;
-use bb_proto::meta::{self, ByteCounts, DeviceStatus, NodeStatus, StatusRequest};
+use bb_proto::meta::{self, ByteCounts, DeviceStatus, NodeStatus, ShardStatus, StatusRequest};
 use bb_proto::traffic::NodeTraffic;
 use bb_proto::{DeviceId, Failure};
 use bb_transport::{Incoming, Response};
 use futures_util::future::join;
 
-use super::Node;
+use super::Shard;
+use super::request_stats::RequestStats;
+use crate::partition::PartitionState;
+use crate::shards::merge;
 
-impl Node {
+/// The status of a node or a shard, with the counters that only the metrics show.
+#[derive(Default)]
+pub(crate) struct Figures {
+    pub status: NodeStatus,
+    pub requests: RequestStats,
+    pub log: DeviceStats,
+    /// The data devices that are open.
+    pub devices: Vec<(DeviceId, DeviceStats)>,
+}
+
+impl Shard {
     pub(super) async fn serve_status(&self, request: &Incoming) -> Result<Response, Failure> {
         Ok(Response::body(meta::encode(&self.status(meta::decode(&request.body)?).await)))
     }
 
-    /// The statistics of the data devices that are open.
-    pub(crate) fn device_stats(&self) -> Vec<(DeviceId, DeviceStats)> {
-        self.stores.values().map(|store| store.device_stats()).collect()
+    /// The status of the whole node. Call it on the first shard.
+    pub(crate) async fn status(&self, request: StatusRequest) -> NodeStatus {
+        self.figures(request).await.status
     }
 
-    pub(crate) async fn status(&self, request: StatusRequest) -> NodeStatus {
+    /// The status and the counters of the whole node. Call it on the first shard.
+    pub(crate) async fn figures(&self, request: StatusRequest) -> Figures {
         let probe = self.bfs_probe.problem(&self.ctx.rt, || self.ctx.bfs.check());
-        let (bfs_problem, stranded) = if request.passive {
-            (probe.await, self.stranded.known_totals())
-        } else {
-            join(probe, self.stranded.totals()).await
-        };
-        let engine = self.residency.engine_status().await;
-        let rebuild = self.partitions.rebuild_status().await;
-        let shared = &self.ctx.shared;
-        let usage = self.ctx.log.usage();
-        let bfs_calls = self.ctx.bfs.calls();
-        let log_done = self.ctx.log.device_stats();
-        let blocks_bytes: usize = self.stores.values().map(|s| s.memory_bytes()).sum();
-        let counts = self.partitions.counts();
-        let unknown: u64 =
-            self.partitions.partitions().map(|p| p.state().regions.unknown_bytes()).sum();
-        let sessions =
-            self.partitions.partitions().map(|p| p.state().sessions.iter().count() as u64).sum();
-        NodeStatus {
+        let shards = self.links.call_all(async move |shard| shard.own_figures(request).await);
+        let (bfs_problem, shards) = join(probe, shards).await;
+        let (mut all, mut statuses) = (Figures::default(), Vec::new());
+        for Figures { status, requests, log, devices } in shards {
+            statuses.push(status);
+            all.requests.add(&requests);
+            all.log.add(&log);
+            all.devices.extend(devices);
+        }
+        let (shared, membership) = (&self.ctx.shared, self.membership());
+        let (log, bfs_calls) = (self.ctx.log.device(), self.ctx.bfs.calls());
+        all.status = NodeStatus {
             node: shared.node.0,
             epoch: shared.map().epoch,
             tick: shared.tick().0,
-            devices: self.device_status(),
+            incarnation: shared.incarnation.0,
+            bfs_problem,
+            leader: membership.leader().map_or(0, |node| node.0),
+            term: membership.term(),
+            voters: membership.raft_voters(),
+            deferred_ejections: membership.deferred_ejections(),
+            has_joined: membership.has_joined(),
+            log_written_bytes: all.log.write.bytes,
+            log_flushes: all.log.flushes(),
+            log_read_bytes: all.log.read.bytes,
+            log_provider: log.info().provider.name().to_owned(),
+            log_health: crate::blockstore::device_health(log),
+            bfs_calls: bfs_calls.count,
+            bfs_us: bfs_calls.took_us,
+            traffic: Some(NodeTraffic {
+                sampled_ns: self.ctx.rt.now().as_nanos(),
+                log_name: log.info().name.clone(),
+                log: crate::blockstore::device_traffic(&all.log),
+                bfs: self.ctx.bfs.traffic(),
+            }),
+            authenticates: Some(shared.security().is_some()),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            ..merge::status(statuses)
+        };
+        all
+    }
+
+    /// This shard's part. Its counters are read together, so that they agree with each other.
+    async fn own_figures(&self, request: StatusRequest) -> Figures {
+        let stranded = if request.passive {
+            self.stranded.known_totals()
+        } else {
+            self.stranded.totals().await
+        };
+        let engine = self.residency.engine_status().await;
+        let rebuild = self.partitions.rebuild_status().await;
+        let (usage, requests) = (self.ctx.log.usage(), self.request_stats());
+        let blocks_bytes: usize = self.stores.values().map(|s| s.memory_bytes()).sum();
+        let metadata_bytes = blocks_bytes as u64 + self.partitions.metadata_bytes();
+        let (counts, degraded) = (self.partitions.counts(), self.partitions.degraded());
+        let (devices, replicas) = (self.device_status(), self.partitions.replica_counts());
+        let sum = |of: fn(&PartitionState) -> u64| self.partitions().map(|p| of(&p.state())).sum();
+        let unknown: u64 = sum(|state| state.regions.unknown_bytes());
+        let status = NodeStatus {
+            shards: vec![ShardStatus {
+                devices: devices.iter().map(|device| device.device).collect(),
+                partitions: replicas.serving,
+                requests: requests.count,
+                log_used_bytes: usage.used_bytes,
+                metadata_bytes,
+            }],
+            devices,
             bytes: ByteCounts {
                 dirty: counts.dirty + unknown,
                 unknown,
@@ -52,41 +111,21 @@ impl Node {
                 deletable: counts.deletable,
                 end: 0,
                 fragments: counts.fragments,
-                groups: self.partitions.partitions().map(|p| p.state().pgs.len() as u64).sum(),
+                groups: sum(|state| state.pgs.len() as u64),
             },
             log_bytes: usage.ring_bytes,
             log_used_bytes: usage.used_bytes,
-            metadata_bytes: blocks_bytes as u64 + self.partitions.metadata_bytes(),
+            metadata_bytes,
             metadata_bytes_max: self.metadata_bytes_max,
-            incarnation: shared.incarnation.0,
-            bfs_problem,
             reconstructed_blocks: self.residency.reconstructed_blocks(),
             scrub: Some(self.scrubber.status()),
             engine: Some(engine),
-            sessions,
-            leader: self.membership.leader().map_or(0, |node| node.0),
-            term: self.membership.term(),
-            voters: self.membership.raft_voters(),
-            has_lease: shared.lease.is_valid(shared.map().epoch),
-            deferred_ejections: self.membership.deferred_ejections(),
-            has_joined: self.membership.has_joined(),
-            replicas: self.partitions.replica_counts(),
-            degraded_groups: self.partitions.degraded().groups,
-            unreadable_groups: self.partitions.degraded().unreadable,
-            crowded_groups: self.partitions.degraded().colocated,
-            log_written_bytes: log_done.write.bytes,
-            log_flushes: log_done.flushes(),
-            log_read_bytes: log_done.read.bytes,
-            log_provider: self.ctx.log.device().info().provider.name().to_owned(),
-            log_health: crate::blockstore::device_health(self.ctx.log.device()),
-            bfs_calls: bfs_calls.count,
-            bfs_us: bfs_calls.took_us,
-            traffic: Some(NodeTraffic {
-                sampled_ns: self.ctx.rt.now().as_nanos(),
-                log_name: self.ctx.log.device().info().name.clone(),
-                log: crate::blockstore::device_traffic(&log_done),
-                bfs: self.ctx.bfs.traffic(),
-            }),
+            sessions: sum(|state| state.sessions.iter().count() as u64),
+            has_lease: self.has_lease(),
+            replicas,
+            degraded_groups: degraded.groups,
+            unreadable_groups: degraded.unreadable,
+            crowded_groups: degraded.colocated,
             stranded,
             rebuild,
             unmap: Some(self.unmap_status()),
@@ -94,21 +133,19 @@ impl Node {
             metadata_free_bytes: Some(
                 self.metadata_bytes_max.saturating_sub(self.partitions.metadata_bytes()),
             ),
-            authenticates: Some(shared.security().is_some()),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-        }
+            ..NodeStatus::default()
+        };
+        let devices = self.stores.values().map(|store| store.device_stats()).collect();
+        Figures { status, requests, log: self.ctx.log.device_stats(), devices }
     }
 
-    /// The status of this node's devices, including those that the map lists as failed.
+    /// The status of this shard's devices, including those that the map lists as failed.
     fn device_status(&self) -> Vec<DeviceStatus> {
-        let map = self.ctx.shared.map();
-        map.devices
-            .iter()
-            .filter(|entry| entry.node == self.ctx.shared.node.0 && !entry.retired)
+        self.listed_devices()
             .map(|entry| {
                 let failed = entry.state() == DeviceState::Failed;
                 let store = self.stores.get(&DeviceId(entry.id));
-                let mut status = store.map_or_else(|| self.closed_status(entry), |s| s.status());
+                let mut status = store.map_or_else(|| self.closed_status(&entry), |s| s.status());
                 if failed && status.problem.is_empty() {
                     status.problem = "given up".to_owned();
                 }

@@ -10,7 +10,7 @@ use bb_proto::meta::{decode, encode};
 use bb_proto::unmap::{Unmap, UnmapReply, UnmapStatus};
 use bb_transport::{Incoming, Response};
 
-use super::Node;
+use super::Shard;
 use crate::authorize::check_admin;
 use crate::blockstore::BlockStore;
 use crate::unmap::{Space, Target};
@@ -20,7 +20,7 @@ use crate::unmap::{Space, Target};
 const IDLE_STEP_BYTES: u64 = 1 << 20;
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 
-impl Node {
+impl Shard {
     /// A log in a file is never unmapped. The ring would fill each hole again within one lap. Every
     /// such commit would wait for the file system's journal (invariant 13), and would stop the
     /// server if other files had taken the space.
@@ -65,7 +65,7 @@ impl Node {
 }
 
 /// The node's commit log.
-impl Target for Node {
+impl Target for Shard {
     fn policy(&self) -> Option<Policy> {
         (!self.stopping.get()).then(|| self.ctx.shared.map().policy())
     }

@@ -53,6 +53,7 @@ pub(crate) mod test_world;
 
 pub use host::{HostConfig, OnServe, PartitionHost};
 pub use mutation::{Mutation, Outcome};
+pub use pieces::PieceLimits;
 pub use replay::{PartitionReplay, Replica};
 pub use replication::engine::{InlineMeter, Partition};
 pub use replication::senders::{MembershipHooks, NoMembership};

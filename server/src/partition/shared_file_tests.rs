@@ -78,7 +78,8 @@ fn checkpoint_in_pieces_serves_reads_and_includes_the_commits_that_arrive_meanwh
             let commit = commit_of(fid, late, START, 100);
             let read = async {
                 world.rt.sleep(3 * SMALL_PIECES.pause).await;
-                assert!(!is_done.get() && partition.tail.borrow().records().len() == 1);
+                let waiting = partition.tail.borrow().end() - partition.state().applied();
+                assert_eq!((is_done.get(), waiting), (false, 1));
                 assert_eq!(partition.state_bytes(), frozen);
                 let name = encode(&bb_proto::meta::RegionName { fid: fid.into(), region: 1 });
                 let counts = node.send(Role::Server, Kind::RegionStat, at, name, None).await;

@@ -202,8 +202,10 @@ impl FileJobs {
     /// a counter in the lower 24. The counter wraps after 16 million jobs, long after the earlier
     /// jobs have expired.
     pub(super) fn new_op(&self, shared: &Shared) -> OpId {
-        let count = self.counter.get() % 0xFF_FFFF + 1;
-        self.counter.set(count);
+        // The shards of a node take the counter's values in turn.
+        let (index, shards) = (u64::from(shared.shard.index), u64::from(shared.shard.count));
+        self.counter.update(|round| round % ((0xFF_FFFF - index) / shards) + 1);
+        let count = self.counter.get() * shards + index;
         let node = u64::from(shared.node.0 & 0xFFFF);
         OpId(node << 48 | (shared.incarnation.0 & 0xFF_FFFF) << 24 | count)
     }

@@ -259,7 +259,9 @@ impl ResidencyService {
         // The log is about to record the file's current stamp, even if a call took effect and then
         // failed. Make it durable first: a change undone by a power cut would look like an
         // out-of-band change.
-        let fsync = async || self.ctx.shared.writers.begin(fid).fsync(&**bfs, bfs_handle).await;
+        let fsync = async || {
+            self.ctx.shared.process_wide.writers.begin(fid).fsync(&**bfs, bfs_handle).await
+        };
         let mut durable = fsync().await;
         if durable.is_err() {
             // A retried fsync proves nothing about data, but the data is already durable here.

@@ -22,7 +22,7 @@ use crate::partition::region::mutation::Range;
 const FLUSHES_KEPT: usize = 8;
 const FILES_IN_FLIGHT: usize = 64;
 /// The number of failures that the progress lists.
-const FAILURES_LISTED: usize = 20;
+pub(crate) const FAILURES_LISTED: usize = 20;
 
 /// One flush.
 struct FlushRun {

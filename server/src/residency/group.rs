@@ -137,8 +137,8 @@ impl ResidencyService {
     }
 
     /// The session id for the groups that this process writes: bit 63, then 23 bits of the node and
-    /// 40 of its incarnation. One sequence counter serves all operations of the process, so no
-    /// group id is used twice. Client session ids are hashes, so a collision with one is as
+    /// 40 of its incarnation. One sequence counter serves all operations of a shard, and other
+    /// shards have other homes, so no group id is used twice. Client session ids are hashes, so a collision with one is as
     /// unlikely as between two clients.
     fn own_session(&self) -> SessionId {
         let shared = &self.ctx.shared;

@@ -60,8 +60,10 @@ use bb_proto::{Code, Failure, Kind, ServiceClass};
 use bb_runtime::sync::Semaphore;
 use bb_transport::{Incoming, Response};
 
-pub use self::auto::NodeSpace;
+pub use self::auto::{NodeSpace, ShardUsage};
+pub(crate) use self::flush::FAILURES_LISTED;
 pub use self::partitions::Partitions;
+pub(crate) use self::queue::PAGE_OPERATIONS;
 use crate::context::Context;
 use crate::files::opens::FileLocks;
 use crate::files::{FileContext, FileService};

@@ -24,7 +24,7 @@ pub(super) const TRANSFERS_MAX: u64 = 256;
 /// Interval between attempts to log the end of an operation.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of operations in one reply. Each may have a path of 4 KiB.
-const PAGE_OPERATIONS: usize = 48;
+pub(crate) const PAGE_OPERATIONS: usize = 48;
 const PATH_LOOKUPS_IN_FLIGHT: usize = 4;
 /// A listing must work while the backing file system hangs.
 const PATH_TIMEOUT: Duration = Duration::from_millis(50);

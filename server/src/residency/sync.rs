@@ -134,7 +134,7 @@ impl ResidencyService {
         range: Range,
     ) -> Result<RoundResult, Failure> {
         let (id, op) = (job.request.id, job.request.op);
-        let writer = self.ctx.shared.writers.begin(id.fid);
+        let writer = self.ctx.shared.process_wide.writers.begin(id.fid);
         let begin = RegionMutation::SyncBegin { id, op, process: self.process(), range };
         if Mutant::SyncWithoutIntent.is_active() {
             let round = collect_round(&partition.state(), job, range, FragmentState::Dirty);

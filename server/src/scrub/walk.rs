@@ -85,14 +85,15 @@ impl<'a> Walker<'a> {
         }
     }
 
-    /// Accounts for a read of `bytes` that began at `began`. Every data node reads from every
-    /// device, so each gets an equal share of the device's rate.
+    /// Accounts for a read of `bytes` that began at `began`. Every shard of every data node reads
+    /// from every device, so each gets an equal share of the device's rate.
     pub(super) fn charge(&mut self, device: DeviceId, bytes: u64, began: Instant) {
         if self.is_rate_limited {
             let map = self.scrubber.env.shared.map();
-            let nodes = map.data_nodes().count().max(1) as u64;
+            let shards = u64::from(self.scrubber.env.shared.shard.count);
+            let readers = map.data_nodes().count().max(1) as u64 * shards;
             let bytes_per_s = u64::from(map.policy().scrub_mib_per_s().max(1)) << 20;
-            let nanos = (bytes * nodes).saturating_mul(1_000_000_000) / bytes_per_s;
+            let nanos = (bytes * readers).saturating_mul(1_000_000_000) / bytes_per_s;
             self.next_reads.insert(device, began + Duration::from_nanos(nanos));
         }
     }

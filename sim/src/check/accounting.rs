@@ -11,13 +11,13 @@ use bb_proto::meta::{
     ByteCounts, DeviceStatus, FileStat, FileState, FragmentState, NodeStatus, decode, encode,
 };
 use bb_proto::{DeviceId, Fid, Kind, PgBody, ServiceClass};
-use bb_server::node::Node;
 use bb_server::partition::PartitionState;
 use bb_server::partition::region::fragment_map::{ExtentLocation, FragmentCounts, MappedExtent};
 use bb_transport::Outgoing;
 
 use crate::workload::RunContext;
 use crate::world::ClientProcess;
+use crate::world::Node;
 
 /// The timeout for one request. No faults are active while these checks run.
 const TIMEOUT: Duration = Duration::from_secs(10);

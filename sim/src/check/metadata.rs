@@ -3,10 +3,10 @@
 
 use std::rc::Rc;
 
-use bb_server::node::Node;
 use bb_server::partition::table::PartitionTable;
 
 use super::accounting::leftovers;
+use crate::world::Node;
 
 /// Checks that the partitions hold nothing but client sessions. Call it when no file is open or
 /// has buffered data, and background work has had time to finish.

@@ -45,8 +45,8 @@ impl Survey {
     /// Reads the records of the primaries that have a lease, because others may be out of date.
     pub fn take(world: &World) -> Self {
         world.machines.iter().for_each(|machine| machine.record_device_ids());
-        let nodes = world.nodes().into_iter().filter(|node| node.has_lease());
-        let partitions: Vec<_> = nodes.flat_map(|node| node.partitions()).collect();
+        let nodes = world.nodes().into_iter();
+        let partitions: Vec<_> = nodes.flat_map(|node| node.leased_partitions()).collect();
         let mut groups = Vec::new();
         for partition in &partitions {
             let state = partition.state();

@@ -99,9 +99,9 @@ impl ReplicaChecker {
 /// Checks that at most one node with a lease serves each partition.
 fn check_single_primary(ctx: &RunContext) {
     let mut serving: BTreeMap<PartitionId, (NodeId, Option<u64>)> = BTreeMap::new();
-    for node in ctx.world.nodes().iter().filter(|node| node.has_lease()) {
+    for node in ctx.world.nodes() {
         let id = node.context().shared.node;
-        for partition in node.partitions() {
+        for partition in node.leased_partitions() {
             let tenure = partition.tenure();
             if let Some((other, other_tenure)) = serving.insert(partition.id(), (id, tenure)) {
                 ctx.violation(format!(

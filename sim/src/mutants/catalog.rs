@@ -111,6 +111,13 @@ pub const ALL: &[MutantTarget] = &[
     target("bfs", "ignore-ctime", Mutant::IgnoreCtime, Scenario::Names, 5),
     target("bfs", "trust-unsettled-time", Mutant::TrustUnsettledTime, Scenario::Names, 5),
     target("bfs", "trust-loose-change", Mutant::TrustLooseChange, Scenario::NodesPower, 0),
+    target(
+        "shards",
+        "end-session-in-first-shard",
+        Mutant::EndSessionInFirstShard,
+        Scenario::Crash,
+        0,
+    ),
     target("read", "trust-crc", Mutant::TrustCrc, Scenario::Rot, 0),
     target("read", "send-pages-unseen", Mutant::SendPagesUnseen, Scenario::Rot, 11),
     target("5", "free-assigned-block", Mutant::FreeAssignedBlock, Scenario::RebuildDrain, 0),

@@ -529,7 +529,7 @@ impl ClusterNemesis {
         /// The size of the header that begins every group of records.
         const HEAD_BYTES: usize = 64;
         let (world, disk) = (&self.ctx.world, &machine.log_disk);
-        let bytes = usize::try_from(world.setup.log_bytes).unwrap_or(0);
+        let bytes = machine.log_bytes();
         let (after, now) = (disk.image(), disk.peek(0, bytes));
         disk.restore(before);
         let then = disk.peek(0, bytes);

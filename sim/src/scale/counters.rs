@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bb_proto::{Fid, PartitionId};
-use bb_server::node::Node;
 
 use super::tap::Traffic;
+use crate::world::Node;
 use crate::world::World;
 
 /// The counters at one time, or their increase over an interval.
@@ -40,7 +40,7 @@ impl CounterSnapshot {
             traffic: world.traffic.borrow().clone(),
             ..Self::default()
         };
-        for node in world.nodes() {
+        for node in world.nodes().iter().flat_map(|node| &node.shards) {
             let stats = node.context().log.stats();
             gauge.log_records += stats.records;
             gauge.log_record_bytes += stats.record_bytes;

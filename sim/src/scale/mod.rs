@@ -90,6 +90,7 @@ impl ScaleSpec {
             devices: 2,
             device_bytes: each.next_multiple_of(8 << 20).max(96 << 20),
             log_bytes: 64 << 20,
+            shards: 1..=1,
             data: self.data,
             parity: self.parity,
             partitions: self.partitions,

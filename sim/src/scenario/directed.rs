@@ -337,8 +337,7 @@ async fn hung_write(world: &Rc<World>) -> Result<(), String> {
 
 /// The raw contents of the log device, including the superblocks.
 fn read_log_device(world: &World) -> Vec<u8> {
-    let bytes = usize::try_from(world.setup.log_bytes).unwrap_or(0);
-    world.first().log_disk.peek(0, bytes)
+    world.first().log_disk.peek(0, world.first().log_bytes())
 }
 
 async fn corrupt_log(world: &Rc<World>) -> Result<(), String> {

@@ -11,11 +11,11 @@ use bb_proto::meta::{GetMap, GetMapReply, decode, encode};
 use bb_proto::{DeviceId, Kind, NodeId, PgId, ServiceClass};
 use bb_runtime::{BufPool, Rt};
 use bb_server::fencing::test_locks_before_join;
-use bb_server::node::{self, FormatPlan, JoinPlan, Node};
+use bb_server::node::{self, FormatPlan, JoinPlan};
 use bb_transport::{Caller, Client, ClientConfig, Identity, Outgoing, Role};
 
 use super::machine::POOL_BYTES;
-use super::{Machine, Operator, World};
+use super::{Machine, Node, Operator, World};
 use crate::scenario::profile::Feature;
 
 /// Time for a server to start serving in the absence of faults.
@@ -57,6 +57,7 @@ impl World {
             deterministic: self.setup.deterministic,
             policy: self.setup.policy,
             zero_fill: false,
+            shards: machine.shard_plan(),
         };
         node::format(&self.rt, &pool, &log, &devices, &plan, &mut |_, _, _| {})
             .await
@@ -136,6 +137,7 @@ impl World {
             address: machine.address.0.to_string(),
             witness: false,
             zero_fill: false,
+            shards: machine.shard_plan(),
             caller: Rc::new(caller(Role::Server, map.cluster.clone())),
             timeout: JOIN_TIMEOUT,
             map,
@@ -261,8 +263,7 @@ impl World {
         }
         for machine in &self.machines {
             let Some(node) = machine.node() else { continue };
-            let shared = &node.context().shared;
-            if shared.map().epoch != map.epoch {
+            if node.shards.iter().any(|shard| shard.context().shared.map().epoch != map.epoch) {
                 missing.push(format!("{:?} has an older map", machine.address));
             }
         }

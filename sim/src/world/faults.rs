@@ -49,6 +49,10 @@ pub struct FaultTally {
     pub slow_machines: u64,
     /// Machines with clock drift.
     pub drifting: u64,
+    /// Machines with several shards.
+    pub sharded: u64,
+    /// Messages between shards that were late.
+    pub mailbox_delays: u64,
     /// Nodes that joined while the clients were running.
     pub joined: u64,
     /// Partitions that failed over from a dead primary.
@@ -166,6 +170,8 @@ impl World {
             ("node: joined under load", tally.joined),
             ("node: slow", tally.slow_machines),
             ("node: clock drifts", tally.drifting),
+            ("node: several shards", tally.sharded),
+            ("node: messages between shards delayed", tally.mailbox_delays),
             ("cluster: partitions failed over", tally.failovers),
             ("cluster: partitions handed over", tally.handovers),
             ("cluster: replicas backfilled", tally.backfills),

@@ -5,33 +5,20 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{NodeEntry, PlanLimits};
-use bb_commitlog::Options;
-use bb_nvme::{DeviceRef, FaultRates, SimDisk, SimDiskOptions};
-use bb_proto::{DeviceId, Rail, RailProtocol};
+use bb_cluster::NodeEntry;
+use bb_nvme::{FaultRates, Location, SimDisk, SimDiskOptions};
+use bb_proto::{Rail, RailProtocol};
 use bb_runtime::sync::Notify;
-use bb_runtime::{BufPool, Instant, Rt};
-use bb_server::node::{Node, NodeResources};
-use bb_server::{blockstore, partition::HostConfig};
-use bb_transport::{Address, Client, ClientConfig, Identity, Role, Server, ServerConfig, Service};
+use bb_runtime::{Instant, Rt};
+use bb_server::shards::ShardPlan;
+use bb_transport::{Address, Client};
 
-use super::Site;
+use super::process::Started;
+use super::{Mailboxes, Node, Site};
 use crate::bfs::SimProcess;
-use crate::scale::Tap;
-use crate::scenario::profile::Feature;
 
-/// The buffer pool size of a server process.
+/// The buffer pool size of a server process, for each shard.
 pub(super) const POOL_BYTES: usize = 64 << 20;
-/// Longer than any injected outage. Directed tests cover the effect of an expired session on
-/// operations in flight.
-const SESSION_LEASE: Duration = Duration::from_secs(25);
-/// Packing thresholds: the bytes of inline groups that servers leave unpacked, and the fewest
-/// groups in a region that are worth packing. Both are low, so that most runs pack some groups.
-const PACK_ABOVE: (u64, usize) = (8 << 10, 3);
-/// The packing thresholds for runs that write few ranges and therefore have few groups at a time.
-const PACK_ABOVE_HOT: (u64, usize) = (1 << 10, 2);
-/// How long the simulated operator waits before starting a server without its missing device.
-const OPERATOR_DELAY: Duration = Duration::from_secs(5);
 /// The delay before a restart.
 const RESTART_DELAY: Duration = Duration::from_millis(300);
 
@@ -58,8 +45,12 @@ pub struct StartFailure {
 
 /// A machine with one server.
 pub struct Machine {
-    site: Rc<Site>,
+    pub(super) site: Rc<Site>,
     number: usize,
+    /// The number of shards that a format creates.
+    pub shards: u32,
+    /// The mailboxes between the shards.
+    pub mailboxes: Rc<Mailboxes>,
     /// The data devices.
     pub disks: Vec<SimDisk>,
     /// The commit log device.
@@ -93,11 +84,16 @@ impl Machine {
         };
         let disk = |what: &str, bytes| SimDisk::new(rt, &SimDiskOptions::new(&name(what), bytes));
         let disks = (0..setup.devices).map(|n| disk(&format!("disk{n}"), setup.device_bytes));
+        let (fewest, most) = setup.shards.clone().into_inner();
+        let shards = fewest + u32::try_from(site.draw(u64::from(most - fewest) + 1)).unwrap_or(0);
+        site.tally.borrow_mut().sharded += u64::from(shards > 1);
         Rc::new(Self {
             site: site.clone(),
             number,
+            shards,
+            mailboxes: Mailboxes::new(site),
             disks: disks.collect(),
-            log_disk: disk("log", setup.log_bytes),
+            log_disk: disk("log", setup.log_bytes * u64::from(shards)),
             address: Address::from(name("server").as_str()),
             moved_to: RefCell::default(),
             process: RefCell::default(),
@@ -107,6 +103,20 @@ impl Machine {
             devices: RefCell::default(),
             drift_ppm: Cell::new(0),
         })
+    }
+
+    /// The size of the commit log device, in bytes.
+    pub fn log_bytes(&self) -> usize {
+        usize::try_from(self.site.setup.log_bytes * u64::from(self.shards)).unwrap_or(0)
+    }
+
+    /// The shard of each data disk.
+    pub fn shard_plan(&self) -> ShardPlan {
+        ShardPlan::new(
+            self.shards,
+            &Location::default(),
+            &vec![Location::default(); self.disks.len()],
+        )
     }
 
     /// All its disks, with the log device last.
@@ -159,79 +169,12 @@ impl Machine {
 
     async fn serve(&self, process: &Rc<ServerProcess>) -> Result<(), String> {
         let rt = &process.rt;
-        let text = |error: &dyn std::fmt::Display| error.to_string();
-        let pool = BufPool::new(POOL_BYTES, false).map_err(|error| text(&error))?;
-        let moved_to = self.moved_to.borrow().clone();
-        let address = moved_to.unwrap_or_else(|| self.address.clone());
-        let network = self.site.net.host(rt, address.clone());
-        let identity = Identity {
-            role: Role::Server,
-            host: address.0.clone(),
-            cluster: Vec::new(),
-            incarnation: 0,
-            auth: self.site.setup.auth_method(),
-        };
-        let caller =
-            Client::new(rt, network.clone(), ClientConfig::new(identity.clone(), pool.clone()));
-        let is_hot = self.site.setup.has(Feature::Hot);
-        let (pack_above_bytes, pack_groups_min) = if is_hot { PACK_ABOVE_HOT } else { PACK_ABOVE };
         let bfs = self.site.bfs.process_on(self.number);
         *process.bfs.borrow_mut() = Some(bfs.clone());
-        let parts = NodeResources {
-            security: self.site.setup.security(),
-            address: address.clone(),
-            rails: self.rails(),
-            pool: pool.clone(),
-            log: self.log_disk.attach(),
-            log_options: Options::default(),
-            devices: self.disks.iter().map(|disk| -> DeviceRef { disk.attach() }).collect(),
-            unusable: Vec::new(),
-            failed_devices: self.devices_to_mark_failed(),
-            bfs,
-            caller: Rc::new(caller.clone()),
-            blocks: blockstore::BlockStoreConfig {
-                orphan_interval: Duration::from_secs(2),
-                ..blockstore::BlockStoreConfig::default()
-            },
-            session_lease: SESSION_LEASE,
-            host: HostConfig {
-                pack_above_bytes,
-                pack_groups_min,
-                call_deadline: Duration::from_secs(2),
-                work_interval: Duration::from_millis(300),
-                query_interval: Duration::from_secs(2),
-                // Small partitions then stay frozen while requests and faults arrive.
-                snapshot_pieces: bb_server::partition::pieces::PieceLimits {
-                    items: 32,
-                    pause: Duration::from_micros(300),
-                },
-                ..HostConfig::default()
-            },
-            metadata_bytes_max: self.site.metadata_bytes_max.get(),
-            plan: self.plan_limits(),
-        };
-        let node = Node::start(rt, parts, &|_, _| {}).await.map_err(|error| text(&error))?;
-        if !self.site.setup.calls_itself_by_network {
-            caller.set_local(address.clone(), self.service(&node, true));
-        }
-        let shared = node.context().shared.clone();
-        caller.set_cluster(shared.map().cluster.clone());
-        let identity = Identity {
-            cluster: shared.map().cluster.clone(),
-            incarnation: shared.incarnation.0,
-            ..identity
-        };
-        let listener = network.listen(&address).await.map_err(|error| text(&error))?;
-        let service = self.service(&node, false);
-        let server = Server::start(rt, listener, service, ServerConfig::new(identity, pool));
-        for rail in self.rails() {
-            let listener = network.listen(&rail.address.as_str().into()).await;
-            server.add_listener(listener.map_err(|error| text(&error))?);
-        }
+        let Started { node, server, callers } = self.start_shards(rt, bfs).await?;
         *process.node.borrow_mut() = Some(node.clone());
         let stop = std::pin::pin!(process.stop.notified());
-        let log = node.context().log.clone();
-        let failed = async { format!("the commit log failed: {}", log.failed().await) };
+        let failed = async { format!("the commit log failed: {}", node.log_failed().await) };
         let (failed, ends) =
             (std::pin::pin!(failed), std::pin::pin!(node.membership().wait_for_exit()));
         let ends = futures_util::future::select(failed, ends);
@@ -251,30 +194,8 @@ impl Machine {
         }
         node.membership().shut_down_gracefully().await;
         server.stop(Duration::from_secs(2)).await;
-        caller.close();
-        node.stop().await.map_err(|error| text(&error))
-    }
-
-    /// The devices that the simulated operator passes to `--give-up`: removed devices that have
-    /// kept the server from starting for a while. A device that failed while the node could not
-    /// reach the cluster is not marked failed yet.
-    fn devices_to_mark_failed(&self) -> Vec<DeviceId> {
-        let failure = self.start_failure();
-        let waits = failure.is_some_and(|it| {
-            it.why.contains("--give-up") && self.site.rt.now().since(it.since) > OPERATOR_DELAY
-        });
-        let numbers = self.devices.borrow();
-        let gone = self.disks.iter().zip(&*numbers).filter(|(disk, _)| waits && disk.is_removed());
-        gone.map(|(_, number)| DeviceId(*number)).collect()
-    }
-
-    /// The node's service, wrapped in a request counter if the setup asks for one.
-    fn service(&self, node: &Rc<Node>, local: bool) -> Rc<dyn Service> {
-        if !self.site.setup.counts_traffic {
-            return node.clone();
-        }
-        let traffic = self.site.traffic.clone();
-        Rc::new(Tap { service: node.clone(), server: self.number, local, traffic })
+        callers.iter().for_each(Client::close);
+        node.stop().await.map_err(|error| error.to_string())
     }
 
     /// Restarts the server after it exits, as a service manager does, while auto-restart is
@@ -290,18 +211,6 @@ impl Machine {
                 }
                 self.start();
             }
-        }
-    }
-
-    /// Shortens the planner's delays, because runs are short.
-    fn plan_limits(&self) -> PlanLimits {
-        if self.site.setup.nodes == 1 {
-            return PlanLimits::default();
-        }
-        PlanLimits {
-            stable_after: Duration::from_secs(3),
-            voter_grace: Duration::from_secs(15),
-            ..PlanLimits::default()
         }
     }
 

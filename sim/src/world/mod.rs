@@ -9,11 +9,13 @@ mod client;
 mod cluster;
 mod faults;
 mod machine;
+mod node;
 mod operator;
+mod process;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::ops::Deref;
+use std::ops::{Deref, RangeInclusive};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -24,6 +26,7 @@ use bb_transport::sim::{SimNet, SimNetConfig};
 pub use self::client::{ClientProcess, client_options, pool_bytes};
 pub use self::faults::{FaultTally, disk_rates, network};
 pub use self::machine::{Machine, ServerProcess, StartFailure};
+pub use self::node::{Mailboxes, Node};
 pub use self::operator::Operator;
 
 use bb_cluster::Policy;
@@ -55,8 +58,10 @@ pub struct Setup {
     pub devices: usize,
     /// The size of each data device, in bytes.
     pub device_bytes: u64,
-    /// The size of the commit log device, in bytes.
+    /// The size of the commit log device for each shard, in bytes.
     pub log_bytes: u64,
+    /// Each machine draws its number of shards from this range.
+    pub shards: RangeInclusive<u32>,
     /// Data blocks per parity group.
     pub data: u8,
     /// Parity blocks per parity group.
@@ -103,6 +108,7 @@ impl Setup {
             devices: 4,
             device_bytes,
             log_bytes: 25 << 20,
+            shards: 1..=4,
             data,
             parity,
             partitions: [1, 4, 8, 16][usize::try_from(rt.random_below(4)).unwrap_or(0)],
@@ -138,6 +144,7 @@ impl Setup {
             devices,
             device_bytes: (device_mib as u64) << 20,
             log_bytes: 25 << 20,
+            shards: 1..=4,
             data,
             parity,
             partitions: [4, 8, 16][usize::try_from(rt.random_below(3)).unwrap_or(0)],
@@ -221,7 +228,7 @@ pub struct Site {
     pub bfs: SimBfs,
     /// Fault and event counters.
     pub tally: RefCell<FaultTally>,
-    /// The metadata budget of future server processes, in bytes.
+    /// The metadata budget of each shard of future server processes, in bytes.
     pub metadata_bytes_max: Cell<u64>,
     /// The servers' request counters, if enabled.
     pub traffic: Rc<RefCell<Traffic>>,

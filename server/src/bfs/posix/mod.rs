@@ -76,7 +76,8 @@ impl Default for Limits {
     }
 }
 
-/// A POSIX directory.
+/// A POSIX directory. Clones share the descriptors and the threads.
+#[derive(Clone)]
 pub struct PosixBfs {
     inner: Arc<Inner>,
     names: ThreadPool,

@@ -56,6 +56,8 @@ fn to_json(config: &Config, report: &CheckReport) -> Value {
         "formatted": report.formatted,
         "listen": config.node.listen,
         "node": report.node,
+        "reactors": report.reactors,
+        "shards": report.shards,
         "stores": report.stores,
     })
 }
@@ -65,10 +67,14 @@ fn summarize(path: &Path, config: &Config, report: &CheckReport, errors: usize) 
         0 => println!("{}: configuration is valid", path.display()),
         _ => println!("{}: found {}", path.display(), count(errors, "error")),
     }
-    let (file, reactors) = (&config.cluster, count(config.node.reactors as usize, "reactor"));
+    let part = |number: Option<u32>, noun| {
+        number.map(|number| format!(", {}", count(number as usize, noun))).unwrap_or_default()
+    };
+    let (file, threads) =
+        (&config.cluster, part(report.reactors, "reactor") + &part(report.shards, "shard"));
     let node = report.node.or(file.join.is_empty().then_some(config.node.id));
     let node = node.map_or("joining node".to_owned(), |id| format!("node {id}"));
-    println!("{node} on {}, {reactors}", config.node.listen);
+    println!("{node} on {}{threads}", config.node.listen);
     config.rails.iter().for_each(|rail| println!("rail {rail}"));
     let settings = match &report.cluster {
         Some(found) => format!("{} parity, {} partitions", found.geometry, found.partitions),

@@ -301,6 +301,9 @@ fn format(path: &Path, options: FormatOptions, json: bool) -> Result<(), DaemonE
         report.devices,
         report.device_bytes >> 20
     );
+    if report.shards > 1 {
+        println!("{} shards", report.shards);
+    }
     for store in &report.stores {
         println!("{} {}: {} MiB", store.role, store.path, store.bytes.unwrap_or(0) >> 20);
     }

@@ -35,8 +35,8 @@ pub(super) async fn find(
     device: Option<&DeviceRef>,
     findings: &mut Vec<Finding>,
 ) -> Option<Cluster> {
-    if let (&Contents::Log(identity), Some(device)) = (&log.contents, device) {
-        if let Some(cluster) = ask_own_cluster(config, reactor, identity).await {
+    if let (&Contents::Log(layout), Some(device)) = (&log.contents, device) {
+        if let Some(cluster) = ask_own_cluster(config, reactor, layout.identity(0)).await {
             return Some(cluster);
         }
         match node::read_logged_node(&reactor.rt, &reactor.pool, device, &[]).await {

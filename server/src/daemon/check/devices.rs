@@ -136,7 +136,9 @@ fn foreign_owner(found: &Superblock, log: &Store, map: &ClusterMap, node: u32) -
     match map.device(found.device).filter(|entry| entry.uuid == found.uuid.0) {
         Some(entry) if entry.node == node => None,
         Some(entry) => Some(format!("belongs to node {}, not to node {node}", entry.node)),
-        None if matches!(log.contents, Contents::Log(own) if own.nonce == found.nonce) => None,
+        None if matches!(log.contents, Contents::Log(own) if own.ring_of(found.nonce).is_some()) => {
+            None
+        }
         None => Some("is not in the cluster map".to_owned()),
     }
 }

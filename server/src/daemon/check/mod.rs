@@ -20,8 +20,8 @@ use self::cluster::Cluster;
 pub use self::finding::{Finding, Severity};
 pub(super) use self::settings::differences;
 pub use self::settings::{ClusterSettings, first_node_geometry};
-use self::store::Store;
-use super::{DaemonError, check_format, check_providers, kernel, ownership};
+use self::store::{Contents, Store};
+use super::{DaemonError, check_format, check_providers, kernel, ownership, shard_count};
 use crate::auth::signer::Group;
 use crate::auth::unix_groups::lookup_group_id;
 use crate::bfs::ownership::cluster_of;
@@ -43,6 +43,10 @@ pub struct CheckReport {
     pub formatted: Option<bool>,
     /// The node's id in the cluster map.
     pub node: Option<u32>,
+    /// The node's shards, or those that a format would create, unless the log's size is unknown.
+    pub shards: Option<u32>,
+    /// The reactors that would run them.
+    pub reactors: Option<u32>,
     /// The cluster that the node belongs to or would join, if it was found.
     pub cluster: Option<ClusterSettings>,
 }
@@ -115,9 +119,30 @@ pub fn check(config: &Config) -> CheckReport {
             findings.push(finding);
         }
     }
+    let (shards, reactors) = shards_and_reactors(config, &stores[0], &mut findings);
     let stores = stores.iter().map(Store::report).collect();
     let cluster = cluster.map(|cluster| ClusterSettings::of(&cluster.map));
-    CheckReport { findings, bfs, stores, formatted, node, cluster }
+    CheckReport { findings, bfs, stores, formatted, node, shards, reactors, cluster }
+}
+
+fn shards_and_reactors(
+    config: &Config,
+    log: &Store,
+    findings: &mut Vec<Finding>,
+) -> (Option<u32>, Option<u32>) {
+    let shards = match (&log.contents, log.bytes.or(config.log.size_bytes)) {
+        (Contents::Log(layout), _) => Ok(layout.rings()),
+        (Contents::ToCreate | Contents::Blank, Some(bytes)) => {
+            shard_count::at_format(config, bytes)
+        }
+        _ => return (None, config.node.reactors),
+    };
+    let mut report = |error: DaemonError| findings.push(Finding::of("shards", &error));
+    let Ok(shards) = shards.map_err(&mut report) else { return (None, config.node.reactors) };
+    let reactors = shard_count::reactors(config, shards).map_err(report).ok();
+    let difference = shard_count::difference(config, shards);
+    findings.extend(difference.map(|text| Finding::warning("shards", text)));
+    (Some(shards), reactors)
 }
 
 /// Reads the stores and finds the cluster. These steps need `io_uring`.

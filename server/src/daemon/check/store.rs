@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::rc::Rc;
 
-use bb_commitlog::{LogError, LogIdentity};
+use bb_commitlog::{Layout, LogError};
 use bb_nvme::{AttachError, DeviceAddress, DeviceRef, OpenError, UringDevice};
 use bb_runtime::ThreadPool;
 
@@ -25,7 +25,7 @@ pub(super) enum Contents {
     Blank,
     /// Data that is not this kind of store, with its description if it has a known signature.
     Other(Option<&'static str>),
-    Log(LogIdentity),
+    Log(Layout),
     Data(Superblock),
     /// The store was not read, with a finding if the reason deserves one.
     Unknown(Option<Finding>),
@@ -129,8 +129,8 @@ impl Store {
         let (pool, is_log) = (&reactor.pool, self.role == "log");
         check_capacity(device, is_log).map_err(|error| error.to_string())?;
         if is_log {
-            match bb_commitlog::read_identity(device, pool).await {
-                Ok(identity) => return Ok(Contents::Log(identity)),
+            match Layout::read(device, pool).await {
+                Ok(layout) => return Ok(Contents::Log(layout)),
                 Err(LogError::NotALog { .. }) => {}
                 Err(error) => return Err(error.to_string()),
             }

@@ -16,6 +16,7 @@ use bb_transport::{
 use crate::config::Config;
 use crate::daemon::auth::Auth;
 use crate::node::{JoinPlan, StartError};
+use crate::shards::ShardPlan;
 
 /// How long to retry joining a cluster.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,6 +27,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(super) async fn plan(
     config: &Config,
     auth: &Auth,
+    shards: ShardPlan,
     rt: &Rt,
     uring: &Uring,
     pool: &BufPool,
@@ -55,6 +57,7 @@ pub(super) async fn plan(
         address,
         witness: config.node.witness,
         zero_fill: false,
+        shards,
         caller: Rc::new(server),
         timeout: JOIN_TIMEOUT,
         map,

@@ -125,6 +125,13 @@ impl Stores {
         self.all.iter().enumerate().map(report).collect()
     }
 
+    /// The size that the log has, or will have once it is created.
+    pub fn log_bytes(&self) -> u64 {
+        let (log, size_of) = (&self.all[0], |device: &DeviceRef| device.info().capacity_bytes);
+        let new_bytes = log.new_file.as_ref().map(|(_, bytes)| *bytes);
+        new_bytes.or_else(|| log.device.as_ref().map(size_of)).unwrap_or(0)
+    }
+
     /// Refuses a store that is not blank.
     pub fn require_blank(&self) -> Result<(), DaemonError> {
         self.all.iter().find(|store| !store.is_blank).map_or(Ok(()), |store| {

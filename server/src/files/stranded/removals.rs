@@ -62,7 +62,8 @@ impl StrandedService {
         let wanted: BTreeSet<Fid> = query.files.into_iter().map(Fid::from).collect();
         let mut found = BTreeSet::new();
         for (id, entry) in (0..).zip(&map.partitions) {
-            if entry.primary != self.ctx.shared.node.0 || entry.lost {
+            let is_here = self.ctx.shared.shard.has(PartitionId(id));
+            if !is_here || entry.primary != self.ctx.shared.node.0 || entry.lost {
                 continue;
             }
             let Some(partition) = self.host.partition(PartitionId(id)) else {

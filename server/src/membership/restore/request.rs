@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bb_cluster::{ClusterMap, Command, RestoreError, newest_survey, plan_restore};
 use bb_proto::meta::{decode, encode};
-use bb_proto::quorum::{QuorumSurvey, ReplicaEnd, RestorePlan, RestoreQuorum};
+use bb_proto::quorum::{QuorumSurvey, RestorePlan, RestoreQuorum};
 use bb_proto::{Code, Failure, Kind, NodeId, ServiceClass};
 use bb_transport::{Address, Incoming, Outgoing, Response};
 use futures_util::future::join_all;
@@ -32,7 +32,7 @@ impl Membership {
     ) -> Result<Response, Failure> {
         if request.header.kind == Kind::QuorumSurvey {
             check_server(&request.peer)?;
-            return Ok(Response::body(encode(&self.own_survey())));
+            return Ok(Response::body(encode(&self.own_survey().await)));
         }
         let wanted: RestoreQuorum = decode(&request.body)?;
         let action = if wanted.confirmed {
@@ -77,7 +77,7 @@ impl Membership {
 
     /// Surveys the nodes of this node's map, and then those that only a newer map lists.
     async fn survey_all(&self) -> Vec<QuorumSurvey> {
-        let mut surveys = vec![self.own_survey()];
+        let mut surveys = vec![self.own_survey().await];
         let mut asked = BTreeSet::new();
         loop {
             let newest = newest_survey(&surveys).map(|survey| ClusterMap::decode_map(&survey.map));
@@ -103,21 +103,19 @@ impl Membership {
         decode(&reply.body).ok().filter(|survey: &QuorumSurvey| survey.node == node)
     }
 
-    fn own_survey(&self) -> QuorumSurvey {
+    async fn own_survey(&self) -> QuorumSurvey {
+        let replicas = match self.shards() {
+            Some(shards) => shards.replica_ends().await,
+            None => Vec::new(),
+        };
         let map = self.shared.map();
-        let replicas = self.partitions.borrow().upgrade().map(|host| host.replicas());
-        let replicas = replicas.into_iter().flatten().map(|replica| {
-            let tail = replica.tail.borrow();
-            let (config, sequence) = (tail.end_config().0, tail.end());
-            ReplicaEnd { partition: replica.id().0, config, sequence }
-        });
         let mut survey = QuorumSurvey {
             node: self.shared.node.0,
             address: self.shared.address.0.to_string(),
             map: map.encode_map(),
             committed_epoch: map.epoch,
             has_leader: self.shared.lease.is_valid(map.epoch),
-            replicas: replicas.collect(),
+            replicas,
             ..QuorumSurvey::default()
         };
         if let Some(voter) = &*self.voter.borrow() {

@@ -21,7 +21,8 @@ impl PartitionHost {
     pub fn follow_map(self: &Rc<Self>, authoritative: bool) {
         let map = self.env.shared.map();
         let restarted = self.restarted(&map);
-        for (id, entry) in (0..).map(PartitionId).zip(&map.partitions) {
+        let entries = (0..).map(PartitionId).zip(&map.partitions);
+        for (id, entry) in entries.filter(|(id, _)| self.env.shared.shard.has(*id)) {
             self.reset_backfills(id, entry, &restarted);
             self.follow_entry(id, entry, authoritative);
             for node in entry.backups.iter().copied().map(NodeId) {

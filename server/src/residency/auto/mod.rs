@@ -1,6 +1,6 @@
 //! The engine: automatic sync, purge and prestage. `docs/automatic-sync.md` describes its rules.
 //!
-//! Each node chooses among the regions that it serves, and asks their files' primaries to run the
+//! Each shard chooses among the regions that it serves, and asks their files' primaries to run the
 //! operations. The engine stores nothing, so a failover or restart needs no recovery.
 //!
 //! | module | purpose |
@@ -30,7 +30,7 @@ use bb_runtime::Instant;
 use bb_transport::{Incoming, Role};
 
 use self::pressure::{Pressure, Thresholds};
-pub use self::usage::NodeSpace;
+pub use self::usage::{NodeSpace, ShardUsage};
 use super::ResidencyService;
 use super::file_jobs::FileJob;
 use crate::partition::region::queues::Work;
@@ -59,10 +59,15 @@ impl Engine {
 }
 
 impl ResidencyService {
-    /// Runs the engine until `space` returns `None`.
-    pub async fn run_engine(self: Rc<Self>, space: impl Fn() -> Option<NodeSpace>) {
+    /// Runs the engine until `space` returns `None`. `report` calls [`Self::report_shard`] on the
+    /// node's first shard.
+    pub async fn run_engine(
+        self: Rc<Self>,
+        space: impl Fn() -> Option<NodeSpace>,
+        report: impl AsyncFn(ShardUsage) -> Option<Usage>,
+    ) {
         let (rt, engine) = (&self.ctx.rt, &self.engine);
-        let (mut reported, mut due) = (Usage::default(), Instant::default());
+        let (mut reported, mut due) = (ShardUsage::default(), Instant::default());
         loop {
             rt.sleep(BUSY_INTERVAL).await;
             let Some(space) = space() else { return };
@@ -77,9 +82,9 @@ impl ResidencyService {
             if own == reported && rt.now() < due {
                 continue;
             }
-            let cluster = self.report(&own).await;
+            let cluster = report(own.clone()).await;
             let pressure = cluster.map(|cluster| engine.pressure.get().next(&cluster, thresholds));
-            self.follow(pressure.unwrap_or_default(), &own);
+            self.follow(pressure.unwrap_or_default(), &own.usage);
             let is_settled = cluster.is_some_and(|cluster| cluster.in_flight == 0);
             (reported, due) =
                 (own, rt.now() + if is_settled { IDLE_INTERVAL } else { BUSY_INTERVAL });

@@ -2,7 +2,8 @@
 //!
 //! A region's blocks are on other nodes than its metadata, so no node can judge by its own devices.
 //! Each node therefore reports to the *coordinator*, the active data node with the lowest id, and
-//! gets the sum in the reply. The coordinator stores nothing, so any node can take over.
+//! gets the sum in the reply. The coordinator stores nothing, so any node can take over. The first
+//! shard of a node reports the sum of its shards.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -15,6 +16,7 @@ use bb_proto::{Code, Failure, Kind, NodeId, ServiceClass};
 use bb_runtime::Instant;
 use bb_transport::{Incoming, Outgoing, Response};
 
+use super::BUSY_INTERVAL;
 use super::pressure::{WHOLE, share};
 use crate::authorize::check_server;
 use crate::partition::region::queues::Work;
@@ -26,7 +28,7 @@ const REPORT_LIFETIME: Duration = Duration::from_secs(5);
 const COLLECTION_TIME: Duration = Duration::from_secs(3);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a node has, apart from its partitions.
+/// What a shard has, apart from its partitions.
 pub struct NodeSpace {
     /// The capacity and the free bytes of each working device, without its reserve.
     pub devices: Vec<(u64, u64)>,
@@ -36,9 +38,23 @@ pub struct NodeSpace {
     pub log: (u64, u64),
 }
 
-/// The coordinator's table.
+/// A shard's part of its node's report.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct ShardUsage {
+    shard: u32,
+    pub(super) usage: Usage,
+    /// The free share of each working device.
+    free_shares: Vec<u64>,
+}
+
+/// The tables of a first shard.
 #[derive(Default)]
 pub(super) struct Reports {
+    by_shard: RefCell<BTreeMap<u32, ShardUsage>>,
+    /// When this node last reported, and the last reply.
+    reported: Cell<Option<Instant>>,
+    cluster: Cell<Option<Usage>>,
+    /// The coordinator's table.
     by_node: RefCell<BTreeMap<u32, (Instant, Usage)>>,
     /// When the table last became non-empty.
     since: Cell<Instant>,
@@ -74,16 +90,12 @@ fn sum(reports: &[Usage], width: usize) -> Usage {
 }
 
 impl ResidencyService {
-    /// This node's usage. The cost is constant per partition and device.
-    pub(super) fn measure(&self, space: &NodeSpace) -> Usage {
-        let map = self.ctx.shared.map();
-        let devices_per_group = width(&map).div_ceil(map.data_nodes().count().max(1));
+    /// This shard's usage. The cost is constant per partition and device.
+    pub(super) fn measure(&self, space: &NodeSpace) -> ShardUsage {
         let free_shares = space.devices.iter().map(|(capacity, free)| share(*free, *capacity));
         let mut usage = Usage {
-            node: self.ctx.shared.node.0,
             capacity_bytes: space.devices.iter().map(|(capacity, _)| capacity).sum(),
             free_bytes: space.devices.iter().map(|(_, free)| free).sum(),
-            bottleneck_free_ppm: bottleneck(free_shares, devices_per_group),
             metadata_ppm: share(space.metadata.0, space.metadata.1)
                 .max(share(space.log.0, space.log.1)),
             in_flight: self.engine.schedule.in_flight(),
@@ -99,11 +111,37 @@ impl ResidencyService {
             usage.unsynced = usage.unsynced.plus(state.regions.queues().unsynced());
             usage.purgeable = usage.purgeable.plus(state.regions.queues().eligible(Work::Purge));
         }
-        usage
+        ShardUsage { shard: self.ctx.shared.shard.index, usage, free_shares: free_shares.collect() }
+    }
+
+    /// Takes the usage of one of this node's shards, and returns the cluster's if it is known. The
+    /// coordinator gets no more reports from a node with many shards than from a node with one.
+    pub async fn report_shard(&self, own: ShardUsage) -> Option<Usage> {
+        let (shared, table, now) = (&self.ctx.shared, &self.engine.reports, self.ctx.rt.now());
+        let node = {
+            let mut by_shard = table.by_shard.borrow_mut();
+            by_shard.insert(own.shard, own);
+            let is_recent = table.reported.get().is_some_and(|at| now < at + BUSY_INTERVAL);
+            if is_recent || by_shard.len() < shared.shard.count as usize {
+                return table.cluster.get();
+            }
+            let map = shared.map();
+            let devices_per_group = width(&map).div_ceil(map.data_nodes().count().max(1));
+            let free_shares = by_shard.values().flat_map(|one| &one.free_shares).copied();
+            let usages: Vec<Usage> = by_shard.values().map(|one| one.usage).collect();
+            Usage {
+                node: shared.node.0,
+                bottleneck_free_ppm: bottleneck(free_shares, devices_per_group),
+                ..sum(&usages, devices_per_group)
+            }
+        };
+        table.reported.set(Some(now));
+        table.cluster.set(self.report(&node).await);
+        table.cluster.get()
     }
 
     /// Reports this node's usage. Returns the cluster's, unless the coordinator cannot tell.
-    pub(super) async fn report(&self, own: &Usage) -> Option<Usage> {
+    async fn report(&self, own: &Usage) -> Option<Usage> {
         let coordinator = NodeId(self.ctx.shared.map().data_nodes().next()?.id);
         let address = self.ctx.shared.address_of(coordinator)?;
         let request =

@@ -16,6 +16,7 @@ use crate::config::StoreConfig;
 use crate::context::Context;
 use crate::daemon::DaemonError;
 use crate::node::check_capacity;
+use crate::shard_id::ShardId;
 
 /// How often the progress of zero-filling is published.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -32,7 +33,9 @@ impl CheckedStore {
         force: bool,
     ) -> Result<Self, DaemonError> {
         let mut store = Store::open(opener, &ctx.pool, config, force).await?;
-        store.check_owner(&ctx.pool, &ctx.shared.map(), ctx.log.identity()).await?;
+        store
+            .check_owner(&ctx.pool, &ctx.shared.map(), ctx.log.identity(), ctx.shared.shard)
+            .await?;
         if store.new_file.is_none() {
             store.device.iter().try_for_each(|device| check_capacity(device, false))?;
         }
@@ -98,6 +101,7 @@ impl Store {
         pool: &BufPool,
         map: &ClusterMap,
         own_log: LogIdentity,
+        shard: ShardId,
     ) -> Result<(), DaemonError> {
         let path = self.config.address.to_string();
         if let Some(device) = &self.device
@@ -117,7 +121,11 @@ impl Store {
                 return Err(DaemonError::InService { path, role });
             }
             Some(_) => self.contents = Some("a failed or removed device of this cluster"),
-            None => self.is_blank |= found.nonce == own_log.nonce,
+            None => {
+                // The rings of a log have consecutive nonces.
+                let first = own_log.nonce.0.wrapping_sub(shard.index.into());
+                self.is_blank |= found.nonce.0.wrapping_sub(first) < shard.count.into();
+            }
         }
         Ok(())
     }

@@ -1,0 +1,61 @@
+//! Finds the shards of this node and their devices, before its memory and reactors are placed.
+
+use bb_commitlog::Layout;
+use bb_nvme::DeviceAddress;
+use bb_runtime::uring::Uring;
+use bb_runtime::{BufPool, Rt};
+
+use super::{DaemonError, opener};
+use crate::blockstore;
+use crate::config::Config;
+use crate::shards::NodeLayout;
+
+/// Enough to read superblocks.
+const BUFFER_BYTES: usize = 8 << 20;
+
+/// The result of a survey.
+pub(super) struct Survey {
+    pub layout: NodeLayout,
+    /// The data devices of each shard.
+    pub devices: Vec<Vec<DeviceAddress>>,
+    /// The name and error of each configured device that belongs to no shard.
+    pub unusable: Vec<(String, String)>,
+}
+
+/// Reads the superblocks, and closes all devices again. Only the reactor that opens a device can
+/// use it. Apart from a log that cannot be opened, all errors are left to the start.
+pub(super) async fn survey(config: &Config, rt: &Rt, uring: &Uring) -> Result<Survey, DaemonError> {
+    let map_failed = |error| DaemonError::Os { context: "cannot map memory for buffers", error };
+    // SPDK needs reserved huge pages.
+    let pool = BufPool::new(BUFFER_BYTES, config.node.huge_pages).map_err(map_failed)?;
+    let mut opener = opener(config, rt, uring, &pool);
+    let log = opener.open(&config.log.address).await?;
+    let addresses = || config.devices.iter().map(|store| store.address.clone());
+    let Some(layout) = Layout::read(&log, &pool).await.ok().filter(|layout| layout.rings() > 1)
+    else {
+        let (layout, unusable) = Default::default();
+        return Ok(Survey { layout, devices: vec![addresses().collect()], unusable });
+    };
+    let layout = NodeLayout::new(layout);
+    let (mut devices, mut unusable) = (vec![Vec::new(); layout.shards() as usize], Vec::new());
+    let mut foreign = Vec::new();
+    for address in addresses() {
+        let read = async {
+            let device = opener.open(&address).await.map_err(|error| error.to_string())?;
+            blockstore::peek_superblock(&device, &pool).await.map_err(|error| error.to_string())
+        };
+        match read.await.map(|superblock| layout.add_device(&superblock)) {
+            Ok(Some(shard)) => devices[shard as usize].push(address),
+            Ok(None) => foreign.push(address),
+            Err(why) => unusable.push((address.to_string(), why)),
+        }
+    }
+    if devices.iter().all(Vec::is_empty) {
+        // The log is more likely the wrong one, which the start reports.
+        devices[0] = foreign;
+    } else {
+        let why = |address| format!("{address} was not formatted with this commit log");
+        unusable.extend(foreign.iter().map(|address| (address.to_string(), why(address))));
+    }
+    Ok(Survey { layout, devices, unusable })
+}
