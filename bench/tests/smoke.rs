@@ -243,3 +243,33 @@ fn real_engine_benchmark_measures_all_goals() {
     assert!(report["full"]["write_rate"].as_f64() > Some(0.0), "{report:#}");
     assert!(report["choice"][1]["synced"].as_u64() >= Some(16), "{report:#}");
 }
+
+#[test]
+fn real_existing_cluster_is_measured_and_keeps_its_own_files() {
+    let scratch = Scratch::new();
+    let server = bb_testkit::ServerSpec::on_files(128 << 20, 3, 128 << 20).with_shards(2);
+    let mut spec = bb_testkit::ClusterSpec::new(&programs(), scratch.0.path(), vec![server]);
+    (spec.partitions, spec.format_arguments) = (Some(8), vec!["--sparse".to_owned()]);
+    let mut cluster = bb_testkit::LocalCluster::create(spec).expect("created");
+    cluster.bootstrap().expect("it starts");
+    let (directory, file) =
+        (cluster.bfs().join("a user's files"), scratch.0.path().join("out.json"));
+    fs::create_dir(&directory)
+        .and_then(|()| fs::write(directory.join("stream.0.0"), "mine"))
+        .expect("written");
+    let run = |directory: &Path| {
+        let mut command = scratch.bench(&["--only=seq-read,small-read,sync", "--cluster"]);
+        command.arg(directory).arg("--json").arg(&file).env("BB_SERVERS", &cluster.addresses()[0]);
+        command.output().expect("bench starts")
+    };
+    let output = run(&directory);
+    assert!(output.status.success(), "{output:?}");
+    let report: Value = serde_json::from_slice(&fs::read(&file).expect("a file")).expect("JSON");
+    let samples = report["samples"].as_array().expect("samples");
+    assert!(samples.len() == 6 && samples.iter().all(|s| s["system"] == "existing"), "{report:#}");
+    assert!(samples.iter().any(|s| s["row"] == "seq-read" && s["bytes"] == 8 << 20), "{report:#}");
+    assert_eq!(fs::read_dir(&directory).expect("listed").count(), 1);
+    assert_eq!(fs::read(directory.join("stream.0.0")).expect("kept"), b"mine");
+    let refused = run(&directory.join("missing"));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("No such file"), "{refused:?}");
+}

@@ -38,6 +38,8 @@ pub struct ServerSpec {
     pub address: Option<String>,
     /// `buffers` in `[node]`.
     pub buffer_bytes: Option<u64>,
+    /// `shards` in `[node]`.
+    pub shards: Option<u32>,
     /// `reactors` in `[node]`.
     pub reactors: Option<u32>,
     /// `listen` in `[metrics]`.
@@ -69,6 +71,7 @@ impl ServerSpec {
         Self {
             address: None,
             buffer_bytes: None,
+            shards: None,
             reactors: None,
             metrics: None,
             log,
@@ -81,6 +84,14 @@ impl ServerSpec {
             run_arguments: Vec::new(),
             environment: Vec::new(),
         }
+    }
+
+    /// The same server with `shards`, and at least the buffers that they need.
+    #[must_use]
+    pub fn with_shards(self, shards: u32) -> Self {
+        let buffer_bytes =
+            self.buffer_bytes.unwrap_or(256 << 20).max(u64::from(shards) * (64 << 20));
+        Self { shards: Some(shards), buffer_bytes: Some(buffer_bytes), ..self }
     }
 
     /// A server whose log and data devices are files.
@@ -166,6 +177,7 @@ impl ClusterSpec {
         let server = &self.servers[index];
         let mut text = format!("[node]\nid = {}\nlisten = \"{}\"\n", index + 1, addresses[index]);
         text.extend(server.buffer_bytes.map(|bytes| format!("buffers = {bytes}\n")));
+        text.extend(server.shards.map(|count| format!("shards = {count}\n")));
         text.extend(server.reactors.map(|count| format!("reactors = {count}\n")));
         text += &format!("\n[log]\n{}\n", server.log.keys(&directory.join("log")));
         for (number, device) in server.devices.iter().enumerate() {

@@ -36,6 +36,10 @@ pub struct Arguments {
     /// Copy this directory instead of system directories
     #[arg(long, value_name = "DIRECTORY")]
     source: Option<PathBuf>,
+    /// Give each server this many shards. The appliance's servers always have two
+    #[arg(long, value_name = "N", conflicts_with = "appliance")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=8))]
+    shards: Option<u32>,
     /// Run three servers in a QEMU guest, on user-space NVMe and RDMA verbs. The guest ends with
     /// the demo, so --keep is not available
     #[arg(long, conflicts_with = "keep")]
@@ -70,7 +74,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
     source.print();
     let logs = fresh_logs()?;
     let programs = target_directory()?.join("demo");
-    let mut spec = host::spec(&programs, source.bytes)?;
+    let mut spec = host::spec(&programs, source.bytes, arguments.shards.unwrap_or(1))?;
     (spec.logs, spec.detachable) = (Some(logs.clone()), arguments.keep);
     if arguments.keep {
         spec.serve_metrics()?;

@@ -100,7 +100,7 @@ def _client_table(host: Settings, cluster: Json) -> str:
 
 def _server_tables(host: Settings, metrics: str | None, log_level: str | None) -> str:
     """The tables that a server reads only when it starts, if `log_level` is None."""
-    keys = ("buffers", "reactors", "metadata_memory", "batch_scheduling", "nvme_timeout")
+    keys = ("buffers", "shards", "reactors", "metadata_memory", "batch_scheduling", "nvme_timeout")
     node = {
         "listen": endpoint(host["address"], host["port"]),
         **{key: host[key] for key in (*keys, "punch_holes", "witness")},

@@ -22,6 +22,7 @@ DATA_BLOCKS_MAX, PARITY_BLOCKS_MAX = 16, 4
 RANGES = {
     "port": (1, 65535),
     "metrics_port": (1, 65535),
+    "shards": (1, 64),
     "reactors": (1, 64),
     "partitions": (1, 32768),
     "bfs_threads": (1, 256),
@@ -123,7 +124,7 @@ def _network(host: Settings) -> Problems:
 
 
 def _memory(host: Settings) -> Problems:
-    buffers_min = max(BYTES_MIN, host["reactors"] * REACTOR_BYTES)
+    buffers_min = max((host["shards"] or 1) * BYTES_MIN, (host["reactors"] or 1) * REACTOR_BYTES)
     problems = list(_size("burstbay_buffers", host["buffers"], buffers_min))
     yield from problems
     if not problems:

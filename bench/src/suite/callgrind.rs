@@ -120,6 +120,11 @@ impl InstructionCounts {
         self.0.iter().filter(|(name, _)| !waits(name)).map(|(_, count)| count).sum()
     }
 
+    /// Whether a function with `text` in its name has run.
+    pub fn has_function(&self, text: &str) -> bool {
+        self.0.keys().any(|name| name.contains(text))
+    }
+
     /// Subtracts `times` times the counts of `other`, saturating at zero.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "counts, rounded")]
     #[must_use]

@@ -118,15 +118,15 @@ impl Cluster {
         name: &str,
         shape: Dimensions,
     ) -> Result<Self, String> {
-        Self::start_under(&[], place, programs, name, shape)
+        Self::start_with(&|server| server, place, programs, name, shape)
     }
 
-    /// Like [`Self::start`], but each server runs under the command `tool`.
+    /// Like [`Self::start`], but `change` adjusts each server.
     ///
     /// # Errors
     /// As for [`Self::start`].
-    pub fn start_under(
-        tool: &[String],
+    pub fn start_with(
+        change: &dyn Fn(ServerSpec) -> ServerSpec,
         place: &Workdir,
         programs: &Path,
         name: &str,
@@ -134,13 +134,13 @@ impl Cluster {
     ) -> Result<Self, String> {
         let server = ServerSpec {
             buffer_bytes: Some(128 << 20),
-            run_wrapper: tool.to_vec(),
             ..ServerSpec::new(
                 Store::File { bytes: shape.log_bytes },
                 (0..DEVICES).map(|_| Store::File { bytes: shape.device_bytes() }).collect(),
             )
         };
-        let mut servers: Vec<ServerSpec> = (0..shape.servers).map(|_| server.clone()).collect();
+        let mut servers: Vec<ServerSpec> =
+            (0..shape.servers).map(|_| change(server.clone())).collect();
         if let Some(last) = servers.last_mut().filter(|_| shape.slower != NO_SLOWDOWN) {
             last.run_arguments = vec![
                 format!("--testing-slow-devices={}", shape.slower.devices),

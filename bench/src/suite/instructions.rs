@@ -5,6 +5,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use bb_testkit::ServerSpec;
+
 use super::callgrind::{self, InstructionCounts};
 use super::clock;
 use super::cluster::{Cluster, Dimensions, Geometry, NO_SLOWDOWN};
@@ -190,7 +192,8 @@ impl<'a> Counter<'a> {
             slower: NO_SLOWDOWN,
         };
         output::progress(&format!("bench: {name}: formatting and starting {servers} servers"));
-        let cluster = Cluster::start_under(&tool, workdir, programs, name, shape)?;
+        let under_tool = |server| ServerSpec { run_wrapper: tool.clone(), ..server };
+        let cluster = Cluster::start_with(&under_tool, workdir, programs, name, shape)?;
         let idle = InstructionCounts::default();
         let mut counter = Self { side, cluster, loader, counts, shim, runs: 0, dumps: 0, idle };
         if side == Side::Server {

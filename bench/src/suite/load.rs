@@ -22,6 +22,8 @@ const READY_SECONDS: u64 = 60;
 pub struct Loader {
     folder: PathBuf,
     environment: Vec<(&'static str, PathBuf)>,
+    /// The user's client settings apply, because they lead to an existing cluster.
+    pub keeps_user_settings: bool,
 }
 
 /// The combined results of a benchmark's ranks.
@@ -66,14 +68,18 @@ impl Loader {
             command.args(["-lim_client", "-pthread", "-lm"]);
             command
         })?;
-        Ok(Self { folder: folder.to_path_buf(), environment: Vec::new() })
+        Ok(Self {
+            folder: folder.to_path_buf(),
+            environment: Vec::new(),
+            keeps_user_settings: false,
+        })
     }
 
     /// Returns the same program under the preload library, which serves `mount_point`.
     #[must_use]
     pub fn preloading(&self, library: PathBuf, mount_point: PathBuf) -> Self {
         let environment = vec![("LD_PRELOAD", library), ("BB_FUSE_MOUNT", mount_point)];
-        Self { folder: self.folder.clone(), environment }
+        Self { folder: self.folder.clone(), environment, keeps_user_settings: false }
     }
 
     /// Runs one process per argument list with [`run_ranks`]. `configuration` is the client
@@ -109,7 +115,10 @@ impl Loader {
         let line = [tool, &[program], arguments].concat();
         let mut command = Command::new(&line[0]);
         command.args(&line[1..]).env("LD_LIBRARY_PATH", &self.folder);
-        remove_user_settings(&mut command).envs(self.environment.iter().cloned());
+        if !self.keeps_user_settings {
+            remove_user_settings(&mut command);
+        }
+        command.envs(self.environment.iter().cloned());
         if let Some(path) = configuration {
             command.env("IM_CLIENT_CFG_FILE", path);
         }

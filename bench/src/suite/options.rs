@@ -63,6 +63,14 @@ pub struct Options {
     /// valgrind)
     #[arg(long, conflicts_with_all = ["quick", "smoke", "only", "systems", "json", "svg", "against"])]
     pub instructions: bool,
+    /// With --instructions: compare a server of four shards with a server of one instead
+    #[arg(long, requires = "instructions", conflicts_with = "update_baseline")]
+    pub shards: bool,
+    /// Measure an existing cluster instead, in a new subdirectory of this directory of its backing
+    /// file system. The clients use your own settings, such as BB_SERVERS
+    #[arg(long, value_name = "DIRECTORY")]
+    #[arg(conflicts_with_all = ["systems", "instructions", "rebuild", "engine", "listing", "walk", "profile", "against", "strict"])]
+    pub cluster: Option<String>,
     /// Measure the rebuild after an ejection instead: its I/O, rate, throttling and memory
     #[arg(long, conflicts_with_all = ["only", "systems", "svg", "instructions", "against", "rounds"])]
     pub rebuild: bool,
@@ -169,8 +177,11 @@ impl Options {
         if self.smoke { 64 << 20 } else { 512 << 20 }
     }
 
-    /// Returns whether this run includes a system.
+    /// Returns whether this run starts a system.
     pub fn wants(&self, system: &str) -> bool {
+        if self.cluster.is_some() {
+            return false;
+        }
         if system == OTHER {
             return self.against.is_some();
         }

@@ -613,6 +613,7 @@ fn drop_page_cache(system: &System) {
                 drop_cached_files(Path::new(&system.path));
             }
         }
+        Kind::Existing(_) => {}
         Kind::Gluster(gluster) => {
             drop_cached_files(&gluster.mount);
             for path in gluster.bricks() {

@@ -15,7 +15,9 @@ use super::shares::Machine;
 use super::statistic::Samples;
 use super::systems::{self, LIBRARY, OTHER, Posix, REFERENCE};
 use super::workdir::{Workdir, has_no_journal};
-use super::{clock, engine, instructions, many_files, output, plot, rebuild, table, workloads};
+use super::{
+    clock, engine, instructions, many_files, output, plot, rebuild, shard_counts, table, workloads,
+};
 
 /// Time budget for the rounds of `--quick`.
 const QUICK: Duration = Duration::from_secs(180);
@@ -36,7 +38,11 @@ pub fn run(options: &Options) -> Result<(), String> {
     let directory = options.directory.clone().unwrap_or_else(|| parent_of(&programs));
     if options.instructions {
         let workdir = Workdir::create(&directory)?;
-        return instructions::run(options, &workdir, &programs, &library(options, &programs)?);
+        let library = library(options, &programs)?;
+        if options.shards {
+            return shard_counts::run(&workdir, &programs, &library);
+        }
+        return instructions::run(options, &workdir, &programs, &library);
     }
     if options.engine {
         return engine::run(options, &Workdir::create(&directory)?, &programs);
@@ -58,7 +64,8 @@ pub fn run(options: &Options) -> Result<(), String> {
     ));
     let (busy, cores_before) = (load_average(), CoreTime::now());
     let library = library(options, &programs)?;
-    let loader = Loader::compile(&workdir.folder("client")?, &library)?;
+    let mut loader = Loader::compile(&workdir.folder("client")?, &library)?;
+    loader.keeps_user_settings = options.cluster.is_some();
     let reference = match options.wants(REFERENCE) {
         true => Some(Reference::prepare(&workdir, options.clients, size)?),
         false => None,
@@ -77,13 +84,14 @@ pub fn run(options: &Options) -> Result<(), String> {
         output::progress(&format!("bench: {note}"));
         runner.notes.push(note);
     }
-    if has_no_journal(workdir.device) {
+    let uses_disk = options.cluster.is_none();
+    if uses_disk && has_no_journal(workdir.device) {
         let note = "the backing file system is ext4 without a journal: creates slow down after recent \
              removals, and a directory fsync does not make new files durable; choose another with \
              --directory";
         runner.notes.push(note.to_owned());
     }
-    if bb_nvme::has_volatile_cache(workdir.device) == Some(true) {
+    if uses_disk && bb_nvme::has_volatile_cache(workdir.device) == Some(true) {
         let note = "the disk has a volatile write cache, so every acknowledgement waits for a flush; \
              large writes can take twice as long as on drives with power-loss protection (see \
              docs/performance.md)";

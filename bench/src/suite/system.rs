@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use super::cluster::{Cluster, Geometry};
+use super::existing::Existing;
 use super::gluster::Gluster;
 use super::load::Loader;
 use super::systems::{MOUNT, PRELOAD, SLOW_SYSTEMS};
@@ -16,6 +17,8 @@ pub enum Kind {
     Direct,
     /// Burstbay.
     Burstbay(Box<Cluster>),
+    /// A Burstbay cluster that the benchmark has not started.
+    Existing(#[expect(dead_code, reason = "removes its directory on drop")] Existing),
     /// GlusterFS.
     Gluster(Box<Gluster>),
 }
@@ -52,7 +55,7 @@ impl System {
 
     /// Returns whether the load generator calls the C API instead of POSIX functions.
     pub fn uses_c_api(&self) -> bool {
-        self.geometry().is_some() && !self.is_burstbay_by_posix()
+        matches!(self.kind, Kind::Burstbay(_) | Kind::Existing(_)) && !self.is_burstbay_by_posix()
     }
 
     /// Returns the geometry of a Burstbay system.
@@ -74,7 +77,7 @@ impl System {
     /// Returns the system's processes, excluding the load generator.
     pub fn pids(&self) -> Vec<(String, u32)> {
         match &self.kind {
-            Kind::Plain | Kind::Direct => Vec::new(),
+            Kind::Plain | Kind::Direct | Kind::Existing(_) => Vec::new(),
             Kind::Burstbay(cluster) => cluster.pids(),
             Kind::Gluster(gluster) => gluster.pids(),
         }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use super::cluster::{Cluster, Dimensions, Geometry, NO_SLOWDOWN, Slowdown};
+use super::existing::Existing;
 use super::gluster::{Gluster, Missing};
 use super::load::Loader;
 use super::options::Options;
@@ -138,6 +139,9 @@ pub fn start(
     size: u64,
 ) -> Result<Systems, String> {
     let mut systems = Systems { all: Vec::new(), missing: Vec::new() };
+    if let Some(directory) = &options.cluster {
+        systems.all.push(Existing::system(programs, directory)?);
+    }
     for (name, kind) in [(DIRECT, Kind::Direct), (EXT4, Kind::Plain)] {
         if options.wants(name) {
             let path = workdir.folder(name)?.display().to_string();

@@ -122,6 +122,13 @@ fn node_object(health: &Health<'_>, node: &NodeHealth<'_>) -> Value {
         "bfs_us": status.bfs_us,
         "metadata_bytes": status.metadata_bytes,
         "metadata_bytes_max": status.metadata_bytes_max,
+        "shards": Value::from_iter(status.shards.iter().map(|shard| json!({
+            "devices": shard.devices,
+            "primaries": shard.partitions,
+            "requests": shard.requests,
+            "log_used_bytes": shard.log_used_bytes,
+            "metadata_bytes": shard.metadata_bytes,
+        }))),
         "bfs_problem": status.bfs_problem,
         "sessions": status.sessions,
         "reconstructed_blocks": status.reconstructed_blocks,

@@ -85,6 +85,19 @@ fn real_cluster_state_of_format_5_is_read_written_and_synced() {
     check_state(&fixture("../format-5"), start_all);
 }
 
+#[test]
+fn real_cluster_state_of_format_6_is_read_written_and_synced() {
+    check_state(&fixture("../format-6"), |cluster, bfs| {
+        for config in cluster.servers.iter().map(bb_testkit::Server::config) {
+            let text = fs::read_to_string(&config).expect("read");
+            fs::write(config, text.replace("buffers = 67108864", "buffers = '128MiB'"))
+                .expect("written");
+        }
+        start_all(cluster, bfs);
+        assert_eq!(cluster.status()["nodes"][2]["shards"][1]["devices"], serde_json::json!([3]));
+    });
+}
+
 fn start_all(cluster: &mut TestCluster, _: &Path) {
     (0..3).for_each(|index| cluster.spawn(index));
     cluster.wait("a healthy cluster", 60, |status| status["state"] == "full");

@@ -42,6 +42,7 @@ mod second_cluster;
 mod service_manager;
 mod settings;
 mod several_servers;
+mod shards;
 mod size_limit;
 mod stranded;
 #[expect(dead_code, reason = "shared with the other test targets")]

@@ -72,11 +72,11 @@ impl TestCluster {
     /// `network`, each server runs in its own network namespace.
     pub fn balanced(count: usize, geometry: &str, network: Option<&Namespaces>) -> Self {
         let servers = (1..).take(count).map(|number| ServerSpec {
-            // Servers with different numbers of reactors must work together.
+            // Servers with different numbers of reactors and shards must work together.
             reactors: Some(1 + u32::from(number % 2 == 1)),
             address: network.map(|network| network.address(number)),
             wrapper: network.map(|network| network.wrapper(number)).unwrap_or_default(),
-            ..server(2, 512)
+            ..server(2, 512).with_shards([2, 1, 3, 2][number % 4])
         });
         let cluster = Self::started(ClusterSpec {
             geometry: geometry.to_owned(),

@@ -105,6 +105,7 @@ impl Reactor {
         for shard in wiring.shards {
             let ring = match self.ring(opener, &mut log, shard.id().index).await {
                 Ok(ring) => ring,
+                // The first shard is not running yet, so it cannot take the report.
                 Err(error) if self.number == 0 => return Err(error),
                 Err(error) => return Err(shard.fail(error)),
             };

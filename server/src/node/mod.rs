@@ -120,6 +120,14 @@ pub enum StartError {
     /// The configured devices do not match the cluster map.
     #[error("{0}")]
     Devices(String),
+    /// A shard other than the first could not start.
+    #[error("shard {shard}: {error}")]
+    InShard {
+        /// Its number.
+        shard: u32,
+        /// The reason.
+        error: Box<StartError>,
+    },
     /// Another shard could not start. The first shard returns the reason, unless a reactor panicked.
     #[error("another shard could not start")]
     OtherShard,

@@ -141,6 +141,9 @@ impl ShardWiring {
 
     /// Fails the node's start, because this shard's resources cannot be opened.
     pub fn fail(self, error: StartError) -> StartError {
-        self.startup.fail(error)
+        match self.id.index {
+            0 => error,
+            shard => self.startup.fail(StartError::InShard { shard, error: Box::new(error) }),
+        }
     }
 }

@@ -104,6 +104,9 @@ fn steps(task: &Task, logs: &Path) -> Outcome {
         ServerSpec {
             address: Some(format!("127.0.0.1:{}", 7400 + number)),
             buffer_bytes: Some(128 << 20),
+            // The second reactor drives the data controller, and borrows the log from the first.
+            shards: Some(2),
+            reactors: Some(2),
             tables: RAILS.map(rail).concat(),
             ..ServerSpec::new(node::store(&pair[0], 1, task.provider), devices.to_vec())
         }

@@ -8,17 +8,18 @@ use bb_testkit::{ClusterSpec, ServerSpec};
 use crate::cargo::root;
 
 const SERVERS: usize = 4;
-/// Size of each server's commit log.
+/// Size of a server's commit log, for each shard.
 const LOG_BYTES: u64 = 256 << 20;
 /// Data devices per server.
 const DEVICES: usize = 2;
 
 /// Sizes a cluster for `source_bytes`, and puts it in the first candidate directory that supports
 /// O_DIRECT and has enough free space.
-pub fn spec(programs: &Path, source_bytes: u64) -> Result<ClusterSpec, String> {
+pub fn spec(programs: &Path, source_bytes: u64, shards: u32) -> Result<ClusterSpec, String> {
     // The devices allow for parity, the padding of small files, an offline server and a margin.
     let device_bytes = (source_bytes * 9 / 20).max(256 << 20).next_multiple_of(64 << 20);
-    let server_bytes = DEVICES as u64 * device_bytes + LOG_BYTES;
+    let log_bytes = LOG_BYTES * u64::from(shards);
+    let server_bytes = DEVICES as u64 * device_bytes + log_bytes;
     // The backing file system and the copy that is read back each hold the source once.
     let needed = SERVERS as u64 * server_bytes + 2 * source_bytes + (1 << 30);
     let temporary = std::env::var_os("TMPDIR").map(PathBuf::from);
@@ -31,12 +32,13 @@ pub fn spec(programs: &Path, source_bytes: u64) -> Result<ClusterSpec, String> {
             continue;
         }
         println!(
-            "in {}: {SERVERS} servers, each with {DEVICES} devices of {} MiB and a log of {} MiB",
+            "in {}: {SERVERS} servers, each with {DEVICES} devices of {} MiB and a log of {} MiB{}",
             parent.display(),
             device_bytes >> 20,
-            LOG_BYTES >> 20
+            log_bytes >> 20,
+            if shards > 1 { format!(", in {shards} shards") } else { String::new() }
         );
-        let server = ServerSpec::on_files(LOG_BYTES, DEVICES, device_bytes);
+        let server = ServerSpec::on_files(log_bytes, DEVICES, device_bytes).with_shards(shards);
         return Ok(ClusterSpec::new(programs, &parent, vec![server; SERVERS]));
     }
     Err(format!("no usable directory for the demo (set TMPDIR): {}", reasons.join("; ")))

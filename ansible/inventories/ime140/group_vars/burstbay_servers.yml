@@ -32,8 +32,9 @@ burstbay_devices:
   - pci: "0000:5e:00.0"
   - pci: "0000:5f:00.0"
 
-# These two are starting points, not measured optima.
+# A starting point, not a measured optimum.
 burstbay_buffers: 4GiB
-burstbay_reactors: 4
+# One shard per data device, and one for the cluster's membership. Each gets a core.
+burstbay_shards: 11
 
 burstbay_geometry: 8+2

@@ -83,10 +83,12 @@ argument_specs:
       burstbay_huge_pages:
         description: The size of the huge page pool. With C(pci) or C(nvmeof), the default is the buffers plus 128 MiB.
         type: str
-      burstbay_reactors:
-        description: The number of threads that serve connections.
+      burstbay_shards:
+        description: The number of shards that a format creates. By default, the server chooses.
         type: int
-        default: 1
+      burstbay_reactors:
+        description: The number of threads that run the shards and serve connections. The default is one per shard.
+        type: int
       burstbay_metadata_memory:
         description: The memory limit for metadata.
         type: str
