@@ -48,28 +48,40 @@ fn authenticated_uid(shared: &Shared, peer: &Peer) -> Result<Option<u32>, Failur
 /// # Errors
 /// [`Code::Denied`], or [`Code::Busy`] if the group lookup fails.
 pub async fn check_admin(shared: &Shared, peer: &Peer, action: &str) -> Result<(), Failure> {
-    let verdict = async {
-        let (Some(uid @ 1..), Some(security)) =
-            (authenticated_uid(shared, peer)?, shared.security())
-        else {
-            return Ok(());
-        };
-        if is_in_admin_group(shared, peer).await? {
-            return Ok(());
-        }
-        Err(denied(match security.admin_group() {
-            Some(group) => {
-                format!("user {uid} may not change the cluster; that needs root or group {group}")
-            }
-            None => format!(
-                "user {uid} may not change the cluster; that needs root, because the server's \
-                 bb.conf has no admin_group"
-            ),
-        }))
-    };
-    let verdict = verdict.await;
+    let verdict = admin_verdict(shared, peer).await;
     log_command(peer, action, &verdict);
     verdict
+}
+
+/// [`check_admin`] for a command that every shard of the node receives. Only the first logs it.
+///
+/// # Errors
+/// As for [`check_admin`].
+pub async fn check_node_command(shared: &Shared, peer: &Peer, action: &str) -> Result<(), Failure> {
+    if shared.shard.is_first() {
+        check_admin(shared, peer, action).await
+    } else {
+        admin_verdict(shared, peer).await
+    }
+}
+
+async fn admin_verdict(shared: &Shared, peer: &Peer) -> Result<(), Failure> {
+    let (Some(uid @ 1..), Some(security)) = (authenticated_uid(shared, peer)?, shared.security())
+    else {
+        return Ok(());
+    };
+    if is_in_admin_group(shared, peer).await? {
+        return Ok(());
+    }
+    Err(denied(match security.admin_group() {
+        Some(group) => {
+            format!("user {uid} may not change the cluster; that needs root or group {group}")
+        }
+        None => format!(
+            "user {uid} may not change the cluster; that needs root, because the server's \
+             bb.conf has no admin_group"
+        ),
+    }))
 }
 
 /// Whether munge has authenticated the peer as a member of the administrators' group.

@@ -27,5 +27,4 @@ pub mod process_id;
 pub mod residency;
 pub mod scrub;
 pub mod shard_id;
-pub mod shards;
 pub mod unmap;

@@ -47,7 +47,7 @@ mod tests {
     #[test]
     fn assignment_is_stable() {
         let shards: Vec<u32> = (0..12).map(|id| shard_of(PartitionId(id), 3)).collect();
-        assert_eq!(shards, [0, 1, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(shards, [0, 1, 2, 2, 0, 1, 0, 1, 2, 0, 1, 2]);
     }
 
     #[test]

@@ -6,6 +6,8 @@ use bb_testkit::{ClusterSpec, ServerSpec, Store};
 use serde_json::{Value, json};
 
 use crate::crashes::survives_kills;
+use crate::load::check;
+use crate::membership::{expect, expect_ejected_exit, fill, servers, start, wait_until_healthy};
 use crate::support::cluster::{server, spec};
 use crate::support::{TestCluster, bytes, read, write};
 
@@ -58,7 +60,7 @@ fn real_commands_cover_all_shards_whatever_the_reactors() {
     client.disconnect().expect("disconnects");
     let requests = of_shards(&cluster, "requests");
     assert!((0..3).all(|shard| requests[shard].as_u64() > Some(20)), "{requests}");
-    let scrubbed = bbadm(&cluster, &["scrub", "--wait"]);
+    let scrubbed = bbadm(&cluster, &["cluster", "scrub", "--wait"]);
     assert!(scrubbed.contains("72 blocks"), "{scrubbed}");
     bbadm(&cluster, &["cluster", "lost"]);
     cluster.kill(0);
@@ -99,6 +101,30 @@ fn real_added_device_joins_the_emptiest_shard_and_survives_a_restart() {
     assert_eq!(of_shards(&cluster, "devices"), json!([[1, 2], [3, 5], [4]]));
     assert!(cluster.status()["nodes"][0]["devices"][4]["blocks"].as_u64() > Some(0));
     assert!(read(&cluster.client(60), "/file") == data);
+}
+
+#[test]
+fn real_drained_node_is_formatted_again_with_more_shards() {
+    let mut cluster = start(servers(4), 0);
+    let model = fill(&cluster);
+    expect(&cluster, "drain 4 --wait", 0, "to move");
+    expect(&cluster, "eject 4 --yes", 0, "holds 0 blocks");
+    expect_ejected_exit(&mut cluster, 3);
+    cluster.servers[3].spec = server(2, 256).with_shards(3);
+    cluster.configure().expect("configures");
+    cluster.format(3);
+    cluster.start(3);
+    wait_until_healthy(&cluster);
+    // Its three shards must rebuild what a node of one shard held.
+    cluster.kill(0);
+    expect(&cluster, "eject 1 --yes --wait", 0, "rebuild: finished");
+    let status = cluster.status();
+    let shards = status["nodes"][4]["shards"].as_array().expect("shards");
+    let is_used = |shard: &Value| shard["metadata_bytes"].as_u64() > Some(0);
+    assert!(shards.len() == 3 && shards.iter().all(is_used), "{status:#}");
+    wait_until_healthy(&cluster);
+    cluster.kill(1);
+    check(&cluster, &model);
 }
 
 #[test]

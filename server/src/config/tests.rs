@@ -35,7 +35,8 @@ fn sample_parses_and_shows_the_real_defaults() {
     let config = Config::parse(example).expect("good");
     assert!(config.cluster.join.is_empty() && config.node.restart);
     // Uncomment the lines that show a default.
-    let is_setting = |line: &str| line.contains(" = ") && !line.contains("join");
+    let is_example = |line: &str| ["join", "shards", "reactors"].iter().any(|k| line.contains(k));
+    let is_setting = |line: &str| line.contains(" = ") && !is_example(line);
     let all: Vec<&str> = example
         .lines()
         .map(|line| line.strip_prefix('#').filter(|rest| is_setting(rest)).unwrap_or(line))

@@ -36,8 +36,8 @@ use crate::bfs::ownership::{Marker, Owner, Past, cluster_of};
 use crate::bfs::posix::{self, OwnershipFiles};
 use crate::config::Config;
 use crate::fencing::test_locks_before_join;
+use crate::node::shards::ShardPlan;
 use crate::node::{self, FormatPlan, JoinPlan, LoggedNode, Progress};
-use crate::shards::ShardPlan;
 
 /// The window W of invariant 1 (orphan blocks). It exceeds the time for which a client may hold a
 /// sealed group, plus a failover.

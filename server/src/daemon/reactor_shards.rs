@@ -20,9 +20,9 @@ use crate::bfs::ownership::cluster_of;
 use crate::bfs::posix::PosixBfs;
 use crate::blockstore::{BlockStoreConfig, RecoveryProgress};
 use crate::config::Config;
+use crate::node::shards::{ReactorWiring, ShardWiring};
 use crate::node::{NodeResources, SESSION_LEASE, Shard, StartError};
 use crate::partition::HostConfig;
-use crate::shards::{ReactorWiring, ShardWiring};
 
 /// What all reactors of the process use.
 pub(super) struct Process {

@@ -20,7 +20,7 @@ use super::add_device::{DeviceAdder, DeviceJob};
 use super::listen::{HandedConnections, ServerIdentity};
 use super::reactor_shards::{Process, Reactor};
 use super::{DaemonError, opener};
-use crate::shards::ReactorWiring;
+use crate::node::shards::ReactorWiring;
 
 /// Extra time to wait for a reactor, beyond the stop timeout of its server.
 const EXIT_GRACE: Duration = Duration::from_secs(1);

@@ -8,7 +8,7 @@ use bb_runtime::{BufPool, Rt};
 use super::{DaemonError, opener};
 use crate::blockstore;
 use crate::config::Config;
-use crate::shards::NodeLayout;
+use crate::node::shards::NodeLayout;
 
 /// Enough to read superblocks.
 const BUFFER_BYTES: usize = 8 << 20;

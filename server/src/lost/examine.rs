@@ -92,7 +92,7 @@ impl LostService {
             partitions: vec![RecreatedPartition { partition: id.0, born: progress.born }],
             recovery: Recovery::Examined.into(),
         };
-        self.links.change_map(Change::Recover(examined)).await;
+        self.changes.propose(Change::Recover(examined)).await;
         let state = partition.state();
         tracing::warn!(
             partition = id.0,

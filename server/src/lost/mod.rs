@@ -23,16 +23,16 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::PartitionEntry;
+use bb_cluster::{Change, PartitionEntry};
 use bb_proto::meta::{Done, decode, encode};
 use bb_proto::{Code, Failure, Header, Kind, PartitionId, ServiceClass};
 use bb_transport::{CallError, Incoming, Outgoing, Response};
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use crate::authorize::{check_admin, check_server};
 use crate::files::{FileContext, FileService};
 use crate::partition::{Mutation, Partition, PartitionHost};
-use crate::shards::Links;
 
 /// Timeout of a request to another partition. A listing waits for two rounds of them.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,12 +43,18 @@ const IN_FLIGHT_MAX: usize = 64;
 /// Interval between checks for new failures, and between retries.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Proposes changes to the cluster map.
+pub(crate) trait MapChanges {
+    /// Retries a proposal until it is applied or rejected.
+    fn propose(&self, change: Change) -> LocalBoxFuture<'_, ()>;
+}
+
 /// Handles the lost data in this node's partitions.
 pub struct LostService {
     ctx: FileContext,
     files: Rc<FileService>,
     host: Rc<PartitionHost>,
-    links: Rc<Links>,
+    changes: Rc<dyn MapChanges>,
     /// The recreated partitions that this node is examining.
     examinations: RefCell<BTreeMap<PartitionId, examine::Progress>>,
 }
@@ -59,9 +65,9 @@ impl LostService {
         ctx: FileContext,
         files: Rc<FileService>,
         host: Rc<PartitionHost>,
-        links: Rc<Links>,
+        changes: Rc<dyn MapChanges>,
     ) -> Rc<Self> {
-        Rc::new(Self { ctx, files, host, links, examinations: RefCell::default() })
+        Rc::new(Self { ctx, files, host, changes, examinations: RefCell::default() })
     }
 
     /// Starts the background tasks. `recheck_blocks` makes this node's devices ask the homes about

@@ -10,6 +10,7 @@ use bb_mutants::Mutant;
 use bb_proto::{DeviceId, Incarnation, NodeId};
 
 use super::replay::Replayed;
+use super::shards::startup::{Admitted, FoundDevices};
 use super::{NodeResources, Shard, StartError};
 use crate::bfs::{Bfs, BfsError};
 use crate::blockstore::Uuid;
@@ -18,7 +19,6 @@ use crate::fencing::{LockTest, RENEWAL_INTERVAL, take_lock};
 use crate::membership::{LocalStore, MembershipInit, adopt_restored_map};
 use crate::process_id::ProcessId;
 use crate::shard_id::ShardId;
-use crate::shards::startup::{Admitted, FoundDevices};
 
 /// A callback that decides whether a process may start, before it changes any state.
 pub type Admission<'a> = &'a dyn Fn(&ClusterMap, ProcessId) -> Result<(), StartError>;

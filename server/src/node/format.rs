@@ -21,13 +21,13 @@ use bb_transport::{Address, CallError, Caller, Outgoing};
 
 use super::StartError;
 use super::replay::Replayed;
+use super::shards::ShardPlan;
 use crate::blockstore::{self, Uuid};
 use crate::context::Stream;
 use crate::membership::{LocalState, create_raft_group};
 use crate::partition::PartitionState;
 use crate::partition::snapshot::encode_snapshot;
 use crate::shard_id::shard_of;
-use crate::shards::ShardPlan;
 
 /// Maximum number of partitions. Each needs one of the commit log's 65,536 streams.
 pub const PARTITIONS_MAX: u32 = 32_768;

@@ -1,11 +1,11 @@
-//! A shard: assembles the parts of a server. A node has one or more, which [`crate::shards`]
-//! connects.
+//! A shard: assembles the parts of a server. A node has one or more, which [`shards`] connects.
 //!
 //! | module | responsibility |
 //! |---|---|
 //! | `format` | formats a new node |
 //! | `logged` | reads what a stopped node's log says about it |
 //! | `start`, `admission` | recovers a shard from its log and devices, in a safe order; checks the node |
+//! | `shards` | joins the shards into a node: mailboxes, request routing, merged replies |
 //! | `supervision` | ends the process if a shard fails |
 //! | `replay` | dispatches log records to the owners of their streams |
 //! | `serve`, `commit_batch`, `request_stats` | routes requests; unpacks batches; counts requests |
@@ -30,6 +30,7 @@ mod record_names;
 mod replay;
 pub(crate) mod request_stats;
 mod serve;
+pub mod shards;
 mod space;
 mod start;
 mod status;
@@ -56,7 +57,7 @@ use crate::partition::{Partition, PartitionHost};
 use crate::residency::ResidencyService;
 use crate::scrub::Scrubber;
 use crate::shard_id::ShardId;
-use crate::shards::{DeviceTable, Links};
+use shards::{DeviceTable, Links};
 
 pub(crate) use additions::Addition;
 pub use admission::{Admission, check_bfs};

@@ -1,5 +1,5 @@
 //! Routes each request of a shard to its handler. A kind that concerns all shards of the node must
-//! also be listed in the [router](crate::shards).
+//! also be listed in the [router](crate::node::shards).
 
 use std::rc::Rc;
 

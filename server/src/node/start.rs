@@ -22,6 +22,8 @@ use bb_transport::{Address, Caller};
 use super::admission::{Admission, begin_incarnation, check_node};
 use super::devices::DeviceChanges;
 use super::replay::Replayed;
+use super::shards::startup::{Admitted, FoundDevices, Startup};
+use super::shards::{Links, ShardWiring};
 use super::stores::Stores;
 use super::{Shard, StartError};
 use crate::auth::signer::SecurityConfig;
@@ -37,8 +39,6 @@ use crate::partition::{HostConfig, OnServe, PartitionHost, background};
 use crate::residency::ResidencyService;
 use crate::scrub::Scrubber;
 use crate::shard_id::ShardId;
-use crate::shards::startup::{Admitted, FoundDevices, Startup};
-use crate::shards::{Links, ShardWiring};
 
 /// The default session lease. It outlasts several lost renewals and a server restart.
 pub const SESSION_LEASE: Duration = Duration::from_secs(60);

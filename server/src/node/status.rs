@@ -10,8 +10,8 @@ use futures_util::future::join;
 
 use super::Shard;
 use super::request_stats::RequestStats;
+use super::shards::merge;
 use crate::partition::PartitionState;
-use crate::shards::merge;
 
 /// The status of a node or a shard, with the counters that only the metrics show.
 #[derive(Default)]

@@ -11,7 +11,7 @@ use bb_proto::unmap::{Unmap, UnmapReply, UnmapStatus};
 use bb_transport::{Incoming, Response};
 
 use super::Shard;
-use crate::authorize::check_admin;
+use crate::authorize::check_node_command;
 use crate::blockstore::BlockStore;
 use crate::unmap::{Space, Target};
 
@@ -43,7 +43,7 @@ impl Shard {
         let Unmap { start, all } = decode(&request.body)?;
         if start {
             let action = if all { "unmap all free space" } else { "unmap freed space" };
-            check_admin(&self.ctx.shared, &request.peer, action).await?;
+            check_node_command(&self.ctx.shared, &request.peer, action).await?;
             self.unmappable_stores().iter().for_each(|store| store.request_unmap(all));
             if !self.skips_log() {
                 if all {

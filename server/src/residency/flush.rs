@@ -13,7 +13,7 @@ use futures_util::stream::{self, StreamExt};
 
 use super::ResidencyService;
 use super::file_jobs::{FileJob, Origin};
-use crate::authorize::check_admin;
+use crate::authorize::check_node_command;
 use crate::partition::Partition;
 use crate::partition::file::FileRecord;
 use crate::partition::region::mutation::Range;
@@ -50,7 +50,7 @@ impl ResidencyService {
         let Flush { id } = decode(&request.body)?;
         let caller = request.peer.proven.map(|user| user.uid);
         if self.flushes.find(id, caller).is_none() {
-            check_admin(&self.ctx.shared, &request.peer, "flush the buffer").await?;
+            check_node_command(&self.ctx.shared, &request.peer, "flush the buffer").await?;
         }
         let run = self.flushes.find(id, caller).unwrap_or_else(|| self.start_flush(id, caller));
         Ok(Response::body(encode(&*run.progress.borrow())))

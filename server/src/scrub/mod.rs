@@ -29,7 +29,7 @@ use bb_proto::{Code, Failure, Kind, Tick};
 use bb_runtime::sync::{Notify, Semaphore};
 use bb_transport::{Incoming, Response};
 
-use crate::authorize::{check_admin, check_server};
+use crate::authorize::{check_node_command, check_server};
 use crate::partition::PartitionHost;
 use crate::partition::host::HostEnv;
 
@@ -73,7 +73,7 @@ impl Scrubber {
         let body = match request.header.kind {
             Kind::StartScrub => {
                 let start: StartScrub = decode(&request.body)?;
-                check_admin(&self.env.shared, &request.peer, "scrub").await?;
+                check_node_command(&self.env.shared, &request.peer, "scrub").await?;
                 self.start(start.pass, &start.partitions)?;
                 encode(&self.progress(start.pass))
             }

@@ -10,7 +10,7 @@ use bb_nvme::{FaultRates, Location, SimDisk, SimDiskOptions};
 use bb_proto::{Rail, RailProtocol};
 use bb_runtime::sync::Notify;
 use bb_runtime::{Instant, Rt};
-use bb_server::shards::ShardPlan;
+use bb_server::node::shards::ShardPlan;
 use bb_transport::{Address, Client};
 
 use super::process::Started;

@@ -9,8 +9,8 @@ use bb_proto::{DeviceId, Kind, PgId};
 use bb_runtime::Rt;
 use bb_runtime::mailbox::{self, Receiver};
 use bb_server::node::Shard;
+use bb_server::node::shards::Message;
 use bb_server::partition::Partition;
-use bb_server::shards::Message;
 use bb_transport::{HandleFuture, Incoming, LoadReport, Peer, Service};
 
 use super::Site;

@@ -8,8 +8,8 @@ use bb_commitlog::{Layout, Options};
 use bb_nvme::DeviceRef;
 use bb_proto::DeviceId;
 use bb_runtime::{BufPool, Rt};
+use bb_server::node::shards::{NodeLayout, ReactorWiring};
 use bb_server::node::{NodeResources, Shard};
-use bb_server::shards::{NodeLayout, ReactorWiring};
 use bb_server::{
     blockstore,
     partition::{HostConfig, PieceLimits},

@@ -1,5 +1,6 @@
 //! Automatic sync and purge, compaction, auto-prestage, and the queue of operations.
 
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -26,6 +27,14 @@ fn in_small_cluster<F: Future>(
     metadata_bytes: u64,
     test: impl FnOnce(Rc<World>) -> F,
 ) -> F::Output {
+    in_small_cluster_with(1..=4, metadata_bytes, test)
+}
+
+fn in_small_cluster_with<F: Future>(
+    shards: RangeInclusive<u32>,
+    metadata_bytes: u64,
+    test: impl FnOnce(Rc<World>) -> F,
+) -> F::Output {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
@@ -35,6 +44,7 @@ fn in_small_cluster<F: Future>(
             data: 2,
             parity: 1,
             partitions: 8,
+            shards,
             ..Setup::draw(&rt, Scenario::NodesCalm)
         };
         let setup = Setup {
@@ -161,7 +171,8 @@ fn jobs_write_twenty_times_the_capacity_through_outages_and_around_pins() {
 
 #[test]
 fn nothing_is_synced_below_the_threshold_and_old_files_go_first() {
-    in_small_cluster(64 << 20, |world| async move {
+    // Each shard orders its own files, and twenty files are too few to show that in many shards.
+    in_small_cluster_with(1..=1, 64 << 20, |world| async move {
         let process = client(&world).await;
         for number in 0..12 {
             write(&process.client, &format!("/old{number}"), 0, &contents(MIB, number)).await;

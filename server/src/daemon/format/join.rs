@@ -15,8 +15,8 @@ use bb_transport::{
 
 use crate::config::Config;
 use crate::daemon::auth::Auth;
+use crate::node::shards::ShardPlan;
 use crate::node::{JoinPlan, StartError};
-use crate::shards::ShardPlan;
 
 /// How long to retry joining a cluster.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);

@@ -66,10 +66,6 @@ struct Pass {
     is_unsettled: bool,
 }
 
-fn cost_of(checks: usize) -> Duration {
-    CHECK_COST * u32::try_from(checks).unwrap_or(u32::MAX)
-}
-
 impl StrandedService {
     /// Runs the scan for the life of the process.
     pub async fn run(self: Rc<Self>) {
@@ -119,10 +115,15 @@ impl StrandedService {
         self.findings.borrow().totals()
     }
 
+    /// The shards of a node share its rate equally.
+    fn cost_of(&self, checks: usize) -> Duration {
+        CHECK_COST * self.ctx.shared.shard.count * u32::try_from(checks).unwrap_or(u32::MAX)
+    }
+
     /// True if the rate limit would not delay a pass over all records.
     fn can_scan_at_once(&self) -> bool {
         let records = self.host.partitions().map(|partition| partition.state().files.len()).sum();
-        self.scan.paid_until.get().since(self.ctx.rt.now()) + cost_of(records) <= BURST
+        self.scan.paid_until.get().since(self.ctx.rt.now()) + self.cost_of(records) <= BURST
     }
 
     fn forget_ended_tenures(&self) {
@@ -221,7 +222,7 @@ impl StrandedService {
 
     /// Waits until the rate limit allows `checks` more checks.
     async fn pay(&self, checks: usize, pass: &mut Pass) {
-        let (now, cost) = (self.ctx.rt.now(), cost_of(checks));
+        let (now, cost) = (self.ctx.rt.now(), self.cost_of(checks));
         let paid_until = self.scan.paid_until.get().max(now) + cost;
         self.scan.paid_until.set(paid_until);
         pass.cost += cost;

@@ -14,6 +14,7 @@ use futures_util::future::LocalBoxFuture;
 
 use super::Links;
 use crate::context::Shared;
+use crate::lost::MapChanges;
 use crate::membership::{Grant, LocalShards, ViewChange};
 use crate::node::Shard;
 use crate::partition::MembershipHooks;
@@ -39,6 +40,12 @@ impl Links {
     /// Marks a device of this node as permanently failed in the map.
     pub(crate) async fn mark_device_failed(&self, id: DeviceId) {
         self.call(0, async move |first| first.membership().mark_device_failed(id).await).await;
+    }
+}
+
+impl MapChanges for Links {
+    fn propose(&self, change: Change) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.change_map(change).map(drop))
     }
 }
 
