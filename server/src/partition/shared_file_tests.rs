@@ -75,7 +75,7 @@ fn checkpoint_in_pieces_serves_reads_and_includes_the_commits_that_arrive_meanwh
         };
         let late = pg_at(at, 990, 77);
         let meanwhile = async {
-            let commit = commit_of(fid, late, START, 100);
+            let commit = commit_of(fid, late, 1_000, 100);
             let read = async {
                 world.rt.sleep(3 * SMALL_PIECES.pause).await;
                 let waiting = partition.tail.borrow().end() - partition.state().applied();
