@@ -52,9 +52,9 @@ impl Pieces {
         };
         self.items.set(0);
         if self.limits.pause.is_zero() {
-            rt.yield_now().await
+            rt.yield_now().await;
         } else {
-            rt.sleep(self.limits.pause).await
+            rt.sleep(self.limits.pause).await;
         }
     }
 

@@ -104,7 +104,9 @@ impl OtherShard {
 
     pub(crate) fn admit(&mut self, admitted: Admitted) {
         // A shard that is gone fails step 3.
-        drop(self.admitted.take().map(|sender| sender.send(admitted)));
+        if let Some(sender) = self.admitted.take() {
+            drop(sender.send(admitted));
+        }
     }
 }
 

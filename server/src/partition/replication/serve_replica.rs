@@ -187,7 +187,7 @@ impl PartitionHost {
         match &result {
             Ok(()) => self.incoming.borrow_mut().installed(&chunk),
             Err(_) if self.incoming.borrow().is_newest(&chunk) => {
-                self.incoming.borrow_mut().discard(id)
+                self.incoming.borrow_mut().discard(id);
             }
             Err(_) => {}
         }
