@@ -130,8 +130,8 @@ impl Server {
             dumped.into_iter().collect::<Result<(), String>>()?;
             let mut cost = Cost { reactors: Vec::new(), total: 0.0 };
             for (thread, counts) in self.last_interval()? {
-                // Only reactors wait for a ring.
-                let is_reactor = counts.has_function("wait_for_ring");
+                // Only reactors run tasks.
+                let is_reactor = counts.has_function("bb_runtime::executor::Inner::");
                 let counts =
                     counts.without(idle.get(&thread).unwrap_or(&Default::default()), idle_times);
                 let each = counts.total() as f64 / (RANKS * ops) as f64;
