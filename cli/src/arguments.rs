@@ -326,6 +326,13 @@ pub enum AdminCommand {
     /// closed, 2 for a usage error.
     #[command(after_long_help = crate::admin::top::REFERENCE)]
     Top(crate::admin::top::Top),
+    /// Test whether the cluster accepts writes, for a batch scheduler.
+    ///
+    /// It does if every partition is served, the backing file system is available on every server,
+    /// and a parity group can be placed. A degraded cluster may accept writes.
+    ///
+    /// Exit status: 0 if it does, 1 if it does not or no server replies, 2 for a usage error.
+    Health(crate::admin::availability::HealthArgs),
     /// List, recover or discard stranded files; needs root.
     ///
     /// A file is stranded if it has unsynced changes in the buffer, but cannot be reached on the

@@ -49,7 +49,8 @@ mod write;
 pub use attributes::{AttributeChanges, SetTime};
 pub use bb_cluster::{
     Apart, ClusterMap, DeviceEntry, DeviceState, FailureDomain, NodeEntry, NodeState,
-    PartitionEntry, Redundancy, candidates, layout_over, redundancy,
+    PartitionEntry, Redundancy, candidates, layout_over, parse_slice, redundancy, slice_label,
+    slice_labels,
 };
 #[cfg(feature = "mutants")]
 pub use bb_mutants::{Mutant, Mutant as Planted};

@@ -5,11 +5,13 @@
 
 use prost::Message;
 
-use crate::map::{ClusterMap, PartitionEntry};
+use crate::map::{ClusterMap, PartitionEntry, Quota};
 use crate::policy::Policy;
 
 /// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
-pub const COMMAND_VERSION: u32 = 3;
+pub const COMMAND_VERSION: u32 = 4;
+/// The version that every release which supports rolling upgrades can apply.
+const BASE_VERSION: u32 = 3;
 
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Message)]
@@ -20,7 +22,7 @@ pub struct Command {
     /// The requested change.
     #[prost(
         oneof = "Change",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17, 20, 21, 23, 24"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17, 20, 21, 23, 24, 25, 26"
     )]
     pub change: Option<Change>,
     /// The proposer's Raft term, if the command must be rejected in any other term; otherwise 0.
@@ -89,6 +91,39 @@ pub enum Change {
     /// Switches auto-prestage on or off for a directory.
     #[prost(message, tag = "24")]
     AutoPrestage(AutoPrestage),
+    /// Sets the quota of a group, or removes it.
+    #[prost(message, tag = "25")]
+    Quota(Quota),
+    /// Moves a node to another slice. Its blocks stay on it.
+    #[prost(message, tag = "26")]
+    SetSlice(SetSlice),
+}
+
+impl Change {
+    /// The oldest version of the encoding that has this change.
+    pub const fn version(&self) -> u32 {
+        match self {
+            Self::Quota(_) | Self::SetSlice(_) => 4,
+            _ => BASE_VERSION,
+        }
+    }
+
+    /// Whether `map` shows that every node can apply this change. If it does not, the proposer must
+    /// ask all nodes first, because the change would stop a voter of an older release.
+    pub fn is_known_to(&self, map: &ClusterMap) -> bool {
+        self.version() <= map.command_version.max(BASE_VERSION)
+    }
+}
+
+/// See [`Change::SetSlice`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SetSlice {
+    /// The node.
+    #[prost(uint32, tag = "1")]
+    pub node: u32,
+    /// The slice; empty for the default slice.
+    #[prost(string, tag = "2")]
+    pub slice: String,
 }
 
 /// See [`Change::AutoPrestage`].
@@ -377,13 +412,13 @@ pub enum CommandError {
 impl Command {
     /// Creates a command that is valid in any term.
     pub const fn new(change: Change) -> Self {
-        Self { version: COMMAND_VERSION, change: Some(change), term: 0 }
+        Self { version: change.version(), change: Some(change), term: 0 }
     }
 
     /// Creates a command that is rejected unless its log entry has Raft term `term`. `Down` always
     /// needs this, and so does a `Reconfigure` that demotes a primary without its consent.
     pub const fn in_term(change: Change, term: u64) -> Self {
-        Self { version: COMMAND_VERSION, change: Some(change), term }
+        Self { version: change.version(), change: Some(change), term }
     }
 
     /// Decodes a command. A voter must not skip a command that other voters can decode, or its map

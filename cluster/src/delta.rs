@@ -60,6 +60,7 @@ fn without_lists(map: &ClusterMap) -> ClusterMap {
         cluster: map.cluster.clone(),
         bfs: map.bfs.clone(),
         auto_prestage: map.auto_prestage.clone(),
+        quotas: map.quotas.clone(),
         nodes: Vec::new(),
         devices: Vec::new(),
         partitions: Vec::new(),

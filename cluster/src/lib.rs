@@ -20,10 +20,11 @@ mod policy;
 mod redundancy;
 mod rendezvous;
 mod restore;
+mod slices;
 mod state;
 
 pub use command::AddDevice;
-pub use command::AutoPrestage;
+pub use command::{AutoPrestage, SetSlice};
 pub use command::{
     COMMAND_VERSION, Change, Command, CommandError, CommandResult, DeviceIncarnation, Drain,
     Ejection, Join, Leave, NewDevice, NewReplicas, NodeIncarnation, Reconfigure, Settings, Started,
@@ -44,10 +45,10 @@ pub use geometry::{FailureDomain, Layout, candidates, layout, layout_over};
 pub use heartbeat_graph::{MONITORS_PER_NODE, monitored_by, monitors_of};
 pub use history::{MapHistory, MapUpdate};
 pub use limits::MASS_FAILURE_TICKS;
-pub use map::Recovery;
 pub use map::{
     ClusterMap, DeviceEntry, DeviceState, MapError, NodeEntry, NodeState, PartitionEntry,
 };
+pub use map::{Quota, Recovery};
 pub use placement::{
     Candidate, Placement, PlacementRules, RandomBelow, choose_additional_members, choose_members,
 };
@@ -55,4 +56,5 @@ pub use plan::{Plan, PlanInput, PlanLimits, plan, voter_target};
 pub use policy::Policy;
 pub use redundancy::{Redundancy, redundancy};
 pub use restore::{GENERATION_STRIDE, RestoreError, newest_survey, plan_restore};
+pub use slices::{DEFAULT_SLICE, parse_slice, slice_label, slice_labels, write_candidates};
 pub use state::ClusterState;

@@ -277,6 +277,23 @@ pub struct ClusterMap {
     /// The directories with auto-prestage, sorted. Each starts with a slash and has no empty names.
     #[prost(bytes = "vec", repeated, tag = "23")]
     pub auto_prestage: Vec<Vec<u8>>,
+    /// The quotas, sorted by group.
+    #[prost(message, repeated, tag = "24")]
+    pub quotas: Vec<Quota>,
+    /// A version of the commands that every node is known to apply, or 0.
+    #[prost(uint32, tag = "25")]
+    pub command_version: u32,
+}
+
+/// A soft limit on the bytes that the files of a Unix group hold in the buffer.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Quota {
+    /// The group.
+    #[prost(uint32, tag = "1")]
+    pub gid: u32,
+    /// The limit. It is absent only in a command that removes the quota.
+    #[prost(uint64, optional, tag = "2")]
+    pub limit_bytes: Option<u64>,
 }
 
 /// An error from decoding or updating a map.
@@ -428,6 +445,11 @@ impl ClusterMap {
             let rest = path.strip_prefix(directory.as_slice());
             rest.is_some_and(|rest| directory == b"/" || rest.starts_with(b"/"))
         })
+    }
+
+    /// The quota of a group in bytes, if it has one.
+    pub fn quota(&self, gid: u32) -> Option<u64> {
+        self.quotas[self.quotas.binary_search_by_key(&gid, |quota| quota.gid).ok()?].limit_bytes
     }
 
     /// The settings for ejection, rebuild, scrub, unmap, and automatic sync and purge.

@@ -9,8 +9,10 @@ mod space;
 pub mod text;
 pub mod voters;
 mod warning;
+mod writes;
 
 pub use evaluate::{Groups, Health, HealthState, NodeHealth, Spread, evaluate, spread_text};
 pub use problem::Problem;
 pub use rebuild::Rebuild;
 pub use warning::{Warning, warnings};
+pub use writes::write_obstacles;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bb_cluster::{candidates, layout_over};
+use bb_cluster::{layout_over, slice_label, write_candidates};
 use bb_proto::meta::NodeStatus;
 
 use super::evaluate::Health;
@@ -13,6 +13,17 @@ const REMEDY: &str = "run `bbctl sync` and then `bbctl purge`, or remove files";
 
 /// The warnings for a cluster. Servers that do not report their free space cause none.
 pub fn warnings(health: &Health<'_>) -> Vec<Warning> {
+    let mut all = warnings_for(health, None);
+    let slices = health.map.slices();
+    for slice in slices.iter().filter(|_| slices.len() > 1) {
+        let full = devices(health, Some(slice)).filter(|warning| warning.kind == "buffer_full");
+        all.extend(full.map(|warning| Warning { kind: "slice_full", ..warning }));
+    }
+    all
+}
+
+/// The warnings that concern the writers of `slice`, or those without a slice.
+pub fn warnings_for(health: &Health<'_>, slice: Option<&str>) -> Vec<Warning> {
     let metadata = on_nodes(health, |s| is_exhausted(s.metadata_free_bytes, s.metadata_bytes_max))
         .map(|(nodes, named)| Warning {
             kind: "metadata_full",
@@ -30,7 +41,7 @@ pub fn warnings(health: &Health<'_>) -> Vec<Warning> {
                 ),
             }
         });
-    [devices(health), metadata, log].into_iter().flatten().collect()
+    [devices(health, slice), metadata, log].into_iter().flatten().collect()
 }
 
 /// A server rejects a request that does not fit, so the free space never quite reaches zero.
@@ -50,11 +61,11 @@ fn on_nodes(
     (!nodes.is_empty()).then(|| (Vec::from_iter(nodes), format!("{noun} {}", numbers.join(", "))))
 }
 
-fn devices(health: &Health<'_>) -> Option<Warning> {
+fn devices(health: &Health<'_>, slice: Option<&str>) -> Option<Warning> {
     let replies = health.nodes.iter().filter_map(|node| node.status);
     let free_bytes: BTreeMap<u32, Option<u64>> =
         replies.flat_map(|status| &status.devices).map(|d| (d.device, d.free_bytes)).collect();
-    let all = candidates(health.map, None, |_| 0);
+    let all = write_candidates(health.map, slice, |_| 0);
     let (full, rest): (Vec<_>, Vec<_>) =
         all.iter().copied().partition(|c| free_bytes.get(&c.device.0) == Some(&Some(0)));
     if full.is_empty() {
@@ -69,7 +80,9 @@ fn devices(health: &Health<'_>) -> Option<Warning> {
     let (kind, message) = if is_writable {
         ("devices_full", format!("{counts}, so writers use only the others; {REMEDY}"))
     } else {
-        ("buffer_full", format!("the buffer is full, so writers wait: {counts}; {REMEDY}"))
+        let name =
+            slice.map_or_else(|| "the buffer".into(), |s| format!("slice {}", slice_label(s)));
+        ("buffer_full", format!("{name} is full, so writers wait: {counts}; {REMEDY}"))
     };
     let nodes: BTreeSet<u32> = full.iter().map(|candidate| candidate.node).collect();
     Some(Warning { kind, nodes: Vec::from_iter(nodes), message })

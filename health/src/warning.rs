@@ -31,6 +31,7 @@ pub fn warnings(health: &Health<'_>) -> Vec<Warning> {
         no_authentication(health),
     ];
     let all = space::warnings(health).into_iter().chain(others.into_iter().flatten());
+    let all = all.chain(slices_overflowing(health));
     all.chain(nodes_replaced(health)).chain(ejections_deferred(health)).collect()
 }
 
@@ -56,6 +57,20 @@ fn is_loopback(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     host.eq_ignore_ascii_case("localhost")
         || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
+}
+
+fn slices_overflowing<'a>(health: &'a Health<'_>) -> impl Iterator<Item = Warning> + 'a {
+    let map = health.map;
+    map.slices().into_iter().filter(|slice| map.slice_overflows(slice)).map(|slice| Warning {
+        kind: "slice_overflows",
+        nodes: map
+            .nodes
+            .iter()
+            .filter(|n| n.slice == slice && !n.has_left())
+            .map(|n| n.id)
+            .collect(),
+        message: super::writes::too_few_nodes(health, slice),
+    })
 }
 
 fn nodes_replaced<'a>(health: &'a Health<'_>) -> impl Iterator<Item = Warning> + 'a {

@@ -298,7 +298,7 @@ impl DeviceTracker {
                 .is_some_and(|k| k.is_avoided(map, now) == Some(AvoidReason::Unresponsive))
     }
 
-    /// The active devices on the active nodes of a slice, with their load scores.
+    /// The devices that a writer of `slice` may use, with their load scores.
     pub(crate) fn candidates(
         &self,
         map: &ClusterMap,
@@ -306,7 +306,7 @@ impl DeviceTracker {
         now: Instant,
     ) -> Vec<Candidate> {
         let stats = self.stats.borrow();
-        bb_cluster::candidates(map, slice, |device| {
+        bb_cluster::write_candidates(map, slice, |device| {
             let capacity = map.device(device).map_or(0, |entry| entry.capacity_bytes);
             stats.get(&device).map_or(0, |stats| stats.load(capacity, self.put_ns.get(), now))
         })

@@ -91,6 +91,7 @@ fn node_object(health: &Health<'_>, node: &NodeHealth<'_>) -> Value {
         "incarnation": entry.incarnation,
         "raft": node.role(health.leader),
         "witness": entry.witness,
+        "slice": bb_client::slice_label(&entry.slice),
         "draining": entry.draining,
         "primaries": node.primaries,
         "copies": node.replicas,

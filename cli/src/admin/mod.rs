@@ -2,6 +2,7 @@
 //! session, so they also work while it is unavailable.
 
 pub mod auto_prestage;
+pub mod availability;
 pub mod data;
 pub mod device;
 pub mod drain;
@@ -48,6 +49,9 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
         AdminCommand::Completions { shell } => documents::completions::<Bbadm>(*shell, "bbadm"),
         AdminCommand::Top(what) => observe(connection, async |rt, observer, connection| {
             top::run(rt, observer, connection, what).await
+        }),
+        AdminCommand::Health(what) => observe(connection, async |rt, observer, connection| {
+            availability::run(rt, observer, connection, what).await
         }),
         AdminCommand::Data { command } => data::run(command, connection),
         AdminCommand::Device { command } => device::run(command, connection),

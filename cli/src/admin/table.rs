@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use bb_client::DeviceState;
+use bb_client::{ClusterMap, DeviceState, slice_label, slice_labels};
 use bb_health::smart::{self, HEADINGS};
 use bb_proto::meta::DeviceStatus;
 
@@ -61,6 +61,9 @@ fn heading(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
     )?;
     let spread = spread_text(health);
     writeln!(out, "parity   {}+{}, {placement} placement; {spread}", map.data, map.parity)?;
+    if map.has_named_slices() {
+        writeln!(out, "slices   {}", slices(map))?;
+    }
     writeln!(out, "rebuild  {}", health.rebuild.text())?;
     out.push_str(&super::scrub_output::ScrubState::of(health).text());
     let of = &health.bytes;
@@ -74,6 +77,15 @@ fn heading(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
         of.groups,
         of.fragments
     )
+}
+
+fn slices(map: &ClusterMap) -> String {
+    let describe = |label: &str| {
+        let members = map.nodes.iter().filter(|node| !node.witness && !node.has_left());
+        let members = members.filter(|node| slice_label(&node.slice) == label);
+        format!("{label}: nodes {}", Vec::from_iter(members.map(|n| n.id.to_string())).join(" "))
+    };
+    Vec::from_iter(slice_labels(map.slices()).into_iter().map(describe)).join("; ")
 }
 
 fn nodes(out: &mut String, health: &Health<'_>) -> std::fmt::Result {

@@ -57,6 +57,11 @@ impl ClusterState {
         match outcome {
             Ok(Effect::Changed) => {
                 self.map.epoch += 1;
+                if let Some(change) = command.change.as_ref().filter(|c| !c.is_known_to(&self.map))
+                {
+                    // The proposer has asked all nodes.
+                    self.map.command_version = change.version();
+                }
                 if matches!(command.change, Some(Change::Settings(_)))
                     && lease_ms(&self.map) < lease_before
                 {
@@ -92,6 +97,8 @@ impl ClusterState {
             Change::Settings(wanted) => settings::settings(map, *wanted),
             Change::Policy(wanted) => settings::policy(map, *wanted),
             Change::AutoPrestage(wanted) => settings::auto_prestage(map, wanted),
+            Change::Quota(wanted) => settings::quota(map, *wanted),
+            Change::SetSlice(wanted) => nodes::set_slice(map, wanted),
             Change::Drain(wanted) => drain::drain(map, *wanted),
         }
     }

@@ -4,7 +4,7 @@ use bb_proto::{NodeId, PartitionId, Tick};
 
 use super::{Effect, Outcome};
 use crate::command::{
-    CommandResult, DeviceIncarnation, Ejection, Join, Leave, NodeIncarnation, Started,
+    CommandResult, DeviceIncarnation, Ejection, Join, Leave, NodeIncarnation, SetSlice, Started,
 };
 use crate::eject::membership_digest;
 use crate::failover::{fail_over, recreate_empty};
@@ -148,6 +148,17 @@ pub(super) fn started(map: &mut ClusterMap, started: &Started) -> Outcome {
         entry.address.clone_from(&started.address);
         entry.rails.clone_from(&started.rails);
         entry.state = NodeState::Active as i32;
+    }
+    Ok(Effect::Changed)
+}
+
+pub(super) fn set_slice(map: &mut ClusterMap, new: &SetSlice) -> Outcome {
+    let slice = crate::parse_slice(crate::slice_label(&new.slice))?;
+    if node(map, new.node)?.slice == slice {
+        return Ok(Effect::Unchanged);
+    }
+    if let Some(entry) = map.node_mut(new.node) {
+        entry.slice = slice;
     }
     Ok(Effect::Changed)
 }

@@ -1,13 +1,15 @@
-//! The `Settings`, `Policy` and `AutoPrestage` commands. Each applies all given settings or none.
+//! The `Settings`, `Policy`, `AutoPrestage` and `Quota` commands. Each applies all given settings or none.
 
 use super::{Effect, Outcome};
 use crate::command::{AutoPrestage, Settings};
 use crate::limits::{BACKUPS_MAX, DRIFT_MS, INTERVAL_MS, LEASE_MS};
-use crate::map::ClusterMap;
+use crate::map::{ClusterMap, Quota};
 use crate::policy::Policy;
 
 /// Every map and every delta carries the directories, so their paths must stay small.
 const AUTO_PRESTAGE_BYTES_MAX: usize = 16 << 10;
+/// They carry the quotas too, at about 14 bytes each.
+const QUOTAS_MAX: usize = 4096;
 
 fn ensure(holds: bool, why: &str) -> Result<(), String> {
     if holds { Ok(()) } else { Err(why.into()) }
@@ -90,6 +92,21 @@ pub(super) fn auto_prestage(map: &mut ClusterMap, new: &AutoPrestage) -> Outcome
             map.auto_prestage.insert(at, new.directory.clone());
         }
         _ => return Ok(Effect::Unchanged),
+    }
+    Ok(Effect::Changed)
+}
+
+pub(super) fn quota(map: &mut ClusterMap, new: Quota) -> Outcome {
+    if map.quota(new.gid) == new.limit_bytes {
+        return Ok(Effect::Unchanged);
+    }
+    match map.quotas.binary_search_by_key(&new.gid, |quota| quota.gid) {
+        Ok(at) if new.limit_bytes.is_none() => drop(map.quotas.remove(at)),
+        Ok(at) => map.quotas[at] = new,
+        Err(at) => {
+            ensure(map.quotas.len() < QUOTAS_MAX, "at most 4,096 groups can have a quota")?;
+            map.quotas.insert(at, new);
+        }
     }
     Ok(Effect::Changed)
 }

@@ -1,0 +1,39 @@
+//! `bbadm health`.
+
+use bb_client::Observer;
+use bb_runtime::Rt;
+use clap::Args;
+use serde_json::json;
+
+use super::{first_view, print_result};
+use crate::FAILED;
+use crate::connection::Connection;
+
+/// `health`
+#[derive(Args, Debug)]
+pub struct HealthArgs {
+    /// Also require that this slice can hold new data itself
+    #[arg(long, value_name = "NAME", value_parser = bb_client::parse_slice)]
+    pub slice: Option<String>,
+}
+
+/// Prints whether the cluster accepts writes, and returns 0 only if it does.
+pub(super) async fn run(
+    rt: &Rt,
+    observer: &Observer,
+    connection: &Connection,
+    what: &HealthArgs,
+) -> u8 {
+    let Some(view) = first_view(rt, observer, connection).await else { return FAILED };
+    let health = super::health::health(&view);
+    let obstacles = bb_health::write_obstacles(&health, what.slice.as_deref());
+    let (accepts, state) = (obstacles.is_empty(), health.state().name());
+    let printed = if connection.json {
+        print_result(json!({ "accepts_writes": accepts, "state": state, "obstacles": obstacles }))
+    } else if accepts {
+        print_result(format_args!("the cluster accepts writes; its state is {state}"))
+    } else {
+        print_result(format_args!("the cluster does not accept writes: {}", obstacles.join("; ")))
+    };
+    if accepts { printed } else { FAILED }
+}
