@@ -8,6 +8,7 @@ extern crate self as bb_client;
 
 pub mod admin;
 mod attributes;
+mod batch_job;
 pub mod blocking;
 mod buffered;
 mod by_handle;
@@ -47,6 +48,7 @@ mod waiting;
 mod write;
 
 pub use attributes::{AttributeChanges, SetTime};
+pub use batch_job::BatchJob;
 pub use bb_cluster::{
     Apart, ClusterMap, DeviceEntry, DeviceState, FailureDomain, NodeEntry, NodeState,
     PartitionEntry, Redundancy, candidates, layout_over, redundancy,

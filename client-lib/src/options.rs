@@ -7,6 +7,8 @@ use bb_proto::meta::Credentials;
 use bb_transport::auth::Choice;
 use bb_transport::rails::InterfaceName;
 
+use crate::BatchJob;
+
 /// The options of a client.
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
@@ -14,8 +16,10 @@ pub struct ClientOptions {
     pub host: String,
     /// Process id, for diagnostics.
     pub pid: u32,
-    /// Job id, for accounting.
+    /// Numeric job id, or 0. Usage is charged to it if `batch_job` is `None`.
     pub job: u64,
+    /// The job and step to charge usage to.
+    pub batch_job: Option<BatchJob>,
     /// The identity to use on the backing file system. The default is the process's effective user
     /// and groups, with the umask 022.
     pub credentials: Credentials,
@@ -64,6 +68,7 @@ impl Default for ClientOptions {
             host: String::new(),
             pid: 0,
             job: 0,
+            batch_job: None,
             credentials: crate::process::credentials(0o022),
             auth: Choice::default(),
             interfaces: Vec::new(),

@@ -150,7 +150,7 @@ impl Session {
 
     fn renewal(&self, kind: Kind) -> Request {
         let (session, acknowledged) = (self.id.get().0, self.acknowledged());
-        Request::new(kind, meta::encode(&SessionRenew { session, acknowledged }))
+        Request::new(kind, meta::encode(&SessionRenew { session, acknowledged, usage: Vec::new() }))
     }
 }
 

@@ -214,6 +214,9 @@ kinds! {
     FilePaths = 123,
     /// A recreated partition asks for the records that refer to it. Target: any partition.
     Survey = 124,
+
+    /// Reads a node's usage by job or by client node. Target: none.
+    Accounting = 127,
 }
 
 /// The priority of a request, most urgent first. Resources are reserved in the same order.

@@ -2,6 +2,7 @@
 //!
 //! `docs/protocol.md` describes the protocol for other implementations.
 
+pub mod accounting;
 pub mod bb_conf;
 mod block;
 pub mod buffered;

@@ -18,7 +18,7 @@ use crate::link::{Frame, Lane, Limits, Link, LinkError};
 /// Oldest protocol version that this build supports.
 pub const VERSION_MIN: u32 = 3;
 /// Newest protocol version that this build supports.
-pub const VERSION_MAX: u32 = 8;
+pub const VERSION_MAX: u32 = 9;
 /// Oldest protocol version between servers. An older server cannot apply this one's records.
 const SERVER_VERSION_MIN: u32 = 7;
 
@@ -35,6 +35,7 @@ const fn version_min(role: Role) -> u32 {
 pub(crate) const fn version_of(kind: Kind) -> u32 {
     match kind {
         Kind::CommitBatch => 8,
+        Kind::Accounting => 9,
         _ => VERSION_MIN,
     }
 }

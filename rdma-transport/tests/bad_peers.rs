@@ -79,7 +79,7 @@ fn handshake_picks_newest_common_version_or_rejects() {
         let (_, body) = old_client.recv.head(Limits::HANDSHAKE).await.unwrap();
         assert_eq!(meta::decode::<Hello>(&body).unwrap().version_max, 3);
         // Role 1 is a client, and role 2 a server.
-        for (role, min, max) in [(1, VERSION_MAX + 1, 9), (1, 0, VERSION_MIN - 1), (2, 3, 3)] {
+        for (role, min, max) in [(1, VERSION_MAX + 1, 99), (1, 0, VERSION_MIN - 1), (2, 3, 3)] {
             let mut link = raw(&rt, &net).await;
             let foreign = hello(|h| (h.role, h.version_min, h.version_max) = (role, min, max));
             link.send.send(vec![foreign]).await.unwrap();

@@ -128,6 +128,26 @@ pub fn owner(shared: &Shared, peer: &Peer) -> Result<Option<u32>, Failure> {
     authenticated_uid(shared, peer)
 }
 
+/// Returns the user to charge for the usage that a session of `owner` reports for `claimed`. Only
+/// root may name another user, because a mount acts for others.
+pub const fn charged_user(owner: Option<u32>, claimed: u32) -> u32 {
+    match owner {
+        None | Some(0) => claimed,
+        Some(owner) => owner,
+    }
+}
+
+/// Returns the only user whose usage the peer may see, or `None` if it may see everyone's.
+///
+/// # Errors
+/// [`Code::Denied`], or [`Code::Busy`] if the group lookup fails.
+pub async fn visible_user(shared: &Shared, peer: &Peer) -> Result<Option<u32>, Failure> {
+    match authenticated_uid(shared, peer)? {
+        Some(uid @ 1..) if !is_in_admin_group(shared, peer).await? => Ok(Some(uid)),
+        _ => Ok(None),
+    }
+}
+
 /// Checks that the peer owns the session. Root is not exempt.
 ///
 /// # Errors

@@ -4,6 +4,7 @@
 pub mod auth;
 pub mod lease;
 
+mod accounting;
 mod authorize;
 pub mod bfs;
 pub mod blockstore;

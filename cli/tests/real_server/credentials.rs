@@ -206,7 +206,7 @@ async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring,
     for kind in [Kind::Namespace, Kind::SessionRenew] {
         // This session does not exist. Using another user's session requires its id, which the
         // server's authorization tests cover.
-        let renew = meta::encode(&SessionRenew { session: 5, acknowledged: 0 });
+        let renew = meta::encode(&SessionRenew { session: 5, ..SessionRenew::default() });
         let stat = OpPath { path: b"/secret".to_vec(), no_follow: true };
         let stat = meta::encode(&Namespace {
             session: 5,

@@ -7,8 +7,6 @@ use super::values::{self, Parsed};
 pub enum Effect {
     /// It works as IME's Developer Guide describes.
     Works,
-    /// It is accepted and displayed, but its feature is not implemented yet.
-    NotYet,
     /// It is accepted and displayed, but its feature does not exist in this design.
     None,
 }
@@ -92,7 +90,7 @@ pub const DEFINITIONS: &[Definition] = settings! {
     "entry_timeout" ["IM_CLIENT_ENTRY_TIMEOUT"] [] = "0.0", Works, seconds, ("1.5", "2", "0");
     "handshake_enabled" ["IM_CLIENT_HANDSHAKE_ENABLED"] [] = "1", None, flag, ("1", "0", "1");
     "init_timeout" ["IM_CLIENT_INIT_TIMEOUT"] [] = "3600", Works, integer, ("7", "8", "9");
-    "job_tracking_enabled" ["IM_CLIENT_JOB_TRACKING_ENABLED"] [] = "0", NotYet, flag, ("1", "0", "1");
+    "job_tracking_enabled" ["IM_CLIENT_JOB_TRACKING_ENABLED"] [] = "0", Works, flag, ("1", "0", "1");
     "log_file" ["IM_CLIENT_LOG_FILE"] [] = "", Works, path, ("/a", "/b", "/c");
     "net_if" ["IM_CLIENT_NET_IF"] [] = "", Works, interfaces,
         ("ib0-verbs", "ib0-verbs,ib1-verbs", "eth0-tcp");

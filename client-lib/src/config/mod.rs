@@ -229,7 +229,6 @@ impl Config {
             };
             let effect = match definition.effect {
                 Effect::Works => "",
-                Effect::NotYet => "; not yet in use",
                 Effect::None => "; has no effect",
             };
             let _ = writeln!(out, "{} = {} ({origin}{effect})", definition.name, value.text);

@@ -6,7 +6,7 @@ use bb_erasure::Geometry;
 
 use super::Config;
 use crate::mount_point::normalized;
-use crate::{Authentication, ClientOptions, InterfaceName, process};
+use crate::{Authentication, BatchJob, ClientOptions, InterfaceName, process};
 
 /// About 30 years. A longer timeout could overflow the clock.
 const SECONDS_MAX: u64 = 1_000_000_000;
@@ -43,8 +43,10 @@ pub struct Settings {
     pub read_bytes: u64,
     /// Limit of unacknowledged writes.
     pub write_bytes: u64,
-    /// Whether requests carry the Slurm job id.
+    /// Whether usage is charged to the process's batch job.
     pub track_job: bool,
+    /// True if the user has turned job tracking off. See [`Self::tracking_jobs_by_default`].
+    is_job_tracking_refused: bool,
     /// Whether the C library reports a crash.
     pub catch_sigsegv: bool,
     /// The C library's log.
@@ -99,6 +101,8 @@ impl Config {
             read_bytes: number("rd_buffers") << 20,
             write_bytes: number("wr_buffers") << 20,
             track_job: is_on("job_tracking_enabled"),
+            is_job_tracking_refused: self.is_set("job_tracking_enabled")
+                && !is_on("job_tracking_enabled"),
             catch_sigsegv: is_on("catch_sigsegv"),
             log: LogSettings {
                 level: level("debug_level"),
@@ -119,14 +123,22 @@ impl Settings {
         usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 
+    /// Turns job tracking on unless the user has turned it off. IME's default of off applies only
+    /// to the native API.
+    #[must_use]
+    pub fn tracking_jobs_by_default(self) -> Self {
+        Self { track_job: !self.is_job_tracking_refused, ..self }
+    }
+
     /// The client options for this process.
     pub fn options(&self) -> ClientOptions {
         let defaults = ClientOptions::default();
-        let job = if self.track_job { std::env::var("SLURM_JOB_ID").ok() } else { None };
+        let batch_job = self.track_job.then(BatchJob::of_this_process).flatten();
         ClientOptions {
             host: process::host_name(),
             pid: std::process::id(),
-            job: job.and_then(|id| id.trim().parse().ok()).unwrap_or(0),
+            job: batch_job.as_ref().and_then(|job| job.id.parse().ok()).unwrap_or(0),
+            batch_job,
             auth: self.auth.clone(),
             interfaces: self.interfaces.clone(),
             geometry: self.geometry,

@@ -213,6 +213,9 @@ pub struct SessionRenew {
     /// results.
     #[prost(uint64, tag = "2")]
     pub acknowledged: u64,
+    /// The usage reports that no server has confirmed yet, oldest first.
+    #[prost(message, repeated, tag = "3")]
+    pub usage: Vec<crate::accounting::UsageDelta>,
 }
 
 /// The reply to a renewal.

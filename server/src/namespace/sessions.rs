@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_proto::accounting::UsageDelta;
 use bb_proto::meta::{
     Done, Namespace as Request, SessionOpen, SessionOpenReply, SessionRenew, SessionRenewReply,
     decode, encode,
@@ -15,6 +16,7 @@ use bb_transport::{Incoming, Peer, Response, Role};
 
 use super::NamespaceService;
 use super::write_through::no_session;
+use crate::accounting::Ledger;
 use crate::authorize;
 use crate::files::{FileContext, FileService};
 use crate::partition::session::{SessionChange, SessionMutation, SessionOutcome};
@@ -34,6 +36,7 @@ pub struct SessionService {
     files: Rc<FileService>,
     lease: Duration,
     last_seen: RefCell<BTreeMap<SessionId, Instant>>,
+    ledger: Ledger,
 }
 
 /// Derives a session id as XXH3-64 of the client's key, so that a retry reaches the same partition.
@@ -54,7 +57,13 @@ impl SessionService {
         files: Rc<FileService>,
         lease: Duration,
     ) -> Rc<Self> {
-        Rc::new(Self { ctx, find, namespace, files, lease, last_seen: RefCell::default() })
+        let ledger = Ledger::new(ctx.rt.clone());
+        Rc::new(Self { ctx, find, namespace, files, lease, last_seen: RefCell::default(), ledger })
+    }
+
+    /// The usage that the sessions of this shard have reported.
+    pub(crate) const fn ledger(&self) -> &Ledger {
+        &self.ledger
     }
 
     /// Handles `SessionOpen`. The request names no partition, so this node forwards it if
@@ -132,6 +141,7 @@ impl SessionService {
                 let session = SessionId(message.session);
                 self.authorize(&partition, session, &request.peer)?;
                 self.renew_lease(session);
+                self.record_usage(&partition, session, message.usage);
                 let epoch = self.ctx.shared.map().epoch;
                 Ok(Response::body(encode(&SessionRenewReply { epoch })))
             }
@@ -144,6 +154,7 @@ impl SessionService {
                 let session = SessionId(message.session);
                 if is_known(&partition, session) {
                     self.authorize(&partition, session, &request.peer)?;
+                    self.record_usage(&partition, session, message.usage);
                 }
                 self.close(&partition, session).await?;
                 Ok(Response::body(encode(&Done {})))
@@ -168,6 +179,12 @@ impl SessionService {
         Ok(owner)
     }
 
+    fn record_usage(&self, partition: &Partition, session: SessionId, usage: Vec<UsageDelta>) {
+        if let Some(known) = partition.state().sessions.get(session) {
+            self.ledger.record(session, &known.open, usage);
+        }
+    }
+
     fn renew_lease(&self, session: SessionId) {
         self.last_seen.borrow_mut().insert(session, self.ctx.rt.now());
     }
@@ -188,10 +205,11 @@ impl SessionService {
         if !is_known(partition, session) {
             return Ok(());
         }
-        let end = SessionRenew { session: session.0, acknowledged: 0 };
+        let end = SessionRenew { session: session.0, ..SessionRenew::default() };
         self.ctx.broadcast(Kind::SessionClose, &end).await?;
         self.log(partition, session, SessionChange::Close).await?;
         self.last_seen.borrow_mut().remove(&session);
+        self.ledger.session_ended(session);
         self.namespace.session_ended(session);
         Ok(())
     }

@@ -251,6 +251,9 @@ impl Shard {
             Kind::SetLogLevel => {
                 boxed(|| crate::log_level::serve(&self.ctx.shared, &request)).await
             }
+            Kind::Accounting => {
+                boxed(|| self.sessions.ledger().serve(&self.ctx.shared, &request)).await
+            }
             Kind::Risk => boxed(|| self.risk(&request)).await,
             Kind::AddDevice | Kind::AddDeviceStatus => boxed(|| self.serve_addition(request)).await,
             Kind::Hello | Kind::Auth => {

@@ -103,6 +103,7 @@ impl Service for Router {
             (Kind::Risk, _) => {
                 return boxed(|| self.all(request, |all: Vec<_>| RiskReply::sum(all)));
             }
+            (Kind::Accounting, _) => return boxed(|| self.all(request, crate::accounting::merge)),
             (Kind::Flush, _) => return boxed(|| self.all(request, merge::flush)),
             (Kind::OperationList, _) => return boxed(|| self.all(request, merge::operations)),
             (Kind::Unmap, _) => return boxed(|| self.all(request, merge::unmap)),
