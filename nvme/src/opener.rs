@@ -65,7 +65,7 @@ pub enum AttachError {
         bytes >> 20, limit_bytes >> 10
     )]
     Memlock {
-        /// The size of the mapping that failed.
+        /// The size of the mapping that failed, and of the earlier ones.
         bytes: usize,
         /// The limit.
         limit_bytes: u64,

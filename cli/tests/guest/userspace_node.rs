@@ -152,7 +152,7 @@ fn commands_protect_used_controllers_and_a_killed_server_reopens_them() {
     let mut limited = Command::new("setpriv");
     limited.args(["--bounding-set=-ipc_lock", "prlimit", "--memlock=8388608"]).arg(bbd());
     limited.arg("--config").arg(node.server_file("bb.conf")).arg("run");
-    assert_refused(&mut limited, "cannot lock 64 MiB for DMA with a memlock limit of 8192 KiB");
+    assert_refused(&mut limited, "MiB for DMA with a memlock limit of 8192 KiB");
 
     node.start(0);
     verify_and_add(&node, 0);

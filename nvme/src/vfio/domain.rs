@@ -4,7 +4,7 @@
 //! translate only 39 bits, so virtual addresses cannot be used as I/O addresses.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bb_runtime::BufPool;
 use vfio_ioctls::{VfioContainer, VfioError};
@@ -20,6 +20,8 @@ pub(super) struct Domain {
     pool: BufPool,
     pool_mapped: AtomicBool,
     next_iova: AtomicU64,
+    /// The sum of all mappings, including one that has failed.
+    wanted_bytes: AtomicUsize,
 }
 
 /// Translates virtual addresses in one mapped region.
@@ -48,6 +50,7 @@ impl Domain {
             pool: pool.clone(),
             pool_mapped: AtomicBool::new(false),
             next_iova: AtomicU64::new(QUEUES_IOVA),
+            wanted_bytes: AtomicUsize::new(0),
         })
     }
 
@@ -70,6 +73,7 @@ impl Domain {
 
     fn map(&self, memory: &BufPool, iova: u64) -> Result<(), AttachError> {
         let (base, bytes) = memory.region();
+        let wanted_bytes = self.wanted_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         // SAFETY: the region is anonymous memory, which the kernel pins. The controller accesses
         // only the parts that commands name, and those are not borrowed meanwhile.
         unsafe { self.container.vfio_dma_map(iova, bytes, base) }.map_err(|error| {
@@ -77,7 +81,7 @@ impl Domain {
                 (VfioError::IommuDmaMap(cause), Some(limit_bytes))
                     if cause.errno() == libc::ENOMEM =>
                 {
-                    AttachError::Memlock { bytes, limit_bytes }
+                    AttachError::Memlock { bytes: wanted_bytes, limit_bytes }
                 }
                 (VfioError::IommuDmaMap(cause), _) => {
                     AttachError::Other(format!("cannot map {} MiB for DMA: {cause}", bytes >> 20))
