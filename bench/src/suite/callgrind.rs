@@ -125,6 +125,13 @@ impl InstructionCounts {
         self.0.keys().any(|name| name.contains(text))
     }
 
+    /// Adds the counts of another thread.
+    pub fn add(&mut self, other: Self) {
+        for (name, count) in other.0 {
+            *self.0.entry(name).or_insert(0) += count;
+        }
+    }
+
     /// Subtracts `times` times the counts of `other`, saturating at zero.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "counts, rounded")]
     #[must_use]

@@ -19,6 +19,8 @@ const MIB: u64 = 1 << 20;
 /// Timeout. Programs run about fifty times slower under valgrind.
 const SECONDS_MAX: u64 = 600;
 const IDLE_MS: u64 = 2000;
+/// The number of functions with the largest increases that are listed.
+const FUNCTIONS_SHOWN: usize = 8;
 /// The goals: the busiest reactor over the mean, and the total over that of one shard.
 const BUSIEST_MAX: f64 = 1.3;
 const TOTAL_MAX: f64 = 1.15;
@@ -38,6 +40,8 @@ struct Cost {
     reactors: Vec<f64>,
     /// Including the threads for the backing file system.
     total: f64,
+    /// The counts of all threads and operations.
+    functions: InstructionCounts,
 }
 
 /// Counts and prints all figures.
@@ -52,7 +56,7 @@ pub fn run(workdir: &Workdir, programs: &Path, library: &Path) -> Result<(), Str
     let verdict = |ratio: f64, most: f64| {
         format!("{ratio:.2} ({} {most})", if ratio <= most { "goal:" } else { "MISSED:" })
     };
-    for (((name, ..), one), several) in WORKLOADS.iter().zip(one).zip(several) {
+    for (((name, .., ops), one), several) in WORKLOADS.iter().zip(one).zip(several) {
         let mean = several.reactors.iter().sum::<f64>() / f64::from(SHARDS);
         let busiest = several.reactors.iter().copied().fold(0.0, f64::max);
         output::out(&format!(
@@ -64,6 +68,10 @@ pub fn run(workdir: &Workdir, programs: &Path, library: &Path) -> Result<(), Str
             verdict(busiest / mean, BUSIEST_MAX),
             verdict(several.total / one.total, TOTAL_MAX)
         ));
+        let added = several.functions.beyond(&one.functions, (RANKS * ops) as f64);
+        for (function, count) in added.iter().take(FUNCTIONS_SHOWN) {
+            output::out(&format!("  {count:+8.0}  {function}"));
+        }
     }
     Ok(())
 }
@@ -128,7 +136,7 @@ impl Server {
             let idle_times = loader.run(&ranks, configuration, SECONDS_MAX, dump)?.seconds * 1000.0
                 / IDLE_MS as f64;
             dumped.into_iter().collect::<Result<(), String>>()?;
-            let mut cost = Cost { reactors: Vec::new(), total: 0.0 };
+            let mut cost = Cost { reactors: Vec::new(), total: 0.0, functions: Default::default() };
             for (thread, counts) in self.last_interval()? {
                 // Only reactors run tasks.
                 let is_reactor = counts.has_function("bb_runtime::executor::Inner::");
@@ -136,6 +144,7 @@ impl Server {
                     counts.without(idle.get(&thread).unwrap_or(&Default::default()), idle_times);
                 let each = counts.total() as f64 / (RANKS * ops) as f64;
                 cost.total += each;
+                cost.functions.add(counts);
                 cost.reactors.extend(is_reactor.then_some(each));
             }
             if cost.reactors.len() != self.shards as usize {
