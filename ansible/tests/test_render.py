@@ -33,6 +33,13 @@ def test_only_the_founders_temporary_file_can_create_a_cluster() -> None:
     assert tomllib.loads(first["founder_config"])["cluster"] == {"geometry": "2+1"}
 
 
+def test_slice_applies_to_the_server_and_its_tools_and_quotas_become_bytes() -> None:
+    found = rendered(site(slice=2, quotas={"climate": "2GiB", "7": 5000000}))
+    config = tomllib.loads(found["config"])
+    assert config["node"]["slice"] == config["client"]["slice"] == "2"
+    assert found["quotas"] == {"climate": 2 << 30, "7": 5000000}
+
+
 def test_munge_is_on_and_metrics_stay_local_by_default() -> None:
     config = tomllib.loads(rendered(site(metrics=True))["config"])
     assert config["auth"]["method"] == config["client"]["auth"] == "munge"

@@ -43,6 +43,9 @@ FABRIC = "tcp://192.0.2.9:4420/nqn.2016-06.io.spdk:cnode1"
         ({"log_level": "verbose"}, "burstbay_log_level"),
         ({"auth": "none", "admin_group": "wheel"}, "no effect without munge"),
         ({"server_environment": {"IM_STOP_ON_EJECTED": True}}, "a value in quotes"),
+        ({"slice": "a b"}, "burstbay_slice must be"),
+        ({"quotas": {"climate": "plenty"}}, "burstbay_quotas.climate"),
+        ({"quotas": {"climate": 0}}, "at least 1 MiB"),
         ({"version": "0.1.0"}, "VERSION-RELEASE"),
     ],
 )
@@ -58,6 +61,7 @@ def test_mistake_of_one_host_is_reported(variables: dict[str, Any], message: str
         ({"rails": [{"address": "192.0.2.2", "protocol": "tcp"}]}, "used more than once"),
         ({"bfs_path": "/lustre"}, "a has /scratch, b has /lustre"),
         ({"auth": "none"}, "burstbay_auth must be the same"),
+        ({"quotas": {"climate": "1TB"}}, "burstbay_quotas must be the same"),
     ],
 )
 def test_conflict_between_hosts_is_reported(variables: dict[str, Any], message: str) -> None:
@@ -74,6 +78,11 @@ def test_valid_site_has_no_problems() -> None:
 def test_cluster_needs_devices_for_its_parity() -> None:
     assert "no host with data devices" in next(check_cluster({"x": settings(["client"])}))
     assert "at least 2 data devices" in next(check_cluster({"a": server(1)}))
+
+
+def test_slice_of_a_client_needs_a_server() -> None:
+    hosts = {**site(slice="gpu"), "x": settings(["client"], slice="cpu")}
+    assert list(check_cluster(hosts)) == ["x: no server with data devices has the burstbay_slice cpu"]
 
 
 def test_mount_must_not_cover_the_backing_file_system() -> None:

@@ -93,6 +93,7 @@ def _client_table(host: Settings, cluster: Json) -> str:
             "fuse_mount_point": host.get("mount_point") or None,
             "auth": "munge" if host["auth"] == "munge" else None,
             "munge_socket": host["munge_socket"],
+            "slice": host["slice"],
             **(host.get("client_settings") or {}),
         },
     )
@@ -103,7 +104,7 @@ def _server_tables(host: Settings, metrics: str | None, log_level: str | None) -
     keys = ("buffers", "shards", "reactors", "metadata_memory", "batch_scheduling", "nvme_timeout")
     node = {
         "listen": endpoint(host["address"], host["port"]),
-        **{key: host[key] for key in (*keys, "punch_holes", "witness")},
+        **{key: host[key] for key in (*keys, "punch_holes", "witness", "slice")},
         "log_level": log_level,
     }
     rails = [
@@ -169,6 +170,7 @@ def _server(name: str, host: Settings, cluster: Json) -> Json:
         "controllers": sorted({store["pci"].lower() for store in stores if store["pci"]}),
         "huge_page_bytes": size_bytes(host["huge_pages"] or str(huge_page_bytes)),
         "directories": directories,
+        "quotas": {group: size_bytes(str(size)) for group, size in (host["quotas"] or {}).items()},
         "files": [
             {"path": CONFIG, "content": config, "validate": ["bbd", "check", "--config"]},
             {"path": "/etc/burstbay/bbd.env", "content": environment and HEADER + environment},

@@ -39,8 +39,17 @@ PATHS = (
     "prometheus_config",
     "grafana_provisioning",
 )
-SAME_ON_SERVERS = ("bfs_path", "geometry", "partitions", "region", "placement", "admin_group")
+SAME_ON_SERVERS = (
+    "bfs_path",
+    "geometry",
+    "partitions",
+    "region",
+    "placement",
+    "admin_group",
+    "quotas",
+)
 SAME_ON_SERVERS_AND_CLIENTS = ("auth", "munge_key_file")
+SLICE = r"[A-Za-z0-9][\w.-]{0,31}"
 LOG_LEVEL = "(error|warn|info|debug|trace)"
 
 
@@ -152,6 +161,8 @@ def _server(host: Settings) -> Problems:
         yield "burstbay_log_level must be like info or warn,bb_server::membership=debug"
     if host["admin_group"] and host["auth"] != "munge":
         yield "burstbay_admin_group has no effect without munge"
+    for group, size in (host["quotas"] or {}).items():
+        yield from _size(f"burstbay_quotas.{group}", str(size), MIB)
     for name, value in host["server_environment"].items():
         if not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII) or not isinstance(value, str):
             yield f"burstbay_server_environment: {name} needs a valid name and a value in quotes"
@@ -168,6 +179,8 @@ def check_host(host: Settings) -> Problems:
             yield f"{PREFIX}{name} must be {RANGES[name][0]} to {RANGES[name][1]}, not {value}"
     if host["version"] and not re.fullmatch(r"\d[\w.+~]*-[\w.+~]+", host["version"]):
         yield f"burstbay_version must be VERSION-RELEASE, such as 0.1.0-1, not {host['version']}"
+    if host["slice"] is not None and not re.fullmatch(SLICE, host["slice"], re.ASCII):
+        yield "burstbay_slice must be 1 to 32 letters, digits, dots, hyphens and underscores"
     if "server" in host["roles"]:
         yield from _server(host)
 
@@ -211,9 +224,12 @@ def check_cluster(hosts: Mapping[str, Settings]) -> Problems:
     if sum(len(host["devices"]) for host in storing) < needed:
         yield f"the geometry {geometry} needs at least {needed} data devices in the cluster"
     is_monitored = any("monitoring" in host["roles"] for host in hosts.values())
+    slices = {host["slice"] or "0" for host in storing}
     for name, host in hosts.items():
         mount_point = host.get("mount_point")
         if mount_point and posixpath.commonpath([mount_point, bfs_path]) in (mount_point, bfs_path):
             yield f"{name}: burstbay_mount_point overlaps the backing file system {bfs_path}"
+        if name in members and host["slice"] and host["slice"] not in slices:
+            yield f"{name}: no server with data devices has the burstbay_slice {host['slice']}"
         if is_monitored and host.get("metrics") is False:
             yield f"{name}: burstbay_metrics is false, but burstbay_monitoring has hosts"

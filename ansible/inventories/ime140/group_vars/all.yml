@@ -6,3 +6,12 @@ burstbay_auth: munge
 
 # The hosts keep their munge key, and a host without one receives a copy. To supply it instead:
 # burstbay_munge_key_file: "{{ inventory_dir }}/munge.key"
+
+# To divide the servers among several compute clusters, give each group of servers and its clients
+# one slice, in that group's variables:
+# burstbay_slice: 1
+
+# Soft limits on the data that Unix groups hold in the buffer:
+# burstbay_quotas:
+#   climate: 20TiB
+#   "4242": 500GB

@@ -29,6 +29,9 @@ argument_specs:
       burstbay_version:
         description: The version and release to install, such as C(0.1.0-1).
         type: str
+      burstbay_slice:
+        description: The slice that a server belongs to, and that a client writes to.
+        type: str
       burstbay_timeout:
         description: The limit of each wait for the cluster, in seconds.
         type: int

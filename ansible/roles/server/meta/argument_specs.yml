@@ -69,6 +69,9 @@ argument_specs:
         description: Whether the server only votes, and has no data devices.
         type: bool
         default: false
+      burstbay_quotas:
+        description: Sizes by the name or number of a Unix group. If it is set, all other quotas are removed.
+        type: dict
       burstbay_bfs_path:
         description: The mount point of the backing file system, which the site mounts on all servers.
         type: str

@@ -72,3 +72,11 @@
   loop_control:
     loop_var: bb_host
   when: inventory_hostname == ansible_play_hosts[0]
+
+- name: Set the quotas
+  burstbay.deploy.quotas:
+    node: "{{ bb.server.node }}"
+    quotas: "{{ bb.server.quotas }}"
+  when:
+    - bb.quotas is not none and inventory_hostname == ansible_play_hosts[0]
+    - bb_started.was_serving | default(false) or not ansible_check_mode
