@@ -72,6 +72,11 @@ pub enum Command {
     FragStat(FragStatArgs),
     /// Show the size, used space and free space of the buffer and the backing file system
     Df(Df),
+    /// Show how much data Unix groups hold in the buffer, and their quotas.
+    ///
+    /// A file counts for the group that owns it. A group may pass its limit, and the servers then
+    /// sync and purge its oldest data. With munge, you see only your own groups.
+    Quota(crate::admin::quota::QuotaArgs),
     /// Write dirty data to the backing file system
     Sync(TransferArgs),
     /// Load data from the backing file system into the buffer
@@ -333,6 +338,12 @@ pub enum AdminCommand {
     ///
     /// Exit status: 0 if it does, 1 if it does not or no server replies, 2 for a usage error.
     Health(crate::admin::availability::HealthArgs),
+    /// Set and show the soft limits on the data that Unix groups hold in the buffer
+    Quota {
+        /// The operation
+        #[command(subcommand)]
+        command: crate::admin::quota::QuotaCommand,
+    },
     /// List, recover or discard stranded files; needs root.
     ///
     /// A file is stranded if it has unsynced changes in the buffer, but cannot be reached on the

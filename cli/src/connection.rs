@@ -17,7 +17,7 @@ const TIMEOUT_SECONDS: u64 = 600;
 const POOL_BYTES: usize = 256 << 20;
 
 /// Settings that a tool never replaces with their defaults.
-const ESSENTIAL: [&str; 4] = ["servers", "auth", "munge_socket", "server_uid"];
+const ESSENTIAL: [&str; 5] = ["servers", "auth", "munge_socket", "server_uid", "slice"];
 /// The other settings that affect a tool.
 const USED: [&str; 12] = [
     "mount_point",

@@ -51,6 +51,7 @@ pub fn bbctl(arguments: &Bbctl) -> ExitCode {
             with_session(arguments, async |s| list::cat(s, &cat.paths).await)
         }
         Command::Df(df) => with_session(arguments, async |s| space::df(s, df).await),
+        Command::Quota(what) => return admin::quota::show("bbctl", what, &arguments.connection),
         Command::Ls(ls) => with_session(arguments, async |s| list::ls(s, ls).await),
         Command::Stat(stat) => with_session(arguments, async |s| list::stat(s, stat).await),
         Command::FragStat(what) => {

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use bb_client::Error;
+use bb_client::{Error, slice_labels};
 use bb_proto::meta::{ByteCounts, FileState};
 use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
@@ -62,12 +62,16 @@ fn print(session: &Session, path: &[u8], state: &FileState, bytes: &ByteCounts) 
         let mut line = counts(bytes);
         line["path"] = json!(output::json_path(path));
         line["size"] = json!(state.size);
+        line["slices"] = json!(slices(state));
         line["pinned"] = json!(state.pinned);
         line["conflict"] = json!(state.conflict);
         session.print(line);
         return;
     }
     let mut name = output::path(path);
+    if !state.slices.is_empty() {
+        name = format!("{name} (slices: {})", slices(state).join(" "));
+    }
     if state.pinned {
         name.push_str(" (pinned)");
     }
@@ -91,4 +95,13 @@ pub fn counts(of: &ByteCounts) -> Value {
         "dirty": of.dirty, "pending": of.pending, "clean": of.clean, "deletable": of.deletable,
         "fragments": of.fragments, "groups": of.groups,
     })
+}
+
+/// The slices that hold a file's data. A cluster without named slices has only slice 0.
+pub fn slices(state: &FileState) -> Vec<&str> {
+    if state.slices.is_empty() && state.bytes.is_some_and(|of| of.dirty + of.pending + of.clean > 0)
+    {
+        return slice_labels([""]);
+    }
+    slice_labels(state.slices.iter().map(String::as_str))
 }

@@ -3,10 +3,13 @@
 use std::time::Duration;
 
 pub use bb_cluster::DeviceIncarnation;
-pub use bb_cluster::{AutoPrestage, Change, CommandResult, Drain, Policy, Settings, voter_target};
+pub use bb_cluster::{
+    AutoPrestage, Change, CommandResult, Drain, Policy, Quota, Settings, voter_target,
+};
 use bb_cluster::{ClusterMap, Command};
 pub use bb_cluster::{RecoverPartitions, Recovery, RecreatedPartition};
 use bb_proto::cluster::{Propose, ProposeReply};
+use bb_proto::quota::{GroupUsageReply, GroupUsageRequest};
 use bb_proto::rebuild::{Risk, RiskReply};
 use bb_proto::{Kind, meta};
 use bb_transport::Address;
@@ -81,6 +84,27 @@ impl Observer {
             }
         }
         Err(last)
+    }
+
+    /// Asks all active nodes for the buffered bytes by Unix group, and sums the replies. The sum is
+    /// complete only if it counts every partition of the map.
+    ///
+    /// # Errors
+    /// A node's error, if no node replies.
+    pub async fn group_usage(
+        &self,
+        map: &ClusterMap,
+        timeout: Duration,
+    ) -> Result<GroupUsageReply> {
+        let request = GroupUsageRequest::default();
+        let calls = map
+            .data_nodes()
+            .map(|node| self.request(&node.address, Kind::GroupUsage, &request, timeout));
+        let mut replies: Vec<Result<GroupUsageReply>> = join_all(calls).await;
+        if replies.iter().any(Result::is_ok) {
+            replies.retain(Result::is_ok);
+        }
+        replies.into_iter().collect::<Result<_>>().map(GroupUsageReply::sum)
     }
 
     /// Asks all active nodes what the loss of `devices` would mean, and sums the replies. The sum

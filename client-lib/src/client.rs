@@ -110,6 +110,7 @@ impl Client {
         let options = Rc::new(options);
         let link =
             Rpc::connect(rt.clone(), pool.clone(), caller.clone(), addresses, &options).await?;
+        check_slice(&link.map(), &options)?;
         let cache = link.cache().clone();
         let session = Session::open(link.clone(), options.clone()).await?;
         let limits = Limits {
@@ -381,4 +382,16 @@ impl Inner {
         }
         result
     }
+}
+
+/// A misspelt slice would make every write wait until its timeout.
+fn check_slice(map: &bb_cluster::ClusterMap, options: &ClientOptions) -> Result<()> {
+    let slices = map.slices();
+    let Some(slice) = options.slice.as_deref().filter(|name| !slices.contains(name)) else {
+        return Ok(());
+    };
+    let (slice, known) = (crate::slice_label(slice), crate::slice_labels(slices).join(", "));
+    let why =
+        format!("no server belongs to the configured slice '{slice}'; the slices are {known}");
+    Err(Error::Rejected(why))
 }

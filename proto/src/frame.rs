@@ -217,6 +217,10 @@ kinds! {
 
     /// Reads a node's usage by job or by client node. Target: none.
     Accounting = 127,
+    /// Reads a node's buffered bytes by Unix group, or orders it to enforce quotas. Target: none.
+    GroupUsage = 128,
+    /// Lists the slices that hold a region's data. Target: the region's partition.
+    RegionSlices = 129,
 }
 
 /// The priority of a request, most urgent first. Resources are reserved in the same order.

@@ -22,6 +22,7 @@ pub mod lost;
 pub mod meta;
 pub mod mount_control;
 pub mod quorum;
+pub mod quota;
 mod rail;
 pub mod rebuild;
 pub mod scrub;

@@ -35,7 +35,7 @@ const fn version_min(role: Role) -> u32 {
 pub(crate) const fn version_of(kind: Kind) -> u32 {
     match kind {
         Kind::CommitBatch => 8,
-        Kind::Accounting => 9,
+        Kind::Accounting | Kind::GroupUsage | Kind::RegionSlices => 9,
         _ => VERSION_MIN,
     }
 }

@@ -117,6 +117,8 @@ pub struct Shared {
     pub address: Address,
     /// This node's additional endpoints, which it announces in the map.
     pub rails: Vec<Rail>,
+    /// This node's configured slice, which it enters in the map.
+    pub slice: String,
     /// Incarnation of this process.
     pub incarnation: Incarnation,
     /// The lease that allows this node to serve as a primary.
@@ -149,6 +151,7 @@ impl Shared {
             node,
             address,
             rails: Vec::new(),
+            slice: String::new(),
             incarnation,
             lease: Lease::new(rt.clone()),
             shard: ShardId::ONLY,

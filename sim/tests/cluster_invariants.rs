@@ -7,10 +7,14 @@ mod engine;
 mod handles;
 #[path = "cluster_invariants/lost.rs"]
 mod lost;
+#[path = "cluster_invariants/quota.rs"]
+mod quota;
 #[path = "cluster_invariants/rebuild.rs"]
 mod rebuild;
 #[path = "cluster_invariants/shards.rs"]
 mod shards;
+#[path = "cluster_invariants/slices.rs"]
+mod slices;
 #[path = "cluster_invariants/stranded.rs"]
 mod stranded;
 

@@ -42,6 +42,8 @@ pub struct ServerSpec {
     pub shards: Option<u32>,
     /// `reactors` in `[node]`.
     pub reactors: Option<u32>,
+    /// `slice` in `[node]`.
+    pub slice: Option<String>,
     /// `listen` in `[metrics]`.
     pub metrics: Option<String>,
     /// The commit log.
@@ -73,6 +75,7 @@ impl ServerSpec {
             buffer_bytes: None,
             shards: None,
             reactors: None,
+            slice: None,
             metrics: None,
             log,
             devices,
@@ -179,6 +182,7 @@ impl ClusterSpec {
         text.extend(server.buffer_bytes.map(|bytes| format!("buffers = {bytes}\n")));
         text.extend(server.shards.map(|count| format!("shards = {count}\n")));
         text.extend(server.reactors.map(|count| format!("reactors = {count}\n")));
+        text.extend(server.slice.iter().map(|name| format!("slice = \"{name}\"\n")));
         text += &format!("\n[log]\n{}\n", server.log.keys(&directory.join("log")));
         for (number, device) in server.devices.iter().enumerate() {
             let file = directory.join(format!("device{number}"));

@@ -14,6 +14,7 @@ mod join;
 mod json;
 pub mod lost;
 mod node_name;
+pub mod quota;
 mod rebuild_wait;
 pub mod restore_quorum;
 pub mod scrub;
@@ -53,6 +54,7 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
         AdminCommand::Health(what) => observe(connection, async |rt, observer, connection| {
             availability::run(rt, observer, connection, what).await
         }),
+        AdminCommand::Quota { command } => quota::run(command, connection),
         AdminCommand::Data { command } => data::run(command, connection),
         AdminCommand::Device { command } => device::run(command, connection),
         AdminCommand::Cluster { command: ClusterCommand::Status(what) } => {

@@ -1,7 +1,7 @@
 //! The output that `ime-ctl` and the other commands share. Scripts parse it.
 
 use bb_proto::Fid;
-use bb_proto::meta::ByteCounts;
+use bb_proto::meta::{ByteCounts, FileState};
 
 use crate::output;
 
@@ -20,10 +20,11 @@ pub const fn is_buffered(bytes: &ByteCounts) -> bool {
     bytes.dirty > 0 || bytes.pending > 0 || bytes.clean > 0
 }
 
-/// The six lines of frag-stat. A cluster is a single slice, with the number 0.
-pub fn frag_stat(path: &[u8], bytes: &ByteCounts, human: bool) -> String {
-    let [dirty, clean, syncing] = sizes(bytes, human);
-    let (path, slices) = (output::path(path), if is_buffered(bytes) { "  0" } else { "" });
+/// The six lines of frag-stat.
+pub fn frag_stat(path: &[u8], state: &FileState, human: bool) -> String {
+    let [dirty, clean, syncing] = sizes(&state.bytes.unwrap_or_default(), human);
+    let (path, slices) = (output::path(path), crate::statistics::slices(state).join(" "));
+    let slices = if slices.is_empty() { slices } else { format!("  {slices}") };
     format!(
         "   File: `{path}'\n         Number of bytes:\n  Dirty: {dirty}\n  Clean: {clean}\n\
          Syncing: {syncing}\nData on Slices:{slices}"

@@ -3,7 +3,7 @@
 use std::os::unix::ffi::OsStrExt;
 
 use bb_client::{Error, Place};
-use bb_proto::meta::ByteCounts;
+use bb_proto::meta::{ByteCounts, FileState};
 use futures_util::stream::{self, Stream, StreamExt};
 
 use super::arguments::{FileToFid, FragStat, Lsfiles, Stat};
@@ -28,13 +28,14 @@ async fn byte_counts(session: &Session, path: &[u8]) -> Result<ByteCounts, Error
     Ok(statistics::state(session, path).await?.bytes.unwrap_or_default())
 }
 
-/// The bytes by state of many files, in their order.
-fn each_byte_counts(
+/// The states of many files, in their order.
+fn each_state(
     session: &Session,
     files: Vec<Vec<u8>>,
-) -> impl Stream<Item = (Result<ByteCounts, Error>, Vec<u8>)> {
-    let counts = stream::iter(files).map(async |path| (byte_counts(session, &path).await, path));
-    counts.buffered(NAMESPACE_REQUESTS_MAX)
+) -> impl Stream<Item = (Result<FileState, Error>, Vec<u8>)> {
+    let states =
+        stream::iter(files).map(async |path| (statistics::state(session, &path).await, path));
+    states.buffered(NAMESPACE_REQUESTS_MAX)
 }
 
 impl Tool for FragStat {
@@ -44,13 +45,13 @@ impl Tool for FragStat {
         with_session(Self::NAME, &self.common, async |session| {
             let roots = paths::existing(session, &self.common.paths, Effect::Harmless).await;
             let files = walk::regular_files(session, &roots, Reach::new(self.recursive)).await;
-            let print = async |(bytes, path): (Result<ByteCounts, Error>, Vec<u8>)| match bytes {
-                Ok(bytes) => {
-                    session.print(forms::frag_stat(&full_path(session, &path), &bytes, false));
+            let print = async |(state, path): (Result<FileState, Error>, Vec<u8>)| match state {
+                Ok(state) => {
+                    session.print(forms::frag_stat(&full_path(session, &path), &state, false));
                 }
                 Err(error) => session.report_path_error("stat", &path, &error),
             };
-            each_byte_counts(session, files).for_each(print).await;
+            each_state(session, files).for_each(print).await;
         })
     }
 }
@@ -161,8 +162,8 @@ async fn buffered_files(session: &Session, root: &[u8]) -> Result<Vec<Vec<u8>>, 
     }
     tracing::info!("the servers do not know the names of all buffered files; walking the tree");
     let files = crate::tree::regular_files(session, root, true).await;
-    let select = async |(bytes, path): (Result<ByteCounts, Error>, Vec<u8>)| match bytes {
-        Ok(bytes) => forms::is_buffered(&bytes).then_some(path),
+    let select = async |(state, path): (Result<FileState, Error>, Vec<u8>)| match state {
+        Ok(state) => state.bytes.as_ref().is_some_and(forms::is_buffered).then_some(path),
         Err(error) => {
             if !matches!(error.errno(), libc::EACCES | libc::ENOENT) {
                 session.report_path_error("stat", &path, &error);
@@ -170,5 +171,5 @@ async fn buffered_files(session: &Session, root: &[u8]) -> Result<Vec<Vec<u8>>, 
             None
         }
     };
-    Ok(each_byte_counts(session, files).filter_map(select).collect().await)
+    Ok(each_state(session, files).filter_map(select).collect().await)
 }

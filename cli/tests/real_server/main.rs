@@ -34,6 +34,7 @@ mod monitoring;
 mod mount;
 mod permissions;
 mod quorum;
+mod quota;
 mod rails;
 mod reactors;
 mod rebuild;
@@ -44,6 +45,7 @@ mod settings;
 mod several_servers;
 mod shards;
 mod size_limit;
+mod slices;
 mod stranded;
 #[expect(dead_code, reason = "shared with the other test targets")]
 #[path = "../support/mod.rs"]

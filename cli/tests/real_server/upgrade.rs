@@ -2,16 +2,25 @@
 //! release. Without it, the test replaces this build by itself.
 
 use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
 
 use bb_testkit::{ClusterSpec, clock};
 
 use crate::load::{check, check_backing, under_load};
+use crate::settings::assert_output;
 use crate::support::cluster::{server, spec};
 use crate::support::{TestCluster, bbd, random};
 
 fn install(from: &Path, to: &Path, program: &str) {
     let _ = std::fs::remove_file(to.join(program));
     std::os::unix::fs::symlink(from.join(program), to.join(program)).expect("links");
+}
+
+/// Sends a command that the previous release does not have, with this build's tool.
+fn set_quota(cluster: &TestCluster) -> Output {
+    let mut command = Command::new(bbd().with_file_name("bbadm"));
+    command.args(["--server", cluster.address(), "quota", "set", "4242", "1TB"]);
+    command.output().expect("starts")
 }
 
 #[test]
@@ -30,6 +39,9 @@ fn real_rolling_upgrade_keeps_clients_running() {
     // The old tools and this build's library are the clients throughout.
     let model = under_load(&mut cluster, &mut random(), |cluster, _, writes| {
         for index in 0..cluster.servers.len() {
+            if index > 0 && old != new {
+                assert_output(&set_quota(cluster), 1, "runs an older one");
+            }
             cluster.stop(index);
             cluster.start(index);
             cluster.wait_until_full(120);
@@ -41,6 +53,7 @@ fn real_rolling_upgrade_keeps_clients_running() {
             cluster.bbctl_ok(&["sync", "-r", "/"]);
         }
     });
+    assert_output(&set_quota(&cluster), 0, "");
     check(&cluster, &model);
     check_backing(&cluster, &model);
 }

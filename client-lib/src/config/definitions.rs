@@ -62,7 +62,7 @@ macro_rules! settings {
     };
 }
 
-/// All settings: first the file, servers, mount points and authentication, then the rest in the
+/// All settings: first the file, servers, mount points, authentication and slice, then the rest in the
 /// order of Appendix C of IME's Developer Guide.
 pub const DEFINITIONS: &[Definition] = settings! {
     "config_file" ["IM_CLIENT_CFG_FILE"] [] = "", Works, path, ("/a", "/b", "/c");
@@ -74,6 +74,7 @@ pub const DEFINITIONS: &[Definition] = settings! {
     "auth" ["BB_AUTH"] [] = "auto", Works, authentication, ("munge", "auto", "munge");
     "munge_socket" ["BB_MUNGE_SOCKET"] [] = "", Works, path, ("/a", "/b", "/c");
     "server_uid" ["BB_SERVER_UID"] [] = "", Works, uid, ("7", "8", "9");
+    "slice" ["BB_SLICE"] [] = "", Works, slice, ("1", "juwels", "0");
     "bulkdata_pool_large" ["IM_BULKDATA_POOL_LARGE_MIN_MAX"] [] = "", None, minimum_maximum, ("1", "2", "3");
     "bulkdata_pool_medium" ["IM_BULKDATA_POOL_MEDIUM_MIN_MAX"] [] = "", None, minimum_maximum, ("1", "2", "3");
     "bulkdata_pool_small" ["IM_BULKDATA_POOL_SMALL_MIN_MAX"] [] = "", None, minimum_maximum, ("1", "2", "3");

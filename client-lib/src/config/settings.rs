@@ -43,6 +43,8 @@ pub struct Settings {
     pub read_bytes: u64,
     /// Limit of unacknowledged writes.
     pub write_bytes: u64,
+    /// The slice to write to, as the map names it.
+    pub slice: Option<String>,
     /// Whether usage is charged to the process's batch job.
     pub track_job: bool,
     /// True if the user has turned job tracking off. See [`Self::tracking_jobs_by_default`].
@@ -97,6 +99,7 @@ impl Config {
             .min(Duration::from_secs(SECONDS_MAX)),
             geometry: text("pgeom").parse().ok(),
             deterministic: optional("data_placement_type").map(|kind| kind == "DETERMINISTIC"),
+            slice: optional("slice").and_then(|name| bb_cluster::parse_slice(name).ok()),
             read_ahead: !is_on("disable_ra"),
             read_bytes: number("rd_buffers") << 20,
             write_bytes: number("wr_buffers") << 20,
@@ -142,6 +145,7 @@ impl Settings {
             auth: self.auth.clone(),
             interfaces: self.interfaces.clone(),
             geometry: self.geometry,
+            slice: self.slice.clone(),
             command_timeout: self.command_timeout,
             connect_timeout: Some(self.init_timeout),
             deterministic: self.deterministic,

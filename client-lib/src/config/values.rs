@@ -57,6 +57,12 @@ pub fn uid(text: &str) -> Parsed {
 }
 
 /// A number of MiB, or a size with a unit, which is rounded down to MiB.
+pub fn slice(text: &str) -> Parsed {
+    bb_cluster::parse_slice(text)
+        .map(|_| text.to_owned())
+        .map_err(|rule| format!("is invalid: {rule}"))
+}
+
 pub fn buffers(text: &str) -> Parsed {
     // A number without a unit counts MiB.
     let bytes = parse_size(text).ok().filter(|_| text.contains(char::is_alphabetic));

@@ -188,8 +188,12 @@ impl Inner {
         Box::pin(self.commit_parts(inode, group, &descriptor, parts, capability, deadline)).await
     }
 
-    /// False if the home partition's node recently had no space for an inline group.
+    /// False if the home partition's node recently had no space for an inline group. A client of
+    /// a slice writes only blocks, because partitions have their replicas in any slice.
     fn accepts_inline(&self, home: PartitionId) -> bool {
+        if self.options.slice.is_some() && self.rpc.map().has_named_slices() {
+            return false;
+        }
         let until = self.full_nodes.borrow().get(&self.node_of(home)).copied();
         until.is_none_or(|until| self.rt().now() >= until)
     }

@@ -228,6 +228,18 @@ pub struct FileState {
     /// For each partly registered run, the first region that is not registered.
     #[prost(uint32, repeated, tag = "14")]
     pub run_ends: Vec<u32>,
+    /// With `bytes`: the slices that hold the file's data, as the map names them. It is empty if
+    /// the cluster has only the default slice.
+    #[prost(string, repeated, tag = "15")]
+    pub slices: Vec<String>,
+}
+
+/// The reply to `RegionSlices`.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RegionSlices {
+    /// The slices, as the map names them.
+    #[prost(string, repeated, tag = "1")]
+    pub slices: Vec<String>,
 }
 
 /// Bytes of a file, region or cluster by state.

@@ -133,6 +133,9 @@ pub struct NodeStatus {
     /// The node's shards, in order. Older servers do not report them.
     #[prost(message, repeated, tag = "63")]
     pub shards: Vec<ShardStatus>,
+    /// The newest version of Raft commands that the server can apply. It is 0 before version 4.
+    #[prost(uint32, tag = "64")]
+    pub command_version: u32,
 }
 
 /// One shard's part of a [`NodeStatus`].

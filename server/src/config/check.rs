@@ -100,6 +100,16 @@ impl Validator<'_> {
         self.require(at, !is_group, text);
     }
 
+    fn slice(&mut self, raw: &Spanned<toml::Value>) -> String {
+        let value = raw.get_ref();
+        let is_name = value.is_str() || value.is_integer();
+        self.require(raw, is_name, "slice must be a name in quotes, or a whole number");
+        bb_cluster::parse_slice(&scalar_text(value)).unwrap_or_else(|rule| {
+            self.require(raw, !is_name, rule);
+            String::new()
+        })
+    }
+
     pub(super) fn convert(&mut self, raw: &RawConfig) -> Config {
         let node = raw.node.get_ref();
         self.require(&node.id, *node.id.get_ref() > 0, "id must be at least 1");
@@ -141,6 +151,7 @@ impl Validator<'_> {
                 huge_pages: node.huge_pages,
                 metadata_bytes_max: metadata,
                 witness: node.witness,
+                slice: node.slice.as_ref().map(|raw| self.slice(raw)).unwrap_or_default(),
                 restart: node.restart,
                 nvme_timeout: Duration::from_secs(nvme_timeout),
                 punch_holes: node.punch_holes,

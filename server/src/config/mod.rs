@@ -98,6 +98,8 @@ pub struct NodeConfig {
     pub metadata_bytes_max: u64,
     /// The node votes but holds no data or partitions.
     pub witness: bool,
+    /// The node's slice, as the map names it.
+    pub slice: String,
     /// Whether the process restarts itself after the cluster marks it down. Otherwise it exits with
     /// status 75 and leaves the restart to its supervisor.
     pub restart: bool,

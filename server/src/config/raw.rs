@@ -57,6 +57,7 @@ pub(super) struct RawNode {
     pub(super) nvme_timeout: Spanned<u64>,
     #[serde(default, deserialize_with = "flag")]
     pub(super) punch_holes: bool,
+    pub(super) slice: Option<Spanned<toml::Value>>,
     pub(super) log_level: Option<Spanned<toml::Value>>,
 }
 

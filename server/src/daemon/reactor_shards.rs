@@ -160,6 +160,7 @@ impl Reactor {
         let resources = NodeResources {
             address: Address::from(config.node.listen.as_str()),
             rails: config.rails.clone(),
+            slice: config.node.slice.clone(),
             pool: pool.clone(),
             log,
             log_options: Options::default(),

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bb_proto::meta::{
     BfsHandle, ByteCounts, ContentsState, Done, FileDrop, FileHandle, FileOpen, FileRegions,
-    FileRenamed, FileSize, FileStart, FileStat, FileState, FileTruncate, RegionName, SessionRenew,
-    decode, encode,
+    FileRenamed, FileSize, FileStart, FileStat, FileState, FileTruncate, RegionName, RegionSlices,
+    SessionRenew, decode, encode,
 };
 use bb_proto::{
     Capability, Code, Commit, Failure, Fid, Kind, PartitionId, RegionIndex, Rights, ServiceClass,
@@ -480,6 +480,7 @@ impl FileService {
             truncating: record.rare().truncating.is_some(),
             open: self.opens.is_open(fid, self.ctx.rt.now()),
             run_ends: record.run_ends(),
+            slices: Vec::new(),
         }
     }
 
@@ -496,8 +497,19 @@ impl FileService {
         }
         if request.counts {
             state.bytes = Some(self.count(fid, &record).await?);
+            if self.ctx.shared.map().has_named_slices() {
+                state.slices = self.slices(fid, &record).await?;
+            }
         }
         Ok(state)
+    }
+
+    async fn slices(&self, fid: Fid, record: &FileRecord) -> Result<Vec<String>, Failure> {
+        let mut slices = BTreeSet::new();
+        let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
+        let add = |one: RegionSlices| slices.extend(one.slices);
+        self.ctx.call_regions(Kind::RegionSlices, fid, record.regions(), name, add).await?;
+        Ok(slices.into_iter().collect())
     }
 
     /// Sums the bytes in each state over all regions.

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use bb_cluster::{Change, Command, Policy, Settings};
+use bb_cluster::{Change, Command, Policy, Quota, Settings};
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::meta::{decode, encode};
 use bb_proto::{Code, Failure};
@@ -21,10 +21,12 @@ impl Membership {
         let propose: Propose = decode(&request.body)?;
         let command = Command::decode_command(&propose.command)
             .map_err(|error| Failure::new(Code::Invalid, error.to_string()))?;
-        let Some(action) = command.change.as_ref().and_then(describe) else {
+        let described = command.change.as_ref().and_then(|c| Some((c, describe(c)?)));
+        let Some((change, action)) = described else {
             return Err(Failure::new(Code::Denied, "only servers may propose this change"));
         };
         check_admin(&self.shared, &request.peer, &action).await?;
+        self.check_supported(change).await?;
         let executed = self.propose_once(&command).await?;
         if !executed.rejection.is_empty() {
             tracing::info!(action, reason = executed.rejection, "the cluster rejected the command");
@@ -43,6 +45,10 @@ fn describe(change: &Change) -> Option<String> {
             let state = if new.on { "on" } else { "off" };
             Some(format!("switch auto-prestage {state} for {}", new.directory.escape_ascii()))
         }
+        Change::Quota(Quota { gid, limit_bytes }) => Some(match limit_bytes {
+            Some(bytes) => format!("set the quota of group {gid} to {bytes} bytes"),
+            None => format!("remove the quota of group {gid}"),
+        }),
         Change::Drain(drain) => {
             let verb = if drain.draining { "drain" } else { "stop draining" };
             let device = drain.device.map(|id| format!("device {id} of ")).unwrap_or_default();

@@ -38,6 +38,7 @@ impl Membership {
             self.fetch_map(None).await;
         }
         self.joined.set(true);
+        self.enter_slice();
         self.changed.notify_all();
         self.publish(ViewChange { moves_replicas: true, ..ViewChange::default() });
         let tasks: [std::pin::Pin<Box<dyn Future<Output = ()>>>; 3] = [

@@ -25,6 +25,7 @@ mod handover;
 mod heartbeat;
 mod leader;
 mod local;
+mod new_commands;
 mod propose;
 mod raft;
 mod restore;

@@ -417,6 +417,7 @@ fn first_map(plan: &FormatPlan, identity: LogIdentity, devices: Vec<DeviceEntry>
         next_node: plan.node + 1,
         next_device,
         next_voter: 2,
+        command_version: bb_cluster::COMMAND_VERSION,
         policy: Some(plan.policy).filter(|policy| *policy != Default::default()),
         ..ClusterMap::default()
     }

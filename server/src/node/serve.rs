@@ -99,6 +99,7 @@ const fn needs_lease(kind: Kind) -> bool {
             | Kind::RegionTruncate
             | Kind::RegionEvict
             | Kind::RegionDrop
+            | Kind::RegionSlices
             | Kind::RegionStat
             | Kind::SessionOpen
             | Kind::SessionRenew
@@ -182,6 +183,7 @@ impl Shard {
             | Kind::RegionTruncate
             | Kind::RegionEvict
             | Kind::RegionDrop
+            | Kind::RegionSlices
             | Kind::RegionStat => boxed(|| self.partitions.clone().handle(request)).await,
             Kind::Replicate | Kind::ReplicaStatus | Kind::FetchTail | Kind::InstallSnapshot => {
                 boxed(|| self.partitions.clone().handle_replica(request)).await
@@ -233,6 +235,7 @@ impl Shard {
             | Kind::RegionOperation
             | Kind::AutoOperation
             | Kind::UsageReport
+            | Kind::GroupUsage
             | Kind::OperationList
             | Kind::Flush
             | Kind::ReadThrough => boxed(|| self.residency.serve(request)).await,

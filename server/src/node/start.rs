@@ -49,6 +49,8 @@ pub struct NodeResources {
     pub address: Address,
     /// The node's additional endpoints.
     pub rails: Vec<bb_proto::Rail>,
+    /// The node's slice. It replaces the one in the map.
+    pub slice: String,
     /// The buffer pool.
     pub pool: BufPool,
     /// The shard's ring of the commit log.
@@ -402,6 +404,7 @@ fn context(
     let mut shared = Shared::new(rt, node, resources.address.clone(), incarnation, map, tick);
     (shared.shard, shared.process_wide) = (shard, process_wide);
     shared.rails.clone_from(&resources.rails);
+    shared.slice.clone_from(&resources.slice);
     if let Some(security) = &resources.security {
         shared.enable_auth(security.clone());
     }

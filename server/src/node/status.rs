@@ -73,6 +73,7 @@ impl Shard {
             }),
             authenticates: Some(shared.security().is_some()),
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            command_version: bb_cluster::COMMAND_VERSION,
             ..merge::status(statuses)
         };
         all

@@ -322,6 +322,7 @@ impl PartitionHost {
             Kind::RegionTruncate => self.serve_truncate(&partition, &request).await,
             Kind::RegionEvict => self.serve_evict(&partition, &request).await,
             Kind::RegionDrop => self.serve_drop(&partition, &request).await,
+            Kind::RegionSlices => self.serve_region_slices(&partition, &request),
             Kind::RegionStat => self.serve_region_stat(&partition, &request),
             kind => {
                 Err(Failure::new(Code::Unsupported, format!("{kind:?} is not a partition request")))

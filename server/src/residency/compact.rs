@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_cluster::ClusterMap;
 use bb_pgio::ReadOptions;
-use bb_proto::{Capability, Failure, Fid, PgDescriptor, PgId, Rights, SessionId};
+use bb_proto::{Capability, Failure, Fid, PgBody, PgDescriptor, PgId, Rights, SessionId};
 use futures_util::stream::{self, StreamExt};
 
 use super::ResidencyService;
@@ -97,11 +98,18 @@ impl ResidencyService {
         id: RegionId,
         from: u64,
     ) -> Result<Option<(u64, u64)>, Failure> {
-        let geometry = self.stage_geometry()?;
         let Some(epoch) = partition.state().regions.get(id).map(|region| region.epoch()) else {
             return Ok(None);
         };
-        let survivors = survivors(partition, id, from, window_of(geometry));
+        let map = self.ctx.shared.map();
+        let first = survivors(partition, id, from, 1).pop();
+        let slice = first.and_then(|first| slice_of(&map, &first.descriptor));
+        let own = slice.map(|slice| self.slice_io.get(&self.ctx, slice));
+        let io = own.as_deref().unwrap_or(&self.io);
+        let geometry = self.geometry_for(io)?;
+        let mut survivors = survivors(partition, id, from, window_of(geometry));
+        let alike = survivors.iter().take_while(|one| slice_of(&map, &one.descriptor) == slice);
+        survivors.truncate(alike.count());
         let Some(end) = survivors.last().map(|last| last.offset + last.len as u64) else {
             return Ok(None);
         };
@@ -116,7 +124,7 @@ impl ResidencyService {
         }
         // A full buffer has only its reserve left. That is safe to use if more comes back.
         let freed_bytes = freed_bytes(partition, &packing);
-        Ok(Some((end, self.write_packing(partition, &packing, geometry, freed_bytes).await?)))
+        Ok(Some((end, self.write_packing(io, partition, &packing, geometry, freed_bytes).await?)))
     }
 
     async fn read_survivor(
@@ -127,8 +135,13 @@ impl ResidencyService {
         let Survivor { descriptor, offset, pg_offset, len } = survivor;
         let capability =
             Capability { session: SessionId(0), fid, rights: Rights::SERVER, signature: [0; 16] };
-        let fetch =
-            self.reclaim.fetch(&capability, descriptor, *pg_offset, *len, ReadOptions::default());
+        let fetch = self.io.reclaim.fetch(
+            &capability,
+            descriptor,
+            *pg_offset,
+            *len,
+            ReadOptions::default(),
+        );
         let (chunks, _) = fetch.await.map_err(|error| super::error::from_read(&error))?;
         let mut bytes = vec![0; *len];
         copy(&chunks, *pg_offset, &mut bytes);
@@ -140,6 +153,14 @@ impl ResidencyService {
             len: *len,
         })
     }
+}
+
+/// The slice that holds all blocks of a group, if the cluster has slices. Its data stays there.
+fn slice_of<'a>(map: &'a ClusterMap, descriptor: &PgDescriptor) -> Option<&'a str> {
+    let PgBody::Blocks { members, .. } = &descriptor.body else { return None };
+    let first = map.slice_of(members.first()?.device).filter(|_| map.has_named_slices());
+    let is_whole = members.iter().all(|member| map.slice_of(member.device) == first);
+    first.filter(|slice| is_whole && map.slices().contains(slice))
 }
 
 /// The first `bytes_max` live bytes at or after `from` that are in mostly overwritten groups.

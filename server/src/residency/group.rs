@@ -45,7 +45,7 @@ impl ResidencyService {
     ) -> (Permit, Vec<BufMut>, Vec<BufMut>) {
         let (block, blocks) = (layout.block_bytes(), layout.geometry.total());
         let permit = self.budget.acquire((blocks * block) as u64).await;
-        let mut data = self.writes.take_buffers(&vec![block; blocks]).await;
+        let mut data = self.io.background.take_buffers(&vec![block; blocks]).await;
         let parity = data.split_off(layout.geometry.data());
         (permit, data, parity)
     }

@@ -10,7 +10,7 @@
 //! |---|---|
 //! | `file_jobs`, `file_run` | file-level jobs and their execution |
 //! | `queue` | the logged queue of syncs and prestages, and the list of operations |
-//! | `auto` | the engine: automatic sync, purge and prestage |
+//! | `auto` | the engine: automatic sync, purge and prestage, and quotas |
 //! | `flush` | the sync of all files |
 //! | `rights` | the rights that each operation requires |
 //! | `external_change` | out-of-band changes found at the start of an operation |
@@ -21,7 +21,7 @@
 //! | `prestage` | prestage of a region |
 //! | `pack` | packing inline groups into full parity groups |
 //! | `compact` | reclaiming mostly overwritten parity groups |
-//! | `group` | writing parity groups for prestage, packing and compaction |
+//! | `group`, `group_io` | writing parity groups for prestage, packing and compaction |
 //! | `intent_recovery` | intents left by previous primaries |
 //! | `read_through` | reads of unbuffered data from the BFS |
 //! | `partitions`, `error` | access to this node's partitions; error conversion |
@@ -35,6 +35,7 @@ mod file_jobs;
 mod file_run;
 mod flush;
 mod group;
+mod group_io;
 mod intent_recovery;
 mod lost;
 mod pack;
@@ -55,13 +56,14 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_pgio::{Limits, PgIo, View};
+use bb_pgio::View;
 use bb_proto::{Code, Failure, Kind, ServiceClass};
 use bb_runtime::sync::Semaphore;
 use bb_transport::{Incoming, Response};
 
 pub use self::auto::{NodeSpace, ShardUsage};
 pub(crate) use self::flush::FAILURES_LISTED;
+use self::group_io::{GroupIo, SliceIo};
 pub use self::partitions::Partitions;
 pub(crate) use self::queue::PAGE_OPERATIONS;
 use crate::context::Context;
@@ -88,10 +90,8 @@ pub struct ResidencyService {
     file_ctx: FileContext,
     partitions: Rc<dyn Partitions>,
     files: Rc<FileService>,
-    /// I/O for sync and compaction. They free space, so they may use the reclaim reserves.
-    reclaim: PgIo,
-    /// I/O for the writes of prestage and packing, at background priority.
-    writes: PgIo,
+    io: GroupIo,
+    slice_io: SliceIo,
     /// Buffer budget of sync, prestage and packing, in bytes.
     budget: Semaphore,
     /// Buffer budget of read-through, in bytes.
@@ -116,18 +116,14 @@ pub struct ResidencyService {
 impl ResidencyService {
     /// Creates the service with no jobs.
     pub fn new(ctx: Context, partitions: Rc<dyn Partitions>, files: Rc<FileService>) -> Rc<Self> {
-        let io = |class| {
-            let view: Rc<dyn View> = ctx.shared.clone();
-            let limits = Limits { class, ..Limits::default() };
-            PgIo::new(ctx.rt.clone(), ctx.pool.clone(), ctx.caller.clone(), view, limits)
-        };
+        let view: Rc<dyn View> = ctx.shared.clone();
         let budget = (ctx.pool.stats().total_bytes / POOL_DIVISOR).max(BUDGET_BYTES_MIN);
         Rc::new(Self {
             file_ctx: FileContext::from(&ctx),
             partitions,
             files,
-            reclaim: io(ServiceClass::Reclaim),
-            writes: io(ServiceClass::Background),
+            io: GroupIo::new(&ctx, &view),
+            slice_io: SliceIo::default(),
             budget: Semaphore::new(budget),
             read_through_budget: Semaphore::new(budget),
             jobs: region_request::RegionJobs::default(),
@@ -146,7 +142,7 @@ impl ResidencyService {
 
     /// Blocks that this process reconstructed because it could not read them.
     pub fn reconstructed_blocks(&self) -> u64 {
-        self.reclaim.stats().reconstructed
+        self.io.reclaim.stats().reconstructed
     }
 
     /// Starts the background tasks. Call it once, before serving requests.
@@ -193,6 +189,7 @@ impl ResidencyService {
             Kind::RegionOperation => self.serve_region(partition()?, &request).await,
             Kind::AutoOperation => self.serve_automatic(partition()?, &request).await,
             Kind::UsageReport => self.serve_usage_report(&request),
+            Kind::GroupUsage => self.serve_group_usage(&request).await,
             Kind::OperationList => self.serve_operation_list(&request).await,
             Kind::Flush => self.serve_flush(&request).await,
             kind => {

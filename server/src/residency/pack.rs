@@ -109,13 +109,14 @@ impl ResidencyService {
         let Some(packing) = packing.filter(|packing| packing.groups().len() >= groups_min) else {
             return Ok(0);
         };
-        self.write_packing(partition, &packing, geometry, 0).await
+        self.write_packing(&self.io, partition, &packing, geometry, 0).await
     }
 
     /// Writes and commits the new group, and returns the size of its data. It may use the devices'
     /// reserve if it takes less space than `freed_bytes`.
     pub(super) async fn write_packing(
         &self,
+        io: &super::GroupIo,
         partition: &Rc<Partition>,
         packing: &Packing,
         geometry: Geometry,
@@ -125,7 +126,7 @@ impl ResidencyService {
         let chunk = chunk_log2_for(len, packing.parts.len());
         let layout = PgLayout::fit(geometry, len, chunk).with_codec(self.ctx.shared.map().codec);
         let takes_bytes = (layout.block_bytes() * layout.geometry.total()) as u64;
-        let io = if takes_bytes < freed_bytes { &self.reclaim } else { &self.writes };
+        let io = if takes_bytes < freed_bytes { &io.reclaim } else { &io.background };
         let (_permit, data, parity) = self.group_buffers(&layout).await;
         let data = packing.fill(data, layout.block_bytes());
         let sealed = Sealed::new(layout, data, parity).map_err(|e| error::from_write(&e))?;

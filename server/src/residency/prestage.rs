@@ -124,11 +124,16 @@ impl ResidencyService {
     /// The geometry for new groups, reduced if fewer devices are available. Too few devices gives
     /// `Busy` and not `NoSpace`, because most are only temporarily offline.
     pub(super) fn stage_geometry(&self) -> Result<Geometry, Failure> {
+        self.geometry_for(&self.io)
+    }
+
+    /// The geometry of a group that `io` writes now.
+    pub(super) fn geometry_for(&self, io: &super::GroupIo) -> Result<Geometry, Failure> {
         let map = self.ctx.shared.map();
         let small = |count: u32| u8::try_from(count).unwrap_or(u8::MAX);
         let wanted = Geometry::new(small(map.data), small(map.parity));
         let wanted = wanted.map_err(|e| Failure::new(Code::Invalid, e.to_string()))?;
-        self.writes.usable_geometry(wanted).ok_or_else(|| {
+        io.background.usable_geometry(wanted).ok_or_else(|| {
             Failure::new(Code::Busy, "too few devices are available to write a parity group")
         })
     }
@@ -207,7 +212,7 @@ impl ResidencyService {
             packed: Vec::new(),
             fragments: vec![Fragment { offset: range.start, pg_offset: 0, len }],
         };
-        self.write_group(&self.writes, partition, &sealed, &contents).await?;
+        self.write_group(&self.io.background, partition, &sealed, &contents).await?;
         Ok(used as u64)
     }
 

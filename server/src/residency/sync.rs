@@ -255,7 +255,7 @@ impl ResidencyService {
         // when full).
         let _budget = self.budget.acquire(batch.buffer_bytes().min(2 * BATCH_BYTES)).await;
         let sizes: Vec<usize> = batch.spans.iter().map(|span| span.len).collect();
-        let mut buffers = self.reclaim.take_buffers(&sizes).await;
+        let mut buffers = self.io.reclaim.take_buffers(&sizes).await;
         for (buffer, size) in buffers.iter_mut().zip(&sizes) {
             buffer.set_len(*size);
         }
@@ -348,7 +348,7 @@ impl ResidencyService {
             signature: [0; 16],
         };
         let (from, len) = (read.from as usize, (read.to - read.from) as usize);
-        let fetched = self.reclaim.fetch(&capability, descriptor, from, len, options).await;
+        let fetched = self.io.reclaim.fetch(&capability, descriptor, from, len, options).await;
         fetched.map(|(chunks, _report)| chunks)
     }
 

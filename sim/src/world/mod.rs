@@ -80,6 +80,8 @@ pub struct Setup {
     pub calls_itself_by_network: bool,
     /// The traffic of each verbs rail that every server offers.
     pub rails: &'static [RailTraffic],
+    /// The slice of each machine, as the map names it. Further machines are in the default slice.
+    pub slices: &'static [&'static str],
     /// Whether the servers' requests are counted.
     pub counts_traffic: bool,
     /// Whether the servers authenticate their peers and verify signatures.
@@ -118,6 +120,7 @@ impl Setup {
             policy: Self::manual(),
             calls_itself_by_network: rt.random_below(2) == 0,
             rails: draw_rails(rt, features),
+            slices: &[],
             counts_traffic: false,
             authenticates: false,
         }
@@ -154,6 +157,7 @@ impl Setup {
             policy: Self::manual(),
             calls_itself_by_network: rt.random_below(2) == 0,
             rails: draw_rails(rt, features),
+            slices: &[],
             counts_traffic: false,
             authenticates: false,
         }

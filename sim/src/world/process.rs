@@ -144,6 +144,7 @@ impl Machine {
             security: self.site.setup.security(),
             address: process.address.clone(),
             rails: self.rails(),
+            slice: self.site.setup.slices.get(self.number()).copied().unwrap_or("").to_owned(),
             pool: pool.clone(),
             log: process.layout.ring(&process.rt, &process.log, shard).map_err(text)?,
             log_options: Options::default(),

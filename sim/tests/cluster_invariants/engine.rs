@@ -62,24 +62,24 @@ fn in_small_cluster_with<F: Future>(
 }
 
 /// Like `bytes_of`, but fast in an unoptimised build.
-fn contents(len: usize, salt: usize) -> Vec<u8> {
+pub(super) fn contents(len: usize, salt: usize) -> Vec<u8> {
     let mut bytes = bytes_of(251, salt).repeat(len / 251 + 1);
     bytes.truncate(len);
     bytes
 }
 
-async fn state(client: &Client, path: &str) -> FileState {
+pub(super) async fn state(client: &Client, path: &str) -> FileState {
     let file = client.open(path.as_bytes(), libc::O_RDONLY, 0).await.expect("opened");
     let state = file.fragment_statistics().await.expect("counted");
     file.close().await.expect("closed");
     state
 }
 
-async fn held(client: &Client, path: &str) -> ByteCounts {
+pub(super) async fn held(client: &Client, path: &str) -> ByteCounts {
     state(client, path).await.bytes.unwrap_or_default()
 }
 
-fn on_bfs(world: &World, path: &str) -> Vec<u8> {
+pub(super) fn on_bfs(world: &World, path: &str) -> Vec<u8> {
     world.bfs.files().remove(path.as_bytes()).expect("the file exists")
 }
 

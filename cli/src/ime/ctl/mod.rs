@@ -179,7 +179,7 @@ impl Ctl {
             let sizes = forms::sizes(&bytes, self.human).join("\t");
             return Some(format!("{sizes}\t{}", output::path(path)));
         }
-        let mut text = forms::frag_stat(path, &bytes, self.human);
+        let mut text = forms::frag_stat(path, state, self.human);
         if self.verbose {
             let [size, deletable] =
                 [state.size, bytes.deletable].map(|n| forms::size(n, self.human));

@@ -13,6 +13,7 @@ use bb_mutants::Mutant;
 use bb_proto::cluster::{ReplicaStatus, ReplicateReply, put_replicate, take_replicate};
 use bb_proto::lost::LostList;
 use bb_proto::meta::{Done, decode, encode};
+use bb_proto::quota::GroupUsageReply;
 use bb_proto::rebuild::RiskReply;
 use bb_proto::{Code, DeviceId, Failure, Kind, PartitionId, Writer};
 use bb_runtime::{Rt, boxed};
@@ -104,6 +105,7 @@ impl Service for Router {
                 return boxed(|| self.all(request, |all: Vec<_>| RiskReply::sum(all)));
             }
             (Kind::Accounting, _) => return boxed(|| self.all(request, crate::accounting::merge)),
+            (Kind::GroupUsage, _) => return boxed(|| self.all(request, GroupUsageReply::sum)),
             (Kind::Flush, _) => return boxed(|| self.all(request, merge::flush)),
             (Kind::OperationList, _) => return boxed(|| self.all(request, merge::operations)),
             (Kind::Unmap, _) => return boxed(|| self.all(request, merge::unmap)),

@@ -1,11 +1,14 @@
-//! Handlers for region requests: truncate, evict, drop and byte counts.
+//! Handlers for region requests: truncate, evict, drop, byte counts and slices.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_proto::meta::{ByteCounts, Done, RegionName, RegionTruncate, decode, encode};
-use bb_proto::{Code, Failure, Fid, RegionIndex, TruncateEpoch};
+use bb_cluster::{DeviceState, PartitionEntry};
+use bb_proto::meta::{
+    ByteCounts, Done, FragmentState, RegionName, RegionSlices, RegionTruncate, decode, encode,
+};
+use bb_proto::{Code, Failure, Fid, NodeId, PgBody, RegionIndex, TruncateEpoch};
 use bb_transport::{Incoming, Response};
 
 use crate::authorize::check_server;
@@ -149,6 +152,38 @@ impl PartitionHost {
         let state = partition.state();
         let counts = state.regions.get(id).map(byte_counts).unwrap_or_default();
         Ok(Response::body(encode(&counts)))
+    }
+
+    /// Lists the slices of the nodes that hold blocks of the region's data, parity included. Inline
+    /// data is on the partition's replicas.
+    pub(crate) fn serve_region_slices(
+        &self,
+        partition: &Rc<Partition>,
+        request: &Incoming,
+    ) -> Result<Response, Failure> {
+        check_server(&request.peer)?;
+        let name: RegionName = decode(&request.body)?;
+        let id = self.region_here(partition, name.fid.into(), name.region)?;
+        let (state, map) = (partition.state(), self.env.shared.map());
+        let extents = state.regions.get(id).map(|region| region.fragments().extents(0, u64::MAX));
+        let groups = extents.into_iter().flatten().filter_map(|extent| match extent.location {
+            ExtentLocation::Pg { pg, state, .. } if state != FragmentState::Deletable => Some(pg),
+            _ => None,
+        });
+        let mut nodes = BTreeSet::new();
+        for pg in groups.collect::<BTreeSet<PgRef>>() {
+            if let PgBody::Blocks { members, .. } = &state.pgs.get(pg).descriptor.body {
+                let devices = members.iter().filter_map(|member| map.device(member.device));
+                nodes.extend(devices.filter(|d| d.state() == DeviceState::Active).map(|d| d.node));
+            } else {
+                nodes.extend(
+                    map.partition(partition.id()).into_iter().flat_map(PartitionEntry::replicas),
+                );
+            }
+        }
+        let slices: BTreeSet<&String> =
+            nodes.into_iter().filter_map(|node| Some(&map.node(NodeId(node))?.slice)).collect();
+        Ok(Response::body(encode(&RegionSlices { slices: slices.into_iter().cloned().collect() })))
     }
 
     fn region_here(

@@ -122,7 +122,8 @@ impl PartitionHost {
     }
 
     /// Chooses the member itself for a corrupt block. Otherwise it takes a lightly loaded device
-    /// with space, on a node with the fewest other blocks of the group.
+    /// with space, on a node with the fewest other blocks of the group. Among those, a device in the
+    /// member's slice is preferred.
     fn choose_spare(
         &self,
         devices: &Devices,
@@ -139,13 +140,17 @@ impl PartitionHost {
                 && !is_recent(spares.full.get(&(spare.device, task.need.reason.is_move())))
         };
         let group = devices.group(&task.descriptor, task.repair.corrupt)?;
-        let fewest = group.spares(task.need).filter(is_open).map(|(_, count)| count).min()?;
+        let map = self.env.shared.map();
+        let rank = |(spare, count): &(Candidate, usize)| {
+            (*count, map.slice_of(spare.device) != map.slice_of(task.member))
+        };
+        let first = group.spares(task.need).filter(is_open).map(|spare| rank(&spare)).min()?;
         let with_load = |(spare, _): (Candidate, usize)| {
             let avoided = u32::from(is_recent(spares.unresponsive.get(&spare.device)));
             let in_flight = spares.in_flight.get(&spare.device).copied().unwrap_or(0);
             Candidate { load: in_flight + avoided * LOAD_AVOIDED, ..spare }
         };
-        let best = group.spares(task.need).filter(is_open).filter(|(_, count)| *count == fewest);
+        let best = group.spares(task.need).filter(is_open).filter(|spare| rank(spare) == first);
         let best: Vec<Candidate> = best.map(with_load).collect();
         let rules = PlacementRules {
             placement: Placement::LeastLoaded,

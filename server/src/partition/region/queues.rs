@@ -68,7 +68,37 @@ pub struct Choice {
     pub id: RegionId,
 }
 
+/// What a region counts against the quota of its file's group.
+#[derive(Clone, Copy, Debug)]
+pub struct Holding {
+    /// Bytes that are dirty or being synced.
+    pub dirty: u64,
+    /// Clean bytes.
+    pub clean: u64,
+    /// The bytes that an automatic sync and purge could release now.
+    pub evictable: u64,
+    /// The tick of the last write or prestage.
+    pub written: Tick,
+}
+
 impl Region {
+    /// What the region counts against a quota.
+    pub fn holding(&self) -> Holding {
+        let counts = self.fragments.counts();
+        let syncable = if self.is_eligible(Work::Sync) { counts.dirty } else { 0 };
+        Holding {
+            dirty: counts.dirty + counts.pending,
+            clean: counts.clean,
+            evictable: if self.is_eligible(Work::Purge) { syncable + counts.clean } else { 0 },
+            written: Tick(self.queue.written.into()),
+        }
+    }
+
+    /// Whether `work` may start. A purge would drop the placeholders of a prestage.
+    pub fn is_eligible(&self, work: Work) -> bool {
+        !self.queue.exempt[work as usize] && (work == Work::Sync || self.stages.is_empty())
+    }
+
     /// Notes that a group which was sealed at `tick` added data.
     pub fn note_written(&mut self, tick: Tick) {
         self.queue.written = self.queue.written.max(u32::try_from(tick.0).unwrap_or(u32::MAX));
@@ -89,11 +119,8 @@ impl Region {
 
     pub(super) fn standing(&self) -> Standing {
         let counts = self.fragments.counts();
-        // A purge would drop the placeholders of a prestage.
-        let is_eligible = |work: Work| {
-            !self.queue.exempt[work as usize] && (work == Work::Sync || self.stages.is_empty())
-        };
-        let eligible = |work| if is_eligible(work) { self.volume(work) } else { Volume::default() };
+        let eligible =
+            |work| if self.is_eligible(work) { self.volume(work) } else { Volume::default() };
         Standing {
             written: self.queue.written,
             eligible: Work::ALL.map(eligible),

@@ -1,6 +1,7 @@
 //! The region table of a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use bb_proto::{Fid, RegionIndex, Tick, TruncateEpoch};
 
@@ -49,6 +50,14 @@ impl RegionTable {
         let index = self.region_log2(fid).map_or(0, |log2| offset >> log2);
         let region = RegionIndex(u32::try_from(index).unwrap_or(u32::MAX));
         self.regions.range(RegionId { fid, region }..)
+    }
+
+    /// The regions that follow `after`, or all if it is `None`, in order.
+    pub fn iter_after(
+        &self,
+        after: Option<RegionId>,
+    ) -> impl Iterator<Item = (&RegionId, &Region)> {
+        self.regions.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
     }
 
     /// Regions of a file that are open here, in order.

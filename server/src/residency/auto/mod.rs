@@ -11,10 +11,13 @@
 //! | `serve` | the operations, on the file's primary |
 //! | `promote` | auto-prestage |
 //! | `pinned` | the count of pinned bytes |
+//! | `census`, `quota` | the bytes of each Unix group, and the enforcement of quotas |
 
+mod census;
 mod pinned;
 mod pressure;
 mod promote;
+mod quota;
 mod schedule;
 mod serve;
 mod usage;
@@ -48,6 +51,8 @@ pub(super) struct Engine {
     reports: usage::Reports,
     promotions: promote::Promotions,
     pinned: pinned::PinnedCount,
+    census: census::Census,
+    quotas: quota::Enforcement,
     /// The automatic sync of each file that has not started yet.
     waiting: RefCell<BTreeMap<Fid, Rc<FileJob>>>,
 }
@@ -72,6 +77,7 @@ impl ResidencyService {
             rt.sleep(BUSY_INTERVAL).await;
             let Some(space) = space() else { return };
             self.expire_holds();
+            self.check_quotas();
             let thresholds = Thresholds::of(&self.ctx.shared.map().policy());
             if thresholds.are_off() {
                 self.follow(Pressure::default(), &Usage::default());

@@ -146,13 +146,21 @@ impl ResidencyService {
         let mut offers: BinaryHeap<_> = (0..partitions.len()).filter_map(offer).collect();
         while has_quota() && lane.regions_in_flight.get() < IN_FLIGHT_MAX {
             let Some((choice, at)) = offers.pop() else { return };
-            self.start_region(&partitions[at], choice.id, work);
+            if let Some(operation) = self.begin_region(&partitions[at], choice.id, work) {
+                self.ctx.rt.spawn(operation);
+            }
             offers.extend(offer(at));
         }
     }
 
-    /// Takes a region out of its queue, and starts its operation unless its file is held.
-    fn start_region(self: &Rc<Self>, partition: &Rc<Partition>, id: RegionId, work: Work) {
+    /// Takes a region out of its queue. Returns its operation, which must be run to its end, unless
+    /// the file is held.
+    pub(super) fn begin_region(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        id: RegionId,
+        work: Work,
+    ) -> Option<impl Future<Output = ()> + use<>> {
         let schedule = &self.engine.schedule;
         partition.set_exempt(id, work, true);
         let state = partition.state();
@@ -160,9 +168,9 @@ impl ResidencyService {
         if self.is_held(partition, id.fid, work)
             || state.files.get(id.fid).is_some_and(|file| file.rare().pinned)
         {
-            return;
+            return None;
         }
-        let Some(region) = state.regions.get(id) else { return };
+        let region = state.regions.get(id)?;
         let (lane, volume) = (&schedule.lanes[work as usize], region.volume(work));
         let request = AutoOperation {
             fid: id.fid.into(),
@@ -175,14 +183,14 @@ impl ResidencyService {
         lane.in_flight.update(|in_flight| in_flight.plus(volume));
         lane.regions_in_flight.update(|count| count + 1);
         let (this, partition) = (self.clone(), partition.clone());
-        self.ctx.rt.spawn(async move {
+        Some(async move {
             let result = this.file_ctx.call_file(Kind::AutoOperation, id.fid, &request).await;
             let lane = &this.engine.schedule.lanes[work as usize];
             lane.in_flight.update(|in_flight| in_flight.minus(volume));
             lane.regions_in_flight.update(|count| count - 1);
             this.end_region(&partition, id, work, result);
             this.start_work(work);
-        });
+        })
     }
 
     fn is_held(&self, partition: &Rc<Partition>, fid: Fid, work: Work) -> bool {

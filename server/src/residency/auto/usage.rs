@@ -167,7 +167,18 @@ impl ResidencyService {
         if reports.len() < map.data_nodes().count() && now < table.since.get() + COLLECTION_TIME {
             return Err(Failure::new(Code::Busy, "some nodes have not reported their usage yet"));
         }
-        Ok(Response::body(encode(&sum(&reports, width(&map)))))
+        let mut total = sum(&reports, width(&map));
+        // The writers of a full slice cannot use the free space of another.
+        for slice in map.slices() {
+            let is_member = |one: &&Usage| {
+                one.capacity_bytes > 0
+                    && map.node(NodeId(one.node)).is_some_and(|n| n.slice == slice)
+            };
+            let shares = reports.iter().filter(is_member).map(|one| one.bottleneck_free_ppm);
+            total.bottleneck_free_ppm =
+                total.bottleneck_free_ppm.min(bottleneck(shares, width(&map)));
+        }
+        Ok(Response::body(encode(&total)))
     }
 }
 

@@ -1,0 +1,80 @@
+//! Proposes the commands that servers of the previous release cannot apply. Such a command would
+//! stop an old voter, so it waits until every node has been upgraded.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_cluster::{Change, SetSlice};
+use bb_proto::meta::{NodeStatus, StatusRequest, decode};
+use bb_proto::{Code, Failure, Kind};
+use futures_util::future::join_all;
+
+use super::Membership;
+
+const SLICE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+impl Membership {
+    /// Checks that every node that has not left can apply `change`. The map remembers the first
+    /// success, so later checks need no reply from a node that is down.
+    pub(super) async fn check_supported(&self, change: &Change) -> Result<(), Failure> {
+        let map = self.shared.map();
+        if change.is_known_to(&map) {
+            return Ok(());
+        }
+        let obstacle = async |node: &bb_cluster::NodeEntry| {
+            let request = StatusRequest { passive: true };
+            let reply = self.call_node(node.node_id(), Kind::NodeStatus, &request).await;
+            match reply.and_then(|body| decode::<NodeStatus>(&body)) {
+                Ok(status)
+                    if status.node == node.id && status.command_version >= change.version() =>
+                {
+                    None
+                }
+                Ok(status) if status.node == node.id => {
+                    Some(format!("node {} runs an older one", node.id))
+                }
+                _ => Some(format!("node {} does not reply", node.id)),
+            }
+        };
+        let obstacles = join_all(map.nodes.iter().filter(|node| !node.has_left()).map(obstacle));
+        obstacles.await.into_iter().flatten().next().map_or(Ok(()), |obstacle| {
+            let why = format!("all servers must first run this release, but {obstacle}");
+            Err(Failure::new(Code::Invalid, why))
+        })
+    }
+
+    /// The change that enters this node's configured slice, if the map has another.
+    fn slice_change(&self) -> Option<Change> {
+        let (node, slice) = (self.shared.node, &self.shared.slice);
+        let is_entered = self.shared.map().node(node).is_none_or(|entry| entry.slice == *slice);
+        (!is_entered).then(|| Change::SetSlice(SetSlice { node: node.0, slice: slice.clone() }))
+    }
+
+    /// Enters the slice before the node becomes active, so that it gets no blocks of another slice.
+    pub(super) async fn enter_slice_early(&self) {
+        if let Some(change) = self.slice_change().filter(|c| c.is_known_to(&self.shared.map())) {
+            self.propose(change).await;
+        }
+    }
+
+    /// Enters the slice as soon as all nodes allow it.
+    pub(super) fn enter_slice(self: &Rc<Self>) {
+        if self.slice_change().is_none() {
+            return;
+        }
+        let this = self.clone();
+        self.rt.spawn(async move {
+            let mut has_warned = false;
+            while let Some(change) = this.slice_change() {
+                match this.check_supported(&change).await {
+                    Ok(()) => drop(this.change_map(change).await),
+                    Err(failure) if !std::mem::replace(&mut has_warned, true) => {
+                        tracing::warn!(%failure, "the node cannot enter its slice yet; will retry");
+                    }
+                    Err(_) => {}
+                }
+                this.rt.sleep(SLICE_RETRY_INTERVAL).await;
+            }
+        });
+    }
+}
