@@ -164,6 +164,8 @@ fn rail_failure_costs_no_lease_and_no_data() {
     for file in 0..6 {
         assert!(read(&reader, &format!("/{file}")) == bytes(file, FILE_BYTES), "{file}");
     }
+    // Servers use every rail only for bulk requests, which a sync makes them send.
+    cluster.bbctl_ok(&["sync", "-r", "/"]);
     wait_until("a warning", || (0..3).any(|index| cluster.log(index).contains("rail is down")));
     assert_eq!(incarnations(), before, "no server lost its lease");
 }
