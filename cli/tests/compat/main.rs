@@ -35,8 +35,16 @@ fn run(command: &mut Command) {
 /// A rename across the workspace also edits `client.rs`, which would hide the break.
 #[test]
 fn fixtures_are_unchanged() {
-    for directory in
-        ["", "../format-2", "../format-3", "../format-4", "../format-5", "../format-6"].map(fixture)
+    for directory in [
+        "",
+        "../format-2",
+        "../format-3",
+        "../format-4",
+        "../format-5",
+        "../format-6",
+        "../format-7",
+    ]
+    .map(fixture)
     {
         run(Command::new("sha256sum")
             .args(["--check", "--quiet", "SHA256SUMS"])

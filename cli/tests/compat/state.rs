@@ -98,6 +98,21 @@ fn real_cluster_state_of_format_6_is_read_written_and_synced() {
     });
 }
 
+#[test]
+fn real_cluster_state_of_format_7_is_read_written_and_synced() {
+    check_state(&fixture("../format-7"), |cluster, bfs| {
+        for config in cluster.servers.iter().map(bb_testkit::Server::config) {
+            let text = fs::read_to_string(&config).expect("read");
+            fs::write(config, text.replace("[node]", "[node]\nslice = 'a'")).expect("written");
+        }
+        start_all(cluster, bfs);
+        let quotas = cluster.bbctl_ok(&["--json", "quota", "4242", "4243"]);
+        let quotas: Value = serde_json::from_str(&quotas).expect("JSON");
+        let limits = [0, 1].map(|at| quotas["groups"][at]["limit_bytes"].as_u64());
+        assert_eq!(limits, [Some(1_000_000_000_000), Some(2_000_000_000_000)]);
+    });
+}
+
 fn start_all(cluster: &mut TestCluster, _: &Path) {
     (0..3).for_each(|index| cluster.spawn(index));
     cluster.wait("a healthy cluster", 60, |status| status["state"] == "full");
