@@ -85,7 +85,7 @@ impl Connection {
             let ignored = if error.setting.is_some() { "setting" } else { "file" };
             tracing::warn!(target: NOTICE_TARGET, "{error}; ignoring the {ignored}");
         }
-        let settings = config.valid_settings();
+        let settings = config.valid_settings().tracking_jobs_by_default();
         let servers = usable_servers(&settings.servers).map_err(|error| {
             let message =
                 format!("cannot connect to {}: {}", settings.servers.join(", "), why(&error));

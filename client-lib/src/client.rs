@@ -13,6 +13,7 @@ use bb_runtime::sync::{Notify, Semaphore};
 use bb_runtime::{BufPool, Instant, Rt};
 use bb_transport::{Address, Caller};
 
+use crate::batch_job::BatchJob;
 use crate::counters::Counters;
 use crate::error::{Error, Result};
 use crate::evicted_inodes::EvictedInodes;
@@ -27,6 +28,7 @@ use crate::read::cache_share::Readers;
 use crate::read::readahead::ReadAhead;
 use crate::rpc::Rpc;
 use crate::session::Session;
+use crate::usage::Meter;
 
 /// Maximum number of sessions to try while reopening files after a session was lost.
 const RECOVERY_ATTEMPTS: u32 = 4;
@@ -51,6 +53,7 @@ pub struct Client {
     pub(crate) credentials: Rc<Credentials>,
     /// What the operations that return an entry ask for.
     pub(crate) detail: ReplyDetail,
+    pub(crate) meter: Meter,
 }
 
 pub(crate) struct Inner {
@@ -145,13 +148,19 @@ impl Client {
         let credentials = Rc::new(options.credentials.clone());
         let inner = Rc::new(inner);
         inner.rt().spawn(reclaim_opens(Rc::downgrade(&inner), inner.rt().clone()));
-        Ok(Self { inner, credentials, detail: ReplyDetail::Entry })
+        let numbered =
+            || (options.job != 0).then(|| BatchJob { id: options.job.to_string(), step: None });
+        let job = options.batch_job.clone().or_else(numbered);
+        let meter = inner.session.meter(credentials.uid, job.as_ref());
+        Ok(Self { inner, credentials, detail: ReplyDetail::Entry, meter })
     }
 
     /// Returns a handle to the same client that uses other credentials on the backing file system.
     #[must_use]
     pub fn acting_as(&self, credentials: Credentials) -> Self {
-        Self { inner: self.inner.clone(), credentials: Rc::new(credentials), detail: self.detail }
+        let meter = self.meter.for_user(&self.inner.session, credentials.uid);
+        let credentials = Rc::new(credentials);
+        Self { inner: self.inner.clone(), credentials, detail: self.detail, meter }
     }
 
     /// Injects a mutant on this thread until the client is dropped.

@@ -49,6 +49,7 @@ impl Client {
     }
 
     async fn detailed_op(&self, op: NamespaceOp) -> Result<NamespaceReply> {
+        self.meter.count_namespace(&op);
         self.inner.namespace_op_with(&self.credentials, op, self.detail).await
     }
 

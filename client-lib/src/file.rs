@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::task::Poll;
 
+use bb_proto::accounting::Call;
 use bb_proto::meta::{
     self, Attributes, FileSize, FileStat, FileState, FileTruncate, NamespaceOp, NamespaceReply,
     OpOpen,
@@ -21,6 +22,7 @@ use crate::namespace::validate_path;
 use crate::open_reclaim::open_request;
 use crate::read::readahead::ReadAhead;
 use crate::rpc::Request;
+use crate::usage::Meter;
 
 /// A vectored read fills small buffers from a single read of up to this many bytes.
 const COALESCED_BYTES_MAX: usize = 1 << 20;
@@ -78,6 +80,7 @@ impl Client {
         request: impl FnOnce() -> F,
     ) -> Result<File> {
         check_flags(flags)?;
+        self.meter.count(if flags & libc::O_CREAT == 0 { Call::Open } else { Call::Create });
         // Data written back while the server truncates the file would be rejected for its epoch,
         // resent, and applied after the truncate. The path is not resolved yet, so note all dirty
         // files.
@@ -229,7 +232,19 @@ impl File {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn pread(&self, out: &mut [u8], offset: u64) -> Result<usize> {
+    pub fn pread(&self, out: &mut [u8], offset: u64) -> impl Future<Output = Result<usize>> {
+        self.read_at(out, offset, Some(&self.client.meter))
+    }
+
+    /// Like [`Self::pread`], but counts on `meter` instead of the meter of the open.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn pread_for(&self, meter: &Meter, out: &mut [u8], offset: u64) -> Result<usize> {
+        self.read_at(out, offset, Some(meter)).await
+    }
+
+    async fn read_at(&self, out: &mut [u8], offset: u64, meter: Option<&Meter>) -> Result<usize> {
         self.check_access(Rights::READ)?;
         let wanted = checked(offset, out.len())?;
         if wanted.end > self.inode.size() {
@@ -241,6 +256,9 @@ impl File {
         if len > 0 {
             self.inner().read(self, offset..end, &mut out[..len]).await?;
         }
+        if let Some(meter) = meter {
+            meter.count_read(len);
+        }
         Ok(len)
     }
 
@@ -251,7 +269,15 @@ impl File {
     /// [`Error`], with `EFBIG` if no byte is below the maximum file size. Write-back errors are
     /// reported by fsync and close.
     pub async fn pwrite(&self, data: &[u8], offset: u64) -> Result<usize> {
-        self.writev_at(&[data], offset).await
+        self.writev_at(&[data], offset, &self.client.meter).await
+    }
+
+    /// Like [`Self::pwrite`], but counts on `meter` instead of the meter of the open.
+    ///
+    /// # Errors
+    /// As for [`Self::pwrite`].
+    pub async fn pwrite_for(&self, meter: &Meter, data: &[u8], offset: u64) -> Result<usize> {
+        self.writev_at(&[data], offset, meter).await
     }
 
     /// Reads into several buffers, one after the other.
@@ -270,14 +296,14 @@ impl File {
             }
             let (now, later) = rest.split_at_mut(count);
             let read = match now {
-                [out] => self.pread(out, offset + done as u64).await?,
+                [out] => self.read_at(out, offset + done as u64, None).await?,
                 several => {
                     let mut bytes = Vec::new();
                     bytes.try_reserve_exact(wanted).map_err(|_| {
                         Error::errno_of(libc::ENOMEM, "no memory for a vectored read")
                     })?;
                     bytes.resize(wanted, 0);
-                    let read = self.pread(&mut bytes, offset + done as u64).await?;
+                    let read = self.read_at(&mut bytes, offset + done as u64, None).await?;
                     scatter(&bytes[..read], several);
                     read
                 }
@@ -288,6 +314,7 @@ impl File {
             }
             rest = later;
         }
+        self.client.meter.count_read(done);
         Ok(done)
     }
 
@@ -296,10 +323,10 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub async fn pwritev(&self, datas: &[&[u8]], offset: u64) -> Result<usize> {
-        self.writev_at(datas, offset).await
+        self.writev_at(datas, offset, &self.client.meter).await
     }
 
-    async fn writev_at(&self, datas: &[&[u8]], offset: u64) -> Result<usize> {
+    async fn writev_at(&self, datas: &[&[u8]], offset: u64, meter: &Meter) -> Result<usize> {
         self.check_access(Rights::WRITE)?;
         let len: usize = datas.iter().map(|d| d.len()).sum();
         if len == 0 {
@@ -328,6 +355,7 @@ impl File {
             at += data.len() as u64;
             left -= data.len();
         }
+        meter.count_write(len);
         if self.opened.flags & (libc::O_SYNC | libc::O_DSYNC) != 0 {
             self.fsync().await?;
         }
@@ -339,6 +367,7 @@ impl File {
     /// # Errors
     /// [`Error`], including errors of earlier writes.
     pub async fn fsync(&self) -> Result<()> {
+        self.client.meter.count(Call::Fsync);
         let inner = self.inner();
         inner.flush(&self.inode).await?;
         self.discard_cached_state();
@@ -357,6 +386,7 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub async fn fstat(&self) -> Result<Attributes> {
+        self.client.meter.count(Call::Stat);
         let mut attributes = self.query_attributes().await?.unwrap_or(self.attributes);
         let state = self.inner().query_size(&self.inode).await?;
         attributes.size = self.inode.size();
@@ -377,6 +407,7 @@ impl File {
     /// # Errors
     /// [`Error`], with `EFBIG` beyond the maximum file size.
     pub async fn truncate(&self, size: u64) -> Result<()> {
+        self.client.meter.count(Call::Truncate);
         self.check_access(Rights::WRITE)?;
         checked(size, 0)?;
         if self.opened.is_deferred() && size > 0 {
@@ -435,6 +466,7 @@ impl File {
         if self.closed.replace(true) {
             return Ok(());
         }
+        self.client.meter.count(Call::Close);
         loop {
             let progress = self.inode.progress.notified();
             if self.writing.get() == 0 || self.inode.check().is_err() {
@@ -449,6 +481,7 @@ impl File {
 impl Drop for File {
     fn drop(&mut self) {
         if !self.closed.get() {
+            self.client.meter.count(Call::Close);
             let (inner, inode, opened) =
                 (self.client.inner.clone(), self.inode.clone(), self.opened.clone());
             self.inner().rt().spawn(async move {

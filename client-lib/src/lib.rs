@@ -44,6 +44,8 @@ mod rpc;
 mod session;
 mod status;
 mod stranded;
+mod usage;
+mod usage_query;
 mod waiting;
 mod write;
 
@@ -78,5 +80,7 @@ pub use read::stranded::{StrandedExtent, StrandedReader};
 pub use residency::Operation;
 pub use status::NodeReport;
 pub use stranded::StrandedListing;
+pub use usage::Meter;
+pub use usage_query::NodeUsage;
 pub use waiting::{NOTICE_TARGET, notices_enabled};
 pub use write::packer;

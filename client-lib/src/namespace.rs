@@ -52,6 +52,7 @@ fn missing(what: &str) -> Error {
 
 impl Client {
     pub(crate) async fn namespace_op(&self, op: NamespaceOp) -> Result<NamespaceReply> {
+        self.meter.count_namespace(&op);
         self.inner.namespace_op(&self.credentials, op).await
     }
 

@@ -6,13 +6,18 @@ use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use bb_proto::accounting::UsageDelta;
 use bb_proto::meta::{self, SessionOpen, SessionOpenReply, SessionRenew, SessionRenewReply};
 use bb_proto::{Code, Kind, PartitionId, PgId, SessionId, Tick, partition_of_session};
 
 use crate::error::Result;
 use crate::options::ClientOptions;
 use crate::rpc::{Request, Rpc};
+use crate::usage::Meters;
 use crate::waiting::Wait;
+
+/// The longest time for which a client holds back its usage. A killed process loses that much.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A session and its sequence numbers.
 pub(crate) struct Session {
@@ -25,6 +30,9 @@ pub(crate) struct Session {
     next_pg: Cell<u32>,
     /// The mount point of the backing file system, as the server reported it.
     pub mount_point: RefCell<String>,
+    /// The usage outlives a lost session, and is reported in the next one.
+    pub meters: Meters,
+    is_reporting: Cell<bool>,
 }
 
 /// The sequence number of an operation in flight. Once it is dropped, the server may discard the
@@ -54,6 +62,8 @@ impl Session {
             in_flight: RefCell::default(),
             next_pg: Cell::new(1),
             mount_point: RefCell::default(),
+            meters: Meters::default(),
+            is_reporting: Cell::new(false),
         });
         session.open_now().await?;
         let rt = session.rpc.rt().clone();
@@ -145,12 +155,64 @@ impl Session {
     /// Closes the session. If the request is lost, the session expires with its lease.
     pub async fn close(&self) {
         let wait = Wait::new(self.rpc.rt().now(), self.options.request_timeout);
-        let _ = self.rpc.attempt(self.partition(), self.renewal(Kind::SessionClose), wait).await;
+        self.meters.begin_report();
+        let (usage, number) = self.meters.unconfirmed();
+        self.meters.confirm(number);
+        let request = self.renewal(Kind::SessionClose, usage);
+        let _ = self.rpc.attempt(self.partition(), request, wait).await;
     }
 
-    fn renewal(&self, kind: Kind) -> Request {
+    pub fn rt(&self) -> &bb_runtime::Rt {
+        self.rpc.rt()
+    }
+
+    /// Starts the task that reports usage. An idle client has none, and so needs no timer.
+    pub fn schedule_report(self: &Rc<Self>) {
+        if !self.is_reporting.replace(true) {
+            self.rt().spawn(report(Rc::downgrade(self), self.rt().clone()));
+        }
+    }
+
+    /// Reports the usage so far, and waits briefly for the reply.
+    pub async fn report_now(&self) {
+        self.meters.begin_report();
+        if self.meters.has_unconfirmed() {
+            let _ = self.rt().timeout(REPORT_INTERVAL, self.send_reports()).await;
+        }
+    }
+
+    async fn send_reports(&self) -> Result<()> {
+        let (usage, number) = self.meters.unconfirmed();
+        self.rpc.call(self.partition(), &self.renewal(Kind::SessionRenew, usage)).await?;
+        self.meters.confirm(number);
+        Ok(())
+    }
+
+    fn renewal(&self, kind: Kind, usage: Vec<UsageDelta>) -> Request {
         let (session, acknowledged) = (self.id.get().0, self.acknowledged());
-        Request::new(kind, meta::encode(&SessionRenew { session, acknowledged, usage: Vec::new() }))
+        Request::new(kind, meta::encode(&SessionRenew { session, acknowledged, usage }))
+    }
+}
+
+/// Reports the usage at intervals, until none is left.
+async fn report(session: Weak<Session>, rt: bb_runtime::Rt) {
+    let mut pause = REPORT_INTERVAL;
+    loop {
+        rt.sleep(pause).await;
+        let Some(session) = session.upgrade() else { return };
+        // While the cluster is unavailable, the usage adds up in the meters and not in a queue.
+        if !session.meters.has_unconfirmed() {
+            session.meters.begin_report();
+        }
+        let began = rt.now();
+        pause = if session.meters.has_unconfirmed() && session.send_reports().await.is_err() {
+            session.lease() / 3
+        } else {
+            REPORT_INTERVAL.saturating_sub(rt.now().since(began))
+        };
+        if !session.meters.has_unreported() {
+            return session.is_reporting.set(false);
+        }
     }
 }
 
@@ -163,7 +225,8 @@ async fn renew(session: Weak<Session>, rt: bb_runtime::Rt) {
         bb_runtime::log_limit::report_due();
         let Some(session) = session.upgrade() else { return };
         let rpc = &session.rpc;
-        match rpc.call(session.partition(), &session.renewal(Kind::SessionRenew)).await {
+        match rpc.call(session.partition(), &session.renewal(Kind::SessionRenew, Vec::new())).await
+        {
             // A new geometry or a new node fails no request, so nothing else would reveal it.
             Ok(reply) => {
                 let reply = meta::decode::<SessionRenewReply>(&reply.body);

@@ -37,7 +37,7 @@ const CLOSE_ALL_PASSES_MAX: usize = 4;
 static CLOSED: Condvar = Condvar::new();
 /// Set when a check has found an unreferenced file.
 static SCAN_REQUESTED: AtomicBool = AtomicBool::new(false);
-/// The process that last opened a file. A child made without the fork handlers has another id.
+/// The process that last connected. A child made without the fork handlers has another id.
 static OWNER_PID: AtomicU32 = AtomicU32::new(0);
 
 /// close(2), for a descriptor that may be a buffer file.
@@ -179,13 +179,17 @@ pub fn wait_for_closes() -> Result<()> {
     state.close_error.take().map_or(Ok(()), Err)
 }
 
-/// Enables the periodic check and the write-back at exit, for a connection that has opened a file.
+/// Enables the write-back and the usage report at exit, for a process that has connected.
+pub fn watch_exit() {
+    OWNER_PID.store(std::process::id(), Ordering::Relaxed);
+}
+
+/// Enables the periodic check, for a connection that has opened a file.
 pub fn watch(connection: &Arc<Connection>) {
     let watcher = Arc::downgrade(connection);
     if fd_table::read().watcher.ptr_eq(&watcher) {
         return;
     }
-    OWNER_PID.store(std::process::id(), Ordering::Relaxed);
     let before = std::mem::replace(&mut fd_table::lock().watcher, watcher.clone());
     if !before.ptr_eq(&watcher) {
         connection.client.call_periodically(CHECK_INTERVAL, check);
@@ -243,6 +247,9 @@ extern "C" fn write_back_at_exit() {
             && let Err(errno) = wait_for_closes()
         {
             log_loss("a closed file", errno);
+        }
+        if let Some(connection) = library::connected() {
+            connection.client.report_usage();
         }
         Ok(())
     });

@@ -209,6 +209,7 @@ pub fn connection() -> Result<Arc<Connection>> {
 
 fn connect(settings: &Settings) -> Result<Client> {
     fd_table::load_size_limit();
+    crate::closing::watch_exit();
     let servers: Vec<&str> = settings.servers.iter().map(String::as_str).collect();
     Client::connect(&servers, settings.options(), settings.pool_bytes()).map_err(|error| {
         let text = format!("cannot connect to {}: {error}", settings.servers.join(", "));

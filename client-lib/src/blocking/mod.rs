@@ -290,6 +290,15 @@ impl Client {
         as_client!(self, client, client.flush())
     }
 
+    /// See the async [`crate::Client::report_usage`].
+    pub fn report_usage(&self) {
+        // A client that has stopped has made its last report.
+        let _ = self.shared.shared.call(|state| async move {
+            state.client.report_usage().await;
+            Ok(())
+        });
+    }
+
     /// Writes back everything and ends the session.
     ///
     /// # Errors

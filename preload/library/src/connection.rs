@@ -105,6 +105,7 @@ fn connect() -> Result<Client> {
         log::error(&format!("invalid settings: {error}"));
         Errno(error.errno())
     })?;
+    let settings = settings.tracking_jobs_by_default();
     LOG.call_once(|| {
         log::start(&settings.log);
         for warning in CONFIG.warnings() {
@@ -125,7 +126,10 @@ pub fn end(ending: Ending) {
     let Some(connection) = current() else { return };
     let is_needed = connection.is_irreplaceable.load(Ordering::Acquire)
         && connection.files.load(Ordering::Acquire) > 0;
-    if ending == Ending::Exec && is_needed || connection.has_ended.swap(true, Ordering::AcqRel) {
+    if ending == Ending::Exec && is_needed {
+        return connection.client.report_usage();
+    }
+    if connection.has_ended.swap(true, Ordering::AcqRel) {
         return;
     }
     if let Err(error) = connection.client.shut_down() {
