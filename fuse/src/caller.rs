@@ -13,6 +13,7 @@ use bb_proto::meta::Credentials;
 use fuser::{Errno, Request};
 
 use crate::id_map::IdMap;
+use crate::jobs::{Job, Jobs};
 use crate::mount::{lock, now};
 
 /// How long a result of the group database is reused.
@@ -27,6 +28,13 @@ pub struct Caller {
     pub credentials: Credentials,
     /// The id of the thread, or 0 if it is in a pid namespace that this process cannot see.
     pub pid: u32,
+    pub job: Job,
+}
+
+/// The user and job that a read or write is charged to.
+pub struct Payer {
+    pub uid: u32,
+    pub job: Job,
 }
 
 /// Finds the credentials of requests.
@@ -38,16 +46,19 @@ pub struct Callers {
     /// False if /proc is missing or belongs to another pid namespace.
     has_proc: bool,
     database: Mutex<BTreeMap<u32, (Instant, Vec<u32>)>>,
+    /// `None` if job tracking is off.
+    jobs: Option<Jobs>,
 }
 
 impl Callers {
-    pub fn new() -> Self {
+    pub fn new(tracks_jobs: bool) -> Self {
         let own = std::fs::read_link("/proc/self").unwrap_or_default();
         Self {
             users: IdMap::read("/proc/self/uid_map"),
             groups: IdMap::read("/proc/self/gid_map"),
             has_proc: own.to_string_lossy() == std::process::id().to_string(),
             database: Mutex::default(),
+            jobs: tracks_jobs.then(Jobs::default),
         }
     }
 
@@ -66,7 +77,20 @@ impl Callers {
                 .unwrap_or_else(|| self.groups_in_database(own_uid)),
         };
         let groups = groups.into_iter().filter_map(|gid| self.groups.to_host(gid)).collect();
-        Ok(Caller { credentials: Credentials { uid, gid, groups, umask }, pid })
+        Ok(Caller {
+            credentials: Credentials { uid, gid, groups, umask },
+            pid,
+            job: self.job_of(pid),
+        })
+    }
+
+    /// Like [`Self::of`], for a read or write. Returns `None` if the caller has no host id.
+    pub fn payer_of(&self, request: &Request) -> Option<Payer> {
+        Some(Payer { uid: self.users.to_host(request.uid()?)?, job: self.job_of(request.pid()) })
+    }
+
+    fn job_of(&self, pid: u32) -> Job {
+        self.jobs.as_ref().filter(|_| pid != 0 && self.has_proc)?.of(pid)
     }
 
     /// Reads a file of a thread in /proc, if the thread is visible.

@@ -371,8 +371,10 @@ impl Filesystem for Bbfs {
         // Only a read that bypasses the page cache has an owner.
         let how =
             if owner.is_some() { Interruptible::Normally } else { Interruptible::OnlyFatally };
+        // A request of the page cache may come from a page fault, or from a thread of the kernel.
+        let payer = owner.and_then(|_| self.0.callers.payer_of(request));
         self.on_file((request, how), handle, (reply, self.0.clone()), move |call| {
-            call.read(offset, size as usize)
+            call.read(offset, size as usize, payer)
         });
     }
 
@@ -391,8 +393,9 @@ impl Filesystem for Bbfs {
         let (mut buffer, len) = (self.0.buffers.take(data.len()), data.len());
         buffer[..len].copy_from_slice(data);
         let flags = (!write_flags.contains(WriteFlags::FUSE_WRITE_CACHE)).then_some(flags.0);
+        let payer = flags.and_then(|_| self.0.callers.payer_of(request));
         self.on_file(normally(request), handle, reply, move |call| {
-            call.write(buffer, len, offset, flags)
+            call.write(buffer, len, offset, flags, payer)
         });
     }
 

@@ -9,6 +9,7 @@ mod fuse_conf;
 mod id_map;
 mod interrupt;
 mod invalidate;
+mod jobs;
 mod log;
 mod mount;
 mod mount_point;
@@ -54,7 +55,7 @@ fn main() -> ExitCode {
 
 fn run(invocation: &Invocation, options: &Options) -> Result<(), String> {
     let config = Config::load(&options.settings);
-    let mut settings = config.settings().map_err(|error| error.message)?;
+    let mut settings = config.settings().map_err(|error| error.message)?.tracking_jobs_by_default();
     if !config.is_set("init_timeout") {
         settings.init_timeout = options::CONNECT_TIMEOUT;
     }

@@ -48,7 +48,7 @@ impl Mount {
             workers,
             stat_ahead: Mutex::default(),
             retries: Mutex::default(),
-            callers: Callers::new(),
+            callers: Callers::new(settings.track_job),
             invalidator: Invalidator::new(options.inodes),
             buffers: Buffers::default(),
             entry_timeout: settings.entry_timeout,

@@ -191,7 +191,7 @@ mod tests {
     use crate::mount::now;
 
     fn caller(pid: u32) -> Caller {
-        Caller { credentials: Credentials::default(), pid }
+        Caller { credentials: Credentials::default(), pid, job: None }
     }
 
     fn names(range: std::ops::Range<u32>) -> Vec<Vec<u8>> {

@@ -10,7 +10,7 @@ use std::sync::{Mutex, mpsc};
 use std::thread::JoinHandle;
 
 use bb_client::config::Settings;
-use bb_client::{Client, Place};
+use bb_client::{Client, ClientOptions, Meter, Place};
 use bb_runtime::Rt;
 use fuser::Errno;
 use futures_channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
@@ -54,9 +54,18 @@ impl Worker {
         self.handles.get() * CLIENTS_MAX as u64 + self.index as u64
     }
 
-    /// The client with the caller's credentials.
+    /// The client with the caller's credentials, and charged to the caller's job.
     pub fn client_for(&self, caller: &Caller) -> Client {
-        self.client.acting_as(caller.credentials.clone())
+        self.client.acting_as(caller.credentials.clone()).charged_to(self.meter_of(caller))
+    }
+
+    /// The client with the mount's credentials, but charged to the caller.
+    pub fn own_client_for(&self, caller: &Caller) -> Client {
+        self.client.clone().charged_to(self.meter_of(caller))
+    }
+
+    fn meter_of(&self, caller: &Caller) -> Meter {
+        self.client.meter(caller.credentials.uid, caller.job.as_deref())
     }
 
     /// The open file with this handle.
@@ -207,7 +216,8 @@ fn run(
             &executor,
             &ring,
             &servers,
-            settings.options(),
+            // The job that started the mount is not that of its callers.
+            ClientOptions { job: 0, batch_job: None, ..settings.options() },
             settings.pool_bytes(),
         );
         let client = Box::pin(connect).await.map_err(failed)?.with_xattr_names();

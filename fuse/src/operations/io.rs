@@ -5,10 +5,12 @@ use std::rc::Rc;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use bb_client::Meter;
 use fuser::{Errno, FileAttr};
 
 use super::{FileCall, errno};
 use crate::attributes::to_kernel;
+use crate::caller::Payer;
 use crate::mount::lock;
 
 /// Buffered writes are sent after this time, so that a log can be followed from another host.
@@ -57,8 +59,17 @@ impl FileCall {
         Ok((to_kernel(self.open.node, &node.attributes, &self.mount.callers), Duration::ZERO))
     }
 
-    /// Returns a buffer and the number of bytes in it.
-    pub async fn read(self, offset: u64, len: usize) -> Result<(Vec<u8>, usize), Errno> {
+    fn meter(&self, payer: Option<Payer>) -> Option<Meter> {
+        payer.map(|payer| self.worker.client.meter(payer.uid, payer.job.as_deref()))
+    }
+
+    /// Returns a buffer and the number of bytes in it. Without a payer, the opener is charged.
+    pub async fn read(
+        self,
+        offset: u64,
+        len: usize,
+        payer: Option<Payer>,
+    ) -> Result<(Vec<u8>, usize), Errno> {
         // The kernel may have seen a larger size in a stat.
         let known = self.open.file.size_hint();
         let seen =
@@ -67,8 +78,11 @@ impl FileCall {
             self.open.file.size().await.map_err(errno)?;
         }
         let mut buffer = self.mount.buffers.take(len);
-        let len = self.open.file.pread(&mut buffer[..len], offset).await.map_err(errno)?;
-        Ok((buffer, len))
+        let read = match self.meter(payer) {
+            Some(meter) => self.open.file.pread_for(&meter, &mut buffer[..len], offset).await,
+            None => self.open.file.pread(&mut buffer[..len], offset).await,
+        };
+        Ok((buffer, read.map_err(errno)?))
     }
 
     /// Writes the first `len` bytes of `buffer`. `flags` are the open's current flags, or `None`
@@ -79,14 +93,18 @@ impl FileCall {
         len: usize,
         offset: u64,
         flags: Option<i32>,
+        payer: Option<Payer>,
     ) -> Result<u32, Errno> {
         let (file, has) = (&self.open.file, |flag| flags.is_some_and(|flags| flags & flag != 0));
         // The server decides where an append goes, because other hosts may append too. The write
         // reads the flag before it first waits.
         file.set_append(has(libc::O_APPEND));
-        let written = file.pwrite(&buffer[..len], offset).await.map_err(errno);
+        let written = match self.meter(payer) {
+            Some(meter) => file.pwrite_for(&meter, &buffer[..len], offset).await,
+            None => file.pwrite(&buffer[..len], offset).await,
+        };
         self.mount.buffers.give_back(buffer);
-        let written = written? as u64;
+        let written = written.map_err(errno)? as u64;
         self.write_back_later(if has(libc::O_APPEND) { APPEND_DELAY } else { WRITE_BACK_DELAY });
         if has(libc::O_DSYNC) {
             file.fsync().await.map_err(errno)?;

@@ -178,7 +178,8 @@ impl Call {
                     .access_at(self.target.place(), libc::X_OK.cast_unsigned())
                     .await
                     .map_err(errno)?;
-                let as_mount = Self { client: self.worker.client.clone(), ..self.clone() };
+                let as_mount =
+                    Self { client: self.worker.own_client_for(&self.caller), ..self.clone() };
                 as_mount.open_target(self.target.clone(), flags, 0).await
             }
             opened => opened,
