@@ -90,6 +90,8 @@ pub enum Command {
     /// A sync or prestage is queued on the servers, and continues after its command has exited and
     /// after a failover. With munge, you see only your own operations, unless you are root.
     Ops(crate::operations::Ops),
+    /// Show the I/O of batch jobs
+    Job(crate::job::Job),
     /// Remove files or directories
     Rm(Rm),
     /// Create directories

@@ -12,6 +12,7 @@ mod copy_file;
 mod copy_links;
 mod copy_plan;
 mod error;
+mod job;
 mod list;
 mod location;
 mod namespace;
@@ -26,6 +27,7 @@ mod space;
 mod stalls;
 mod statistics;
 mod tree;
+mod usage;
 mod warnings;
 
 use std::process::ExitCode;
@@ -46,6 +48,7 @@ pub fn bbctl(arguments: &Bbctl) -> ExitCode {
         Command::Completions { shell } => return documents::completions::<Bbctl>(*shell, "bbctl"),
         Command::Cp(cp) => return run_cp(arguments, cp),
         Command::Run(run) => return run::run(arguments, run),
+        Command::Job(job) => return job::run(&arguments.connection, job),
         Command::Cat(cat) => {
             report::reserve_stdout();
             with_session(arguments, async |s| list::cat(s, &cat.paths).await)

@@ -117,7 +117,7 @@ fn observe(
 }
 
 /// Like [`observe`], for another name of the program.
-fn observe_as(
+pub(crate) fn observe_as(
     program: &'static str,
     connection: &ConnectionArgs,
     run: impl AsyncFnOnce(&Rt, &Observer, &Connection) -> u8,
@@ -149,7 +149,7 @@ async fn first_view(rt: &Rt, observer: &Observer, connection: &Connection) -> Op
 }
 
 /// Like [`first_view`], for any query of `observer`.
-async fn first_reply<T>(
+pub(crate) async fn first_reply<T>(
     rt: &Rt,
     observer: &Observer,
     connection: &Connection,

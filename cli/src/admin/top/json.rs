@@ -88,7 +88,7 @@ fn io_object(io: &IoRates) -> Value {
 }
 
 /// Six decimals keep one event per day visible, and the lines short.
-fn number(value: Option<f64>) -> Value {
+pub fn number(value: Option<f64>) -> Value {
     json!(value.map(|value| (value * 1e6).round() / 1e6))
 }
 

@@ -1,5 +1,6 @@
 //! `bbadm top`: the traffic and the space of all nodes and devices, as a screen, as text or as JSON.
 
+mod accounts;
 mod backend;
 pub(super) mod figures;
 pub(super) mod json;
@@ -20,9 +21,11 @@ use bb_runtime::{Instant, Rt};
 use clap::Args;
 use ratatui_core::terminal::Terminal;
 
+use self::accounts::{Accounts, Activity, Grouping};
 use self::figures::{History, Snapshot};
 use self::keys::Key;
 use self::screen::Screen;
+use self::tables::Page;
 use super::{POLL_TIMEOUT, first_view, print_result};
 use crate::FAILED;
 use crate::connection::Connection;
@@ -57,7 +60,15 @@ Columns (\"-\" means unknown, or no operation in the interval):
                calls on it per second, their mean duration, and calls in progress
   synced, purged
                bytes per second of automatic sync and purge
-  paused       files whose automatic sync is paused after an error";
+  paused       files whose automatic sync is paused after an error
+
+Columns with --by (the calls of applications, without parity):
+  read, write  bytes per second
+  r/s, w/s, meta/s
+               reads, writes and metadata operations per second
+  all-read, all-write, all-meta
+               the totals that the servers hold
+  idle         time since the last call";
 
 /// `top`
 #[derive(Args, Debug)]
@@ -68,6 +79,9 @@ pub struct Top {
     /// Print this many updates as text or JSON, and exit [default: run until interrupted]
     #[arg(long, value_name = "N", value_parser = parse_count)]
     pub count: Option<u64>,
+    /// Show the I/O of applications by job, user or client node, instead of the servers' devices
+    #[arg(long, value_name = "VIEW")]
+    pub by: Option<Grouping>,
 }
 
 fn parse_count(text: &str) -> Result<u64, &'static str> {
@@ -83,20 +97,51 @@ struct Poller<'a> {
     polled: Instant,
     map: ClusterMap,
     history: History,
+    /// Present with `--by`.
+    accounts: Option<Accounts>,
+}
+
+/// The result of one poll.
+enum Update {
+    Servers(Box<Snapshot>),
+    Accounts(Activity),
+}
+
+impl Update {
+    fn page(&self) -> Page {
+        match self {
+            Self::Servers(snapshot) => Page::from(&**snapshot),
+            Self::Accounts(activity) => activity.page(),
+        }
+    }
+
+    fn object(&self) -> serde_json::Value {
+        match self {
+            Self::Servers(snapshot) => json::object(snapshot),
+            Self::Accounts(activity) => activity.object(),
+        }
+    }
 }
 
 impl Poller<'_> {
-    async fn next(&mut self) -> Snapshot {
+    async fn next(&mut self) -> Update {
         self.rt.sleep_until(self.polled + self.interval).await;
         self.polled = self.rt.now();
         let view = self.observer.poll_again(self.map.clone(), POLL_TIMEOUT).await;
-        self.record(view)
+        self.record(view).await
     }
 
-    fn record(&mut self, view: ClusterView) -> Snapshot {
-        let snapshot = self.history.advance(&view, self.polled, self.rt.wall());
+    async fn record(&mut self, view: ClusterView) -> Update {
+        let update = match &mut self.accounts {
+            Some(accounts) => {
+                Update::Accounts(accounts.poll(self.rt, self.observer, &view.map).await)
+            }
+            None => {
+                Update::Servers(self.history.advance(&view, self.polled, self.rt.wall()).into())
+            }
+        };
         self.map = view.map;
-        snapshot
+        update
     }
 }
 
@@ -110,9 +155,10 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &T
         polled: rt.now(),
         map: ClusterMap::default(),
         history: History::default(),
+        accounts: what.by.map(Accounts::new),
     };
     // The first poll has no rates, so only the screen shows it.
-    let first = poller.record(view);
+    let first = poller.record(view).await;
     let has_screen = io::stdout().is_terminal() && std::env::var("TERM").as_deref() != Ok("dumb");
     if has_screen && !connection.json && what.count.is_none() {
         let Err(error) = show(&mut poller, &first).await else { return 0 };
@@ -120,12 +166,8 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &T
         return FAILED;
     }
     for _ in 0..what.count.unwrap_or(u64::MAX) {
-        let snapshot = poller.next().await;
-        let text = if connection.json {
-            json::object(&snapshot).to_string()
-        } else {
-            tables::text(&snapshot)
-        };
+        let update = poller.next().await;
+        let text = if connection.json { update.object().to_string() } else { update.page().text() };
         if print_result(text) == FAILED {
             return FAILED;
         }
@@ -134,17 +176,17 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &T
 }
 
 /// Runs the screen until the user quits. Keys work while a poll waits for a slow node.
-async fn show(poller: &mut Poller<'_>, first: &Snapshot) -> io::Result<()> {
+async fn show(poller: &mut Poller<'_>, first: &Update) -> io::Result<()> {
     let takeover = terminal::Takeover::start()?;
     let mut terminal = Terminal::new(backend::AnsiBackend::default())?;
-    let (rt, mut screen) = (poller.rt, Screen::new(first));
+    let (rt, mut screen) = (poller.rt, Screen::new(first.page()));
     // A terminal without an alternate screen still has its old contents.
     let mut area = terminal.size()?.into();
     terminal.resize(area)?;
     loop {
         let mut next = pin!(poller.next());
         let mut has_changed = true;
-        let snapshot = loop {
+        let update = loop {
             for key in takeover.keys()? {
                 has_changed = true;
                 match key {
@@ -156,10 +198,10 @@ async fn show(poller: &mut Poller<'_>, first: &Snapshot) -> io::Result<()> {
             if std::mem::take(&mut has_changed) || area != terminal.size()?.into() {
                 area = terminal.draw(|frame| screen.draw(frame.buffer_mut()))?.area;
             }
-            if let Ok(snapshot) = rt.timeout(INPUT_INTERVAL, next.as_mut()).await {
-                break snapshot;
+            if let Ok(update) = rt.timeout(INPUT_INTERVAL, next.as_mut()).await {
+                break update;
             }
         };
-        screen.update(&snapshot);
+        screen.update(update.page());
     }
 }

@@ -4,9 +4,8 @@ use ratatui_core::buffer::Buffer;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::{Color, Modifier, Style};
 
-use super::figures::Snapshot;
 use super::keys::Motion;
-use super::tables::{self, Table};
+use super::tables::{Page, Table};
 
 const HEADING: Style = Style::new().add_modifier(Modifier::REVERSED);
 const ALARM: Style = Style::new().fg(Color::Red);
@@ -25,7 +24,7 @@ type Place = (usize, usize);
 pub struct Screen {
     title: String,
     problems: Vec<String>,
-    tables: [Table; 3],
+    tables: Vec<Table>,
     /// The first visible line. A row that is hidden by the table's heading counts as visible.
     top: usize,
     /// The number of columns that are scrolled out to the left.
@@ -33,20 +32,15 @@ pub struct Screen {
 }
 
 impl Screen {
-    /// Shows the start of `snapshot`.
-    pub fn new(snapshot: &Snapshot) -> Self {
-        Self {
-            title: tables::title(snapshot),
-            problems: tables::problems(snapshot).collect(),
-            tables: tables::tables(snapshot),
-            top: 0,
-            skip: 0,
-        }
+    /// Shows the start of `page`.
+    pub fn new(page: impl Into<Page>) -> Self {
+        let Page { title, problems, tables } = page.into();
+        Self { title, problems, tables, top: 0, skip: 0 }
     }
 
     /// Replaces the figures, and keeps the scroll position.
-    pub fn update(&mut self, snapshot: &Snapshot) {
-        *self = Self { top: self.top, skip: self.skip, ..Self::new(snapshot) };
+    pub fn update(&mut self, page: impl Into<Page>) {
+        *self = Self { top: self.top, skip: self.skip, ..Self::new(page) };
     }
 
     /// Scrolls on a screen of the size of `area`.

@@ -10,14 +10,15 @@ use crate::output;
 type Column = (&'static str, usize);
 
 /// The columns that hold text. They are aligned left, and may be cut off at the edge of the screen.
-const TEXT_COLUMNS: [&str; 3] = ["state", "address", "name"];
+const TEXT_COLUMNS: [&str; 5] = ["state", "address", "name", "job", "client"];
 
 const IO_COLUMNS: [Column; 7] =
     [("r/s", 5), ("read", 5), ("r-lat", 5), ("w/s", 5), ("write", 5), ("w-lat", 5), ("queue", 5)];
 
 /// A row of a table.
 pub struct Row {
-    cells: Vec<String>,
+    /// One for each column.
+    pub cells: Vec<String>,
     /// The row's node or device does not work.
     pub is_alarming: bool,
 }
@@ -32,7 +33,8 @@ pub struct Table {
 }
 
 impl Table {
-    fn new(keys: usize, columns: &[&[Column]], rows: impl Iterator<Item = Row>) -> Self {
+    /// Widens the columns to fit the rows.
+    pub fn new(keys: usize, columns: &[&[Column]], rows: impl Iterator<Item = Row>) -> Self {
         let (mut columns, rows) = (columns.concat(), rows.collect::<Vec<_>>());
         for (at, (_, width)) in columns.iter_mut().enumerate() {
             *width = rows.iter().map(|row| row.cells[at].chars().count()).fold(*width, usize::max);
@@ -83,7 +85,7 @@ impl Table {
 }
 
 /// The first line of the output.
-pub fn title(snapshot: &Snapshot) -> String {
+fn title(snapshot: &Snapshot) -> String {
     let replied = snapshot.nodes.iter().filter(|node| node.usage.log.is_some()).count();
     format!(
         "{}  {}  {replied} of {} replied",
@@ -94,12 +96,12 @@ pub fn title(snapshot: &Snapshot) -> String {
 }
 
 /// The lines about problems and warnings.
-pub fn problems(snapshot: &Snapshot) -> impl ExactSizeIterator<Item = String> {
+fn problems(snapshot: &Snapshot) -> impl ExactSizeIterator<Item = String> {
     snapshot.problems.iter().map(|problem| format!("! {}", output::path(problem.as_bytes())))
 }
 
 /// The tables of the nodes' I/O, of their data and of the devices.
-pub fn tables(snapshot: &Snapshot) -> [Table; 3] {
+fn tables(snapshot: &Snapshot) -> [Table; 3] {
     // The sums come first, so that they are visible in a large cluster.
     let total = (snapshot.nodes.len() > 1).then_some((None, &snapshot.total));
     let nodes = || total.into_iter().chain(snapshot.nodes.iter().map(|n| (Some(n), &n.usage)));
@@ -128,15 +130,34 @@ pub fn tables(snapshot: &Snapshot) -> [Table; 3] {
     ]
 }
 
-/// One interval as plain text.
-pub fn text(snapshot: &Snapshot) -> String {
-    let mut lines = vec![title(snapshot)];
-    lines.extend(problems(snapshot));
-    for table in tables(snapshot) {
-        lines.extend([String::new(), table.heading(0, usize::MAX)]);
-        lines.extend(table.rows.iter().map(|row| table.line(row, 0, usize::MAX)));
+/// The output for one interval.
+pub struct Page {
+    /// The first line.
+    pub title: String,
+    /// The lines about problems and warnings.
+    pub problems: Vec<String>,
+    /// The tables, in order.
+    pub tables: Vec<Table>,
+}
+
+impl From<&Snapshot> for Page {
+    fn from(snapshot: &Snapshot) -> Self {
+        let (problems, tables) = (problems(snapshot).collect(), tables(snapshot).into());
+        Self { title: title(snapshot), problems, tables }
     }
-    lines.join("\n") + "\n"
+}
+
+impl Page {
+    /// The page as plain text.
+    pub fn text(self) -> String {
+        let mut lines = vec![self.title];
+        lines.extend(self.problems);
+        for table in self.tables {
+            lines.extend([String::new(), table.heading(0, usize::MAX)]);
+            lines.extend(table.rows.iter().map(|row| table.line(row, 0, usize::MAX)));
+        }
+        lines.join("\n") + "\n"
+    }
 }
 
 /// A row of a node, or of the sums if `node` is `None`.
@@ -201,7 +222,7 @@ fn free_cells(space: Option<Space>) -> [String; 2] {
     [cell(space.map(|space| space.free_bytes), short), percent(space.map(Space::free_percent))]
 }
 
-fn cell<T>(value: Option<T>, format: impl FnOnce(T) -> String) -> String {
+pub fn cell<T>(value: Option<T>, format: impl FnOnce(T) -> String) -> String {
     value.map_or_else(|| "-".to_owned(), format)
 }
 
@@ -214,12 +235,12 @@ fn percent(value: Option<f64>) -> String {
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "the fraction of a byte does not matter")]
-fn throughput(bytes_per_s: Option<f64>) -> String {
+pub fn throughput(bytes_per_s: Option<f64>) -> String {
     cell(bytes_per_s, |value| short(value as u64))
 }
 
 /// Formats a number in at most five characters: `0`, `0.3`, `412`, `37k`, `1.2M`.
-fn rate(value: f64) -> String {
+pub fn rate(value: f64) -> String {
     if value == 0.0 { "0".to_owned() } else { scaled(value, ["", "k", "M"]) }
 }
 

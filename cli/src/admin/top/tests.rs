@@ -12,9 +12,10 @@ use ratatui_core::terminal::Terminal;
 use serde_json::{Value, json};
 
 use super::figures::{History, Snapshot};
+use super::json;
 use super::keys::Motion;
 use super::screen::Screen;
-use super::{json, tables};
+use super::tables::Page;
 use crate::admin::health::tests::{fail_over, view};
 
 const MIB: u64 = 1 << 20;
@@ -164,7 +165,7 @@ fn older_server_has_throughput_but_no_operations() {
         }
         view
     };
-    let text = tables::text(&snapshot(&[old(10), old(14)]));
+    let text = Page::from(&snapshot(&[old(10), old(14)])).text();
     let lines: Vec<String> = text.lines().map(words).collect();
     assert_eq!(lines[4], "1 active - 200M - - 100M - - 1.5G 76 10 5 n1:1", "{text}");
     assert_eq!(lines[10], "1 300M 2.0M 32M - - - - 10 3.0ms - - - -", "{text}");
@@ -203,7 +204,7 @@ fn failed_device_has_no_space_and_server_text_is_escaped() {
     status.bfs_problem = "not\nmounted\x07".to_owned();
     let snapshot = snapshot(&[view]);
     assert_eq!(snapshot.nodes[0].usage.space.map(|space| space.capacity_bytes), Some(1024 * MIB));
-    let text = tables::text(&snapshot);
+    let text = Page::from(&snapshot).text();
     assert!(words(&text).contains("1 1 failed - - - - - - - 3 - - /dev/nvme1 (gone\\u{1b}[2J)"));
     assert!(text.contains("not\\nmounted\\u{7}"), "{text}");
 }

@@ -1,0 +1,203 @@
+//! `bbctl job`: the I/O of a batch job.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::io::Write as _;
+use std::process::ExitCode;
+
+use bb_client::{BatchJob, Observer};
+use bb_proto::accounting::{AccountingQuery, Call, JOB_BYTES_MAX, Row, Usage, clipped, sum_rows};
+use bb_runtime::Rt;
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use crate::admin::{first_reply, observe_as};
+use crate::arguments::ConnectionArgs;
+use crate::connection::Connection;
+use crate::error::CommandError;
+use crate::output::{bytes, path};
+use crate::usage::{ClusterUsage, REPORT_DELAY, TIMEOUT};
+use crate::{FAILED, report};
+
+/// Slurm's name for the part of a job that runs outside its steps.
+const BATCH_STEP: &str = "batch";
+
+/// `job`
+#[derive(Args, Debug)]
+pub struct Job {
+    /// What to do.
+    #[command(subcommand)]
+    pub command: JobCommand,
+}
+
+/// Commands of `bbctl job`.
+#[derive(Subcommand, Debug)]
+pub enum JobCommand {
+    /// Show the bytes and operations of a running or recent job.
+    ///
+    /// The figures cover the mount, the preload library and the tools. They cover the C API if
+    /// IM_CLIENT_JOB_TRACKING_ENABLED is 1. With munge, you see only your own jobs, unless you are
+    /// an administrator.
+    ///
+    /// The exit status is 1 if no I/O of the job is known. Partial figures cause only a warning.
+    Stats(Stats),
+}
+
+/// `job stats`
+#[derive(Args, Debug)]
+pub struct Stats {
+    /// The job's id, as in SLURM_JOB_ID or PBS_JOBID
+    #[arg(value_name = "JOB", value_parser = parse_job)]
+    job: String,
+    /// Show only this step; "batch" is the I/O outside all steps
+    #[arg(long, value_name = "N", value_parser = parse_step)]
+    step: Option<Step>,
+    /// Show only the I/O of this user
+    #[arg(long, value_name = "UID")]
+    uid: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Step(Option<u32>);
+
+impl Step {
+    fn name(self) -> String {
+        self.0.map_or_else(|| BATCH_STEP.to_owned(), |number| number.to_string())
+    }
+}
+
+fn parse_job(text: &str) -> Result<String, &'static str> {
+    match clipped(text.trim(), JOB_BYTES_MAX) {
+        "" => Err("expected a job id"),
+        id => Ok(id.to_owned()),
+    }
+}
+
+fn parse_step(text: &str) -> Result<Step, &'static str> {
+    match text {
+        BATCH_STEP => Ok(Step(None)),
+        _ => text.parse().map(|n| Step(Some(n))).map_err(|_| "expected a number or \"batch\""),
+    }
+}
+
+/// Runs the command.
+pub fn run(connection: &ConnectionArgs, job: &Job) -> ExitCode {
+    let JobCommand::Stats(what) = &job.command;
+    observe_as("bbctl", connection, async |rt, observer, connection| {
+        stats(rt, observer, connection, what).await
+    })
+}
+
+async fn stats(rt: &Rt, observer: &Observer, connection: &Connection, what: &Stats) -> u8 {
+    let map = first_reply(rt, observer, connection, async || observer.map(TIMEOUT).await).await;
+    let Some(map) = map else { return FAILED };
+    // A job script expects the figures to include its previous command.
+    if BatchJob::of_this_process().is_some_and(|own| own.id == what.job) {
+        rt.sleep(REPORT_DELAY).await;
+    }
+    let query = AccountingQuery { job: Some(what.job.clone()), ..AccountingQuery::default() };
+    let usage = ClusterUsage::fetch(observer, &map, &query).await;
+    let mut rows = sum_rows(usage.rows().map(|(_, row)| row.clone()));
+    rows.retain(|Row { account, .. }| {
+        what.step.is_none_or(|step| step.0 == account.step)
+            && what.uid.is_none_or(|uid| uid == account.uid)
+    });
+    let mut total = Usage::default();
+    rows.iter().for_each(|row| total.add(&row.usage));
+    let users: BTreeSet<u32> = rows.iter().map(|row| row.account.uid).collect();
+    let warnings = usage.gaps(total.first_age_ms, |uid| users.contains(&uid));
+    warnings.iter().for_each(report::warning);
+    if rows.is_empty() {
+        report::error(CommandError::new(libc::ENOENT, unknown(what, usage.is_restricted())));
+        return FAILED;
+    }
+    let output = if connection.json {
+        format!("{}\n", object(what, &total, &rows, &warnings))
+    } else {
+        text(what, &total, &rows)
+    };
+    if std::io::stdout().write_all(output.as_bytes()).is_ok() { 0 } else { FAILED }
+}
+
+fn subject(what: &Stats) -> String {
+    let step = what.step.map(|step| format!(", step {}", step.name())).unwrap_or_default();
+    format!("job {}{step}", path(what.job.as_bytes()))
+}
+
+fn unknown(what: &Stats, is_restricted: bool) -> String {
+    let scope = if is_restricted { " among your jobs" } else { "" };
+    format!(
+        "no I/O is known for {}{scope}; servers forget a job when they restart, and the C API \
+         needs IM_CLIENT_JOB_TRACKING_ENABLED=1",
+        subject(what)
+    )
+}
+
+/// The time from the first call to the last.
+fn runtime(usage: &Usage) -> String {
+    format!("{}s", usage.first_age_ms.saturating_sub(usage.last_age_ms).saturating_add(500) / 1_000)
+}
+
+/// The ids, the runtime and the numbers of operations are strings, as in ADMIRE's interface.
+fn figures(usage: &Usage) -> Value {
+    let operations = |is_metadata| -> Value {
+        let calls = Call::ALL.iter().filter(|call| call.is_metadata() == is_metadata);
+        calls
+            .map(|call| json!({ "type": call.name(), "ops": usage.count(*call).to_string() }))
+            .collect()
+    };
+    json!({
+        "runtime": runtime(usage),
+        "number_of_operations": { "metadata": operations(true), "data": operations(false) },
+        "bytes": { "read": usage.read_bytes, "written": usage.written_bytes },
+    })
+}
+
+fn object(what: &Stats, total: &Usage, rows: &[Row], warnings: &[String]) -> Value {
+    let step = |row: &Row| {
+        let mut step = figures(&row.usage);
+        step["job_step"] = json!(Step(row.account.step).name());
+        step["uid"] = json!(row.account.uid);
+        step
+    };
+    let mut job = figures(total);
+    job["job_id"] = json!(what.job);
+    job["job_step"] = json!(what.step.map(Step::name));
+    job["steps"] = rows.iter().map(step).collect();
+    job["partial"] = json!(!warnings.is_empty());
+    job["warnings"] = json!(warnings);
+    json!({ "job_statistics": job })
+}
+
+fn text(what: &Stats, total: &Usage, rows: &[Row]) -> String {
+    let mut out = format!("{}\n\n", subject(what));
+    let mut line = |[step, uid, runtime, read, written, reads, writes, metadata]: [String; 8]| {
+        // Writing to a String cannot fail.
+        let _ = writeln!(
+            out,
+            "{step:<6} {uid:>7} {runtime:>8} {read:>11} {written:>11} {reads:>10} {writes:>10} \
+             {metadata:>10}"
+        );
+    };
+    let cells = |step: String, uid: String, usage: &Usage| {
+        let (read, written) = (bytes(usage.read_bytes), bytes(usage.written_bytes));
+        let counts = [usage.count(Call::Read), usage.count(Call::Write), usage.metadata_calls()];
+        let [reads, writes, metadata] = counts.map(|count| count.to_string());
+        [step, uid, runtime(usage), read, written, reads, writes, metadata]
+    };
+    line(
+        ["step", "uid", "runtime", "read", "written", "reads", "writes", "metadata"]
+            .map(Into::into),
+    );
+    for Row { account, usage } in rows {
+        line(cells(Step(account.step).name(), account.uid.to_string(), usage));
+    }
+    if rows.len() > 1 {
+        line(cells("all".to_owned(), String::new(), total));
+    }
+    let _ = writeln!(out, "\n{:<9} {:>13}", "operation", "count");
+    for call in Call::ALL.iter().filter(|call| total.count(**call) > 0) {
+        let _ = writeln!(out, "{:<9} {:>13}", call.name(), total.count(*call));
+    }
+    out
+}
