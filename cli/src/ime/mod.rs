@@ -18,6 +18,7 @@ mod forms;
 mod inspect;
 mod mount_table;
 mod parse;
+mod traffic;
 mod transfer;
 mod walk;
 
@@ -66,6 +67,7 @@ pub fn main() -> Option<ExitCode> {
         Remove::NAME => start::<Remove>,
         Stat::NAME => start::<Stat>,
         Sync::NAME => start::<Sync>,
+        traffic::NAME => traffic::start,
         _ => return None,
     };
     Some(start(&words.collect::<Vec<_>>()))
