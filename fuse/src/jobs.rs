@@ -57,9 +57,7 @@ impl Jobs {
         let name = name_in(&comm)?;
         let job = read_job(pid).unwrap_or_else(|| known?.job.clone());
         let (mut all, time) = (lock(&self.0), now());
-        if all.len() >= THREADS_MAX {
-            all.retain(|_, known| time < known.expires);
-        }
+        all.retain(|_, known| time < known.expires);
         if all.len() >= THREADS_MAX {
             all.pop_first();
         }
