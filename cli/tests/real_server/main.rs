@@ -2,6 +2,7 @@
 //! loopback and files under the target directory. As root they also use a small tmpfs and network
 //! namespaces.
 
+mod accounting;
 mod authority;
 mod automatic;
 mod bbd_check;
