@@ -73,7 +73,6 @@ struct TrafficMonitor {
     interactive: bool,
     /// The client nodes, separated by commas; ranges such as "node[01-04,07]" are expanded
     #[arg(short, long, value_name = "LIST", value_parser = hosts::expand)]
-    #[expect(clippy::doc_link_with_quotes, reason = "a help text")]
     list: Hosts,
     /// Also print the servers, the files and the times of the resets, on standard error
     #[arg(short, long)]
