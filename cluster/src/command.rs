@@ -32,6 +32,7 @@ pub struct Command {
 
 /// The commands; `docs/replication.md` lists conditions and effects.
 #[derive(Clone, PartialEq, prost::Oneof)]
+#[expect(clippy::large_enum_variant, reason = "commands are few, and the enum is public")]
 pub enum Change {
     /// Installs the initial map.
     #[prost(message, tag = "2")]

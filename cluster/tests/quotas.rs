@@ -1,5 +1,6 @@
 //! The commands of version 4: quotas and slices.
 
+#[expect(dead_code, reason = "these tests use a part of it")]
 mod common;
 
 use bb_cluster::{Change, Command, Quota, SetSlice, Tick};
