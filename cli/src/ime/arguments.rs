@@ -57,6 +57,14 @@ pub struct Common {
     pub paths: Vec<OsString>,
 }
 
+impl Common {
+    /// The settings of a command that has other options.
+    pub const fn new(config: Option<String>, paths: Vec<OsString>) -> Self {
+        let about = About { help: (), version: () };
+        Self { config, log_level: None, log_file: None, about, paths }
+    }
+}
+
 /// The options of `ime-sync` and `ime-prestage`.
 #[derive(Args)]
 pub struct Transfer {

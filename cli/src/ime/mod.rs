@@ -8,6 +8,7 @@
 //! | `transfer` | `ime-sync`, `ime-prestage`, `ime-release` and `ime-pin` |
 //! | `inspect` | `ime-frag-stat`, `ime-stat`, `ime-file-to-fid` and `ime-lsfiles` |
 //! | `ctl` | `ime-ctl`, which uses a mount's connections |
+//! | `stage` | `ime-stage-in` and `ime-stage-out` |
 //! | `walk` | finding files through symbolic links |
 //! | `forms` | the output that `ime-ctl` and the other commands share |
 
@@ -18,6 +19,7 @@ mod forms;
 mod inspect;
 mod mount_table;
 mod parse;
+mod stage;
 mod transfer;
 mod walk;
 
@@ -40,6 +42,11 @@ trait Tool: clap::Parser {
         false
     }
 
+    /// Whether a wrong option prevents the command, instead of being left out.
+    fn stops_at_mistakes(&self) -> bool {
+        false
+    }
+
     /// Messages about options that do not fit the others.
     fn mistakes(&self) -> Vec<String> {
         Vec::new()
@@ -47,6 +54,11 @@ trait Tool: clap::Parser {
 
     /// Runs the command. Returns the number of failures, which have all been reported.
     fn run(&self) -> u64;
+
+    /// Whether the run has found and reported mistakes in the command's input files.
+    fn found_mistakes(&self) -> bool {
+        false
+    }
 }
 
 /// Runs the command that the program's name selects. Returns `None` if that is not one of IME's.
@@ -64,6 +76,8 @@ pub fn main() -> Option<ExitCode> {
         Prestage::NAME => start::<Prestage>,
         Release::NAME => start::<Release>,
         Remove::NAME => start::<Remove>,
+        stage::StageIn::NAME => start::<stage::StageIn>,
+        stage::StageOut::NAME => start::<stage::StageOut>,
         Stat::NAME => start::<Stat>,
         Sync::NAME => start::<Sync>,
         _ => return None,
@@ -94,9 +108,12 @@ fn start<T: Tool>(words: &[OsString]) -> ExitCode {
         report::error("nothing was changed, because this command can destroy unsynced data");
         return ExitCode::from(USAGE);
     }
-    match (tool.run(), mistakes.len()) {
-        (0, 0) => ExitCode::SUCCESS,
-        (_, 0) => ExitCode::from(FAILED),
+    if !mistakes.is_empty() && tool.stops_at_mistakes() {
+        return ExitCode::from(USAGE);
+    }
+    match (tool.run(), mistakes.is_empty() && !tool.found_mistakes()) {
+        (0, true) => ExitCode::SUCCESS,
+        (_, true) => ExitCode::from(FAILED),
         _ => ExitCode::from(USAGE),
     }
 }

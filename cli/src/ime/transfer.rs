@@ -9,7 +9,8 @@ use super::walk::{self, Reach};
 use crate::paths::{self, Effect};
 use crate::residency::{self, Feedback, Task};
 
-const fn task(residency: Residency, block: bool) -> Task {
+/// An operation without options or output.
+pub const fn task(residency: Residency, block: bool) -> Task {
     Task {
         residency,
         force: None,

@@ -2,10 +2,12 @@
 
 mod administration;
 mod general;
+mod job_scripts;
 mod juelich;
 mod mistakes;
 mod residency;
 mod server;
+mod staging;
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -18,7 +20,9 @@ use crate::support::cluster::single;
 use crate::support::mount::{TestMount, can_mount, public_directory};
 use crate::support::{TestCluster, is_root, not_run};
 
-const NAMES: &str = "cat ctl file-to-fid frag-stat lsfiles pin prestage release rm stat sync";
+const NAMES: &str =
+    "cat ctl file-to-fid frag-stat lsfiles pin prestage release rm stage-in stage-out stat sync";
+const WRAPPER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/ime/wrapper.sh");
 
 /// Functions for the scripts. `alice` runs a command as another user, who may not be able to reach
 /// the target directory. `counts` prints the dirty, clean and syncing bytes of a file.
@@ -43,6 +47,9 @@ impl Site {
         for name in NAMES.split(' ') {
             let link = outside.path().join(format!("ime-{name}"));
             symlink(env!("CARGO_BIN_EXE_bbctl"), link).expect("a link");
+        }
+        for name in ["ime-stage-in.sh", "ime-stage-out.sh"] {
+            fs::copy(WRAPPER, outside.path().join(name)).expect("a copy");
         }
         fs::set_permissions(cluster.bfs(), fs::Permissions::from_mode(0o755)).expect("chmod");
         Self { mount: is_mounted.then(|| TestMount::new(&cluster, &[])), cluster, outside }
@@ -108,6 +115,8 @@ fn real_ime_ctl_follows_the_documents_through_a_mount() {
     residency::links_and_wildcards_in_the_mount(&site);
     mistakes::of_ime_ctl(&site);
     mistakes::in_the_ioctl(&site);
+    staging::links_into_the_mount(&site);
+    job_scripts::follow_the_page(&site);
     administration::stale_files(&site);
     administration::unmap(&site);
     administration::log_levels(&site);
@@ -126,6 +135,22 @@ fn ime_commands_follow_the_guide_without_a_mount() {
     mistakes::without_a_mount(&site);
     if is_root() {
         general::lsfiles_checks_rights(&site);
+    } else {
+        not_run("acting as another user needs root");
+    }
+}
+
+#[test]
+fn staging_scripts_follow_their_policy_without_a_mount() {
+    let site =
+        Site::new(TestCluster::started(ClusterSpec { partitions: Some(2), ..single(256) }), false);
+    staging::keywords_and_options(&site);
+    staging::names_are_literal(&site);
+    staging::mistakes_prevent_everything(&site);
+    staging::purge_keeps_data_whose_sync_failed(&site);
+    staging::discard_spares_what_other_keywords_reach(&site);
+    if is_root() {
+        staging::rights_are_the_callers(&site);
     } else {
         not_run("acting as another user needs root");
     }

@@ -1,0 +1,176 @@
+//! `ime-stage-in` and `ime-stage-out`, which the scripts of the same names start.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `arguments` | the command lines |
+//! | `policy` | the syntax of policy files and directives |
+//! | `sources` | reading those, and finding all mistakes |
+//! | `canonical` | paths without symbolic links |
+//! | `plan` | the keyword of each file, if names overlap |
+
+mod arguments;
+mod canonical;
+mod plan;
+mod policy;
+mod sources;
+
+use std::ffi::OsString;
+
+use bb_proto::meta::Residency;
+use futures_util::stream::{self, StreamExt};
+
+use self::arguments::Options;
+pub use self::arguments::{StageIn, StageOut};
+use self::canonical::ancestors;
+use self::policy::Keyword;
+use super::Tool;
+use super::arguments::Common;
+use super::connect::with_session;
+use crate::residency::{self, Feedback, Task};
+use crate::session::Session;
+use crate::tree::{Kind, NAMESPACE_REQUESTS_MAX};
+use crate::{output, report};
+
+/// The maximum number of files that are being copied.
+const TRANSFERS_IN_FLIGHT: usize = 64;
+
+/// The names on a command line, by keyword.
+type Arguments<'a> = [(Keyword, &'a Vec<OsString>)];
+
+impl Tool for StageIn {
+    const NAME: &'static str = "ime-stage-in";
+
+    fn stops_at_mistakes(&self) -> bool {
+        true
+    }
+
+    fn mistakes(&self) -> Vec<String> {
+        self.options.mistakes(&[(Keyword::In, &self.names)])
+    }
+
+    fn run(&self) -> u64 {
+        let arguments = [(Keyword::In, &self.names)];
+        self.options.run(Self::NAME, &arguments, |keyword| keyword == Keyword::In)
+    }
+
+    fn found_mistakes(&self) -> bool {
+        self.options.has_mistakes.get()
+    }
+}
+
+impl StageOut {
+    fn arguments(&self) -> [(Keyword, &Vec<OsString>); 4] {
+        [
+            (Keyword::Sync, &self.names),
+            (Keyword::Sync, &self.sync),
+            (Keyword::Purge, &self.purge),
+            (Keyword::Discard, &self.discard),
+        ]
+    }
+}
+
+impl Tool for StageOut {
+    const NAME: &'static str = "ime-stage-out";
+
+    fn stops_at_mistakes(&self) -> bool {
+        true
+    }
+
+    fn mistakes(&self) -> Vec<String> {
+        self.options.mistakes(&self.arguments())
+    }
+
+    fn run(&self) -> u64 {
+        self.options.run(Self::NAME, &self.arguments(), |keyword| keyword != Keyword::In)
+    }
+
+    fn found_mistakes(&self) -> bool {
+        self.options.has_mistakes.get()
+    }
+}
+
+impl Options {
+    fn mistakes(&self, arguments: &Arguments<'_>) -> Vec<String> {
+        let has_policy = !self.policy_file.is_empty() || self.job_script.is_some();
+        let mistake = if !has_policy && arguments.iter().all(|(_, names)| names.is_empty()) {
+            "a name or a policy file is required"
+        } else if self.directory.as_ref().is_some_and(|directory| directory.is_empty()) {
+            "the directory of -C is empty"
+        } else {
+            return Vec::new();
+        };
+        vec![mistake.to_owned()]
+    }
+
+    fn run(
+        &self,
+        name: &'static str,
+        arguments: &Arguments<'_>,
+        is_own: fn(Keyword) -> bool,
+    ) -> u64 {
+        let given = || {
+            let lists = arguments.iter();
+            lists.flat_map(|(keyword, names)| names.iter().map(move |name| (*keyword, name)))
+        };
+        // These paths select among the mounts of several clusters.
+        let mut paths: Vec<OsString> = given().map(|(_, name)| name.clone()).collect();
+        paths.push(self.directory.clone().unwrap_or_else(|| ".".into()));
+        with_session(name, &Common::new(self.config_file.clone(), paths), async |session| {
+            let given = given().map(|(keyword, name)| (keyword, sources::argument(name)));
+            match sources::items(session, self, given.collect(), is_own).await {
+                Ok(_) if self.check => {}
+                Ok(items) => self.execute(session, &plan::make(session, &items).await).await,
+                Err(mistakes) => {
+                    mistakes.into_iter().for_each(report::error);
+                    report::error("nothing was done");
+                    self.has_mistakes.set(true);
+                }
+            }
+        })
+    }
+
+    async fn execute(&self, session: &Session, plan: &plan::Plan) {
+        stream::iter(&plan.transfers)
+            .for_each_concurrent(TRANSFERS_IN_FLIGHT, async |(path, keyword)| {
+                let first =
+                    if *keyword == Keyword::In { Residency::Prestage } else { Residency::Sync };
+                // This purge drops only clean data, so it also spares a write after the sync.
+                if self.apply(session, first, path).await && *keyword == Keyword::Purge {
+                    self.apply(session, Residency::Purge, path).await;
+                }
+            })
+            .await;
+        let depth = |(path, _): &(Vec<u8>, Kind)| ancestors(path).count();
+        for level in plan.removals.chunk_by(|a, b| depth(a) == depth(b)) {
+            stream::iter(level)
+                .for_each_concurrent(NAMESPACE_REQUESTS_MAX, async |(path, kind)| {
+                    self.remove(session, path, *kind).await;
+                })
+                .await;
+        }
+    }
+
+    /// Runs an operation on one file, and returns whether it succeeded.
+    async fn apply(&self, session: &Session, residency: Residency, path: &[u8]) -> bool {
+        let task = Task {
+            keep: residency == Residency::Prestage,
+            feedback: if self.verbose { Feedback::Lines } else { Feedback::Silent },
+            ..super::transfer::task(residency, true)
+        };
+        residency::apply(session, &task, &[path.to_vec()]).await["files"] == 1
+    }
+
+    async fn remove(&self, session: &Session, path: &[u8], kind: Kind) {
+        let removed = match kind {
+            Kind::Directory => session.client.rmdir(path).await,
+            _ => session.client.unlink(path).await,
+        };
+        match removed {
+            Err(error) if error.errno() != libc::ENOENT => {
+                session.report_path_error("discard", path, &error);
+            }
+            _ if self.verbose => session.print(format!("discard '{}': done", output::path(path))),
+            _ => {}
+        }
+    }
+}

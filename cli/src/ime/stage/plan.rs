@@ -1,0 +1,216 @@
+//! Decides what happens to each file, before anything is changed.
+//!
+//! A rule gives a keyword to a path without links. It governs the tree at that path, down to other
+//! rules. A symbolic link in a tree that is kept adds a rule for its target, so that DISCARD cannot
+//! remove data that the user reaches under another name.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::stream::{self, StreamExt};
+
+use super::canonical::{Canonicalizer, Target, ancestors};
+use super::policy::Keyword;
+use super::sources::{Item, Resolvers};
+use crate::error::CommandError;
+use crate::location::join;
+use crate::paths::wildcard;
+use crate::session::Session;
+use crate::tree::{self, Kind, NAMESPACE_REQUESTS_MAX};
+use crate::{output, report};
+
+type Path = Vec<u8>;
+
+/// The work of a command.
+pub struct Plan {
+    /// The regular files to prestage, sync or purge.
+    pub transfers: Vec<(Path, Keyword)>,
+    /// The entries to remove. A directory follows its contents.
+    pub removals: Vec<(Path, Kind)>,
+}
+
+struct Planner<'a> {
+    session: &'a Session,
+    links: Canonicalizer<'a>,
+    rules: BTreeMap<Path, (Keyword, Kind)>,
+    /// The entries without which a name that is kept would no longer resolve.
+    waypoints: BTreeSet<Path>,
+}
+
+/// Looks up the items and lists their trees. Failures are reported.
+pub async fn make(session: &Session, items: &[Item]) -> Plan {
+    let resolvers = Resolvers::new(session);
+    let links = Canonicalizer::new(session, &resolvers.following);
+    let lookups = stream::iter(items).map(async |item| {
+        let path = resolvers.of(item.keyword).literal(&item.text).await?;
+        let target = links.resolve(&path, item.keyword != Keyword::Discard).await;
+        target.map_err(|error| error.cannot("access", &item.text))
+    });
+    let targets: Vec<_> = lookups.buffered(NAMESPACE_REQUESTS_MAX).collect().await;
+    let mut planner =
+        Planner { session, links, rules: BTreeMap::new(), waypoints: BTreeSet::new() };
+    // DISCARD is only safe if everything that must be kept is known.
+    let (mut is_complete, mut missing) = (true, Vec::new());
+    for (item, target) in items.iter().zip(targets) {
+        let is_kept = item.keyword != Keyword::Discard;
+        match target {
+            Err(error) => {
+                is_complete &= !is_kept;
+                session.report_error(format!("{}{error}", item.name.origin));
+            }
+            Ok(Target { path, kind, waypoints }) => {
+                planner.waypoints.extend(waypoints.into_iter().filter(|_| is_kept));
+                match kind {
+                    Some(kind) => planner.add_rule(item, path, kind),
+                    None => {
+                        report_missing(session, item);
+                        missing.extend(is_kept.then_some((item, path)));
+                    }
+                }
+            }
+        }
+    }
+    missing.iter().for_each(|(item, path)| planner.spare_surroundings(item, path));
+    let failures = session.failures();
+    let transfers = planner.transfers().await;
+    let mut removals = Vec::new();
+    if is_complete && session.failures() == failures {
+        removals = planner.removals().await;
+    } else if !planner.roots(|keyword| keyword == Keyword::Discard).is_empty() {
+        report::warning("nothing is discarded, because not all files to keep could be examined");
+    }
+    Plan { transfers, removals }
+}
+
+/// A missing name is no failure if there is nothing to copy, so that a stage-out can be repeated.
+fn report_missing(session: &Session, Item { keyword, name, text }: &Item) {
+    let hint = if wildcard::is_pattern(&name.text) {
+        " (wildcards are not expanded)"
+    } else if name.text.contains(&b'$') || name.text.starts_with(b"~") {
+        " (variables and ~ are not expanded)"
+    } else if name.text.contains(&b',') || name.text.contains(&b' ') {
+        " (this is one name; separate names with spaces outside quotes)"
+    } else {
+        ""
+    };
+    let (origin, shown) = (&name.origin, output::path(text));
+    let message = format!("{origin}{keyword} '{shown}': No such file or directory{hint}");
+    match keyword {
+        Keyword::Discard | Keyword::Retain => report::warning(message),
+        _ => session.report_error(message),
+    }
+}
+
+fn warn_kept(path: &[u8], why: impl std::fmt::Display) {
+    report::warning(format_args!("'{}' is not discarded, because {why}", output::path(path)));
+}
+
+impl Planner<'_> {
+    fn add_rule(&mut self, item: &Item, path: Path, kind: Kind) {
+        let (keyword, _) = self.rules.entry(path.clone()).or_insert((item.keyword, kind));
+        let (lesser, greater) = (item.keyword.min(*keyword), item.keyword.max(*keyword));
+        *keyword = greater;
+        if lesser == Keyword::Discard && greater != lesser {
+            warn_kept(&path, format_args!("{greater} names it too"));
+        }
+        if kind == Kind::Other && item.keyword > Keyword::Retain {
+            let (origin, shown) = (&item.name.origin, output::path(&item.text));
+            self.session.report_error(format!("{origin}'{shown}' is not a regular file"));
+        }
+    }
+
+    /// The name may be a misspelling of a file that the DISCARD around it would remove.
+    fn spare_surroundings(&mut self, missing: &Item, path: &[u8]) {
+        let Some((root, Keyword::Discard)) = self.governing(path) else { return };
+        let name = output::path(&missing.name.text);
+        warn_kept(root, format_args!("{} names the missing '{name}' in it", missing.keyword));
+        self.rules.entry(root.to_vec()).and_modify(|(keyword, _)| *keyword = Keyword::Retain);
+    }
+
+    /// The path and the keyword of the nearest rule.
+    fn governing<'p>(&self, path: &'p [u8]) -> Option<(&'p [u8], Keyword)> {
+        ancestors(path).find_map(|at| Some((at, self.rules.get(at)?.0)))
+    }
+
+    fn roots(&self, is_wanted: impl Fn(Keyword) -> bool) -> Vec<(Path, Kind)> {
+        let rules = self.rules.iter().filter(|(_, (keyword, _))| is_wanted(*keyword));
+        rules.map(|(path, (_, kind))| (path.clone(), *kind)).collect()
+    }
+
+    /// Lists the trees at `level` down to other rules, each directory before its contents.
+    async fn list(&self, mut level: Vec<(Path, Kind)>) -> Vec<(Path, Kind)> {
+        let mut all = Vec::new();
+        while !level.is_empty() {
+            let directories = level.iter().filter(|(_, kind)| *kind == Kind::Directory);
+            let listings = stream::iter(directories).map(async |(directory, _)| {
+                let is_own = |name: &[u8]| !self.rules.contains_key(&join(directory, name));
+                let listed = tree::list_directory(self.session, directory, false, is_own, "stat");
+                let entries = listed.await.into_iter().flatten();
+                entries.map(|entry| (join(directory, &entry.name), entry.kind)).collect::<Vec<_>>()
+            });
+            let below = listings.buffered(NAMESPACE_REQUESTS_MAX).concat().await;
+            all.extend(std::mem::replace(&mut level, below));
+        }
+        all
+    }
+
+    /// Finds the files to copy, and adds the rules for the links among them.
+    async fn transfers(&mut self) -> Vec<(Path, Keyword)> {
+        // The trees of RETAIN matter only for their links into the trees of DISCARD.
+        let discards = !self.roots(|keyword| keyword == Keyword::Discard).is_empty();
+        let least = if discards { Keyword::Retain } else { Keyword::Sync };
+        let (mut roots, mut files) = (self.roots(|keyword| keyword >= least), BTreeSet::new());
+        let named: BTreeSet<Path> = self.rules.keys().cloned().collect();
+        while !roots.is_empty() {
+            let entries = self.list(std::mem::take(&mut roots)).await;
+            let of_kind = |wanted| entries.iter().filter(move |(_, kind)| *kind == wanted);
+            files.extend(of_kind(Kind::File).map(|(path, _)| path.clone()));
+            let lookups = stream::iter(of_kind(Kind::Link))
+                .map(async |(link, _)| (link, self.links.resolve(link, true).await));
+            let targets: Vec<_> = lookups.buffered(NAMESPACE_REQUESTS_MAX).collect().await;
+            for (link, target) in targets {
+                roots.extend(self.add_linked(link, target, &named));
+            }
+        }
+        let with_keyword = |path: Path| self.governing(&path).map(|rule| rule.1).map(|k| (path, k));
+        let files = files.into_iter().filter_map(with_keyword);
+        files.filter(|(_, keyword)| *keyword >= Keyword::Sync).collect()
+    }
+
+    /// Gives a link's keyword to its target. Returns the target if its tree must be listed.
+    fn add_linked(
+        &mut self,
+        link: &[u8],
+        target: Result<Target, CommandError>,
+        named: &BTreeSet<Path>,
+    ) -> Option<(Path, Kind)> {
+        let Target { path, kind, waypoints } = match target {
+            Ok(target) => target,
+            Err(error) if matches!(error.errno(), Some(libc::EXDEV | libc::ELOOP)) => return None,
+            Err(error) => {
+                self.session.report_error(error.cannot("follow", link));
+                return None;
+            }
+        };
+        let (kind, (_, keyword)) = (kind?, self.governing(link)?);
+        self.waypoints.extend(waypoints);
+        match self.governing(&path) {
+            Some((_, Keyword::Discard)) => {
+                warn_kept(&path, format_args!("the link '{}' leads to it", output::path(link)));
+            }
+            Some((root, other)) if other >= keyword || named.contains(root) => return None,
+            _ => {}
+        }
+        self.rules.insert(path.clone(), (keyword, kind));
+        Some((path, kind))
+    }
+
+    async fn removals(&self) -> Vec<(Path, Kind)> {
+        let kept = self.rules.iter().filter(|(_, (keyword, _))| *keyword != Keyword::Discard);
+        let kept = kept.map(|(path, _)| path).chain(&self.waypoints);
+        let needed: BTreeSet<&[u8]> = kept.flat_map(|path| ancestors(path)).collect();
+        let mut entries = self.list(self.roots(|keyword| keyword == Keyword::Discard)).await;
+        entries.retain(|(path, _)| !needed.contains(path.as_slice()));
+        entries.sort_by_cached_key(|(path, _)| std::cmp::Reverse(ancestors(path).count()));
+        entries
+    }
+}
