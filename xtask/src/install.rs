@@ -67,6 +67,14 @@ const SERVER: (&str, &str) = ("bbd", "bb-server");
 /// The other names of `bbfs`, and the text of each link. Relative links let the prefix move.
 const MOUNT_LINKS: [(&str, &str); 2] = [("bin/ime-fuse", "bbfs"), (MOUNT_HELPER, "../bin/bbfs")];
 const MOUNT_HELPER: &str = "sbin/mount.bbfs";
+/// The source of IME's scripts.
+const WRAPPER: &str = "packaging/ime/wrapper.sh";
+/// The directory of the files for Slurm, below the prefix.
+pub const SLURM: &str = "share/burstbay/slurm";
+const SLURM_SCRIPTS: [&str; 5] =
+    ["as-owner.sh", "controller.sh", "epilog.sh", "licence.sh", "prolog.sh"];
+const SLURM_FILES: [&str; 5] =
+    ["burst_buffer.conf", "burst_buffer.lua", "common.sh", "node.sh", "sudoers"];
 /// The crates that [`Build::Unoptimised`] does not optimise.
 const LARGE_CRATES: [&str; 9] =
     ["capi", "cli", "client", "cluster", "fuse", "pgio", "proto", "runtime", "transport"];
@@ -174,6 +182,9 @@ pub fn lay_out(
         copy(path, &prefix.join("bin").join(name), 0o755)?;
         for (other, _) in man::other_names(path) {
             link(&name.to_string_lossy(), &prefix.join("bin").join(other))?;
+            if man::SCRIPTS.contains(&other) {
+                copy(&root().join(WRAPPER), &prefix.join(format!("bin/{other}.sh")), 0o755)?;
+            }
         }
         for document in man::documents(path)? {
             write(&share.join(document.installed_as), document.text.as_bytes(), 0o644)?;
@@ -181,8 +192,19 @@ pub fn lay_out(
     }
     if !programs.is_empty() {
         MOUNT_LINKS.iter().try_for_each(|(name, target)| link(target, &prefix.join(name)))?;
+        lay_out_slurm(final_prefix, &prefix.join(SLURM))?;
     }
     Ok(())
+}
+
+fn lay_out_slurm(final_prefix: &Path, directory: &Path) -> Outcome {
+    let source = root().join("packaging/slurm");
+    for name in SLURM_SCRIPTS {
+        copy(&source.join(name), &directory.join(name), 0o755)?;
+    }
+    SLURM_FILES
+        .iter()
+        .try_for_each(|name| fill(&source.join(name), &directory.join(name), final_prefix))
 }
 
 /// The paths of the libraries and programs.

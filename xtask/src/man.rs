@@ -22,10 +22,14 @@ pub const OTHER_NAMES: &[(&str, &str, u8)] = &[
     ("ime-prestage", "bbctl", 1),
     ("ime-release", "bbctl", 1),
     ("ime-rm", "bbctl", 1),
+    ("ime-stage-in", "bbctl", 1),
+    ("ime-stage-out", "bbctl", 1),
     ("ime-stat", "bbctl", 1),
     ("ime-sync", "bbctl", 1),
     ("ime-server", "bbd", 8),
 ];
+/// The other names that IME has as scripts. Each also gets a script with the suffix `.sh`.
+pub const SCRIPTS: &[&str] = &["ime-stage-in", "ime-stage-out"];
 /// Each shell, the name of its completion file, and that file's installed path below `share`.
 const SHELLS: [(&str, &str, &str); 3] = [
     ("bash", "NAME.bash", "bash-completion/completions/NAME"),
@@ -89,7 +93,11 @@ pub fn documents(program: &Path) -> Result<Vec<Document>, String> {
         let print = |arguments: &[&str]| {
             output(command(&program.to_string_lossy()).arg0(name).args(arguments))
         };
-        all.push(page(name, section, print(&["--man"])?));
+        let text = print(&["--man"])?;
+        if SCRIPTS.contains(&name) {
+            all.push(page(&format!("{name}.sh"), section, text.clone()));
+        }
+        all.push(page(name, section, text));
         for (shell, file, installed) in SHELLS {
             all.push(completion(name, file, installed, print(&["--completions", shell])?));
         }

@@ -1,6 +1,6 @@
 //! `./x test`: all checks that must pass before a change lands.
 
-use crate::cargo::{cargo, command, has, run as start};
+use crate::cargo::{cargo, command, has, root, run as start};
 use crate::checks::{self, guarantees, installation, links, monitoring, packages, tidy};
 use crate::step::{self, Step};
 use crate::vm::{self, Length, Provider};
@@ -14,6 +14,7 @@ const STEPS: &[Step] = &[
     Step { name: "guarantees", about: "the failure model's tests exist", run: guarantees::check },
     Step { name: "licences", about: "dependencies comply with deny.toml", run: licences },
     Step { name: "shell", about: "shellcheck passes on every script", run: shell },
+    Step { name: "lua", about: "luacheck, and the hooks for Slurm", run: lua },
     Step { name: "monitoring", about: "alerts, dashboard, status page", run: monitoring::check },
     Step { name: "clippy", about: "no warnings in any target", run: clippy },
     Step { name: "build", about: "all targets build", run: build },
@@ -126,6 +127,12 @@ fn shell() -> Outcome {
     let mut scripts = checks::files()?;
     scripts.retain(|path| path.ends_with(".sh"));
     start(command("shellcheck").args(["x", ".ci/run"]).args(scripts))
+}
+
+fn lua() -> Outcome {
+    let directory = root().join("packaging/slurm");
+    start(command("luacheck").args(["--quiet", "--no-color", "."]).current_dir(&directory))?;
+    start(command("lua5.1").arg("tests/hooks.lua").current_dir(&directory))
 }
 
 fn guest() -> Outcome {

@@ -12,7 +12,7 @@ use crate::vm::at;
 use crate::{Outcome, dist};
 
 /// Files that users and the Ansible roles rely on, for each package in the order of the build.
-const REQUIRED: [&str; 4] = [
+const REQUIRED: [&str; 5] = [
     "usr/bin/bbctl usr/bin/bbadm usr/bin/bbfs usr/sbin/mount.bbfs usr/lib/libbb_client.so.1 \
      usr/lib/libbb_preload.so usr/lib/systemd/system/bbfs@.service usr/share/man/man5/bb.conf.5.gz \
      usr/share/bash-completion/completions/bbctl usr/share/doc/burstbay/LICENSE-rust-crates \
@@ -23,15 +23,22 @@ const REQUIRED: [&str; 4] = [
     "usr/include/ime_native.h usr/lib/libbb_client.so usr/share/pkgconfig/burstbay.pc \
      usr/lib/cmake/Burstbay/BurstbayConfig.cmake",
     "usr/bin/ime-ctl usr/share/man/man1/ime-ctl.1.gz opt/ddn/ime/bin/ime-ctl opt/ddn/ime/bin/ime-fuse \
-     opt/ddn/ime/include/ime_native.h opt/ddn/ime/lib/libim_client.so etc/ddn/ime",
+     opt/ddn/ime/include/ime_native.h opt/ddn/ime/lib/libim_client.so etc/ddn/ime \
+     opt/ddn/ime/bin/ime-stage-in.sh opt/ddn/ime/bin/ime-stage-out.sh \
+     usr/share/man/man1/ime-stage-out.sh.1.gz",
+    "usr/share/burstbay/slurm/burst_buffer.lua usr/share/burstbay/slurm/as-owner.sh \
+     usr/share/burstbay/slurm/prolog.sh usr/lib/systemd/system/burstbay-slurm-licence.timer",
 ];
 /// A package that owned one of these would replace, hide or remove a site's settings.
 const FORBIDDEN: [&str; 3] =
     ["etc/burstbay/bb.conf", "etc/burstbay/cluster.key", "etc/ddn/ime/ime.conf"];
 /// Each unit, an instance of it, and the most exposure that `systemd-analyze security` may find, in
 /// percent.
-const UNITS: [(&str, &str, u8); 2] =
-    [("bbd.service", "bbd.service", 50), ("bbfs@.service", "bbfs@mnt-bb.service", 55)];
+const UNITS: [(&str, &str, u8); 3] = [
+    ("bbd.service", "bbd.service", 50),
+    ("bbfs@.service", "bbfs@mnt-bb.service", 55),
+    ("burstbay-slurm-licence.service", "burstbay-slurm-licence.service", 45),
+];
 
 /// Packages the debug build, which must exist.
 pub fn debug() -> Outcome {
@@ -95,7 +102,9 @@ fn use_files(tree: &Path) -> Outcome {
     cc.args(["-std=gnu11", "-D_GNU_SOURCE"]).arg(root().join("client-lib/c-api/tests/write.c"));
     cc.arg("-I").arg(ime.join("include")).arg("-L").arg(ime.join("lib"));
     output(cc.args(["-pthread", "-lim_client", "-o"]).arg(tree.join("write")))?;
-    output(Command::new(ime.join("bin/ime-ctl")).arg("--version"))?;
+    for name in ["bin/ime-ctl", "bin/ime-stage-in.sh", "bin/ime-stage-out.sh"] {
+        output(Command::new(ime.join(name)).arg("--version"))?;
+    }
     for sample in ["client.conf", "server.conf", "ime.conf"] {
         // With -f, the helper only checks its settings.
         let mut helper = Command::new(tree.join("usr/sbin/mount.bbfs"));
@@ -118,7 +127,9 @@ fn check_unit(tree: &Path, unit: &str, instance: &str, exposure_max: u8) -> Outc
     let packaged = tree.join("usr/lib/systemd/system").join(unit);
     let text = fs::read_to_string(&packaged).map_err(at(&packaged))?;
     // systemd-analyze checks that the programs exist.
-    let text = text.replace("/usr/bin/bb", &format!("{}/usr/bin/bb", tree.display()));
+    let text = ["/usr/bin/bb", "/usr/share/burstbay/"]
+        .iter()
+        .fold(text, |text, start| text.replace(start, &format!("{}{start}", tree.display())));
     let copy = tree.join(instance);
     fs::write(&copy, text).map_err(at(&copy))?;
     let mut verify = command("systemd-analyze");

@@ -16,6 +16,7 @@ pub const CLIENT: &str = "burstbay-client";
 const SERVER: &str = "burstbay-server";
 const DEVELOPMENT: &str = "burstbay-dev";
 const IME: &str = "burstbay-ime-compat";
+const SLURM: &str = "burstbay-slurm";
 
 /// The directory of the licences and the manual.
 pub const DOCUMENTS: &str = "usr/share/doc/burstbay";
@@ -27,6 +28,8 @@ const IME_PREFIX: &str = "opt/ddn/ime";
 pub enum Entry {
     /// A file that is not executable.
     Data(Vec<u8>),
+    /// An executable script.
+    Script(Vec<u8>),
     /// A stripped program at this path.
     Program(PathBuf),
     /// A stripped shared library at this path.
@@ -82,6 +85,7 @@ pub fn write_tree(entries: &BTreeMap<String, Entry>, tree: &Path, library_mode: 
         let path = tree.join(name);
         match entry {
             Entry::Data(bytes) => install::write(&path, bytes, 0o644),
+            Entry::Script(bytes) => install::write(&path, bytes, 0o755),
             Entry::Program(from) => install::copy(from, &path, 0o755),
             Entry::Library(from) => install::copy(from, &path, library_mode),
             Entry::Link(target) => install::link(target, &path),
@@ -159,6 +163,14 @@ pub fn collect(
             "This package lets programs and job scripts that were written for DDN's IME\n\
              use Burstbay. It has the ime-* commands, /opt/ddn/ime and /etc/ddn/ime.",
         ),
+        package(
+            SLURM,
+            Some("burstbay-slurm-licence.timer"),
+            "NVMe burst buffer: integration with Slurm",
+            "This package lets Slurm stage the files of jobs in and out of Burstbay. It has\n\
+             burst_buffer.lua, a prolog and an epilog, and a timer that withdraws a Slurm\n\
+             licence while the buffer is down. It activates none of them.",
+        ),
     ])
 }
 
@@ -171,6 +183,8 @@ fn owner(name: &str) -> &'static str {
     let for_builds = ["include/", "lib/cmake/", "lib/pkgconfig/", "share/man/man3/"];
     if name == "lib/libbb_client.so" || for_builds.iter().any(|start| name.starts_with(start)) {
         DEVELOPMENT
+    } else if name.starts_with(install::SLURM) {
+        SLURM
     } else if file.starts_with("ime-") && !name.starts_with("share/man/man7/") {
         IME
     } else if file.split('.').next() == Some("bbd") {
@@ -191,7 +205,11 @@ fn installed_entries(name: &str, path: &Path) -> Result<Vec<(String, Entry)>, St
     if let Ok(target) = fs::read_link(path) {
         return Ok(vec![(packaged, Entry::Link(target.to_string_lossy().into_owned()))]);
     }
+    let is_executable = fs::metadata(path).map_err(at(path))?.permissions().mode() & 0o100 != 0;
     Ok(match name.rsplit_once('/').unwrap_or_default() {
+        _ if name.ends_with(".sh") && is_executable => {
+            vec![(packaged, Entry::Script(fs::read(path).map_err(at(path))?))]
+        }
         ("bin", _) => vec![(packaged, Entry::Program(stripped()?))],
         // Only libraries with a soname belong in /usr/lib, where `bbctl run` looks for this one.
         ("lib", file @ install::PRELOAD_LIBRARY) => vec![
@@ -229,6 +247,8 @@ fn added_files() -> Result<Vec<Owned>, String> {
         (SERVER, monitoring, "ansible/roles/monitoring/files/burstbay-dashboard.json"),
         (IME, EXAMPLES, "packaging/examples/ime.conf"),
         (IME, EXAMPLES, "packaging/examples/ime-fuse.conf"),
+        (SLURM, units, "packaging/systemd/burstbay-slurm-licence.service"),
+        (SLURM, units, "packaging/systemd/burstbay-slurm-licence.timer"),
     ] {
         let file = path.rsplit('/').next().unwrap_or(path);
         files.push((owner, format!("{directory}/{file}"), source(path)?));

@@ -1,0 +1,170 @@
+-- Slurm's burst buffer hooks for Burstbay. See docs/slurm.md.
+--
+-- Later versions of Slurm pass more arguments. The hooks use only those of 22.05, keep no state,
+-- and can be repeated, so a restart of the controller loses nothing.
+
+local SCRIPTS = "@PREFIX@/share/burstbay/slurm"
+local DIRECTIVE = "#BB_LUA"
+local KEYWORDS = { IN = true, SYNC = true, PURGE = true, RETAIN = true, DISCARD = true }
+
+-- The checks of the directives agree with cli/src/ime/stage/policy.rs, which later applies them.
+-- They cannot call it, because slurmctld holds its locks during a submission.
+
+local function shown(text)
+    return (text:gsub("%c", "?"))
+end
+
+-- Returns the mistake in text outside quotes, if there is one.
+local function check_unquoted(text)
+    if text:find("\226\128[\152-\159]") then
+        return "typographic quotes do not quote; use \" or '"
+    elseif text:find("\194\160") then
+        return "a no-break space does not separate; use a space, or quotes"
+    elseif text:find("%c") then
+        return "a control character is outside quotes"
+    end
+end
+
+-- Returns the words of a line up to its comment, or nil and the mistake.
+local function split(line)
+    local words, at = {}, line:find("[^ \t]")
+    while at and line:sub(at, at) ~= "#" do
+        local pieces, is_quoted = {}, false
+        while line:find("^[^ \t]", at) do
+            local quote = line:match("^[\"']", at)
+            local piece
+            if quote then
+                local last = line:find(quote, at + 1, true)
+                if not last then
+                    return nil, "the quote " .. quote .. " is not closed"
+                end
+                piece, at, is_quoted = line:sub(at + 1, last - 1), last + 1, true
+            else
+                piece, at = line:match("^([^ \t\"']+)()", at)
+                local mistake = check_unquoted(piece)
+                if mistake then
+                    return nil, mistake
+                end
+            end
+            pieces[#pieces + 1] = piece
+        end
+        words[#words + 1] = { text = table.concat(pieces), is_quoted = is_quoted }
+        at = line:find("[^ \t]", at)
+    end
+    return words
+end
+
+local function check_name(keyword, word, is_last)
+    local name = word.text
+    local as_keyword = keyword == "DISCARD" and name:upper() or name
+    if KEYWORDS[as_keyword] and not word.is_quoted and not is_last then
+        return "the keyword " .. name .. " must start a line; quote it if it is a name"
+    elseif name == "" then
+        return "a name is empty"
+    elseif name:gsub("%%[Aadjux%%]", ""):find("%", 1, true) then
+        return "% must be followed by A, a, d, j, u, x or %"
+    elseif keyword == "DISCARD" and ("/" .. name):find("/%.%.?/*$") then
+        return "cannot discard '.' or '..'; name the directory instead"
+    end
+end
+
+-- Returns the mistake in the text after #BB_LUA, if there is one.
+local function check_directive(text)
+    if text:find("\\", 1, true) then
+        return "a directive cannot contain a backslash; start each line with a keyword"
+    elseif text:find("^[^ \t]") then
+        return "a space must follow " .. DIRECTIVE
+    end
+    local words, mistake = split(text)
+    if not words then
+        return mistake
+    elseif #words == 0 then
+        return "a keyword is missing"
+    end
+    local keyword = words[1].text:upper()
+    if not KEYWORDS[keyword] and keyword ~= "POLICY" then
+        local choices = "IN, SYNC, PURGE, RETAIN, DISCARD or POLICY"
+        return "unknown keyword '" .. shown(words[1].text) .. "'; use " .. choices
+    elseif #words == 1 then
+        return words[1].text .. " needs at least one name"
+    end
+    for index = 2, #words do
+        mistake = mistake or check_name(keyword, words[index], index == #words)
+    end
+    return mistake
+end
+
+-- Returns a message for each wrong directive before the script's first command.
+local function check_script(file)
+    local mistakes, number, has_gap = {}, 0, false
+    for line in file:lines() do
+        number = number + 1
+        has_gap = has_gap or line:find("^[^#]")
+        local text = line:gsub("^%s+", ""):gsub("\r$", "")
+        if text:find("^[^#]") then
+            break
+        elseif text:sub(1, #DIRECTIVE) == DIRECTIVE then
+            local mistake = has_gap
+                    and "Slurm ignores directives from the first indented line on; remove the indentation"
+                or check_directive(text:sub(#DIRECTIVE + 1))
+            mistakes[#mistakes + 1] = mistake and "line " .. number .. ": " .. mistake
+        end
+    end
+    return mistakes
+end
+
+-- Runs controller.sh, and returns a hook's result. No text of a user reaches this shell.
+local function run(action, job_id)
+    local script = "'" .. SCRIPTS:gsub("'", "'\\''") .. "/controller.sh'"
+    local number = job_id and assert(job_id:match("^%d+$"), "the job id is not a number") or ""
+    -- In Lua 5.1, close() does not return the exit status.
+    local pipe = assert(io.popen(script .. " " .. action .. " " .. number .. ' 2>&1; echo "=$?"'))
+    local output, status = pipe:read("*a"):match("^(.*)=(%d+)\n$")
+    pipe:close()
+    if status == "0" then
+        return slurm.SUCCESS, output
+    end
+    return slurm.ERROR, output and output:gsub("\n$", "") or "controller.sh was killed"
+end
+
+local function succeed()
+    return slurm.SUCCESS
+end
+
+function slurm_bb_job_process(job_script)
+    local file, reason = io.open(job_script)
+    if not file then
+        return slurm.ERROR, reason
+    end
+    local mistakes = check_script(file)
+    file:close()
+    if #mistakes > 0 then
+        return slurm.ERROR, table.concat(mistakes, "\n")
+    end
+    return slurm.SUCCESS
+end
+
+function slurm_bb_data_in(job_id)
+    return run("in", job_id)
+end
+
+function slurm_bb_data_out(job_id)
+    return run("out", job_id)
+end
+
+function slurm_bb_get_status()
+    -- Slurm would hide the text of an error.
+    local _, output = run("status")
+    return slurm.SUCCESS, output
+end
+
+-- Jobs share the buffer, so there is nothing to allocate or release.
+slurm_bb_pools = succeed
+slurm_bb_setup = succeed
+slurm_bb_test_data_in = succeed
+slurm_bb_real_size = succeed
+slurm_bb_paths = succeed
+slurm_bb_pre_run = succeed
+slurm_bb_post_run = succeed
+slurm_bb_test_data_out = succeed
+slurm_bb_job_teardown = succeed

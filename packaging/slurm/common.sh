@@ -1,0 +1,77 @@
+# shellcheck shell=bash
+# The settings and functions of the scripts for Slurm. See docs/slurm.md.
+
+scripts=$(dirname -- "$(readlink -f -- "${BASH_SOURCE[0]}")")
+# Slurm runs a prolog without a PATH. The working directory may be closed to a job's owner.
+export PATH=${scripts%/share/*}/bin:/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin
+cd / || exit
+
+export BB_SLURM_LICENCES=burstbay
+export BB_SLURM_STAGE_TIMEOUT=86400
+export BB_SLURM_PROLOG_TIMEOUT=600
+export BB_SLURM_COMPLETING_TIMEOUT=300
+set -a
+if [[ -e /etc/burstbay/slurm.env ]]; then
+    # shellcheck source=/dev/null
+    source /etc/burstbay/slurm.env
+fi
+set +a
+
+# Prints the squeue fields $2 of the job $1, which must not contain text of a user. squeue also
+# lists the other tasks of an array and the other components of a heterogeneous job.
+job_fields() {
+    squeue --noheader --states=all --jobs="$1" --format="%A $2" | sed -n "s/^$1 //p"
+}
+
+# Sets the variables that stage() needs, for the job $1. `directives` is empty unless the burst
+# buffer plugin handles the job.
+read_job() {
+    local fields records unit=$'\x1f' end=$'\x1e'
+    job=$1
+    # The owner comes from a query of its own, in which the job's name cannot forge a record.
+    fields=$(job_fields "$job" '%U %u %F %K') || return
+    read -r uid user array task <<<"$fields"
+    fields=JobID:$unit,Name:$unit,WorkDir:$unit,BurstBuffer:$end
+    records=$(squeue --noheader --states=all --jobs="$job" --Format="$fields") || return
+    records=$end$'\n'$records
+    if [[ ! $uid =~ ^[0-9]+$ || $records != *"$end"$'\n'"$job$unit"* ]]; then
+        echo "squeue does not list the job $job"
+        return 1
+    fi
+    records=${records#*"$end"$'\n'"$job$unit"}
+    IFS=$unit read -r -d "$end" name directory directives <<<"$records"
+    [[ $directives != *'#BB_LUA'* ]] && directives=
+    [[ $task != N/A ]] || array='' task=''
+}
+
+# Waits until the job's processes have exited on all nodes other than $1. After scancel or at the
+# time limit, Slurm starts the stage-out while the job may still write a checkpoint.
+wait_for_processes() {
+    local state deadline=$((SECONDS + BB_SLURM_COMPLETING_TIMEOUT))
+    while ((SECONDS < deadline)); do
+        if state=$(job_fields "$job" '%T %N'); then
+            [[ $state == COMPLETING* && $state != "COMPLETING $1" ]] || return 0
+        fi
+        sleep 1
+    done
+}
+
+# Stages in or out ($1), and waits at most $2 seconds for the servers. The other arguments are a
+# command that runs its arguments as the job's owner.
+stage() {
+    local direction=$1 timeout=$2 input status
+    shift 2
+    # The input stays open: as-owner.sh ends when Slurm kills this process.
+    exec {input}> >(exec "$@" "$scripts/as-owner.sh" "$direction" 2>&1)
+    printf '%s\0' "$timeout" "$job" "$user" "$array" "$task" "$name" "$directory" "$directives" >&"$input"
+    wait $!
+    status=$?
+    exec {input}>&-
+    return "$status"
+}
+
+# Shortens the errors of a stage-in or stage-out to one line for a job's record.
+summary() {
+    awk 'NR <= 3 { printf "%s%s", (NR > 1 ? "; " : ""), substr($0, 1, 300) }
+         END { if (NR > 3) printf "; %d more lines", NR - 3; if (NR) print "" }'
+}

@@ -1,0 +1,14 @@
+#!/bin/bash
+# Slurm's Epilog, for sites without burst_buffer.lua: stages out a job that prolog.sh has staged in.
+# It always exits with status 0, because Slurm would drain the node for a user's mistake.
+set -uo pipefail
+# shellcheck source=packaging/slurm/node.sh
+source "$(dirname -- "$(readlink -f -- "$0")")/node.sh"
+
+[[ -e $record ]] || exit 0
+# shellcheck source=/dev/null
+source "$record"
+wait_for_processes "${SLURMD_NODENAME:?}"
+stage_on_node out
+rm -f -- "$record"
+exit 0

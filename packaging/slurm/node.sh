@@ -1,0 +1,23 @@
+# shellcheck shell=bash
+# What prolog.sh and epilog.sh share. They run as root on each node of a job.
+
+# shellcheck source=packaging/slurm/common.sh
+source "$(dirname -- "$(readlink -f -- "${BASH_SOURCE[0]}")")/common.sh"
+
+# The job's variables for the epilog. The file exists only on the node that has staged the job in.
+# shellcheck disable=SC2034
+record=/run/burstbay/slurm/${SLURM_JOB_ID:?}
+
+# Names the job for scancel and scontrol. The id of an array's last task would mean the whole array.
+selector() {
+    if [[ -n $array ]]; then echo "${array}_$task"; else echo "$job"; fi
+}
+
+# Stages in or out ($1) as the job's owner. Records a failure in the job and in the system's log.
+stage_on_node() {
+    local errors as_owner=(setpriv --reuid="$uid" --regid="${SLURM_JOB_GID:?}" --init-groups env -i)
+    errors=$(stage "$1" "$BB_SLURM_PROLOG_TIMEOUT" "${as_owner[@]}" | summary) && return
+    logger --tag burstbay --priority warning -- "stage-$1 of job $job failed: $errors"
+    scontrol update JobId="$(selector)" AdminComment="stage-$1 failed: $errors"
+    return 1
+}
