@@ -35,3 +35,10 @@
   become: true
   roles:
     - burstbay.deploy.monitoring
+
+- name: Connect Slurm
+  hosts: burstbay_slurm
+  gather_facts: false
+  become: true
+  roles:
+    - burstbay.deploy.slurm

@@ -17,6 +17,7 @@ ROLE_OF_GROUP = {
     "burstbay_servers": "server",
     "burstbay_clients": "client",
     "burstbay_monitoring": "monitoring",
+    "burstbay_slurm": "slurm",
 }
 
 # A host's variables without the prefix, and `roles`.

@@ -1,0 +1,54 @@
+"""Edits the text of slurm.conf, and keeps the site's own settings."""
+
+import re
+from typing import Dict, List, Optional
+
+
+def values(text: str, key: str) -> List[str]:
+    """Returns the values that a key has outside comments."""
+    pattern = rf"^[^#\n]*?(?<!\S){key}[ \t]*=[ \t]*\"?([^\s#\"]*)"
+    return re.findall(pattern, text, re.IGNORECASE | re.MULTILINE)
+
+
+def _with_value(text: str, included: str, key: str, value: Optional[str]) -> str:
+    """Sets or removes a key. Raises ValueError."""
+    found = values(text, key)
+    line = re.compile(rf"^[ \t]*{key}[ \t]*=[ \t]*[^\s#]*[ \t]*(#.*)?$\n?", re.I | re.M)
+    if values(included, key) or len(found) > 1 or len(line.findall(text)) != len(found):
+        raise ValueError(f"{key} is in an included file, is repeated, or shares its line")
+
+    def replacement(comment: Optional[str]) -> str:
+        return f"{key}={value} {comment or ''}".rstrip() + "\n" if value else ""
+
+    if found:
+        return line.sub(lambda match: replacement(match.group(1)), text)
+    return (text if text.endswith("\n") else text + "\n") + replacement(None)
+
+
+def _with_licences(text: str, included: str, licences: Dict[str, int]) -> str:
+    old = ",".join(values(f"{text}\n{included}", "Licenses"))
+    entries = {entry.split(":")[0]: entry for entry in old.split(",") if entry}
+    entries.update({name: f"{name}:{count}" for name, count in licences.items()})
+    new = ",".join(entries.values())
+    return text if new == old else _with_value(text, included, "Licenses", new)
+
+
+def edited(text: str, included: str, staging: str, scripts: str, licences: Dict[str, int]) -> str:
+    """Returns slurm.conf with Burstbay's settings. `included` is the text of the included files.
+
+    Raises ValueError.
+    """
+    for key, own, method in [
+        ("BurstBufferType", "burst_buffer/lua", "lua"),
+        ("Prolog", f"{scripts}/prolog.sh", "prolog"),
+        ("Epilog", f"{scripts}/epilog.sh", "prolog"),
+    ]:
+        found = [value for value in values(f"{text}\n{included}", key) if value]
+        is_wanted = staging == method
+        # With `none`, the plugin may serve a script of the site.
+        if is_wanted == (own in found) or (staging, method) == ("none", "lua"):
+            continue
+        if is_wanted and found not in ([], ["burst_buffer/none"]):
+            raise ValueError(f"{key} is already {found[0]}")
+        text = _with_value(text, included, key, own if is_wanted else None)
+    return _with_licences(text, included, licences)

@@ -1,0 +1,37 @@
+"""The site's slurm.conf survives the role."""
+
+import pytest
+
+from plugins.module_utils.slurm import edited
+
+SITE = "ClusterName=a\n#Prolog=/old\nTaskProlog=/t\nlicenses=matlab:4,bb:1 # ours\nNodeName=n"
+
+
+def test_settings_are_added_once_and_the_rest_is_kept() -> None:
+    lua = edited(SITE, "", "lua", "/s", {"bb": 9, "bb2": 2})
+    licences = "Licenses=matlab:4,bb:9,bb2:2"
+    expected = SITE.replace("licenses=matlab:4,bb:1", licences)
+    assert lua == f"{expected}\nBurstBufferType=burst_buffer/lua\n"
+    assert edited(lua, "", "lua", "/s", {"bb": 9}) == lua
+    prolog = edited(lua, "", "prolog", "/s", {})
+    assert prolog == f"{expected}\nProlog=/s/prolog.sh\nEpilog=/s/epilog.sh\n"
+    assert edited(prolog, "", "lua", "/s", {}) == lua
+
+
+def test_settings_in_an_included_file_count() -> None:
+    included = "BurstBufferType=burst_buffer/lua\nLicenses=bb:9\n"
+    assert edited("ClusterName=a", included, "lua", "/s", {"bb": 9}) == "ClusterName=a"
+
+
+@pytest.mark.parametrize(
+    ("text", "included", "message"),
+    [
+        ("Epilog=/site.sh\n", "", "Epilog is already /site.sh"),
+        ("", "prolog = /site.sh\n", "Prolog is already /site.sh"),
+        ("", "Licenses=matlab:4\n", "Licenses is in an included file"),
+        ("ClusterName=a Licenses=matlab:4\n", "", "shares its line"),
+    ],
+)
+def test_setting_of_the_site_is_not_replaced(text: str, included: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        edited(text, included, "prolog", "/s", {"bb": 9})
