@@ -26,12 +26,14 @@ TEST_PACKAGES="$TEST_PACKAGES chromium"
 command -v npm >/dev/null 2>&1 || TEST_PACKAGES="$TEST_PACKAGES npm"
 # The units and man pages of the packages are checked with systemd-analyze and groff.
 TEST_PACKAGES="$TEST_PACKAGES systemd groff-base"
+# Slurm's hooks are checked with luacheck, and run under the Lua of Debian's Slurm.
+TEST_PACKAGES="$TEST_PACKAGES lua-check lua5.1"
 # The QEMU guest runs the host's programs. QEMU, the kernel and the NFS tools are unpacked, not
 # installed: see docs/guest.md.
 GUEST_PACKAGES="kmod xz-utils e2fsprogs iproute2 libibverbs1 ibverbs-providers librdmacm1"
 # The NFS tools read /etc/netconfig, /etc/protocols and /etc/rpc.
 GUEST_PACKAGES="$GUEST_PACKAGES mount libtirpc-common netbase"
-# `./x deploy-test` boots Debian containers, and reaches them over ssh.
+# `./x deploy-test` and `./x slurm-test` boot Debian containers, and reach them over ssh.
 DEPLOY_PACKAGES="debootstrap systemd-container openssh-client iproute2 dpkg-dev"
 CBINDGEN=0.29.4
 CARGO_DENY=0.19.0
@@ -213,8 +215,8 @@ case $command in
             *) check_packages "$BUILD_PACKAGES" ;;
         esac
         ;;
-    deploy-test)
-        check_packages "$BUILD_PACKAGES" "$DEPLOY_PACKAGES"
+    deploy-test | slurm-test)
+        check_packages "$BUILD_PACKAGES" "$DEPLOY_PACKAGES" "$DIST_PACKAGES"
         check_ansible
         ;;
     thrash) check_packages "$BUILD_PACKAGES" "$TEST_PACKAGES" ;;

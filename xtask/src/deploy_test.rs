@@ -1,14 +1,15 @@
 //! `./x deploy-test`: runs the playbooks against four systemd containers.
 
 mod faults;
-mod hosts;
+pub mod hosts;
 mod image;
 mod installation;
 mod maintenance;
 mod monitoring;
 mod playbook;
-mod site;
+pub mod site;
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -20,7 +21,7 @@ use crate::cargo::{quoted, run as start, target_directory};
 use crate::vm::at;
 
 /// A step's description, and the function that performs and checks it.
-type Step = (&'static str, fn(&mut Site) -> Outcome);
+pub type Step = (&'static str, fn(&mut Site) -> Outcome);
 
 /// Each step starts from the state that the previous one has left.
 const STEPS: &[Step] = &[
@@ -63,20 +64,37 @@ pub struct Arguments {
 
 /// Runs all steps up to the first failure.
 pub fn run(arguments: &Arguments) -> Outcome {
+    let (directory, _lock) = lock_directory()?;
+    let old = packages(arguments.packages.as_deref(), 1, &directory)?;
+    let new = packages(arguments.upgrade_packages.as_deref(), 2, &directory)?;
+    run_on_site(&directory, [old, new], STEPS, arguments.keep)
+}
+
+/// Returns the directory for the image, the hosts and the logs, and the lock on it.
+pub fn lock_directory() -> Result<(PathBuf, File), String> {
     if !rustix::process::geteuid().is_root() {
-        return Err("deploy-test boots containers, so it needs root".to_owned());
+        return Err("this test boots containers, so it needs root".to_owned());
     }
     let directory = target_directory()?.join("deploy-test");
     std::fs::create_dir_all(&directory).map_err(at(&directory))?;
-    let lock = std::fs::File::create(directory.join("lock")).map_err(at(&directory))?;
-    lock.try_lock().map_err(|_| "another deploy-test is running in this tree".to_owned())?;
-    let old = packages(arguments.packages.as_deref(), 1, &directory)?;
-    let new = packages(arguments.upgrade_packages.as_deref(), 2, &directory)?;
-    let image = image::get(&directory)?;
+    let lock = File::create(directory.join("lock")).map_err(at(&directory))?;
+    lock.try_lock()
+        .map_err(|_| "a deploy-test or slurm-test is running in this tree".to_owned())?;
+    Ok((directory, lock))
+}
+
+/// Runs `steps` on a new site, which has packages to deploy and packages to upgrade to.
+pub fn run_on_site(
+    directory: &Path,
+    [old, new]: [PathBuf; 2],
+    steps: &[Step],
+    keep: bool,
+) -> Outcome {
+    let image = image::get(directory)?;
     clock::watch_signals();
-    let mut site = Site::new(&directory, &image, old, new)?;
-    let outcome = run_steps(&mut site);
-    if arguments.keep && !clock::interrupted() {
+    let mut site = Site::new(directory, &image, old, new)?;
+    let outcome = run_steps(&mut site, steps);
+    if keep && !clock::interrupted() {
         outcome.iter().for_each(|()| println!("All steps passed."));
         outcome.as_ref().err().inspect(|error| println!("{error}"));
         let (pid, config) = (std::process::id(), quoted(&site.hosts.ssh_config()));
@@ -89,10 +107,10 @@ pub fn run(arguments: &Arguments) -> Outcome {
     outcome.map_err(|error| format!("{error}\nx: the logs are in {}", site.logs.display()))
 }
 
-fn run_steps(site: &mut Site) -> Outcome {
+fn run_steps(site: &mut Site, steps: &[Step]) -> Outcome {
     let start = clock::now();
-    for (number, (about, step)) in (1..).zip(STEPS) {
-        println!("[{number:>2}/{}] {about}", STEPS.len());
+    for (number, (about, step)) in (1..).zip(steps) {
+        println!("[{number:>2}/{}] {about}", steps.len());
         let step_start = clock::now();
         if let Err(error) = clock::check().and_then(|()| step(site)) {
             site.save_journals();
@@ -100,12 +118,12 @@ fn run_steps(site: &mut Site) -> Outcome {
         }
         println!("        ok in {:.0} s", step_start.elapsed().as_secs_f64());
     }
-    println!("steps: {} passed in {:.0} s", STEPS.len(), start.elapsed().as_secs_f64());
+    println!("steps: {} passed in {:.0} s", steps.len(), start.elapsed().as_secs_f64());
     Ok(())
 }
 
 /// Returns the absolute path of the given packages, or builds that release.
-fn packages(given: Option<&Path>, release: u32, directory: &Path) -> Result<PathBuf, String> {
+pub fn packages(given: Option<&Path>, release: u32, directory: &Path) -> Result<PathBuf, String> {
     if let Some(given) = given {
         return given.canonicalize().map_err(at(given));
     }
@@ -117,7 +135,7 @@ fn packages(given: Option<&Path>, release: u32, directory: &Path) -> Result<Path
 }
 
 /// Removes a directory tree, if it exists.
-fn remove(path: &Path) -> Outcome {
+pub fn remove(path: &Path) -> Outcome {
     crate::cargo::output(Command::new("rm").args(["-rf", "--one-file-system"]).arg(path)).map(drop)
 }
 

@@ -19,6 +19,7 @@ mod power_cuts;
 mod previous_release;
 mod scale;
 mod sim;
+mod slurm_test;
 mod step;
 mod test;
 mod thrash;
@@ -74,6 +75,8 @@ enum Command {
     Thrash(thrash::Arguments),
     /// Deploy, upgrade and repair a cluster of four systemd containers with Ansible (needs root)
     DeployTest(deploy_test::Arguments),
+    /// Run jobs with staging directives under a real Slurm, in four systemd containers (needs root)
+    SlurmTest(slurm_test::Arguments),
     /// Feed mutated bytes to every decoder (a short form is part of the tests)
     Fuzz(fuzz::Arguments),
     /// Run simulated clusters; all arguments go to the simulator (--seeds N, --seed S, --scenario
@@ -108,6 +111,7 @@ fn main() -> ExitCode {
         Command::InGuest(task) => vm::run_task(&task),
         Command::Thrash(arguments) => thrash::run(&arguments),
         Command::DeployTest(arguments) => deploy_test::run(&arguments),
+        Command::SlurmTest(arguments) => slurm_test::run(&arguments),
         Command::Fuzz(arguments) => fuzz::run(&arguments),
         Command::Sim { arguments } => sim::run(&arguments),
         Command::Scale { arguments } => scale::run(&arguments),

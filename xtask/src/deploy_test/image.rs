@@ -12,24 +12,30 @@ use crate::vm::at;
 /// What a host has before the playbooks run.
 const INSTALLED: &str = "systemd,systemd-sysv,dbus,python3,openssh-server,iproute2,procps";
 /// What the playbooks may install. The hosts have no route to a mirror, so the image contains one.
-const AVAILABLE: &str = "munge libmunge2 fuse3 prometheus libisal2 libmimalloc2.0";
+const AVAILABLE: &str = "munge libmunge2 fuse3 prometheus libisal2 libmimalloc2.0 \
+                         slurmctld slurmd slurm-client sudo";
+const MIRROR: &str = "http://deb.debian.org/debian";
 const SOURCES: &str =
     "deb [trusted=yes] file:/srv/debian ./\ndeb [trusted=yes] file:/srv/burstbay ./\n";
 
-/// Returns the image, which is built once for each choice of packages.
+/// Returns the image, which is built once for each choice of packages. Its mirror is replaced
+/// separately, which takes only seconds.
 pub fn get(directory: &Path) -> Result<PathBuf, String> {
     let (image, stamp) = (directory.join("image"), directory.join("image.packages"));
     let recipe = format!("{INSTALLED}\n{AVAILABLE}\n");
-    if fs::read_to_string(&stamp).is_ok_and(|found| found == recipe) && image.is_dir() {
+    let found = fs::read_to_string(&stamp).ok().filter(|_| image.is_dir()).unwrap_or_default();
+    if found == recipe {
         return Ok(image);
     }
-    println!("building a Debian 12 image with debootstrap (about three minutes, once)");
     remove(&stamp)?;
-    remove(&image)?;
-    // Its mounts disappear with the namespace, also after an interruption.
-    let mut debootstrap = Command::new("unshare");
-    debootstrap.args(["--mount", "debootstrap", "--variant=minbase", "--include", INSTALLED]);
-    output(debootstrap.arg("bookworm").arg(&image))?;
+    if found.lines().next() != Some(INSTALLED) {
+        println!("building a Debian 12 image with debootstrap (about three minutes, once)");
+        remove(&image)?;
+        // Its mounts disappear with the namespace, also after an interruption.
+        let mut debootstrap = Command::new("unshare");
+        debootstrap.args(["--mount", "debootstrap", "--variant=minbase", "--include", INSTALLED]);
+        output(debootstrap.arg("bookworm").arg(&image).arg(MIRROR))?;
+    }
     add_mirror(&image)?;
     fs::write(&stamp, recipe).map_err(at(&stamp))?;
     Ok(image)
@@ -37,7 +43,9 @@ pub fn get(directory: &Path) -> Result<PathBuf, String> {
 
 fn add_mirror(image: &Path) -> Outcome {
     let script = format!(
-        "apt-get -q update
+        "echo deb {MIRROR} bookworm main >/etc/apt/sources.list
+         apt-get -q update
+         rm -rf /srv/debian
          mkdir -p /srv/debian/partial /srv/burstbay
          apt-get -q -y --download-only --no-install-recommends -o Dir::Cache::Archives=/srv/debian \
              install {AVAILABLE}

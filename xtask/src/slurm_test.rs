@@ -1,0 +1,165 @@
+//! `./x slurm-test`: runs jobs under Debian's Slurm, in the containers of `./x deploy-test`.
+//!
+//! bb1 is the server. bb2 is the controller, which sees neither the buffer nor the backing file
+//! system. bb3 and bb4 are compute nodes with mounts. jobs.sh has the jobs and their checks.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde_json::json;
+
+use crate::cargo::root;
+use crate::deploy_test::hosts::{NAMES, address};
+use crate::deploy_test::site::{CLIENT, Site};
+use crate::deploy_test::{self, Step};
+use crate::install::{Binaries, Parts};
+use crate::vm::at;
+use crate::{Outcome, dist};
+
+const SERVER: &str = "bb1";
+const CONTROLLER: &str = "bb2";
+const NODES: [&str; 2] = ["bb3", CLIENT];
+
+/// Each step starts from the state that the previous one has left.
+const STEPS: &[Step] = &[
+    ("deploy a server and three clients", deploy),
+    ("install Slurm", install_slurm),
+    ("the role supports --check, and is idempotent", apply_role),
+    ("wrong directives are rejected at submission", |site| jobs(site, "wrong_directives")),
+    ("a job is staged in and out", |site| jobs(site, "completed")),
+    ("a failed job is staged out", |site| jobs(site, "failed")),
+    ("a cancelled job is staged out after its checkpoint", |site| jobs(site, "cancelled")),
+    ("the tasks of an array, and srun --bb", |site| jobs(site, "array; interactive")),
+    ("a job is held until its input exists", |site| jobs(site, "missing_input")),
+    ("another user's private file is neither staged nor discarded", private_file),
+    ("the controller restarts while a job runs", restart_while_running),
+    ("jobs wait while the buffer is down, and across a restart", outage),
+    ("switch to the prolog and epilog", switch_to_prolog),
+    ("prolog: completed, failed and cancelled jobs", |site| {
+        jobs(site, "completed; failed; cancelled; array")
+    }),
+    ("prolog: a wrong directive and a private file", |site| jobs(site, "refused_by_prolog")),
+    ("prolog: the controller restarts while a job runs", restart_while_running),
+];
+
+/// Arguments of `./x slurm-test`.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Install the packages in this directory [default: build them with `./x dist`]
+    #[arg(long, value_name = "DIRECTORY")]
+    packages: Option<PathBuf>,
+    /// Package the programs and libraries that cargo has built in this directory, such as
+    /// target/debug
+    #[arg(long, value_name = "DIRECTORY", conflicts_with = "packages")]
+    programs: Option<PathBuf>,
+    /// After a failure or the last step, keep the hosts running until Ctrl-C
+    #[arg(long)]
+    keep: bool,
+}
+
+/// Runs all steps up to the first failure.
+pub fn run(arguments: &Arguments) -> Outcome {
+    let (directory, _lock) = deploy_test::lock_directory()?;
+    let packages = match &arguments.programs {
+        Some(programs) => package(programs, directory.join("programs"))?,
+        None => deploy_test::packages(arguments.packages.as_deref(), 1, &directory)?,
+    };
+    deploy_test::run_on_site(&directory, [packages.clone(), packages], STEPS, arguments.keep)
+}
+
+fn package(programs: &Path, output: PathBuf) -> Result<PathBuf, String> {
+    let programs = programs.canonicalize().map_err(at(programs))?;
+    deploy_test::remove(&output)?;
+    dist::build(&Binaries::built(Parts::All, &programs, &programs), &[], 1, &output)?;
+    Ok(output)
+}
+
+/// Calls functions of jobs.sh on a host.
+fn call(site: &Site, host: &str, functions: &str) -> Outcome {
+    site.hosts.run(host, &format!("source /srv/burstbay/jobs.sh; {functions}")).map(drop)
+}
+
+/// Calls them on a compute node, which also serves as the login node.
+fn jobs(site: &Site, functions: &str) -> Outcome {
+    call(site, CLIENT, functions)
+}
+
+fn deploy(site: &mut Site) -> Outcome {
+    for name in ["jobs.sh", "slurm.conf"] {
+        let source = root().join("xtask/src/slurm_test").join(name);
+        fs::copy(&source, site.hosts.directory.join("repository").join(name))
+            .map_err(at(&source))?;
+    }
+    let hosts = NAMES.map(|name| format!("{} {name}\n", address(name))).concat();
+    for name in NAMES {
+        site.hosts.boot(name)?;
+        call(site, name, &format!("printf '{hosts}' >>/etc/hosts; add_users"))?;
+    }
+    site.hosts.run(CONTROLLER, "umount /scratch")?;
+    site.inventory["burstbay_servers"]["hosts"] = json!({});
+    site.list_server(SERVER);
+    site.inventory["burstbay_servers"]["vars"]["burstbay_geometry"] = json!("1+0");
+    site.inventory["burstbay_monitoring"]["hosts"] = json!({});
+    site.inventory["burstbay_clients"] = json!({ "hosts": {
+        CONTROLLER: { "burstbay_mount_point": "", "burstbay_ime_compat": false },
+        NODES[0]: {},
+        NODES[1]: {},
+    } });
+    site.play("deploy")?.changed()
+}
+
+fn install_slurm(site: &mut Site) -> Outcome {
+    call(site, CONTROLLER, "install_slurm slurmctld")?;
+    NODES.iter().try_for_each(|name| call(site, name, "install_slurm slurmd"))
+}
+
+fn apply_role(site: &mut Site) -> Outcome {
+    site.inventory["burstbay_slurm"] = json!({ "hosts": {
+        CONTROLLER: { "burstbay_slurm_controller": true },
+        NODES[0]: {},
+        NODES[1]: {},
+    } });
+    site.play("slurm --check --diff")?.changed()?;
+    let untouched = "cmp /{etc/slurm,srv/burstbay}/slurm.conf; test ! -e /etc/burstbay/slurm.env";
+    site.hosts.run(CONTROLLER, untouched)?;
+    site.play("slurm")?.changed()?;
+    site.play("deploy")?.unchanged()?;
+    site.play("slurm --check")?.unchanged()?;
+    jobs(site, "available")
+}
+
+fn private_file(site: &mut Site) -> Outcome {
+    jobs(site, "private_file")?;
+    call(site, CONTROLLER, "sudo_rule")
+}
+
+fn restart_controller(site: &Site) -> Outcome {
+    site.hosts.run(CONTROLLER, "systemctl restart slurmctld").map(drop)
+}
+
+fn restart_while_running(site: &mut Site) -> Outcome {
+    jobs(site, "start_job restart")?;
+    restart_controller(site)?;
+    jobs(site, "end_job restart; staged_out restart")
+}
+
+/// The restart interrupts a stage-in and a stage-out that wait for the server.
+fn outage(site: &mut Site) -> Outcome {
+    jobs(site, "before_outage")?;
+    site.hosts.run(SERVER, "systemctl stop bbd")?;
+    jobs(site, "during_outage")?;
+    call(site, CONTROLLER, "staging_commands 3")?;
+    jobs(site, "hurry")?;
+    call(site, CONTROLLER, "staging_commands 2")?;
+    restart_controller(site)?;
+    jobs(site, "still_waiting")?;
+    site.hosts.run(SERVER, "systemctl start bbd")?;
+    jobs(site, "after_outage")?;
+    call(site, CONTROLLER, "staging_commands 0")
+}
+
+fn switch_to_prolog(site: &mut Site) -> Outcome {
+    site.inventory["burstbay_slurm"]["vars"] = json!({ "burstbay_slurm_staging": "prolog" });
+    site.play("slurm")?.changed()?;
+    site.hosts.run(CONTROLLER, "test ! -e /etc/sudoers.d/burstbay-slurm").map(drop)
+}

@@ -1,0 +1,268 @@
+# shellcheck shell=bash
+# The jobs of `./x slurm-test`, and their checks. The functions run as root in a container.
+# shellcheck disable=SC2016 # job scripts are quoted, and expand their variables later
+
+set -E
+trap 'echo "jobs.sh:$LINENO: $BASH_COMMAND" >&2; [[ -z ${job:-} ]] || scontrol show job "$job" >&2' ERR
+
+# Each case has a directory in the mount. A shell would split its name, or run a command.
+DIRECTORY='it'\''s "a" $(id) dir'
+
+add_users() {
+    useradd --uid 1501 --create-home alice
+    useradd --uid 1502 --create-home bob
+}
+
+install_slurm() {
+    install -D -m 644 /srv/burstbay/slurm.conf /etc/slurm/slurm.conf
+    echo CgroupPlugin=cgroup/v1 >/etc/slurm/cgroup.conf
+    apt-get update
+    DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends "$1" slurm-client
+    systemctl restart "$1"
+}
+
+alice() { runuser -u alice -- "$@"; }
+bob() { runuser -u bob -- "$@"; }
+
+# Repeats a command until it succeeds.
+await() {
+    local deadline=$((SECONDS + 180))
+    until "$@"; do
+        ((SECONDS < deadline)) || { echo "timed out: $*" >&2 && return 1; }
+        sleep 0.5
+    done
+}
+
+same() { [[ $1 == "$2" ]] || { echo "found '$1', expected '$2'" >&2 && return 1; }; }
+contains() { [[ $1 == *"$2"* ]] || { echo "'$2' is not in: $1" >&2 && return 1; }; }
+shows() { [[ $(scontrol show job "$1") == *"$2"* ]]; }
+is_gone() { local listed && listed=$(squeue --noheader --jobs="$1") && [[ -z $listed ]]; }
+bbstat_shows() { [[ $(alice scontrol show bbstat) == *"$1"* ]]; }
+is_withdrawn() { [[ $(scontrol show reservations) == *burstbay-unavailable* ]]; }
+
+# Prints the dirty, clean and syncing bytes of files.
+counts() { ime-ctl --frag-stat --short -- "$@" | cut -f 1-3 | xargs; }
+export -f counts
+
+# Enters the directory of the case $1. `bfs` is its path on the backing file system.
+enter() {
+    bfs=/scratch/$DIRECTORY/$1
+    cd "/mnt/bb/$DIRECTORY/$1" || return
+    job=$(cat "/tmp/job-$1" 2>/dev/null || true)
+}
+
+# Creates that directory, with an input that is not in the buffer.
+create() {
+    rm -rf "/mnt/bb/$DIRECTORY/$1"
+    install -d -m 777 "/mnt/bb/$DIRECTORY"{,"/$1"}
+    enter "$1"
+    echo input | alice tee "$bfs/input" >/dev/null
+}
+
+# Submits the script whose lines are the arguments after the user, and sets `job`.
+submit() {
+    job=$(printf '%s\n' '#!/bin/bash' "${@:2}" | "$1" sbatch --parsable --output=/tmp/slurm-%j.out)
+}
+
+ends_as() {
+    await is_gone "$job"
+    contains "$(scontrol show job "$job")" "JobState=$1"
+}
+
+available() {
+    await bbstat_shows 'the cluster accepts writes'
+    bbstat_shows 'backing file system'
+    contains "$(scontrol show licenses)" solver
+}
+
+wrong_directives() {
+    local errors
+    create wrong
+    errors=$(! alice sbatch 2>&1 <<<$'#!/bin/sh\n#BB_LUA SNYC a\n#BB_LUA IN a\n#BB_LUA PURGE "b c\ntrue')
+    contains "$errors" "line 2: unknown keyword 'SNYC'"
+    contains "$errors" 'line 4: the quote " is not closed'
+    same "$(squeue --noheader)" ''
+}
+
+completed() {
+    create completed
+    submit alice '#SBATCH --nodes=2 --licenses=burstbay --job-name="a b"' \
+        '#BB_LUA in input' '#BB_LUA SYNC "%x.log" -r # the log' '#BB_LUA PURGE %d/out.%j' \
+        '#BB_LUA RETAIN tmp/kept' '#BB_LUA DISCARD tmp * $(reboot)' \
+        'set -e; test "$(counts input)" = "0 6 0"; mkdir tmp out.$SLURM_JOB_ID' \
+        'srun sh -c "echo out >out.$SLURM_JOB_ID/\$SLURMD_NODENAME"' \
+        'echo x | tee -- "a b.log" -r tmp/kept tmp/gone "*" "\$(reboot)"'
+    ends_as COMPLETED
+    same "$(cat "$bfs/out.$job"/bb{3,4} "$bfs/a b.log" "$bfs/-r" | xargs)" 'out out x x'
+    same "$(counts "out.$job/bb3" 'a b.log' tmp/kept)" '0 0 0 0 2 0 2 0 0'
+    same "$(cd "$bfs" && find . -type f | LC_ALL=C sort | xargs)" \
+        "./-r ./a b.log ./input ./out.$job/bb3 ./out.$job/bb4 ./tmp/kept"
+}
+
+# The policy file exists only in the buffer. One output is never written.
+failed() {
+    create failed
+    printf 'PURGE partial\r\nSYNC final\r\n' | alice tee job.ime >/dev/null
+    submit alice '#BB_LUA POLICY job.ime' 'echo partial >partial; exit 3'
+    ends_as FAILED
+    same "$(cat "$bfs/partial") $(counts partial)" 'partial 0 0 0'
+    contains "$(scontrol show job "$job" | grep Comment=)" 'job.ime:2: SYNC'
+}
+
+# The second node writes its checkpoint some seconds after the signal.
+cancelled() {
+    create cancelled
+    alice tee task >/dev/null <<'END'
+trap 'sleep $((4 * SLURM_NODEID)); echo saved >checkpoint.$SLURM_NODEID; exit' TERM
+touch started.$SLURM_NODEID
+while true; do sleep 1 & wait; done
+END
+    submit alice '#SBATCH --nodes=2' '#BB_LUA SYNC .' 'trap "" TERM; srun bash task'
+    await test -e started.0 -a -e started.1
+    alice scancel "$job"
+    ends_as CANCELLED
+    same "$(cat "$bfs"/checkpoint.{0,1} | xargs)" 'saved saved'
+}
+
+array() {
+    create array
+    submit alice '#SBATCH --array=1-3' '#BB_LUA PURGE %u.%A_%a' \
+        'echo $SLURM_ARRAY_TASK_ID >alice.${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID'
+    ends_as COMPLETED
+    same "$(cat "$bfs/alice.$job"_{1,2,3} | xargs)" '1 2 3'
+}
+
+interactive() {
+    create interactive
+    same "$(alice timeout 180 srun --bb='#BB_LUA IN input' bash -c 'counts input')" '0 6 0'
+}
+
+missing_input() {
+    create missing
+    submit alice '#BB_LUA SYNC /home/alice/out' true
+    await shows "$job" 'it is not under /scratch'
+    scancel "$job"
+    submit alice '#BB_LUA IN late' 'test "$(counts late)" = "0 5 0"'
+    await shows "$job" 'No such file or directory'
+    shows "$job" 'Priority=0 '
+    echo late >"$bfs/late"
+    scontrol release "$job"
+    ends_as COMPLETED
+}
+
+# Anyone but alice and root is denied this file, and its removal.
+create_private() {
+    create private
+    chmod 600 input
+    chmod 1777 .
+}
+
+private_file() {
+    create_private
+    submit bob '#BB_LUA IN input' 'touch ran'
+    await shows "$job" 'Permission denied'
+    scancel "$job"
+    submit bob '#BB_LUA POLICY input' 'touch ran'
+    await shows "$job" 'Permission denied'
+    scancel "$job"
+    submit bob '#BB_LUA DISCARD input' true
+    ends_as COMPLETED
+    contains "$(scontrol show job "$job")" 'cannot discard'
+    same "$(ls "$bfs") $(counts input)" 'input 0 0 0'
+    submit alice '#BB_LUA IN input' 'test "$(counts input)" = "0 6 0"'
+    ends_as COMPLETED
+}
+
+# Asks sudo what the rule permits, and runs nothing.
+sudo_rule() {
+    local script=/usr/share/burstbay/slurm/as-owner.sh
+    permits() { sudo --list --other-user="$1" --user="$2" "${@:3}" >/dev/null && echo yes || echo no; }
+    same "$(permits slurm alice $script in) $(permits slurm root $script in)" 'yes no'
+    same "$(permits slurm alice /usr/bin/id) $(permits bob alice $script in)" 'no no'
+}
+
+# Starts a job that writes its output, and then runs until end_job.
+start_job() {
+    create "$1"
+    rm -f "/tmp/end-$1"
+    submit alice "#SBATCH --nodelist=$HOSTNAME --licenses=burstbay" '#BB_LUA PURGE out' \
+        "echo out >out; cd /; touch /tmp/started-\$SLURM_JOB_ID; until test -e /tmp/end-$1; do sleep 0.5; done"
+    echo "$job" >"/tmp/job-$1"
+    await test -e "/tmp/started-$job"
+    same "$(counts out)" '4 0 0'
+}
+
+end_job() { touch "/tmp/end-$1"; }
+
+staged_out() {
+    enter "$1"
+    ends_as COMPLETED
+    same "$(cat "$bfs/out") $(counts out)" 'out 0 0 0'
+}
+
+before_outage() {
+    start_job interrupted
+    start_job hurried
+    create waiting
+}
+
+# The mount does not reply now, so the new jobs are submitted on the backing file system.
+during_outage() {
+    await is_withdrawn
+    bbstat_shows 'accepts writes' && return 1
+    cd "/scratch/$DIRECTORY/waiting" || return
+    submit alice '#SBATCH --licenses=burstbay' true
+    echo "$job" >/tmp/job-licence
+    await shows "$job" Reason=Licenses
+    submit alice '#BB_LUA IN input' 'cd "/mnt/bb/${PWD#/scratch/}"; test "$(counts input)" = "0 6 0"'
+    echo "$job" >/tmp/job-waiting
+    submit alice true
+    ends_as COMPLETED
+    for name in interrupted hurried; do
+        shows "$(cat /tmp/job-$name)" JobState=RUNNING
+        end_job $name
+        await shows "$(cat /tmp/job-$name)" JobState=STAGE_OUT
+    done
+}
+
+# Waits until alice has this number of staging commands on the controller.
+staging_commands() { await has_commands "$1"; }
+has_commands() { [[ $(pgrep --count --uid alice --exact bbctl) == "$1" ]]; }
+
+hurry() {
+    job=$(cat /tmp/job-hurried)
+    alice scancel --hurry "$job"
+    await is_gone "$job"
+}
+
+still_waiting() {
+    await is_withdrawn
+    shows "$(cat /tmp/job-licence)" JobState=PENDING
+    shows "$(cat /tmp/job-waiting)" JobState=PENDING
+    shows "$(cat /tmp/job-interrupted)" JobState=STAGE_OUT
+}
+
+after_outage() {
+    available
+    staged_out interrupted
+    for name in licence waiting; do
+        job=$(cat /tmp/job-$name)
+        ends_as COMPLETED
+    done
+    enter hurried
+    same "$(counts out)" '4 0 0'
+}
+
+refused_by_prolog() {
+    create_private
+    submit alice '#BB_LUA DISCARD input' '#BB_LUA SNYC a' 'touch ran'
+    ends_as CANCELLED
+    contains "$(scontrol show job "$job")" "directive 2: unknown keyword 'SNYC'"
+    submit bob '#BB_LUA IN input' 'touch ran'
+    ends_as CANCELLED
+    contains "$(scontrol show job "$job")" 'Permission denied'
+    submit bob '#BB_LUA DISCARD input' true
+    ends_as COMPLETED
+    same "$(ls "$bfs") $(counts input)" 'input 0 0 0'
+    same "$(sinfo --noheader --states=drain,down --format=%N)" ''
+}
