@@ -8,6 +8,7 @@ extern crate self as bb_client;
 
 pub mod admin;
 mod attributes;
+mod batch_job;
 pub mod blocking;
 mod buffered;
 mod by_handle;
@@ -43,10 +44,13 @@ mod rpc;
 mod session;
 mod status;
 mod stranded;
+mod usage;
+mod usage_query;
 mod waiting;
 mod write;
 
 pub use attributes::{AttributeChanges, SetTime};
+pub use batch_job::BatchJob;
 pub use bb_cluster::{
     Apart, ClusterMap, DeviceEntry, DeviceState, FailureDomain, NodeEntry, NodeState,
     PartitionEntry, Redundancy, candidates, layout_over, parse_slice, redundancy, slice_label,
@@ -77,5 +81,7 @@ pub use read::stranded::{StrandedExtent, StrandedReader};
 pub use residency::Operation;
 pub use status::NodeReport;
 pub use stranded::StrandedListing;
+pub use usage::Meter;
+pub use usage_query::NodeUsage;
 pub use waiting::{NOTICE_TARGET, notices_enabled};
 pub use write::packer;

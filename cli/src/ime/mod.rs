@@ -20,6 +20,7 @@ mod inspect;
 mod mount_table;
 mod parse;
 mod stage;
+mod traffic;
 mod transfer;
 mod walk;
 
@@ -80,6 +81,7 @@ pub fn main() -> Option<ExitCode> {
         stage::StageOut::NAME => start::<stage::StageOut>,
         Stat::NAME => start::<Stat>,
         Sync::NAME => start::<Sync>,
+        traffic::NAME => traffic::start,
         _ => return None,
     };
     Some(start(&words.collect::<Vec<_>>()))
