@@ -11,7 +11,7 @@ for variable in timeout SLURM_JOB_ID SLURM_JOB_USER SLURM_ARRAY_JOB_ID SLURM_ARR
 done
 export "${!SLURM_@}" IM_CLIENT_INIT_TIMEOUT=${timeout:?} IM_CLIENT_COMMAND_TIMEOUT=$timeout
 
-# Runs one of IME's commands until standard input ends. Slurm's user cannot signal this user.
+# Runs one of IME's commands until standard input ends. Slurm's user cannot signal the command.
 run() {
     local command watcher status
     (exec -a "$1" bbctl "${@:2}" --directory="$directory" --job-script=- <<<"$directives") &

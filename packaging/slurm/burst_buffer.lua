@@ -4,6 +4,7 @@
 -- and can be repeated, so a restart of the controller loses nothing.
 
 local SCRIPTS = "@PREFIX@/share/burstbay/slurm"
+local ATTEMPTS = 5
 local DIRECTIVE = "#BB_LUA"
 local KEYWORDS = { IN = true, SYNC = true, PURGE = true, RETAIN = true, DISCARD = true }
 
@@ -117,14 +118,21 @@ end
 local function run(action, job_id)
     local script = "'" .. SCRIPTS:gsub("'", "'\\''") .. "/controller.sh'"
     local number = job_id and assert(job_id:match("^%d+$"), "the job id is not a number") or ""
-    -- In Lua 5.1, close() does not return the exit status.
-    local pipe = assert(io.popen(script .. " " .. action .. " " .. number .. ' 2>&1; echo "=$?"'))
-    local output, status = pipe:read("*a"):match("^(.*)=(%d+)\n$")
-    pipe:close()
-    if status == "0" then
-        return slurm.SUCCESS, output
+    -- Stopping slurmctld's unit signals all its processes at once. Slurm would record the resulting
+    -- error as final, but it repeats a hook that it has killed itself. So the hook carries on.
+    for _ = 1, ATTEMPTS do
+        -- In Lua 5.1, close() does not return the exit status.
+        local pipe = assert(io.popen(script .. " " .. action .. " " .. number .. ' 2>&1; echo "=$?"'))
+        local output, status = (pipe:read("*a") or ""):match("^(.*)=(%d+)\n$")
+        pipe:close()
+        if status == "0" then
+            return slurm.SUCCESS, output
+        elseif status and tonumber(status) <= 128 then
+            return slurm.ERROR, (output:gsub("\n$", ""))
+        end
+        os.execute("/bin/sleep 2")
     end
-    return slurm.ERROR, output and output:gsub("\n$", "") or "controller.sh was killed"
+    return slurm.ERROR, "the staging command was killed " .. ATTEMPTS .. " times"
 end
 
 local function succeed()

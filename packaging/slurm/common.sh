@@ -56,17 +56,23 @@ wait_for_processes() {
     done
 }
 
-# Stages in or out ($1), and waits at most $2 seconds for the servers. The other arguments are a
-# command that runs its arguments as the job's owner.
+# Stages in or out ($1), and waits at most $2 seconds for the servers. It stops if the command $3
+# fails. The other arguments are a command that runs its arguments as the job's owner.
 stage() {
-    local direction=$1 timeout=$2 input status
-    shift 2
-    # The input stays open: as-owner.sh ends when Slurm kills this process.
-    exec {input}> >(exec "$@" "$scripts/as-owner.sh" "$direction" 2>&1)
-    printf '%s\0' "$timeout" "$job" "$user" "$array" "$task" "$name" "$directory" "$directives" >&"$input"
-    wait $!
+    local direction=$1 timeout=$2 is_wanted=$3 input holder status
+    shift 3
+    # as-owner.sh stops when its input ends, which also happens if Slurm kills these processes.
+    exec {input}< <(
+        exec 2>/dev/null
+        printf '%s\0' "$timeout" "$job" "$user" "$array" "$task" "$name" "$directory" "$directives"
+        # Slurm waits for every process that a hook has started.
+        trap 'kill $!; exit' TERM
+        while { sleep 5 & } && wait $! && kill -0 $$ && "$is_wanted"; do :; done
+    )
+    holder=$!
+    "$@" "$scripts/as-owner.sh" "$direction" <&"$input" 2>&1
     status=$?
-    exec {input}>&-
+    kill "$holder" 2>/dev/null
     return "$status"
 }
 

@@ -21,5 +21,22 @@ if [[ -z $directives ]]; then
     echo "squeue shows no directives for the job $job"
     exit 1
 fi
-[[ $1 == in ]] || wait_for_processes none
-stage "$1" "$BB_SLURM_STAGE_TIMEOUT" sudo --non-interactive --user="#$uid" -- | summary
+
+# Slurm does not kill a stage-out after `scancel --hurry`. It could later discard the files of the
+# user's next job.
+is_wanted() {
+    local states
+    states=$(squeue --noheader --states=all --jobs="$job" --Format=JobID:=,BurstBufferState:=) || return 0
+    grep -qE "^$job=($wanted)" <<<"$states"
+}
+
+wanted=staging-in
+if [[ $1 == out ]]; then
+    wanted='post-run|staging-out'
+    wait_for_processes none
+fi
+if ! is_wanted; then
+    echo "Slurm no longer waits for this staging"
+    exit 1
+fi
+stage "$1" "$BB_SLURM_STAGE_TIMEOUT" is_wanted sudo --non-interactive --user="#$uid" -- | summary

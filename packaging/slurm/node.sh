@@ -13,11 +13,15 @@ selector() {
     if [[ -n $array ]]; then echo "${array}_$task"; else echo "$job"; fi
 }
 
-# Stages in or out ($1) as the job's owner. Records a failure in the job and in the system's log.
+# Stages in or out ($1) as the job's owner. Reports a failure in the system's log and in the job's
+# error file, because Slurm does not let the record of a finished job change.
 stage_on_node() {
-    local errors as_owner=(setpriv --reuid="$uid" --regid="${SLURM_JOB_GID:?}" --init-groups env -i)
-    errors=$(stage "$1" "$BB_SLURM_PROLOG_TIMEOUT" "${as_owner[@]}" | summary) && return
+    local errors file as_owner=(setpriv --reuid="$uid" --regid="${SLURM_JOB_GID:?}" --init-groups env -i)
+    errors=$(stage "$1" "$BB_SLURM_PROLOG_TIMEOUT" true "${as_owner[@]}" | summary) && return
     logger --tag burstbay --priority warning -- "stage-$1 of job $job failed: $errors"
-    scontrol update JobId="$(selector)" AdminComment="stage-$1 failed: $errors"
+    file=$(scontrol show job "$(selector)" | sed -n 's/^   StdErr=//p')
+    # The file may be in the mount of a buffer that is down.
+    timeout --signal=KILL 10 "${as_owner[@]}" "$(command -v tee)" --append -- "$file" \
+        <<<"burstbay: stage-$1 failed: $errors" >/dev/null
     return 1
 }

@@ -11,6 +11,7 @@ DIRECTORY='it'\''s "a" $(id) dir'
 add_users() {
     useradd --uid 1501 --create-home alice
     useradd --uid 1502 --create-home bob
+    install -d -m 1777 /scratch/logs
 }
 
 install_slurm() {
@@ -61,7 +62,13 @@ create() {
 
 # Submits the script whose lines are the arguments after the user, and sets `job`.
 submit() {
-    job=$(printf '%s\n' '#!/bin/bash' "${@:2}" | "$1" sbatch --parsable --output=/tmp/slurm-%j.out)
+    job=$(printf '%s\n' '#!/bin/bash' "${@:2}" | "$1" sbatch --parsable --output=/scratch/logs/%j)
+}
+
+# Prints the places in which the two methods report a failure.
+reason() {
+    scontrol show job "$job" | sed -n 's/^ *SystemComment=//p'
+    cat "/scratch/logs/$job"
 }
 
 ends_as() {
@@ -94,6 +101,7 @@ completed() {
         'echo x | tee -- "a b.log" -r tmp/kept tmp/gone "*" "\$(reboot)"'
     ends_as COMPLETED
     same "$(cat "$bfs/out.$job"/bb{3,4} "$bfs/a b.log" "$bfs/-r" | xargs)" 'out out x x'
+    same "$(alice /opt/ddn/ime/sbin/ime-traffic-monitor.sh -d -l 'bb[3-4]' | grep -c 'bb3,bb4')" 1
     same "$(counts "out.$job/bb3" 'a b.log' tmp/kept)" '0 0 0 0 2 0 2 0 0'
     same "$(cd "$bfs" && find . -type f | LC_ALL=C sort | xargs)" \
         "./-r ./a b.log ./input ./out.$job/bb3 ./out.$job/bb4 ./tmp/kept"
@@ -106,7 +114,7 @@ failed() {
     submit alice '#BB_LUA POLICY job.ime' 'echo partial >partial; exit 3'
     ends_as FAILED
     same "$(cat "$bfs/partial") $(counts partial)" 'partial 0 0 0'
-    contains "$(scontrol show job "$job" | grep Comment=)" 'job.ime:2: SYNC'
+    contains "$(reason)" 'job.ime:2: SYNC'
 }
 
 # The second node writes its checkpoint some seconds after the signal.
@@ -167,7 +175,7 @@ private_file() {
     scancel "$job"
     submit bob '#BB_LUA DISCARD input' true
     ends_as COMPLETED
-    contains "$(scontrol show job "$job")" 'cannot discard'
+    contains "$(reason)" 'cannot discard'
     same "$(ls "$bfs") $(counts input)" 'input 0 0 0'
     submit alice '#BB_LUA IN input' 'test "$(counts input)" = "0 6 0"'
     ends_as COMPLETED
@@ -257,10 +265,10 @@ refused_by_prolog() {
     create_private
     submit alice '#BB_LUA DISCARD input' '#BB_LUA SNYC a' 'touch ran'
     ends_as CANCELLED
-    contains "$(scontrol show job "$job")" "directive 2: unknown keyword 'SNYC'"
+    contains "$(reason)" "directive 2: unknown keyword 'SNYC'"
     submit bob '#BB_LUA IN input' 'touch ran'
     ends_as CANCELLED
-    contains "$(scontrol show job "$job")" 'Permission denied'
+    contains "$(reason)" 'Permission denied'
     submit bob '#BB_LUA DISCARD input' true
     ends_as COMPLETED
     same "$(ls "$bfs") $(counts input)" 'input 0 0 0'

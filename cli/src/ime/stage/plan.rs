@@ -60,7 +60,7 @@ pub async fn make(session: &Session, items: &[Item]) -> Plan {
             Ok(Target { path, kind, waypoints }) => {
                 planner.waypoints.extend(waypoints.into_iter().filter(|_| is_kept));
                 match kind {
-                    Some(kind) => planner.add_rule(item, path, kind),
+                    Some(kind) => planner.add_rule(item, &path, kind),
                     None => {
                         report_missing(session, item);
                         missing.extend(is_kept.then_some((item, path)));
@@ -105,12 +105,12 @@ fn warn_kept(path: &[u8], why: impl std::fmt::Display) {
 }
 
 impl Planner<'_> {
-    fn add_rule(&mut self, item: &Item, path: Path, kind: Kind) {
-        let (keyword, _) = self.rules.entry(path.clone()).or_insert((item.keyword, kind));
+    fn add_rule(&mut self, item: &Item, path: &[u8], kind: Kind) {
+        let (keyword, _) = self.rules.entry(path.to_vec()).or_insert((item.keyword, kind));
         let (lesser, greater) = (item.keyword.min(*keyword), item.keyword.max(*keyword));
         *keyword = greater;
         if lesser == Keyword::Discard && greater != lesser {
-            warn_kept(&path, format_args!("{greater} names it too"));
+            warn_kept(path, format_args!("{greater} names it too"));
         }
         if kind == Kind::Other && item.keyword > Keyword::Retain {
             let (origin, shown) = (&item.name.origin, output::path(&item.text));
