@@ -192,6 +192,7 @@ pub fn lay_out(
     }
     if !programs.is_empty() {
         MOUNT_LINKS.iter().try_for_each(|(name, target)| link(target, &prefix.join(name)))?;
+        link("../bin/ime-traffic-monitor.sh", &prefix.join("sbin/ime-traffic-monitor.sh"))?;
         lay_out_slurm(final_prefix, &prefix.join(SLURM))?;
     }
     Ok(())

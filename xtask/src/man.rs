@@ -26,10 +26,11 @@ pub const OTHER_NAMES: &[(&str, &str, u8)] = &[
     ("ime-stage-out", "bbctl", 1),
     ("ime-stat", "bbctl", 1),
     ("ime-sync", "bbctl", 1),
+    ("ime-traffic-monitor", "bbctl", 1),
     ("ime-server", "bbd", 8),
 ];
 /// The other names that IME has as scripts. Each also gets a script with the suffix `.sh`.
-pub const SCRIPTS: &[&str] = &["ime-stage-in", "ime-stage-out"];
+pub const SCRIPTS: &[&str] = &["ime-stage-in", "ime-stage-out", "ime-traffic-monitor"];
 /// Each shell, the name of its completion file, and that file's installed path below `share`.
 const SHELLS: [(&str, &str, &str); 3] = [
     ("bash", "NAME.bash", "bash-completion/completions/NAME"),

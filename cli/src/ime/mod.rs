@@ -9,6 +9,7 @@
 //! | `inspect` | `ime-frag-stat`, `ime-stat`, `ime-file-to-fid` and `ime-lsfiles` |
 //! | `ctl` | `ime-ctl`, which uses a mount's connections |
 //! | `stage` | `ime-stage-in` and `ime-stage-out` |
+//! | `traffic` | `ime-traffic-monitor` |
 //! | `walk` | finding files through symbolic links |
 //! | `forms` | the output that `ime-ctl` and the other commands share |
 

@@ -25,7 +25,7 @@ const REQUIRED: [&str; 5] = [
     "usr/bin/ime-ctl usr/share/man/man1/ime-ctl.1.gz opt/ddn/ime/bin/ime-ctl opt/ddn/ime/bin/ime-fuse \
      opt/ddn/ime/include/ime_native.h opt/ddn/ime/lib/libim_client.so etc/ddn/ime \
      opt/ddn/ime/bin/ime-stage-in.sh opt/ddn/ime/bin/ime-stage-out.sh \
-     usr/share/man/man1/ime-stage-out.sh.1.gz",
+     opt/ddn/ime/sbin/ime-traffic-monitor.sh usr/share/man/man1/ime-stage-out.sh.1.gz",
     "usr/share/burstbay/slurm/burst_buffer.lua usr/share/burstbay/slurm/as-owner.sh \
      usr/share/burstbay/slurm/prolog.sh usr/lib/systemd/system/burstbay-slurm-licence.timer",
 ];
@@ -102,7 +102,7 @@ fn use_files(tree: &Path) -> Outcome {
     cc.args(["-std=gnu11", "-D_GNU_SOURCE"]).arg(root().join("client-lib/c-api/tests/write.c"));
     cc.arg("-I").arg(ime.join("include")).arg("-L").arg(ime.join("lib"));
     output(cc.args(["-pthread", "-lim_client", "-o"]).arg(tree.join("write")))?;
-    for name in ["bin/ime-ctl", "bin/ime-stage-in.sh", "bin/ime-stage-out.sh"] {
+    for name in ["bin/ime-ctl", "bin/ime-stage-out.sh", "sbin/ime-traffic-monitor.sh"] {
         output(Command::new(ime.join(name)).arg("--version"))?;
     }
     for sample in ["client.conf", "server.conf", "ime.conf"] {

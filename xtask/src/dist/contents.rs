@@ -265,7 +265,7 @@ fn ime_prefix(files: &[Owned]) -> Vec<Owned> {
         let name = path.strip_prefix("usr/")?;
         let entry = match name.rsplit_once('/')? {
             ("include", _) => entry.clone(),
-            ("bin", _) if *owner == IME => Entry::Link(format!("/{path}")),
+            ("bin" | "sbin", _) if *owner == IME => Entry::Link(format!("/{path}")),
             ("lib", "libim_client.so") => Entry::Link(format!("/{path}")),
             _ => return None,
         };
