@@ -204,6 +204,8 @@ async fn failing_unlink(world: &Rc<World>) -> Result<(), String> {
         file.pwrite(&expected, 0).await.map_err(text)?;
         file.close().await.map_err(text)?;
     }
+    // During the grace period after a start, every file counts as open and none is dropped.
+    world.rt.sleep(Duration::from_secs(60)).await;
     world.bfs.set_faults(BfsFaults { io_error_ppm: 300_000, ..BfsFaults::default() });
     for n in 0..FILES {
         // The unlink may or may not take effect. Only the resulting state is checked.
