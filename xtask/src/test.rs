@@ -164,7 +164,9 @@ fn mutants() -> Outcome {
 }
 
 fn build() -> Outcome {
-    start(cargo().args(["build", "--locked", "--workspace", "--all-targets"]))
+    start(cargo().args(["build", "--locked", "--workspace", "--all-targets"]))?;
+    // A server's syncfs in a test would otherwise wait minutes for the build's unwritten output.
+    start(crate::cargo::command("sync").arg("--file-system").arg(crate::cargo::target_directory()?))
 }
 
 fn packaged() -> Outcome {

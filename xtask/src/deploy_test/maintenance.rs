@@ -48,6 +48,26 @@ pub fn change_setting(site: &mut Site) -> Outcome {
     require_rolling_restart(site, &before)
 }
 
+/// The cluster keeps its slice for the later steps, so that a new node must join it too.
+pub fn slices_and_quotas(site: &mut Site) -> Outcome {
+    let limit = |site: &Site, gid: u32| {
+        site.hosts.run("bb1", &format!("bbctl --json quota {gid} | grep -o 'limit_bytes\":[^,]*'"))
+    };
+    site.hosts.run("bb1", "bbadm quota set 4243 1TB")?;
+    site.inventory["all"]["vars"]["burstbay_slice"] = json!(2);
+    site.inventory["burstbay_servers"]["vars"]["burstbay_quotas"] = json!({ "daemon": "2TB" });
+    site.play("deploy --check")?.changed()?;
+    ensure(limit(site, 1)?.contains("null"), "--check has set a quota")?;
+    site.play("deploy")?.changed()?;
+    ensure(limit(site, 1)?.contains("2000000000000"), "the quota is not set")?;
+    ensure(limit(site, 4243)?.contains("null"), "the unlisted quota is not removed")?;
+    let status = site.wait_until_healthy()?;
+    ensure(list(&status["nodes"]).iter().all(|node| node["slice"] == "2"), "a node has no slice")?;
+    site.hosts.run(CLIENT, "grep -q '^slice' /etc/burstbay/bb.conf && bbadm health --slice 2")?;
+    site.play("deploy")?.unchanged()?;
+    site.check_workload()
+}
+
 /// The first installation used a directory. From here on, the hosts use a repository.
 pub fn upgrade(site: &mut Site) -> Outcome {
     let repository = site.hosts.directory.join("repository");
