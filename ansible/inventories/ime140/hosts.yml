@@ -32,3 +32,10 @@ burstbay_clients:
 burstbay_monitoring:
   hosts:
     monitor.example.org:
+
+# To stage the files of Slurm's jobs, list its hosts here and in burstbay_clients:
+# burstbay_slurm:
+#   hosts:
+#     login1.example.org:
+#       burstbay_slurm_controller: true
+#     compute[001:016].example.org:
