@@ -82,7 +82,9 @@ def test_cluster_needs_devices_for_its_parity() -> None:
 
 def test_slice_of_a_client_needs_a_server() -> None:
     hosts = {**site(slice="gpu"), "x": settings(["client"], slice="cpu")}
-    assert list(check_cluster(hosts)) == ["x: no server with data devices has the burstbay_slice cpu"]
+    assert list(check_cluster(hosts)) == [
+        "x: no server with data devices has the burstbay_slice cpu"
+    ]
 
 
 def test_mount_must_not_cover_the_backing_file_system() -> None:
