@@ -5,7 +5,8 @@ use crate::support::write;
 
 pub fn common_options(site: &Site) {
     let script = r#"for name in NAMES; do name=ime-$name
-        $name -v | grep -q "^$name [0-9]"; $name -h | grep "^Usage: $name" >/dev/null
+        case $name in ime-stage-*) version=--version ;; *) version=-v ;; esac
+        $name $version | grep -q "^$name [0-9]"; $name -h | grep "^Usage: $name" >/dev/null
         test $($name -hh | wc -l) -gt $($name --help | wc -l)
         $name --man | grep -F ".TH $name 1" >/dev/null; $name --completions bash | bash -n
     done"#;

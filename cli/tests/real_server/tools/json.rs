@@ -14,7 +14,7 @@ use crate::support::{TestCluster, write};
 
 /// Each command, with arguments that succeed and arguments that fail. They run in this order.
 /// `bbadm device` must not change this machine, so it is only given names that do not exist.
-const CASES: [(&str, Option<&str>, Option<&str>); 40] = [
+const CASES: [(&str, Option<&str>, Option<&str>); 45] = [
     ("bbctl mkdir", Some("/d"), Some("/d")),
     ("bbctl cp", Some("bb:/f bb:/d/g"), Some("bb:/absent bb:/d")),
     ("bbctl cat", Some("/f"), Some("/absent")),
@@ -33,6 +33,11 @@ const CASES: [(&str, Option<&str>, Option<&str>); 40] = [
     ("bbadm cluster auto-prestage", Some("/d"), Some("/f")),
     ("bbadm cluster flush", Some(""), None),
     ("bbadm top", Some("--count 1 --interval 0.1"), None),
+    ("bbadm health", Some(""), Some("--slice a/b")),
+    ("bbadm quota set", Some("4242 1TB"), Some("4242 0")),
+    ("bbadm quota list", Some(""), Some("no-such-group")),
+    ("bbctl quota", Some("4242"), Some("no-such-group")),
+    ("bbctl job stats", None, Some("404")),
     ("bbctl mv", Some("/d/g /d/h"), Some("/d/g /d/h")),
     ("bbctl rm", Some("-r /d"), Some("/d")),
     ("bbctl run", None, Some("--json ./absent")),
