@@ -183,7 +183,12 @@ async fn slow_reader(world: &Rc<World>) -> Result<(), String> {
 async fn foreign_device(world: &Rc<World>) -> Result<(), String> {
     world.first().stop(Duration::from_secs(5)).await;
     let image = world.first().disks[0].image();
-    world.format().await?;
+    // A fault that was injected for a disk's next write stays armed until that write. Each failed
+    // format uses one up.
+    let mut retries = 0..16;
+    while let Err(error) = world.format().await {
+        retries.next().ok_or(error)?;
+    }
     world.first().disks[0].restore(&image);
     if world.first().start_until_serving(START_TIMEOUT).await {
         return Err("the node serves with a device from another format".to_owned());
