@@ -164,9 +164,7 @@ fn mutants() -> Outcome {
 }
 
 fn build() -> Outcome {
-    start(cargo().args(["build", "--locked", "--workspace", "--all-targets"]))?;
-    // A server's syncfs in a test would otherwise wait minutes for the build's unwritten output.
-    start(crate::cargo::command("sync").arg("--file-system").arg(crate::cargo::target_directory()?))
+    start(cargo().args(["build", "--locked", "--workspace", "--all-targets"]))
 }
 
 fn packaged() -> Outcome {
