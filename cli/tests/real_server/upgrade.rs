@@ -40,7 +40,8 @@ fn real_rolling_upgrade_keeps_clients_running() {
     let model = under_load(&mut cluster, &mut random(), |cluster, _, writes| {
         for index in 0..cluster.servers.len() {
             if index > 0 && old != new {
-                assert_output(&set_quota(cluster), 1, "runs an older one");
+                // The tool tries each server, and the last one is still old.
+                assert_output(&set_quota(cluster), 1, "command has version 4");
             }
             cluster.stop(index);
             cluster.start(index);
