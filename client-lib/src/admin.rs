@@ -11,7 +11,7 @@ pub use bb_cluster::{RecoverPartitions, Recovery, RecreatedPartition};
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::quota::{GroupUsageReply, GroupUsageRequest};
 use bb_proto::rebuild::{Risk, RiskReply};
-use bb_proto::{Kind, meta};
+use bb_proto::{Failure, Kind, meta};
 use bb_transport::Address;
 use futures_util::future::join_all;
 use prost::Message;
@@ -19,6 +19,9 @@ use prost::Message;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::observe::Observer;
+
+/// How a server of an older release starts its refusal of a command that it does not know.
+const UNKNOWN_COMMAND: &str = "command has version ";
 
 impl Client {
     /// Applies an idempotent change to the cluster map. With
@@ -65,7 +68,7 @@ impl Observer {
     /// the cluster rejected the change, the result gives the reason.
     ///
     /// # Errors
-    /// The last node's error, or the first one that denies the caller.
+    /// The last node's error, or the first one that denies the caller or does not know the change.
     pub async fn propose(
         &self,
         map: &ClusterMap,
@@ -80,6 +83,13 @@ impl Observer {
             match reply {
                 Ok(reply) => return Ok(meta::decode(&reply.outcome)?),
                 Err(error) if error.errno() == libc::EACCES => return Err(error),
+                Err(Error::Refused(failure)) if failure.detail.starts_with(UNKNOWN_COMMAND) => {
+                    let why = format!(
+                        "all servers must first run this release, but node {} runs an older one",
+                        node.id
+                    );
+                    return Err(Error::Refused(Failure { detail: why, ..failure }));
+                }
                 Err(error) => last = error,
             }
         }

@@ -39,9 +39,8 @@ fn real_rolling_upgrade_keeps_clients_running() {
     // The old tools and this build's library are the clients throughout.
     let model = under_load(&mut cluster, &mut random(), |cluster, _, writes| {
         for index in 0..cluster.servers.len() {
-            if index > 0 && old != new {
-                // The tool tries each server, and the last one is still old.
-                assert_output(&set_quota(cluster), 1, "command has version 4");
+            if old != new {
+                assert_output(&set_quota(cluster), 1, "all servers must first run this release");
             }
             cluster.stop(index);
             cluster.start(index);
