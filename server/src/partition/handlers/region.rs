@@ -110,9 +110,7 @@ impl PartitionHost {
         partition: &Rc<Partition>,
         request: &Incoming,
     ) -> Result<Response, Failure> {
-        check_server(&request.peer)?;
-        let name: RegionName = decode(&request.body)?;
-        let id = self.region_here(partition, name.fid.into(), name.region)?;
+        let id = self.named_region(partition, request)?;
         let in_use = || Failure::errno(libc::EBUSY, "the region is in use");
         let is_used = partition.state().regions.get(id).is_some_and(|region| !region.is_unused());
         // A commit that has fetched the file's state may be about to open the region.
@@ -133,9 +131,7 @@ impl PartitionHost {
         partition: &Rc<Partition>,
         request: &Incoming,
     ) -> Result<Response, Failure> {
-        check_server(&request.peer)?;
-        let name: RegionName = decode(&request.body)?;
-        let id = self.region_here(partition, name.fid.into(), name.region)?;
+        let id = self.named_region(partition, request)?;
         let mutation = RegionMutation::Drop { id, tick: self.env.shared.tick() };
         partition.submit(class_of(request), Mutation::Region(mutation)).await?;
         Ok(Response::body(encode(&Done {})))
@@ -146,9 +142,7 @@ impl PartitionHost {
         partition: &Rc<Partition>,
         request: &Incoming,
     ) -> Result<Response, Failure> {
-        check_server(&request.peer)?;
-        let name: RegionName = decode(&request.body)?;
-        let id = self.region_here(partition, name.fid.into(), name.region)?;
+        let id = self.named_region(partition, request)?;
         let state = partition.state();
         let counts = state.regions.get(id).map(byte_counts).unwrap_or_default();
         Ok(Response::body(encode(&counts)))
@@ -161,9 +155,7 @@ impl PartitionHost {
         partition: &Rc<Partition>,
         request: &Incoming,
     ) -> Result<Response, Failure> {
-        check_server(&request.peer)?;
-        let name: RegionName = decode(&request.body)?;
-        let id = self.region_here(partition, name.fid.into(), name.region)?;
+        let id = self.named_region(partition, request)?;
         let (state, map) = (partition.state(), self.env.shared.map());
         let extents = state.regions.get(id).map(|region| region.fragments().extents(0, u64::MAX));
         let groups = extents.into_iter().flatten().filter_map(|extent| match extent.location {
@@ -184,6 +176,13 @@ impl PartitionHost {
         let slices: BTreeSet<&String> =
             nodes.into_iter().filter_map(|node| Some(&map.node(NodeId(node))?.slice)).collect();
         Ok(Response::body(encode(&RegionSlices { slices: slices.into_iter().cloned().collect() })))
+    }
+
+    /// The region of a request that comes from a server and holds only a [`RegionName`].
+    fn named_region(&self, partition: &Partition, request: &Incoming) -> Result<RegionId, Failure> {
+        check_server(&request.peer)?;
+        let name: RegionName = decode(&request.body)?;
+        self.region_here(partition, name.fid.into(), name.region)
     }
 
     fn region_here(
