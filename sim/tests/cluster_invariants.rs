@@ -17,6 +17,8 @@ mod shards;
 mod slices;
 #[path = "cluster_invariants/stranded.rs"]
 mod stranded;
+#[path = "cluster_invariants/usage.rs"]
+mod usage;
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -93,6 +93,14 @@ fn real_jobs_add_up_over_libraries_shards_and_servers() {
     let jobs = parsed(&top(&["--by", "job", "--json"]));
     let row = jobs["jobs"].as_array().expect("jobs").iter().find(|row| row["job_id"] == "30");
     assert_eq!(row.expect("job 30")["written_bytes"], 40_000);
+    let users = parsed(&top(&["--by", "user", "--json"]));
+    let written = |rows: &Value| -> Vec<u64> {
+        let rows = rows.as_array().expect("rows").iter();
+        rows.map(|row| row["written_bytes"].as_u64().expect("a number")).collect()
+    };
+    // The only user has also written outside of jobs.
+    let [of_user] = written(&users["users"])[..] else { panic!("{users}") };
+    assert!(of_user > written(&jobs["jobs"]).iter().sum(), "{users}");
     let clients = top(&["--by", "client"]);
     println!("{}{clients}", top(&["--by", "job"]));
     assert!(clients.contains(r"n1\u{1b}[2J") && !clients.contains('\x1b'), "{clients}");

@@ -1,0 +1,57 @@
+//! Accounting by job. See docs/accounting.md.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bb_client::BatchJob;
+use bb_proto::accounting::{Account, AccountingQuery, AccountingReply};
+use bb_proto::meta::{decode, encode};
+use bb_proto::{Kind, ServiceClass};
+use bb_sim::world::{ClientProcess, World};
+use bb_transport::Outgoing;
+
+use super::stranded::write;
+use super::{client, in_cluster};
+
+const UID: u32 = 4242;
+
+/// The bytes that the user has written, by account, on all servers.
+async fn written(world: &World, process: &ClientProcess, by_host: bool) -> BTreeMap<Account, u64> {
+    let mut all = BTreeMap::new();
+    for node in world.nodes() {
+        let query = encode(&AccountingQuery { by_host, ..AccountingQuery::default() });
+        let request =
+            Outgoing::new(Kind::Accounting, ServiceClass::Control, Duration::from_secs(5), query);
+        let reply = process.caller.call(&node.context().shared.address, request).await;
+        let reply: AccountingReply = decode(&reply.expect("a reply").body).expect("valid");
+        for row in reply.rows.into_iter().filter(|row| row.account.uid == UID) {
+            *all.entry(row.account).or_default() += row.usage.written_bytes;
+        }
+    }
+    all
+}
+
+#[test]
+fn steps_beyond_the_limit_of_a_client_count_only_for_the_user() {
+    in_cluster(3, |world| async move {
+        let process = client(&world).await;
+        let in_step = |step| {
+            let job = BatchJob { id: "1".to_owned(), step: Some(step) };
+            process.client.clone().charged_to(process.client.meter(UID, Some(&job)))
+        };
+        let active: Vec<_> = (0..260).map(in_step).collect();
+        for client in active {
+            write(&client, "/file", 0, &[1; 10]).await;
+        }
+        process.client.report_usage().await;
+        // The steps have ended, so there is room again.
+        write(&in_step(999), "/file", 0, &[1; 10]).await;
+        process.client.report_usage().await;
+
+        let by_step = written(&world, &process, false).await;
+        let steps: Vec<_> = by_step.keys().filter_map(|account| account.step).collect();
+        assert_eq!(steps, (0..256).chain([999]).collect::<Vec<_>>());
+        assert!(by_step.values().all(|&bytes| bytes == 10), "{by_step:?}");
+        assert_eq!(written(&world, &process, true).await.values().sum::<u64>(), 2_610);
+    });
+}
