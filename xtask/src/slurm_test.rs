@@ -25,6 +25,7 @@ const STEPS: &[Step] = &[
     ("deploy a server and three clients", deploy),
     ("install Slurm", install_slurm),
     ("the role supports --check, and is idempotent", apply_role),
+    ("a licence follows its slice", |site| jobs(site, "slice_licences")),
     ("wrong directives are rejected at submission", |site| jobs(site, "wrong_directives")),
     ("a job is staged in and out", |site| jobs(site, "completed")),
     ("a failed job is staged out", |site| jobs(site, "failed")),
@@ -99,6 +100,7 @@ fn deploy(site: &mut Site) -> Outcome {
     site.inventory["burstbay_servers"]["hosts"] = json!({});
     site.list_server(SERVER);
     site.inventory["burstbay_servers"]["vars"]["burstbay_geometry"] = json!("1+0");
+    site.inventory["all"]["vars"]["burstbay_slice"] = json!(1);
     site.inventory["burstbay_monitoring"]["hosts"] = json!({});
     site.inventory["burstbay_clients"] = json!({ "hosts": {
         CONTROLLER: { "burstbay_mount_point": "", "burstbay_ime_compat": false },
@@ -119,6 +121,11 @@ fn apply_role(site: &mut Site) -> Outcome {
         NODES[0]: {},
         NODES[1]: {},
     } });
+    site.inventory["burstbay_slurm"]["vars"] = json!({ "burstbay_slurm_licences": [
+        { "name": "burstbay" },
+        { "name": "slice0", "slice": 0 },
+        { "name": "slice1", "slice": 1 },
+    ] });
     site.play("slurm --check --diff")?.changed()?;
     let untouched = "cmp /{etc/slurm,srv/burstbay}/slurm.conf; test ! -e /etc/burstbay/slurm.env";
     site.hosts.run(CONTROLLER, untouched)?;
@@ -159,7 +166,7 @@ fn outage(site: &mut Site) -> Outcome {
 }
 
 fn switch_to_prolog(site: &mut Site) -> Outcome {
-    site.inventory["burstbay_slurm"]["vars"] = json!({ "burstbay_slurm_staging": "prolog" });
+    site.inventory["burstbay_slurm"]["vars"]["burstbay_slurm_staging"] = json!("prolog");
     site.play("slurm")?.changed()?;
     site.hosts.run(CONTROLLER, "test ! -e /etc/sudoers.d/burstbay-slurm").map(drop)
 }

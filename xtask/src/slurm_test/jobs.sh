@@ -39,7 +39,7 @@ contains() { [[ $1 == *"$2"* ]] || { echo "'$2' is not in: $1" >&2 && return 1; 
 shows() { [[ $(scontrol show job "$1") == *"$2"* ]]; }
 is_gone() { local listed && listed=$(squeue --noheader --jobs="$1") && [[ -z $listed ]]; }
 bbstat_shows() { [[ $(alice scontrol show bbstat) == *"$1"* ]]; }
-is_withdrawn() { [[ $(scontrol show reservations) == *burstbay-unavailable* ]]; }
+is_withdrawn() { [[ $(scontrol show reservations) == *"$1"-unavailable* ]]; }
 
 # Prints the dirty, clean and syncing bytes of files.
 counts() { ime-ctl --frag-stat --short -- "$@" | cut -f 1-3 | xargs; }
@@ -80,6 +80,18 @@ available() {
     await bbstat_shows 'the cluster accepts writes'
     bbstat_shows 'backing file system'
     contains "$(scontrol show licenses)" solver
+}
+
+# Slice 0 has no server.
+slice_licences() {
+    create licences
+    await is_withdrawn slice0
+    submit alice '#SBATCH --licenses=slice1' true
+    ends_as COMPLETED
+    submit alice '#SBATCH --licenses=slice0' true
+    await shows "$job" Reason=Licenses
+    alice scancel "$job"
+    ends_as CANCELLED
 }
 
 wrong_directives() {
@@ -216,7 +228,7 @@ before_outage() {
 
 # The mount does not reply now, so the new jobs are submitted on the backing file system.
 during_outage() {
-    await is_withdrawn
+    await is_withdrawn burstbay
     bbstat_shows 'accepts writes' && return 1
     cd "/scratch/$DIRECTORY/waiting" || return
     submit alice '#SBATCH --licenses=burstbay' true
@@ -244,7 +256,7 @@ hurry() {
 }
 
 still_waiting() {
-    await is_withdrawn
+    await is_withdrawn burstbay
     shows "$(cat /tmp/job-licence)" JobState=PENDING
     shows "$(cat /tmp/job-waiting)" JobState=PENDING
     shows "$(cat /tmp/job-interrupted)" JobState=STAGE_OUT
