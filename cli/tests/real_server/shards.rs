@@ -59,7 +59,8 @@ fn real_commands_cover_all_shards_whatever_the_reactors() {
     files.iter().for_each(|(path, data)| write(&client, path, data).expect("written"));
     client.disconnect().expect("disconnects");
     let requests = of_shards(&cluster, "requests");
-    assert!((0..3).all(|shard| requests[shard].as_u64() > Some(20)), "{requests}");
+    // Placement is random. A device gets 18 of the blocks on average, and its shard may own no file.
+    assert!((0..3).all(|shard| requests[shard].as_u64() > Some(7)), "{requests}");
     let scrubbed = bbadm(&cluster, &["cluster", "scrub", "--wait"]);
     assert!(scrubbed.contains("72 blocks"), "{scrubbed}");
     bbadm(&cluster, &["cluster", "lost"]);
