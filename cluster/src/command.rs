@@ -402,7 +402,7 @@ pub enum CommandError {
     /// The bytes are not a command.
     #[error("cannot decode command: {0}")]
     Decode(String),
-    /// Written by a newer version.
+    /// Written by a newer version. Clients recognise this refusal by the start of its text.
     #[error("command has version {0}; this program supports up to {COMMAND_VERSION}")]
     Newer(u32),
     /// The command contains no change.
