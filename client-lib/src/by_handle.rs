@@ -20,6 +20,11 @@ pub struct FileIdentity {
 }
 
 impl FileIdentity {
+    /// The file's id.
+    pub const fn fid(&self) -> Fid {
+        self.fid
+    }
+
     /// The name under which the file was known. It may name another file by now.
     pub fn path(&self) -> &[u8] {
         &self.path

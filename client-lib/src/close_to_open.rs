@@ -66,6 +66,10 @@ impl Inner {
             if inode.mtime_ns.get() == mtime_ns && inode.is_flushed() {
                 inode.mtime_ns.set(0);
             }
+            // A background request with the same mtime may have started meanwhile.
+            while inode.background.is_sending.get() {
+                inode.progress.notified().await;
+            }
         }
         Ok(())
     }
@@ -74,7 +78,7 @@ impl Inner {
 impl Inode {
     /// True if the servers lack data, the size or the mtime of one of this client's writes.
     pub fn has_unsent_writes(&self) -> bool {
-        self.is_dirty() || self.mtime_ns.get() != 0
+        self.is_dirty() || self.mtime_ns.get() != 0 || self.background.is_sending.get()
     }
 
     /// Adds this client's writes to the attributes that a request sent at `sent_at` has returned.

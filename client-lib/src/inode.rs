@@ -17,6 +17,7 @@ use crate::copy::copy;
 use crate::error::{Error, Result};
 use crate::ranges::subtract;
 use crate::read::map_cache::MapCache;
+use crate::write::background::Background;
 use crate::write::packer::{Packer, Placed, cut};
 use crate::write::truncate_order::TruncateOrder;
 
@@ -50,6 +51,7 @@ pub(crate) struct Inode {
     /// Time of the last write, if it has not been sent to the cluster yet. Otherwise 0.
     pub mtime_ns: Cell<i64>,
     pub name_is_durable: Cell<bool>,
+    pub background: Background,
     /// The number of registered regions in each run.
     pub runs: RefCell<BTreeMap<u32, u32>>,
     pub open_group: RefCell<Option<OpenGroup>>,
@@ -206,6 +208,7 @@ impl Inode {
             size_updated_at: Cell::new(now),
             mtime_ns: Cell::new(0),
             name_is_durable: Cell::new(false),
+            background: Background::default(),
             runs: RefCell::new(whole_runs(handle).collect()),
             open_group: RefCell::default(),
             groups: RefCell::default(),

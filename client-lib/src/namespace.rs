@@ -126,6 +126,10 @@ impl Client {
     /// [`Error`].
     pub async fn rename(&self, from: &[u8], to: &[u8], flags: u32) -> Result<()> {
         let (from, to) = (validate_path(from)?, validate_path(to)?);
+        let moved = if flags & libc::RENAME_EXCHANGE == 0 { &[&from][..] } else { &[&from, &to] };
+        for path in moved {
+            Box::pin(self.write_back_at(crate::Place::NoFollow(path))).await?;
+        }
         let op = OpRename { from: from.clone(), to: to.clone(), flags };
         self.namespace_op(NamespaceOp::Rename(op)).await?;
         self.inner.name_hints.remove(&from);

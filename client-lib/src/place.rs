@@ -10,6 +10,8 @@ use crate::namespace::validate_path;
 
 /// The longest name that is sent to a server. The backing file system has its own limit.
 const NAME_BYTES_MAX: usize = 4095;
+/// Starts the result of [`Handle::to_name`]. Servers reserve such names, so no file has one.
+const HANDLE_NAME_PREFIX: &str = ".burstbay-hidden.handle.";
 
 /// Names a file of any type, whatever its path. It works in any client of the same user, and fails
 /// with `ESTALE` once the file is deleted. Like an open directory, it is not subject to the
@@ -31,6 +33,22 @@ impl Handle {
     /// Decodes the result of [`Self::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         meta::decode(bytes).ok().map(|handle| Self(Arc::new(handle)))
+    }
+
+    /// The name under which the root directory of a mount has this regular file, even after a rename
+    /// or unlink.
+    pub fn to_name(&self) -> Vec<u8> {
+        // The location is only a hint, and can be too long for a name.
+        let bytes = meta::encode(&SignedHandle { location: Vec::new(), ..(*self.0).clone() });
+        let digits = bytes.iter().flat_map(|byte| format!("{byte:02x}").into_bytes());
+        HANDLE_NAME_PREFIX.bytes().chain(digits).collect()
+    }
+
+    /// Decodes the result of [`Self::to_name`].
+    pub fn from_name(name: &[u8]) -> Option<Self> {
+        let byte = |digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();
+        let digits = name.strip_prefix(HANDLE_NAME_PREFIX.as_bytes())?;
+        Self::from_bytes(&digits.chunks(2).map(byte).collect::<Option<Vec<_>>>()?)
     }
 }
 

@@ -1,6 +1,8 @@
 //! Ordering guarantees: writes through several opens of a file, file sizes, and commits whose
 //! replies are lost.
 
+#[path = "ordering/background.rs"]
+mod background;
 #[expect(dead_code, reason = "each test uses a part of it")]
 mod fake;
 #[path = "ordering/truncates.rs"]

@@ -26,6 +26,7 @@ mod tests;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bb_pgio::PgStats;
 use bb_proto::meta::{
@@ -288,6 +289,28 @@ impl Client {
     /// The first error that occurred.
     pub fn flush(&self) -> Result<()> {
         as_client!(self, client, client.flush())
+    }
+
+    /// See the async [`crate::Client::write_back_all`].
+    ///
+    /// # Errors
+    /// The client has stopped.
+    pub fn write_back_all(
+        &self,
+        patience: Duration,
+        note_progress: fn(),
+    ) -> Result<Vec<(bb_proto::Fid, Error)>> {
+        as_client!(self, client, async { Ok(client.write_back_all(patience, note_progress).await) })
+    }
+
+    /// Ends the session without writing back, and waits for at most `patience`. This releases the
+    /// locks and opens of a process that is about to die.
+    pub fn abandon_session(&self, patience: Duration) {
+        // The session of a client that has stopped has ended, or will expire.
+        let _ = self.shared.shared.call(|state| async move {
+            let inner = &state.client.inner;
+            Ok(inner.rt().timeout(patience, inner.session.close()).await.is_ok())
+        });
     }
 
     /// See the async [`crate::Client::report_usage`].

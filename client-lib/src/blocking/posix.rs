@@ -35,6 +35,7 @@ impl Client {
         fn mknod(place: Place<'_>, mode: u32, rdev: u64) -> Entry;
         fn symlink(target: &[u8], place: Place<'_>) -> Entry;
         fn readlink(place: Place<'_>) -> Vec<u8>;
+        fn write_back_at(place: Place<'_>) -> ();
         fn link(from: Place<'_>, to: Place<'_>) -> Entry;
         fn unlink_at(place: Place<'_>) -> ();
         fn rmdir_at(place: Place<'_>) -> ();

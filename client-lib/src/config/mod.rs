@@ -193,6 +193,12 @@ impl Config {
         self.values.get(name).is_some_and(|value| value.is_valid && value.origin != Origin::Default)
     }
 
+    /// The name and the text of each setting for which [`Self::is_set`] is true. [`Overrides`]
+    /// accepts them.
+    pub fn set_values(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.values.keys().filter(|name| self.is_set(name)).map(|name| (*name, self.text(name)))
+    }
+
     /// Invalid values, and the reason why the file could not be used.
     pub fn errors(&self) -> &[ConfigError] {
         &self.errors

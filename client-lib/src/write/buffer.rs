@@ -40,6 +40,7 @@ impl Inner {
                 done += taken;
                 if taken > 0 {
                     self.sealable.notify_all();
+                    self.plan_write_back(inode);
                 }
                 inode.note_write(offset + done as u64);
                 open.as_ref().is_some_and(|group| group.packer.is_full())
@@ -181,6 +182,7 @@ impl Inner {
 
     fn seal_if_full(self: &Rc<Self>, inode: &Rc<Inode>) {
         if inode.open_group.borrow().as_ref().is_some_and(|open| open.packer.is_full()) {
+            inode.background.has_filled_group.set(true);
             self.seal(inode);
         }
     }
@@ -234,7 +236,7 @@ impl Inner {
     ) -> Result<bool> {
         self.seal(inode);
         let last = match &inode.groups.borrow()[..] {
-            [only] => Some(only.clone()),
+            [only] if !inode.background.is_sending.get() => Some(only.clone()),
             _ => None,
         };
         if let Some(group) = &last {
@@ -249,13 +251,20 @@ impl Inner {
     /// Seals, and waits until everything sealed so far is acknowledged or has failed.
     pub async fn flush(self: &Rc<Self>, inode: &Rc<Inode>) -> Result<()> {
         self.seal(inode);
+        self.wait_for_sealed(inode).await
+    }
+
+    /// Waits until everything sealed so far is acknowledged or has failed.
+    pub(super) async fn wait_for_sealed(&self, inode: &Inode) -> Result<()> {
         let mine: Vec<Rc<SealedGroup>> = inode.groups.borrow().clone();
         loop {
             let progress = inode.progress.notified();
             if Mutant::FsyncBeforeCommit.is_active() {
                 break;
             }
-            if mine.iter().all(|g| g.resolved.get() || g.failed.get()) {
+            if mine.iter().all(|g| g.resolved.get() || g.failed.get())
+                && !inode.background.is_sending.get()
+            {
                 break;
             }
             progress.await;

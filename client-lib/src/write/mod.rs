@@ -1,8 +1,10 @@
 //! The write path: buffers writes, packs them into parity groups, stores the blocks and commits
 //! the fragments.
 
+pub(crate) mod background;
 pub(crate) mod buffer;
 pub(crate) mod commit;
+mod many;
 pub mod packer;
 pub(crate) mod store;
 pub(crate) mod truncate_order;
