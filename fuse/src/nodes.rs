@@ -141,6 +141,18 @@ impl Nodes {
         Ok((target, known.map_or_else(|| self.default_worker(name), |node| node.worker)))
     }
 
+    /// The node that the kernel last found under `name`.
+    pub fn id_by_name(&self, name: &Name) -> Option<u64> {
+        self.by_name.get(name).copied()
+    }
+
+    /// True if the node `id` is `top`, or was last found in a directory below it.
+    pub fn is_below(&self, id: u64, top: u64) -> bool {
+        let parent = |id: &u64| Some(self.nodes.get(id)?.name.as_ref()?.0);
+        // Renames on other hosts can leave a cycle of outdated names.
+        std::iter::successors(Some(id), parent).take(self.nodes.len()).any(|id| id == top)
+    }
+
     /// Spreads names evenly over the workers.
     pub fn default_worker(&self, name: &Name) -> usize {
         let mut hasher = FxHasher::default();

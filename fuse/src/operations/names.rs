@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use bb_client::{Entry, Place};
+use bb_client::{Entry, Handle, Place};
 use fuser::{Errno, FileAttr, Generation};
+use futures_util::future::join_all;
 
 use super::{Call, errno};
 use crate::attributes::{is_directory, is_regular};
 use crate::mount::{lock, now};
-use crate::nodes::{Name, Target};
+use crate::nodes::{Name, ROOT, Target};
 use crate::stat_ahead::{Fetched, Plan};
 
 /// A node that the kernel gets a reference to.
@@ -53,7 +54,47 @@ impl Call {
         fetch.await
     }
 
+    /// Finds a file for the preload library, which needs the mount to map it. The node keeps its
+    /// real name.
+    async fn lookup_by_handle(&self, name: Name, handle: &Handle) -> Result<Found, Errno> {
+        let entry = self.client.lookup(Place::Handle(handle)).await.map_err(errno)?;
+        if !is_regular(&entry.attributes) {
+            return Err(Errno::ENOENT);
+        }
+        let entry = self.with_buffered_writes(entry).await?;
+        let real_name = lock(&self.mount.nodes).of_entry(&entry).and_then(|node| node.name.clone());
+        let found = self.found(name, &entry, self.worker.index);
+        lock(&self.mount.nodes).set_name(found.attributes.ino.0, real_name);
+        Ok(Found { entry_ttl: Duration::ZERO, ..found })
+    }
+
+    /// Sends the buffered writes of the node `id` and of the files below it, so that other hosts
+    /// find them under a new name.
+    async fn write_back_below(&self, id: u64) -> Result<(), Errno> {
+        let workers = match lock(&self.mount.nodes).get(id) {
+            Some(node) if is_directory(&node.attributes) => 0..self.mount.workers.count(),
+            Some(node) if node.writers > 0 => node.worker..node.worker + 1,
+            _ => return Ok(()),
+        };
+        for index in workers {
+            let mount = self.mount.clone();
+            let write_back = self.mount.workers.call(index, async move |worker| {
+                let mut opens: Vec<_> = worker.files.borrow().values().cloned().collect();
+                opens.retain(|open| {
+                    open.is_writable() && lock(&mount.nodes).is_below(open.node, id)
+                });
+                let all = join_all(opens.iter().map(|open| open.file.write_back())).await;
+                all.into_iter().try_for_each(|result| result.map_err(errno))
+            });
+            write_back.await?;
+        }
+        Ok(())
+    }
+
     pub async fn lookup(self, name: Name) -> Result<Found, Errno> {
+        if let Some(handle) = Handle::from_name(&name.1).filter(|_| name.0 == ROOT) {
+            return self.lookup_by_handle(name, &handle).await;
+        }
         if let Some(entry) = self.open_for_retry(&name).await {
             return Ok(self.found(
                 name,
@@ -134,6 +175,7 @@ impl Call {
 
     /// Gives the node `id`, which is the target, a further name.
     pub async fn link(self, id: u64, name: Name) -> Result<Found, Errno> {
+        self.write_back_below(id).await?;
         let linked = self.client.link(self.target.place(), self.other_target(&name)?.place()).await;
         lock(&self.mount.nodes).note_change(id);
         self.created(name, linked)
@@ -152,11 +194,17 @@ impl Call {
     }
 
     pub async fn rename(self, from: Name, to: Name, flags: u32) -> Result<(), Errno> {
-        let target = self.other_target(&to)?;
+        let (target, is_exchange) = (self.other_target(&to)?, flags & libc::RENAME_EXCHANGE != 0);
+        for name in [&from, &to].into_iter().take(1 + usize::from(is_exchange)) {
+            let moved = lock(&self.mount.nodes).id_by_name(name);
+            if let Some(id) = moved {
+                self.write_back_below(id).await?;
+            }
+        }
         self.client.rename_at(self.target.place(), target.place(), flags).await.map_err(errno)?;
         let mut nodes = lock(&self.mount.nodes);
         let (moved, replaced) = (nodes.note_removal(&from), nodes.note_removal(&to));
-        let exchanged = replaced.filter(|_| flags & libc::RENAME_EXCHANGE != 0);
+        let exchanged = replaced.filter(|_| is_exchange);
         for (id, name) in [(moved, to), (exchanged, from)] {
             if let Some(id) = id {
                 nodes.set_name(id, Some(name));

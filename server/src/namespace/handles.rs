@@ -45,7 +45,10 @@ impl WriteThrough {
                 return Err(Failure::errno(libc::EINVAL, "a handle takes one name, not a path"));
             }
             let fid = fid_of(&base.bfs_handle);
-            if !is_handle_authentic(&self.ctx.shared, fid, request.owner, &base.signature) {
+            let was_issued_to =
+                |owner| is_handle_authentic(&self.ctx.shared, fid, owner, &base.signature);
+            // Root's mount also presents the handles of the user for whom it acts.
+            if !was_issued_to(request.owner) && !was_issued_to(Some(request.credentials.uid)) {
                 return Err(Failure::new(Code::Denied, "the handle was not issued to this user"));
             }
             if (1..=PATH_BYTES_MAX).contains(&base.location.len()) {
