@@ -75,7 +75,11 @@ fn environment(
     let checked = Config::load(&overrides).settings();
     checked.map_err(|error| CommandError::new(error.errno(), error.to_string()))?;
     let variables = settings.into_iter().map(|(_, variable, value)| (variable, value.into()));
-    Ok(variables.chain([("LD_PRELOAD", preload_list(&library()?))]).collect())
+    // The library sets this default too, but a program can replace the defaults with its own.
+    let mut sanitizer = OsString::from("verify_asan_link_order=0:");
+    sanitizer.push(std::env::var_os("ASAN_OPTIONS").unwrap_or_default());
+    let loading = [("LD_PRELOAD", preload_list(&library()?)), ("ASAN_OPTIONS", sanitizer)];
+    Ok(variables.chain(loading).collect())
 }
 
 /// The library of this installation, or of this build directory.

@@ -10,6 +10,7 @@ mod headers;
 mod host_process;
 mod io_uring;
 mod mpi;
+mod no_loss;
 mod preload;
 mod settings;
 #[expect(dead_code, reason = "shared with the other test targets")]

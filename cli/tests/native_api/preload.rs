@@ -11,7 +11,7 @@ use crate::support::programs::{compile_posix, preloaded};
 use crate::support::{TestCluster, read};
 
 /// A bash command that starts in the buffer's root, which does not exist, nor does its parent.
-fn shell(cluster: &TestCluster, script: &str) -> Command {
+pub fn shell(cluster: &TestCluster, script: &str) -> Command {
     let mut command = preloaded(cluster, &cluster.path("absent/too/buffer"));
     command.args(["bash", "-euo", "pipefail", "-c", &format!("cd \"$BB_FUSE_MOUNT\"\n{script}")]);
     command.env("OUTSIDE", cluster.directory());

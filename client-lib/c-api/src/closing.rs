@@ -5,7 +5,7 @@
 //! | the library closes a descriptor | A [`LastCloseProbe`] tells whether it was the last. If not, the file is written back. |
 //! | libc closes a descriptor | The background thread notices within [`CHECK_INTERVAL`], and writes the file back. |
 //! | a file is unreferenced | A scan of all descriptors finds its duplicates, or proves that it can be closed. |
-//! | the process exits | All files are written back. |
+//! | the process exits | All files are written back. A keeper takes those that children have inherited. |
 //!
 //! Only calls of the program scan. A scan needs a descriptor, and the background thread must not
 //! take a number that the program is about to use.
@@ -89,9 +89,12 @@ fn release(
     // Without a free descriptor for the probe, a scan decides.
     let probe = if is_shared { None } else { LastCloseProbe::new(*fd).ok() };
     system_call()?;
-    let is_last = if probe.is_some_and(LastCloseProbe::was_last) {
+    let is_last = if probe.as_ref().is_some_and(LastCloseProbe::was_last) {
         fd_table::lock().remove_file(*inode)
     } else {
+        if let Some(probe) = probe {
+            file.keep_for_heirs(probe);
+        }
         fd_table::lock().remove_fd(*fd, *inode);
         false
     };
@@ -202,6 +205,7 @@ fn check() {
     guard((), || {
         let next = fd_table::verify_known(NEXT_FD.load(Ordering::Relaxed), CHECKED_FDS_MAX);
         NEXT_FD.store(next, Ordering::Relaxed);
+        library::kept_files().inspect(|kept| kept.close_unused());
         let unreferenced = fd_table::read().unreferenced();
         for (_, file) in unreferenced {
             SCAN_REQUESTED.store(true, Ordering::Relaxed);
@@ -227,6 +231,14 @@ fn log_loss(name: &str, Errno(errno): Errno) {
     log::error(&format!("write-back of {name} failed, and data was lost: {cause}"));
 }
 
+#[used]
+#[unsafe(link_section = ".init_array")]
+static AT_START: extern "C" fn() = run_keeper_if_requested;
+
+extern "C" fn run_keeper_if_requested() {
+    bb_hosted::keeper::run_if_requested();
+}
+
 /// A destructor runs after the program's own atexit handlers and destructors, which may still
 /// write.
 #[used]
@@ -249,6 +261,15 @@ extern "C" fn write_back_at_exit() {
             log_loss("a closed file", errno);
         }
         if let Some(connection) = library::connected() {
+            let known = fd_table::read().known_fds();
+            for BufferFd { fd, file, .. } in known.into_iter().filter_map(|fd| find(fd).ok()?) {
+                if file.may_have_heirs()
+                    && let Ok(probe) = LastCloseProbe::new(fd)
+                {
+                    file.keep_for_heirs(probe);
+                }
+            }
+            connection.kept.hand_over(&connection.config);
             connection.client.report_usage();
         }
         Ok(())

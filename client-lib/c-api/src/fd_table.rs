@@ -109,6 +109,11 @@ impl FdTable {
         (self.unreferenced.len(), self.files.len())
     }
 
+    /// The numbers that were last known to be buffer files.
+    pub fn known_fds(&self) -> Vec<i32> {
+        self.inodes.keys().copied().collect()
+    }
+
     /// All files.
     pub fn files(&self) -> Vec<Arc<OpenFile>> {
         self.files.values().map(|entry| entry.file.clone()).collect()

@@ -5,6 +5,7 @@
 //! child is created. Both are only ever held briefly, so this adds no noticeable delay.
 
 use std::cell::UnsafeCell;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{MutexGuard, Once, RwLockWriteGuard};
 
 use crate::fd_table::{self, FdTable};
@@ -22,6 +23,13 @@ unsafe impl Sync for ForkGuards {}
 
 static FORK_GUARDS: ForkGuards = ForkGuards(UnsafeCell::new(None));
 
+static FORKS: AtomicU64 = AtomicU64::new(0);
+
+/// The number of forks so far.
+pub fn count() -> u64 {
+    FORKS.load(Ordering::Acquire)
+}
+
 /// Registers the fork handlers, once.
 pub fn register_handlers() {
     static ONCE: Once = Once::new();
@@ -32,6 +40,7 @@ pub fn register_handlers() {
 }
 
 unsafe extern "C" fn before() {
+    FORKS.fetch_add(1, Ordering::AcqRel);
     // This is the lock order everywhere.
     let held = (fd_table::lock(), library::state());
     // SAFETY: this thread holds the lock on the table.

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use bb_client::blocking::Client;
+use bb_hosted::heirs::KeptFiles;
 
 use crate::config::{self, Config, ConfigError, Settings};
 use crate::ffi_boundary::{Errno, Result, fail, set_error_text};
@@ -48,10 +49,15 @@ pub struct Connection {
     pub client: Client,
     /// The generation in which it was created.
     pub generation: u64,
+    /// The files that the program has closed and its children still have.
+    pub kept: Arc<KeptFiles>,
+    /// The settings for their keeper.
+    pub config: Arc<Config>,
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
+        self.kept.hand_over(&self.config);
         monitor::ended(self.client.counters());
         if let Err(error) = self.client.shut_down() {
             log::error(&format!("failed to close the session cleanly: {error}"));
@@ -173,6 +179,12 @@ pub fn connected() -> Option<Arc<Connection>> {
     state().connection.clone().filter(|c| c.generation == generation() && !c.client.is_broken())
 }
 
+/// The files that the current connection keeps. The background thread must not hold the connection
+/// itself, because it could not wait for the end of the session.
+pub fn kept_files() -> Option<Arc<KeptFiles>> {
+    state().connection.as_ref().map(|connection| connection.kept.clone())
+}
+
 /// Returns the connection, and connects first if necessary.
 pub fn connection() -> Result<Arc<Connection>> {
     fork::register_handlers();
@@ -198,10 +210,11 @@ pub fn connection() -> Result<Arc<Connection>> {
     state.connecting = true;
     drop(state);
     let (connected_client, generation) = (connect(&settings), generation());
+    let (kept, config) = (Arc::default(), loaded_settings().config);
     let mut state = self::state();
     state.connecting = false;
     CONNECTED.notify_all();
-    let connection = Arc::new(Connection { client: connected_client?, generation });
+    let connection = Arc::new(Connection { client: connected_client?, generation, kept, config });
     state.connection = Some(connection.clone());
     state.initialized = true;
     Ok(connection)

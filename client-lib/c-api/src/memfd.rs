@@ -6,6 +6,7 @@
 
 use std::ffi::CString;
 use std::mem::ManuallyDrop;
+use std::os::fd::{FromRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::ffi_boundary::{Errno, Result};
@@ -133,8 +134,14 @@ impl LastCloseProbe {
     }
 
     /// True if no duplicate remains.
-    pub fn was_last(self) -> bool {
+    pub fn was_last(&self) -> bool {
         syscalls::flock(self.0.fd(), libc::LOCK_EX | libc::LOCK_NB).is_ok()
+    }
+
+    /// The descriptor on which flock(2) succeeds once no duplicate remains.
+    pub fn into_fd(self) -> OwnedFd {
+        // SAFETY: the probe has owned the descriptor.
+        unsafe { OwnedFd::from_raw_fd(self.0.into_fd()) }
     }
 }
 

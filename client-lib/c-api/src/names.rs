@@ -126,7 +126,12 @@ pub unsafe fn stat(path: *const c_char, out: *mut libc::stat) -> Result<c_int> {
         Location::System => return syscalls::stat(path, out),
         Location::Ancestor(depth) => ancestors::attributes(depth),
         Location::Buffer(inner) => {
-            let found = call_as(credentials::current(), |client| client.stat(&inner));
+            let settings = library::settings()?;
+            let found = call_as(credentials::current(), |client| {
+                let found = client.stat(&inner)?;
+                bb_hosted::device::learn(client, || settings.mount_point.clone());
+                Ok(found)
+            });
             // SAFETY: guaranteed by the caller. A buffer path is not null.
             unsafe { or_ancestor(found, path, |depth| Ok(ancestors::attributes(depth))) }?
         }

@@ -10,7 +10,8 @@ use bb_proto::meta::Credentials;
 
 use crate::ffi_boundary::{Errno, Result};
 use crate::library::{self, Connection};
-use crate::{closing, monitor, syscalls};
+use crate::memfd::LastCloseProbe;
+use crate::{closing, fork, monitor, syscalls};
 
 /// Maximum size of one client read. A read's plan takes memory in proportion to its size.
 const READ_BYTES_MAX: usize = 64 << 20;
@@ -23,6 +24,9 @@ pub struct OpenFile {
     /// The `O_APPEND` setting of the client's file. It changes only under the lock on `backend`.
     append: AtomicBool,
     credentials: Credentials,
+    /// The value of [`fork::count`] at the open. `u64::MAX` if the file is inherited, or is already
+    /// kept for its heirs.
+    forks_before: AtomicU64,
     /// `None` if the file must be reopened: after a fork, or after a failure of the client.
     backend: Mutex<Option<Backend>>,
     wrote: AtomicBool,
@@ -88,6 +92,7 @@ impl OpenFile {
             flags: flags & !libc::O_APPEND,
             append: AtomicBool::new(flags & libc::O_APPEND != 0),
             credentials,
+            forks_before: AtomicU64::new(if backend.is_some() { fork::count() } else { u64::MAX }),
             backend: Mutex::new(backend),
             wrote: AtomicBool::default(),
             writes: AtomicU64::default(),
@@ -140,6 +145,28 @@ impl OpenFile {
         closing::watch(&connection);
         *slot = Some(Backend { file: file.clone(), connection });
         Ok(file)
+    }
+
+    /// True if this process has to keep the file open for children that may have inherited it.
+    pub fn may_have_heirs(&self) -> bool {
+        self.forks_before.load(Ordering::Acquire) < fork::count()
+    }
+
+    /// Keeps the file open on the servers until the last process has closed its descriptor.
+    pub fn keep_for_heirs(&self, probe: LastCloseProbe) {
+        let Some(connection) = library::connected().filter(|_| self.may_have_heirs()) else {
+            return;
+        };
+        self.forks_before.store(u64::MAX, Ordering::Release);
+        let client = connection.client.acting_as(self.credentials.clone());
+        let kept =
+            client.reopen(&self.identity, self.flags).map_err(Errno::from).and_then(|open| {
+                let file = (self.identity.clone(), self.flags);
+                connection.kept.add(&connection.config, file, probe.into_fd(), open)
+            });
+        if let Err(Errno(errno)) = kept {
+            tracing::info!(errno, "cannot keep a file open for child processes");
+        }
     }
 
     /// True if `close` does not wait for write-back.

@@ -22,20 +22,19 @@ int main(int argc, char **argv)
     CHECK(file_contains(path, "the new file"));
     CHECK(ime_native_close(fd) == 0 && ime_native_close(reader) == 0);
 
-    /* The file may be deleted before the child's first use. It never appears empty. */
+    /* The parent may close and unlink the file, and finalize, before the child's first use. */
     int pipes[2];
     fd = create_with(path, "gone");
     CHECK(ime_native_fsync(fd) == 0 && pipe(pipes) == 0);
     pid_t child = fork();
     if (child == 0) {
         CHECK(close(pipes[1]) == 0 && read(pipes[0], back, 1) == 0);
-        errno = 0;
-        CHECK(fd_contains(fd, "gone") || errno == ESTALE);
+        CHECK(fd_contains(fd, "gone"));
         exit(0);
     }
     CHECK(ime_native_close(fd) == 0 && ime_native_unlink(path) == 0);
-    CHECK(ime_native_close(create_with(path, "another")) == 0 && close(pipes[1]) == 0);
+    CHECK(ime_native_close(create_with(path, "another")) == 0);
+    CHECK(ime_native_finalize() == 0 && close(pipes[1]) == 0);
     expect_success(child);
-    CHECK(ime_native_finalize() == 0);
     return 0;
 }

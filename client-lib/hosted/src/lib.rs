@@ -1,10 +1,15 @@
 //! What the C API and the preload library share, because both run inside other programs.
 
 pub mod credentials;
+mod detached;
+pub mod device;
 pub mod ffi_boundary;
+pub mod heirs;
+pub mod keeper;
 pub mod learned_mount;
 pub mod log;
 mod log_descriptor;
+pub mod memory_map;
 pub mod paths;
 pub mod preloading;
 pub mod status;

@@ -7,7 +7,7 @@ pub fn as_stat(attributes: &Attributes) -> libc::stat {
     // SAFETY: zeros are a valid `stat`.
     let mut stat: libc::stat = unsafe { std::mem::zeroed() };
     let time = |ns: i64| (ns.div_euclid(1_000_000_000), ns.rem_euclid(1_000_000_000));
-    stat.st_dev = 0xbb;
+    stat.st_dev = crate::device::number();
     stat.st_ino = attributes.inode;
     stat.st_mode = attributes.mode;
     stat.st_nlink = attributes.links.into();

@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::ffi::CStr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering, compiler_fence};
 
 use libc::{c_char, c_int};
 
@@ -145,21 +145,37 @@ pub fn is_inside() -> bool {
     IS_INSIDE.get()
 }
 
+/// Marks this thread as inside the library. Returns the argument for [`leave`].
+pub fn enter() -> bool {
+    let was_inside = IS_INSIDE.replace(true);
+    compiler_fence(Ordering::SeqCst);
+    was_inside
+}
+
+/// Undoes [`enter`]. The handlers of deferred signals may run here.
+pub fn leave(was_inside: bool) {
+    if !was_inside {
+        compiler_fence(Ordering::SeqCst);
+        IS_INSIDE.set(false);
+        crate::signals::deferred::deliver();
+    }
+}
+
 unsafe extern "C" {
     fn pthread_setcancelstate(state: c_int, old: *mut c_int) -> c_int;
 }
 
-/// Runs the code of this library. It defers cancellation, turns a panic into `EIO`, and leaves
-/// `errno` as it was.
+/// Runs the code of this library. It defers cancellation and signals, turns a panic into `EIO`, and
+/// leaves `errno` as it was.
 pub fn inside<T>(call: impl FnOnce() -> Result<T>) -> Result<T> {
     const PTHREAD_CANCEL_DISABLE: c_int = 1;
-    let (before, was_inside, mut cancel_state) = (errno(), IS_INSIDE.replace(true), 0);
+    let (before, was_inside, mut cancel_state) = (errno(), enter(), 0);
     // SAFETY: the pointer is writable.
     unsafe { pthread_setcancelstate(PTHREAD_CANCEL_DISABLE, &raw mut cancel_state) };
     let result = catch_unwind(AssertUnwindSafe(call)).unwrap_or(Err(Errno(libc::EIO)));
     // SAFETY: the pointer may be null.
     unsafe { pthread_setcancelstate(cancel_state, std::ptr::null_mut()) };
-    IS_INSIDE.set(was_inside);
+    leave(was_inside);
     set_errno(before);
     result
 }

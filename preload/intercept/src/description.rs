@@ -14,6 +14,7 @@ use crate::layer::{File, Lock, LockKind, LockOwner, Opening};
 use crate::mapped_copy::SharedCopies;
 use crate::placeholder::Placeholder;
 use crate::process;
+use crate::signals::{self, rescue};
 use crate::sys::{self, call};
 
 /// Set once the process has asked for a lock. Until then, a close has none to release.
@@ -36,6 +37,8 @@ pub struct Description {
     /// The top of the stack. `None` for a directory, and with `O_PATH`.
     file: Option<Box<dyn File>>,
     is_inherited: bool,
+    /// True once the file system keeps the file open for other processes.
+    is_kept: AtomicBool,
     /// The value of [`process::children`] at the time of the open.
     children_before: u32,
     /// The number of descriptors in the table.
@@ -64,6 +67,7 @@ impl Description {
             path,
             file,
             is_inherited: false,
+            is_kept: AtomicBool::new(false),
             children_before: process::children(),
             descriptors: AtomicUsize::new(0),
             changes_seen: AtomicU64::new(changes),
@@ -83,8 +87,14 @@ impl Description {
         let (kind, flags) = (placeholder.header().kind, placeholder.header().flags.load(Relaxed));
         let has_data = kind == libc::S_IFREG && flags & libc::O_PATH == 0;
         let bottom = process::file_system().ok().filter(|_| has_data);
-        let bottom =
-            bottom.map(|system| system.restore(placeholder.path(), placeholder.token(), flags));
+        let bottom = bottom.map(|system| {
+            system.restore(
+                placeholder.path(),
+                placeholder.header().inode,
+                placeholder.token(),
+                flags,
+            )
+        });
         Self { is_inherited: true, ..Self::opened(placeholder, bottom) }
     }
 
@@ -130,6 +140,20 @@ impl Description {
     /// True if another process may have this description too.
     pub fn is_shared(&self) -> bool {
         self.is_inherited || self.children_before != process::children()
+    }
+
+    /// Has the file kept open for the other processes and programs that have this description. Of
+    /// this process's descriptors, which include `fd`, those in `leaving` are about to go.
+    pub fn leave_to_heirs(&self, fd: c_int, leaving: &[c_int]) {
+        let is_due = !self.is_inherited
+            && !self.is_kept.load(Acquire)
+            && self.placeholder().is_some_and(|placeholder| placeholder.is_behind(fd));
+        // After a failure, the heirs get an error only if the file is deleted before they use it.
+        if let Some(file) = self.file.as_ref().filter(|_| is_due)
+            && let Ok(Some(probe)) = Placeholder::withdraw(fd, leaving)
+        {
+            self.is_kept.store(file.keep_for_heirs(fd, probe).is_ok(), Release);
+        }
     }
 
     pub fn is_directory(&self) -> bool {
@@ -205,9 +229,11 @@ impl Description {
         if flags & libc::O_ACCMODE == libc::O_RDONLY {
             return Err(Errno(libc::EBADF));
         }
+        signals::arm()?;
         let result = call(self.file()?, flags);
         self.is_dirty.store(true, Release);
         self.count_change();
+        rescue::stop_if_dying();
         if process::is_exiting() {
             self.write_back(fd)?;
         }
@@ -366,6 +392,7 @@ impl Description {
         if self.is_inherited && owner != LockOwner::Process && lock.kind != LockKind::Unlocked {
             return Err(Errno(libc::ENOLCK));
         }
+        signals::arm()?;
         MAY_HOLD_LOCKS.store(true, Relaxed);
         let file = self.file.as_deref().ok_or(Errno(libc::ENOLCK))?;
         if lock.kind == LockKind::Unlocked {
@@ -399,6 +426,9 @@ impl Description {
         self.release_locks(fd, is_last);
         if !is_last {
             return self.write_back(fd);
+        }
+        if self.is_shared() {
+            self.leave_to_heirs(fd, &[fd]);
         }
         let closed = file.close(fd);
         if self.is_dirty.swap(false, AcqRel) {

@@ -1,6 +1,8 @@
 //! A file system in user space, which takes over the paths under one directory.
 
 use std::ffi::CStr;
+use std::ops::Range;
+use std::time::Duration;
 
 use libc::c_int;
 
@@ -83,6 +85,10 @@ pub enum Ending {
     Exit,
     /// The process calls exec, and the next program may restore its files.
     Exec,
+    /// The process is about to exit in favour of a child that inherits all its files.
+    Daemon,
+    /// A signal or its handler ends the process, which must not wait for long.
+    Signal,
 }
 
 /// The calls on names. Each fails with the errno of the system call that it is named after.
@@ -105,7 +111,7 @@ pub trait FileSystem: Send + Sync {
     fn open(&self, target: &Target, flags: c_int, mode: u32) -> Result<Opened>;
     /// Recreates a file that was inherited over fork or exec. This must not block, so any error
     /// appears on first use. `path` is below the root.
-    fn restore(&self, path: &[u8], token: &[u8], flags: c_int) -> Box<dyn File>;
+    fn restore(&self, path: &[u8], inode: u64, token: &[u8], flags: c_int) -> Box<dyn File>;
     /// Starts to list an open directory.
     fn list(&self, target: &Target) -> Result<Listing>;
     /// fsync(2) on a directory.
@@ -155,6 +161,17 @@ pub trait FileSystem: Send + Sync {
     /// Called in a forked child, before any other method. Another thread of the parent may have
     /// held any lock.
     fn reset_after_fork(&self);
+    /// Called after munmap(2), once [`File::map`] has made a shared mapping.
+    fn note_unmap(&self, addresses: Range<usize>);
+    /// Makes the changes in shared mappings visible to other processes. Returns false after it has
+    /// reported a loss.
+    fn write_back_mappings(&self) -> bool;
+    /// The absolute paths of the open files that this process has written. This must not block.
+    fn written_files(&self) -> Vec<Vec<u8>>;
+    /// Writes back all files of a dying process, while other threads may be stopped in any call of
+    /// the program. Calls `note_progress` while it advances, and gives up after `patience` without
+    /// progress. Returns false after it has reported a loss.
+    fn save(&self, patience: Duration, note_progress: fn()) -> bool;
     /// Called after all files were written back. Calls may still follow, for example if exec fails.
     fn end(&self, ending: Ending);
     /// Reports a failed write-back that no call can return. `path` is absolute.

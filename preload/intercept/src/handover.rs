@@ -15,9 +15,8 @@ use crate::{process, table};
 /// files have been written back.
 pub fn prepare(program: &CStr, environment: &[&CStr]) -> Result<()> {
     let system = process::file_system()?;
-    let survives = |fd: &c_int| sys::fcntl(*fd, libc::F_GETFD, 0) == Ok(0);
     let inherited: Vec<_> = table::descriptors()
-        .filter(survives)
+        .filter(|fd| sys::survives_exec(*fd))
         .filter_map(|fd| Some((fd, table::verified(fd)?)))
         .collect();
     if inherited.is_empty() || system.is_inherited_by(program, environment) || !system.is_mounted()

@@ -5,6 +5,7 @@
 //! stack, so a layer sees only positioned transfers that the descriptor permits.
 
 use std::ops::Range;
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use libc::c_int;
@@ -121,10 +122,13 @@ pub trait File: Send + Sync {
             = Err(Errno(libc::ENOLCK));
         /// Returns another owner's lock that conflicts with `lock`.
         fn test_lock(owner: LockOwner, lock: &Lock) -> Option<Lock> = Err(Errno(libc::ENOLCK));
-        /// Returns a descriptor of this file on the kernel's mount, which stays open as long as
-        /// this file. If `is_for_io`, all later transfers must use it too, to agree with a shared
-        /// mapping.
-        fn mounted_descriptor(is_for_io: bool) -> c_int = Err(Errno(libc::ENODEV));
+        /// Calls `mmap` with a descriptor of this file on the kernel's mount, and returns the mapped
+        /// address. All the process's transfers in the file must agree with a shared mapping.
+        fn map(is_shared: bool, mmap: &dyn Fn(c_int) -> Result<usize>) -> usize
+            = Err(Errno(libc::ENODEV));
+        /// Called before the process that has opened the file leaves it to other processes. They
+        /// must be able to restore it until flock(2) succeeds on `probe`.
+        fn keep_for_heirs(probe: OwnedFd) -> () = Ok(());
         /// Called once, when the process closes its last descriptor of the file.
         fn close() -> () = Ok(());
     }

@@ -12,12 +12,15 @@ mod calls;
 mod description;
 mod file_system;
 mod handover;
+mod heap;
 mod kernel_file;
 mod layer;
 mod locate;
 mod mapped_copy;
 mod placeholder;
 mod process;
+mod sanitizers;
+mod signals;
 mod slot;
 mod streams;
 mod sys;
@@ -30,6 +33,8 @@ pub use boundary::{Errno, Result};
 pub use file_system::{
     Anchor, Changes, DirectoryEntry, Ending, FileSystem, Listing, NewTime, Opened, Target,
 };
+pub use heap::Heap;
 pub use kernel_file::KernelFile;
 pub use layer::{File, Layer, Lock, LockKind, LockOwner, Opening};
 pub use process::install;
+pub use slot::Slot;

@@ -10,6 +10,7 @@ use libc::c_int;
 
 use crate::boundary::{Errno, Result, Status, Text, errno, fail, finish, inside, is_inside};
 use crate::file_system::{Anchor, FileSystem, Target};
+use crate::signals::rescue::unless_dying;
 use crate::{process, sys, table, working_directory};
 
 const LINKS_MAX: u32 = 40;
@@ -331,7 +332,7 @@ pub fn on_paths<T: Status, const N: usize>(
                 _ => None,
             });
             match <[&Target; N]>::try_from(targets.collect::<Vec<_>>()) {
-                Ok(targets) => ours(file_system, targets).map(Ok),
+                Ok(targets) => unless_dying(|| ours(file_system, targets)).map(Ok),
                 Err(targets) if targets.is_empty() => Ok(Err(found)),
                 Err(_) => Err(Errno(libc::EXDEV)),
             }

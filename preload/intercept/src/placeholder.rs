@@ -4,10 +4,11 @@
 //! and the file's identity. Every process that has the descriptor maps the memfd, so they share the
 //! offset without a system call.
 //!
-//! The program's descriptor has Linux's access mode 3, which permits neither reading nor writing. A
-//! transfer that bypasses this library therefore fails with `EBADF`. The memfd has no permissions,
-//! so that an open of `/dev/fd/N` that bypasses this library fails too.
+//! The program's descriptor can only append, and the memfd cannot grow. A transfer that bypasses
+//! this library therefore fails. The descriptor holds a flock(2) lock, which the kernel releases
+//! when the last process closes it.
 
+use std::os::fd::{FromRawFd, OwnedFd};
 use std::sync::atomic::{AtomicI32, AtomicU64};
 
 use libc::c_int;
@@ -19,7 +20,11 @@ use crate::sys::{self, Fd, call};
 /// Includes the version of the layout.
 const MAGIC: u64 = u64::from_le_bytes(*b"placehd1");
 const SEALS: c_int = libc::F_SEAL_SEAL | libc::F_SEAL_SHRINK | libc::F_SEAL_GROW;
-const NO_ACCESS: c_int = libc::O_ACCMODE;
+const ACCESS: c_int = libc::O_WRONLY | libc::O_APPEND;
+/// The owner has no permissions, so that an open of `/dev/fd/N` that bypasses this library fails. A
+/// child that has changed its user cannot change the mode, and needs them. Only a process that has
+/// the descriptor, or may trace one that has it, can reach the memfd.
+const MODE: u32 = 0o066;
 /// Processes that adopt the same placeholder can take the permissions away from each other.
 const ADOPT_ATTEMPTS: u32 = 1_000;
 
@@ -73,12 +78,13 @@ impl Placeholder {
             start.write(header);
             start.add(1).cast::<u8>().copy_from(rest.as_ptr(), rest.len());
         }
-        let inaccessible = sys::open(&sys::proc_path(memfd.0), NO_ACCESS | libc::O_CLOEXEC, 0)
+        let inaccessible = sys::open(&sys::proc_path(memfd.0), ACCESS | libc::O_CLOEXEC, 0)
             // `ENOENT` means that /proc is not mounted, but would seem to concern the file.
             .map_err(
                 |error| if error.0 == libc::ENOENT { Errno(libc::EOPNOTSUPP) } else { error },
             )?;
-        call!(SYS_fchmod, memfd.0, 0)?;
+        call!(SYS_fchmod, memfd.0, MODE)?;
+        call!(SYS_flock, inaccessible.0, libc::LOCK_EX)?;
         call!(SYS_dup3, inaccessible.0, memfd.0, flags & libc::O_CLOEXEC)?;
         Ok((memfd, placeholder))
     }
@@ -97,20 +103,45 @@ impl Placeholder {
 
     /// The inode number of `fd`, if it looks like a placeholder. This cannot block.
     pub fn inode_of(fd: c_int) -> Option<u64> {
-        let matches = sys::fcntl(fd, libc::F_GETFL, 0).ok()? & libc::O_ACCMODE == NO_ACCESS
+        // A parent with an older library uses the access mode 3.
+        let access = sys::fcntl(fd, libc::F_GETFL, 0).ok()? & (libc::O_ACCMODE | libc::O_APPEND);
+        let matches = (access == ACCESS || access & libc::O_ACCMODE == libc::O_ACCMODE)
             && sys::fcntl(fd, libc::F_GET_SEALS, 0).ok()? & SEALS == SEALS;
         matches.then(|| sys::fstat(fd).ok())?.map(|stat| stat.st_ino)
     }
 
+    fn open_again(fd: c_int, flags: c_int) -> Result<Fd> {
+        let open = |_| {
+            let _ = call!(SYS_fchmod, fd, MODE | 0o600);
+            let memfd = sys::open(&sys::proc_path(fd), flags | libc::O_CLOEXEC, 0);
+            let _ = call!(SYS_fchmod, fd, MODE);
+            memfd
+        };
+        let is_final = |memfd: &Result<Fd>| !matches!(memfd, Err(Errno(libc::EACCES)));
+        (0..ADOPT_ATTEMPTS).map(open).find(is_final).unwrap_or(Err(Errno(libc::EACCES)))
+    }
+
+    /// Makes the descriptors `leaving` stop counting as holders of the placeholder behind `fd`. They
+    /// remain usable. If there are other holders, returns a probe on which flock(2) succeeds once
+    /// they are gone.
+    pub fn withdraw(fd: c_int, leaving: &[c_int]) -> Result<Option<OwnedFd>> {
+        let probe = Self::open_again(fd, ACCESS)?;
+        for fd in leaving {
+            let flags = if sys::survives_exec(*fd) { 0 } else { libc::O_CLOEXEC };
+            call!(SYS_dup3, probe.0, *fd, flags)?;
+        }
+        if call!(SYS_flock, probe.0, libc::LOCK_EX | libc::LOCK_NB).is_ok() {
+            return Ok(None);
+        }
+        // The file system may mark the probe as its own, which must not affect the descriptors.
+        drop(probe);
+        // SAFETY: the descriptor is new.
+        Ok(Some(unsafe { OwnedFd::from_raw_fd(Self::open_again(fd, ACCESS)?.release()) }))
+    }
+
     /// Maps an inherited placeholder.
     pub fn adopt(fd: c_int) -> Option<Self> {
-        let open = |_| {
-            let _ = call!(SYS_fchmod, fd, 0o600);
-            let memfd = sys::open(&sys::proc_path(fd), libc::O_RDWR | libc::O_CLOEXEC, 0);
-            let _ = call!(SYS_fchmod, fd, 0);
-            memfd.ok()
-        };
-        let memfd = (0..ADOPT_ATTEMPTS).find_map(open)?;
+        let memfd = Self::open_again(fd, libc::O_RDWR).ok()?;
         let len = usize::try_from(sys::fstat(memfd.0).ok()?.st_size).ok()?;
         let rest = len.checked_sub(size_of::<Header>())?;
         let placeholder = Self::map(&memfd, len).ok()?;

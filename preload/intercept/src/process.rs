@@ -11,8 +11,9 @@ use crate::description::Description;
 use crate::file_system::{Ending, FileSystem};
 use crate::layer::Layer;
 use crate::placeholder::Placeholder;
-use crate::sys::call;
-use crate::{table, working_directory};
+use crate::signals::{self, rescue};
+use crate::sys::{self, call};
+use crate::{heap, sanitizers, table, working_directory};
 
 /// `EX_IOERR`, the exit status of a program that would report success although it has lost data.
 const LOST_DATA: c_int = 74;
@@ -30,6 +31,7 @@ static IS_EXITING: AtomicBool = AtomicBool::new(false);
 
 unsafe extern "C" {
     fn on_exit(function: extern "C" fn(c_int, *mut c_void), argument: *mut c_void) -> c_int;
+    fn __cxa_at_quick_exit(function: extern "C" fn(*mut c_void, c_int), library: usize) -> c_int;
     fn fcloseall() -> c_int;
 }
 
@@ -41,11 +43,14 @@ pub fn install(file_system: Option<Box<dyn FileSystem>>, layers: Vec<Box<dyn Lay
     }
     OWNER.store(std::process::id(), Ordering::Relaxed);
     crate::calls::find_next_mmap();
+    signals::prepare();
+    sanitizers::watch_for_death();
     // SAFETY: the functions have the right signatures, and a preloaded library is never unloaded.
     unsafe {
         libc::pthread_atfork(Some(before_fork), None, Some(in_child));
         // Registered before the program starts, so it runs after all destructors, which may write.
         on_exit(at_exit, std::ptr::null_mut());
+        __cxa_at_quick_exit(at_quick_exit, 0);
     }
     let _ = inside(|| {
         working_directory::load();
@@ -96,7 +101,7 @@ fn adopt_descriptors() {
             None => Description::of_kernel_file(fd).map(Arc::new),
         };
         if let Some(description) = description {
-            // Calls on a descriptor beyond the table fail with `EBADF`.
+            // Calls on a descriptor beyond the table fail.
             let _ = table::insert(fd, description);
         }
     }
@@ -105,7 +110,12 @@ fn adopt_descriptors() {
 /// False in a signal handler that has interrupted this library, and in a child that has bypassed
 /// the fork handlers. Locks may be held in both cases.
 pub fn is_usable() -> bool {
-    !is_inside() && OWNER.load(Ordering::Relaxed) == std::process::id()
+    !is_inside() && is_owner()
+}
+
+/// False before [`install`], and in a child that has bypassed the fork handlers.
+pub fn is_owner() -> bool {
+    OWNER.load(Ordering::Relaxed) == std::process::id()
 }
 
 /// Writes back all files. Returns false if that failed for one.
@@ -116,14 +126,14 @@ fn write_back(is_last_chance: bool) -> bool {
             let result = description.write_back(*fd);
             result.is_err() && (!is_last_chance || description.report(result))
         });
-        Ok(failed.count() == 0)
+        Ok((failed.count() == 0) & file_system().map_or(true, FileSystem::write_back_mappings))
     };
     inside(all) == Ok(true)
 }
 
 /// Makes all writes visible to a process that is about to start. An error stays with its file.
 pub fn prepare_for_child() {
-    write_back_all();
+    rescue::unless_dying(write_back_all);
     CHILDREN.fetch_add(1, Ordering::Relaxed);
     let _ = file_system().map(FileSystem::drop_caches);
 }
@@ -140,19 +150,42 @@ pub fn write_back_all() -> bool {
 
 /// Writes back all files for the last time. Returns false if data was lost.
 pub fn end(ending: Ending) -> bool {
+    let is_interrupted = || is_inside() || signals::is_in_handler();
+    if ending == Ending::Exit && rescue::is_ready() && is_interrupted() {
+        return rescue::run();
+    }
     if !is_usable() {
         return true;
     }
-    IS_EXITING.store(ending == Ending::Exit, Ordering::Relaxed);
-    let is_complete = write_back(true);
+    let is_final = matches!(ending, Ending::Exit | Ending::Signal);
+    IS_EXITING.fetch_or(is_final, Ordering::Relaxed);
+    let is_complete = rescue::unless_dying(|| write_back(true));
     let _ = inside(|| {
         // A parent expects the locks to be free once it has waited for this process.
-        for fd in table::descriptors().filter(|_| ending == Ending::Exit) {
+        for fd in table::descriptors().filter(|_| is_final) {
             table::get(fd).inspect(|description| description.release_locks(fd, true));
         }
+        leave_files_to_heirs(ending);
         file_system().map(|file_system| file_system.end(ending))
     });
+    rescue::stop_if_dying();
     is_complete
+}
+
+fn leave_files_to_heirs(ending: Ending) {
+    let mut all = BTreeMap::<_, (Arc<Description>, Vec<c_int>)>::new();
+    for (fd, open) in table::descriptors().filter_map(|fd| Some((fd, table::verified(fd)?))) {
+        all.entry(Arc::as_ptr(&open)).or_insert((open, Vec::new())).1.push(fd);
+    }
+    let is_passed_on =
+        |fd: &c_int| ending == Ending::Daemon || ending == Ending::Exec && sys::survives_exec(*fd);
+    for (open, fds) in all.values() {
+        if fds.iter().any(is_passed_on) {
+            open.leave_to_heirs(fds[0], &[]);
+        } else if open.is_shared() {
+            open.leave_to_heirs(fds[0], fds);
+        }
+    }
 }
 
 /// Ends the program, and returns the status to exit with.
@@ -166,6 +199,10 @@ extern "C" fn at_exit(status: c_int, _: *mut c_void) {
         // fflush(3), it does not wait for a thread that is blocked on a stream.
         unsafe { fcloseall() };
     }
+    at_quick_exit(std::ptr::null_mut(), status);
+}
+
+extern "C" fn at_quick_exit(_: *mut c_void, status: c_int) {
     let new_status = exit_status(status);
     if new_status != status {
         let _ = call!(SYS_exit_group, new_status);
@@ -178,6 +215,8 @@ extern "C" fn before_fork() {
 
 extern "C" fn in_child() {
     OWNER.store(std::process::id(), Ordering::Relaxed);
+    heap::reset_after_fork();
+    signals::reset_after_fork();
     let _ = inside(|| {
         if let Ok(file_system) = file_system() {
             file_system.reset_after_fork();

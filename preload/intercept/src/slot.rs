@@ -12,11 +12,14 @@ pub struct Slot<T>(AtomicPtr<T>, PhantomData<Arc<T>>);
 const LOCKED: usize = 1;
 
 impl<T> Slot<T> {
+    /// An empty slot.
+    #[expect(clippy::new_without_default, reason = "slots are only created in constants")]
     pub const fn new() -> Self {
         assert!(align_of::<T>() > LOCKED);
         Self(AtomicPtr::new(std::ptr::null_mut()), PhantomData)
     }
 
+    /// True if the slot has no value. This takes no lock.
     pub fn is_empty(&self) -> bool {
         self.0.load(Ordering::Acquire).addr() & !LOCKED == 0
     }
@@ -31,6 +34,7 @@ impl<T> Slot<T> {
         }
     }
 
+    /// The value.
     pub fn get(&self) -> Option<Arc<T>> {
         if self.is_empty() {
             return None;
@@ -45,6 +49,7 @@ impl<T> Slot<T> {
         clone
     }
 
+    /// Sets the value, and returns the old one.
     pub fn replace(&self, new: Option<Arc<T>>) -> Option<Arc<T>> {
         let new = new.map_or(std::ptr::null(), Arc::into_raw);
         let old = self.lock();

@@ -4,7 +4,7 @@
 //! tables, one for byte streams and one for wide streams. Replacing those entries covers every
 //! stream, including `stdout` after a `dup2`, and the C++ streams that are built on it.
 //!
-//! If the tables cannot be changed, stdio on a placeholder fails with `EBADF`.
+//! If the tables cannot be changed, stdio on a placeholder fails.
 
 use std::ffi::CStr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -19,6 +19,10 @@ use crate::table::{self, on_layered, on_placeholder};
 const TABLE_WORDS: usize = 21;
 /// `_IO_ERR_SEEN`.
 const ERROR_SEEN: c_int = 0x20;
+/// `_IO_NO_READS`, `_IO_NO_WRITES` and `_IO_IS_APPENDING`.
+const NO_READS: c_int = 0x4;
+const NO_WRITES: c_int = 0x8;
+const IS_APPENDING: c_int = 0x1000;
 
 /// The start of `FILE`, as in `<bits/types/struct_FILE.h>`.
 #[repr(C)]
@@ -33,6 +37,28 @@ struct Stream {
 
 const _: () =
     assert!(std::mem::offset_of!(Stream, fd) == 112 && std::mem::offset_of!(Stream, offset) == 144);
+
+/// fdopen(3) on a placeholder, with the `flags` of open(2). glibc accepts only a mode that the
+/// kernel's descriptor permits, so the stream gets its real mode afterwards.
+pub fn create(fd: c_int, flags: c_int) -> *mut libc::FILE {
+    let appending = if flags & libc::O_APPEND == 0 { 0 } else { IS_APPENDING };
+    let mode = match flags & libc::O_ACCMODE {
+        libc::O_RDONLY => NO_WRITES,
+        libc::O_WRONLY => NO_READS | appending,
+        _ => appending,
+    };
+    // SAFETY: these are the function's types, and the stream is new.
+    unsafe {
+        let stream: *mut Stream = next!(fdopen(fd, c"w".as_ptr()));
+        if !stream.is_null() {
+            (*stream).flags = (*stream).flags & !NO_READS | mode;
+            if mode == NO_READS | IS_APPENDING {
+                seek(stream, 0, libc::SEEK_END);
+            }
+        }
+        stream.cast()
+    }
+}
 
 /// Replaces the entries, once. A process that never has such a descriptor is left alone.
 pub fn redirect() {

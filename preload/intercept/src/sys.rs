@@ -125,6 +125,10 @@ pub fn fcntl(fd: c_int, command: c_int, argument: c_int) -> Result<c_int> {
     call!(SYS_fcntl, fd, command, argument).map(int)
 }
 
+pub fn survives_exec(fd: c_int) -> bool {
+    fcntl(fd, libc::F_GETFD, 0) == Ok(0)
+}
+
 pub fn stat_at(directory: c_int, path: &CStr, flags: c_int) -> Result<libc::stat> {
     // SAFETY: zeros are a valid `stat`.
     let mut stat: libc::stat = unsafe { std::mem::zeroed() };
@@ -162,4 +166,8 @@ pub const fn is_kind(stat: &libc::stat, kind: u32) -> bool {
 pub fn page_bytes() -> usize {
     // SAFETY: no preconditions.
     usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4_096)
+}
+
+pub fn timespec(time: std::time::Duration) -> libc::timespec {
+    libc::timespec { tv_sec: time.as_secs().cast_signed(), tv_nsec: time.subsec_nanos().into() }
 }

@@ -7,6 +7,7 @@ use libc::c_int;
 
 use crate::boundary::{Errno, Result, Status, finish, inside, is_inside};
 use crate::description::Description;
+use crate::signals::rescue::unless_dying;
 use crate::slot::Slot;
 
 const PAGE_SLOTS: usize = 1024;
@@ -76,7 +77,7 @@ pub fn insert(fd: c_int, description: Arc<Description>) -> Result<()> {
 /// Removes `fd`, which is about to be closed, and returns the errors of delayed writes.
 pub fn close(fd: c_int) -> Result<()> {
     let removed = slot(fd).and_then(|slot| slot.replace(None));
-    removed.map_or(Ok(()), |description| description.remove_descriptor(fd))
+    removed.map_or(Ok(()), |description| unless_dying(|| description.remove_descriptor(fd)))
 }
 
 /// Removes `fd` for a call that cannot return the errors of delayed writes.
@@ -113,8 +114,8 @@ fn dispatch<T: Status>(
     ours: impl FnOnce(&Description) -> Result<T>,
 ) -> T {
     if has(fd) {
-        let call =
-            || verified(fd).filter(|found| is_ours(found)).map(|found| ours(&found)).transpose();
+        let run = |found: Arc<Description>| unless_dying(|| ours(&found));
+        let call = || verified(fd).filter(|found| is_ours(found)).map(run).transpose();
         if let Some(result) = inside(call).transpose() {
             return finish(result);
         }

@@ -1,9 +1,12 @@
 //! The buffer as a file system: the calls on names.
 
 use std::ffi::{CStr, CString, OsStr};
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use bb_client::blocking::Client;
 use bb_client::{AttributeChanges, DirectoryCursor, Entry, Place, SetTime};
@@ -11,13 +14,14 @@ use bb_hosted::paths::{self, MountPoints};
 use bb_hosted::status::as_statvfs;
 use bb_hosted::{credentials, learned_mount, log, preloading};
 use bb_intercept::{
-    Changes, DirectoryEntry, Ending, Errno, File, FileSystem, Listing, NewTime, Opened, Result,
-    Target,
+    Changes, DirectoryEntry, Ending, Errno, File, FileSystem, KernelFile, Listing, NewTime, Opened,
+    Result, Target,
 };
 use libc::c_int;
 
 use crate::connection::{self, CONFIG, connection, errno, lock, process};
 use crate::file::{BufferFile, Open};
+use crate::mapped::{self, MappedFile};
 use crate::position::{Position, kind_of, stat_of};
 use crate::{stat_ahead, token};
 
@@ -25,18 +29,31 @@ use crate::{stat_ahead, token};
 /// `ime:` path need an absolute name too.
 const DEFAULT_ROOT: &str = "/.burstbay";
 
+/// The mount point, without a trailing slash.
+pub static ROOT: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let configured = CONFIG.valid_settings().fuse_mount_point;
+    Some(configured.trim_end_matches('/'))
+        .filter(|root| !root.is_empty())
+        .unwrap_or(DEFAULT_ROOT)
+        .into()
+});
+
 pub struct Buffer {
-    root: Vec<u8>,
+    root: &'static [u8],
     mounts: MountPoints,
 }
 
 impl Buffer {
     pub fn new() -> Self {
         let settings = CONFIG.valid_settings();
-        let configured = Some(settings.fuse_mount_point.trim_end_matches('/'));
-        let root = configured.filter(|root| !root.is_empty()).unwrap_or(DEFAULT_ROOT).into();
-        Self { root, mounts: MountPoints::new(&settings.mount_point, &settings.fuse_mount_point) }
+        let mounts = MountPoints::new(&settings.mount_point, &settings.fuse_mount_point);
+        Self { root: &ROOT, mounts }
     }
+}
+
+pub fn report_loss(path: &[u8], errno: i32) {
+    let error = std::io::Error::from_raw_os_error(errno);
+    log::error(&format!("cannot write back '{}': {error}", path.escape_ascii()));
 }
 
 /// The client, with the calling thread's credentials.
@@ -67,6 +84,20 @@ fn modify<T>(
     let result = call(client, Position::resolved(client, target)?.place());
     stat_ahead::note_change();
     result.map(drop).map_err(errno)
+}
+
+/// The file of `target`, if its I/O goes through the mount.
+fn mapped_file(target: &Target) -> Result<Option<Arc<MappedFile>>> {
+    if mapped::is_empty() {
+        return Ok(None);
+    }
+    Ok(mapped::find(Position::of(target)?.lookup(&client()?)?.attributes.inode))
+}
+
+/// Makes this process's writes visible under the new name that `target` is about to get.
+fn write_back_for_new_name(target: &Target) -> Result<()> {
+    mapped_file(target)?.map_or(Ok(()), |file| file.write_back())?;
+    examine(target, Client::write_back_at)
 }
 
 /// Notes that the session may be all that keeps an open file from being deleted.
@@ -129,11 +160,11 @@ fn open_without_data(target: &Target, flags: c_int) -> Result<Opened> {
 
 impl FileSystem for Buffer {
     fn root(&self) -> &[u8] {
-        &self.root
+        self.root
     }
 
     fn is_mounted(&self) -> bool {
-        let Ok(root) = CString::new(self.root.clone()) else { return false };
+        let Ok(root) = CString::new(self.root) else { return false };
         let (root, name) = (root.as_ptr(), c"burstbay.statistics".as_ptr());
         // SAFETY: both are C strings, and a buffer of length 0 is not written.
         unsafe { libc::syscall(libc::SYS_getxattr, root, name, 0_usize, 0_usize) >= 0 }
@@ -182,18 +213,18 @@ impl FileSystem for Buffer {
         };
         let token = token::encode(&entry.handle, Some(&file.identity().map_err(errno)?));
         let open = Some(Open::new(file, connection()?));
-        let file =
-            BufferFile::new(token.clone(), flags, [&self.root[..], &target.path].concat(), open);
-        Ok(Opened {
-            kind: libc::S_IFREG,
-            inode: entry.attributes.inode,
-            token,
-            file: Some(Box::new(file)),
-        })
+        let (path, inode) = ([self.root, &target.path].concat(), entry.attributes.inode);
+        let file = BufferFile::new(token.clone(), flags, path, inode, open);
+        match mapped::find(inode) {
+            Some(mapped) if flags & libc::O_TRUNC != 0 => KernelFile.truncate(mapped.fd()?, 0)?,
+            Some(mapped) => mapped.refresh()?,
+            None => {}
+        }
+        Ok(Opened { kind: libc::S_IFREG, inode, token, file: Some(Box::new(file)) })
     }
 
-    fn restore(&self, path: &[u8], token: &[u8], flags: c_int) -> Box<dyn File> {
-        Box::new(BufferFile::new(token.to_vec(), flags, [&self.root, path].concat(), None))
+    fn restore(&self, path: &[u8], inode: u64, token: &[u8], flags: c_int) -> Box<dyn File> {
+        Box::new(BufferFile::new(token.to_vec(), flags, [self.root, path].concat(), inode, None))
     }
 
     fn list(&self, target: &Target) -> Result<Listing> {
@@ -221,7 +252,7 @@ impl FileSystem for Buffer {
     fn stat(&self, target: &Target) -> Result<libc::stat> {
         let entry = entry_from_batch(target)
             .map_or_else(|| Position::of(target)?.lookup(&client()?), Ok)?;
-        Ok(stat_of(&entry))
+        stat_of(&connection()?.client, &entry.attributes)
     }
 
     fn statvfs(&self) -> Result<libc::statvfs> {
@@ -237,7 +268,10 @@ impl FileSystem for Buffer {
             NewTime::Now => SetTime::Now,
             NewTime::At(ns) => SetTime::At(ns),
         };
-        let none = AttributeChanges::default();
+        let (none, mapped) = (AttributeChanges::default(), mapped_file(target)?);
+        if let (Some(file), Changes::Times(..)) = (&mapped, changes) {
+            file.write_back()?;
+        }
         modify(&client()?, target, |client, place| {
             let changes = match changes {
                 Changes::Size(size) => return client.truncate_at(place, size),
@@ -250,7 +284,11 @@ impl FileSystem for Buffer {
                 }
             };
             client.set_attributes(place, changes).map(drop)
-        })
+        })?;
+        match (mapped, changes) {
+            (Some(file), Changes::Size(size)) => KernelFile.truncate(file.fd()?, size),
+            _ => Ok(()),
+        }
     }
 
     fn mkdir(&self, target: &Target, mode: u32) -> Result<()> {
@@ -270,6 +308,7 @@ impl FileSystem for Buffer {
     }
 
     fn link(&self, from: &Target, to: &Target) -> Result<()> {
+        write_back_for_new_name(from)?;
         let to = Position::of(to)?;
         modify(&client()?, from, |client, from| client.link(from, to.place()))
     }
@@ -284,6 +323,10 @@ impl FileSystem for Buffer {
     }
 
     fn rename(&self, from: &Target, to: &Target, flags: u32) -> Result<()> {
+        write_back_for_new_name(from)?;
+        if flags & libc::RENAME_EXCHANGE != 0 {
+            write_back_for_new_name(to)?;
+        }
         let to = Position::of(to)?;
         note_unlink()?;
         modify(&client()?, from, |client, from| client.rename_at(from, to.place(), flags))
@@ -329,6 +372,23 @@ impl FileSystem for Buffer {
 
     fn reset_after_fork(&self) {
         connection::reset_after_fork();
+        mapped::reset_after_fork();
+    }
+
+    fn note_unmap(&self, addresses: Range<usize>) {
+        mapped::note_unmap(&addresses);
+    }
+
+    fn write_back_mappings(&self) -> bool {
+        mapped::write_back_all()
+    }
+
+    fn written_files(&self) -> Vec<Vec<u8>> {
+        connection::written_files()
+    }
+
+    fn save(&self, patience: Duration, note_progress: fn()) -> bool {
+        connection::save(patience, note_progress)
     }
 
     fn end(&self, ending: Ending) {
@@ -336,7 +396,6 @@ impl FileSystem for Buffer {
     }
 
     fn report_loss(&self, path: &[u8], errno: i32) {
-        let error = std::io::Error::from_raw_os_error(errno);
-        log::error(&format!("cannot write back '{}': {error}", path.escape_ascii()));
+        report_loss(path, errno);
     }
 }

@@ -1,15 +1,25 @@
 //! The process's settings and its connection to the cluster, which is made on first use.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, Once, OnceLock, PoisonError};
+use std::time::Duration;
 
 use bb_client::ClientOptions;
 use bb_client::blocking::Client;
 use bb_client::config::{Config, Overrides};
+use bb_hosted::heirs::KeptFiles;
 use bb_hosted::{credentials, log};
 use bb_intercept::{Ending, Errno, Result};
+use bb_proto::Fid;
 
+use crate::buffer::report_loss;
 use crate::stat_ahead::StatAhead;
+
+/// The interval at which the files that are kept for other processes are checked.
+const HEIR_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a dying process waits for the end of its session, which would otherwise expire.
+const SESSION_END_PATIENCE: Duration = Duration::from_secs(1);
 
 /// The settings at the start of the program.
 pub static CONFIG: LazyLock<Config> = LazyLock::new(|| Config::load(&Overrides::new()));
@@ -24,6 +34,8 @@ pub struct Process {
     /// Held while a thread connects.
     connecting: Mutex<()>,
     pub stat_ahead: Mutex<StatAhead>,
+    /// Held while a thread changes the set of mapped files.
+    pub mappings: Mutex<()>,
 }
 
 pub struct Connection {
@@ -33,9 +45,21 @@ pub struct Connection {
     pub files: AtomicUsize,
     /// Set once the end of the session could release a lock or delete an open file.
     pub is_irreplaceable: AtomicBool,
+    /// The open files that were written: the absolute path of each, and the number of its opens.
+    pub written: Mutex<BTreeMap<Fid, (Vec<u8>, usize)>>,
+    kept: OnceLock<KeptFiles>,
 }
 
 impl Connection {
+    /// The files that stay open for other processes.
+    pub fn kept(&self) -> &KeptFiles {
+        self.kept.get_or_init(|| {
+            let check = || _ = current().inspect(|connection| connection.kept().close_unused());
+            self.client.call_periodically(HEIR_CHECK_INTERVAL, check);
+            KeptFiles::default()
+        })
+    }
+
     pub fn is_usable(&self) -> bool {
         !self.has_ended.load(Ordering::Acquire) && !self.client.is_broken()
     }
@@ -94,6 +118,8 @@ pub fn connection() -> Result<Arc<Connection>> {
         has_ended: AtomicBool::new(false),
         files: AtomicUsize::new(0),
         is_irreplaceable: AtomicBool::new(false),
+        written: Mutex::default(),
+        kept: OnceLock::new(),
     });
     let _previous = lock(&process().connection).replace(connection.clone());
     Ok(connection)
@@ -120,19 +146,41 @@ fn connect() -> Result<Client> {
     })
 }
 
+pub fn written_files() -> Vec<Vec<u8>> {
+    let paths = |it: Arc<Connection>| lock(&it.written).values().map(|it| it.0.clone()).collect();
+    current().map(paths).unwrap_or_default()
+}
+
+/// Writes back all files for a dying process. Returns false after it has reported a loss.
+pub fn save(patience: Duration, note_progress: fn()) -> bool {
+    let Some(connection) = current() else { return true };
+    let names = lock(&connection.written).clone();
+    // If the client has stopped, each file reports its own state afterwards.
+    let failed = connection.client.write_back_all(patience, note_progress).unwrap_or_default();
+    for (fid, error) in &failed {
+        let name = names.get(fid).map_or_else(|| fid.to_string().into(), |it| it.0.clone());
+        report_loss(&name, error.errno());
+    }
+    failed.is_empty()
+}
+
 /// Ends the session. Before an exec, an irreplaceable one is left to expire instead: the exec may
-/// fail, and the next program may need an unlinked file.
+/// fail. So is one whose inherited files no keeper has taken.
 pub fn end(ending: Ending) {
     let Some(connection) = current() else { return };
     let is_needed = connection.is_irreplaceable.load(Ordering::Acquire)
         && connection.files.load(Ordering::Acquire) > 0;
-    if ending == Ending::Exec && is_needed {
+    let has_heirs = connection.kept.get().is_some_and(|kept| !kept.hand_over(&CONFIG));
+    if has_heirs || matches!(ending, Ending::Exec | Ending::Daemon) && is_needed {
         return connection.client.report_usage();
     }
     if connection.has_ended.swap(true, Ordering::AcqRel) {
         return;
     }
-    if let Err(error) = connection.client.shut_down() {
+    if ending == Ending::Signal {
+        // The exit of the client's thread could wait for the program's heap.
+        connection.client.abandon_session(SESSION_END_PATIENCE);
+    } else if let Err(error) = connection.client.shut_down() {
         log::error(&format!("failed to close the session cleanly: {error}"));
     }
 }

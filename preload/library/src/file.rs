@@ -1,21 +1,19 @@
 //! An open file of the buffer: the bottom of its stack of layers.
 
-use std::ffi::CString;
-use std::os::fd::{FromRawFd, OwnedFd};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
-use bb_client::private_fd::GuardedFd;
 use bb_client::{Place, blocking};
-use bb_hosted::status::as_stat;
-use bb_hosted::{credentials, syscalls};
+use bb_hosted::credentials;
 use bb_intercept::{Errno, File, KernelFile, Lock, LockKind, LockOwner, Result};
+use bb_proto::Fid;
 use libc::c_int;
 
-use crate::connection::{Connection, connection, errno, is_in_use, lock};
+use crate::connection::{CONFIG, Connection, connection, errno, is_in_use, lock};
 use crate::position::stat_of;
-use crate::{stat_ahead, token};
+use crate::{mapped, stat_ahead, token};
 
 /// Maximum size of one client read. A read's plan takes memory in proportion to its size.
 const READ_BYTES_MAX: usize = 64 << 20;
@@ -27,14 +25,24 @@ pub struct BufferFile {
     path: Vec<u8>,
     /// `None` until an inherited file is first used.
     open: Mutex<Option<Arc<Open>>>,
-    mounted: OnceLock<GuardedFd>,
-    /// True once the transfers go through the kernel's mount.
-    uses_mount: AtomicBool,
+    inode: u64,
+    /// Set once the transfers go through the kernel's mount.
+    mapped: OnceLock<mapped::User>,
+    /// The latest [`mapped::version`] at which reads, and writes, did not need the mount.
+    unmapped_at: [AtomicU64; 2],
+    /// True if the file must stay open for other processes.
+    is_kept: AtomicBool,
     /// True if the client may hold writes that the servers lack.
     is_dirty: AtomicBool,
     has_locked: AtomicBool,
     /// True if a client has failed while it may have held such writes, or locks.
     has_lost: AtomicBool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    Write,
 }
 
 /// The file in one connection.
@@ -43,13 +51,26 @@ pub struct Open {
     /// The `O_APPEND` setting of `file`. A write holds the lock.
     appends: RwLock<bool>,
     connection: Arc<Connection>,
+    /// Set once the open counts among the connection's written files.
+    written: OnceLock<Fid>,
 }
 
 impl Open {
     /// `file` was opened without `O_APPEND`.
     pub fn new(file: blocking::File, connection: Arc<Connection>) -> Self {
         connection.files.fetch_add(1, Ordering::AcqRel);
-        Self { file, appends: RwLock::new(false), connection }
+        Self { file, appends: RwLock::new(false), connection, written: OnceLock::new() }
+    }
+
+    fn note_write(&self, file: &BufferFile) -> Result<()> {
+        if self.written.get().is_none() {
+            let fid = token::handle(&file.token)?.fid();
+            let mut all = lock(&self.connection.written);
+            if self.written.set(fid).is_ok() {
+                all.entry(fid).or_insert_with(|| (file.path.clone(), 0)).1 += 1;
+            }
+        }
+        Ok(())
     }
 
     fn write_at(&self, buffers: &[&[u8]], offset: u64) -> bb_client::Result<usize> {
@@ -79,18 +100,32 @@ impl Open {
 impl Drop for Open {
     fn drop(&mut self) {
         self.connection.files.fetch_sub(1, Ordering::AcqRel);
+        if let Some(fid) = self.written.get() {
+            let mut all = lock(&self.connection.written);
+            if let Some((path, opens @ 2..)) = all.remove(fid) {
+                all.insert(*fid, (path, opens - 1));
+            }
+        }
     }
 }
 
 impl BufferFile {
-    pub fn new(token: Vec<u8>, flags: c_int, path: Vec<u8>, open: Option<Open>) -> Self {
+    pub fn new(
+        token: Vec<u8>,
+        flags: c_int,
+        path: Vec<u8>,
+        inode: u64,
+        open: Option<Open>,
+    ) -> Self {
         Self {
             token,
             flags: flags & !libc::O_APPEND,
             path,
             open: Mutex::new(open.map(Arc::new)),
-            mounted: OnceLock::new(),
-            uses_mount: AtomicBool::new(false),
+            inode,
+            mapped: OnceLock::new(),
+            unmapped_at: Default::default(),
+            is_kept: AtomicBool::new(false),
             is_dirty: AtomicBool::new(false),
             has_locked: AtomicBool::new(false),
             has_lost: AtomicBool::new(false),
@@ -120,7 +155,9 @@ impl BufferFile {
     }
 
     fn modify<T>(&self, call: impl FnOnce(&Open) -> bb_client::Result<T>) -> Result<T> {
-        let result = call(&*self.open()?).map_err(errno);
+        let open = self.open()?;
+        open.note_write(self)?;
+        let result = call(&open).map_err(errno);
         self.is_dirty.store(true, Ordering::Release);
         stat_ahead::note_change();
         result
@@ -137,33 +174,49 @@ impl BufferFile {
         if self.has_lost.load(Ordering::Acquire) { Err(Errno(libc::EIO)) } else { Ok(()) }
     }
 
-    /// The descriptor on the mount, if the transfers have to use it.
-    fn io_descriptor(&self) -> Result<Option<c_int>> {
-        let mounted = self.mounted.get().filter(|_| self.uses_mount.load(Ordering::Acquire));
-        mounted.map(|fd| fd.checked().map_err(|_| Errno(libc::EIO))).transpose()
+    /// The file on the mount, if this access has to use it to agree with a shared mapping.
+    fn mapped_for(&self, access: Access) -> Result<Option<&mapped::User>> {
+        let (version, checked) = (mapped::version(self.inode), &self.unmapped_at[access as usize]);
+        if self.mapped.get().is_some() || version == checked.load(Ordering::Acquire) {
+            return Ok(self.mapped.get());
+        }
+        if let Some(file) = mapped::join(self.inode) {
+            return Ok(Some(self.mapped.get_or_init(|| file)));
+        }
+        if access == Access::Write && mapped::is_mapped(self.inode)? {
+            return self.use_mount().map(Some);
+        }
+        // A mapping that is gone by now may have changed the file.
+        self.invalidate(-1)?;
+        checked.store(version, Ordering::Release);
+        Ok(None)
+    }
+
+    /// Sends the process's I/O in this file through the mount from now on.
+    fn use_mount(&self) -> Result<&mapped::User> {
+        let file = match mapped::join(self.inode) {
+            Some(file) => file.refresh().map(|()| file)?,
+            None => mapped::add(self.inode, &self.path, self.open_on_mount(libc::O_RDWR)?)?,
+        };
+        Ok(self.mapped.get_or_init(|| file))
     }
 
     /// Opens the same file on the kernel's mount. Fails with `ENODEV` if it is not there.
-    fn open_on_mount(&self) -> Result<GuardedFd> {
-        let missing = Errno(libc::ENODEV);
-        let path = CString::new(self.path.clone()).map_err(|_| missing)?;
-        let flags = self.flags & libc::O_ACCMODE | libc::O_CLOEXEC | libc::O_NONBLOCK;
-        let fd = syscalls::open(&path, flags, 0).map_err(|_| missing)?;
-        // SAFETY: the descriptor is new.
-        let owned = unsafe { OwnedFd::from_raw_fd(fd) };
-        if KernelFile.stat(fd)?.st_ino != self.stat(fd)?.st_ino {
-            return Err(missing);
-        }
-        GuardedFd::private(owned).map_err(|_| Errno(libc::ENOMEM))
+    fn open_on_mount(&self, access: c_int) -> Result<OwnedFd> {
+        // An inode number is not reused while the file is open.
+        let _open = self.open()?;
+        let is_same = |fd: &OwnedFd| {
+            KernelFile.stat(fd.as_raw_fd()).is_ok_and(|stat| stat.st_ino == self.inode)
+        };
+        let paths = [self.path.clone(), mapped::path_of(&token::handle(&self.token)?)];
+        let mut opened = paths.into_iter().filter_map(|path| mapped::open(path, access).ok());
+        opened.find(is_same).ok_or(Errno(libc::ENODEV))
     }
 
-    /// Makes the mount send its buffered writes, which it does when any descriptor is closed.
     fn flush_mount(&self) -> Result<()> {
-        let Some(fd) = self.io_descriptor()? else { return Ok(()) };
-        syscalls::fcntl(fd, libc::F_DUPFD_CLOEXEC, 0)
-            .and_then(syscalls::close)
-            .map(drop)
-            .map_err(errno)
+        let file =
+            mapped::find(self.inode).filter(|_| self.flags & libc::O_ACCMODE != libc::O_RDONLY);
+        file.map_or(Ok(()), |file| file.write_back())
     }
 }
 
@@ -179,9 +232,9 @@ fn client_lock(owner: LockOwner, lock: &Lock) -> bb_client::Lock {
 
 /// Makes the call on the mount and returns, if the transfers have to use it.
 macro_rules! prefer_mount {
-    ($self:ident.$name:ident($($argument:expr),*)) => {
-        if let Some(fd) = $self.io_descriptor()? {
-            return KernelFile.$name(fd, $($argument),*);
+    ($access:ident, $self:ident.$name:ident($($argument:expr),*)) => {
+        if let Some(file) = $self.mapped_for(Access::$access)? {
+            return KernelFile.$name(file.fd()?, $($argument),*);
         }
     };
 }
@@ -192,7 +245,7 @@ impl File for BufferFile {
     }
 
     fn read_at(&self, _: c_int, buffers: &mut [&mut [u8]], offset: u64) -> Result<usize> {
-        prefer_mount!(self.read_at(buffers, offset));
+        prefer_mount!(Read, self.read_at(buffers, offset));
         let open = self.open()?;
         let [out] = buffers else { return open.file.preadv(buffers, offset).map_err(errno) };
         let mut done = 0;
@@ -207,62 +260,60 @@ impl File for BufferFile {
     }
 
     fn write_at(&self, _: c_int, buffers: &[&[u8]], offset: u64) -> Result<usize> {
-        prefer_mount!(self.write_at(buffers, offset));
+        prefer_mount!(Write, self.write_at(buffers, offset));
         self.modify(|open| open.write_at(buffers, offset))
     }
 
     fn append(&self, _: c_int, buffers: &[&[u8]]) -> Result<(usize, u64)> {
-        prefer_mount!(self.append(buffers));
+        prefer_mount!(Write, self.append(buffers));
         self.modify(|open| open.write_alone(buffers, None))
     }
 
     fn size(&self, _: c_int) -> Result<u64> {
-        prefer_mount!(self.size());
+        prefer_mount!(Read, self.size());
         self.open()?.file.size().map_err(errno)
     }
 
-    fn stat(&self, fd: c_int) -> Result<libc::stat> {
+    fn stat(&self, _: c_int) -> Result<libc::stat> {
         let open = self.open()?;
         let client = open.connection.client.acting_as(credentials::current());
-        let mut stat = match client.lookup(Place::Handle(&token::handle(&self.token)?)) {
-            Ok(entry) => stat_of(&entry),
+        let mut attributes = match client.lookup(Place::Handle(&token::handle(&self.token)?)) {
+            Ok(entry) => entry.attributes,
             // The file has no name any more, or the backing file system is down.
             Err(error) => {
-                let mut stat = as_stat(&open.file.fstat().map_err(errno)?);
+                let mut attributes = open.file.fstat().map_err(errno)?;
+                attributes.blocks = attributes.blocks.max(attributes.size.div_ceil(512));
                 if error.errno() == libc::ESTALE {
-                    stat.st_nlink = 0;
+                    attributes.links = 0;
                 }
-                stat
+                attributes
             }
         };
-        if open.file.size_hint().map_err(errno)?.cast_signed() != stat.st_size {
+        if open.file.size_hint().map_err(errno)? != attributes.size {
             // Later reads must agree with this size.
-            stat.st_size = open.file.size().map_err(errno)?.cast_signed();
+            attributes.size = open.file.size().map_err(errno)?;
         }
-        if self.io_descriptor()?.is_some() {
-            stat.st_size = self.size(fd)?.cast_signed();
-        }
-        Ok(stat)
+        stat_of(&client, &attributes)
     }
 
     fn truncate(&self, _: c_int, size: u64) -> Result<()> {
-        prefer_mount!(self.truncate(size));
+        prefer_mount!(Write, self.truncate(size));
         self.modify(|open| open.file.truncate(size))
     }
 
     fn allocate(&self, _: c_int, mode: c_int, offset: u64, len: u64) -> Result<()> {
-        prefer_mount!(self.allocate(mode, offset, len));
+        prefer_mount!(Write, self.allocate(mode, offset, len));
         self.modify(|open| open.file.allocate(mode, offset, len))
     }
 
     fn find_extent(&self, _: c_int, offset: u64, is_hole: bool) -> Result<u64> {
-        prefer_mount!(self.find_extent(offset, is_hole));
+        prefer_mount!(Read, self.find_extent(offset, is_hole));
         let file = &self.open()?.file;
         if is_hole { file.seek_hole(offset) } else { file.seek_data(offset) }.map_err(errno)
     }
 
     fn sync(&self, _: c_int) -> Result<()> {
-        prefer_mount!(self.sync());
+        prefer_mount!(Read, self.sync());
         self.flush(blocking::File::fsync)
     }
 
@@ -271,6 +322,7 @@ impl File for BufferFile {
     }
 
     fn invalidate(&self, _: c_int) -> Result<()> {
+        mapped::find(self.inode).map_or(Ok(()), |file| file.refresh())?;
         self.current().map_or(Ok(()), |open| open.file.discard_cached_state().map_err(errno))
     }
 
@@ -302,18 +354,34 @@ impl File for BufferFile {
         }))
     }
 
-    fn mounted_descriptor(&self, _: c_int, is_for_io: bool) -> Result<c_int> {
-        // An open makes the mount drop outdated pages, so it happens even if one has been kept.
-        let fresh = self.open_on_mount();
-        let mounted = match self.mounted.get() {
-            Some(kept) => kept,
-            None => fresh.map(|fresh| self.mounted.get_or_init(|| fresh))?,
+    fn map(
+        &self,
+        _: c_int,
+        is_shared: bool,
+        mmap: &dyn Fn(c_int) -> Result<usize>,
+    ) -> Result<usize> {
+        let address = if is_shared && self.flags & libc::O_ACCMODE == libc::O_RDWR {
+            mmap(self.use_mount()?.fd()?)?
+        } else {
+            mmap(self.open_on_mount(libc::O_RDONLY)?.as_raw_fd())?
         };
-        self.uses_mount.fetch_or(is_for_io, Ordering::AcqRel);
-        mounted.checked().map_err(|_| Errno(libc::EIO))
+        if is_shared {
+            mapped::note_mapping(self.inode);
+        }
+        Ok(address)
     }
 
-    fn close(&self, _: c_int) -> Result<()> {
+    fn keep_for_heirs(&self, _: c_int, probe: OwnedFd) -> Result<()> {
+        let (open, file) = (self.open()?, (token::identity(&self.token)?, self.flags));
+        open.connection.kept().add(&CONFIG, file, probe, open.clone()).map_err(errno)?;
+        self.is_kept.store(true, Ordering::Release);
+        Ok(())
+    }
+
+    fn close(&self, fd: c_int) -> Result<()> {
+        if self.is_kept.load(Ordering::Acquire) {
+            return self.write_back(fd);
+        }
         self.flush_mount().and(self.flush(blocking::File::close_shared))
     }
 }

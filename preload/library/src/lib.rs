@@ -4,9 +4,13 @@
 mod buffer;
 mod connection;
 mod file;
+mod mapped;
 mod position;
 mod stat_ahead;
 mod token;
+
+#[global_allocator]
+static HEAP: bb_intercept::Heap = bb_intercept::Heap;
 
 /// The dynamic loader calls this before the program's `main`.
 #[used]
@@ -15,6 +19,7 @@ static CONSTRUCTOR: extern "C" fn() = start;
 
 extern "C" fn start() {
     let errno = bb_hosted::syscalls::errno();
+    bb_hosted::keeper::run_if_requested();
     bb_intercept::install(Some(Box::new(buffer::Buffer::new())), Vec::new());
     bb_hosted::syscalls::set_errno(errno);
 }

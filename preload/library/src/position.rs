@@ -2,20 +2,29 @@
 
 use bb_client::blocking::Client;
 use bb_client::{Entry, Handle, Place};
-use bb_intercept::{Errno, Result, Target};
+use bb_intercept::{Errno, File, KernelFile, Result, Target};
+use bb_proto::meta::Attributes;
 
-use crate::connection::errno;
-use crate::token;
+use crate::connection::{CONFIG, errno};
+use crate::{mapped, token};
 
 pub const fn kind_of(entry: &Entry) -> u32 {
     entry.attributes.mode & libc::S_IFMT
 }
 
 /// The result of stat(2). An entry's blocks include the buffered data, and leave out holes.
-pub fn stat_of(entry: &Entry) -> libc::stat {
-    let mut stat = bb_hosted::status::as_stat(&entry.attributes);
-    stat.st_blocks = entry.attributes.blocks.cast_signed();
-    stat
+pub fn stat_of(client: &Client, attributes: &Attributes) -> Result<libc::stat> {
+    bb_hosted::device::learn(client, || CONFIG.valid_settings().mount_point);
+    let mut stat = bb_hosted::status::as_stat(attributes);
+    stat.st_blocks = attributes.blocks.cast_signed();
+    if let Some(file) = mapped::find(stat.st_ino) {
+        let on_mount = KernelFile.stat(file.fd()?)?;
+        // The mapping may have filled any hole.
+        (stat.st_size, stat.st_blocks) = (on_mount.st_size, (on_mount.st_size + 511) / 512);
+        (stat.st_mtime, stat.st_mtime_nsec) = (on_mount.st_mtime, on_mount.st_mtime_nsec);
+        (stat.st_ctime, stat.st_ctime_nsec) = (on_mount.st_ctime, on_mount.st_ctime_nsec);
+    }
+    Ok(stat)
 }
 
 /// A target whose anchor is decoded.

@@ -267,7 +267,7 @@ static void bypasses(void)
     int fd = create("bypassed", "b");
     if (!is_kernel) {
         FAILS(syscall(SYS_pread64, fd, &byte, 1, 0), EBADF);
-        FAILS(syscall(SYS_write, fd, "x", 1), EBADF);
+        FAILS(syscall(SYS_write, fd, "x", 1), EPERM);
     }
     CHECK(syscall(SYS_dup3, open("/dev/zero", O_RDONLY), fd, 0) == fd);
     CHECK(pread(fd, &byte, 1, 0) == 1 && byte == 0 && close(fd) == 0);

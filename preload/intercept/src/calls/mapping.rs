@@ -1,21 +1,36 @@
 //! mmap(2). A placeholder maps the file on the kernel's mount, or else a copy of it.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use libc::{c_int, c_void, off_t};
 
-use crate::boundary::{Errno, Result, inside, set_errno, unsigned};
+use crate::boundary::{Errno, Result, finish, inside, is_inside, set_errno, unsigned};
 use crate::description::Description;
 use crate::mapped_copy::MappedCopy;
 use crate::sys::{self, call};
 use crate::{process, table};
 
 type Mmap = unsafe extern "C" fn(*mut c_void, usize, c_int, c_int, c_int, off_t) -> *mut c_void;
+type Munmap = unsafe extern "C" fn(usize, usize) -> c_int;
 
 /// The address of the next `mmap`, or 0 before [`find_next_mmap`].
 static NEXT: AtomicUsize = AtomicUsize::new(0);
+static NEXT_MUNMAP: AtomicUsize = AtomicUsize::new(0);
+/// Set once the process has mapped a file of the mount with `MAP_SHARED`.
+static HAS_SHARED: AtomicBool = AtomicBool::new(false);
 
 export! {
+    fn munmap(address: usize, len: usize) -> c_int {
+        let status = match NEXT_MUNMAP.load(Ordering::Relaxed) {
+            0 => finish(call!(SYS_munmap, address, len).map(sys::int)),
+            next => std::mem::transmute::<usize, Munmap>(next)(address, len),
+        };
+        if status == 0 && HAS_SHARED.load(Ordering::Relaxed) && !is_inside() {
+            let addresses = address..address + len;
+            let _ = inside(|| process::file_system().map(|system| system.note_unmap(addresses)));
+        }
+        status
+    }
     fn mmap | mmap64(
         address: *mut c_void, len: usize, protection: c_int, flags: c_int, fd: c_int, offset: off_t
     ) -> *mut c_void {
@@ -41,6 +56,7 @@ export! {
 /// and the allocator may call `mmap`.
 pub fn find_next_mmap() {
     NEXT.store(next_address!(mmap64), Ordering::Relaxed);
+    NEXT_MUNMAP.store(next_address!(munmap), Ordering::Relaxed);
 }
 
 /// `map` makes the program's call with another descriptor and offset.
@@ -64,12 +80,16 @@ fn map_placeholder(
     }
     let (file, follows_writes) = (open.readable_file(fd)?, is_shared && access == libc::O_RDWR);
     let mounted = if process::is_mounted() {
-        write_back_file(open).and_then(|()| file.mounted_descriptor(fd, follows_writes))
+        if follows_writes {
+            crate::signals::arm()?;
+        }
+        HAS_SHARED.fetch_or(is_shared, Ordering::Relaxed);
+        write_back_file(open).and_then(|()| file.map(fd, is_shared, &|fd| map(fd, offset)))
     } else {
         Err(Errno(libc::ENODEV))
     };
     if writes_file || mounted != Err(Errno(libc::ENODEV)) {
-        return map(mounted?, offset);
+        return mounted;
     }
     let len = len.checked_next_multiple_of(sys::page_bytes()).ok_or(Errno(libc::ENOMEM))?;
     let (copy, memfd) = MappedCopy::new(file, fd, start, len)?;

@@ -15,6 +15,8 @@ mod numbered;
 mod open;
 mod paths;
 mod programs;
+mod signals;
+mod spawn;
 mod status;
 mod stdio;
 mod transfer;

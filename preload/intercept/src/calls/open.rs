@@ -57,7 +57,7 @@ pub fn named(at: c_int, path: Text<'_>, flags: c_int) -> Named<'_> {
     Named::new(at, path, lookup).careful(flags & libc::O_CREAT != 0)
 }
 
-fn open_at(at: c_int, path: Text<'_>, flags: c_int, mode: mode_t) -> c_int {
+pub fn open_at(at: c_int, path: Text<'_>, flags: c_int, mode: mode_t) -> c_int {
     on_path(
         named(at, path, flags),
         // SAFETY: these are the function's types, and the path is null or a C string.

@@ -84,7 +84,7 @@ export! {
 }
 
 /// Follows a change of the kernel's working directory, and returns its status.
-fn changed(status: c_int) -> c_int {
+pub fn changed(status: c_int) -> c_int {
     if status == 0 && process::file_system().is_ok() && !is_inside() {
         let _ = inside(|| {
             working_directory::load();
@@ -95,11 +95,16 @@ fn changed(status: c_int) -> c_int {
 }
 
 fn enter(system: &dyn FileSystem, target: &Target) -> Result<c_int> {
+    working_directory::enter(enterable(system, target)?).map(done)
+}
+
+/// The absolute path of `target`, if it can become the working directory.
+pub fn enterable(system: &dyn FileSystem, target: &Target) -> Result<Vec<u8>> {
     if !sys::is_kind(&system.stat(target)?, libc::S_IFDIR) {
         return Err(Errno(libc::ENOTDIR));
     }
     system.access(target, libc::X_OK.cast_unsigned())?;
-    working_directory::enter(canonical(system, target)?).map(done)
+    canonical(system, target)
 }
 
 /// The text of a link in /proc that the kernel would show as a placeholder or a stand-in.

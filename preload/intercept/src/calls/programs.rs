@@ -29,6 +29,12 @@ export! {
     fn execv(program: Text<'_>, arguments: *const Text<'_>) -> c_int {
         execve(program, arguments, environ)
     }
+    // The parent of daemon(3) exits with a call that cannot be intercepted.
+    fn daemon(keeps_directory: c_int, keeps_streams: c_int) -> c_int {
+        process::end(Ending::Daemon);
+        let status = next!(daemon(keeps_directory, keeps_streams));
+        super::paths::changed(status)
+    }
     fn _exit | _Exit(status: c_int) -> () {
         let (): () = next!(_exit(process::exit_status(status)));
     }
@@ -87,7 +93,8 @@ export_with_hook! {
     process::end(Ending::Exec);
     execvp execvpe execl execlp execle fexecve execveat
 }
-export_with_hook!(process::prepare_for_child(); posix_spawn posix_spawnp system popen);
+export_with_hook!(process::prepare_for_child(); system popen);
+export_with_hook!(crate::signals::note_abort(); abort __assert_fail);
 
 /// Stands in for a function that this C library lacks.
 extern "C" fn missing() -> c_int {

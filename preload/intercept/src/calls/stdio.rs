@@ -10,8 +10,8 @@ use super::descriptors;
 use super::open::{add_layers, named, open_target};
 use crate::boundary::{Errno, Result, Text, errno, fail};
 use crate::locate::on_path;
-use crate::sys;
 use crate::table::{self, on_placeholder};
+use crate::{streams, sys};
 
 export! {
     fn fopen | fopen64(path: Text<'_>, mode: Text<'_>) -> *mut FILE {
@@ -29,7 +29,7 @@ export! {
             open.set_flags(present | wanted & libc::O_APPEND);
             Ok(wanted)
         });
-        if flags < 0 { null_mut() } else { next!(fdopen(fd, Text::from(plain_mode(flags)))) }
+        if flags < 0 { null_mut() } else { streams::create(fd, flags) }
     }
     fn freopen | freopen64(path: Text<'_>, mode: Text<'_>, stream: *mut FILE) -> *mut FILE {
         reopen(path, mode, stream)
@@ -98,9 +98,9 @@ fn open_stream(
 
 /// Creates a stream on a new descriptor, or closes it.
 fn attach(fd: c_int, flags: c_int) -> *mut FILE {
-    // SAFETY: these are the functions' types, and the descriptor has no other owner.
+    // SAFETY: the descriptor has no other owner.
     unsafe {
-        let stream: *mut FILE = next!(fdopen(fd, Text::from(plain_mode(flags))));
+        let stream = streams::create(fd, flags);
         if stream.is_null() {
             let errno = errno();
             descriptors::close(fd);

@@ -1,0 +1,76 @@
+//! The functions that set signal actions, and the start of a thread.
+
+use libc::{c_int, c_void, pthread_attr_t, pthread_t};
+
+use crate::boundary::{finish, is_inside};
+use crate::process;
+use crate::signals::{actions, stack};
+
+type Start = unsafe extern "C-unwind" fn(*mut c_void) -> *mut c_void;
+
+export! {
+    fn sigaction | __sigaction(
+        number: c_int, new: *const libc::sigaction, old: *mut libc::sigaction
+    ) -> c_int {
+        let new = new.as_ref().copied();
+        finish(actions::exchange(number, new.as_ref()).map(|before| {
+            if !old.is_null() {
+                old.write(before);
+            }
+            0
+        }))
+    }
+    fn signal | bsd_signal | ssignal(number: c_int, handler: usize) -> isize {
+        set_handler(number, handler, || next!(bsd_signal(number, handler)))
+    }
+    fn sysv_signal | __sysv_signal(number: c_int, handler: usize) -> isize {
+        set_handler(number, handler, || next!(sysv_signal(number, handler)))
+    }
+    fn sigset(number: c_int, handler: usize) -> isize {
+        set_through(number, || next!(sigset(number, handler)))
+    }
+    fn siginterrupt(number: c_int, interrupts: c_int) -> c_int {
+        actions::note_restart(number, interrupts == 0);
+        next!(siginterrupt(number, interrupts))
+    }
+
+    fn pthread_create(
+        thread: *mut pthread_t, attributes: *const pthread_attr_t, start: Start, argument: *mut c_void
+    ) -> c_int {
+        let create = |start: Start, argument: *mut c_void| -> c_int {
+            next!(pthread_create(thread, attributes, start, argument))
+        };
+        if is_inside() || !process::is_owner() {
+            return create(start, argument);
+        }
+        let call = Box::into_raw(Box::new((start, argument)));
+        let status = create(start_with_stack, call.cast());
+        if status != 0 {
+            drop(Box::from_raw(call));
+        }
+        status
+    }
+}
+
+fn set_through(number: c_int, set: impl FnOnce() -> isize) -> isize {
+    actions::set_through(number, || set().cast_unsigned()).cast_signed()
+}
+
+fn set_handler(number: c_int, handler: usize, set: impl FnOnce() -> isize) -> isize {
+    if handler != libc::SIG_DFL || !actions::is_fatal(number) {
+        return set_through(number, set);
+    }
+    // The kernel must not have the default action even for a moment.
+    let old = actions::exchange(number, Some(&actions::default_action()));
+    finish(old.map(|old| old.sa_sigaction.cast_signed()))
+}
+
+/// pthread_exit(3) unwinds through this function, so it holds no value with a destructor.
+unsafe extern "C-unwind" fn start_with_stack(call: *mut c_void) -> *mut c_void {
+    // SAFETY: `pthread_create` has passed this box, with the program's function and its argument.
+    unsafe {
+        let (start, argument) = *Box::from_raw(call.cast::<(Start, *mut c_void)>());
+        stack::provide();
+        start(argument)
+    }
+}
