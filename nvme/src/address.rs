@@ -5,6 +5,8 @@ use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+pub use bb_proto::bb_conf::PciAddress;
+
 use crate::device::Provider;
 
 /// The port that IANA assigns to NVMe over Fabrics.
@@ -37,15 +39,6 @@ pub enum ControllerAddress {
     SpdkFabrics(FabricsAddress),
 }
 
-/// The address of a PCI function. Displayed as in sysfs: `0000:5e:00.0`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PciAddress {
-    domain: u32,
-    bus: u32,
-    device: u32,
-    function: u32,
-}
-
 /// An NVMe-oF subsystem: `tcp://HOST[:PORT]/NQN` or `rdma://HOST[:PORT]/NQN`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FabricsAddress {
@@ -71,9 +64,6 @@ pub enum FabricsTransport {
 /// Text that is not an address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
-    /// Not a PCI address.
-    #[error("{0:?} is not a PCI address such as 0000:5e:00.0")]
-    Pci(String),
     /// Not an NVMe-oF address.
     #[error("{text:?} is not an NVMe-oF address such as tcp://192.0.2.1:4420/NQN: {why}")]
     Fabrics {
@@ -101,31 +91,6 @@ impl ControllerAddress {
         match self {
             Self::Vfio(address) | Self::SpdkPci(address) => Some(*address),
             Self::SpdkFabrics(_) => None,
-        }
-    }
-}
-
-impl FromStr for PciAddress {
-    type Err = AddressError;
-
-    /// Accepts either case, a missing domain (as `lspci` prints it) and SPDK's `0000.5e.00.0`.
-    fn from_str(text: &str) -> Result<Self, AddressError> {
-        let hex = |field: &str| {
-            let is_hex = field.bytes().all(|byte| byte.is_ascii_hexdigit());
-            u32::from_str_radix(field, 16).ok().filter(|_| is_hex)
-        };
-        let fields: Option<Vec<u32>> = text.trim().split([':', '.']).map(hex).collect();
-        let (domain, bus, device, function) = match fields.as_deref() {
-            Some(&[bus, device, function]) => (0, bus, device, function),
-            Some(&[domain, bus, device, function]) => (domain, bus, device, function),
-            _ => return Err(AddressError::Pci(text.to_owned())),
-        };
-        // Without this, "0000:00:04" would be read as bus, device and function.
-        let has_function = text.rsplit_once('.').is_some_and(|(_, last)| !last.contains(':'));
-        if has_function && bus <= 0xff && device <= 0x1f && function <= 7 {
-            Ok(Self { domain, bus, device, function })
-        } else {
-            Err(AddressError::Pci(text.to_owned()))
         }
     }
 }
@@ -183,13 +148,6 @@ impl fmt::Display for ControllerAddress {
     }
 }
 
-impl fmt::Display for PciAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { domain, bus, device, function } = self;
-        write!(f, "{domain:04x}:{bus:02x}:{device:02x}.{function:x}")
-    }
-}
-
 impl fmt::Display for FabricsAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { transport, host, port, nqn } = self;
@@ -205,22 +163,6 @@ impl fmt::Display for FabricsAddress {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn pci_addresses_are_normalized() {
-        for text in ["0000:5e:00.1", "5e:00.1", "0000:5E:00.1", " 0:5e:0.1 ", "0000.5e.00.1"] {
-            assert_eq!(text.parse::<PciAddress>().expect(text).to_string(), "0000:5e:00.1");
-        }
-        assert_eq!(
-            "10000:01:00.0".parse::<PciAddress>().expect("VMD").to_string(),
-            "10000:01:00.0"
-        );
-        let bad =
-            ["", "5e:00", "0000:00:04", "100:00.0", "5e:20.0", "5e:00.8", "+5e:00.0", "nvme0"];
-        for text in bad {
-            assert_eq!(text.parse::<PciAddress>(), Err(AddressError::Pci(text.to_owned())));
-        }
-    }
 
     #[test]
     fn fabrics_addresses_are_normalized() {

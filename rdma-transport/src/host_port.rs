@@ -2,6 +2,8 @@
 
 use std::net::Ipv6Addr;
 
+use bb_proto::bb_conf::hosts;
+
 /// The port of a server whose address names none.
 pub const DEFAULT_PORT: u16 = 7400;
 
@@ -58,13 +60,24 @@ pub fn parse_with_default(text: &str, default_port: u16) -> Result<String, Addre
     }
 }
 
-/// Applies [`parse`] to each address of a list that is separated by commas or white space.
+/// Applies [`parse`] to each address of a list that is separated by commas or white space. A name
+/// can have ranges, as in `ime[01-04]:7401`.
 ///
 /// # Errors
 /// The error of the first invalid address, or [`AddressError::Empty`] for an empty list.
 pub fn parse_list(text: &str) -> Result<Vec<String>, AddressError> {
-    let items = text.split(|c: char| c == ',' || c.is_whitespace()).filter(|item| !item.is_empty());
-    let list = items.map(parse).collect::<Result<Vec<_>, _>>()?;
+    let mut list = Vec::new();
+    for item in hosts::items(text) {
+        // A bracket at the start encloses an IPv6 address.
+        if item.find('[').is_none_or(|at| at == 0) {
+            list.push(parse(item)?);
+            continue;
+        }
+        let names = hosts::expand_item(item, list.len());
+        for name in names.map_err(|_| AddressError::Host(item.to_owned()))? {
+            list.push(parse(&name)?);
+        }
+    }
     if list.is_empty() { Err(AddressError::Empty) } else { Ok(list) }
 }
 

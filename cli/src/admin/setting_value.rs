@@ -3,7 +3,8 @@
 
 use std::fmt;
 
-use bb_proto::bb_conf::parse_size;
+use bb_erasure::Geometry;
+use bb_proto::bb_conf::{TIME_UNITS, parse_duration_ms, parse_size};
 use serde_json::json;
 
 /// The value of a setting.
@@ -18,16 +19,6 @@ pub enum Value {
     Mib(u64),
     Never,
 }
-
-/// The units of a duration, largest first: milliseconds, and the spellings.
-const TIME_UNITS: [(u64, &[&str]); 6] = [
-    (604_800_000, &["w", "week", "weeks"]),
-    (86_400_000, &["d", "day", "days"]),
-    (3_600_000, &["h", "hr", "hour", "hours"]),
-    (60_000, &["m", "min", "mins", "minute", "minutes"]),
-    (1000, &["s", "sec", "secs", "second", "seconds"]),
-    (1, &["ms", "msec"]),
-];
 
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -67,12 +58,9 @@ impl Value {
 pub type Parsed<T> = Result<T, &'static str>;
 
 pub fn geometry(text: &str) -> Parsed<(u32, u32)> {
-    let count = |text: &str| {
-        let digits = Some(text.trim()).filter(|text| !text.starts_with('+'));
-        digits?.parse::<u32>().ok()
-    };
-    let parsed = text.split_once('+').and_then(|(data, parity)| count(data).zip(count(parity)));
-    parsed.filter(|pair| matches!(pair, (1..=16, 0..=4))).ok_or("N+K from 1+0 to 16+4")
+    let geometry: Geometry = text.parse().map_err(|_| "N+K from 1+0 to 16+4")?;
+    let (data, parity) = <(u8, u8)>::from(geometry);
+    Ok((data.into(), parity.into()))
 }
 
 /// True for deterministic placement. IME calls the other one nondeterministic.
@@ -88,27 +76,8 @@ pub fn backups(text: &str) -> Parsed<u32> {
     text.trim().parse().ok().filter(|count| *count <= 4).ok_or("a number from 0 to 4")
 }
 
-/// Seconds, or a sum of numbers with units such as `1h 30m`. Returns whole milliseconds.
-fn duration_ms(text: &str) -> Option<u64> {
-    let text = text.trim().to_ascii_lowercase();
-    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-    let text = if text.chars().all(is_numeric) { text + "s" } else { text };
-    let (mut rest, mut sum) = (text.as_str(), 0_u64);
-    while !rest.is_empty() {
-        let (number, tail) = rest.split_at(rest.find(|c| !is_numeric(c))?);
-        let (unit, tail) = tail.split_at(tail.find(is_numeric).unwrap_or(tail.len()));
-        let (unit_ms, _) = TIME_UNITS.iter().find(|(_, names)| names.contains(&unit.trim()))?;
-        let (whole, decimals) = number.split_once('.').unwrap_or((number, ""));
-        let scale = 10_u64.checked_pow(u32::try_from(decimals.len()).ok()?)?;
-        let scaled = format!("{whole}{decimals}").parse::<u64>().ok()?.checked_mul(*unit_ms)?;
-        sum = sum.checked_add(scaled.is_multiple_of(scale).then_some(scaled / scale)?)?;
-        rest = tail;
-    }
-    Some(sum)
-}
-
 pub fn millis(text: &str) -> Parsed<u32> {
-    let ms = duration_ms(text).and_then(|ms| u32::try_from(ms).ok());
+    let ms = parse_duration_ms(text).and_then(|ms| u32::try_from(ms).ok());
     ms.ok_or("a time such as 3, 1.5s or 500ms; a plain number counts seconds")
 }
 
@@ -123,7 +92,7 @@ pub fn seconds_or_never(text: &str) -> Parsed<i32> {
     if is_never(text) {
         return Ok(-1);
     }
-    let ms = duration_ms(text).filter(|ms| ms.is_multiple_of(1000));
+    let ms = parse_duration_ms(text).filter(|ms| ms.is_multiple_of(1000));
     ms.and_then(|ms| i32::try_from(ms / 1000).ok())
         .ok_or("a time in whole seconds, such as 90, 10m, 1h30m or 7d, or never")
 }

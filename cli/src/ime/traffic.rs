@@ -72,7 +72,7 @@ struct TrafficMonitor {
     #[arg(short, long)]
     interactive: bool,
     /// The client nodes, separated by commas; ranges such as "node[01-04,07]" are expanded
-    #[arg(short, long, value_name = "LIST", value_parser = hosts::expand)]
+    #[arg(short, long, value_name = "LIST", value_parser = bb_proto::bb_conf::hosts::expand)]
     list: Hosts,
     /// Also print the servers, the files and the times of the resets, on standard error
     #[arg(short, long)]

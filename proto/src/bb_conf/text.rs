@@ -1,4 +1,4 @@
-//! Turns a file as an editor saved it into TOML. Line numbers are preserved.
+//! Turns a file as an editor saved it into plain text, and into TOML. Line numbers are preserved.
 
 use std::net::Ipv6Addr;
 
@@ -6,31 +6,71 @@ use std::net::Ipv6Addr;
 /// device or a device file by mistake.
 pub const FILE_BYTES_MAX: u64 = 1 << 20;
 
+/// DOS editors end a file with this byte.
+const CTRL_Z: u8 = 0x1A;
 /// Word processors put these in place of `"` and `'`.
 const CURLY_QUOTES: [char; 5] = ['\u{201c}', '\u{201d}', '\u{201e}', '\u{2018}', '\u{2019}'];
 
-/// Decodes UTF-8, or UTF-16 with a byte-order mark, and converts all line ends to LF. Lines that
-/// are comments may have any encoding.
+/// Undoes an editor's choices: converts UTF-16 with a byte-order mark to UTF-8, and all line ends to
+/// LF. Other encodings pass unchanged, because file names are bytes.
+///
+/// # Errors
+/// A message without the file's name, if the file is damaged UTF-16.
+pub fn plain_text(bytes: &[u8]) -> Result<Vec<u8>, &'static str> {
+    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
+        let (pairs, odd) = rest.as_chunks();
+        let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
+        let text = text.ok().filter(|_| matches!(odd, [] | [b'\n' | CTRL_Z]));
+        text.ok_or("the file is not valid UTF-16; save it as UTF-8")
+    };
+    let converted = match bytes {
+        [0xFF, 0xFE, rest @ ..] => Some(utf16(rest, u16::from_le_bytes)?),
+        [0xFE, 0xFF, rest @ ..] => Some(utf16(rest, u16::from_be_bytes)?),
+        _ => None,
+    };
+    let mut rest = converted.as_ref().map_or(bytes, String::as_bytes);
+    while let [start @ .., CTRL_Z] = rest {
+        rest = start;
+    }
+    let mut text = Vec::with_capacity(rest.len());
+    loop {
+        rest = match rest {
+            [] => return Ok(text),
+            // Concatenated files have several byte-order marks.
+            [0xEF, 0xBB, 0xBF, tail @ ..] if matches!(text.last(), None | Some(b'\n')) => tail,
+            [b'\r', b'\n', tail @ ..] | [b'\r', tail @ ..] => {
+                text.push(b'\n');
+                tail
+            }
+            [byte, tail @ ..] => {
+                text.push(*byte);
+                tail
+            }
+        };
+    }
+}
+
+/// The [`plain_text`] of a configuration file. Invalid bytes become U+FFFD.
+///
+/// # Errors
+/// A message without the file's name, if the file is too large or is not text.
+pub fn decode_lossy(bytes: &[u8]) -> Result<String, &'static str> {
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err("the file is larger than 1 MiB, so it is not a configuration file");
+    }
+    let text = plain_text(bytes)?;
+    if text.contains(&0) {
+        return Err("the file contains NUL bytes, so it is not a configuration file");
+    }
+    Ok(String::from_utf8_lossy(&text).into_owned())
+}
+
+/// Like [`decode_lossy`], but only comments may have invalid bytes.
 ///
 /// # Errors
 /// A message without the file's name, if the file is too large or is not text.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err("the file is larger than 1 MiB, so it is not a configuration file".to_owned());
-    }
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = rest.as_chunks().0.iter().copied().map(unit).collect();
-        String::from_utf16_lossy(&units)
-    };
-    let text = match bytes {
-        [0xFF, 0xFE, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xFE, 0xFF, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    };
-    if text.contains('\0') {
-        return Err("the file contains NUL bytes, so it is not a configuration file".to_owned());
-    }
-    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
+    let text = decode_lossy(bytes)?;
     let is_damaged = |line: &str| {
         !line.trim_start().starts_with('#')
             && split_comment(line).0.contains(char::REPLACEMENT_CHARACTER)
@@ -58,7 +98,13 @@ fn quote_line(line: &str) -> Option<String> {
         return None;
     }
     let value = split_comment(rest).0.trim();
-    if rest.trim_start().starts_with(['"', '\'', '{']) || value.contains(['"', '\'', ';']) {
+    // TOML rejects the comments of other languages. In quotes, they would become part of a path.
+    let has_remark =
+        value.split_whitespace().skip(1).any(|word| word.starts_with("//")) || value.contains("/*");
+    if has_remark
+        || rest.trim_start().starts_with(['"', '\'', '{'])
+        || value.contains(['"', '\'', ';'])
+    {
         return Some(format!("{key} = {}", rest.trim()));
     }
     if value.contains(CURLY_QUOTES) {
@@ -72,7 +118,7 @@ fn quote_line(line: &str) -> Option<String> {
     Some(match list.filter(|inner| inner.parse::<Ipv6Addr>().is_err()) {
         _ if is_toml => format!("{key} = {value}"),
         Some(inner) => {
-            let items = inner.split(',').map(str::trim).filter(|item| !item.is_empty());
+            let items = super::hosts::items(inner);
             let items: Vec<String> = items.map(|item| format!("'{item}'")).collect();
             format!("{key} = [{}]", items.join(", "))
         }
@@ -92,7 +138,7 @@ mod tests {
 
     #[test]
     fn byte_order_marks_and_line_ends_are_normalized() {
-        let text = "\u{feff}a = 'é'\r\nb = 2\r";
+        let text = "\u{feff}a = 'é'\r\n\u{feff}b = 2\r\u{1a}";
         let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
         for bytes in [text.as_bytes(), &little, &big] {
@@ -116,12 +162,15 @@ mod tests {
             ("listen = [::1]", "listen = '[::1]'"),
             ("listen = [::1]:7", "listen = '[::1]:7'"),
             ("join = [a:1, [::1]:2,]", "join = ['a:1', '[::1]:2']"),
+            ("join = [a[1,3], b]", "join = ['a[1,3]', 'b']"),
             ("path = \u{201c}/a\u{201d}", "path = \"/a\""),
         ] {
             assert_eq!(quote_bare_values(line), format!("{quoted}\n"));
         }
         let kept =
             "[log]\n# a = b\nid = 2\nx = true\np = \"/a #b\" # c\njoin = [\n\"a\"]\nq = /a;\n";
-        assert_eq!(quote_bare_values(kept), kept);
+        for text in [kept, "p = /a /* b */\nq = /a // b\n"] {
+            assert_eq!(quote_bare_values(text), text);
+        }
     }
 }

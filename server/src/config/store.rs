@@ -89,7 +89,8 @@ impl Validator<'_> {
                     good,
                     "nvmeof needs driver \"spdk\"; \"vfio\" is for pci only",
                 );
-                (nvmeof, nvmeof.get_ref().parse().map(ControllerAddress::SpdkFabrics))
+                let address = nvmeof.get_ref().parse().map_err(|e: AddressError| e.to_string());
+                (nvmeof, address.map(ControllerAddress::SpdkFabrics))
             }
             _ => {
                 self.require(table, false, "give exactly one of path, pci and nvmeof");
@@ -97,7 +98,7 @@ impl Validator<'_> {
             }
         };
         let id = self.namespace(raw);
-        let report = |error: AddressError| self.require(key, false, error.to_string());
+        let report = |message: String| self.require(key, false, message);
         let (controller, id) = (controller.map_err(report).ok()?, id?);
         let has_other_driver = |earlier: &DeviceAddress| {
             matches!(earlier, DeviceAddress::Namespace { controller: other, .. }

@@ -33,8 +33,7 @@ struct Arguments {
 }
 
 fn geometry(text: &str) -> Result<(u8, u8), String> {
-    let parts = text.split_once('+').and_then(|(n, k)| n.parse().ok().zip(k.parse().ok()));
-    parts.ok_or_else(|| "expected N+K, such as 2+1".to_owned())
+    text.parse::<bb_erasure::Geometry>().map(Into::into).map_err(|error| error.to_string())
 }
 
 fn main() -> ExitCode {

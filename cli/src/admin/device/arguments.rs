@@ -2,10 +2,9 @@
 
 use std::path::PathBuf;
 
-use bb_proto::bb_conf::parse_size;
+use bb_proto::bb_conf::{PciAddress, parse_size};
 use clap::{Args, Subcommand};
 
-pub use super::address::PciAddress;
 pub use super::change::arguments::ChangeCommand;
 
 /// Commands of `bbadm device`.

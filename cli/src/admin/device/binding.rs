@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::time::Duration;
 
+use bb_proto::bb_conf::PciAddress;
 use serde::Serialize;
 
-use super::address::PciAddress;
 use super::contents::{self, Contents};
 use super::host::Host;
 use super::inventory::{self, Controller};
@@ -29,6 +29,7 @@ const SCAN_INTERVALS: (u32, u32) = (5, 50);
 /// What a command did to one controller.
 #[derive(Debug, Serialize)]
 pub struct Change {
+    #[serde(serialize_with = "inventory::as_text")]
     pub address: PciAddress,
     pub driver: &'static str,
     /// False if the controller already had this driver.

@@ -5,11 +5,10 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use bb_proto::bb_conf::{self, parse_size};
+use bb_proto::bb_conf::{self, PciAddress, parse_size};
 use serde::Deserialize;
 
 use super::Problems;
-use super::address::PciAddress;
 use super::arguments::Controllers;
 use crate::output::local_error;
 

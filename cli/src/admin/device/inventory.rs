@@ -1,8 +1,8 @@
 //! Finds NVMe controllers and their namespaces in sysfs.
 
+use bb_proto::bb_conf::PciAddress;
 use serde::Serialize;
 
-use super::address::PciAddress;
 use super::host::Host;
 
 /// The PCI class code of an NVMe I/O controller.
@@ -12,6 +12,7 @@ const PCI_DEVICES: &str = "/sys/bus/pci/devices";
 /// An NVMe controller on the PCI bus.
 #[derive(Debug, Serialize)]
 pub struct Controller {
+    #[serde(serialize_with = "as_text")]
     pub address: PciAddress,
     /// Vendor and device ID, such as `8086:0a54`.
     pub pci_id: String,
@@ -130,4 +131,9 @@ fn block_name(entry: &str) -> Option<String> {
     let (instance, namespace) = entry.strip_prefix("nvme")?.split_once('n')?;
     let subsystem = instance.split('c').next()?;
     Some(format!("nvme{}n{}", subsystem.parse::<u32>().ok()?, namespace.parse::<u32>().ok()?))
+}
+
+/// Serializes an address in the form that sysfs uses.
+pub fn as_text<S: serde::Serializer>(address: &PciAddress, out: S) -> Result<S::Ok, S::Error> {
+    out.collect_str(address)
 }

@@ -1,7 +1,6 @@
 //! `bbadm device`: prepares this machine's NVMe controllers for the user-space providers, which
 //! works on sysfs and needs no cluster. `change` has the commands for a running cluster.
 
-mod address;
 pub mod arguments;
 mod binding;
 mod change;

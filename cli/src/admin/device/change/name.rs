@@ -4,9 +4,9 @@ use std::path::Path;
 
 use bb_client::{ClusterView, DeviceEntry, DeviceState};
 use bb_proto::DeviceId;
+use bb_proto::bb_conf::PciAddress;
 use bb_proto::meta::NodeStatus;
 
-use crate::admin::device::address::PciAddress;
 use crate::admin::node_name;
 use crate::error::CommandError;
 use crate::output;

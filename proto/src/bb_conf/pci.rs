@@ -15,8 +15,7 @@ pub struct PciAddress {
 impl FromStr for PciAddress {
     type Err = String;
 
-    /// Accepts `0000:5e:00.0`, `5e:00.0` as lspci prints it, and SPDK's `0000.5e.00.0`. The server
-    /// has its own parser: importing its device crate would link SPDK into the tools.
+    /// Accepts `0000:5e:00.0`, `5e:00.0` as lspci prints it, and SPDK's `0000.5e.00.0`.
     fn from_str(text: &str) -> Result<Self, String> {
         let field = |digits: &str, max: u32| {
             let hex = digits.bytes().all(|digit| digit.is_ascii_hexdigit());
@@ -43,12 +42,6 @@ impl fmt::Display for PciAddress {
     }
 }
 
-impl serde::Serialize for PciAddress {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -58,6 +51,7 @@ mod tests {
         for (text, normal) in [
             ("0000:5e:00.0", "0000:5e:00.0"),
             ("0000.5e.00.0", "0000:5e:00.0"),
+            (" 0:5e:0.1 ", "0000:5e:00.1"),
             ("5E:1f.7", "0000:5e:1f.7"),
             ("10000:01:00.0", "10000:01:00.0"),
         ] {
@@ -67,7 +61,8 @@ mod tests {
 
     #[test]
     fn malformed_addresses_are_rejected() {
-        for text in ["", "5e", "5e:00", "5e:20.0", "5e:00.8", "+5e:00.0", "0:0:0:0.0", "../x:0.0"] {
+        let malformed = ["", "5e", "5e:00", "0000:00:04", "+5e:00.0", "0:0:0:0.0", "../x:0.0"];
+        for text in malformed.into_iter().chain(["100:00.0", "5e:20.0", "5e:00.8"]) {
             assert!(text.parse::<PciAddress>().is_err(), "{text}");
         }
     }
