@@ -51,9 +51,17 @@ pub fn leave_terminal() {
 
 /// Reports the error that ends the program. It never goes to the log file.
 pub fn print_error(program: &str, message: &str) {
+    print(program, Level::ERROR, message);
+}
+
+/// Reports a mistake in the configuration to the user who starts the mount.
+pub fn print_warning(program: &str, message: &str) {
+    print(program, Level::WARN, message);
+}
+
+fn print(program: &str, level: Level, message: &str) {
     let console = Console::new(program);
-    let _ =
-        Message { console: &console, level: Level::ERROR }.write(format!("{message}\n").as_bytes());
+    let _ = Message { console: &console, level }.write(format!("{message}\n").as_bytes());
 }
 
 struct Console {

@@ -55,6 +55,11 @@ fn main() -> ExitCode {
 
 fn run(invocation: &Invocation, options: &Options) -> Result<(), String> {
     let config = Config::load(&options.settings);
+    // These precede the log, because they may explain one of the errors below.
+    let of_mount = options.warnings.iter().filter(|text| !config.warnings().contains(text));
+    for warning in config.warnings().iter().chain(of_mount) {
+        log::print_warning(&invocation.name, warning);
+    }
     let mut settings = config.settings().map_err(|error| error.message)?.tracking_jobs_by_default();
     if !config.is_set("init_timeout") {
         settings.init_timeout = options::CONNECT_TIMEOUT;
@@ -74,7 +79,6 @@ fn run(invocation: &Invocation, options: &Options) -> Result<(), String> {
     }
     let daemon = Daemon::start(options.foreground)?;
     log::start(&settings.log, &invocation.name)?;
-    config.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
     let service = Service::new(options.foreground);
     let mount =
         service.while_connecting(&settings.servers, || Mount::connect(&settings, options))?;

@@ -56,6 +56,8 @@ pub struct Options {
     pub threads: usize,
     /// Number of inodes above which the mount evicts files from the kernel's cache.
     pub inodes: usize,
+    /// Messages about the parts of `ime-fuse.conf` that have no effect.
+    pub warnings: Vec<String>,
 }
 
 impl Options {
@@ -73,6 +75,7 @@ impl Options {
             clients: (cores / 4).clamp(2, 8),
             threads: (cores / 2).clamp(2, 16),
             inodes: 65_536,
+warnings: Vec::new(),
         }
     }
 

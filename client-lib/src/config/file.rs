@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::ffi::CString;
 
-use super::{ConfigError, Origin, keys, syntax};
+use bb_proto::bb_conf::{FILE_BYTES_MAX, decode_lossy};
+
+use super::fuse_conf::{self, FuseConf};
+use super::{ConfigError, Origin, abridged, keys, syntax};
 use crate::process;
 
 /// The default configuration files, in search order.
 pub const DEFAULT_PATHS: [&str; 2] = ["/etc/ddn/ime/ime.conf", "/etc/burstbay/bb.conf"];
-const BYTES_MAX: usize = 1 << 20;
 
 /// The settings of a configuration file.
 #[derive(Debug, Default)]
@@ -33,40 +35,20 @@ pub fn read(named: &str, defaults: &[&str]) -> Result<Contents, ConfigError> {
 }
 
 /// The text of a file, or `None` if the file does not exist.
-fn text(path: &str) -> Result<Option<String>, ConfigError> {
+pub fn text(path: &str) -> Result<Option<String>, ConfigError> {
     let invalid = |reason: &str| ConfigError::invalid(format!("{path}: {reason}"));
     let name = CString::new(path).map_err(|_| invalid("path contains a NUL byte"))?;
-    let bytes = match process::read_file(&name, BYTES_MAX + 1) {
+    let limit = usize::try_from(FILE_BYTES_MAX + 1).unwrap_or(usize::MAX);
+    let bytes = match process::read_file(&name, limit) {
         Ok(bytes) => bytes,
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR)) => {
             return Ok(None);
         }
         Err(error) => return Err(ConfigError::system(path, &error)),
     };
-    if bytes.len() > BYTES_MAX {
-        return Err(invalid("the file is larger than 1 MiB, so it is not a configuration file"));
-    }
-    let text = decode(&bytes);
-    if text.contains('\0') {
-        return Err(invalid("the file contains NUL bytes, so it is not a configuration file"));
-    }
-    Ok(Some(text))
-}
-
-/// Decodes UTF-8, or UTF-16 with a byte-order mark, and ends all lines with LF. Invalid bytes
-/// become U+FFFD, which is harmless in a comment and is rejected in the value of a setting.
-fn decode(bytes: &[u8]) -> String {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&rest.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    };
-    // Concatenated files have byte-order marks in the middle. DOS editors append Ctrl-Z.
-    let text = text.trim_end_matches('\u{1a}').replace(['\u{feff}', '\u{200b}'], "");
-    text.replace("\r\n", "\n").replace('\r', "\n")
+    // Invalid bytes are harmless in a comment, and are rejected in the value of a setting. Text
+    // from a web page can have spaces of zero width.
+    Ok(Some(decode_lossy(&bytes).map_err(invalid)?.replace(['\u{feff}', '\u{200b}'], "")))
 }
 
 fn contents(path: &str, text_of_file: &str) -> Result<Contents, ConfigError> {
@@ -76,44 +58,28 @@ fn contents(path: &str, text_of_file: &str) -> Result<Contents, ConfigError> {
     let values = assigned.values.into_iter();
     let mut values: BTreeMap<_, _> =
         values.map(|(name, (text, line))| (name, (text, origin(path, line)))).collect();
-    // ime-fuse.conf, a shell fragment in the same directory, may supply the mount points.
-    let beside = format!("{}/ime-fuse.conf", super::directory_of(path));
-    if let Some(fragment) = text(&beside)? {
-        for (name, variable) in [("mount_point", "BFSDIR"), ("fuse_mount_point", "MNTDIR")] {
-            if let Some((value, line)) = shell_value(&fragment, variable) {
-                values.entry(name).or_insert((value.to_owned(), origin(&beside, line)));
-            }
-        }
-    }
     let warnings = assigned.warnings.iter().map(|warning| format!("{path}: {warning}")).collect();
+    let mut warnings = abridged(path, warnings);
+    // ime-fuse.conf, a shell fragment in the same directory, may supply the mount points.
+    let beside = format!("{}/{}", super::directory_of(path), fuse_conf::NAME);
+    let FuseConf { variables, problems } = FuseConf::read(&beside)?.unwrap_or_default();
+    for variable in variables {
+        let name = match variable.name.as_str() {
+            "BFSDIR" => "mount_point",
+            "MNTDIR" => "fuse_mount_point",
+            _ => continue,
+        };
+        values.entry(name).or_insert((variable.value, origin(&beside, variable.line)));
+    }
+    // The mount reports the other problems once, instead of every process of a job.
+    let problems = problems.into_iter().filter(|problem| problem.concerns_mount_points);
+    warnings.extend(abridged(&beside, problems.map(|problem| problem.message).collect()));
     Ok(Contents { values, warnings })
-}
-
-/// The last assignment of a variable, and its line.
-fn shell_value<'a>(fragment: &'a str, variable: &str) -> Option<(&'a str, usize)> {
-    let assigned = |line: &'a str| {
-        let line = line.trim();
-        let line = line.strip_prefix("export ").unwrap_or(line).trim_start();
-        let value = line.strip_prefix(variable)?.strip_prefix('=')?;
-        match value.chars().next() {
-            Some(quote @ ('\'' | '"')) => value[1..].split(quote).next(),
-            _ => value.split([' ', '\t', '#', ';']).next(),
-        }
-    };
-    fragment.lines().zip(1..).filter_map(|(line, number)| Some((assigned(line)?, number))).last()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn shell_fragment_is_parsed() {
-        let text = "# BFSDIR=/no\nBFSDIR=/mnt/bfs # here\nexport MNTDIR='/ime mount'\nBFSDIRX=/x\n";
-        assert_eq!(shell_value(text, "BFSDIR"), Some(("/mnt/bfs", 2)));
-        assert_eq!(shell_value(text, "MNTDIR"), Some(("/ime mount", 3)));
-        assert_eq!(shell_value(text, "NONE"), None);
-    }
 
     #[test]
     fn only_a_missing_default_file_is_skipped() {

@@ -16,8 +16,8 @@ const SERVER_TABLES: [&str; 8] =
     ["node", "rail", "log", "device", "bfs", "auth", "metrics", "cluster"];
 /// Settings whose names IME's servers are likely to use too.
 const COMMON_NAMES: [&str; 3] = ["auth", "debug_level", "log_file"];
-/// A file with more mistakes is probably not a configuration file.
-const WARNINGS_MAX: usize = 20;
+/// Settings that ime.conf holds for IME's servers, and that belong to the cluster here.
+const THRESHOLDS: [&str; 2] = ["sync_threshold", "min_free_space_ratio"];
 
 /// The settings in a file.
 #[derive(Debug, Default)]
@@ -31,15 +31,20 @@ pub struct Assigned {
 /// # Errors
 /// A message without the file's name, if the table `[client]` has an unknown key.
 pub fn assign(document: &Document) -> Result<Assigned, String> {
-    let mut values = BTreeMap::new();
-    let mut unknown = Vec::new();
+    let mut known = BTreeMap::new();
+    let (mut unknown, mut warnings) = (Vec::new(), Vec::new());
     for entry in &document.entries {
         match keys_in(&entry.section).find(|(key, _)| *key == entry.key) {
-            Some((_, found)) => drop(values.insert(found.name, (entry.value.clone(), entry.line))),
+            Some((_, found)) => {
+let replaced = known.insert(found.name, entry);
+warnings.extend(replaced.and_then(|replaced| override_warning(replaced, entry)));
+warnings.extend(value_warning(entry, found));
+}
             None if document.has_tables && SERVER_TABLES.contains(&&*entry.section) => {}
             None => unknown.push(entry),
         }
     }
+    let mut values: BTreeMap<_, _> = known.into_iter().map(|(name, entry)| (name, (entry.value.clone(), entry.line))).collect();
     add_server_values(document, &mut values);
     unknown.sort_by_key(|entry| entry.line);
     if document.has_tables
@@ -49,9 +54,32 @@ pub fn assign(document: &Document) -> Result<Assigned, String> {
         return Err(format!("line {}: unknown key '{key}' in [client]{hint}", entry.line));
     }
     let mut seen = BTreeSet::new();
-    let warnings = unknown.iter().filter_map(|entry| warning(entry, |n| values.contains_key(n)));
-    let warnings = warnings.filter(|text| seen.insert(text.clone())).take(WARNINGS_MAX).collect();
+    let ignored = unknown.iter().filter_map(|entry| warning(entry, |n| values.contains_key(n)));
+    warnings.extend(ignored.filter(|text| seen.insert(text.clone())));
     Ok(Assigned { values, warnings })
+}
+
+/// The warning for two values of one setting, unless the section `client` refines a general one.
+fn override_warning(replaced: &Entry, by: &Entry) -> Option<String> {
+    let Entry { key, line, .. } = replaced;
+    let is_refined = by.section == CLIENT && replaced.section != CLIENT;
+    (replaced.value != by.value && !is_refined).then(|| {
+        format!("line {line}: '{key}' is ignored, because line {} sets it too", by.line)
+    })
+}
+
+/// The warning for a known key that may not have the intended effect.
+fn value_warning(entry: &Entry, definition: &Definition) -> Option<String> {
+    let Entry { key, line, value, .. } = entry;
+    if THRESHOLDS.contains(&definition.name) {
+        return Some(format!(
+            "line {line}: '{key}' has no effect in this file; see `bbadm cluster set --help`"
+        ));
+    }
+    (definition.is_path && entry.is_bare && value.contains(char::is_whitespace)).then(|| {
+        let path = excerpt(value);
+        format!("line {line}: all of '{path}' is the path; quote it, or start the comment with #")
+    })
 }
 
 /// The keys that a section may contain.
@@ -100,6 +128,9 @@ fn warning(entry: &Entry, is_set: impl Fn(&str) -> bool) -> Option<String> {
         ));
     }
     let (_, misplaced) = keys_in(CLIENT).find(|(known, _)| *known == key)?;
+    if THRESHOLDS.contains(&misplaced.name) {
+ return value_warning(entry, misplaced);
+}
     let matters = misplaced.effect == Effect::Works && !COMMON_NAMES.contains(&misplaced.name);
     (matters && !is_set(misplaced.name))
         .then(|| format!("line {line}: '{key}' is ignored here; move it to the section 'client'"))

@@ -3,6 +3,8 @@
 
 mod definitions;
 mod file;
+#[doc(hidden)]
+pub mod fuse_conf;
 mod keys;
 mod servers;
 mod settings;
@@ -22,6 +24,9 @@ pub use bb_transport::host_port::{
 };
 pub use servers::usable_servers;
 pub use settings::{LogSettings, Settings};
+
+/// A file with more mistakes is probably not a configuration file.
+const WARNINGS_MAX: usize = 20;
 
 /// Why a configuration cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -204,7 +209,7 @@ impl Config {
         &self.errors
     }
 
-    /// Messages about names that seem to be misspelt.
+    /// Messages about names that seem to be misspelt, and about lines that have no effect.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
@@ -261,10 +266,21 @@ fn directory_of(path: &str) -> &str {
 }
 
 /// Shortens input for a message, and escapes its control characters.
-fn excerpt(text: &str) -> String {
+#[doc(hidden)]
+pub fn excerpt(text: &str) -> String {
     const CHARACTERS_MAX: usize = 80;
     let escape =
         |c: char| if c.is_control() { c.escape_default().collect() } else { c.to_string() };
     let start: String = text.chars().take(CHARACTERS_MAX).map(escape).collect();
     if text.chars().nth(CHARACTERS_MAX).is_some() { start + "..." } else { start }
+}
+
+/// Replaces all but the first warnings about the file `path` with their number.
+#[doc(hidden)]
+pub fn abridged(path: &str, mut warnings: Vec<String>) -> Vec<String> {
+    if warnings.len() > WARNINGS_MAX + 1 {
+        let more = warnings.split_off(WARNINGS_MAX).len();
+        warnings.push(format!("{path}: {more} more warnings"));
+    }
+    warnings
 }

@@ -2,8 +2,8 @@
 //!
 //! No complete ime.conf is public. The known syntax has sections, lines of the form `key: value;`
 //! with an unquoted value up to the semicolon, and `#` comments. The parser also accepts `=` for
-//! `:`, quoted values, lists over several lines, `//` and `/* */` comments between entries, and
-//! `[section]` headers. It therefore reads a bb.conf whose values lack the quotes that TOML needs.
+//! `:`, quoted values, lists over several lines, `//` and `/* */` comments, lines that a leading `;`
+//! disables, and `[section]` headers. It therefore reads a bb.conf whose values lack TOML's quotes.
 
 use std::net::Ipv6Addr;
 
@@ -28,6 +28,8 @@ pub struct Entry {
     pub key: String,
     /// The value, as it would appear in an environment variable.
     pub value: String,
+    /// True if the value has no quotes, so that it may include a remark by accident.
+    pub is_bare: bool,
     pub line: usize,
 }
 
@@ -67,7 +69,7 @@ fn add_table(document: &mut Document, table: &DeTable<'_>, at: (&str, usize), li
                     add_table(document, inner, (&section, line), line_of);
                 }
             }
-            value => document.add(at, key.get_ref(), text_of(value), line),
+            value => document.add(at, key.get_ref(), text_of(value), false, line),
         }
     }
 }
@@ -94,18 +96,18 @@ fn nested(outer: &str, name: &str) -> String {
 
 impl Document {
     /// Adds an entry. A key may start with sections, as in `ime_bfs.mount_point`.
-    fn add(&mut self, at: (&str, usize), key: &str, value: String, line: usize) {
+    fn add(&mut self, at: (&str, usize), key: &str, value: String, is_bare: bool, line: usize) {
         let (inner, key) = key.rsplit_once('.').unwrap_or(("", key));
         let section_line = if inner.is_empty() { at.1 } else { line };
         let (section, key) = (nested(at.0, inner), key.to_ascii_lowercase());
-        self.entries.push(Entry { section, section_line, key, value, line });
+        self.entries.push(Entry { section, section_line, key, value, is_bare, line });
     }
 }
 
 fn add_statements(document: &mut Document, text: &str, line_of: LineOf<'_>) -> Result<(), String> {
     let mut table = (String::new(), 0);
     let mut open: Vec<(String, usize)> = Vec::new();
-    let mut rest = skip_blank(text);
+    let mut rest = skip_blank(skip_disabled(text));
     while !rest.is_empty() {
         let line = line_of(text.len() - rest.len());
         let (section, section_line) = open.last().unwrap_or(&table);
@@ -116,7 +118,15 @@ fn add_statements(document: &mut Document, text: &str, line_of: LineOf<'_>) -> R
             open.pop().ok_or_else(|| format!("line {line}: '}}' without '{{'"))?;
             rest = after;
         } else if let Some(after) = rest.strip_prefix(';') {
-            rest = after;
+            // In an INI file, `a = 1 ; b = 2` sets only a. In ime.conf it sets both.
+            let is_ini = document.has_tables && open.is_empty();
+            let is_detached = text[..text.len() - rest.len()].ends_with(char::is_whitespace);
+            rest = skip_blank(after);
+            if is_ini && is_detached && !rest.is_empty() && line_of(text.len() - rest.len()) == line {
+                return Err(format!("line {line}: the text after ';' is ambiguous; use # or a new line"));
+            }
+        } else if rest.starts_with("/*") {
+            return Err(format!("line {line}: the comment has no closing */"));
         } else if let Some((name, after)) = table_header(rest) {
             document.has_tables = true;
             (table, rest) = ((nested("", name), line), after);
@@ -130,7 +140,8 @@ fn add_statements(document: &mut Document, text: &str, line_of: LineOf<'_>) -> R
             if brace.is_some() {
                 open.push((nested(section, name_of(&statement)), line));
             } else if let Some((key, value)) = assignment {
-                document.add((section, *section_line), key, plain_value(value), line);
+                let is_bare = quoted_bytes(value).is_none();
+document.add((section, *section_line), key, plain_value(value), is_bare, line);
             } else {
                 let statement = super::excerpt(statement.trim());
                 return Err(format!("line {line}: '{statement}' is not KEY: VALUE;"));
@@ -144,12 +155,28 @@ fn add_statements(document: &mut Document, text: &str, line_of: LineOf<'_>) -> R
     })
 }
 
+/// Skips to the end of the line.
+fn skip_line(text: &str) -> &str {
+    text.trim_start_matches(|c| c != '\n')
+}
+
+fn skip_spaces(text: &str) -> &str {
+    text.trim_start_matches(|c: char| c.is_whitespace() && c != '\n')
+}
+
+/// Skips a line that starts with a semicolon, which is a comment in INI files.
+fn skip_disabled(line: &str) -> &str {
+    if skip_spaces(line).starts_with(';') { skip_line(line) } else { line }
+}
+
 /// Skips white space and comments.
 fn skip_blank(mut text: &str) -> &str {
     loop {
-        text = text.trim_start();
-        if text.starts_with('#') || text.starts_with("//") {
-            text = text.split_once('\n').map_or("", |(_, rest)| rest);
+        text = skip_spaces(text);
+        if let Some(line) = text.strip_prefix('\n') {
+            text = skip_disabled(line);
+        } else if text.starts_with('#') || text.starts_with("//") {
+            text = skip_line(text);
         } else if let Some((_, rest)) = text.strip_prefix("/*").and_then(|t| t.split_once("*/")) {
             text = rest;
         } else {
@@ -178,7 +205,18 @@ fn statement(mut rest: &str) -> (String, &str) {
     let mut text = String::new();
     let (mut last, mut brackets) = (' ', 0_i32);
     while let Some(c) = rest.chars().next().filter(|c| !";{}".contains(*c)) {
-        if c == '#' || c == '\n' {
+        // The paths `/dev/*`, `/a//b` and `//a` contain no comment.
+        let starts_word = text.ends_with(|c: char| c.is_whitespace() || "\"'".contains(c));
+        if let Some(inner) = rest.strip_prefix("/*")
+            && (starts_word || inner.trim_start_matches(|c| !"*;\n".contains(c)).starts_with("*/"))
+        {
+            let Some((_, after)) = inner.split_once("*/") else { break };
+            text.push(' ');
+            rest = after;
+            continue;
+        }
+        let has_slashes = rest.starts_with("// ") || rest.starts_with("//") && starts_word && !":=".contains(last);
+        if c == '#' || c == '\n' || has_slashes {
             let next = skip_blank(rest);
             let is_incomplete = brackets > 0 || ",:=".contains(last);
             if !is_incomplete || starts_entry(next, brackets > 0) {
@@ -190,7 +228,7 @@ fn statement(mut rest: &str) -> (String, &str) {
         }
         let quoted = if ":=,([".contains(last) { quoted_bytes(rest) } else { None };
         let (taken, after) = rest.split_at(quoted.unwrap_or(c.len_utf8()));
-        brackets += i32::from(":=".contains(last) && "([".contains(c));
+        brackets += i32::from((brackets > 0 || ":=".contains(last)) && "([".contains(c));
         brackets -= i32::from(brackets > 0 && ")]".contains(c));
         last = if c.is_whitespace() { last } else { c };
         text.push_str(taken);
@@ -248,9 +286,14 @@ fn plain_value(value: &str) -> String {
     let is_list = |inner: &&str| inner.split(']').next().is_none_or(|first| !is_ipv6(first));
     let in_square = value.strip_prefix('[').and_then(|inner| inner.strip_suffix(']'));
     let list = in_round.or(in_square.filter(is_list)).unwrap_or(value).trim();
+    let mut is_quoted = false;
+    let is_separator = |c| {
+        is_quoted ^= QUOTES.iter().any(|&(open, close)| c == open || c == close);
+        c == ',' && !is_quoted
+    };
     match unquoted(list) {
         whole if whole != list || !list.starts_with(QUOTES.map(|(open, _)| open)) => whole.into(),
-        _ => list.split(',').map(|item| unquoted(item.trim())).collect::<Vec<_>>().join(","),
+        _ => list.split(is_separator).map(|item| unquoted(item.trim())).collect::<Vec<_>>().join(","),
     }
 }
 

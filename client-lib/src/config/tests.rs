@@ -97,6 +97,10 @@ fn ordinary_spellings_of_values_are_accepted() {
         ("rd_buffers", "100 MB", "95"),
         ("wr_buffers", "0.004tb", "3814"),
         ("wr_buffers", "64m", "64"),
+        ("rd_buffers", "32MB", "32"),
+        ("command_timeout", "30m", "1800"),
+        ("entry_timeout", "500 ms", "0.5"),
+        ("servers", "ime[01-02,07]:9,[::1]", "ime01:9,ime02:9,ime07:9,[::1]:7400"),
         ("pgeom", "8 + 2", "8+2"),
         ("disable_ra", "Yes", "1"),
         ("disable_ra", "TRUE", "1"),
@@ -143,6 +147,51 @@ fn layout_and_encoding_do_not_change_a_value() {
 }
 
 #[test]
+fn comments_never_become_settings() {
+    for text in [
+        ";ime_bfs.mount_point = /no\n[client]\nmount_point = /s\n ; mount_point = /no; x\n",
+        "client {\nmount_point: /s;\n# a\n;mount_point: /no;\n}",
+        "ime_bfs { mount_point: /s /* lustre; or\n gpfs */; }",
+        "ime_bfs /* a */ { mount_point: /* b */ /s/*c*/; }",
+        "ime_bfs { mount_point: \"/s\"//lustre\n}",
+        "[client]\nmount_point = /s // lustre; mount_point = /no\n",
+    ] {
+        assert_eq!(value_in(text, "mount_point"), "/s", "{text}");
+    }
+    assert_eq!(value_in("client { log_file: //a//b; }", "log_file"), "//a//b");
+    assert!(error_in("[client]\nauth = auto ; pgeom = 1+0").starts_with("line 2: the text after"));
+    assert!(error_in("\nclient { log_file: /a /* b; }").starts_with("line 2: the comment"));
+}
+
+#[test]
+fn lines_without_their_intended_effect_are_reported() {
+    for (text, warning) in [
+        ("[client]\nservers = a\nservers = b", "line 2: 'servers' is ignored, because line 3"),
+        ("sync_threshold: 10;", "line 1: 'sync_threshold' has no effect"),
+        ("server {\nflush_threshold_ratio: 10; }", "line 2: 'flush_threshold_ratio' has no effect"),
+        ("ime_bfs { mount_point: /s (lustre); }", "line 1: all of '/s (lustre)' is the path"),
+    ] {
+        let warnings = Site::new(text).config().warnings().concat();
+        assert!(warnings.contains(&format!("ime.conf: {warning}")), "{text}: {warnings}");
+    }
+    assert_eq!(value_in("def_pgeom: 8+2; client { pgeom: 2+1; }", "pgeom"), "2+1");
+}
+
+#[test]
+fn near_misses_of_valid_values_are_refused() {
+    for (name, text) in [
+        ("pgeom", "8++2"),
+        ("rd_buffers", "31MB"),
+        ("init_timeout", "1.000"),
+        ("init_timeout", "500ms"),
+        ("servers", "a[4-1]"),
+        ("servers", "a[0-99999999]"),
+    ] {
+        assert!(Overrides::new().set(name, Some(text)).is_err(), "{name} = {text}");
+    }
+}
+
+#[test]
 fn lists_may_have_brackets_quotes_and_several_lines() {
     for list in [
         "[::1]:1, b:2",
@@ -155,6 +204,8 @@ fn lists_may_have_brackets_quotes_and_several_lines() {
         assert_eq!(value_in(&text, "servers"), "[::1]:1,b:2", "{list}");
         assert_eq!(value_in(&text, "pgeom"), "2+1", "{list}");
     }
+    let ranges = "client { servers: [\n'a[1,3]:1',\nb[2]:1\n] }";
+    assert_eq!(value_in(ranges, "servers"), "a1:1,a3:1,b2:1");
     assert_eq!(value_in("client { servers: [::1], [::2]; }", "servers"), "[::1]:7400,[::2]:7400");
 }
 
@@ -203,7 +254,7 @@ fn misspelt_names_are_reported_with_their_line_and_the_nearest_name() {
 
 #[test]
 fn keys_of_ime_servers_cause_no_warning() {
-    let text = "def_pgeom: 8+2;\nnetwork_stack = OFI;\nflush_threshold_ratio: 10;\nlog_file: /l;\n\
+    let text = "def_pgeom: 8+2;\nnetwork_stack = OFI;\ndevices: /dev/*;\nlog_file: /l;\n\
                 ime_bfs { type: lustre; mount_point: /s; }\nclient { enable_sgl: 1; }\n\
                 server { device { path: /dev/nvme0n1; } threads: 4; }\n";
     assert_eq!(value_in(text, "pgeom"), "8+2");

@@ -4,7 +4,7 @@
 use std::ops::RangeInclusive;
 
 use bb_erasure::Geometry;
-use bb_proto::bb_conf::parse_size;
+use bb_proto::bb_conf::{parse_duration_ms, parse_size};
 use bb_transport::host_port;
 
 use crate::InterfaceName;
@@ -41,9 +41,21 @@ pub fn flag(text: &str) -> Parsed {
 }
 
 pub fn seconds(text: &str) -> Parsed {
-    match text.parse::<f64>() {
-        Ok(seconds) if (0.0..1e9).contains(&seconds) => any(text),
-        _ => Err("is not a number of seconds".to_owned()),
+    let is_valid = |seconds: &f64| (0.0..1e9).contains(seconds);
+    if text.parse().is_ok_and(|seconds| is_valid(&seconds)) {
+        return any(text);
+    }
+    let seconds = parse_duration_ms(text).map(|ms| ms as f64 / 1000.0).filter(is_valid);
+    let reason = "is not a number of seconds, or a time such as 500ms";
+    seconds.map(|seconds| seconds.to_string()).ok_or_else(|| reason.to_owned())
+}
+
+pub fn whole_seconds(text: &str) -> Parsed {
+    // "1.000" may have a thousands separator.
+    let has_unit = text.contains(char::is_alphabetic);
+    match parse_duration_ms(text).filter(|ms| has_unit && ms.is_multiple_of(1000)) {
+        Some(ms) => Ok((ms / 1000).to_string()),
+        None => number_in(text, 0..=u64::MAX, "is not a time in whole seconds, such as 90 or 30m"),
     }
 }
 
@@ -56,16 +68,18 @@ pub fn uid(text: &str) -> Parsed {
     number_in(text, 0..=u64::from(u32::MAX - 1), "is not a numeric user id")
 }
 
-/// A number of MiB, or a size with a unit, which is rounded down to MiB.
 pub fn slice(text: &str) -> Parsed {
     bb_cluster::parse_slice(text)
         .map(|_| text.to_owned())
         .map_err(|rule| format!("is invalid: {rule}"))
 }
 
+/// A number of MiB, or a size with a unit, which is rounded down to MiB.
 pub fn buffers(text: &str) -> Parsed {
     // A number without a unit counts MiB.
     let bytes = parse_size(text).ok().filter(|_| text.contains(char::is_alphabetic));
+    // IME's manual gives the minimum as 32MB.
+    let bytes = bytes.map(|bytes| if bytes < 32_000_000 { bytes } else { bytes.max(32 << 20) });
     let mib = bytes.map_or_else(|| text.to_owned(), |bytes| (bytes >> 20).to_string());
     number_in(&mib, 32..=8_192, "is not a number of MiB from 32 to 8192, or a size such as 1.5GiB")
 }
@@ -89,10 +103,7 @@ pub fn path(text: &str) -> Parsed {
 }
 
 pub fn geometry(text: &str) -> Parsed {
-    let parse = |(data, parity): (&str, &str)| {
-        Geometry::new(data.trim().parse().ok()?, parity.trim().parse().ok()?).ok()
-    };
-    let geometry = text.split_once('+').and_then(parse).map(|geometry| geometry.to_string());
+    let geometry = text.parse::<Geometry>().ok().map(|geometry| geometry.to_string());
     geometry.ok_or_else(|| "is not a geometry N+K from 1+0 to 16+4".to_owned())
 }
 
