@@ -1,4 +1,11 @@
 #!/bin/sh
-# Runs the Burstbay command that has this script's name without ".sh". See its man page.
+# Runs a Burstbay command; see its man page. A site may copy this script and adapt it.
 script=$(readlink -f -- "$0") || exit
-exec "${script%.sh}" "$@"
+name=$(basename -- "$script" .sh)
+for program in "${script%/*}/$name" "$(command -v "$name")" "/opt/ddn/ime/bin/$name"; do
+    if [ -f "$program" ] && [ "$(readlink -f -- "$program")" != "$script" ]; then
+        exec "$program" "$@"
+    fi
+done
+echo "$0: cannot find $name; add the directory of Burstbay's programs to PATH" >&2
+exit 127

@@ -26,7 +26,7 @@ run() {
 
 case ${1:-} in
     # A mistake in the names of the output must stop the job before it has computed anything.
-    in) run ime-stage-out --check && run ime-stage-in ;;
+    in) run ime-stage-out --check --wait && run ime-stage-in ;;
     out) run ime-stage-out ;;
     *) exit 2 ;;
 esac

@@ -6,10 +6,17 @@
 local SCRIPTS = "@PREFIX@/share/burstbay/slurm"
 local ATTEMPTS = 5
 local DIRECTIVE = "#BB_LUA"
+local MESSAGES_MAX = 20
+local NAME_BYTES_MAX = 4096
 local KEYWORDS = { IN = true, SYNC = true, PURGE = true, RETAIN = true, DISCARD = true }
+local EXCLUSIONS = { KEEP = true, EXCEPT = true, NOT = true }
+local REMARKS = {
+    ";", "#%D", "[#:,]$", "^[([<!]", "^/[/*]", "^%-%-", "^\226\128[\147\148]", "^[-=>|&%%]+$",
+}
 
 -- The checks of the directives agree with cli/src/ime/stage/policy.rs, which later applies them.
--- They cannot call it, because slurmctld holds its locks during a submission.
+-- They cannot call it, because slurmctld holds its locks during a submission. Slurm shows no
+-- message about a job that it accepts, so the commands' warnings are mistakes here.
 
 local function shown(text)
     return (text:gsub("%c", "?"))
@@ -30,7 +37,7 @@ end
 local function split(line)
     local words, at = {}, line:find("[^ \t]")
     while at and line:sub(at, at) ~= "#" do
-        local pieces, is_quoted = {}, false
+        local pieces, bare = {}, {}
         while line:find("^[^ \t]", at) do
             local quote = line:match("^[\"']", at)
             local piece
@@ -39,33 +46,51 @@ local function split(line)
                 if not last then
                     return nil, "the quote " .. quote .. " is not closed"
                 end
-                piece, at, is_quoted = line:sub(at + 1, last - 1), last + 1, true
+                piece, at = line:sub(at + 1, last - 1), last + 1
+                bare[#bare + 1] = quote == '"' and piece:find("[$`]") and "$" or "_"
             else
                 piece, at = line:match("^([^ \t\"']+)()", at)
                 local mistake = check_unquoted(piece)
                 if mistake then
                     return nil, mistake
                 end
+                bare[#bare + 1] = piece
             end
             pieces[#pieces + 1] = piece
         end
-        words[#words + 1] = { text = table.concat(pieces), is_quoted = is_quoted }
+        words[#words + 1] = { text = table.concat(pieces), bare = table.concat(bare) }
         at = line:find("[^ \t]", at)
     end
     return words
 end
 
-local function check_name(keyword, word, is_last)
-    local name = word.text
-    local as_keyword = keyword == "DISCARD" and name:upper() or name
-    if KEYWORDS[as_keyword] and not word.is_quoted and not is_last then
-        return "the keyword " .. name .. " must start a line; quote it if it is a name"
+local function starts_remark(bare, is_first)
+    for _, pattern in ipairs(REMARKS) do
+        if bare:find(pattern) then
+            return true
+        end
+    end
+    return not is_first and EXCLUSIONS[bare:upper()]
+end
+
+local function check_name(keyword, word, is_first, is_last)
+    local name, label = word.text, word.bare:match("^[^:]*")
+    if #name > NAME_BYTES_MAX then
+        return "a name has more than " .. NAME_BYTES_MAX .. " bytes"
+    elseif KEYWORDS[keyword == "DISCARD" and label:upper() or label] and not is_last then
+        return "the keyword " .. shown(name) .. " must start a line; quote it if it is a name"
+    elseif keyword == "DISCARD" and not is_last and starts_remark(word.bare, is_first) then
+        return "'" .. shown(name) .. "' seems to start a remark, whose words DISCARD would remove; "
+            .. "put ' #' before a comment, or quote the name"
     elseif name == "" then
         return "a name is empty"
     elseif name:gsub("%%[Aadjux%%]", ""):find("%", 1, true) then
         return "% must be followed by A, a, d, j, u, x or %"
     elseif keyword == "DISCARD" and ("/" .. name):find("/%.%.?/*$") then
         return "cannot discard '.' or '..'; name the directory instead"
+    elseif word.bare:find("[$`*?[{]") or word.bare:find("^~") then
+        return "wildcards, variables and ~ are not expanded in '" .. shown(name) .. "'; "
+            .. "name a directory, use %j in a directive, or put a literal name in single quotes"
     end
 end
 
@@ -90,26 +115,53 @@ local function check_directive(text)
         return words[1].text .. " needs at least one name"
     end
     for index = 2, #words do
-        mistake = mistake or check_name(keyword, words[index], index == #words)
+        mistake = mistake or check_name(keyword, words[index], index == 2, index == #words)
     end
     return mistake
 end
 
--- Returns a message for each wrong directive before the script's first command.
+-- True for a line such as `#BB SYNC a` or `#bb_lua SYNC a`.
+local function resembles_directive(text)
+    local first, second = text:upper():match("^(#BB%S*)%s*(%S*)")
+    return first and (first:find("^#BB[-_]?LUA")
+        or first:find("^#BB:?$") and (KEYWORDS[second] or second == "POLICY" or second == "LUA"))
+end
+
+-- Returns the word that ends the here-document of a command, which may be another job's script.
+local function here_document_end(command)
+    local at = command:find("<<", 1, true)
+    return at and command:match("^[- \t\"'\\]*([%a_][^%s\"';|&<>)]*)", at + 2)
+end
+
+-- Returns a message for each wrong directive, and for each that Slurm would ignore.
 local function check_script(file)
-    local mistakes, number, has_gap = {}, 0, false
+    local mistakes, omitted, number, has_gap, has_command, document_end = {}, 0, 0, false, false, nil
     for line in file:lines() do
         number = number + 1
-        has_gap = has_gap or line:find("^[^#]")
+        has_gap = has_gap or line ~= "\r" and line:find("^[^#]")
         local text = line:gsub("^%s+", ""):gsub("\r$", "")
-        if text:find("^[^#]") then
-            break
-        elseif text:sub(1, #DIRECTIVE) == DIRECTIVE then
-            local mistake = has_gap
-                    and "Slurm ignores directives from the first indented line on; remove the indentation"
-                or check_directive(text:sub(#DIRECTIVE + 1))
-            mistakes[#mistakes + 1] = mistake and "line " .. number .. ": " .. mistake
+        local mistake
+        if document_end then
+            document_end = text ~= document_end and document_end
+        elseif text:find("^[^#]") then
+            has_command, document_end = true, here_document_end(text)
+        elseif text:sub(1, #DIRECTIVE) ~= DIRECTIVE then
+            mistake = resembles_directive(text) and "the line is ignored; a directive starts with #BB_LUA"
+        elseif has_command then
+            mistake = "the directive is ignored; move it before the first command"
+        elseif has_gap then
+            mistake = "Slurm ignores directives from the first indented line on; remove the indentation"
+        else
+            mistake = check_directive(text:sub(#DIRECTIVE + 1))
         end
+        if mistake and #mistakes < MESSAGES_MAX then
+            mistakes[#mistakes + 1] = "line " .. number .. ": " .. mistake
+        elseif mistake then
+            omitted = omitted + 1
+        end
+    end
+    if omitted > 0 then
+        mistakes[#mistakes + 1] = "and " .. omitted .. " more"
     end
     return mistakes
 end
@@ -126,6 +178,9 @@ local function run(action, job_id)
         local output, status = (pipe:read("*a") or ""):match("^(.*)=(%d+)\n$")
         pipe:close()
         if status == "0" then
+            if job_id and output ~= "" then
+                slurm.log_info("burstbay: job %s: %s", number, shown((output:gsub("\n$", ""))))
+            end
             return slurm.SUCCESS, output
         elseif status and tonumber(status) <= 128 then
             return slurm.ERROR, (output:gsub("\n$", ""))

@@ -17,7 +17,10 @@ selector() {
 # error file, because Slurm does not let the record of a finished job change.
 stage_on_node() {
     local errors file as_owner=(setpriv --reuid="$uid" --regid="${SLURM_JOB_GID:?}" --init-groups env -i)
-    errors=$(stage "$1" "$BB_SLURM_PROLOG_TIMEOUT" true "${as_owner[@]}" | summary) && return
+    if errors=$(stage "$1" "$BB_SLURM_PROLOG_TIMEOUT" true "${as_owner[@]}" | summary); then
+        [[ -z $errors ]] || logger --tag burstbay --priority notice -- "stage-$1 of job $job: $errors"
+        return 0
+    fi
     logger --tag burstbay --priority warning -- "stage-$1 of job $job failed: $errors"
     file=$(scontrol show job "$(selector)" | sed -n 's/^   StdErr=//p')
     # The file may be in the mount of a buffer that is down.

@@ -68,7 +68,7 @@ const SERVER: (&str, &str) = ("bbd", "bb-server");
 const MOUNT_LINKS: [(&str, &str); 2] = [("bin/ime-fuse", "bbfs"), (MOUNT_HELPER, "../bin/bbfs")];
 const MOUNT_HELPER: &str = "sbin/mount.bbfs";
 /// The source of IME's scripts.
-const WRAPPER: &str = "packaging/ime/wrapper.sh";
+const WRAPPER: &str = include_str!("../../packaging/ime/wrapper.sh");
 /// The directory of the files for Slurm, below the prefix.
 pub const SLURM: &str = "share/burstbay/slurm";
 const SLURM_SCRIPTS: [&str; 5] =
@@ -183,7 +183,7 @@ pub fn lay_out(
         for (other, _) in man::other_names(path) {
             link(&name.to_string_lossy(), &prefix.join("bin").join(other))?;
             if man::SCRIPTS.contains(&other) {
-                copy(&root().join(WRAPPER), &prefix.join(format!("bin/{other}.sh")), 0o755)?;
+                write(&prefix.join(format!("bin/{other}.sh")), wrapper(other).as_bytes(), 0o755)?;
             }
         }
         for document in man::documents(path)? {
@@ -196,6 +196,11 @@ pub fn lay_out(
         lay_out_slurm(final_prefix, &prefix.join(SLURM))?;
     }
     Ok(())
+}
+
+/// The script that runs `command`. It contains that name, so that a renamed copy works too.
+fn wrapper(command: &str) -> String {
+    WRAPPER.replace(r#"$(basename -- "$script" .sh)"#, command)
 }
 
 fn lay_out_slurm(final_prefix: &Path, directory: &Path) -> Outcome {

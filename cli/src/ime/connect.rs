@@ -25,7 +25,7 @@ pub fn with_session(name: &'static str, common: &Common, run: impl AsyncFnOnce(&
 }
 
 /// Also returns the number of failures that do not prevent the command.
-fn configure(common: &Common) -> Result<(Connection, u64), CommandError> {
+pub fn configure(common: &Common) -> Result<(Connection, u64), CommandError> {
     let invalid =
         |message: String| CommandError::new(libc::EINVAL, crate::output::path(message.as_bytes()));
     let (mut overrides, level) = (Overrides::new(), common.log_level.map(|l| l.to_string()));

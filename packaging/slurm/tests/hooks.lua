@@ -18,7 +18,7 @@ for case in io.lines("tests/directives.txt") do
     local verdict, script = case:match("^([^-].-) *|(.*)$")
     if verdict then
         local status, message = submit((script:gsub("<LF>", "\n")))
-        local is_rejected = status == slurm.ERROR and message:find(verdict, 1, true)
+        local is_rejected = status == slurm.ERROR and message:find(verdict:gsub("^%? ", ""), 1, true)
         assert(verdict == "ok" and status == slurm.SUCCESS or is_rejected, case .. ": " .. message)
         count = count + 1
     end
@@ -27,6 +27,9 @@ assert(count > 20, "tests/directives.txt has too few cases")
 
 local _, message = submit("#!/bin/sh\n#BB_LUA IN\n\n#BB_LUA IN a\n#BB_LUA DISCARD a/../\n")
 assert(message:find("^line 2: [^\n]*\nline 5: cannot discard[^\n]*$"), message)
+
+_, message = submit(("#BB_LUA IN\n"):rep(50))
+assert(message:find("\nline 20: [^\n]*\nand 30 more$"), message)
 
 -- The prefix is not filled in, so the script is missing.
 local status, reason = slurm_bb_data_in("7")

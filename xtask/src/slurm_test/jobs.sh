@@ -107,7 +107,7 @@ completed() {
     create completed
     submit alice '#SBATCH --nodes=2 --licenses=burstbay --job-name="a b"' \
         '#BB_LUA in input' '#BB_LUA SYNC "%x.log" -r # the log' '#BB_LUA PURGE %d/out.%j' \
-        '#BB_LUA RETAIN tmp/kept' '#BB_LUA DISCARD tmp * $(reboot)' \
+        '#BB_LUA RETAIN tmp/kept' "#BB_LUA DISCARD tmp '*' '\$(reboot)'" \
         'set -e; test "$(counts input)" = "0 6 0"; mkdir tmp out.$SLURM_JOB_ID' \
         'srun sh -c "echo out >out.$SLURM_JOB_ID/\$SLURMD_NODENAME"' \
         'echo x | tee -- "a b.log" -r tmp/kept tmp/gone "*" "\$(reboot)"'

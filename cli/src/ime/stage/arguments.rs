@@ -45,9 +45,13 @@ pub struct Options {
     /// Take relative names from this directory, which need not be mounted on this host
     #[arg(short = 'C', long, value_name = "DIRECTORY")]
     pub directory: Option<OsString>,
-    /// Only look for mistakes; the files need not exist
+    /// Only look for mistakes; the files need not exist. If the cluster does not reply within 5
+    /// seconds, check only the syntax
     #[arg(long)]
     pub check: bool,
+    /// With --check, wait for the cluster as a real run does, and fail without it
+    #[arg(long)]
+    pub wait: bool,
     /// Print a line for each file
     #[arg(short, long)]
     pub verbose: bool,

@@ -7,13 +7,20 @@
 //! | `sources` | reading those, and finding all mistakes |
 //! | `canonical` | paths without symbolic links |
 //! | `plan` | the keyword of each file, if names overlap |
+//! | `messages` | the limit on messages about a policy |
+//! | `check` | `--check` without a cluster |
+//! | `resident` | the check at the end of a stage-in |
 
 mod arguments;
 mod canonical;
+mod check;
+mod messages;
 mod plan;
 mod policy;
+mod resident;
 mod sources;
 
+use std::cell::RefCell;
 use std::ffi::OsString;
 
 use bb_proto::meta::Residency;
@@ -115,31 +122,39 @@ impl Options {
         // These paths select among the mounts of several clusters.
         let mut paths: Vec<OsString> = given().map(|(_, name)| name.clone()).collect();
         paths.push(self.directory.clone().unwrap_or_else(|| ".".into()));
-        with_session(name, &Common::new(self.config_file.clone(), paths), async |session| {
+        let common = Common::new(self.config_file.clone(), paths);
+        let run = async |session: Option<&Session>| {
             let given = given().map(|(keyword, name)| (keyword, sources::argument(name)));
-            match sources::items(session, self, given.collect(), is_own).await {
-                Ok(_) if self.check => {}
-                Ok(items) => self.execute(session, &plan::make(session, &items).await).await,
-                Err(mistakes) => {
-                    mistakes.into_iter().for_each(report::error);
-                    report::error("nothing was done");
-                    self.has_mistakes.set(true);
-                }
+            let Some(items) = sources::items(session, self, given.collect(), is_own).await else {
+                report::error("nothing was done");
+                return self.has_mistakes.set(true);
+            };
+            if let Some(session) = session.filter(|_| !self.check) {
+                self.execute(session, &plan::make(session, &items).await).await;
             }
-        })
+        };
+        if self.check && !self.wait {
+            return check::run(name, &common, run);
+        }
+        with_session(name, &common, async |session| run(Some(session)).await)
     }
 
     async fn execute(&self, session: &Session, plan: &plan::Plan) {
+        let loaded = RefCell::new(Vec::new());
         stream::iter(&plan.transfers)
             .for_each_concurrent(TRANSFERS_IN_FLIGHT, async |(path, keyword)| {
                 let first =
                     if *keyword == Keyword::In { Residency::Prestage } else { Residency::Sync };
-                // This purge drops only clean data, so it also spares a write after the sync.
-                if self.apply(session, first, path).await && *keyword == Keyword::Purge {
+                let is_done = self.apply(session, first, path).await;
+                if is_done && *keyword == Keyword::In {
+                    loaded.borrow_mut().push(path.as_slice());
+                } else if is_done && *keyword == Keyword::Purge {
+                    // This purge drops only clean data, so it also spares a write after the sync.
                     self.apply(session, Residency::Purge, path).await;
                 }
             })
             .await;
+        resident::warn_if_evicted(session, &loaded.into_inner()).await;
         let depth = |(path, _): &(Vec<u8>, Kind)| ancestors(path).count();
         for level in plan.removals.chunk_by(|a, b| depth(a) == depth(b)) {
             stream::iter(level)

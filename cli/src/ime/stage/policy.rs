@@ -4,12 +4,20 @@
 
 use std::fmt;
 
+use bb_client::config::excerpt;
+use bb_proto::bb_conf::plain_text;
+
+use super::messages::Messages;
 use crate::output;
 
 const DIRECTIVE: &[u8] = b"#BB_LUA";
 /// Names a policy file in a directive.
 const POLICY: &str = "POLICY";
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+/// A name takes several hundred bytes of memory until the command ends.
+const NAMES_MAX: usize = 1_000_000;
+const TOO_MANY_NAMES: &str = "a policy can have at most 1,000,000 names; name directories instead";
+/// `PATH_MAX` of Linux.
+const NAME_BYTES_MAX: usize = 4096;
 
 /// What happens to a name. If a file has several keywords of a stage-out, the greatest applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +70,11 @@ pub struct Policy {
     /// The policy files that directives name.
     pub files: Vec<Name>,
     /// A message for each line with a mistake.
-    pub mistakes: Vec<String>,
+    pub mistakes: Messages,
+    /// A warning for each line of a job script that only looks like a directive.
+    pub ignored: Messages,
+    /// A warning for each line with a name that a shell would expand.
+    pub unexpanded: Messages,
 }
 
 /// Returns the value of the letter after a `%`, or the reason why it has none.
@@ -70,84 +82,153 @@ pub type Symbols<'a> = &'a dyn Fn(u8) -> Result<Vec<u8>, String>;
 
 struct Word {
     text: Vec<u8>,
-    is_quoted: bool,
+    /// The word with one byte for each quoted part: `$` if a shell would expand it, or else `_`.
+    bare: Vec<u8>,
+}
+
+impl Word {
+    fn shown(&self) -> String {
+        excerpt(&output::path(&self.text))
+    }
+
+    fn is_expanded_by_shell(&self) -> bool {
+        self.bare.starts_with(b"~") || self.bare.iter().any(|byte| b"$`*?[{".contains(byte))
+    }
+
+    /// True if the word would start a comment in another language, or a clause in English.
+    fn starts_remark(&self, is_first: bool) -> bool {
+        let bare = &self.bare[..];
+        let openers = ["(", "[", "<", "!", "//", "/*", "--", "\u{2013}", "\u{2014}"];
+        let is_exclusion = matches!(&bare.to_ascii_lowercase()[..], b"keep" | b"except" | b"not");
+        bare.contains(&b';')
+            || bare.windows(2).any(|pair| pair[0] == b'#' && !pair[1].is_ascii_digit())
+            || matches!(bare.last(), Some(b'#' | b':' | b','))
+            || openers.iter().any(|opener| bare.starts_with(opener.as_bytes()))
+            || bare.iter().all(|byte| b"-=>|&%".contains(byte))
+            || is_exclusion && !is_first
+    }
 }
 
 impl Policy {
     /// Adds the contents of the policy file `source`.
     pub fn add_file(&mut self, source: &str, contents: &[u8]) {
-        let text = match decode(contents) {
-            Ok(text) => text,
-            Err(why) => return self.mistakes.push(format!("{source}: {why}")),
-        };
-        for (number, line) in (1..).zip(lines(&text)) {
-            // Concatenated files can have several marks.
-            let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);
+        let text = self.decode(source, contents);
+        if text.contains(&0) {
+            return self
+                .mistakes
+                .push(format!("{source}: not a text file; save the policy as UTF-8"));
+        }
+        for (number, line) in lines(&text).filter(|(_, line)| !line.is_empty()) {
+            if self.is_overfull() {
+                break;
+            }
             self.add_line(line, &format!("{source}:{number}: "), None);
         }
     }
 
-    /// Adds the directives before the first command of a job script. They are numbered instead of
-    /// their lines, because Slurm keeps only them.
-    pub fn add_job_script(&mut self, script: &[u8], symbols: Symbols<'_>) {
-        let (mut number, mut has_gap) = (0, false);
-        for line in lines(script.strip_prefix(BYTE_ORDER_MARK).unwrap_or(script)) {
+    /// Adds the directives before the first command of the job script `source`. On standard input
+    /// they are numbered instead of their lines, because Slurm passes on only them.
+    pub fn add_job_script(&mut self, source: &str, contents: &[u8], symbols: Symbols<'_>) {
+        let text = self.decode(source, contents);
+        let (mut count, mut has_gap, mut has_command, mut document_end) = (0, false, false, None);
+        for (number, line) in lines(&text) {
             has_gap |= line.first().is_some_and(|first| *first != b'#');
-            let line = line.trim_ascii_start();
-            if line.first().is_some_and(|first| *first != b'#') {
+            let (line, at) = (line.trim_ascii_start(), || format!("{source}:{number}: "));
+            if self.is_overfull() {
                 break;
+            } else if document_end.is_some() {
+                document_end = document_end.filter(|end| *end != line);
+            } else if line.first().is_some_and(|first| *first != b'#') {
+                (has_command, document_end) = (true, here_document_end(line));
+            } else if has_command && line.starts_with(DIRECTIVE) {
+                let why = "the directive is ignored; move it before the first command";
+                self.ignored.push(at() + why);
+            } else if let Some(rest) = line.strip_prefix(DIRECTIVE) {
+                count += 1;
+                let origin = if source == "-" { format!("directive {count}: ") } else { at() };
+                match check_directive(rest, has_gap) {
+                    Ok(()) => self.add_line(rest, &origin, Some(symbols)),
+                    Err(why) => self.mistakes.push(origin + why),
+                }
+            } else if resembles_directive(line) {
+                self.ignored.push(at() + "the line is ignored; a directive starts with #BB_LUA");
             }
-            let Some(rest) = line.strip_prefix(DIRECTIVE) else { continue };
-            number += 1;
-            let origin = format!("directive {number}: ");
-            let why = if has_gap {
-                "Slurm ignores directives from the first indented line on; remove the indentation"
-            } else if rest.contains(&b'\\') {
-                "a directive cannot contain a backslash; start each line with a keyword"
-            } else if rest.first().is_some_and(|first| !is_blank(*first)) {
-                "a space must follow #BB_LUA"
-            } else {
-                self.add_line(rest, &origin, Some(symbols));
-                continue;
-            };
-            self.mistakes.push(format!("{origin}{why}"));
         }
+    }
+
+    /// Returns no text after a mistake.
+    fn decode(&mut self, source: &str, contents: &[u8]) -> Vec<u8> {
+        let report = |why| self.mistakes.push(format!("{source}: {why}"));
+        plain_text(contents).map_err(report).unwrap_or_default()
+    }
+
+    /// True if the policy has too many names, which is among its mistakes.
+    pub const fn is_overfull(&self) -> bool {
+        self.names.len() + self.files.len() > NAMES_MAX
     }
 
     /// `symbols` is present for a directive.
     fn add_line(&mut self, line: &[u8], origin: &str, symbols: Option<Symbols<'_>>) {
-        match statement(line, symbols) {
-            Err(why) => self.mistakes.push(format!("{origin}{why}")),
-            Ok((keyword, texts)) => {
-                let names = texts.into_iter().map(|text| Name { text, origin: origin.to_owned() });
-                match keyword {
-                    Some(keyword) => self.names.extend(names.map(|name| (keyword, name))),
-                    None => self.files.extend(names),
-                }
-            }
+        let parsed = words(line).and_then(|words| Ok((statement(&words, symbols)?, words)));
+        let ((keyword, texts), words) = match parsed {
+            Ok(parsed) => parsed,
+            Err(why) => return self.mistakes.push(format!("{origin}{why}")),
+        };
+        if let Some(word) = words.iter().find(|word| word.is_expanded_by_shell()) {
+            self.unexpanded.push(format!(
+                "{origin}wildcards, variables and ~ are not expanded in '{}'; name a directory, \
+                 use %j in a directive, or put a literal name in single quotes",
+                word.shown()
+            ));
+        }
+        let names = texts.into_iter().map(|text| Name { text, origin: origin.to_owned() });
+        match keyword {
+            Some(keyword) => self.names.extend(names.map(|name| (keyword, name))),
+            None => self.files.extend(names),
+        }
+        if self.is_overfull() {
+            self.mistakes.push(format!("{origin}{TOO_MANY_NAMES}"));
         }
     }
 }
 
-/// Converts UTF-16, which Windows PowerShell writes. Other encodings pass, as names are bytes.
-fn decode(contents: &[u8]) -> Result<Vec<u8>, &'static str> {
-    let from_utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        let (pairs, odd) = rest.as_chunks();
-        let text = String::from_utf16(&pairs.iter().copied().map(unit).collect::<Vec<_>>());
-        text.ok().filter(|_| odd.is_empty()).map(String::into_bytes)
-    };
-    let text = match contents {
-        [0xff, 0xfe, rest @ ..] => from_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => from_utf16(rest, u16::from_be_bytes),
-        _ => Some(contents.to_vec()),
-    };
-    text.filter(|text| !text.contains(&0)).ok_or("not a text file; save the policy as UTF-8")
+fn lines(text: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
+    (1..).zip(text.split(|byte| *byte == b'\n'))
 }
 
-/// Splits at LF, CRLF and CR.
-fn lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let lines = text.split(|byte| *byte == b'\n');
-    lines.flat_map(|line| line.strip_suffix(b"\r").unwrap_or(line).split(|byte| *byte == b'\r'))
+/// Checks Slurm's own rules for the text after `#BB_LUA`.
+fn check_directive(rest: &[u8], has_gap: bool) -> Result<(), &'static str> {
+    if has_gap {
+        Err("Slurm ignores directives from the first indented line on; remove the indentation")
+    } else if rest.contains(&b'\\') {
+        Err("a directive cannot contain a backslash; start each line with a keyword")
+    } else if rest.first().is_some_and(|first| !is_blank(*first)) {
+        Err("a space must follow #BB_LUA")
+    } else {
+        Ok(())
+    }
+}
+
+/// True for a line such as `#BB SYNC a` or `#bb_lua SYNC a`. `##BB_LUA` and `# BB_LUA` are the
+/// usual ways to disable a directive.
+fn resembles_directive(line: &[u8]) -> bool {
+    let line = line.to_ascii_uppercase();
+    let mut words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+    match words.next().and_then(|first| first.strip_prefix(b"#BB")) {
+        None => false,
+        Some(b"" | b":") => words.next().is_some_and(|second| {
+            Keyword::parse(second).is_some() || second == POLICY.as_bytes() || second == b"LUA"
+        }),
+        Some([b'-' | b'_', rest @ ..] | rest) => rest.starts_with(b"LUA"),
+    }
+}
+
+/// The word that ends the here-document of a command, which may be another job's script.
+fn here_document_end(command: &[u8]) -> Option<&[u8]> {
+    let rest = &command[command.windows(2).position(|pair| pair == b"<<")? + 2..];
+    let rest = &rest[rest.iter().position(|byte| !b"- \t\"'\\".contains(byte))?..];
+    let word = rest.split(|byte| b" \t\"';|&<>)".contains(byte)).next()?;
+    matches!(word, [b'A'..=b'Z' | b'a'..=b'z' | b'_', ..]).then_some(word)
 }
 
 const fn is_blank(byte: u8) -> bool {
@@ -156,14 +237,13 @@ const fn is_blank(byte: u8) -> bool {
 
 /// The keyword of a line and its names. Without a keyword, the names are policy files.
 fn statement(
-    line: &[u8],
+    words: &[Word],
     symbols: Option<Symbols<'_>>,
 ) -> Result<(Option<Keyword>, Vec<Vec<u8>>), String> {
-    let words = words(line)?;
     let Some((first, names)) = words.split_first() else {
         return symbols.map_or(Ok((None, Vec::new())), |_| Err("a keyword is missing".to_owned()));
     };
-    let (keyword, shown) = (Keyword::parse(&first.text), output::path(&first.text));
+    let (keyword, shown) = (Keyword::parse(&first.text), first.shown());
     if keyword.is_none() && !(symbols.is_some() && shown.eq_ignore_ascii_case(POLICY)) {
         let last = if symbols.is_some() { ", DISCARD or POLICY" } else { " or DISCARD" };
         return Err(format!("unknown keyword '{shown}'; use IN, SYNC, PURGE, RETAIN{last}"));
@@ -171,15 +251,22 @@ fn statement(
     let Some((_, before_last)) = names.split_last() else {
         return Err(format!("{shown} needs at least one name"));
     };
-    // `DISCARD a SYNC b` must not remove b. In `PURGE in out`, however, `in` is a name.
-    let is_keyword = |word: &&Word| {
-        let stands_out =
-            keyword == Some(Keyword::Discard) || word.text.iter().all(u8::is_ascii_uppercase);
-        !word.is_quoted && stands_out && Keyword::parse(&word.text).is_some()
-    };
-    if let Some(word) = before_last.iter().find(is_keyword) {
-        let word = output::path(&word.text);
-        return Err(format!("the keyword {word} must start a line; quote it if it is a name"));
+    let discards = keyword == Some(Keyword::Discard);
+    for (index, word) in before_last.iter().enumerate() {
+        // `DISCARD a SYNC b` must not remove b. In `PURGE in out`, however, `in` is a name.
+        let label = word.bare.split(|byte| *byte == b':').next().unwrap_or_default();
+        let stands_out = discards || label.iter().all(u8::is_ascii_uppercase);
+        if stands_out && Keyword::parse(label).is_some() {
+            let word = word.shown();
+            return Err(format!("the keyword {word} must start a line; quote it if it is a name"));
+        }
+        if discards && word.starts_remark(index == 0) {
+            return Err(format!(
+                "'{}' seems to start a remark, whose words DISCARD would remove; put ' #' before \
+                 a comment, or quote the name",
+                word.shown()
+            ));
+        }
     }
     let text = |word: &Word| match symbols {
         _ if word.text.is_empty() => Err("a name is empty".to_owned()),
@@ -197,20 +284,28 @@ fn words(line: &[u8]) -> Result<Vec<Word>, String> {
         if matches!(rest.first(), None | Some(b'#')) {
             return Ok(words);
         }
-        let mut word = Word { text: Vec::new(), is_quoted: false };
+        let mut word = Word { text: Vec::new(), bare: Vec::new() };
         while let Some((&first, tail)) = rest.split_first().filter(|(at, _)| !is_blank(**at)) {
             if matches!(first, b'"' | b'\'') {
                 let end = tail.iter().position(|byte| *byte == first);
                 let end =
                     end.ok_or_else(|| format!("the quote {} is not closed", first as char))?;
                 word.text.extend(&tail[..end]);
-                word.is_quoted = true;
+                let expands = first == b'"' && tail[..end].iter().any(|byte| b"$`".contains(byte));
+                word.bare.push(if expands { b'$' } else { b'_' });
                 rest = &tail[end + 1..];
             } else {
                 check_unquoted(rest)?;
                 word.text.push(first);
+                word.bare.push(first);
                 rest = tail;
             }
+        }
+        if word.text.len() > NAME_BYTES_MAX {
+            return Err(format!("a name has more than {NAME_BYTES_MAX} bytes"));
+        }
+        if words.len() > NAMES_MAX {
+            return Err(TOO_MANY_NAMES.to_owned());
         }
         words.push(word);
     }
@@ -259,7 +354,7 @@ mod tests {
 
     fn script(text: &str) -> Policy {
         let mut policy = Policy::default();
-        policy.add_job_script(text.as_bytes(), &|letter| Ok(vec![letter, b' ', b'"']));
+        policy.add_job_script("s", text.as_bytes(), &|letter| Ok(vec![letter, b' ', b'"']));
         policy
     }
 
@@ -277,7 +372,7 @@ mod tests {
             utf16(u16::to_be_bytes),
         ] {
             let policy = file(contents);
-            assert_eq!(policy.mistakes, [""; 0]);
+            assert_eq!(policy.mistakes.lines(), [""; 0]);
             let expected = "IN<a>IN<b \u{e4}>PURGE<in>PURGE<out>DISCARD<x#1>DISCARD<y \"z\">";
             assert_eq!(summary(&policy), expected);
             assert_eq!(policy.names[2].1.origin, "p:4: ");
@@ -294,9 +389,13 @@ mod tests {
     #[test]
     fn every_wrong_line_is_reported_with_its_number() {
         let policy = file("SYNC a\r\nSNYC b\r\nPOLICY c\r\nDISCARD my\\ file\r\nPURGE");
-        let origins: Vec<&str> = policy.mistakes.iter().map(|text| &text[..4]).collect();
+        let origins: Vec<_> =
+            policy.mistakes.lines().iter().map(|text| text[..4].to_owned()).collect();
         assert_eq!(origins, ["p:2:", "p:3:", "p:4:", "p:5:"]);
-        assert_eq!(file("S\0Y\0").mistakes, ["p: not a text file; save the policy as UTF-8"]);
+        assert_eq!(
+            file("S\0Y\0").mistakes.lines(),
+            ["p: not a text file; save the policy as UTF-8"]
+        );
     }
 
     #[test]
@@ -312,11 +411,23 @@ mod tests {
         let cases = include_str!("../../../../packaging/slurm/tests/directives.txt");
         for case in cases.lines().filter(|line| !line.starts_with("--")) {
             let (verdict, text) = case.split_once('|').expect("a verdict");
-            let mistakes = script(&text.replace("<LF>", "\n")).mistakes.concat();
-            match verdict.trim() {
-                "ok" => assert_eq!(mistakes, "", "{text}"),
-                reason => assert!(mistakes.contains(reason), "{text}: {mistakes}"),
-            }
+            let policy = script(&text.replace("<LF>", "\n"));
+            let mistakes = policy.mistakes.lines().concat();
+            let warnings = [policy.ignored.lines(), policy.unexpanded.lines()].concat().concat();
+            let agrees = match (verdict.trim(), verdict.trim().strip_prefix("? ")) {
+                ("ok", _) => mistakes.is_empty() && warnings.is_empty(),
+                (_, Some(reason)) => mistakes.is_empty() && warnings.contains(reason),
+                (reason, None) => mistakes.contains(reason),
+            };
+            assert!(agrees, "{case}: {mistakes}{warnings}");
         }
+    }
+
+    #[test]
+    fn huge_input_causes_few_and_short_messages() {
+        assert_eq!(file("1.0 2.0\n".repeat(999)).mistakes.lines()[20..], ["and 979 more"]);
+        assert_eq!(file([b'x'; 5000]).mistakes.lines(), ["p:1: a name has more than 4096 bytes"]);
+        let policy = file(format!("IN{}\n", " a".repeat(1000)).repeat(1100));
+        assert_eq!(policy.mistakes.lines(), [format!("p:1001: {TOO_MANY_NAMES}")]);
     }
 }

@@ -9,10 +9,10 @@ use super::arguments::Options;
 use super::policy::{Keyword, Name, Policy};
 use crate::error::CommandError;
 use crate::location::join;
-use crate::output;
 use crate::paths::syntax::strip_ime_prefix;
 use crate::paths::{Effect, Resolver};
 use crate::session::Session;
+use crate::{output, report};
 
 /// The largest policy. The limit protects against a data file that was named by mistake.
 const POLICY_BYTES_MAX: usize = 64 << 20;
@@ -27,37 +27,51 @@ pub struct Item {
     pub text: Vec<u8>,
 }
 
-/// Returns the names whose keyword `is_own` accepts, or a message for each mistake.
+/// Returns the names whose keyword `is_own` accepts, or `None` after it has reported mistakes.
+/// Without a session, files are read locally and only the syntax is checked.
 pub async fn items(
-    session: &Session,
+    session: Option<&Session>,
     options: &Options,
     arguments: Vec<(Keyword, Name)>,
     is_own: fn(Keyword) -> bool,
-) -> Result<Vec<Item>, Vec<String>> {
+) -> Option<Vec<Item>> {
     let files = options.policy_file.iter().map(|text| argument(text)).collect();
-    let mut policy = Policy { names: arguments, files, mistakes: Vec::new() };
+    let mut policy = Policy { names: arguments, files, ..Policy::default() };
     if let Some(script) = &options.job_script {
+        let source = output::path(script.as_bytes());
         match read(session, options, script.as_bytes()).await {
-            Ok(text) => policy.add_job_script(&text, &|letter| symbol(options, letter)),
+            Ok(text) => policy.add_job_script(&source, &text, &|letter| symbol(options, letter)),
             Err(error) => policy.mistakes.push(error.to_string()),
         }
     }
-    for Name { text, origin } in std::mem::take(&mut policy.files) {
+    for Name { text, origin } in policy.files.clone() {
+        if policy.is_overfull() {
+            break;
+        }
         match read(session, options, &text).await {
             Ok(contents) => policy.add_file(&output::path(&text), &contents),
             Err(error) => policy.mistakes.push(format!("{origin}{error}")),
         }
     }
-    let resolvers = Resolvers::new(session);
+    if policy.is_overfull() {
+        policy.names.clear();
+    }
+    let resolvers = session.map(Resolvers::new);
     let mut items = Vec::new();
     for (keyword, name) in policy.names.into_iter().filter(|(keyword, _)| is_own(*keyword)) {
         let item = Item { keyword, text: in_directory(options, &name.text), name };
-        match check(&resolvers, &item) {
+        match check(resolvers.as_ref(), &item) {
             Ok(()) => items.push(item),
             Err(error) => policy.mistakes.push(format!("{}{error}", item.name.origin)),
         }
     }
-    if policy.mistakes.is_empty() { Ok(items) } else { Err(policy.mistakes) }
+    policy.mistakes.lines().into_iter().for_each(report::error);
+    policy.ignored.lines().into_iter().for_each(report::warning);
+    // A real run gives this hint only if the literal name does not exist.
+    if options.check {
+        policy.unexpanded.lines().into_iter().for_each(report::warning);
+    }
+    policy.mistakes.is_empty().then_some(items)
 }
 
 /// A name on the command line.
@@ -87,13 +101,15 @@ impl<'a> Resolvers<'a> {
     }
 }
 
-fn check(resolvers: &Resolvers<'_>, item: &Item) -> Result<(), CommandError> {
-    let path = resolvers.of(item.keyword).parse(&item.text)?.first.path();
+fn check(resolvers: Option<&Resolvers<'_>>, item: &Item) -> Result<(), CommandError> {
+    let readings = resolvers.map(|all| all.of(item.keyword).parse(&item.text)).transpose()?;
     let written = &item.name.text;
     let why = match written.rsplit(|byte| *byte == b'/').find(|name| !name.is_empty()) {
         _ if item.keyword != Keyword::Discard => return Ok(()),
         Some(b"." | b"..") => "the last component is '.' or '..'; name the directory instead",
-        _ if path == b"/" => "it is the root of the buffer",
+        _ if readings.is_some_and(|readings| readings.first.path() == b"/") => {
+            "it is the root of the buffer"
+        }
         _ => return Ok(()),
     };
     Err(CommandError::new(libc::EINVAL, why).cannot("discard", written))
@@ -135,19 +151,23 @@ fn working_directory(options: &Options) -> Vec<u8> {
 
 /// Reads a file of the buffer's namespace through the buffer, even if its path is on the backing
 /// file system. It would be empty or outdated there until its sync.
-async fn read(session: &Session, options: &Options, name: &[u8]) -> Result<Vec<u8>, CommandError> {
+async fn read(
+    session: Option<&Session>,
+    options: &Options,
+    name: &[u8],
+) -> Result<Vec<u8>, CommandError> {
     let text = in_directory(options, name);
-    let in_buffer = Resolver::new(session, Effect::Harmless).parse(&text);
-    let contents = match in_buffer {
+    let in_buffer = session.map(|session| Resolver::new(session, Effect::Harmless).parse(&text));
+    let contents = match session.zip(in_buffer) {
         _ if name == b"-" => read_local(Ok(std::io::stdin())),
-        Ok(readings) => match read_buffer(session, &readings.first.path()).await {
+        Some((session, Ok(readings))) => match read_buffer(session, &readings.first.path()).await {
             // A symbolic link leads out of the backing file system.
             Err(error) if error.errno() == libc::EXDEV => {
                 read_local(File::open(OsStr::from_bytes(&text)))
             }
             result => result.map_err(CommandError::from),
         },
-        Err(_) => read_local(File::open(OsStr::from_bytes(&text))),
+        _ => read_local(File::open(OsStr::from_bytes(&text))),
     };
     let contents = contents.and_then(|contents| match contents.len() {
         ..=POLICY_BYTES_MAX => Ok(contents),
