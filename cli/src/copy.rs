@@ -333,10 +333,10 @@ impl Copy<'_> {
         let skipped = self.skipped.get();
         if skipped > 0 && !self.session.json {
             self.progress.above(|| {
-                eprintln!(
-                    "{}: skipped {skipped} special files or unsupported symbolic links",
+                report::to_stderr(format_args!(
+                    "{}: skipped {skipped} special files or unsupported symbolic links\n",
                     self.session.program
-                );
+                ));
             });
         }
     }

@@ -44,6 +44,7 @@ fn sections(command: &clap::Command, path: &str, out: &mut dyn Write) -> io::Res
 fn exit_code_of(result: io::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::from(crate::FAILED),
         Err(error) => {
             let error = crate::error::CommandError::from(error);
             crate::report::error(error.context("cannot write to standard output"));

@@ -101,6 +101,11 @@ pub(crate) fn warning(text: impl Display) {
     let _ = writeln!(io::stderr(), "{program}: warning: {text}");
 }
 
+/// Writes to standard error. Unlike `eprint!`, it does not panic at a closed pipe.
+pub(crate) fn to_stderr(text: impl Display) {
+    let _ = write!(io::stderr(), "{text}");
+}
+
 /// Sends all JSON to standard error, so that it cannot mix with file contents.
 pub(crate) fn reserve_stdout() {
     reporter().stdout_reserved = true;

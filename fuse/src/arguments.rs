@@ -116,8 +116,9 @@ impl Invocation {
         };
         if let Form::Direct(Arguments { write_documents: Some(directory), .. }) = &form {
             let written = write_documents(directory);
-            let written =
-                written.inspect_err(|error| { crate::log::print_error(&name, &format!("{}: {error}", directory.display())); });
+            let written = written.inspect_err(|error| {
+                crate::log::print_error(&name, &format!("{}: {error}", directory.display()));
+            });
             std::process::exit(i32::from(written.is_err()));
         }
         Self { name: name.into_owned(), form }

@@ -42,7 +42,11 @@ fn apply_file(path: &str, file: FuseConf, options: &mut Options) -> Result<(), S
 }
 
 /// Returns a warning for each part that has no effect.
-fn apply_variable(path: &str, variable: &Variable, options: &mut Options) -> Result<Vec<String>, String> {
+fn apply_variable(
+    path: &str,
+    variable: &Variable,
+    options: &mut Options,
+) -> Result<Vec<String>, String> {
     let (name, value) = (variable.name.as_str(), variable.value.trim());
     let is_setting = name.starts_with("IM_") || name.starts_with("BB_");
     match name {
@@ -54,7 +58,10 @@ fn apply_variable(path: &str, variable: &Variable, options: &mut Options) -> Res
             options.settings.set(name, Some(value))?;
         }
         // Sites name the variables for flags freely.
-        _ if value.split_whitespace().any(|word| word.trim_matches(['"', '\'']).starts_with(DASHES)) => {
+        _ if value
+            .split_whitespace()
+            .any(|word| word.trim_matches(['"', '\'']).starts_with(DASHES)) =>
+        {
             return apply_flags(value, options);
         }
         _ => {

@@ -75,7 +75,7 @@ impl Options {
             clients: (cores / 4).clamp(2, 8),
             threads: (cores / 2).clamp(2, 16),
             inodes: 65_536,
-warnings: Vec::new(),
+            warnings: Vec::new(),
         }
     }
 

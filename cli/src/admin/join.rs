@@ -127,7 +127,7 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &J
         }
         if rt.now() >= deadline || observer.spans_clusters() {
             if terminal && !connection.json {
-                eprintln!();
+                crate::report::to_stderr("\n");
             }
             if let Some(error) = error {
                 report_unreachable(connection, &error);

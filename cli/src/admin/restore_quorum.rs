@@ -106,7 +106,7 @@ async fn restore(
         match send(&preview).await {
             Err(error) if error.is(Code::Busy) && rt.now().since(began) < LEASE_WAIT => {
                 if !std::mem::replace(&mut is_waiting, true) {
-                    eprintln!("waiting: {}", refusal(&error));
+                    report::to_stderr(format_args!("waiting: {}\n", refusal(&error)));
                 }
                 rt.sleep(4 * RETRY_DELAY).await;
             }
@@ -116,7 +116,7 @@ async fn restore(
     if !json {
         print(&describe(&view.map, &plan));
     } else if !what.yes && !what.dry_run {
-        eprint!("{}", describe(&view.map, &plan));
+        report::to_stderr(describe(&view.map, &plan));
     }
     if what.dry_run {
         return Ok(plan);
@@ -143,7 +143,7 @@ fn refusal(error: &Error) -> CommandError {
 }
 
 fn confirm() -> bool {
-    eprint!("Restore the Raft majority? This cannot be undone. [y/N] ");
+    report::to_stderr("Restore the Raft majority? This cannot be undone. [y/N] ");
     let mut line = String::new();
     std::io::stdin().read_line(&mut line).is_ok()
         && matches!(line.trim().to_lowercase().as_str(), "y" | "yes")

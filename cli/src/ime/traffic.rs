@@ -231,8 +231,11 @@ impl TrafficMonitor {
     }
 
     fn write_batch(&self, text: &str) -> Result<(), CommandError> {
-        if self.display {
-            io::stdout().write_all(text.as_bytes())?;
+        if self.display
+            && let Err(error) = io::stdout().write_all(text.as_bytes())
+            && error.kind() != io::ErrorKind::BrokenPipe
+        {
+            return Err(error.into());
         }
         let name = match &self.file {
             None if self.display || self.clean => return Ok(()),

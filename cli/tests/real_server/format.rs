@@ -54,7 +54,7 @@ fn real_format_warns_about_dirty_data_and_starts_one_server_afresh() {
 #[test]
 fn real_refused_format_changes_nothing() {
     let mut cluster = TestCluster::unformatted(small(2));
-    assert_exit(&format(&cluster, 1, &[]), 3, &["cannot join"]);
+    assert_exit(&format(&cluster, 1, &[]), 3, &["cannot join", "check that bbd is running"]);
     assert_exit(&format(&cluster, 1, &["--take-over"]), 2, &["`join`"]);
     assert_eq!(files(&cluster, 1), [""; 0]);
 

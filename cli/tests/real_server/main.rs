@@ -55,6 +55,7 @@ mod tools;
 mod trace;
 mod trial_cluster;
 mod truncate_race;
+mod typed_input;
 mod unmap;
 mod upgrade;
 mod waiting;

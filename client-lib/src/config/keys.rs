@@ -36,15 +36,16 @@ pub fn assign(document: &Document) -> Result<Assigned, String> {
     for entry in &document.entries {
         match keys_in(&entry.section).find(|(key, _)| *key == entry.key) {
             Some((_, found)) => {
-let replaced = known.insert(found.name, entry);
-warnings.extend(replaced.and_then(|replaced| override_warning(replaced, entry)));
-warnings.extend(value_warning(entry, found));
-}
+                let replaced = known.insert(found.name, entry);
+                warnings.extend(replaced.and_then(|replaced| override_warning(replaced, entry)));
+                warnings.extend(value_warning(entry, found));
+            }
             None if document.has_tables && SERVER_TABLES.contains(&&*entry.section) => {}
             None => unknown.push(entry),
         }
     }
-    let mut values: BTreeMap<_, _> = known.into_iter().map(|(name, entry)| (name, (entry.value.clone(), entry.line))).collect();
+    let mut values: BTreeMap<_, _> =
+        known.into_iter().map(|(name, entry)| (name, (entry.value.clone(), entry.line))).collect();
     add_server_values(document, &mut values);
     unknown.sort_by_key(|entry| entry.line);
     if document.has_tables
@@ -63,9 +64,8 @@ warnings.extend(value_warning(entry, found));
 fn override_warning(replaced: &Entry, by: &Entry) -> Option<String> {
     let Entry { key, line, .. } = replaced;
     let is_refined = by.section == CLIENT && replaced.section != CLIENT;
-    (replaced.value != by.value && !is_refined).then(|| {
-        format!("line {line}: '{key}' is ignored, because line {} sets it too", by.line)
-    })
+    (replaced.value != by.value && !is_refined)
+        .then(|| format!("line {line}: '{key}' is ignored, because line {} sets it too", by.line))
 }
 
 /// The warning for a known key that may not have the intended effect.
@@ -129,8 +129,8 @@ fn warning(entry: &Entry, is_set: impl Fn(&str) -> bool) -> Option<String> {
     }
     let (_, misplaced) = keys_in(CLIENT).find(|(known, _)| *known == key)?;
     if THRESHOLDS.contains(&misplaced.name) {
- return value_warning(entry, misplaced);
-}
+        return value_warning(entry, misplaced);
+    }
     let matters = misplaced.effect == Effect::Works && !COMMON_NAMES.contains(&misplaced.name);
     (matters && !is_set(misplaced.name))
         .then(|| format!("line {line}: '{key}' is ignored here; move it to the section 'client'"))

@@ -122,8 +122,11 @@ fn add_statements(document: &mut Document, text: &str, line_of: LineOf<'_>) -> R
             let is_ini = document.has_tables && open.is_empty();
             let is_detached = text[..text.len() - rest.len()].ends_with(char::is_whitespace);
             rest = skip_blank(after);
-            if is_ini && is_detached && !rest.is_empty() && line_of(text.len() - rest.len()) == line {
-                return Err(format!("line {line}: the text after ';' is ambiguous; use # or a new line"));
+            if is_ini && is_detached && !rest.is_empty() && line_of(text.len() - rest.len()) == line
+            {
+                return Err(format!(
+                    "line {line}: the text after ';' is ambiguous; use # or a new line"
+                ));
             }
         } else if rest.starts_with("/*") {
             return Err(format!("line {line}: the comment has no closing */"));
@@ -141,7 +144,7 @@ fn add_statements(document: &mut Document, text: &str, line_of: LineOf<'_>) -> R
                 open.push((nested(section, name_of(&statement)), line));
             } else if let Some((key, value)) = assignment {
                 let is_bare = quoted_bytes(value).is_none();
-document.add((section, *section_line), key, plain_value(value), is_bare, line);
+                document.add((section, *section_line), key, plain_value(value), is_bare, line);
             } else {
                 let statement = super::excerpt(statement.trim());
                 return Err(format!("line {line}: '{statement}' is not KEY: VALUE;"));
@@ -215,7 +218,8 @@ fn statement(mut rest: &str) -> (String, &str) {
             rest = after;
             continue;
         }
-        let has_slashes = rest.starts_with("// ") || rest.starts_with("//") && starts_word && !":=".contains(last);
+        let has_slashes = rest.starts_with("// ")
+            || rest.starts_with("//") && starts_word && !":=".contains(last);
         if c == '#' || c == '\n' || has_slashes {
             let next = skip_blank(rest);
             let is_incomplete = brackets > 0 || ",:=".contains(last);
@@ -293,7 +297,9 @@ fn plain_value(value: &str) -> String {
     };
     match unquoted(list) {
         whole if whole != list || !list.starts_with(QUOTES.map(|(open, _)| open)) => whole.into(),
-        _ => list.split(is_separator).map(|item| unquoted(item.trim())).collect::<Vec<_>>().join(","),
+        _ => {
+            list.split(is_separator).map(|item| unquoted(item.trim())).collect::<Vec<_>>().join(",")
+        }
     }
 }
 

@@ -161,6 +161,11 @@ pub struct ClusterConfig {
     pub join: Vec<String>,
 }
 
+const NOT_BB_CONF: &str = "this looks like an ime.conf, which only clients read; a server needs a \
+                           bb.conf, as bb.conf(5) describes; name it with --config";
+/// A file with more errors is probably not a configuration file.
+const ERRORS_SHOWN_MAX: usize = 50;
+
 /// All errors in a configuration file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct ConfigErrors {
@@ -177,6 +182,9 @@ impl fmt::Display for ConfigErrors {
         for (at, (line, text)) in self.errors.iter().enumerate() {
             if at > 0 {
                 writeln!(f)?;
+            }
+            if at == ERRORS_SHOWN_MAX {
+                return write!(f, "{}: and {} more", self.path.display(), self.errors.len() - at);
             }
             match line {
                 0 => write!(f, "{}: {text}", self.path.display())?,
@@ -225,7 +233,11 @@ impl Config {
             let line = error.span().map_or(0, |span| check.line_of(span.start));
             vec![(line, error.message().to_owned())]
         };
-        let document = DeTable::parse(text).map_err(|error| located(&check, error))?;
+        let document = DeTable::parse(text).map_err(|error| {
+            let mut errors = located(&check, error);
+            errors.extend(has_ime_syntax(text).then(|| (0, NOT_BB_CONF.to_owned())));
+            errors
+        })?;
         check.keys(document.get_ref());
         if !check.errors.is_empty() {
             check.errors.sort();
@@ -241,6 +253,13 @@ impl Config {
             Err(check.errors)
         }
     }
+}
+
+/// True if the text has the sections or semicolons of ime.conf, and no table.
+fn has_ime_syntax(text: &str) -> bool {
+    let lines = || text.lines().filter_map(|line| line.split('#').next()).map(str::trim);
+    lines().any(|line| line.ends_with(['{', '}', ';']))
+        && !lines().any(|line| line.starts_with('['))
 }
 
 fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {

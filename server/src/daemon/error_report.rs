@@ -54,7 +54,7 @@ pub(super) fn cause(error: &DaemonError) -> Cause {
             (error.raw_os_error(), None)
         }
         E::Listen { errno, .. } => (*errno, None),
-        E::Open(error) | E::LogInUse(error) => open_cause(error),
+        E::Open(error) | E::LogMissing(error) | E::LogInUse(error) => open_cause(error),
         E::Bfs(error) | E::Start(StartError::Setup(error)) => setup_cause(error),
         E::Start(StartError::Bfs(error)) => (bfs_errno(error), None),
         E::Format(FormatError::NotMounted { path } | FormatError::Overlap { path, .. }) => {

@@ -149,6 +149,9 @@ pub enum DaemonError {
          `bbd format --force`"
     )]
     NodeRemoved(String),
+    /// The commit log does not exist.
+    #[error("{0}; if this node is new, run `bbd format` first")]
+    LogMissing(bb_nvme::OpenError),
     /// A running server holds the log.
     #[error("{0}. A running server holds its commit log exclusively; stop it first")]
     LogInUse(bb_nvme::OpenError),
@@ -198,6 +201,7 @@ impl DaemonError {
             | Self::Unreadable { .. }
             | Self::LogFailed(_)
             | Self::NodeRemoved(_)
+            | Self::LogMissing(_)
             | Self::LogInUse(_) => 3,
             Self::Replay(_) => 4,
             // EX_TEMPFAIL of sysexits.h.

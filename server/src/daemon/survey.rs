@@ -1,7 +1,7 @@
 //! Finds the shards of this node and their devices, before its memory and reactors are placed.
 
 use bb_commitlog::Layout;
-use bb_nvme::DeviceAddress;
+use bb_nvme::{DeviceAddress, OpenError};
 use bb_runtime::uring::Uring;
 use bb_runtime::{BufPool, Rt};
 
@@ -29,7 +29,12 @@ pub(super) async fn survey(config: &Config, rt: &Rt, uring: &Uring) -> Result<Su
     // SPDK needs reserved huge pages.
     let pool = BufPool::new(BUFFER_BYTES, config.node.huge_pages).map_err(map_failed)?;
     let mut opener = opener(config, rt, uring, &pool);
-    let log = opener.open(&config.log.address).await?;
+    let log = opener.open(&config.log.address).await.map_err(|error| match &error {
+        OpenError::Io { source, .. } if source.kind() == std::io::ErrorKind::NotFound => {
+            DaemonError::LogMissing(error)
+        }
+        _ => error.into(),
+    })?;
     let addresses = || config.devices.iter().map(|store| store.address.clone());
     let Some(layout) = Layout::read(&log, &pool).await.ok().filter(|layout| layout.rings() > 1)
     else {

@@ -163,7 +163,7 @@ async fn discard(session: &Session, what: &Discard) {
 
 async fn confirm(session: &Session, files: &[StrandedFile]) -> bool {
     let what = summary(files.len() as u64, dirty_bytes(files));
-    eprint!("Discard {what}? This cannot be undone. [y/N] ");
+    report::to_stderr(format_args!("Discard {what}? This cannot be undone. [y/N] "));
     let answer = session.local(|| {
         let mut line = String::new();
         std::io::stdin().read_line(&mut line).map(|_| line)

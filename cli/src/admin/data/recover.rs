@@ -145,7 +145,9 @@ impl<'a> Recovery<'a> {
         totals.files += 1;
         totals.bytes += origins.buffer.bytes();
         if file.open {
-            eprintln!("bbadm: a client has '{name}' open; its later writes are not in the copy");
+            report::to_stderr(format_args!(
+                "bbadm: a client has '{name}' open; its later writes are not in the copy\n"
+            ));
         }
         let Some(defect) = origins.defect() else { return };
         totals.incomplete += 1;
@@ -154,7 +156,7 @@ impl<'a> Recovery<'a> {
             let error = CommandError::new(libc::EIO, text);
             session.report_error(if file.path.is_empty() { error } else { error.at(&file.path) });
         } else {
-            eprintln!("bbadm: {text}");
+            report::to_stderr(format_args!("bbadm: {text}\n"));
         }
     }
 

@@ -65,7 +65,9 @@ fn execute(host: &Host<'_>, command: &LocalCommand, json: bool) -> Result<String
             }
             let is_missing = |at: &_| setup.skip_missing && !inventory::is_present(host, *at);
             for address in selection.addresses.extract_if(.., is_missing) {
-                eprintln!("bbadm: warning: there is no PCI device {address}; skipping it");
+                crate::report::to_stderr(format_args!(
+                    "bbadm: warning: there is no PCI device {address}; skipping it\n"
+                ));
             }
             let huge_bytes = setup.huge_pages.unwrap_or(selection.huge_bytes);
             binding::setup(host, &selection.addresses, huge_bytes, setup.force)?

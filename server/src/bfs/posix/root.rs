@@ -30,7 +30,7 @@ pub enum SetupError {
     /// The file system is not mounted or was never formatted.
     #[error(
         "{path} has no marker file (.burstbay/marker); check that the backing file system is \
-         mounted and was formatted"
+         mounted; for a new cluster, run `bbd format` first"
     )]
     NoMarker {
         /// The directory.

@@ -6,7 +6,7 @@ use bb_server::bfs::posix::{self, Findings};
 use bb_server::daemon::{BfsCheck, DaemonError};
 use serde_json::{Value, json};
 
-use crate::output::print_json;
+use crate::output::{outln, print_json};
 
 /// The object `bfs` of `bbd check --json`.
 pub fn to_json(path: &Path, check: &BfsCheck) -> Value {
@@ -37,7 +37,7 @@ fn findings_to_json(path: &str, findings: &Findings) -> Value {
 /// Prints the result of the probe. A refusal is printed with the other errors.
 pub fn print(check: &BfsCheck) {
     match check {
-        BfsCheck::Skipped(why) => println!("note: the backing file system was not probed: {why}"),
+        BfsCheck::Skipped(why) => outln!("note: the backing file system was not probed: {why}"),
         BfsCheck::Refused(_) => {}
         BfsCheck::Probed(findings) => print_findings(findings),
     }
@@ -51,15 +51,15 @@ fn print_findings(findings: &Findings) {
         "local to this node"
     };
     let fsync = if properties.fsyncs_directories { "durable" } else { "not durable" };
-    println!("backing file system: {}", findings.file_system);
-    println!("  file identity: {}", findings.method.name());
-    println!("  file locks: {locks}");
-    println!("  root squash: off");
+    outln!("backing file system: {}", findings.file_system);
+    outln!("  file identity: {}", findings.method.name());
+    outln!("  file locks: {locks}");
+    outln!("  root squash: off");
     let granularity_ms = properties.timestamp_granularity_ns.unsigned_abs().div_ceil(1_000_000);
-    println!("  timestamp granularity: at most {granularity_ms} ms");
-    println!("  maximum file size: {} bytes", properties.file_size_max);
-    println!("  directory fsync: {fsync}");
-    findings.notes.iter().for_each(|note| println!("note: {note}"));
+    outln!("  timestamp granularity: at most {granularity_ms} ms");
+    outln!("  maximum file size: {} bytes", properties.file_size_max);
+    outln!("  directory fsync: {fsync}");
+    findings.notes.iter().for_each(|note| outln!("note: {note}"));
 }
 
 /// Runs `bbd adopt`.
@@ -70,10 +70,10 @@ pub fn adopt(path: &Path, json: bool) -> Result<(), DaemonError> {
         let (path, identity) = (path.to_string(), adoption.method.name());
         print_json(&json!({ "path": path, "changed": adoption.changed, "identity": identity }));
     } else if adoption.changed {
-        println!("{path}: adopted the files, with the identity method {}", adoption.method.name());
-        println!("dirty data of the previous files stays in the buffer; see `bbadm data`");
+        outln!("{path}: adopted the files, with the identity method {}", adoption.method.name());
+        outln!("dirty data of the previous files stays in the buffer; see `bbadm data`");
     } else {
-        println!("{path}: the files have their recorded identities; nothing was changed");
+        outln!("{path}: the files have their recorded identities; nothing was changed");
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use bb_server::daemon::{self, CheckReport, DaemonError, ErrorReport, Finding, Se
 use serde_json::{Value, json};
 
 use crate::backing;
-use crate::output::{print_error, print_json};
+use crate::output::{outln, print_error, print_json};
 
 /// Runs `bbd check`. With `json`, the output is one object, also after an error.
 pub fn run(path: &Path, json: bool) -> ExitCode {
@@ -64,8 +64,8 @@ fn to_json(config: &Config, report: &CheckReport) -> Value {
 
 fn summarize(path: &Path, config: &Config, report: &CheckReport, errors: usize) {
     match errors {
-        0 => println!("{}: configuration is valid", path.display()),
-        _ => println!("{}: found {}", path.display(), count(errors, "error")),
+        0 => outln!("{}: configuration is valid", path.display()),
+        _ => outln!("{}: found {}", path.display(), count(errors, "error")),
     }
     let part = |number: Option<u32>, noun| {
         number.map(|number| format!(", {}", count(number as usize, noun))).unwrap_or_default()
@@ -74,8 +74,8 @@ fn summarize(path: &Path, config: &Config, report: &CheckReport, errors: usize) 
         (&config.cluster, part(report.reactors, "reactor") + &part(report.shards, "shard"));
     let node = report.node.or(file.join.is_empty().then_some(config.node.id));
     let node = node.map_or("joining node".to_owned(), |id| format!("node {id}"));
-    println!("{node} on {}{threads}", config.node.listen);
-    config.rails.iter().for_each(|rail| println!("rail {rail}"));
+    outln!("{node} on {}{threads}", config.node.listen);
+    config.rails.iter().for_each(|rail| outln!("rail {rail}"));
     let settings = match &report.cluster {
         Some(found) => format!("{} parity, {} partitions", found.geometry, found.partitions),
         None if file.join.is_empty() => {
@@ -84,11 +84,11 @@ fn summarize(path: &Path, config: &Config, report: &CheckReport, errors: usize) 
         None => format!("joins {}", file.join.join(" ")),
     };
     let devices = count(config.devices.len(), "data device");
-    println!("{devices}, {settings}, backing file system {}", config.bfs.path.display());
+    outln!("{devices}, {settings}, backing file system {}", config.bfs.path.display());
     match (report.formatted, &report.cluster) {
-        (Some(true), Some(cluster)) => println!("formatted for cluster {}", cluster.uuid),
-        (_, Some(cluster)) => println!("`bbd format` would join cluster {}", cluster.uuid),
-        (Some(false), None) => println!("not formatted"),
+        (Some(true), Some(cluster)) => outln!("formatted for cluster {}", cluster.uuid),
+        (_, Some(cluster)) => outln!("`bbd format` would join cluster {}", cluster.uuid),
+        (Some(false), None) => outln!("not formatted"),
         (_, None) => {}
     }
     for (store, configured) in report.stores.iter().zip(config.stores()) {
@@ -97,10 +97,10 @@ fn summarize(path: &Path, config: &Config, report: &CheckReport, errors: usize) 
             (None, Some(bytes)) => format!(", {} MiB configured", bytes >> 20),
             (None, None) => String::new(),
         };
-        println!("{} {} ({}){size}", store.role, store.path, store.provider);
+        outln!("{} {} ({}){size}", store.role, store.path, store.provider);
     }
     if config.auth.munge {
-        println!("authentication: munge, cluster key {}", config.auth.key.display());
+        outln!("authentication: munge, cluster key {}", config.auth.key.display());
     }
     backing::print(&report.bfs);
     for finding in &report.findings {
@@ -110,7 +110,7 @@ fn summarize(path: &Path, config: &Config, report: &CheckReport, errors: usize) 
             Severity::Note => "note",
         };
         let line = finding.line.map(|line| format!("line {line}: ")).unwrap_or_default();
-        println!("{label}: {line}{}", finding.detail.message.replace('\n', "\n  "));
+        outln!("{label}: {line}{}", finding.detail.message.replace('\n', "\n  "));
     }
 }
 

@@ -174,9 +174,11 @@ In another shell, as root:
   bbctl cp /bin/sh bb:/hello    # write into the buffer
   bbctl sync /hello             # copy to the backing file system
   ls -l {synced}
-  bbfs {mount}    # mount the buffer; unmount it before you stop the cluster
+  bbfs {mount}    # mount the buffer for root; unmount it before you stop the cluster
 
-Other users set BB_SERVERS={all} instead.
+Other users cannot enter that directory. To mount the buffer for them too, choose another place:
+  mkdir -p /mnt/bb-trial && bbfs /mnt/bb-trial
+For the commands, they set BB_SERVERS={all} instead.
 Authentication is off, so each of them can read and change all files of this cluster.
 The status page is {page}
 Ctrl-C stops the cluster and keeps its data."

@@ -19,7 +19,7 @@ use bb_server::daemon::{self, DaemonError, FormatOptions, InspectOptions, Restar
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use serde_json::json;
 
-use crate::output::{print_json, print_warning};
+use crate::output::{outln, print_json, print_warning};
 
 const DEFAULT_CONFIG: &str = "/etc/burstbay/bb.conf";
 
@@ -163,7 +163,7 @@ fn main() -> ExitCode {
     let arguments =
         if ime_server::is_invoked() { ime_server::parse() } else { Arguments::try_parse() };
     let arguments = arguments.unwrap_or_else(|error| output::exit_with_usage(&error));
-    let outcome = execute(&arguments);
+    let outcome = execute(&arguments).and_then(|status| output::finish().map(|()| status));
     bb_runtime::log_limit::report_all();
     outcome.unwrap_or_else(|error| {
         // The report of `log-inspect` includes this error, and must remain the last line.
@@ -265,7 +265,7 @@ fn take_over(path: &Path, json: bool) -> Result<(), DaemonError> {
     if json {
         print_json(&json!({ "cluster": cluster, "path": bfs }));
     } else {
-        println!("{bfs} belongs to cluster {cluster}");
+        outln!("{bfs} belongs to cluster {cluster}");
     }
     Ok(())
 }
@@ -284,17 +284,17 @@ fn format(path: &Path, options: FormatOptions, json: bool) -> Result<(), DaemonE
         let percent = done.saturating_mul(100) / all.max(1);
         if terminal && percent != shown {
             shown = percent;
-            eprint!("\r{what}: {percent:3} %\x1b[K");
+            let _ = write!(std::io::stderr(), "\r{what}: {percent:3} %\x1b[K");
         }
     })?;
     if terminal {
-        eprint!("\r\x1b[K");
+        let _ = write!(std::io::stderr(), "\r\x1b[K");
     }
     if json {
         print_json(&report);
         return Ok(());
     }
-    println!(
+    outln!(
         "cluster {}: node {} formatted: {} devices, {} MiB",
         report.cluster,
         report.node,
@@ -302,20 +302,20 @@ fn format(path: &Path, options: FormatOptions, json: bool) -> Result<(), DaemonE
         report.device_bytes >> 20
     );
     if report.shards > 1 {
-        println!("{} shards", report.shards);
+        outln!("{} shards", report.shards);
     }
     for store in &report.stores {
-        println!("{} {}: {} MiB", store.role, store.path, store.bytes.unwrap_or(0) >> 20);
+        outln!("{} {}: {} MiB", store.role, store.path, store.bytes.unwrap_or(0) >> 20);
     }
     if report.key_created {
-        println!(
+        outln!(
             "created cluster key {}; copy it to every other server before running `bbd format` \
              there",
             config.auth.key.display()
         );
     }
     if let Some(finding) = daemon::first_node_geometry(&config) {
-        println!("note: {}", finding.detail.message);
+        outln!("note: {}", finding.detail.message);
     }
     Ok(())
 }
@@ -332,7 +332,8 @@ fn print_document(
         print_json(&json!({ "text": String::from_utf8_lossy(&text) }));
         return Ok(());
     }
-    std::io::stdout().write_all(&text).map_err(failed)
+    output::print(&text);
+    Ok(())
 }
 
 /// Renders the man page, with a section for each subcommand.

@@ -1,12 +1,38 @@
 //! Prints results and errors, as text or as JSON.
 
 use std::ffi::OsString;
-use std::io::Write;
+use std::io::{self, Write};
+use std::sync::OnceLock;
 
 use bb_runtime::journal;
-use bb_server::daemon::ErrorReport;
+use bb_server::daemon::{DaemonError, ErrorReport};
 use serde_json::json;
 use tracing::Level;
+
+/// The errno of the first failed call of [`print`].
+static FAILURE: OnceLock<i32> = OnceLock::new();
+
+/// Like `println!`, which would panic at a closed pipe.
+macro_rules! outln {
+    ($($argument:tt)*) => {
+        $crate::output::print((format!($($argument)*) + "\n").as_bytes())
+    };
+}
+pub(crate) use outln;
+
+/// Writes to standard output. [`finish`] reports a failure, so that no command ends halfway.
+pub fn print(text: &[u8]) {
+    if let Err(error) = io::stdout().write_all(text) {
+        FAILURE.get_or_init(|| error.raw_os_error().unwrap_or(libc::EIO));
+    }
+}
+
+/// Fails if output was lost, unless its reader had closed the pipe.
+pub fn finish() -> Result<(), DaemonError> {
+    let Some(&errno) = FAILURE.get().filter(|errno| **errno != libc::EPIPE) else { return Ok(()) };
+    let error = io::Error::from_raw_os_error(errno);
+    Err(DaemonError::Os { context: "cannot write to standard output", error })
+}
 
 /// Prints one line of JSON.
 pub fn print_json(value: &impl serde::Serialize) {
@@ -30,7 +56,7 @@ fn print_line(level: Level, text: &str) {
     if journal::is_stderr() {
         let _ = journal::Writer(level).write_all(format!("{text}\n").as_bytes());
     } else {
-        eprintln!("bbd: {text}");
+        let _ = writeln!(std::io::stderr(), "bbd: {text}");
     }
 }
 

@@ -20,6 +20,8 @@ use crate::node::{JoinPlan, StartError};
 
 /// How long to retry joining a cluster.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to wait for a server that is still starting.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -67,21 +69,38 @@ pub(super) async fn plan(
 /// Returns the map of the first peer that replies, unless another peer is in another cluster.
 async fn fetch_map(rt: &Rt, client: &Client, peers: &[String]) -> Result<ClusterMap, String> {
     let peers: Vec<Address> = peers.iter().map(|peer| Address::from(peer.as_str())).collect();
-    let mut why = String::new();
-    for source in &peers {
-        let sent_at = rt.now();
-        match get_map(client, source, REQUEST_TIMEOUT).await {
-            Ok(map) => {
-                client.set_cluster(map.cluster.clone());
-                let nodes = map.nodes.iter().map(|n| (n.address.as_str(), n.is_active())).collect();
-                let first = FirstMap { source, latency: rt.now().since(sent_at), nodes };
-                server_list::check(rt, client, &peers, first).await.map_err(|e| e.to_string())?;
-                return Ok(map);
+    let deadline = rt.now() + START_TIMEOUT;
+    loop {
+        let (mut rejection, mut why) = (None, String::new());
+        for source in &peers {
+            let sent_at = rt.now();
+            match client.call(source, map_request(REQUEST_TIMEOUT)).await {
+                Ok(reply) => {
+                    let map = map_in(&reply.body).map_err(|why| format!("{}: {why}", source.0))?;
+                    client.set_cluster(map.cluster.clone());
+                    let nodes =
+                        map.nodes.iter().map(|n| (n.address.as_str(), n.is_active())).collect();
+                    let first = FirstMap { source, latency: rt.now().since(sent_at), nodes };
+                    server_list::check(rt, client, &peers, first)
+                        .await
+                        .map_err(|e| e.to_string())?;
+                    return Ok(map);
+                }
+                Err(error @ CallError::Rejected(_)) => {
+                    rejection = Some(format!("{}: {error}", source.0))
+                }
+                Err(error) => why = format!("{}: {error}", source.0),
             }
-            Err(error) => why = format!("{}: {error}", source.0),
         }
+        if let Some(rejection) = rejection {
+            return Err(rejection);
+        }
+        if rt.now() >= deadline {
+            let hint = "check that bbd is running there, and that `join` has its address";
+            return Err(format!("{why}; {hint}"));
+        }
+        rt.sleep(RETRY_DELAY).await;
     }
-    Err(why)
 }
 
 /// Asks one server for the whole map.
@@ -90,10 +109,17 @@ pub async fn get_map(
     source: &Address,
     timeout: Duration,
 ) -> Result<ClusterMap, String> {
+    let reply = client.call(source, map_request(timeout)).await;
+    map_in(&reply.map_err(|error| error.to_string())?.body)
+}
+
+fn map_request(timeout: Duration) -> Outgoing {
     let body = encode(&GetMap { epoch: 0, deltas: false });
-    let request = Outgoing::new(Kind::GetMap, ServiceClass::Control, timeout, body);
-    let reply = client.call(source, request).await.map_err(|error| error.to_string())?;
-    let reply: GetMapReply = decode(&reply.body).map_err(|failure| failure.to_string())?;
+    Outgoing::new(Kind::GetMap, ServiceClass::Control, timeout, body)
+}
+
+fn map_in(body: &[u8]) -> Result<ClusterMap, String> {
+    let reply: GetMapReply = decode(body).map_err(|failure| failure.to_string())?;
     ClusterMap::decode_map(&reply.map).map_err(|error| error.to_string())
 }
 
