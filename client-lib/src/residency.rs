@@ -19,16 +19,18 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The value of `force` that keeps the buffer's data.
 const FORCE_BUFFER: u32 = 1;
+/// The value of `force` that keeps the backing file system's data.
+const FORCE_BACKING: u32 = 2;
 
 /// An operation that runs on the servers, whether or not the client waits for it. A sync or
 /// prestage survives a failover or restart. [`Operation::wait`] starts any other operation again,
-/// which is safe because all are idempotent.
+/// but never discards dirty data a second time.
 #[derive(Clone)]
 pub struct Operation {
     client: Client,
     inode: Rc<Inode>,
     opened: Rc<InodeOpen>,
-    spec: OperationSpec,
+    remainder: Option<OperationSpec>,
     id: Rc<Cell<OpId>>,
     cancelled: Rc<Cell<bool>>,
 }
@@ -42,6 +44,25 @@ struct OperationSpec {
     force: u32,
     /// Whether a prestage first drops the clean data in its range.
     refresh: bool,
+}
+
+impl OperationSpec {
+    fn discards(self) -> bool {
+        self.residency == Residency::PurgeDirty
+            || self.force == FORCE_BACKING
+                && matches!(self.residency, Residency::Sync | Residency::Prestage)
+    }
+
+    /// The work to repeat if the operation `id` is lost. A server of the previous release may not
+    /// have discarded the dirty data yet, and by now that can include later writes.
+    fn remainder(self, id: OpId) -> Option<Self> {
+        if !self.discards() {
+            return Some(self);
+        }
+        let is_purge = self.residency == Residency::PurgeDirty;
+        let residency = if is_purge { Residency::Purge } else { self.residency };
+        (id.0 & meta::OPERATION_DISCARDS != 0).then_some(Self { residency, force: 0, ..self })
+    }
 }
 
 /// Starts an operation and returns its id.
@@ -83,7 +104,9 @@ async fn start(
 pub(crate) fn is_lost(failure: &Failure) -> bool {
     match failure.kind() {
         Code::Fenced => true,
-        Code::Cancelled => failure.value == meta::OPERATION_UNKNOWN,
+        Code::Cancelled => {
+            matches!(failure.value, meta::OPERATION_UNKNOWN | meta::OPERATION_UNREPEATABLE)
+        }
         _ => false,
     }
 }
@@ -96,6 +119,8 @@ impl File {
     /// and 2 keeps the backing file system's data.
     ///
     /// A prestage reads the whole range afresh, except for dirty data.
+    ///
+    /// Dirty data is discarded only before this call returns, so later writes are safe.
     ///
     /// # Errors
     /// [`Error`].
@@ -136,7 +161,11 @@ impl File {
         let (client, inode, opened) =
             (self.client.clone(), self.inode.clone(), self.opened.clone());
         let id = Rc::new(Cell::new(start(&client, &inode, &opened, spec).await?));
-        Ok(Operation { client, inode, opened, spec, id, cancelled: Rc::default() })
+        if spec.discards() {
+            self.client.inner.query_size(&self.inode).await?;
+        }
+        let remainder = spec.remainder(id.get());
+        Ok(Operation { client, inode, opened, remainder, id, cancelled: Rc::default() })
     }
 
     async fn fsync_if_dirty(&self) -> Result<()> {
@@ -193,6 +222,7 @@ impl Operation {
             let state = self.query(WAIT_MAX, false).await?;
             if let Some(failure) = &state.failure
                 && is_lost(failure)
+                && let Some(remainder) = self.remainder
                 && !self.cancelled.get()
                 && rpc.rt().now() < *deadline.get_or_insert_with(|| rpc.deadline())
             {
@@ -202,7 +232,7 @@ impl Operation {
                 }
                 rpc.back_off(attempt).await;
                 attempt += 1;
-                self.id.set(start(&self.client, &self.inode, &self.opened, self.spec).await?);
+                self.id.set(start(&self.client, &self.inode, &self.opened, remainder).await?);
                 continue;
             }
             progress(&state);

@@ -80,6 +80,8 @@ pub enum Mutant {
     IgnorePin,
     /// A requested sync or prestage is acknowledged without being logged.
     ForgetQueuedOperation,
+    /// Invariant 19: a purge of dirty data is acknowledged first, and drops whatever it finds later.
+    PurgeLaterWrites,
     /// Invariant 11: ENOENT from an unmounted BFS is trusted.
     TrustUnmounted,
 

@@ -7,6 +7,8 @@ mod engine;
 mod handles;
 #[path = "cluster_invariants/lost.rs"]
 mod lost;
+#[path = "cluster_invariants/queued.rs"]
+mod queued;
 #[path = "cluster_invariants/quota.rs"]
 mod quota;
 #[path = "cluster_invariants/rebuild.rs"]

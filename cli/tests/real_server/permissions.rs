@@ -120,9 +120,17 @@ fn real_reader_cannot_pin_unpin_or_discard() {
     for residency in [Residency::Sync, Residency::Purge, Residency::Prestage] {
         assert_eq!(
             [1, 2, 0].map(|force| run(&readers, residency, force)),
-            [libc::EACCES, libc::EACCES, 0]
+            [
+                libc::EACCES,
+                libc::EACCES,
+                if residency == Residency::Purge { libc::EACCES } else { 0 }
+            ]
         );
     }
+    let clean =
+        || readers.fragment_statistics().expect("statistics").bytes.map(|bytes| bytes.clean);
+    assert_eq!(clean(), Some(3));
+    assert_eq!((run(&owners, Residency::Purge, 0), clean()), (0, Some(0)));
     assert_eq!(read(&users.other, "/f"), b"old");
     users.owner.chmod(b"/f", 0o666).expect("chmod");
     assert_eq!((run(&open(&users.other), Residency::Unpin, 0), is_pinned()), (0, false));

@@ -77,6 +77,14 @@ pub struct OperationStatus {
 /// The client should start the operation again.
 pub const OPERATION_UNKNOWN: u64 = 1;
 
+/// Replaces [`OPERATION_UNKNOWN`] for an operation with [`OPERATION_DISCARDS`]. Older clients do not
+/// know this value, so they report an error instead of repeating the request.
+pub const OPERATION_UNREPEATABLE: u64 = 2;
+
+/// This bit is set in the id of an operation that may discard dirty data. It does so only before its
+/// request is acknowledged. Repeating the request afterwards would discard later writes.
+pub const OPERATION_DISCARDS: u64 = 1 << 47;
+
 /// State of an operation. Also the reply to starting one.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct OperationState {
@@ -167,6 +175,10 @@ pub struct RegionOperation {
     /// Cancel it.
     #[prost(bool, tag = "11")]
     pub cancel: bool,
+    /// Selects a step of a discard. With `CountLost`, the region only marks its unsynced data. With
+    /// `PurgeDirty`, it drops only the marked data. An older server ignores this field.
+    #[prost(bool, tag = "12")]
+    pub with_mark: bool,
 }
 
 /// The result of a region's part of an operation.

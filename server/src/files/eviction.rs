@@ -200,7 +200,7 @@ impl FileService {
         fid: Fid,
         record: &FileRecord,
     ) {
-        if record.rare().truncates.is_empty() && self.is_unused(&partition.state(), fid, record) {
+        if !record.was_truncated() && self.is_unused(&partition.state(), fid, record) {
             self.spawn_eviction(partition, fid, record.epoch);
         }
     }
@@ -309,7 +309,7 @@ impl FileService {
                     }
                     let mut due = match before.get(&fid) {
                         Some((epoch, due)) if *epoch == record.epoch => *due,
-                        _ if record.rare().truncates.is_empty() => now,
+                        _ if !record.was_truncated() => now,
                         _ => now + TRUNCATE_RETENTION,
                     };
                     if due <= now {

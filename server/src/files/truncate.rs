@@ -14,7 +14,7 @@ use super::stamp::stamp_of;
 use crate::authorize::check_capability;
 use crate::bfs::BfsError;
 use crate::partition::Partition;
-use crate::partition::file::record::FileRecord;
+use crate::partition::file::record::{FileRecord, Truncate};
 use crate::partition::file::{FileChange, FileOutcome};
 
 impl FileService {
@@ -62,6 +62,25 @@ impl FileService {
         Ok(self.state(fid, &record))
     }
 
+    /// Resets a file to `size`, which it has on the BFS. This takes a new truncate epoch, because a
+    /// client that knows a larger size would not report that its next write extends the file. The
+    /// caller holds the file lock.
+    pub(crate) async fn reset_size(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        tenure: Option<u64>,
+        fid: Fid,
+        size: u64,
+    ) -> Result<(), Failure> {
+        let sequence = ClientSequence(self.record(partition, fid).ok_or_else(stale)?.epoch.0);
+        let (session, process) = (Truncate::RESET, self.ctx.process());
+        let begin = FileChange::TruncateBegin { size, session, sequence, process };
+        self.change_within(partition, tenure, fid, begin).await?;
+        self.finish_truncate(partition, fid)
+            .await
+            .inspect_err(|_| self.finish_later(partition, fid))
+    }
+
     /// Completes the truncate that the record shows as in progress. The caller holds the file lock.
     pub(super) async fn finish_truncate(
         &self,
@@ -86,7 +105,10 @@ impl FileService {
             self.change(partition, fid, resume).await?;
         }
         self.notify_truncate(&record, fid, last.size, false).await?;
-        let stamp = self.truncate_bfs(&record, last.size).await?;
+        let stamp = match last.session {
+            Truncate::RESET => None,
+            _ => self.truncate_bfs(&record, last.size).await?,
+        };
         // Regions that registered meanwhile have the newest epoch from the start.
         let done = FileChange::TruncateDone { epoch: last.epoch, stamp };
         self.change(partition, fid, done).await?;

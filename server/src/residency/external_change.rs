@@ -15,7 +15,8 @@ use crate::partition::region::mutation::Range;
 
 impl ResidencyService {
     /// Compares the file on the BFS with its BFS stamp. If it may have changed, its clean data is
-    /// purged. If it has changed and also has dirty data, that is a conflict, which `job.force` can resolve either way.
+    /// purged. If it has changed and also has dirty data, that is a conflict, which
+    /// [`Force::Buffer`] resolves.
     /// Returns false if nothing is left to sync.
     pub(super) async fn resolve_external_change(&self, job: &Rc<FileJob>) -> Result<bool, Failure> {
         let record = self.quiescent_record(job)?;
@@ -31,7 +32,7 @@ impl ResidencyService {
         }
         if comparison != Comparison::Changed && !record.rare().conflict {
             let revalidation = self.file_ctx.revalidation(&record, &found);
-            self.purge_all(job, &record, Kind::Purge).await?;
+            self.purge_clean(job, &record, Range::ALL).await?;
             for change in revalidation {
                 self.change_file(job, change).await?;
             }
@@ -46,11 +47,14 @@ impl ResidencyService {
             has_unsynced || record.rare().conflict || record.size != record.stamp.size;
         match (has_local_changes, job.force) {
             (false, _) => {
-                self.purge_all(job, &record, Kind::Purge).await?;
+                self.purge_clean(job, &record, Range::ALL).await?;
                 self.change_file(job, FileChange::Rebase { stamp }).await?;
+                // A client may have written since the dirty data was counted.
+                self.files.raise_to_regions(&job.partition, job.fid, &self.record(job)?).await?;
                 Ok(false)
             }
-            (true, Force::Stop) => {
+            // `Backing` was applied before the request was acknowledged. This conflict is newer.
+            (true, Force::Stop | Force::Backing) => {
                 self.change_file(job, FileChange::SetConflict { conflict: true }).await?;
                 Err(Failure::new(
                     Code::Conflict,
@@ -59,7 +63,7 @@ impl ResidencyService {
                 ))
             }
             (true, Force::Buffer) => {
-                self.purge_all(job, &record, Kind::Purge).await?;
+                self.purge_clean(job, &record, Range::ALL).await?;
                 if stamp.size > record.size {
                     // Remove the data that was written out of band beyond the buffered file's end.
                     let (bfs, bfs_handle) = (&*self.ctx.bfs, self.bfs_handle(&record));
@@ -71,31 +75,14 @@ impl ResidencyService {
                 self.change_file(job, FileChange::SetConflict { conflict: false }).await?;
                 Ok(true)
             }
-            (true, Force::Backing) => {
-                self.purge_all(job, &record, Kind::PurgeDirty).await?;
-                self.change_file(job, FileChange::Rebase { stamp }).await?;
-                Ok(false)
-            }
         }
     }
 
-    /// Purges all regions, regardless of the operation's range, because an out-of-band change can
-    /// be anywhere in the file.
-    async fn purge_all(
-        &self,
-        job: &Rc<FileJob>,
-        record: &FileRecord,
-        residency: Kind,
-    ) -> Result<(), Failure> {
-        self.purge_range(job, record, residency, Range::ALL).await
-    }
-
-    /// Purges a range on behalf of `job`, without counting the bytes as its progress.
-    pub(super) async fn purge_range(
+    /// Drops the clean data in a range on behalf of `job`, without counting it as its progress.
+    pub(super) async fn purge_clean(
         &self,
         job: &FileJob,
         record: &FileRecord,
-        residency: Kind,
         range: Range,
     ) -> Result<(), Failure> {
         let end = record.size.max(record.stamp.size).min(range.end);
@@ -104,7 +91,7 @@ impl ResidencyService {
         let regions: Vec<RegionIndex> =
             record.regions().filter(|region| wanted.contains(&u64::from(region.0))).collect();
         let op = self.file_jobs.new_op(&self.ctx.shared);
-        let purge = FileJob::new(op, job.fid, job.partition.clone(), residency, range);
+        let purge = FileJob::new(op, job.fid, job.partition.clone(), Kind::Purge, range);
         self.run_regions(&purge, &regions).await
     }
 }

@@ -7,17 +7,21 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::authorize::{check_operation, owner};
+use bb_mutants::Mutant;
 use bb_proto::meta::{
-    FileOperation, OPERATION_UNKNOWN, OperationState, OperationStatus, Residency as Kind, decode,
-    encode,
+    FileOperation, OPERATION_DISCARDS, OPERATION_UNKNOWN, OPERATION_UNREPEATABLE, OperationState,
+    OperationStatus, Residency as Kind, decode, encode,
 };
-use bb_proto::{Capability, ClientSequence, Code, Failure, Fid, OpId, RegionIndex, SessionId};
+use bb_proto::{
+    Capability, ClientSequence, Code, Failure, Fid, OpId, RegionIndex, Rights, SessionId,
+};
 use bb_runtime::Instant;
 use bb_runtime::sync::Notify;
 use bb_transport::{Incoming, Response};
 
 use super::ResidencyService;
-use super::rights::authorize;
+use super::region::reply_wait;
+use super::rights::{authorize, check_pin};
 use crate::context::Shared;
 use crate::expiry_queue::{ExpiryQueue, Retention};
 use crate::partition::Partition;
@@ -56,6 +60,8 @@ pub(super) struct FileJob {
     pub origin: Origin,
     /// Whether the file's record lists the job.
     pub is_queued: Cell<bool>,
+    /// Whether its request may be acknowledged.
+    is_accepted: Cell<bool>,
     /// Whether the job has its locks.
     pub started: Cell<bool>,
     /// The regions to which the job is limited, if any.
@@ -72,6 +78,12 @@ pub(super) struct FileJob {
     pub refresh: bool,
     /// The user who started the job, if authentication is enabled.
     pub owner: Option<u32>,
+    /// The rights of the open through which a client started the job.
+    pub rights: Option<Rights>,
+    /// Whether the job is a step of a discard. See [`super::marks`].
+    pub with_mark: bool,
+    /// For a purge of dirty data: the syncs whose data it must keep.
+    pub syncs_ahead: RefCell<Vec<Rc<Self>>>,
     /// Whether the job resumes the sync session of a previous primary.
     pub resumed: bool,
     pub bytes_total: Cell<u64>,
@@ -106,6 +118,10 @@ impl FileJob {
             force: Force::Stop,
             refresh: false,
             owner: None,
+            is_accepted: Cell::new(false),
+            rights: None,
+            with_mark: false,
+            syncs_ahead: RefCell::default(),
             resumed: false,
             bytes_total: Cell::new(0),
             bytes_done: Cell::new(0),
@@ -121,6 +137,30 @@ impl FileJob {
         self.range == Range::ALL && self.regions.borrow().is_none()
     }
 
+    /// True if the job includes the whole range of `other`.
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        self.regions.borrow().is_none()
+            && self.range.start <= other.range.start
+            && other.range.end <= self.range.end
+    }
+
+    /// True if the job may discard dirty data before it is accepted.
+    pub(super) fn discards(&self) -> bool {
+        self.origin == Origin::Client
+            && (self.residency == Kind::PurgeDirty
+                || self.force == Force::Backing && self.is_requested_transfer())
+    }
+
+    /// The kind of the job's region requests. Without a mark, a purge drops only clean data.
+    pub(super) fn region_kind(&self) -> Kind {
+        match self.residency {
+            Kind::PurgeDirty if !self.with_mark && !Mutant::PurgeLaterWrites.is_active() => {
+                Kind::Purge
+            }
+            kind => kind,
+        }
+    }
+
     /// True if no user requested the job.
     pub(super) const fn is_automatic(&self) -> bool {
         matches!(self.origin, Origin::Engine | Origin::Flush)
@@ -131,7 +171,7 @@ impl FileJob {
         !self.is_automatic() && matches!(self.residency, Kind::Sync | Kind::Prestage)
     }
 
-    /// Waits until `holds` is true. It is checked after each [`Self::notify`].
+    /// Waits until `holds` is true. It is checked when the job is accepted, is cancelled or ends.
     async fn wait_for(&self, holds: impl Fn() -> bool) {
         loop {
             let changed = self.ended.notified();
@@ -142,7 +182,9 @@ impl FileJob {
         }
     }
 
-    pub(super) fn notify(&self) {
+    /// Lets the request that started the job be acknowledged.
+    pub(super) fn accept(&self) {
+        self.is_accepted.set(true);
         self.ended.notify_all();
     }
 
@@ -174,14 +216,17 @@ impl FileJob {
         self.result.borrow().is_some()
     }
 
+    pub(super) fn failure(&self) -> Option<Failure> {
+        self.result.borrow().clone().and_then(Result::err)
+    }
+
     pub(super) fn state(&self) -> OperationState {
-        let result = self.result.borrow();
         OperationState {
             op: self.op.0,
-            ended: result.is_some(),
+            ended: self.has_ended(),
             bytes_total: self.bytes_total.get().max(self.bytes_done.get()),
             bytes_done: self.bytes_done.get(),
-            failure: result.clone().and_then(Result::err),
+            failure: self.failure(),
         }
     }
 }
@@ -198,16 +243,16 @@ pub(super) struct FileJobs {
 }
 
 impl FileJobs {
-    /// Allocates a unique job id: the node in the upper 16 bits, its incarnation in the next 24 and
-    /// a counter in the lower 24. The counter wraps after 16 million jobs, long after the earlier
-    /// jobs have expired.
+    /// Allocates a unique job id: the node in the upper 16 bits, then [`OPERATION_DISCARDS`], its
+    /// incarnation in the next 23 and a counter in the lower 24. The counter wraps after 16 million
+    /// jobs, long after the earlier jobs have expired.
     pub(super) fn new_op(&self, shared: &Shared) -> OpId {
         // The shards of a node take the counter's values in turn.
         let (index, shards) = (u64::from(shared.shard.index), u64::from(shared.shard.count));
         self.counter.update(|round| round % ((0xFF_FFFF - index) / shards) + 1);
         let count = self.counter.get() * shards + index;
         let node = u64::from(shared.node.0 & 0xFFFF);
-        OpId(node << 48 | (shared.incarnation.0 & 0xFF_FFFF) << 24 | count)
+        OpId(node << 48 | (shared.incarnation.0 & 0x7F_FFFF) << 24 | count)
     }
 
     pub(super) fn get(&self, op: OpId) -> Option<Rc<FileJob>> {
@@ -260,7 +305,7 @@ impl FileJobs {
     }
 
     /// Makes a retry of the job's request start a new job.
-    pub(super) fn forget_client_op(&self, job: &FileJob) {
+    fn forget_client_op(&self, job: &FileJob) {
         let mut by_client_op = self.by_client_op.borrow_mut();
         if let Some(client_op) = job.client_op.filter(|id| by_client_op.get(id) == Some(&job.op)) {
             by_client_op.remove(&client_op);
@@ -268,18 +313,40 @@ impl FileJobs {
     }
 }
 
-/// The reply to the request that started `job`. A transfer is acknowledged once it is logged.
-async fn acknowledge(job: &FileJob) -> Result<Response, Failure> {
-    if job.is_requested_transfer() {
-        job.wait_for(|| job.is_queued.get() || job.has_ended()).await;
-        if !job.is_queued.get() {
-            job.result().await?;
-        }
-    }
-    Ok(Response::body(encode(&job.state())))
+/// The failure for an operation that this node no longer runs.
+fn lost(op: u64) -> Failure {
+    let why = "the operation is no longer known, because the server restarted or its result \
+               expired; start it again";
+    let value =
+        if op & OPERATION_DISCARDS == 0 { OPERATION_UNKNOWN } else { OPERATION_UNREPEATABLE };
+    Failure::new(Code::Cancelled, why).with_value(value)
 }
 
 impl ResidencyService {
+    /// The reply to the request that started `job`. It follows the discard of dirty data, and the
+    /// logging of a transfer.
+    async fn acknowledge(&self, job: &FileJob, request: &Incoming) -> Result<Response, Failure> {
+        let decided = job.wait_for(|| job.is_accepted.get() || job.has_ended());
+        let decided = self.ctx.rt.timeout(reply_wait(&request.header), decided).await;
+        decided.map_err(|_| {
+            Failure::new(Code::Busy, "another operation on the file is in progress")
+        })?;
+        match job.failure().filter(|_| !job.is_accepted.get()) {
+            Some(failure) => {
+                let is_retried =
+                    matches!(failure.kind(), Code::Busy | Code::Fenced | Code::StaleFile);
+                if is_retried {
+                    self.file_jobs.forget_client_op(job);
+                }
+                if !is_retried || job.residency == Kind::Sync {
+                    self.requested_syncs.reported(job);
+                }
+                Err(failure)
+            }
+            None => Ok(Response::body(encode(&job.state()))),
+        }
+    }
+
     pub(super) async fn serve_file_operation(
         self: &Rc<Self>,
         partition: Rc<Partition>,
@@ -306,14 +373,16 @@ impl ResidencyService {
             // The session in the message is not verified, so another user may have sent this id.
             && (job.fid, job.owner) == (capability.fid, owner)
         {
-            return acknowledge(&job).await;
+            return self.acknowledge(&job, request).await;
         }
-        if partition.file(capability.fid).is_none_or(|record| record.is_unidentified()) {
+        let Some(record) =
+            partition.file(capability.fid).filter(|record| !record.is_unidentified())
+        else {
             return Err(Failure::new(
                 Code::StaleFile,
                 "the server has no record of the file; open it again",
             ));
-        }
+        };
         let end = match message.len {
             0 => u64::MAX,
             len => message.offset.saturating_add(len),
@@ -325,13 +394,30 @@ impl ResidencyService {
         job.refresh = message.refresh;
         job.owner = owner;
         job.client_op = client_op;
-        acknowledge(&self.spawn_job(job)).await
+        job.rights = Some(capability.rights);
+        if job.discards() {
+            job.op = OpId(op.0 | OPERATION_DISCARDS);
+        }
+        match residency {
+            Kind::Purge => check_pin(&job, &record)?,
+            Kind::PurgeDirty => job.syncs_ahead = self.requested_syncs.ahead_of(&job).into(),
+            // A new primary would not know the rights.
+            _ => job.refresh &= check_pin(&job, &record).is_ok(),
+        }
+        self.acknowledge(&self.spawn_job(job), request).await
     }
 
     /// Spawns a job as its own task.
     pub(super) fn spawn_job(self: &Rc<Self>, job: FileJob) -> Rc<FileJob> {
         let job = Rc::new(job);
         self.file_jobs.add(job.clone());
+        // A resumed session that the record does not list belongs to an automatic sync.
+        if job.residency == Kind::Sync
+            && !job.is_automatic()
+            && (!job.resumed || job.is_queued.get())
+        {
+            self.requested_syncs.add(&job);
+        }
         let (this, running) = (self.clone(), job.clone());
         let hold = self.files.hold(&job.partition, job.fid);
         // Line up now, because tasks may start in any order. A recovered sync that overtook the
@@ -353,10 +439,7 @@ impl ResidencyService {
     ) -> Result<Response, Failure> {
         let message: OperationStatus = decode(&request.body)?;
         let Some(job) = self.file_jobs.get(OpId(message.op)) else {
-            let why = "the operation is no longer known, because the server restarted or its \
-                       result expired; start it again";
-            let failure = Failure::new(Code::Cancelled, why).with_value(OPERATION_UNKNOWN);
-            let failure = Some(failure);
+            let failure = Some(lost(message.op));
             let state =
                 OperationState { op: message.op, ended: true, failure, ..Default::default() };
             return Ok(Response::body(encode(&state)));
@@ -370,6 +453,14 @@ impl ResidencyService {
             // On timeout, the reply shows that the job is still running.
             let _ = self.ctx.rt.timeout(wait, job.result()).await;
         }
-        Ok(Response::body(encode(&job.state())))
+        let mut state = job.state();
+        match state.failure.as_ref().map(Failure::kind) {
+            Some(Code::Fenced) if message.op & OPERATION_DISCARDS != 0 => {
+                state.failure = Some(lost(message.op));
+            }
+            Some(Code::Fenced) | None => {}
+            Some(_) => self.requested_syncs.reported(&job),
+        }
+        Ok(Response::body(encode(&state)))
     }
 }

@@ -16,6 +16,7 @@ use futures_util::stream::{self, StreamExt};
 
 use super::file_jobs::{FileJob, Origin, Turn};
 use super::region::STILL_RUNNING;
+use super::rights::check_pin;
 use super::{ResidencyService, error};
 use crate::files::stamp::{UNKNOWN_NS, stamp_of};
 use crate::partition::Mutation;
@@ -307,11 +308,12 @@ impl ResidencyService {
                 Ok((record, found))
             })
             .await?;
-        if job.refresh {
-            self.purge_range(job, &record, Kind::Purge, job.range).await?;
-        }
         let (first, log2) = (job.range.start, record.region_log2);
         let end = job.range.end.min(found.size).min(record.size);
+        self.check_fits(end.saturating_sub(first))?;
+        if job.refresh && check_pin(job, &record).is_ok() {
+            self.purge_clean(job, &record, job.range).await?;
+        }
         if first >= end {
             return Ok(());
         }
@@ -339,18 +341,15 @@ impl ResidencyService {
     async fn run_purge(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         self.check_bfs_for(job).await?;
         let record = self.record(job)?;
-        self.run_regions(job, &regions_of(job, &record)).await?;
-        if job.residency == Kind::PurgeDirty && job.is_whole() {
-            // All buffered writes are discarded, so adopt the file's state on the BFS.
-            self.retry_while_busy(job, async || {
-                let _lock = self.files.lock(job.fid).await;
-                let record = self.quiescent_record(job)?;
-                let found = self.stat(&record).await?;
-                self.change_file(job, FileChange::Rebase { stamp: stamp_of(&found) }).await
-            })
-            .await?;
+        job.await_syncs_ahead().await?;
+        if job.region_kind() == Kind::Purge {
+            check_pin(job, &record)?;
+            // Without a hidden link, the buffer holds the only copy of an unlinked open file.
+            if record.rare().deleted {
+                return Ok(());
+            }
         }
-        Ok(())
+        self.run_regions(job, &regions_of(job, &record)).await
     }
 
     /// Runs the operation on each region. After a failure no new request starts, but those in
@@ -368,7 +367,7 @@ impl ResidencyService {
                 if stop.get() || job.is_cancelled() {
                     return Ok(());
                 }
-                let result = self.run_region(job, region, job.residency).await;
+                let result = self.run_region(job, region, job.region_kind()).await;
                 match &result {
                     Ok(reply) => job.bytes_done.set(job.bytes_done.get() + reply.bytes),
                     Err(failure) if failure.kind() == Code::Corrupt => {}
@@ -476,6 +475,7 @@ impl ResidencyService {
             size: record.size.min(self.syncable_bytes(record)),
             region_log2: u32::from(record.region_log2),
             cancel: false,
+            with_mark: job.with_mark,
         }
     }
 
@@ -507,7 +507,7 @@ impl ResidencyService {
 
     /// Retries `attempt` while it fails with `Busy`, for long enough that an interrupted truncate's
     /// server can be fenced. A resumed job retries without limit.
-    async fn retry_while_busy<T>(
+    pub(super) async fn retry_while_busy<T>(
         &self,
         job: &FileJob,
         mut attempt: impl AsyncFnMut() -> Result<T, Failure>,
@@ -529,7 +529,7 @@ impl ResidencyService {
         }
     }
 
-    async fn check_bfs_for(&self, job: &FileJob) -> Result<(), Failure> {
+    pub(super) async fn check_bfs_for(&self, job: &FileJob) -> Result<(), Failure> {
         loop {
             match self.ctx.bfs.check().await {
                 Ok(()) => return Ok(()),
@@ -631,7 +631,10 @@ fn regions_of(job: &FileJob, record: &FileRecord) -> Vec<RegionIndex> {
 
 /// Awaits `future`, unless the job is cancelled first. A resumed sync session must be ended, so it
 /// continues regardless.
-async fn unless_cancelled<T>(job: &FileJob, future: impl Future<Output = T>) -> Result<T, Failure> {
+pub(super) async fn unless_cancelled<T>(
+    job: &FileJob,
+    future: impl Future<Output = T>,
+) -> Result<T, Failure> {
     if job.resumed {
         return Ok(future.await);
     }

@@ -52,7 +52,11 @@ impl ResidencyService {
 }
 
 /// One batch of the groups with unsynced data in `range`, and the part of the range that it covers.
-fn next_groups(state: &PartitionState, id: RegionId, range: Range) -> (BTreeSet<PgId>, Range) {
+pub(super) fn next_groups(
+    state: &PartitionState,
+    id: RegionId,
+    range: Range,
+) -> (BTreeSet<PgId>, Range) {
     let mut groups = BTreeSet::new();
     let region = state.regions.get(id).into_iter();
     for extent in region.flat_map(|region| region.fragments().extents(range.start, range.end)) {

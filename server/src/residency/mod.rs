@@ -10,6 +10,8 @@
 //! |---|---|
 //! | `file_jobs`, `file_run` | file-level jobs and their execution |
 //! | `queue` | the logged queue of syncs and prestages, and the list of operations |
+//! | `discard`, `marks` | the file-level and region-level halves of discarding dirty data |
+//! | `requested_syncs` | the syncs whose data a purge must keep |
 //! | `auto` | the engine: automatic sync, purge and prestage, and quotas |
 //! | `flush` | the sync of all files |
 //! | `rights` | the rights that each operation requires |
@@ -29,6 +31,7 @@
 mod auto;
 mod batch;
 mod compact;
+mod discard;
 mod error;
 mod external_change;
 mod file_jobs;
@@ -38,6 +41,7 @@ mod group;
 mod group_io;
 mod intent_recovery;
 mod lost;
+mod marks;
 mod pack;
 mod partitions;
 mod prestage;
@@ -45,6 +49,7 @@ mod queue;
 mod read_through;
 mod region;
 mod region_request;
+mod requested_syncs;
 mod rights;
 mod size_limit;
 mod sync;
@@ -98,6 +103,8 @@ pub struct ResidencyService {
     read_through_budget: Semaphore,
     jobs: region_request::RegionJobs,
     file_jobs: file_jobs::FileJobs,
+    requested_syncs: requested_syncs::RequestedSyncs,
+    marks: marks::Marks,
     /// Allows one operation per file at a time.
     job_locks: FileLocks,
     /// Orders the automatic purges of a file with its pin.
@@ -128,6 +135,8 @@ impl ResidencyService {
             read_through_budget: Semaphore::new(budget),
             jobs: region_request::RegionJobs::default(),
             file_jobs: file_jobs::FileJobs::default(),
+            requested_syncs: requested_syncs::RequestedSyncs::default(),
+            marks: marks::Marks::default(),
             job_locks: FileLocks::default(),
             purge_locks: FileLocks::default(),
             transfers: Semaphore::new(queue::TRANSFERS_MAX),
@@ -155,6 +164,7 @@ impl ResidencyService {
         self.ctx.rt.spawn(async move {
             loop {
                 this.recover_intents().await;
+                this.marks.expire(this.ctx.rt.now());
                 this.ctx.rt.sleep(INTENT_SCAN_INTERVAL).await;
             }
         });

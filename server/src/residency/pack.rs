@@ -122,6 +122,7 @@ impl ResidencyService {
         geometry: Geometry,
         freed_bytes: u64,
     ) -> Result<u64, Failure> {
+        let _moving = self.marks.begin_move(packing.fid).await?;
         let len = packing.len();
         let chunk = chunk_log2_for(len, packing.parts.len());
         let layout = PgLayout::fit(geometry, len, chunk).with_codec(self.ctx.shared.map().codec);

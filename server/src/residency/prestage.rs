@@ -121,6 +121,23 @@ impl ResidencyService {
         failure.into_inner().map_or(Ok(bytes), Err)
     }
 
+    /// Refuses a prestage that not even an empty buffer could hold, before it displaces other data.
+    pub(super) fn check_fits(&self, bytes: u64) -> Result<(), Failure> {
+        let map = self.ctx.shared.map();
+        let devices = map.devices.iter().filter(|device| !device.retired);
+        let capacity = devices.map(|device| device.capacity_bytes).fold(0, u64::saturating_add);
+        if bytes <= capacity {
+            return Ok(());
+        }
+        let why = format!(
+            "the prestage needs {} MiB, holes included, but the whole buffer has {} MiB; the file \
+             can be read without a prestage",
+            bytes.div_ceil(1 << 20),
+            capacity >> 20
+        );
+        Err(Failure::errno(libc::ENOSPC, why))
+    }
+
     /// The geometry for new groups, reduced if fewer devices are available. Too few devices gives
     /// `Busy` and not `NoSpace`, because most are only temporarily offline.
     pub(super) fn stage_geometry(&self) -> Result<Geometry, Failure> {

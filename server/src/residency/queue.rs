@@ -44,15 +44,15 @@ impl FileJob {
 impl ResidencyService {
     /// Runs a job and publishes its result. A requested transfer is logged before and after.
     pub(super) async fn run_queued(&self, job: &Rc<FileJob>, turn: Turn) {
-        if job.origin == Origin::Client && job.is_requested_transfer() && !job.resumed {
-            if let Err(failure) = self.enqueue(job).await {
-                self.file_jobs.forget_client_op(job);
-                return job.end(Err(failure));
-            }
-            job.is_queued.set(true);
-            job.notify();
-        }
+        let turn = match self.prepare(job, turn).await {
+            Ok(turn) => turn,
+            Err(failure) => return job.end(Err(failure)),
+        };
+        job.accept();
         let result = self.run_file(job, turn).await;
+        if job.residency == Kind::Sync {
+            self.requested_syncs.ended(job, &result);
+        }
         if let Err(failure) = &result
             && job.origin != Origin::Engine
         {
@@ -67,6 +67,16 @@ impl ResidencyService {
         job.end(logged.and(result));
     }
 
+    /// Does the work that must precede the acknowledgement.
+    async fn prepare(&self, job: &Rc<FileJob>, turn: Turn) -> Result<Turn, Failure> {
+        let turn = if job.discards() { self.discard(job, turn).await? } else { turn };
+        if job.origin == Origin::Client && job.is_requested_transfer() && !job.resumed {
+            self.enqueue(job).await?;
+            job.is_queued.set(true);
+        }
+        Ok(turn)
+    }
+
     async fn enqueue(&self, job: &FileJob) -> Result<(), Failure> {
         if Mutant::ForgetQueuedOperation.is_active() {
             return Ok(());
@@ -76,7 +86,8 @@ impl ResidencyService {
             range: job.range,
             is_prestage: job.residency == Kind::Prestage,
             refresh: job.refresh,
-            force: job.force,
+            // A server of the previous release would discard again.
+            force: if job.force == Force::Backing { Force::Stop } else { job.force },
             owner: job.owner,
         };
         self.change_file(job, FileChange::Enqueue(operation)).await

@@ -76,11 +76,17 @@ impl ResidencyService {
         if job.request.range.start >= job.request.range.end {
             return Ok(RegionOperationReply::default());
         }
+        if job.request.with_mark && job.request.residency == Kind::CountLost {
+            self.mark(job, partition).await;
+            return Ok(RegionOperationReply::default());
+        }
         self.check_bfs(job, partition).await?;
         match job.request.residency {
             Kind::Sync => self.sync(job, partition).await,
             Kind::Prestage => self.prestage(job, partition).await,
             Kind::Purge => self.purge(job, partition, PurgeMode::Clean).await,
+            Kind::PurgeDirty if job.request.with_mark => self.drop_marked(job, partition).await,
+            // Only a server of the previous release sends this.
             Kind::PurgeDirty => self.purge(job, partition, PurgeMode::All).await,
             Kind::CountLost | Kind::PurgeLost => self.purge_lost(job, partition).await,
             _ => Err(Failure::new(Code::Invalid, "the operation does not apply to a region")),

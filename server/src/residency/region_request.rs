@@ -28,6 +28,7 @@ pub(super) struct RegionRequest {
     pub bfs_handle: BfsHandle,
     pub epoch: TruncateEpoch,
     pub region_log2: u8,
+    pub with_mark: bool,
 }
 
 impl RegionRequest {
@@ -58,6 +59,7 @@ impl RegionRequest {
             bfs_handle: message.bfs_handle.clone(),
             epoch: TruncateEpoch(message.epoch),
             region_log2,
+            with_mark: message.with_mark,
         })
     }
 

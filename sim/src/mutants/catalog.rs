@@ -71,6 +71,7 @@ pub const ALL: &[MutantTarget] = &[
     target("15", "forget-unfreed", Mutant::ForgetUnfreed, Scenario::Net, 2),
     target("16", "ignore-budget", Mutant::IgnoreBudget, Scenario::Calm, 26),
     target("17", "ignore-capability", Mutant::IgnoreCapability, Scenario::Calm, 10),
+    target("19", "purge-later-writes", Mutant::PurgeLaterWrites, Scenario::Calm, 0),
     target("lease", "serve-without-lease", Mutant::ServeWithoutLease, Scenario::NodesNet, 1),
     target("lease", "skip-lease-wait", Mutant::SkipLeaseWait, Scenario::NodesNet, 3),
     target("fence", "ignore-configuration", Mutant::IgnoreConfiguration, Scenario::NodesNet, 0),

@@ -7,6 +7,7 @@ mod files;
 mod fixed_files;
 mod names;
 mod namespace;
+mod queued;
 mod residency;
 
 pub use context::{RunContext, errno_name};

@@ -11,10 +11,11 @@ pub const OBSERVER: Actor = Actor(0);
 
 impl Worker {
     pub(super) async fn residency(&self, handle: &OpenHandle) {
-        let kind = match self.draw(8) {
+        let kind = match self.draw(10) {
             0..=2 => Residency::Sync,
             3..=4 => Residency::Prestage,
             5..=6 => Residency::Purge,
+            7..=8 => return self.write_behind_queued_operations().await,
             _ => return self.statistics(handle).await,
         };
         let (ctx, actor) = (&self.ctx, self.process.actor);
@@ -42,7 +43,8 @@ impl Worker {
         ctx.record_check("BFS check after sync", OBSERVER, checked);
     }
 
-    /// Runs one residency operation and returns whether it succeeded.
+    /// Runs one residency operation and returns whether it is known to have succeeded. Some
+    /// are left running, so that the operations that follow overtake them.
     pub(super) async fn run_residency(&self, file: &File, kind: Residency, id: u64) -> bool {
         let (ctx, actor) = (&self.ctx, self.process.actor);
         let what = match kind {
@@ -50,6 +52,7 @@ impl Worker {
             Residency::Prestage => "prestage",
             _ => "purge",
         };
+        let waits = self.draw(4) != 0;
         let result: Result<(), Error> = async {
             let (offset, len) = match self.draw(4) {
                 0 if kind != Residency::Sync => (self.draw(1 << 20), 1 + self.draw(1 << 20)),
@@ -59,7 +62,7 @@ impl Worker {
             if self.draw(20) == 0 {
                 operation.cancel().await?;
             }
-            operation.wait(|_| {}).await.map(drop)
+            if waits { operation.wait(|_| {}).await.map(drop) } else { Ok(()) }
         }
         .await;
         match &result {
@@ -71,7 +74,7 @@ impl Worker {
                 self.failed(what, error, ctx.names.may_be_unlinked(id));
             }
         }
-        result.is_ok()
+        waits && result.is_ok()
     }
 
     async fn statistics(&self, handle: &OpenHandle) {

@@ -399,3 +399,24 @@ fn ranged_prestage_finds_a_conflict_with_dirty_data_outside_its_range() {
         assert!(state.conflict && state.size == 3 * MIB as u64, "{state:?}");
     });
 }
+
+#[test]
+fn prestaged_data_is_purged_last() {
+    in_small_cluster(64 << 20, |world| async move {
+        let process = client(&world).await;
+        let client = &process.client;
+        world.bfs.external_write(b"/input", &contents(16 * MIB, 1)).expect("written");
+        run(client, "/input", Residency::Prestage).await;
+        for number in 0..24 {
+            let path = format!("/output{number}");
+            write(client, &path, 0, &contents(MIB, number)).await;
+            run(client, &path, Residency::Sync).await;
+            world.rt.sleep(Duration::from_millis(200)).await;
+        }
+        assert_eq!(held(client, "/input").await.clean, 16 * MIB as u64);
+        // Only the input can make room for this file.
+        run(client, "/pinned", Residency::Pin).await;
+        write(client, "/pinned", 0, &contents(22 * MIB, 2)).await;
+        assert!(held(client, "/input").await.clean < 16 * MIB as u64);
+    });
+}

@@ -47,6 +47,12 @@ pub struct Truncate {
     pub sequence: ClientSequence,
 }
 
+impl Truncate {
+    /// The session of a truncate that only resets a file to its size on the BFS, after its dirty
+    /// data was discarded.
+    pub const RESET: SessionId = SessionId(u64::MAX);
+}
+
 /// A sync in progress. Several primaries write the file during it, so the BFS stamp is not
 /// compared.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -179,8 +185,13 @@ impl FileRecord {
     /// False if the record alone shows that no acknowledged write is unsynced.
     pub fn may_have_unsynced_data(&self) -> bool {
         // A truncate resets the mtime, so it can hide a write.
-        let was_written = self.mtime_ns != 0 || !self.rare().truncates.is_empty();
+        let was_written = self.mtime_ns != 0 || self.was_truncated();
         (was_written && !self.synced) || self.size != self.stamp.size
+    }
+
+    /// True if the history has a truncate that a client requested.
+    pub fn was_truncated(&self) -> bool {
+        self.rare().truncates.iter().any(|truncate| truncate.session != Truncate::RESET)
     }
 
     /// Adds a truncate to the history. Sizes are never merged: clients discard data beyond the

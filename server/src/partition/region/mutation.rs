@@ -161,7 +161,7 @@ pub enum RegionMutation {
         /// The current tick. Commits of groups sealed up to it are rejected.
         tick: Tick,
     },
-    /// Drops fragments of lost groups.
+    /// Drops fragments of groups that are lost, or that a purge has marked.
     DropLost {
         /// The region.
         id: RegionId,

@@ -37,6 +37,8 @@ impl Work {
 pub(super) struct QueueState {
     /// The tick of the last write or prestage.
     written: u32,
+    /// Whether a prestage added the newest data.
+    pub is_staged: bool,
     /// Whether the region is kept out of each queue.
     pub exempt: [bool; 2],
 }
@@ -97,6 +99,11 @@ impl Region {
     /// Whether `work` may start. A purge would drop the placeholders of a prestage.
     pub fn is_eligible(&self, work: Work) -> bool {
         !self.queue.exempt[work as usize] && (work == Work::Sync || self.stages.is_empty())
+    }
+
+    /// The tick of the last prestage, unless the region has been written since.
+    pub fn staged_at(&self) -> Option<Tick> {
+        self.queue.is_staged.then_some(Tick(self.queue.written.into()))
     }
 
     /// Notes that a group which was sealed at `tick` added data.

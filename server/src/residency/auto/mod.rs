@@ -9,6 +9,7 @@
 //! | `pressure` | how much work that calls for |
 //! | `schedule` | the choice of regions; pins and pauses |
 //! | `serve` | the operations, on the file's primary |
+//! | `staged` | sparing recently prestaged data |
 //! | `promote` | auto-prestage |
 //! | `pinned` | the count of pinned bytes |
 //! | `census`, `quota` | the bytes of each Unix group, and the enforcement of quotas |
@@ -20,6 +21,7 @@ mod promote;
 mod quota;
 mod schedule;
 mod serve;
+mod staged;
 mod usage;
 
 use std::cell::{Cell, RefCell};
@@ -32,7 +34,7 @@ use bb_proto::{Commit, Fid};
 use bb_runtime::Instant;
 use bb_transport::{Incoming, Role};
 
-use self::pressure::{Pressure, Thresholds};
+use self::pressure::{Portion, Pressure, Thresholds};
 pub use self::usage::{NodeSpace, ShardUsage};
 use super::ResidencyService;
 use super::file_jobs::FileJob;
@@ -48,6 +50,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Engine {
     pressure: Cell<Pressure>,
     schedule: schedule::Schedule,
+    spared: staged::Spared,
     reports: usage::Reports,
     promotions: promote::Promotions,
     pinned: pinned::PinnedCount,
@@ -91,7 +94,8 @@ impl ResidencyService {
             let cluster = report(own.clone()).await;
             let pressure = cluster.map(|cluster| engine.pressure.get().next(&cluster, thresholds));
             self.follow(pressure.unwrap_or_default(), &own.usage);
-            let is_settled = cluster.is_some_and(|cluster| cluster.in_flight == 0);
+            let is_settled =
+                cluster.is_some_and(|cluster| cluster.in_flight == 0) && engine.spared.is_empty();
             (reported, due) =
                 (own, rt.now() + if is_settled { IDLE_INTERVAL } else { BUSY_INTERVAL });
         }
@@ -99,6 +103,13 @@ impl ResidencyService {
 
     fn follow(self: &Rc<Self>, pressure: Pressure, own: &Usage) {
         self.engine.pressure.set(pressure);
+        let (now, tick) = (self.ctx.rt.now(), self.ctx.shared.tick());
+        self.engine.spared.review(
+            pressure.is_short,
+            pressure.purge != Portion::default(),
+            now,
+            tick,
+        );
         self.engine.schedule.set_quota(Work::Sync, pressure.sync.of(own.unsynced));
         self.engine.schedule.set_quota(Work::Purge, pressure.purge.of(own.purgeable));
         Work::ALL.into_iter().for_each(|work| self.start_work(work));

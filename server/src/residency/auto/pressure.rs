@@ -141,6 +141,8 @@ pub struct Pressure {
     pub sync: Portion,
     /// The portion of its purgeable data to purge.
     pub purge: Portion,
+    /// Whether a purge is due, even if nothing can be purged.
+    pub is_short: bool,
     /// Whether to compact mostly overwritten parity groups.
     pub compact: bool,
     /// Whether so little is free that nothing should be prestaged automatically.
@@ -159,15 +161,19 @@ impl Pressure {
         let sync_at = thresholds.sync.unwrap_or(WHOLE);
         let first_threshold = sync_at.min(WHOLE - thresholds.purge.unwrap_or(0));
         let slow_below = thresholds.purge.map_or(0, |purge| purge.min(TIGHT));
+        let purge = Portion {
+            bytes: space.purge_share(thresholds, self.purge.bytes > 0),
+            fragments: metadata.purge_share(thresholds, self.purge.fragments > 0),
+        };
+        let soon_free = space.soon_free.min(metadata.soon_free);
         Self {
             sync: Portion {
                 bytes: space.sync_share(thresholds, self.sync.bytes > 0),
                 fragments: metadata.sync_share(thresholds, self.sync.fragments > 0),
             },
-            purge: Portion {
-                bytes: space.purge_share(thresholds, self.purge.bytes > 0),
-                fragments: metadata.purge_share(thresholds, self.purge.fragments > 0),
-            },
+            purge,
+            is_short: purge != Portion::default()
+                || thresholds.purge.is_some_and(|threshold| soon_free < threshold),
             compact: WHOLE - space.soon_free.min(WHOLE) > first_threshold / 4 * 3,
             is_tight: free < TIGHT,
             // A delay helps only while the engine is making room.

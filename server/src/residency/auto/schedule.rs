@@ -146,7 +146,11 @@ impl ResidencyService {
         let mut offers: BinaryHeap<_> = (0..partitions.len()).filter_map(offer).collect();
         while has_quota() && lane.regions_in_flight.get() < IN_FLIGHT_MAX {
             let Some((choice, at)) = offers.pop() else { return };
-            if let Some(operation) = self.begin_region(&partitions[at], choice.id, work) {
+            let is_spared =
+                work == Work::Purge && self.engine.spared.spare(&partitions[at], choice.id, tick);
+            if !is_spared
+                && let Some(operation) = self.begin_region(&partitions[at], choice.id, work)
+            {
                 self.ctx.rt.spawn(operation);
             }
             offers.extend(offer(at));
