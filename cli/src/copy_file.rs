@@ -286,8 +286,9 @@ async fn is_same_file(
     if shown.inode != inode {
         return Ok(false);
     }
+    let backing_ns = session.client.backing_ctime_ns(path).await?;
     let (_, after) = stat_local().await?;
-    Ok((before..=after).contains(&shown.ctime_ns))
+    Ok([shown.ctime_ns, backing_ns].iter().any(|ctime_ns| (before..=after).contains(ctime_ns)))
 }
 
 async fn open_source(session: &Session, side: &Location) -> Result<OpenFile, CommandError> {

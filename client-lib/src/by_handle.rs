@@ -121,7 +121,10 @@ impl File {
         let op = NamespaceOp::Fstat(proof);
         match self.client.inner.namespace_op(&self.opened.credentials, op).await {
             Err(error) if error.is(Code::Unsupported) => Ok(None),
-            reply => Ok(reply?.attributes),
+            reply => Ok(reply?.attributes.map(|attributes| {
+                let ctime_ns = attributes.ctime_ns.max(self.inode.mtime_ns.get());
+                Attributes { ctime_ns, ..attributes }
+            })),
         }
     }
 

@@ -72,6 +72,17 @@ impl Client {
         Ok(self.stat_op(OpPath { path: validate_path(path)?, no_follow: true }).await?.0)
     }
 
+    /// The file's ctime on the backing file system, in nanoseconds since 1970. Unlike that of
+    /// [`Self::stat`], it changes with a sync and not with a buffered write.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn backing_ctime_ns(&self, path: &[u8]) -> Result<i64> {
+        let reply = self.namespace_op(NamespaceOp::Stat(path_op(path)?)).await?;
+        let of_older_server = reply.attributes.map(|attributes| attributes.ctime_ns);
+        reply.backing_ctime_ns.or(of_older_server).ok_or_else(|| missing("attributes"))
+    }
+
     /// Returns the attributes, and this client's inode for the file if it has one. The match is by
     /// file id, because the inode number of a removed file may be reused while this client still
     /// has its state.
@@ -288,6 +299,7 @@ impl Inner {
             defers_write: true,
             with_entry: detail != ReplyDetail::Attributes,
             with_xattr_names: detail == ReplyDetail::EntryAndXattrNames,
+            keeps_ctime: true,
             op: Some(op),
         };
         let build = |is_retry| {

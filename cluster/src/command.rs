@@ -9,7 +9,7 @@ use crate::map::{ClusterMap, PartitionEntry, Quota};
 use crate::policy::Policy;
 
 /// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
-pub const COMMAND_VERSION: u32 = 4;
+pub const COMMAND_VERSION: u32 = 5;
 /// The version that every release which supports rolling upgrades can apply.
 const BASE_VERSION: u32 = 3;
 
@@ -22,7 +22,7 @@ pub struct Command {
     /// The requested change.
     #[prost(
         oneof = "Change",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17, 20, 21, 23, 24, 25, 26"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17, 20, 21, 23, 24, 25, 26, 27"
     )]
     pub change: Option<Change>,
     /// The proposer's Raft term, if the command must be rejected in any other term; otherwise 0.
@@ -98,6 +98,9 @@ pub enum Change {
     /// Moves a node to another slice. Its blocks stay on it.
     #[prost(message, tag = "26")]
     SetSlice(SetSlice),
+    /// Records that every node can read format version 8, which servers may write from then on.
+    #[prost(message, tag = "27")]
+    EnableFormat8(()),
 }
 
 impl Change {
@@ -105,6 +108,7 @@ impl Change {
     pub const fn version(&self) -> u32 {
         match self {
             Self::Quota(_) | Self::SetSlice(_) => 4,
+            Self::EnableFormat8(()) => 5,
             _ => BASE_VERSION,
         }
     }

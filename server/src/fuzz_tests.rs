@@ -252,7 +252,7 @@ pub(crate) fn sample_history() -> Vec<Mutation> {
 fn record(sequence: u64, mutation: &Mutation) -> Vec<u8> {
     let numbers = RecordNumbers { config: ConfigNumber(1), sequence, committed: 0 };
     let mut record = mutation.encode_unnumbered();
-    number_record(&mut record, numbers, mutation.table());
+    number_record(&mut record, numbers, mutation);
     record
 }
 
@@ -394,6 +394,8 @@ fn fuzz_file_records() {
         epoch: EPOCH,
         stamp: GUARD,
         clean_ctime_ns: 0,
+        kept_ctime_ns: 0,
+        kept_digest: 0,
         path: None,
         region_log2: 26,
         synced: false,

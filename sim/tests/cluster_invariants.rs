@@ -19,6 +19,8 @@ mod shards;
 mod slices;
 #[path = "cluster_invariants/stranded.rs"]
 mod stranded;
+#[path = "cluster_invariants/times.rs"]
+mod times;
 #[path = "cluster_invariants/usage.rs"]
 mod usage;
 

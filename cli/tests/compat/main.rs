@@ -43,6 +43,7 @@ fn fixtures_are_unchanged() {
         "../format-5",
         "../format-6",
         "../format-7",
+        "../format-8",
     ]
     .map(fixture)
     {

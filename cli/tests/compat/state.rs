@@ -1,6 +1,7 @@
 //! Opens the clusters that `make-state.sh` wrote, one for each format version.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -110,7 +111,33 @@ fn real_cluster_state_of_format_7_is_read_written_and_synced() {
         let quotas: Value = serde_json::from_str(&quotas).expect("JSON");
         let limits = [0, 1].map(|at| quotas["groups"][at]["limit_bytes"].as_u64());
         assert_eq!(limits, [Some(1_000_000_000_000), Some(2_000_000_000_000)]);
+        // The servers enable format 8 by themselves, and a sync then keeps the ctime.
+        let ctime = || stat(cluster, "/upgraded")["ctime_ns"].clone();
+        let input = fixture("files.jsonl");
+        cluster.wait("format 8", 60, |_| {
+            cluster.bbctl_ok(&["cp", input.to_str().expect("text"), "bb:/upgraded"]);
+            let before = ctime();
+            cluster.bbctl_ok(&["sync", "/upgraded"]);
+            ctime() == before
+        });
+        cluster.bbctl_ok(&["rm", "/upgraded"]);
     });
+}
+
+#[test]
+fn real_cluster_state_of_format_8_is_read_written_and_synced() {
+    check_state(&fixture("../format-8"), |cluster, bfs| {
+        start_all(cluster, bfs);
+        for name in ["clean", "inline-clean"] {
+            let synced = fs::metadata(bfs.join(name)).expect("exists");
+            let kept_ns = stat(cluster, &format!("/{name}"))["ctime_ns"].as_i64().expect("a time");
+            assert!(kept_ns < synced.ctime() * 1_000_000_000 + synced.ctime_nsec(), "{name}");
+        }
+    });
+}
+
+fn stat(cluster: &TestCluster, path: &str) -> Value {
+    serde_json::from_str(&cluster.bbctl_ok(&["--json", "stat", path])).expect("JSON")
 }
 
 fn start_all(cluster: &mut TestCluster, _: &Path) {

@@ -70,3 +70,29 @@ fn real_prestage_reads_afresh_unless_told_to_keep() {
     assert!(bytes_written() >= once + 500_000);
     assert!(read(&cluster.client(30), "/f") == bytes(1, 500_000));
 }
+
+#[test]
+fn real_sync_keeps_the_ctime_and_a_copy_still_recognizes_the_backing_file() {
+    let mut cluster = TestCluster::started(single(64));
+    let (client, on_bfs) = (cluster.client(30), cluster.path("bfs/f"));
+    write(&client, "/f", b"data").expect("writes");
+    let ctime = || client.stat(b"/f").expect("stats").ctime_ns;
+    let before = ctime();
+    cluster.bbctl_ok(&["sync", "/f"]);
+    cluster.kill(0);
+    cluster.start(0);
+    assert_eq!(ctime(), before);
+    let copy = cluster.bbctl(&["cp", on_bfs.to_str().expect("text"), "bb:/f"]);
+    assert!(String::from_utf8_lossy(&copy.stderr).contains("are the same file"), "{copy:?}");
+    fs::set_permissions(&on_bfs, Permissions::from_mode(0o600)).expect("chmod");
+    assert!(ctime() > before);
+}
+
+#[test]
+fn real_prestage_of_a_sparse_file_larger_than_the_buffer_loads_nothing() {
+    let cluster = TestCluster::started(single(64));
+    File::create(cluster.path("bfs/f")).and_then(|file| file.set_len(1 << 40)).expect("extends");
+    let prestage = cluster.bbctl(&["prestage", "/f"]);
+    assert!(String::from_utf8_lossy(&prestage.stderr).contains("holes included"), "{prestage:?}");
+    assert_eq!(json(&cluster, &["frag-stat", "/f"])["clean"], 0);
+}

@@ -16,8 +16,8 @@ pub fn as_stat(attributes: &Attributes) -> libc::stat {
     stat.st_size = i64::try_from(attributes.size).unwrap_or(i64::MAX);
     stat.st_blksize = 1 << 20;
     // Include data that is only in the buffer. With fewer blocks, tools would treat the file as
-    // sparse.
-    let blocks = attributes.blocks.max(attributes.size.div_ceil(512));
+    // sparse. Most file systems allocate 4 KiB at a time, so a sync leaves the number as it is.
+    let blocks = attributes.blocks.max(attributes.size.div_ceil(4096) * 8);
     stat.st_blocks = i64::try_from(blocks).unwrap_or(i64::MAX);
     (stat.st_atime, stat.st_atime_nsec) = time(attributes.atime_ns);
     (stat.st_mtime, stat.st_mtime_nsec) = time(attributes.mtime_ns);

@@ -99,6 +99,8 @@ impl ClusterState {
             Change::AutoPrestage(wanted) => settings::auto_prestage(map, wanted),
             Change::Quota(wanted) => settings::quota(map, *wanted),
             Change::SetSlice(wanted) => nodes::set_slice(map, wanted),
+            Change::EnableFormat8(()) if change.is_known_to(map) => Ok(Effect::Unchanged),
+            Change::EnableFormat8(()) => Ok(Effect::Changed),
             Change::Drain(wanted) => drain::drain(map, *wanted),
         }
     }

@@ -49,6 +49,9 @@ pub struct ContentsState {
     /// so while a client has the file open for writing.
     #[prost(bool, tag = "2")]
     pub is_settled: bool,
+    /// The ctime to show, if only syncs have changed the one on the backing file system.
+    #[prost(int64, optional, tag = "3")]
+    pub kept_ctime_ns: Option<i64>,
 }
 
 /// Sets a file's times. Sent by the session's partition to the file's partition.
@@ -120,6 +123,9 @@ pub struct FileOpen {
     /// True if the reply should have [`FileHandle::contents`].
     #[prost(bool, tag = "12")]
     pub with_contents: bool,
+    /// The file's status on the backing file system, if the reply should have the kept ctime.
+    #[prost(message, optional, tag = "13")]
+    pub status: Option<BfsStatus>,
 }
 
 /// Requests the state of a file after checking it for an out-of-band change. Sent by the session's
@@ -141,6 +147,20 @@ pub struct FileCheck {
     /// Also count bytes by state, if that is cheap and the file could have holes.
     #[prost(bool, tag = "5")]
     pub count_bytes: bool,
+    /// The file's status on the backing file system, if the reply should have the kept ctime.
+    #[prost(message, optional, tag = "6")]
+    pub status: Option<BfsStatus>,
+}
+
+/// Reveals changes of a file's status on the backing file system.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct BfsStatus {
+    /// The ctime in nanoseconds since 1970.
+    #[prost(int64, tag = "1")]
+    pub ctime_ns: i64,
+    /// A checksum of mode, owner, group and link count, which a sync does not change.
+    #[prost(fixed32, tag = "2")]
+    pub digest: u32,
 }
 
 /// Reports a file's new name, which helps an administrator to recognize recovered data.
@@ -149,7 +169,7 @@ pub struct FileRenamed {
     /// The file.
     #[prost(message, required, tag = "1")]
     pub fid: PFid,
-    /// The new path.
+    /// The new path. It is empty to report another change of status.
     #[prost(bytes = "vec", tag = "2")]
     pub path: Vec<u8>,
 }
@@ -199,6 +219,9 @@ pub struct FileState {
     /// True if the buffer has a record of the file.
     #[prost(bool, tag = "5")]
     pub known: bool,
+    /// The ctime to show, if only syncs have changed the one on the backing file system.
+    #[prost(int64, optional, tag = "24")]
+    pub kept_ctime_ns: Option<i64>,
     /// Bytes by state, if requested.
     #[prost(message, optional, tag = "6")]
     pub bytes: Option<ByteCounts>,

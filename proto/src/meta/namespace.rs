@@ -42,6 +42,10 @@ pub struct Namespace {
     /// True if a lookup should also list each file's extended attributes.
     #[prost(bool, tag = "64")]
     pub with_xattr_names: bool,
+    /// Hide the changes that syncs make to a ctime. Older clients need them, to recognize a file of
+    /// the backing file system before they copy it onto itself.
+    #[prost(bool, tag = "72")]
+    pub keeps_ctime: bool,
     /// The operation.
     #[prost(
         oneof = "NamespaceOp",
@@ -272,6 +276,9 @@ pub struct OpChown {
 /// The reply to a namespace operation. The operation determines which fields are set.
 #[derive(Clone, PartialEq, Message)]
 pub struct NamespaceReply {
+    /// For a stat: the ctime on the backing file system.
+    #[prost(int64, optional, tag = "24")]
+    pub backing_ctime_ns: Option<i64>,
     /// Attributes (open, stat, mkdir).
     #[prost(message, optional, tag = "1")]
     pub attributes: Option<Attributes>,

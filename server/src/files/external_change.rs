@@ -29,6 +29,7 @@ impl FileService {
         request: &FileCheck,
     ) -> Result<FileState, Failure> {
         let (mut state, fid) = (self.check(partition, request).await?, Fid::from(request.fid));
+        state.kept_ctime_ns = self.kept_ctime(partition, fid, request.status).await;
         if request.count_bytes
             && state.size > COUNTED_BYTES_MIN
             && !self.has_writer(fid, None)

@@ -9,6 +9,7 @@
 //! | `service` | open, close, stat, size updates, region registration |
 //! | `truncate` | the truncate protocol, invariant 7 (truncate) |
 //! | `times` | setting times on the backing file system and in the record |
+//! | `ctime` | hiding the changes that a sync makes to the ctime |
 //! | `lock_requests`, `lock_table` | the advisory locks of applications |
 //! | `limits` | refusing sizes and truncates that the backing file system would not accept |
 //! | `last_unlink` | dropping deleted files; resuming work after a restart |
@@ -25,6 +26,7 @@
 mod broadcast;
 mod buffered;
 pub mod context;
+pub mod ctime;
 mod dir_sync;
 mod eviction;
 mod external_change;

@@ -104,7 +104,13 @@ impl FileService {
         let reply = match request.header.kind {
             Kind::FileOpen => {
                 check_server(peer)?;
-                encode(&self.open(&partition, decode(body)?).await?)
+                let message: FileOpen = decode(body)?;
+                let (fid, status) = (message.fid.into(), message.status);
+                let mut handle = self.open(&partition, message).await?;
+                if let Some(contents) = &mut handle.contents {
+                    contents.kept_ctime_ns = self.kept_ctime(&partition, fid, status).await;
+                }
+                encode(&handle)
             }
             Kind::FileClose => {
                 encode(&self.update_size(&partition, peer, decode(body)?, true).await?)
@@ -128,6 +134,7 @@ impl FileService {
                 check_server(peer)?;
                 let message: FileRenamed = decode(body)?;
                 self.set_path(&partition, message.fid.into(), &message.path).await?;
+                self.status_changed(&partition, message.fid.into()).await?;
                 encode(&Done {})
             }
             Kind::FileRegions => {
@@ -343,6 +350,7 @@ impl FileService {
             runs: record.whole_runs(),
             size_max: Some(self.size_limit(&record).bytes()),
             contents: request.with_contents.then(|| ContentsState {
+                kept_ctime_ns: None,
                 mtime_ns: record.mtime_ns,
                 is_settled: !self.has_writer(fid, None)
                     && self.ctx.rt.now() >= self.opens.grace_until()
@@ -472,6 +480,7 @@ impl FileService {
             append_at: 0,
             known: true,
             bytes: None,
+            kept_ctime_ns: None,
             pinned: record.rare().pinned,
             conflict: record.rare().conflict,
             region_log2: u32::from(record.region_log2),

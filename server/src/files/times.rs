@@ -59,11 +59,11 @@ impl FileService {
             result => result?,
         };
         let record = self.record(partition, fid).unwrap_or(record);
-        if record.stamp.mtime_ns == UNKNOWN_NS {
-            return Ok(());
+        if record.stamp.mtime_ns != UNKNOWN_NS {
+            // Keep the old size, so that an out-of-band size change is still detected.
+            let stamp = BfsStamp { size: record.stamp.size, mtime_ns: found.mtime_ns };
+            self.change_within(partition, tenure, fid, FileChange::SetStamp { stamp }).await?;
         }
-        // Keep the old size, so that an out-of-band size change is still detected.
-        let stamp = BfsStamp { size: record.stamp.size, mtime_ns: found.mtime_ns };
-        self.change_within(partition, tenure, fid, FileChange::SetStamp { stamp }).await.map(drop)
+        self.advance_ctime(partition, fid).await
     }
 }

@@ -57,6 +57,8 @@ impl FileService {
                 self.finish_later(partition, fid);
                 return Err(failure);
             }
+            // If this fails, a sync in progress only moves the file's times again.
+            let _ = self.advance_ctime(partition, fid).await;
         }
         let record = self.record(partition, fid).ok_or_else(stale)?;
         Ok(self.state(fid, &record))

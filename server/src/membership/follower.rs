@@ -39,6 +39,7 @@ impl Membership {
         }
         self.joined.set(true);
         self.enter_slice();
+        self.enable_format();
         self.changed.notify_all();
         self.publish(ViewChange { moves_replicas: true, ..ViewChange::default() });
         let tasks: [std::pin::Pin<Box<dyn Future<Output = ()>>>; 3] = [

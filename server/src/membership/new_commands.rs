@@ -12,6 +12,9 @@ use futures_util::future::join_all;
 use super::Membership;
 
 const SLICE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Each attempt asks all nodes. The node that is upgraded last succeeds soon after its start.
+const FORMAT_RETRY_MIN: Duration = Duration::from_secs(1);
+const FORMAT_RETRY_MAX: Duration = Duration::from_secs(300);
 
 impl Membership {
     /// Checks that every node that has not left can apply `change`. The map remembers the first
@@ -41,6 +44,21 @@ impl Membership {
             let why = format!("all servers must first run this release, but {obstacle}");
             Err(Failure::new(Code::Invalid, why))
         })
+    }
+
+    /// Enables this release's stored format as soon as all nodes can read it.
+    pub(super) fn enable_format(self: &Rc<Self>) {
+        let this = self.clone();
+        self.rt.spawn(async move {
+            let (change, mut pause) = (Change::EnableFormat8(()), FORMAT_RETRY_MIN);
+            while !change.is_known_to(&this.shared.map()) {
+                if this.check_supported(&change).await.is_ok() {
+                    this.change_map(change.clone()).await;
+                }
+                this.rt.sleep(pause).await;
+                pause = (pause * 2).min(FORMAT_RETRY_MAX);
+            }
+        });
     }
 
     /// The change that enters this node's configured slice, if the map has another.

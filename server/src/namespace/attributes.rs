@@ -1,7 +1,8 @@
 //! Changes of a file's attributes and extended attributes. They are idempotent and need no intent.
 
 use bb_proto::meta::{
-    Done, FileTimes, Namespace as Request, NamespaceReply, NewTime, OpSetAttributes, OpXattr,
+    Done, FileRenamed, FileTimes, Namespace as Request, NamespaceReply, NewTime, OpSetAttributes,
+    OpXattr,
 };
 use bb_proto::{Failure, Kind};
 
@@ -30,6 +31,15 @@ impl WriteThrough {
             }
             self.check_result(bfs.chmod(caller, &path, mode).await).await?;
         }
+        let old = found.attributes;
+        let mode = op.mode.map(|mode| mode & 0o7777);
+        let fields = [(op.uid, old.uid), (op.gid, old.gid), (mode, old.mode & 0o7777)];
+        // The lookup below reveals a new value to the file's partition, but not a repeated one.
+        if fields.iter().any(|(new, _)| new.is_some())
+            && fields.iter().all(|(new, old)| new.is_none_or(|new| new == *old))
+        {
+            self.report_status_change(&found).await;
+        }
         if op.atime.is_some() || op.mtime.is_some() {
             self.set_times(request, &found, [op.atime, op.mtime]).await?;
         }
@@ -51,7 +61,19 @@ impl WriteThrough {
             let fid = fid_of(&found.bfs_handle);
             return self.ctx.call_file::<_, Done>(Kind::FileTimes, fid, &message).await.map(drop);
         }
-        self.ctx.set_times_on_bfs(&message).await
+        self.ctx.set_times_on_bfs(&message).await?;
+        self.report_status_change(found).await;
+        Ok(())
+    }
+
+    /// Keeps a concurrent sync from hiding a change of the ctime. The change has taken effect, so a
+    /// failure is not the caller's.
+    async fn report_status_change(&self, found: &FoundFile) {
+        if is_regular(&found.attributes) {
+            let fid = fid_of(&found.bfs_handle);
+            let message = FileRenamed { fid: fid.into(), path: Vec::new() };
+            let _ = self.ctx.call_file::<_, Done>(Kind::FileRenamed, fid, &message).await;
+        }
     }
 
     pub(super) async fn xattr(
@@ -60,8 +82,13 @@ impl WriteThrough {
         op: &OpXattr,
         call: XattrCall,
     ) -> Result<NamespaceReply, Failure> {
-        let result = self.ctx.bfs.xattr(&request.credentials, &op.path, op.no_follow, call).await;
-        Ok(NamespaceReply { bytes: self.check_path(result).await?, ..Default::default() })
+        let (bfs, caller) = (&self.ctx.bfs, &request.credentials);
+        let is_change = matches!(call, XattrCall::Set { .. } | XattrCall::Remove { .. });
+        let bytes = self.check_path(bfs.xattr(caller, &op.path, op.no_follow, call).await).await?;
+        if is_change && let Ok(found) = bfs.lookup(caller, &op.path, op.no_follow).await {
+            self.report_status_change(&found).await;
+        }
+        Ok(NamespaceReply { bytes, ..Default::default() })
     }
 
     /// Sets an extended attribute. After a failover, `XATTR_CREATE` may find the value that the

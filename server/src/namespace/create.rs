@@ -20,6 +20,7 @@ use super::idempotent::is_regular;
 use super::write_through::{WriteThrough, check_tenure};
 use crate::bfs::anchor::is_anchored;
 use crate::bfs::{BfsError, FoundFile};
+use crate::files::ctime::status_of;
 use crate::files::fid_of;
 use crate::partition::Partition;
 use crate::partition::session::SessionChange;
@@ -159,7 +160,7 @@ impl WriteThrough {
         };
         let mut file = self.open_record(request, &found, rights, &path).await?;
         if let Some(contents) = file.contents {
-            self.apply_mtime(&mut attributes, contents.mtime_ns);
+            self.apply_times(&mut attributes, contents.mtime_ns, contents.kept_ctime_ns);
         }
         if granted != rights {
             file.capability = self.issue(request, fid_of(&found.bfs_handle), granted);
@@ -220,6 +221,7 @@ impl WriteThrough {
             ctime_ns,
             tick: request.sent_tick,
             with_contents: request.with_entry,
+            status: request.keeps_ctime.then(|| status_of(&found.attributes)),
         };
         self.ctx.call_file(Kind::FileOpen, fid, &message).await
     }

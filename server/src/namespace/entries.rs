@@ -2,8 +2,8 @@
 //! the changes that are still in the buffer.
 
 use bb_proto::meta::{
-    Attributes, BfsStamp, FileCheck, FileState, FoundEntry, LOOKUP_NAMES_MAX, Namespace as Request,
-    NamespaceReply, OpLookupNames,
+    Attributes, BfsHandle, BfsStamp, FileCheck, FileState, FoundEntry, LOOKUP_NAMES_MAX,
+    Namespace as Request, NamespaceReply, OpLookupNames,
 };
 use bb_proto::{Code, Failure, Kind};
 use futures_util::stream::{self, StreamExt};
@@ -14,6 +14,7 @@ use super::write_through::WriteThrough;
 use crate::bfs::anchor::{anchored, is_anchored, is_name};
 use crate::bfs::{BfsError, FoundFile, XattrCall};
 use crate::files::context::hidden_name;
+use crate::files::ctime::status_of;
 use crate::files::fid_of;
 use crate::partition::file::record::reported_mtime;
 
@@ -36,20 +37,33 @@ impl WriteThrough {
         if !is_regular(&attributes) {
             return Ok((attributes, None));
         }
-        let fid = fid_of(&found.bfs_handle);
-        let check = FileCheck {
-            fid: fid.into(),
-            stamp: BfsStamp { size: attributes.size, mtime_ns: attributes.mtime_ns },
-            tick: request.sent_tick,
-            bfs_handle: found.bfs_handle.clone(),
-            count_bytes,
-        };
-        let state: FileState = self.ctx.call_file(Kind::FileCheck, fid, &check).await?;
+        let state =
+            self.check_file(request, &found.bfs_handle, &found.attributes, count_bytes).await?;
         if state.known {
             attributes.size = state.size;
         }
-        self.apply_mtime(&mut attributes, state.mtime_ns);
+        self.apply_times(&mut attributes, state.mtime_ns, state.kept_ctime_ns);
         Ok((attributes, Some(state)))
+    }
+
+    /// Fetches the state of a regular file that has the attributes `found` on the BFS.
+    pub(super) async fn check_file(
+        &self,
+        request: &Request,
+        file: &BfsHandle,
+        found: &Attributes,
+        count_bytes: bool,
+    ) -> Result<FileState, Failure> {
+        let fid = fid_of(file);
+        let check = FileCheck {
+            fid: fid.into(),
+            stamp: BfsStamp { size: found.size, mtime_ns: found.mtime_ns },
+            tick: request.sent_tick,
+            bfs_handle: file.clone(),
+            count_bytes,
+            status: request.keeps_ctime.then(|| status_of(found)),
+        };
+        self.ctx.call_file(Kind::FileCheck, fid, &check).await
     }
 
     /// Returns the attributes for an entry, whose blocks include the buffer's, and whether the file
@@ -67,15 +81,16 @@ impl WriteThrough {
         ))
     }
 
-    /// Applies the mtime in a file's record. A buffered write is a status change too.
-    pub(super) fn apply_mtime(&self, attributes: &mut Attributes, recorded_ns: i64) {
-        let Some(mtime_ns) = reported_mtime(recorded_ns) else { return };
-        // A time that utimens has set is on the BFS too, and may lie far in the future.
-        let granularity_ns = self.ctx.bfs.properties().timestamp_granularity_ns.cast_unsigned();
-        if mtime_ns.abs_diff(attributes.mtime_ns) >= granularity_ns {
-            attributes.ctime_ns = attributes.ctime_ns.max(mtime_ns);
-        }
-        attributes.mtime_ns = mtime_ns;
+    /// Applies the times in a file's record.
+    pub(super) fn apply_times(
+        &self,
+        attributes: &mut Attributes,
+        recorded_mtime_ns: i64,
+        kept_ctime_ns: Option<i64>,
+    ) {
+        attributes.ctime_ns = kept_ctime_ns
+            .unwrap_or_else(|| self.ctx.ctime_with_writes(attributes, recorded_mtime_ns));
+        attributes.mtime_ns = reported_mtime(recorded_mtime_ns).unwrap_or(attributes.mtime_ns);
     }
 
     /// Looks up a path and describes its file.
@@ -173,6 +188,8 @@ fn blocks_with_buffer(attributes: &Attributes, state: &FileState) -> u64 {
         None if state.runs.is_empty() && state.run_ends.is_empty() => 0,
         None => attributes.size,
     };
-    let with_buffer = attributes.blocks.saturating_add(unsynced_bytes.div_ceil(512));
-    with_buffer.min(attributes.size.div_ceil(512)).max(attributes.blocks)
+    // Most file systems allocate 4 KiB at a time, so a sync then leaves the number as it is.
+    let blocks = |bytes: u64| bytes.div_ceil(4096) * 8;
+    let with_buffer = attributes.blocks.saturating_add(blocks(unsynced_bytes));
+    with_buffer.min(blocks(attributes.size)).max(attributes.blocks)
 }

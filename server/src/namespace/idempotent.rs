@@ -123,7 +123,13 @@ impl WriteThrough {
         let found = self.check_found(found).await?;
         let (attributes, state) = self.current_attributes(request, &found, false).await?;
         let file = state.map(|state| handle_without_rights(fid_of(&found.bfs_handle), &state));
-        Ok(NamespaceReply { attributes: Some(attributes), file, ..Default::default() })
+        let backing_ctime_ns = Some(found.attributes.ctime_ns);
+        Ok(NamespaceReply {
+            attributes: Some(attributes),
+            file,
+            backing_ctime_ns,
+            ..Default::default()
+        })
     }
 
     async fn readdir(&self, request: &Request, op: &OpReaddir) -> Result<DirPage, Failure> {
@@ -191,6 +197,11 @@ impl WriteThrough {
         self.proven_rights(request, proof)?;
         let bfs = &self.ctx.bfs;
         let mut attributes = bfs.stat(&proof.bfs_handle).await.ok()?;
+        if request.keeps_ctime {
+            let state =
+                self.check_file(request, &proof.bfs_handle, &attributes, false).await.ok()?;
+            self.apply_times(&mut attributes, state.mtime_ns, state.kept_ctime_ns);
+        }
         let hidden = bfs.hidden_links(&hidden_name(fid_of(&proof.bfs_handle))).await.ok()?;
         attributes.links = hidden.map_or(attributes.links, |links| links.saturating_sub(1));
         Some(attributes)

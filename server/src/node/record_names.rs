@@ -89,6 +89,7 @@ const fn file_change(change: &FileChange) -> &'static str {
         FileChange::DropBegin => "file drop begin",
         FileChange::DropEnd => "file drop end",
         FileChange::Evict => "file forget",
+        FileChange::KeepTimes { .. } => "file keep times",
         FileChange::SetCleanCtime { .. } => "file set clean ctime",
         FileChange::SetPath { .. } => "file set path",
         FileChange::SetDeleted => "file set deleted",

@@ -11,7 +11,7 @@ use bb_proto::meta::{
 };
 use bb_proto::{Code, Failure, Fid, RegionIndex, ServiceClass};
 use bb_transport::{CallError, Outgoing};
-use futures_util::future::{Either, join, select};
+use futures_util::future::{Either, OptionFuture, join, select};
 use futures_util::stream::{self, StreamExt};
 
 use super::file_jobs::{FileJob, Origin, Turn};
@@ -98,7 +98,7 @@ impl ResidencyService {
         // Another client can have reported the time of a write that it has not yet committed.
         let is_alone = !self.files.has_writer(job.fid, job.client_op.map(|(session, _)| session));
         let synced = FileChange::SetSynced { epoch: record.epoch, mtime_ns: record.mtime_ns };
-        let synced = (job.is_whole() && is_alone && !job.resumed).then_some(synced);
+        let mut synced = (job.is_whole() && is_alone && !job.resumed).then_some(synced);
         let unsynced = self.unsynced(job.fid, regions_of(job, &record)).await?;
         job.bytes_total.set(unsynced.bytes);
         let grown = job.is_whole() && record.size > record.stamp.size;
@@ -115,6 +115,12 @@ impl ResidencyService {
         }
         if !self.begin_session(job).await? {
             return Ok(());
+        }
+        // The session has recorded the mtime that a truncate left on the BFS.
+        if let Some(FileChange::SetSynced { mtime_ns: mtime_ns @ 0, .. }) = &mut synced
+            && self.record(job).is_ok_and(|now| now.mtime_ns == record.stamp.mtime_ns)
+        {
+            *mtime_ns = record.stamp.mtime_ns;
         }
         let mut regions = unsynced.regions;
         loop {
@@ -158,8 +164,15 @@ impl ResidencyService {
             if !job.resumed && !self.resolve_external_change(job).await? {
                 return Ok(false);
             }
-            self.change_file(job, FileChange::SyncBegin { op: job.op, process }).await?;
-            Ok(true)
+            let mut keep = None;
+            if !job.resumed {
+                let found = self.stat(&self.record(job)?).await?;
+                keep = self.file_ctx.keep_times(&self.record(job)?, &found);
+            }
+            // The two mutations share one write. Only the first decides whether a session is open.
+            let begin = self.change_file(job, FileChange::SyncBegin { op: job.op, process });
+            let keep = OptionFuture::from(keep.map(|change| self.change_file(job, change)));
+            join(begin, keep).await.0.map(|()| true)
         })
         .await
     }

@@ -7,7 +7,9 @@ use bb_proto::meta::BfsStamp;
 use bb_proto::{ClientSequence, DecodeError, Fid, OpId, Reader, SessionId, TruncateEpoch};
 
 use super::queued::QueuedOperation;
-use super::record::{HandleKey, RUN_REGIONS, put_i64, put_stamp, take_i64, take_path, take_stamp};
+use super::record::{
+    HandleKey, RUN_REGIONS, put_i64, put_stamp, take_i64, take_kept_ctime, take_path, take_stamp,
+};
 use crate::partition::table::{
     Encoded, put_bytes, put_u8, put_u32, put_u64, take_bool, take_u8, take_u32, take_u64,
 };
@@ -180,6 +182,15 @@ pub enum FileChange {
         /// The time of the last write when the sync began.
         mtime_ns: i64,
     },
+    /// Records the times that applications see, so that a sync does not change them.
+    KeepTimes {
+        /// The ctime, which is positive.
+        ctime_ns: i64,
+        /// The mtime, in the form of a record. If the record has another, a write came in between.
+        mtime_ns: i64,
+        /// The digest of the file's status.
+        digest: u32,
+    },
     /// A client has requested a sync or prestage.
     Enqueue(QueuedOperation),
     /// A queued operation has ended.
@@ -323,6 +334,12 @@ impl Encoded for FileMutation {
                 put_u8(out, 29);
                 put_u64(out, op.0);
             }
+            FileChange::KeepTimes { ctime_ns, mtime_ns, digest } => {
+                put_u8(out, 30);
+                put_i64(out, *ctime_ns);
+                put_i64(out, *mtime_ns);
+                put_u32(out, *digest);
+            }
             FileChange::EvictWithRegions => put_u8(out, 22),
             FileChange::Restore { region_log2, epoch, end } => {
                 put_u8(out, 23);
@@ -410,6 +427,11 @@ impl Encoded for FileMutation {
             27 => FileChange::SetLocked,
             28 => FileChange::Enqueue(QueuedOperation::decode(reader)?),
             29 => FileChange::Dequeue { op: OpId(take_u64(reader)?) },
+            30 => FileChange::KeepTimes {
+                ctime_ns: take_kept_ctime(reader)?,
+                mtime_ns: take_i64(reader)?,
+                digest: take_u32(reader)?,
+            },
             _ => return Err(DecodeError::Field("file change")),
         };
         Ok(Self { fid, change })

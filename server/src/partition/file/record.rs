@@ -97,7 +97,7 @@ pub struct RareFields {
 
 /// A file record.
 ///
-/// It takes 136 bytes, plus 16 for the id, about 30 in the map, the handle, the runs and the
+/// It takes 144 bytes, plus 16 for the id, about 30 in the map, the handle, the runs and the
 /// path. If any field of [`RareFields`] is set, add 88 bytes, and 40 per recorded
 /// truncate or queued operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -115,6 +115,11 @@ pub struct FileRecord {
     /// The file's ctime on the BFS when its clean data was known to be current. It is 0 if no sync
     /// or prestage has recorded one.
     pub clean_ctime_ns: i64,
+    /// The ctime that applications see during a sync, and afterwards while the BFS has the clean
+    /// ctime. It is 0 if there is none.
+    pub kept_ctime_ns: i64,
+    /// The digest of the status for which the kept ctime is valid, or 0 without a kept ctime.
+    pub kept_digest: u32,
     /// The name under which the file was last opened for writing or to which it was renamed. It
     /// only labels recovered data, and may be out of date.
     pub path: Option<Arc<[u8]>>,
@@ -132,7 +137,7 @@ pub struct FileRecord {
     pub rare: Option<Box<RareFields>>,
 }
 
-const _: () = assert!(size_of::<FileRecord>() <= 136);
+const _: () = assert!(size_of::<FileRecord>() <= 144);
 
 impl FileRecord {
     /// The rarely used fields, or their defaults.
@@ -187,6 +192,11 @@ impl FileRecord {
         // A truncate resets the mtime, so it can hide a write.
         let was_written = self.mtime_ns != 0 || self.was_truncated();
         (was_written && !self.synced) || self.size != self.stamp.size
+    }
+
+    /// Makes the ctime on the BFS apply again.
+    pub const fn forget_kept_ctime(&mut self) {
+        (self.kept_ctime_ns, self.kept_digest) = (0, 0);
     }
 
     /// True if the history has a truncate that a client requested.
@@ -288,6 +298,10 @@ pub(crate) fn take_i64(reader: &mut Reader<'_>) -> Result<i64, DecodeError> {
     Ok(take_u64(reader)?.cast_signed())
 }
 
+pub(crate) fn take_kept_ctime(reader: &mut Reader<'_>) -> Result<i64, DecodeError> {
+    Some(take_i64(reader)?).filter(|ns| *ns > 0).ok_or(DecodeError::Field("kept ctime"))
+}
+
 pub(crate) fn put_stamp(out: &mut Writer, stamp: &BfsStamp) {
     put_u64(out, stamp.size);
     put_i64(out, stamp.mtime_ns);
@@ -381,6 +395,9 @@ const SYNCED: u8 = 128;
 const WAS_LOCKED: u8 = 128;
 /// The queued operations end the record. This flag is also in the byte of `region_log2`.
 const HAS_QUEUE: u8 = 64;
+/// The flags of the byte that precedes the sync session and the kept ctime.
+const HAS_SYNC: u8 = 1;
+const HAS_KEPT_CTIME: u8 = 2;
 
 /// Stands for the mtime 0 in a record, in which 0 means that the file has not been written.
 const EPOCH_MTIME_NS: i64 = i64::MIN + 1;
@@ -424,7 +441,17 @@ impl Encoded for FileRecord {
         put_list(out, &self.runs);
         put_list(out, &rare.truncates);
         put_option(out, rare.truncating.as_ref());
-        put_option(out, rare.sync.as_ref());
+        put_u8(
+            out,
+            bit(rare.sync.is_some(), HAS_SYNC) | bit(self.kept_ctime_ns != 0, HAS_KEPT_CTIME),
+        );
+        if let Some(sync) = rare.sync {
+            sync.encode(out);
+        }
+        if self.kept_ctime_ns != 0 {
+            put_i64(out, self.kept_ctime_ns);
+            put_u32(out, self.kept_digest);
+        }
         put_u8(
             out,
             bit(rare.pinned, PINNED)
@@ -455,6 +482,8 @@ impl Encoded for FileRecord {
             epoch: TruncateEpoch(take_u64(reader)?),
             stamp: take_stamp(reader)?,
             clean_ctime_ns: 0,
+            kept_ctime_ns: 0,
+            kept_digest: 0,
             path: None,
             region_log2: take_u8(reader)?,
             synced: false,
@@ -469,12 +498,17 @@ impl Encoded for FileRecord {
         if !sorted || !(20..=40).contains(&record.region_log2) {
             return Err(DecodeError::Field("file record"));
         }
-        let rare = RareFields {
-            truncates: take_list(reader)?,
-            truncating: take_option(reader)?,
-            sync: take_option(reader)?,
-            ..RareFields::default()
-        };
+        let (truncates, truncating) = (take_list(reader)?, take_option(reader)?);
+        let present = take_u8(reader)?;
+        if present & !(HAS_SYNC | HAS_KEPT_CTIME) != 0 {
+            return Err(DecodeError::Field("file record"));
+        }
+        let sync = (present & HAS_SYNC != 0).then(|| SyncSession::decode(reader)).transpose()?;
+        if present & HAS_KEPT_CTIME != 0 {
+            (record.kept_ctime_ns, record.kept_digest) =
+                (take_kept_ctime(reader)?, take_u32(reader)?);
+        }
+        let rare = RareFields { truncates, truncating, sync, ..RareFields::default() };
         let bits = take_u8(reader)?;
         record.synced = bits & SYNCED != 0;
         if bits & HAS_CLEAN_CTIME != 0 {

@@ -36,6 +36,8 @@ pub struct FileTable {
     epoch_floor: TruncateEpoch,
     memory_bytes: u64,
     pinned: BTreeSet<Fid>,
+    /// The number of records with a kept ctime.
+    kept_ctimes: usize,
 }
 
 impl FileTable {
@@ -61,6 +63,11 @@ impl FileTable {
         self.pinned.range((from, Bound::Unbounded)).next().copied()
     }
 
+    /// True if a record has a kept ctime, which the previous release cannot decode.
+    pub const fn has_kept_ctime(&self) -> bool {
+        self.kept_ctimes > 0
+    }
+
     /// Number of records.
     pub fn len(&self) -> usize {
         self.records.len()
@@ -79,6 +86,7 @@ impl FileTable {
         if let Some(record) = self.records.remove(&fid) {
             self.memory_bytes -= record.memory_bytes();
             self.pinned.remove(&fid);
+            self.kept_ctimes -= usize::from(record.kept_ctime_ns != 0);
             self.epoch_floor = self.epoch_floor.max(record.epoch);
         }
         FileOutcome::Done
@@ -94,7 +102,9 @@ impl FileTable {
             return FileOutcome::Rejected(FileRejection::Unknown);
         };
         let (before, was_pinned) = (record.memory_bytes(), record.rare().pinned);
+        self.kept_ctimes -= usize::from(record.kept_ctime_ns != 0);
         let outcome = change(record);
+        self.kept_ctimes += usize::from(record.kept_ctime_ns != 0);
         match (was_pinned, record.rare().pinned) {
             (false, true) => _ = self.pinned.insert(fid),
             (true, false) => _ = self.pinned.remove(&fid),
@@ -122,6 +132,8 @@ impl FileTable {
             epoch: *epoch,
             stamp: *stamp,
             clean_ctime_ns: 0,
+            kept_ctime_ns: 0,
+            kept_digest: 0,
             path: path.clone(),
             region_log2: *region_log2,
             synced: false,
@@ -209,10 +221,12 @@ fn apply_to(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
             record.stamp = *stamp;
             record.size = stamp.size;
             record.mtime_ns = 0;
+            record.forget_kept_ctime();
             record.change_rare(|rare| rare.conflict = false);
         }
         FileChange::SetConflict { conflict } => {
             record.change_rare(|rare| rare.conflict = *conflict);
+            record.forget_kept_ctime();
         }
         FileChange::SetPinned { pinned } => record.change_rare(|rare| rare.pinned = *pinned),
         FileChange::SetHidden { hidden } => record.change_rare(|rare| {
@@ -223,7 +237,20 @@ fn apply_to(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
             record.change_rare(|rare| (rare.hidden, rare.deleted) = (true, true));
         }
         FileChange::SetLocked => record.was_locked = true,
-        FileChange::SetCleanCtime { ctime_ns } => record.clean_ctime_ns = *ctime_ns,
+        FileChange::SetCleanCtime { ctime_ns } => {
+            if record.rare().sync.is_none() && record.clean_ctime_ns != *ctime_ns {
+                record.forget_kept_ctime();
+            }
+            record.clean_ctime_ns = *ctime_ns;
+        }
+        FileChange::KeepTimes { ctime_ns, mtime_ns, digest } => {
+            (record.kept_ctime_ns, record.kept_digest) = (*ctime_ns, *digest);
+            if record.mtime_ns == 0 {
+                record.mtime_ns = *mtime_ns;
+            } else if record.mtime_ns != *mtime_ns {
+                record.kept_ctime_ns = record.mtime_ns.max(ctime_ns.saturating_add(1));
+            }
+        }
         FileChange::SetPath { path } => record.path = Some(path.clone()),
         FileChange::Identify { key, stamp, mtime_ns } => {
             if record.is_unidentified() {
@@ -263,6 +290,11 @@ fn raise(record: &mut FileRecord, epoch: TruncateEpoch, size: u64, mtime_ns: i64
         record.size = record.size.max(size.min(FILE_BYTES_MAX));
     }
     if mtime_ns != 0 {
+        // A write moves the ctime even if its client's clock is behind. Epoch 0 stands for utimens,
+        // whose time is arbitrary.
+        if record.kept_ctime_ns != 0 && mtime_ns != record.mtime_ns && epoch != TruncateEpoch(0) {
+            record.kept_ctime_ns = mtime_ns.max(record.kept_ctime_ns.saturating_add(1));
+        }
         record.mtime_ns = mtime_ns;
         record.synced = false;
     }
@@ -286,6 +318,7 @@ fn truncate(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
             record.size = *size;
             // The mtime that the truncate sets on the BFS applies until the next write.
             record.mtime_ns = 0;
+            record.forget_kept_ctime();
             record.push_truncate(Truncate {
                 epoch,
                 size: *size,
@@ -394,6 +427,7 @@ impl FileTable {
             let fid = Fid::decode(reader)?;
             let record = FileRecord::decode(reader)?;
             table.memory_bytes += record.memory_bytes();
+            table.kept_ctimes += usize::from(record.kept_ctime_ns != 0);
             table.pinned.extend(record.rare().pinned.then_some(fid));
             if table.records.insert(fid, record).is_some() {
                 return Err(DecodeError::Field("duplicate file"));

@@ -211,6 +211,9 @@ fn changes() -> impl Strategy<Value = FileChange> {
         Just(FileChange::TruncateResume { process: PROCESS }),
         (0..120_u64).prop_map(|epoch| done(TruncateEpoch(epoch))),
         stamp().prop_map(|stamp| FileChange::SetStamp { stamp }),
+        (1..9_i64, 1..9_i64, 0..3_u32).prop_map(|(ctime_ns, mtime_ns, digest)| {
+            FileChange::KeepTimes { ctime_ns, mtime_ns, digest }
+        }),
         stamp().prop_map(|stamp| FileChange::Rebase { stamp }),
         (0..3_u64).prop_map(|op| FileChange::SyncBegin { op: OpId(op), process: PROCESS }),
         (0..3_u64).prop_map(|op| FileChange::SyncEnd { op: OpId(op), stamp: None }),

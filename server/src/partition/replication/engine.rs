@@ -398,7 +398,7 @@ impl Partition {
         let committed = self.tail.borrow().applied();
         let config = self.config.get();
         let numbers = RecordNumbers { config, sequence, committed };
-        number_record(&mut record, numbers, mutation.table());
+        number_record(&mut record, numbers, &mutation);
         let (durable, record) = (ticket.append(&record, pace)?, Rc::new(record));
         self.appended(sequence, TailRecord { record, config, mutation, waiter }, durable);
         self.wake_replicators(pace);
