@@ -3,6 +3,7 @@
 //! Describe the cluster with a [`ClusterSpec`], write its files with [`LocalCluster::create`], and
 //! bring it up with [`LocalCluster::bootstrap`].
 
+mod automatic;
 pub mod clock;
 mod cluster;
 mod mount;
@@ -10,6 +11,7 @@ mod process;
 mod server;
 mod spec;
 
+pub use automatic::Thresholds;
 pub use cluster::{LocalCluster, Status};
 pub use mount::Mount;
 pub use process::{Process, tie_to_parent};

@@ -118,7 +118,7 @@ pub struct ClusterSpec {
     /// The number of metadata partitions, if not the product's default.
     pub partitions: Option<u32>,
     /// Whether the cluster syncs and purges by itself, with the product's default thresholds.
-    /// Otherwise data stays in the state in which a test leaves it.
+    /// Turn it off only if the subject of a test needs that, and give the reason in a comment.
     pub automatic: bool,
     /// The root of the backing file system. The default is `bfs` in the cluster's directory.
     pub bfs: Option<PathBuf>,
@@ -138,7 +138,7 @@ pub struct ClusterSpec {
 }
 
 impl ClusterSpec {
-    /// A cluster with the geometry 2+1.
+    /// A cluster with the geometry 2+1, and otherwise the product's defaults.
     pub fn new(programs: &Path, parent: &Path, servers: Vec<ServerSpec>) -> Self {
         Self {
             programs: programs.to_owned(),
@@ -146,7 +146,7 @@ impl ClusterSpec {
             servers,
             geometry: "2+1".to_owned(),
             partitions: None,
-            automatic: false,
+            automatic: true,
             bfs: None,
             logs: None,
             format_arguments: Vec::new(),

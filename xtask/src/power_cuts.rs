@@ -111,6 +111,8 @@ fn cluster_spec(programs: &Path, parent: &Path, mut stores: Vec<Store>, bfs: &Pa
         geometry: "1+0".to_owned(),
         partitions: Some(4),
         bfs: Some(bfs.to_owned()),
+        // Every cut is replayed with the final backing file system, which must hold no data.
+        automatic: false,
         ..ClusterSpec::new(programs, parent, vec![server])
     }
 }

@@ -106,6 +106,8 @@ fn run() -> Result<()> {
     let mut cluster = LocalCluster::create(ClusterSpec {
         partitions: Some(16),
         format_arguments: vec!["--sparse".to_owned()],
+        // The data nearly fills the devices, and a sync would disturb the measurement.
+        automatic: false,
         ..ClusterSpec::new(programs, &directory.unwrap_or_else(std::env::temp_dir), servers)
     })?;
     cluster.bootstrap()?;

@@ -150,6 +150,8 @@ impl Cluster {
         let mut local = LocalCluster::create(ClusterSpec {
             geometry: shape.geometry.to_string(),
             partitions: Some(64),
+            // Reads must come from the buffer, and the measured sync must find all data dirty.
+            automatic: false,
             ..ClusterSpec::new(programs, &place.folder(name)?, servers)
         })?;
         let (work, configuration) = (local.bfs().join("work"), local.directory().join("ime.conf"));

@@ -33,6 +33,8 @@ pub fn run(options: &Options, workdir: &Workdir, programs: &Path) -> Result<(), 
             geometry: geometry.to_owned(),
             partitions: options.smoke.then_some(4),
             format_arguments: options.smoke.then(|| "--sparse".to_owned()).into_iter().collect(),
+            // Each measurement prepares its dirty data first, and then sets the thresholds.
+            automatic: false,
             ..ClusterSpec::new(programs, &workdir.path, servers)
         })?;
         cluster.bootstrap()?;

@@ -3,7 +3,6 @@
 use std::fs;
 
 use bb_client::admin::{Change, Policy};
-use bb_testkit::ClusterSpec;
 use serde_json::{Value, json};
 
 use crate::settings::{admin, admin_json, assert_output};
@@ -16,8 +15,7 @@ fn bbctl_json(cluster: &TestCluster, arguments: &[&str]) -> Value {
 
 #[test]
 fn real_buffer_empties_itself_by_default_and_a_flush_syncs_the_rest() {
-    let cluster =
-        TestCluster::started(ClusterSpec { automatic: true, ..spec(vec![server(3, 64)]) });
+    let cluster = TestCluster::started(spec(vec![server(3, 64)]));
     let settings = admin_json(&cluster, "get");
     assert_eq!(
         (&settings["sync-threshold"], &settings["purge-threshold"]),

@@ -1,11 +1,13 @@
-//! Kills a server with SIGKILL at random times under load.
+//! Kills a server with SIGKILL at random times under load, and during automatic syncs and purges.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bb_client::blocking::Client;
-use bb_testkit::ClusterSpec;
+use bb_testkit::{ClusterSpec, Thresholds};
 
+use crate::load::Stop;
+use crate::low_thresholds::pin;
 use crate::support::cluster::single;
 use crate::support::{TestCluster, bytes, now, pause, random, read};
 
@@ -13,7 +15,7 @@ const FILES: u64 = 6;
 const KILLS: u32 = 8;
 
 /// Writes, fsyncs, truncates and renames until `stop` is set. Returns the expected contents of all
-/// files.
+/// files. Those with an even number are pinned.
 pub fn work(
     client: &Client,
     mut random: fastrand::Rng,
@@ -25,7 +27,11 @@ pub fn work(
             println!("{step} steps");
             break;
         }
-        let path = format!("/f{}", random.u64(0..FILES));
+        let number = random.u64(0..FILES);
+        let path = format!("/f{number}");
+        if number.is_multiple_of(2) && !model.contains_key(&path) {
+            pin(client, &path);
+        }
         let expected = model.entry(path.clone()).or_default();
         let flags = libc::O_RDWR | libc::O_CREAT;
         let file = client.open(path.as_bytes(), flags, 0o644).expect("opens");
@@ -48,7 +54,7 @@ pub fn work(
         }
         file.close().expect("closes");
         if random.u32(0..20) == 0 {
-            let to = format!("/f{}", random.u64(0..FILES));
+            let to = format!("/f{}", 2 * random.u64(0..FILES / 2) + number % 2);
             if to != path {
                 client.rename(path.as_bytes(), to.as_bytes(), 0).expect("renames");
                 let moved = model.remove(&path).expect("known");
@@ -69,6 +75,7 @@ fn real_kill_9_loses_no_acknowledged_data() {
 pub fn survives_kills(spec: ClusterSpec) -> TestCluster {
     let mut random = random();
     let mut cluster = TestCluster::started(spec);
+    cluster.set_thresholds(Thresholds::LOW).expect("sets the thresholds");
     let stop = AtomicBool::new(false);
     let client = cluster.client(60);
     let mut longest = std::time::Duration::ZERO;
@@ -78,7 +85,12 @@ pub fn survives_kills(spec: ClusterSpec) -> TestCluster {
             let (client, stop) = (&client, &stop);
             move || work(client, rng, stop)
         });
-        for _ in 0..KILLS {
+        let guard = Stop(&stop);
+        for kill in 0..KILLS {
+            // The other kills may come before the server has finished its recovery.
+            if kill % 4 == 0 {
+                cluster.wait_for_automatic_work(90).expect("syncs and purges");
+            }
             pause(random.u64(20..900));
             cluster.kill(0);
             pause(random.u64(0..200));
@@ -88,7 +100,7 @@ pub fn survives_kills(spec: ClusterSpec) -> TestCluster {
             assert!(!worker.is_finished(), "the workload continues");
         }
         pause(300);
-        stop.store(true, Ordering::Relaxed);
+        drop(guard);
         worker.join().expect("no call failed")
     });
     println!("longest restart: {longest:?}");

@@ -1,17 +1,42 @@
-//! `bbadm cluster eject`, automatic ejection, and nodes that return or are replaced.
+//! `bbadm cluster eject`, automatic ejection, and nodes that return or are replaced. Automatic
+//! sync and purge run all the time.
 
 use std::process::Command;
 
 use bb_client::ClientOptions;
-use bb_testkit::{ServerSpec, clock};
+use bb_testkit::{ServerSpec, Thresholds, clock};
 
-use crate::load::{check, check_backing, under_load};
+use crate::load::{self, Model, check_backing, pin_half, under_load};
+use crate::low_thresholds::{check_evicted, pin};
 use crate::membership::{
-    bbadm, blocks, expect, expect_ejected_exit, fill, leader, servers, set_eject_after, start,
+    self, bbadm, blocks, expect, expect_ejected_exit, leader, servers, set_eject_after, start,
     voters, wait_for_log, wait_until_healthy, warns,
 };
 use crate::support::namespaces::Namespaces;
-use crate::support::{bytes, not_run, random, read, write};
+use crate::support::{TestCluster, bytes, not_run, random, read, write};
+
+/// The prefix of the files that the servers must sync and purge by themselves.
+const UNPINNED: &str = "/unpinned";
+
+/// Writes pinned files with blocks on every node, and some unpinned ones. Their automatic sync
+/// begins when this returns, so that it coincides with the test's first failure.
+fn fill(cluster: &TestCluster) -> Model {
+    let (mut model, client) = (membership::fill(cluster), cluster.client(60));
+    model.keys().for_each(|path| pin(&client, path));
+    for file in 0..12 {
+        let (path, data) = (format!("{UNPINNED}{file}"), bytes(100 + file, 200_000));
+        write(&client, &path, &data).expect("writes");
+        model.insert(path, data);
+    }
+    cluster.set_thresholds(Thresholds::LOW).expect("sets the thresholds");
+    model
+}
+
+/// Verifies all files, and that the unpinned ones have left the buffer.
+fn check(cluster: &TestCluster, model: &Model) {
+    check_evicted(cluster, model.iter().filter(|(path, _)| path.starts_with(UNPINNED)));
+    load::check(cluster, model);
+}
 
 #[test]
 fn real_dead_voter_is_ejected_rebuilt_and_fenced() {
@@ -45,6 +70,7 @@ fn real_dead_voter_is_ejected_rebuilt_and_fenced() {
 fn real_running_leader_is_ejected_under_load() {
     let mut cluster = start(servers(4), 0);
     let victim = leader(&cluster);
+    pin_half(&cluster);
     let mut model = fill(&cluster);
     model.extend(under_load(&mut cluster, &mut random(), |cluster, _, _| {
         expect(cluster, &format!("eject {} --yes --wait", victim + 1), 0, "rebuild: finished");
@@ -63,7 +89,11 @@ fn real_ejected_server_that_stays_idle_releases_its_intents() {
     let mut cluster = start(all, 0);
     let client = cluster.client(60);
     let files = (0..150).map(|file| (format!("/f{file}"), bytes(file, 30_000)));
-    let model = files.inspect(|(path, data)| write(&client, path, data).expect("writes")).collect();
+    let model: Model =
+        files.inspect(|(path, data)| write(&client, path, data).expect("writes")).collect();
+    // Only the requested sync writes the pinned files, so that it is still running at the pause.
+    model.keys().for_each(|path| pin(&client, path));
+    cluster.set_thresholds(Thresholds::LOW).expect("sets the thresholds");
     let mut sync = cluster.bbctl_command(&["sync", "-r", "/"]).spawn().expect("bbctl starts");
     clock::wait("the sync begins", 60, || {
         let mut entries = std::fs::read_dir(cluster.bfs()).expect("a directory").flatten();
@@ -76,6 +106,9 @@ fn real_ejected_server_that_stays_idle_releases_its_intents() {
     wait_for_log(&cluster, 3, "stays idle");
     assert!(sync.wait().expect("exits").success(), "the sync continues");
     check_backing(&cluster, &model);
+    let later = Model::from([(UNPINNED.to_owned(), bytes(0, 30_000))]);
+    write(&client, UNPINNED, &later[UNPINNED]).expect("writes");
+    check(&cluster, &later);
     assert!(std::net::TcpStream::connect(cluster.servers[3].address()).is_err());
     cluster.stop(3);
 }
@@ -86,6 +119,7 @@ fn real_ejection_needs_force_to_lose_data_and_never_breaks_the_quorum() {
     let model = fill(&cluster);
     let geometry = Some("4+0".parse().expect("a geometry"));
     let unprotected = cluster.client_with(ClientOptions { geometry, ..ClientOptions::default() });
+    pin(&unprotected, "/unprotected");
     write(&unprotected, "/unprotected", &bytes(1, 8 << 20)).expect("writes");
     expect(&cluster, "eject 4 --yes", 1, "data would be lost");
     let node = &cluster.status()["nodes"][3];
@@ -145,6 +179,8 @@ fn real_leader_ejects_after_the_grace_period_only_with_a_spare_node() {
 fn real_replacement_at_the_same_address_is_not_counted_twice() {
     let mut cluster = start(servers(3), 0);
     let model = fill(&cluster);
+    // The dirty bytes are constant only once the unpinned files have left.
+    check(&cluster, &model);
     let dirty = cluster.status()["bytes"]["dirty"].clone();
     cluster.kill(2);
     cluster.format(2);
@@ -170,6 +206,7 @@ fn real_replacement_at_the_same_address_is_not_counted_twice() {
 #[test]
 fn real_cluster_with_too_few_nodes_recovers_when_it_grows_under_load() {
     let mut cluster = start(servers(5), 2);
+    pin_half(&cluster);
     let mut model = fill(&cluster);
     // A node that has never started holds nothing.
     cluster.format(3);

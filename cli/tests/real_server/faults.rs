@@ -4,8 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bb_testkit::Thresholds;
+
 use crate::destructive_faults::{pull_device, wipe};
-use crate::load::{WriteTimes, check, check_backing, under_load};
+use crate::load::{WriteTimes, check, check_backing, pin_half, under_load};
 use crate::support::namespaces::Namespaces;
 use crate::support::{TestCluster, not_run, now, pause, random};
 
@@ -60,6 +62,8 @@ fn thrash(servers: usize, chosen: &[Fault], minutes: u64) {
     };
     let mut random = random();
     let mut cluster = TestCluster::balanced(servers, "2+1", Some(&net));
+    cluster.set_thresholds(Thresholds::LOW).expect("sets the thresholds");
+    pin_half(&cluster);
     let mut counts: BTreeMap<Fault, u32> = BTreeMap::new();
     let start = now();
     let model = under_load(&mut cluster, &mut random, |cluster, random, writes| {
@@ -75,6 +79,7 @@ fn thrash(servers: usize, chosen: &[Fault], minutes: u64) {
             *counts.entry(fault).or_default() += 1;
         }
     });
+    cluster.wait_for_automatic_work(90).expect("syncs and purges");
     check(&cluster, &model);
     check_backing(&cluster, &model);
     println!("faults: {counts:?} in {} s", start.elapsed().as_secs());

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use bb_testkit::Store;
+use bb_testkit::{ClusterSpec, Store};
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
 use serde_json::Value;
 
@@ -19,7 +19,8 @@ fn dirty(cluster: &TestCluster, path: &str) -> u64 {
 
 #[test]
 fn real_full_devices_give_enospc_and_break_nothing_else() {
-    let spec = single(64);
+    // A buffer that empties itself never gets full.
+    let spec = ClusterSpec { automatic: false, ..single(64) };
     let cluster = TestCluster::started(spec);
     // Writers wait for space until this timeout.
     let client = cluster.client(3);
@@ -66,7 +67,8 @@ fn real_full_devices_give_enospc_and_break_nothing_else() {
 fn real_small_files_beyond_inline_budget_go_to_devices() {
     const FILES: u64 = 3_000;
     const LEN: usize = 16_000;
-    let mut spec = single(256);
+    // A purge would free the inline budget, which this test must exhaust.
+    let mut spec = ClusterSpec { automatic: false, ..single(256) };
     spec.servers[0].log = Store::File { bytes: 64 << 20 };
     let cluster = TestCluster::started(spec);
     let source = cluster.path("source");

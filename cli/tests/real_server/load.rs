@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use bb_client::blocking::Client;
 
+use crate::low_thresholds::pin;
 use crate::support::{TestCluster, bytes, now, read};
 
 /// The number of clients. Each has its own files.
@@ -46,6 +47,19 @@ impl WriteTimes {
     }
 }
 
+/// Pins half of the files that [`under_load`] writes.
+pub fn pin_half(cluster: &TestCluster) {
+    let client = cluster.client(60);
+    for worker in 0..WORKERS {
+        (0..FILES / 2).for_each(|file| pin(&client, &path_of(worker, file)));
+    }
+    client.disconnect().expect("ends");
+}
+
+fn path_of(worker: u32, file: u32) -> String {
+    format!("/w{worker}-{file}")
+}
+
 /// Runs `faults` while the clients work, and returns the expected contents of the files.
 pub fn under_load(
     cluster: &mut TestCluster,
@@ -75,7 +89,8 @@ pub fn under_load(
     })
 }
 
-struct Stop<'a>(&'a AtomicBool);
+/// Sets a flag on drop, so that workers stop even after a panic.
+pub struct Stop<'a>(pub &'a AtomicBool);
 
 impl Drop for Stop<'_> {
     fn drop(&mut self) {
@@ -92,7 +107,7 @@ fn work(
 ) -> Model {
     let mut model = Model::new();
     while !stop.load(Ordering::Relaxed) {
-        let path = format!("/w{worker}-{}", random.u32(0..FILES));
+        let path = path_of(worker, random.u32(0..FILES));
         let expected = model.entry(path.clone()).or_default();
         let begin = now();
         let flags = libc::O_RDWR | libc::O_CREAT;

@@ -28,6 +28,7 @@ mod ime;
 mod inspect;
 mod load;
 mod lost;
+mod low_thresholds;
 mod lustre;
 mod membership;
 mod metrics;

@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::ptr::{null, null_mut};
 
 use bb_client::ClientOptions;
+use bb_testkit::ClusterSpec;
 use serde_json::{Value, json};
 
 use crate::support::cluster::single;
@@ -82,7 +83,8 @@ fn status_text(cluster: &TestCluster, timeout_seconds: &str) -> String {
 
 #[test]
 fn real_full_buffer_is_named_by_writers_and_by_status() {
-    let cluster = TestCluster::started(single(64));
+    // A buffer that empties itself never gets full.
+    let cluster = TestCluster::started(ClusterSpec { automatic: false, ..single(64) });
     let programs = Programs::new(&cluster, 60);
     let (code, before) = cluster.code_and_status();
     assert_eq!(before["warnings"][0]["kind"], "no_spare_voter");

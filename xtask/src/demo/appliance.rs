@@ -116,6 +116,8 @@ fn steps(task: &Task, logs: &Path) -> Outcome {
         logs: Some(logs.to_owned()),
         client_environment: vec![("IM_CLIENT_NET_IF", CLIENT_INTERFACES)],
         poll_interval_ms: 400,
+        // The demo shows that reads come from the buffer, so the backing files must stay empty.
+        automatic: false,
         ..ClusterSpec::new(&task.programs, disk, servers.collect())
     })?;
     node::bind_controllers(&cluster)?;

@@ -39,7 +39,9 @@ pub fn spec(programs: &Path, source_bytes: u64, shards: u32) -> Result<ClusterSp
             if shards > 1 { format!(", in {shards} shards") } else { String::new() }
         );
         let server = ServerSpec::on_files(log_bytes, DEVICES, device_bytes).with_shards(shards);
-        return Ok(ClusterSpec::new(programs, &parent, vec![server; SERVERS]));
+        let spec = ClusterSpec::new(programs, &parent, vec![server; SERVERS]);
+        // The first steps show that reads come from the buffer, so the backing files must stay empty.
+        return Ok(ClusterSpec { automatic: false, ..spec });
     }
     Err(format!("no usable directory for the demo (set TMPDIR): {}", reasons.join("; ")))
 }

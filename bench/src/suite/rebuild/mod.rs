@@ -122,6 +122,8 @@ fn start(
     let mut cluster = LocalCluster::create(ClusterSpec {
         partitions: Some(if options.smoke { 12 } else { 64 }),
         format_arguments: options.smoke.then(|| "--sparse".to_owned()).into_iter().collect(),
+        // The measured rebuild must find all data in the buffer.
+        automatic: false,
         ..ClusterSpec::new(programs, &workdir.path, vec![server; SERVERS])
     })?;
     cluster.bootstrap()?;

@@ -5,9 +5,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 
-use bb_testkit::{Process, clock, tie_to_parent};
+use bb_testkit::{Process, Thresholds, clock, tie_to_parent};
 
 use super::{assert_no_data_blocks, one_server};
+use crate::low_thresholds::{check_evicted, pin};
 use crate::support::mount::{TestMount, can_mount};
 use crate::support::{TestCluster, not_run, pause};
 
@@ -44,15 +45,15 @@ impl Suite {
         let mut fsx = Command::new("fsx");
         fsx.args(["-N", &operations.to_string(), "-S", &seed.to_string(), "-f"]);
         fsx.arg(configuration("fsx.toml")).arg("-P").arg(mount.directory.path());
-        Self::start(fsx.arg(mount.join(name)), mount, name)
+        Self::start(fsx.arg(mount.join(name)), mount, &name.replace('/', "-"))
     }
 
-    /// Waits for success, and meanwhile checks that all data stays in the buffer. Returns the
-    /// output.
-    fn finish(mut self, cluster: &TestCluster, mount: &TestMount) -> String {
+    /// Waits for success, and meanwhile checks that the backing directory `unsynced` gets no data.
+    /// Returns the output.
+    fn finish(mut self, unsynced: &Path, mount: &TestMount) -> String {
         let status = loop {
             let status = self.process.exit_status().expect("a status");
-            assert_no_data_blocks(cluster.bfs());
+            assert_no_data_blocks(unsynced);
             match status {
                 Some(status) => break status,
                 None => pause(100),
@@ -76,7 +77,7 @@ fn real_mount_passes_pjdfstest() {
     let mut command = Command::new("pjdfstest");
     command.arg("-c").arg(configuration("pjdfstest.toml")).arg("-p").arg(mount.path());
     command.arg("-s").arg(mount.directory.path()).env("NO_COLOR", "1");
-    let output = Suite::start(&mut command, &mount, "pjdfstest").finish(&cluster, &mount);
+    let output = Suite::start(&mut command, &mount, "pjdfstest").finish(cluster.bfs(), &mount);
     let summary = output.lines().last().expect("a summary");
     println!("{summary}");
     let count = |what| -> u32 {
@@ -88,25 +89,44 @@ fn real_mount_passes_pjdfstest() {
 }
 
 /// Half of the operations run on a healthy cluster, and half while a server is killed.
-/// `BB_FSX_OPERATIONS` sets their number.
+/// `BB_FSX_OPERATIONS` sets their number. Each half has two files: one that is synced and purged
+/// all the time, and a pinned one whose data exists only in the buffer.
 #[test]
 fn real_mount_passes_fsx_healthy_and_with_a_server_killed() {
     let total = std::env::var("BB_FSX_OPERATIONS").map_or(Ok(20_000), |text| text.parse::<u32>());
-    let operations = total.expect("BB_FSX_OPERATIONS is a number") / 2;
+    let operations = total.expect("BB_FSX_OPERATIONS is a number") / 4;
     if !can_mount() || !is_installed("fsx") {
         return;
     }
     let mut random = crate::support::random();
     let mut cluster = TestCluster::balanced(4, "2+1", None);
     let mount = TestMount::new(&cluster, &[]);
-    Suite::fsx(&mount, "healthy", operations, random.u64(1..)).finish(&cluster, &mount);
-    let mut suite = Suite::fsx(&mount, "degraded", operations, random.u64(1..));
-    // A truncate changes the backing file, so fsx has then run for a while.
-    let has_size =
-        || Ok(cluster.bfs().join("degraded").metadata().is_ok_and(|file| file.size() > 0));
-    clock::wait("fsx's first truncate", 60, has_size).expect("fsx runs");
-    cluster.kill(random.usize(..4));
-    assert_eq!(suite.process.exit_status(), Ok(None), "fsx ended before the failure");
-    suite.finish(&cluster, &mount);
+    cluster.set_thresholds(Thresholds::LOW).expect("sets the thresholds");
+    let pinned = cluster.bfs().join("pinned");
+    fs::create_dir(&pinned).expect("mkdir");
+    for name in ["healthy", "degraded"] {
+        pin(&cluster.client(60), &format!("/pinned/{name}"));
+        let mut suites = [&format!("pinned/{name}"), name]
+            .map(|file| Suite::fsx(&mount, file, operations, random.u64(1..)));
+        // A truncate changes the backing file, so fsx has then run for a while.
+        let has_size = || Ok(pinned.join(name).metadata().is_ok_and(|file| file.size() > 0));
+        clock::wait("fsx's first truncate", 60, has_size).expect("fsx runs");
+        cluster.wait_for_automatic_work(90).expect("syncs and purges");
+        if name == "degraded" {
+            cluster.kill(random.usize(..4));
+        }
+        for suite in &mut suites {
+            let status = suite.process.exit_status().expect("a status");
+            assert!(
+                status.is_none_or(|status| !status.success()),
+                "fsx ended before the test began"
+            );
+        }
+        for suite in suites {
+            suite.finish(&pinned, &mount);
+        }
+        let data = fs::read(mount.join(name)).expect("reads");
+        check_evicted(&cluster, [(&format!("/{name}"), &data)]);
+    }
     mount.mount.unmount().expect("unmounts");
 }
