@@ -133,12 +133,7 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub async fn size(&self) -> Result<u64> {
-        let before = self.inode.size();
         self.client.inner.query_size(&self.inode).await?;
-        if self.inode.size() > before {
-            // The cached fragment map would show the new bytes as a hole.
-            self.inode.maps.borrow_mut().invalidate();
-        }
         Ok(self.inode.size())
     }
 }

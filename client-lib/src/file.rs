@@ -28,8 +28,7 @@ use crate::usage::Meter;
 const COALESCED_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of background closes. Beyond it, a close waits for its reply.
 const BACKGROUND_CLOSES_MAX: u32 = 64;
-/// Maximum attempts of a size query whose replies are reordered, or of an append reservation while
-/// the end of the file moves.
+/// Maximum attempts of a size query whose replies are reordered.
 const SIZE_ATTEMPTS: u32 = 4;
 
 /// An open file. Close it explicitly: a dropped file is closed in the background, and its errors
@@ -265,6 +264,8 @@ impl File {
     /// Writes `data` at `offset`, or at the end of the file with `O_APPEND`, and returns the number
     /// of bytes written. A write is short only if it reaches the maximum file size.
     ///
+    /// An append of up to 1 MiB is atomic. A larger one is a series of such appends.
+    ///
     /// # Errors
     /// [`Error`], with `EFBIG` if no byte is below the maximum file size. Write-back errors are
     /// reported by fsync and close.
@@ -342,19 +343,20 @@ impl File {
             }
             Box::pin(self.begin_write()).await?;
         }
-        let mut at = offset;
-        if append {
+        let len = if append {
             // Boxed to keep this future small, here and in `fsync`: few calls need it.
-            at = Box::pin(self.inner().reserve_append(&self.inode, len as u64)).await?;
-        }
-        let len = self.inode.writable_len(at, len)?;
-        let mut left = len;
-        for data in datas {
-            let data = &data[..data.len().min(left)];
-            self.inner().write(&self.inode, at, data).await?;
-            at += data.len() as u64;
-            left -= data.len();
-        }
+            Box::pin(self.inner().append(&self.inode, datas, len)).await?
+        } else {
+            let len = self.inode.writable_len(offset, len)?;
+            let (mut at, mut left) = (offset, len);
+            for data in datas {
+                let data = &data[..data.len().min(left)];
+                self.inner().write(&self.inode, at, data).await?;
+                at += data.len() as u64;
+                left -= data.len();
+            }
+            len
+        };
         meter.count_write(len);
         if self.opened.flags & (libc::O_SYNC | libc::O_DSYNC) != 0 {
             self.fsync().await?;
@@ -659,27 +661,6 @@ impl Inner {
             self.query_size(inode).await?;
         }
         Ok(())
-    }
-
-    /// Reserves `len` bytes at the end of the file, or as many as the maximum file size allows, and
-    /// returns their offset.
-    ///
-    /// The server reserves at the size that it knows. This client's buffered writes may extend
-    /// beyond that and must not be overwritten, so the request includes their end.
-    async fn reserve_append(self: &Rc<Self>, inode: &Rc<Inode>, len: u64) -> Result<u64> {
-        let mut attempt = 0;
-        loop {
-            let epoch = inode.epoch.get();
-            let state = self.update_size(inode, inode.unacked_end.get(), len, false).await?;
-            // The file was truncated, so the server ignored the size in the request.
-            let was_truncated = state.epoch > epoch.0 && inode.dirty_end() > state.append_at;
-            // A write went past the reserved offset meanwhile.
-            let is_passed = inode.unacked_end.get() > state.append_at;
-            attempt += 1;
-            if !(was_truncated || is_passed) || attempt == SIZE_ATTEMPTS {
-                return Ok(state.append_at);
-            }
-        }
     }
 
     /// Raises the size, reserves a range at the end of the file, or makes the name durable.

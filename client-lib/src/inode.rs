@@ -1,7 +1,7 @@
 //! The client's inode: the state of one file that all its opens share. It holds buffered and sealed
 //! writes, the size, and write-back errors.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use bb_proto::meta::{BfsHandle, Credentials, FileHandle, FileState};
 use bb_proto::{
     Capability, Fid, Fragment, Incarnation, NodeId, RegionIndex, Rights, SessionId, TruncateEpoch,
 };
-use bb_runtime::sync::{Notify, Permit};
+use bb_runtime::sync::{Notify, Permit, Semaphore};
 use bb_runtime::{Buf, BufMut, Instant};
 
 use crate::copy::copy;
@@ -62,6 +62,8 @@ pub(crate) struct Inode {
     /// The first error of an asynchronous write, reported until the last close.
     pub error: RefCell<Option<Error>>,
     pub maps: RefCell<MapCache>,
+    /// Serializes this client's appends.
+    pub appending: OnceCell<Semaphore>,
 }
 
 /// One open of a file.
@@ -215,6 +217,7 @@ impl Inode {
             progress: Notify::new(),
             error: RefCell::default(),
             maps: RefCell::default(),
+            appending: OnceCell::new(),
         })
     }
 
@@ -297,6 +300,10 @@ impl Inode {
     }
 
     fn apply_epoch(&self, epoch: TruncateEpoch, size: u64, sent_at: Instant, now: Instant) {
+        if size > self.size() {
+            // The cached fragment map would show another client's new bytes as a hole.
+            self.maps.borrow_mut().invalidate();
+        }
         if epoch > self.epoch.get() {
             self.epoch.set(epoch);
             self.maps.borrow_mut().invalidate();

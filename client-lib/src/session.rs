@@ -144,8 +144,8 @@ impl Session {
     /// tick shorter.
     pub fn next_pg_id(&self, home: PartitionId) -> PgId {
         let sequence = self.next_pg.get();
-        // Wraps after 2^32 groups. The slot has changed by then.
-        self.next_pg.set(sequence.wrapping_add(1));
+        // Wraps after nearly 2^32 groups. The slot has changed by then.
+        self.next_pg.set((sequence + 1) % PgId::APPEND_SEQUENCES);
         let newest = self.rpc.tick().0;
         // The first tick has no predecessor.
         let slot = Tick(newest.saturating_sub(1).max(newest.min(1)));

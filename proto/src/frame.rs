@@ -221,6 +221,11 @@ kinds! {
     GroupUsage = 128,
     /// Lists the slices that hold a region's data. Target: the region's partition.
     RegionSlices = 129,
+
+    /// Commits a group at the end of its file. Target: the partition of the file's last region.
+    Append = 130,
+    /// Finds the end of a region's whole appends. Target: the region's partition.
+    RegionEnd = 131,
 }
 
 /// The priority of a request, most urgent first. Resources are reserved in the same order.

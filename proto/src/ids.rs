@@ -104,6 +104,23 @@ pub struct PgId {
     pub home: PartitionId,
 }
 
+impl PgId {
+    /// The sequence numbers from this one on mark the groups of appends.
+    pub const APPEND_SEQUENCES: u32 = 0xFF00_0000;
+
+    /// Marks a new id as that of an append. It stays unique, because a session seals fewer than
+    /// 2^24 groups in one slot.
+    #[must_use]
+    pub const fn for_append(self) -> Self {
+        Self { sequence: self.sequence | Self::APPEND_SEQUENCES, ..self }
+    }
+
+    /// True if the group holds an append.
+    pub const fn is_append(self) -> bool {
+        self.sequence >= Self::APPEND_SEQUENCES
+    }
+}
+
 impl fmt::Debug for PgId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Pg({}.{:x}.{}@{})", self.home, self.session.0, self.sequence, self.slot)

@@ -18,7 +18,7 @@ use crate::link::{Frame, Lane, Limits, Link, LinkError};
 /// Oldest protocol version that this build supports.
 pub const VERSION_MIN: u32 = 3;
 /// Newest protocol version that this build supports.
-pub const VERSION_MAX: u32 = 9;
+pub const VERSION_MAX: u32 = 10;
 /// Oldest protocol version between servers. An older server cannot apply this one's records.
 const SERVER_VERSION_MIN: u32 = 7;
 
@@ -36,6 +36,7 @@ pub(crate) const fn version_of(kind: Kind) -> u32 {
     match kind {
         Kind::CommitBatch => 8,
         Kind::Accounting | Kind::GroupUsage | Kind::RegionSlices => 9,
+        Kind::Append | Kind::RegionEnd => 10,
         _ => VERSION_MIN,
     }
 }

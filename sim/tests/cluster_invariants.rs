@@ -1,6 +1,8 @@
 //! Directed tests of the invariants (docs/invariants.md) that need several nodes. They run the
 //! production clients and servers in the simulated world.
 
+#[path = "cluster_invariants/appends.rs"]
+mod appends;
 #[path = "cluster_invariants/engine.rs"]
 mod engine;
 #[path = "cluster_invariants/handles.rs"]

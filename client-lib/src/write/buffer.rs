@@ -122,7 +122,7 @@ impl Inner {
         Ok(())
     }
 
-    async fn wait_for_devices(&self) -> Result<()> {
+    pub(super) async fn wait_for_devices(&self) -> Result<()> {
         let deadline = self.rpc.deadline();
         for attempt in 0.. {
             if self.geometry().is_some() {
@@ -157,7 +157,7 @@ impl Inner {
 
     /// Waits for memory, and meanwhile seals groups as they become sealable. Their writers may
     /// never write again.
-    async fn sealing_until<T>(self: &Rc<Self>, memory: impl Future<Output = T>) -> T {
+    pub(super) async fn sealing_until<T>(self: &Rc<Self>, memory: impl Future<Output = T>) -> T {
         let mut memory = std::pin::pin!(memory);
         loop {
             let sealable = self.sealable.notified();

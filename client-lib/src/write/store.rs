@@ -50,7 +50,7 @@ pub(crate) enum InDoubt {
 }
 
 /// Why a group, or a share of it, was not stored.
-enum StoreError {
+pub(super) enum StoreError {
     /// Nothing was recorded. Retry under a new id.
     Rewrite,
     /// The home partition has no space for inline data. Retry immediately with blocks.
@@ -190,7 +190,7 @@ impl Inner {
 
     /// False if the home partition's node recently had no space for an inline group. A client of
     /// a slice writes only blocks, because partitions have their replicas in any slice.
-    fn accepts_inline(&self, home: PartitionId) -> bool {
+    pub(super) fn accepts_inline(&self, home: PartitionId) -> bool {
         if self.options.slice.is_some() && self.rpc.map().has_named_slices() {
             return false;
         }
@@ -198,7 +198,7 @@ impl Inner {
         until.is_none_or(|until| self.rt().now() >= until)
     }
 
-    fn mark_inline_full(&self, home: PartitionId) {
+    pub(super) fn mark_inline_full(&self, home: PartitionId) {
         self.full_nodes
             .borrow_mut()
             .insert(self.node_of(home), self.rt().now() + INLINE_FULL_BACKOFF);
@@ -299,12 +299,23 @@ impl Inner {
         deadline: bb_runtime::Instant,
     ) -> std::result::Result<PgDescriptor, StoreError> {
         let sealed = self.encode(group, share).await?;
+        self.put_sealed(inode, &sealed, pg, deadline).await
+    }
+
+    /// Writes the blocks of a group, and waits for space and devices until the deadline.
+    pub(super) async fn put_sealed(
+        self: &Rc<Self>,
+        inode: &Inode,
+        sealed: &Sealed,
+        pg: PgId,
+        deadline: bb_runtime::Instant,
+    ) -> std::result::Result<PgDescriptor, StoreError> {
         for attempt in 0.. {
             let capability = inode.write_capability.get();
             if capability.session != pg.session {
                 return Err(StoreError::Rewrite);
             }
-            let error = match self.io.write(&capability, pg, &sealed).await {
+            let error = match self.io.write(&capability, pg, sealed).await {
                 Ok(descriptor) => return Ok(descriptor),
                 Err(error) => error,
             };
@@ -325,7 +336,7 @@ impl Inner {
             self.rpc.back_off(attempt.max(4)).await;
             self.rpc.refresh_map().await;
             // Space may have been freed on fewer devices than this layout needs.
-            if self.geometry().is_some_and(|g| g.data() < share.layout.geometry.data()) {
+            if self.geometry().is_some_and(|g| g.data() < sealed.layout.geometry.data()) {
                 return Err(StoreError::Smaller(error.into()));
             }
         }

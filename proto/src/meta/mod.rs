@@ -3,6 +3,7 @@
 //! The encoding is derived, so there are no `.proto` files. A tag is never reused for another
 //! meaning. The frame checksum covers every body.
 
+mod append;
 mod by_handle;
 mod file;
 mod lock;
@@ -15,6 +16,7 @@ use prost::Message;
 use crate::ids::Fid;
 
 pub use crate::device_status::{DeviceHealth, DeviceStatus};
+pub use append::*;
 pub use by_handle::*;
 pub use file::*;
 pub use lock::*;

@@ -7,6 +7,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `service` | open, close, stat, size updates, region registration |
+//! | `append` | appends, which the primary of the file's last region serves |
 //! | `truncate` | the truncate protocol, invariant 7 (truncate) |
 //! | `times` | setting times on the backing file system and in the record |
 //! | `ctime` | hiding the changes that a sync makes to the ctime |
@@ -23,6 +24,7 @@
 //! | `dir_sync` | making new directory entries durable |
 //! | `context`, `broadcast` | requests to other partitions and to all nodes |
 
+mod append;
 mod broadcast;
 mod buffered;
 pub mod context;

@@ -37,6 +37,8 @@ pub struct FileService {
     pub(super) opens: Opens,
     pub(super) dir_sync: Rc<DirSync>,
     pub(super) locks: FileLocks,
+    /// Serializes the appends to the files that end in this shard's regions.
+    pub(super) append_locks: FileLocks,
     pub(super) advisory: AdvisoryLocks,
     pub(super) evictions: Evictions,
     /// Files that have a background task, with the tenure of their partition.
@@ -67,6 +69,7 @@ impl FileService {
             opens,
             dir_sync: names,
             locks,
+            append_locks: FileLocks::default(),
             advisory: AdvisoryLocks::new(grace),
             evictions: Evictions::default(),
             background_tasks,
@@ -428,8 +431,7 @@ impl FileService {
                 return Err(session_ended());
             }
         }
-        let limit = self.size_limit(&record);
-        limit.check(request.size)?;
+        self.size_limit(&record).check(request.size)?;
         if request.size > record.size
             || (request.mtime_ns != 0 && request.mtime_ns != record.mtime_ns)
         {
@@ -441,13 +443,10 @@ impl FileService {
             // Size and mtime are already logged, even if this fails.
             self.make_name_durable(partition, fid).await?;
         }
-        let mut append_at = 0;
-        if request.append > 0 {
-            let append = FileChange::AppendUpTo { len: request.append, size_max: limit.bytes() };
-            if let FileOutcome::Reserved { at } = self.change(partition, fid, append).await? {
-                append_at = at;
-            }
-        }
+        let append_at = match request.append {
+            0 => 0,
+            len => Box::pin(self.reserve(partition, fid, len)).await?,
+        };
         let record = self.record(partition, fid).ok_or_else(stale)?;
         if close {
             self.opens.remove(fid, request.open_id);
@@ -493,7 +492,11 @@ impl FileService {
         }
     }
 
-    async fn stat(&self, partition: &Partition, request: &FileStat) -> Result<FileState, Failure> {
+    pub(super) async fn stat(
+        &self,
+        partition: &Partition,
+        request: &FileStat,
+    ) -> Result<FileState, Failure> {
         let fid = Fid::from(request.fid);
         let Some(record) = self.record(partition, fid).filter(|r| !r.rare().dropping) else {
             return Ok(FileState::default());
@@ -638,7 +641,7 @@ impl FileService {
     ) -> Result<(), Failure> {
         let end = self.count(fid, record).await?.end;
         if end > record.size {
-            let raise = FileChange::RaiseSize { epoch: record.epoch, size: end, mtime_ns: 0 };
+            let raise = self.raise_to_data(fid, record, record.epoch, end).await?;
             self.change(partition, fid, raise).await?;
         }
         Ok(())

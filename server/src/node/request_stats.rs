@@ -11,7 +11,7 @@ const fn class_of(kind: Kind) -> Option<usize> {
     Some(match kind {
         Kind::PutBlock => 0,
         Kind::GetBlock => 1,
-        Kind::Commit => 2,
+        Kind::Commit | Kind::Append => 2,
         Kind::Lookup | Kind::GetInline => 3,
         Kind::Namespace => 4,
         Kind::FileOpen | Kind::FileClose | Kind::FileStat | Kind::FileSize | Kind::FileTruncate => {

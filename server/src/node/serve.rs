@@ -88,6 +88,8 @@ const fn needs_lease(kind: Kind) -> bool {
     matches!(
         kind,
         Kind::Commit
+            | Kind::Append
+            | Kind::RegionEnd
             | Kind::CancelCommit
             | Kind::PgStatus
             | Kind::PgRelease
@@ -170,6 +172,15 @@ impl Shard {
                     self.ctx.rt.sleep(delay).await;
                 }
                 boxed(|| self.files.commit(&self.partitions, request)).await
+            }
+            Kind::Append => {
+                if let Some(delay) = self.residency.commit_delay(&request) {
+                    self.ctx.rt.sleep(delay).await;
+                }
+                boxed(|| self.files.serve_append(&self.partitions, request)).await
+            }
+            Kind::RegionEnd => {
+                boxed(|| self.files.serve_region_end(&self.partitions, &request)).await
             }
             Kind::CommitBatch => boxed(|| super::commit_batch::serve(self.clone(), request)).await,
             Kind::CancelCommit

@@ -149,7 +149,7 @@ impl Packing {
             };
             let group = state.pgs.get(pg);
             let extent_len = extent.len as usize;
-            if group.inline.is_empty() || !is_packable(bytes_state) {
+            if group.inline.is_empty() || group.is_split_append() || !is_packable(bytes_state) {
                 continue;
             }
             if len + extent_len > full || parts.len() == GROUPS_MAX {

@@ -156,6 +156,10 @@ async fn check_appended(ctx: &RunContext, process: &ClientProcess) -> Result<(),
     let mut bytes = vec![0; 16 << 20];
     let got = file.pread(&mut bytes, 0).await?;
     let found = appended_records(&bytes[..got]);
+    // The shortest record has 24 bytes, of which at most 16 are zeros.
+    if let Some(at) = bytes[..got].windows(24).position(|run| run == [0; 24]) {
+        ctx.violation(format!("the appended file has a hole at {at}"));
+    }
     for (number, durable) in ctx.appended.borrow().iter() {
         let times = found.get(number).copied().unwrap_or(0);
         if times > 1 || *durable && times == 0 {

@@ -69,7 +69,8 @@ impl PartitionHost {
             return fits.map(|()| Response::default());
         }
         let inline = inline_bytes(&commit, partition, request)?;
-        let class = class_of(request);
+        // An append's offset is valid only in the tenure in which it was chosen.
+        let (class, tenure) = (class_of(request), partition.tenure());
         let (mut attempts, mut waits) = (0, 0);
         while attempts < CATCH_UP_ATTEMPTS {
             let check = partition.state().check_commit(&commit);
@@ -94,7 +95,7 @@ impl PartitionHost {
                 CommitCheck::Apply => Vec::new(),
             };
             if let Some(response) =
-                self.log_commit(partition, &commit, &inline, catch_up, class).await?
+                self.log_commit(partition, tenure, &commit, &inline, catch_up, class).await?
             {
                 return fits.map(|()| response);
             }
@@ -109,6 +110,7 @@ impl PartitionHost {
     async fn log_commit(
         &self,
         partition: &Rc<Partition>,
+        tenure: Option<u64>,
         commit: &Commit,
         inline: &InlineBytes,
         catch_up: Vec<RegionMutation>,
@@ -128,7 +130,8 @@ impl PartitionHost {
         let record = CommitRecord { commit, absent_members, inline: inline.clone() };
         let mutation = Mutation::Pg(PgMutation::Commit(Box::new(record)));
         let catch_up = catch_up.into_iter().map(|m| partition.submit(class, Mutation::Region(m)));
-        let (_, outcome) = join(join_all(catch_up), partition.submit(class, mutation)).await;
+        let (_, outcome) =
+            join(join_all(catch_up), partition.submit_within(tenure, class, mutation)).await;
         if absent_members != 0 {
             self.rebuild.mark_outdated();
         }
@@ -397,7 +400,7 @@ fn too_many_absent(commit: &Commit, absent: u32) -> bool {
 }
 
 /// Whether the region is registered in the file record.
-fn is_registered(file: &FileState, region: RegionIndex) -> bool {
+pub(crate) fn is_registered(file: &FileState, region: RegionIndex) -> bool {
     let run = region.0 / REGIONS_PER_RUN;
     let in_part = |end: &u32| region.0 < *end && (*end - 1) / REGIONS_PER_RUN == run;
     file.runs.contains(&run) || file.run_ends.iter().any(in_part)

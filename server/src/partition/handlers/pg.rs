@@ -18,7 +18,7 @@ use crate::partition::pg::mutation::{PgMutation, PgOutcome};
 use crate::partition::replication::engine::Partition;
 use crate::partition::state::PartitionState;
 
-const UNKNOWN: u32 = 0;
+pub(crate) const UNKNOWN: u32 = 0;
 const COMMITTED: u32 = 1;
 const DEAD: u32 = 2;
 const UNDECIDED: u32 = 3;

@@ -96,7 +96,7 @@ pub struct PgTotals {
     pub allocated_bytes: u64,
     /// The part of `allocated_bytes` in dead groups.
     pub dead_bytes: u64,
-    /// Bytes of inline groups.
+    /// Bytes of inline groups, including the records of those that hold appends.
     pub inline_bytes: u64,
     /// Memory of records and stubs, without inline bytes.
     pub record_bytes: u64,
@@ -483,10 +483,13 @@ impl PgTable {
             (false, false) => self.inline_counts.remove(pg.fid),
         }
         let allocated = if pg.home.is_some() { pg.allocated_bytes() } else { 0 };
+        // A log's lines are smaller than their records, and must still trigger packing.
+        let is_small_append = pg.descriptor.pg.is_append() && !pg.inline.is_empty();
+        let packable = if is_small_append { PG_BYTES + HOME_BYTES } else { 0 };
         let changes = [
             (&mut self.totals.allocated_bytes, allocated),
-            (&mut self.totals.inline_bytes, pg.inline.len() as u64),
-            (&mut self.totals.record_bytes, pg.memory_bytes()),
+            (&mut self.totals.inline_bytes, pg.inline.len() as u64 + packable),
+            (&mut self.totals.record_bytes, pg.memory_bytes() - packable),
         ];
         for (total, bytes) in changes {
             *total = if add { *total + bytes } else { *total - bytes };

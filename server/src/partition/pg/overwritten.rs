@@ -25,6 +25,13 @@ impl Pg {
         self.home.as_ref().is_some_and(|home| home.participants.iter().all(|p| p.released))
     }
 
+    /// Whether this is the home of an append that spans two partitions. Its data must stay in the
+    /// group, by which a new primary recognizes an unfinished append.
+    pub fn is_split_append(&self) -> bool {
+        self.descriptor.pg.is_append()
+            && self.home.as_ref().is_some_and(|home| !home.participants.is_empty())
+    }
+
     /// Raises the peak to the referenced bytes.
     pub(super) fn note_peak(&mut self) {
         self.peak_bytes = self.peak_bytes.max(u32::try_from(self.live_bytes).unwrap_or(u32::MAX));

@@ -12,7 +12,7 @@ use bb_transport::{Incoming, Response};
 
 use crate::authorize::check_server;
 use crate::partition::Partition;
-use crate::partition::file::{FileChange, FileRecord};
+use crate::partition::file::FileRecord;
 use crate::partition::region::mutation::Range;
 use crate::partition::region::queues::Work;
 use crate::residency::ResidencyService;
@@ -73,7 +73,8 @@ impl ResidencyService {
         // A sync stops at the file's size, which a writer reports only at fsync and close.
         if message.end > record.size && !record.rare().pinned {
             let (epoch, size) = (TruncateEpoch(message.epoch), message.end);
-            self.change_file(&job, FileChange::RaiseSize { epoch, size, mtime_ns: 0 }).await?;
+            let raise = self.files.raise_to_data(job.fid, record, epoch, size).await?;
+            self.change_file(&job, raise).await?;
         }
         let region = RegionIndex(message.region);
         let waiting = self.engine.waiting.borrow().get(&job.fid).cloned();

@@ -1,0 +1,361 @@
+//! Appends. They bypass the write buffer: the client stores the data, and a server then chooses the
+//! offset and commits it. See decision 39.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use bb_cluster::Change;
+use bb_erasure::crc32c;
+use bb_pgio::{PgLayout, Sealed, chunk_log2_for};
+use bb_proto::meta::{self, APPEND_BYTES_MAX, AppendOutcome, AppendReply, FileState};
+use bb_proto::{
+    Capability, Code, Commit, Fragment, Kind, OpId, PartitionId, PgBody, PgDescriptor,
+    TruncateEpoch, partition_of,
+};
+use bb_runtime::sync::Semaphore;
+use bb_runtime::{Buf, BufMut, Instant};
+use futures_util::future::join_all;
+
+use super::store::StoreError;
+use crate::client::Inner;
+use crate::copy::copy;
+use crate::error::{Error, Result};
+use crate::inode::Inode;
+use crate::rpc::Request;
+use crate::waiting::Cause;
+
+/// Number of groups of one large append that are stored concurrently.
+const GROUPS_AHEAD: usize = 8;
+/// Maximum attempts of a reservation while the end of the file moves.
+const RESERVE_ATTEMPTS: u32 = 4;
+
+/// A part of an append that is ready to be committed.
+struct StoredPart {
+    descriptor: PgDescriptor,
+    /// The data of an inline group.
+    payload: Vec<Buf>,
+    capability: Capability,
+    len: usize,
+}
+
+/// One append call.
+struct Append<'a> {
+    inner: &'a Rc<Inner>,
+    inode: &'a Rc<Inode>,
+    datas: &'a [&'a [u8]],
+    len: usize,
+    /// Bytes that are in the file.
+    done: usize,
+    deadline: Instant,
+}
+
+impl Inner {
+    /// Appends the `len` bytes of `datas`, or as many as the maximum file size allows, and returns
+    /// their number.
+    pub async fn append(
+        self: &Rc<Self>,
+        inode: &Rc<Inode>,
+        datas: &[&[u8]],
+        len: usize,
+    ) -> Result<usize> {
+        let _in_order = inode.appending.get_or_init(|| Semaphore::new(1)).acquire(1).await;
+        if !inode.is_flushed() {
+            // The server must know where this client's earlier writes end.
+            self.flush(inode).await?;
+        }
+        let deadline = self.rpc.deadline();
+        let mut append = Append { inner: self, inode, datas, len, done: 0, deadline };
+        match append.run().await {
+            Err(error) if append.done == 0 || error.errno() != libc::EFBIG => Err(error),
+            _ => Ok(append.done),
+        }
+    }
+}
+
+impl Append<'_> {
+    async fn run(&mut self) -> Result<()> {
+        let (inner, inode) = (self.inner, self.inode);
+        // A server from before this format reserves at the file's size, which can lag behind the
+        // appends that a newer one has placed.
+        if !Change::EnableFormat8(()).is_known_to(&inner.rpc.map()) {
+            return Box::pin(self.write_reserved()).await;
+        }
+        let (mut ahead, mut declined) = (VecDeque::new(), 0);
+        while self.done < self.len {
+            let end = self.known_end().await?;
+            let len = inode.writable_len(end, APPEND_BYTES_MAX.min(self.len - self.done))?;
+            if declined == 0 && ahead.is_empty() && self.len - self.done > APPEND_BYTES_MAX {
+                ahead = self.store_ahead(end).await?;
+            }
+            let home = self.partition_at(end);
+            let part = match ahead.pop_front_if(|_| declined == 0) {
+                Some(part) if (part.len, part.descriptor.pg.home) == (len, home) => part,
+                _ => self.store(self.done, len, home).await?,
+            };
+            if self.commit(&part, end).await? {
+                (self.done, self.deadline, declined) = (self.done + len, inner.rpc.deadline(), 0);
+                if len < APPEND_BYTES_MAX {
+                    // The call or the file ends here.
+                    break;
+                }
+                continue;
+            }
+            // The first refusal is routine: another client has filled the region.
+            if declined > 0 {
+                let cause = Cause::Repeating("an append was declined, and is being stored again");
+                self.wait(cause, declined - 1, inner.rpc.timed_out()).await?;
+            }
+            declined += 1;
+        }
+        Ok(())
+    }
+
+    /// The end of the file as this client knows it.
+    async fn known_end(&self) -> Result<u64> {
+        let (inner, inode) = (self.inner, self.inode);
+        if inode.region_of(inode.size()) != inode.region_of(inode.size_acknowledged.get()) {
+            // A region accepts appends only after the size has reached it.
+            inner.update_size(inode, inode.unacked_end.get(), 0, false).await?;
+        } else if inode.size() + self.len as u64 > inode.size_max.get() {
+            // The file may have been truncated since.
+            inner.query_size(inode).await?;
+        }
+        Ok(inode.size())
+    }
+
+    fn partition_at(&self, offset: u64) -> PartitionId {
+        let partitions = self.inner.rpc.map().partition_count();
+        partition_of(self.inode.fid, self.inode.region_of(offset), partitions)
+    }
+
+    /// Waits before a retry, or fails with `error` after the deadline.
+    async fn wait(&self, cause: Cause<'_>, attempt: u32, error: Error) -> Result<()> {
+        let rpc = &self.inner.rpc;
+        if rpc.rt().now() >= self.deadline {
+            return Err(error);
+        }
+        rpc.waiting(rpc.wait_until(self.deadline), cause);
+        rpc.back_off(attempt).await;
+        Ok(())
+    }
+
+    /// Stores the next parts for the offsets that they get if no other client appends.
+    async fn store_ahead(&self, end: u64) -> Result<VecDeque<StoredPart>> {
+        let starts = (self.done..self.len).step_by(APPEND_BYTES_MAX).take(GROUPS_AHEAD);
+        let stores = starts.map(|start| {
+            let home = self.partition_at(end + (start - self.done) as u64);
+            self.store(start, APPEND_BYTES_MAX.min(self.len - start), home)
+        });
+        join_all(stores).await.into_iter().collect()
+    }
+
+    /// Makes a group of the `len` bytes at `start` of the data.
+    async fn store(&self, start: usize, len: usize, home: PartitionId) -> Result<StoredPart> {
+        let (inner, inode) = (self.inner, self.inode);
+        loop {
+            inner.writable(inode).await?;
+            let capability = inode.write_capability.get();
+            let pg = inner.session.next_pg_id(home).for_append();
+            if len <= inner.options.inline_bytes_max && inner.accepts_inline(home) {
+                let mut buffer = inner.io.take_buffers(&[len]).await.remove(0);
+                buffer.set_len(len);
+                let bytes = self.fill(buffer, start, len);
+                let body = PgBody::Inline { len: small(len), crc: crc32c(&bytes) };
+                let descriptor = PgDescriptor { pg, body };
+                return Ok(StoredPart { descriptor, payload: vec![bytes], capability, len });
+            }
+            let bytes = inner.options.write_back_bytes.min(len as u64);
+            let _permit = match inner.budget.try_acquire(bytes) {
+                Some(permit) => permit,
+                None => inner.sealing_until(inner.budget.acquire(bytes)).await,
+            };
+            let sealed = self.encode(start, len).await?;
+            let error = match Box::pin(inner.put_sealed(inode, &sealed, pg, self.deadline)).await {
+                Ok(descriptor) => {
+                    return Ok(StoredPart { descriptor, payload: Vec::new(), capability, len });
+                }
+                Err(StoreError::Failed(error, _)) => return Err(error),
+                Err(StoreError::Smaller(error)) => error,
+                Err(StoreError::Rewrite | StoreError::UseBlocks) => inner.rpc.timed_out(),
+            };
+            self.wait(Cause::Repeating("an append is being stored again"), 0, error).await?;
+        }
+    }
+
+    async fn encode(&self, start: usize, len: usize) -> Result<Sealed> {
+        let inner = self.inner;
+        let geometry = loop {
+            match inner.geometry() {
+                Some(geometry) => break geometry,
+                None => inner.wait_for_devices().await?,
+            }
+        };
+        let layout =
+            PgLayout::fit(geometry, len, chunk_log2_for(len, 1)).with_codec(inner.rpc.map().codec);
+        let block_bytes = layout.block_bytes();
+        let mut blocks = inner.io.take_buffers(&vec![block_bytes; layout.geometry.total()]).await;
+        let parity = blocks.split_off(layout.geometry.data());
+        let data = blocks.into_iter().enumerate().map(|(index, block)| {
+            let before = len.min(index * block_bytes);
+            self.fill(block, start + before, block_bytes.min(len - before))
+        });
+        Ok(Sealed::new(layout, data.collect(), parity)?)
+    }
+
+    /// The `len` bytes at `start` of the data.
+    fn slices(&self, mut start: usize, mut len: usize) -> impl Iterator<Item = &[u8]> {
+        self.datas.iter().map(move |data| {
+            let skipped = start.min(data.len());
+            let taken = len.min(data.len() - skipped);
+            (start, len) = (start - skipped, len - taken);
+            &data[skipped..skipped + taken]
+        })
+    }
+
+    /// Fills a buffer with the `len` bytes at `start` of the data, and then with zeros.
+    fn fill(&self, mut buffer: BufMut, start: usize, len: usize) -> Buf {
+        let mut at = 0;
+        for slice in self.slices(start, len) {
+            copy(&mut buffer[at..at + slice.len()], slice);
+            at += slice.len();
+        }
+        buffer[at..].fill(0);
+        buffer.freeze()
+    }
+
+    /// Has a part committed at `end` or later in that region. Returns false if its group is not
+    /// in the file and never will be.
+    async fn commit(&self, part: &StoredPart, end: u64) -> Result<bool> {
+        let (inner, inode, pg) = (self.inner, self.inode, part.descriptor.pg);
+        let mtime_ns = inner.rt().wall().0;
+        let request = part.request(inode.epoch.get(), end, mtime_ns);
+        let (mut attempt, mut is_repeated) = (0, false);
+        loop {
+            let sent_at = inner.rt().now();
+            let next = |is_retry: bool| {
+                is_repeated |= is_retry;
+                request.clone()
+            };
+            let error = match inner.rpc.call_with(pg.home, next).await {
+                Ok(reply) => {
+                    let reply: AppendReply = meta::decode(&reply.body)?;
+                    self.note_end(&reply, sent_at);
+                    return self.conclude(reply.outcome(), pg.home, mtime_ns, is_repeated);
+                }
+                Err(error) => error,
+            };
+            match &error {
+                Error::NoSpace if !part.payload.is_empty() => {
+                    inner.mark_inline_full(pg.home);
+                    return Ok(false);
+                }
+                Error::NoSpace => {}
+                // Corrupt: the inline data was corrupted in transit.
+                error if error.is(Code::SlotAhead) || error.is(Code::Corrupt) => {}
+                error if error.is(Code::StaleFile) && inner.reopen_after_restart(inode).await => {}
+                _ => return Err(error),
+            }
+            self.wait(Cause::Failed(&error), attempt, error.clone()).await?;
+            attempt += 1;
+        }
+    }
+
+    /// Adopts the end of the file. A size that lags behind it is raised like that of any write.
+    fn note_end(&self, reply: &AppendReply, sent_at: Instant) {
+        let (inode, epoch) = (self.inode, TruncateEpoch(reply.epoch));
+        let state = FileState { epoch: reply.epoch, size: reply.size, ..FileState::default() };
+        inode.apply_state(&state, sent_at, self.inner.rt().now());
+        inode.size_max.set(reply.size_max.min(i64::MAX.cast_unsigned()));
+        inode.maps.borrow_mut().invalidate();
+        if epoch == inode.epoch.get() {
+            inode.committed_end.set(inode.committed_end.get().max((epoch, reply.end)));
+            inode.note_write(reply.end);
+        }
+    }
+
+    fn conclude(
+        &self,
+        outcome: AppendOutcome,
+        home: PartitionId,
+        mtime_ns: i64,
+        is_repeated: bool,
+    ) -> Result<bool> {
+        let (inner, inode) = (self.inner, self.inode);
+        match outcome {
+            // A pending mtime is older, and must not replace that of the append.
+            AppendOutcome::Done
+                if home != inner.record_partition(inode.fid) || inode.mtime_ns.get() != 0 =>
+            {
+                inode.mtime_ns.set(mtime_ns.max(inode.mtime_ns.get()));
+            }
+            AppendOutcome::Expired if is_repeated => return Err(unknown_outcome()),
+            _ => {}
+        }
+        if inode.has_unsent_writes() {
+            inner.plan_write_back(inode);
+        }
+        Ok(outcome == AppendOutcome::Done)
+    }
+
+    /// Appends as older servers require: reserves a range, and writes it.
+    async fn write_reserved(&mut self) -> Result<()> {
+        let mut at = self.reserve(self.len as u64).await?;
+        let len = self.inode.writable_len(at, self.len)?;
+        for slice in self.slices(0, len) {
+            self.inner.write(self.inode, at, slice).await?;
+            at += slice.len() as u64;
+        }
+        self.done = len;
+        // Other hosts read zeros in the range until the data is committed.
+        self.inner.flush(self.inode).await
+    }
+
+    /// Reserves `len` bytes at the end of the file, or as many as the maximum file size allows, and
+    /// returns their offset.
+    ///
+    /// The server reserves at the size that it knows. This client's writes may extend beyond that
+    /// and must not be overwritten, so the request includes their end.
+    async fn reserve(&self, len: u64) -> Result<u64> {
+        let (inode, mut attempt) = (self.inode, 0);
+        loop {
+            let epoch = inode.epoch.get();
+            let state = self.inner.update_size(inode, inode.unacked_end.get(), len, false).await?;
+            // The file was truncated, so the server ignored the size in the request.
+            let was_truncated = state.epoch > epoch.0 && inode.dirty_end() > state.append_at;
+            // A write went past the reserved offset meanwhile.
+            let is_passed = inode.unacked_end.get() > state.append_at;
+            attempt += 1;
+            if !(was_truncated || is_passed) || attempt == RESERVE_ATTEMPTS {
+                return Ok(state.append_at);
+            }
+        }
+    }
+}
+
+impl StoredPart {
+    fn request(&self, epoch: TruncateEpoch, end: u64, mtime_ns: i64) -> Request {
+        let commit = Commit {
+            capability: self.capability,
+            epoch,
+            size_raise: 0,
+            mtime_ns,
+            closes: 0,
+            stage: OpId(0),
+            packed: Vec::new(),
+            descriptor: self.descriptor.clone(),
+            participants: Vec::new(),
+            fragments: vec![Fragment { offset: end, pg_offset: 0, len: small(self.len) }],
+        };
+        Request { payload: self.payload.clone(), ..Request::new(Kind::Append, commit.encode()) }
+    }
+}
+
+fn small(len: usize) -> u32 {
+    u32::try_from(len).unwrap_or(u32::MAX)
+}
+
+/// Repeating such an append could duplicate it.
+fn unknown_outcome() -> Error {
+    let detail = "the reply to an append was lost for too long; the file may or may not contain it";
+    Error::errno_of(libc::ETIMEDOUT, detail)
+}
