@@ -373,8 +373,16 @@ impl Filesystem for Bbfs {
             if owner.is_some() { Interruptible::Normally } else { Interruptible::OnlyFatally };
         // A request of the page cache may come from a page fault, or from a thread of the kernel.
         let payer = owner.and_then(|_| self.0.callers.payer_of(request));
-        self.on_file((request, how), handle, (reply, self.0.clone()), move |call| {
-            call.read(offset, size as usize, payer)
+        let pid = request.pid();
+        self.on_file((request, how), handle, (reply, self.0.clone()), async move |call| {
+            if owner.is_some() {
+                call.before_direct_transfer(offset, size as usize).await;
+            }
+            let (buffer, len) = call.read(offset, size as usize, payer).await?;
+            if offset == 0 {
+                call.report_self_copy(pid, &buffer[..len])?;
+            }
+            Ok((buffer, len))
         });
     }
 
@@ -394,8 +402,14 @@ impl Filesystem for Bbfs {
         buffer[..len].copy_from_slice(data);
         let flags = (!write_flags.contains(WriteFlags::FUSE_WRITE_CACHE)).then_some(flags.0);
         let payer = flags.and_then(|_| self.0.callers.payer_of(request));
-        self.on_file(normally(request), handle, reply, move |call| {
-            call.write(buffer, len, offset, flags, payer)
+        // A program repeats a write after `EINTR`, and an interrupted append may have succeeded.
+        let appends = flags.is_some_and(|flags| flags & libc::O_APPEND != 0);
+        let how = if appends { Interruptible::OnlyFatally } else { Interruptible::Normally };
+        self.on_file((request, how), handle, reply, async move |call| {
+            if flags.is_some() {
+                call.before_direct_transfer(offset, len).await;
+            }
+            call.write(buffer, len, offset, flags, payer).await
         });
     }
 

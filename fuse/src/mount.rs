@@ -33,6 +33,8 @@ pub struct Mount {
     pub callers: Callers,
     pub invalidator: Invalidator,
     pub buffers: Buffers,
+    /// This host's mount point of the backing file system, or empty if it is not configured.
+    pub backing_path: String,
     /// How long the kernel may cache names and attributes.
     pub entry_timeout: Duration,
     /// True if the kernel allows shared mappings of files that bypass the page cache (Linux 6.6).
@@ -51,6 +53,7 @@ impl Mount {
             callers: Callers::new(settings.track_job),
             invalidator: Invalidator::new(options.inodes),
             buffers: Buffers::default(),
+            backing_path: settings.mount_point.clone(),
             entry_timeout: settings.entry_timeout,
             can_map_direct_files: AtomicBool::new(false),
         }))

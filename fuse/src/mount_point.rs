@@ -83,7 +83,12 @@ impl MountPoint {
 
     /// True if the directory is in a Burstbay mount.
     pub fn is_in_use(&self) -> bool {
-        let (table, device) = (std::fs::read("/proc/self/mountinfo"), device_of(&self.path));
+        Self::covers(&self.path)
+    }
+
+    /// True if `path` is in a Burstbay mount.
+    pub fn covers(path: &Path) -> bool {
+        let (table, device) = (std::fs::read("/proc/self/mountinfo"), device_of(path));
         let is_it = |line: &str| {
             line.split(' ').nth(2) == device.as_deref() && line.contains(&format!(" - {TYPE} "))
         };

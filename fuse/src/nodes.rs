@@ -71,6 +71,8 @@ pub struct Node {
     pub opens: u32,
     pub writers: u32,
     pub cached_opens: u32,
+    /// Number of opens through which a mapping can make pages dirty.
+    pub mappable_opens: u32,
     /// The contents in the kernel's page cache, if they are known.
     pub version: Option<ContentsVersion>,
     /// The values of [`Nodes::clock`] at the last change through this mount, and the last lookup.

@@ -12,6 +12,9 @@ use tempfile::TempDir;
 
 use super::{artifact, is_root, not_run};
 
+/// If this variable is set, every [`TestMount`] behaves as on a kernel before Linux 6.6.
+pub const OLD_KERNEL_VARIABLE: &str = "BB_TEST_OLD_FUSE";
+
 /// The path of `bbfs`, which is built on first use.
 pub fn bbfs() -> PathBuf {
     static BUILT: Once = Once::new();
@@ -45,10 +48,30 @@ impl TestMount {
     /// Mounts `cluster`, with `arguments` for `bbfs`.
     #[track_caller]
     pub fn new(cluster: &LocalCluster, arguments: &[&str]) -> Self {
+        Self::start(cluster, arguments, std::env::var_os(OLD_KERNEL_VARIABLE).is_some())
+    }
+
+    /// Like [`Self::new`], without the FUSE capabilities of Linux 6.6 and later.
+    #[track_caller]
+    pub fn on_old_kernel(cluster: &LocalCluster, arguments: &[&str]) -> Self {
+        Self::start(cluster, arguments, true)
+    }
+
+    #[track_caller]
+    fn start(cluster: &LocalCluster, arguments: &[&str], is_old_kernel: bool) -> Self {
         bbfs();
         let directory = public_directory();
+        let mut command = cluster.client_command("bbfs");
+        if is_old_kernel {
+            let [source, shim] =
+                ["old_fuse.c", "old_fuse.so"].map(|name| directory.path().join(name));
+            std::fs::write(&source, include_str!("old_fuse.c")).expect("writes");
+            output_of(Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&shim).arg(source));
+            command.env("LD_PRELOAD", shim);
+        }
         let path = directory.path().join(directory.path().file_name().expect("a name"));
-        Self { mount: Mount::start(cluster, &path, arguments).expect("mounts"), directory }
+        let mount = Mount::start_with(command.args(arguments), cluster, &path).expect("mounts");
+        Self { mount, directory }
     }
 
     /// A path in the mount.

@@ -74,6 +74,10 @@ impl Call {
         attributes.gid = host_id(attributes.gid, &self.mount.callers.groups)?;
         lock(&self.mount.nodes).note_change(id);
         if let Some(size) = size {
+            // An open with `O_TRUNC` passes no handle.
+            if size == 0 && handle.is_none() {
+                self.refuse_self_copy(id)?;
+            }
             let open = handle.and_then(|handle| self.worker.file(handle).ok());
             match open.filter(|open| open.is_writable()) {
                 Some(open) => open.file.truncate(size).await,

@@ -1,8 +1,8 @@
 //! Reads and writes open files.
 
 use std::ops::Range;
-use std::rc::Rc;
 use std::sync::Mutex;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bb_client::Meter;
@@ -12,11 +12,6 @@ use super::{FileCall, errno};
 use crate::attributes::to_kernel;
 use crate::caller::Payer;
 use crate::mount::lock;
-
-/// Buffered writes are sent after this time, so that a log can be followed from another host.
-const WRITE_BACK_DELAY: Duration = Duration::from_secs(5);
-/// An append has already raised the size, so other hosts read zeros until it is sent.
-const APPEND_DELAY: Duration = Duration::from_millis(2);
 
 /// Number of buffers that are kept for reuse.
 const SPARE_BUFFERS_MAX: usize = 16;
@@ -50,6 +45,25 @@ impl FileCall {
         }
     }
 
+    /// Makes the kernel send the pages in `range` that a mapping has changed.
+    async fn collect_mapped_pages(&self, range: Range<u64>) {
+        let id = self.open.node;
+        if lock(&self.mount.nodes).get(id).is_some_and(|node| node.mappable_opens > 0) {
+            let _ = self.mount.invalidator.pages(id, range).await;
+        }
+    }
+
+    /// Prepares a transfer that bypasses the page cache. Before Linux 6.6, the kernel leaves dirty
+    /// pages in its range, which a read would miss and which would later undo a write.
+    pub async fn before_direct_transfer(&self, offset: u64, len: usize) {
+        if !self.open.is_cached
+            && !self.mount.can_map_direct_files.load(Ordering::Relaxed)
+            && lock(&self.mount.nodes).get(self.open.node).is_some_and(|node| node.cached_opens > 0)
+        {
+            self.collect_mapped_pages(offset..offset + len as u64).await;
+        }
+    }
+
     /// Returns the node's attributes with the current size. That needs no backing file system.
     pub async fn refresh_size(self) -> Result<(FileAttr, Duration), Errno> {
         let size = self.open.file.size().await.map_err(errno)?;
@@ -65,7 +79,7 @@ impl FileCall {
 
     /// Returns a buffer and the number of bytes in it. Without a payer, the opener is charged.
     pub async fn read(
-        self,
+        &self,
         offset: u64,
         len: usize,
         payer: Option<Payer>,
@@ -105,7 +119,6 @@ impl FileCall {
         };
         self.mount.buffers.give_back(buffer);
         let written = written.map_err(errno)? as u64;
-        self.write_back_later(if has(libc::O_APPEND) { APPEND_DELAY } else { WRITE_BACK_DELAY });
         if has(libc::O_DSYNC) {
             file.fsync().await.map_err(errno)?;
         }
@@ -119,21 +132,6 @@ impl FileCall {
             drop(self.mount.invalidator.pages(self.open.node, range));
         }
         u32::try_from(written).map_err(|_| Errno::EIO)
-    }
-
-    /// Sends the buffered writes after `delay`, unless that is planned already.
-    fn write_back_later(&self, delay: Duration) {
-        if self.open.has_timer.replace(true) {
-            return;
-        }
-        let (open, due) = (Rc::downgrade(&self.open), self.worker.rt.sleep(delay));
-        self.worker.rt.spawn(async move {
-            due.await;
-            let Some(open) = open.upgrade() else { return };
-            open.has_timer.set(false);
-            // The next fsync or close reports an error.
-            let _ = open.file.write_back().await;
-        });
     }
 
     /// Also makes the data that other hosts have synced visible, as MPI-IO requires.
@@ -152,6 +150,7 @@ impl FileCall {
 
     pub async fn seek(self, offset: i64, whence: i32) -> Result<i64, Errno> {
         let offset = u64::try_from(offset).map_err(|_| Errno::ENXIO)?;
+        self.collect_mapped_pages(offset..u64::MAX).await;
         let found = match whence {
             libc::SEEK_DATA => self.open.file.seek_data(offset).await,
             libc::SEEK_HOLE => self.open.file.seek_hole(offset).await,

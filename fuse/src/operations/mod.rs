@@ -7,6 +7,7 @@ mod io;
 mod locks;
 mod names;
 mod opens;
+mod self_copy;
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -5,7 +5,7 @@
 //! the kernel repeats the call once. So that the second attempt cannot lose the same race, its
 //! lookup opens the file at once and parks it for the open that follows.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -30,8 +30,6 @@ pub struct OpenFile {
     pub node: u64,
     /// True if reads and writes go through the page cache.
     pub is_cached: bool,
-    /// True while a background write-back is planned.
-    pub has_timer: Cell<bool>,
     /// The owners that have locked through this open. The kernel does not release the locks of an
     /// open file description.
     pub lock_owners: RefCell<BTreeSet<u64>>,
@@ -40,6 +38,11 @@ pub struct OpenFile {
 impl OpenFile {
     pub fn is_writable(&self) -> bool {
         self.file.flags() & libc::O_ACCMODE != libc::O_RDONLY
+    }
+
+    /// True if the access mode allows a mapping that writes to the file.
+    fn is_mappable(&self) -> bool {
+        self.file.flags() & libc::O_ACCMODE == libc::O_RDWR
     }
 }
 
@@ -131,7 +134,7 @@ impl Call {
         if let Some(file) = parked.filter(|file| {
             file.fid() == handle.fid() && file.flags() & libc::O_ACCMODE == flags & libc::O_ACCMODE
         }) {
-            return Ok(self.register(id, file));
+            return Ok(self.register(id, file, kernel_flags));
         }
         let (name, size, named) = {
             let mut nodes = lock(&self.mount.nodes);
@@ -167,7 +170,7 @@ impl Call {
             retries.0.retain(|_, retry| now() < retry.expires);
             retries.0.insert(pid, Retry { name, flags, expires: now() + RETRY_TIME });
         }
-        Ok(self.register(id, Rc::new(opened?)))
+        Ok(self.register(id, Rc::new(opened?), kernel_flags))
     }
 
     async fn open_by_handle(&self, flags: i32, executes: bool) -> Result<File, Errno> {
@@ -210,19 +213,20 @@ impl Call {
             return Err(Errno::ESTALE);
         }
         let found = self.found(name, &entry, self.worker.index);
-        let (handle, flags) = self.register(found.attributes.ino.0, Rc::new(file));
+        let (handle, flags) = self.register(found.attributes.ino.0, Rc::new(file), kernel_flags);
         Ok((Found { attributes_ttl: Duration::ZERO, ..found }, handle, flags))
     }
 
     /// Records an open, and decides how the kernel caches it. See decision 34.
-    fn register(&self, id: u64, file: Rc<File>) -> (FileHandle, FopenFlags) {
+    fn register(&self, id: u64, file: Rc<File>, kernel_flags: i32) -> (FileHandle, FopenFlags) {
         let is_cached = match file.flags() & libc::O_ACCMODE {
             libc::O_RDONLY => true,
             libc::O_WRONLY => false,
+            // The kernel splits a cached append at a page boundary.
+            _ if kernel_flags & libc::O_APPEND != 0 => false,
             _ => !self.mount.can_map_direct_files.load(Ordering::Relaxed),
         };
-        let (has_timer, lock_owners) = Default::default();
-        let open = OpenFile { file, node: id, is_cached, has_timer, lock_owners };
+        let open = OpenFile { file, node: id, is_cached, lock_owners: RefCell::default() };
         let mut flags = FopenFlags::empty();
         if !is_cached {
             flags = FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
@@ -235,6 +239,7 @@ impl Call {
             node.opens += 1;
             node.writers += u32::from(open.is_writable());
             node.cached_opens += u32::from(is_cached);
+            node.mappable_opens += u32::from(open.is_mappable());
         }
         self.mount.invalidator.attributes(id);
         let handle = self.worker.new_handle();
@@ -261,6 +266,7 @@ impl FileCall {
     pub async fn release(self, handle: FileHandle, flock_owner: Option<u64>) -> Result<(), Errno> {
         let Self { mount, worker, open } = self;
         let (id, is_writable, is_cached) = (open.node, open.is_writable(), open.is_cached);
+        let is_mappable = open.is_mappable();
         let (file, owners) = (open.file.clone(), open.lock_owners.take());
         let mut result = Ok(());
         for owner in flock_owner
@@ -287,6 +293,7 @@ impl FileCall {
             node.opens = node.opens.saturating_sub(1);
             node.writers = node.writers.saturating_sub(is_writable.into());
             node.cached_opens = node.cached_opens.saturating_sub(is_cached.into());
+            node.mappable_opens = node.mappable_opens.saturating_sub(is_mappable.into());
         }
         if is_writable {
             nodes.note_change(id);

@@ -1,6 +1,7 @@
 //! The POSIX mount, `bbfs`. See docs/mount.md.
 
 mod failures;
+mod kernel_modes;
 mod listings;
 mod locks;
 mod programs;

@@ -1,0 +1,95 @@
+//! Detects the copy of a file onto itself, between the mount and the backing file system.
+//!
+//! The kernel gives the mount a device number of its own, so `cp` takes the two names for two files.
+//! It opens the source, and then destroys it by truncating the destination.
+
+use std::path::PathBuf;
+
+use bb_client::Client;
+use fuser::Errno;
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+
+use super::{Call, FileCall};
+use crate::caller::status_field;
+use crate::mount::{Mount, lock};
+use crate::mount_point::MountPoint;
+
+/// Number of the caller's descriptors that are examined, because each delays the worker.
+const DESCRIPTORS_MAX: usize = 256;
+
+/// A descriptor of a file on the backing file system.
+struct BackingOpen {
+    path: PathBuf,
+    is_write_only: bool,
+    size: u64,
+}
+
+impl Call {
+    /// Fails with `EBUSY` if the file has data, and the caller is reading its backing file.
+    pub(super) fn refuse_self_copy(&self, id: u64) -> Result<(), Errno> {
+        let pid = self.caller.pid;
+        let opens = backing_opens(&self.mount, &self.client, pid, id);
+        let Some(source) = opens.iter().find(|open| !open.is_write_only) else { return Ok(()) };
+        tracing::warn!(
+            pid,
+            path = ?source.path,
+            "refused to truncate a file that the process is reading on the backing file system; \
+             use `bbctl prestage` to load a file into the buffer"
+        );
+        Err(Errno::EBUSY)
+    }
+}
+
+impl FileCall {
+    /// Fails with `EIO` if the file's `first_bytes` are zeros and the reader has emptied the backing
+    /// file to write it. The copy would otherwise report success.
+    pub fn report_self_copy(&self, pid: u32, first_bytes: &[u8]) -> Result<(), Errno> {
+        if first_bytes.is_empty() || first_bytes.iter().any(|byte| *byte != 0) {
+            return Ok(());
+        }
+        let opens = backing_opens(&self.mount, &self.worker.client, pid, self.open.node);
+        let emptied = opens.iter().find(|open| open.is_write_only && open.size == 0);
+        let Some(target) = emptied else { return Ok(()) };
+        tracing::warn!(
+            pid,
+            path = ?target.path,
+            "the process is copying a file onto its own backing file, and has destroyed any data \
+             that was only there; use `bbctl sync` to copy a file to the backing file system"
+        );
+        Err(Errno::EIO)
+    }
+}
+
+/// A thread's descriptors of the backing file of the node `id`, unless that node is empty.
+fn backing_opens(mount: &Mount, client: &Client, pid: u32, id: u64) -> Vec<BackingOpen> {
+    let attributes = lock(&mount.nodes).get(id).map(|node| node.attributes);
+    let inode = attributes.filter(|file| file.size > 0).map(|file| file.inode);
+    let configured = Some(mount.backing_path.clone()).filter(|path| !path.is_empty());
+    let Some((inode, root)) = inode.zip(configured.or_else(|| client.mount_point())) else {
+        return Vec::new();
+    };
+    let examine = |entry: std::fs::DirEntry| {
+        let info =
+            mount.callers.read_proc(pid, &format!("fdinfo/{}", entry.file_name().display()))?;
+        let flags = i32::from_str_radix(status_field(&info, "flags")?, 8).ok()?;
+        // Since Linux 5.14, this rules other files out without a call to their file system.
+        let is_other = status_field(&info, "ino").is_some_and(|ino| ino.parse() != Ok(inode));
+        if is_other || flags & libc::O_PATH != 0 {
+            return None;
+        }
+        // This flag sends no request to a FUSE server, such as this one.
+        let (cached, wanted) = (AtFlags::STATX_DONT_SYNC, StatxFlags::INO | StatxFlags::SIZE);
+        let file =
+            statx(CWD, entry.path(), cached, wanted).ok().filter(|it| it.stx_ino == inode)?;
+        let top = statx(CWD, root.as_str(), cached, StatxFlags::empty()).ok()?;
+        let [device, backing] = [file, top].map(|it| (it.stx_dev_major, it.stx_dev_minor));
+        // This mount may be at the path at which the servers have the backing file system.
+        (device == backing && !MountPoint::covers(root.as_ref())).then(|| BackingOpen {
+            path: std::fs::read_link(entry.path()).unwrap_or_default(),
+            is_write_only: flags & libc::O_ACCMODE == libc::O_WRONLY,
+            size: file.stx_size,
+        })
+    };
+    let entries = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    entries.take(DESCRIPTORS_MAX).filter_map(examine).collect()
+}
