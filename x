@@ -5,6 +5,9 @@ cd "$(dirname "$0")"
 
 # Debian packages. README.md lists them too.
 BUILD_PACKAGES="gcc libc6-dev libisal-dev libmimalloc-dev pkg-config"
+# `./x demo` mounts the buffer, if this machine has FUSE.
+DEMO_PACKAGES=
+[ ! -e /dev/fuse ] || DEMO_PACKAGES="fuse3 mount"
 # `./x install` builds a static ISA-L. Without micromamba, it needs pip to download glibc 2.28.
 INSTALL_PACKAGES="make nasm binutils"
 command -v micromamba >/dev/null 2>&1 || INSTALL_PACKAGES="$INSTALL_PACKAGES python3-pip ca-certificates"
@@ -212,7 +215,7 @@ case $command in
     demo)
         case " $* " in
             *" --appliance "*) check_packages "$BUILD_PACKAGES" "$GUEST_PACKAGES" ;;
-            *) check_packages "$BUILD_PACKAGES" ;;
+            *) check_packages "$BUILD_PACKAGES" "$DEMO_PACKAGES" ;;
         esac
         ;;
     deploy-test | slurm-test)

@@ -50,7 +50,7 @@ impl Process {
 
     /// Fails if the process has already exited, so that a crash is not mistaken for the signal's
     /// effect.
-    pub(crate) fn signal(&mut self, signal: Signal) -> Result<()> {
+    pub fn signal(&mut self, signal: Signal) -> Result<()> {
         if let Some(status) = self.exit_status()? {
             return Err(format!("{} exited unexpectedly ({status})", self.name));
         }

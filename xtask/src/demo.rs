@@ -1,5 +1,6 @@
 //! `./x demo`: copies real data through a real cluster, and kills a server meanwhile. After its
-//! ejection and the rebuild, the data must survive the loss of another.
+//! ejection and the rebuild, the data must survive the loss of another. A job then runs on the
+//! cluster, is terminated and restarts.
 
 pub mod appliance;
 mod commands;
@@ -7,6 +8,7 @@ mod compare;
 mod host;
 mod keep;
 mod report;
+mod restart;
 mod source;
 mod steps;
 mod traffic;
@@ -40,6 +42,9 @@ pub struct Arguments {
     #[arg(long, value_name = "N", conflicts_with = "appliance")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=8))]
     shards: Option<u32>,
+    /// Use the programs and the preload library of an existing build, such as target/debug
+    #[arg(long, value_name = "DIRECTORY", conflicts_with = "appliance")]
+    programs: Option<PathBuf>,
     /// Run three servers in a QEMU guest, on user-space NVMe and RDMA verbs. The guest ends with
     /// the demo, so --keep is not available
     #[arg(long, conflicts_with = "keep")]
@@ -61,19 +66,16 @@ pub fn run(arguments: &Arguments) -> Outcome {
         let source = source::choose(arguments.source.as_deref(), wanted)?;
         return appliance::run(&programs, provider, &source);
     }
-    let mut build = cargo();
-    build.args(["build", "--locked", "--profile=demo", "--package=bb-server", "--package=bb-cli"]);
-    if arguments.keep {
-        build.args(["--package=bb-fuse", "--package=bb-preload"]);
-    }
-    start(&mut build)?;
+    let programs = match &arguments.programs {
+        Some(directory) => directory.canonicalize().map_err(vm::at(directory))?,
+        None => build()?,
+    };
     println!("\n== choose what to copy");
     let bytes = arguments.size.unwrap_or(1200 << 20);
     let wanted = Wanted { bytes, files_min: 2_000, files_max: 12_000 };
     let source = source::choose(arguments.source.as_deref(), wanted)?;
     source.print();
     let logs = fresh_logs()?;
-    let programs = target_directory()?.join("demo");
     let mut spec = host::spec(&programs, source.bytes, arguments.shards.unwrap_or(1))?;
     (spec.logs, spec.detachable) = (Some(logs.clone()), arguments.keep);
     if arguments.keep {
@@ -94,6 +96,15 @@ pub fn run(arguments: &Arguments) -> Outcome {
         }
         Err(message) => Err(format!("{message}\nx: logs are in {}", logs.display())),
     }
+}
+
+/// Builds the programs and the preload library, and returns their directory.
+fn build() -> Result<PathBuf, String> {
+    let packages = ["server", "cli", "fuse", "preload"].map(|name| format!("--package=bb-{name}"));
+    let mut build = cargo();
+    build.env("RUSTC_WORKSPACE_WRAPPER", root().join(".cargo/rustc-demo.sh"));
+    start(build.args(["build", "--locked", "--profile=demo"]).args(packages))?;
+    Ok(target_directory()?.join("demo"))
 }
 
 /// Creates an empty directory for the logs, which are kept if the demo fails.

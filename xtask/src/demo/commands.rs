@@ -2,10 +2,12 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 
-use bb_testkit::{LocalCluster, Process};
+use bb_testkit::{LocalCluster, Process, clock};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::Outcome;
@@ -65,7 +67,8 @@ pub struct Job {
 }
 
 impl Job {
-    fn spawn(command: &mut Command, logs: &Path, name: &str) -> Result<Self, String> {
+    /// Starts `command`. `name` identifies it in errors and names its output file in `logs`.
+    pub fn spawn(command: &mut Command, logs: &Path, name: &str) -> Result<Self, String> {
         let output = logs.join(format!("{name}.out"));
         let file = File::create(&output).map_err(at(&output))?;
         // The command prints a summary, so its informational log lines add nothing.
@@ -93,7 +96,23 @@ impl Job {
         serde_json::from_str(line).map_err(|error| format!("{name} printed '{line}': {error}"))
     }
 
-    fn finish(mut self, expected_codes: &[i32]) -> Result<String, String> {
+    /// Sends SIGTERM once the command has printed a line, and returns that line. The signal must end
+    /// the command.
+    pub fn terminate_after_a_line(mut self) -> Result<String, String> {
+        let mut line = String::new();
+        clock::wait(&format!("the output of {}", self.name), COMMAND_SECONDS, || {
+            line = fs::read_to_string(&self.output).map_err(at(&self.output))?;
+            Ok(line.ends_with('\n') || self.exit_status()?.is_some())
+        })?;
+        self.process.signal(Signal::TERM)?;
+        match self.process.wait(COMMAND_SECONDS)? {
+            status if status.signal() == Some(libc::SIGTERM) => Ok(line),
+            status => Err(format!("{} did not end by SIGTERM ({status})", self.name)),
+        }
+    }
+
+    /// Waits for the command to exit with one of `expected_codes`, and returns its output.
+    pub fn finish(mut self, expected_codes: &[i32]) -> Result<String, String> {
         let status = self.process.wait(COMMAND_SECONDS)?;
         if !status.code().is_some_and(|code| expected_codes.contains(&code)) {
             return Err(format!("{} failed ({status})", self.name));

@@ -13,11 +13,6 @@ const USING_THE_MOUNT: &str = r#"The buffer is mounted, so any program can use i
 
 /// Detaches the servers, mounts them if this machine allows it, and returns the instructions.
 pub fn leave_running(cluster: &mut LocalCluster) -> String {
-    // The demo runs without automatic sync, so that it can show dirty data.
-    let about_sync = match enable_automatic_sync(cluster) {
-        Ok(()) => String::new(),
-        Err(why) => format!("Automatic sync and purge are off: {}\n", why.trim()),
-    };
     let running = cluster.servers.iter().filter(|server| server.pid().is_some());
     let servers = running.map(Server::address).collect::<Vec<_>>().join(",");
     let mut running = cluster.servers.iter().filter(|server| server.pid().is_some());
@@ -51,18 +46,11 @@ pub fn leave_running(cluster: &mut LocalCluster) -> String {
          {programs}/bbctl cp -r SOME_DIRECTORY bb:/\n  \
          {programs}/bbctl ls -l /\n  \
          {programs}/bbctl run -- du -sh ime://data\n\
-         {about_mount}\n{about_sync}\
+         {about_mount}\n\
          The status page is http://{page}/, and the metrics are at http://{page}/metrics.\n\
          The backing file system is {directory}/bfs. To stop and remove everything:\n  \
          {unmount}kill {pids}; rm -rf {directory}"
     )
-}
-
-/// Sets the product's default thresholds.
-fn enable_automatic_sync(cluster: &LocalCluster) -> Result<(), String> {
-    [["sync-threshold", "50"], ["purge-threshold", "20"]].iter().try_for_each(|setting| {
-        output(cluster.client_command("bbadm").args(["cluster", "set"]).args(setting)).map(drop)
-    })
 }
 
 /// Starts `bbfs`, which returns once it has mounted and then outlives this process.

@@ -29,6 +29,8 @@ pub struct Report {
     pub until_full: Option<Duration>,
     /// Bytes that a comparison found missing or wrong.
     pub lost_bytes: u64,
+    /// The step that this machine cannot run, and the reason.
+    pub not_run: Option<String>,
 }
 
 impl Report {
@@ -53,5 +55,8 @@ impl Report {
         }
         println!("blocks reconstructed:                {}", self.reconstructed_blocks);
         println!("bytes lost:                          {}", self.lost_bytes);
+        if let Some(notice) = &self.not_run {
+            println!("\nNOT RUN: {notice}");
+        }
     }
 }

@@ -13,7 +13,7 @@ use super::report::{Report, Row};
 use super::source::Source;
 use super::traffic::{self, Counters};
 use super::victim::{PROBE_BYTES, Probe, Victim, find_node, written_bytes};
-use super::{appliance, keep};
+use super::{appliance, keep, restart};
 use crate::cargo::list;
 use crate::clock;
 use crate::vm::Provider;
@@ -82,6 +82,7 @@ impl<'a> Demo<'a> {
         self.restart_and_wait_for_redundancy(&second)?;
         self.sync()?;
         self.purge()?;
+        restart::run(Commands { cluster: &self.cluster, logs: self.logs }, &mut self.report)?;
         self.report.print();
         if self.report.lost_bytes > 0 {
             return Err("bytes were lost".to_owned());
