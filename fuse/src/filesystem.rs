@@ -34,6 +34,8 @@ pub struct Bbfs(pub Arc<Mount>);
 /// What a request concerns.
 enum Subject {
     Node(INodeNo),
+    /// A node whose descriptor the caller may have inherited from another user.
+    Descriptor(INodeNo),
     Name(Name),
 }
 
@@ -55,6 +57,7 @@ impl Bbfs {
             let (nodes, uid) = (lock(&mount.nodes), caller.credentials.uid);
             let target = match subject {
                 Subject::Node(id) => nodes.target(id.0, uid),
+                Subject::Descriptor(id) => nodes.target_of_descriptor(id.0, uid),
                 Subject::Name(name) => nodes.child(name, uid),
             };
             Ok((caller, target?, nodes.clock()))
@@ -198,7 +201,9 @@ impl Filesystem for Bbfs {
         match handle {
             // Only reads and seeks pass a handle, and they need only the size.
             Some(handle) => self.on_file(normally(request), handle, reply, FileCall::refresh_size),
-            None => self.on_node(request, id, reply, move |call| call.get_attributes(id.0)),
+            None => self.run((request, 0), &Subject::Descriptor(id), reply, move |call| {
+                call.get_attributes(id.0)
+            }),
         }
     }
 
@@ -229,7 +234,8 @@ impl Filesystem for Bbfs {
             atime: atime.map(to_client),
             mtime: mtime.map(to_client),
         };
-        self.on_node(request, id, reply, move |call| {
+        let subject = if handle.is_some() { Subject::Descriptor(id) } else { Subject::Node(id) };
+        self.run((request, 0), &subject, reply, move |call| {
             call.set_attributes(id.0, Changes { attributes, size, handle })
         });
     }

@@ -136,6 +136,14 @@ impl Nodes {
         Ok((Target { base: node.handle.clone(), path }, node.worker))
     }
 
+    /// Like [`Self::target`], for fstat(2) and ftruncate(2), which the kernel does not retry after
+    /// `ESTALE`. An open node serves them for any user in spite of [`REUSE_GUARD`]. A truncate's
+    /// handle proves that it concerns the new inode, and a stat changes nothing.
+    pub fn target_of_descriptor(&self, id: u64, uid: u32) -> Result<(Target, usize), Errno> {
+        let open = self.nodes.get(&id).filter(|node| node.opens > 0);
+        self.target(id, open.and_then(|node| node.reused_for.as_ref()).map_or(uid, |guard| guard.0))
+    }
+
     /// How a request names an entry of a directory, and the worker for it.
     pub fn child(&self, name: &Name, uid: u32) -> Result<(Target, usize), Errno> {
         let target = self.target(name.0, uid)?.0.child(&name.1);

@@ -5,6 +5,7 @@ mod kernel_modes;
 mod listings;
 mod locks;
 mod programs;
+mod reused_inodes;
 mod service;
 mod starting;
 mod suites;
