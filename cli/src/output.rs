@@ -20,6 +20,10 @@ pub fn client_error(error: &bb_client::Error) -> String {
         bb_client::Error::Errno { errno: libc::EIO, detail } if !detail.is_empty() => {
             format!("{}: {detail}", errno_text(libc::EIO))
         }
+        // Either the buffer or the backing file system can lack space.
+        bb_client::Error::Errno { errno: libc::ENOSPC, detail } if !detail.is_empty() => {
+            format!("{}: {detail}", errno_text(libc::ENOSPC))
+        }
         // "Invalid cross-device link" does not explain a path that leaves the backing file system.
         bb_client::Error::Errno { errno: libc::EXDEV, detail } if !detail.is_empty() => {
             detail.clone()
