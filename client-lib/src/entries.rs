@@ -29,6 +29,12 @@ impl DirectoryCursor {
     pub const fn is_done(&self) -> bool {
         self.is_done
     }
+
+    /// Continues with the names above `after`. The listing keeps its id, so that the server
+    /// replaces its cached pages.
+    pub(crate) fn restart(&mut self, after: Vec<u8>) {
+        (self.after, self.is_done) = (after, false);
+    }
 }
 
 pub(crate) fn path_op(place: Place<'_>) -> Result<OpPath> {

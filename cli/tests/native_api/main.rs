@@ -4,6 +4,7 @@
 mod configuration;
 mod conformance;
 mod descriptors;
+mod directory_positions;
 mod effects;
 mod failures;
 mod headers;

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use bb_client::{Client, DirectoryCursor};
+use bb_client::{Client, DirectoryCursor, DirectoryReader};
 use bb_proto::meta::DirEntry;
 use fuser::{Errno, FileHandle, FileType};
 
@@ -13,13 +13,10 @@ use crate::caller::Caller;
 use crate::mount::{Mount, lock};
 use crate::nodes::Target;
 
-/// The most entries in one reply. The kernel's buffer usually holds fewer.
-const REPLY_ENTRIES_MAX: usize = 256;
-
 /// An entry for the kernel: its node's id, the position after it, its type and its name.
 pub type Listed = (u64, u64, FileType, Vec<u8>);
 
-/// A directory that the kernel has open. Positions count its entries, starting with "." and "..".
+/// A directory that the kernel has open.
 pub struct OpenDirectory {
     id: u64,
     parent: u64,
@@ -27,16 +24,7 @@ pub struct OpenDirectory {
     /// The process that opened the directory. Its permissions apply to the listing.
     caller: Caller,
     client: Client,
-    page: RefCell<Page>,
-}
-
-/// The latest page of a listing.
-#[derive(Default)]
-struct Page {
-    /// The number of entries before this page, without the dots.
-    start: u64,
-    entries: Vec<DirEntry>,
-    cursor: DirectoryCursor,
+    reader: RefCell<DirectoryReader>,
 }
 
 impl Call {
@@ -62,12 +50,12 @@ impl Call {
             }
         }
         let Self { worker, caller, client, target, .. } = self;
-        let (parent, page) = (name.map_or(id, |(parent, _)| parent), RefCell::default());
+        let (parent, reader) = (name.map_or(id, |(parent, _)| parent), RefCell::default());
         let handle = worker.new_handle();
         worker
             .directories
             .borrow_mut()
-            .insert(handle, Rc::new(OpenDirectory { id, parent, target, caller, client, page }));
+            .insert(handle, Rc::new(OpenDirectory { id, parent, target, caller, client, reader }));
         Ok(FileHandle(handle))
     }
 
@@ -79,42 +67,31 @@ impl Call {
 impl OpenDirectory {
     /// Returns entries from `position` on, for the thread `pid`. None are left at the end.
     pub async fn read(&self, mount: &Mount, position: u64, pid: u32) -> Result<Vec<Listed>, Errno> {
-        let index = position.saturating_sub(2);
-        // A rewind must show the directory's current contents.
-        if position == 0 || index < self.page.borrow().start {
-            self.page.take();
+        let mut is_first = self.reader.borrow_mut().seek(position);
+        let wanted_page = || self.reader.borrow().wanted_page();
+        while let Some(cursor) = wanted_page() {
+            self.read_page(mount, pid, cursor, std::mem::take(&mut is_first)).await?;
         }
-        while self.is_after_page(index) {
-            self.read_page(mount, pid).await?;
-        }
-        let dots = [
-            (self.id, 1, FileType::Directory, b".".to_vec()),
-            (self.parent, 2, FileType::Directory, b"..".to_vec()),
-        ];
-        let (page, nodes) = (self.page.borrow(), lock(&mount.nodes));
-        let skipped = usize::try_from(index - page.start).unwrap_or(usize::MAX);
-        let entries = page.entries.iter().skip(skipped).zip(index + 3..).map(|(entry, next)| {
+        let nodes = lock(&mount.nodes);
+        let listed = |(entry, next): (&DirEntry, u64)| {
+            let id = match &entry.name[..] {
+                b"." => self.id,
+                b".." => self.parent,
+                _ => nodes.id_of(entry.inode),
+            };
             let kind = file_type(entry.kind << 12).unwrap_or(FileType::RegularFile);
-            (nodes.id_of(entry.inode), next, kind, entry.name.clone())
-        });
-        Ok(dots
-            .into_iter()
-            .filter(|dot| dot.1 > position)
-            .chain(entries)
-            .take(REPLY_ENTRIES_MAX)
-            .collect())
-    }
-
-    fn is_after_page(&self, index: u64) -> bool {
-        let page = self.page.borrow();
-        index >= page.start + page.entries.len() as u64 && !page.cursor.is_done()
-    }
-
-    async fn read_page(&self, mount: &Mount, pid: u32) -> Result<(), Errno> {
-        let (start, mut cursor) = {
-            let page = self.page.borrow();
-            (page.start + page.entries.len() as u64, page.cursor.clone())
+            (id, next, kind, entry.name.clone())
         };
+        Ok(self.reader.borrow().entries().map(listed).collect())
+    }
+
+    async fn read_page(
+        &self,
+        mount: &Mount,
+        pid: u32,
+        mut cursor: DirectoryCursor,
+        is_first: bool,
+    ) -> Result<(), Errno> {
         let mut entries =
             match self.client.read_directory(self.target.place(), &mut cursor).await.map_err(errno)
             {
@@ -140,9 +117,8 @@ impl OpenDirectory {
             &Caller { pid, ..self.caller.clone() },
             self.id,
             names,
-            start == 0,
+            is_first,
         );
-        self.page.replace(Page { start, entries, cursor });
-        Ok(())
+        self.reader.borrow_mut().add_page(entries, cursor).map_err(errno)
     }
 }

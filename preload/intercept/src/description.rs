@@ -2,13 +2,13 @@
 
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use libc::c_int;
 
 use crate::boundary::{Errno, Result, unsigned};
-use crate::file_system::{Anchor, Target};
+use crate::file_system::{Anchor, Listing, Target};
 use crate::kernel_file::KernelFile;
 use crate::layer::{File, Lock, LockKind, LockOwner, Opening};
 use crate::mapped_copy::SharedCopies;
@@ -34,6 +34,8 @@ pub struct Description {
     backing: Backing,
     /// The absolute path at the time of the open.
     path: Vec<u8>,
+    /// The listing of a directory. Its streams share it, and with it the meaning of the offset.
+    pub listing: OnceLock<Arc<Mutex<Listing>>>,
     /// The top of the stack. `None` for a directory, and with `O_PATH`.
     file: Option<Box<dyn File>>,
     is_inherited: bool,
@@ -65,6 +67,7 @@ impl Description {
         Self {
             backing,
             path,
+            listing: OnceLock::new(),
             file,
             is_inherited: false,
             is_kept: AtomicBool::new(false),

@@ -51,10 +51,13 @@ pub struct DirectoryEntry {
     pub inode: u64,
     /// The type, as in `d_type`.
     pub kind: u8,
+    /// The position of the next entry, as in `d_off`.
+    pub next: u64,
 }
 
-/// Returns the next entries of a directory, without "." and "..". No entries mean the end.
-pub type Listing = Box<dyn FnMut() -> Result<Vec<DirectoryEntry>> + Send>;
+/// Returns some entries of a directory from a position on, which is 0 for the start. No entries mean
+/// the end. The inode numbers of "." and ".." are ignored.
+pub type Listing = Box<dyn FnMut(u64) -> Result<Vec<DirectoryEntry>> + Send>;
 
 /// A new value of a timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bb_client::blocking::Client;
-use bb_client::{AttributeChanges, DirectoryCursor, Entry, Place, SetTime};
+use bb_client::{AttributeChanges, DirectoryReader, Entry, Place, SetTime};
 use bb_hosted::paths::{self, MountPoints};
 use bb_hosted::status::as_statvfs;
 use bb_hosted::{credentials, learned_mount, log, preloading};
@@ -229,19 +229,29 @@ impl FileSystem for Buffer {
 
     fn list(&self, target: &Target) -> Result<Listing> {
         let handle = token::handle(&target.anchor.as_ref().ok_or(Errno(libc::EBADF))?.token)?;
-        lock(&process().stat_ahead).begin(&target.path, &handle);
-        let mut cursor = DirectoryCursor::default();
-        Ok(Box::new(move || {
-            let entries =
-                client()?.read_directory(Place::Handle(&handle), &mut cursor).map_err(errno)?;
-            lock(&process().stat_ahead)
-                .add(&handle, entries.iter().map(|entry| entry.name.clone()));
-            let convert = |entry: bb_proto::meta::DirEntry| DirectoryEntry {
-                name: entry.name,
+        let (path, mut reader) = (target.path.clone(), DirectoryReader::default());
+        Ok(Box::new(move |position| {
+            if reader.seek(position) {
+                lock(&process().stat_ahead).begin(&path, &handle);
+            }
+            while let Some(mut cursor) = reader.wanted_page() {
+                let page = client()?.read_directory(Place::Handle(&handle), &mut cursor);
+                let entries = match page.map_err(errno) {
+                    // The directory was removed.
+                    Err(Errno(libc::ESTALE)) => return Ok(Vec::new()),
+                    entries => entries?,
+                };
+                lock(&process().stat_ahead)
+                    .add(&handle, entries.iter().map(|entry| entry.name.clone()));
+                reader.add_page(entries, cursor).map_err(errno)?;
+            }
+            let convert = |(entry, next): (&bb_proto::meta::DirEntry, u64)| DirectoryEntry {
+                name: entry.name.clone(),
                 inode: entry.inode,
                 kind: u8::try_from(entry.kind).unwrap_or(libc::DT_UNKNOWN),
+                next,
             };
-            Ok(entries.into_iter().map(convert).collect())
+            Ok(reader.entries().map(convert).collect())
         }))
     }
 

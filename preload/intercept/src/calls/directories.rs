@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 use std::ptr::null_mut;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::Ordering::{Acquire, Release};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use libc::{AT_FDCWD, c_int, c_long, c_void, dirent};
 
@@ -126,10 +127,10 @@ pub struct Stream {
 }
 
 struct State {
-    /// `None` before the first entry.
-    listing: Option<Listing>,
+    /// `None` before the first entry. This reference keeps the positions valid in a forked child.
+    listing: Option<Arc<Mutex<Listing>>>,
     ahead: VecDeque<DirectoryEntry>,
-    /// The number of entries that were returned.
+    /// The position of the next entry. As in glibc, the descriptor's offset lies after `ahead`.
     position: c_long,
     /// The entry that was returned last.
     entry: dirent,
@@ -146,7 +147,9 @@ impl Stream {
     fn create(fd: c_int) -> *mut Self {
         // SAFETY: zeros are a valid `dirent`.
         let entry = unsafe { std::mem::zeroed() };
-        let state = State { listing: None, ahead: VecDeque::new(), position: 0, entry };
+        let position = table::verified(fd).and_then(|open| open.origin(fd, libc::SEEK_CUR).ok());
+        let state =
+            State { listing: None, ahead: VecDeque::new(), position: position.unwrap_or(0), entry };
         Box::into_raw(Box::new(Self { mark: MARK, fd, state: Mutex::new(state) }))
     }
 
@@ -158,13 +161,11 @@ impl Stream {
     fn read(&self) -> Result<*mut dirent> {
         inside(|| {
             let state = &mut *self.state();
-            match &mut state.listing {
-                None => state.start(self.fd)?,
-                Some(listing) if state.ahead.is_empty() => state.ahead = listing()?.into(),
-                Some(_) => {}
+            if state.ahead.is_empty() {
+                state.refill(self.fd)?;
             }
             let Some(next) = state.ahead.pop_front() else { return Ok(null_mut()) };
-            state.position += 1;
+            state.position = next.next.cast_signed();
             let entry = &mut state.entry;
             let name = entry.d_name.get_mut(..=next.name.len()).ok_or(Errno(libc::ENAMETOOLONG))?;
             for (out, byte) in name.iter_mut().zip(next.name.iter().chain(&[0])) {
@@ -177,25 +178,40 @@ impl Stream {
         })
     }
 
-    /// Restarts the listing, and skips `position` entries.
     fn seek(&self, position: c_long) {
-        let mut state = self.state();
-        (state.listing, state.position) = (None, 0);
-        drop(state);
-        (0..position)
-            .take_while(|_| self.read().is_ok_and(|entry| !entry.is_null()))
-            .for_each(drop);
+        // seekdir(3) cannot fail. The next read reports a bad descriptor.
+        let _ = inside(|| {
+            let mut state = self.state();
+            state.ahead.clear();
+            state.position = position;
+            let open = table::verified(self.fd).ok_or(Errno(libc::EBADF))?;
+            open.seek(self.fd, position, libc::SEEK_SET)
+        });
     }
 }
 
 impl State {
-    fn start(&mut self, fd: c_int) -> Result<()> {
+    /// Reads entries at the descriptor's offset, and advances it.
+    fn refill(&mut self, fd: c_int) -> Result<()> {
         let open = table::verified(fd).ok_or(Errno(libc::EBADF))?;
-        let inode = open.placeholder().ok_or(Errno(libc::EBADF))?.header().inode;
-        self.listing = Some(process::file_system()?.list(&open.target()?)?);
-        let entry =
-            |name: &[u8], inode| DirectoryEntry { name: name.to_vec(), inode, kind: libc::DT_DIR };
-        self.ahead = [entry(b".", inode), entry(b"..", UNKNOWN_INODE)].into();
+        let header = open.placeholder().ok_or(Errno(libc::EBADF))?.header();
+        let listing = match self.listing.take() {
+            Some(listing) => listing,
+            None => Arc::new(Mutex::new(process::file_system()?.list(&open.target()?)?)),
+        };
+        let listing = self.listing.insert(open.listing.get_or_init(|| listing).clone());
+        let mut list = listing.lock().unwrap_or_else(PoisonError::into_inner);
+        self.ahead = list(header.offset.load(Acquire))?.into();
+        if let Some(last) = self.ahead.back() {
+            header.offset.store(last.next, Release);
+        }
+        for entry in &mut self.ahead {
+            match &entry.name[..] {
+                b"." => entry.inode = header.inode,
+                b".." => entry.inode = UNKNOWN_INODE,
+                _ => {}
+            }
+        }
         Ok(())
     }
 }
