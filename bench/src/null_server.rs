@@ -59,7 +59,7 @@ impl NullServer {
                 session: 1,
                 tick: 1,
                 lease_ms: 1_000_000_000,
-                mount_point: String::new(),
+                ..SessionOpenReply::default()
             }),
             Kind::Namespace => {
                 let capability = Capability {

@@ -18,7 +18,7 @@ pub struct BatchJob {
 impl BatchJob {
     /// The job that this process's environment names.
     pub fn of_this_process() -> Option<Self> {
-        Self::from_variables(|name| std::env::var(name).ok())
+        Self::from_variables(|name| Some(text_of(std::env::var_os(name)?.as_encoded_bytes())))
     }
 
     /// The job that an environment names, in the format of `/proc/PID/environ`.
@@ -27,7 +27,7 @@ impl BatchJob {
             let mut entries = environ.split(|byte| *byte == 0);
             let value =
                 entries.find_map(|e| e.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
-            str::from_utf8(value).ok().map(str::to_owned)
+            Some(text_of(value))
         })
     }
 
@@ -43,6 +43,11 @@ impl BatchJob {
     }
 }
 
+/// An id that is not UTF-8 is escaped, so that two such ids stay distinct.
+fn text_of(value: &[u8]) -> String {
+    str::from_utf8(value).map_or_else(|_| value.escape_ascii().to_string(), str::to_owned)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -55,7 +60,7 @@ mod tests {
         assert_eq!(job(b"SLURM_JOB_ID=\0PBS_JOBID=9[2].head"), Some(("9[2].head".into(), None)));
         assert_eq!(job(b"SLURM_JOB_ID=17\0SLURM_STEP_ID=x\0"), Some(("17".into(), None)));
         assert_eq!(job(b"SLURM_JOB_IDS=1\0X=SLURM_JOB_ID=2\0SLURM_STEP_ID=3\0"), None);
-        assert_eq!(job(b"SLURM_JOB_ID=\xff\0"), None);
+        assert_eq!(job(b"SLURM_JOB_ID=\xff\0"), Some((r"\xff".into(), None)));
         let long = format!("SLURM_JOB_ID=a{}", "é".repeat(100));
         assert_eq!(job(long.as_bytes()).unwrap().0.len(), 63);
     }

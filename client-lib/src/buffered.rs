@@ -44,7 +44,8 @@ impl Client {
         partition: PartitionId,
         directory: &[u8],
     ) -> Result<Option<Vec<Vec<u8>>>> {
-        let (credentials, directory) = ((*self.credentials).clone(), directory.to_vec());
+        let credentials = self.inner.session.identity.credentials(&self.credentials);
+        let directory = directory.to_vec();
         let (mut list, mut paths) = (BufferedList { credentials, directory, after: None }, vec![]);
         loop {
             let request = Request::new(Kind::BufferedList, meta::encode(&list));

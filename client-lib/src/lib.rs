@@ -25,6 +25,7 @@ mod error;
 mod evicted_inodes;
 mod file;
 mod holes;
+mod identity;
 mod inode;
 mod locks;
 pub mod lost;

@@ -292,7 +292,7 @@ impl Inner {
             session: number.id.0,
             sequence: number.sequence,
             acknowledged: self.session.acknowledged(),
-            credentials: credentials.clone(),
+            credentials: self.session.identity.credentials(credentials),
             owner: None,
             sent_tick: self.rpc.tick().0,
             is_retry: false,
@@ -300,14 +300,14 @@ impl Inner {
             with_entry: detail != ReplyDetail::Attributes,
             with_xattr_names: detail == ReplyDetail::EntryAndXattrNames,
             keeps_ctime: true,
-            op: Some(op),
+            op: Some(self.session.identity.request(op)),
         };
         let build = |is_retry| {
             request.is_retry = is_retry;
             Request::new(Kind::Namespace, meta::encode(&request))
         };
         let reply = self.rpc.call_with(self.session.partition(), build).await?;
-        Ok(meta::decode(&reply.body)?)
+        Ok(self.session.identity.reply(meta::decode(&reply.body)?))
     }
 
     /// Repeats all opens of the file in the current session.

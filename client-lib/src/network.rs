@@ -100,6 +100,8 @@ impl Client {
         let pool = buffer_pool(pool_bytes)?;
         let (rt, caller) = (executor.rt(), transport(executor, ring, &pool, &options)?);
         let addresses = addresses.iter().map(|a| Address::from(a.as_str())).collect();
-        Self::connect(rt, pool, Rc::new(caller), addresses, options).await
+        Self::connect(rt, pool, Rc::new(caller), addresses, options)
+            .await
+            .map(Self::with_process_ids)
     }
 }

@@ -85,6 +85,7 @@ async fn start(
             session: number.id.0,
             sequence: number.sequence,
             refresh: spec.refresh,
+            uid: Some(opened.credentials.uid),
         });
         let partition = inner.record_partition(inode.fid);
         match inner.rpc.call(partition, &Request::new(Kind::FileOperation, body)).await {

@@ -11,6 +11,7 @@ use bb_proto::meta::{self, SessionOpen, SessionOpenReply, SessionRenew, SessionR
 use bb_proto::{Code, Kind, PartitionId, PgId, SessionId, Tick, partition_of_session};
 
 use crate::error::Result;
+use crate::identity::Identity;
 use crate::options::ClientOptions;
 use crate::rpc::{Request, Rpc};
 use crate::usage::Meters;
@@ -30,6 +31,7 @@ pub(crate) struct Session {
     next_pg: Cell<u32>,
     /// The mount point of the backing file system, as the server reported it.
     pub mount_point: RefCell<String>,
+    pub identity: Identity,
     /// The usage outlives a lost session, and is reported in the next one.
     pub meters: Meters,
     is_reporting: Cell<bool>,
@@ -62,6 +64,7 @@ impl Session {
             in_flight: RefCell::default(),
             next_pg: Cell::new(1),
             mount_point: RefCell::default(),
+            identity: Identity::default(),
             meters: Meters::default(),
             is_reporting: Cell::new(false),
         });
@@ -92,6 +95,7 @@ impl Session {
         self.next.set(1);
         self.lease.set(Duration::from_millis(u64::from(reply.lease_ms.max(300))));
         self.id.set(SessionId(reply.session));
+        self.identity.authenticated.set(reply.uid.zip(reply.gid));
         if !reply.mount_point.is_empty() {
             self.mount_point.replace(reply.mount_point);
         }

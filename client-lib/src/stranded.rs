@@ -109,7 +109,8 @@ impl Client {
 
     async fn discard(&self, fid: Fid, even_if_clean: bool) -> Result<()> {
         let request = |is_retry| {
-            let (credentials, fid) = ((*self.credentials).clone(), fid.into());
+            let credentials = self.inner.session.identity.credentials(&self.credentials);
+            let fid = fid.into();
             let body = meta::encode(&StrandedDiscard { credentials, fid, is_retry, even_if_clean });
             Request { server_wait: SERVER_WAIT, ..Request::new(Kind::StrandedDiscard, body) }
         };
@@ -122,7 +123,8 @@ impl Client {
         after: Option<PFid>,
         only: Option<PFid>,
     ) -> Result<StrandedListReply> {
-        let (credentials, session) = ((*self.credentials).clone(), self.inner.session.id().0);
+        let credentials = self.inner.session.identity.credentials(&self.credentials);
+        let session = self.inner.session.id().0;
         let body = meta::encode(&StrandedList { credentials, session, after, only });
         let request =
             Request { server_wait: SERVER_WAIT, ..Request::new(Kind::StrandedList, body) };

@@ -621,6 +621,12 @@ impl Filesystem for Bbfs {
     }
 
     fn getxattr(&self, request: &Request, id: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        if name == mount_control::CLUSTER_XATTR {
+            let mount = self.0.clone();
+            return self.0.workers.send(0, async move |worker| {
+                XattrReply(reply, size).send(Ok(mount.describe_cluster(&worker.client)));
+            });
+        }
         let name = name.as_bytes().to_vec();
         self.on_node(request, id, XattrReply(reply, size), move |call| call.get_xattr(id.0, name));
     }

@@ -1,8 +1,7 @@
 //! Translates user and group ids if the mount runs in a user namespace, as in a rootless container.
 //! The kernel uses the namespace's ids, and the cluster uses the host's.
 
-/// The id that Linux shows for an owner who has none in a namespace.
-const OVERFLOW_ID: u32 = 65_534;
+use bb_proto::meta::OVERFLOW_ID;
 
 /// The ranges of a `uid_map` or `gid_map`: first id inside, first id outside, and length.
 pub struct IdMap(Vec<[u32; 3]>);

@@ -35,6 +35,8 @@ pub struct Mount {
     pub buffers: Buffers,
     /// This host's mount point of the backing file system, or empty if it is not configured.
     pub backing_path: String,
+    /// The configured servers.
+    pub servers: Vec<String>,
     /// How long the kernel may cache names and attributes.
     pub entry_timeout: Duration,
     /// True if the kernel allows shared mappings of files that bypass the page cache (Linux 6.6).
@@ -54,6 +56,7 @@ impl Mount {
             invalidator: Invalidator::new(options.inodes),
             buffers: Buffers::default(),
             backing_path: settings.mount_point.clone(),
+            servers: settings.servers.clone(),
             entry_timeout: settings.entry_timeout,
             can_map_direct_files: AtomicBool::new(false),
         }))

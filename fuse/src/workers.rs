@@ -220,7 +220,7 @@ fn run(
             ClientOptions { job: 0, batch_job: None, ..settings.options() },
             settings.pool_bytes(),
         );
-        let client = Box::pin(connect).await.map_err(failed)?.with_xattr_names();
+        let client = Box::pin(connect).await.map_err(failed)?.with_cluster_ids().with_xattr_names();
         let root = client.lookup(Place::Path(b"/")).await.map_err(|error| match error.errno() {
             libc::EOPNOTSUPP => "the servers are too old for a mount; upgrade them".to_owned(),
             _ => format!("cannot read the root directory: {error}"),

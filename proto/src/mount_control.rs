@@ -1,4 +1,5 @@
-//! The ioctl through which `ime-ctl` uses a mount's connections.
+//! The ioctl through which `ime-ctl` uses a mount's connections, and the attribute in which a mount
+//! names its cluster.
 //!
 //! The argument is a buffer of [`BUFFER_BYTES`]. It holds a [`Request`] before the call and a
 //! [`Reply`] after it, each preceded by its length as a varint.
@@ -13,6 +14,24 @@ pub const BUFFER_BYTES: usize = 4096;
 pub const IOCTL: u32 = 0xD000_BB01;
 /// The longest [`Reply::detail`], which leaves room for the other fields.
 const DETAIL_BYTES_MAX: usize = 2048;
+
+/// The extended attribute of every file in a mount that holds an encoded [`MountedCluster`]. The
+/// kernel checks no permission in this namespace, so reading it needs no reply from a server.
+pub const CLUSTER_XATTR: &str = "system.burstbay.cluster";
+
+/// The cluster behind a mount.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct MountedCluster {
+    /// The cluster's UUID.
+    #[prost(bytes = "vec", tag = "1")]
+    pub uuid: Vec<u8>,
+    /// Addresses of its servers, from the mount's settings and from its cluster map.
+    #[prost(string, repeated, tag = "2")]
+    pub servers: Vec<String>,
+    /// The mount point of the backing file system. Empty if it is unknown.
+    #[prost(string, tag = "3")]
+    pub bfs_mount_point: String,
+}
 
 /// A request to the mount.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -78,7 +97,7 @@ pub struct Reply {
     /// The file's id.
     #[prost(message, optional, tag = "4")]
     pub fid: Option<PFid>,
-    /// The file's size, bytes by state, pin and conflict.
+    /// The file's size, bytes by state, slices, pin and conflict.
     #[prost(message, optional, tag = "5")]
     pub state: Option<FileState>,
 }

@@ -7,7 +7,7 @@
 //! as.
 
 use bb_mutants::Mutant;
-use bb_proto::meta::Credentials;
+use bb_proto::meta::{Credentials, IDENTITY_DETAIL, OVERFLOW_ID};
 use bb_proto::{Capability, Code, Failure, Fid, Permission, PgId, Rights};
 use bb_transport::{Peer, Role};
 
@@ -120,12 +120,24 @@ pub fn log_command(peer: &Peer, action: &str, verdict: &Result<(), Failure>) {
     }
 }
 
-/// Returns the owner of a new session or operation.
+/// Returns the owner of a new session.
 ///
 /// # Errors
 /// [`Code::Denied`] if authentication is on and the connection is not authenticated.
 pub fn owner(shared: &Shared, peer: &Peer) -> Result<Option<u32>, Failure> {
     authenticated_uid(shared, peer)
+}
+
+/// Returns the owner of a new operation that the peer starts for the user `claimed`.
+///
+/// # Errors
+/// As for [`owner`].
+pub fn operation_owner(
+    shared: &Shared,
+    claimed: Option<u32>,
+    peer: &Peer,
+) -> Result<Option<u32>, Failure> {
+    Ok(owner(shared, peer)?.map(|uid| charged_user(Some(uid), claimed.unwrap_or(uid))))
 }
 
 /// Returns the user to charge for the usage that a session of `owner` reports for `claimed`. Only
@@ -191,7 +203,7 @@ pub async fn effective_credentials(
         Some(uid) => uid,
     };
     if claimed.uid != uid {
-        let why = format!("user {uid} may not act as user {}", claimed.uid);
+        let why = format!("{IDENTITY_DETAIL}user {uid} may not act as user {}", claimed.uid);
         return Err(Failure::errno(libc::EPERM, why));
     }
     let Some(security) = shared.security() else { return Ok(claimed) };
@@ -202,10 +214,50 @@ pub async fn effective_credentials(
     groups.sort_unstable();
     groups.dedup();
     if !groups.contains(&claimed.gid) {
-        let why = format!("user {uid} is not in group {} on this server", claimed.gid);
-        return Err(Failure::errno(libc::EPERM, why));
+        return Err(Failure::errno(libc::EPERM, not_a_member(uid, &[claimed.gid])));
     }
     Ok(Credentials { groups, ..claimed })
+}
+
+fn not_a_member(uid: u32, groups: &[u32]) -> String {
+    let groups: Vec<String> = groups.iter().map(u32::to_string).collect();
+    format!(
+        "{IDENTITY_DETAIL}groups come from the server's user database, which does not list user \
+         {uid} in group {}",
+        groups.join(" or ")
+    )
+}
+
+/// The groups that a caller has claimed, and that [`effective_credentials`] has not granted.
+pub struct IgnoredGroups {
+    uid: u32,
+    groups: Vec<u32>,
+}
+
+impl IgnoredGroups {
+    /// The most groups that a message names.
+    const SHOWN_MAX: usize = 16;
+
+    /// Compares the claimed groups with the effective ones.
+    pub fn new(mut groups: Vec<u32>, effective: &Credentials) -> Self {
+        // The effective groups are either the claimed ones, or sorted.
+        if groups == effective.groups {
+            groups.clear();
+        }
+        groups.retain(|gid| *gid != OVERFLOW_ID && effective.groups.binary_search(gid).is_err());
+        groups.truncate(Self::SHOWN_MAX);
+        Self { uid: effective.uid, groups }
+    }
+
+    /// Names the groups in a refusal by the backing file system, which they might have prevented.
+    pub fn explain(&self, failure: Failure) -> Failure {
+        match (failure.kind(), failure.errno) {
+            (Code::Errno, errno @ (libc::EACCES | libc::EPERM)) if !self.groups.is_empty() => {
+                Failure::errno(errno, not_a_member(self.uid, &self.groups))
+            }
+            _ => failure,
+        }
+    }
 }
 
 /// Checks that a capability is authentic. Only servers may claim server rights. With authentication

@@ -221,3 +221,12 @@ fn only_root_and_the_administrators_group_may_change_the_cluster() {
     assert_eq!(check(&world, &user(USER)), Err(Code::Busy));
     assert_eq!(check(&World::new(None), &peer(Role::Client, None)), Ok(()));
 }
+
+#[test]
+fn only_root_starts_an_operation_for_another_user() {
+    let shared = World::new(Some(1)).shared;
+    let owner = |claimed, uid| operation_owner(&shared, claimed, &user(uid)).unwrap();
+    assert_eq!(owner(Some(USER), 0), Some(USER));
+    assert_eq!(owner(None, 0), Some(0));
+    assert_eq!(owner(Some(OTHER), USER), Some(USER));
+}

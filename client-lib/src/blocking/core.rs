@@ -98,7 +98,7 @@ impl Core {
         let Platform { executor, pool, caller, addresses } = platform;
         let rt = executor.rt();
         let connect = crate::Client::connect(rt, pool, caller, addresses, options);
-        let client = executor.block_on(connect)?;
+        let client = executor.block_on(connect)?.with_process_ids();
         let state = Rc::new(ClientState {
             client,
             files: RefCell::default(),

@@ -437,7 +437,7 @@ impl Fake {
                     session,
                     tick: self.tick(),
                     lease_ms: 30_000,
-                    mount_point: String::new(),
+                    ..Default::default()
                 };
                 no_payload(meta::encode(&reply))
             }

@@ -1,11 +1,31 @@
 //! The commands of `ime-ctl`. See [`bb_proto::mount_control`].
 
-use bb_client::{Error, Result};
+use bb_client::{Client, Error, Result};
 use bb_proto::log_level::LEVEL_MAX;
-use bb_proto::meta::{FileState, Residency};
-use bb_proto::mount_control::{Command, Reply, Start};
+use bb_proto::meta::{self, FileState, Residency};
+use bb_proto::mount_control::{self, Command, MountedCluster, Reply, Start};
 
 use super::{Call, FileCall};
+use crate::mount::Mount;
+
+/// The most addresses that a command gets from the settings, and again from the cluster map.
+const SERVERS_MAX: usize = 32;
+
+impl Mount {
+    /// The value of [`mount_control::CLUSTER_XATTR`].
+    pub fn describe_cluster(&self, client: &Client) -> Vec<u8> {
+        let map = client.map();
+        let mut servers: Vec<String> = self.servers.iter().take(SERVERS_MAX).cloned().collect();
+        for node in map.data_nodes().take(SERVERS_MAX) {
+            if !servers.contains(&node.address) {
+                servers.push(node.address.clone());
+            }
+        }
+        let configured = Some(self.backing_path.clone()).filter(|path| !path.is_empty());
+        let bfs_mount_point = configured.or_else(|| client.mount_point()).unwrap_or_default();
+        meta::encode(&MountedCluster { uuid: map.cluster.clone(), servers, bfs_mount_point })
+    }
+}
 
 fn reply_for(result: Result<Reply>) -> Reply {
     result.unwrap_or_else(|error| match &error {
@@ -44,9 +64,14 @@ impl FileCall {
         let mut reply = Reply { fid: Some(self.open.file.fid().into()), ..Reply::default() };
         if with_state {
             // The other fields can be too long for the ioctl's buffer.
-            let FileState { size, bytes, pinned, conflict, .. } =
+            let FileState { size, bytes, pinned, conflict, slices, .. } =
                 self.open.file.fragment_statistics().await?;
-            reply.state = Some(FileState { size, bytes, pinned, conflict, ..FileState::default() });
+            reply.state =
+                Some(FileState { size, bytes, pinned, conflict, slices, ..FileState::default() });
+        }
+        if mount_control::pack(&reply).is_none() {
+            let why = "the names of the file's slices are too long for ime-ctl; use ime-frag-stat";
+            return Ok(Reply::failure(libc::EOVERFLOW, why));
         }
         Ok(reply)
     }

@@ -203,7 +203,18 @@ pub struct SessionOpenReply {
     /// The absolute path at which the server mounts the backing file system. Empty if it is unknown.
     #[prost(string, tag = "4")]
     pub mount_point: String,
+    /// The authenticated user of the connection, if authentication is on.
+    #[prost(uint32, optional, tag = "5")]
+    pub uid: Option<u32>,
+    /// The authenticated group of the connection.
+    #[prost(uint32, optional, tag = "6")]
+    pub gid: Option<u32>,
 }
+
+/// Starts the detail of an `EACCES` or `EPERM` if the server did not accept the caller's ids.
+pub const IDENTITY_DETAIL: &str = "with munge, ";
+/// The id that Linux shows for a user or group that has none in a user namespace.
+pub const OVERFLOW_ID: u32 = 65_534;
 
 /// Renews or closes a session.
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -56,6 +56,9 @@ pub struct FileOperation {
     /// For a prestage: first drop the clean data in the range, so that it is read afresh.
     #[prost(bool, tag = "8")]
     pub refresh: bool,
+    /// The user for whom the client acts. It counts only on root's connections, such as a mount's.
+    #[prost(uint32, optional, tag = "9")]
+    pub uid: Option<u32>,
 }
 
 /// Queries an operation.

@@ -81,6 +81,8 @@ impl SessionService {
         if !KEY_BYTES.contains(&open.key.len()) {
             return Err(Failure::new(Code::Invalid, "a session key must have 16 to 64 bytes"));
         }
+        let client = request.peer.proven.filter(|_| request.peer.role == Role::Client);
+        let (uid, gid) = client.map(|user| (user.uid, user.gid)).unzip();
         let session = session_of_key(&open.key);
         let id = partition_of_session(session, self.ctx.shared.map().partition_count());
         let Some(partition) = (self.find)(id) else {
@@ -93,7 +95,7 @@ impl SessionService {
                 ));
             }
             let reply: SessionOpenReply = self.ctx.call(Kind::SessionOpen, id, &open).await?;
-            return Ok(Response::body(encode(&reply)));
+            return Ok(Response::body(encode(&SessionOpenReply { uid, gid, ..reply })));
         };
         match self.log(&partition, session, SessionChange::Open(open)).await? {
             SessionOutcome::Done => {}
@@ -110,6 +112,8 @@ impl SessionService {
             tick: self.ctx.shared.tick().0,
             lease_ms: u32::try_from(self.lease.as_millis()).unwrap_or(u32::MAX),
             mount_point: self.ctx.bfs.mount_point().unwrap_or_default().to_owned(),
+            uid,
+            gid,
         };
         Ok(Response::body(encode(&reply)))
     }
@@ -130,10 +134,13 @@ impl SessionService {
                 message.owner = self.authorize(&partition, session, &request.peer)?;
                 self.renew_lease(session);
                 let shared = &self.ctx.shared;
+                let claimed = message.credentials.groups.clone();
                 message.credentials =
                     authorize::effective_credentials(shared, message.credentials, &request.peer)
                         .await?;
-                let reply = self.namespace.clone().perform(partition, message).await?;
+                let ignored = authorize::IgnoredGroups::new(claimed, &message.credentials);
+                let reply = self.namespace.clone().perform(partition, message).await;
+                let reply = reply.map_err(|failure| ignored.explain(failure))?;
                 Ok(Response::body(encode(&reply)))
             }
             Kind::SessionRenew => {

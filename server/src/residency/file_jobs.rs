@@ -6,7 +6,7 @@ use std::ops::Bound;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::authorize::{check_operation, owner};
+use crate::authorize::{check_operation, operation_owner};
 use bb_mutants::Mutant;
 use bb_proto::meta::{
     FileOperation, OPERATION_DISCARDS, OPERATION_UNKNOWN, OPERATION_UNREPEATABLE, OperationState,
@@ -362,7 +362,7 @@ impl ResidencyService {
         let force = Force::from_number(message.force);
         let force = force.ok_or_else(|| invalid("the force mode must be 0, 1 or 2"))?;
         let force = authorize(&self.ctx.shared, &capability, residency, force, &request.peer)?;
-        let owner = owner(&self.ctx.shared, &request.peer)?;
+        let owner = operation_owner(&self.ctx.shared, message.uid, &request.peer)?;
         if self.file_ctx.partition_of(capability.fid, RegionIndex(0)) != partition.id() {
             return Err(invalid("the file belongs to another partition"));
         }

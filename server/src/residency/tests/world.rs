@@ -545,6 +545,7 @@ impl ServerProcess {
     pub async fn begin(&self, residency: Op, force: u32) -> Result<OpId, Failure> {
         let message = FileOperation {
             refresh: false,
+            uid: None,
             capability: (&server()).into(),
             residency: residency.into(),
             offset: 0,
