@@ -15,7 +15,7 @@ use crate::admin::{first_reply, observe_as};
 use crate::arguments::ConnectionArgs;
 use crate::connection::Connection;
 use crate::error::CommandError;
-use crate::output::{bytes, path};
+use crate::output::{bytes, line};
 use crate::usage::{ClusterUsage, REPORT_DELAY, TIMEOUT};
 use crate::{FAILED, report};
 
@@ -121,7 +121,7 @@ async fn stats(rt: &Rt, observer: &Observer, connection: &Connection, what: &Sta
 
 fn subject(what: &Stats) -> String {
     let step = what.step.map(|step| format!(", step {}", step.name())).unwrap_or_default();
-    format!("job {}{step}", path(what.job.as_bytes()))
+    format!("job {}{step}", line(&what.job))
 }
 
 fn unknown(what: &Stats, is_restricted: bool) -> String {

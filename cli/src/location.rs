@@ -5,6 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use crate::error::CommandError;
+use crate::mount_table::BufferMount;
 
 /// The directories in which this machine sees the files of the buffer.
 #[derive(Clone, Debug)]
@@ -13,9 +14,19 @@ pub struct Mounts {
     pub bfs: Option<PathBuf>,
     /// The mount point of the buffer.
     pub fuse: Option<PathBuf>,
+    /// In IME's commands, the cluster's mounts in the mount table.
+    pub table: Vec<BufferMount>,
     /// Whether a path without a prefix must lie under one of them. Otherwise it can also start at
     /// the root of the buffer.
     pub has_posix_paths: bool,
+}
+
+impl Mounts {
+    /// A name for a path in the buffer that all commands but `ime-ctl` accept on any host.
+    pub fn full_path(&self, path: &[u8]) -> Vec<u8> {
+        let root = self.bfs.as_ref().map_or(&b"ime://"[..], |root| root.as_os_str().as_bytes());
+        join(root, path.strip_prefix(b"/").unwrap_or(path))
+    }
 }
 
 /// A local path or a path in the buffer.

@@ -83,7 +83,8 @@ impl Removal<'_> {
             // The root directory cannot be removed.
             Ok(_) if rm.recursive => self.remove_tree(path, path == b"/").await,
             Ok(_) => {
-                session.report_error(CommandError::from_errno(libc::EISDIR).cannot("remove", path));
+                let error = CommandError::from_errno(libc::EISDIR);
+                session.report_error(error.cannot("remove", &session.shown(path)));
             }
             Err(error) if rm.force && error.errno() == libc::ENOENT => {}
             Err(error) => session.report_path_error("remove", path, &error),
@@ -99,13 +100,15 @@ impl Removal<'_> {
 
     async fn remove_link_and_contents(&self, link: &[u8]) {
         let (session, failures) = (self.session, self.session.failures());
-        let target = session.client.stat(link).await.ok();
-        if let Some(target) = target.filter(|of| kind_of_mode(of.mode) == Kind::Directory) {
+        let target = Resolver::new(session, Effect::Harmless).follow(link).await.ok();
+        if let Some((path, target)) =
+            target.filter(|(_, of)| kind_of_mode(of.mode) == Kind::Directory)
+        {
             match session.client.stat(b"/").await {
-                Ok(root) if root.inode != target.inode => self.remove_tree(link, true).await,
+                Ok(root) if root.inode != target.inode => self.remove_tree(&path, true).await,
                 Ok(_) => session.report_error(
                     CommandError::new(libc::EINVAL, "it leads to the root of the buffer")
-                        .cannot("remove", link),
+                        .cannot("remove", &session.shown(link)),
                 ),
                 Err(error) => session.report_path_error("remove", link, &error),
             }

@@ -11,7 +11,7 @@ use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 
 use crate::error::CommandError;
-use crate::output::{bytes, client_error, json_path, path};
+use crate::output::{bytes, client_error, json_path, line, path};
 use crate::progress::{ProgressMeter, Total};
 use crate::report;
 use crate::session::Session;
@@ -192,7 +192,7 @@ fn file(entry: &OperationEntry) -> String {
 fn row(entry: &OperationEntry) -> String {
     let OperationState { op, bytes_done, bytes_total, .. } = entry.state;
     let note = reason(entry).or_else(|| entry.automatic.then(|| "automatic".to_owned()));
-    let note = note.map(|note| format!(" ({})", path(note.as_bytes()))).unwrap_or_default();
+    let note = note.map(|note| format!(" ({})", line(&note))).unwrap_or_default();
     format!(
         "{op:<16x} {:<9} {:<9} {:>11} {:>11} {}{note}",
         kind(entry),

@@ -2,7 +2,8 @@
 
 use std::ffi::CStr;
 
-pub use bb_health::text::{bytes, counted, path, uuid};
+pub use bb_health::text::{bytes, counted, line, path, uuid};
+use bb_proto::meta::IDENTITY_DETAIL;
 
 /// The strerror(3) text for `errno`.
 pub fn errno_text(errno: i32) -> String {
@@ -27,6 +28,9 @@ pub fn client_error(error: &bb_client::Error) -> String {
         // "Invalid cross-device link" does not explain a path that leaves the backing file system.
         bb_client::Error::Errno { errno: libc::EXDEV, detail } if !detail.is_empty() => {
             detail.clone()
+        }
+        bb_client::Error::Errno { errno, detail } if detail.starts_with(IDENTITY_DETAIL) => {
+            format!("{} ({})", errno_text(*errno), line(detail))
         }
         bb_client::Error::Errno { errno, .. } => errno_text(*errno),
         other => other.to_string(),

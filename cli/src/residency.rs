@@ -280,7 +280,11 @@ impl ResidencyJob<'_> {
         };
         let tell = |state: &dyn Display| {
             if self.task.feedback == Feedback::Lines {
-                self.session.print(progress_line(self.task.residency, path, state));
+                self.session.print(progress_line(
+                    self.task.residency,
+                    &self.session.shown(path),
+                    state,
+                ));
             }
         };
         if self.task.no_wait {

@@ -16,8 +16,9 @@ use crate::connection::Connection;
 use crate::error::CommandError;
 use crate::location::Mounts;
 use crate::output::{client_error, connect_hint};
-use crate::report;
+use crate::paths::spellings::Spellings;
 use crate::stalls::StallTimer;
+use crate::{mount_table, report};
 
 /// The state that all `bbctl` commands share.
 pub struct Session {
@@ -35,6 +36,8 @@ pub struct Session {
     pub stalls: StallTimer,
     /// The configured mount points. That of the backing file system defaults to the cluster's.
     pub mounts: Mounts,
+    /// In IME's commands, the paths as the user wrote them.
+    pub spellings: Spellings,
     failures: Cell<u64>,
     /// Set once a write to standard output has failed.
     stdout_closed: Cell<bool>,
@@ -96,6 +99,12 @@ impl Session {
                     return 1;
                 }
             };
+            let table = match connection.has_posix_paths {
+                true => mount_table::of_cluster(&client, servers).await,
+                false => Vec::new(),
+            };
+            let whole =
+                table.iter().rfind(|mount| mount.is_whole()).map(|mount| mount.path.clone());
             let rt = executor.rt();
             let session = Self {
                 program,
@@ -110,9 +119,11 @@ impl Session {
                         .bfs_mount_point
                         .clone()
                         .or_else(|| client.mount_point().map(PathBuf::from)),
-                    fuse: connection.fuse_mount_point.clone(),
+                    fuse: connection.fuse_mount_point.clone().or(whole),
+                    table,
                     has_posix_paths: connection.has_posix_paths,
                 },
+                spellings: Spellings::default(),
                 failures: Cell::new(0),
                 stdout_closed: Cell::new(false),
                 on_stdout_closed: Notify::new(),
@@ -165,7 +176,15 @@ impl Session {
 
     /// Reports a client error in the form "cannot stat 'x': ...".
     pub fn report_path_error(&self, doing: &str, path: &[u8], error: &bb_client::Error) {
-        self.report_error(CommandError::from(error).cannot(doing, path));
+        self.report_error(CommandError::from(error).cannot(doing, &self.shown(path)));
+    }
+
+    /// A path in the buffer for a message, in a form that this command accepts.
+    pub fn shown(&self, path: &[u8]) -> Vec<u8> {
+        if !self.mounts.has_posix_paths {
+            return path.to_vec();
+        }
+        self.spellings.of(path).unwrap_or_else(|| self.mounts.full_path(path))
     }
 
     /// The number of failures so far.

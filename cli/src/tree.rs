@@ -13,6 +13,7 @@ use crate::error::CommandError;
 use crate::location::{display_local, join};
 use crate::output;
 use crate::session::Session;
+use crate::shortcut::Shortcut;
 
 /// The maximum number of namespace requests in flight.
 pub const NAMESPACE_REQUESTS_MAX: usize = 64;
@@ -305,6 +306,7 @@ async fn list(
 /// A local path that has not been visited yet.
 struct Unvisited {
     path: PathBuf,
+    shortcut: Shortcut,
     relative: Vec<u8>,
     /// Device and inode numbers of its ancestors, to detect symbolic link loops.
     ancestors: Vec<(u64, u64)>,
@@ -313,13 +315,23 @@ struct Unvisited {
 /// Lists the local tree at `root`. Also returns an error for each unreadable entry.
 pub fn walk_local(root: &Path, recursive: bool, follow: bool) -> (Vec<Entry>, Vec<CommandError>) {
     let (mut entries, mut errors) = (Vec::new(), Vec::new());
-    let mut open =
-        vec![Unvisited { path: root.to_owned(), relative: Vec::new(), ancestors: Vec::new() }];
-    while let Some(Unvisited { path, relative, ancestors: above }) = open.pop() {
+    let mut open = vec![Unvisited {
+        path: root.to_owned(),
+        shortcut: Shortcut::new(root),
+        relative: Vec::new(),
+        ancestors: Vec::new(),
+    }];
+    while let Some(Unvisited { path, shortcut, relative, ancestors: above }) = open.pop() {
         let raw = path.as_os_str().as_bytes();
-        // A symbolic link that is given as the root is always followed.
-        let metadata =
-            if follow || relative.is_empty() { path.metadata() } else { path.symlink_metadata() };
+        let metadata = if raw.len() >= libc::PATH_MAX as usize {
+            // The caller could not use the full path.
+            Err(std::io::Error::from_raw_os_error(libc::ENAMETOOLONG))
+        } else if follow || relative.is_empty() {
+            // A symbolic link that is given as the root is always followed.
+            shortcut.path().metadata()
+        } else {
+            shortcut.path().symlink_metadata()
+        };
         let metadata = match metadata {
             Ok(metadata) => metadata,
             Err(error) => {
@@ -339,7 +351,9 @@ pub fn walk_local(root: &Path, recursive: bool, follow: bool) -> (Vec<Entry>, Ve
             errors.push(CommandError::new(libc::ELOOP, why).at(raw));
             continue;
         }
-        let mut names = match fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+        let shortcut = shortcut.shortened();
+        let listing = fs::read_dir(shortcut.path());
+        let mut names = match listing.and_then(Iterator::collect::<Result<Vec<_>, _>>) {
             Ok(names) => names,
             Err(error) => {
                 errors.push(CommandError::from(error).cannot("open directory", raw));
@@ -355,7 +369,8 @@ pub fn walk_local(root: &Path, recursive: bool, follow: bool) -> (Vec<Entry>, Ve
                 join(&relative, name.as_bytes())
             };
             let ids = if follow { [&above[..], &[id]].concat() } else { Vec::new() };
-            open.push(Unvisited { path: entry.path(), relative: below, ancestors: ids });
+            let (path, shortcut) = (path.join(&name), shortcut.join(&name));
+            open.push(Unvisited { path, shortcut, relative: below, ancestors: ids });
         }
     }
     (entries, errors)

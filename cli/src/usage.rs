@@ -6,7 +6,7 @@ use bb_client::{ClusterMap, NodeUsage, Observer};
 use bb_proto::Code;
 use bb_proto::accounting::{AccountingQuery, AccountingReply, Row};
 
-use crate::output::{client_error, path};
+use crate::output::{client_error, line};
 
 /// The time within which a running client has reported a call: its interval, and a margin.
 pub const REPORT_DELAY: Duration = Duration::from_millis(1_300);
@@ -42,7 +42,7 @@ impl ClusterUsage {
         let warning = |usage: &NodeUsage| {
             let why = match usage.reply.as_ref().err()? {
                 error if error.is(Code::Unsupported) => "is too old for accounting".to_owned(),
-                error => format!("did not reply ({})", path(client_error(error).as_bytes())),
+                error => format!("did not reply ({})", line(&client_error(error))),
             };
             Some(format!("the figures are partial: node {} {why}", usage.node))
         };

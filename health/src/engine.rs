@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::evaluate::Health;
 use super::warning::Warning;
-use crate::text::{counted, path};
+use crate::text::{counted, line};
 
 /// The number of paused files that the warning names.
 const FILES_NAMED: usize = 3;
@@ -30,7 +30,7 @@ fn paused<'a>(health: &'a Health<'_>) -> (u64, BTreeMap<Fid, &'a str>) {
 /// The warning about files whose automatic sync has failed.
 pub fn warning(health: &Health<'_>) -> Option<Warning> {
     let (count, listed) = paused(health);
-    let name = |(fid, reason): (&Fid, &&str)| format!("file {fid}: {}", path(reason.as_bytes()));
+    let name = |(fid, reason): (&Fid, &&str)| format!("file {fid}: {}", line(reason));
     let named: Vec<String> = listed.iter().take(FILES_NAMED).map(name).collect();
     (!named.is_empty()).then(|| Warning {
         kind: "sync_paused",

@@ -340,6 +340,7 @@ fn devices_and_logs_are_listed_with_io_statistics() {
         read_bytes: 5 << 20,
         written_bytes: 77 << 20,
         flushes: 1234,
+        name: "/dev/\x1b[2J".to_owned(),
         ..DeviceStatus::default()
     }];
     (status.log_written_bytes, status.log_flushes) = (33 << 20, 4321);
@@ -347,6 +348,7 @@ fn devices_and_logs_are_listed_with_io_statistics() {
     let text = super::super::table::text(&health, true);
     let line = |word: &str| text.lines().find(|line| line.contains(word)).unwrap_or_default();
     assert!(line("1234").contains("77M") && line("1234").contains("5.0M"), "{text}");
+    assert!(line("1234").ends_with(r"(/dev/\u{1b}[2J)"), "{text}");
     assert!(line("4321").contains("33M"), "{text}");
     let json = super::super::json::object(&health);
     assert_eq!(json["nodes"][1]["log_written_bytes"], 33 << 20);

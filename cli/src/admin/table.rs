@@ -7,7 +7,7 @@ use bb_health::smart::{self, HEADINGS};
 use bb_proto::meta::DeviceStatus;
 
 use super::health::{Health, NodeHealth, spread_text};
-use crate::output::uuid;
+use crate::output::{line, path, uuid};
 
 /// Formats the status. `devices` adds the tables of devices, commit logs and rails.
 pub fn text(health: &Health<'_>, devices: bool) -> String {
@@ -24,10 +24,10 @@ pub fn text(health: &Health<'_>, devices: bool) -> String {
         out.push('\n');
     }
     for problem in &health.problems {
-        let _ = writeln!(out, "! {problem}");
+        let _ = writeln!(out, "! {}", line(&problem.to_string()));
     }
     for warning in &warnings {
-        let _ = writeln!(out, "! warning: {}", warning.message);
+        let _ = writeln!(out, "! warning: {}", line(&warning.message));
     }
     out
 }
@@ -109,7 +109,7 @@ fn nodes(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
             "{:>4} {:<11} {:<address$} {:>6} {:<role$} {:>9} {:>8} {:>9} {:>7}",
             node.entry.id,
             node.state_text(),
-            node.entry.address,
+            line(&node.entry.address),
             node.entry.incarnation,
             node.role(health.leader),
             node.primaries,
@@ -166,7 +166,7 @@ fn device_list(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
         match device {
             Some(device) => {
                 let working = if health.map.is_draining(entry) { "draining" } else { "healthy" };
-                let state = if device.problem.is_empty() { working } else { &device.problem };
+                let state = line(if device.problem.is_empty() { working } else { &device.problem });
                 writeln!(
                     out,
                     "{:>6} {:>4} {:>5} {:>5} {:>7} {:>5} {:>5} {:>7} {:>7} {} {state} ({})",
@@ -180,7 +180,7 @@ fn device_list(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
                     short(device.written_bytes),
                     device.flushes,
                     smart::columns(&device.provider, device.health.as_ref()),
-                    device.name
+                    path(device.name.as_bytes())
                 )?;
             }
             None => {

@@ -5,12 +5,11 @@ use std::fs::File;
 use bb_client::config::{Config, Overrides};
 
 use super::arguments::Common;
-use super::mount_table;
 use crate::arguments::ConnectionArgs;
 use crate::connection::Connection;
 use crate::error::CommandError;
-use crate::report;
 use crate::session::Session;
+use crate::{mount_table, report};
 
 /// Connects, calls `run` and disconnects. Returns the number of failures.
 pub fn with_session(name: &'static str, common: &Common, run: impl AsyncFnOnce(&Session)) -> u64 {
@@ -26,8 +25,7 @@ pub fn with_session(name: &'static str, common: &Common, run: impl AsyncFnOnce(&
 
 /// Also returns the number of failures that do not prevent the command.
 pub fn configure(common: &Common) -> Result<(Connection, u64), CommandError> {
-    let invalid =
-        |message: String| CommandError::new(libc::EINVAL, crate::output::path(message.as_bytes()));
+    let invalid = |message: String| CommandError::new(libc::EINVAL, crate::output::line(&message));
     let (mut overrides, level) = (Overrides::new(), common.log_level.map(|l| l.to_string()));
     for (setting, value) in
         [("config_file", &common.config), ("log_file", &common.log_file), ("debug_level", &level)]
@@ -41,18 +39,16 @@ pub fn configure(common: &Common) -> Result<(Connection, u64), CommandError> {
     if let Some(error) = unusable.filter(|_| common.config.is_some()) {
         return Err(invalid(error.to_string()));
     }
-    let mount = mount_table::find(&common.paths);
-    if let Some(mount) = mount.as_ref().filter(|_| !config.is_set("servers")) {
-        overrides.set("servers", Some(&mount.server)).map_err(invalid)?;
+    if !config.is_set("servers")
+        && let Some(mount) = mount_table::find(&common.paths)
+    {
+        overrides.set("servers", Some(&mount.servers().join(","))).map_err(invalid)?;
         config = Config::load(&overrides);
     }
     let failures = u64::from(start_log(&config).map_err(report::error).is_err());
     let arguments = ConnectionArgs { servers: Vec::new(), timeout: None, json: false };
     let mut connection = Connection::from_config(&config, &arguments)?;
     connection.has_posix_paths = true;
-    // The paths under another cluster's mount would name the wrong files.
-    let mount = mount.filter(|mount| connection.servers.contains(&mount.server));
-    connection.fuse_mount_point = connection.fuse_mount_point.or(mount.map(|mount| mount.path));
     Ok((connection, failures))
 }
 

@@ -17,13 +17,6 @@ use crate::session::Session;
 use crate::tree::{Kind, NAMESPACE_REQUESTS_MAX, kind_of_mode};
 use crate::{list, output, statistics};
 
-/// A file's path under the mount point of the backing file system, which these commands accept as
-/// an argument.
-fn full_path(session: &Session, path: &[u8]) -> Vec<u8> {
-    let root = session.mounts.bfs.as_ref().map_or(&b"/"[..], |root| root.as_os_str().as_bytes());
-    join(root, path.strip_prefix(b"/").unwrap_or(path))
-}
-
 async fn byte_counts(session: &Session, path: &[u8]) -> Result<ByteCounts, Error> {
     Ok(statistics::state(session, path).await?.bytes.unwrap_or_default())
 }
@@ -47,7 +40,11 @@ impl Tool for FragStat {
             let files = walk::regular_files(session, &roots, Reach::new(self.recursive)).await;
             let print = async |(state, path): (Result<FileState, Error>, Vec<u8>)| match state {
                 Ok(state) => {
-                    session.print(forms::frag_stat(&full_path(session, &path), &state, false));
+                    session.print(forms::frag_stat(
+                        &session.mounts.full_path(&path),
+                        &state,
+                        false,
+                    ));
                 }
                 Err(error) => session.report_path_error("stat", &path, &error),
             };
@@ -61,17 +58,18 @@ impl Tool for Stat {
 
     fn run(&self) -> u64 {
         with_session(Self::NAME, &self.common, async |session| {
-            for root in paths::existing(session, &self.common.paths, Effect::Harmless).await {
-                let is_directory =
-                    |of: bb_proto::meta::Attributes| kind_of_mode(of.mode) == Kind::Directory;
-                if !(self.recursive && session.client.stat(&root).await.is_ok_and(is_directory)) {
+            let effect = if self.follow { Effect::Harmless } else { Effect::OnLinks };
+            let resolver = Resolver::new(session, effect);
+            for root in paths::existing(session, &self.common.paths, effect).await {
+                let top = if self.recursive { resolver.follow(&root).await.ok() } else { None };
+                let Some((top, _)) = top.filter(|(_, of)| kind_of_mode(of.mode) == Kind::Directory)
+                else {
                     stat_one(session, &root, self.follow).await;
                     continue;
-                }
-                for Found { path, kind, is_linked } in
-                    walk::entries(session, &root, Reach::Links).await
-                {
-                    if is_linked && kind != Kind::Directory && !self.follow {
+                };
+                for Found { path, link, .. } in walk::entries(session, &top, Reach::Links).await {
+                    if let Some(link) = link.filter(|_| !self.follow) {
+                        let path = session.shown(&link);
                         let why = "it is a symbolic link; use -f to show its target";
                         session.report_error(
                             CommandError::new(libc::ELOOP, why).cannot("stat", &path),
@@ -91,7 +89,7 @@ async fn stat_one(session: &Session, path: &[u8], follow: bool) {
         Ok(attributes) => attributes,
         Err(error) => return session.report_path_error("stat", path, &error),
     };
-    list::print_attributes(session, &full_path(session, path), &attributes);
+    list::print_attributes(session, &session.mounts.full_path(path), &attributes);
     if kind_of_mode(attributes.mode) != Kind::File {
         return;
     }
@@ -114,8 +112,9 @@ impl Tool for FileToFid {
             let resolver = Resolver::new(session, Effect::Harmless);
             let look_up = async |text: &[u8]| {
                 let path = resolver.literal(text).await?;
-                let found = session.client.lookup(Place::Path(&path)).await;
-                found.map_err(|error| CommandError::from(error).cannot("stat", text))
+                let failed = |error: Error| CommandError::from(error).cannot("stat", text);
+                let path = resolver.through_mounts(&path, true).await.map_err(failed)?;
+                session.client.lookup(Place::Path(&path)).await.map_err(failed)
             };
             let is_named = self.common.paths.len() > 1;
             for text in self.common.paths.iter().map(|text| text.as_bytes()) {
@@ -138,7 +137,7 @@ impl Tool for Lsfiles {
                     Ok(mut files) => {
                         files.sort_unstable();
                         for path in files {
-                            session.print(output::path(&full_path(session, &path)));
+                            session.print(output::path(&session.mounts.full_path(&path)));
                         }
                     }
                     Err(error) => session.report_path_error("list", &root, &error),

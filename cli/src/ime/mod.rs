@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `arguments` | the command lines of the commands that connect by themselves |
 //! | `parse` | parsing that continues after a wrong option |
-//! | `connect`, `mount_table` | their settings, log and session |
+//! | `connect` | their settings, log and session |
 //! | `transfer` | `ime-sync`, `ime-prestage`, `ime-release` and `ime-pin` |
 //! | `inspect` | `ime-frag-stat`, `ime-stat`, `ime-file-to-fid` and `ime-lsfiles` |
 //! | `ctl` | `ime-ctl`, which uses a mount's connections |
@@ -18,7 +18,6 @@ mod connect;
 mod ctl;
 mod forms;
 mod inspect;
-mod mount_table;
 mod parse;
 mod stage;
 mod traffic;

@@ -64,7 +64,7 @@ fn describe(error: &clap::Error, word: &OsStr) -> String {
         }
         _ => usage_message(error),
     };
-    output::path(message.as_bytes())
+    output::line(&message)
 }
 
 #[cfg(test)]

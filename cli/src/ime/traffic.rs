@@ -24,13 +24,12 @@ use bb_runtime::Rt;
 use clap::Parser;
 
 use self::counts::{Baselines, Reading};
-use super::mount_table;
 use crate::admin::{first_reply, observe_as};
 use crate::arguments::ConnectionArgs;
 use crate::error::CommandError;
 use crate::output::{self, path};
 use crate::usage::{ClusterUsage, REPORT_DELAY, TIMEOUT};
-use crate::{FAILED, USAGE, documents, report};
+use crate::{FAILED, USAGE, documents, mount_table, report};
 
 /// The name under which the program runs this command.
 pub const NAME: &str = "ime-traffic-monitor";
@@ -99,14 +98,14 @@ pub fn start(words: &[OsString]) -> ExitCode {
         Ok(tool) => tool,
         Err(error) if !error.use_stderr() => error.exit(),
         Err(error) => {
-            let message = path(report::usage_message(&error).as_bytes());
+            let message = crate::output::line(&report::usage_message(&error));
             report::error(format!("{message}; see {NAME} --help"));
             return ExitCode::from(USAGE);
         }
     };
     let is_configured = Config::load(&Overrides::new()).is_set("servers");
     let mount = if is_configured { None } else { mount_table::find(&[]) };
-    let servers = mount.into_iter().map(|mount| mount.server).collect();
+    let servers = mount.map(|mount| mount.servers()).unwrap_or_default();
     let arguments = ConnectionArgs { servers, timeout: None, json: false };
     observe_as(NAME, &arguments, async |rt, observer, connection| {
         let map = first_reply(rt, observer, connection, async || observer.map(TIMEOUT).await).await;
@@ -192,7 +191,7 @@ impl TrafficMonitor {
     fn note(&self, text: std::fmt::Arguments<'_>) {
         if self.verbose {
             // Standard error may be closed.
-            let _ = writeln!(io::stderr(), "{NAME}: {}", path(text.to_string().as_bytes()));
+            let _ = writeln!(io::stderr(), "{NAME}: {}", crate::output::line(&text.to_string()));
         }
     }
 

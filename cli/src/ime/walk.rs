@@ -8,16 +8,32 @@ use bb_proto::meta::Residency;
 use crate::error::CommandError;
 use crate::location::join;
 use crate::output;
+use crate::paths::{Effect, Resolver};
 use crate::session::Session;
 use crate::tree::{self, Entry, Kind, kind_of_mode};
+
+/// The target of a symbolic link.
+pub struct Linked {
+    /// A path that leads to it within the tree's namespace. That is the link's own, if possible.
+    pub path: Vec<u8>,
+    /// The type.
+    pub kind: Kind,
+    /// The inode number.
+    pub inode: u64,
+}
 
 /// A namespace: the buffer through a session, or a mount through the kernel.
 pub trait Tree {
     /// Lists `root` with attributes, following it if it is a link. Errors are reported.
     async fn list(&self, root: &[u8], recursive: bool) -> Vec<Entry>;
 
-    /// The type and inode number of a link's target, if that exists in the buffer's namespace.
-    async fn target(&self, link: &[u8]) -> Option<(Kind, u64)>;
+    /// A link's target, if that exists in the buffer's namespace.
+    async fn target(&self, link: &[u8]) -> Option<Linked>;
+
+    /// A path as messages show it.
+    fn shown(&self, path: &[u8]) -> Vec<u8> {
+        path.to_vec()
+    }
 
     /// Reports a failure.
     fn fail(&self, error: CommandError);
@@ -28,9 +44,9 @@ impl Tree for Session {
         tree::walk_buffer(self, root, recursive, true).await
     }
 
-    async fn target(&self, link: &[u8]) -> Option<(Kind, u64)> {
-        match self.client.stat(link).await {
-            Ok(of) => Some((kind_of_mode(of.mode), of.inode)),
+    async fn target(&self, link: &[u8]) -> Option<Linked> {
+        match Resolver::new(self, Effect::Harmless).follow(link).await {
+            Ok((path, of)) => Some(Linked { path, kind: kind_of_mode(of.mode), inode: of.inode }),
             Err(error) => {
                 if !is_dangling(error.errno()) {
                     self.report_path_error("follow", link, &error);
@@ -38,6 +54,10 @@ impl Tree for Session {
                 None
             }
         }
+    }
+
+    fn shown(&self, path: &[u8]) -> Vec<u8> {
+        Self::shown(self, path)
     }
 
     fn fail(&self, error: CommandError) {
@@ -83,8 +103,8 @@ pub struct Found {
     pub path: Vec<u8>,
     /// The type. It is [`Kind::Link`] only for a link that was not or could not be followed.
     pub kind: Kind,
-    /// Whether the last component of the path is a link that was followed.
-    pub is_linked: bool,
+    /// The link that was followed to reach it, unless it is a directory.
+    pub link: Option<Vec<u8>>,
 }
 
 /// Lists `root` and what lies within `reach` of it. No directory is listed twice.
@@ -102,15 +122,17 @@ pub async fn entries(tree: &impl Tree, root: &[u8], reach: Reach) -> Vec<Found> 
             if kind == Kind::Link && reach == Reach::Links {
                 links.push_back(path);
             } else {
-                found.push(Found { path, kind, is_linked: is_linked && relative.is_empty() });
+                found.push(Found { path, kind, link: None });
             }
         }
-        while let Some(path) = next.is_none().then(|| links.pop_front()).flatten() {
-            match tree.target(&path).await {
-                Some((Kind::Directory, inode)) if seen.contains(&inode) => {}
-                Some((Kind::Directory, _)) => next = Some((path, true)),
-                Some((kind, _)) => found.push(Found { path, kind, is_linked: true }),
-                None => found.push(Found { path, kind: Kind::Link, is_linked: false }),
+        while let Some(link) = next.is_none().then(|| links.pop_front()).flatten() {
+            match tree.target(&link).await {
+                Some(Linked { kind: Kind::Directory, inode, .. }) if seen.contains(&inode) => {}
+                Some(Linked { kind: Kind::Directory, path, .. }) => next = Some((path, true)),
+                Some(Linked { kind, path, .. }) => {
+                    found.push(Found { path, kind, link: Some(link) })
+                }
+                None => found.push(Found { path: link, kind: Kind::Link, link: None }),
             }
         }
     }
@@ -121,7 +143,7 @@ pub async fn entries(tree: &impl Tree, root: &[u8], reach: Reach) -> Vec<Found> 
 pub async fn regular_files(tree: &impl Tree, roots: &[Vec<u8>], reach: Reach) -> Vec<Vec<u8>> {
     let mut files = Vec::new();
     for root in roots {
-        let (found, shown) = (entries(tree, root, reach).await, output::path(root));
+        let (found, shown) = (entries(tree, root, reach).await, output::path(&tree.shown(root)));
         let problem = match found.first().map(|entry| entry.kind) {
             Some(Kind::Directory) if reach == Reach::Arguments => {
                 Some((libc::EISDIR, format!("-R not specified; omitting directory '{shown}'")))

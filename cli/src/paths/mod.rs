@@ -1,6 +1,8 @@
 //! Resolves path arguments in the buffer's namespace: chooses between the readings of an argument,
 //! and expands wildcards.
 
+pub mod canonical;
+pub mod spellings;
 pub mod syntax;
 pub mod wildcard;
 
@@ -8,8 +10,10 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
 use bb_client::Error;
+use bb_proto::meta::Attributes;
 use futures_util::stream::{self, StreamExt};
 
+use self::canonical::{Canonicalizer, Target};
 use self::syntax::{Alternative, Part, Reading, Readings, Syntax, absolute};
 use crate::error::CommandError;
 use crate::location::{join, means_directory};
@@ -22,6 +26,8 @@ use crate::{output, report};
 pub enum Effect {
     /// No data or name is lost if an argument is misread.
     Harmless,
+    /// Like `Harmless`, but the command concerns a symbolic link in the buffer, not its target.
+    OnLinks,
     /// The command removes, replaces or evicts something, so it refuses an ambiguous argument.
     Destructive,
 }
@@ -65,7 +71,52 @@ impl<'a> Resolver<'a> {
 
     /// Parses an argument without sending a request.
     pub fn parse(&self, text: &[u8]) -> Result<Readings, CommandError> {
-        self.syntax.parse(text, self.effect == Effect::Harmless)
+        let readings = self.syntax.parse(text, self.effect != Effect::Destructive)?;
+        if self.session.mounts.has_posix_paths {
+            self.session.spellings.add_argument(&readings.first, text);
+        }
+        Ok(readings)
+    }
+
+    /// In IME's commands, replaces the symbolic links in `path` if one leads into a mount of the
+    /// buffer, which the servers cannot follow. The caller's request reports any other problem.
+    ///
+    /// # Errors
+    /// The error of a lookup behind such a link.
+    pub async fn through_mounts(&self, path: &[u8], follows_last: bool) -> Result<Vec<u8>, Error> {
+        let Session { client, mounts, spellings, .. } = self.session;
+        if !mounts.has_posix_paths || (mounts.fuse.is_none() && mounts.table.is_empty()) {
+            return Ok(path.to_vec());
+        }
+        let found = if follows_last { client.stat(path).await } else { client.lstat(path).await };
+        if !found.is_err_and(|error| error.errno() == libc::EXDEV) {
+            return Ok(path.to_vec());
+        }
+        let following = Resolver::new(self.session, Effect::Harmless);
+        let errno =
+            match Canonicalizer::new(self.session, &following).resolve(path, follows_last).await {
+                Ok(Target { path: target, kind: Some(_), .. }) => {
+                    spellings.add(target.clone(), &self.session.shown(path));
+                    return Ok(target);
+                }
+                Ok(_) => libc::ENOENT,
+                Err(error) => match error.errno() {
+                    None | Some(libc::EXDEV) => return Ok(path.to_vec()),
+                    Some(errno) => errno,
+                },
+            };
+        Err(Error::Errno { errno, detail: String::new() })
+    }
+
+    /// Follows all links in `path`. Returns a path that the servers can resolve, and its attributes.
+    pub async fn follow(&self, path: &[u8]) -> Result<(Vec<u8>, Attributes), Error> {
+        match self.session.client.stat(path).await {
+            Err(error) if error.errno() == libc::EXDEV => {
+                let target = self.through_mounts(path, true).await?;
+                self.session.client.stat(&target).await.map(|of| (target, of))
+            }
+            found => Ok((path.to_vec(), found?)),
+        }
     }
 
     /// Calls [`Self::existing`] for all arguments, before the command changes the namespace.
@@ -189,10 +240,19 @@ impl<'a> Resolver<'a> {
 
     async fn expand(&self, text: &[u8], reading: &Reading) -> Paths {
         self.check_cancelled(text, reading).await?;
+        let follows = self.effect == Effect::Harmless;
         if !reading.parts.iter().any(is_pattern) {
-            return Ok(vec![reading.path()]);
+            let path = self.through_mounts(&reading.path(), follows).await;
+            return Ok(vec![
+                path.map_err(|error| CommandError::from(error).cannot("access", text))?,
+            ]);
         }
-        require_match(text, self.matches(&reading.parts, means_directory(text)).await?)
+        let found =
+            require_match(text, self.matches(&reading.parts, means_directory(text)).await?)?;
+        // A match that cannot be followed fails in the command, without stopping the others.
+        let followed =
+            async |path: Vec<u8>| self.through_mounts(&path, follows).await.unwrap_or(path);
+        Ok(stream::iter(found).map(followed).buffered(NAMESPACE_REQUESTS_MAX).collect().await)
     }
 
     /// The existing files that match `parts`. As in a shell, a directory that cannot be entered has
@@ -207,19 +267,21 @@ impl<'a> Resolver<'a> {
             for (result, directory) in steps {
                 match result {
                     Ok(paths) => found.extend(paths),
-                    Err(error) => skip_or_fail(&error, &directory, &mut denied)?,
+                    Err(error) => {
+                        skip_or_fail(&error, &self.session.shown(&directory), &mut denied)?
+                    }
                 }
             }
         }
         if only_directories {
             let stats = stream::iter(std::mem::take(&mut found))
-                .map(async |path| (self.session.client.stat(&path).await, path));
+                .map(async |path| (self.follow(&path).await, path));
             let stats: Vec<_> = stats.buffered(NAMESPACE_REQUESTS_MAX).collect().await;
             for (result, path) in stats {
                 match result {
-                    Ok(of) if kind_of_mode(of.mode) == Kind::Directory => found.push(path),
+                    Ok((_, of)) if kind_of_mode(of.mode) == Kind::Directory => found.push(path),
                     Ok(_) => {}
-                    Err(error) => skip_or_fail(&error, &path, &mut denied)?,
+                    Err(error) => skip_or_fail(&error, &self.session.shown(&path), &mut denied)?,
                 }
             }
         }
@@ -234,10 +296,11 @@ impl<'a> Resolver<'a> {
         part: &Part,
         is_last: bool,
     ) -> Result<Vec<Vec<u8>>, Error> {
-        let (client, literal) = (&self.session.client, join(directory, &part.name));
         if !is_last && !is_pattern(part) {
-            return Ok(vec![literal]);
+            return Ok(vec![join(directory, &part.name)]);
         }
+        let directory = &self.through_mounts(directory, true).await?;
+        let (client, literal) = (&self.session.client, join(directory, &part.name));
         match client.lstat(&literal).await {
             Ok(_) => return Ok(vec![literal]),
             // A pattern can be longer than any name.

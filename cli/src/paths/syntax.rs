@@ -18,7 +18,8 @@ use crate::error::CommandError;
 use crate::location::{Mounts, display_local, means_directory};
 use crate::output;
 
-const LINKS_MAX: u32 = 40;
+/// The kernel's limit for the symbolic links in one path.
+pub const LINKS_MAX: u32 = 40;
 
 /// A component of a path.
 #[derive(Clone, Debug)]
@@ -118,7 +119,8 @@ pub fn exact(text: &[u8]) -> Option<Result<Reading, CommandError>> {
 pub struct Syntax {
     mounts: Mounts,
     /// The mount points without symbolic links, longest first because one may contain the other.
-    roots: Vec<Vec<Part>>,
+    /// Each has the path in the buffer that appears there.
+    roots: Vec<(Vec<Part>, Vec<Part>)>,
     working_directory: Option<PathBuf>,
 }
 
@@ -137,9 +139,12 @@ impl Syntax {
     pub fn new(mounts: Mounts, working_directory: Option<PathBuf>) -> Self {
         let mut syntax = Self { mounts, roots: Vec::new(), working_directory };
         let points = syntax.mounts.bfs.iter().chain(&syntax.mounts.fuse);
-        let mut roots: Vec<_> =
-            points.filter_map(|at| Some(syntax.walk(split_local(at), true)?.at)).collect();
-        roots.sort_by_key(|root| std::cmp::Reverse(root.len()));
+        let points =
+            points.filter_map(|at| Some((syntax.walk(split_local(at), true)?.at, Vec::new())));
+        let table = syntax.mounts.table.iter();
+        let table = table.map(|mount| (split_local(&mount.path), split_local(&mount.root)));
+        let mut roots: Vec<_> = table.chain(points).collect();
+        roots.sort_by_key(|(point, _)| std::cmp::Reverse(point.len()));
         syntax.roots = roots;
         syntax
     }
@@ -213,7 +218,9 @@ impl Syntax {
 
     /// The error for a local path that does not end under a mount point.
     fn outside(&self, text: &[u8]) -> CommandError {
-        let points = self.mounts.bfs.iter().chain(&self.mounts.fuse).map(|at| display_local(at));
+        let bound = self.mounts.table.iter().filter(|mount| !mount.is_whole());
+        let points = self.mounts.bfs.iter().chain(&self.mounts.fuse);
+        let points = points.chain(bound.map(|mount| &mount.path)).map(|at| display_local(at));
         let points = points.collect::<Vec<_>>().join(" or ");
         let why = match (self.mounts.has_posix_paths, points.is_empty()) {
             (true, true) => "no mount point is known; start it with ime://".to_owned(),
@@ -233,12 +240,12 @@ impl Syntax {
             return None;
         }
         let Walk { at, cancelled, entrance } = self.walk(parts, follow)?;
-        let reading = Reading { parts: self.inside(&at)?.to_vec(), cancelled };
+        let reading = Reading { parts: self.inside(&at)?, cancelled };
         Some(Alternative { reading, entrance: absolute(&entrance) })
     }
 
-    fn inside<'a>(&self, parts: &'a [Part]) -> Option<&'a [Part]> {
-        self.roots.iter().find_map(|root| below(parts, root))
+    fn inside(&self, parts: &[Part]) -> Option<Vec<Part>> {
+        self.roots.iter().find_map(|(point, root)| Some([root, below(parts, point)?].concat()))
     }
 
     /// Follows local symbolic links outside the mount points. The servers resolve those inside,
@@ -248,7 +255,7 @@ impl Syntax {
         let (mut walk, mut links) = (Walk::default(), 0);
         todo.reverse();
         while let Some(part) = todo.pop() {
-            let inside = self.inside(&walk.at).map(absolute);
+            let inside = self.inside(&walk.at).as_deref().map(absolute);
             if part.name == b".." {
                 if inside.is_none() && !local(&walk.at).is_dir() {
                     return None;
@@ -282,7 +289,7 @@ mod tests {
 
     fn syntax(bfs: Option<&str>, working_directory: &str) -> Syntax {
         let (bfs, fuse) = (bfs.map(PathBuf::from), Some("/imefusemnt".into()));
-        let mounts = Mounts { bfs, fuse, has_posix_paths: false };
+        let mounts = Mounts { bfs, fuse, table: Vec::new(), has_posix_paths: false };
         Syntax::new(mounts, Some(working_directory.into()))
     }
 

@@ -144,10 +144,15 @@ impl Programs {
     }
 }
 
+/// The path of the preload library, which is built on first use.
+pub fn preload_library() -> PathBuf {
+    static BUILT: Once = Once::new();
+    artifact(&BUILT, "libbb_preload.so", &["--package", "bb-preload"])
+}
+
 /// The command `bbctl run`, before the program's name. The buffer appears at `mount_point`.
 pub fn preloaded(cluster: &LocalCluster, mount_point: &Path) -> Command {
-    static BUILT: Once = Once::new();
-    artifact(&BUILT, "libbb_preload.so", &["--package", "bb-preload"]);
+    preload_library();
     let mut command = cluster.client_command("bbctl");
     command.args(["run", "--timeout", "60", "--mount-point"]).arg(mount_point).arg("--");
     command.env("LC_ALL", "C").stdin(Stdio::null());

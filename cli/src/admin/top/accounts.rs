@@ -150,8 +150,7 @@ impl Activity {
         let rates = [("read", 5), ("write", 5), ("r/s", 5), ("w/s", 5), ("meta/s", 6)];
         let totals = [("all-read", 8), ("all-write", 9), ("all-meta", 8), ("idle", 4)];
         let row = |(account, Line { total, rates }): &(Account, Line)| {
-            let (uid, escaped) =
-                (account.uid.to_string(), |text: &str| output::path(text.as_bytes()));
+            let (uid, escaped) = (account.uid.to_string(), output::line);
             let mut cells = match self.grouping {
                 Grouping::Job => vec![escaped(&account.job), uid],
                 Grouping::User => vec![uid],

@@ -5,14 +5,14 @@ use ratatui_core::layout::Rect;
 use ratatui_core::style::{Color, Modifier, Style};
 
 use super::keys::Motion;
-use super::tables::{Page, Table};
+use super::tables::{Page, Table, display_width};
 
 const HEADING: Style = Style::new().add_modifier(Modifier::REVERSED);
 const ALARM: Style = Style::new().fg(Color::Red);
 const TITLE: Style = Style::new().add_modifier(Modifier::BOLD);
 
 /// The most lines that problems take from the tables.
-const PROBLEM_LINES_MAX: usize = 3;
+const PROBLEM_LINES_MAX: usize = 6;
 /// A lower screen has no room for the line that names the keys.
 const FOOTER_HEIGHT_MIN: usize = 6;
 
@@ -101,10 +101,21 @@ impl Screen {
 
     fn problem_lines(&self, area: Rect) -> Vec<String> {
         let room = PROBLEM_LINES_MAX.min(usize::from(area.height) / 6);
-        let mut lines: Vec<String> = self.problems.iter().take(room).cloned().collect();
-        if let (2.., more @ 1..) = (room, self.problems.len() - lines.len()) {
-            lines[room - 1] = format!("! and {} more; see `bbadm cluster status`", more + 1);
+        let wrapped = self.problems.iter().map(|problem| wrap(problem, area.width.into()));
+        let (mut lines, mut ends) = (Vec::new(), Vec::new());
+        for problem in wrapped {
+            lines.extend(problem);
+            ends.push(lines.len());
         }
+        if room >= 2 && lines.len() > room {
+            let whole = ends.partition_point(|end| *end < room);
+            lines.truncate(ends[..whole].last().copied().unwrap_or(room - 1));
+            lines.push(match ends.len() - whole.max(1) {
+                0 => "  ...; see `bbadm cluster status`".to_owned(),
+                more => format!("! and {more} more; see `bbadm cluster status`"),
+            });
+        }
+        lines.truncate(room);
         lines
     }
 
@@ -139,4 +150,19 @@ impl Screen {
         }
         parts.join("   ")
     }
+}
+
+/// Breaks `text` at spaces into lines of at most `width` columns, and indents all but the first.
+fn wrap(text: &str, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split(' ') {
+        match lines.last_mut() {
+            Some(line) if display_width(line) + display_width(word) < width => {
+                line.extend([" ", word]);
+            }
+            Some(_) => lines.push(format!("  {word}")),
+            None => lines.push(word.to_owned()),
+        }
+    }
+    lines
 }

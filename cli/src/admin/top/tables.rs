@@ -1,5 +1,7 @@
 //! Formats the figures as tables, for both the screen and the text output.
 
+use ratatui_core::text::Span;
+
 use super::figures::{Device, Node, Snapshot, Space, Usage};
 use super::rates::IoRates;
 use crate::admin::table::short;
@@ -37,7 +39,7 @@ impl Table {
     pub fn new(keys: usize, columns: &[&[Column]], rows: impl Iterator<Item = Row>) -> Self {
         let (mut columns, rows) = (columns.concat(), rows.collect::<Vec<_>>());
         for (at, (_, width)) in columns.iter_mut().enumerate() {
-            *width = rows.iter().map(|row| row.cells[at].chars().count()).fold(*width, usize::max);
+            *width = rows.iter().map(|row| display_width(&row.cells[at])).fold(*width, usize::max);
         }
         Self { columns, keys, rows }
     }
@@ -73,7 +75,8 @@ impl Table {
         for (cell, &(name, width)) in self.shown(cells.zip(&self.columns), skip) {
             end += width + usize::from(!parts.is_empty());
             if TEXT_COLUMNS.contains(&name) {
-                parts.push(format!("{cell:<width$}"));
+                parts
+                    .push(cell.to_owned() + &" ".repeat(width.saturating_sub(display_width(cell))));
             } else if end <= room {
                 parts.push(format!("{cell:>width$}"));
             } else {
@@ -82,6 +85,11 @@ impl Table {
         }
         parts.join(" ").trim_end().to_owned()
     }
+}
+
+/// The number of terminal columns that `text` takes.
+pub fn display_width(text: &str) -> usize {
+    Span::raw(text).width()
 }
 
 /// The first line of the output.
@@ -97,7 +105,7 @@ fn title(snapshot: &Snapshot) -> String {
 
 /// The lines about problems and warnings.
 fn problems(snapshot: &Snapshot) -> impl ExactSizeIterator<Item = String> {
-    snapshot.problems.iter().map(|problem| format!("! {}", output::path(problem.as_bytes())))
+    snapshot.problems.iter().map(|problem| format!("! {}", output::line(problem)))
 }
 
 /// The tables of the nodes' I/O, of their data and of the devices.
@@ -263,6 +271,15 @@ fn scaled(mut value: f64, units: [&str; 3]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wide_characters_keep_the_columns_aligned() {
+        let row = |job: &str| Row { cells: vec![job.into(), "1".into()], is_alarming: false };
+        let rows = ["\u{8a08}\u{7b97}", "a"].into_iter().map(row);
+        let table = Table::new(1, &[&[("job", 3), ("n", 1)]], rows);
+        let lines: Vec<_> = table.rows.iter().map(|row| table.line(row, 0, 80)).collect();
+        assert_eq!(lines, ["\u{8a08}\u{7b97} 1", "a    1"]);
+    }
 
     #[test]
     fn rates_and_latencies_fit_five_characters() {

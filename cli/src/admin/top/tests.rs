@@ -282,3 +282,13 @@ fn every_small_size_draws_and_a_larger_one_shows_everything_again() {
     }
     assert_eq!(drawn(&mut screen, 120, 40), drawn(&mut Screen::new(&snapshot), 120, 40));
 }
+
+#[test]
+fn long_warnings_wrap_and_the_others_are_counted() {
+    let problems = vec![format!("! {}end", "word ".repeat(20)); 3];
+    let lines = drawn(&mut Screen::new(Page { problems, ..Page::from(&steady()) }), 80, 24);
+    assert_eq!(
+        lines[2..4],
+        ["word word word word word end", "! and 2 more; see `bbadm cluster status`"]
+    );
+}

@@ -59,7 +59,7 @@ pub fn send(path: &[u8], command: Command) -> Result<Reply, CommandError> {
 }
 
 fn into_result(reply: Reply) -> Result<Reply, CommandError> {
-    match (reply.errno, output::path(reply.detail.as_bytes())) {
+    match (reply.errno, output::line(&reply.detail)) {
         (0, _) => Ok(reply),
         (errno, detail) if detail.is_empty() => Err(CommandError::from_errno(errno)),
         (errno, detail) => Err(CommandError::new(errno, detail).context(output::errno_text(errno))),

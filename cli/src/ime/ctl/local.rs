@@ -8,19 +8,21 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::ioctl::check_mounted;
+use super::links::into_mount;
 use crate::error::CommandError;
-use crate::ime::walk::{Tree, is_dangling};
+use crate::ime::walk::{Linked, Tree, is_dangling};
 use crate::location::means_directory;
+use crate::mount_table::BufferMount;
 use crate::paths::syntax::strip_ime_prefix;
 use crate::paths::wildcard;
-use crate::tree::{Entry, Kind, kind_of_mode, walk_local};
+use crate::tree::{Entry, kind_of_mode, walk_local};
 use crate::{output, report};
 
 /// The local namespace.
-#[derive(Default)]
 pub struct Local {
     /// The number of failures that have been reported.
     pub failures: Cell<u64>,
+    mounts: Vec<BufferMount>,
 }
 
 fn as_path(bytes: &[u8]) -> &Path {
@@ -28,15 +30,38 @@ fn as_path(bytes: &[u8]) -> &Path {
 }
 
 impl Local {
+    /// The namespace of a host with these mounts.
+    pub const fn new(mounts: Vec<BufferMount>) -> Self {
+        Self { failures: Cell::new(0), mounts }
+    }
+
+    fn follow(&self, link: &Path) -> std::io::Result<Option<Linked>> {
+        let device = link.symlink_metadata()?.dev();
+        let (of, path) = match link.metadata() {
+            Ok(of) if of.dev() == device => (of, link.to_owned()),
+            _ => match into_mount(&self.mounts, link)? {
+                Some(path) => (path.metadata()?, path),
+                None => return Ok(None),
+            },
+        };
+        let path = path.into_os_string().into_vec();
+        Ok(Some(Linked { path, kind: kind_of_mode(of.mode()), inode: of.ino() }))
+    }
+
     /// The absolute paths that the arguments name in a mount. The others are reported.
     pub fn resolve(&self, arguments: &[OsString]) -> Vec<Vec<u8>> {
         let expanded = arguments.iter().map(|text| expand(text.as_bytes()));
         let paths = expanded.filter_map(|paths| paths.map_err(|error| self.fail(error)).ok());
         let paths = paths.flatten().map(|path| path.into_os_string().into_vec());
-        let is_mounted = |path: &Vec<u8>| {
-            check_mounted(path).map_err(|error| self.fail(error.cannot("use", path))).is_ok()
+        let in_mount = |path: Vec<u8>| {
+            let Err(error) = check_mounted(&path) else { return Some(path) };
+            let Ok(Some(target)) = into_mount(&self.mounts, as_path(&path)) else {
+                self.fail(error.cannot("use", &path));
+                return None;
+            };
+            Some(target.into_os_string().into_vec())
         };
-        paths.filter(is_mounted).collect()
+        paths.filter_map(in_mount).collect()
     }
 
     /// One directory in each mount that contains any of the `paths`.
@@ -100,10 +125,9 @@ impl Tree for Local {
         entries
     }
 
-    async fn target(&self, link: &[u8]) -> Option<(Kind, u64)> {
-        let path = as_path(link);
-        match path.symlink_metadata().and_then(|link| Ok((link, path.metadata()?))) {
-            Ok((link, of)) => (link.dev() == of.dev()).then(|| (kind_of_mode(of.mode()), of.ino())),
+    async fn target(&self, link: &[u8]) -> Option<Linked> {
+        match self.follow(as_path(link)) {
+            Ok(target) => target,
             Err(error) => {
                 if !error.raw_os_error().is_some_and(is_dangling) {
                     self.fail(CommandError::from(error).cannot("follow", link));

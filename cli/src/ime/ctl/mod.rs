@@ -2,6 +2,7 @@
 
 mod arguments;
 mod ioctl;
+mod links;
 mod local;
 
 use std::io::{self, Write};
@@ -45,7 +46,7 @@ impl Tool for Ctl {
     }
 
     fn run(&self) -> u64 {
-        let local = Local::default();
+        let local = Local::new(crate::mount_table::all());
         let roots = local.resolve(&self.paths);
         let mut printed = self.control_mounts(&local, &roots);
         if let Some(command) = self.file_command() {

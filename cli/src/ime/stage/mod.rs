@@ -5,14 +5,12 @@
 //! | `arguments` | the command lines |
 //! | `policy` | the syntax of policy files and directives |
 //! | `sources` | reading those, and finding all mistakes |
-//! | `canonical` | paths without symbolic links |
 //! | `plan` | the keyword of each file, if names overlap |
 //! | `messages` | the limit on messages about a policy |
 //! | `check` | `--check` without a cluster |
 //! | `resident` | the check at the end of a stage-in |
 
 mod arguments;
-mod canonical;
 mod check;
 mod messages;
 mod plan;
@@ -28,11 +26,11 @@ use futures_util::stream::{self, StreamExt};
 
 use self::arguments::Options;
 pub use self::arguments::{StageIn, StageOut};
-use self::canonical::ancestors;
 use self::policy::Keyword;
 use super::Tool;
 use super::arguments::Common;
 use super::connect::with_session;
+use crate::paths::canonical::ancestors;
 use crate::residency::{self, Feedback, Task};
 use crate::session::Session;
 use crate::tree::{Kind, NAMESPACE_REQUESTS_MAX};
@@ -184,7 +182,9 @@ impl Options {
             Err(error) if error.errno() != libc::ENOENT => {
                 session.report_path_error("discard", path, &error);
             }
-            _ if self.verbose => session.print(format!("discard '{}': done", output::path(path))),
+            _ if self.verbose => {
+                session.print(format!("discard '{}': done", output::path(&session.shown(path))))
+            }
             _ => {}
         }
     }

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::stream::{self, StreamExt};
 
-use super::canonical::{Canonicalizer, Target, ancestors};
 use super::policy::Keyword;
 use super::sources::{Item, Resolvers};
 use crate::error::CommandError;
 use crate::location::join;
+use crate::paths::canonical::{Canonicalizer, Target, ancestors};
 use crate::paths::wildcard;
 use crate::session::Session;
 use crate::tree::{self, Kind, NAMESPACE_REQUESTS_MAX};
@@ -100,7 +100,8 @@ fn report_missing(session: &Session, Item { keyword, name, text }: &Item) {
     }
 }
 
-fn warn_kept(path: &[u8], why: impl std::fmt::Display) {
+fn warn_kept(session: &Session, path: &[u8], why: impl std::fmt::Display) {
+    let path = &session.shown(path);
     report::warning(format_args!("'{}' is not discarded, because {why}", output::path(path)));
 }
 
@@ -110,7 +111,7 @@ impl Planner<'_> {
         let (lesser, greater) = (item.keyword.min(*keyword), item.keyword.max(*keyword));
         *keyword = greater;
         if lesser == Keyword::Discard && greater != lesser {
-            warn_kept(path, format_args!("{greater} names it too"));
+            warn_kept(self.session, path, format_args!("{greater} names it too"));
         }
         if kind == Kind::Other && item.keyword > Keyword::Retain {
             let (origin, shown) = (&item.name.origin, output::path(&item.text));
@@ -122,7 +123,11 @@ impl Planner<'_> {
     fn spare_surroundings(&mut self, missing: &Item, path: &[u8]) {
         let Some((root, Keyword::Discard)) = self.governing(path) else { return };
         let name = output::path(&missing.name.text);
-        warn_kept(root, format_args!("{} names the missing '{name}' in it", missing.keyword));
+        warn_kept(
+            self.session,
+            root,
+            format_args!("{} names the missing '{name}' in it", missing.keyword),
+        );
         self.rules.entry(root.to_vec()).and_modify(|(keyword, _)| *keyword = Keyword::Retain);
     }
 
@@ -187,7 +192,7 @@ impl Planner<'_> {
             Ok(target) => target,
             Err(error) if matches!(error.errno(), Some(libc::EXDEV | libc::ELOOP)) => return None,
             Err(error) => {
-                self.session.report_error(error.cannot("follow", link));
+                self.session.report_error(error.cannot("follow", &self.session.shown(link)));
                 return None;
             }
         };
@@ -195,7 +200,8 @@ impl Planner<'_> {
         self.waypoints.extend(waypoints);
         match self.governing(&path) {
             Some((_, Keyword::Discard)) => {
-                warn_kept(&path, format_args!("the link '{}' leads to it", output::path(link)));
+                let link = output::path(&self.session.shown(link));
+                warn_kept(self.session, &path, format_args!("the link '{link}' leads to it"));
             }
             Some((root, other)) if other >= keyword || named.contains(root) => return None,
             _ => {}

@@ -27,7 +27,8 @@ pub async fn warn_if_evicted(session: &Session, paths: &[&[u8]]) {
                 (files, total) = (files + 1, total.saturating_add(missing));
             }
             Err(error) => {
-                let (path, why) = (output::path(path), output::client_error(&error));
+                let (path, why) =
+                    (output::path(&session.shown(path)), output::client_error(&error));
                 report::warning(format_args!("cannot check that '{path}' is in the buffer: {why}"));
             }
         }
@@ -38,7 +39,7 @@ pub async fn warn_if_evicted(session: &Session, paths: &[&[u8]]) {
              the backing file system; see `bbctl df`",
             bytes(total),
             counted(files, "input file"),
-            output::path(first)
+            output::path(&session.shown(first))
         ));
     }
 }

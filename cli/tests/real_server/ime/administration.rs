@@ -1,6 +1,6 @@
 //! The commands of `ime-ctl` for the mount and the cluster.
 
-use super::Site;
+use super::{ALICE, Site};
 
 const NEEDS_ROOT: &str = "this needs root";
 
@@ -13,7 +13,7 @@ pub fn stale_files(site: &Site) {
     let purge = |name| format!("ime-ctl --purge-stale $(cat {name}) $CSCRATCH");
     site.fails(&purge("dirty"), 1, "it is reachable on the backing file system");
     site.prints("rm $SCRATCH/{dirty,clean}", "");
-    site.fails(&format!("alice {}", purge("dirty")), 1, NEEDS_ROOT);
+    site.as_user(ALICE, || site.fails(&purge("dirty"), 1, NEEDS_ROOT));
     site.fails(&format!("{} -x", purge("dirty")), 2, "nothing was changed");
     site.fails("ime-ctl --purge-stale 12 $CSCRATCH", 2, "expected 32 hexadecimal digits");
     for name in ["dirty", "clean"] {
@@ -27,7 +27,7 @@ pub fn unmap(site: &Site) {
     let get = "bbadm cluster get unmap-threshold";
     site.prints(&format!("ime-ctl --unmap-threshold 40 $CSCRATCH; {get}"), "40%\n");
     site.fails("ime-ctl --unmap-threshold=101 $CSCRATCH", 2, "a percentage from 0 to 100");
-    site.fails("alice ime-ctl --unmap-threshold 1 $CSCRATCH", 1, NEEDS_ROOT);
+    site.as_user(ALICE, || site.fails("ime-ctl --unmap-threshold 1 $CSCRATCH", 1, NEEDS_ROOT));
     site.prints(&format!("{get}; ime-ctl --unmap-threshold -1 $CSCRATCH; {get}"), "40%\nnever\n");
     site.prints(
         "ime-ctl --unmap -V $CSCRATCH/dir/myfile $CSCRATCH",
@@ -49,6 +49,6 @@ pub fn log_levels(site: &Site) {
     site.prints("for level in 2 4; do ime-ctl --client-log-level=$level $CSCRATCH; done", "");
     let log = site.mount.as_ref().expect("a mount").log();
     assert!(log.contains("log level is now 2") && !log.contains("log level is now 4"), "{log}");
-    site.fails("alice ime-ctl --client-log-level=0 $CSCRATCH", 1, NEEDS_ROOT);
+    site.as_user(ALICE, || site.fails("ime-ctl --client-log-level=0 $CSCRATCH", 1, NEEDS_ROOT));
     site.fails("ime-ctl --server-log-level=6 $CSCRATCH", 2, "6 is not in 0..=5");
 }

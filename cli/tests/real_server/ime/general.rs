@@ -1,7 +1,6 @@
 //! The common options and the general-use commands in Appendix A of IME's Developer Guide.
 
-use super::{NAMES, Site};
-use crate::support::write;
+use super::{ALICE, NAMES, Site};
 
 pub fn common_options(site: &Site) {
     let script = r#"for name in NAMES; do name=ime-$name
@@ -45,10 +44,11 @@ pub fn stat(site: &Site) {
     let output = site.fails(
         "ime-stat -r ime://top/tree",
         1,
-        "cannot stat '/top/tree/file': it is a symbolic link; use -f",
+        "cannot stat 'ime://top/tree/file': it is a symbolic link; use -f",
     );
     assert!(output.contains("tree/directory/b\n") && !output.contains("tree/file\n"), "{output}");
-    let output = site.fails("ime-stat -r -f ime://top/tree", 1, "cannot stat '/top/tree/dangling'");
+    let output =
+        site.fails("ime-stat -r -f ime://top/tree", 1, "cannot stat 'ime://top/tree/dangling'");
     assert!(output.contains("tree/file\n  Size: 5 "), "{output}");
 }
 
@@ -75,7 +75,7 @@ pub fn lsfiles(site: &Site) {
         "320\n",
     );
 
-    write(&site.cluster.client(60), "/listx/linked", b"x").expect("written");
+    site.prints("echo x | bbctl cp - bb:/listx/linked", "");
     site.prints(
         "ln $SCRATCH/listx/linked $SCRATCH/list/second; ime-lsfiles ime://list; rm $SCRATCH/list/second",
         &listed.replace("$SCRATCH/list/staged", "$SCRATCH/list/second\n$SCRATCH/list/staged"),
@@ -87,10 +87,16 @@ pub fn lsfiles_checks_rights(site: &Site) {
         "mkdir -p $SCRATCH/rights/{closed,unlisted/open}; cd $SCRATCH/rights
          echo x | tee public secret closed/file unlisted/open/file >/dev/null; ime-prestage -rb .
          chmod 600 secret; chmod 700 closed; chmod 711 unlisted; cd /
-         ime-lsfiles ime://rights | wc -l; alice ime-lsfiles ime://rights ime://rights/unlisted/open",
-        "4\n$SCRATCH/rights/public\n$SCRATCH/rights/unlisted/open/file\n",
+         ime-lsfiles ime://rights | wc -l",
+        "4\n",
     );
-    site.fails("alice ime-lsfiles ime://rights/closed", 1, "Permission denied");
+    site.as_user(ALICE, || {
+        site.prints(
+            "ime-lsfiles ime://rights ime://rights/unlisted/open",
+            "$SCRATCH/rights/public\n$SCRATCH/rights/unlisted/open/file\n",
+        );
+    });
+    site.as_user(ALICE, || site.fails("ime-lsfiles ime://rights/closed", 1, "Permission denied"));
 }
 
 pub fn rm(site: &Site) {

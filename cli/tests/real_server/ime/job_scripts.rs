@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::Site;
+use super::{ROOT, Site};
 
 const PAGE: &str = include_str!("../../../../docs/jobs.md");
 
@@ -71,5 +71,5 @@ pub fn follow_the_page(site: &Site) {
     }
     let names: Vec<&str> = files().into_iter().map(|(name, _)| name).collect();
     assert_eq!(names, ["directives.sh", "job.ime", "job.sh", "chain.sh", "compute.sh", "job.pbs"]);
-    site.prints("shellcheck $OUTSIDE/doc/*.{sh,pbs}", "");
+    site.as_user(ROOT, || site.prints("shellcheck $OUTSIDE/doc/*.{sh,pbs}", ""));
 }

@@ -7,7 +7,7 @@ use bb_proto::mount_control::{self, BUFFER_BYTES, Command, Reply, Request, Start
 use rustix::io::Errno;
 use rustix::ioctl::{Updater, ioctl};
 
-use super::Site;
+use super::{ALICE, Site};
 
 const REFUSED: &str = "nothing was changed";
 
@@ -37,9 +37,11 @@ pub fn of_ime_ctl(site: &Site) {
     fails("ime-ctl --purge --sync -b b", 2, "cannot be used with");
     fails("ime-ctl b", 2, "a command such as --sync or --frag-stat is required");
     fails("ime-ctl --sync", 2, "<PATH>");
-    fails("alice ime-ctl --purge -b b", 1, "Permission denied");
-    fails("alice ime-ctl --pin b", 1, "Permission denied");
-    site.prints(&in_bad("alice ime-ctl --sync -b c; counts a b c".into()), "0 2 0 2 0 0 0 2 0\n");
+    site.as_user(ALICE, || fails("ime-ctl --purge -b b", 1, "Permission denied"));
+    site.as_user(ALICE, || fails("ime-ctl --pin b", 1, "Permission denied"));
+    site.as_user(ALICE, || {
+        site.prints(&in_bad("ime-ctl --sync -b c; counts a b c".into()), "0 2 0 2 0 0 0 2 0\n");
+    });
 }
 
 /// Requests that `ime-ctl` never sends.
@@ -68,7 +70,11 @@ pub fn without_a_mount(site: &Site) {
         "mkdir $SCRATCH/bad; for name in a b c d; do echo x | bbctl cp - bb:/bad/$name; done",
         "",
     );
-    site.fails("ime-sync -b ime://bad/{absent,a}", 1, "'/bad/absent': No such file or directory");
+    site.fails(
+        "ime-sync -b ime://bad/{absent,a}",
+        1,
+        "'ime://bad/absent': No such file or directory",
+    );
     site.fails("ime-sync -b -x -L 6 ime://bad/b", 2, "unknown option '-x'");
     site.fails("ime-sync -b -l absent/log ime://bad/c", 1, "cannot open the log");
     site.fails("ime-sync -b -c absent.conf ime://bad/d", 1, "absent.conf");

@@ -5,29 +5,38 @@ mod general;
 mod job_scripts;
 mod juelich;
 mod mistakes;
+mod mounts;
 mod residency;
 mod server;
 mod staging;
+mod users;
 
+use std::cell::Cell;
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{chown, symlink};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::Command;
 
-use bb_testkit::ClusterSpec;
+use bb_testkit::{ClusterSpec, ServerSpec};
 use tempfile::TempDir;
 
-use crate::support::cluster::single;
+use crate::support::cluster::{server, single, spec};
 use crate::support::mount::{TestMount, can_mount, public_directory};
+use crate::support::munged::Munged;
 use crate::support::{TestCluster, is_root, not_run};
+
+/// The user and group of the scripts. Like Alice, this user is in no database.
+const USER: u32 = 4241;
+const ALICE: u32 = 4242;
+const ROOT: u32 = 0;
 
 const NAMES: &str =
     "cat ctl file-to-fid frag-stat lsfiles pin prestage release rm stage-in stage-out stat sync";
 const WRAPPER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/ime/wrapper.sh");
 
-/// Functions for the scripts. `alice` runs a command as another user, who may not be able to reach
-/// the target directory. `counts` prints the dirty, clean and syncing bytes of a file.
+/// Functions for the scripts. `counts` prints the dirty, clean and syncing bytes of a file.
 const PRELUDE: &str = r#"
-    alice() { setpriv --reuid 4242 --regid 4242 --clear-groups bash -c 'exec -a "$0" /proc/self/fd/9 "$@"' "$@" 9<"$BBCTL"; }
     counts() { ime-frag-stat "$@" | sed -nE 's/^ *(Dirty|Clean|Syncing): //p' | xargs; }
     pinned() { bbctl --json frag-stat "$1" | grep -o '"pinned":[a-z]*' | cut -d: -f2; }
 "#;
@@ -35,24 +44,62 @@ const PRELUDE: &str = r#"
 /// A cluster with the commands on the `PATH`, and perhaps a mount. Scripts find the backing file
 /// system in `$SCRATCH`, the mount in `$CSCRATCH`, and a directory for other files in `$OUTSIDE`.
 /// Their output has these names in place of the paths.
+///
+/// The cluster uses munge, the mount is root's, and scripts run as [`USER`]. That user may be unable
+/// to reach the target directory, so the programs and the backing file system are elsewhere.
 struct Site {
     mount: Option<TestMount>,
     cluster: TestCluster,
     outside: TempDir,
+    _scratch: TempDir,
+    munged: Option<Munged>,
+    user: Cell<u32>,
 }
 
 impl Site {
-    fn new(cluster: TestCluster, is_mounted: bool) -> Self {
-        let outside = public_directory();
+    fn new(mut spec: ClusterSpec, is_mounted: bool) -> Self {
+        let (outside, scratch) = (public_directory(), public_directory());
+        let munged = Munged::start("ime").inspect_err(|missing| not_run(missing)).ok();
+        if let Some(munged) = &munged {
+            spec.servers
+                .iter_mut()
+                .for_each(|server| server.tables += &munged.section("cluster.key"));
+            spec.client_environment
+                .push(("BB_MUNGE_SOCKET", munged.socket().display().to_string().leak()));
+        }
+        for directory in [&outside, &scratch].into_iter().filter(|_| is_root()) {
+            chown(directory, Some(USER), Some(USER)).expect("chown");
+        }
         for name in NAMES.split(' ') {
-            let link = outside.path().join(format!("ime-{name}"));
-            symlink(env!("CARGO_BIN_EXE_bbctl"), link).expect("a link");
+            symlink("bbctl", outside.path().join(format!("ime-{name}"))).expect("a link");
         }
         for name in ["ime-stage-in.sh", "ime-stage-out.sh"] {
             fs::copy(WRAPPER, outside.path().join(name)).expect("a copy");
         }
-        fs::set_permissions(cluster.bfs(), fs::Permissions::from_mode(0o755)).expect("chmod");
-        Self { mount: is_mounted.then(|| TestMount::new(&cluster, &[])), cluster, outside }
+        let cluster =
+            TestCluster::started(ClusterSpec { bfs: Some(scratch.path().into()), ..spec });
+        if cluster.servers.len() > 1 {
+            cluster.wait_until_balanced(120).expect("the cluster forms");
+        }
+        let mount = is_mounted.then(|| TestMount::new(&cluster, &[]));
+        let site =
+            Self { mount, cluster, outside, _scratch: scratch, munged, user: Cell::new(USER) };
+        site.install(env!("CARGO_BIN_EXE_bbctl").as_ref());
+        site.install(env!("CARGO_BIN_EXE_bbadm").as_ref());
+        site
+    }
+
+    /// Puts a program or library into `$OUTSIDE`.
+    fn install(&self, file: &Path) {
+        let to = self.outside.path().join(file.file_name().expect("a name"));
+        fs::hard_link(file, &to).or_else(|_| fs::copy(file, &to).map(drop)).expect("a copy");
+    }
+
+    /// Runs the scripts of `steps` as another user.
+    fn as_user<T>(&self, user: u32, steps: impl FnOnce() -> T) {
+        let before = self.user.replace(user);
+        steps();
+        self.user.set(before);
     }
 
     fn places(&self) -> Vec<(&'static str, String)> {
@@ -63,12 +110,16 @@ impl Site {
 
     /// Runs a script, which stops at its first error. Returns its status, output and errors.
     fn run(&self, script: &str) -> (i32, String, String) {
-        let (outside, programs) = (self.outside.path(), self.cluster.programs());
+        let outside = self.outside.path();
         let inherited = std::env::var("PATH").expect("PATH is set");
         let mut bash = Command::new("bash");
         bash.args(["-euo", "pipefail", "-c", &format!("{PRELUDE}{script}")]).current_dir(outside);
-        bash.env("PATH", format!("{}:{}:{inherited}", outside.display(), programs.display()));
-        bash.env("BBCTL", env!("CARGO_BIN_EXE_bbctl")).env("LC_ALL", "C").envs(self.places());
+        bash.env("PATH", format!("{}:{inherited}", outside.display()));
+        if is_root() {
+            bash.uid(self.user.get()).gid(self.user.get());
+        }
+        bash.envs(self.munged.iter().map(|munged| ("BB_MUNGE_SOCKET", munged.socket())));
+        bash.env("HOME", outside).env("LC_ALL", "C").envs(self.places());
         bash.env("BB_SERVERS", self.cluster.addresses().join(","));
         let output = bash.env("IM_CLIENT_COMMAND_TIMEOUT", "60").output().expect("bash starts");
         let text = |bytes: &[u8]| {
@@ -109,7 +160,8 @@ fn real_ime_ctl_follows_the_documents_through_a_mount() {
     if !can_mount() {
         return;
     }
-    let site = Site::new(TestCluster::balanced(3, "2+1", None), true);
+    let site =
+        Site::new(spec([1, 3, 2].map(|shards| server(2, 512).with_shards(shards)).into()), true);
     juelich::follow_the_page(&site);
     residency::through_the_mount(&site);
     residency::links_and_wildcards_in_the_mount(&site);
@@ -117,15 +169,36 @@ fn real_ime_ctl_follows_the_documents_through_a_mount() {
     mistakes::in_the_ioctl(&site);
     staging::links_into_the_mount(&site);
     job_scripts::follow_the_page(&site);
-    administration::stale_files(&site);
-    administration::unmap(&site);
-    administration::log_levels(&site);
+    site.as_user(ROOT, || {
+        administration::stale_files(&site);
+        administration::unmap(&site);
+        administration::log_levels(&site);
+    });
+}
+
+#[test]
+fn real_ime_commands_work_wherever_the_mount_does() {
+    if !can_mount() {
+        return;
+    }
+    let in_slice = ServerSpec { slice: Some("fast".to_owned()), ..server(2, 256) };
+    let mut site = Site::new(ClusterSpec { partitions: Some(4), ..spec(vec![in_slice; 3]) }, true);
+    if site.munged.is_some() {
+        users::operations_belong_to_their_caller(&site);
+        users::missing_groups_are_named(&site);
+        users::rootless_container(&site);
+    }
+    mounts::slices(&site);
+    mounts::links_under_either_mount_point(&site);
+    mounts::messages_keep_the_users_spelling(&site);
+    mounts::bind_mounts(&site);
+    mounts::deep_trees(&site);
+    mounts::first_server_is_down(&mut site);
 }
 
 #[test]
 fn ime_commands_follow_the_guide_without_a_mount() {
-    let site =
-        Site::new(TestCluster::started(ClusterSpec { partitions: Some(2), ..single(256) }), false);
+    let site = Site::new(ClusterSpec { partitions: Some(2), ..single(256) }, false);
     residency::without_a_mount(&site);
     general::common_options(&site);
     general::cat_and_fid(&site);
@@ -142,8 +215,7 @@ fn ime_commands_follow_the_guide_without_a_mount() {
 
 #[test]
 fn staging_scripts_follow_their_policy_without_a_mount() {
-    let site =
-        Site::new(TestCluster::started(ClusterSpec { partitions: Some(2), ..single(256) }), false);
+    let site = Site::new(ClusterSpec { partitions: Some(2), ..single(256) }, false);
     staging::keywords_and_options(&site);
     staging::names_are_literal(&site);
     staging::mistakes_prevent_everything(&site);

@@ -103,16 +103,13 @@ pub fn without_a_mount(site: &Site) {
         "   File: `$SCRATCH/dir/myfile'\n         Number of bytes:\n  Dirty: 0\n  Clean: 8\n\
          Syncing: 0\nData on Slices:  0\n",
     );
-    site.prints(
-        "cd $SCRATCH/dir; ime-prestage -bV myfile",
-        "prestage '/dir/myfile': done, 8 bytes\n",
-    );
+    site.prints("cd $SCRATCH/dir; ime-prestage -bV myfile", "prestage 'myfile': done, 8 bytes\n");
     only_keep_avoids_a_reload(site, "ime-prestage -b ime://$SCRATCH/large", "-K");
     site.prints(
         "echo new | bbctl cp - bb:/dir/new; ime-release -k -b -r ime://dir; counts -r $SCRATCH/dir",
         "0 0 0 4 0 0\n",
     );
-    site.prints("ime-sync -V ime://$SCRATCH/dir/new", "sync '/dir/new': started\n");
+    site.prints("ime-sync -V ime://$SCRATCH/dir/new", "sync 'ime://$SCRATCH/dir/new': started\n");
     site.soon_prints("counts ime://dir/new; cat $SCRATCH/dir/new", "0 4 0\nnew\n");
     site.prints("echo lost | bbctl cp - bb:/dir/lost; ime-release 'ime://dir/[ln]*'", "");
     site.soon_prints(

@@ -1,6 +1,6 @@
 //! `ime-stage-in.sh` and `ime-stage-out.sh`.
 
-use super::Site;
+use super::{ALICE, Site};
 
 /// Runs each script in a new directory of the backing file system. `dirty` writes files through the
 /// buffer, and `left` lists the directory.
@@ -47,8 +47,8 @@ pub fn keywords_and_options(site: &Site) {
         "dirty a b c d/e f g h; ime-stage-out.sh a -s b --PURGE c d -d f -d g; counts a b c d/e h
          ime-stage-in.sh -v d; ime-stage-out.sh --check -d h; cd /
          sh $OUTSIDE/ime-stage-out.sh --verbose -C ime://options --DISCARD d h",
-        "0 2 0 0 2 0 0 0 0 0 0 0 2 0 0\nprestage '/options/d/e': done, 2 bytes\n\
-         discard '/options/d/e': done\ndiscard '/options/d': done\ndiscard '/options/h': done\n",
+        "0 2 0 0 2 0 0 0 0 0 0 0 2 0 0\nprestage 'd/e': done, 2 bytes\n\
+         discard 'ime://options/d/e': done\ndiscard 'ime://options/d': done\ndiscard 'ime://options/h': done\n",
     );
     here.reports("ime-stage-in.sh --config-file absent.conf a", 1, "absent.conf");
     here.reports("ime-stage-in.sh absent c", 1, "IN 'absent': No such file");
@@ -96,7 +96,7 @@ pub fn mistakes_prevent_everything(site: &Site) {
 pub fn purge_keeps_data_whose_sync_failed(site: &Site) {
     let here = Directory(site, "conflict");
     here.prints("dirty a b; echo changed directly >a", "");
-    here.reports("ime-stage-out.sh -p .", 1, "cannot sync '/conflict/a'");
+    here.reports("ime-stage-out.sh -p .", 1, "cannot sync './a'");
     here.prints("counts a b; cat b", "2 0 0 0 0 0\nx\n");
 }
 
@@ -117,20 +117,18 @@ pub fn discard_spares_what_other_keywords_reach(site: &Site) {
     );
     let here = Directory(site, "misspelt");
     here.prints("dirty work/result tmp/a", "");
-    here.reports(
-        "ime-stage-out.sh -s work/reslt -d work tmp",
-        1,
-        "'/misspelt/work' is not discarded",
-    );
+    here.reports("ime-stage-out.sh -s work/reslt -d work tmp", 1, "'work' is not discarded");
     here.prints("left", "work work/result\n");
 }
 
 pub fn rights_are_the_callers(site: &Site) {
     let here = Directory(site, "rights");
     here.prints("mkdir -m 777 tmp tmp/a; mkdir -m 700 closed; (umask 077; echo x >private)", "");
-    here.reports("alice ime-stage-in private", 1, "Permission denied");
-    here.reports("alice ime-stage-out -d private", 1, "Permission denied");
-    here.reports("alice ime-stage-out -s closed -d tmp/a", 1, "nothing is discarded");
+    site.as_user(ALICE, || here.reports("ime-stage-in private", 1, "Permission denied"));
+    site.as_user(ALICE, || here.reports("ime-stage-out -d private", 1, "Permission denied"));
+    site.as_user(ALICE, || {
+        here.reports("ime-stage-out -s closed -d tmp/a", 1, "nothing is discarded");
+    });
     here.prints("counts private; left", "0 0 0\nclosed private tmp tmp/a\n");
 }
 

@@ -144,7 +144,7 @@ fn is_transient(error: &Error) -> bool {
 fn server_error(error: &Error) -> CommandError {
     match error {
         Error::Errno { errno, detail } if error.connection_failure().is_none() => {
-            let lines: Vec<String> = detail.lines().map(|l| output::path(l.as_bytes())).collect();
+            let lines: Vec<String> = detail.lines().map(output::line).collect();
             CommandError::new(*errno, lines.join("; "))
         }
         other => other.into(),

@@ -10,11 +10,9 @@ use bb_client::Place;
 use crate::error::CommandError;
 use crate::location::join;
 use crate::paths::Resolver;
+use crate::paths::syntax::LINKS_MAX;
 use crate::session::Session;
 use crate::tree::{Kind, kind_of_mode};
-
-/// The kernel's limit.
-const LINKS_MAX: u32 = 40;
 
 /// The end of a path.
 pub struct Target {
