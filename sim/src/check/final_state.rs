@@ -67,9 +67,7 @@ async fn check(ctx: &Rc<RunContext>, process: &Rc<ClientProcess>) -> Result<(), 
     // Every other file leaves the buffer by a purge, and the rest by an unlink.
     let purged: Vec<&(String, u64)> = files.iter().step_by(2).collect();
     for (path, _) in &purged {
-        let file = process.client.open(path.as_bytes(), libc::O_RDONLY, 0).await?;
-        file.start(Residency::Purge, 0, 0, 0).await?.wait(|_| {}).await?;
-        file.close().await?;
+        purge_whole(process, path).await?;
     }
     check_appended(ctx, process).await?;
     quiesce(ctx).await;
@@ -79,6 +77,15 @@ async fn check(ctx: &Rc<RunContext>, process: &Rc<ClientProcess>) -> Result<(), 
     }
     if ctx.scenario.is_multi_node() {
         replicas::check_replicas(ctx).await;
+    }
+    // When a killed client's session expires, its files grow to the data that it has committed.
+    let synced = ctx.world.bfs.files();
+    for (path, id) in &purged {
+        let size = process.client.stat(path.as_bytes()).await?.size;
+        if synced.get(path.as_bytes()).is_some_and(|bytes| size > bytes.len() as u64) {
+            sync_whole(ctx, process, path, *id).await?;
+            purge_whole(process, path).await?;
+        }
     }
     let kept: Vec<&[u8]> = purged.iter().map(|(path, _)| path.as_bytes()).collect();
     remove_all_but(ctx, process, &kept).await?;
@@ -93,6 +100,12 @@ async fn check(ctx: &Rc<RunContext>, process: &Rc<ClientProcess>) -> Result<(), 
         read_whole(ctx, process, path, *id).await?;
     }
     remove_all_but(ctx, process, &[]).await
+}
+
+async fn purge_whole(process: &ClientProcess, path: &str) -> Result<(), Error> {
+    let file = process.client.open(path.as_bytes(), libc::O_RDONLY, 0).await?;
+    file.start(Residency::Purge, 0, 0, 0).await?.wait(|_| {}).await?;
+    file.close().await
 }
 
 async fn quiesce(ctx: &RunContext) {
