@@ -9,7 +9,7 @@ use crate::description::Description;
 use crate::file_system::{FileSystem, Target};
 use crate::locate::{Named, on_path};
 use crate::placeholder::Placeholder;
-use crate::{process, sys, table};
+use crate::{process, signals, sys, table};
 
 /// The number of names that `mkstemp` tries.
 const TEMPORARY_ATTEMPTS: u32 = 1_000;
@@ -101,6 +101,10 @@ pub fn open_target(
         }
         opened => opened?,
     };
+    if opened.file.is_some() {
+        // Even a reader has to leave the file to its children when a signal ends it.
+        signals::arm()?;
+    }
     let (fd, placeholder) = Placeholder::create(&opened, flags, &target.path)?;
     table::insert(fd.0, Arc::new(Description::opened(Arc::new(placeholder), opened.file)))?;
     Ok(fd.release())

@@ -41,7 +41,7 @@ pub fn prepare() {
     stack::provide();
 }
 
-/// Starts to catch signals. A process that neither writes nor locks is left alone.
+/// Starts to catch signals. A process that does not open, write or lock a file is left alone.
 pub fn arm() -> crate::Result<()> {
     if !rescue::is_ready() {
         actions::catch_all();
