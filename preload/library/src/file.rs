@@ -265,8 +265,15 @@ impl File for BufferFile {
     }
 
     fn append(&self, _: c_int, buffers: &[&[u8]]) -> Result<(usize, u64)> {
-        prefer_mount!(Write, self.append(buffers));
-        self.modify(|open| open.write_alone(buffers, None))
+        let directly = || self.modify(|open| open.write_alone(buffers, None));
+        let Some(file) = self.mapped_for(Access::Write)? else { return directly() };
+        if let Ok(appending) = file.open_for_append() {
+            return KernelFile.append(std::os::fd::AsRawFd::as_raw_fd(&appending), buffers);
+        }
+        // The file's mode or the process's user has changed, or no descriptor is free.
+        file.write_back()?;
+        let appended = directly()?;
+        self.flush(blocking::File::write_back).and_then(|()| file.refresh()).map(|()| appended)
     }
 
     fn size(&self, _: c_int) -> Result<u64> {

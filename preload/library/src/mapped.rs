@@ -75,6 +75,12 @@ impl MappedFile {
         copy.and_then(syscalls::close).map(drop).map_err(errno)
     }
 
+    /// A descriptor for one append. The kernel does not pass `RWF_APPEND` on to the mount, and the
+    /// flags of the kept descriptor are shared with other threads and processes.
+    pub fn open_for_append(&self) -> Result<OwnedFd> {
+        open(format!("/proc/thread-self/fd/{}", self.fd()?).into(), libc::O_WRONLY | libc::O_APPEND)
+    }
+
     /// Returns false after it has reported an error.
     fn write_back_or_report(&self) -> bool {
         self.write_back().inspect_err(|Errno(errno)| report_loss(&self.path, *errno)).is_ok()

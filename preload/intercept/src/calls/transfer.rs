@@ -208,5 +208,8 @@ unsafe fn write_many(
 
 fn allocate(open: &Description, fd: c_int, mode: c_int, at: off_t, len: off_t) -> Result<c_int> {
     let (at, len) = (unsigned(at)?, unsigned(len)?);
+    if len == 0 {
+        return Err(Errno(libc::EINVAL));
+    }
     open.modify(fd, |file, _| file.allocate(fd, mode, at, len)).map(done)
 }
