@@ -277,7 +277,8 @@ pub fn verify_known(first: i32, count: usize) -> i32 {
 /// The kernel's error. Some duplicates may be missing then.
 pub fn scan() -> Result<()> {
     for fd in memfd::all_descriptors()? {
-        if let Some(inode) = inode_of(fd)? {
+        // The probe of a file that is kept for child processes is no duplicate.
+        if let Some(inode) = inode_of(fd)?.filter(|_| !bb_client::private_fd::is_private(fd)) {
             lock().add_fd(fd, inode);
         }
     }
