@@ -31,7 +31,7 @@ pub async fn concatenate(session: &Session, paths: &[Vec<u8>]) -> (u64, u64) {
         match cat_one(session, path, &mut chunk, &mut offset).await {
             Ok(()) => files += 1,
             Err(error) => {
-                session.report_error(error.context(output::path(&session.shown(path))).at(path))
+                session.report_error(error.context(output::path(&session.shown(path))).at(path));
             }
         }
         bytes += offset;

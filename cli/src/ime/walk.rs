@@ -130,7 +130,7 @@ pub async fn entries(tree: &impl Tree, root: &[u8], reach: Reach) -> Vec<Found> 
                 Some(Linked { kind: Kind::Directory, inode, .. }) if seen.contains(&inode) => {}
                 Some(Linked { kind: Kind::Directory, path, .. }) => next = Some((path, true)),
                 Some(Linked { kind, path, .. }) => {
-                    found.push(Found { path, kind, link: Some(link) })
+                    found.push(Found { path, kind, link: Some(link) });
                 }
                 None => found.push(Found { path: link, kind: Kind::Link, link: None }),
             }

@@ -268,7 +268,7 @@ impl<'a> Resolver<'a> {
                 match result {
                     Ok(paths) => found.extend(paths),
                     Err(error) => {
-                        skip_or_fail(&error, &self.session.shown(&directory), &mut denied)?
+                        skip_or_fail(&error, &self.session.shown(&directory), &mut denied)?;
                     }
                 }
             }

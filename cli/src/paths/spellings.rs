@@ -29,7 +29,7 @@ impl Spellings {
             Some(b"") => self.add(absolute(fixed), b"."),
             // A slash after a bare prefix would make the path absolute.
             Some(start) if rest.is_empty() || start.ends_with(b"/") => {
-                self.add(absolute(fixed), start)
+                self.add(absolute(fixed), start);
             }
             _ => {}
         }

@@ -358,7 +358,7 @@ impl Model {
             }
             Op::SameAsBacking => require(process.is_preloaded())?,
             Op::Truncate => {
-                self.resize(index, View { client, description: usize::MAX }, argument)?
+                self.resize(index, View { client, description: usize::MAX }, argument)?;
             }
             Op::Unlink => self.names[name] = None,
             Op::Link if self.names[argument].is_some() => {}
@@ -444,7 +444,7 @@ impl Model {
             Op::Write => self.write(view, None, first)?,
             Op::Pwrite => self.write(view, Some(first), second)?,
             Op::Race => {
-                self.race([view, self.view(third, fourth).filter(|_| third != p)?], first)?
+                self.race([view, self.view(third, fourth).filter(|_| third != p)?], first)?;
             }
             Op::Copy => {
                 let to = self.view(p, third)?;
@@ -462,7 +462,7 @@ impl Model {
             }
             Op::Pread => self.read(view, &(first..first + second)).map(drop)?,
             Op::ReadAll => {
-                require(open.reads && is_current && (open.can_share || READS[first] != "shared"))?
+                require(open.reads && is_current && (open.can_share || READS[first] != "shared"))?;
             }
             Op::Seek => self.descriptions[view.description].offset = Some(first),
             Op::SeekEnd => {
@@ -508,6 +508,8 @@ impl Model {
                 let is_writable = second == 1;
                 require(open.can_share)?;
                 require(open.reads && (!is_writable || (open.writes && process.mount.is_some())))?;
+                // The library opens the file on the mount, which checks the current user.
+                require(!is_writable || process.is_root || !process.is_preloaded())?;
                 file.has_vague_mtime |= is_writable;
                 let changes = &file.history.changes;
                 let initial =

@@ -254,7 +254,7 @@ impl<'a> Parser<'a> {
                 Some('"') => self.quoted(&mut word, "\"", true)?,
                 Some('\u{2018}') => self.quoted(&mut word, "\u{2019}", false)?,
                 Some('\u{201c}'..='\u{201e}') => {
-                    self.quoted(&mut word, "\u{201c}\u{201d}", true)?
+                    self.quoted(&mut word, "\u{201c}\u{201d}", true)?;
                 }
                 Some('\\') => word.extend(self.next().filter(|next| *next != '\n')),
                 Some(sign @ ('$' | '`')) => self.expand(&mut word, sign)?,

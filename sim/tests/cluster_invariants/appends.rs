@@ -137,7 +137,7 @@ fn invariant_20_split_append_of_a_dead_client_leaves_nothing() {
             world.rt.sleep(FAILOVER_TIME).await;
             // The end of a writer's session raises the size to the file's data.
             let idle = client(&world).await;
-            std::mem::forget(appender(&idle.client, &path).await);
+            let _never_closed = std::mem::ManuallyDrop::new(appender(&idle.client, &path).await);
             world.kill_client(&idle);
             world.rt.sleep(wait).await;
             expect_bytes(&world, &path, &before).await;

@@ -13,7 +13,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Calls `check` with a session, or without one if the cluster does not reply soon. Returns the
 /// number of failures.
-pub fn run(name: &'static str, common: &Common, check: impl AsyncFn(Option<&Session>)) -> u64 {
+pub fn run(name: &'static str, common: &Common, check: &impl AsyncFn(Option<&Session>)) -> u64 {
     match configure(common) {
         Ok((mut connection, earlier_failures)) => {
             let timeout = connection.connect_timeout().min(CONNECT_TIMEOUT);

@@ -132,7 +132,7 @@ impl Options {
             }
         };
         if self.check && !self.wait {
-            return check::run(name, &common, run);
+            return check::run(name, &common, &run);
         }
         with_session(name, &common, async |session| run(Some(session)).await)
     }
@@ -183,7 +183,7 @@ impl Options {
                 session.report_path_error("discard", path, &error);
             }
             _ if self.verbose => {
-                session.print(format!("discard '{}': done", output::path(&session.shown(path))))
+                session.print(format!("discard '{}': done", output::path(&session.shown(path))));
             }
             _ => {}
         }

@@ -87,7 +87,7 @@ async fn fetch_map(rt: &Rt, client: &Client, peers: &[String]) -> Result<Cluster
                     return Ok(map);
                 }
                 Err(error @ CallError::Rejected(_)) => {
-                    rejection = Some(format!("{}: {error}", source.0))
+                    rejection = Some(format!("{}: {error}", source.0));
                 }
                 Err(error) => why = format!("{}: {error}", source.0),
             }
