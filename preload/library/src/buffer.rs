@@ -364,7 +364,8 @@ impl FileSystem for Buffer {
     }
 
     fn owns_descriptor(&self, fd: c_int) -> bool {
-        connection::is_in_use() && bb_client::private_fd::is_private(fd)
+        // A forked child has its parent's mapped files before it connects.
+        (connection::is_in_use() || !mapped::is_empty()) && bb_client::private_fd::is_private(fd)
     }
 
     fn is_inherited_by(&self, program: &CStr, environment: &[&CStr]) -> bool {
