@@ -42,7 +42,8 @@ pub enum OpsCommand {
     },
     /// Wait for operations to end; the exit status is 1 if one of them failed
     Wait {
-        /// IDs from the list [default: all requested operations that have not ended]
+        /// IDs from the list [default: all requested operations that have not ended, and the syncs
+        /// that have failed in the last ten minutes and were not repeated]
         #[arg(value_name = "ID", value_parser = parse_id)]
         ids: Vec<u64>,
     },
@@ -93,12 +94,28 @@ async fn list(session: &Session, ended: bool) -> Vec<OperationEntry> {
     listing.operations
 }
 
+/// The requested syncs that have failed recently and were not repeated. The status of a wait must
+/// not depend on whether such a sync has failed before the wait began.
+async fn failed_syncs(session: &Session) -> Vec<OperationEntry> {
+    let mut syncs = session.client.operations(true).await.operations;
+    syncs.retain(|entry| entry.residency() == Residency::Sync && !entry.automatic);
+    syncs.sort_by_key(|entry| (Fid::from(entry.fid), std::cmp::Reverse(entry.state.op)));
+    syncs.dedup_by_key(|entry| Fid::from(entry.fid));
+    syncs.retain(|entry| reason(entry).is_some());
+    syncs
+}
+
 /// Waits for the operations `ids`, or for all requested ones, and returns them as they ended.
 async fn finish(session: &Session, ids: &[u64], cancel: bool) -> Vec<OperationEntry> {
     let mut operations = list(session, !ids.is_empty()).await;
     operations.retain(|entry| {
         if ids.is_empty() { !entry.automatic } else { ids.contains(&entry.state.op) }
     });
+    if ids.is_empty() && !cancel {
+        let mut failed = failed_syncs(session).await;
+        failed.retain(|failed| operations.iter().all(|entry| entry.state.op != failed.state.op));
+        operations.extend(failed);
+    }
     for id in ids.iter().filter(|id| operations.iter().all(|entry| entry.state.op != **id)) {
         let text = format!("operation {id:x} is unknown; results are kept for up to ten minutes");
         session.report_error(CommandError::new(libc::ENOENT, text));

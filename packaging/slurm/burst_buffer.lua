@@ -124,7 +124,8 @@ end
 local function resembles_directive(text)
     local first, second = text:upper():match("^(#BB%S*)%s*(%S*)")
     return first and (first:find("^#BB[-_]?LUA")
-        or first:find("^#BB:?$") and (KEYWORDS[second] or second == "POLICY" or second == "LUA"))
+        or (first == "#BB" or first:find("^#BB[-_:]"))
+        and (KEYWORDS[second] or second == "POLICY" or second == "LUA"))
 end
 
 -- Returns the word that ends the here-document of a command, which may be another job's script.

@@ -96,3 +96,14 @@ fn real_prestage_of_a_sparse_file_larger_than_the_buffer_loads_nothing() {
     assert!(String::from_utf8_lossy(&prestage.stderr).contains("holes included"), "{prestage:?}");
     assert_eq!(json(&cluster, &["frag-stat", "/f"])["clean"], 0);
 }
+
+#[test]
+fn real_wait_reports_a_sync_that_has_already_failed() {
+    let cluster = TestCluster::started(single(64));
+    write(&cluster.client(30), "/f", b"buffered").expect("writes");
+    fs::write(cluster.bfs().join("f"), "direct").expect("writes");
+    assert!(!cluster.bbctl(&["sync", "/f"]).status.success());
+    crate::settings::assert_output(&cluster.bbctl(&["ops", "wait"]), 1, "on '/f'");
+    cluster.bbctl_ok(&["sync", "--force", "buffer", "/f"]);
+    assert_eq!(cluster.bbctl_ok(&["ops", "wait"]), "");
+}

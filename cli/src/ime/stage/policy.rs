@@ -215,11 +215,11 @@ fn resembles_directive(line: &[u8]) -> bool {
     let line = line.to_ascii_uppercase();
     let mut words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
     match words.next().and_then(|first| first.strip_prefix(b"#BB")) {
-        None => false,
-        Some(b"" | b":") => words.next().is_some_and(|second| {
+        Some([b'-' | b'_', b'L', b'U', b'A', ..] | [b'L', b'U', b'A', ..]) => true,
+        Some([] | [b':' | b'-' | b'_', ..]) => words.next().is_some_and(|second| {
             Keyword::parse(second).is_some() || second == POLICY.as_bytes() || second == b"LUA"
         }),
-        Some([b'-' | b'_', rest @ ..] | rest) => rest.starts_with(b"LUA"),
+        _ => false,
     }
 }
 
