@@ -71,7 +71,7 @@ fn handshake_picks_newest_common_version_or_rejects() {
     simulate(|rt, net| async move {
         let server = serve(&rt, &net, server_config()).await;
         let mut link = raw(&rt, &net).await;
-        link.send.send(vec![hello(|h| h.version_max = 9)]).await.unwrap();
+        link.send.send(vec![hello(|h| h.version_max = 99)]).await.unwrap();
         let (_, body) = link.recv.head(Limits::HANDSHAKE).await.unwrap();
         assert_eq!(meta::decode::<Hello>(&body).unwrap().version_max, VERSION_MAX);
         let mut old_client = raw(&rt, &net).await;

@@ -178,6 +178,7 @@ fn files() -> Vec<FileMutation> {
             owner: Some(1000),
         })),
         of(FileChange::Dequeue { op: OpId(9) }),
+        of(FileChange::KeepTimes { ctime_ns: 8, mtime_ns: 6, digest: 3 }),
     ]
 }
 

@@ -28,6 +28,9 @@ use crate::partition::session::{
 use crate::partition::{Mutation, Partition};
 use crate::process_id::ProcessId;
 
+/// A rename does not wait longer for the file's partition, which may be failing over.
+const REPORT_WAIT_MAX: std::time::Duration = std::time::Duration::from_millis(500);
+
 /// How much older than its intent a file or directory may appear and still count as created by that
 /// intent. The clocks of BFS servers differ, and BFS timestamps are coarse. The name did not exist
 /// when the intent was logged, so this only matters for an object that another client has moved
@@ -219,24 +222,26 @@ impl WriteThrough {
             self.queue_removal(partition, op_id.0, with_fid(&removal), Some(directory));
         }
         if let Some(intent) = intent.filter(|_| result.is_ok()) {
-            self.report_new_name(&intent);
+            self.report_new_name(&intent).await;
         }
         result
     }
 
-    /// After a rename, sends the new name to the file's partition. The name only labels recovered
-    /// data, so the reply to the client does not wait, and a failure is ignored.
-    fn report_new_name(self: &Rc<Self>, intent: &NamespaceIntent) {
+    /// After a rename, sends the new name to the file's partition. The name labels recovered data.
+    /// The report can also advance the file's kept ctime, which a stat after the rename must see.
+    /// The rename has taken effect, so a failure is ignored.
+    async fn report_new_name(self: &Rc<Self>, intent: &NamespaceIntent) {
         let (Some(NamespaceOp::Rename(op)), Some(source)) = (&intent.request.op, &intent.source)
         else {
             return;
         };
         let (this, source, to) = (self.clone(), source.clone(), op.to.clone());
-        self.ctx.rt.spawn(async move {
+        let reported = self.ctx.rt.spawn(async move {
             let (fid, path) = (fid_of(&source), this.absolute_path(&to, &source).await);
             let message = FileRenamed { fid: fid.into(), path };
             let _ = this.ctx.call_file::<_, Done>(Kind::FileRenamed, fid, &message).await;
         });
+        let _ = self.ctx.rt.timeout(REPORT_WAIT_MAX, reported).await;
     }
 
     /// Looks up the operation's names before the intent is logged. Returns the object to be
