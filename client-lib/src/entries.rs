@@ -104,6 +104,21 @@ impl Client {
         self.entry_of(place.wrap(None, NamespaceOp::Lookup(path_op(place)?))).await
     }
 
+    /// A lookup that the application has not asked for, and that does not count as its usage.
+    pub(crate) async fn uncounted_lookup(&self, place: Place<'_>) -> Result<Entry> {
+        let op = place.wrap(None, NamespaceOp::Lookup(path_op(place)?));
+        let reply = self.inner.namespace_op_with(&self.credentials, op, ReplyDetail::Entry).await?;
+        Entry::required(reply.entry)
+    }
+
+    /// The inode number of the root directory. The request does not count as usage.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn root_inode(&self) -> Result<u64> {
+        Ok(self.uncounted_lookup(Place::Path(b"/")).await?.attributes.inode)
+    }
+
     /// Looks up at most 1,000 names in a directory with one request, without following links. The
     /// result has an element for each name. `None` does not mean that the name is absent: only
     /// [`Self::lookup`] can tell.

@@ -21,8 +21,7 @@ pub fn learn(client: &Client, configured: impl FnOnce() -> String) {
     }
     let paths = [configured()].into_iter().chain(client.mount_point());
     // The path may be an empty mount point. Its inode number tells it from the root of the tree.
-    let is_root =
-        |(_, inode): &(u64, u64)| client.stat(b"/").is_ok_and(|root| root.inode == *inode);
+    let is_root = |(_, inode): &(u64, u64)| client.root_inode().is_ok_and(|root| root == *inode);
     let number = paths.filter_map(identify).find(is_root).map_or(OWN_NUMBER, |(device, _)| device);
     let _ = NUMBER.compare_exchange(0, number, Ordering::Relaxed, Ordering::Relaxed);
 }

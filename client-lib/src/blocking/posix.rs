@@ -27,6 +27,7 @@ impl Client {
     forward! {
         as_client, "Client";
         fn lookup(place: Place<'_>) -> Entry;
+        fn root_inode() -> u64;
         fn lookup_names(directory: Place<'_>, names: &[Vec<u8>]) -> Vec<Option<Entry>>;
         fn read_directory(directory: Place<'_>, cursor: &mut DirectoryCursor) -> Vec<DirEntry>;
         fn read_directory_plus(directory: Place<'_>, cursor: &mut DirectoryCursor)

@@ -31,7 +31,7 @@ impl Client {
         if unsaved.is_empty() {
             return Ok(());
         }
-        let entry = match self.lookup(place).await {
+        let entry = match self.uncounted_lookup(place).await {
             Err(error) if error.errno() == libc::ENOENT => return Ok(()),
             Err(error) if error.errno() == libc::ETIMEDOUT => return Err(error),
             entry => entry.ok().filter(|it| it.attributes.mode & libc::S_IFMT != libc::S_IFDIR),
