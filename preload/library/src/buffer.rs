@@ -4,8 +4,8 @@ use std::ffi::{CStr, CString, OsStr};
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::LazyLock;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bb_client::blocking::Client;
@@ -14,14 +14,14 @@ use bb_hosted::paths::{self, MountPoints};
 use bb_hosted::status::as_statvfs;
 use bb_hosted::{credentials, learned_mount, log, preloading};
 use bb_intercept::{
-    Changes, DirectoryEntry, Ending, Errno, File, FileSystem, KernelFile, Listing, NewTime, Opened,
-    Result, Target,
+    Changes, DirectoryEntry, Ending, Errno, File, FileSystem, Listing, NewTime, Opened, Result,
+    Target,
 };
 use libc::c_int;
 
 use crate::connection::{self, CONFIG, connection, errno, lock, process};
 use crate::file::{BufferFile, Open};
-use crate::mapped::{self, MappedFile};
+use crate::mapped;
 use crate::position::{Position, kind_of, stat_of};
 use crate::{stat_ahead, token};
 
@@ -86,17 +86,18 @@ fn modify<T>(
     result.map(drop).map_err(errno)
 }
 
-/// The file of `target`, if its I/O goes through the mount.
-fn mapped_file(target: &Target) -> Result<Option<Arc<MappedFile>>> {
+/// Writes back the file of `target`, if its I/O goes through the mount.
+fn write_back_mapping(target: &Target) -> Result<()> {
     if mapped::is_empty() {
-        return Ok(None);
+        return Ok(());
     }
-    Ok(mapped::find(Position::of(target)?.lookup(&client()?)?.attributes.inode))
+    let file = mapped::find(Position::of(target)?.lookup(&client()?)?.attributes.inode);
+    file.map_or(Ok(()), |file| file.write_back())
 }
 
 /// Makes this process's writes visible under the new name that `target` is about to get.
 fn write_back_for_new_name(target: &Target) -> Result<()> {
-    mapped_file(target)?.map_or(Ok(()), |file| file.write_back())?;
+    write_back_mapping(target)?;
     examine(target, Client::write_back_at)
 }
 
@@ -215,10 +216,10 @@ impl FileSystem for Buffer {
         let open = Some(Open::new(file, connection()?));
         let (path, inode) = ([self.root, &target.path].concat(), entry.attributes.inode);
         let file = BufferFile::new(token.clone(), flags, path, inode, open);
-        match mapped::find(inode) {
-            Some(mapped) if flags & libc::O_TRUNC != 0 => KernelFile.truncate(mapped.fd()?, 0)?,
-            Some(mapped) => mapped.refresh()?,
-            None => {}
+        if flags & libc::O_TRUNC != 0 {
+            mapped::follow_truncate(&entry, 0)?;
+        } else if let Some(mapped) = mapped::find(inode) {
+            mapped.refresh()?;
         }
         Ok(Opened { kind: libc::S_IFREG, inode, token, file: Some(Box::new(file)) })
     }
@@ -278,9 +279,9 @@ impl FileSystem for Buffer {
             NewTime::Now => SetTime::Now,
             NewTime::At(ns) => SetTime::At(ns),
         };
-        let (none, mapped) = (AttributeChanges::default(), mapped_file(target)?);
-        if let (Some(file), Changes::Times(..)) = (&mapped, changes) {
-            file.write_back()?;
+        let none = AttributeChanges::default();
+        if let Changes::Times(..) = changes {
+            write_back_mapping(target)?;
         }
         modify(&client()?, target, |client, place| {
             let changes = match changes {
@@ -295,8 +296,10 @@ impl FileSystem for Buffer {
             };
             client.set_attributes(place, changes).map(drop)
         })?;
-        match (mapped, changes) {
-            (Some(file), Changes::Size(size)) => KernelFile.truncate(file.fd()?, size),
+        match changes {
+            Changes::Size(size) if mapped::was_ever_used() => {
+                mapped::follow_truncate(&Position::of(target)?.lookup(&client()?)?, size)
+            }
             _ => Ok(()),
         }
     }
@@ -395,11 +398,14 @@ impl FileSystem for Buffer {
     }
 
     fn written_files(&self) -> Vec<Vec<u8>> {
-        connection::written_files()
+        let mut paths = [connection::written_files(), mapped::paths()].concat();
+        paths.sort();
+        paths.dedup();
+        paths
     }
 
     fn save(&self, patience: Duration, note_progress: fn()) -> bool {
-        connection::save(patience, note_progress)
+        connection::save(patience, note_progress) & mapped::write_back_all()
     }
 
     fn end(&self, ending: Ending) {

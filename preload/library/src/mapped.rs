@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use bb_client::private_fd::GuardedFd;
 use bb_hosted::{memory_map, syscalls};
-use bb_intercept::{Errno, Result, Slot};
+use bb_intercept::{Errno, File, KernelFile, Result, Slot};
 use libc::c_int;
 
 use crate::buffer::{ROOT, report_loss};
@@ -114,6 +114,10 @@ pub fn version(inode: u64) -> u64 {
     if word.load(Acquire) & bit == 0 { 0 } else { CHANGES.load(Acquire) }
 }
 
+pub fn was_ever_used() -> bool {
+    CHANGES.load(Acquire) != 0
+}
+
 pub fn is_empty() -> bool {
     FILES.is_empty()
 }
@@ -164,6 +168,24 @@ fn shared_mappings() -> Result<BTreeMap<u64, Range<usize>>> {
 
 pub fn is_mapped(inode: u64) -> Result<bool> {
     Ok(shared_mappings()?.contains_key(&inode))
+}
+
+/// Shows a truncate through the client in the file's mappings.
+pub fn follow_truncate(entry: &bb_client::Entry, size: u64) -> Result<()> {
+    let inode = entry.attributes.inode;
+    if let Some(file) = find(inode) {
+        return KernelFile.truncate(file.fd()?, size);
+    }
+    if version(inode) != 0 && is_mapped(inode)? {
+        // The mappings are read-only. An open makes the kernel fetch the size and drop its pages.
+        open(path_of(&entry.handle), libc::O_RDONLY)?;
+    }
+    Ok(())
+}
+
+/// The paths of the files whose I/O goes through the mount.
+pub fn paths() -> Vec<Vec<u8>> {
+    FILES.get().iter().flat_map(|all| all.values()).map(|file| file.path.clone()).collect()
 }
 
 /// Writes back and closes the files that are neither mapped nor open.
