@@ -8,7 +8,13 @@ use crate::{closing, library, syscalls};
 
 pub fn fsync(fd: c_int) -> Result<c_int> {
     match find(fd)? {
-        Some(descriptor) => descriptor.file.fsync().map(|()| 0),
+        Some(descriptor) => {
+            if library::connected().is_some() {
+                // A child may have written an inherited file through another descriptor.
+                descriptor.file.file()?;
+            }
+            descriptor.file.fsync().map(|()| 0)
+        }
         None => syscalls::fsync(fd),
     }
 }

@@ -20,6 +20,9 @@ int main(int argc, char **argv)
     });
     CHECK(ime_native_fsync(fd) == 0 && fd_contains(fd, "older") && lseek(fd, 0, SEEK_CUR) == 5);
     CHECK(file_contains(path, "the new file"));
+    /* An fsync covers the writes through other descriptors, also as a descriptor's first use. */
+    IN_CHILD(_exit(ime_native_pwrite(fd, "O", 1, 0) != 1 || ime_native_fsync(reader) != 0));
+    CHECK(ime_native_fsync(fd) == 0 && fd_contains(fd, "Older"));
     CHECK(ime_native_close(fd) == 0 && ime_native_close(reader) == 0);
 
     /* The parent may close and unlink the file, and finalize, before the child's first use. */

@@ -321,6 +321,10 @@ impl File for BufferFile {
 
     fn sync(&self, _: c_int) -> Result<()> {
         prefer_mount!(Read, self.sync());
+        if is_in_use() {
+            // The process may have written the file through another descriptor.
+            self.open()?;
+        }
         self.flush(blocking::File::fsync)
     }
 

@@ -89,8 +89,10 @@ impl MappedFile {
     /// Makes the mount drop outdated data, as any open does.
     pub fn refresh(&self) -> Result<()> {
         match open(format!("/proc/thread-self/fd/{}", self.fd()?).into(), libc::O_RDONLY) {
-            // The file's mode has changed. An fsync also makes later reads fetch the data again.
-            Err(Errno(libc::EACCES)) => syscalls::fsync(self.fd()?).map(drop).map_err(errno),
+            // The mode or the user has changed. An fsync also makes later reads fetch the data again.
+            Err(Errno(libc::EACCES | libc::ESTALE)) => {
+                syscalls::fsync(self.fd()?).map(drop).map_err(errno)
+            }
             opened => opened.map(drop),
         }
     }
