@@ -44,7 +44,7 @@ static void other_descriptors(const char *name, const char *command)
     int copy = create("copy"), status;
     CHECK(copy_file_range(reader, &from, copy, NULL, 2, 0) == 2 && byte_at(copy, 0) == 'c');
     if (fork() == 0) {
-        closefrom(copy + 1);
+        closefrom(writer + 1);
         start[AT] = 'd';
         _exit(byte_at(reader, AT) != 'd');
     }
