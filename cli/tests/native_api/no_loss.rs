@@ -181,7 +181,7 @@ fn real_long_unlinked_files_live_exactly_as_long_as_their_heirs() {
     let cluster = TestCluster::started(single(64));
     let has_hidden_files = || {
         let mut find = Command::new("find");
-        !output_of(find.arg(cluster.bfs()).args(["-type", "f", "-path", "*hidden*"])).is_empty()
+        !output_of(find.arg(cluster.bfs()).args(["-type", "f", "-name", "open.*"])).is_empty()
     };
     output_of(&mut shell(&cluster, "echo a >first; rm first"));
     assert!(has_hidden_files());
