@@ -28,7 +28,10 @@ pub enum Error {
     },
     /// Too few of a parity group's devices were reachable until the command timeout expired. The
     /// data is not lost.
-    #[error("too few devices are reachable; check `bbadm cluster status` and retry")]
+    #[error(
+        "too few devices are reachable; check `bbadm cluster status` and this host's connection \
+         to the servers' rails, and retry"
+    )]
     TooFewDevices,
     /// The protocol version or the cluster does not match, or authentication failed.
     #[error("cannot establish a connection to the cluster: {0}")]
@@ -164,6 +167,7 @@ mod tests {
         let write = Error::from(WriteError::Unreachable);
         assert_eq!((read.errno(), write.errno()), (libc::ETIMEDOUT, libc::ETIMEDOUT));
         assert!(!read.to_string().contains("lost"), "{read}");
+        assert!(write.to_string().contains("connection to the servers' rails"), "{write}");
         let later = Error::from(Failure::new(Code::Busy, "too few devices are reachable"));
         assert_eq!(later.errno(), libc::ETIMEDOUT);
         let lost = Error::from(ReadError::Lost { missing: 2, parity: 1 });
