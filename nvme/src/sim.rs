@@ -11,7 +11,7 @@
 //!   any one of its cached versions, or none.
 //! - *In flight* (submitted but not completed): a crash leaves any subset of the write's blocks.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -151,6 +151,7 @@ pub(crate) struct Disk {
     pub(crate) rt: Rt,
     pub(crate) info: DeviceInfo,
     pub(crate) latency: SimLatency,
+    pub(crate) extra_latency: Cell<Duration>,
     pub(crate) state: RefCell<State>,
     pub(crate) released: Notify,
 }
@@ -201,6 +202,7 @@ impl SimDisk {
                 rt: rt.clone(),
                 info,
                 latency: options.latency,
+                extra_latency: Cell::default(),
                 state: RefCell::new(state),
                 released: Notify::new(),
             }),
@@ -251,6 +253,11 @@ impl SimDisk {
     /// Injects `kind` into the next applicable operation that overlaps `offset..offset + len`.
     pub fn inject_at(&self, kind: FaultKind, offset: u64, len: u64) {
         self.disk.state.borrow_mut().faults.inject(kind, Some((offset, len)));
+    }
+
+    /// Makes every future operation take this much longer.
+    pub fn set_extra_latency(&self, extra: Duration) {
+        self.disk.extra_latency.set(extra);
     }
 
     /// Sets the fault rates.

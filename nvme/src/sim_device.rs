@@ -88,7 +88,7 @@ impl Op {
         if self.has_fault(&mut self.disk.state.borrow_mut(), FaultKind::Slow) {
             time *= latency.slow_factor;
         }
-        self.disk.rt.sleep(time).await;
+        self.disk.rt.sleep(time + self.disk.extra_latency.get()).await;
         let mut counted = false;
         loop {
             let released = self.disk.released.notified();

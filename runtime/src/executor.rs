@@ -6,6 +6,7 @@
 //! An *iteration* of the event loop reads the clock, fires due timers, runs ready tasks and polls
 //! the driver.
 
+mod freeze;
 mod shared;
 mod sources;
 mod timers;
@@ -27,6 +28,7 @@ use shared::LeaderSleep;
 use sources::Sources;
 use timers::{Timer, Timers};
 
+pub use freeze::FrozenTasks;
 pub use shared::Step;
 pub use sources::SourceId;
 

@@ -32,7 +32,8 @@ pub use buf::{Buf, BufMut, BufPool, PoolStats, SLAB_BYTES_MAX, SLAB_BYTES_MIN};
 pub use driver::{Demand, Driver, PollSource, Sleeper, Unpark};
 pub use errno::errno_name;
 pub use executor::{
-    Aborted, DomainId, Elapsed, Executor, JoinHandle, Order, Rt, SourceId, Step, Timeout, boxed,
+    Aborted, DomainId, Elapsed, Executor, FrozenTasks, JoinHandle, Order, Rt, SourceId, Step,
+    Timeout, boxed,
 };
 pub use memory_region::Pages;
 pub use open_files::allow_many_open_files;

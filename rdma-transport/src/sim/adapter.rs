@@ -97,7 +97,9 @@ impl SimQueuePair {
     fn transmit(&self, packet: Packet, mut bytes: Vec<u8>) {
         let (net, now) = (&self.net, self.net.rt.now());
         let config = net.config.borrow().clone();
-        if self.is_cut.get() || !net.reaches(&self.out, &self.back) {
+        let is_sent = !self.is_cut.get() && net.reaches(&self.out, &self.back);
+        let retransmit = || net.retransmit(&self.out, &self.back, bytes.len(), RETRY_LIMIT);
+        let Some(retries) = is_sent.then(retransmit).flatten() else {
             net.count(|c| c.blackholed += 1);
             self.is_cut.set(true);
             if matches!(packet, Packet::Ack(_)) {
@@ -105,7 +107,7 @@ impl SimQueuePair {
                 self.out.end_by(now + RETRY_LIMIT);
             }
             return self.back.end_by(now + RETRY_LIMIT);
-        }
+        };
         if !matches!(packet, Packet::Ack(_)) && net.chance(config.reset_ppm) {
             self.is_cut.set(true);
             return net.reset(&self.out, &self.back);
@@ -115,7 +117,7 @@ impl SimQueuePair {
             net.count(|c| c.payloads_corrupted += 1);
             net.flip_bit(&mut bytes);
         }
-        let mut at = now + net.latency() + net.slowness(self.out.from, self.out.to);
+        let mut at = now + retries + net.latency() + net.slowness(self.out.from, self.out.to);
         if matches!(packet, Packet::Write(..)) && net.chance(config.late_write_ppm) {
             net.count(|c| c.late_writes += 1);
             // Spread the delay over orders of magnitude, because hedged reads time out within

@@ -5,6 +5,7 @@
 
 mod adapter;
 mod config;
+mod paths;
 mod pipe;
 mod setup;
 
@@ -18,6 +19,7 @@ use bb_runtime::sync::Notify;
 use bb_runtime::{Instant, Rt};
 
 pub use config::{SimNetConfig, SimNetCounters};
+pub use paths::PathFault;
 
 use crate::Address;
 use crate::codec::Decoder;
@@ -26,6 +28,7 @@ use crate::rails::Route;
 use crate::rdma::limits::{QueuePairSlot, VerbsSettings};
 use crate::rdma::{self, Side};
 use adapter::SimQueuePair;
+use paths::Paths;
 use pipe::{Pipe, SimRecv, SimSend};
 use setup::HostAdapter;
 
@@ -61,6 +64,7 @@ pub(crate) struct Net {
     failed_rails: RefCell<BTreeSet<Address>>,
     /// Slow hosts, with the maximum extra latency of their frames in both directions.
     slow: RefCell<BTreeMap<Address, Duration>>,
+    paths: RefCell<Paths>,
     subnet_manager_idle_at: Cell<Instant>,
 }
 
@@ -85,6 +89,7 @@ impl SimNet {
                 blocked: RefCell::default(),
                 failed_rails: RefCell::default(),
                 slow: RefCell::default(),
+                paths: RefCell::default(),
                 subnet_manager_idle_at: Cell::new(Instant::ZERO),
             }),
         }
@@ -164,8 +169,9 @@ impl SimNet {
         }
     }
 
-    /// Undoes all blocks and rail failures.
+    /// Undoes all blocks, path faults and rail failures.
     pub fn heal_all(&self) {
+        self.net.paths.take();
         self.net.failed_rails.borrow_mut().clear();
         self.net.blocked.borrow_mut().clear();
     }
@@ -244,16 +250,18 @@ impl Net {
     fn is_blocked(&self, from: HostId, to: HostId) -> bool {
         let blocked = self.blocked.borrow();
         !blocked.is_empty() && blocked.contains(&(self.address(from), self.address(to)))
+            || self.is_path_down(from, to)
     }
 
-    fn is_failed(&self, rail: &Address) -> bool {
+    fn is_failed(&self, rail: &Address, ends: [HostId; 2]) -> bool {
         self.failed_rails.borrow().contains(rail)
+            || ends.into_iter().any(|end| self.is_route_cut(end, rail))
     }
 
     /// Whether a frame sent now reaches its receiver. A frame to a dead process is dropped. The
     /// sender sees a reset if the process has restarted or has closed the connection.
     fn reaches(&self, out: &Pipe, back: &Pipe) -> bool {
-        if self.is_failed(&out.rail) {
+        if self.is_failed(&out.rail, [out.from, out.to]) {
             self.count(|c| c.on_failed_rail += 1);
             return false;
         }
@@ -297,7 +305,7 @@ impl Net {
         out.closed_at.set(Some(now));
         back.end_by(now);
         back.drop_frames();
-        if self.is_blocked(out.from, out.to) || self.is_failed(&out.rail) {
+        if self.is_blocked(out.from, out.to) || self.is_failed(&out.rail, [out.from, out.to]) {
             // The close is not delivered. The peer notices when it next sends, or at the keepalive
             // timeout.
             out.end_by(now + self.config.borrow().keepalive);
@@ -337,6 +345,7 @@ impl Net {
             }
             out.closed_at.set(Some(now));
             let keepalive = self.config.borrow().keepalive;
+            let silent = silent || self.is_path_down(out.from, out.to);
             out.end_at(now + if silent { keepalive } else { self.latency() });
         }
     }
@@ -410,12 +419,14 @@ impl Net {
             LinkError::Io(std::io::ErrorKind::ConnectionRefused.into())
         };
         let Some(port) = port else {
-            self.rt.sleep(self.latency()).await;
+            let is_silent = self.paths.borrow().offline.contains(to);
+            let wait = if is_silent { self.config.borrow().keepalive } else { self.latency() };
+            self.rt.sleep(wait).await;
             return Err(refused());
         };
         if self.is_blocked(from, port.host)
             || self.is_blocked(port.host, from)
-            || self.is_failed(to)
+            || self.is_failed(to, [from, port.host])
         {
             self.count(|c| c.connects_failed += 1);
             // Wait as long as the kernel would. The caller's own timeout is shorter.

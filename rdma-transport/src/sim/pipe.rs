@@ -52,6 +52,8 @@ pub(super) struct Pipe {
     end: Cell<Option<Instant>>,
     /// When the sending side closed the connection.
     pub(super) closed_at: Cell<Option<Instant>>,
+    /// A frame cannot cross the path, so no later one arrives.
+    pub(super) is_stuck: Cell<bool>,
     changed: Notify,
 }
 
@@ -67,6 +69,7 @@ impl Pipe {
             last_arrival: Cell::new(Instant::ZERO),
             end: Cell::new(None),
             closed_at: Cell::new(None),
+            is_stuck: Cell::new(false),
             changed: Notify::new(),
         })
     }
@@ -210,10 +213,11 @@ impl SimSend {
         let net = &self.net;
         let config = net.config.borrow().clone();
         net.count(|c| c.sent += 1);
-        if !net.reaches(&self.out, &self.back) {
+        let retransmit = || net.retransmit(&self.out, &self.back, frame.bytes(), config.keepalive);
+        let Some(retries) = net.reaches(&self.out, &self.back).then(retransmit).flatten() else {
             net.count(|c| c.blackholed += 1);
             return Ok(());
-        }
+        };
         if net.chance(config.reset_ppm) {
             net.reset(&self.out, &self.back);
             return Err(LinkError::Closed);
@@ -237,7 +241,7 @@ impl SimSend {
             self.out.put(at, frame.clone());
         }
         let slowness = net.slowness(self.out.from, self.out.to);
-        let mut at = net.rt.now() + net.latency() + slowness;
+        let mut at = net.rt.now() + net.latency() + slowness + retries;
         if net.chance(config.late_ppm) {
             net.count(|c| c.late += 1);
             let late = u64::try_from(config.late_max.as_nanos()).unwrap_or(u64::MAX);

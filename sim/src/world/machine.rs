@@ -9,7 +9,7 @@ use bb_cluster::NodeEntry;
 use bb_nvme::{FaultRates, Location, SimDisk, SimDiskOptions};
 use bb_proto::{Rail, RailProtocol};
 use bb_runtime::sync::Notify;
-use bb_runtime::{Instant, Rt};
+use bb_runtime::{FrozenTasks, Instant, Rt};
 use bb_server::node::shards::ShardPlan;
 use bb_transport::{Address, Client};
 
@@ -28,6 +28,7 @@ pub struct ServerProcess {
     rt: Rt,
     bfs: RefCell<Option<Rc<SimProcess>>>,
     node: RefCell<Option<Rc<Node>>>,
+    frozen: RefCell<Option<FrozenTasks>>,
     serving: Cell<bool>,
     ended: Cell<bool>,
     stop: Notify,
@@ -143,6 +144,7 @@ impl Machine {
             rt: self.site.rt.new_domain_with_drift(self.drift_ppm.get()),
             bfs: RefCell::default(),
             node: RefCell::default(),
+            frozen: RefCell::default(),
             serving: Cell::new(false),
             ended: Cell::new(false),
             stop: Notify::new(),
@@ -245,6 +247,20 @@ impl Machine {
         self.terminate(false);
     }
 
+    /// Suspends the server process, which keeps its lock on the backing file system.
+    pub fn freeze(&self) {
+        if let Some(process) = self.process.borrow().as_ref() {
+            process.frozen.borrow_mut().get_or_insert_with(|| process.rt.freeze());
+        }
+    }
+
+    /// Resumes a frozen server process.
+    pub fn thaw(&self) {
+        if let Some(process) = self.process.borrow().as_ref() {
+            drop(process.frozen.take());
+        }
+    }
+
     /// Kills the server and keeps it down. The machine no longer counts as a part of the cluster.
     pub fn take_out(&self) {
         self.record_device_ids();
@@ -312,6 +328,7 @@ impl Machine {
 
     fn kill_tasks(&self, process: &ServerProcess) {
         *process.node.borrow_mut() = None;
+        drop(process.frozen.take());
         self.site.rt.kill(process.rt.domain());
         if let Some(bfs) = process.bfs.borrow_mut().take() {
             bfs.kill();
