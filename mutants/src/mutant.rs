@@ -110,6 +110,10 @@ pub enum Mutant {
     ServeWithoutLease,
     /// The leader marks a node down before the node's lease has expired.
     SkipLeaseWait,
+    /// The leader ignores reports of broken links.
+    IgnoreBrokenLinks,
+    /// An excluded node rejoins while its link is still broken.
+    RejoinOverBrokenLink,
     /// Requests and records of an older configuration are accepted, and a replaced primary keeps
     /// serving.
     IgnoreConfiguration,

@@ -24,6 +24,7 @@ mod lookup;
 pub mod lost;
 pub mod meta;
 pub mod mount_control;
+pub mod observations;
 pub mod quorum;
 pub mod quota;
 mod rail;

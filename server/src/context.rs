@@ -20,6 +20,7 @@ use crate::auth::signer::{Security, SecurityConfig};
 use crate::bfs::{Bfs, BfsError, Writers};
 use crate::fencing::Fencing;
 use crate::lease::Lease;
+use crate::observations::OwnObservations;
 use crate::pacing::Pacing;
 use crate::process_id::ProcessId;
 use crate::shard_id::ShardId;
@@ -104,6 +105,8 @@ pub struct ProcessWide {
     pub writers: Writers,
     /// What this server knows about the locks of the others.
     pub fencing: Arc<Fencing>,
+    /// What this server reports to the Raft leader.
+    pub observations: Arc<OwnObservations>,
     pacing: Arc<Pacing>,
     /// Until when background work yields to clients, in nanoseconds on the clock of the runtime.
     clients_until_ns: Arc<AtomicU64>,

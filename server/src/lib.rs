@@ -23,6 +23,7 @@ pub mod membership;
 mod monitoring;
 pub mod namespace;
 pub mod node;
+pub mod observations;
 mod pacing;
 pub mod partition;
 pub mod process_id;
