@@ -15,6 +15,7 @@ pub mod posix;
 use std::future::Future;
 use std::ops::Range;
 use std::pin::Pin;
+use std::time::Duration;
 
 use crate::process_id::ProcessId;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, DirEntry, Space};
@@ -103,6 +104,10 @@ pub struct BfsCalls {
     pub count: u64,
     /// Sum of their durations, in microseconds.
     pub took_us: u64,
+    /// Number of calls that run or wait for a thread.
+    pub in_flight: u64,
+    /// The age of the oldest running call, or zero.
+    pub oldest: Duration,
 }
 
 /// A page of a directory.
@@ -233,6 +238,42 @@ pub trait Bfs {
     /// Reports the state of another process's lock file. A free lock alone proves nothing: use
     /// [`crate::context::Shared::is_fenced`].
     fn inspect_lock(&self, process: ProcessId) -> BfsFuture<LockStatus>;
+
+    /// Removes the lock file of a process whose host is powered off. It then counts as fenced.
+    fn remove_lock(&self, _process: ProcessId) -> BfsFuture<()> {
+        Box::pin(std::future::ready(Err(BfsError::Errno(libc::EOPNOTSUPP))))
+    }
+
+    /// Leaves a *down notice*, which tells `process` that the cluster has marked it down.
+    fn post_down_notice(&self, _process: ProcessId) -> BfsFuture<()> {
+        Box::pin(std::future::ready(Err(BfsError::Errno(libc::EOPNOTSUPP))))
+    }
+
+    /// Whether a down notice for `process` exists.
+    fn has_down_notice(&self, _process: ProcessId) -> BfsFuture<bool> {
+        Box::pin(std::future::ready(Ok(false)))
+    }
+
+    /// Like [`Bfs::check`], plus a request to the file system's servers. It does not queue behind
+    /// other calls, is not counted in [`Bfs::calls`], and works after [`Bfs::retire`].
+    fn probe(&self) -> BfsFuture<()> {
+        self.check()
+    }
+
+    /// Ends this process's work on files and names for good. No further change starts. Every call
+    /// on a file or a name, in flight or later, fails with [`BfsError::Unavailable`] when it ends.
+    fn retire(&self) {}
+
+    /// After [`Bfs::retire`], waits for the changes in flight. An error means that it did not wait.
+    fn drain_changes(&self) -> BfsFuture<()> {
+        Box::pin(std::future::ready(Err(BfsError::Errno(libc::EOPNOTSUPP))))
+    }
+
+    /// Waits until the writeback of all data that this process has written has succeeded or failed.
+    /// An error means that the call did not run.
+    fn flush_writes(&self) -> BfsFuture<()> {
+        Box::pin(std::future::ready(Err(BfsError::Errno(libc::EOPNOTSUPP))))
+    }
 
     /// Creates a file in the private directory, atomically and durably. Fails with `EEXIST` if the
     /// name exists, so only one of several writers succeeds.

@@ -1,6 +1,6 @@
 //! The servers' lock files, and the mount through which each host sees them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bb_runtime::Instant;
@@ -43,6 +43,7 @@ impl LockFile {
 pub(super) struct Locks {
     files: BTreeMap<ProcessId, LockFile>,
     mounts: BTreeMap<usize, Mount>,
+    pub(super) down_notices: BTreeSet<ProcessId>,
 }
 
 impl Locks {

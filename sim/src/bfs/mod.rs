@@ -6,6 +6,7 @@
 //! inject faults and out-of-band changes, and inspect the fault counts and the final contents.
 
 mod external;
+mod hosts;
 mod locks;
 mod personality;
 mod tree;
@@ -18,15 +19,17 @@ use std::time::Duration;
 
 use bb_proto::Fid;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, Space};
+use bb_runtime::sync::Notify;
 use bb_runtime::{Buf, BufMut, Instant, Rt};
 use bb_server::bfs::{
-    Bfs, BfsError, BfsFuture, BfsProperties, DirPage, FoundFile, LockStatus, NewEntry, Times,
-    XattrCall,
+    Bfs, BfsCalls, BfsError, BfsFuture, BfsProperties, DirPage, FoundFile, LockStatus, NewEntry,
+    Times, XattrCall,
 };
 use bb_server::files::context::fid_of;
 use bb_server::process_id::ProcessId;
 use futures_channel::oneshot;
 
+use self::hosts::Host;
 use self::locks::Locks;
 pub use self::personality::{EVICTION_TIME, HandleShape, Personality};
 use self::tree::Tree;
@@ -115,6 +118,8 @@ enum CallKind {
     Lookup,
     /// It can fail with ESTALE.
     ByHandle,
+    /// As `ByHandle`, and it writes file data.
+    Write,
     /// It works on a replaced file system.
     Lock,
     Other,
@@ -131,6 +136,7 @@ struct Shared {
     counts: Cell<BfsFaultCounts>,
     replaced: Cell<bool>,
     locks: RefCell<Locks>,
+    hosts: RefCell<BTreeMap<usize, Rc<Host>>>,
     /// The source of choices that must not disturb the run's main random sequence.
     random: RefCell<fastrand::Rng>,
     /// When each fault last affected a call.
@@ -139,12 +145,21 @@ struct Shared {
 
 /// A server process as the file system sees it. It is alive until it was killed and its last call
 /// has completed.
+#[derive(Default)]
 struct ProcessState {
     host: usize,
     /// If its host has lost power: when the file system releases its lock.
     evicted_at: Cell<Option<Instant>>,
     killed: Cell<bool>,
-    calls: Cell<u64>,
+    /// When each call in flight began, by its number.
+    calls: RefCell<BTreeMap<u64, Instant>>,
+    calls_begun: Cell<u64>,
+    /// The total duration of the completed calls.
+    took: Cell<Duration>,
+    call_ended: Notify,
+    /// Each change in flight holds a reference.
+    changes: Rc<()>,
+    is_retired: Cell<bool>,
 }
 
 /// The simulated file system. Clones share its state, which survives server restarts.
@@ -167,6 +182,7 @@ impl SimBfs {
                 counts: Cell::default(),
                 replaced: Cell::new(false),
                 locks: RefCell::default(),
+                hosts: RefCell::default(),
                 random: RefCell::new(fastrand::Rng::with_seed(0)),
                 last: RefCell::default(),
             }),
@@ -181,8 +197,7 @@ impl SimBfs {
 
     /// Like [`SimBfs::process`], on any host.
     pub fn process_on(&self, host: usize) -> Rc<SimProcess> {
-        let (evicted_at, killed, calls) = (Cell::new(None), Cell::new(false), Cell::new(0));
-        let process_state = Rc::new(ProcessState { host, evicted_at, killed, calls });
+        let process_state = Rc::new(ProcessState { host, ..ProcessState::default() });
         Rc::new(SimProcess { shared: self.shared.clone(), process_state })
     }
 
@@ -390,6 +405,7 @@ impl Shared {
             self.count(|counts| counts.hung += 1);
             self.wait_up_to(faults.hang_max).await;
         }
+        self.host(process_state.host).pass(kind).await?;
         if !self.mounted.get() {
             self.count(|counts| counts.unmounted += 1);
             self.record_fault(BfsFault::Unmounted);
@@ -397,7 +413,7 @@ impl Shared {
         if self.replaced.get() && kind != CallKind::Lock {
             return Err(BfsError::Replaced("its files have new identities".to_owned()));
         }
-        if kind == CallKind::ByHandle
+        if matches!(kind, CallKind::ByHandle | CallKind::Write)
             && self.random.borrow_mut().u64(..1_000_000) < faults.stale_ppm
         {
             self.count(|counts| counts.stale += 1);
@@ -449,10 +465,15 @@ impl SimProcess {
     /// Cuts the power of the process's host. See [`Personality::evicts_slowly`].
     pub fn lose_power(&self) {
         let shared = &self.shared;
+        self.host().lose_power();
         if std::mem::take(&mut shared.tree.borrow_mut().personality.evicts_slowly) {
             self.process_state.evicted_at.set(Some(shared.rt.now() + EVICTION_TIME));
             shared.count(|counts| counts.lingering_locks += 1);
         }
+    }
+
+    fn host(&self) -> Rc<Host> {
+        self.shared.host(self.process_state.host)
     }
 
     fn call<T: 'static>(
@@ -461,6 +482,30 @@ impl SimProcess {
         call: impl FnOnce(&mut Tree) -> Result<T, BfsError> + 'static,
     ) -> BfsFuture<T> {
         self.call_or(kind, call, |_| ())
+    }
+
+    /// Like `call`, for a change of a file or a name.
+    fn change<T: 'static>(
+        &self,
+        kind: CallKind,
+        call: impl FnOnce(&mut Tree) -> Result<T, BfsError> + 'static,
+    ) -> BfsFuture<T> {
+        if let Err(error) = self.process_state.check_active() {
+            return Box::pin(std::future::ready(Err(error)));
+        }
+        let in_flight = self.process_state.changes.clone();
+        self.call(kind, move |tree| {
+            drop(in_flight);
+            call(tree)
+        })
+    }
+
+    fn on_locks<T: 'static>(&self, call: impl FnOnce(&mut Locks) -> T + 'static) -> BfsFuture<T> {
+        let shared = self.shared.clone();
+        self.call(CallKind::Lock, move |_| {
+            shared.unavailable()?;
+            Ok(call(&mut shared.locks.borrow_mut()))
+        })
     }
 
     /// Like `call`, but runs `lose` if an injected I/O error prevents the call.
@@ -472,10 +517,18 @@ impl SimProcess {
     ) -> BfsFuture<T> {
         let (sender, receiver) = oneshot::channel();
         let (shared, process_state) = (self.shared.clone(), self.process_state.clone());
-        process_state.calls.set(process_state.calls.get() + 1);
+        let (number, began) = (process_state.calls_begun.get(), shared.rt.now());
+        process_state.calls_begun.set(number + 1);
+        process_state.calls.borrow_mut().insert(number, began);
         drop(self.shared.rt.spawn(async move {
             let result = shared.execute(&process_state, kind, call, lose).await;
-            process_state.calls.set(process_state.calls.get() - 1);
+            process_state.calls.borrow_mut().remove(&number);
+            process_state.took.update(|took| took + shared.rt.now().since(began));
+            process_state.call_ended.notify_all();
+            let result = match kind {
+                CallKind::Lock => result,
+                _ => process_state.check_active().and(result),
+            };
             // The caller may be gone.
             let _ = sender.send(result);
         }));
@@ -538,6 +591,58 @@ impl Bfs for SimProcess {
         })
     }
 
+    fn remove_lock(&self, process: ProcessId) -> BfsFuture<()> {
+        self.on_locks(move |locks| locks.remove(process))
+    }
+
+    fn post_down_notice(&self, process: ProcessId) -> BfsFuture<()> {
+        self.on_locks(move |locks| {
+            locks.down_notices.insert(process);
+        })
+    }
+
+    fn has_down_notice(&self, process: ProcessId) -> BfsFuture<bool> {
+        self.on_locks(move |locks| locks.down_notices.contains(&process))
+    }
+
+    fn probe(&self) -> BfsFuture<()> {
+        let (shared, state) = (self.shared.clone(), self.process_state.clone());
+        Box::pin(async move {
+            shared.execute(&state, CallKind::Other, |_| shared.unavailable(), |_| ()).await
+        })
+    }
+
+    fn retire(&self) {
+        self.process_state.is_retired.set(true);
+    }
+
+    fn drain_changes(&self) -> BfsFuture<()> {
+        let state = self.process_state.clone();
+        Box::pin(async move {
+            while Rc::strong_count(&state.changes) > 1 {
+                state.call_ended.notified().await;
+            }
+            Ok(())
+        })
+    }
+
+    fn flush_writes(&self) -> BfsFuture<()> {
+        // A failed writeback has ended too.
+        let _ = self.host().write_back(&mut self.shared.current_tree(), None);
+        Box::pin(async { Ok(()) })
+    }
+
+    fn calls(&self) -> BfsCalls {
+        let (state, now) = (&self.process_state, self.shared.rt.now());
+        let calls = state.calls.borrow();
+        BfsCalls {
+            count: state.calls_begun.get() - calls.len() as u64,
+            took_us: u64::try_from(state.took.get().as_micros()).unwrap_or(u64::MAX),
+            in_flight: calls.len() as u64,
+            oldest: calls.values().next().map_or(Duration::ZERO, |began| now.since(*began)),
+        }
+    }
+
     fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<FoundFile> {
         let (caller, path) = (caller.clone(), path.to_vec());
         self.call(CallKind::Lookup, move |tree| tree.lookup(&caller, &path, !no_follow))
@@ -551,18 +656,21 @@ impl Bfs for SimProcess {
         mode: u32,
     ) -> BfsFuture<FoundFile> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        let kind = if flags & libc::O_CREAT == 0 { CallKind::Lookup } else { CallKind::Other };
-        self.call(kind, move |tree| tree.open(&caller, &path, flags, mode))
+        let open = move |tree: &mut Tree| tree.open(&caller, &path, flags, mode);
+        match flags & libc::O_CREAT {
+            0 => self.call(CallKind::Lookup, open),
+            _ => self.change(CallKind::Other, open),
+        }
     }
 
     fn mkdir(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<FoundFile> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(CallKind::Other, move |tree| tree.mkdir(&caller, &path, mode))
+        self.change(CallKind::Other, move |tree| tree.mkdir(&caller, &path, mode))
     }
 
     fn make(&self, caller: &Credentials, path: &[u8], entry: NewEntry) -> BfsFuture<FoundFile> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(CallKind::Other, move |tree| tree.make(&caller, &path, entry))
+        self.change(CallKind::Other, move |tree| tree.make(&caller, &path, entry))
     }
 
     fn readlink(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<Vec<u8>> {
@@ -578,12 +686,12 @@ impl Bfs for SimProcess {
         call: XattrCall,
     ) -> BfsFuture<Vec<u8>> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(CallKind::Other, move |tree| tree.xattr(&caller, &path, !no_follow, call))
+        self.change(CallKind::Other, move |tree| tree.xattr(&caller, &path, !no_follow, call))
     }
 
     fn touch(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(CallKind::Other, move |tree| tree.set_times_to_now(&caller, &path))
+        self.change(CallKind::Other, move |tree| tree.set_times_to_now(&caller, &path))
     }
 
     fn path_of(&self, handle: &BfsHandle) -> BfsFuture<Option<Vec<u8>>> {
@@ -600,12 +708,12 @@ impl Bfs for SimProcess {
 
     fn rmdir(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(CallKind::Other, move |tree| tree.remove(&caller, &path, true).map(drop))
+        self.change(CallKind::Other, move |tree| tree.remove(&caller, &path, true).map(drop))
     }
 
     fn unlink(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<Option<u64>> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(CallKind::Other, move |tree| tree.remove(&caller, &path, false))
+        self.change(CallKind::Other, move |tree| tree.remove(&caller, &path, false))
     }
 
     fn rename(
@@ -616,7 +724,7 @@ impl Bfs for SimProcess {
         flags: u32,
     ) -> BfsFuture<Option<u64>> {
         let (caller, from, to) = (caller.clone(), from.to_vec(), to.to_vec());
-        self.call(CallKind::Other, move |tree| tree.rename(&caller, &from, &to, flags))
+        self.change(CallKind::Other, move |tree| tree.rename(&caller, &from, &to, flags))
     }
 
     fn readdir(
@@ -632,7 +740,7 @@ impl Bfs for SimProcess {
 
     fn chmod(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<()> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(CallKind::Other, move |tree| tree.chmod(&caller, &path, mode))
+        self.change(CallKind::Other, move |tree| tree.chmod(&caller, &path, mode))
     }
 
     fn chown(
@@ -643,12 +751,12 @@ impl Bfs for SimProcess {
         gid: Option<u32>,
     ) -> BfsFuture<()> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(CallKind::Other, move |tree| tree.chown(&caller, &path, uid, gid))
+        self.change(CallKind::Other, move |tree| tree.chown(&caller, &path, uid, gid))
     }
 
     fn utimens(&self, caller: &Credentials, path: &[u8], times: Times) -> BfsFuture<()> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(CallKind::Other, move |tree| tree.utimens(&caller, &path, times))
+        self.change(CallKind::Other, move |tree| tree.utimens(&caller, &path, times))
     }
 
     fn access(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<()> {
@@ -658,7 +766,7 @@ impl Bfs for SimProcess {
 
     fn clear_set_id(&self, handle: &BfsHandle) -> BfsFuture<Attributes> {
         let handle = handle.clone();
-        self.call(CallKind::ByHandle, move |tree| tree.clear_set_id(&handle))
+        self.change(CallKind::ByHandle, move |tree| tree.clear_set_id(&handle))
     }
 
     fn statvfs(&self) -> BfsFuture<Space> {
@@ -682,7 +790,7 @@ impl Bfs for SimProcess {
     fn link_hidden(&self, handle: &BfsHandle, name: &str, path: &[u8]) -> BfsFuture<()> {
         let (handle, name, path) = (handle.clone(), name.to_owned(), path.to_vec());
         let shared = self.shared.clone();
-        self.call(CallKind::ByHandle, move |tree| {
+        self.change(CallKind::ByHandle, move |tree| {
             if tree.personality.has_projects && tree.hidden_links(&name).is_none() {
                 // The link into the private directory fails with EXDEV. The fallback, a hidden name
                 // beside `path`, is made only while `path` still names the file.
@@ -704,7 +812,7 @@ impl Bfs for SimProcess {
 
     fn remove_hidden(&self, name: &str) -> BfsFuture<()> {
         let name = name.to_owned();
-        self.call(CallKind::Other, move |tree| {
+        self.change(CallKind::Other, move |tree| {
             tree.remove_hidden(&name);
             Ok(())
         })
@@ -724,17 +832,19 @@ impl Bfs for SimProcess {
     }
 
     fn write(&self, handle: &BfsHandle, ranges: Vec<(u64, Buf)>) -> BfsFuture<()> {
-        let handle = handle.clone();
-        self.call(CallKind::ByHandle, move |tree| {
-            ranges.iter().try_for_each(|(at, bytes)| tree.write(&handle, *at, bytes))
+        let (handle, host) = (handle.clone(), self.host());
+        self.change(CallKind::Write, move |tree| {
+            ranges.iter().try_for_each(|(at, bytes)| host.write(tree, &handle, *at, bytes))
         })
     }
 
     fn fsync(&self, handle: &BfsHandle) -> BfsFuture<()> {
-        let (handle, lost) = (handle.clone(), handle.clone());
+        let (handle, lost, host) = (handle.clone(), handle.clone(), self.host());
         self.call_or(
             CallKind::ByHandle,
-            move |tree| tree.fsync(&handle, false),
+            move |tree| {
+                host.write_back(tree, Some(&handle)).and_then(|()| tree.fsync(&handle, false))
+            },
             move |tree| tree.fail_writeback(&lost),
         )
     }
@@ -792,17 +902,24 @@ impl Bfs for SimProcess {
 
     fn truncate(&self, handle: &BfsHandle, size: u64) -> BfsFuture<()> {
         let handle = handle.clone();
-        self.call(CallKind::ByHandle, move |tree| tree.truncate(&handle, size))
+        self.change(CallKind::ByHandle, move |tree| tree.truncate(&handle, size))
     }
 
     fn set_times(&self, handle: &BfsHandle, times: Times) -> BfsFuture<()> {
         let handle = handle.clone();
-        self.call(CallKind::ByHandle, move |tree| tree.set_times(&handle, times))
+        self.change(CallKind::ByHandle, move |tree| tree.set_times(&handle, times))
     }
 }
 
 impl ProcessState {
+    fn check_active(&self) -> Result<(), BfsError> {
+        if self.is_retired.get() {
+            return Err(BfsError::Unavailable("the server has retired".to_owned()));
+        }
+        Ok(())
+    }
+
     fn is_alive(&self) -> bool {
-        !self.killed.get() || self.calls.get() > 0
+        !self.killed.get() || !self.calls.borrow().is_empty()
     }
 }

@@ -135,7 +135,8 @@ impl Inner {
         extents: &[(u64, Buf)],
     ) -> Result<(), BfsError> {
         let (fd, file) = self.cached_fd(bfs_handle, true)?;
-        self.change_as_owner(&fd, &file, |fd| {
+        let root = self.root();
+        let written = self.change_as_owner(&fd, &file, |fd| {
             for run in extents.chunk_by(|(at, bytes), (next, _)| at + bytes.len() as u64 == *next) {
                 let (offset, bufs) = (run[0].0, run.iter().map(|(_, bytes)| bytes));
                 let len = bufs.clone().map(|bytes| bytes.len()).sum();
@@ -145,7 +146,9 @@ impl Inner {
                 }
             }
             Ok(())
-        })
+        });
+        self.changes.note_write(root, bfs_handle, &fd);
+        written
     }
 
     pub(super) fn release_deleted(&self) {
@@ -161,7 +164,7 @@ impl Inner {
 
     pub(super) fn fsync(&self, bfs_handle: &BfsHandle) -> Result<(), BfsError> {
         let (fd, file) = self.cached_fd(bfs_handle, true)?;
-        self.fsync_as_owner(&fd, &file)
+        self.changes.track_fsync(bfs_handle, || self.fsync_as_owner(&fd, &file))
     }
 
     /// Opens the file again, because the kernel does not recheck a cached descriptor.

@@ -8,7 +8,9 @@
 //! ```
 //!
 //! The first field is the version. An empty or unknown line is never an error, but it proves
-//! nothing. Lock files are never removed, because a missing one counts as fenced.
+//! nothing. A missing lock file counts as fenced, so one is removed only after a power-off.
+//!
+//! The empty file `down.NODE.INCARNATION` is that process's down notice.
 
 use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd};
@@ -88,6 +90,10 @@ impl Inner {
         if !sys::try_lock(file.as_fd())? && !is_renewal {
             return Err(BfsError::Errno(libc::EWOULDBLOCK));
         }
+        if !is_renewal {
+            // An earlier cluster had the same process numbers.
+            remove_private(&root, &notice_name(process))?;
+        }
         // An earlier cluster may have left a line here. A full file system must not prevent a
         // start, so the new line is optional.
         rustix::fs::ftruncate(&file, 0)?;
@@ -123,6 +129,38 @@ impl Inner {
         };
         Ok(LockStatus { is_held, origin, mount })
     }
+
+    /// See `Bfs::remove_lock`.
+    pub(super) fn remove_lock(&self, process: ProcessId) -> Result<(), BfsError> {
+        self.check()?;
+        remove_private(&self.root(), &lock_name(process))
+    }
+
+    /// See `Bfs::post_down_notice`.
+    pub(super) fn post_down_notice(&self, process: ProcessId) -> Result<(), BfsError> {
+        self.check()?;
+        self.root().open_private(&notice_name(process), libc::O_WRONLY | libc::O_CREAT).map(drop)
+    }
+
+    /// See `Bfs::has_down_notice`.
+    pub(super) fn has_down_notice(&self, process: ProcessId) -> Result<bool, BfsError> {
+        self.refresh_hidden_names();
+        match self.root().open_private(&notice_name(process), libc::O_RDONLY) {
+            Err(BfsError::Errno(libc::ENOENT)) => Ok(false),
+            opened => opened.map(|_| true),
+        }
+    }
+}
+
+fn remove_private(root: &Root, name: &str) -> Result<(), BfsError> {
+    match rustix::fs::unlinkat(&root.private, name, rustix::fs::AtFlags::empty()) {
+        Err(rustix::io::Errno::NOENT) => Ok(()),
+        removed => Ok(removed?),
+    }
+}
+
+fn notice_name(process: ProcessId) -> String {
+    format!("down.{}.{}", process.node, process.incarnation)
 }
 
 fn lock_name(process: ProcessId) -> String {

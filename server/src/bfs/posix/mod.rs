@@ -8,6 +8,7 @@
 mod access;
 mod anchored;
 mod barrier;
+mod changes;
 mod credentials;
 mod dir_fsync_batch;
 mod fd_cache;
@@ -85,6 +86,9 @@ pub struct PosixBfs {
     inner: Arc<Inner>,
     names: ThreadPool,
     data: ThreadPool,
+    /// Runs the calls before an exit, when hung reads may occupy the other threads.
+    exit: ThreadPool,
+    probes: ThreadPool,
 }
 
 /// State shared with the pool threads.
@@ -97,6 +101,7 @@ struct Inner {
     files_max: usize,
     current: Mutex<Arc<Root>>,
     locks: lock_files::LockFiles,
+    changes: changes::Changes,
     barrier: barrier::Barrier,
     /// Directory fsyncs in flight.
     directories: dir_fsync_batch::DirFsyncBatcher,
@@ -126,6 +131,7 @@ impl PosixBfs {
             files_max: limits.files_max,
             current: Mutex::new(Arc::new(root)),
             locks: lock_files::LockFiles::default(),
+            changes: changes::Changes::default(),
             barrier: barrier::Barrier::default(),
             directories: dir_fsync_batch::DirFsyncBatcher::default(),
             pending_renames: hidden::PendingRenames::default(),
@@ -137,6 +143,8 @@ impl PosixBfs {
             inner: Arc::new(inner),
             names: ThreadPool::new("bfs-name", limits.name_threads, limits.waiting_max),
             data: ThreadPool::new("bfs-data", limits.data_threads, limits.waiting_max),
+            exit: ThreadPool::new("bfs-exit", 1, 1),
+            probes: ThreadPool::new("bfs-probe", 2, 2),
         })
     }
 
@@ -152,7 +160,10 @@ impl PosixBfs {
         pool: &ThreadPool,
         call: impl FnOnce(&Inner) -> Result<T, BfsError> + Send + 'static,
     ) -> BfsFuture<T> {
-        self.submit(pool, move |inner| inner.identified_root().and_then(|_| call(inner)))
+        self.submit(pool, move |inner| {
+            let result = inner.identified_root().and_then(|_| call(inner));
+            inner.changes.check_active().and(result)
+        })
     }
 
     /// Like [`Self::run`], for a call on `path`.
@@ -165,6 +176,30 @@ impl PosixBfs {
         self.run(&self.names, move |inner| {
             inner.refresh_names(&path);
             inner.traffic.by_path.count(call(inner, &path))
+        })
+    }
+
+    /// Like [`Self::run`], for a call that changes a file or a name.
+    fn change<T: Send + 'static>(
+        &self,
+        pool: &ThreadPool,
+        call: impl FnOnce(&Inner) -> Result<T, BfsError> + Send + 'static,
+    ) -> BfsFuture<T> {
+        self.run(pool, move |inner| {
+            let _change = inner.changes.begin()?;
+            call(inner)
+        })
+    }
+
+    /// Like [`Self::change`], for a call on `path`.
+    fn change_on_path<T: Send + 'static>(
+        &self,
+        path: &[u8],
+        call: impl FnOnce(&Inner, &[u8]) -> Result<T, BfsError> + Send + 'static,
+    ) -> BfsFuture<T> {
+        self.run_on_path(path, move |inner, path| {
+            let _change = inner.changes.begin()?;
+            call(inner, path)
         })
     }
 
@@ -345,15 +380,16 @@ impl Bfs for PosixBfs {
         BfsCalls {
             count: of[0].completed + of[1].completed,
             took_us: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
+            in_flight: of.iter().map(|pool| (pool.running + pool.queued) as u64).sum(),
+            oldest: of[0].oldest_running.max(of[1].oldest_running).unwrap_or_default(),
         }
     }
 
     fn traffic(&self) -> BfsTraffic {
-        let pools = [self.names.stats(), self.data.stats()];
         BfsTraffic {
             path: self.inner.path.to_string_lossy().into_owned(),
             kind: self.inner.root().identity.mount.kind.clone(),
-            in_flight: pools.iter().map(|pool| (pool.running + pool.queued) as u64).sum(),
+            in_flight: self.calls().in_flight,
             ..self.inner.traffic.counters()
         }
     }
@@ -364,6 +400,44 @@ impl Bfs for PosixBfs {
 
     fn inspect_lock(&self, process: ProcessId) -> BfsFuture<super::LockStatus> {
         self.submit(&self.data, move |inner| inner.inspect_lock(process))
+    }
+
+    fn remove_lock(&self, process: ProcessId) -> BfsFuture<()> {
+        self.submit(&self.names, move |inner| inner.remove_lock(process))
+    }
+
+    fn post_down_notice(&self, process: ProcessId) -> BfsFuture<()> {
+        self.submit(&self.names, move |inner| inner.post_down_notice(process))
+    }
+
+    fn has_down_notice(&self, process: ProcessId) -> BfsFuture<bool> {
+        self.submit(&self.names, move |inner| inner.has_down_notice(process))
+    }
+
+    fn probe(&self) -> BfsFuture<()> {
+        self.submit(&self.probes, |inner| {
+            inner.check()?;
+            inner.root().identity.verdict.scheme()?;
+            inner.statvfs().map(drop)
+        })
+    }
+
+    fn retire(&self) {
+        self.inner.changes.retire();
+    }
+
+    fn drain_changes(&self) -> BfsFuture<()> {
+        self.submit(&self.exit, |inner| {
+            inner.changes.drain();
+            Ok(())
+        })
+    }
+
+    fn flush_writes(&self) -> BfsFuture<()> {
+        self.submit(&self.exit, |inner| {
+            inner.flush_writes();
+            Ok(())
+        })
     }
 
     fn create_private(&self, name: &str, writer: ProcessId, bytes: Vec<u8>) -> BfsFuture<()> {
@@ -396,6 +470,8 @@ impl Bfs for PosixBfs {
     ) -> BfsFuture<FoundFile> {
         let caller = caller.clone();
         self.run_on_path(path, move |inner, path| {
+            let _change =
+                (flags & libc::O_CREAT != 0).then(|| inner.changes.begin()).transpose()?;
             let opened = inner.verified(|| inner.open(&caller, path, flags, mode));
             let found = inner.traffic.count_open(flags, opened)?;
             inner.publish(&found);
@@ -405,12 +481,12 @@ impl Bfs for PosixBfs {
 
     fn mkdir(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<FoundFile> {
         let caller = caller.clone();
-        self.run_on_path(path, move |inner, path| inner.mkdir(&caller, path, mode))
+        self.change_on_path(path, move |inner, path| inner.mkdir(&caller, path, mode))
     }
 
     fn make(&self, caller: &Credentials, path: &[u8], entry: NewEntry) -> BfsFuture<FoundFile> {
         let caller = caller.clone();
-        self.run_on_path(path, move |inner, path| inner.make(&caller, path, &entry))
+        self.change_on_path(path, move |inner, path| inner.make(&caller, path, &entry))
     }
 
     fn readlink(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<Vec<u8>> {
@@ -426,19 +502,23 @@ impl Bfs for PosixBfs {
         call: XattrCall,
     ) -> BfsFuture<Vec<u8>> {
         let caller = caller.clone();
-        self.run_on_path(path, move |inner, path| inner.xattr(&caller, path, no_follow, &call))
+        self.run_on_path(path, move |inner, path| {
+            let is_change = matches!(call, XattrCall::Set { .. } | XattrCall::Remove { .. });
+            let _change = is_change.then(|| inner.changes.begin()).transpose()?;
+            inner.xattr(&caller, path, no_follow, &call)
+        })
     }
 
     fn rmdir(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()> {
         let caller = caller.clone();
-        self.run_on_path(path, move |inner, path| {
+        self.change_on_path(path, move |inner, path| {
             inner.remove(&caller, path, libc::AT_REMOVEDIR).map(drop)
         })
     }
 
     fn unlink(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<Option<u64>> {
         let caller = caller.clone();
-        self.run_on_path(path, move |inner, path| {
+        self.change_on_path(path, move |inner, path| {
             let removed = inner.track_removal(&caller, path, || inner.remove(&caller, path, 0));
             inner.traffic.unlink.count(removed)
         })
@@ -452,7 +532,7 @@ impl Bfs for PosixBfs {
         flags: u32,
     ) -> BfsFuture<Option<u64>> {
         let (caller, to) = (caller.clone(), to.to_vec());
-        self.run_on_path(from, move |inner, from| {
+        self.change_on_path(from, move |inner, from| {
             inner.refresh_names(&to);
             inner.track_rename(&caller, [from, &to], flags, || {
                 inner.rename(&caller, from, &to, flags)
@@ -473,7 +553,7 @@ impl Bfs for PosixBfs {
 
     fn chmod(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<()> {
         let caller = caller.clone();
-        self.run_on_path(path, move |inner, path| inner.chmod(&caller, path, mode))
+        self.change_on_path(path, move |inner, path| inner.chmod(&caller, path, mode))
     }
 
     fn chown(
@@ -484,17 +564,17 @@ impl Bfs for PosixBfs {
         gid: Option<u32>,
     ) -> BfsFuture<()> {
         let caller = caller.clone();
-        self.run_on_path(path, move |inner, path| inner.chown(&caller, path, uid, gid))
+        self.change_on_path(path, move |inner, path| inner.chown(&caller, path, uid, gid))
     }
 
     fn utimens(&self, caller: &Credentials, path: &[u8], times: Times) -> BfsFuture<()> {
         let caller = caller.clone();
-        self.run_on_path(path, move |inner, path| inner.utimens(&caller, path, times))
+        self.change_on_path(path, move |inner, path| inner.utimens(&caller, path, times))
     }
 
     fn touch(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()> {
         let caller = caller.clone();
-        self.run_on_path(path, move |inner, path| inner.touch(&caller, path))
+        self.change_on_path(path, move |inner, path| inner.touch(&caller, path))
     }
 
     fn access(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<()> {
@@ -504,7 +584,7 @@ impl Bfs for PosixBfs {
 
     fn clear_set_id(&self, bfs_handle: &BfsHandle) -> BfsFuture<Attributes> {
         let bfs_handle = bfs_handle.clone();
-        self.run(&self.names, move |inner| inner.clear_set_id(&bfs_handle))
+        self.change(&self.names, move |inner| inner.clear_set_id(&bfs_handle))
     }
 
     fn statvfs(&self) -> BfsFuture<Space> {
@@ -513,7 +593,7 @@ impl Bfs for PosixBfs {
 
     fn link_hidden(&self, bfs_handle: &BfsHandle, name: &str, path: &[u8]) -> BfsFuture<()> {
         let (bfs_handle, name, path) = (bfs_handle.clone(), name.to_owned(), path.to_vec());
-        self.run(&self.names, move |inner| inner.link_hidden(&bfs_handle, &name, &path))
+        self.change(&self.names, move |inner| inner.link_hidden(&bfs_handle, &name, &path))
     }
 
     fn hidden_links(&self, name: &str) -> BfsFuture<Option<u32>> {
@@ -526,7 +606,7 @@ impl Bfs for PosixBfs {
 
     fn remove_hidden(&self, name: &str) -> BfsFuture<()> {
         let name = name.to_owned();
-        self.run(&self.names, move |inner| {
+        self.change(&self.names, move |inner| {
             inner.refresh_hidden_names();
             inner.track_hidden_removal(&name, || inner.remove_hidden(&name))
         })
@@ -564,7 +644,7 @@ impl Bfs for PosixBfs {
 
     fn write(&self, bfs_handle: &BfsHandle, extents: Vec<(u64, Buf)>) -> BfsFuture<()> {
         let bfs_handle = bfs_handle.clone();
-        self.run(&self.data, move |inner| {
+        self.change(&self.data, move |inner| {
             let bytes = extents.iter().map(|(_, buf)| buf.len()).sum();
             inner.traffic.write.count_transfer(inner.write(&bfs_handle, &extents), |()| bytes)
         })
@@ -626,13 +706,13 @@ impl Bfs for PosixBfs {
 
     fn truncate(&self, bfs_handle: &BfsHandle, size: u64) -> BfsFuture<()> {
         let bfs_handle = bfs_handle.clone();
-        self.run(&self.data, move |inner| {
+        self.change(&self.data, move |inner| {
             inner.traffic.truncate.count(inner.truncate(&bfs_handle, size))
         })
     }
 
     fn set_times(&self, bfs_handle: &BfsHandle, times: Times) -> BfsFuture<()> {
         let bfs_handle = bfs_handle.clone();
-        self.run(&self.data, move |inner| inner.set_times(&bfs_handle, times))
+        self.change(&self.data, move |inner| inner.set_times(&bfs_handle, times))
     }
 }

@@ -1,0 +1,123 @@
+//! Faults of one host's mount: calls that cannot be killed, and writes that stay in its page cache.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use bb_proto::meta::BfsHandle;
+use bb_runtime::sync::Notify;
+use bb_server::bfs::BfsError;
+
+use super::tree::Tree;
+use super::{CallKind, Shared, SimBfs};
+
+/// One host's mount.
+#[derive(Default)]
+pub(super) struct Host {
+    hangs: Cell<bool>,
+    hangs_writes: Cell<bool>,
+    fails: Cell<bool>,
+    /// Each blocked call holds a reference.
+    hung_calls: Rc<()>,
+    caches_writes: Cell<bool>,
+    /// The file, offset and data of each write in the page cache.
+    cached: RefCell<Vec<(BfsHandle, u64, Vec<u8>)>>,
+    boots: Cell<u64>,
+    changed: Notify,
+}
+
+impl Host {
+    /// Waits while calls of this kind hang. Fails if the host loses power meanwhile.
+    pub(super) async fn pass(&self, kind: CallKind) -> Result<(), BfsError> {
+        let boots = self.boots.get();
+        while self.hangs.get() || self.hangs_writes.get() && kind == CallKind::Write {
+            let _hung = self.hung_calls.clone();
+            self.changed.notified().await;
+            if self.boots.get() != boots {
+                return Err(BfsError::Errno(libc::EIO));
+            }
+        }
+        if self.fails.get() {
+            return Err(BfsError::Unavailable("the mount has failed".to_owned()));
+        }
+        Ok(())
+    }
+
+    pub(super) fn write(
+        &self,
+        tree: &mut Tree,
+        file: &BfsHandle,
+        offset: u64,
+        bytes: &[u8],
+    ) -> Result<(), BfsError> {
+        if !self.caches_writes.get() {
+            return tree.write(file, offset, bytes);
+        }
+        self.cached.borrow_mut().push((file.clone(), offset, bytes.to_vec()));
+        Ok(())
+    }
+
+    /// Writes back the cached data of one file, or of all. Data that cannot be written is dropped.
+    pub(super) fn write_back(
+        &self,
+        tree: &mut Tree,
+        of: Option<&BfsHandle>,
+    ) -> Result<(), BfsError> {
+        let mut result = Ok(());
+        self.cached.borrow_mut().retain(|(file, offset, bytes)| {
+            let is_due = of.is_none_or(|of| of == file);
+            if is_due && let Err(error) = tree.write(file, *offset, bytes) {
+                result = Err(error);
+            }
+            !is_due
+        });
+        result
+    }
+
+    pub(super) fn lose_power(&self) {
+        self.boots.update(|boots| boots + 1);
+        self.cached.borrow_mut().clear();
+        self.changed.notify_all();
+    }
+}
+
+impl Shared {
+    pub(super) fn host(&self, host: usize) -> Rc<Host> {
+        self.hosts.borrow_mut().entry(host).or_default().clone()
+    }
+}
+
+impl SimBfs {
+    /// Blocks or releases all calls of a host. They outlive their process, but not a power cut.
+    pub fn hang_mount(&self, host: usize, hangs: bool) {
+        let host = self.shared.host(host);
+        host.hangs.set(hangs);
+        host.changed.notify_all();
+    }
+
+    /// Like [`Self::hang_mount`], for writes of file data only.
+    pub fn hang_writes(&self, host: usize, hangs: bool) {
+        let host = self.shared.host(host);
+        host.hangs_writes.set(hangs);
+        host.changed.notify_all();
+    }
+
+    /// The number of a host's calls that are blocked.
+    pub fn hung_calls(&self, host: usize) -> u64 {
+        Rc::strong_count(&self.shared.host(host).hung_calls) as u64 - 1
+    }
+
+    /// Makes all calls of a host fail with [`BfsError::Unavailable`], or work again.
+    pub fn fail_mount(&self, host: usize, fails: bool) {
+        self.shared.host(host).fails.set(fails);
+    }
+
+    /// While this is on, a host's writes reach the file system only at an fsync, even if their
+    /// process exits. Turning it off writes them back.
+    pub fn cache_writes(&self, host: usize, caches: bool) {
+        let host = self.shared.host(host);
+        if host.caches_writes.replace(caches) && !caches {
+            // No process waits for the result.
+            let _ = host.write_back(&mut self.shared.current_tree(), None);
+        }
+    }
+}
