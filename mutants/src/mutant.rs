@@ -131,6 +131,8 @@ pub enum Mutant {
     DropHorizonAtTakeOver,
     /// Invariant 1: a partition that lost its state reports groups as unknown.
     UnknownAfterLostState,
+    /// A file without a record in an abandoned partition is read from the backing file system.
+    TrustAbandoned,
     /// Invariant 12: a log that ends below the committed position is accepted.
     IgnoreShortLog,
     /// A replica installs a delayed snapshot, or one from an earlier tenure.

@@ -126,6 +126,13 @@ pub struct FileOpen {
     /// The file's status on the backing file system, if the reply should have the kept ctime.
     #[prost(message, optional, tag = "13")]
     pub status: Option<BfsStatus>,
+    /// If this open has created the file: the configuration at which the file's partition was last
+    /// abandoned, in the sender's map. Otherwise 0.
+    #[prost(uint64, tag = "14")]
+    pub created_after: u64,
+    /// The open succeeds even if the file is quarantined, because a truncate or a link may follow.
+    #[prost(bool, tag = "15")]
+    pub admits_quarantined: bool,
 }
 
 /// Requests the state of a file after checking it for an out-of-band change. Sent by the session's

@@ -30,7 +30,7 @@ use super::context::to_failure;
 use super::service::FileService;
 use super::stamp::stamp_of;
 use crate::pacing::Pacing;
-use crate::partition::file::{FileChange, FileRecord};
+use crate::partition::file::{FileChange, FileRecord, quarantine};
 use crate::partition::{Partition, PartitionState};
 
 /// Maximum number of evictions in flight per shard. Each waits for one or two log writes.
@@ -181,16 +181,21 @@ impl FileService {
         found.map(|found| Some(stamp_of(&found))).map_err(|error| to_failure(&error))
     }
 
+    /// Whether a client may have an open of the file that it has not yet reported to this node.
+    pub(super) fn may_be_reclaimed(&self, fid: Fid) -> bool {
+        self.ctx.rt.now() < self.opens.grace_until()
+            && !self.evictions.created_in_grace.borrow().contains(&fid)
+    }
+
     /// True if nothing on this node needs the record.
     fn is_unused(&self, state: &PartitionState, fid: Fid, record: &FileRecord) -> bool {
-        let may_be_reclaimed = || {
-            self.ctx.rt.now() < self.opens.grace_until()
-                && !self.evictions.created_in_grace.borrow().contains(&fid)
-        };
+        let lifts_quarantine =
+            || record.was_emptied() && quarantine::applies(&self.ctx.shared.map(), state.id());
         record.is_idle_except_for_note()
+            && !lifts_quarantine()
             && state.regions.are_unused(fid)
             && !self.opens.is_known(fid)
-            && !may_be_reclaimed()
+            && !self.may_be_reclaimed(fid)
             && !self.evictions.holds.borrow().contains_key(&fid)
     }
 

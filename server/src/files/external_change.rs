@@ -11,6 +11,7 @@ use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, Tick};
 
 use super::context::to_failure;
 use super::identify::is_unidentified;
+use super::quarantine::SIZE_MIN;
 use super::service::FileService;
 use super::stamp::{Comparison, compare, stamp_of};
 use crate::partition::Partition;
@@ -29,11 +30,18 @@ impl FileService {
         partition: &Rc<Partition>,
         request: &FileCheck,
     ) -> Result<FileCheckReply, Failure> {
-        let (mut state, fid) = (self.check(partition, request).await?, Fid::from(request.fid));
+        let fid = Fid::from(request.fid);
+        if self.is_quarantined(partition, fid) {
+            Box::pin(self.await_creator(partition, fid, request.stamp)).await;
+        }
+        let mut state = self.check(partition, request).await?;
+        if request.stamp.size == 0 && self.is_quarantined(partition, fid) {
+            (state.known, state.size) = (true, state.size.max(SIZE_MIN));
+        }
         let kept_ctime_ns = self.kept_ctime(partition, fid, request.status).await;
         if request.count_bytes
             && state.size > COUNTED_BYTES_MIN
-            && !self.has_writer(fid, None)
+            && !self.has_writer(fid)
             && let Some(record) = self.record(partition, fid)
             && record.regions().nth(COUNTED_REGIONS_MAX).is_none()
         {

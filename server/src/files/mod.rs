@@ -20,6 +20,7 @@
 //! | `stranded` | files whose dirty data no name reaches |
 //! | `buffered` | listing the files that have data in the buffer |
 //! | `identify` | completing the records that an abandoned partition has restored |
+//! | `quarantine` | opens and stats of the files whose records may have been lost there |
 //! | `opens` | the table of open files, and per-file locks |
 //! | `dir_sync` | making new directory entries durable |
 //! | `context`, `broadcast` | requests to other partitions and to all nodes |
@@ -38,6 +39,7 @@ mod limits;
 mod lock_requests;
 mod lock_table;
 pub mod opens;
+mod quarantine;
 mod service;
 pub mod stamp;
 mod stranded;

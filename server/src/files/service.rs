@@ -16,7 +16,7 @@ use bb_proto::{
     SessionId, Tick, TruncateEpoch,
 };
 use bb_runtime::sync::Semaphore;
-use bb_transport::{Incoming, Peer, Response};
+use bb_transport::{Incoming, Peer, Response, Role};
 use futures_util::future::join;
 
 use super::context::{FileContext, fid_of};
@@ -24,6 +24,7 @@ use super::dir_sync::DirSync;
 use super::eviction::Evictions;
 use super::lock_requests::AdvisoryLocks;
 use super::opens::{FileLocks, Open, Opens};
+use super::quarantine::SIZE_MIN;
 use crate::authorize::{check_capability, check_server, group_permission, signed};
 use crate::partition::file::record::{FileRecord, HandleKey, PATH_BYTES_MAX, RUN_REGIONS};
 use crate::partition::file::{FileChange, FileMutation, FileOutcome, FileRejection, has_run};
@@ -120,7 +121,14 @@ impl FileService {
             Kind::FileSize => {
                 encode(&self.update_size(&partition, peer, decode(body)?, false).await?)
             }
-            Kind::FileStat => encode(&self.stat(&partition, &decode(body)?).await?),
+            Kind::FileStat => {
+                let message: FileStat = decode(body)?;
+                if peer.role == Role::Client {
+                    // The client would take the size for the end of the file.
+                    self.check_quarantine(&partition, message.fid.into())?;
+                }
+                encode(&self.stat(&partition, &message).await?)
+            }
             Kind::FileCheck => encode(&self.check_and_count(&partition, &decode(body)?).await?),
             Kind::FileTimes => {
                 self.set_times(&partition, &decode(body)?).await?;
@@ -236,10 +244,14 @@ impl FileService {
         partition.file(fid).filter(|record| !record.is_unidentified())
     }
 
-    /// Whether a session other than `except` is known to have the file open for writing.
-    pub fn has_writer(&self, fid: Fid, except: Option<SessionId>) -> bool {
-        self.opens
-            .any(fid, |open| open.rights.allows(Rights::WRITE) && Some(open.session) != except)
+    /// Whether the file is known to be open for writing.
+    pub fn has_writer(&self, fid: Fid) -> bool {
+        self.opens.any(fid, |open| open.rights.allows(Rights::WRITE))
+    }
+
+    /// Whether the file has a writer, or one may still reclaim its open.
+    pub fn may_have_writer(&self, fid: Fid) -> bool {
+        self.has_writer(fid) || self.may_be_reclaimed(fid)
     }
 
     /// Rebuilds the full BFS handle from a record's key.
@@ -253,7 +265,7 @@ impl FileService {
     }
 
     async fn open(
-        &self,
+        self: &Rc<Self>,
         partition: &Rc<Partition>,
         request: FileOpen,
     ) -> Result<FileHandle, Failure> {
@@ -274,6 +286,9 @@ impl FileService {
                 Code::StaleFile,
                 "the file handle does not belong to this cluster's backing file system",
             ));
+        }
+        if request.created_after == 0 && self.is_quarantined(partition, fid) {
+            Box::pin(self.await_creator(partition, fid, request.stamp)).await;
         }
         let _lock = self.locks.lock(fid).await;
         self.evictions.cancel(fid);
@@ -319,6 +334,13 @@ impl FileService {
                 self.set_path(partition, fid, &request.path).await?;
             }
         }
+        if self.is_quarantined(partition, fid) {
+            Box::pin(self.admit(partition, &request)).await?;
+        }
+        if !is_reader && known.is_some() {
+            Box::pin(self.forget_synced(partition, fid)).await?;
+        }
+        let is_quarantined = self.is_quarantined(partition, fid);
         let record = self.record(partition, fid).ok_or_else(stale)?;
         let session = SessionId(request.session);
         let rights = Rights(request.rights);
@@ -335,14 +357,15 @@ impl FileService {
             capability: (&capability).into(),
             region_log2: u32::from(record.region_log2),
             epoch: record.epoch.0,
-            size: record.size,
+            size: if is_quarantined { record.size.max(SIZE_MIN) } else { record.size },
             open_id: request.open_id,
             runs: record.whole_runs(),
             size_max: Some(self.size_limit(&record).bytes()),
             contents: request.with_contents.then(|| ContentsState {
                 kept_ctime_ns: None,
                 mtime_ns: record.mtime_ns,
-                is_settled: !self.has_writer(fid, None)
+                is_settled: !is_quarantined
+                    && !self.has_writer(fid)
                     && self.ctx.rt.now() >= self.opens.grace_until()
                     && self.ctx.is_settled(request.ctime_ns),
             }),
@@ -353,6 +376,15 @@ impl FileService {
                 None
             },
         })
+    }
+
+    /// Logs that a synced file gets a writer, who may never report its writes to other partitions.
+    /// The file has no other writer whose newer mtime this could replace.
+    async fn forget_synced(&self, partition: &Rc<Partition>, fid: Fid) -> Result<(), Failure> {
+        let synced = self.record(partition, fid).filter(FileRecord::is_synced);
+        let Some(FileRecord { mtime_ns, .. }) = synced else { return Ok(()) };
+        let change = FileChange::RaiseSize { epoch: TruncateEpoch(0), size: 0, mtime_ns };
+        self.change(partition, fid, change).await.map(drop)
     }
 
     /// Records a file's name if it has a record and the name is new.
@@ -407,6 +439,9 @@ impl FileService {
         let changes = request.size > 0 || request.append > 0 || request.mtime_ns != 0;
         let wanted = if changes { Rights::WRITE } else { Rights(0) };
         check_capability(&self.ctx.shared, &capability, wanted, peer)?;
+        if changes {
+            self.check_quarantine(partition, fid)?;
+        }
         let Some(record) = self.record(partition, fid) else {
             self.opens.remove(fid, request.open_id);
             let nothing_left = close && !request.durable_name;
@@ -459,7 +494,7 @@ impl FileService {
 
     /// Builds the `FileState` reply from a record.
     pub(super) fn state(&self, fid: Fid, record: &FileRecord) -> FileState {
-        FileState {
+        let state = FileState {
             size: record.size,
             epoch: record.epoch.0,
             mtime_ns: record.mtime_ns,
@@ -475,7 +510,8 @@ impl FileService {
             open: self.opens.is_open(fid, self.ctx.rt.now()),
             run_ends: record.run_ends(),
             slices: Vec::new(),
-        }
+        };
+        self.restrict(fid, record, state)
     }
 
     pub(super) async fn stat(
@@ -537,6 +573,7 @@ impl FileService {
         let capability = Capability::from(&request.capability);
         check_capability(&self.ctx.shared, &capability, Rights::WRITE, peer)?;
         let fid = capability.fid;
+        self.check_quarantine(partition, fid)?;
         let record = self.record(partition, fid).ok_or_else(stale)?;
         if !has_run(request.run, record.region_log2) {
             // The commit to such a region fails with `EFBIG`. An error here would make a client that

@@ -28,6 +28,9 @@ impl FileService {
         check_capability(&self.ctx.shared, &capability, Rights::WRITE, peer)?;
         let fid = capability.fid;
         let _lock = self.locks.lock(fid).await;
+        if request.size > 0 {
+            self.check_quarantine(partition, fid)?;
+        }
         let known = self.record(partition, fid).ok_or_else(stale)?;
         let (session, sequence) = (SessionId(request.session), ClientSequence(request.sequence));
         let retried_epoch = known

@@ -93,11 +93,11 @@ impl LostService {
             }
             // A writer reports its size and mtime only at fsync or close, which must not succeed
             // for data that then reads as zeros.
-            let is_written = self.files.has_writer(fid, None);
+            let is_written = self.files.has_writer(fid);
             if record.rare().dropping || !(is_written || record.may_have_unsynced_data()) {
                 continue;
             }
-            let size = if is_written { u64::MAX } else { record.size };
+            let size = if self.files.may_have_writer(fid) { u64::MAX } else { record.size };
             let region_bytes = 1_u64 << record.region_log2;
             let start_of = |region: RegionIndex| u64::from(region.0).saturating_mul(region_bytes);
             for region in record.regions().filter(|r| (resume_at..size).contains(&start_of(*r))) {

@@ -152,13 +152,11 @@ impl WriteThrough {
         // The file's partition is not told of an exchange, so it counts the open as a writer.
         let rights = granted.after_exchange();
         // A record that was restored in an abandoned partition takes its path from any open.
-        let owner = self.ctx.partition_of(fid_of(&found.bfs_handle), bb_proto::RegionIndex(0));
-        let was_recreated = self.ctx.shared.map().partition(owner).is_some_and(|e| e.born != 0);
-        let path = match rights.allows(Rights::WRITE) || was_recreated {
+        let path = match rights.allows(Rights::WRITE) || self.abandoned_at(&found) != 0 {
             true => self.absolute_path(&op.path, &found.bfs_handle).await,
             false => Vec::new(),
         };
-        let mut file = self.open_record(request, &found, rights, &path).await?;
+        let mut file = self.open_record(request, &found, rights, &path, may_truncate(op)).await?;
         if let Some(contents) = file.contents {
             self.apply_times(&mut attributes, contents.mtime_ns, contents.kept_ctime_ns);
         }
@@ -205,6 +203,7 @@ impl WriteThrough {
         found: &FoundFile,
         rights: Rights,
         path: &[u8],
+        admits_quarantined: bool,
     ) -> Result<FileHandle, Failure> {
         let fid = fid_of(&found.bfs_handle);
         let Attributes { size, mtime_ns, ctime_ns, .. } = found.attributes;
@@ -222,9 +221,24 @@ impl WriteThrough {
             tick: request.sent_tick,
             with_contents: request.with_entry,
             status: request.keeps_ctime.then(|| status_of(&found.attributes)),
+            created_after: if found.created { self.abandoned_at(found) } else { 0 },
+            admits_quarantined,
         };
         self.ctx.call_file(Kind::FileOpen, fid, &message).await
     }
+
+    /// The configuration at which a file's partition was last abandoned, or 0 if it never was.
+    pub(super) fn abandoned_at(&self, found: &FoundFile) -> u64 {
+        let owner = self.ctx.partition_of(fid_of(&found.bfs_handle), bb_proto::RegionIndex(0));
+        self.ctx.shared.map().partition(owner).map_or(0, |entry| entry.born)
+    }
+}
+
+/// Whether the application may have passed `O_TRUNC`. A mount opens a file by its handle, and the
+/// kernel tells it of that flag only afterwards.
+fn may_truncate(op: &OpOpen) -> bool {
+    let is_by_handle = is_anchored(&op.path) && !op.path.contains(&b'/') && op.reopen.is_none();
+    op.flags & libc::O_TRUNC != 0 || is_by_handle && op.flags & libc::O_ACCMODE != libc::O_RDONLY
 }
 
 /// A copy of `request` without `O_CREAT`.

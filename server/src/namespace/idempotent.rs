@@ -241,7 +241,7 @@ impl WriteThrough {
         }
         self.clear_set_id(&request.credentials, &mut found).await?;
         let fid = fid_of(&found.bfs_handle);
-        let handle = self.open_record(request, &found, Rights::WRITE, &[]).await?;
+        let handle = self.open_record(request, &found, Rights::WRITE, &[], true).await?;
         let result = self.truncate_file(request, fid, op.size).await;
         let closed = self.close_record(fid, &handle).await;
         result?;

@@ -37,8 +37,15 @@ impl WriteThrough {
         path: &[u8],
         entry: NewEntry,
     ) -> Result<FoundFile, Failure> {
+        let is_new = !matches!(entry, NewEntry::HardLink { .. });
         let made = self.ctx.bfs.make(&intent.request.credentials, path, entry).await;
-        self.check_created(intent, made).await
+        let found = self.check_created(intent, made).await?;
+        if is_new && is_regular(&found.attributes) && self.abandoned_at(&found) != 0 {
+            // Only an open by its creator keeps a file out of quarantine.
+            let handle = self.open_record(&intent.request, &found, Rights(0), &[], true).await?;
+            self.close_record(fid_of(&found.bfs_handle), &handle).await?;
+        }
+        Ok(found)
     }
 
     /// Links the file that the intent names. A regular file is held open meanwhile. Otherwise its
@@ -58,7 +65,7 @@ impl WriteThrough {
             let linked = self.make(intent, &op.to, entry).await?;
             return self.linked_reply(request, &linked).await;
         }
-        let handle = self.open_record(request, &found, Rights(0), &[]).await?;
+        let handle = self.open_record(request, &found, Rights(0), &[], true).await?;
         let linked = match self.check_result(bfs.hidden_links(&hidden_name(fid)).await).await {
             Ok(Some(1)) => Err(Failure::errno(libc::ENOENT, "the file was deleted")),
             Ok(_) => self.make(intent, &op.to, entry).await,

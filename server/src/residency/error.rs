@@ -6,10 +6,6 @@ use bb_proto::{Code, Failure};
 use crate::bfs::{Bfs, BfsError, confirmed};
 use crate::partition::region::mutation::RegionRejection;
 
-/// Why an unknown range cannot be read or synced.
-pub(super) const UNKNOWN_RANGE: &str =
-    "part of the file was lost with an abandoned partition; see `bbadm cluster lost`";
-
 /// Converts the result of the BFS call `what`. An errno is trusted only if the file system is still
 /// the BFS. See invariant 11 (BFS identity).
 pub(super) async fn confirm<T>(

@@ -18,6 +18,7 @@ use super::region::reply_wait;
 use super::rights::{authorize, check_pin};
 use crate::authorize::{check_operation, operation_owner};
 use crate::partition::Partition;
+use crate::partition::file::quarantine;
 use crate::partition::region::mutation::Range;
 
 /// Longest wait within one request.
@@ -91,6 +92,7 @@ impl ResidencyService {
         {
             return self.acknowledge(&job, request).await;
         }
+        quarantine::check(&self.ctx.shared.map(), &partition.state(), capability.fid)?;
         let Some(record) =
             partition.file(capability.fid).filter(|record| !record.is_unidentified())
         else {

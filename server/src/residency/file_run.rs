@@ -103,8 +103,9 @@ impl ResidencyService {
     pub(super) async fn run_sync(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         self.check_bfs_for(job).await?;
         let record = self.record(job)?;
-        // Another client can have reported the time of a write that it has not yet committed.
-        let is_alone = !self.files.has_writer(job.fid, job.client_op.map(|(session, _)| session));
+        // A writer can have reported the time of a write that it has not yet committed, and need
+        // not report its later ones.
+        let is_alone = !self.files.may_have_writer(job.fid);
         let synced = FileChange::SetSynced { epoch: record.epoch, mtime_ns: record.mtime_ns };
         let mut synced = (job.is_whole() && is_alone && !job.resumed).then_some(synced);
         let unsynced = self.unsynced(job.fid, regions_of(job, &record)).await?;
@@ -113,7 +114,7 @@ impl ResidencyService {
         // After a BFS outage, a truncate may still be unfinished. The sync must wait for it.
         let quiescent = !record.rare().conflict && record.rare().truncating.is_none();
         if unsynced.bytes == 0 && !grown && quiescent && !job.resumed {
-            if record.may_have_unsynced_data() {
+            if record.mtime_ns != 0 && !record.synced {
                 self.note_synced(job, synced).await;
             }
             return Ok(());
@@ -158,7 +159,8 @@ impl ResidencyService {
     /// Logs [`FileChange::SetSynced`] without waiting. If the record is lost, the file only counts
     /// as unsynced.
     async fn note_synced(&self, job: &FileJob, synced: Option<FileChange>) {
-        let Some(change) = synced.filter(|_| self.record(job).is_ok()) else { return };
+        let holds = self.record(job).is_ok() && !self.files.has_writer(job.fid);
+        let Some(change) = synced.filter(|_| holds) else { return };
         let mutation = Mutation::File(FileMutation { fid: job.fid, change });
         let _ = job.partition.submit_unawaited(ServiceClass::Reclaim, mutation).await;
     }

@@ -6,15 +6,27 @@ use std::rc::Rc;
 
 use bb_proto::lost::Damage;
 use bb_proto::meta::{RegionOperationReply, Residency as Kind};
-use bb_proto::{Failure, PgId};
+use bb_proto::{Code, Failure, PgId};
 
 use super::ResidencyService;
 use super::region_request::RegionJob;
 use crate::lost::{GROUPS_MAX, damage};
+use crate::partition::region::UNKNOWN_RANGE;
 use crate::partition::region::mutation::{
     LostAction, Range, RegionId, RegionMutation, RegionOutcome,
 };
 use crate::partition::{Partition, PartitionState};
+
+impl RegionJob {
+    /// Fails if the job's range has an unknown part.
+    pub(super) fn check_known(&self, partition: &Partition) -> Result<(), Failure> {
+        let (state, Range { start, end }) = (partition.state(), self.request.range);
+        match state.regions.get(self.request.id).and_then(|r| r.unknown(start, end).next()) {
+            Some(_) => Err(Failure::new(Code::Corrupt, UNKNOWN_RANGE)),
+            None => Ok(()),
+        }
+    }
+}
 
 impl ResidencyService {
     /// Runs [`Kind::CountLost`] or [`Kind::PurgeLost`].

@@ -41,6 +41,7 @@ impl ResidencyService {
         partition: &Rc<Partition>,
     ) -> Result<RegionOperationReply, Failure> {
         let (id, op) = (job.request.id, job.request.op);
+        job.check_known(partition)?;
         self.wait_for_range(partition, job).await?;
         self.open_region(job, partition).await?;
         let begin = RegionMutation::StageBegin {

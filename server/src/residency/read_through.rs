@@ -15,6 +15,8 @@ use bb_proto::{
 use bb_transport::{Incoming, Response};
 
 use super::{ResidencyService, error};
+use crate::partition::file::quarantine;
+use crate::partition::region::UNKNOWN_RANGE;
 use crate::partition::region::mutation::RegionId;
 use crate::partition::table::FileRecords;
 use crate::partition::{Partition, PartitionState};
@@ -98,6 +100,7 @@ impl ResidencyService {
         let owner = self.file_ctx.partition_of(fid, RegionIndex(0));
         if let Some(partition) = self.partitions.get(owner) {
             let state = partition.state();
+            quarantine::check(&self.ctx.shared.map(), &state, fid)?;
             let record = partition
                 .file(fid)
                 .filter(|record| !record.rare().dropping && !record.is_unidentified());
@@ -113,7 +116,10 @@ impl ResidencyService {
         }
         let query = FileStat { fid: fid.into(), counts: false, truncates_after: None };
         let file: FileState = self.file_ctx.call(Kind::FileStat, owner, &query).await?;
-        let bfs_handle = file.binding.filter(|_| file.known).ok_or_else(stale)?;
+        let Some(bfs_handle) = file.binding else {
+            let is_quarantined = file.known || quarantine::applies(&self.ctx.shared.map(), owner);
+            return Err(if is_quarantined { quarantine::refusal() } else { stale() });
+        };
         let zeros_from = if file.truncating {
             // A write beyond the truncation point may have raised the size since, so query the
             // truncate's own size.
@@ -140,7 +146,7 @@ fn check_backed(
     let region = state.regions.iter_from(fid, request.offset).next();
     let Some((_, region)) = region.filter(|(id, _)| id.fid == fid) else { return Ok(()) };
     if region.unknown(request.offset, end).next().is_some() {
-        return Err(Failure::errno(libc::EIO, error::UNKNOWN_RANGE));
+        return Err(Failure::errno(libc::EIO, UNKNOWN_RANGE));
     }
     if request.only_if_synced && !region.is_synced(request.offset, end) {
         return Err(Failure::errno(libc::EIO, "the range has unsynced data"));

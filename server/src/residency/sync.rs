@@ -99,11 +99,7 @@ impl ResidencyService {
             read_failure = read_failure.or(result.read_failure);
             start = result.resume_at.unwrap_or(range.end);
         }
-        let state = partition.state();
-        let region = state.regions.get(job.request.id);
-        if region.is_some_and(|r| r.unknown(job.request.range.start, end).next().is_some()) {
-            return Err(Failure::new(Code::Corrupt, error::UNKNOWN_RANGE));
-        }
+        job.check_known(partition)?;
         read_failure.map_or(Ok(reply), Err)
     }
 

@@ -100,6 +100,7 @@ pub const ALL: &[MutantTarget] = &[
         1,
     ),
     target("1", "unknown-after-lost-state", Mutant::UnknownAfterLostState, Scenario::NodesCalm, 11),
+    target("quarantine", "trust-abandoned", Mutant::TrustAbandoned, Scenario::NodesCalm, 11),
     target("12", "ignore-short-log", Mutant::IgnoreShortLog, Scenario::NodesPower, 2),
     target(
         "backfill",

@@ -17,6 +17,8 @@ use bb_proto::{
 
 use crate::files::FileContext;
 use crate::files::service::{FileService, stale};
+use crate::partition::file::quarantine;
+use crate::partition::region::UNKNOWN_RANGE;
 use crate::partition::region::mutation::{LostAction, Range, RegionId, RegionMutation};
 use crate::partition::size_limit::SizeLimit;
 use crate::partition::{Mutation, Outcome, Partition};
@@ -70,6 +72,19 @@ impl<'a> FileEnd<'a> {
             found.decide_boundary().await?;
         }
         Ok(found)
+    }
+
+    /// Fails if the true end of the file may have been lost with an abandoned partition.
+    pub fn check_known(&self) -> Result<(), Failure> {
+        if self.file.binding.is_none() {
+            return Err(quarantine::refusal());
+        }
+        match self.partition.state().regions.get(self.id) {
+            Some(region) if region.unknown_bytes() > 0 => {
+                Err(Failure::errno(libc::EIO, UNKNOWN_RANGE))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// True if this region's primary may extend the file. The size must have reached the region,

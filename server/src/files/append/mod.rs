@@ -44,6 +44,7 @@ impl FileService {
         let fid = commit.capability.fid;
         let _lock = self.lock_end(fid).await?;
         let mut end = FileEnd::find(self, &partition, fid, wanted.offset).await?;
+        end.check_known()?;
         let outcome = end.append(host, request, commit).await?;
         Ok(Response::body(encode(&end.reply(outcome))))
     }
@@ -61,6 +62,9 @@ impl FileService {
         let RegionEnd { fid, offset, reserve } = decode(&request.body)?;
         let _lock = self.lock_end(fid.into()).await?;
         let end = FileEnd::find(self, &partition, fid.into(), offset).await?;
+        if reserve > 0 {
+            end.check_known()?;
+        }
         let outcome = end.reserve(reserve).await?;
         Ok(Response::body(encode(&end.reply(outcome))))
     }

@@ -2,6 +2,7 @@
 //! The request handlers are in [`crate::files`].
 
 mod mutation;
+pub mod quarantine;
 pub mod queued;
 pub mod record;
 mod table;

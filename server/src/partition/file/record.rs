@@ -49,7 +49,7 @@ pub struct Truncate {
 
 impl Truncate {
     /// The session of a truncate that only resets a file to its size on the BFS, after its dirty
-    /// data was discarded.
+    /// data was discarded, or when it is created in an abandoned partition.
     pub const RESET: SessionId = SessionId(u64::MAX);
 }
 
@@ -125,7 +125,7 @@ pub struct FileRecord {
     pub path: Option<Arc<[u8]>>,
     /// log2 of the region size in bytes.
     pub region_log2: u8,
-    /// A sync has written all data, and no write has been reported since. It matters only if the
+    /// A sync has written all data, and the file has had no writer since. It matters only if the
     /// partition of a region is abandoned.
     pub synced: bool,
     /// True once a client has had an advisory lock in the file. Only then does a new primary wait
@@ -199,9 +199,21 @@ impl FileRecord {
 
     /// False if the record alone shows that no acknowledged write is unsynced.
     pub fn may_have_unsynced_data(&self) -> bool {
-        // A truncate resets the mtime, so it can hide a write.
-        let was_written = self.mtime_ns != 0 || self.was_truncated();
-        (was_written && !self.synced) || self.size != self.stamp.size
+        // A truncate resets the mtime, so it can hide a write. A writer that dies may never report
+        // one, but its open has recorded the path.
+        let was_written = self.mtime_ns != 0 || self.was_truncated() || self.path.is_some();
+        (was_written && !self.is_synced()) || self.size != self.stamp.size
+    }
+
+    /// Whether `synced` holds. It counts only with an mtime, because logging that is what clears it.
+    pub const fn is_synced(&self) -> bool {
+        self.synced && self.mtime_ns != 0
+    }
+
+    /// True if the file has been empty since this record was created. The history always keeps its
+    /// smallest truncate.
+    pub fn was_emptied(&self) -> bool {
+        self.rare().truncates.iter().any(|truncate| truncate.size == 0)
     }
 
     /// Makes the ctime on the BFS apply again.

@@ -17,7 +17,7 @@ use futures_util::future::{join, join_all};
 
 use crate::authorize::{check_capability, class_of};
 use crate::partition::apply_commit::{CommitCheck, region_of};
-use crate::partition::file::has_run;
+use crate::partition::file::{has_run, quarantine};
 use crate::partition::host::PartitionHost;
 use crate::partition::mutation::Mutation;
 use crate::partition::pg::mutation::{
@@ -60,10 +60,16 @@ impl PartitionHost {
         if id.slot > tick {
             return Err(Failure::new(Code::SlotAhead, "").with_value(tick.0));
         }
-        let limit =
-            SizeLimit::new(self.config.bfs_file_size_max, self.env.shared.map().region_log2);
+        let (map, fid) = (self.env.shared.map(), commit.capability.fid);
+        let limit = SizeLimit::new(self.config.bfs_file_size_max, map.region_log2);
         // Servers only move data that the file already has.
         let is_write = commit.stage == OpId(0) && commit.packed.is_empty();
+        if is_write
+            && quarantine::applies(&map, partition.id())
+            && self.partition_of(fid, RegionIndex(0)) == partition.id()
+        {
+            quarantine::check(&map, &partition.state(), fid)?;
+        }
         let fits = if is_write { limit.truncate_commit(&mut commit) } else { Ok(()) };
         if commit.fragments.is_empty() {
             return fits.map(|()| Response::default());
@@ -78,7 +84,6 @@ impl PartitionHost {
             let catch_up = match check {
                 CommitCheck::Duplicate => return fits.map(|()| Response::default()),
                 CommitCheck::Reject(CommitRejection::RegionBehind(_)) => {
-                    let fid = commit.capability.fid;
                     if self.partition_of(fid, RegionIndex(0)) == partition.id() {
                         self.local_catch_up(partition, &commit)?
                     } else if waits < CATCH_UP_ATTEMPTS

@@ -13,6 +13,10 @@ use super::fragment_map::{ExtentLocation, MappedExtent, PgRef};
 use super::mutation::{LostAction, Range};
 use crate::partition::pg::RefChanges;
 
+/// Why an unknown range cannot be read or synced.
+pub(crate) const UNKNOWN_RANGE: &str =
+    "part of the file was lost with an abandoned partition; see `bbadm cluster lost`";
+
 /// Disjoint ranges of a file.
 #[derive(Default, Debug)]
 pub(crate) struct UnknownRanges {

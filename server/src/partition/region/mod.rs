@@ -17,6 +17,7 @@ use bb_proto::{Fragment, OpId, RegionIndex, TruncateEpoch};
 use super::pg::RefChanges;
 use crate::process_id::ProcessId;
 use fragment_map::{ExtentLocation, FragmentMap, MappedExtent, PgRef, StageRef};
+pub(crate) use lost::UNKNOWN_RANGE;
 use mutation::{PurgeMode, Range, RegionOutcome, RegionRejection};
 
 /// A sync that may be writing to the backing file system. See invariant 10 (fencing).
