@@ -2,6 +2,7 @@
 
 use std::future::Future;
 
+use bb_proto::activity::Timed;
 use bb_proto::meta::{
     DirEntry, FoundEntry, LOOKUP_NAMES_MAX, NamespaceOp, NamespaceReply, OpLink, OpLookupNames,
     OpMknod, OpMode, OpOpen, OpPath, OpReaddir, OpRename, OpSymlink,
@@ -56,7 +57,9 @@ impl Client {
 
     async fn detailed_op(&self, op: NamespaceOp) -> Result<NamespaceReply> {
         self.meter.count_namespace(&op);
-        self.inner.namespace_op_with(&self.credentials, op, self.detail).await
+        let request =
+            std::pin::pin!(self.inner.namespace_op_with(&self.credentials, op, self.detail));
+        self.meter.time(Timed::Metadata, request).await
     }
 
     /// Adds this client's buffered writes to the files in a reply. Leaves out a file that this

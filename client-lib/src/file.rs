@@ -3,10 +3,12 @@
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
 use std::ops::Range;
+use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
 
 use bb_proto::accounting::Call;
+use bb_proto::activity::Timed;
 use bb_proto::meta::{
     self, Attributes, FileSize, FileStat, FileState, FileTruncate, NamespaceOp, NamespaceReply,
     OpOpen,
@@ -232,7 +234,7 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub fn pread(&self, out: &mut [u8], offset: u64) -> impl Future<Output = Result<usize>> {
-        self.read_at(out, offset, Some(&self.client.meter))
+        self.pread_for(&self.client.meter, out, offset)
     }
 
     /// Like [`Self::pread`], but counts on `meter` instead of the meter of the open.
@@ -240,7 +242,7 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub async fn pread_for(&self, meter: &Meter, out: &mut [u8], offset: u64) -> Result<usize> {
-        self.read_at(out, offset, Some(meter)).await
+        meter.time_transfer(Timed::Read, pin!(self.read_at(out, offset, Some(meter)))).await
     }
 
     async fn read_at(&self, out: &mut [u8], offset: u64, meter: Option<&Meter>) -> Result<usize> {
@@ -277,7 +279,8 @@ impl File {
     /// [`Error`], with `EFBIG` if no byte is below the maximum file size. Write-back errors are
     /// reported by fsync and close.
     pub async fn pwrite(&self, data: &[u8], offset: u64) -> Result<usize> {
-        self.writev_at(&[data], offset, &self.client.meter).await
+        let (datas, meter) = ([data], &self.client.meter);
+        meter.time_transfer(Timed::Write, pin!(self.writev_at(&datas, offset, meter))).await
     }
 
     /// Like [`Self::pwrite`], but counts on `meter` instead of the meter of the open.
@@ -285,7 +288,8 @@ impl File {
     /// # Errors
     /// As for [`Self::pwrite`].
     pub async fn pwrite_for(&self, meter: &Meter, data: &[u8], offset: u64) -> Result<usize> {
-        self.writev_at(&[data], offset, meter).await
+        let datas = [data];
+        meter.time_transfer(Timed::Write, pin!(self.writev_at(&datas, offset, meter))).await
     }
 
     /// Reads into several buffers, one after the other.
@@ -293,6 +297,10 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub async fn preadv(&self, outs: &mut [&mut [u8]], offset: u64) -> Result<usize> {
+        self.client.meter.time_transfer(Timed::Read, pin!(self.readv_at(outs, offset))).await
+    }
+
+    async fn readv_at(&self, outs: &mut [&mut [u8]], offset: u64) -> Result<usize> {
         let mut done = 0;
         let mut rest = outs;
         while !rest.is_empty() {
@@ -331,7 +339,8 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub async fn pwritev(&self, datas: &[&[u8]], offset: u64) -> Result<usize> {
-        self.writev_at(datas, offset, &self.client.meter).await
+        let meter = &self.client.meter;
+        meter.time_transfer(Timed::Write, pin!(self.writev_at(datas, offset, meter))).await
     }
 
     async fn writev_at(&self, datas: &[&[u8]], offset: u64, meter: &Meter) -> Result<usize> {
@@ -377,6 +386,10 @@ impl File {
     /// [`Error`], including errors of earlier writes.
     pub async fn fsync(&self) -> Result<()> {
         self.client.meter.count(Call::Fsync);
+        self.client.meter.time(Timed::Flush, pin!(self.make_durable())).await
+    }
+
+    async fn make_durable(&self) -> Result<()> {
         let inner = self.inner();
         inner.flush(&self.inode).await?;
         self.discard_cached_state();
@@ -483,7 +496,12 @@ impl File {
             }
             progress.await;
         }
-        close(self.client.inner.clone(), self.inode.clone(), self.opened.clone()).await
+        let closed =
+            pin!(close(self.client.inner.clone(), self.inode.clone(), self.opened.clone()));
+        if self.opened.flags & libc::O_ACCMODE == libc::O_RDONLY {
+            return closed.await;
+        }
+        self.client.meter.time(Timed::Flush, closed).await
     }
 }
 

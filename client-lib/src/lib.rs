@@ -28,6 +28,7 @@ mod file;
 mod holes;
 mod identity;
 mod inode;
+mod latency;
 mod locks;
 pub mod lost;
 mod mount_point;

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use bb_proto::activity::Timed;
 use bb_proto::meta::{
     self, Attributes, DirEntry, Namespace, NamespaceOp, NamespaceReply, OpChown, OpMode, OpOpen,
     OpPath, OpReaddir, OpRename, OpTimes, OpTruncate, Reopen, Space,
@@ -53,7 +54,8 @@ fn missing(what: &str) -> Error {
 impl Client {
     pub(crate) async fn namespace_op(&self, op: NamespaceOp) -> Result<NamespaceReply> {
         self.meter.count_namespace(&op);
-        self.inner.namespace_op(&self.credentials, op).await
+        let request = std::pin::pin!(self.inner.namespace_op(&self.credentials, op));
+        self.meter.time(Timed::Metadata, request).await
     }
 
     /// Returns a file's attributes. The size includes this client's buffered writes.

@@ -5,14 +5,18 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::rc::{Rc, Weak};
 
 use bb_proto::accounting::{Account, Call, Row, Usage, UsageDelta};
+use bb_proto::activity::Timed;
 use bb_proto::meta::NamespaceOp;
 use bb_runtime::{Instant, Rt};
 
 use crate::BatchJob;
 use crate::client::Client;
+use crate::error::Result;
+use crate::latency::Latencies;
 use crate::session::Session;
 
 /// The most jobs and steps of one user that a client counts at a time. The usage of further ones is
@@ -33,6 +37,7 @@ struct Counters {
     read_bytes: Cell<u64>,
     written_bytes: Cell<u64>,
     calls: [Cell<u64>; Call::ALL.len()],
+    latencies: Latencies,
     /// The time of the first call since the last report, if there was one.
     first: Cell<Option<Instant>>,
     last: Cell<Instant>,
@@ -62,6 +67,31 @@ impl Meter {
     pub(crate) fn count_write(&self, bytes: usize) {
         add(&self.0.written_bytes, bytes);
         self.count(Call::Write);
+    }
+
+    /// Runs a read or a write, and times it if it moves data. It must count itself then.
+    #[inline]
+    pub(crate) fn time_transfer<F: Future<Output = Result<usize>>>(
+        &self,
+        class: Timed,
+        call: Pin<&mut F>,
+    ) -> impl Future<Output = Result<usize>> {
+        self.0.latencies.time(&self.0.rt, class, call, |moved| matches!(moved, Ok(1..)))
+    }
+
+    /// Runs and times a call that was counted when it began.
+    pub(crate) fn time<F: Future>(
+        &self,
+        class: Timed,
+        call: Pin<&mut F>,
+    ) -> impl Future<Output = F::Output> {
+        self.0.latencies.time(&self.0.rt, class, call, move |_| {
+            // A slow call ends after the report that has its count.
+            if self.0.first.get().is_none() {
+                self.activate();
+            }
+            true
+        })
     }
 
     pub(crate) fn count_namespace(&self, op: &NamespaceOp) {
@@ -150,10 +180,12 @@ impl Meters {
     pub fn begin_report(&self) {
         let mut active = self.active.borrow_mut();
         let count = active.len().min(REPORT_ROWS_MAX);
-        let rows: Vec<Row> = active.drain(..count).map(|meter| meter.take()).collect();
+        let (rows, timings): (Vec<Row>, Vec<_>) =
+            active.drain(..count).map(|meter| (meter.take(), meter.0.latencies.take())).unzip();
         if !rows.is_empty() {
             self.reports.set(self.reports.get() + 1);
-            self.unconfirmed.borrow_mut().push(UsageDelta { number: self.reports.get(), rows });
+            let number = self.reports.get();
+            self.unconfirmed.borrow_mut().push(UsageDelta { number, rows, timings });
         }
         self.by_user.borrow_mut().retain(|_, meters| {
             meters.retain(|meter| Rc::strong_count(&meter.0) > 1);
@@ -186,6 +218,7 @@ impl Session {
                 read_bytes: Cell::default(),
                 written_bytes: Cell::default(),
                 calls: Default::default(),
+                latencies: Latencies::default(),
                 first: Cell::default(),
                 last: Cell::new(Instant::ZERO),
             }));

@@ -4,6 +4,7 @@ pub mod connections;
 pub mod engine;
 mod evaluate;
 mod problem;
+pub mod rates;
 mod rebuild;
 pub mod smart;
 mod space;

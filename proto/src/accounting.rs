@@ -158,6 +158,9 @@ pub struct UsageDelta {
     /// The accounts that were active.
     #[prost(message, repeated, tag = "2")]
     pub rows: Vec<Row>,
+    /// The latencies and cache hits of each row. Older clients send none.
+    #[prost(message, repeated, tag = "3")]
+    pub timings: Vec<crate::activity::Counters>,
 }
 
 /// Reads a page of a node's table.

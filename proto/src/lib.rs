@@ -4,6 +4,7 @@
 
 pub mod abi;
 pub mod accounting;
+pub mod activity;
 pub mod bb_conf;
 mod block;
 pub mod buffered;

@@ -255,6 +255,8 @@ const MESSAGES: &[fn(&[u8]) -> bool] = &[
     round_trips::<bb_proto::accounting::UsageDelta>,
     round_trips::<bb_proto::accounting::AccountingQuery>,
     round_trips::<bb_proto::accounting::AccountingReply>,
+    round_trips::<bb_proto::activity::ActivityRequest>,
+    round_trips::<bb_proto::activity::NodeActivity>,
     round_trips::<bb_proto::commit_batch::CommitBatch>,
     round_trips::<bb_proto::commit_batch::CommitBatchReply>,
     round_trips::<bb_proto::meta::StatusRequest>,

@@ -3,6 +3,7 @@
 //! Only a client sees the calls of an application, so clients report them. A session's reports go
 //! to the shard that serves its partition. The tables are in memory, and the tools add them up.
 
+mod recent;
 mod table;
 
 use std::cell::RefCell;
@@ -12,11 +13,14 @@ use bb_proto::accounting::{
     Account, AccountingQuery, AccountingReply, Eviction, HOST_BYTES_MAX, JOB_BYTES_MAX, PAGE_ROWS,
     Row, UsageDelta, clipped, sum_rows,
 };
+use bb_proto::activity::{AccountActivity, Counters};
 use bb_proto::meta::{SessionOpen, decode, encode};
 use bb_proto::{Failure, SessionId};
 use bb_runtime::{Instant, Rt};
 use bb_transport::{Incoming, Response};
 
+use self::recent::Recent;
+pub(crate) use self::recent::recent_ms;
 use self::table::Table;
 use crate::authorize;
 use crate::context::Shared;
@@ -30,6 +34,10 @@ pub(crate) struct Ledger {
     started: Instant,
     steps: RefCell<Table>,
     hosts: RefCell<Table>,
+    recent_jobs: RefCell<Recent>,
+    recent_hosts: RefCell<Recent>,
+    /// The calls of all accounts.
+    totals: RefCell<Counters>,
     /// The number of each session's latest report.
     counted: RefCell<BTreeMap<SessionId, u64>>,
 }
@@ -37,7 +45,16 @@ pub(crate) struct Ledger {
 impl Ledger {
     pub(crate) fn new(rt: Rt) -> Self {
         let table = || RefCell::new(Table::new(ROWS_MAX));
-        Self { started: rt.now(), rt, steps: table(), hosts: table(), counted: RefCell::default() }
+        Self {
+            started: rt.now(),
+            rt,
+            steps: table(),
+            hosts: table(),
+            recent_jobs: RefCell::default(),
+            recent_hosts: RefCell::default(),
+            totals: RefCell::default(),
+            counted: RefCell::default(),
+        }
     }
 
     /// Adds the reports of a session that the caller has authorized.
@@ -50,21 +67,38 @@ impl Ledger {
             }
             *latest = report.number;
             let now = self.rt.now();
+            let mut timings = report.timings.into_iter();
             for Row { account, usage } in report.rows {
                 let uid = authorize::charged_user(open.owner, account.uid);
+                let counters = Counters::reported(&usage, &timings.next().unwrap_or_default());
+                self.totals.borrow_mut().add(&counters);
                 if !account.job.is_empty() {
                     let job = clipped(&account.job, JOB_BYTES_MAX).to_owned();
-                    let step = Account { uid, job, step: account.step, host: String::new() };
-                    self.steps.borrow_mut().add(step, &usage, now);
+                    let job = Account { uid, job, ..Account::default() };
+                    self.recent_jobs.borrow_mut().add(job.clone(), &counters, now);
+                    self.steps.borrow_mut().add(Account { step: account.step, ..job }, &usage, now);
                 }
                 let host = clipped(&open.host, HOST_BYTES_MAX).to_owned();
-                self.hosts.borrow_mut().add(
-                    Account { uid, host, ..Account::default() },
-                    &usage,
-                    now,
-                );
+                let host = Account { uid, host, ..Account::default() };
+                self.recent_hosts.borrow_mut().add(host.clone(), &counters, now);
+                self.hosts.borrow_mut().add(host, &usage, now);
             }
         }
+    }
+
+    pub(crate) fn totals(&self) -> Counters {
+        self.totals.borrow().clone()
+    }
+
+    /// The `count` busiest accounts of the last seconds. With `only`, those of that user.
+    pub(crate) fn recent(
+        &self,
+        by_host: bool,
+        count: usize,
+        only: Option<u32>,
+    ) -> Vec<AccountActivity> {
+        let recent = if by_host { &self.recent_hosts } else { &self.recent_jobs };
+        recent.borrow_mut().select(count, only, self.rt.now())
     }
 
     pub(crate) fn session_ended(&self, session: SessionId) {

@@ -6,7 +6,7 @@ use super::*;
 fn report(number: u64, uid: u32, job: &str) -> UsageDelta {
     let account = Account { uid, job: job.to_owned(), step: None, host: "claimed".to_owned() };
     let usage = Usage { written_bytes: 10, ..Usage::default() };
-    UsageDelta { number, rows: vec![Row { account, usage }] }
+    UsageDelta { number, rows: vec![Row { account, usage }], timings: Vec::new() }
 }
 
 /// The user, the job or host, and the bytes written, of each row.

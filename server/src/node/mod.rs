@@ -12,6 +12,7 @@
 //! | `serve`, `commit_batch`, `request_stats` | routes requests; unpacks batches; counts requests |
 //! | `admin_commands` | authorizes and logs the administrators' commands |
 //! | `status`, `space` | the node's status; its space, for automatic sync and purge |
+//! | `activity` | latencies, load and their history, for the status page and `bbadm top` |
 //! | `stores`, `devices` | the set of block stores; adds, drains and retires devices |
 //! | `additions` | queues the administrators' requests to add a device |
 //! | `checkpoint` | keeps the log short |
@@ -19,6 +20,7 @@
 //! | `bfs_probe` | probes the backing file system for status requests |
 //! | `inspect`, `record_names` | read-only inspection of a log |
 
+mod activity;
 mod additions;
 mod admin_commands;
 mod admission;
@@ -165,6 +167,7 @@ pub struct Shard {
     bfs_probe: Rc<bfs_probe::BfsProbe>,
     log_unmapper: Rc<crate::unmap::Unmapper>,
     stopping: Cell<bool>,
+    history: activity::History,
     requests: RefCell<request_stats::RequestStats>,
 }
 

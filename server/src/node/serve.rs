@@ -86,6 +86,7 @@ impl Shard {
             }
             Handler::Node => match kind {
                 Kind::NodeStatus => boxed(|| self.serve_status(&request)).await,
+                Kind::Activity => boxed(|| self.serve_activity(&request)).await,
                 Kind::Unmap => boxed(|| self.serve_unmap(&request)).await,
                 Kind::SetLogLevel => crate::log_level::serve(&request),
                 Kind::AddDevice | Kind::AddDeviceStatus => self.serve_addition(&request),

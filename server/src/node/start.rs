@@ -120,6 +120,7 @@ impl Shard {
             shard.membership.get_or_init(|| membership).start(shard.links.clone());
             rt.spawn(shard.clone().watch_locks());
             rt.spawn(shard.membership().clone().watch_for_restore(shard.ctx.bfs.clone()));
+            rt.spawn(super::activity::record(rt.clone(), Rc::downgrade(&shard)));
             shard.mark_devices_failed(resources.failed_devices);
         }
         shard.start_background();
@@ -215,6 +216,7 @@ impl Shard {
             bfs_probe: Rc::default(),
             log_unmapper: Rc::default(),
             stopping: false.into(),
+            history: Default::default(),
             requests: std::cell::RefCell::default(),
         })
     }
