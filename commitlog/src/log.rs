@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use bb_nvme::{DeviceRef, DeviceStats};
 use bb_runtime::sync::{Notify, Semaphore};
-use bb_runtime::{BufMut, BufPool, Rt};
+use bb_runtime::{BufMut, BufPool, Instant, Rt};
 
 use crate::completion::{DurabilityEvent, Durable};
 use crate::error::LogError;
 use crate::format::{BLOCK, RecordType, STREAMS_MAX, framed_bytes};
 use crate::group::{header_bytes, push_record};
 use crate::ids::{Class, LogIdentity, Lsn, StreamId};
+use crate::latency::WriteTimes;
 use crate::options::Options;
 use crate::space::{CHECKPOINT_RANK, RingSpace, rank};
 use crate::streams::{Start, Streams};
@@ -80,6 +81,7 @@ pub(crate) struct State {
     pub(crate) failed: Option<String>,
     pub(crate) closing: bool,
     pub(crate) stats: LogStats,
+    pub(crate) write_times: WriteTimes,
 }
 
 /// A group that is being filled.
@@ -98,6 +100,8 @@ pub(crate) struct FormingGroup {
 /// A group that was submitted.
 pub(crate) struct SubmittedGroup {
     pub(crate) end: u64,
+    pub(crate) bytes: u64,
+    pub(crate) submitted_at: Instant,
     pub(crate) done: bool,
     pub(crate) completion: DurabilityEvent,
 }

@@ -366,6 +366,7 @@ async fn start(
         failed: None,
         closing: false,
         stats: LogStats::default(),
+        write_times: Default::default(),
         superblock,
     };
     let inner = Rc::new(Inner {

@@ -62,6 +62,8 @@ impl Inner {
             let end = group.lsn + group.span as u64;
             state.in_flight.push_back(SubmittedGroup {
                 end,
+                bytes: buf.len() as u64,
+                submitted_at: self.rt.cached_now(),
                 done: false,
                 completion: group.completion.clone(),
             });
@@ -138,6 +140,9 @@ impl Inner {
             while state.in_flight.front().is_some_and(|group| group.done) {
                 if let Some(group) = state.in_flight.pop_front() {
                     state.durable_through = group.end;
+                    state.write_times.groups += 1;
+                    state.write_times.bytes += group.bytes;
+                    state.write_times.took += self.rt.cached_now().since(group.submitted_at);
                     acknowledged.push(group.completion);
                 }
             }

@@ -114,6 +114,8 @@ pub enum Mutant {
     IgnoreBrokenLinks,
     /// An excluded node rejoins while its link is still broken.
     RejoinOverBrokenLink,
+    /// A node does not report that its backing mount hangs.
+    IgnoreHungMount,
     /// Requests and records of an older configuration are accepted, and a replaced primary keeps
     /// serving.
     IgnoreConfiguration,

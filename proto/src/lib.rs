@@ -20,6 +20,7 @@ mod error;
 mod frame;
 mod ids;
 pub mod kind;
+pub mod local_health;
 pub mod log_level;
 mod lookup;
 pub mod lost;

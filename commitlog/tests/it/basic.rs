@@ -163,3 +163,25 @@ fn small_snapshots_share_writes() {
         assert_eq!(world.open().await.unwrap().0.usage().streams, 40);
     });
 }
+
+#[test]
+fn probes_measure_the_device_and_leave_records_and_reserves_alone() {
+    simulate(3, |world| async move {
+        world.format().await;
+        let (log, _, process) = world.open().await.unwrap();
+        commit(&log, 1, b"before").await;
+        let before = log.write_times();
+        world.disk.set_extra_latency(Duration::from_millis(7));
+        log.probe().await.unwrap();
+        let after = log.write_times();
+        assert_eq!((after.groups - before.groups, (after.took - before.took).as_millis()), (1, 7));
+        // These would fill the ring twice.
+        for _ in 0..1_024 {
+            log.probe().await.unwrap();
+        }
+        commit(&log, 1, b"after").await;
+        world.cut_power(log, &process);
+        let (_, received, _) = world.open().await.unwrap();
+        assert_eq!(received.records(1), [b"before".to_vec(), b"after".to_vec()]);
+    });
+}
