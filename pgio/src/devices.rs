@@ -23,6 +23,11 @@ const PUT_FULL: Duration = Duration::from_millis(100);
 /// Cap on the latency-derived load. It is high enough to distinguish a device that is ten times
 /// slower than fully loaded ones.
 const LOAD_SLOWEST: u64 = 50_000;
+/// The load that every device reports while its node has a slow commit log. A client that does not
+/// know this value still takes the device for the most loaded one.
+pub const LOAD_SLOW_LOG: u32 = 50_000;
+/// How long one such report keeps blocks away from the node.
+const SLOW_LOG_PERIOD: Duration = Duration::from_secs(15);
 /// Half-life of reported and measured load. An avoided device gets no requests, so without decay it
 /// would be avoided forever.
 const HALF_LIFE: Duration = Duration::from_secs(1);
@@ -97,6 +102,8 @@ pub(crate) struct DeviceTracker {
     put_ns: Cell<u64>,
     /// The time at which the last current avoidance ends.
     avoided_until: Cell<Instant>,
+    /// The nodes that have reported a slow commit log, and when.
+    slow_logs: RefCell<BTreeMap<u32, Instant>>,
 }
 
 /// The kind of a request.
@@ -211,7 +218,17 @@ impl DeviceTracker {
             stats.load = report.load;
             stats.free_mib = Some(report.free_mib);
             stats.updated_at = now;
+            if report.load == LOAD_SLOW_LOG {
+                self.slow_logs.borrow_mut().insert(stats.node, now);
+            }
         });
+    }
+
+    /// The nodes that have recently reported a slow commit log.
+    pub(crate) fn slow_logs(&self, now: Instant) -> Vec<u32> {
+        let mut reported = self.slow_logs.borrow_mut();
+        reported.retain(|_, at| now.since(*at) < SLOW_LOG_PERIOD);
+        reported.keys().copied().collect()
     }
 
     /// Records a successful request and its latency.

@@ -12,6 +12,7 @@ mod reconstruct;
 mod sealed;
 mod write;
 
+pub use devices::LOAD_SLOW_LOG;
 pub use error::{ReadError, WriteError};
 pub use io::{Limits, PgIo, PgStats, Primary, View, partition_lost, while_current};
 pub use layout::{BlockLayout, COPIES_BYTES_MAX, ChunkSize, PgLayout};

@@ -426,6 +426,16 @@ impl<'a> GroupWrite<'a> {
         let mut choose = |from: &[Candidate]| {
             choose_additional_members(rules, self.pg, from, &taken, count, &mut random)
         };
+        // A put waits for the commit log. Avoiding a slow one must not put two blocks on one node.
+        let slow_logs = io.devices.slow_logs(now);
+        if !slow_logs.is_empty() && rules.failure_domain == FailureDomain::Nodes {
+            let is_near = |node| preferred.as_ref().is_none_or(|nodes| nodes.contains(&node));
+            let is_fast = |c: &Candidate| !slow_logs.contains(&c.node) && is_near(c.node);
+            let chosen = choose(&healthy.iter().copied().filter(is_fast).collect::<Vec<_>>());
+            if chosen.len() >= count {
+                return chosen;
+            }
+        }
         if let Some(nodes) = preferred {
             // A device also seems slow while its connection is paced.
             let slow = free.iter().filter(|c| io.devices.is_unresponsive(&map, c.device, now));
