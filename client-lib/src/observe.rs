@@ -218,7 +218,7 @@ impl Observer {
     }
 
     async fn map_of(&self, address: &Address, timeout: Duration) -> Result<ClusterMap> {
-        let body = meta::encode(&GetMap { epoch: 0, deltas: false });
+        let body = meta::encode(&GetMap { epoch: 0, deltas: false, annex_epoch: None });
         let response = self.call(address, Kind::GetMap, body, timeout).await?;
         let reply: GetMapReply = meta::decode(&response.body)?;
         ClusterMap::decode_map(&reply.map).map_err(|error| Error::Rejected(error.to_string()))

@@ -493,7 +493,8 @@ impl Rpc {
     async fn fetch_map(&self) -> Result<(Address, Duration)> {
         let mut rejected = None;
         for address in self.servers() {
-            let body = meta::encode(&GetMap { epoch: self.map().epoch, deltas: true });
+            let body =
+                meta::encode(&GetMap { epoch: self.map().epoch, deltas: true, annex_epoch: None });
             let request = Outgoing::new(Kind::GetMap, ServiceClass::Control, MAP_TIMEOUT, body);
             let sent_at = self.rt().now();
             let reply = match self.0.caller.call(&address, request).await {

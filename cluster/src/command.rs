@@ -5,15 +5,19 @@
 
 use prost::Message;
 
+use crate::annex::AnnexChange;
+use crate::event::Event;
 use crate::map::{ClusterMap, PartitionEntry, Quota};
 use crate::policy::Policy;
 
 /// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
-pub const COMMAND_VERSION: u32 = 5;
+pub const COMMAND_VERSION: u32 = 6;
 /// The version that every release which supports rolling upgrades can apply.
 const BASE_VERSION: u32 = 3;
 /// The version of [`Command::enable_format_8`].
 pub(crate) const FORMAT_8_VERSION: u32 = 5;
+/// The version of [`AnnexChange`], and of any command with events.
+pub(crate) const ANNEX_VERSION: u32 = 6;
 
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Message)]
@@ -34,6 +38,15 @@ pub struct Command {
     /// exports [`Change`], so a new variant there would break programs.
     #[prost(message, optional, tag = "27")]
     pub format_8: Option<()>,
+    /// Why the command is proposed. The leader copies this into the first event; voters ignore it.
+    #[prost(string, tag = "28")]
+    pub cause: String,
+    /// The events to record if the command takes effect.
+    #[prost(message, repeated, tag = "29")]
+    pub events: Vec<Event>,
+    /// A change of the annex. It counts only without a `change`.
+    #[prost(oneof = "AnnexChange", tags = "40, 41, 42, 43")]
+    pub annex: Option<AnnexChange>,
 }
 
 /// The commands; `docs/internals/replication.md` lists conditions and effects.
@@ -425,19 +438,41 @@ pub enum CommandError {
 
 impl Command {
     /// Creates a command that is valid in any term.
-    pub const fn new(change: Change) -> Self {
+    pub fn new(change: Change) -> Self {
         Self::in_term(change, 0)
     }
 
     /// Creates a command that is rejected unless its log entry has Raft term `term`. `Down` always
     /// needs this, and so does a `Reconfigure` that demotes a primary without its consent.
-    pub const fn in_term(change: Change, term: u64) -> Self {
-        Self { version: change.version(), change: Some(change), term, format_8: None }
+    pub fn in_term(change: Change, term: u64) -> Self {
+        Self { version: change.version(), change: Some(change), term, ..Self::default() }
     }
 
     /// Records that every node can read format version 8, which servers may write from then on.
-    pub const fn enable_format_8() -> Self {
-        Self { version: FORMAT_8_VERSION, change: None, term: 0, format_8: Some(()) }
+    pub fn enable_format_8() -> Self {
+        Self { version: FORMAT_8_VERSION, format_8: Some(()), ..Self::default() }
+    }
+
+    /// Creates a command for the annex that is valid in any term. See [`ClusterMap::has_annex`].
+    pub fn annex(change: AnnexChange) -> Self {
+        Self { version: ANNEX_VERSION, annex: Some(change), ..Self::default() }
+    }
+
+    /// Creates a command that only records events. It is idempotent.
+    pub fn record(events: Vec<Event>) -> Self {
+        Self::annex(AnnexChange::Record(())).with_events(events)
+    }
+
+    /// Gives the cause for the event log.
+    #[must_use]
+    pub fn because(self, cause: impl Into<String>) -> Self {
+        Self { cause: cause.into(), ..self }
+    }
+
+    /// Attaches events. This raises the version, because an older voter would drop them silently.
+    #[must_use]
+    pub fn with_events(self, events: Vec<Event>) -> Self {
+        Self { version: self.version.max(ANNEX_VERSION), events, ..self }
     }
 
     /// Decodes a command. A voter must not skip a command that other voters can decode, or its map
@@ -449,7 +484,9 @@ impl Command {
         let command = Self::decode(bytes).map_err(|e| CommandError::Decode(e.to_string()))?;
         match command.change {
             _ if command.version > COMMAND_VERSION => Err(CommandError::Newer(command.version)),
-            None if command.format_8.is_none() => Err(CommandError::Empty),
+            None if command.format_8.is_none() && command.annex.is_none() => {
+                Err(CommandError::Empty)
+            }
             _ => Ok(command),
         }
     }

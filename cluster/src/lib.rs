@@ -1,11 +1,14 @@
 //! The cluster map (nodes, devices and partition replicas), the commands that change it, and the
 //! placement of parity groups.
 
+mod annex;
 mod check;
 mod command;
 mod compat;
 mod delta;
+mod describe;
 mod eject;
+mod event;
 mod execute;
 mod failover;
 mod failure_detector;
@@ -25,6 +28,9 @@ mod slices;
 mod starting;
 mod state;
 
+pub use annex::{
+    Annex, AnnexChange, AnnexSettings, Impairment, ImpairmentCause, Impairments, Outage,
+};
 pub use command::AddDevice;
 pub use command::{AutoPrestage, SetSlice};
 pub use command::{
@@ -39,6 +45,7 @@ pub use eject::{
     EjectMode, EjectRefusal, EjectSurvey, devices_in_use, last_replicas, membership_digest,
     overdue_nodes,
 };
+pub use event::{EVENT_LOG_BYTES_MAX, Event, EventKind, EventLog, EventQuery};
 pub use failover::fail_over;
 pub use failure_detector::{
     DownDecision, LeaseHistory, LivenessView, Suspicion, decide_down, leases_expire_at,
@@ -58,7 +65,7 @@ pub use placement::{
 pub use plan::{Plan, PlanInput, PlanLimits, plan, voter_target};
 pub use policy::{Policy, SETTINGS, setting_named};
 pub use redundancy::{Redundancy, redundancy};
-pub use restore::{GENERATION_STRIDE, RestoreError, newest_survey, plan_restore};
+pub use restore::{GENERATION_STRIDE, RestoreError, newest_survey, plan_restore, restored_state};
 pub use setting::{Setting, SettingValue, Unit};
 pub use slices::{DEFAULT_SLICE, parse_slice, slice_label, slice_labels, write_candidates};
 pub use starting::{StartProgress, StartWatch};

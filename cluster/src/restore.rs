@@ -8,11 +8,16 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bb_proto::quorum::{QuorumSurvey, RestorePlan};
-use bb_proto::{NodeId, PartitionId};
+use bb_proto::{NodeId, PartitionId, Tick};
+use prost::Message;
 
+use crate::annex::Annex;
 use crate::check;
+use crate::command::CommandResult;
+use crate::event::{Event, EventKind, EventLog};
 use crate::failover::fail_over;
 use crate::map::{ClusterMap, MapError, NodeEntry, NodeState, PartitionEntry};
+use crate::state::ClusterState;
 
 /// The distance between the first numbers of two generations. It is 317 years of ticks.
 pub const GENERATION_STRIDE: u64 = 10_000_000_000;
@@ -136,6 +141,44 @@ pub fn plan_restore(
     plan.keepers = keepers.into_iter().collect();
     check::check(&map)?;
     Ok((map, plan))
+}
+
+/// Completes a restored map with the newest annex and event log that any survivor has, and records
+/// the restore at Unix time `now_ms`.
+///
+/// # Errors
+/// [`MapError`] if the map or a survey is invalid.
+pub fn restored_state(
+    map: ClusterMap,
+    surveys: &[QuorumSurvey],
+    now_ms: u64,
+) -> Result<ClusterState, MapError> {
+    let start = map.epoch;
+    let mut state = ClusterState::new(map, Tick(start))?;
+    if !state.map.has_annex() {
+        return Ok(state);
+    }
+    for survey in surveys {
+        let annex = Annex::decode_annex(&survey.annex)?;
+        let events = EventLog::decode(&survey.events[..])
+            .map_err(|error| MapError::Decode(error.to_string()))?;
+        state.annex = std::cmp::max_by_key(state.annex, annex, |annex| annex.epoch);
+        state.events = std::cmp::max_by_key(state.events, events, |events| events.last);
+    }
+    // The impairments were admitted while the lost nodes still counted as healthy.
+    state.annex.impairments.clear();
+    (state.annex.epoch, state.events.last) = (start, start);
+    let restore = Event::new(EventKind::Restore, 0, "restored the Raft majority");
+    let mut events = vec![restore.because("requested by an administrator")];
+    for node in state.map.nodes.iter().filter(|node| node.state() == NodeState::Down) {
+        if state.annex.outage(node.id).is_none() {
+            let down = Event::new(EventKind::Down, node.id, "marked down");
+            events.push(down.because("declared lost in a restore"));
+        }
+    }
+    events.iter_mut().for_each(|event| event.time_ms = now_ms);
+    state.record_change(&events, &CommandResult::default());
+    Ok(state)
 }
 
 fn check_quorum_is_lost(map: &ClusterMap, survivors: &Survivors<'_>) -> Result<(), RestoreError> {

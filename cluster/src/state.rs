@@ -1,15 +1,19 @@
-//! The replicated state of the Raft group: the map, the tick, and lease bounds that only voters
-//! need.
+//! The replicated state of the Raft group: the map, its annex and the tick, and the lease bounds
+//! and events that only voters keep.
 
 use bb_proto::Tick;
 use prost::Message;
 
+use crate::annex::Annex;
 use crate::check;
+use crate::event::EventLog;
 use crate::limits::MASS_FAILURE_TICKS;
 use crate::map::{ClusterMap, MapError};
 
 /// Version of the encoded state. A newer one is refused.
-const FORMAT_VERSION: u32 = 1;
+const FORMAT_VERSION: u32 = 2;
+/// The version until the annex is enabled, while older voters must still read the snapshots.
+const VERSION_WITHOUT_ANNEX: u32 = 1;
 
 /// The state that commands change. It is byte-identical on voters that applied the same commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,6 +27,10 @@ pub struct ClusterState {
     pub former_lease_ms: u64,
     /// The tick of that reduction.
     pub former_tick: Tick,
+    /// The annex of the map. It is empty unless [`ClusterMap::has_annex`].
+    pub annex: Annex,
+    /// The event log. It too is empty until then.
+    pub events: EventLog,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -37,6 +45,10 @@ struct StateWire {
     former_lease_ms: u64,
     #[prost(uint64, tag = "5")]
     former_tick: u64,
+    #[prost(message, optional, tag = "6")]
+    annex: Option<Annex>,
+    #[prost(message, optional, tag = "7")]
+    events: Option<EventLog>,
 }
 
 impl ClusterState {
@@ -54,12 +66,15 @@ impl ClusterState {
     /// Encodes a snapshot.
     pub fn encode_snapshot(&self) -> Vec<u8> {
         let map = (self.map.epoch > 0).then(|| self.map.clone());
+        let has_annex = self.map.has_annex();
         StateWire {
-            version: FORMAT_VERSION,
+            version: if has_annex { FORMAT_VERSION } else { VERSION_WITHOUT_ANNEX },
             map,
             tick: self.tick.0,
             former_lease_ms: self.former_lease_ms,
             former_tick: self.former_tick.0,
+            annex: has_annex.then(|| self.annex.clone()),
+            events: has_annex.then(|| self.events.clone()),
         }
         .encode_to_vec()
     }
@@ -83,6 +98,8 @@ impl ClusterState {
             tick: Tick(wire.tick),
             former_lease_ms: wire.former_lease_ms,
             former_tick: Tick(wire.former_tick),
+            annex: wire.annex.unwrap_or_default(),
+            events: wire.events.unwrap_or_default(),
         })
     }
 

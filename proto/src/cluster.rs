@@ -93,6 +93,9 @@ pub struct Lease {
     /// number proves that the leader's messages reach the node.
     #[prost(uint64, tag = "4")]
     pub granted: u64,
+    /// See [`crate::meta::GetMap::annex_epoch`].
+    #[prost(uint64, optional, tag = "15")]
+    pub annex_epoch: Option<u64>,
 }
 
 /// A lease. It runs from the time the request was sent.

@@ -371,6 +371,8 @@ kinds! {
     RegionEnd = 131: 10, Partition, Examined, Server, Commits, None;
     /// Reports a node's connections. The transport replies itself.
     Connections = 132: 11, Node, None, Any, Connection, None;
+    /// Reads the log of cluster events. Target: none.
+    Events = 133: 12, Node, None, Any, Membership, None;
     /// Reports a node's latencies, load and history. Target: none.
     Activity = 160: 11, Node, None, Any, Node, None;
 }

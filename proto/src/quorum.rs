@@ -88,6 +88,12 @@ pub struct QuorumSurvey {
     /// Its partition replicas, whatever their role, sorted by partition.
     #[prost(message, repeated, tag = "12")]
     pub replicas: Vec<ReplicaEnd>,
+    /// The encoded annex of its map (crate cluster).
+    #[prost(bytes = "vec", tag = "13")]
+    pub annex: Vec<u8>,
+    /// The encoded event log (crate cluster), if the node is a voter.
+    #[prost(bytes = "vec", tag = "14")]
+    pub events: Vec<u8>,
 }
 
 /// The last record of a partition replica.

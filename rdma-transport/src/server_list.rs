@@ -83,7 +83,7 @@ pub async fn check(
 /// True if the server at `address` shows within `wait` that it is not in the pinned cluster.
 pub async fn is_foreign(caller: &dyn Caller, address: &Address, wait: Duration) -> bool {
     // No map is newer than this epoch, so the reply is empty.
-    let body = meta::encode(&GetMap { epoch: u64::MAX, deltas: false });
+    let body = meta::encode(&GetMap { epoch: u64::MAX, deltas: false, annex_epoch: None });
     let request = Outgoing::new(Kind::GetMap, ServiceClass::Control, wait, body);
     // Servers of every release reject the handshake with these words, and with no distinct code.
     matches!(

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bb_cluster::ClusterMap;
+use bb_cluster::{Annex, ClusterMap, Event};
 use bb_commitlog::{Log, StreamId};
 use bb_pgio::{Primary, View, partition_lost};
 use bb_proto::{DeviceId, Incarnation, NodeId, PartitionId, Rail, Tick};
@@ -18,6 +18,7 @@ use futures_util::future::{Either, select};
 
 use crate::auth::signer::{Security, SecurityConfig};
 use crate::bfs::{Bfs, BfsError, Writers};
+use crate::event_queue::{EventQueue, unix_ms};
 use crate::fencing::Fencing;
 use crate::lease::Lease;
 use crate::observations::OwnObservations;
@@ -107,6 +108,7 @@ pub struct ProcessWide {
     pub fencing: Arc<Fencing>,
     /// What this server reports to the Raft leader.
     pub observations: Arc<OwnObservations>,
+    pub(crate) events: Arc<EventQueue>,
     pacing: Arc<Pacing>,
     /// Until when background work yields to clients, in nanoseconds on the clock of the runtime.
     clients_until_ns: Arc<AtomicU64>,
@@ -134,6 +136,7 @@ pub struct Shared {
     pub process_wide: ProcessWide,
     security: OnceCell<Security>,
     map: RefCell<Rc<ClusterMap>>,
+    annex: RefCell<Rc<Annex>>,
     /// Cache of node addresses. Replication frames go to the same few nodes.
     addresses: RefCell<BTreeMap<NodeId, Address>>,
     tick: Cell<Tick>,
@@ -166,6 +169,7 @@ impl Shared {
             process_wide: ProcessWide::default(),
             security: OnceCell::new(),
             map: RefCell::new(Rc::new(map)),
+            annex: RefCell::default(),
             addresses: RefCell::default(),
             tick: Cell::new(tick),
         }
@@ -191,6 +195,22 @@ impl Shared {
     pub fn set_map(&self, map: ClusterMap) {
         *self.map.borrow_mut() = Rc::new(map);
         self.addresses.borrow_mut().clear();
+    }
+
+    /// The annex of the map.
+    pub fn annex(&self) -> Rc<Annex> {
+        self.annex.borrow().clone()
+    }
+
+    /// Installs a newer annex.
+    pub fn set_annex(&self, annex: Annex) {
+        *self.annex.borrow_mut() = Rc::new(annex);
+    }
+
+    /// Queues an event for the cluster's log. It is lost if the process exits before it has reached
+    /// the Raft leader.
+    pub fn record_event(&self, rt: &Rt, event: Event) {
+        self.process_wide.events.push(Event { time_ms: unix_ms(rt), ..event });
     }
 
     /// The current tick.

@@ -11,6 +11,7 @@ pub mod blockstore;
 pub mod config;
 pub mod context;
 pub mod daemon;
+mod event_queue;
 mod expiry_queue;
 pub mod fencing;
 pub mod files;

@@ -3,6 +3,7 @@
 //! The result must depend only on the state and the command, so that all voters stay
 //! byte-identical.
 
+mod annex;
 mod devices;
 mod drain;
 pub(crate) mod nodes;
@@ -41,7 +42,9 @@ impl ClusterState {
         let mut executed = CommandResult::default();
         let lease_before = self.longest_lease_ms();
         let outcome = match &command.change {
-            None if command.format_8.is_none() => Err("command contains no change".into()),
+            None if command.format_8.is_none() && command.annex.is_none() => {
+                Err("command contains no change".into())
+            }
             // A deposed leader's command must not take effect after its successor has granted
             // leases.
             _ if command.term != 0 && command.term != term => {
@@ -53,11 +56,14 @@ impl ClusterState {
             Some(Change::Create(map)) => self.create(map),
             _ if self.map.epoch == 0 => Err("the cluster has not been created".into()),
             Some(change) => self.change(change, &mut executed),
-            None if self.map.has_format_8() => Ok(Effect::Unchanged),
-            None => {
-                self.map.command_version = FORMAT_8_VERSION;
-                Ok(Effect::Changed)
-            }
+            None => match &command.annex {
+                Some(change) => self.change_annex(change, &command.events),
+                None if self.map.has_format_8() => Ok(Effect::Unchanged),
+                None => {
+                    self.map.command_version = FORMAT_8_VERSION;
+                    Ok(Effect::Changed)
+                }
+            },
         };
         match outcome {
             Ok(Effect::Changed) => {
@@ -73,6 +79,7 @@ impl ClusterState {
                     self.former_lease_ms = lease_before;
                     self.former_tick = self.tick;
                 }
+                self.record_change(&command.events, &executed);
             }
             Ok(Effect::Unchanged) => {}
             Err(why) => executed.rejection = why,

@@ -147,6 +147,9 @@ pub struct GetMap {
     /// True if the caller accepts a delta.
     #[prost(bool, tag = "2")]
     pub deltas: bool,
+    /// Epoch of the caller's annex. It is absent if the caller needs no annex.
+    #[prost(uint64, optional, tag = "3")]
+    pub annex_epoch: Option<u64>,
 }
 
 /// The cluster map. Empty if the caller's map is current.
@@ -161,6 +164,9 @@ pub struct GetMapReply {
     /// log2 of the chunk size for new parity groups of large writes, or 0 for 16 KiB.
     #[prost(uint32, tag = "3")]
     pub chunk_log2: u32,
+    /// The encoded annex of the map (crate cluster), if the caller has an older one.
+    #[prost(bytes = "vec", tag = "4")]
+    pub annex: Vec<u8>,
 }
 
 /// The identity under which calls on the backing file system run.

@@ -92,6 +92,7 @@ impl Membership {
                 incarnation: self.shared.incarnation.0,
                 epoch: map.epoch,
                 granted: if granted.0 == leader { granted.1 } else { 0 },
+                annex_epoch: Some(self.shared.annex().epoch),
             };
             match self.call_leader(Kind::Lease, &request).await {
                 Ok(body) => match decode::<LeaseReply>(&body) {
@@ -144,7 +145,11 @@ impl Membership {
 
     /// Fetches the latest map from `from`, or from the leader.
     pub(super) async fn fetch_map(self: &Rc<Self>, from: Option<NodeId>) {
-        let request = GetMap { epoch: self.shared.map().epoch, deltas: true };
+        let request = GetMap {
+            epoch: self.shared.map().epoch,
+            deltas: true,
+            annex_epoch: Some(self.shared.annex().epoch),
+        };
         let result = match from {
             Some(node) => self.call_node(node, Kind::GetMap, &request).await,
             None => self.call_leader(Kind::GetMap, &request).await,
@@ -156,6 +161,7 @@ impl Membership {
     }
 
     fn apply_map_update(self: &Rc<Self>, reply: &GetMapReply) {
+        self.accept_annex(reply);
         let map = if reply.delta.is_empty() {
             if reply.map.is_empty() {
                 return;

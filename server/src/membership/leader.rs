@@ -328,7 +328,7 @@ impl Membership {
             lease_ms: state.map.lease_ms,
             epoch: state.map.epoch,
             tick: state.tick.0,
-            map: Some(self.map_update(request.epoch, true)),
+            map: Some(self.with_annex(self.map_update(request.epoch, true), request.annex_epoch)),
             grant: leading.grants,
         })
     }

@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{ClusterMap, MapError};
+use bb_cluster::{Annex, ClusterMap, MapError};
 use bb_commitlog::{Class, Log, LogError};
 use bb_pgio::ChunkSize;
 use bb_proto::{Incarnation, NodeId, Tick};
@@ -18,7 +18,7 @@ use crate::context::Stream;
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The newest version of the records of this stream.
-const FORMAT_VERSION: u32 = 2;
+const FORMAT_VERSION: u32 = 3;
 
 /// A record or snapshot of the stream. Fields that are set replace the previous values.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -39,6 +39,9 @@ struct LocalRecord {
     /// A release that ignores this field only writes smaller chunks, so it needs no new version.
     #[prost(uint32, optional, tag = "7")]
     chunk_log2: Option<u32>,
+    /// From version 3 on.
+    #[prost(message, optional, tag = "8")]
+    annex: Option<Annex>,
 }
 
 /// The local state after replay.
@@ -51,6 +54,7 @@ pub struct LocalState {
     /// `None` for one shard.
     shards: Option<u32>,
     chunk: ChunkSize,
+    annex: Option<Annex>,
 }
 
 impl LocalState {
@@ -81,9 +85,13 @@ impl LocalState {
         self.shards.unwrap_or(1)
     }
 
-    /// A release without shards can still open a node that has one, and must refuse any other.
+    /// The oldest version that has all fields in use. An older release must refuse the record.
     const fn version(&self) -> u32 {
-        if self.shards.is_some() { FORMAT_VERSION } else { 1 }
+        match (&self.annex, self.shards) {
+            (Some(_), _) => FORMAT_VERSION,
+            (None, Some(_)) => 2,
+            (None, None) => 1,
+        }
     }
 
     /// Applies a record or a snapshot.
@@ -105,6 +113,7 @@ impl LocalState {
         self.incarnation = self.incarnation.max(record.incarnation.unwrap_or(0));
         self.node = record.node.unwrap_or(self.node);
         self.shards = record.shards.or(self.shards);
+        self.annex = record.annex.or(self.annex.take());
         self.chunk = record.chunk_log2.map_or(self.chunk, ChunkSize::decode);
         Ok(())
     }
@@ -119,6 +128,7 @@ impl LocalState {
             tick: Some(self.tick),
             incarnation: Some(self.incarnation),
             node: Some(self.node),
+            annex: self.annex.clone(),
         }
         .encode_to_vec()
     }
@@ -188,6 +198,11 @@ impl LocalStore {
         self.state.borrow().map()
     }
 
+    /// The last annex that was persisted.
+    pub(super) fn annex(&self) -> Annex {
+        self.state.borrow().annex.clone().unwrap_or_default()
+    }
+
     /// The generation in which this process runs. It must restart to follow a later one.
     pub(super) fn generation(&self) -> u64 {
         self.generation.get()
@@ -198,7 +213,8 @@ impl LocalStore {
     }
 
     /// Makes a restored map durable, at start-up.
-    pub(super) async fn adopt(&self, map: &ClusterMap) -> Result<(), LogError> {
+    pub(super) async fn adopt(&self, map: &ClusterMap, annex: Annex) -> Result<(), LogError> {
+        self.state.borrow_mut().annex = map.has_annex().then_some(annex);
         self.state.borrow_mut().map = map.encode_map();
         self.write().await
     }
@@ -207,6 +223,16 @@ impl LocalStore {
     /// the newest map of any node, so every change counts.
     pub(super) fn persist_map(self: &Rc<Self>, map: &ClusterMap) {
         self.state.borrow_mut().map = map.encode_map();
+        self.write_soon();
+    }
+
+    /// Persists a newer annex in the background, for the same reason.
+    pub(super) fn persist_annex(self: &Rc<Self>, annex: &Annex) {
+        self.state.borrow_mut().annex = Some(annex.clone());
+        self.write_soon();
+    }
+
+    fn write_soon(self: &Rc<Self>) {
         self.is_dirty.set(true);
         if !self.is_writing.replace(true) {
             let this = self.clone();

@@ -6,6 +6,8 @@
 //! | `local` | the node's own persistent state |
 //! | `raft` | a voter: Raft storage, state machine and network |
 //! | `follower` | joining, lease renewal and map updates |
+//! | `annex` | distributing the annex of the map |
+//! | `events` | recording and reading cluster events |
 //! | `propose` | sending commands to the leader |
 //! | `leader` | the tick, lease grants, failure detection and planning |
 //! | `eject` | ejecting nodes, on request and after the grace period |
@@ -20,7 +22,9 @@
 //! `docs/internals/replication.md` is the specification.
 
 mod admin;
+mod annex;
 mod eject;
+mod events;
 mod follower;
 mod handover;
 mod heartbeat;

@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{Change, Command, SetSlice};
+use bb_cluster::{AnnexChange, Change, Command, SetSlice};
 use bb_proto::meta::{NodeStatus, StatusRequest, decode};
 use bb_proto::{Code, Failure, Kind};
 use futures_util::future::join_all;
@@ -47,15 +47,27 @@ impl Membership {
         })
     }
 
-    /// Enables this release's stored format as soon as all nodes can read it.
+    /// Enables the annex and this release's stored format, if all nodes support them.
+    pub(super) async fn enable_annex(self: &Rc<Self>) -> Result<(), Failure> {
+        if !self.shared.map().has_annex() {
+            let command = Command::annex(AnnexChange::Enable(()));
+            self.check_version(command.version).await?;
+            self.propose_once(&command).await?;
+            self.update_map().await;
+        }
+        Ok(())
+    }
+
+    /// Enables this release's stored format as soon as all nodes can read it, and from then on
+    /// sends this node's events.
     pub(super) fn enable_format(self: &Rc<Self>) {
         let this = self.clone();
+        self.rt.spawn(async move { this.send_events().await });
+        let this = self.clone();
         self.rt.spawn(async move {
-            let (command, mut pause) = (Command::enable_format_8(), FORMAT_RETRY_MIN);
-            while !this.shared.map().has_format_8() {
-                if this.check_version(command.version).await.is_ok() {
-                    this.change_map(command.clone()).await;
-                }
+            let mut pause = FORMAT_RETRY_MIN;
+            while let Err(failure) = this.enable_annex().await {
+                tracing::debug!(%failure, "cannot enable the new stored format yet; will retry");
                 this.rt.sleep(pause).await;
                 pause = (pause * 2).min(FORMAT_RETRY_MAX);
             }

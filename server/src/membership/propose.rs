@@ -2,7 +2,9 @@
 
 use std::rc::Rc;
 
-use bb_cluster::{Change, Command, CommandResult, DeviceIncarnation, NodeIncarnation, Started};
+use bb_cluster::{
+    AnnexChange, Change, Command, CommandResult, DeviceIncarnation, NodeIncarnation, Started,
+};
 use bb_mutants::Mutant;
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::meta::{decode, encode};
@@ -12,6 +14,7 @@ use prost::Message;
 
 use super::raft::voter::Voter;
 use super::{Membership, NODE_REMOVED, RETRY_DELAY, RPC_TIMEOUT, outcome};
+use crate::event_queue::unix_ms;
 
 impl Membership {
     /// Calls one node.
@@ -55,7 +58,7 @@ impl Membership {
         reply
     }
 
-    fn random_voter(&self) -> NodeId {
+    pub(super) fn random_voter(&self) -> NodeId {
         let map = self.shared.map();
         let voters: Vec<u32> =
             map.nodes.iter().filter(|node| node.voter != 0).map(|node| node.id).collect();
@@ -105,15 +108,32 @@ impl Membership {
         Err(Failure::new(Code::Busy, "the node may still hold a lease"))
     }
 
+    /// Checks a command before it enters the Raft log, and adds the leader's term and the events.
+    fn complete(voter: &Voter, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
+        // A command in the log that cannot be decoded would stop every voter.
+        let parse = |bytes: &[u8]| {
+            Command::decode_command(bytes)
+                .map_err(|error| Failure::new(Code::Invalid, error.to_string()))
+        };
+        let (command, state) = (parse(&bytes)?, voter.replicated.state());
+        let is_enabled = state.map.has_annex() || command.annex == Some(AnnexChange::Enable(()));
+        if !is_enabled && command.annex.is_some() {
+            return Err(Failure::new(Code::Invalid, "all servers must first run this release"));
+        }
+        let bytes = Self::stamp_term(bytes, voter.consensus.term());
+        let events = command.describe(&state, unix_ms(&voter.rt));
+        if !is_enabled || events.is_empty() {
+            return Ok(bytes);
+        }
+        Ok(parse(&bytes)?.with_events(events).encode_command())
+    }
+
     /// Proposes a command on this node, which must be the leader.
     pub(super) async fn propose_as_leader(
         voter: &Rc<Voter>,
         command: Vec<u8>,
     ) -> Result<CommandResult, Failure> {
-        // A command in the log that cannot be decoded would stop every voter.
-        Command::decode_command(&command)
-            .map_err(|error| Failure::new(Code::Invalid, error.to_string()))?;
-        let command = Self::stamp_term(command, voter.consensus.term());
+        let command = Self::complete(voter, command)?;
         match voter.consensus.propose(command).await {
             Ok(bytes) => decode(&bytes),
             Err(bb_consensus::ProposeError::NotLeader(_)) => Err(Failure::new(Code::NotLeader, "")),

@@ -25,6 +25,7 @@ impl Membership {
         let body = request.body.as_slice();
         let reply = match request.header.kind {
             Kind::GetMap => encode(&self.get_map(decode(body)?)),
+            Kind::Events => encode(&self.events(decode(body)?).await?),
             Kind::AdminPropose => encode(&self.handle_admin_propose(&request).await?),
             Kind::Eject => encode(&self.handle_eject(&request).await?),
             Kind::Raft => {
@@ -59,7 +60,8 @@ impl Membership {
             self.sync_from_raft(voter);
         }
         let chunk_log2 = self.shared.chunk.encode();
-        GetMapReply { chunk_log2, ..self.map_update(request.epoch, request.deltas) }
+        let reply = GetMapReply { chunk_log2, ..self.map_update(request.epoch, request.deltas) };
+        self.with_annex(reply, request.annex_epoch)
     }
 
     /// Installs the map and tick from this voter's applied state.
@@ -68,6 +70,7 @@ impl Membership {
         let newer = {
             let state = voter.replicated.state();
             self.shared.set_tick(state.tick);
+            self.install_annex(&state.annex);
             (state.map.epoch > self.shared.map().epoch).then(|| state.map.clone())
         };
         if let Some(map) = newer {

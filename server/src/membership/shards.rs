@@ -25,7 +25,7 @@ pub struct Grant {
 /// A change of the first shard's view. Each change also passes on the tick.
 #[derive(Clone, Copy, Default)]
 pub struct ViewChange {
-    /// The map has changed.
+    /// The map or its annex has changed.
     pub map: bool,
     /// A new lease.
     pub grant: Option<Grant>,

@@ -273,7 +273,7 @@ async fn propose(
             // `Join` and `Leave` are idempotent: a retry returns the same result.
             let both = async {
                 let proposed = call(Kind::Propose, body.clone()).await?;
-                let get_map = GetMap { epoch: 0, deltas: false };
+                let get_map = GetMap { epoch: 0, deltas: false, annex_epoch: None };
                 Ok((proposed, call(Kind::GetMap, encode(&get_map)).await?))
             };
             let (proposed, map_reply) = match both.await {

@@ -160,7 +160,7 @@ impl World {
         let deadline = self.rt.now() + JOIN_TIMEOUT;
         while self.rt.now() < deadline {
             for peer in self.machines.iter().filter(|peer| peer.address != joining.address) {
-                let body = encode(&GetMap { epoch: 0, deltas: false });
+                let body = encode(&GetMap { epoch: 0, deltas: false, annex_epoch: None });
                 let wait = Duration::from_secs(2);
                 let request = Outgoing::new(Kind::GetMap, ServiceClass::Control, wait, body);
                 match caller.call(&peer.address, request).await {

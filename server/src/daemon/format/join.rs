@@ -122,7 +122,7 @@ pub async fn get_map(
 }
 
 fn map_request(timeout: Duration) -> Outgoing {
-    let body = encode(&GetMap { epoch: 0, deltas: false });
+    let body = encode(&GetMap { epoch: 0, deltas: false, annex_epoch: None });
     Outgoing::new(Kind::GetMap, ServiceClass::Control, timeout, body)
 }
 

@@ -42,6 +42,7 @@ pub enum VoterError {
 
 /// This node's member of the Raft group.
 pub(crate) struct Voter {
+    pub(crate) rt: Rt,
     pub(crate) consensus: Consensus,
     pub(crate) replicated: Rc<ReplicatedState>,
     pub(crate) store: Rc<RaftStorage>,
@@ -132,8 +133,10 @@ impl Membership {
             Settings::default(),
         )?;
         let changing = Cell::new(false);
-        let voter = Rc::new(Voter { consensus, replicated, store, moved, changing });
+        let voter =
+            Rc::new(Voter { rt: self.rt.clone(), consensus, replicated, store, moved, changing });
         *self.voter.borrow_mut() = Some(voter.clone());
+        self.rt.spawn(self.clone().record_elections(voter.clone()));
         let this = self.clone();
         self.rt.spawn({
             let voter = voter.clone();

@@ -29,15 +29,18 @@ pub async fn adopt_restored_map(
     raft_log: &mut RaftReplay,
 ) -> Result<(), VoterError> {
     let shared = &ctx.shared;
-    if let Some(map) = record::latest_after(&*ctx.bfs, &shared.map()).await? {
+    if let Some(ClusterState { map, annex, .. }) =
+        record::latest_after(&*ctx.bfs, &shared.map()).await?
+    {
         tracing::warn!(
             epoch = map.epoch,
             "the Raft majority was restored; continuing from the restored cluster map"
         );
-        local.adopt(&map).await?;
+        local.adopt(&map, annex).await?;
         ctx.caller.set_rails(&map.rails());
         shared.set_map(with_local_changes(ctx, map));
     }
+    shared.set_annex(local.annex());
     let start = shared.map().generation_start();
     local.set_generation(shared.map().generation());
     shared.set_tick(Tick(start));
@@ -45,7 +48,11 @@ pub async fn adopt_restored_map(
         && shared.map().epoch == start
         && shared.map().node(shared.node).is_some_and(|node| node.voter == start);
     if is_founder && raft_log.recovered().voter().is_none_or(|voter| voter.0 != start) {
-        let state = ClusterState::new(local.map()?, Tick(start))?;
+        let map = local.map()?;
+        let restored = record::read(&*ctx.bfs, &map, map.generation()).await?;
+        let events = restored.map(|state| state.events).unwrap_or_default();
+        let state =
+            ClusterState { annex: local.annex(), events, ..ClusterState::new(map, Tick(start))? };
         // A server of the old generation can grant a lease until it sees the restored map.
         let wait = Duration::from_millis(state.longest_lease_ms()) + 2 * WATCH_INTERVAL;
         tracing::warn!(?wait, "creating a new Raft group after the old leases have expired");

@@ -3,11 +3,11 @@
 //! ```text
 //! 0   magic    "BBRM"
 //! 4   version  a newer one is rejected
-//! 8   crc      CRC32C of the map
-//! 12  map      the first map of the generation
+//! 8   crc      CRC32C of the body
+//! 12  body     the first Raft snapshot of the generation; in version 1, only its map
 //! ```
 
-use bb_cluster::ClusterMap;
+use bb_cluster::{ClusterMap, ClusterState};
 use bb_erasure::crc32c;
 
 use crate::bfs::ownership::cluster_of;
@@ -15,7 +15,9 @@ use crate::bfs::{Bfs, BfsError, PRIVATE_DIRECTORY};
 use crate::process_id::ProcessId;
 
 const MAGIC: [u8; 4] = *b"BBRM";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
+/// The version while servers without the annex may have to read the file.
+const VERSION_MAP_ONLY: u32 = 1;
 
 fn name(map: &ClusterMap, generation: u64) -> String {
     format!("restored-map.{}.{generation}", cluster_of(map))
@@ -25,49 +27,68 @@ fn name(map: &ClusterMap, generation: u64) -> String {
 pub(super) async fn publish(
     bfs: &dyn Bfs,
     writer: ProcessId,
-    map: &ClusterMap,
+    state: &ClusterState,
 ) -> Result<(), BfsError> {
-    bfs.create_private(&name(map, map.generation()), writer, encode(map)).await
+    bfs.create_private(&name(&state.map, state.map.generation()), writer, encode(state)).await
 }
 
-/// Returns the first map of the latest generation, if that is later than the generation of `known`.
+/// Returns the first state of the latest generation, if that is later than the one of `known`.
 pub(super) async fn latest_after(
     bfs: &dyn Bfs,
     known: &ClusterMap,
-) -> Result<Option<ClusterMap>, BfsError> {
+) -> Result<Option<ClusterState>, BfsError> {
     let mut latest = None;
     for generation in known.generation() + 1.. {
-        let name = name(known, generation);
-        let Some(bytes) = bfs.read_private(&name).await? else { break };
-        let invalid = |why| BfsError::Unavailable(format!("{PRIVATE_DIRECTORY}/{name}: {why}"));
-        let map = decode(&bytes).map_err(invalid)?;
-        if map.cluster != known.cluster || map.generation() != generation {
-            return Err(invalid("the map does not match the file's name".to_owned()));
-        }
-        latest = Some(map);
+        let Some(state) = read(bfs, known, generation).await? else { break };
+        latest = Some(state);
     }
     Ok(latest)
 }
 
-fn encode(map: &ClusterMap) -> Vec<u8> {
-    let map = map.encode_map();
-    [&MAGIC[..], &VERSION.to_le_bytes(), &crc32c(&map).to_le_bytes(), &map].concat()
+/// Returns the first state of a generation of the cluster of `known`.
+pub(super) async fn read(
+    bfs: &dyn Bfs,
+    known: &ClusterMap,
+    generation: u64,
+) -> Result<Option<ClusterState>, BfsError> {
+    let name = name(known, generation);
+    let Some(bytes) = bfs.read_private(&name).await? else { return Ok(None) };
+    let invalid = |why| BfsError::Unavailable(format!("{PRIVATE_DIRECTORY}/{name}: {why}"));
+    let state = decode(&bytes).map_err(invalid)?;
+    if state.map.cluster != known.cluster || state.map.generation() != generation {
+        return Err(invalid("the map does not match the file's name".to_owned()));
+    }
+    Ok(Some(state))
 }
 
-fn decode(bytes: &[u8]) -> Result<ClusterMap, String> {
+fn encode(state: &ClusterState) -> Vec<u8> {
+    let (version, body) = if state.map.has_annex() {
+        (VERSION, state.encode_snapshot())
+    } else {
+        (VERSION_MAP_ONLY, state.map.encode_map())
+    };
+    [&MAGIC[..], &version.to_le_bytes(), &crc32c(&body).to_le_bytes(), &body].concat()
+}
+
+fn decode(bytes: &[u8]) -> Result<ClusterState, String> {
     let fields = || {
         let (version, rest) = bytes.strip_prefix(&MAGIC)?.split_first_chunk()?;
-        let (crc, map) = rest.split_first_chunk()?;
-        Some((u32::from_le_bytes(*version), u32::from_le_bytes(*crc), map))
+        let (crc, body) = rest.split_first_chunk()?;
+        Some((u32::from_le_bytes(*version), u32::from_le_bytes(*crc), body))
     };
-    let (version, crc, map) = fields().ok_or("not a restored cluster map")?;
+    let (version, crc, body) = fields().ok_or("not a restored cluster map")?;
     if version > VERSION {
         return Err(format!("version {version} is newer than this program"));
     }
-    if version == 0 || crc != crc32c(map) {
+    if version == 0 || crc != crc32c(body) {
         return Err("the file is corrupt".to_owned());
     }
-    ClusterMap::decode_map(map).map_err(|error| error.to_string())
+    let state = if version == VERSION_MAP_ONLY {
+        ClusterMap::decode_map(body).map(|map| ClusterState { map, ..ClusterState::default() })
+    } else {
+        ClusterState::decode_snapshot(body)
+    };
+    state.map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -88,8 +109,9 @@ mod tests {
             region_log2: 26,
             ..ClusterMap::default()
         };
-        let bytes = encode(&map);
-        assert_eq!(decode(&bytes), Ok(map));
+        let state = ClusterState { map, ..ClusterState::default() };
+        let bytes = encode(&state);
+        assert_eq!(decode(&bytes), Ok(state));
         for at in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[at] ^= 1;

@@ -3,21 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bb_cluster::{ClusterMap, Command, RestoreError, newest_survey, plan_restore};
+use bb_cluster::{ClusterMap, Command, RestoreError, newest_survey, plan_restore, restored_state};
 use bb_proto::meta::{decode, encode};
 use bb_proto::quorum::{QuorumSurvey, RestorePlan, RestoreQuorum};
-use bb_proto::{Code, Failure, Kind, NodeId, ServiceClass};
+use bb_proto::{BODY_BYTES_MAX, Code, Failure, Kind, NodeId, ServiceClass};
 use bb_transport::{Address, Incoming, Outgoing, Response};
 use futures_util::future::join_all;
 
 use super::record;
 use crate::bfs::{Bfs, BfsError, LockOrigin, PRIVATE_DIRECTORY};
+use crate::event_queue::unix_ms;
 use crate::membership::Membership;
 use crate::membership::raft::voter::Voter;
 use crate::process_id::ProcessId;
 
 /// A node that does not reply within this time is not a survivor.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The tag and the length of a field in a protocol buffer.
+const FIELD_HEADER_BYTES: usize = 4;
 
 impl Membership {
     /// Handles `RestoreQuorum` and `QuorumSurvey`.
@@ -54,7 +57,9 @@ impl Membership {
             check_exited(bfs, &map, NodeId(node)).await?;
         }
         if wanted.confirmed {
-            record::publish(bfs, self.shared.process(), &map).await.map_err(
+            let state = restored_state(map, &surveys, unix_ms(&self.rt))
+                .map_err(|error| Failure::new(Code::Invalid, error.to_string()))?;
+            record::publish(bfs, self.shared.process(), &state).await.map_err(
                 |error| match error {
                     BfsError::Errno(libc::EEXIST) => {
                         Failure::new(Code::Busy, "another restore is taking effect")
@@ -105,6 +110,7 @@ impl Membership {
             node: self.shared.node.0,
             address: self.shared.address.0.to_string(),
             map: map.encode_map(),
+            annex: encode(&*self.shared.annex()),
             committed_epoch: map.epoch,
             has_leader: self.shared.lease.is_valid(map.epoch),
             replicas,
@@ -139,6 +145,12 @@ fn add_raft_state(survey: &mut QuorumSurvey, voter: &Voter, committed: &ClusterM
     survey.lease_ms = state.longest_lease_ms();
     if extends_committed && state.map.epoch > committed.epoch {
         survey.map = state.map.encode_map();
+        survey.annex = encode(&state.annex);
+    }
+    // The events must never make the reply too large, or this node would count as lost.
+    let events = encode(&state.events);
+    if encode(&*survey).len() + events.len() + FIELD_HEADER_BYTES <= BODY_BYTES_MAX as usize {
+        survey.events = events;
     }
 }
 

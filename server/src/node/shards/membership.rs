@@ -71,7 +71,11 @@ impl LocalShards for Links {
         let (tick, has_others) = (shared.tick(), self.id.count > 1);
         let map = (change.map && has_others).then(|| Arc::new((*shared.map()).clone()));
         for (to, map) in (1..self.id.count).zip(std::iter::repeat(map)) {
+            let annex = change.map.then(|| (*shared.annex()).clone());
             self.post(to, move |shard| {
+                if let Some(annex) = annex {
+                    shard.context().shared.set_annex(annex);
+                }
                 map.iter().for_each(|map| shard.context().caller.set_rails(&map.rails()));
                 change_view(&shard.context().shared, map, tick, change.grant);
                 move_replicas(shard, change);

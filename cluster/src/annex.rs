@@ -1,0 +1,168 @@
+//! The annex: replicated state that every server needs, but no client.
+//!
+//! The client library exports [`ClusterMap`], so the map cannot gain fields. The annex can. A voter
+//! drops a field that it does not know, so a release that adds one needs a new command version.
+
+use prost::Message;
+
+use crate::command::ANNEX_VERSION;
+use crate::map::{ClusterMap, MapError};
+
+/// The replicated record beside the map. Each change also raises the epoch of the map.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Annex {
+    /// The epoch of the map at the last change, or 0.
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    /// Current and recently cleared impairments, sorted by node. A node has at most one.
+    #[prost(message, repeated, tag = "2")]
+    pub impairments: Vec<Impairment>,
+    /// The settings that differ from their defaults.
+    #[prost(message, required, tag = "3")]
+    pub settings: AnnexSettings,
+    /// The nodes that are down, in the order in which they went down.
+    #[prost(message, repeated, tag = "4")]
+    pub outages: Vec<Outage>,
+}
+
+/// Cluster settings. An unset field has its default, which the method of the same name returns.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct AnnexSettings {
+    /// Whether blocks move from fuller to emptier devices in the background.
+    #[prost(bool, optional, tag = "1", default = "true")]
+    pub rebalance: Option<bool>,
+}
+
+/// The part of an impaired node that does not work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum ImpairmentCause {
+    /// The network path to another server.
+    Link = 0,
+    /// The node's mount of the backing file system.
+    BackingFs = 1,
+    /// The node's commit log is much slower than the others.
+    SlowLog = 2,
+}
+
+/// A fault of a node that still runs.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Impairment {
+    /// The node.
+    #[prost(uint32, tag = "1")]
+    pub node: u32,
+    /// An [`ImpairmentCause`].
+    #[prost(enumeration = "ImpairmentCause", tag = "2")]
+    pub cause: i32,
+    /// The other end of a broken link, or 0.
+    #[prost(uint32, tag = "3")]
+    pub peer: u32,
+    /// The tick at which the impairment took effect.
+    #[prost(uint64, tag = "4")]
+    pub since: u64,
+    /// The Unix time of that tick in milliseconds, for display.
+    #[prost(uint64, tag = "5")]
+    pub since_ms: u64,
+    /// How often the impairment has returned after it was cleared.
+    #[prost(uint32, tag = "6")]
+    pub relapses: u32,
+    /// The tick at which it was cleared, or 0 while it is in force.
+    #[prost(uint64, tag = "7")]
+    pub cleared: u64,
+    /// The evidence, for display. It may be empty.
+    #[prost(string, tag = "8")]
+    pub detail: String,
+}
+
+/// When and why a node went down.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Outage {
+    /// The node.
+    #[prost(uint32, tag = "1")]
+    pub node: u32,
+    /// Unix time in milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub since_ms: u64,
+    /// The cause, as in the event log.
+    #[prost(string, tag = "3")]
+    pub cause: String,
+}
+
+/// The commands for the annex and the event log. List a new tag in [`crate::Command`] too.
+#[derive(Clone, PartialEq, Eq, prost::Oneof)]
+pub enum AnnexChange {
+    /// Records that every node can apply these commands, and can read format version 9.
+    #[prost(message, tag = "40")]
+    Enable(()),
+    /// Only appends the command's events to the log.
+    #[prost(message, tag = "41")]
+    Record(()),
+    /// Replaces all impairments.
+    #[prost(message, tag = "42")]
+    Impairments(Impairments),
+    /// Replaces the settings that are set.
+    #[prost(message, tag = "43")]
+    Settings(AnnexSettings),
+}
+
+/// See [`AnnexChange::Impairments`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Impairments {
+    /// The [`Annex::epoch`] that the proposer saw. The command is rejected if it differs, so that
+    /// two decisions cannot exceed a limit that each of them respects.
+    #[prost(uint64, tag = "1")]
+    pub seen: u64,
+    /// The new list, in any order.
+    #[prost(message, repeated, tag = "2")]
+    pub all: Vec<Impairment>,
+}
+
+impl ClusterMap {
+    /// Whether every node knows the annex and the event log, and can read format version 9.
+    pub const fn has_annex(&self) -> bool {
+        self.command_version >= ANNEX_VERSION
+    }
+}
+
+impl Annex {
+    /// Decodes an annex. No bytes give the default.
+    ///
+    /// # Errors
+    /// [`MapError::Decode`].
+    pub fn decode_annex(bytes: &[u8]) -> Result<Self, MapError> {
+        Self::decode(bytes).map_err(|error| MapError::Decode(error.to_string()))
+    }
+
+    /// The impairments that are in force.
+    pub fn impaired(&self) -> impl Iterator<Item = &Impairment> {
+        self.impairments.iter().filter(|impairment| impairment.cleared == 0)
+    }
+
+    /// The impairment of `node`, if one is in force.
+    pub fn impairment(&self, node: u32) -> Option<&Impairment> {
+        self.impaired().find(|impairment| impairment.node == node)
+    }
+
+    /// Whether an impairment of `node` is in force.
+    pub fn is_impaired(&self, node: u32) -> bool {
+        self.impairment(node).is_some()
+    }
+
+    /// The outage of `node`, unless it is up or went down before the annex was enabled.
+    pub fn outage(&self, node: u32) -> Option<&Outage> {
+        self.outages.iter().find(|outage| outage.node == node)
+    }
+}
+
+impl Impairment {
+    /// A phrase such as "broken link to node 3".
+    pub fn reason(&self) -> String {
+        let cause = match self.cause() {
+            ImpairmentCause::Link if self.peer == 0 => "broken links to other servers".to_owned(),
+            ImpairmentCause::Link => format!("broken link to node {}", self.peer),
+            ImpairmentCause::BackingFs => "unresponsive backing file system".to_owned(),
+            ImpairmentCause::SlowLog => "slow commit log".to_owned(),
+        };
+        if self.detail.is_empty() { cause } else { format!("{cause} ({})", self.detail) }
+    }
+}

@@ -1,0 +1,176 @@
+//! Puts commands into words, for the event log and the server's log.
+//!
+//! The leader attaches the events to a command before it proposes it. If the voters derived them,
+//! two releases with different wording would diverge.
+
+use bb_proto::{DeviceId, NodeId};
+
+use crate::annex::{Annex, AnnexChange, Impairment};
+use crate::command::{Change, Command};
+use crate::event::{Event, EventKind};
+use crate::map::{ClusterMap, NodeState, Quota, Recovery};
+use crate::policy::SETTINGS;
+use crate::slices::slice_label;
+use crate::state::ClusterState;
+
+impl Command {
+    /// Describes an administrator's command. Returns `None` if only servers may propose it.
+    pub fn admin_action(&self) -> Option<String> {
+        match (&self.change, &self.annex) {
+            (Some(change), None) => admin_action(change),
+            (None, Some(AnnexChange::Settings(new))) => {
+                Some(format!("switch rebalancing {}", on_or_off(new.rebalance?)))
+            }
+            _ => None,
+        }
+    }
+
+    /// The events to record if this command takes effect on `state`, at Unix time `now_ms`.
+    pub fn describe(&self, state: &ClusterState, now_ms: u64) -> Vec<Event> {
+        let mut events = match (&self.change, &self.annex) {
+            (Some(change), _) => self.describe_change(&state.map, change),
+            (_, Some(AnnexChange::Enable(()))) => {
+                let event = Event::new(EventKind::Settings, 0, "enabled stored format 9");
+                vec![event.because("all servers are upgraded")]
+            }
+            (_, Some(AnnexChange::Impairments(new))) => impairments(&state.annex, &new.all),
+            _ => self.requested(EventKind::Settings, 0),
+        };
+        if let Some(first) = events.first_mut().filter(|_| !self.cause.is_empty()) {
+            *first = first.clone().because(&self.cause);
+        }
+        events.into_iter().map(|event| Event { time_ms: now_ms, ..event }).collect()
+    }
+
+    fn requested(&self, kind: EventKind, node: u32) -> Vec<Event> {
+        Vec::from_iter(self.admin_action().map(|action| Event::new(kind, node, action)))
+    }
+
+    fn describe_change(&self, map: &ClusterMap, change: &Change) -> Vec<Event> {
+        let owner = |device| map.device(DeviceId(device)).map_or(0, |entry| entry.node);
+        let one = |kind, node, text: String| vec![Event::new(kind, node, text)];
+        match change {
+            Change::Create(_) | Change::Tick(_) | Change::Reconfigure(_) | Change::Voters(_) => {
+                Vec::new()
+            }
+            Change::Join(join) => match map.nodes.iter().find(|node| node.log == join.log) {
+                Some(known) => one(EventKind::Device, known.id, "added devices".to_owned()),
+                // The node gets its id when the command is applied.
+                None => one(EventKind::Join, 0, format!("joined at {}", join.address)),
+            },
+            Change::Started(started) => {
+                let verb = match map.node(NodeId(started.node)) {
+                    Some(node) if node.state() == NodeState::Down => "returned",
+                    Some(node) if node.incarnation > 0 => "restarted",
+                    _ => "started",
+                };
+                let text = format!("{verb} as incarnation {}", started.incarnation);
+                one(EventKind::Up, started.node, text)
+            }
+            // Only a server that stops proposes `Down` without a term.
+            Change::Down(name) if self.term == 0 => down(map, name.node, "clean shutdown"),
+            Change::Down(name) => down(map, name.node, "unresponsive"),
+            Change::Suspend(name) => down(map, name.node, "the node is being ejected"),
+            Change::Damaged(name) => down(map, name.node, "corrupt commit log"),
+            Change::Leave(leave) => removed(map, leave.node, "left the cluster"),
+            Change::Eject(ejection) => removed(map, ejection.node, "ejected"),
+            Change::DeviceFailed(name) => {
+                one(EventKind::Device, owner(name.device), format!("device {} failed", name.device))
+            }
+            Change::AddDevice(add) => add.id.map_or_else(Vec::new, |id| {
+                one(EventKind::Device, add.node, format!("added device {id}"))
+            }),
+            Change::SetSlice(new) => {
+                let text = format!("moved to slice {}", slice_label(&new.slice));
+                one(EventKind::Settings, new.node, text)
+            }
+            Change::RetireDevice(name) => self.requested(EventKind::Device, owner(name.device)),
+            Change::Drain(drain) => self.requested(EventKind::Drain, drain.node),
+            Change::Recover(_) => self.requested(EventKind::Lost, 0),
+            Change::Settings(_)
+            | Change::Policy(_)
+            | Change::AutoPrestage(_)
+            | Change::Quota(_) => self.requested(EventKind::Settings, 0),
+        }
+    }
+}
+
+/// A failover is one event, however many partitions it moves.
+fn down(map: &ClusterMap, node: u32, cause: &str) -> Vec<Event> {
+    let mut events = vec![Event::new(EventKind::Down, node, "marked down").because(cause)];
+    let served = || map.partitions.iter().filter(|entry| entry.primary == node);
+    let (all, stuck) = (served().count(), served().filter(|e| e.backups.is_empty()).count());
+    if all > 0 && map.is_active(node) {
+        let text = match stuck {
+            0 => format!("{} failed over", partitions(all)),
+            _ => format!("{} failed over; {stuck} had no backup", partitions(all - stuck)),
+        };
+        let failover = Event::new(EventKind::Failover, node, text);
+        events.push(failover.because(format!("node {node} is down")));
+    }
+    events
+}
+
+fn removed(map: &ClusterMap, node: u32, text: &str) -> Vec<Event> {
+    let mut events = vec![Event::new(EventKind::Eject, node, text)];
+    let held = map.partitions.iter().filter(|entry| entry.includes(node)).count();
+    if held > 0 {
+        let lost = Event::new(EventKind::Lost, node, format!("abandoned {}", partitions(held)));
+        events.push(lost.because(format!("node {node} had the last replica")));
+    }
+    events
+}
+
+fn impairments(old: &Annex, new: &[Impairment]) -> Vec<Event> {
+    let in_force = || new.iter().filter(|one| one.cleared == 0);
+    let ended =
+        old.impaired().filter(|was| in_force().all(|one| one.node != was.node)).map(|was| {
+            Event::new(EventKind::Impairment, was.node, format!("cleared: {}", was.reason()))
+        });
+    let is_new = |one: &&Impairment| {
+        old.impairment(one.node).is_none_or(|was| (was.cause, was.peer) != (one.cause, one.peer))
+    };
+    let begun = in_force().filter(is_new).map(|one| {
+        let text = match one.relapses {
+            0 => "impaired".to_owned(),
+            count => format!("impaired again (relapse {count})"),
+        };
+        Event::new(EventKind::Impairment, one.node, text).because(one.reason())
+    });
+    ended.chain(begun).collect()
+}
+
+fn partitions(count: usize) -> String {
+    format!("{count} partition{}", if count == 1 { "" } else { "s" })
+}
+
+const fn on_or_off(on: bool) -> &'static str {
+    if on { "on" } else { "off" }
+}
+
+fn admin_action(change: &Change) -> Option<String> {
+    match change {
+        Change::Settings(_) | Change::Policy(_) => {
+            let given = SETTINGS.iter().filter_map(|setting| setting.describe(change));
+            Some(format!("set {}", given.collect::<Vec<_>>().join(", ")))
+        }
+        Change::AutoPrestage(new) => {
+            let state = on_or_off(new.on);
+            Some(format!("switch auto-prestage {state} for {}", new.directory.escape_ascii()))
+        }
+        Change::Quota(Quota { gid, limit_bytes }) => Some(match limit_bytes {
+            Some(bytes) => format!("set the quota of group {gid} to {bytes} bytes"),
+            None => format!("remove the quota of group {gid}"),
+        }),
+        Change::Drain(drain) => {
+            let verb = if drain.draining { "drain" } else { "stop draining" };
+            let device = drain.device.map(|id| format!("device {id} of ")).unwrap_or_default();
+            Some(format!("{verb} {device}node {}", drain.node))
+        }
+        Change::RetireDevice(name) => Some(format!("retire device {}", name.device)),
+        Change::Recover(wanted) if wanted.recovery() == Recovery::Accepted => {
+            Some(format!("accept the loss of {} abandoned partitions", wanted.partitions.len()))
+        }
+        _ => None,
+    }
+}

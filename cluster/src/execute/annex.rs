@@ -1,0 +1,81 @@
+//! Applies the commands for the annex, and keeps the annex and the event log in step with the map.
+
+use bb_proto::NodeId;
+use prost::Message;
+
+use super::{Effect, Outcome};
+use crate::annex::{Annex, AnnexChange, Impairments, Outage};
+use crate::command::{ANNEX_VERSION, CommandResult};
+use crate::event::{Event, EventKind};
+use crate::map::{ClusterMap, NodeState};
+use crate::state::ClusterState;
+
+impl ClusterState {
+    pub(super) fn change_annex(&mut self, change: &AnnexChange, events: &[Event]) -> Outcome {
+        let mut next = self.annex.clone();
+        match change {
+            AnnexChange::Enable(()) if self.map.has_annex() => {}
+            AnnexChange::Enable(()) => {
+                self.map.command_version = ANNEX_VERSION;
+                return Ok(Effect::Changed);
+            }
+            _ if !self.map.has_annex() => {
+                return Err("all servers must first run this release".into());
+            }
+            AnnexChange::Record(()) => events.iter().for_each(|one| self.events.append_once(one)),
+            AnnexChange::Impairments(new) => set_impairments(&mut next, &self.map, new)?,
+            AnnexChange::Settings(new) => {
+                next.settings.merge(&new.encode_to_vec()[..]).map_err(|error| error.to_string())?;
+            }
+        }
+        if next == self.annex {
+            return Ok(Effect::Unchanged);
+        }
+        self.annex = Annex { epoch: self.map.epoch + 1, ..next };
+        Ok(Effect::Changed)
+    }
+
+    /// Completes a change of the map: records its events, and updates the annex.
+    pub(crate) fn record_change(&mut self, events: &[Event], executed: &CommandResult) {
+        // A voter of an older release may apply the same command, and keeps no such state.
+        if !self.map.has_annex() {
+            return;
+        }
+        let mut next = self.annex.clone();
+        for event in events {
+            let node = if event.is(EventKind::Join) { executed.node } else { event.node };
+            if event.is(EventKind::Down) && next.outage(node).is_none() {
+                let (since_ms, cause) = (event.time_ms, event.cause.clone());
+                next.outages.push(Outage { node, since_ms, cause });
+            }
+            self.events.append(Event { node, ..event.clone() });
+        }
+        let map = &self.map;
+        let is_down = |id| map.node(NodeId(id)).is_some_and(|node| node.state() == NodeState::Down);
+        next.outages.retain(|outage| is_down(outage.node));
+        next.impairments.retain(|impairment| is_member(map, impairment.node));
+        if next != self.annex {
+            self.annex = Annex { epoch: map.epoch, ..next };
+        }
+    }
+}
+
+fn is_member(map: &ClusterMap, node: u32) -> bool {
+    map.node(NodeId(node)).is_some_and(|entry| !entry.has_left())
+}
+
+fn set_impairments(annex: &mut Annex, map: &ClusterMap, new: &Impairments) -> Result<(), String> {
+    let mut all = new.all.clone();
+    all.sort_by_key(|impairment| impairment.node);
+    if new.seen != annex.epoch && all != annex.impairments {
+        return Err("a node has changed since the impairments were judged".into());
+    }
+    if let Some(stranger) = all.iter().find(|impairment| !is_member(map, impairment.node)) {
+        return Err(format!("node {} is not a member of the cluster", stranger.node));
+    }
+    if all.windows(2).any(|pair| pair[0].node == pair[1].node) {
+        return Err("a node is listed twice".into());
+    }
+    annex.impairments = all;
+    Ok(())
+}
