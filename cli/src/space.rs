@@ -1,9 +1,11 @@
 //! `df`: the space in the buffer and on the backing file system.
 
+use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 
-use bb_client::{candidates, layout_over};
+use bb_cluster::{layout_over, slice_label, writable_bytes, write_candidates};
 use bb_health::table::{Table, left, right};
+use bb_proto::DeviceId;
 use bb_proto::meta::{ByteCounts, NodeStatus, Space};
 use serde::Serialize;
 use serde_json::json;
@@ -73,7 +75,7 @@ impl Usage {
         let blocks = (u64::from(data) + u64::from(parity)).max(1);
         let share = |raw: u64| raw / blocks * u64::from(data);
         let (capacity_bytes, free_bytes) = (share(self.capacity_bytes), share(self.free_bytes));
-        Self { capacity_bytes, used_bytes: capacity_bytes - free_bytes, free_bytes }
+        Self { capacity_bytes, used_bytes: capacity_bytes.saturating_sub(free_bytes), free_bytes }
     }
 
     fn row(self, name: &str) -> String {
@@ -95,19 +97,27 @@ pub async fn df(session: &Session, df: &Df) -> u64 {
     }
     let nodes = NodeStatuses::query(session).await;
     let map = session.client.map();
-    let writable = candidates(&map, None, |_| 0);
-    let mut raw = Usage::default();
+    let slice = session.client.write_slice();
+    let writable = write_candidates(&map, slice.as_deref(), |_| 0);
+    let (mut raw, mut for_clients) = (Usage::default(), BTreeMap::new());
     for device in nodes.replies.iter().flat_map(|node| &node.devices) {
         if writable.iter().any(|candidate| candidate.device.0 == device.device) {
             raw.capacity_bytes += device.capacity_bytes;
             raw.used_bytes += device.used_bytes;
-            raw.free_bytes += device.capacity_bytes.saturating_sub(device.used_bytes);
+            let unused = device.capacity_bytes.saturating_sub(device.used_bytes);
+            raw.free_bytes += unused;
+            for_clients.insert(DeviceId(device.device), device.free_bytes.unwrap_or(unused));
         }
     }
     // New parity groups are narrower than configured if the cluster is too small for them.
     let [data, parity] = [map.data, map.parity].map(|count| u8::try_from(count).unwrap_or(0));
     let data = layout_over(data, parity, &writable).map_or(0, |layout| layout.data);
-    let usable = raw.after_parity(data, parity);
+    let free_bytes =
+        writable_bytes(&map, &writable, |id| for_clients.get(&id).copied().unwrap_or(0));
+    let usable = Usage { free_bytes, ..raw.after_parity(data, parity) };
+    let if_even =
+        Usage { free_bytes: for_clients.values().sum(), ..raw }.after_parity(data, parity);
+    let uneven_bytes = if_even.free_bytes.saturating_sub(free_bytes);
     let held = nodes.replies.iter().fold(ByteCounts::default(), |all, node| all.plus(&node.bytes));
     let backing = match session.client.statvfs(b"/").await {
         Ok(space) => Some(Usage::of_backing(&space)),
@@ -129,6 +139,7 @@ pub async fn df(session: &Session, df: &Df) -> u64 {
         let summary = json!({
             "buffer": buffer, "usable": usable, "data": data, "parity": parity,
             "backing": backing, "unreachable_nodes": nodes.unreachable,
+            "slice": slice.as_deref().map(slice_label), "uneven_bytes": uneven_bytes,
         });
         session.print_summary(summary);
         return session.failures();
@@ -141,6 +152,13 @@ pub async fn df(session: &Session, df: &Df) -> u64 {
     }
     let [dirty, pending, clean] = [held.dirty, held.pending, held.clean].map(bytes);
     session.print(format!("buffered data: {dirty} dirty, {pending} pending, {clean} clean"));
+    if let Some(slice) = slice.filter(|name| map.slices().len() > 1 && !map.slice_overflows(name)) {
+        session.print(format!("the buffer's space is that of slice {}", slice_label(&slice)));
+    }
+    if uneven_bytes > usable.capacity_bytes / 100 {
+        let amount = bytes(uneven_bytes);
+        session.print(format!("{amount} more is on too few nodes; see `bbadm cluster rebalance`"));
+    }
     session.failures()
 }
 

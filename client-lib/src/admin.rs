@@ -75,7 +75,18 @@ impl Observer {
         change: Change,
         timeout: Duration,
     ) -> Result<CommandResult> {
-        let request = Propose { command: Command::new(change).encode_command() };
+        self.propose_command(map, &Command::new(change), timeout).await
+    }
+
+    /// Like [`Self::propose`], for any command.
+    #[doc(hidden)]
+    pub async fn propose_command(
+        &self,
+        map: &ClusterMap,
+        command: &Command,
+        timeout: Duration,
+    ) -> Result<CommandResult> {
+        let request = Propose { command: command.encode_command() };
         let mut last = Error::Rejected("no node is active".to_owned());
         for node in map.nodes.iter().filter(|node| node.is_active()) {
             let reply: Result<ProposeReply> =

@@ -46,6 +46,7 @@ mod read;
 mod residency;
 mod rpc;
 mod session;
+mod space;
 mod status;
 mod stranded;
 mod usage;

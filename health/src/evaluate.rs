@@ -9,6 +9,7 @@ use bb_cluster::{
 use bb_proto::NodeId;
 use bb_proto::connections::ConnectionStatus;
 use bb_proto::meta::{ByteCounts, NodeStatus};
+use bb_proto::rebalance::RebalanceStatus;
 use bb_proto::stranded::StrandedTotals;
 
 use super::problem::Problem;
@@ -172,6 +173,8 @@ pub struct Health<'a> {
     pub stranded: StrandedTotals,
     /// The connections of each node. They need a request of their own, so the caller adds them.
     pub connections: BTreeMap<u32, ConnectionStatus>,
+    /// The state of the rebalance, which the caller adds too.
+    pub rebalance: Option<RebalanceStatus>,
     /// The problems found, most severe first.
     pub problems: Vec<Problem>,
 }
@@ -221,6 +224,7 @@ pub fn evaluate<'a>(
             bytes: all.bytes + status.stranded.bytes,
         }),
         connections: BTreeMap::new(),
+        rebalance: None,
         problems: Vec::new(),
         nodes,
     };

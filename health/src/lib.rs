@@ -5,6 +5,7 @@ pub mod engine;
 mod evaluate;
 mod problem;
 pub mod rates;
+pub mod rebalance;
 mod rebuild;
 pub mod smart;
 mod space;

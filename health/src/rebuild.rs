@@ -108,7 +108,7 @@ impl Rebuild {
     }
 }
 
-fn rounded(seconds: u64) -> String {
+pub(crate) fn rounded(seconds: u64) -> String {
     let minutes = seconds.div_ceil(60);
     match seconds {
         0..120 => format!("{seconds} s"),

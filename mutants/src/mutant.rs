@@ -68,6 +68,10 @@ pub enum Mutant {
     RepairWritesNothing,
     /// Invariant 15: a rebuild cannot use a device's reserve.
     RebuildWithoutReserve,
+    /// Invariant 5: rebalancing moves a block to a node that holds another block of its group.
+    RebalanceIgnoresNodes,
+    /// A device accepts blocks from rebalancing beyond its share.
+    RebalanceOverfills,
     /// A change of the ctime alone is ignored, and the old contents are served.
     IgnoreCtime,
     /// A timestamp is trusted although a second change could still leave it the same.

@@ -61,6 +61,8 @@ pub enum Service {
     Membership,
     /// The restore of a lost Raft majority.
     Restore,
+    /// Rebalancing, and the space for a rebuild.
+    Rebalance,
     /// Scrub passes.
     Scrub,
     /// Sessions, their namespace operations and their usage.
@@ -320,6 +322,15 @@ kinds! {
     ReportCorrupt = 97: 5, Partition, Examined, Server, Partitions, None;
     /// Asks what the loss of some devices would mean for a node's groups. Target: none.
     Risk = 98: 5, AllShards, Node, Any, Partitions, None;
+
+    /// The coordinator asks for the use of a node's devices, and gives orders. Target: none.
+    RebalancePoll = 142: 12, AllShards, None, Server, Rebalance, None;
+    /// A member asks home to move its block to an emptier device. Target: home.
+    MoveBlock = 143: 12, Partition, Examined, Server, Partitions, None;
+    /// Queries the state of the rebalance, and the writable space. Target: none.
+    RebalanceStatus = 144: 12, Node, None, Any, Rebalance, None;
+    /// Asks how much space the rebuild of some devices would need. Target: none.
+    RebuildDemand = 145: 12, AllShards, Node, Any, Rebalance, None;
 
     /// An administrator ejects a node, or previews that, through any node. Target: none.
     Eject = 100: 5, Node, None, Admin, Membership, None;

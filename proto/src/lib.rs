@@ -30,6 +30,7 @@ pub mod observations;
 pub mod quorum;
 pub mod quota;
 mod rail;
+pub mod rebalance;
 pub mod rebuild;
 pub mod scrub;
 pub mod stranded;

@@ -1,5 +1,7 @@
 //! Messages of rebuild and repair.
 
+use std::collections::BTreeMap;
+
 use prost::Message;
 
 use crate::meta::{BlockName, PPgId};
@@ -111,6 +113,32 @@ impl RiskReply {
     }
 }
 
+/// The space that a rebuild would need after the loss of the devices in a [`Risk`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RebuildDemand {
+    /// The size of the blocks that would be rebuilt.
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+    /// The part that each device cannot take, because it holds a block of the same group.
+    #[prost(btree_map = "uint32, uint64", tag = "2")]
+    pub excluded_bytes: BTreeMap<u32, u64>,
+}
+
+impl RebuildDemand {
+    /// Sums the replies of several shards or nodes.
+    pub fn sum(replies: Vec<Self>) -> Self {
+        let mut sum = Self::default();
+        for one in replies {
+            sum.bytes = sum.bytes.saturating_add(one.bytes);
+            for (device, bytes) in one.excluded_bytes {
+                let total = sum.excluded_bytes.entry(device).or_default();
+                *total = total.saturating_add(bytes);
+            }
+        }
+        sum
+    }
+}
+
 /// Reports a corrupt block to its home, which logs it and has it repaired. The reply is `Done`. A
 /// report about a device that is not the block's member is ignored.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -145,6 +173,9 @@ pub struct RebuildBlock {
     /// The block is wrong parity. It is computed from the data blocks, and gets a new checksum.
     #[prost(bool, tag = "4")]
     pub wrong_parity: bool,
+    /// For rebalancing: the device refuses the block if it would then hold more than this.
+    #[prost(uint64, optional, tag = "5")]
+    pub used_bytes_max: Option<u64>,
 }
 
 /// The outcome of a [`RebuildBlock`].

@@ -28,6 +28,7 @@ pub mod observations;
 mod pacing;
 pub mod partition;
 pub mod process_id;
+mod rebalance;
 pub mod residency;
 pub mod scrub;
 pub mod shard_id;

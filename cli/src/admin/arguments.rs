@@ -223,6 +223,18 @@ pub enum ClusterCommand {
     /// few nodes remain for that, data was lost or the wait timed out; 1 if the ejection is refused
     /// or fails.
     Eject(super::eject::EjectArgs),
+    /// Show, start or stop the rebalancing of blocks among the devices.
+    ///
+    /// Rebalancing is on by default. If the use of two devices in a slice differs by more than 10
+    /// percentage points, blocks move to the emptier devices in the background. The rebuild goes
+    /// first, and the setting rebuild-share throttles both. No move lowers the redundancy. A stop
+    /// lasts until the next start, also across restarts. With munge, only administrators may start
+    /// or stop it.
+    ///
+    /// Exit status: 0 on success or, with --wait, if the use is as even as placement allows; 3 if
+    /// nothing has progressed for --timeout (at least 15 s), or --wait finds rebalancing stopped; 1
+    /// if the request is refused or no server is reachable.
+    Rebalance(super::rebalance::Rebalance),
     /// Move all blocks, metadata replicas and the Raft vote off a node.
     ///
     /// The node keeps serving, and each copy is removed only after its replacement is durable. The

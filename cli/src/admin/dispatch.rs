@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use super::arguments::{AdminCommand, Bbadm, ClusterCommand};
 use super::{
     auto_prestage, availability, data, device, drain, eject, flush, join, lost, observe, quota,
-    restore_quorum, scrub, settings, status, top, unmap,
+    rebalance, restore_quorum, scrub, settings, status, top, unmap,
 };
 use crate::documents;
 
@@ -38,6 +38,11 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
         AdminCommand::Cluster { command: ClusterCommand::Drain(what) } => {
             observe(connection, async |rt, observer, connection| {
                 drain::run(rt, observer, connection, what).await
+            })
+        }
+        AdminCommand::Cluster { command: ClusterCommand::Rebalance(what) } => {
+            observe(connection, async |rt, observer, connection| {
+                rebalance::run(rt, observer, connection, what).await
             })
         }
         AdminCommand::Cluster { command: ClusterCommand::RestoreQuorum(what) } => {

@@ -11,6 +11,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::node_name::{describe, resolve};
+use super::rebuild_space::RebuildSpace;
 use super::rebuild_wait::{self, Goal};
 use super::{POLL_TIMEOUT, confirm, report_unreachable};
 use crate::connection::Connection;
@@ -80,9 +81,12 @@ async fn eject(
     } else {
         ask(true).await?
     };
-    let mut epoch = preview.epoch;
+    let (mut epoch, mut space) = (preview.epoch, RebuildSpace::default());
     if !preview.ejected {
-        let text = preview_text(&view.map, node, &preview);
+        if preview.risk.bytes > 0 {
+            space = RebuildSpace::query(observer, view, node, preview.risk.bytes).await;
+        }
+        let text = preview_text(&view.map, node, &preview) + &space.text();
         // The preview belongs to the question, so it must be visible even if the output is not.
         if !what.yes && (as_json || std::io::stdin().is_terminal()) {
             let _ = write!(std::io::stderr(), "{text}");
@@ -114,6 +118,8 @@ async fn eject(
             "unplaceable_groups": risk.unplaceable_groups,
             "lost_partitions": preview.last_replicas,
             "unknown_partitions": preview.unknown_partitions,
+            "shortfall_bytes": space.shortfall_bytes,
+            "fills_buffer": space.fills_buffer,
         })
         .to_string()
     } else if preview.ejected {

@@ -44,6 +44,7 @@ pub fn object(health: &Health<'_>) -> Value {
             "unplaceable": health.rebuild.counts.unplaceable_groups,
         },
         "rebuild": health.rebuild.json(),
+        "rebalance": health.rebalance.as_ref().map(bb_health::rebalance::object),
         "bytes": counts(&health.bytes),
         "engine": bb_health::engine::object(health),
         "scrub": super::scrub_output::ScrubState::of(health).json(),

@@ -18,6 +18,8 @@ mod json;
 pub mod lost;
 mod node_name;
 pub mod quota;
+pub mod rebalance;
+mod rebuild_space;
 mod rebuild_wait;
 pub mod restore_quorum;
 pub mod scrub;

@@ -85,6 +85,7 @@ async fn show(
 ) -> u8 {
     let mut health = health(view);
     health.connections = observer.connections(view, POLL_TIMEOUT).await;
+    health.rebalance = observer.rebalance_status(&view.map, POLL_TIMEOUT).await;
     let text = if connection.json {
         format!("{}\n", json::object(&health))
     } else {

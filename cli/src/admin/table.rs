@@ -104,6 +104,9 @@ fn heading(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
         writeln!(out, "slices   {}", slices(map))?;
     }
     writeln!(out, "rebuild  {}", health.rebuild.text())?;
+    if let Some(status) = &health.rebalance {
+        writeln!(out, "balance  {}", bb_health::rebalance::text(status))?;
+    }
     out.push_str(&super::scrub_output::ScrubState::of(health).text());
     let of = &health.bytes;
     writeln!(

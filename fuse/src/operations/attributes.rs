@@ -99,7 +99,7 @@ impl Call {
     }
 
     pub async fn statfs(self) -> Result<Space, Errno> {
-        self.worker.own_client_for(&self.caller).statvfs(b"/").await.map_err(errno)
+        self.worker.own_client_for(&self.caller).writable_space().await.map_err(errno)
     }
 
     /// The names of a node's extended attributes, if they came with its current attributes.

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | put | verify, allocate, write data and log record in parallel, flush, acknowledge | `put` |
 //! | get | look up, pin, read whole chunks | `get`, `read_coalescing` |
-//! | rebuild | read the other members, decode, put or rewrite | `rebuild` |
+//! | rebuild | read the other members, decode, put or rewrite | `rebuild`, `rebalance` |
 //! | free | log, wait for durability and for readers, release the space | `free` |
 //! | verify | read, compare with the checksums, report a corrupt block | `verify`, `corruption` |
 //!
@@ -41,6 +41,7 @@ mod prefill;
 mod put;
 mod read_coalescing;
 mod read_retries;
+mod rebalance;
 mod rebuild;
 mod record;
 mod recovery;
@@ -69,6 +70,7 @@ use crate::unmap::Unmapper;
 pub use allocator::CHUNK_BYTES;
 pub use budget::TableCost;
 pub use error::{OpenError, ReplayFault};
+pub(crate) use rebalance::StoredBlock;
 pub use record::{DEVICE_PAGE, kind_name};
 pub use recovery::{Recovery, RecoveryProgress, RecoveryReport};
 pub(crate) use status::{device_health, device_traffic};

@@ -1,5 +1,6 @@
 //! The spare's part of a rebuild: it obtains a block from the other members, and stores it.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -28,6 +29,8 @@ pub(super) struct Rebuilder {
     io: PgIo,
     budget: Semaphore,
     budget_bytes: u64,
+    /// The blocks that rebalancing is copying to this device.
+    pub(super) arriving_bytes: Cell<u64>,
 }
 
 impl Rebuilder {
@@ -42,6 +45,7 @@ impl Rebuilder {
             io: PgIo::new(rt, pool, caller, env.shared.clone(), limits),
             budget: Semaphore::new(budget_bytes),
             budget_bytes,
+            arriving_bytes: Cell::new(0),
         }
     }
 }
@@ -89,6 +93,8 @@ impl BlockStore {
         let layout = BlockLayout::of(&descriptor.body).map_err(|error| invalid(&error))?;
         let layout = layout.ok_or_else(|| invalid(&"the group has no blocks"))?.pg_layout;
         let index = u8::try_from(request.index).map_err(|error| invalid(&error))?;
+        let admit = |limit| self.admit_move(layout.block_bytes() as u64, limit);
+        let _arrival = request.used_bytes_max.map(admit).transpose()?;
         let buffers = self.buffers(layout.geometry.data() + 1, layout.block_bytes());
         let buffers = self.env.rt.timeout(self.config.wait_max, buffers).await;
         let (buffers, _permit) = buffers.map_err(|_| busy("no buffers are free for a rebuild"))?;

@@ -234,7 +234,13 @@ impl Membership {
             membership: membership_digest(&judged.map),
             abandon_partitions: mode == EjectMode::Forced,
         };
-        let command = Command::in_term(Change::Eject(ejection), term).encode_command();
+        let cause = match mode {
+            EjectMode::Automatic => "the node stayed down, or cannot return",
+            EjectMode::Requested => "requested by an administrator",
+            EjectMode::Forced => "forced by an administrator",
+        };
+        let command =
+            Command::in_term(Change::Eject(ejection), term).because(cause).encode_command();
         let executed = match Self::propose_as_leader(voter, command).await {
             Ok(executed) => executed,
             // The command is idempotent, so the next leader can finish the request.

@@ -50,6 +50,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_commitlog::LogError;
+use bb_proto::rebalance::RebalanceStatus;
 use bb_proto::{DeviceId, PgId};
 
 use crate::bfs::BfsError;
@@ -60,6 +61,7 @@ use crate::lost::LostService;
 use crate::membership::{Membership, VoterError};
 use crate::namespace::SessionService;
 use crate::partition::{Partition, PartitionHost};
+use crate::rebalance::Rebalancer;
 use crate::residency::ResidencyService;
 use crate::scrub::Scrubber;
 use crate::shard_id::ShardId;
@@ -160,6 +162,7 @@ pub struct Shard {
     residency: Rc<ResidencyService>,
     stranded: Rc<StrandedService>,
     scrubber: Rc<Scrubber>,
+    rebalancer: Rc<Rebalancer>,
     lost: Rc<LostService>,
     metadata_bytes_max: u64,
     /// The budget of the whole node's block tables.
@@ -207,6 +210,11 @@ impl Shard {
     /// The requests served so far.
     pub(crate) fn request_stats(&self) -> request_stats::RequestStats {
         self.requests.borrow().clone()
+    }
+
+    /// The state of the cluster's rebalance, if this shard knows it.
+    pub fn rebalance_status(&self) -> Option<RebalanceStatus> {
+        self.rebalancer.status()
     }
 
     /// The shard's scrubber.

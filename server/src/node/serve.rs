@@ -127,6 +127,9 @@ impl Shard {
             Handler::Restore => {
                 boxed(|| self.membership().handle_restore(&*self.ctx.bfs, request)).await
             }
+            Handler::Rebalance => {
+                boxed(|| self.rebalancer.handle(&request, self.stores.values())).await
+            }
             Handler::Scrub => self.scrubber.handle(&request),
             Handler::Sessions => match kind {
                 Kind::SessionOpen => boxed(|| self.sessions.open(&request)).await,

@@ -36,6 +36,7 @@ use crate::membership::{Membership, MembershipInit};
 use crate::namespace::{FindPartition, NamespaceService, SessionService, WriteThrough};
 use crate::partition::replication::journal::Journal;
 use crate::partition::{HostConfig, OnServe, PartitionHost, background};
+use crate::rebalance::Rebalancer;
 use crate::residency::ResidencyService;
 use crate::scrub::Scrubber;
 use crate::shard_id::ShardId;
@@ -196,6 +197,7 @@ impl Shard {
         let on_serve = on_serve(&namespace, &files, &sessions, &residency);
         partitions.attach_membership(links.clone(), on_serve);
         Rc::new(Self {
+            rebalancer: Rebalancer::new((&ctx).into(), partitions.clone()),
             scrubber: Scrubber::new((&ctx).into(), partitions.clone()),
             lost: LostService::new((&ctx).into(), files.clone(), partitions.clone(), links.clone()),
             ctx,
@@ -240,6 +242,7 @@ impl Shard {
         rt.spawn(self.clone().watch_devices());
         rt.spawn(background::run(Rc::downgrade(&self.partitions)));
         self.partitions.start_rebuild();
+        self.rebalancer.start();
         let served = self.partitions.clone();
         rt.spawn(self.sessions.clone().expire(move || served.partitions().collect()));
         self.residency.start();

@@ -2,6 +2,7 @@
 //! These are pure functions; [`super::rebuild`] acts on them.
 
 use bb_cluster::{Candidate, ClusterMap, DeviceState, candidates};
+use bb_mutants::Mutant;
 use bb_proto::{DeviceId, Member, NodeId, PgBody, PgDescriptor, Tick};
 
 /// Whether a group has more failed or corrupt members than parity blocks. `corrupt` is a bitmap.
@@ -58,12 +59,14 @@ pub enum Reason {
     Draining,
     /// Its node holds another block of the group.
     Colocated,
+    /// Its device is fuller than others. Only a request of that device gives this reason.
+    Rebalance,
 }
 
 impl Reason {
     /// Whether the block is intact and available, so that a copy suffices.
     pub const fn is_move(self) -> bool {
-        matches!(self, Self::Draining | Self::Colocated)
+        matches!(self, Self::Draining | Self::Colocated | Self::Rebalance)
     }
 }
 
@@ -227,17 +230,33 @@ impl Group<'_> {
     /// The suitable devices for a block, other than its member, each with the number of the group's
     /// other blocks on its node. A move never lowers the redundancy.
     pub fn spares(&self, need: Need) -> impl Iterator<Item = (Candidate, usize)> + '_ {
+        self.spares_among(need, &self.devices.spares)
+    }
+
+    /// Whether `device` is one of [`Self::spares`].
+    pub fn is_spare(&self, need: Need, device: DeviceId) -> bool {
+        let all = &self.devices.spares;
+        let at = all.binary_search_by_key(&device, |spare| spare.device);
+        at.is_ok_and(|at| self.spares_among(need, &all[at..=at]).next().is_some())
+    }
+
+    fn spares_among<'s>(
+        &'s self,
+        need: Need,
+        all: &'s [Candidate],
+    ) -> impl Iterator<Item = (Candidate, usize)> + 's {
         let index = usize::from(need.index);
         let now = self.others_on(self.members[index].node, index);
         let limit = match need.reason {
             Reason::Corrupt | Reason::Failed => usize::MAX,
-            Reason::Draining if self.parity == 0 => usize::MAX,
-            Reason::Draining => now + 1,
+            Reason::Rebalance if Mutant::RebalanceIgnoresNodes.is_active() => usize::MAX,
+            Reason::Draining | Reason::Rebalance if self.parity == 0 => usize::MAX,
+            Reason::Draining | Reason::Rebalance => now + 1,
             Reason::Overdue => 1,
             Reason::Colocated => now,
         };
         let is_member = |id| self.members.iter().any(|member| member.id == id);
-        let others = self.devices.spares.iter().filter(move |spare| !is_member(spare.device));
+        let others = all.iter().filter(move |spare| !is_member(spare.device));
         let counted = others.map(move |spare| (*spare, self.others_on(spare.node, index)));
         counted.filter(move |(_, count)| *count < limit)
     }

@@ -22,7 +22,9 @@ fn df_and_purge_account_for_dirty_and_clean_data() {
     let [size, used, free] =
         ["capacity_bytes", "used_bytes", "free_bytes"].map(|key| figure("buffer", key));
     assert!((200 << 20..=256 << 20).contains(&size) && used >= 9 << 20, "{df}");
-    assert_eq!((used + free, figure("usable", "free_bytes")), (size, free / 3 * 2), "{df}");
+    assert_eq!(used + free, size, "{df}");
+    // The reserves are not for clients.
+    assert!((free / 2..free / 3 * 2).contains(&figure("usable", "free_bytes")), "{df}");
     let backing = rustix::fs::statvfs(cluster.bfs()).expect("statvfs");
     assert_eq!(figure("backing", "capacity_bytes"), backing.f_blocks * backing.f_frsize);
     let text = cluster.bbctl_ok(&["df"]);

@@ -15,7 +15,8 @@ use bb_proto::kind::Scope;
 use bb_proto::lost::LostList;
 use bb_proto::meta::{Done, decode, encode};
 use bb_proto::quota::GroupUsageReply;
-use bb_proto::rebuild::RiskReply;
+use bb_proto::rebalance::RebalanceReport;
+use bb_proto::rebuild::{RebuildDemand, RiskReply};
 use bb_proto::{Code, DeviceId, Failure, Kind, PartitionId, Writer};
 use bb_runtime::{Rt, boxed};
 use bb_transport::relay::{HostEnd, Relay, RelayEnd, RelayHost};
@@ -133,6 +134,8 @@ impl Router {
         match request.header.kind {
             Kind::RemovalQuery => boxed(|| self.all(request, merge::removals)),
             Kind::Risk => boxed(|| self.all(request, |all: Vec<_>| RiskReply::sum(all))),
+            Kind::RebuildDemand => boxed(|| self.all(request, RebuildDemand::sum)),
+            Kind::RebalancePoll => boxed(|| self.all(request, RebalanceReport::sum)),
             Kind::Accounting => boxed(|| self.all(request, crate::accounting::merge)),
             Kind::GroupUsage => boxed(|| self.all(request, GroupUsageReply::sum)),
             Kind::Flush => boxed(|| self.all(request, merge::flush)),

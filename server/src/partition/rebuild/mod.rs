@@ -7,11 +7,13 @@
 //! | `queue` | walks the groups in order of urgency |
 //! | `throttle` | keeps the work within the node's limits |
 //! | `replace` | replaces one block |
+//! | `relocate` | moves one block for rebalancing |
 //! | `notify` | tells participants and former members about replacements |
 //! | `serve` | corruption reports, stub updates and risk queries |
 
 mod notify;
 mod queue;
+mod relocate;
 mod replace;
 mod serve;
 mod survey;
@@ -26,6 +28,7 @@ use bb_runtime::sync::Notify;
 
 use super::PartitionHost;
 pub use survey::DegradedCounts;
+pub(crate) use throttle::Batch;
 
 /// The rebuild state of a partition host. It is all in memory, and follows from the replicated
 /// state after a restart or failover.

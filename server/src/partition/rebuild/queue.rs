@@ -121,6 +121,7 @@ pub(super) async fn run(host: Weak<PartitionHost>, rt: Rt) {
                 tracing::info!(blocks, "no block is left to rebuild");
             }
             host.rebuild.progress.borrow_mut().windows = None;
+            host.rebuild.progress.borrow_mut().no_space_blocks = 0;
             drop(host);
             surveyed.await;
             continue;
@@ -148,6 +149,12 @@ pub(super) async fn run(host: Weak<PartitionHost>, rt: Rt) {
 }
 
 impl PartitionHost {
+    /// Whether the rebuild has work, apart from the blocks that wait for space.
+    pub(crate) fn is_rebuilding(&self) -> bool {
+        let queued: u64 = self.rebuild.survey.borrow().queued.iter().sum();
+        queued > self.rebuild.progress.borrow().no_space_blocks
+    }
+
     async fn pass(&self) -> Pass {
         let mut pass = Pass::default();
         for urgency in 0..URGENCIES {
@@ -204,9 +211,8 @@ impl PartitionHost {
     /// that the batches take `rebuild_percent` of the time.
     async fn run_batch(&self, waiting: &mut Vec<(Rc<Partition>, PgId)>, pass: &mut Pass) {
         let (rt, shared) = (&self.env.rt, &self.env.shared);
-        let is_busy = self.rebuild.progress.borrow().busy || shared.has_clients(rt.now());
-        let percent = if is_busy { shared.map().policy().rebuild_percent() } else { 100 };
-        let batch = Batch::begin(rt, shared.pacing(), percent).await;
+        let was_busy = self.rebuild.progress.borrow().busy;
+        let batch = Batch::begin_on(rt, shared, was_busy).await;
         let mut outcomes = batch
             .run(waiting, |(partition, pg)| async move { self.replace_next(&partition, pg).await });
         let mut saw_clients = false;

@@ -9,6 +9,7 @@ use bb_cluster::{
     Candidate, DeviceState, FailureDomain, Placement, PlacementRules, choose_members,
 };
 use bb_proto::meta::decode;
+use bb_proto::rebalance::MoveTarget;
 use bb_proto::rebuild::{RebuildBlock, RebuildBlockReply};
 use bb_proto::{Code, DeviceId, Failure, Kind, PgDescriptor, PgId, ServiceClass, Writer};
 use bb_runtime::Instant;
@@ -16,7 +17,7 @@ use bb_transport::CallError;
 
 use crate::partition::pg::mutation::PgMutation;
 use crate::partition::pg::repair::{BlockPlace, Repair, RepairMutation};
-use crate::partition::redundancy::{Devices, Need, Reason};
+use crate::partition::redundancy::{Devices, Group, Need, Reason};
 use crate::partition::{Mutation, Partition, PartitionHost};
 
 /// Devices that are tried for one block in one pass.
@@ -54,7 +55,7 @@ pub(super) struct Spares {
 }
 
 /// One group's next block.
-struct Task<'a> {
+pub(super) struct Task<'a> {
     partition: &'a Rc<Partition>,
     tenure: Option<u64>,
     descriptor: PgDescriptor,
@@ -62,6 +63,8 @@ struct Task<'a> {
     need: Need,
     member: DeviceId,
     bytes: u64,
+    /// For [`Reason::Rebalance`], the devices to try.
+    targets: Vec<MoveTarget>,
 }
 
 impl PartitionHost {
@@ -78,18 +81,25 @@ impl PartitionHost {
     /// Replaces the most urgent block of a group.
     pub(super) async fn replace_next(&self, partition: &Rc<Partition>, pg: PgId) -> Outcome {
         let devices = self.devices();
-        let Some(task) = next_task(&devices, partition, pg) else { return Outcome::Unneeded };
+        let next = |group: &Group<'_>| group.assess().next.or_else(|| group.doubtful_loss());
+        let Some(task) = Task::of(&devices, partition, pg, next) else { return Outcome::Unneeded };
+        self.run_task(&devices, &task).await
+    }
+
+    /// Tries a few spares, unless another task is working on the group.
+    pub(super) async fn run_task(&self, devices: &Devices, task: &Task<'_>) -> Outcome {
+        let (partition, pg) = (task.partition, task.descriptor.pg);
         if !self.rebuild.spares.borrow_mut().groups.insert((pg, task.tenure)) {
             return Outcome::Unneeded;
         }
         let mut tried = Vec::new();
         let mut outcome = Outcome::NoSpace;
         while tried.len() < ATTEMPTS
-            && let Some(spare) = self.choose_spare(&devices, &task, &tried)
+            && let Some(spare) = self.choose_spare(devices, task, &tried)
         {
             tried.push(spare);
             *self.rebuild.spares.borrow_mut().in_flight.entry(spare).or_default() += 1;
-            let result = self.replace(&task, spare).await;
+            let result = self.replace(task, spare).await;
             self.rebuild.spares.borrow_mut().in_flight.entry(spare).and_modify(|count| *count -= 1);
             let failure = match result {
                 Ok(replaced) => {
@@ -102,7 +112,10 @@ impl PartitionHost {
             let (spares, until) =
                 (&mut *self.rebuild.spares.borrow_mut(), self.env.rt.now() + AVOID_FOR);
             if failure.kind() == Code::NoSpace {
-                spares.full.insert((spare, task.need.reason.is_move()), until);
+                // A target of rebalancing refuses blocks long before it is full.
+                if task.need.reason != Reason::Rebalance {
+                    spares.full.insert((spare, task.need.reason.is_move()), until);
+                }
                 continue;
             }
             outcome = Outcome::Failed;
@@ -135,18 +148,25 @@ impl PartitionHost {
         }
         let (spares, now) = (self.rebuild.spares.borrow(), self.env.rt.now());
         let is_recent = |until: Option<&Instant>| until.is_some_and(|until| now < *until);
+        if task.need.reason == Reason::Rebalance {
+            let mut targets = task.targets.iter().map(|target| DeviceId(target.device));
+            return targets
+                .find(|id| !tried.contains(id) && !is_recent(spares.unresponsive.get(id)));
+        }
         let is_open = |(spare, _): &(Candidate, usize)| {
             !tried.contains(&spare.device)
                 && !is_recent(spares.full.get(&(spare.device, task.need.reason.is_move())))
         };
         let group = devices.group(&task.descriptor, task.repair.corrupt)?;
-        let map = self.env.shared.map();
+        let (map, annex) = (self.env.shared.map(), self.env.shared.annex());
         let rank = |(spare, count): &(Candidate, usize)| {
             (*count, map.slice_of(spare.device) != map.slice_of(task.member))
         };
         let first = group.spares(task.need).filter(is_open).map(|spare| rank(&spare)).min()?;
         let with_load = |(spare, _): (Candidate, usize)| {
-            let avoided = u32::from(is_recent(spares.unresponsive.get(&spare.device)));
+            let avoided = u32::from(
+                is_recent(spares.unresponsive.get(&spare.device)) || annex.is_impaired(spare.node),
+            );
             let in_flight = spares.in_flight.get(&spare.device).copied().unwrap_or(0);
             Candidate { load: in_flight + avoided * LOAD_AVOIDED, ..spare }
         };
@@ -177,7 +197,19 @@ impl PartitionHost {
             self.log_corrupt(task.partition, pg, place, false).await?;
         }
         let Some(crc) = reply.crc else { return Ok(Outcome::Failed) };
-        let former = self.env.shared.map().device(task.member).map(|entry| entry.state);
+        let map = self.env.shared.map();
+        let is_up = map.device(device).is_some_and(|entry| {
+            entry.state() == DeviceState::Active
+                && map.is_active(entry.node)
+                && !map.is_draining(entry)
+        });
+        // A move must not trade an intact block for one on a device that is leaving.
+        if task.need.reason.is_move() && !is_up {
+            return Err(Failure::new(Code::Busy, "the spare has become unavailable"));
+        }
+        // The risk query of an ejection waits for this replacement as for a commit.
+        let _in_flight = self.commits.enter(map.epoch);
+        let former = map.device(task.member).map(|entry| entry.state);
         let retire = former != Some(DeviceState::Failed.into());
         log(RepairMutation::Replace { pg, spare, crc, retire }).await?;
         if task.partition.state().pgs.member(pg, index) != Some(device) {
@@ -200,11 +232,13 @@ impl PartitionHost {
         let (address, fence) = owner.ok_or_else(|| busy("the device is not in the map".into()))?;
         let mut descriptor = Writer::default();
         task.descriptor.encode(&mut descriptor);
+        let target = task.targets.iter().find(|target| target.device == device.0);
         let request = RebuildBlock {
             descriptor: descriptor.finish(),
             index: task.need.index.into(),
             corrupt: task.repair.corrupt,
             wrong_parity: task.repair.wrong_parity & 1 << task.need.index != 0,
+            used_bytes_max: target.map(|target| target.used_bytes_max),
         };
         let (kind, class) = (Kind::RebuildBlock, ServiceClass::Background);
         match self.call(&address, kind, class, (device.0, fence), &request).await {
@@ -215,19 +249,33 @@ impl PartitionHost {
     }
 }
 
-fn next_task<'a>(devices: &Devices, partition: &'a Rc<Partition>, id: PgId) -> Option<Task<'a>> {
-    let state = partition.state();
-    let pg = state.pgs.find_at_home(id).filter(|pg| pg.is_live_at_home() && partition.serves())?;
-    let repair = state.pgs.repair(id).cloned().unwrap_or_default();
-    let group = devices.group(&pg.descriptor, repair.corrupt)?;
-    let need = group.assess().next.or_else(|| group.doubtful_loss())?;
-    Some(Task {
-        partition,
-        tenure: partition.tenure(),
-        descriptor: pg.descriptor.clone(),
-        repair,
-        need,
-        member: state.pgs.member(id, need.index)?,
-        bytes: pg.block_bytes(),
-    })
+impl<'a> Task<'a> {
+    /// The task for the block that `choose` selects, if the group is alive.
+    pub(super) fn of(
+        devices: &Devices,
+        partition: &'a Rc<Partition>,
+        id: PgId,
+        choose: impl FnOnce(&Group<'_>) -> Option<Need>,
+    ) -> Option<Self> {
+        let state = partition.state();
+        let pg =
+            state.pgs.find_at_home(id).filter(|pg| pg.is_live_at_home() && partition.serves())?;
+        let repair = state.pgs.repair(id).cloned().unwrap_or_default();
+        let group = devices.group(&pg.descriptor, repair.corrupt)?;
+        let need = choose(&group)?;
+        Some(Self {
+            partition,
+            tenure: partition.tenure(),
+            descriptor: pg.descriptor.clone(),
+            repair,
+            need,
+            member: state.pgs.member(id, need.index)?,
+            bytes: pg.block_bytes(),
+            targets: Vec::new(),
+        })
+    }
+
+    pub(super) fn with_targets(self, targets: Vec<MoveTarget>) -> Self {
+        Self { targets, ..self }
+    }
 }

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_proto::meta::{Done, PgList, PgStatus, PgStatusReply, decode, encode};
-use bb_proto::rebuild::{ReportCorrupt, Risk, RiskReply};
+use bb_proto::rebuild::{RebuildDemand, ReportCorrupt, Risk, RiskReply};
 use bb_proto::{Code, DeviceId, Failure, Kind, PgDescriptor, PgId, Reader, ServiceClass};
 use bb_transport::{Incoming, Response};
 
@@ -98,6 +98,30 @@ impl PartitionHost {
             Self::log_repair(partition, tenure, RepairMutation::Stubs(changed)).await?;
         }
         Ok(reply)
+    }
+
+    /// Sums the space that the loss of some devices would take on the others.
+    pub(crate) async fn rebuild_demand(&self, risk: &Risk) -> RebuildDemand {
+        let mut lost: Vec<DeviceId> = risk.devices.iter().copied().map(DeviceId).collect();
+        lost.sort_unstable();
+        let (after, mut demand) = (self.devices().without(&lost), RebuildDemand::default());
+        for partition in self.partitions() {
+            self.scan(&partition, |pg, corrupt| {
+                let members = pg.descriptor.members();
+                if !members.iter().any(|member| lost.binary_search(&member.device).is_ok()) {
+                    return;
+                }
+                let Some(group) = after.group(&pg.descriptor, corrupt) else { return };
+                let bytes = u64::from(group.assess().pending) * pg.block_bytes();
+                demand.bytes += bytes;
+                for member in members {
+                    *demand.excluded_bytes.entry(member.device.0).or_default() += bytes;
+                }
+            })
+            .await;
+            self.env.rt.yield_to_io().await;
+        }
+        demand
     }
 
     /// Counts what the loss of some devices would mean for the groups whose home this node serves.

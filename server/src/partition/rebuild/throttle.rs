@@ -1,4 +1,4 @@
-//! Keeps the rebuilds of all shards within the limits of their node.
+//! Keeps the rebuilds and the rebalancing of all shards within the limits of their node.
 
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use bb_runtime::limiter::{DutyCycle, Slot};
 use bb_runtime::{Instant, Rt};
 use futures_util::stream::{self, Stream, StreamExt};
 
+use crate::context::Shared;
 use crate::pacing::{Limit, Pacing, REBUILDS_MAX};
 
 /// Blocks between two checks for clients, while there are none.
@@ -15,7 +16,7 @@ const BATCH_BUSY: usize = 4;
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The permission to rebuild some blocks.
-pub(super) struct Batch<'a> {
+pub(crate) struct Batch<'a> {
     rt: &'a Rt,
     pacing: &'a Pacing,
     throttle: Option<(DutyCycle, Slot)>,
@@ -23,8 +24,16 @@ pub(super) struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
+    /// Waits until a batch may start. It is throttled if clients use this node, or if `saw_clients`
+    /// says that they used a spare of the last batch.
+    pub(crate) async fn begin_on(rt: &'a Rt, shared: &'a Shared, saw_clients: bool) -> Self {
+        let is_busy = saw_clients || shared.has_clients(rt.now());
+        let percent = if is_busy { shared.map().policy().rebuild_percent() } else { 100 };
+        Self::begin(rt, shared.pacing(), percent).await
+    }
+
     /// Waits until a batch may start, if rebuilds may take `percent` of the node's time.
-    pub(super) async fn begin(rt: &'a Rt, pacing: &'a Pacing, percent: u32) -> Self {
+    async fn begin(rt: &'a Rt, pacing: &'a Pacing, percent: u32) -> Self {
         let mut throttle = None;
         if percent < 100 {
             let cycle = DutyCycle { percent, pause_max: PAUSE_MAX };
@@ -33,14 +42,18 @@ impl<'a> Batch<'a> {
         Self { rt, pacing, throttle, began: rt.now() }
     }
 
+    /// The number of blocks that the batch may have.
+    pub(crate) const fn size(&self) -> usize {
+        if self.throttle.is_some() { BATCH_BUSY } else { BATCH_IDLE }
+    }
+
     /// Takes the batch's blocks from `waiting`, and runs `rebuild` on each.
-    pub(super) fn run<T, F: Future>(
+    pub(crate) fn run<T, F: Future>(
         &self,
         waiting: &mut Vec<T>,
         rebuild: impl Fn(T) -> F,
     ) -> impl Stream<Item = F::Output> + Unpin {
-        let len = if self.throttle.is_some() { BATCH_BUSY } else { BATCH_IDLE };
-        let blocks: Vec<T> = waiting.drain(..len.min(waiting.len())).collect();
+        let blocks: Vec<T> = waiting.drain(..self.size().min(waiting.len())).collect();
         let in_slot = move |work: F| async move {
             let _slot = self.pacing.rebuilds.acquire(self.rt).await;
             work.await
@@ -49,7 +62,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Pauses after a throttled batch.
-    pub(super) async fn pause(&self) {
+    pub(crate) async fn pause(&self) {
         if let Some((cycle, _turn)) = &self.throttle {
             let until = cycle.resume_at(self.began, self.rt.now());
             self.pacing.meter(Limit::Rebuild).wait_until(self.rt, until).await;
