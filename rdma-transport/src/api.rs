@@ -168,6 +168,17 @@ pub trait Caller {
         None
     }
 
+    /// The peers that have left a call without a reply since the last sample, or whose connection
+    /// has been silent for several samples. Call it a few times per second.
+    fn sample_unresponsive(&self) -> Vec<Address> {
+        Vec::new()
+    }
+
+    /// A test of the network path to `to`. `None` if this caller has no network.
+    fn link_probe(&self, _to: &Address) -> Option<crate::LinkProbe> {
+        None
+    }
+
     /// Why the latest attempt to connect to `to` failed, such as "Connection refused". `None` if it
     /// succeeded, or if none has ended yet.
     fn connect_error(&self, _to: &Address) -> Option<String> {

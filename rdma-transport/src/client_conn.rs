@@ -14,10 +14,13 @@ use futures_channel::oneshot;
 use crate::api::CLOSE_NOTICE;
 use crate::client::ClientConfig;
 use crate::handshake::Negotiated;
-use crate::link::{Frame, Link, LinkError, LinkRecv, next_head};
+use crate::link::{Frame, Lane, Link, LinkError, LinkRecv, next_head};
 use crate::outbox::Outbox;
 use crate::server_conn::load_report_of;
 use crate::{CallError, CallReply};
+
+/// Longer than any failover, so that a slow server's pings do not end as overdue requests.
+const PING_DEADLINE: Duration = Duration::from_secs(30);
 
 type Outcome = Result<CallReply, CallError>;
 
@@ -73,6 +76,8 @@ pub(crate) struct Conn {
     overdue: Notify,
     /// Replies received so far.
     replies: Cell<u64>,
+    /// The replies at the last sample, and the result of that sample.
+    silence: Cell<(u64, u32)>,
     /// Notified when an idle connection gets a request, or the connection ends.
     busy: Notify,
     remote: Rc<str>,
@@ -105,6 +110,7 @@ impl Conn {
             opened: rt.now(),
             overdue: Notify::new(),
             replies: Cell::new(0),
+            silence: Cell::default(),
             busy: Notify::new(),
             remote,
             version: agreed.version,
@@ -161,6 +167,23 @@ impl Conn {
     /// Replies received so far.
     pub(crate) fn replies(&self) -> u64 {
         self.replies.get()
+    }
+
+    /// Counts the consecutive calls that found requests outstanding and no new reply.
+    pub(crate) fn sample_silence(&self) -> u32 {
+        let (replies, samples) = self.silence.get();
+        let is_silent = replies == self.replies() && !self.state.borrow().pending.is_empty();
+        let samples = if is_silent { samples.saturating_add(1) } else { 0 };
+        self.silence.set((self.replies(), samples));
+        samples
+    }
+
+    /// Sends a ping with a body of `bytes`, and returns whether the server has replied.
+    pub(crate) async fn ping(self: &Rc<Self>, lane: Lane, bytes: usize) -> bool {
+        let header = Header::request(Kind::Ping, lane.class());
+        let frame = Frame::new(header, vec![0; bytes], Vec::new()).expect("a ping fits a frame");
+        let call = self.send(frame, Vec::new(), None, self.rt.now() + PING_DEADLINE);
+        matches!(call.outcome(PING_DEADLINE).await, Ok(_) | Err(CallError::Refused(..)))
     }
 
     /// Waits until a request is outstanding. Returns false if the connection ended first.

@@ -7,6 +7,7 @@ use bb_proto::Failure;
 use bb_runtime::Instant;
 
 use super::Inner;
+use super::probe::LARGE_PING_BYTES;
 use super::routes::{Attempt, Connected, RouteSlot, Routes, SlotState};
 use crate::client_conn::Conn;
 use crate::handshake::{self, HandshakeError, Identity};
@@ -172,7 +173,16 @@ impl Inner {
             self.count(|stats| stats.attempts += 1);
             self.dial(slot, routes.lane).await
         };
-        let result = self.closed.or(dial).await.unwrap_or_else(|| Err(timed_out()));
+        let mut result = self.closed.or(dial).await.unwrap_or_else(|| Err(timed_out()));
+        // The handshake also succeeds on a rail that drops only large packets.
+        let must_verify = witness.is_some() && slot.state.borrow().silences > 0;
+        if must_verify
+            && let Ok((conn, _)) = &result
+            && !self.carries_large(conn, routes.lane).await
+        {
+            conn.close(&LinkError::Closed);
+            result = Err((NOT_CONNECTED, "large packets are lost".to_owned()));
+        }
         let mut state = slot.state.borrow_mut();
         state.attempt = None;
         (state.has_failed, state.limit_reached) = (result.is_err(), None);
@@ -195,6 +205,10 @@ impl Inner {
             }
             Err((error, why)) => {
                 self.back_off(&mut state);
+                // A caller that has dropped its call, such as a hedged read, sees no error.
+                if witness.is_none() {
+                    self.failed_peers.borrow_mut().insert(routes.peer.clone());
+                }
                 if error.is_connection_wait() {
                     if self.is_limited(&slot.route) {
                         state.retry_at =
@@ -220,6 +234,11 @@ impl Inner {
         }
     }
 
+    async fn carries_large(&self, conn: &Rc<Conn>, lane: Lane) -> bool {
+        let ping = conn.ping(lane, LARGE_PING_BYTES);
+        self.rt.timeout(self.config.connect_limit, ping).await.unwrap_or(false)
+    }
+
     fn back_off(&self, state: &mut SlotState) {
         self.count(|stats| stats.failures += 1);
         let doublings = state.failures.min(16);
@@ -235,7 +254,7 @@ impl Inner {
 
     /// Connects and runs the handshake. Returns the connection and the peer's cluster. An error
     /// includes its cause for the log.
-    async fn dial(
+    pub(super) async fn dial(
         &self,
         slot: &RouteSlot,
         lane: Lane,

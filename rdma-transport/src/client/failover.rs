@@ -8,19 +8,21 @@ use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use bb_proto::{Header, Kind};
 use bb_runtime::Rt;
 use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::Inner;
 use super::routes::{RouteSlot, Routes};
+use crate::Address;
 use crate::client_conn::Conn;
-use crate::link::{Frame, Lane, LinkError};
-use crate::{Address, CallError};
+use crate::link::{Lane, LinkError};
 
-/// Longer than any failover, so that a slow server's pings do not end as overdue requests.
-const PING_DEADLINE: Duration = Duration::from_secs(30);
+/// A rail that goes silent repeatedly rests for this long, and twice as long each further time.
+const REST_MIN: Duration = Duration::from_secs(4);
+const REST_DOUBLINGS_MAX: u32 = 6;
+/// A connection that has lasted this long clears its rail's history.
+const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 /// The probe interval. A failover takes three intervals. For control traffic, that must be well
 /// below the two seconds after which a node is suspected. A ping on the bulk lane queues behind
@@ -78,7 +80,7 @@ impl RailMonitor {
                 // A server that has just resumed replies to both pings at about the same time.
                 self.rt.sleep(interval).await;
             };
-            let (here, elsewhere) = (pin!(self.ping(&self.conn)), pin!(replied_elsewhere));
+            let (here, elsewhere) = (pin!(self.conn.ping(self.lane, 0)), pin!(replied_elsewhere));
             let first = select(here, elsewhere).await;
             if matches!(first, Either::Right(_)) && self.conn.replies() == replies {
                 self.abandon_rail();
@@ -92,13 +94,13 @@ impl RailMonitor {
             client.outages.began(&self.slot.route, "no reply", self.rt.now());
         }
         self.conn.close(&LinkError::Closed);
-    }
-
-    async fn ping(&self, conn: &Rc<Conn>) -> bool {
-        let header = Header::request(Kind::Ping, self.lane.class());
-        let frame = Frame::new(header, Vec::new(), Vec::new()).expect("an empty frame");
-        let call = conn.send(frame, Vec::new(), None, self.rt.now() + PING_DEADLINE);
-        matches!(call.outcome(PING_DEADLINE).await, Ok(_) | Err(CallError::Refused(..)))
+        let mut state = self.slot.state.borrow_mut();
+        let earlier = if self.conn.age() < STABLE_AFTER { state.silences } else { 0 };
+        state.silences = earlier.saturating_add(1);
+        if let Some(doublings) = earlier.checked_sub(1) {
+            state.retry_at =
+                self.rt.now() + REST_MIN * (1_u32 << doublings.min(REST_DOUBLINGS_MAX));
+        }
     }
 
     async fn other_route_replies(&self) -> bool {
@@ -116,7 +118,7 @@ impl RailMonitor {
                     changed.notified().await;
                 }
                 let Some(conn) = other.live() else { return false };
-                self.ping(&conn).await
+                conn.ping(self.lane, 0).await
             }
         };
         let probes: FuturesUnordered<_> = others.map(probe).collect();

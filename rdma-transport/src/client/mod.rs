@@ -3,11 +3,12 @@
 mod dial;
 mod failover;
 mod outages;
+mod probe;
 mod queue_pairs;
 mod routes;
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use crate::local::LocalService;
 use crate::log_limiter::LogLimiter;
 use crate::rails::{Interface, Route, RoutePolicy, moves_file_data};
 use crate::{Address, CallError, CallFuture, Caller, LoadReport, Outgoing, Role, Service};
+pub use probe::LinkProbe;
 use routes::Routes;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(3);
@@ -129,6 +131,8 @@ struct Inner {
     queue_pairs: queue_pairs::QueuePairs,
     /// Why the latest attempt to connect to a peer's main address failed.
     connect_errors: RefCell<BTreeMap<Address, String>>,
+    /// The peers that have left a call without a reply since the last sample.
+    failed_peers: RefCell<BTreeSet<Address>>,
     local: RefCell<Option<(Address, LocalService)>>,
     closed: Latch,
     /// At least one server has accepted this client, so local authentication is known to work.
@@ -159,6 +163,7 @@ impl Client {
                 outages: outages::Outages::default(),
                 queue_pairs: queue_pairs::QueuePairs::default(),
                 connect_errors: RefCell::default(),
+                failed_peers: RefCell::default(),
                 local: RefCell::default(),
                 closed: Latch::default(),
                 is_accepted: Cell::new(false),
@@ -224,7 +229,11 @@ impl Caller for Client {
                 inner.count(|stats| stats.local_calls += 1);
                 return local.call(request).await;
             }
-            inner.remote(to, request).await
+            let result = inner.remote(&to, request).await;
+            if matches!(result, Err(CallError::TimedOut | CallError::Disconnected { .. })) {
+                inner.failed_peers.borrow_mut().insert(to);
+            }
+            result
         })
     }
 
@@ -238,6 +247,14 @@ impl Caller for Client {
 
     fn write_peers_max(&self) -> Option<usize> {
         self.inner.is_rationed().then_some(self.inner.config.queue_pairs_max)
+    }
+
+    fn sample_unresponsive(&self) -> Vec<Address> {
+        self.inner.sample_unresponsive()
+    }
+
+    fn link_probe(&self, to: &Address) -> Option<LinkProbe> {
+        Some(LinkProbe::new(self.inner.clone(), to))
     }
 
     fn connect_error(&self, to: &Address) -> Option<String> {
@@ -321,8 +338,8 @@ impl Inner {
     }
 
     async fn remote(
-        self: Rc<Self>,
-        to: Address,
+        self: &Rc<Self>,
+        to: &Address,
         request: Outgoing,
     ) -> Result<crate::CallReply, CallError> {
         let deadline = self.rt.cached_now() + request.deadline;
@@ -340,7 +357,7 @@ impl Inner {
         let Some(frame) = Frame::new(header, request.body, request.payload) else {
             return Err(too_long());
         };
-        let routes = self.routes(&to, lane);
+        let routes = self.routes(to, lane);
         let is_data = moves_file_data(request.kind) && self.config.identity.role == Role::Client;
         let conn = match self.established(&routes, is_data) {
             Some(conn) => conn,

@@ -33,6 +33,8 @@ pub(super) struct SlotState {
     pub(super) failures: u32,
     /// Consecutive attempts that reached the server and timed out in the handshake.
     pub(super) slow_handshakes: u32,
+    /// Consecutive connections that were abandoned because they went silent.
+    pub(super) silences: u32,
     pub(super) not_before: Instant,
     /// Earliest next attempt while another route carries the requests.
     pub(super) retry_at: Instant,
