@@ -23,6 +23,9 @@ pub struct Annex {
     /// The nodes that are down, in the order in which they went down.
     #[prost(message, repeated, tag = "4")]
     pub outages: Vec<Outage>,
+    /// The broken links of which neither end can be excluded.
+    #[prost(message, repeated, tag = "10")]
+    pub unresolved_links: Vec<UnresolvedLink>,
 }
 
 /// Cluster settings. An unset field has its default, which the method of the same name returns.
@@ -33,7 +36,7 @@ pub struct AnnexSettings {
     pub rebalance: Option<bool>,
 }
 
-/// The part of an impaired node that does not work.
+/// The part of an impaired node that does not work, from the most to the least severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum ImpairmentCause {
@@ -72,6 +75,17 @@ pub struct Impairment {
     /// The evidence, for display. It may be empty.
     #[prost(string, tag = "8")]
     pub detail: String,
+}
+
+/// A broken link between two active nodes.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct UnresolvedLink {
+    /// The node with the lower number.
+    #[prost(uint32, tag = "1")]
+    pub node: u32,
+    /// The other node.
+    #[prost(uint32, tag = "2")]
+    pub peer: u32,
 }
 
 /// When and why a node went down.
@@ -115,6 +129,9 @@ pub struct Impairments {
     /// The new list, in any order.
     #[prost(message, repeated, tag = "2")]
     pub all: Vec<Impairment>,
+    /// Replaces [`Annex::unresolved_links`].
+    #[prost(message, repeated, tag = "3")]
+    pub unresolved_links: Vec<UnresolvedLink>,
 }
 
 impl ClusterMap {
@@ -146,6 +163,11 @@ impl Annex {
     /// Whether an impairment of `node` is in force.
     pub fn is_impaired(&self, node: u32) -> bool {
         self.impairment(node).is_some()
+    }
+
+    /// Whether `node` must stay down until its links work.
+    pub fn is_excluded(&self, node: u32) -> bool {
+        self.impairment(node).is_some_and(|impairment| impairment.cause() == ImpairmentCause::Link)
     }
 
     /// The outage of `node`, unless it is up or went down before the annex was enabled.

@@ -32,6 +32,7 @@ mod state;
 
 pub use annex::{
     Annex, AnnexChange, AnnexSettings, Impairment, ImpairmentCause, Impairments, Outage,
+    UnresolvedLink,
 };
 pub use command::AddDevice;
 pub use command::{AutoPrestage, SetSlice};

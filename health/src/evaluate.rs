@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bb_cluster::{
-    ClusterMap, DeviceEntry, DeviceState, FailureDomain, NodeEntry, NodeState, PartitionEntry,
-    Redundancy, StartProgress, candidates, layout_over, redundancy,
+    Annex, ClusterMap, DeviceEntry, DeviceState, FailureDomain, ImpairmentCause, NodeEntry,
+    NodeState, PartitionEntry, Redundancy, StartProgress, candidates, layout_over, redundancy,
 };
 use bb_proto::NodeId;
 use bb_proto::connections::ConnectionStatus;
@@ -60,6 +60,8 @@ pub struct NodeHealth<'a> {
     pub replicas: u32,
     /// Replicas that are being backfilled on the node, according to the map.
     pub backfilling: u32,
+    /// The cause of the node's impairment, after [`Health::add_annex`].
+    pub impairment: Option<ImpairmentCause>,
 }
 
 impl NodeHealth<'_> {
@@ -88,6 +90,8 @@ impl NodeHealth<'_> {
     pub fn state_text(&self) -> &'static str {
         match self.state() {
             "active" if self.entry.draining => "draining",
+            "active" if self.impairment.is_some() => "impaired",
+            "restarting" if self.impairment == Some(ImpairmentCause::Link) => "excluded",
             "down" | "unreachable" if self.starting().is_some() => "restarting",
             state => state,
         }
@@ -175,6 +179,8 @@ pub struct Health<'a> {
     pub connections: BTreeMap<u32, ConnectionStatus>,
     /// The state of the rebalance, which the caller adds too.
     pub rebalance: Option<RebalanceStatus>,
+    /// The annex of the map, after [`Health::add_annex`].
+    pub annex: Annex,
     /// The problems found, most severe first.
     pub problems: Vec<Problem>,
 }
@@ -225,6 +231,7 @@ pub fn evaluate<'a>(
         }),
         connections: BTreeMap::new(),
         rebalance: None,
+        annex: Annex::default(),
         problems: Vec::new(),
         nodes,
     };
@@ -259,6 +266,7 @@ fn node<'a>(
         entry,
         status: reply.as_ref().ok().copied(),
         error: reply.err().unwrap_or_default(),
+        impairment: None,
         primaries: count(&|partition| partition.primary == entry.id),
         replicas: count(&|partition| partition.replicas().any(|member| member == entry.id)),
         backfilling: count(&|partition| partition.filling.contains(&entry.id)),

@@ -26,6 +26,10 @@ pub enum Problem {
     RangesUnknown(u64),
     /// A node that is not serving. `error` is empty if the node replied or was not queried.
     NodeInactive { node: u32, state: &'static str, error: String },
+    /// The description of a node that runs but is partly broken.
+    NodeImpaired(String),
+    /// A broken link of which neither end can be excluded.
+    LinkBroken { node: u32, peer: u32 },
     /// A node cannot use the backing file system.
     Bfs { node: u32, error: String },
     /// A data device or commit log reports SMART warnings.
@@ -68,6 +72,7 @@ impl Problem {
             | Self::TooFewNodesForReplicas { .. }
             | Self::PartitionsAbandoned(_)
             | Self::NodeInactive { .. }
+            | Self::NodeImpaired(_)
             | Self::Bfs { .. }
             | Self::DevicesFailed(_)
             | Self::NodesRemoved(_)
@@ -83,6 +88,7 @@ impl Problem {
             | Self::PartitionsDown(_)
             | Self::RangesUnknown(_)
             | Self::PartitionsWaiting(_)
+            | Self::LinkBroken { .. }
             | Self::NoLeader
             | Self::GroupsUnreadable(_)
             | Self::GroupsLost(_)
@@ -118,6 +124,11 @@ impl Problem {
                 format!("node {node} is {state}")
             }
             Self::NodeInactive { node, state, error } => format!("node {node} is {state}: {error}"),
+            Self::NodeImpaired(text) => text.clone(),
+            Self::LinkBroken { node, peer } => format!(
+                "the link between nodes {node} and {peer} is broken, and the cluster can spare \
+                 neither; repair the link, and any other node that is down or impaired"
+            ),
             Self::Bfs { node, error } => format!("node {node}: backing file system: {error}"),
             Self::Smart { node, device, warnings } => {
                 format!("node {node}, {device}: SMART warning: {warnings}")
@@ -207,9 +218,12 @@ impl fmt::Display for Problem {
                 write!(f, "node {node} has no lease")
             }
             // These need no other wording than in JSON.
-            Self::NodeInactive { .. } | Self::Bfs { .. } | Self::Smart { .. } | Self::Counting => {
-                f.write_str(&self.json_value())
-            }
+            Self::NodeImpaired(_)
+            | Self::LinkBroken { .. }
+            | Self::NodeInactive { .. }
+            | Self::Bfs { .. }
+            | Self::Smart { .. }
+            | Self::Counting => f.write_str(&self.json_value()),
             Self::DevicesFailed(list) => {
                 write!(f, "the rebuild is unfinished; failed devices: {list}")
             }

@@ -17,6 +17,7 @@ pub fn write_obstacles(health: &Health<'_>, slice: Option<&str>) -> Vec<String> 
                 | Problem::PartitionsDown(_)
                 | Problem::PartitionsWaiting(_)
                 | Problem::NoLeader
+                | Problem::LinkBroken { .. }
                 | Problem::Bfs { .. }
                 | Problem::TooFewDevices { .. }
         )

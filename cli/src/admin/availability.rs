@@ -25,15 +25,23 @@ pub(super) async fn run(
     what: &HealthArgs,
 ) -> u8 {
     let Some(view) = first_view(rt, observer, connection).await else { return FAILED };
-    let health = super::health::health(&view);
+    let mut health = super::health::health(&view);
+    health.add_annex(super::health::annex(observer, &view).await);
+    let causes = health.impairment_messages();
+    let lines: String = causes.iter().flat_map(|cause| ["\n! ", cause.as_str()]).collect();
     let obstacles = bb_health::write_obstacles(&health, what.slice.as_deref());
     let (accepts, state) = (obstacles.is_empty(), health.state().name());
     let printed = if connection.json {
-        print_result(json!({ "accepts_writes": accepts, "state": state, "obstacles": obstacles }))
+        print_result(json!({
+            "accepts_writes": accepts, "state": state, "obstacles": obstacles, "causes": causes,
+        }))
     } else if accepts {
-        print_result(format_args!("the cluster accepts writes; its state is {state}"))
+        print_result(format_args!("the cluster accepts writes; its state is {state}{lines}"))
     } else {
-        print_result(format_args!("the cluster does not accept writes: {}", obstacles.join("; ")))
+        print_result(format_args!(
+            "the cluster does not accept writes: {}{lines}",
+            obstacles.join("; ")
+        ))
     };
     if accepts { printed } else { FAILED }
 }

@@ -1,7 +1,10 @@
 //! The health of a cluster, from one poll of an observer.
 
-use bb_client::{ClusterView, Error};
+use bb_client::{ClusterView, Error, Observer};
+use bb_cluster::Annex;
 pub use bb_health::{Health, HealthState, NodeHealth, Spread, spread_text};
+use bb_proto::Kind;
+use bb_proto::meta::{GetMap, GetMapReply};
 
 use crate::output::client_error;
 
@@ -17,6 +20,19 @@ pub fn health(view: &ClusterView) -> Health<'_> {
             error => client_error(error),
         })
     })
+}
+
+/// Fetches the annex from the node with the newest map. It is empty if that node does not reply.
+pub async fn annex(observer: &Observer, view: &ClusterView) -> Annex {
+    let replied = view
+        .reports
+        .iter()
+        .filter_map(|report| Some((report.status.as_ref().ok()?.epoch, &report.address)));
+    let Some((_, address)) = replied.max() else { return Annex::default() };
+    let request = GetMap { epoch: u64::MAX, deltas: false, annex_epoch: Some(0) };
+    let reply: Result<GetMapReply, _> =
+        observer.request(address, Kind::GetMap, &request, super::POLL_TIMEOUT).await;
+    reply.ok().and_then(|reply| Annex::decode_annex(&reply.annex).ok()).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ pub fn object(health: &Health<'_>) -> Value {
         "state": state_value(health.state()),
         "problems": problems,
         "warnings": warnings(health).iter().map(warning_object).collect::<Vec<_>>(),
+        "impairments": health.annex.impaired().map(impairment_object).collect::<Vec<_>>(),
         "epoch": map.epoch,
         "tick": health.tick,
         "data": map.data,
@@ -57,6 +58,14 @@ pub fn object(health: &Health<'_>) -> Value {
 fn block_table_bytes(status: &bb_proto::meta::NodeStatus) -> u64 {
     let both = status.shards.iter().map(|shard| shard.metadata_bytes).fold(0, u64::saturating_add);
     both.saturating_sub(status.metadata_bytes)
+}
+
+fn impairment_object(impairment: &bb_cluster::Impairment) -> Value {
+    json!({
+        "node": impairment.node, "cause": bb_health::impairments::cause_name(impairment.cause()),
+        "peer": (impairment.peer != 0).then_some(impairment.peer), "detail": impairment.detail,
+        "since_ms": impairment.since_ms, "relapses": impairment.relapses,
+    })
 }
 
 fn warning_object(warning: &Warning) -> Value {

@@ -84,6 +84,7 @@ async fn show(
     clear: &str,
 ) -> u8 {
     let mut health = health(view);
+    health.add_annex(super::health::annex(observer, view).await);
     health.connections = observer.connections(view, POLL_TIMEOUT).await;
     health.rebalance = observer.rebalance_status(&view.map, POLL_TIMEOUT).await;
     let text = if connection.json {

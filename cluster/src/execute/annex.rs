@@ -77,5 +77,6 @@ fn set_impairments(annex: &mut Annex, map: &ClusterMap, new: &Impairments) -> Re
         return Err("a node is listed twice".into());
     }
     annex.impairments = all;
+    annex.unresolved_links.clone_from(&new.unresolved_links);
     Ok(())
 }

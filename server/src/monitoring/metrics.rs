@@ -1,6 +1,7 @@
 //! The list of metrics. Their names, labels and units are part of the interface, and
 //! docs/reference/metrics.md lists them.
 
+use bb_cluster::ImpairmentCause;
 use bb_health::{Health, HealthState, text};
 use bb_nvme::DeviceStats;
 use bb_proto::connections::ConnectionStatus;
@@ -251,6 +252,10 @@ fn whole_cluster(out: &mut Families, health: &Health<'_>) {
         ("degraded", partitions.reduced.into()),
         ("down", partitions.down.into()),
     ]);
+    let causes = [ImpairmentCause::Link, ImpairmentCause::BackingFs, ImpairmentCause::SlowLog];
+    let impaired = |cause| health.annex.impaired().filter(|one| one.cause() == cause).count() as u64;
+    let counts = causes.map(|cause| (bb_health::impairments::cause_name(cause), impaired(cause)));
+    out.add_by("cluster_impaired_nodes", "Nodes that run but are partly broken.", "cause", &counts);
     let spare = bb_health::voters::spare(health) as f64;
     out.add("cluster_spare_voters", "How many more Raft voters may fail.", &[], spare);
     let kinds = std::collections::BTreeSet::from_iter(bb_health::warnings(health).into_iter().map(|w| w.kind));

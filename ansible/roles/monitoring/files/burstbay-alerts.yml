@@ -131,6 +131,16 @@ groups:
           summary: "Device {{ $labels.device }} of {{ $labels.instance }} returned corrupt data"
           description: >-
             Burstbay repairs the blocks. Replace the device if this repeats.
+      - alert: BurstbayNodeImpaired
+        expr: >-
+          burstbay_cluster_impaired_nodes > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A server is partly broken ({{ $labels.cause }})"
+          description: >-
+            Other servers do its work. bbadm health names the server and the remedy.
       - alert: BurstbayBackingFileSystemDown
         expr: >-
           burstbay_bfs_up == 0

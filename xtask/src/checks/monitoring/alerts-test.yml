@@ -31,6 +31,8 @@ tests:
         values: '0.5x20 0.95x30'
       - series: 'burstbay_device_corrupt_blocks_total{cluster_id="c",instance="n1",device="1"}'
         values: '0x20 1x30'
+      - series: 'burstbay_cluster_impaired_nodes{cluster_id="c",instance="n1",cause="link"}'
+        values: '0x20 1x30'
       - series: 'burstbay_bfs_up{cluster_id="c",instance="n1"}'
         values: '1x20 0x30'
       - series: 'burstbay_auto_sync_paused_files{cluster_id="c",instance="n1"}'
@@ -59,6 +61,7 @@ tests:
           - {labels: '{alertname="BurstbayDeviceFailed"}', value: 1}
           - {labels: '{alertname="BurstbayDeviceSmartWarning"}', value: 1}
           - {labels: '{alertname="BurstbayCorruptBlocks"}', value: 1}
+          - {labels: '{alertname="BurstbayNodeImpaired"}', value: 1}
           - {labels: '{alertname="BurstbayBackingFileSystemDown"}', value: 1}
           - {labels: '{alertname="BurstbaySyncPaused"}', value: 1}
           - {labels: '{alertname="BurstbayStrandedFiles"}', value: 1}

@@ -1,0 +1,60 @@
+//! Reports the nodes that run but are partly broken, each with its remedy.
+
+use bb_cluster::{Annex, Impairment, ImpairmentCause};
+
+use crate::{Health, Problem};
+
+impl Health<'_> {
+    /// Adds the annex of the map, and the problems that it records.
+    pub fn add_annex(&mut self, annex: Annex) {
+        // The node is not restarting: it waits for its links.
+        self.problems.retain(|problem| {
+            !matches!(problem, Problem::NodeInactive { node, state: "restarting", .. } if annex.is_excluded(*node))
+        });
+        let links = annex.unresolved_links.iter();
+        let links = links.map(|link| Problem::LinkBroken { node: link.node, peer: link.peer });
+        let nodes = annex.impaired().map(|impairment| Problem::NodeImpaired(describe(impairment)));
+        // A cause precedes its consequences.
+        self.problems.splice(..0, links.chain(nodes));
+        self.problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity()));
+        for node in &mut self.nodes {
+            node.impairment = annex.impairment(node.entry.id).map(Impairment::cause);
+        }
+        self.annex = annex;
+    }
+
+    /// The messages about impaired nodes and broken links.
+    pub fn impairment_messages(&self) -> Vec<String> {
+        let is_cause = |problem: &&Problem| {
+            matches!(problem, Problem::NodeImpaired(_) | Problem::LinkBroken { .. })
+        };
+        self.problems.iter().filter(is_cause).map(Problem::to_string).collect()
+    }
+}
+
+/// The name of a cause in JSON and in metrics.
+pub const fn cause_name(cause: ImpairmentCause) -> &'static str {
+    match cause {
+        ImpairmentCause::Link => "link",
+        ImpairmentCause::BackingFs => "backing_fs",
+        ImpairmentCause::SlowLog => "slow_log",
+    }
+}
+
+fn describe(impairment: &Impairment) -> String {
+    let (state, remedy) = match impairment.cause() {
+        ImpairmentCause::Link => (
+            "excluded",
+            "check cables, switch ports, firewall and MTU; it rejoins when its links work",
+        ),
+        ImpairmentCause::BackingFs => (
+            "impaired",
+            "other nodes take over its partitions; repair its mount, or reboot its host",
+        ),
+        ImpairmentCause::SlowLog => (
+            "impaired",
+            "other nodes take over its replicas; check or replace its commit log device",
+        ),
+    };
+    format!("node {} is {state}: {}; {remedy}", impairment.node, impairment.reason())
+}
