@@ -260,6 +260,7 @@ impl Inner {
         lane: Lane,
     ) -> Result<(Rc<Conn>, Vec<u8>), (CallError, String)> {
         let (route, began, limit) = (&slot.route, self.rt.now(), self.config.connect_limit);
+        slot.state.borrow_mut().was_reached = false;
         let connected = self.rt.timeout(limit, self.network.connect_route(route, lane)).await;
         let mut link = connected.map_err(|_| timed_out())?.map_err(|error| {
             tracing::debug!(%route, %error, "cannot connect");
@@ -269,6 +270,7 @@ impl Inner {
             };
             (call_error, error.to_string())
         })?;
+        slot.state.borrow_mut().was_reached = true;
         let identity =
             Identity { cluster: self.cluster.borrow().clone(), ..self.config.identity.clone() };
         let doublings = std::mem::take(&mut slot.state.borrow_mut().slow_handshakes);

@@ -13,6 +13,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use super::Inner;
 use super::routes::RouteSlot;
 use crate::Address;
+use crate::client_conn::Conn;
 use crate::link::{Lane, LinkError};
 
 /// The body of a ping that tests a path. It fills several packets, also with jumbo frames.
@@ -44,6 +45,7 @@ impl Inner {
 /// Tests the path to one peer. Dropping it closes its connections.
 pub struct LinkProbe {
     client: Rc<Inner>,
+    peer: Address,
     slots: Vec<RouteSlot>,
     /// The route that worked last. At first it is the main address, which costs no queue pair.
     preferred: Cell<usize>,
@@ -56,7 +58,7 @@ impl LinkProbe {
             .slots()
             .map(|slot| RouteSlot { route: slot.route.clone(), state: RefCell::default() })
             .collect();
-        Self { client, preferred: Cell::new(slots.len() - 1), slots }
+        Self { client, peer: peer.clone(), preferred: Cell::new(slots.len() - 1), slots }
     }
 
     /// Exchanges a small and a large message with the peer.
@@ -69,7 +71,7 @@ impl LinkProbe {
             if at != self.preferred.get() {
                 rt.sleep(limit / 4).await;
             }
-            let works = self.exchange(&self.slots[at], fault).await;
+            let works = self.exchange(&self.slots[at], limit, fault).await;
             if works {
                 self.preferred.set(at);
             }
@@ -82,12 +84,34 @@ impl LinkProbe {
         if works { Ok(()) } else { Err(fault.get()) }
     }
 
-    async fn exchange(&self, slot: &RouteSlot, fault: &Cell<LinkFault>) -> bool {
-        if slot.live().is_none() {
-            let dialled = self.client.dial(slot, Lane::Control).await;
-            slot.state.borrow_mut().conn = dialled.ok().map(|(conn, _)| conn);
+    /// A server can be slow to greet, as when a large job starts or munged is stopped. That is no
+    /// fault of the path, so the probe then borrows an established connection.
+    async fn connect(&self, slot: &RouteSlot, patience: Duration) -> Option<Rc<Conn>> {
+        if let Some(conn) = slot.live() {
+            return Some(conn);
         }
-        let Some(conn) = slot.live() else { return false };
+        let mut dial = Box::pin(self.client.dial(slot, Lane::Control));
+        let early = self.client.rt.timeout(patience, &mut dial).await;
+        let is_slow = !matches!(early, Ok(Ok(_))) && slot.state.borrow().was_reached;
+        if is_slow && let Some(conn) = self.established() {
+            return Some(conn);
+        }
+        let dialled = match early {
+            Ok(dialled) => dialled,
+            Err(_) => dial.await,
+        };
+        slot.state.borrow_mut().conn = dialled.ok().map(|(conn, _)| conn);
+        slot.live()
+    }
+
+    fn established(&self) -> Option<Rc<Conn>> {
+        [Lane::Control, Lane::Metadata, Lane::Bulk].into_iter().find_map(|lane| {
+            self.client.routes(&self.peer, lane).slots().find_map(|slot| slot.live())
+        })
+    }
+
+    async fn exchange(&self, slot: &RouteSlot, limit: Duration, fault: &Cell<LinkFault>) -> bool {
+        let Some(conn) = self.connect(slot, limit / 2).await else { return false };
         if !conn.ping(Lane::Control, 0).await {
             return false;
         }

@@ -35,6 +35,8 @@ pub(super) struct SlotState {
     pub(super) slow_handshakes: u32,
     /// Consecutive connections that were abandoned because they went silent.
     pub(super) silences: u32,
+    /// The latest attempt has reached the server, whatever became of its handshake.
+    pub(super) was_reached: bool,
     pub(super) not_before: Instant,
     /// Earliest next attempt while another route carries the requests.
     pub(super) retry_at: Instant,

@@ -82,6 +82,9 @@ fn pattern(id: u64, at: usize) -> [u8; 8] {
     (id ^ at as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes()
 }
 
+/// The body of the client's own large pings.
+const PROBE_BYTES: usize = 32 << 10;
+
 /// An echo service that verifies every request.
 pub struct Echo {
     pub rt: Rt,
@@ -117,9 +120,9 @@ impl Drop for Running {
 impl Service for Echo {
     fn handle(self: Rc<Self>, request: Incoming) -> HandleFuture {
         Box::pin(async move {
-            if request.body.is_empty() {
-                // A ping, with which the client probes a silent rail.
-                return Ok(Response::default());
+            if request.body.is_empty() || request.body.len() == PROBE_BYTES {
+                // A ping, with which the client probes a rail.
+                return Ok(Response::body(request.body));
             }
             let spec = EchoSpec::parse(&request.body);
             self.running.set(self.running.get() + 1);

@@ -2,7 +2,9 @@
 
 use bb_proto::RailProtocol::{Tcp, Verbs};
 use bb_proto::ServiceClass::{self, Client as BULK, Control as CONTROL, Replication as METADATA};
+use bb_proto::observations::LinkFault;
 use bb_transport::Caller;
+use bb_transport::sim::PathFault;
 use futures_util::future::join_all;
 
 use super::fixture::{Fixture, MAIN, ms, run, verbs};
@@ -156,4 +158,69 @@ fn calls_with_short_deadlines_reach_a_later_tier() {
             assert!(outage < ms(limit_ms), "{class:?}: {outage:?}");
         });
     }
+}
+
+#[test]
+fn a_flapping_rail_is_used_less_and_less() {
+    run(&[rail("fast", Tcp)], async |f| {
+        for step in 0..400 {
+            f.set_failed("fast", step % 10 == 9);
+            f.time_to_success(CONTROL, ms(10_000)).await;
+            f.rt.sleep(ms(500)).await;
+        }
+        let failovers = f.client.stats().failovers;
+        assert!((2..=8).contains(&failovers), "{failovers} failovers in 40 outages");
+    });
+}
+
+#[test]
+fn a_rail_that_went_silent_returns_only_if_it_carries_large_messages() {
+    run(&[rail("fast", Tcp)], async |f| {
+        assert_eq!(f.routes(CONTROL).await, ["fast"]);
+        f.set_failed("fast", true);
+        f.time_to_success(CONTROL, ms(10_000)).await;
+        f.set_failed("fast", false);
+        // The test's own calls are smaller, so they keep working on the main address.
+        f.net.set_path_fault(&"client".into(), &MAIN.into(), Some(PathFault::DropsAbove(20_000)));
+        outlast_backoff(f, CONTROL).await;
+        assert_eq!(f.spread(CONTROL, 10).await.get(MAIN), Some(&10));
+        f.net.heal_all();
+        outlast_backoff(f, CONTROL).await;
+        assert_eq!(f.routes(CONTROL).await, ["fast"]);
+    });
+}
+
+#[test]
+fn a_probe_fails_only_if_no_route_carries_large_messages() {
+    run(&[verbs("ib0")], async |f| {
+        let probe = f.client.link_probe(&MAIN.into()).expect("a network");
+        f.set_failed(MAIN, true);
+        assert_eq!(probe.run(ms(1000)).await, Ok(()));
+        f.set_failed("ib0", true);
+        assert_eq!(probe.run(ms(1000)).await, Err(LinkFault::NoReply));
+        f.net.heal_all();
+        f.net.set_path_fault(&"client".into(), &MAIN.into(), Some(PathFault::DropsAbove(1500)));
+        assert_eq!(probe.run(ms(1000)).await, Err(LinkFault::LargeMessages));
+        f.net.heal_all();
+        assert_eq!(probe.run(ms(1000)).await, Ok(()));
+    });
+}
+
+#[test]
+fn a_long_request_makes_its_peer_unresponsive_only_if_pings_are_lost_too() {
+    run(&[], async |f| {
+        let call = f.call(EchoSpec { delay_ms: 20_000, ..EchoSpec::new(1) }, BULK, ms(30_000));
+        let sample = async {
+            for is_failed in [false, true] {
+                f.set_failed(MAIN, is_failed);
+                let mut peers = Vec::new();
+                for _ in 0..20 {
+                    f.rt.sleep(ms(250)).await;
+                    peers.extend(f.client.sample_unresponsive());
+                }
+                assert_eq!(peers.contains(&MAIN.into()), is_failed);
+            }
+        };
+        assert!(futures_util::future::join(call, sample).await.0.is_err());
+    });
 }
