@@ -7,6 +7,7 @@ mod command;
 mod compat;
 mod delta;
 mod describe;
+mod diagnose;
 mod eject;
 mod event;
 mod execute;
@@ -44,6 +45,7 @@ pub use command::{
 pub use command::{RecoverPartitions, RecreatedPartition};
 pub use compat::Apart;
 pub use delta::MapDelta;
+pub use diagnose::{Diagnosis, SLOW_LOG_US_MIN, Verdict, diagnose};
 pub use eject::{
     EjectMode, EjectRefusal, EjectSurvey, devices_in_use, last_replicas, membership_digest,
     overdue_nodes,

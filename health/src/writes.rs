@@ -11,6 +11,10 @@ use crate::problem::Problem;
 /// Reduced redundancy is no obstacle, and neither is data that was lost earlier.
 pub fn write_obstacles(health: &Health<'_>, slice: Option<&str>) -> Vec<String> {
     let stops_writers = |problem: &&Problem| {
+        // Only a primary uses the backing file system.
+        if let Problem::Bfs { node, .. } = problem {
+            return health.map.partitions.iter().any(|entry| entry.primary == *node);
+        }
         matches!(
             problem,
             Problem::PartitionsLost(_)
@@ -18,7 +22,6 @@ pub fn write_obstacles(health: &Health<'_>, slice: Option<&str>) -> Vec<String> 
                 | Problem::PartitionsWaiting(_)
                 | Problem::NoLeader
                 | Problem::LinkBroken { .. }
-                | Problem::Bfs { .. }
                 | Problem::TooFewDevices { .. }
         )
     };

@@ -106,6 +106,7 @@ fn converge(state: &mut ClusterState) -> Result<(usize, Duration), String> {
             time_in_state: &long,
             backfilled: &filled,
             load: &BTreeMap::new(),
+            impaired: &BTreeSet::new(),
         };
         let (next, took) = timed(|| plan(&state.map, &known, &limits));
         longest = longest.max(took);

@@ -49,9 +49,9 @@ impl Round<'_> {
         }
     }
 
-    /// Returns the backup whose node has the fewest primaries. Draining nodes come last.
+    /// Returns the backup whose node has the fewest primaries. Healthy nodes come first.
     pub(super) fn backup_with_fewest_primaries(&self, entry: &PartitionEntry) -> Option<u32> {
-        let rank = |id: &u32| (self.tally.get(*id).draining, self.tally.get(*id).primaries, *id);
+        let rank = |id: &u32| (self.tally.get(*id).condition, self.tally.get(*id).primaries, *id);
         entry.backups.iter().copied().min_by_key(rank)
     }
 
@@ -73,9 +73,11 @@ impl Round<'_> {
             }
             let mut next = entry.clone();
             while next.all_nodes().count() < self.target_replicas {
-                // A replica on a draining node is better than none.
-                let is_last_resort =
-                    self.tally.nodes().all(|(node, load)| load.draining || next.includes(node));
+                // A replica on a draining or impaired node is better than none.
+                let is_last_resort = self
+                    .tally
+                    .nodes()
+                    .all(|(node, load)| load.condition.sheds_roles() || next.includes(node));
                 let Some(to) = self.target(id, &next, is_last_resort) else { break };
                 self.tally.start_backfill(next.primary, to);
                 next.filling.push(to);
@@ -93,7 +95,7 @@ impl Round<'_> {
         &self,
         id: u32,
         entry: &PartitionEntry,
-        allows_draining: bool,
+        is_last_resort: bool,
     ) -> Option<u32> {
         let most = self.limits.backfills_per_node;
         if self.tally.get(entry.primary).backfills_out >= most {
@@ -102,10 +104,11 @@ impl Round<'_> {
         self.tally
             .nodes()
             .filter(|(node, load)| load.backfills_in < most && !entry.includes(*node))
-            .filter(|(_, load)| allows_draining || !load.draining)
+            .filter(|(_, load)| is_last_resort || !load.condition.sheds_roles())
             .min_by_key(|(node, load)| {
                 let busy = self.input.load.get(&NodeId(*node)).copied().unwrap_or(0) / 100;
-                (load.replicas, busy, std::cmp::Reverse(weight(HashPurpose::Partition, id, *node)))
+                let weight = weight(HashPurpose::Partition, id, *node);
+                (load.condition, load.replicas, busy, std::cmp::Reverse(weight))
             })
             .map(|(node, _)| node)
     }

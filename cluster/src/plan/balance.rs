@@ -11,11 +11,12 @@ impl Round<'_> {
     pub(super) fn balance_replicas(&mut self) {
         let mut movable: BTreeMap<u32, Vec<(u32, &PartitionEntry)>> = BTreeMap::new();
         for (id, entry) in self.unchanged() {
-            // The replica on a draining node would be removed instead of the one that is to move.
-            let is_draining = entry.replicas().any(|node| self.tally.get(node).draining);
+            // A replica that is being shed would be removed instead of the one that is to move.
+            let is_shedding =
+                entry.replicas().any(|node| self.tally.get(node).condition.sheds_roles());
             if entry.filling.is_empty()
                 && entry.replica_count() == self.target_replicas
-                && !is_draining
+                && !is_shedding
             {
                 entry
                     .replicas()

@@ -1,6 +1,6 @@
 //! The planner: a pure function that computes the Raft leader's next commands. It restores missing
-//! replicas first, then empties draining nodes, then rebalances, then adjusts the voters. Repeated
-//! planning converges.
+//! replicas first, then empties impaired and draining nodes, then rebalances, then adjusts the
+//! voters. Repeated planning converges.
 
 mod backfill;
 mod balance;
@@ -16,7 +16,7 @@ use bb_proto::{NodeId, PartitionId};
 pub use self::voters::voter_target;
 use crate::command::{Change, Command, NewReplicas, Reconfigure};
 use crate::map::{ClusterMap, PartitionEntry};
-use tally::Tally;
+use tally::{Condition, Tally};
 
 /// The planner's input in addition to the map.
 #[derive(Clone, Copy, Debug)]
@@ -29,6 +29,8 @@ pub struct PlanInput<'a> {
     pub backfilled: &'a BTreeSet<(PartitionId, NodeId)>,
     /// Node load from 0 (idle) to 1000 (saturated). It breaks ties between nodes.
     pub load: &'a BTreeMap<NodeId, u32>,
+    /// Nodes that run, but should hold no role.
+    pub impaired: &'a BTreeSet<NodeId>,
 }
 
 impl PlanInput<'_> {
@@ -36,10 +38,11 @@ impl PlanInput<'_> {
         self.time_in_state.get(&NodeId(node)).copied().unwrap_or_default()
     }
 
-    /// Whether rebalancing may move roles to the node. This excludes a flapping or draining node.
+    /// Whether rebalancing may move roles to the node. It must be healthy, and not flapping.
     fn is_stable(&self, map: &ClusterMap, node: u32, limits: &PlanLimits) -> bool {
         map.node(NodeId(node)).is_some_and(|entry| {
-            !entry.draining && (entry.incarnation <= 1 || self.since(node) >= limits.stable_after)
+            !Condition::of(entry, self.impaired).sheds_roles()
+                && (entry.incarnation <= 1 || self.since(node) >= limits.stable_after)
         })
     }
 }
@@ -93,9 +96,11 @@ impl Plan {
 pub fn plan(map: &ClusterMap, input: &PlanInput<'_>, limits: &PlanLimits) -> Plan {
     let mut round = Round::new(map, input, limits);
     round.finish_backfills();
-    if round.start_backfills() {
+    let is_complete = round.start_backfills();
+    round.relieve_impaired();
+    if is_complete {
         // Move replicas only when none is missing.
-        round.evacuate();
+        round.evacuate(Condition::Draining);
         round.balance_replicas();
         round.balance_primaries();
     }
@@ -134,7 +139,7 @@ struct Round<'a> {
 impl<'a> Round<'a> {
     fn new(map: &'a ClusterMap, input: &'a PlanInput<'a>, limits: &'a PlanLimits) -> Self {
         let wanted = (1 + map.backups as usize).min(map.data_nodes().count()).max(1);
-        let mut tally = Tally::new(map);
+        let mut tally = Tally::new(map, input.impaired);
         let surplus = tally.project(map, wanted);
         Self {
             map,

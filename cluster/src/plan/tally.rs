@@ -1,8 +1,33 @@
 //! Per-node replica counts, projected to when all backfills in progress have finished.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::map::{ClusterMap, PartitionEntry};
+use bb_proto::NodeId;
+
+use crate::map::{ClusterMap, NodeEntry, PartitionEntry};
+
+/// How suitable a node is for roles, from best to worst.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Condition {
+    #[default]
+    Healthy,
+    Draining,
+    Impaired,
+}
+
+impl Condition {
+    pub(super) fn of(node: &NodeEntry, impaired: &BTreeSet<NodeId>) -> Self {
+        match (impaired.contains(&node.node_id()), node.draining) {
+            (true, _) => Self::Impaired,
+            (false, true) => Self::Draining,
+            (false, false) => Self::Healthy,
+        }
+    }
+
+    pub(super) fn sheds_roles(self) -> bool {
+        self != Self::Healthy
+    }
+}
 
 /// Counts of one node.
 #[derive(Clone, Copy, Default)]
@@ -12,7 +37,7 @@ pub(super) struct NodeCounts {
     /// Backfills that the node receives, and that it sends as a primary.
     pub(super) backfills_in: u32,
     pub(super) backfills_out: u32,
-    pub(super) draining: bool,
+    pub(super) condition: Condition,
 }
 
 /// Counts of the active nodes that hold data.
@@ -21,9 +46,10 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    pub(super) fn new(map: &ClusterMap) -> Self {
-        let empty = |draining| NodeCounts { draining, ..NodeCounts::default() };
-        let nodes = map.data_nodes().map(|node| (node.id, empty(node.draining))).collect();
+    pub(super) fn new(map: &ClusterMap, impaired: &BTreeSet<NodeId>) -> Self {
+        let empty = |condition| NodeCounts { condition, ..NodeCounts::default() };
+        let nodes =
+            map.data_nodes().map(|node| (node.id, empty(Condition::of(node, impaired)))).collect();
         let mut tally = Self { nodes };
         for entry in map.partitions.iter().filter(|entry| map.is_active(entry.primary)) {
             entry.all_nodes().for_each(|id| tally.add(id));
@@ -77,7 +103,7 @@ impl Tally {
     }
 
     /// For each partition with more replicas and backfill targets than `wanted`, discounts the one
-    /// on a draining node, or else on the fullest node. Returns those nodes by partition. On a tie,
+    /// in the worst condition, or else the fullest one. Returns those nodes by partition. On a tie,
     /// a backup goes before a backfill target, whose work would be lost, and the primary goes last.
     pub(super) fn project(&mut self, map: &ClusterMap, wanted: usize) -> BTreeMap<u32, u32> {
         let mut surplus = BTreeMap::new();
@@ -98,7 +124,7 @@ impl Tally {
         backups
             .chain(filling)
             .chain([(entry.primary, 0)])
-            .max_by_key(|(id, kind)| (self.get(*id).draining, self.get(*id).replicas, *kind, *id))
+            .max_by_key(|(id, kind)| (self.get(*id).condition, self.get(*id).replicas, *kind, *id))
             .map(|(id, _)| id)
     }
 }

@@ -1,5 +1,6 @@
 //! Chooses the voters: 2K+1 nodes, but at least three and at most seven, if there are enough.
 
+use super::tally::Condition;
 use super::{PlanInput, PlanLimits};
 use crate::command::{Change, Command, VoterChange, Voters};
 use crate::map::{ClusterMap, NodeEntry};
@@ -13,16 +14,18 @@ pub fn voter_target(map: &ClusterMap, eligible: usize) -> usize {
 }
 
 /// Returns the next change of voters, if one is due. A voter that is down stays until its grace
-/// period has ended and another node can replace it. A draining voter stays until one can.
+/// period has ended and another node can replace it. A draining or impaired voter stays until one
+/// can.
 pub(super) fn plan_voters(
     map: &ClusterMap,
     known: &PlanInput<'_>,
     limits: &PlanLimits,
 ) -> Option<Command> {
+    let sheds_roles = |n: &NodeEntry| Condition::of(n, known.impaired).sheds_roles();
     let rank = |n: &NodeEntry| match (n.is_active(), n.voter != 0) {
         (true, true) if n.id == known.leader.0 => Some(0),
-        (true, true) if n.draining => Some(5),
-        (true, false) if n.draining => Some(6),
+        (true, true) if sheds_roles(n) => Some(5),
+        (true, false) if sheds_roles(n) => Some(6),
         (true, true) => Some(1),
         (false, true) if n.has_left() || n.damaged => None,
         (false, true) if known.since(n.id) < limits.voter_grace => Some(2),

@@ -11,6 +11,10 @@ use proptest::prelude::*;
 /// Plans and applies until the plan is empty, and returns the number of rounds. `seed` selects
 /// which backfills complete in each round.
 fn converge(state: &mut ClusterState, seed: u64) -> usize {
+    converge_without(state, seed, &BTreeSet::new())
+}
+
+fn converge_without(state: &mut ClusterState, seed: u64, impaired: &BTreeSet<NodeId>) -> usize {
     let long: BTreeMap<NodeId, Duration> =
         state.map.nodes.iter().map(|n| (NodeId(n.id), Duration::from_secs(3600))).collect();
     let leader = state.map.nodes.iter().find(|n| n.is_active() && n.voter != 0).map_or(1, |n| n.id);
@@ -26,14 +30,20 @@ fn converge(state: &mut ClusterState, seed: u64) -> usize {
         let leader = NodeId(leader);
         let mut next = plan(
             &state.map,
-            &PlanInput { leader, time_in_state: &long, backfilled: &filled, load: &none },
+            &PlanInput { leader, time_in_state: &long, backfilled: &filled, load: &none, impaired },
             &PlanLimits::default(),
         );
         if next.is_empty() {
             let all = filling(3);
             next = plan(
                 &state.map,
-                &PlanInput { leader, time_in_state: &long, backfilled: &all, load: &none },
+                &PlanInput {
+                    leader,
+                    time_in_state: &long,
+                    backfilled: &all,
+                    load: &none,
+                    impaired,
+                },
                 &PlanLimits::default(),
             );
             if next.is_empty() {
@@ -167,8 +177,13 @@ fn rebalancing_uses_a_new_node_but_not_a_restarted_one() {
     run(&mut state, change);
     let ages = BTreeMap::new();
     let none = (BTreeSet::new(), BTreeMap::new());
-    let known =
-        PlanInput { leader: NodeId(1), time_in_state: &ages, backfilled: &none.0, load: &none.1 };
+    let known = PlanInput {
+        leader: NodeId(1),
+        time_in_state: &ages,
+        backfilled: &none.0,
+        load: &none.1,
+        impaired: &BTreeSet::new(),
+    };
     assert!(!plan(&state.map, &known, &PlanLimits::default()).is_empty());
     let change = started(&state, id);
     run(&mut state, change);
@@ -213,4 +228,26 @@ fn draining_node_keeps_the_roles_that_no_other_node_can_take() {
     assert_eq!(run(&mut state, down).rejection, "");
     converge(&mut state, 0);
     assert!(state.map.partitions.iter().all(|p| p.replica_count() == 2));
+}
+
+#[test]
+fn impaired_nodes_keep_only_the_replicas_that_no_other_node_can_take() {
+    for (nodes, backups, faulty) in
+        [(2, 0, 1), (2, 1, 1), (3, 1, 1), (4, 1, 1), (4, 2, 2), (7, 2, 2)]
+    {
+        let mut state = cluster(nodes, 40, backups);
+        converge(&mut state, 0);
+        let impaired: BTreeSet<NodeId> = (2..2 + faulty).map(NodeId).collect();
+        converge_without(&mut state, 1, &impaired);
+        let is_impaired = |node: &u32| impaired.contains(&NodeId(*node));
+        let needed = (1 + backups).saturating_sub(nodes - faulty) as usize;
+        for entry in &state.map.partitions {
+            assert!(!is_impaired(&entry.primary), "{entry:?}");
+            assert_eq!(entry.replicas().filter(is_impaired).count(), needed, "{entry:?}");
+        }
+        let has_vote = state.map.nodes.iter().any(|n| n.voter != 0 && is_impaired(&n.id));
+        assert_eq!(has_vote, voter_target(&state.map, nodes as usize) > (nodes - faulty) as usize);
+        converge(&mut state, 0);
+        assert_replicated_and_balanced(&state.map);
+    }
 }

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::{Change, NewReplicas, Reconfigure};
+use bb_proto::local_health::LocalHealth;
 use bb_proto::{ConfigNumber, PartitionId};
 
 use super::Membership;
@@ -12,6 +13,8 @@ use super::Membership;
 /// How long new requests are blocked while operations in flight drain. After that the handover is
 /// abandoned.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// A drain also gets the time for this many writes to the commit log, which may be slow.
+const DRAIN_LOG_WRITES: u32 = 8;
 
 impl Membership {
     /// Drains the partition of `change`. If that fails, nothing has been proposed yet, so the
@@ -20,10 +23,21 @@ impl Membership {
         let Some(shards) = self.shards() else { return false };
         let (partition, config) =
             (PartitionId(change.partition), ConfigNumber(change.entry.config));
-        shards.drain(partition, config, DRAIN_TIMEOUT).await
+        let log_write = Duration::from_micros(self.local_health().log_at_least_us.into());
+        shards.drain(partition, config, DRAIN_TIMEOUT + log_write * DRAIN_LOG_WRITES).await
+    }
+
+    pub(super) fn local_health(&self) -> LocalHealth {
+        self.shared.process_wide.observations.current().local
     }
 
     pub(super) async fn hand_over_one(self: &Rc<Self>, change: NewReplicas) {
+        // The request may have overtaken the impairment that is its reason.
+        if self.local_health().mount_failing_s > 0
+            && !self.shared.annex().is_impaired(self.shared.node.0)
+        {
+            self.fetch_map(None).await;
+        }
         if !self.drain(&change).await {
             return;
         }

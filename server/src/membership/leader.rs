@@ -215,6 +215,7 @@ impl Membership {
                 time_in_state: &time_in_state,
                 backfilled: &filled,
                 load: &BTreeMap::new(),
+                impaired: &state.annex.impaired().map(|found| NodeId(found.node)).collect(),
             };
             plan(&state.map, &known, &self.limits)
         };

@@ -18,6 +18,7 @@
 //! | `checkpoint` | keeps the log short |
 //! | `unmap` | unmaps the commit log, and serves the administrator's unmap request |
 //! | `bfs_probe` | probes the backing file system for status requests |
+//! | `mount_monitor`, `log_monitor` | measure the backing mount and the commit log for the Raft leader |
 //! | `inspect`, `record_names` | read-only inspection of a log |
 
 mod activity;
@@ -30,7 +31,9 @@ pub(crate) mod commit_batch;
 mod devices;
 mod format;
 mod inspect;
+mod log_monitor;
 mod logged;
+mod mount_monitor;
 mod record_names;
 mod replay;
 pub(crate) mod request_stats;
@@ -168,6 +171,7 @@ pub struct Shard {
     /// The budget of the whole node's block tables.
     block_table_bytes_max: u64,
     bfs_probe: Rc<bfs_probe::BfsProbe>,
+    mount_monitor: Rc<mount_monitor::MountMonitor>,
     log_unmapper: Rc<crate::unmap::Unmapper>,
     stopping: Cell<bool>,
     history: activity::History,

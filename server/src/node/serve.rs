@@ -53,7 +53,10 @@ impl Service for Shard {
         };
         addressed.map_or_else(
             || LoadReport { tick: self.ctx.shared.tick(), ..LoadReport::default() },
-            |store| store.load_report(),
+            |store| match self.is_impaired_by(bb_cluster::ImpairmentCause::SlowLog) {
+                true => LoadReport { load: bb_pgio::LOAD_SLOW_LOG, ..store.load_report() },
+                false => store.load_report(),
+            },
         )
     }
 

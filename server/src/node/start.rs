@@ -216,6 +216,7 @@ impl Shard {
             metadata_bytes_max,
             block_table_bytes_max: budgets.block_table_bytes,
             bfs_probe: Rc::default(),
+            mount_monitor: Rc::default(),
             log_unmapper: Rc::default(),
             stopping: false.into(),
             history: Default::default(),

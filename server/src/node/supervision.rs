@@ -1,11 +1,12 @@
 //! Ends the process if one of its shards fails. The cluster knows only nodes, so it could not fail
-//! a single shard over.
+//! a single shard over. Also starts the monitors of the backing mount and the commit log.
 
 use std::cell::RefCell;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_cluster::ImpairmentCause;
 use bb_commitlog::LogError;
 use bb_mutants::Mutant;
 use bb_runtime::sync::Notify;
@@ -44,9 +45,17 @@ impl Shard {
         let (rt, id) = (&self.ctx.rt, self.id());
         if id.is_first() {
             (1..id.count).for_each(|shard| drop(rt.spawn(self.clone().watch_shard(shard))));
+            rt.spawn(self.clone().monitor_mount());
+            rt.spawn(self.clone().monitor_log());
         } else if !Mutant::IgnoreFailedRing.is_active() {
             rt.spawn(self.clone().report_failed_ring());
         }
+    }
+
+    /// Whether the cluster has found this fault on this node.
+    pub(super) fn is_impaired_by(&self, cause: ImpairmentCause) -> bool {
+        let shared = &self.ctx.shared;
+        shared.annex().impairment(shared.node.0).is_some_and(|found| found.cause() == cause)
     }
 
     async fn report_failed_ring(self: Rc<Self>) {

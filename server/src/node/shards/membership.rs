@@ -18,6 +18,7 @@ use crate::lost::MapChanges;
 use crate::membership::{Grant, LocalShards, ViewChange};
 use crate::node::Shard;
 use crate::partition::MembershipHooks;
+use crate::partition::replication::role::Phase;
 use crate::shard_id::shard_of;
 
 /// After each of these calls, the caller has the map that the first shard had at its end.
@@ -98,11 +99,17 @@ impl LocalShards for Links {
         config: ConfigNumber,
         limit: Duration,
     ) -> LocalBoxFuture<'static, bool> {
+        let is_retired = self.own().is_some_and(|first| first.retire_from_faulty_mount());
         Box::pin(self.call(shard_of(id, self.id.count), async move |shard| {
             let (ctx, partition) = (shard.context(), shard.host().replica(id));
             let Some(partition) = partition.filter(|one| one.begin_hand_over(config)) else {
                 return false;
             };
+            if is_retired {
+                // The intents can never end here. The successor recovers them as after a crash.
+                partition.set_phase(Phase::HandingOver);
+                return true;
+            }
             let drained = ctx.rt.timeout(limit, partition.drained(config, ctx.shared.process()));
             let is_drained = drained.await.unwrap_or(false);
             if !is_drained {
