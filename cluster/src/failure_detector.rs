@@ -96,12 +96,7 @@ pub fn decide_down(
         return down;
     }
     // Do not withhold the lease if `Down` would be rejected.
-    let others = recently_down_count(map, state.tick, candidate.0)
-        + view.going_down.iter().filter(|node| map.is_active(node.0)).count();
-    if candidate == view.leader
-        || others >= map.backups.max(1) as usize
-        || !leaves_majority(map, candidate, view.going_down)
-    {
+    if !may_mark_down(state, candidate, view) {
         return DownDecision::Keep;
     }
     let suspect = Duration::from_millis(map.suspect_ms.into());
@@ -113,16 +108,28 @@ pub fn decide_down(
     let agreed = reporters(map, candidate, incarnation, view, suspect).len()
         >= monitors_of(map, candidate).len().clamp(1, 2);
     let dead = silent >= 3 * suspect || (silent >= suspect && agreed);
-    if dead || loses_link_tiebreak(map, candidate, view, suspect) {
+    if dead || (!map.has_annex() && loses_link_tiebreak(map, candidate, view, suspect)) {
         down
     } else {
         DownDecision::Keep
     }
 }
 
+/// Whether a `Down` command for `node` would be accepted.
+pub(crate) fn may_mark_down(state: &ClusterState, node: NodeId, view: &LivenessView<'_>) -> bool {
+    let map = &state.map;
+    let others = recently_down_count(map, state.tick, node.0)
+        + view.going_down.iter().filter(|other| map.is_active(other.0)).count();
+    node != view.leader
+        && others < map.backups.max(1) as usize
+        && leaves_majority(map, node, view.going_down)
+}
+
 /// Whether `candidate` must go down to resolve a broken link. Two nodes that suspect only each
 /// other for a long time have lost the route between them. The leader keeps itself, otherwise the
 /// node with more primaries, otherwise the lower id.
+///
+/// This applies only during an upgrade from a release that does not probe its links.
 fn loses_link_tiebreak(
     map: &ClusterMap,
     candidate: NodeId,

@@ -16,6 +16,7 @@ mod failure_detector;
 mod geometry;
 mod heartbeat_graph;
 mod history;
+mod impairment;
 mod limits;
 mod map;
 mod placement;
@@ -24,6 +25,7 @@ mod policy;
 pub mod rebalance;
 mod redundancy;
 mod rendezvous;
+mod reports;
 mod restore;
 mod setting;
 mod slices;
@@ -58,6 +60,7 @@ pub use failure_detector::{
 pub use geometry::{FailureDomain, Layout, candidates, layout, layout_over};
 pub use heartbeat_graph::{MONITORS_PER_NODE, monitored_by, monitors_of};
 pub use history::{MapHistory, MapUpdate};
+pub use impairment::{ImpairmentDecision, ImpairmentInput, decide_impairments};
 pub use limits::MASS_FAILURE_TICKS;
 pub use map::{
     ClusterMap, DeviceEntry, DeviceState, MapError, NodeEntry, NodeState, PartitionEntry,
@@ -70,6 +73,7 @@ pub use placement::{
 pub use plan::{Plan, PlanInput, PlanLimits, plan, voter_target};
 pub use policy::{Policy, SETTINGS, setting_named};
 pub use redundancy::{Redundancy, redundancy};
+pub use reports::{FaultyLink, PROBE_WINDOW, Reports, probe_interval};
 pub use restore::{GENERATION_STRIDE, RestoreError, newest_survey, plan_restore, restored_state};
 pub use setting::{Setting, SettingValue, Unit};
 pub use slices::{DEFAULT_SLICE, parse_slice, slice_label, slice_labels, write_candidates};

@@ -379,6 +379,15 @@ impl Consensus {
         given
     }
 
+    /// Like [`Consensus::transfer_leadership`], to a voter that the caller has chosen.
+    pub fn transfer_leadership_to(&self, successor: VoterNumber) -> bool {
+        let given = self.inner.core.borrow_mut().transfer_leadership_to(successor.0);
+        if given {
+            self.inner.wake.notify_all();
+        }
+        given
+    }
+
     fn not_leader(&self) -> NotLeader {
         NotLeader { hint: self.leader().filter(|leader| *leader != self.inner.number) }
     }

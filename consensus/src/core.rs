@@ -367,6 +367,17 @@ impl RaftCore {
         true
     }
 
+    /// Like [`Self::transfer_leadership`], to a given voter.
+    pub(crate) fn transfer_leadership_to(&mut self, successor: u64) -> bool {
+        let is_possible = self.is_leader()
+            && self.conf.voters.contains(&successor)
+            && self.commit_known_by(successor) >= self.conf_index;
+        if is_possible {
+            self.node.transfer_leader(successor);
+        }
+        is_possible
+    }
+
     pub(crate) fn apply(&mut self, entries: Vec<Entry>, rt: &Rt) -> Result<(), StopReason> {
         for entry in entries {
             let outcome = match entry.get_entry_type() {

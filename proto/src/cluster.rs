@@ -78,7 +78,7 @@ pub struct ProposeReply {
 }
 
 /// Requests a lease from the Raft leader.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message)]
 pub struct Lease {
     /// The node.
     #[prost(uint32, tag = "1")]
@@ -93,6 +93,9 @@ pub struct Lease {
     /// number proves that the leader's messages reach the node.
     #[prost(uint64, tag = "4")]
     pub granted: u64,
+    /// The node's observations. Those of an older server are empty.
+    #[prost(message, required, tag = "5")]
+    pub observations: crate::observations::Observations,
     /// See [`crate::meta::GetMap::annex_epoch`].
     #[prost(uint64, optional, tag = "15")]
     pub annex_epoch: Option<u64>,

@@ -182,7 +182,7 @@ kinds! {
     Hello = 1: 3, Node, None, Any, Connection, None;
     /// A further step of authentication.
     Auth = 2: 3, Node, None, Any, Connection, None;
-    /// Liveness check. The reply also carries the server's load and tick.
+    /// Liveness check. The reply echoes the body, and carries the server's load and tick.
     Ping = 3: 3, Node, None, Any, Connection, None;
 
     /// Fetches the cluster map if it is newer than the caller's. Target: none.
@@ -386,6 +386,8 @@ kinds! {
     Events = 133: 12, Node, None, Any, Membership, None;
     /// Reports a node's latencies, load and history. Target: none.
     Activity = 160: 11, Node, None, Any, Node, None;
+    /// A node without a lease sends its observations to the Raft leader. Target: none.
+    Report = 134: 12, Node, None, Server, Membership, None;
 }
 
 #[cfg(test)]

@@ -48,6 +48,11 @@ impl Lease {
         self.held.get()
     }
 
+    /// Whether [`Self::end`] was called.
+    pub fn has_ended(&self) -> bool {
+        self.ended.get()
+    }
+
     /// Invalidates the lease permanently.
     pub fn end(&self) {
         self.ended.set(true);

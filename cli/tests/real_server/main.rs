@@ -7,6 +7,7 @@ mod authority;
 mod automatic;
 mod bbd_check;
 mod bbd_json;
+mod broken_links;
 mod client_settings;
 mod commands;
 mod compat;

@@ -4,6 +4,7 @@ mod commands;
 mod common;
 mod eject;
 mod failure_detector;
+mod impairment;
 mod placement;
 mod planner;
 mod quotas;

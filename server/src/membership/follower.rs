@@ -10,6 +10,7 @@ use bb_proto::meta::{GetMap, GetMapReply, decode};
 use bb_proto::{Code, Kind, NodeId, Tick};
 use futures_util::future::select;
 
+use super::lease_log::LeaseLog;
 use super::{Grant, Membership, NODE_REMOVED, RETRY_DELAY, ViewChange};
 use crate::lease::{DenialTimer, exit_after};
 
@@ -20,6 +21,8 @@ const PEER_MAP_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Membership {
     pub(super) async fn run(self: Rc<Self>) {
+        self.rt.spawn(self.clone().monitor_links());
+        self.rt.spawn(self.clone().report_loop());
         let announced =
             select(pin!(self.wait_for_removal()), pin!(self.announce())).await.factor_first().0;
         if let Err(why) = announced {
@@ -68,21 +71,27 @@ impl Membership {
 
     /// Starts to fetch the map from a random other node.
     fn refresh_map_from_peer(self: &Rc<Self>) {
+        if let Some(peer) = self.random_peer() {
+            let this = self.clone();
+            self.rt.spawn(async move { this.fetch_map(Some(peer)).await });
+        }
+    }
+
+    pub(super) fn random_peer(&self) -> Option<NodeId> {
         let map = self.shared.map();
         let others = map.nodes.iter().filter(|n| !n.has_left() && n.id != self.shared.node.0);
         let peers: Vec<NodeId> = others.map(bb_cluster::NodeEntry::node_id).collect();
-        if !peers.is_empty() {
-            let at = usize::try_from(self.rt.random_below(peers.len() as u64)).unwrap_or(0);
-            let (this, peer) = (self.clone(), peers[at]);
-            self.rt.spawn(async move { this.fetch_map(Some(peer)).await });
-        }
+        let at = self.rt.random_below(peers.len().max(1) as u64);
+        peers.get(usize::try_from(at).ok()?).copied()
     }
 
     async fn renew_lease_loop(self: Rc<Self>) {
         let mut granted = (None, 0);
         let mut denials = DenialTimer::default();
         let mut ask_peer_at = self.rt.now();
-        while !self.stopping.get() && self.exit_reason.borrow().is_none() {
+        let mut log = LeaseLog::default();
+        let has_lease = || self.shared.lease.is_valid(self.shared.map().epoch);
+        while self.is_running() {
             let map = self.shared.map();
             let interval = Duration::from_millis(u64::from(map.lease_ms / 6).max(1));
             let requested_at = self.rt.now();
@@ -92,14 +101,25 @@ impl Membership {
                 incarnation: self.shared.incarnation.0,
                 epoch: map.epoch,
                 granted: if granted.0 == leader { granted.1 } else { 0 },
+                observations: self.observations(),
                 annex_epoch: Some(self.shared.annex().epoch),
             };
-            match self.call_leader(Kind::Lease, &request).await {
+            let result = self.call_leader(Kind::Lease, &request).await;
+            if let Err(failure) = &result {
+                log.renewal_failed(leader, failure);
+            }
+            if !has_lease() && !self.shared.lease.has_ended() {
+                log.expired(self.rt.now());
+            }
+            match result {
                 Ok(body) => match decode::<LeaseReply>(&body) {
                     Ok(reply) => {
                         granted = (leader, reply.grant);
                         denials = DenialTimer::default();
                         self.accept_lease(requested_at, &reply);
+                        if has_lease() {
+                            log.renewed(self.rt.now());
+                        }
                         self.rt.sleep(interval).await;
                     }
                     Err(failure) => {

@@ -21,7 +21,7 @@ impl Membership {
     pub(super) async fn heartbeat_loop(self: Rc<Self>) {
         let last_replies = LastReplies::default();
         let (mut epoch, mut monitored) = (None, Vec::new());
-        while !self.stopping.get() && self.exit_reason.borrow().is_none() {
+        while self.is_running() {
             let map = self.shared.map();
             self.rt.sleep(Duration::from_millis(u64::from(map.heartbeat_ms).max(1))).await;
             let now = self.rt.now();

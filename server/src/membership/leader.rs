@@ -27,6 +27,8 @@ const POLLS_PER_TRANSFER: u32 = 20;
 /// Time before a handover that did not happen is requested again in the same configuration. It is
 /// several times the drain timeout, because each attempt blocks requests for up to two seconds.
 const HANDOVER_RETRY_INTERVAL: Duration = Duration::from_secs(20);
+/// The same for a primary whose backing mount hangs, which blocks its requests anyway.
+const URGENT_HANDOVER_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Length of a tick.
 const TICK: Duration = Duration::from_secs(1);
 
@@ -71,6 +73,9 @@ impl Membership {
             self.detect_failures(voter, term);
             polls += 1;
             if polls % POLLS_PER_PLAN == 0 {
+                if let Some(command) = self.judge_impairments(voter) {
+                    self.spawn_proposal(voter, command);
+                }
                 self.plan(voter, term);
                 self.change_voters(voter);
             }
@@ -99,7 +104,7 @@ impl Membership {
     }
 
     /// Proposes a command without waiting for the result.
-    fn spawn_proposal(&self, voter: &Rc<Voter>, command: Command) {
+    pub(super) fn spawn_proposal(&self, voter: &Rc<Voter>, command: Command) {
         let voter = voter.clone();
         self.rt.spawn(async move {
             match Self::propose_as_leader(&voter, command.encode_command()).await {
@@ -134,7 +139,7 @@ impl Membership {
         }
     }
 
-    fn with_liveness_view<T>(
+    pub(super) fn with_liveness_view<T>(
         &self,
         voter: &Voter,
         decide: impl FnOnce(&ClusterState, &LivenessView<'_>) -> T,
@@ -176,9 +181,11 @@ impl Membership {
             if decision == DownDecision::Keep {
                 continue;
             }
+            let cause = self.down_cause(NodeId(name.node));
             if self.leading.borrow_mut().going_down.insert(NodeId(name.node)) {
                 tracing::warn!(
                     node = name.node,
+                    cause,
                     "node is unresponsive or its log is corrupt; marking it down"
                 );
             }
@@ -189,7 +196,7 @@ impl Membership {
                     (false, true) => Change::Suspend(name),
                     (false, false) => Change::Down(name),
                 };
-                self.spawn_proposal(voter, Command::in_term(change, term));
+                self.spawn_proposal(voter, Command::in_term(change, term).because(cause));
             }
         }
     }
@@ -242,9 +249,13 @@ impl Membership {
             let primary =
                 voter.replicated.state().map.partition(id).map(|entry| NodeId(entry.primary));
             let Some(primary) = primary else { continue };
+            let interval = match self.shared.annex().impairment(primary.0).map(|one| one.cause()) {
+                Some(bb_cluster::ImpairmentCause::BackingFs) => URGENT_HANDOVER_RETRY_INTERVAL,
+                _ => HANDOVER_RETRY_INTERVAL,
+            };
             let handed = &mut self.leading.borrow_mut().handover_requests;
             let requested = handed.get(&id).is_some_and(|(before, at)| {
-                *before == config && now.saturating_sub(*at) < HANDOVER_RETRY_INTERVAL
+                *before == config && now.saturating_sub(*at) < interval
             });
             if !requested {
                 handed.insert(id, (config, now));
@@ -292,6 +303,8 @@ impl Membership {
         request: LeaseRequest,
     ) -> Result<LeaseReply, Failure> {
         let voter = self.leading_voter()?;
+        // Before the barrier, so that a slow Raft log does not look like a silent node.
+        self.record_report(request.node, request.incarnation, request.observations);
         let barrier = voter.consensus.read_barrier().await;
         if barrier.is_err() {
             return Err(self.not_leader());

@@ -15,6 +15,10 @@
 //! | `handover` | moving the primary role to a backup |
 //! | `shutdown` | handing over all roles before a clean exit |
 //! | `heartbeat` | monitoring peers |
+//! | `link_monitor` | probing the links on which requests get no reply |
+//! | `report` | reporting to the leader without a lease |
+//! | `impairments` | the leader's actions against partly broken nodes |
+//! | `lease_log` | logging the loss of the lease |
 //! | `restore` | restoring a lost Raft majority |
 //! | `serve` | request handlers |
 //! | `shards` | the interface to the shards of this node |
@@ -28,11 +32,15 @@ mod events;
 mod follower;
 mod handover;
 mod heartbeat;
+mod impairments;
 mod leader;
+mod lease_log;
+mod link_monitor;
 mod local;
 mod new_commands;
 mod propose;
 mod raft;
+mod report;
 mod restore;
 mod serve;
 mod shards;
@@ -58,6 +66,7 @@ use bb_transport::Caller;
 use crate::context::{Context, Shared};
 
 pub(crate) use admin::describe_proposal;
+pub(crate) use link_monitor::sample_unresponsive_peers;
 pub use local::{LocalState, LocalStore};
 pub use raft::state_machine::ReplicatedState;
 pub use raft::storage::{RaftReplay, RaftStorage};
@@ -115,6 +124,9 @@ struct LeaderState {
     corrupt: BTreeSet<NodeId>,
     leases: BTreeMap<NodeId, LeaseHistory>,
     suspicions: Vec<Suspicion>,
+    reports: bb_cluster::Reports,
+    /// The earliest time at which an impaired leader tries again to step down.
+    next_transfer_at: Duration,
     going_down: BTreeSet<NodeId>,
     backfilled: BTreeSet<FilledReplica>,
     states: BTreeMap<NodeId, (i32, u64, Duration)>,
@@ -206,6 +218,10 @@ impl Membership {
         self.removed.get()
     }
 
+    fn is_running(&self) -> bool {
+        !self.stopping.get() && self.exit_reason.borrow().is_none()
+    }
+
     /// Exits without a restart: no process can serve with this log.
     fn exit_permanently(&self, why: String) {
         self.removed.set(true);
@@ -232,7 +248,8 @@ impl Membership {
     /// The current leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
         let known = self.current_voter().and_then(|voter| voter.leader_node(&self.shared.map()));
-        known.or(self.leader.get())
+        // A voter whose log has stalled learns of no election.
+        known.filter(|_| self.local_health().log_stalled_s == 0).or(self.leader.get())
     }
 
     /// This node's voter, unless the map has dropped it. Such a voter receives no more messages.
@@ -292,7 +309,7 @@ impl Membership {
             Some(node) if node.is_active() && node.incarnation == self.shared.incarnation.0 => {
                 return true;
             }
-            _ => self.request_exit("the cluster has marked this node down".to_owned()),
+            _ => self.exit_as_marked_down(),
         }
         false
     }

@@ -73,6 +73,9 @@ impl Membership {
 
     /// Proposes a command without retrying.
     pub(super) async fn propose_once(&self, command: &Command) -> Result<CommandResult, Failure> {
+        if matches!(command.change, Some(Change::Started(_))) {
+            self.report_before_joining().await?;
+        }
         let own = self.voter.borrow().clone().filter(|voter| voter.is_leader());
         if let Some(voter) = own {
             self.check_lease_expired(&voter, command)?;
@@ -85,7 +88,7 @@ impl Membership {
 
     /// Defers a `Damaged` command for an active node, which may still be serving. The leader
     /// proposes the command itself once the node's leases have expired. Also defers the `Started`
-    /// of a node that is being ejected.
+    /// of a node that is being ejected or is excluded.
     pub(super) fn check_lease_expired(
         &self,
         voter: &Voter,
@@ -95,6 +98,9 @@ impl Membership {
             && self.leading.borrow().ejections.current == Some(NodeId(started.node))
         {
             return Err(Failure::new(Code::Busy, "the node is being ejected"));
+        }
+        if let Some(Change::Started(started)) = &command.change {
+            Self::check_not_excluded(voter, started)?;
         }
         let Some(Change::Damaged(name)) = &command.change else { return Ok(()) };
         let is_serving = voter.replicated.state().map.is_active(name.node);

@@ -42,6 +42,10 @@ impl Membership {
                 self.handle_suspect(&decode::<Suspect>(body)?)?;
                 encode(&Done {})
             }
+            Kind::Report => {
+                self.handle_report(decode(body)?).await?;
+                encode(&Done {})
+            }
             Kind::Filled => {
                 self.handle_backfilled(decode::<Filled>(body)?.replicas)?;
                 encode(&Done {})

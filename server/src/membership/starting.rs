@@ -48,13 +48,14 @@ impl Membership {
         }
     }
 
-    /// Whether the node's start has advanced within the grace period.
+    /// Whether the node's start has advanced within the grace period, or only waits for its links.
     pub(super) fn is_starting(&self, node: NodeId) -> bool {
         let (map, leading) = (self.shared.map(), self.leading.borrow());
         let seconds = u64::try_from(map.policy().eject_after_s()).unwrap_or(0);
         let grace = Duration::from_secs(seconds.max(GRACE_SECONDS_MIN));
         let watch = map.node(node).and_then(|entry| leading.starts.get(&outage_of(entry)));
         watch.is_some_and(|watch| watch.has_advanced(grace, self.now()))
+            || self.is_waiting_for_links(node)
     }
 }
 

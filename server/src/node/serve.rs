@@ -83,7 +83,8 @@ impl Shard {
             Caller::Admin => boxed(|| admin_commands::check(&self.ctx.shared, &request)).await?,
         }
         match kind.service() {
-            Handler::Connection if kind == Kind::Ping => Ok(Response::default()),
+            // The echo lets a probe test large packets in both directions.
+            Handler::Connection if kind == Kind::Ping => Ok(Response::body(request.body)),
             Handler::Connection => {
                 Err(Failure::new(Code::Invalid, "handshake frame on an established connection"))
             }

@@ -238,6 +238,7 @@ impl Shard {
     fn start_background(self: &Rc<Self>) {
         let rt = &self.ctx.rt;
         rt.spawn(self.clone().run_checkpoints());
+        rt.spawn(crate::membership::sample_unresponsive_peers(self.ctx.clone()));
         self.start_log_unmap();
         self.stores.values().for_each(|store| self.start_store(&store));
         rt.spawn(self.clone().watch_devices());

@@ -4,6 +4,7 @@
 mod appends;
 mod engine;
 mod handles;
+mod links;
 mod lost;
 mod queued;
 mod quota;

@@ -1,0 +1,90 @@
+//! Carries the observations of a node that gets no lease. The link to the leader may be the broken
+//! one, so each report also travels through a random peer.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_proto::observations::Report;
+use bb_proto::{Code, Failure, Kind, NodeId};
+use futures_util::future::join;
+
+use super::Membership;
+
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+
+impl Membership {
+    fn own_report(&self) -> Report {
+        Report {
+            node: self.shared.node.0,
+            incarnation: self.shared.incarnation.0,
+            observations: self.observations(),
+            is_forwarded: false,
+        }
+    }
+
+    fn has_broken_links(&self) -> bool {
+        !self.observations().broken_links.is_empty()
+    }
+
+    pub(super) async fn report_loop(self: Rc<Self>) {
+        while self.is_running() {
+            self.rt.sleep(REPORT_INTERVAL).await;
+            if !self.shared.lease.is_valid(self.shared.map().epoch) || self.has_broken_links() {
+                let this = self.clone();
+                self.rt.spawn(async move { this.send_report().await });
+            }
+        }
+    }
+
+    /// Errors are ignored, because the next report follows soon.
+    async fn send_report(&self) {
+        let report = &self.own_report();
+        let send = |to: Option<NodeId>| async move {
+            self.call_node(to?, Kind::Report, report).await.ok()
+        };
+        join(send(self.leader()), send(self.random_peer())).await;
+    }
+
+    /// Lets the leader exclude this node before it rejoins over a link that has just failed.
+    pub(super) async fn report_before_joining(&self) -> Result<(), Failure> {
+        if !self.has_broken_links() {
+            return Ok(());
+        }
+        match self.call_leader(Kind::Report, &self.own_report()).await {
+            Err(failure) if failure.kind() != Code::Unsupported => Err(failure),
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes this process exit because it was marked down. Its successor will not know which links
+    /// were broken, so the leader is told first.
+    pub(super) fn exit_as_marked_down(self: &Rc<Self>) {
+        let why = "the cluster has marked this node down".to_owned();
+        if !self.has_broken_links() || self.shared.annex().is_excluded(self.shared.node.0) {
+            return self.request_exit(why);
+        }
+        drop(self.end_lease());
+        let this = self.clone();
+        self.rt.spawn(async move {
+            this.send_report().await;
+            this.request_exit(why);
+        });
+    }
+
+    pub(super) async fn handle_report(&self, report: Report) -> Result<(), Failure> {
+        let Ok(voter) = self.leading_voter() else {
+            let leader = self.leader().filter(|_| !report.is_forwarded);
+            let leader = leader.ok_or_else(|| self.not_leader())?;
+            let report = Report { is_forwarded: true, ..report };
+            return self.call_node(leader, Kind::Report, &report).await.map(drop);
+        };
+        let may_rejoin_too_soon = !report.observations.broken_links.is_empty()
+            && !self.shared.map().is_active(report.node)
+            && !self.shared.annex().is_excluded(report.node);
+        self.record_report(report.node, report.incarnation, report.observations);
+        if may_rejoin_too_soon && let Some(proposal) = self.judge_impairments(&voter) {
+            Self::propose_as_leader(&voter, proposal.encode_command()).await?;
+        }
+        Ok(())
+    }
+}
