@@ -15,8 +15,10 @@ use crate::check::logs;
 use crate::check::replicas::ReplicaChecker;
 use crate::nemesis::cluster::run_cluster_nemesis;
 use crate::nemesis::node::run_node_nemesis;
+use crate::nemesis::partial::run_partial_nemesis;
 use crate::nemesis::rails::fail_rails;
 use crate::nemesis::rebuild::run_rebuild_nemesis;
+use crate::nemesis::site::run_site_nemesis;
 use crate::scenario::directed::run_directed_test;
 use crate::scenario::file_systems::FileSystemTest;
 use crate::scenario::profile::{Feature, Features, Scenario};
@@ -150,7 +152,7 @@ async fn simulate(rt: &Rt, spec: &RunSpec, shared: &RefCell<Option<Rc<RunContext
     *shared.borrow_mut() = Some(ctx.clone());
     ctx.log_event(|| format!("{:?} {:?}", world.setup, world.bfs.personality()));
     let may_join = match spec.scenario {
-        Scenario::NodesCalm => true,
+        Scenario::NodesCalm | Scenario::SiteAny => true,
         // Devices of K nodes may fail, and new groups need 1+K other nodes.
         Scenario::NodesAny if world.setup.has(Feature::CorruptDevices) => {
             world.setup.nodes > 2 + 2 * usize::from(world.setup.parity)
@@ -160,6 +162,7 @@ async fn simulate(rt: &Rt, spec: &RunSpec, shared: &RefCell<Option<Rc<RunContext
     };
     let late = match spec.scenario {
         Scenario::RebuildGrow => world.setup.nodes - 1,
+        Scenario::SiteGrow => 1,
         rebuild if rebuild.is_rebuild() => 1,
         _ => usize::from(may_join && world.one_in(2)),
     };
@@ -169,15 +172,22 @@ async fn simulate(rt: &Rt, spec: &RunSpec, shared: &RefCell<Option<Rc<RunContext
     let count = 2 + usize::try_from(world.draw(3)).unwrap_or(0);
     register_names(&ctx, count);
     let hosts: Vec<Rc<ClientHost>> = (0..count).map(|_| Rc::default()).collect();
-    let nemesis = if spec.scenario.is_rebuild() {
+    if spec.scenario.is_rebuild() || spec.scenario.is_large() {
         ctx.held_back.set(spec.operations);
+    }
+    let nemesis = if let Scenario::Partial(kind) = spec.scenario {
+        rt.spawn(run_partial_nemesis(ctx.clone(), kind))
+    } else if spec.scenario.is_site() {
+        rt.spawn(run_site_nemesis(ctx.clone(), hosts.clone()))
+    } else if spec.scenario.is_rebuild() {
         rt.spawn(run_rebuild_nemesis(ctx.clone(), hosts.clone()))
     } else if spec.scenario.is_multi_node() {
         rt.spawn(run_cluster_nemesis(ctx.clone(), hosts.clone()))
     } else {
         rt.spawn(run_node_nemesis(ctx.clone(), hosts.clone()))
     };
-    let rails = world.setup.has(Feature::Rails).then(|| rt.spawn(fail_rails(ctx.clone())));
+    let fails_rails = world.setup.has(Feature::Rails) && !spec.scenario.is_large();
+    let rails = fails_rails.then(|| rt.spawn(fail_rails(ctx.clone())));
     let checker = ReplicaChecker::default();
     for (number, host) in hosts.iter().enumerate() {
         drop(rt.spawn(run_client_host(ctx.clone(), host.clone(), number)));

@@ -16,7 +16,7 @@ use clap::Parser;
 /// Runs simulated clusters under injected faults and checks every result against a model.
 #[derive(Parser, Clone)]
 struct Arguments {
-    /// Number of seeds to run [default: 200]
+    /// Number of seeds to run [default: 240]
     #[arg(long)]
     seeds: Option<u64>,
     /// The first seed; without --seeds, run only this seed and print its last operations if it
@@ -27,12 +27,17 @@ struct Arguments {
     /// away, outage, mixed, any, nodes-calm, nodes-crash, nodes-power, nodes-net, nodes-slow,
     /// nodes-drift, nodes-rot, nodes-full, nodes-hot, nodes-mixed, nodes-any, rdma, nodes-rdma,
     /// nodes-rails, rebuild-device, rebuild-node, rebuild-return, rebuild-drain, rebuild-grow,
-    /// rebuild-rot, rebuild-full
+    /// rebuild-rot, rebuild-full, partial-link, partial-one-way, partial-lossy, partial-flapping,
+    /// partial-rail, partial-large-packets, partial-isolated, partial-frozen, partial-mount,
+    /// partial-all-mounts, partial-hung-write, partial-slow-log, site-grow, site-any
     #[arg(long, alias = "family", value_name = "NAME")]
     scenario: Option<Scenario>,
     /// Run only the rebuild scenarios, which the seeds take in turn
     #[arg(long, conflicts_with_all = ["scenario", "mutants"])]
     rebuild: bool,
+    /// Run only the partial fault and site scenarios, which have up to 16 nodes
+    #[arg(long, conflicts_with_all = ["scenario", "rebuild", "rack", "mutants"])]
+    large: bool,
     /// Restart racks of ten servers under load, in one cluster (8+2) of this many [default: 110]
     #[arg(long, value_name = "SERVERS", value_parser = clap::value_parser!(u16).range(20..=1000))]
     #[arg(conflicts_with_all = ["scenario", "rebuild", "mutants", "mutant", "seeds", "operations"])]
@@ -67,7 +72,7 @@ struct Arguments {
 }
 
 /// The default number of seeds.
-const SEEDS: u64 = 200;
+const SEEDS: u64 = Scenario::CYCLE_SEEDS;
 /// Seeds per mutant in the quick search. A recorded seed stays valid until a code change alters the
 /// random draws, and most mutants are detected by every second seed.
 #[cfg(feature = "mutants")]
@@ -79,7 +84,7 @@ const BATCH: u64 = 5;
 /// One seed in this many runs twice, to check that its trace is reproducible.
 const RERUN_INTERVAL: u64 = 10;
 /// With at least this many runs over all scenarios, every kind of fault must have occurred.
-const RUNS_FOR_ALL_FAULTS: u64 = 100;
+const RUNS_FOR_ALL_FAULTS: u64 = Scenario::CYCLE_SEEDS;
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
@@ -108,7 +113,8 @@ fn main() -> ExitCode {
 impl Arguments {
     /// The scenario that the options select for `seed`, if they restrict the choice.
     fn scenario_of(&self, seed: u64) -> Option<Scenario> {
-        self.scenario.or(self.rebuild.then(|| Scenario::in_turn(Scenario::REBUILD, seed)))
+        let rebuild = self.rebuild.then(|| Scenario::in_turn(Scenario::REBUILD, seed));
+        self.scenario.or(rebuild).or(self.large.then(|| Scenario::large_of_seed(seed)))
     }
 }
 
@@ -170,7 +176,7 @@ fn run_racks(seed: u64, servers: u16) -> Result<(), String> {
 fn run_many(arguments: &Arguments) -> Result<(), String> {
     let (first, count) = (arguments.seed.unwrap_or(0), arguments.seeds.unwrap_or(SEEDS));
     // A batch has one scenario, or the default ones.
-    let size = if arguments.rebuild { 1 } else { BATCH };
+    let size = if arguments.rebuild || arguments.large { 1 } else { BATCH };
     let mut batches: Vec<SeedBatch> = (0..count.div_ceil(size))
         .map(|n| batch(arguments, first + n * size, size.min(count - n * size)))
         .collect();

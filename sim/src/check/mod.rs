@@ -1,7 +1,8 @@
-//! Oracles that check a run: the file model, replica equality, accounting and the logs.
+//! Oracles that check a run: the file model, replica equality, accounting, liveness and the logs.
 
 pub(crate) mod accounting;
 pub(crate) mod final_state;
+pub mod liveness;
 pub mod logs;
 pub mod metadata;
 pub mod model;

@@ -3,6 +3,7 @@
 use bb_mutants::Mutant;
 
 use crate::scenario::profile::Scenario;
+use crate::world::PartialKind;
 
 /// One mutant and where to search for it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -133,6 +134,21 @@ pub const ALL: &[MutantTarget] = &[
         0,
     ),
     target("repair", "repair-writes-nothing", Mutant::RepairWritesNothing, Scenario::RebuildRot, 0),
+    target(
+        "liveness",
+        "ignore-broken-links",
+        Mutant::IgnoreBrokenLinks,
+        Scenario::Partial(PartialKind::Link),
+        0,
+    ),
+    target(
+        "liveness",
+        "ignore-hung-mount",
+        Mutant::IgnoreHungMount,
+        Scenario::Partial(PartialKind::HungMount),
+        0,
+    ),
+    target("5", "rebalance-ignores-nodes", Mutant::RebalanceIgnoresNodes, Scenario::SiteGrow, 0),
 ];
 
 /// Looks a mutant up by its name on the command line.

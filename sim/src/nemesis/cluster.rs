@@ -120,7 +120,7 @@ impl Fault {
                 some.push(Self::Nothing);
                 return some;
             }
-            rebuild if rebuild.is_rebuild() => &[
+            moving if moving.is_rebuild() || moving.is_site() => &[
                 S::Crash,
                 S::Crash,
                 S::Crash,

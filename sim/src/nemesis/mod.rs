@@ -2,5 +2,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod node;
+pub(crate) mod partial;
 pub(crate) mod rails;
 pub(crate) mod rebuild;
+pub(crate) mod site;

@@ -12,6 +12,8 @@ use std::str::FromStr;
 use bb_cluster::Policy;
 use bb_runtime::Rt;
 
+use crate::world::PartialKind;
+
 /// A kind of fault or workload property that a run can have.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Feature {
@@ -213,11 +215,17 @@ pub enum Scenario {
     RebuildRot,
     /// A device is lost while the others are full.
     RebuildFull,
+    /// Up to K partial faults of one kind stay in place, and clients must get service.
+    Partial(PartialKind),
+    /// A node joins a cluster with slices, quotas and pins. Short faults disturb the rebalance.
+    SiteGrow,
+    /// Slices, quotas, pins, rebalancing and lasting partial faults, all drawn from the seed.
+    SiteAny,
 }
 
 impl Scenario {
-    /// All scenarios.
-    pub const ALL: [Self; 35] = [
+    /// The scenarios of up to seven nodes.
+    const SMALL: [Self; 35] = [
         Self::Calm,
         Self::Crash,
         Self::Power,
@@ -255,18 +263,41 @@ impl Scenario {
         Self::RebuildFull,
     ];
     /// The scenarios that lose blocks permanently and have them rebuilt. They are last in
-    /// [`Self::ALL`].
-    pub const REBUILD: &[Self] = Self::ALL.split_at(Self::ALL.len() - 7).1;
-    /// The number of scenarios with rails, which precede [`Self::REBUILD`] in [`Self::ALL`].
+    /// `SMALL`.
+    pub const REBUILD: &[Self] = Self::SMALL.split_at(Self::SMALL.len() - 7).1;
+    /// The number of scenarios with rails, which precede [`Self::REBUILD`] in `SMALL`.
     const WITH_RAILS: usize = 3;
     /// The number of targeted single-node scenarios that default seeds use. They are first in
-    /// [`Self::ALL`].
+    /// `SMALL`.
     const TARGETED: usize = 11;
 
-    /// The default scenario for a seed. Many seeds get a mix of faults. Of 20 seeds, three have
-    /// several nodes over TCP, two more rebuild, and one has rails.
+    /// This many consecutive seeds cover the default scenarios.
+    pub const CYCLE_SEEDS: u64 = 240;
+    /// The seeds at the start of each cycle that have small clusters.
+    const SMALL_SEEDS: u64 = 200;
+
+    /// All scenarios.
+    pub fn all() -> impl Iterator<Item = Self> {
+        let partial = PartialKind::ALL.map(Self::Partial);
+        Self::SMALL.into_iter().chain(partial).chain([Self::SiteGrow, Self::SiteAny])
+    }
+
+    /// The scenario of up to 16 nodes for a seed. Any 20 consecutive seeds cover all of them.
+    pub fn large_of_seed(seed: u64) -> Self {
+        match usize::try_from(seed % 20).unwrap_or(0) {
+            at if at < PartialKind::ALL.len() => Self::Partial(PartialKind::ALL[at]),
+            18.. => Self::SiteGrow,
+            _ => Self::SiteAny,
+        }
+    }
+
+    /// The default scenario for a seed. Many seeds get a mix of faults. Of 20 seeds with small
+    /// clusters, three have several nodes over TCP, two more rebuild, and one has rails.
     pub fn of_seed(seed: u64) -> Self {
-        let others = &Self::ALL[..Self::ALL.len() - Self::REBUILD.len()];
+        if seed % Self::CYCLE_SEEDS >= Self::SMALL_SEEDS {
+            return Self::large_of_seed(seed);
+        }
+        let others = &Self::SMALL[..Self::SMALL.len() - Self::REBUILD.len()];
         let (tcp, with_rails) = others.split_at(others.len() - Self::WITH_RAILS);
         let nodes = &tcp[Self::TARGETED + 3..];
         let (cycle, at) = (seed / 20, seed % 20);
@@ -277,7 +308,7 @@ impl Scenario {
             _ => {}
         }
         // `outage` is stalled most of the time, so it runs only on request.
-        let targeted = &Self::ALL[..Self::TARGETED];
+        let targeted = &Self::SMALL[..Self::TARGETED];
         match usize::try_from(at) {
             Ok(at) if at < targeted.len() => targeted[at],
             Ok(12 | 16) => Self::Any,
@@ -328,6 +359,9 @@ impl Scenario {
             Self::RebuildGrow => "rebuild-grow",
             Self::RebuildRot => "rebuild-rot",
             Self::RebuildFull => "rebuild-full",
+            Self::Partial(kind) => kind.name(),
+            Self::SiteGrow => "site-grow",
+            Self::SiteAny => "site-any",
         }
     }
 
@@ -349,6 +383,17 @@ impl Scenario {
                 | Self::NodesRdma
                 | Self::NodesRails
         ) || self.is_rebuild()
+            || self.is_large()
+    }
+
+    /// Whether the scenario draws up to 16 nodes.
+    pub const fn is_large(self) -> bool {
+        matches!(self, Self::Partial(_)) || self.is_site()
+    }
+
+    /// Whether the scenario draws slices, quotas and pins.
+    pub const fn is_site(self) -> bool {
+        matches!(self, Self::SiteGrow | Self::SiteAny)
     }
 
     /// Whether the scenario is one of [`Self::REBUILD`].
@@ -404,14 +449,21 @@ impl Scenario {
                 return Features::random_subset(rt, &REBUILD_FEATURES).with(T::CorruptBlocks);
             }
             Self::RebuildFull => &[T::FillsUp],
+            Self::Partial(PartialKind::Rail) => &[T::Rails],
+            Self::Partial(_) => &[],
+            Self::SiteGrow => return Features::random_subset(rt, &REBUILD_FEATURES),
+            // A network that is faulty everywhere would impair more than K nodes.
+            Self::SiteAny => return Features::random_subset(rt, &[T::ClockDrift, T::Rails]),
         };
         Features::of(fixed)
     }
 
     /// The thresholds of a run with automatic sync and purge. Half of the runs with mixed faults
-    /// have them. They are extreme, because the workloads fill little of the buffer.
+    /// or large clusters have them. They are extreme, because the workloads fill little of the
+    /// buffer.
     pub fn automatic_policy(self, seed: u64) -> Option<Policy> {
-        let is_mixed = matches!(self, Self::Mixed | Self::Any | Self::NodesMixed | Self::NodesAny);
+        let is_mixed = matches!(self, Self::Mixed | Self::Any | Self::NodesMixed | Self::NodesAny)
+            || self.is_large();
         let (sync, purge) = match seed / 20 % 4 {
             1 => (0, 100),
             3 => (1, 95),
@@ -442,8 +494,8 @@ impl fmt::Display for Scenario {
 impl FromStr for Scenario {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        Self::ALL.into_iter().find(|scenario| scenario.name() == text).ok_or_else(|| {
-            let names: Vec<&str> = Self::ALL.iter().map(|scenario| scenario.name()).collect();
+        Self::all().find(|scenario| scenario.name() == text).ok_or_else(|| {
+            let names: Vec<&str> = Self::all().map(Self::name).collect();
             format!("unknown scenario '{text}'; choose one of: {}", names.join(", "))
         })
     }

@@ -98,6 +98,11 @@ impl RunContext {
         &self.world.rt
     }
 
+    /// Lets the clients run this many of the operations that are held back.
+    pub fn release(&self, operations: u64) {
+        self.held_back.set(self.held_back.get().saturating_sub(operations));
+    }
+
     /// Allocates a number for a new file.
     pub fn new_file(&self) -> u64 {
         self.next_file.set(self.next_file.get() + 1);

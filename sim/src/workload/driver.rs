@@ -74,7 +74,10 @@ pub async fn run_client_host(ctx: Rc<RunContext>, host: Rc<ClientHost>, number: 
     let short_timeout = ctx.world.setup.stays_full();
     let mut refused = 0;
     while ctx.remaining.get() > 0 {
-        let options = client_options(ctx.rt(), short_timeout);
+        let mut options = client_options(ctx.rt(), short_timeout);
+        // The first host writes to all slices.
+        let slice = ctx.world.setup.slices.get(number).filter(|_| number > 0);
+        options.slice = slice.map(|slice| (*slice).to_owned());
         let memory = pool_bytes(ctx.rt());
         let process = match ctx.world.connect_with(options, memory).await {
             Ok(process) => process,

@@ -17,3 +17,4 @@ pub use files::appended_records;
 pub use fixed_files::FixedFile;
 pub use names::{NameEntry, NameGuard, NameOwner, Names};
 pub use residency::OBSERVER;
+pub(crate) use residency::run_to_end;

@@ -9,6 +9,11 @@ use crate::check::model::Actor;
 /// A client that has written nothing.
 pub const OBSERVER: Actor = Actor(0);
 
+/// Runs an operation on a whole file, and waits for its end.
+pub(crate) async fn run_to_end(file: &File, kind: Residency) -> Result<(), Error> {
+    file.start(kind, 0, 0, 0).await?.wait(|_| {}).await.map(drop)
+}
+
 impl Worker {
     pub(super) async fn residency(&self, handle: &OpenHandle) {
         let kind = match self.draw(10) {

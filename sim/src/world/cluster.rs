@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{Change, ClusterMap, DeviceState, Leave, NodeEntry, redundancy};
+use bb_cluster::{Annex, Change, ClusterMap, DeviceState, Leave, NodeEntry, redundancy};
 use bb_nvme::{DeviceRef, SimDisk};
 use bb_proto::meta::{GetMap, GetMapReply, decode, encode};
 use bb_proto::{DeviceId, Kind, NodeId, PgId, ServiceClass};
@@ -220,6 +220,22 @@ impl World {
     pub fn map(&self) -> Option<Rc<ClusterMap>> {
         let maps = self.machines.iter().filter_map(|machine| machine.node());
         maps.map(|node| node.context().shared.map()).max_by_key(|map| map.epoch)
+    }
+
+    /// The newest annex on any running node.
+    pub fn annex(&self) -> Rc<Annex> {
+        let all = self.nodes().into_iter().map(|node| node.context().shared.annex());
+        all.max_by_key(|annex| annex.epoch).unwrap_or_default()
+    }
+
+    /// The number of the machine that leads the Raft group in the newest term.
+    pub fn leader(&self) -> Option<usize> {
+        let terms = self.machines.iter().filter_map(|machine| {
+            let node = machine.node()?;
+            let leads = node.membership().leader() == Some(node.context().shared.node);
+            leads.then_some((node.membership().term(), machine.number()))
+        });
+        terms.max().map(|(_, number)| number)
     }
 
     /// Whether the cluster has marked one of the machine's devices as failed.

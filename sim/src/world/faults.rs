@@ -6,7 +6,7 @@ use std::time::Duration;
 use bb_nvme::{FaultKind, FaultRates, SimDisk};
 use bb_transport::sim::SimNetConfig;
 
-use super::{Setup, World};
+use super::{PartialKind, Setup, World};
 use crate::scenario::profile::Feature;
 
 /// Counters of the faults and events that the simulated network, disks and BFS do not count
@@ -89,6 +89,16 @@ pub struct FaultTally {
     pub members_replaced: u64,
     /// Crashes and network faults that began while a rebuild had work left.
     pub rebuild_faults: u64,
+    /// Partial faults of each kind.
+    pub partial: [u64; PartialKind::ALL.len()],
+    /// Clusters with several slices.
+    pub sliced: u64,
+    /// Groups of users that exceeded their quota.
+    pub quotas_exceeded: u64,
+    /// Pinned files.
+    pub pins: u64,
+    /// Parity groups that got a new member in a site scenario.
+    pub groups_moved: u64,
 }
 
 /// The network configuration for a run.
@@ -225,7 +235,13 @@ impl World {
             ("rebuild: blocks corrupted", tally.rotten_blocks),
             ("rebuild: members replaced", tally.members_replaced),
             ("rebuild: faults during a rebuild", tally.rebuild_faults),
+            ("site: clusters of more than eight nodes", u64::from(self.machines.len() > 8)),
+            ("site: clusters with slices", tally.sliced),
+            ("site: quotas exceeded", tally.quotas_exceeded),
+            ("site: files pinned", tally.pins),
+            ("site: groups moved", tally.groups_moved),
         ]);
+        counts.extend(PartialKind::ALL.map(|kind| (kind.name(), tally.partial[kind as usize])));
         counts
     }
 }

@@ -8,9 +8,11 @@ mod auth;
 mod client;
 mod cluster;
 mod faults;
+mod large;
 mod machine;
 mod node;
 mod operator;
+mod partial;
 mod process;
 
 use std::cell::{Cell, RefCell};
@@ -28,6 +30,7 @@ pub use self::faults::{FaultTally, disk_rates, network};
 pub use self::machine::{Machine, ServerProcess, StartFailure};
 pub use self::node::{Mailboxes, Node};
 pub use self::operator::Operator;
+pub use self::partial::{ActiveFault, PartialFault, PartialKind};
 
 use bb_cluster::Policy;
 
@@ -93,6 +96,9 @@ impl Setup {
     pub fn draw(rt: &Rt, scenario: Scenario) -> Self {
         if scenario.is_rebuild() {
             return Self::draw_for_rebuild(rt, scenario);
+        }
+        if scenario.is_large() {
+            return Self::draw_large(rt, scenario);
         }
         if scenario.is_multi_node() {
             return Self::draw_cluster(rt, scenario);

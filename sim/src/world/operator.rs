@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bb_cluster::{Change, Command, CommandResult, Policy};
+use bb_cluster::{AnnexChange, AnnexSettings, Change, Command, CommandResult, Policy};
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::eject::{Eject, EjectReply};
 use bb_proto::meta::{NodeStatus, decode, encode};
@@ -93,14 +93,27 @@ impl<'a> Operator<'a> {
     /// # Errors
     /// The cluster keeps rejecting the change, or does not reply.
     pub async fn propose(&self, change: Change) -> Result<(), String> {
-        let body = encode(&Propose { command: Command::new(change.clone()).encode_command() });
+        self.execute(&Command::new(change)).await
+    }
+
+    /// Switches rebalancing on or off.
+    ///
+    /// # Errors
+    /// As for [`Self::propose`].
+    pub async fn set_rebalance(&self, on: bool) -> Result<(), String> {
+        let settings = AnnexSettings { rebalance: Some(on) };
+        self.execute(&Command::annex(AnnexChange::Settings(settings))).await
+    }
+
+    async fn execute(&self, command: &Command) -> Result<(), String> {
+        let body = encode(&Propose { command: command.encode_command() });
         let proposed = self.retry(async |server| {
             let reply = self.call(server, Kind::Propose, body.clone()).await?;
             let reply: ProposeReply = decode(&reply).map_err(text)?;
             let executed: CommandResult = decode(&reply.outcome).map_err(text)?;
             if executed.rejection.is_empty() { Ok(()) } else { Err(executed.rejection) }
         });
-        proposed.await.map_err(|why| format!("{change:?} failed: {why}"))
+        proposed.await.map_err(|why| format!("{command:?} failed: {why}"))
     }
 
     /// Ejects a node, without force.

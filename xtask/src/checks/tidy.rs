@@ -40,7 +40,7 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ),
     (
         "sim",
-        "mutants proto runtime erasure nvme commitlog rdma-transport consensus cluster pgio server client-lib",
+        "mutants proto runtime erasure nvme commitlog rdma-transport consensus cluster pgio health server client-lib",
     ),
     // Tests of any crate may use it.
     ("fuzz", ""),

@@ -171,7 +171,7 @@ impl RebuildNemesis<'_> {
 
     /// Lets the clients run some more operations.
     fn release_burst(&self) {
-        self.ctx.held_back.set(self.ctx.held_back.get().saturating_sub(self.burst.get()));
+        self.ctx.release(self.burst.get());
     }
 
     fn map(&self) -> Result<Rc<ClusterMap>, String> {
