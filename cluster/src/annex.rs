@@ -23,6 +23,9 @@ pub struct Annex {
     /// The nodes that are down, in the order in which they went down.
     #[prost(message, repeated, tag = "4")]
     pub outages: Vec<Outage>,
+    /// The state of fencing.
+    #[prost(message, required, tag = "8")]
+    pub fencing: crate::FencingRecord,
     /// The broken links of which neither end can be excluded.
     #[prost(message, repeated, tag = "10")]
     pub unresolved_links: Vec<UnresolvedLink>,
@@ -117,6 +120,15 @@ pub enum AnnexChange {
     /// Replaces the settings that are set.
     #[prost(message, tag = "43")]
     Settings(AnnexSettings),
+    /// Permits one run of the fence command.
+    #[prost(message, tag = "48")]
+    Fence(crate::Fence),
+    /// Records that a process can no longer change the backing file system.
+    #[prost(message, tag = "49")]
+    Retired(crate::NodeIncarnation),
+    /// Replaces the list of processes that block work.
+    #[prost(message, tag = "50")]
+    Blockers(crate::Blockers),
 }
 
 /// See [`AnnexChange::Impairments`].

@@ -45,7 +45,7 @@ pub struct Command {
     #[prost(message, repeated, tag = "29")]
     pub events: Vec<Event>,
     /// A change of the annex. It counts only without a `change`.
-    #[prost(oneof = "AnnexChange", tags = "40, 41, 42, 43")]
+    #[prost(oneof = "AnnexChange", tags = "40, 41, 42, 43, 48, 49, 50")]
     pub annex: Option<AnnexChange>,
 }
 

@@ -34,6 +34,10 @@ impl Command {
                 vec![event.because("all servers are upgraded")]
             }
             (_, Some(AnnexChange::Impairments(new))) => impairments(&state.annex, &new.all),
+            (
+                _,
+                Some(AnnexChange::Fence(_) | AnnexChange::Retired(_) | AnnexChange::Blockers(_)),
+            ) => self.events.clone(),
             _ => self.requested(EventKind::Settings, 0),
         };
         if let Some(first) = events.first_mut().filter(|_| !self.cause.is_empty()) {

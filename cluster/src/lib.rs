@@ -13,6 +13,7 @@ mod event;
 mod execute;
 mod failover;
 mod failure_detector;
+mod fencing;
 mod geometry;
 mod heartbeat_graph;
 mod history;
@@ -57,6 +58,7 @@ pub use failover::fail_over;
 pub use failure_detector::{
     DownDecision, LeaseHistory, LivenessView, Suspicion, decide_down, leases_expire_at,
 };
+pub use fencing::{Blockers, Fence, FenceRun, FencingRecord};
 pub use geometry::{FailureDomain, Layout, candidates, layout, layout_over};
 pub use heartbeat_graph::{MONITORS_PER_NODE, monitored_by, monitors_of};
 pub use history::{MapHistory, MapUpdate};

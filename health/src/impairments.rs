@@ -14,6 +14,8 @@ impl Health<'_> {
         let links = annex.unresolved_links.iter();
         let links = links.map(|link| Problem::LinkBroken { node: link.node, peer: link.peer });
         let nodes = annex.impaired().map(|impairment| Problem::NodeImpaired(describe(impairment)));
+        let blockers = annex.fencing.blockers.iter().map(crate::fencing::describe);
+        let nodes = blockers.map(Problem::NodeImpaired).chain(nodes);
         // A cause precedes its consequences.
         self.problems.splice(..0, links.chain(nodes));
         self.problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity()));

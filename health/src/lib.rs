@@ -3,6 +3,7 @@
 pub mod connections;
 pub mod engine;
 mod evaluate;
+pub mod fencing;
 pub mod impairments;
 mod problem;
 pub mod rates;

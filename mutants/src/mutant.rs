@@ -106,6 +106,10 @@ pub enum Mutant {
     IgnoreHungWrite,
     /// Invariant 10: a free lock fences a process, although locks may be node-local.
     TrustLocalLock,
+    /// Invariant 10: an isolated server ignores its down notice, and so keeps its lock.
+    KeepLockWhenIsolated,
+    /// Invariant 10: a server releases its lock while its writes are in the page cache.
+    ExitWithoutFlush,
     /// Invariant 11: dirty data is dropped because the BFS is unmounted.
     DropDirtyUnmounted,
 

@@ -17,6 +17,7 @@ mod device_status;
 pub mod eject;
 pub mod engine;
 mod error;
+pub mod fencing;
 mod frame;
 mod ids;
 pub mod kind;

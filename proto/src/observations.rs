@@ -15,6 +15,9 @@ pub struct Observations {
     /// How often this process was paused or starved of CPU time. A pause explains failed probes.
     #[prost(uint64, tag = "2")]
     pub pauses: u64,
+    /// The processes for whose fencing work on this node waits.
+    #[prost(message, repeated, tag = "20")]
+    pub fencing_waits: Vec<crate::fencing::FencingWait>,
     /// The node's backing mount and commit log.
     #[prost(message, required, tag = "10")]
     pub local: crate::local_health::LocalHealth,

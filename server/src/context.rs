@@ -19,7 +19,7 @@ use futures_util::future::{Either, select};
 use crate::auth::signer::{Security, SecurityConfig};
 use crate::bfs::{Bfs, BfsError, Writers};
 use crate::event_queue::{EventQueue, unix_ms};
-use crate::fencing::Fencing;
+use crate::fencing::{Fencing, Waiter};
 use crate::lease::Lease;
 use crate::observations::OwnObservations;
 use crate::pacing::Pacing;
@@ -289,7 +289,16 @@ impl Shared {
         bfs: &dyn Bfs,
         process: ProcessId,
     ) -> Result<bool, BfsError> {
+        if self.annex().fencing.retired.contains(&process.into()) {
+            self.process_wide.fencing.waits.end(rt.now(), process);
+            return Ok(true);
+        }
         self.process_wide.fencing.is_fenced(rt, bfs, &self.map(), self.node, process).await
+    }
+
+    /// Notes for the status that `waiter` has found `process` not fenced.
+    pub(crate) fn note_waiter(&self, rt: &Rt, process: ProcessId, waiter: Waiter) {
+        self.process_wide.fencing.waits.add(rt.now(), process, waiter);
     }
 
     /// Returns the listen address of a node.

@@ -17,3 +17,9 @@ impl ProcessId {
         Self { node: NodeId(node), incarnation: Incarnation(incarnation) }
     }
 }
+
+impl From<ProcessId> for bb_cluster::NodeIncarnation {
+    fn from(process: ProcessId) -> Self {
+        Self { node: process.node.0, incarnation: process.incarnation.0 }
+    }
+}

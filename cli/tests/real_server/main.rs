@@ -23,6 +23,7 @@ mod eject;
 mod estale;
 mod eviction;
 mod faults;
+mod fencing;
 mod file_systems;
 mod format;
 mod full;

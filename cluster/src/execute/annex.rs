@@ -24,6 +24,9 @@ impl ClusterState {
             }
             AnnexChange::Record(()) => events.iter().for_each(|one| self.events.append_once(one)),
             AnnexChange::Impairments(new) => set_impairments(&mut next, &self.map, new)?,
+            AnnexChange::Fence(fence) => next.fencing.admit(&self.map, self.tick, fence)?,
+            AnnexChange::Retired(process) => next.fencing.retire(&self.map, *process),
+            AnnexChange::Blockers(new) => next.fencing.blockers.clone_from(&new.all),
             AnnexChange::Settings(new) => {
                 next.settings.merge(&new.encode_to_vec()[..]).map_err(|error| error.to_string())?;
             }

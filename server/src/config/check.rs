@@ -160,6 +160,7 @@ impl Validator<'_> {
             devices,
             bfs: BfsConfig { path: self.absolute(&bfs.path), threads },
             auth,
+            fence: self.fence(&raw.fence),
             metrics: self.metrics(&raw.metrics, &listen),
             cluster,
             file: None,

@@ -5,6 +5,7 @@ use serde::de::{Deserialize, Deserializer, Error as _, Visitor};
 use toml::de::{DeTable, DeValue};
 
 use super::check::Validator;
+use super::fence::RawFence;
 use super::monitoring::RawMetrics;
 use super::network::RawNetwork;
 use super::rails::RawRail;
@@ -28,7 +29,7 @@ impl Section {
     }
 }
 
-fn sections() -> [Section; 10] {
+fn sections() -> [Section; 11] {
     [
         ("node", false, keys_of::<RawNode>()),
         ("rail", true, keys_of::<RawRail>()),
@@ -38,6 +39,7 @@ fn sections() -> [Section; 10] {
         ("bfs", false, keys_of::<RawBfs>()),
         ("auth", false, keys_of::<RawAuth>()),
         ("metrics", false, keys_of::<RawMetrics>()),
+        ("fence", false, keys_of::<RawFence>()),
         ("cluster", false, keys_of::<RawCluster>()),
         ("client", false, None),
     ]

@@ -2,6 +2,7 @@
 
 mod bytes;
 mod check;
+mod fence;
 mod keys;
 mod monitoring;
 mod network;
@@ -32,6 +33,7 @@ use raw::RawConfig;
 
 pub use bytes::{Bytes, parse_bytes};
 pub(crate) use check::BUFFER_BYTES_MIN;
+pub use fence::FenceConfig;
 pub use monitoring::MetricsConfig;
 pub use network::NetworkConfig;
 pub use sizes::SizeConfig;
@@ -52,6 +54,8 @@ pub struct Config {
     pub devices: Vec<StoreConfig>,
     /// The backing file system.
     pub bfs: BfsConfig,
+    /// The command that powers a frozen host off, if there is one.
+    pub fence: Option<FenceConfig>,
     /// Authentication of clients and servers.
     pub auth: AuthConfig,
     /// The HTTP server for metrics and the status page, if it is enabled.

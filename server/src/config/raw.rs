@@ -28,6 +28,8 @@ pub(super) struct RawConfig {
     pub(super) cluster: RawCluster,
     #[serde(default)]
     pub(super) metrics: super::monitoring::RawMetrics,
+    #[serde(default)]
+    pub(super) fence: super::fence::RawFence,
     /// The table of the client library, which reads the same file.
     #[serde(default, rename = "client")]
     _client: serde::de::IgnoredAny,

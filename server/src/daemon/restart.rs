@@ -51,8 +51,8 @@ impl Restart {
     /// Sleeps for the backoff, then executes the program again. Returns `Ok` if a termination
     /// signal arrives first.
     ///
-    /// Call it only after the server has stopped. The kernel waits for hung calls on the backing
-    /// file system before it releases the process's locks.
+    /// Call it only after [`super::run`] has returned, which has ended all changes to the backing
+    /// file system.
     ///
     /// # Errors
     /// If the wait or the `exec` fails.
@@ -110,7 +110,7 @@ impl Restart {
 
 /// DPDK and SPDK open descriptors without `O_CLOEXEC`. The new image would keep their huge pages
 /// allocated, and SPDK would take the old VFIO container for its own.
-fn close_descriptors_on_exec() {
+pub(super) fn close_descriptors_on_exec() {
     // SAFETY: the call only sets a flag on descriptors.
     if unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) } == 0
     {

@@ -16,7 +16,9 @@ use super::add_device::{DeviceAdder, DeviceDispatcher};
 use super::auth::Auth;
 use super::check::differences;
 use super::ejection::{EjectionSettings, watch_links};
+use super::fence_command::fence_command;
 use super::listen::{ServerIdentity, connection_table};
+use super::lock_guard::LockGuard;
 use super::placement::Placement;
 use super::reactor_shards::{Process, Reactor};
 use super::reactors::{SecondaryReactors, log_stopped};
@@ -72,6 +74,8 @@ pub fn run(
     allow_many_open_files();
     let auth = Auth::new(&config.auth)?;
     let bfs = PosixBfs::open(&config.bfs.path, bfs_limits(config))?;
+    // Declared before the executor, so that it is dropped after all tasks.
+    let _lock = LockGuard::new(bfs.clone())?;
     let (executor, uring) = uring::executor(&kernel.options())?;
     let rt = executor.rt();
     let manager = ServiceManager::start(&rt);
@@ -182,6 +186,8 @@ async fn serve(
     rt.spawn(crate::log_limit::report_periodically(rt.clone()));
     let membership = node.membership().clone();
     watch_links(rt, config, ejection, membership.clone(), shared.node);
+    let fence = config.fence.as_ref().map(|fence| fence_command(rt, fence));
+    rt.spawn(membership.clone().fence_down_nodes(node.context().bfs.clone(), fence));
     let starting = manager.clone();
     rt.spawn(async move {
         starting.enter(Phase::Joining).await;

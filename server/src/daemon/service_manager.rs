@@ -143,6 +143,12 @@ pub(super) fn notify_idle() {
     notify(&[NotifyState::Ready, NotifyState::Watchdog, NotifyState::Status("ejected")]);
 }
 
+/// Keeps the service manager from killing a stopped server that must not release its lock yet.
+pub(super) fn notify_quiescing() {
+    let status = NotifyState::Status("waiting for its writes to the backing file system");
+    notify(&[NotifyState::Watchdog, NotifyState::ExtendTimeoutUsec(EXTENSION_US), status]);
+}
+
 /// Does nothing without a service manager.
 fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {

@@ -5,9 +5,12 @@
 //! locks it would not. This module therefore collects evidence, in the form of peers' locks that it
 //! has seen held, and discards that evidence at a remount.
 //!
-//! `peer_test` gathers the evidence, and detects locks that are not shared.
+//! `peer_test` gathers the evidence, and detects locks that are not shared. `own_exit` lets an
+//! isolated process fence itself. `waits` reports the work that waits meanwhile.
 
+mod own_exit;
 mod peer_test;
+mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,23 +18,23 @@ use std::time::Duration;
 
 use bb_cluster::ClusterMap;
 use bb_mutants::Mutant;
+use bb_proto::fencing::FencingObstacle;
 use bb_proto::{Incarnation, NodeId};
-use bb_runtime::{Instant, Rt};
+use bb_runtime::Rt;
 
+pub(crate) use self::own_exit::down_notice;
+pub use self::own_exit::quiesce;
 pub use self::peer_test::{
     LockError, LockTest, RENEWAL_INTERVAL, take_lock, test_locks_before_join,
 };
-use crate::bfs::{Bfs, BfsError, LockOrigin, LockStatus, PRIVATE_DIRECTORY};
+pub(crate) use self::waits::Waiter;
+use crate::bfs::{Bfs, BfsError, LockOrigin, LockStatus};
 use crate::process_id::ProcessId;
 
 /// How long an operation with a deadline waits for a process to be fenced. Lustre keeps the lock of
 /// a node that lost power until it evicts the node, after 150 s by default. This is twice that, and
 /// half of the client's default timeout.
 pub const FENCING_TIMEOUT: Duration = Duration::from_secs(300);
-/// A wait is logged after this time. An ordinary process exit takes less.
-const FIRST_REPORT_DELAY: Duration = Duration::from_secs(5);
-/// Interval between further reports of the same wait.
-const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What one server knows about the locks of the others.
 #[derive(Default)]
@@ -39,8 +42,9 @@ pub struct Fencing {
     evidence: Mutex<Evidence>,
     /// Processes whose lock was free while they were running. Their lock proves nothing.
     unlocked: Mutex<BTreeSet<ProcessId>>,
-    /// For each process that work is waiting for: when the wait began, and when to log it next.
-    waits: Mutex<BTreeMap<ProcessId, (Instant, Instant)>>,
+    /// The processes for which this server has left a down notice.
+    notified: Mutex<BTreeSet<ProcessId>>,
+    pub(crate) waits: waits::Waits,
 }
 
 /// The locks that were seen held through one mount.
@@ -51,13 +55,6 @@ struct Evidence {
     held: BTreeMap<NodeId, Incarnation>,
     /// One of those locks belonged to another host.
     crosses_hosts: bool,
-}
-
-/// Why a process is not fenced yet.
-#[derive(Clone, Copy)]
-enum Obstacle {
-    LockHeld,
-    LockUntested,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -86,20 +83,35 @@ impl Fencing {
                 || node.incarnation == process.incarnation.0 && node.is_active()
         });
         if is_member && !is_own {
+            self.waits.note_obstacle(rt.now(), process, FencingObstacle::StillMember);
             return Ok(false);
         }
         let status = self.inspect(bfs, process).await?;
         let obstacle = if status.is_held {
-            Obstacle::LockHeld
+            if !is_own {
+                self.notify(bfs, process).await;
+            }
+            FencingObstacle::LockHeld
         } else if is_own || self.free_lock_proves_exit(bfs, process, status) {
             // An earlier process of this node has released the commit log, which this one holds.
-            self.end_wait(rt, process);
+            self.waits.end(rt.now(), process);
             return Ok(true);
         } else {
-            Obstacle::LockUntested
+            FencingObstacle::LockUntested
         };
-        self.report_wait(rt, process, obstacle);
+        self.waits.note_obstacle(rt.now(), process, obstacle);
         Ok(false)
+    }
+
+    /// Leaves a down notice for a process that is no longer a member, unless that is done.
+    pub(crate) async fn notify(&self, bfs: &dyn Bfs, process: ProcessId) {
+        if !lock(&self.notified).insert(process) {
+            return;
+        }
+        if let Err(error) = bfs.post_down_notice(process).await {
+            tracing::debug!(%error, ?process, "cannot leave a down notice; will retry");
+            lock(&self.notified).remove(&process);
+        }
     }
 
     fn free_lock_proves_exit(&self, bfs: &dyn Bfs, process: ProcessId, status: LockStatus) -> bool {
@@ -148,44 +160,5 @@ impl Fencing {
     /// True if the current mount has shown a lock that another host holds.
     fn sees_other_hosts(&self) -> bool {
         lock(&self.evidence).crosses_hosts
-    }
-
-    fn report_wait(&self, rt: &Rt, process: ProcessId, obstacle: Obstacle) {
-        let now = rt.now();
-        let mut waits = lock(&self.waits);
-        let (since, next_report) = waits.entry(process).or_insert((now, now + FIRST_REPORT_DELAY));
-        if now < *next_report {
-            return;
-        }
-        *next_report = now + REPORT_INTERVAL;
-        let (node, seconds) = (process.node.0, now.since(*since).as_secs());
-        let lock_file = format!("{PRIVATE_DIRECTORY}/lock.{node}.{}", process.incarnation);
-        match obstacle {
-            Obstacle::LockHeld => tracing::warn!(
-                node,
-                lock_file,
-                seconds,
-                "the unfinished syncs, truncates and namespace operations of a failed server wait \
-                 for its lock on the backing file system; after a power loss, the lock lasts until \
-                 the file system evicts the node (150 s by default on Lustre)"
-            ),
-            Obstacle::LockUntested => tracing::warn!(
-                node,
-                lock_file,
-                seconds,
-                "the unfinished syncs, truncates and namespace operations of a failed server wait, \
-                 because its lock is free but has not been shown to be visible on this host; start \
-                 that server, or remove its lock file if its process has certainly exited"
-            ),
-        }
-    }
-
-    fn end_wait(&self, rt: &Rt, process: ProcessId) {
-        let Some((since, _)) = lock(&self.waits).remove(&process) else { return };
-        let waited = rt.now().since(since);
-        if waited >= FIRST_REPORT_DELAY {
-            let (node, seconds) = (process.node.0, waited.as_secs());
-            tracing::info!(node, seconds, "a failed server is fenced; resuming its operations");
-        }
     }
 }

@@ -168,6 +168,10 @@ impl FileService {
                 if this.waits_for_grace(&partition, fid) {
                     continue;
                 }
+                // A truncate can wait for hours for the sync of a server that is not fenced.
+                let record = this.record(&partition, fid);
+                let permit =
+                    record.is_none_or(|it| it.rare().truncating.is_none()).then_some(permit);
                 let Err(failure) = this.finish(&partition, tenure, fid).await else { break };
                 drop(permit);
                 if failure.kind() != Code::Busy {

@@ -13,6 +13,7 @@ use super::service::{FileService, stale};
 use super::stamp::stamp_of;
 use crate::authorize::check_capability;
 use crate::bfs::BfsError;
+use crate::fencing::Waiter;
 use crate::partition::Partition;
 use crate::partition::file::record::{FileRecord, Truncate};
 use crate::partition::file::{FileChange, FileOutcome};
@@ -100,6 +101,7 @@ impl FileService {
             // writes.
             let fenced = self.ctx.is_fenced(process).await;
             if !fenced.map_err(|error| to_failure(&error))? {
+                self.ctx.shared.note_waiter(&self.ctx.rt, process, Waiter::Truncate(fid));
                 return Err(Failure::new(
                     Code::Busy,
                     "waiting for the server that began an earlier truncate of the file to be \

@@ -11,6 +11,7 @@
 //! | `propose` | sending commands to the leader |
 //! | `leader` | the tick, lease grants, failure detection and planning |
 //! | `eject` | ejecting nodes, on request and after the grace period |
+//! | `fence`, `blockers` | fencing the processes that are down; publishing those that block work |
 //! | `starting` | following the starts of nodes that are down |
 //! | `handover` | moving the primary role to a backup |
 //! | `shutdown` | handing over all roles before a clean exit |
@@ -27,8 +28,10 @@
 
 mod admin;
 mod annex;
+mod blockers;
 mod eject;
 mod events;
+mod fence;
 mod follower;
 mod handover;
 mod heartbeat;
@@ -66,6 +69,7 @@ use bb_transport::Caller;
 use crate::context::{Context, Shared};
 
 pub(crate) use admin::describe_proposal;
+pub use fence::{FenceCommand, FenceFuture};
 pub(crate) use link_monitor::sample_unresponsive_peers;
 pub use local::{LocalState, LocalStore};
 pub use raft::state_machine::ReplicatedState;

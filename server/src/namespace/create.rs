@@ -13,13 +13,14 @@ use bb_proto::meta::{
     Attributes, BfsHandle, BfsStamp, FileHandle, FileOpen, Namespace as Request, NamespaceOp,
     NamespaceReply, OpOpen, Reopen,
 };
-use bb_proto::{Code, Failure, Kind, Rights, SessionId, Tick};
+use bb_proto::{ClientSequence, Code, Failure, Kind, Rights, SessionId, Tick};
 
 use super::exactly_once::is_ambiguous;
 use super::idempotent::is_regular;
 use super::write_through::{WriteThrough, check_tenure};
 use crate::bfs::anchor::is_anchored;
 use crate::bfs::{BfsError, FoundFile};
+use crate::fencing::Waiter;
 use crate::files::ctime::status_of;
 use crate::files::fid_of;
 use crate::partition::Partition;
@@ -43,7 +44,10 @@ impl WriteThrough {
         if request.is_retry && !Mutant::SettleUnproven.is_active() {
             let state = partition.state();
             let mut previous = state.sessions.creators().filter(|creator| *creator != process);
-            if previous.any(|creator| state.sessions.may_create(creator, sent)) {
+            if let Some(creator) = previous.find(|one| state.sessions.may_create(*one, sent)) {
+                let waiter =
+                    Waiter::Operation(SessionId(request.session), ClientSequence(request.sequence));
+                self.ctx.shared.note_waiter(&self.ctx.rt, creator, waiter);
                 return Err(Failure::new(
                     Code::Busy,
                     "waiting for the previous primary, which may still create this file, to be \

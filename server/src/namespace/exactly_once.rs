@@ -19,6 +19,7 @@ use super::pending_removals::removal_of;
 use super::write_through::{WriteThrough, final_reply, no_session};
 use crate::bfs::anchor::is_anchored;
 use crate::bfs::{BfsError, FoundFile, NewEntry};
+use crate::fencing::Waiter;
 use crate::files::context::to_failure;
 use crate::files::fid_of;
 use crate::partition::session::OperationRecord;
@@ -160,6 +161,11 @@ impl WriteThrough {
             let fenced = self.ctx.is_fenced(previous).await;
             let fenced = fenced.map_err(|error| still_in_doubt(&error))?;
             if !fenced && !Mutant::SettleUnproven.is_active() {
+                self.ctx.shared.note_waiter(
+                    &self.ctx.rt,
+                    previous,
+                    Waiter::Operation(op_id.0, op_id.1),
+                );
                 return Err(Failure::new(
                     Code::Busy,
                     "waiting for the server that began this operation to be fenced",

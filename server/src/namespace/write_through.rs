@@ -135,7 +135,12 @@ impl WriteThrough {
             let session_replies = reply_cache.entry(op_id.0).or_default();
             session_replies.acknowledged = session_replies.acknowledged.max(newly_acknowledged);
             let acknowledged = session_replies.acknowledged;
-            session_replies.replies.retain(|sequence, _| *sequence > acknowledged);
+            // Replies pile up behind an operation that waits for fencing, so do not visit them all.
+            while let Some(oldest) = session_replies.replies.first_entry()
+                && *oldest.key() <= acknowledged
+            {
+                oldest.remove();
+            }
             if op_id.1 <= acknowledged {
                 return Err(was_acknowledged());
             }

@@ -107,7 +107,7 @@ impl Shard {
                 calls_in_flight = self.ctx.bfs.calls().in_flight,
                 "the backing file system does not work on this node; handing over all partitions"
             );
-            self.ctx.bfs.retire();
+            self.membership().retire(self.ctx.bfs.clone());
         }
         monitor.is_retired.get()
     }

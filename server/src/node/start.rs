@@ -120,6 +120,8 @@ impl Shard {
             let membership = Membership::new(&shard.ctx, init)?;
             shard.membership.get_or_init(|| membership).start(shard.links.clone());
             rt.spawn(shard.clone().watch_locks());
+            rt.spawn(shard.membership().clone().exit_on_down_notice(shard.ctx.bfs.clone()));
+            rt.spawn(shard.membership().clone().report_blockers());
             rt.spawn(shard.membership().clone().watch_for_restore(shard.ctx.bfs.clone()));
             rt.spawn(super::activity::record(rt.clone(), Rc::downgrade(&shard)));
             shard.mark_devices_failed(resources.failed_devices);

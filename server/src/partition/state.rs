@@ -13,6 +13,7 @@ use super::region::table::RegionTable;
 use super::session::SessionTable;
 use super::table::{ApplyContext, Encoded, FileRecords, PartitionTable, TruncateState};
 use super::table::{fill_len, put_u32, put_u64, reserve_len, take_u32, take_u64};
+use crate::process_id::ProcessId;
 
 /// All tables of a partition.
 #[derive(Debug)]
@@ -89,13 +90,18 @@ impl PartitionState {
             + self.sessions.memory_bytes()
     }
 
-    /// Whether any logged operation on the backing file system is unfinished.
-    pub fn has_intents(&self) -> bool {
-        self.regions.with_intents().next().is_some()
-            || self.sessions.iter().any(|(_, session)| session.is_in_doubt())
+    /// Whether any logged operation of `process` on the backing file system is unfinished. Those of
+    /// an earlier primary can wait for its fencing on any node.
+    pub fn has_intents(&self, process: ProcessId) -> bool {
+        self.regions.with_intents().any(|region| {
+            region.intents().values().any(|intent| intent.process == process)
+                || region.stages().values().any(|stage| stage.process == process)
+        }) || self.sessions.iter().any(|(_, session)| session.has_intent_of(process))
             || self.files.iter().any(|(_, record)| {
                 let rare = record.rare();
-                rare.sync.is_some() || rare.truncating.is_some() || rare.dropping
+                rare.sync.is_some_and(|sync| sync.process == process)
+                    || rare.truncating == Some(process)
+                    || rare.dropping
             })
     }
 

@@ -77,10 +77,17 @@ impl Runner for ResidencyService {
 
 impl ResidencyService {
     async fn attempt(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
-        let _turn = match job.is_requested_transfer() && !job.resumed {
-            true => Some(unless_cancelled(job, self.queue.transfer_slot()).await?),
-            false => None,
-        };
+        let mut work = std::pin::pin!(self.execute(job));
+        if job.is_requested_transfer() && !job.resumed {
+            let _slot = unless_cancelled(job, self.queue.transfer_slot()).await?;
+            if let Some(result) = self.unless_blocked(job, work.as_mut()).await {
+                return result;
+            }
+        }
+        work.await
+    }
+
+    async fn execute(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         if job.origin == Origin::Recovered && !job.resumed {
             job.region_op.set(self.queue.new_op());
             job.bytes_done.set(0);
@@ -454,6 +461,7 @@ impl ResidencyService {
                     Code::Busy | Code::Fenced | Code::OldTruncateEpoch
                         if self.ctx.rt.now() < deadline =>
                     {
+                        self.blocked.note(self.ctx.rt.now(), job.fid, &failure);
                         self.ctx.rt.sleep(RETRY_INTERVAL).await;
                     }
                     _ => return Err(failure),

@@ -78,22 +78,26 @@ impl ResidencyService {
                 .map(move |fid| (partition, fid))
         });
         let flush = |(partition, fid)| self.flush_file(partition, fid, progress);
-        stream::iter(files).for_each_concurrent(FILES_IN_FLIGHT, flush).await;
+        let blocked = stream::iter(files).map(flush).buffer_unordered(FILES_IN_FLIGHT);
+        for job in blocked.filter_map(std::future::ready).collect::<Vec<_>>().await {
+            self.count_flushed(&job, progress).await;
+        }
         let kept = partitions.iter().filter(|(tenure, partition)| partition.tenure() == *tenure);
         let mut progress = progress.borrow_mut();
         progress.partitions = kept.map(|(_, partition)| partition.id().0).collect();
         progress.ended = true;
     }
 
+    /// Returns the file's job if that is blocked, and not counted yet.
     async fn flush_file(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         fid: Fid,
         progress: &RefCell<FlushProgress>,
-    ) {
+    ) -> Option<Rc<FileJob>> {
         // There may be millions of clean files.
         self.ctx.rt.yield_now().await;
-        let Some(record) = partition.file(fid).filter(may_need_sync) else { return };
+        let record = partition.file(fid).filter(may_need_sync)?;
         // A writer that has not closed the file may not have reported its size. A failure here
         // fails the sync too.
         if record.rare().truncating.is_none() {
@@ -103,9 +107,17 @@ impl ResidencyService {
         let mut job = FileJob::new(op, fid, partition.clone(), Kind::Sync, Range::ALL);
         job.origin = Origin::Flush;
         let job = self.queue.submit(self, job);
+        if self.unless_blocked(&job, Box::pin(job.result())).await.is_none() {
+            return Some(job);
+        }
+        self.count_flushed(&job, progress).await;
+        None
+    }
+
+    async fn count_flushed(&self, job: &FileJob, progress: &RefCell<FlushProgress>) {
         // The partition is reported as unfinished if it has moved. A deleted file needs no sync.
-        let failure = job.result().await.err().filter(|_| self.record(&job).is_ok());
-        let path = if failure.is_some() { self.path_of(&job).await } else { Vec::new() };
+        let failure = job.result().await.err().filter(|_| self.record(job).is_ok());
+        let path = if failure.is_some() { self.path_of(job).await } else { Vec::new() };
         let mut progress = progress.borrow_mut();
         progress.bytes += job.bytes_done.get();
         let Some(failure) = failure else {
@@ -114,7 +126,7 @@ impl ResidencyService {
         };
         progress.failed_files += 1;
         if progress.failures.len() < FAILURES_LISTED {
-            progress.failures.push(FlushFailure { fid: fid.into(), path, failure });
+            progress.failures.push(FlushFailure { fid: job.fid.into(), path, failure });
         }
     }
 }

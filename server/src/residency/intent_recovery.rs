@@ -4,18 +4,20 @@
 //! a call that hangs in its kernel. The range is not touched until that process is fenced. Its data
 //! then becomes dirty again, and its unfinished prestages are abandoned.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_mutants::Mutant;
 use bb_proto::meta::Residency as Kind;
-use bb_proto::{Code, Failure};
+use bb_proto::{Code, Failure, OpId};
 
+use super::blocked::AWAITS_FENCING;
 use super::file_jobs::FileJob;
 use super::region::BUSY_TIMEOUT;
 use super::region_request::RegionJob;
 use super::{ResidencyService, error};
+use crate::fencing::Waiter;
 use crate::partition::Partition;
 use crate::partition::region::fragment_map::ExtentLocation;
 use crate::partition::region::mutation::{Range, RegionMutation, RegionRejection};
@@ -77,7 +79,7 @@ impl ResidencyService {
             };
             match self.is_fenced(sync.process).await {
                 Ok(true) => return Ok(()),
-                Ok(false) => {}
+                Ok(false) => self.note_waiting(sync.process, job.op),
                 Err(failure) => {
                     tracing::debug!(
                         fid = %job.fid,
@@ -96,8 +98,9 @@ impl ResidencyService {
     /// In all partitions, marks the data that fenced processes were syncing as dirty again.
     pub(super) async fn recover_intents(&self) {
         for partition in self.partitions.all() {
-            for process in self.intent_owners(&partition) {
+            for (process, ops) in self.intent_owners(&partition) {
                 if let Err(failure) = self.recover_process(&partition, process).await {
+                    ops.into_iter().for_each(|op| self.note_waiting(process, op));
                     tracing::debug!(partition = partition.id().0, ?process, %failure,
                         "cannot recover the intents of a previous primary yet");
                 }
@@ -105,16 +108,23 @@ impl ResidencyService {
         }
     }
 
-    /// The other processes that have sync or prestage intents in a partition.
-    fn intent_owners(&self, partition: &Partition) -> BTreeSet<ProcessId> {
-        let this_process = self.process();
-        let state = partition.state();
-        let in_region = |region: &crate::partition::region::Region| {
-            let intents = region.intents().values().map(|intent| intent.process);
-            let stages = region.stages().values().map(|stage| stage.process);
-            intents.chain(stages).filter(|process| *process != this_process).collect::<Vec<_>>()
-        };
-        state.regions.with_intents().flat_map(in_region).collect()
+    /// The other processes that have sync or prestage intents in a partition, and their jobs.
+    fn intent_owners(&self, partition: &Partition) -> BTreeMap<ProcessId, Vec<OpId>> {
+        let mut owners: BTreeMap<ProcessId, Vec<OpId>> = BTreeMap::new();
+        for region in partition.state().regions.with_intents() {
+            let intents = region.intents().iter().map(|(op, intent)| (*op, intent.process));
+            let stages = region.stages().iter().map(|(op, stage)| (*op, stage.process));
+            for (op, process) in
+                intents.chain(stages).filter(|(_, process)| *process != self.process())
+            {
+                owners.entry(process).or_default().push(op);
+            }
+        }
+        owners
+    }
+
+    fn note_waiting(&self, process: ProcessId, op: OpId) {
+        self.ctx.shared.note_waiter(&self.ctx.rt, process, Waiter::Transfer(op));
     }
 
     async fn recover_process(
@@ -123,7 +133,8 @@ impl ResidencyService {
         process: ProcessId,
     ) -> Result<(), Failure> {
         if !self.is_fenced(process).await? {
-            return Err(error::from_region(RegionRejection::PredecessorNotFenced));
+            return Err(error::from_region(RegionRejection::PredecessorNotFenced)
+                .with_value(AWAITS_FENCING));
         }
         self.change(partition, RegionMutation::ProcessFenced { process }).await.map(drop)
     }
@@ -158,6 +169,11 @@ impl ResidencyService {
                 match self.recover_process(partition, process).await {
                     Ok(()) => continue,
                     Err(failure) if failure.kind() == Code::BfsUnavailable => return Err(failure),
+                    // The file's primary retries, and must learn why. The pause paces it.
+                    Err(failure) if failure.value == AWAITS_FENCING => {
+                        self.ctx.rt.sleep(FENCE_POLL_INTERVAL).await;
+                        return Err(failure);
+                    }
                     Err(failure) => failure,
                 }
             };

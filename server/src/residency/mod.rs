@@ -25,11 +25,13 @@
 //! | `compact` | reclaiming mostly overwritten parity groups |
 //! | `group`, `group_io` | writing parity groups for prestage, packing and compaction |
 //! | `intent_recovery` | intents left by previous primaries |
+//! | `blocked` | files that wait for such intents |
 //! | `read_through` | reads of unbuffered data from the BFS |
 //! | `partitions`, `error` | access to this node's partitions; error conversion |
 
 mod auto;
 mod batch;
+mod blocked;
 mod compact;
 mod discard;
 mod error;
@@ -103,6 +105,7 @@ pub struct ResidencyService {
     jobs: region_request::RegionJobs,
     queue: Rc<queue::OperationQueue>,
     marks: marks::Marks,
+    blocked: blocked::BlockedFiles,
     engine: auto::Engine,
     flushes: flush::Flushes,
     /// Sequence number of the last parity group that this process wrote.
@@ -128,6 +131,7 @@ impl ResidencyService {
             read_through_budget: Semaphore::new(budget),
             jobs: region_request::RegionJobs::default(),
             marks: marks::Marks::default(),
+            blocked: blocked::BlockedFiles::default(),
             engine: auto::Engine::default(),
             flushes: flush::Flushes::default(),
             pg_sequence: Cell::new(0),
@@ -153,6 +157,7 @@ impl ResidencyService {
             loop {
                 this.recover_intents().await;
                 this.marks.expire(this.ctx.rt.now());
+                this.blocked.expire(this.ctx.rt.now());
                 this.ctx.rt.sleep(INTENT_SCAN_INTERVAL).await;
             }
         });

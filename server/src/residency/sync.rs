@@ -178,6 +178,9 @@ impl ResidencyService {
         let late = Mutant::CleanBeforeBfsFsync.is_active();
         if failure.is_none() && !late {
             failure = self.fsync(job, writer).await.err();
+        } else if failure.is_some() && !round.extents.is_empty() {
+            // No write may stay in the page cache after its intent. See invariant 10 (fencing).
+            let _ = self.fsync(job, writer).await;
         }
         let mut extents = progress.written.into_inner();
         extents.sort_unstable_by_key(|extent| extent.fragment.offset);

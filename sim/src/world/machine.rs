@@ -10,6 +10,7 @@ use bb_nvme::{FaultRates, Location, SimDisk, SimDiskOptions};
 use bb_proto::{Rail, RailProtocol};
 use bb_runtime::sync::Notify;
 use bb_runtime::{FrozenTasks, Instant, Rt};
+use bb_server::membership::FenceCommand;
 use bb_server::node::shards::ShardPlan;
 use bb_transport::{Address, Client};
 
@@ -70,6 +71,8 @@ pub struct Machine {
     pub auto_restart: Cell<bool>,
     /// The id of the device on each data disk, once it is recorded.
     pub devices: RefCell<Vec<u32>>,
+    /// Creates the fence command of future server processes.
+    pub fence_command: RefCell<Option<Box<dyn Fn() -> FenceCommand>>>,
     /// The clock drift of future server processes, in parts per million.
     pub drift_ppm: Cell<i32>,
 }
@@ -102,6 +105,7 @@ impl Machine {
             has_joined: Cell::new(false),
             auto_restart: Cell::new(false),
             devices: RefCell::default(),
+            fence_command: RefCell::default(),
             drift_ppm: Cell::new(0),
         })
     }
@@ -175,6 +179,8 @@ impl Machine {
         *process.bfs.borrow_mut() = Some(bfs.clone());
         let Started { node, server, callers } = self.start_shards(rt, bfs).await?;
         *process.node.borrow_mut() = Some(node.clone());
+        let fence = self.fence_command.borrow().as_ref().map(|create| create());
+        rt.spawn(node.membership().clone().fence_down_nodes(node.context().bfs.clone(), fence));
         let stop = std::pin::pin!(process.stop.notified());
         let failed = async { format!("the commit log failed: {}", node.log_failed().await) };
         let (failed, ends) =
@@ -192,6 +198,10 @@ impl Machine {
         if let futures_util::future::Either::Right((why, _)) =
             futures_util::future::select(stop, ends).await
         {
+            process.serving.set(false);
+            server.stop(Duration::ZERO).await;
+            callers.iter().for_each(Client::close);
+            bb_server::fencing::quiesce(rt, &*node.context().bfs).await;
             return Err(why.factor_first().0);
         }
         node.membership().shut_down_gracefully().await;

@@ -3,6 +3,7 @@
 
 mod appends;
 mod engine;
+mod fencing;
 mod handles;
 mod links;
 mod lost;

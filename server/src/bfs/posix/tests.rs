@@ -397,3 +397,50 @@ fn fsync_removals_reports_a_missing_directory() {
         assert_eq!(bfs.fsync_removals(None).await, Ok(true), "everything");
     });
 }
+
+#[test]
+fn quiesce_waits_for_a_change_refuses_others_and_flushes_closed_files() {
+    let (scratch, executor) = (Scratch::new(), real());
+    let (bfs, rt) = (scratch.bfs(), executor.rt());
+    let pool = BufPool::new(4 << 20, false).expect("pool");
+    let (release, hang) = std::sync::mpsc::channel::<()>();
+    executor.block_on(async {
+        let file = bfs.open(&user(0), b"/f", O_NEW, 0o600).await.expect("create").bfs_handle;
+        let write = async || bfs.write(&file, vec![(0, pool.alloc(4096).await.freeze())]).await;
+        write().await.expect("write");
+        bfs.fsync(&file).await.expect("fsync");
+        assert_eq!(bfs.inner.changes.unflushed_files(), 0);
+        write().await.expect("write");
+        bfs.release(&file).await.expect("close");
+        let (begin, begun) = futures_channel::oneshot::channel();
+        let hung = bfs.change(&bfs.data, move |_| Ok((begin.send(()), hang.recv())));
+        begun.await.expect("it runs");
+
+        let mut done = std::pin::pin!(crate::fencing::quiesce(&rt, &bfs));
+        assert!(rt.timeout(std::time::Duration::from_millis(50), done.as_mut()).await.is_err());
+        assert!(
+            bfs.unlink(&user(0), b"/f").await.is_err() && scratch.bfs_path().join("f").exists()
+        );
+        assert_eq!(bfs.inner.changes.unflushed_files(), 1);
+        drop(release);
+        done.await;
+        assert!(matches!(hung.await, Err(BfsError::Unavailable(_))));
+        assert_eq!(bfs.inner.changes.unflushed_files(), 0);
+    });
+}
+
+#[test]
+fn down_notice_survives_a_renewal_but_not_a_new_cluster() {
+    let (scratch, process) = (Scratch::new(), ProcessId::new(1, 1));
+    let bfs = scratch.bfs();
+    real().block_on(async {
+        for is_renewal in [false, true] {
+            bfs.post_down_notice(process).await.expect("post");
+            bfs.hold_lock(process).await.expect("hold");
+            assert_eq!(bfs.has_down_notice(process).await, Ok(is_renewal));
+        }
+        bfs.remove_lock(process).await.expect("remove");
+        let origin = bfs.inspect_lock(process).await.map(|lock| lock.origin);
+        assert_eq!(origin, Ok(crate::bfs::LockOrigin::Missing));
+    });
+}

@@ -91,6 +91,8 @@ pub fn check(config: &Config) -> CheckReport {
     findings.extend(check_providers(config).err().map(|error| Finding::of("device", &error)));
     findings.extend(auth(&config.auth));
     findings.extend(admin_group(&config.auth));
+    let fence = config.fence.as_ref().and_then(super::fence_command::problem);
+    findings.extend(fence.map(|text| Finding::warning("fence", text)));
     let bfs = probe(config, &mut findings);
     findings.extend(foreign_addresses(config));
     let mut stores = Store::find_all(config);

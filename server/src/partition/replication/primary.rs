@@ -117,7 +117,7 @@ impl Partition {
                 self.set_phase(Phase::Serving);
                 return true;
             }
-            if all_applied && !self.state().has_intents() && self.unlogged_ops.get() == 0 {
+            if all_applied && !self.state().has_intents(process) && self.unlogged_ops.get() == 0 {
                 if self.state().sessions.creators().all(|creator| creator != process) {
                     self.set_phase(Phase::HandingOver);
                     return true;

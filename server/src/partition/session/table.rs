@@ -49,24 +49,43 @@ impl SessionRecord {
         self.operations.iter().map(|(sequence, operation)| (*sequence, operation))
     }
 
-    /// True if any operation has an intent but no result.
-    pub fn is_in_doubt(&self) -> bool {
-        self.operations.values().any(|operation| matches!(operation, OperationRecord::Begun(_)))
+    /// True if any operation has an intent of `process`, but no result.
+    pub fn has_intent_of(&self, process: ProcessId) -> bool {
+        let mut all = self.operations.values();
+        all.any(|it| matches!(it, OperationRecord::Begun(intent) if intent.process == process))
     }
 
     fn acknowledge(&mut self, upto: ClientSequence) {
         self.acknowledged = self.acknowledged.max(upto);
-        let acknowledged = self.acknowledged;
         // An in-doubt operation is kept even if the client acknowledges it.
-        self.operations.retain(|sequence, operation| {
-            *sequence > acknowledged || matches!(operation, OperationRecord::Begun(_))
-        });
+        let old = self.operations.range(..=self.acknowledged);
+        let ended = old.filter(|(_, operation)| matches!(operation, OperationRecord::Ended(_)));
+        for sequence in ended.map(|(sequence, _)| *sequence).collect::<Vec<_>>() {
+            self.operations.remove(&sequence);
+        }
     }
 
     fn memory_bytes(&self) -> u64 {
         let names = self.open.key.len() + self.open.host.len();
         let operations: usize = self.operations.values().map(OperationRecord::memory_bytes).sum();
         ((size_of::<Self>() + size_of::<u64>()) * 3 / 2 + names + operations) as u64
+    }
+
+    /// The memory of the operations that `change` can affect. While one operation waits for fencing,
+    /// the client acknowledges no later reply, so a change must not visit them all.
+    fn affected_bytes(&self, change: &SessionChange) -> u64 {
+        let (own, upto) = match change {
+            SessionChange::Begin { sequence, acknowledged, .. } => {
+                (*sequence, self.acknowledged.max(*acknowledged))
+            }
+            SessionChange::End { sequence, .. }
+            | SessionChange::Resume { sequence, .. }
+            | SessionChange::Abort { sequence } => (*sequence, self.acknowledged),
+            _ => return 0,
+        };
+        let old = self.operations.range(..=upto).map(|(_, operation)| operation);
+        let own = self.operations.get(&own).filter(|_| own > upto);
+        old.chain(own).map(|operation| operation.memory_bytes() as u64).sum()
     }
 }
 
@@ -153,14 +172,14 @@ impl SessionTable {
 
     fn change(&mut self, id: SessionId, change: &SessionChange) -> SessionOutcome {
         let Some(session) = self.sessions.get_mut(&id) else { return SessionOutcome::NoSession };
-        self.memory_bytes -= session.memory_bytes();
+        self.memory_bytes -= session.affected_bytes(change);
         let outcome = apply_to(session, change);
+        self.memory_bytes += session.affected_bytes(change);
         let over = session.closed
             && !session.operations.values().any(|op| matches!(op, OperationRecord::Begun(_)));
         if over {
+            self.memory_bytes -= session.memory_bytes();
             self.sessions.remove(&id);
-        } else {
-            self.memory_bytes += session.memory_bytes();
         }
         outcome
     }

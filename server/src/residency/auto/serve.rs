@@ -49,13 +49,20 @@ impl ResidencyService {
         let op = self.queue.new_op();
         let mut job = FileJob::new(op, fid, partition.clone(), message.residency(), range);
         job.origin = Origin::Engine;
+        // An empty reply makes the caller turn to other files for a while.
+        if job.residency == Kind::Sync && self.is_blocked(&job) {
+            return Ok(Response::body(encode(&AutoReply::default())));
+        }
         let job = match job.residency {
             Kind::Sync => self.join_sync(job, &record, &message).await?,
             Kind::Purge | Kind::Prestage => self.queue.submit(self, job),
             _ => return Err(Failure::new(Code::Invalid, "the operation is never automatic")),
         };
-        let ended = self.ctx.rt.timeout(reply_wait(&request.header), job.result()).await;
-        ended.map_err(|_| Failure::new(Code::Busy, "the operation is still running"))??;
+        let ended = self.unless_blocked(&job, Box::pin(job.result()));
+        let ended = self.ctx.rt.timeout(reply_wait(&request.header), ended).await;
+        ended
+            .map_err(|_| Failure::new(Code::Busy, "the operation is still running"))?
+            .transpose()?;
         let pinned = partition.file(fid).is_some_and(|record| record.rare().pinned);
         Ok(Response::body(encode(&AutoReply { pinned, bytes: job.bytes_done.get() })))
     }
