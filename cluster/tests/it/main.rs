@@ -2,6 +2,7 @@
 
 mod commands;
 mod common;
+mod diagnose;
 mod eject;
 mod failure_detector;
 mod impairment;

@@ -7,6 +7,7 @@ mod fencing;
 mod handles;
 mod links;
 mod lost;
+mod mounts_and_logs;
 mod queued;
 mod quota;
 mod rebuild;
