@@ -8,6 +8,7 @@ use std::time::Duration;
 use bb_cluster::{ClusterMap, NodeEntry};
 use bb_proto::connections::ConnectionStatus;
 use bb_proto::meta::{self, GetMap, GetMapReply};
+use bb_proto::needs::PinnedSpace;
 use bb_proto::{Kind, ServiceClass};
 use bb_runtime::uring::Uring;
 use bb_runtime::{BufPool, Executor};
@@ -165,6 +166,18 @@ impl Observer {
             Some((report.node, meta::decode::<ConnectionStatus>(&reply.body).ok()?))
         });
         join_all(replies).await.into_iter().flatten().collect()
+    }
+
+    /// Sums the device space of pinned files over the nodes that replied in `view`. Servers before
+    /// protocol version 12 are omitted.
+    pub async fn pinned_space(&self, view: &ClusterView, timeout: Duration) -> PinnedSpace {
+        let reachable = view.reports.iter().filter(|report| report.status.is_ok());
+        let replies = reachable.map(async |report| {
+            let address = Address::from(report.address.as_str());
+            let reply = self.call(&address, Kind::PinnedSpace, Vec::new(), timeout).await.ok()?;
+            meta::decode::<PinnedSpace>(&reply.body).ok()
+        });
+        PinnedSpace::sum(join_all(replies).await.into_iter().flatten().collect())
     }
 
     /// True if a poll has found that the addresses belong to more than one cluster. All later polls

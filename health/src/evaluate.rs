@@ -9,6 +9,7 @@ use bb_cluster::{
 use bb_proto::NodeId;
 use bb_proto::connections::ConnectionStatus;
 use bb_proto::meta::{ByteCounts, NodeStatus};
+use bb_proto::needs::PinnedSpace;
 use bb_proto::rebalance::RebalanceStatus;
 use bb_proto::stranded::StrandedTotals;
 
@@ -177,6 +178,8 @@ pub struct Health<'a> {
     pub stranded: StrandedTotals,
     /// The connections of each node. They need a request of their own, so the caller adds them.
     pub connections: BTreeMap<u32, ConnectionStatus>,
+    /// The space of pinned files, which the caller adds if [`crate::pins::are_wanted`].
+    pub pinned: PinnedSpace,
     /// The state of the rebalance, which the caller adds too.
     pub rebalance: Option<RebalanceStatus>,
     /// The annex of the map, after [`Health::add_annex`].
@@ -230,6 +233,7 @@ pub fn evaluate<'a>(
             bytes: all.bytes + status.stranded.bytes,
         }),
         connections: BTreeMap::new(),
+        pinned: PinnedSpace::default(),
         rebalance: None,
         annex: Annex::default(),
         problems: Vec::new(),

@@ -5,6 +5,7 @@ pub mod engine;
 mod evaluate;
 pub mod fencing;
 pub mod impairments;
+pub mod pins;
 mod problem;
 pub mod rates;
 pub mod rebalance;

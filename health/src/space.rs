@@ -7,6 +7,7 @@ use bb_cluster::{layout_over, slice_label, write_candidates};
 use bb_proto::meta::NodeStatus;
 
 use super::evaluate::Health;
+use super::pins;
 use super::warning::Warning;
 
 const REMEDY: &str = "run `bbctl sync` and then `bbctl purge`, or remove files";
@@ -19,7 +20,32 @@ pub fn warnings(health: &Health<'_>) -> Vec<Warning> {
         let full = devices(health, Some(slice)).filter(|warning| warning.kind == "buffer_full");
         all.extend(full.map(|warning| Warning { kind: "slice_full", ..warning }));
     }
+    if slices.len() > 1 {
+        all.extend(slices.iter().filter_map(|slice| pins_fill(health, Some(slice))));
+    } else {
+        all.extend(pins_fill(health, None));
+    }
     all
+}
+
+/// The warning that precedes those about full devices, if automatic work cannot prevent them.
+fn pins_fill(health: &Health<'_>, slice: Option<&str>) -> Option<Warning> {
+    let remedy = pins::remedy(health, slice)?;
+    let is_full = devices(health, slice).is_some_and(|warning| warning.kind == "buffer_full");
+    let usable = write_candidates(health.map, slice, |_| 0);
+    (pins::is_tight(health, slice) && !is_full).then(|| Warning {
+        kind: "pins_fill_space",
+        nodes: Vec::from_iter(BTreeSet::from_iter(usable.iter().map(|candidate| candidate.node))),
+        message: format!("{} is nearly full: {remedy}", name(slice)),
+    })
+}
+
+fn name(slice: Option<&str>) -> String {
+    slice.map_or_else(|| "the buffer".into(), |slice| format!("slice {}", slice_label(slice)))
+}
+
+fn remedy(health: &Health<'_>, slice: Option<&str>) -> String {
+    pins::remedy(health, slice).unwrap_or_else(|| REMEDY.to_owned())
 }
 
 /// The warnings that concern the writers of `slice`, or those without a slice.
@@ -28,7 +54,10 @@ pub fn warnings_for(health: &Health<'_>, slice: Option<&str>) -> Vec<Warning> {
         .map(|(nodes, named)| Warning {
             kind: "metadata_full",
             nodes,
-            message: format!("metadata space is full on {named}, so writers wait; {REMEDY}"),
+            message: format!(
+                "metadata space is full on {named}, so writers wait; {}",
+                remedy(health, None)
+            ),
         });
     let log =
         on_nodes(health, |s| is_exhausted(s.log_free_bytes, s.log_bytes)).map(|(nodes, named)| {
@@ -77,12 +106,11 @@ fn devices(health: &Health<'_>, slice: Option<&str>) -> Option<Warning> {
     let domain = |devices| layout_over(data, parity, devices).map(|layout| layout.apart);
     let is_writable = domain(&rest).is_some() && domain(&rest) == domain(&all);
     let counts = format!("{} of {} data devices have no free space", full.len(), all.len());
+    let (name, remedy) = (name(slice), remedy(health, slice));
     let (kind, message) = if is_writable {
-        ("devices_full", format!("{counts}, so writers use only the others; {REMEDY}"))
+        ("devices_full", format!("{counts}, so writers use only the others; {remedy}"))
     } else {
-        let name =
-            slice.map_or_else(|| "the buffer".into(), |s| format!("slice {}", slice_label(s)));
-        ("buffer_full", format!("{name} is full, so writers wait: {counts}; {REMEDY}"))
+        ("buffer_full", format!("{name} is full, so writers wait: {counts}; {remedy}"))
     };
     let nodes: BTreeSet<u32> = full.iter().map(|candidate| candidate.node).collect();
     Some(Warning { kind, nodes: Vec::from_iter(nodes), message })

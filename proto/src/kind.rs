@@ -382,6 +382,8 @@ kinds! {
     RegionEnd = 131: 10, Partition, Examined, Server, Commits, None;
     /// Reports a node's connections. The transport replies itself.
     Connections = 132: 11, Node, None, Any, Connection, None;
+    /// Reports the device space of pinned files, by slice. Target: none.
+    PinnedSpace = 147: 12, AllShards, None, Any, Residency, None;
     /// Reads the log of cluster events. Target: none.
     Events = 133: 12, Node, None, Any, Membership, None;
     /// Reports a node's latencies, load and history. Target: none.

@@ -27,6 +27,7 @@ mod lookup;
 pub mod lost;
 pub mod meta;
 pub mod mount_control;
+pub mod needs;
 pub mod observations;
 pub mod quorum;
 pub mod quota;

@@ -236,6 +236,8 @@ const MESSAGES: &[fn(&[u8]) -> bool] = &[
     round_trips::<bb_proto::unmap::Unmap>,
     round_trips::<bb_proto::unmap::UnmapReply>,
     round_trips::<bb_proto::engine::Usage>,
+    round_trips::<bb_proto::needs::UsageDetail>,
+    round_trips::<bb_proto::needs::PinnedSpace>,
     round_trips::<bb_proto::engine::AutoOperation>,
     round_trips::<bb_proto::engine::AutoReply>,
     round_trips::<bb_proto::engine::OperationList>,

@@ -29,6 +29,9 @@ pub(super) async fn run(
     health.add_annex(super::health::annex(observer, &view).await);
     let causes = health.impairment_messages();
     let lines: String = causes.iter().flat_map(|cause| ["\n! ", cause.as_str()]).collect();
+    if bb_health::pins::are_wanted(&health) {
+        health.pinned = observer.pinned_space(&view, super::POLL_TIMEOUT).await;
+    }
     let obstacles = bb_health::write_obstacles(&health, what.slice.as_deref());
     let (accepts, state) = (obstacles.is_empty(), health.state().name());
     let printed = if connection.json {

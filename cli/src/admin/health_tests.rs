@@ -383,6 +383,27 @@ fn smart_warning_is_listed_and_leaves_the_cluster_healthy() {
 }
 
 #[test]
+fn warning_names_pins_only_if_they_fill_the_buffer() {
+    let warning = |free_bytes: u64, pinned_bytes: u64| {
+        let mut view = view();
+        for status in view.reports.iter_mut().flat_map(|report| &mut report.status) {
+            let (used_bytes, free_bytes) = (1000 - free_bytes, Some(free_bytes));
+            let device =
+                |device| DeviceStatus { device, used_bytes, free_bytes, ..DeviceStatus::default() };
+            status.devices = vec![device(status.node * 2 - 1), device(status.node * 2)];
+            status.bytes = bb_proto::meta::ByteCounts { dirty: 100, ..Default::default() };
+            status.engine.get_or_insert_default().pinned_bytes = pinned_bytes;
+        }
+        let first = bb_health::warnings(&health(&view)).into_iter().next();
+        first.map(|warning| (warning.kind, warning.message.contains("pinned files hold")))
+    };
+    assert_eq!([warning(500, 90), warning(50, 10)], [None, None]);
+    assert_eq!(warning(50, 90), Some(("pins_fill_space", true)));
+    assert_eq!(warning(0, 90), Some(("buffer_full", true)));
+    assert_eq!(warning(0, 10), Some(("buffer_full", false)));
+}
+
+#[test]
 fn exhausted_space_is_a_warning_and_not_a_problem() {
     let kinds = |change: &dyn Fn(&mut NodeStatus)| {
         let mut view = view();

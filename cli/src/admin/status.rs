@@ -85,6 +85,9 @@ async fn show(
 ) -> u8 {
     let mut health = health(view);
     health.add_annex(super::health::annex(observer, view).await);
+    if bb_health::pins::are_wanted(&health) {
+        health.pinned = observer.pinned_space(view, POLL_TIMEOUT).await;
+    }
     health.connections = observer.connections(view, POLL_TIMEOUT).await;
     health.rebalance = observer.rebalance_status(&view.map, POLL_TIMEOUT).await;
     let text = if connection.json {

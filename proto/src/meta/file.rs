@@ -267,6 +267,9 @@ pub struct RegionSlices {
     /// The slices, as the map names them.
     #[prost(string, repeated, tag = "1")]
     pub slices: Vec<String>,
+    /// The device space of the region's data and its parity, by slice.
+    #[prost(btree_map = "string, uint64", tag = "2")]
+    pub bytes: std::collections::BTreeMap<String, u64>,
 }
 
 /// Bytes of a file, region or cluster by state.

@@ -49,7 +49,7 @@ impl Shard {
                 entry.state() == DeviceState::Active && !map.is_draining(entry)
             });
             if takes_blocks && store.problem().is_none() {
-                devices.push(store.client_space());
+                devices.push((store.superblock().device, store.client_space()));
                 // No purge frees the memory that an empty device takes.
                 let empty = TableCost::of_device(store.superblock().capacity_bytes).memory_bytes;
                 let budget = store.table_budget().saturating_sub(empty);

@@ -192,6 +192,7 @@ impl ResidencyService {
             Kind::RegionOperation => self.serve_region(partition()?, &request).await,
             Kind::AutoOperation => self.serve_automatic(partition()?, &request).await,
             Kind::UsageReport => self.serve_usage_report(&request),
+            Kind::PinnedSpace => Ok(Response::body(bb_proto::meta::encode(&self.pinned_space()))),
             Kind::GroupUsage => self.serve_group_usage(&request).await,
             Kind::OperationList => self.serve_operation_list(&request).await,
             Kind::Flush => self.serve_flush(&request).await,

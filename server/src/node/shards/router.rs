@@ -14,6 +14,7 @@ use bb_proto::cluster::{ReplicaStatus, ReplicateReply, put_replicate, take_repli
 use bb_proto::kind::Scope;
 use bb_proto::lost::LostList;
 use bb_proto::meta::{Done, decode, encode};
+use bb_proto::needs::PinnedSpace;
 use bb_proto::quota::GroupUsageReply;
 use bb_proto::rebalance::RebalanceReport;
 use bb_proto::rebuild::{RebuildDemand, RiskReply};
@@ -137,6 +138,7 @@ impl Router {
             Kind::RebuildDemand => boxed(|| self.all(request, RebuildDemand::sum)),
             Kind::RebalancePoll => boxed(|| self.all(request, RebalanceReport::sum)),
             Kind::Accounting => boxed(|| self.all(request, crate::accounting::merge)),
+            Kind::PinnedSpace => boxed(|| self.all(request, PinnedSpace::sum)),
             Kind::GroupUsage => boxed(|| self.all(request, GroupUsageReply::sum)),
             Kind::Flush => boxed(|| self.all(request, merge::flush)),
             Kind::OperationList => boxed(|| self.all(request, merge::operations)),

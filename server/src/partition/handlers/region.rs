@@ -1,6 +1,6 @@
 //! Handlers for region requests: truncate, evict, drop, byte counts and slices.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -20,6 +20,9 @@ use crate::partition::region::mutation::{
     RegionId, RegionMutation, RegionOutcome, RegionRejection,
 };
 use crate::partition::replication::engine::Partition;
+
+/// A block takes at least one page of its device.
+const BLOCK_BYTES_MIN: u64 = 4096;
 
 impl PartitionHost {
     /// Applies a truncate and waits until the region has no sync in flight, or records that a
@@ -157,24 +160,37 @@ impl PartitionHost {
         let id = self.named_region(partition, request)?;
         let (state, map) = (partition.state(), self.env.shared.map());
         let extents = state.regions.get(id).map(|region| region.fragments().extents(0, u64::MAX));
-        let groups = extents.into_iter().flatten().filter_map(|extent| match extent.location {
-            ExtentLocation::Pg { pg, state, .. } if state != FragmentState::Deletable => Some(pg),
-            _ => None,
-        });
-        let mut nodes = BTreeSet::new();
-        for pg in groups.collect::<BTreeSet<PgRef>>() {
-            if let PgBody::Blocks { members, .. } = &state.pgs.get(pg).descriptor.body {
-                let devices = members.iter().filter_map(|member| map.device(member.device));
-                nodes.extend(devices.filter(|d| d.state() == DeviceState::Active).map(|d| d.node));
-            } else {
-                nodes.extend(
-                    map.partition(partition.id()).into_iter().flat_map(PartitionEntry::replicas),
-                );
+        let mut groups: BTreeMap<PgRef, u64> = BTreeMap::new();
+        for extent in extents.into_iter().flatten() {
+            if let ExtentLocation::Pg { pg, state, .. } = extent.location
+                && state != FragmentState::Deletable
+            {
+                *groups.entry(pg).or_default() += u64::from(extent.len);
             }
         }
-        let slices: BTreeSet<&String> =
-            nodes.into_iter().filter_map(|node| Some(&map.node(NodeId(node))?.slice)).collect();
-        Ok(Response::body(encode(&RegionSlices { slices: slices.into_iter().cloned().collect() })))
+        let mut by_node: BTreeMap<u32, u64> = BTreeMap::new();
+        for (pg, len) in groups {
+            if let PgBody::Blocks { members, data, .. } = &state.pgs.get(pg).descriptor.body {
+                let each = len.div_ceil(u64::from(*data).max(1)).next_multiple_of(BLOCK_BYTES_MIN);
+                let devices = members.iter().filter_map(|member| map.device(member.device));
+                for device in devices.filter(|device| device.state() == DeviceState::Active) {
+                    *by_node.entry(device.node).or_default() += each;
+                }
+            } else {
+                for node in
+                    map.partition(partition.id()).into_iter().flat_map(PartitionEntry::replicas)
+                {
+                    by_node.entry(node).or_default();
+                }
+            }
+        }
+        let mut bytes: BTreeMap<String, u64> = BTreeMap::new();
+        for (node, held) in by_node {
+            if let Some(node) = map.node(NodeId(node)) {
+                *bytes.entry(node.slice.clone()).or_default() += held;
+            }
+        }
+        Ok(Response::body(encode(&RegionSlices { slices: bytes.keys().cloned().collect(), bytes })))
     }
 
     /// The region of a request that holds only a [`RegionName`].

@@ -19,6 +19,7 @@ use crate::process_id::ProcessId;
 use fragment_map::{ExtentLocation, FragmentMap, MappedExtent, PgRef, StageRef};
 pub(crate) use lost::UNKNOWN_RANGE;
 use mutation::{PurgeMode, Range, RegionOutcome, RegionRejection};
+use queues::{Shelf, Work};
 
 /// A sync that may be writing to the backing file system. See invariant 10 (fencing).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -205,6 +206,7 @@ impl Region {
     fn put(&mut self, pg: PgRef, at: &Fragment, state: FragmentState, refs: &mut RefChanges) {
         let location = ExtentLocation::Pg { pg, pg_offset: at.pg_offset, state };
         self.fragments.insert(MappedExtent { offset: at.offset, len: at.len, location });
+        self.queue.shelves[Work::of(state) as usize] = Shelf::default();
         refs.add(pg, at.len);
     }
 
@@ -299,6 +301,7 @@ impl Region {
                 unchanged.then_some(FragmentState::Clean)
             });
         }
+        self.queue.shelves[Work::Purge as usize] = Shelf::default();
         let dirty_again = self.pending_to_dirty(intent.range);
         RegionOutcome::Synced { clean, dirty_again }
     }

@@ -7,9 +7,10 @@
 //!
 //! The queues are derived from the region table. They are neither logged nor replicated.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bb_proto::engine::Volume;
+use bb_proto::meta::FragmentState;
 use bb_proto::{Fid, RegionIndex, Tick};
 
 use super::Region;
@@ -30,6 +31,27 @@ pub enum Work {
 impl Work {
     /// Both kinds.
     pub const ALL: [Self; 2] = [Self::Sync, Self::Purge];
+
+    /// The work that data in `state` needs next.
+    pub const fn of(state: FragmentState) -> Self {
+        match state {
+            FragmentState::Dirty | FragmentState::Pending => Self::Sync,
+            _ => Self::Purge,
+        }
+    }
+}
+
+/// A part of a queue that a choice can skip. The engine sorts regions by where their blocks are. A
+/// region returns to the default shelf when it gains data for that queue.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub struct Shelf(u16);
+
+impl Shelf {
+    /// The next shelf other than the default one.
+    #[must_use]
+    pub const fn successor(self) -> Self {
+        Self(self.0 % u16::MAX + 1)
+    }
 }
 
 /// The part of a region that only the queues use.
@@ -41,6 +63,7 @@ pub(super) struct QueueState {
     pub is_staged: bool,
     /// Whether the region is kept out of each queue.
     pub exempt: [bool; 2],
+    pub shelves: [Shelf; 2],
 }
 
 /// A position in a queue. The id is split so that an entry takes 32 bytes instead of 48.
@@ -56,6 +79,7 @@ struct Entry {
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Standing {
     written: u32,
+    shelves: [Shelf; 2],
     /// The data that each kind of work may process.
     eligible: [Volume; 2],
     unsynced: Volume,
@@ -130,6 +154,7 @@ impl Region {
             |work| if self.is_eligible(work) { self.volume(work) } else { Volume::default() };
         Standing {
             written: self.queue.written,
+            shelves: self.queue.shelves,
             eligible: Work::ALL.map(eligible),
             unsynced: self.volume_of(counts.dirty + counts.pending),
         }
@@ -150,11 +175,17 @@ impl Standing {
     }
 }
 
+/// The regions on one shelf, and their data.
+#[derive(Default, Debug)]
+struct Shelved {
+    entries: BTreeSet<Entry>,
+    volume: Volume,
+}
+
 /// One queue for each kind of work, and running totals.
 #[derive(Default, Debug)]
 pub struct Queues {
-    entries: [BTreeSet<Entry>; 2],
-    eligible: [Volume; 2],
+    shelves: [BTreeMap<Shelf, Shelved>; 2],
     unsynced: Volume,
 }
 
@@ -162,22 +193,30 @@ impl Queues {
     /// Accounts for a change of one region.
     pub(super) fn update(&mut self, id: RegionId, before: &Standing, after: &Standing) {
         self.unsynced = self.unsynced.minus(before.unsynced).plus(after.unsynced);
-        for (at, entries) in self.entries.iter_mut().enumerate() {
-            self.eligible[at] =
-                self.eligible[at].minus(before.eligible[at]).plus(after.eligible[at]);
+        for (at, shelves) in self.shelves.iter_mut().enumerate() {
             let (old, new) = (before.entry(id, at), after.entry(id, at));
-            if old != new {
-                if let Some(old) = old {
-                    entries.remove(&old);
+            let (from, to) = (before.shelves[at], after.shelves[at]);
+            let moves = (old, from) != (new, to);
+            if let Some(new) = new {
+                let shelf = shelves.entry(to).or_default();
+                shelf.volume = shelf.volume.plus(after.eligible[at]);
+                shelf.entries.extend(moves.then_some(new));
+            }
+            if let Some(old) = old
+                && let Some(shelf) = shelves.get_mut(&from)
+            {
+                shelf.volume = shelf.volume.minus(before.eligible[at]);
+                if moves && shelf.entries.remove(&old) && shelf.entries.is_empty() {
+                    shelves.remove(&from);
                 }
-                entries.extend(new);
             }
         }
     }
 
-    /// The data in the queue of `work`.
-    pub const fn eligible(&self, work: Work) -> Volume {
-        self.eligible[work as usize]
+    /// The data on the `wanted` shelves of the queue of `work`.
+    pub fn eligible(&self, work: Work, wanted: impl Fn(Shelf) -> bool) -> Volume {
+        let shelves = self.shelves[work as usize].iter().filter(|(shelf, _)| wanted(**shelf));
+        shelves.fold(Volume::default(), |sum, (_, shelved)| sum.plus(shelved.volume))
     }
 
     /// All dirty and pending data, whether it is queued or exempt.
@@ -185,9 +224,17 @@ impl Queues {
         self.unsynced
     }
 
-    /// The region with the highest priority. The cost is logarithmic in the length of the queue.
-    pub fn next(&self, work: Work, now: Tick) -> Option<Choice> {
-        let entries = &self.entries[work as usize];
+    /// The region with the highest priority on the `wanted` shelves. The cost is logarithmic in the
+    /// length of each.
+    pub fn next(&self, work: Work, now: Tick, wanted: impl Fn(Shelf) -> bool) -> Option<Choice> {
+        let shelves = self.shelves[work as usize].iter().filter(|(shelf, _)| wanted(**shelf));
+        shelves.filter_map(|(_, shelved)| shelved.next(now)).max()
+    }
+}
+
+impl Shelved {
+    fn next(&self, now: Tick) -> Option<Choice> {
+        let entries = &self.entries;
         let next_class = |entry: &&Entry| {
             entries.range(Entry { class: entry.class + 1, ..Entry::default() }..).next()
         };

@@ -7,7 +7,7 @@ use bb_proto::{Fid, RegionIndex, Tick, TruncateEpoch};
 
 use super::fragment_map::{ExtentLocation, FragmentCounts};
 use super::mutation::{Range, RegionId, RegionMutation, RegionOutcome, RegionRejection, Written};
-use super::queues::{Queues, Standing, Work};
+use super::queues::{Queues, Shelf, Standing, Work};
 use super::{Region, WrittenFragment};
 use crate::partition::pg::{PgTable, RefChanges};
 
@@ -165,6 +165,11 @@ impl RegionTable {
     /// Takes a region out of a queue, or puts it back. This is not a replicated change.
     pub fn set_exempt(&mut self, id: RegionId, work: Work, exempt: bool) {
         self.change(id, |region| region.queue.exempt[work as usize] = exempt);
+    }
+
+    /// Moves a region to a shelf of its queue. This is not a replicated change.
+    pub fn shelve(&mut self, id: RegionId, work: Work, shelf: Shelf) {
+        self.change(id, |region| region.queue.shelves[work as usize] = shelf);
     }
 
     /// Like [`Self::set_exempt`], for all regions of a file that are open here.

@@ -7,7 +7,9 @@
 //! | module | purpose |
 //! |---|---|
 //! | `usage` | how full this node and the cluster are |
+//! | `needs` | where the cluster needs room |
 //! | `pressure` | how much work that calls for |
+//! | `targets` | which regions make room there |
 //! | `schedule` | the choice of regions; pins and pauses |
 //! | `serve` | the operations, on the file's primary |
 //! | `staged` | sparing recently prestaged data |
@@ -16,6 +18,7 @@
 //! | `census`, `quota` | the bytes of each Unix group, and the enforcement of quotas |
 
 mod census;
+mod needs;
 mod pinned;
 mod pressure;
 mod promote;
@@ -23,6 +26,7 @@ mod quota;
 mod schedule;
 mod serve;
 mod staged;
+mod targets;
 mod usage;
 
 use std::cell::Cell;
@@ -30,11 +34,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_proto::Commit;
-use bb_proto::engine::{EngineStatus, Usage};
+use bb_proto::engine::EngineStatus;
+use bb_proto::needs::Need;
 use bb_runtime::Instant;
 use bb_transport::{Incoming, Role};
 
 use self::pressure::{Portion, Pressure, Thresholds};
+use self::usage::Report;
 pub use self::usage::{NodeSpace, ShardUsage};
 use super::ResidencyService;
 use crate::partition::region::queues::Work;
@@ -47,9 +53,10 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The state of a node's engine.
 #[derive(Default)]
 pub(super) struct Engine {
+    /// The pressure of the whole cluster, which is at least that of any target.
     pressure: Cell<Pressure>,
     schedule: schedule::Schedule,
-    spared: staged::Spared,
+    targets: targets::Targets,
     reports: usage::Reports,
     promotions: promote::Promotions,
     pinned: pinned::PinnedCount,
@@ -69,7 +76,7 @@ impl ResidencyService {
     pub async fn run_engine(
         self: Rc<Self>,
         space: impl Fn() -> Option<NodeSpace>,
-        report: impl AsyncFn(ShardUsage) -> Option<Usage>,
+        report: impl AsyncFn(ShardUsage) -> Option<Report>,
     ) {
         let (rt, engine) = (&self.ctx.rt, &self.engine);
         let (mut reported, mut due) = (ShardUsage::default(), Instant::default());
@@ -80,47 +87,64 @@ impl ResidencyService {
             self.check_quotas();
             let thresholds = Thresholds::of(&self.ctx.shared.map().policy());
             if thresholds.are_off() {
-                self.follow(Pressure::default(), &Usage::default());
+                self.follow(None, thresholds);
                 rt.sleep(IDLE_INTERVAL).await;
                 continue;
             }
-            let own = self.measure(&space);
+            let own = self.measure(&space, thresholds);
             if own == reported && rt.now() < due {
                 continue;
             }
             let cluster = report(own.clone()).await;
-            let pressure = cluster.map(|cluster| engine.pressure.get().next(&cluster, thresholds));
-            self.follow(pressure.unwrap_or_default(), &own.usage);
-            let is_settled =
-                cluster.is_some_and(|cluster| cluster.in_flight == 0) && engine.spared.is_empty();
+            let is_idle = cluster.as_ref().is_some_and(|cluster| cluster.usage.in_flight == 0);
+            self.follow(cluster, thresholds);
+            let is_settled = is_idle && engine.targets.all().iter().all(|t| t.spared.is_empty());
             (reported, due) =
                 (own, rt.now() + if is_settled { IDLE_INTERVAL } else { BUSY_INTERVAL });
         }
     }
 
-    fn follow(self: &Rc<Self>, pressure: Pressure, own: &Usage) {
-        self.engine.pressure.set(pressure);
-        let (now, tick) = (self.ctx.rt.now(), self.ctx.shared.tick());
-        self.engine.spared.review(
-            pressure.is_short,
-            pressure.purge != Portion::default(),
-            now,
-            tick,
-        );
-        self.engine.schedule.set_quota(Work::Sync, pressure.sync.of(own.unsynced));
-        self.engine.schedule.set_quota(Work::Purge, pressure.purge.of(own.purgeable));
+    /// Sets the quotas from the coordinator's reply, and starts their work.
+    fn follow(self: &Rc<Self>, cluster: Option<Report>, thresholds: Thresholds) {
+        let (engine, now, tick) = (&self.engine, self.ctx.rt.now(), self.ctx.shared.tick());
+        let whole = cluster.as_ref().map(|all| engine.pressure.get().next(&all.usage, thresholds));
+        engine.pressure.set(whole.unwrap_or_default());
+        let needs = match cluster {
+            Some(Report { detail, .. }) if detail.has_needs => detail.needs,
+            Some(Report { usage, .. }) => vec![Need { usage, ..Need::default() }],
+            None => Vec::new(),
+        };
+        engine.targets.update(&needs, now);
+        let (map, partitions) = (self.ctx.shared.map(), self.partitions.all());
+        for (target, need) in engine.targets.all().iter().zip(&needs) {
+            let pressure = target.pressure.get().next(&need.usage, thresholds.for_need(&need.id));
+            target.pressure.set(pressure);
+            let own = target.candidates(&map, &partitions);
+            target.spared.review(
+                pressure.is_short,
+                pressure.purge != Portion::default(),
+                now,
+                tick,
+            );
+            let (sync, purge) = (pressure.sync.of(own.unsynced), pressure.purge.of(own.purgeable));
+            for (at, wanted) in [(Work::Sync as usize, sync), (Work::Purge as usize, purge)] {
+                target.quota[at].set(wanted.minus(target.in_flight[at].get()));
+            }
+        }
         Work::ALL.into_iter().for_each(|work| self.start_work(work));
     }
 
-    /// How long to delay a commit because the buffer is nearly full. A client has a limited amount
+    /// How long to delay a commit because its space is nearly full. A client has a limited amount
     /// of uncommitted data, so the delay limits its rate.
     pub fn commit_delay(&self, request: &Incoming) -> Option<Duration> {
-        let pressure = self.engine.pressure.get();
-        if !pressure.slows_writers() || request.peer.role != Role::Client {
+        if !self.engine.pressure.get().slows_writers() || request.peer.role != Role::Client {
             return None;
         }
         let commit = Commit::decode(&request.body).ok()?;
-        Some(pressure.delay(commit.fragments.iter().map(|fragment| u64::from(fragment.len)).sum()))
+        let bytes: u64 = commit.fragments.iter().map(|fragment| u64::from(fragment.len)).sum();
+        let (map, targets) = (self.ctx.shared.map(), self.engine.targets.all());
+        let filled = targets.iter().filter(|target| target.is_filled_by(&map, &commit.descriptor));
+        filled.map(|target| target.pressure.get().delay(bytes)).max()
     }
 
     /// The engine's part of the node's status.

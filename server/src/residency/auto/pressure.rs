@@ -1,4 +1,4 @@
-//! Decides from the cluster's usage how much to sync and purge, and how much to slow writers.
+//! Decides from the usage of a need how much to sync and purge, and how much to slow writers.
 //!
 //! Device space and metadata are judged separately, against the same thresholds. Shares are in
 //! parts per million.
@@ -8,6 +8,7 @@ use std::time::Duration;
 use bb_cluster::Policy;
 use bb_proto::PG_DATA_BYTES_MAX;
 use bb_proto::engine::{Usage, Volume};
+use bb_proto::needs::{NeedId, Store};
 
 /// The whole, in parts per million.
 pub const WHOLE: u64 = 1_000_000;
@@ -16,7 +17,7 @@ const PERCENT: u64 = WHOLE / 100;
 const HYSTERESIS: u64 = 5 * PERCENT;
 /// Below this free share, writers are slowed. If nothing can be purged then, dirty data is synced
 /// whatever its share.
-const TIGHT: u64 = 10 * PERCENT;
+pub const TIGHT: u64 = 10 * PERCENT;
 /// A purge threshold of 0 must still free space for writers.
 const PURGE_THRESHOLD_MIN: u64 = 2 * PERCENT;
 /// The delay of a full parity group's commit when nothing is free.
@@ -32,7 +33,15 @@ pub fn share(part: u64, whole: u64) -> u64 {
 
 /// A share of `whole`, rounded up.
 pub fn part_of(whole: u64, share: u64) -> u64 {
-    u64::try_from((u128::from(whole) * u128::from(share)).div_ceil(WHOLE.into())).unwrap_or(whole)
+    scale(whole, share, WHOLE)
+}
+
+/// `value` times `part` divided by `whole`, rounded up. It is 0 if `whole` is 0.
+pub fn scale(value: u64, part: u64, whole: u64) -> u64 {
+    if whole == 0 {
+        return 0;
+    }
+    u64::try_from((u128::from(value) * u128::from(part)).div_ceil(whole.into())).unwrap_or(u64::MAX)
 }
 
 /// The thresholds as shares. `None` means never.
@@ -50,13 +59,33 @@ impl Thresholds {
         Self { sync: share(policy.sync_percent()), purge }
     }
 
+    /// The thresholds that apply to a need. A shortage syncs only when it has nothing to purge.
+    pub fn for_need(self, id: &NeedId) -> Self {
+        match (id.store(), id.is_dirty) {
+            (Store::Any, _) => self,
+            (_, true) => Self { purge: None, ..self },
+            (_, false) => Self { sync: self.sync.map(|_| u64::MAX), ..self },
+        }
+    }
+
+    /// Whether a running purge would continue at this free share.
+    pub fn is_low(self, free: u64) -> bool {
+        self.purge.is_some_and(|threshold| free < threshold + HYSTERESIS)
+    }
+
+    /// Whether a running sync would continue if all of this used share were dirty.
+    pub fn may_be_dirty(self, used: u64) -> bool {
+        self.sync.is_some_and(|threshold| used > threshold.saturating_sub(HYSTERESIS))
+    }
+
     /// True if the engine has nothing to do, ever.
     pub const fn are_off(&self) -> bool {
         self.sync.is_none() && self.purge.is_none()
     }
 }
 
-/// The shares of one resource.
+/// The shares of one resource. The dirty and the purgeable one can exceed the whole, while they
+/// include data that is elsewhere and has not been examined.
 #[derive(Clone, Copy)]
 struct Resource {
     free: u64,
@@ -74,7 +103,7 @@ impl Resource {
         let free = total_free.min(usage.bottleneck_free_ppm);
         // Groups also count their blocks on nodes that are down, but the capacity does not.
         let held = of_capacity(usage.held_bytes).min(WHOLE - total_free);
-        let held_by = |volume: Volume| part_of(held, share(volume.bytes, usage.buffered.bytes));
+        let held_by = |volume: Volume| scale(held, volume.bytes, usage.buffered.bytes);
         Self {
             free,
             soon_free: free + of_capacity(usage.freeing_bytes),
@@ -85,8 +114,7 @@ impl Resource {
 
     fn metadata(usage: &Usage) -> Self {
         let used = usage.metadata_ppm.min(WHOLE);
-        let held_by =
-            |volume: Volume| part_of(used, share(volume.fragments, usage.buffered.fragments));
+        let held_by = |volume: Volume| scale(used, volume.fragments, usage.buffered.fragments);
         Self {
             free: WHOLE - used,
             soon_free: WHOLE - used,
@@ -103,7 +131,7 @@ impl Resource {
         let excess = if self.dirty > limit { self.dirty - target } else { 0 };
         // Pinned data, or unequal nodes, can fill the buffer while the dirty share is low.
         let needed = thresholds.purge.map_or(0, |purge| purge.min(TIGHT));
-        let available = self.soon_free + self.purgeable;
+        let available = self.soon_free.saturating_add(self.purgeable);
         let lack = if available < needed { needed + HYSTERESIS - available } else { 0 };
         share(excess.max(lack), self.dirty)
     }

@@ -13,6 +13,7 @@ use bb_proto::meta::{FileStat, FileState, Residency};
 use bb_proto::{Code, Failure, Fid, Kind, PartitionId, RegionIndex};
 use bb_runtime::Instant;
 
+use super::targets::Target;
 use crate::partition::Partition;
 use crate::partition::region::mutation::RegionId;
 use crate::partition::region::queues::Work;
@@ -52,10 +53,7 @@ struct Hold {
 /// The progress of one kind of work.
 #[derive(Default)]
 struct Lane {
-    /// How much more may start before the next report.
-    quota: Cell<Volume>,
     regions_in_flight: Cell<u64>,
-    in_flight: Cell<Volume>,
     done_bytes: Cell<u64>,
 }
 
@@ -80,12 +78,6 @@ impl Schedule {
 
     pub(super) fn count_done(&self, work: Work, bytes: u64) {
         self.lanes[work as usize].done_bytes.update(|done| done + bytes);
-    }
-
-    /// Sets how much should be processed, including what is in flight.
-    pub(super) fn set_quota(&self, work: Work, wanted: Volume) {
-        let lane = &self.lanes[work as usize];
-        lane.quota.set(wanted.minus(lane.in_flight.get()));
     }
 
     /// The number of paused files, and the first few.
@@ -127,43 +119,58 @@ fn has_work(partition: &Partition, fid: Fid, work: Work) -> bool {
 }
 
 impl ResidencyService {
-    /// Starts operations on the regions with the highest priority, within the quota.
+    /// Starts operations for the targets that have a quota left. They share the free slots.
     pub(super) fn start_work(self: &Rc<Self>, work: Work) {
-        let (schedule, tick) = (&self.engine.schedule, self.ctx.shared.tick());
-        let lane = &schedule.lanes[work as usize];
-        let has_quota = || lane.quota.get() != Volume::default();
+        let schedule = &self.engine.schedule;
+        let in_flight = &schedule.lanes[work as usize].regions_in_flight;
         // Start in batches, because each call looks at all partitions.
-        if !has_quota()
-            || lane.regions_in_flight.get() > IN_FLIGHT_MAX / 2
-            || self.ctx.rt.now() < schedule.outage_until.get()
-        {
+        if in_flight.get() > IN_FLIGHT_MAX / 2 || self.ctx.rt.now() < schedule.outage_until.get() {
             return;
         }
+        let mut targets = self.engine.targets.all();
+        targets.retain(|target| target.quota[work as usize].get() != Volume::default());
+        for (left, target) in (1..=targets.len() as u64).rev().zip(&targets) {
+            self.start_regions(target, work, (IN_FLIGHT_MAX - in_flight.get()).div_ceil(left));
+        }
+    }
+
+    /// Starts operations on up to `slots` regions that help `target`, in the order of priority.
+    fn start_regions(self: &Rc<Self>, target: &Rc<Target>, work: Work, mut slots: u64) {
+        let (map, tick) = (self.ctx.shared.map(), self.ctx.shared.tick());
+        let (targets, quota) = (&self.engine.targets, &target.quota[work as usize]);
         let mut partitions = self.partitions.all();
-        partitions.retain(|partition| !partition.is_draining());
-        let offer =
-            |at: usize| Some((partitions[at].state().regions.queues().next(work, tick)?, at));
+        partitions.retain(|one| !one.is_draining() && target.covers(&map, one.id()));
+        let offer = |at: usize| {
+            let state = partitions[at].state();
+            Some((state.regions.queues().next(work, tick, |shelf| target.visits(shelf))?, at))
+        };
         let mut offers: BinaryHeap<_> = (0..partitions.len()).filter_map(offer).collect();
-        while has_quota() && lane.regions_in_flight.get() < IN_FLIGHT_MAX {
+        while slots > 0 && quota.get() != Volume::default() {
             let Some((choice, at)) = offers.pop() else { return };
-            let is_spared =
-                work == Work::Purge && self.engine.spared.spare(&partitions[at], choice.id, tick);
-            if !is_spared
-                && let Some(operation) = self.begin_region(&partitions[at], choice.id, work)
+            let (partition, id) = (&partitions[at], choice.id);
+            if targets.shelve(&map, target, (&**partition, id), work, self.ctx.rt.now()) {
+                if !targets.may_examine() {
+                    return;
+                }
+            } else if !(work == Work::Purge && target.spared.spare(partition, id, tick))
+                && let Some(operation) =
+                    self.begin_region(partition, id, work, Some(target.clone()))
             {
                 self.ctx.rt.spawn(operation);
+                slots -= 1;
             }
             offers.extend(offer(at));
         }
     }
 
     /// Takes a region out of its queue. Returns its operation, which must be run to its end, unless
-    /// the file is held.
+    /// the file is held. It counts against the quota of `target`.
     pub(super) fn begin_region(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         id: RegionId,
         work: Work,
+        target: Option<Rc<Target>>,
     ) -> Option<impl Future<Output = ()> + use<>> {
         let schedule = &self.engine.schedule;
         partition.set_exempt(id, work, true);
@@ -183,14 +190,18 @@ impl ResidencyService {
             epoch: region.epoch().0,
             end: region.fragments().end(),
         };
-        lane.quota.update(|quota| quota.minus(volume));
-        lane.in_flight.update(|in_flight| in_flight.plus(volume));
+        if let Some(target) = &target {
+            target.quota[work as usize].update(|quota| quota.minus(volume));
+            target.in_flight[work as usize].update(|in_flight| in_flight.plus(volume));
+        }
         lane.regions_in_flight.update(|count| count + 1);
         let (this, partition) = (self.clone(), partition.clone());
         Some(async move {
             let result = this.file_ctx.call_file(Kind::AutoOperation, id.fid, &request).await;
             let lane = &this.engine.schedule.lanes[work as usize];
-            lane.in_flight.update(|in_flight| in_flight.minus(volume));
+            if let Some(target) = target {
+                target.in_flight[work as usize].update(|in_flight| in_flight.minus(volume));
+            }
             lane.regions_in_flight.update(|count| count - 1);
             this.end_region(&partition, id, work, result);
             this.start_work(work);

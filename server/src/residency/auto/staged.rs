@@ -57,10 +57,14 @@ impl Spared {
         let gives_up = self.starved_since.get().is_some_and(|at| now.since(at) >= STARVED_TIME);
         self.is_suspended.update(|was| is_short && (was || gives_up));
         if !is_short || gives_up || self.until.get().is_some_and(|until| until <= tick) {
-            self.until.set(None);
-            for (partition, id) in self.regions.take() {
-                partition.set_exempt(id, Work::Purge, false);
-            }
+            self.release();
+        }
+    }
+
+    pub(super) fn release(&self) {
+        self.until.set(None);
+        for (partition, id) in self.regions.take() {
+            partition.set_exempt(id, Work::Purge, false);
         }
     }
 }
