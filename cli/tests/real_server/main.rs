@@ -46,6 +46,7 @@ mod quorum;
 mod quota;
 mod rails;
 mod reactors;
+mod rebalance;
 mod rebuild;
 mod scrub;
 mod second_cluster;

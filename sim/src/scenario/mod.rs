@@ -7,5 +7,6 @@ pub mod local_locks;
 pub mod partition_loss;
 pub mod profile;
 pub mod rack;
+pub mod rebalance;
 pub mod rebuild;
 pub mod truncate_race;

@@ -10,6 +10,7 @@ mod lost;
 mod mounts_and_logs;
 mod queued;
 mod quota;
+mod rebalance;
 mod rebuild;
 mod shards;
 mod slices;
