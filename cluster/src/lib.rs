@@ -24,6 +24,7 @@ mod placement;
 mod plan;
 mod policy;
 pub mod rebalance;
+mod rebuild_watch;
 mod redundancy;
 mod rendezvous;
 mod reports;
@@ -74,6 +75,7 @@ pub use placement::{
 };
 pub use plan::{Plan, PlanInput, PlanLimits, plan, voter_target};
 pub use policy::{Policy, SETTINGS, setting_named};
+pub use rebuild_watch::RebuildWatch;
 pub use redundancy::{Redundancy, redundancy};
 pub use reports::{FaultyLink, PROBE_WINDOW, Reports, probe_interval};
 pub use restore::{GENERATION_STRIDE, RestoreError, newest_survey, plan_restore, restored_state};

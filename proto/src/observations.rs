@@ -21,6 +21,26 @@ pub struct Observations {
     /// The node's backing mount and commit log.
     #[prost(message, required, tag = "10")]
     pub local: crate::local_health::LocalHealth,
+    /// The rebuild in the partitions that the node serves.
+    #[prost(message, required, tag = "15")]
+    pub rebuild: RebuildWork,
+}
+
+/// The counts of [`crate::rebuild::RebuildStatus`] that show when a rebuild starts and ends.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct RebuildWork {
+    /// The number of partitions that the counts cover.
+    #[prost(uint64, tag = "1")]
+    pub partitions: u64,
+    /// Blocks that are due.
+    #[prost(uint64, tag = "2")]
+    pub pending_blocks: u64,
+    /// Blocks that this process has completed.
+    #[prost(uint64, tag = "3")]
+    pub done_blocks: u64,
+    /// Groups that are lost or cannot be placed.
+    #[prost(uint64, tag = "4")]
+    pub stuck_groups: u64,
 }
 
 /// A peer that has failed several recent probes.

@@ -42,6 +42,11 @@ pub enum AdminCommand {
     ///
     /// Exit status: 0 if it does, 1 if it does not or no server replies, 2 for a usage error.
     Health(super::availability::HealthArgs),
+    /// Show the cluster's events, such as failures, failovers, rebuilds and changed settings.
+    ///
+    /// The command prints the oldest event first, with its local time and its cause. With --json, it
+    /// prints one object per line. It works as long as one Raft voter replies.
+    Events(super::events::EventsArgs),
     /// Set and show the soft limits on the data that Unix groups hold in the buffer
     Quota {
         /// The operation

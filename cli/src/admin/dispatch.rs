@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use super::arguments::{AdminCommand, Bbadm, ClusterCommand};
 use super::{
-    auto_prestage, availability, data, device, drain, eject, flush, join, lost, observe, quota,
-    rebalance, restore_quorum, scrub, settings, status, top, unmap,
+    auto_prestage, availability, data, device, drain, eject, events, flush, join, lost, observe,
+    quota, rebalance, restore_quorum, scrub, settings, status, top, unmap,
 };
 use crate::documents;
 
@@ -21,6 +21,9 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
         }),
         AdminCommand::Health(what) => observe(connection, async |rt, observer, connection| {
             availability::run(rt, observer, connection, what).await
+        }),
+        AdminCommand::Events(what) => observe(connection, async |rt, observer, connection| {
+            events::run(rt, observer, connection, what).await
         }),
         AdminCommand::Quota { command } => quota::run(command, connection),
         AdminCommand::Data { command } => data::run(command, connection),

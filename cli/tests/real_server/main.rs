@@ -21,6 +21,7 @@ mod direct_changes;
 mod drain;
 mod eject;
 mod estale;
+mod events;
 mod eviction;
 mod faults;
 mod fencing;

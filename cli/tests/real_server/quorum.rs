@@ -96,6 +96,9 @@ fn real_restore_after_two_of_three_voters_are_lost_serves_all_data() {
     cluster.wait("all is served", 60, |status| status["nodes"][2]["replicas"]["serving"] == 16);
     let ejected = bbadm(&cluster, &["eject", "1", "--yes"]);
     assert!(ejected.status.success(), "{ejected:?}");
+    let events = crate::events::events(&cluster, "--kind join,restore,eject");
+    let kinds: Vec<_> = events.iter().filter_map(|event| event["kind"].as_str()).collect();
+    assert_eq!(kinds, ["join", "join", "restore", "eject"]);
     check_files(&cluster);
 }
 

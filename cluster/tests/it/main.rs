@@ -4,6 +4,7 @@ mod commands;
 mod common;
 mod diagnose;
 mod eject;
+mod events;
 mod failure_detector;
 mod impairment;
 mod placement;

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{Command, Event, EventKind, EventLog, EventQuery};
+use bb_cluster::{Command, Event, EventKind, EventLog, EventQuery, RebuildWatch};
 use bb_proto::meta::decode;
 use bb_proto::{Code, Failure, Kind, NodeId};
 
@@ -13,6 +13,8 @@ use crate::event_queue::unix_ms;
 
 /// How often a node looks for events that its shards have queued.
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the leader looks at the reported rebuild.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Membership {
     /// Reads the event log. A voter replies from its own copy, so the log stays readable without a
@@ -43,7 +45,7 @@ impl Membership {
         }
     }
 
-    /// Records each election that this node wins.
+    /// Records each election that this node wins, and the rebuilds while it leads.
     pub(super) async fn record_elections(self: Rc<Self>, voter: Rc<Voter>) {
         let (mut previous, mut recorded_term) = (None, 0);
         while voter.consensus.stopped().is_none() {
@@ -51,10 +53,29 @@ impl Membership {
             let term = voter.consensus.term();
             if voter.is_leader() && std::mem::replace(&mut recorded_term, term) != term {
                 let (this, voter) = (self.clone(), voter.clone());
-                self.rt.spawn(async move { this.record_election(&voter, term, previous).await });
+                self.rt.spawn(async move {
+                    this.record_election(&voter, term, previous).await;
+                    this.record_rebuilds(&voter, term).await;
+                });
             }
             previous = voter.leader_node(&self.shared.map()).or(previous);
             changed.await;
+        }
+    }
+
+    async fn record_rebuilds(&self, voter: &Voter, term: u64) {
+        let mut watch = RebuildWatch::new(&voter.replicated.state().events, self.now());
+        while voter.is_leader() && voter.consensus.term() == term {
+            let event = {
+                let (state, leading) = (voter.replicated.state(), self.leading.borrow());
+                let reports = leading.reports.current(&state.map, self.now());
+                let work: Vec<_> = reports.map(|(node, own)| (node, own.rebuild)).collect();
+                state.map.has_annex().then(|| watch.observe(&state, &work, self.now())).flatten()
+            };
+            if let Some(event) = event {
+                self.shared.record_event(&self.rt, event);
+            }
+            self.rt.sleep(WATCH_INTERVAL).await;
         }
     }
 

@@ -34,6 +34,7 @@ mod inspect;
 mod log_monitor;
 mod logged;
 mod mount_monitor;
+mod rebuild_report;
 mod record_names;
 mod replay;
 pub(crate) mod request_stats;

@@ -260,6 +260,7 @@ impl Shard {
         rt.spawn(self.stranded.clone().run());
         let node = self.clone();
         self.lost.start(move || node.stores.values().for_each(|store| store.start_recheck()));
+        rt.spawn(self.clone().report_rebuild());
         self.start_supervision();
     }
 

@@ -3,6 +3,7 @@
 
 mod appends;
 mod engine;
+mod events;
 mod fencing;
 mod handles;
 mod links;

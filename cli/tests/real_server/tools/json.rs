@@ -15,7 +15,7 @@ use crate::support::{TestCluster, write};
 
 /// Each command, with arguments that succeed and arguments that fail. They run in this order.
 /// `bbadm device` must not change this machine, so it is only given names that do not exist.
-const CASES: [(&str, Option<&str>, Option<&str>); 46] = [
+const CASES: [(&str, Option<&str>, Option<&str>); 47] = [
     ("bbctl mkdir", Some("/d"), Some("/d")),
     ("bbctl cp", Some("bb:/f bb:/d/g"), Some("bb:/absent bb:/d")),
     ("bbctl cat", Some("/f"), Some("/absent")),
@@ -35,6 +35,7 @@ const CASES: [(&str, Option<&str>, Option<&str>); 46] = [
     ("bbadm cluster flush", Some(""), None),
     ("bbadm top", Some("--count 1 --interval 0.1"), None),
     ("bbadm health", Some(""), Some("--slice a/b")),
+    ("bbadm events", Some(""), Some("--node 9")),
     ("bbadm quota set", Some("4242 1TB"), Some("4242 0")),
     ("bbadm quota list", Some(""), Some("no-such-group")),
     ("bbctl quota", Some("4242"), Some("no-such-group")),
