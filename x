@@ -18,7 +18,7 @@ CROSS_PACKAGES="gcc-aarch64-linux-gnu"
 [ "$(uname -m)" != aarch64 ] || CROSS_PACKAGES="gcc-x86-64-linux-gnu"
 # Process-level tests trace the server and create network namespaces. The C API tests compile C and
 # C++ programs, and run one of them with MPI.
-TEST_PACKAGES="strace iproute2 munge libmunge2 g++ mpich libmpich-dev"
+TEST_PACKAGES="strace iproute2 nftables munge libmunge2 g++ mpich libmpich-dev"
 # The layouts of the verbs declarations are checked against rdma-core's headers.
 TEST_PACKAGES="$TEST_PACKAGES libibverbs-dev librdmacm-dev jq xz-utils libibverbs1 librdmacm1"
 # The tests of file identity mount a directory through FUSE.

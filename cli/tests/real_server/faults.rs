@@ -4,12 +4,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bb_testkit::Thresholds;
+use bb_testkit::{Thresholds, clock};
 
 use crate::destructive_faults::{pull_device, wipe};
-use crate::load::{WriteTimes, check, check_backing, pin_half, under_load};
+use crate::load::{Model, Pace, WriteTimes, check, check_backing, pin_half, under_paced_load};
+use crate::mount_load::{create, with_mounts};
+use crate::partial_faults::{self, LogMount, Partial, Target};
+use crate::support::mount::{TestMount, can_mount};
 use crate::support::namespaces::Namespaces;
-use crate::support::{TestCluster, not_run, now, pause, random};
+use crate::support::{TestCluster, bytes, not_run, now, pause, random};
 
 /// A fault of one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,7 +31,23 @@ enum Fault {
     Wipe,
     /// One data device disappears, and an empty one replaces it.
     Pull,
+    /// A fault that stays for a long time, while the server runs.
+    Partial(Partial),
 }
+
+impl Fault {
+    fn name(self) -> String {
+        match self {
+            Self::Partial(partial) => format!("{partial:?}"),
+            other => format!("{other:?}"),
+        }
+    }
+}
+
+/// Clients get service again within this time, even if a partial fault stays.
+const STALL_MAX: Duration = Duration::from_secs(30);
+/// The number of new files that must be written while a partial fault stays.
+const PROBES: usize = 8;
 
 const TRANSIENT: [Fault; 5] =
     [Fault::Kill, Fault::Freeze, Fault::Link, Fault::Blackhole, Fault::Restart];
@@ -37,62 +56,161 @@ const DESTRUCTIVE: [Fault; 2] = [Fault::Wipe, Fault::Pull];
 
 #[test]
 fn real_faults_of_one_server_at_a_time_are_pauses_and_no_errors() {
-    thrash(3, &TRANSIENT, 0);
+    thrash(3, &TRANSIENT, 0, Duration::ZERO);
 }
 
 /// With four servers, every block can be rebuilt on a node without another block of its group.
 #[test]
 fn real_wiped_servers_and_pulled_devices_lose_no_acknowledged_byte() {
-    let Ok(minutes) = std::env::var("BB_THRASH_MINUTES") else { return thrash(4, &DESTRUCTIVE, 0) };
-    let all = [&TRANSIENT[..], &DESTRUCTIVE].concat();
-    let only = std::env::var("BB_THRASH_ONLY").unwrap_or_default();
-    let named = |name: &str| {
-        let fault = all.iter().find(|fault| format!("{fault:?}") == name);
-        *fault.unwrap_or_else(|| panic!("{name} is none of the faults {all:?}"))
+    thrash(4, &DESTRUCTIVE, 0, Duration::ZERO);
+}
+
+/// By default, the faults are too short for a verdict on stalls. `./x thrash` sets the variables.
+#[test]
+fn real_long_partial_faults_lose_no_acknowledged_byte() {
+    let number = |name: &str, default: u64| {
+        std::env::var(name).map_or(default, |text| text.parse().expect(name))
     };
-    let chosen = if only.is_empty() { all.clone() } else { only.split(',').map(named).collect() };
-    thrash(4, &chosen, minutes.parse().expect("BB_THRASH_MINUTES is a number"));
+    let partial = Partial::ALL.map(Fault::Partial);
+    let all = [&TRANSIENT[..], &DESTRUCTIVE, &partial].concat();
+    let named = |name: &str| {
+        let fault = all.iter().find(|fault| fault.name().eq_ignore_ascii_case(name));
+        let names: Vec<String> = all.iter().map(|fault| fault.name()).collect();
+        *fault.unwrap_or_else(|| panic!("{name} is none of the faults {}", names.join(", ")))
+    };
+    let chosen: Vec<Fault> = match std::env::var("BB_THRASH_ONLY").as_deref() {
+        Err(_) => partial.to_vec(),
+        Ok("") => all.clone(),
+        Ok(only) => only.split(',').map(named).collect(),
+    };
+    let is_partial = chosen.iter().any(|fault| partial.contains(fault));
+    let length = Duration::from_secs(number("BB_THRASH_FAULT_SECONDS", 15));
+    if !is_partial || can_mount() {
+        let servers = if is_partial { partial_faults::SERVERS } else { 4 };
+        thrash(servers, &chosen, number("BB_THRASH_MINUTES", 0), length);
+    }
+}
+
+/// The surroundings of a cluster.
+struct Rig<'a> {
+    net: &'a Namespaces,
+    logs: &'a [LogMount],
+    mounts: &'a [TestMount],
+    /// How long a partial fault stays.
+    length: Duration,
+}
+
+/// The results of one kind of fault.
+#[derive(Default)]
+struct Tally {
+    count: u32,
+    stall: Duration,
+    recovery: Duration,
+    /// How often clients waited for longer than [`STALL_MAX`] without a reason.
+    violations: u32,
 }
 
 /// Injects each of the `chosen` faults once, and then random ones until `minutes` have passed.
-fn thrash(servers: usize, chosen: &[Fault], minutes: u64) {
+fn thrash(servers: usize, chosen: &[Fault], minutes: u64, length: Duration) {
     let net = match Namespaces::new(servers) {
         Ok(net) => net,
         Err(why) => return not_run(&why),
     };
     let mut random = random();
-    let mut cluster = TestCluster::balanced(servers, "2+1", Some(&net));
+    let is_partial = chosen.iter().any(|fault| matches!(fault, Fault::Partial(_)));
+    let (logs, mut cluster) = if is_partial {
+        partial_faults::start_cluster(&net, chosen.contains(&Fault::Partial(Partial::SlowLog)))
+    } else {
+        (Vec::new(), TestCluster::balanced(servers, "2+1", Some(&net)))
+    };
+    let (mounts, pace) = if is_partial { (2, Pace::PATIENT) } else { (0, Pace::FULL) };
+    let mounts: Vec<TestMount> = (0..mounts).map(|_| TestMount::new(&cluster, &[])).collect();
+    let rig = Rig { net: &net, logs: &logs, mounts: &mounts, length };
     cluster.set_thresholds(Thresholds::LOW).expect("sets the thresholds");
     pin_half(&cluster);
-    let mut counts: BTreeMap<Fault, u32> = BTreeMap::new();
+    let (mut tallies, mut mounted) = (BTreeMap::<Fault, Tally>::new(), Model::new());
     let start = now();
-    let model = under_load(&mut cluster, &mut random, |cluster, random, writes| {
-        let mut all = chosen.to_vec();
-        random.shuffle(&mut all);
-        for fault in all {
-            inject(fault, cluster, &net, random, writes);
-            *counts.entry(fault).or_default() += 1;
-        }
-        while start.elapsed() < Duration::from_secs(60 * minutes) {
-            let fault = chosen[random.usize(0..chosen.len())];
-            inject(fault, cluster, &net, random, writes);
-            *counts.entry(fault).or_default() += 1;
-        }
+    let mut model = under_paced_load(&mut cluster, &mut random, pace, |cluster, random, writes| {
+        mounted = with_mounts(&mounts, random.fork(), writes, || {
+            let mut first = chosen.to_vec();
+            random.shuffle(&mut first);
+            while !first.is_empty() || start.elapsed() < Duration::from_secs(60 * minutes) {
+                let fault = first.pop().unwrap_or_else(|| chosen[random.usize(0..chosen.len())]);
+                inject(fault, cluster, &rig, random, writes, tallies.entry(fault).or_default());
+            }
+        });
     });
+    println!("fault         count  longest stall  longest recovery  too slow");
+    for (fault, Tally { count, stall, recovery, violations }) in &tallies {
+        let (name, stall, recovery) = (fault.name(), stall.as_secs_f64(), recovery.as_secs_f64());
+        println!("{name:<13} {count:>5} {stall:>12.1} s {recovery:>15.1} s {violations:>9}");
+    }
+    model.extend(mounted);
     cluster.wait_for_automatic_work(90).expect("syncs and purges");
     check(&cluster, &model);
     check_backing(&cluster, &model);
-    println!("faults: {counts:?} in {} s", start.elapsed().as_secs());
+    println!("all data is correct after {} s", start.elapsed().as_secs());
+    assert!(tallies.values().all(|tally| tally.violations == 0), "clients waited for too long");
+}
+
+/// Keeps a partial fault in place. Returns false if files that were begun after [`STALL_MAX`] were
+/// still not written at its end. A fault that is too short for that always passes.
+fn hold(
+    fault: Partial,
+    cluster: &TestCluster,
+    rig: &Rig<'_>,
+    victim: usize,
+    random: &mut fastrand::Rng,
+) -> bool {
+    let count = cluster.servers.len();
+    let target = Target {
+        net: rig.net,
+        server: victim + 1,
+        peer: (victim + random.usize(1..count)) % count + 1,
+        rail: random.usize(0..2),
+        pid: cluster.servers[victim].pid().expect("the server runs"),
+        log: rig.logs.get(victim),
+    };
+    let directory = rig.mounts[random.usize(..rig.mounts.len())].join(&random.u64(..).to_string());
+    std::fs::create_dir(&directory).expect("creates a directory");
+    println!("{fault:?} of server {} (peer {}) begins", target.server, target.peer);
+    let began = now();
+    let wait_until = |time: Duration| {
+        while began.elapsed() < time {
+            pause(50);
+        }
+    };
+    let probe = || {
+        for file in 0..PROBES {
+            let (path, data) = (directory.join(file.to_string()), bytes(file as u64, 100_000));
+            create(&path, &data);
+            assert!(std::fs::read(&path).expect("reads") == data, "{} differs", path.display());
+        }
+    };
+    let is_served = std::thread::scope(|scope| {
+        target.during(fault, || {
+            wait_until(STALL_MAX.min(rig.length / 2));
+            let probe = scope.spawn(probe);
+            wait_until(rig.length);
+            let (is_served, status) = (probe.is_finished(), cluster.status());
+            println!("  new files written: {is_served}; state: {}", status["state"]);
+            println!("  problems: {}\n  warnings: {}", status["problems"], status["warnings"]);
+            is_served
+        })
+    });
+    is_served || rig.length < 2 * STALL_MAX
 }
 
 /// Injects one fault, and waits for full recovery.
 fn inject(
     fault: Fault,
     cluster: &mut TestCluster,
-    net: &Namespaces,
+    rig: &Rig<'_>,
     random: &mut fastrand::Rng,
     writes: &WriteTimes,
+    tally: &mut Tally,
 ) {
+    let net = rig.net;
     let victim = random.usize(0..cluster.servers.len());
     let number = victim + 1;
     // A fault that outlasts a lease causes a failover. A shorter one does not.
@@ -100,8 +218,9 @@ fn inject(
     if DESTRUCTIVE.contains(&fault) {
         cluster.wait_until_rebuilt(120).expect("the cluster recovers");
     }
-    let began = now();
+    let (began, mut is_served) = (now(), true);
     match fault {
+        Fault::Partial(partial) => is_served = hold(partial, cluster, rig, victim, random),
         Fault::Kill => {
             cluster.kill(victim);
             pause(length_ms);
@@ -136,17 +255,30 @@ fn inject(
     if DESTRUCTIVE.contains(&fault) {
         cluster.wait_until_rebuilt(120).expect("the rebuild completes");
     }
-    cluster.wait_until_full(90);
-    // The clients must also make progress before the next fault.
-    while writes.first_after(over).is_none() {
-        assert!(over.elapsed() < Duration::from_secs(60), "no write goes through after {fault:?}");
-        pause(20);
+    if !rig.mounts.is_empty() {
+        // An impaired node gets its roles back after a wait that grows with each relapse.
+        cluster.wait_until_balanced(900).expect("every server is a primary again");
     }
+    cluster.wait_until_full(90);
+    let recovery = over.elapsed();
+    // The clients must also make progress before the next fault.
+    let recovered = now();
+    let progress = || Ok(writes.first_after(over).is_some() && writes.all_progressed(recovered));
+    clock::wait("progress of every client", 90, progress)
+        .unwrap_or_else(|e| panic!("{fault:?}: {e}"));
+    let stall = writes.take_longest_stall();
+    if let Fault::Partial(partial) = fault {
+        let is_late = rig.length > STALL_MAX && stall > STALL_MAX && !partial.may_block_files();
+        tally.violations += u32::from(is_late || !is_served);
+    }
+    tally.count += 1;
+    (tally.stall, tally.recovery) = (tally.stall.max(stall), tally.recovery.max(recovery));
     println!(
-        "{fault:?} of server {number} for {} ms: longest write {:.2} s, full redundancy \
-         {:.2} s after its end",
+        "{} of server {number} for {} ms: longest stall {:.2} s, full redundancy {:.2} s after its \
+         end",
+        fault.name(),
         over.duration_since(began).as_millis(),
-        writes.longest_after(began).as_secs_f64(),
-        over.elapsed().as_secs_f64()
+        stall.as_secs_f64(),
+        recovery.as_secs_f64()
     );
 }

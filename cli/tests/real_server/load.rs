@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
 use bb_client::blocking::Client;
 
 use crate::low_thresholds::pin;
-use crate::support::{TestCluster, bytes, now, read};
+use crate::support::{TestCluster, bytes, now, pause, read};
 
 /// The number of clients. Each has its own files.
 const WORKERS: u32 = 3;
@@ -17,31 +18,70 @@ const FILES: u32 = 4;
 /// The expected contents of each file.
 pub type Model = BTreeMap<String, Vec<u8>>;
 
-/// The start and end time of each write that fsync acknowledged.
+/// How the clients work.
+#[derive(Clone, Copy)]
+pub struct Pace {
+    timeout_seconds: u64,
+    pause_ms: u64,
+}
+
+impl Pace {
+    pub const FULL: Self = Self { timeout_seconds: 60, pause_ms: 0 };
+    /// Outlasts a long fault, and leaves CPU time for many servers.
+    pub const PATIENT: Self = Self { timeout_seconds: 420, pause_ms: 50 };
+}
+
+/// The progress of the clients.
 #[derive(Default)]
-pub struct WriteTimes(Mutex<Vec<(Instant, Instant)>>);
+pub struct WriteTimes {
+    /// The start and end time of each write that fsync acknowledged.
+    writes: Mutex<Vec<(Instant, Instant)>>,
+    /// Each worker's latest progress, and its longest time without any.
+    workers: Mutex<Vec<(ThreadId, Instant, Duration)>>,
+}
 
 impl WriteTimes {
+    /// Notes that the calling worker has completed an operation.
+    pub fn note_progress(&self) {
+        let (mut workers, me) =
+            (self.workers.lock().expect("no panic"), std::thread::current().id());
+        match workers.iter_mut().find(|(worker, ..)| *worker == me) {
+            Some((_, at, longest)) => (*longest, *at) = (at.elapsed().max(*longest), now()),
+            None => workers.push((me, now(), Duration::ZERO)),
+        }
+    }
+
+    /// Whether every worker has completed an operation since `event`.
+    pub fn all_progressed(&self, event: Instant) -> bool {
+        self.workers.lock().expect("no panic").iter().all(|(_, at, _)| *at >= event)
+    }
+
+    /// The longest stall of any worker that has ended since the previous call.
+    pub fn take_longest_stall(&self) -> Duration {
+        let mut workers = self.workers.lock().expect("no panic");
+        workers.iter_mut().map(|(.., longest)| std::mem::take(longest)).max().unwrap_or_default()
+    }
+
     fn record(&self, begin: Instant) {
-        self.0.lock().expect("no worker panicked").push((begin, now()));
+        self.writes.lock().expect("no worker panicked").push((begin, now()));
     }
 
     /// The number of writes so far.
     pub fn count(&self) -> usize {
-        self.0.lock().expect("no worker panicked").len()
+        self.writes.lock().expect("no worker panicked").len()
     }
 
     /// The time from `event` to the end of the first write that started after it, if there is one
     /// yet.
     pub fn first_after(&self, event: Instant) -> Option<Duration> {
-        let all = self.0.lock().expect("no worker panicked");
+        let all = self.writes.lock().expect("no worker panicked");
         let after = all.iter().filter(|(begin, _)| *begin >= event);
         after.map(|(_, end)| end.duration_since(event)).min()
     }
 
     /// The longest write that ended after `event`.
     pub fn longest_after(&self, event: Instant) -> Duration {
-        let all = self.0.lock().expect("no worker panicked");
+        let all = self.writes.lock().expect("no worker panicked");
         let after = all.iter().filter(|(_, end)| *end >= event);
         after.map(|(begin, end)| end.duration_since(*begin)).max().unwrap_or_default()
     }
@@ -66,14 +106,24 @@ pub fn under_load(
     random: &mut fastrand::Rng,
     faults: impl FnOnce(&mut TestCluster, &mut fastrand::Rng, &WriteTimes),
 ) -> Model {
+    under_paced_load(cluster, random, Pace::FULL, faults)
+}
+
+/// Like [`under_load`], at any pace.
+pub fn under_paced_load(
+    cluster: &mut TestCluster,
+    random: &mut fastrand::Rng,
+    pace: Pace,
+    faults: impl FnOnce(&mut TestCluster, &mut fastrand::Rng, &WriteTimes),
+) -> Model {
     let (stop, writes) = (AtomicBool::new(false), WriteTimes::default());
-    let clients: Vec<Client> = (0..WORKERS).map(|_| cluster.client(60)).collect();
+    let clients: Vec<Client> = (0..WORKERS).map(|_| cluster.client(pace.timeout_seconds)).collect();
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0_u32..)
             .zip(&clients)
             .map(|(worker, client)| {
                 let (random, stop, writes) = (random.fork(), &stop, &writes);
-                scope.spawn(move || work(client, worker, random, stop, writes))
+                scope.spawn(move || work(client, worker, random, pace, stop, writes))
             })
             .collect();
         // Stops the workers even if `faults` panics.
@@ -102,11 +152,14 @@ fn work(
     client: &Client,
     worker: u32,
     mut random: fastrand::Rng,
+    pace: Pace,
     stop: &AtomicBool,
     writes: &WriteTimes,
 ) -> Model {
     let mut model = Model::new();
     while !stop.load(Ordering::Relaxed) {
+        pause(pace.pause_ms);
+        writes.note_progress();
         let path = path_of(worker, random.u32(0..FILES));
         let expected = model.entry(path.clone()).or_default();
         let begin = now();
@@ -119,6 +172,7 @@ fn work(
         assert_eq!(file.pwrite(&data, at as u64).expect("writes"), data.len());
         report_if_slow("fsync", &path, || file.fsync()).expect("fsyncs");
         writes.record(begin);
+        writes.note_progress();
         expected.resize(expected.len().max(at + data.len()), 0);
         expected[at..at + data.len()].copy_from_slice(&data);
         report_if_slow("close", &path, || file.close()).expect("closes");

@@ -73,7 +73,25 @@ impl Namespaces {
     /// The address on which a server listens.
     #[expect(clippy::unused_self, reason = "there is no address without a network")]
     pub fn address(&self, number: usize) -> String {
-        format!("10.77.0.{number}:7400")
+        format!("{}:7400", Self::host(number))
+    }
+
+    /// A server's IP address.
+    pub fn host(number: usize) -> String {
+        format!("10.77.0.{number}")
+    }
+
+    /// Silently drops the packets from other hosts to a server that match an nftables expression.
+    /// `None` ends that.
+    pub fn drop_incoming(&self, number: usize, packets: Option<&str>) {
+        let script = match packets {
+            Some(packets) => format!(
+                "add table ip fault; add chain ip fault in {{ type filter hook input priority 0; }}; \
+                 add rule ip fault in iifname eth0 {packets} drop"
+            ),
+            None => "delete table ip fault".to_owned(),
+        };
+        ip(&["netns", "exec", &self.node(number), "nft", &script]).expect("nftables");
     }
 
     /// Sets a server's link down or up.
