@@ -48,8 +48,9 @@ With --accept, the exit status is 0 on success and 1 on failure.";
 /// `lost`
 #[derive(Args, Debug)]
 pub struct Lost {
-    /// Instead of listing, accept the loss of the abandoned partitions. Status stops reporting
-    /// them, and blocks that no file refers to are freed. Listed ranges stay listed
+    /// Instead of listing, accept the loss of the abandoned partitions. Their files then read as on
+    /// the backing file system, where they may be old or empty. Blocks that no file refers to are
+    /// freed. Listed ranges stay listed
     #[arg(long)]
     pub accept: bool,
 }
@@ -218,13 +219,13 @@ fn text(listing: &LostListing, abandoned: &[u32]) -> String {
             counted(abandoned.len() as u64, "abandoned partition")
         ));
         line(
-            "! a file that had its record and all its unsynced data there cannot be listed; it \
-             reads as it is on the backing file system, which may be old or empty"
+            "! every older file that belongs there fails with EIO, because it may have lost \
+             unsynced data; `bbctl sync -r /` names those files"
                 .to_owned(),
         );
         line(
-            "! run `bbctl sync -r /` to find unknown paths, check the files written before the \
-             failure, then run `bbadm cluster lost --accept`"
+            "! after `bbadm cluster lost --accept`, they read as on the backing file system, where \
+             they may be old or empty"
                 .to_owned(),
         );
     }

@@ -45,6 +45,7 @@ mod native_api;
 mod old_kernels;
 mod partial_faults;
 mod permissions;
+mod quarantine;
 mod quorum;
 mod quota;
 mod rails;

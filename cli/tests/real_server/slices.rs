@@ -46,6 +46,29 @@ fn slices(cluster: &TestCluster, path: &str) -> String {
 }
 
 #[test]
+fn real_slice_that_pins_fill_is_named_and_evicts_only_its_own_data() {
+    let of = |slice: &str| ServerSpec { slice: Some(slice.to_owned()), ..server(1, 64) };
+    let (geometry, servers) = ("1+0".to_owned(), vec![of("a"), of("b")]);
+    let cluster = TestCluster::started(ClusterSpec { geometry, ..spec(servers) });
+    cluster.wait_until_balanced(60).expect("the cluster forms");
+    for (slice, path) in [("b", "/other"), ("a", "/own"), ("a", "/pinned")] {
+        assert_output(&copy_in(&cluster, slice, path, &bytes(1, 100_000)), 0, "");
+    }
+    cluster.bbctl_ok(&["sync", "/other"]);
+    cluster.bbctl_ok(&["pin", "/pinned"]);
+    let data = vec![1; 57 << 20];
+    let slice = Some("a".to_owned());
+    let client = cluster.client_with(bb_client::ClientOptions { slice, ..Default::default() });
+    crate::support::write(&client, "/pinned", &data).expect("written");
+    cluster.wait("the warning", 60, |status| {
+        status["warnings"].to_string().contains("slice a is nearly full: pinned files hold")
+    });
+    let is_evicted = || Ok(slices(&cluster, "/own") == "Data on Slices:");
+    clock::wait("the eviction", 60, is_evicted).expect("slice a makes room");
+    assert_eq!(slices(&cluster, "/other"), "Data on Slices:  b");
+}
+
+#[test]
 fn real_clients_write_to_their_slice_and_health_follows_failures() {
     let of = |slice: &str| ServerSpec { slice: Some(slice.to_owned()), ..server(2, 128) };
     let servers = vec![of("10"), of("10"), of("2"), of("2")];

@@ -1,13 +1,14 @@
 //! A directed test for partition loss. More than K nodes fail, the operator removes them, and a
 //! partition restarts empty. That partition was the home of parity groups whose blocks other
 //! partitions still reference. It must not report those blocks as orphans; see invariant 1 (orphan
-//! blocks).
+//! blocks). No file may read as its older contents on the backing file system, and new files must
+//! work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_client::ClientOptions;
+use bb_client::{Client, ClientOptions, Error};
 use bb_cluster::{ClusterMap, NodeEntry};
 use bb_proto::{Fid, NodeId, RegionIndex, partition_of};
 
@@ -18,6 +19,10 @@ const FILES: usize = 40;
 /// Bytes written on each side of the boundary between the second and the third region.
 const HALF: usize = 20_000;
 const REGION_BYTES: u64 = 1 << 20;
+/// Each of these files has old contents on the backing file system, and new ones in the buffer.
+const OVERWRITTEN: std::ops::Range<usize> = FILES..3 * FILES;
+/// These files are created after the loss.
+const CREATED: std::ops::Range<usize> = 3 * FILES..4 * FILES;
 /// Time for two nodes to be marked down in turn. The second is marked down only long after the
 /// first.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(200);
@@ -63,6 +68,13 @@ pub async fn lose_state(world: &Rc<World>) -> Result<(), String> {
         fids.push(file.fid());
         file.close().await.map_err(text)?;
     }
+    for number in OVERWRITTEN {
+        // Every fifth file is empty there.
+        let len = usize::try_from(offset_of(number)).map_err(text)? + 2 * HALF;
+        let old = vec![0; if number % 5 == 0 { 0 } else { len }];
+        world.bfs.external_write(&path(number), &old).map_err(text)?;
+        write(&writer.client, number).await.map_err(text)?;
+    }
     world.kill_client(&writer);
     let map = world.map().ok_or("no running node has a cluster map")?;
     let Some((victims, files)) = choose(&map, &fids) else { return Ok(()) };
@@ -83,8 +95,49 @@ pub async fn lose_state(world: &Rc<World>) -> Result<(), String> {
     let still = read_all(world, &readable).await?;
     match readable.iter().find(|number| !still.contains(number)) {
         Some(number) => Err(format!("file {number} lost blocks whose home had lost its state")),
-        None => Ok(()),
+        None => check_contents(world).await,
     }
+}
+
+/// Most files have their data in the first region. The others have it across two, or in the second.
+fn offset_of(number: usize) -> u64 {
+    match number % 8 {
+        0 => REGION_BYTES - HALF as u64,
+        1 => REGION_BYTES,
+        _ => 0,
+    }
+}
+
+async fn write(client: &Client, number: usize) -> Result<(), Error> {
+    let file = client.open(&path(number), libc::O_WRONLY | libc::O_CREAT, 0o644).await?;
+    file.pwrite(&bytes_of(number), offset_of(number)).await?;
+    file.close().await
+}
+
+async fn read(client: &Client, number: usize) -> Result<Vec<u8>, Error> {
+    let file = client.open(&path(number), libc::O_RDONLY, 0).await?;
+    let mut found = vec![0; 2 * HALF];
+    let len = file.pread(&mut found, offset_of(number)).await;
+    file.close().await?;
+    found.truncate(len?);
+    Ok(found)
+}
+
+async fn check_contents(world: &World) -> Result<(), String> {
+    let process = connect(world).await?;
+    for number in CREATED {
+        write(&process.client, number).await.map_err(|error| format!("a new file: {error}"))?;
+    }
+    for number in OVERWRITTEN.chain(CREATED) {
+        match read(&process.client, number).await {
+            Ok(found) if found == bytes_of(number) => {}
+            Ok(_) => return Err(format!("file {number} reads as its old contents")),
+            Err(error) if error.errno() == libc::EIO && OVERWRITTEN.contains(&number) => {}
+            Err(error) => return Err(format!("file {number}: {error}")),
+        }
+    }
+    world.kill_client(&process);
+    Ok(())
 }
 
 /// Chooses two nodes that the quorum can lose. Also returns the files whose groups have their home

@@ -41,7 +41,8 @@ async fn settle(world: &World, what: &str, is_done: impl AsyncFn() -> bool) {
 }
 
 async fn run(client: &Client, path: &[u8], residency: Residency) -> Result<u64, i32> {
-    let file = client.open(path, FLAGS, 0o644).await.expect("opened");
+    let flags = if residency == Residency::Sync { libc::O_RDONLY } else { FLAGS };
+    let file = client.open(path, flags, 0o644).await.expect("opened");
     let operation = file.start(residency, 0, 0, 0).await.expect("started");
     let end = operation.wait(|_| ()).await;
     file.close().await.expect("closed");
@@ -66,12 +67,17 @@ async fn write_files(client: &Client) -> Vec<TestFile> {
     files
 }
 
-/// Kills both replicas of a partition, of which at most one votes. Returns them once they are down.
-async fn kill_two_nodes(world: &World) -> Vec<NodeEntry> {
+/// Both replicas of a partition, of which at most one votes.
+pub(super) fn victims(world: &World) -> BTreeSet<u32> {
     let map = world.map().expect("a map");
     let votes = |id: &u32| map.node(NodeId(*id)).is_some_and(|node| node.voter != 0);
     let entry = map.partitions.iter().find(|entry| entry.replicas().filter(votes).count() <= 1);
-    let victims: BTreeSet<u32> = entry.expect("such a partition").replicas().collect();
+    entry.expect("such a partition").replicas().collect()
+}
+
+/// Kills the [`victims`]. Returns them once they are down.
+pub(super) async fn kill_two_nodes(world: &World) -> Vec<NodeEntry> {
+    let victims = victims(world);
     for machine in &world.machines {
         if machine.node().is_some_and(|node| victims.contains(&node.context().shared.node.0)) {
             kill_and_keep_down(machine);
@@ -83,6 +89,18 @@ async fn kill_two_nodes(world: &World) -> Vec<NodeEntry> {
     };
     settle(world, "the nodes are marked down", async || down().len() == 2).await;
     down()
+}
+
+/// Accepts the loss of all abandoned partitions, and waits until the nodes know.
+pub(super) async fn accept_loss(world: &World) {
+    let map = world.map().expect("a map");
+    let abandoned = (0..).zip(&map.partitions).filter(|(_, entry)| entry.born != 0);
+    let partitions =
+        abandoned.map(|(partition, e)| RecreatedPartition { partition, born: e.born }).collect();
+    let accept = RecoverPartitions { partitions, recovery: Recovery::Accepted.into() };
+    let membership = world.nodes()[0].membership().clone();
+    assert_eq!(membership.propose_and_fetch(Change::Recover(accept)).await.rejection, "");
+    world.rt.sleep(Duration::from_secs(3)).await;
 }
 
 /// Reads a part of a file. Returns false after `EIO`; any data must be correct.
@@ -159,6 +177,18 @@ fn data_of_abandoned_partitions_fails_and_is_listed_until_it_is_cleared() {
         let client = &process.client;
         let map = world.map().expect("a map");
         let is_gone = |fid, region| map.partitions[home_of(fid, region).0 as usize].born != 0;
+        for file in &files {
+            if is_gone(file.fid, 0) {
+                let refused = client.open(&file.path, libc::O_RDONLY, 0).await.err();
+                assert_eq!(refused.map(|error| error.errno()), Some(libc::EIO));
+            } else {
+                assert!(is_readable(client, file, &DATA).await || !file.is_synced);
+            }
+        }
+        let examined = || world.map().expect("a map").partitions.iter().all(|p| !p.is_unexamined());
+        settle(&world, "the partitions are examined", async || examined()).await;
+        world.rt.sleep(Duration::from_secs(2)).await;
+        accept_loss(&world).await;
         // Nothing shows that such a file had data, or how large it was.
         let is_untraceable = |file: &TestFile| is_gone(file.fid, 0) && is_gone(file.fid, 2);
         let mut failed = Vec::new();
@@ -170,9 +200,6 @@ fn data_of_abandoned_partitions_fails_and_is_listed_until_it_is_cleared() {
                 }
             }
         }
-        let examined = || world.map().expect("a map").partitions.iter().all(|p| !p.is_unexamined());
-        settle(&world, "the partitions are examined", async || examined()).await;
-        world.rt.sleep(Duration::from_secs(2)).await;
         let listing = client.lost_data().await.expect("listed");
         assert_eq!(listing.unchecked_partitions, BTreeSet::new());
         let damage =
@@ -199,13 +226,6 @@ fn data_of_abandoned_partitions_fails_and_is_listed_until_it_is_cleared() {
         let is_clear = async || client.lost_data().await.expect("listed").files.is_empty();
         settle(&world, "nothing is listed", is_clear).await;
 
-        let abandoned = (0..).zip(&map.partitions).filter(|(_, entry)| entry.born != 0);
-        let partitions = abandoned
-            .map(|(partition, e)| RecreatedPartition { partition, born: e.born })
-            .collect();
-        let accept = RecoverPartitions { partitions, recovery: Recovery::Accepted.into() };
-        let membership = world.nodes()[0].membership().clone();
-        assert_eq!(membership.propose_and_fetch(Change::Recover(accept)).await.rejection, "");
         settle(&world, "all blocks are freed", async || {
             let reports = client.node_reports().await;
             let mut nodes = reports.iter().filter_map(|report| report.status.as_ref().ok());

@@ -10,7 +10,7 @@ use bb_runtime::Executor;
 use bb_sim::scenario::profile::Scenario;
 use bb_sim::world::{ClientProcess, Setup, World};
 
-use super::engine::{contents, on_bfs, state};
+use super::engine::{contents, held, on_bfs, state};
 use super::stranded::{run, settle, total, write};
 use super::{FAILOVER_TIME, FLAGS, expect_bytes, kill_and_keep_down};
 
@@ -106,9 +106,45 @@ fn rebuild_leaves_a_slice_only_for_redundancy() {
     });
 }
 
+/// Writes a clean and a dirty file, which are the oldest of the cluster.
+async fn write_bystanders(client: &Client) {
+    for path in ["/clean", "/dirty"] {
+        write(client, path, 0, &contents(2 * MIB, 1)).await;
+    }
+    run(client, "/clean", Residency::Sync).await;
+}
+
+async fn check_bystanders(world: &World, client: &Client) {
+    world.rt.sleep(Duration::from_secs(5)).await;
+    let kept = [held(client, "/clean").await.clean, held(client, "/dirty").await.dirty];
+    assert_eq!(kept, [2 * MIB as u64; 2]);
+}
+
 #[test]
-fn full_slice_is_synced_and_purged_while_the_other_is_empty() {
-    with_slices(|world, _| async move {
+fn slice_that_pins_fill_leaves_the_other_to_its_own_thresholds() {
+    with_slices(|world, writer| async move {
+        let other = world.connect(options("")).await.expect("connected");
+        write_bystanders(&other.client).await;
+        run(&writer.client, "/pinned", Residency::Pin).await;
+        // That is also more than half of the whole buffer.
+        write(&writer.client, "/pinned", 0, &contents(34 * MIB, 2)).await;
+        check_bystanders(&world, &other.client).await;
+        // The skipped regions are chosen once their own slice fills, and it is not emptied.
+        for file in 0..16 {
+            write(&other.client, &format!("/f{file}"), 0, &contents(2 * MIB, file)).await;
+            world.rt.sleep(Duration::from_secs(1)).await;
+        }
+        assert_eq!(held(&other.client, "/clean").await.clean, 0);
+        assert_eq!(on_bfs(&world, "/dirty").len(), 2 * MIB);
+        let buffered = total(&other.client, |s| s.bytes.dirty + s.bytes.clean).await;
+        assert!(buffered >= (34 + 8) * MIB as u64, "{buffered}");
+    });
+}
+
+#[test]
+fn full_slice_is_synced_and_purged_while_the_other_keeps_its_data() {
+    with_slices(|world, other| async move {
+        write_bystanders(&other.client).await;
         let writer = world.connect(options("")).await.expect("connected");
         // The slice holds less than 28 MiB.
         for file in 0..16 {
@@ -116,6 +152,7 @@ fn full_slice_is_synced_and_purged_while_the_other_is_empty() {
         }
         assert_eq!(slices(&writer.client, "/f15").await, [""]);
         expect_bytes(&world, b"/f0", &contents(4 * MIB, 0)).await;
+        check_bystanders(&world, &other.client).await;
     });
 }
 
