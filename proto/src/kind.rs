@@ -387,7 +387,7 @@ kinds! {
     /// Reads the log of cluster events. Target: none.
     Events = 133: 12, Node, None, Any, Membership, None;
     /// Reports a node's latencies, load and history. Target: none.
-    Activity = 160: 11, Node, None, Any, Node, None;
+    Activity = 160: 12, Node, None, Any, Node, None;
     /// A node without a lease sends its observations to the Raft leader. Target: none.
     Report = 134: 12, Node, None, Server, Membership, None;
 }

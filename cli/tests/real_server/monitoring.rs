@@ -66,6 +66,10 @@ fn run_screen(cluster: &TestCluster, end: impl FnOnce(&mut File, Pid)) -> ExitSt
         }
     };
     read_to("bfs-write");
+    for (key, text) in [(b"4", "client "), (b"5", "incarnation")] {
+        master.write_all(key).expect("types");
+        read_to(text);
+    }
     assert_ne!(tcgetattr(&master).expect("a terminal").local_modes, before);
     end(&mut master, Pid::from_child(&child));
     read_to("\x1b[?25h\x1b[?1049l");
@@ -86,7 +90,7 @@ fn top_and_ime_monitor_report_traffic_and_a_dead_server() {
         while !missing.is_empty() {
             let line = lines.next().unwrap_or_else(|| panic!("never saw {missing:?}"));
             let object: Value = serde_json::from_str(&line.expect("reads")).expect("JSON");
-            missing.retain(|figure| !condition(object.pointer(figure).expect(figure)));
+            missing.retain(|figure| !object.pointer(figure).is_some_and(condition));
         }
     };
     wait_for(&["/total/dirty_bytes"], &|bytes| bytes == 0);
@@ -96,7 +100,7 @@ fn top_and_ime_monitor_report_traffic_and_a_dead_server() {
     cluster.bbctl_ok(&["purge", "/file"]);
     cluster.bbctl_ok(&["prestage", "/file"]);
     assert_eq!(read(&client, "/file"), data);
-    drop(client);
+    client.disconnect().expect("reports its usage");
     let figures = [
         "/nodes/0/devices/0/io/write/ops_per_s",
         "/nodes/0/devices/1/io/write/latency_us",
@@ -106,12 +110,25 @@ fn top_and_ime_monitor_report_traffic_and_a_dead_server() {
         "/total/bfs/written_bytes_per_s",
         "/total/bfs/read_bytes_per_s",
         "/total/clean_bytes",
+        "/total/cpu_percent",
+        "/total/memory_bytes",
+        "/applications/read_latency_us",
+        "/applications/flush_latency_us",
     ];
     wait_for(&figures, &|figure| figure.as_f64() > Some(0.0));
 
     let text = top(&cluster, "--count 2").output().expect("starts");
     assert!(!text.stdout.contains(&0x1b));
     assert_eq!(words(&text).matches("bfs-queue synced purged paused 1 0 0 8.0M").count(), 2);
+
+    let users = words(&top(&cluster, "--count 1 --by user --sort hit%").output().expect("starts"));
+    let user = nix::unistd::User::from_uid(nix::unistd::geteuid()).expect("a user database");
+    assert!(
+        users.contains("HIT%") && user.is_none_or(|user| users.contains(&user.name)),
+        "{users}"
+    );
+    let unknown = top(&cluster, "--count 1 --sort speed").output().expect("starts");
+    assert_output(&unknown, 2, "no column 'speed'");
 
     let all = words(&ime_monitor(&cluster, "--interval 0.1"));
     assert!(all.contains(&format!(" 0 | 0 | {FILE_BYTES} | 0 | Frag Bucket Status")), "{all}");

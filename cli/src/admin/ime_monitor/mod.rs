@@ -12,6 +12,7 @@ use bb_client::{ClusterMap, ClusterView, NodeEntry, Observer};
 use bb_runtime::Rt;
 use clap::Parser;
 
+use super::top::activity;
 use super::top::figures::History;
 use super::top::json::node_object;
 use super::{POLL_TIMEOUT, first_reply, node_name, observe_as, print_result};
@@ -101,7 +102,8 @@ async fn measure(
         let (at, report) = (rt.now(), observer.report(&entry, POLL_TIMEOUT).await);
         let status = report.status.clone().map_err(|e| CommandError::from(e).context(&context))?;
         view.reports = vec![report];
-        let nodes = history.advance(&view, at, rt.wall()).nodes;
+        let activity = activity::fetch(observer, &view, Default::default()).await;
+        let nodes = history.advance(&super::health::health(&view), activity, at, rt.wall()).nodes;
         let node = nodes.into_iter().find(|node| node.id == entry.id);
         Ok::<_, CommandError>((status, node.ok_or(format!("{context}: it has left the cluster"))?))
     };

@@ -2,15 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use bb_client::{ClusterMap, Observer};
+use bb_client::{ClusterView, Observer};
+use bb_health::rates::Rates;
 use bb_proto::accounting::{Account, AccountingQuery, Call, Usage};
+use bb_proto::activity::ActivityRequest;
 use bb_runtime::{Instant, Rt, WallTime};
 use clap::ValueEnum;
+use futures_util::future::join;
+use nix::unistd::{Uid, User};
 use serde_json::{Value, json};
 
-use super::json::number;
-use super::tables::{Page, Row, Table, cell, rate, throughput};
-use crate::admin::table::short;
+use super::activity;
+use super::cells::{self, Cell, TIMING_COLUMNS, rate, throughput};
+use super::json::{add_timing, number};
+use super::table::{Page, Row, Table};
 use crate::output;
 use crate::usage::ClusterUsage;
 
@@ -53,6 +58,10 @@ struct Line {
     total: Usage,
     /// Per second. `None` if no node of this line has replied twice.
     rates: Option<Figures<f64>>,
+    /// The last seconds, for the latencies and the cache hits.
+    recent: Rates,
+    /// `None` if this machine does not know the user.
+    user: Option<String>,
 }
 
 /// The figures of one interval.
@@ -76,24 +85,41 @@ struct Sample {
 pub struct Accounts {
     grouping: Grouping,
     samples: BTreeMap<u32, Sample>,
+    /// Each lookup can be a request to a directory server.
+    users: BTreeMap<u32, Option<String>>,
 }
 
 impl Accounts {
     pub const fn new(grouping: Grouping) -> Self {
-        Self { grouping, samples: BTreeMap::new() }
+        Self { grouping, samples: BTreeMap::new(), users: BTreeMap::new() }
     }
 
-    pub async fn poll(&mut self, rt: &Rt, observer: &Observer, map: &ClusterMap) -> Activity {
+    pub async fn poll(&mut self, rt: &Rt, observer: &Observer, view: &ClusterView) -> Activity {
         let by_host = self.grouping != Grouping::Job;
         let (query, at) = (AccountingQuery { by_host, ..AccountingQuery::default() }, rt.now());
-        let usage = ClusterUsage::fetch(observer, map, &query).await;
+        let request = ActivityRequest { accounts: u32::MAX, by_host, history: false };
+        let usage = ClusterUsage::fetch(observer, &view.map, &query);
+        let (usage, nodes) = join(usage, activity::fetch(observer, view, request)).await;
+        let mut recent = BTreeMap::<Account, Rates>::new();
+        for node in nodes.values() {
+            for row in &node.accounts {
+                let rates = recent.entry(self.grouping.key(&row.account)).or_default();
+                rates.add(&row.counters, node.accounts_ms as f64 / 1e3);
+            }
+        }
+        let mut lines = self.advance(&usage, at);
+        for (account, line) in &mut lines {
+            line.recent = recent.remove(&*account).unwrap_or_default();
+            let look_up = || Some(User::from_uid(Uid::from_raw(account.uid)).ok()??.name);
+            line.user = self.users.entry(account.uid).or_insert_with(look_up).clone();
+        }
         Activity {
             grouping: self.grouping,
             time: rt.wall(),
-            cluster: output::uuid(&map.cluster),
+            cluster: output::uuid(&view.map.cluster),
             warnings: usage.missing(),
             is_restricted: usage.is_restricted(),
-            lines: self.advance(&usage, at),
+            lines,
         }
     }
 
@@ -143,24 +169,26 @@ impl Activity {
 
     pub fn page(&self) -> Page {
         let keys: &[_] = match self.grouping {
-            Grouping::Job => &[("job", 8), ("uid", 6)],
-            Grouping::User => &[("uid", 6)],
+            Grouping::Job => &[("job", 8), ("user", 8)],
+            Grouping::User => &[("user", 8)],
             Grouping::Client => &[("client", 8)],
         };
         let rates = [("read", 5), ("write", 5), ("r/s", 5), ("w/s", 5), ("meta/s", 6)];
         let totals = [("all-read", 8), ("all-write", 9), ("all-meta", 8), ("idle", 4)];
-        let row = |(account, Line { total, rates }): &(Account, Line)| {
-            let (uid, escaped) = (account.uid.to_string(), output::line);
+        let row = |(account, Line { total, rates, recent, user }): &(Account, Line)| {
+            let escaped = |name: &str| Cell::from(output::line(name));
+            let user = escaped(&user.clone().unwrap_or_else(|| account.uid.to_string()));
             let mut cells = match self.grouping {
-                Grouping::Job => vec![escaped(&account.job), uid],
-                Grouping::User => vec![uid],
+                Grouping::Job => vec![escaped(&account.job), user],
+                Grouping::User => vec![user],
                 Grouping::Client => vec![escaped(&account.host)],
             };
             cells.extend([0, 1].map(|at| throughput(rates.map(|all| all[at]))));
-            cells.extend([2, 3, 4].map(|at| cell(rates.map(|all| all[at]), rate)));
-            cells.extend([total.read_bytes, total.written_bytes].map(short));
-            cells.push(total.metadata_calls().to_string());
-            cells.push(format!("{}s", total.last_age_ms / 1_000));
+            cells.extend([2, 3, 4].map(|at| rate(rates.map(|all| all[at]))));
+            cells.extend(cells::timing(recent));
+            cells.extend([total.read_bytes, total.written_bytes].map(Some).map(cells::bytes));
+            cells.push(cells::count(Some(total.metadata_calls())));
+            cells.push(cells::seconds(total.last_age_ms));
             Row { cells, is_alarming: false }
         };
         Page {
@@ -172,7 +200,12 @@ impl Activity {
                 if self.is_restricted { " (only your own I/O)" } else { "" }
             ),
             problems: self.warnings.iter().map(|warning| format!("! {warning}")).collect(),
-            tables: vec![Table::new(1, &[keys, &rates, &totals], self.lines.iter().map(row))],
+            progress: Vec::new(),
+            tables: vec![Table::new(
+                1,
+                &[keys, &rates, &TIMING_COLUMNS, &totals],
+                self.lines.iter().map(row),
+            )],
         }
     }
 
@@ -180,8 +213,10 @@ impl Activity {
     pub fn object(&self) -> Value {
         let line = |(account, line): &(Account, Line)| {
             let mut object = match self.grouping {
-                Grouping::Job => json!({ "job_id": account.job, "uid": account.uid }),
-                Grouping::User => json!({ "uid": account.uid }),
+                Grouping::Job => {
+                    json!({ "job_id": account.job, "uid": account.uid, "user": line.user })
+                }
+                Grouping::User => json!({ "uid": account.uid, "user": line.user }),
                 Grouping::Client => json!({ "host": account.host }),
             };
             let names = ["read_bytes", "written_bytes", "reads", "writes", "metadata_ops"];
@@ -189,6 +224,7 @@ impl Activity {
                 object[name] = json!(total);
                 object[format!("{name}_per_s")] = number(line.rates.map(|all| all[at]));
             }
+            add_timing(&mut object, &line.recent);
             object["idle_ms"] = json!(line.total.last_age_ms);
             object
         };

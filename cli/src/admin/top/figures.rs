@@ -3,13 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use bb_client::{ClusterView, DeviceEntry, DeviceState};
-use bb_health::warnings;
+use bb_client::{ClusterMap, DeviceEntry, DeviceState};
+use bb_health::rates::Rates;
+use bb_health::{Problem, warnings};
+use bb_proto::activity::NodeActivity;
 use bb_proto::meta::NodeStatus;
 use bb_runtime::{Instant, WallTime};
 
+use super::activity::seconds_between;
 use super::rates::{Interval, IoRates, OpRates, Sample, total};
-use crate::admin::health::{HealthState, NodeHealth, health};
+use crate::admin::health::{Health, HealthState, NodeHealth};
 use crate::output::uuid;
 
 /// The figures of a cluster.
@@ -22,6 +25,12 @@ pub struct Snapshot {
     pub state: HealthState,
     /// Its problems, most severe first, and then its warnings.
     pub problems: Vec<String>,
+    /// The progress of a rebuild and of a rebalance, unless they have ended.
+    pub progress: Vec<String>,
+    /// False if all servers that replied are too old to report their activity.
+    pub has_activity: bool,
+    /// The calls of all applications.
+    pub applications: Option<Rates>,
     /// The sums over all nodes.
     pub total: Usage,
     /// The nodes that have not left, in map order.
@@ -34,6 +43,8 @@ pub struct Node {
     pub id: u32,
     /// Its main address.
     pub address: String,
+    /// Its slice.
+    pub slice: String,
     /// Its state, as in `bbadm cluster status`.
     pub state: &'static str,
     /// Why it did not reply. Empty if it replied.
@@ -90,6 +101,12 @@ impl Space {
         self.percent(self.used_bytes)
     }
 
+    /// The used share without the reserves, in whole percent. Writers wait at 100.
+    pub fn filled_percent(self) -> f64 {
+        let capacity_bytes = self.used_bytes.saturating_add(self.free_bytes);
+        Self { capacity_bytes, ..self }.used_percent().round()
+    }
+
     fn percent(self, bytes: u64) -> f64 {
         bytes as f64 * 100.0 / self.capacity_bytes.max(1) as f64
     }
@@ -126,6 +143,8 @@ pub struct Usage {
     pub bfs_written_bytes_per_s: Option<f64>,
     pub bfs_calls: OpRates,
     pub bfs_in_flight: Option<u64>,
+    pub cpu_percent: Option<f64>,
+    pub memory_bytes: Option<u64>,
 }
 
 impl Usage {
@@ -160,6 +179,7 @@ impl Usage {
                 ..OpRates::default()
             },
             bfs_in_flight: status.traffic.as_ref().map(|traffic| traffic.bfs.in_flight),
+            ..Self::default()
         }
     }
 
@@ -184,6 +204,8 @@ impl Usage {
             bfs_written_bytes_per_s: total(all().map(|of| of.bfs_written_bytes_per_s)),
             bfs_calls: OpRates::sum(all().map(|of| of.bfs_calls)),
             bfs_in_flight: total(all().map(|of| of.bfs_in_flight)),
+            cpu_percent: total(all().map(|of| of.cpu_percent)),
+            memory_bytes: total(all().map(|of| of.memory_bytes)),
         }
     }
 }
@@ -194,47 +216,101 @@ fn log_space(status: &NodeStatus) -> Space {
 
 /// The last reply of each node. After a missed reply, a node's rates cover the longer time.
 #[derive(Default)]
-pub struct History(BTreeMap<u32, Sample>);
+pub struct History {
+    samples: BTreeMap<u32, Sample>,
+    activity: BTreeMap<u32, NodeActivity>,
+}
 
 impl History {
     /// Computes the figures of a poll that started `at`, and keeps its replies for the next one.
-    pub fn advance(&mut self, view: &ClusterView, at: Instant, time: WallTime) -> Snapshot {
-        let health = health(view);
+    pub fn advance(
+        &mut self,
+        health: &Health<'_>,
+        activity: BTreeMap<u32, NodeActivity>,
+        at: Instant,
+        time: WallTime,
+    ) -> Snapshot {
         let members = health.nodes.iter().filter(|node| !node.entry.has_left());
-        let nodes: Vec<Node> = members.map(|node| self.node(view, node, at)).collect();
-        let problems = health.problems.iter().map(ToString::to_string);
-        let warnings = warnings(&health).into_iter().map(|w| format!("warning: {}", w.message));
+        let mut nodes: Vec<Node> = members.map(|node| self.node(health.map, node, at)).collect();
+        let has_activity = !activity.is_empty();
+        let applications = self.add_activity(&mut nodes, activity);
+        let problems = health.problems.iter().map(|problem| describe(health, problem));
+        let warnings = warnings(health).into_iter().map(|w| format!("warning: {}", w.message));
         Snapshot {
             time,
-            cluster: uuid(&view.map.cluster),
+            cluster: uuid(&health.map.cluster),
             state: health.state(),
             problems: problems.chain(warnings).collect(),
+            progress: progress(health),
+            has_activity,
+            applications,
             total: Usage::sum(&nodes),
             nodes,
         }
     }
 
-    fn node(&mut self, view: &ClusterView, node: &NodeHealth<'_>, at: Instant) -> Node {
+    /// Sets the nodes' CPU and memory, and returns the calls of all their clients.
+    fn add_activity(
+        &mut self,
+        nodes: &mut [Node],
+        replies: BTreeMap<u32, NodeActivity>,
+    ) -> Option<Rates> {
+        let mut applications: Option<Rates> = None;
+        for Node { id, usage, .. } in nodes {
+            let Some(after) = replies.get(&*id) else { continue };
+            usage.memory_bytes = after.memory_bytes;
+            let Some(before) = self.activity.get(&*id) else { continue };
+            let Some(seconds) = seconds_between(before, after) else { continue };
+            let cpu_us = after.cpu_us.saturating_sub(before.cpu_us);
+            usage.cpu_percent = Some(cpu_us as f64 / 1e4 / seconds);
+            applications.get_or_insert_default().add(&after.totals.since(&before.totals), seconds);
+        }
+        self.activity.extend(replies);
+        applications
+    }
+
+    fn node(&mut self, map: &ClusterMap, node: &NodeHealth<'_>, at: Instant) -> Node {
         let id = node.entry.id;
         let sample = node.status.map(|status| Sample { at, status: status.clone() });
-        let samples = self.0.get(&id).zip(sample.as_ref());
+        let samples = self.samples.get(&id).zip(sample.as_ref());
         let interval = samples.and_then(|(before, after)| Interval::between(before, after));
-        let entries = view.map.devices.iter().filter(|entry| entry.node == id && !entry.retired);
-        let data_devices = entries
-            .map(|entry| data_device(entry, view.map.is_draining(entry), node.status, interval));
+        let entries = map.devices.iter().filter(|entry| entry.node == id && !entry.retired);
+        let data_devices =
+            entries.map(|entry| data_device(entry, map.is_draining(entry), node.status, interval));
         let devices: Vec<Device> =
             std::iter::once(log_device(node.status, interval)).chain(data_devices).collect();
         let usage = node.status.map(|status| Usage::of(status, interval, &devices));
-        self.0.extend(sample.map(|sample| (id, sample)));
+        self.samples.extend(sample.map(|sample| (id, sample)));
         Node {
             id,
             address: node.entry.address.clone(),
+            slice: bb_cluster::slice_label(&node.entry.slice).to_owned(),
             state: node.state_text(),
             error: node.error.clone(),
             usage: usage.unwrap_or_default(),
             devices,
         }
     }
+}
+
+fn describe(health: &Health<'_>, problem: &Problem) -> String {
+    match problem {
+        Problem::NodeInactive { node, .. } => health
+            .annex
+            .outage(*node)
+            .map(|outage| format!("{problem} (since {})", super::events::time(outage.since_ms))),
+        _ => None,
+    }
+    .unwrap_or_else(|| problem.to_string())
+}
+
+fn progress(health: &Health<'_>) -> Vec<String> {
+    let rebuild = Some(&health.rebuild).filter(|rebuild| rebuild.counts.pending_bytes > 0);
+    let rebuild = rebuild.map(|rebuild| format!("rebuild {}", rebuild.text()));
+    let rebalance = health.rebalance.as_ref().filter(|status| !status.state().is_settled());
+    let rebalance =
+        rebalance.map(|status| format!("rebalance {}", bb_health::rebalance::text(status)));
+    rebuild.into_iter().chain(rebalance).collect()
 }
 
 fn log_device(status: Option<&NodeStatus>, interval: Option<Interval<'_>>) -> Device {

@@ -1,5 +1,7 @@
 //! `bbadm top --json`. Scripts depend on the keys, which `docs/reference/top.md` lists.
 
+use bb_health::rates::Rates;
+use bb_proto::activity::{Counter, Timed};
 use serde_json::{Value, json};
 
 use super::figures::{Device, Node, Snapshot, Usage};
@@ -10,9 +12,32 @@ pub fn object(snapshot: &Snapshot) -> Value {
     json!({
         "time_ns": snapshot.time.0,
         "cluster": snapshot.cluster,
+        "problems": snapshot.problems,
+        "applications": snapshot.applications.as_ref().map(applications_object),
         "total": usage_object(&snapshot.total),
         "nodes": snapshot.nodes.iter().map(node_object).collect::<Vec<_>>(),
     })
+}
+
+fn applications_object(rates: &Rates) -> Value {
+    let of = |counter| number(Some(rates.get(counter)));
+    let mut object = json!({
+        "read_bytes_per_s": of(Counter::ReadBytes),
+        "written_bytes_per_s": of(Counter::WrittenBytes),
+        "reads_per_s": of(Counter::Reads),
+        "writes_per_s": of(Counter::Writes),
+        "metadata_ops_per_s": of(Counter::MetadataCalls),
+    });
+    add_timing(&mut object, rates);
+    object
+}
+
+/// Adds the latencies and the cache hits of applications to `object`.
+pub fn add_timing(object: &mut Value, rates: &Rates) {
+    for (name, class) in ["read", "write", "flush", "metadata"].into_iter().zip(Timed::ALL) {
+        object[format!("{name}_latency_us")] = number(rates.latency_us(class));
+    }
+    object["cache_hit_percent"] = number(rates.hit_percent());
 }
 
 /// An element of `nodes`.
@@ -20,6 +45,7 @@ pub fn node_object(node: &Node) -> Value {
     let mut object = usage_object(&node.usage);
     object["node"] = json!(node.id);
     object["address"] = json!(node.address);
+    object["slice"] = json!(node.slice);
     object["state"] = json!(node.state);
     object["error"] = text(&node.error);
     object["devices"] = node.devices.iter().map(device_object).collect();
@@ -37,6 +63,8 @@ fn usage_object(usage: &Usage) -> Value {
         "clean_bytes": usage.clean_bytes,
         "deletable_bytes": usage.deletable_bytes,
         "pinned_bytes": usage.pinned_bytes,
+        "cpu_percent": number(usage.cpu_percent),
+        "memory_bytes": usage.memory_bytes,
         "engine": {
             "operations": usage.operations,
             "paused_files": usage.paused_files,

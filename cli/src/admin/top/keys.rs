@@ -1,5 +1,8 @@
 //! Decodes the keys that a terminal sends.
 
+use super::accounts::Grouping;
+use super::poller::View;
+
 /// A key that the screen handles. Ctrl-C and Ctrl-Z arrive as signals instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Key {
@@ -9,6 +12,18 @@ pub enum Key {
     Redraw,
     /// Scrolls.
     Scroll(Motion),
+    /// Changes the view.
+    Show(View),
+    /// Changes the order of the rows.
+    Sort(SortChange),
+}
+
+/// A change of the order of the rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SortChange {
+    NextColumn,
+    PreviousColumn,
+    Reverse,
 }
 
 /// A change of the scroll position.
@@ -47,6 +62,14 @@ fn key(sequence: &[u8]) -> Option<Key> {
     let motion = match sequence {
         b"q" | b"Q" => return Some(Key::Quit),
         b"\x0c" => return Some(Key::Redraw),
+        b"1" => return Some(Key::Show(View::Servers)),
+        b"2" => return Some(Key::Show(View::Accounts(Grouping::Job))),
+        b"3" => return Some(Key::Show(View::Accounts(Grouping::User))),
+        b"4" => return Some(Key::Show(View::Accounts(Grouping::Client))),
+        b"5" => return Some(Key::Show(View::Events)),
+        b">" | b"." => return Some(Key::Sort(SortChange::NextColumn)),
+        b"<" | b"," => return Some(Key::Sort(SortChange::PreviousColumn)),
+        b"r" => return Some(Key::Sort(SortChange::Reverse)),
         b"k" | b"\x1b[A" | b"\x1bOA" => Motion::Up,
         b"j" | b"\x1b[B" | b"\x1bOB" => Motion::Down,
         b"l" | b"\x1b[C" | b"\x1bOC" => Motion::Right,

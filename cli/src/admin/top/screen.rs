@@ -6,16 +6,19 @@ use ratatui_core::layout::Rect;
 use ratatui_core::style::{Color, Modifier, Style};
 
 use super::keys::Motion;
-use super::tables::{Page, Table};
+use super::table::{Page, Table};
 
 const HEADING: Style = Style::new().add_modifier(Modifier::REVERSED);
 const ALARM: Style = Style::new().fg(Color::Red);
 const TITLE: Style = Style::new().add_modifier(Modifier::BOLD);
 
+/// The last line. It fits 80 columns.
+const KEYS: &str = "q quit  1 servers  2 jobs  3 users  4 clients  5 events  < > sort  r reverse";
+
 /// The most lines that problems take from the tables.
 const PROBLEM_LINES_MAX: usize = 6;
-/// A lower screen has no room for the line that names the keys.
-const FOOTER_HEIGHT_MIN: usize = 6;
+/// A lower screen has no room for the lines that name the keys.
+const FOOTER_HEIGHT_MIN: usize = 8;
 
 /// A line of the scrolling part: a table's index, and the line's index within the table. The
 /// heading is line 0, and a blank line follows the rows.
@@ -25,6 +28,7 @@ type Place = (usize, usize);
 pub struct Screen {
     title: String,
     problems: Vec<String>,
+    progress: Vec<String>,
     tables: Vec<Table>,
     /// The first visible line. A row that is hidden by the table's heading counts as visible.
     top: usize,
@@ -35,8 +39,8 @@ pub struct Screen {
 impl Screen {
     /// Shows the start of `page`.
     pub fn new(page: impl Into<Page>) -> Self {
-        let Page { title, problems, tables } = page.into();
-        Self { title, problems, tables, top: 0, skip: 0 }
+        let Page { title, problems, progress, tables } = page.into();
+        Self { title, problems, progress, tables, top: 0, skip: 0 }
     }
 
     /// Replaces the figures, and keeps the scroll position.
@@ -65,6 +69,16 @@ impl Screen {
         self.clamp(area);
     }
 
+    /// Scrolls to the column of the sort, and to a table that has it unless one is visible.
+    pub fn reveal_sort(&mut self, area: Rect) {
+        let places = self.places();
+        let skip = |place: &Place| self.tables[place.0].skip_to_sort(area.width.into());
+        let visible = places.iter().skip(self.top).take(self.body_height(area)).find_map(skip);
+        let first = places.iter().enumerate().find_map(|(at, place)| Some((at, skip(place)?)));
+        let position = visible.map(|skip| (self.top, skip)).or(first);
+        (self.top, self.skip) = position.unwrap_or((self.top, 0));
+    }
+
     /// Draws on the whole of `buffer`.
     pub fn draw(&mut self, buffer: &mut Buffer) {
         let area = buffer.area;
@@ -72,6 +86,7 @@ impl Screen {
         let (width, height) = (usize::from(area.width), self.body_height(area));
         let mut lines = vec![(self.title.clone(), TITLE)];
         lines.extend(self.problem_lines(area).into_iter().map(|line| (line, ALARM)));
+        lines.extend(self.progress_lines(area).map(|line| (line, Style::new())));
         let body_end = lines.len() + height;
         let places = self.places();
         for (at, &(table, line)) in places.iter().skip(self.top).take(height).enumerate() {
@@ -87,7 +102,8 @@ impl Screen {
             });
         }
         lines.resize(body_end, Default::default());
-        lines.push((self.footer(area, places.len()), TITLE));
+        lines.push((self.footer(area, places.len()), Style::new()));
+        lines.push((KEYS.to_owned(), TITLE));
         for (y, (text, style)) in (area.top()..area.bottom()).zip(lines) {
             buffer.set_stringn(area.x, y, text, width, style);
         }
@@ -112,18 +128,24 @@ impl Screen {
             let whole = ends.partition_point(|end| *end < room);
             lines.truncate(ends[..whole].last().copied().unwrap_or(room - 1));
             lines.push(match ends.len() - whole.max(1) {
-                0 => "  ...; see `bbadm cluster status`".to_owned(),
-                more => format!("! and {more} more; see `bbadm cluster status`"),
+                0 => "  ...; key 5 shows the rest".to_owned(),
+                more => format!("! and {more} more; key 5 shows all"),
             });
         }
         lines.truncate(room);
         lines
     }
 
+    fn progress_lines(&self, area: Rect) -> impl Iterator<Item = String> {
+        let wrapped = self.progress.iter().flat_map(move |line| wrap(line, area.width.into()));
+        wrapped.take(usize::from(area.height) / 8)
+    }
+
     fn body_height(&self, area: Rect) -> usize {
         let height = usize::from(area.height);
-        let footer = usize::from(height >= FOOTER_HEIGHT_MIN);
-        height.saturating_sub(1 + self.problem_lines(area).len() + footer)
+        let footer = 2 * usize::from(height >= FOOTER_HEIGHT_MIN);
+        let notes = self.problem_lines(area).len() + self.progress_lines(area).count();
+        height.saturating_sub(1 + notes + footer)
     }
 
     fn top_max(&self, area: Rect) -> usize {
@@ -140,7 +162,7 @@ impl Screen {
     }
 
     fn footer(&self, area: Rect, lines: usize) -> String {
-        let mut parts = vec!["q quit".to_owned()];
+        let mut parts = Vec::new();
         if self.top_max(area) > 0 {
             let last = lines.min(self.top + self.body_height(area));
             parts.push(format!("up/down lines {}-{last} of {lines}", self.top + 1));
@@ -154,7 +176,7 @@ impl Screen {
 }
 
 /// Breaks `text` at spaces into lines of at most `width` columns, and indents all but the first.
-fn wrap(text: &str, width: usize) -> Vec<String> {
+pub fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split(' ') {
         match lines.last_mut() {

@@ -1,6 +1,10 @@
 //! Tests of the figures and their three forms, on constructed status replies.
 
+use std::collections::BTreeMap;
+
 use bb_client::{ClusterView, NodeEntry, NodeReport};
+use bb_proto::activity::{Counter, Counters, NodeActivity};
+use bb_proto::connections::ConnectionStatus;
 use bb_proto::engine::EngineStatus;
 use bb_proto::meta::{DeviceStatus, NodeStatus};
 use bb_proto::traffic::{BfsTraffic, CallCounters, DeviceTraffic, NodeTraffic, OpCounters};
@@ -15,7 +19,8 @@ use super::figures::{History, Snapshot};
 use super::json;
 use super::keys::Motion;
 use super::screen::Screen;
-use super::tables::Page;
+use super::table::{Page, Sort};
+use crate::admin::health::health;
 use crate::admin::health::tests::{fail_over, view};
 
 const MIB: u64 = 1 << 20;
@@ -84,7 +89,9 @@ pub fn loaded(seconds: u64) -> ClusterView {
 pub fn snapshot(polls: &[ClusterView]) -> Snapshot {
     let mut history = History::default();
     let at = |poll: u64| Instant::from_nanos(poll * 4_000_000_000);
-    let all = (0..).zip(polls).map(|(poll, view)| history.advance(view, at(poll), WallTime(0)));
+    let all = (0..)
+        .zip(polls)
+        .map(|(poll, view)| history.advance(&health(view), BTreeMap::new(), at(poll), WallTime(0)));
     all.collect::<Vec<_>>().pop().expect("a poll")
 }
 
@@ -167,7 +174,7 @@ fn older_server_has_throughput_but_no_operations() {
     };
     let text = Page::from(&snapshot(&[old(10), old(14)])).text();
     let lines: Vec<String> = text.lines().map(words).collect();
-    assert_eq!(lines[4], "1 active - 200M - - 100M - - 1.5G 76 10 5 n1:1", "{text}");
+    assert_eq!(lines[4], "1 active - 200M - - 100M - - 76 10 5 - - 1.5G 0 n1:1", "{text}");
     assert_eq!(lines[10], "1 300M 2.0M 32M - - - - 10 3.0ms - - - -", "{text}");
 }
 
@@ -191,7 +198,7 @@ fn node_without_a_reply_has_no_figures_and_resumes_with_the_right_rate() {
     screen.draw(&mut buffer);
     let lines = drawn(&mut screen, 80, 24);
     assert!(lines[0].ends_with("2 of 3 nodes replied") && lines[1].starts_with("! "), "{lines:#?}");
-    let y = lines.iter().position(|line| line == "3 down - - - - - - - - - - -").expect("a row");
+    let y = lines.iter().position(|line| line == "3 down - - - - - - - - - - - -").expect("a row");
     let y = u16::try_from(y).expect("small");
     assert_eq!([buffer[(3, y - 1)].fg, buffer[(3, y)].fg], [Color::Reset, Color::Red]);
 }
@@ -214,14 +221,15 @@ fn standard_terminal_shows_all_three_tables() {
     let lines = drawn(&mut Screen::new(&steady()), 80, 24);
     assert!(lines[0].ends_with("healthy 3 of 3 nodes replied"), "{lines:#?}");
     let expected = [
-        (1, "node state r/s read r-lat w/s write w-lat queue free free% log% meta%"),
-        (2, "all - 600 600M 200us 600 300M 520us 0.4 4.5G 75 10 5"),
+        (1, "node state r/s read r-lat w/s write w-lat queue free% log% meta% cpu% mem"),
+        (2, "all - 600 600M 200us 600 300M 520us 0.4 75 10 5 - -"),
         (7, "node dirty pending clean pinned ops bfs-read bfs-write bfs/s bfs-lat bfs-queue"),
         (9, "1 300M 2.0M 32M 7.0M 4 0 20M 10 3.0ms 2"),
         (13, "node dev state r/s read r-lat w/s write w-lat queue now free free% name"),
         (14, "1 log healthy 0 0 - 100 0 40us 0.0 - 90M 90 /dev/"),
-        (22, "3 6 healthy 100 100M 200us 50 50M 1.0ms 0.1 3 768M 75 /dev/"),
-        (23, "q quit left/right columns"),
+        (21, "3 5 healthy 100 100M 200us 50 50M 1.0ms 0.1 3 768M 75 /dev/"),
+        (22, "up/down lines 1-21 of 22 tab next table left/right columns"),
+        (23, "q quit 1 servers 2 jobs 3 users 4 clients 5 events < > sort r reverse"),
     ];
     for (y, line) in expected {
         assert_eq!(lines[y], line, "{lines:#?}");
@@ -231,13 +239,13 @@ fn standard_terminal_shows_all_three_tables() {
 #[test]
 fn narrow_terminal_omits_whole_numbers_and_scrolls_to_the_last_column() {
     let (mut screen, area) = (Screen::new(&steady()), Rect::new(0, 0, 31, 24));
-    assert_eq!(drawn(&mut screen, 31, 24)[3], "1 active 200 200M");
+    assert_eq!(drawn(&mut screen, 31, 24)[3], "1 active 200 200M 200us");
     for _ in 0..50 {
         screen.scroll(Motion::Right, area);
     }
     let lines = drawn(&mut screen, 31, 24);
     assert_eq!([&lines[7], &lines[9]], ["node synced purged paused", "1 16M 1.0M 1"]);
-    assert_eq!(lines[22], "3 6 768M 75 /dev/nvme6");
+    assert_eq!(lines[21], "3 5 768M 75 /dev/nvme5");
     screen.scroll(Motion::Left, area);
     assert_ne!(drawn(&mut screen, 31, 24), lines, "the position was limited");
 }
@@ -287,8 +295,70 @@ fn every_small_size_draws_and_a_larger_one_shows_everything_again() {
 fn long_warnings_wrap_and_the_others_are_counted() {
     let problems = vec![format!("! {}end", "word ".repeat(20)); 3];
     let lines = drawn(&mut Screen::new(Page { problems, ..Page::from(&steady()) }), 80, 24);
+    assert_eq!(lines[2..4], ["word word word word word end", "! and 2 more; key 5 shows all"]);
+}
+
+#[test]
+fn latency_and_cache_hits_are_weighted_over_nodes_and_skip_a_restarted_one() {
+    let (view, mut history) = (loaded(10), History::default());
+    let mut poll = |seconds: u64| {
+        let node = |node: u32, incarnation, [reads, us, hits]: [u64; 3]| {
+            let counts =
+                [(Counter::TimedReads, reads), (Counter::ReadUs, us), (Counter::CacheHits, hits)];
+            let activity = NodeActivity {
+                incarnation,
+                sampled_ns: seconds * 1_000_000_000,
+                totals: Counters::of(counts.map(|(counter, rate)| (counter, rate * seconds))),
+                cpu_us: seconds * 1_500_000,
+                memory_bytes: Some(MIB),
+                ..NodeActivity::default()
+            };
+            (node, activity)
+        };
+        let nodes =
+            [node(1, 1, [90, 900, 80]), node(2, 1, [10, 9_100, 0]), node(3, seconds, [7; 3])];
+        history.advance(&health(&view), nodes.into(), Instant::ZERO, WallTime(0))
+    };
+    assert!(json::object(&poll(10))["applications"].is_null());
+    let snapshot = poll(12);
+    let total = &json::object(&snapshot)["total"];
+    assert!(total["cpu_percent"] == 300.0 && total["memory_bytes"] == 3 * MIB, "{total}");
+    assert_eq!(drawn(&mut Screen::new(&snapshot), 80, 24)[2], "all 0 0 0 0 0 100us - - - 80");
+}
+
+#[test]
+fn used_and_free_share_of_a_log_add_up_despite_its_reserve() {
+    let mut view = loaded(10);
+    let status = status(&mut view, 1);
+    (status.log_used_bytes, status.log_free_bytes) = (34 * MIB, Some(23 * MIB));
+    let text = words(&Page::from(&snapshot(&[view])).text());
+    assert!(text.contains(" 75 60 5 ") && text.contains(" 23M 40 /dev/log"), "{text}");
+}
+
+#[test]
+fn events_view_has_the_whole_warnings_about_connections() {
+    let view = loaded(10);
+    let mut health = health(&view);
+    let mut connections = ConnectionStatus::default();
+    for age in [&mut connections.fallback_age_s, &mut connections.full_age_s] {
+        *age = Some(1);
+    }
+    health.connections.insert(1, connections);
+    let snapshot = History::default().advance(&health, BTreeMap::new(), Instant::ZERO, WallTime(0));
+    let text = drawn(&mut Screen::new(super::events::page(&snapshot, None, 80)), 80, 24).join(" ");
+    assert_eq!(snapshot.problems.len(), 2);
+    assert!(snapshot.problems.iter().all(|warning| text.contains(warning)), "{text}");
+}
+
+#[test]
+fn sort_scrolls_to_its_table_and_column() {
+    let mut view = loaded(10);
+    status(&mut view, 3).engine.as_mut().expect("an engine").paused_files = 9;
+    let sort = Sort { column: "paused", is_reversed: false };
+    let mut screen = Screen::new(Page::from(&snapshot(&[view])).sorted(Some(sort)));
+    screen.reveal_sort(Rect::new(0, 0, 31, 5));
     assert_eq!(
-        lines[2..4],
-        ["word word word word word end", "! and 2 more; see `bbadm cluster status`"]
+        drawn(&mut screen, 31, 5)[1..4],
+        ["node synced purged PAUSED", "all - - 11", "3 - - 9"]
     );
 }

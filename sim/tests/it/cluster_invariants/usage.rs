@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bb_client::BatchJob;
 use bb_proto::accounting::{Account, AccountingQuery, AccountingReply};
+use bb_proto::activity::{ActivityRequest, Counter, Counters, NodeActivity};
 use bb_proto::meta::{decode, encode};
 use bb_proto::{Kind, ServiceClass};
 use bb_sim::world::{ClientProcess, World};
@@ -53,5 +54,47 @@ fn steps_beyond_the_limit_of_a_client_count_only_for_the_user() {
         assert_eq!(steps, (0..256).chain([999]).collect::<Vec<_>>());
         assert!(by_step.values().all(|&bytes| bytes == 10), "{by_step:?}");
         assert_eq!(written(&world, &process, true).await.values().sum::<u64>(), 2_610);
+    });
+}
+
+/// The sums over all servers of the recent jobs, and of the history.
+async fn activity(world: &World, process: &ClientProcess) -> (Counters, Counters) {
+    let (mut jobs, mut history) = (Counters::default(), Counters::default());
+    for node in world.nodes() {
+        let body = encode(&ActivityRequest { accounts: 10, by_host: false, history: true });
+        let request =
+            Outgoing::new(Kind::Activity, ServiceClass::Control, Duration::from_secs(5), body);
+        let reply = process.caller.call(&node.context().shared.address, request).await;
+        let reply: NodeActivity = decode(&reply.expect("a reply").body).expect("valid");
+        reply.accounts.iter().for_each(|row| jobs.add(&row.counters));
+        reply.history.iter().for_each(|period| history.add(&period.counters));
+    }
+    (jobs, history)
+}
+
+#[test]
+fn servers_learn_the_latency_and_the_cache_hits_of_a_job_and_keep_their_history() {
+    in_cluster(3, |world| async move {
+        write(&client(&world).await.client, "/file", 0, &vec![1; 40_000]).await;
+        let process = client(&world).await;
+        let job = BatchJob { id: "1".to_owned(), step: None };
+        let reader = process.client.clone().charged_to(process.client.meter(UID, Some(&job)));
+        let file = reader.open(b"/file", libc::O_RDONLY, 0).await.expect("opened");
+        let began = world.rt.now();
+        for _ in 0..100 {
+            file.pread(&mut [0; 100], 0).await.expect("read");
+        }
+        let took_us = (world.rt.now().as_nanos() - began.as_nanos()).div_ceil(1_000);
+        assert_eq!(file.pread(&mut [0; 100], 40_000).await.expect("read"), 0);
+        process.client.report_usage().await;
+
+        let (jobs, _) = activity(&world, &process).await;
+        assert_eq!([jobs.get(Counter::TimedReads), jobs.get(Counter::CacheHits)], [100, 99]);
+        // The clocks of the client and of the test may drift.
+        assert!(jobs.get(Counter::ReadUs).abs_diff(took_us) <= took_us / 20, "{jobs:?} {took_us}");
+        world.rt.sleep(Duration::from_secs(30)).await;
+        let (later, history) = activity(&world, &process).await;
+        assert_eq!(later, Counters::default());
+        assert_eq!(history.get(Counter::ReadUs), jobs.get(Counter::ReadUs));
     });
 }
