@@ -45,6 +45,8 @@ pub struct ServerSpec {
     pub slice: Option<String>,
     /// `listen` in `[metrics]`.
     pub metrics: Option<String>,
+    /// `show_names` in `[metrics]`. It needs `metrics`.
+    pub show_names: bool,
     /// The commit log.
     pub log: Store,
     /// The data devices.
@@ -76,6 +78,7 @@ impl ServerSpec {
             reactors: None,
             slice: None,
             metrics: None,
+            show_names: false,
             log,
             devices,
             bfs: None,
@@ -189,6 +192,7 @@ impl ClusterSpec {
         }
         text += &format!("\n[bfs]\npath = {}\n", quoted(server.bfs.as_deref().unwrap_or(bfs)));
         text.extend(server.metrics.iter().map(|at| format!("\n[metrics]\nlisten = \"{at}\"\n")));
+        text.extend(server.show_names.then_some("show_names = true\n"));
         text += &format!("\n[cluster]\ngeometry = \"{}\"\n", self.geometry);
         text.extend(self.partitions.map(|count| format!("partitions = {count}\n")));
         if index == 0 && !self.automatic {

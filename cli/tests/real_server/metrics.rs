@@ -9,6 +9,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use bb_client::{BatchJob, ClientOptions};
 use bb_testkit::{ClusterSpec, Store, clock};
 use browser::Browser;
 
@@ -16,7 +17,7 @@ use crate::support::cluster::{server, single, spec};
 use crate::support::{TestCluster, bytes, not_run, read, write};
 
 const FILE_BYTES: usize = 8 << 20;
-/// The name of a device file.
+/// The name of a device file, and the id of a job.
 const MARKUP: &str = "<img src=x onerror=\"document.title='run'\">";
 /// Metrics that need SMART data.
 const CONDITIONAL: [&str; 4] = [
@@ -98,6 +99,9 @@ fn metrics_count_the_work_and_match_the_alerts_the_dashboard_and_the_manual() {
     assert_eq!(sum(&scrape, "device_up", ""), 4.0);
     assert!(!(scrape.clone() + &get(&addresses[0], "/status.json")).contains("private-name"));
 
+    let has_rebalance = || Ok(sum(&get(&addresses[0], "/metrics"), "cluster_rebalance", "") == 1.0);
+    clock::wait("the first poll of the rebalance", 30, has_rebalance).expect("it has a state");
+    let scrape = get(&addresses[0], "/metrics");
     let served = scrape.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let served: BTreeSet<String> = served.chain(CONDITIONAL).map(str::to_owned).collect();
     assert_eq!(names_in("docs/reference/metrics.md"), served);
@@ -155,13 +159,18 @@ fn real_status_page_shows_traffic_a_dead_node_and_its_own_outage() {
     }
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
     let mut servers = vec![server(4, 128); 4];
+    servers[0].show_names = true;
     servers[1].devices[0] =
         Store::Keys(format!("path = {:?}\nsize = \"128M\"", directory.path().join(MARKUP)));
     let (spec, addresses) =
         with_metrics(ClusterSpec { status_timeout_seconds: 1, ..spec(servers) });
     let mut cluster = TestCluster::started(spec);
     cluster.wait_until_balanced(60).expect("the cluster forms");
-    let (client, data) = (cluster.client(60), bytes(1, FILE_BYTES));
+    let quota = cluster.client_command("bbadm").args(["quota", "set", "987654", "1TiB"]).output();
+    assert!(quota.expect("starts").status.success());
+    let batch_job = Some(BatchJob { id: MARKUP.to_owned(), step: None });
+    let client = cluster.client_with(ClientOptions { batch_job, ..Default::default() });
+    let data = bytes(1, FILE_BYTES);
     let mut round = 0;
     let mut work = || {
         round += 1;
@@ -176,9 +185,15 @@ fn real_status_page_shows_traffic_a_dead_node_and_its_own_outage() {
     let text = |id: &str, pattern: &str| {
         format!("/{pattern}/.test(document.getElementById('{id}').innerText)")
     };
-    let line = "document.querySelector('#device-chart .written').points.length > 1";
+    let line = "document.querySelector('#device-chart .written').getTotalLength() > 0";
     let is_busy = format!("{} && {line}", text("device-legend", r"[1-9].* [KMG]iB\/s written"));
     browser.wait_while(&format!("{} && {is_busy}", text("state", "^healthy$")), &mut work);
+    let usage =
+        [text("jobs", "<img src"), text("quotas", "987654"), text("latency-legend", "s fsync")];
+    browser.wait_while(&usage.join(" && "), &mut work);
+    let others = ["/status.json", "/quotas.json"].map(|path| get(&addresses[1], path)).concat();
+    assert!(!others.contains("\"job\":\"") && others.contains("\"group\":null"), "{others}");
+    assert_eq!(browser.evaluate(&text("slices", "4 of 4")), true);
     assert_eq!(browser.evaluate(&count(".node .badge.active", 4)), true);
     assert_eq!(browser.evaluate(&count(".device.healthy", 16)), true);
     assert_eq!(browser.evaluate(&text("capacity", "MiB of 2 GiB used")), true);
@@ -196,7 +211,15 @@ fn real_status_page_shows_traffic_a_dead_node_and_its_own_outage() {
     let is_down = format!("{} && {}", text("state", "^degraded$"), count(".node .badge.down", 1));
     browser
         .wait_while(&format!("{is_down} && {}", text("redundancy", "reduced|rebuilding")), || ());
-    assert_eq!(browser.evaluate(&text("notes", "node 4 is down")), true);
+    assert_eq!(browser.evaluate(&text("notes", "node 4 is down.*since")), true);
+    browser.wait_while(&text("events", "marked down"), || ());
+    let order = "[...document.querySelectorAll('.node')].map(row => row.cells[0].innerText).join()";
+    assert_eq!(browser.evaluate(order), "4,1,2,3");
+    browser.evaluate("document.querySelector('#nodes button').click()");
+    assert_eq!(browser.evaluate(order), "1,2,3,4");
+    // This server has not been asked before.
+    let has_history = || Ok(get(&addresses[2], "/history.json").contains("age_ms"));
+    clock::wait("the history", 60, has_history).expect("the nodes have recorded a period");
     assert_eq!(browser.evaluate(&count(".device.offline", 4)), true);
     browser.screenshot("degraded.png");
     browser.resize(360, 720);

@@ -17,6 +17,8 @@ const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 pub struct MetricsConfig {
     /// The address of the HTTP server, `host:port`.
     pub listen: String,
+    /// Whether the status page names jobs, users and groups.
+    pub show_names: bool,
 }
 
 #[derive(Deserialize, Default)]
@@ -25,6 +27,8 @@ pub(super) struct RawMetrics {
     #[serde(deserialize_with = "optional_flag")]
     enabled: Option<bool>,
     listen: Option<Spanned<Value>>,
+    #[serde(deserialize_with = "optional_flag")]
+    show_names: Option<bool>,
 }
 
 impl Validator<'_> {
@@ -34,7 +38,8 @@ impl Validator<'_> {
             Some(listen) => self.metrics_address(listen, node_listen),
             None => format!("127.0.0.1:{METRICS_PORT}"),
         };
-        raw.enabled.unwrap_or(raw.listen.is_some()).then_some(MetricsConfig { listen })
+        let show_names = raw.show_names.unwrap_or(false);
+        raw.enabled.unwrap_or(raw.listen.is_some()).then_some(MetricsConfig { listen, show_names })
     }
 
     fn metrics_address(&mut self, raw: &Spanned<Value>, node_listen: &str) -> String {

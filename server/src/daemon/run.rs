@@ -121,7 +121,7 @@ struct Services {
 }
 
 fn start_monitoring(config: &MetricsConfig) -> Result<Monitoring, DaemonError> {
-    Monitoring::start(&config.listen).map_err(|error| DaemonError::Listen {
+    Monitoring::start(config).map_err(|error| DaemonError::Listen {
         address: format!("{} (metrics)", config.listen),
         why: error.to_string(),
         errno: error.raw_os_error(),

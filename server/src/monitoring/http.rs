@@ -23,9 +23,9 @@ const LINGER: Duration = Duration::from_secs(1);
 /// The pause after a failed accept, which usually lacked a descriptor.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The page's own inline code may run, and may fetch only from this server.
+/// The page's own code may run, and may fetch only from this server.
 const SECURITY_HEADERS: &str = "Content-Security-Policy: default-src 'none'; \
-    script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'; img-src data:; \
+    script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
     base-uri 'none'; form-action 'none'\r\nX-Content-Type-Options: nosniff\r\n";
 
 #[derive(Clone)]
@@ -39,6 +39,10 @@ pub(super) struct Reply {
 impl Reply {
     pub fn ok(content_type: &'static str, body: &str) -> Self {
         Self { status: 200, reason: "OK", content_type, body: body.into() }
+    }
+
+    pub fn json(document: &serde_json::Value) -> Self {
+        Self::ok("application/json", &document.to_string())
     }
 
     pub fn error(status: u16, reason: &'static str, text: &str) -> Self {

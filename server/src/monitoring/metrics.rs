@@ -7,6 +7,7 @@ use bb_nvme::DeviceStats;
 use bb_proto::connections::ConnectionStatus;
 use bb_proto::kind::MetricClass;
 use bb_proto::meta::{DeviceHealth, NodeStatus};
+use bb_proto::rebalance::{RebalanceState, RebalanceStatus};
 
 use super::families::{Families, Labels};
 use super::http::Reply;
@@ -29,6 +30,9 @@ pub(super) fn render(sample: &Sample) -> Reply {
     limits(&mut out, sample);
     if let Some(health) = sample.health() {
         whole_cluster(&mut out, &health);
+        if let Some(status) = &health.rebalance {
+            rebalance(&mut out, status);
+        }
     }
     match out.encode() {
         Ok(text) => Reply::ok("text/plain; version=0.0.4; charset=utf-8", &text),
@@ -227,6 +231,21 @@ fn rebuild(out: &mut Families, status: &NodeStatus) {
         ("rebuild_no_space_blocks", "Pending blocks that found no space.", rebuild.no_space_blocks),
         ("corrupt_blocks", "Corrupt blocks that are not repaired yet.", rebuild.corrupt_blocks),
     ]);
+}
+
+#[rustfmt::skip]
+fn rebalance(out: &mut Families, status: &RebalanceStatus) {
+    let states = RebalanceState::ALL.map(|state| (state.name(), u64::from(state == status.state())));
+    out.add_by("cluster_rebalance", "1 for the state of the rebalance.", "state", &states);
+    out.add_all(&[], &[
+        ("cluster_rebalance_pending_bytes", "Blocks that the rebalance has yet to move.", status.pending_bytes()),
+        ("cluster_rebalance_moved_bytes", "Blocks that the running servers have moved.", status.moved_bytes),
+    ]);
+    let help = "The used share of a slice's fullest device, minus that of its emptiest.";
+    for one in &status.slices {
+        let spread = one.highest_ppm.saturating_sub(one.lowest_ppm) as f64 / 1e6;
+        out.add("cluster_device_use_spread_ratio", help, &[("slice", bb_cluster::slice_label(&one.slice))], spread);
+    }
 }
 
 fn limits(out: &mut Families, sample: &Sample) {

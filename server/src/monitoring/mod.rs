@@ -9,13 +9,21 @@
 //! | `http` | the HTTP server and its limits |
 //! | `sample` | takes samples on the first reactor |
 //! | `metrics`, `families` | the list of metrics; their encoding |
-//! | `page` | the status page and its data |
+//! | `page` | the files of the status page |
+//! | `status`, `history`, `usage` | the documents that it fetches |
+//! | `names` | which names of jobs, users and groups they reveal |
 
 mod families;
+mod history;
 mod http;
 mod metrics;
+mod names;
 mod page;
 mod sample;
+mod status;
+#[cfg(test)]
+mod tests;
+mod usage;
 
 use std::cell::RefCell;
 use std::io;
@@ -24,6 +32,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bb_cluster::ClusterMap;
 use bb_runtime::mailbox::{self, Receiver, Sender};
 use bb_runtime::sync::Semaphore;
 use bb_runtime::uring::{self, IoDriver, UringOptions};
@@ -32,12 +41,16 @@ use bb_transport::ConnectionTable;
 use futures_channel::oneshot;
 use futures_util::future;
 
+use crate::config::MetricsConfig;
 use crate::node::Shard;
 use http::Reply;
-use sample::{Query, Sample, Scope};
+use names::Names;
+use sample::{Details, Query, Sample};
 
 /// How long a document is served again.
 const MAX_AGE: Duration = Duration::from_secs(1);
+/// The same for the history and the quotas, whose replies are large and change slowly.
+const SLOW_MAX_AGE: Duration = Duration::from_secs(10);
 /// A sample waits 2 s for a dead node, and up to 3 s for its own parts.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(6);
 
@@ -49,13 +62,14 @@ pub(crate) struct Monitoring {
 }
 
 impl Monitoring {
-    /// Listens on `address`.
-    pub fn start(address: &str) -> io::Result<Self> {
+    /// Listens on the configured address.
+    pub fn start(config: &MetricsConfig) -> io::Result<Self> {
+        let (address, show_names) = (config.listen.as_str(), config.show_names);
         let listener = TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
         let ((node, attached), (stop, stopped)) = (oneshot::channel(), oneshot::channel());
         std::thread::Builder::new().name("monitoring".to_owned()).spawn(move || {
-            if let Err(error) = run(listener, attached, stopped) {
+            if let Err(error) = run(listener, show_names, attached, stopped) {
                 tracing::error!(%error, "cannot serve the metrics and the status page");
             }
         })?;
@@ -65,7 +79,7 @@ impl Monitoring {
 
     /// Starts to answer with the figures of `node`. Call it on the node's reactor.
     pub fn attach(&mut self, node: &Rc<Shard>, connections: Arc<ConnectionTable>) {
-        let (sender, queries): (_, Receiver<Query>) = mailbox::bounded(2);
+        let (sender, queries): (_, Receiver<Query>) = mailbox::bounded(4);
         if self.node.take().is_some_and(|attach| attach.send(sender).is_ok()) {
             node.context().rt.spawn(sample::answer(Rc::downgrade(node), connections, queries));
         }
@@ -74,6 +88,7 @@ impl Monitoring {
 
 fn run(
     listener: TcpListener,
+    show_names: bool,
     attached: oneshot::Receiver<Sender<Query>>,
     stopped: oneshot::Receiver<()>,
 ) -> Result<(), uring::UringError> {
@@ -84,8 +99,11 @@ fn run(
         rt: executor.rt(),
         node: attached.into(),
         sender: None.into(),
-        metrics: Cache::new(Scope::Metrics, metrics::render),
-        status: Cache::new(Scope::Cluster, page::status),
+        names: Names::new(executor.rt(), show_names),
+        metrics: Cache::new(MAX_AGE),
+        status: Cache::new(MAX_AGE),
+        history: Cache::new(SLOW_MAX_AGE),
+        quotas: Cache::new(SLOW_MAX_AGE),
     });
     let serve = http::serve(executor.rt(), uring, listener, move |path| site.clone().get(path));
     executor.block_on(future::select(Box::pin(serve), stopped));
@@ -96,57 +114,92 @@ struct Site {
     rt: Rt,
     node: RefCell<oneshot::Receiver<Sender<Query>>>,
     sender: RefCell<Option<Sender<Query>>>,
+    names: Names,
     metrics: Cache,
     status: Cache,
+    history: Cache,
+    quotas: Cache,
 }
 
 /// One document, and when it was made.
 struct Cache {
-    scope: Scope,
-    render: fn(&Sample) -> Reply,
+    max_age: Duration,
     /// Lets one request at a time refresh the document.
     turn: Semaphore,
     last: RefCell<Option<(Instant, Reply)>>,
 }
 
 impl Cache {
-    fn new(scope: Scope, render: fn(&Sample) -> Reply) -> Self {
-        Self { scope, render, turn: Semaphore::new(1), last: None.into() }
+    fn new(max_age: Duration) -> Self {
+        Self { max_age, turn: Semaphore::new(1), last: None.into() }
     }
 }
 
 impl Site {
     async fn get(self: Rc<Self>, path: String) -> Reply {
         match path.as_str() {
-            "/" => page::html(),
-            "/metrics" => self.cached(&self.metrics).await,
-            "/status.json" => self.cached(&self.status).await,
-            _ => Reply::error(404, "Not Found", "the paths are /, /metrics and /status.json"),
+            "/metrics" => {
+                self.cached(&self.metrics, Query::Metrics, |sample| metrics::render(&sample)).await
+            }
+            "/status.json" => {
+                let render = |(sample, details): (Sample, Details)| {
+                    let document = sample
+                        .health()
+                        .map(|health| status::document(&health, &details, &self.names));
+                    Reply::json(&document.unwrap_or_default())
+                };
+                self.cached(&self.status, Query::Status, render).await
+            }
+            "/history.json" => {
+                let time_ms = self.rt.wall().0 / 1_000_000;
+                let render = |nodes: Vec<_>| Reply::json(&history::document(&nodes, time_ms));
+                self.cached(&self.history, Query::History, render).await
+            }
+            "/quotas.json" => {
+                let render = |(map, replies): (ClusterMap, _)| {
+                    Reply::json(&usage::quotas(&map, replies, &self.names))
+                };
+                self.cached(&self.quotas, Query::Quotas, render).await
+            }
+            path => page::file(path).unwrap_or_else(|| {
+                Reply::error(
+                    404,
+                    "Not Found",
+                    "the status page is at /, and the metrics at /metrics",
+                )
+            }),
         }
     }
 
-    async fn cached(&self, cache: &Cache) -> Reply {
+    async fn cached<T>(
+        &self,
+        cache: &Cache,
+        query: fn(oneshot::Sender<T>) -> Query,
+        render: impl FnOnce(T) -> Reply,
+    ) -> Reply {
         let _turn = cache.turn.acquire(1).await;
         let last = cache.last.borrow().clone();
-        if let Some((_, reply)) = last.filter(|(made, _)| self.rt.now().since(*made) < MAX_AGE) {
+        if let Some((_, reply)) =
+            last.filter(|(made, _)| self.rt.now().since(*made) < cache.max_age)
+        {
             return reply;
         }
-        let reply = match self.sample(cache.scope).await {
-            Ok(sample) => (cache.render)(&sample),
+        let reply = match self.sample(query).await {
+            Ok(sample) => render(sample),
             Err(why) => Reply::error(503, "Service Unavailable", why),
         };
         cache.last.replace(Some((self.rt.now(), reply.clone())));
         reply
     }
 
-    async fn sample(&self, scope: Scope) -> Result<Sample, &'static str> {
+    async fn sample<T>(&self, query: fn(oneshot::Sender<T>) -> Query) -> Result<T, &'static str> {
         const SILENT: &str = "the server does not respond";
         if let Ok(Some(sender)) = self.node.borrow_mut().try_recv() {
             self.sender.replace(Some(sender));
         }
         let sender = self.sender.borrow().clone().ok_or("the server is starting")?;
         let (reply, sample) = oneshot::channel();
-        sender.try_send(Query { scope, reply }).map_err(|_| SILENT)?;
+        sender.try_send(query(reply)).map_err(|_| SILENT)?;
         self.rt.timeout(SAMPLE_TIMEOUT, sample).await.ok().and_then(Result::ok).ok_or(SILENT)
     }
 }

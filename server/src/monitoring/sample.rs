@@ -5,16 +5,21 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bb_cluster::{ClusterMap, NodeEntry};
+use bb_cluster::{Annex, ClusterMap, Event, EventQuery, NodeEntry};
 use bb_health::Health;
 use bb_nvme::DeviceStats;
+use bb_proto::activity::{ActivityRequest, NodeActivity};
 use bb_proto::connections::ConnectionStatus;
 use bb_proto::meta::{self, NodeStatus, StatusRequest};
-use bb_proto::{DeviceId, Kind, ServiceClass};
+use bb_proto::needs::PinnedSpace;
+use bb_proto::quota::GroupUsageReply;
+use bb_proto::rebalance::RebalanceStatus;
+use bb_proto::{DeviceId, Kind, NodeId, ServiceClass};
 use bb_runtime::mailbox::Receiver;
 use bb_transport::{Address, CallError, ConnectionTable, Outgoing};
 use futures_channel::oneshot;
 use futures_util::future::{join, join_all};
+use prost::Message;
 
 use crate::node::request_stats::RequestStats;
 use crate::node::{BlockTables, Figures, Shard};
@@ -23,19 +28,27 @@ use crate::pacing::Waited;
 /// As in `bbadm cluster status`.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 const PASSIVE: StatusRequest = StatusRequest { passive: true };
+/// More than the page shows, because a job's clients are spread over the nodes.
+pub(super) const JOBS_PER_NODE: u32 = 32;
+const EVENTS_SHOWN: u32 = 100;
 
-/// What a sample is for.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scope {
-    /// Only the Raft leader polls the cluster, so a scrape of N servers causes 2N requests.
-    Metrics,
-    /// Any server polls the cluster.
-    Cluster,
+/// What the monitoring thread asks for, and where the answer goes.
+pub(super) enum Query {
+    /// Only the Raft leader polls the cluster, so the requests of a scrape grow with N, not N².
+    Metrics(oneshot::Sender<Sample>),
+    Status(oneshot::Sender<(Sample, Details)>),
+    History(oneshot::Sender<Vec<NodeActivity>>),
+    Quotas(oneshot::Sender<(ClusterMap, Vec<GroupUsageReply>)>),
 }
 
-pub(super) struct Query {
-    pub scope: Scope,
-    pub reply: oneshot::Sender<Sample>,
+/// The figures that only the page needs.
+#[derive(Default)]
+pub(super) struct Details {
+    pub served_by: u32,
+    pub time_ms: i64,
+    pub activity: BTreeMap<u32, NodeActivity>,
+    /// The latest, oldest first. `None` if no voter replied.
+    pub events: Option<Vec<Event>>,
 }
 
 /// The figures of this node at one time.
@@ -55,6 +68,9 @@ pub(super) struct Sample {
 /// The map, and the replies of the other nodes.
 pub(super) struct ClusterSample {
     map: ClusterMap,
+    annex: Annex,
+    pinned: PinnedSpace,
+    rebalance: Option<RebalanceStatus>,
     replies: BTreeMap<u32, Result<NodeStatus, String>>,
     connections: BTreeMap<u32, ConnectionStatus>,
 }
@@ -62,12 +78,15 @@ pub(super) struct ClusterSample {
 impl Sample {
     /// `None` if the cluster was not polled.
     pub fn health(&self) -> Option<Health<'_>> {
-        let ClusterSample { map, replies, connections } = self.cluster.as_ref()?;
-        let health = bb_health::evaluate(map, |node| match replies.get(&node.0) {
+        let ClusterSample { map, annex, pinned, rebalance, replies, connections } =
+            self.cluster.as_ref()?;
+        let mut health = bb_health::evaluate(map, |node| match replies.get(&node.0) {
             _ if node.0 == self.status.node => Ok(&self.status),
             reply => reply.ok_or_else(String::new)?.as_ref().map_err(String::clone),
         });
-        Some(Health { connections: connections.clone(), ..health })
+        health.add_annex(annex.clone());
+        health.pinned = pinned.clone();
+        Some(Health { connections: connections.clone(), rebalance: rebalance.clone(), ..health })
     }
 }
 
@@ -77,27 +96,53 @@ pub(super) async fn answer(
     table: Arc<ConnectionTable>,
     mut queries: Receiver<Query>,
 ) {
-    while let Some(Query { scope, reply }) = queries.recv().await {
+    while let Some(query) = queries.recv().await {
         let Some(node) = node.upgrade() else { return };
         let rt = node.context().rt.clone();
         let connections = table.status(rt.now());
         // A scrape must not wait for a status page's poll of a dead node.
-        rt.spawn(async move { drop(reply.send(take(&node, scope, connections).await)) });
+        rt.spawn(async move {
+            match query {
+                Query::Metrics(reply) => {
+                    let leads = node.membership().leader() == Some(node.context().shared.node);
+                    drop(reply.send(take(&node, leads, connections).await));
+                }
+                Query::Status(reply) => {
+                    let both = Box::pin(join(take(&node, true, connections), details(&node)));
+                    drop(reply.send(both.await));
+                }
+                Query::History(reply) => {
+                    let wanted = ActivityRequest { history: true, ..ActivityRequest::default() };
+                    drop(reply.send(activity(&node, wanted).await.into_values().collect()));
+                }
+                Query::Quotas(reply) => drop(reply.send(quotas(&node).await)),
+            }
+        });
     }
 }
 
-async fn take(node: &Rc<Shard>, scope: Scope, connections: ConnectionStatus) -> Sample {
+async fn take(node: &Rc<Shard>, polls: bool, connections: ConnectionStatus) -> Sample {
     let shared = &node.context().shared;
-    let polls = scope == Scope::Cluster || node.membership().leader() == Some(shared.node);
-    let map = shared.map();
+    let (map, annex) = (shared.map(), shared.annex());
     let others = map.nodes.iter().filter(|n| polls && n.id != shared.node.0 && !n.has_left());
-    let polled = join_all(others.clone().map(|entry| poll_connections(node, entry)));
+    let polled =
+        ask::<ConnectionStatus>(node, others.clone().collect(), Kind::Connections, Vec::new());
     let replies = join_all(others.map(async |entry| (entry.id, poll(node, entry).await)));
     let (figures, (replies, polled)) = join(node.figures(PASSIVE), join(replies, polled)).await;
-    let polled = polled.into_iter().flatten().chain([(shared.node.0, connections.clone())]);
+    let polled = polled.into_iter().chain([(shared.node.0, connections.clone())]);
     let Figures { status, requests, log, devices, block_tables } = figures;
+    // Only the warnings about slices need to know where the pinned data is.
+    let has_slices = polls && map.slices().len() > 1;
+    let statuses = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()).chain([&status]);
+    let with_pins = statuses
+        .filter(|one| has_slices && one.engine.as_ref().is_some_and(|all| all.pinned_bytes > 0))
+        .filter_map(|one| map.node(NodeId(one.node)));
+    let pinned = ask::<PinnedSpace>(node, with_pins.collect(), Kind::PinnedSpace, Vec::new()).await;
     let cluster = || ClusterSample {
         map: (*map).clone(),
+        annex: (*annex).clone(),
+        pinned: PinnedSpace::sum(pinned.into_values().collect()),
+        rebalance: node.rebalance_status(),
         replies: BTreeMap::from_iter(replies),
         connections: polled.collect(),
     };
@@ -115,10 +160,52 @@ async fn take(node: &Rc<Shard>, scope: Scope, connections: ConnectionStatus) -> 
     }
 }
 
-async fn poll_connections(node: &Shard, entry: &NodeEntry) -> Option<(u32, ConnectionStatus)> {
-    let request = Outgoing::new(Kind::Connections, ServiceClass::Control, POLL_TIMEOUT, Vec::new());
-    let reply = node.context().caller.call(&Address::from(entry.address.as_str()), request).await;
-    Some((entry.id, meta::decode(&reply.ok()?.body).ok()?))
+async fn details(node: &Shard) -> Details {
+    let rt = &node.context().rt;
+    let wanted = ActivityRequest { accounts: JOBS_PER_NODE, ..ActivityRequest::default() };
+    let query = EventQuery { limit: EVENTS_SHOWN, ..EventQuery::default() };
+    let events = rt.timeout(POLL_TIMEOUT, node.membership().events(query));
+    let (activity, events) = join(activity(node, wanted), events).await;
+    Details {
+        served_by: node.context().shared.node.0,
+        time_ms: rt.wall().0 / 1_000_000,
+        activity,
+        events: events.ok().and_then(Result::ok).map(|log| log.events),
+    }
+}
+
+async fn activity(node: &Shard, wanted: ActivityRequest) -> BTreeMap<u32, NodeActivity> {
+    let shared = &node.context().shared;
+    let map = shared.map();
+    let others = map.nodes.iter().filter(|n| n.id != shared.node.0 && !n.has_left());
+    let others = ask::<NodeActivity>(node, others.collect(), Kind::Activity, meta::encode(&wanted));
+    let (own, others) = join(node.activity(wanted, None), others).await;
+    // A node that has taken over another's address replies twice.
+    others.into_values().chain([own]).map(|reply| (reply.node, reply)).collect()
+}
+
+/// Without quotas, the request would start a count that nothing else needs.
+async fn quotas(node: &Shard) -> (ClusterMap, Vec<GroupUsageReply>) {
+    let map = node.context().shared.map();
+    let nodes = map.data_nodes().filter(|_| !map.quotas.is_empty());
+    let replies = ask::<GroupUsageReply>(node, nodes.collect(), Kind::GroupUsage, Vec::new()).await;
+    ((*map).clone(), replies.into_values().collect())
+}
+
+/// The replies of `nodes` to one request. A node that fails it, or is too old, is omitted.
+async fn ask<R: Message + Default>(
+    node: &Shard,
+    nodes: Vec<&NodeEntry>,
+    kind: Kind,
+    body: Vec<u8>,
+) -> BTreeMap<u32, R> {
+    let replies = nodes.into_iter().map(async |entry| {
+        let request = Outgoing::new(kind, ServiceClass::Control, POLL_TIMEOUT, body.clone());
+        let reply =
+            node.context().caller.call(&Address::from(entry.address.as_str()), request).await;
+        Some((entry.id, meta::decode::<R>(&reply.ok()?.body).ok()?))
+    });
+    join_all(replies).await.into_iter().flatten().collect()
 }
 
 async fn poll(node: &Shard, entry: &NodeEntry) -> Result<NodeStatus, String> {

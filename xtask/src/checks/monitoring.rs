@@ -9,7 +9,7 @@ use crate::vm::at;
 
 const ALERTS: &str = "ansible/roles/monitoring/files/burstbay-alerts.yml";
 const DASHBOARD: &str = "ansible/roles/monitoring/files/burstbay-dashboard.json";
-const SCRIPT: &str = "server/src/monitoring/page/page.js";
+const PAGE: &str = "server/src/monitoring/page";
 
 /// The step `monitoring`.
 pub fn check() -> Outcome {
@@ -27,9 +27,9 @@ pub fn check() -> Outcome {
         "rules",
         "xtask/src/checks/monitoring/alerts-test.yml",
     ]))?;
-    run(command("biome").args(["lint", "--error-on-warnings", SCRIPT]))?;
+    run(command("biome").args(["lint", "--error-on-warnings", PAGE]))?;
     let strict = ["--noEmit", "--allowJs", "--checkJs", "--strict", "--skipLibCheck"];
-    run(command("tsc").args(strict).args(["--target", "es2022", SCRIPT]))
+    run(command("tsc").args(strict).args(["--target", "es2022"]).arg(format!("{PAGE}/page.js")))
 }
 
 /// The queries of all panels, for all clusters and servers.
