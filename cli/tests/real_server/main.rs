@@ -41,6 +41,7 @@ mod metrics;
 mod monitoring;
 mod mount;
 mod mount_load;
+mod mounts_and_logs;
 mod native_api;
 mod old_kernels;
 mod partial_faults;

@@ -75,7 +75,7 @@ pub struct LogMount {
 }
 
 impl LogMount {
-    fn new(source: &Path) -> Self {
+    pub fn new(source: &Path) -> Self {
         let directory = TempDir::with_prefix("bb-log-").expect("a directory");
         let mut bindfs = Command::new("bindfs");
         tie_to_parent(bindfs.arg("-f").args([source, directory.path()]));
@@ -84,6 +84,19 @@ impl LogMount {
         clock::wait("bindfs", 60, || Ok(mount.directory.path().join("bfs").exists()))
             .expect("mounts");
         mount
+    }
+
+    /// The log of server `number`, as seen through this mount.
+    pub fn store(&self, number: usize) -> Store {
+        let path = self.directory.path().join(format!("server{number}/log"));
+        Store::Keys(format!("path = '{}'\nsize = '128MiB'", path.display()))
+    }
+
+    pub fn slow_down(&self, lasts: &dyn Fn() -> bool) {
+        while lasts() {
+            suspend(self.process.pid(), || pause(200));
+            pause(2);
+        }
     }
 }
 
@@ -117,8 +130,7 @@ pub fn start_cluster(net: &Namespaces, slow_logs: bool) -> (Vec<LogMount>, TestC
     let count = if slow_logs { SERVERS } else { 0 };
     let logs: Vec<LogMount> = (0..count).map(|_| LogMount::new(cluster.directory())).collect();
     for (server, mount) in cluster.servers.iter_mut().zip(&logs) {
-        let path = mount.directory.path().join(format!("server{}/log", server.number()));
-        server.spec.log = Store::Keys(format!("path = '{}'\nsize = '128MiB'", path.display()));
+        server.spec.log = mount.store(server.number());
     }
     cluster.configure().expect("bb.conf");
     for index in 0..SERVERS {
@@ -193,12 +205,7 @@ impl Target<'_> {
             }
             Partial::Frozen => suspend(self.pid, wait),
             Partial::HungMount => hang_mount(self.pid, lasts),
-            Partial::SlowLog => {
-                while lasts() {
-                    suspend(self.log.expect("a log mount").process.pid(), || pause(200));
-                    pause(2);
-                }
-            }
+            Partial::SlowLog => self.log.expect("a log mount").slow_down(lasts),
         }
     }
 }
@@ -212,7 +219,7 @@ fn suspend(pid: u32, until: impl FnOnce()) {
 
 /// Holds each thread that calls the backing file system at its next such call. A thread that was
 /// stopped anywhere else could hold a lock that the reactors need.
-fn hang_mount(pid: u32, lasts: &dyn Fn() -> bool) {
+pub fn hang_mount(pid: u32, lasts: &dyn Fn() -> bool) {
     let (mut held, mut tracers) = (BTreeSet::new(), Vec::new());
     while lasts() {
         let tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("the server runs").flatten();
