@@ -38,7 +38,7 @@ fn stop_rebalancing() -> Command {
 
 fn impair(seen: u64, nodes: &[u32]) -> Command {
     let all = nodes.iter().map(|&node| Impairment { node, ..Impairment::default() }).collect();
-    Command::annex(AnnexChange::Impairments(Impairments { seen, all }))
+    Command::annex(AnnexChange::Impairments(Impairments { seen, all, ..Default::default() }))
 }
 
 fn count(state: &ClusterState, kind: EventKind) -> usize {
