@@ -26,6 +26,13 @@ def test_any_path_stays_one_toml_value() -> None:
     assert config["log"] == {"path": path}
 
 
+def test_fence_table_exists_only_with_a_command() -> None:
+    assert "fence" not in tomllib.loads(rendered(site())["config"])
+    command = ["/opt/power off", "{host}"]
+    config = tomllib.loads(rendered(site(fence_command=command, fence_timeout="2m"))["config"])
+    assert config["fence"] == {"command": command, "timeout": "2m"}
+
+
 def test_only_the_founders_temporary_file_can_create_a_cluster() -> None:
     first = rendered(site(), "a")
     assert tomllib.loads(first["config"])["cluster"] == {

@@ -40,6 +40,7 @@ FABRIC = "tcp://192.0.2.9:4420/nqn.2016-06.io.spdk:cnode1"
         ({"huge_pages": "128MiB"}, "burstbay_huge_pages must be at least 256 MiB"),
         ({"geometry": "17+1"}, "from 1+0 to 16+4"),
         ({"region": "64MB"}, "power of two"),
+        ({"fence_delay": "20s"}, "need burstbay_fence_command"),
         ({"log_level": "verbose"}, "burstbay_log_level"),
         ({"auth": "none", "admin_group": "wheel"}, "no effect without munge"),
         ({"server_environment": {"IM_STOP_ON_EJECTED": True}}, "a value in quotes"),

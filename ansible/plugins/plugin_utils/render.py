@@ -116,6 +116,7 @@ def managed_tables(host: Settings, metrics: str | None, log_level: str | None) -
         "bfs": {"path": host["bfs_path"], "threads": host["bfs_threads"]},
         # The roles install the key at its default path.
         "auth": {**auth, "key": None},
+        "fence": {key: host[f"fence_{key}"] or None for key in ("command", "delay", "timeout")},
         "metrics": {"enabled": True if metrics else None, "listen": metrics},
         "cluster": {
             **{key: host[key] for key in ("geometry", "partitions", "region", "placement")},

@@ -49,6 +49,7 @@ SAME_ON_SERVERS = (
     "region",
     "placement",
     "admin_group",
+    "fence_command",
     "quotas",
 )
 SAME_ON_SERVERS_AND_CLIENTS = ("auth", "munge_key_file")
@@ -189,6 +190,8 @@ def _server(host: Settings) -> Problems:
         yield "burstbay_log_level must be like info or warn,bb_server::membership=debug"
     if host["admin_group"] and host["auth"] != "munge":
         yield "burstbay_admin_group has no effect without munge"
+    if (host["fence_delay"] or host["fence_timeout"]) and not host["fence_command"]:
+        yield "burstbay_fence_delay and burstbay_fence_timeout need burstbay_fence_command"
     for group, size in (host["quotas"] or {}).items():
         yield from _size(f"burstbay_quotas.{group}", str(size), MIB)
     for name, value in host["server_environment"].items():

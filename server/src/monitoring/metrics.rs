@@ -275,6 +275,8 @@ fn whole_cluster(out: &mut Families, health: &Health<'_>) {
     let impaired = |cause| health.annex.impaired().filter(|one| one.cause() == cause).count() as u64;
     let counts = causes.map(|cause| (bb_health::impairments::cause_name(cause), impaired(cause)));
     out.add_by("cluster_impaired_nodes", "Nodes that run but are partly broken.", "cause", &counts);
+    let blocked = health.annex.fencing.blockers.iter().map(|wait| wait.operations).fold(0, u64::saturating_add) as f64;
+    out.add("cluster_blocked_operations", "File operations that wait until a server is fenced.", &[], blocked);
     let spare = bb_health::voters::spare(health) as f64;
     out.add("cluster_spare_voters", "How many more Raft voters may fail.", &[], spare);
     let kinds = std::collections::BTreeSet::from_iter(bb_health::warnings(health).into_iter().map(|w| w.kind));

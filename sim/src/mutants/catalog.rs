@@ -148,6 +148,13 @@ pub const ALL: &[MutantTarget] = &[
         Scenario::Partial(PartialKind::HungMount),
         0,
     ),
+    target(
+        "liveness",
+        "keep-lock-when-isolated",
+        Mutant::KeepLockWhenIsolated,
+        Scenario::Partial(PartialKind::Isolated),
+        0,
+    ),
     target("5", "rebalance-ignores-nodes", Mutant::RebalanceIgnoresNodes, Scenario::SiteGrow, 0),
 ];
 

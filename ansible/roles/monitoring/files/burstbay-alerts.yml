@@ -161,6 +161,16 @@ groups:
           summary: "Automatic syncs fail in Burstbay cluster {{ $labels.cluster_id }}"
           description: >-
             `bbadm cluster status` shows the errors. The data stays in the buffer.
+      - alert: BurstbayServerNotFenced
+        expr: >-
+          max by (cluster_id) (burstbay_cluster_blocked_operations) > 0
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A failed server blocks files in Burstbay cluster {{ $labels.cluster_id }}"
+          description: >-
+            `bbadm health` names the node and the remedy.
       - alert: BurstbayStrandedFiles
         expr: >-
           sum by (cluster_id) (burstbay_stranded_files) > 0

@@ -122,6 +122,16 @@ argument_specs:
       burstbay_admin_group:
         description: The group whose members may change the cluster, besides root.
         type: str
+      burstbay_fence_command:
+        description: The program that powers the host of a frozen server off, and its arguments.
+        type: list
+        elements: str
+      burstbay_fence_delay:
+        description: How long a server that is marked down may keep its lock, such as 15s.
+        type: str
+      burstbay_fence_timeout:
+        description: The time limit of the fence command, such as 60s.
+        type: str
       burstbay_metrics:
         description: Whether the server serves metrics and the status page. By default it does if burstbay_monitoring has hosts.
         type: bool

@@ -84,7 +84,11 @@ fn invariant_10_isolated_server_keeps_its_lock_while_a_write_hangs() {
         world.bfs.cache_writes(victim.number(), true);
         world.net.set_offline(&victim.address, true);
         soon(&world, "the node is named", || blockers(&world) == [old.node.0]).await;
-        write(&writer.client, "/f", 0, b"new").await;
+        let fid = write(&writer.client, "/f", 0, b"new").await;
+        let next = primary(&world, home_of(fid, 0));
+        let partition = next.node().expect("runs").partitions().find(|p| p.id() == home_of(fid, 0));
+        let has_intents = |of| partition.as_ref().expect("served").state().has_intents(of);
+        assert!(has_intents(old) && !has_intents(process_of(&next)), "a handover need not wait");
         world.rt.sleep(STALL_MAX).await;
         assert!(holds_lock(&world, old).await && on_bfs(&world, "/f").is_empty());
 
@@ -125,6 +129,20 @@ fn invariant_10_exit_leaves_no_write_in_the_page_cache() {
         let _injection = bb_mutants::Mutant::ExitWithoutFlush.inject();
         assert_ne!(contents(), b"new");
     }
+}
+
+#[test]
+fn invariant_10_failed_sync_leaves_no_write_in_the_page_cache() {
+    in_cluster(4, |world| async move {
+        let writer = client(&world).await;
+        let victim = hang_a_sync(&world, &writer.client).await;
+        world.bfs.cache_writes(victim.number(), true);
+        // The write reaches the page cache, and then reports an error.
+        victim.node().expect("runs").context().bfs.retire();
+        world.bfs.hang_writes(victim.number(), false);
+        world.rt.sleep(SECOND).await;
+        assert_eq!(on_bfs(&world, "/f"), b"old");
+    });
 }
 
 #[test]

@@ -37,6 +37,8 @@ tests:
         values: '1x20 0x30'
       - series: 'burstbay_auto_sync_paused_files{cluster_id="c",instance="n1"}'
         values: '0x20 1x30'
+      - series: 'burstbay_cluster_blocked_operations{cluster_id="c",instance="n1"}'
+        values: '0x20 1x30'
       - series: 'burstbay_stranded_files{cluster_id="c",instance="n1"}'
         values: '0x20 1x30'
       - series: 'burstbay_log_messages_total{cluster_id="c",instance="n1",level="error"}'
@@ -64,5 +66,6 @@ tests:
           - {labels: '{alertname="BurstbayNodeImpaired"}', value: 1}
           - {labels: '{alertname="BurstbayBackingFileSystemDown"}', value: 1}
           - {labels: '{alertname="BurstbaySyncPaused"}', value: 1}
+          - {labels: '{alertname="BurstbayServerNotFenced"}', value: 1}
           - {labels: '{alertname="BurstbayStrandedFiles"}', value: 1}
           - {labels: '{alertname="BurstbayErrorLogged"}', value: 1}
