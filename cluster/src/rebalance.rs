@@ -13,6 +13,8 @@ const WHOLE_PPM: u64 = 1_000_000;
 const START_PPM: u64 = 100_000;
 /// It then continues while two levels differ by more than this.
 const GAP_PPM: u64 = 50_000;
+/// A device this close to the goal counts as having reached it.
+const SETTLED_PPM: u64 = 20_000;
 /// Each node has its own throttle, so a hundred senders would saturate one new node.
 const SENDERS_PER_TARGET_NODE: usize = 4;
 
@@ -32,6 +34,14 @@ fn bytes_at(device: &DeviceUse, level_ppm: u64) -> u64 {
 /// Whether `target` is so much emptier than a device at `source_ppm` that a move is worthwhile.
 fn is_clearly_below(target: &DeviceUse, source_ppm: u64) -> bool {
     target.used_bytes < bytes_at(target, source_ppm.saturating_sub(GAP_PPM))
+}
+
+/// The targets that are well below the goal, or all if there are none. A source ends just below the
+/// goal, and should get no block back.
+fn neediest(order: &SendOrder) -> impl Iterator<Item = &DeviceUse> {
+    let bound = order.goal_ppm.saturating_sub(SETTLED_PPM);
+    let has_needy = order.targets.iter().any(|target| level(target) < bound);
+    order.targets.iter().filter(move |target| !has_needy || level(target) < bound)
 }
 
 /// The devices that a source offers its blocks to.
@@ -69,7 +79,10 @@ pub fn move_targets(
         (target.used_bytes.saturating_add(block_bytes) < end)
             .then(|| MoveTarget { device: target.device, used_bytes_max: end - 1 })
     };
-    order.targets.iter().filter_map(limit).collect()
+    match reach {
+        Reach::BelowGoal => neediest(order).filter_map(limit).collect(),
+        Reach::BelowSource => order.targets.iter().filter_map(limit).collect(),
+    }
 }
 
 /// The next step for one slice.
@@ -112,7 +125,7 @@ pub fn plan_slice(devices: &[DeviceUse], has_started: bool) -> SlicePlan {
     };
     let excess = |d: &&DeviceUse| d.used_bytes.saturating_sub(bytes_at(d, goal_ppm));
     let pending_bytes = sources.iter().map(excess).fold(0, u64::saturating_add);
-    let target_nodes: BTreeSet<u32> = order.targets.iter().map(|target| target.node).collect();
+    let target_nodes: BTreeSet<u32> = neediest(&order).map(|target| target.node).collect();
     let mut senders = BTreeSet::new();
     sources.sort_by_key(|device| Reverse(level(device)));
     for source in sources {
@@ -222,6 +235,13 @@ mod tests {
         for at in [0, 2] {
             assert!(level(&all[at]).abs_diff(level(&all[at + 1])) <= GAP_PPM, "{all:?}");
         }
+    }
+
+    #[test]
+    fn source_that_has_reached_the_goal_gets_no_block_back() {
+        let all = devices([(1, 71, 100), (2, 49, 100), (3, 30, 100)]);
+        let targets = move_targets(&plan_slice(&all, true).order, &all[0], BLOCK, Reach::BelowGoal);
+        assert_eq!(targets, [MoveTarget { device: 2, used_bytes_max: 51 * BLOCK - 1 }]);
     }
 
     #[test]

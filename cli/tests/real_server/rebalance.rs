@@ -18,7 +18,7 @@ fn writable(cluster: &TestCluster) -> u64 {
 
 #[test]
 fn real_full_cluster_gains_the_space_of_a_larger_new_node() {
-    let servers = [32, 32, 32, 32, 52].map(|mib| server(1, mib)).to_vec();
+    let servers = [64, 64, 64, 64, 96].map(|mib| server(1, mib)).to_vec();
     // The data must stay in the buffer.
     let mut cluster = TestCluster::unformatted(ClusterSpec { automatic: false, ..spec(servers) });
     let join = |cluster: &mut TestCluster, indexes: std::ops::Range<usize>| {
@@ -35,14 +35,14 @@ fn real_full_cluster_gains_the_space_of_a_larger_new_node() {
     // Placement by load could avoid a slow node until the others are full.
     expect(&cluster, "set placement deterministic", 0, "");
     let client = cluster.client(60);
-    let files = (0..32).map(|file| (format!("/f{file}"), bytes(file, 2 << 20)));
+    let files = (0..65).map(|file| (format!("/f{file}"), bytes(file, 2 << 20)));
     let model: Model =
         files.inspect(|(path, data)| write(&client, path, data).expect("writes")).collect();
     expect(&cluster, "eject 4", 1, "the rebuild would NOT FIT");
 
     join(&mut cluster, 4..5);
     let before = writable(&cluster);
-    assert!(before <= 24 * MIB, "the new node alone can hold no group: {before}");
+    assert!(before <= 53 * MIB, "the new node alone can hold no group: {before}");
     assert!(cluster.bbctl_ok(&["df"]).contains("is on too few nodes"));
     if can_mount() {
         let mount = TestMount::new(&cluster, &[]);
@@ -57,12 +57,12 @@ fn real_full_cluster_gains_the_space_of_a_larger_new_node() {
 
     expect(&cluster, "rebalance start --wait", 0, "rebalance: balanced");
     cluster.wait("the status shows the moves", 60, |status| {
-        status["rebalance"]["moved_bytes"].as_u64() > Some(20 * MIB)
+        status["rebalance"]["moved_bytes"].as_u64() > Some(40 * MIB)
             && status["state"] == "full"
             && status["groups"]["crowded"] == 0
     });
-    let has_grown = || Ok(writable(&cluster) > 36 * MIB);
+    let has_grown = || Ok(writable(&cluster) > 80 * MIB);
     clock::wait("the writable space grows", 60, has_grown).expect("grows");
-    write(&cluster.client(60), "/more", &bytes(99, 26 << 20)).expect("fits now");
+    write(&cluster.client(60), "/more", &bytes(99, 54 << 20)).expect("fits now");
     load::check(&cluster, &model);
 }
