@@ -1,8 +1,10 @@
 //! What a cache above the client needs for close-to-open consistency.
 
+use std::pin::pin;
 use std::rc::Rc;
 
 use bb_proto::Rights;
+use bb_proto::activity::Timed;
 use bb_proto::meta::{Attributes, ContentsState};
 use bb_runtime::Instant;
 
@@ -42,7 +44,13 @@ impl File {
         if self.flags() & libc::O_ACCMODE == libc::O_RDONLY {
             return Ok(());
         }
-        self.client.inner.write_back(&self.inode, !self.inode.name_is_durable.get()).await
+        let durable_name = !self.inode.name_is_durable.get();
+        let sent = pin!(self.client.inner.write_back(&self.inode, durable_name));
+        if !self.inode.has_unsent_writes() {
+            return sent.await;
+        }
+        // On the mount, an application's close waits here.
+        self.client.meter.time(Timed::Flush, sent).await
     }
 
     /// Makes the next read fetch the size and the fragment map again, so that it sees the data that

@@ -498,7 +498,8 @@ impl File {
         }
         let closed =
             pin!(close(self.client.inner.clone(), self.inode.clone(), self.opened.clone()));
-        if self.opened.flags & libc::O_ACCMODE == libc::O_RDONLY {
+        if self.opened.flags & libc::O_ACCMODE == libc::O_RDONLY || !self.inode.has_unsent_writes()
+        {
             return closed.await;
         }
         self.client.meter.time(Timed::Flush, closed).await

@@ -86,10 +86,16 @@ fn servers_learn_the_latency_and_the_cache_hits_of_a_job_and_keep_their_history(
         }
         let took_us = (world.rt.now().as_nanos() - began.as_nanos()).div_ceil(1_000);
         assert_eq!(file.pread(&mut [0; 100], 40_000).await.expect("read"), 0);
+        // The mount closes a file in these two steps.
+        let file = reader.open(b"/file", libc::O_WRONLY, 0).await.expect("opened");
+        file.pwrite(b"x", 0).await.expect("written");
+        file.write_back().await.expect("sent");
+        file.close().await.expect("closed");
         process.client.report_usage().await;
 
         let (jobs, _) = activity(&world, &process).await;
         assert_eq!([jobs.get(Counter::TimedReads), jobs.get(Counter::CacheHits)], [100, 99]);
+        assert!(jobs.get(Counter::TimedFlushes) == 1 && jobs.get(Counter::FlushUs) > 0, "{jobs:?}");
         // The clocks of the client and of the test may drift.
         assert!(jobs.get(Counter::ReadUs).abs_diff(took_us) <= took_us / 20, "{jobs:?} {took_us}");
         world.rt.sleep(Duration::from_secs(30)).await;

@@ -3,8 +3,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_proto::activity::{ActivityRequest, NodeActivity};
 use bb_proto::kind::{Caller, Scope};
-use bb_proto::meta::{Credentials, PgStatus, encode};
+use bb_proto::meta::{Credentials, PgStatus, decode, encode};
 use bb_proto::quota::{GroupUsageRequest, QuotaOrder};
 use bb_proto::stranded::{StrandedDiscard, StrandedList};
 use bb_proto::unmap::Unmap;
@@ -128,6 +129,29 @@ fn every_kind_passes_the_router_and_reaches_its_handler() {
                 }
                 Err(error) => panic!("{kind:?}: {error}"),
             }
+        }
+    });
+}
+
+#[test]
+fn activity_shows_a_user_only_their_own_accounts() {
+    on_node(async |world, shard| {
+        let process = world.connect(Default::default()).await.expect("connected");
+        for uid in [USER, USER + 1] {
+            let client = process.client.clone().charged_to(process.client.meter(uid, None));
+            client.stat(b"/").await.expect("it exists");
+        }
+        process.client.report_usage().await;
+        for (uid, expected) in [(USER, vec![USER]), (0, vec![USER, USER + 1])] {
+            let proven = Some(Proven { uid, gid: uid });
+            let peer =
+                Rc::new(Peer { connection: 1, role: Role::Client, host: "login".into(), proven });
+            let body = encode(&ActivityRequest { accounts: 10, by_host: true, history: false });
+            let request =
+                Incoming { header: header(shard, Kind::Activity), body, payload: None, peer };
+            let reply = shard.clone().handle(request).await.expect("served");
+            let reply: NodeActivity = decode(&reply.body).expect("valid");
+            assert_eq!(Vec::from_iter(reply.accounts.iter().map(|row| row.account.uid)), expected);
         }
     });
 }
