@@ -25,7 +25,7 @@ const CHARTS = [
     series: { read: "read_bytes", written: "written_bytes" } },
   { id: "operation", title: "Applications: operations per second", axis: "count", format: count,
     series: { read: "reads", write: "writes", metadata: "metadata_calls" } },
-  { id: "latency", title: "Applications: mean latency", axis: "logarithmic", format: latency,
+  { id: "latency", title: "Applications: mean latency, log scale", axis: "logarithmic", format: latency,
     series: { read: "read_latency", write: "write_latency", fsync: "flush_latency", metadata: "metadata_latency" } },
   { id: "device", title: "Data devices, with parity", axis: "bytes", format: throughput,
     series: { read: "device_read_bytes", written: "device_written_bytes" } },
@@ -54,7 +54,10 @@ export function addHistory(history, names, end) {
 function drawChart({ id, axis, format, series }) {
   const chart = byId(`${id}-chart`);
   const [left, right, top, bottom] = [66, chart.clientWidth - 4, 10, chart.clientHeight - 18];
-  const [now, span] = [Date.now(), Number(period.value) * 60000];
+  const now = Date.now();
+  // The history of a young cluster is shorter than the period.
+  const minutes = Math.max(1, Math.ceil((now - (samples[0]?.time ?? now)) / 60000));
+  const span = Math.min(minutes, Number(period.value)) * 60000;
   const shown = samples.filter(({ time }) => now - time <= span);
   const values = shown.flatMap(({ rates }) => Object.values(series).map((key) => rates[key]));
   const marks = AXES[axis](Math.max(0, ...values.filter(Number.isFinite)));

@@ -16,7 +16,7 @@ const TONES = {
 const COLUMNS = [
   { name: "time", value: (event) => event.time_ms, cell: (event) => clock(event.time_ms) },
   { name: "kind", value: (event) => event.kind, cell: ({ kind }) => element("span", `key ${TONES[kind] ?? "offline"}`, kind) },
-  { name: "node", value: (event) => event.node, cell: (event) => `${event.node || ""}` },
+  { name: "subject", value: (event) => event.node, cell: (event) => (event.node ? `node ${event.node}` : "") },
   { name: "event", kind: "prose", value: (event) => event.text,
     cell: ({ text, cause }) => element("span", "", text, element("span", "detail", cause && ` · ${cause}`)) },
 ];

@@ -105,7 +105,7 @@ function drawNodes() {
     return words.every((word) => (/^\d+$/.test(word) ? [`${node.id}`, node.slice].includes(word) : text.includes(word)));
   };
   const shown = rows.filter(matches).sort((a, b) => rank(a) - rank(b));
-  byId("nodes-detail").textContent = shown.length < rows.length ? `${shown.length} of ${rows.length} match` : "";
+  byId("nodes-detail").textContent = `${shown.length} of ${rows.length} listed`;
   setNodes(shown);
 }
 

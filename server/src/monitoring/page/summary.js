@@ -2,7 +2,7 @@
 
 /** @import {Note, Status} from "./data.js" */
 import { byId, element, update } from "./dom.js";
-import { isServing, percent, since, size, space, sum } from "./figures.js";
+import { count, isServing, percent, since, size, space, sum } from "./figures.js";
 
 /** Further notes are folded away, so that they do not push the figures off the screen. */
 const NOTES_SHOWN = 6;
@@ -88,7 +88,7 @@ function showRebuild({ rebuild, partitions }) {
   byId("rebuild-bar").style.width = `${progress}%`;
   byId("rebuild-bar").className = isRunning ? "degraded" : "healthy";
   byId("rebuild").textContent =
-    `rebuild ${rebuild.text} · ${rebuild.degraded_groups} degraded parity groups · ` +
+    `rebuild ${rebuild.text}\n${count(rebuild.degraded_groups)} degraded parity groups\n` +
     `${partitions.healthy} of ${partitions.all} partitions healthy`;
 }
 
