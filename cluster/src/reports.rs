@@ -17,6 +17,10 @@ use crate::map::ClusterMap;
 pub const PROBE_WINDOW: u32 = 20;
 /// A link is confirmed as broken after this many reports of a new failure.
 const STRIKES_TO_CONFIRM: u32 = 3;
+/// A lone faulty link is confirmed only after this many probe intervals, in which other links of
+/// its ends are probed. If the wrong end were excluded, the faulty one would be left with last
+/// replicas that it cannot copy to any node.
+const SURVEY_INTERVALS: u32 = 5;
 /// A node is in contact for this many probe intervals after a report.
 const CONTACT_INTERVALS: u32 = 3;
 /// A link counts as faulty for this many probe intervals after a failure.
@@ -44,6 +48,7 @@ struct Evidence {
     fault: LinkFault,
     listed_at: Duration,
     strikes: u32,
+    first_struck_at: Duration,
     struck_at: Duration,
     confirmed_at: Option<Duration>,
 }
@@ -138,6 +143,9 @@ impl Reports {
             (link.failures, link.listed_at) = (link.failures.max(listed.failures), now);
             if is_new && peer_runs {
                 has_failed = true;
+                if link.strikes == 0 {
+                    link.first_struck_at = now;
+                }
                 (link.fault, link.struck_at) = (listed.fault(), now);
                 link.strikes = link.strikes.saturating_add(1);
                 if link.strikes == STRIKES_TO_CONFIRM {
@@ -186,18 +194,32 @@ impl Reports {
 
     /// The links with recent failures. A link that both ends report appears twice.
     pub fn faulty_links(&self, map: &ClusterMap, now: Duration) -> Vec<FaultyLink> {
-        let recent = probe_interval(map) * FAULT_INTERVALS;
-        self.links
+        let interval = probe_interval(map);
+        let recent: Vec<(&(u32, u32), &Evidence)> = self
+            .links
             .iter()
-            .filter(|(_, link)| link.strikes > 0 && now < link.struck_at + recent)
-            .map(|(&(reporter, peer), link)| {
-                // The peer must have outlived the failures.
-                let is_confirmed =
-                    link.confirmed_at.is_some_and(|at| self.reported_at(peer) > Some(at));
-                FaultyLink { reporter, peer, fault: link.fault, is_confirmed }
+            .filter(|(_, link)| {
+                link.strikes > 0 && now < link.struck_at + interval * FAULT_INTERVALS
             })
-            .filter(|link| link.ends().iter().all(|end| self.is_in_contact(map, *end, now)))
-            .collect()
+            .filter(|((a, b), _)| {
+                self.is_in_contact(map, *a, now) && self.is_in_contact(map, *b, now)
+            })
+            .collect();
+        let judge = |&(&(reporter, peer), link): &(&(u32, u32), &Evidence)| {
+            let is_end = |node: u32| node == reporter || node == peer;
+            let is_surveyed = now >= link.first_struck_at + interval * SURVEY_INTERVALS
+                || recent.iter().any(|((a, b), _)| is_end(*a) != is_end(*b));
+            // The peer must have outlived the failures.
+            let has_persisted =
+                link.confirmed_at.is_some_and(|at| self.reported_at(peer) > Some(at));
+            FaultyLink {
+                reporter,
+                peer,
+                fault: link.fault,
+                is_confirmed: has_persisted && is_surveyed,
+            }
+        };
+        recent.iter().map(judge).collect()
     }
 
     /// Whether the node was running during all probes that a report can cover.

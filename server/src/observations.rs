@@ -10,7 +10,7 @@ use bb_proto::observations::Observations;
 #[derive(Default)]
 pub struct OwnObservations {
     current: Mutex<Observations>,
-    unresponsive: Mutex<BTreeSet<NodeId>>,
+    to_probe: Mutex<BTreeSet<NodeId>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -28,13 +28,13 @@ impl OwnObservations {
         change(&mut lock(&self.current));
     }
 
-    /// Notes that requests to `peer` get no reply, so that its link is probed.
-    pub fn note_unresponsive(&self, peer: NodeId) {
-        lock(&self.unresponsive).insert(peer);
+    /// Asks the link monitor to probe `peer`.
+    pub fn request_probe(&self, peer: NodeId) {
+        lock(&self.to_probe).insert(peer);
     }
 
-    /// The peers that were noted since the last call.
-    pub fn take_unresponsive(&self) -> BTreeSet<NodeId> {
-        std::mem::take(&mut *lock(&self.unresponsive))
+    /// The peers that were requested since the last call.
+    pub fn take_probe_requests(&self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut *lock(&self.to_probe))
     }
 }

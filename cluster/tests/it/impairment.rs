@@ -106,7 +106,7 @@ fn broken_link_between_any_of_110_nodes_excludes_one_end() {
         for b in [1, 2, (a + 36) % 110 + 1].into_iter().filter(|b| *b != a) {
             let mut leader =
                 Leader { state: state.clone(), node: 1, broken: vec![(a, b)], ..Leader::default() };
-            assert_eq!(leader.after(6), [a.max(b)]);
+            assert_eq!(leader.after(8), [a.max(b)]);
             assert!(!leader.state.map.is_active(a.max(b)));
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bb_cluster::{
     AnnexChange, Change, Command, ImpairmentDecision, ImpairmentInput, Reconfigure,
-    decide_impairments, diagnose,
+    decide_impairments, diagnose, probe_interval,
 };
 use bb_consensus::VoterNumber;
 use bb_mutants::Mutant;
@@ -17,6 +17,8 @@ use super::raft::voter::Voter;
 
 /// Raft accepts no proposal during a transfer, which can take a second to fail.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(3);
+/// The failure detector waits at most this many probe intervals for the verdict on a link.
+const VERDICT_INTERVALS: u32 = 15;
 /// An excluded node is safe from automatic ejection for this long after a report.
 const CONTACT_GRACE: Duration = Duration::from_secs(60);
 
@@ -45,6 +47,7 @@ impl Membership {
         if !self.shared.map().has_annex() || self.leading.borrow().term != term {
             return None;
         }
+        self.survey_faulty_links();
         let ImpairmentDecision { change, mark_down, successor, backfills } =
             self.impairment_decision(voter);
         if let Some(node) = mark_down {
@@ -63,6 +66,33 @@ impl Membership {
             self.step_down_for(voter, successor);
         }
         change.map(|change| Command { term, ..Command::annex(AnnexChange::Impairments(change)) })
+    }
+
+    /// Probes both ends of each faulty link between members, to learn which one has the fault.
+    fn survey_faulty_links(&self) {
+        let map = self.shared.map();
+        let links = self.leading.borrow().reports.faulty_links(&map, self.now());
+        let pairs = links.iter().map(|link| link.ends());
+        for end in pairs.filter(|ends| ends.iter().all(|end| map.is_active(*end))).flatten() {
+            if end == self.shared.node.0 {
+                self.survey_own_links();
+            } else {
+                self.shared.process_wide.observations.request_probe(NodeId(end));
+            }
+        }
+    }
+
+    /// Whether `node` is silent because of its link to this leader, which may be the faulty end.
+    pub(super) fn awaits_link_verdict(&self, voter: &Voter, node: NodeId) -> bool {
+        let (map, leading) = (self.shared.map(), self.leading.borrow());
+        let elected_at = self.with_liveness_view(voter, |_, view| view.elected_at);
+        let renewed_at = leading.leases.get(&node).and_then(|lease| lease.renewed_at);
+        let links = leading.reports.faulty_links(&map, self.now());
+        map.has_annex()
+            && !leading.going_down.contains(&node)
+            && self.now()
+                < renewed_at.unwrap_or(elected_at) + probe_interval(&map) * VERDICT_INTERVALS
+            && links.iter().any(|link| link.other_end(node.0) == Some(self.shared.node.0))
     }
 
     fn impairment_decision(&self, voter: &Voter) -> ImpairmentDecision {

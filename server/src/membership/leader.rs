@@ -178,7 +178,8 @@ impl Membership {
             let decision = self.with_liveness_view(voter, |state, view| {
                 decide_down(state, NodeId(name.node), view)
             });
-            if decision == DownDecision::Keep {
+            if decision == DownDecision::Keep || self.awaits_link_verdict(voter, NodeId(name.node))
+            {
                 continue;
             }
             let cause = self.down_cause(NodeId(name.node));

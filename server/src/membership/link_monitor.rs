@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{NodeEntry, NodeState, PROBE_WINDOW, probe_interval};
+use bb_cluster::{NodeEntry, NodeState, PROBE_WINDOW, monitors_of, probe_interval};
 use bb_proto::NodeId;
 use bb_proto::observations::{BROKEN_LINKS_MAX, BrokenLink, LinkFault};
 
@@ -28,7 +28,7 @@ pub(crate) async fn sample_unresponsive_peers(ctx: Context) {
         for address in ctx.caller.sample_unresponsive() {
             let map = ctx.shared.map();
             for node in map.nodes.iter().filter(|node| node.address == *address.0) {
-                ctx.shared.process_wide.observations.note_unresponsive(node.node_id());
+                ctx.shared.process_wide.observations.request_probe(node.node_id());
             }
         }
     }
@@ -134,7 +134,7 @@ impl Membership {
     /// block the connections of one direction only.
     fn peers_to_probe(&self, uptime: Duration) -> BTreeSet<NodeId> {
         let (map, annex) = (self.shared.map(), self.shared.annex());
-        let mut peers = self.shared.process_wide.observations.take_unresponsive();
+        let mut peers = self.shared.process_wide.observations.take_probe_requests();
         let impaired = annex.impaired().map(|impairment| impairment.node);
         peers.extend(impaired.filter(|node| annex.is_excluded(*node)).map(NodeId));
         let is_down = map.node(self.shared.node).is_some_and(|me| me.state() == NodeState::Down);
@@ -143,6 +143,13 @@ impl Membership {
         }
         peers.retain(|peer| self.needs_link_to(*peer));
         peers
+    }
+
+    /// Probes a few more peers, which shows whether a fault is at this node's end.
+    pub(super) fn survey_own_links(&self) {
+        for peer in monitors_of(&self.shared.map(), self.shared.node) {
+            self.shared.process_wide.observations.request_probe(peer);
+        }
     }
 
     fn needs_link_to(&self, peer: NodeId) -> bool {
@@ -160,7 +167,11 @@ impl Membership {
                 && self.shared.address_of(peer) == address
             {
                 let (began, interval) = (self.rt.now(), probe_interval(&self.shared.map()));
-                if !links.record(peer, probe.run(interval).await.err()) {
+                let fault = probe.run(interval).await.err();
+                if fault.is_some() && self.shared.map().is_active(peer.0) {
+                    self.survey_own_links();
+                }
+                if !links.record(peer, fault) {
                     break;
                 }
                 self.rt.sleep_until(began + interval).await;

@@ -131,7 +131,7 @@ impl Cluster {
 
     /// Expects that one of `suspects` is excluded and stays out, and that it returns after a repair.
     async fn expect_exclusion(&self, suspects: &[usize], rejoins_max: u64) {
-        self.work(70).await;
+        self.work(45).await;
         let (down, annex) = (self.down(), self.annex());
         assert!(self.rejoins() <= rejoins_max, "a node oscillates: {annex:?}");
         assert!(down.len() == 1 && suspects.contains(&down[0]), "down: {down:?}; {annex:?}");
@@ -218,11 +218,15 @@ fn node_with_a_flapping_adapter_stays_excluded() {
 }
 
 #[test]
-fn leader_that_loses_large_packets_to_all_is_excluded() {
-    in_cluster(5, async |cluster| {
-        (1..5).for_each(|peer| cluster.damage(0, peer, PathFault::DropsAbove(1500)));
-        cluster.expect_exclusion(&[0], 1).await;
-    });
+fn node_that_loses_large_packets_to_all_is_the_one_excluded() {
+    for faulty in [0, 1] {
+        in_cluster(5, async |cluster| {
+            for peer in (0..5).filter(|peer| *peer != faulty) {
+                cluster.damage(faulty, peer, PathFault::DropsAbove(1500));
+            }
+            cluster.expect_exclusion(&[faulty], 0).await;
+        });
+    }
 }
 
 #[test]
@@ -258,7 +262,7 @@ fn excluded_node_returns_when_another_node_fails() {
                 file.fsync().await.expect("durable");
             }
             cluster.cut(1, 4);
-            cluster.work(20).await;
+            cluster.work(25).await;
             assert_eq!(cluster.down(), [4]);
             cluster.kill(dead);
             cluster.world.rt.sleep(secs(15)).await;
@@ -273,7 +277,7 @@ fn excluded_node_that_dies_is_ejected() {
     in_cluster(5, async |cluster| {
         cluster.eject_after(20).await;
         cluster.cut(1, 4);
-        cluster.work(20).await;
+        cluster.work(25).await;
         assert!(cluster.annex().is_excluded(cluster.nodes[4].id));
         cluster.kill(4);
         cluster.world.rt.sleep(secs(80)).await;
