@@ -89,8 +89,7 @@ impl Membership {
         let event = Event::new(EventKind::Leader, self.shared.node.0, text).because(cause);
         let event = Event { time_ms: unix_ms(&self.rt), ..event };
         // The queue would delay the event until after this leader's first decisions.
-        if voter.consensus.read_barrier().await.is_ok() && voter.replicated.state().map.has_annex()
-        {
+        if voter.catch_up().await && voter.replicated.state().map.has_annex() {
             self.propose(Command::record(vec![event])).await;
         }
     }

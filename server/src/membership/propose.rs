@@ -139,6 +139,9 @@ impl Membership {
         voter: &Rc<Voter>,
         command: Vec<u8>,
     ) -> Result<CommandResult, Failure> {
+        if !voter.catch_up().await {
+            return Err(Failure::new(Code::NotLeader, ""));
+        }
         let command = Self::complete(voter, command)?;
         match voter.consensus.propose(command).await {
             Ok(bytes) => decode(&bytes),

@@ -49,6 +49,8 @@ pub(crate) struct Voter {
     pub(crate) moved: Rc<AddressOverrides>,
     /// A change of voters is in progress.
     pub(crate) changing: Cell<bool>,
+    /// The last term in which [`Self::catch_up`] succeeded.
+    caught_up: Cell<u64>,
 }
 
 /// Creates the Raft group of a new cluster, with a single voter. `bbd format` calls this.
@@ -83,6 +85,16 @@ pub(crate) async fn found_raft_group(
 impl Voter {
     pub(crate) fn is_leader(&self) -> bool {
         self.consensus.role() == Role::Leader
+    }
+
+    /// Waits until this leader has applied the commands of earlier terms, so that it describes no
+    /// event by an outdated state. Returns false if it loses the leadership first.
+    pub(crate) async fn catch_up(&self) -> bool {
+        let term = self.consensus.term();
+        if self.caught_up.get() != term && self.consensus.read_barrier().await.is_ok() {
+            self.caught_up.set(term);
+        }
+        self.caught_up.get() == self.consensus.term()
     }
 
     /// The node that is the Raft leader, if known.
@@ -132,9 +144,16 @@ impl Membership {
             recovered,
             Settings::default(),
         )?;
-        let changing = Cell::new(false);
-        let voter =
-            Rc::new(Voter { rt: self.rt.clone(), consensus, replicated, store, moved, changing });
+        let (changing, caught_up) = Default::default();
+        let voter = Rc::new(Voter {
+            rt: self.rt.clone(),
+            consensus,
+            replicated,
+            store,
+            moved,
+            changing,
+            caught_up,
+        });
         *self.voter.borrow_mut() = Some(voter.clone());
         self.rt.spawn(self.clone().record_elections(voter.clone()));
         let this = self.clone();
