@@ -41,6 +41,7 @@ fn fixtures_are_unchanged() {
         "../format-6",
         "../format-7",
         "../format-8",
+        "../format-9",
     ]
     .map(fixture)
     {

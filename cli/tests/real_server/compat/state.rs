@@ -136,6 +136,18 @@ fn real_cluster_state_of_format_8_is_read_written_and_synced() {
     });
 }
 
+#[test]
+fn real_cluster_state_of_format_9_is_read_written_and_synced() {
+    check_state(&fixture("../format-9"), |cluster, bfs| {
+        start_all(cluster, bfs);
+        // The stored annex has this setting already, so the command records no second event.
+        run(cluster.client_command("bbadm").args(["cluster", "rebalance", "stop"]));
+        let events = crate::events::events(cluster, "--kind join,settings");
+        let kinds: Vec<_> = events.iter().filter_map(|event| event["kind"].as_str()).collect();
+        assert_eq!(kinds, ["join", "join", "settings"]);
+    });
+}
+
 fn stat(cluster: &TestCluster, path: &str) -> Value {
     serde_json::from_str(&cluster.bbctl_ok(&["--json", "stat", path])).expect("JSON")
 }
