@@ -118,6 +118,8 @@ fn real_device_added_under_load_takes_blocks_and_survives_a_crash() {
 #[test]
 fn real_failed_and_healthy_devices_leave_without_loss_of_redundancy() {
     let mut cluster = start(3, "2+1");
+    // The test compares the blocks of single devices.
+    crate::membership::expect(&cluster, "rebalance stop", 0, "stopped");
     let model = fill(&cluster);
     let before = cluster.status();
 
