@@ -148,6 +148,9 @@ async fn simulate(rt: &Rt, spec: &RunSpec, shared: &RefCell<Option<Rc<RunContext
         // A single server must work with node-local locks.
         world.bfs.remount(0, true);
     }
+    if spec.scenario.is_large() && world.bfs.draw(2) == 0 {
+        world.enable_fence_command();
+    }
     let ctx = RunContext::new(&world, spec.seed, spec.operations, spec.verbose);
     *shared.borrow_mut() = Some(ctx.clone());
     ctx.log_event(|| format!("{:?} {:?}", world.setup, world.bfs.personality()));

@@ -9,9 +9,14 @@ use crate::Outcome;
 use crate::cargo::{cargo, command, output, run as start, target_directory};
 use crate::vm::{Length, at};
 
-/// The default scenarios, other than those of the rebuild, that the first 40 seeds do not reach.
+/// The scenarios of small clusters, without a rebuild, that the first 40 seeds do not reach.
 const LATER_SCENARIOS: [&str; 6] =
     ["nodes-rot", "nodes-full", "nodes-hot", "nodes-mixed", "nodes-any", "nodes-rails"];
+/// A sample of the scenarios that draw up to 16 nodes. All of them would take minutes.
+const LARGE_SCENARIOS: [&str; 5] =
+    ["partial-link", "partial-isolated", "partial-mount", "partial-hung-write", "site-any"];
+/// Draws four nodes for the partial faults, and a growing site of eight nodes in two slices.
+const LARGE_SEED: u64 = 4;
 /// The simulator ends a hung seed by itself, so this limit is only a last resort.
 const WAIT_SECONDS: u64 = 3 * 3600;
 
@@ -59,9 +64,13 @@ pub fn finish_test_seeds(length: Length) -> Outcome {
 /// The fixed seeds, and those that differ from commit to commit. Some faults occur once in 200
 /// seeds, so only the full length makes the simulator check that every fault occurred.
 fn test_arguments(length: Length) -> Vec<String> {
-    let (fixed, seed) = (if length == Length::Full { 200 } else { 40 }, commit_seed());
+    let (fixed, seed) = (if length == Length::Full { 240 } else { 40 }, commit_seed());
     let mut all = vec![format!("--seeds {fixed}"), format!("--rebuild --seed {seed} --seeds 7")];
     all.extend(LATER_SCENARIOS.map(|name| format!("--scenario {name} --seed {seed} --seeds 1")));
+    all.extend(
+        LARGE_SCENARIOS
+            .map(|name| format!("--scenario {name} --seed {LARGE_SEED} --operations 400")),
+    );
     all
 }
 

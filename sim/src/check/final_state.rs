@@ -89,7 +89,7 @@ async fn check(ctx: &Rc<RunContext>, process: &Rc<ClientProcess>) -> Result<(), 
     }
     let kept: Vec<&[u8]> = purged.iter().map(|(path, _)| path.as_bytes()).collect();
     remove_all_but(ctx, process, &kept).await?;
-    quiesce(ctx).await;
+    quiesce_until_empty(ctx).await;
     let tally = &ctx.world.tally;
     tally.borrow_mut().reconstructed += process.client.reconstructed_blocks();
     check_space(ctx, process).await?;
@@ -110,6 +110,22 @@ async fn purge_whole(process: &ClientProcess, path: &str) -> Result<(), Error> {
 
 async fn quiesce(ctx: &RunContext) {
     ctx.rt().sleep(QUIESCE_TIME).await;
+}
+
+/// Idle time is most of the cost of a large cluster, so its wait ends when nothing is left.
+async fn quiesce_until_empty(ctx: &RunContext) {
+    const STEPS: u32 = 18;
+    if !ctx.scenario.is_large() {
+        return quiesce(ctx).await;
+    }
+    for _ in 0..STEPS {
+        let is_empty = metadata::check_baseline(&ctx.world.nodes()).is_ok();
+        // The devices get one more step.
+        ctx.rt().sleep(QUIESCE_TIME / STEPS).await;
+        if is_empty {
+            return;
+        }
+    }
 }
 
 /// Reads a workload file and checks it against the model.

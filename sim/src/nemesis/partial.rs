@@ -49,6 +49,7 @@ pub(super) async fn hold_faults(
     let faults = draw_faults(world, kinds);
     let hold = if world.one_in(8) { HOLD_MAX } else { HOLD_MIN };
     ctx.log_event(|| format!("for {hold:?}: {faults:?}; machine {:?} leads", world.leader()));
+    ctx.log_event(|| format!("fence command: {}", world.has_fence_command()));
     let bursts = async {
         for _ in 0..BURSTS {
             ctx.release(operations / u64::from(BURSTS));

@@ -13,6 +13,7 @@ mod machine;
 mod node;
 mod operator;
 mod partial;
+mod power_switch;
 mod process;
 
 use std::cell::{Cell, RefCell};
@@ -246,6 +247,8 @@ pub struct Site {
     clients: Cell<u64>,
     /// Devices whose commit log has lost acknowledged records.
     pub lost_blocks: RefCell<BTreeSet<u32>>,
+    /// The machines that the fence command has power-cycled.
+    pub fenced: RefCell<Vec<usize>>,
 }
 
 /// The site and its machines.
@@ -275,6 +278,7 @@ impl World {
             traffic: Rc::default(),
             clients: Cell::new(0),
             lost_blocks: RefCell::default(),
+            fenced: RefCell::default(),
             setup,
         });
         let machines = (0..nodes).map(|number| Machine::new(&site, number)).collect();

@@ -58,6 +58,11 @@ impl<'a> Membership<'a> {
         if self.out_since.len() > self.world.setup.tolerated_failures() {
             return Err(format!("more than K nodes are taken out: {annex:?}"));
         }
+        let needs_fencing =
+            |at: usize| self.faults.iter().any(|it| it.machine == at && it.kind.prevents_fencing());
+        if let Some(machine) = self.world.fenced.borrow().iter().find(|at| !needs_fencing(**at)) {
+            return Err(format!("machine {machine} is powered off, although it can fence itself"));
+        }
         let leader = self.world.leader().or(self.leader);
         self.leader_changes += u64::from(std::mem::replace(&mut self.leader, leader) != leader);
         self.check_stability()

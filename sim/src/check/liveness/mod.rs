@@ -68,7 +68,13 @@ pub async fn check(
     membership.check_roles_moved()?;
     let waits =
         |round: &Rc<Round>| round.ended.get().is_none() && now.since(round.begun) > SERVICE_TIME;
-    status::check(&membership, probes.rounds.iter().any(waits)).await?;
+    let files_wait = probes.rounds.iter().any(waits);
+    let stays_up =
+        |it: &PartialFault| matches!(it.kind, PartialKind::HungMount | PartialKind::AllMountsHung);
+    if files_wait && world.has_fence_command() && !faults.iter().any(stays_up) {
+        return Err("files wait for a node that is down, despite the fence command".to_owned());
+    }
+    status::check(&membership, files_wait).await?;
     let times =
         probes.rounds.iter().filter_map(|round| Some(round.ended.get()?.since(round.begun)));
     let longest = times.max().unwrap_or_default();

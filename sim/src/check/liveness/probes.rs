@@ -74,7 +74,8 @@ impl Probes {
                 .open(path.as_bytes(), libc::O_RDWR | libc::O_CREAT, 0o644)
                 .await
                 .map_err(text)?;
-            // The first fsync needs the backing file system, to make the name durable.
+            // A file's first fsync and a client's first lock need the backing file system.
+            lock_and_unlock(&open).await?;
             write_and_read(&open, &closed.bytes).await?;
             clients.push(Rc::new(Probe { process, closed, open }));
         }
@@ -147,6 +148,12 @@ async fn read(file: &File, expected: &[u8]) -> Result<(), String> {
     if found == expected { Ok(()) } else { Err("wrong contents".to_owned()) }
 }
 
+async fn lock_and_unlock(file: &File) -> Result<(), String> {
+    let lock = Lock { owner: LockOwner::Fcntl(1), range: 0..1, exclusive: true, pid: 1 };
+    file.lock(&lock, None).await.map_err(text)?;
+    file.unlock(lock.owner, lock.range).await.map_err(text)
+}
+
 impl Round {
     fn enter(&self, name: &'static str, needs: Needs) {
         tracing::debug!(path = self.path.as_str(), step = name, "liveness round");
@@ -156,6 +163,8 @@ impl Round {
     async fn run(&self, world: &World, probe: &Probe, connects: bool) -> Result<(), String> {
         self.enter("I/O on an open file", Needs::Nothing);
         write_and_read(&probe.open, &probe.closed.bytes).await?;
+        self.enter("lock of an open file", Needs::Nothing);
+        lock_and_unlock(&probe.open).await?;
         let mut process = probe.process.clone();
         if connects {
             self.enter("connect", Needs::Nothing);
@@ -185,10 +194,8 @@ impl Round {
         read(&file, &first).await?;
         self.enter("prestage", Needs::Mount);
         run_to_end(&file, Residency::Prestage).await.map_err(text)?;
-        self.enter("lock", Needs::Nothing);
-        let lock = Lock { owner: LockOwner::Fcntl(1), range: 0..1, exclusive: true, pid: 1 };
-        file.lock(&lock, None).await.map_err(text)?;
-        file.unlock(lock.owner, lock.range).await.map_err(text)?;
+        self.enter("lock", Needs::Mount);
+        lock_and_unlock(&file).await?;
         self.enter("truncate", Needs::Fencing);
         file.truncate(0).await.map_err(text)?;
         self.enter("append", Needs::Mount);
