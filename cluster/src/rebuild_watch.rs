@@ -47,6 +47,8 @@ impl RebuildWatch {
         let mut done = 0;
         for (node, work) in reports {
             let before = self.done_blocks.insert(*node, work.done_blocks);
+            let before =
+                before.or_else(|| started_since_last_rebuild(&state.events, *node).then_some(0));
             // The counter of a restarted node begins at 0.
             done +=
                 before.map_or(0, |n| work.done_blocks.checked_sub(n).unwrap_or(work.done_blocks));
@@ -73,11 +75,19 @@ impl RebuildWatch {
     }
 }
 
+/// If so, none of the blocks that the node's process has rebuilt is in the log yet.
+fn started_since_last_rebuild(log: &EventLog, node: NodeId) -> bool {
+    since_last_rebuild(log).any(|event| event.is(EventKind::Up) && event.node == node.0)
+}
+
+/// The events after the last one of a rebuild, newest first.
+fn since_last_rebuild(log: &EventLog) -> impl Iterator<Item = &Event> {
+    log.events.iter().rev().take_while(|event| !event.is(EventKind::Rebuild))
+}
+
 /// The latest change since the previous rebuild that can have made blocks due.
 fn cause(state: &ClusterState) -> String {
-    let newest_first = state.events.events.iter().rev();
-    let mut recent = newest_first.take_while(|event| !event.is(EventKind::Rebuild));
-    match recent.find(|event| makes_blocks_due(&state.map, event)) {
+    match since_last_rebuild(&state.events).find(|event| makes_blocks_due(&state.map, event)) {
         Some(event) => format!("{} (node {})", event.text, event.node),
         None => "blocks are missing, corrupt or share a node".to_owned(),
     }

@@ -18,7 +18,9 @@ use crate::common::{TERM, cluster, name, started};
 fn lead(state: &mut ClusterState, command: Command) -> String {
     let events = command.describe(state, 7);
     let command = if events.is_empty() { command } else { command.with_events(events) };
-    state.execute(TERM, &Command::decode_command(&command.encode_command()).unwrap()).rejection
+    state
+        .execute(TERM, &Command::decode_command(&command.encode_command()).expect("decodes"))
+        .rejection
 }
 
 fn enabled(nodes: u32) -> ClusterState {
@@ -144,4 +146,18 @@ fn rebuild_ends_once_under_a_new_leader_after_all_partitions_are_counted() {
     let steps = [(8, 5, 2), (8, 0, 3), (7, 0, 20), (8, 0, 21), (8, 0, 40)];
     let events = steps.map(|(counted, left, s)| watch.observe(&state, &work(counted, left), at(s)));
     assert_eq!(events.map(|event| event.is_some()), [false, false, false, true, false]);
+}
+
+#[test]
+fn rebuild_that_ends_before_the_first_report_is_recorded_once() {
+    let mut state = enabled(3);
+    let start = Command::new(started(&state, 2));
+    lead(&mut state, start);
+    let work = [(NodeId(2), RebuildWork { done_blocks: 3, ..RebuildWork::default() })];
+    for is_new in [true, false] {
+        let now = Duration::ZERO;
+        let event = RebuildWatch::new(&state.events, now).observe(&state, &work, now);
+        assert_eq!(event.is_some(), is_new);
+        lead(&mut state, Command::record(vec![Event::new(EventKind::Rebuild, 0, "ended")]));
+    }
 }

@@ -10,10 +10,10 @@ use super::{FAILOVER_TIME, in_cluster};
 
 /// The log, which all running nodes must agree on, voters or not.
 async fn read_log(world: &World) -> Vec<Event> {
-    let (operator, mut logs) = (Operator::new(world).unwrap(), Vec::new());
+    let (operator, mut logs) = (Operator::new(world).expect("an operator"), Vec::new());
     for machine in world.machines.iter().filter(|machine| machine.is_serving()) {
         let reply = operator.call(&machine.address, Kind::Events, encode(&EventQuery::default()));
-        logs.push(decode::<EventLog>(&reply.await.unwrap()).unwrap());
+        logs.push(decode::<EventLog>(&reply.await.expect("replies")).expect("decodes"));
     }
     assert!(logs.iter().all(|log| *log == logs[0]));
     logs.remove(0).events
