@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::{
-    AnnexChange, Change, Command, ImpairmentDecision, ImpairmentInput, Reconfigure,
-    decide_impairments, diagnose, probe_interval,
+    AnnexChange, Change, Command, ImpairmentCause, ImpairmentDecision, ImpairmentInput,
+    Reconfigure, decide_impairments, diagnose, probe_interval,
 };
 use bb_consensus::VoterNumber;
 use bb_mutants::Mutant;
@@ -170,7 +170,13 @@ impl Membership {
         let Ok(voter) = self.leading_voter() else { return false };
         let reported_at = self.leading.borrow().reports.reported_at(node.0);
         let elected_at = self.with_liveness_view(&voter, |_, view| view.elected_at);
-        self.shared.annex().is_excluded(node.0)
-            && self.now() < reported_at.unwrap_or(elected_at) + CONTACT_GRACE
+        let down_since = self.shared.map().node(node).map_or(0, |entry| entry.down_since);
+        // A node that has passed its probation needs a moment to rejoin.
+        let was_excluded = self.shared.annex().impairments.iter().any(|one| {
+            one.node == node.0
+                && one.cause() == ImpairmentCause::Link
+                && (one.cleared == 0 || one.cleared >= down_since)
+        });
+        was_excluded && self.now() < reported_at.unwrap_or(elected_at) + CONTACT_GRACE
     }
 }

@@ -14,8 +14,9 @@ use super::Membership;
 use crate::context::Context;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// A timer that fires this late shows that the process was paused.
-const PAUSE_MIN: Duration = Duration::from_millis(500);
+/// A process counts as paused while its timers are this late on average. A probe takes about a
+/// dozen reactor iterations, so it can time out on a starved host without any long pause.
+const LAG_MAX: Duration = Duration::from_millis(40);
 /// A link is reported while this many probes of its window have failed.
 const FAILURES_TO_REPORT: usize = 3;
 /// The probes that follow a request without a reply, if none of them fails.
@@ -31,6 +32,19 @@ pub(crate) async fn sample_unresponsive_peers(ctx: Context) {
                 ctx.shared.process_wide.observations.request_probe(node.node_id());
             }
         }
+    }
+}
+
+/// The moving average of how late the reactor's timers fire.
+#[derive(Default)]
+struct Lag(Duration);
+
+impl Lag {
+    /// Adds a sample, and returns whether the process counts as paused.
+    fn record(&mut self, late: Duration) -> bool {
+        // The cap lets the average recover soon after a long pause.
+        self.0 = ((self.0 * 7 + late) / 8).min(LAG_MAX * 2);
+        self.0 >= LAG_MAX
     }
 }
 
@@ -111,12 +125,13 @@ impl ProbedLinks {
 impl Membership {
     pub(super) async fn monitor_links(self: Rc<Self>) {
         let links = Rc::new(ProbedLinks::default());
+        let mut lag = Lag::default();
         let (observations, began) = (&self.shared.process_wide.observations, self.rt.now());
         while self.is_running() {
             let due = self.rt.now() + SAMPLE_INTERVAL;
             self.rt.sleep_until(due).await;
             observations.update(|own| {
-                own.pauses += u64::from(self.rt.now() >= due + PAUSE_MIN);
+                own.pauses += u64::from(lag.record(self.rt.now().since(due)));
                 own.broken_links = links.broken();
             });
             for peer in self.peers_to_probe(self.rt.now().since(began)) {
@@ -167,7 +182,13 @@ impl Membership {
                 && self.shared.address_of(peer) == address
             {
                 let (began, interval) = (self.rt.now(), probe_interval(&self.shared.map()));
+                let pauses = self.observations().pauses;
                 let fault = probe.run(interval).await.err();
+                if fault.is_some() && self.observations().pauses != pauses {
+                    // This process may have caused the failure itself.
+                    self.rt.sleep(interval).await;
+                    continue;
+                }
                 if fault.is_some() && self.shared.map().is_active(peer.0) {
                     self.survey_own_links();
                 }
@@ -178,5 +199,23 @@ impl Membership {
             }
         }
         links.by_peer.borrow_mut().remove(&peer);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_paused_after(samples_ms: &[u64]) -> bool {
+        let mut lag = Lag::default();
+        samples_ms.iter().fold(false, |_, late| lag.record(Duration::from_millis(*late)))
+    }
+
+    #[test]
+    fn steady_starvation_counts_as_a_pause_and_jitter_does_not() {
+        assert!(is_paused_after(&[80; 8]));
+        assert!(is_paused_after(&[0, 500]));
+        assert!(!is_paused_after(&[10, 20, 10, 150]));
+        assert!(!is_paused_after(&[60_000, 0, 0, 0, 0, 0, 0]));
     }
 }

@@ -261,13 +261,18 @@ fn excluded_node_returns_when_another_node_fails() {
                 file.pwrite(group, offset).await.expect("written");
                 file.fsync().await.expect("durable");
             }
+            // An open can need the broken link, while a read only needs the blocks.
+            let reader = client(&cluster.world).await;
+            let opened = reader.client.open(b"/dirty", libc::O_RDONLY, 0).await.expect("opened");
             cluster.cut(1, 4);
             cluster.work(25).await;
             assert_eq!(cluster.down(), [4]);
             cluster.kill(dead);
             cluster.world.rt.sleep(secs(15)).await;
             assert_eq!(cluster.down(), [dead]);
-            expect_bytes(&cluster.world, b"/dirty", &expected).await;
+            let mut found = vec![0; expected.len()];
+            opened.pread(&mut found, 0).await.expect("read");
+            assert!(found == expected, "the data differs from what was written");
         });
     }
 }
