@@ -22,6 +22,7 @@ use crate::nemesis::site::run_site_nemesis;
 use crate::scenario::directed::run_directed_test;
 use crate::scenario::file_systems::FileSystemTest;
 use crate::scenario::profile::{Feature, Features, Scenario};
+use crate::scenario::rebalance::RebalanceTest;
 use crate::scenario::rebuild::RebuildTest;
 use crate::scenario::truncate_race;
 use crate::scenario::{local_locks, partition_loss};
@@ -252,6 +253,12 @@ async fn run_final_test(ctx: &Rc<RunContext>, spec: &RunSpec) {
         world.machines.iter().for_each(|machine| machine.take_out());
         if let Err(why) = test.run(&world.rt).await {
             ctx.violation(format!("{test:?}: {why}"));
+        }
+    } else if spec.scenario == Scenario::SiteGrow && spec.seed % 2 == 1 {
+        ctx.log_event(|| "directed test: placement limits the rebalance".to_owned());
+        world.machines.iter().for_each(|machine| machine.take_out());
+        if let Err(why) = Box::pin(RebalanceTest::Limited.run(&world.rt)).await {
+            ctx.violation(why);
         }
     } else if !spec.scenario.is_multi_node() {
         run_directed_test(ctx).await;

@@ -35,7 +35,7 @@ const LONG_STEPS: &[Step] = &[
     Step { name: "pure-rust", about: "the programs build without ISA-L (--long)", run: pure_rust },
     Step { name: "long-tests", about: "the tests named real_long_* (--long)", run: long_tests },
     Step { name: "vm", about: "all tests and the whole demo in QEMU (--long)", run: whole_guest },
-    Step { name: "long-sim", about: "200 fixed seeds, with every fault (--long)", run: long_sim },
+    Step { name: "long-sim", about: "240 fixed seeds, with every fault (--long)", run: long_sim },
     Step { name: "spdk", about: "no warnings in SPDK's unit and guest tests (--long)", run: spdk },
     Step {
         name: "install",

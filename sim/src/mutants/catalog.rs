@@ -139,23 +139,23 @@ pub const ALL: &[MutantTarget] = &[
         "ignore-broken-links",
         Mutant::IgnoreBrokenLinks,
         Scenario::Partial(PartialKind::Link),
-        0,
+        4,
     ),
     target(
         "liveness",
         "ignore-hung-mount",
         Mutant::IgnoreHungMount,
         Scenario::Partial(PartialKind::HungMount),
-        0,
+        4,
     ),
     target(
         "liveness",
         "keep-lock-when-isolated",
         Mutant::KeepLockWhenIsolated,
         Scenario::Partial(PartialKind::Isolated),
-        0,
+        4,
     ),
-    target("5", "rebalance-ignores-nodes", Mutant::RebalanceIgnoresNodes, Scenario::SiteGrow, 0),
+    target("5", "rebalance-ignores-nodes", Mutant::RebalanceIgnoresNodes, Scenario::SiteGrow, 5),
 ];
 
 /// Looks a mutant up by its name on the command line.

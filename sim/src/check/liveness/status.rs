@@ -55,6 +55,13 @@ pub(super) async fn check(cluster: &Membership<'_>, files_wait: bool) -> Result<
     if let Some(fault) = cluster.faults.iter().find(|fault| !is_named(fault)) {
         return Err(format!("the status does not name {fault:?}: {problems:?}"));
     }
+    // This covers the files of the random workload too.
+    for (machine, node) in &cluster.nodes {
+        let may_block = |it: &PartialFault| it.machine == *machine && it.kind.prevents_fencing();
+        if mentions(&problems, *node, "blocks") && !cluster.faults.iter().any(may_block) {
+            return Err(format!("node {node} blocks files, although it can fence itself"));
+        }
+    }
     let explains_wait = |fault: &PartialFault| {
         fault.kind == PartialKind::AllMountsHung
             || mentions(&problems, cluster.nodes[&fault.machine], "blocks")
