@@ -98,7 +98,7 @@ impl ProbedLinks {
                 );
             }
             (Some(_), None) => {
-                tracing::info!(node = peer.0, "probes of another server succeed again")
+                tracing::info!(node = peer.0, "probes of another server succeed again");
             }
             _ => {}
         }
