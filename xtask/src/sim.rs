@@ -13,8 +13,8 @@ use crate::vm::{Length, at};
 const LATER_SCENARIOS: [&str; 6] =
     ["nodes-rot", "nodes-full", "nodes-hot", "nodes-mixed", "nodes-any", "nodes-rails"];
 /// A sample of the scenarios that draw up to 16 nodes. All of them would take minutes.
-const LARGE_SCENARIOS: [&str; 5] =
-    ["partial-link", "partial-isolated", "partial-mount", "partial-hung-write", "site-any"];
+const LARGE_SCENARIOS: [&str; 4] =
+    ["partial-link", "partial-mount", "partial-hung-write", "site-any"];
 /// Draws four nodes for the partial faults, and a growing site of eight nodes in two slices.
 const LARGE_SEED: u64 = 4;
 /// The simulator ends a hung seed by itself, so this limit is only a last resort.

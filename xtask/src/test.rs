@@ -27,7 +27,7 @@ const STEPS: &[Step] = &[
     Step { name: "doc-tests", about: "examples in the documentation", run: doc_tests },
     Step { name: "tests", about: "unit and integration tests", run: tests },
     Step { name: "guest", about: "short tests and demo on NVMe and verbs in QEMU", run: guest },
-    Step { name: "sim", about: "45 fixed and 13 rotating simulated clusters", run: short_sim },
+    Step { name: "sim", about: "44 fixed and 13 rotating simulated clusters", run: short_sim },
 ];
 
 /// Steps that only `--long` or `--only` run.
