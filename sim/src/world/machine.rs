@@ -315,8 +315,9 @@ impl Machine {
             tally.killed_in_recovery += 1;
         }
         drop(tally);
-        if let Some(bfs) = process.bfs.borrow().as_ref().filter(|_| power && process.serving.get())
-        {
+        // A process that waits for its hung calls before it exits no longer serves.
+        let uses_bfs = process.serving.get() || self.site.bfs.hung_calls(self.number) > 0;
+        if let Some(bfs) = process.bfs.borrow().as_ref().filter(|_| power && uses_bfs) {
             bfs.lose_power();
         }
         self.kill_tasks(&process);

@@ -83,10 +83,14 @@ pub async fn check(
     Ok(longest)
 }
 
-/// Starts work, so that the faults find calls in flight.
+/// Starts work, so that the faults find calls in flight. A server that will need fencing is caught
+/// in a sync.
 async fn load(world: &World, faults: &[PartialFault], probes: &mut Probes) -> Result<(), String> {
     const ROUNDS_MAX: usize = 500;
-    for fault in faults.iter().filter(|fault| fault.kind == PartialKind::HungWrite) {
+    let goes_down = |kind: PartialKind| {
+        matches!(kind, PartialKind::Isolated | PartialKind::Frozen | PartialKind::HungWrite)
+    };
+    for fault in faults.iter().filter(|fault| goes_down(fault.kind)) {
         world.bfs.hang_writes(fault.machine, true);
         while world.bfs.hung_calls(fault.machine) == 0 {
             if probes.rounds.len() >= ROUNDS_MAX {
@@ -99,6 +103,9 @@ async fn load(world: &World, faults: &[PartialFault], probes: &mut Probes) -> Re
     for _ in 0..2 * CLIENTS {
         probes.start_round();
         world.sleep_up_to(Duration::from_millis(20)).await;
+    }
+    for fault in faults.iter().filter(|fault| fault.kind != PartialKind::HungWrite) {
+        world.bfs.hang_writes(fault.machine, false);
     }
     Ok(())
 }
