@@ -13,7 +13,7 @@ use crate::vm::at;
 const INSTALLED: &str = "systemd,systemd-sysv,dbus,python3,openssh-server,iproute2,procps";
 /// What the playbooks may install. The hosts have no route to a mirror, so the image contains one.
 const AVAILABLE: &str =
-    "munge libmunge2 fuse3 prometheus libisal2 slurmctld slurmd slurm-client sudo";
+    "munge libmunge2 fuse3 prometheus libisal2 slurmctld slurmd slurm-client sudo openssl";
 const MIRROR: &str = "http://deb.debian.org/debian";
 const SOURCES: &str =
     "deb [trusted=yes] file:/srv/debian ./\ndeb [trusted=yes] file:/srv/burstbay ./\n";
