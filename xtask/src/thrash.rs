@@ -30,7 +30,7 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> Outcome {
     let mut command = cargo();
     command.args(["test", "--locked", "--workspace", "--test=real_server", "--"]);
-    command.args(["--exact", TEST, "--nocapture"]);
+    command.args(["--exact", TEST, "--ignored", "--nocapture"]);
     command.env("BB_THRASH_MINUTES", arguments.minutes.to_string());
     command.env("BB_THRASH_ONLY", arguments.only.join(","));
     command.env("BB_THRASH_FAULT_SECONDS", arguments.fault_seconds.to_string());

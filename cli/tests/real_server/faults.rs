@@ -67,6 +67,7 @@ fn real_wiped_servers_and_pulled_devices_lose_no_acknowledged_byte() {
 
 /// By default, the faults are too short for a verdict on stalls. `./x thrash` sets the variables.
 #[test]
+#[ignore = "too slow for CI: ./x test --long"]
 fn real_long_partial_faults_lose_no_acknowledged_byte() {
     let number = |name: &str, default: u64| {
         std::env::var(name).map_or(default, |text| text.parse().expect(name))

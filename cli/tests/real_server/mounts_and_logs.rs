@@ -70,6 +70,7 @@ fn real_work_leaves_a_hung_mount_and_a_slow_log() {
 }
 
 #[test]
+#[ignore = "too slow for CI: ./x test --long"]
 fn real_long_work_returns_to_a_repaired_mount_and_log() {
     with_both_faults(|cluster| {
         cluster.wait("the return of the primaries", 300, |status| {
