@@ -87,7 +87,8 @@ fn real_site_can_choose_epoll_for_all_reactors() {
     let descriptors = fs::read_dir(format!("/proc/{}/fd", cluster.pid())).expect("lists");
     let targets: Vec<_> = descriptors.flatten().flat_map(|fd| fs::read_link(fd.path())).collect();
     let count = |name: &str| targets.iter().filter(|target| target.ends_with(name)).count();
-    assert_eq!((count("anon_inode:[io_uring]"), count("anon_inode:[eventpoll]")), (0, 2));
+    // Each reactor has one, and so does the guard of the lock files.
+    assert_eq!((count("anon_inode:[io_uring]"), count("anon_inode:[eventpoll]")), (0, 3));
 }
 
 #[test]
