@@ -444,7 +444,7 @@ fn fuzz_map_records() {
         seeds: vec![
             ("good-snapshot", LocalState::new(bb_proto::NodeId(1), &map).snapshot()),
             ("good-empty", Vec::new()),
-            ("bad-newer", vec![8, 3]),
+            ("bad-newer", vec![8, 100]),
         ],
         repair: None,
         memory_bytes_max: (16 << 10, 64),
