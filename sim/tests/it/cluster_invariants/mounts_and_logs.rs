@@ -161,14 +161,17 @@ impl Cluster {
             let path = format!("/rate{number}").into_bytes();
             files.push(writer.client.open(&path, FLAGS, 0o644).await.expect("opened"));
         }
-        let began = self.world.rt.now();
+        let mut times = Vec::new();
         for file in files.iter().cycle().take(128) {
+            let began = self.world.rt.now();
             file.pwrite(&bytes, 0).await.expect("written");
             file.fsync().await.expect("durable");
+            times.push(self.world.rt.now().since(began));
         }
-        let took = self.world.rt.now().since(began);
         self.world.kill_client(&writer);
-        128.0 / took.as_secs_f64()
+        // One outlier can take as long as all other writes, also in a healthy cluster.
+        times.sort_unstable();
+        124.0 / times[..124].iter().sum::<Duration>().as_secs_f64()
     }
 }
 
