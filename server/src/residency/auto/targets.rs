@@ -120,7 +120,9 @@ impl Target {
                 devices.insert(member.device);
             }
         }
-        Some((devices, REGION_STEPS + fragments.counts().fragments))
+        // Small files would otherwise stay dirty long after the large ones of the same job.
+        let is_dirty_inline = self.id.is_dirty && devices.is_empty();
+        (!is_dirty_inline).then(|| (devices, REGION_STEPS + fragments.counts().fragments))
     }
 }
 

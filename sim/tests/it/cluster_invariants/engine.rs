@@ -94,9 +94,21 @@ fn paused(status: &NodeStatus) -> u64 {
 #[test]
 fn jobs_write_twenty_times_the_capacity_through_outages_and_around_pins() {
     const JOBS: usize = 40;
-    /// The files of one job: 16 MiB in all.
-    const SIZES: [usize; 12] =
-        [10 * MIB, 3 * MIB, MIB, MIB, 700_000, 200_000, 100_000, 40_000, 9_000, 4_000, 100, 1];
+    /// The files of one job: 16 MiB in all. None is inline, so full devices purge them all.
+    const SIZES: [usize; 12] = [
+        10 * MIB,
+        3 * MIB,
+        MIB,
+        MIB,
+        700_000,
+        200_000,
+        100_000,
+        40_000,
+        20_000,
+        19_000,
+        18_000,
+        17_000,
+    ];
     const { assert!(JOBS * 16 * MIB >= 20 * CAPACITY) };
     in_small_cluster(64 << 20, |world| async move {
         let process = client(&world).await;
@@ -108,6 +120,7 @@ fn jobs_write_twenty_times_the_capacity_through_outages_and_around_pins() {
         run(client, "/hot", Residency::Pin).await;
         let (mut hot, mut peaks) = (contents(2 * MIB + 5, 0), Vec::new());
         write(client, "/hot", 0, &hot).await;
+        write(client, "/inline", 0, b"small").await;
         let mut rng = 1_usize;
         for job in 0..JOBS {
             let mut files = Vec::new();
@@ -145,6 +158,8 @@ fn jobs_write_twenty_times_the_capacity_through_outages_and_around_pins() {
             let (files, region_bytes, groups) = metadata(&world);
             peaks.push(files as u64 * 300 + region_bytes + groups as u64 * 300);
         }
+        assert_eq!(on_bfs(&world, "/inline"), b"small");
+        assert_eq!(held(client, "/inline").await.clean, 5, "its purge would free no device");
         assert!(on_bfs(&world, "/hot").is_empty(), "a pinned file is not synced");
         assert_eq!(held(client, "/hot").await.dirty, hot.len() as u64);
         assert_eq!(held(client, "/input").await.clean, input.len() as u64, "nor is it purged");
