@@ -195,6 +195,11 @@ impl RunContext {
         self.count(what, errno_name(errno));
         let permitted = match errno {
             libc::ENOSPC | libc::ETIMEDOUT if self.has(Feature::FillsUp) => true,
+            // The client restarts a lost operation only until its command timeout.
+            libc::ECANCELED if self.has(Feature::FillsUp) => {
+                self.world.rt.now().since(begun) >= crate::world::FULL_TIMEOUT
+                    && error.to_string().contains("no longer known")
+            }
             // These operations exist only in a server's memory. A server whose log has failed may
             // still report them as aborted.
             libc::ETIMEDOUT if matches!(what, "sync" | "prestage" | "purge") => {

@@ -27,11 +27,14 @@ pub struct ClientProcess {
     pub caller: Rc<dyn Caller>,
 }
 
+/// The command timeout in scenarios that fill the buffer.
+pub const FULL_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Options for a workload client, with small, randomly sized caches. The command timeout outlasts
 /// every injected outage, unless `full` says that the run exhausts space.
 pub fn client_options(rt: &Rt, full: bool) -> ClientOptions {
     ClientOptions {
-        command_timeout: Duration::from_secs(if full { 5 } else { 400 }),
+        command_timeout: if full { FULL_TIMEOUT } else { Duration::from_secs(400) },
         request_timeout: Duration::from_secs(2),
         write_back_bytes: [2 << 20, 4 << 20, 8 << 20]
             [usize::try_from(rt.random_below(3)).unwrap_or(0)],

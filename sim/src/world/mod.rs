@@ -26,7 +26,7 @@ use bb_proto::RailTraffic;
 use bb_runtime::Rt;
 use bb_transport::sim::{SimNet, SimNetConfig};
 
-pub use self::client::{ClientProcess, client_options, pool_bytes};
+pub use self::client::{ClientProcess, FULL_TIMEOUT, client_options, pool_bytes};
 pub use self::faults::{FaultTally, disk_rates, network};
 pub use self::machine::{Machine, ServerProcess, StartFailure};
 pub use self::node::{Mailboxes, Node};
