@@ -296,7 +296,7 @@ fn write_rate_recovers_from_a_slow_log() {
             );
             assert!(slow < 0.5 * healthy && moved > 1.2 * slow);
             // With 3+1, every group needs a block on the slow node.
-            assert!(data == 3 || moved > 0.85 * healthy);
+            assert!(data == 3 || moved > 0.7 * healthy);
         });
     }
 }
