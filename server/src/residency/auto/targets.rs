@@ -121,7 +121,7 @@ impl Target {
             }
         }
         // Small files would otherwise stay dirty long after the large ones of the same job.
-        let is_dirty_inline = self.id.is_dirty && devices.is_empty();
+        let is_dirty_inline = work == Work::Sync && devices.is_empty();
         (!is_dirty_inline).then(|| (devices, REGION_STEPS + fragments.counts().fragments))
     }
 }
