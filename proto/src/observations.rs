@@ -60,6 +60,7 @@ pub struct BrokenLink {
 /// How the probes of a link fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
+#[non_exhaustive]
 pub enum LinkFault {
     /// The peer cannot be reached.
     NoReply = 0,
