@@ -65,7 +65,12 @@ impl Inner {
     /// Sends a file's buffered data, size and mtime. With `durable_name`, also makes its name
     /// durable.
     pub async fn write_back(self: &Rc<Self>, inode: &Rc<Inode>, durable_name: bool) -> Result<()> {
-        self.flush(inode).await?;
+        if durable_name {
+            self.flush_with_name(inode).await?;
+        } else {
+            self.flush(inode).await?;
+        }
+        let durable_name = durable_name && !inode.name_is_durable.get();
         let (raise, mtime_ns) = (inode.unacked_end.get(), inode.mtime_ns.get());
         let may_write = inode.write_capability.get().rights.after_exchange().allows(Rights::WRITE);
         if may_write && (raise > 0 || mtime_ns != 0 || durable_name) {

@@ -332,6 +332,9 @@ impl Commit {
     /// close.
     pub const OPEN_ENDED: &'static [u8] = &[1];
 
+    /// A value of `closes` that names no open, so that the commit only makes the name durable.
+    pub const NO_OPEN: u64 = u64::MAX;
+
     /// Returns the file and the open that the commit closes, if any, without decoding the rest of
     /// the body.
     pub fn closing(body: &[u8]) -> Option<(Fid, u64)> {

@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use bb_mutants::Mutant;
 use bb_pgio::PgLayout;
+use bb_proto::Commit;
 use bb_runtime::BufMut;
 use bb_runtime::sync::Permit;
 use futures_util::future::{Either, select};
@@ -234,11 +235,7 @@ impl Inner {
         inode: &Rc<Inode>,
         opened: &InodeOpen,
     ) -> Result<bool> {
-        self.seal(inode);
-        let last = match &inode.groups.borrow()[..] {
-            [only] if !inode.background.is_sending.get() => Some(only.clone()),
-            _ => None,
-        };
+        let last = self.seal_last(inode);
         if let Some(group) = &last {
             // If the commit is already in flight, this has no effect and a separate close is sent.
             group.closes.set(opened.open_id.get());
@@ -246,6 +243,28 @@ impl Inner {
         self.flush(inode).await?;
         let closed = last.is_some_and(|group| group.closed.get() == opened.open_id.get());
         Ok(closed && inode.unacked_end.get() == 0 && inode.mtime_ns.get() == 0)
+    }
+
+    /// Flushes, and lets the last commit make the name durable if it can.
+    pub async fn flush_with_name(self: &Rc<Self>, inode: &Rc<Inode>) -> Result<()> {
+        let last = self.seal_last(inode);
+        if let Some(group) = last.as_ref().filter(|group| group.closes.get() == 0) {
+            group.closes.set(Commit::NO_OPEN);
+        }
+        self.wait_for_sealed(inode).await?;
+        if last.is_some_and(|group| group.closed.get() != 0) {
+            inode.name_is_durable.set(true);
+        }
+        Ok(())
+    }
+
+    /// Seals, and returns the group whose commit is the file's only unfinished request, if any.
+    fn seal_last(self: &Rc<Self>, inode: &Rc<Inode>) -> Option<Rc<SealedGroup>> {
+        self.seal(inode);
+        match &inode.groups.borrow()[..] {
+            [only] if !inode.background.is_sending.get() => Some(only.clone()),
+            _ => None,
+        }
     }
 
     /// Seals, and waits until everything sealed so far is acknowledged or has failed.

@@ -218,3 +218,21 @@ fn write_at_the_maximum_file_size_is_short_and_spares_earlier_writes() {
         assert!(fake.contents(b"/f") == [&[1; 900][..], &[2; 60], &[3; 40]].concat());
     });
 }
+
+#[test]
+fn write_back_of_a_small_file_is_one_request_unless_its_name_fails() {
+    for fails in [false, true] {
+        run(1, |_, fake| async move {
+            let file = open(&fake.client(quick()).await, RDWR_CREATE).await;
+            file.pwrite(&[1; 3_901], 0).await.expect("writes");
+            fake.state.borrow_mut().names_fail = fails;
+            let errno = file.write_back().await.err().map(|error| error.errno());
+            assert_eq!(errno, fails.then_some(libc::EIO));
+            assert_eq!((fake.served(Kind::Commit), fake.served(Kind::FileSize)), (1, fails.into()));
+            fake.state.borrow_mut().names_fail = false;
+            file.write_back().await.expect("the name is durable");
+            let stored = &fake.state.borrow().files[&b"/f"[..]];
+            assert_eq!((stored.size, stored.durable_names, stored.opens), (3_901, 1, 1));
+        });
+    }
+}

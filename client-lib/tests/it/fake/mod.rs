@@ -604,7 +604,7 @@ impl Fake {
         file.size = file.size.max(commit.size_raise);
         file.mtime_ns = file.mtime_ns.max(commit.mtime_ns);
         let ends = commit.closes != 0 && names_durable;
-        file.opens = file.opens.saturating_sub(u32::from(ends));
+        file.opens = file.opens.saturating_sub(u32::from(ends && commit.closes != Commit::NO_OPEN));
         file.durable_names += u32::from(ends);
         if let PgBody::Inline { .. } = commit.descriptor.body
             && pg.home == partition
