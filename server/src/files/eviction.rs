@@ -38,7 +38,7 @@ const EVICTIONS_IN_FLIGHT: u64 = 64;
 /// Interval between the sweeps of a partition.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of records that a sweep examines without yielding.
-const SWEEP_BATCH: usize = 1_000;
+pub(super) const SWEEP_BATCH: usize = 1_000;
 const SWEPT_RECORDS_PER_NODE: Rate = Rate::per_second(20_000);
 /// A record recognizes duplicates of its truncates, so it is kept for longer than they are retried.
 const TRUNCATE_RETENTION: Duration = Duration::from_secs(90);
@@ -337,7 +337,7 @@ impl FileService {
     }
 }
 
-async fn pace_sweep(rt: &Rt, pacing: &Pacing, records: u32) {
+pub(super) async fn pace_sweep(rt: &Rt, pacing: &Pacing, records: u32) {
     pacing.eviction_sweep.take(rt, rt.now(), SWEPT_RECORDS_PER_NODE.cost(records.into())).await;
 }
 

@@ -236,6 +236,7 @@ impl FileService {
     /// `partition`.
     pub fn resume(self: &Rc<Self>, partition: &Rc<Partition>) {
         self.start_sweep(partition);
+        self.start_size_recovery(partition);
         let unfinished: Vec<Fid> = {
             let state = partition.state();
             let files = state.files.iter().filter(|(_, record)| {

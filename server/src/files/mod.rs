@@ -9,6 +9,7 @@
 //! | `service` | open, close, stat, size updates, region registration |
 //! | `append` | appends, which the primary of the file's last region serves |
 //! | `truncate` | the truncate protocol, invariant 7 (truncate) |
+//! | `unreported_size` | raising the size to the data of a writer that has died |
 //! | `times` | setting times on the backing file system and in the record |
 //! | `ctime` | hiding the changes that a sync makes to the ctime |
 //! | `lock_requests`, `lock_table` | the advisory locks of applications |
@@ -45,6 +46,7 @@ pub mod stamp;
 mod stranded;
 mod times;
 mod truncate;
+mod unreported_size;
 
 pub use broadcast::WHOLE_NODE;
 pub use context::{FileContext, fid_of};

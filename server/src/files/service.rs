@@ -623,51 +623,15 @@ impl FileService {
         let ended = self.opens.end_session(session, self.ctx.rt.now(), |fid| at(fid).is_some());
         for (fid, wrote) in ended {
             let Some(partition) = at(fid) else { continue };
-            if let Err(failure) = self.end_open(partition, fid, wrote).await {
-                tracing::warn!(
-                    %fid,
-                    %failure,
-                    "cannot update the file size after its session ended"
-                );
+            if wrote {
+                self.recover_size(partition, fid).await;
+            }
+            if let Some(record) = self.record(partition, fid) {
+                self.after_close(partition, fid, &record);
             }
         }
         // The next holder of a lock must see the final sizes.
         self.advisory.table.borrow_mut().end_session(session, |fid| at(fid).is_some());
-    }
-
-    async fn end_open(
-        self: &Rc<Self>,
-        partition: &Rc<Partition>,
-        fid: Fid,
-        wrote: bool,
-    ) -> Result<(), Failure> {
-        let Some(record) = self.record(partition, fid) else { return Ok(()) };
-        let sized = if wrote && !record.rare().dropping {
-            self.raise_to_regions(partition, fid, &record).await
-        } else {
-            Ok(())
-        };
-        // The open has ended even if that failed. Read the record again, because it may have
-        // changed.
-        if let Some(record) = self.record(partition, fid) {
-            self.after_close(partition, fid, &record);
-        }
-        sized
-    }
-
-    /// Raises the file's size to the end of the data in its regions.
-    pub(crate) async fn raise_to_regions(
-        &self,
-        partition: &Rc<Partition>,
-        fid: Fid,
-        record: &FileRecord,
-    ) -> Result<(), Failure> {
-        let end = self.count(fid, record).await?.end;
-        if end > record.size {
-            let raise = self.raise_to_data(fid, record, record.epoch, end).await?;
-            self.change(partition, fid, raise).await?;
-        }
-        Ok(())
     }
 }
 

@@ -1,6 +1,7 @@
 //! Directed tests of the file and session services against invariants 7 (truncate), 8 (namespace
 //! operations), 10 (fencing) and 11 (BFS identity).
 
+mod dead_writers;
 mod delayed;
 mod eviction;
 mod set_id;
