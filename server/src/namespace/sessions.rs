@@ -11,7 +11,6 @@ use bb_proto::meta::{
     decode, encode,
 };
 use bb_proto::{Code, Failure, Kind, PartitionId, ServiceClass, SessionId, partition_of_session};
-use bb_runtime::Instant;
 use bb_transport::{Incoming, Peer, Response, Role};
 
 use super::NamespaceService;
@@ -25,6 +24,9 @@ use crate::partition::{Mutation, Partition};
 /// Valid key lengths. A key has at least 128 random bits, so that no two clients pick the same one.
 const KEY_BYTES: std::ops::RangeInclusive<usize> = 16..=64;
 
+/// How often sessions are checked for expiry.
+const CHECKS_PER_LEASE: u32 = 4;
+
 /// Finds a partition of this node.
 pub type FindPartition = Rc<dyn Fn(PartitionId) -> Option<Rc<Partition>>>;
 
@@ -35,7 +37,9 @@ pub struct SessionService {
     namespace: Rc<dyn NamespaceService>,
     files: Rc<FileService>,
     lease: Duration,
-    last_seen: RefCell<BTreeMap<SessionId, Instant>>,
+    /// The expiry checks since each session's last request. Unlike the clock, this count stands
+    /// still while the server is frozen and cannot receive renewals.
+    silence: RefCell<BTreeMap<SessionId, u32>>,
     ledger: Ledger,
 }
 
@@ -58,7 +62,7 @@ impl SessionService {
         lease: Duration,
     ) -> Rc<Self> {
         let ledger = Ledger::new(ctx.rt.clone());
-        Rc::new(Self { ctx, find, namespace, files, lease, last_seen: RefCell::default(), ledger })
+        Rc::new(Self { ctx, find, namespace, files, lease, silence: RefCell::default(), ledger })
     }
 
     /// The usage that the sessions of this shard have reported.
@@ -190,7 +194,7 @@ impl SessionService {
     }
 
     fn renew_lease(&self, session: SessionId) {
-        self.last_seen.borrow_mut().insert(session, self.ctx.rt.now());
+        self.silence.borrow_mut().insert(session, 0);
     }
 
     async fn log(
@@ -212,7 +216,7 @@ impl SessionService {
         let end = SessionRenew { session: session.0, ..SessionRenew::default() };
         self.ctx.broadcast(Kind::SessionClose, &end).await?;
         self.log(partition, session, SessionChange::Close).await?;
-        self.last_seen.borrow_mut().remove(&session);
+        self.silence.borrow_mut().remove(&session);
         self.ledger.session_ended(session);
         self.namespace.session_ended(session);
         Ok(())
@@ -220,27 +224,37 @@ impl SessionService {
 
     /// Gives each session of a newly served partition a full lease.
     pub fn begin_lease(&self, partition: &Partition) {
-        let now = self.ctx.rt.now();
-        let ids: Vec<SessionId> = partition.state().sessions.iter().map(|(id, _)| id).collect();
-        self.last_seen.borrow_mut().extend(ids.into_iter().map(|id| (id, now)));
+        self.silence.borrow_mut().extend(partition.state().sessions.iter().map(|(id, _)| (id, 0)));
+    }
+
+    /// Counts one expiry check of a session, and returns true if it has expired.
+    fn check_expiry(&self, partition: &Partition, session: SessionId) -> bool {
+        // Without a node lease, another primary may be receiving the renewals. The log would refuse
+        // the close, but only after the broadcast has ended the session's opens.
+        let shared = &self.ctx.shared;
+        let is_primary = partition.serves() && shared.lease.is_valid(shared.map().epoch);
+        if !is_primary || !is_known(partition, session) {
+            return false;
+        }
+        let mut silence = self.silence.borrow_mut();
+        let checks = silence.entry(session).or_default();
+        *checks += 1;
+        *checks > CHECKS_PER_LEASE
     }
 
     /// Ends the expired sessions of the served partitions, in an endless loop. After a restart
     /// every session gets a full lease.
     pub async fn expire(self: Rc<Self>, served: impl Fn() -> Vec<Rc<Partition>>) {
         loop {
-            self.ctx.rt.sleep(self.lease / 4).await;
-            let now = self.ctx.rt.now();
+            self.ctx.rt.sleep(self.lease / CHECKS_PER_LEASE).await;
             for partition in &served() {
-                let expired: Vec<SessionId> = {
+                let open: Vec<SessionId> = {
                     let state = partition.state();
-                    let mut last_seen = self.last_seen.borrow_mut();
                     let open = state.sessions.iter().filter(|(_, session)| !session.closed);
-                    open.map(|(id, _)| id)
-                        .filter(|id| now.since(*last_seen.entry(*id).or_insert(now)) > self.lease)
-                        .collect()
+                    open.map(|(id, _)| id).collect()
                 };
-                for session in expired {
+                // A close can take long, so each session is checked only when its turn comes.
+                for session in open.into_iter().filter(|id| self.check_expiry(partition, *id)) {
                     tracing::info!(session = session.0, "session lease expired");
                     if let Err(failure) = self.close(partition, session).await {
                         tracing::warn!(

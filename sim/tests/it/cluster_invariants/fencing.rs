@@ -162,6 +162,32 @@ fn invariant_10_retired_member_is_fenced_only_after_its_last_write() {
     });
 }
 
+#[test]
+fn invariant_8_thawed_server_expires_no_live_session() {
+    // A single frozen server is replaced. If all are frozen, they keep their partitions.
+    for frozen in [1, 3] {
+        in_cluster(3, |world| async move {
+            let mut holders = Vec::new();
+            for _ in 0..12 {
+                let holder = client(&world).await;
+                let file = holder.client.open(b"/f", FLAGS, 0o644).await.expect("created");
+                file.pwrite(b"kept", 0).await.expect("written");
+                file.fsync().await.expect("durable");
+                holder.client.unlink(b"/f").await.expect("unlinked");
+                holders.push((holder, file));
+            }
+            world.machines[..frozen].iter().for_each(|machine| machine.freeze());
+            world.rt.sleep(3 * STALL_MAX).await;
+            world.machines.iter().for_each(|machine| machine.thaw());
+            world.rt.sleep(STALL_MAX).await;
+            assert_eq!(world.bfs.hidden_names().len(), holders.len(), "{frozen} frozen");
+            for (_, file) in &holders {
+                assert_eq!(file.fstat().await.expect("still open").size, 4);
+            }
+        });
+    }
+}
+
 /// The targets of the fence command's runs.
 type Runs = Rc<RefCell<Vec<u32>>>;
 

@@ -255,6 +255,7 @@ impl World {
         let address = Address::from("n1");
         let shared =
             Rc::new(Shared::new(&domain, NodeId(1), address, incarnation, map(), Tick(TICK)));
+        shared.lease.granted(self.rt.now(), Duration::from_secs(1_000_000), 0);
         let caller: Rc<dyn Caller> = Rc::new(LoopbackCaller(Rc::downgrade(self)));
         let mut replay = PartitionReplay::new();
         for (partition, record) in self.records.borrow().iter() {
