@@ -49,6 +49,7 @@ mod session;
 mod space;
 mod status;
 mod stranded;
+mod trees;
 mod usage;
 mod usage_query;
 mod waiting;
@@ -65,6 +66,7 @@ pub use bb_cluster::{
 #[cfg(feature = "mutants")]
 pub use bb_mutants::{Mutant, Mutant as Planted};
 pub use bb_pgio::PgStats;
+pub use bb_proto::tree::{TreeInfo, TreeMode, TreeState};
 #[doc(hidden)]
 pub use bb_runtime::private_fd;
 pub use bb_runtime::{log_limit, without_signals};

@@ -29,6 +29,15 @@ pub struct Annex {
     /// The broken links of which neither end can be excluded.
     #[prost(message, repeated, tag = "10")]
     pub unresolved_links: Vec<UnresolvedLink>,
+    /// A command for trees was applied, so an older server must refuse the stored annex.
+    #[prost(bool, tag = "11")]
+    pub has_format_10: bool,
+    /// The trees, sorted by path.
+    #[prost(message, repeated, tag = "12")]
+    pub trees: Vec<crate::Tree>,
+    /// An administrator has forbidden new trees.
+    #[prost(bool, tag = "13")]
+    pub forbids_trees: bool,
 }
 
 /// Cluster settings. An unset field has its default, which the method of the same name returns.
@@ -129,6 +138,9 @@ pub enum AnnexChange {
     /// Replaces the list of processes that block work.
     #[prost(message, tag = "50")]
     Blockers(crate::Blockers),
+    /// Changes the registry of trees. The first such command starts format version 10.
+    #[prost(message, tag = "51")]
+    Tree(crate::TreeCommand),
 }
 
 /// See [`AnnexChange::Impairments`].

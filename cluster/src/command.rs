@@ -9,15 +9,18 @@ use crate::annex::AnnexChange;
 use crate::event::Event;
 use crate::map::{ClusterMap, PartitionEntry, Quota};
 use crate::policy::Policy;
+use crate::trees::{TreeChange, TreeCommand};
 
 /// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
-pub const COMMAND_VERSION: u32 = 6;
+pub const COMMAND_VERSION: u32 = 7;
 /// The version that every release which supports rolling upgrades can apply.
 const BASE_VERSION: u32 = 3;
 /// The version of [`Command::enable_format_8`].
 pub(crate) const FORMAT_8_VERSION: u32 = 5;
 /// The version of [`AnnexChange`], and of any command with events.
 pub(crate) const ANNEX_VERSION: u32 = 6;
+/// The version of [`AnnexChange::Tree`].
+pub(crate) const TREES_VERSION: u32 = 7;
 
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Message)]
@@ -45,7 +48,7 @@ pub struct Command {
     #[prost(message, repeated, tag = "29")]
     pub events: Vec<Event>,
     /// A change of the annex. It counts only without a `change`.
-    #[prost(oneof = "AnnexChange", tags = "40, 41, 42, 43, 48, 49, 50")]
+    #[prost(oneof = "AnnexChange", tags = "40, 41, 42, 43, 48, 49, 50, 51")]
     pub annex: Option<AnnexChange>,
 }
 
@@ -455,7 +458,14 @@ impl Command {
 
     /// Creates a command for the annex that is valid in any term. See [`ClusterMap::has_annex`].
     pub fn annex(change: AnnexChange) -> Self {
-        Self { version: ANNEX_VERSION, annex: Some(change), ..Self::default() }
+        let is_for_trees = matches!(change, AnnexChange::Tree(_));
+        let version = if is_for_trees { TREES_VERSION } else { ANNEX_VERSION };
+        Self { version, annex: Some(change), ..Self::default() }
+    }
+
+    /// Creates a command for the registry of trees. Every node must be able to apply its version.
+    pub fn tree(change: TreeChange) -> Self {
+        Self::annex(AnnexChange::Tree(TreeCommand { change: Some(change) }))
     }
 
     /// Creates a command that only records events. It is idempotent.

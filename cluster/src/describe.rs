@@ -18,6 +18,7 @@ impl Command {
     pub fn admin_action(&self) -> Option<String> {
         match (&self.change, &self.annex) {
             (Some(change), None) => admin_action(change),
+            (None, Some(AnnexChange::Tree(command))) => command.change.as_ref()?.admin_action(),
             (None, Some(AnnexChange::Settings(new))) => {
                 Some(format!("switch rebalancing {}", on_or_off(new.rebalance?)))
             }
@@ -32,6 +33,9 @@ impl Command {
             (_, Some(AnnexChange::Enable(()))) => {
                 let event = Event::new(EventKind::Settings, 0, "enabled stored format 9");
                 vec![event.because("all servers are upgraded")]
+            }
+            (_, Some(AnnexChange::Tree(command))) => {
+                command.change.iter().filter_map(|change| change.event(&state.annex)).collect()
             }
             (_, Some(AnnexChange::Impairments(new))) => impairments(&state.annex, &new.all),
             (

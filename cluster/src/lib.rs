@@ -34,6 +34,7 @@ mod slices;
 mod space;
 mod starting;
 mod state;
+mod trees;
 
 pub use annex::{
     Annex, AnnexChange, AnnexSettings, Impairment, ImpairmentCause, Impairments, Outage,
@@ -84,3 +85,4 @@ pub use slices::{DEFAULT_SLICE, parse_slice, slice_label, slice_labels, write_ca
 pub use space::{rebuild_shortfall, writable_bytes};
 pub use starting::{StartProgress, StartWatch};
 pub use state::ClusterState;
+pub use trees::{TREES_MAX, Tree, TreeChange, TreeCommand, path_chain};

@@ -11,7 +11,9 @@ use crate::limits::MASS_FAILURE_TICKS;
 use crate::map::{ClusterMap, MapError};
 
 /// Version of the encoded state. A newer one is refused.
-const FORMAT_VERSION: u32 = 2;
+const FORMAT_VERSION: u32 = 3;
+/// The version until the first command for trees.
+const VERSION_WITHOUT_TREES: u32 = 2;
 /// The version until the annex is enabled, while older voters must still read the snapshots.
 const VERSION_WITHOUT_ANNEX: u32 = 1;
 
@@ -68,7 +70,11 @@ impl ClusterState {
         let map = (self.map.epoch > 0).then(|| self.map.clone());
         let has_annex = self.map.has_annex();
         StateWire {
-            version: if has_annex { FORMAT_VERSION } else { VERSION_WITHOUT_ANNEX },
+            version: match has_annex {
+                true if self.annex.has_format_10 => FORMAT_VERSION,
+                true => VERSION_WITHOUT_TREES,
+                false => VERSION_WITHOUT_ANNEX,
+            },
             map,
             tick: self.tick.0,
             former_lease_ms: self.former_lease_ms,

@@ -390,6 +390,11 @@ kinds! {
     Activity = 160: 12, Node, None, Any, Node, None;
     /// A node without a lease sends its observations to the Raft leader. Target: none.
     Report = 134: 12, Node, None, Server, Membership, None;
+
+    /// Starts, lists, refreshes or ends trees. Target: none.
+    Tree = 170: 13, Node, None, Any, Node, None;
+    /// Waits until a node acts on the current state of the trees. Target: none.
+    TreeBarrier = 171: 13, AllShards, None, Server, Node, None;
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ pub mod fencing;
 mod frame;
 mod ids;
 pub mod kind;
+pub mod lease;
 pub mod local_health;
 pub mod log_level;
 mod lookup;
@@ -37,6 +38,7 @@ pub mod rebuild;
 pub mod scrub;
 pub mod stranded;
 pub mod traffic;
+pub mod tree;
 pub mod unmap;
 mod wire;
 

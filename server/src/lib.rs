@@ -33,4 +33,5 @@ pub mod residency;
 pub mod scrub;
 pub mod shard_id;
 pub mod sizing;
+mod trees;
 pub mod unmap;

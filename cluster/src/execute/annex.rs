@@ -5,7 +5,7 @@ use prost::Message;
 
 use super::{Effect, Outcome};
 use crate::annex::{Annex, AnnexChange, Impairments, Outage};
-use crate::command::{ANNEX_VERSION, CommandResult};
+use crate::command::{ANNEX_VERSION, CommandResult, TREES_VERSION};
 use crate::event::{Event, EventKind};
 use crate::map::{ClusterMap, NodeState};
 use crate::state::ClusterState;
@@ -27,12 +27,20 @@ impl ClusterState {
             AnnexChange::Fence(fence) => next.fencing.admit(&self.map, self.tick, fence)?,
             AnnexChange::Retired(process) => next.fencing.retire(&self.map, *process),
             AnnexChange::Blockers(new) => next.fencing.blockers.clone_from(&new.all),
+            AnnexChange::Tree(command) => {
+                let change = command.change.as_ref().ok_or("command contains no change")?;
+                next.change_trees(change, self.map.epoch + 1)?;
+            }
             AnnexChange::Settings(new) => {
                 next.settings.merge(&new.encode_to_vec()[..]).map_err(|error| error.to_string())?;
             }
         }
         if next == self.annex {
             return Ok(Effect::Unchanged);
+        }
+        if next.has_format_10 {
+            // The proposer has asked all nodes.
+            self.map.command_version = self.map.command_version.max(TREES_VERSION);
         }
         self.annex = Annex { epoch: self.map.epoch + 1, ..next };
         Ok(Effect::Changed)

@@ -15,7 +15,7 @@ use prost::Message;
 use crate::common::{TERM, cluster, name, started};
 
 /// Applies a command as a leader would propose it at time 7, and returns the rejection.
-fn lead(state: &mut ClusterState, command: Command) -> String {
+pub fn lead(state: &mut ClusterState, command: Command) -> String {
     let events = command.describe(state, 7);
     let command = if events.is_empty() { command } else { command.with_events(events) };
     state
@@ -23,7 +23,7 @@ fn lead(state: &mut ClusterState, command: Command) -> String {
         .rejection
 }
 
-fn enabled(nodes: u32) -> ClusterState {
+pub fn enabled(nodes: u32) -> ClusterState {
     let mut state = cluster(nodes, 8, 1);
     assert_eq!(lead(&mut state, Command::annex(AnnexChange::Enable(()))), "");
     state
@@ -43,7 +43,7 @@ fn impair(seen: u64, nodes: &[u32]) -> Command {
     Command::annex(AnnexChange::Impairments(Impairments { seen, all, ..Default::default() }))
 }
 
-fn count(state: &ClusterState, kind: EventKind) -> usize {
+pub fn count(state: &ClusterState, kind: EventKind) -> usize {
     state.events.events.iter().filter(|event| event.is(kind)).count()
 }
 

@@ -11,3 +11,4 @@ mod placement;
 mod planner;
 mod quotas;
 mod rails;
+mod trees;

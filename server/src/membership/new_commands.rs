@@ -58,6 +58,17 @@ impl Membership {
         Ok(())
     }
 
+    /// Like [`Self::check_supported`], for a command that is newer than the annex itself.
+    pub(super) async fn check_annex_command(
+        self: &Rc<Self>,
+        command: &Command,
+    ) -> Result<(), Failure> {
+        if self.shared.map().command_version < command.version {
+            self.check_version(command.version).await?;
+        }
+        self.enable_annex().await
+    }
+
     /// Enables this release's stored format as soon as all nodes can read it, and from then on
     /// sends this node's events.
     pub(super) fn enable_format(self: &Rc<Self>) {

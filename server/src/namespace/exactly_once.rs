@@ -401,6 +401,7 @@ impl WriteThrough {
         op_id: OperationId,
         intent: &NamespaceIntent,
     ) -> Result<(NamespaceReply, Removed), Failure> {
+        self.check_boundaries(intent).await?;
         let (bfs, caller) = (&self.ctx.bfs, &intent.request.credentials);
         let created_reply = |found: FoundFile| {
             (self.reply_with_entry(&intent.request, &found, found.attributes), Removed::Nothing)

@@ -38,6 +38,7 @@
 //! | `sessions` | session open, renewal, close and expiry; the entry point of namespace requests |
 //! | `write_through` | duplicate detection and dispatch; recovery after a failover |
 //! | `exactly_once` | logged operations: unlink, rename, mkdir, rmdir, links, exclusive create |
+//! | `boundaries` | the renames and removals that trees forbid |
 //! | `handles` | signed handles, and the paths that start at them |
 //! | `entries` | stat and lookup, of one name or many |
 //! | `attributes` | mode, owner, times and extended attributes |
@@ -50,6 +51,7 @@
 //! | `listings` | paginated listings of large directories |
 
 mod attributes;
+mod boundaries;
 mod create;
 mod entries;
 mod exactly_once;
@@ -92,6 +94,9 @@ pub trait NamespaceService {
         partition: Rc<Partition>,
         request: bb_proto::meta::Namespace,
     ) -> NamespaceFuture<NamespaceReply>;
+
+    /// Waits for the changes that are in flight now.
+    fn drain_changes(&self) -> NamespaceFuture<()>;
 
     /// Discards the cached replies of an ended session.
     fn session_ended(&self, session: SessionId);

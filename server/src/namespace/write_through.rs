@@ -217,6 +217,14 @@ impl NamespaceService for WriteThrough {
         Box::pin(async move { self.perform_once(&partition, request).await })
     }
 
+    fn drain_changes(&self) -> NamespaceFuture<()> {
+        let ends: Vec<_> = self.in_flight.borrow().values().map(Notify::notified).collect();
+        Box::pin(async move {
+            futures_util::future::join_all(ends).await;
+            Ok(())
+        })
+    }
+
     fn session_ended(&self, session: SessionId) {
         self.reply_cache.borrow_mut().remove(&session);
     }

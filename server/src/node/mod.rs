@@ -15,6 +15,7 @@
 //! | `activity` | latencies, load and their history, for the status page and `bbadm top` |
 //! | `stores`, `devices` | the set of block stores; adds, drains and retires devices |
 //! | `additions` | queues the administrators' requests to add a device |
+//! | `trees` | the barrier between the states of a tree |
 //! | `checkpoint` | keeps the log short |
 //! | `unmap` | unmaps the commit log, and serves the administrator's unmap request |
 //! | `bfs_probe` | probes the backing file system for status requests |
@@ -46,6 +47,7 @@ mod start_progress;
 mod status;
 mod stores;
 mod supervision;
+mod trees;
 mod unmap;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -63,7 +65,7 @@ use crate::context::Context;
 use crate::files::{FileService, StrandedService};
 use crate::lost::LostService;
 use crate::membership::{Membership, VoterError};
-use crate::namespace::SessionService;
+use crate::namespace::{NamespaceService, SessionService};
 use crate::partition::{Partition, PartitionHost};
 use crate::rebalance::Rebalancer;
 use crate::residency::ResidencyService;
@@ -163,6 +165,7 @@ pub struct Shard {
     partitions: Rc<PartitionHost>,
     files: Rc<FileService>,
     sessions: Rc<SessionService>,
+    namespace: Rc<dyn NamespaceService>,
     residency: Rc<ResidencyService>,
     stranded: Rc<StrandedService>,
     scrubber: Rc<Scrubber>,

@@ -92,6 +92,8 @@ impl Shard {
                 Kind::NodeStatus => boxed(|| self.serve_status(&request)).await,
                 Kind::Activity => boxed(|| self.serve_activity(&request)).await,
                 Kind::Unmap => boxed(|| self.serve_unmap(&request)).await,
+                Kind::Tree => boxed(|| self.tree_registry().serve(&request)).await,
+                Kind::TreeBarrier => boxed(|| self.serve_tree_barrier(&request)).await,
                 Kind::SetLogLevel => crate::log_level::serve(&request),
                 Kind::AddDevice | Kind::AddDeviceStatus => self.serve_addition(&request),
                 _ => Err(Failure::unhandled(kind)),

@@ -124,6 +124,7 @@ impl Shard {
             rt.spawn(shard.membership().clone().report_blockers());
             rt.spawn(shard.membership().clone().watch_for_restore(shard.ctx.bfs.clone()));
             rt.spawn(super::activity::record(rt.clone(), Rc::downgrade(&shard)));
+            rt.spawn(shard.tree_registry().resume_interrupted());
             shard.mark_devices_failed(resources.failed_devices);
         }
         shard.start_background();
@@ -214,6 +215,7 @@ impl Shard {
             partitions,
             files,
             sessions,
+            namespace,
             residency,
             metadata_bytes_max,
             block_table_bytes_max: budgets.block_table_bytes,

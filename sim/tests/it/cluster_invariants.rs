@@ -19,6 +19,7 @@ mod slices;
 mod starting;
 mod stranded;
 mod times;
+mod tree_registry;
 mod usage;
 
 use std::rc::Rc;

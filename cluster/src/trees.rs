@@ -1,0 +1,217 @@
+//! The registry of trees, in the annex. See decision 56.
+//!
+//! Voters apply the limits, so a change of them needs a new command version.
+
+use bb_proto::Fid;
+use bb_proto::meta::PFid;
+use bb_proto::tree::{TreeInfo, TreeMode, TreeState};
+use prost::Message;
+
+use crate::annex::Annex;
+use crate::event::{Event, EventKind};
+
+/// The most trees in a cluster.
+pub const TREES_MAX: usize = 256;
+/// The longest path of a root. With [`DEPTH_MAX`], it keeps a full registry below 256 KiB, so that
+/// the annex fits one reply beside the map.
+const PATH_BYTES_MAX: usize = 512;
+/// The most components in the path of a root.
+const DEPTH_MAX: usize = 20;
+
+/// A directory whose contents have their own rules for caching.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Tree {
+    /// The epoch at which the tree was entered, which is never reused.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The root's absolute path, without symbolic links, dots or spare slashes.
+    #[prost(bytes = "vec", tag = "2")]
+    pub path: Vec<u8>,
+    /// The directories of that path, from "/" to the root.
+    #[prost(message, repeated, tag = "3")]
+    pub fids: Vec<PFid>,
+    /// A [`TreeMode`].
+    #[prost(enumeration = "TreeMode", tag = "4")]
+    pub mode: i32,
+    /// A [`TreeState`].
+    #[prost(enumeration = "TreeState", tag = "5")]
+    pub state: i32,
+    /// The user who started the tree.
+    #[prost(uint32, tag = "6")]
+    pub uid: u32,
+}
+
+/// See [`crate::AnnexChange::Tree`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct TreeCommand {
+    /// The change.
+    #[prost(oneof = "TreeChange", tags = "1, 2, 3, 4, 5")]
+    pub change: Option<TreeChange>,
+}
+
+/// The changes of the registry. One that names an id has no effect unless that tree is in a
+/// preceding state, so a delayed duplicate is harmless.
+#[derive(Clone, PartialEq, Eq, prost::Oneof)]
+pub enum TreeChange {
+    /// Enters a tree as starting, and assigns its id.
+    #[prost(message, tag = "1")]
+    Start(Tree),
+    /// Makes a starting tree active.
+    #[prost(uint64, tag = "2")]
+    Activate(u64),
+    /// Marks a tree as ending.
+    #[prost(uint64, tag = "3")]
+    End(u64),
+    /// Removes an ending tree.
+    #[prost(uint64, tag = "4")]
+    Remove(u64),
+    /// Forbids or allows new trees.
+    #[prost(bool, tag = "5")]
+    Forbid(bool),
+}
+
+/// The paths from "/" to the canonical `path`, both included.
+pub fn path_chain(path: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let is_end = |end: &usize| *end == 1 || path.get(*end).is_none_or(|byte| *byte == b'/');
+    (1..=path.len()).filter(is_end).map(|end| &path[..end])
+}
+
+impl Tree {
+    /// The root directory.
+    pub fn root(&self) -> Fid {
+        self.fids.last().copied().unwrap_or_default().into()
+    }
+
+    /// The ancestors from "/" on, and then the root.
+    pub fn chain(&self) -> impl Iterator<Item = (&[u8], Fid)> {
+        path_chain(&self.path).zip(self.fids.iter().map(|fid| Fid::from(*fid)))
+    }
+
+    /// Whether the canonical `path` is the root or lies below it.
+    pub fn contains(&self, path: &[u8]) -> bool {
+        path.strip_prefix(&self.path[..]).is_some_and(|rest| matches!(rest, [] | [b'/', ..]))
+    }
+
+    /// Whether servers may cache and grant leases.
+    pub fn is_active(&self) -> bool {
+        self.state() == TreeState::Active
+    }
+
+    /// The root's path for a message.
+    pub fn label(&self) -> String {
+        String::from_utf8_lossy(&self.path).replace(char::is_control, "?")
+    }
+
+    /// The part that users see.
+    pub fn info(&self) -> TreeInfo {
+        let mut info = TreeInfo::default();
+        (info.id, info.mode, info.state, info.uid) = (self.id, self.mode, self.state, self.uid);
+        info.path.clone_from(&self.path);
+        info.fids.clone_from(&self.fids);
+        info
+    }
+
+    /// The FIDs reveal a root that was moved directly on the backing file system.
+    fn encloses(&self, other: &Self) -> bool {
+        self.contains(&other.path) || other.fids.contains(&self.root().into())
+    }
+
+    fn check(&self) -> Result<(), String> {
+        if self.path == b"/" {
+            return Err("the whole file system cannot be a tree; choose a directory in it".into());
+        }
+        let mut names = self.path.split(|byte| *byte == b'/').skip(1);
+        let depth = names.clone().count();
+        if self.path.len() > PATH_BYTES_MAX || depth > DEPTH_MAX {
+            return Err(format!(
+                "the path of a tree may have at most {PATH_BYTES_MAX} bytes and {DEPTH_MAX} \
+                 components"
+            ));
+        }
+        let is_valid = self.path.starts_with(b"/")
+            && !names.any(|name| matches!(name, b"" | b"." | b".."))
+            && self.fids.len() == depth + 1
+            && self.mode() == TreeMode::Cached;
+        if is_valid { Ok(()) } else { Err("the tree's path or mode is invalid".into()) }
+    }
+}
+
+impl Annex {
+    /// The tree with this id.
+    pub fn tree(&self, id: u64) -> Option<&Tree> {
+        self.trees.iter().find(|tree| tree.id == id)
+    }
+
+    /// The tree that contains the canonical `path`, in any state.
+    pub fn tree_of(&self, path: &[u8]) -> Option<&Tree> {
+        self.trees.iter().find(|tree| tree.contains(path))
+    }
+
+    /// The trees of which `directory` is the root or an ancestor.
+    pub fn trees_through(&self, directory: Fid) -> impl Iterator<Item = &Tree> {
+        self.trees.iter().filter(move |tree| tree.fids.contains(&directory.into()))
+    }
+
+    /// Applies a change that takes effect at `epoch`.
+    pub(crate) fn change_trees(&mut self, change: &TreeChange, epoch: u64) -> Result<(), String> {
+        let mut trees = self.trees.iter_mut();
+        match change {
+            TreeChange::Start(new) => self.start_tree(new, epoch)?,
+            TreeChange::Activate(id) => trees
+                .filter(|tree| tree.id == *id && tree.state() == TreeState::Starting)
+                .for_each(|tree| tree.set_state(TreeState::Active)),
+            TreeChange::End(id) => {
+                if let Some(tree) = trees.find(|tree| tree.id == *id) {
+                    tree.set_state(TreeState::Ending);
+                }
+            }
+            TreeChange::Remove(id) => {
+                self.trees.retain(|tree| tree.id != *id || tree.state() != TreeState::Ending);
+            }
+            TreeChange::Forbid(forbid) => self.forbids_trees = *forbid,
+        }
+        self.has_format_10 = true;
+        Ok(())
+    }
+
+    fn start_tree(&mut self, new: &Tree, id: u64) -> Result<(), String> {
+        new.check()?;
+        match self.trees.iter().find(|old| old.encloses(new) || new.encloses(old)) {
+            Some(old) if old.path == new.path && old.fids == new.fids => return Ok(()),
+            Some(old) => {
+                let relation = if old.encloses(new) { "lies in" } else { "contains" };
+                let old = old.label();
+                return Err(format!("it {relation} the tree {old}, and trees cannot be nested"));
+            }
+            None => {}
+        }
+        if self.forbids_trees {
+            return Err("an administrator has forbidden new trees".into());
+        }
+        if self.trees.len() >= TREES_MAX {
+            return Err(format!("the cluster has {TREES_MAX} trees already; turn one off first"));
+        }
+        let at = self.trees.partition_point(|old| old.path < new.path);
+        self.trees.insert(at, Tree { id, state: TreeState::Starting.into(), ..new.clone() });
+        Ok(())
+    }
+}
+
+impl TreeChange {
+    /// Describes the change if administrators may propose it.
+    pub(crate) fn admin_action(&self) -> Option<String> {
+        let Self::Forbid(forbid) = self else { return None };
+        Some(format!("{} new trees", if *forbid { "forbid" } else { "allow" }))
+    }
+
+    /// The event to record if the change takes effect on `annex`.
+    pub(crate) fn event(&self, annex: &Annex) -> Option<Event> {
+        let (verb, tree) = match self {
+            Self::Start(tree) => ("start", tree),
+            Self::End(id) => ("end", annex.tree(*id)?),
+            _ => return Some(Event::new(EventKind::Settings, 0, self.admin_action()?)),
+        };
+        let text = format!("{verb} the {} tree {}", tree.mode().name(), tree.label());
+        Some(Event::new(EventKind::Tree, 0, text))
+    }
+}

@@ -1,0 +1,94 @@
+//! The registry of trees.
+
+use bb_cluster::{
+    ClusterState, Command, EventKind, GENERATION_STRIDE, TREES_MAX, Tree, TreeChange, path_chain,
+    restored_state,
+};
+use bb_proto::Fid;
+use bb_proto::quorum::QuorumSurvey;
+use bb_proto::tree::{TreeMode, TreeState};
+use prost::Message;
+
+use crate::events::{count, enabled, lead};
+
+fn tree(path: &str) -> Tree {
+    let mix = |sum: u128, byte: &u8| sum.wrapping_mul(257).wrapping_add((*byte).into());
+    let fids = path_chain(path.as_bytes()).map(|at| Fid(at.iter().fold(1 << 64, mix)).into());
+    Tree {
+        path: path.into(),
+        fids: fids.collect(),
+        mode: TreeMode::Cached.into(),
+        ..Tree::default()
+    }
+}
+
+fn start(state: &mut ClusterState, path: &str) -> String {
+    lead(state, Command::tree(TreeChange::Start(tree(path))))
+}
+
+#[test]
+fn first_tree_starts_format_10_and_survives_a_restore() {
+    let mut state = enabled(3);
+    assert_ne!(start(&mut state, "/"), "");
+    assert_eq!((state.map.command_version, state.encode_snapshot()[1]), (6, 2));
+    assert_eq!(start(&mut state, "/a"), "");
+    assert_eq!((state.map.command_version, state.encode_snapshot()[1]), (7, 3));
+    assert_eq!(ClusterState::decode_snapshot(&state.encode_snapshot()).unwrap(), state);
+    let survey = QuorumSurvey { annex: state.annex.encode_to_vec(), ..QuorumSurvey::default() };
+    state.map.epoch = GENERATION_STRIDE;
+    let restored = restored_state(state.map, &[survey, QuorumSurvey::default()], 9).unwrap();
+    assert_eq!((restored.encode_snapshot()[1], restored.annex.trees), (3, state.annex.trees));
+}
+
+#[test]
+fn delayed_commands_never_skip_or_undo_a_state() {
+    use TreeChange::{Activate, End, Remove, Start};
+    let mut state = enabled(3);
+    start(&mut state, "/a");
+    let id = state.annex.trees[0].id;
+    for (changes, expected) in [
+        ([Start(tree("/a")), Remove(id)], TreeState::Starting),
+        ([Activate(id), Remove(id)], TreeState::Active),
+        ([End(id), Activate(id)], TreeState::Ending),
+        ([End(id), Start(tree("/a"))], TreeState::Ending),
+        ([Remove(id), Start(tree("/a"))], TreeState::Starting),
+        ([Activate(id), End(id)], TreeState::Starting),
+    ] {
+        assert_eq!(changes.map(|change| lead(&mut state, Command::tree(change))), ["", ""]);
+        assert_eq!(Vec::from_iter(state.annex.trees.iter().map(Tree::state)), [expected]);
+    }
+    assert_eq!(count(&state, EventKind::Tree), 3);
+}
+
+#[test]
+fn nested_malformed_and_forbidden_trees_are_rejected() {
+    let mut state = enabled(3);
+    assert_eq!(["/a/b", "/a/bc"].map(|path| start(&mut state, path)), ["", ""]);
+    for (path, why) in [
+        ("/a", "contains the tree /a/b"),
+        ("/a/b/c", "lies in the tree /a/b"),
+        ("", "invalid"),
+        ("/c/", "invalid"),
+        ("/c/../d", "invalid"),
+        (&"/c".repeat(21), "at most"),
+        (&format!("/{:512}", 1), "at most"),
+    ] {
+        assert!(start(&mut state, path).contains(why), "{path}");
+    }
+    let moved = Command::tree(TreeChange::Start(Tree { path: "/x/y".into(), ..tree("/a/b") }));
+    assert_eq!(moved.admin_action(), None);
+    assert!(lead(&mut state, moved).contains("nested"));
+    lead(&mut state, Command::tree(TreeChange::Forbid(true)));
+    assert!(start(&mut state, "/c").contains("forbidden"));
+    assert_eq!(start(&mut state, "/a/b"), "");
+}
+
+#[test]
+fn full_registry_fits_a_quarter_of_a_reply() {
+    let mut state = enabled(3);
+    for number in 0..TREES_MAX {
+        assert_eq!(start(&mut state, &format!("{}/{number:473}", "/a".repeat(19))), "");
+    }
+    assert!(start(&mut state, "/b").contains("256 trees"));
+    assert!(state.annex.encoded_len() < bb_proto::BODY_BYTES_MAX as usize / 4);
+}

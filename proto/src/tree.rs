@@ -1,0 +1,141 @@
+//! The messages that start, list and end trees: directories with their own rules for caching.
+
+use prost::Message;
+
+use crate::meta::{Credentials, PFid};
+
+/// How Burstbay treats the names below a tree's root.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+#[non_exhaustive]
+pub enum TreeMode {
+    /// A mode of a later release.
+    Unknown = 0,
+    /// Servers and clients cache under leases. The backing file system stays authoritative.
+    Cached = 1,
+}
+
+impl TreeMode {
+    /// The name in commands and in JSON.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Unknown => "unknown",
+            Self::Cached => "cached",
+        }
+    }
+}
+
+/// The stages of a tree, in order. Changes recall leases in all of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+#[non_exhaustive]
+pub enum TreeState {
+    /// Some servers may not know the tree yet, so no server may cache.
+    Starting = 0,
+    /// Servers cache and grant leases.
+    Active = 1,
+    /// Servers grant no more leases, but some may remain.
+    Ending = 2,
+}
+
+impl TreeState {
+    /// The name in commands and in JSON.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Active => "active",
+            Self::Ending => "ending",
+        }
+    }
+}
+
+/// A tree as users see it.
+#[derive(Clone, PartialEq, Eq, Message)]
+#[non_exhaustive]
+pub struct TreeInfo {
+    /// Identifies the tree. It is never 0 and never reused.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The root's path, without symbolic links.
+    #[prost(bytes = "vec", tag = "2")]
+    pub path: Vec<u8>,
+    /// A [`TreeMode`].
+    #[prost(enumeration = "TreeMode", tag = "3")]
+    pub mode: i32,
+    /// A [`TreeState`].
+    #[prost(enumeration = "TreeState", tag = "4")]
+    pub state: i32,
+    /// The user who started the tree.
+    #[prost(uint32, tag = "5")]
+    pub uid: u32,
+    /// The directories of the path, from "/" to the root.
+    #[prost(message, repeated, tag = "6")]
+    pub fids: Vec<PFid>,
+}
+
+/// Summarises a set of trees by their ids. It is 0 for the empty set.
+pub fn digest(ids: impl Iterator<Item = u64>) -> u64 {
+    ids.fold(0, |sum, id| sum ^ xxhash_rust::xxh3::xxh3_64(&id.to_le_bytes()))
+}
+
+/// The body of `Kind::Tree`.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct TreeRequest {
+    /// The caller.
+    #[prost(message, required, tag = "1")]
+    pub credentials: Credentials,
+    /// `None` for an action of a later release.
+    #[prost(oneof = "TreeAction", tags = "2, 3, 4, 5, 6")]
+    pub action: Option<TreeAction>,
+}
+
+/// The actions of [`TreeRequest`]. Each is idempotent.
+#[derive(Clone, PartialEq, Eq, prost::Oneof)]
+pub enum TreeAction {
+    /// Returns all trees.
+    #[prost(message, tag = "2")]
+    List(()),
+    /// Returns the tree that contains this path, if any.
+    #[prost(bytes, tag = "3")]
+    Find(Vec<u8>),
+    /// Makes this directory a cached tree, and returns it.
+    #[prost(bytes, tag = "4")]
+    Cache(Vec<u8>),
+    /// Discards all cached state of the tree with this id.
+    #[prost(uint64, tag = "5")]
+    Refresh(u64),
+    /// Ends the tree with this id. With a path, a delayed duplicate could end a later tree.
+    #[prost(uint64, tag = "6")]
+    End(u64),
+}
+
+/// The reply to [`TreeRequest`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct TreeReply {
+    /// The trees, sorted by path.
+    #[prost(message, repeated, tag = "1")]
+    pub trees: Vec<TreeInfo>,
+    /// For [`TreeAction::Find`]: the path names the tree's root.
+    #[prost(bool, tag = "2")]
+    pub is_root: bool,
+    /// The errno of a refusal, or 0. After a failed request, the client would try every server.
+    #[prost(int32, tag = "3")]
+    pub errno: i32,
+    /// The reason for the refusal. It may be empty.
+    #[prost(string, tag = "4")]
+    pub refusal: String,
+}
+
+/// The body of `Kind::TreeBarrier`. A shard replies once it has a map of this epoch.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct TreeBarrier {
+    /// The epoch of the sender's map.
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    /// The epoch of the sender's annex.
+    #[prost(uint64, tag = "2")]
+    pub annex_epoch: u64,
+    /// The shard also waits for its namespace changes in flight.
+    #[prost(bool, tag = "3")]
+    pub drain: bool,
+}

@@ -1,0 +1,77 @@
+//! Keeps trees in place: no rename or link crosses a boundary, and no root or ancestor moves.
+
+use bb_cluster::Annex;
+use bb_proto::Failure;
+use bb_proto::meta::{BfsHandle, Credentials, NamespaceOp};
+
+use super::write_through::WriteThrough;
+use crate::bfs::anchor;
+use crate::files::context::to_failure;
+use crate::files::fid_of;
+use crate::partition::session::NamespaceIntent;
+
+impl WriteThrough {
+    /// Fails with `EBUSY` or `EXDEV` if a tree forbids the operation.
+    pub(super) async fn check_boundaries(&self, intent: &NamespaceIntent) -> Result<(), Failure> {
+        let (annex, caller) = (self.ctx.shared.annex(), &intent.request.credentials);
+        let (from, to) = match (&intent.request.op, &intent.source) {
+            _ if annex.trees.is_empty() || intent.source == intent.victim => return Ok(()),
+            (Some(NamespaceOp::Rmdir(_)), _) => return check_movable(&annex, intent),
+            (Some(NamespaceOp::Rename(op)), _) => {
+                check_movable(&annex, intent)?;
+                if directory_of(&op.from) == directory_of(&op.to) {
+                    return Ok(());
+                }
+                (self.real_directory(caller, &op.from).await?, &op.to)
+            }
+            (Some(NamespaceOp::Link(op)), _) if op.no_follow && op.from.contains(&b'/') => {
+                (self.real_directory(caller, &op.from).await?, &op.to)
+            }
+            (Some(NamespaceOp::Link(op)), Some(file)) => match self.real_path(file).await? {
+                Some(path) => (path, &op.to),
+                // This host's kernel has no name for the file. A refusal could hit any link.
+                None => return Ok(()),
+            },
+            _ => return Ok(()),
+        };
+        if annex.tree_of(&from) == annex.tree_of(&self.real_directory(caller, to).await?) {
+            return Ok(());
+        }
+        let why =
+            "a rename or hard link cannot cross the boundary of a tree; copy the file instead";
+        Err(Failure::errno(libc::EXDEV, why))
+    }
+
+    /// The directory of the last name in `path`, which may be anchored or have symbolic links.
+    async fn real_directory(&self, caller: &Credentials, path: &[u8]) -> Result<Vec<u8>, Failure> {
+        let directory = match anchor::split(path) {
+            Ok(Some((base, _))) => base,
+            _ => {
+                let found = self.ctx.bfs.lookup(caller, directory_of(path), false).await;
+                self.check_found(found).await?.bfs_handle
+            }
+        };
+        Ok(self.real_path(&directory).await?.unwrap_or_default())
+    }
+
+    async fn real_path(&self, file: &BfsHandle) -> Result<Option<Vec<u8>>, Failure> {
+        let path = self.ctx.retry_if_stale(|| self.ctx.bfs.path_of(file)).await;
+        path.map_err(|error| to_failure(&error))
+    }
+}
+
+fn check_movable(annex: &Annex, intent: &NamespaceIntent) -> Result<(), Failure> {
+    let mut changed = intent.source.iter().chain(&intent.victim);
+    changed.find_map(|file| annex.trees_through(fid_of(file)).next()).map_or(Ok(()), |tree| {
+        let why = format!("turn off the tree {} first, with `bbctl tree off`", tree.label());
+        Err(Failure::errno(libc::EBUSY, why))
+    })
+}
+
+/// The directory that holds the last name of `path`.
+fn directory_of(mut path: &[u8]) -> &[u8] {
+    while let Some(shorter) = path.strip_suffix(b"/").or_else(|| path.strip_suffix(b"/.")) {
+        path = shorter;
+    }
+    path.iter().rposition(|byte| *byte == b'/').map_or(b"/", |at| &path[..at.max(1)])
+}

@@ -1,0 +1,121 @@
+//! Starts, refreshes and ends trees. Any node's first shard serves these requests. See decision 56.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `roots` | resolves a root and its ancestors, and checks the caller's rights |
+//! | `stages` | takes a tree through its states, with a barrier on all primaries between them |
+
+mod roots;
+mod stages;
+
+use std::rc::Rc;
+
+use bb_cluster::{Command, Tree, TreeChange};
+use bb_proto::meta::{Credentials, decode, encode};
+use bb_proto::tree::{TreeAction, TreeReply, TreeRequest, TreeState};
+use bb_proto::{Code, Failure};
+use bb_transport::{Incoming, Peer, Response};
+
+use crate::authorize::effective_credentials;
+use crate::files::FileContext;
+use crate::membership::Membership;
+
+/// Changes the registry of trees. All its state is in the annex, so any node can continue the work
+/// of another.
+pub(crate) struct TreeRegistry {
+    ctx: FileContext,
+    membership: Rc<Membership>,
+}
+
+impl TreeRegistry {
+    pub(crate) const fn new(ctx: FileContext, membership: Rc<Membership>) -> Self {
+        Self { ctx, membership }
+    }
+
+    /// Handles `Kind::Tree`.
+    pub(crate) async fn serve(self, request: &Incoming) -> Result<Response, Failure> {
+        let reply = match self.perform(decode(&request.body)?, &request.peer).await {
+            Err(failure) if failure.kind() == Code::Errno => {
+                TreeReply { errno: failure.errno, refusal: failure.detail, ..TreeReply::default() }
+            }
+            Err(failure) if matches!(failure.kind(), Code::NotLeader | Code::BfsUnavailable) => {
+                return Err(Failure::new(Code::Busy, failure.to_string()));
+            }
+            reply => reply?,
+        };
+        Ok(Response::body(encode(&reply)))
+    }
+
+    async fn perform(&self, request: TreeRequest, peer: &Peer) -> Result<TreeReply, Failure> {
+        let unknown = || Failure::new(Code::Unsupported, "unknown action on a tree");
+        let action = request.action.ok_or_else(unknown)?;
+        let caller = effective_credentials(&self.ctx.shared, request.credentials, peer).await?;
+        let cause = format!("requested by user {} on host {}", caller.uid, peer.host);
+        // Every client lists the trees, which must not load the Raft leader. The barriers keep a
+        // primary's annex current.
+        let shared = &self.ctx.shared;
+        let is_current = shared.lease.is_valid(shared.map().epoch)
+            && shared.map().partitions.iter().any(|entry| entry.primary == shared.node.0);
+        if action != TreeAction::List(()) {
+            self.membership.catch_up().await?;
+        } else if !is_current {
+            return Err(Failure::new(Code::Busy, "this node serves no partition"));
+        }
+        let (annex, mut reply) = (self.ctx.shared.annex(), TreeReply::default());
+        match action {
+            TreeAction::List(()) => reply.trees.extend(annex.trees.iter().map(Tree::info)),
+            TreeAction::Find(path) => {
+                let mut path = roots::normalized(&path)?;
+                // A root that was removed directly cannot be resolved.
+                if annex.trees.iter().all(|tree| tree.path != path) {
+                    path = self.resolve(&caller, &path).await?.0;
+                }
+                reply.trees.extend(annex.tree_of(&path).map(Tree::info));
+                reply.is_root = reply.trees.iter().any(|tree| tree.path == path);
+            }
+            TreeAction::Cache(path) => {
+                reply.trees.push(self.cache(&caller, &path, &cause).await?.info());
+            }
+            TreeAction::Refresh(id) => {
+                if let Some(tree) = annex.tree(id) {
+                    self.check_control(tree, &caller, peer).await?;
+                    self.refresh(tree).await?;
+                }
+            }
+            TreeAction::End(id) => {
+                if let Some(tree) = annex.tree(id) {
+                    self.check_control(tree, &caller, peer).await?;
+                    self.end(id, &cause).await?;
+                }
+            }
+        }
+        Ok(reply)
+    }
+
+    async fn cache(&self, caller: &Credentials, path: &[u8], cause: &str) -> Result<Tree, Failure> {
+        let new = self.new_tree(caller, path).await?;
+        let entered = || self.ctx.shared.annex().trees.iter().find(|t| t.path == new.path).cloned();
+        if let Some(old) =
+            entered().filter(|t| t.fids != new.fids || t.state() == TreeState::Ending)
+        {
+            self.end(old.id, roots::REPLACED).await?;
+        }
+        let start = Command::tree(TreeChange::Start(new.clone())).because(cause);
+        self.membership.change_trees(&start).await?;
+        if let Some(tree) = entered() {
+            self.advance(&tree).await?;
+        }
+        entered().filter(Tree::is_active).ok_or_else(|| {
+            Failure::errno(libc::ECANCELED, "the tree was moved or turned off while it started")
+        })
+    }
+
+    async fn refresh(&self, tree: &Tree) -> Result<(), Failure> {
+        self.forget(tree.id).await?;
+        if self.is_in_place(tree).await? {
+            return Ok(());
+        }
+        let why = format!("{}; run `bbctl tree cached` or `bbctl tree off`", roots::REPLACED);
+        Err(Failure::errno(libc::ESTALE, why))
+    }
+}

@@ -1,0 +1,129 @@
+//! Resolves the root of a tree and its ancestors, and checks who may control the tree.
+
+use bb_cluster::{Tree, path_chain};
+use bb_proto::Failure;
+use bb_proto::meta::{Credentials, PFid};
+use bb_proto::tree::TreeMode;
+use bb_transport::Peer;
+
+use super::TreeRegistry;
+use crate::authorize::is_in_admin_group;
+use crate::bfs::{BfsError, FoundFile, confirmed};
+use crate::files::context::to_failure;
+use crate::files::fid_of;
+
+pub(super) const REPLACED: &str = "the root was moved, removed or replaced";
+
+/// Removes dots and spare slashes. Rejects NUL bytes, with which a client could forge a handle.
+pub(super) fn normalized(path: &[u8]) -> Result<Vec<u8>, Failure> {
+    let names = path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."));
+    let names: Vec<&[u8]> = names.collect();
+    if !path.starts_with(b"/") || path.contains(&0) || names.contains(&&b".."[..]) {
+        let why = "the path must be absolute, without \"..\" or a NUL byte";
+        return Err(Failure::errno(libc::EINVAL, why));
+    }
+    Ok([b"/", &names.join(&b'/')[..]].concat())
+}
+
+const fn is_directory(found: &FoundFile) -> bool {
+    found.attributes.mode & libc::S_IFMT == libc::S_IFDIR
+}
+
+fn fids_of(chain: &[FoundFile]) -> Vec<PFid> {
+    chain.iter().map(|found| fid_of(&found.bfs_handle).into()).collect()
+}
+
+impl TreeRegistry {
+    /// Looks up a directory as the caller. Returns it with its path without symbolic links.
+    pub(super) async fn resolve(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+    ) -> Result<(Vec<u8>, FoundFile), Failure> {
+        let bfs = &*self.ctx.bfs;
+        let found = confirmed(bfs, bfs.lookup(caller, path, false).await).await;
+        let found = found.map_err(|error| to_failure(&error))?;
+        if !is_directory(&found) {
+            return Err(Failure::errno(libc::ENOTDIR, ""));
+        }
+        let real = self.ctx.retry_if_stale(|| bfs.path_of(&found.bfs_handle)).await;
+        let real = real.map_err(|error| to_failure(&error))?.filter(|real| !real.is_empty());
+        Ok((real.unwrap_or_else(|| path.to_vec()), found))
+    }
+
+    /// The directories from "/" to `path`, up to the first that is missing or of another type.
+    async fn chain(&self, path: &[u8]) -> Result<Vec<FoundFile>, Failure> {
+        let (bfs, mut chain) = (&*self.ctx.bfs, Vec::new());
+        for path in path_chain(path) {
+            match confirmed(bfs, bfs.lookup(&Credentials::default(), path, true).await).await {
+                Ok(found) if is_directory(&found) => chain.push(found),
+                Ok(_) | Err(BfsError::Errno(libc::ENOENT | libc::ENOTDIR | libc::EXDEV)) => break,
+                Err(error) => return Err(to_failure(&error)),
+            }
+        }
+        Ok(chain)
+    }
+
+    /// Describes a cached tree at `path`, which the caller must own.
+    pub(super) async fn new_tree(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+    ) -> Result<Tree, Failure> {
+        let (path, root) = self.resolve(caller, &normalized(path)?).await?;
+        if ![0, root.attributes.uid].contains(&caller.uid) {
+            return Err(Failure::errno(
+                libc::EPERM,
+                "only the directory's owner or root may do that",
+            ));
+        }
+        let fids = fids_of(&self.chain(&path).await?);
+        let mode = TreeMode::Cached.into();
+        let tree = Tree { path, fids, mode, uid: caller.uid, ..Tree::default() };
+        if tree.root() != fid_of(&root.bfs_handle) {
+            return Err(Failure::errno(libc::ESTALE, REPLACED));
+        }
+        Ok(tree)
+    }
+
+    /// Whether the tree's path still leads through the registered directories.
+    pub(super) async fn is_in_place(&self, tree: &Tree) -> Result<bool, Failure> {
+        Ok(fids_of(&self.chain(&tree.path).await?) == tree.fids)
+    }
+
+    /// Checks that the caller may refresh or end the tree. An ancestor's owner may, because the
+    /// tree keeps that directory from being moved. Without its root, the tree belongs to the user
+    /// who started it.
+    pub(super) async fn check_control(
+        &self,
+        tree: &Tree,
+        caller: &Credentials,
+        peer: &Peer,
+    ) -> Result<(), Failure> {
+        if caller.uid == 0 || is_in_admin_group(&self.ctx.shared, peer).await? {
+            return Ok(());
+        }
+        let chain = self.chain(&tree.path).await?;
+        if chain.iter().any(|directory| directory.attributes.uid == caller.uid)
+            || (tree.uid == caller.uid && fids_of(&chain) != tree.fids)
+        {
+            return Ok(());
+        }
+        let why = "only an administrator or the owner of this or a higher directory may do that";
+        Err(Failure::errno(libc::EPERM, why))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_normalized_and_cannot_be_anchored() {
+        assert_eq!(normalized(b"//a/./b/").unwrap(), b"/a/b");
+        assert_eq!(normalized(b"/.").unwrap(), b"/");
+        for path in [&b""[..], b"a", b"/a/../b", b"\x000a01/a", b"/a\0"] {
+            assert_eq!(normalized(path).unwrap_err().errno, libc::EINVAL);
+        }
+    }
+}
