@@ -75,6 +75,14 @@ pub enum Command {
     /// A sync or prestage is queued on the servers, and continues after its command has exited and
     /// after a failover. With munge, you see only your own operations, unless you are root.
     Ops(crate::operations::Ops),
+    /// Cache directory trees, such as software environments and training sets.
+    ///
+    /// Servers and clients cache the names, attributes and small files of a cached tree. Changes
+    /// through Burstbay are seen at once. After a direct change on the backing file system, run
+    /// `bbctl tree refresh`. Trees cannot be nested. Renames and hard links cannot cross a tree's
+    /// boundary, and its root and the directories above it cannot be moved or removed.
+    #[command(subcommand)]
+    Tree(crate::cached_trees::TreeCommand),
     /// Show the I/O of batch jobs
     Job(crate::job::Job),
     /// Remove files or directories

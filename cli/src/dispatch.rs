@@ -6,8 +6,8 @@ use crate::arguments::{Bbctl, Command, Cp};
 use crate::copy_plan::{CopyPlan, Operand};
 use crate::session::Session;
 use crate::{
-    FAILED, USAGE, admin, copy, documents, job, list, namespace, operations, report, residency,
-    run, space, statistics, warnings,
+    FAILED, USAGE, admin, cached_trees, copy, documents, job, list, namespace, operations, report,
+    residency, run, space, statistics, warnings,
 };
 
 /// Runs a `bbctl` command.
@@ -30,6 +30,7 @@ pub fn bbctl(arguments: &Bbctl) -> ExitCode {
             with_session(arguments, async |s| statistics::frag_stat(s, what).await)
         }
         Command::Ops(ops) => with_session(arguments, async |s| operations::run(s, ops).await),
+        Command::Tree(what) => with_session(arguments, async |s| cached_trees::run(s, what).await),
         Command::Rm(rm) => with_session(arguments, async |s| namespace::rm(s, rm).await),
         Command::Mkdir(mkdir) => {
             with_session(arguments, async |s| namespace::mkdir(s, mkdir).await)

@@ -7,6 +7,7 @@ pub mod documents;
 pub mod ime;
 pub mod report;
 
+mod cached_trees;
 mod connection;
 mod copy;
 mod copy_file;

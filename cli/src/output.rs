@@ -21,6 +21,10 @@ pub fn client_error(error: &bb_client::Error) -> String {
         bb_client::Error::Errno { errno: libc::EIO, detail } if !detail.is_empty() => {
             format!("{}: {detail}", errno_text(libc::EIO))
         }
+        // The detail names the tree that keeps a directory in place.
+        bb_client::Error::Errno { errno: libc::EBUSY, detail } if !detail.is_empty() => {
+            format!("{}: {}", errno_text(libc::EBUSY), line(detail))
+        }
         // Either the buffer or the backing file system can lack space.
         bb_client::Error::Errno { errno: libc::ENOSPC, detail } if !detail.is_empty() => {
             format!("{}: {detail}", errno_text(libc::ENOSPC))

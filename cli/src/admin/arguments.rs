@@ -203,6 +203,11 @@ pub enum ClusterCommand {
     /// that it missed is prestaged in the background. A change applies to files that are opened
     /// afterwards. With munge, a change needs root or the administrators' group.
     AutoPrestage(super::auto_prestage::AutoPrestageArgs),
+    /// Allow or forbid new cached trees.
+    ///
+    /// `bbctl tree list` shows the existing trees, and an administrator may end any of them with
+    /// `bbctl tree off`. With munge, a change needs root or the administrators' group.
+    Trees(super::trees::Trees),
     /// Deallocate the freed space of all data devices and commit logs now.
     ///
     /// Servers do this by themselves when a device is idle, or when its share of modified blocks

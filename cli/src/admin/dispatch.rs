@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use super::arguments::{AdminCommand, Bbadm, ClusterCommand};
 use super::{
     auto_prestage, availability, data, device, drain, eject, events, flush, join, lost, observe,
-    quota, rebalance, restore_quorum, scrub, settings, status, top, unmap,
+    quota, rebalance, restore_quorum, scrub, settings, status, top, trees, unmap,
 };
 use crate::documents;
 
@@ -81,6 +81,11 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
         AdminCommand::Cluster { command: ClusterCommand::Flush } => observe(connection, flush::run),
         AdminCommand::Cluster { command: ClusterCommand::AutoPrestage(what) } => {
             auto_prestage::run(what, connection)
+        }
+        AdminCommand::Cluster { command: ClusterCommand::Trees(what) } => {
+            observe(connection, async |_, observer, connection| {
+                trees::run(observer, connection, what).await
+            })
         }
         AdminCommand::Cluster { command: ClusterCommand::Unmap(what) } => {
             observe(connection, async |rt, observer, connection| {

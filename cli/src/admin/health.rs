@@ -24,15 +24,20 @@ pub fn health(view: &ClusterView) -> Health<'_> {
 
 /// Fetches the annex from the node with the newest map. It is empty if that node does not reply.
 pub async fn annex(observer: &Observer, view: &ClusterView) -> Annex {
+    try_annex(observer, view).await.unwrap_or_default()
+}
+
+/// Like [`annex`], but returns `None` without a reply.
+pub async fn try_annex(observer: &Observer, view: &ClusterView) -> Option<Annex> {
     let replied = view
         .reports
         .iter()
         .filter_map(|report| Some((report.status.as_ref().ok()?.epoch, &report.address)));
-    let Some((_, address)) = replied.max() else { return Annex::default() };
+    let (_, address) = replied.max()?;
     let request = GetMap { epoch: u64::MAX, deltas: false, annex_epoch: Some(0) };
     let reply: Result<GetMapReply, _> =
         observer.request(address, Kind::GetMap, &request, super::POLL_TIMEOUT).await;
-    reply.ok().and_then(|reply| Annex::decode_annex(&reply.annex).ok()).unwrap_or_default()
+    reply.ok().and_then(|reply| Annex::decode_annex(&reply.annex).ok())
 }
 
 #[cfg(test)]

@@ -31,6 +31,7 @@ pub mod settings;
 mod status;
 mod table;
 pub mod top;
+pub mod trees;
 pub mod unmap;
 
 use std::io::Write;

@@ -6,11 +6,13 @@
 //! | `policy` | the syntax of policy files and directives |
 //! | `sources` | reading those, and finding all mistakes |
 //! | `plan` | the keyword of each file, if names overlap |
+//! | `cache` | starting and releasing cached trees |
 //! | `messages` | the limit on messages about a policy |
 //! | `check` | `--check` without a cluster |
 //! | `resident` | the check at the end of a stage-in |
 
 mod arguments;
+mod cache;
 mod check;
 mod messages;
 mod plan;
@@ -55,7 +57,8 @@ impl Tool for StageIn {
 
     fn run(&self) -> u64 {
         let arguments = [(Keyword::In, &self.names)];
-        self.options.run(Self::NAME, &arguments, |keyword| keyword == Keyword::In)
+        self.options
+            .run(Self::NAME, &arguments, |keyword| matches!(keyword, Keyword::In | Keyword::Cache))
     }
 
     fn found_mistakes(&self) -> bool {
@@ -128,7 +131,17 @@ impl Options {
                 return self.has_mistakes.set(true);
             };
             if let Some(session) = session.filter(|_| !self.check) {
-                self.execute(session, &plan::make(session, &items).await).await;
+                let (trees, items): (Vec<_>, Vec<_>) =
+                    items.into_iter().partition(|item| item.keyword == Keyword::Cache);
+                let plan = plan::make(session, &items).await;
+                self.transfer(session, &plan).await;
+                // The job's output is synced first. A tree must end before its root is discarded.
+                if is_own(Keyword::In) {
+                    cache::start(session, &trees, self.verbose).await;
+                } else {
+                    cache::release(session, &trees, self.verbose).await;
+                }
+                self.discard(session, &plan).await;
             }
         };
         if self.check && !self.wait {
@@ -137,7 +150,7 @@ impl Options {
         with_session(name, &common, async |session| run(Some(session)).await)
     }
 
-    async fn execute(&self, session: &Session, plan: &plan::Plan) {
+    async fn transfer(&self, session: &Session, plan: &plan::Plan) {
         let loaded = RefCell::new(Vec::new());
         stream::iter(&plan.transfers)
             .for_each_concurrent(TRANSFERS_IN_FLIGHT, async |(path, keyword)| {
@@ -153,6 +166,9 @@ impl Options {
             })
             .await;
         resident::warn_if_evicted(session, &loaded.into_inner()).await;
+    }
+
+    async fn discard(&self, session: &Session, plan: &plan::Plan) {
         let depth = |(path, _): &(Vec<u8>, Kind)| ancestors(path).count();
         for level in plan.removals.chunk_by(|a, b| depth(a) == depth(b)) {
             stream::iter(level)
