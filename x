@@ -288,6 +288,7 @@ case $command in
         check_packages "$BUILD_PACKAGES"
         case " $* " in
             *" --profile "* | *" --profile="*) check_inferno ;;
+            *" --metadata "* | *" --calls "*) check_packages fuse3 mount iproute2 python3-numpy strace ;;
         esac
         ;;
     install) check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" ;;

@@ -12,6 +12,15 @@ pub fn unpack(packages: &[&str], directory: &Path) -> Outcome {
     unpack_with(&[], packages, directory)
 }
 
+/// Unpacks `packages` and those of their libraries that are not installed.
+pub fn unpack_with_libraries(packages: &[&str], directory: &Path) -> Outcome {
+    let mut simulate = Command::new("apt-get");
+    let plan = output(simulate.args(["-s", "install", "--no-install-recommends"]).args(packages))?;
+    let missing = plan.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
+    let libraries = missing.filter(|name| name.starts_with("lib"));
+    unpack(&packages.iter().copied().chain(libraries).collect::<Vec<_>>(), directory)
+}
+
 /// Like [`unpack`], for another architecture. It uses package lists of its own, so that the host's
 /// apt and dpkg stay as they are.
 pub fn unpack_foreign(architecture: &str, packages: &[&str], directory: &Path) -> Outcome {

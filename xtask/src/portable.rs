@@ -140,7 +140,11 @@ fn joined(option: &str, path: &Path) -> OsString {
 }
 
 /// Returns the directory `name`, filling it first unless an earlier call completed it.
-fn cached(tools: &Path, name: &str, fill: impl Fn(&Path) -> Outcome) -> Result<PathBuf, String> {
+pub fn cached(
+    tools: &Path,
+    name: &str,
+    fill: impl Fn(&Path) -> Outcome,
+) -> Result<PathBuf, String> {
     let directory = tools.join(name);
     let complete = directory.join("complete");
     if !complete.exists() {

@@ -38,6 +38,7 @@ struct task {
     unsigned shift;   /* read the data of the rank this many positions later */
     unsigned writers; /* ranks that wrote the shared file */
     uint64_t seed;    /* content seed; differs in each round */
+    unsigned shuffle; /* small files: seed of a random order, or 0 */
     bool direct;      /* use O_DIRECT and fdatasync (the disk baseline) */
     bool from_malloc; /* use a buffer that is not page-aligned */
     bool durable;     /* small files: fsync before close */

@@ -8,6 +8,7 @@
 #include <stdlib.h>
 
 static _Atomic uint64_t next;
+static uint64_t *order; /* NULL for ascending numbers */
 static void (*each)(const char *path, char *data, uint64_t number);
 
 static void loop(unsigned thread)
@@ -21,6 +22,8 @@ static void loop(unsigned thread)
         uint64_t number = atomic_fetch_add(&next, 1);
         if (number >= task.ops)
             break;
+        if (order)
+            number = order[number];
         name_of(path, "small", task.rank, number);
         double begin = wall();
         each(path, data, number);
@@ -71,8 +74,21 @@ static void drop(const char *path, char *data, uint64_t number)
     done(1, 0);
 }
 
+static void shuffle(void)
+{
+    unsigned state = task.shuffle * 1000 + task.rank;
+    MUST((order = calloc(task.ops, sizeof *order)));
+    for (uint64_t i = 0; i < task.ops; i++) {
+        uint64_t other = (uint64_t)rand_r(&state) % (i + 1);
+        order[i] = order[other];
+        order[other] = i;
+    }
+}
+
 static void run(void (*what)(const char *, char *, uint64_t))
 {
+    if (task.shuffle)
+        shuffle();
     each = what;
     in_threads(loop);
 }

@@ -186,6 +186,21 @@ impl Cluster {
         self.local.directory().join("mount")
     }
 
+    /// The root of the backing file system.
+    pub fn bfs(&self) -> &Path {
+        self.local.bfs()
+    }
+
+    /// Runs `bbctl`, and returns its output.
+    ///
+    /// # Errors
+    /// The command fails.
+    pub fn bbctl(&self, arguments: &[&str]) -> Result<String, String> {
+        let mut bbctl = self.local.client_command("bbctl");
+        remove_user_settings(&mut bbctl).args(arguments);
+        output(bbctl)
+    }
+
     /// The output of `bbadm cluster status --json`.
     ///
     /// # Errors

@@ -11,6 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::clock;
 use super::cluster::run_checked;
+use super::namespace::loopback_commands;
 use super::workdir::Workdir;
 use crate::process::{ChildGuard, output, tie_to_parent};
 
@@ -57,16 +58,8 @@ impl Gluster {
 
     fn bring_up(&mut self) -> Result<(), String> {
         run_checked("ip", &["netns", "add", &self.namespace])?;
-        self.inside("ip", &["link", "set", "lo", "up"])?;
-        self.inside("ip", &["addr", "add", &format!("{HOST}/32"), "dev", "lo"])?;
-        // Set the congestion control per route. A namespace can change its default only to an
-        // algorithm that unprivileged users may choose.
-        for address in [HOST, "127.0.0.1"] {
-            let route = format!(
-                "route replace table local local {address} dev lo proto kernel scope host src \
-                 {address} congctl cubic"
-            );
-            self.inside("ip", &route.split(' ').collect::<Vec<_>>())?;
+        for line in loopback_commands(HOST) {
+            self.inside("ip", &line.split(' ').collect::<Vec<_>>())?;
         }
         let here = self.folder.display().to_string();
         for name in ["state", "run", "log", "mount", "brick0", "brick1", "brick2"] {

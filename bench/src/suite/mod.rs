@@ -16,6 +16,8 @@ mod histogram;
 mod instructions;
 mod load;
 mod many_files;
+mod metadata;
+mod namespace;
 mod options;
 mod output;
 mod plot;

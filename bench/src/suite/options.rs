@@ -20,6 +20,20 @@ const OTHER_MODES: [&str; 10] = [
     "against",
 ];
 
+/// The options that do not apply to `--metadata` and `--calls`.
+const NOT_FOR_METADATA: [&str; 10] = [
+    "only",
+    "size",
+    "svg",
+    "instructions",
+    "cluster",
+    "rebuild",
+    "engine",
+    "listing",
+    "walk",
+    "profile",
+];
+
 /// Arguments of `bench`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Options {
@@ -86,6 +100,19 @@ pub struct Options {
     #[arg(long, value_name = "FILES", num_args = 0..=1, default_missing_value = "1000000")]
     #[arg(value_parser = clap::value_parser!(u64).range(1000..), conflicts_with_all = OTHER_MODES)]
     pub walk: Option<u64>,
+    /// Measure names and small files instead, on the systems burstbay-2+1, mount-2+1, cached-2+1,
+    /// cephfs-2+1 and moosefs (needs root)
+    #[arg(long, conflicts_with_all = NOT_FOR_METADATA)]
+    pub metadata: bool,
+    /// With --metadata: the directory into which the packages of Ceph and MooseFS were unpacked
+    /// [default: ./x downloads them; otherwise /]
+    #[arg(long, value_name = "DIRECTORY", requires = "metadata")]
+    pub peers: Option<PathBuf>,
+    /// Count BFS system calls and log flushes for an untar and a Python import instead, on
+    /// mount-2+1, cached-2+1 and the bbfs of --against (needs strace and root)
+    #[arg(long, conflicts_with_all = NOT_FOR_METADATA)]
+    #[arg(conflicts_with_all = ["quick", "rounds", "clients", "peers"])]
+    pub calls: bool,
     /// Write a flame graph of this benchmark to the --svg file (needs perf and root)
     #[arg(long, value_name = "BENCHMARK", requires = "svg")]
     #[arg(conflicts_with_all = ["quick", "smoke", "only", "systems", "json", "instructions", "against"])]

@@ -16,7 +16,8 @@ use super::statistic::Samples;
 use super::systems::{self, LIBRARY, OTHER, Posix, REFERENCE};
 use super::workdir::{Workdir, has_no_journal};
 use super::{
-    clock, engine, instructions, many_files, output, plot, rebuild, shard_counts, table, workloads,
+    clock, engine, instructions, many_files, metadata, output, plot, rebuild, shard_counts, table,
+    workloads,
 };
 
 /// Time budget for the rounds of `--quick`.
@@ -43,6 +44,18 @@ pub fn run(options: &Options) -> Result<(), String> {
             return shard_counts::run(&workdir, &programs, &library);
         }
         return instructions::run(options, &workdir, &programs, &library);
+    }
+    if options.calls {
+        return metadata::count_calls(options, &Workdir::create(&directory)?, &programs);
+    }
+    if options.metadata {
+        let library = library(options, &programs)?;
+        return metadata::measure_rates(
+            options,
+            &Workdir::create(&directory)?,
+            &programs,
+            &library,
+        );
     }
     if options.engine {
         return engine::run(options, &Workdir::create(&directory)?, &programs);

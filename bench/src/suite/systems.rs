@@ -70,7 +70,8 @@ fn shape(options: &Options, servers: u64, geometry: Geometry, size: u64) -> Dime
     Dimensions { servers, geometry, user_bytes, log_bytes, slower: NO_SLOWDOWN }
 }
 
-fn posix_shape(options: &Options, size: u64) -> Dimensions {
+/// Returns the dimensions of a cluster for the mount or the preload library.
+pub fn posix_shape(options: &Options, size: u64) -> Dimensions {
     // Four servers take seconds to balance their partitions, and a smoke run times nothing.
     let (servers, data, parity) = if options.smoke { (1, 1, 0) } else { (4, 2, 1) };
     shape(options, servers, Geometry { data, parity }, size)

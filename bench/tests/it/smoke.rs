@@ -261,6 +261,47 @@ fn real_listing_and_walk_count_requests_and_memory() {
     assert!(report["walk"]["ratio"].as_f64() >= Some(1.0), "{report:#}");
 }
 
+/// Runs `--metadata` or `--calls`, and returns the report.
+fn metadata_report(arguments: &[&str]) -> Value {
+    let scratch = Scratch::new();
+    let file = scratch.0.path().join("metadata.json");
+    let output = scratch.bench(arguments).arg("--json").arg(&file).output().expect("bench starts");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(scratch.leftovers(), Vec::<String>::new());
+    serde_json::from_slice(&fs::read(&file).expect("a file")).expect("JSON")
+}
+
+#[test]
+fn real_metadata_benchmark_runs_without_its_peers() {
+    if !can_mount() {
+        return;
+    }
+    let no_peers = Scratch::new();
+    let peers = format!("--peers={}", no_peers.0.path().display());
+    let report =
+        metadata_report(&["--metadata", "--systems=burstbay-2+1,mount-2+1,moosefs", &peers]);
+    for benchmark in ["create", "stat", "remove", "untar", "import-again", "rm-r", "epoch-again"] {
+        assert!(sample_of(&report, benchmark, "mount-2+1")["rate"].as_f64() > Some(0.0));
+    }
+    assert!(report["goals"][0]["median"].as_f64() > Some(0.0), "{report:#}");
+    assert_eq!(report["goals"][9]["verdict"], "not measured");
+    assert!(report["notes"].to_string().contains("moosefs is missing: mfsmaster"), "{report:#}");
+}
+
+#[test]
+#[ignore = "too slow for CI: ./x test --long"]
+fn real_long_calls_of_two_builds_are_counted() {
+    if !can_mount() {
+        return;
+    }
+    let against = format!("--against={}", programs().display());
+    let report = metadata_report(&["--calls", "--systems=mount-2+1", &against]);
+    for counter in ["bfs_calls", "log_flushes"] {
+        assert!(report["counts"]["mount-2+1"]["untar"][counter].as_f64() > Some(0.0), "{report:#}");
+    }
+    assert!(report["goals"][0]["median"].as_f64() > Some(0.0), "{report:#}");
+}
+
 #[test]
 fn real_engine_benchmark_measures_all_goals() {
     let scratch = Scratch::new();

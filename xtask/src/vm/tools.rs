@@ -10,7 +10,7 @@ use std::process::Command;
 use super::at;
 use crate::Outcome;
 use crate::cargo::output;
-use crate::debian::{retry_after_update, unpack};
+use crate::debian::{retry_after_update, unpack, unpack_with_libraries};
 
 /// Debian 12 has this kernel besides 6.1, whose Soft-RoCE driver is three years of fixes older.
 const KERNEL_PACKAGE: &str = "linux-image-6.12-amd64";
@@ -152,15 +152,6 @@ fn unpack_qemu(directory: &Path) -> Outcome {
 
 fn unpack_nfs(directory: &Path) -> Outcome {
     unpack_with_libraries(&["nfs-common", "nfs-kernel-server", "rpcbind"], directory)
-}
-
-/// Unpacks `packages` and those of their libraries that are not installed.
-fn unpack_with_libraries(packages: &[&str], directory: &Path) -> Outcome {
-    let mut simulate = Command::new("apt-get");
-    let plan = output(simulate.args(["-s", "install", "--no-install-recommends"]).args(packages))?;
-    let missing = plan.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
-    let libraries = missing.filter(|name| name.starts_with("lib"));
-    unpack(&packages.iter().copied().chain(libraries).collect::<Vec<_>>(), directory)
 }
 
 fn unpack_kernel(metapackage: &str, directory: &Path) -> Outcome {

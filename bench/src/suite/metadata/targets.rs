@@ -1,0 +1,155 @@
+//! Selects and starts the systems of `--metadata` and `--calls`.
+
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Instant;
+
+use bb_testkit::ServerSpec;
+
+use super::peer::Peer;
+use super::{ceph, moose};
+use crate::suite::cluster::Cluster;
+use crate::suite::goals::OURS;
+use crate::suite::options::Options;
+use crate::suite::systems::{MOUNT, posix_shape};
+use crate::suite::workdir::{Workdir, free_bytes};
+use crate::suite::{clock, output};
+
+/// A cluster like `mount-2+1`, whose working directory is a cached tree.
+pub const CACHED: &str = "cached-2+1";
+/// CephFS.
+pub const CEPH: &str = "cephfs-2+1";
+/// MooseFS.
+pub const MOOSE: &str = "moosefs";
+
+/// A new primary counts every file as open for 60 s, so it caches none and hides removed ones.
+/// Partitions also keep moving for some seconds after the start.
+const GRACE_SECONDS: u64 = 70;
+
+/// A running system.
+pub struct Target {
+    /// The name used in options and reports.
+    pub name: &'static str,
+    /// The working directory, on a mount. All systems have it at the same depth.
+    pub directory: PathBuf,
+    servers: Servers,
+}
+
+enum Servers {
+    Burstbay(Rc<Cluster>),
+    Peer(#[expect(dead_code, reason = "stops its processes on drop")] Peer),
+}
+
+impl Target {
+    /// Returns the cluster, if the load generator uses the C API.
+    pub fn c_api(&self) -> Option<&Cluster> {
+        match &self.servers {
+            Servers::Burstbay(cluster) if self.name == OURS => Some(cluster),
+            _ => None,
+        }
+    }
+
+    /// States what survives a power cut after a close without fsync.
+    pub fn durability(&self) -> &'static str {
+        match self.name {
+            CEPH => "nothing: the client buffers data, and the MDS replies before it journals",
+            MOOSE => "no metadata: the master neither flushes nor replicates its log",
+            _ => "the name, size and data, also if a server is lost",
+        }
+    }
+}
+
+/// Returns those of `known` that `--systems` selects.
+pub fn selected(options: &Options, known: &[&'static str]) -> Result<Vec<&'static str>, String> {
+    if let Some(name) = options.systems.iter().find(|name| !known.contains(&name.as_str())) {
+        return Err(format!("unknown system {name}; choose among {}", known.join(", ")));
+    }
+    Ok(known.iter().copied().filter(|name| options.wants(name)).collect())
+}
+
+/// Starts the systems `names`. `missing` receives each peer that does not start, and the reason.
+pub fn start(
+    options: &Options,
+    workdir: &Workdir,
+    programs: &Path,
+    names: &[&'static str],
+    missing: &mut Vec<(&'static str, String)>,
+) -> Result<Vec<Target>, String> {
+    let mut targets = Vec::new();
+    // A tree changes how its ancestors are looked up, so it has a cluster of its own.
+    for sharing in [&[OURS, MOUNT][..], &[CACHED]] {
+        let sharing: Vec<_> = sharing.iter().copied().filter(|name| names.contains(name)).collect();
+        let Some(first) = sharing.first() else { continue };
+        let cluster = Rc::new(start_cluster(options, workdir, programs, first, &[])?);
+        targets.extend(sharing.into_iter().map(|name| Target {
+            name,
+            directory: cluster.mount_point().join("work"),
+            servers: Servers::Burstbay(Rc::clone(&cluster)),
+        }));
+    }
+    let started = (!targets.is_empty()).then(clock::now);
+    for name in [CEPH, MOOSE].into_iter().filter(|name| names.contains(name)) {
+        output::progress(&format!("bench: {name}: starting"));
+        match start_peer(options, workdir, name) {
+            Ok(target) => targets.push(target),
+            Err(why) => {
+                clock::check()?;
+                output::progress(&format!("bench: {name}: {why}"));
+                missing.push((name, why));
+            }
+        }
+    }
+    started.map_or(Ok(()), |started| await_grace(options, started))?;
+    Ok(targets)
+}
+
+/// Waits for the end of the grace period of servers that ran at `started`.
+pub fn await_grace(options: &Options, started: Instant) -> Result<(), String> {
+    let left = || GRACE_SECONDS.saturating_sub(started.elapsed().as_secs());
+    if options.smoke || left() == 0 {
+        return Ok(());
+    }
+    output::progress(&format!("bench: waiting {} s for the end of the grace period", left()));
+    clock::wait("the grace period", 2 * GRACE_SECONDS, || Ok(left() == 0))
+}
+
+fn start_peer(options: &Options, workdir: &Workdir, name: &'static str) -> Result<Target, String> {
+    let packages = options.peers.as_deref().unwrap_or(Path::new("/"));
+    let mut peer = Peer::new(packages, workdir.folder(name)?)?;
+    let start = if name == CEPH { ceph::start } else { moose::start };
+    start(&mut peer)?;
+    peer.mkdir("mount/work")?;
+    Ok(Target { name, directory: peer.mount_point().join("work"), servers: Servers::Peer(peer) })
+}
+
+/// Starts and mounts a cluster, whose servers run under the command `wrapper`.
+pub fn start_cluster(
+    options: &Options,
+    workdir: &Workdir,
+    programs: &Path,
+    name: &str,
+    wrapper: &[String],
+) -> Result<Cluster, String> {
+    let shape = posix_shape(options, 0);
+    if free_bytes(&workdir.path)?.saturating_sub(options.reserve << 30) < shape.disk_bytes() {
+        return Err(format!(
+            "not enough disk space: {name} needs {} MiB beyond a reserve of {} GiB; use --reserve, \
+             --systems or --directory",
+            shape.disk_bytes() >> 20,
+            options.reserve
+        ));
+    }
+    output::progress(&format!("bench: {name}: formatting and starting {} servers", shape.servers));
+    let wrap = |server| ServerSpec { run_wrapper: wrapper.to_vec(), ..server };
+    let mut cluster = Cluster::start_with(&wrap, workdir, programs, name, shape)?;
+    if name == CACHED {
+        cluster.bbctl(&["tree", "cached", "/work"])?;
+    }
+    cluster.mount()?;
+    Ok(cluster)
+}
+
+/// Lets a system finish the work that it deferred, before the next measurement.
+pub fn settle(options: &Options) {
+    clock::pause(if options.smoke { 0 } else { 1500 });
+}

@@ -1,0 +1,120 @@
+//! The workloads of `--metadata`. The load generator verifies every size and read.
+
+use std::fs;
+
+use super::package::{LIMIT_SECONDS, Package, remove_tree};
+use super::targets::{Target, settle};
+use crate::suite::load::Loader;
+use crate::suite::many_files::at;
+use crate::suite::options::Options;
+
+/// The size of a file in mdtest-hard.
+const SMALL_BYTES: u64 = 3_901;
+/// The size of a training sample.
+const SAMPLE_BYTES: u64 = 100_000;
+/// The imports that follow the first one.
+const IMPORTS: u32 = 3;
+
+/// Names of benchmarks, with their files or imports per second.
+type Rates = Result<Vec<(&'static str, f64)>, String>;
+
+/// Each of these leaves the working directory empty.
+pub const WORKLOADS: [fn(&Run<'_>) -> Rates; 3] = [mdtest, software, epochs];
+
+/// One round on one system.
+pub struct Run<'a> {
+    pub options: &'a Options,
+    pub loader: &'a Loader,
+    pub package: &'a Package,
+    pub target: &'a Target,
+    pub round: u64,
+}
+
+/// The number of files of each client process in `mdtest` and `epochs`.
+pub fn files_per_client(options: &Options) -> u64 {
+    let files: u64 = match (options.smoke, options.quick) {
+        (true, _) => 12,
+        (_, true) => 400,
+        _ => 2_000,
+    };
+    files.div_ceil(options.clients)
+}
+
+fn mdtest(run: &Run<'_>) -> Rates {
+    run.in_directories(|| {
+        let load = |phase, more| run.load(phase, SMALL_BYTES, more);
+        let mut rates = vec![
+            ("create", load("small-create", None)?),
+            ("stat", load("small-stat", None)?),
+            ("remove", load("small-unlink", None)?),
+        ];
+        settle(run.options);
+        rates.push(("create-fsync", load("small-create", Some("durable=1"))?));
+        Ok(rates)
+    })
+}
+
+fn software(run: &Run<'_>) -> Rates {
+    if run.target.c_api().is_some() {
+        return Ok(Vec::new());
+    }
+    let (package, directory) = (run.package, &run.target.directory);
+    let untar = package.untar(directory)?;
+    settle(run.options);
+    let first = package.import(directory)?;
+    let again = (0..IMPORTS).map(|_| package.import(directory)).sum::<Result<f64, _>>()?;
+    let remove = remove_tree(&directory.join(package.name))?;
+    let files = package.files as f64;
+    Ok(vec![
+        ("untar", files / untar),
+        ("import-first", 1.0 / first),
+        ("import-again", f64::from(IMPORTS) / again),
+        ("rm-r", files / remove),
+    ])
+}
+
+fn epochs(run: &Run<'_>) -> Rates {
+    run.in_directories(|| {
+        run.load("small-create", SAMPLE_BYTES, None)?;
+        settle(run.options);
+        let epoch = |order| run.load("small-read", SAMPLE_BYTES, Some(order));
+        Ok(vec![("epoch-first", epoch("shuffle=1")?), ("epoch-again", epoch("shuffle=2")?)])
+    })
+}
+
+impl Run<'_> {
+    /// Gives each client a directory, because the kernel serialises changes within one. `measure`
+    /// must leave all its files in place.
+    fn in_directories(&self, measure: impl FnOnce() -> Rates) -> Rates {
+        let paths =
+            (0..self.options.clients).map(|rank| self.target.directory.join(rank.to_string()));
+        for path in paths.clone() {
+            fs::create_dir(&path).map_err(at(&path))?;
+        }
+        let rates = measure()?;
+        self.load("small-unlink", SMALL_BYTES, None)?;
+        for path in paths {
+            fs::remove_dir(&path).map_err(at(&path))?;
+        }
+        Ok(rates)
+    }
+
+    /// Runs a phase of the load generator, and returns the files per second.
+    fn load(&self, phase: &str, file_bytes: u64, more: Option<&str>) -> Result<f64, String> {
+        let (cluster, files) = (self.target.c_api(), files_per_client(self.options));
+        let mounted = self.target.directory.display().to_string();
+        let directory = cluster.map_or(&mounted, |cluster| &cluster.work);
+        let arguments = |rank| {
+            let mut all = vec![phase.to_owned(), format!("path={directory}/{rank}")];
+            let numbers =
+                [("rank", rank), ("len", file_bytes), ("ops", files), ("seed", self.round)];
+            all.extend(numbers.map(|(key, value)| format!("{key}={value}")));
+            all.extend(more.map(str::to_owned));
+            all
+        };
+        let ranks: Vec<_> = (0..self.options.clients).map(arguments).collect();
+        let configuration = cluster.map(|cluster| cluster.configuration.as_path());
+        let work = self.loader.run(&ranks, configuration, LIMIT_SECONDS, || {})?;
+        Ok(work.ops as f64 / work.seconds)
+    }
+}
