@@ -257,7 +257,9 @@ async fn run_final_test(ctx: &Rc<RunContext>, spec: &RunSpec) {
     } else if spec.scenario == Scenario::SiteGrow && spec.seed % 2 == 1 {
         ctx.log_event(|| "directed test: placement limits the rebalance".to_owned());
         world.machines.iter().for_each(|machine| machine.take_out());
-        if let Err(why) = Box::pin(RebalanceTest::Limited.run(&world.rt)).await {
+        // The test removes a device.
+        let test = Box::pin(RebalanceTest::Limited.run(&world.rt));
+        if let Err(why) = logs::expecting("the device was removed", test).await {
             ctx.violation(why);
         }
     } else if !spec.scenario.is_multi_node() {

@@ -19,6 +19,9 @@ use crate::world::ClientProcess;
 
 /// Time for background work to finish: orphan collection, releases and session expiry.
 const QUIESCE_TIME: Duration = Duration::from_secs(90);
+/// A truncated file keeps its record for up to this much longer than [`QUIESCE_TIME`]: the sweep
+/// must first find it unused, and then find it due. See invariant 16 (metadata budget).
+const SWEEP_DELAY: Duration = Duration::from_secs(25);
 /// An upper bound on the size of a workload file.
 const FILE_BYTES: usize = 4 << 20;
 
@@ -79,13 +82,17 @@ async fn check(ctx: &Rc<RunContext>, process: &Rc<ClientProcess>) -> Result<(), 
         replicas::check_replicas(ctx).await;
     }
     // When a killed client's session expires, its files grow to the data that it has committed.
-    let synced = ctx.world.bfs.files();
+    let (synced, mut is_purged_late) = (ctx.world.bfs.files(), false);
     for (path, id) in &purged {
         let size = process.client.stat(path.as_bytes()).await?.size;
         if synced.get(path.as_bytes()).is_some_and(|bytes| size > bytes.len() as u64) {
             sync_whole(ctx, process, path, *id).await?;
             purge_whole(process, path).await?;
+            is_purged_late = true;
         }
+    }
+    if is_purged_late {
+        ctx.rt().sleep(SWEEP_DELAY).await;
     }
     let kept: Vec<&[u8]> = purged.iter().map(|(path, _)| path.as_bytes()).collect();
     remove_all_but(ctx, process, &kept).await?;

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use bb_proto::PartitionId;
 use bb_runtime::Instant;
 
 use crate::world::{PartialFault, PartialKind, World};
@@ -98,10 +99,23 @@ impl<'a> Membership<'a> {
         let map = self.world.map().unwrap_or_default();
         for fault in self.faults.iter().filter(|fault| fault.kind == PartialKind::SlowLog) {
             let node = self.nodes[&fault.machine];
-            if map.partitions.iter().any(|it| it.replicas().any(|replica| replica == node)) {
+            let mut kept = (0..).zip(&map.partitions);
+            if kept.any(|(id, it)| {
+                it.replicas().any(|replica| replica == node)
+                    && !self.waits_for_fencing(fault.machine, PartitionId(id))
+            }) {
                 return Err(format!("node {node} keeps replicas on its slow log"));
             }
         }
         Ok(())
+    }
+
+    /// Whether the machine is the partition's primary, and has an intent there while another node
+    /// blocks files. A handover must wait for that intent; see invariant 10 (fencing).
+    fn waits_for_fencing(&self, machine: usize, id: PartitionId) -> bool {
+        let Some(node) = self.world.machines[machine].node() else { return false };
+        let process = node.context().shared.process();
+        !self.world.annex().fencing.blockers.is_empty()
+            && node.partitions().any(|it| it.id() == id && it.state().has_intents(process))
     }
 }
