@@ -3,12 +3,12 @@
 use std::io::Write;
 use std::time::Duration;
 
-use bb_client::Observer;
+use bb_client::{ClusterView, Observer};
 use bb_cluster::{Command, TREES_MAX, TreeChange};
 use clap::{Args, ValueEnum};
 use serde_json::json;
 
-use super::{POLL_TIMEOUT, health, settings};
+use super::{POLL_TIMEOUT, health, report_unreachable, settings};
 use crate::connection::Connection;
 use crate::error::CommandError;
 use crate::{FAILED, report};
@@ -36,7 +36,11 @@ pub enum Action {
 
 /// Runs the command. Returns the exit status.
 pub async fn run(observer: &Observer, connection: &Connection, what: &Trees) -> u8 {
-    let (allowed, count) = match apply(observer, what.action).await {
+    let view = observer.poll(POLL_TIMEOUT).await;
+    let Ok(view) = view.inspect_err(|error| report_unreachable(connection, error)) else {
+        return FAILED;
+    };
+    let (allowed, count) = match apply(observer, &view, what.action).await {
         Ok(state) => state,
         Err(error) => {
             let verb = if what.action == Action::Status { "read" } else { "change" };
@@ -54,9 +58,12 @@ pub async fn run(observer: &Observer, connection: &Connection, what: &Trees) -> 
 }
 
 /// Returns whether new trees are allowed afterwards, and the number of trees.
-async fn apply(observer: &Observer, action: Action) -> Result<(bool, usize), CommandError> {
-    let view = observer.poll(POLL_TIMEOUT).await?;
-    let annex = health::try_annex(observer, &view).await;
+async fn apply(
+    observer: &Observer,
+    view: &ClusterView,
+    action: Action,
+) -> Result<(bool, usize), CommandError> {
+    let annex = health::try_annex(observer, view).await;
     let annex = annex.ok_or_else(|| CommandError::new(libc::ETIMEDOUT, "no server replied"))?;
     if action == Action::Status {
         return Ok((!annex.forbids_trees, annex.trees.len()));
