@@ -37,6 +37,17 @@ fn set_quota(cluster: &TestCluster, limit: &str) {
     output_of(command.args(["--server", cluster.address(), "quota", "set", "4242", limit]));
 }
 
+/// Whether this build's tool can start a tree, which an old voter could not apply.
+fn can_start_tree(cluster: &TestCluster) -> bool {
+    fs::create_dir_all(cluster.bfs().join("tree")).expect("mkdir");
+    let mut command = Command::new(bbd().with_file_name("bbctl"));
+    command.args(["--server", cluster.address(), "tree", "cached", "/tree"]);
+    let output = command.output().expect("starts");
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() || errors.contains("must first run this release"), "{errors}");
+    output.status.success()
+}
+
 /// Runs the program that calls every function of the C API.
 fn use_library(library: &Programs, round: usize) {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../compat/c3f7d93");
@@ -117,6 +128,7 @@ fn upgrade_servers(
     under_load(cluster, &mut random(), |cluster, _, writes| {
         for index in 0..cluster.servers.len() {
             assert!(!are_older || !has_new_format(cluster), "an old server is still running");
+            assert!(!are_older || !can_start_tree(cluster), "an old server is still running");
             set_quota(cluster, &format!("{}TB", index + 1));
             cluster.stop(index);
             cluster.start(index);
@@ -126,6 +138,7 @@ fn upgrade_servers(
             assert_eq!(program, bbd().canonicalize().expect("exists"));
             if index + 1 == cluster.servers.len() {
                 clock::wait("the new format", 120, || Ok(has_new_format(cluster))).expect("is on");
+                assert!(can_start_tree(cluster));
             }
             let before = writes.count();
             after_each(cluster, index);

@@ -42,6 +42,7 @@ fn fixtures_are_unchanged() {
         "../format-7",
         "../format-8",
         "../format-9",
+        "../format-10",
     ]
     .map(fixture)
     {

@@ -148,6 +148,19 @@ fn real_cluster_state_of_format_9_is_read_written_and_synced() {
     });
 }
 
+#[test]
+fn real_cluster_state_of_format_10_is_read_written_and_synced() {
+    check_state(&fixture("../format-10"), |cluster, bfs| {
+        start_all(cluster, bfs);
+        let client = cluster.client(60);
+        assert_eq!(client.rmdir(b"/tree").expect_err("is a root").errno(), libc::EBUSY);
+        let refused = cluster.bbctl(&["tree", "cached", "/directory"]);
+        assert!(String::from_utf8_lossy(&refused.stderr).contains("forbidden"), "{refused:?}");
+        cluster.bbctl_ok(&["tree", "off", "/tree"]);
+        client.rmdir(b"/tree").expect("is a plain directory");
+    });
+}
+
 fn stat(cluster: &TestCluster, path: &str) -> Value {
     serde_json::from_str(&cluster.bbctl_ok(&["--json", "stat", path])).expect("JSON")
 }

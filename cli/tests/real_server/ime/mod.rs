@@ -9,6 +9,7 @@ mod mounts;
 mod residency;
 mod server;
 mod staging;
+mod trees;
 mod users;
 
 use std::cell::Cell;
@@ -208,6 +209,18 @@ fn ime_commands_follow_the_guide_without_a_mount() {
     mistakes::without_a_mount(&site);
     if is_root() {
         general::lsfiles_checks_rights(&site);
+    } else {
+        not_run("acting as another user needs root");
+    }
+}
+
+#[test]
+fn real_commands_and_policies_start_and_end_trees() {
+    let site = Site::new(ClusterSpec { partitions: Some(2), ..single(256) }, false);
+    trees::commands(&site);
+    trees::staging(&site);
+    if is_root() {
+        trees::rights(&site);
     } else {
         not_run("acting as another user needs root");
     }
