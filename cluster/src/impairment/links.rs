@@ -65,7 +65,13 @@ impl Round<'_> {
             });
             match (self.is_excluded(node), is_needed) {
                 (true, true) => self.clear(node),
-                (false, false) if is_cut_off && !is_rejoining => self.exclude(node),
+                (false, false)
+                    if is_cut_off
+                        && !is_rejoining
+                        && self.make_room(node, ImpairmentCause::Link) =>
+                {
+                    self.exclude(node)
+                }
                 _ => {}
             }
         }

@@ -166,19 +166,29 @@ impl Round<'_> {
             .collect()
     }
 
+    /// Like [`Self::failed_nodes`], plus the nodes that have not reported to this leader yet. An
+    /// election often follows a failure, which must keep its place among the K.
+    fn possibly_failed_nodes(&self, except: u32) -> BTreeSet<u32> {
+        let active = self.map.nodes.iter().filter(|node| node.is_active() && node.id != except);
+        let unheard = active.filter(|node| self.input.reports.reported_at(node.id).is_none());
+        unheard.map(|node| node.id).chain(self.failed_nodes(except)).collect()
+    }
+
     /// Whether `node` may be impaired. A slow log blocks no client, so it yields to other causes.
+    /// An exclusion that has not taken effect yields to a node that is down already.
     fn make_room(&mut self, node: u32, cause: ImpairmentCause) -> bool {
-        let failed = self.failed_nodes(node);
+        let failed = self.possibly_failed_nodes(node);
         let others: Vec<&Impairment> = self
             .all
             .iter()
             .filter(|one| one.cleared == 0 && one.node != node && !failed.contains(&one.node))
             .collect();
         let used = failed.len() + others.len();
-        let slow = others.iter().find(|one| one.cause() == ImpairmentCause::SlowLog);
-        match slow.map(|one| one.node) {
-            Some(slow) if used == self.tolerated() && cause != ImpairmentCause::SlowLog => {
-                self.clear(slow);
+        let with = |cause| others.iter().find(|one| one.cause() == cause).map(|one| one.node);
+        let pending = with(ImpairmentCause::Link).filter(|_| !self.map.is_active(node));
+        match with(ImpairmentCause::SlowLog).or(pending) {
+            Some(other) if used == self.tolerated() && cause != ImpairmentCause::SlowLog => {
+                self.clear(other);
                 true
             }
             _ => used < self.tolerated(),
@@ -191,7 +201,7 @@ impl Round<'_> {
 
     fn mark_down(&mut self, node: u32) {
         if may_mark_down(self.state, NodeId(node), self.input.view)
-            && self.failed_nodes(node).len() < self.tolerated()
+            && self.possibly_failed_nodes(node).len() < self.tolerated()
             && !self.input.view.going_down.contains(&NodeId(node))
         {
             self.decision.mark_down.get_or_insert(NodeId(node));

@@ -14,6 +14,7 @@ struct Leader {
     node: u32,
     reports: Reports,
     second: u64,
+    elected_at: Duration,
     /// The reporter and the peer of each link whose probes fail.
     broken: Vec<(u32, u32)>,
     dead: Option<u32>,
@@ -44,17 +45,17 @@ impl Leader {
         self.reports.record(&self.state.map, node, 1, observations, now);
     }
 
-    fn round(&mut self) {
+    fn decide(&mut self) -> ImpairmentDecision {
         self.second += 1;
         self.state.tick.0 += 1;
         let (now, dead) = (Duration::from_secs(self.second), self.dead);
         let running = (1..self.state.map.next_node).filter(|node| dead != Some(*node));
-        running.clone().for_each(|node| self.report(node, now));
+        running.for_each(|node| self.report(node, now));
         self.reports.record_diagnoses(&self.diagnoses, now);
         let view = LivenessView {
             now,
             leader: NodeId(self.node),
-            elected_at: Duration::ZERO,
+            elected_at: self.elected_at,
             suspicions: &[],
             leases: &BTreeMap::new(),
             going_down: &BTreeSet::new(),
@@ -65,7 +66,25 @@ impl Leader {
             diagnoses: &self.diagnoses,
             unix_ms: 0,
         };
-        let decision = decide_impairments(&self.state, input);
+        decide_impairments(&self.state, input)
+    }
+
+    fn mark_down(&mut self, node: u32) {
+        let down = Command::in_term(Change::Down(name(&self.state, node)), 1);
+        let events = down.describe(&self.state, 0);
+        assert_eq!(self.state.execute(1, &down.with_events(events)).rejection, "");
+    }
+
+    /// Returns the proposal of the next round, in which only `node` has a faulty mount.
+    fn propose(&mut self, node: u32) -> Command {
+        self.diagnoses.clear();
+        self.diagnose(node, ImpairmentCause::BackingFs, Verdict::Faulty(String::new()));
+        Command::annex(AnnexChange::Impairments(self.decide().change.expect("a change")))
+    }
+
+    fn round(&mut self) {
+        let (decision, dead) = (self.decide(), self.dead);
+        let running = (1..self.state.map.next_node).filter(|node| dead != Some(*node));
         let mut commands =
             Vec::from_iter(decision.change.map(AnnexChange::Impairments).map(Command::annex));
         let down = decision.mark_down.map(|node| Change::Down(name(&self.state, node.0)));
@@ -194,4 +213,46 @@ fn slow_log_yields_to_a_hung_mount_and_is_cleared_only_by_evidence() {
     leader.diagnose(1, ImpairmentCause::SlowLog, Verdict::Stalled(String::new()));
     leader.after(1);
     assert!(!leader.state.map.is_active(1));
+}
+
+#[test]
+fn proposal_is_rejected_if_another_node_took_its_place_meanwhile() {
+    let mut leader = Leader::of(5, 1);
+    let (first, second) = (leader.propose(4), leader.propose(5));
+    assert_eq!(leader.state.execute(1, &first).rejection, "");
+    assert_ne!(leader.state.execute(1, &second).rejection, "");
+
+    let mut leader = Leader::of(5, 1);
+    let late = leader.propose(4);
+    leader.mark_down(5);
+    assert_ne!(leader.state.execute(1, &late).rejection, "");
+}
+
+#[test]
+fn new_leader_counts_its_dead_predecessor_against_k() {
+    let mut leader = Leader::of(6, 1);
+    leader.after(10);
+    (leader.node, leader.dead) = (2, Some(1));
+    (leader.reports, leader.elected_at) = (Reports::default(), Duration::from_secs(10));
+    leader.broken = vec![(4, 5), (6, 5)];
+    assert!(leader.after(10).is_empty());
+    leader.dead = None;
+    assert_eq!(leader.after(2), [5]);
+}
+
+#[test]
+fn down_node_is_not_excluded_beside_k_impaired_ones() {
+    let mut leader = Leader { broken: vec![(5, 4)], ..Leader::of(7, 1) };
+    leader.diagnose(7, ImpairmentCause::BackingFs, Verdict::Faulty(String::new()));
+    assert_eq!(leader.after(10), [7]);
+    leader.mark_down(5);
+    assert_eq!(leader.after(2), [7]);
+}
+
+#[test]
+fn pending_exclusion_yields_to_a_node_that_is_down() {
+    let mut leader = Leader { broken: vec![(5, 4), (7, 6)], ..Leader::of(7, 1) };
+    assert!((0..10).any(|_| leader.after(1) == [7]) && leader.state.map.is_active(7));
+    leader.mark_down(5);
+    assert_eq!(leader.after(10), [5]);
 }
