@@ -11,7 +11,7 @@ pub struct LocalHealth {
     /// For how many seconds every probe of the backing mount has succeeded.
     #[prost(uint32, tag = "1")]
     pub mount_working_s: u32,
-    /// For how many seconds no probe has succeeded.
+    /// For how many seconds no probe has succeeded, or hung calls have blocked a thread pool.
     #[prost(uint32, tag = "2")]
     pub mount_failing_s: u32,
     /// The probes get no reply, as opposed to an error.

@@ -124,6 +124,14 @@ impl ThreadPool {
         }
     }
 
+    /// If calls wait because all threads are occupied, returns the time since a thread last took a
+    /// call. It stays short in a pool that is merely busy, however long the queue is.
+    pub fn blocked_for(&self) -> Option<Duration> {
+        let state = self.handle.shared.lock();
+        let is_full = !state.queue.is_empty() && state.running.len() == state.threads;
+        state.running.values().max().filter(|_| is_full).map(|start| clock::now() - *start)
+    }
+
     /// Returns the pool's current activity.
     pub fn stats(&self) -> ThreadPoolStats {
         let state = self.handle.shared.lock();
@@ -238,6 +246,25 @@ mod tests {
         });
         assert_eq!((pool.stats().completed, pool.stats().running), (101, 0));
         assert!(pool.stats().worked > Duration::ZERO, "the hung one took some time");
+    }
+
+    #[test]
+    fn pool_is_blocked_only_since_its_last_progress_and_while_calls_wait() {
+        let pool = ThreadPool::new("test", 2, 10);
+        let hang = || {
+            let ((release, released), (start, started)) = (mpsc::channel::<()>(), mpsc::channel());
+            drop(pool.run(move || start.send(()).is_ok() && released.recv().is_ok()));
+            (release, started)
+        };
+        let [first, second] = [(); 2].map(|()| hang());
+        assert_eq!((first.1.recv(), second.1.recv()), (Ok(()), Ok(())));
+        assert_eq!(pool.blocked_for(), None);
+        let (third, _fourth) = (hang(), hang());
+        assert!(pool.blocked_for().is_some());
+        let progress = clock::now();
+        drop(second);
+        third.1.recv().unwrap();
+        assert!(pool.blocked_for().unwrap() <= clock::now() - progress);
     }
 
     #[test]

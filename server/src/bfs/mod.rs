@@ -108,6 +108,8 @@ pub struct BfsCalls {
     pub in_flight: u64,
     /// The age of the oldest running call, or zero.
     pub oldest: Duration,
+    /// For how long no thread of a pool has become free, if calls wait for one. Otherwise zero.
+    pub blocked: Duration,
 }
 
 /// A page of a directory.

@@ -47,7 +47,11 @@ impl Shard {
     pub(crate) async fn figures(&self, request: StatusRequest) -> Figures {
         let probe = self.bfs_probe.problem(&self.ctx.rt, || self.ctx.bfs.check());
         let shards = self.links.call_all(async move |shard| shard.own_figures(request).await);
-        let (bfs_problem, shards) = join(probe, shards).await;
+        let (mut bfs_problem, shards) = join(probe, shards).await;
+        if bfs_problem.is_empty() {
+            // The probe passes through only one of the pools.
+            bfs_problem = self.mount_monitor.problem().unwrap_or_default();
+        }
         let (mut all, mut statuses) = (Figures::default(), Vec::new());
         for Figures { status, requests, log, devices, block_tables } in shards {
             all.block_tables.bytes_max = block_tables.bytes_max;

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bb_proto::meta::BfsHandle;
+use bb_runtime::Instant;
 use bb_runtime::sync::Notify;
 use bb_server::bfs::BfsError;
 
@@ -16,6 +17,7 @@ pub(super) struct Host {
     hangs: Cell<bool>,
     hangs_writes: Cell<bool>,
     fails: Cell<bool>,
+    pub(super) pool_blocked_at: Cell<Option<Instant>>,
     /// Each blocked call holds a reference.
     hung_calls: Rc<()>,
     caches_writes: Cell<bool>,
@@ -26,6 +28,18 @@ pub(super) struct Host {
 }
 
 impl Host {
+    /// Waits while the thread pool is blocked. Fails if the host loses power meanwhile.
+    pub(super) async fn take_thread(&self) -> Result<(), BfsError> {
+        let boots = self.boots.get();
+        while self.pool_blocked_at.get().is_some() {
+            self.changed.notified().await;
+            if self.boots.get() != boots {
+                return Err(BfsError::Errno(libc::EIO));
+            }
+        }
+        Ok(())
+    }
+
     /// Waits while calls of this kind hang. Fails if the host loses power meanwhile.
     pub(super) async fn pass(&self, kind: CallKind) -> Result<(), BfsError> {
         let boots = self.boots.get();
@@ -98,6 +112,13 @@ impl SimBfs {
     pub fn hang_writes(&self, host: usize, hangs: bool) {
         let host = self.shared.host(host);
         host.hangs_writes.set(hangs);
+        host.changed.notify_all();
+    }
+
+    /// Like [`Self::hang_mount`], but probes work, as if hung calls occupied all other threads.
+    pub fn block_pool(&self, host: usize, is_blocked: bool) {
+        let host = self.shared.host(host);
+        host.pool_blocked_at.set(is_blocked.then(|| self.shared.rt.now()));
         host.changed.notify_all();
     }
 

@@ -521,7 +521,10 @@ impl SimProcess {
         process_state.calls_begun.set(number + 1);
         process_state.calls.borrow_mut().insert(number, began);
         drop(self.shared.rt.spawn(async move {
-            let result = shared.execute(&process_state, kind, call, lose).await;
+            let result = match shared.host(process_state.host).take_thread().await {
+                Ok(()) => shared.execute(&process_state, kind, call, lose).await,
+                Err(error) => Err(error),
+            };
             process_state.calls.borrow_mut().remove(&number);
             process_state.took.update(|took| took + shared.rt.now().since(began));
             process_state.call_ended.notify_all();
@@ -640,6 +643,7 @@ impl Bfs for SimProcess {
             took_us: u64::try_from(state.took.get().as_micros()).unwrap_or(u64::MAX),
             in_flight: calls.len() as u64,
             oldest: calls.values().next().map_or(Duration::ZERO, |began| now.since(*began)),
+            blocked: self.host().pool_blocked_at.get().map_or(Duration::ZERO, |at| now.since(at)),
         }
     }
 

@@ -382,6 +382,7 @@ impl Bfs for PosixBfs {
             took_us: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
             in_flight: of.iter().map(|pool| (pool.running + pool.queued) as u64).sum(),
             oldest: of[0].oldest_running.max(of[1].oldest_running).unwrap_or_default(),
+            blocked: self.names.blocked_for().max(self.data.blocked_for()).unwrap_or_default(),
         }
     }
 

@@ -193,6 +193,41 @@ fn work_leaves_a_hung_or_failing_mount_and_returns() {
 }
 
 #[test]
+fn work_leaves_a_blocked_pool_although_the_probes_succeed() {
+    with_faulty(Role::Leader, 2, false, async |cluster| {
+        let (bfs, host) = (&cluster.world.bfs, cluster.faulty.number());
+        bfs.block_pool(host, true);
+        cluster.expect_relief(BackingFs).await;
+        cluster.expect_service().await;
+        assert!(!cluster.within(40, || cluster.has_replicas()).await);
+        bfs.block_pool(host, false);
+        cluster.expect_return().await;
+    });
+}
+
+#[test]
+fn pool_that_is_slow_or_blocked_everywhere_moves_nothing() {
+    with_faulty(Role::Voter, 2, false, async |cluster| {
+        // Each call stands for a thread that has become free, and is occupied again at once.
+        let block =
+            |nth: usize| cluster.world.bfs.block_pool((cluster.faulty.number() + nth) % 4, true);
+        for _ in 0..3 {
+            block(0);
+            cluster.expect_no_change(15).await;
+        }
+        (0..4).for_each(block);
+        for nth in 0..8 {
+            block(nth);
+            cluster.expect_no_change(7).await;
+        }
+        cluster.expect_no_change(LIMIT_S).await;
+        (0..4).for_each(|host| cluster.world.bfs.block_pool(host, false));
+        cluster.expect_no_change(10).await;
+        cluster.expect_service().await;
+    });
+}
+
+#[test]
 fn mount_that_hangs_everywhere_takes_no_node_down() {
     with_faulty(Role::Leader, 2, false, async |cluster| {
         let set =
