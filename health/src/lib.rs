@@ -7,6 +7,7 @@ pub mod fencing;
 pub mod impairments;
 pub mod pins;
 mod problem;
+pub mod rails;
 pub mod rates;
 pub mod rebalance;
 mod rebuild;

@@ -29,6 +29,7 @@ pub fn warnings(health: &Health<'_>) -> Vec<Warning> {
         drain_blocked(health),
         super::engine::warning(health),
         no_authentication(health),
+        super::rails::warning(health),
         super::connections::fallback_warning(health),
         super::connections::limit_warning(health),
     ];

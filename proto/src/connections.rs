@@ -42,4 +42,8 @@ pub struct ConnectionStatus {
     /// The host that sent it.
     #[prost(string, tag = "12")]
     pub fallback_host: String,
+    /// The addresses of other servers' rails that this server cannot reach, and of its own rails
+    /// whose interface is down.
+    #[prost(string, repeated, tag = "13")]
+    pub down_rails: Vec<String>,
 }

@@ -117,6 +117,8 @@ struct State {
     idle_closed: u64,
     fallback_bytes: u64,
     last_fallback: Option<(Instant, Arc<str>)>,
+    /// The address of each rail that was found down, and when that finding expires.
+    down_rails: BTreeMap<String, Instant>,
 }
 
 /// The connections of clients to one server process.
@@ -235,6 +237,11 @@ impl ConnectionTable {
         self.lock().idle_closed += 1;
     }
 
+    /// Lists the rail at `address` as down in the status, until the given time.
+    pub fn note_down_rail(&self, address: &str, until: Instant) {
+        self.lock().down_rails.insert(address.to_owned(), until);
+    }
+
     /// The current figures.
     pub fn status(&self, now: Instant) -> ConnectionStatus {
         let mut state = self.lock();
@@ -253,6 +260,8 @@ impl ConnectionTable {
         status.evicted = state.groups.iter().map(|members| members.evicted).sum();
         status.idle_closed = state.idle_closed;
         status.full_age_s = state.full_at.map(|at| now.since(at).as_secs());
+        state.down_rails.retain(|_, until| now < *until);
+        status.down_rails = state.down_rails.keys().cloned().collect();
         status.fallback_bytes = state.fallback_bytes;
         if let Some((at, host)) = &state.last_fallback {
             status.fallback_age_s = Some(now.since(*at).as_secs());

@@ -27,7 +27,11 @@ pub(super) async fn run(
     let Some(view) = first_view(rt, observer, connection).await else { return FAILED };
     let mut health = super::health::health(&view);
     health.add_annex(super::health::annex(observer, &view).await);
-    let causes = health.impairment_messages();
+    if view.map.nodes.iter().any(|node| !node.rails.is_empty()) {
+        health.connections = observer.connections(&view, super::POLL_TIMEOUT).await;
+    }
+    let mut causes = health.impairment_messages();
+    causes.extend(bb_health::rails::warning(&health).map(|warning| warning.message));
     let lines: String = causes.iter().flat_map(|cause| ["\n! ", cause.as_str()]).collect();
     if bb_health::pins::are_wanted(&health) {
         health.pinned = observer.pinned_space(&view, super::POLL_TIMEOUT).await;

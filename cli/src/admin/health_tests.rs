@@ -435,3 +435,26 @@ fn exhausted_space_is_a_warning_and_not_a_problem() {
     };
     assert_eq!(kinds(&log_and_metadata), r#""metadata_full" [2] "log_full" [3]"#);
 }
+
+#[test]
+fn lost_rail_is_a_warning_about_the_end_with_more_evidence() {
+    let mut view = view();
+    for node in &mut view.map.nodes {
+        node.rails =
+            vec![bb_proto::Rail { address: format!("r{}", node.id), ..Default::default() }];
+    }
+    let named = |view: &ClusterView, reports: &[(u32, &str)]| {
+        let mut health = health(view);
+        for &(node, rail) in reports {
+            health.connections.entry(node).or_default().down_rails.push(rail.to_owned());
+        }
+        let mut warnings = bb_health::warnings(&health).into_iter();
+        warnings.find(|warning| warning.kind == "rail_down").map(|warning| warning.nodes)
+    };
+    assert_eq!(named(&view, &[(1, "removed")]), None);
+    assert_eq!(named(&view, &[(1, "r3"), (2, "r3"), (3, "r1"), (3, "r2")]), Some(vec![3]));
+    assert_eq!(named(&view, &[(3, "r3"), (3, "r1")]), Some(vec![3]));
+    assert_eq!(named(&view, &[(1, "r3"), (3, "r1")]), Some(vec![1, 3]));
+    fail_over(&mut view, 3);
+    assert_eq!(named(&view, &[(1, "r3")]), None);
+}

@@ -256,6 +256,12 @@ fn real_failed_network_device_ejects_a_node_only_on_request() {
     let model = fill(&cluster);
     ip(3, "link set rail1 down");
     wait_for_log(&cluster, 2, "a network device has failed");
+    let lost = "10.78.0.3:7400 of node 3 (its interface is down)";
+    cluster.wait("the warning", 60, |status| status["warnings"].to_string().contains(lost));
+    cluster.wait("the cause", 60, |_| {
+        let health = cluster.client_command("bbadm").arg("health").output().expect("starts");
+        String::from_utf8_lossy(&health.stdout).contains(lost)
+    });
     ip(4, "link set rail1 down");
     expect_ejected_exit(&mut cluster, 3);
     expect(&cluster, "eject 4 --wait", 0, "already ejected");

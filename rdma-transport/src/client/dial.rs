@@ -234,7 +234,7 @@ impl Inner {
         }
     }
 
-    async fn carries_large(&self, conn: &Rc<Conn>, lane: Lane) -> bool {
+    pub(super) async fn carries_large(&self, conn: &Rc<Conn>, lane: Lane) -> bool {
         let ping = conn.ping(lane, LARGE_PING_BYTES);
         self.rt.timeout(self.config.connect_limit, ping).await.unwrap_or(false)
     }

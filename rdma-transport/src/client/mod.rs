@@ -1,6 +1,7 @@
 //! The calling side. It connects to peers on demand and reconnects when a connection is lost.
 
 mod dial;
+mod down_rails;
 mod failover;
 mod outages;
 mod probe;

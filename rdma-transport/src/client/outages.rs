@@ -33,6 +33,10 @@ impl Outages {
         }
     }
 
+    pub(super) fn current(&self) -> Vec<Route> {
+        self.down.borrow().clone()
+    }
+
     pub(super) fn ended(&self, route: &Route) {
         if self.down.borrow_mut().extract_if(.., |down| down == route).count() > 0 {
             tracing::info!(target: LOG_TARGET, "rail is up again: {route}");

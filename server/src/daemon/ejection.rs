@@ -1,12 +1,14 @@
 //! IME's environment variables for ejection, and the watch on the server's network interfaces.
 
-use std::net::{IpAddr, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bb_proto::NodeId;
 use bb_proto::eject::Eject;
 use bb_runtime::{Rt, ThreadPool};
+use bb_transport::ConnectionTable;
 use bb_transport::rails::{LinkState, link_states};
 
 use super::DaemonError;
@@ -23,6 +25,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHECKS_BEFORE_EJECTION: u32 = 3;
 /// Checks between two requests for an ejection that the leader refuses.
 const CHECKS_PER_REQUEST: u32 = 30;
+/// The status lists a rail as down for this long after a failed check.
+const FINDING_VALIDITY: Duration = Duration::from_secs(5);
 /// How long to wait for the leader before the links are checked again.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -69,6 +73,10 @@ struct Link {
 }
 
 impl Link {
+    fn takes_down(&self, rail: &str) -> bool {
+        self.failed_checks > 0 && rail.parse::<SocketAddr>().is_ok_and(|at| at.ip() == self.address)
+    }
+
     /// An interface that was removed, or that has lost the address, counts as down.
     fn update(&mut self, states: &[LinkState]) {
         let is_up = states.iter().any(|state| state.address == self.address && state.is_up);
@@ -90,9 +98,11 @@ pub(super) fn watch_links(
     settings: EjectionSettings,
     membership: Rc<Membership>,
     node: NodeId,
+    table: Arc<ConnectionTable>,
 ) {
-    let rails = config.rails.iter().map(|rail| rail.address.clone());
-    let endpoints: Vec<String> = rails.chain([config.node.listen.clone()]).collect();
+    let rails: Vec<String> = config.rails.iter().map(|rail| rail.address.clone()).collect();
+    let endpoints: Vec<String> =
+        rails.iter().cloned().chain([config.node.listen.clone()]).collect();
     let clock = rt.clone();
     rt.spawn(async move {
         // The kernel can block the query for seconds while a driver resets its device.
@@ -103,6 +113,10 @@ pub(super) fn watch_links(
             clock.sleep(CHECK_INTERVAL).await;
             let Ok(Ok(states)) = thread.run(link_states).await else { continue };
             links.iter_mut().for_each(|link| link.update(&states));
+            // No other server would notice the loss of a rail that only clients use.
+            for rail in rails.iter().filter(|rail| links.iter().any(|link| link.takes_down(rail))) {
+                table.note_down_rail(rail, clock.now() + FINDING_VALIDITY);
+            }
             checks_until_request = checks_until_request.saturating_sub(1);
             let has_failed = links.iter().any(|link| link.failed_checks >= CHECKS_BEFORE_EJECTION);
             if settings.ejects_on_link_failure && has_failed && checks_until_request == 0 {

@@ -167,6 +167,7 @@ impl Reactor {
         let mut settings = ClientConfig::new(identity, pool.clone());
         settings.connect_limit = config.network.connect_timeout;
         let caller = Client::new(&self.rt, self.network.clone(), settings);
+        caller.report_down_rails(self.process.connections.clone());
         let resources = NodeResources {
             address: Address::from(config.node.listen.as_str()),
             rails: config.rails.clone(),

@@ -185,7 +185,7 @@ async fn serve(
     );
     rt.spawn(crate::log_limit::report_periodically(rt.clone()));
     let membership = node.membership().clone();
-    watch_links(rt, config, ejection, membership.clone(), shared.node);
+    watch_links(rt, config, ejection, membership.clone(), shared.node, process.connections.clone());
     let fence = config.fence.as_ref().map(|fence| fence_command(rt, fence));
     rt.spawn(membership.clone().fence_down_nodes(node.context().bfs.clone(), fence));
     let starting = manager.clone();

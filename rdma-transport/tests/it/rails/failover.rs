@@ -3,8 +3,8 @@
 use bb_proto::RailProtocol::{Tcp, Verbs};
 use bb_proto::ServiceClass::{self, Client as BULK, Control as CONTROL, Replication as METADATA};
 use bb_proto::observations::LinkFault;
-use bb_transport::Caller;
 use bb_transport::sim::PathFault;
+use bb_transport::{Caller, ConnectionLimits, ConnectionTable};
 use futures_util::future::join_all;
 
 use super::fixture::{Fixture, MAIN, ms, run, verbs};
@@ -223,4 +223,30 @@ fn a_long_request_makes_its_peer_unresponsive_only_if_pings_are_lost_too() {
         };
         assert!(futures_util::future::join(call, sample).await.0.is_err());
     });
+}
+
+#[test]
+fn a_rail_is_reported_while_it_is_down_and_its_server_replies() {
+    for (protocol, heals) in [(Verbs, true), (Tcp, true), (Tcp, false)] {
+        run(&[rail("a", protocol), rail("b", protocol)], async |f| {
+            let table = ConnectionTable::new(ConnectionLimits::default(), &[]);
+            f.client.report_down_rails(table.clone());
+            let after = async |seconds: u64| {
+                f.rt.sleep(ms(1000 * seconds)).await;
+                table.status(f.rt.now()).down_rails
+            };
+            f.spread(CONTROL, 2).await;
+            assert!(after(10).await.is_empty());
+            f.set_failed("a", true);
+            f.time_to_success(CONTROL, ms(1000)).await;
+            after(10).await;
+            for _ in 0..60 {
+                assert_eq!(after(1).await, ["a"]);
+            }
+            for address in ["a", "b", MAIN] {
+                f.set_failed(address, !heals);
+            }
+            assert!(after(20).await.is_empty());
+        });
+    }
 }
