@@ -38,7 +38,7 @@ pub fn pull_device(cluster: &TestCluster, victim: usize, random: &mut fastrand::
 }
 
 /// The status of the newest node at `address`, or null.
-fn node<'a>(status: &'a Value, address: &str) -> &'a Value {
+pub fn node<'a>(status: &'a Value, address: &str) -> &'a Value {
     let nodes = status["nodes"].as_array().into_iter().flatten();
     nodes.rev().find(|node| node["address"] == address).unwrap_or(&Value::Null)
 }

@@ -8,7 +8,7 @@ use bb_testkit::{Thresholds, clock};
 
 use crate::destructive_faults::{pull_device, wipe};
 use crate::load::{Model, Pace, WriteTimes, check, check_backing, pin_half, under_paced_load};
-use crate::mount_load::{create, with_mounts};
+use crate::mount_load::{create, unshare_descriptors, with_mounts};
 use crate::partial_faults::{self, LogMount, Partial, Target};
 use crate::support::mount::{TestMount, can_mount};
 use crate::support::namespaces::Namespaces;
@@ -65,7 +65,8 @@ fn real_wiped_servers_and_pulled_devices_lose_no_acknowledged_byte() {
     thrash(4, &DESTRUCTIVE, 0, Duration::ZERO);
 }
 
-/// By default, the faults are too short for a verdict on stalls. `./x thrash` sets the variables.
+/// By default, the faults are too short for a verdict on stalls or on the status. `./x thrash` sets
+/// the variables.
 #[test]
 #[ignore = "too slow for CI: ./x test --long"]
 fn real_long_partial_faults_lose_no_acknowledged_byte() {
@@ -109,6 +110,8 @@ struct Tally {
     recovery: Duration,
     /// How often clients waited for longer than [`STALL_MAX`] without a reason.
     violations: u32,
+    /// How often the status did not name a partial fault while it lasted.
+    unnamed: u32,
 }
 
 /// Injects each of the `chosen` faults once, and then random ones until `minutes` have passed.
@@ -141,10 +144,12 @@ fn thrash(servers: usize, chosen: &[Fault], minutes: u64, length: Duration) {
             }
         });
     });
-    println!("fault         count  longest stall  longest recovery  too slow");
-    for (fault, Tally { count, stall, recovery, violations }) in &tallies {
+    println!("fault         count  longest stall  longest recovery  too slow  unnamed");
+    for (fault, Tally { count, stall, recovery, violations, unnamed }) in &tallies {
         let (name, stall, recovery) = (fault.name(), stall.as_secs_f64(), recovery.as_secs_f64());
-        println!("{name:<13} {count:>5} {stall:>12.1} s {recovery:>15.1} s {violations:>9}");
+        println!(
+            "{name:<13} {count:>5} {stall:>12.1} s {recovery:>15.1} s {violations:>9} {unnamed:>8}"
+        );
     }
     model.extend(mounted);
     cluster.wait_for_automatic_work(90).expect("syncs and purges");
@@ -152,16 +157,19 @@ fn thrash(servers: usize, chosen: &[Fault], minutes: u64, length: Duration) {
     check_backing(&cluster, &model);
     println!("all data is correct after {} s", start.elapsed().as_secs());
     assert!(tallies.values().all(|tally| tally.violations == 0), "clients waited for too long");
+    assert!(tallies.values().all(|tally| tally.unnamed == 0), "the status did not name a fault");
 }
 
 /// Keeps a partial fault in place. Returns false if files that were begun after [`STALL_MAX`] were
-/// still not written at its end. A fault that is too short for that always passes.
+/// still not written at its end. Counts the fault in `tally` if the status never named it. A fault
+/// that is too short for these verdicts always passes.
 fn hold(
     fault: Partial,
     cluster: &TestCluster,
     rig: &Rig<'_>,
     victim: usize,
     random: &mut fastrand::Rng,
+    tally: &mut Tally,
 ) -> bool {
     let count = cluster.servers.len();
     let target = Target {
@@ -176,12 +184,22 @@ fn hold(
     std::fs::create_dir(&directory).expect("creates a directory");
     println!("{fault:?} of server {} (peer {}) begins", target.server, target.peer);
     let began = now();
-    let wait_until = |time: Duration| {
+    let (is_judged, mut is_named) = (rig.length >= 2 * STALL_MAX, false);
+    let mut wait_until = |time: Duration| {
         while began.elapsed() < time {
+            if is_judged && !is_named {
+                pause(1_000);
+                is_named = target.is_named(fault, &cluster.status());
+                if is_named {
+                    println!("  the status names it after {} s", began.elapsed().as_secs());
+                }
+            }
             pause(50);
         }
     };
     let probe = || {
+        // SAFETY: the thread uses only the files that it opens.
+        unsafe { unshare_descriptors() };
         for file in 0..PROBES {
             let (path, data) = (directory.join(file.to_string()), bytes(file as u64, 100_000));
             create(&path, &data);
@@ -199,7 +217,8 @@ fn hold(
             is_served
         })
     });
-    is_served || rig.length < 2 * STALL_MAX
+    tally.unnamed += u32::from(is_judged && !is_named);
+    is_served || !is_judged
 }
 
 /// Injects one fault, and waits for full recovery.
@@ -221,7 +240,7 @@ fn inject(
     }
     let (began, mut is_served) = (now(), true);
     match fault {
-        Fault::Partial(partial) => is_served = hold(partial, cluster, rig, victim, random),
+        Fault::Partial(partial) => is_served = hold(partial, cluster, rig, victim, random, tally),
         Fault::Kill => {
             cluster.kill(victim);
             pause(length_ms);

@@ -4,11 +4,16 @@ use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc;
+
+use bb_testkit::clock;
 
 use crate::load::{Model, Stop, WriteTimes};
-use crate::support::mount::TestMount;
-use crate::support::{bytes, pause};
+use crate::support::cluster::single;
+use crate::support::mount::{TestMount, can_mount};
+use crate::support::{TestCluster, bytes, pause};
 
 const WORKERS_PER_MOUNT: usize = 2;
 /// Each worker keeps this many files, so that it also reads files from before a fault.
@@ -29,12 +34,58 @@ pub fn with_mounts(
         for worker in 0..mounts.len() * WORKERS_PER_MOUNT {
             let roots = [worker, worker + 1].map(|at| mounts[at % mounts.len()].path());
             let random = random.fork();
-            workers.push(scope.spawn(move || work(roots, worker, random, stop, times)));
+            workers.push(scope.spawn(move || {
+                // SAFETY: the thread uses only the files that it opens.
+                unsafe { unshare_descriptors() };
+                work(roots, worker, random, stop, times)
+            }));
         }
         faults();
         drop(guard);
         workers.into_iter().flat_map(|worker| worker.join().expect("no call failed")).collect()
     })
+}
+
+/// Gives the calling thread a descriptor table of its own, with only the standard streams.
+///
+/// A child process inherits the descriptors of its parent, and `exec` closes them. On a mount, that
+/// waits for a flush. A file that a fault blocks would thus block the start of `strace`, `nft` or
+/// `bbadm`, and with it the end of the fault.
+///
+/// # Safety
+/// The thread must not use or drop another thread's descriptors, or pass its own to another thread.
+pub unsafe fn unshare_descriptors() {
+    // SAFETY: the other threads keep their descriptors, and this one uses none of them.
+    let result =
+        unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
+    assert_eq!(result, 0, "close_range needs Linux 5.9: {}", std::io::Error::last_os_error());
+}
+
+#[test]
+fn real_a_blocked_file_of_a_worker_does_not_block_the_start_of_a_program() {
+    if !can_mount() {
+        return;
+    }
+    let cluster = &mut TestCluster::started(single(128));
+    let mount = TestMount::new(cluster, &[]);
+    let path = mount.join("file");
+    let ((written, is_written), (close, may_close)) = (mpsc::channel(), mpsc::channel::<()>());
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            // SAFETY: the thread uses only the file that it opens.
+            unsafe { unshare_descriptors() };
+            let mut file = File::create_new(path).unwrap();
+            written.send(file.write_all(b"dirty")).unwrap();
+            let _ = may_close.recv();
+        });
+        is_written.recv().unwrap().unwrap();
+        cluster.pause(0);
+        let program = scope.spawn(|| Command::new("true").status().unwrap());
+        let ended = clock::wait("the program", 20, || Ok(program.is_finished()));
+        cluster.resume(0);
+        drop(close);
+        ended.unwrap();
+    });
 }
 
 /// Creates a file, and waits until it is durable.

@@ -6,7 +6,7 @@ use bb_testkit::ClusterSpec;
 use serde_json::Value;
 
 use crate::load::Stop;
-use crate::partial_faults::{LogMount, hang_mount};
+use crate::partial_faults::{LogMount, hang_mount, hang_threads};
 use crate::support::cluster::{server, spec};
 use crate::support::{TestCluster, bytes, is_root, not_run, read, write};
 
@@ -81,4 +81,37 @@ fn real_long_work_returns_to_a_repaired_mount_and_log() {
             assert!(read(&client, &format!("/file{number}")) == bytes(number, 30_000));
         }
     });
+}
+
+#[test]
+#[ignore = "too slow for CI: ./x test --long"]
+fn real_long_work_leaves_a_blocked_pool_although_the_probes_succeed() {
+    if !is_root() {
+        return not_run("tracing a server needs root");
+    }
+    let servers = vec![server(1, 128); 3];
+    let mut cluster =
+        TestCluster::unformatted(ClusterSpec { geometry: "2+1".to_owned(), ..spec(servers) });
+    let config = cluster.servers[HUNG].config();
+    let text = std::fs::read_to_string(&config).unwrap();
+    std::fs::write(config, text.replace("[bfs]\n", "[bfs]\nthreads = 1\n")).unwrap();
+    for index in 0..3 {
+        cluster.format(index);
+        cluster.start(index);
+    }
+    cluster.wait_until_balanced(120).expect("the cluster forms");
+    let (over, pid) = (AtomicBool::new(false), cluster.servers[HUNG].pid().expect("it runs"));
+    let (client, lasts) = (cluster.client(120), || !over.load(Ordering::Relaxed));
+    let write_file = |number| write(&client, &format!("/{number}"), &bytes(number, 100)).unwrap();
+    std::thread::scope(|scope| {
+        let _guard = Stop(&over);
+        scope.spawn(|| hang_threads(pid, b"bfs-data", &lasts));
+        scope.spawn(|| (8..).take_while(|_| lasts()).for_each(write_file));
+        cluster.wait("the move of the primaries", 120, |status| {
+            is_relieved(status, HUNG, "backing_fs")
+        });
+        (0..8).for_each(write_file);
+    });
+    cluster.wait_until_balanced(300).expect("the work returns");
+    assert!((0..8).all(|number| read(&client, &format!("/{number}")) == bytes(number, 100)));
 }

@@ -10,8 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bb_testkit::{ClusterSpec, Process, ServerSpec, Store, clock, tie_to_parent};
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::destructive_faults::node;
 use crate::load::Stop;
 use crate::support::cluster::{server, spec};
 use crate::support::namespaces::Namespaces;
@@ -164,6 +166,35 @@ impl Target<'_> {
         })
     }
 
+    /// Whether `status` names the fault and its place.
+    pub fn is_named(&self, fault: Partial, status: &Value) -> bool {
+        // A wiped server has a new node id.
+        let [server, peer] = [self.server, self.peer].map(|at| node(status, &self.net.address(at)));
+        let list = |key: &str| status[key].as_array().into_iter().flatten();
+        let has = |text: &Value, part: &str| text.as_str().is_some_and(|text| text.contains(part));
+        let is_impaired = |node: &Value, cause: &str| {
+            list("impairments").any(|one| one["node"] == node["node"] && one["cause"] == cause)
+        };
+        match fault {
+            // The detail is not checked: random loss hits large probes most, like a wrong MTU.
+            Partial::BrokenLink
+            | Partial::OneWay
+            | Partial::Lossy
+            | Partial::Flapping
+            | Partial::LargePackets => is_impaired(server, "link") || is_impaired(peer, "link"),
+            Partial::Rail => {
+                let rail = format!("{}:{}", Namespaces::host(self.server), RAIL_PORTS[self.rail]);
+                list("warnings")
+                    .any(|one| one["kind"] == "rail_down" && has(&one["message"], &rail))
+            }
+            Partial::Isolated | Partial::Frozen => {
+                list("problems").any(|one| has(one, &format!("node {} is down", server["node"])))
+            }
+            Partial::HungMount => is_impaired(server, "backing_fs"),
+            Partial::SlowLog => is_impaired(server, "slow_log"),
+        }
+    }
+
     fn maintain(&self, fault: Partial, lasts: &dyn Fn() -> bool) {
         let wait = || {
             while lasts() {
@@ -220,11 +251,16 @@ fn suspend(pid: u32, until: impl FnOnce()) {
 /// Holds each thread that calls the backing file system at its next such call. A thread that was
 /// stopped anywhere else could hold a lock that the reactors need.
 pub fn hang_mount(pid: u32, lasts: &dyn Fn() -> bool) {
+    hang_threads(pid, b"bfs-", lasts);
+}
+
+/// Like [`hang_mount`], for the threads whose name begins with `prefix`.
+pub fn hang_threads(pid: u32, prefix: &[u8], lasts: &dyn Fn() -> bool) {
     let (mut held, mut tracers) = (BTreeSet::new(), Vec::new());
     while lasts() {
         let tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("the server runs").flatten();
         let new: Vec<String> = tasks
-            .filter(|task| fs::read(task.path().join("comm")).is_ok_and(|n| n.starts_with(b"bfs-")))
+            .filter(|task| fs::read(task.path().join("comm")).is_ok_and(|n| n.starts_with(prefix)))
             .map(|task| task.file_name().to_string_lossy().into_owned())
             .filter(|thread| held.insert(thread.clone()))
             .collect();
