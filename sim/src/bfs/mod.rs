@@ -815,8 +815,10 @@ impl Bfs for SimProcess {
     }
 
     fn remove_hidden(&self, name: &str) -> BfsFuture<()> {
-        let name = name.to_owned();
+        let (name, shared) = (name.to_owned(), self.shared.clone());
         self.change(CallKind::Other, move |tree| {
+            // A server uses its open private directory, so it never reaches the bare mount point.
+            shared.unavailable()?;
             tree.remove_hidden(&name);
             Ok(())
         })
