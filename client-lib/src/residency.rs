@@ -210,7 +210,8 @@ impl Operation {
     }
 
     /// Waits for the operation to finish, and calls `progress` at least every few seconds. An
-    /// operation that was lost with its server is restarted, until the command timeout expires.
+    /// operation that was lost with its server is restarted, until it has made no progress for the
+    /// command timeout.
     ///
     /// # Errors
     /// [`Error`], including the operation's own.
@@ -247,6 +248,9 @@ impl Operation {
                 rpc.waiting(stall, Cause::Stalled);
             } else {
                 (bytes_done, stall) = (state.bytes_done, rpc.wait_until(rpc.deadline()));
+                if bytes_done > 0 {
+                    (attempt, deadline) = (0, None);
+                }
             }
         }
     }

@@ -5,6 +5,7 @@ mod failover;
 mod fake;
 mod files;
 mod memory;
+mod operations;
 mod options;
 mod ordering;
 mod read_amplification;
