@@ -14,6 +14,7 @@ use bb_proto::meta::{
     OpOpen,
 };
 use bb_proto::{Code, Kind, Rights};
+use bb_runtime::Instant;
 
 use crate::client::{Client, Inner};
 use crate::close_to_open::ContentsVersion;
@@ -117,7 +118,9 @@ impl Client {
         let opened = inode.add_open(&handle, flags, &self.credentials, sent_at, now);
         // Close-to-open consistency: state cached before this open may be stale.
         inode.maps.borrow_mut().invalidate();
-        inode.size_requested_at.set(sent_at);
+        // A read at the end of a quarantined file must ask the server, which refuses it.
+        let is_quarantined = handle.contents.is_some_and(|contents| contents.is_quarantined);
+        inode.size_requested_at.set(if is_quarantined { Instant::ZERO } else { sent_at });
         drop(in_flight);
         // If the client had an inode for the file meanwhile, the reply may miss its own writes.
         if is_new
@@ -683,7 +686,10 @@ impl Inner {
 
     /// Queries the size if the cached one is older than `map_age_max`.
     pub async fn revalidate_size(self: &Rc<Self>, inode: &Rc<Inode>) -> Result<()> {
-        if self.rt().now().since(inode.size_requested_at.get()) >= self.options.map_age_max {
+        let requested_at = inode.size_requested_at.get();
+        if requested_at == Instant::ZERO
+            || self.rt().now().since(requested_at) >= self.options.map_age_max
+        {
             self.query_size(inode).await?;
         }
         Ok(())

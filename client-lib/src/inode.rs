@@ -44,7 +44,7 @@ pub(crate) struct Inode {
     pub unacked_end: Cell<u64>,
     /// The latest epoch in which this client committed data, and the end of that epoch's data.
     pub committed_end: Cell<(TruncateEpoch, u64)>,
-    /// When the size was last requested.
+    /// When the size was last requested, or zero if the next read at the end must request it.
     pub size_requested_at: Cell<Instant>,
     /// When a reply last updated the size.
     pub size_updated_at: Cell<Instant>,

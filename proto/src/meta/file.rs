@@ -52,6 +52,9 @@ pub struct ContentsState {
     /// The ctime to show, if only syncs have changed the one on the backing file system.
     #[prost(int64, optional, tag = "3")]
     pub kept_ctime_ns: Option<i64>,
+    /// True if the file is quarantined, so that the reported size does not mark its end.
+    #[prost(bool, tag = "4")]
+    pub is_quarantined: bool,
 }
 
 /// Sets a file's times. Sent by the session's partition to the file's partition.

@@ -362,6 +362,7 @@ impl FileService {
             runs: record.whole_runs(),
             size_max: Some(self.size_limit(&record).bytes()),
             contents: request.with_contents.then(|| ContentsState {
+                is_quarantined,
                 kept_ctime_ns: None,
                 mtime_ns: record.mtime_ns,
                 is_settled: !is_quarantined

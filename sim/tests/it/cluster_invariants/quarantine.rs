@@ -61,7 +61,7 @@ async fn assert_quarantined(client: &Client, path: &str) {
     assert_eio(client.truncate(path.as_bytes(), 2).await);
     let size = client.stat(path.as_bytes()).await.expect("examined").size;
     let file = open_by_handle(client, path).await;
-    for offset in [0, size - 1] {
+    for offset in [size, size + 1, 0, size - 1] {
         assert_eio(file.pread(&mut [0], offset).await);
     }
     for residency in [Residency::Prestage, Residency::Sync, Residency::PurgeDirty] {
