@@ -3,16 +3,16 @@
 use std::rc::Rc;
 
 use bb_proto::meta::{BfsStamp, FileTimes, NewTime};
-use bb_proto::{Code, Failure, TruncateEpoch};
+use bb_proto::{Code, Failure, ServiceClass, TruncateEpoch};
 
 use super::context::{FileContext, fid_of, to_failure};
 use super::service::FileService;
 use super::stamp::UNKNOWN_NS;
 use crate::bfs::anchor::anchored;
 use crate::bfs::{Times, confirmed};
-use crate::partition::Partition;
-use crate::partition::file::FileChange;
 use crate::partition::file::record::recorded_mtime;
+use crate::partition::file::{FileChange, FileMutation};
+use crate::partition::{Mutation, Partition};
 
 impl FileContext {
     /// Sets times with the caller's credentials.
@@ -53,12 +53,21 @@ impl FileService {
         let mtime_ns = request.mtime.and_then(|time| time.ns).unwrap_or(found.mtime_ns);
         let (epoch, mtime_ns) = (TruncateEpoch(0), recorded_mtime(mtime_ns));
         let raise = FileChange::RaiseSize { epoch, size: 0, mtime_ns };
-        match self.change_within(partition, tenure, fid, raise).await {
-            // An eviction releases the lock before the log has applied it.
-            Err(failure) if failure.kind() == Code::StaleFile => return Ok(()),
-            result => result?,
+        let is_changing =
+            partition.has_pending(|m| matches!(m, Mutation::File(of) if of.fid == fid));
+        let record = match self.record(partition, fid) {
+            // The stamp is up to date, so its change can follow in the same log write.
+            Some(now) if !is_changing && now.rare.is_none() && now.stamp.mtime_ns != UNKNOWN_NS => {
+                let raise = Mutation::File(FileMutation { fid, change: raise });
+                partition.submit_ahead(tenure, ServiceClass::Client, raise).await?;
+                now
+            }
+            _ => match self.change_within(partition, tenure, fid, raise).await {
+                // An eviction releases the lock before the log has applied it.
+                Err(failure) if failure.kind() == Code::StaleFile => return Ok(()),
+                result => result.map(|_| self.record(partition, fid).unwrap_or(record))?,
+            },
         };
-        let record = self.record(partition, fid).unwrap_or(record);
         if record.stamp.mtime_ns != UNKNOWN_NS {
             // Keep the old size, so that an out-of-band size change is still detected.
             let stamp = BfsStamp { size: record.stamp.size, mtime_ns: found.mtime_ns };

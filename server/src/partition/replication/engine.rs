@@ -288,9 +288,14 @@ impl Partition {
         self.state.borrow_mut().regions.set_file_exempt(fid, work, exempt);
     }
 
+    /// Whether an unapplied mutation satisfies `condition`.
+    pub fn has_pending(&self, condition: impl Fn(&Mutation) -> bool) -> bool {
+        self.tail.borrow().records().any(|logged| condition(&logged.mutation))
+    }
+
     /// Whether an unapplied mutation may remove the file's record.
     pub fn has_pending_removal(&self, fid: Fid) -> bool {
-        self.tail.borrow().records().any(|logged| match &logged.mutation {
+        self.has_pending(|mutation| match mutation {
             Mutation::File(FileMutation { fid: of, change }) => {
                 *of == fid
                     && matches!(
@@ -381,6 +386,20 @@ impl Partition {
         mutation: Mutation,
     ) -> Result<(), Failure> {
         self.append_mutation(self.tenure(), class, mutation, None).await
+    }
+
+    /// Like [`Partition::submit_unawaited`], but only in `tenure`. If a later mutation of that
+    /// tenure commits, this one has committed too, usually in the same log write.
+    ///
+    /// # Errors
+    /// As [`Partition::submit_within`]. Nothing was appended.
+    pub async fn submit_ahead(
+        self: &Rc<Self>,
+        tenure: Option<u64>,
+        class: ServiceClass,
+        mutation: Mutation,
+    ) -> Result<(), Failure> {
+        self.append_mutation(tenure, class, mutation, None).await
     }
 
     /// Reserves log space, then numbers and appends the mutation with no await in between.
