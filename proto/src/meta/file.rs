@@ -210,7 +210,7 @@ pub struct FileSize {
     pub mtime_ns: i64,
 }
 
-/// State of a file. Tag 24 belongs to [`FileCheckReply`](super::FileCheckReply).
+/// State of a file. Tags 24 and 25 belong to [`FileCheckReply`](super::FileCheckReply).
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FileState {
     /// Size in bytes, including dirty data.

@@ -13,7 +13,7 @@
 //! Nothing needs undoing after a failure, because a commit opens a missing region again.
 //!
 //! The last close and the end of a residency operation start an eviction. A periodic sweep finds
-//! the records that those events missed.
+//! the records that those events missed. Files that were only read are evicted in batches.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,6 +35,11 @@ use crate::partition::{Partition, PartitionState};
 
 /// Maximum number of evictions in flight per shard. Each waits for one or two log writes.
 const EVICTIONS_IN_FLIGHT: u64 = 64;
+/// How long the records of files that were only read are collected, so that their evictions share
+/// log writes. A file that is opened again meanwhile needs no new record.
+const READ_BATCH_DELAY: Duration = Duration::from_secs(2);
+/// A shard's batch starts early at this many files, which bounds its use of the metadata budget.
+const READ_BATCH_MAX: usize = 256;
 /// Interval between the sweeps of a partition.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of records that a sweep examines without yielding.
@@ -65,10 +70,13 @@ pub(super) struct Evictions {
     /// Files whose record this node created during the current grace period. No client can have an
     /// open of them to reclaim.
     created_in_grace: RefCell<BTreeSet<Fid>>,
-    /// For each hash of a file id, the last tick at which a record that was needed was evicted.
+    /// For each hash of a file id, the last tick at which a record that was needed was removed.
     evicted_at: Box<[Cell<Tick>]>,
     /// The last tick at which this node became the primary of a partition.
     took_over_at: Cell<Tick>,
+    /// The closed files that were only read, and wait for their batch.
+    read_batch: RefCell<BTreeMap<Fid, Weak<Partition>>>,
+    has_batch_timer: Cell<bool>,
     permits: Semaphore,
     sweep_turn: Semaphore,
 }
@@ -81,6 +89,8 @@ impl Default for Evictions {
             created_in_grace: RefCell::default(),
             evicted_at: vec![Cell::default(); EVICTION_HASHES].into(),
             took_over_at: Cell::default(),
+            read_batch: RefCell::default(),
+            has_batch_timer: Cell::new(false),
             permits: Semaphore::new(EVICTIONS_IN_FLIGHT),
             sweep_turn: Semaphore::new(1),
         }
@@ -107,6 +117,12 @@ impl Evictions {
     pub(super) fn begin_grace(&self, which: impl Fn(Fid) -> bool, now: Tick) {
         self.created_in_grace.borrow_mut().retain(|fid| !which(*fid));
         self.took_over_at.set(now);
+    }
+
+    /// Notes that the record of a deleted file is being dropped. See
+    /// [`FileService::stamp_if_evicted`].
+    pub(super) fn note_drop(&self, fid: Fid, now: Tick) {
+        self.evicted_at(fid).set(now);
     }
 
     fn evicted_at(&self, fid: Fid) -> &Cell<Tick> {
@@ -167,6 +183,8 @@ impl FileService {
 
     /// For a file without a record: reads its stamp again if it may have been evicted since `tick`.
     /// A stamp that a request carries from that time could predate a sync or truncate.
+    ///
+    /// Fails with [`Code::StaleFile`] if the file was deleted. Its stamp lacks the dropped data.
     pub(super) async fn stamp_if_evicted(
         &self,
         fid: Fid,
@@ -208,6 +226,41 @@ impl FileService {
     ) {
         if !record.was_truncated() && self.is_unused(&partition.state(), fid, record) {
             self.spawn_eviction(partition, fid, record.epoch);
+        }
+    }
+
+    /// Like [`Self::evict_if_unused`], but a file that was only read joins the next batch.
+    pub(super) fn evict_after_close(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        fid: Fid,
+        record: &FileRecord,
+    ) {
+        // A writer's open records the path.
+        if !record.is_redundant() || record.path.is_some() {
+            return self.evict_if_unused(partition, fid, record);
+        }
+        self.evictions.read_batch.borrow_mut().insert(fid, Rc::downgrade(partition));
+        if self.evictions.read_batch.borrow().len() >= READ_BATCH_MAX {
+            self.evict_read_batch();
+        } else if !self.evictions.has_batch_timer.replace(true) {
+            let (this, rt) = (Rc::downgrade(self), self.ctx.rt.clone());
+            self.ctx.rt.spawn(async move {
+                rt.sleep(READ_BATCH_DELAY).await;
+                let Some(this) = this.upgrade() else { return };
+                this.evictions.has_batch_timer.set(false);
+                this.evict_read_batch();
+            });
+        }
+    }
+
+    fn evict_read_batch(self: &Rc<Self>) {
+        for (fid, partition) in self.evictions.read_batch.take() {
+            if let Some(partition) = partition.upgrade().filter(|partition| partition.serves())
+                && let Some(record) = self.record(&partition, fid)
+            {
+                self.evict_if_unused(&partition, fid, &record);
+            }
         }
     }
 

@@ -34,7 +34,8 @@ impl FileService {
         if self.is_quarantined(partition, fid) {
             Box::pin(self.await_creator(partition, fid, request.stamp)).await;
         }
-        let mut state = self.check(partition, request).await?;
+        let state = self.check(partition, request).await?;
+        let (may_be_deleted, mut state) = (state.is_none(), state.unwrap_or_default());
         if request.stamp.size == 0 && self.is_quarantined(partition, fid) {
             (state.known, state.size) = (true, state.size.max(SIZE_MIN));
         }
@@ -45,43 +46,51 @@ impl FileService {
             && let Some(record) = self.record(partition, fid)
             && record.regions().nth(COUNTED_REGIONS_MAX).is_none()
         {
-            state.bytes = self.count(fid, &record).await.ok();
+            // A drop during the count would make the file look like one hole.
+            let counts = self.count(fid, &record).await.ok();
+            state.bytes = counts.filter(|_| self.live_record(partition, fid).is_some());
         }
-        Ok(FileCheckReply { state, kept_ctime_ns })
+        Ok(FileCheckReply { state, kept_ctime_ns, may_be_deleted })
     }
 
     /// Serves a stat. The record's size and mtime replace those on the BFS, so they must first be
-    /// brought up to date.
+    /// brought up to date. Returns `None` if the file may have been deleted since its lookup.
     async fn check(
         &self,
         partition: &Rc<Partition>,
         request: &FileCheck,
-    ) -> Result<FileState, Failure> {
+    ) -> Result<Option<FileState>, Failure> {
         let fid = Fid::from(request.fid);
         if is_unidentified(partition, fid) {
             let _lock = self.locks.lock(fid).await;
             self.identify(partition, fid, &request.bfs_handle).await?;
         }
-        let live = || self.record(partition, fid).filter(|record| !record.rare().dropping);
-        let Some(record) = live() else {
-            return match self.stamp_if_evicted(fid, &request.bfs_handle, Tick(request.tick)).await {
-                Ok(Some(BfsStamp { size, mtime_ns })) => {
-                    Ok(FileState { known: true, size, mtime_ns, ..FileState::default() })
-                }
-                Err(failure) if failure.kind() != Code::StaleFile => Err(failure),
-                _ => Ok(FileState::default()),
-            };
-        };
-        if record.stamp == request.stamp || is_mismatch_expected(&record) {
-            return Ok(self.state(fid, &record));
+        if let Some(record) = self.live_record(partition, fid) {
+            if record.stamp == request.stamp || is_mismatch_expected(&record) {
+                return Ok(Some(self.state(fid, &record)));
+            }
+            let _lock = self.locks.lock(fid).await;
+            match self.check_external_change(partition, fid, request.stamp, 0).await {
+                // The file may have been unlinked since the lookup. That is no reason to fail a stat.
+                Err(failure) if failure.kind() == Code::StaleFile => {}
+                result => result?,
+            }
         }
-        let _lock = self.locks.lock(fid).await;
-        match self.check_external_change(partition, fid, request.stamp, 0).await {
-            // The file may have been unlinked since the lookup. That is no reason to fail a stat.
-            Err(failure) if failure.kind() == Code::StaleFile => {}
-            result => result?,
+        if let Some(record) = self.record(partition, fid) {
+            return Ok((!record.rare().dropping).then(|| self.state(fid, &record)));
         }
-        Ok(live().map(|record| self.state(fid, &record)).unwrap_or_default())
+        match self.stamp_if_evicted(fid, &request.bfs_handle, Tick(request.tick)).await {
+            Ok(Some(BfsStamp { size, mtime_ns })) => {
+                Ok(Some(FileState { known: true, size, mtime_ns, ..FileState::default() }))
+            }
+            Ok(None) => Ok(Some(FileState::default())),
+            Err(failure) if failure.kind() == Code::StaleFile => Ok(None),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    fn live_record(&self, partition: &Partition, fid: Fid) -> Option<FileRecord> {
+        self.record(partition, fid).filter(|record| !record.rare().dropping)
     }
 
     /// Runs before clean data is served. If the file may have changed out of band, its clean data

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use bb_mutants::Mutant;
 use bb_proto::meta::{BfsHandle, FileDrop, RegionName};
-use bb_proto::{Code, Failure, Fid, Kind, RegionIndex};
+use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, ServiceClass};
 
 use super::context::{hidden_name, to_failure};
 use super::service::FileService;
 use crate::bfs::{BfsError, confirmed};
-use crate::partition::Partition;
-use crate::partition::file::{FileChange, FileRecord};
+use crate::partition::file::{FileChange, FileMutation, FileRecord};
+use crate::partition::region::mutation::{RegionId, RegionMutation};
+use crate::partition::{Mutation, Partition};
 
 /// Interval between background retries.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -131,6 +132,11 @@ impl FileService {
                     return Ok(());
                 }
             }
+            self.evictions.note_drop(fid, self.ctx.shared.tick());
+            if !may_be_hidden && self.drop_in_one_write(partition, fid).await? {
+                self.forget(fid, &bfs_handle).await;
+                return Ok(());
+            }
             self.change(partition, fid, FileChange::DropBegin).await?;
         }
         // The hidden link is the evidence, so it is removed only after the decision is logged.
@@ -141,10 +147,45 @@ impl FileService {
         let Some(record) = self.record(partition, fid) else { return Ok(()) };
         let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
         self.ctx.notify_regions(Kind::RegionDrop, fid, record.regions(), name).await?;
+        // The hidden link has kept the handle valid since the drop began.
+        self.evictions.note_drop(fid, self.ctx.shared.tick());
         // If this record is lost, the next primary drops the regions again and logs it.
         self.change_no_wait(partition, fid, FileChange::DropEnd).await?;
         self.forget(fid, &bfs_handle).await;
         Ok(())
+    }
+
+    /// Logs all steps of a drop together, if the file's regions are all in the record's partition.
+    /// The log keeps their order, so a crash leaves a drop that the next primary resumes. Returns
+    /// false if the caller must take the steps one by one.
+    async fn drop_in_one_write(
+        &self,
+        partition: &Rc<Partition>,
+        fid: Fid,
+    ) -> Result<bool, Failure> {
+        let (tenure, class) = (partition.tenure(), ServiceClass::Client);
+        let is_local = |record: &FileRecord| {
+            record.regions().all(|region| self.ctx.partition_of(fid, region) == partition.id())
+        };
+        let local_record = || self.record(partition, fid).filter(is_local);
+        if local_record().is_none() {
+            return Ok(false);
+        }
+        let begin = Mutation::File(FileMutation { fid, change: FileChange::DropBegin });
+        partition.submit_ahead(tenure, class, begin).await?;
+        // No later mutation can register a region, but an earlier one may be unapplied.
+        let may_register = partition.has_pending(|mutation| match mutation {
+            Mutation::File(of) => of.fid == fid && of.change != FileChange::DropBegin,
+            Mutation::Region(RegionMutation::Open { id }) => id.fid == fid,
+            _ => false,
+        });
+        let Some(record) = local_record().filter(|_| !may_register) else { return Ok(false) };
+        for region in record.regions() {
+            let (id, tick) = (RegionId { fid, region }, self.ctx.shared.tick());
+            let mutation = Mutation::Region(RegionMutation::Drop { id, tick });
+            partition.submit_ahead(tenure, class, mutation).await?;
+        }
+        self.change_within(partition, tenure, fid, FileChange::DropEnd).await.map(|_| true)
     }
 
     /// Completes a file's unfinished truncate or drop in the background. If this node's tenure

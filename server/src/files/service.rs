@@ -489,7 +489,7 @@ impl FileService {
             // This also waits out a grace period that another partition has started meanwhile.
             self.finish_later(partition, fid);
         } else {
-            self.evict_if_unused(partition, fid, record);
+            self.evict_after_close(partition, fid, record);
         }
     }
 

@@ -13,10 +13,11 @@ use bb_proto::meta::{
     Attributes, BfsHandle, BfsStamp, FileHandle, FileOpen, Namespace as Request, NamespaceOp,
     NamespaceReply, OpOpen, Reopen,
 };
-use bb_proto::{ClientSequence, Code, Failure, Kind, Rights, SessionId, Tick};
+use bb_proto::{ClientSequence, Code, Commit, Failure, Kind, Rights, SessionId, Tick};
 
 use super::exactly_once::is_ambiguous;
 use super::idempotent::is_regular;
+use super::recheck::FoundAt;
 use super::write_through::{WriteThrough, check_tenure};
 use crate::bfs::anchor::is_anchored;
 use crate::bfs::{BfsError, FoundFile};
@@ -160,7 +161,14 @@ impl WriteThrough {
             true => self.absolute_path(&op.path, &found.bfs_handle).await,
             false => Vec::new(),
         };
-        let mut file = self.open_record(request, &found, rights, &path, may_truncate(op)).await?;
+        let opened = self.open_record(request, &found, rights, &path, may_truncate(op)).await;
+        let is_stale = opened.as_ref().is_err_and(|failure| failure.kind() == Code::StaleFile);
+        // A retry must not create the file a second time.
+        if is_stale && !found.created && op.reopen.is_none() {
+            let at = FoundAt { path: &op.path, no_follow: op.flags & libc::O_NOFOLLOW != 0 };
+            Box::pin(self.check_still_named(request, at, &found)).await?;
+        }
+        let mut file = opened?;
         if let Some(contents) = file.contents {
             self.apply_times(&mut attributes, contents.mtime_ns, contents.kept_ctime_ns);
         }
@@ -268,7 +276,7 @@ pub(super) fn needs_blanket_intent(op: Option<&NamespaceOp>) -> bool {
 /// same for a retry, whether by the client or towards the file's partition.
 fn open_id(session: u64, sequence: u64) -> u64 {
     // The factor is odd, so the requests of one session never collide.
-    (session ^ sequence.wrapping_mul(0x9E37_79B9_7F4A_7C15)).max(1)
+    (session ^ sequence.wrapping_mul(0x9E37_79B9_7F4A_7C15)).clamp(1, Commit::NO_OPEN - 1)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use futures_util::stream::{self, StreamExt};
 use prost::Message;
 
 use super::idempotent::is_regular;
+use super::recheck::FoundAt;
 use super::write_through::WriteThrough;
 use crate::bfs::anchor::{anchored, is_anchored, is_name};
 use crate::bfs::{BfsError, FoundFile, XattrCall};
@@ -31,14 +32,18 @@ impl WriteThrough {
         &self,
         request: &Request,
         found: &FoundFile,
+        at: Option<FoundAt<'_>>,
         count_bytes: bool,
     ) -> Result<(Attributes, Option<FileState>), Failure> {
         let mut attributes = self.visible_attributes(found).await?;
         if !is_regular(&attributes) {
             return Ok((attributes, None));
         }
-        let FileCheckReply { state, kept_ctime_ns } =
+        let FileCheckReply { state, kept_ctime_ns, may_be_deleted } =
             self.check_file(request, &found.bfs_handle, &found.attributes, count_bytes).await?;
+        if may_be_deleted && let Some(at) = at {
+            Box::pin(self.check_still_named(request, at, found)).await?;
+        }
         if state.known {
             attributes.size = state.size;
         }
@@ -72,8 +77,9 @@ impl WriteThrough {
         &self,
         request: &Request,
         found: &FoundFile,
+        at: Option<FoundAt<'_>>,
     ) -> Result<(Attributes, bool), Failure> {
-        let (attributes, state) = self.current_attributes(request, found, true).await?;
+        let (attributes, state) = self.current_attributes(request, found, at, true).await?;
         let Some(state) = state else { return Ok((attributes, false)) };
         Ok((
             Attributes { blocks: blocks_with_buffer(&attributes, &state), ..attributes },
@@ -102,7 +108,8 @@ impl WriteThrough {
     ) -> Result<FoundEntry, Failure> {
         let found = self.ctx.bfs.lookup(&request.credentials, path, no_follow).await;
         let found = self.check_found(found).await?;
-        let (mut attributes, is_open) = self.described_attributes(request, &found).await?;
+        let at = Some(FoundAt { path, no_follow });
+        let (mut attributes, is_open) = self.described_attributes(request, &found, at).await?;
         // Only a handle reaches a file whose one link is the hidden one.
         if is_open && attributes.links == 1 && is_anchored(path) && !path.contains(&b'/') {
             let hidden = self.ctx.bfs.hidden_links(&hidden_name(fid_of(&found.bfs_handle)));

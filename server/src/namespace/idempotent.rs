@@ -8,6 +8,7 @@ use bb_proto::meta::{
 };
 use bb_proto::{Capability, Code, Failure, Fid, Kind, Rights, SessionId};
 
+use super::recheck::FoundAt;
 use super::write_through::WriteThrough;
 use crate::bfs::anchor::anchored;
 use crate::bfs::{BfsError, DirPage, FoundFile, XattrCall, confirmed};
@@ -121,7 +122,8 @@ impl WriteThrough {
     async fn stat(&self, request: &Request, op: &OpPath) -> Result<NamespaceReply, Failure> {
         let found = self.ctx.bfs.lookup(&request.credentials, &op.path, op.no_follow).await;
         let found = self.check_found(found).await?;
-        let (attributes, state) = self.current_attributes(request, &found, false).await?;
+        let at = Some(FoundAt { path: &op.path, no_follow: op.no_follow });
+        let (attributes, state) = self.current_attributes(request, &found, at, false).await?;
         let file = state.map(|state| handle_without_rights(fid_of(&found.bfs_handle), &state));
         let backing_ctime_ns = Some(found.attributes.ctime_ns);
         Ok(NamespaceReply {

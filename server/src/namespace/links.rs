@@ -81,7 +81,7 @@ impl WriteThrough {
         request: &Request,
         found: &FoundFile,
     ) -> Result<NamespaceReply, Failure> {
-        let (attributes, _) = self.described_attributes(request, found).await?;
+        let (attributes, _) = self.described_attributes(request, found, None).await?;
         Ok(self.reply_with_entry(request, found, attributes))
     }
 }

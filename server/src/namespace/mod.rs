@@ -44,6 +44,7 @@
 //! | `attributes` | mode, owner, times and extended attributes |
 //! | `links` | symbolic links, hard links and special files |
 //! | `create` | opens, and the blanket create intent |
+//! | `recheck` | a stat or open that races with the deletion of its file |
 //! | `rights` | the rights that an open grants; setuid and setgid files |
 //! | `idempotent` | read-only and other idempotent operations |
 //! | `last_link` | evidence that a removal took a file's last link, and hidden links |
@@ -61,6 +62,7 @@ mod last_link;
 mod links;
 mod listings;
 mod pending_removals;
+mod recheck;
 mod rights;
 mod sessions;
 mod write_through;

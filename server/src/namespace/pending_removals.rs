@@ -8,6 +8,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bb_mutants::Mutant;
 use bb_proto::meta::{BfsHandle, NamespaceOp};
@@ -23,6 +24,9 @@ use crate::partition::session::{NamespaceIntent, Removal, SessionChange};
 const FSYNCS_IN_FLIGHT: u64 = 2;
 /// Maximum number of drop notifications in flight. Each causes BFS calls at its receiver.
 const NOTIFICATIONS_IN_FLIGHT: u64 = 32;
+/// The least time between the starts of two fsyncs of one directory. The removals of an `rm -r` then
+/// share fsyncs and log writes even on a fast BFS. A single removal does not wait.
+const FSYNC_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct PendingRemovals {
     /// For each directory, the removals since its last fsync started. `None` stands for directories
@@ -110,6 +114,7 @@ impl WriteThrough {
                 self.removals.queued.borrow_mut().remove(&directory);
                 return;
             }
+            let next_at = self.ctx.rt.now() + FSYNC_INTERVAL;
             let is_durable = self.make_durable(directory.as_deref()).await;
             drop(permit);
             for one in removed {
@@ -121,6 +126,7 @@ impl WriteThrough {
                     self.enqueue_removal(one, None);
                 }
             }
+            self.ctx.rt.sleep_until(next_at).await;
         }
     }
 

@@ -4,10 +4,11 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bb_proto::engine::{Flush, FlushFailure, FlushProgress};
 use bb_proto::meta::{Residency as Kind, decode, encode};
-use bb_proto::{Failure, Fid};
+use bb_proto::{Code, Failure, Fid};
 use bb_transport::{Incoming, Response};
 use futures_util::stream::{self, StreamExt};
 
@@ -21,6 +22,8 @@ use crate::partition::region::mutation::Range;
 /// The number of flushes whose progress a node keeps.
 const FLUSHES_KEPT: usize = 8;
 const FILES_IN_FLIGHT: usize = 64;
+/// How long a flush waits for the drop of an unreachable file, which may just have been unlinked.
+const DROP_WAIT: Duration = Duration::from_millis(500);
 /// The number of failures that the progress lists.
 pub(crate) const FAILURES_LISTED: usize = 20;
 
@@ -115,8 +118,17 @@ impl ResidencyService {
     }
 
     async fn count_flushed(&self, job: &FileJob, progress: &RefCell<FlushProgress>) {
+        let failure = job.result().await.err();
+        if failure.as_ref().is_some_and(|failure| failure.kind() == Code::StaleFile) {
+            let dropped = async {
+                while self.record(job).is_ok() {
+                    job.partition.changed().notified().await;
+                }
+            };
+            let _ = self.ctx.rt.timeout(DROP_WAIT, dropped).await;
+        }
         // The partition is reported as unfinished if it has moved. A deleted file needs no sync.
-        let failure = job.result().await.err().filter(|_| self.record(job).is_ok());
+        let failure = failure.filter(|_| self.record(job).is_ok());
         let path = if failure.is_some() { self.path_of(job).await } else { Vec::new() };
         let mut progress = progress.borrow_mut();
         progress.bytes += job.bytes_done.get();

@@ -16,6 +16,7 @@ mod rebalance;
 mod rebuild;
 mod shards;
 mod slices;
+mod small_files;
 mod starting;
 mod stranded;
 mod times;
