@@ -203,8 +203,8 @@ pub trait Bfs {
     /// back when it ends.
     fn check(&self) -> BfsFuture<()>;
 
-    /// True if the implementation runs [`Bfs::check`] itself after every call that fails with an
-    /// errno.
+    /// True if the implementation itself confirms, after every call that fails with an errno, that
+    /// the right file system is mounted.
     fn checks_errors(&self) -> bool {
         false
     }
@@ -290,6 +290,18 @@ pub trait Bfs {
 
     /// Looks up a path.
     fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<FoundFile>;
+
+    /// Like [`Bfs::lookup`], plus the result of [`XattrCall::List`] if the same call provides it.
+    /// After a restore in place, it may find a directory until the next [`Bfs::check`].
+    fn lookup_with_xattrs(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+        no_follow: bool,
+    ) -> BfsFuture<(FoundFile, Option<Vec<u8>>)> {
+        let found = self.lookup(caller, path, no_follow);
+        Box::pin(async move { Ok((found.await?, None)) })
+    }
 
     /// Opens a file with all the checks of open(2), creating it if the flags say so, and closes it
     /// again. `O_TRUNC` is masked out, because truncation has its own protocol. See invariant 7

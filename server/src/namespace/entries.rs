@@ -106,8 +106,13 @@ impl WriteThrough {
         path: &[u8],
         no_follow: bool,
     ) -> Result<FoundEntry, Failure> {
-        let found = self.ctx.bfs.lookup(&request.credentials, path, no_follow).await;
-        let found = self.check_found(found).await?;
+        let (bfs, caller) = (&self.ctx.bfs, &request.credentials);
+        let found = match request.with_xattr_names {
+            true => bfs.lookup_with_xattrs(caller, path, no_follow).await,
+            false => bfs.lookup(caller, path, no_follow).await.map(|found| (found, None)),
+        };
+        let (found, listed) = self.check_path(found).await?;
+        let found = self.check_found(Ok(found)).await?;
         let at = Some(FoundAt { path, no_follow });
         let (mut attributes, is_open) = self.described_attributes(request, &found, at).await?;
         // Only a handle reaches a file whose one link is the hidden one.
@@ -117,7 +122,10 @@ impl WriteThrough {
                 attributes.links = 0;
             }
         }
-        let xattr_names = self.xattr_names(request, &found).await;
+        let xattr_names = match listed {
+            None => self.xattr_names(request, &found).await,
+            listed => listed.filter(|names| names.len() <= XATTR_NAMES_BYTES_MAX),
+        };
         let handle = self.sign_handle(request, &found.bfs_handle);
         Ok(FoundEntry { attributes, handle, xattr_names, index: 0 })
     }

@@ -2,8 +2,9 @@
 //! permissions apply from there on.
 
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 
-use bb_proto::meta::{BfsHandle, Credentials};
+use bb_proto::meta::{Attributes, BfsHandle, Credentials};
 
 use super::credentials::as_caller;
 use super::files::reopen;
@@ -14,9 +15,38 @@ use super::{Inner, sys};
 use crate::bfs::BfsError;
 
 impl Inner {
+    /// Opens a file of any type with `O_PATH`, and returns its current attributes.
+    ///
+    /// A directory's descriptor is cached. Its stat is never skipped: it detects a removal, and
+    /// makes a network file system revalidate the directory's permissions and names.
+    pub(super) fn open_anchor(
+        &self,
+        root: &Root,
+        file: &BfsHandle,
+    ) -> Result<(Arc<OwnedFd>, Attributes), BfsError> {
+        let cached = root.directories().get(file, false).filter(|_| file.bfs == self.uuid);
+        if let Some(fd) = cached {
+            match sys::status(fd.as_fd(), c"") {
+                Ok(status) if status.attributes.links > 0 => return Ok((fd, status.attributes)),
+                _ => root.directories().evict_descriptor(&fd),
+            }
+        }
+        let (fd, attributes) = self.open_by_handle(root, file, libc::O_PATH | libc::O_NOFOLLOW)?;
+        let fd = Arc::new(fd);
+        // A file system without handles may resolve a descriptor by an outdated path.
+        if attributes.mode & libc::S_IFMT == libc::S_IFDIR && root.has_kernel_handles() {
+            root.directories().put(file, false, fd.clone(), attributes.inode);
+        }
+        Ok((fd, attributes))
+    }
+
     /// Opens the directory `base` with `O_PATH`.
-    pub(super) fn open_base(&self, root: &Root, base: &BfsHandle) -> Result<OwnedFd, BfsError> {
-        let (fd, attributes) = self.open_by_handle(root, base, libc::O_PATH | libc::O_NOFOLLOW)?;
+    pub(super) fn open_base(
+        &self,
+        root: &Root,
+        base: &BfsHandle,
+    ) -> Result<Arc<OwnedFd>, BfsError> {
+        let (fd, attributes) = self.open_anchor(root, base)?;
         if attributes.mode & libc::S_IFMT == libc::S_IFDIR {
             Ok(fd)
         } else {
@@ -60,7 +90,7 @@ impl Inner {
             _ if flags & libc::O_EXCL != 0 => libc::EEXIST,
             libc::S_IFREG | libc::S_IFDIR => {
                 let flags = flags & !(libc::O_CREAT | libc::O_NOFOLLOW);
-                return as_caller(&self.credentials, caller, || reopen(fd, flags));
+                return as_caller(&self.credentials, caller, || reopen(&fd, flags));
             }
             _ if flags & libc::O_DIRECTORY != 0 => libc::ENOTDIR,
             libc::S_IFLNK => libc::ELOOP,

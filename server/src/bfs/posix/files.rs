@@ -74,10 +74,18 @@ impl Inner {
         let fd = if scheme.method.uses_kernel_handles() {
             sys::open_handle(root.fd.as_fd(), bfs_handle.handle_type, &bfs_handle.handle, flags)?
         } else {
-            reopen(root.identity.locator.open(root, scheme, bfs_handle)?, flags)?
+            let (fd, attributes) = root.identity.locator.open(root, scheme, bfs_handle)?;
+            if flags & libc::O_PATH != 0 {
+                return if attributes.links == 0 { Err(UNREACHABLE) } else { Ok((fd, attributes)) };
+            }
+            reopen(&fd, flags)?
         };
         let status = sys::status(fd.as_fd(), c"")?;
-        if status.attributes.links == 0 || !scheme.matches(fd.as_fd(), &status, bfs_handle)? {
+        let is_verified =
+            root.identity.mount.verifies_generations() && scheme.relies_on_generation(bfs_handle);
+        if status.attributes.links == 0
+            || !(is_verified || scheme.matches(fd.as_fd(), &status, bfs_handle)?)
+        {
             return Err(UNREACHABLE);
         }
         Ok((fd, status.attributes))
@@ -154,6 +162,7 @@ impl Inner {
     pub(super) fn release_deleted(&self) {
         let root = self.root();
         root.files().evict_idle();
+        root.directories().evict_idle();
         let cached = root.files().all();
         for fd in cached.iter().filter_map(Weak::upgrade) {
             if !sys::status(fd.as_fd(), c"").is_ok_and(|status| status.attributes.links > 0) {
@@ -244,7 +253,7 @@ impl Inner {
         };
         let is_there = |(name, bfs_handle): &(Vec<u8>, BfsHandle)| {
             let Ok(name) = CString::new(name.as_slice()) else { return false };
-            self.bfs_handle_at(parent.as_fd(), &name).is_ok_and(|there| there == *bfs_handle)
+            self.bfs_handle_at(parent.as_fd(), &name, None).is_ok_and(|there| there == *bfs_handle)
                 && self.fsync_tag(bfs_handle).is_ok()
         };
         // Check before the fsync: only entries that exist when it starts are durable when it ends.
@@ -258,10 +267,7 @@ impl Inner {
 
 /// Turns an `O_PATH` descriptor into one with `flags`. Opening the path with those flags at once
 /// could open a device or a FIFO that has taken the file's place.
-pub(super) fn reopen(fd: OwnedFd, flags: i32) -> Result<OwnedFd, BfsError> {
-    if flags & libc::O_PATH != 0 {
-        return Ok(fd);
-    }
+pub(super) fn reopen(fd: &OwnedFd, flags: i32) -> Result<OwnedFd, BfsError> {
     let flags = flags | libc::O_CLOEXEC | libc::O_NONBLOCK | libc::O_NOCTTY;
     let flags = OFlags::from_bits_retain(flags.cast_unsigned());
     match rustix::fs::open(sys::proc_name(fd.as_fd()), flags, Mode::empty()) {

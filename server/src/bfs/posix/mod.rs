@@ -8,6 +8,8 @@
 mod access;
 mod anchored;
 mod barrier;
+#[cfg(test)]
+mod call_count_tests;
 mod changes;
 mod credentials;
 mod dir_fsync_batch;
@@ -38,6 +40,7 @@ mod xattrs;
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bb_commitlog::ClusterUuid;
@@ -70,7 +73,7 @@ pub struct Limits {
     pub data_threads: usize,
     /// Maximum number of queued calls per thread pool.
     pub waiting_max: usize,
-    /// Capacity of the descriptor cache.
+    /// Capacity of the descriptor cache for files. That for directories has a quarter of it.
     pub files_max: usize,
 }
 
@@ -100,6 +103,8 @@ struct Inner {
     credentials: ServerCredentials,
     files_max: usize,
     current: Mutex<Arc<Root>>,
+    /// Whether the last check of the marker succeeded.
+    passed_check: AtomicBool,
     locks: lock_files::LockFiles,
     changes: changes::Changes,
     barrier: barrier::Barrier,
@@ -130,6 +135,7 @@ impl PosixBfs {
             credentials: own,
             files_max: limits.files_max,
             current: Mutex::new(Arc::new(root)),
+            passed_check: AtomicBool::new(false),
             locks: lock_files::LockFiles::default(),
             changes: changes::Changes::default(),
             barrier: barrier::Barrier::default(),
@@ -151,6 +157,7 @@ impl PosixBfs {
     /// Makes all later checks fail if the marker names another cluster than `cluster`.
     pub fn bind(&self, cluster: ClusterUuid) {
         self.inner.cluster.get_or_init(|| cluster);
+        self.inner.passed_check.store(false, Ordering::SeqCst);
     }
 
     /// Like [`Self::submit`], but fails with [`BfsError::Replaced`] while files do not have their
@@ -217,8 +224,8 @@ impl PosixBfs {
         let completion = pool.run(move || {
             let root_before = inner.root();
             let result = call(&inner);
-            if matches!(result, Err(BfsError::Errno(_))) {
-                inner.check()?;
+            if let Err(BfsError::Errno(errno)) = result {
+                inner.confirm(errno, &root_before)?;
                 inner.require_unchanged(&root_before)?;
             }
             result
@@ -261,10 +268,15 @@ impl Inner {
     fn verified<T>(&self, call: impl FnOnce() -> Result<T, BfsError>) -> Result<T, BfsError> {
         let root = self.root();
         let result = call()?;
-        if !root.identity.is_current(&root) {
+        self.verify(&root).map(|()| result)
+    }
+
+    /// Fails if `root` was replaced, or its files no longer have their identities.
+    fn verify(&self, root: &Arc<Root>) -> Result<(), BfsError> {
+        if !root.identity.is_current(root) {
             self.check()?;
         }
-        self.require_unchanged(&root).map(|()| result)
+        self.require_unchanged(root)
     }
 
     /// Tests that this process can open a file by its handle.
@@ -285,11 +297,29 @@ impl Inner {
         })
     }
 
+    /// Checks that `errno` came from the BFS. A missing name or attribute is the common case, and
+    /// needs only the evidence that `root` is still mounted and has not been restored.
+    fn confirm(&self, errno: i32, root: &Root) -> Result<(), BfsError> {
+        if matches!(errno, libc::ENOENT | libc::ENODATA)
+            && self.passed_check.load(Ordering::SeqCst)
+            && root.identity.is_current_at(root, &self.path)
+        {
+            return Ok(());
+        }
+        self.check()
+    }
+
     /// Checks invariant 11: the path must lead to the held root, and the root must have this
     /// cluster's marker. If the file system was remounted or the verdict on its identities has
     /// changed, a new root replaces the old one. A negative verdict is not an error here, because
     /// lock files must work regardless.
     fn check(&self) -> Result<(), BfsError> {
+        let result = self.check_marker();
+        self.passed_check.store(result.is_ok(), Ordering::SeqCst);
+        result
+    }
+
+    fn check_marker(&self) -> Result<(), BfsError> {
         let lost =
             |why: String| BfsError::Unavailable(format!("{}: {why}", display_path(&self.path)));
         let held = self.root();
@@ -459,6 +489,26 @@ impl Bfs for PosixBfs {
         let caller = caller.clone();
         self.run_on_path(path, move |inner, path| {
             inner.verified(|| inner.lookup(&caller, path, no_follow))
+        })
+    }
+
+    fn lookup_with_xattrs(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+        no_follow: bool,
+    ) -> BfsFuture<(FoundFile, Option<Vec<u8>>)> {
+        let caller = caller.clone();
+        self.run_on_path(path, move |inner, path| {
+            let root = inner.root();
+            let (found, names) = inner.lookup_with_xattrs(&caller, path, no_follow)?;
+            // A directory has no dirty data, and its listing and each file in it are verified.
+            if found.attributes.mode & libc::S_IFMT == libc::S_IFDIR {
+                inner.require_unchanged(&root)?;
+            } else {
+                inner.verify(&root)?;
+            }
+            Ok((found, names))
         })
     }
 

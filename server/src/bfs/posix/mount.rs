@@ -88,6 +88,11 @@ impl Mount {
         self.is_nfs() || self.is_fuse()
     }
 
+    /// True if the file system is known to refuse a handle whose generation is not the inode's.
+    pub(super) fn verifies_generations(&self) -> bool {
+        matches!(self.kind.as_str(), "ext4" | "xfs" | "btrfs" | "tmpfs")
+    }
+
     /// True if only the user who mounted the file system can access it.
     pub(super) fn excludes_other_users(&self) -> bool {
         self.options.iter().any(|option| option.starts_with("user_id=")) && !self.has("allow_other")

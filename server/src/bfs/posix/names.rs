@@ -4,8 +4,9 @@ use std::collections::BinaryHeap;
 use std::ffi::{CStr, CString};
 use std::ops::ControlFlow;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 
-use bb_proto::meta::{Credentials, DirEntry};
+use bb_proto::meta::{Attributes, Credentials, DirEntry};
 use rustix::fs::{
     AtFlags, FileType, Gid, RawDir, RenameFlags, Timespec, Timestamps, UTIME_NOW, Uid, chmod,
     chownat, mkdirat, renameat, renameat_with, unlinkat,
@@ -89,7 +90,7 @@ impl Inner {
         caller: Option<&Credentials>,
         path: &[u8],
         root_errno: i32,
-    ) -> Result<(OwnedFd, CString), BfsError> {
+    ) -> Result<(Arc<OwnedFd>, CString), BfsError> {
         let (fd, last) = match anchor::split(path)? {
             Some((_, b"")) => return Err(BfsError::Errno(root_errno)),
             Some((base, name)) => (self.open_base(root, &base)?, c_path(name)?),
@@ -97,7 +98,7 @@ impl Inner {
                 let name = SplitPath::parse(path)?;
                 let Some(last) = name.last else { return Err(BfsError::Errno(root_errno)) };
                 let flags = libc::O_PATH | libc::O_DIRECTORY;
-                (self.open_path(root, caller, &name.parent, flags, 0)?, last)
+                (Arc::new(self.open_path(root, caller, &name.parent, flags, 0)?), last)
             }
         };
         if is_internal(last.as_bytes(), true) && is_internal(last.as_bytes(), is_root(root, &fd)?) {
@@ -108,12 +109,9 @@ impl Inner {
     }
 
     pub(super) fn found(&self, fd: &OwnedFd, created: bool) -> Result<FoundFile, BfsError> {
-        let mut attributes = sys::status(fd.as_fd(), c"")?.attributes;
-        // The private directory's ".." is a link to the root. Some file systems always report 1.
-        if attributes.links > 2 && attributes.inode == self.root().inode {
-            attributes.links -= 1;
-        }
-        Ok(FoundFile { attributes, bfs_handle: self.bfs_handle(fd)?, created })
+        let status = sys::status(fd.as_fd(), c"")?;
+        let bfs_handle = self.bfs_handle_at(fd.as_fd(), c"", Some(&status))?;
+        Ok(FoundFile { attributes: visible(&self.root(), status.attributes), bfs_handle, created })
     }
 
     pub(super) fn lookup(
@@ -122,9 +120,27 @@ impl Inner {
         path: &[u8],
         no_follow: bool,
     ) -> Result<FoundFile, BfsError> {
+        Ok(self.find(caller, path, no_follow)?.1)
+    }
+
+    /// Looks up a path, and also returns its `O_PATH` descriptor.
+    pub(super) fn find(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+        no_follow: bool,
+    ) -> Result<(Arc<OwnedFd>, FoundFile), BfsError> {
         let root = self.root();
+        if !path.contains(&b'/')
+            && let Some((bfs_handle, _)) = anchor::split(path)?
+        {
+            let (fd, attributes) = self.open_anchor(&root, &bfs_handle)?;
+            let attributes = visible(&root, attributes);
+            return Ok((fd, FoundFile { attributes, bfs_handle, created: false }));
+        }
         let fd = self.resolve(&root, caller, path, no_follow)?;
-        self.found(&fd, false)
+        let found = self.found(&fd, false)?;
+        Ok((Arc::new(fd), found))
     }
 
     pub(super) fn open(
@@ -239,6 +255,7 @@ impl Inner {
             result => result?,
         }
         root.files().evict_inode(victim.inode);
+        root.directories().evict_inode(victim.inode);
         Ok((victim.links == 1 && hidden.is_none()).then_some(victim.inode))
     }
 
@@ -365,6 +382,15 @@ impl Inner {
         let fd = self.resolve(&self.root(), caller, path, false)?;
         as_caller(&self.credentials, caller, || sys::access(fd.as_fd(), mode))
     }
+}
+
+/// Hides the private directory's "..", which is a link to the root.
+const fn visible(root: &Root, mut attributes: Attributes) -> Attributes {
+    // Some file systems always report 1.
+    if attributes.links > 2 && attributes.inode == root.inode {
+        attributes.links -= 1;
+    }
+    attributes
 }
 
 pub(super) fn is_root(root: &Root, directory: &OwnedFd) -> Result<bool, BfsError> {

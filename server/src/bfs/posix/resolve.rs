@@ -66,7 +66,7 @@ impl Inner {
     pub(super) fn open_directory(&self, root: &Root, path: &[u8]) -> Result<OwnedFd, BfsError> {
         let flags = libc::O_RDONLY | libc::O_DIRECTORY;
         if let Some((base, _)) = anchor::split(path)? {
-            return super::files::reopen(self.open_base(root, &base)?, flags);
+            return super::files::reopen(&*self.open_base(root, &base)?, flags);
         }
         self.open_path(root, None, &c_path(&[b"./", path, b"/."].concat())?, flags, 0)
     }

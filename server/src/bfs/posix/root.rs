@@ -105,6 +105,8 @@ pub(super) struct Root {
     mount: u64,
     /// Cached descriptors of files on this mount.
     pub files: Mutex<FdCache>,
+    /// Cached `O_PATH` descriptors of the directories at which anchored paths start.
+    directories: Mutex<FdCache>,
     /// Identifies no file until it is set to [`RootIdentity::of`] this root.
     pub identity: RootIdentity,
 }
@@ -130,6 +132,7 @@ impl Root {
             dev: status.dev,
             mount,
             files: Mutex::new(FdCache::new(files_max)),
+            directories: Mutex::new(FdCache::new(files_max / 4)),
             identity: RootIdentity::default(),
         })
     }
@@ -138,6 +141,11 @@ impl Root {
     pub(super) fn same_as(&self, other: &Self) -> bool {
         (self.dev, self.mount, self.inode, self.private_inode)
             == (other.dev, other.mount, other.inode, other.private_inode)
+    }
+
+    /// True if the kernel opens this root's files by their handles.
+    pub(super) fn has_kernel_handles(&self) -> bool {
+        self.identity.verdict.scheme().is_ok_and(|scheme| scheme.method.uses_kernel_handles())
     }
 
     /// The bytes of the marker.
@@ -166,7 +174,12 @@ impl Root {
         Some(inner.ok()?.as_os_str().as_bytes().to_vec())
     }
 
-    /// Locks the descriptor cache.
+    /// Locks the descriptor cache for directories.
+    pub(super) fn directories(&self) -> std::sync::MutexGuard<'_, FdCache> {
+        self.directories.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the descriptor cache for files.
     pub(super) fn files(&self) -> std::sync::MutexGuard<'_, FdCache> {
         self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }

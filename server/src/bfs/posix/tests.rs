@@ -251,6 +251,77 @@ fn missing_or_replaced_root_is_detected() {
 }
 
 #[test]
+fn invariant_11_name_is_missing_only_on_the_right_file_system() {
+    let scratch = Scratch::new();
+    let bfs = scratch.bfs();
+    let (path, aside) = (scratch.bfs_path(), scratch.0.path().join("aside"));
+    real().block_on(async {
+        let lookup = async || bfs.lookup(&user(0), b"/missing", true).await;
+        for is_formatted in [false, true] {
+            assert_eq!([errno(lookup().await), errno(lookup().await)], [libc::ENOENT; 2]);
+            std::fs::rename(&path, &aside).expect("rename");
+            std::fs::create_dir(&path).expect("mkdir");
+            if is_formatted {
+                format(&path, [6; 16]).expect("format");
+            }
+            assert!(matches!(lookup().await, Err(BfsError::Unavailable(_))));
+            std::fs::remove_dir_all(&path).expect("remove");
+            std::fs::rename(&aside, &path).expect("rename");
+        }
+        assert_eq!(errno(lookup().await), libc::ENOENT);
+        std::fs::write(path.join(".burstbay/marker"), marker::encode([6; 16])).expect("write");
+        bfs.check().await.expect_err("another marker");
+        assert!(matches!(lookup().await, Err(BfsError::Unavailable(_))));
+    });
+}
+
+#[test]
+fn invariant_11_first_lookup_notices_a_restored_identity_file() {
+    for path in [&b"/f"[..], b"/missing"] {
+        let scratch = Scratch::new();
+        let bfs = scratch.bfs();
+        let [identity, copy] =
+            ["identity", "copy"].map(|name| scratch.bfs_path().join(".burstbay").join(name));
+        real().block_on(async {
+            bfs.open(&user(0), b"/f", O_NEW, 0o600).await.expect("create");
+            bfs.check().await.expect("valid");
+            std::fs::copy(&identity, &copy).expect("copy");
+            std::fs::rename(&copy, &identity).expect("rename");
+            let found = bfs.lookup_with_xattrs(&user(0), path, true).await;
+            assert!(matches!(found, Err(BfsError::Replaced(_))), "{found:?}");
+        });
+    }
+}
+
+#[test]
+fn anchored_lookup_sees_direct_changes_of_its_directory() {
+    for method in Method::ALL {
+        let scratch = Scratch::new();
+        let bfs = scratch.bfs_with(method);
+        let [old, new] = ["old", "new"].map(|name| scratch.bfs_path().join(name));
+        real().block_on(async {
+            let base = bfs.mkdir(&user(0), b"/old", 0o755).await.expect("mkdir").bfs_handle;
+            let path = crate::bfs::anchor::anchored(&base, b"f");
+            let lookup = async || bfs.lookup_with_xattrs(&user(4001), &path, true).await;
+            assert_eq!(errno(lookup().await), libc::ENOENT);
+            std::fs::rename(&old, &new).expect("rename");
+            std::fs::create_dir(&old).expect("mkdir");
+            std::fs::write(new.join("f"), b"12").expect("write");
+            for name in ["user.a", "trusted.b"] {
+                let flags = rustix::fs::XattrFlags::empty();
+                rustix::fs::setxattr(new.join("f"), name, b"1", flags).expect("setxattr");
+            }
+            let (found, names) = lookup().await.expect("found");
+            assert_eq!((found.attributes.size, names), (2, Some(b"user.a\0".to_vec())));
+            std::fs::set_permissions(&new, PermissionsExt::from_mode(0o700)).expect("chmod");
+            assert_eq!(errno(lookup().await), libc::EACCES);
+            std::fs::remove_dir_all(&new).expect("remove");
+            assert_eq!(errno(lookup().await), libc::ESTALE, "{method:?}");
+        });
+    }
+}
+
+#[test]
 fn process_is_fenced_only_after_it_releases_its_lock() {
     let scratch = Scratch::new();
     let bfs = scratch.bfs();

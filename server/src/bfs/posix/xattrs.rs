@@ -1,5 +1,6 @@
 //! Extended attributes, which include access control lists.
 
+use std::ffi::CStr;
 use std::os::fd::AsFd;
 
 use bb_proto::meta::Credentials;
@@ -10,7 +11,7 @@ use rustix::io::Errno;
 use super::credentials::as_caller;
 use super::resolve::c_path;
 use super::{Inner, sys};
-use crate::bfs::{BfsError, XattrCall};
+use crate::bfs::{BfsError, FoundFile, XattrCall};
 
 /// The names with this prefix belong to Burstbay. One of them can be part of a file's identity.
 const RESERVED_PREFIX: &[u8] = b"trusted.burstbay.";
@@ -20,6 +21,22 @@ const RESERVED_PREFIX: &[u8] = b"trusted.burstbay.";
 const BUFFER_BYTES: [usize; 2] = [1 << 10, 64 << 10];
 
 impl Inner {
+    /// See `Bfs::lookup_with_xattrs`.
+    pub(super) fn lookup_with_xattrs(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+        no_follow: bool,
+    ) -> Result<(FoundFile, Option<Vec<u8>>), BfsError> {
+        let (fd, found) = self.find(caller, path, no_follow)?;
+        let names = match as_caller(&self.credentials, caller, || list(&sys::proc_name(fd.as_fd())))
+        {
+            Err(BfsError::Errno(libc::EOPNOTSUPP)) => Some(Vec::new()),
+            names => names.ok(),
+        };
+        Ok((found, names))
+    }
+
     /// See `Bfs::xattr`.
     pub(super) fn xattr(
         &self,
@@ -40,15 +57,7 @@ impl Inner {
                 let name = checked(name, libc::ENODATA)?;
                 read(|buffer| getxattr(&file, &name, spare_capacity(buffer)))
             }
-            XattrCall::List => {
-                let names = read(|buffer| listxattr(&file, spare_capacity(buffer)))?;
-                let names = names.split_inclusive(|byte| *byte == 0);
-                Ok(names
-                    .filter(|name| !name.starts_with(RESERVED_PREFIX))
-                    .flatten()
-                    .copied()
-                    .collect())
-            }
+            XattrCall::List => list(&file),
             XattrCall::Set { name, value, flags } => {
                 let flags = XattrFlags::from_bits_retain(*flags);
                 setxattr(&file, checked(name, libc::EPERM)?, value, flags)?;
@@ -60,6 +69,12 @@ impl Inner {
             }
         })
     }
+}
+
+fn list(file: &CStr) -> Result<Vec<u8>, BfsError> {
+    let names = read(|buffer| listxattr(file, spare_capacity(buffer)))?;
+    let names = names.split_inclusive(|byte| *byte == 0);
+    Ok(names.filter(|name| !name.starts_with(RESERVED_PREFIX)).flatten().copied().collect())
 }
 
 fn read(call: impl Fn(&mut Vec<u8>) -> Result<usize, Errno>) -> Result<Vec<u8>, BfsError> {

@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bb_proto::meta::BfsHandle;
+use bb_proto::meta::{Attributes, BfsHandle};
 
 use super::hints::{self, Hint, Hints};
 use super::method::Scheme;
@@ -89,38 +89,38 @@ impl Locator {
         memory.recent.get(&inode).or_else(|| memory.older.get(&inode)).cloned()
     }
 
-    /// Opens the file that `bfs_handle` names, with `O_PATH`.
+    /// Opens the file that `bfs_handle` names with `O_PATH`, and returns its current attributes.
     pub fn open(
         &self,
         root: &Root,
         scheme: Scheme,
         bfs_handle: &BfsHandle,
-    ) -> Result<OwnedFd, BfsError> {
+    ) -> Result<(OwnedFd, Attributes), BfsError> {
         let inode = scheme.inode_of(bfs_handle).ok_or(UNREACHABLE)?;
-        let attempt = |path: Option<Vec<u8>>, moved: bool| -> Result<Option<OwnedFd>, BfsError> {
+        let attempt = |path: Option<Vec<u8>>, moved: bool| -> Result<Option<_>, BfsError> {
             let Some(path) = path else { return Ok(None) };
-            let Some(fd) = open_verified(root, scheme, &path, inode, bfs_handle)? else {
+            let Some(found) = open_verified(root, scheme, &path, inode, bfs_handle)? else {
                 return Ok(None);
             };
             self.memory().insert(inode, Location { path, moved: false });
             if moved {
                 self.publish(root, inode);
             }
-            Ok(Some(fd))
+            Ok(Some(found))
         };
         let known = self.location(inode);
         if let Some(known) = &known
-            && let Some(fd) = attempt(Some(known.path.clone()), known.moved)?
+            && let Some(found) = attempt(Some(known.path.clone()), known.moved)?
         {
-            return Ok(fd);
+            return Ok(found);
         }
         let suggested = self.memory().suggested.get(&inode).cloned();
-        if let Ok(Some(fd)) = attempt(suggested, false) {
-            return Ok(fd);
+        if let Ok(Some(found)) = attempt(suggested, false) {
+            return Ok(found);
         }
         let hinted = hinted_path(root, inode, DEPTH_MAX);
-        if let Some(fd) = attempt(hinted.clone(), false)? {
-            return Ok(fd);
+        if let Some(found) = attempt(hinted.clone(), false)? {
+            return Ok(found);
         }
         let key = (inode, bfs_handle.birth_ns);
         let failed_at = self.memory().missing.get(&key).copied();
@@ -131,8 +131,8 @@ impl Locator {
         }
         let private = PRIVATE_DIRECTORY.as_bytes();
         let hidden = search::in_directory(root.fd.as_fd(), private, inode);
-        if let Some(fd) = attempt(hidden.map(|name| join(private, &name)), true)? {
-            return Ok(fd);
+        if let Some(found) = attempt(hidden.map(|name| join(private, &name)), true)? {
+            return Ok(found);
         }
         let path = repaired_path(root, inode, DEPTH_MAX).or_else(|| {
             let last = hinted.or(known.map(|known| known.path)).unwrap_or_default();
@@ -300,7 +300,7 @@ fn open_verified(
     path: &[u8],
     inode: u64,
     bfs_handle: &BfsHandle,
-) -> Result<Option<OwnedFd>, BfsError> {
+) -> Result<Option<(OwnedFd, Attributes)>, BfsError> {
     let opened = search::open(root.fd.as_fd(), path, libc::O_PATH)
         .and_then(|fd| Ok((sys::status(fd.as_fd(), c"")?, fd)));
     let (status, fd) = match opened {
@@ -310,7 +310,11 @@ fn open_verified(
     if (status.dev, status.attributes.inode) != (root.dev, inode) {
         return Ok(None);
     }
-    if scheme.matches(fd.as_fd(), &status, bfs_handle)? { Ok(Some(fd)) } else { Err(UNREACHABLE) }
+    if scheme.matches(fd.as_fd(), &status, bfs_handle)? {
+        Ok(Some((fd, status.attributes)))
+    } else {
+        Err(UNREACHABLE)
+    }
 }
 
 /// Follows the hints from a file up to the root.

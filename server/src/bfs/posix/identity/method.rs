@@ -131,6 +131,13 @@ impl Scheme {
             == (bfs_handle.handle_type, &bfs_handle.handle, bfs_handle.birth_ns))
     }
 
+    /// True if the kernel's handle has a generation, and the rest of `bfs_handle` is as issued.
+    pub fn relies_on_generation(self, bfs_handle: &BfsHandle) -> bool {
+        matches!(self.method, Method::Legacy | Method::KernelHandle)
+            && bfs_handle.birth_ns == self.salt.cast_signed()
+            && has_generation(bfs_handle.handle_type, &bfs_handle.handle)
+    }
+
     /// False if `bfs_handle` evidently dates from before an adoption.
     pub fn may_have_issued(self, bfs_handle: &BfsHandle) -> bool {
         match self.method {

@@ -19,28 +19,32 @@ fn located_scheme(root: &Root) -> Option<Scheme> {
 impl Inner {
     /// Returns the BFS handle of an open file.
     pub(in crate::bfs::posix) fn bfs_handle(&self, fd: &OwnedFd) -> Result<BfsHandle, BfsError> {
-        self.bfs_handle_at(fd.as_fd(), c"")
+        self.bfs_handle_at(fd.as_fd(), c"", None)
     }
 
     /// Returns the BFS handle of `name` in the directory `fd`, or of `fd` itself if `name` is
-    /// empty.
+    /// empty. `status` saves a call if the caller has it.
     pub(in crate::bfs::posix) fn bfs_handle_at(
         &self,
         fd: BorrowedFd<'_>,
         name: &CStr,
+        status: Option<&sys::FileStatus>,
     ) -> Result<BfsHandle, BfsError> {
         let root = self.root();
         let scheme = root.identity.verdict.scheme()?;
         let own = if scheme.method.uses_kernel_handles() {
-            scheme.identify(fd, name, None, Tagging::Assign)?
+            scheme.identify(fd, name, status, Tagging::Assign)?
         } else if name.is_empty() {
-            let status = sys::cached_status(fd, c"")?;
+            let status = match status {
+                Some(status) => status,
+                None => &sys::cached_status(fd, c"")?,
+            };
             // Inode numbers are unique only within a device, and device numbers are not stable.
             if status.dev != root.dev {
                 return Err(BfsError::Errno(libc::EXDEV));
             }
             root.identity.locator.remember(&root, fd, status.attributes.inode);
-            scheme.identify(fd, c"", Some(&status), Tagging::Assign)?
+            scheme.identify(fd, c"", Some(status), Tagging::Assign)?
         } else {
             let flags = libc::O_PATH | libc::O_NOFOLLOW;
             return self.bfs_handle(&sys::open_without_links(fd, name, flags, 0)?);
@@ -76,7 +80,7 @@ impl Inner {
         let find = |root: &Root| {
             let (private, name) = (root.private.as_fd(), private_name(name)?);
             let attributes = sys::status(private, &name)?.attributes;
-            let bfs_handle = self.bfs_handle_at(private, &name)?;
+            let bfs_handle = self.bfs_handle_at(private, &name, None)?;
             Ok(FoundFile { attributes, bfs_handle, created: false })
         };
         self.track(find, call)

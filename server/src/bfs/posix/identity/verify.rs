@@ -1,17 +1,21 @@
 //! Compares the mounted file system with its identity file.
 
 use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
+use rustix::fs::CWD;
 use rustix::process::{Resource, getrlimit};
 
 use super::locator::Locator;
 use super::method::{Scheme, Tagging};
 use super::record::{self, Measured, Record, RecordError, Reference};
 use crate::bfs::posix::mount::Mount;
+use crate::bfs::posix::resolve::c_path;
 use crate::bfs::posix::root::{Root, private_name};
 use crate::bfs::posix::sys::{self, FileStatus};
-use crate::bfs::{BfsError, BfsProperties};
+use crate::bfs::{BfsError, BfsProperties, PRIVATE_DIRECTORY};
 
 /// Assumed while there is no valid identity file.
 const UNMEASURED: Measured =
@@ -90,8 +94,19 @@ impl RootIdentity {
     pub fn is_current(&self, root: &Root) -> bool {
         let status =
             private_name(record::NAME).and_then(|name| sys::status(root.private.as_fd(), &name));
-        let known = *self.version.lock().unwrap_or_else(PoisonError::into_inner);
-        status.is_ok_and(|status| known == Some(version(&status)))
+        status.is_ok_and(|status| self.was_examined(&status))
+    }
+
+    /// Like [`Self::is_current`], and the same call shows that `mount_point` leads to that file.
+    /// No other file system can get the device number while `root` is open.
+    pub fn is_current_at(&self, root: &Root, mount_point: &Path) -> bool {
+        let path = mount_point.join(PRIVATE_DIRECTORY).join(record::NAME);
+        let status = c_path(path.as_os_str().as_bytes()).and_then(|path| sys::status(CWD, &path));
+        status.is_ok_and(|status| status.dev == root.dev && self.was_examined(&status))
+    }
+
+    fn was_examined(&self, status: &FileStatus) -> bool {
+        *self.version.lock().unwrap_or_else(PoisonError::into_inner) == Some(version(status))
     }
 
     /// Repeats the comparison, and returns true if the verdict is the same.
