@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use bb_mutants::Mutant;
-use bb_proto::meta::Residency as Kind;
+use bb_proto::meta::{Attributes, Residency as Kind};
 use bb_proto::{Code, Failure, RegionIndex};
 
 use super::file_jobs::{FileJob, Force};
@@ -14,6 +14,25 @@ use crate::partition::file::record::FileRecord;
 use crate::partition::region::mutation::Range;
 
 impl ResidencyService {
+    /// Like [`Self::resolve_external_change`], but returns the file's attributes afterwards, or
+    /// `None` if nothing is left to sync. An unchanged file takes one stat.
+    pub(super) async fn resolve_and_stat(
+        &self,
+        job: &Rc<FileJob>,
+    ) -> Result<Option<Attributes>, Failure> {
+        let found = self.stat(&self.quiescent_record(job)?).await?;
+        let record = self.quiescent_record(job)?;
+        if compare(&record, stamp_of(&found), found.ctime_ns) == Comparison::Same
+            && !record.rare().conflict
+        {
+            return Ok(Some(found));
+        }
+        if !self.resolve_external_change(job).await? {
+            return Ok(None);
+        }
+        self.stat(&self.record(job)?).await.map(Some)
+    }
+
     /// Compares the file on the BFS with its BFS stamp. If it may have changed, its clean data is
     /// purged. If it has changed and also has dirty data, that is a conflict, which
     /// [`Force::Buffer`] resolves.

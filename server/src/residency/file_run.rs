@@ -11,13 +11,14 @@ use bb_proto::meta::{
 };
 use bb_proto::{Code, Failure, Fid, RegionIndex, ServiceClass};
 use bb_transport::{CallError, Outgoing};
-use futures_util::future::{Either, OptionFuture, join, select};
+use futures_util::future::{Either, OptionFuture, join, join3, select};
 use futures_util::stream::{self, StreamExt};
 
 use super::file_jobs::{FileJob, Origin, Turn};
 use super::queue::Runner;
 use super::region::STILL_RUNNING;
 use super::rights::check_pin;
+use super::small_sync::{SmallIntent, SmallOutcome};
 use super::{ResidencyService, error};
 use crate::files::stamp::{UNKNOWN_NS, stamp_of};
 use crate::partition::Mutation;
@@ -43,6 +44,12 @@ const OUTAGE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct UnsyncedData {
     pub regions: Vec<RegionIndex>,
     pub bytes: u64,
+}
+
+/// An open sync session.
+struct Session {
+    /// The intent that was logged with it, on the fast path.
+    intent: Option<SmallIntent>,
 }
 
 impl Runner for ResidencyService {
@@ -129,14 +136,19 @@ impl ResidencyService {
         if job.resumed {
             self.await_predecessor(job).await?;
         }
-        if !self.begin_session(job).await? {
-            return Ok(());
-        }
+        let Some(session) = self.begin_session(job).await? else { return Ok(()) };
         // The session has recorded the mtime that a truncate left on the BFS.
         if let Some(FileChange::SetSynced { mtime_ns: mtime_ns @ 0, .. }) = &mut synced
             && self.record(job).is_ok_and(|now| now.mtime_ns == record.stamp.mtime_ns)
         {
             *mtime_ns = record.stamp.mtime_ns;
+        }
+        if let Some(intent) = session.intent {
+            match self.sync_small(job, &intent, synced.clone()).await {
+                SmallOutcome::Ended(result) => return result,
+                SmallOutcome::Failed(failure) => return self.end_session(job, Err(failure)).await,
+                SmallOutcome::Unfinished => {}
+            }
         }
         let mut regions = unsynced.regions;
         loop {
@@ -165,31 +177,32 @@ impl ResidencyService {
 
     /// Logs [`FileChange::SetSynced`] without waiting. If the record is lost, the file only counts
     /// as unsynced.
-    async fn note_synced(&self, job: &FileJob, synced: Option<FileChange>) {
+    pub(super) async fn note_synced(&self, job: &FileJob, synced: Option<FileChange>) {
         let holds = self.record(job).is_ok() && !self.files.has_writer(job.fid);
         let Some(change) = synced.filter(|_| holds) else { return };
         let mutation = Mutation::File(FileMutation { fid: job.fid, change });
         let _ = job.partition.submit_unawaited(ServiceClass::Reclaim, mutation).await;
     }
 
-    /// Checks for out-of-band changes and logs the start of the sync session. Returns false if
+    /// Checks for out-of-band changes and logs the start of the sync session. Returns `None` if
     /// nothing is left to sync.
-    async fn begin_session(&self, job: &Rc<FileJob>) -> Result<bool, Failure> {
+    async fn begin_session(&self, job: &Rc<FileJob>) -> Result<Option<Session>, Failure> {
         let process = self.process();
         self.retry_while_busy(job, async || {
             let _lock = self.files.lock(job.fid).await;
-            if !job.resumed && !self.resolve_external_change(job).await? {
-                return Ok(false);
-            }
             let mut keep = None;
             if !job.resumed {
-                let found = self.stat(&self.record(job)?).await?;
+                let Some(found) = self.resolve_and_stat(job).await? else { return Ok(None) };
                 keep = self.file_ctx.keep_times(&self.record(job)?, &found);
             }
-            // The two mutations share one write. Only the first decides whether a session is open.
+            // The mutations share one write. Only the first decides whether a session is open.
             let begin = job.change_file(FileChange::SyncBegin { op: job.op, process });
             let keep = OptionFuture::from(keep.map(|change| job.change_file(change)));
-            join(begin, keep).await.0.map(|()| true)
+            let (begun, _, intent) = join3(begin, keep, self.log_small_intent(job)).await;
+            if let (Err(_), Some(intent)) = (&begun, &intent) {
+                self.end_small_intent(job, intent, Vec::new()).await?;
+            }
+            begun.map(|()| Some(Session { intent }))
         })
         .await
     }
@@ -301,7 +314,7 @@ impl ResidencyService {
         set.and(error::confirm(&*self.ctx.bfs, durable, "fsync of size and times").await)
     }
 
-    async fn set_size_and_time(
+    pub(super) async fn set_size_and_time(
         &self,
         record: &FileRecord,
         bfs_handle: &BfsHandle,
@@ -487,7 +500,7 @@ impl ResidencyService {
         decode(&reply.body).map_err(|failure| CallError::Refused(failure, reply.vitals))
     }
 
-    fn region_request(
+    pub(super) fn region_request(
         &self,
         job: &FileJob,
         record: &FileRecord,

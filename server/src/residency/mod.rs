@@ -19,6 +19,7 @@
 //! | `region_request` | validation and deduplication of region requests |
 //! | `region` | the region-level half, and purge |
 //! | `sync`, `batch` | the rounds of a sync, and planning of their I/O |
+//! | `small_sync` | the fast path that runs both halves of a small file's sync together |
 //! | `lost` | counting and discarding lost data |
 //! | `prestage` | prestage of a region |
 //! | `pack` | packing inline groups into full parity groups |
@@ -54,6 +55,7 @@ mod region;
 mod region_request;
 mod rights;
 mod size_limit;
+mod small_sync;
 mod sync;
 #[cfg(test)]
 mod tests;

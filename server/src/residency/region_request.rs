@@ -81,6 +81,15 @@ pub(super) struct RegionJob {
 }
 
 impl RegionJob {
+    pub(super) fn new(request: RegionRequest) -> Self {
+        Self {
+            request,
+            cancelled: Cell::new(false),
+            result: RefCell::new(None),
+            ended: Notify::new(),
+        }
+    }
+
     pub(super) fn check_cancelled(&self) -> Result<(), Failure> {
         if self.cancelled.get() {
             return Err(Failure::new(Code::Cancelled, "the operation was cancelled"));
@@ -115,12 +124,7 @@ impl RegionJobs {
         if let Some(job) = jobs.get(&request.key()) {
             return (job.clone(), false);
         }
-        let job = Rc::new(RegionJob {
-            request,
-            cancelled: Cell::new(false),
-            result: RefCell::new(None),
-            ended: Notify::new(),
-        });
+        let job = Rc::new(RegionJob::new(request));
         jobs.insert(job.request.key(), job.clone());
         (job, true)
     }

@@ -39,7 +39,7 @@ use crate::partition::state::PartitionState;
 
 /// Maximum number of fragments per round. Each takes 40 bytes in the end record, which is limited
 /// to 256 KiB.
-const ROUND_EXTENTS_MAX: usize = 4_096;
+pub(super) const ROUND_EXTENTS_MAX: usize = 4_096;
 /// Maximum number of bytes per round. Larger rounds need fewer fsyncs but log their progress less
 /// often.
 const ROUND_BYTES: u64 = 256 << 20;
@@ -51,7 +51,7 @@ const READS_IN_FLIGHT: usize = 8;
 const HOME_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// The progress of a round.
-struct RoundProgress {
+pub(super) struct RoundProgress {
     stop: Cell<bool>,
     /// The first error that stopped the round, such as a BFS error. No data of the round becomes
     /// clean.
@@ -149,23 +149,33 @@ impl ResidencyService {
                 ));
             }
         }
-        let epoch = match partition.state().regions.get(id) {
+        let (round, progress) = self.write_pending(job, partition, range).await;
+        self.end_round(job, partition, &writer, &round, progress).await
+    }
+
+    /// Writes the fragments under the job's intent.
+    pub(super) async fn write_pending(
+        &self,
+        job: &RegionJob,
+        partition: &Rc<Partition>,
+        range: Range,
+    ) -> (SyncRound, RoundProgress) {
+        let epoch = match partition.state().regions.get(job.request.id) {
             Some(region) => self.check_epoch(job, region),
             None => Err(error::from_region(RegionRejection::Dropped)),
         };
         if let Err(failure) = epoch {
             // The file was truncated between planning and the intent, so the request's size is
             // stale.
-            let progress = RoundProgress::failed(failure);
-            return self.end_round(job, partition, &writer, &SyncRound::default(), progress).await;
+            return (SyncRound::default(), RoundProgress::failed(failure));
         }
         let round = collect_round(&partition.state(), job, range, FragmentState::Pending);
         let progress = self.write_round(job, partition, &round, FragmentState::Pending).await;
-        self.end_round(job, partition, &writer, &round, progress).await
+        (round, progress)
     }
 
     /// Fsyncs the file and logs which fragments became clean. If the BFS failed, none did.
-    async fn end_round(
+    pub(super) async fn end_round(
         &self,
         job: &RegionJob,
         partition: &Rc<Partition>,
@@ -208,7 +218,11 @@ impl ResidencyService {
         }
     }
 
-    async fn fsync(&self, job: &RegionJob, writer: &WriterRegistration) -> Result<(), Failure> {
+    pub(super) async fn fsync(
+        &self,
+        job: &RegionJob,
+        writer: &WriterRegistration,
+    ) -> Result<(), Failure> {
         let done = writer.fsync(&*self.ctx.bfs, &job.request.bfs_handle).await;
         error::confirm(&*self.ctx.bfs, done, "fsync").await
     }
@@ -394,11 +408,11 @@ impl ResidencyService {
 
 /// The result of a round.
 #[derive(Default)]
-struct RoundResult {
-    clean: u64,
+pub(super) struct RoundResult {
+    pub clean: u64,
     dirty_again: u64,
-    failure: Option<Failure>,
-    read_failure: Option<Failure>,
+    pub failure: Option<Failure>,
+    pub read_failure: Option<Failure>,
     /// The offset at which the next round starts, if this one did not reach the end of its range.
     resume_at: Option<u64>,
 }
@@ -415,7 +429,12 @@ impl Default for RoundProgress {
 }
 
 impl RoundProgress {
-    fn failed(failure: Failure) -> Self {
+    /// True if every fragment of `round` was written, in order.
+    pub(super) fn is_complete(&self, round: &SyncRound) -> bool {
+        self.failure.borrow().is_none() && runs(&self.written.borrow()) == runs(&round.extents)
+    }
+
+    pub(super) fn failed(failure: Failure) -> Self {
         Self { failure: RefCell::new(Some(failure)), ..Self::default() }
     }
 }

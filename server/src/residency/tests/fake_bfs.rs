@@ -46,6 +46,7 @@ pub struct FakeBfs {
     /// The next stat blocks until the gate opens.
     pub stat_hangs: Cell<bool>,
     pub writes: Cell<u32>,
+    pub fsyncs: Cell<u32>,
     clock: Cell<i64>,
 }
 
@@ -68,6 +69,7 @@ impl FakeBfs {
             times_fail: Cell::new(false),
             stat_hangs: Cell::new(false),
             writes: Cell::new(0),
+            fsyncs: Cell::new(0),
             clock: Cell::new(1_000),
         })
     }
@@ -308,6 +310,7 @@ impl Bfs for Mounted {
         // Give other tasks time to write meanwhile.
         let takes = Duration::from_millis(if self.0.writeback_fails.get() { 20 } else { 0 });
         let done = self.call(move |bfs| {
+            bfs.fsyncs.update(|count| count + 1);
             if bfs.fsync_fails.get() {
                 return Err(BfsError::Errno(libc::EIO));
             }

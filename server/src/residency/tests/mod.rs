@@ -3,4 +3,5 @@
 mod fake_bfs;
 mod invariants;
 mod size_limit;
+mod small_sync;
 mod world;

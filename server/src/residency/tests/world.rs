@@ -207,6 +207,7 @@ pub struct ServerProcess {
     pub namespace: Rc<WriteThrough>,
     pub shared: Rc<Shared>,
     pub process: Rt,
+    pub log: Log,
     /// A partition that residency reaches only over the network.
     pub elsewhere: Rc<Cell<Option<PartitionId>>>,
     io: PgIo,
@@ -338,7 +339,7 @@ impl World {
             bfs: Rc::new(Mounted(self.bfs.clone())),
             shared: shared.clone(),
         };
-        let journal: Rc<dyn Journal> = Rc::new(log);
+        let journal: Rc<dyn Journal> = Rc::new(log.clone());
         let config = HostConfig {
             pack_above_bytes: PACK_ABOVE_BYTES,
             pack_groups_min: 8,
@@ -355,7 +356,7 @@ impl World {
         let view = shared.clone();
         let caller = ctx.caller.clone();
         let io = PgIo::new(process.clone(), ctx.pool, caller.clone(), view, Limits::default());
-        ServerProcess { host, files, namespace: names, shared, process, elsewhere, io, caller }
+        ServerProcess { host, files, namespace: names, shared, process, log, elsewhere, io, caller }
     }
 
     /// Starts a server and opens a new, empty file.
