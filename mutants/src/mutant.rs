@@ -197,4 +197,11 @@ pub enum Mutant {
     HoldAndWait,
     /// fsync returns before the participants have acknowledged the commit.
     FsyncBeforeCommit,
+
+    // Cached trees
+    /// Invariant 21: a holder gets the version of a recall without its keys.
+    LoseRecall,
+    /// Invariant 21: an answer is granted under the version at the end of its fill, which hides the
+    /// recalls during the fill.
+    LateGrant,
 }

@@ -75,6 +75,8 @@ pub enum Service {
     Lost,
     /// Stranded files.
     Stranded,
+    /// Leases and cached answers of trees.
+    Leases,
 }
 
 /// A latency histogram. One per kind would be too many time series. Control requests have none,
@@ -395,6 +397,17 @@ kinds! {
     Tree = 170: 13, Node, None, Any, Node, None;
     /// Waits until a node acts on the current state of the trees. Target: none.
     TreeBarrier = 171: 13, AllShards, None, Server, Node, None;
+    /// A holder takes, renews or returns its lease, and waits for recalls. Target: tree's owner.
+    TreeWatch = 172: 13, Partition, Primary, Any, Leases, None;
+    /// Asks about a name in a cached tree. Target: the name's partition. Payload of the reply: the
+    /// contents of a small file.
+    TreeQuery = 173: 13, Partition, Primary, Any, Leases, Namespace;
+    /// Recalls keys, and holds them during a change. Target: tree's owner.
+    TreeChange = 174: 13, Partition, Primary, Server, Leases, None;
+    /// Fetches a tree's recalls for a server's cache. Target: tree's owner.
+    TreeFollow = 175: 13, Partition, Primary, Server, Leases, None;
+    /// Asks whether a file may be cached. Target: partition of (file, region 0).
+    FileCacheable = 176: 13, Partition, Examined, Server, Files, None;
 }
 
 #[cfg(test)]

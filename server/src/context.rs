@@ -25,6 +25,7 @@ use crate::observations::OwnObservations;
 use crate::pacing::Pacing;
 use crate::process_id::ProcessId;
 use crate::shard_id::ShardId;
+use crate::tree_counters::TreeCounters;
 
 /// How often a call to a primary checks the map for a change of primary.
 const MAP_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -109,6 +110,7 @@ pub struct ProcessWide {
     /// What this server reports to the Raft leader.
     pub observations: Arc<OwnObservations>,
     pub(crate) events: Arc<EventQueue>,
+    pub(crate) trees: Arc<TreeCounters>,
     pacing: Arc<Pacing>,
     /// Until when background work yields to clients, in nanoseconds on the clock of the runtime.
     clients_until_ns: Arc<AtomicU64>,

@@ -17,6 +17,7 @@ pub mod fencing;
 pub mod files;
 #[cfg(test)]
 mod fuzz_tests;
+mod leases;
 pub mod log_level;
 pub mod log_limit;
 pub mod lost;
@@ -33,5 +34,6 @@ pub mod residency;
 pub mod scrub;
 pub mod shard_id;
 pub mod sizing;
+mod tree_counters;
 mod trees;
 pub mod unmap;

@@ -22,6 +22,7 @@
 //! | `buffered` | listing the files that have data in the buffer |
 //! | `identify` | completing the records that an abandoned partition has restored |
 //! | `quarantine` | opens and stats of the files whose records may have been lost there |
+//! | `holds` | recalling the answers of cached trees for a change |
 //! | `opens` | the table of open files, and per-file locks |
 //! | `dir_sync` | making new directory entries durable |
 //! | `context`, `broadcast` | requests to other partitions and to all nodes |
@@ -34,6 +35,7 @@ pub mod ctime;
 mod dir_sync;
 mod eviction;
 mod external_change;
+pub(crate) mod holds;
 mod identify;
 mod last_unlink;
 mod limits;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bb_proto::meta::{
     BfsHandle, ByteCounts, ContentsState, Done, FileDrop, FileHandle, FileOpen, FileRegions,
-    FileRenamed, FileSize, FileStart, FileStat, FileState, FileTruncate, RegionName, RegionSlices,
-    SessionRenew, decode, encode,
+    FileRenamed, FileSize, FileStart, FileStat, FileState, FileTruncate, PFid, RegionName,
+    RegionSlices, SessionRenew, decode, encode,
 };
 use bb_proto::{
     Capability, Code, Commit, Failure, Fid, Kind, PartitionId, RegionIndex, Rights, ServiceClass,
@@ -130,6 +130,9 @@ impl FileService {
                 encode(&self.stat(&partition, &message).await?)
             }
             Kind::FileCheck => encode(&self.check_and_count(&partition, &decode(body)?).await?),
+            Kind::FileCacheable => {
+                encode(&self.cacheable(&partition, decode::<PFid>(body)?.into()))
+            }
             Kind::FileTimes => {
                 self.set_times(&partition, &decode(body)?).await?;
                 encode(&Done {})

@@ -41,7 +41,7 @@ impl FileService {
         self.ctx.call_regions(Kind::RegionStat, fid, regions, name, add).await?;
         if end > record.size {
             let raise = self.raise_to_data(fid, record, record.epoch, end).await?;
-            self.change(partition, fid, raise).await?;
+            self.resize(record, self.change(partition, fid, raise)).await?;
         }
         Ok(())
     }

@@ -1,6 +1,8 @@
 //! The list of metrics. Their names, labels and units are part of the interface, and
 //! docs/reference/metrics.md lists them.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use bb_cluster::ImpairmentCause;
 use bb_health::{Health, HealthState, text};
 use bb_nvme::DeviceStats;
@@ -13,6 +15,7 @@ use super::families::{Families, Labels};
 use super::http::Reply;
 use super::sample::Sample;
 use crate::node::request_stats::RequestStats;
+use crate::tree_counters::TreeCounters;
 
 pub(super) fn render(sample: &Sample) -> Reply {
     let (cluster, node) = (text::uuid(&sample.cluster_id), sample.status.node.to_string());
@@ -28,6 +31,7 @@ pub(super) fn render(sample: &Sample) -> Reply {
     backing_file_system(&mut out, &sample.status);
     rebuild(&mut out, &sample.status);
     limits(&mut out, sample);
+    trees(&mut out, &sample.trees);
     if let Some(health) = sample.health() {
         whole_cluster(&mut out, &health);
         if let Some(status) = &health.rebalance {
@@ -77,6 +81,17 @@ fn connections(out: &mut Families, status: &ConnectionStatus) {
         ("connections_refused_total", "Connections that were refused at a limit.", status.refused),
         ("connections_pinned_bytes", "The memory that queue pairs pin.", status.pinned_bytes),
         ("rail_fallback_bytes_total", "File data that used the main address instead of a rail.", status.fallback_bytes),
+    ]);
+}
+
+#[rustfmt::skip]
+fn trees(out: &mut Families, trees: &TreeCounters) {
+    let help = "Queries about cached trees, by whether the server had the answer.";
+    out.add_by("tree_queries_total", help, "result", &[("hit", trees.hits.load(Relaxed)), ("miss", trees.misses.load(Relaxed))]);
+    out.add_all(&[], &[
+        ("tree_cache_bytes", "The memory of the cached answers and small files.", trees.cached_bytes.load(Relaxed)),
+        ("tree_recalls_total", "Recalls in the trees that the server owns.", trees.recalls.load(Relaxed)),
+        ("tree_leases_expired_total", "Leases that a client neither renewed nor returned.", trees.expired_leases.load(Relaxed)),
     ]);
 }
 

@@ -24,6 +24,7 @@ use prost::Message;
 use crate::node::request_stats::RequestStats;
 use crate::node::{BlockTables, Figures, Shard};
 use crate::pacing::Waited;
+use crate::tree_counters::TreeCounters;
 
 /// As in `bbadm cluster status`.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,6 +61,7 @@ pub(super) struct Sample {
     pub log: DeviceStats,
     pub devices: Vec<(DeviceId, DeviceStats)>,
     pub block_tables: BlockTables,
+    pub trees: Arc<TreeCounters>,
     pub waited: Vec<Waited>,
     pub connections: ConnectionStatus,
     pub cluster: Option<ClusterSample>,
@@ -154,6 +156,7 @@ async fn take(node: &Rc<Shard>, polls: bool, connections: ConnectionStatus) -> S
         log,
         devices,
         block_tables,
+        trees: shared.process_wide.trees.clone(),
         waited: shared.pacing().waited(),
         connections,
         cluster: polls.then(cluster),

@@ -179,7 +179,11 @@ impl WriteThrough {
             // This reply is stored for retries, and a new file has no data to include.
             file.start = None;
         } else if op.flags & libc::O_TRUNC != 0 {
-            let state = self.truncate_file(request, fid_of(&found.bfs_handle), 0).await?;
+            let truncate = self.truncate_file(request, fid_of(&found.bfs_handle), 0);
+            let state = match rights.allows(Rights::WRITE) {
+                true => truncate.await?,
+                false => Box::pin(self.ctx.change_file(&found.bfs_handle, truncate)).await?,
+            };
             (file.size, file.epoch, file.start) = (state.size, state.epoch, None);
         }
         attributes.size = file.size;
@@ -236,7 +240,12 @@ impl WriteThrough {
             created_after: if found.created { self.abandoned_at(found) } else { 0 },
             admits_quarantined,
         };
-        self.ctx.call_file(Kind::FileOpen, fid, &message).await
+        let file = self.ctx.call_file(Kind::FileOpen, fid, &message).await?;
+        // From here on the open keeps the file out of the caches. A new file's name is still held.
+        if rights.allows(Rights::WRITE) && !found.created {
+            self.ctx.recall_file(&found.bfs_handle).await?;
+        }
+        Ok(file)
     }
 
     /// The configuration at which a file's partition was last abandoned, or 0 if it never was.
@@ -254,7 +263,7 @@ fn may_truncate(op: &OpOpen) -> bool {
 }
 
 /// A copy of `request` without `O_CREAT`.
-fn without_creation(request: &Request) -> Request {
+pub(super) fn without_creation(request: &Request) -> Request {
     let mut request = request.clone();
     if let Some(NamespaceOp::Open(open)) = &mut request.op {
         open.flags &= !libc::O_CREAT;

@@ -130,7 +130,11 @@ impl WriteThrough {
         Ok(FoundEntry { attributes, handle, xattr_names, index: 0 })
     }
 
-    async fn xattr_names(&self, request: &Request, found: &FoundFile) -> Option<Vec<u8>> {
+    pub(super) async fn xattr_names(
+        &self,
+        request: &Request,
+        found: &FoundFile,
+    ) -> Option<Vec<u8>> {
         if !request.with_xattr_names {
             return None;
         }

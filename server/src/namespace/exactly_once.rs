@@ -12,6 +12,7 @@ use bb_proto::meta::{
     Credentials, Done, FileRenamed, Namespace as Request, NamespaceOp, NamespaceReply, OpRename,
 };
 use bb_proto::{ClientSequence, Code, Failure, Kind, ServiceClass, SessionId};
+use futures_util::FutureExt;
 
 use super::last_link::{Removed, link_count};
 use super::links::{created_by, with_type};
@@ -40,7 +41,7 @@ const CLOCK_SLACK_NS: i64 = 2_000_000_000;
 
 /// Number of lookups that must all fail before a name counts as absent. A single lookup on the BFS
 /// can lose a race and miss an existing entry.
-const LOOKUP_ATTEMPTS: u32 = 3;
+pub(super) const LOOKUP_ATTEMPTS: u32 = 3;
 /// Like [`LOOKUP_ATTEMPTS`], for the check before a create or mkdir. It is lower because every such
 /// operation waits for these lookups.
 const PRECHECK_ATTEMPTS: u32 = 2;
@@ -126,6 +127,7 @@ impl WriteThrough {
         intent: NamespaceIntent,
     ) -> Result<(), Failure> {
         self.take_over(partition, op_id, intent.process).await?;
+        self.recall_intent(&intent).await?;
         let path = match &intent.request.op {
             Some(NamespaceOp::Open(op)) => &op.path,
             _ => return self.log(partition, op_id.0, undone(op_id.1)).await.map(drop),
@@ -185,7 +187,9 @@ impl WriteThrough {
         intent: NamespaceIntent,
     ) -> Result<NamespaceReply, Failure> {
         self.take_over(partition, op_id, intent.process).await?;
-        let result = match self.check_outcome(&intent).await {
+        let outcome = self.check_outcome(&intent).await;
+        self.recall_intent(&intent).await?;
+        let result = match outcome {
             Ok(Some(done)) => Ok((done, Removed::Unknown)),
             Ok(None) => self.execute(partition, op_id, &intent).await,
             Err(failure) => Err(failure),
@@ -402,6 +406,23 @@ impl WriteThrough {
         intent: &NamespaceIntent,
     ) -> Result<(NamespaceReply, Removed), Failure> {
         self.check_boundaries(intent).await?;
+        if !self.ctx.has_trees() {
+            return self.call_bfs(partition, op_id, intent).await;
+        }
+        let run = |request| {
+            let intent = NamespaceIntent { request, ..intent.clone() };
+            async move { self.call_bfs(partition, op_id, &intent).await }.boxed_local()
+        };
+        let files: Vec<_> = intent.source.iter().chain(&intent.victim).collect();
+        Box::pin(self.change_names(&intent.request, &files, &run)).await
+    }
+
+    async fn call_bfs(
+        &self,
+        partition: &Rc<Partition>,
+        op_id: OperationId,
+        intent: &NamespaceIntent,
+    ) -> Result<(NamespaceReply, Removed), Failure> {
         let (bfs, caller) = (&self.ctx.bfs, &intent.request.credentials);
         let created_reply = |found: FoundFile| {
             (self.reply_with_entry(&intent.request, &found, found.attributes), Removed::Nothing)

@@ -25,7 +25,7 @@ impl WriteThrough {
 
     /// Verifies the handles in a request, and replaces them with anchored paths. Every request
     /// passes here first, so that a client cannot send an anchored path itself.
-    pub(super) fn anchor_paths(&self, request: &mut Request) -> Result<(), Failure> {
+    pub(crate) fn anchor_paths(&self, request: &mut Request) -> Result<(), Failure> {
         let (bases, op) = match request.op.take() {
             Some(NamespaceOp::At(at)) => ([at.base, at.to_base], at.op),
             op => ([None, None], op),

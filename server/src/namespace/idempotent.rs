@@ -96,7 +96,7 @@ impl WriteThrough {
         Ok(reply)
     }
 
-    pub(super) async fn run_idempotent(
+    pub(super) async fn apply_idempotent(
         &self,
         request: &Request,
     ) -> Result<NamespaceReply, Failure> {

@@ -39,6 +39,7 @@
 //! | `write_through` | duplicate detection and dispatch; recovery after a failover |
 //! | `exactly_once` | logged operations: unlink, rename, mkdir, rmdir, links, exclusive create |
 //! | `boundaries` | the renames and removals that trees forbid |
+//! | `recalls`, `answers` | changes and queries in cached trees |
 //! | `handles` | signed handles, and the paths that start at them |
 //! | `entries` | stat and lookup, of one name or many |
 //! | `attributes` | mode, owner, times and extended attributes |
@@ -51,6 +52,7 @@
 //! | `pending_removals` | files that may have lost their last link |
 //! | `listings` | paginated listings of large directories |
 
+mod answers;
 mod attributes;
 mod boundaries;
 mod create;
@@ -62,6 +64,7 @@ mod last_link;
 mod links;
 mod listings;
 mod pending_removals;
+mod recalls;
 mod recheck;
 mod rights;
 mod sessions;

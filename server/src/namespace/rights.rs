@@ -104,8 +104,9 @@ impl WriteThrough {
         found: &mut FoundFile,
     ) -> Result<(), Failure> {
         if write_clears_bits(caller, &found.attributes) {
-            let cleared = self.ctx.bfs.clear_set_id(&found.bfs_handle).await;
-            found.attributes = self.check_result(cleared).await?;
+            let file = &found.bfs_handle;
+            let clear = async { self.check_result(self.ctx.bfs.clear_set_id(file).await).await };
+            found.attributes = Box::pin(self.ctx.change_file(file, clear)).await?;
         }
         Ok(())
     }

@@ -63,6 +63,7 @@ use crate::bfs::BfsError;
 use crate::blockstore::{BlockStore, OpenError};
 use crate::context::Context;
 use crate::files::{FileService, StrandedService};
+use crate::leases::LeaseService;
 use crate::lost::LostService;
 use crate::membership::{Membership, VoterError};
 use crate::namespace::{NamespaceService, SessionService};
@@ -165,6 +166,7 @@ pub struct Shard {
     partitions: Rc<PartitionHost>,
     files: Rc<FileService>,
     sessions: Rc<SessionService>,
+    leases: Rc<LeaseService>,
     namespace: Rc<dyn NamespaceService>,
     residency: Rc<ResidencyService>,
     stranded: Rc<StrandedService>,

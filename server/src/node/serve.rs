@@ -9,7 +9,7 @@ use bb_transport::{HandleFuture, Incoming, LoadReport, Peer, Response, Service};
 
 use super::{Shard, admin_commands};
 use crate::authorize::check_server;
-use crate::files::WHOLE_NODE;
+use crate::files::{FileContext, WHOLE_NODE};
 use crate::partition::Partition;
 
 impl Service for Shard {
@@ -27,7 +27,15 @@ impl Service for Shard {
                 Lease::Primary | Lease::Examined => self.tenure_of(&request),
                 Lease::None | Lease::Node => None,
             };
+            let written = addressed
+                .as_ref()
+                .and_then(|(at, _)| self.files.written_without_open(at, &request));
             let mut reply = self.route(request).await;
+            if let Some(file) = written.filter(|_| reply.is_ok()) {
+                let recall =
+                    boxed(|| async { FileContext::from(&self.ctx).recall_file(&file).await });
+                reply = recall.await.and(reply);
+            }
             // Check the lease after computing the reply, with no await before it is sent. The reply
             // then cannot miss a change made by a later primary.
             if lease != Lease::None && !self.has_lease() {
@@ -163,6 +171,10 @@ impl Shard {
                 }
             }
             Handler::Residency => boxed(|| self.residency.serve(request)).await,
+            Handler::Leases => {
+                let partition = self.partitions.addressed(&request.header)?;
+                boxed(|| self.leases.handle(&partition, &request)).await
+            }
             Handler::Lost => boxed(|| self.lost.handle(request)).await,
             Handler::Stranded => boxed(|| self.stranded.handle(request)).await,
         }

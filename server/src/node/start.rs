@@ -31,6 +31,7 @@ use crate::bfs::Bfs;
 use crate::blockstore::{self, BlockStore, Env, Expected, Superblock, Uuid};
 use crate::context::{Context, ProcessWide, Shared};
 use crate::files::{FileService, StrandedService};
+use crate::leases::LeaseService;
 use crate::lost::LostService;
 use crate::membership::{Membership, MembershipInit};
 use crate::namespace::{FindPartition, NamespaceService, SessionService, WriteThrough};
@@ -188,7 +189,9 @@ impl Shard {
         let states = replayed.partitions.finish();
         let partitions = PartitionHost::new((&ctx).into(), &journal, host_config, states);
         let files = FileService::new((&ctx).into(), resources.session_lease);
-        let namespace: Rc<dyn NamespaceService> = WriteThrough::new((&ctx).into());
+        let namespace = WriteThrough::new((&ctx).into());
+        let leases = LeaseService::new(&ctx, namespace.clone(), metadata_bytes_max);
+        let namespace: Rc<dyn NamespaceService> = namespace;
         let sessions = {
             let host = partitions.clone();
             let find: FindPartition = Rc::new(move |id| host.partition(id));
@@ -197,7 +200,7 @@ impl Shard {
         };
         let residency = ResidencyService::new(ctx.clone(), partitions.clone(), files.clone());
         let links = Links::new(wiring.id, wiring.inboxes.clone());
-        let on_serve = on_serve(&namespace, &files, &sessions, &residency);
+        let on_serve = on_serve(&namespace, &files, &sessions, &residency, &leases);
         partitions.attach_membership(links.clone(), on_serve);
         Rc::new(Self {
             rebalancer: Rebalancer::new((&ctx).into(), partitions.clone()),
@@ -215,6 +218,7 @@ impl Shard {
             partitions,
             files,
             sessions,
+            leases,
             namespace,
             residency,
             metadata_bytes_max,
@@ -282,11 +286,13 @@ fn on_serve(
     files: &Rc<FileService>,
     sessions: &Rc<SessionService>,
     residency: &Rc<ResidencyService>,
+    leases: &Rc<LeaseService>,
 ) -> OnServe {
-    let (namespace, files) = (namespace.clone(), files.clone());
+    let (namespace, files, leases) = (namespace.clone(), files.clone(), leases.clone());
     let (sessions, residency) = (Rc::downgrade(sessions), Rc::downgrade(residency));
     Box::new(move |partition| {
         files.begin_grace(partition.id());
+        leases.begin_grace(partition.id());
         namespace.clone().resume(partition);
         files.resume(partition);
         if let Some(sessions) = sessions.upgrade() {

@@ -47,7 +47,8 @@ impl TreeRegistry {
     /// Returns when all cached state and all leases from before the call have ended.
     pub(super) async fn forget(&self, id: u64) -> Result<(), Failure> {
         tracing::debug!(id, "discarding the cached state of a tree");
-        self.barrier(TreeBarrier::default()).await
+        self.barrier(TreeBarrier::default()).await?;
+        self.ctx.recall_tree(id).await
     }
 
     async fn barrier(&self, barrier: TreeBarrier) -> Result<(), Failure> {

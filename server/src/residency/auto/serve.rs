@@ -78,7 +78,7 @@ impl ResidencyService {
         if message.end > record.size && !record.rare().pinned {
             let (epoch, size) = (TruncateEpoch(message.epoch), message.end);
             let raise = self.files.raise_to_data(job.fid, record, epoch, size).await?;
-            job.change_file(raise).await?;
+            self.files.resize(record, job.change_file(raise)).await?;
         }
         let region = RegionIndex(message.region);
         job.range = Range::ALL;
