@@ -4,13 +4,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_proto::meta::{
-    BfsStamp, FileHandle, FileOpen, FileRegions, Lookup, RegionTruncate, decode, encode,
+    BfsStamp, ByteCounts, FileHandle, FileOpen, FileRegions, Lookup, NamespaceOp, RegionName,
+    RegionTruncate, decode, encode,
 };
 use bb_proto::{Code, Fid, Kind, LookupReply, RegionIndex, Rights, partition_of};
 use futures_util::future::join;
 
 use super::NEW;
-use super::world::{PARTITIONS, TICK, World, home, simulate};
+use super::world::{PARTITIONS, TICK, World, at, home, simulate};
 
 /// A region of the file in another partition than its record.
 fn remote_region(fid: Fid) -> RegionIndex {
@@ -115,4 +116,27 @@ fn delayed_open_does_not_bring_back_the_size_from_before_an_eviction() {
         let reply = world.call_as_server(Kind::FileOpen, home(fid), encode(&before_the_sync)).await;
         assert_eq!(decode::<FileHandle>(&reply.expect("opens")).expect("decodes").size, 1_000);
     });
+}
+
+/// The commit opens a region that the record does not list when the drop begins.
+#[test]
+fn invariant_15_commit_that_races_with_a_drop_leaves_no_data() {
+    let is_committed = |seed: &u64| {
+        simulate(*seed, |world: Rc<World>| async move {
+            let client = world.session(1).await;
+            let (fid, handle) = client.open("/f", NEW).await.expect("create");
+            client.update_size(fid, &handle, 1, Kind::FileClose).await.expect("closes");
+            client.op(NamespaceOp::Unlink(at("/f"))).await.expect("unlinks");
+            world.rt.sleep(Duration::from_micros(seed * 2)).await;
+            let committed = client.commit(fid, &handle, 100).await;
+            world.rt.sleep(Duration::from_secs(1)).await;
+            let region = encode(&RegionName { fid: fid.into(), region: 0 });
+            let reply = world.call_as_server(Kind::RegionStat, home(fid), region).await;
+            let counts: ByteCounts = decode(&reply.expect("counts")).expect("decodes");
+            assert_eq!((counts.dirty, world.file(fid).await.known), (0, false), "seed {seed}");
+            committed.is_ok()
+        })
+    };
+    let committed = (0..200).filter(is_committed).count();
+    assert!((1..200).contains(&committed), "{committed} commits preceded the drop");
 }
