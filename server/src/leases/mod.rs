@@ -37,6 +37,9 @@ use crate::partition::Partition;
 use owner::Owner;
 use queries::Queries;
 
+/// A small log limits the metadata budget to a few MiB, which would hold hardly any file.
+const CACHE_BYTES_MIN: u64 = 64 << 20;
+
 /// Serves a shard's requests about cached trees.
 pub struct LeaseService {
     ctx: FileContext,
@@ -47,13 +50,13 @@ pub struct LeaseService {
 }
 
 impl LeaseService {
-    /// Creates the service. Its caches take up to a quarter of `metadata_bytes_max`.
+    /// Creates the service. The size of its caches follows the shard's metadata budget.
     pub fn new(ctx: &Context, namespace: Rc<WriteThrough>, metadata_bytes_max: u64) -> Rc<Self> {
         Rc::new(Self {
             ctx: ctx.into(),
             grace_until: RefCell::default(),
             owners: RefCell::default(),
-            queries: Queries::new(ctx, namespace, metadata_bytes_max / 4),
+            queries: Queries::new(ctx, namespace, CACHE_BYTES_MIN.max(metadata_bytes_max / 4)),
         })
     }
 

@@ -17,7 +17,7 @@ use futures_util::FutureExt;
 use super::last_link::{Removed, link_count};
 use super::links::{created_by, with_type};
 use super::pending_removals::removal_of;
-use super::write_through::{WriteThrough, final_reply, no_session};
+use super::write_through::{WriteThrough, check_tenure, final_reply, no_session};
 use crate::bfs::anchor::is_anchored;
 use crate::bfs::{BfsError, FoundFile, NewEntry};
 use crate::fencing::Waiter;
@@ -57,7 +57,7 @@ impl WriteThrough {
         op_id: OperationId,
         request: Request,
     ) -> Result<NamespaceReply, Failure> {
-        let (source, victim) = match self.precheck(&request).await {
+        let found = match self.precheck(&request).await {
             Ok(found) => found,
             Err(failure) => {
                 // Nothing was started, so nothing is logged. Cache the error, so that a delayed
@@ -66,6 +66,39 @@ impl WriteThrough {
                 return Err(failure);
             }
         };
+        let intent = self.log_intent(partition, tenure, op_id, request, found).await?;
+        let result = match self.execute(partition, op_id, &intent).await {
+            Ok((reply, _)) if is_exclusive_create(&intent) => {
+                // Reply without waiting for the log. If the result record is lost, the client
+                // either does not retry or finds its file (see `resolve_abandoned_create`).
+                let stored_reply = StoredReply::Done(Box::new(reply.clone()));
+                let end = SessionChange::End {
+                    sequence: op_id.1,
+                    reply: stored_reply,
+                    removals: Vec::new(),
+                };
+                let result = Ok(reply);
+                self.cache_reply(op_id, &result);
+                self.log_no_wait(partition, op_id.0, end).await?;
+                return result;
+            }
+            result => self.log_result(partition, op_id, result).await,
+        };
+        if final_reply(&result).is_none() {
+            // Give the client a chance to retry before resolving it in the background.
+            self.resolve_later(partition, op_id, super::RETRY_INTERVAL);
+        }
+        result
+    }
+
+    async fn log_intent(
+        &self,
+        partition: &Rc<Partition>,
+        tenure: Option<u64>,
+        op_id: OperationId,
+        request: Request,
+        (source, victim): (Option<FoundFile>, Option<FoundFile>),
+    ) -> Result<NamespaceIntent, Failure> {
         let intent = NamespaceIntent {
             process: self.ctx.process(),
             at_ns: self.ctx.rt.wall().0,
@@ -91,28 +124,31 @@ impl WriteThrough {
             }
             _ => return Err(no_session()),
         }
-        let result = match self.execute(partition, op_id, &intent).await {
-            Ok((reply, _)) if is_exclusive_create(&intent) => {
-                // Reply without waiting for the log. If the result record is lost, the client
-                // either does not retry or finds its file (see `resolve_abandoned_create`).
-                let stored_reply = StoredReply::Done(Box::new(reply.clone()));
-                let end = SessionChange::End {
-                    sequence: op_id.1,
-                    reply: stored_reply,
-                    removals: Vec::new(),
-                };
-                let result = Ok(reply);
-                self.cache_reply(op_id, &result);
-                self.log_no_wait(partition, op_id.0, end).await?;
-                return result;
-            }
-            result => self.log_result(partition, op_id, result).await,
-        };
-        if final_reply(&result).is_none() {
-            // Give the client a chance to retry before resolving it in the background.
-            self.resolve_later(partition, op_id, super::RETRY_INTERVAL);
+        Ok(intent)
+    }
+
+    /// Replaces the intent of a removal if its names have got other files while it waited for a
+    /// recall. The file that it removes could otherwise vanish while open, or leave its data behind.
+    async fn update_intent(
+        &self,
+        partition: &Rc<Partition>,
+        tenure: Option<u64>,
+        op_id: OperationId,
+        intent: NamespaceIntent,
+    ) -> Result<NamespaceIntent, Failure> {
+        check_tenure(partition, tenure)?;
+        if !matches!(intent.request.op, Some(NamespaceOp::Unlink(_) | NamespaceOp::Rename(_))) {
+            return Ok(intent);
         }
-        result
+        let found = self.precheck(&intent.request).await?;
+        let files = [&found.0, &found.1].map(|file| file.as_ref().map(|file| &file.bfs_handle));
+        if files == [intent.source.as_ref(), intent.victim.as_ref()] {
+            return Ok(intent);
+        }
+        let abort =
+            Mutation::Session(SessionMutation { session: op_id.0, change: undone(op_id.1) });
+        partition.submit_within(tenure, ServiceClass::Client, abort).await?;
+        self.log_intent(partition, tenure, op_id, intent.request, found).await
     }
 
     /// Resolves an in-doubt exclusive create that its client is not retrying.
@@ -409,9 +445,14 @@ impl WriteThrough {
         if !self.ctx.has_trees() {
             return self.call_bfs(partition, op_id, intent).await;
         }
+        let tenure = partition.tenure();
         let run = |request| {
             let intent = NamespaceIntent { request, ..intent.clone() };
-            async move { self.call_bfs(partition, op_id, &intent).await }.boxed_local()
+            async move {
+                let intent = self.update_intent(partition, tenure, op_id, intent).await?;
+                self.call_bfs(partition, op_id, &intent).await
+            }
+            .boxed_local()
         };
         let files: Vec<_> = intent.source.iter().chain(&intent.victim).collect();
         Box::pin(self.change_names(&intent.request, &files, &run)).await

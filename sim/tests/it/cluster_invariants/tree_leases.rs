@@ -16,8 +16,8 @@ use bb_runtime::Instant;
 use bb_server::context::Context;
 use bb_sim::bfs::BfsFaults;
 use bb_sim::world::World;
-use bb_transport::{CallReply, Outgoing};
-use futures_util::future::join;
+use bb_transport::{CallError, CallReply, Outgoing};
+use futures_util::future::{join, join_all};
 
 use super::{FAILOVER_TIME, FLAGS, bytes_of, client, in_cluster, kill_and_keep_down, primary};
 
@@ -35,13 +35,18 @@ struct Holder {
 }
 
 impl Holder {
-    async fn call(&self, kind: Kind, to: PartitionId, body: Vec<u8>) -> Option<CallReply> {
+    async fn call(
+        &self,
+        kind: Kind,
+        to: PartitionId,
+        body: Vec<u8>,
+    ) -> Result<CallReply, CallError> {
         let Context { rt, caller, shared, pool, .. } = &self.ctx;
         let mut request = Outgoing::new(kind, ServiceClass::Client, SECOND * 10, body);
         if kind == Kind::TreeQuery {
             request.sink = Some(pool.alloc(1 << 20).await);
         }
-        shared.call_primary(rt, &**caller, to, request).await.ok()
+        shared.call_primary(rt, &**caller, to, request).await
     }
 
     async fn watch(self: Rc<Self>) {
@@ -52,7 +57,7 @@ impl Holder {
             while self.is_paused.get() {
                 self.ctx.rt.sleep(SECOND / 10).await;
             }
-            let Some(reply) = reply else {
+            let Ok(reply) = reply else {
                 self.ctx.rt.sleep(SECOND / 10).await;
                 continue;
             };
@@ -200,7 +205,7 @@ fn invariant_21_every_kind_of_change_recalls_its_answers() {
 #[test]
 fn invariant_21_servers_cache_contents_and_verdicts_for_each_user() {
     in_tree(async |world, client, holder| {
-        let mut expected = bytes_of(50_000, 1);
+        let mut expected = bytes_of(1 << 20, 1);
         world.bfs.external_write(b"/a/t/mixed", &expected).unwrap();
         world.bfs.external_write(b"/a/t/large", &bytes_of((1 << 20) + 1, 1)).unwrap();
         expected[..40_000].fill(9);
@@ -319,4 +324,27 @@ fn invariant_21_answer_that_races_with_a_change_is_not_kept() {
         let _injection = mutant.inject();
         assert!(keeps_stale_answer(), "{mutant:?}");
     }
+}
+
+#[test]
+fn invariant_8_renames_that_wait_for_a_recall_keep_the_open_files_that_they_replace() {
+    in_tree(async |world, client, holder| {
+        for target in [&b"/a/t/f"[..], b"/a/t/new"] {
+            let (names, mut files) = ([b"/a/t/1", b"/a/t/2", b"/a/t/3"], Vec::new());
+            for name in names {
+                world.bfs.external_write(name, name).unwrap();
+                files.push(client.open(name, libc::O_RDWR, 0).await.unwrap());
+            }
+            holder.is_paused.set(true);
+            let renamed = join_all(names.map(|name| client.rename(name, target, 0))).await;
+            assert!(renamed.iter().all(Result::is_ok), "{renamed:?}");
+            holder.is_paused.set(false);
+            for (file, name) in files.iter().zip(names) {
+                let mut bytes = [0; 6];
+                file.pread(&mut bytes, 0).await.unwrap();
+                assert_eq!(&bytes, name);
+            }
+            world.rt.sleep(SECOND).await;
+        }
+    });
 }
