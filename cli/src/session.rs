@@ -100,6 +100,8 @@ impl Session {
                     return 1;
                 }
             };
+            // A cached open would read and prestage each file that a command examines or purges.
+            client.set_tree_cache(bb_client::TreeCache::new(0));
             let table = match connection.has_posix_paths {
                 true => mount_table::of_cluster(&client, servers).await,
                 false => Vec::new(),

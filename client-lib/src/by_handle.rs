@@ -133,7 +133,8 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub async fn size(&self) -> Result<u64> {
-        self.client.inner.query_size(&self.inode).await?;
-        Ok(self.inode.size())
+        let Some(file) = self.unless_cached().await? else { return Ok(self.attributes.size) };
+        file.client.inner.query_size(&file.inode).await?;
+        Ok(file.inode.size())
     }
 }

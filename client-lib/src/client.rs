@@ -28,6 +28,7 @@ use crate::read::cache_share::Readers;
 use crate::read::readahead::ReadAhead;
 use crate::rpc::Rpc;
 use crate::session::Session;
+use crate::tree_cache::CacheUser;
 use crate::usage::Meter;
 
 /// Maximum number of sessions to try while reopening files after a session was lost.
@@ -45,6 +46,7 @@ const REOPEN_GRACE: Duration = Duration::from_secs(1);
 /// - Reads in flight stay within a quarter of the pool, plus an eighth for readahead from the
 ///   backing file system.
 /// - Fragment maps stay within 64 pages of 4 MiB per file.
+/// - Cached trees stay within the size of the [`TreeCache`](crate::TreeCache), outside the pool.
 ///
 /// A pool of at least 32 MiB and at least four times `write_back_bytes` therefore cannot deadlock.
 #[derive(Clone)]
@@ -68,6 +70,7 @@ pub(crate) struct Inner {
     pub evicted_inodes: EvictedInodes,
     pub name_hints: NameHints,
     pub locks: Locks,
+    pub trees: CacheUser,
     /// Number of namespace operations that have been sent.
     pub namespace_requests: Cell<u64>,
     /// Bytes that may still be written before the cluster acknowledges some.
@@ -134,6 +137,7 @@ impl Client {
             evicted_inodes: EvictedInodes::default(),
             name_hints: NameHints::default(),
             locks: Locks::default(),
+            trees: CacheUser::new(),
             namespace_requests: Cell::new(0),
             budget: Semaphore::new(options.write_back_bytes),
             reading: Semaphore::new(share.max(4 << 20)),
@@ -236,7 +240,7 @@ impl Client {
     /// The first error of an asynchronous write.
     pub async fn disconnect(self) -> Result<()> {
         let result = self.inner.flush_all().await;
-        self.inner.session.close().await;
+        self.inner.end_session().await;
         result
     }
 }

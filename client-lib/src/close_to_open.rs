@@ -56,8 +56,9 @@ impl File {
     /// Makes the next read fetch the size and the fragment map again, so that it sees the data that
     /// other clients have made durable.
     pub fn discard_cached_state(&self) {
-        self.inode.maps.borrow_mut().invalidate();
-        self.inode.size_requested_at.set(Instant::ZERO);
+        let file = self.current();
+        file.inode.maps.borrow_mut().invalidate();
+        file.inode.size_requested_at.set(Instant::ZERO);
     }
 }
 

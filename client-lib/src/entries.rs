@@ -200,6 +200,18 @@ impl Client {
     /// # Errors
     /// [`Error`], as open(2) would fail.
     pub async fn open_at(&self, place: Place<'_>, flags: i32, mode: u32) -> Result<(File, Entry)> {
+        if let Some(opened) = self.open_cached(place, flags).await {
+            return opened;
+        }
+        self.send_open_at(place, flags, mode).await
+    }
+
+    pub(crate) async fn send_open_at(
+        &self,
+        place: Place<'_>,
+        flags: i32,
+        mode: u32,
+    ) -> Result<(File, Entry)> {
         let flags = if place.no_follow() { flags | libc::O_NOFOLLOW } else { flags };
         let op = NamespaceOp::Open(OpOpen { path: place.path()?, flags, mode, reopen: None });
         let path = match place {

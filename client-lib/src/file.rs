@@ -10,8 +10,8 @@ use std::task::Poll;
 use bb_proto::accounting::Call;
 use bb_proto::activity::Timed;
 use bb_proto::meta::{
-    self, Attributes, FileSize, FileStat, FileState, FileTruncate, NamespaceOp, NamespaceReply,
-    OpOpen,
+    self, Attributes, ContentsState, FileHandle, FileSize, FileStat, FileState, FileTruncate,
+    NamespaceOp, NamespaceReply, OpOpen,
 };
 use bb_proto::{Code, Kind, Rights};
 use bb_runtime::Instant;
@@ -25,6 +25,7 @@ use crate::namespace::validate_path;
 use crate::open_reclaim::open_request;
 use crate::read::readahead::ReadAhead;
 use crate::rpc::Request;
+use crate::tree_cache::LocalOpen;
 use crate::usage::Meter;
 
 /// A vectored read fills small buffers from a single read of up to this many bytes.
@@ -44,6 +45,8 @@ pub struct File {
     /// The attributes at the time of the open.
     pub(crate) attributes: Attributes,
     pub(crate) version: Option<ContentsVersion>,
+    /// For an open in a cached tree. `inode` and `opened` then only identify the file.
+    pub(crate) local: Option<Rc<LocalOpen>>,
     append: Cell<bool>,
     closed: Cell<bool>,
     /// Number of writes in progress through this handle.
@@ -71,6 +74,9 @@ impl Client {
     /// [`Error`], as open(2) would fail.
     pub async fn open(&self, path: &[u8], flags: i32, mode: u32) -> Result<File> {
         let path = validate_path(path)?;
+        if let Some(opened) = self.open_cached(crate::Place::Path(&path), flags).await {
+            return opened.map(|(file, _)| file);
+        }
         self.open_with(&path, flags, || self.send_open(&path, flags, mode)).await
     }
 
@@ -137,6 +143,7 @@ impl Client {
             attributes,
             version: ContentsVersion::of(&attributes, handle.contents)
                 .filter(|_| flags & libc::O_TRUNC == 0),
+            local: None,
             append: Cell::new(flags & libc::O_APPEND != 0),
             closed: Cell::new(false),
             writing: Cell::new(0),
@@ -195,6 +202,31 @@ fn check_flags(flags: i32) -> Result<()> {
 }
 
 impl File {
+    /// The file of a local open.
+    pub(crate) fn unregistered(
+        client: &Client,
+        handle: &FileHandle,
+        path: &[u8],
+        flags: i32,
+        attributes: Attributes,
+    ) -> Self {
+        let now = client.inner.rt().now();
+        let inode = Inode::new(handle, path, now);
+        let settled = ContentsState { is_settled: true, ..ContentsState::default() };
+        Self {
+            client: client.clone(),
+            opened: inode.add_open(handle, flags, &client.credentials, now, now),
+            inode,
+            readahead: Rc::default(),
+            attributes,
+            version: ContentsVersion::of(&attributes, Some(settled)),
+            local: None,
+            append: Cell::new(false),
+            closed: Cell::new(false),
+            writing: Cell::new(0),
+        }
+    }
+
     fn inner(&self) -> &Rc<Inner> {
         &self.client.inner
     }
@@ -251,19 +283,27 @@ impl File {
     async fn read_at(&self, out: &mut [u8], offset: u64, meter: Option<&Meter>) -> Result<usize> {
         self.check_access(Rights::READ)?;
         let wanted = checked(offset, out.len())?;
-        if wanted.end > self.inode.size() {
+        if let Some(local) = &self.local
+            && Box::pin(local.successor()).await?.is_none()
+        {
+            let len = local.read(out, offset)?;
+            meter.inspect(|meter| meter.count_read(len));
+            return Ok(len);
+        }
+        let file = self.current();
+        if wanted.end > file.inode.size() {
             // Boxed to keep this future small: few calls need it.
-            Box::pin(self.inner().revalidate_size(&self.inode)).await?;
+            Box::pin(file.inner().revalidate_size(&file.inode)).await?;
         }
         let len = loop {
-            let end = wanted.end.min(self.inode.size());
+            let end = wanted.end.min(file.inode.size());
             let len = usize::try_from(end.saturating_sub(offset)).unwrap_or(0);
             if len == 0 {
                 break 0;
             }
-            self.inner().read(self, offset..end, &mut out[..len]).await?;
+            file.inner().read(file, offset..end, &mut out[..len]).await?;
             // The read may have found that another client has truncated the file.
-            if out[len - 1] != 0 || end <= self.inode.size() {
+            if out[len - 1] != 0 || end <= file.inode.size() {
                 break len;
             }
         };
@@ -389,7 +429,7 @@ impl File {
     /// [`Error`], including errors of earlier writes.
     pub async fn fsync(&self) -> Result<()> {
         self.client.meter.count(Call::Fsync);
-        self.client.meter.time(Timed::Flush, pin!(self.make_durable())).await
+        self.client.meter.time(Timed::Flush, pin!(self.current().make_durable())).await
     }
 
     async fn make_durable(&self) -> Result<()> {
@@ -412,10 +452,11 @@ impl File {
     /// [`Error`].
     pub async fn fstat(&self) -> Result<Attributes> {
         self.client.meter.count(Call::Stat);
-        let mut attributes = self.query_attributes().await?.unwrap_or(self.attributes);
-        let state = self.inner().query_size(&self.inode).await?;
-        attributes.size = self.inode.size();
-        let mtime_ns = self.inode.mtime_ns.get().max(state.mtime_ns);
+        let Some(file) = self.unless_cached().await? else { return Ok(self.attributes) };
+        let mut attributes = file.query_attributes().await?.unwrap_or(file.attributes);
+        let state = file.inner().query_size(&file.inode).await?;
+        attributes.size = file.inode.size();
+        let mtime_ns = file.inode.mtime_ns.get().max(state.mtime_ns);
         if mtime_ns != 0 {
             attributes.mtime_ns = mtime_ns;
         }
@@ -424,7 +465,7 @@ impl File {
 
     /// The size as this client sees it, without a request to the server.
     pub fn size_hint(&self) -> u64 {
-        self.inode.size()
+        self.current().inode.size()
     }
 
     /// Truncates or extends to `size` bytes.
@@ -492,6 +533,9 @@ impl File {
             return Ok(());
         }
         self.client.meter.count(Call::Close);
+        if let Some(local) = &self.local {
+            return local.close().await;
+        }
         loop {
             let progress = self.inode.progress.notified();
             if self.writing.get() == 0 || self.inode.check().is_err() {
@@ -513,6 +557,9 @@ impl Drop for File {
     fn drop(&mut self) {
         if !self.closed.get() {
             self.client.meter.count(Call::Close);
+            if self.local.is_some() {
+                return;
+            }
             let (inner, inode, opened) =
                 (self.client.inner.clone(), self.inode.clone(), self.opened.clone());
             self.inner().rt().spawn(async move {

@@ -73,13 +73,14 @@ impl File {
     /// # Errors
     /// [`Error`], with `ENXIO` if there is none.
     pub async fn seek_data(&self, offset: u64) -> Result<u64> {
-        let Some((registered, size)) = self.begin_seek(offset).await? else { return Ok(offset) };
+        let file = self.on_server().await?;
+        let Some((registered, size)) = file.begin_seek(offset).await? else { return Ok(offset) };
         let start = |data: Option<Range<u64>>| data.map_or(size, |data| data.start.min(size));
-        let mut found = start(self.backing_data(offset).await?);
+        let mut found = start(file.backing_data(offset).await?);
         if registered.next(offset).is_some_and(|next| next < found) {
-            found = self.first_buffered(&registered, offset..found, true).await?;
+            found = file.first_buffered(&registered, offset..found, true).await?;
             if found > offset {
-                found = found.min(start(self.backing_data(offset).await?));
+                found = found.min(start(file.backing_data(offset).await?));
             }
         }
         if found < size { Ok(found) } else { Err(no_data()) }
@@ -91,13 +92,14 @@ impl File {
     /// # Errors
     /// [`Error`], with `ENXIO` if `offset` is not within the file.
     pub async fn seek_hole(&self, offset: u64) -> Result<u64> {
-        let Some((registered, size)) = self.begin_seek(offset).await? else {
-            return Ok(self.inode.size());
+        let file = self.on_server().await?;
+        let Some((registered, size)) = file.begin_seek(offset).await? else {
+            return Ok(file.inode.size());
         };
         let mut at = offset;
         while at < size {
-            at = self.first_buffered(&registered, at..size, false).await?;
-            match if at < size { self.backing_data(at).await? } else { None } {
+            at = file.first_buffered(&registered, at..size, false).await?;
+            match if at < size { file.backing_data(at).await? } else { None } {
                 Some(data) if data.contains(&at) => at = data.end,
                 _ => break,
             }

@@ -80,7 +80,11 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn backing_ctime_ns(&self, path: &[u8]) -> Result<i64> {
-        let reply = self.namespace_op(NamespaceOp::Stat(path_op(path)?)).await?;
+        let op = NamespaceOp::Stat(path_op(path)?);
+        self.meter.count_namespace(&op);
+        // A sync recalls no lease.
+        let request = self.inner.send_namespace_op(&self.credentials, op, ReplyDetail::Attributes);
+        let reply = self.meter.time(Timed::Metadata, std::pin::pin!(request)).await?;
         let of_older_server = reply.attributes.map(|attributes| attributes.ctime_ns);
         reply.backing_ctime_ns.or(of_older_server).ok_or_else(|| missing("attributes"))
     }
@@ -267,6 +271,20 @@ impl Inner {
     }
 
     pub async fn namespace_op_with(
+        self: &Rc<Self>,
+        credentials: &meta::Credentials,
+        op: NamespaceOp,
+        detail: ReplyDetail,
+    ) -> Result<NamespaceReply> {
+        if self.may_have_trees() {
+            return bb_runtime::boxed(|| self.namespace_op_with_trees(credentials, op, detail))
+                .await;
+        }
+        self.send_namespace_op(credentials, op, detail).await
+    }
+
+    /// Sends a namespace operation, even if a cached tree has the answer.
+    pub async fn send_namespace_op(
         self: &Rc<Self>,
         credentials: &meta::Credentials,
         op: NamespaceOp,

@@ -110,11 +110,17 @@ impl Place<'_> {
         !matches!(self, Self::Path(_))
     }
 
-    fn base(&self) -> Option<SignedHandle> {
-        match self {
-            Self::Name(base, _) | Self::Handle(base) => Some((*base.0).clone()),
-            Self::Path(_) | Self::NoFollow(_) => None,
+    /// The handle at which the path starts, and the unchecked path.
+    pub(crate) fn parts(&self) -> (Option<&SignedHandle>, &[u8]) {
+        match *self {
+            Self::Path(path) | Self::NoFollow(path) => (None, path),
+            Self::Name(base, name) => (Some(&base.0), name),
+            Self::Handle(base) => (Some(&base.0), b""),
         }
+    }
+
+    fn base(&self) -> Option<SignedHandle> {
+        self.parts().0.cloned()
     }
 
     /// Makes the path in `op` start here, and the target of a rename or link start at `to`.

@@ -151,19 +151,20 @@ impl File {
     }
 
     async fn start_spec(&self, spec: OperationSpec) -> Result<Operation> {
-        self.fsync_if_dirty().await?;
+        let file = self.on_server().await?;
+        file.fsync_if_dirty().await?;
         // Overwriting an out-of-band change counts as a write.
         if spec.force == FORCE_BUFFER
-            && self.opened.is_deferred()
-            && self.client.inner.query_size(&self.inode).await?.conflict
+            && file.opened.is_deferred()
+            && file.client.inner.query_size(&file.inode).await?.conflict
         {
-            self.begin_write().await?;
+            file.begin_write().await?;
         }
         let (client, inode, opened) =
-            (self.client.clone(), self.inode.clone(), self.opened.clone());
+            (file.client.clone(), file.inode.clone(), file.opened.clone());
         let id = Rc::new(Cell::new(start(&client, &inode, &opened, spec).await?));
         if spec.discards() {
-            self.client.inner.query_size(&self.inode).await?;
+            file.client.inner.query_size(&file.inode).await?;
         }
         let remainder = spec.remainder(id.get());
         Ok(Operation { client, inode, opened, remainder, id, cancelled: Rc::default() })

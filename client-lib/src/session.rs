@@ -36,6 +36,8 @@ pub(crate) struct Session {
     /// The mount point of the backing file system, as the server reported it.
     pub mount_point: RefCell<String>,
     pub identity: Identity,
+    /// The digest of the active trees, as the server last reported it.
+    pub trees: Cell<u64>,
     /// The usage outlives a lost session, and is reported in the next one.
     pub meters: Meters,
     is_reporting: Cell<bool>,
@@ -69,6 +71,7 @@ impl Session {
             next_pg: Cell::new(1),
             mount_point: RefCell::default(),
             identity: Identity::default(),
+            trees: Cell::new(0),
             meters: Meters::default(),
             is_reporting: Cell::new(false),
         });
@@ -99,6 +102,7 @@ impl Session {
         self.next.set(1);
         self.lease.set(Duration::from_millis(u64::from(reply.lease_ms.max(300))));
         self.id.set(SessionId(reply.session));
+        self.trees.set(reply.trees);
         self.identity.authenticated.set(reply.uid.zip(reply.gid));
         if !reply.mount_point.is_empty() {
             self.mount_point.replace(reply.mount_point);
@@ -220,9 +224,15 @@ impl Session {
 
     async fn send_reports(&self) -> Result<()> {
         let (usage, number) = self.meters.unconfirmed();
-        self.rpc.call(self.partition(), &self.renewal(Kind::SessionRenew, usage)).await?;
+        let reply =
+            self.rpc.call(self.partition(), &self.renewal(Kind::SessionRenew, usage)).await?;
+        self.apply_renewal(&reply.body);
         self.meters.confirm(number);
         Ok(())
+    }
+
+    fn apply_renewal(&self, body: &[u8]) -> Option<SessionRenewReply> {
+        meta::decode::<SessionRenewReply>(body).ok().inspect(|reply| self.trees.set(reply.trees))
     }
 
     fn renewal(&self, kind: Kind, usage: Vec<UsageDelta>) -> Request {
@@ -266,8 +276,8 @@ async fn renew(session: Weak<Session>, rt: bb_runtime::Rt) {
         {
             // A new geometry or a new node fails no request, so nothing else would reveal it.
             Ok(reply) => {
-                let reply = meta::decode::<SessionRenewReply>(&reply.body);
-                if reply.is_ok_and(|reply| reply.epoch > rpc.map().epoch) {
+                let reply = session.apply_renewal(&reply.body);
+                if reply.is_some_and(|reply| reply.epoch > rpc.map().epoch) {
                     // A slow fetch must not delay the next renewal.
                     let rpc = rpc.clone();
                     rt.spawn(async move { rpc.refresh_map().await });

@@ -18,9 +18,10 @@ use fuser::{
 };
 
 use crate::attributes::to_client;
+use crate::caller::Caller;
 use crate::interrupt::Interruptible;
 use crate::mount::{Mount, REQUEST_BYTES_MAX, lock};
-use crate::nodes::Name;
+use crate::nodes::{Name, Target};
 use crate::operations::{Call, Changes, FileCall, byte_range};
 use crate::replies::{Reply, XattrReply};
 use crate::workers::worker_of;
@@ -47,9 +48,21 @@ impl Bbfs {
     /// Runs an operation on a node or a name, with the caller's credentials.
     fn run<T, F: Future<Output = Result<T, Errno>> + 'static>(
         &self,
+        request: (&Request, u32),
+        subject: &Subject,
+        reply: impl Reply<T>,
+        operation: impl FnOnce(Call) -> F + Send + 'static,
+    ) {
+        self.run_unless_cached(request, subject, reply, |_, _| None, operation);
+    }
+
+    /// Like [`Self::run`], but replies at once if `cached` has the result.
+    fn run_unless_cached<T, F: Future<Output = Result<T, Errno>> + 'static>(
+        &self,
         (request, umask): (&Request, u32),
         subject: &Subject,
         reply: impl Reply<T>,
+        cached: impl FnOnce(&Caller, &Target) -> Option<Result<T, Errno>>,
         operation: impl FnOnce(Call) -> F + Send + 'static,
     ) {
         let mount = self.0.clone();
@@ -66,6 +79,9 @@ impl Bbfs {
             Ok(found) => found,
             Err(error) => return reply.send(Err(error)),
         };
+        if let Some(result) = cached(&caller, &target) {
+            return reply.send(result);
+        }
         let ids = (request.request_id().0, request.pid());
         self.0.workers.send(index, async move |worker| {
             let client = worker.client_for(&caller);
@@ -184,7 +200,9 @@ impl Filesystem for Bbfs {
 
     fn lookup(&self, request: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEntry) {
         let name = name(parent, entry);
-        self.run((request, 0), &Subject::Name(name.clone()), reply, |call| call.lookup(name));
+        let (subject, owned) = (Subject::Name(name.clone()), name.clone());
+        let cached = |caller: &_, target: &_| self.0.cached_lookup(caller, target, &name);
+        self.run_unless_cached((request, 0), &subject, reply, cached, |call| call.lookup(owned));
     }
 
     fn forget(&self, _: &Request, id: INodeNo, lookups: u64) {
@@ -201,9 +219,13 @@ impl Filesystem for Bbfs {
         match handle {
             // Only reads and seeks pass a handle, and they need only the size.
             Some(handle) => self.on_file(normally(request), handle, reply, FileCall::refresh_size),
-            None => self.run((request, 0), &Subject::Descriptor(id), reply, move |call| {
-                call.get_attributes(id.0)
-            }),
+            None => self.run_unless_cached(
+                (request, 0),
+                &Subject::Descriptor(id),
+                reply,
+                |caller, target| self.0.cached_attributes(caller, target, id.0).map(Ok),
+                move |call| call.get_attributes(id.0),
+            ),
         }
     }
 
@@ -422,11 +444,14 @@ impl Filesystem for Bbfs {
     fn flush(
         &self,
         request: &Request,
-        _: INodeNo,
+        id: INodeNo,
         handle: FileHandle,
         owner: fuser::LockOwner,
         reply: ReplyEmpty,
     ) {
+        if self.0.is_flush_needless(id.0) {
+            return reply.ok();
+        }
         self.on_file((request, Interruptible::AsClose), handle, reply, move |call| {
             call.flush(owner.0)
         });

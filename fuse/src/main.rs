@@ -2,6 +2,7 @@
 
 mod arguments;
 mod attributes;
+mod cached;
 mod caller;
 mod daemon;
 mod filesystem;

@@ -4,6 +4,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use bb_client::TreeCache;
 use bb_client::attribute_cache::{AttributeCache, Reuse};
 use bb_client::config::Settings;
 use bb_proto::meta::Attributes;
@@ -29,6 +30,8 @@ pub struct Mount {
     pub workers: Workers,
     pub nodes: Mutex<Nodes>,
     pub attribute_cache: Mutex<AttributeCache<Reader, u64>>,
+    /// The workers share it. It may be used while `nodes` is locked.
+    pub tree_cache: TreeCache,
     pub retries: Mutex<Retries>,
     pub callers: Callers,
     pub invalidator: Invalidator,
@@ -48,11 +51,13 @@ pub struct Mount {
 impl Mount {
     /// Connects to the cluster.
     pub fn connect(settings: &Settings, options: &Options) -> Result<Arc<Self>, String> {
-        let (workers, root_inode) = Workers::connect(options.clients, settings)?;
+        let tree_cache = TreeCache::for_kernel(settings.mount_tree_cache_bytes);
+        let (workers, root_inode) = Workers::connect(options.clients, settings, &tree_cache)?;
         Ok(Arc::new(Self {
             nodes: Mutex::new(Nodes::new(root_inode, workers.count())),
             workers,
             attribute_cache: Mutex::new(AttributeCache::new(Reuse::UntilExpiry)),
+            tree_cache,
             retries: Mutex::default(),
             callers: Callers::new(settings.track_job),
             invalidator: Invalidator::new(options.inodes),
@@ -84,6 +89,7 @@ impl Mount {
         let mut ttl = self.entry_timeout.max(SAME_CALL_TTL);
         if let Some(node) = nodes.get(id) {
             node.attributes = *attributes;
+            node.is_leased = false;
             node.xattr_names = xattr_names.map(|names| (names.to_vec(), now() + ttl));
             if node.opens > 0 {
                 ttl = Duration::ZERO;

@@ -73,6 +73,10 @@ pub struct Node {
     pub cached_opens: u32,
     /// Number of opens through which a mapping can make pages dirty.
     pub mappable_opens: u32,
+    /// True if a change of `attributes` waits until the kernel has dropped them.
+    pub is_leased: bool,
+    /// True once a process has requested a lock.
+    pub was_locked: bool,
     /// The contents in the kernel's page cache, if they are known.
     pub version: Option<ContentsVersion>,
     /// The values of [`Nodes::clock`] at the last change through this mount, and the last lookup.
@@ -158,9 +162,18 @@ impl Nodes {
 
     /// True if the node `id` is `top`, or was last found in a directory below it.
     pub fn is_below(&self, id: u64, top: u64) -> bool {
+        self.lineage(id).any(|id| id == top)
+    }
+
+    /// The handles of a node and of the directories in which it was last found, upwards.
+    pub fn handles_upwards(&self, id: u64) -> impl Iterator<Item = &Handle> {
+        self.lineage(id).filter_map(|id| self.nodes.get(&id)?.handle.as_ref())
+    }
+
+    fn lineage(&self, id: u64) -> impl Iterator<Item = u64> {
         let parent = |id: &u64| Some(self.nodes.get(id)?.name.as_ref()?.0);
         // Renames on other hosts can leave a cycle of outdated names.
-        std::iter::successors(Some(id), parent).take(self.nodes.len()).any(|id| id == top)
+        std::iter::successors(Some(id), parent).take(self.nodes.len())
     }
 
     /// Spreads names evenly over the workers.

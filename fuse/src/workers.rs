@@ -10,7 +10,7 @@ use std::sync::{Mutex, mpsc};
 use std::thread::JoinHandle;
 
 use bb_client::config::Settings;
-use bb_client::{Client, ClientOptions, Meter, Place};
+use bb_client::{Client, ClientOptions, Meter, Place, TreeCache};
 use bb_runtime::Rt;
 use fuser::Errno;
 use futures_channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
@@ -112,16 +112,20 @@ pub struct Workers {
 impl Workers {
     /// Starts `count` workers and waits until they are connected. Also returns the inode number of
     /// the root directory.
-    pub fn connect(count: usize, settings: &Settings) -> Result<(Self, u64), String> {
+    pub fn connect(
+        count: usize,
+        settings: &Settings,
+        tree_cache: &TreeCache,
+    ) -> Result<(Self, u64), String> {
         let mut settings = settings.clone();
         settings.network = settings.network.shared_by(count);
         let (mut queues, mut threads, mut root_inode) = (Vec::new(), Vec::new(), 0);
         // One after the other, so that an unreachable cluster is reported only once.
         for index in 0..count {
             let ((queue, jobs), (report, connected)) = (unbounded(), mpsc::channel());
-            let settings = settings.clone();
+            let (settings, tree_cache) = (settings.clone(), tree_cache.clone());
             let thread = crate::daemon::spawn(&format!("client{index}"), move || {
-                run(index, &settings, &report, jobs)
+                run(index, &settings, tree_cache, &report, jobs)
             })?;
             match connected.recv() {
                 Ok(inode) => root_inode = inode,
@@ -206,6 +210,7 @@ fn join(thread: JoinHandle<Result<(), String>>) -> Result<(), String> {
 fn run(
     index: usize,
     settings: &Settings,
+    tree_cache: TreeCache,
     connected: &mpsc::Sender<u64>,
     mut jobs: UnboundedReceiver<Job>,
 ) -> Result<(), String> {
@@ -224,6 +229,7 @@ fn run(
             settings.network,
         );
         let client = Box::pin(connect).await.map_err(failed)?.with_cluster_ids().with_xattr_names();
+        client.set_tree_cache(tree_cache);
         let root = client.lookup(Place::Path(b"/")).await.map_err(|error| match error.errno() {
             libc::EOPNOTSUPP => "the servers are too old for a mount; upgrade them".to_owned(),
             _ => format!("cannot read the root directory: {error}"),

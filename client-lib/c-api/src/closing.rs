@@ -270,6 +270,7 @@ extern "C" fn write_back_at_exit() {
                 }
             }
             connection.kept.hand_over(&connection.config);
+            connection.client.return_leases();
             connection.client.report_usage();
         }
         Ok(())

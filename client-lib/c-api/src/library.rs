@@ -8,6 +8,7 @@ use std::mem::ManuallyDrop;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
+use bb_client::TreeCache;
 use bb_client::blocking::Client;
 use bb_hosted::heirs::KeptFiles;
 
@@ -226,6 +227,7 @@ fn connect(settings: &Settings) -> Result<Client> {
     crate::closing::watch_exit();
     let servers: Vec<&str> = settings.servers.iter().map(String::as_str).collect();
     Client::connect_with(&servers, settings.options(), settings.pool_bytes(), settings.network)
+        .inspect(|client| client.set_tree_cache(TreeCache::new(settings.tree_cache_bytes)))
         .map_err(|error| {
             let text = format!("cannot connect to {}: {error}", settings.servers.join(", "));
             log::error(&text);

@@ -23,6 +23,7 @@ mod periodic;
 mod ring;
 #[cfg(test)]
 mod tests;
+mod tree_cache;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -323,7 +324,7 @@ impl Client {
         // The session of a client that has stopped has ended, or will expire.
         let _ = self.shared.shared.call(|state| async move {
             let inner = &state.client.inner;
-            Ok(inner.rt().timeout(patience, inner.session.close()).await.is_ok())
+            Ok(inner.rt().timeout(patience, inner.end_session()).await.is_ok())
         });
     }
 

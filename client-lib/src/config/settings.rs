@@ -6,10 +6,14 @@ use bb_erasure::Geometry;
 
 use super::{Config, NetworkSettings};
 use crate::mount_point::normalized;
+use crate::tree_cache::DEFAULT_MIB;
 use crate::{Authentication, BatchJob, ClientOptions, InterfaceName, process};
 
 /// About 30 years. A longer timeout could overflow the clock.
 pub(super) const SECONDS_MAX: u64 = 1_000_000_000;
+
+/// A mount serves all processes of its host.
+const MOUNT_TREE_CACHE_MIB: u64 = 512;
 
 /// The validated settings.
 #[derive(Clone, Debug)]
@@ -45,6 +49,10 @@ pub struct Settings {
     pub read_bytes: u64,
     /// Limit of unacknowledged writes.
     pub write_bytes: u64,
+    /// Size of a process's [`TreeCache`](crate::TreeCache).
+    pub tree_cache_bytes: u64,
+    /// Size of a mount's, whose default is larger.
+    pub mount_tree_cache_bytes: u64,
     /// The slice to write to, as the map names it.
     pub slice: Option<String>,
     /// Whether usage is charged to the process's batch job.
@@ -85,6 +93,7 @@ impl Config {
             let share = if self.is_set(name) { u64::MAX } else { self.job_size().buffer_mib() };
             number(name).min(share)
         };
+        let tree_cache = |default_mib: u64| text("tree_cache").parse().unwrap_or(default_mib) << 20;
         Settings {
             servers: text("servers").split(',').map(str::to_owned).collect(),
             interfaces: InterfaceName::parse_list(text("net_if")).unwrap_or_default(),
@@ -110,6 +119,8 @@ impl Config {
             read_ahead: !is_on("disable_ra"),
             read_bytes: buffer_mib("rd_buffers") << 20,
             write_bytes: buffer_mib("wr_buffers") << 20,
+            tree_cache_bytes: tree_cache(DEFAULT_MIB.min(self.job_size().buffer_mib())),
+            mount_tree_cache_bytes: tree_cache(MOUNT_TREE_CACHE_MIB),
             track_job: is_on("job_tracking_enabled"),
             is_job_tracking_refused: self.is_set("job_tracking_enabled")
                 && !is_on("job_tracking_enabled"),

@@ -93,6 +93,13 @@ pub fn buffers(text: &str) -> Parsed {
     number_in(&mib, 32..=8_192, "is not a number of MiB from 32 to 8192, or a size such as 1.5GiB")
 }
 
+/// Like [`buffers`], for a cache that 0 turns off.
+pub fn cache_size(text: &str) -> Parsed {
+    let bytes = parse_size(text).ok().filter(|_| text.contains(char::is_alphabetic));
+    let mib = bytes.map_or_else(|| text.to_owned(), |bytes| (bytes >> 20).to_string());
+    number_in(&mib, 0..=1 << 20, "is not a number of MiB up to 1048576, or a size such as 1.5GiB")
+}
+
 pub fn level(text: &str) -> Parsed {
     match position(text, &["trace", "debug", "info", "warning", "error", "fatal"]) {
         Some(level) => Ok(level.to_string()),

@@ -88,30 +88,31 @@ impl File {
     /// [`Error`], with `EAGAIN` if a conflict remains, and `EBADF` if the access mode of the open
     /// does not permit the lock.
     pub async fn lock(&self, lock: &Lock, patience: Option<Duration>) -> Result<()> {
-        let (rt, wanted) = (self.client.inner.rt(), lock.wanted()?);
+        let file = self.on_server().await?;
+        let (rt, wanted) = (file.client.inner.rt(), lock.wanted()?);
         if let LockOwner::Fcntl(_) = lock.owner {
-            self.check_access(if lock.exclusive { Rights::WRITE } else { Rights::READ })?;
+            file.check_access(if lock.exclusive { Rights::WRITE } else { Rights::READ })?;
         }
-        self.check_lock_support().await?;
+        file.check_lock_support().await?;
         let deadline = patience.map(|patience| rt.now() + patience);
         loop {
-            match self.try_lock(lock, &wanted).await? {
+            match file.try_lock(lock, &wanted).await? {
                 LockOutcome::Granted => break,
                 LockOutcome::Grace => rt.sleep(GRACE_RETRY_INTERVAL).await,
                 _ => {
                     if let LockOwner::Flock(_) = lock.owner {
                         // As in Linux. Two owners that convert their locks would otherwise deadlock.
-                        self.unlock(lock.owner, 0..u64::MAX).await?;
+                        file.unlock(lock.owner, 0..u64::MAX).await?;
                     }
                     let wait = deadline.map_or(POLL_TIME, |at| at.since(rt.now()).min(POLL_TIME));
                     if wait.is_zero() {
                         return Err(Error::errno_of(libc::EAGAIN, "the file is locked"));
                     }
-                    self.send_test(lock, wait).await?;
+                    file.send_test(lock, wait).await?;
                 }
             }
         }
-        self.discard_cached_state();
+        file.discard_cached_state();
         Ok(())
     }
 
@@ -142,7 +143,7 @@ impl File {
         let Some(locks) = locks.filter(|locks| locks.owners.borrow().contains_key(&owner)) else {
             return Ok(());
         };
-        self.write_back_for_unlock().await;
+        self.current().write_back_for_unlock().await;
         let _turn = locks.turn.acquire(1).await;
         let ranges = ranges::replace(&locks.ranges(owner), &range, None);
         locks.owners.borrow_mut().entry(owner).or_default().ranges = ranges;
@@ -160,9 +161,10 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub async fn test_lock(&self, lock: &Lock) -> Result<Option<LockConflict>> {
-        self.check_lock_support().await?;
+        let file = self.on_server().await?;
+        file.check_lock_support().await?;
         loop {
-            let reply = self.send_test(lock, Duration::ZERO).await?;
+            let reply = file.send_test(lock, Duration::ZERO).await?;
             if reply.outcome() != LockOutcome::Grace {
                 return Ok(reply.conflict.map(|LockRange { start, end, exclusive }| {
                     LockConflict {
@@ -173,7 +175,7 @@ impl File {
                     }
                 }));
             }
-            self.client.inner.rt().sleep(GRACE_RETRY_INTERVAL).await;
+            file.client.inner.rt().sleep(GRACE_RETRY_INTERVAL).await;
         }
     }
 

@@ -170,8 +170,10 @@ impl Call {
                 workers.call(index, async |worker| Ok(worker.client.namespace_requests())).await?;
         }
         let (pid, inodes) = (std::process::id(), lock(&self.mount.nodes).len());
+        let cache = format!(r#""tree_cache_bytes":{}"#, self.mount.tree_cache.used_bytes());
         // A program asks for the size first, so the value must not grow in between.
-        let json = format!(r#"{{"pid":{pid},"inodes":{inodes},"namespace_requests":{requests}}}"#);
-        Ok(format!("{json:<96}").into_bytes())
+        let json =
+            format!(r#"{{"pid":{pid},"inodes":{inodes},"namespace_requests":{requests},{cache}}}"#);
+        Ok(format!("{json:<136}").into_bytes())
     }
 }

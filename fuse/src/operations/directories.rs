@@ -114,7 +114,7 @@ impl OpenDirectory {
             }
         }
         // The threads of an invisible pid namespace cannot be told apart.
-        if pid != 0 {
+        if pid != 0 && !mount.tree_cache.covers(self.target.place()) {
             let reader = Caller { pid, ..self.caller.clone() }.reader();
             lock(&mount.attribute_cache).listed(reader, self.id, names, is_first);
         }

@@ -43,6 +43,9 @@ impl FileCall {
                 })
                 .await;
         }
+        if let Some(node) = crate::mount::lock(&self.mount.nodes).get(open.node) {
+            node.was_locked = true;
+        }
         let patience = match owner {
             LockOwner::Flock(_) => RELEASE_DELAY,
             LockOwner::Fcntl(id) => {

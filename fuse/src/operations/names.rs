@@ -20,6 +20,13 @@ pub struct Found {
     pub generation: Generation,
 }
 
+impl Found {
+    pub fn generation_of(entry: &Entry) -> Generation {
+        // The kernel keeps 32 bits.
+        Generation(u64::try_from(entry.handle.fid().0 & u128::from(u32::MAX)).unwrap_or(0))
+    }
+}
+
 impl Call {
     /// Adds the node of an entry.
     pub(super) fn found(&self, name: Name, entry: &Entry, worker: usize) -> Found {
@@ -28,13 +35,11 @@ impl Call {
         self.mount.invalidator.limit_inodes(nodes.len());
         let (attributes, attributes_ttl) =
             self.mount.describe(&mut nodes, id, &entry.attributes, entry.xattr_names.as_deref());
-        // The kernel keeps 32 bits.
-        let generation = u64::try_from(entry.handle.fid().0 & u128::from(u32::MAX)).unwrap_or(0);
         Found {
             attributes,
             attributes_ttl,
             entry_ttl: self.mount.entry_timeout,
-            generation: Generation(generation),
+            generation: Found::generation_of(entry),
         }
     }
 
@@ -102,6 +107,10 @@ impl Call {
                 self.worker.index,
             ));
         }
+        self.mount.tree_cache.locate(lock(&self.mount.nodes).handles_upwards(name.0));
+        if self.mount.tree_cache.covers(self.target.place()) {
+            return self.lookup_in_tree(name).await;
+        }
         let (reader, stamp) = (self.caller.reader(), Stamp::now(self.clock));
         let (plan, default_worker) = {
             let nodes = lock(&self.mount.nodes);
@@ -130,6 +139,16 @@ impl Call {
             lock(&self.mount.attribute_cache).fill(&reader, &name.0, names, entries, stamp);
         }
         Ok(self.found(name, &self.with_buffered_writes(entry).await?, default_worker))
+    }
+
+    async fn lookup_in_tree(&self, name: Name) -> Result<Found, Errno> {
+        let entry = self.client.lookup(self.target.place()).await;
+        if let Some(found) = self.mount.cached_lookup(&self.caller, &self.target, &name) {
+            return found;
+        }
+        let entry = self.with_buffered_writes(entry.map_err(errno)?).await?;
+        let worker = lock(&self.mount.nodes).default_worker(&name);
+        Ok(Found { entry_ttl: Duration::ZERO, ..self.found(name, &entry, worker) })
     }
 
     /// Fetches the entries of several names, and returns the first.

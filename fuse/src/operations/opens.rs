@@ -52,6 +52,12 @@ impl OpenFile {
 #[derive(Default)]
 pub struct Retries(BTreeMap<u32, Retry>);
 
+impl Retries {
+    pub fn has(&self, pid: u32) -> bool {
+        self.0.get(&pid).is_some_and(|retry| now() < retry.expires)
+    }
+}
+
 struct Retry {
     name: Name,
     flags: i32,
@@ -235,7 +241,7 @@ impl Call {
             appends: SplitAppends::default(),
             lock_owners: RefCell::default(),
         };
-        let mut flags = FopenFlags::empty();
+        let (mut flags, mut are_attributes_current) = (FopenFlags::empty(), false);
         if !is_cached {
             flags = FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
         }
@@ -244,12 +250,17 @@ impl Call {
                 open.file.version_at_open().filter(|_| !open.is_writable() && node.writers == 0);
             flags.set(FopenFlags::FOPEN_KEEP_CACHE, version.is_some() && version == node.version);
             node.version = version;
+            are_attributes_current = node.is_leased
+                && version.is_some()
+                && node.attributes.size == open.file.size_hint();
             node.opens += 1;
             node.writers += u32::from(open.is_writable());
             node.cached_opens += u32::from(is_cached);
             node.mappable_opens += u32::from(open.is_mappable());
         }
-        self.mount.invalidator.attributes(id);
+        if !are_attributes_current {
+            self.mount.invalidator.attributes(id);
+        }
         let handle = self.worker.new_handle();
         self.worker.files.borrow_mut().insert(handle, Rc::new(open));
         (FileHandle(handle), flags)

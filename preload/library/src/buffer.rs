@@ -218,8 +218,10 @@ impl FileSystem for Buffer {
                     Err(Errno(libc::ESTALE)) => return Ok(Vec::new()),
                     entries => entries?,
                 };
-                let names = entries.iter().map(|entry| entry.name.clone()).collect();
-                process().listed.add(&path, &handle, names, std::mem::take(&mut is_first));
+                if !connection()?.tree_cache.covers(Place::Handle(&handle)) {
+                    let names = entries.iter().map(|entry| entry.name.clone()).collect();
+                    process().listed.add(&path, &handle, names, std::mem::take(&mut is_first));
+                }
                 reader.add_page(entries, cursor).map_err(errno)?;
             }
             let convert = |(entry, next): (&bb_proto::meta::DirEntry, u64)| DirectoryEntry {

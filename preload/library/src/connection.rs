@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, Once, OnceLock, PoisonError};
 use std::time::Duration;
 
-use bb_client::ClientOptions;
 use bb_client::blocking::Client;
 use bb_client::config::{Config, Overrides};
+use bb_client::{ClientOptions, TreeCache};
 use bb_hosted::heirs::KeptFiles;
 use bb_hosted::{credentials, log};
 use bb_intercept::{Ending, Errno, Result};
@@ -40,6 +40,7 @@ pub struct Process {
 
 pub struct Connection {
     pub client: Client,
+    pub tree_cache: TreeCache,
     has_ended: AtomicBool,
     /// The number of files that are open.
     pub files: AtomicUsize,
@@ -113,8 +114,12 @@ pub fn connection() -> Result<Arc<Connection>> {
     if let Some(connection) = current() {
         return Ok(connection);
     }
+    let (client, tree_cache) =
+        (connect()?, TreeCache::new(CONFIG.valid_settings().tree_cache_bytes));
+    client.set_tree_cache(tree_cache.clone());
     let connection = Arc::new(Connection {
-        client: connect()?,
+        client,
+        tree_cache,
         has_ended: AtomicBool::new(false),
         files: AtomicUsize::new(0),
         is_irreplaceable: AtomicBool::new(false),
@@ -174,6 +179,7 @@ pub fn end(ending: Ending) {
         && connection.files.load(Ordering::Acquire) > 0;
     let has_heirs = connection.kept.get().is_some_and(|kept| !kept.hand_over(&CONFIG));
     if has_heirs || matches!(ending, Ending::Exec | Ending::Daemon) && is_needed {
+        connection.client.return_leases();
         return connection.client.report_usage();
     }
     if connection.has_ended.swap(true, Ordering::AcqRel) {

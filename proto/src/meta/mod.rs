@@ -228,6 +228,9 @@ pub struct SessionOpenReply {
     /// The authenticated group of the connection.
     #[prost(uint32, optional, tag = "6")]
     pub gid: Option<u32>,
+    /// The [digest](crate::tree::digest) of the active trees.
+    #[prost(fixed64, tag = "7")]
+    pub trees: u64,
 }
 
 /// Starts the detail of an `EACCES` or `EPERM` if the server did not accept the caller's ids.
@@ -256,6 +259,9 @@ pub struct SessionRenewReply {
     /// The epoch of the server's map. Older servers leave it at 0.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
+    /// The [digest](crate::tree::digest) of the active trees.
+    #[prost(fixed64, tag = "2")]
+    pub trees: u64,
 }
 
 /// An empty reply.

@@ -118,6 +118,7 @@ impl SessionService {
             mount_point: self.ctx.bfs.mount_point().unwrap_or_default().to_owned(),
             uid,
             gid,
+            trees: self.tree_digest(),
         };
         Ok(Response::body(encode(&reply)))
     }
@@ -154,7 +155,7 @@ impl SessionService {
                 self.renew_lease(session);
                 self.record_usage(&partition, session, message.usage);
                 let epoch = self.ctx.shared.map().epoch;
-                Ok(Response::body(encode(&SessionRenewReply { epoch })))
+                Ok(Response::body(encode(&SessionRenewReply { epoch, trees: self.tree_digest() })))
             }
             // From a server, this ends the session's opens in one partition.
             Kind::SessionClose if request.peer.role == Role::Server => {
@@ -191,6 +192,13 @@ impl SessionService {
         if let Some(known) = partition.state().sessions.get(session) {
             self.ledger.record(session, &known.open, usage);
         }
+    }
+
+    fn tree_digest(&self) -> u64 {
+        let annex = self.ctx.shared.annex();
+        bb_proto::tree::digest(
+            annex.trees.iter().filter(|tree| tree.is_active()).map(|tree| tree.id),
+        )
     }
 
     fn renew_lease(&self, session: SessionId) {

@@ -20,6 +20,7 @@ mod small_files;
 mod starting;
 mod stranded;
 mod times;
+mod tree_cache;
 mod tree_leases;
 mod tree_registry;
 mod usage;

@@ -1,0 +1,67 @@
+//! A map that counts its bytes, and evicts by the CLOCK algorithm.
+//!
+//! The hand moves in the order of the keys. Unlike LRU, that keeps part of a data set which is too
+//! large and is read in cycles.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+struct Slot<V> {
+    value: V,
+    bytes: usize,
+    was_used: bool,
+}
+
+pub struct ClockMap<K, V> {
+    slots: BTreeMap<K, Slot<V>>,
+    hand: Bound<K>,
+    bytes: usize,
+}
+
+impl<K, V> Default for ClockMap<K, V> {
+    fn default() -> Self {
+        Self { slots: BTreeMap::new(), hand: Bound::Unbounded, bytes: 0 }
+    }
+}
+
+impl<K: Ord + Clone, V> ClockMap<K, V> {
+    /// The map's own bytes per entry. The nodes of a B-tree may be half empty.
+    pub const SLOT_BYTES: usize = 2 * size_of::<(K, Slot<V>)>();
+
+    pub const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn get(&mut self, key: &K) -> Option<&V> {
+        let slot = self.slots.get_mut(key)?;
+        slot.was_used = true;
+        Some(&slot.value)
+    }
+
+    pub fn insert(&mut self, key: K, value: V, bytes: usize) {
+        let replaced = self.slots.insert(key, Slot { value, bytes, was_used: true });
+        self.bytes = self.bytes + bytes - replaced.map_or(0, |slot| slot.bytes);
+    }
+
+    pub fn remove(&mut self, key: &K) {
+        self.bytes -= self.slots.remove(key).map_or(0, |slot| slot.bytes);
+    }
+
+    /// Evicts one entry. Returns false if all are pinned.
+    pub fn evict(&mut self, is_pinned: impl Fn(&V) -> bool) -> bool {
+        // The rest of this turn, one turn that clears the marks, and one that finds a victim.
+        for _ in 0..3 {
+            let start = std::mem::replace(&mut self.hand, Bound::Unbounded);
+            let victim = self.slots.range_mut((start, Bound::Unbounded)).find_map(|(key, slot)| {
+                let stays = std::mem::take(&mut slot.was_used) || is_pinned(&slot.value);
+                (!stays).then(|| key.clone())
+            });
+            if let Some(key) = victim {
+                self.remove(&key);
+                self.hand = Bound::Excluded(key);
+                return true;
+            }
+        }
+        false
+    }
+}

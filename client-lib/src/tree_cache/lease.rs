@@ -1,0 +1,69 @@
+//! The state of a holder's lease on one tree.
+
+use std::time::Duration;
+
+use bb_proto::lease::{Answer, LEASE, RecallLog, Version, WatchReply};
+use bb_runtime::Instant;
+use futures_channel::oneshot;
+
+/// How long the kernel may keep an answer. A recall cannot take it back: that needs the directory's
+/// lock, which a process that waits for another recall may hold.
+const KERNEL_TIMEOUT: Duration = Duration::from_millis(50);
+/// The kernel starts a timeout only when the calling thread runs again, and rounds it up.
+const KERNEL_HOLD: Duration = Duration::from_millis(100);
+/// The kernel gets no timeouts for this long after a recall, so a series of changes waits only once.
+const KERNEL_PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub struct Lease {
+    log: RecallLog,
+    /// The id in the watches, while a task sends them.
+    pub holder: Option<u64>,
+    pub expires: Instant,
+    /// The last call in the tree.
+    pub used_at: Instant,
+    /// During the first watch: dropping these wakes the calls that wait for it.
+    pub waiters: Option<Vec<oneshot::Sender<()>>>,
+    /// The kernel may use answers until then.
+    pub lent_until: Instant,
+    lends_from: Instant,
+    /// A path that the kernel resolves may have a cached ancestor in it until then.
+    pub ancestors_used_until: Instant,
+    /// Ancestors are not served before then, because one was moved directly.
+    pub serves_ancestors_from: Instant,
+}
+
+impl Lease {
+    pub const fn version(&self) -> Version {
+        self.log.version()
+    }
+
+    pub fn covers(&self, answer: &Answer, now: Instant) -> bool {
+        now < self.expires && self.log.is_current(answer.version, &answer.keys)
+    }
+
+    /// Applies the reply to a watch. Returns true if it has recalls.
+    pub fn apply(&mut self, reply: &WatchReply, sent_at: Instant, now: Instant) -> bool {
+        let has_recalls = self.version() != reply.recalls.version;
+        self.log.apply(&reply.recalls);
+        self.expires = sent_at + Duration::from_millis(reply.lease_ms.into()).min(LEASE);
+        if self.waiters.take().is_none() && has_recalls {
+            self.lends_from = now + KERNEL_PAUSE;
+        }
+        has_recalls
+    }
+
+    /// Stops the use of all answers until the next grant.
+    pub fn suspend(&mut self) {
+        (self.expires, self.waiters) = (Instant::ZERO, None);
+    }
+
+    /// Returns how long the kernel may keep an answer that is valid now.
+    pub fn lend(&mut self, now: Instant) -> Duration {
+        if now < self.lends_from || self.expires < now + KERNEL_HOLD {
+            return Duration::ZERO;
+        }
+        self.lent_until = self.lent_until.max(now + KERNEL_HOLD);
+        KERNEL_TIMEOUT
+    }
+}

@@ -1,0 +1,121 @@
+//! The client's cache of names, attributes and small files in cached trees. [`bb_proto::lease`]
+//! states the rules for a holder. See invariant 21 (cached trees).
+//!
+//! A function that returns `None` has no answer, and its caller sends an ordinary request.
+
+mod clock_map;
+mod discovery;
+mod kernel;
+mod lease;
+mod local_open;
+mod query;
+mod resolve;
+mod routes;
+mod store;
+#[cfg(test)]
+mod tests;
+mod watch;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bb_runtime::Instant;
+use futures_channel::mpsc::UnboundedSender;
+
+use self::discovery::Discovery;
+pub use self::kernel::KernelAnswer;
+use self::lease::Lease;
+pub(crate) use self::local_open::LocalOpen;
+use self::local_open::{LocalOpens, Sweep};
+use self::routes::Tree;
+use self::store::{Cached, Key, Store};
+use crate::client::Client;
+use crate::place::Place;
+
+/// The size of a client's own cache.
+pub(crate) const DEFAULT_MIB: u64 = 64;
+
+/// A cache for cached trees. Clones share it, so several clients of one cluster and one
+/// authenticated user can hold the same leases, from any thread.
+#[derive(Clone)]
+pub struct TreeCache(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    trees: Vec<Tree>,
+    leases: BTreeMap<u64, Lease>,
+    store: Store,
+    /// Reaches each client that has made a local open.
+    clients: Vec<UnboundedSender<Sweep>>,
+    /// The kernel resolves paths one name at a time, so it needs the ancestors of roots too.
+    serves_kernel: bool,
+}
+
+impl TreeCache {
+    /// An empty cache that grows to at most `bytes_max`. With 0, it takes no lease.
+    pub fn new(bytes_max: u64) -> Self {
+        let store = Store::new(usize::try_from(bytes_max).unwrap_or(usize::MAX));
+        Self(Arc::new(Mutex::new(State { store, ..State::default() })))
+    }
+
+    /// The bytes in use.
+    pub fn used_bytes(&self) -> u64 {
+        self.lock().store.used_bytes() as u64
+    }
+
+    /// True if `place` is known to be in a cached tree. A cache that ignores recalls must then keep
+    /// nothing about it.
+    pub fn covers(&self, place: Place<'_>) -> bool {
+        let (base, path) = place.parts();
+        self.lock().route(base, path).is_some()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    /// The answer for `key`, if a call that is in progress at `now` may use it.
+    fn valid_answer(&mut self, key: &Key, now: Instant) -> Option<Arc<Cached>> {
+        let lease = self.leases.get(&key.tree)?;
+        self.store.answer(key).filter(|cached| lease.covers(&cached.answer, now))
+    }
+}
+
+/// One client's use of a [`TreeCache`].
+pub(crate) struct CacheUser {
+    cache: RefCell<TreeCache>,
+    discovery: Discovery,
+    opens: LocalOpens,
+}
+
+impl CacheUser {
+    pub fn new() -> Self {
+        Self {
+            cache: RefCell::new(TreeCache::new(DEFAULT_MIB << 20)),
+            discovery: Discovery::default(),
+            opens: LocalOpens::default(),
+        }
+    }
+
+    fn cache(&self) -> TreeCache {
+        self.cache.borrow().clone()
+    }
+}
+
+impl Client {
+    /// The client's cache for cached trees. The default has 64 MiB.
+    pub fn tree_cache(&self) -> TreeCache {
+        self.inner.trees.cache()
+    }
+
+    /// Replaces the cache for all handles of this client.
+    pub fn set_tree_cache(&self, cache: TreeCache) {
+        let user = &self.inner.trees;
+        user.cache.replace(cache);
+        user.discovery.reset();
+        user.opens.is_subscribed.set(false);
+    }
+}

@@ -1,0 +1,236 @@
+//! Resolves paths, and builds the replies to read-only namespace operations.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bb_proto::lease::{Answer, Question};
+use bb_proto::meta::{
+    Credentials, FileHandle, FoundEntry, NamespaceOp, NamespaceReply, SignedHandle,
+};
+
+use super::query::Resolver;
+use super::routes::{Route, Step, components, is_about, kind_of};
+use super::store::{Cached, Key, Topic};
+use crate::client::Inner;
+use crate::error::{Error, Result};
+use crate::namespace::ReplyDetail;
+
+/// A path with more symbolic links is left to the server, which detects loops.
+const LINKS_MAX: u32 = 16;
+const ACL_PREFIX: &[u8] = b"system.posix_acl_";
+
+/// The end of a path, or the name at which it failed.
+pub struct Resolved {
+    pub step: Step,
+    pub cached: Arc<Cached>,
+}
+
+/// Converts the errno of an answer.
+pub fn verdict(answer: &Answer) -> Result<()> {
+    if answer.errno == 0 { Ok(()) } else { Err(Error::errno_of(answer.errno, "")) }
+}
+
+impl Resolver<'_> {
+    /// Looks up a place in a tree. A link is followed only at the end of an absolute path.
+    pub async fn resolve(
+        &self,
+        base: Option<&SignedHandle>,
+        path: &[u8],
+        follows: bool,
+    ) -> Option<Resolved> {
+        let route = self.cache.lock().route(base, path)?;
+        let (Route::Walk { tree, .. } | Route::Step(Step { tree, .. }, _)) = route;
+        self.client.take_lease(&self.cache, tree).await;
+        match route {
+            Route::Walk { root_depth, .. } => self.walk(tree, root_depth, path, follows).await,
+            Route::Step(step, expected) => {
+                let cached = self.ask(&step, Topic::Entry).await?;
+                is_about(&cached, expected).then_some(Resolved { step, cached })
+            }
+        }
+    }
+
+    /// Gives up if the path leaves the tree, or if the result depends on the server's kernel.
+    async fn walk(
+        &self,
+        tree: u64,
+        root_depth: usize,
+        path: &[u8],
+        follows: bool,
+    ) -> Option<Resolved> {
+        let mut rest: Vec<Vec<u8>> = components(path).rev().map(<[u8]>::to_vec).collect();
+        let mut parents: Vec<Resolved> = Vec::new();
+        let (mut links, mut may_search) = (0, false);
+        let mut needs_directory = path.ends_with(b"/");
+        while let Some(name) = rest.pop() {
+            match &name[..] {
+                b"." if may_search || !rest.is_empty() => continue,
+                b".." if may_search && parents.len() > root_depth => {
+                    parents.pop();
+                    continue;
+                }
+                b"." | b".." => return None,
+                _ => {}
+            }
+            let parent = parents.last().and_then(|parent| parent.cached.answer.entry.as_ref());
+            let directory = parent.map(|parent| Arc::new(parent.handle.clone()));
+            let step = Step { tree, directory, name, is_outside: parents.len() + 1 < root_depth };
+            let cached = self.ask(&step, Topic::Entry).await?;
+            let Answer { errno: 0, entry, link, .. } = &cached.answer else {
+                return Some(Resolved { step, cached });
+            };
+            match kind_of(entry.as_ref()?) {
+                libc::S_IFDIR => {
+                    parents.push(Resolved { step, cached });
+                    may_search = false;
+                }
+                libc::S_IFLNK if follows || !rest.is_empty() => {
+                    // `fs.protected_symlinks` applies in a sticky directory.
+                    let is_sticky = parent?.attributes.mode & libc::S_ISVTX != 0;
+                    if *link.first()? == b'/' || is_sticky || links == LINKS_MAX {
+                        return None;
+                    }
+                    needs_directory |= rest.is_empty() && link.ends_with(b"/");
+                    rest.extend(components(link).rev().map(<[u8]>::to_vec));
+                    (links, may_search) = (links + 1, true);
+                }
+                _ if rest.is_empty() && !needs_directory => return Some(Resolved { step, cached }),
+                _ => return None,
+            }
+        }
+        parents.pop()
+    }
+
+    /// Looks up the subject of an operation that the cache may be able to answer.
+    async fn subject(&self, base: Option<&SignedHandle>, op: &NamespaceOp) -> Option<Resolved> {
+        use NamespaceOp as Op;
+        let (path, follows) = match op {
+            Op::Stat(op) | Op::Lookup(op) => (&op.path, !op.no_follow),
+            Op::GetXattr(op) | Op::ListXattr(op) => (&op.path, !op.no_follow),
+            Op::Readlink(op) => (&op.path, false),
+            Op::Access(op) => (&op.path, true),
+            Op::Readdir(op) => (&op.path, true),
+            _ => return None,
+        };
+        match self.resolve(base, path, follows).await {
+            None if matches!(op, Op::Lookup(_) | Op::GetXattr(_)) => {
+                let step = self.cache.lock().ancestor_step(base, path, self.client.rt().now())?;
+                Some(Resolved { cached: self.ask(&step, Topic::Entry).await?, step })
+            }
+            resolved => resolved,
+        }
+    }
+
+    async fn reply(
+        &self,
+        Resolved { step, cached }: &Resolved,
+        op: &NamespaceOp,
+        detail: ReplyDetail,
+    ) -> Option<Result<NamespaceReply>> {
+        let (entry, mut reply) = (cached.answer.entry.as_ref()?, NamespaceReply::default());
+        match op {
+            NamespaceOp::Lookup(_) => {
+                let found = reply.entry.insert(entry.clone());
+                found.xattr_names.take_if(|_| detail != ReplyDetail::EntryAndXattrNames);
+            }
+            NamespaceOp::Stat(_) => {
+                reply.attributes = Some(entry.attributes);
+                reply.file.insert(FileHandle::default()).capability.fid = entry.handle.fid;
+            }
+            NamespaceOp::Readlink(_) if kind_of(entry) == libc::S_IFLNK => {
+                reply.bytes.clone_from(&cached.answer.link);
+            }
+            NamespaceOp::Readlink(_) => return Some(Err(Error::errno_of(libc::EINVAL, ""))),
+            NamespaceOp::Access(op) if op.mode == 0 => {}
+            NamespaceOp::Access(op) => {
+                let access = self.ask(step, Topic::Asked(Question::Access(op.mode))).await?;
+                // The name may have gone to another file since the lookup.
+                return self
+                    .is_valid(step, cached)
+                    .then(|| verdict(&access.answer).map(|()| reply));
+            }
+            NamespaceOp::Readdir(op) if kind_of(entry) == libc::S_IFDIR => {
+                let directory = Some(Arc::new(entry.handle.clone()));
+                let step = Step { directory, name: Vec::new(), ..*step };
+                let page = self.ask(&step, Topic::Asked(Question::List(op.after.clone()))).await?;
+                (reply.entries, reply.last) = (page.answer.entries.clone(), page.answer.last);
+                return Some(verdict(&page.answer).map(|()| reply));
+            }
+            NamespaceOp::ListXattr(_) => reply.bytes = entry.xattr_names.clone()?,
+            NamespaceOp::GetXattr(op) => {
+                let value = self.ask(step, Topic::Xattr(op.name.clone())).await?;
+                reply.bytes.clone_from(&value.data);
+                return self.is_valid(step, cached).then(|| verdict(&value.answer).map(|()| reply));
+            }
+            _ => return None,
+        }
+        Some(Ok(self.client.session.identity.reply(reply)))
+    }
+
+    fn is_valid(&self, step: &Step, cached: &Cached) -> bool {
+        let (state, now) = (self.cache.lock(), self.client.rt().now());
+        let lease = state.leases.get(&step.tree).filter(|_| cached.is_cacheable());
+        lease.is_some_and(|lease| lease.covers(&cached.answer, now))
+    }
+
+    /// Keeps the reply to an ordinary request for an extended attribute. It is valid as long as the
+    /// entry, which was looked up before.
+    fn keep_xattr(&self, subject: &Resolved, name: &[u8], reply: &Result<NamespaceReply>) {
+        let (errno, data) = match reply.as_ref().map_err(Error::errno) {
+            Ok(reply) => (0, reply.bytes.clone()),
+            Err(errno @ (libc::ENODATA | libc::EACCES)) => (errno, Vec::new()),
+            Err(_) => return,
+        };
+        let Answer { version, keys, .. } = &subject.cached.answer;
+        let answer = Answer { errno, version: *version, keys: keys.clone(), ..Answer::default() };
+        let key = Key::new(&subject.step, Topic::Xattr(name.to_vec()), self.caller);
+        self.cache.lock().store.add_answer(key, &Arc::new(Cached { answer, data }));
+    }
+}
+
+/// False for the attributes that a file system computes, which change without a recall.
+fn is_stored_xattr(name: &[u8]) -> bool {
+    [&b"user."[..], b"security.", ACL_PREFIX].iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// Makes an operation act on the file that was looked up, whatever its path names by now.
+fn by_handle(entry: &FoundEntry, mut op: NamespaceOp) -> NamespaceOp {
+    op.paths_mut().into_iter().flatten().for_each(Vec::clear);
+    crate::Place::Handle(&crate::Entry::new(entry.clone()).handle).wrap(None, op)
+}
+
+impl Inner {
+    /// Runs a namespace operation in a cluster that has trees.
+    pub(crate) async fn namespace_op_with_trees(
+        self: &Rc<Self>,
+        caller: &Credentials,
+        op: NamespaceOp,
+        detail: ReplyDetail,
+    ) -> Result<NamespaceReply> {
+        let (bases, plain) = match &op {
+            NamespaceOp::At(at) => ([&at.base, &at.to_base], at.op.as_ref().unwrap_or(&op)),
+            op => ([&None, &None], op),
+        };
+        let resolver = Resolver::new(self, caller).await;
+        if let Some(subject) = resolver.subject(bases[0].as_ref(), plain).await {
+            verdict(&subject.cached.answer)?;
+            if let Some(reply) = resolver.reply(&subject, plain, detail).await {
+                return reply;
+            }
+            if let (NamespaceOp::GetXattr(get), Some(entry)) = (plain, &subject.cached.answer.entry)
+                && is_stored_xattr(&get.name)
+            {
+                let op = by_handle(entry, plain.clone());
+                let reply = self.send_namespace_op(caller, op, detail).await;
+                if !reply.as_ref().is_err_and(|error| error.errno() == libc::ESTALE) {
+                    resolver.keep_xattr(&subject, &get.name, &reply);
+                    return reply;
+                }
+            }
+        }
+        for base in bases.into_iter().flatten() {
+            self.verify_ancestor(caller, base.fid.into()).await?;
+        }
+        self.send_namespace_op(caller, op, detail).await
+    }
+}

@@ -1,0 +1,157 @@
+//! The cached answers, within a limit of bytes. The store does not judge their validity.
+
+use std::sync::Arc;
+
+use bb_proto::Fid;
+use bb_proto::lease::{Answer, Question};
+use bb_proto::meta::{Credentials, DirEntry};
+use prost::Message;
+
+use super::clock_map::ClockMap;
+use super::routes::Step;
+
+/// The most that the allocator adds to one allocation.
+const ALLOCATION_BYTES: usize = 32;
+/// The allocations of a key and its answer, apart from the names of a listing.
+const ANSWER_ALLOCATIONS: usize = 9;
+
+/// The aspect of a name that an answer describes.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Topic {
+    Entry,
+    Asked(Question),
+    /// The value of this extended attribute.
+    Xattr(Vec<u8>),
+}
+
+impl Topic {
+    pub const CONTENTS: Self = Self::Asked(Question::Contents(()));
+}
+
+/// Includes the credentials, so that the backing file system decides each user's permissions.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Key {
+    directory: Fid,
+    name: Vec<u8>,
+    pub topic: Topic,
+    pub tree: u64,
+    user: (u32, u32, Vec<u32>),
+}
+
+impl Key {
+    pub fn new(step: &Step, topic: Topic, caller: &Credentials) -> Self {
+        let user = (caller.uid, caller.gid, caller.groups.clone());
+        let (directory, name) = (step.directory_fid(), step.name.clone());
+        Self { directory, name, topic, tree: step.tree, user }
+    }
+
+    fn heap_bytes(&self) -> usize {
+        let topic = match &self.topic {
+            Topic::Asked(Question::List(name)) | Topic::Xattr(name) => name.len(),
+            _ => 0,
+        };
+        self.name.len() + topic + size_of_val(&self.user.2[..])
+    }
+}
+
+/// An answer, with the contents of the file or the value of the attribute.
+pub struct Cached {
+    pub answer: Answer,
+    pub data: Vec<u8>,
+}
+
+impl Cached {
+    pub const fn is_cacheable(&self) -> bool {
+        !self.answer.keys.is_empty()
+    }
+
+    fn bytes(&self) -> usize {
+        let listing = self.answer.entries.capacity() * (size_of::<DirEntry>() + ALLOCATION_BYTES);
+        let fixed = size_of::<Self>() + ANSWER_ALLOCATIONS * ALLOCATION_BYTES;
+        fixed + self.answer.encoded_len() + listing + self.data.len()
+    }
+}
+
+/// Where a file was found. It routes a call by handle, and may be outdated.
+#[derive(Clone)]
+pub enum Origin {
+    /// A directory in the tree with this id.
+    Directory(u64),
+    File(Step),
+}
+
+type Answers = ClockMap<Key, Arc<Cached>>;
+type Origins = ClockMap<Fid, Origin>;
+
+#[derive(Default)]
+pub struct Store {
+    bytes_max: usize,
+    names: Answers,
+    /// Apart from the names, so that reading much data does not evict those.
+    contents: Answers,
+    pub origins: Origins,
+}
+
+impl Store {
+    pub fn new(bytes_max: usize) -> Self {
+        Self { bytes_max, ..Self::default() }
+    }
+
+    pub const fn bytes_max(&self) -> usize {
+        self.bytes_max
+    }
+
+    pub const fn used_bytes(&self) -> usize {
+        self.names.bytes() + self.contents.bytes() + self.origins.bytes()
+    }
+
+    fn answers_for(&mut self, key: &Key) -> &mut Answers {
+        if key.topic == Topic::CONTENTS { &mut self.contents } else { &mut self.names }
+    }
+
+    pub fn answer(&mut self, key: &Key) -> Option<Arc<Cached>> {
+        self.answers_for(key).get(key).cloned()
+    }
+
+    /// Keeps an answer if it is cacheable and fits. It is pinned while it has another reference.
+    pub fn add_answer(&mut self, key: Key, cached: &Arc<Cached>) {
+        self.answers_for(&key).remove(&key);
+        let bytes = Answers::SLOT_BYTES + key.heap_bytes() + cached.bytes();
+        if cached.is_cacheable() && self.make_room(bytes) {
+            self.answers_for(&key).insert(key, cached.clone(), bytes);
+        }
+    }
+
+    pub fn add_origin(&mut self, fid: Fid, origin: Origin) {
+        let heap_bytes = match &origin {
+            Origin::Directory(_) => 0,
+            Origin::File(Step { directory, name, .. }) => {
+                let handle =
+                    directory.as_deref().map_or(0, |of| size_of_val(of) + of.encoded_len());
+                handle + name.len() + 5 * ALLOCATION_BYTES
+            }
+        };
+        self.origins.remove(&fid);
+        if self.make_room(Origins::SLOT_BYTES + heap_bytes) {
+            self.origins.insert(fid, origin, Origins::SLOT_BYTES + heap_bytes);
+        }
+    }
+
+    fn make_room(&mut self, bytes: usize) -> bool {
+        let Some(limit) = self.bytes_max.checked_sub(bytes) else { return false };
+        let is_pinned = |cached: &Arc<Cached>| Arc::strong_count(cached) > 1;
+        while self.used_bytes() > limit {
+            let has_evicted = if self.contents.bytes() > limit / 2 {
+                self.contents.evict(is_pinned)
+            } else if self.origins.bytes() > self.names.bytes() / 2 {
+                self.origins.evict(|_| false)
+            } else {
+                self.names.evict(is_pinned)
+            };
+            if !has_evicted {
+                return false;
+            }
+        }
+        true
+    }
+}

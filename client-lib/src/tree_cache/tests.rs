@@ -1,0 +1,121 @@
+use std::time::Duration;
+
+use bb_proto::Fid;
+use bb_proto::lease::{Answer, LEASE, RecallLog, WatchReply};
+use bb_proto::meta::{Credentials, SignedHandle};
+use proptest::prelude::*;
+
+use super::routes::{Route, Step};
+use super::store::{Origin, Topic};
+use super::*;
+
+fn step(number: u32) -> Step {
+    Step { tree: 1, directory: None, name: number.to_string().into(), is_outside: false }
+}
+
+fn key(number: u32, topic: Topic) -> Key {
+    Key::new(&step(number), topic, &Credentials::default())
+}
+
+fn cached(len: usize) -> Arc<Cached> {
+    Arc::new(Cached { answer: Answer { keys: vec![1], ..Answer::default() }, data: vec![0; len] })
+}
+
+fn at(ms: u64) -> Instant {
+    Instant::ZERO + Duration::from_millis(ms)
+}
+
+fn grant(lease: &mut Lease, owner: &RecallLog, sent_ms: u64, now_ms: u64) {
+    let reply = WatchReply { recalls: owner.since(lease.version()), lease_ms: u32::MAX };
+    lease.apply(&reply, at(sent_ms), at(now_ms));
+}
+
+proptest! {
+    #[test]
+    fn store_keeps_its_bound_its_pins_and_only_the_latest_answers(
+        bytes_max in 0..60_000_usize,
+        additions in prop::collection::vec((0..40_u32, 0..9_000_usize, 0..8_u8), 0..120),
+    ) {
+        let (mut store, mut latest, mut pins) = (Store::new(bytes_max), BTreeMap::new(), BTreeMap::new());
+        for (number, len, choice) in additions {
+            let key = key(number, if choice < 4 { Topic::CONTENTS } else { Topic::Entry });
+            store.add_origin(Fid(number.into()), Origin::File(step(number)));
+            store.add_answer(key.clone(), &cached(len));
+            pins.remove(&key);
+            pins.extend(store.answer(&key).filter(|_| choice == 0).map(|pin| (key.clone(), pin)));
+            latest.insert(key, len);
+            prop_assert!(store.used_bytes() <= bytes_max);
+        }
+        let mut data_bytes = 0;
+        for (key, len) in &latest {
+            let kept = store.answer(key).map(|cached| cached.data.len());
+            prop_assert!(kept.map_or(!pins.contains_key(key), |kept| kept == *len));
+            data_bytes += kept.unwrap_or(0);
+        }
+        prop_assert!(data_bytes <= store.used_bytes());
+    }
+}
+
+#[test]
+fn scan_of_100_000_files_evicts_no_name_that_stays_in_use() {
+    let (mut store, hot, mut misses) = (Store::new(1 << 20), key(u32::MAX, Topic::Entry), 0);
+    for number in 0..100_000 {
+        let topic = if number % 2 == 0 { Topic::Entry } else { Topic::CONTENTS };
+        store.add_answer(key(number, topic), &cached(100));
+        if store.answer(&hot).is_none() {
+            store.add_answer(hot.clone(), &cached(0));
+            misses += 1;
+        }
+    }
+    assert!((1_000_000..=1 << 20).contains(&store.used_bytes()));
+    assert_eq!(misses, 1);
+}
+
+#[test]
+fn answer_without_keys_is_not_kept() {
+    let mut store = Store::new(1 << 20);
+    store.add_answer(key(1, Topic::Entry), &cached(1));
+    let changing = Cached { answer: Answer::default(), data: Vec::new() };
+    store.add_answer(key(1, Topic::Entry), &Arc::new(changing));
+    assert_eq!(store.used_bytes(), 0);
+}
+
+#[test]
+fn lease_runs_from_its_request_and_a_renewal_revalidates() {
+    let (mut lease, mut owner) = (Lease::default(), RecallLog::new(7));
+    let [kept, recalled] =
+        [1, 2].map(|key| Answer { version: owner.version(), keys: vec![key], ..Answer::default() });
+    grant(&mut lease, &owner, 0, 4_000);
+    assert!(lease.covers(&kept, at(4_999)) && !lease.covers(&kept, at(0) + LEASE));
+    owner.recall(&[2]);
+    grant(&mut lease, &owner, 9_000, 9_000);
+    assert!(lease.covers(&kept, at(9_000)) && !lease.covers(&recalled, at(9_000)));
+}
+
+#[test]
+fn kernel_gets_no_timeout_after_a_recall_or_beyond_the_lease() {
+    let (mut lease, mut owner) = (Lease::default(), RecallLog::new(7));
+    lease.waiters = Some(Vec::new());
+    grant(&mut lease, &owner, 0, 0);
+    let timeout = lease.lend(at(1));
+    assert!(!timeout.is_zero() && at(1) + timeout < lease.lent_until);
+    owner.recall(&[1]);
+    grant(&mut lease, &owner, 0, 10);
+    assert_eq!([20, 2_000, 4_950].map(|ms| lease.lend(at(ms)).is_zero()), [true, false, true]);
+}
+
+#[test]
+fn only_a_root_and_the_places_below_it_have_a_route() {
+    let tree = Tree { id: 1, names: vec!["a".into(), "t".into()], fids: [1, 2, 3].map(Fid).into() };
+    let mut state = State { trees: vec![tree], ..State::default() };
+    for path in ["/", "/a", "/a/", "/a/tt", "/a/u/t", "/t"] {
+        assert!(state.route(None, path.as_bytes()).is_none(), "{path}");
+    }
+    assert!(matches!(state.route(None, b"//a/t/x"), Some(Route::Walk { root_depth: 2, .. })));
+    let outside = [(1, "a"), (2, ""), (2, "u"), (3, ".."), (3, "x/y"), (4, "")];
+    for (fid, name) in outside.into_iter().chain([(2, "t"), (3, ""), (3, "x")]) {
+        let base = SignedHandle { fid: Fid(fid).into(), ..SignedHandle::default() };
+        let route = state.route(Some(&base), name.as_bytes());
+        assert_eq!(route.is_none(), outside.contains(&(fid, name)), "{fid} {name}");
+    }
+}

@@ -1,0 +1,96 @@
+//! Answers requests in cached trees on the FUSE thread, which saves the switch to a worker.
+
+use std::time::Duration;
+
+use bb_client::{Entry, KernelAnswer};
+use fuser::{Errno, FileAttr};
+
+use crate::attributes::is_directory;
+use crate::caller::Caller;
+use crate::mount::{Mount, lock, now};
+use crate::nodes::{Name, Node, Nodes, Target};
+use crate::operations::Found;
+
+/// The clock of the workers' runtimes.
+fn lease_time() -> bb_runtime::Instant {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: `time` is valid for writing.
+    unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
+    bb_runtime::Instant::from_nanos((time.tv_sec * 1_000_000_000 + time.tv_nsec).cast_unsigned())
+}
+
+/// All users share the kernel's names, so it must be able to decide who may search the directory.
+/// It knows modes and POSIX ACLs, but not those of NFSv4 or GPFS.
+fn kernel_can_check(directory: &Node) -> bool {
+    let is_foreign =
+        |name: &[u8]| name.starts_with(b"system.") && !name.starts_with(b"system.posix_acl_");
+    let names = directory.xattr_names.as_ref();
+    names.is_some_and(|(names, _)| !names.split(|byte| *byte == 0).any(is_foreign))
+}
+
+impl Mount {
+    fn cached(&self, caller: &Caller, target: &Target) -> Option<KernelAnswer> {
+        self.tree_cache.lookup_for_kernel(&caller.credentials, target.place(), lease_time())
+    }
+
+    /// Like [`Self::describe`]. Under a lease, the kernel may also keep those of an open file.
+    fn describe_leased(
+        &self,
+        nodes: &mut Nodes,
+        id: u64,
+        entry: &Entry,
+        timeout: Duration,
+    ) -> (FileAttr, Duration) {
+        let (attributes, ttl) =
+            self.describe(nodes, id, &entry.attributes, entry.xattr_names.as_deref());
+        let Some(node) = nodes.get(id).filter(|_| !timeout.is_zero()) else {
+            return (attributes, ttl);
+        };
+        node.is_leased = true;
+        if let Some((_, expires)) = &mut node.xattr_names {
+            *expires = now() + timeout;
+        }
+        (attributes, timeout)
+    }
+
+    pub fn cached_lookup(
+        &self,
+        caller: &Caller,
+        target: &Target,
+        name: &Name,
+    ) -> Option<Result<Found, Errno>> {
+        let KernelAnswer { entry, timeout, .. } = self.cached(caller, target)?;
+        if lock(&self.retries).has(caller.pid) {
+            return None;
+        }
+        let entry = match entry {
+            Ok(entry) => entry,
+            Err(errno) => return Some(Err(Errno::from_i32(errno))),
+        };
+        let mut nodes = lock(&self.nodes);
+        // Other names seldom recur within the timeout.
+        let may_keep_name = is_directory(&entry.attributes) && kernel_can_check(nodes.get(name.0)?);
+        let entry_ttl = if may_keep_name { timeout } else { Duration::ZERO };
+        let (worker, generation) = (nodes.default_worker(name), Found::generation_of(&entry));
+        let id = nodes.add(name.clone(), &entry, worker, caller.credentials.uid);
+        self.invalidator.limit_inodes(nodes.len());
+        let (attributes, attributes_ttl) = self.describe_leased(&mut nodes, id, &entry, timeout);
+        Some(Ok(Found { attributes, attributes_ttl, entry_ttl, generation }))
+    }
+
+    pub fn cached_attributes(
+        &self,
+        caller: &Caller,
+        target: &Target,
+        id: u64,
+    ) -> Option<(FileAttr, Duration)> {
+        let KernelAnswer { entry, timeout, .. } = self.cached(caller, target)?;
+        Some(self.describe_leased(&mut lock(&self.nodes), id, &entry.ok()?, timeout))
+    }
+
+    /// True if a close of the node has no writes to send and no locks to release.
+    pub fn is_flush_needless(&self, id: u64) -> bool {
+        let mut nodes = lock(&self.nodes);
+        nodes.get(id).is_some_and(|node| node.is_leased && node.writers == 0 && !node.was_locked)
+    }
+}
