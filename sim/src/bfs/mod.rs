@@ -33,6 +33,7 @@ use self::hosts::Host;
 use self::locks::Locks;
 pub use self::personality::{EVICTION_TIME, HandleShape, Personality};
 use self::tree::Tree;
+pub(crate) use self::tree::history::{History, Object, Snapshot};
 
 /// Fault rates, in parts per million of calls, and latencies.
 #[derive(Clone, Copy, Debug, Default)]
@@ -187,6 +188,14 @@ impl SimBfs {
                 last: RefCell::default(),
             }),
         }
+    }
+
+    /// Starts to record the servers' changes of names and permissions.
+    pub(crate) fn keep_history(&self) -> Rc<RefCell<History>> {
+        let mut tree = self.shared.tree.borrow_mut();
+        let history = tree.history.insert(Rc::default()).clone();
+        tree.record();
+        history
     }
 
     /// Creates the handle for one server process on the first host. Dropping it or calling
@@ -496,7 +505,9 @@ impl SimProcess {
         let in_flight = self.process_state.changes.clone();
         self.call(kind, move |tree| {
             drop(in_flight);
-            call(tree)
+            let result = call(tree);
+            tree.record();
+            result
         })
     }
 

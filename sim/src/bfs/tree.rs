@@ -1,11 +1,13 @@
 //! An in-memory POSIX directory tree with inode generations, permissions and timestamps. It tracks
 //! which changes are durable.
 
+pub mod history;
 mod journal;
 mod links;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, DirEntry};
 use bb_server::bfs::{BfsError, DirPage, FoundFile, PRIVATE_DIRECTORY, Times, anchor};
@@ -70,6 +72,7 @@ pub(super) struct Tree {
     /// Unlinked files with their parent directories. A power cut could undo these unlinks.
     removed: Vec<(BfsHandle, u64)>,
     journal: Vec<Undo>,
+    pub history: Option<Rc<RefCell<history::History>>>,
     pub personality: Personality,
     pub capacity_bytes: u64,
     pub now_ns: i64,
@@ -105,6 +108,7 @@ impl Tree {
             hidden: BTreeMap::new(),
             removed: Vec::new(),
             journal: Vec::new(),
+            history: None,
             personality: Personality::default(),
             capacity_bytes: u64::MAX,
             now_ns: 0,

@@ -29,7 +29,8 @@ struct Arguments {
     /// nodes-rails, rebuild-device, rebuild-node, rebuild-return, rebuild-drain, rebuild-grow,
     /// rebuild-rot, rebuild-full, partial-link, partial-one-way, partial-lossy, partial-flapping,
     /// partial-rail, partial-large-packets, partial-isolated, partial-frozen, partial-mount,
-    /// partial-all-mounts, partial-hung-write, partial-slow-log, site-grow, site-any
+    /// partial-all-mounts, partial-hung-write, partial-slow-log, site-grow, site-any, trees-calm,
+    /// trees-holders, trees-failover, trees-none
     #[arg(long, alias = "family", value_name = "NAME")]
     scenario: Option<Scenario>,
     /// Run only the rebuild scenarios, which the seeds take in turn
@@ -38,6 +39,9 @@ struct Arguments {
     /// Run only the partial fault and site scenarios, which have up to 16 nodes
     #[arg(long, conflicts_with_all = ["scenario", "rebuild", "rack", "mutants"])]
     large: bool,
+    /// Run only the scenarios in which clients race on the names of a cached tree
+    #[arg(long, conflicts_with_all = ["scenario", "rebuild", "large", "rack", "mutants"])]
+    trees: bool,
     /// Restart racks of ten servers under load, in one cluster (8+2) of this many [default: 110]
     #[arg(long, value_name = "SERVERS", value_parser = clap::value_parser!(u16).range(20..=1000))]
     #[arg(conflicts_with_all = ["scenario", "rebuild", "mutants", "mutant", "seeds", "operations"])]
@@ -114,7 +118,8 @@ impl Arguments {
     /// The scenario that the options select for `seed`, if they restrict the choice.
     fn scenario_of(&self, seed: u64) -> Option<Scenario> {
         let rebuild = self.rebuild.then(|| Scenario::in_turn(Scenario::REBUILD, seed));
-        self.scenario.or(rebuild).or(self.large.then(|| Scenario::large_of_seed(seed)))
+        let trees = self.trees.then(|| Scenario::in_turn(&Scenario::TREES, seed));
+        self.scenario.or(rebuild).or(trees).or(self.large.then(|| Scenario::large_of_seed(seed)))
     }
 }
 
@@ -176,7 +181,7 @@ fn run_racks(seed: u64, servers: u16) -> Result<(), String> {
 fn run_many(arguments: &Arguments) -> Result<(), String> {
     let (first, count) = (arguments.seed.unwrap_or(0), arguments.seeds.unwrap_or(SEEDS));
     // A batch has one scenario, or the default ones.
-    let size = if arguments.rebuild || arguments.large { 1 } else { BATCH };
+    let size = if arguments.rebuild || arguments.large || arguments.trees { 1 } else { BATCH };
     let mut batches: Vec<SeedBatch> = (0..count.div_ceil(size))
         .map(|n| batch(arguments, first + n * size, size.min(count - n * size)))
         .collect();

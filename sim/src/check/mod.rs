@@ -2,6 +2,7 @@
 
 pub(crate) mod accounting;
 pub(crate) mod final_state;
+pub(crate) mod linearizable;
 pub mod liveness;
 pub mod logs;
 pub mod metadata;

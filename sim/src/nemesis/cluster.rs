@@ -99,6 +99,10 @@ impl Fault {
                 S::IsolateServer,
                 S::KillClient,
             ],
+            Scenario::TreesHolders => &[S::KillClient, S::KillClient, S::PartitionClient],
+            Scenario::TreesFailover | Scenario::TreesNone => {
+                &[S::Crash, S::Crash, S::IsolateServer, S::PartitionServers, S::KillClient]
+            }
             Scenario::NodesRails => &[S::Nothing],
             Scenario::NodesRot => &[S::CorruptDevice],
             Scenario::NodesFull => &[
@@ -147,7 +151,7 @@ impl Fault {
 }
 
 /// The state of the nemesis.
-pub(super) struct ClusterNemesis {
+pub(crate) struct ClusterNemesis {
     ctx: Rc<RunContext>,
     hosts: Vec<Rc<ClientHost>>,
     faults: Vec<Fault>,
@@ -240,7 +244,7 @@ pub async fn run_cluster_nemesis(ctx: Rc<RunContext>, hosts: Vec<Rc<ClientHost>>
 
 impl ClusterNemesis {
     /// Creates a nemesis that damages no log and no device.
-    pub(super) fn new(ctx: &Rc<RunContext>, hosts: Vec<Rc<ClientHost>>) -> Self {
+    pub(crate) fn new(ctx: &Rc<RunContext>, hosts: Vec<Rc<ClientHost>>) -> Self {
         Self {
             ctx: ctx.clone(),
             hosts,
@@ -267,7 +271,7 @@ impl ClusterNemesis {
     }
 
     /// Injects one of the run's faults, and returns when it has ended.
-    pub(super) async fn inject_fault(self: &Rc<Self>) {
+    pub(crate) async fn inject_fault(self: &Rc<Self>) {
         let world = &self.ctx.world;
         // Corrupt the log as early as possible: it is no longer safe once a group is missing a
         // block.

@@ -9,4 +9,5 @@ pub mod profile;
 pub mod rack;
 pub mod rebalance;
 pub mod rebuild;
+pub(crate) mod trees;
 pub mod truncate_race;

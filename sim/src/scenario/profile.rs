@@ -124,7 +124,7 @@ const MULTI_NODE_FEATURES: [Feature; 8] = [
     Feature::CorruptBlocks,
 ];
 
-/// The features that the rebuild scenarios draw from.
+/// The features that the rebuild and tree scenarios draw from.
 const REBUILD_FEATURES: [Feature; 3] =
     [Feature::FaultyNetwork, Feature::DelayedMessages, Feature::ClockDrift];
 
@@ -221,6 +221,14 @@ pub enum Scenario {
     SiteGrow,
     /// Slices, quotas, pins, rebalancing and lasting partial faults, all drawn from the seed.
     SiteAny,
+    /// Clients race on the names of a cached tree, which is refreshed and switched off and on.
+    TreesCalm,
+    /// The same race, while holders are paused, isolated and killed.
+    TreesHolders,
+    /// The same race, while holders and servers fail.
+    TreesFailover,
+    /// The faults of `trees-failover` in a directory that is no tree.
+    TreesNone,
 }
 
 impl Scenario {
@@ -271,6 +279,10 @@ impl Scenario {
     /// `SMALL`.
     const TARGETED: usize = 11;
 
+    /// The scenarios of `--trees`, which no default seed has.
+    pub const TREES: [Self; 4] =
+        [Self::TreesCalm, Self::TreesHolders, Self::TreesFailover, Self::TreesNone];
+
     /// This many consecutive seeds cover the default scenarios.
     pub const CYCLE_SEEDS: u64 = 240;
     /// The seeds at the start of each cycle that have small clusters.
@@ -279,7 +291,11 @@ impl Scenario {
     /// All scenarios.
     pub fn all() -> impl Iterator<Item = Self> {
         let partial = PartialKind::ALL.map(Self::Partial);
-        Self::SMALL.into_iter().chain(partial).chain([Self::SiteGrow, Self::SiteAny])
+        Self::SMALL
+            .into_iter()
+            .chain(partial)
+            .chain([Self::SiteGrow, Self::SiteAny])
+            .chain(Self::TREES)
     }
 
     /// The scenario of up to 16 nodes for a seed. Any 20 consecutive seeds cover all of them.
@@ -362,6 +378,10 @@ impl Scenario {
             Self::Partial(kind) => kind.name(),
             Self::SiteGrow => "site-grow",
             Self::SiteAny => "site-any",
+            Self::TreesCalm => "trees-calm",
+            Self::TreesHolders => "trees-holders",
+            Self::TreesFailover => "trees-failover",
+            Self::TreesNone => "trees-none",
         }
     }
 
@@ -384,6 +404,12 @@ impl Scenario {
                 | Self::NodesRails
         ) || self.is_rebuild()
             || self.is_large()
+            || self.is_trees()
+    }
+
+    /// Whether the scenario is one of [`Self::TREES`].
+    pub const fn is_trees(self) -> bool {
+        matches!(self, Self::TreesCalm | Self::TreesHolders | Self::TreesFailover | Self::TreesNone)
     }
 
     /// Whether the scenario draws up to 16 nodes.
@@ -450,7 +476,10 @@ impl Scenario {
             }
             Self::RebuildFull => &[T::FillsUp],
             Self::Partial(PartialKind::Rail) => &[T::Rails],
-            Self::Partial(_) => &[],
+            Self::Partial(_) | Self::TreesCalm => &[],
+            Self::TreesHolders | Self::TreesFailover | Self::TreesNone => {
+                return Features::random_subset(rt, &REBUILD_FEATURES);
+            }
             Self::SiteGrow => return Features::random_subset(rt, &REBUILD_FEATURES),
             // A network that is faulty everywhere would impair more than K nodes.
             Self::SiteAny => return Features::random_subset(rt, &[T::ClockDrift, T::Rails]),
@@ -463,7 +492,8 @@ impl Scenario {
     /// buffer.
     pub fn automatic_policy(self, seed: u64) -> Option<Policy> {
         let is_mixed = matches!(self, Self::Mixed | Self::Any | Self::NodesMixed | Self::NodesAny)
-            || self.is_large();
+            || self.is_large()
+            || self.is_trees();
         let (sync, purge) = match seed / 20 % 4 {
             1 => (0, 100),
             3 => (1, 95),

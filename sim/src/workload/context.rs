@@ -245,6 +245,8 @@ pub fn errno_name(errno: i32) -> &'static str {
         libc::ENOSPC => "ENOSPC",
         libc::EIO => "EIO",
         libc::ENOENT => "ENOENT",
+        libc::EACCES => "EACCES",
+        libc::EPERM => "EPERM",
         libc::EEXIST => "EEXIST",
         libc::ESTALE => "ESTALE",
         libc::ETIMEDOUT => "ETIMEDOUT",
