@@ -27,7 +27,8 @@ const GOALS: [(&str, &str, &str, &str); 4] = [
     ("13a", "BFS calls of an untar / other build", "untar", "bfs_calls"),
     ("13b", "log flushes of an untar / other build", "untar", "log_flushes"),
     ("13c", "BFS calls of a repeated import / other build", "import-again", "bfs_calls"),
-    ("13d", "log flushes of a repeated import / other build", "import-again", "log_flushes"),
+    // Those of a repeated import vanish in the noise of the idle work.
+    ("13d", "log flushes of the first import / other build", "import-first", "log_flushes"),
 ];
 
 /// Counts on one cluster at a time, and prints the goals.
