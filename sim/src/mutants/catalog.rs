@@ -156,6 +156,8 @@ pub const ALL: &[MutantTarget] = &[
         4,
     ),
     target("5", "rebalance-ignores-nodes", Mutant::RebalanceIgnoresNodes, Scenario::SiteGrow, 5),
+    target("21", "lose-recall", Mutant::LoseRecall, Scenario::TreesCalm, 0),
+    target("21", "late-grant", Mutant::LateGrant, Scenario::TreesHolders, 0),
 ];
 
 /// Looks a mutant up by its name on the command line.
