@@ -1,5 +1,6 @@
 //! The POSIX mount, `bbfs`. See docs/users/mount.md.
 
+mod cached_trees;
 mod failures;
 mod kernel_modes;
 mod listings;

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use bb_testkit::{Process, Thresholds, clock, tie_to_parent};
 
+use super::cached_trees::start_tree;
 use super::{assert_no_data_blocks, one_server};
 use crate::low_thresholds::{check_evicted, pin};
 use crate::support::mount::{TestMount, can_mount};
@@ -69,13 +70,24 @@ impl Suite {
 
 #[test]
 fn real_mount_passes_pjdfstest() {
+    run_pjdfstest("", |_, _| {});
+}
+
+#[test]
+#[ignore = "too slow for CI: ./x test --long"]
+fn real_long_cached_tree_passes_pjdfstest() {
+    run_pjdfstest("top/tree", start_tree);
+}
+
+fn run_pjdfstest(directory: &str, prepare: fn(&TestCluster, &TestMount)) {
     if !can_mount() || !is_installed("pjdfstest") {
         return;
     }
     let cluster = one_server();
     let mount = TestMount::new(&cluster, &[]);
+    prepare(&cluster, &mount);
     let mut command = Command::new("pjdfstest");
-    command.arg("-c").arg(configuration("pjdfstest.toml")).arg("-p").arg(mount.path());
+    command.arg("-c").arg(configuration("pjdfstest.toml")).arg("-p").arg(mount.join(directory));
     command.arg("-s").arg(mount.directory.path()).env("NO_COLOR", "1");
     let output = Suite::start(&mut command, &mount, "pjdfstest").finish(cluster.bfs(), &mount);
     let summary = output.lines().last().expect("a summary");
@@ -99,12 +111,36 @@ fn real_long_mount_passes_fsx() {
     run_fsx(20_000);
 }
 
+/// A second mount has the file in its cache before each run, and must then read the new contents.
+#[test]
+#[ignore = "too slow for CI: ./x test --long"]
+fn real_long_cached_tree_passes_fsx() {
+    const FILE: &str = "top/tree/d/f";
+    if !can_mount() || !is_installed("fsx") {
+        return;
+    }
+    let mut random = crate::support::random();
+    let cluster = TestCluster::balanced(3, "2+1", None);
+    let [mount, other] = [(); 2].map(|()| TestMount::new(&cluster, &[]));
+    start_tree(&cluster, &other);
+    for _ in 0..4 {
+        let suite = Suite::fsx(&mount, FILE, fsx_operations(10_000) / 4, random.u64(1..));
+        suite.finish(cluster.bfs(), &mount);
+        let expected = cluster.bbctl(&["cat", &format!("/{FILE}")]).stdout;
+        assert!(fs::read(other.join(FILE)).expect("reads") == expected);
+    }
+}
+
+fn fsx_operations(default: u32) -> u32 {
+    let parse = |text: String| text.parse().expect("BB_FSX_OPERATIONS is a number");
+    std::env::var("BB_FSX_OPERATIONS").map_or(default, parse)
+}
+
 /// Half of the operations run on a healthy cluster, and half while a server is killed.
 /// `BB_FSX_OPERATIONS` sets their number. Each half has two files: one that is synced and purged
 /// all the time, and a pinned one whose data exists only in the buffer.
 fn run_fsx(total: u32) {
-    let total = std::env::var("BB_FSX_OPERATIONS").map_or(Ok(total), |text| text.parse::<u32>());
-    let operations = total.expect("BB_FSX_OPERATIONS is a number") / 4;
+    let operations = fsx_operations(total) / 4;
     if !can_mount() || !is_installed("fsx") {
         return;
     }
