@@ -13,7 +13,7 @@ use crate::support::programs::{Programs, preloaded};
 use crate::support::{TestCluster, bytes, now};
 
 /// Covers the grace period of a new server, in which it may not cache files.
-const CACHING_SECONDS_MAX: u64 = 150;
+const CACHING_SECONDS_MAX: u64 = 90;
 
 /// Makes `/top/tree` a cached tree with the file `d/f`, and waits until `mount` caches that.
 pub fn start_tree(cluster: &TestCluster, mount: &TestMount) {
@@ -182,8 +182,8 @@ fn resident_kib(pid: u32) -> u64 {
 #[ignore = "too slow for CI: ./x test --long"]
 fn real_long_caches_of_a_large_tree_are_bounded() {
     const CLIENT_BYTES_MAX: u64 = 2 << 20;
-    /// The server's log limits its caches to 5 MiB, which the first fifth of the files fills.
-    const SERVER_GROWTH_KIB_MAX: u64 = 16 << 10;
+    /// The server's budget for names is 32 MiB. The rest allows for its allocator.
+    const SERVER_GROWTH_KIB_MAX: u64 = 48 << 10;
     let files = std::env::var("BB_TREE_FILES").map_or(Ok(100_000), |text| text.parse::<u64>());
     let directories = files.expect("BB_TREE_FILES is a number").div_ceil(1000);
     if !can_mount() {
@@ -219,7 +219,7 @@ fn real_long_caches_of_a_large_tree_are_bounded() {
         server_kib.push(resident_kib(cluster.pid()));
     }
     let peak = client_bytes.into_iter().max().expect("a sample");
-    let (early, late) = (server_kib[server_kib.len() / 5], server_kib[server_kib.len() - 1]);
+    let (early, late) = (server_kib[0], server_kib[server_kib.len() - 1]);
     println!(
         "{directories},000 files: the mount cached at most {peak} bytes and has {} KiB; the server \
          grew from {early} to {late} KiB",
