@@ -1,6 +1,7 @@
 //! Answers requests in cached trees on the FUSE thread, which saves the switch to a worker.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use bb_client::{Entry, KernelAnswer};
 use fuser::{Errno, FileAttr};
@@ -10,6 +11,15 @@ use crate::caller::Caller;
 use crate::mount::{Mount, lock, now};
 use crate::nodes::{Name, Node, Nodes, Target};
 use crate::operations::Found;
+
+/// How long the mount expects the kernel to repeat a lookup.
+const REPEAT_TIME: Duration = Duration::from_secs(10);
+
+/// Each thread's last lookup, if it failed with `ESTALE`, as in a cached ancestor that has moved.
+/// The kernel ignores that error when it revalidates a name, and asks again in the same directory.
+/// Only a second failure makes it resolve the whole path anew.
+#[derive(Default)]
+pub struct StaleLookups(BTreeMap<u32, (Name, Instant)>);
 
 /// The clock of the workers' runtimes.
 fn lease_time() -> bb_runtime::Instant {
@@ -53,12 +63,24 @@ impl Mount {
         (attributes, timeout)
     }
 
+    pub fn note_failed_lookup(&self, pid: u32, name: &Name, error: Errno) {
+        if error == Errno::ESTALE && self.tree_cache.used_bytes() > 0 {
+            let stale = &mut lock(&self.stale_lookups).0;
+            stale.retain(|_, (_, expires)| now() < *expires);
+            stale.insert(pid, (name.clone(), now() + REPEAT_TIME));
+        }
+    }
+
     pub fn cached_lookup(
         &self,
         caller: &Caller,
         target: &Target,
         name: &Name,
     ) -> Option<Result<Found, Errno>> {
+        let last = lock(&self.stale_lookups).0.remove(&caller.pid);
+        if last.is_some_and(|(stale, expires)| stale == *name && now() < expires) {
+            return Some(Err(Errno::ESTALE));
+        }
         let KernelAnswer { entry, timeout, .. } = self.cached(caller, target)?;
         if lock(&self.retries).has(caller.pid) {
             return None;

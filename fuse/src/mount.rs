@@ -11,6 +11,7 @@ use bb_proto::meta::Attributes;
 use fuser::FileAttr;
 
 use crate::attributes::to_kernel;
+use crate::cached::StaleLookups;
 use crate::caller::{Callers, Reader};
 use crate::invalidate::Invalidator;
 use crate::nodes::Nodes;
@@ -32,6 +33,7 @@ pub struct Mount {
     pub attribute_cache: Mutex<AttributeCache<Reader, u64>>,
     /// The workers share it. It may be used while `nodes` is locked.
     pub tree_cache: TreeCache,
+    pub stale_lookups: Mutex<StaleLookups>,
     pub retries: Mutex<Retries>,
     pub callers: Callers,
     pub invalidator: Invalidator,
@@ -58,6 +60,7 @@ impl Mount {
             workers,
             attribute_cache: Mutex::new(AttributeCache::new(Reuse::UntilExpiry)),
             tree_cache,
+            stale_lookups: Mutex::default(),
             retries: Mutex::default(),
             callers: Callers::new(settings.track_job),
             invalidator: Invalidator::new(options.inodes),

@@ -131,7 +131,12 @@ impl Call {
         };
         let entry = match batched {
             Some(entry) => entry,
-            None => self.client.lookup(self.target.place()).await.map_err(errno)?,
+            None => {
+                let entry = self.client.lookup(self.target.place()).await.map_err(errno);
+                entry.inspect_err(|error| {
+                    self.mount.note_failed_lookup(self.caller.pid, &name, *error)
+                })?
+            }
         };
         if is_directory(&entry.attributes) {
             // The kernel looks up the directories on the path again for every entry.

@@ -10,6 +10,7 @@ mod reused_inodes;
 mod service;
 mod starting;
 mod suites;
+mod tree_holders;
 mod two_mounts;
 mod users;
 
