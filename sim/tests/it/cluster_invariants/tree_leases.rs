@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_client::{Client, Place};
+#[cfg(feature = "mutants")]
 use bb_mutants::Mutant;
 use bb_proto::lease::{
     Answer, LEASE, Query, Question, RecallLog, Watch, WatchReply, owner_of, partition_of_name,
@@ -320,6 +321,7 @@ fn invariant_21_answer_that_races_with_a_change_is_not_kept() {
         })
     };
     assert!(!keeps_stale_answer());
+    #[cfg(feature = "mutants")]
     for mutant in [Mutant::LoseRecall, Mutant::LateGrant] {
         let _injection = mutant.inject();
         assert!(keeps_stale_answer(), "{mutant:?}");
