@@ -70,7 +70,7 @@ impl Round<'_> {
                         && !is_rejoining
                         && self.make_room(node, ImpairmentCause::Link) =>
                 {
-                    self.exclude(node)
+                    self.exclude(node);
                 }
                 _ => {}
             }

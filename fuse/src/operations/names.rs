@@ -134,7 +134,7 @@ impl Call {
             None => {
                 let entry = self.client.lookup(self.target.place()).await.map_err(errno);
                 entry.inspect_err(|error| {
-                    self.mount.note_failed_lookup(self.caller.pid, &name, *error)
+                    self.mount.note_failed_lookup(self.caller.pid, &name, *error);
                 })?
             }
         };
