@@ -14,8 +14,10 @@ mod tree_holders;
 mod two_mounts;
 mod users;
 
+use std::ffi::OsStr;
 use std::fs;
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
@@ -49,9 +51,15 @@ fn errno<T: std::fmt::Debug>(result: io::Result<T>) -> i32 {
 /// Asserts that no regular file below `directory` has data on the backing file system. Files may
 /// come and go meanwhile.
 fn assert_no_data_blocks(directory: &Path) {
-    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-        let (path, Ok(status)) = (entry.path(), entry.metadata()) else { continue };
-        if status.is_dir() && entry.file_name() != ".burstbay" {
+    // pjdfstest checks the access times of these directories.
+    let flags =
+        rustix::fs::OFlags::DIRECTORY | rustix::fs::OFlags::NOATIME | rustix::fs::OFlags::CLOEXEC;
+    let opened = rustix::fs::open(directory, flags, rustix::fs::Mode::empty());
+    for entry in opened.and_then(rustix::fs::Dir::new).into_iter().flatten().map_while(Result::ok) {
+        let name = entry.file_name().to_bytes();
+        let path = directory.join(OsStr::from_bytes(name));
+        let Ok(status) = fs::symlink_metadata(&path) else { continue };
+        if status.is_dir() && !matches!(name, b"." | b".." | b".burstbay") {
             assert_no_data_blocks(&path);
         }
         // An extended attribute can take a block too, so look for data and not only for blocks.
