@@ -67,6 +67,9 @@ fn real_frozen_server_is_named_and_then_fenced_by_the_command() {
         }
         wait("creates", 60, || Ok(cluster.bfs().join("0.3").exists())).expect("they run");
         cluster.pause(index);
+        // The writers share log writes, so the pause can find all of them between two intents. The
+        // blanket intent of the current tick covers this create.
+        scope.spawn(|| write(&client, "/late", b"").expect("creates"));
         is_paused.store(true, Ordering::SeqCst);
         let blocks = format!("node {node} blocks file operations");
         cluster.wait("the cause", 90, |status| status["problems"].to_string().contains(&blocks));
