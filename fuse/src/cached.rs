@@ -17,7 +17,7 @@ const REPEAT_TIME: Duration = Duration::from_secs(10);
 
 /// Each thread's last lookup, if it failed with `ESTALE`, as in a cached ancestor that has moved.
 /// The kernel ignores that error when it revalidates a name, and asks again in the same directory.
-/// Only a second failure makes it resolve the whole path anew.
+/// Only a second failure makes it resolve the whole path again.
 #[derive(Default)]
 pub struct StaleLookups(BTreeMap<u32, (Name, Instant)>);
 
