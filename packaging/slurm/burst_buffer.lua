@@ -9,7 +9,7 @@ local STATUS_BUSY = "75"
 local DIRECTIVE = "#BB_LUA"
 local MESSAGES_MAX = 20
 local NAME_BYTES_MAX = 4096
-local KEYWORDS = { IN = true, CACHE = true, SYNC = true, PURGE = true, RETAIN = true, DISCARD = true }
+local KEYWORDS = { IN = true, SYNC = true, PURGE = true, RETAIN = true, DISCARD = true }
 local EXCLUSIONS = { BUT = true, KEEP = true, EXCEPT = true, NOT = true }
 local REMARKS = {
     ";", "#%D", "[#:,]$", "^[([<!]", "^/[/*]", "^%-%-", "^\226\128[\147\148]", "^[-=>|&%%]+$",
@@ -86,7 +86,7 @@ end
 
 local function misspelt_keyword(word)
     for keyword in pairs(KEYWORDS) do
-        if keyword ~= "IN" and keyword ~= "CACHE" and is_near(word, keyword) then
+        if keyword ~= "IN" and is_near(word, keyword) then
             return keyword
         end
     end
@@ -94,11 +94,9 @@ end
 
 local function check_name(keyword, word, is_first, is_last)
     local name, label = word.text, word.bare:match("^[^:]*")
-    -- `cache` is a likely name of a directory to discard.
-    local ignores_case = keyword == "DISCARD" and label:upper() ~= "CACHE"
     if #name > NAME_BYTES_MAX then
         return "a name has more than " .. NAME_BYTES_MAX .. " bytes"
-    elseif KEYWORDS[ignores_case and label:upper() or label] and not is_last then
+    elseif KEYWORDS[keyword == "DISCARD" and label:upper() or label] and not is_last then
         return "the keyword " .. shown(name) .. " must start a line; quote it if it is a name"
     elseif keyword == "DISCARD" and not is_last and misspelt_keyword(label) then
         return "'" .. shown(name) .. "' resembles the keyword " .. misspelt_keyword(label)
@@ -133,7 +131,7 @@ local function check_directive(text)
     end
     local keyword = words[1].text:upper()
     if not KEYWORDS[keyword] and keyword ~= "POLICY" then
-        local choices = "IN, CACHE, SYNC, PURGE, RETAIN, DISCARD or POLICY"
+        local choices = "IN, SYNC, PURGE, RETAIN, DISCARD or POLICY"
         return "unknown keyword '" .. shown(words[1].text) .. "'; use " .. choices
     elseif #words == 1 then
         return words[1].text .. " needs at least one name"

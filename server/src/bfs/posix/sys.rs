@@ -9,6 +9,7 @@
 use std::ffi::{CStr, CString};
 use std::io::IoSlice;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::time::Duration;
 
 use bb_proto::meta::Attributes;
 use bb_runtime::Buf;
@@ -173,6 +174,7 @@ fn handle_and_mount(fd: BorrowedFd<'_>, name: &CStr) -> Result<(RawHandle, i32),
 }
 
 /// Opens a file by its handle, on the file system of `mount`.
+#[expect(clippy::disallowed_methods, reason = "BFS threads block and have no runtime")]
 pub(super) fn open_handle(
     mount: BorrowedFd<'_>,
     kind: i32,
@@ -188,14 +190,21 @@ pub(super) fn open_handle(
         data: [0; HANDLE_BYTES_MAX],
     };
     raw.data[..handle.len()].copy_from_slice(handle);
-    // SAFETY: the handle's buffer holds `raw.bytes` bytes.
-    let fd = check(unsafe {
-        libc::open_by_handle_at(
-            mount.as_raw_fd(),
-            (&raw mut raw).cast(),
-            flags | libc::O_CLOEXEC | libc::O_NONBLOCK | libc::O_NOCTTY,
-        )
-    })?;
+    let flags = flags | libc::O_CLOEXEC | libc::O_NONBLOCK | libc::O_NOCTTY;
+    let mut delay = Duration::from_micros(100);
+    let fd = loop {
+        // SAFETY: the handle's buffer holds `raw.bytes` bytes.
+        let fd =
+            unsafe { libc::open_by_handle_at(mount.as_raw_fd(), (&raw mut raw).cast(), flags) };
+        match check(fd) {
+            // While a create reuses the inode number, ext4 reports `ENOMEM` instead of `ESTALE`.
+            Err(BfsError::Errno(libc::ENOMEM)) if delay < Duration::from_secs(1) => {
+                std::thread::sleep(delay);
+                delay *= 2;
+            }
+            result => break result?,
+        }
+    };
     // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }

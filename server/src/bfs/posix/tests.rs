@@ -515,3 +515,24 @@ fn down_notice_survives_a_renewal_but_not_a_new_cluster() {
         assert_eq!(origin, Ok(crate::bfs::LockOrigin::Missing));
     });
 }
+
+#[test]
+fn handle_is_stale_while_its_inode_number_is_reused() {
+    use std::os::fd::AsFd;
+    let scratch = Scratch::new();
+    let directory = std::fs::File::open(scratch.bfs_path()).expect("opens");
+    let path = scratch.bfs_path().join("file");
+    let create_and_remove = || {
+        let file = std::fs::File::create(&path).expect("creates");
+        std::fs::remove_file(&path).expect("removes");
+        sys::handle_of(file.as_fd(), c"").expect("has a handle")
+    };
+    let (kind, handle) = create_and_remove();
+    std::thread::scope(|scope| {
+        let creator = scope.spawn(|| (0..10_000).for_each(|_| drop(create_and_remove())));
+        while !creator.is_finished() {
+            let opened = sys::open_handle(directory.as_fd(), kind, &handle, libc::O_RDONLY);
+            assert_eq!(opened.err(), Some(BfsError::Errno(libc::ESTALE)));
+        }
+    });
+}
