@@ -18,6 +18,8 @@ const AGREEING: usize = 8;
 const BYTES_PER_US_MIN: u64 = 250;
 /// Timers per sample whose lateness shows how busy the reactor is.
 const LAG_TIMERS: u32 = 20;
+/// A reactor that is later than this is blocked, not busy. A log in a file can block it.
+const BUSY_LAG_MAX: Duration = Duration::from_millis(20);
 /// Probe writes per sample on a log that has lost its load for being slow: 512 KiB/s.
 const LOAD_PROBES: u64 = 128;
 
@@ -61,6 +63,11 @@ impl Sample {
 
 fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// A write waits for the reactor twice: to be submitted, and to be completed.
+fn explained_us(groups: u64, bytes: u64, lag: Duration) -> u64 {
+    bytes / BYTES_PER_US_MIN + 2 * groups * micros(lag.min(BUSY_LAG_MAX))
 }
 
 /// The recent samples.
@@ -147,8 +154,7 @@ impl Shard {
         Sample {
             groups,
             took_us: micros(after.took - before.took),
-            // A write waits for the reactor twice: to be submitted, and to be completed.
-            explained_us: bytes / BYTES_PER_US_MIN + 2 * groups * micros(lag),
+            explained_us: explained_us(groups, bytes, lag),
             is_stalled: !was_idle && groups == 0,
         }
     }
@@ -166,6 +172,13 @@ mod tests {
         }
         window.report(&mut health);
         health
+    }
+
+    #[test]
+    fn log_that_blocks_its_reactor_is_slow() {
+        let explained_us = explained_us(5, 20_480, Duration::from_millis(150));
+        let sample = Sample { groups: 5, took_us: 1_000_000, explained_us, is_stalled: false };
+        assert!(sample.net_us() > Some(100_000));
     }
 
     #[test]
