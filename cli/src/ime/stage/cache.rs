@@ -1,4 +1,4 @@
-//! The keyword CACHE: a stage-in starts a cached tree, and the stage-out releases it.
+//! The keyword CACHE_TREE: a stage-in starts a cached tree, and the stage-out releases it.
 
 use bb_client::{TreeInfo, TreeState};
 

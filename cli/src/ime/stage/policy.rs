@@ -34,6 +34,7 @@ pub enum Keyword {
     /// Prestage it.
     In,
     /// Make it a cached tree from the stage-in to the stage-out. Other keywords still apply.
+    /// A keyword cannot stand among names, so this one is not spelled like a directory `cache`.
     Cache,
 }
 
@@ -52,7 +53,7 @@ impl fmt::Display for Keyword {
             Self::Sync => "SYNC",
             Self::Purge => "PURGE",
             Self::In => "IN",
-            Self::Cache => "CACHE",
+            Self::Cache => "CACHE_TREE",
         })
     }
 }
@@ -242,10 +243,9 @@ fn is_near(word: &[u8], known: &[u8]) -> bool {
     word.len().abs_diff(known.len()) <= 1 && strsim::generic_damerau_levenshtein(word, known) <= 1
 }
 
-/// Only capitals count, because `async` and `retrain` are likely names. IN is too short to judge,
-/// and `CACHES` or `CCACHE` is more likely a directory.
+/// Only capitals count, because `async` and `retrain` are likely names. IN is too short to judge.
 fn misspelt_keyword(word: &[u8]) -> Option<&'static str> {
-    let known = ["SYNC", "PURGE", "RETAIN", "DISCARD"];
+    let known = ["SYNC", "PURGE", "RETAIN", "DISCARD", "CACHE_TREE"];
     known.into_iter().find(|keyword| is_near(word, keyword.as_bytes()))
 }
 
@@ -288,7 +288,9 @@ fn statement(
     let (keyword, shown) = (Keyword::parse(&first.text), first.shown());
     if keyword.is_none() && !(symbols.is_some() && shown.eq_ignore_ascii_case(POLICY)) {
         let last = if symbols.is_some() { ", DISCARD or POLICY" } else { " or DISCARD" };
-        return Err(format!("unknown keyword '{shown}'; use IN, CACHE, SYNC, PURGE, RETAIN{last}"));
+        return Err(format!(
+            "unknown keyword '{shown}'; use IN, CACHE_TREE, SYNC, PURGE, RETAIN{last}"
+        ));
     }
     let Some((_, before_last)) = names.split_last() else {
         return Err(format!("{shown} needs at least one name"));
@@ -297,9 +299,7 @@ fn statement(
     for (index, word) in before_last.iter().enumerate() {
         // `DISCARD a SYNC b` must not remove b. In `PURGE in out`, however, `in` is a name.
         let label = word.bare.split(|byte| *byte == b':').next().unwrap_or_default();
-        // `cache` is a likely name of a directory to discard.
-        let stands_out = (discards && Keyword::parse(label) != Some(Keyword::Cache))
-            || label.iter().all(u8::is_ascii_uppercase);
+        let stands_out = discards || label.iter().all(u8::is_ascii_uppercase);
         if stands_out && Keyword::parse(label).is_some() {
             let word = word.shown();
             return Err(format!("the keyword {word} must start a line; quote it if it is a name"));

@@ -1,4 +1,4 @@
-//! `bbctl tree`, `bbadm cluster trees`, and the keyword CACHE.
+//! `bbctl tree`, `bbadm cluster trees`, and the keyword CACHE_TREE.
 
 use super::{ALICE, Site};
 
@@ -29,7 +29,7 @@ pub fn commands(site: &Site) {
 pub fn staging(site: &Site) {
     site.prints(
         r#"cd $SCRATCH; mkdir 'my env' cache tmp
-          printf '%s\r\n' 'cache "./my env/"' 'DISCARD cache tmp "my env"' >policy
+          printf '%s\r\n' 'cache_tree "./my env/"' 'DISCARD cache tmp "my env"' >policy
           ime-stage-in.sh -vf policy; bbctl tree list | grep -c 'my env$'
           ime-stage-out.sh -vf policy | grep release; test ! -e 'my env'; bbctl tree list
           head -n 1 policy | ime-stage-out.sh -vf -"#,
@@ -47,7 +47,7 @@ pub fn rights(site: &Site) {
     );
     site.as_user(ALICE, || {
         site.prints(
-            "cd $SCRATCH; for way in in out; do echo CACHE apps | ime-stage-$way.sh -vf -; done",
+            "cd $SCRATCH; for way in in out; do echo CACHE_TREE apps | ime-stage-$way.sh -vf -; done",
             "cache 'apps': already in the tree 'apps' of user 0\n\
              release 'apps': nothing released, because it is in the tree 'apps' of user 0\n",
         );
