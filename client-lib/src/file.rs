@@ -713,7 +713,7 @@ impl Inner {
     pub async fn query_size(self: &Rc<Self>, inode: &Rc<Inode>) -> Result<FileState> {
         let mut attempt = 0;
         loop {
-            let body = FileStat { fid: inode.fid.into(), counts: false, truncates_after: None };
+            let body = FileStat { fid: inode.fid.into(), ..FileStat::default() };
             let request = Request::new(Kind::FileStat, meta::encode(&body));
             let sent_at = self.rt().now();
             let reply = self.rpc.call(self.record_partition(inode.fid), &request).await?;

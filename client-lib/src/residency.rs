@@ -180,7 +180,7 @@ impl File {
     /// [`Error`].
     pub async fn fragment_statistics(&self) -> Result<FileState> {
         let inner = &self.client.inner;
-        let body = FileStat { fid: self.inode.fid.into(), counts: true, truncates_after: None };
+        let body = FileStat { fid: self.inode.fid.into(), counts: true, ..FileStat::default() };
         let request = Request::new(Kind::FileStat, meta::encode(&body));
         let reply = inner.rpc.call(inner.record_partition(self.inode.fid), &request).await?;
         Ok(meta::decode(&reply.body)?)

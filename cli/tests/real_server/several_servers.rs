@@ -172,7 +172,7 @@ fn reader_at(
     let caller = bb_transport::Client::new(&executor.rt(), Tcp::network(ring), config);
     let address = Address::from(cluster.servers[index].address());
     let stat = move |(fid, partition, config): (Fid, u32, u64)| {
-        let body = encode(&FileStat { fid: fid.into(), counts: false, truncates_after: None });
+        let body = encode(&FileStat { fid: fid.into(), ..FileStat::default() });
         let request = Outgoing::new(Kind::FileStat, ServiceClass::Client, timeout, body);
         caller.call(&address, request.to(partition, config))
     };

@@ -160,8 +160,11 @@ impl Inner {
         after: TruncateEpoch,
     ) -> Result<()> {
         let known = inode.epoch.get();
-        let body =
-            FileStat { fid: inode.fid.into(), counts: false, truncates_after: Some(after.0) };
+        let body = FileStat {
+            fid: inode.fid.into(),
+            truncates_after: Some(after.0),
+            ..FileStat::default()
+        };
         let request = Request::new(Kind::FileStat, meta::encode(&body));
         let reply = self.rpc.call(self.record_partition(inode.fid), &request).await?;
         let state: FileState = meta::decode(&reply.body)?;

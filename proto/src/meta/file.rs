@@ -136,6 +136,9 @@ pub struct FileOpen {
     /// The open succeeds even if the file is quarantined, because a truncate or a link may follow.
     #[prost(bool, tag = "15")]
     pub admits_quarantined: bool,
+    /// The open waits for a removal of the file that is in flight, and fails if that succeeds.
+    #[prost(bool, tag = "16")]
+    pub awaits_removal: bool,
 }
 
 /// Requests the state of a file after checking it for an out-of-band change. Sent by the session's
@@ -335,6 +338,9 @@ pub struct FileStat {
     /// there is none).
     #[prost(uint64, optional, tag = "3")]
     pub truncates_after: Option<u64>,
+    /// The sender, a server, is about to remove the file's last link.
+    #[prost(bool, tag = "4")]
+    pub before_removal: bool,
 }
 
 /// Registers the first regions of a run of 1,024.

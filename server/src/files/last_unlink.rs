@@ -43,6 +43,9 @@ impl FileService {
         request: &FileDrop,
     ) -> Result<(), Failure> {
         let fid = Fid::from(request.fid);
+        if !request.last_link {
+            self.removals.cancel(fid);
+        }
         let _lock = self.locks.lock(fid).await;
         self.identify(partition, fid, &request.bfs_handle).await?;
         let Some(record) = self.record(partition, fid) else {

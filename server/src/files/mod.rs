@@ -15,6 +15,7 @@
 //! | `lock_requests`, `lock_table` | the advisory locks of applications |
 //! | `limits` | refusing sizes and truncates that the backing file system would not accept |
 //! | `last_unlink` | dropping deleted files; resuming work after a restart |
+//! | `racing_opens` | opens that arrive during the unlink of their file |
 //! | `external_change` | detecting out-of-band changes at open and stat |
 //! | `stamp` | comparing a file on the BFS with its record |
 //! | `eviction` | removing the metadata of files that have no buffered data |
@@ -43,6 +44,7 @@ mod lock_requests;
 mod lock_table;
 pub mod opens;
 mod quarantine;
+mod racing_opens;
 mod service;
 pub mod stamp;
 mod stranded;

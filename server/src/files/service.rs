@@ -25,6 +25,7 @@ use super::eviction::Evictions;
 use super::lock_requests::AdvisoryLocks;
 use super::opens::{FileLocks, Open, Opens};
 use super::quarantine::SIZE_MIN;
+use super::racing_opens::Removals;
 use crate::authorize::{check_capability, check_server, group_permission, signed};
 use crate::partition::file::record::{FileRecord, HandleKey, PATH_BYTES_MAX, RUN_REGIONS};
 use crate::partition::file::{FileChange, FileMutation, FileOutcome, FileRejection, has_run};
@@ -42,6 +43,7 @@ pub struct FileService {
     pub(super) append_locks: FileLocks,
     pub(super) advisory: AdvisoryLocks,
     pub(super) evictions: Evictions,
+    pub(super) removals: Removals,
     /// Files that have a background task, with the tenure of their partition.
     pub(super) background_tasks: RefCell<BTreeSet<(Fid, u64)>>,
     /// Limits concurrent background tasks. When a grace period ends, thousands of deleted files may
@@ -73,6 +75,7 @@ impl FileService {
             append_locks: FileLocks::default(),
             advisory: AdvisoryLocks::new(grace),
             evictions: Evictions::default(),
+            removals: Removals::default(),
             background_tasks,
             background_permits: finishing,
             grace,
@@ -109,7 +112,11 @@ impl FileService {
             Kind::FileOpen => {
                 let message: FileOpen = decode(body)?;
                 let (fid, status) = (message.fid.into(), message.status);
+                let awaits_removal = message.awaits_removal;
                 let mut handle = self.open(&partition, message).await?;
+                if awaits_removal && let Some(began) = self.removals.began(fid) {
+                    Box::pin(self.await_removal(&partition, &handle, began)).await?;
+                }
                 if let Some(contents) = &mut handle.contents {
                     contents.kept_ctime_ns = self.kept_ctime(&partition, fid, status).await;
                 }
@@ -127,7 +134,12 @@ impl FileService {
                     // The client would take the size for the end of the file.
                     self.check_quarantine(&partition, message.fid.into())?;
                 }
-                encode(&self.stat(&partition, &message).await?)
+                let state = self.stat(&partition, &message).await?;
+                if message.before_removal && !state.open {
+                    check_server(peer)?;
+                    self.removals.begin(message.fid.into(), self.ctx.rt.now());
+                }
+                encode(&state)
             }
             Kind::FileCheck => encode(&self.check_and_count(&partition, &decode(body)?).await?),
             Kind::FileCacheable => {

@@ -1,10 +1,10 @@
 //! Changes of a file's attributes and extended attributes. They are idempotent and need no intent.
 
 use bb_proto::meta::{
-    Done, FileRenamed, FileTimes, Namespace as Request, NamespaceReply, NewTime, OpSetAttributes,
-    OpXattr,
+    Attributes, Done, FileRenamed, FileTimes, FoundEntry, Namespace as Request, NamespaceReply,
+    NewTime, OpSetAttributes, OpXattr,
 };
-use bb_proto::{Failure, Kind};
+use bb_proto::{Code, Failure, Kind};
 
 use super::idempotent::is_regular;
 use super::write_through::WriteThrough;
@@ -43,8 +43,36 @@ impl WriteThrough {
         if op.atime.is_some() || op.mtime.is_some() {
             self.set_times(request, &found, [op.atime, op.mtime]).await?;
         }
-        let entry = Some(self.lookup(request, &path, true).await?);
-        Ok(NamespaceReply { entry, ..Default::default() })
+        let entry = match self.lookup(request, &path, true).await {
+            // The change has taken effect. A retry would apply it to the name's next file too.
+            Err(failure) if failure.kind() == Code::StaleFile => {
+                Box::pin(self.entry_after(request, &found, op)).await?
+            }
+            entry => entry?,
+        };
+        Ok(NamespaceReply { entry: Some(entry), ..Default::default() })
+    }
+
+    /// Describes a file that was deleted just after `op` changed it.
+    async fn entry_after(
+        &self,
+        request: &Request,
+        found: &FoundFile,
+        op: &OpSetAttributes,
+    ) -> Result<FoundEntry, Failure> {
+        let (old, _) = self.described_attributes(request, found, None).await?;
+        let now_ns = self.ctx.rt.wall().0;
+        let time = |new: Option<NewTime>, old| new.map_or(old, |new| new.ns.unwrap_or(now_ns));
+        let attributes = Attributes {
+            uid: op.uid.unwrap_or(old.uid),
+            gid: op.gid.unwrap_or(old.gid),
+            mode: op.mode.map_or(old.mode, |mode| old.mode & libc::S_IFMT | mode & 0o7777),
+            atime_ns: time(op.atime, old.atime_ns),
+            mtime_ns: time(op.mtime, old.mtime_ns),
+            ..old
+        };
+        let handle = self.sign_handle(request, &found.bfs_handle);
+        Ok(FoundEntry { attributes, handle, xattr_names: None, index: 0 })
     }
 
     /// Sets the access and modification times. The partition of a regular file does that itself,

@@ -239,6 +239,9 @@ impl WriteThrough {
             status: request.keeps_ctime.then(|| status_of(&found.attributes)),
             created_after: if found.created { self.abandoned_at(found) } else { 0 },
             admits_quarantined,
+            // Only such an open can resolve its name again.
+            awaits_removal: !found.created
+                && matches!(request.op, Some(NamespaceOp::Open(OpOpen { reopen: None, .. }))),
         };
         let file = self.ctx.call_file(Kind::FileOpen, fid, &message).await?;
         // From here on the open keeps the file out of the caches. A new file's name is still held.

@@ -577,7 +577,7 @@ impl WriteThrough {
         call: impl AsyncFnOnce() -> Result<Option<u64>, BfsError>,
     ) -> Result<Removed, Failure> {
         if let Some((bfs_handle, path)) = removal_of(intent) {
-            self.hide_if_open(bfs_handle, path).await?;
+            self.hide_if_open(bfs_handle, path, intent.links).await?;
         }
         match call().await {
             Err(error) if is_ambiguous(&error) => match self.check_outcome(intent).await {

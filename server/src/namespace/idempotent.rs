@@ -2,9 +2,9 @@
 //! harmless.
 
 use bb_proto::meta::{
-    Attributes, ByteRange, FileHandle, FileSize, FileStat, FileState, FileTruncate,
-    Namespace as Request, NamespaceOp, NamespaceReply, NewTime, OpLookupNames, OpNextData, OpPath,
-    OpReaddir, OpTimes, OpTruncate, Reopen,
+    Attributes, ByteRange, FileHandle, FileSize, FileState, FileTruncate, Namespace as Request,
+    NamespaceOp, NamespaceReply, NewTime, OpLookupNames, OpNextData, OpPath, OpReaddir, OpTimes,
+    OpTruncate, Reopen,
 };
 use bb_proto::{Capability, Code, Failure, Fid, Kind, Rights, SessionId};
 
@@ -188,6 +188,9 @@ impl WriteThrough {
             if let Some(links) = self.check_result(hidden).await? {
                 // The name may have been removed since the lookup.
                 attributes.links = links.saturating_sub(1).max(1);
+            } else if let Ok(now) = self.ctx.bfs.stat(&found.bfs_handle).await {
+                // The lookup may have counted a hidden link that has just been removed.
+                attributes.links = attributes.links.min(now.links.max(1));
             }
         }
         Ok(attributes)
@@ -207,11 +210,6 @@ impl WriteThrough {
         let hidden = bfs.hidden_links(&hidden_name(fid_of(&proof.bfs_handle))).await.ok()?;
         attributes.links = hidden.map_or(attributes.links, |links| links.saturating_sub(1));
         Some(attributes)
-    }
-
-    pub(super) async fn file_state(&self, fid: Fid) -> Result<FileState, Failure> {
-        let message = FileStat { fid: fid.into(), counts: false, truncates_after: None };
-        self.ctx.call_file(Kind::FileStat, fid, &message).await
     }
 
     /// Truncates under the request's operation id, so that a delayed duplicate is recognized.

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bb_mutants::Mutant;
-use bb_proto::meta::{BfsHandle, Done, FileDrop};
+use bb_proto::meta::{BfsHandle, Done, FileDrop, FileStat, FileState};
 use bb_proto::{Code, Failure, Fid, Kind};
 
 use super::exactly_once::still_in_doubt;
@@ -108,13 +108,16 @@ impl WriteThrough {
         &self,
         bfs_handle: &BfsHandle,
         path: &[u8],
+        count: Option<LinkCount>,
     ) -> Result<(), Failure> {
         let (bfs, fid) = (&*self.ctx.bfs, fid_of(bfs_handle));
         if Mutant::DropBeforeBfsAgreed.is_active() {
             let removal = Removal { bfs_handle: bfs_handle.clone(), last_link: None };
             self.report_removal(fid, &removal, false).await?;
         }
-        let state = self.file_state(fid).await?;
+        let before_removal = count.is_some_and(|count| count.links == 1);
+        let query = FileStat { fid: fid.into(), before_removal, ..FileStat::default() };
+        let state: FileState = self.ctx.call_file(Kind::FileStat, fid, &query).await?;
         if !state.known || !state.open {
             return Ok(());
         }

@@ -84,7 +84,7 @@ impl ResidencyService {
         // A delayed request may refer to a file that was dropped or evicted long ago. Reopening its
         // region would leak it.
         let truncates_after = Some(job.request.epoch.0);
-        let query = FileStat { fid: id.fid.into(), counts: false, truncates_after };
+        let query = FileStat { fid: id.fid.into(), truncates_after, ..FileStat::default() };
         let file: FileState = self.file_ctx.call_file(Kind::FileStat, id.fid, &query).await?;
         if !file.known {
             return Err(error::from_region(RegionRejection::Dropped));

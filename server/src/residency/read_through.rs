@@ -114,7 +114,7 @@ impl ResidencyService {
                 zeros_from: truncate.unwrap_or(u64::MAX),
             });
         }
-        let query = FileStat { fid: fid.into(), counts: false, truncates_after: None };
+        let query = FileStat { fid: fid.into(), ..FileStat::default() };
         let file: FileState = self.file_ctx.call(Kind::FileStat, owner, &query).await?;
         let Some(bfs_handle) = file.binding else {
             let is_quarantined = file.known || quarantine::applies(&self.ctx.shared.map(), owner);

@@ -165,7 +165,7 @@ async fn file_counts(
     let all = nodes.iter().flat_map(|node| node.partitions().map(move |p| (node, p)));
     let home = all.into_iter().find(|(_, p)| p.state().files.get(fid).is_some());
     let Some((node, home)) = home else { return Ok(None) };
-    let body = encode(&FileStat { fid: fid.into(), counts: true, truncates_after: None });
+    let body = encode(&FileStat { fid: fid.into(), counts: true, ..FileStat::default() });
     let request = Outgoing::new(Kind::FileStat, ServiceClass::Client, TIMEOUT, body);
     let request = request.to(home.id().0, home.config().0);
     let state: FileState = decode(&call(node, process, request).await?)?;

@@ -48,7 +48,7 @@ impl<'a> FileEnd<'a> {
         let (ctx, tenure) = (&files.ctx, partition.tenure());
         // Read the data before the size. Data that is synced and purged in between is within it.
         let data = data_end(partition, fid, offset);
-        let stat = FileStat { fid: fid.into(), counts: false, truncates_after: None };
+        let stat = FileStat { fid: fid.into(), ..FileStat::default() };
         let file: FileState = if ctx.partition_of(fid, RegionIndex(0)) == partition.id() {
             files.stat(partition, &stat).await?
         } else {

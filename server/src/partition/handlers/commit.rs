@@ -357,7 +357,8 @@ impl PartitionHost {
         after: TruncateEpoch,
         class: ServiceClass,
     ) -> Result<FileState, Failure> {
-        let request = FileStat { fid: fid.into(), counts: false, truncates_after: Some(after.0) };
+        let request =
+            FileStat { fid: fid.into(), truncates_after: Some(after.0), ..FileStat::default() };
         match self.call_partition(Kind::FileStat, class, owner, &request).await {
             Ok(reply) => decode(&reply.body),
             // Permanent errors: the file does not exist, or its partition is lost.

@@ -200,7 +200,7 @@ impl ResidencyService {
     }
 
     async fn group_on_bfs(&self, fid: Fid) -> Option<u32> {
-        let query = FileStat { fid: fid.into(), counts: false, truncates_after: None };
+        let query = FileStat { fid: fid.into(), ..FileStat::default() };
         let file: FileState = self.file_ctx.call_file(Kind::FileStat, fid, &query).await.ok()?;
         Some(self.ctx.bfs.stat(&file.binding?).await.ok()?.gid)
     }

@@ -283,7 +283,7 @@ impl ResidencyService {
 
     /// Ends the hold of a pinned file if it is no longer pinned.
     async fn check_pin(&self, key @ (work, _, fid): HoldKey) {
-        let query = FileStat { fid: fid.into(), counts: false, truncates_after: None };
+        let query = FileStat { fid: fid.into(), ..FileStat::default() };
         let file: Result<FileState, Failure> =
             self.file_ctx.call_file(Kind::FileStat, fid, &query).await;
         if file.is_ok_and(|file| !file.pinned)

@@ -581,7 +581,7 @@ impl ServerProcess {
     }
 
     pub async fn stat(&self) -> FileState {
-        let message = FileStat { fid: FID.into(), counts: true, truncates_after: None };
+        let message = FileStat { fid: FID.into(), counts: true, ..FileStat::default() };
         decode(&self.call(Kind::FileStat, 0, encode(&message)).await.unwrap().body).unwrap()
     }
 

@@ -217,12 +217,6 @@ impl Checker {
             self.claims.push(Claim::in_doubt(call, &changed));
             return Ok(BTreeSet::new());
         }
-        if matches!((&call.op, reply), (Op::Chmod(_), Reply::Errno(libc::ESTALE))) {
-            // `set_attributes` is a chmod and then a stat, between which the file can be deleted.
-            changed.retain(|(_, id)| states.last().is_some_and(|state| !state.contains_key(id)));
-            self.claims
-                .push(Claim { count: Count::AtMostOne, ..Claim::in_doubt(call.clone(), &changed) });
-        }
         for results in [&mut unchanged, &mut changed] {
             results.retain(|(at, id)| reply.describes(&states[*at], *id));
         }

@@ -65,7 +65,12 @@ impl Possible {
         let targets = to.map_or_else(|| BTreeMap::from([(ROOT, 0)]), |to| search.walk(to, true));
         if to.is_some() {
             // A missing source is an error even if the target's directory cannot be reached.
-            search.walk(&call.at, false);
+            for id in search.walk(&call.at, false).into_keys() {
+                if matches!(call.op, Op::Link(_)) {
+                    search.at = states.len() - 1;
+                    search.object(id, 0);
+                }
+            }
         }
         for (id, from) in search.walk(&call.at, call.op.changes_entry()) {
             for (target, target_from) in &targets {

@@ -13,6 +13,7 @@ use libc::{O_CREAT, O_EXCL, O_RDONLY, O_WRONLY};
 use super::Race;
 use crate::check::linearizable::{Call, Location, Op, ROOT, Reply};
 use crate::check::model::{Moment, fill_pattern};
+use crate::scenario::profile::Scenario;
 use crate::workload::{errno_name, run_to_end};
 use crate::world::{ClientProcess, client_options};
 
@@ -101,7 +102,10 @@ impl Caller {
                     _ => Box::pin(self.write(*file, id)).await,
                 };
                 if let Err(error) = used {
-                    ctx.failed("I/O", actor, time, &error, self.is_deleted(id));
+                    // A failover forgets the unlinks in flight, and a paused holder registers its
+                    // opens too late.
+                    let may_be_gone = self.is_deleted(id) && ctx.scenario != Scenario::TreesCalm;
+                    ctx.failed("I/O", actor, time, &error, may_be_gone);
                 }
             }
         }

@@ -42,7 +42,7 @@ async fn truncate(
     let (world, capability) = (client.world, handle.capability.clone());
     let (session, sequence) = (client.session.0, client.next_sequence());
     let request = encode(&FileTruncate { capability, size: 10, session, sequence });
-    let stat = encode(&FileStat { fid: fid.into(), counts: false, truncates_after: None });
+    let stat = encode(&FileStat { fid: fid.into(), ..FileStat::default() });
     let watch = async {
         loop {
             let reply = world.call(Kind::FileStat, home(fid), stat.clone()).await.expect("stat");

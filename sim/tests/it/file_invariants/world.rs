@@ -352,7 +352,7 @@ impl World {
     }
 
     pub async fn file(&self, fid: Fid) -> FileState {
-        let stat = FileStat { fid: fid.into(), counts: true, truncates_after: None };
+        let stat = FileStat { fid: fid.into(), counts: true, ..FileStat::default() };
         let body = self.call(Kind::FileStat, home(fid), encode(&stat)).await.expect("stat");
         decode(&body).expect("state")
     }

@@ -1,0 +1,80 @@
+//! Orders an open after an unlink that has already found the file closed.
+//!
+//! Such an unlink creates no hidden link, so the open would get a file that it cannot read.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_proto::meta::FileHandle;
+use bb_proto::{Failure, Fid};
+use bb_runtime::Instant;
+
+use super::context::to_failure;
+use super::service::FileService;
+use crate::bfs::BfsError;
+use crate::expiry_queue::{ExpiryQueue, Retention};
+use crate::partition::Partition;
+
+/// Longer than an open takes from its lookup to the file's partition.
+const RETENTION: Retention = Retention { time: Duration::from_secs(10), min: 0, max: 16_384 };
+/// An open waits no longer for an unlink, whose server may have failed.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The closed files whose last link is being removed or was just removed, with the start time.
+#[derive(Default)]
+pub(super) struct Removals {
+    began: RefCell<BTreeMap<Fid, Instant>>,
+    expiry: RefCell<ExpiryQueue<(Fid, Instant)>>,
+}
+
+impl Removals {
+    pub fn begin(&self, fid: Fid, now: Instant) {
+        let mut began = self.began.borrow_mut();
+        self.expiry.borrow_mut().push(now, (fid, now), RETENTION, |(old, at)| {
+            if began.get(&old) == Some(&at) {
+                began.remove(&old);
+            }
+        });
+        began.insert(fid, now);
+    }
+
+    /// Notes that the file has survived.
+    pub fn cancel(&self, fid: Fid) {
+        self.began.borrow_mut().remove(&fid);
+    }
+
+    pub fn began(&self, fid: Fid) -> Option<Instant> {
+        self.began.borrow().get(&fid).copied()
+    }
+}
+
+impl FileService {
+    /// Waits for the outcome of the removal that `began` before the open `handle` was registered.
+    ///
+    /// # Errors
+    /// `StaleFile` if the file is gone. The open has then ended.
+    pub(super) async fn await_removal(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        handle: &FileHandle,
+        began: Instant,
+    ) -> Result<(), Failure> {
+        let (ctx, fid) = (&self.ctx, handle.capability.fid.into());
+        let Some(file) = &handle.bfs_handle else { return Ok(()) };
+        let stale = BfsError::Errno(libc::ESTALE);
+        while ctx.retry_if_stale(|| ctx.bfs.stat(file)).await.as_ref() != Err(&stale) {
+            if self.removals.began(fid).is_none() || ctx.rt.now() >= began + WAIT_MAX {
+                return Ok(());
+            }
+            ctx.rt.sleep(POLL_INTERVAL).await;
+        }
+        self.opens.remove(fid, handle.open_id);
+        if let Some(record) = self.record(partition, fid) {
+            self.after_close(partition, fid, &record);
+        }
+        Err(to_failure(&stale))
+    }
+}
