@@ -2,12 +2,13 @@
 
 use bb_cluster::Annex;
 use bb_proto::Failure;
-use bb_proto::meta::{BfsHandle, Credentials, NamespaceOp};
+use bb_proto::meta::{Credentials, NamespaceOp};
 
 use super::write_through::WriteThrough;
 use crate::bfs::anchor;
 use crate::files::context::to_failure;
 use crate::files::fid_of;
+use crate::files::holds::has_other_names;
 use crate::partition::session::NamespaceIntent;
 
 impl WriteThrough {
@@ -27,10 +28,11 @@ impl WriteThrough {
             (Some(NamespaceOp::Link(op)), _) if op.no_follow && op.from.contains(&b'/') => {
                 (self.real_directory(caller, &op.from).await?, &op.to)
             }
-            (Some(NamespaceOp::Link(op)), Some(file)) => match self.real_path(file).await? {
-                Some(path) => (path, &op.to),
-                // This host's kernel has no name for the file. A refusal could hit any link.
-                None => return Ok(()),
+            (Some(NamespaceOp::Link(op)), Some(file)) => match self.ctx.locate(file).await {
+                Some((path, found)) if !has_other_names(&found) => (path, &op.to),
+                // The caller's name for the file is unknown, so a refusal could hit any link. Each
+                // change of such a file recalls it in all trees.
+                _ => return Ok(()),
             },
             _ => return Ok(()),
         };
@@ -51,12 +53,8 @@ impl WriteThrough {
                 self.check_found(found).await?.bfs_handle
             }
         };
-        Ok(self.real_path(&directory).await?.unwrap_or_default())
-    }
-
-    async fn real_path(&self, file: &BfsHandle) -> Result<Option<Vec<u8>>, Failure> {
-        let path = self.ctx.retry_if_stale(|| self.ctx.bfs.path_of(file)).await;
-        path.map_err(|error| to_failure(&error))
+        let path = self.ctx.retry_if_stale(|| self.ctx.bfs.path_of(&directory)).await;
+        path.map(Option::unwrap_or_default).map_err(|error| to_failure(&error))
     }
 }
 

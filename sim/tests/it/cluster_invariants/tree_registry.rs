@@ -57,6 +57,11 @@ fn tree_keeps_its_place_and_obeys_only_owners() {
             assert_eq!(errno(root.link(from, Place::Path(b"/a/f")).await), libc::EXDEV);
             root.link(from, Place::Path(to)).await.unwrap();
         }
+        // A mount names the source by its handle, which does not tell on which side it is.
+        let linked = root.lookup(Place::Path(b"/a/t/g")).await.unwrap().handle;
+        for to in [&b"/a/outside"[..], b"/a/t/inside"] {
+            root.link(Place::Handle(&linked), Place::Path(to)).await.unwrap();
+        }
         assert_eq!(errno(root.rmdir(b"/a/t").await), libc::EBUSY);
         assert_eq!(errno(user(3).refresh_tree(b"/a/t").await), libc::EPERM);
         assert_eq!(errno(user(3).end_tree(b"/a/t").await), libc::EPERM);
