@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use bb_client::{Error, TreeInfo};
+use bb_client::{Error, Place, TreeInfo, TreeState};
 use bb_health::table::{Table, left, right};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -53,31 +53,40 @@ pub async fn run(session: &Session, command: &TreeCommand) -> u64 {
             ("off", roots.each(session, "turn off", async |at| client.end_tree(at).await).await)
         }
     };
-    let object = |tree: &TreeInfo| {
-        let has_ended = matches!(command, TreeCommand::Off(_));
-        json!({
-            "path": output::json_path(&tree.path),
-            "mode": tree.mode().name(),
-            "state": if has_ended { "off" } else { tree.state().name() },
-            "uid": tree.uid,
-        })
-    };
-    let (trees, failed) = (Value::from_iter(trees.iter().map(object)), session.failures());
+    let has_table = matches!(command, TreeCommand::List) && !session.json;
+    if has_table && !trees.is_empty() {
+        session.print(TABLE.heading());
+    }
+    let mut objects = Vec::new();
+    for tree in &trees {
+        let state = match command {
+            TreeCommand::Off(_) => "off",
+            TreeCommand::List if is_missing(session, tree).await => "missing",
+            _ => tree.state().name(),
+        };
+        let (path, mode) = (output::json_path(&tree.path), tree.mode().name());
+        if has_table {
+            session.print(TABLE.row([&mode, &state, &tree.uid, &output::path(&tree.path)]));
+        }
+        objects.push(json!({ "path": path, "mode": mode, "state": state, "uid": tree.uid }));
+    }
+    let (trees, failed) = (Value::from(objects), session.failures());
     session.print_summary(json!({ "operation": operation, "trees": trees, "failed": failed }));
     session.failures()
 }
 
 async fn list(session: &Session) -> Vec<TreeInfo> {
     let report = |error| session.report_error(explain(error).context("cannot list the trees"));
-    let trees = session.client.trees().await.map_err(report).unwrap_or_default();
-    if !session.json && !trees.is_empty() {
-        session.print(TABLE.heading());
-        for tree in &trees {
-            let (mode, state) = (tree.mode().name(), tree.state().name());
-            session.print(TABLE.row([&mode, &state, &tree.uid, &output::path(&tree.path)]));
+    session.client.trees().await.map_err(report).unwrap_or_default()
+}
+
+/// True if the caller can see that an active tree's root is no longer at its path.
+async fn is_missing(session: &Session, tree: &TreeInfo) -> bool {
+    tree.state() == TreeState::Active
+        && match session.client.lookup(Place::NoFollow(&tree.path)).await {
+            Ok(entry) => tree.fids.last() != Some(&entry.handle.fid().into()),
+            Err(error) => matches!(error.errno(), libc::ENOENT | libc::ENOTDIR),
         }
-    }
-    trees
 }
 
 impl Roots {

@@ -65,9 +65,16 @@ async fn for_each(
 ) {
     let resolver = Resolvers::new(session).following;
     let links = Canonicalizer::new(session, &resolver);
-    for Item { name, text, .. } in items {
+    let mut targets = Vec::new();
+    for item in items {
+        let target = async { links.resolve(&resolver.literal(&item.text).await?, true).await };
+        targets.push((item, target.await));
+    }
+    // Trees do not nest, so an outer directory must come first.
+    targets.sort_by_key(|(_, target)| target.as_ref().ok().map(|it| ancestors(&it.path).count()));
+    for (Item { name, text, .. }, target) in targets {
         let outcome = async {
-            let target = links.resolve(&resolver.literal(text).await?, true).await?;
+            let target = target?;
             let mut trees = session.client.trees().await.map_err(explain)?.into_iter();
             let tree = trees.find(|tree| ancestors(&target.path).any(|path| path == tree.path));
             act(target, tree).await

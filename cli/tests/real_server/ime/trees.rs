@@ -19,6 +19,7 @@ pub fn commands(site: &Site) {
     ] {
         site.fails(script, 1, message);
     }
+    site.prints("bbctl tree list | awk '{print $2}'", "state\nactive\nmissing\n");
     site.prints(
         "cd $SCRATCH; bbctl tree cached b; bbctl tree refresh b; rm -r a
          bbctl tree off $SCRATCH/a/env b; bbctl tree list; bbadm --json events --kind tree | wc -l",
@@ -37,6 +38,11 @@ pub fn staging(site: &Site) {
          release './my env/': nothing released, because it is not a cached tree\n",
     );
     site.fails("cd $SCRATCH; ime-stage-in.sh -f policy", 1, "policy:1: cannot cache './my env/'");
+    site.prints(
+        "cd $SCRATCH; mkdir -p outer/inner; echo CACHE_TREE outer/inner outer >policy
+         ime-stage-in.sh -f policy; bbctl tree list | grep -o /outer.*; ime-stage-out.sh -f policy",
+        "/outer\n",
+    );
 }
 
 pub fn rights(site: &Site) {
