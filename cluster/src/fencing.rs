@@ -90,7 +90,9 @@ impl FencingRecord {
         let mut runs: Vec<FenceRun> = others.copied().collect();
         if runs.len() >= map.parity as usize {
             let (most, taken): (_, Vec<u32>) = (map.parity, runs.iter().map(|r| r.node).collect());
-            return Err(format!("it may take {most} of the nodes, and has run for {taken:?}"));
+            return Err(format!(
+                "K is {most}, and it may already have powered off nodes {taken:?}"
+            ));
         }
         let until = tick.0.saturating_add(fence.timeout_s).saturating_add(RETRY_TICKS);
         runs.push(FenceRun { node, until });

@@ -1,6 +1,7 @@
 //! `bbadm health`.
 
 use bb_client::Observer;
+use bb_health::Problem;
 use bb_runtime::Rt;
 use clap::Args;
 use serde_json::json;
@@ -31,6 +32,7 @@ pub(super) async fn run(
         health.connections = observer.connections(&view, super::POLL_TIMEOUT).await;
     }
     let mut causes = health.impairment_messages();
+    causes.extend(health.problems.iter().filter_map(further_cause));
     causes.extend(bb_health::rails::warning(&health).map(|warning| warning.message));
     let lines: String = causes.iter().flat_map(|cause| ["\n! ", cause.as_str()]).collect();
     if bb_health::pins::are_wanted(&health) {
@@ -51,4 +53,18 @@ pub(super) async fn run(
         ))
     };
     if accepts { printed } else { FAILED }
+}
+
+/// Describes a node that does not serve, or lost data. Neither is an obstacle to writes.
+fn further_cause(problem: &Problem) -> Option<String> {
+    match problem {
+        Problem::NodeInactive { state: "down", error, .. } if !error.is_empty() => {
+            Some(format!("{problem}; check its server, host and network"))
+        }
+        Problem::NodeInactive { .. }
+        | Problem::PartitionsAbandoned(_)
+        | Problem::RangesUnknown(_)
+        | Problem::GroupsLost(_) => Some(problem.to_string()),
+        _ => None,
+    }
 }

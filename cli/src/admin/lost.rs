@@ -106,6 +106,8 @@ async fn accept(
     }
     let text = if json {
         json!({ "accepted_partitions": ids }).to_string()
+    } else if ids.is_empty() {
+        "no partition is abandoned, so there is no loss to accept".to_owned()
     } else {
         format!("accepted the loss of {}", counted(ids.len() as u64, "abandoned partition"))
     };
@@ -179,7 +181,9 @@ fn text(listing: &LostListing, abandoned: &[u32]) -> String {
         let _ = writeln!(text, "{line}");
     };
     if listing.files.is_empty() {
-        line("no lost or offline data was found".to_owned());
+        let is_complete = listing.unchecked_partitions.is_empty();
+        let scope = if is_complete { "" } else { " in the partitions that replied" };
+        line(format!("no lost or offline data was found{scope}"));
     } else {
         line(TABLE.heading());
         for file in &listing.files {

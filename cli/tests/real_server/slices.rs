@@ -98,6 +98,7 @@ fn real_clients_write_to_their_slice_and_health_follows_failures() {
     cluster.stop(3);
     wait_for_health(&cluster, "health --slice 2", 1, "slice 2 has fewer than 2 writable nodes");
     wait_for_health(&cluster, "health --slice 10", 0, "its state is degraded");
+    wait_for_health(&cluster, "health", 0, "check its server, host and network");
     assert_output(&copy_in(&cluster, "2", "/overflow", &data), 0, "");
     assert_eq!(cluster.status()["warnings"][0]["kind"], "slice_overflows");
 
