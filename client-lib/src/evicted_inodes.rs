@@ -9,7 +9,6 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bb_proto::Fid;
-use bb_runtime::Instant;
 
 /// Inodes evicted since the oldest request in flight was sent.
 #[derive(Default)]
@@ -17,25 +16,31 @@ pub(crate) struct EvictedInodes(RefCell<EvictionTable>);
 
 #[derive(Default)]
 struct EvictionTable {
-    /// Number of requests in flight, by send time.
-    in_flight: BTreeMap<Instant, u32>,
-    at: BTreeMap<Fid, Instant>,
-    by_time: BTreeSet<(Instant, Fid)>,
+    /// Counts the evictions. With real time, a retry that a cache answers within the same instant
+    /// would find the same eviction again.
+    clock: u64,
+    /// Number of requests in flight, by the clock when they were sent.
+    in_flight: BTreeMap<u64, u32>,
+    at: BTreeMap<Fid, u64>,
+    by_time: BTreeSet<(u64, Fid)>,
 }
 
 impl EvictedInodes {
-    /// Registers a request sent at `now`. Evictions are recorded until the guard is dropped.
-    pub fn begin_request(&self, now: Instant) -> RequestGuard<'_> {
+    /// Registers a request. Evictions are recorded until the guard is dropped.
+    pub fn begin_request(&self) -> RequestGuard<'_> {
+        let now = self.0.borrow().clock;
         *self.0.borrow_mut().in_flight.entry(now).or_default() += 1;
         RequestGuard { table: &self.0, sent_at: now }
     }
 
-    /// Records that an inode was evicted at `now`.
-    pub fn record(&self, fid: Fid, now: Instant) {
+    /// Records that an inode was evicted.
+    pub fn record(&self, fid: Fid) {
         let mut table = self.0.borrow_mut();
         if table.in_flight.is_empty() {
             return;
         }
+        let now = table.clock;
+        table.clock += 1;
         if let Some(before) = table.at.insert(fid, now) {
             table.by_time.remove(&(before, fid));
         }
@@ -46,11 +51,11 @@ impl EvictedInodes {
 /// A request in flight.
 pub(crate) struct RequestGuard<'a> {
     table: &'a RefCell<EvictionTable>,
-    sent_at: Instant,
+    sent_at: u64,
 }
 
 impl RequestGuard<'_> {
-    /// True if the inode was evicted at or after the time the request was sent.
+    /// True if the inode was evicted after the request was sent.
     pub fn was_evicted(&self, fid: Fid) -> bool {
         self.table.borrow().at.get(&fid).is_some_and(|at| *at >= self.sent_at)
     }
@@ -78,39 +83,34 @@ impl Drop for RequestGuard<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
-
-    fn at(seconds: u64) -> Instant {
-        Instant::ZERO + Duration::from_secs(seconds)
-    }
 
     #[test]
     fn request_sees_only_evictions_since_it_was_sent() {
         let (old, new) = (Fid(1), Fid(2));
         let evicted = EvictedInodes::default();
-        let first = evicted.begin_request(at(1));
-        evicted.record(old, at(2));
-        let second = evicted.begin_request(at(3));
-        evicted.record(new, at(3));
+        let first = evicted.begin_request();
+        evicted.record(old);
+        let second = evicted.begin_request();
+        evicted.record(new);
         assert!(first.was_evicted(old) && first.was_evicted(new));
         assert!(!second.was_evicted(old) && second.was_evicted(new));
         // The latest eviction counts.
-        evicted.record(old, at(4));
+        evicted.record(old);
         assert!(second.was_evicted(old));
+        assert!(!evicted.begin_request().was_evicted(old), "an immediate retry");
     }
 
     #[test]
     fn evictions_older_than_all_requests_are_dropped() {
         let evicted = EvictedInodes::default();
-        evicted.record(Fid(1), at(0));
+        evicted.record(Fid(1));
         assert!(evicted.0.borrow().at.is_empty());
-        let mut last = evicted.begin_request(at(1));
+        let mut last = evicted.begin_request();
         // Requests overlap continuously, as in a busy program.
-        for second in 2..100 {
-            evicted.record(Fid(second.into()), at(second));
-            last = evicted.begin_request(at(second));
+        for number in 2..100 {
+            evicted.record(Fid(number));
+            last = evicted.begin_request();
             assert!(evicted.0.borrow().at.len() <= 2);
         }
         drop(last);

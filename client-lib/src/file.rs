@@ -95,7 +95,7 @@ impl Client {
         let dirty_before =
             if flags & libc::O_TRUNC == 0 { Vec::new() } else { self.inner.dirty_files() };
         let sent_at = self.inner.rt().now();
-        let in_flight = self.inner.evicted_inodes.begin_request(sent_at);
+        let in_flight = self.inner.evicted_inodes.begin_request();
         let reply = request().await?;
         let attributes = reply
             .attributes
@@ -704,7 +704,7 @@ impl Inner {
         let is_this = inodes.get(&inode.fid).is_some_and(|other| Rc::ptr_eq(other, inode));
         if is_this && inode.groups.borrow().is_empty() {
             inodes.remove(&inode.fid);
-            self.evicted_inodes.record(inode.fid, self.rt().now());
+            self.evicted_inodes.record(inode.fid);
         }
     }
 
