@@ -83,19 +83,27 @@ impl Client {
         Ok((rest, found))
     }
 
-    /// Sends an operation whose reply describes one existing file.
-    pub(crate) async fn entry_of(&self, mut op: NamespaceOp) -> Result<Entry> {
-        loop {
-            let request = async {
-                let found = self.detailed_op(op).await?.entry;
-                Ok((Entry::required(found.clone())?.handle, found.into_iter().collect()))
-            };
-            let (handle, mut found) = self.with_local_writes(request).await?;
-            if let Some(found) = found.pop() {
-                return Ok(Entry::new(found));
-            }
-            let place = Place::Handle(&handle);
-            op = place.wrap(None, NamespaceOp::Lookup(path_op(place)?));
+    /// Sends an operation whose reply describes one existing file. Also returns false if the entry
+    /// may miss this client's last writes.
+    async fn try_entry_of(&self, op: NamespaceOp) -> Result<(Entry, bool)> {
+        let request = async {
+            let found = self.detailed_op(op).await?.entry;
+            Ok((Entry::required(found.clone())?, found.into_iter().collect()))
+        };
+        let (entry, mut found) = self.with_local_writes(request).await?;
+        Ok(found.pop().map_or((entry, false), |found| (Entry::new(found), true)))
+    }
+
+    /// Sends a change whose reply describes one existing file.
+    pub(crate) async fn entry_of(&self, op: NamespaceOp) -> Result<Entry> {
+        let (entry, is_current) = self.try_entry_of(op).await?;
+        if is_current {
+            return Ok(entry);
+        }
+        match Box::pin(self.lookup(Place::Handle(&entry.handle))).await {
+            // The file was deleted after the change took effect.
+            Err(error) if error.errno() == libc::ESTALE => Ok(entry),
+            current => current,
         }
     }
 
@@ -104,7 +112,12 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn lookup(&self, place: Place<'_>) -> Result<Entry> {
-        self.entry_of(place.wrap(None, NamespaceOp::Lookup(path_op(place)?))).await
+        loop {
+            let op = place.wrap(None, NamespaceOp::Lookup(path_op(place)?));
+            if let (entry, true) = self.try_entry_of(op).await? {
+                return Ok(entry);
+            }
+        }
     }
 
     /// A lookup that the application has not asked for, and that does not count as its usage.
