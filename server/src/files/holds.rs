@@ -162,7 +162,8 @@ impl FileContext {
         let (result, _) = select(pin!(change), pin!(renew)).await.factor_first();
         if self.rt.now() >= until.get() {
             // The hold has lapsed, so the old state may have been cached again.
-            self.acquire(requests).await?;
+            let recalled = self.acquire(requests).await;
+            return result.and_then(|done| recalled.map(|_| done));
         }
         result
     }

@@ -5,6 +5,7 @@
 //! no result is in doubt. It is resolved by checking on the BFS whether it took effect. See
 //! invariant 8 (namespace operations).
 
+use std::cell::Cell;
 use std::rc::Rc;
 
 use bb_mutants::Mutant;
@@ -17,7 +18,7 @@ use futures_util::FutureExt;
 use super::last_link::{Removed, link_count};
 use super::links::{created_by, with_type};
 use super::pending_removals::removal_of;
-use super::write_through::{WriteThrough, check_tenure, final_reply, no_session};
+use super::write_through::{WriteThrough, check_tenure, final_reply, is_retryable, no_session};
 use crate::bfs::anchor::is_anchored;
 use crate::bfs::{BfsError, FoundFile, NewEntry};
 use crate::fencing::Waiter;
@@ -67,7 +68,13 @@ impl WriteThrough {
             }
         };
         let intent = self.log_intent(partition, tenure, op_id, request, found).await?;
-        let result = match self.execute(partition, op_id, &intent).await {
+        let has_called = Cell::new(false);
+        let result = match self.execute(partition, op_id, &intent, &has_called).await {
+            // A recall has failed. If the intent stayed in doubt, another client's change of the
+            // name could be taken for its effect.
+            Err(failure) if !has_called.get() && is_retryable(&failure) => {
+                abort(partition, tenure, op_id).await.and(Err(failure))
+            }
             Ok((reply, _)) if is_exclusive_create(&intent) => {
                 // Reply without waiting for the log. If the result record is lost, the client
                 // either does not retry or finds its file (see `resolve_abandoned_create`).
@@ -145,9 +152,7 @@ impl WriteThrough {
         if files == [intent.source.as_ref(), intent.victim.as_ref()] {
             return Ok(intent);
         }
-        let abort =
-            Mutation::Session(SessionMutation { session: op_id.0, change: undone(op_id.1) });
-        partition.submit_within(tenure, ServiceClass::Client, abort).await?;
+        abort(partition, tenure, op_id).await?;
         self.log_intent(partition, tenure, op_id, intent.request, found).await
     }
 
@@ -227,7 +232,7 @@ impl WriteThrough {
         self.recall_intent(&intent).await?;
         let result = match outcome {
             Ok(Some(done)) => Ok((done, Removed::Unknown)),
-            Ok(None) => self.execute(partition, op_id, &intent).await,
+            Ok(None) => self.execute(partition, op_id, &intent, &Cell::new(true)).await,
             Err(failure) => Err(failure),
         };
         let (session, sequence) = (op_id.0.0, op_id.1.0);
@@ -434,15 +439,17 @@ impl WriteThrough {
         Ok(page.map_err(|error| still_in_doubt(&error))?.entries.is_empty())
     }
 
-    /// Executes the operation on the BFS.
+    /// Executes the operation on the BFS. Sets `has_called` before it can take effect.
     async fn execute(
         &self,
         partition: &Rc<Partition>,
         op_id: OperationId,
         intent: &NamespaceIntent,
+        has_called: &Cell<bool>,
     ) -> Result<(NamespaceReply, Removed), Failure> {
         self.check_boundaries(intent).await?;
         if !self.ctx.has_trees() {
+            has_called.set(true);
             return self.call_bfs(partition, op_id, intent).await;
         }
         let tenure = partition.tenure();
@@ -450,6 +457,7 @@ impl WriteThrough {
             let intent = NamespaceIntent { request, ..intent.clone() };
             async move {
                 let intent = self.update_intent(partition, tenure, op_id, intent).await?;
+                has_called.set(true);
                 self.call_bfs(partition, op_id, &intent).await
             }
             .boxed_local()
@@ -627,6 +635,16 @@ pub(super) fn still_in_doubt(error: &BfsError) -> Failure {
         ),
         error => to_failure(error),
     }
+}
+
+/// Removes the intent of an operation that has not called the BFS.
+async fn abort(
+    partition: &Rc<Partition>,
+    tenure: Option<u64>,
+    op_id: OperationId,
+) -> Result<(), Failure> {
+    let abort = Mutation::Session(SessionMutation { session: op_id.0, change: undone(op_id.1) });
+    partition.submit_within(tenure, ServiceClass::Client, abort).await.map(drop)
 }
 
 const fn undone(sequence: ClientSequence) -> SessionChange {
