@@ -266,8 +266,10 @@ impl Checker {
 
 impl Claim {
     fn in_doubt(call: Call, changed: &[(usize, u64)]) -> Self {
-        let is_idempotent = matches!(call.op, Op::Chmod(_) | Op::Create { exclusive: false });
-        let count = if is_idempotent { Count::Any } else { Count::AtMostOne };
+        // A creation is repeated if a racing change has taken its entry away from the path.
+        let may_repeat =
+            matches!(call.op, Op::Chmod(_) | Op::Create { .. } | Op::Mkdir | Op::Link(_));
+        let count = if may_repeat { Count::Any } else { Count::AtMostOne };
         Self { call, states: changed.iter().map(|(at, _)| *at).collect(), count }
     }
 }
