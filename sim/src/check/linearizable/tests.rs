@@ -81,12 +81,13 @@ fn chmod_of_an_ancestor_applies_per_user_and_not_to_handles() {
 }
 
 #[test]
-fn failed_chmod_takes_effect_only_on_a_file_that_is_then_deleted() {
+fn failed_chmod_takes_no_effect_even_on_a_file_that_is_then_deleted() {
     let mut states = [state(&[(1, "a", 10)]), state(&[(1, "a", 10)]), state(&[])];
     states[1].get_mut(&10).unwrap().mode = S_IFREG | 0o600;
     let (chmod, unlink) = (call(0, Op::Chmod(0o600), "a", 0), call(0, Op::Unlink, "a", 0));
     let calls = |errno| [(&chmod, Some(Reply::Errno(errno))), (&unlink, None)];
-    assert!(passes(&states, &calls(libc::ESTALE), false));
+    assert!(passes(&states, &[(&chmod, Some(Reply::Done)), (&unlink, None)], false));
+    assert!(!passes(&states, &calls(libc::ESTALE), false));
     assert!(!passes(&states[..2], &calls(libc::ESTALE), false));
     assert!(!passes(&states, &calls(ENOENT), false));
 }
