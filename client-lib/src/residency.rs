@@ -112,6 +112,11 @@ pub(crate) fn is_lost(failure: &Failure) -> bool {
     }
 }
 
+/// True if the operation ended because its server is no longer the primary.
+fn has_moved(state: &OperationState) -> bool {
+    state.failure.as_ref().is_some_and(|failure| failure.kind() == Code::Fenced)
+}
+
 impl File {
     /// Starts an operation on a range of the file. A `len` of 0 means to the end. This client's
     /// buffered writes are flushed first.
@@ -222,7 +227,15 @@ impl Operation {
         // The bytes done, and the wait since they last changed.
         let (mut bytes_done, mut stall) = (0, rpc.wait_until(rpc.deadline()));
         loop {
-            let state = self.query(WAIT_MAX, false).await?;
+            let mut state = self.query(WAIT_MAX, false).await?;
+            if self.cancelled.get() && has_moved(&state) {
+                // The new primary may have resumed the operation.
+                state = self.query(WAIT_MAX, true).await?;
+                if has_moved(&state) {
+                    let why = "the operation was cancelled";
+                    state.failure = Some(Failure::new(Code::Cancelled, why));
+                }
+            }
             if let Some(failure) = &state.failure
                 && is_lost(failure)
                 && let Some(remainder) = self.remainder

@@ -32,3 +32,17 @@ fn long_operation_survives_failovers_that_are_far_apart() {
         assert_eq!(failovers, 2);
     });
 }
+
+#[test]
+fn operation_that_is_cancelled_during_a_handover_ends_as_cancelled() {
+    for fenced_polls in [2, u32::MAX] {
+        crate::fake::run(1, |_, fake| async move {
+            let client = fake.client(bb_client::ClientOptions::default()).await;
+            let file = client.open(b"/f", crate::fake::RDWR_CREATE, 0o644).await.expect("opens");
+            let sync = file.start(bb_proto::meta::Residency::Sync, 0, 0, 0).await.expect("starts");
+            fake.state.borrow_mut().fenced_polls = fenced_polls;
+            sync.cancel().await.expect("is sent");
+            assert_eq!(sync.wait(|_| ()).await.expect_err("ends").errno(), libc::ECANCELED);
+        });
+    }
+}

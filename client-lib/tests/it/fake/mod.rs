@@ -104,6 +104,8 @@ pub struct State {
     pub names_fail: bool,
     pub served: BTreeMap<Kind, u32>,
     pub operations: BTreeMap<u64, u32>,
+    /// This many polls find that their operation has ended in a handover.
+    pub fenced_polls: u32,
 }
 
 pub struct Fake {
@@ -539,7 +541,10 @@ impl Fake {
                     return no_payload(meta::encode(&reply));
                 };
                 *polls += 1;
-                let failure = body.cancel.then(|| Failure::new(Code::Cancelled, ""));
+                let mut failure = body.cancel.then(|| Failure::new(Code::Cancelled, ""));
+                if let Some(left) = state.fenced_polls.checked_sub(1) {
+                    (state.fenced_polls, failure) = (left, Some(Failure::new(Code::Fenced, "")));
+                }
                 let reply = meta::OperationState {
                     op: body.op,
                     ended: *polls > 2 || body.cancel,
