@@ -4,7 +4,6 @@
 //! A message wakes the receiver's task, and with it a sleeping reactor. A burst of messages causes
 //! one wake-up. The queue takes no lock, so a sender never waits for a descheduled receiver.
 
-use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -15,18 +14,11 @@ use crossbeam_queue::SegQueue;
 use futures_util::task::AtomicWaker;
 
 struct Shared<T> {
-    queue: SegQueue<Parcel<T>>,
+    queue: SegQueue<T>,
     receiver: AtomicWaker,
     receiver_gone: AtomicBool,
     senders: AtomicUsize,
     bound: Option<Box<Bound>>,
-}
-
-/// An entry of the queue. Each costs atomic operations on both sides, so a batch is only one.
-enum Parcel<T> {
-    One(T),
-    /// Never empty.
-    Many(VecDeque<T>),
 }
 
 /// The capacity of a bounded mailbox.
@@ -65,10 +57,10 @@ impl<T> Shared<T> {
         while self.queue.pop().is_some() {}
     }
 
-    /// Frees the capacity of `count` messages that were taken.
-    fn release(&self, count: usize) {
+    /// Frees the capacity of a message that was taken.
+    fn release(&self) {
         if let Some(bound) = &self.bound {
-            bound.used.fetch_sub(count, SeqCst);
+            bound.used.fetch_sub(1, SeqCst);
             bound.wake_senders();
         }
     }
@@ -82,8 +74,6 @@ pub struct Sender<T> {
 /// The receiving end of a mailbox.
 pub struct Receiver<T> {
     shared: Arc<Shared<T>>,
-    /// Messages that have left the queue, but were not returned yet.
-    unpacked: VecDeque<T>,
 }
 
 /// Why a send failed. Holds the unsent message.
@@ -121,7 +111,7 @@ fn with_bound<T>(bound: Option<Box<Bound>>) -> (Sender<T>, Receiver<T>) {
         senders: AtomicUsize::new(1),
         bound,
     });
-    (Sender { shared: shared.clone() }, Receiver { shared, unpacked: VecDeque::new() })
+    (Sender { shared: shared.clone() }, Receiver { shared })
 }
 
 impl<T> Sender<T> {
@@ -136,29 +126,8 @@ impl<T> Sender<T> {
         if self.shared.bound.as_ref().is_some_and(|bound| !bound.try_reserve()) {
             return Err(TrySendError::Full(message));
         }
-        self.shared.queue.push(Parcel::One(message));
+        self.shared.queue.push(message);
         self.shared.announce();
-        Ok(())
-    }
-
-    /// Sends all `messages` with one queue access and one wake-up, and leaves the vector empty.
-    /// It never waits, so a bounded mailbox may exceed its capacity.
-    ///
-    /// # Errors
-    /// [`Closed`]. The messages then remain in the vector.
-    pub fn send_all(&self, messages: &mut Vec<T>) -> Result<(), Closed<()>> {
-        if self.shared.receiver_gone.load(SeqCst) {
-            return Err(Closed(()));
-        }
-        if let Some(bound) = &self.shared.bound {
-            bound.used.fetch_add(messages.len(), SeqCst);
-        }
-        if !messages.is_empty() {
-            let mut batch = Vec::with_capacity(messages.len());
-            batch.append(messages);
-            self.shared.queue.push(Parcel::Many(batch.into()));
-            self.shared.announce();
-        }
         Ok(())
     }
 
@@ -208,35 +177,14 @@ impl<T> Receiver<T> {
     pub fn recv(&mut self) -> impl Future<Output = Option<T>> {
         std::future::poll_fn(|cx| {
             ready!(self.poll_queued(cx));
-            if self.unpacked.is_empty() {
-                self.unpack_next();
-            }
-            Poll::Ready(self.unpacked.pop_front().inspect(|_| self.shared.release(1)))
+            Poll::Ready(self.shared.queue.pop().inspect(|_| self.shared.release()))
         })
-    }
-
-    /// Waits for a message and returns all queued ones, which is cheaper than one at a time.
-    /// Returns an empty queue when all senders are gone.
-    pub async fn recv_all(&mut self) -> VecDeque<T> {
-        std::future::poll_fn(|cx| self.poll_queued(cx)).await;
-        (0..self.shared.queue.len()).for_each(|_| self.unpack_next());
-        self.shared.release(self.unpacked.len());
-        std::mem::take(&mut self.unpacked)
-    }
-
-    fn unpack_next(&mut self) {
-        match self.shared.queue.pop() {
-            Some(Parcel::One(message)) => self.unpacked.push_back(message),
-            Some(Parcel::Many(batch)) if self.unpacked.is_empty() => self.unpacked = batch,
-            Some(Parcel::Many(mut batch)) => self.unpacked.append(&mut batch),
-            None => {}
-        }
     }
 
     /// Ready when a message is queued or all senders are gone.
     fn poll_queued(&mut self, cx: &Context<'_>) -> Poll<()> {
         let is_ready = || !self.shared.queue.is_empty() || self.shared.senders.load(SeqCst) == 0;
-        if !self.unpacked.is_empty() || is_ready() {
+        if is_ready() {
             return Poll::Ready(());
         }
         self.shared.receiver.register(cx.waker());
@@ -310,7 +258,7 @@ mod tests {
             assert_eq!(receiver.recv().await, Some(0));
             first.abort();
             assert_eq!(second.await, Ok(Ok(())));
-            assert_eq!(receiver.recv_all().await, [2]);
+            assert_eq!(receiver.recv().await, Some(2));
         });
     }
 
@@ -327,27 +275,6 @@ mod tests {
             drop(receiver);
             assert_eq!(blocked.await, Ok(Err(Closed(1))));
             assert_eq!(sender.try_send(2), Err(TrySendError::Closed(2)));
-        });
-    }
-
-    #[test]
-    fn send_all_keeps_order_and_returns_messages_when_closed() {
-        let executor = Executor::simulated(2);
-        let (sender, mut receiver) = unbounded();
-        let mut messages = vec![2, 3];
-        executor.block_on(async {
-            sender.try_send(1).expect("no limit");
-            assert_eq!(sender.send_all(&mut messages), Ok(()));
-            assert!(messages.is_empty());
-            assert_eq!(receiver.recv_all().await, [1, 2, 3]);
-            // An empty batch must not wake the receiver.
-            assert_eq!(sender.send_all(&mut messages), Ok(()));
-            let rt = executor.rt();
-            assert!(rt.timeout(Duration::from_millis(1), receiver.recv_all()).await.is_err());
-            drop(receiver);
-            messages.push(4);
-            assert_eq!(sender.send_all(&mut messages), Err(Closed(())));
-            assert_eq!(messages, [4]);
         });
     }
 
@@ -373,18 +300,15 @@ mod tests {
             let (sender, mut receiver) = bounded(4);
             for (id, sender) in vec![sender; 3].into_iter().enumerate() {
                 scope.spawn(move || {
-                    for n in (0..3_000).step_by(3) {
+                    for n in 0..3_000 {
                         block_on(sender.send((id, n))).expect("open");
-                        sender.send_all(&mut vec![(id, n + 1), (id, n + 2)]).expect("open");
                     }
                 });
             }
             let mut next = [0; 3];
-            while let Some(first) = block_on(receiver.recv()) {
-                for (id, n) in std::iter::once(first).chain(block_on(receiver.recv_all())) {
-                    assert_eq!(n, next[id]);
-                    next[id] += 1;
-                }
+            while let Some((id, n)) = block_on(receiver.recv()) {
+                assert_eq!(n, next[id]);
+                next[id] += 1;
             }
             assert_eq!(next, [3_000; 3]);
         });
