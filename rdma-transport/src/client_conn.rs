@@ -10,6 +10,7 @@ use bb_proto::{FLAG_ERROR, Failure, Header, Kind, ServiceClass, meta};
 use bb_runtime::sync::Notify;
 use bb_runtime::{Buf, BufMut, Instant, Rt};
 use futures_channel::oneshot;
+use rustc_hash::FxHashMap;
 
 use crate::api::CLOSE_NOTICE;
 use crate::client::ClientConfig;
@@ -45,7 +46,7 @@ struct PendingRequest {
 
 #[derive(Default)]
 struct State {
-    pending: BTreeMap<u64, PendingRequest>,
+    pending: FxHashMap<u64, PendingRequest>,
     /// Requests that wait for credit, most urgent first.
     waiting: BTreeMap<(ServiceClass, u64), Frame>,
     window_bytes: u64,

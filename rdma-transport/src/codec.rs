@@ -78,7 +78,16 @@ impl Decoder {
     ///
     /// # Errors
     /// [`LinkError::Frame`] or [`LinkError::Protocol`]. The stream is out of sync afterwards.
+    #[inline]
     pub fn head(&mut self, limits: Limits) -> Result<Option<(Header, Vec<u8>)>, LinkError> {
+        if self.start == self.end && self.payload_left == 0 {
+            Ok(None)
+        } else {
+            self.decode(limits)
+        }
+    }
+
+    fn decode(&mut self, limits: Limits) -> Result<Option<(Header, Vec<u8>)>, LinkError> {
         if self.payload_left > 0 {
             return Err(LinkError::Protocol("the previous frame's payload was not consumed"));
         }

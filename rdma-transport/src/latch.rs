@@ -66,10 +66,15 @@ impl<F: Future> Future for Or<'_, F> {
             future.set(None);
             return Poll::Ready(None);
         }
-        // Register first, because polling the future may set the latch.
-        state.wait(slot, cx.waker());
         let running = future.as_mut().as_pin_mut().expect("not polled after completion");
-        let Poll::Ready(output) = running.poll(cx) else { return Poll::Pending };
+        let Poll::Ready(output) = running.poll(cx) else {
+            // Polling the future may have set the latch.
+            if state.is_set.get() {
+                cx.waker().wake_by_ref();
+            }
+            state.wait(slot, cx.waker());
+            return Poll::Pending;
+        };
         future.set(None);
         Poll::Ready(Some(output))
     }

@@ -87,14 +87,14 @@ impl Outbox {
         pool: Option<&BufPool>,
     ) -> LinkError {
         loop {
-            let (frames, held) = self.batch();
             if self.closed.get() {
                 return LinkError::Closed;
             }
-            if frames.is_empty() {
+            if self.queue.borrow().is_empty() {
                 self.changed.notified().await;
                 continue;
             }
+            let (frames, held) = self.batch();
             self.sending.set(true);
             self.batches.set(self.batches.get() + 1);
             let has_payload = frames.iter().any(|frame| frame.header().payload_len > 0);
@@ -122,6 +122,11 @@ impl Outbox {
     /// Dequeues the next batch, with the permits to hold until it is sent.
     fn batch(&self) -> (Vec<Frame>, Option<Permit>) {
         let mut queue = self.queue.borrow_mut();
+        if queue.len() == 1
+            && let Some(Queued { frame, held }) = queue.pop()
+        {
+            return (vec![frame], held);
+        }
         // The sort is stable, so order within a class is preserved.
         queue.sort_by_key(|queued| queued.frame.header().class);
         let mut bytes = 0;

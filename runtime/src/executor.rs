@@ -332,10 +332,16 @@ impl Wake for MainWaker {
 
 impl Inner {
     /// Runs a bounded number of ready tasks. Returns true if there were any.
+    #[inline]
     fn run_ready(&self) -> bool {
+        self.has_ready() && self.run_tasks()
+    }
+
+    fn run_tasks(&self) -> bool {
         for ran in 0..TASKS_PER_ITERATION {
             match self.next_ready() {
                 Some(key) => self.poll_task(key),
+                None if self.idle_waiters.borrow().is_empty() => return ran > 0,
                 None if self.wake_idle_waiters(!self.driver.has_completions()) => {}
                 None => return ran > 0,
             }
@@ -359,7 +365,7 @@ impl Inner {
             return false;
         }
         self.idle_wait_rounds.set(0);
-        self.idle_waiters.take().into_iter().for_each(Waker::wake);
+        self.idle_waiters.borrow_mut().drain(..).for_each(Waker::wake);
         true
     }
 

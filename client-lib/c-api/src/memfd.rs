@@ -4,7 +4,8 @@
 //! The memfd is open for writing only, and sealed against writing. The kernel therefore rejects
 //! every transfer that bypasses the library, while ftruncate(2) can still set the size.
 
-use std::ffi::CString;
+use std::ffi::CStr;
+use std::io::Write;
 use std::mem::ManuallyDrop;
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -71,8 +72,10 @@ pub fn create() -> Result<Descriptor> {
 /// Creates a second, write-only open file description of a memfd.
 fn open_again(fd: i32) -> Result<Descriptor> {
     // /proc/self/fd is empty once the main thread has exited.
-    let path = CString::new(format!("/proc/thread-self/fd/{fd}")).unwrap_or_default();
-    syscalls::open(&path, libc::O_WRONLY | libc::O_CLOEXEC, 0).map(Descriptor)
+    let mut bytes = [0; 40];
+    write!(&mut bytes[..], "/proc/thread-self/fd/{fd}").map_err(|_| Errno(libc::EBADF))?;
+    let path = CStr::from_bytes_until_nul(&bytes).unwrap_or_default();
+    syscalls::open(path, libc::O_WRONLY | libc::O_CLOEXEC, 0).map(Descriptor)
 }
 
 /// True if `fd`, a memfd with these attributes, was made by [`create`].

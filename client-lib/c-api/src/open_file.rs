@@ -74,8 +74,10 @@ impl OpenFile {
         mode: u32,
         credentials: Credentials,
     ) -> Result<Self> {
-        let file = connection.client.acting_as(credentials.clone()).open(path, flags, mode)?;
-        let identity = file.identity()?;
+        let (file, identity) = connection
+            .client
+            .acting_as(credentials.clone())
+            .open_with_identity(path, flags, mode)?;
         closing::watch(&connection);
         let backend = Backend { file: Arc::new(file), connection };
         Ok(Self::new(identity, flags, credentials, Some(backend)))

@@ -75,20 +75,16 @@ fn below<'a>(path: &'a [u8], directory: &[u8]) -> Option<&'a [u8]> {
 /// Removes `//`, `.` and `..`, and makes the path start with "/". A trailing slash is kept, because
 /// it requires a directory.
 fn normalize(path: &[u8]) -> Vec<u8> {
-    let mut parts: Vec<&[u8]> = Vec::new();
+    let mut out = Vec::with_capacity(path.len() + 1);
     for part in path.split(|byte| *byte == b'/') {
         match part {
             b"" | b"." => {}
-            b".." => {
-                parts.pop();
+            b".." => out.truncate(out.iter().rposition(|byte| *byte == b'/').unwrap_or(0)),
+            part => {
+                out.push(b'/');
+                out.extend_from_slice(part);
             }
-            part => parts.push(part),
         }
-    }
-    let mut out = Vec::with_capacity(path.len() + 1);
-    for part in &parts {
-        out.push(b'/');
-        out.extend_from_slice(part);
     }
     if out.is_empty() || path.last() == Some(&b'/') {
         out.push(b'/');

@@ -8,6 +8,19 @@ use crate::by_handle::FileIdentity;
 use crate::error::Result;
 
 impl Client {
+    /// [`Self::open`] and [`File::identity`] in one call.
+    ///
+    /// # Errors
+    /// [`crate::Error`].
+    pub fn open_with_identity(
+        &self,
+        path: &[u8],
+        flags: i32,
+        mode: u32,
+    ) -> Result<(File, FileIdentity)> {
+        self.open_and(path, flags, mode, crate::File::identity)
+    }
+
     /// See the async [`crate::Client::reopen`].
     ///
     /// # Errors

@@ -9,6 +9,7 @@ use std::thread::{self, Thread};
 use bb_runtime::uring::IoDriver;
 use bb_runtime::{BufPool, Executor};
 use bb_transport::{Address, Caller};
+use rustc_hash::FxHashMap;
 
 use crate::error::{Error, Result};
 use crate::options::ClientOptions;
@@ -84,7 +85,7 @@ unsafe impl Send for Core {}
 /// hold them.
 pub(crate) struct ClientState {
     pub client: crate::Client,
-    files: RefCell<BTreeMap<u64, Rc<crate::File>>>,
+    files: RefCell<FxHashMap<u64, Rc<crate::File>>>,
     operations: RefCell<BTreeMap<u64, crate::Operation>>,
     next: Cell<u64>,
     /// Callers whose calls have completed. The thread that holds the executor unparks them after it

@@ -293,7 +293,7 @@ impl Shared {
         if enough() {
             return None;
         }
-        let step = led.executor.step();
+        let step = led.executor.step_until(&enough);
         if step == Step::Again && enough() { None } else { Some(step) }
     }
 
@@ -325,10 +325,17 @@ impl Shared {
 
     /// Starts the jobs in the inbox, then `job`.
     fn begin_queued(&self, core: &Core, job: Option<Box<dyn Job<'static>>>) {
-        let queued = std::mem::take(&mut lock(&self.inbox).jobs);
-        let rt = core.executor.rt();
-        for job in queued.into_iter().chain(job) {
-            rt.spawn_boxed(job.begin(core.state.clone()));
+        let begin = |job: Box<dyn Job<'static>>| {
+            core.executor.rt().spawn_boxed(job.begin(core.state.clone()));
+        };
+        let mut inbox = lock(&self.inbox);
+        let queued = (!inbox.jobs.is_empty()).then(|| std::mem::take(&mut inbox.jobs));
+        drop(inbox);
+        if let Some(queued) = queued {
+            queued.into_iter().for_each(begin);
+        }
+        if let Some(job) = job {
+            begin(job);
         }
     }
 

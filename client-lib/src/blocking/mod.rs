@@ -150,17 +150,27 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub fn open(&self, path: &[u8], flags: i32, mode: u32) -> Result<File> {
+        self.open_and(path, flags, mode, |_| ()).map(|(file, ())| file)
+    }
+
+    fn open_and<T: Send + 'static>(
+        &self,
+        path: &[u8],
+        flags: i32,
+        mode: u32,
+        inspect: fn(&crate::File) -> T,
+    ) -> Result<(File, T)> {
         let credentials = self.credentials.clone();
-        let (id, size_at_open) = self.shared.shared.call(move |state| async move {
+        let (size_at_open, found, id) = self.shared.shared.call(move |state| async move {
             let client = match credentials {
                 Some(credentials) => state.client.acting_as((*credentials).clone()),
                 None => state.client.clone(),
             };
             let file = client.open(path, flags, mode).await?;
-            let size = file.size_hint();
-            Ok((state.insert_file(file), size))
+            Ok((file.size_hint(), inspect(&file), state.insert_file(file)))
         })?;
-        Ok(File { shared: self.shared.clone(), id, size_at_open, closed: AtomicBool::new(false) })
+        let closed = AtomicBool::new(false);
+        Ok((File { shared: self.shared.clone(), id, size_at_open, closed }, found))
     }
 
     /// See the async [`crate::Client::stat`].

@@ -60,7 +60,7 @@ impl Packer {
     pub fn place(&mut self, offset: u64, len: u64, free_bytes: u32) -> Vec<Placed> {
         let (mut at, end) = (offset, offset + len);
         let mut left = free_bytes.min(self.capacity - self.used);
-        let mut placed = Vec::new();
+        let mut placed = Vec::with_capacity(1);
         while at < end {
             let (start, pg_offset, len) = match self.find(at) {
                 // Already in the group: overwrite in place.

@@ -276,7 +276,7 @@ impl Inner {
     /// Groups fragments by partition, sorted by partition.
     fn split_by_partition(&self, inode: &Inode, fragments: &[Fragment]) -> Vec<CommitPart> {
         let count = self.rpc.map().partition_count();
-        let mut parts: Vec<CommitPart> = Vec::new();
+        let mut parts: Vec<CommitPart> = Vec::with_capacity(1);
         for fragment in fragments {
             let partition = partition_of(inode.fid, inode.region_of(fragment.offset), count);
             match parts.binary_search_by_key(&partition, |part| part.partition) {
@@ -607,5 +607,7 @@ fn clip(fragments: &[Fragment], base: usize, limit: usize) -> Vec<Fragment> {
             len: small(end - begin),
         })
     };
-    fragments.iter().filter_map(cut).collect()
+    let mut clipped = Vec::with_capacity(fragments.len());
+    clipped.extend(fragments.iter().filter_map(cut));
+    clipped
 }

@@ -169,17 +169,25 @@ fn gather(frames: Vec<Frame>) -> Vec<SendBuffer> {
     for frame in frames {
         let (head, body, payload) = frame.into_parts();
         let copied = if body.len() <= COPIED_BYTES_MAX { body.as_slice() } else { &[] };
-        short.reserve(head.len() + copied.len());
+        if short.is_empty() {
+            short = Vec::with_capacity(head.len() + copied.len());
+        }
         short.extend_from_slice(&head);
         short.extend_from_slice(copied);
         let is_long = body.len() > COPIED_BYTES_MAX;
         if is_long || !payload.is_empty() {
             parts.push(SendBuffer::Bytes(std::mem::take(&mut short)));
         }
-        parts.extend(is_long.then_some(SendBuffer::Bytes(body)));
-        parts.extend(payload.into_iter().map(SendBuffer::Buf));
+        if is_long {
+            parts.push(SendBuffer::Bytes(body));
+        }
+        for part in payload {
+            parts.push(SendBuffer::Buf(part));
+        }
     }
-    parts.extend((!short.is_empty()).then_some(SendBuffer::Bytes(short)));
+    if !short.is_empty() {
+        parts.push(SendBuffer::Bytes(short));
+    }
     parts
 }
 

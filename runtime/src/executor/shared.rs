@@ -18,7 +18,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::{Executor, Inner};
+use super::Executor;
 use crate::driver::{Sleeper, Unpark};
 use crate::time::Instant;
 
@@ -29,19 +29,6 @@ pub enum Step {
     Again,
     /// Call [`Sleeper::sleep`] with this deadline, then run another step.
     Sleep(Option<Instant>),
-}
-
-impl Inner {
-    /// Processes completions, due timers and ready tasks. Returns true if there was any work. Tasks
-    /// that callers have queued run first, so that their requests start without delay and share one
-    /// system call with earlier unsubmitted ones.
-    fn leader_round(&self) -> bool {
-        let begun = self.run_ready();
-        self.driver.poll();
-        self.fire_timers();
-        let busy = self.sources.poll();
-        self.run_ready() || busy || begun
-    }
 }
 
 /// The deadline of the sleeping leader.
@@ -62,8 +49,20 @@ impl Executor {
 
     /// Runs one non-blocking round on the leader.
     pub fn step(&self) -> Step {
+        self.step_until(|| true)
+    }
+
+    /// Like [`Executor::step`], but the round that starts a request may also end in the sleep for
+    /// its reply, unless `is_done`.
+    pub fn step_until(&self, is_done: impl FnOnce() -> bool) -> Step {
         let inner = &self.inner;
-        if inner.leader_round() {
+        // Tasks that callers have queued run first, so that their requests start without delay and
+        // share one system call with earlier unsubmitted ones.
+        let has_begun = inner.run_ready();
+        inner.driver.poll();
+        inner.fire_timers();
+        let is_busy = inner.sources.poll();
+        if inner.run_ready() || is_busy || has_begun && is_done() {
             return Step::Again;
         }
         let until = inner.deadline();

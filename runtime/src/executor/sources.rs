@@ -54,7 +54,12 @@ impl Sources {
     }
 
     /// Polls every source. Returns true if another iteration must follow without a sleep.
+    #[inline]
     pub(super) fn poll(&self) -> bool {
+        !self.list.borrow().is_empty() && self.poll_each()
+    }
+
+    fn poll_each(&self) -> bool {
         let mut busy = false;
         // The list is not borrowed during a poll, so that a source may add or remove sources.
         for at in 0.. {

@@ -43,6 +43,8 @@ pub(super) struct Timers {
     next: u64,
     /// Heap entries whose timer was cancelled.
     cancelled: usize,
+    /// No timer is due before this time. Most iterations need to check nothing else.
+    earliest: Instant,
 }
 
 impl Timers {
@@ -50,6 +52,7 @@ impl Timers {
     pub fn add(&mut self, at: Instant, waker: Waker) -> Timer {
         let number = self.next;
         self.next += 1;
+        self.earliest = self.earliest.min(at);
         let new = TimerSlot { number, waker: Some(waker) };
         let slot = match self.free.pop() {
             Some(slot) => {
@@ -105,8 +108,17 @@ impl Timers {
     }
 
     /// Removes one due timer and returns its waker.
+    #[inline]
     pub fn take_due(&mut self, now: Instant) -> Option<Waker> {
-        let first = self.first().filter(|first| first.at <= now)?;
+        if now < self.earliest { None } else { self.take_first_if_due(now) }
+    }
+
+    fn take_first_if_due(&mut self, now: Instant) -> Option<Waker> {
+        let first = self.first()?;
+        self.earliest = first.at;
+        if now < first.at {
+            return None;
+        }
         if self.newest.take_if(|newest| *newest == first).is_none() {
             self.due.pop();
         }

@@ -43,7 +43,6 @@ pub(super) struct Ring {
     running: Cell<usize>,
     /// Entries that did not fit into the submission queue.
     backlog: RefCell<VecDeque<Entry>>,
-    completions: RefCell<Vec<(u64, i32)>>,
     wakeup_armed: Cell<bool>,
     error_logged: Cell<bool>,
     pub(super) wakeup: Arc<Wakeup>,
@@ -69,7 +68,6 @@ impl Ring {
             free: RefCell::new(Vec::new()),
             running: Cell::new(0),
             backlog: RefCell::new(VecDeque::new()),
-            completions: RefCell::new(Vec::new()),
             wakeup_armed: Cell::new(false),
             error_logged: Cell::new(false),
             wakeup: Arc::new(wakeup),
@@ -291,17 +289,16 @@ impl Ring {
 
     /// Reaps all completions, wakes their tasks and returns their number.
     pub(super) fn reap(&self) -> usize {
-        let mut batch = std::mem::take(&mut *self.completions.borrow_mut());
-        batch.extend(self.uring().completion().map(|cqe| (cqe.user_data(), cqe.result())));
-        let taken = batch.len();
-        for (user_data, result) in batch.drain(..) {
+        let taken = self.uring().completion().len();
+        for _ in 0..taken {
+            let Some(entry) = self.uring().completion().next() else { break };
+            let (user_data, result) = (entry.user_data(), entry.result());
             if let Ok(index) = usize::try_from(user_data)
                 && user_data != NO_SLOT
             {
                 self.complete(index, result);
             }
         }
-        *self.completions.borrow_mut() = batch;
         taken
     }
 

@@ -13,7 +13,7 @@ use bb_erasure::crc32c;
 use bb_mutants::Mutant;
 use bb_nvme::DeviceError;
 use bb_proto::{Code, Failure, GetBlock, GetBlockReply, PgId, Rights};
-use bb_runtime::BufMut;
+use bb_runtime::{Buf, BufMut};
 use bb_transport::Response;
 use futures_util::future::join_all;
 
@@ -27,8 +27,6 @@ pub(super) struct ReadPlan {
     /// The device offset of the whole block. `block_bytes` is its written size.
     pub block_at: u64,
     pub block_bytes: usize,
-    /// The device offset of each run of chunks.
-    offsets: Vec<u64>,
     chunk_crcs: Vec<u32>,
 }
 
@@ -80,8 +78,7 @@ impl BlockStore {
             Some(part) if known.is_some() => (part.start as u64, part.len()),
             _ => (0, whole),
         };
-        let mut bufs = Vec::with_capacity(1 + get.extra_runs.len());
-        bufs.push(match self.env.pool.try_alloc(first) {
+        let first = match self.env.pool.try_alloc(first) {
             Some(buf) => buf,
             None => {
                 let wait = self.env.rt.timeout(self.config.wait_max, self.env.pool.alloc(first));
@@ -90,28 +87,37 @@ impl BlockStore {
                 plan = self.plan_read(get)?;
                 buf
             }
-        });
+        };
+        let mut others = Vec::with_capacity(get.extra_runs.len());
         for size in sizes {
             // Never wait for a buffer while holding another. See invariant 14 (no deadlock when
             // full).
-            bufs.push(self.env.pool.try_alloc(size).ok_or_else(no_buffer)?);
+            others.push(self.env.pool.try_alloc(size).ok_or_else(no_buffer)?);
         }
         // There is no await between the last lookup and the pin.
         let _pin = self.pin(plan.id)?;
-        let reads =
-            plan.offsets.iter().zip(bufs).map(|(at, buf)| self.dev.read(*at + skipped, buf));
-        let read = join_all(reads).await.into_iter().collect::<Result<Vec<BufMut>, _>>();
-        match (read, part) {
-            (Ok(bufs), Some(part)) => self.pages_response(get, part, &plan, known, bufs),
-            (Ok(bufs), None) => Ok(Response {
-                body: GetBlockReply { chunk_crcs: plan.chunk_crcs }.encode(),
-                payload: bufs.into_iter().map(BufMut::freeze).collect(),
-            }),
-            (Err(error @ DeviceError::Failed(_)), _) => {
-                Err(self.fail_device("reading a block", &error))
-            }
+        let read = |chunk: usize, buf| {
+            self.dev.read(plan.block_at + ((chunk as u64) << get.chunk_log2) + skipped, buf)
+        };
+        let failed = |error| match error {
+            DeviceError::Failed(_) => self.fail_device("reading a block", &error),
             // The medium error may be local to this block. The client reconstructs it.
-            (Err(error), _) => Err(Failure::new(Code::DeviceFailed, error.to_string())),
+            _ => Failure::new(Code::DeviceFailed, error.to_string()),
+        };
+        let payload = if others.is_empty() {
+            vec![read(get.chunk_first.into(), first).await.map_err(failed)?.freeze()]
+        } else {
+            let runs = get.runs().zip(std::iter::once(first).chain(others));
+            let all = join_all(runs.map(|(run, buf)| read(run.start, buf))).await;
+            let frozen = all.into_iter().map(|read| read.map(BufMut::freeze));
+            frozen.collect::<Result<_, _>>().map_err(failed)?
+        };
+        match part {
+            Some(part) => self.pages_response(get, part, plan, known, payload),
+            None => Ok(Response {
+                body: GetBlockReply { chunk_crcs: plan.chunk_crcs }.encode(),
+                payload,
+            }),
         }
     }
 
@@ -130,7 +136,7 @@ impl BlockStore {
             return Err(Failure::new(Code::Invalid, detail));
         }
         let start = self.offset_of(entry.address(), entry.block_log2);
-        let (mut offsets, mut chunk_crcs) = (Vec::new(), Vec::new());
+        let mut chunk_crcs = Vec::with_capacity(get.runs().next().map_or(0, |run| run.len()));
         for run in get.runs() {
             let Some(crcs) = entry.crcs.as_slice().get(run.clone()).filter(|c| !c.is_empty())
             else {
@@ -140,10 +146,9 @@ impl BlockStore {
                 ));
             };
             chunk_crcs.extend_from_slice(crcs);
-            offsets.push(start + ((run.start as u64) << get.chunk_log2));
         }
         let block_bytes = entry.crcs.as_slice().len() << get.chunk_log2;
-        Ok(ReadPlan { id, block_at: start, block_bytes, offsets, chunk_crcs })
+        Ok(ReadPlan { id, block_at: start, block_bytes, chunk_crcs })
     }
 
     /// The device byte range of a block's written part. The simulator uses it to inject corruption.
@@ -161,37 +166,35 @@ impl BlockStore {
         self.state.borrow().table.page_crcs().of_pages(plan.id, chunk, &get.pages)
     }
 
-    /// Builds the reply for a read of some pages. `read` holds only those pages if their CRC was
-    /// cached, and otherwise their whole chunk. The block is pinned.
+    /// Builds the reply for a read of some pages. `payload` holds only those pages if their CRC
+    /// was cached, and otherwise their whole chunk. The block is pinned.
     fn pages_response(
         &self,
         get: &GetBlock,
         part: Range<usize>,
-        plan: &ReadPlan,
+        mut plan: ReadPlan,
         known: Option<u32>,
-        read: Vec<BufMut>,
+        mut payload: Vec<Buf>,
     ) -> Result<Response, Failure> {
         let corrupt = || {
             let block = BlockKey { pg: get.pg, index: get.index };
             Failure::new(Code::Corrupt, format!("block {block} does not match its checksum"))
         };
-        let read = read.into_iter().next().map(BufMut::freeze).ok_or_else(corrupt)?;
+        let [read] = &mut payload[..] else { return Err(corrupt()) };
         let unseen = Mutant::SendPagesUnseen.is_active();
-        let pages = if known.is_some() {
-            read
-        } else {
+        if known.is_none() {
             let is_valid = |_, crc| plan.chunk_crcs == [crc] || unseen;
             let prefix_crcs =
-                check_chunks(&read, get.chunk_log2, is_valid).map_err(|_| corrupt())?;
+                check_chunks(read, get.chunk_log2, is_valid).map_err(|_| corrupt())?;
             let (chunks, chunk) =
                 (plan.block_bytes >> get.chunk_log2, usize::from(get.chunk_first));
             let table = &mut self.state.borrow_mut().table;
             table.page_crcs_mut().insert_chunk(plan.id, chunks, chunk, &prefix_crcs);
-            read.slice(part)
-        };
-        let crc = known.filter(|_| !unseen).unwrap_or_else(|| crc32c(&pages));
-        let body = GetBlockReply { chunk_crcs: vec![crc] }.encode();
-        Ok(Response { body, payload: vec![pages] })
+            *read = read.slice(part);
+        }
+        plan.chunk_crcs.clear();
+        plan.chunk_crcs.push(known.filter(|_| !unseen).unwrap_or_else(|| crc32c(read)));
+        Ok(Response { body: GetBlockReply { chunk_crcs: plan.chunk_crcs }.encode(), payload })
     }
 
     pub(super) fn pin(&self, id: EntryId) -> Result<BlockPin<'_>, Failure> {

@@ -61,6 +61,18 @@ static SHIFTS: LazyLock<Vec<Shift>> = LazyLock::new(|| {
     (0..=u8::MAX).map(|pages| Shift::of_bytes(usize::from(pages) << PAGE_LOG2)).collect()
 });
 
+/// The shift by one page, as a table for each byte of a CRC. Most small reads need this shift, and
+/// four lookups take a thirtieth of the instructions of the multiplication.
+static ONE_PAGE: LazyLock<[[u32; 256]; 4]> = LazyLock::new(|| {
+    [0, 8, 16, 24].map(|bits| {
+        let mut table = [0; 256];
+        for (byte, entry) in (0_u32..).zip(&mut table) {
+            *entry = crc32c_combined(byte << bits, 0, SHIFTS[1]);
+        }
+        table
+    })
+});
+
 /// A direct-mapped cache of the prefix CRCs of a device's blocks.
 #[derive(Default)]
 pub struct PageCrcs {
@@ -120,7 +132,12 @@ impl PageCrcs {
             0 => 0,
             page => known.get(page - 1).copied().unwrap_or(crc),
         };
-        Some(crc32c_combined(through(pages.start), through(pages.end), SHIFTS[pages.len()]))
+        let (before, after) = (through(pages.start), through(pages.end));
+        if pages.len() != 1 {
+            return Some(crc32c_combined(before, after, SHIFTS[pages.len()]));
+        }
+        let tables = ONE_PAGE.iter().zip(before.to_le_bytes());
+        Some(tables.fold(after, |crc, (table, byte)| crc ^ table[usize::from(byte)]))
     }
 
     /// Evicts a block.

@@ -24,7 +24,7 @@ pub(crate) async fn serve(
         let header =
             Header { kind: Kind::Commit, target: partition, fence: config, ..request.header };
         let commit = Incoming { header, body, payload: None, peer: request.peer.clone() };
-        match service.clone().handle(commit).await {
+        match service.clone().handle_with_load(commit).await.0 {
             Ok(reply) => CommitResult { failure: None, body: reply.body },
             Err(failure) => CommitResult { failure: Some(failure), body: Vec::new() },
         }

@@ -5,7 +5,9 @@ use std::rc::Rc;
 use bb_proto::kind::{Caller, Lease, Scope, Service as Handler};
 use bb_proto::{Code, DeviceId, Failure, Kind, PartitionId, meta};
 use bb_runtime::boxed;
-use bb_transport::{HandleFuture, Incoming, LoadReport, Peer, Response, Service};
+use bb_transport::{
+    HandleFuture, Incoming, LoadReport, Peer, Response, Service, ServiceReplyFuture,
+};
 
 use super::{Shard, admin_commands};
 use crate::authorize::check_server;
@@ -14,14 +16,20 @@ use crate::partition::Partition;
 
 impl Service for Shard {
     fn handle(self: Rc<Self>, request: Incoming) -> HandleFuture {
+        let reply = self.handle_with_load(request);
+        Box::pin(async move { reply.await.0 })
+    }
+
+    fn handle_with_load(self: Rc<Self>, request: Incoming) -> ServiceReplyFuture {
         boxed(|| async move {
+            let target = request.header.target;
             let (kind, began) = (request.header.kind, self.ctx.rt.cached_now());
             let lease = kind.lease();
             if lease == Lease::Examined
                 && let Err(failure) = self.lost.check_examined(&request.header)
             {
                 self.requests.borrow_mut().count_failure(&failure);
-                return Err(failure);
+                return (Err(failure), self.load_report(kind, target));
             }
             let addressed = match lease {
                 Lease::Primary | Lease::Examined => self.tenure_of(&request),
@@ -50,7 +58,7 @@ impl Service for Shard {
             if let Err(failure) = &reply {
                 requests.count_failure(failure);
             }
-            reply
+            (reply, self.load_report(kind, target))
         })
     }
 
