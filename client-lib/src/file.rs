@@ -23,6 +23,7 @@ use crate::error::{Error, Result};
 use crate::inode::{Inode, InodeOpen};
 use crate::namespace::validate_path;
 use crate::open_reclaim::open_request;
+use crate::read::loans::Loans;
 use crate::read::readahead::ReadAhead;
 use crate::rpc::Request;
 use crate::tree_cache::LocalOpen;
@@ -277,10 +278,37 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub async fn pread_for(&self, meter: &Meter, out: &mut [u8], offset: u64) -> Result<usize> {
-        meter.time_transfer(Timed::Read, pin!(self.read_at(out, offset, Some(meter)))).await
+        meter.time_transfer(Timed::Read, pin!(self.read_at(out, offset, Some(meter), None))).await
     }
 
-    async fn read_at(&self, out: &mut [u8], offset: u64, meter: Option<&Meter>) -> Result<usize> {
+    /// Like [`Self::pread`], but may leave parts of the data in the client's buffers, which saves a
+    /// copy. [`Loans::gather`] lists the whole data. A `meter` replaces the meter of the open.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn pread_borrowing(
+        &self,
+        meter: Option<&Meter>,
+        out: &mut [u8],
+        offset: u64,
+    ) -> Result<(usize, Loans)> {
+        let (meter, mut loans) = (meter.unwrap_or(&self.client.meter), Loans::default());
+        let len = meter
+            .time_transfer(
+                Timed::Read,
+                pin!(self.read_at(out, offset, Some(meter), Some(&mut loans))),
+            )
+            .await?;
+        Ok((len, loans))
+    }
+
+    async fn read_at(
+        &self,
+        out: &mut [u8],
+        offset: u64,
+        meter: Option<&Meter>,
+        mut loans: Option<&mut Loans>,
+    ) -> Result<usize> {
         self.check_access(Rights::READ)?;
         let wanted = checked(offset, out.len())?;
         if let Some(local) = &self.local
@@ -301,10 +329,13 @@ impl File {
             if len == 0 {
                 break 0;
             }
-            file.inner().read(file, offset..end, &mut out[..len]).await?;
+            file.inner().read(file, offset..end, &mut out[..len], loans.as_deref_mut()).await?;
             // The read may have found that another client has truncated the file.
             if out[len - 1] != 0 || end <= file.inode.size() {
                 break len;
+            }
+            if let Some(loans) = &mut loans {
+                loans.clear();
             }
         };
         if let Some(meter) = meter {
@@ -355,14 +386,14 @@ impl File {
             }
             let (now, later) = rest.split_at_mut(count);
             let read = match now {
-                [out] => self.read_at(out, offset + done as u64, None).await?,
+                [out] => self.read_at(out, offset + done as u64, None, None).await?,
                 several => {
                     let mut bytes = Vec::new();
                     bytes.try_reserve_exact(wanted).map_err(|_| {
                         Error::errno_of(libc::ENOMEM, "no memory for a vectored read")
                     })?;
                     bytes.resize(wanted, 0);
-                    let read = self.read_at(&mut bytes, offset + done as u64, None).await?;
+                    let read = self.read_at(&mut bytes, offset + done as u64, None, None).await?;
                     scatter(&bytes[..read], several);
                     read
                 }

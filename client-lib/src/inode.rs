@@ -62,6 +62,7 @@ pub(crate) struct Inode {
     /// The first error of an asynchronous write, reported until the last close.
     pub error: RefCell<Option<Error>>,
     pub maps: RefCell<MapCache>,
+    pub joint_reads: RefCell<Option<Box<crate::read::joint::JointReads>>>,
     /// Serializes this client's appends.
     pub appending: OnceCell<Semaphore>,
 }
@@ -216,6 +217,7 @@ impl Inode {
             groups: RefCell::default(),
             progress: Notify::new(),
             error: RefCell::default(),
+            joint_reads: RefCell::default(),
             maps: RefCell::default(),
             appending: OnceCell::new(),
         })

@@ -87,6 +87,7 @@ pub use observe::{ClusterView, Observer};
 pub use operations::OperationListing;
 pub use options::ClientOptions;
 pub use place::{Entry, Handle, Place};
+pub use read::loans::Loans;
 pub use read::stranded::{StrandedExtent, StrandedReader};
 pub use residency::Operation;
 pub use status::NodeReport;

@@ -141,6 +141,9 @@ pub enum AnnexChange {
     /// Changes the registry of trees. The first such command starts format version 10.
     #[prost(message, tag = "51")]
     Tree(crate::TreeCommand),
+    /// Records that every node can read format version 11.
+    #[prost(message, tag = "52")]
+    EnableFormat11(()),
 }
 
 /// See [`AnnexChange::Impairments`].

@@ -12,7 +12,7 @@ use crate::policy::Policy;
 use crate::trees::{TreeChange, TreeCommand};
 
 /// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
-pub const COMMAND_VERSION: u32 = 7;
+pub const COMMAND_VERSION: u32 = 8;
 /// The version that every release which supports rolling upgrades can apply.
 const BASE_VERSION: u32 = 3;
 /// The version of [`Command::enable_format_8`].
@@ -21,6 +21,8 @@ pub(crate) const FORMAT_8_VERSION: u32 = 5;
 pub(crate) const ANNEX_VERSION: u32 = 6;
 /// The version of [`AnnexChange::Tree`].
 pub(crate) const TREES_VERSION: u32 = 7;
+/// The version of [`AnnexChange::EnableFormat11`].
+pub(crate) const FORMAT_11_VERSION: u32 = 8;
 
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Message)]
@@ -48,7 +50,7 @@ pub struct Command {
     #[prost(message, repeated, tag = "29")]
     pub events: Vec<Event>,
     /// A change of the annex. It counts only without a `change`.
-    #[prost(oneof = "AnnexChange", tags = "40, 41, 42, 43, 48, 49, 50, 51")]
+    #[prost(oneof = "AnnexChange", tags = "40, 41, 42, 43, 48, 49, 50, 51, 52")]
     pub annex: Option<AnnexChange>,
 }
 
@@ -142,6 +144,11 @@ impl ClusterMap {
     /// Whether every node can read format version 8, so that servers may write it.
     pub const fn has_format_8(&self) -> bool {
         self.command_version >= FORMAT_8_VERSION
+    }
+
+    /// Whether every node can read format version 11, so that servers may write it.
+    pub const fn has_format_11(&self) -> bool {
+        self.command_version >= FORMAT_11_VERSION
     }
 }
 
@@ -458,8 +465,11 @@ impl Command {
 
     /// Creates a command for the annex that is valid in any term. See [`ClusterMap::has_annex`].
     pub fn annex(change: AnnexChange) -> Self {
-        let is_for_trees = matches!(change, AnnexChange::Tree(_));
-        let version = if is_for_trees { TREES_VERSION } else { ANNEX_VERSION };
+        let version = match change {
+            AnnexChange::EnableFormat11(()) => FORMAT_11_VERSION,
+            AnnexChange::Tree(_) => TREES_VERSION,
+            _ => ANNEX_VERSION,
+        };
         Self { version, annex: Some(change), ..Self::default() }
     }
 

@@ -30,8 +30,10 @@ impl Command {
     pub fn describe(&self, state: &ClusterState, now_ms: u64) -> Vec<Event> {
         let mut events = match (&self.change, &self.annex) {
             (Some(change), _) => self.describe_change(&state.map, change),
-            (_, Some(AnnexChange::Enable(()))) => {
-                let event = Event::new(EventKind::Settings, 0, "enabled stored format 9");
+            (_, Some(change @ (AnnexChange::Enable(()) | AnnexChange::EnableFormat11(())))) => {
+                let version = if *change == AnnexChange::Enable(()) { 9 } else { 11 };
+                let event =
+                    Event::new(EventKind::Settings, 0, format!("enabled stored format {version}"));
                 vec![event.because("all servers are upgraded")]
             }
             (_, Some(AnnexChange::Tree(command))) => {

@@ -59,6 +59,6 @@ pub use ids::{
     partition_of_session,
 };
 pub use kind::Kind;
-pub use lookup::{LookupReply, Permission};
+pub use lookup::{LookupReply, Permission, Records};
 pub use rail::{Rail, RailProtocol, RailTraffic};
 pub use wire::{DecodeError, Reader, Writer};

@@ -1,10 +1,39 @@
 //! The reply to a lookup: part of a file's fragment map.
 
+use std::ops::Range;
+
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::commit::{Fragment, FragmentWire, PgDescriptor, count_u32};
 use crate::wire::{DecodeError, Reader, Writer};
+
+/// Byte ranges of equal length at equal distances, such as one rank's part of a shared file.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Records {
+    /// The offset of the first record.
+    #[prost(uint64, tag = "1")]
+    pub first: u64,
+    /// The length of each record, in bytes.
+    #[prost(uint64, tag = "2")]
+    pub len: u64,
+    /// The distance between the starts of two records. Records are cut to this length.
+    #[prost(uint64, tag = "3")]
+    pub stride: u64,
+    /// Records are cut at this offset.
+    #[prost(uint64, tag = "4")]
+    pub end: u64,
+}
+
+impl Records {
+    /// The rest of the record that contains `at`, or else the next record.
+    pub fn at_or_after(&self, at: u64) -> Option<Range<u64>> {
+        let (at, len) = (at.max(self.first), self.len.min(self.stride));
+        let inside = (at - self.first).checked_rem(self.stride)?;
+        let start = (at - inside).checked_add(if inside < len { 0 } else { self.stride })?;
+        Some(start.max(at)..start.saturating_add(len).min(self.end)).filter(|rest| !rest.is_empty())
+    }
+}
 
 /// The fragments of a range, sorted by offset and clipped to the range.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -121,6 +150,21 @@ mod tests {
     use super::*;
     use crate::commit::PgBody;
     use crate::ids::PgId;
+
+    #[test]
+    fn records_match_a_list_of_their_bytes() {
+        for (len, stride) in (0..5).flat_map(|len| (0..5).map(move |stride| (len, stride))) {
+            let records = Records { first: 3, len, stride, end: 21 };
+            for at in 0..25 {
+                let is_inside = |at: &u64| stride > 0 && *at >= 3 && (at - 3) % stride < len;
+                let found = records.at_or_after(at);
+                assert_eq!(found.clone().map(|rest| rest.start), (at..21).find(is_inside));
+                assert!(found.into_iter().flatten().all(|at| is_inside(&at) && at < 21));
+            }
+        }
+        let huge = Records { first: 9, len: 1, stride: u64::MAX, end: u64::MAX };
+        assert_eq!(huge.at_or_after(10), None);
+    }
 
     fn reply(fragments: &[(u64, u32, u32, u32)]) -> LookupReply {
         let descriptor =

@@ -68,6 +68,14 @@ fn commit(sequence: u32, body: PgBody, fragments: &[(u64, u32, u32)]) -> PgMutat
     }))
 }
 
+fn combined() -> PgMutation {
+    let record = |sequence| match commit(sequence, blocks(), &[(20_000, 0, 10)]) {
+        PgMutation::Commit(record) => Some(*record),
+        _ => None,
+    };
+    PgMutation::Commits((20..22).filter_map(record).collect())
+}
+
 fn blocks() -> PgBody {
     let members = (0..3).map(|d| Member { device: DeviceId(d), crc: 0 }).collect();
     PgBody::Blocks { data: 2, parity: 1, codec: 1, block_log2: 16, chunk_log2: 14, members }
@@ -225,6 +233,7 @@ pub(crate) fn sample_history() -> Vec<Mutation> {
     sample_history.extend([
         Mutation::Pg(commit(1, blocks(), &[(0, 0, 4096), (8192, 4096, 4096)])),
         Mutation::Pg(commit(2, PgBody::Inline { len: 100, crc: 0 }, &[(100, 0, 100)])),
+        Mutation::Pg(combined()),
         Mutation::Pg(PgMutation::Cancel { pg: pg(3) }),
     ]);
     sample_history.extend(repairs().map(|step| Mutation::Pg(PgMutation::Repair(step))));

@@ -192,6 +192,7 @@ async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring,
             len: 10,
             readahead: 0,
             rest_of_group: None,
+            records: None,
         };
         let reply = send(&authenticated, Kind::Lookup, partition, meta::encode(&lookup)).await;
         assert_eq!(reply, Err(Code::Denied), "{rights:?}");

@@ -28,7 +28,7 @@ fn has_new_format(cluster: &TestCluster) -> bool {
     let observer = Observer::over_tcp(&executor, &ring, &cluster.addresses(), "test");
     let observer = observer.expect("an observer");
     let view = executor.block_on(observer.poll(Duration::from_secs(30)));
-    view.expect("a server replies").map.has_annex()
+    view.expect("a server replies").map.has_format_11()
 }
 
 /// Changes the cluster map with this build's tool.

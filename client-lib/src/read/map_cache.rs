@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_proto::{Capability, Fragment, Permission, PgDescriptor, PgId};
+use bb_proto::{Capability, Fragment, Permission, PgDescriptor, PgId, Records};
 use bb_runtime::Instant;
 use bb_runtime::sync::Notify;
 
@@ -47,6 +47,8 @@ impl GrantedGroup {
 /// The fragment map of one range of a file, as returned by its partition.
 pub(crate) struct MapPage {
     pub range: Range<u64>,
+    /// If present, the page describes only these parts of its range.
+    pub records: Option<Records>,
     /// The fragments, sorted by offset, each with its parity group.
     pub fragments: Vec<(Fragment, Rc<GrantedGroup>)>,
     /// Uncovered bytes from here on are zeros.
@@ -62,11 +64,19 @@ impl MapPage {
     pub const fn new(range: Range<u64>, fetched: Instant) -> Self {
         Self {
             range,
+            records: None,
             fragments: Vec::new(),
             zeros_from: u64::MAX,
             fetched,
             number: OnceCell::new(),
         }
+    }
+
+    /// The end of the contiguous bytes that the page describes from `at` on.
+    pub fn described_until(&self, at: u64) -> u64 {
+        let Some(records) = self.records else { return self.range.end };
+        let record = records.at_or_after(at).filter(|record| record.start == at);
+        record.map_or(at, |record| record.end.min(self.range.end))
     }
 }
 
@@ -124,7 +134,7 @@ impl MapCache {
     /// The cached page that covers `at`, unless it has expired.
     pub fn get(&self, at: u64, now: Instant, age_max: Duration) -> Option<Rc<MapPage>> {
         let (_, page) = self.pages.range(..=at).next_back()?;
-        (at < page.range.end && now.since(page.fetched) < age_max).then(|| page.clone())
+        (at < page.described_until(at) && now.since(page.fetched) < age_max).then(|| page.clone())
     }
 
     /// The size of the map page to request for a random read of `len` bytes. It is `most`, a power
@@ -145,7 +155,9 @@ impl MapCache {
         }
         let (from, end) = (page.range.start, page.range.end);
         let count = page.fragments.len() as u64;
-        self.fragment_bytes = (count >= PAGE_FRAGMENTS / 4).then(|| (end - from) / count);
+        if page.records.is_none() {
+            self.fragment_bytes = (count >= PAGE_FRAGMENTS / 4).then(|| (end - from) / count);
+        }
         self.pages.retain(|_, old| old.range.end <= from || end <= old.range.start);
         let mut fragments: usize = self.pages.values().map(|page| page.fragments.len()).sum();
         while self.pages.len() >= PAGES_MAX || fragments > FRAGMENTS_MAX {

@@ -6,6 +6,9 @@ pub(crate) mod amplification;
 pub(crate) mod cache;
 pub(crate) mod cache_share;
 mod fallback;
+pub(crate) mod joint;
+pub(crate) mod loans;
+mod lookup;
 pub(crate) mod map_cache;
 pub(crate) mod read_through;
 pub(crate) mod readahead;
@@ -17,14 +20,10 @@ use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 
-use bb_erasure::crc32c;
 use bb_mutants::Mutant;
 use bb_pgio::{PgSlice, ReadError, ReadOptions};
-use bb_proto::meta::{self, FileStart, Lookup, PgStatus, PgStatusReply};
-use bb_proto::{
-    Capability, Code, Kind, LookupReply, PgBody, PgDescriptor, PgId, Reader, partition_of,
-};
-use bb_runtime::Instant;
+use bb_proto::meta::{self, PgStatus, PgStatusReply};
+use bb_proto::{Capability, Code, Kind, PgBody, PgDescriptor, PgId, Reader};
 use bb_runtime::sync::Permit;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -38,7 +37,8 @@ use crate::rpc::Request;
 use crate::waiting::Cause;
 use amplification::{Amplification, pages};
 use cache::{CacheKey, FetchGuard, SEGMENT_BYTES};
-use map_cache::{GrantedGroup, LookupGuard, MapPage};
+use loans::Loans;
+use map_cache::{GrantedGroup, MapPage};
 use read_through::fill_gaps;
 use readahead::{AccessPattern, LookupScope};
 
@@ -46,8 +46,6 @@ use readahead::{AccessPattern, LookupScope};
 const STALE_TRIES: u32 = 16;
 /// Groups up to this size are fetched whole, because the next read is likely to want the rest.
 pub(crate) const WHOLE_BYTES_MAX: u64 = 64 << 10;
-/// A narrow map lookup covers `map_piece_bytes` divided by this.
-const NARROW_LOOKUP_DIVISOR: u64 = 4;
 
 /// Where the data of an extent comes from.
 #[derive(Clone)]
@@ -98,6 +96,7 @@ impl Inner {
         file: &'a File,
         range: Range<u64>,
         out: &'a mut [u8],
+        loans: Option<&'a mut Loans>,
     ) -> impl Future<Output = Result<()>> + 'a {
         let how @ (order, _) = self.classify_read(file, &range);
         let fast = if order == AccessPattern::Random {
@@ -111,7 +110,7 @@ impl Inner {
             {
                 return Ok(());
             }
-            Box::pin(self.read_extents(file, range, out, how)).await
+            bb_runtime::boxed(|| self.read_extents(file, range, out, loans, how)).await
         }
     }
 
@@ -159,6 +158,7 @@ impl Inner {
         file: &File,
         range: Range<u64>,
         out: &mut [u8],
+        mut loans: Option<&mut Loans>,
         (order, reach): (AccessPattern, LookupScope),
     ) -> Result<()> {
         let inode = &file.inode;
@@ -181,7 +181,12 @@ impl Inner {
             if order == AccessPattern::Random {
                 self.prefetch_in_write_order(file, &plans);
             }
-            match self.fetch_all(file, &plans, &range, out, order, &confirmed).await {
+            let target = (&mut *out, loans.as_deref_mut());
+            let fetched = self.fetch_all(file, &plans, &range, target, order, &confirmed).await;
+            if let (Err(_), Some(loans)) = (&fetched, &mut loans) {
+                loans.clear();
+            }
+            match fetched {
                 Ok(()) if out.last() == Some(&0) && self.may_be_cut_off(inode, plans.last()) => {
                     return Box::pin(self.query_size(inode)).await.map(drop);
                 }
@@ -233,7 +238,7 @@ impl Inner {
         let mut at = range.start;
         while at < range.end {
             let page = self.page(inode, capability, at..range.end, reach).await?;
-            let end = range.end.min(page.range.end);
+            let end = range.end.min(page.described_until(at));
             let first = page.fragments.partition_point(|(f, _)| f.end() <= at);
             for (fragment, descriptor) in &page.fragments[first..] {
                 if fragment.offset >= end {
@@ -260,105 +265,6 @@ impl Inner {
         Ok(())
     }
 
-    /// The page of the fragment map that holds the start of `wanted`.
-    async fn page(
-        self: &Rc<Self>,
-        inode: &Rc<Inode>,
-        capability: &Capability,
-        wanted: Range<u64>,
-        reach: LookupScope,
-    ) -> Result<Rc<MapPage>> {
-        let at = wanted.start;
-        let region_bytes = 1 << inode.region_log2;
-        let page_bytes = match reach {
-            LookupScope::Narrow => self.options.map_piece_bytes / NARROW_LOOKUP_DIVISOR,
-            LookupScope::Page => {
-                inode.maps.borrow().page_bytes(wanted.end - at, self.options.map_piece_bytes)
-            }
-            LookupScope::Forward => self.options.map_piece_bytes,
-        };
-        let page_bytes = page_bytes.min(region_bytes);
-        let start = at & !(page_bytes - 1);
-        let end = start.saturating_add(page_bytes);
-        let now = loop {
-            let now = self.rt().cached_now();
-            let in_flight = {
-                let maps = inode.maps.borrow();
-                if let Some(page) = maps.get(at, now, self.options.map_age_max) {
-                    return Ok(page);
-                }
-                maps.in_flight(at)
-            };
-            match in_flight {
-                Some(ended) => ended.await,
-                None => break now,
-            }
-        };
-        let lookup = LookupGuard::new(inode, start..end);
-        let mut page = MapPage::new(start..end, now);
-        let partition =
-            partition_of(inode.fid, inode.region_of(start), self.rpc.map().partition_count());
-        let mut from = start;
-        while from < end {
-            // The session may have been replaced since the read began.
-            let capability = self.capability_of(inode, capability);
-            let body = Lookup {
-                capability: (&capability).into(),
-                offset: from,
-                len: end - from,
-                readahead: if reach == LookupScope::Forward { u64::MAX } else { 0 },
-                rest_of_group: (reach == LookupScope::Narrow).then_some(at),
-            };
-            let request = Request::new(Kind::Lookup, meta::encode(&body));
-            let reply = match self.rpc.call(partition, &request).await {
-                Ok(reply) => reply,
-                Err(error) if self.renew_capability(&error, inode, capability.session).await => {
-                    continue;
-                }
-                Err(error) => return Err(error),
-            };
-            from = add_reply(&mut page, &reply.body, from)?;
-        }
-        // End on a page boundary. Otherwise the next page would overlap this one and evict it.
-        let covered = from.min((start | (region_bytes - 1)).saturating_add(1));
-        page.range.end = end.max(covered & !(page_bytes - 1));
-        let rest =
-            page.fragments.split_off(page.fragments.partition_point(|(f, _)| f.offset < from));
-        let page = Rc::new(page);
-        let mut maps = inode.maps.borrow_mut();
-        maps.put(&page, lookup.generation);
-        maps.put_fragments(rest, now, self.options.map_age_max, lookup.generation);
-        drop(maps);
-        Ok(page)
-    }
-
-    /// Caches the map and data of a small file from the reply to an open sent at `sent_at`.
-    /// Anything that fails to decode is fetched on demand later.
-    pub fn cache_file_start(&self, inode: &Inode, start: &FileStart, sent_at: Instant) {
-        let mut page = MapPage::new(0..0, sent_at);
-        let Ok(end) = add_reply(&mut page, &start.fragments, 0) else { return };
-        page.range.end = end;
-        if let Some((_, group)) = page.fragments.first() {
-            self.cache_inline_data(group, &start.contents);
-        }
-        inode.maps.borrow_mut().put_new(&Rc::new(page));
-    }
-
-    fn cache_inline_data(&self, group: &PgDescriptor, contents: &[u8]) {
-        let PgBody::Inline { len, crc } = group.body else { return };
-        if contents.len() != len as usize || crc32c(contents) != crc {
-            return;
-        }
-        let Some(fetching) = self.cache.claim(CacheKey::segment(group.pg, 0, contents.len()))
-        else {
-            return;
-        };
-        let Some(mut bytes) = self.rpc.try_buffer(contents.len()) else { return };
-        bytes.set_len(contents.len());
-        bytes.copy_from_slice(contents);
-        fetching.done(&Rc::new(vec![PgSlice { pg_offset: 0, bytes: bytes.freeze() }]));
-    }
-
     /// The newest capability of the file with the same rights.
     pub fn capability_of(&self, inode: &Inode, old: &Capability) -> Capability {
         let session = self.session.id();
@@ -371,7 +277,7 @@ impl Inner {
         file: &File,
         plans: &[ReadExtent],
         range: &Range<u64>,
-        out: &mut [u8],
+        (out, mut loans): (&mut [u8], Option<&mut Loans>),
         order: AccessPattern,
         confirmed: &[PgDescriptor],
     ) -> std::result::Result<(), FetchError> {
@@ -382,15 +288,23 @@ impl Inner {
             let got = self.fetch_one(file, &plan, order, confirmed).await;
             (plan, order, permit, got)
         };
-        let mut put = |plan: &ReadExtent, order, got| {
-            let to = &mut out[index(plan.range.start - range.start)..]
-                [..index(plan.range.end - plan.range.start)];
+        let put = |out: &mut [u8], loans: Option<&mut Loans>, plan: &ReadExtent, order, got| {
+            let at = index(plan.range.start - range.start);
+            let len = index(plan.range.end - plan.range.start);
+            let to = &mut out[at..at + len];
             match got {
                 Fetched::Zeros => to.fill(0),
                 Fetched::Copied(bytes) => copy(to, &bytes),
                 Fetched::Gaps(bytes) => fill_gaps(plans, &plan.range, &bytes, to),
                 Fetched::Slices(pg_offset, slices) => {
-                    copy_slices(pg_offset, &slices, to);
+                    match loans.filter(|_| !self.rpc.pool().is_waited_for()) {
+                        Some(loans) => {
+                            overlaps(pg_offset, len, &slices).for_each(|(to, bytes, part)| {
+                                loans.lend(out, at + to, bytes.slice(part))
+                            })
+                        }
+                        None => copy_slices(pg_offset, &slices, to),
+                    }
                     if self.cache.is_stream(file.inode.size()) {
                         self.mark_consumed(plan, order);
                     }
@@ -402,14 +316,18 @@ impl Inner {
             && let Some(part) = parts.pop()
         {
             let (plan, order, _permit, got) = get(part).await;
-            put(&plan, order, got?);
+            put(out, loans, &plan, order, got?);
             return Ok(());
         }
         let mut gets: FuturesUnordered<_> = parts.into_iter().map(get).collect();
-        while let Some((plan, order, _permit, got)) = gets.next().await {
-            put(&plan, order, got?);
+        loop {
+            let next = match &mut loans {
+                Some(loans) => loans.hold_during(self.rt(), out, gets.next()).await,
+                None => gets.next().await,
+            };
+            let Some((plan, order, _permit, got)) = next else { return Ok(()) };
+            put(out, loans.as_deref_mut(), &plan, order, got?);
         }
-        Ok(())
     }
 
     /// The extents to fetch, excluding gaps, each with the access pattern that applies to it.
@@ -729,14 +647,22 @@ impl FetchError {
     }
 }
 
+/// The parts of `slices` within `len` bytes at `pg_offset`. Each has its position in those bytes,
+/// its buffer, and its range in that buffer.
+fn overlaps(
+    pg_offset: usize,
+    len: usize,
+    slices: &[PgSlice],
+) -> impl Iterator<Item = (usize, &bb_runtime::Buf, Range<usize>)> {
+    slices.iter().filter_map(move |PgSlice { pg_offset: start, bytes }| {
+        let (from, end) = (pg_offset.max(*start), (start + bytes.len()).min(pg_offset + len));
+        (from < end).then(|| (from - pg_offset, bytes, from - start..end - start))
+    })
+}
+
 fn copy_slices(pg_offset: usize, slices: &[PgSlice], to: &mut [u8]) {
-    for slice in slices {
-        let from = slice.pg_offset.max(pg_offset);
-        let end = (slice.pg_offset + slice.bytes.len()).min(pg_offset + to.len());
-        if from < end {
-            let bytes = &slice.bytes[from - slice.pg_offset..end - slice.pg_offset];
-            copy(&mut to[from - pg_offset..end - pg_offset], bytes);
-        }
+    for (at, bytes, part) in overlaps(pg_offset, to.len(), slices) {
+        copy(&mut to[at..at + part.len()], &bytes[part]);
     }
 }
 
@@ -744,48 +670,4 @@ fn decode_descriptor(bytes: &[u8]) -> Result<PgDescriptor> {
     let mut reader = Reader::new(bytes);
     let descriptor = PgDescriptor::decode(&mut reader);
     descriptor.map_err(|error| Error::Protocol(error.to_string()))
-}
-
-/// Adds a lookup reply to a page. Returns the offset at which to continue.
-fn add_reply(page: &mut MapPage, body: &[u8], from: u64) -> Result<u64> {
-    let bad = |what: &str| Error::Protocol(format!("fragment map: {what}"));
-    let reply = LookupReply::decode(body).map_err(|error| bad(&error.to_string()))?;
-    if reply.end <= from {
-        return Err(bad("no progress"));
-    }
-    // Each reply is sorted. Consecutive replies are sorted only if each stays within its range.
-    let covered = page.fragments.last().map_or(from, |(last, _)| last.end().max(from));
-    if reply.fragments.first().is_some_and(|(first, _)| first.offset < covered) {
-        return Err(bad("fragments outside the requested range"));
-    }
-    let granted = |(descriptor, permission)| Rc::new(GrantedGroup { descriptor, permission });
-    let groups: Vec<_> = reply.groups.into_iter().map(granted).collect();
-    let of_group = |(fragment, group)| (fragment, groups[group as usize].clone());
-    page.fragments.extend(reply.fragments.into_iter().map(of_group));
-    page.zeros_from = page.zeros_from.min(reply.zeros_from);
-    Ok(reply.end)
-}
-
-#[cfg(test)]
-mod tests {
-    use bb_proto::Fragment;
-    use bb_runtime::Instant;
-
-    use super::*;
-
-    #[test]
-    fn lookup_reply_overlapping_the_previous_one_is_rejected() {
-        let body = |offset: u64, end: u64| {
-            let body = PgBody::Inline { len: 100, crc: 7 };
-            let groups = vec![(PgDescriptor { pg: PgId::default(), body }, None)];
-            let fragments = vec![(Fragment { offset, pg_offset: 0, len: 100 }, 0)];
-            LookupReply { fragments, groups, ..LookupReply::empty(end) }.encode()
-        };
-        let mut page = MapPage::new(0..1000, Instant::ZERO);
-        assert!(matches!(add_reply(&mut page, &body(0, 50), 0), Ok(50)));
-        assert!(add_reply(&mut page, &body(50, 200), 50).is_err(), "the first has bytes 50 to 99");
-        assert!(add_reply(&mut page, &body(100, 50), 50).is_err(), "no progress");
-        assert!(matches!(add_reply(&mut page, &body(100, 200), 50), Ok(200)));
-        assert_eq!(page.fragments.len(), 2);
-    }
 }

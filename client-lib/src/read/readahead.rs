@@ -1,13 +1,14 @@
 //! Readahead for three access patterns: sequential, strided, and following the order in which the
 //! file was written.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_pgio::ReadOptions;
-use bb_proto::{Capability, PgId};
+use bb_proto::{Capability, PgId, Records};
 use bb_runtime::Instant;
 use futures_util::future::join;
 use futures_util::{StreamExt, stream};
@@ -20,6 +21,7 @@ use super::read_through::is_large;
 use super::{ExtentSource, ReadExtent, index, segments};
 use crate::client::Inner;
 use crate::file::File;
+use crate::inode::Inode;
 
 /// Initial readahead window, in bytes. It doubles with each round.
 const AHEAD_BYTES_MIN: u64 = 1 << 20;
@@ -28,10 +30,20 @@ const AHEAD_BYTES_MIN: u64 = 1 << 20;
 const GROUP_BYTES_MIN: u64 = SEGMENT_BYTES as u64;
 /// Number of concurrent readahead fetches.
 pub(crate) const AHEAD_PARALLEL: usize = 8;
+/// Sequential rounds overlap. The servers would otherwise be idle from the last reply of one round
+/// until the reader starts the next.
+const ROUNDS_MAX: u8 = 3;
 /// Maximum number of strided reads that one round prefetches. With a large stride, each needs its
 /// own map page. `STRIDES_PER_READ` also limits it per read seen at this stride.
 const STRIDES_MAX: u64 = 512;
 const STRIDES_PER_READ: u64 = 8;
+/// A strided reader that wants at most one part in this many looks up only its own records.
+const SPARSE_FACTOR: u64 = 16;
+/// A stride shows at the third read. The reads before it may belong to one of a thousand ranks that
+/// all start in the same region.
+const UNCLASSIFIED_READS: u8 = 2;
+/// Number of regions whose maps one round looks up at the same time.
+const LOOKUPS_PARALLEL: usize = 32;
 
 /// The access pattern of a read, which determines how its data is fetched. With any pattern, a read
 /// waits for whole segments that are already in flight.
@@ -52,6 +64,8 @@ pub(crate) enum AccessPattern {
 /// How much of the fragment map to look up beyond the range being read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LookupScope {
+    /// Only these records, up to the end of the region.
+    Records(Records),
     /// A small page, because the next read is far away, and the rest of the group that is being
     /// read.
     Narrow,
@@ -65,13 +79,16 @@ pub(crate) enum LookupScope {
 #[derive(Default)]
 pub(crate) struct ReadAhead {
     last: Range<u64>,
+    /// The number of reads, which saturates.
+    reads: u8,
     /// Distance between the starts of the last two reads, and the number of times it has repeated.
     stride: u64,
     stride_repeats: u64,
     window: u64,
     /// Everything that starts below this offset is fetched or in flight.
     done: u64,
-    running: bool,
+    /// The number of rounds in flight.
+    running: u8,
     /// When the last round began, and the map cache's generation at that time.
     last_round: Option<(Instant, u64)>,
     /// True if the strided records are contiguous in their groups.
@@ -98,6 +115,7 @@ impl ReadAhead {
         size: u64,
         most: u64,
     ) -> (AccessPattern, Vec<Range<u64>>) {
+        self.reads = self.reads.saturating_add(1);
         let last = std::mem::replace(&mut self.last, range.clone());
         let from_start = range.start == 0 && range.end >= AHEAD_BYTES_MIN.min(size);
         if (range.start == last.end && range.start > 0) || from_start {
@@ -134,6 +152,25 @@ impl ReadAhead {
         }
     }
 
+    /// The records to look up instead of pages, if those would mostly describe other ranks' data.
+    fn sparse_records(&self, order: AccessPattern, inode: &Inode) -> Option<Records> {
+        let Range { start: first, end } = self.last;
+        let records = Records { first, len: end - first, stride: self.stride, end: u64::MAX };
+        let records = if order == AccessPattern::Random {
+            let may_be_strided = self.reads <= UNCLASSIFIED_READS && first > 0;
+            (may_be_strided && inode.size() >> inode.region_log2 > 1).then_some(Records {
+                stride: records.len,
+                end,
+                ..records
+            })
+        } else {
+            (self.stride_repeats > 0 && self.stride / SPARSE_FACTOR >= records.len)
+                .then_some(records)
+        };
+        // The ranks behind one mount share pages, and would evict each other's records.
+        records.filter(|_| inode.opens.borrow().len() == 1)
+    }
+
     /// Starts a round. Returns true if, at the pace since the last round, its data will be read
     /// before the cached map pages expire. A window is two rounds, and the pages may already be at
     /// half their maximum age.
@@ -153,7 +190,8 @@ impl ReadAhead {
         self.widen(most);
         let from = self.done.max(range.end);
         let to = size.min(range.end + self.window);
-        if self.running || from >= to || from + self.window / 2 > to && to < size {
+        let rounds_max = if self.amplification.is_high() { 1 } else { ROUNDS_MAX };
+        if self.running >= rounds_max || from >= to || from + self.window / 2 > to && to < size {
             return Vec::new();
         }
         self.done = to;
@@ -162,7 +200,7 @@ impl ReadAhead {
 
     /// The next reads at the same stride, as many as fill the window.
     fn strided(&mut self, range: &Range<u64>, size: u64, most: u64) -> Vec<Range<u64>> {
-        if self.running {
+        if self.running > 0 {
             return Vec::new();
         }
         let (len, stride) = (range.end - range.start, self.stride);
@@ -202,6 +240,11 @@ impl Inner {
         let window_max = (share / 3 * 2).saturating_sub(SEGMENT_BYTES as u64);
         let most = most.max(AHEAD_BYTES_MIN).min(window_max);
         let (mut order, wanted) = ahead.record_read(range, file.inode.size(), most);
+        // A reader of records has its own readahead, and the page cache reads whole pages.
+        let may_be_joint = file.inode.opens.borrow().len() > 1
+            && (range.start | range.end).is_multiple_of(1 << bb_proto::PAGE_LOG2);
+        let joint = may_be_joint.then(|| self.read_ahead_jointly(file, range, most)).flatten();
+        order = joint.unwrap_or(order);
         if order != AccessPattern::Random {
             ahead.cache_share.record(self.readers.next(file.readahead()));
         }
@@ -211,13 +254,45 @@ impl Inner {
             // The rest of the segment would be evicted before the next read.
             order = AccessPattern::Strided;
         }
-        let reach = ahead.lookup_scope(order, self.options.map_piece_bytes);
-        if !wanted.is_empty() {
-            ahead.running = true;
+        let reach = match ahead.sparse_records(order, &file.inode) {
+            Some(records) => LookupScope::Records(records),
+            None => ahead.lookup_scope(order, self.options.map_piece_bytes),
+        };
+        if !wanted.is_empty() && joint.is_none() {
+            ahead.running += 1;
             let strided = ahead.stride_repeats > 0;
-            self.start_readahead(file, wanted, reach, strided);
+            self.start_readahead(file, file.readahead().clone(), wanted, reach, strided);
         }
         (order, reach)
+    }
+
+    /// Starts readahead if the file's opens read it sequentially between them, and returns the
+    /// access pattern then.
+    fn read_ahead_jointly(
+        self: &Rc<Self>,
+        file: &File,
+        range: &Range<u64>,
+        most: u64,
+    ) -> Option<AccessPattern> {
+        let mut joint = file.inode.joint_reads.borrow_mut();
+        let joint = joint.get_or_insert_default();
+        let is_in_run = joint.continues_run(range);
+        let mut ahead = joint.ahead.borrow_mut();
+        if !is_in_run {
+            (ahead.window, ahead.done) = (0, 0);
+            return None;
+        }
+        ahead.last = range.clone();
+        let wanted = ahead.contiguous(range, file.inode.size(), most);
+        if !wanted.is_empty() {
+            ahead.running += 1;
+            self.start_readahead(file, joint.ahead.clone(), wanted, LookupScope::Forward, false);
+        }
+        Some(if ahead.amplification.is_high() {
+            AccessPattern::Scattered
+        } else {
+            AccessPattern::Sequential
+        })
     }
 
     /// Readahead for a reader that follows the write order: the rest of the current group, then the
@@ -272,22 +347,16 @@ impl Inner {
     fn start_readahead(
         self: &Rc<Self>,
         file: &File,
+        ahead: Rc<RefCell<ReadAhead>>,
         wanted: Vec<Range<u64>>,
         reach: LookupScope,
         strided: bool,
     ) {
         let (inner, inode) = (self.clone(), file.inode.clone());
         let opened = file.opened.clone();
-        let ahead = file.readahead().clone();
         self.rt().spawn(async move {
             let capability = inner.capability_of(&inode, &opened.capability.get());
-            let mut plans = Vec::new();
-            for range in &wanted {
-                if inner.plan(&inode, &capability, range, reach, &mut plans).await.is_err() {
-                    // Ignore errors: the reader gets them when it reads the range.
-                    break;
-                }
-            }
+            let plans = inner.plan_ahead(&inode, &capability, &wanted, reach).await;
             let packed = !strided || are_packed(&plans);
             // Set this before fetching: the next read may want data whose fetch has not started.
             ahead.borrow_mut().packed = strided && packed;
@@ -311,8 +380,32 @@ impl Inner {
             } else {
                 of_groups.await;
             }
-            ahead.borrow_mut().running = false;
+            ahead.borrow_mut().running -= 1;
         });
+    }
+
+    /// Resolves sorted ranges into extents. Regions have different partitions, so their lookups
+    /// overlap in time.
+    async fn plan_ahead(
+        self: &Rc<Self>,
+        inode: &Rc<Inode>,
+        capability: &Capability,
+        wanted: &[Range<u64>],
+        reach: LookupScope,
+    ) -> Vec<ReadExtent> {
+        let plan = async |ranges: &[Range<u64>]| {
+            let mut plans = Vec::new();
+            for range in ranges {
+                if self.plan(inode, capability, range, reach, &mut plans).await.is_err() {
+                    // Ignore errors: the reader gets them when it reads the range.
+                    break;
+                }
+            }
+            plans
+        };
+        let regions =
+            wanted.chunk_by(|a, b| inode.region_of(a.end - 1) == inode.region_of(b.start));
+        stream::iter(regions).map(|ranges| plan(ranges)).buffered(LOOKUPS_PARALLEL).concat().await
     }
 
     /// Prefetches extents: in whole segments if they are contiguous in their group, otherwise only

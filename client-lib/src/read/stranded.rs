@@ -103,6 +103,7 @@ impl StrandedReader {
             len,
             readahead: 0,
             rest_of_group: None,
+            records: None,
         });
         let response = rpc.call(partition, &Request::new(Kind::Lookup, body)).await?;
         let mut reply = LookupReply::decode(&response.body)

@@ -1,6 +1,7 @@
 //! The write path: buffers writes, packs them into parity groups, stores the blocks and commits
 //! the fragments.
 
+mod acknowledged;
 mod append;
 pub(crate) mod background;
 pub(crate) mod buffer;

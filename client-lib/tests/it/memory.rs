@@ -208,3 +208,52 @@ fn cached_small_files_do_not_starve_reads_and_writes() {
         assert!(pool.stats().used_bytes <= 4 << 20, "the cache accounts for allocated memory");
     });
 }
+
+#[test]
+fn borrowing_reads_return_the_file_and_outlast_a_full_pool() {
+    const LEN: usize = 24 << 20;
+    run(3, |rt, fake| async move {
+        let (mut random, mut model) = (fastrand::Rng::with_seed(3), vec![0; LEN]);
+        let pool = BufPool::new(16 << 20, false).expect("memory");
+        let client = client_with(&rt, &fake, &pool, ClientOptions::default()).await;
+        let file = client.open(b"/f", RDWR_CREATE, 0o644).await.expect("opens");
+        // The file starts with a hole.
+        random.fill(&mut model[70_000..]);
+        file.pwrite(&model[70_000..], 70_000).await.expect("writes");
+        file.fsync().await.expect("syncs");
+        let mut lent = 0;
+        for round in 0..40 {
+            // The first read is larger than the pool.
+            let (at, len) = match round {
+                0 => (0, LEN + 1),
+                _ => (random.usize(..LEN), random.usize(1..2 << 20)),
+            };
+            let expected = at..LEN.min(at + len);
+            let changed = random.usize(expected.clone());
+            model[changed] ^= 1;
+            file.pwrite(&model[changed..=changed], changed as u64).await.expect("writes");
+            let mut out = vec![0xEE; len];
+            let read = rt.timeout(LONG, file.pread_borrowing(None, &mut out, at as u64)).await;
+            let (len, mut loans) = read.expect("does not hang").expect("reads");
+            let slices = loans.gather(&out[..len]);
+            let read = slices.iter().map(|slice| &slice[..]).collect::<Vec<_>>().concat();
+            assert!(read == model[expected], "round {round}");
+            lent += usize::from(read != out[..len]);
+        }
+        assert!(lent > 30, "only {lent} reads saved a copy");
+    });
+}
+
+#[test]
+fn failure_of_an_acknowledged_write_is_reported_by_fsync() {
+    run(4, |_, fake| async move {
+        let client = fake.client(ClientOptions::default()).await;
+        let file = client.open(b"/f", RDWR_CREATE, 0o644).await.expect("opens");
+        file.pwrite(b"first", 0).await.expect("writes");
+        let end = file.acknowledgeable_end();
+        assert!(end > 0);
+        file.pwrite_acknowledged(None, b"lost", end).await;
+        assert_eq!(file.acknowledgeable_end(), 0);
+        assert_eq!(file.fsync().await.expect_err("lost a write").errno(), libc::EFBIG);
+    });
+}

@@ -5,7 +5,7 @@ use prost::Message;
 
 use super::{Effect, Outcome};
 use crate::annex::{Annex, AnnexChange, Impairments, Outage};
-use crate::command::{ANNEX_VERSION, CommandResult, TREES_VERSION};
+use crate::command::{ANNEX_VERSION, CommandResult, FORMAT_11_VERSION, TREES_VERSION};
 use crate::event::{Event, EventKind};
 use crate::map::{ClusterMap, NodeState};
 use crate::state::ClusterState;
@@ -21,6 +21,11 @@ impl ClusterState {
             }
             _ if !self.map.has_annex() => {
                 return Err("all servers must first run this release".into());
+            }
+            AnnexChange::EnableFormat11(()) if self.map.has_format_11() => {}
+            AnnexChange::EnableFormat11(()) => {
+                self.map.command_version = FORMAT_11_VERSION;
+                return Ok(Effect::Changed);
             }
             AnnexChange::Record(()) => events.iter().for_each(|one| self.events.append_once(one)),
             AnnexChange::Impairments(new) => set_impairments(&mut next, &self.map, new)?,

@@ -27,6 +27,17 @@ fn start(state: &mut ClusterState, path: &str) -> String {
 }
 
 #[test]
+fn first_tree_does_not_turn_format_11_off() {
+    let mut state = enabled(3);
+    assert!(!state.map.has_format_11());
+    let enable = Command::annex(bb_cluster::AnnexChange::EnableFormat11(()));
+    assert_eq!(Command::decode_command(&enable.encode_command()).unwrap(), enable);
+    assert_eq!((enable.version, lead(&mut state, enable)), (8, String::new()));
+    assert_eq!(start(&mut state, "/a"), "");
+    assert!(state.map.has_format_11());
+}
+
+#[test]
 fn first_tree_starts_format_10_and_survives_a_restore() {
     let mut state = enabled(3);
     assert_ne!(start(&mut state, "/"), "");

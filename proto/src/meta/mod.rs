@@ -385,6 +385,10 @@ pub struct Lookup {
     /// at this offset and of its writer's later groups. Older servers ignore it.
     #[prost(uint64, optional, tag = "5")]
     pub rest_of_group: Option<u64>,
+    /// For strided reads: after the range, the reply describes only these records. It replaces
+    /// `rest_of_group`. Older servers ignore it, and their reply ends with the range.
+    #[prost(message, optional, tag = "6")]
+    pub records: Option<crate::Records>,
 }
 
 /// A capability inside a protocol buffer.

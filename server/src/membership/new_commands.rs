@@ -47,7 +47,7 @@ impl Membership {
         })
     }
 
-    /// Enables the annex and this release's stored format, if all nodes support them.
+    /// Enables the annex, if all nodes support it.
     pub(super) async fn enable_annex(self: &Rc<Self>) -> Result<(), Failure> {
         if !self.shared.map().has_annex() {
             let command = Command::annex(AnnexChange::Enable(()));
@@ -69,6 +69,16 @@ impl Membership {
         self.enable_annex().await
     }
 
+    async fn enable_newest_format(self: &Rc<Self>) -> Result<(), Failure> {
+        self.enable_annex().await?;
+        if !self.shared.map().has_format_11() {
+            let command = Command::annex(AnnexChange::EnableFormat11(()));
+            self.check_version(command.version).await?;
+            self.propose_once(&command).await?;
+        }
+        Ok(())
+    }
+
     /// Enables this release's stored format as soon as all nodes can read it, and from then on
     /// sends this node's events.
     pub(super) fn enable_format(self: &Rc<Self>) {
@@ -77,7 +87,7 @@ impl Membership {
         let this = self.clone();
         self.rt.spawn(async move {
             let mut pause = FORMAT_RETRY_MIN;
-            while let Err(failure) = this.enable_annex().await {
+            while let Err(failure) = this.enable_newest_format().await {
                 tracing::debug!(%failure, "cannot enable the new stored format yet; will retry");
                 this.rt.sleep(pause).await;
                 pause = (pause * 2).min(FORMAT_RETRY_MAX);

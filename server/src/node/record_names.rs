@@ -31,6 +31,7 @@ const fn mutation(mutation: &Mutation) -> &'static str {
     match mutation {
         Mutation::Pg(pg) => match pg {
             PgMutation::Commit(_) => "pg commit",
+            PgMutation::Commits(_) => "pg commits",
             PgMutation::Cancel { .. } => "pg cancel",
             PgMutation::Horizon { .. } => "pg horizon",
             PgMutation::Release { .. } => "pg release",

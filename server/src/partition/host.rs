@@ -60,6 +60,8 @@ pub struct HostConfig {
     pub serve_at_once: bool,
     /// How snapshots are divided, so that a large partition does not stall the reactor.
     pub snapshot_pieces: PieceLimits,
+    /// For the simulator, whose files are small: combine commits whatever their share of a group.
+    pub combines_all_commits: bool,
 }
 
 impl HostConfig {
@@ -81,6 +83,7 @@ impl Default for HostConfig {
             query_interval: Duration::from_secs(10),
             serve_at_once: true,
             snapshot_pieces: PieceLimits::default(),
+            combines_all_commits: false,
         }
     }
 }

@@ -578,6 +578,7 @@ async fn page(node: &TestNode, fid: Fid, at: PartitionId, offset: u64) -> Lookup
         len,
         readahead: 0,
         rest_of_group: None,
+        records: None,
     });
     let response: Response = node.send(Role::Client, Kind::Lookup, at, body, None).await.unwrap();
     assert!(response.body.len() < 1 << 20);

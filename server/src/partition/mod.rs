@@ -23,6 +23,7 @@
 
 pub mod apply_commit;
 pub mod background;
+mod combiner;
 mod commits_in_flight;
 pub mod file;
 pub mod handlers;

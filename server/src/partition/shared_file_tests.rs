@@ -1,13 +1,16 @@
-//! Tests of what a large shared file needs: lookups by group, and snapshots in pieces.
+//! Tests of what a large shared file needs: sparse lookups, combined commits, and snapshots in
+//! pieces.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_proto::meta::{Lookup, decode, encode};
-use bb_proto::{Fid, Fragment, Kind, LookupReply, PartitionId, PgId, SessionId};
+use bb_proto::meta::{CancelCommit, Lookup, decode, encode};
+use bb_proto::{
+    Code, Commit, Fid, Fragment, Kind, LookupReply, PartitionId, PgBody, PgId, Records, SessionId,
+};
 use bb_transport::Role;
-use futures_util::future::join;
+use futures_util::future::{join, join_all};
 
 use super::pieces::{PieceLimits, Pieces};
 use super::replay::Replica;
@@ -48,8 +51,14 @@ fn lookup_adds_the_writers_later_fragments_only_on_request() {
         let beyond_the_end = async |from: u64, rest_of_group: Option<u64>| {
             let capability = (&commit_of(fid, pg_at(at, 1, 1), 0, 1).capability).into();
             let rest_of_group = rest_of_group.map(|at| START + at);
-            let lookup =
-                Lookup { capability, offset: START + from, len: 4, readahead: 0, rest_of_group };
+            let lookup = Lookup {
+                capability,
+                offset: START + from,
+                len: 4,
+                readahead: 0,
+                rest_of_group,
+                records: None,
+            };
             let reply = node.send(Role::Client, Kind::Lookup, at, encode(&lookup), None).await;
             let reply = LookupReply::decode(&reply.unwrap().body).unwrap();
             assert_eq!(reply.end, START + from + 4);
@@ -60,6 +69,85 @@ fn lookup_adds_the_writers_later_fragments_only_on_request() {
         assert_eq!(beyond_the_end(0, Some(1)).await, Vec::from_iter((1..=64).map(|n| 4 * n + 1)));
         assert_eq!(beyond_the_end(588, Some(590)).await, [594, 598]);
         assert_eq!(beyond_the_end(0, Some(5_000)).await, [0_u64; 0], "no group is at that offset");
+    });
+}
+
+#[test]
+fn lookup_of_records_describes_only_those_and_stays_in_its_region() {
+    simulate(1, |world| async move {
+        let (node, fid, at) = shared_file(&world).await;
+        let look_up = async |stride, end| {
+            let lookup = Lookup {
+                capability: (&commit_of(fid, pg_at(at, 1, 1), 0, 1).capability).into(),
+                offset: START + 1,
+                len: 1,
+                records: Some(Records { first: START + 1, len: 1, stride, end }),
+                ..Lookup::default()
+            };
+            let reply = node.send(Role::Client, Kind::Lookup, at, encode(&lookup), None).await;
+            let reply = LookupReply::decode(&reply.unwrap().body).unwrap();
+            let offsets = reply.fragments.iter().map(|(fragment, _)| fragment.offset - START);
+            (Vec::from_iter(offsets), reply.end - START)
+        };
+        assert_eq!(look_up(250, START + 900).await, (vec![1, 251, 501], 900));
+        assert_eq!(look_up(START / 2, u64::MAX).await, (vec![1], START));
+        let of_one_rank = Vec::from_iter((1..600).step_by(4));
+        assert_eq!(look_up(4, u64::MAX).await, (of_one_rank, 4 * 1024 + 2), "1,024 more records");
+    });
+}
+
+/// One record of a full group.
+fn thin_commit(fid: Fid, at: PartitionId, session: u64, number: u32) -> Commit {
+    let pg = PgId { session: SessionId(session), ..pg_at(at, 990, 100 + number) };
+    let mut commit = commit_of(fid, pg, 1_000 + u64::from(number), 1);
+    commit.capability.session = pg.session;
+    if let PgBody::Blocks { block_log2, .. } = &mut commit.descriptor.body {
+        *block_log2 = 20;
+    }
+    commit
+}
+
+#[test]
+fn thin_commits_share_mutations_only_between_writers_and_after_the_upgrade() {
+    // The first commit goes alone, and the others overflow one batch.
+    for (writers, command_version, mutations) in [(200, 8, 3), (1, 8, 200), (200, 7, 200)] {
+        simulate(1, |world| async move {
+            world.map.borrow_mut().command_version = command_version;
+            let (node, fid, at) = shared_file(&world).await;
+            let commit = |n: u32| thin_commit(fid, at, 1 + u64::from(n % writers), n);
+            let commits: Vec<_> = (0..200).map(commit).collect();
+            let partition = node.host.partition(at).unwrap();
+            let before = partition.state().applied();
+            let replies = join_all(commits.iter().map(|commit| node.commit(at, commit))).await;
+            assert!(replies.iter().all(Result::is_ok));
+            assert_eq!(partition.state().applied() - before, mutations);
+            assert_eq!(partition.state().regions.totals().dirty, 800);
+            let expected = partition.state_bytes();
+            drop(partition);
+            world.power_cut(node);
+            assert_eq!(world.start().await.host.partition(at).unwrap().state_bytes(), expected);
+        });
+    }
+}
+
+#[test]
+fn combined_commits_keep_their_own_outcomes() {
+    simulate(1, |world| async move {
+        world.map.borrow_mut().command_version = 8;
+        let (node, fid, at) = shared_file(&world).await;
+        let [first, cancelled, repeated] = [1, 2, 3].map(|n| thin_commit(fid, at, n.into(), n));
+        node.commit(at, &first).await.unwrap();
+        let cancel = async {
+            world.rt.sleep(Duration::from_millis(1)).await;
+            let (pg, capability) = (cancelled.descriptor.pg.into(), (&cancelled.capability).into());
+            let body = encode(&CancelCommit { pg, capability });
+            node.send(Role::Client, Kind::CancelCommit, at, body, None).await.unwrap();
+        };
+        let commits = [&repeated, &cancelled, &repeated].map(|commit| node.commit(at, commit));
+        let replies = join(join_all(commits), cancel).await.0;
+        let codes = Vec::from_iter(replies.into_iter().map(|reply| Some(reply.err()?.kind())));
+        assert_eq!(codes, [None, Some(Code::CommitCancelled), None]);
+        assert_eq!(node.host.partition(at).unwrap().state().regions.totals().dirty, 602);
     });
 }
 

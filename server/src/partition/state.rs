@@ -135,6 +135,9 @@ impl PartitionState {
     fn apply_pg(&mut self, mutation: &PgMutation) -> PgOutcome {
         match mutation {
             PgMutation::Commit(record) => return self.apply_commit(record),
+            PgMutation::Commits(records) => {
+                return PgOutcome::Each(records.iter().map(|one| self.apply_commit(one)).collect());
+            }
             PgMutation::Cancel { pg } => {
                 return PgOutcome::Cancelled { committed: self.pgs.cancel(*pg) };
             }

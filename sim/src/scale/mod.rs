@@ -216,15 +216,19 @@ async fn fid_of(first: &ClientProcess) -> Result<Fid, String> {
     Ok(fid)
 }
 
+fn record_at(offset: u64) -> Vec<u8> {
+    (!offset).to_le_bytes().repeat(usize::try_from(RECORD_BYTES / 8).unwrap_or(0))
+}
+
 async fn write_records(
     process: Rc<ClientProcess>,
     rank: u64,
     spec: ScaleSpec,
 ) -> Result<(), bb_client::Error> {
     let file = process.client.open(SHARED, libc::O_RDWR, 0).await?;
-    let record = vec![0x5A; usize::try_from(RECORD_BYTES).unwrap_or(0)];
     for number in 0..spec.records_each() {
-        file.pwrite(&record, (number * spec.ranks + rank) * RECORD_BYTES).await?;
+        let offset = (number * spec.ranks + rank) * RECORD_BYTES;
+        file.pwrite(&record_at(offset), offset).await?;
     }
     file.fsync().await?;
     file.close().await
@@ -241,7 +245,7 @@ async fn read_records(
     for number in 0..spec.records_each() {
         let offset = (number * spec.ranks + neighbour) * RECORD_BYTES;
         file.pread(&mut record, offset).await?;
-        assert!(record.iter().all(|byte| *byte == 0x5A), "wrong data in the neighbour's record");
+        assert!(record == record_at(offset), "wrong data in the neighbour's record");
     }
     file.close().await
 }

@@ -136,6 +136,10 @@ fn print_read(spec: &ScaleSpec, counted: &PhaseCounts) {
     println!("shared read: each rank reads its neighbour's records");
     print_kinds(&counted.read, groups, "2 MiB");
     print_load(&counted.read, Kind::Lookup, spec.partitions);
+    let lookups =
+        counted.read.traffic.by(|class| (class.kind == Kind::Lookup).then_some(class.target));
+    let most = lookups.values().map(|tally| tally.bytes).max().unwrap_or(0);
+    println!("  bytes of lookups at the busiest partition: {most}");
 }
 
 fn print_small(spec: &ScaleSpec, counted: &PhaseCounts) {

@@ -531,6 +531,7 @@ async fn unauthorized_client(world: &Rc<World>) -> Result<(), String> {
             len: 1,
             readahead: 0,
             rest_of_group: None,
+            records: None,
         });
         let map = Outgoing::new(Kind::Lookup, ServiceClass::Client, second, lookup);
         let map = map.to(0, config);

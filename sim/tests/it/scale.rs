@@ -34,6 +34,20 @@ fn small_cluster_counts_are_within_bounds() {
     check_idle(&spec, &counted);
 }
 
+/// 20 ranks with these regions reach as many partitions as 1,280 with the default size.
+#[test]
+fn many_ranks_share_mutations_and_look_up_only_their_records() {
+    bb_sim::check::logs::install(false);
+    let spec = ScaleSpec { ranks: 20, groups_each: 1, files_each: 0, partitions: 64, ..small() };
+    let counted = run(&spec).unwrap();
+    let commits: u64 = counted.groups.spread.iter().map(|(partitions, _)| *partitions as u64).sum();
+    let mutations: u64 = counted.write.mutations.values().sum();
+    assert!(2 * mutations < commits, "{mutations} mutations for {commits} commits");
+    let lookups = counted.read.traffic.sum(|class| class.kind == Kind::Lookup);
+    assert!(lookups.requests <= spec.ranks * (counted.groups.regions as u64 + 4), "{lookups:?}");
+    assert!(lookups.bytes < 500 * lookups.requests, "{lookups:?}");
+}
+
 fn check_shared_writes(spec: &ScaleSpec, counted: &PhaseCounts) {
     let (write, groups) = (&counted.write, &counted.groups);
     let number = groups.spread.len() as u64;
@@ -60,15 +74,13 @@ fn check_shared_writes(spec: &ScaleSpec, counted: &PhaseCounts) {
     assert!(single + batches <= (number * (1 + spec.servers as u64)).min(participants - number));
     let puts = write.traffic.sum(|class| class.kind == Kind::PutBlock);
     assert!(puts.bytes >= spec.shared_bytes() / 2 * 3);
-    // Creating a region's record is a separate mutation.
     let mutations: u64 = write.mutations.values().sum();
-    assert!(mutations >= participants);
     // However many ranks reach a new region at once, only a few requests go to the file's
     // partition.
     let stats = write.traffic.sum(|class| class.kind == Kind::FileStat).requests;
     assert!(stats <= 3 * groups.regions as u64 + spec.ranks, "{stats} FileStat requests");
     // Each block is one log record, and each mutation is one on each of two servers.
-    assert!(write.log_records >= 3 * number + 2 * participants);
+    assert!(write.log_records >= 3 * number + 2 * mutations);
     assert!(write.log_writes <= write.log_records && write.log_writes > 0);
     assert!(write.log_write_bytes >= write.log_record_bytes);
     assert!(write.fragments >= records && write.metadata_bytes >= 2 * 24 * records);

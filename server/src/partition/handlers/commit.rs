@@ -13,13 +13,13 @@ use bb_proto::{
     TruncateEpoch,
 };
 use bb_transport::{CallError, Incoming, Response};
-use futures_util::future::{join, join_all};
 
 use crate::authorize::{check_capability, class_of};
 use crate::partition::apply_commit::{CommitCheck, region_of};
+use crate::partition::combiner::is_thin;
 use crate::partition::file::{has_run, quarantine};
 use crate::partition::host::PartitionHost;
-use crate::partition::mutation::Mutation;
+use crate::partition::mutation::{Mutation, Outcome};
 use crate::partition::pg::mutation::{
     CommitRecord, CommitRejection, InlineBytes, PgMutation, PgOutcome,
 };
@@ -131,16 +131,26 @@ impl PartitionHost {
         }
         #[cfg(feature = "mutants")]
         self.free_before_commit(partition, commit);
+        let is_combined = (is_thin(commit) || self.config.combines_all_commits)
+            && class == ServiceClass::Client
+            && self.env.shared.map().has_format_11()
+            && partition.has_other_writers(commit.descriptor.pg.session);
         let commit = Commit { closes: 0, ..commit.clone() };
         let record = CommitRecord { commit, absent_members, inline: inline.clone() };
-        let mutation = Mutation::Pg(PgMutation::Commit(Box::new(record)));
-        let catch_up = catch_up.into_iter().map(|m| partition.submit(class, Mutation::Region(m)));
-        let (_, outcome) =
-            join(join_all(catch_up), partition.submit_within(tenure, class, mutation)).await;
+        let outcome = if is_combined && catch_up.is_empty() {
+            partition.submit_combined(tenure, record).await
+        } else {
+            // These records share the log write of the commit, which fails unless they apply.
+            for mutation in catch_up {
+                partition.submit_ahead(tenure, class, Mutation::Region(mutation)).await?;
+            }
+            let mutation = Mutation::Pg(PgMutation::Commit(Box::new(record)));
+            partition.submit_within(tenure, class, mutation).await.and_then(Outcome::pg)
+        };
         if absent_members != 0 {
             self.rebuild.mark_outdated();
         }
-        match outcome?.pg()? {
+        match outcome? {
             PgOutcome::Rejected(CommitRejection::RegionBehind(_)) => Ok(None),
             PgOutcome::Rejected(rejection) => Err(self.to_failure(rejection)),
             _ => Ok(Some(Response::default())),

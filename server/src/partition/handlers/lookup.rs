@@ -5,7 +5,8 @@ use std::rc::Rc;
 
 use bb_proto::meta::{Lookup, decode};
 use bb_proto::{
-    Capability, Code, Failure, Fid, Fragment, LookupReply, Permission, PgId, RegionIndex, Rights,
+    Capability, Code, Failure, Fid, Fragment, LookupReply, Permission, PgId, Records, RegionIndex,
+    Rights,
 };
 use bb_transport::{Incoming, Response};
 
@@ -30,6 +31,8 @@ const MEMBER_BYTES: usize = 8;
 const REST_EXAMINED_MAX: usize = 4096;
 /// The most fragments that the search returns. The client caches each as a page of its own.
 const REST_FRAGMENTS_MAX: usize = 64;
+/// The most records of a strided reader that one reply describes.
+const RECORDS_MAX: usize = 1024;
 
 impl PartitionHost {
     pub(crate) fn serve_lookup(
@@ -48,10 +51,11 @@ impl PartitionHost {
         let state = partition.state();
         let mut page = Page::new(&state, permit);
         let region = page.describe(fid, lookup.offset, end, lookup.readahead)?;
-        if let (Some(region), Some(at)) = (region, lookup.rest_of_group)
-            && page.reply.end >= end
-        {
-            page.add_rest_of_group(region, at);
+        match (lookup.records, region.zip(lookup.rest_of_group)) {
+            _ if page.reply.end < end => {}
+            (Some(records), _) => page.add_records(fid, region, records),
+            (None, Some((region, at))) => page.add_rest_of_group(region, at),
+            (None, None) => {}
         }
         Ok(Response::body(page.reply.encode()))
     }
@@ -119,6 +123,29 @@ impl<'a, F: Fn(PgId) -> Permission> Page<'a, F> {
             self.add(&extent);
         }
         Ok(Some(region))
+    }
+
+    /// Extends the reply by the fragments of the following records in its region. The fragments of
+    /// other ranks are not even examined.
+    fn add_records(&mut self, fid: Fid, region: Option<&Region>, mut records: Records) {
+        if let Some(log2) = self.state.regions.region_log2(fid) {
+            let last = (self.reply.end - 1) | ((1 << log2) - 1);
+            records.end = records.end.min(last.saturating_add(1));
+        }
+        for _ in 0..RECORDS_MAX {
+            let Some((region, record)) = region.zip(records.at_or_after(self.reply.end)) else {
+                self.reply.end = self.reply.end.max(records.end);
+                return;
+            };
+            for extent in region.fragments().extents(record.start, record.end) {
+                if self.bytes > AHEAD_BYTES {
+                    self.reply.end = extent.offset;
+                    return;
+                }
+                self.add(&extent);
+            }
+            self.reply.end = record.end;
+        }
     }
 
     /// Adds the later fragments of the group at offset `at`, and of its writer's later groups. A

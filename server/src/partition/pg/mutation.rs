@@ -4,8 +4,7 @@ use std::ops::Deref;
 use std::rc::Rc;
 
 use bb_proto::{
-    Commit, DecodeError, Fid, PartitionId, PgBody, PgDescriptor, PgId, Reader, Tick, TruncateEpoch,
-    Writer,
+    Commit, DecodeError, Fid, PartitionId, PgDescriptor, PgId, Reader, Tick, TruncateEpoch, Writer,
 };
 
 use super::repair::RepairMutation;
@@ -59,6 +58,8 @@ pub struct FreedMembers {
 pub enum PgMutation {
     /// Inserts a group's record (at its home) or stub (at a participant), and maps its fragments.
     Commit(Box<CommitRecord>),
+    /// Several commits, which are checked and applied one after the other. Format version 11.
+    Commits(Vec<CommitRecord>),
     /// Cancels a commit that has not been applied. See invariant 3 (idempotent commits).
     Cancel {
         /// The group.
@@ -119,8 +120,10 @@ pub enum CommitRejection {
 }
 
 /// The outcome of a parity group mutation.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PgOutcome {
+    /// The outcome of each of several commits.
+    Each(Vec<Self>),
     /// The commit is applied.
     Committed {
         /// True if it had been applied before.
@@ -148,19 +151,39 @@ impl Encoded for FreedMembers {
     }
 }
 
+impl CommitRecord {
+    /// An estimate of the encoded size.
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        let commit = &self.commit;
+        let lists = commit.descriptor.members().len() * 8 + commit.participants.len() * 4;
+        160 + lists + commit.fragments.len() * 16 + self.inline.len()
+    }
+}
+
+impl Encoded for CommitRecord {
+    fn encode(&self, out: &mut Writer) {
+        put_u32(out, self.absent_members);
+        // Reuse the wire layout. It is fixed, validated on decoding, and covered by the record's
+        // version.
+        put_bytes(out, &self.commit.encode());
+        put_bytes(out, &self.inline);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(Self {
+            absent_members: take_u32(reader)?,
+            commit: Commit::decode(take_bytes(reader)?)?,
+            inline: take_bytes(reader)?.into(),
+        })
+    }
+}
+
 impl PgMutation {
     /// An estimate of the encoded size, for preallocation.
     pub(crate) fn encoded_bytes(&self) -> usize {
         match self {
-            Self::Commit(record) => {
-                let commit = &record.commit;
-                let members = match &commit.descriptor.body {
-                    PgBody::Blocks { members, .. } => members.len(),
-                    PgBody::Inline { .. } => 0,
-                };
-                let lists = members * 8 + commit.participants.len() * 4;
-                160 + lists + commit.fragments.len() * 16 + record.inline.len()
-            }
+            Self::Commit(record) => record.encoded_bytes(),
+            Self::Commits(records) => records.iter().map(CommitRecord::encoded_bytes).sum(),
             _ => 64,
         }
     }
@@ -171,11 +194,11 @@ impl Encoded for PgMutation {
         match self {
             Self::Commit(record) => {
                 put_u8(out, 1);
-                put_u32(out, record.absent_members);
-                // Reuse the wire layout. It is fixed, validated on decoding, and covered by the
-                // record's version.
-                put_bytes(out, &record.commit.encode());
-                put_bytes(out, &record.inline);
+                record.encode(out);
+            }
+            Self::Commits(records) => {
+                put_u8(out, 9);
+                put_list(out, records);
             }
             Self::Cancel { pg } => {
                 put_u8(out, 2);
@@ -213,11 +236,7 @@ impl Encoded for PgMutation {
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok(match take_u8(reader)? {
-            1 => Self::Commit(Box::new(CommitRecord {
-                absent_members: take_u32(reader)?,
-                commit: Commit::decode(take_bytes(reader)?)?,
-                inline: take_bytes(reader)?.into(),
-            })),
+            1 => Self::Commit(Box::new(CommitRecord::decode(reader)?)),
             2 => Self::Cancel { pg: PgId::decode(reader)? },
             3 => Self::Horizon { slot: Tick(take_u64(reader)?) },
             4 => Self::Release {
@@ -232,6 +251,7 @@ impl Encoded for PgMutation {
                 participant: PartitionId(take_u32(reader)?),
                 descriptor: PgDescriptor::decode(reader)?,
             },
+            9 => Self::Commits(take_list(reader)?),
             _ => return Err(DecodeError::Field("pg mutation")),
         })
     }

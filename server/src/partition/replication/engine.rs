@@ -25,6 +25,7 @@ use crate::partition::file::{FileChange, FileMutation, FileRecord, FileTable};
 use super::journal::{Journal, JournalFuture};
 use super::role::{Phase, ReplicaRole};
 use super::tail::{Tail, TailRecord};
+use crate::partition::combiner::Combiner;
 use crate::partition::mutation::{Mutation, Outcome};
 use crate::partition::pieces::{PieceLimits, Pieces};
 use crate::partition::record::{RecordNumbers, number_record};
@@ -63,6 +64,7 @@ pub struct Partition {
     /// Number of snapshots that are being taken. No record is applied meanwhile.
     pub(super) freezes: Cell<usize>,
     pub(super) is_discarded: Cell<bool>,
+    pub(crate) combiner: Combiner,
 }
 
 /// Marks an unlogged operation on the backing file system as in flight until it is dropped.
@@ -249,6 +251,7 @@ impl Partition {
             unlogged_ops: Cell::new(0),
             freezes: Cell::new(0),
             is_discarded: Cell::new(false),
+            combiner: Combiner::default(),
         })
     }
 

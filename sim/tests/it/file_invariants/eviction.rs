@@ -81,6 +81,7 @@ fn invariant_7_delayed_region_truncate_does_not_hide_data_after_an_eviction() {
             len: 10,
             readahead: 0,
             rest_of_group: None,
+            records: None,
         };
         let reply = world.call(Kind::Lookup, to, encode(&lookup)).await.expect("looks up");
         assert_eq!(LookupReply::decode(&reply).expect("decodes").zeros_from, u64::MAX);

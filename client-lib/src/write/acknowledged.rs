@@ -1,0 +1,33 @@
+//! Writes that the caller has already reported as successful.
+
+use crate::error::Error;
+use crate::file::File;
+use crate::usage::Meter;
+
+impl File {
+    /// A write that ends at or below this offset can fail only as a buffered write does later, so
+    /// a caller may report its success in advance. The result is 0 if the file has an error, or
+    /// has yet to obtain the right to write.
+    pub fn acknowledgeable_end(&self) -> u64 {
+        let may_write = self.check_access(bb_proto::Rights::WRITE).is_ok()
+            && !self.opened.is_deferred()
+            && self.inode.check().is_ok();
+        if may_write { self.inode.size_max.get() } else { 0 }
+    }
+
+    /// Like [`Self::pwrite`], but fsync and close report a failure. A `meter` replaces the meter of
+    /// the open.
+    pub async fn pwrite_acknowledged(&self, meter: Option<&Meter>, data: &[u8], offset: u64) {
+        // Each write of a queue would otherwise wait for the whole command timeout.
+        if matches!(self.inode.check(), Err(Error::TooFewDevices)) {
+            return;
+        }
+        match self.pwrite_for(meter.unwrap_or(&self.client.meter), data, offset).await {
+            Ok(len) if len == data.len() => {}
+            Ok(_) => self
+                .inode
+                .fail(Error::errno_of(libc::EFBIG, "a write exceeded the maximum file size")),
+            Err(error) => self.inode.fail(error),
+        }
+    }
+}
