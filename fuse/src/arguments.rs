@@ -16,6 +16,8 @@ Mount options (-o):
       serve all users; this is the default for root
   clients=N, threads=N, inodes=N
       the number of connections to the cluster, of FUSE threads, and of cached files
+  direct_read_mib=N
+      read files of at least N MiB without the page cache, which suits large reads
   SETTING=VALUE
       any client setting, such as entry_timeout=1 or config_file=PATH
 

@@ -148,6 +148,10 @@ impl Bbfs {
         self.0.workers.send(worker_of(handle), async move |worker| {
             let operation = async {
                 let open = worker.file(handle)?;
+                // A close waits in a task of its own, which a signal does not end.
+                if !matches!(how, Interruptible::AsClose) {
+                    worker.turns.wait(open.node).await;
+                }
                 operation(FileCall { mount: mount.clone(), worker: worker.clone(), open }).await
             };
             reply.send(worker.serve(ids, how, &mount.callers, operation).await);
@@ -406,18 +410,18 @@ impl Filesystem for Bbfs {
             if owner.is_some() {
                 call.before_direct_transfer(offset, size as usize).await;
             }
-            let (buffer, len) = call.read(offset, size as usize, payer).await?;
+            let mut data = call.read(offset, size as usize, payer).await?;
             if offset == 0 {
-                call.report_self_copy(pid, &buffer[..len])?;
+                call.report_self_copy(pid, &data.slices())?;
             }
-            Ok((buffer, len))
+            Ok(data)
         });
     }
 
     fn write(
         &self,
         request: &Request,
-        _: INodeNo,
+        id: INodeNo,
         handle: FileHandle,
         offset: u64,
         data: &[u8],
@@ -430,6 +434,21 @@ impl Filesystem for Bbfs {
         buffer[..len].copy_from_slice(data);
         let flags = (!write_flags.contains(WriteFlags::FUSE_WRITE_CACHE)).then_some(flags.0);
         let payer = flags.and_then(|_| self.0.callers.payer_of(request));
+        if flags.is_some_and(|flags| flags & (libc::O_APPEND | libc::O_DSYNC) == 0) {
+            // The lock keeps a new open from caching pages before the write is in the queue.
+            let (mut nodes, range) = (lock(&self.0.nodes), offset..offset + len as u64);
+            if nodes.get(id.0).is_some_and(|node| node.cached_opens == 0)
+                && lock(&self.0.early_writes).begin(id.0, handle.0, &range)
+            {
+                let mount = self.0.clone();
+                let sent = self.0.workers.try_send(worker_of(handle), async move |worker| {
+                    let open = worker.file(handle).expect("a release follows the writes");
+                    FileCall { mount, worker, open }.write_early(buffer, len, offset, payer).await;
+                });
+                drop(nodes);
+                return reply.send(sent.and_then(|()| u32::try_from(len).map_err(|_| Errno::EIO)));
+            }
+        }
         // A program repeats a write after `EINTR`, and an interrupted append may have succeeded.
         let appends = flags.is_some_and(|flags| flags & libc::O_APPEND != 0);
         let how = if appends { Interruptible::OnlyFatally } else { Interruptible::Normally };

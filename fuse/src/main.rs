@@ -5,6 +5,7 @@ mod attributes;
 mod cached;
 mod caller;
 mod daemon;
+mod early_writes;
 mod filesystem;
 mod fuse_conf;
 mod id_map;

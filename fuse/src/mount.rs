@@ -13,6 +13,7 @@ use fuser::FileAttr;
 use crate::attributes::to_kernel;
 use crate::cached::StaleLookups;
 use crate::caller::{Callers, Reader};
+use crate::early_writes::EarlyWrites;
 use crate::invalidate::Invalidator;
 use crate::nodes::Nodes;
 use crate::operations::{Buffers, Retries};
@@ -35,6 +36,8 @@ pub struct Mount {
     pub tree_cache: TreeCache,
     pub stale_lookups: Mutex<StaleLookups>,
     pub retries: Mutex<Retries>,
+    /// It may be locked while `nodes` is.
+    pub early_writes: Mutex<EarlyWrites>,
     pub callers: Callers,
     pub invalidator: Invalidator,
     pub buffers: Buffers,
@@ -46,6 +49,8 @@ pub struct Mount {
     pub servers: Vec<String>,
     /// How long the kernel may cache names and attributes.
     pub entry_timeout: Duration,
+    /// Files of at least this size are read without the page cache.
+    pub direct_read_bytes: u64,
     /// True if the kernel allows shared mappings of files that bypass the page cache (Linux 6.6).
     pub can_map_direct_files: AtomicBool,
 }
@@ -62,6 +67,7 @@ impl Mount {
             tree_cache,
             stale_lookups: Mutex::default(),
             retries: Mutex::default(),
+            early_writes: Mutex::default(),
             callers: Callers::new(settings.track_job),
             invalidator: Invalidator::new(options.inodes),
             buffers: Buffers::default(),
@@ -69,6 +75,7 @@ impl Mount {
             device: OnceLock::new(),
             servers: settings.servers.clone(),
             entry_timeout: settings.entry_timeout,
+            direct_read_bytes: options.direct_read_bytes,
             can_map_direct_files: AtomicBool::new(false),
         }))
     }
@@ -89,6 +96,8 @@ impl Mount {
         attributes: &Attributes,
         xattr_names: Option<&[u8]>,
     ) -> (FileAttr, Duration) {
+        let size = lock(&self.early_writes).size(id, attributes.size);
+        let attributes = &Attributes { size, ..*attributes };
         let mut ttl = self.entry_timeout.max(SAME_CALL_TTL);
         if let Some(node) = nodes.get(id) {
             node.attributes = *attributes;

@@ -56,6 +56,8 @@ pub struct Options {
     pub threads: usize,
     /// Number of inodes above which the mount evicts files from the kernel's cache.
     pub inodes: usize,
+    /// Files of at least this size are read without the page cache.
+    pub direct_read_bytes: u64,
     /// Messages about the parts of `ime-fuse.conf` that have no effect.
     pub warnings: Vec<String>,
 }
@@ -75,6 +77,7 @@ impl Options {
             clients: (cores / 4).clamp(2, 8),
             threads: (cores / 2).clamp(2, 16),
             inodes: 65_536,
+            direct_read_bytes: u64::MAX,
             warnings: Vec::new(),
         }
     }
@@ -109,6 +112,9 @@ impl Options {
             Some(("clients", value)) => self.clients = number(value, CLIENTS_MAX)?,
             Some(("threads", value)) => self.threads = number(value, 256)?,
             Some(("inodes", value)) => self.inodes = number(value, 1_000_000_000)?,
+            Some(("direct_read_mib", value)) => {
+                self.direct_read_bytes = (number(value, 1_000_000_000)? as u64) << 20
+            }
             Some((name, _)) if sloppy && Overrides::new().set(name, None).is_err() => {}
             Some((name, value)) => self.settings.set(name, Some(value))?,
             None if sloppy => {}

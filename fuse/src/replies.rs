@@ -14,7 +14,7 @@ use fuser::{
 };
 
 use crate::mount::Mount;
-use crate::operations::{Found, Listed};
+use crate::operations::{Found, Listed, ReadData};
 
 /// The reply to a request whose operation returns a `T`.
 pub trait Reply<T>: Send + 'static {
@@ -76,12 +76,12 @@ impl Reply<()> for () {
 }
 
 /// For a read, whose buffer is reused.
-impl Reply<(Vec<u8>, usize)> for (ReplyData, Arc<Mount>) {
-    fn send(self, result: Result<(Vec<u8>, usize), Errno>) {
+impl Reply<ReadData> for (ReplyData, Arc<Mount>) {
+    fn send(self, result: Result<ReadData, Errno>) {
         match result {
-            Ok((buffer, len)) => {
-                self.0.data(&buffer[..len]);
-                self.1.buffers.give_back(buffer);
+            Ok(mut data) => {
+                self.0.data_vectored(&data.slices());
+                self.1.buffers.give_back(data.buffer);
             }
             Err(error) => self.0.error(error),
         }

@@ -19,6 +19,7 @@ use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 
 use crate::caller::{Caller, Callers};
+use crate::early_writes::Turns;
 use crate::interrupt::{Interruptible, interrupted};
 use crate::mount::lock;
 use crate::operations::{OpenDirectory, OpenFile, ParkedFiles};
@@ -37,6 +38,7 @@ pub struct Worker {
     pub files: RefCell<BTreeMap<u64, Rc<OpenFile>>>,
     pub directories: RefCell<BTreeMap<u64, Rc<OpenDirectory>>>,
     pub parked: ParkedFiles,
+    pub turns: Turns,
     /// The requests in progress, by their id. A message interrupts one.
     requests: RefCell<BTreeMap<u64, oneshot::Sender<()>>>,
     handles: Cell<u64>,
@@ -148,9 +150,17 @@ impl Workers {
         index: usize,
         job: impl FnOnce(Rc<Worker>) -> F + Send + 'static,
     ) {
-        if let Some(queue) = self.queues.get(index) {
-            let _ = queue.unbounded_send(Box::new(|worker| Box::pin(job(worker))));
-        }
+        let _ = self.try_send(index, job);
+    }
+
+    /// Like [`Self::send`], but fails if the job was dropped.
+    pub fn try_send<F: Future<Output = ()> + 'static>(
+        &self,
+        index: usize,
+        job: impl FnOnce(Rc<Worker>) -> F + Send + 'static,
+    ) -> Result<(), Errno> {
+        let job: Job = Box::new(|worker| bb_runtime::boxed(|| job(worker)));
+        self.queues.get(index).and_then(|queue| queue.unbounded_send(job).ok()).ok_or(Errno::EIO)
     }
 
     /// Runs a job on a worker and returns its result.
@@ -242,15 +252,19 @@ fn run(
             files: RefCell::default(),
             directories: RefCell::default(),
             parked: ParkedFiles::default(),
+            turns: Turns::default(),
             requests: RefCell::default(),
             handles: Cell::new(0),
         });
         while let Some(job) = jobs.next().await {
             worker.rt.spawn_boxed(job(worker.clone()));
         }
+        // Tasks start in order, so all early writes have found their files after this one.
+        let _ = worker.rt.spawn(async {}).await;
         // The kernel sends no more requests, so close the files that it has left open.
         let mut result = Ok(());
         for open in worker.files.take().into_values() {
+            worker.turns.wait(open.node).await;
             result = result.and(open.file.write_back().await);
         }
         result

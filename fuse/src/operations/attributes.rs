@@ -72,6 +72,7 @@ impl Call {
         };
         attributes.uid = host_id(attributes.uid, &self.mount.callers.users)?;
         attributes.gid = host_id(attributes.gid, &self.mount.callers.groups)?;
+        self.worker.turns.wait(id).await;
         lock(&self.mount.nodes).note_change(id);
         if let Some(size) = size {
             // An open with `O_TRUNC` passes no handle.

@@ -1,11 +1,12 @@
 //! Reads and writes open files.
 
+use std::io::IoSlice;
 use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bb_client::Meter;
+use bb_client::{Loans, Meter};
 use fuser::{Errno, FileAttr};
 
 use super::{FileCall, errno};
@@ -13,26 +14,49 @@ use crate::attributes::to_kernel;
 use crate::caller::Payer;
 use crate::mount::lock;
 
-/// Number of buffers that are kept for reuse.
-const SPARE_BUFFERS_MAX: usize = 16;
+/// The bytes of the buffers that are kept for reuse.
+const SPARE_BYTES_MAX: usize = 16 << 20;
 
 /// Buffers for the data of requests. A new one of 1 MiB would cost 256 page faults.
 #[derive(Default)]
-pub struct Buffers(Mutex<Vec<Vec<u8>>>);
+pub struct Buffers(Mutex<Spare>);
+
+#[derive(Default)]
+struct Spare {
+    buffers: Vec<Vec<u8>>,
+    bytes: usize,
+}
 
 impl Buffers {
     /// A buffer of at least `len` bytes, with arbitrary contents.
     pub fn take(&self, len: usize) -> Vec<u8> {
-        let mut buffer = lock(&self.0).pop().unwrap_or_default();
+        let mut spare = lock(&self.0);
+        let mut buffer = spare.buffers.pop().unwrap_or_default();
+        spare.bytes -= buffer.capacity();
+        drop(spare);
         buffer.resize(buffer.len().max(len), 0);
         buffer
     }
 
     pub fn give_back(&self, buffer: Vec<u8>) {
         let mut spare = lock(&self.0);
-        if spare.len() < SPARE_BUFFERS_MAX {
-            spare.push(buffer);
+        if spare.bytes < SPARE_BYTES_MAX {
+            spare.bytes += buffer.capacity();
+            spare.buffers.push(buffer);
         }
+    }
+}
+
+/// The result of a read. Most of its bytes go from the client's buffers straight to the kernel.
+pub struct ReadData {
+    pub buffer: Vec<u8>,
+    len: usize,
+    loans: Loans,
+}
+
+impl ReadData {
+    pub fn slices(&mut self) -> Vec<IoSlice<'_>> {
+        self.loans.gather(&self.buffer[..self.len])
     }
 }
 
@@ -69,7 +93,7 @@ impl FileCall {
         let size = self.open.file.size().await.map_err(errno)?;
         let mut nodes = lock(&self.mount.nodes);
         let node = nodes.get(self.open.node).ok_or(Errno::ESTALE)?;
-        node.attributes.size = size;
+        node.attributes.size = lock(&self.mount.early_writes).size(self.open.node, size);
         Ok((to_kernel(self.open.node, &node.attributes, &self.mount.callers), Duration::ZERO))
     }
 
@@ -77,13 +101,13 @@ impl FileCall {
         payer.map(|payer| self.worker.client.meter(payer.uid, payer.job.as_deref()))
     }
 
-    /// Returns a buffer and the number of bytes in it. Without a payer, the opener is charged.
+    /// Without a payer, the opener is charged.
     pub async fn read(
         &self,
         offset: u64,
         len: usize,
         payer: Option<Payer>,
-    ) -> Result<(Vec<u8>, usize), Errno> {
+    ) -> Result<ReadData, Errno> {
         // The kernel may have seen a larger size in a stat.
         let known = self.open.file.size_hint();
         let seen =
@@ -92,11 +116,10 @@ impl FileCall {
             self.open.file.size().await.map_err(errno)?;
         }
         let mut buffer = self.mount.buffers.take(len);
-        let read = match self.meter(payer) {
-            Some(meter) => self.open.file.pread_for(&meter, &mut buffer[..len], offset).await,
-            None => self.open.file.pread(&mut buffer[..len], offset).await,
-        };
-        Ok((buffer, read.map_err(errno)?))
+        let meter = self.meter(payer);
+        let read = self.open.file.pread_borrowing(meter.as_ref(), &mut buffer[..len], offset).await;
+        let (len, loans) = read.map_err(errno)?;
+        Ok(ReadData { buffer, len, loans })
     }
 
     /// Writes the first `len` bytes of `buffer`. `flags` are the open's current flags, or `None`
@@ -117,7 +140,7 @@ impl FileCall {
             Some(meter) => file.pwrite_for(&meter, &buffer[..len], offset).await,
             None => file.pwrite(&buffer[..len], offset).await,
         };
-        self.mount.buffers.give_back(buffer);
+        self.end_write(buffer);
         let written = written.map_err(errno)? as u64;
         if has(libc::O_APPEND) && self.open.is_cached {
             self.open.appends.record(offset, written, file.size_hint());
@@ -135,6 +158,24 @@ impl FileCall {
             drop(self.mount.invalidator.pages(self.open.node, range));
         }
         u32::try_from(written).map_err(|_| Errno::EIO)
+    }
+
+    /// Like [`Self::write`], for a write that has been answered.
+    pub async fn write_early(self, buffer: Vec<u8>, len: usize, offset: u64, payer: Option<Payer>) {
+        let (file, node) = (&self.open.file, self.open.node);
+        let write = async {
+            file.set_append(false);
+            file.pwrite_acknowledged(self.meter(payer).as_ref(), &buffer[..len], offset).await;
+        };
+        self.worker.turns.run(node, write).await;
+        lock(&self.mount.early_writes).finish(node, &(offset..offset + len as u64));
+        self.end_write(buffer);
+    }
+
+    fn end_write(&self, buffer: Vec<u8>) {
+        self.mount.buffers.give_back(buffer);
+        let limit = self.open.file.acknowledgeable_end();
+        lock(&self.mount.early_writes).set_limit(self.open.handle, limit);
     }
 
     /// Also makes the data that other hosts have synced visible, as MPI-IO requires.

@@ -52,9 +52,14 @@ impl Call {
             worker.filter(|worker| has_changed && *worker != self.worker.index)
         };
         let Some(other) = other.filter(|_| is_regular(&entry.attributes)) else { return Ok(entry) };
-        let caller = self.caller.clone();
+        let (caller, mount) = (self.caller.clone(), self.mount.clone());
         let fetch = self.mount.workers.call(other, async move |worker| {
-            worker.client_for(&caller).lookup(Place::Handle(&entry.handle)).await.map_err(errno)
+            let client = worker.client_for(&caller);
+            let mut entry = client.lookup(Place::Handle(&entry.handle)).await.map_err(errno)?;
+            // The queue may be empty by the time that the first worker has this reply.
+            let id = lock(&mount.nodes).id_of(entry.attributes.inode);
+            entry.attributes.size = lock(&mount.early_writes).size(id, entry.attributes.size);
+            Ok(entry)
         });
         fetch.await
     }
@@ -88,6 +93,7 @@ impl Call {
                 opens.retain(|open| {
                     open.is_writable() && lock(&mount.nodes).is_below(open.node, id)
                 });
+                join_all(opens.iter().map(|open| worker.turns.wait(open.node))).await;
                 let all = join_all(opens.iter().map(|open| open.file.write_back())).await;
                 all.into_iter().try_for_each(|result| result.map_err(errno))
             });

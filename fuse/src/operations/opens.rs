@@ -29,6 +29,7 @@ const FMODE_EXEC: i32 = 0x20;
 pub struct OpenFile {
     pub file: Rc<File>,
     pub node: u64,
+    pub handle: u64,
     /// True if reads and writes go through the page cache.
     pub is_cached: bool,
     pub appends: SplitAppends,
@@ -228,13 +229,17 @@ impl Call {
     /// Records an open, and decides how the kernel caches it. See decision 34.
     fn register(&self, id: u64, file: Rc<File>, kernel_flags: i32) -> (FileHandle, FopenFlags) {
         let is_cached = match file.flags() & libc::O_ACCMODE {
-            libc::O_RDONLY => true,
+            libc::O_RDONLY => {
+                file.size_hint() < self.mount.direct_read_bytes || kernel_flags & FMODE_EXEC != 0
+            }
             libc::O_WRONLY => false,
             // The kernel splits a cached append at a page boundary.
             _ if kernel_flags & libc::O_APPEND != 0 => false,
             _ => !self.mount.can_map_direct_files.load(Ordering::Relaxed),
         };
+        let handle = self.worker.new_handle();
         let open = OpenFile {
+            handle,
             file,
             node: id,
             is_cached,
@@ -261,7 +266,6 @@ impl Call {
         if !are_attributes_current {
             self.mount.invalidator.attributes(id);
         }
-        let handle = self.worker.new_handle();
         self.worker.files.borrow_mut().insert(handle, Rc::new(open));
         (FileHandle(handle), flags)
     }
@@ -270,9 +274,10 @@ impl Call {
 impl FileCall {
     /// Serves each close(2): sends the buffered writes, and releases the process's locks.
     pub async fn flush(self, owner: u64) -> Result<(), Errno> {
-        let open = self.open.clone();
+        let (open, worker) = (self.open.clone(), self.worker.clone());
         self.worker
             .to_completion(async move {
+                worker.turns.wait(open.node).await;
                 let written = open.file.write_back().await;
                 open.lock_owners.borrow_mut().remove(&owner);
                 let unlocked = open.file.unlock(LockOwner::Fcntl(owner), 0..u64::MAX).await;
@@ -298,6 +303,7 @@ impl FileCall {
         // Pages of a mapping may have been written since the last close.
         result = result.and(file.write_back().await);
         worker.files.borrow_mut().remove(&handle.0);
+        lock(&mount.early_writes).set_limit(handle.0, 0);
         drop(open);
         let fid = file.fid();
         // An interrupted request may still use the file. Dropping it then closes it.

@@ -4,6 +4,7 @@
 //! The kernel gives the mount a device number of its own, so `cp` takes the two names for two files.
 //! It opens the source, and then destroys it by truncating the destination.
 
+use std::io::IoSlice;
 use std::path::PathBuf;
 
 use bb_client::Client;
@@ -45,8 +46,10 @@ impl Call {
 impl FileCall {
     /// Fails with `EIO` if the file's `first_bytes` are zeros and the reader has emptied the backing
     /// file to write it. The copy would otherwise report success.
-    pub fn report_self_copy(&self, pid: u32, first_bytes: &[u8]) -> Result<(), Errno> {
-        if first_bytes.is_empty() || first_bytes.iter().any(|byte| *byte != 0) {
+    pub fn report_self_copy(&self, pid: u32, first_bytes: &[IoSlice<'_>]) -> Result<(), Errno> {
+        if first_bytes.is_empty()
+            || first_bytes.iter().any(|part| part.iter().any(|byte| *byte != 0))
+        {
             return Ok(());
         }
         let opens = backing_opens(&self.mount, &self.worker.client, pid, self.open.node);

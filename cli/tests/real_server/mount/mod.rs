@@ -1,6 +1,7 @@
 //! The POSIX mount, `bbfs`. See docs/users/mount.md.
 
 mod cached_trees;
+mod data_path;
 mod failures;
 mod kernel_modes;
 mod listings;

@@ -1,0 +1,85 @@
+//! Writes that the mount answers early, and reads without the page cache.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+
+use super::one_server;
+use crate::support::bytes;
+use crate::support::mount::{TestMount, can_mount, output_of};
+
+const RECORD: usize = 47_008;
+
+#[test]
+fn real_mount_orders_later_calls_after_writes_that_wait_for_memory() {
+    if !can_mount() {
+        return;
+    }
+    let mut cluster = one_server();
+    let mount = TestMount::new(&cluster, &["-o", "wr_buffers=4"]);
+    let other = TestMount::new(&cluster, &[]);
+    let data = bytes(1, 150 * RECORD);
+    for call in ["stat", "read", "overwrite", "truncate", "rename", "close"] {
+        let (mut name, mut expected) = (call, data.clone());
+        let file = File::create_new(mount.join(name)).expect("creates");
+        file.write_all_at(b"first", 0).expect("writes");
+        // The client has memory for 4 MiB of these 6.7 MiB. The rest waits in the mount.
+        cluster.pause(0);
+        for (record, at) in data.chunks(RECORD).zip((0..).step_by(RECORD)) {
+            file.write_all_at(record, at).expect("does not wait for the server");
+        }
+        cluster.resume(0);
+        let last = data.len() - RECORD;
+        match call {
+            "stat" => assert_eq!(file.metadata().expect("stat").len(), data.len() as u64),
+            "read" => {
+                let mut record = vec![0; RECORD];
+                file.read_exact_at(&mut record, last as u64).expect("reads");
+                assert!(record == data[last..]);
+            }
+            "overwrite" => {
+                expected[last..].fill(7);
+                file.write_all_at(&expected[last..], last as u64).expect("writes");
+            }
+            "truncate" => {
+                expected.truncate(100);
+                file.set_len(100).expect("truncates");
+            }
+            "rename" => {
+                name = "renamed";
+                fs::rename(mount.join(call), mount.join(name)).expect("renames");
+                assert_eq!(other.join(name).metadata().expect("stat").len(), data.len() as u64);
+            }
+            _ => {}
+        }
+        drop(file);
+        assert!(fs::read(other.join(name)).expect("reads") == expected, "{call}");
+    }
+}
+
+#[test]
+fn real_mount_reads_large_files_without_the_page_cache_on_request() {
+    if !can_mount() {
+        return;
+    }
+    let cluster = one_server();
+    let mount = TestMount::new(&cluster, &["-o", "direct_read_mib=2"]);
+    for (name, len, is_cached) in [("small", (2 << 20) - 1, true), ("large", 2 << 20, false)] {
+        let data = bytes(2, len);
+        fs::write(mount.join(name), &data).expect("writes");
+        let (file, mut read) = (File::open(mount.join(name)).expect("opens"), vec![0; len]);
+        file.read_exact_at(&mut read, 0).expect("reads");
+        assert!(read == data, "{name}");
+        let program = format!(
+            "import ctypes, mmap, os
+fd = os.open('{name}', os.O_RDONLY)
+pages = mmap.mmap(fd, 4096, mmap.MAP_PRIVATE)
+os.read(fd, 4096)
+start, is_cached = ctypes.c_char.from_buffer(pages), ctypes.c_ubyte()
+assert ctypes.CDLL(None).mincore(ctypes.byref(start), 4096, ctypes.byref(is_cached)) == 0
+print(is_cached.value & 1)"
+        );
+        let mut python = std::process::Command::new("/usr/bin/python3");
+        let found = output_of(python.args(["-Ic", &program]).current_dir(mount.path()));
+        assert_eq!(found.trim() == "1", is_cached, "{name}");
+    }
+}
