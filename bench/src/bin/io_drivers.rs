@@ -29,7 +29,7 @@ const CALLS: u32 = 512;
 const DEEP_PATH: &str = "/a/b/c/d/e/f";
 const DRIVERS: [&str; 2] = ["io_uring", "epoll"];
 /// The lowest acceptable ratio of epoll's rate to `io_uring`'s, in the client.
-const TARGET: f64 = 0.9;
+const TARGET: f64 = 0.95;
 const MIB: usize = 1 << 20;
 const PAGE_BYTES: usize = 4_096;
 /// The number of random reads, which makes 16 MiB.

@@ -175,7 +175,16 @@ impl Cluster {
     /// # Errors
     /// This machine or user cannot mount.
     pub fn mount(&mut self) -> Result<(), String> {
+        self.mount_with(&[])
+    }
+
+    /// Like [`Self::mount`], with further arguments for `bbfs`.
+    ///
+    /// # Errors
+    /// As for [`Self::mount`].
+    pub fn mount_with(&mut self, arguments: &[&str]) -> Result<(), String> {
         let (mut bbfs, path) = (self.local.client_command("bbfs"), self.mount_point());
+        bbfs.args(arguments);
         remove_user_settings(&mut bbfs).env("IM_CLIENT_CFG_FILE", &self.configuration);
         self.mount = Some(Mount::start_with(&mut bbfs, &self.local, &path)?);
         Ok(())
@@ -199,6 +208,16 @@ impl Cluster {
         let mut bbctl = self.local.client_command("bbctl");
         remove_user_settings(&mut bbctl).args(arguments);
         output(bbctl)
+    }
+
+    /// Turns rebalancing off, so that its work is not charged to a later workload.
+    ///
+    /// # Errors
+    /// The command fails.
+    pub fn stop_rebalancing(&self) -> Result<(), String> {
+        let mut bbadm = self.local.client_command("bbadm");
+        remove_user_settings(&mut bbadm).args(["cluster", "rebalance", "stop"]);
+        output(bbadm).map(drop)
     }
 
     /// The output of `bbadm cluster status --json`.

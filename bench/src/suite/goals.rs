@@ -2,10 +2,11 @@
 
 use serde_json::{Value, json};
 
+use super::peers::MOOSE;
 use super::sample::Sample;
 use super::shares::Machine;
 use super::statistic::{Samples, Spread, spread};
-use super::systems::{DIRECT, EXT4, GLUSTER, MOUNT, PRELOAD, REFERENCE, SLOW, THREE};
+use super::systems::{DIRECT, DIRECT_MOUNT, EXT4, GLUSTER, MOUNT, PRELOAD, REFERENCE, SLOW, THREE};
 use super::workloads;
 use crate::process::Counters;
 
@@ -91,7 +92,7 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
         all.ratio((a, ours), rate, by)
     };
     let rates = |a: &str, benchmark, system| rates_of(OURS, a, benchmark, system);
-    let writes = |benchmark, system, baseline| rates_of(system, benchmark, benchmark, baseline);
+    let against = |benchmark, system, baseline| rates_of(system, benchmark, benchmark, baseline);
     let cpu_to_reference = |benchmark: &str| {
         let by = |round| all.find(round, "seq-write", REFERENCE).and_then(cpu);
         all.ratio((benchmark, OURS), cpu, by)
@@ -122,7 +123,7 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
         goal(
             "1a",
             "shared writes / sequential writes",
-            least(0.9),
+            least(0.95),
             rates("shared-write", "seq-write", OURS),
         ),
         goal(
@@ -301,32 +302,69 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
             "9a",
             "sequential writes: preload / C API",
             least(0.9),
-            writes("seq-write", PRELOAD, OURS),
+            against("seq-write", PRELOAD, OURS),
         ),
         goal(
             "9b",
             "shared writes: preload / C API",
             least(0.9),
-            writes("shared-write", PRELOAD, OURS),
+            against("shared-write", PRELOAD, OURS),
         ),
         goal(
             "9c",
             "sequential writes: mount / C API",
             least(0.7),
-            writes("seq-write", MOUNT, OURS),
+            against("seq-write", MOUNT, OURS),
         ),
         goal(
             "9cg",
             "sequential writes: mount / GlusterFS",
             Bound::None,
-            writes("seq-write", MOUNT, GLUSTER),
+            against("seq-write", MOUNT, GLUSTER),
         ),
-        goal("9d", "shared writes: mount / C API", least(0.5), writes("shared-write", MOUNT, OURS)),
+        goal(
+            "9d",
+            "shared writes: mount / C API",
+            least(0.5),
+            against("shared-write", MOUNT, OURS),
+        ),
         goal(
             "9dg",
             "shared writes: mount / GlusterFS",
             Bound::None,
-            writes("shared-write", MOUNT, GLUSTER),
+            against("shared-write", MOUNT, GLUSTER),
+        ),
+        goal("9e", "sequential reads: mount / C API", least(0.8), against("seq-read", MOUNT, OURS)),
+        goal("9f", "shared reads: mount / C API", least(0.8), against("shared-read", MOUNT, OURS)),
+        goal(
+            "9g",
+            "sequential reads: mount / MooseFS",
+            least(2.5),
+            against("seq-read", MOUNT, MOOSE),
+        ),
+        goal(
+            "9h",
+            "mount: shared writes / sequential writes",
+            least(0.9),
+            rates_of(MOUNT, "shared-write", "seq-write", MOUNT),
+        ),
+        goal(
+            "9ed",
+            "as 9e, without the page cache",
+            Bound::None,
+            against("seq-read", DIRECT_MOUNT, OURS),
+        ),
+        goal(
+            "9fd",
+            "as 9f, without the page cache",
+            Bound::None,
+            against("shared-read", DIRECT_MOUNT, OURS),
+        ),
+        goal(
+            "9gd",
+            "as 9g, without the page cache",
+            Bound::None,
+            against("seq-read", DIRECT_MOUNT, MOOSE),
         ),
     ]
 }

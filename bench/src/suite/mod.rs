@@ -20,6 +20,7 @@ mod metadata;
 mod namespace;
 mod options;
 mod output;
+mod peers;
 mod plot;
 mod profile;
 mod rebuild;

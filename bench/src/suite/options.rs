@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use super::goals::OURS;
+use super::peers::{CEPH, MOOSE};
 use super::systems::OTHER;
 use super::workloads::{Benchmark, READ_CACHE_BYTES};
 
@@ -47,8 +48,8 @@ pub struct Options {
     #[arg(long, value_name = "BENCHMARK", num_args = 1.., value_delimiter = ',')]
     pub only: Vec<String>,
     /// Measure only these systems: direct, floor-2+1 (the reference data path), ext4, burstbay-1+0,
-    /// burstbay-2+1, burstbay-4+2, mount-2+1, preload-2+1, gluster-2+1, three-2+1, slow-2+1,
-    /// slow-log-2+1
+    /// burstbay-2+1, burstbay-4+2, mount-2+1, preload-2+1, gluster-2+1, cephfs-2+1, moosefs,
+    /// mount-direct, three-2+1, slow-2+1, slow-log-2+1
     #[arg(long, value_name = "SYSTEM", num_args = 1.., value_delimiter = ',')]
     pub systems: Vec<String>,
     /// Number of rounds [default: 5; quick: 2; smoke: 1]
@@ -104,9 +105,9 @@ pub struct Options {
     /// cephfs-2+1 and moosefs (needs root)
     #[arg(long, conflicts_with_all = NOT_FOR_METADATA)]
     pub metadata: bool,
-    /// With --metadata: the directory into which the packages of Ceph and MooseFS were unpacked
+    /// The directory into which the packages of Ceph and MooseFS were unpacked
     /// [default: ./x downloads them; otherwise /]
-    #[arg(long, value_name = "DIRECTORY", requires = "metadata")]
+    #[arg(long, value_name = "DIRECTORY")]
     pub peers: Option<PathBuf>,
     /// Count BFS system calls and log flushes for an untar and a Python import instead, on
     /// mount-2+1, cached-2+1 and the bbfs of --against (needs strace and root)
@@ -217,6 +218,9 @@ impl Options {
         }
         if !self.systems.is_empty() {
             return self.systems.iter().any(|name| name == system);
+        }
+        if [CEPH, MOOSE, super::systems::DIRECT_MOUNT].contains(&system) {
+            return self.metadata || !(self.smoke || self.quick);
         }
         // The short forms keep the system that the goals apply to and its baselines.
         let leave_out: &[&str] = if self.smoke {

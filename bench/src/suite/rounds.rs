@@ -614,6 +614,10 @@ fn drop_page_cache(system: &System) {
             }
         }
         Kind::Existing(_) => {}
+        Kind::Peer(peer) => {
+            drop_cached_files(&peer.work());
+            peer.chunk_directories().iter().for_each(|path| drop_cached_files(path));
+        }
         Kind::Gluster(gluster) => {
             drop_cached_files(&gluster.mount);
             for path in gluster.bricks() {

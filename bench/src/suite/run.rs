@@ -79,6 +79,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     let library = library(options, &programs)?;
     let mut loader = Loader::compile(&workdir.folder("client")?, &library)?;
     loader.keeps_user_settings = options.cluster.is_some();
+    let peers = systems::start_peers(options, &workdir);
     let reference = match options.wants(REFERENCE) {
         true => Some(Reference::prepare(&workdir, options.clients, size)?),
         false => None,
@@ -87,6 +88,8 @@ pub fn run(options: &Options) -> Result<(), String> {
     let posix = Posix { options, workdir: &workdir, programs: &programs, size };
     posix.add_mount(&mut started)?;
     posix.add_preload(&mut started, &loader, &library)?;
+    started.all.extend(peers.all);
+    started.missing.extend(peers.missing);
     let mut runner = Runner::new(options, size, workdir.device, &loader, started, reference);
     if busy > cores() / 4.0 {
         let note = format!(

@@ -23,7 +23,7 @@ const IDLE_MS: u64 = 2000;
 const FUNCTIONS_SHOWN: usize = 8;
 /// The goals: the busiest reactor over the mean, and the total over that of one shard.
 const BUSIEST_MAX: f64 = 1.3;
-const TOTAL_MAX: f64 = 1.15;
+const TOTAL_MAX: f64 = 1.1;
 
 /// A name, a phase of the load generator, the bytes per operation, and the operations per rank.
 const WORKLOADS: [(&str, &str, u64, u64); 3] = [
@@ -109,6 +109,7 @@ impl Server {
         };
         output::progress(&format!("bench: {name}: formatting and starting a server"));
         let cluster = Cluster::start_with(&change, workdir, programs, &name, shape)?;
+        cluster.stop_rebalancing()?;
         Ok(Self { cluster, shards, counts, dumps: 0 })
     }
 

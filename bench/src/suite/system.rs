@@ -6,7 +6,8 @@ use super::cluster::{Cluster, Geometry};
 use super::existing::Existing;
 use super::gluster::Gluster;
 use super::load::Loader;
-use super::systems::{MOUNT, PRELOAD, SLOW_SYSTEMS};
+use super::peers::Peer;
+use super::systems::{DIRECT_MOUNT, MOUNT, PRELOAD, SLOW_SYSTEMS};
 use super::workloads::{Benchmark, Scope};
 
 /// The type of a system.
@@ -21,6 +22,8 @@ pub enum Kind {
     Existing(#[expect(dead_code, reason = "removes its directory on drop")] Existing),
     /// GlusterFS.
     Gluster(Box<Gluster>),
+    /// CephFS or MooseFS.
+    Peer(Box<Peer>),
 }
 
 /// A running system.
@@ -39,6 +42,9 @@ impl System {
     /// Returns whether the benchmark applies to this system.
     pub fn supports(&self, benchmark: &Benchmark) -> bool {
         match benchmark.scope {
+            _ if self.name == DIRECT_MOUNT => {
+                ["seq-write", "seq-read", "shared-write", "shared-read"].contains(&benchmark.name)
+            }
             Scope::All => true,
             Scope::Files => !matches!(self.kind, Kind::Direct),
             Scope::Burstbay => self.uses_c_api(),
@@ -50,7 +56,7 @@ impl System {
 
     /// Returns whether this is Burstbay through the mount or the preload library.
     pub fn is_burstbay_by_posix(&self) -> bool {
-        [MOUNT, PRELOAD].contains(&self.name.as_str())
+        [MOUNT, DIRECT_MOUNT, PRELOAD].contains(&self.name.as_str())
     }
 
     /// Returns whether the load generator calls the C API instead of POSIX functions.
@@ -80,6 +86,7 @@ impl System {
             Kind::Plain | Kind::Direct | Kind::Existing(_) => Vec::new(),
             Kind::Burstbay(cluster) => cluster.pids(),
             Kind::Gluster(gluster) => gluster.pids(),
+            Kind::Peer(peer) => peer.pids(),
         }
     }
 }

@@ -7,6 +7,7 @@ use super::existing::Existing;
 use super::gluster::{Gluster, Missing};
 use super::load::Loader;
 use super::options::Options;
+use super::peers::{self, CEPH, MOOSE};
 use super::system::{Kind, System};
 use super::workdir::{Workdir, free_bytes};
 
@@ -25,6 +26,8 @@ pub const LIBRARY: &str = "libbb_capi.so";
 const PRELOAD_LIBRARY: &str = "libbb_preload.so";
 /// A cluster like `burstbay-2+1`, through `bbfs`.
 pub const MOUNT: &str = "mount-2+1";
+/// Like [`MOUNT`], with large files read without the page cache. It runs only the large transfers.
+pub const DIRECT_MOUNT: &str = "mount-direct";
 /// A cluster like `burstbay-2+1`, through the preload library.
 pub const PRELOAD: &str = "preload-2+1";
 /// The reference data path.
@@ -96,10 +99,12 @@ fn disk_bytes(options: &Options, size: u64) -> u64 {
             sum += shape(options, servers, geometry, size).disk_bytes();
         }
     }
-    for name in [MOUNT, PRELOAD] {
+    for name in [MOUNT, DIRECT_MOUNT, PRELOAD] {
         sum += u64::from(options.wants(name)) * posix_shape(options, size).disk_bytes();
     }
-    for (name, halves) in [(DIRECT, 2), (EXT4, 2), (REFERENCE, 3), (GLUSTER, 3)] {
+    for (name, halves) in
+        [(DIRECT, 2), (EXT4, 2), (REFERENCE, 3), (GLUSTER, 3), (MOOSE, 8), (CEPH, 12)]
+    {
         sum += u64::from(options.wants(name)) * (halves * size / 2 + EXTRA_BYTES);
     }
     // The slow-server systems start after the other clusters are removed.
@@ -180,6 +185,23 @@ pub fn start(
     Ok(systems)
 }
 
+/// Starts the selected systems among CephFS and MooseFS. This moves the whole run into private
+/// namespaces, so it precedes the start of all others.
+pub fn start_peers(options: &Options, workdir: &Workdir) -> Systems {
+    let mut systems = Systems { all: Vec::new(), missing: Vec::new() };
+    let entered = std::cell::LazyCell::new(super::namespace::enter);
+    for name in [CEPH, MOOSE].into_iter().filter(|name| options.wants(name)) {
+        match entered.clone().and_then(|()| peers::start(options, workdir, name)) {
+            Ok(peer) => {
+                let (path, kind) = (peer.work().display().to_string(), Kind::Peer(Box::new(peer)));
+                systems.all.push(System { name: name.to_owned(), path, kind, loader: None });
+            }
+            Err(why) => systems.add_missing(name, why),
+        }
+    }
+    systems
+}
+
 /// Starts the systems that reach Burstbay through POSIX calls. Each has a cluster of its own, so
 /// that its files do not use the space of another.
 pub struct Posix<'a> {
@@ -194,16 +216,18 @@ pub struct Posix<'a> {
 }
 
 impl Posix<'_> {
-    /// Adds [`MOUNT`] if it is selected. It is missing if this machine cannot mount.
+    /// Adds the selected mounts. They are missing if this machine cannot mount.
     ///
     /// # Errors
     /// Fails if the cluster does not start.
     pub fn add_mount(&self, systems: &mut Systems) -> Result<(), String> {
-        if self.options.wants(MOUNT) {
-            let mut cluster = self.cluster(MOUNT)?;
-            match cluster.mount() {
-                Ok(()) => systems.all.push(Self::system(MOUNT, cluster, None)),
-                Err(why) => systems.add_missing(MOUNT, why),
+        for (name, arguments) in [(MOUNT, &[][..]), (DIRECT_MOUNT, &["-o", "direct_read_mib=1"])] {
+            if self.options.wants(name) {
+                let mut cluster = self.cluster(name)?;
+                match cluster.mount_with(arguments) {
+                    Ok(()) => systems.all.push(Self::system(name, cluster, None)),
+                    Err(why) => systems.add_missing(name, why),
+                }
             }
         }
         Ok(())

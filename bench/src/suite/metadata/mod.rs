@@ -5,10 +5,7 @@
 //! the servers' work instead.
 
 mod calls;
-mod ceph;
-mod moose;
 mod package;
-mod peer;
 mod rates;
 mod targets;
 mod workloads;

@@ -5,12 +5,13 @@ use std::path::Path;
 use serde_json::{Map, Value, json};
 
 use super::package::Package;
-use super::targets::{self, CACHED, CEPH, MOOSE, Target};
+use super::targets::{self, CACHED, Target};
 use super::workloads::{Run, WORKLOADS, files_per_client};
 use crate::suite::goals::{Bound, Goal, OURS};
 use crate::suite::load::Loader;
 use crate::suite::many_files::report;
 use crate::suite::options::Options;
+use crate::suite::peers::{CEPH, MOOSE};
 use crate::suite::statistic::{Spread, spread};
 use crate::suite::systems::MOUNT;
 use crate::suite::workdir::{Workdir, has_no_journal};

@@ -6,21 +6,16 @@ use std::time::Instant;
 
 use bb_testkit::ServerSpec;
 
-use super::peer::Peer;
-use super::{ceph, moose};
 use crate::suite::cluster::Cluster;
 use crate::suite::goals::OURS;
 use crate::suite::options::Options;
+use crate::suite::peers::{self, CEPH, MOOSE, Peer};
 use crate::suite::systems::{MOUNT, posix_shape};
 use crate::suite::workdir::{Workdir, free_bytes};
 use crate::suite::{clock, output};
 
 /// A cluster like `mount-2+1`, whose working directory is a cached tree.
 pub const CACHED: &str = "cached-2+1";
-/// CephFS.
-pub const CEPH: &str = "cephfs-2+1";
-/// MooseFS.
-pub const MOOSE: &str = "moosefs";
 
 /// A new primary counts every file as open for 60 s, so it caches none and hides removed ones.
 /// Partitions also keep moving for some seconds after the start.
@@ -89,9 +84,10 @@ pub fn start(
     }
     let started = (!targets.is_empty()).then(clock::now);
     for name in [CEPH, MOOSE].into_iter().filter(|name| names.contains(name)) {
-        output::progress(&format!("bench: {name}: starting"));
-        match start_peer(options, workdir, name) {
-            Ok(target) => targets.push(target),
+        match peers::start(options, workdir, name) {
+            Ok(peer) => {
+                targets.push(Target { name, directory: peer.work(), servers: Servers::Peer(peer) })
+            }
             Err(why) => {
                 clock::check()?;
                 output::progress(&format!("bench: {name}: {why}"));
@@ -111,15 +107,6 @@ pub fn await_grace(options: &Options, started: Instant) -> Result<(), String> {
     }
     output::progress(&format!("bench: waiting {} s for the end of the grace period", left()));
     clock::wait("the grace period", 2 * GRACE_SECONDS, || Ok(left() == 0))
-}
-
-fn start_peer(options: &Options, workdir: &Workdir, name: &'static str) -> Result<Target, String> {
-    let packages = options.peers.as_deref().unwrap_or(Path::new("/"));
-    let mut peer = Peer::new(packages, workdir.folder(name)?)?;
-    let start = if name == CEPH { ceph::start } else { moose::start };
-    start(&mut peer)?;
-    peer.mkdir("mount/work")?;
-    Ok(Target { name, directory: peer.mount_point().join("work"), servers: Servers::Peer(peer) })
 }
 
 /// Starts and mounts a cluster, whose servers run under the command `wrapper`.

@@ -40,6 +40,27 @@ impl Peer {
         self.folder.join("mount")
     }
 
+    /// The benchmarks' directory, on the mount.
+    pub fn work(&self) -> PathBuf {
+        self.mount_point().join("work")
+    }
+
+    /// The name and process id of each daemon.
+    pub fn pids(&self) -> Vec<(String, u32)> {
+        let named = |(daemon, _): &(Process, PathBuf)| {
+            let name = fs::read_to_string(format!("/proc/{}/comm", daemon.pid())).ok()?;
+            Some((name.trim().to_owned(), daemon.pid()))
+        };
+        self.daemons.iter().filter_map(named).collect()
+    }
+
+    /// The directories of MooseFS's chunks. Ceph bypasses the page cache, and has none.
+    pub fn chunk_directories(&self) -> Vec<PathBuf> {
+        let disks =
+            (0..).map_while(|disk| fs::read_dir(self.folder.join(format!("data{disk}"))).ok());
+        disks.flatten().flatten().map(|entry| entry.path()).collect()
+    }
+
     /// The directory of the packages' libraries.
     pub fn libraries(&self) -> PathBuf {
         self.packages.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH))
