@@ -13,6 +13,8 @@ INSTALL_PACKAGES="make nasm binutils"
 command -v micromamba >/dev/null 2>&1 || INSTALL_PACKAGES="$INSTALL_PACKAGES python3-pip ca-certificates"
 # `./x dist` packs and checks the packages. None of these starts a service.
 DIST_PACKAGES="dpkg-dev rpm lintian"
+# A profile is recorded with the mount, and merged by an LLVM tool.
+PGO_PACKAGES="llvm-19 $DEMO_PACKAGES"
 # A build for the other architecture.
 CROSS_PACKAGES="gcc-aarch64-linux-gnu"
 [ "$(uname -m)" != aarch64 ] || CROSS_PACKAGES="gcc-x86-64-linux-gnu"
@@ -284,8 +286,9 @@ command=${1:-help}
 check_toolchain
 case $command in
     test) check_steps "$@" ;;
+    pgo) check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" "$PGO_PACKAGES" ;;
     bench)
-        check_packages "$BUILD_PACKAGES"
+        check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" "$DEMO_PACKAGES" iproute2
         case " $* " in
             *" --profile "* | *" --profile="*) check_inferno ;;
             *" --metadata "* | *" --calls "*) check_packages fuse3 mount iproute2 python3-numpy strace ;;
@@ -295,6 +298,9 @@ case $command in
     dist)
         case " $* " in
             *" --target"*) DIST_PACKAGES="$DIST_PACKAGES $CROSS_PACKAGES" ;;
+        esac
+        case " $* " in
+            *" --pgo "*) DIST_PACKAGES="$DIST_PACKAGES $PGO_PACKAGES" ;;
         esac
         check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" "$DIST_PACKAGES"
         ;;

@@ -1,16 +1,17 @@
-//! `./x bench`: makes a release build and runs the benchmark program.
+//! `./x bench`: runs the benchmark program on the build of `./x install`.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use crate::Outcome;
-use crate::cargo::{command, run as start, target_directory};
-use crate::portable::cached;
+use crate::cargo::{cargo, command, run as start, target_directory};
+use crate::debian;
+use crate::install::{self, Build, Parts};
+use crate::pgo::Pgo;
+use crate::portable::{Toolkit, cached};
 use crate::vm::at;
-use crate::{debian, pgo};
 
-/// The peers of `--metadata`. They are only unpacked, because an installation would add users and
+/// CephFS and MooseFS. They are only unpacked, because an installation would add users and
 /// start services.
 const PEER_PACKAGES: &[&str] = &[
     "ceph-base",
@@ -29,22 +30,38 @@ const PEER_PACKAGES: &[&str] = &[
     "moosefs-master",
 ];
 
-/// Builds the benchmark and the programs under test, with the command that `cargo` returns.
-pub fn build(cargo: impl Fn() -> Command) -> Outcome {
-    let packages =
-        ["--package=bb-server", "--package=bb-cli", "--package=bb-fuse", "--package=bb-bench"];
-    let programs = ["--bin=bbd", "--bin=bbctl", "--bin=bbadm", "--bin=bbfs", "--bin=bench"];
-    start(cargo().args(["build", "--locked", "--release"]).args(packages).args(programs))?;
-    // Build the libraries with the same cargo profile as `./x install`.
-    let libraries = ["--package=bb-capi", "--package=bb-preload"];
-    start(cargo().args(["build", "--locked", "--profile=library"]).args(libraries))
+/// Options with which the run starts neither CephFS nor MooseFS, or finds them elsewhere.
+const WITHOUT_PEERS: &[&str] = &[
+    "--calls",
+    "--cluster",
+    "--engine",
+    "--instructions",
+    "--listing",
+    "--peers",
+    "--profile",
+    "--rebuild",
+    "--walk",
+    "--help",
+    "-h",
+];
+
+/// Builds the benchmark program, and returns its path. With the toolkit of the programs under test,
+/// it shares their crates.
+pub fn build_program(toolkit: Option<&Toolkit>) -> Result<PathBuf, String> {
+    let mut cargo = cargo();
+    cargo.args(["build", "--locked", "--release", "--package=bb-bench", "--bin=bench"]);
+    toolkit.map_or(Ok(()), |toolkit| toolkit.configure(&mut cargo))?;
+    start(&mut cargo)?;
+    Ok(target_directory()?.join("release/bench"))
 }
 
 /// Builds, then passes all arguments to the benchmark program, including `--help`.
 pub fn run(arguments: &[String]) -> Outcome {
     let has = |option| arguments.iter().any(|argument| argument.split('=').next() == Some(option));
     let mut peer_arguments = Vec::new();
-    if has("--metadata") && !["--calls", "--peers", "--help", "-h"].into_iter().any(has) {
+    let is_named = arguments.iter().any(|word| word.contains("cephfs") || word.contains("moosefs"));
+    let is_full = !["--quick", "--smoke", "--systems"].into_iter().any(has);
+    if (has("--metadata") || is_named || is_full) && !WITHOUT_PEERS.iter().copied().any(has) {
         match peers() {
             Ok(directory) => peer_arguments = vec!["--peers".into(), directory],
             Err(error) => eprintln!("x: cannot download Ceph and MooseFS: {error}"),
@@ -52,9 +69,12 @@ pub fn run(arguments: &[String]) -> Outcome {
     }
     // Instruction counts are compared with a committed baseline, so they must not depend on a local
     // PGO profile.
-    let profile = if has("--instructions") { None } else { pgo::find_profile()? };
-    build(|| pgo::release_cargo(profile.as_deref()))?;
-    let program = target_directory()?.join("release/bench");
+    let (pgo, toolkit) =
+        (if has("--instructions") { Pgo::Off } else { Pgo::find()? }, Toolkit::get()?);
+    if !["--programs", "--help", "-h"].into_iter().any(has) {
+        install::build_with(Parts::All, Build::Release, Some(&toolkit), &pgo)?;
+    }
+    let program = build_program(Some(&toolkit))?;
     // Exec the program, so that Ctrl-C reaches only the process that cleans up.
     let error = command(&program.to_string_lossy()).args(arguments).args(peer_arguments).exec();
     Err(format!("{}: {error}", program.display()))

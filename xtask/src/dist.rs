@@ -14,6 +14,7 @@ use crate::Outcome;
 use crate::architecture::{Architecture, runnable};
 use crate::cargo::{command, output, target_directory};
 use crate::install::{self, Binaries, Build, Parts};
+use crate::pgo::{self, Pgo};
 use crate::portable::{self, Toolkit};
 use crate::vm::at;
 
@@ -44,6 +45,9 @@ pub struct Arguments {
     /// Link this host's glibc, ISA-L and mimalloc. By default the binaries need only glibc 2.28
     #[arg(long, conflicts_with_all = ["from", "programs"])]
     host_libraries: bool,
+    /// Record a profile with the benchmarks first, and optimise the binaries for it
+    #[arg(long, conflicts_with_all = ["from", "programs", "spdk"])]
+    pgo: bool,
     /// Build only this format
     #[arg(long)]
     format: Option<Format>,
@@ -99,12 +103,25 @@ fn compile(parts: Parts, arguments: &Arguments) -> Result<(Binaries, Licences), 
             target.name()
         ));
     }
+    if target.is_foreign() && arguments.pgo {
+        return Err(format!("--pgo runs the programs; use it on an {} machine", target.name()));
+    }
     // The server comes first, so that an unsuitable SPDK is reported early.
     let server = arguments.spdk.then(spdk::build_server).transpose()?;
     let toolkit = (!arguments.host_libraries).then(|| Toolkit::for_architecture(target));
     let toolkit = toolkit.transpose()?;
     let parts = if server.is_some() { Parts::Client } else { parts };
-    let mut binaries = install::build(parts, Build::Release, toolkit.as_ref())?;
+    let mut binaries = if arguments.pgo {
+        // Later builds do not find this profile, which would go stale unnoticed.
+        let profile = target_directory()?.join("pgo/dist.profdata");
+        pgo::record(&profile, toolkit.as_ref())?;
+        let mut all =
+            install::build_with(Parts::All, Build::Release, toolkit.as_ref(), &Pgo::Use(profile))?;
+        all.programs.retain(|program| parts == Parts::All || !program.ends_with("bbd"));
+        all
+    } else {
+        install::build(parts, Build::Release, toolkit.as_ref())?
+    };
     binaries.programs.extend(server);
     Ok((binaries, toolkit.map(|toolkit| toolkit.licences).unwrap_or_default()))
 }
@@ -235,5 +252,8 @@ mod tests {
         assert!(refusal("dist").contains("this source tree has version"));
         let crossed = compile(Parts::All, &parse(&format!("dist --spdk --target {other}")));
         assert!(crossed.is_err_and(|error| error.contains("this machine's libraries")));
+        let crossed = compile(Parts::All, &parse(&format!("dist --pgo --target {other}")));
+        assert!(crossed.is_err_and(|error| error.contains("--pgo runs the programs")));
+        assert!(CommandLine::try_parse_from(["dist", "--pgo", "--from", "/usr"]).is_err());
     }
 }

@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use crate::Outcome;
 use crate::architecture::Architecture;
 use crate::cargo::{quoted, root, run as start, target_directory};
+use crate::pgo::Pgo;
 use crate::portable::{self, Toolkit};
-use crate::{bb_conf, man, pgo};
+use crate::{bb_conf, man};
 
 /// Arguments of `./x install`.
 #[derive(clap::Args)]
@@ -267,15 +268,27 @@ fn programs(parts: Parts) -> impl Iterator<Item = (&'static str, &'static str)> 
 /// Each profile takes one cargo command. Packages that are built separately enable different
 /// features of their dependencies, and each would compile the whole client again.
 pub fn build(parts: Parts, settings: Build, toolkit: Option<&Toolkit>) -> Result<Binaries, String> {
+    let is_native = toolkit.is_none_or(|toolkit| !toolkit.architecture.is_foreign());
+    let pgo = if settings == Build::Release && is_native { Pgo::find()? } else { Pgo::Off };
+    build_with(parts, settings, toolkit, &pgo)
+}
+
+/// Like [`build`], with a given use of PGO.
+pub fn build_with(
+    parts: Parts,
+    settings: Build,
+    toolkit: Option<&Toolkit>,
+    pgo: &Pgo,
+) -> Result<Binaries, String> {
     let foreign = toolkit.map(|toolkit| toolkit.architecture).filter(|it| it.is_foreign());
-    let target = match foreign {
-        Some(architecture) => portable::cross_directory()?.join(architecture.triple()),
-        None => target_directory()?,
+    let target = match (foreign, pgo) {
+        (Some(architecture), _) => portable::cross_directory()?.join(architecture.triple()),
+        (None, Pgo::Generate(directory)) => directory.clone(),
+        (None, _) => target_directory()?,
     };
     let is_release = settings == Build::Release;
-    let pgo_profile = if is_release && foreign.is_none() { pgo::find_profile()? } else { None };
     let build = |profile: &str, selection: &[String]| {
-        let mut cargo = pgo::release_cargo(pgo_profile.as_deref());
+        let mut cargo = pgo.cargo();
         cargo.args(["build", "--locked", "--profile", profile]).args(selection);
         if settings == Build::Unoptimised && foreign.is_some() {
             // No other build shares these crates.

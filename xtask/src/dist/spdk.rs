@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::cargo::{command, output, run as start, target_directory};
-use crate::pgo;
+use crate::pgo::Pgo;
 
 /// Builds the server, and returns its path. It links this machine's libraries, as SPDK does.
 pub fn build_server() -> Result<PathBuf, String> {
@@ -14,7 +14,7 @@ pub fn build_server() -> Result<PathBuf, String> {
                 .to_owned(),
         );
     }
-    let mut cargo = pgo::release_cargo(pgo::find_profile()?.as_deref());
+    let mut cargo = Pgo::find()?.cargo();
     cargo.args(["build", "--locked", "--release", "--package=bb-server", "--bin=bbd"]);
     start(cargo.arg("--features=spdk"))?;
     Ok(target_directory()?.join("release/bbd"))
