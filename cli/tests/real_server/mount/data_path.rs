@@ -2,12 +2,37 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
+use std::sync::mpsc;
+use std::time::Duration;
 
 use super::one_server;
-use crate::support::bytes;
 use crate::support::mount::{TestMount, can_mount, output_of};
+use crate::support::{TestCluster, bytes};
 
 const RECORD: usize = 47_008;
+
+/// The number of records that the mount accepts while the server is paused.
+fn records_until_stall(cluster: &mut TestCluster, mount: &TestMount) -> usize {
+    let file = File::create_new(mount.join("probe")).expect("creates");
+    file.write_all_at(b"first", 0).expect("writes");
+    cluster.pause(0);
+    let (written, progress) = mpsc::channel();
+    let writer = std::thread::spawn(move || {
+        for at in (0..64 << 20).step_by(RECORD) {
+            file.write_all_at(&vec![1; RECORD], at).expect("writes");
+            if written.send(()).is_err() {
+                return;
+            }
+        }
+        panic!("the mount buffers without a limit");
+    });
+    progress.iter().take(100).for_each(drop);
+    let count =
+        std::iter::from_fn(move || progress.recv_timeout(Duration::from_millis(300)).ok()).count();
+    cluster.resume(0);
+    writer.join().expect("stalls");
+    100 + count
+}
 
 #[test]
 fn real_mount_orders_later_calls_after_writes_that_wait_for_memory() {
@@ -15,19 +40,26 @@ fn real_mount_orders_later_calls_after_writes_that_wait_for_memory() {
         return;
     }
     let mut cluster = one_server();
-    let mount = TestMount::new(&cluster, &["-o", "wr_buffers=4"]);
+    let mount = TestMount::new(&cluster, &[]);
     let other = TestMount::new(&cluster, &[]);
-    let data = bytes(1, 150 * RECORD);
+    let data = bytes(1, (records_until_stall(&mut cluster, &mount) - 20) * RECORD);
     for call in ["stat", "read", "overwrite", "truncate", "rename", "close"] {
         let (mut name, mut expected) = (call, data.clone());
         let file = File::create_new(mount.join(name)).expect("creates");
         file.write_all_at(b"first", 0).expect("writes");
-        // The client has memory for 4 MiB of these 6.7 MiB. The rest waits in the mount.
+        // About 3 MiB of these wait in the mount.
         cluster.pause(0);
-        for (record, at) in data.chunks(RECORD).zip((0..).step_by(RECORD)) {
-            file.write_all_at(record, at).expect("does not wait for the server");
-        }
-        cluster.resume(0);
+        std::thread::scope(|scope| {
+            let (is_writing, done) = mpsc::channel::<()>();
+            scope.spawn(|| {
+                let mut records = data.chunks(RECORD).zip((0..).step_by(RECORD));
+                records.try_for_each(|(record, at)| file.write_all_at(record, at)).expect("writes");
+                drop(is_writing);
+            });
+            // The background write-back may seal a short group, and so stall the writer sooner.
+            let _ = done.recv_timeout(Duration::from_secs(2));
+            cluster.resume(0);
+        });
         let last = data.len() - RECORD;
         match call {
             "stat" => assert_eq!(file.metadata().expect("stat").len(), data.len() as u64),
