@@ -43,6 +43,7 @@ fn fixtures_are_unchanged() {
         "../format-8",
         "../format-9",
         "../format-10",
+        "../format-11",
     ]
     .map(fixture)
     {

@@ -161,6 +161,20 @@ fn real_cluster_state_of_format_10_is_read_written_and_synced() {
     });
 }
 
+#[test]
+fn real_cluster_state_of_format_11_is_read_written_and_synced() {
+    check_state(&fixture("../format-11"), |cluster, bfs| {
+        start_all(cluster, bfs);
+        let file = cluster.client(60).open(b"/shared", libc::O_RDONLY, 0).expect("opens");
+        for region in 1..=6 {
+            let mut numbers = [0; 4];
+            file.pread(&mut numbers, region << 26).expect("reads");
+            assert_eq!(numbers, [1, 2, 3, 4], "region {region}");
+        }
+        file.close().expect("closes");
+    });
+}
+
 fn stat(cluster: &TestCluster, path: &str) -> Value {
     serde_json::from_str(&cluster.bbctl_ok(&["--json", "stat", path])).expect("JSON")
 }
