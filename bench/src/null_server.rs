@@ -70,7 +70,7 @@ impl NullServer {
                 };
                 meta::encode(&NamespaceReply {
                     attributes: Some(Attributes { mode: 0o100_644, ..Attributes::default() }),
-                    file: Some(FileHandle {
+                    file: Some(Box::new(FileHandle {
                         capability: (&capability).into(),
                         region_log2: 26,
                         epoch: 1,
@@ -81,7 +81,7 @@ impl NullServer {
                         start: None,
                         size_max: None,
                         contents: None,
-                    }),
+                    })),
                     ..NamespaceReply::default()
                 })
             }

@@ -88,7 +88,7 @@ impl Client {
     async fn try_entry_of(&self, op: NamespaceOp) -> Result<(Entry, bool)> {
         let request = async {
             let found = self.detailed_op(op).await?.entry;
-            Ok((Entry::required(found.clone())?, found.into_iter().collect()))
+            Ok((Entry::required(found.clone())?, found.into_iter().map(|found| *found).collect()))
         };
         let (entry, mut found) = self.with_local_writes(request).await?;
         Ok(found.pop().map_or((entry, false), |found| (Entry::new(found), true)))

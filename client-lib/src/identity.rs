@@ -71,7 +71,7 @@ impl Identity {
     /// Translates the owners in a reply.
     pub fn reply(&self, mut reply: NamespaceReply) -> NamespaceReply {
         let (user, group) = self.aliases.get();
-        let entries = reply.entry.iter_mut().chain(&mut reply.found);
+        let entries = reply.entry.as_deref_mut().into_iter().chain(&mut reply.found);
         for of in entries.map(|entry| &mut entry.attributes).chain(&mut reply.attributes) {
             (of.uid, of.gid) = (user.to_local(of.uid), group.to_local(of.gid));
         }

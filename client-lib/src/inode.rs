@@ -444,7 +444,7 @@ fn copy_out(
 
 /// The sorted ranges that the fragments cover, with adjacent ones merged.
 pub(crate) fn ranges_of(fragments: &[Fragment]) -> Vec<Range<u64>> {
-    let mut ranges: Vec<Range<u64>> = Vec::new();
+    let mut ranges: Vec<Range<u64>> = Vec::with_capacity(1);
     for fragment in fragments {
         match ranges.last_mut() {
             Some(last) if last.end == fragment.offset => last.end = fragment.end(),

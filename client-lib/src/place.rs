@@ -72,9 +72,11 @@ impl Entry {
     }
 
     /// The entry in a reply. An older server sends none.
-    pub(crate) fn required(found: Option<FoundEntry>) -> Result<Self> {
+    pub(crate) fn required(found: Option<Box<FoundEntry>>) -> Result<Self> {
         let detail = "the server does not issue handles; upgrade it";
-        found.map(Self::new).ok_or_else(|| Error::errno_of(libc::EOPNOTSUPP, detail))
+        found
+            .map(|found| Self::new(*found))
+            .ok_or_else(|| Error::errno_of(libc::EOPNOTSUPP, detail))
     }
 }
 

@@ -129,7 +129,6 @@ impl Inner {
 
     /// Marks a group as written and acknowledges, in order, the groups that are now durable.
     fn group_written(self: &Rc<Self>, lsn: u64) {
-        let mut acknowledged = Vec::new();
         {
             let mut state = self.state.borrow_mut();
             if let Some(group) =
@@ -143,16 +142,15 @@ impl Inner {
                     state.write_times.groups += 1;
                     state.write_times.bytes += group.bytes;
                     state.write_times.took += self.rt.cached_now().since(group.submitted_at);
-                    acknowledged.push(group.completion);
+                    group.completion.resolve(Ok(()));
                 }
             }
             let through = Lsn(state.durable_through);
             state.streams.durable(through);
         }
-        for completion in acknowledged {
-            completion.resolve(Ok(()));
+        if self.can_submit() {
+            self.wake_writer.notify_all();
         }
-        self.wake_writer.notify_all();
         self.changed.notify_all();
         self.trim_if_worthwhile();
     }

@@ -113,7 +113,7 @@ impl Options {
             Some(("threads", value)) => self.threads = number(value, 256)?,
             Some(("inodes", value)) => self.inodes = number(value, 1_000_000_000)?,
             Some(("direct_read_mib", value)) => {
-                self.direct_read_bytes = (number(value, 1_000_000_000)? as u64) << 20
+                self.direct_read_bytes = (number(value, 1_000_000_000)? as u64) << 20;
             }
             Some((name, _)) if sloppy && Overrides::new().set(name, None).is_err() => {}
             Some((name, value)) => self.settings.set(name, Some(value))?,

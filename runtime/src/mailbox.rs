@@ -321,7 +321,7 @@ mod tests {
         drop(receiver);
         assert_eq!(Arc::strong_count(&message), 1);
         // The rest of a send that found the mailbox open.
-        sender.shared.queue.push(Parcel::One(message.clone()));
+        sender.shared.queue.push(message.clone());
         sender.shared.announce();
         assert_eq!(Arc::strong_count(&message), 1);
     }

@@ -299,9 +299,9 @@ impl Inner {
                 Fetched::Slices(pg_offset, slices) => {
                     match loans.filter(|_| !self.rpc.pool().is_waited_for()) {
                         Some(loans) => {
-                            overlaps(pg_offset, len, &slices).for_each(|(to, bytes, part)| {
-                                loans.lend(out, at + to, bytes.slice(part))
-                            })
+                            for (to, bytes, part) in overlaps(pg_offset, len, &slices) {
+                                loans.lend(out, at + to, bytes.slice(part));
+                            }
                         }
                         None => copy_slices(pg_offset, &slices, to),
                     }

@@ -405,7 +405,7 @@ impl Inner {
         };
         let regions =
             wanted.chunk_by(|a, b| inode.region_of(a.end - 1) == inode.region_of(b.start));
-        stream::iter(regions).map(|ranges| plan(ranges)).buffered(LOOKUPS_PARALLEL).concat().await
+        stream::iter(regions).map(&plan).buffered(LOOKUPS_PARALLEL).concat().await
     }
 
     /// Prefetches extents: in whole segments if they are contiguous in their group, otherwise only

@@ -220,8 +220,11 @@ impl Client {
         if contents.answer.errno != 0 || !is_about(&contents, Some(found.handle.fid.into())) {
             return None;
         }
-        let reply = NamespaceReply { entry: contents.answer.entry.clone(), ..Default::default() };
-        let mut found = inner.session.identity.reply(reply).entry?;
+        let reply = NamespaceReply {
+            entry: contents.answer.entry.clone().map(Box::new),
+            ..Default::default()
+        };
+        let mut found = *inner.session.identity.reply(reply).entry?;
         found.xattr_names.take_if(|_| self.detail != ReplyDetail::EntryAndXattrNames);
         let handle = FileHandle {
             capability: contents.answer.capability.clone()?,

@@ -130,12 +130,12 @@ impl Resolver<'_> {
         let (entry, mut reply) = (cached.answer.entry.as_ref()?, NamespaceReply::default());
         match op {
             NamespaceOp::Lookup(_) => {
-                let found = reply.entry.insert(entry.clone());
+                let found = reply.entry.insert(Box::new(entry.clone()));
                 found.xattr_names.take_if(|_| detail != ReplyDetail::EntryAndXattrNames);
             }
             NamespaceOp::Stat(_) => {
                 reply.attributes = Some(entry.attributes);
-                reply.file.insert(FileHandle::default()).capability.fid = entry.handle.fid;
+                reply.file.insert(Box::<FileHandle>::default()).capability.fid = entry.handle.fid;
             }
             NamespaceOp::Readlink(_) if kind_of(entry) == libc::S_IFLNK => {
                 reply.bytes.clone_from(&cached.answer.link);

@@ -267,8 +267,8 @@ pub struct NamespaceReply {
     /// For an open of a regular file: the handle for I/O. For stat: the file's identity, with a
     /// capability that grants no rights. The inode number is not enough, because inode numbers are
     /// reused.
-    #[prost(message, optional, tag = "2")]
-    pub file: Option<FileHandle>,
+    #[prost(message, optional, boxed, tag = "2")]
+    pub file: Option<Box<FileHandle>>,
     /// A page of a directory, in byte order of the names.
     #[prost(message, repeated, tag = "3")]
     pub entries: Vec<DirEntry>,
@@ -282,8 +282,8 @@ pub struct NamespaceReply {
     #[prost(message, optional, tag = "6")]
     pub capability: Option<PCapability>,
     /// The file that was looked up, changed, opened or created.
-    #[prost(message, optional, tag = "7")]
-    pub entry: Option<FoundEntry>,
+    #[prost(message, optional, boxed, tag = "7")]
+    pub entry: Option<Box<FoundEntry>>,
     /// The files of a lookup of several names, or of `entries`. Any of them may be missing.
     #[prost(message, repeated, tag = "8")]
     pub found: Vec<FoundEntry>,
@@ -294,6 +294,9 @@ pub struct NamespaceReply {
     #[prost(message, optional, tag = "10")]
     pub data: Option<ByteRange>,
 }
+
+// A reply is copied at each of a dozen returns, so its large fields are boxed.
+const _: () = assert!(size_of::<NamespaceReply>() <= 448);
 
 /// An entry of a directory.
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -82,7 +82,7 @@ impl WriteThrough {
         path: Vec<u8>,
     ) -> Result<FileHandle, Failure> {
         let op = OpOpen { path, flags: libc::O_RDONLY, mode: 0, reopen: None };
-        let file = self.open(request, &op).await?.file;
+        let file = self.open(request, &op).await?.file.map(|file| *file);
         file.ok_or_else(|| Failure::new(Code::Invalid, "not a regular file"))
     }
 }

@@ -50,7 +50,7 @@ impl WriteThrough {
             }
             entry => entry?,
         };
-        Ok(NamespaceReply { entry: Some(entry), ..Default::default() })
+        Ok(NamespaceReply { entry: Some(Box::new(entry)), ..Default::default() })
     }
 
     /// Describes a file that was deleted just after `op` changed it.

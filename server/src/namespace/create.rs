@@ -188,7 +188,7 @@ impl WriteThrough {
         }
         attributes.size = file.size;
         Ok(NamespaceReply {
-            file: Some(file),
+            file: Some(Box::new(file)),
             ..self.reply_with_entry(request, &found, attributes)
         })
     }

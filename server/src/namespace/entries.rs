@@ -159,7 +159,11 @@ impl WriteThrough {
             xattr_names: None,
             index: 0,
         });
-        NamespaceReply { attributes: Some(attributes), entry, ..Default::default() }
+        NamespaceReply {
+            attributes: Some(attributes),
+            entry: entry.map(Box::new),
+            ..Default::default()
+        }
     }
 
     /// Describes the files with the given names. Leaves out a file whose lookup fails, and those

@@ -57,7 +57,7 @@ impl WriteThrough {
             Some(NamespaceOp::Stat(op)) => reply = self.stat(request, op).await?,
             Some(NamespaceOp::Fstat(proof)) => reply.attributes = self.fstat(request, proof).await,
             Some(NamespaceOp::Lookup(op)) => {
-                reply.entry = Some(self.lookup(request, &op.path, op.no_follow).await?);
+                reply.entry = Some(Box::new(self.lookup(request, &op.path, op.no_follow).await?));
             }
             Some(NamespaceOp::LookupNames(op)) => {
                 reply.found = self.lookup_names(request, op).await?;
@@ -124,7 +124,8 @@ impl WriteThrough {
         let found = self.check_found(found).await?;
         let at = Some(FoundAt { path: &op.path, no_follow: op.no_follow });
         let (attributes, state) = self.current_attributes(request, &found, at, false).await?;
-        let file = state.map(|state| handle_without_rights(fid_of(&found.bfs_handle), &state));
+        let file =
+            state.map(|state| Box::new(handle_without_rights(fid_of(&found.bfs_handle), &state)));
         let backing_ctime_ns = Some(found.attributes.ctime_ns);
         Ok(NamespaceReply {
             attributes: Some(attributes),

@@ -86,7 +86,7 @@ pub fn start(
     for name in [CEPH, MOOSE].into_iter().filter(|name| names.contains(name)) {
         match peers::start(options, workdir, name) {
             Ok(peer) => {
-                targets.push(Target { name, directory: peer.work(), servers: Servers::Peer(peer) })
+                targets.push(Target { name, directory: peer.work(), servers: Servers::Peer(peer) });
             }
             Err(why) => {
                 clock::check()?;

@@ -17,21 +17,23 @@ fn records_until_stall(cluster: &mut TestCluster, mount: &TestMount) -> usize {
     file.write_all_at(b"first", 0).expect("writes");
     cluster.pause(0);
     let (written, progress) = mpsc::channel();
-    let writer = std::thread::spawn(move || {
-        for at in (0..64 << 20).step_by(RECORD) {
-            file.write_all_at(&vec![1; RECORD], at).expect("writes");
-            if written.send(()).is_err() {
-                return;
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            for at in (0..64 << 20).step_by(RECORD) {
+                file.write_all_at(&vec![1; RECORD], at).expect("writes");
+                if written.send(()).is_err() {
+                    return;
+                }
             }
-        }
-        panic!("the mount buffers without a limit");
-    });
-    progress.iter().take(100).for_each(drop);
-    let count =
-        std::iter::from_fn(move || progress.recv_timeout(Duration::from_millis(300)).ok()).count();
-    cluster.resume(0);
-    writer.join().expect("stalls");
-    100 + count
+            panic!("the mount buffers without a limit");
+        });
+        progress.iter().take(100).for_each(drop);
+        let count =
+            std::iter::from_fn(move || progress.recv_timeout(Duration::from_millis(300)).ok())
+                .count();
+        cluster.resume(0);
+        100 + count
+    })
 }
 
 #[test]

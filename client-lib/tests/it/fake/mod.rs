@@ -852,7 +852,7 @@ fn operation(
             };
             let file = file.clone();
             reply.attributes = Some(attributes_of(&file));
-            reply.file = Some(meta::FileHandle {
+            reply.file = Some(Box::new(meta::FileHandle {
                 contents: None,
                 capability: (&capability).into(),
                 region_log2: REGION_LOG2,
@@ -863,7 +863,7 @@ fn operation(
                 bfs_handle: None,
                 start: start_of(state, &file).filter(|_| open.flags & libc::O_WRONLY == 0),
                 size_max: state.file_size_max,
-            });
+            }));
         }
         NamespaceOp::Stat(stat) if state.directories.contains(&stat.path) => {
             reply.attributes = Some(attributes(0, libc::S_IFDIR));
@@ -871,7 +871,7 @@ fn operation(
         NamespaceOp::Stat(stat) => {
             let file = state.files.get(&stat.path).ok_or_else(missing)?;
             reply.attributes = Some(attributes_of(file));
-            reply.file = Some(identity_handle(file));
+            reply.file = Some(Box::new(identity_handle(file)));
         }
         NamespaceOp::Mkdir(mkdir) => {
             let new = state.directories.insert(mkdir.path);

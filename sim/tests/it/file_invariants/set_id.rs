@@ -33,7 +33,7 @@ async fn open(client: &Client<'_>, flags: i32, reopen: Option<Reopen>, defers: b
         ..Namespace::default()
     });
     let body = client.world.call(Kind::Namespace, client.home(), request).await.expect("open");
-    decode::<NamespaceReply>(&body).expect("a reply").file.expect("a file")
+    *decode::<NamespaceReply>(&body).expect("a reply").file.expect("a file")
 }
 
 fn proof(handle: &FileHandle) -> Reopen {

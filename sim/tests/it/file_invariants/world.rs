@@ -401,7 +401,7 @@ impl Client<'_> {
     }
 
     pub async fn open(&self, path: &str, flags: i32) -> Result<(Fid, FileHandle), Failure> {
-        let handle = self.op(open(path, flags)).await?.file.expect("a regular file");
+        let handle = *self.op(open(path, flags)).await?.file.expect("a regular file");
         Ok((Capability::from(&handle.capability).fid, handle))
     }
 
