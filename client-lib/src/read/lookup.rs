@@ -66,7 +66,13 @@ impl Inner {
                 None => break now,
             }
         };
-        let lookup = LookupGuard::new(inode, start..records.map_or(end, |records| records.end));
+        // Other reads wait for this reply if it is likely to describe their data.
+        let expected_end = match (records, reach) {
+            (Some(records), _) => records.end,
+            (None, LookupScope::Forward) => region_end,
+            (None, _) => end,
+        };
+        let lookup = LookupGuard::new(inode, start..expected_end);
         let mut page = MapPage { records, ..MapPage::new(start..end, now) };
         let partition =
             partition_of(inode.fid, inode.region_of(start), self.rpc.map().partition_count());

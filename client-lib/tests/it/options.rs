@@ -178,7 +178,8 @@ fn concurrent_lookups_of_a_page_are_coalesced() {
             }
         });
         join_all(reads).await;
-        assert_eq!(fake.state.borrow().served.get(&Kind::Lookup), Some(&3));
+        // The first two reads look up only their own bytes.
+        assert_eq!(fake.state.borrow().served.get(&Kind::Lookup), Some(&(2 + 3)));
         file.close().await.expect("closes");
     });
 }
