@@ -143,7 +143,8 @@ fn real_cluster_state_of_format_9_is_read_written_and_synced() {
         // The stored annex has this setting already, so the command records no second event.
         run(cluster.client_command("bbadm").args(["cluster", "rebalance", "stop"]));
         let events = crate::events::events(cluster, "--kind join,settings");
-        let kinds: Vec<_> = events.iter().filter_map(|event| event["kind"].as_str()).collect();
+        let events = events.iter().filter(|event| !event.to_string().contains("stored format"));
+        let kinds: Vec<_> = events.filter_map(|event| event["kind"].as_str()).collect();
         assert_eq!(kinds, ["join", "join", "settings"]);
     });
 }

@@ -159,8 +159,13 @@ impl Cluster {
         let mut files = Vec::new();
         for number in 0..16 {
             let path = format!("/rate{number}").into_bytes();
-            files.push(writer.client.open(&path, FLAGS, 0o644).await.expect("opened"));
+            let file = writer.client.open(&path, FLAGS, 0o644).await.expect("opened");
+            file.pwrite(&bytes, 0).await.expect("written");
+            file.fsync().await.expect("durable");
+            files.push(file);
         }
+        // Some simulated servers delay all commits for a moment after the writer has changed.
+        self.world.rt.sleep(Duration::from_millis(200)).await;
         let mut times = Vec::new();
         for file in files.iter().cycle().take(128) {
             let began = self.world.rt.now();
