@@ -30,6 +30,7 @@ use crate::authorize::{check_capability, check_server, group_permission, signed}
 use crate::partition::file::record::{FileRecord, HandleKey, PATH_BYTES_MAX, RUN_REGIONS};
 use crate::partition::file::{FileChange, FileMutation, FileOutcome, FileRejection, has_run};
 use crate::partition::handlers::lookup::lookup_fragments;
+use crate::partition::handlers::single_flight::SingleFlight;
 use crate::partition::table::FileRecords;
 use crate::partition::{Mutation, Partition, PartitionHost};
 
@@ -41,6 +42,8 @@ pub struct FileService {
     pub(super) locks: FileLocks,
     /// Serializes the appends to the files that end in this shard's regions.
     pub(super) append_locks: FileLocks,
+    /// The registrations of regions that are being logged.
+    registrations: SingleFlight,
     pub(super) advisory: AdvisoryLocks,
     pub(super) evictions: Evictions,
     pub(super) removals: Removals,
@@ -56,6 +59,10 @@ pub struct FileService {
 const START_BYTES_MAX: u64 = 1 << 20;
 /// The open reply omits them if the encoded fragment map exceeds this size, in bytes.
 const START_FRAGMENTS_BYTES_MAX: usize = 2 << 10;
+
+/// A registration waits for this many others of its file, which may make it unnecessary. Ranks that
+/// write far apart each need their own.
+const REGISTRATION_WAITS_MAX: u32 = 2;
 
 /// Maximum number of files that are finished in the background concurrently.
 const BACKGROUND_TASKS_MAX: u64 = 16;
@@ -73,6 +80,7 @@ impl FileService {
             dir_sync: names,
             locks,
             append_locks: FileLocks::default(),
+            registrations: SingleFlight::default(),
             advisory: AdvisoryLocks::new(grace),
             evictions: Evictions::default(),
             removals: Removals::default(),
@@ -603,7 +611,16 @@ impl FileService {
             ));
         }
         let last = RegionIndex(request.run * RUN_REGIONS + request.regions - 1);
+        // All ranks of a shared file ask for the same regions at about the same time.
+        let (mut record, key) = (record, (partition.id(), fid));
+        for _ in 0..REGISTRATION_WAITS_MAX {
+            if record.is_registered(last) || !self.registrations.wait(key).await {
+                break;
+            }
+            record = self.record(partition, fid).ok_or_else(stale)?;
+        }
         if !record.is_registered(last) {
+            let _in_flight = self.registrations.start(key);
             let register = FileChange::Register { run: request.run, regions: request.regions };
             self.change(partition, fid, register).await?;
         }

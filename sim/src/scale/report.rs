@@ -92,10 +92,11 @@ fn print_load(gauge: &CounterSnapshot, kind: Kind, partitions: u32) {
 
 fn print_mutations(gauge: &CounterSnapshot, number: u64, of: &str) {
     let sum: u64 = gauge.mutations.values().sum();
-    let most = gauge.mutations.values().max().copied().unwrap_or(0);
+    let mut counts: Vec<u64> = gauge.mutations.values().copied().collect();
+    counts.sort_unstable();
+    let (most, next) = (counts.pop().unwrap_or(0), counts.pop().unwrap_or(0));
     println!(
-        "  replicated mutations per {of}: {:.2}; busiest partition: {most} of \
-         {sum}",
+        "  replicated mutations per {of}: {:.2}; busiest partition: {most} of {sum}; next: {next}",
         per(sum, number),
     );
 }

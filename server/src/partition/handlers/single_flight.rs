@@ -1,5 +1,5 @@
-//! Single-flight fetch of a file's truncate state. When many ranks reach a new region at once, one
-//! request goes to the file's partition and the others wait for it.
+//! When many ranks reach a new region at once, one request registers the region or fetches the
+//! file's truncate state, and the others wait for it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
