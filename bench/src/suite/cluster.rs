@@ -108,23 +108,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Formats and starts the servers, and waits for full redundancy.
+    /// Formats and starts the servers, and waits for full redundancy. `change` adjusts each server.
+    /// Servers with the default `buffers` also choose the number of partitions.
     ///
     /// # Errors
     /// A server cannot be formatted or started, or the cluster does not become healthy.
-    pub fn start(
-        place: &Workdir,
-        programs: &Path,
-        name: &str,
-        shape: Dimensions,
-    ) -> Result<Self, String> {
-        Self::start_with(&|server| server, place, programs, name, shape)
-    }
-
-    /// Like [`Self::start`], but `change` adjusts each server.
-    ///
-    /// # Errors
-    /// As for [`Self::start`].
     pub fn start_with(
         change: &dyn Fn(ServerSpec) -> ServerSpec,
         place: &Workdir,
@@ -149,7 +137,7 @@ impl Cluster {
         }
         let mut local = LocalCluster::create(ClusterSpec {
             geometry: shape.geometry.to_string(),
-            partitions: Some(64),
+            partitions: servers[0].buffer_bytes.and(Some(64)),
             // Reads must come from the buffer, and the measured sync must find all data dirty.
             automatic: false,
             ..ClusterSpec::new(programs, &place.folder(name)?, servers)

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use bb_testkit::ServerSpec;
+
 use super::cluster::{Cluster, Dimensions, Geometry, NO_SLOWDOWN, Slowdown};
 use super::existing::Existing;
 use super::gluster::{Gluster, Missing};
@@ -275,7 +277,9 @@ fn start_servers(
 ) -> Result<Cluster, String> {
     let servers = shape.servers;
     super::output::progress(&format!("bench: {name}: formatting and starting {servers} servers"));
-    Cluster::start(workdir, programs, name, shape).map_err(|error| format!("{name}: {error}"))
+    let by_default = |server| ServerSpec { buffer_bytes: None, ..server };
+    Cluster::start_with(&by_default, workdir, programs, name, shape)
+        .map_err(|error| format!("{name}: {error}"))
 }
 
 fn start_cluster(
