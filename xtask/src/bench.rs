@@ -46,7 +46,7 @@ const WITHOUT_PEERS: &[&str] = &[
 ];
 
 /// Builds the benchmark program, and returns its path. With the toolkit of the programs under test,
-/// it shares their crates.
+/// the reference data path gets the same ISA-L.
 pub fn build_program(toolkit: Option<&Toolkit>) -> Result<PathBuf, String> {
     let mut cargo = cargo();
     cargo.args(["build", "--locked", "--release", "--package=bb-bench", "--bin=bench"]);

@@ -1,4 +1,8 @@
-//! Measures CPU steal time, to warn about a busy virtual-machine host.
+//! Measures CPU and steal time, to warn about a busy machine or virtual-machine host.
+
+/// The unit of /proc/stat.
+const TICK_MS: u64 = 10;
+const SAMPLE_MS: u64 = 500;
 
 /// Runnable time of all cores since boot, in kernel ticks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,6 +18,17 @@ impl CoreTime {
     /// Reads the current totals.
     pub fn now() -> Self {
         Self::of(&std::fs::read_to_string("/proc/stat").unwrap_or_default())
+    }
+
+    /// Samples how many cores are in use. The load average would still show the preceding build.
+    pub fn busy_cores() -> f64 {
+        let before = Self::now();
+        super::clock::pause(SAMPLE_MS);
+        Self::now().since(&before).cores_in(SAMPLE_MS)
+    }
+
+    fn cores_in(&self, elapsed_ms: u64) -> f64 {
+        (self.worked * TICK_MS) as f64 / elapsed_ms as f64
     }
 
     /// Parses the first line of /proc/stat (proc(5)): user, nice, system, idle, iowait, irq,
@@ -56,6 +71,7 @@ mod tests {
         let after = CoreTime::of("cpu  200 10 150 9000 990 10 30 150 0 0\n");
         let delta = after.since(&before);
         assert_eq!(delta, CoreTime { worked: 200, stolen: 100 });
+        assert!((delta.cores_in(4000) - 0.5).abs() < 1e-9);
         assert!(delta.note().expect("a third").contains(" 33 % "));
         assert_eq!(before.since(&before).note(), None);
         assert_eq!(CoreTime::of("").note(), None);

@@ -75,7 +75,7 @@ pub fn run(options: &Options) -> Result<(), String> {
         options.clients,
         options.rounds()
     ));
-    let (busy, cores_before) = (load_average(), CoreTime::now());
+    let (busy, cores_before) = (CoreTime::busy_cores(), CoreTime::now());
     let library = library(options, &programs)?;
     let mut loader = Loader::compile(&workdir.folder("client")?, &library)?;
     loader.keeps_user_settings = options.cluster.is_some();
@@ -93,7 +93,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     let mut runner = Runner::new(options, size, workdir.device, &loader, started, reference);
     if busy > cores() / 4.0 {
         let note = format!(
-            "the machine was busy at the start (load {busy:.1} on {} cores); the results are \
+            "the machine was busy at the start ({busy:.1} of {} cores); the results are \
              unreliable",
             cores()
         );
@@ -252,12 +252,6 @@ fn verdict(options: &Options, runner: &Runner<'_>, goals: &[goals::Goal]) -> Res
         return Err(format!("{missed} goals are not met"));
     }
     Ok(())
-}
-
-/// Returns the one-minute load average.
-fn load_average() -> f64 {
-    let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    text.split(' ').next().and_then(|word| word.parse().ok()).unwrap_or(0.0)
 }
 
 fn cores() -> f64 {
