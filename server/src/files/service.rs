@@ -60,9 +60,9 @@ const START_BYTES_MAX: u64 = 1 << 20;
 /// The open reply omits them if the encoded fragment map exceeds this size, in bytes.
 const START_FRAGMENTS_BYTES_MAX: usize = 2 << 10;
 
-/// A registration waits for this many others of its file, which may make it unnecessary. Ranks that
-/// write far apart each need their own.
-const REGISTRATION_WAITS_MAX: u32 = 2;
+/// A registration waits for this many others of its file, which may make it unnecessary. A run is
+/// registered by doubling. Ranks that write in different runs each need their own.
+const REGISTRATION_WAITS_MAX: u32 = RUN_REGIONS.ilog2() + 1;
 
 /// Maximum number of files that are finished in the background concurrently.
 const BACKGROUND_TASKS_MAX: u64 = 16;
