@@ -77,9 +77,7 @@ impl Inner {
         if may_write && (raise > 0 || mtime_ns != 0 || durable_name) {
             self.update_size(inode, raise, 0, durable_name).await?;
             inode.name_is_durable.set(inode.name_is_durable.get() || durable_name);
-            if inode.mtime_ns.get() == mtime_ns && inode.is_flushed() {
-                inode.mtime_ns.set(0);
-            }
+            inode.mtime_acknowledged(mtime_ns);
             // A background request with the same mtime may have started meanwhile.
             while inode.background.is_sending.get() {
                 inode.progress.notified().await;
@@ -93,6 +91,14 @@ impl Inode {
     /// True if the servers lack data, the size or the mtime of one of this client's writes.
     pub fn has_unsent_writes(&self) -> bool {
         self.is_dirty() || self.mtime_ns.get() != 0 || self.background.is_sending.get()
+    }
+
+    /// Records that a size update has carried `mtime_ns`. If the close sent it again, it would
+    /// replace the time of another client's later change.
+    pub fn mtime_acknowledged(&self, mtime_ns: i64) {
+        if self.mtime_ns.get() == mtime_ns && self.is_flushed() {
+            self.mtime_ns.set(0);
+        }
     }
 
     /// Adds this client's writes to the attributes that a request sent at `sent_at` has returned.

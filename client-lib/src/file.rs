@@ -468,11 +468,12 @@ impl File {
         inner.flush(&self.inode).await?;
         self.discard_cached_state();
         let inode = &self.inode;
-        let raise = inode.unacked_end.get();
+        let (raise, mtime_ns) = (inode.unacked_end.get(), inode.mtime_ns.get());
         let may_write = inode.write_capability.get().rights.after_exchange().allows(Rights::WRITE);
         if (raise > 0 || !inode.name_is_durable.get()) && may_write {
             Box::pin(inner.update_size(inode, raise, 0, !inode.name_is_durable.get())).await?;
             inode.name_is_durable.set(true);
+            inode.mtime_acknowledged(mtime_ns);
         }
         Ok(())
     }

@@ -60,8 +60,10 @@ impl File {
         self.begin_write().await?;
         // The server ignores the size if another client has truncated the file meanwhile.
         while inner.query_size(inode).await?.size < end {
-            inode.mtime_ns.set(inner.rt().wall().0);
+            let mtime_ns = inner.rt().wall().0;
+            inode.mtime_ns.set(mtime_ns);
             if inner.update_size(inode, end, 0, false).await?.size >= end {
+                inode.mtime_acknowledged(mtime_ns);
                 break;
             }
         }

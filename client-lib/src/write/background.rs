@@ -52,8 +52,8 @@ impl Inner {
         }
         inode.background.is_sending.set(true);
         let sent = self.update_size(inode, end, 0, false).await;
-        if sent.is_ok() && inode.mtime_ns.get() == mtime_ns && inode.is_flushed() {
-            inode.mtime_ns.set(0);
+        if sent.is_ok() {
+            inode.mtime_acknowledged(mtime_ns);
         }
         // The request names an open, and revives it if a close has overtaken the request.
         for opened in &opens {

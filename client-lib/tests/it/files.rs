@@ -207,6 +207,32 @@ fn small_file_commit_carries_close_size_and_mtime() {
 }
 
 #[test]
+fn close_does_not_repeat_the_mtime_of_fsync_or_fallocate() {
+    run(1, |_rt, fake| async move {
+        let client = fake.client(quick()).await;
+        // Some of these regions belong to another partition than the size and mtime.
+        for region in 0..9 {
+            let path = format!("/{region}");
+            let file = open(&client, &path).await;
+            if region == 0 {
+                file.allocate(0, 0, 100).await.expect("extends");
+            } else {
+                file.pwrite(&pattern(1, 100), region << 30).await.expect("writes");
+                file.fsync().await.expect("fsync");
+            }
+            let set_mtime = |mtime_ns| {
+                let mut state = fake.state.borrow_mut();
+                let file = state.files.get_mut(path.as_bytes()).expect("exists");
+                std::mem::replace(&mut file.mtime_ns, mtime_ns)
+            };
+            assert!(set_mtime(1) > 1);
+            file.close().await.expect("closes");
+            assert_eq!(set_mtime(1), 1, "region {region}");
+        }
+    });
+}
+
+#[test]
 fn invariant_8_close_fails_unless_the_name_is_durable() {
     run(1, |_rt, fake| async move {
         let client = fake.client(quick()).await;

@@ -43,9 +43,9 @@ fn many_ranks_share_mutations_and_look_up_only_their_records() {
     let commits: u64 = counted.groups.spread.iter().map(|(partitions, _)| *partitions as u64).sum();
     let mutations: u64 = counted.write.mutations.values().sum();
     assert!(2 * mutations < commits, "{mutations} mutations for {commits} commits");
-    // The file's partition logs each rank's fsync and close, but not its registration of regions.
+    // The file's partition logs each rank's fsync, but not its close or its registration of regions.
     let busiest = *counted.write.mutations.values().max().unwrap();
-    assert!(busiest < 3 * spec.ranks, "{busiest} mutations");
+    assert!(busiest < 2 * spec.ranks, "{busiest} mutations");
     let lookups = counted.read.traffic.sum(|class| class.kind == Kind::Lookup);
     assert!(lookups.requests <= spec.ranks * (counted.groups.regions as u64 + 4), "{lookups:?}");
     assert!(lookups.bytes < 500 * lookups.requests, "{lookups:?}");
