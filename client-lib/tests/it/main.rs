@@ -4,6 +4,7 @@ mod blocking;
 mod failover;
 mod fake;
 mod files;
+mod full_buffer;
 mod memory;
 mod operations;
 mod options;
