@@ -338,6 +338,10 @@ fn check_request(request: &Hello, role: Role, identity: &Identity) -> Result<u32
     if other_cluster && (role == Role::Server || !request.cluster.is_empty()) {
         return Err(OTHER_CLUSTER.into());
     }
+    if identity.auth.name() == auth::OwnerKey::METHOD && request.auth_method != identity.auth.name()
+    {
+        return Err("only the cluster's owner can connect, with BB_INSTANCE or BB_KEY_FILE".into());
+    }
     let server_chooses = role == Role::Client && request.auth_method == auth::AUTO;
     if request.auth_method != identity.auth.name() && !server_chooses {
         return Err(format!(

@@ -1,9 +1,10 @@
-//! Peer authentication. The methods are `none`, which trusts every peer, and `munge`.
+//! Peer authentication. The methods are `none`, which trusts every peer, `munge` and `key`.
 
 mod choice;
 mod key;
 mod libmunge;
 mod munge;
+mod owner_key;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -15,6 +16,7 @@ pub use choice::{AUTO, Choice, Mode};
 pub use key::{ClusterKey, KEY_BYTES, KeyError, SubKey};
 pub use libmunge::LibMunge;
 pub use munge::{Decoded, Munge, MungeError, MungeFuture, Munged};
+pub use owner_key::OwnerKey;
 
 /// The next action in an authentication exchange.
 #[derive(Debug, PartialEq, Eq)]

@@ -83,6 +83,7 @@ pub trait Munged {
 
 /// The `munge` authentication method.
 pub struct Munge {
+    name: &'static str,
     inner: Rc<Inner>,
 }
 
@@ -97,12 +98,20 @@ struct Inner {
 impl Munge {
     /// For a client. Servers must run as one of `server_uids`.
     pub fn client(munged: Rc<dyn Munged>, server_uids: Vec<u32>) -> Self {
-        Self { inner: Rc::new(Inner { munged, server_uids, key: None }) }
+        Self { name: "munge", inner: Rc::new(Inner { munged, server_uids, key: None }) }
     }
 
     /// For a server. Other servers must run as the same user and have the same key.
     pub fn server(munged: Rc<dyn Munged>, own_uid: u32, key: ClusterKey) -> Self {
-        Self { inner: Rc::new(Inner { munged, server_uids: vec![own_uid], key: Some(key) }) }
+        Self {
+            name: "munge",
+            inner: Rc::new(Inner { munged, server_uids: vec![own_uid], key: Some(key) }),
+        }
+    }
+
+    /// Renames the method, for another source of credentials.
+    pub(super) fn named(self, name: &'static str) -> Self {
+        Self { name, ..self }
     }
 
     fn exchange(&self, accepts: bool) -> Box<dyn Exchange> {
@@ -113,7 +122,7 @@ impl Munge {
 
 impl Method for Munge {
     fn name(&self) -> &'static str {
-        "munge"
+        self.name
     }
     fn initiate(&self) -> Box<dyn Exchange> {
         self.exchange(false)
