@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use bb_runtime::{Buf, BufMut, Rt};
 use rustix::fs::{FallocateFlags, fallocate};
-use rustix::io::retry_on_intr;
+use rustix::io::{pread, pwrite, retry_on_intr};
 
-use super::{Core, open};
+use super::Core;
+use super::open::{self, Medium};
 use crate::device::{BLOCK_BYTES, DeviceError, DeviceStats, Durability, OpStats};
 use crate::flush::FlushTarget;
 
@@ -133,7 +134,12 @@ impl Core {
         let mut at = 0;
         loop {
             let result;
-            (result, buf) = self.uring.read_at(&self.fd, offset + at as u64, buf, at..len).await;
+            if self.medium == Medium::Memory {
+                result = pread(&self.fd, &mut buf[at..], offset + at as u64).map_err(Into::into);
+            } else {
+                (result, buf) =
+                    self.uring.read_at(&self.fd, offset + at as u64, buf, at..len).await;
+            }
             match progress.advance(result).await? {
                 Next::Finished => return Ok(buf),
                 Next::At(next) => at = next,
@@ -162,12 +168,16 @@ impl Core {
         buf: &Buf,
         durability: Durability,
     ) -> Result<(), DeviceError> {
-        let durable = durability == Durability::Durable;
+        let durable = durability == Durability::Durable && self.medium == Medium::Persistent;
         let mut progress = self.progress(offset, buf.len());
         let mut at = 0;
         loop {
             let rest = buf.slice(at..);
-            let result = self.uring.write_at(&self.fd, offset + at as u64, rest, durable).await;
+            let result = if self.medium == Medium::Memory {
+                pwrite(&self.fd, &rest, offset + at as u64).map_err(Into::into)
+            } else {
+                self.uring.write_at(&self.fd, offset + at as u64, rest, durable).await
+            };
             match progress.advance(result).await {
                 Ok(Next::Finished) => return Ok(()),
                 Ok(Next::At(next)) => at = next,
@@ -248,6 +258,9 @@ impl FlushTarget for Core {
     }
 
     async fn flush_once(&self) -> Result<(), DeviceError> {
+        if self.medium != Medium::Persistent {
+            return Ok(());
+        }
         let start = self.rt.now();
         let result = loop {
             match self.uring.fdatasync(&self.fd).await {

@@ -101,7 +101,20 @@ pub(super) enum Access {
     ReadOnly,
 }
 
+/// What holds a device's contents.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Medium {
+    /// A block device, or a file with a name.
+    Persistent,
+    /// A file without a name, reached through /proc. It cannot outlast a power cut, so it needs no
+    /// flushes.
+    Unnamed,
+    /// Such a file in memory. Its calls only copy, which costs less than a switch of threads.
+    Memory,
+}
+
 pub(super) struct Opened {
+    pub(super) medium: Medium,
     pub(super) fd: OwnedFd,
     pub(super) capacity_bytes: u64,
     pub(super) volatile_cache: bool,
@@ -111,7 +124,16 @@ pub(super) struct Opened {
 
 pub(super) async fn open(rt: &Rt, path: &Path, access: Access) -> Result<Opened, OpenError> {
     let failed = |source: io::Error| OpenError::Io { path: path.to_owned(), source };
-    let kind = std::fs::metadata(path).map_err(failed)?.file_type();
+    let found = std::fs::metadata(path).map_err(failed)?;
+    let kind = found.file_type();
+    let medium = if found.nlink() > 0 || !kind.is_file() || !path.starts_with("/proc") {
+        Medium::Persistent
+    } else if rustix::fs::statfs(path).is_ok_and(|of| of.f_type == libc::TMPFS_MAGIC) {
+        Medium::Memory
+    } else {
+        Medium::Unnamed
+    };
+    let direct = if medium == Medium::Memory { 0 } else { libc::O_DIRECT };
     let is_block_device = kind.is_block_device();
     if !is_block_device && !kind.is_file() {
         return Err(OpenError::Kind { path: path.to_owned() });
@@ -121,7 +143,7 @@ pub(super) async fn open(rt: &Rt, path: &Path, access: Access) -> Result<Opened,
     let exclusive = if is_block_device && locks { libc::O_EXCL } else { 0 };
     let mut options = OpenOptions::new();
     options.read(true).write(access != Access::ReadOnly);
-    options.custom_flags(libc::O_DIRECT | libc::O_CLOEXEC | exclusive);
+    options.custom_flags(direct | libc::O_CLOEXEC | exclusive);
     let mut tries = LOCK_ATTEMPTS;
     let file = loop {
         let error = match options.open(path) {
@@ -150,7 +172,7 @@ pub(super) async fn open(rt: &Rt, path: &Path, access: Access) -> Result<Opened,
         return Err(OpenError::Kind { path: path.to_owned() });
     }
     let needs_bytes = direct_io_alignment(&file, is_block_device).map_err(failed)?;
-    if needs_bytes == 0 || needs_bytes > BLOCK_BYTES {
+    if direct != 0 && (needs_bytes == 0 || needs_bytes > BLOCK_BYTES) {
         return Err(OpenError::NotDirect { path: path.to_owned(), needs_bytes });
     }
     let bytes = size_bytes(file.as_fd(), is_block_device).map_err(failed)?;
@@ -158,9 +180,10 @@ pub(super) async fn open(rt: &Rt, path: &Path, access: Access) -> Result<Opened,
     if capacity_bytes == 0 {
         return Err(OpenError::TooSmall { path: path.to_owned(), bytes });
     }
-    let volatile_cache = !is_block_device || has_volatile_cache(metadata.rdev()).unwrap_or(true);
+    let volatile_cache = medium == Medium::Persistent
+        && (!is_block_device || has_volatile_cache(metadata.rdev()).unwrap_or(true));
     let is_nvme = is_block_device && super::smart::is_nvme(metadata.rdev());
-    Ok(Opened { fd: file.into(), capacity_bytes, volatile_cache, is_block_device, is_nvme })
+    Ok(Opened { medium, fd: file.into(), capacity_bytes, volatile_cache, is_block_device, is_nvme })
 }
 
 async fn lock(rt: &Rt, file: &File, path: &Path, mut tries: u32) -> Result<(), OpenError> {

@@ -64,6 +64,7 @@ impl World {
             uring: self.uring.clone(),
             fd: self.uring.adopt(fd.into()),
             threads: self.threads.clone(),
+            medium: super::open::Medium::Persistent,
             path: PathBuf::from("broken"),
             info: DeviceInfo {
                 provider: Provider::IoUring,
