@@ -189,6 +189,8 @@ pub struct PgIo {
     pub(crate) read_hedges: Rc<HedgeBudget>,
     pub(crate) put_hedges: Rc<HedgeBudget>,
     pub(crate) stats: Rc<Cell<PgStats>>,
+    /// See [`Self::place_on`].
+    pub(crate) local_hosts: Rc<RefCell<Vec<String>>>,
     usable: Rc<RefCell<Option<CachedGeometry>>>,
     addresses: Rc<RefCell<BTreeMap<u32, Address>>>,
     /// Held while an operation allocates its buffers. At most one operation holds some buffers and
@@ -274,6 +276,7 @@ impl PgIo {
             read_hedges: Rc::default(),
             put_hedges: Rc::default(),
             stats: Rc::default(),
+            local_hosts: Rc::default(),
             usable: Rc::default(),
             addresses: Rc::default(),
             alloc_lock: Semaphore::new(1),

@@ -6,6 +6,7 @@ mod get;
 mod hedge_budget;
 mod io;
 mod layout;
+mod local;
 mod obstacle;
 mod read;
 mod reconstruct;

@@ -24,6 +24,10 @@ use crate::io::{DeviceRoute, PgIo};
 use crate::sealed::Sealed;
 use crate::{Obstacle, PgLayout, WriteError};
 
+/// With local placement, a put to the writer's host is hedged only after this long. Its server
+/// competes with the application for the cores, so it is often slow for a moment.
+const LOCAL_PUT_OVERDUE: Duration = Duration::from_secs(2);
+
 /// Why a device did not store a block.
 enum PutError {
     NoSpace,
@@ -231,6 +235,9 @@ impl<'a> GroupWrite<'a> {
 
     /// Finds a device for every block that has none.
     fn place_all(&mut self) {
+        if self.io.places_locally() && self.blocks[0].needs_device(false) {
+            self.place_locally();
+        }
         let bare: Vec<usize> = (0..self.blocks.len())
             .filter(|index| self.blocks[*index].needs_device(false))
             .collect();
@@ -241,12 +248,29 @@ impl<'a> GroupWrite<'a> {
         }
     }
 
+    /// A local device that has just been full is left out, but not one that has just been slow.
+    fn place_locally(&mut self) {
+        let (io, map, now) = (self.io, self.io.view.map(), self.io.rt.now());
+        let has_refused = |device| {
+            io.devices.is_avoided(&map, device, now)
+                && !io.devices.is_unresponsive(&map, device, now)
+        };
+        if let [device] = self.choose_of(1, true, |it| io.is_local(it) && !has_refused(it))[..] {
+            io.put_hedges.earn();
+            io.count(|stats| stats.puts += 1);
+            self.launch(0, device);
+        }
+    }
+
     fn launch(&mut self, index: usize, device: DeviceId) {
         let (io, capability, pg, sealed) = (self.io, self.capability, self.pg, self.sealed);
         let began = io.rt.now();
-        let overdue_at = began + io.devices.put_overdue_after(device);
+        let stays_local = index == 0 && io.is_local(device);
+        let patience = if stays_local { LOCAL_PUT_OVERDUE } else { Duration::ZERO };
+        let overdue_at = began + io.devices.put_overdue_after(device).max(patience);
         // With deterministic placement the id selects the devices, so a slow one is not hedged.
         let due = match self.placement() {
+            _ if stays_local => overdue_at,
             Placement::Deterministic => overdue_at,
             Placement::LeastLoaded => overdue_at.min(began + DeviceTracker::put_slow()),
         };

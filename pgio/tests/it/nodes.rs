@@ -45,6 +45,21 @@ fn rationed_writer_leaves_its_preferred_nodes_only_when_they_are_full() {
 }
 
 #[test]
+fn local_placement_keeps_the_first_block_on_its_host_until_that_is_full() {
+    run(1, |rt| async move {
+        let w = world_of(&rt, 4, 8);
+        w.io.place_on(vec!["n3".to_owned()]);
+        for sequence in 0..20 {
+            let d = w.write_as(sequence, (1, 1), &pattern(100_000)).await.expect("written");
+            assert_eq!((1 + devices(&d)[0] % 4, nodes_of(&d, 4).len()), (3, 2));
+        }
+        node_fault(&w, 3, Fault::Full);
+        let d = w.write_as(20, (1, 1), &pattern(100_000)).await.expect("written");
+        assert!(!nodes_of(&d, 4).contains(&3));
+    });
+}
+
+#[test]
 fn node_at_its_connection_limit_is_waited_for() {
     run(1, |rt| async move {
         let w = world_of(&rt, 4, 4);
