@@ -199,6 +199,15 @@ pub struct Flush {
     pub id: u64,
 }
 
+/// Makes a node refuse the commits of clients with `EROFS` until it restarts. After the reply it
+/// acknowledges none, so a [`Flush`] then covers all acknowledged data.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct RefuseWrites {
+    /// False to accept them again.
+    #[prost(bool, tag = "1")]
+    pub refuse: bool,
+}
+
 /// The reply to [`Flush`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FlushProgress {

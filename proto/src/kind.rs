@@ -408,6 +408,9 @@ kinds! {
     TreeFollow = 175: 13, Partition, Primary, Server, Leases, None;
     /// Asks whether a file may be cached. Target: partition of (file, region 0).
     FileCacheable = 176: 13, Partition, Examined, Server, Files, None;
+
+    /// An administrator makes a node refuse or accept the commits of clients. Target: none.
+    RefuseWrites = 177: 13, AllShards, None, Admin, Node, None;
 }
 
 #[cfg(test)]

@@ -248,6 +248,7 @@ const MESSAGES: &[fn(&[u8]) -> bool] = &[
     round_trips::<bb_proto::buffered::BufferedList>,
     round_trips::<bb_proto::buffered::BufferedListReply>,
     round_trips::<bb_proto::log_level::SetLogLevel>,
+    round_trips::<bb_proto::engine::RefuseWrites>,
     round_trips::<bb_proto::mount_control::Request>,
     round_trips::<bb_proto::mount_control::Reply>,
     round_trips::<bb_proto::lost::LostList>,

@@ -15,6 +15,7 @@ pub mod limiter;
 pub mod log_level;
 pub mod log_limit;
 pub mod mailbox;
+mod memory_limit;
 mod memory_region;
 mod open_files;
 pub mod private_fd;
@@ -35,6 +36,7 @@ pub use executor::{
     Aborted, DomainId, Elapsed, Executor, FrozenTasks, JoinHandle, Order, Rt, SourceId, Step,
     Timeout, boxed,
 };
+pub use memory_limit::memory_limit_bytes;
 pub use memory_region::Pages;
 pub use open_files::allow_many_open_files;
 pub use scheduling::wake_without_preempting;

@@ -139,6 +139,9 @@ pub struct FileOpen {
     /// The open waits for a removal of the file that is in flight, and fails if that succeeds.
     #[prost(bool, tag = "16")]
     pub awaits_removal: bool,
+    /// This open has created the file.
+    #[prost(bool, tag = "17")]
+    pub is_new: bool,
 }
 
 /// Requests the state of a file after checking it for an out-of-band change. Sent by the session's

@@ -150,6 +150,7 @@ impl Validator<'_> {
                 witness: node.witness,
                 slice: node.slice.as_ref().map(|raw| self.slice(raw)).unwrap_or_default(),
                 restart: node.restart,
+                in_job: false,
                 nvme_timeout: Duration::from_secs(nvme_timeout),
                 punch_holes: node.punch_holes,
                 log_level: self.log_level(node.log_level.as_ref()),
@@ -207,10 +208,11 @@ impl Validator<'_> {
 
     fn auth(&mut self, raw: &RawAuth) -> AuthConfig {
         let method = raw.method.get_ref().trim().to_ascii_lowercase();
-        let text = "method must be \"none\" or \"munge\"";
-        self.require(&raw.method, ["none", "munge"].contains(&method.as_str()), text);
+        let text = "method must be \"none\", \"munge\" or \"key\"";
+        self.require(&raw.method, ["none", "munge", "key"].contains(&method.as_str()), text);
         AuthConfig {
             munge: method == "munge",
+            single_user: method == "key",
             key: self.absolute(&raw.key),
             munge_socket: raw.munge_socket.as_ref().map(|socket| self.absolute(socket)),
             admin_group: raw.admin_group.as_ref().and_then(|group| self.group(group)),

@@ -115,6 +115,9 @@ pub struct NodeConfig {
     /// Whether the process restarts itself after the cluster marks it down. Otherwise it exits with
     /// status 75 and leaves the restart to its supervisor.
     pub restart: bool,
+    /// The server shares a compute node with a job. It does not spin, and it ignores the stop
+    /// signals that a batch system sends to all processes, because the final sync needs it.
+    pub in_job: bool,
     /// A command to a user-space NVMe controller that takes longer causes a reset.
     pub nvme_timeout: Duration,
     /// Automatic unmap punches holes in data devices that are files.
@@ -135,8 +138,10 @@ pub struct BfsConfig {
 /// `[auth]`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuthConfig {
-    /// Whether munge authenticates users. Otherwise clients are trusted.
+    /// Whether munge authenticates users.
     pub munge: bool,
+    /// Whether the method is `key`: the server serves only its own user, and needs no root.
+    pub single_user: bool,
     /// Path of the cluster key.
     pub key: PathBuf,
     /// Path of munged's socket, if it differs from Debian's default.
@@ -149,6 +154,11 @@ impl AuthConfig {
     /// The warning for authentication method "none".
     pub const NO_AUTH_WARNING: &str = "authentication is off (method \"none\" in [auth]), so clients are trusted: anyone who \
          can connect can act as any user, including root, or as a server";
+
+    /// False if clients are trusted.
+    pub const fn is_on(&self) -> bool {
+        self.munge || self.single_user
+    }
 }
 
 /// `[cluster]`

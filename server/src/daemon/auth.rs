@@ -4,17 +4,26 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use bb_runtime::Rt;
-use bb_transport::auth::{ClusterKey, LibMunge, Method, Munge, NoAuth};
+use bb_transport::auth::{ClusterKey, LibMunge, Method, Munge, NoAuth, OwnerKey};
 
 use super::DaemonError;
 use crate::auth::signer::{Group, SecurityConfig};
 use crate::auth::unix_groups::OsGroups;
 use crate::config::AuthConfig;
 
+/// Makes the process a single-user server if its method is `key`. Call this before any use of the
+/// backing file system.
+pub fn choose_users(config: &AuthConfig) {
+    if config.single_user {
+        crate::bfs::posix::serve_single_user();
+    }
+}
+
 /// The authentication settings of this process. Each reactor builds its own [`Method`] from them.
 #[derive(Clone)]
 pub(super) struct Auth {
     key: Option<ClusterKey>,
+    single_user: bool,
     munge_socket: Option<PathBuf>,
     admin_group: Option<Group>,
 }
@@ -22,18 +31,23 @@ pub(super) struct Auth {
 impl Auth {
     /// Checks that the configured method works on this machine, before anything is served.
     pub fn new(config: &AuthConfig) -> Result<Self, DaemonError> {
-        let (munge_socket, admin_group) = (config.munge_socket.clone(), config.admin_group.clone());
-        if !config.munge {
-            return Ok(Self { key: None, munge_socket, admin_group });
+        let key = config.is_on().then(|| ClusterKey::load(&config.key)).transpose()?;
+        let (munge_socket, single_user) = (config.munge_socket.clone(), config.single_user);
+        if config.munge {
+            LibMunge::inline(munge_socket.clone()).check()?;
         }
-        let key = Some(ClusterKey::load(&config.key)?);
-        LibMunge::inline(munge_socket.clone()).check()?;
-        Ok(Self { key, munge_socket, admin_group })
+        // A holder of the key is authenticated with the server's own group.
+        let own_group = single_user.then(|| Group::Id(rustix::process::getegid().as_raw()));
+        let admin_group = own_group.or_else(|| config.admin_group.clone());
+        Ok(Self { key, single_user, munge_socket, admin_group })
     }
 
     /// Builds the method for one reactor's connections.
     pub fn method(&self) -> Rc<dyn Method> {
         let Some(key) = &self.key else { return NoAuth::shared() };
+        if self.single_user {
+            return OwnerKey::new(key).method();
+        }
         let munged = LibMunge::in_threads(self.munge_socket.clone());
         let uid = rustix::process::geteuid().as_raw();
         Rc::new(Munge::server(Rc::new(munged), uid, key.clone()))

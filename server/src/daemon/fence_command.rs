@@ -169,7 +169,7 @@ mod tests {
     fn fence_command_reports_failures_and_dies_with_its_children() {
         let (executor, _uring) = executor(&UringOptions::for_reactor()).unwrap();
         let (rt, pool) = (executor.rt(), ThreadPool::new("fence", 8, 0));
-        let _blocked = crate::daemon::signals::Signals::block().unwrap();
+        let _blocked = crate::daemon::signals::Signals::block(false).unwrap();
         let start = |words: &[&str]| run(&rt, &pool, words.iter().map(|&w| w.to_owned()).collect());
         let file = tempfile::NamedTempFile::new().unwrap();
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();

@@ -126,6 +126,7 @@ pub fn format(
     progress: Progress<'_>,
 ) -> Result<FormatReport, DaemonError> {
     check_providers(config)?;
+    super::choose_users(&config.auth);
     if options.take_over && !config.cluster.join.is_empty() {
         return Err(FormatError::TakeOverWithJoin.into());
     }
@@ -154,7 +155,7 @@ pub fn check_format(config: &Config) -> Result<(), DaemonError> {
         return Ok(());
     }
     let files = OwnershipFiles::new(&config.bfs.path);
-    let Some(marker) = files.marker()? else { return Ok(location::check(&config.bfs.path)?) };
+    let Some(marker) = files.marker()? else { return Ok(location::check(config)?) };
     let evidence = files.evidence(marker)?;
     // Only the log can show whether this is the one server of a cluster that is being upgraded.
     if !matches!(marker.owner, Owner::Named(_)) && evidence.nodes.len() <= 1 {
@@ -191,8 +192,10 @@ impl<'a> Format<'a> {
         warn: &mut dyn FnMut(&FormatWarning),
     ) -> Result<Self, DaemonError> {
         let creates_cluster = config.cluster.join.is_empty();
-        let auth = if creates_cluster && config.auth.munge && !config.auth.key.exists() {
-            LibMunge::inline(config.auth.munge_socket.clone()).check()?;
+        let auth = if creates_cluster && config.auth.is_on() && !config.auth.key.exists() {
+            if config.auth.munge {
+                LibMunge::inline(config.auth.munge_socket.clone()).check()?;
+            }
             None
         } else {
             Some(Auth::new(&config.auth)?)
@@ -231,7 +234,7 @@ impl<'a> Format<'a> {
         } else if let Some(marker) = marker {
             run.check_owner(marker)?;
         } else {
-            location::check(&config.bfs.path)?;
+            location::check(config)?;
         }
         run.warnings().iter().for_each(&mut *warn);
         if !options.force {
@@ -363,7 +366,7 @@ impl<'a> Format<'a> {
 
     fn create_key(&mut self) -> Result<(), DaemonError> {
         let path = &self.config.auth.key;
-        if self.config.auth.munge {
+        if self.config.auth.is_on() {
             let missing = path.ancestors().take_while(|path| !path.exists());
             self.key_paths = missing.map(PathBuf::from).collect();
             if !ClusterKey::create(path)? {

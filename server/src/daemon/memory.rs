@@ -1,7 +1,4 @@
-//! Finds out how much memory this process may use.
-
-use std::fs;
-use std::path::Path;
+//! Combines the configured memory settings with the machine's limit.
 
 use crate::config::Config;
 use crate::sizing::MemorySettings;
@@ -10,7 +7,7 @@ use crate::sizing::MemorySettings;
 pub(super) fn settings(config: &Config) -> MemorySettings {
     let node = &config.node;
     let detected = || {
-        limit_bytes(Path::new("/")).unwrap_or_else(|| {
+        bb_runtime::memory_limit_bytes().unwrap_or_else(|| {
             tracing::warn!("cannot read /proc/meminfo; set `memory` in [node]");
             0
         })
@@ -21,58 +18,5 @@ pub(super) fn settings(config: &Config) -> MemorySettings {
         metadata_bytes: node.sizes.metadata_bytes,
         block_table_bytes: node.sizes.block_table_bytes,
         chunk: node.sizes.chunk,
-    }
-}
-
-/// The least of the RAM and the limits of this process's cgroup and its ancestors. In a container,
-/// the mount may start at the process's own cgroup, so missing directories are skipped.
-pub(super) fn limit_bytes(root: &Path) -> Option<u64> {
-    let read = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
-    let ram_kib = read(Path::new("proc/meminfo")).lines().find_map(|line| {
-        line.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse::<u64>().ok()
-    });
-    let mut limits = Vec::from_iter(ram_kib.map(|kib| kib.saturating_mul(1024)));
-    for line in read(Path::new("proc/self/cgroup")).lines() {
-        let mut fields = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else { continue };
-        let (mount, files) = if controllers.is_empty() {
-            ("sys/fs/cgroup", &["memory.max", "memory.high"][..])
-        } else if controllers.split(',').any(|name| name == "memory") {
-            ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"][..])
-        } else {
-            continue;
-        };
-        for group in Path::new(group.trim_start_matches('/')).ancestors() {
-            let texts = files.iter().map(|file| read(&Path::new(mount).join(group).join(file)));
-            limits.extend(texts.filter_map(|text| text.trim().parse::<u64>().ok()));
-        }
-    }
-    limits.into_iter().min()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn limit_is_the_least_of_ram_and_the_cgroups_of_either_version() {
-        let root = tempfile::tempdir().expect("a directory");
-        assert_eq!(limit_bytes(root.path()), None);
-        for (path, text, expected) in [
-            ("proc/meminfo", "MemTotal:   8 kB\nMemFree: 1 kB\n", 8192),
-            ("proc/self/cgroup", "0::/system.slice/bbd.service\n", 8192),
-            ("sys/fs/cgroup/system.slice/bbd.service/memory.max", "max\n", 8192),
-            ("sys/fs/cgroup/user.slice/memory.max", "1\n", 8192),
-            ("sys/fs/cgroup/system.slice/memory.max", "7000\n", 7000),
-            ("sys/fs/cgroup/system.slice/bbd.service/memory.high", "6000\n", 6000),
-            ("proc/self/cgroup", "5:cpu,cpuacct:/user.slice\n4:memory:/a:b\n", 8192),
-            ("sys/fs/cgroup/memory/a:b/memory.limit_in_bytes", "9223372036854771712\n", 8192),
-            ("sys/fs/cgroup/memory/memory.limit_in_bytes", "5000\n", 5000),
-        ] {
-            let path = root.path().join(path);
-            fs::create_dir_all(path.parent().expect("a parent")).expect("created");
-            fs::write(&path, text).expect("written");
-            assert_eq!(limit_bytes(root.path()), Some(expected), "{path:?}");
-        }
     }
 }

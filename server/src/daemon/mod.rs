@@ -37,6 +37,7 @@ use crate::bfs::posix::SetupError;
 use crate::config::{Config, ConfigErrors};
 use crate::node::StartError;
 
+pub use auth::choose_users;
 pub use check::{
     BfsCheck, CheckReport, ClusterSettings, Finding, Severity, SizingReport, StoreReport, check,
     first_node_geometry,

@@ -67,16 +67,21 @@ pub fn run(
     let kernel = kernel::KernelReport::of(config)?;
     kernel.log();
     // Do both before starting any thread, so that all inherit the signal mask and the policy.
-    let signals = Signals::block()?;
+    let signals = Signals::block(config.node.in_job)?;
     if config.node.batch_scheduling {
         wake_without_preempting();
     }
     allow_many_open_files();
     let auth = Auth::new(&config.auth)?;
+    super::choose_users(&config.auth);
     let bfs = PosixBfs::open(&config.bfs.path, bfs_limits(config))?;
     // Declared before the executor, so that it is dropped after all tasks.
     let _lock = LockGuard::new(bfs.clone())?;
-    let (executor, uring) = uring::executor(&kernel.options())?;
+    let mut options = kernel.options();
+    if config.node.in_job {
+        options.spin = Duration::ZERO;
+    }
+    let (executor, uring) = uring::executor(&options)?;
     let rt = executor.rt();
     let manager = ServiceManager::start(&rt);
     rt.spawn(reload_on_hangup(uring.clone(), signals.reload, config.file.clone()));

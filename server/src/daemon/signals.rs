@@ -24,8 +24,10 @@ pub(super) struct Signals {
 
 impl Signals {
     /// Blocks the signals in this thread, and in those that it starts later.
-    pub fn block() -> Result<Self, DaemonError> {
-        Ok(Self { stop: block(&[libc::SIGTERM, libc::SIGINT])?, reload: block(&[libc::SIGHUP])? })
+    pub fn block(ignores_stop: bool) -> Result<Self, DaemonError> {
+        let stop = block(&[libc::SIGTERM, libc::SIGINT])?;
+        let stop = if ignores_stop { block(&[])? } else { stop };
+        Ok(Self { stop, reload: block(&[libc::SIGHUP])? })
     }
 }
 

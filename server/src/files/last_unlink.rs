@@ -239,7 +239,7 @@ impl FileService {
             let rare = record.rare();
             rare.hidden && !rare.dropping && rare.truncating.is_none()
         };
-        self.ctx.rt.now() < self.opens.grace_until()
+        self.opens.is_in_grace(fid, self.ctx.rt.now())
             && self.record(partition, fid).is_some_and(only_hidden)
     }
 

@@ -1,8 +1,8 @@
 //! The table of open files, and per-file locks.
 //!
 //! Opens are kept in memory only. After a restart or failover, each client reclaims its opens with
-//! its next request for the file. Until the grace period for that ends, every file counts as open.
-//! See invariant 8 (namespace operations).
+//! its next request for the file. Until the grace period for that ends, every file counts as open,
+//! unless it was created since. See invariant 8 (namespace operations).
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +39,8 @@ pub struct Opens {
     /// scan all opens.
     sessions: RefCell<BTreeSet<(SessionId, Fid, u64)>>,
     grace_until: std::cell::Cell<Instant>,
+    /// Files that were created during the grace period, so that this node has seen all their opens.
+    new_files: RefCell<BTreeSet<Fid>>,
     /// Ended sessions. A delayed open for one of them is rejected, because it would never be
     /// closed.
     ended: RefCell<BTreeSet<SessionId>>,
@@ -61,6 +63,22 @@ impl Opens {
     pub fn remove_files(&self, which: impl Fn(Fid) -> bool) {
         self.files.borrow_mut().retain(|(fid, _), _| !which(*fid));
         self.sessions.borrow_mut().retain(|(_, fid, _)| !which(*fid));
+        self.new_files.borrow_mut().retain(|fid| !which(*fid));
+    }
+
+    /// Exempts a file that has just been created from the grace period.
+    pub fn note_created(&self, fid: Fid, now: Instant) {
+        let mut new_files = self.new_files.borrow_mut();
+        if now < self.grace_until.get() {
+            new_files.insert(fid);
+        } else if !new_files.is_empty() {
+            new_files.clear();
+        }
+    }
+
+    /// True if a client may still reclaim an open of the file.
+    pub fn is_in_grace(&self, fid: Fid, now: Instant) -> bool {
+        now < self.grace_until.get() && !self.new_files.borrow().contains(&fid)
     }
 
     /// The end of the grace period.
@@ -97,9 +115,9 @@ impl Opens {
         }
     }
 
-    /// True if the file is open, or if the grace period has not ended.
+    /// True if the file is open, or if its grace period has not ended.
     pub fn is_open(&self, fid: Fid, now: Instant) -> bool {
-        now < self.grace_until.get() || self.is_known(fid)
+        self.is_in_grace(fid, now) || self.is_known(fid)
     }
 
     /// True if an open of the file is known.
@@ -222,6 +240,15 @@ mod tests {
         assert!((&mut third).now_or_never().is_none());
         drop(second);
         assert!(third.now_or_never().is_some());
+    }
+
+    #[test]
+    fn new_file_is_exempt_from_the_grace_period_until_its_partition_moves() {
+        let opens = Opens::new(at(0));
+        opens.note_created(Fid(1), at(1));
+        assert!(!opens.is_open(Fid(1), at(2)) && opens.is_open(Fid(2), at(2)));
+        opens.remove_files(|_| true);
+        assert!(opens.is_open(Fid(1), at(2)));
     }
 
     #[test]

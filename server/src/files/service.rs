@@ -344,6 +344,9 @@ impl FileService {
                 if self.ctx.rt.now() < self.opens.grace_until() {
                     self.evictions.note_created_in_grace(fid);
                 }
+                if request.is_new {
+                    self.opens.note_created(fid, self.ctx.rt.now());
+                }
                 // Do not wait for the log. Later changes to the file are logged after this one, and
                 // if the record is lost, the client opens the file again.
                 self.change_no_wait(partition, fid, create).await?;

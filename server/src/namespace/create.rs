@@ -237,6 +237,7 @@ impl WriteThrough {
             tick: request.sent_tick,
             with_contents: request.with_entry,
             status: request.keeps_ctime.then(|| status_of(&found.attributes)),
+            is_new: found.created,
             created_after: if found.created { self.abandoned_at(found) } else { 0 },
             admits_quarantined,
             // Only such an open can resolve its name again.

@@ -173,6 +173,8 @@ pub struct Shard {
     scrubber: Rc<Scrubber>,
     rebalancer: Rc<Rebalancer>,
     lost: Rc<LostService>,
+    /// See [`bb_proto::engine::RefuseWrites`].
+    refuses_writes: std::cell::Cell<bool>,
     metadata_bytes_max: u64,
     /// The budget of the whole node's block tables.
     block_table_bytes_max: u64,

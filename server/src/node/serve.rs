@@ -2,11 +2,12 @@
 
 use std::rc::Rc;
 
+use bb_proto::engine::RefuseWrites;
 use bb_proto::kind::{Caller, Lease, Scope, Service as Handler};
 use bb_proto::{Code, DeviceId, Failure, Kind, PartitionId, meta};
 use bb_runtime::boxed;
 use bb_transport::{
-    HandleFuture, Incoming, LoadReport, Peer, Response, Service, ServiceReplyFuture,
+    HandleFuture, Incoming, LoadReport, Peer, Response, Role, Service, ServiceReplyFuture,
 };
 
 use super::{Shard, admin_commands};
@@ -110,6 +111,10 @@ impl Shard {
                 Kind::Unmap => boxed(|| self.serve_unmap(&request)).await,
                 Kind::Tree => boxed(|| self.tree_registry().serve(&request)).await,
                 Kind::TreeBarrier => boxed(|| self.serve_tree_barrier(&request)).await,
+                Kind::RefuseWrites => {
+                    self.refuses_writes.set(meta::decode::<RefuseWrites>(&request.body)?.refuse);
+                    Ok(Response::body(Vec::new()))
+                }
                 Kind::SetLogLevel => crate::log_level::serve(&request),
                 Kind::AddDevice | Kind::AddDeviceStatus => self.serve_addition(&request),
                 _ => Err(Failure::unhandled(kind)),
@@ -122,17 +127,19 @@ impl Shard {
                 store.serve(request).await
             }
             Handler::Commits => match kind {
-                Kind::Commit => {
+                Kind::Commit | Kind::Append => {
                     if let Some(delay) = self.residency.commit_delay(&request) {
                         self.ctx.rt.sleep(delay).await;
                     }
-                    boxed(|| self.files.commit(&self.partitions, request)).await
-                }
-                Kind::Append => {
-                    if let Some(delay) = self.residency.commit_delay(&request) {
-                        self.ctx.rt.sleep(delay).await;
-                    }
-                    boxed(|| self.files.serve_append(&self.partitions, request)).await
+                    let role = request.peer.role;
+                    self.check_accepts_writes(role)?;
+                    let reply = if kind == Kind::Commit {
+                        boxed(|| self.files.commit(&self.partitions, request)).await
+                    } else {
+                        boxed(|| self.files.serve_append(&self.partitions, request)).await
+                    };
+                    self.check_accepts_writes(role)?;
+                    reply
                 }
                 Kind::RegionEnd => {
                     boxed(|| self.files.serve_region_end(&self.partitions, &request)).await
@@ -186,6 +193,13 @@ impl Shard {
             Handler::Lost => boxed(|| self.lost.handle(request)).await,
             Handler::Stranded => boxed(|| self.stranded.handle(request)).await,
         }
+    }
+
+    fn check_accepts_writes(&self, role: Role) -> Result<(), Failure> {
+        if self.refuses_writes.get() && role == Role::Client {
+            return Err(Failure::errno(libc::EROFS, "the instance is ending"));
+        }
+        Ok(())
     }
 
     async fn risk(&self, request: &Incoming) -> Result<Response, Failure> {

@@ -215,6 +215,7 @@ impl Shard {
             stores: Stores::new(stores),
             device_changes: DeviceChanges::new(resources.blocks.clone()),
             additions: Default::default(),
+            refuses_writes: Default::default(),
             partitions,
             files,
             sessions,

@@ -9,6 +9,7 @@
 //! directories with a default ACL.
 
 use std::cell::Cell;
+use std::sync::{Mutex, PoisonError};
 
 use bb_proto::meta::Credentials;
 use rustix::process::{Gid, Uid, getegid, geteuid, getgroups, getuid};
@@ -18,6 +19,7 @@ use rustix::thread::{
     set_thread_res_uid, unshare_unsafe,
 };
 
+use super::single_user::is_single_user;
 use super::sys;
 use crate::bfs::BfsError;
 
@@ -60,7 +62,16 @@ pub(super) fn as_caller<T>(
     if UMASK.get() != Some(umask) {
         if UMASK.get().is_none() {
             // SAFETY: only unsharing the descriptor table is unsafe, and `FS` does not do that.
-            unsafe { unshare_unsafe(UnshareFlags::FS) }?;
+            match unsafe { unshare_unsafe(UnshareFlags::FS) } {
+                // A container's default filter forbids the call, so the threads take turns.
+                Err(_) if is_single_user() => {
+                    static SHARED_UMASK: Mutex<()> = Mutex::new(());
+                    let _alone = SHARED_UMASK.lock().unwrap_or_else(PoisonError::into_inner);
+                    rustix::process::umask(sys::permissions(umask));
+                    return as_user(own, caller.uid, caller.gid, &caller.groups, call);
+                }
+                unshared => unshared?,
+            }
         }
         rustix::process::umask(sys::permissions(umask));
         UMASK.set(Some(umask));
@@ -79,6 +90,9 @@ pub(super) fn as_owner<T>(
     gid: u32,
     call: impl FnOnce() -> Result<T, BfsError>,
 ) -> Result<T, BfsError> {
+    if is_single_user() {
+        return call();
+    }
     let before = capabilities(None)?;
     let kept = CapabilitySet::FSETID | CapabilitySet::DAC_OVERRIDE | CapabilitySet::FOWNER;
     as_user(own, uid, gid, &[], || {
@@ -113,6 +127,14 @@ fn as_user<T>(
     // The kernel reads these ids as "unchanged", so the call would run as the server.
     if uid == u32::MAX || gid == u32::MAX {
         return Err(BfsError::Errno(libc::EINVAL));
+    }
+    if is_single_user() {
+        // Root stands for the server in its own calls. Root's mount passes on other users' calls.
+        return if uid == own.uid || uid == 0 {
+            call()
+        } else {
+            Err(BfsError::Errno(libc::EACCES))
+        };
     }
     if (uid, gid) == (own.uid, own.gid) && groups == own.groups {
         // Skip six system calls that would change nothing.

@@ -13,6 +13,7 @@ use rustix::io::Errno;
 use super::identity::method::Method;
 use super::identity::{UNREACHABLE, search};
 use super::root::Root;
+use super::single_user::{despite_mode, is_single_user, lock_modes};
 use super::{Inner, sys};
 use crate::bfs::{BfsError, Times};
 
@@ -78,7 +79,7 @@ impl Inner {
             if flags & libc::O_PATH != 0 {
                 return if attributes.links == 0 { Err(UNREACHABLE) } else { Ok((fd, attributes)) };
             }
-            reopen(&fd, flags)?
+            despite_mode(fd.as_fd(), || lock_modes(root), || reopen(&fd, flags))?
         };
         let status = sys::status(fd.as_fd(), c"")?;
         let is_verified =
@@ -193,7 +194,13 @@ impl Inner {
         let (fd, attributes) = self.cached_fd(bfs_handle, false)?;
         // A server built on libfuse 2 may silently ignore an mtime that comes without an atime.
         let current_ns = self.root().identity.mount.is_fuse().then_some(attributes.atime_ns);
-        sys::set_times(fd.as_fd(), Times { atime_ns: times.atime_ns.or(current_ns), ..times })
+        let is_foreign = || attributes.uid != rustix::process::geteuid().as_raw();
+        match sys::set_times(fd.as_fd(), Times { atime_ns: times.atime_ns.or(current_ns), ..times })
+        {
+            // Only the owner may choose a time, so a colleague's file keeps that of the sync.
+            Err(BfsError::Errno(libc::EPERM)) if is_single_user() && is_foreign() => Ok(()),
+            result => result,
+        }
     }
 
     /// A directory entry and its inode become durable atomically (decision 12), so all new files in
@@ -235,7 +242,12 @@ impl Inner {
         match self.open_directory(&root, path) {
             Ok(there) => self.fsync_directory(&there).map(|()| true),
             Err(BfsError::Errno(
-                libc::ENOENT | libc::ENOTDIR | libc::ELOOP | libc::EXDEV | libc::ESTALE,
+                libc::ENOENT
+                | libc::ENOTDIR
+                | libc::ELOOP
+                | libc::EXDEV
+                | libc::ESTALE
+                | libc::EACCES,
             )) => Ok(false),
             Err(error) => Err(error),
         }

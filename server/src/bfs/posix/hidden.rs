@@ -21,12 +21,13 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bb_proto::meta::{Attributes, BfsHandle};
-use rustix::fs::{AtFlags, chmod, linkat, readlinkat, renameat, symlinkat, unlinkat};
+use rustix::fs::{AtFlags, CWD, chmod, linkat, readlinkat, renameat, symlinkat, unlinkat};
 use rustix::io::Errno;
 
 use super::names::for_each_entry;
 use super::resolve::c_path;
 use super::root::{Root, private_name};
+use super::single_user::is_single_user;
 use super::{Inner, sys};
 use crate::bfs::BfsError;
 
@@ -58,6 +59,15 @@ fn local_name(name: &str) -> Result<CString, BfsError> {
     private_name(&format!("{LOCAL_PREFIX}{name}"))
 }
 
+/// Gives an open file another name. `AT_EMPTY_PATH` needs a capability.
+fn link(file: &OwnedFd, directory: &OwnedFd, name: &CStr) -> Result<(), Errno> {
+    if is_single_user() {
+        linkat(CWD, sys::proc_name(file.as_fd()), directory, name, AtFlags::SYMLINK_FOLLOW)
+    } else {
+        linkat(file, c"", directory, name, AtFlags::EMPTY_PATH)
+    }
+}
+
 /// True if a link failed because of where it was to be made, or because links are not supported.
 fn is_link_refused(errno: Errno) -> bool {
     use Errno as E;
@@ -74,7 +84,7 @@ impl Inner {
     ) -> Result<(), BfsError> {
         let (file, attributes) = self.cached_fd(bfs_handle, false)?;
         let (root, inode) = (self.root(), attributes.inode);
-        match linkat(&file, c"", &root.private, private_name(name)?, AtFlags::EMPTY_PATH) {
+        match link(&file, &root.private, &private_name(name)?) {
             Ok(()) => return Ok(()),
             Err(errno) if errno == Errno::EXIST || is_link_refused(errno) => {}
             Err(errno) => return Err(errno.into()),
@@ -93,7 +103,7 @@ impl Inner {
         };
         add_pointer(&root, name, &directory, inode)?;
         let local = local_name(name)?;
-        match linkat(&file, c"", &directory, &local, AtFlags::EMPTY_PATH) {
+        match link(&file, &directory, &local) {
             Ok(()) => Ok(()),
             Err(Errno::EXIST) => check(sys::status(directory.as_fd(), &local)?.attributes.inode),
             Err(errno) if is_link_refused(errno) => {
@@ -322,7 +332,8 @@ fn find_local(
     let (top, flags) = (root.fd.as_fd(), libc::O_PATH | libc::O_DIRECTORY);
     let by_handle = || sys::open_handle(top, kind, &handle, flags);
     let by_path = || sys::open_without_links(top, &c_path(&[b"./", path].concat())?, flags, 0);
-    for open in [&by_handle as &dyn Fn() -> Result<OwnedFd, BfsError>, &by_path] {
+    let ways = [&by_handle as &dyn Fn() -> Result<OwnedFd, BfsError>, &by_path];
+    for open in &ways[usize::from(is_single_user())..] {
         let find =
             |directory| Ok(entry_of(&directory, local, inode)?.map(|file| (directory, file)));
         match open().and_then(find) {

@@ -28,6 +28,7 @@ mod ownership_files;
 mod probe;
 mod resolve;
 mod root;
+mod single_user;
 mod stepwise;
 mod sys;
 #[cfg(test)]
@@ -57,6 +58,7 @@ pub use self::ownership_files::{LockedMarker, OwnershipFiles};
 pub use self::probe::{Findings, Refusal, check_before_format, probe};
 use self::root::{Root, display_path};
 pub use self::root::{SetupError, format};
+pub use self::single_user::serve_single_user;
 pub use self::sys::has_openat2;
 use super::{
     Bfs, BfsCalls, BfsError, BfsFuture, BfsProperties, DirPage, FoundFile, NewEntry, Times,

@@ -337,6 +337,7 @@ impl Inner {
         let fd = self.resolve(&self.root(), caller, path, false)?;
         // fchmod rejects an `O_PATH` descriptor. The name under /proc refers to the same file.
         let name = sys::proc_name(fd.as_fd());
+        let _lock = super::single_user::lock_modes(&self.root())?;
         as_caller(&self.credentials, caller, || Ok(chmod(&name, sys::permissions(mode))?))
     }
 

@@ -10,6 +10,7 @@ use bb_proto::meta::{Attributes, BfsHandle};
 use rustix::fs::{Mode, NFS_SUPER_MAGIC, OFlags, fchmod, fstatfs, fsync};
 
 use super::credentials::as_owner;
+use super::single_user::{is_single_user, lock_modes};
 use super::{Inner, sys};
 use crate::bfs::{BfsError, set_id_bits};
 
@@ -21,6 +22,9 @@ impl Inner {
         file: &Attributes,
         change: impl Fn(BorrowedFd<'_>) -> Result<(), BfsError>,
     ) -> Result<(), BfsError> {
+        if is_single_user() {
+            return self.change_keeping_mode(fd, file, change);
+        }
         // An NFS server would clear the setuid and setgid bits for any user but root.
         let reopens = file.uid != 0 && set_id_bits(file.mode) == 0 && self.is_nfs(fd)?;
         let result = as_owner(&self.credentials, file.uid, file.gid, || {
@@ -36,6 +40,21 @@ impl Inner {
             }
             result => result,
         }
+    }
+
+    /// Without `CAP_FSETID`, the change clears the setuid and setgid bits.
+    fn change_keeping_mode(
+        &self,
+        fd: &OwnedFd,
+        file: &Attributes,
+        change: impl Fn(BorrowedFd<'_>) -> Result<(), BfsError>,
+    ) -> Result<(), BfsError> {
+        if set_id_bits(file.mode) == 0 {
+            return change(fd.as_fd());
+        }
+        let _lock = lock_modes(&self.root())?;
+        let mode = sys::status(fd.as_fd(), c"")?.attributes.mode;
+        change(fd.as_fd()).and(fchmod(fd, sys::permissions(mode)).map_err(BfsError::from))
     }
 
     /// Fsyncs the file `fd` as its owner, because a file system may allocate blocks only now.

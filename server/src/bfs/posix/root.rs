@@ -72,7 +72,8 @@ pub enum SetupError {
     /// The process lacks required privileges.
     #[error(
         "a server with a backing file system must run as root, with CAP_DAC_READ_SEARCH (to open \
-         files by handle), CAP_SETUID and CAP_SETGID (to act as the caller): {missing}"
+         files by handle), CAP_SETUID and CAP_SETGID (to act as the caller): {missing}; with \
+         method \"key\" in [auth], it serves only its own user and needs no privileges"
     )]
     Privileges {
         /// The check that failed.

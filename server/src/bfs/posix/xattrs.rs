@@ -10,11 +10,9 @@ use rustix::io::Errno;
 
 use super::credentials::as_caller;
 use super::resolve::c_path;
+use super::single_user::{is_single_user, lock_modes};
 use super::{Inner, sys};
 use crate::bfs::{BfsError, FoundFile, XattrCall};
-
-/// The names with this prefix belong to Burstbay. One of them can be part of a file's identity.
-const RESERVED_PREFIX: &[u8] = b"trusted.burstbay.";
 
 /// The buffer sizes to try. The kernel allocates as much for each call, and allows no more than
 /// the second.
@@ -48,10 +46,13 @@ impl Inner {
         let fd = self.resolve(&self.root(), caller, path, no_follow)?;
         // The calls on a descriptor reject `O_PATH`.
         let file = sys::proc_name(fd.as_fd());
-        let checked = |name: &[u8], errno| match name.starts_with(RESERVED_PREFIX) {
+        let checked = |name: &[u8], errno| match is_reserved(name) {
             true => Err(BfsError::Errno(errno)),
             false => c_path(name),
         };
+        // An access control list includes the mode.
+        let sets_mode = matches!(call, XattrCall::Set { name, .. } if name.starts_with(b"system."));
+        let _lock = sets_mode.then(|| lock_modes(&self.root())).transpose()?;
         as_caller(&self.credentials, caller, || match call {
             XattrCall::Get { name } => {
                 let name = checked(name, libc::ENODATA)?;
@@ -71,10 +72,16 @@ impl Inner {
     }
 }
 
+/// True for a name that belongs to Burstbay. One of them can be part of a file's identity.
+fn is_reserved(name: &[u8]) -> bool {
+    name.starts_with(b"trusted.burstbay.")
+        || is_single_user() && name.starts_with(b"user.burstbay.")
+}
+
 fn list(file: &CStr) -> Result<Vec<u8>, BfsError> {
     let names = read(|buffer| listxattr(file, spare_capacity(buffer)))?;
     let names = names.split_inclusive(|byte| *byte == 0);
-    Ok(names.filter(|name| !name.starts_with(RESERVED_PREFIX)).flatten().copied().collect())
+    Ok(names.filter(|name| !is_reserved(name)).flatten().copied().collect())
 }
 
 fn read(call: impl Fn(&mut Vec<u8>) -> Result<usize, Errno>) -> Result<Vec<u8>, BfsError> {

@@ -107,8 +107,9 @@ fn summarize(path: &Path, config: &Config, report: &CheckReport, errors: usize) 
         };
         outln!("{} {} ({}){size}", store.role, store.path, store.provider);
     }
-    if config.auth.munge {
-        outln!("authentication: munge, cluster key {}", config.auth.key.display());
+    if config.auth.is_on() {
+        let method = if config.auth.munge { "munge" } else { "key" };
+        outln!("authentication: {method}, cluster key {}", config.auth.key.display());
     }
     if let Ok(kernel) = daemon::KernelReport::of(config) {
         kernel.messages.iter().for_each(|message| outln!("{message}"));

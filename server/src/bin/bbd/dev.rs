@@ -79,10 +79,6 @@ pub fn run(options: &Options, has_config: bool, json: bool) -> ExitCode {
 }
 
 fn serve(options: &Options, output: Output) -> Result<std::convert::Infallible, Stop> {
-    if !rustix::process::geteuid().is_root() {
-        let why = "a server acts for every user on the backing file system, which needs root";
-        return Err(format!("{why}; run this command with sudo").into());
-    }
     let signals = servers::Signals::watch()?;
     let directory = Directory::open(options)?;
     let is_new = !directory.is_formatted();
@@ -166,20 +162,29 @@ fn announce(
     let [client, synced, mount] = [&client_config, &bfs, &mount_point].map(|path| quoted(path));
     let all: Vec<String> = addresses.iter().map(|one| one.listen.to_string()).collect();
     let (all, page) = (all.join(","), objects[0]["status_page"].as_str().unwrap_or_default());
+    let others = match directory.key() {
+        Some(_) => {
+            "Only you can connect, because the servers ask for the key in that directory.".into()
+        }
+        None => format!(
+            "\
+Other users cannot enter that directory. To mount the buffer for them too, choose another place:
+  mkdir -p /mnt/bb-trial && bbfs /mnt/bb-trial
+For the commands, they set BB_SERVERS={all} instead.
+Authentication is off, so each of them can read and change all files of this cluster."
+        ),
+    };
     let text = format!(
         "The trial cluster is serving:\n{table}
-In another shell, as root:
+In another shell, as the same user:
   export IM_CLIENT_CFG_FILE={client}
   bbadm cluster status          # healthy after a few seconds
   bbctl cp /bin/sh bb:/hello    # write into the buffer
   bbctl sync /hello             # copy to the backing file system
   ls -l {synced}
-  bbfs {mount}    # mount the buffer for root; unmount it before you stop the cluster
+  bbfs {mount}    # mount the buffer; unmount it before you stop the cluster
 
-Other users cannot enter that directory. To mount the buffer for them too, choose another place:
-  mkdir -p /mnt/bb-trial && bbfs /mnt/bb-trial
-For the commands, they set BB_SERVERS={all} instead.
-Authentication is off, so each of them can read and change all files of this cluster.
+{others}
 The status page is {page}
 Ctrl-C stops the cluster and keeps its data."
     );

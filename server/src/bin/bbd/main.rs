@@ -118,8 +118,8 @@ enum Command {
     /// Run a trial cluster on files and loopback, and print how to use it.
     ///
     /// DIR gets the servers' devices and the backing file system. If it already holds a trial
-    /// cluster, that cluster starts again with its data. The command needs root, and the cluster has
-    /// no authentication.
+    /// cluster, that cluster starts again with its data. Root's cluster serves all users without
+    /// authentication. Another user's cluster serves only that user.
     ///
     /// SIGINT, SIGTERM and SIGHUP stop the cluster. If a server exits, the others keep running, and
     /// SIGUSR1 starts it again.
@@ -150,6 +150,9 @@ struct RunOptions {
     /// Exit with status 75 instead of restarting (same as `restart = false` in `[node]`).
     #[arg(long)]
     no_restart: bool,
+    /// For `bbctl adhoc`: do not spin, and ignore SIGTERM and SIGINT.
+    #[arg(long, hide = true, requires = "no_restart")]
+    in_job: bool,
     /// For placement tests: slow down every data device operation by this factor.
     #[arg(long, value_name = "TIMES", default_value_t = 1, hide = true)]
     testing_slow_devices: u32,
@@ -189,7 +192,11 @@ fn execute(arguments: &Arguments) -> Result<ExitCode, DaemonError> {
         }
         Command::TakeOver => take_over(path, json)?,
         Command::Check => return Ok(check::run(path, json)),
-        Command::Adopt => backing::adopt(&Config::load(path)?.bfs.path, json)?,
+        Command::Adopt => {
+            let config = Config::load(path)?;
+            daemon::choose_users(&config.auth);
+            backing::adopt(&config.bfs.path, json)?;
+        }
         &Command::LogInspect { records } => {
             let config = Config::load(path)?;
             let mut out = std::io::BufWriter::new(std::io::stdout().lock());
@@ -214,7 +221,8 @@ fn run(path: &Path, options: &RunOptions, json: bool) -> Result<(), DaemonError>
         let context = "cannot use the directory for core dumps";
         core_dump::enable(directory).map_err(|error| DaemonError::Os { context, error })?;
     }
-    let config = Config::load(path)?;
+    let mut config = Config::load(path)?;
+    config.node.in_job = options.in_job;
     bb_server::log_level::configure(&config.node.log_level);
     let slowdown =
         Slowdown { devices: options.testing_slow_devices, log: options.testing_slow_log };

@@ -172,7 +172,7 @@ fn read(
 }
 
 fn auth(config: &AuthConfig) -> Vec<Finding> {
-    if !config.munge {
+    if !config.is_on() {
         return vec![Finding::note("auth", AuthConfig::NO_AUTH_WARNING.to_owned())];
     }
     let key = ClusterKey::load(&config.key).err().map(|error| {
@@ -181,7 +181,8 @@ fn auth(config: &AuthConfig) -> Vec<Finding> {
         let finding = Finding::of("auth", &error.into());
         if is_missing { finding.into_warning() } else { finding }
     });
-    let munge = LibMunge::inline(config.munge_socket.clone()).check().err();
+    let munge = config.munge.then(|| LibMunge::inline(config.munge_socket.clone()));
+    let munge = munge.and_then(|munge| munge.check().err());
     let munge = munge.map(|error| Finding::of("auth", &error.into()).into_warning());
     key.into_iter().chain(munge).collect()
 }
@@ -189,6 +190,7 @@ fn auth(config: &AuthConfig) -> Vec<Finding> {
 /// Never an error: the server runs without the group, and root can still change the cluster.
 fn admin_group(config: &AuthConfig) -> Option<Finding> {
     let text = match config.admin_group.as_ref()? {
+        _ if config.single_user => "admin_group has no effect with method \"key\"".to_owned(),
         _ if !config.munge => {
             "admin_group has no effect without method \"munge\": anyone can change the cluster"
                 .to_owned()
@@ -213,7 +215,8 @@ fn probe(config: &Config, findings: &mut Vec<Finding>) -> BfsCheck {
         findings.push(Finding::warning("bfs", text).at(&path).with_errno(Some(libc::ENOENT)));
         return BfsCheck::Skipped("the directory does not exist");
     }
-    if !rustix::process::geteuid().is_root() {
+    super::choose_users(&config.auth);
+    if !rustix::process::geteuid().is_root() && !config.auth.single_user {
         return BfsCheck::Skipped("the probe needs root");
     }
     let mut fail = |error: SetupError| findings.push(Finding::of("bfs", &error.into()));

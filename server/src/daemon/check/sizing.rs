@@ -1,7 +1,5 @@
 //! Applies the sizing model to the node as it is, or as a format would create it.
 
-use std::path::Path;
-
 use bb_health::text;
 use bb_nvme::DeviceAddress;
 use bb_proto::NodeId;
@@ -74,7 +72,7 @@ pub(super) fn report(
 fn unmet_sizes(config: &Config, model: &Model) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Some(wanted) = config.node.sizes.memory_bytes
-        && let Some(present) = memory::limit_bytes(Path::new("/"))
+        && let Some(present) = bb_runtime::memory_limit_bytes()
         // The kernel keeps a part of the installed RAM for itself.
         && wanted - wanted / 10 > present
     {

@@ -6,19 +6,21 @@ use std::path::{Path, PathBuf};
 
 use super::FormatError;
 use crate::bfs::PRIVATE_DIRECTORY;
+use crate::config::Config;
 
 /// The number of entries of the root that are searched for another cluster's marker. Each costs a
 /// request to a parallel file system's metadata server.
 const CHILDREN_MAX: usize = 10_000;
 
-/// Refuses a directory that is an idle mount point, or that overlaps another cluster's tree.
-pub(super) fn check(root: &Path) -> Result<(), FormatError> {
+/// Refuses a directory that is an idle mount point, or that overlaps another cluster's tree. A
+/// user's own cluster may lie within the site's, which sees its syncs as direct changes.
+pub(super) fn check(config: &Config) -> Result<(), FormatError> {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
-    let Ok(root) = fs::canonicalize(root) else { return Ok(()) };
+    let Ok(root) = fs::canonicalize(&config.bfs.path) else { return Ok(()) };
     if is_idle_mount_point(&root, &read("/etc/fstab"), &read("/proc/self/mounts")) {
         return Err(FormatError::NotMounted { path: root });
     }
-    match overlapping_root(&root) {
+    match overlapping_root(&root).filter(|_| !config.auth.single_user) {
         Some(other) => Err(FormatError::Overlap { path: root, other }),
         None => Ok(()),
     }

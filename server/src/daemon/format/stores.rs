@@ -324,7 +324,9 @@ pub fn link_target(path: &Path) -> PathBuf {
     const LINKS_MAX: usize = 40;
     let follow = |link: &PathBuf| Some(link.parent()?.join(fs::read_link(link).ok()?));
     let chain = std::iter::successors(Some(path.to_owned()), follow);
-    chain.take(LINKS_MAX).last().unwrap_or_default()
+    // A link in /proc opens a file without a name, although its text leads nowhere.
+    let target = chain.take(LINKS_MAX).last().filter(|target| target.exists() || !path.exists());
+    target.unwrap_or_else(|| path.to_owned())
 }
 
 /// Zeroes every copy of a superblock. The log's copies reach farthest.

@@ -140,7 +140,9 @@ impl Router {
             Kind::Accounting => boxed(|| self.all(request, crate::accounting::merge)),
             Kind::PinnedSpace => boxed(|| self.all(request, PinnedSpace::sum)),
             Kind::GroupUsage => boxed(|| self.all(request, GroupUsageReply::sum)),
-            Kind::TreeBarrier => boxed(|| self.all(request, |_: Vec<Done>| Done {})),
+            Kind::TreeBarrier | Kind::RefuseWrites => {
+                boxed(|| self.all(request, |_: Vec<Done>| Done {}))
+            }
             Kind::Flush => boxed(|| self.all(request, merge::flush)),
             Kind::OperationList => boxed(|| self.all(request, merge::operations)),
             Kind::Unmap => boxed(|| self.all(request, merge::unmap)),

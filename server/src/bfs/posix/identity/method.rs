@@ -5,18 +5,20 @@ use std::os::fd::BorrowedFd;
 
 use bb_proto::meta::BfsHandle;
 use rustix::fs::{OFlags, XattrFlags, fcntl_getfl, getxattr, setxattr};
-use rustix::io::Errno;
 
 use super::random;
 use crate::bfs::BfsError;
+use crate::bfs::posix::single_user::{despite_mode, is_single_user};
 use crate::bfs::posix::sys::{self, FileStatus};
 
 /// The type of a handle that consists of an inode number and the salt. The kernel's types are
 /// positive.
 const INODE_HANDLE_TYPE: i32 = -1;
 
-/// The extended attribute of [`Method::InodeAndTag`]. Only root can see or change it.
-const TAG_NAME: &CStr = c"trusted.burstbay.tag";
+/// The extended attribute of [`Method::InodeAndTag`]. Only root can see or change a trusted one.
+fn tag_name() -> &'static CStr {
+    if is_single_user() { c"user.burstbay.tag" } else { c"trusted.burstbay.tag" }
+}
 
 /// What a file's identity consists of. The numbers are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,16 +36,20 @@ pub enum Method {
     InodeAndBirth = 5,
     /// The inode number and a random tag in an extended attribute.
     InodeAndTag = 6,
+    /// The inode number and a hash of the kernel's file handle, for a server that may read handles
+    /// but not open them.
+    InodeAndHandle = 7,
 }
 
 impl Method {
-    pub(in crate::bfs::posix) const ALL: [Self; 6] = [
+    pub(in crate::bfs::posix) const ALL: [Self; 7] = [
         Self::Legacy,
         Self::KernelHandle,
         Self::KernelHandleAndBirth,
         Self::UniqueInode,
         Self::InodeAndBirth,
         Self::InodeAndTag,
+        Self::InodeAndHandle,
     ];
 
     /// The name that `bbd check` prints.
@@ -55,6 +61,7 @@ impl Method {
             Self::UniqueInode => "inode-number",
             Self::InodeAndBirth => "inode-number+birth-time",
             Self::InodeAndTag => "inode-number+tag",
+            Self::InodeAndHandle => "inode-number+handle",
         }
     }
 
@@ -112,6 +119,9 @@ impl Scheme {
         let birth_ns = match self.method {
             Method::InodeAndBirth => birth_of(status)?,
             Method::InodeAndTag => tag_of(fd, status, tagging)?,
+            Method::InodeAndHandle => {
+                xxhash_rust::xxh3::xxh3_64(&sys::handle_of(fd, name)?.1).cast_signed()
+            }
             _ => 0,
         };
         let handle = [status.attributes.inode.to_le_bytes(), self.salt.to_le_bytes()].concat();
@@ -174,8 +184,9 @@ fn tag_of(fd: BorrowedFd<'_>, status: &FileStatus, tagging: Tagging) -> Result<i
     if tag.is_none() && tagging == Tagging::Assign {
         match assign_tag(fd) {
             Ok(assigned) => tag = assigned,
-            Err(BfsError::Errno(libc::EPERM | libc::EROFS | libc::ENOSPC | libc::EDQUOT))
-                if !fcntl_getfl(fd)?.intersects(OFlags::WRONLY | OFlags::RDWR) => {}
+            Err(BfsError::Errno(
+                libc::EPERM | libc::EACCES | libc::EROFS | libc::ENOSPC | libc::EDQUOT,
+            )) if !fcntl_getfl(fd)?.intersects(OFlags::WRONLY | OFlags::RDWR) => {}
             Err(error) => return Err(error),
         }
     }
@@ -183,22 +194,28 @@ fn tag_of(fd: BorrowedFd<'_>, status: &FileStatus, tagging: Tagging) -> Result<i
 }
 
 pub(in crate::bfs::posix) fn read_tag(fd: BorrowedFd<'_>) -> Result<Option<i64>, BfsError> {
-    let mut bytes = [0; 8];
-    // fgetxattr rejects an `O_PATH` descriptor.
-    match getxattr(sys::proc_name(fd), TAG_NAME, &mut bytes) {
-        Ok(_) => Ok(Some(i64::from_le_bytes(bytes))),
-        Err(Errno::NODATA) => Ok(None),
-        Err(errno) => Err(errno.into()),
+    let read = || {
+        let mut bytes = [0; 8];
+        // fgetxattr rejects an `O_PATH` descriptor.
+        getxattr(sys::proc_name(fd), tag_name(), &mut bytes)?;
+        Ok(Some(i64::from_le_bytes(bytes)))
+    };
+    match despite_mode(fd, || Ok(()), read) {
+        Err(BfsError::Errno(libc::ENODATA)) => Ok(None),
+        Err(BfsError::Errno(libc::EACCES)) if is_single_user() => Ok(None),
+        tag => tag,
     }
 }
 
 /// Tags a file and returns its tag. If several nodes try at once, the first one wins.
 pub(in crate::bfs::posix) fn assign_tag(fd: BorrowedFd<'_>) -> Result<Option<i64>, BfsError> {
     let tag = random()?.cast_signed();
-    match setxattr(sys::proc_name(fd), TAG_NAME, &tag.to_le_bytes(), XattrFlags::CREATE) {
+    let set =
+        || Ok(setxattr(sys::proc_name(fd), tag_name(), &tag.to_le_bytes(), XattrFlags::CREATE)?);
+    match despite_mode(fd, || Ok(()), set) {
         Ok(()) => Ok(Some(tag)),
-        Err(Errno::EXIST) => read_tag(fd),
-        Err(errno) => Err(errno.into()),
+        Err(BfsError::Errno(libc::EEXIST)) => read_tag(fd),
+        Err(error) => Err(error),
     }
 }
 

@@ -12,6 +12,7 @@ use crate::bfs::BfsError;
 use crate::bfs::posix::identity::method::{Method, assign_tag, read_tag};
 use crate::bfs::posix::identity::search;
 use crate::bfs::posix::mount::Mount;
+use crate::bfs::posix::single_user::is_single_user;
 use crate::bfs::posix::sys;
 
 /// How often one name is deleted and created again.
@@ -26,7 +27,7 @@ const RANDOM_DISTANCE_MIN: u64 = 1 << 32;
 struct Sample {
     inode: u64,
     birth_ns: Option<i64>,
-    /// The kernel's handle and its type, if the handle opens the file.
+    /// The kernel's handle and its type, if the handle is usable.
     handle: Option<(i32, Vec<u8>)>,
 }
 
@@ -35,6 +36,8 @@ struct Sample {
 pub(super) struct Observations {
     /// The file system has handles, but this process may not open them.
     pub lacks_privilege: bool,
+    /// False if handles can only be compared.
+    opens_handles: bool,
     /// One file before and after a move to another directory.
     moved: [Sample; 2],
     /// The inode numbers of that file in a listing and under a second name.
@@ -47,18 +50,21 @@ pub(super) struct Observations {
 
 pub(super) fn observe(scratch: &Scratch<'_>, mount: &Mount) -> Result<Observations, BfsError> {
     let directory = scratch.fd();
-    let mut lacks_privilege = false;
+    let (mut lacks_privilege, opens_handles) = (false, !is_single_user());
     let mut sample = |name: &CStr| -> Result<Sample, BfsError> {
         let fd = scratch.open(name, libc::O_PATH)?;
         let status = sys::status(fd.as_fd(), c"")?;
         let handle = sys::handle_of(fd.as_fd(), c"").and_then(|(kind, handle)| {
-            sys::open_handle(directory, kind, &handle, libc::O_PATH).map(|_| (kind, handle))
+            if opens_handles {
+                sys::open_handle(directory, kind, &handle, libc::O_PATH)?;
+            }
+            Ok((kind, handle))
         });
         let handle = match handle {
             _ if mount.is_fuse() => None,
             Ok(handle) => Some(handle),
             Err(BfsError::Errno(libc::EPERM)) => {
-                lacks_privilege = true;
+                lacks_privilege = opens_handles;
                 None
             }
             Err(BfsError::Errno(
@@ -91,6 +97,7 @@ pub(super) fn observe(scratch: &Scratch<'_>, mount: &Mount) -> Result<Observatio
     }
     Ok(Observations {
         lacks_privilege,
+        opens_handles,
         moved: [before, after],
         other_inodes,
         recreated,
@@ -103,10 +110,12 @@ impl Observations {
     pub fn choose(&self) -> Result<Method, Refusal> {
         let [before, after] = &self.moved;
         let has_birth = before.birth_ns.is_some() && before.birth_ns == after.birth_ns;
-        if before.handle.is_some() && before.handle == after.handle {
-            if self.are_distinct(|sample| sample.handle.clone())
-                && self.recreated.iter().any(Sample::handle_exceeds_inode)
-            {
+        let has_handle = before.handle.is_some() && before.handle == after.handle;
+        let has_generation = has_handle
+            && self.are_distinct(|sample| sample.handle.clone())
+            && self.recreated.iter().any(Sample::handle_exceeds_inode);
+        if has_handle && self.opens_handles {
+            if has_generation {
                 return Ok(Method::KernelHandle);
             }
             if has_birth && self.are_distinct(|sample| (sample.handle.clone(), sample.birth_ns)) {
@@ -116,7 +125,9 @@ impl Observations {
         if after.inode != before.inode || self.other_inodes.iter().any(|n| *n != before.inode) {
             return Err(Refusal::UnstableInodes);
         }
-        if self.has_random_inodes() {
+        if has_generation {
+            Ok(Method::InodeAndHandle)
+        } else if self.has_random_inodes() {
             Ok(Method::UniqueInode)
         } else if has_birth && self.are_distinct(|sample| (sample.inode, sample.birth_ns)) {
             Ok(Method::InodeAndBirth)
@@ -158,6 +169,7 @@ mod tests {
     fn observed(keeps_tags: bool, file: impl Fn(u64, u64) -> Sample) -> Observations {
         Observations {
             lacks_privilege: false,
+            opens_handles: true,
             moved: [file(1, 1), file(1, 2)],
             other_inodes: vec![file(1, 2).inode],
             recreated: (2..18).map(|n| file(n, 1)).collect(),
@@ -179,6 +191,8 @@ mod tests {
     fn stable_handles_of_any_type_are_used() {
         let nfs = observed(false, |n, _| sample(12, None, &[12, hash(n)]));
         assert_eq!(nfs.choose(), Ok(Method::KernelHandle));
+        let unprivileged = Observations { opens_handles: false, ..nfs };
+        assert_eq!(unprivileged.choose(), Ok(Method::InodeAndHandle));
         let no_generation = observed(false, |n, _| sample(n, Some(n), &[n, 0]));
         assert_eq!(no_generation.choose(), Ok(Method::KernelHandleAndBirth));
         let constant_generation = observed(false, |n, _| sample(12, Some(n), &[12, 1]));

@@ -21,6 +21,7 @@ use super::identity::record::Measured;
 use super::identity::verify::{RootIdentity, Verdict, properties};
 use super::mount::Mount;
 use super::root::{Root, SetupError, display_path, io_error};
+use super::single_user::is_single_user;
 use super::sys;
 use crate::bfs::{BfsError, BfsProperties};
 
@@ -91,7 +92,9 @@ pub fn probe(path: &Path) -> Result<Findings, SetupError> {
         opened => Some(opened.map_err(cannot_open)?),
     };
     let verdict = match root.as_ref().map(RootIdentity::of) {
-        Some(Err(BfsError::Errno(libc::EACCES))) => return Err(refuse(path, Refusal::RootSquash)),
+        Some(Err(BfsError::Errno(libc::EACCES))) if !is_single_user() => {
+            return Err(refuse(path, Refusal::RootSquash));
+        }
         Some(identity) => Some(identity.map_err(cannot_open)?.verdict),
         None => None,
     };
@@ -143,11 +146,11 @@ fn notes(mount: &Mount) -> Vec<String> {
     locks.into_iter().chain(caches).collect()
 }
 
-/// Returns the server's credentials if it can act for other users.
+/// Returns the server's credentials if it can act for all the users that it serves.
 pub(super) fn require_root() -> Result<ServerCredentials, SetupError> {
     let own = ServerCredentials::of_this_thread()
         .map_err(|error| SetupError::Os { doing: "read the server's credentials".into(), error })?;
-    if !own.can_impersonate() {
+    if !own.can_impersonate() && !is_single_user() {
         let missing = "the effective user is not root, or SECBIT_NO_SETUID_FIXUP is set";
         return Err(SetupError::Privileges { missing: missing.into() });
     }
@@ -162,14 +165,17 @@ pub(super) fn examine(
 ) -> Result<(Method, Measured), SetupError> {
     let failed = probe_failed(path);
     let mount = Mount::of(parent).map_err(&failed)?;
-    if mount.excludes_other_users() {
+    let needs_root = !is_single_user();
+    if needs_root && mount.excludes_other_users() {
         return Err(refuse(path, Refusal::OtherUsersExcluded));
     }
     let scratch = match Scratch::create(parent) {
-        Err(BfsError::Errno(libc::EACCES)) => return Err(refuse(path, Refusal::RootSquash)),
+        Err(BfsError::Errno(libc::EACCES)) if needs_root => {
+            return Err(refuse(path, Refusal::RootSquash));
+        }
         created => created.map_err(&failed)?,
     };
-    if is_root_squashed(&scratch).map_err(&failed)? {
+    if needs_root && is_root_squashed(&scratch).map_err(&failed)? {
         return Err(refuse(path, Refusal::RootSquash));
     }
     if !locks_work(&scratch).map_err(&failed)? {

@@ -6,6 +6,7 @@
 //! | `serverN/` | `bb.conf`, the messages in `bbd.log`, the commit log and the devices |
 //! | `bfs/`, `mnt/` | the backing file system, and a mount point |
 //! | `client.conf` | the configuration of clients |
+//! | `cluster.key` | unless root created the cluster: the key of its owner |
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{ErrorKind, Write};
@@ -41,6 +42,8 @@ struct Marker {
     device_bytes: u64,
     /// False until every server has joined. Such a cluster has no data, and is created again.
     formatted: bool,
+    #[serde(default)]
+    single_user: bool,
 }
 
 /// The locked directory of a trial cluster.
@@ -59,7 +62,12 @@ impl Marker {
         };
         let geometry = options.geometry.as_deref().unwrap_or(widest).replace(' ', "");
         let device_bytes = options.device_size.unwrap_or(1 << 30);
-        Self { directory, servers, geometry, device_bytes, formatted: false }
+        let single_user = !rustix::process::geteuid().is_root();
+        Self { directory, servers, geometry, device_bytes, formatted: false, single_user }
+    }
+
+    fn key(&self) -> Option<PathBuf> {
+        self.single_user.then(|| self.directory.join("cluster.key"))
     }
 
     /// Fails unless this cluster can start as the one that `wanted` describes.
@@ -102,10 +110,13 @@ impl Marker {
             0 => format!("geometry = {}\npartitions = 16", toml::Value::from(&*self.geometry)),
             _ => format!("join = [\"{first}\"]"),
         };
+        let auth =
+            |key: PathBuf| format!("\n[auth]\nmethod = \"key\"\nkey = {}\n", toml_path(&key));
+        let auth = self.key().map(auth).unwrap_or_default();
         format!(
             "[node]\nlisten = \"{listen}\"\nbuffers = \"128MiB\"\nhuge_pages = false\n\n\
              [log]\n{log}\n\n[[device]]\n{one}\n\n[[device]]\n{two}\n\n[bfs]\npath = {bfs}\n\n\
-             [metrics]\nenabled = true\nlisten = \"{metrics}\"\n\n[cluster]\n{cluster}\n"
+             [metrics]\nenabled = true\nlisten = \"{metrics}\"\n\n[cluster]\n{cluster}\n{auth}"
         )
     }
 
@@ -191,6 +202,11 @@ impl Directory {
         self.marker.directory.join("mnt")
     }
 
+    /// The key, if the cluster serves only its owner.
+    pub fn key(&self) -> Option<PathBuf> {
+        self.marker.key()
+    }
+
     pub fn client_config(&self) -> PathBuf {
         self.marker.directory.join("client.conf")
     }
@@ -221,7 +237,8 @@ impl Directory {
             "# bbd dev writes this file at every start.\n\
              [client]\nservers = {servers}\nmount_point = {bfs}\n"
         );
-        replace(&self.client_config(), &text)
+        let key = self.key().map(|key| format!("key_file = {}\n", toml_path(&key)));
+        replace(&self.client_config(), &(text + &key.unwrap_or_default()))
     }
 
     /// Reads the addresses from the servers' configuration files, which the user may have edited.
