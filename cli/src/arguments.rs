@@ -99,6 +99,13 @@ pub enum Command {
     /// The exit status is the program's. It is 127 if the program was not found, 126 if it could
     /// not be started, and 125 if the library is missing or a setting is invalid.
     Run(Run),
+    /// Run a buffer of your own in the memory or on the disks of a job's nodes, without root.
+    ///
+    /// An instance keeps its settings, and the names of its files, under BB_INSTANCE_HOME, by default
+    /// ~/.local/state/burstbay. All its hosts must share that directory. --net-if selects the
+    /// servers' interface, and the default of --timeout is 120.
+    #[command(subcommand)]
+    Adhoc(Box<crate::adhoc::arguments::AdhocCommand>),
     /// Print the man page
     #[command(hide = true)]
     Man,

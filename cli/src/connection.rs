@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bb_client::config::{Config, ConfigError, NetworkSettings, Overrides, usable_servers};
-use bb_client::{ClientOptions, Error, InterfaceName, NOTICE_TARGET};
+use bb_client::{ClientOptions, Error, InterfaceName, NOTICE_TARGET, Observer};
+use bb_runtime::Executor;
 use clap::Args;
 
 use crate::error::CommandError;
@@ -17,9 +18,11 @@ const TIMEOUT_SECONDS: u64 = 600;
 const POOL_BYTES: usize = 256 << 20;
 
 /// Settings that a tool never replaces with their defaults.
-const ESSENTIAL: [&str; 5] = ["servers", "auth", "munge_socket", "server_uid", "slice"];
+const ESSENTIAL: [&str; 7] =
+    ["instance", "servers", "auth", "key_file", "munge_socket", "server_uid", "slice"];
 /// The other settings that affect a tool.
-const USED: [&str; 18] = [
+const USED: [&str; 19] = [
+    "space_timeout",
     "mount_point",
     "fuse_mount_point",
     "command_timeout",
@@ -41,7 +44,7 @@ const USED: [&str; 18] = [
 ];
 
 /// Options that all commands share.
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default)]
 pub struct ConnectionArgs {
     /// Servers to contact for the cluster map, separated by commas; one reachable server is enough
     /// [default: BB_SERVERS, then the configuration file, then 127.0.0.1:7400]
@@ -150,6 +153,15 @@ impl Connection {
             fuse_mount_point: path(&settings.fuse_mount_point),
             has_posix_paths: false,
         })
+    }
+
+    /// Creates an executor, and an observer that connects on first use.
+    pub fn observer(&self) -> bb_client::Result<(Executor, Observer)> {
+        let ((executor, ring), ClientOptions { host, auth, .. }) =
+            (bb_client::executor()?, &self.options);
+        let observer =
+            Observer::with_settings(&executor, &ring, &self.servers, host, auth, &self.network)?;
+        Ok((executor, observer))
     }
 
     /// How long to wait for the first reply.

@@ -1,5 +1,6 @@
 //! The implementation of `bbctl` and `bbadm`. Both are ordinary clients of the cluster.
 
+pub mod adhoc;
 pub mod admin;
 pub mod arguments;
 pub mod dispatch;

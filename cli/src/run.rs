@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use bb_client::config::{Config, Overrides};
+use bb_client::config::{Config, Overrides, instance};
 use bb_hosted::preloading::{self, LIBRARY};
 
 use crate::arguments::{Bbctl, Run};
@@ -15,7 +15,7 @@ use crate::error::CommandError;
 use crate::report;
 
 /// The exit statuses of env(1).
-const NOT_PREPARED: u8 = 125;
+pub const NOT_PREPARED: u8 = 125;
 const NOT_STARTED: u8 = 126;
 const NOT_FOUND: u8 = 127;
 
@@ -50,6 +50,7 @@ fn environment(
     let mut settings = Vec::new();
     if !arguments.connection.servers.is_empty() {
         settings.push(("servers", "BB_SERVERS", arguments.connection.servers.join(",")));
+        settings.push(("instance", "BB_INSTANCE", String::new()));
     }
     if let Some(seconds) = arguments.connection.timeout {
         settings.push(("command_timeout", "IM_CLIENT_COMMAND_TIMEOUT", seconds.to_string()));
@@ -65,7 +66,10 @@ fn environment(
         let text = absolute.and_then(|path| path.into_os_string().into_string().ok());
         let text = text
             .ok_or_else(|| invalid("--mount-point needs a UTF-8 path other than /".to_owned()))?;
-        settings.push(("fuse_mount_point", "BB_FUSE_MOUNT", text));
+        let is_instance = arguments.connection.servers.is_empty()
+            && std::env::var_os("BB_INSTANCE").is_some_and(|name| !name.is_empty());
+        let variable = if is_instance { instance::MOUNT_VARIABLE } else { "BB_FUSE_MOUNT" };
+        settings.push(("fuse_mount_point", variable, text));
     }
     let mut overrides = Overrides::new();
     for (setting, _, value) in &settings {
@@ -83,7 +87,7 @@ fn environment(
 }
 
 /// The library of this installation, or of this build directory.
-fn library() -> Result<PathBuf, CommandError> {
+pub fn library() -> Result<PathBuf, CommandError> {
     let program = std::env::current_exe().unwrap_or_default();
     let beside = program.parent().unwrap_or(Path::new("/"));
     let installed = beside.parent().unwrap_or(beside).join("lib").join(LIBRARY);
@@ -100,7 +104,7 @@ fn library() -> Result<PathBuf, CommandError> {
 
 /// Appends the library to `LD_PRELOAD`, so that a tracer before it still sees the calls. A second
 /// copy of the library is left out.
-fn preload_list(library: &Path) -> OsString {
+pub fn preload_list(library: &Path) -> OsString {
     let present = std::env::var_os("LD_PRELOAD").unwrap_or_default();
     let others =
         preloading::entries(present.as_bytes()).filter(|path| !preloading::is_library(path));
@@ -108,7 +112,7 @@ fn preload_list(library: &Path) -> OsString {
 }
 
 /// The file that execvp(3) would run.
-fn find(program: &OsStr) -> Option<PathBuf> {
+pub fn find(program: &OsStr) -> Option<PathBuf> {
     if program.as_bytes().contains(&b'/') {
         return Some(program.into());
     }

@@ -63,6 +63,10 @@ pub(crate) struct Inner {
     pub session: Rc<Session>,
     pub io: PgIo,
     pub options: Rc<ClientOptions>,
+    /// How long a write waits for space, if that is less than the command timeout.
+    pub space_timeout: Cell<Option<Duration>>,
+    /// True for an instance whose backing file system holds only names.
+    pub is_scratch: Cell<bool>,
     pub recovering: Semaphore,
     /// Nodes that have no space for inline groups, and when that information expires.
     pub full_nodes: RefCell<BTreeMap<NodeId, Instant>>,
@@ -131,6 +135,8 @@ impl Client {
             rpc: link,
             session,
             io,
+            space_timeout: Cell::new(None),
+            is_scratch: Cell::new(false),
             recovering: Semaphore::new(1),
             full_nodes: RefCell::default(),
             inodes: RefCell::default(),
@@ -248,6 +254,13 @@ impl Client {
 impl Inner {
     pub fn rt(&self) -> &Rt {
         self.rpc.rt()
+    }
+
+    /// When a write with this deadline stops waiting for space.
+    pub fn space_deadline(&self, deadline: Instant) -> Instant {
+        let Some(timeout) = self.space_timeout.get() else { return deadline };
+        let earlier = self.options.command_timeout.saturating_sub(timeout);
+        Instant::ZERO + deadline.since(Instant::ZERO).saturating_sub(earlier)
     }
 
     /// The geometry for new groups: the user's or the cluster's setting, reduced if too few active

@@ -72,6 +72,8 @@ pub use bb_proto::tree::{TreeInfo, TreeMode, TreeState};
 pub use bb_runtime::private_fd;
 pub use bb_runtime::{log_limit, without_signals};
 pub use bb_transport::auth::{Choice as Authentication, Mode as AuthenticationMode};
+#[doc(hidden)]
+pub use bb_transport::rails::link_states;
 pub use bb_transport::rails::{InterfaceName, LOG_TARGET as RAILS_LOG_TARGET};
 pub use by_handle::FileIdentity;
 pub use client::Client;

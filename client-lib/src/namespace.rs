@@ -229,7 +229,8 @@ impl Client {
     /// [`Error`].
     pub async fn statvfs(&self, path: &[u8]) -> Result<Space> {
         let reply = self.namespace_op(NamespaceOp::Statvfs(path_op(path)?)).await?;
-        reply.space.ok_or_else(|| missing("space"))
+        let space = reply.space.ok_or_else(|| missing("space"))?;
+        Ok(if self.inner.is_scratch.get() { self.scratch_space(space).await } else { space })
     }
 
     /// Truncates by path.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bb_runtime::uring::{self, IoDriver, Uring, UringOptions};
 use bb_runtime::{BufPool, Executor};
-use bb_transport::rails::{Interface, InterfaceError};
+use bb_transport::rails::{Interface, InterfaceError, link_states};
 use bb_transport::verbs::VerbsSettings;
 use bb_transport::{Address, ClientConfig, Identity, Role, SystemNetwork};
 
@@ -75,7 +75,7 @@ pub(crate) fn transport(
         host: options.host.as_str().into(),
         cluster: Vec::new(),
         incarnation: 0,
-        auth: options.auth.method(),
+        auth: settings.method(&options.auth),
     };
     let mut config = ClientConfig::new(identity, pool.clone());
     config.account.uid = options.credentials.uid;
@@ -126,8 +126,27 @@ impl Client {
         let pool = buffer_pool(pool_bytes)?;
         let (rt, caller) = (executor.rt(), transport(executor, ring, &pool, &options, network)?);
         let addresses = addresses.iter().map(|a| Address::from(a.as_str())).collect();
-        Self::connect(rt, pool, Rc::new(caller), addresses, options)
-            .await
-            .map(Self::with_process_ids)
+        let client = Self::connect(rt, pool, Rc::new(caller), addresses, options).await?;
+        client.apply(&network)?;
+        Ok(client.with_process_ids())
+    }
+
+    /// Applies the settings that concern writes.
+    pub(crate) fn apply(&self, settings: &NetworkSettings) -> Result<()> {
+        self.inner.space_timeout.set(settings.space_timeout);
+        self.inner.is_scratch.set(settings.is_scratch);
+        if settings.places_locally {
+            let links =
+                link_states().map_err(|error| interface_error(&InterfaceError::Io(error)))?;
+            let addresses = links.iter().map(|link| link.address.to_string());
+            self.place_on(addresses.chain([crate::process::host_name()]).collect());
+        }
+        Ok(())
+    }
+
+    /// Keeps the first block of each new parity group on a server whose address has one of these
+    /// hosts, while such a server has room.
+    pub fn place_on(&self, hosts: Vec<String>) {
+        self.inner.io.place_on(hosts);
     }
 }

@@ -19,6 +19,7 @@ use bb_transport::{
 use futures_util::future::{join, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
+use crate::config::NetworkSettings;
 use crate::error::{Error, Result};
 use crate::status::NodeReport;
 
@@ -69,6 +70,21 @@ impl Observer {
         host: &str,
         auth: &auth::Choice,
     ) -> Result<Self> {
+        Self::with_settings(executor, ring, addresses, host, auth, &NetworkSettings::default())
+    }
+
+    /// Like [`Self::with_authentication`], with the key of `network` if it has one.
+    ///
+    /// # Errors
+    /// Out of memory.
+    pub fn with_settings(
+        executor: &Executor,
+        ring: &Uring,
+        addresses: &[String],
+        host: &str,
+        auth: &auth::Choice,
+        network: &NetworkSettings,
+    ) -> Result<Self> {
         let failed = |error: std::io::Error| Error::errno_of(libc::ENOMEM, error.to_string());
         let pool = BufPool::new(POOL_BYTES, false).map_err(failed)?;
         let identity = Identity {
@@ -76,7 +92,7 @@ impl Observer {
             host: host.into(),
             cluster: Vec::new(),
             incarnation: 0,
-            auth: auth.method(),
+            auth: network.method(auth),
         };
         let config = ClientConfig { is_admin: true, ..ClientConfig::new(identity, pool) };
         let caller = bb_transport::Client::new(&executor.rt(), Tcp::network(ring), config);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bb_cluster::ClusterMap;
+use bb_cluster::{ClusterMap, writable_bytes, write_candidates};
 use bb_pgio::View as _;
 use bb_proto::meta::{self, Done, Space};
 use bb_proto::rebalance::RebalanceStatus;
@@ -35,6 +35,18 @@ impl Client {
             space.reserved = space.reserved.saturating_add(beyond);
         }
         Ok(space)
+    }
+
+    /// Replaces the blocks of the file system that holds the names by those of the devices.
+    pub(crate) async fn scratch_space(&self, names: Space) -> Space {
+        let map = self.inner.rpc.map();
+        let capacity = |id| map.device(id).map_or(0, |device| device.capacity_bytes);
+        let size = writable_bytes(&map, &write_candidates(&map, None, |_| 0), capacity);
+        // The servers make their first measurement a few seconds after their start.
+        let free = self.inner.rt().timeout(LIMIT_TIMEOUT, self.write_limit()).await;
+        let free = free.ok().flatten().map_or(size, |free| free.min(size));
+        let [blocks, free] = [size, free].map(|bytes| bytes / names.block_bytes.max(1));
+        Space { blocks, free, reserved: 0, ..names }
     }
 
     /// Asks the session's server, to which the client is connected anyway.

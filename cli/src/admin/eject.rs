@@ -132,6 +132,22 @@ async fn eject(
     Ok(epoch)
 }
 
+/// Ejects a node without a preview, unless that would lose data.
+pub(crate) async fn without_loss(
+    observer: &Observer,
+    view: &ClusterView,
+    node: u32,
+) -> Result<(), CommandError> {
+    if view.map.node(bb_proto::NodeId(node)).is_some_and(NodeEntry::has_left) {
+        return Ok(());
+    }
+    let request = Eject { node, force: false, preview: false, automatic: false };
+    match send(observer, view, request).await?.refusal.as_str() {
+        "" => Ok(()),
+        why => Err(CommandError::new(libc::EBUSY, why)),
+    }
+}
+
 /// Sends the request through the servers that replied to the poll, until one has a decision. The
 /// node to eject comes last, because it stops before it could reply.
 async fn send(

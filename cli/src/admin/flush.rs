@@ -37,9 +37,22 @@ struct Job<'a> {
     progressed_at: Cell<Instant>,
 }
 
-/// Flushes the cluster. Returns the exit status.
-pub(super) async fn run(rt: &Rt, observer: &Observer, connection: &Connection) -> u8 {
-    let Some(view) = first_view(rt, observer, connection).await else { return FAILED };
+/// The result of a flush.
+pub struct Flushed {
+    pub files: u64,
+    pub bytes: u64,
+    pub dirty_bytes: u64,
+    /// Why dirty data remains. Empty after a success.
+    pub failures: Vec<CommandError>,
+}
+
+/// Flushes the cluster, and shows the progress.
+pub async fn flush(
+    rt: &Rt,
+    observer: &Observer,
+    connection: &Connection,
+    view: ClusterView,
+) -> Flushed {
     let job = Job {
         rt,
         observer,
@@ -57,7 +70,19 @@ pub(super) async fn run(rt: &Rt, observer: &Observer, connection: &Connection) -
         Either::Right((timeout, _)) => vec![timeout],
     };
     job.meter.finish();
-    let (files, synced, dirty) = (job.files.get(), job.bytes.get(), job.dirty_bytes.get());
+    Flushed {
+        files: job.files.get(),
+        bytes: job.bytes.get(),
+        dirty_bytes: job.dirty_bytes.get(),
+        failures,
+    }
+}
+
+/// Runs the command. Returns the exit status.
+pub(super) async fn run(rt: &Rt, observer: &Observer, connection: &Connection) -> u8 {
+    let Some(view) = first_view(rt, observer, connection).await else { return FAILED };
+    let Flushed { files, bytes: synced, dirty_bytes: dirty, failures } =
+        flush(rt, observer, connection, view).await;
     let status = if connection.json {
         let mut object = json!({ "files": files, "bytes": synced, "dirty_bytes": dirty });
         if let Some(first) = failures.first() {
@@ -74,7 +99,8 @@ pub(super) async fn run(rt: &Rt, observer: &Observer, connection: &Connection) -
     if failures.is_empty() { status } else { FAILED }
 }
 
-fn dirty_bytes(view: &ClusterView) -> u64 {
+/// The data that only the buffer has, on the nodes that replied.
+pub fn dirty_bytes(view: &ClusterView) -> u64 {
     let replies = view.reports.iter().filter_map(|report| report.status.as_ref().ok());
     replies.map(|status| status.bytes.dirty + status.bytes.pending).sum()
 }

@@ -11,8 +11,8 @@ pub mod dispatch;
 pub mod drain;
 pub mod eject;
 pub mod events;
-mod flush;
-mod health;
+pub(crate) mod flush;
+pub(crate) mod health;
 pub mod ime_monitor;
 mod join;
 mod json;
@@ -22,7 +22,7 @@ mod node_name;
 pub mod quota;
 pub mod rebalance;
 mod rebuild_space;
-mod rebuild_wait;
+pub(crate) mod rebuild_wait;
 pub mod restore_quorum;
 pub mod scrub;
 mod scrub_output;
@@ -78,13 +78,7 @@ pub(crate) fn observe_as(
     let Some(connection) = &Connection::configure(program, connection) else {
         return ExitCode::from(FAILED);
     };
-    let prepared = bb_client::executor().and_then(|(executor, ring)| {
-        let (servers, options) = (&connection.servers, &connection.options);
-        let observer =
-            Observer::with_authentication(&executor, &ring, servers, &options.host, &options.auth)?;
-        Ok((executor, observer))
-    });
-    match prepared {
+    match connection.observer() {
         Ok((executor, observer)) => {
             let rt = executor.rt();
             ExitCode::from(executor.block_on(async { run(&rt, &observer, connection).await }))

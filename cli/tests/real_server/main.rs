@@ -3,6 +3,7 @@
 //! namespaces.
 
 mod accounting;
+mod adhoc;
 mod authority;
 mod automatic;
 mod bbd_check;

@@ -3,7 +3,6 @@
 use std::fs::{self, File};
 use std::net::TcpListener;
 use std::os::unix::fs::MetadataExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -12,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::support::mount::{output_of, public_directory};
-use crate::support::{bbd, bytes, is_root, not_run};
+use crate::support::{bbd, bytes};
 
 /// A running `bbd dev --json`.
 struct Trial {
@@ -99,9 +98,6 @@ fn take_ports(addresses: &[&str]) -> Vec<TcpListener> {
 
 #[test]
 fn real_trial_cluster_keeps_its_data_through_kills_and_taken_ports() {
-    if !is_root() {
-        return not_run("a server needs root");
-    }
     let scratch = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
     let directory = scratch.path().join("it's a \"trial\"");
     let (local, data) = (scratch.path().join("local"), bytes(1, 3 << 20));
@@ -152,14 +148,7 @@ fn real_trial_cluster_keeps_its_data_through_kills_and_taken_ports() {
 fn trial_cluster_refuses_bad_input_and_changes_nothing() {
     let scratch = public_directory();
     let (new, file) = (scratch.path().join("new"), scratch.path().join("file"));
-    if !is_root() {
-        return assert_refused(&mut dev(&new), "needs root");
-    }
-    // Another user may be unable to reach the target directory.
-    fs::copy(bbd(), &file).expect("a copy");
-    let run_as_user = || Command::new(&file).uid(4242).arg("dev").arg(&new).output();
-    let errors = run_as_user().expect("bbd starts").stderr;
-    assert!(String::from_utf8_lossy(&errors).contains("needs root"));
+    fs::write(&file, "").expect("a file");
     assert_refused(&mut dev(scratch.path()), "holds no trial cluster");
     assert_refused(&mut dev(&file), "is not a directory");
     assert_refused(dev(&new).arg("--geometry=many"), "geometry");

@@ -168,3 +168,9 @@ pub fn compile_posix(compiler: &str, program: &str, flags: &[&str], directory: &
     super::mount::output_of(&mut command);
     binary
 }
+
+/// The path of the shared library of Hercules, which is built on first use.
+pub fn hercules_library() -> PathBuf {
+    static BUILT: Once = Once::new();
+    artifact(&BUILT, "libbb_hercules.so", &["--package", "bb-hercules"])
+}

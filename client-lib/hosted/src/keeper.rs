@@ -54,7 +54,7 @@ struct OrderedFile {
 }
 
 /// The absolute path of the library that contains this function.
-fn own_library() -> io::Result<Vec<u8>> {
+pub(crate) fn own_library() -> io::Result<Vec<u8>> {
     let (maps, address) = (std::fs::read("/proc/thread-self/maps")?, (start as *const ()).addr());
     let own = crate::memory_map::parse(&maps).find(|mapping| mapping.addresses.contains(&address));
     let path = own.ok_or(io::ErrorKind::NotFound)?.path;

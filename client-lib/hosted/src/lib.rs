@@ -5,6 +5,8 @@ mod detached;
 pub mod device;
 pub mod ffi_boundary;
 pub mod heirs;
+pub mod hercules;
+pub mod host_file;
 pub mod keeper;
 pub mod learned_mount;
 pub mod log;

@@ -9,6 +9,8 @@ use std::path::Path;
 
 /// The library's file name.
 pub const LIBRARY: &str = "libbb_preload.so";
+/// Its other name, under which it takes its settings from the variables of Hercules.
+pub const HERCULES_LIBRARY: &str = "libimss_posix.so";
 
 /// The paths in a value of `LD_PRELOAD`.
 pub fn entries(list: &[u8]) -> impl Iterator<Item = &OsStr> {
@@ -17,7 +19,7 @@ pub fn entries(list: &[u8]) -> impl Iterator<Item = &OsStr> {
 
 /// True if `path` names a copy of the library.
 pub fn is_library(path: &OsStr) -> bool {
-    Path::new(path).ends_with(LIBRARY)
+    [LIBRARY, HERCULES_LIBRARY].iter().any(|name| Path::new(path).ends_with(name))
 }
 
 /// Why a program ignores `LD_PRELOAD`, as the predicate of a sentence.

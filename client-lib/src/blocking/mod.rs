@@ -127,7 +127,9 @@ impl Client {
         let addresses = crate::config::usable_servers(addresses)?;
         let addresses: Vec<&str> = addresses.iter().map(String::as_str).collect();
         let platform = Platform::system(&addresses, &options, pool_bytes, network)?;
-        Self::connect_on(platform, options)
+        let client = Self::connect_on(platform, options)?;
+        client.shared.shared.call(move |state| async move { state.client.apply(&network) })?;
+        Ok(client)
     }
 
     /// Connects with an executor and a transport that the caller provides.
@@ -276,6 +278,17 @@ impl Client {
     /// [`Error`].
     pub fn change_cluster(&self, change: crate::admin::Change) -> Result<()> {
         as_client!(self, client, client.change_cluster(change))
+    }
+
+    /// Fetches the cluster map. Returns the last known one if no server replies.
+    ///
+    /// # Errors
+    /// The client has stopped.
+    pub fn current_map(&self) -> Result<crate::ClusterMap> {
+        self.shared.shared.call(|state| async move {
+            state.client.inner.rpc.refresh_map().await;
+            Ok((*state.client.map()).clone())
+        })
     }
 
     /// Truncates by path.

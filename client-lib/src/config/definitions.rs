@@ -30,6 +30,11 @@ pub struct Definition {
 }
 
 impl Definition {
+    /// True if the setting selects the configuration file, which therefore cannot contain it.
+    pub fn selects_file(&self) -> bool {
+        matches!(self.name, "instance" | "config_file")
+    }
+
     /// Parses a value. An empty one is valid if the default is empty.
     pub fn canonical(&self, text: &str) -> Parsed {
         match text.trim() {
@@ -65,6 +70,7 @@ macro_rules! settings {
 /// All settings: first the file, servers, mount points, authentication, slice and connections, then
 /// the rest in the order of Appendix C of IME's Developer Guide.
 pub const DEFINITIONS: &[Definition] = settings! {
+    "instance" ["BB_INSTANCE"] [] = "", Works, instance, ("a", "b", "c");
     "config_file" ["IM_CLIENT_CFG_FILE"] [] = "", Works, path, ("/a", "/b", "/c");
     "servers" ["BB_SERVERS"] [] = "127.0.0.1:7400", Works, servers, ("a:1", "b:2,c:3", "d:4");
     "mount_point" ["IM_CLIENT_BFS_PATH"] ["ime_bfs.mount_point"] = "", Works, path,
@@ -72,6 +78,7 @@ pub const DEFINITIONS: &[Definition] = settings! {
     "fuse_mount_point" ["BB_FUSE_MOUNT"] ["ime_fuse.mount_point"] = "", Works, path,
         ("/p/cscratch", "/imefusemnt", "/c");
     "auth" ["BB_AUTH"] [] = "auto", Works, authentication, ("munge", "auto", "munge");
+    "key_file" ["BB_KEY_FILE"] [] = "", Works, path, ("/a", "/b", "/c");
     "munge_socket" ["BB_MUNGE_SOCKET"] [] = "", Works, path, ("/a", "/b", "/c");
     "server_uid" ["BB_SERVER_UID"] [] = "", Works, uid, ("7", "8", "9");
     "slice" ["BB_SLICE"] [] = "", Works, slice, ("1", "juwels", "0");
@@ -81,6 +88,7 @@ pub const DEFINITIONS: &[Definition] = settings! {
     "connect_rate" ["BB_CONNECT_RATE"] [] = "25000", Works, count, ("7", "8", "9");
     "connect_timeout" ["BB_CONNECT_TIMEOUT"] [] = "", Works, timeout, ("7", "8", "9");
     "resolve_timeout" ["BB_RESOLVE_TIMEOUT"] [] = "1.2", Works, timeout, ("7", "8", "9");
+    "space_timeout" ["BB_SPACE_TIMEOUT"] [] = "", Works, timeout, ("7", "8", "9");
     "tree_cache" ["BB_TREE_CACHE"] [] = "", Works, cache_size, ("0", "8", "9");
     "bulkdata_pool_large" ["IM_BULKDATA_POOL_LARGE_MIN_MAX"] [] = "", None, minimum_maximum, ("1", "2", "3");
     "bulkdata_pool_medium" ["IM_BULKDATA_POOL_MEDIUM_MIN_MAX"] [] = "", None, minimum_maximum, ("1", "2", "3");

@@ -52,7 +52,8 @@ pub fn text(path: &str) -> Result<Option<String>, ConfigError> {
     Ok(Some(decode_lossy(&bytes).map_err(invalid)?.replace(['\u{feff}', '\u{200b}'], "")))
 }
 
-fn contents(path: &str, text_of_file: &str) -> Result<Contents, ConfigError> {
+/// Parses the text of the file `path`.
+pub fn contents(path: &str, text_of_file: &str) -> Result<Contents, ConfigError> {
     let assigned = syntax::parse(text_of_file).and_then(|document| keys::assign(&document));
     let assigned = assigned.map_err(|error| ConfigError::invalid(format!("{path}: {error}")))?;
     let origin = |path: &str, line| Origin::File { path: path.to_owned(), line };

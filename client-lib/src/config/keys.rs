@@ -95,7 +95,7 @@ fn value_warning(entry: &Entry, definition: &Definition) -> Option<String> {
 
 /// The keys that a section may contain.
 fn keys_in(section: &str) -> impl Iterator<Item = (&'static str, &'static Definition)> {
-    DEFINITIONS.iter().filter(|d| d.name != "config_file").flat_map(move |definition| {
+    DEFINITIONS.iter().filter(|d| !d.selects_file()).flat_map(move |definition| {
         let others = definition.keys.iter().map(|key| key.rsplit_once('.').unwrap_or(("", key)));
         let keys = std::iter::once((CLIENT, definition.name)).chain(others);
         keys.filter(move |(home, _)| *home == section || section == CLIENT && home.is_empty())
@@ -113,6 +113,11 @@ fn add_server_values(document: &Document, values: &mut BTreeMap<&'static str, (S
     if let Some(first) = servers.iter().flatten().next() {
         let list: Vec<&str> = servers.iter().flatten().map(|entry| &*entry.value).collect();
         values.entry("servers").or_insert((list.join(","), first.line));
+    }
+    if find("auth", "method").is_some_and(|entry| entry.value.trim().eq_ignore_ascii_case("key"))
+        && let Some(entry) = find("auth", "key")
+    {
+        values.entry("key_file").or_insert((entry.value.clone(), entry.line));
     }
     if let Some(entry) = find("auth", "munge_socket") {
         values.entry("munge_socket").or_insert((entry.value.clone(), entry.line));

@@ -5,6 +5,8 @@ mod definitions;
 mod file;
 #[doc(hidden)]
 pub mod fuse_conf;
+#[doc(hidden)]
+pub mod instance;
 mod job_size;
 mod keys;
 mod network;
@@ -120,6 +122,7 @@ pub struct Config {
     unused_lines: Vec<String>,
     /// The size of the job according to its launcher.
     launched: job_size::JobSize,
+    key: Option<bb_transport::auth::OwnerKey>,
 }
 
 type Environment = BTreeMap<String, String>;
@@ -137,7 +140,15 @@ impl Config {
         let launched = job_size::JobSize::from_variables(|name| environment.get(name).cloned());
         let mut config = Self { launched, ..Self::default() };
         let mut contents = file::Contents::default();
+        let names_cluster =
+            ["servers", "config_file"].iter().any(|it| overrides.0.contains_key(it));
+        let mut is_instance = false;
         for definition in DEFINITIONS {
+            let variables = match definition.name {
+                "instance" if names_cluster => &[],
+                _ if is_instance => instance::variables(definition),
+                _ => definition.variables,
+            };
             let variable = |name: &&'static str| {
                 let text = environment.get(*name)?;
                 // `BB_SERVERS= program` is the usual way to unset a variable for one command.
@@ -146,17 +157,27 @@ impl Config {
             };
             let (text, origin) = (overrides.0.get(definition.name))
                 .map(|text| (text.clone(), Origin::Program))
-                .or_else(|| definition.variables.iter().find_map(variable))
+                .or_else(|| variables.iter().find_map(variable))
                 .or_else(|| contents.values.remove(definition.name))
                 .unwrap_or_else(|| (definition.default.to_owned(), Origin::Default));
             config.add(definition, text, origin);
-            // The file's name is the first setting.
+            is_instance |= definition.name == "instance" && !config.text("instance").is_empty();
+            // The settings that select the file come first.
             if definition.name == "config_file" && config.errors.is_empty() {
-                match file::read(config.text(definition.name), default_files) {
+                let read = if is_instance {
+                    instance::read(config.text("instance"), environment)
+                } else {
+                    file::read(config.text(definition.name), default_files)
+                };
+                match read {
                     Ok(read) => contents = read,
                     Err(error) => config.errors.push(error),
                 }
             }
+        }
+        match config.read_key() {
+            Ok(key) => config.key = key,
+            Err(error) => config.errors.push(ConfigError { setting: Some("key_file"), ..error }),
         }
         let is_set = |name: &str| {
             matches!(config.values[name].origin, Origin::Program | Origin::Environment(_))

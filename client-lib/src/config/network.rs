@@ -1,9 +1,11 @@
 //! The limits and timeouts of a client's connections.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use bb_runtime::limiter::Rate;
 use bb_transport::ClientConfig;
+use bb_transport::auth::{Choice, Method, OwnerKey};
 
 use super::Config;
 use super::job_size::JobSize;
@@ -12,8 +14,9 @@ use super::job_size::JobSize;
 /// know of each other.
 const RATE_PARTS_MIN: u64 = 125;
 
-/// The limits and timeouts of a client's connections. [`super::Settings`] has the configured ones.
-/// The default has those for the size of this process's job.
+/// How a client uses its servers: its key, local placement, and limits and timeouts.
+/// [`super::Settings`] has the configured ones. The default has the limits for the size of this
+/// process's job.
 #[derive(Clone, Copy, Debug)]
 pub struct NetworkSettings {
     pub(crate) queue_pairs_max: usize,
@@ -22,6 +25,10 @@ pub struct NetworkSettings {
     pub(crate) resolve_timeout: Duration,
     pub(crate) idle_timeout: Option<Duration>,
     pub(crate) is_admin: bool,
+    pub(crate) key: Option<OwnerKey>,
+    pub(crate) places_locally: bool,
+    pub(crate) space_timeout: Option<Duration>,
+    pub(crate) is_scratch: bool,
 }
 
 impl Default for NetworkSettings {
@@ -47,6 +54,11 @@ impl NetworkSettings {
     pub const fn for_administration(self) -> Self {
         Self { is_admin: true, ..self }
     }
+
+    /// The authentication method: `key` if there is a key, and otherwise `choice`.
+    pub(crate) fn method(&self, choice: &Choice) -> Rc<dyn Method> {
+        self.key.map_or_else(|| choice.method(), OwnerKey::method)
+    }
 }
 
 impl Config {
@@ -69,6 +81,10 @@ impl Config {
         let idle_seconds = self.number("rpc_conn_no_activity_timeout");
         let idle_seconds = idle_seconds.filter(|n| (1..super::settings::SECONDS_MAX).contains(n));
         NetworkSettings {
+            key: self.key,
+            places_locally: self.text("data_placement_type") == "LOCAL",
+            space_timeout: time("space_timeout"),
+            is_scratch: !self.text("instance").is_empty() && self.text("mount_point").is_empty(),
             queue_pairs_max: usize::try_from(queue_pairs).unwrap_or(usize::MAX),
             connect_rate: rate.divided_by(job.ranks.max(RATE_PARTS_MIN)),
             connect_timeout: time("connect_timeout")

@@ -49,8 +49,27 @@ fn error_in(contents: impl AsRef<[u8]>) -> String {
 }
 
 #[test]
+fn instance_replaces_only_the_settings_that_describe_a_cluster() {
+    let site = Site::new("client { servers: site:1; }");
+    let own = site.directory.path();
+    std::fs::write(own.join(instance::CLIENT_FILE), "[client]\nservers = \"own:2\"")
+        .expect("a file");
+    let config = from_variables(&[
+        ("BB_INSTANCE", own.to_str().expect("UTF-8")),
+        ("IM_CLIENT_CFG_FILE", &site.path),
+        ("BB_SERVERS", "site:3"),
+        ("BB_FUSE_MOUNT", "/site"),
+        ("BB_JOB_RANKS", "7"),
+    ]);
+    let values = ["servers", "fuse_mount_point", "job_ranks"].map(|name| config.text(name));
+    assert_eq!(values, ["own:2", "", "7"]);
+    let stopped = from_variables(&[("BB_INSTANCE", "/absent"), ("BB_SERVERS", "site:3")]);
+    assert!(stopped.settings().is_err_and(|error| error.message.contains("is not running")));
+}
+
+#[test]
 fn precedence_is_program_then_environment_then_file() {
-    for definition in DEFINITIONS.iter().filter(|d| d.name != "config_file") {
+    for definition in DEFINITIONS.iter().filter(|d| !d.selects_file()) {
         let (name, (in_file, in_environment, in_program)) = (definition.name, definition.examples);
         let toml = Site::new(format!("[client]\n{name} = \"{in_file}\"\n"));
         let ime = Site::new(format!("client {{\n  {name}: {in_file};\n}}\n"));

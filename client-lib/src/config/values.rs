@@ -25,9 +25,9 @@ fn position(text: &str, words: &[&str]) -> Option<usize> {
     words.iter().position(|word| word.eq_ignore_ascii_case(text))
 }
 
-fn one_of(text: &str, words: [&str; 2]) -> Parsed {
+fn one_of<const N: usize>(text: &str, words: [&str; N]) -> Parsed {
     let word = position(text, &words).map(|at| words[at].to_owned());
-    word.ok_or_else(|| format!("is neither {} nor {}", words[0], words[1]))
+    word.ok_or_else(|| format!("is neither {}", words.join(" nor ")))
 }
 
 pub fn integer(text: &str) -> Parsed {
@@ -118,13 +118,18 @@ pub fn path(text: &str) -> Parsed {
     any(text)
 }
 
+/// The name of an ad hoc instance, or the absolute path of its directory.
+pub fn instance(text: &str) -> Parsed {
+    if text.starts_with('/') { any(text) } else { super::instance::parse_name(text) }
+}
+
 pub fn geometry(text: &str) -> Parsed {
     let geometry = text.parse::<Geometry>().ok().map(|geometry| geometry.to_string());
     geometry.ok_or_else(|| "is not a geometry N+K from 1+0 to 16+4".to_owned())
 }
 
 pub fn placement(text: &str) -> Parsed {
-    one_of(text, ["DETERMINISTIC", "NONDETERMINISTIC"])
+    one_of(text, ["DETERMINISTIC", "NONDETERMINISTIC", "LOCAL"])
 }
 
 pub fn stack(text: &str) -> Parsed {
@@ -132,7 +137,7 @@ pub fn stack(text: &str) -> Parsed {
 }
 
 pub fn authentication(text: &str) -> Parsed {
-    one_of(text, ["auto", "munge"])
+    one_of(text, ["auto", "munge", "key"])
 }
 
 pub fn servers(text: &str) -> Parsed {

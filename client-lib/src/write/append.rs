@@ -248,7 +248,7 @@ impl Append<'_> {
                     inner.mark_inline_full(pg.home);
                     return Ok(false);
                 }
-                Error::NoSpace => {}
+                Error::NoSpace if inner.rt().now() < inner.space_deadline(self.deadline) => {}
                 // Corrupt: the inline data was corrupted in transit.
                 error if error.is(Code::SlotAhead) || error.is(Code::Corrupt) => {}
                 error if error.is(Code::StaleFile) && inner.reopen_after_restart(inode).await => {}

@@ -287,7 +287,9 @@ impl Inner {
             }
             // Metadata space may be freed, so retry. An inline group can fall back to blocks
             // immediately instead.
-            Code::NoSpace if blocks && self.rt().now() < deadline => CommitAction::Retry,
+            Code::NoSpace if blocks && self.rt().now() < self.space_deadline(deadline) => {
+                CommitAction::Retry
+            }
             Code::NoSession => {
                 let error = Error::from(failure);
                 if self.recover_session(&error, session).await {

@@ -189,9 +189,11 @@ impl Inner {
     }
 
     /// False if the home partition's node recently had no space for an inline group. A client of
-    /// a slice writes only blocks, because partitions have their replicas in any slice.
+    /// a slice or with local placement writes only blocks, because replicas may be on any node.
     pub(super) fn accepts_inline(&self, home: PartitionId) -> bool {
-        if self.options.slice.is_some() && self.rpc.map().has_named_slices() {
+        if self.options.slice.is_some() && self.rpc.map().has_named_slices()
+            || self.io.has_local_node()
+        {
             return false;
         }
         let until = self.full_nodes.borrow().get(&self.node_of(home)).copied();
@@ -326,11 +328,12 @@ impl Inner {
                 WriteError::Erasure(_) => return Err(StoreError::Failed(error.into(), Vec::new())),
                 WriteError::NoSpace { .. } | WriteError::Unreachable => {}
             }
+            let is_full = matches!(error, WriteError::NoSpace { .. });
+            let deadline = if is_full { self.space_deadline(deadline) } else { deadline };
             if self.rt().now() >= deadline {
                 return Err(StoreError::Failed(error.into(), Vec::new()));
             }
             tracing::debug!(fid = %inode.fid, %error, "parity group write failed; will retry");
-            let is_full = matches!(error, WriteError::NoSpace { .. });
             let cause = if is_full { Cause::BufferFull } else { Cause::TooFewReplies };
             self.rpc.waiting(self.rpc.wait_until(deadline), cause);
             self.rpc.back_off(attempt.max(4)).await;

@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, Once, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bb_client::blocking::Client;
-use bb_client::config::{Config, Overrides};
+use bb_client::config::Config;
 use bb_client::{ClientOptions, TreeCache};
 use bb_hosted::heirs::KeptFiles;
 use bb_hosted::{credentials, log};
@@ -20,9 +20,19 @@ use crate::listed::Listed;
 const HEIR_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a dying process waits for the end of its session, which would otherwise expire.
 const SESSION_END_PATIENCE: Duration = Duration::from_secs(1);
+/// The exit status of `bbctl run` for invalid settings.
+const NOT_PREPARED: i32 = 125;
 
 /// The settings at the start of the program.
-pub static CONFIG: LazyLock<Config> = LazyLock::new(|| Config::load(&Overrides::new()));
+pub static CONFIG: LazyLock<Config> = LazyLock::new(|| {
+    // SAFETY: the library's constructor is the first to read the settings, before `main`.
+    let overrides = unsafe { bb_hosted::hercules::variables::overrides() };
+    Config::load(&overrides.unwrap_or_else(|message| {
+        // The program would otherwise write its files to another place than the user expects.
+        log::error(&message);
+        std::process::exit(NOT_PREPARED)
+    }))
+});
 
 /// Null until the first use, and again in a forked child. The values are never freed.
 static PROCESS: AtomicPtr<Process> = AtomicPtr::new(std::ptr::null_mut());

@@ -29,6 +29,7 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ("client-lib", "mutants proto runtime erasure rdma-transport cluster pgio"),
     ("client-lib/hosted", "proto client-lib"),
     ("client-lib/c-api", "proto erasure client-lib client-lib/hosted"),
+    ("client-lib/hercules", "client-lib client-lib/hosted"),
     ("preload/intercept", ""),
     ("preload/library", "proto client-lib client-lib/hosted preload/intercept"),
     ("fuse", "proto runtime client-lib"),

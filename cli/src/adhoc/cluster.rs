@@ -1,0 +1,148 @@
+//! Requests to the servers of an instance.
+
+use std::time::Duration;
+
+use bb_client::config::{Config, Overrides, instance};
+use bb_client::{ClusterView, Observer};
+use bb_cluster::{AnnexChange, AnnexSettings, Change, Command, Policy};
+use bb_runtime::Executor;
+
+use super::arguments::Placement;
+use super::directory::{self, Instance};
+use super::process::Progress;
+use super::state::State;
+use super::{Result, invalid};
+use crate::admin::health::health;
+use crate::connection::{Connection, ConnectionArgs};
+use crate::error::CommandError;
+
+/// How long a command waits without progress, unless `--timeout` is given.
+const TIMEOUT_SECONDS: u64 = 120;
+/// A server replies from memory.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// An instance has no other users whom its rebuild could disturb.
+const REBUILD_PERCENT: u32 = 50;
+
+/// See [`TIMEOUT_SECONDS`].
+pub fn timeout(options: &ConnectionArgs) -> u64 {
+    options.timeout.unwrap_or(TIMEOUT_SECONDS)
+}
+
+/// Writes the clients' settings.
+pub fn configure_clients(instance: &Instance, state: &State) -> Result<()> {
+    let (spec, mut client) = (&state.spec, toml::Table::new());
+    let mut set = |key: &str, value: &str| client.insert(key.to_owned(), value.into());
+    set("servers", &instance.seeds(state).join(","));
+    set("key_file", "key");
+    // No administrator will bring a lost server back.
+    set("init_timeout", "60");
+    set("command_timeout", "300");
+    match &spec.backing {
+        Some(backing) => set("mount_point", &backing.to_string_lossy()),
+        // No sync will make room. The wait covers the blocks of files that were just removed.
+        None => set("space_timeout", "4"),
+    };
+    if let Some(mount_point) = &spec.mount_point {
+        set("fuse_mount_point", &mount_point.to_string_lossy());
+    }
+    if spec.placement == Placement::Local {
+        set("data_placement_type", "LOCAL");
+    }
+    let text = format!("[client]\n{client}");
+    directory::replace(&instance.path.join(instance::CLIENT_FILE), text.as_bytes())
+}
+
+/// A connection to an instance.
+pub struct Cluster {
+    pub connection: Connection,
+    pub observer: Observer,
+    pub executor: Executor,
+}
+
+impl Cluster {
+    /// Works before the clients' settings exist.
+    pub fn new(instance: &Instance, state: &State, options: &ConnectionArgs) -> Result<Self> {
+        let (seeds, key) = (instance.seeds(state).join(","), instance.key());
+        if seeds.is_empty() {
+            return Err(CommandError::new(libc::ENOTCONN, "no server has started"));
+        }
+        let mut overrides = Overrides::new();
+        let key = ("key_file", &*key.to_string_lossy());
+        for (name, value) in
+            [("config_file", "/dev/null"), ("servers", &seeds), ("auth", "key"), key]
+        {
+            overrides.set(name, Some(value)).map_err(invalid)?;
+        }
+        let options = ConnectionArgs {
+            servers: vec![seeds],
+            timeout: Some(timeout(options)),
+            json: options.json,
+        };
+        let connection = Connection::from_config(&Config::load(&overrides), &options)?;
+        let (executor, observer) = connection.observer()?;
+        Ok(Self { connection, observer, executor })
+    }
+
+    pub fn view(&self) -> Result<ClusterView> {
+        let view = self.executor.block_on(self.observer.poll(REQUEST_TIMEOUT));
+        view.map_err(|error| CommandError::from(error).context("no server replies"))
+    }
+
+    /// Repeats `attempt` until it succeeds or the timeout has passed.
+    pub fn retry<T>(&self, attempt: impl Fn(ClusterView) -> Result<T>) -> Result<T> {
+        let mut progress = Progress::new();
+        loop {
+            match self.view().and_then(&attempt) {
+                Err(error) if progress.seconds() < self.connection.timeout => {
+                    progress.pause(&format!("waiting: {error}"));
+                }
+                result => return result,
+            }
+        }
+    }
+
+    fn propose_once(&self, view: &ClusterView, command: &Command) -> Result<()> {
+        let proposal = self.observer.propose_command(&view.map, command, REQUEST_TIMEOUT);
+        match self.executor.block_on(proposal)?.rejection {
+            why if why.is_empty() => Ok(()),
+            why => Err(invalid(why)),
+        }
+    }
+
+    pub fn propose(&self, command: &Command) -> Result<()> {
+        self.retry(|view| self.propose_once(&view, command))
+    }
+
+    /// Applies the settings that a format cannot.
+    pub fn configure(&self, state: &State) -> Result<()> {
+        let policy = Policy { rebuild_percent: Some(REBUILD_PERCENT), ..Policy::default() };
+        self.propose(&Change::Policy(policy).into())?;
+        if state.spec.rebalances {
+            return Ok(());
+        }
+        self.propose(&Command::annex(AnnexChange::Settings(AnnexSettings {
+            rebalance: Some(false),
+        })))
+    }
+
+    /// Makes the servers sync all dirty data from now on, so that little is left at the end.
+    pub fn sync_early(&self) -> Result<ClusterView> {
+        let (view, policy) = (self.view()?, Policy { sync_percent: Some(0), ..Policy::default() });
+        if view.map.policy().sync_percent() != 0 {
+            self.propose_once(&view, &Change::Policy(policy).into())?;
+        }
+        Ok(view)
+    }
+
+    /// Waits until the metadata has its replicas and the voters are in place.
+    pub fn settle(&self) -> Result<()> {
+        self.retry(|view| {
+            let health = health(&view);
+            let is_spread = health.redundancy.is_full() && health.redundancy.filling == 0;
+            if is_spread && bb_health::voters::are_settled(&health) {
+                return Ok(());
+            }
+            Err(CommandError::new(libc::ETIMEDOUT, "the servers are still distributing metadata"))
+        })
+    }
+}

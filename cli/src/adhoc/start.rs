@@ -1,0 +1,157 @@
+//! Creates an instance.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use bb_hosted::host_file::{is_loopback, own_name};
+
+use super::arguments::{Launcher, Placement, Start};
+use super::cluster::{self, Cluster};
+use super::directory::{self, Instance};
+use super::launch::{self, Launch};
+use super::lock::Lock;
+use super::sizes::{MEMORY_BYTES_MIN, STORE_BYTES_MIN};
+use super::state::{Phase, Spec, State};
+use super::{Result, cannot, end, hosts, invalid, process, show, shown};
+use crate::arguments::Bbctl;
+use crate::connection::{ConnectionArgs, Interfaces};
+use crate::output::{bytes, counted};
+use crate::report;
+
+const MEMORY_BYTES_DEFAULT: u64 = 1 << 30;
+
+/// An instance that has passed its checks, and does not exist yet.
+pub struct Plan {
+    pub instance: Instance,
+    pub state: State,
+    pub launches: Vec<Launch>,
+    time_limit: Option<u64>,
+}
+
+/// `bbctl adhoc start`
+pub fn detached(arguments: &Bbctl, start: &Start) -> Result<()> {
+    let name = start.name.clone().unwrap_or_else(directory::default_name);
+    let plan = Plan::new(&name, start, arguments.net_if.as_ref())?;
+    let instance = plan.instance.clone();
+    plan.start(&arguments.connection)?;
+    show::started(&instance, &arguments.connection)
+}
+
+/// A path that configuration files can hold, and that means the same to each agent.
+fn absolute(path: &Path) -> Result<PathBuf> {
+    let path: PathBuf =
+        std::path::absolute(path).map_err(cannot("use", path))?.components().collect();
+    match path.to_str() {
+        Some(text) if !text.contains(char::is_control) && text.trim() == text => Ok(path),
+        _ => Err(invalid(format!(
+            "{}: the path must be UTF-8, without control characters or a final space",
+            shown(&path)
+        ))),
+    }
+}
+
+/// Fails if the geometry needs more servers, and warns if its parity cannot protect a whole host.
+pub fn check_geometry(spec: &Spec, servers: &[String]) -> Result<()> {
+    let (Spec { data, parity, .. }, count) = (spec, servers.len());
+    if count < data + parity {
+        let (needed, count) = (data + parity, counted(count as u64, "server"));
+        return Err(invalid(format!(
+            "the geometry {data}+{parity} needs {needed} servers, not {count}"
+        )));
+    }
+    if count <= 2 * parity {
+        report::warning(format_args!(
+            "the instance stops serving if half of its servers are lost; {data}+{parity} needs {} \
+             servers for its full protection",
+            2 * parity + 1
+        ));
+    } else if *parity > 0 && servers.iter().collect::<BTreeSet<_>>().len() < count {
+        report::warning("servers share a host, so the parity may not cover the loss of that host");
+    }
+    Ok(())
+}
+
+/// Replaces `localhost`, which would mean another machine to a later command.
+pub fn named(hosts: Vec<String>) -> Vec<String> {
+    hosts.into_iter().map(|host| if is_loopback(&host) { own_name() } else { host }).collect()
+}
+
+fn spec(start: &Start, interfaces: Option<&Interfaces>) -> Result<Spec> {
+    let shape = &start.shape;
+    for (option, given, least) in [
+        ("--memory", shape.memory, MEMORY_BYTES_MIN),
+        ("--capacity", shape.capacity, STORE_BYTES_MIN),
+    ] {
+        if let Some(given) = given.filter(|given| *given < least) {
+            let (least, given) = (bytes(least), bytes(given));
+            return Err(invalid(format!("{option} must be at least {least}, not {given}")));
+        }
+    }
+    let existing = |path: &Path| {
+        absolute(&path.read_dir().and(path.canonicalize()).map_err(cannot("buffer", path))?)
+    };
+    let interface = interfaces.and_then(|all| all.first());
+    if let Some(verbs) = interface.filter(|it| it.protocol.name() != "tcp") {
+        report::warning(format_args!("an instance uses TCP on {}, not verbs", verbs.name));
+    }
+    Ok(Spec {
+        memory_bytes: shape.memory.unwrap_or(MEMORY_BYTES_DEFAULT),
+        directory: shape.directory.as_deref().map(absolute).transpose()?,
+        capacity_bytes: shape.capacity,
+        data: shape.geometry.map_or(1, |geometry| geometry.data()),
+        parity: shape.geometry.map_or(0, |geometry| geometry.parity()),
+        backing: shape.backing.as_deref().map(existing).transpose()?,
+        mount_point: start.mount_point.as_deref().map(absolute).transpose()?,
+        placement: shape.placement.unwrap_or_default(),
+        rebalances: shape.placement != Some(Placement::Local),
+        launcher: shape.hosts.launcher,
+        interface: interface.map(|it| it.name.clone()),
+        is_on_loopback: false,
+    })
+}
+
+impl Plan {
+    pub fn new(name: &str, start: &Start, interfaces: Option<&Interfaces>) -> Result<Self> {
+        let instance = Instance { path: absolute(&Instance::named(name)?.path)? };
+        let (mut spec, given) = (spec(start, interfaces)?, &start.shape.hosts);
+        if spec.mount_point.as_ref().is_some_and(|it| instance.path.starts_with(it)) {
+            let own = shown(&instance.path);
+            return Err(invalid(format!(
+                "the mount point would hide the instance's files in {own}"
+            )));
+        }
+        let hosts = given.listed()?.or_else(hosts::job_nodes).unwrap_or(vec!["localhost".into()]);
+        spec.is_on_loopback = hosts.iter().all(|host| is_loopback(host));
+        let hosts = if given.launcher.is_some() { hosts } else { named(hosts) };
+        let servers = given.spread_over(&hosts)?;
+        check_geometry(&spec, &servers)?;
+        let mut state = State { spec, hosts, ..State::default() };
+        let slots = state.add_slots(servers);
+        let launches = launch::plan(&state, &slots, given.launcher)?;
+        let is_in_job = launches.iter().any(|it| it.launcher != Some(Launcher::Ssh));
+        state.job_end = (is_in_job && state.spec.backing.is_some()).then(hosts::job_end).flatten();
+        Ok(Self { instance, state, launches, time_limit: start.shape.time_limit })
+    }
+
+    /// Starts the instance, or leaves nothing behind. Returns the lock that keeps an attached
+    /// instance alive.
+    pub fn start(self, options: &ConnectionArgs) -> Result<Lock> {
+        let Self { instance, mut state, launches, time_limit } = self;
+        let control = instance.create(&mut state)?;
+        let bring_up = || {
+            let owner = instance.attach()?;
+            state.spec.backing.iter().try_for_each(|backing| instance.claim(backing))?;
+            let slots: Vec<u32> = state.slots.keys().copied().collect();
+            launch::run(&instance, &state, &slots, launches, cluster::timeout(options))?;
+            let cluster = Cluster::new(&instance, &state, options)?;
+            cluster.configure(&state)?;
+            cluster.settle()?;
+            let deadline = time_limit.map(|seconds| process::now().saturating_add(seconds + 1));
+            instance.save(&State { phase: Phase::Running, deadline, ..state.clone() }, &control)?;
+            cluster::configure_clients(&instance, &state).map(|()| owner)
+        };
+        bring_up().inspect_err(|_| {
+            end::tear_down(&instance, state.clone(), &control).unwrap_or_else(report::warning);
+        })
+    }
+}
