@@ -82,6 +82,12 @@ impl Loader {
         Self { folder: self.folder.clone(), environment, keeps_user_settings: false }
     }
 
+    /// Selects the ad hoc instance that has this directory.
+    #[must_use]
+    pub fn on_instance(self, directory: PathBuf) -> Self {
+        Self { environment: vec![("BB_INSTANCE", directory)], ..self }
+    }
+
     /// Runs one process per argument list with [`run_ranks`]. `configuration` is the client
     /// library's file.
     ///

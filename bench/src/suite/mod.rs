@@ -5,6 +5,7 @@
 //! records each `sample`, which `validation` checks. `shares` and `goals` compute ratios. `table`,
 //! `report` and `plot` present them.
 
+mod adhoc;
 mod callgrind;
 mod cluster;
 mod core_time;

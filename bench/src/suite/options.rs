@@ -92,6 +92,9 @@ pub struct Options {
     /// Measure automatic sync and purge instead, on a buffer of --size
     #[arg(long, conflicts_with_all = ["only", "systems", "svg", "instructions", "against", "rounds", "rebuild"])]
     pub engine: bool,
+    /// Measure an ad hoc instance in memory instead: its start, its idle cost and its I/O
+    #[arg(long, conflicts_with_all = ["only", "systems", "svg", "instructions", "cluster", "rebuild", "engine", "listing", "walk", "profile", "metadata", "calls", "against"])]
+    pub adhoc: bool,
     /// Count the mount's requests for `ls -l` of a directory of this many files instead [default:
     /// 10000]
     #[arg(long, value_name = "FILES", num_args = 0..=1, default_missing_value = "10000")]

@@ -316,6 +316,22 @@ fn real_engine_benchmark_measures_all_goals() {
 }
 
 #[test]
+fn real_adhoc_benchmark_measures_all_goals() {
+    let scratch = Scratch::new();
+    let file = scratch.0.path().join("adhoc.json");
+    let output = scratch.bench(&["--adhoc", "--json"]).arg(&file).output().expect("bench starts");
+    if String::from_utf8_lossy(&output.stderr).contains("/dev/shm does not support O_DIRECT") {
+        return bb_testkit::not_run("the reference on tmpfs needs Linux 6.6");
+    }
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(scratch.leftovers(), Vec::<String>::new());
+    let report: Value = serde_json::from_slice(&fs::read(&file).expect("a file")).expect("JSON");
+    for name in ["empty_mib", "seq-write reference", "shared-read instance", "shared-read tmpfs"] {
+        assert!(report["figures"][name][0].as_f64() > Some(0.0), "{report:#}");
+    }
+}
+
+#[test]
 fn real_existing_cluster_is_measured_and_keeps_its_own_files() {
     let scratch = Scratch::new();
     let server = bb_testkit::ServerSpec::on_files(128 << 20, 3, 128 << 20).with_shards(2);
