@@ -63,6 +63,11 @@ const LIBRARY_NAMES: [&str; 2] = ["libbb_client.so", "libim_client.so"];
 /// The file name of the preload library.
 pub const PRELOAD_LIBRARY: &str = "libbb_preload.so";
 const HEADERS: [&str; 4] = ["ime_native.h", "im_client_native2.h", "bb_ime_types.h", "bb_client.h"];
+/// The soname of the library of Hercules, its name for the linker, and its static form.
+const HERCULES_LIBRARY: &str = "libimss_shared.so.1";
+pub const HERCULES_LINK: &str = "libimss_shared.so";
+pub const HERCULES_ARCHIVE: &str = "libimss_static.a";
+pub const HERCULES_HEADERS: [&str; 2] = ["imss.h", "hercules.h"];
 /// The programs, and the package of each.
 const TOOLS: [(&str, &str); 3] = [("bbctl", "bb-cli"), ("bbadm", "bb-cli"), ("bbfs", "bb-fuse")];
 const SERVER: (&str, &str) = ("bbd", "bb-server");
@@ -147,7 +152,7 @@ pub fn licence_path(library: &str) -> String {
 pub fn lay_out(
     final_prefix: &Path,
     prefix: &Path,
-    Binaries { library, preload, programs }: &Binaries,
+    Binaries { library, preload, hercules, archive, programs }: &Binaries,
     licences: &[(&str, PathBuf)],
 ) -> Outcome {
     for (name, licence) in licences {
@@ -162,6 +167,7 @@ pub fn lay_out(
     for name in HEADERS {
         copy(&here.join("include").join(name), &prefix.join("include").join(name), 0o644)?;
     }
+    lay_out_hercules(prefix, hercules, archive)?;
     for name in ["burstbay.pc", "im_client.pc"] {
         fill(
             &here.join("install/burstbay.pc.in"),
@@ -205,6 +211,17 @@ fn wrapper(command: &str) -> String {
     WRAPPER.replace(r#"$(basename -- "$script" .sh)"#, command)
 }
 
+fn lay_out_hercules(prefix: &Path, library: &Path, archive: &Path) -> Outcome {
+    let (lib, headers) = (prefix.join("lib"), root().join("client-lib/hercules/include"));
+    copy(library, &lib.join(HERCULES_LIBRARY), 0o755)?;
+    copy(archive, &lib.join(HERCULES_ARCHIVE), 0o644)?;
+    link(HERCULES_LIBRARY, &lib.join(HERCULES_LINK))?;
+    link(PRELOAD_LIBRARY, &lib.join("libimss_posix.so"))?;
+    HERCULES_HEADERS
+        .iter()
+        .try_for_each(|name| copy(&headers.join(name), &prefix.join("include").join(name), 0o644))
+}
+
 fn lay_out_slurm(final_prefix: &Path, directory: &Path) -> Outcome {
     let source = root().join("packaging/slurm");
     for name in SLURM_SCRIPTS {
@@ -219,6 +236,9 @@ fn lay_out_slurm(final_prefix: &Path, directory: &Path) -> Outcome {
 pub struct Binaries {
     library: PathBuf,
     preload: PathBuf,
+    hercules: PathBuf,
+    /// The static form of `hercules`.
+    archive: PathBuf,
     /// The programs.
     pub programs: Vec<PathBuf>,
 }
@@ -226,8 +246,10 @@ pub struct Binaries {
 impl Binaries {
     /// Those of an installation.
     pub fn installed(parts: Parts, prefix: &Path) -> Self {
-        let library = prefix.join("lib").join(LIBRARY);
-        Self { library, ..Self::built(parts, &prefix.join("lib"), &prefix.join("bin")) }
+        let lib = prefix.join("lib");
+        let [library, hercules, archive] =
+            [LIBRARY, HERCULES_LIBRARY, HERCULES_ARCHIVE].map(|name| lib.join(name));
+        Self { library, hercules, archive, ..Self::built(parts, &lib, &prefix.join("bin")) }
     }
 
     /// Those in cargo's output directories.
@@ -235,6 +257,8 @@ impl Binaries {
         Self {
             library: libraries_in.join("libbb_capi.so"),
             preload: libraries_in.join(PRELOAD_LIBRARY),
+            hercules: libraries_in.join("libbb_hercules.so"),
+            archive: libraries_in.join("libbb_hercules.a"),
             programs: programs(parts).map(|(name, _)| programs_in.join(name)).collect(),
         }
     }
@@ -251,9 +275,9 @@ impl Binaries {
         Ok(first)
     }
 
-    /// Every library and program.
+    /// Every shared library and program.
     pub fn all(&self) -> impl Iterator<Item = &PathBuf> {
-        self.programs.iter().chain([&self.library, &self.preload])
+        self.programs.iter().chain([&self.library, &self.preload, &self.hercules])
     }
 }
 
@@ -303,7 +327,9 @@ pub fn build_with(
         start(&mut cargo)
     };
     let of_libraries =
-        ["--lib", "--package=bb-capi", "--package=bb-preload"].map(str::to_owned).to_vec();
+        ["--lib", "--package=bb-capi", "--package=bb-preload", "--package=bb-hercules"]
+            .map(str::to_owned)
+            .to_vec();
     let select =
         |(name, package): (&str, &str)| [format!("--package={package}"), format!("--bin={name}")];
     let of_programs: Vec<String> = programs(parts).flat_map(select).collect();

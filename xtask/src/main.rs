@@ -1,5 +1,6 @@
 //! The developer commands behind `./x`.
 
+mod adhoc_test;
 mod ansible;
 mod architecture;
 mod bb_conf;
@@ -80,6 +81,8 @@ enum Command {
     DeployTest(deploy_test::Arguments),
     /// Run jobs with staging directives under a real Slurm, in four systemd containers (needs root)
     SlurmTest(slurm_test::Arguments),
+    /// Run a user's ad hoc instances through ssh, mpirun and Slurm, in those containers (needs root)
+    AdhocTest(slurm_test::Arguments),
     /// Run an aarch64 client under qemu-user against x86-64 servers (needs root)
     CrossTest(cross_test::Arguments),
     /// Feed mutated bytes to every decoder (a short form is part of the tests)
@@ -125,6 +128,7 @@ fn main() -> ExitCode {
         Command::Thrash(arguments) => thrash::run(&arguments),
         Command::DeployTest(arguments) => deploy_test::run(&arguments),
         Command::SlurmTest(arguments) => slurm_test::run(&arguments),
+        Command::AdhocTest(arguments) => adhoc_test::run(&arguments),
         Command::CrossTest(arguments) => cross_test::run(&arguments),
         Command::Fuzz(arguments) => fuzz::run(&arguments),
         Command::Sim { arguments } => sim::run(&arguments),

@@ -28,6 +28,10 @@ pub const OTHER_NAMES: &[(&str, &str, u8)] = &[
     ("ime-sync", "bbctl", 1),
     ("ime-traffic-monitor", "bbctl", 1),
     ("ime-server", "bbd", 8),
+    ("imss-server", "bbctl", 1),
+    ("imssfs", "bbctl", 1),
+    ("mount.imss", "bbctl", 1),
+    ("umount.imss", "bbctl", 1),
 ];
 /// The other names that IME has as scripts. Each also gets a script with the suffix `.sh`.
 pub const SCRIPTS: &[&str] = &["ime-stage-in", "ime-stage-out", "ime-traffic-monitor"];

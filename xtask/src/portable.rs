@@ -123,7 +123,9 @@ impl Toolkit {
         // Build scripts run on this machine.
         let for_host = "case \" $* \" in *\" --target \"*) ;; *) exec \"$@\" ;; esac\n";
         let for_host = if self.architecture.is_foreign() { for_host } else { "" };
-        let script = format!("#!/bin/sh\n{for_host}exec \"$@\" {}\n", words.join(" "));
+        // A static library must contain ISA-L, which the user's linker may not find.
+        let bundle = "case \" $* \" in *\" staticlib \"*) set -- \"$@\" -lstatic=isal ;; esac\n";
+        let script = format!("#!/bin/sh\n{for_host}{bundle}exec \"$@\" {}\n", words.join(" "));
         // Cargo notices a change of the wrapper's path, but not of its contents.
         let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&script);
         let path = target_directory()?.join(format!("tools/rustc-portable-{hash:016x}.sh"));

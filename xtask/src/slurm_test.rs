@@ -46,7 +46,7 @@ const STEPS: &[Step] = &[
     ("prolog: the controller restarts while a job runs", restart_while_running),
 ];
 
-/// Arguments of `./x slurm-test`.
+/// Arguments of `./x slurm-test` and `./x adhoc-test`.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// The hosts' release, which determines the version of Slurm
@@ -66,13 +66,18 @@ pub struct Arguments {
 
 /// Runs all steps up to the first failure.
 pub fn run(arguments: &Arguments) -> Outcome {
+    run_steps(arguments, STEPS)
+}
+
+/// Like [`run`], with other steps.
+pub fn run_steps(arguments: &Arguments, steps: &[Step]) -> Outcome {
     let (directory, _lock) = deploy_test::lock_directory()?;
     let packages = match &arguments.programs {
         Some(programs) => package(programs, directory.join("programs"))?,
         None => deploy_test::packages(arguments.packages.as_deref(), 1, &directory)?,
     };
     let packages = [packages.clone(), packages];
-    deploy_test::run_on_site(&directory, arguments.debian, packages, STEPS, arguments.keep)
+    deploy_test::run_on_site(&directory, arguments.debian, packages, steps, arguments.keep)
 }
 
 fn package(programs: &Path, output: PathBuf) -> Result<PathBuf, String> {
@@ -83,7 +88,7 @@ fn package(programs: &Path, output: PathBuf) -> Result<PathBuf, String> {
 }
 
 /// Calls functions of jobs.sh on a host.
-fn call(site: &Site, host: &str, functions: &str) -> Outcome {
+pub fn call(site: &Site, host: &str, functions: &str) -> Outcome {
     site.hosts.run(host, &format!("source /srv/burstbay/jobs.sh; {functions}")).map(drop)
 }
 
@@ -92,7 +97,8 @@ fn jobs(site: &Site, functions: &str) -> Outcome {
     call(site, CLIENT, functions)
 }
 
-fn deploy(site: &mut Site) -> Outcome {
+/// Boots all hosts, and adds their names and users.
+pub fn boot(site: &mut Site) -> Outcome {
     for name in ["jobs.sh", "slurm.conf"] {
         let source = root().join("xtask/src/slurm_test").join(name);
         fs::copy(&source, site.hosts.directory.join("repository").join(name))
@@ -103,6 +109,11 @@ fn deploy(site: &mut Site) -> Outcome {
         site.hosts.boot(name)?;
         call(site, name, &format!("printf '{hosts}' >>/etc/hosts; add_users"))?;
     }
+    Ok(())
+}
+
+fn deploy(site: &mut Site) -> Outcome {
+    boot(site)?;
     site.hosts.run(CONTROLLER, "umount /scratch")?;
     site.inventory["burstbay_servers"]["hosts"] = json!({});
     site.list_server(SERVER);

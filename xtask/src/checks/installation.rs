@@ -87,10 +87,25 @@ fn check(parts: Parts, build: Build) -> Outcome {
     cluster.wait_until_balanced(120)?;
     check_other_names(&installation, &cluster, parts)?;
     use_cluster(&installation, &mut cluster, directory.path())?;
+    use_static_library(&installation, directory.path())?;
     cluster.check_logs()
 }
 
-/// Checks that each of IME's commands is installed with its documents, and runs under its name.
+/// Links a program of Hercules as the manual describes, which starts an instance.
+fn use_static_library(installed: &Installation, scratch: &Path) -> Outcome {
+    let (prefix, program, hosts) =
+        (&installed.prefix, scratch.join("single"), scratch.join("hosts"));
+    let mut compiler = command("c++");
+    compiler.arg(root().join("client-lib/hercules/tests/single.cpp")).arg("-o").arg(&program);
+    compiler.arg("-I").arg(prefix.join("include")).arg("-L").arg(prefix.join("lib"));
+    output(compiler.args(["-limss_static", "-pthread", "-ldl", "-lm"]))?;
+    fs::write(&hosts, "localhost\n").map_err(at(&hosts))?;
+    let mut run = Command::new(program);
+    run.env("PATH", prefix.join("bin")).env("BB_INSTANCE_HOME", scratch.join("instances"));
+    output(run.arg(hosts)).map(drop)
+}
+
+/// Checks that each command of IME and Hercules is installed with its documents, and runs under its name.
 fn check_other_names(installed: &Installation, cluster: &LocalCluster, parts: Parts) -> Outcome {
     let mut documents = vec!["man/man7/ime-environment-variables.7".to_owned()];
     for (name, program, section) in OTHER_NAMES {

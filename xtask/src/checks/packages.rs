@@ -16,12 +16,13 @@ const REQUIRED: [&str; 5] = [
     "usr/bin/bbctl usr/bin/bbadm usr/bin/bbfs usr/sbin/mount.bbfs usr/lib/libbb_client.so.1 \
      usr/lib/libbb_preload.so usr/lib/systemd/system/bbfs@.service usr/share/man/man5/bb.conf.5.gz \
      usr/share/bash-completion/completions/bbctl usr/share/doc/burstbay/LICENSE-rust-crates \
-     usr/share/burstbay/examples/client.conf etc/security/limits.d/burstbay.conf",
+     usr/share/burstbay/examples/client.conf etc/security/limits.d/burstbay.conf \
+     usr/bin/imssfs usr/lib/libimss_posix.so usr/lib/libimss_shared.so.1",
     "usr/bin/bbd usr/lib/systemd/system/bbd.service usr/share/man/man8/bbd.8.gz \
      usr/share/burstbay/examples/server.conf usr/share/burstbay/monitoring/burstbay-alerts.yml \
      usr/share/burstbay/monitoring/burstbay-dashboard.json",
     "usr/include/ime_native.h usr/lib/libbb_client.so usr/share/pkgconfig/burstbay.pc \
-     usr/lib/cmake/Burstbay/BurstbayConfig.cmake",
+     usr/lib/cmake/Burstbay/BurstbayConfig.cmake usr/include/imss.h usr/lib/libimss_static.a",
     "usr/bin/ime-ctl usr/share/man/man1/ime-ctl.1.gz opt/ddn/ime/bin/ime-ctl opt/ddn/ime/bin/ime-fuse \
      opt/ddn/ime/include/ime_native.h opt/ddn/ime/lib/libim_client.so etc/ddn/ime \
      opt/ddn/ime/bin/ime-stage-in.sh opt/ddn/ime/bin/ime-stage-out.sh \

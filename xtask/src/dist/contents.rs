@@ -131,7 +131,7 @@ pub fn collect(
     }
     for name in files_below(&prefix)? {
         let (owner, path) = (owner(&name), prefix.join(&name));
-        let entries = installed_entries(&name, &path)?;
+        let entries = installed_entries(&name, &path, architecture)?;
         files.extend(entries.into_iter().map(|(name, entry)| (owner, name, entry)));
     }
     files.extend(ime_prefix(&files));
@@ -195,7 +195,8 @@ type Owned = (&'static str, String, Entry);
 fn owner(name: &str) -> &'static str {
     let file = name.rsplit('/').next().unwrap_or(name).trim_start_matches('_');
     let for_builds = ["include/", "lib/cmake/", "lib/pkgconfig/", "share/man/man3/"];
-    if name == "lib/libbb_client.so" || for_builds.iter().any(|start| name.starts_with(start)) {
+    let for_linkers = ["libbb_client.so", install::HERCULES_LINK, install::HERCULES_ARCHIVE];
+    if for_linkers.contains(&file) || for_builds.iter().any(|start| name.starts_with(start)) {
         DEVELOPMENT
     } else if name.starts_with(install::SLURM) {
         SLURM
@@ -209,10 +210,15 @@ fn owner(name: &str) -> &'static str {
 }
 
 /// The packaged form of the installed file `name`, which is at `path`.
-fn installed_entries(name: &str, path: &Path) -> Result<Vec<(String, Entry)>, String> {
+fn installed_entries(
+    name: &str,
+    path: &Path,
+    architecture: Architecture,
+) -> Result<Vec<(String, Entry)>, String> {
     let stripped = || {
-        let mut strip = command(&Architecture::of(path)?.tool("strip"));
-        strip.args(["--strip-unneeded", "--remove-section=.comment"]).arg(path);
+        let mut strip = command(&architecture.tool("strip"));
+        // The objects of an archive also contain LLVM's bitcode.
+        strip.args(["--strip-unneeded", "-R.comment", "-R.llvmbc", "-R.llvmcmd"]).arg(path);
         output(&mut strip).map(|_| path.to_owned())
     };
     let packaged = format!("usr/{name}");
@@ -230,6 +236,7 @@ fn installed_entries(name: &str, path: &Path) -> Result<Vec<(String, Entry)>, St
             (format!("usr/lib/burstbay/{file}"), Entry::Library(stripped()?)),
             (packaged, Entry::Link(format!("burstbay/{file}"))),
         ],
+        ("lib", install::HERCULES_ARCHIVE) => vec![(packaged, source(stripped()?)?)],
         ("lib", _) => vec![(packaged, Entry::Library(stripped()?))],
         // RHEL's pkg-config does not search /usr/lib.
         ("lib/pkgconfig", file) => vec![(format!("usr/share/pkgconfig/{file}"), source(path)?)],
@@ -287,7 +294,7 @@ fn ime_prefix(files: &[Owned]) -> Vec<Owned> {
     let mirror = |(owner, path, entry): &Owned| {
         let name = path.strip_prefix("usr/")?;
         let entry = match name.rsplit_once('/')? {
-            ("include", _) => entry.clone(),
+            ("include", file) if !install::HERCULES_HEADERS.contains(&file) => entry.clone(),
             ("bin" | "sbin", _) if *owner == IME => Entry::Link(format!("/{path}")),
             ("lib", "libim_client.so") => Entry::Link(format!("/{path}")),
             _ => return None,

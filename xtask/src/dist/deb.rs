@@ -27,7 +27,8 @@ pub fn pack(package: &Package, release: u32, work: &Path) -> Result<PathBuf, Str
     let conffiles = kept.map(|(path, _)| format!("/{path}\n")).collect();
     let mut metadata = vec![("control", control), ("md5sums", sums), ("conffiles", conffiles)];
     if package.name == CLIENT {
-        metadata.push(("shlibs", format!("libbb_client 1 {CLIENT} (>= {VERSION})\n")));
+        let line = |library| format!("{library} 1 {CLIENT} (>= {VERSION})\n");
+        metadata.push(("shlibs", ["libbb_client", "libimss_shared"].map(line).concat()));
         metadata.push(("triggers", "activate-noawait ldconfig\n".to_owned()));
     }
     let metadata = metadata.into_iter().filter(|(_, text)| !text.is_empty());

@@ -10,7 +10,8 @@ use crate::cargo::{cargo, output};
 use crate::portable::source_packages;
 use crate::vm::at;
 
-const SHIPPED: [&str; 5] = ["bb-capi", "bb-preload", "bb-cli", "bb-fuse", "bb-server"];
+const SHIPPED: [&str; 6] =
+    ["bb-capi", "bb-hercules", "bb-preload", "bb-cli", "bb-fuse", "bb-server"];
 const FILE_NAMES: [&str; 5] = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE"];
 const INTRODUCTION: &str = "\
 Burstbay's programs and libraries contain Rust's standard library (MIT OR Apache-2.0, copyright The

@@ -1,0 +1,148 @@
+#!/bin/bash
+# The cases of `./x adhoc-test`. An ordinary user runs those that the argument names.
+# shellcheck disable=SC2016 # programs are quoted, and expand their variables later
+
+# shellcheck source=/dev/null
+source /srv/burstbay/common.sh
+CASES=/srv/burstbay/cases.sh
+
+hosts_are_clean() {
+    local host
+    for host in bb{1..4}; do
+        ssh "$host" '! pgrep -u alice -x "bbd|bbctl"' >/dev/null || return
+    done
+    [[ -z $(names) ]]
+}
+
+servers() { status '[.servers[].host] | join(" ")' "$@"; }
+submit() { sbatch --parsable --nodes=4 --output=job.log "${@:2}" --wrap="exec bash $CASES '$1'"; }
+in_job() { submit "$1" --wait || { cat job.log >&2 && return 1; }; }
+
+bad_hosts() {
+    fails 1 'on 192.0.2.9: ' bbctl adhoc start --hosts bb1,192.0.2.9,bb3
+    await hosts_are_clean
+    ssh bb3 touch /var/tmp/blocked
+    fails 1 'on bb3: ' bbctl adhoc start --hostfile hosts --directory /var/tmp/blocked --capacity 64MiB
+    await hosts_are_clean
+}
+
+sent_mib() { ip -json -stats link show eth0 | jq '.[0].stats64.tx.bytes / 1048576 | floor'; }
+
+local_placement() {
+    bbctl adhoc start --name near --hostfile hosts --placement local --mount-point /bb
+    local before
+    before=$(sent_mib)
+    bbctl adhoc run --name near -- cp data /bb
+    (($(sent_mib) - before < 4))
+    same "$(status '[.servers[].written_bytes / 1048576 | floor] | join(" ")')" '0 32 0'
+    status '.servers[0].address' >/scratch/logs/address
+}
+
+refused() {
+    BB_INSTANCE=/scratch/alice/.local/state/burstbay/near fails 1 'ermission denied' bbctl ls /
+    fails 1 owner bbctl --server "$(</scratch/logs/address)" ls /
+}
+
+later_job() {
+    srun --nodelist=bb4 bbctl adhoc run --name near -- cmp data /bb/data
+    bbctl adhoc stop near
+    await hosts_are_clean
+}
+
+newest_has_written() { (($(status '.servers[3].written_bytes' elastic) > 0)); }
+
+elastic() {
+    bbctl adhoc start --name elastic --hostfile hosts
+    start_load elastic
+    bbctl adhoc resize elastic --hosts 'bb[1-4]'
+    await newest_has_written
+    bbctl adhoc resize elastic --hosts bb3,bb4
+    finish_load
+    same "$(servers elastic)" 'bb3 bb4'
+    bbctl adhoc stop elastic
+    await hosts_are_clean
+}
+
+killed() {
+    fails 137 '' bbctl adhoc run --hostfile hosts --launcher "$1" -- sh -c 'kill -KILL $PPID'
+    await hosts_are_clean
+}
+
+one_line() {
+    bbctl adhoc run --memory 1GiB --mount-point /bb -- sh -ec '
+        squeue --steps | grep burstbay
+        srun sh -c "cp data /bb/\$SLURMD_NODENAME"
+        for host in bb1 bb2 bb3 bb4; do cmp data /bb/$host; done'
+    await hosts_are_clean
+}
+
+killed_server() {
+    bbctl adhoc start --geometry 2+1
+    same "$(servers)" 'bb1 bb2 bb3 bb4'
+    start_load "job-$SLURM_JOB_ID"
+    kill -KILL "$(status '.servers[0].agent_pid')"
+    await has_state degraded
+    finish_load
+    bbctl adhoc stop
+    await hosts_are_clean
+}
+
+# The program writes a checkpoint when it receives SIGTERM.
+wait_for_cancel() {
+    local options=(--backing saved)
+    if [[ $1 == start ]]; then
+        bbctl adhoc start "${options[@]}"
+        options=(--name "job-$SLURM_JOB_ID")
+    fi
+    exec bbctl adhoc run "${options[@]}" --mount-point /bb -- bash -c '
+        trap "trap \"\" TERM; sleep 1; cp data /bb/checkpoint; exit" TERM
+        cp data /bb; touch ready; sleep 600 & wait'
+}
+
+cancelled() {
+    rm -rf saved ready && mkdir saved
+    local job
+    job=$(submit "wait_for_cancel $1")
+    await test -e ready
+    scancel "$job"
+    await hosts_are_clean
+    cmp data saved/data
+    cmp data saved/checkpoint
+}
+
+write_and_exit() {
+    bbctl adhoc start --name forgotten --backing saved
+    BB_INSTANCE=forgotten bbctl cp data bb:/forgotten
+}
+
+forgotten() {
+    in_job write_and_exit
+    await hosts_are_clean
+    cmp data saved/forgotten
+}
+
+hercules() {
+    same "$(mpirun -f hosts -n 3 /srv/burstbay/calls "$PWD/hosts")" '3 ranks'
+    await hosts_are_clean
+}
+
+before_lost_host() {
+    bbctl adhoc start --hostfile hosts --geometry 2+1
+    rm -f stop rounds
+    setsid --fork bash $CASES 'repeat_fio default; touch verified' &>load.log
+    await test -s rounds
+}
+
+after_lost_host() {
+    rm rounds
+    await test -s rounds
+    has_state degraded
+    touch stop
+    await test -e verified
+    bbctl adhoc stop
+}
+
+cd ~ || exit
+[[ -e hosts ]] || printf '%s\n' bb{1..3} >hosts
+[[ -e data ]] || head -c 32M /dev/urandom >data
+eval "$1"
