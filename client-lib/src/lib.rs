@@ -28,6 +28,7 @@ mod file;
 mod holes;
 mod identity;
 mod inode;
+mod instance_end;
 mod latency;
 mod locks;
 pub mod lost;

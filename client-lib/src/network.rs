@@ -12,6 +12,7 @@ use bb_transport::{Address, ClientConfig, Identity, Role, SystemNetwork};
 use crate::client::Client;
 use crate::config::NetworkSettings;
 use crate::error::{Error, Result};
+use crate::instance_end::UntilEnd;
 use crate::options::ClientOptions;
 
 /// How often the driver looks for descriptors that the program has closed or replaced. The first
@@ -69,7 +70,7 @@ pub(crate) fn transport(
     pool: &BufPool,
     options: &ClientOptions,
     settings: NetworkSettings,
-) -> Result<bb_transport::Client> {
+) -> Result<Rc<dyn bb_transport::Caller>> {
     let identity = Identity {
         role: Role::Client,
         host: options.host.as_str().into(),
@@ -90,7 +91,11 @@ pub(crate) fn transport(
     let (rt, resolve_timeout) = (executor.rt(), settings.resolve_timeout);
     let network = SystemNetwork::new(&rt, ring, pool);
     network.verbs().configure(VerbsSettings { resolve_timeout, ..VerbsSettings::default() });
-    Ok(bb_transport::Client::new(&rt, network, config))
+    let transport = bb_transport::Client::new(&rt, network, config);
+    Ok(match settings.instance_key_file {
+        Some(path) => Rc::new(UntilEnd::new(rt, transport, path)),
+        None => Rc::new(transport),
+    })
 }
 
 impl Client {
@@ -126,7 +131,7 @@ impl Client {
         let pool = buffer_pool(pool_bytes)?;
         let (rt, caller) = (executor.rt(), transport(executor, ring, &pool, &options, network)?);
         let addresses = addresses.iter().map(|a| Address::from(a.as_str())).collect();
-        let client = Self::connect(rt, pool, Rc::new(caller), addresses, options).await?;
+        let client = Self::connect(rt, pool, caller, addresses, options).await?;
         client.apply(&network)?;
         Ok(client.with_process_ids())
     }

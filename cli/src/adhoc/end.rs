@@ -32,6 +32,19 @@ pub fn stop(instance: &Instance, force: bool, options: &ConnectionArgs) -> Resul
     }
 }
 
+/// Warns before a final sync if clients may hold writes that they have not sent.
+pub fn warn_of_clients(instance: &Instance, options: &ConnectionArgs) {
+    let state = instance.state().ok().filter(State::needs_sync);
+    let view = state.and_then(|state| Cluster::new(instance, &state, options).ok()?.view().ok());
+    let mut statuses = view.iter().flat_map(|view| &view.reports).flat_map(|it| &it.status);
+    if statuses.any(|status| status.sessions > 0) {
+        report::warning(
+            "a mount or a program has not disconnected; if it has a file open, its writes since \
+             the last fsync may be lost, and its close then fails",
+        );
+    }
+}
+
 /// Ends the instance. If the sync fails, the instance stays, detached and without a time limit.
 pub fn end(
     instance: &Instance,

@@ -88,9 +88,10 @@ pub fn run(arguments: &Bbctl, command: &AdhocCommand) -> ExitCode {
         AdhocCommand::Resize { which, hosts } => {
             find(which).and_then(|it| resize::run(&it, hosts, options))
         }
-        AdhocCommand::Stop { which, force } => {
-            find(which).and_then(|it| show::stopped(&it, end::stop(&it, *force, options)?, options))
-        }
+        AdhocCommand::Stop { which, force } => find(which).and_then(|it| {
+            end::warn_of_clients(&it, options);
+            show::stopped(&it, end::stop(&it, *force, options)?, options)
+        }),
         AdhocCommand::Agent(what) => agent::run(what),
         AdhocCommand::Hercules(what) => hercules::helper::run(what),
     })

@@ -31,7 +31,8 @@ pub fn run(arguments: &Bbctl, what: &Run) -> ExitCode {
 
 fn try_run(arguments: &Bbctl, Run { start, command }: &Run) -> Result<u8> {
     if let Some(name) = start.name.as_ref().filter(|_| start.shape == Shape::default()) {
-        let instance = Instance::find(Some(name))?;
+        let instance = Instance::find(Some(name))
+            .map_err(|error| format!("{error}. To start it, add an option such as --memory"))?;
         if instance.state()?.phase != Phase::Running {
             return Err(invalid(format!("instance {name} is starting or stopping")));
         }
@@ -39,6 +40,9 @@ fn try_run(arguments: &Bbctl, Run { start, command }: &Run) -> Result<u8> {
         return Err(std::os::unix::process::CommandExt::exec(&mut program).into());
     }
     crate::run::library()?;
+    if start.shape.backing.is_some() && start.mount_point.is_none() {
+        report::warning("without --mount-point, only paths that begin with ime:// are buffered");
+    }
     let unique = || format!("run-{}-{}", comparable(&own_name()), std::process::id());
     let name = start.name.clone().unwrap_or_else(unique);
     let mut plan = Plan::new(&name, start, arguments.net_if.as_ref())?;

@@ -37,7 +37,7 @@ impl Platform {
         Ok(Self {
             executor,
             pool,
-            caller: Rc::new(transport),
+            caller: transport,
             addresses: addresses.iter().map(|a| Address::from(*a)).collect(),
         })
     }

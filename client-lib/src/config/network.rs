@@ -1,5 +1,6 @@
 //! The limits and timeouts of a client's connections.
 
+use std::ffi::{CStr, CString};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -29,6 +30,8 @@ pub struct NetworkSettings {
     pub(crate) places_locally: bool,
     pub(crate) space_timeout: Option<Duration>,
     pub(crate) is_scratch: bool,
+    /// The path is leaked, because this type is `Copy`.
+    pub(crate) instance_key_file: Option<&'static CStr>,
 }
 
 impl Default for NetworkSettings {
@@ -80,11 +83,14 @@ impl Config {
         let rate = Rate::per_second(self.number("connect_rate").unwrap_or_default());
         let idle_seconds = self.number("rpc_conn_no_activity_timeout");
         let idle_seconds = idle_seconds.filter(|n| (1..super::settings::SECONDS_MAX).contains(n));
+        let is_instance = !self.text("instance").is_empty();
+        let key_file = CString::new(self.text("key_file")).ok().filter(|_| is_instance);
         NetworkSettings {
             key: self.key,
             places_locally: self.text("data_placement_type") == "LOCAL",
             space_timeout: time("space_timeout"),
-            is_scratch: !self.text("instance").is_empty() && self.text("mount_point").is_empty(),
+            instance_key_file: key_file.map(|path| &*Box::leak(path.into_boxed_c_str())),
+            is_scratch: is_instance && self.text("mount_point").is_empty(),
             queue_pairs_max: usize::try_from(queue_pairs).unwrap_or(usize::MAX),
             connect_rate: rate.divided_by(job.ranks.max(RATE_PARTS_MIN)),
             connect_timeout: time("connect_timeout")

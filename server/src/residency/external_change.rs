@@ -78,7 +78,7 @@ impl ResidencyService {
                 Err(Failure::new(
                     Code::Conflict,
                     "the file changed both in the buffer and on the backing file system; choose \
-                     with --force buffer or --force backing",
+                     with `bbctl sync --force buffer` or `--force backing`",
                 ))
             }
             (true, Force::Buffer) => {

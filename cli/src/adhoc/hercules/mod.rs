@@ -122,18 +122,32 @@ fn unmount(Unmount { mount_point }: &Unmount) -> Result<()> {
         };
         instance.name().starts_with("imss-") && instance.state().is_ok_and(fits)
     });
+    // A mount can outlast its instance.
+    if found.is_empty() && given.as_deref().map(unmount_if_ended).transpose()? == Some(true) {
+        return Ok(());
+    }
     let [instance] = &found[..] else {
         return Err(invalid(format!(
-            "{} instances match; set IMSS_META_HOSTFILE and IMSS_META_PORT, or use `bbctl adhoc stop`",
+            "{} instances match; set IMSS_META_HOSTFILE and IMSS_META_PORT, or use `bbctl adhoc stop` \
+             and `fusermount3 -u`",
             found.len()
         )));
     };
-    if let Some(path) = instance.state()?.spec.mount_point.filter(|it| mount_process(it).is_some())
-        && !Command::new("fusermount3").args(["-u", "--"]).arg(&path).status()?.success()
-    {
-        return Err(format!("cannot unmount {}, so the instance stays", shown(&path)).into());
-    }
+    let mounted = instance.state()?.spec.mount_point.filter(|it| mount_process(it).is_some());
+    mounted.as_deref().map(unmount_fuse).transpose()?;
     end::stop(instance, false, &ConnectionArgs::default()).map(drop)
+}
+
+/// Returns false if `path` is no mount, or one whose servers still reply.
+fn unmount_if_ended(path: &Path) -> Result<bool> {
+    let has_ended =
+        rustix::fs::statfs(path).is_err_and(|errno| errno == rustix::io::Errno::NOTCONN);
+    if has_ended { unmount_fuse(path).map(|()| true) } else { Ok(false) }
+}
+
+fn unmount_fuse(path: &Path) -> Result<()> {
+    let status = Command::new("fusermount3").args(["-u", "--"]).arg(path).status()?;
+    if status.success() { Ok(()) } else { Err(format!("cannot unmount {}", shown(path)).into()) }
 }
 
 /// `imss-server`

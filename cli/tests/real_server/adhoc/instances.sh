@@ -167,6 +167,29 @@ interfaces() {
     same "$(bbctl ls /)" ''
 }
 
+survivors() {
+    mkdir -p saved mnt
+    bbctl adhoc start --backing saved
+    BB_INSTANCE=default bbfs mnt
+    fails 1 'instance has ended' on_default timeout 100 python3 -c '
+import os, time
+file = os.open("/bb/open", os.O_WRONLY | os.O_CREAT)
+os.write(file, b"acknowledged")
+os.fsync(file)
+open("ready", "w")
+while os.path.exists("ready"): time.sleep(0.1)
+os.write(file, bytes(1 << 20))
+os.close(file)' &
+    await test -e ready
+    fails 0 'has not disconnected' bbctl adhoc stop default
+    rm ready
+    wait $!
+    same "$(<saved/open)" acknowledged
+    fails 1 'not connected' timeout 100 touch mnt/new
+    umount.imss mnt
+    rmdir mnt
+}
+
 publish_address() {
     bbctl adhoc start
     status '.servers[0].address' >address

@@ -140,6 +140,13 @@ fn real_instance_serves_all_interfaces_beside_a_cluster() {
 }
 
 #[test]
+fn real_clients_fail_at_once_when_their_instance_has_ended() {
+    if can_mount() {
+        User::new().run("survivors");
+    }
+}
+
+#[test]
 fn real_instance_refuses_other_users() {
     if !is_root() {
         return not_run("a second user needs root");
