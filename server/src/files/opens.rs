@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn new_file_is_exempt_from_the_grace_period_until_its_partition_moves() {
-        let opens = Opens::new(at(0));
+        let opens = Opens::new(at(10));
         opens.note_created(Fid(1), at(1));
         assert!(!opens.is_open(Fid(1), at(2)) && opens.is_open(Fid(2), at(2)));
         opens.remove_files(|_| true);
