@@ -14,7 +14,7 @@ use super::arguments::{Run, Shape};
 use super::directory::Instance;
 use super::start::Plan;
 use super::state::Phase;
-use super::{Result, end, invalid, process};
+use super::{Result, end, invalid, process, show};
 use crate::arguments::Bbctl;
 use crate::report;
 use crate::run::NOT_PREPARED;
@@ -56,6 +56,9 @@ fn try_run(arguments: &Bbctl, Run { start, command }: &Run) -> Result<u8> {
         supervise(program(&instance, None, command)?, &mut signals, start.shape.time_limit)?;
     if instance.state().is_ok_and(|state| state.id != id) {
         return Ok(status);
+    }
+    if status != 0 && start.shape.backing.is_none() {
+        show::warn_of_full_metadata(&instance, &arguments.connection);
     }
     let is_saved =
         end::stop(&instance, false, &arguments.connection).map_err(report::error).is_ok();

@@ -116,10 +116,14 @@ impl Server {
         }
         let (sizes, stores) = if let Some(directory) = &spec.directory {
             let share = (free_bytes(directory)? / 2 / on_host).max(STORE_BYTES_MIN);
-            let sizes = Sizes::on_disk(spec.memory_bytes, spec.capacity_bytes.unwrap_or(share));
+            let sizes = Sizes::on_disk(
+                spec.memory_bytes,
+                spec.capacity_bytes.unwrap_or(share),
+                spec.file_replicas,
+            );
             (sizes, [on_disk(directory, sizes.log_bytes)?, on_disk(directory, sizes.device_bytes)?])
         } else {
-            let sizes = Sizes::in_memory(spec.memory_bytes);
+            let sizes = Sizes::in_memory(spec.memory_bytes, spec.file_replicas);
             (sizes, [in_memory(sizes.log_bytes)?, in_memory(sizes.device_bytes)?])
         };
         let ip = hosts::listen_address(spec, host)?;

@@ -54,6 +54,7 @@ struct ServerReport {
     used_bytes: Option<u64>,
     written_bytes: Option<u64>,
     read_bytes: Option<u64>,
+    metadata_percent: Option<u64>,
 }
 
 impl ServerReport {
@@ -88,6 +89,8 @@ impl ServerReport {
             used_bytes: sum(|device| device.used_bytes),
             written_bytes: sum(|device| device.written_bytes),
             read_bytes: sum(|device| device.read_bytes),
+            metadata_percent: status
+                .map(|it| 100 * it.metadata_bytes / it.metadata_bytes_max.max(1)),
         }
     }
 }
@@ -175,12 +178,14 @@ impl Report {
             right("SIZE", 11),
             right("WRITTEN", 11),
             right("READ", 11),
+            right("METADATA", 8),
         ]);
         let rows = self.servers.iter().map(|it| {
             let [used, size, written, read] =
                 [it.used_bytes, it.capacity_bytes, it.written_bytes, it.read_bytes]
                     .map(|count| count.map_or("-".to_owned(), bytes));
-            table.row([&it.host, &it.address, &it.state, &used, &size, &written, &read])
+            let metadata = it.metadata_percent.map_or("-".to_owned(), |used| format!("{used}%"));
+            table.row([&it.host, &it.address, &it.state, &used, &size, &written, &read, &metadata])
         });
         [text, table.heading()].into_iter().chain(rows).collect::<Vec<_>>().join("\n")
     }
@@ -199,6 +204,16 @@ pub fn started(instance: &Instance, options: &ConnectionArgs) -> Result<()> {
          stop it: bbctl adhoc stop {name}"
     );
     print(options, &json!(report), &text)
+}
+
+/// Explains an `ENOSPC` that a program has got although the devices have room.
+pub fn warn_of_full_metadata(instance: &Instance, options: &ConnectionArgs) {
+    let is_full = |server: &ServerReport| server.metadata_percent >= Some(95);
+    if Report::polled(instance, options).is_ok_and(|it| it.servers.iter().any(is_full)) {
+        crate::report::warning(
+            "the instance had no room for more files; raise --files or --memory",
+        );
+    }
 }
 
 pub fn resized(instance: &Instance, options: &ConnectionArgs) -> Result<()> {

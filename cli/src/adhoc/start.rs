@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 
 use bb_hosted::host_file::{is_loopback, own_name};
 
-use super::arguments::{Launcher, Placement, Start};
+use super::arguments::{Launcher, Placement, Shape, Start};
 use super::cluster::{self, Cluster};
 use super::directory::{self, Instance};
 use super::launch::{self, Launch};
 use super::lock::Lock;
-use super::sizes::{MEMORY_BYTES_MIN, STORE_BYTES_MIN};
+use super::sizes::{MEMORY_BYTES_MIN, STORE_BYTES_MIN, Sizes};
 use super::state::{Phase, Spec, State};
 use super::{Result, cannot, end, hosts, invalid, process, show, shown};
 use crate::arguments::Bbctl;
@@ -76,6 +76,19 @@ pub fn named(hosts: Vec<String>) -> Vec<String> {
     hosts.into_iter().map(|host| if is_loopback(&host) { own_name() } else { host }).collect()
 }
 
+/// Each block of parity adds a replica of the metadata.
+fn file_replicas(shape: &Shape, memory_bytes: u64) -> Result<u64> {
+    let (files, parity) = (shape.files.unwrap_or(0), shape.geometry.map_or(0, |it| it.parity()));
+    let replicas = u64::from(files) * (1 + parity as u64);
+    let sizes = match shape.directory {
+        Some(_) => Sizes::on_disk(memory_bytes, STORE_BYTES_MIN, replicas),
+        None => Sizes::in_memory(memory_bytes, replicas),
+    };
+    let too_many =
+        || invalid(format!("--files {files} needs more --memory than {}", bytes(memory_bytes)));
+    sizes.fit(memory_bytes).then_some(replicas).ok_or_else(too_many)
+}
+
 fn spec(start: &Start, interfaces: Option<&Interfaces>) -> Result<Spec> {
     let shape = &start.shape;
     for (option, given, least) in [
@@ -94,8 +107,10 @@ fn spec(start: &Start, interfaces: Option<&Interfaces>) -> Result<Spec> {
     if let Some(verbs) = interface.filter(|it| it.protocol.name() != "tcp") {
         report::warning(format_args!("an instance uses TCP on {}, not verbs", verbs.name));
     }
+    let memory_bytes = shape.memory.unwrap_or(MEMORY_BYTES_DEFAULT);
     Ok(Spec {
-        memory_bytes: shape.memory.unwrap_or(MEMORY_BYTES_DEFAULT),
+        memory_bytes,
+        file_replicas: file_replicas(shape, memory_bytes)?,
         directory: shape.directory.as_deref().map(absolute).transpose()?,
         capacity_bytes: shape.capacity,
         data: shape.geometry.map_or(1, |geometry| geometry.data()),

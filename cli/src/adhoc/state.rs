@@ -16,6 +16,8 @@ pub struct Spec {
     pub memory_bytes: u64,
     pub directory: Option<PathBuf>,
     pub capacity_bytes: Option<u64>,
+    /// Each server has room for the metadata of at least this many files.
+    pub file_replicas: u64,
     pub data: usize,
     pub parity: usize,
     pub backing: Option<PathBuf>,

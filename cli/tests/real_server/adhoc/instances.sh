@@ -87,6 +87,15 @@ full() {
     await nothing_is_left
 }
 
+many_files() {
+    local create=(python3 -c '
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+list(ThreadPoolExecutor(16).map(lambda n: Path(f"/bb/{n}").write_bytes(bytes(3000)), range(6000)))')
+    fails 1 'raise --files' on_new --memory 320MiB -- "${create[@]}"
+    on_new --memory 384MiB --files 6000 -- "${create[@]}"
+}
+
 resize() {
     bbctl adhoc start --servers 3
     start_load default
@@ -117,6 +126,7 @@ parity() {
 }
 
 bad_input() {
+    fails 125 'more --memory' on_new --files 1000000 -- true
     fails 1 'at least 320' bbctl adhoc start --memory 1MiB
     fails 1 'of memory' bbctl adhoc start --memory 900TiB
     fails 1 'needs 3 servers' bbctl adhoc start --geometry 2+1

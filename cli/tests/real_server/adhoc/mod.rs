@@ -104,6 +104,12 @@ fn real_full_instance_gives_enospc_within_its_memory() {
 }
 
 #[test]
+#[ignore = "too slow for CI: ./x test --long"]
+fn real_long_instance_has_room_for_the_requested_files() {
+    User::new().run("many_files");
+}
+
+#[test]
 fn real_every_ending_syncs_first() {
     User::new().run("endings");
 }

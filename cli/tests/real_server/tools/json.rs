@@ -15,7 +15,7 @@ use crate::support::{TestCluster, write};
 
 /// Each command, with arguments that succeed and arguments that fail. They run in this order.
 /// `bbadm device` must not change this machine, so it is only given names that do not exist.
-const CASES: [(&str, Option<&str>, Option<&str>); 52] = [
+const CASES: [(&str, Option<&str>, Option<&str>); 59] = [
     ("bbctl mkdir", Some("/d"), Some("/d")),
     ("bbctl cp", Some("bb:/f bb:/d/g"), Some("bb:/absent bb:/d")),
     ("bbctl cat", Some("/f"), Some("/absent")),
@@ -48,6 +48,13 @@ const CASES: [(&str, Option<&str>, Option<&str>); 52] = [
     ("bbctl mv", Some("/d/g /d/h"), Some("/d/g /d/h")),
     ("bbctl rm", Some("-r /d"), Some("/d")),
     ("bbctl run", None, Some("--json ./absent")),
+    ("bbctl adhoc start", Some("--hosts localhost --time-limit 5m"), Some("--memory 1")),
+    ("bbctl adhoc list", Some(""), None),
+    ("bbctl adhoc status", Some(""), Some("absent")),
+    ("bbctl adhoc env", Some(""), Some("absent")),
+    ("bbctl adhoc resize", Some("--servers 1"), Some("")),
+    ("bbctl adhoc stop", Some(""), Some("absent")),
+    ("bbctl adhoc run", None, None),
     ("bbadm cluster restore-quorum", None, Some("--yes")),
     ("bbadm cluster status", Some(""), None),
     ("bbadm cluster join", Some("$SERVER"), Some("unknown:1 --timeout 0")),
@@ -75,9 +82,10 @@ fn leaves(command: &clap::Command, name: &str) -> Vec<String> {
     if !command.has_subcommands() {
         return vec![name.to_owned()];
     }
-    // These print documents in formats of their own.
-    let subcommands =
-        command.get_subcommands().filter(|sub| !["man", "completions"].contains(&sub.get_name()));
+    // These print documents in formats of their own, or serve other programs.
+    let subcommands = command
+        .get_subcommands()
+        .filter(|sub| !["man", "completions", "agent", "hercules"].contains(&sub.get_name()));
     subcommands.flat_map(|sub| leaves(sub, &format!("{name} {}", sub.get_name()))).collect()
 }
 
@@ -85,6 +93,11 @@ fn command(cluster: &TestCluster, name: &str, arguments: &str) -> Command {
     let line = format!("{name} {arguments} --json").replace("$SERVER", cluster.address());
     let mut words = line.split_whitespace();
     let mut command = cluster.client_command(words.next().expect("a program"));
+    if name.contains("adhoc") {
+        // Instances are found by name, and `--server` is refused.
+        command = Command::new(command.get_program());
+        command.env("BB_INSTANCE_HOME", cluster.path("instances"));
+    }
     command.args(words).current_dir(cluster.directory());
     command
 }
@@ -147,7 +160,8 @@ fn results_and_errors_of_every_command_are_json() {
 
     cluster.stop(0);
     let local = ["bbctl run", "bbadm device list", "bbadm device setup", "bbadm device release"];
-    let connecting = CASES.iter().filter(|case| !local.contains(&case.0));
+    let connecting =
+        CASES.iter().filter(|case| !local.contains(&case.0) && !case.0.contains("adhoc"));
     let start = |&(name, good, bad): &(&'static str, Option<&str>, Option<&str>)| {
         let mut command = command(&cluster, name, good.or(bad).expect("arguments"));
         command.args(["--timeout", "1"]).stdout(Stdio::piped()).stderr(Stdio::piped());
