@@ -16,7 +16,7 @@ use crate::support::programs::{hercules_library, library, preload_library};
 use crate::support::{TestCluster, bbd, is_root, not_run};
 
 /// fusermount3 needs a user with a name.
-const NOBODY: u32 = 65534;
+const UNPRIVILEGED: u32 = 65534;
 
 /// An installation and a home directory. Another user may be unable to reach the build.
 struct User {
@@ -53,7 +53,7 @@ impl User {
         symlink("libimss_shared.so.1", user.path("lib/libimss_shared.so")).expect("a link");
         symlink("libbb_preload.so", user.path("lib/libimss_posix.so")).expect("a link");
         if is_root() {
-            chown(user.path("home"), Some(NOBODY), Some(NOBODY)).expect("chown");
+            chown(user.path("home"), Some(UNPRIVILEGED), Some(UNPRIVILEGED)).expect("chown");
         }
         user
     }
@@ -68,7 +68,7 @@ impl User {
         shell.env_clear().env("PATH", format!("{}:/usr/bin:/bin", self.path("bin").display()));
         shell.env("HOME", self.path("home")).current_dir(self.path("home"));
         if is_root() {
-            shell.uid(NOBODY).gid(NOBODY);
+            shell.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
         }
         tie_to_parent(&mut shell);
         shell
