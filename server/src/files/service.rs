@@ -145,7 +145,8 @@ impl FileService {
                 let state = self.stat(&partition, &message).await?;
                 if message.before_removal && !state.open {
                     check_server(peer)?;
-                    self.removals.begin(message.fid.into(), self.ctx.rt.now());
+                    let is_empty = state.known && state.size == 0;
+                    self.removals.begin(message.fid.into(), self.ctx.rt.now(), is_empty);
                 }
                 encode(&state)
             }
@@ -324,11 +325,17 @@ impl FileService {
             handle: request.bfs_handle.handle.as_slice().into(),
             birth_ns: request.bfs_handle.birth_ns,
         };
+        let is_deleted = request.is_new
+            && self.removals.began(fid).is_some()
+            && Box::pin(self.is_gone(&request.bfs_handle)).await;
         let known = self.record(partition, fid);
         let stays = |record: &FileRecord| record.key == key && !record.rare().dropping;
         if !known.as_ref().is_some_and(stays) || partition.has_pending_removal(fid) {
             let (handle, tick) = (&request.bfs_handle, Tick(request.tick));
-            let stamp = self.stamp_if_evicted(fid, handle, tick).await?.unwrap_or(request.stamp);
+            let stamp = match is_deleted && self.removals.was_empty(fid) {
+                true => request.stamp,
+                false => self.stamp_if_evicted(fid, handle, tick).await?.unwrap_or(request.stamp),
+            };
             let epoch = partition.state().files.first_epoch(self.ctx.shared.tick());
             let seen = known.as_ref().map_or(0, |record| record.epoch.0);
             let region_log2 = self.ctx.shared.map().region_log2;
@@ -354,7 +361,9 @@ impl FileService {
                 self.change(partition, fid, create).await?;
             }
         }
-        if let Some(known) = &known {
+        if is_deleted {
+            self.change(partition, fid, FileChange::SetDeleted).await?;
+        } else if let Some(known) = &known {
             self.check_external_change(partition, fid, request.stamp, request.ctime_ns).await?;
             if !is_reader || lacks_path(known) {
                 self.set_path(partition, fid, &request.path).await?;

@@ -177,3 +177,35 @@ fn invariant_8_stat_or_open_that_races_with_a_removal_never_sees_an_empty_file()
         }
     });
 }
+
+/// Two processes use one lock file, and the second removes it before the creator's open is known.
+#[test]
+fn invariant_8_create_that_an_unlink_overtakes_gets_the_deleted_file() {
+    simulate(async |world, client| {
+        let (calm, other) = (world.net.config(), super::client(world).await);
+        let mut overtaken = 0;
+        for _ in 0..60 {
+            let late_max = Duration::from_millis(500);
+            world.net.set_config(SimNetConfig { late_ppm: 300_000, late_max, ..calm });
+            let open = async { (client.open(b"/f", FLAGS, 0o644).await, world.rt.now()) };
+            let remove = async {
+                world.rt.sleep(Duration::from_millis(50)).await;
+                world.net.set_config(calm.clone());
+                while read(&other.client, b"/f").await.is_err() {}
+                other.client.unlink(b"/f").await.expect("unlinked");
+                world.rt.now()
+            };
+            let ((file, opened), removed) = join(open, remove).await;
+            overtaken += u32::from(opened > removed);
+            let (file, mut bytes) = (file.expect("created"), vec![0; DATA.len()]);
+            file.pwrite(DATA, 0).await.expect("written");
+            file.fsync().await.expect("durable");
+            file.pread(&mut bytes, 0).await.expect("read");
+            assert_eq!(bytes, DATA);
+            file.close().await.expect("closed");
+            world.rt.sleep(CLEANUP_TIME).await;
+            assert_eq!(records(world), 0);
+        }
+        assert!(overtaken > 5, "{overtaken}");
+    });
+}
