@@ -34,6 +34,9 @@ const STEPS: &[Step] = &[
     ("Slurm: fio verifies while a server is killed", |site| alice(site, "in_job killed_server")),
     ("Slurm: a cancelled job syncs first", |site| alice(site, "cancelled run; cancelled start")),
     ("Slurm: a job that ends without `stop` syncs first", |site| alice(site, "forgotten")),
+    ("Slurm: a job that reaches its time limit syncs first", |site| alice(site, "timed_out")),
+    ("Slurm: a job joins the instance of another job", |site| alice(site, "two_jobs")),
+    ("imss-server runs on three hosts", |site| alice(site, "hercules_servers")),
     ("each call of Hercules has its effect", |site| alice(site, "hercules")),
     ("ssh: fio verifies while a host is killed", lost_host),
 ];

@@ -49,6 +49,30 @@ later_job() {
     await hosts_are_clean
 }
 
+first_job() {
+    bbctl adhoc start --name kept --launcher "$1"
+    BB_INSTANCE=kept bbctl cp data bb:/data
+    touch ready
+    [[ $1 == ssh ]] || await hosts_are_clean
+}
+
+second_job() {
+    bbctl adhoc run --name kept --mount-point /bb -- srun cmp data /bb/data
+    bbctl adhoc stop kept
+}
+
+# Servers that srun starts need their job, and those that ssh starts outlast it.
+two_jobs() {
+    rm -f ready
+    submit 'first_job srun' --nodes=2
+    await test -e ready
+    submit second_job --nodes=2 --wait
+    await hosts_are_clean
+    in_job 'first_job ssh'
+    in_job second_job
+    await hosts_are_clean
+}
+
 newest_has_written() { (($(status '.servers[3].written_bytes' elastic) > 0)); }
 
 elastic() {
@@ -110,6 +134,14 @@ cancelled() {
     cmp data saved/checkpoint
 }
 
+timed_out() {
+    rm -rf saved && mkdir saved
+    submit 'wait_for_cancel run' --time=1 --wait || grep 'DUE TO TIME LIMIT' job.log
+    await hosts_are_clean
+    cmp data saved/data
+    cmp data saved/checkpoint
+}
+
 write_and_exit() {
     bbctl adhoc start --name forgotten --backing saved
     BB_INSTANCE=forgotten bbctl cp data bb:/forgotten
@@ -123,6 +155,17 @@ forgotten() {
 
 hercules() {
     same "$(mpirun -f hosts -n 3 /srv/burstbay/calls "$PWD/hosts")" '3 ranks'
+    await hosts_are_clean
+}
+
+hercules_servers() {
+    mpirun -f hosts -n 3 imss-server imss:// 5555 1 bb1 5569 3 "$PWD/hosts" 1 >said &
+    await test -s said
+    same "$(servers imss-bb1-5569)" 'bb1 bb2 bb3'
+    local with=(env IMSS_META_HOSTFILE=hosts LD_PRELOAD=/usr/lib/libimss_posix.so)
+    "${with[@]}" cp data /mnt/imss
+    ssh bb4 -- "${with[@]}" cmp data /mnt/imss/data
+    kill $!
     await hosts_are_clean
 }
 
