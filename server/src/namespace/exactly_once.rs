@@ -70,8 +70,8 @@ impl WriteThrough {
         let intent = self.log_intent(partition, tenure, op_id, request, found).await?;
         let has_called = Cell::new(false);
         let result = match self.execute(partition, op_id, &intent, &has_called).await {
-            // A recall has failed. If the intent stayed in doubt, another client's change of the
-            // name could be taken for its effect.
+            // A recall has failed, or the directory was removed. If the intent stayed in doubt,
+            // another client's change of the name could be taken for its effect.
             Err(failure) if !has_called.get() && is_retryable(&failure) => {
                 abort(partition, tenure, op_id).await.and(Err(failure))
             }
@@ -457,8 +457,14 @@ impl WriteThrough {
             let intent = NamespaceIntent { request, ..intent.clone() };
             async move {
                 let intent = self.update_intent(partition, tenure, op_id, intent).await?;
-                has_called.set(true);
-                self.call_bfs(partition, op_id, &intent).await
+                let had_called = has_called.replace(true);
+                let result = self.call_bfs(partition, op_id, &intent).await;
+                if result.as_ref().is_err_and(|failure| failure.kind() == Code::StaleFile)
+                    && self.has_lost_directory(intent.request).await
+                {
+                    has_called.set(had_called);
+                }
+                result
             }
             .boxed_local()
         };

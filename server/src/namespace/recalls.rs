@@ -142,6 +142,19 @@ impl WriteThrough {
         }
     }
 
+    /// Whether a directory in which the request changes a name no longer exists.
+    pub(super) async fn has_lost_directory(&self, mut request: Request) -> bool {
+        for path in request.op.iter_mut().flat_map(NamespaceOp::paths_mut).flatten() {
+            if let Ok(Some((directory, [_, ..]))) = split(path)
+                && let Err(error) = self.ctx.retry_if_stale(|| self.ctx.bfs.stat(&directory)).await
+                && to_failure(&error).kind() == Code::StaleFile
+            {
+                return true;
+            }
+        }
+        false
+    }
+
     /// The directory and the last name of a path. Without them, the operation changes no name.
     async fn split_name(
         &self,

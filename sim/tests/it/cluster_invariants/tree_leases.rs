@@ -350,3 +350,22 @@ fn invariant_8_renames_that_wait_for_a_recall_keep_the_open_files_that_they_repl
         }
     });
 }
+
+#[test]
+fn link_that_loses_its_directory_does_not_claim_a_later_link() {
+    in_tree(async |world, client, holder| {
+        client.mkdir(b"/d", 0o755).await.unwrap();
+        holder.cached("/a/t/linked", None).await;
+        holder.is_paused.set(true);
+        let replace = async {
+            world.rt.sleep(SECOND / 2).await;
+            client.rmdir(b"/d").await.unwrap();
+            client.mkdir(b"/d", 0o755).await.unwrap();
+            world.bfs.external_link(b"/outside", b"/d/f").unwrap();
+            holder.is_paused.set(false);
+        };
+        let link = client.link(Place::Path(b"/outside"), Place::Path(b"/d/f"));
+        let errno = join(link, replace).await.0.err().map(|error| error.errno());
+        assert!(matches!(errno, Some(libc::EEXIST | libc::ENOENT)), "{errno:?}");
+    });
+}
