@@ -57,6 +57,12 @@ pub enum Command {
     /// A file counts for the group that owns it. A group may pass its limit, and the servers then
     /// sync and purge its oldest data. With munge, you see only your own groups.
     Quota(crate::admin::quota::QuotaArgs),
+    /// Show the limits on your I/O rates, or tighten them
+    Qos {
+        /// The operation [default: list]
+        #[command(subcommand)]
+        command: Option<crate::admin::qos::UserQos>,
+    },
     /// Write dirty data to the backing file system
     Sync(TransferArgs),
     /// Load data from the backing file system into the buffer

@@ -24,6 +24,9 @@ pub fn bbctl(arguments: &Bbctl) -> ExitCode {
             with_session(arguments, async |s| list::cat(s, &cat.paths).await)
         }
         Command::Df(df) => with_session(arguments, async |s| space::df(s, df).await),
+        Command::Qos { command } => {
+            return admin::qos::as_user(command.as_ref(), &arguments.connection);
+        }
         Command::Quota(what) => return admin::quota::show("bbctl", what, &arguments.connection),
         Command::Ls(ls) => with_session(arguments, async |s| list::ls(s, ls).await),
         Command::Stat(stat) => with_session(arguments, async |s| list::stat(s, stat).await),

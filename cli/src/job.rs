@@ -3,19 +3,22 @@
 use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use bb_client::{BatchJob, Observer};
 use bb_health::table::{Table, left, right};
 use bb_proto::accounting::{AccountingQuery, Call, JOB_BYTES_MAX, Row, Usage, clipped, sum_rows};
+use bb_proto::qos::Throttled;
 use bb_runtime::Rt;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use crate::admin::qos::show::{label, wait_object};
 use crate::admin::{first_reply, observe_as};
 use crate::connection::{Connection, ConnectionArgs};
 use crate::error::CommandError;
 use crate::output::{bytes, line};
-use crate::usage::{ClusterUsage, REPORT_DELAY, TIMEOUT};
+use crate::usage::{ClusterUsage, REPORT_DELAY, TIMEOUT, has_all_partitions};
 use crate::{FAILED, report};
 
 const STEPS: Table<8> = Table([
@@ -29,6 +32,9 @@ const STEPS: Table<8> = Table([
     right("metadata", 10),
 ]);
 const CALLS: Table<2> = Table([left("operation", 9), right("count", 13)]);
+
+/// How long the command waits for partitions that are changing their primary.
+const FAILOVER_WAIT: Duration = Duration::from_secs(15);
 
 /// Slurm's name for the part of a job that runs outside its steps.
 const BATCH_STEP: &str = "batch";
@@ -77,7 +83,7 @@ impl Step {
     }
 }
 
-fn parse_job(text: &str) -> Result<String, &'static str> {
+pub(crate) fn parse_job(text: &str) -> Result<String, &'static str> {
     match clipped(text.trim(), JOB_BYTES_MAX) {
         "" => Err("expected a job id"),
         id => Ok(id.to_owned()),
@@ -107,7 +113,18 @@ async fn stats(rt: &Rt, observer: &Observer, connection: &Connection, what: &Sta
         rt.sleep(REPORT_DELAY).await;
     }
     let query = AccountingQuery { job: Some(what.job.clone()), ..AccountingQuery::default() };
-    let usage = ClusterUsage::fetch(observer, &map, &query).await;
+    let deadline = rt.now() + FAILOVER_WAIT.min(Duration::from_secs(connection.timeout));
+    let (usage, pages, lacks_partitions) = loop {
+        let (usage, pages) = ClusterUsage::fetch_in_detail(observer, &map, &query).await;
+        let is_replicated = pages.iter().any(|page| page.uptime_ms == u64::MAX);
+        let lacks_partitions = is_replicated && !has_all_partitions(&map, pages.iter());
+        if !lacks_partitions || rt.now() >= deadline {
+            break (usage, pages, lacks_partitions);
+        }
+        rt.sleep(Duration::from_millis(250)).await;
+    };
+    let mut waits = Throttled::sum(pages.into_iter().flat_map(|page| page.throttled).collect());
+    waits.retain(|wait| what.step.is_none() && what.uid.is_none_or(|uid| uid == wait.uid));
     let mut rows = sum_rows(usage.rows().map(|(_, row)| row.clone()));
     rows.retain(|Row { account, .. }| {
         what.step.is_none_or(|step| step.0 == account.step)
@@ -116,16 +133,19 @@ async fn stats(rt: &Rt, observer: &Observer, connection: &Connection, what: &Sta
     let mut total = Usage::default();
     rows.iter().for_each(|row| total.add(&row.usage));
     let users: BTreeSet<u32> = rows.iter().map(|row| row.account.uid).collect();
-    let warnings = usage.gaps(total.first_age_ms, |uid| users.contains(&uid));
+    let mut warnings = usage.gaps(total.first_age_ms, |uid| users.contains(&uid));
+    if lacks_partitions {
+        warnings.push("the figures are partial: some partitions have no primary".to_owned());
+    }
     warnings.iter().for_each(report::warning);
     if rows.is_empty() {
         report::error(CommandError::new(libc::ENOENT, unknown(what, usage.is_restricted())));
         return FAILED;
     }
     let output = if connection.json {
-        format!("{}\n", object(what, &total, &rows, &warnings))
+        format!("{}\n", object(what, &total, &rows, &waits, &warnings))
     } else {
-        text(what, &total, &rows)
+        text(what, &total, &rows, &waits)
     };
     if std::io::stdout().write_all(output.as_bytes()).is_ok() { 0 } else { FAILED }
 }
@@ -138,7 +158,7 @@ fn subject(what: &Stats) -> String {
 fn unknown(what: &Stats, is_restricted: bool) -> String {
     let scope = if is_restricted { " among your jobs" } else { "" };
     format!(
-        "no I/O is known for {}{scope}; servers forget a job when they restart, and the C API \
+        "no I/O is known for {}{scope}; servers forget a job after job-retention, and the C API \
          needs IM_CLIENT_JOB_TRACKING_ENABLED=1",
         subject(what)
     )
@@ -164,7 +184,13 @@ fn figures(usage: &Usage) -> Value {
     })
 }
 
-fn object(what: &Stats, total: &Usage, rows: &[Row], warnings: &[String]) -> Value {
+fn object(
+    what: &Stats,
+    total: &Usage,
+    rows: &[Row],
+    waits: &[Throttled],
+    warnings: &[String],
+) -> Value {
     let step = |row: &Row| {
         let mut step = figures(&row.usage);
         step["job_step"] = json!(Step(row.account.step).name());
@@ -175,12 +201,13 @@ fn object(what: &Stats, total: &Usage, rows: &[Row], warnings: &[String]) -> Val
     job["job_id"] = json!(what.job);
     job["job_step"] = json!(what.step.map(Step::name));
     job["steps"] = rows.iter().map(step).collect();
+    job["throttled"] = waits.iter().map(wait_object).collect();
     job["partial"] = json!(!warnings.is_empty());
     job["warnings"] = json!(warnings);
     json!({ "job_statistics": job })
 }
 
-fn text(what: &Stats, total: &Usage, rows: &[Row]) -> String {
+fn text(what: &Stats, total: &Usage, rows: &[Row], waits: &[Throttled]) -> String {
     let row = |step: &str, uid: &str, usage: &Usage| {
         let (read, written) = (bytes(usage.read_bytes), bytes(usage.written_bytes));
         let (reads, writes) = (usage.count(Call::Read), usage.count(Call::Write));
@@ -193,6 +220,14 @@ fn text(what: &Stats, total: &Usage, rows: &[Row]) -> String {
     }
     if rows.len() > 1 {
         lines.push(row("all", "", total));
+    }
+    lines.extend(waits.first().map(|_| String::new()));
+    for wait in waits {
+        let (seconds, class) = (wait.waited_ms as f64 / 1e3, wait.class().name());
+        let rule = label(&wait.subject);
+        lines.push(format!(
+            "throttled for {seconds:.1}s by the limit on {class} of the rule for {rule}"
+        ));
     }
     lines.extend([String::new(), CALLS.heading()]);
     for call in Call::ALL.iter().filter(|call| total.count(**call) > 0) {

@@ -119,6 +119,16 @@ pub fn json_path(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
+/// The name of a user, if this machine knows it. Each lookup can be a request to a directory
+/// server, so the result is kept.
+pub fn user_name(uid: u32) -> Option<String> {
+    use std::cell::RefCell;
+    use std::collections::BTreeMap;
+    thread_local!(static NAMES: RefCell<BTreeMap<u32, Option<String>>> = RefCell::default());
+    let look_up = || Some(nix::unistd::User::from_uid(uid.into()).ok()??.name);
+    NAMES.with_borrow_mut(|names| names.entry(uid).or_insert_with(look_up).clone())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bb_client::{ClusterMap, NodeUsage, Observer};
 use bb_proto::Code;
-use bb_proto::accounting::{AccountingQuery, AccountingReply, Row};
+use bb_proto::accounting::{AccountingQuery, AccountingReply, Row, UsagePage};
 
 use crate::output::{client_error, line};
 
@@ -13,6 +13,16 @@ pub const REPORT_DELAY: Duration = Duration::from_millis(1_300);
 /// How long to wait for a page. The server replies from memory.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Whether the pages count each partition exactly once.
+pub fn has_all_partitions<'a>(
+    map: &ClusterMap,
+    pages: impl Iterator<Item = &'a UsagePage>,
+) -> bool {
+    let mut counted: Vec<u32> = pages.flat_map(|page| page.partitions.clone()).collect();
+    counted.sort_unstable();
+    counted.into_iter().eq(0..map.partition_count())
+}
+
 /// The replies of all nodes to one query.
 pub struct ClusterUsage(pub Vec<NodeUsage>);
 
@@ -20,6 +30,21 @@ impl ClusterUsage {
     /// Queries the nodes of `map`.
     pub async fn fetch(observer: &Observer, map: &ClusterMap, query: &AccountingQuery) -> Self {
         Self(observer.usage(map, query, TIMEOUT).await)
+    }
+
+    /// Like [`Self::fetch`], with the details of each node's reply. If the nodes that reply have
+    /// all partitions, the others are left out, because no rows are missing.
+    pub async fn fetch_in_detail(
+        observer: &Observer,
+        map: &ClusterMap,
+        query: &AccountingQuery,
+    ) -> (Self, Vec<UsagePage>) {
+        let mut all = observer.usage_in_detail(map, query, TIMEOUT).await;
+        if has_all_partitions(map, all.iter().map(|(_, page)| page)) {
+            all.retain(|(usage, _)| usage.reply.is_ok());
+        }
+        let (nodes, pages) = all.into_iter().unzip();
+        (Self(nodes), pages)
     }
 
     /// The nodes that have replied, by id.
@@ -58,7 +83,7 @@ impl ClusterUsage {
             let why = if usage.has_restarted && reply.uptime_ms < period_ms {
                 "has restarted, which resets its counts"
             } else if evictions.any(|eviction| eviction.last_age_ms <= period_ms) {
-                "has evicted rows from its full table"
+                "has evicted rows from its full table, or rows have expired"
             } else {
                 return None;
             };

@@ -10,6 +10,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::file::File;
 use crate::inode::{Inode, InodeOpen};
+use crate::namespace::ReplyDetail;
 
 /// Identifies an open file regardless of its name, and proves the access that the open granted.
 #[derive(Clone)]
@@ -98,7 +99,7 @@ impl File {
         let missing = |what| Error::Protocol(format!("missing {what}"));
         while self.opened.is_deferred() {
             let op = NamespaceOp::BeginWrite(self.proof().ok_or_else(|| missing("BFS handle"))?);
-            let reply = inner.namespace_op(&self.opened.credentials, op).await?;
+            let reply = self.client.admitted_op(op, ReplyDetail::Attributes).await?;
             let granted = reply.capability.as_ref().map(Capability::from);
             let granted = granted.filter(|granted| granted.rights.allows(Rights::WRITE));
             let granted = granted.ok_or_else(|| missing("write capability"))?;
@@ -119,7 +120,7 @@ impl File {
     pub(crate) async fn query_attributes(&self) -> Result<Option<Attributes>> {
         let Some(proof) = self.proof() else { return Ok(None) };
         let op = NamespaceOp::Fstat(proof);
-        match self.client.inner.namespace_op(&self.opened.credentials, op).await {
+        match self.client.admitted_op(op, ReplyDetail::Attributes).await {
             Err(error) if error.is(Code::Unsupported) => Ok(None),
             reply => Ok(reply?.attributes.map(|attributes| {
                 let ctime_ns = attributes.ctime_ns.max(self.inode.mtime_ns.get());

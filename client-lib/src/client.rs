@@ -13,7 +13,6 @@ use bb_runtime::sync::{Notify, Semaphore};
 use bb_runtime::{BufPool, Instant, Rt};
 use bb_transport::{Address, Caller};
 
-use crate::batch_job::BatchJob;
 use crate::counters::Counters;
 use crate::error::{Error, Result};
 use crate::evicted_inodes::EvictedInodes;
@@ -28,6 +27,7 @@ use crate::read::cache_share::Readers;
 use crate::read::readahead::ReadAhead;
 use crate::rpc::Rpc;
 use crate::session::Session;
+use crate::throttle::Throttle;
 use crate::tree_cache::CacheUser;
 use crate::usage::Meter;
 
@@ -62,6 +62,7 @@ pub(crate) struct Inner {
     pub rpc: Rpc,
     pub session: Rc<Session>,
     pub io: PgIo,
+    pub throttle: Throttle,
     pub options: Rc<ClientOptions>,
     /// How long a write waits for space, if that is less than the command timeout.
     pub space_timeout: Cell<Option<Duration>>,
@@ -120,8 +121,7 @@ impl Client {
         // A single request must not outlast the call that it belongs to.
         options.request_timeout = options.request_timeout.min(options.command_timeout);
         let options = Rc::new(options);
-        let link =
-            Rpc::connect(rt.clone(), pool.clone(), caller.clone(), addresses, &options).await?;
+        let link = Rpc::connect(rt.clone(), pool.clone(), caller, addresses, &options).await?;
         check_slice(&link.map(), &options)?;
         let cache = link.cache().clone();
         let session = Session::open(link.clone(), options.clone()).await?;
@@ -130,8 +130,9 @@ impl Client {
             deterministic: options.deterministic,
             ..Limits::default()
         };
-        let io = PgIo::new(rt, pool, caller, Rc::new(link.clone()), limits);
+        let io = PgIo::new(rt, pool, link.payers().clone(), Rc::new(link.clone()), limits);
         let inner = Inner {
+            throttle: Throttle::new(&link),
             rpc: link,
             session,
             io,
@@ -162,10 +163,7 @@ impl Client {
         let credentials = Rc::new(options.credentials.clone());
         let inner = Rc::new(inner);
         inner.rt().spawn(reclaim_opens(Rc::downgrade(&inner), inner.rt().clone()));
-        let numbered =
-            || (options.job != 0).then(|| BatchJob { id: options.job.to_string(), step: None });
-        let job = options.batch_job.clone().or_else(numbered);
-        let meter = inner.session.meter(credentials.uid, job.as_ref());
+        let meter = inner.session.meter(credentials.uid, options.own_job().as_ref());
         Ok(Self { inner, credentials, detail: ReplyDetail::Entry, meter })
     }
 

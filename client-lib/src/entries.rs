@@ -57,8 +57,7 @@ impl Client {
 
     async fn detailed_op(&self, op: NamespaceOp) -> Result<NamespaceReply> {
         self.meter.count_namespace(&op);
-        let request =
-            std::pin::pin!(self.inner.namespace_op_with(&self.credentials, op, self.detail));
+        let request = std::pin::pin!(self.admitted_op(op, self.detail));
         self.meter.time(Timed::Metadata, request).await
     }
 
@@ -123,7 +122,7 @@ impl Client {
     /// A lookup that the application has not asked for, and that does not count as its usage.
     pub(crate) async fn uncounted_lookup(&self, place: Place<'_>) -> Result<Entry> {
         let op = place.wrap(None, NamespaceOp::Lookup(path_op(place)?));
-        let reply = self.inner.namespace_op_with(&self.credentials, op, ReplyDetail::Entry).await?;
+        let reply = self.admitted_op(op, ReplyDetail::Entry).await?;
         Entry::required(reply.entry)
     }
 

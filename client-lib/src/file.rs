@@ -121,6 +121,7 @@ impl Client {
         });
         let is_new = !self.inner.inodes.borrow().contains_key(&fid);
         let inode = self.inner.inodes.borrow_mut().entry(fid).or_insert_with(make).clone();
+        inode.path_rule.set((bb_proto::qos::Stamp(reply.rules), reply.path_rule));
         let was_dirty = inode.is_dirty() || dirty_before.contains(&fid);
         let opened = inode.add_open(&handle, flags, &self.credentials, sent_at, now);
         // Close-to-open consistency: state cached before this open may be stale.
@@ -302,7 +303,7 @@ impl File {
         Ok((len, loans))
     }
 
-    async fn read_at(
+    pub(crate) async fn read_at(
         &self,
         out: &mut [u8],
         offset: u64,
@@ -311,6 +312,11 @@ impl File {
     ) -> Result<usize> {
         self.check_access(Rights::READ)?;
         let wanted = checked(offset, out.len())?;
+        if self.inner().rpc.payers().is_active()
+            && let Some(len) = Box::pin(self.admit_read(out, offset, meter)).await?
+        {
+            return Ok(len);
+        }
         if let Some(local) = &self.local
             && Box::pin(local.successor()).await?.is_none()
         {
@@ -375,6 +381,9 @@ impl File {
     }
 
     async fn readv_at(&self, outs: &mut [&mut [u8]], offset: u64) -> Result<usize> {
+        if self.inner().has_rules() {
+            Box::pin(self.admit(&self.client.meter, 0)).await?;
+        }
         let mut done = 0;
         let mut rest = outs;
         while !rest.is_empty() {
@@ -433,9 +442,17 @@ impl File {
             }
             Box::pin(self.begin_write()).await?;
         }
+        let is_gated = self.inner().rpc.payers().is_active();
         let len = if append {
+            if is_gated {
+                Box::pin(self.admit(meter, len)).await?;
+            }
             // Boxed to keep this future small, here and in `fsync`: few calls need it.
             Box::pin(self.inner().append(&self.inode, datas, len)).await?
+        } else if is_gated {
+            let len = self.inode.writable_len(offset, len)?;
+            Box::pin(self.write_admitted(datas, offset, len, meter)).await?;
+            len
         } else {
             let len = self.inode.writable_len(offset, len)?;
             let (mut at, mut left) = (offset, len);
@@ -510,6 +527,9 @@ impl File {
         checked(size, 0)?;
         if self.opened.is_deferred() && size > 0 {
             self.inode.writable_len(size - 1, 1)?;
+        }
+        if self.inner().has_rules() {
+            Box::pin(self.admit(&self.client.meter, 0)).await?;
         }
         self.begin_write().await?;
         self.truncate_unchecked(size).await
@@ -736,6 +756,7 @@ impl Inner {
         let is_this = inodes.get(&inode.fid).is_some_and(|other| Rc::ptr_eq(other, inode));
         if is_this && inode.groups.borrow().is_empty() {
             inodes.remove(&inode.fid);
+            self.rpc.payers().forget(inode.fid);
             self.evicted_inodes.record(inode.fid);
         }
     }

@@ -11,6 +11,7 @@ use bb_proto::meta::{FileState, NamespaceOp, OpNextData};
 use crate::error::{Error, Result};
 use crate::file::File;
 use crate::inode::RUN_REGIONS;
+use crate::namespace::ReplyDetail;
 use crate::read::ExtentSource;
 use crate::read::readahead::LookupScope;
 
@@ -158,7 +159,7 @@ impl File {
     async fn backing_data(&self, offset: u64) -> Result<Option<Range<u64>>> {
         let file = self.proof().ok_or_else(|| Error::Protocol("missing BFS handle".into()))?;
         let op = NamespaceOp::NextData(OpNextData { file, offset });
-        let reply = self.client.inner.namespace_op(&self.opened.credentials, op).await?;
+        let reply = self.client.admitted_op(op, ReplyDetail::Attributes).await?;
         Ok(reply.data.map(|data| data.start.max(offset)..data.end))
     }
 }

@@ -28,6 +28,8 @@ pub(crate) struct Inode {
     /// The maximum file size in bytes, as of the latest open.
     pub size_max: Cell<u64>,
     pub path: RefCell<Vec<u8>>,
+    /// The QoS rule of the file's directory, as of a version of the rules.
+    pub path_rule: Cell<(bb_proto::qos::Stamp, u32)>,
     pub opens: RefCell<Vec<Rc<InodeOpen>>>,
     /// The server process (node and incarnation) at which the opens were last reclaimed.
     pub reclaimed_at: Cell<Option<(NodeId, Incarnation)>>,
@@ -198,6 +200,7 @@ impl Inode {
             region_log2: handle.region_log2,
             size_max: Cell::new(size_max(handle)),
             path: RefCell::new(path.to_vec()),
+            path_rule: Cell::default(),
             opens: RefCell::default(),
             reclaimed_at: Cell::new(None),
             bfs_handle: handle.bfs_handle.clone(),

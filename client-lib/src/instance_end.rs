@@ -10,7 +10,9 @@ use std::time::Duration;
 use bb_proto::{Failure, Rail};
 use bb_runtime::{Instant, Rt};
 use bb_transport::auth::KEY_BYTES;
-use bb_transport::{Address, CallError, CallFuture, Caller, LinkProbe, LoadReport, Outgoing};
+use bb_transport::{
+    Account, Address, CallError, CallFuture, Caller, LinkProbe, LoadReport, Outgoing,
+};
 
 use crate::process::read_file;
 
@@ -51,11 +53,9 @@ impl UntilEnd {
         let watch = Watch { rt, key_file, key, next_check, has_ended: Cell::new(false) };
         Self { transport, watch: Rc::new(watch) }
     }
-}
 
-impl Caller for UntilEnd {
-    fn call(&self, to: &Address, request: Outgoing) -> CallFuture {
-        let (call, watch) = (self.transport.call(to, request), self.watch.clone());
+    fn watched(&self, call: CallFuture) -> CallFuture {
+        let watch = self.watch.clone();
         Box::pin(async move {
             match call.await {
                 Err(CallError::Disconnected { .. } | CallError::TimedOut) if watch.check() => {
@@ -65,6 +65,16 @@ impl Caller for UntilEnd {
                 result => result,
             }
         })
+    }
+}
+
+impl Caller for UntilEnd {
+    fn call(&self, to: &Address, request: Outgoing) -> CallFuture {
+        self.watched(self.transport.call(to, request))
+    }
+
+    fn call_as(&self, to: &Address, request: Outgoing, account: Account) -> CallFuture {
+        self.watched(self.transport.call_as(to, request, account))
     }
 
     fn set_rails(&self, servers: &[(&str, &[Rail])]) {

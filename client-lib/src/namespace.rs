@@ -7,6 +7,7 @@ use bb_proto::meta::{
     self, Attributes, DirEntry, Namespace, NamespaceOp, NamespaceReply, OpChown, OpMode, OpOpen,
     OpPath, OpReaddir, OpRename, OpTimes, OpTruncate, Reopen, Space,
 };
+use bb_proto::qos::Stamp;
 use bb_proto::{Capability, Kind};
 
 use crate::client::{Client, Inner};
@@ -54,7 +55,7 @@ fn missing(what: &str) -> Error {
 impl Client {
     pub(crate) async fn namespace_op(&self, op: NamespaceOp) -> Result<NamespaceReply> {
         self.meter.count_namespace(&op);
-        let request = std::pin::pin!(self.inner.namespace_op(&self.credentials, op));
+        let request = std::pin::pin!(self.admitted_op(op, ReplyDetail::Attributes));
         self.meter.time(Timed::Metadata, request).await
     }
 
@@ -80,8 +81,9 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn backing_ctime_ns(&self, path: &[u8]) -> Result<i64> {
-        let op = NamespaceOp::Stat(path_op(path)?);
+        let mut op = NamespaceOp::Stat(path_op(path)?);
         self.meter.count_namespace(&op);
+        Box::pin(self.admit_op(&mut op)).await?;
         // A sync recalls no lease.
         let request = self.inner.send_namespace_op(&self.credentials, op, ReplyDetail::Attributes);
         let reply = self.meter.time(Timed::Metadata, std::pin::pin!(request)).await?;
@@ -263,27 +265,6 @@ impl Client {
 }
 
 impl Inner {
-    pub async fn namespace_op(
-        self: &Rc<Self>,
-        credentials: &meta::Credentials,
-        op: NamespaceOp,
-    ) -> Result<NamespaceReply> {
-        self.namespace_op_with(credentials, op, ReplyDetail::Attributes).await
-    }
-
-    pub async fn namespace_op_with(
-        self: &Rc<Self>,
-        credentials: &meta::Credentials,
-        op: NamespaceOp,
-        detail: ReplyDetail,
-    ) -> Result<NamespaceReply> {
-        if self.may_have_trees() {
-            return bb_runtime::boxed(|| self.namespace_op_with_trees(credentials, op, detail))
-                .await;
-        }
-        self.send_namespace_op(credentials, op, detail).await
-    }
-
     /// Sends a namespace operation, even if a cached tree has the answer.
     pub async fn send_namespace_op(
         self: &Rc<Self>,
@@ -328,7 +309,9 @@ impl Inner {
             Request::new(Kind::Namespace, meta::encode(&request))
         };
         let reply = self.rpc.call_with(self.session.partition(), build).await?;
-        Ok(self.session.identity.reply(meta::decode(&reply.body)?))
+        let reply: NamespaceReply = meta::decode(&reply.body)?;
+        self.rpc.payers().note_stamp(Stamp(reply.rules), self.rt().cached_now());
+        Ok(self.session.identity.reply(reply))
     }
 
     /// Repeats all opens of the file in the current session.

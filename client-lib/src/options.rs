@@ -62,6 +62,14 @@ pub struct ClientOptions {
     pub inline_bytes_max: usize,
 }
 
+impl ClientOptions {
+    /// The job of the client's own calls.
+    pub(crate) fn own_job(&self) -> Option<crate::BatchJob> {
+        let numbered = || crate::BatchJob { id: self.job.to_string(), step: None };
+        self.batch_job.clone().or_else(|| (self.job != 0).then(numbered))
+    }
+}
+
 impl Default for ClientOptions {
     fn default() -> Self {
         Self {

@@ -86,6 +86,7 @@ async fn start(
             sequence: number.sequence,
             refresh: spec.refresh,
             uid: Some(opened.credentials.uid),
+            job: client.meter.job_id().to_owned(),
         });
         let partition = inner.record_partition(inode.fid);
         match inner.rpc.call(partition, &Request::new(Kind::FileOperation, body)).await {
@@ -164,6 +165,9 @@ impl File {
             && file.client.inner.query_size(&file.inode).await?.conflict
         {
             file.begin_write().await?;
+        }
+        if file.client.inner.rpc.payers().is_active() {
+            Box::pin(file.gate(&file.client.meter)).await?;
         }
         let (client, inode, opened) =
             (file.client.clone(), file.inode.clone(), file.opened.clone());

@@ -18,6 +18,7 @@ use crate::commit_batcher::CommitBatcher;
 use crate::counters::Counters;
 use crate::error::{Error, Result};
 use crate::options::ClientOptions;
+use crate::payers::{Payers, payer_of};
 use crate::read::cache::PgCache;
 use crate::waiting::{Cause, Notices, Wait};
 
@@ -38,6 +39,7 @@ struct Inner {
     /// Evicted from when the pool is empty.
     cache: Rc<PgCache>,
     caller: Rc<dyn Caller>,
+    payers: Rc<Payers>,
     batcher: Rc<CommitBatcher>,
     seeds: Vec<Address>,
     map: RefCell<Rc<ClusterMap>>,
@@ -93,9 +95,12 @@ impl Rpc {
         seeds: Vec<Address>,
         options: &ClientOptions,
     ) -> Result<Self> {
+        let own = payer_of(options.credentials.uid, options.own_job().as_ref());
+        let payers = Rc::new(Payers::new(caller.clone(), own));
         let rpc = Self(Rc::new(Inner {
             notices: Notices::new(rt.clone(), caller.clone()),
-            batcher: CommitBatcher::new(rt.clone(), caller.clone()),
+            batcher: CommitBatcher::new(rt.clone(), payers.clone()),
+            payers,
             rt,
             cache: PgCache::new(pool.clone(), options.read_cache_bytes),
             pool,
@@ -157,6 +162,11 @@ impl Rpc {
     /// The connections to the servers.
     pub fn caller(&self) -> Rc<dyn Caller> {
         self.0.caller.clone()
+    }
+
+    #[inline]
+    pub fn payers(&self) -> &Rc<Payers> {
+        &self.0.payers
     }
 
     pub fn batcher(&self) -> &CommitBatcher {
@@ -370,7 +380,7 @@ impl Rpc {
         if partition_request.is_batched {
             return Ok(self.0.batcher.call(address, request));
         }
-        Ok(self.0.caller.call(address, request))
+        Ok(self.0.payers.call(address, request))
     }
 
     /// Sends a request that has no specific target to any server. The body is rebuilt for each

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bb_proto::accounting::UsageDelta;
 use bb_proto::meta::{self, SessionOpen, SessionOpenReply, SessionRenew, SessionRenewReply};
+use bb_proto::qos::Stamp;
 use bb_proto::{Code, Kind, PartitionId, PgId, SessionId, Tick, partition_of_session};
 use bb_runtime::Instant;
 use bb_transport::CallError;
@@ -26,7 +27,7 @@ const CLOSE_RETRY_PERIOD: Duration = Duration::from_secs(3);
 
 /// A session and its sequence numbers.
 pub(crate) struct Session {
-    rpc: Rpc,
+    pub rpc: Rpc,
     options: Rc<ClientOptions>,
     id: Cell<SessionId>,
     lease: Cell<Duration>,
@@ -103,6 +104,7 @@ impl Session {
         self.lease.set(Duration::from_millis(u64::from(reply.lease_ms.max(300))));
         self.id.set(SessionId(reply.session));
         self.trees.set(reply.trees);
+        self.rpc.payers().note_stamp(Stamp(reply.rules), rt.now());
         self.identity.authenticated.set(reply.uid.zip(reply.gid));
         if !reply.mount_point.is_empty() {
             self.mount_point.replace(reply.mount_point);
@@ -210,7 +212,10 @@ impl Session {
     /// Starts the task that reports usage. An idle client has none, and so needs no timer.
     pub fn schedule_report(self: &Rc<Self>) {
         if !self.is_reporting.replace(true) {
-            self.rt().spawn(report(Rc::downgrade(self), self.rt().clone()));
+            // The reply brings the QoS rules, which an idle client may have missed.
+            let due = self.rpc.payers().confirmed_at.get() + REPORT_INTERVAL;
+            let pause = due.since(self.rt().now());
+            self.rt().spawn(report(Rc::downgrade(self), self.rt().clone(), pause));
         }
     }
 
@@ -232,7 +237,10 @@ impl Session {
     }
 
     fn apply_renewal(&self, body: &[u8]) -> Option<SessionRenewReply> {
-        meta::decode::<SessionRenewReply>(body).ok().inspect(|reply| self.trees.set(reply.trees))
+        meta::decode::<SessionRenewReply>(body).ok().inspect(|reply| {
+            self.trees.set(reply.trees);
+            self.rpc.payers().note_stamp(Stamp(reply.rules), self.rt().now());
+        })
     }
 
     fn renewal(&self, kind: Kind, usage: Vec<UsageDelta>) -> Request {
@@ -242,8 +250,7 @@ impl Session {
 }
 
 /// Reports the usage at intervals, until none is left.
-async fn report(session: Weak<Session>, rt: bb_runtime::Rt) {
-    let mut pause = REPORT_INTERVAL;
+async fn report(session: Weak<Session>, rt: bb_runtime::Rt, mut pause: Duration) {
     loop {
         rt.sleep(pause).await;
         let Some(session) = session.upgrade() else { return };

@@ -11,12 +11,14 @@ use std::rc::{Rc, Weak};
 use bb_proto::accounting::{Account, Call, Row, Usage, UsageDelta};
 use bb_proto::activity::Timed;
 use bb_proto::meta::NamespaceOp;
+use bb_proto::qos::Payer;
 use bb_runtime::{Instant, Rt};
 
 use crate::BatchJob;
 use crate::client::Client;
 use crate::error::Result;
 use crate::latency::Latencies;
+use crate::payers::payer_of;
 use crate::session::Session;
 
 /// The most jobs and steps of one user that a client counts at a time. The usage of further ones is
@@ -30,7 +32,7 @@ const REPORT_ROWS_MAX: usize = 1_024;
 pub struct Meter(Rc<Counters>);
 
 struct Counters {
-    uid: u32,
+    payer: Payer,
     job: Option<BatchJob>,
     rt: Rt,
     session: Weak<Session>,
@@ -48,6 +50,14 @@ fn add(counter: &Cell<u64>, amount: usize) {
 }
 
 impl Meter {
+    pub(crate) fn payer(&self) -> Payer {
+        self.0.payer
+    }
+
+    pub(crate) fn job_id(&self) -> &str {
+        self.0.job.as_ref().map_or("", |job| &job.id)
+    }
+
     #[inline]
     pub(crate) fn count(&self, call: Call) {
         add(&self.0.calls[call as usize], 1);
@@ -125,7 +135,7 @@ impl Meter {
 
     /// The meter of the same job for another user.
     pub(crate) fn for_user(&self, session: &Rc<Session>, uid: u32) -> Self {
-        if uid == self.0.uid { self.clone() } else { session.meter(uid, self.0.job.as_ref()) }
+        if uid == self.0.payer.uid { self.clone() } else { session.meter(uid, self.0.job.as_ref()) }
     }
 
     #[cold]
@@ -139,13 +149,14 @@ impl Meter {
 
     /// Returns the usage since the last call, and resets the counters.
     fn take(&self) -> Row {
-        let Counters { uid, job, rt, read_bytes, written_bytes, calls, first, last, .. } = &*self.0;
+        let Counters { payer, job, rt, read_bytes, written_bytes, calls, first, last, .. } =
+            &*self.0;
         let now = rt.now();
         let age_ms = |time| u64::try_from(now.since(time).as_millis()).unwrap_or(u64::MAX);
         let first = first.take().unwrap_or(now);
         let (job, step) = job.clone().map(|job| (job.id, job.step)).unwrap_or_default();
         Row {
-            account: Account { uid: *uid, job, step, host: String::new() },
+            account: Account { uid: payer.uid, job, step, host: String::new() },
             usage: Usage {
                 read_bytes: read_bytes.take(),
                 written_bytes: written_bytes.take(),
@@ -210,8 +221,10 @@ impl Session {
         let find = |job| meters.iter().find(|meter| meter.0.job.as_ref() == job).cloned();
         let admitted = job.filter(|_| meters.len() < JOBS_PER_USER_MAX);
         find(job).or_else(|| find(admitted)).unwrap_or_else(|| {
+            let payer = payer_of(uid, admitted);
+            self.rpc.payers().note_payer(payer);
             let meter = Meter(Rc::new(Counters {
-                uid,
+                payer,
                 job: admitted.cloned(),
                 rt: self.rt().clone(),
                 session: Rc::downgrade(self),

@@ -38,6 +38,15 @@ pub struct Annex {
     /// An administrator has forbidden new trees.
     #[prost(bool, tag = "13")]
     pub forbids_trees: bool,
+    /// A command of format 12 was applied, so an older server must refuse the stored annex.
+    #[prost(bool, tag = "14")]
+    pub has_format_12: bool,
+    /// The rules for quality of service. Absent until the first.
+    #[prost(message, optional, tag = "15")]
+    pub qos: Option<crate::RuleSet>,
+    /// The setting `job-retention`. Negative: never.
+    #[prost(sint64, optional, tag = "16", default = "604800")]
+    pub job_retention_seconds: Option<i64>,
 }
 
 /// Cluster settings. An unset field has its default, which the method of the same name returns.
@@ -144,6 +153,15 @@ pub enum AnnexChange {
     /// Records that every node can read format version 11.
     #[prost(message, tag = "52")]
     EnableFormat11(()),
+    /// Records that every node can read format version 12. So do the next two.
+    #[prost(message, tag = "53")]
+    EnableFormat12(()),
+    /// Changes the rules for quality of service.
+    #[prost(message, tag = "54")]
+    Rules(crate::RuleCommand),
+    /// Sets [`Annex::job_retention_seconds`].
+    #[prost(sint64, tag = "55")]
+    JobRetention(i64),
 }
 
 /// See [`AnnexChange::Impairments`].
@@ -175,6 +193,12 @@ impl Annex {
     /// [`MapError::Decode`].
     pub fn decode_annex(bytes: &[u8]) -> Result<Self, MapError> {
         Self::decode(bytes).map_err(|error| MapError::Decode(error.to_string()))
+    }
+
+    /// The rules for quality of service.
+    pub fn rules(&self) -> &crate::RuleSet {
+        static NONE: crate::RuleSet = crate::RuleSet { epoch: 0, last_id: 0, rules: Vec::new() };
+        self.qos.as_ref().unwrap_or(&NONE)
     }
 
     /// The impairments that are in force.

@@ -12,7 +12,7 @@ use crate::policy::Policy;
 use crate::trees::{TreeChange, TreeCommand};
 
 /// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
-pub const COMMAND_VERSION: u32 = 8;
+pub const COMMAND_VERSION: u32 = 9;
 /// The version that every release which supports rolling upgrades can apply.
 const BASE_VERSION: u32 = 3;
 /// The version of [`Command::enable_format_8`].
@@ -23,6 +23,8 @@ pub(crate) const ANNEX_VERSION: u32 = 6;
 pub(crate) const TREES_VERSION: u32 = 7;
 /// The version of [`AnnexChange::EnableFormat11`].
 pub(crate) const FORMAT_11_VERSION: u32 = 8;
+/// The version of [`AnnexChange::EnableFormat12`].
+pub(crate) const FORMAT_12_VERSION: u32 = 9;
 
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Message)]
@@ -50,7 +52,7 @@ pub struct Command {
     #[prost(message, repeated, tag = "29")]
     pub events: Vec<Event>,
     /// A change of the annex. It counts only without a `change`.
-    #[prost(oneof = "AnnexChange", tags = "40, 41, 42, 43, 48, 49, 50, 51, 52")]
+    #[prost(oneof = "AnnexChange", tags = "40, 41, 42, 43, 48, 49, 50, 51, 52, 53, 54, 55")]
     pub annex: Option<AnnexChange>,
 }
 
@@ -149,6 +151,11 @@ impl ClusterMap {
     /// Whether every node can read format version 11, so that servers may write it.
     pub const fn has_format_11(&self) -> bool {
         self.command_version >= FORMAT_11_VERSION
+    }
+
+    /// Whether every node can read stored format 12.
+    pub const fn has_format_12(&self) -> bool {
+        self.command_version >= FORMAT_12_VERSION
     }
 }
 
@@ -466,6 +473,9 @@ impl Command {
     /// Creates a command for the annex that is valid in any term. See [`ClusterMap::has_annex`].
     pub fn annex(change: AnnexChange) -> Self {
         let version = match change {
+            AnnexChange::EnableFormat12(())
+            | AnnexChange::Rules(_)
+            | AnnexChange::JobRetention(_) => FORMAT_12_VERSION,
             AnnexChange::EnableFormat11(()) => FORMAT_11_VERSION,
             AnnexChange::Tree(_) => TREES_VERSION,
             _ => ANNEX_VERSION,

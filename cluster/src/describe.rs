@@ -19,6 +19,9 @@ impl Command {
         match (&self.change, &self.annex) {
             (Some(change), None) => admin_action(change),
             (None, Some(AnnexChange::Tree(command))) => command.change.as_ref()?.admin_action(),
+            (None, Some(AnnexChange::JobRetention(seconds))) => {
+                Some(format!("set job-retention to {}", crate::Unit::Seconds.describe(*seconds)))
+            }
             (None, Some(AnnexChange::Settings(new))) => {
                 Some(format!("switch rebalancing {}", on_or_off(new.rebalance?)))
             }
@@ -28,13 +31,17 @@ impl Command {
 
     /// The events to record if this command takes effect on `state`, at Unix time `now_ms`.
     pub fn describe(&self, state: &ClusterState, now_ms: u64) -> Vec<Event> {
+        let enabled = |version: u32| {
+            let text = format!("enabled stored format {version}");
+            vec![Event::new(EventKind::Settings, 0, text).because("all servers are upgraded")]
+        };
         let mut events = match (&self.change, &self.annex) {
             (Some(change), _) => self.describe_change(&state.map, change),
-            (_, Some(change @ (AnnexChange::Enable(()) | AnnexChange::EnableFormat11(())))) => {
-                let version = if *change == AnnexChange::Enable(()) { 9 } else { 11 };
-                let event =
-                    Event::new(EventKind::Settings, 0, format!("enabled stored format {version}"));
-                vec![event.because("all servers are upgraded")]
+            (_, Some(AnnexChange::Enable(()))) => enabled(9),
+            (_, Some(AnnexChange::EnableFormat11(()))) => enabled(11),
+            (_, Some(AnnexChange::EnableFormat12(()))) => enabled(12),
+            (_, Some(AnnexChange::Rules(command))) => {
+                Vec::from_iter(command.event(state.annex.rules()))
             }
             (_, Some(AnnexChange::Tree(command))) => {
                 command.change.iter().filter_map(|change| change.event(&state.annex)).collect()

@@ -48,7 +48,7 @@ event_kinds! {
     Device, "device", "A device failed, or was added or retired";
     Rebuild, "rebuild", "A rebuild started or ended";
     Rebalance, "rebalance", "Rebalancing started or ended";
-    Settings, "settings", "A setting, quota or slice changed";
+    Settings, "settings", "A setting, quota, QoS rule or slice changed";
     Impairment, "impairment", "A node became impaired, or recovered";
     Fence, "fence", "A server was fenced, or an attempt failed";
     Lost, "lost", "Partitions were abandoned, or their loss was accepted";

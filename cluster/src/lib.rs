@@ -23,6 +23,7 @@ mod map;
 mod placement;
 mod plan;
 mod policy;
+mod qos;
 pub mod rebalance;
 mod rebuild_watch;
 mod redundancy;
@@ -76,6 +77,7 @@ pub use placement::{
 };
 pub use plan::{Plan, PlanInput, PlanLimits, plan, voter_target};
 pub use policy::{Policy, SETTINGS, setting_named};
+pub use qos::{RuleCommand, RuleSet, bucket_coordinator};
 pub use rebuild_watch::RebuildWatch;
 pub use redundancy::{Redundancy, redundancy};
 pub use reports::{FaultyLink, PROBE_WINDOW, Reports, probe_interval};

@@ -7,7 +7,8 @@ use crate::setting::{Setting, Storage, Unit};
 
 /// A row has the name with its aliases, the [`Unit`], the help text, and one of these:
 ///
-/// - `policy(..)` declares a field of [`Policy`]. New settings use this form, with an unused tag.
+/// - `policy(..)` declares a field of [`Policy`]. The client library exports that type, so a
+///   new setting belongs in the annex.
 /// - `map(..)` names a field that both the cluster map and [`crate::Settings`] have.
 /// - `other(..)` gives any [`Storage`].
 macro_rules! settings {
@@ -129,6 +130,13 @@ settings! {
     /// Rate limit of unmap on each device, in MiB per second.
     policy(unmap_mib_per_s: u32, uint32, tag = "7", default = "4096");
 
+    "job-retention", Seconds,
+    "How long the statistics of a job step are kept after its last call",
+    other(Storage::Annex {
+        read: crate::Annex::job_retention_seconds,
+        change: crate::AnnexChange::JobRetention,
+    });
+
     "lease", Millis,
     "Length of a node's lease; a failover waits for its end",
     map(lease_ms);
@@ -186,7 +194,8 @@ mod tests {
             ("purge-threshold", [9 << 3, 2], 20),
         ] {
             assert_eq!(policy(name, 1).encode_to_vec(), one, "{name}");
-            let value = setting_named(name).map(|row| row.read(&ClusterMap::default()));
+            let value = setting_named(name)
+                .map(|row| row.read(&ClusterMap::default(), &crate::Annex::default()));
             assert_eq!(value, Some(SettingValue::Number(default)), "{name}");
         }
     }
@@ -211,8 +220,13 @@ mod tests {
 
     #[test]
     fn each_change_is_described_by_its_own_row_only() {
-        for setting in SETTINGS.iter().filter(|setting| !setting.is_fixed()) {
-            let change = setting.change(setting.read(&ClusterMap::default())).expect("fits");
+        for setting in SETTINGS
+            .iter()
+            .filter(|row| !matches!(row.storage, Storage::Fixed(_) | Storage::Annex { .. }))
+        {
+            let change = setting
+                .change(setting.read(&ClusterMap::default(), &crate::Annex::default()))
+                .expect("fits");
             let rows = SETTINGS.iter().filter(|row| row.describe(&change).is_some());
             assert_eq!(rows.map(|row| row.name).collect::<Vec<_>>(), [setting.name]);
         }

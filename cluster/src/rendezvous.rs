@@ -15,6 +15,8 @@ pub(crate) enum HashPurpose {
     Partition,
     /// Choosing the nodes that monitor a node.
     Heartbeat,
+    /// Choosing the coordinator of a token bucket.
+    Bucket,
 }
 
 /// Returns the weight of `node` for `key`.
@@ -22,6 +24,7 @@ pub(crate) fn weight(purpose: HashPurpose, key: u32, node: u32) -> u64 {
     let salt = match purpose {
         HashPurpose::Partition => 0x9E37_79B9_7F4A_7C15,
         HashPurpose::Heartbeat => 0xC2B2_AE3D_27D4_EB4F,
+        HashPurpose::Bucket => 0x1656_67B1_9E37_79F9,
     };
     mix(mix(u64::from(key).wrapping_add(salt))
         ^ u64::from(node).wrapping_mul(0xD6E8_FEB8_6659_FD93))

@@ -1,6 +1,7 @@
 //! One row of [`crate::SETTINGS`]: how a setting is read, changed, checked and logged.
 
-use crate::command::{Change, Settings};
+use crate::annex::{Annex, AnnexChange};
+use crate::command::{Change, Command, Settings};
 use crate::map::ClusterMap;
 use crate::policy::Policy;
 
@@ -41,7 +42,7 @@ impl Unit {
         Err(format!("{name} must be {range}"))
     }
 
-    fn describe(self, number: i64) -> String {
+    pub(crate) fn describe(self, number: i64) -> String {
         match self {
             _ if number < 0 => "never".to_owned(),
             Self::Geometry | Self::Placement | Self::Backups | Self::Count => number.to_string(),
@@ -80,6 +81,10 @@ pub(crate) enum Storage {
         /// A policy that sets only this field, if the number fits.
         only: fn(i64) -> Option<Policy>,
     },
+    Annex {
+        read: fn(&Annex) -> i64,
+        change: fn(i64) -> AnnexChange,
+    },
     Fixed(fn(&ClusterMap) -> i64),
 }
 
@@ -104,18 +109,28 @@ impl Setting {
     }
 
     /// The value that is in effect.
-    pub fn read(&self, map: &ClusterMap) -> SettingValue {
+    pub fn read(&self, map: &ClusterMap, annex: &Annex) -> SettingValue {
         match self.storage {
             Storage::Geometry => SettingValue::Geometry(map.data, map.parity),
             Storage::Placement => SettingValue::Placement(map.deterministic),
             Storage::Map { read, .. } => SettingValue::Number(read(map).into()),
             Storage::Policy { read, .. } => SettingValue::Number(read(&map.policy()).max(-1)),
+            Storage::Annex { read, .. } => SettingValue::Number(read(annex).max(-1)),
             Storage::Fixed(read) => SettingValue::Number(read(map)),
         }
     }
 
-    /// The change that sets `value`, or `None` if the setting is fixed or cannot hold it.
-    pub fn change(&self, value: SettingValue) -> Option<Change> {
+    /// The command that sets `value`, or `None` if the setting is fixed or cannot hold it.
+    pub fn command(&self, value: SettingValue) -> Option<Command> {
+        match (self.storage, value) {
+            (Storage::Annex { change, .. }, SettingValue::Number(number)) => {
+                i32::try_from(number).is_ok().then(|| Command::annex(change(number)))
+            }
+            _ => self.change(value).map(Command::new),
+        }
+    }
+
+    pub(crate) fn change(&self, value: SettingValue) -> Option<Change> {
         let mut new = Settings::default();
         match (self.storage, value) {
             (Storage::Geometry, SettingValue::Geometry(data, parity)) => {

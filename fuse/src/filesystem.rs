@@ -26,8 +26,9 @@ use crate::operations::{Call, Changes, FileCall, byte_range};
 use crate::replies::{Reply, XattrReply};
 use crate::workers::worker_of;
 
-/// The most requests that the kernel sends in the background, such as readahead and releases.
-const BACKGROUND_REQUESTS_MAX: u16 = 64;
+/// The most requests that the kernel sends in the background, such as readahead and releases. Those
+/// of a throttled job wait long, and must leave room for the other jobs.
+const BACKGROUND_REQUESTS_MAX: u16 = 1_024;
 
 /// The file system.
 pub struct Bbfs(pub Arc<Mount>);

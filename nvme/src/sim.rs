@@ -152,6 +152,8 @@ pub(crate) struct Disk {
     pub(crate) info: DeviceInfo,
     pub(crate) latency: SimLatency,
     pub(crate) extra_latency: Cell<Duration>,
+    /// See [`SimDisk::limit_bandwidth`]: the bandwidth, and the end of the queued transfers.
+    pub(crate) channel: Cell<Option<(u64, Instant)>>,
     pub(crate) state: RefCell<State>,
     pub(crate) released: Notify,
 }
@@ -203,6 +205,7 @@ impl SimDisk {
                 info,
                 latency: options.latency,
                 extra_latency: Cell::default(),
+                channel: Cell::default(),
                 state: RefCell::new(state),
                 released: Notify::new(),
             }),
@@ -258,6 +261,11 @@ impl SimDisk {
     /// Makes every future operation take this much longer.
     pub fn set_extra_latency(&self, extra: Duration) {
         self.disk.extra_latency.set(extra);
+    }
+
+    /// Makes all operations share this many bytes per microsecond, in the order of their arrival.
+    pub fn limit_bandwidth(&self, bytes_per_us: u64) {
+        self.disk.channel.set(Some((bytes_per_us, Instant::ZERO)));
     }
 
     /// Sets the fault rates.

@@ -88,6 +88,11 @@ impl Op {
         if self.has_fault(&mut self.disk.state.borrow_mut(), FaultKind::Slow) {
             time *= latency.slow_factor;
         }
+        if let Some((bytes_per_us, free_at)) = self.disk.channel.get() {
+            let end = free_at.max(self.started) + Duration::from_micros(self.len / bytes_per_us);
+            self.disk.channel.set(Some((bytes_per_us, end)));
+            time += end.since(self.started);
+        }
         self.disk.rt.sleep(time + self.disk.extra_latency.get()).await;
         let mut counted = false;
         loop {

@@ -231,6 +231,9 @@ pub struct NodeActivity {
     /// The history, oldest first.
     #[prost(message, repeated, tag = "9")]
     pub history: Vec<Period>,
+    /// The waits for this node's token buckets that the caller may see.
+    #[prost(message, repeated, tag = "10")]
+    pub throttled: Vec<crate::qos::Throttled>,
 }
 
 /// Adds up the rows of each account, and returns the `count` busiest accounts in that order.

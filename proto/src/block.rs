@@ -63,6 +63,16 @@ impl Capability {
     pub const fn server(fid: Fid) -> Self {
         Self { session: SessionId(0), fid, rights: Rights::SERVER, signature: [0; 16] }
     }
+
+    /// Reads only the capability of an encoded [`PutBlock`] or [`GetBlock`].
+    pub fn in_block_request(body: &[u8]) -> Option<Self> {
+        Self::in_commit(body.get(size_of::<PgIdWire>()..)?)
+    }
+
+    /// Reads only the capability of an encoded [`crate::Commit`].
+    pub fn in_commit(body: &[u8]) -> Option<Self> {
+        Reader::new(body).take::<CapabilityWire>().ok().map(Self::from)
+    }
 }
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy)]

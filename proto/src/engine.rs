@@ -130,6 +130,9 @@ pub struct AutoOperation {
     /// The offset just past the region's data in that epoch. The writer may not have reported it.
     #[prost(uint64, tag = "5")]
     pub end: u64,
+    /// For a prestage: the reader who has caused it.
+    #[prost(message, optional, tag = "6")]
+    pub payer: Option<crate::qos::Payer>,
 }
 
 /// The reply to [`AutoOperation`].

@@ -90,11 +90,11 @@ pub struct Header {
     /// The caller's remaining timeout in milliseconds, or 0 for none. It is relative because clocks
     /// differ.
     pub deadline_ms: u32,
-    /// The client's node id, as reported by the client. Used for accounting.
+    /// From a client that draws tokens: [`crate::qos::PACED`] and [`crate::qos::Payer::path`].
     pub node: u32,
-    /// Client's user id; for accounting.
+    /// The user for whom a client sends the request.
     pub uid: u32,
-    /// Client's job id; for accounting.
+    /// From a client that draws tokens: [`crate::qos::Payer::job`].
     pub job: u64,
     /// In a reply: payload bytes that the caller may have in flight on this connection.
     pub credit_bytes: u32,

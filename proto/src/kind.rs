@@ -411,6 +411,15 @@ kinds! {
 
     /// An administrator makes a node refuse or accept the commits of clients. Target: none.
     RefuseWrites = 177: 13, AllShards, None, Admin, Node, None;
+
+    /// Lists or changes the QoS rules. Target: none.
+    QosRules = 180: 14, Node, None, Varies, Node, None;
+    /// Asks for the limits and the share of a payer. Target: none.
+    QosTerms = 181: 14, Node, None, Any, Node, None;
+    /// Draws tokens from a bucket's coordinator. Target: none.
+    QosDraw = 182: 14, Node, None, Any, Node, None;
+    /// Asks for the user and the directory of an open. Target: partition of (file, region 0).
+    FilePayer = 183: 14, Partition, Examined, Server, Files, None;
 }
 
 #[cfg(test)]

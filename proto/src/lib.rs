@@ -30,6 +30,7 @@ pub mod meta;
 pub mod mount_control;
 pub mod needs;
 pub mod observations;
+pub mod qos;
 pub mod quorum;
 pub mod quota;
 mod rail;

@@ -154,6 +154,13 @@ pub trait Caller {
     /// Sends `request` to the server at `to`.
     fn call(&self, to: &Address, request: Outgoing) -> CallFuture;
 
+    /// Like [`Self::call`], for another account than the caller's own. A caller that has no network
+    /// ignores the account.
+    #[doc(hidden)]
+    fn call_as(&self, to: &Address, request: Outgoing, _account: crate::Account) -> CallFuture {
+        self.call(to, request)
+    }
+
     /// Takes the rails of all servers, by main address, from a new cluster map. Calls still name
     /// the main address. A caller that has no network ignores this.
     fn set_rails(&self, _servers: &[(&str, &[Rail])]) {}
@@ -197,6 +204,15 @@ pub struct Peer {
     pub host: Arc<str>,
     /// The peer's identity, if authentication established one.
     pub proven: Option<Proven>,
+}
+
+impl Peer {
+    /// The user to charge for a request. Of authenticated clients, only root may name another user,
+    /// because a mount acts for others.
+    #[inline]
+    pub fn user(&self, claimed: u32) -> u32 {
+        self.proven.map(|proven| proven.uid).filter(|uid| *uid != 0).unwrap_or(claimed)
+    }
 }
 
 /// The role of a peer.

@@ -6,12 +6,18 @@
 //! one frame's payload. If there are so many connections that these minimum windows exceed the
 //! quota, receivers wait for quota and TCP applies backpressure. This cannot deadlock, because only
 //! a connection's receiver waits for quota, never the work that releases it.
+//!
+//! While several users send payload, the windows and the quota are divided by user. Otherwise a
+//! user with many connections would keep the others from reaching the fair queues of the devices.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
 
 use bb_proto::PAYLOAD_BYTES_MAX;
-use bb_runtime::SLAB_BYTES_MIN;
-use bb_runtime::sync::{Permit, Semaphore};
+use bb_runtime::sync::{Notify, Permit, Semaphore};
+use bb_runtime::{Instant, SLAB_BYTES_MIN};
 
 use crate::link::Lane;
 
@@ -22,6 +28,11 @@ const SHARES_TOTAL: u64 = 16;
 
 /// The largest payload. Every quota must be able to hold one.
 const FRAME: u64 = PAYLOAD_BYTES_MAX as u64;
+
+/// A user counts as present for this long after a request.
+const PRESENCE: Duration = Duration::from_secs(5);
+/// Beside other users, one may hold this multiple of the free quota.
+const HELD_PER_FREE: u64 = 4;
 
 /// One reactor's share of the process's budget. The shares add up to no more than the budget,
 /// provided that it is at least [`BudgetShare::bytes_min`].
@@ -69,6 +80,68 @@ struct Quota {
     bytes: u64,
     free: Semaphore,
     connections: Cell<u64>,
+    /// The latest request's user and time.
+    last: Cell<Option<(u32, Instant)>>,
+    contended_until: Cell<Instant>,
+    users: Users,
+}
+
+/// The users that have a [`Claim`].
+type Users = Rc<RefCell<BTreeMap<u32, Rc<User>>>>;
+
+struct User {
+    /// The bytes of all claims, and of those that have their quota.
+    wanted: Cell<u64>,
+    held: Cell<u64>,
+    turn: Semaphore,
+    released: Notify,
+}
+
+/// Counts a request for its user until it is dropped.
+struct Claim {
+    users: Users,
+    uid: u32,
+    user: Rc<User>,
+    wanted: u64,
+    held: u64,
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.user.wanted.update(|sum| sum - self.wanted);
+        self.user.held.update(|sum| sum - self.held);
+        self.user.released.notify_all();
+        if self.user.wanted.get() == 0 {
+            self.users.borrow_mut().remove(&self.uid);
+        }
+    }
+}
+
+/// The quota of one payload.
+pub(crate) struct Reservation {
+    _permit: Permit,
+    claim: Option<Box<Claim>>,
+}
+
+impl Quota {
+    async fn reserve_for(&self, uid: u32, bytes: u64) -> Reservation {
+        let new = || {
+            let (wanted, held, released) = Default::default();
+            Rc::new(User { wanted, held, turn: Semaphore::new(1), released })
+        };
+        let user = self.users.borrow_mut().entry(uid).or_insert_with(new).clone();
+        user.wanted.update(|sum| sum + bytes);
+        let mut claim =
+            Claim { users: self.users.clone(), uid, user: user.clone(), wanted: bytes, held: 0 };
+        let _turn = user.turn.acquire(1).await;
+        while user.held.get() > HELD_PER_FREE * self.free.free() {
+            user.released.notified().await;
+        }
+        let permit = self.free.acquire(bytes).await;
+        claim.held = bytes;
+        user.held.update(|sum| sum + bytes);
+        Reservation { _permit: permit, claim: Some(claim.into()) }
+    }
 }
 
 pub(crate) struct Budget {
@@ -81,7 +154,8 @@ impl Budget {
         let quotas = part.of(SHARES.map(|share| bytes / SHARES_TOTAL * share)).map(|bytes| {
             // A smaller quota could never receive a full frame.
             let bytes = bytes.max(FRAME);
-            Quota { bytes, free: Semaphore::new(bytes), connections: Cell::new(0) }
+            let (connections, last, contended_until, users) = Default::default();
+            Quota { bytes, free: Semaphore::new(bytes), connections, last, contended_until, users }
         });
         Self { quotas, window_max: window_max.max(PAYLOAD_BYTES_MAX) }
     }
@@ -105,9 +179,29 @@ impl Budget {
 
     /// Reserves quota for a payload, waiting if necessary. Sizes are rounded up to whole slabs, as
     /// the pool allocates them.
-    pub(crate) async fn reserve(&self, lane: Lane, payload_len: u32) -> Permit {
+    pub(crate) async fn reserve(
+        &self,
+        lane: Lane,
+        (uid, now): (u32, Instant),
+        payload_len: u32,
+    ) -> Reservation {
         let slab = u64::from(payload_len).next_power_of_two().max(SLAB_BYTES_MIN as u64);
-        self.quotas[lane as usize].free.acquire(slab).await
+        let quota = &self.quotas[lane as usize];
+        if let Some((_, at)) = quota.last.replace(Some((uid, now))).filter(|last| last.0 != uid) {
+            quota.contended_until.set(at + PRESENCE);
+        }
+        if now < quota.contended_until.get() {
+            return Box::pin(quota.reserve_for(uid, slab)).await;
+        }
+        Reservation { _permit: quota.free.acquire(slab).await, claim: None }
+    }
+
+    /// Under contention, a connection's part of its user's window. Otherwise 0.
+    pub(crate) fn user_window(&self, lane: Lane, of: &Reservation, in_flight_bytes: u64) -> u32 {
+        let Some(claim) = &of.claim else { return 0 };
+        let of_user = self.quotas[lane as usize].bytes / claim.users.borrow().len() as u64;
+        let part = of_user * in_flight_bytes / claim.user.wanted.get().max(in_flight_bytes);
+        u32::try_from(part).unwrap_or(u32::MAX).min(self.window_max)
     }
 }
 

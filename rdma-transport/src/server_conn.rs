@@ -12,6 +12,7 @@ use bb_runtime::{Buf, Instant};
 
 use crate::admission::{Admitted, Eviction};
 use crate::api::CLOSE_NOTICE;
+use crate::budget::Reservation;
 use crate::handshake::Negotiated;
 use crate::link::{Frame, Lane, Link, LinkError, LinkRecv, RemotePayload, next_head};
 use crate::outbox::Outbox;
@@ -33,6 +34,8 @@ struct Connection {
     in_flight_bytes: Cell<u64>,
     /// The largest window ever granted on this connection. The peer may still be relying on it.
     granted_bytes: Cell<u64>,
+    /// The window that the user of the latest payload is due.
+    user_window: Cell<u32>,
     /// When the last request arrived.
     used_ns: Arc<AtomicU64>,
     /// The connection uses the main address although the server has a rail for the peer.
@@ -108,6 +111,7 @@ pub(crate) async fn serve(
         outbox: Outbox::new(send),
         slots: Semaphore::new(server.config.requests_max),
         in_flight_bytes: Cell::new(0),
+        user_window: Cell::new(0),
         granted_bytes: Cell::new(u64::from(negotiated.credit_bytes)),
         server: server.clone(),
     });
@@ -204,7 +208,11 @@ impl Connection {
                 self.server.rt.spawn_detached(task);
                 return Ok(());
             }
-            let reservation = self.server.budget.reserve(self.lane, header.payload_len).await;
+            let reservation = self
+                .server
+                .budget
+                .reserve(self.lane, (self.peer.user(header.uid), arrived), header.payload_len)
+                .await;
             let mut buf = self.server.config.pool.alloc(header.payload_len as usize).await;
             if !recv.try_payload(&mut buf) {
                 // The request holds budget that others may be waiting for, so limit the wait.
@@ -232,7 +240,10 @@ impl Connection {
     ) {
         let server = &self.server;
         let fetch = async {
-            let reservation = server.budget.reserve(self.lane, header.payload_len).await;
+            let reservation = server
+                .budget
+                .reserve(self.lane, (self.peer.user(header.uid), arrived), header.payload_len)
+                .await;
             let buf = server.config.pool.alloc(header.payload_len as usize).await;
             let read = server.rt.timeout(server.config.stall_limit, remote(buf)).await;
             Some((read.ok()?.ok()?.freeze(), reservation))
@@ -260,7 +271,7 @@ impl Connection {
         self: Rc<Self>,
         header: Header,
         body: Vec<u8>,
-        payload: Option<(Buf, Permit)>,
+        payload: Option<(Buf, Reservation)>,
         arrived: Instant,
         slot: Permit,
     ) {
@@ -280,7 +291,14 @@ impl Connection {
                 None => return,
             }
         };
-        drop(reservation);
+        if let Some(reservation) = reservation {
+            let in_flight = self.in_flight_bytes.get();
+            self.user_window.set(self.server.budget.user_window(
+                self.lane,
+                &reservation,
+                in_flight,
+            ));
+        }
         self.reply(&header, result, slot);
         drop(running);
     }
@@ -297,7 +315,7 @@ impl Connection {
     fn reply(&self, request: &Header, (outcome, load): ServiceReply, slot: Permit) {
         let left = self.in_flight_bytes.get() - u64::from(request.payload_len);
         self.in_flight_bytes.set(left);
-        let window = self.server.budget.window(self.lane);
+        let window = self.server.budget.window(self.lane).max(self.user_window.get());
         self.granted_bytes.set(self.granted_bytes.get().max(u64::from(window)));
         let header = reply_header(request, load, window);
         let frame = match outcome {

@@ -164,6 +164,32 @@ impl Drop for Permit {
     }
 }
 
+/// A semaphore for each key, which exists only while it is in use. In front of a FIFO queue, it
+/// keeps one key from filling that queue.
+pub struct KeyedSemaphore<K> {
+    amount: u64,
+    by_key: RefCell<std::collections::BTreeMap<K, std::rc::Weak<SemaphoreState>>>,
+}
+
+impl<K: Ord> KeyedSemaphore<K> {
+    /// Each key has `amount` available.
+    pub fn new(amount: u64) -> Self {
+        Self { amount, by_key: RefCell::default() }
+    }
+
+    /// The semaphore of a key. A new key takes time in proportion to the keys in use.
+    pub fn of(&self, key: K) -> Semaphore {
+        let mut by_key = self.by_key.borrow_mut();
+        if let Some(state) = by_key.get(&key).and_then(std::rc::Weak::upgrade) {
+            return Semaphore { state };
+        }
+        let new = Semaphore::new(self.amount);
+        by_key.retain(|_, state| state.strong_count() > 0);
+        by_key.insert(key, Rc::downgrade(&new.state));
+        new
+    }
+}
+
 /// A recurring event, similar to a condition variable. Each notification wakes all current waiters.
 #[derive(Clone, Default)]
 pub struct Notify {

@@ -11,7 +11,9 @@ use std::time::Duration;
 use bb_cluster::{Annex, ClusterMap, Event};
 use bb_commitlog::{Log, StreamId};
 use bb_pgio::{Primary, View, partition_lost};
+use bb_proto::qos::Stamp;
 use bb_proto::{DeviceId, Incarnation, NodeId, PartitionId, Rail, Tick};
+use bb_qos::Rules;
 use bb_runtime::{BufPool, Instant, Rt};
 use bb_transport::{Address, CallError, CallReply, Caller, LoadReport, Outgoing};
 use futures_util::future::{Either, select};
@@ -139,6 +141,8 @@ pub struct Shared {
     security: OnceCell<Security>,
     map: RefCell<Rc<ClusterMap>>,
     annex: RefCell<Rc<Annex>>,
+    rules: RefCell<Rc<Rules>>,
+    rules_stamp: Cell<Stamp>,
     /// Cache of node addresses. Replication frames go to the same few nodes.
     addresses: RefCell<BTreeMap<NodeId, Address>>,
     tick: Cell<Tick>,
@@ -172,6 +176,8 @@ impl Shared {
             security: OnceCell::new(),
             map: RefCell::new(Rc::new(map)),
             annex: RefCell::default(),
+            rules: RefCell::default(),
+            rules_stamp: Cell::default(),
             addresses: RefCell::default(),
             tick: Cell::new(tick),
         }
@@ -206,7 +212,21 @@ impl Shared {
 
     /// Installs a newer annex.
     pub fn set_annex(&self, annex: Annex) {
+        if annex.rules().epoch != self.annex().rules().epoch {
+            self.rules.replace(Rc::new(Rules::new(annex.rules())));
+            self.rules_stamp.set(self.rules().stamp());
+        }
         *self.annex.borrow_mut() = Rc::new(annex);
+    }
+
+    /// The index of the annex's QoS rules.
+    pub fn rules(&self) -> Rc<Rules> {
+        self.rules.borrow().clone()
+    }
+
+    /// Their version.
+    pub const fn rules_stamp(&self) -> Stamp {
+        self.rules_stamp.get()
     }
 
     /// Queues an event for the cluster's log. It is lost if the process exits before it has reached

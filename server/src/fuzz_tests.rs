@@ -184,6 +184,7 @@ fn files() -> Vec<FileMutation> {
             refresh: true,
             force: crate::partition::file::queued::Force::Buffer,
             owner: Some(1000),
+            payer: Some(bb_proto::qos::Payer { uid: 1000, job: 1, node: 2, path: 3 }),
         })),
         of(FileChange::Dequeue { op: OpId(9) }),
         of(FileChange::KeepTimes { ctime_ns: 8, mtime_ns: 6, digest: 3 }),
@@ -218,6 +219,12 @@ fn sessions() -> Vec<SessionMutation> {
         of(SessionChange::RemovalNotified { fid: FID, had_evidence: false }),
         of(SessionChange::RemovalNotified { fid: FID, had_evidence: true }),
         of(SessionChange::Abort { sequence: ClientSequence(3) }),
+        of(SessionChange::Usage(Box::new(crate::partition::session::UsageRecord {
+            number: 1,
+            rows_max: 8,
+            rows: vec![bb_proto::accounting::Row::default()],
+            ..Default::default()
+        }))),
         of(SessionChange::Close),
         of(SessionChange::BlanketCreate { process: PROCESS, upto: Tick(9) }),
         of(SessionChange::BlanketCreateEnd { process: ProcessId::new(3, 4) }),

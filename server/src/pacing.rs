@@ -8,7 +8,7 @@ use bb_runtime::limiter::{Slots, TokenBucket, WaitMeter};
 /// The blocks that a node rebuilds at a time.
 pub(crate) const REBUILDS_MAX: usize = 16;
 /// The requested syncs and prestages that a node runs at a time.
-const TRANSFERS_MAX: usize = 256;
+pub(crate) const TRANSFERS_MAX: usize = 256;
 
 /// The unit for which a limit holds.
 #[derive(Clone, Copy)]

@@ -14,6 +14,7 @@ use crate::check::final_state::check_all;
 use crate::check::logs;
 use crate::check::replicas::ReplicaChecker;
 use crate::nemesis::cluster::run_cluster_nemesis;
+use crate::nemesis::limits::change_limits;
 use crate::nemesis::node::run_node_nemesis;
 use crate::nemesis::partial::run_partial_nemesis;
 use crate::nemesis::rails::fail_rails;
@@ -195,6 +196,9 @@ async fn simulate(rt: &Rt, spec: &RunSpec, shared: &RefCell<Option<Rc<RunContext
     };
     let fails_rails = world.setup.has(Feature::Rails) && !spec.scenario.is_large();
     let rails = fails_rails.then(|| rt.spawn(fail_rails(ctx.clone())));
+    if spec.scenario.has_limits(spec.seed) {
+        rt.spawn(change_limits(ctx.clone()));
+    }
     let checker = ReplicaChecker::default();
     for (number, host) in hosts.iter().enumerate() {
         drop(rt.spawn(run_client_host(ctx.clone(), host.clone(), number)));

@@ -47,6 +47,12 @@ pub enum AdminCommand {
     /// The command prints the oldest event first, with its local time and its cause. With --json, it
     /// prints one object per line. It works as long as one Raft voter replies.
     Events(super::events::EventsArgs),
+    /// Set and show the rules for quality of service: limits on rates, and weights
+    Qos {
+        /// The operation
+        #[command(subcommand)]
+        command: super::qos::AdminQos,
+    },
     /// Set and show the soft limits on the data that Unix groups hold in the buffer
     Quota {
         /// The operation

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use super::arguments::{AdminCommand, Bbadm, ClusterCommand};
 use super::{
     auto_prestage, availability, data, device, drain, eject, events, flush, join, lost, observe,
-    quota, rebalance, restore_quorum, scrub, settings, status, top, trees, unmap,
+    qos, quota, rebalance, restore_quorum, scrub, settings, status, top, trees, unmap,
 };
 use crate::documents;
 
@@ -25,6 +25,7 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
         AdminCommand::Events(what) => observe(connection, async |rt, observer, connection| {
             events::run(rt, observer, connection, what).await
         }),
+        AdminCommand::Qos { command } => qos::as_admin(command, connection),
         AdminCommand::Quota { command } => quota::run(command, connection),
         AdminCommand::Data { command } => data::run(command, connection),
         AdminCommand::Device { command } => device::run(command, connection),

@@ -19,6 +19,7 @@ mod json;
 pub mod lost;
 mod moment;
 mod node_name;
+pub mod qos;
 pub mod quota;
 pub mod rebalance;
 mod rebuild_space;

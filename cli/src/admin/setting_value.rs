@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use bb_cluster::{ClusterMap, Setting, SettingValue, Unit};
+use bb_cluster::{Annex, ClusterMap, Setting, SettingValue, Unit};
 use bb_erasure::Geometry;
 use bb_proto::bb_conf::{TIME_UNITS, parse_duration_ms, parse_size};
 use serde_json::json;
@@ -42,8 +42,8 @@ impl fmt::Display for Value {
 }
 
 impl Value {
-    pub fn of(setting: &Setting, map: &ClusterMap) -> Self {
-        let number = match setting.read(map) {
+    pub fn of(setting: &Setting, map: &ClusterMap, annex: &Annex) -> Self {
+        let number = match setting.read(map, annex) {
             SettingValue::Geometry(data, parity) => return Self::Geometry(data, parity),
             SettingValue::Placement(deterministic) => return Self::Placement { deterministic },
             SettingValue::Number(number) => u64::try_from(number),

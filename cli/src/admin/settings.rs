@@ -7,24 +7,25 @@ use bb_client::admin::{Change, Settings};
 use bb_client::{
     ClusterMap, DeviceState, Error, FailureDomain, Observer, candidates, layout_over, redundancy,
 };
-use bb_cluster::{SETTINGS, Setting, Unit, setting_named};
+use bb_cluster::{Annex, Command, SETTINGS, Setting, Unit, setting_named};
 use bb_health::table::{Table, left};
 use bb_runtime::Rt;
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use serde_json::json;
 
+use super::health::try_annex;
 use super::setting_value::{Value, parse};
-use super::{first_view, print_result};
+use super::{POLL_TIMEOUT, first_reply, print_result};
 use crate::connection::Connection;
 use crate::error::CommandError;
 use crate::output::client_error;
 use crate::{FAILED, USAGE, report};
 
 /// Upper limit on `--timeout` for a change. It outlasts a Raft election.
-const CHANGE_TIMEOUT_MAX: Duration = Duration::from_secs(15);
+pub(super) const CHANGE_TIMEOUT_MAX: Duration = Duration::from_secs(15);
 /// How long one node may take to have a change committed.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `get`
 #[derive(Args, Debug)]
@@ -61,21 +62,35 @@ fn name_parser() -> impl TypedValueParser<Value = &'static Setting> {
 }
 
 /// The change that gives `setting` the value `text`, or the message for a usage error.
-fn parse_change(setting: &Setting, text: &str) -> Result<Change, String> {
+fn parse_change(setting: &Setting, text: &str) -> Result<Command, String> {
     let name = setting.name;
     if setting.is_fixed() {
         return Err(format!("{name} is fixed when the cluster is formatted"));
     }
     let value = parse(setting.unit, text)
         .map_err(|expected| format!("{name} must be {expected}, not {text:?}"))?;
-    setting.change(value).ok_or_else(|| format!("{text:?} is out of range for {name}"))
+    setting.command(value).ok_or_else(|| format!("{text:?} is out of range for {name}"))
+}
+
+/// The map and its annex. Reports the failure if no server replies.
+async fn current(
+    rt: &Rt,
+    observer: &Observer,
+    connection: &Connection,
+) -> Option<(ClusterMap, Annex)> {
+    let query = async || {
+        let view = observer.poll(POLL_TIMEOUT).await?;
+        let annex = try_annex(observer, &view).await;
+        Ok((view.map, annex.ok_or(Error::TimedOut { seconds: POLL_TIMEOUT.as_secs() })?))
+    };
+    first_reply(rt, observer, connection, query).await
 }
 
 /// Prints one setting or all. Returns the exit status.
 pub(super) async fn get(rt: &Rt, observer: &Observer, connection: &Connection, what: &Get) -> u8 {
-    let Some(view) = first_view(rt, observer, connection).await else { return FAILED };
+    let Some((map, annex)) = current(rt, observer, connection).await else { return FAILED };
     let settings = what.name.map_or(SETTINGS, std::slice::from_ref);
-    let values = settings.iter().map(|row| (row.name.to_owned(), Value::of(row, &view.map)));
+    let values = settings.iter().map(|row| (row.name.to_owned(), Value::of(row, &map, &annex)));
     if connection.json {
         let object = values.map(|(name, value)| (name, value.json())).collect();
         return print_result(serde_json::Value::Object(object));
@@ -98,10 +113,9 @@ pub(super) async fn set(rt: &Rt, observer: &Observer, connection: &Connection, w
             return USAGE;
         }
     };
-    let Some(view) = first_view(rt, observer, connection).await else { return FAILED };
-    let old = view.map;
+    let Some((old, old_annex)) = current(rt, observer, connection).await else { return FAILED };
     let result = async {
-        if let Change::Settings(settings) = &mut change {
+        if let Some(Change::Settings(settings)) = &mut change.change {
             prepare_geometry(&old, settings, what.force)?;
         }
         apply(rt, observer, connection, &old, change).await
@@ -111,11 +125,11 @@ pub(super) async fn set(rt: &Rt, observer: &Observer, connection: &Connection, w
         return FAILED;
     }
     // The node that took the command has the new map, and a poll returns the newest one.
-    let Some(view) = first_view(rt, observer, connection).await else { return FAILED };
-    let new = view.map;
+    let Some((new, new_annex)) = current(rt, observer, connection).await else { return FAILED };
     let warnings = warnings(what.name, &old, &new);
     warnings.iter().for_each(report::warning);
-    let (before, now) = (Value::of(what.name, &old), Value::of(what.name, &new));
+    let (before, now) =
+        (Value::of(what.name, &old, &old_annex), Value::of(what.name, &new, &new_annex));
     if connection.json {
         return print_result(json!({
             "name": name, "value": now.json(), "previous": before.json(), "changed": now != before,
@@ -197,11 +211,11 @@ pub(super) async fn apply(
     observer: &Observer,
     connection: &Connection,
     map: &ClusterMap,
-    change: Change,
+    change: Command,
 ) -> Result<(), CommandError> {
     let deadline = rt.now() + Duration::from_secs(connection.timeout).min(CHANGE_TIMEOUT_MAX);
     loop {
-        match observer.propose(map, change.clone(), REQUEST_TIMEOUT).await {
+        match observer.propose_command(map, &change, REQUEST_TIMEOUT).await {
             Ok(result) if result.rejection.is_empty() => return Ok(()),
             Ok(result) => return Err(CommandError::new(libc::EINVAL, result.rejection)),
             Err(error)
@@ -239,8 +253,8 @@ mod tests {
     fn set_accepts_both_forms_that_get_prints() {
         let map = ClusterMap { data: 8, parity: 2, drift_ms: 130, ..ClusterMap::default() };
         for setting in SETTINGS.iter().filter(|setting| !setting.is_fixed()) {
-            let expected = setting.change(setting.read(&map)).expect("fits");
-            let value = Value::of(setting, &map);
+            let expected = setting.command(setting.read(&map, &Annex::default())).expect("fits");
+            let value = Value::of(setting, &map, &Annex::default());
             for text in [value.to_string(), value.json().to_string().replace('"', "")] {
                 assert_eq!(
                     parse_change(setting, &text).as_ref(),

@@ -56,7 +56,7 @@ pub(super) async fn run(rt: &Rt, observer: &Observer, connection: &Connection, w
     let map = &view.map;
     if what.threshold.is_some() {
         let change = Change::Policy(Policy { unmap_percent: what.threshold, ..Policy::default() });
-        if let Err(error) = apply(rt, observer, connection, map, change).await {
+        if let Err(error) = apply(rt, observer, connection, map, change.into()).await {
             report::error(error.context("cannot set unmap-threshold"));
             return FAILED;
         }

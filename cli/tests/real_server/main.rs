@@ -47,6 +47,7 @@ mod native_api;
 mod old_kernels;
 mod partial_faults;
 mod permissions;
+mod qos;
 mod quarantine;
 mod quorum;
 mod quota;

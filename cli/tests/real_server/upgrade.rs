@@ -28,7 +28,7 @@ fn has_new_format(cluster: &TestCluster) -> bool {
     let observer = Observer::over_tcp(&executor, &ring, &cluster.addresses(), "test");
     let observer = observer.expect("an observer");
     let view = executor.block_on(observer.poll(Duration::from_secs(30)));
-    view.expect("a server replies").map.has_format_11()
+    view.expect("a server replies").map.has_format_12()
 }
 
 /// Changes the cluster map with this build's tool.
@@ -37,11 +37,17 @@ fn set_quota(cluster: &TestCluster, limit: &str) {
     output_of(command.args(["--server", cluster.address(), "quota", "set", "4242", limit]));
 }
 
-/// Whether this build's tool can start a tree, which an old voter could not apply.
-fn can_start_tree(cluster: &TestCluster) -> bool {
-    fs::create_dir_all(cluster.bfs().join("tree")).expect("mkdir");
-    let mut command = Command::new(bbd().with_file_name("bbctl"));
-    command.args(["--server", cluster.address(), "tree", "cached", "/tree"]);
+/// Commands that an old voter could not apply.
+const NEW_COMMANDS: [(&str, &str); 2] =
+    [("bbctl", "tree cached /tree"), ("bbadm", "qos set --path /slow --bandwidth 1MiB")];
+
+/// Whether the cluster accepts a command of this build's tools.
+fn accepts(cluster: &TestCluster, (program, arguments): (&str, &str)) -> bool {
+    for name in ["tree", "slow"] {
+        fs::create_dir_all(cluster.bfs().join(name)).expect("mkdir");
+    }
+    let mut command = Command::new(bbd().with_file_name(program));
+    command.args(["--server", cluster.address()]).args(arguments.split(' '));
     let output = command.output().expect("starts");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() || errors.contains("must first run this release"), "{errors}");
@@ -117,6 +123,24 @@ fn real_rolling_upgrade_keeps_clients_running() {
     });
     check(&cluster, &model);
     check_backing(&cluster, &model);
+    if let Some(mount) = &mount {
+        limits_apply(&cluster, mount);
+    }
+}
+
+/// The old mount and the old tool wait for the limits of a directory and of a user.
+fn limits_apply(cluster: &TestCluster, mount: &TestMount) {
+    let takes_a_second = |command: &mut Command| {
+        let began = clock::now();
+        output_of(command);
+        assert!(clock::now() - began > Duration::from_secs(1), "{command:?}");
+    };
+    assert!(accepts(cluster, ("bbadm", "qos set --user 4242 --bandwidth 1MiB")));
+    takes_a_second(&mut mount.shell("head -c 2M /dev/zero >slow/f; touch own; chmod 666 own"));
+    takes_a_second(&mut cluster.bbctl_command(&["cat", "/slow/f"]));
+    let script =
+        "setpriv --reuid 4242 --regid 4242 --clear-groups dd if=/dev/zero of=own bs=1M count=2";
+    takes_a_second(&mut mount.shell(script));
 }
 
 /// Restarts the servers in turn under load, and calls `after_each` with each one's index.
@@ -128,7 +152,7 @@ fn upgrade_servers(
     under_load(cluster, &mut random(), |cluster, _, writes| {
         for index in 0..cluster.servers.len() {
             assert!(!are_older || !has_new_format(cluster), "an old server is still running");
-            assert!(!are_older || !can_start_tree(cluster), "an old server is still running");
+            assert!(!are_older || NEW_COMMANDS.iter().all(|it| !accepts(cluster, *it)));
             set_quota(cluster, &format!("{}TB", index + 1));
             cluster.stop(index);
             cluster.start(index);
@@ -138,7 +162,7 @@ fn upgrade_servers(
             assert_eq!(program, bbd().canonicalize().expect("exists"));
             if index + 1 == cluster.servers.len() {
                 clock::wait("the new format", 120, || Ok(has_new_format(cluster))).expect("is on");
-                assert!(can_start_tree(cluster));
+                assert!(NEW_COMMANDS.iter().all(|it| accepts(cluster, *it)));
             }
             let before = writes.count();
             after_each(cluster, index);

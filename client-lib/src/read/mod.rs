@@ -178,6 +178,9 @@ impl Inner {
                 let capability = file.opened.capability.get();
                 self.plan(inode, &capability, hole, reach, &mut plans).await?;
             }
+            if let Some(gate) = self.rpc.payers().limited_gate(inode.fid).filter(|_| round == 0) {
+                Box::pin(self.admit_gaps(gate, &plans)).await;
+            }
             if order == AccessPattern::Random {
                 self.prefetch_in_write_order(file, &plans);
             }

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use bb_erasure::crc32c;
 use bb_pgio::PgSlice;
 use bb_proto::meta::{self, ReadThrough, ReadThroughReply};
+use bb_proto::qos::Class;
 use bb_proto::{Capability, Kind, PAYLOAD_BYTES_MAX, partition_of};
 use bb_runtime::Buf;
 use futures_util::{StreamExt, stream};
@@ -22,6 +23,7 @@ use crate::client::Inner;
 use crate::copy::copy;
 use crate::error::{Error, Result};
 use crate::inode::Inode;
+use crate::payers::data_headroom;
 use crate::rpc::Request;
 use crate::waiting::Cause;
 
@@ -45,13 +47,14 @@ impl Inner {
         plans: &[ReadExtent],
         order: AccessPattern,
     ) -> Vec<(ReadExtent, AccessPattern)> {
+        let is_slow = self.segments_allowed(inode) < 2;
         join_gaps(plans, |page, gap| {
             // A caller that reads once, or writes between reads, gains nothing from extra data.
             let is_first = page.number.get().is_none();
             let segment = cache_range(inode, gap, AccessPattern::Sequential);
             match order {
                 _ if self.cache.contains(self.key_of(page, &segment)) => AccessPattern::Sequential,
-                _ if is_first || is_large(read) => AccessPattern::Random,
+                _ if is_first || is_slow || is_large(read) => AccessPattern::Random,
                 AccessPattern::Scattered => AccessPattern::Sequential,
                 order => order,
             }
@@ -99,8 +102,9 @@ impl Inner {
             let range = cache_range(inode, &part.range, order);
             Some((self.key_of(page, &range), range))
         };
-        let wanted: Vec<_> =
+        let mut wanted: Vec<_> =
             join_gaps(plans, |_, _| order).into_iter().filter_map(with_key).collect();
+        wanted.truncate(self.segments_allowed(inode) / 2);
         let fetch = |(key, range): (CacheKey, Range<u64>)| async move {
             if range.end <= reached() || self.cache.contains(key) {
                 return;
@@ -116,6 +120,13 @@ impl Inner {
             let _ = self.read_through_cached(inode, capability, key, &range).await;
         };
         stream::iter(wanted).for_each_concurrent(AHEAD_PARALLEL, fetch).await;
+    }
+
+    /// A throttled reader would pay for more segments than this, and lose them with their map page.
+    fn segments_allowed(&self, inode: &Inode) -> usize {
+        self.rpc.payers().limited_gate(inode.fid).map_or(usize::MAX, |gate| {
+            index(gate.headroom(Class::BfsBandwidth).min(data_headroom(&gate)) / SEGMENT)
+        })
     }
 
     fn key_of(&self, page: &MapPage, range: &Range<u64>) -> CacheKey {

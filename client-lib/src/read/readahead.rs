@@ -238,7 +238,8 @@ impl Inner {
         let share = ahead.cache_share.share(self.options.read_cache_bytes).unwrap_or(u64::MAX);
         // The rest of the share is for the data being read.
         let window_max = (share / 3 * 2).saturating_sub(SEGMENT_BYTES as u64);
-        let most = most.max(AHEAD_BYTES_MIN).min(window_max);
+        let most =
+            most.max(AHEAD_BYTES_MIN).min(window_max).min(self.rpc.payers().headroom(file.fid()));
         let (mut order, wanted) = ahead.record_read(range, file.inode.size(), most);
         // A reader of records has its own readahead, and the page cache reads whole pages.
         let may_be_joint = file.inode.opens.borrow().len() > 1
@@ -319,6 +320,7 @@ impl Inner {
         if writing.window > 0 && segment(last.end) == segment(first.from) {
             return;
         }
+        let most = most.min(self.rpc.payers().headroom(file.fid()));
         writing.window = (writing.window * 2).clamp(GROUP_BYTES_MIN, most.max(GROUP_BYTES_MIN));
         let end = last.end + writing.window;
         drop(ahead);

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bb_proto::accounting::Call;
 use bb_proto::lease::CONTENTS_BYTES_MAX;
-use bb_proto::meta::{FileHandle, NamespaceReply};
+use bb_proto::meta::{FileHandle, NamespaceOp, NamespaceReply, OpPath};
 use bb_runtime::sync::Semaphore;
 use futures_channel::mpsc::{UnboundedReceiver, unbounded};
 use futures_channel::oneshot;
@@ -191,7 +191,26 @@ impl Client {
         }
         let opened = Box::pin(self.open_locally(place, flags)).await?;
         self.meter.count(Call::Open);
+        if self.inner.has_rules() {
+            return Some(Box::pin(self.admit_local_open(place, opened)).await);
+        }
         Some(opened)
+    }
+
+    async fn admit_local_open(
+        &self,
+        place: Place<'_>,
+        opened: Result<(File, Entry)>,
+    ) -> Result<(File, Entry)> {
+        let path = OpPath { path: place.path()?, no_follow: false };
+        let (mut op, stamp) =
+            (place.wrap(None, NamespaceOp::Lookup(path)), self.inner.rpc.payers().stamp());
+        self.admit_op(&mut op).await?;
+        let (file, entry) = opened?;
+        if stamp.has_paths() {
+            file.inode.path_rule.set((stamp, self.path_rule(&mut op).await?));
+        }
+        Ok((file, entry))
     }
 
     async fn open_locally(&self, place: Place<'_>, flags: i32) -> Option<Result<(File, Entry)>> {

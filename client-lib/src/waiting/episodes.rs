@@ -28,6 +28,7 @@ pub enum Topic {
     BfsUnavailable,
     Repeating,
     Stalled,
+    Throttled,
 }
 
 struct Episode {

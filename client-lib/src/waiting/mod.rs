@@ -93,6 +93,8 @@ pub(crate) enum Cause<'a> {
     BlocksMoved,
     /// A sync or another residency operation makes no progress. It has no time limit.
     Stalled,
+    /// The call waits for the limit of a QoS rule. It has no time limit.
+    Throttled(&'a bb_proto::qos::Limit),
 }
 
 /// The notices of one client.
@@ -128,7 +130,7 @@ impl Notices {
         }
         let left = wait.deadline.since(now);
         let limit = match cause {
-            Cause::Stalled => "there is no time limit".to_owned(),
+            Cause::Stalled | Cause::Throttled(_) => "there is no time limit".to_owned(),
             Cause::BlocksMoved => "will wait a few more seconds".to_owned(),
             // The call is about to return an error instead.
             _ if left.is_zero() => return,

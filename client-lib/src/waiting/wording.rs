@@ -61,10 +61,19 @@ impl Notices {
                 Topic::Repeating,
                 "waiting to retry a read: its blocks are not where the fragment map says".into(),
             ),
+            Cause::Throttled(limit) => (
+                Topic::Throttled,
+                format!(
+                    "waiting for the limit on {} of the QoS rule for {}; see `bbctl qos list`",
+                    limit.class().name(),
+                    limit.subject
+                ),
+            ),
             Cause::Stalled => (
                 Topic::Stalled,
                 "waiting for a sync, prestage or purge that makes no progress: the file may be \
-                 busy with another operation, or the backing file system may be slow"
+                 busy with another operation, a QoS rule may limit it, or the backing file system \
+                 may be slow"
                     .into(),
             ),
         }

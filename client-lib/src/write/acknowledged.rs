@@ -6,11 +6,12 @@ use crate::usage::Meter;
 
 impl File {
     /// A write that ends at or below this offset can fail only as a buffered write does later, so
-    /// a caller may report its success in advance. The result is 0 if the file has an error, or
-    /// has yet to obtain the right to write.
+    /// a caller may report its success in advance. The result is 0 if the file has an error or
+    /// a tight QoS limit, or has yet to obtain the right to write.
     pub fn acknowledgeable_end(&self) -> u64 {
         let may_write = self.check_access(bb_proto::Rights::WRITE).is_ok()
             && !self.opened.is_deferred()
+            && self.may_queue_writes()
             && self.inode.check().is_ok();
         if may_write { self.inode.size_max.get() } else { 0 }
     }

@@ -5,7 +5,9 @@ use prost::Message;
 
 use super::{Effect, Outcome};
 use crate::annex::{Annex, AnnexChange, Impairments, Outage};
-use crate::command::{ANNEX_VERSION, CommandResult, FORMAT_11_VERSION, TREES_VERSION};
+use crate::command::{
+    ANNEX_VERSION, CommandResult, FORMAT_11_VERSION, FORMAT_12_VERSION, TREES_VERSION,
+};
 use crate::event::{Event, EventKind};
 use crate::map::{ClusterMap, NodeState};
 use crate::state::ClusterState;
@@ -27,6 +29,15 @@ impl ClusterState {
                 self.map.command_version = FORMAT_11_VERSION;
                 return Ok(Effect::Changed);
             }
+            AnnexChange::EnableFormat12(()) => next.has_format_12 = true,
+            AnnexChange::Rules(command) => {
+                next.qos.get_or_insert_default().apply(command, self.map.epoch + 1)?;
+                next.has_format_12 = true;
+            }
+            AnnexChange::JobRetention(0) => return Err("job-retention must be at least 1 s".into()),
+            AnnexChange::JobRetention(seconds) => {
+                (next.job_retention_seconds, next.has_format_12) = (Some(*seconds), true);
+            }
             AnnexChange::Record(()) => events.iter().for_each(|one| self.events.append_once(one)),
             AnnexChange::Impairments(new) => set_impairments(&mut next, &self.map, new)?,
             AnnexChange::Fence(fence) => next.fencing.admit(&self.map, self.tick, fence)?,
@@ -43,8 +54,10 @@ impl ClusterState {
         if next == self.annex {
             return Ok(Effect::Unchanged);
         }
-        if next.has_format_10 {
-            // The proposer has asked all nodes.
+        // The proposer has asked all nodes.
+        if next.has_format_12 {
+            self.map.command_version = self.map.command_version.max(FORMAT_12_VERSION);
+        } else if next.has_format_10 {
             self.map.command_version = self.map.command_version.max(TREES_VERSION);
         }
         self.annex = Annex { epoch: self.map.epoch + 1, ..next };

@@ -142,6 +142,12 @@ pub struct FileOpen {
     /// This open has created the file.
     #[prost(bool, tag = "17")]
     pub is_new: bool,
+    /// The user who opens the file.
+    #[prost(uint32, optional, tag = "18")]
+    pub uid: Option<u32>,
+    /// See [`crate::qos::Payer::path`].
+    #[prost(uint32, tag = "19")]
+    pub path_rule: u32,
 }
 
 /// Requests the state of a file after checking it for an out-of-band change. Sent by the session's

@@ -231,6 +231,9 @@ pub struct SessionOpenReply {
     /// The [digest](crate::tree::digest) of the active trees.
     #[prost(fixed64, tag = "7")]
     pub trees: u64,
+    /// The [stamp](crate::qos::Stamp) of the QoS rules.
+    #[prost(uint64, tag = "8")]
+    pub rules: u64,
 }
 
 /// Starts the detail of an `EACCES` or `EPERM` if the server did not accept the caller's ids.
@@ -262,6 +265,9 @@ pub struct SessionRenewReply {
     /// The [digest](crate::tree::digest) of the active trees.
     #[prost(fixed64, tag = "2")]
     pub trees: u64,
+    /// The [stamp](crate::qos::Stamp) of the QoS rules.
+    #[prost(uint64, tag = "3")]
+    pub rules: u64,
 }
 
 /// An empty reply.

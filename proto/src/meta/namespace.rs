@@ -293,6 +293,12 @@ pub struct NamespaceReply {
     /// The next range with data, if there is one.
     #[prost(message, optional, tag = "10")]
     pub data: Option<ByteRange>,
+    /// The [stamp](crate::qos::Stamp) of the QoS rules.
+    #[prost(uint64, tag = "25")]
+    pub rules: u64,
+    /// For an open, fstat or access: the file's [`crate::qos::Payer::path`] under those rules.
+    #[prost(uint32, tag = "26")]
+    pub path_rule: u32,
 }
 
 // A reply is copied at each of a dozen returns, so its large fields are boxed.

@@ -59,6 +59,9 @@ pub struct FileOperation {
     /// The user for whom the client acts. It counts only on root's connections, such as a mount's.
     #[prost(uint32, optional, tag = "9")]
     pub uid: Option<u32>,
+    /// The id of the job that requests the operation, if any.
+    #[prost(string, tag = "10")]
+    pub job: String,
 }
 
 /// Queries an operation.
@@ -182,6 +185,9 @@ pub struct RegionOperation {
     /// `PurgeDirty`, it drops only the marked data. An older server ignores this field.
     #[prost(bool, tag = "12")]
     pub with_mark: bool,
+    /// Absent for the servers' own work.
+    #[prost(message, optional, tag = "13")]
+    pub requester: Option<crate::qos::Requester>,
 }
 
 /// The result of a region's part of an operation.

@@ -32,7 +32,7 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(3);
 /// The identity to which servers account a client's requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Account {
-    /// The client's node id, as the client reports it.
+    /// See [`Header::node`].
     pub node: u32,
     /// User id.
     pub uid: u32,
@@ -220,6 +220,10 @@ impl Client {
 
 impl Caller for Client {
     fn call(&self, to: &Address, request: Outgoing) -> CallFuture {
+        self.call_as(to, request, self.inner.config.account)
+    }
+
+    fn call_as(&self, to: &Address, request: Outgoing, account: Account) -> CallFuture {
         let (inner, to) = (self.inner.clone(), to.clone());
         bb_runtime::boxed(|| async move {
             let local = match &*inner.local.borrow() {
@@ -230,7 +234,7 @@ impl Caller for Client {
                 inner.count(|stats| stats.local_calls += 1);
                 return local.call(request).await;
             }
-            let result = inner.remote(&to, request).await;
+            let result = inner.remote(&to, request, &account).await;
             if matches!(result, Err(CallError::TimedOut | CallError::Disconnected { .. })) {
                 inner.failed_peers.borrow_mut().insert(to);
             }
@@ -342,10 +346,10 @@ impl Inner {
         self: &Rc<Self>,
         to: &Address,
         request: Outgoing,
+        account: &Account,
     ) -> Result<crate::CallReply, CallError> {
         let deadline = self.rt.cached_now() + request.deadline;
         let lane = Lane::of(request.class);
-        let account = self.config.account;
         let header = Header {
             fence: request.fence,
             target: request.target,

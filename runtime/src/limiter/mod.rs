@@ -79,6 +79,12 @@ impl Rate {
         Self { parts: self.parts.saturating_mul(parts.max(1)), ..self }
     }
 
+    /// The whole units that fit in `time`.
+    pub fn units_in(self, time: Duration) -> u64 {
+        let scaled = time.as_nanos().saturating_mul(self.per_second.max(1).into());
+        u64::try_from(scaled / (u128::from(self.parts) * 1_000_000_000)).unwrap_or(u64::MAX)
+    }
+
     /// The time that `units` take at this rate.
     pub fn cost(self, units: u64) -> Duration {
         let scaled = (u128::from(units) * u128::from(self.parts)).saturating_mul(1_000_000_000);

@@ -1,4 +1,3 @@
-use bb_proto::accounting::Usage;
 use bb_runtime::Executor;
 
 use super::*;
@@ -12,9 +11,15 @@ fn report(number: u64, uid: u32, job: &str) -> UsageDelta {
 /// The user, the job or host, and the bytes written, of each row.
 fn rows(table: &RefCell<Table>) -> Vec<(u32, String, u64)> {
     let (table, all) = (table.borrow(), AccountingQuery::default());
-    let rows = table.select(&all, None, Instant::ZERO);
+    let rows = table.select(Selection { query: &all, uid: None, keep_from: Millis::MIN, now: 0 });
     rows.map(|Row { account: of, usage }| (of.uid, of.job + &of.host, usage.written_bytes))
         .collect()
+}
+
+fn ledger(rt: Rt) -> Ledger {
+    let (node, incarnation, map, tick) = Default::default();
+    let shared = Shared::new(&rt, node, "server".into(), incarnation, map, tick);
+    Ledger::new(rt, Rc::new(shared), 0)
 }
 
 fn session(owner: Option<u32>) -> SessionOpen {
@@ -24,10 +29,11 @@ fn session(owner: Option<u32>) -> SessionOpen {
 #[test]
 fn a_repeated_report_counts_once() {
     let executor = Executor::simulated(1);
-    let ledger = Ledger::new(executor.rt());
-    ledger.record(SessionId(1), &session(None), vec![report(1, 7, "j")]);
-    ledger.record(SessionId(1), &session(None), vec![report(1, 7, "j"), report(2, 7, "")]);
-    ledger.record(SessionId(2), &session(None), vec![report(1, 7, "j")]);
+    let ledger = ledger(executor.rt());
+    ledger.count(SessionId(1), &session(None), report(1, 7, "j"));
+    ledger.count(SessionId(1), &session(None), report(1, 7, "j"));
+    ledger.count(SessionId(1), &session(None), report(2, 7, ""));
+    ledger.count(SessionId(2), &session(None), report(1, 7, "j"));
     assert_eq!(rows(&ledger.steps), [(7, "j".to_owned(), 20)]);
     assert_eq!(rows(&ledger.hosts), [(7, "n1".to_owned(), 30)]);
 }
@@ -35,9 +41,9 @@ fn a_repeated_report_counts_once() {
 #[test]
 fn only_root_can_charge_another_user() {
     let executor = Executor::simulated(1);
-    let ledger = Ledger::new(executor.rt());
-    ledger.record(SessionId(1), &session(Some(0)), vec![report(1, 7, "j")]);
-    ledger.record(SessionId(2), &session(Some(8)), vec![report(1, 7, &"j".repeat(999))]);
+    let ledger = ledger(executor.rt());
+    ledger.count(SessionId(1), &session(Some(0)), report(1, 7, "j"));
+    ledger.count(SessionId(2), &session(Some(8)), report(1, 7, &"j".repeat(999)));
     assert_eq!(rows(&ledger.steps), [(7, "j".to_owned(), 10), (8, "j".repeat(JOB_BYTES_MAX), 10)]);
 }
 
@@ -47,7 +53,7 @@ fn merged_pages_add_up_every_row() {
         let uids = (after + 1..=3_000).filter(|uid| uid % shard == 0);
         let mut all = uids.flat_map(|uid| report(1, uid, "j").rows);
         let rows = all.by_ref().take(PAGE_ROWS).collect();
-        AccountingReply { rows, more: all.next().is_some(), ..AccountingReply::default() }
+        UsagePage { rows, more: all.next().is_some(), ..UsagePage::default() }
     };
     let (mut after, mut more, mut bytes) = (0, true, 0);
     while more {

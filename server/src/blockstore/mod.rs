@@ -146,6 +146,7 @@ impl Default for BlockStoreConfig {
 
 /// The blocks of one device.
 pub struct BlockStore {
+    clients: bb_qos::FairQueue,
     env: Env,
     config: BlockStoreConfig,
     dev: DeviceRef,
@@ -207,6 +208,7 @@ impl BlockStore {
     ) -> Rc<Self> {
         let flusher = Flusher::new(env.rt.clone(), dev.clone());
         Rc::new(Self {
+            clients: bb_qos::FairQueue::new(&env.rt, serve::WINDOW_BYTES),
             rebuilder: rebuild::Rebuilder::new(&env),
             locked: RefCell::default(),
             env,

@@ -6,12 +6,18 @@ use bb_proto::meta::{BlockName, Done, FreeBlocks, PPgId, decode, encode};
 use bb_proto::rebuild::RecheckBlocks;
 use bb_proto::scrub::{NoteDefect, VerifyBlock};
 use bb_proto::{Code, DecodeError, Failure, GetBlock, Kind, MEMBERS_MAX, PutBlock};
+use bb_qos::device_cost;
 use bb_runtime::boxed;
 use bb_transport::{Incoming, Response, Role};
 
 use super::BlockStore;
 use super::table::BlockKey;
 use crate::authorize::{check_authentic, check_block_read, class_of};
+use crate::qos::{TURN_WAIT_MAX, share_of};
+
+/// Under contention, a device has this much of the clients' work in flight: 128 small reads, or
+/// 300 us of a drive that reads 7 GB/s.
+pub(super) const WINDOW_BYTES: u64 = 2 << 20;
 
 impl BlockStore {
     /// Handles a request addressed to this device.
@@ -20,8 +26,16 @@ impl BlockStore {
     /// `Fenced`, `Invalid` for a malformed request, or the handler's error.
     pub async fn serve(self: &Rc<Self>, request: Incoming) -> Result<Response, Failure> {
         self.check_fence(request.header.fence)?;
+        let mut _turn = None;
         if request.peer.role == Role::Client {
-            self.env.shared.note_client(self.env.rt.cached_now());
+            let (shared, now, header) =
+                (&self.env.shared, self.env.rt.cached_now(), &request.header);
+            shared.note_client(now);
+            let share = share_of(shared, &request, header.uid);
+            if self.clients.is_contended(share, now) {
+                let cost = device_cost(header.kind, &request.body, header.payload_len);
+                _turn = boxed(|| self.clients.turn(share, cost, TURN_WAIT_MAX)).await;
+            }
         }
         match request.header.kind {
             Kind::PutBlock => {

@@ -166,6 +166,7 @@ impl FileService {
             region_log2: u32::from(record.region_log2),
             cancel: false,
             with_mark: false,
+            requester: None,
         };
         let on_reply = |_: RegionOperationReply| ();
         self.ctx.call_regions(Kind::RegionOperation, fid, record.regions(), request, on_reply).await

@@ -43,6 +43,7 @@ mod limits;
 mod lock_requests;
 mod lock_table;
 pub mod opens;
+mod payers;
 mod quarantine;
 mod racing_opens;
 mod service;

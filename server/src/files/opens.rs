@@ -28,6 +28,17 @@ pub struct Open {
     pub session: SessionId,
     /// The access rights.
     pub rights: Rights,
+    /// `None` if the open was reclaimed.
+    pub opener: Option<Opener>,
+}
+
+/// The facts of an open that select its QoS rules.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Opener {
+    /// The user.
+    pub uid: u32,
+    /// See [`bb_proto::qos::Payer::path`].
+    pub path_rule: u32,
 }
 
 /// The opens of the files whose records this node has.
@@ -92,7 +103,12 @@ impl Opens {
         if self.ended.borrow().contains(&open.session) {
             return false;
         }
-        let before = self.files.borrow_mut().insert((fid, open_id), open).map(|open| open.session);
+        let mut before = None;
+        let renew = |known: &mut Open| {
+            before = Some(known.session);
+            *known = Open { opener: open.opener.or(known.opener), ..open };
+        };
+        self.files.borrow_mut().entry((fid, open_id)).and_modify(renew).or_insert(open);
         if before != Some(open.session) {
             let mut sessions = self.sessions.borrow_mut();
             if let Some(before) = before {
@@ -123,6 +139,13 @@ impl Opens {
     /// True if an open of the file is known.
     pub fn is_known(&self, fid: Fid) -> bool {
         self.files.borrow().range((fid, 0)..).next().is_some_and(|((next, _), _)| *next == fid)
+    }
+
+    /// The opener of any of a session's opens of the file.
+    pub fn opener(&self, fid: Fid, session: SessionId) -> Option<Opener> {
+        let (files, sessions) = (self.files.borrow(), self.sessions.borrow());
+        let mut opens = sessions.range((session, fid, 0)..=(session, fid, u64::MAX));
+        opens.find_map(|(_, _, open_id)| files.get(&(fid, *open_id))?.opener)
     }
 
     /// True if a known open of the file satisfies `condition`.
@@ -211,7 +234,7 @@ mod tests {
     const FID: Fid = Fid(7);
 
     fn open(session: u64) -> Open {
-        Open { session: SessionId(session), rights: Rights::READ }
+        Open { session: SessionId(session), rights: Rights::READ, opener: None }
     }
 
     fn at(seconds: u64) -> Instant {

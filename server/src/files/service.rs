@@ -23,7 +23,7 @@ use super::context::{FileContext, fid_of};
 use super::dir_sync::DirSync;
 use super::eviction::Evictions;
 use super::lock_requests::AdvisoryLocks;
-use super::opens::{FileLocks, Open, Opens};
+use super::opens::{FileLocks, Open, Opener, Opens};
 use super::quarantine::SIZE_MIN;
 use super::racing_opens::Removals;
 use crate::authorize::{check_capability, check_server, group_permission, signed};
@@ -151,6 +151,7 @@ impl FileService {
                 encode(&state)
             }
             Kind::FileCheck => encode(&self.check_and_count(&partition, &decode(body)?).await?),
+            Kind::FilePayer => encode(&Box::pin(self.payer(&partition, decode(body)?)).await?),
             Kind::FileCacheable => {
                 encode(&self.cacheable(&partition, decode::<PFid>(body)?.into()))
             }
@@ -379,8 +380,9 @@ impl FileService {
         let record = self.record(partition, fid).ok_or_else(stale)?;
         let session = SessionId(request.session);
         let rights = Rights(request.rights);
+        let opener = request.uid.map(|uid| Opener { uid, path_rule: request.path_rule });
         // The session may have ended while the request waited for the file lock.
-        if !self.opens.add(fid, request.open_id, Open { session, rights }) {
+        if !self.opens.add(fid, request.open_id, Open { session, rights, opener }) {
             return Err(session_ended());
         }
         if !is_reader && !request.path.is_empty() {
@@ -484,7 +486,8 @@ impl FileService {
             return if nothing_left { Ok(FileState::default()) } else { Err(stale()) };
         };
         if request.open_id != 0 && !close {
-            let open = Open { session: capability.session, rights: capability.rights };
+            let open =
+                Open { session: capability.session, rights: capability.rights, opener: None };
             if !self.opens.add(fid, request.open_id, open) {
                 return Err(session_ended());
             }

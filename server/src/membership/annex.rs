@@ -11,8 +11,8 @@ use prost::Message;
 use super::{Membership, ViewChange};
 
 impl Membership {
-    /// Applies a command for trees. Afterwards this node's annex shows its effect.
-    pub(crate) async fn change_trees(self: &Rc<Self>, command: &Command) -> Result<(), Failure> {
+    /// Applies a command for trees or rules. Afterwards this node's annex shows its effect.
+    pub(crate) async fn change_annex(self: &Rc<Self>, command: &Command) -> Result<(), Failure> {
         self.check_annex_command(command).await.map_err(|failure| match failure.kind() {
             Code::Invalid => Failure::errno(libc::EOPNOTSUPP, failure.detail),
             _ => failure,

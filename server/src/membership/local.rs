@@ -18,7 +18,7 @@ use crate::context::Stream;
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The newest version of the records of this stream.
-const FORMAT_VERSION: u32 = 4;
+const FORMAT_VERSION: u32 = 5;
 
 /// A record or snapshot of the stream. Fields that are set replace the previous values.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -39,7 +39,7 @@ struct LocalRecord {
     /// A release that ignores this field only writes smaller chunks, so it needs no new version.
     #[prost(uint32, optional, tag = "7")]
     chunk_log2: Option<u32>,
-    /// From version 3 on, and with trees from version 4 on.
+    /// From version 3 on. It has trees from version 4 on, and QoS rules from version 5 on.
     #[prost(message, optional, tag = "8")]
     annex: Option<Annex>,
 }
@@ -88,7 +88,8 @@ impl LocalState {
     /// The oldest version that has all fields in use. An older release must refuse the record.
     const fn version(&self) -> u32 {
         match (&self.annex, self.shards) {
-            (Some(annex), _) if annex.has_format_10 => FORMAT_VERSION,
+            (Some(annex), _) if annex.has_format_12 => FORMAT_VERSION,
+            (Some(annex), _) if annex.has_format_10 => 4,
             (Some(_), _) => 3,
             (None, Some(_)) => 2,
             (None, None) => 1,

@@ -71,8 +71,8 @@ impl Membership {
 
     async fn enable_newest_format(self: &Rc<Self>) -> Result<(), Failure> {
         self.enable_annex().await?;
-        if !self.shared.map().has_format_11() {
-            let command = Command::annex(AnnexChange::EnableFormat11(()));
+        let command = Command::annex(AnnexChange::EnableFormat12(()));
+        if self.shared.map().command_version < command.version {
             self.check_version(command.version).await?;
             self.propose_once(&command).await?;
         }

@@ -9,6 +9,7 @@ use bb_nvme::DeviceStats;
 use bb_proto::connections::ConnectionStatus;
 use bb_proto::kind::MetricClass;
 use bb_proto::meta::{DeviceHealth, NodeStatus};
+use bb_proto::qos::{Payer, Throttled};
 use bb_proto::rebalance::{RebalanceState, RebalanceStatus};
 
 use super::families::{Families, Labels};
@@ -17,9 +18,10 @@ use super::sample::Sample;
 use crate::node::request_stats::RequestStats;
 use crate::tree_counters::TreeCounters;
 
-pub(super) fn render(sample: &Sample) -> Reply {
+pub(super) fn render(sample: &Sample, shows_names: bool) -> Reply {
     let (cluster, node) = (text::uuid(&sample.cluster_id), sample.status.node.to_string());
     let mut out = Families::new(&[("cluster_id", &cluster), ("node_id", &node)]);
+    throttled(&mut out, &sample.throttled, shows_names);
     let about = [("version", sample.status.version.as_str()), ("address", &sample.address)];
     out.add("info", "The release and the listen address of the server.", &about, 1.0);
     membership(&mut out, &sample.status);
@@ -268,6 +270,28 @@ fn limits(out: &mut Families, sample: &Sample) {
     for waited in &sample.waited {
         let labels = [("limit", waited.limit), ("scope", waited.scope.name())];
         out.add("limit_wait_seconds_total", help, &labels, waited.time.as_secs_f64());
+    }
+}
+
+/// The endpoint has no authentication. See [`super::names`].
+fn throttled(out: &mut Families, waits: &[Throttled], shows_names: bool) {
+    let mut sums = std::collections::BTreeMap::<_, u64>::new();
+    for wait in waits {
+        let shown = |text: String| if shows_names { text } else { String::new() };
+        let uid = if wait.uid == Payer::SYSTEM.uid { String::new() } else { wait.uid.to_string() };
+        let labels = [
+            ("scope", wait.subject.scope().name().to_owned()),
+            ("rule", wait.rule.to_string()),
+            ("limit", wait.class().name().to_owned()),
+            ("uid", shown(uid)),
+            ("job_id", shown(text::line(&wait.job))),
+        ];
+        *sums.entry(labels).or_default() += wait.waited_ms;
+    }
+    let help = "The time in which a job or user has waited for the limit of a QoS rule.";
+    for (labels, ms) in &sums {
+        let labels = labels.each_ref().map(|(name, value)| (*name, value.as_str()));
+        out.add("qos_throttled_seconds_total", help, &labels, *ms as f64 / 1e3);
     }
 }
 

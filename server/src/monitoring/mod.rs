@@ -139,7 +139,10 @@ impl Site {
     async fn get(self: Rc<Self>, path: String) -> Reply {
         match path.as_str() {
             "/metrics" => {
-                self.cached(&self.metrics, Query::Metrics, |sample| metrics::render(&sample)).await
+                self.cached(&self.metrics, Query::Metrics, |sample| {
+                    metrics::render(&sample, self.names.are_shown)
+                })
+                .await
             }
             "/status.json" => {
                 let render = |(sample, details): (Sample, Details)| {

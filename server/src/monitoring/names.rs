@@ -72,6 +72,8 @@ impl Names {
         let changes = |subject: &str| event.is(EventKind::Settings) && event.text.contains(subject);
         let text = if changes("auto-prestage") {
             "changed auto-prestage for a directory"
+        } else if changes("QoS rule") && (!self.are_shown || changes(" for path ")) {
+            "changed a QoS rule"
         } else if changes("quota") && !self.are_shown {
             "changed the quota of a group"
         } else {

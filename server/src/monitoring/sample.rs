@@ -63,6 +63,7 @@ pub(super) struct Sample {
     pub block_tables: BlockTables,
     pub trees: Arc<TreeCounters>,
     pub waited: Vec<Waited>,
+    pub throttled: Vec<bb_proto::qos::Throttled>,
     pub connections: ConnectionStatus,
     pub cluster: Option<ClusterSample>,
 }
@@ -158,6 +159,7 @@ async fn take(node: &Rc<Shard>, polls: bool, connections: ConnectionStatus) -> S
         block_tables,
         trees: shared.process_wide.trees.clone(),
         waited: shared.pacing().waited(),
+        throttled: node.throttled(),
         connections,
         cluster: polls.then(cluster),
     }

@@ -161,7 +161,12 @@ impl WriteThrough {
             true => self.absolute_path(&op.path, &found.bfs_handle).await,
             false => Vec::new(),
         };
-        let opened = self.open_record(request, &found, rights, &path, may_truncate(op)).await;
+        let path_rule = match self.has_path_rules() {
+            true => Box::pin(self.path_rule(&op.path, &found.bfs_handle)).await,
+            false => 0,
+        };
+        let opened =
+            self.open_record(request, &found, rights, (&path, path_rule), may_truncate(op)).await;
         let is_stale = opened.as_ref().is_err_and(|failure| failure.kind() == Code::StaleFile);
         // A retry must not create the file a second time.
         if is_stale && !found.created && op.reopen.is_none() {
@@ -189,6 +194,7 @@ impl WriteThrough {
         attributes.size = file.size;
         Ok(NamespaceReply {
             file: Some(Box::new(file)),
+            path_rule,
             ..self.reply_with_entry(request, &found, attributes)
         })
     }
@@ -218,7 +224,7 @@ impl WriteThrough {
         request: &Request,
         found: &FoundFile,
         rights: Rights,
-        path: &[u8],
+        (path, path_rule): (&[u8], u32),
         admits_quarantined: bool,
     ) -> Result<FileHandle, Failure> {
         let fid = fid_of(&found.bfs_handle);
@@ -238,6 +244,8 @@ impl WriteThrough {
             with_contents: request.with_entry,
             status: request.keeps_ctime.then(|| status_of(&found.attributes)),
             is_new: found.created,
+            uid: Some(request.credentials.uid),
+            path_rule,
             created_after: if found.created { self.abandoned_at(found) } else { 0 },
             admits_quarantined,
             // Only such an open can resolve its name again.
@@ -307,7 +315,7 @@ mod tests {
         let opens = Opens::new(bb_runtime::Instant::default());
         let (fid, later) = (Fid(7), bb_runtime::Instant::default() + Duration::from_secs(1));
         for _ in 0..2 {
-            let open = Open { session: SessionId(5), rights: Rights::READ };
+            let open = Open { session: SessionId(5), rights: Rights::READ, opener: None };
             assert!(opens.add(fid, open_id(5, 1), open));
         }
         assert!(opens.is_open(fid, later));

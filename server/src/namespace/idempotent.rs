@@ -55,7 +55,12 @@ impl WriteThrough {
         let mut reply = NamespaceReply::default();
         match &request.op {
             Some(NamespaceOp::Stat(op)) => reply = self.stat(request, op).await?,
-            Some(NamespaceOp::Fstat(proof)) => reply.attributes = self.fstat(request, proof).await,
+            Some(NamespaceOp::Fstat(proof)) => {
+                reply.attributes = self.fstat(request, proof).await;
+                if self.has_path_rules() && self.proven_rights(request, proof).is_some() {
+                    reply.path_rule = Box::pin(self.rule_of_open(request, proof)).await;
+                }
+            }
             Some(NamespaceOp::Lookup(op)) => {
                 reply.entry = Some(Box::new(self.lookup(request, &op.path, op.no_follow).await?));
             }
@@ -87,6 +92,9 @@ impl WriteThrough {
             Some(NamespaceOp::Access(op)) => {
                 let result = bfs.access(caller, &op.path, op.mode).await;
                 self.check_path(result).await?;
+                if self.has_path_rules() && op.mode == 0 {
+                    reply.path_rule = Box::pin(self.rule_at(request, op)).await;
+                }
             }
             Some(NamespaceOp::Statvfs(_)) => {
                 reply.space = Some(bfs.statvfs().await.map_err(|error| to_failure(&error))?);
@@ -242,7 +250,7 @@ impl WriteThrough {
         }
         self.clear_set_id(&request.credentials, &mut found).await?;
         let fid = fid_of(&found.bfs_handle);
-        let handle = self.open_record(request, &found, Rights::WRITE, &[], true).await?;
+        let handle = self.open_record(request, &found, Rights::WRITE, (&[], 0), true).await?;
         let result = self.truncate_file(request, fid, op.size).await;
         let closed = self.close_record(fid, &handle).await;
         result?;

@@ -42,7 +42,8 @@ impl WriteThrough {
         let found = self.check_created(intent, made).await?;
         if is_new && is_regular(&found.attributes) && self.abandoned_at(&found) != 0 {
             // Only an open by its creator keeps a file out of quarantine.
-            let handle = self.open_record(&intent.request, &found, Rights(0), &[], true).await?;
+            let handle =
+                self.open_record(&intent.request, &found, Rights(0), (&[], 0), true).await?;
             self.close_record(fid_of(&found.bfs_handle), &handle).await?;
         }
         Ok(found)
@@ -65,7 +66,7 @@ impl WriteThrough {
             let linked = self.make(intent, &op.to, entry).await?;
             return self.linked_reply(request, &linked).await;
         }
-        let handle = self.open_record(request, &found, Rights(0), &[], true).await?;
+        let handle = self.open_record(request, &found, Rights(0), (&[], 0), true).await?;
         let linked = match self.check_result(bfs.hidden_links(&hidden_name(fid)).await).await {
             Ok(Some(1)) => Err(Failure::errno(libc::ENOENT, "the file was deleted")),
             Ok(_) => self.make(intent, &op.to, entry).await,

@@ -50,6 +50,7 @@
 //! | `idempotent` | read-only and other idempotent operations |
 //! | `last_link` | evidence that a removal took a file's last link, and hidden links |
 //! | `pending_removals` | files that may have lost their last link |
+//! | `limits` | QoS rules and fair shares |
 //! | `listings` | paginated listings of large directories |
 
 mod answers;
@@ -61,6 +62,7 @@ mod exactly_once;
 mod handles;
 mod idempotent;
 mod last_link;
+mod limits;
 mod links;
 mod listings;
 mod pending_removals;

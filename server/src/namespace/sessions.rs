@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_proto::accounting::UsageDelta;
 use bb_proto::meta::{
     Done, Namespace as Request, SessionOpen, SessionOpenReply, SessionRenew, SessionRenewReply,
     decode, encode,
@@ -14,12 +13,14 @@ use bb_proto::{Code, Failure, Kind, PartitionId, ServiceClass, SessionId, partit
 use bb_transport::{Incoming, Peer, Response, Role};
 
 use super::NamespaceService;
+use super::limits::Limits;
 use super::write_through::no_session;
 use crate::accounting::Ledger;
 use crate::authorize;
 use crate::files::{FileContext, FileService};
 use crate::partition::session::{SessionChange, SessionMutation, SessionOutcome};
 use crate::partition::{Mutation, Partition};
+use crate::qos::{TURN_WAIT_MAX, Throttle, share_of};
 
 /// Valid key lengths. A key has at least 128 random bits, so that no two clients pick the same one.
 const KEY_BYTES: std::ops::RangeInclusive<usize> = 16..=64;
@@ -41,6 +42,7 @@ pub struct SessionService {
     /// still while the server is frozen and cannot receive renewals.
     silence: RefCell<BTreeMap<SessionId, u32>>,
     ledger: Ledger,
+    limits: Limits,
 }
 
 /// Derives a session id as XXH3-64 of the client's key, so that a retry reaches the same partition.
@@ -53,16 +55,28 @@ fn is_known(partition: &Partition, session: SessionId) -> bool {
 }
 
 impl SessionService {
-    /// Creates the service. A session expires if its client sends nothing for `lease`.
+    /// Creates the service. A session expires if its client sends nothing for `lease`. The job
+    /// statistics take a part of the shard's `metadata_bytes_max`.
     pub fn new(
         ctx: FileContext,
         find: FindPartition,
         namespace: Rc<dyn NamespaceService>,
         files: Rc<FileService>,
         lease: Duration,
+        metadata_bytes_max: u64,
     ) -> Rc<Self> {
-        let ledger = Ledger::new(ctx.rt.clone());
-        Rc::new(Self { ctx, find, namespace, files, lease, silence: RefCell::default(), ledger })
+        let ledger = Ledger::new(ctx.rt.clone(), ctx.shared.clone(), metadata_bytes_max);
+        let limits = Limits::new(&ctx);
+        Rc::new(Self {
+            ctx,
+            find,
+            namespace,
+            files,
+            lease,
+            silence: RefCell::default(),
+            ledger,
+            limits,
+        })
     }
 
     /// The usage that the sessions of this shard have reported.
@@ -119,6 +133,7 @@ impl SessionService {
             uid,
             gid,
             trees: self.tree_digest(),
+            rules: self.ctx.shared.rules_stamp().0,
         };
         Ok(Response::body(encode(&reply)))
     }
@@ -144,8 +159,16 @@ impl SessionService {
                     authorize::effective_credentials(shared, message.credentials, &request.peer)
                         .await?;
                 let ignored = authorize::IgnoredGroups::new(claimed, &message.credentials);
+                let stamp = shared.rules_stamp();
+                if stamp.has_rules() && Throttle::concerns(&request) {
+                    Box::pin(self.limits.admit((&self.namespace, &partition), &request, &message))
+                        .await?;
+                }
+                let share = share_of(shared, &request, message.credentials.uid);
+                let _turn = self.limits.queue.enter(share, 1, TURN_WAIT_MAX).await;
                 let reply = self.namespace.clone().perform(partition, message).await;
-                let reply = reply.map_err(|failure| ignored.explain(failure))?;
+                let mut reply = reply.map_err(|failure| ignored.explain(failure))?;
+                reply.rules = stamp.0;
                 Ok(Response::body(encode(&reply)))
             }
             Kind::SessionRenew => {
@@ -153,9 +176,13 @@ impl SessionService {
                 let session = SessionId(message.session);
                 self.authorize(&partition, session, &request.peer)?;
                 self.renew_lease(session);
-                self.record_usage(&partition, session, message.usage);
-                let epoch = self.ctx.shared.map().epoch;
-                Ok(Response::body(encode(&SessionRenewReply { epoch, trees: self.tree_digest() })))
+                Box::pin(self.ledger.record(&partition, session, message.usage)).await?;
+                let (epoch, rules) = (self.ctx.shared.map().epoch, self.ctx.shared.rules_stamp().0);
+                Ok(Response::body(encode(&SessionRenewReply {
+                    epoch,
+                    trees: self.tree_digest(),
+                    rules,
+                })))
             }
             // From a server, this ends the session's opens in one partition.
             Kind::SessionClose if request.peer.role == Role::Server => {
@@ -166,7 +193,7 @@ impl SessionService {
                 let session = SessionId(message.session);
                 if is_known(&partition, session) {
                     self.authorize(&partition, session, &request.peer)?;
-                    self.record_usage(&partition, session, message.usage);
+                    Box::pin(self.ledger.record(&partition, session, message.usage)).await?;
                 }
                 self.close(&partition, session).await?;
                 Ok(Response::body(encode(&Done {})))
@@ -186,12 +213,6 @@ impl SessionService {
         let owner = state.sessions.get(session).ok_or_else(no_session)?.open.owner;
         authorize::check_session(&self.ctx.shared, owner, peer)?;
         Ok(owner)
-    }
-
-    fn record_usage(&self, partition: &Partition, session: SessionId, usage: Vec<UsageDelta>) {
-        if let Some(known) = partition.state().sessions.get(session) {
-            self.ledger.record(session, &known.open, usage);
-        }
     }
 
     fn tree_digest(&self) -> u64 {

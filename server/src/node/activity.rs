@@ -59,9 +59,9 @@ pub(super) async fn record(rt: Rt, first: Weak<Shard>) {
 impl Shard {
     pub(super) async fn serve_activity(&self, request: &Incoming) -> Result<Response, Failure> {
         let wanted: ActivityRequest = meta::decode(&request.body)?;
-        let only = match wanted.accounts {
-            0 => None,
-            _ => visible_user(&self.ctx.shared, &request.peer).await?,
+        let only = match wanted.accounts == 0 && self.throttled().is_empty() {
+            true => Some(request.peer.user(0)),
+            false => visible_user(&self.ctx.shared, &request.peer).await?,
         };
         Ok(Response::body(meta::encode(&self.activity(wanted, only).await)))
     }
@@ -97,6 +97,7 @@ impl Shard {
             memory_bytes: resident_bytes(&process),
             accounts,
             accounts_ms,
+            throttled: self.coordinator.waits.rows(only),
             history: if wanted.history { self.history.periods(now) } else { Vec::new() },
         }
     }

@@ -15,6 +15,7 @@
 //! | `activity` | latencies, load and their history, for the status page and `bbadm top` |
 //! | `stores`, `devices` | the set of block stores; adds, drains and retires devices |
 //! | `additions` | queues the administrators' requests to add a device |
+//! | `qos` | admits requests under the QoS rules |
 //! | `trees` | the barrier between the states of a tree |
 //! | `checkpoint` | keeps the log short |
 //! | `unmap` | unmaps the commit log, and serves the administrator's unmap request |
@@ -35,6 +36,7 @@ mod inspect;
 mod log_monitor;
 mod logged;
 mod mount_monitor;
+mod qos;
 mod rebuild_report;
 mod record_names;
 mod replay;
@@ -173,6 +175,9 @@ pub struct Shard {
     scrubber: Rc<Scrubber>,
     rebalancer: Rc<Rebalancer>,
     lost: Rc<LostService>,
+    throttle: Rc<crate::qos::Throttle>,
+    /// Only that of the first shard is used.
+    coordinator: crate::qos::Coordinator,
     /// See [`bb_proto::engine::RefuseWrites`].
     refuses_writes: std::cell::Cell<bool>,
     metadata_bytes_max: u64,

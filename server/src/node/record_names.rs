@@ -63,6 +63,7 @@ const fn mutation(mutation: &Mutation) -> &'static str {
             SessionChange::Resume { .. } => "session resume",
             SessionChange::Abort { .. } => "session undone",
             SessionChange::RemovalNotified { .. } => "session gone told",
+            SessionChange::Usage(_) => "job usage",
             SessionChange::Close => "session close",
             SessionChange::BlanketCreate { .. } => "session standing intent",
             SessionChange::BlanketCreateEnd { .. } => "session standing intent end",

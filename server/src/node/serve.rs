@@ -22,6 +22,34 @@ impl Service for Shard {
     }
 
     fn handle_with_load(self: Rc<Self>, request: Incoming) -> ServiceReplyFuture {
+        if self.is_limited(&request) {
+            return boxed(|| self.serve_limited(request));
+        }
+        self.serve(request)
+    }
+
+    fn load_report(&self, kind: Kind, target: u32) -> LoadReport {
+        let addressed = match kind.scope() {
+            Scope::Device => self.stores.get(&DeviceId(target)),
+            _ => None,
+        };
+        addressed.map_or_else(
+            || LoadReport { tick: self.ctx.shared.tick(), ..LoadReport::default() },
+            |store| match self.is_impaired_by(bb_cluster::ImpairmentCause::SlowLog) {
+                true => LoadReport { load: bb_pgio::LOAD_SLOW_LOG, ..store.load_report() },
+                false => store.load_report(),
+            },
+        )
+    }
+
+    fn disconnected(&self, peer: &Peer) {
+        tracing::debug!(connection = peer.connection, host = %peer.host, "connection closed");
+    }
+}
+
+impl Shard {
+    #[inline]
+    pub(super) fn serve(self: Rc<Self>, request: Incoming) -> ServiceReplyFuture {
         boxed(|| async move {
             let target = request.header.target;
             let (kind, began) = (request.header.kind, self.ctx.rt.cached_now());
@@ -63,26 +91,6 @@ impl Service for Shard {
         })
     }
 
-    fn load_report(&self, kind: Kind, target: u32) -> LoadReport {
-        let addressed = match kind.scope() {
-            Scope::Device => self.stores.get(&DeviceId(target)),
-            _ => None,
-        };
-        addressed.map_or_else(
-            || LoadReport { tick: self.ctx.shared.tick(), ..LoadReport::default() },
-            |store| match self.is_impaired_by(bb_cluster::ImpairmentCause::SlowLog) {
-                true => LoadReport { load: bb_pgio::LOAD_SLOW_LOG, ..store.load_report() },
-                false => store.load_report(),
-            },
-        )
-    }
-
-    fn disconnected(&self, peer: &Peer) {
-        tracing::debug!(connection = peer.connection, host = %peer.host, "connection closed");
-    }
-}
-
-impl Shard {
     /// Returns the addressed partition and this node's tenure as its primary.
     fn tenure_of(&self, request: &Incoming) -> Option<(Rc<Partition>, u64)> {
         let partition = self.partitions.partition(PartitionId(request.header.target))?;
@@ -111,6 +119,9 @@ impl Shard {
                 Kind::Unmap => boxed(|| self.serve_unmap(&request)).await,
                 Kind::Tree => boxed(|| self.tree_registry().serve(&request)).await,
                 Kind::TreeBarrier => boxed(|| self.serve_tree_barrier(&request)).await,
+                Kind::QosRules => boxed(|| self.rule_registry().serve(&request)).await,
+                Kind::QosTerms => self.coordinator.serve_terms(&request),
+                Kind::QosDraw => boxed(|| self.coordinator.serve_draw(&request)).await,
                 Kind::RefuseWrites => {
                     self.refuses_writes.set(meta::decode::<RefuseWrites>(&request.body)?.refuse);
                     Ok(Response::body(Vec::new()))
@@ -169,7 +180,7 @@ impl Shard {
                     boxed(|| self.files.end_session_here(partitions, &request)).await
                 }
                 Kind::Accounting => {
-                    boxed(|| self.sessions.ledger().serve(&self.ctx.shared, &request)).await
+                    boxed(|| self.sessions.ledger().serve(self.partitions(), &request)).await
                 }
                 _ => {
                     let partition = self.partitions.addressed(&request.header)?;

@@ -126,6 +126,8 @@ impl Shard {
             rt.spawn(shard.membership().clone().watch_for_restore(shard.ctx.bfs.clone()));
             rt.spawn(super::activity::record(rt.clone(), Rc::downgrade(&shard)));
             rt.spawn(shard.tree_registry().resume_interrupted());
+            rt.spawn(shard.rule_registry().expire());
+            rt.spawn(shard.clone().record_waits());
             shard.mark_devices_failed(resources.failed_devices);
         }
         shard.start_background();
@@ -196,7 +198,14 @@ impl Shard {
             let host = partitions.clone();
             let find: FindPartition = Rc::new(move |id| host.partition(id));
             let lease = resources.session_lease;
-            SessionService::new((&ctx).into(), find, namespace.clone(), files.clone(), lease)
+            SessionService::new(
+                (&ctx).into(),
+                find,
+                namespace.clone(),
+                files.clone(),
+                lease,
+                metadata_bytes_max,
+            )
         };
         let residency = ResidencyService::new(ctx.clone(), partitions.clone(), files.clone());
         let links = Links::new(wiring.id, wiring.inboxes.clone());
@@ -206,6 +215,8 @@ impl Shard {
             rebalancer: Rebalancer::new((&ctx).into(), partitions.clone()),
             scrubber: Scrubber::new((&ctx).into(), partitions.clone()),
             lost: LostService::new((&ctx).into(), files.clone(), partitions.clone(), links.clone()),
+            throttle: crate::qos::Throttle::new((&ctx).into()),
+            coordinator: crate::qos::Coordinator::new(&ctx.rt, ctx.shared.clone()),
             ctx,
             links,
             device_table: wiring.devices.clone(),

@@ -3,7 +3,7 @@
 //! ```text
 //! offset  bytes  field
 //!      0      4  magic "BBPR"
-//!      4      1  version, 5 to 7
+//!      4      1  version, 5 to 8
 //!      5      1  table
 //!      6      2  0
 //!      8      8  configuration number under which it was numbered
@@ -25,12 +25,14 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::file::{FileChange, FileMutation};
 use super::mutation::Mutation;
 use super::pg::mutation::PgMutation;
+use super::session::{SessionChange, SessionMutation};
 
 /// Size of the record header.
 pub const RECORD_HEADER_BYTES: usize = 40;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"BBPR");
-const VERSION: u8 = 7;
+const VERSION: u8 = 8;
+const COMMITS_VERSION: u8 = 7;
 const KEEP_TIMES_VERSION: u8 = 6;
 /// The version of the records that the previous release can read too.
 const BASE_VERSION: u8 = 5;
@@ -109,7 +111,13 @@ pub fn number_record(record: &mut [u8], numbers: RecordNumbers, mutation: &Mutat
             Mutation::File(FileMutation { change: FileChange::KeepTimes { .. }, .. }) => {
                 KEEP_TIMES_VERSION
             }
-            Mutation::Pg(PgMutation::Commits(_)) => VERSION,
+            Mutation::Pg(PgMutation::Commits(_)) => COMMITS_VERSION,
+            Mutation::Session(SessionMutation { change: SessionChange::Usage(_), .. }) => VERSION,
+            Mutation::File(FileMutation { change: FileChange::Enqueue(queued), .. })
+                if queued.payer.is_some() =>
+            {
+                VERSION
+            }
             _ => BASE_VERSION,
         },
         table: mutation.table() as u8,

@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use bb_mutants::Mutant;
 use bb_proto::meta::{OperationState, Residency as Kind};
+use bb_proto::qos::{Payer, Requester};
 use bb_proto::{
     ClientSequence, Code, Failure, Fid, OpId, RegionIndex, Rights, ServiceClass, SessionId,
 };
@@ -61,6 +62,8 @@ pub(super) struct FileJob {
     pub refresh: bool,
     /// The user who started the job, if authentication is enabled.
     pub owner: Option<u32>,
+    /// Selects the job's QoS rules. `None` for the servers' own work.
+    pub requester: RefCell<Option<Requester>>,
     /// The rights of the open through which a client started the job.
     pub rights: Option<Rights>,
     /// Whether the job is a step of a discard. See [`super::marks`].
@@ -103,6 +106,7 @@ impl FileJob {
             force: Force::Stop,
             refresh: false,
             owner: None,
+            requester: RefCell::default(),
             is_accepted: Cell::new(false),
             rights: None,
             with_mark: false,
@@ -124,8 +128,14 @@ impl FileJob {
         let mut job = Self::new(queued.op, fid, partition, residency, queued.range);
         job.origin = Origin::Recovered;
         (job.force, job.refresh, job.owner) = (queued.force, queued.refresh, queued.owner);
+        job.charge_to(queued.payer);
         job.is_queued.set(true);
         job
+    }
+
+    /// Sets a requester whose job is known only by its hash.
+    pub(super) fn charge_to(&self, payer: Option<Payer>) {
+        self.requester.replace(payer.map(|payer| Requester { payer, ..Requester::default() }));
     }
 
     /// Logs a change of the file's record, within the job's tenure.

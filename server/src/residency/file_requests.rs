@@ -83,6 +83,7 @@ impl ResidencyService {
         if self.file_ctx.partition_of(capability.fid, RegionIndex(0)) != partition.id() {
             return Err(invalid("the file belongs to another partition"));
         }
+        let requester = self.requester(request, &message).await;
         let client_op = (SessionId(message.session), ClientSequence(message.sequence));
         let client_op = (client_op.0 != SessionId(0)).then_some(client_op);
         if let Some(job) =
@@ -111,6 +112,7 @@ impl ResidencyService {
         job.force = force;
         job.refresh = message.refresh;
         job.owner = owner;
+        job.requester.replace(requester);
         job.client_op = client_op;
         job.rights = Some(capability.rights);
         if job.discards() {

@@ -86,8 +86,18 @@ impl ResidencyService {
     async fn attempt(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         let mut work = std::pin::pin!(self.execute(job));
         if job.is_requested_transfer() && !job.resumed {
-            let _slot = unless_cancelled(job, self.queue.transfer_slot()).await?;
-            if let Some(result) = self.unless_blocked(job, work.as_mut()).await {
+            let _payer_slot = unless_cancelled(job, self.payer_slot(job)).await?;
+            let slot = unless_cancelled(job, self.queue.transfer_slot()).await?;
+            let limited = std::pin::pin!(self.until_limited(job));
+            let mut running = std::pin::pin!(self.unless_blocked(job, work.as_mut()));
+            let ended = match select(running.as_mut(), limited).await {
+                Either::Left((ended, _)) => ended,
+                Either::Right(_) => {
+                    drop(slot);
+                    running.await
+                }
+            };
+            if let Some(result) = ended {
                 return result;
             }
         }
@@ -100,6 +110,7 @@ impl ResidencyService {
             job.bytes_done.set(0);
         }
         job.started.set(true);
+        self.locate_requester(job).await;
         match job.residency {
             Kind::Pin => {
                 let _purge_lock = self.queue.exclude_automatic_purges(job.fid).await;
@@ -135,6 +146,13 @@ impl ResidencyService {
         }
         if job.resumed {
             self.await_predecessor(job).await?;
+        }
+        // The fast path has no rounds between which it could wait.
+        if self.ctx.shared.rules_stamp().has_rules() && self.is_small(job, &record) {
+            let requester = job.requester.borrow().clone();
+            let check = || self.record(job).map(drop);
+            let paid = self.pay_transfer((requester.as_ref(), Kind::Sync), unsynced.bytes, check);
+            Box::pin(unless_cancelled(job, paid)).await??;
         }
         let Some(session) = self.begin_session(job).await? else { return Ok(()) };
         // The session has recorded the mtime that a truncate left on the BFS.
@@ -520,6 +538,7 @@ impl ResidencyService {
             region_log2: u32::from(record.region_log2),
             cancel: false,
             with_mark: job.with_mark,
+            requester: job.requester.borrow().clone(),
         }
     }
 

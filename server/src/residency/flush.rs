@@ -40,6 +40,10 @@ struct FlushRun {
 pub(super) struct Flushes(RefCell<VecDeque<Rc<FlushRun>>>);
 
 impl Flushes {
+    pub(super) fn is_running(&self) -> bool {
+        self.0.borrow().iter().any(|run| !run.progress.borrow().ended)
+    }
+
     fn find(&self, id: u64, caller: Option<u32>) -> Option<Rc<FlushRun>> {
         self.0.borrow().iter().find(|run| (run.id, run.caller) == (id, caller)).cloned()
     }

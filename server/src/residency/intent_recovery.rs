@@ -51,6 +51,7 @@ impl ResidencyService {
                 job.resumed = true;
                 if let Some(queued) = rare.queue.iter().find(|queued| queued.op == op) {
                     job.owner = queued.owner;
+                    job.charge_to(queued.payer);
                     job.is_queued.set(true);
                 }
                 jobs.push(job);

@@ -14,6 +14,7 @@
 //! | `discard`, `marks` | the file-level and region-level halves of discarding dirty data |
 //! | `auto` | the engine: automatic sync, purge and prestage, and quotas |
 //! | `flush` | the sync of all files |
+//! | `limits` | QoS rules and fair shares |
 //! | `rights` | the rights that each operation requires |
 //! | `external_change` | out-of-band changes found at the start of an operation |
 //! | `region_request` | validation and deduplication of region requests |
@@ -44,6 +45,7 @@ mod flush;
 mod group;
 mod group_io;
 mod intent_recovery;
+mod limits;
 mod lost;
 mod marks;
 mod pack;
@@ -104,6 +106,7 @@ pub struct ResidencyService {
     budget: Semaphore,
     /// Buffer budget of read-through, in bytes.
     read_through_budget: Semaphore,
+    limits: limits::Limits,
     jobs: region_request::RegionJobs,
     queue: Rc<queue::OperationQueue>,
     marks: marks::Marks,
@@ -131,6 +134,7 @@ impl ResidencyService {
             slice_io: SliceIo::default(),
             budget: Semaphore::new(budget),
             read_through_budget: Semaphore::new(budget),
+            limits: limits::Limits::new(&ctx, budget),
             jobs: region_request::RegionJobs::default(),
             marks: marks::Marks::default(),
             blocked: blocked::BlockedFiles::default(),

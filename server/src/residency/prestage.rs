@@ -164,6 +164,7 @@ impl ResidencyService {
         partition: &Rc<Partition>,
         range: Range,
     ) -> Result<u64, Failure> {
+        self.pay_region(job, partition, range.end - range.start).await?;
         let (mut start, mut bytes) = (range.start, 0);
         let mut deadline = None;
         while start < range.end {
@@ -206,6 +207,7 @@ impl ResidencyService {
         let layout = PgLayout::fit(geometry, len, self.ctx.shared.chunk.log2_for(len, 1))
             .with_codec(self.ctx.shared.map().codec);
         let block = layout.block_bytes();
+        let _turn = self.transfer_turn(job, len as u64).await;
         let (_permit, data, parity) = self.group_buffers(&layout).await;
         let mut filled: Vec<Buf> = Vec::with_capacity(data.len());
         let mut used = 0;

@@ -62,6 +62,7 @@ impl ResidencyService {
                 "the read crosses a region boundary or belongs to another partition",
             ));
         }
+        let _turn = self.read_turn(request, message.len.into()).await;
         // If the BFS hangs, retried reads must not take all buffers. See invariant 14 (no deadlock
         // when full).
         let permit = self
@@ -81,7 +82,7 @@ impl ResidencyService {
         check_backed(&partition.state(), fid, &message, end)?;
         let id = RegionId { fid, region };
         if got > 0 && capability.rights.allows(Rights::PROMOTE) {
-            self.promote(id);
+            self.promote(id, crate::qos::payer_of(request));
         }
         let here = partition.state().regions.get(id).and_then(|region| region.truncating());
         let zeros_from = here.unwrap_or(u64::MAX).min(file_state.zeros_from);

@@ -29,6 +29,7 @@ pub(super) struct RegionRequest {
     pub epoch: TruncateEpoch,
     pub region_log2: u8,
     pub with_mark: bool,
+    pub requester: Option<bb_proto::qos::Requester>,
 }
 
 impl RegionRequest {
@@ -60,6 +61,7 @@ impl RegionRequest {
             epoch: TruncateEpoch(message.epoch),
             region_log2,
             with_mark: message.with_mark,
+            requester: message.requester.clone(),
         })
     }
 

@@ -45,17 +45,21 @@ pub(super) enum SmallOutcome {
 }
 
 impl ResidencyService {
+    /// Whether the job qualifies for the fast path.
+    pub(super) fn is_small(&self, job: &FileJob, record: &FileRecord) -> bool {
+        !job.resumed
+            && job.is_whole()
+            && !job.is_cancelled()
+            && job.bytes_total.get() != 0
+            && record.size <= SMALL_BYTES_MAX.min(self.syncable_bytes(record))
+            && record.mtime_ns != 0
+            && !Mutant::SyncWithoutIntent.is_active()
+    }
+
     /// Logs the intent of region 0, if the job qualifies for the fast path.
     pub(super) async fn log_small_intent(&self, job: &FileJob) -> Option<SmallIntent> {
         let record = self.record(job).ok()?;
-        if job.resumed
-            || !job.is_whole()
-            || job.is_cancelled()
-            || job.bytes_total.get() == 0
-            || record.size > SMALL_BYTES_MAX.min(self.syncable_bytes(&record))
-            || record.mtime_ns == 0
-            || Mutant::SyncWithoutIntent.is_active()
-        {
+        if !self.is_small(job, &record) {
             return None;
         }
         let request = self.region_request(job, &record, RegionIndex(0), Kind::Sync);

@@ -87,8 +87,16 @@ impl ResidencyService {
         let mut read_failure = None;
         loop {
             job.check_cancelled()?;
+            let mut bytes_max = ROUND_BYTES;
+            if let Some(most) = self.limited_round_bytes(job).map(|most| most.min(ROUND_BYTES)) {
+                let planned =
+                    |region: &Region| next_dirty_range(region, Range { start, end }, most);
+                let planned = partition.state().regions.get(job.request.id).and_then(planned);
+                bytes_max = planned.map_or(most, |(_, bytes)| bytes);
+                Box::pin(self.pay_region(job, partition, planned.map_or(0, |_| bytes_max))).await?;
+            }
             self.wait_for_range(partition, job).await?;
-            let next = self.next_round(job, partition, Range { start, end }).await?;
+            let next = self.next_round(job, partition, Range { start, end }, bytes_max).await?;
             let Some(range) = next else { break };
             let result = self.round(job, partition, range).await?;
             reply.bytes += result.clean;
@@ -109,11 +117,14 @@ impl ResidencyService {
         job: &RegionJob,
         partition: &Partition,
         range: Range,
+        bytes_max: u64,
     ) -> Result<Option<Range>, Failure> {
         let next = || {
             let state = partition.state();
             let Some(region) = state.regions.get(job.request.id) else { return Ok(None) };
-            let Some(round) = next_dirty_range(region, range) else { return Ok(None) };
+            let Some((round, _)) = next_dirty_range(region, range, bytes_max) else {
+                return Ok(None);
+            };
             if region.truncating().is_some() {
                 return Err(error::from_region(RegionRejection::Truncating));
             }
@@ -264,6 +275,7 @@ impl ResidencyService {
         progress: &RoundProgress,
     ) -> Result<(), Failure> {
         job.check_cancelled()?;
+        let _turn = self.transfer_turn(job, batch.buffer_bytes()).await;
         // Take all buffers of the batch before the first request. See invariant 14 (no deadlock
         // when full).
         let _budget = self.budget.acquire(batch.buffer_bytes().min(2 * BATCH_BYTES)).await;
@@ -439,8 +451,8 @@ impl RoundProgress {
     }
 }
 
-/// The range of the next round, or `None` if nothing is dirty.
-fn next_dirty_range(region: &Region, range: Range) -> Option<Range> {
+/// The range of the next round and its dirty bytes, or `None` if nothing is dirty.
+fn next_dirty_range(region: &Region, range: Range, bytes_max: u64) -> Option<(Range, u64)> {
     let dirty = |entry: &MappedExtent| {
         matches!(entry.location, ExtentLocation::Pg { state: FragmentState::Dirty, .. })
     };
@@ -450,11 +462,11 @@ fn next_dirty_range(region: &Region, range: Range) -> Option<Range> {
         let start = round.map_or(entry.offset, |round| round.start);
         round = Some(Range { start, end: entry.end() });
         bytes += u64::from(entry.len);
-        if bytes >= ROUND_BYTES {
+        if bytes >= bytes_max {
             break;
         }
     }
-    round
+    round.map(|round| (round, bytes))
 }
 
 /// Collects the fragments that the round must write from the region's current state, up to the

@@ -16,6 +16,7 @@ use bb_proto::tree::{TreeAction, TreeReply, TreeRequest, TreeState};
 use bb_proto::{Code, Failure};
 use bb_transport::{Incoming, Peer, Response};
 
+pub(crate) use self::roots::normalized;
 use crate::authorize::effective_credentials;
 use crate::files::FileContext;
 use crate::membership::Membership;
@@ -101,7 +102,7 @@ impl TreeRegistry {
             self.end(old.id, roots::REPLACED).await?;
         }
         let start = Command::tree(TreeChange::Start(new.clone())).because(cause);
-        self.membership.change_trees(&start).await?;
+        self.membership.change_annex(&start).await?;
         if let Some(tree) = entered() {
             self.advance(&tree).await?;
         }

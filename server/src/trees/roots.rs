@@ -15,7 +15,7 @@ use crate::files::fid_of;
 pub(super) const REPLACED: &str = "the root was moved, removed or replaced";
 
 /// Removes dots and spare slashes. Rejects NUL bytes, with which a client could forge a handle.
-pub(super) fn normalized(path: &[u8]) -> Result<Vec<u8>, Failure> {
+pub(crate) fn normalized(path: &[u8]) -> Result<Vec<u8>, Failure> {
     let names = path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."));
     let names: Vec<&[u8]> = names.collect();
     if !path.starts_with(b"/") || path.contains(&0) || names.contains(&&b".."[..]) {
@@ -35,7 +35,7 @@ fn fids_of(chain: &[FoundFile]) -> Vec<PFid> {
 
 impl TreeRegistry {
     /// Looks up a directory as the caller. Returns it with its path without symbolic links.
-    pub(super) async fn resolve(
+    pub(crate) async fn resolve(
         &self,
         caller: &Credentials,
         path: &[u8],

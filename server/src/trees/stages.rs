@@ -26,20 +26,20 @@ impl TreeRegistry {
             if !self.is_in_place(tree).await? {
                 return self.end(tree.id, roots::REPLACED).await;
             }
-            self.membership.change_trees(&Command::tree(TreeChange::Activate(tree.id))).await?;
+            self.membership.change_annex(&Command::tree(TreeChange::Activate(tree.id))).await?;
         }
         self.barrier(TreeBarrier::default()).await
     }
 
     /// Ends a tree. It stays in the registry, so that changes recall leases, until none remains.
     pub(super) async fn end(&self, id: u64, cause: &str) -> Result<(), Failure> {
-        self.membership.change_trees(&Command::tree(TreeChange::End(id)).because(cause)).await?;
+        self.membership.change_annex(&Command::tree(TreeChange::End(id)).because(cause)).await?;
         self.remove(id).await
     }
 
     async fn remove(&self, id: u64) -> Result<(), Failure> {
         self.forget(id).await?;
-        self.membership.change_trees(&Command::tree(TreeChange::Remove(id))).await?;
+        self.membership.change_annex(&Command::tree(TreeChange::Remove(id))).await?;
         // The caller may remove the root next, through any server.
         self.barrier(TreeBarrier::default()).await
     }

@@ -503,6 +503,12 @@ impl Scenario {
         is_mixed.then(|| Policy { sync_percent, purge_percent, ..Policy::default() })
     }
 
+    /// Whether a run has QoS rules. Seven shares no factor with the cycle of the scenarios.
+    pub fn has_limits(self, seed: u64) -> bool {
+        let is_mixed = matches!(self, Self::Mixed | Self::Any | Self::NodesMixed | Self::NodesAny);
+        (is_mixed || self.is_site()) && seed % 7 < 3
+    }
+
     /// The percentage of operations that are namespace operations.
     pub fn namespace_percent(self, rt: &Rt) -> u64 {
         match self {

@@ -75,6 +75,7 @@ pub async fn run_client_host(ctx: Rc<RunContext>, host: Rc<ClientHost>, number: 
     let mut refused = 0;
     while ctx.remaining.get() > 0 {
         let mut options = client_options(ctx.rt(), short_timeout);
+        options.job = number as u64;
         // The first host writes to all slices.
         let slice = ctx.world.setup.slices.get(number).filter(|_| number > 0);
         options.slice = slice.map(|slice| (*slice).to_owned());

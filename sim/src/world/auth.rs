@@ -1,5 +1,5 @@
-//! Authentication in the simulator. Every peer is proven to be root without any message, and the
-//! servers sign and verify capabilities, handles and group permissions as they do with munge.
+//! Authentication in the simulator. A peer is proven to be the user that it names, and the servers
+//! sign and verify capabilities, handles and group permissions as they do with munge.
 
 use std::future::ready;
 use std::rc::Rc;
@@ -12,49 +12,57 @@ use bb_transport::auth::{
 use super::Setup;
 
 impl Setup {
-    /// The authentication method of every process.
-    pub(super) fn auth_method(&self) -> Rc<dyn Method> {
-        if self.authenticates { Rc::new(Root) } else { NoAuth::shared() }
+    /// The authentication method of a user's process.
+    pub(super) fn auth_method(&self, uid: u32) -> Rc<dyn Method> {
+        if self.authenticates { Rc::new(User(uid)) } else { NoAuth::shared() }
     }
 
     /// The servers' key and group database.
     pub(super) fn security(&self) -> Option<SecurityConfig> {
         self.authenticates.then(|| SecurityConfig {
             key: ClusterKey::new([7; KEY_BYTES]),
-            groups: Rc::new(Root),
+            groups: Rc::new(NoGroups),
             admin_group: None,
         })
     }
 }
 
-/// A site whose only user is root.
-struct Root;
+/// Each user has one group, with the same id.
+struct User(u32);
 
-impl Method for Root {
+impl Method for User {
     fn name(&self) -> &'static str {
-        "root"
+        "claim"
     }
 
     fn initiate(&self) -> Box<dyn Exchange> {
-        Box::new(Self)
+        Box::new(Claim { own: self.0.to_le_bytes().into(), peer: 0 })
     }
 
     fn respond(&self) -> Box<dyn Exchange> {
-        Box::new(Self)
+        Box::new(Claim { own: Vec::new(), peer: 0 })
     }
 }
 
-impl Exchange for Root {
-    fn step<'a>(&'a mut self, _received: Received<'a>) -> StepFuture<'a> {
-        Box::pin(ready(Ok(Step::Done(Vec::new()))))
+struct Claim {
+    own: Vec<u8>,
+    peer: u32,
+}
+
+impl Exchange for Claim {
+    fn step<'a>(&'a mut self, received: Received<'a>) -> StepFuture<'a> {
+        self.peer = received.bytes.try_into().map_or(0, u32::from_le_bytes);
+        Box::pin(ready(Ok(Step::Done(std::mem::take(&mut self.own)))))
     }
 
     fn proven(&self) -> Option<Proven> {
-        Some(Proven { uid: 0, gid: 0 })
+        Some(Proven { uid: self.peer, gid: self.peer })
     }
 }
 
-impl GroupDatabase for Root {
+struct NoGroups;
+
+impl GroupDatabase for NoGroups {
     fn groups_of(&self, _uid: u32) -> GroupsFuture {
         Box::pin(ready(Ok(Rc::default())))
     }

@@ -68,6 +68,22 @@ impl World {
         options: ClientOptions,
         pool_bytes: usize,
     ) -> Result<Rc<ClientProcess>, String> {
+        // A run must not depend on the user who starts it.
+        let credentials =
+            bb_proto::meta::Credentials { uid: 0, gid: 0, groups: Vec::new(), umask: 0o022 };
+        self.connect_as(ClientOptions { credentials, ..options }, pool_bytes, |caller| caller).await
+    }
+
+    /// Like [`World::connect_with`], as the user in `options`. `wrap` can intercept the requests.
+    ///
+    /// # Errors
+    /// The client cannot connect.
+    pub async fn connect_as(
+        &self,
+        options: ClientOptions,
+        pool_bytes: usize,
+        wrap: impl FnOnce(Rc<dyn Caller>) -> Rc<dyn Caller>,
+    ) -> Result<Rc<ClientProcess>, String> {
         let number = self.clients.get() + 1;
         self.clients.set(number);
         let rt = self.rt.new_domain();
@@ -78,18 +94,15 @@ impl World {
             host: name.as_str().into(),
             cluster: Vec::new(),
             incarnation: 0,
-            auth: self.setup.auth_method(),
+            auth: self.setup.auth_method(options.credentials.uid),
         };
         let network = self.net.host(&rt, name.as_str());
         let config = ClientConfig::new(identity, pool.clone());
-        let caller: Rc<dyn Caller> = Rc::new(bb_transport::Client::new(&rt, network, config));
+        let caller = wrap(Rc::new(bb_transport::Client::new(&rt, network, config)));
         let (rt2, caller2, addresses) = (rt.clone(), caller.clone(), self.addresses());
         // Connect inside the process's domain, so that every task it spawns is killed with it.
         let connect = rt.spawn(async move {
-            // A run must not depend on the user who starts it.
-            let credentials =
-                bb_proto::meta::Credentials { uid: 0, gid: 0, groups: Vec::new(), umask: 0o022 };
-            let options = ClientOptions { host: name, credentials, ..options };
+            let options = ClientOptions { host: name, ..options };
             Client::connect(rt2, pool, caller2, addresses, options).await
         });
         let client = match connect.await {

@@ -129,7 +129,7 @@ impl World {
                 host: machine.address.0.clone(),
                 cluster,
                 incarnation: 0,
-                auth: self.setup.auth_method(),
+                auth: self.setup.auth_method(0),
             };
             Client::new(rt, network.clone(), ClientConfig::new(identity, pool.clone()))
         };

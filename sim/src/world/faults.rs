@@ -95,6 +95,8 @@ pub struct FaultTally {
     pub sliced: u64,
     /// Groups of users that exceeded their quota.
     pub quotas_exceeded: u64,
+    /// Changes of QoS rules.
+    pub rules: u64,
     /// Pinned files.
     pub pins: u64,
     /// Parity groups that got a new member in a site scenario.
@@ -238,6 +240,7 @@ impl World {
             ("site: clusters of more than eight nodes", u64::from(self.machines.len() > 8)),
             ("site: clusters with slices", tally.sliced),
             ("site: quotas exceeded", tally.quotas_exceeded),
+            ("site: QoS rules set", tally.rules),
             ("site: files pinned", tally.pins),
             ("site: groups moved", tally.groups_moved),
         ]);

@@ -6,6 +6,7 @@ use bb_cluster::{AnnexChange, AnnexSettings, Change, Command, CommandResult, Pol
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::eject::{Eject, EjectReply};
 use bb_proto::meta::{NodeStatus, decode, encode};
+use bb_proto::qos::{RuleChange, RulesReply, RulesRequest};
 use bb_proto::scrub::{ScrubProgressReply, StartScrub};
 use bb_proto::{Kind, ServiceClass};
 use bb_runtime::{BufPool, Rt};
@@ -48,7 +49,7 @@ impl<'a> Operator<'a> {
             host: "operator".into(),
             cluster: world.map().map(|map| map.cluster.clone()).unwrap_or_default(),
             incarnation: 0,
-            auth: world.setup.auth_method(),
+            auth: world.setup.auth_method(0),
         };
         let network = world.net.host(&rt, "operator");
         let caller = Client::new(&rt, network, ClientConfig::new(identity, pool));
@@ -105,7 +106,24 @@ impl<'a> Operator<'a> {
         self.execute(&Command::annex(AnnexChange::Settings(settings))).await
     }
 
-    async fn execute(&self, command: &Command) -> Result<(), String> {
+    /// Changes a QoS rule.
+    ///
+    /// # Errors
+    /// As for [`Self::propose`].
+    pub async fn set_rule(&self, change: RuleChange) -> Result<(), String> {
+        let body = encode(&RulesRequest { change: Some(change), ..RulesRequest::default() });
+        let changed = self.retry(async |server| {
+            let reply = self.call(server, Kind::QosRules, body.clone()).await?;
+            decode::<RulesReply>(&reply).map_err(text)?.refusal.map(text).map_or(Ok(()), Err)
+        });
+        changed.await
+    }
+
+    /// Proposes any command.
+    ///
+    /// # Errors
+    /// As for [`Self::propose`].
+    pub async fn execute(&self, command: &Command) -> Result<(), String> {
         let body = encode(&Propose { command: command.encode_command() });
         let proposed = self.retry(async |server| {
             let reply = self.call(server, Kind::Propose, body.clone()).await?;

@@ -91,7 +91,7 @@ impl Machine {
             host: address.0.clone(),
             cluster: Vec::new(),
             incarnation: 0,
-            auth: self.site.setup.auth_method(),
+            auth: self.site.setup.auth_method(0),
         };
         let verbs = VerbsSettings { is_server: true, ..VerbsSettings::default() };
         let (rt, network) = (rt.clone(), self.site.net.host_with(rt, address.clone(), verbs));

@@ -9,6 +9,7 @@ mod handles;
 mod links;
 mod lost;
 mod mounts_and_logs;
+mod qos;
 mod quarantine;
 mod queued;
 mod quota;

@@ -9,13 +9,12 @@ use bb_proto::activity::ActivityRequest;
 use bb_runtime::{Instant, Rt, WallTime};
 use clap::ValueEnum;
 use futures_util::future::join;
-use nix::unistd::{Uid, User};
 use serde_json::{Value, json};
 
-use super::activity;
 use super::cells::{self, Cell, TIMING_COLUMNS, rate, throughput};
 use super::json::{add_timing, number};
 use super::table::{Page, Row, Table};
+use super::{activity, throttled};
 use crate::output;
 use crate::usage::ClusterUsage;
 
@@ -73,6 +72,7 @@ pub struct Activity {
     is_restricted: bool,
     /// The busiest first.
     lines: Vec<(Account, Line)>,
+    throttled: Vec<bb_proto::qos::Throttled>,
 }
 
 /// A node's last reply.
@@ -85,21 +85,27 @@ struct Sample {
 pub struct Accounts {
     grouping: Grouping,
     samples: BTreeMap<u32, Sample>,
-    /// Each lookup can be a request to a directory server.
-    users: BTreeMap<u32, Option<String>>,
+    /// The partitions that each node has last reported.
+    partitions: BTreeMap<u32, Vec<u32>>,
 }
 
 impl Accounts {
     pub const fn new(grouping: Grouping) -> Self {
-        Self { grouping, samples: BTreeMap::new(), users: BTreeMap::new() }
+        Self { grouping, samples: BTreeMap::new(), partitions: BTreeMap::new() }
     }
 
     pub async fn poll(&mut self, rt: &Rt, observer: &Observer, view: &ClusterView) -> Activity {
         let by_host = self.grouping != Grouping::Job;
         let (query, at) = (AccountingQuery { by_host, ..AccountingQuery::default() }, rt.now());
         let request = ActivityRequest { accounts: u32::MAX, by_host, history: false };
-        let usage = ClusterUsage::fetch(observer, &view.map, &query);
-        let (usage, nodes) = join(usage, activity::fetch(observer, view, request)).await;
+        let usage = ClusterUsage::fetch_in_detail(observer, &view.map, &query);
+        let ((usage, pages), nodes) = join(usage, activity::fetch(observer, view, request)).await;
+        for (of, page) in usage.0.iter().zip(pages).filter(|(of, _)| of.reply.is_ok()) {
+            // A partition takes its rows to its new primary, where they would look like traffic.
+            if self.partitions.insert(of.node, page.partitions.clone()) != Some(page.partitions) {
+                self.samples.remove(&of.node);
+            }
+        }
         let mut recent = BTreeMap::<Account, Rates>::new();
         for node in nodes.values() {
             for row in &node.accounts {
@@ -110,8 +116,7 @@ impl Accounts {
         let mut lines = self.advance(&usage, at);
         for (account, line) in &mut lines {
             line.recent = recent.remove(&*account).unwrap_or_default();
-            let look_up = || Some(User::from_uid(Uid::from_raw(account.uid)).ok()??.name);
-            line.user = self.users.entry(account.uid).or_insert_with(look_up).clone();
+            line.user = output::user_name(account.uid);
         }
         Activity {
             grouping: self.grouping,
@@ -120,6 +125,7 @@ impl Accounts {
             warnings: usage.missing(),
             is_restricted: usage.is_restricted(),
             lines,
+            throttled: throttled::collect(nodes.values()),
         }
     }
 
@@ -191,6 +197,8 @@ impl Activity {
             cells.push(cells::seconds(total.last_age_ms));
             Row { cells, is_alarming: false }
         };
+        let table =
+            Table::new(1, &[keys, &rates, &TIMING_COLUMNS, &totals], self.lines.iter().map(row));
         Page {
             title: format!(
                 "{}  {} with I/O in the last {} minutes{}",
@@ -201,11 +209,7 @@ impl Activity {
             ),
             problems: self.warnings.iter().map(|warning| format!("! {warning}")).collect(),
             progress: Vec::new(),
-            tables: vec![Table::new(
-                1,
-                &[keys, &rates, &TIMING_COLUMNS, &totals],
-                self.lines.iter().map(row),
-            )],
+            tables: std::iter::once(table).chain(throttled::table(&self.throttled)).collect(),
         }
     }
 
@@ -231,6 +235,7 @@ impl Activity {
         let (time_ns, warnings) = (self.time.0, &self.warnings);
         let mut object =
             json!({ "time_ns": time_ns, "cluster": self.cluster, "warnings": warnings });
+        object["throttled"] = throttled::objects(&self.throttled);
         object[format!("{}s", self.noun())] = self.lines.iter().map(line).collect();
         object
     }
@@ -276,7 +281,15 @@ mod tests {
         let (grouping, usage) = (Grouping::Client, usage([Some((1, 1)), None]));
         let lines = Accounts::new(grouping).advance(&usage, Instant::ZERO);
         let (time, cluster, warnings) = (WallTime(0), String::new(), usage.missing());
-        let activity = Activity { grouping, time, cluster, warnings, is_restricted: false, lines };
+        let activity = Activity {
+            grouping,
+            time,
+            cluster,
+            warnings,
+            is_restricted: false,
+            lines,
+            throttled: Vec::new(),
+        };
         let text = activity.page().text();
         assert!(text.contains(r"a\u{1b}[2J") && text.contains("partial: node 2"), "{text}");
     }

@@ -29,6 +29,8 @@ pub struct Snapshot {
     pub progress: Vec<String>,
     /// False if all servers that replied are too old to report their activity.
     pub has_activity: bool,
+    /// The waits for QoS rules.
+    pub throttled: Vec<bb_proto::qos::Throttled>,
     /// The calls of all applications.
     pub applications: Option<Rates>,
     /// The sums over all nodes.
@@ -233,6 +235,7 @@ impl History {
         let members = health.nodes.iter().filter(|node| !node.entry.has_left());
         let mut nodes: Vec<Node> = members.map(|node| self.node(health.map, node, at)).collect();
         let has_activity = !activity.is_empty();
+        let throttled = super::throttled::collect(activity.values());
         let applications = self.add_activity(&mut nodes, activity);
         let problems = health.problems.iter().map(|problem| describe(health, problem));
         let warnings = warnings(health).into_iter().map(|w| format!("warning: {}", w.message));
@@ -243,6 +246,7 @@ impl History {
             problems: problems.chain(warnings).collect(),
             progress: progress(health),
             has_activity,
+            throttled,
             applications,
             total: Usage::sum(&nodes),
             nodes,

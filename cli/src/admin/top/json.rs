@@ -14,6 +14,7 @@ pub fn object(snapshot: &Snapshot) -> Value {
         "cluster": snapshot.cluster,
         "problems": snapshot.problems,
         "applications": snapshot.applications.as_ref().map(applications_object),
+        "throttled": super::throttled::objects(&snapshot.throttled),
         "total": usage_object(&snapshot.total),
         "nodes": snapshot.nodes.iter().map(node_object).collect::<Vec<_>>(),
     })

@@ -17,6 +17,7 @@ mod tables;
 mod terminal;
 #[cfg(test)]
 pub(super) mod tests;
+mod throttled;
 
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -74,7 +75,12 @@ Columns of \"apps\" and with --by (the calls of applications, without parity):
   hit%         share of reads that a client served from its memory
   all-read, all-write, all-meta
                the totals that the servers hold
-  idle         time since the last call";
+  idle         time since the last call
+
+Columns of \"throttled\" (users and jobs that a QoS rule has delayed in the last 5 minutes):
+  wait%        share of the last 3 seconds in which any of their calls waited
+  waited       that time in total
+  limit, rule  the cause; see `bbadm qos list`";
 
 /// `top`
 #[derive(Args, Debug)]

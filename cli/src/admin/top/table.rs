@@ -11,8 +11,20 @@ use super::cells::Cell;
 pub type Column = (&'static str, usize);
 
 /// The columns that hold text. They are aligned left, and may be cut off at the edge of the screen.
-const TEXT_COLUMNS: [&str; 9] =
-    ["state", "slice", "address", "name", "job", "user", "client", "problems", "events"];
+const TEXT_COLUMNS: [&str; 12] = [
+    "state",
+    "slice",
+    "address",
+    "name",
+    "job",
+    "user",
+    "client",
+    "problems",
+    "events",
+    "throttled",
+    "limit",
+    "rule",
+];
 /// The numeric columns whose smallest value comes first.
 const ASCENDING_COLUMNS: [&str; 5] = ["node", "dev", "free", "free%", "idle"];
 

@@ -78,7 +78,11 @@ fn applications(rates: Option<Rates>) -> Table {
 impl From<&Snapshot> for Page {
     fn from(snapshot: &Snapshot) -> Self {
         let applications = snapshot.has_activity.then(|| applications(snapshot.applications));
-        let tables = applications.into_iter().chain(tables(snapshot)).collect();
+        let tables = applications
+            .into_iter()
+            .chain(super::throttled::table(&snapshot.throttled))
+            .chain(tables(snapshot))
+            .collect();
         let progress = snapshot.progress.iter().map(|line| output::line(line)).collect();
         Self { title: title(snapshot), problems: problems(snapshot).collect(), progress, tables }
     }

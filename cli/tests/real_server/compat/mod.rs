@@ -44,6 +44,7 @@ fn fixtures_are_unchanged() {
         "../format-9",
         "../format-10",
         "../format-11",
+        "../format-12",
     ]
     .map(fixture)
     {

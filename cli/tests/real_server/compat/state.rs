@@ -176,6 +176,19 @@ fn real_cluster_state_of_format_11_is_read_written_and_synced() {
     });
 }
 
+#[test]
+fn real_cluster_state_of_format_12_is_read_written_and_synced() {
+    check_state(&fixture("../format-12"), |cluster, bfs| {
+        start_all(cluster, bfs);
+        let rules = cluster.bbctl_ok(&["qos"]);
+        assert!(rules.contains("default-job") && rules.contains("node slow"), "{rules}");
+        for job in ["1", "2"] {
+            let stats = cluster.bbctl_ok(&["job", "stats", job]);
+            assert!(stats.contains("throttled for") && stats.contains("write"), "{stats}");
+        }
+    });
+}
+
 fn stat(cluster: &TestCluster, path: &str) -> Value {
     serde_json::from_str(&cluster.bbctl_ok(&["--json", "stat", path])).expect("JSON")
 }

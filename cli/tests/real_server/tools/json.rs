@@ -15,7 +15,7 @@ use crate::support::{TestCluster, write};
 
 /// Each command, with arguments that succeed and arguments that fail. They run in this order.
 /// `bbadm device` must not change this machine, so it is only given names that do not exist.
-const CASES: [(&str, Option<&str>, Option<&str>); 59] = [
+const CASES: [(&str, Option<&str>, Option<&str>); 65] = [
     ("bbctl mkdir", Some("/d"), Some("/d")),
     ("bbctl cp", Some("bb:/f bb:/d/g"), Some("bb:/absent bb:/d")),
     ("bbctl cat", Some("/f"), Some("/absent")),
@@ -39,6 +39,12 @@ const CASES: [(&str, Option<&str>, Option<&str>); 59] = [
     ("bbadm quota set", Some("4242 1TB"), Some("4242 0")),
     ("bbadm quota list", Some(""), Some("no-such-group")),
     ("bbctl quota", Some("4242"), Some("no-such-group")),
+    ("bbadm qos set", Some("--path /d --weight 2"), Some("--path /f --weight 2")),
+    ("bbadm qos list", Some(""), None),
+    ("bbadm qos remove", Some("--path /d"), Some("--cluster")),
+    ("bbctl qos set", Some("--job 1 --network 1GB/s"), Some("--bandwidth 200")),
+    ("bbctl qos list", Some(""), None),
+    ("bbctl qos remove", Some("--job 1"), Some("--job 1")),
     ("bbctl job stats", None, Some("404")),
     ("bbctl tree cached", Some("/d"), Some("/f")),
     ("bbctl tree list", Some(""), None),

@@ -1,6 +1,7 @@
 //! A requested sync or prestage. It stays in the file's record until it ends, so that a new primary
 //! can run it.
 
+use bb_proto::qos::Payer;
 use bb_proto::{DecodeError, OpId, Reader, Writer};
 
 use crate::partition::region::mutation::Range;
@@ -47,6 +48,8 @@ pub struct QueuedOperation {
     pub force: Force,
     /// The user who requested it, if authentication is on.
     pub owner: Option<u32>,
+    /// Selects its QoS rules. From format version 12 on.
+    pub payer: Option<Payer>,
 }
 
 impl QueuedOperation {
@@ -56,7 +59,15 @@ impl QueuedOperation {
     /// runs it, writes no data, and removes it.
     pub const fn failure_note(op: OpId, owner: Option<u32>) -> Self {
         let range = Range { start: 0, end: 0 };
-        Self { op, range, is_prestage: false, refresh: false, force: Force::Stop, owner }
+        Self {
+            op,
+            range,
+            is_prestage: false,
+            refresh: false,
+            force: Force::Stop,
+            owner,
+            payer: None,
+        }
     }
 
     /// True for a [`Self::failure_note`].
@@ -68,6 +79,7 @@ impl QueuedOperation {
 const PRESTAGE: u8 = 1;
 const REFRESH: u8 = 2;
 const HAS_OWNER: u8 = 4;
+const HAS_PAYER: u8 = 8;
 
 impl Encoded for QueuedOperation {
     fn encode(&self, out: &mut Writer) {
@@ -76,10 +88,19 @@ impl Encoded for QueuedOperation {
         put_u64(out, self.range.start);
         put_u64(out, self.range.end);
         let kind = bit(self.is_prestage, PRESTAGE) | bit(self.refresh, REFRESH);
-        put_u8(out, kind | bit(self.owner.is_some(), HAS_OWNER));
+        put_u8(
+            out,
+            kind | bit(self.owner.is_some(), HAS_OWNER) | bit(self.payer.is_some(), HAS_PAYER),
+        );
         put_u8(out, self.force as u8);
         if let Some(owner) = self.owner {
             put_u32(out, owner);
+        }
+        if let Some(Payer { uid, job, node, path }) = self.payer {
+            put_u32(out, uid);
+            put_u64(out, job);
+            put_u64(out, node);
+            put_u32(out, path);
         }
     }
 
@@ -87,7 +108,7 @@ impl Encoded for QueuedOperation {
         let op = OpId(take_u64(reader)?);
         let range = Range { start: take_u64(reader)?, end: take_u64(reader)? };
         let flags = take_u8(reader)?;
-        if flags & !(PRESTAGE | REFRESH | HAS_OWNER) != 0 {
+        if flags & !(PRESTAGE | REFRESH | HAS_OWNER | HAS_PAYER) != 0 {
             return Err(DecodeError::Field("operation flags"));
         }
         Ok(Self {
@@ -98,6 +119,15 @@ impl Encoded for QueuedOperation {
             force: Force::from_number(take_u8(reader)?.into())
                 .ok_or(DecodeError::Field("force"))?,
             owner: (flags & HAS_OWNER != 0).then(|| take_u32(reader)).transpose()?,
+            payer: match flags & HAS_PAYER {
+                0 => None,
+                _ => Some(Payer {
+                    uid: take_u32(reader)?,
+                    job: take_u64(reader)?,
+                    node: take_u64(reader)?,
+                    path: take_u32(reader)?,
+                }),
+            },
         })
     }
 }

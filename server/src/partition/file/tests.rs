@@ -203,6 +203,7 @@ fn changes() -> impl Strategy<Value = FileChange> {
                 refresh: is_prestage,
                 force,
                 owner,
+                payer: owner.map(|uid| bb_proto::qos::Payer { uid, job: 1, node: 2, path: 3 }),
             })
         }),
         (0..3_u64).prop_map(|op| FileChange::Dequeue { op: OpId(op) }),

@@ -5,9 +5,11 @@ mod mutation;
 mod table;
 #[cfg(test)]
 mod tests;
+mod usage;
 
 pub use mutation::{
     LinkCount, NamespaceIntent, Removal, SessionChange, SessionMutation, SessionOutcome,
     StoredReply,
 };
 pub use table::{OperationRecord, SessionRecord, SessionTable};
+pub use usage::UsageRecord;

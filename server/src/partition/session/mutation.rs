@@ -3,6 +3,7 @@
 use bb_proto::meta::{BfsHandle, Namespace, NamespaceReply, SessionOpen, decode, encode};
 use bb_proto::{ClientSequence, DecodeError, Failure, Fid, Reader, SessionId, Tick, Writer};
 
+use super::usage::UsageRecord;
 use crate::partition::table::{
     Encoded, put_bytes, put_len, put_u8, put_u32, put_u64, take_bool, take_bytes, take_len,
     take_u8, take_u32, take_u64,
@@ -78,6 +79,8 @@ pub enum SessionChange {
     },
     /// Closes the session. In-doubt operations stay until they are resolved.
     Close,
+    /// Adds to the job statistics. A record without calls belongs to no session.
+    Usage(Box<UsageRecord>),
 }
 
 /// The record of an operation that is logged before the operation runs on the BFS.
@@ -206,6 +209,10 @@ impl Encoded for SessionMutation {
                 fid.encode(out);
             }
             SessionChange::Close => put_u8(out, 6),
+            SessionChange::Usage(record) => {
+                put_u8(out, 11);
+                put_bytes(out, &encode(&**record));
+            }
             SessionChange::BlanketCreate { process, upto } => {
                 put_u8(out, 8);
                 process.encode(out);
@@ -251,6 +258,7 @@ impl Encoded for SessionMutation {
                 upto: Tick(take_u64(reader)?),
             },
             9 => SessionChange::BlanketCreateEnd { process: ProcessId::decode(reader)? },
+            11 => SessionChange::Usage(take_message(reader)?),
             _ => return Err(DecodeError::Field("session change")),
         };
         Ok(Self { session, change })

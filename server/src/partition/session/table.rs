@@ -11,6 +11,7 @@ use super::mutation::{
     NamespaceIntent, Removal, SessionChange, SessionMutation, SessionOutcome, StoredReply,
     take_message,
 };
+use super::usage::JobUsage;
 use crate::partition::table::{
     ApplyContext, Encoded, PartitionTable, put_bytes, put_len, put_u8, put_u64, take_bool,
     take_len, take_u8, take_u64,
@@ -110,6 +111,7 @@ pub struct SessionTable {
     pending_removals: BTreeMap<Fid, Removal>,
     /// Blanket create intents: for each process, the last request tick that its intent covers.
     blanket_creates: BTreeMap<ProcessId, Tick>,
+    pub(crate) jobs: JobUsage,
     memory_bytes: u64,
 }
 
@@ -220,6 +222,7 @@ fn apply_to(session: &mut SessionRecord, change: &SessionChange) -> SessionOutco
         }
         SessionChange::Close => session.closed = true,
         SessionChange::Open(_)
+        | SessionChange::Usage(_)
         | SessionChange::RemovalNotified { .. }
         | SessionChange::BlanketCreate { .. }
         | SessionChange::BlanketCreateEnd { .. } => {}
@@ -257,6 +260,15 @@ impl PartitionTable for SessionTable {
                 }
                 return SessionOutcome::Done;
             }
+            SessionChange::Usage(record) => {
+                let session = self.get(mutation.session).map(|_| mutation.session);
+                if session.is_none() && !record.rows.is_empty() {
+                    return SessionOutcome::NoSession;
+                }
+                self.jobs.apply(session, record);
+                return SessionOutcome::Done;
+            }
+            SessionChange::Close => self.jobs.session_ended(mutation.session),
             SessionChange::End { removals, .. } => {
                 for (fid, removal) in removals {
                     let before = self.pending_removals.get(fid);
@@ -273,7 +285,7 @@ impl PartitionTable for SessionTable {
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.memory_bytes
+        self.memory_bytes + self.jobs.memory_bytes()
     }
 }
 
@@ -293,6 +305,9 @@ impl Encoded for SessionTable {
         for (process, upto) in &self.blanket_creates {
             process.encode(out);
             put_u64(out, upto.0);
+        }
+        if !self.jobs.is_empty() {
+            self.jobs.encode(out);
         }
     }
 
@@ -322,6 +337,9 @@ impl Encoded for SessionTable {
             if table.blanket_creates.insert(process, Tick(take_u64(reader)?)).is_some() {
                 return Err(DecodeError::Field("duplicate process"));
             }
+        }
+        if !reader.is_empty() {
+            table.jobs = JobUsage::decode(reader)?;
         }
         Ok(table)
     }

@@ -65,6 +65,11 @@ pub(super) struct Engine {
 }
 
 impl Engine {
+    /// Whether writers are about to wait for space.
+    pub(super) const fn is_tight(&self) -> bool {
+        self.pressure.get().is_tight
+    }
+
     pub(super) const fn wants_compaction(&self) -> bool {
         self.pressure.get().compact
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bb_proto::engine::{AutoOperation, AutoReply};
 use bb_proto::meta::Residency;
+use bb_proto::qos::Payer;
 use bb_proto::{Failure, Kind};
 
 use crate::partition::region::mutation::RegionId;
@@ -23,7 +24,7 @@ pub(super) struct Promotions(RefCell<BTreeSet<RegionId>>);
 
 impl ResidencyService {
     /// Starts the prestage of a region that a reader missed, if there is room.
-    pub(in crate::residency) fn promote(self: &Rc<Self>, id: RegionId) {
+    pub(in crate::residency) fn promote(self: &Rc<Self>, id: RegionId, reader: Payer) {
         let mut regions = self.engine.promotions.0.borrow_mut();
         if self.engine.pressure.get().is_tight
             || regions.len() >= PROMOTIONS_MAX
@@ -37,6 +38,7 @@ impl ResidencyService {
                 fid: id.fid.into(),
                 region: id.region.0,
                 residency: Residency::Prestage.into(),
+                payer: Some(reader),
                 ..AutoOperation::default()
             };
             let result: Result<AutoReply, Failure> =

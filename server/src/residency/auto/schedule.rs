@@ -189,6 +189,7 @@ impl ResidencyService {
             residency: if work == Work::Sync { Residency::Sync } else { Residency::Purge }.into(),
             epoch: region.epoch().0,
             end: region.fragments().end(),
+            payer: None,
         };
         if let Some(target) = &target {
             target.quota[work as usize].update(|quota| quota.minus(volume));

@@ -49,6 +49,7 @@ impl ResidencyService {
         let op = self.queue.new_op();
         let mut job = FileJob::new(op, fid, partition.clone(), message.residency(), range);
         job.origin = Origin::Engine;
+        job.charge_to(message.payer);
         // An empty reply makes the caller turn to other files for a while.
         if job.residency == Kind::Sync && self.is_blocked(&job) {
             return Ok(Response::body(encode(&AutoReply::default())));

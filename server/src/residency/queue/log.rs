@@ -27,6 +27,7 @@ pub(super) async fn enqueue(job: &FileJob) -> Result<(), Failure> {
         // A server of the previous release would discard again.
         force: if job.force == Force::Backing { Force::Stop } else { job.force },
         owner: job.owner,
+        payer: job.requester.borrow().as_ref().map(|requester| requester.payer),
     };
     job.change_file(FileChange::Enqueue(operation)).await
 }

@@ -547,6 +547,7 @@ impl ServerProcess {
         let message = FileOperation {
             refresh: false,
             uid: None,
+            job: String::new(),
             capability: (&server()).into(),
             residency: residency.into(),
             offset: 0,

@@ -20,10 +20,10 @@ use super::{
 
 const MIB: usize = 1 << 20;
 /// The file data that fits in [`in_small_cluster`].
-const CAPACITY: usize = 32 * MIB;
+pub(super) const CAPACITY: usize = 32 * MIB;
 
 /// Runs a test on four nodes with the default thresholds and a small buffer.
-fn in_small_cluster<F: Future>(
+pub(super) fn in_small_cluster<F: Future>(
     metadata_bytes: u64,
     test: impl FnOnce(Rc<World>) -> F,
 ) -> F::Output {

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bb_client::BatchJob;
+use bb_cluster::{AnnexChange, Command};
 use bb_proto::accounting::{Account, AccountingQuery, AccountingReply};
 use bb_proto::activity::{ActivityRequest, Counter, Counters, NodeActivity};
 use bb_proto::meta::{decode, encode};
 use bb_proto::{Kind, ServiceClass};
-use bb_sim::world::{ClientProcess, World};
+use bb_sim::world::{ClientProcess, Operator, World};
 use bb_transport::Outgoing;
 
-use super::stranded::write;
-use super::{client, in_cluster};
+use super::stranded::{settle, write};
+use super::{FAILOVER_TIME, client, in_cluster, kill_and_keep_down};
 
 const UID: u32 = 4242;
 
@@ -102,5 +103,44 @@ fn servers_learn_the_latency_and_the_cache_hits_of_a_job_and_keep_their_history(
         let (later, history) = activity(&world, &process).await;
         assert_eq!(later, Counters::default());
         assert_eq!(history.get(Counter::ReadUs), jobs.get(Counter::ReadUs));
+    });
+}
+
+#[test]
+fn totals_of_jobs_survive_failovers_and_a_power_cut_until_they_expire() {
+    in_cluster(4, |world| async move {
+        let (observer, mut ranks) = (client(&world).await, Vec::new());
+        let total = async || written(&world, &observer, false).await.values().sum::<u64>();
+        for rank in 0..12 {
+            let (client, job) = (&client(&world).await.client, (rank % 2).to_string());
+            let meter = client.meter(UID, Some(&BatchJob { id: job, step: None }));
+            ranks.push(client.clone().charged_to(meter));
+        }
+        for (round, machine) in (1..).zip(&world.machines) {
+            for client in &ranks {
+                write(client, "/file", 0, &[1; 10]).await;
+            }
+            // The reports are stored, but their replies are lost.
+            (2..14)
+                .for_each(|n| world.net.block(&machine.address, &(*format!("client{n}")).into()));
+            world.rt.sleep(Duration::from_secs(2)).await;
+            kill_and_keep_down(machine);
+            world.net.heal_all();
+            world.rt.sleep(FAILOVER_TIME * 2).await;
+            settle(&world, "all partitions serve", async || total().await >= round * 120).await;
+            assert_eq!(total().await, round * 120);
+            machine.auto_restart.set(true);
+            assert!(world.wait_until_healthy(FAILOVER_TIME * 5).await);
+        }
+        for client in ranks {
+            client.disconnect().await.unwrap();
+        }
+        world.machines.iter().for_each(|machine| machine.cut_power());
+        world.rt.sleep(FAILOVER_TIME * 3).await;
+        assert_eq!(total().await, 480);
+        let shorten = Command::annex(AnnexChange::JobRetention(10));
+        Operator::new(&world).unwrap().execute(&shorten).await.unwrap();
+        world.rt.sleep(Duration::from_secs(2)).await;
+        assert_eq!(total().await, 0);
     });
 }

@@ -278,7 +278,7 @@ impl World {
         let namespace = WriteThrough::new(parts.clone());
         let finder = host.clone();
         let find = Rc::new(move |id| finder.partition(id));
-        let sessions = SessionService::new(parts, find, namespace.clone(), files.clone(), LEASE);
+        let sessions = SessionService::new(parts, find, namespace.clone(), files.clone(), LEASE, 0);
         let server = ServerProcess { domain, process, host, files, sessions };
         let partitions: Vec<_> = server.host.partitions().collect();
         *self.server.borrow_mut() = Some(Rc::new(server));
