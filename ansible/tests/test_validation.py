@@ -52,6 +52,12 @@ FABRIC = "tcp://192.0.2.9:4420/nqn.2016-06.io.spdk:cnode1"
         ({"slice": "a b"}, "burstbay_slice must be"),
         ({"quotas": {"climate": "plenty"}}, "burstbay_quotas.climate"),
         ({"quotas": {"climate": 0}}, "at least 1 MiB"),
+        ({"qos_rules": [{"user": "a", "bandwidth": 200}]}, "entry 1: bandwidth must be at least"),
+        ({"qos_rules": [{"user": "a", "bandwith": "1G"}]}, "unknown key 'bandwith'"),
+        ({"qos_rules": [{"user": "a", "job": 1, "weight": 2}]}, "exactly one of"),
+        ({"qos_rules": [{"user": ["a", "b"], "weight": 2}]}, "needs one name"),
+        ({"qos_rules": [{"cluster": True, "weight": 2}]}, "only bfs_bandwidth"),
+        ({"qos_rules": [{"default_job": True}]}, "needs a limit or a weight"),
         ({"version": "0.1.0"}, "VERSION-RELEASE"),
     ],
 )

@@ -38,6 +38,7 @@ const STEPS: &[Step] = &[
     ("the watchdog restarts a frozen server", faults::watchdog),
     ("a changed setting restarts one server at a time", maintenance::change_setting),
     ("the inventory sets slices and quotas", maintenance::slices_and_quotas),
+    ("the inventory sets QoS rules", maintenance::qos_rules),
     ("a rolling upgrade stops at a failure, and resumes", maintenance::upgrade),
     ("an alert fires when the first node dies", monitoring::alert),
     ("replace the first node", maintenance::replace_node),

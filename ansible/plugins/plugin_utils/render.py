@@ -10,6 +10,7 @@ from typing import Any
 from ..module_utils.host import CONFIG, SETTINGS_VARIABLE
 from ..module_utils.quoting import environment_file, toml_table, unit_instance, unit_word, word
 from ..module_utils.stores import name_of
+from . import qos
 from .values import MIB, endpoint, size_bytes
 from .variables import Settings
 
@@ -203,6 +204,7 @@ def _server(name: str, host: Settings, cluster: Json) -> Json:
         "driver_bytes": DRIVER_BYTES if needs_huge_pages and not host["huge_pages"] else 0,
         "directories": directories,
         "quotas": {group: size_bytes(str(size)) for group, size in (host["quotas"] or {}).items()},
+        "qos_rules": [qos.rule(entry) for entry in host["qos_rules"] or []],
         "files": [
             {"path": CONFIG, "content": config, "validate": ["bbd", "check", "--config"]},
             {"path": "/etc/burstbay/bbd.env", "content": environment and HEADER + environment},

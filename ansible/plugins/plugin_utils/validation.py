@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from ..module_utils.stores import name_of
+from . import qos
 from .render import managed_tables
 from .values import MIB, endpoint, host_name, size_bytes
 from .variables import PREFIX, Settings
@@ -51,6 +52,7 @@ SAME_ON_SERVERS = (
     "admin_group",
     "fence_command",
     "quotas",
+    "qos_rules",
 )
 SAME_ON_SERVERS_AND_CLIENTS = ("auth", "munge_key_file")
 SLICE = r"[A-Za-z0-9][\w.-]{0,31}"
@@ -194,6 +196,11 @@ def _server(host: Settings) -> Problems:
         yield "burstbay_fence_delay and burstbay_fence_timeout need burstbay_fence_command"
     for group, size in (host["quotas"] or {}).items():
         yield from _size(f"burstbay_quotas.{group}", str(size), MIB)
+    for number, entry in enumerate(host["qos_rules"] or [], start=1):
+        try:
+            qos.rule(entry)
+        except ValueError as error:
+            yield f"burstbay_qos_rules, entry {number}: {error}"
     for name, value in host["server_environment"].items():
         if not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII) or not isinstance(value, str):
             yield f"burstbay_server_environment: {name} needs a valid name and a value in quotes"

@@ -68,6 +68,31 @@ pub fn slices_and_quotas(site: &mut Site) -> Outcome {
     site.check_workload()
 }
 
+/// The rules stay for the later steps, so that those run beside limits.
+pub fn qos_rules(site: &mut Site) -> Outcome {
+    let listed = |site: &Site| site.hosts.run("bb1", "bbadm qos list");
+    site.hosts.run(
+        "bb1",
+        "bbadm qos set --node unlisted --weight 2 && bbadm qos set --job kept --weight 2",
+    )?;
+    site.inventory["burstbay_servers"]["vars"]["burstbay_qos_rules"] = json!([
+        { "user": "daemon", "bandwidth": "unlimited", "weight": 2 },
+        { "default_user": true, "bandwidth": "500MiB/s" },
+        { "path": "/", "operations": "20k" },
+        { "cluster": true, "bfs_bandwidth": "1GB" },
+    ]);
+    site.play("deploy --check")?.changed()?;
+    ensure(listed(site)?.contains("unlisted"), "--check has removed a rule")?;
+    site.play("deploy")?.changed()?;
+    let rules = listed(site)?;
+    let has_all = ["user daemon", "500.00 MiB/s", "20000/s", "cluster", "job kept"]
+        .iter()
+        .all(|text| rules.contains(text));
+    ensure(has_all && !rules.contains("unlisted"), &rules)?;
+    site.play("deploy")?.unchanged()?;
+    site.check_workload()
+}
+
 /// The first installation used a directory. From here on, the hosts use a repository.
 pub fn upgrade(site: &mut Site) -> Outcome {
     let repository = site.hosts.directory.join("repository");

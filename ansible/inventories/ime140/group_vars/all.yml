@@ -15,3 +15,8 @@ burstbay_auth: munge
 # burstbay_quotas:
 #   climate: 20TiB
 #   "4242": 500GB
+
+# Limits on rates, and weights:
+# burstbay_qos_rules:
+#   - {cluster: true, bfs_bandwidth: 40GB/s}
+#   - {default_user: true, operations: 50k}

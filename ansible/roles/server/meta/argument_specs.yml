@@ -72,6 +72,10 @@ argument_specs:
       burstbay_quotas:
         description: Sizes by the name or number of a Unix group. If it is set, all other quotas are removed.
         type: dict
+      burstbay_qos_rules:
+        description: Limits and weights. If it is set, the other rules are removed, except those for jobs and users' own.
+        type: list
+        elements: dict
       burstbay_bfs_path:
         description: The mount point of the backing file system, which the site mounts on all servers.
         type: str

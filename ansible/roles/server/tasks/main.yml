@@ -85,3 +85,12 @@
   when:
     - bb.quotas is not none and inventory_hostname == ansible_play_hosts[0]
     - bb_started.was_serving | default(false) or not ansible_check_mode
+
+- name: Set the QoS rules
+  burstbay.deploy.qos_rules:
+    node: "{{ bb.server.node }}"
+    rules: "{{ bb.server.qos_rules }}"
+    bfs_path: "{{ bb.bfs_path }}"
+  when:
+    - bb.qos_rules is not none and inventory_hostname == ansible_play_hosts[0]
+    - bb_started.was_serving | default(false) or not ansible_check_mode
