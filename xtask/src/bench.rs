@@ -32,6 +32,7 @@ const PEER_PACKAGES: &[&str] = &[
 
 /// Options with which the run starts neither CephFS nor MooseFS, or finds them elsewhere.
 const WITHOUT_PEERS: &[&str] = &[
+    "--adhoc",
     "--calls",
     "--cluster",
     "--engine",
@@ -39,6 +40,7 @@ const WITHOUT_PEERS: &[&str] = &[
     "--listing",
     "--peers",
     "--profile",
+    "--qos",
     "--rebuild",
     "--walk",
     "--help",

@@ -171,11 +171,20 @@ impl Cluster {
     /// # Errors
     /// As for [`Self::mount`].
     pub fn mount_with(&mut self, arguments: &[&str]) -> Result<(), String> {
-        let (mut bbfs, path) = (self.local.client_command("bbfs"), self.mount_point());
+        self.mount = Some(self.further_mount("mount", arguments)?);
+        Ok(())
+    }
+
+    /// Starts a mount that the caller owns.
+    ///
+    /// # Errors
+    /// As for [`Self::mount`].
+    pub fn further_mount(&self, name: &str, arguments: &[&str]) -> Result<Mount, String> {
+        let (mut bbfs, path) =
+            (self.local.client_command("bbfs"), self.local.directory().join(name));
         bbfs.args(arguments);
         remove_user_settings(&mut bbfs).env("IM_CLIENT_CFG_FILE", &self.configuration);
-        self.mount = Some(Mount::start_with(&mut bbfs, &self.local, &path)?);
-        Ok(())
+        Mount::start_with(&mut bbfs, &self.local, &path)
     }
 
     /// The mount point, which exists only after [`Self::mount`].
@@ -203,8 +212,16 @@ impl Cluster {
     /// # Errors
     /// The command fails.
     pub fn stop_rebalancing(&self) -> Result<(), String> {
+        self.bbadm("cluster rebalance stop")
+    }
+
+    /// Runs `bbadm` with these words.
+    ///
+    /// # Errors
+    /// The command fails.
+    pub fn bbadm(&self, words: &str) -> Result<(), String> {
         let mut bbadm = self.local.client_command("bbadm");
-        remove_user_settings(&mut bbadm).args(["cluster", "rebalance", "stop"]);
+        remove_user_settings(&mut bbadm).args(words.split(' '));
         output(bbadm).map(drop)
     }
 

@@ -125,7 +125,8 @@ pub fn run(
     let loader = Loader::compile(&workdir.folder("client")?, library)?;
     let mut figures = Vec::new();
     for side in [Side::Server, Side::Client] {
-        let mut counter = Counter::start(side, workdir, programs, &loader)?;
+        let mut counter =
+            Counter::start(side, workdir, programs, &loader, options.rules.unwrap_or(0))?;
         for count in COUNTS.iter().filter(|count| count.side == side) {
             let functions = counter.count(count)?;
             let instructions = functions.iter().map(|(_, count)| count).sum();
@@ -168,6 +169,7 @@ impl<'a> Counter<'a> {
         workdir: &Workdir,
         programs: &Path,
         loader: &'a Loader,
+        rules: u32,
     ) -> Result<Self, String> {
         let counts = workdir.folder("counts")?;
         // Count a single server, because traffic between servers depends on time rather than on
@@ -194,6 +196,13 @@ impl<'a> Counter<'a> {
         output::progress(&format!("bench: {name}: formatting and starting {servers} servers"));
         let under_tool = |server| ServerSpec { run_wrapper: tool.clone(), ..server };
         let cluster = Cluster::start_with(&under_tool, workdir, programs, name, shape)?;
+        for number in 0..rules {
+            let (scope, name) =
+                (["user", "job", "node", "path"][number as usize % 4], 70_000 + number);
+            let root = if scope == "path" { "/" } else { "" };
+            std::fs::create_dir(cluster.bfs().join(name.to_string())).map_err(|e| e.to_string())?;
+            cluster.bbadm(&format!("qos set --{scope}={root}{name} --bandwidth=1GB"))?;
+        }
         let idle = InstructionCounts::default();
         let mut counter = Self { side, cluster, loader, counts, shim, runs: 0, dumps: 0, idle };
         if side == Side::Server {

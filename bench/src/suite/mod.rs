@@ -24,6 +24,7 @@ mod output;
 mod peers;
 mod plot;
 mod profile;
+mod qos;
 mod rebuild;
 mod reference_run;
 mod regression;

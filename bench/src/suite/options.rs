@@ -81,6 +81,9 @@ pub struct Options {
     /// With --instructions: compare a server of four shards with a server of one instead
     #[arg(long, requires = "instructions", conflicts_with = "update_baseline")]
     pub shards: bool,
+    /// With --instructions: first set this many QoS rules for other users, jobs, nodes and directories
+    #[arg(long, requires = "instructions", conflicts_with_all = ["update_baseline", "shards"])]
+    pub rules: Option<u32>,
     /// Measure an existing cluster instead, in a new subdirectory of this directory of its backing
     /// file system. The clients use your own settings, such as BB_SERVERS
     #[arg(long, value_name = "DIRECTORY")]
@@ -95,6 +98,9 @@ pub struct Options {
     /// Measure an ad hoc instance in memory instead: its start, its idle cost and its I/O
     #[arg(long, conflicts_with_all = ["only", "systems", "svg", "instructions", "cluster", "rebuild", "engine", "listing", "walk", "profile", "metadata", "calls", "against"])]
     pub adhoc: bool,
+    /// Measure limits, fair shares and a light user's latency instead (needs fio and root)
+    #[arg(long, conflicts_with_all = ["only", "systems", "svg", "instructions", "cluster", "rebuild", "engine", "listing", "walk", "profile", "metadata", "calls", "adhoc", "clients"])]
+    pub qos: bool,
     /// Count the mount's requests for `ls -l` of a directory of this many files instead [default:
     /// 10000]
     #[arg(long, value_name = "FILES", num_args = 0..=1, default_missing_value = "10000")]

@@ -16,8 +16,8 @@ use super::statistic::Samples;
 use super::systems::{self, LIBRARY, OTHER, Posix, REFERENCE};
 use super::workdir::{Workdir, has_no_journal};
 use super::{
-    adhoc, clock, engine, instructions, many_files, metadata, output, plot, rebuild, shard_counts,
-    table, workloads,
+    adhoc, clock, engine, instructions, many_files, metadata, output, plot, qos, rebuild,
+    shard_counts, table, workloads,
 };
 
 /// Time budget for the rounds of `--quick`.
@@ -60,6 +60,9 @@ pub fn run(options: &Options) -> Result<(), String> {
     if options.adhoc {
         let library = library(options, &programs)?;
         return adhoc::run(options, &Workdir::create(&directory)?, &programs, &library);
+    }
+    if options.qos {
+        return qos::run(options, &Workdir::create(&directory)?, &programs);
     }
     if options.engine {
         return engine::run(options, &Workdir::create(&directory)?, &programs);

@@ -332,6 +332,22 @@ fn real_adhoc_benchmark_measures_all_goals() {
 }
 
 #[test]
+fn real_qos_benchmark_measures_latency_shares_and_limits() {
+    if !rustix::process::geteuid().is_root() || !Path::new("/dev/fuse").exists() {
+        return bb_testkit::not_run("needs root and /dev/fuse");
+    }
+    let scratch = Scratch::new();
+    let file = scratch.0.path().join("qos.json");
+    let output = scratch.bench(&["--qos", "--json"]).arg(&file).output().expect("bench starts");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(scratch.leftovers(), Vec::<String>::new());
+    let report: Value = serde_json::from_slice(&fs::read(&file).expect("a file")).expect("JSON");
+    for name in ["this fast p99_ms", "this fast share", "operations"] {
+        assert!(report["figures"][name][0].as_f64() > Some(0.0), "{report:#}");
+    }
+}
+
+#[test]
 fn real_existing_cluster_is_measured_and_keeps_its_own_files() {
     let scratch = Scratch::new();
     let server = bb_testkit::ServerSpec::on_files(128 << 20, 3, 128 << 20).with_shards(2);
