@@ -1,7 +1,7 @@
 //! The stored rules for quality of service, and the command that changes them.
 
 use bb_proto::accounting::{HOST_BYTES_MAX, JOB_BYTES_MAX};
-use bb_proto::qos::{Class, PACED, Payer, Rule, RuleChange, Scope, Subject, WEIGHT_MAX};
+use bb_proto::qos::{Class, PACED, Payer, Rule, RuleChange, Scope, Subject, UNLIMITED, WEIGHT_MAX};
 use prost::Message;
 
 use crate::event::{Event, EventKind};
@@ -148,6 +148,9 @@ fn check(change: &RuleChange) -> Result<(), String> {
         let class = Class::try_from(class).map_err(|_| "unknown kind of limit")?;
         if scope == Scope::Cluster && class != Class::BfsBandwidth {
             return Err("the cluster's rule takes only bfs-bandwidth".into());
+        }
+        if rate == UNLIMITED && matches!(scope, Scope::Node | Scope::Path) {
+            return Err("only a user or a job can be exempt; \"none\" clears a limit".into());
         }
         if class != Class::Operations && rate < BYTES_PER_SECOND_MIN {
             return Err(format!("{} must be at least 4KiB/s; give a unit", class.name()));

@@ -112,6 +112,15 @@ impl Callers {
         Some(String::from_utf8_lossy(&bytes).into_owned())
     }
 
+    /// True if a thread has exited. Unlike /proc, this call cannot hide a thread.
+    pub fn is_gone(&self, pid: u32) -> bool {
+        // SAFETY: the signal 0 only tests for existence.
+        let has_failed = |pid| pid > 0 && unsafe { libc::kill(pid, 0) } < 0;
+        self.has_proc
+            && i32::try_from(pid).is_ok_and(has_failed)
+            && std::io::Error::last_os_error().raw_os_error() == Some(libc::ESRCH)
+    }
+
     fn groups_in_database(&self, uid: u32) -> Vec<u32> {
         if let Some((_, groups)) = lock(&self.database).get(&uid).filter(|(at, _)| now() < *at) {
             return groups.clone();

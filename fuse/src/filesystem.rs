@@ -403,7 +403,7 @@ impl Filesystem for Bbfs {
     ) {
         // Only a read that bypasses the page cache has an owner.
         let how =
-            if owner.is_some() { Interruptible::Normally } else { Interruptible::OnlyFatally };
+            if owner.is_some() { Interruptible::AsDirect } else { Interruptible::AsCachedRead };
         // A request of the page cache may come from a page fault, or from a thread of the kernel.
         let payer = owner.and_then(|_| self.0.callers.payer_of(request));
         let pid = request.pid();
@@ -451,8 +451,11 @@ impl Filesystem for Bbfs {
             }
         }
         // A program repeats a write after `EINTR`, and an interrupted append may have succeeded.
-        let appends = flags.is_some_and(|flags| flags & libc::O_APPEND != 0);
-        let how = if appends { Interruptible::OnlyFatally } else { Interruptible::Normally };
+        let how = match flags {
+            Some(flags) if flags & libc::O_APPEND != 0 => Interruptible::OnlyFatally,
+            Some(flags) if flags & libc::O_DIRECT != 0 => Interruptible::AsDirect,
+            _ => Interruptible::Normally,
+        };
         self.on_file((request, how), handle, reply, async move |call| {
             if flags.is_some() {
                 call.before_direct_transfer(offset, len).await;

@@ -45,8 +45,14 @@ pub enum Interruptible {
     Normally,
     /// Any signal, at once. The kernel restarts a lock call if the handler asks for that.
     Immediately,
-    /// A fatal signal. An error in a page fault would become SIGBUS.
+    /// A fatal signal.
     OnlyFatally,
+    /// A fatal signal, because an error in a page fault would become SIGBUS. Also the caller's exit,
+    /// which leaves its readahead in flight. The kernel repeats that for any other reader.
+    AsCachedRead,
+    /// Like [`Self::Normally`], and also a fatal signal without a report. The kernel sends none for
+    /// the parts of a large or asynchronous call.
+    AsDirect,
     /// Like [`Self::Normally`], and also the caller's death. A process that was killed closes its
     /// files without a pending signal.
     AsClose,
@@ -77,20 +83,32 @@ pub async fn interrupted(
             rt.sleep(POLL_INTERVAL).await;
         }
     };
-    match how {
-        Interruptible::Normally | Interruptible::Immediately => signalled(ATTENTION).await,
-        Interruptible::OnlyFatally => signalled(FATAL).await,
-        Interruptible::AsClose => {
-            let killed = async {
-                rt.sleep_until(patient_until).await;
-                while !callers.read_proc(pid, "stat").is_some_and(|text| was_killed(&text)) {
-                    rt.sleep(POLL_INTERVAL).await;
-                }
-            };
-            select(pin!(signalled(ATTENTION)), pin!(killed)).await;
+    let is_dying = || callers.read_proc(pid, "stat").is_some_and(|text| was_killed(&text));
+    let status = || callers.read_proc(pid, "status");
+    let has_left = || match how {
+        Interruptible::AsCachedRead => status().map_or_else(
+            || callers.is_gone(pid),
+            |text| status_field(&text, "State").is_some_and(|state| state.starts_with('Z')),
+        ),
+        Interruptible::AsDirect => {
+            status().is_some_and(|text| pending_signals(&text) & FATAL != 0) || is_dying()
         }
+        _ => is_dying(),
+    };
+    let signals = match how {
+        Interruptible::Normally | Interruptible::Immediately => return signalled(ATTENTION).await,
+        Interruptible::OnlyFatally => return signalled(FATAL).await,
         Interruptible::Never => pending().await,
-    }
+        Interruptible::AsCachedRead => FATAL,
+        Interruptible::AsClose | Interruptible::AsDirect => ATTENTION,
+    };
+    let left = async {
+        rt.sleep_until(patient_until).await;
+        while !has_left() {
+            rt.sleep(if how == Interruptible::AsClose { POLL_INTERVAL } else { NORMAL_TIME }).await;
+        }
+    };
+    select(pin!(signalled(signals)), pin!(left)).await;
 }
 
 /// The signals that are pending and not blocked, from /proc/PID/status.

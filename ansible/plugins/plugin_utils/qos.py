@@ -14,6 +14,7 @@ UNNAMED = ("default_user", "default_job", "cluster")
 LIMITS = ("bandwidth", "operations", "network", "bfs_bandwidth")
 UNLIMITED = -1
 BYTES_PER_SECOND_MIN = 4096
+WEIGHT_MAX = 1000
 
 
 def _rate(key: str, value: Any) -> int | None:
@@ -25,6 +26,8 @@ def _rate(key: str, value: Any) -> int | None:
         if not is_count or size_bytes(text + "B") < 1:
             raise ValueError(f"operations must be a number such as 500 or 20k, not '{value}'")
         return size_bytes(text + "B")
+    if re.search("[KMGT]b", text):
+        raise ValueError(f"{key} counts bytes, not bits as in '{value}'")
     if size_bytes(text) < BYTES_PER_SECOND_MIN:
         raise ValueError(f"{key} must be at least 4KiB/s, not {value}")
     return size_bytes(text)
@@ -33,7 +36,7 @@ def _rate(key: str, value: Any) -> int | None:
 def _weight(value: Any) -> float | None:
     if value is None:
         return None
-    if not re.fullmatch(r"\d+(\.\d\d?)?", str(value)) or not 0 < float(value) <= 1000:
+    if not re.fullmatch(r"\d+(\.\d\d?)?", str(value)) or not 0 < float(value) <= WEIGHT_MAX:
         raise ValueError(f"weight must be from 0.01 to 1000, not '{value}'")
     return float(value)
 
@@ -50,7 +53,7 @@ def _name(scope: str, value: Any) -> str | None:
         raise ValueError(f"the path '{name}' must be absolute")
     if scope == "node" and not re.fullmatch(r"(?![\d.]+$)[\w.-]+", name, re.ASCII):
         raise ValueError(f"'{name}' is not one host name")
-    forms = {"node": name.split(".")[0].lower(), "path": posixpath.normpath(name)}
+    forms = {"node": name.partition(".")[0].lower(), "path": posixpath.normpath(name)}
     return forms.get(scope, name)
 
 
@@ -68,6 +71,8 @@ def rule(entry: Mapping[str, Any]) -> dict[str, Any]:
     given = {key for key, value in values.items() if value is not None}
     if not given:
         raise ValueError("a rule needs a limit or a weight")
+    if scope in ("node", "path") and UNLIMITED in values.values():
+        raise ValueError("only a user or a job can be exempt")
     if scope == "cluster" and given != {"bfs_bandwidth"}:
         raise ValueError("the cluster's rule takes only bfs_bandwidth")
     return {"scope": scope.replace("_", "-"), "name": _name(scope, entry[scope]), **values}

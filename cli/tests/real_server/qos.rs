@@ -36,7 +36,7 @@ fn real_rules_limit_users_and_survive_a_restart() {
         let output = output_of(shell.env("BB_MUNGE_SOCKET", munged.socket()));
         println!("{output}");
     };
-    run(&cluster, "rights; waiting_job; other_interfaces");
+    run(&cluster, "rights; waiting_job; killed_job; other_interfaces");
     (0..5).for_each(|index| cluster.kill(index));
     (0..5).for_each(|index| cluster.spawn(index));
     run(&cluster, "after_restart");

@@ -39,6 +39,7 @@ rights() {
     refused 'lower their weight' alice bbctl qos set --weight 2
     refused administrator bob bbctl qos set --user 4242 --operations 1
     refused 'root\|administrator' bob bbadm qos set --default-user --operations 1
+    refused exempt bbadm qos set --path / --bandwidth unlimited
     refused unit bbadm qos set --user 4242 --bandwidth 200
     shows '[.rules[].bandwidth] == [209715200, 104857600]' alice bbctl qos
     shows '.rules == []' bob bbctl qos
@@ -70,12 +71,25 @@ waiting_job() {
     metrics | grep '^burstbay_qos_throttled_seconds_total.*scope="job"'
     SLURM_JOB_ID=8 alice timeout 60 dd if=/dev/zero of=fast bs=1M count=8 conv=fsync status=none
     SLURM_JOB_ID=8 alice timeout 60 ls -l >/dev/null
-    SLURM_JOB_ID=7 alice timeout --foreground -s KILL 1 dd if=fast of=killed bs=1M status=none || true
     kill -0 "${writers[@]}"
     bbadm qos remove --job 7
     for writer in "${writers[@]}"; do wait "$writer"; done
     cat slow* | cmp - <(head -c 20M /dev/zero)
     SLURM_JOB_ID=7 alice bbctl job stats 7 | grep 'throttled for .* job 7'
+}
+
+# The requests of these programs would keep the next one waiting for an hour.
+killed_job() {
+    bbadm qos set --job 9 --bandwidth 4KiB
+    local -x SLURM_JOB_ID=9
+    local operands
+    sleep 2
+    for operands in 'if=fast of=/dev/null '{,iflag=direct} 'if=/dev/zero of=slow1 conv=notrunc oflag=direct'; do
+        # shellcheck disable=SC2086
+        alice timeout --foreground -s KILL 1 dd bs=8M count=1 $operands &
+    done
+    wait
+    alice timeout 20 dd if=/dev/zero of=next count=1 status=none
 }
 
 other_interfaces() {

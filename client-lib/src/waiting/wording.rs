@@ -10,7 +10,8 @@ use crate::error::Error;
 
 /// A notice lists at most this many servers.
 const LISTED_MAX: usize = 4;
-const FREE_SPACE: &str = "`bbctl sync` and then `bbctl purge`, or removing files, frees space";
+const FREE_SPACE: &str =
+    "remove files, or with a backing file system run `bbctl sync` and then `bbctl purge`";
 const SEE_STATUS: &str = "see `bbadm cluster status`";
 
 impl Notices {

@@ -67,7 +67,7 @@ pub struct NamedSubject {
     #[arg(long, value_parser = user)]
     pub(super) user: Option<u32>,
     /// A job, as in SLURM_JOB_ID or PBS_JOBID
-    #[arg(long, value_parser = parse_job)]
+    #[arg(long, value_parser = job)]
     pub(super) job: Option<String>,
     /// A client node, by its host name
     #[arg(long, value_name = "HOST", value_parser = host)]
@@ -139,6 +139,17 @@ fn user(text: &str) -> Result<u32, String> {
     }
 }
 
+/// A list, or Slurm's name for a step or for a task of an array, would never match.
+fn job(text: &str) -> Result<String, &'static str> {
+    let id = parse_job(text)?;
+    let is_number = |part: &str| part.parse::<u64>().is_ok();
+    let is_part = id.split_once(['.', '_', '+']).is_some_and(|(a, b)| is_number(a) && is_number(b));
+    if is_part || id.contains([',', ' ']) {
+        return Err("expected one whole job, as in SLURM_JOB_ID; `squeue -o %A` shows that id");
+    }
+    Ok(id)
+}
+
 /// A list, a pattern or an address would never match.
 fn host(text: &str) -> Result<String, &'static str> {
     let text = text.trim();
@@ -162,6 +173,9 @@ fn rate(text: &str, parse: impl Fn(&str) -> Result<u64, String>) -> Result<u64, 
 }
 
 fn byte_rate(text: &str) -> Result<u64, String> {
+    if ["Kb", "Mb", "Gb", "Tb"].iter().any(|bits| text.contains(bits)) {
+        return Err("rates count bytes, not bits; write a unit such as MB or GiB".to_owned());
+    }
     rate(text, parse_size)
 }
 
@@ -199,12 +213,18 @@ mod tests {
         for text in ["200MiB", "200MiB/s", " 200 mib / sec ", "200M/S", "209715200"] {
             assert_eq!(byte_rate(text), Ok(200 << 20), "{text}");
         }
-        for text in ["0", "0MiB/s", "", "/s", "1GiB/h", "-1", "1Gbit/s", "1,5GiB"] {
+        for text in ["0", "0MiB/s", "", "/s", "1GiB/h", "-1", "1Gbit/s", "10Gb/s", "1,5GiB"] {
             assert!(byte_rate(text).is_err(), "{text}");
         }
         assert_eq!(["None", "unlimited"].map(byte_rate), [Ok(0), Ok(UNLIMITED)]);
         assert_eq!(["1500", "1.5k/s"].map(operation_rate), [Ok(1_500), Ok(1_500)]);
         assert!(["0.5", "2MiB"].map(operation_rate).iter().all(Result::is_err));
+    }
+
+    #[test]
+    fn ids_that_no_job_has_are_refused() {
+        assert!(["4711", "7[1].head", "12.pbs"].map(job).iter().all(Result::is_ok));
+        assert!(["1,2", "4711.0", "4711_3", ""].map(job).iter().all(Result::is_err));
     }
 
     #[test]

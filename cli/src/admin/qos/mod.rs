@@ -124,6 +124,9 @@ fn outcome(change: &RuleChange, reply: &RulesReply, json: bool) -> Result<String
     }
     Ok(match json {
         true => json!({ "rule": show::object(rule), "changed": reply.has_changed }).to_string(),
+        false if rule.is_empty() && reply.has_changed => {
+            format!("removed the rule for {}", show::label(&rule.subject))
+        }
         false if rule.is_empty() => format!("{} has no rule", show::label(&rule.subject)),
         false => show::list(&reply.rules, false),
     })
@@ -145,6 +148,10 @@ async fn send(
             Ok(RulesReply { refusal: Some(failure), .. }) => {
                 let errno = Error::from(failure.clone()).errno();
                 return Some(Err(match failure.detail.as_str() {
+                    _ if errno == libc::ENOENT => CommandError::new(
+                        errno,
+                        "the buffer has no such directory; its root is /, without the mount point",
+                    ),
                     "" => CommandError::from_errno(errno),
                     detail => CommandError::new(errno, detail),
                 }));

@@ -95,6 +95,17 @@ fn limit_holds_across_a_coordinator_failure_and_a_power_cut() {
 }
 
 #[test]
+fn limit_holds_for_more_clients_than_it_allows_calls() {
+    on_servers(1, async |world| {
+        limit(world, &Subject::new(Scope::DefaultJob, ""), Class::Operations, 100).await;
+        let job = Job::start(world, ALICE, 300, Current).await;
+        job.repeat(Work::Stat, "/a/hot");
+        world.rt.sleep(SECOND * 2).await;
+        assert_near("300 clients", rates(world, 6, [&job.done]).await[0], 100);
+    });
+}
+
+#[test]
 fn changed_and_expired_rules_apply_within_two_seconds() {
     on_servers(3, async |world| {
         let job = Job::start(world, ALICE, 1, Current).await;
