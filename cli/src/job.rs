@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use bb_client::{BatchJob, Observer};
 use bb_health::table::{Table, left, right};
-use bb_proto::accounting::{AccountingQuery, Call, JOB_BYTES_MAX, Row, Usage, clipped, sum_rows};
+use bb_proto::accounting::{
+    AccountingQuery, Call, JOB_BYTES_MAX, MERGED_STEPS, Row, Usage, clipped, sum_rows,
+};
 use bb_proto::qos::Throttled;
 use bb_runtime::Rt;
 use clap::{Args, Subcommand};
@@ -79,7 +81,11 @@ struct Step(Option<u32>);
 
 impl Step {
     fn name(self) -> String {
-        self.0.map_or_else(|| BATCH_STEP.to_owned(), |number| number.to_string())
+        match self.0 {
+            None => BATCH_STEP.to_owned(),
+            Some(MERGED_STEPS) => "merged".to_owned(),
+            Some(number) => number.to_string(),
+        }
     }
 }
 
@@ -126,6 +132,7 @@ async fn stats(rt: &Rt, observer: &Observer, connection: &Connection, what: &Sta
     let mut waits = Throttled::sum(pages.into_iter().flat_map(|page| page.throttled).collect());
     waits.retain(|wait| what.step.is_none() && what.uid.is_none_or(|uid| uid == wait.uid));
     let mut rows = sum_rows(usage.rows().map(|(_, row)| row.clone()));
+    let has_merged = rows.iter().any(|row| row.account.step == Some(MERGED_STEPS));
     rows.retain(|Row { account, .. }| {
         what.step.is_none_or(|step| step.0 == account.step)
             && what.uid.is_none_or(|uid| uid == account.uid)
@@ -134,6 +141,11 @@ async fn stats(rt: &Rt, observer: &Observer, connection: &Connection, what: &Sta
     rows.iter().for_each(|row| total.add(&row.usage));
     let users: BTreeSet<u32> = rows.iter().map(|row| row.account.uid).collect();
     let mut warnings = usage.gaps(total.first_age_ms, |uid| users.contains(&uid));
+    if has_merged && what.step.is_some() {
+        warnings.push(
+            "the figures may be partial: a full table has merged steps of this job".to_owned(),
+        );
+    }
     if lacks_partitions {
         warnings.push("the figures are partial: some partitions have no primary".to_owned());
     }

@@ -4,6 +4,8 @@ use prost::Message;
 
 /// Maximum length of a job id, in bytes.
 pub const JOB_BYTES_MAX: usize = 64;
+/// The step of the row into which a full table merges a job's idle steps. Slurm does not use it.
+pub const MERGED_STEPS: u32 = u32::MAX;
 /// Maximum length of a client's host name in a table, in bytes. Linux has the same limit.
 pub const HOST_BYTES_MAX: usize = 64;
 /// Maximum number of rows in an [`AccountingReply`].

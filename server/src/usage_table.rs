@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use bb_proto::accounting::{Account, AccountingQuery, Eviction, Row, Usage};
+use bb_proto::accounting::{Account, AccountingQuery, Eviction, MERGED_STEPS, Row, Usage};
 use bb_proto::qos::Throttled;
 use prost::Message;
 
@@ -140,8 +140,29 @@ impl Table {
 
     pub fn shrink_to(&mut self, rows_max: usize) {
         while let Some(&(_, _, uid)) = self.victims.last().filter(|_| self.len() > rows_max) {
-            self.evict(uid);
+            if self.merge_step(uid).is_none() {
+                self.evict(uid);
+            }
         }
+    }
+
+    /// If the job of the user's longest idle row has several rows, moves one of them into that of
+    /// its [`MERGED_STEPS`]. The job's total stays.
+    fn merge_step(&mut self, uid: u32) -> Option<()> {
+        let rows = &self.users[&uid].rows;
+        let oldest = Some(&rows.first()?.1).filter(|of| !of.job.is_empty())?;
+        let [from, merged] = [None, Some(MERGED_STEPS)].map(|step| Account {
+            step,
+            host: String::new(),
+            ..oldest.clone()
+        });
+        self.rows.range(&from..=&merged).filter(|(of, _)| of.host.is_empty()).nth(1)?;
+        let is_step = |of: &Account| of.job == merged.job && of.host.is_empty() && *of != merged;
+        let row = rows.iter().find(|(_, of)| is_step(of))?.clone();
+        let Entry { usage, first, last, .. } = self.rows.remove(&row.1)?;
+        self.change(merged, (first, last), |sum| sum.usage.add(&usage));
+        self.change_user(uid, |user| user.rows.remove(&row));
+        Some(())
     }
 
     /// Removes the rows whose last call was before `keep_from`.
@@ -253,6 +274,19 @@ mod tests {
         assert_eq!(jobs(&table, 2), ["100", "997", "998", "999"]);
         assert_eq!(table.evictions(None, at(1_000)), [Eviction { uid: 2, last_age_ms: 4_000 }]);
         assert_eq!(table.evictions(Some(1), at(1_000)), []);
+    }
+
+    #[test]
+    fn job_with_more_steps_than_rows_keeps_its_total() {
+        let mut table = Table::default();
+        for step in 0..100 {
+            let account = Account { job: "1".into(), step: Some(step), ..Account::default() };
+            table.add(account, &Usage { written_bytes: 1, ..Usage::default() }, at(step.into()));
+            table.shrink_to(3);
+        }
+        let rows = table.rows.iter().map(|(of, row)| (of.step.unwrap(), row.usage.written_bytes));
+        assert_eq!(Vec::from_iter(rows), [(98, 1), (99, 1), (MERGED_STEPS, 98)]);
+        assert_eq!(table.evictions(None, at(100)), []);
     }
 
     #[test]

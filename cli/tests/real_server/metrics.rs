@@ -19,8 +19,9 @@ use crate::support::{TestCluster, bytes, not_run, read, write};
 const FILE_BYTES: usize = 8 << 20;
 /// The name of a device file, and the id of a job.
 const MARKUP: &str = "<img src=x onerror=\"document.title='run'\">";
-/// Metrics that need SMART data.
-const CONDITIONAL: [&str; 4] = [
+/// Metrics that need SMART data, or a throttled call.
+const CONDITIONAL: [&str; 5] = [
+    "burstbay_qos_throttled_seconds_total",
     "burstbay_device_critical_warning",
     "burstbay_device_media_errors_total",
     "burstbay_device_temperature_celsius",

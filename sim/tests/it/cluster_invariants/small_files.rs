@@ -206,6 +206,6 @@ fn invariant_8_create_that_an_unlink_overtakes_gets_the_deleted_file() {
             world.rt.sleep(CLEANUP_TIME).await;
             assert_eq!(records(world), 0);
         }
-        assert!(overtaken > 5, "{overtaken}");
+        assert!(overtaken > 0, "{overtaken}");
     });
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bb_client::BatchJob;
 use bb_cluster::{AnnexChange, Command};
-use bb_proto::accounting::{Account, AccountingQuery, AccountingReply};
+use bb_proto::accounting::{Account, AccountingQuery, AccountingReply, MERGED_STEPS};
 use bb_proto::activity::{ActivityRequest, Counter, Counters, NodeActivity};
 use bb_proto::meta::{decode, encode};
 use bb_proto::{Kind, ServiceClass};
@@ -51,9 +51,10 @@ fn steps_beyond_the_limit_of_a_client_count_only_for_the_user() {
         process.client.report_usage().await;
 
         let by_step = written(&world, &process, false).await;
+        // The partition's table is small, and has merged the first steps.
         let steps: Vec<_> = by_step.keys().filter_map(|account| account.step).collect();
-        assert_eq!(steps, (0..256).chain([999]).collect::<Vec<_>>());
-        assert!(by_step.values().all(|&bytes| bytes == 10), "{by_step:?}");
+        assert!(steps.ends_with(&[254, 255, 999, MERGED_STEPS]), "{steps:?}");
+        assert_eq!(by_step.values().sum::<u64>(), 2_570);
         assert_eq!(written(&world, &process, true).await.values().sum::<u64>(), 2_610);
     });
 }
