@@ -6,6 +6,7 @@ use std::time::Duration;
 use bb_proto::activity::{ActivityRequest, NodeActivity};
 use bb_proto::kind::{Caller, Scope};
 use bb_proto::meta::{Credentials, PgStatus, decode, encode};
+use bb_proto::qos::{RuleChange, RulesReply, RulesRequest, Subject};
 use bb_proto::quota::{GroupUsageRequest, QuotaOrder};
 use bb_proto::stranded::{StrandedDiscard, StrandedList};
 use bb_proto::unmap::Unmap;
@@ -57,7 +58,12 @@ fn header(shard: &Shard, kind: Kind) -> Header {
 async fn send(shard: &Rc<Shard>, uid: u32, header: Header, body: Vec<u8>) -> Option<Failure> {
     let proven = Some(Proven { uid, gid: uid });
     let peer = Rc::new(Peer { connection: 1, role: Role::Client, host: "login".into(), proven });
-    shard.clone().handle(Incoming { header, body, payload: None, peer }).await.err()
+    match shard.clone().handle(Incoming { header, body, payload: None, peer }).await {
+        Ok(reply) if header.kind == Kind::QosRules => {
+            decode::<RulesReply>(&reply.body).expect("valid").refusal
+        }
+        result => result.err(),
+    }
 }
 
 /// The body of the restricted form of a [`Caller::Varies`] request, and its refusal.
@@ -73,6 +79,10 @@ fn restricted_form(header: &mut Header) -> (Vec<u8>, (Code, &'static str)) {
             (encode(&GroupUsageRequest { orders: vec![QuotaOrder::default()] }), SERVERS_ONLY)
         }
         Kind::Unmap => (encode(&Unmap { start: true, all: false }), ADMINS_ONLY),
+        Kind::QosRules => {
+            let change = Some(RuleChange::removal(Subject::user(USER + 1)));
+            (encode(&RulesRequest { change, ..Default::default() }), ADMINS_ONLY)
+        }
         Kind::Flush => (Vec::new(), ADMINS_ONLY),
         Kind::StrandedList => {
             (encode(&StrandedList { credentials, ..Default::default() }), ROOT_ONLY)

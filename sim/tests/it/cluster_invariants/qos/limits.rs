@@ -44,7 +44,10 @@ async fn each_class_holds(world: &World) {
         world.rt.sleep(if matches!(work, Work::Read) { SECOND * 2 } else { SECOND / 5 }).await;
         limit(world, subject, class, rate).await;
         let [done, moved] = rates(world, 10, [&job.done, &job.moved]).await;
-        assert!(class != Class::BfsBandwidth || done > moved / 10 * 8, "{done} of {moved} are used");
+        assert!(
+            class != Class::BfsBandwidth || done > moved / 10 * 8,
+            "{done} of {moved} are used"
+        );
         let found =
             if matches!(class, Class::Network | Class::BfsBandwidth) { moved } else { done };
         if library == Released && matches!(work, Work::Read) {
