@@ -37,7 +37,7 @@ fn small_cluster_counts_are_within_bounds() {
 /// 20 ranks with these regions reach as many partitions as 1,280 with the default size.
 #[test]
 fn many_ranks_share_mutations_and_look_up_only_their_records() {
-    let spec = ScaleSpec { ranks: 20, files_each: 0, partitions: 64, ..small() };
+    let spec = ScaleSpec { ranks: 40, files_each: 0, partitions: 64, ..small() };
     let counted = run(&spec).unwrap();
     let commits: u64 = counted.groups.spread.iter().map(|(partitions, _)| *partitions as u64).sum();
     let mutations: u64 = counted.write.mutations.values().sum();
