@@ -64,8 +64,10 @@ def test_slice_applies_to_the_server_and_its_tools_and_quotas_become_bytes() -> 
 
 def test_qos_rules_get_the_form_that_the_cluster_lists() -> None:
     entry = {"node": "Login1.site", "bandwidth": "2MiB/s", "operations": "2k", "weight": 3}
-    [rule] = rendered(site(qos_rules=[{**entry, "network": "unlimited"}]))["qos_rules"]
-    assert list(rule.values()) == ["node", "login1", 2 << 20, 2000, -1, None, 3.0]
+    entries = [entry, {"user": 0, "network": "unlimited"}]
+    [rule, exemption] = rendered(site(qos_rules=entries))["qos_rules"]
+    assert list(rule.values()) == ["node", "login1", 2 << 20, 2000, None, None, 3.0]
+    assert (exemption["name"], exemption["network"]) == ("0", -1)
 
 
 def test_further_keys_join_their_tables() -> None:
