@@ -31,7 +31,7 @@ def _key_of_wanted(rule: Json, bfs_path: str) -> Key:
 
 def _subject(key: Key) -> str:
     scope, name = key
-    prefix = "ime://" if scope == "path" else ""
+    prefix = "bb:" if scope == "path" else ""
     return f"--{scope}" if name is None else f"--{scope}={prefix}{name}"
 
 
