@@ -36,6 +36,10 @@ pub async fn change_limits(ctx: Rc<RunContext>) {
         if operator.set_rule(change).await.is_ok() {
             world.tally.borrow_mut().rules += 1;
         }
-        world.sleep_up_to(INTERVAL_MAX).await;
+        // Each change starts an epoch, and a site pauses its clients until the map has settled.
+        let before = ctx.remaining.get();
+        while before > 0 && ctx.remaining.get() == before {
+            world.sleep_up_to(INTERVAL_MAX).await;
+        }
     }
 }
