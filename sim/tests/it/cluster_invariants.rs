@@ -169,19 +169,19 @@ fn invariant_3_commit_retried_after_failover_is_applied_once() {
 
 #[test]
 fn invariant_7_concurrent_truncates_keep_each_client_in_program_order() {
-    let outcome = || {
+    let outcome = |rounds| {
         in_cluster(4, |world| async move {
-            for _ in 0..6 {
+            for _ in 0..rounds {
                 bb_sim::scenario::truncate_race::run(&world).await?;
             }
             Ok::<_, String>(())
         })
     };
-    assert_eq!(outcome(), Ok(()));
+    assert_eq!(outcome(6), Ok(()));
     #[cfg(feature = "mutants")]
     {
         let _injection = bb_mutants::Mutant::ResendAfterTruncate.inject();
-        let violation = outcome().expect_err("the mutant is detected");
+        let violation = outcome(100).expect_err("the mutant is detected");
         assert!(violation.contains("an earlier write survived"), "{violation}");
     }
 }
