@@ -203,7 +203,12 @@ impl RunContext {
             // These operations exist only in a server's memory. A server whose log has failed may
             // still report them as aborted.
             libc::ETIMEDOUT if matches!(what, "sync" | "prestage" | "purge") => {
-                error.to_string().contains(crate::run::LOG_FAILED)
+                // Invariant 10: they also fail after a minute's wait for an unfenced server.
+                let is_unfenced = self.scenario.is_large()
+                    && !self.world.annex().fencing.blockers.is_empty()
+                    && self.world.rt.now().since(begun) >= Duration::from_secs(60)
+                    && error.to_string().contains("a failed server may still be writing");
+                is_unfenced || error.to_string().contains(crate::run::LOG_FAILED)
             }
             // Invariant 20: the servers may forget an append after half of the commit window. The
             // first tick of that time may be partial.
