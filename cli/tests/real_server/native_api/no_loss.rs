@@ -176,14 +176,16 @@ fn real_inherited_descriptors_outlive_their_opener() {
 }
 
 #[test]
-#[ignore = "a server keeps all unlinked files during its first minute"]
+#[ignore = "a server keeps older unlinked files during its first minute"]
 fn real_long_unlinked_files_live_exactly_as_long_as_their_heirs() {
     let cluster = TestCluster::started(single(64));
     let has_hidden_files = || {
         let mut find = Command::new("find");
         !output_of(find.arg(cluster.bfs()).args(["-type", "f", "-name", "open.*"])).is_empty()
     };
-    output_of(&mut shell(&cluster, "echo a >first; rm first"));
+    // A file that the server has created itself is exempt from the grace period.
+    fs::write(cluster.bfs().join("first"), "a").expect("written");
+    output_of(&mut shell(&cluster, "echo a >>first; rm first"));
     assert!(has_hidden_files());
     wait("the end of the grace period", 120, || Ok(!has_hidden_files())).expect("ends");
     check_heirs(&cluster);
