@@ -39,6 +39,7 @@ pub mod rebuild;
 pub mod scrub;
 pub mod stranded;
 pub mod traffic;
+pub mod transfer;
 pub mod tree;
 pub mod unmap;
 mod wire;
