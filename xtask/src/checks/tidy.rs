@@ -15,6 +15,7 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ("runtime", ""),
     ("erasure", ""),
     ("testkit", ""),
+    ("s3", ""),
     ("nvme", "proto runtime"),
     ("commitlog", "mutants runtime erasure nvme"),
     ("rdma-transport", "mutants proto runtime erasure"),

@@ -1,0 +1,146 @@
+//! Multipart uploads.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use md5::{Digest, Md5};
+use rusty_s3::Method;
+
+use crate::bucket::{removed, stored_etag};
+use crate::client::{self, Failure, Request};
+use crate::names::metadata_headers;
+use crate::object::{SECOND_NS, unquoted};
+use crate::{Bucket, Error, check_key, xml};
+
+const PARTS_MAX: usize = 10_000;
+/// Some servers are silent while they join the parts.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(600);
+
+impl Bucket {
+    /// Starts a multipart upload, and returns its id. An existing object stays until the upload
+    /// is completed. `metadata` has the limits of [`put`](Self::put).
+    pub fn begin_upload(
+        &self,
+        key: &str,
+        metadata: &BTreeMap<String, String>,
+    ) -> Result<String, Error> {
+        let mut request = Request::object("start the upload of", Method::Post, key)?;
+        request.query.insert("uploads", "");
+        request.headers.extend(metadata_headers(metadata)?);
+        self.client.call(&request, |reply| {
+            xml::upload_id(&client::result(&mut reply?)?).map_err(Failure::malformed)
+        })
+    }
+
+    /// Uploads the part `number`, from 1 to 10,000, and returns its ETag. The server verifies a
+    /// checksum of `data`. Every part but the last needs at least 5 MiB.
+    pub fn put_part(
+        &self,
+        key: &str,
+        upload: &str,
+        number: u16,
+        data: &[u8],
+    ) -> Result<String, Error> {
+        check_part_number(key, number.into())?;
+        let number = number.to_string();
+        let mut request = upload_request("write a part of", Method::Put, key, upload)?;
+        request.query.insert("partNumber", &number);
+        request.set_body(data);
+        self.client.call(&request, |reply| stored_etag(reply?))
+    }
+
+    /// Creates or replaces the object atomically. `etags` are those of the parts 1, 2 and so on.
+    pub fn complete_upload(&self, key: &str, upload: &str, etags: &[String]) -> Result<(), Error> {
+        check_part_number(key, etags.len())?;
+        let body = xml::part_list(etags);
+        let mut request = upload_request("complete the upload of", Method::Post, key, upload)?;
+        request.headers.insert("content-type".into(), "application/xml".into());
+        request.set_body(body.as_bytes());
+        request.read_timeout = Some(COMPLETION_TIMEOUT);
+        let mut attempts = 0;
+        let outcome = self.client.call(&request, |reply| {
+            attempts += 1;
+            // After the status 200, a body that is cut short leaves the outcome unknown.
+            xml::completion(&client::result(&mut reply?)?)
+                .map_err(|cause| Failure::transient(libc::EIO, format!("invalid reply: {cause}")))
+        });
+        match outcome {
+            // An attempt whose reply was lost may have completed the upload.
+            Err(error) if error.errno == libc::ENOENT && attempts > 1 => {
+                let found = self.head(key)?.map(|object| object.etag);
+                if found.is_some() && found == joined_etag(etags) { Ok(()) } else { Err(error) }
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Discards an upload and its parts. It is not an error if the upload does not exist.
+    pub fn abort_upload(&self, key: &str, upload: &str) -> Result<(), Error> {
+        self.client
+            .call(&upload_request("abort the upload of", Method::Delete, key, upload)?, removed)
+    }
+
+    /// Discards the unfinished uploads of exactly this key that began at or after `since_ns`, in
+    /// nanoseconds since 1970. The server's clock decides, to the second.
+    pub fn abort_uploads(&self, key: &str, since_ns: i64) -> Result<(), Error> {
+        check_key(key)?;
+        let since_ns = since_ns.saturating_sub(since_ns.rem_euclid(SECOND_NS));
+        let mut marker: Option<(String, String)> = None;
+        loop {
+            let mut request = Request::listing("list the uploads of", key);
+            request.query.insert("uploads", "");
+            if let Some((key, upload)) = &marker {
+                request.query.extend([("key-marker", key.as_str()), ("upload-id-marker", upload)]);
+            }
+            let page = self.client.call(&request, |reply| {
+                let page =
+                    xml::uploads(&client::result(&mut reply?)?).map_err(Failure::malformed)?;
+                if page.next.is_some() && page.next == marker {
+                    return Err(Failure::malformed("the listing does not advance"));
+                }
+                Ok(page)
+            })?;
+            for upload in page.uploads.iter().filter(|upload| upload.key == key) {
+                // An upload of unknown age may belong to another program.
+                if upload.initiated_ns.is_some_and(|initiated_ns| initiated_ns >= since_ns) {
+                    self.abort_upload(key, &upload.id)?;
+                }
+            }
+            marker = page.next;
+            if marker.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Without an upload id, a server could take the request as one to replace or delete the object.
+fn upload_request<'a>(
+    action: &'static str,
+    method: Method,
+    key: &'a str,
+    upload: &'a str,
+) -> Result<Request<'a>, Error> {
+    if upload.is_empty() {
+        return Err(Error::invalid(format!("cannot {action} {key:?}: the upload id is empty")));
+    }
+    let mut request = Request::object(action, method, key)?;
+    request.query.insert("uploadId", upload);
+    Ok(request)
+}
+
+fn check_part_number(key: &str, number: usize) -> Result<(), Error> {
+    if (1..=PARTS_MAX).contains(&number) {
+        return Ok(());
+    }
+    Err(Error::invalid(format!("the upload of {key:?} must have 1 to 10,000 parts, not {number}")))
+}
+
+/// The ETag of a multipart object: the MD5 of its parts' MD5s, and their number.
+fn joined_etag(etags: &[String]) -> Option<String> {
+    let mut hash = Md5::new();
+    for etag in etags {
+        hash.update(u128::from_str_radix(unquoted(etag), 16).ok()?.to_be_bytes());
+    }
+    Some(format!("{:032x}-{}", u128::from_be_bytes(hash.finalize().into()), etags.len()))
+}
