@@ -8,9 +8,11 @@ BUILD_PACKAGES="gcc libc6-dev libisal-dev libmimalloc-dev pkg-config"
 # `./x demo` mounts the buffer, if this machine has FUSE.
 DEMO_PACKAGES=
 [ ! -e /dev/fuse ] || DEMO_PACKAGES="fuse3 mount"
-# `./x install` builds a static ISA-L. Without micromamba, it needs pip to download glibc 2.28.
-INSTALL_PACKAGES="make nasm binutils"
-command -v micromamba >/dev/null 2>&1 || INSTALL_PACKAGES="$INSTALL_PACKAGES python3-pip ca-certificates"
+# Without micromamba, pip provides a client for conda-forge.
+CONDA_PACKAGES=
+command -v micromamba >/dev/null 2>&1 || CONDA_PACKAGES="python3-pip ca-certificates"
+# `./x install` builds a static ISA-L, and takes glibc 2.28 from conda-forge.
+INSTALL_PACKAGES="make nasm binutils $CONDA_PACKAGES"
 # `./x dist` packs and checks the packages. None of these starts a service.
 DIST_PACKAGES="dpkg-dev rpm lintian"
 # A profile is recorded with the mount, and merged by an LLVM tool.
@@ -31,6 +33,8 @@ TEST_PACKAGES="$TEST_PACKAGES acl attr libacl1-dev fio git rsync sqlite3 python3
 TEST_PACKAGES="$TEST_PACKAGES mount e2fsprogs xfsprogs glusterfs-client"
 # The status page is tested in a browser.
 TEST_PACKAGES="$TEST_PACKAGES chromium"
+# The S3 tests take SeaweedFS from conda-forge, and create a certificate for it.
+TEST_PACKAGES="$TEST_PACKAGES $CONDA_PACKAGES openssl"
 # The QEMU guest runs the host's programs. QEMU, the kernel and the NFS tools are unpacked, not
 # installed: see docs/internals/guest.md.
 GUEST_PACKAGES="kmod xz-utils e2fsprogs iproute2 libibverbs1 ibverbs-providers librdmacm1"
@@ -239,6 +243,7 @@ needs_of_step() {
         packages) need "$BUILD_PACKAGES dpkg-dev rpm systemd groff-base" ;;
         dist) needs_of_step packages && need "$INSTALL_PACKAGES $DIST_PACKAGES" ;;
         ansible) need "$BUILD_PACKAGES git python3-venv" ansible ;;
+        seaweedfs) need "$CONDA_PACKAGES" ;;
         tests | long-tests) need "$BUILD_PACKAGES $TEST_PACKAGES" "nextest cbindgen suites promtool" ;;
         guest | vm) need "$BUILD_PACKAGES $GUEST_PACKAGES munge libmunge2" ;;
         portable | install) need "$BUILD_PACKAGES $INSTALL_PACKAGES $DEMO_PACKAGES" ;;

@@ -75,7 +75,8 @@ impl Bucket {
     }
 
     /// Returns exactly the bytes in `range`. Fails with `ESTALE` if the object no longer has this
-    /// `etag`, or ends before the range does. An empty range sends no request.
+    /// `etag`, or ends before the range does. A missing object gives `ENOENT` or
+    /// `ESTALE`, depending on the server. An empty range sends no request.
     pub fn get(&self, key: &str, etag: &str, range: Range<u64>) -> Result<Vec<u8>, Error> {
         let mut request = Request::object("read", Method::Get, key)?;
         let etag = unquoted(etag);

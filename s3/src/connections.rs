@@ -1,11 +1,15 @@
 //! The HTTP agent: its pool, timeouts and trusted certificates.
 
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use ureq::Agent;
+use ureq::config::Config;
+use ureq::http::Uri;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
+use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
 
 use crate::Error;
 
@@ -13,6 +17,7 @@ use crate::Error;
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 const IDLE_CONNECTIONS: usize = 64;
+const ADDRESS_LIFETIME: Duration = Duration::from_secs(5);
 
 pub(crate) fn agent(
     is_https: bool,
@@ -39,7 +44,31 @@ pub(crate) fn agent(
         .timeout_connect(Some(CONNECT_TIMEOUT))
         .timeout_per_read(Some(stall_timeout))
         .timeout_per_write(Some(stall_timeout));
-    Ok(config.build().new_agent())
+    Ok(Agent::with_parts(config.build(), DefaultConnector::new(), CachedAddresses::default()))
+}
+
+/// The addresses of the agent's only host. ureq would otherwise start a thread and query DNS for
+/// every request, even on a pooled connection.
+#[derive(Debug, Default)]
+struct CachedAddresses(Mutex<Option<(Instant, ResolvedSocketAddrs)>>);
+
+impl Resolver for CachedAddresses {
+    #[expect(clippy::disallowed_methods, reason = "the S3 client never runs in simulation")]
+    fn resolve(
+        &self,
+        uri: &Uri,
+        config: &Config,
+        timeout: NextTimeout,
+    ) -> Result<ResolvedSocketAddrs, ureq::Error> {
+        let cache = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = cache().clone().filter(|(time, _)| time.elapsed() < ADDRESS_LIFETIME);
+        if let Some((_, addresses)) = cached {
+            return Ok(addresses);
+        }
+        let addresses = DefaultResolver::default().resolve(uri, config, timeout)?;
+        *cache() = Some((Instant::now(), addresses.clone()));
+        Ok(addresses)
+    }
 }
 
 fn certificates(ca_bundle: Option<&Path>) -> Result<Vec<Certificate<'static>>, Error> {

@@ -14,6 +14,8 @@ mod names;
 mod object;
 mod profile;
 mod retry;
+#[cfg(test)]
+mod tests;
 mod xml;
 
 pub use bucket::Bucket;

@@ -81,7 +81,8 @@ impl Bucket {
     }
 
     /// Discards the unfinished uploads of exactly this key that began at or after `since_ns`, in
-    /// nanoseconds since 1970. The server's clock decides, to the second.
+    /// nanoseconds since 1970. The server's clock decides, to the second. If the server does
+    /// not report when an upload began, its oldest part counts, and an upload without parts stays.
     pub fn abort_uploads(&self, key: &str, since_ns: i64) -> Result<(), Error> {
         check_key(key)?;
         let since_ns = since_ns.saturating_sub(since_ns.rem_euclid(SECOND_NS));
@@ -89,6 +90,10 @@ impl Bucket {
         loop {
             let mut request = Request::listing("list the uploads of", key);
             request.query.insert("uploads", "");
+            // SeaweedFS confirms the encoding of this listing, but does not apply it.
+            if !key.contains(char::is_control) {
+                request.query.remove("encoding-type");
+            }
             if let Some((key, upload)) = &marker {
                 request.query.extend([("key-marker", key.as_str()), ("upload-id-marker", upload)]);
             }
@@ -101,8 +106,7 @@ impl Bucket {
                 Ok(page)
             })?;
             for upload in page.uploads.iter().filter(|upload| upload.key == key) {
-                // An upload of unknown age may belong to another program.
-                if upload.initiated_ns.is_some_and(|initiated_ns| initiated_ns >= since_ns) {
+                if self.start_ns(upload)?.is_some_and(|start_ns| start_ns >= since_ns) {
                     self.abort_upload(key, &upload.id)?;
                 }
             }
@@ -111,6 +115,17 @@ impl Bucket {
                 return Ok(());
             }
         }
+    }
+
+    fn start_ns(&self, upload: &xml::Upload) -> Result<Option<i64>, Error> {
+        if upload.initiated_ns.is_some() {
+            return Ok(upload.initiated_ns);
+        }
+        let request = upload_request("list the parts of", Method::Get, &upload.key, &upload.id)?;
+        self.client.call(&request, |reply| match reply {
+            Err(failure) if failure.errno == libc::ENOENT => Ok(None),
+            reply => xml::oldest_part_ns(&client::result(&mut reply?)?).map_err(Failure::malformed),
+        })
     }
 }
 

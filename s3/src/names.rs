@@ -25,6 +25,9 @@ pub fn check_key(key: &str) -> Result<(), Error> {
     if key.contains('\0') {
         return refuse(libc::EINVAL, "contains a NUL character");
     }
+    if key.contains('\\') {
+        return refuse(libc::EINVAL, "contains a backslash, which some servers take for a slash");
+    }
     // A final slash marks a directory.
     let mut components = key.strip_suffix('/').unwrap_or(key).split('/');
     if components.any(|component| matches!(component, "" | "." | "..")) {

@@ -78,6 +78,14 @@ pub(crate) fn uploads(text: &str) -> Result<Uploads, String> {
     })
 }
 
+/// The time of the oldest part on a page of ListParts.
+pub(crate) fn oldest_part_ns(text: &str) -> Result<Option<i64>, String> {
+    parse(text, "ListPartsResult", |root| {
+        let times = children(root, "Part").map(|part| time_ns(required(part, "LastModified")?));
+        Ok(times.collect::<Result<Vec<_>, _>>()?.into_iter().min())
+    })
+}
+
 pub(crate) fn upload_id(text: &str) -> Result<String, String> {
     parse(text, "InitiateMultipartUploadResult", |root| Ok(required(root, "UploadId")?.to_owned()))
 }

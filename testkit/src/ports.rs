@@ -14,7 +14,7 @@ const FIRST_PORT: u16 = 25_000;
 /// other user of this module and which the kernel releases even after SIGKILL.
 #[derive(Debug)]
 pub(crate) struct Port {
-    number: u16,
+    pub(crate) number: u16,
     _lock: UdpSocket,
 }
 

@@ -108,6 +108,10 @@ impl Toolkit {
         }
         let (triple, linker) = (self.architecture.triple(), self.architecture.tool("cc"));
         cargo.args(["--target", &triple, &format!("--config=target.{triple}.linker='{linker}'")]);
+        // ring compiles C code, and the cross compiler may have no headers of its own.
+        let headers = quoted(&self.sysroot.join("usr/include"));
+        cargo.env(format!("CFLAGS_{}", triple.replace('-', "_")), format!("-isystem {headers}"));
+        cargo.env("CC_SHELL_ESCAPED_FLAGS", "1");
         cargo.arg("--target-dir").arg(cross_directory()?);
         provide_standard_library(&triple, cargo)
     }
@@ -227,7 +231,7 @@ fn provide_standard_library(triple: &str, cargo: &mut Command) -> Outcome {
 }
 
 /// Installs a package of conda-forge.
-fn download(package: &str, into: &Path, remedy: &str) -> Outcome {
+pub fn download(package: &str, into: &Path, remedy: &str) -> Outcome {
     let download = || {
         if output(command("micromamba").arg("--version")).is_ok() {
             let mut create = command("micromamba");

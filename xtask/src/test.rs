@@ -4,6 +4,7 @@ use std::sync::{Mutex, PoisonError};
 
 use crate::cargo::{cargo, command, root, run as start, target_directory};
 use crate::checks::{self, guarantees, installation, links, monitoring, packages, tidy};
+use crate::portable::{cached, download};
 use crate::step::{self, Step};
 use crate::vm::{self, Length, Provider};
 use crate::{Outcome, ansible, sim};
@@ -25,6 +26,7 @@ const STEPS: &[Step] = &[
     Step { name: "ansible", about: "the collection's linters and tests", run: collection },
     Step { name: "pure-codec", about: "the codec tests pass without ISA-L", run: pure_codec },
     Step { name: "doc-tests", about: "examples in the documentation", run: doc_tests },
+    Step { name: "seaweedfs", about: "the S3 server for the tests is installed", run: seaweedfs },
     Step { name: "tests", about: "unit and integration tests", run: tests },
     Step { name: "guest", about: "short tests and demo on NVMe and verbs in QEMU", run: guest },
     Step { name: "sim", about: "44 fixed and 13 rotating simulated clusters", run: short_sim },
@@ -199,6 +201,14 @@ fn portable() -> Outcome {
     installation::client()
 }
 
+/// Debian has no S3 server. `S3Server` finds the program in this directory.
+fn seaweedfs() -> Outcome {
+    let version = bb_testkit::S3Server::VERSION;
+    let (package, remedy) = (format!("seaweedfs=={version}"), "the S3 tests need it");
+    let fill = |into: &std::path::Path| download(&package, into, remedy);
+    cached(&target_directory()?.join("tools"), &format!("seaweedfs-{version}"), fill).map(drop)
+}
+
 fn tests() -> Outcome {
     nextest(&["--profile=ci"])
 }
@@ -233,6 +243,7 @@ fn test_without_isal(packages: &[&str]) -> Outcome {
 /// Runs tests as .config/nextest.toml describes. Those of real processes wait much of the time, so
 /// four run together even on fewer cores.
 fn nextest(arguments: &[&str]) -> Outcome {
+    seaweedfs()?;
     build()?;
     if let Some(length) = PLANNED_SEEDS.lock().unwrap_or_else(PoisonError::into_inner).take() {
         sim::start_test_seeds(length)?;
