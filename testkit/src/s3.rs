@@ -33,8 +33,8 @@ impl S3Server {
     /// The version that `./x test` installs into `target/tools/seaweedfs-VERSION`.
     pub const VERSION: &str = "4.18";
 
-    /// Starts a server with an empty bucket, and waits until it stores data. The server dies with
-    /// the calling thread.
+    /// Starts a server with an empty bucket, and waits until it stores data, which takes 15 s. The
+    /// server dies with the calling thread.
     pub fn start() -> Result<Self> {
         Self::start_with(&[])
     }
@@ -142,10 +142,13 @@ impl S3Server {
     /// The filer needs no signature. A bucket is one of its directories.
     fn is_ready(&self) -> bool {
         let (s3, filer) = (&self.ports[0][0], &self.ports[1][0]);
+        let stores =
+            |_| status(filer, &format!("PUT /probe?collection={BUCKET}"), "data") == Some(201);
         // 409 means that the directory exists.
         status(s3, "GET /status", "") == Some(200)
             && matches!(status(filer, &format!("POST /buckets/{BUCKET}/"), ""), Some(201 | 409))
-            && status(filer, &format!("PUT /probe?collection={BUCKET}"), "data") == Some(201)
+            // Once a volume exists, the master delays writes until 15 s after its start.
+            && (0..2).all(stores)
     }
 }
 

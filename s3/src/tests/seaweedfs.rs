@@ -55,7 +55,8 @@ fn real_s3_server_supports_every_operation() {
 }
 
 #[test]
-fn real_s3_requests_outlast_a_restart_of_the_server() {
+#[ignore = "waits for two starts of SeaweedFS"]
+fn real_long_s3_requests_outlast_a_restart_of_the_server() {
     let mut server = S3Server::start().unwrap();
     let (bucket, data) = (open(&server, &[]), random_bytes(1 << 20));
     bucket.put("before", NO_METADATA, &data).unwrap();
