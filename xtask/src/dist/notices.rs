@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::path::Path;
 
 use cargo_metadata::Package;
 
@@ -13,6 +14,9 @@ use crate::vm::at;
 const SHIPPED: [&str; 6] =
     ["bb-capi", "bb-hercules", "bb-preload", "bb-cli", "bb-fuse", "bb-server"];
 const FILE_NAMES: [&str; 5] = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE"];
+/// Directories of vendored code with its own licence, by crate.
+const VENDORED: [(&str, &str); 2] =
+    [("ring", "third_party/fiat"), ("ring", "src/polyfill/once_cell")];
 const INTRODUCTION: &str = "\
 Burstbay's programs and libraries contain Rust's standard library (MIT OR Apache-2.0, copyright The
 Rust Project Contributors) and the following crates. Their licence files follow the list.
@@ -47,10 +51,17 @@ pub fn of_linked_crates(architecture: Architecture) -> Result<String, String> {
 }
 
 fn licence_files(package: &Package) -> Result<BTreeSet<String>, String> {
-    let directory = package.manifest_path.with_file_name("").into_std_path_buf();
+    let mut texts = licences_in(package.manifest_path.with_file_name("").as_ref())?;
+    for (_, folder) in VENDORED.iter().filter(|(name, _)| *name == package.name.as_str()) {
+        texts.extend(licences_in(package.manifest_path.with_file_name(folder).as_ref())?);
+    }
+    Ok(texts)
+}
+
+fn licences_in(directory: &Path) -> Result<BTreeSet<String>, String> {
     let mut texts = BTreeSet::new();
-    for entry in fs::read_dir(&directory).map_err(at(&directory))? {
-        let path = entry.map_err(at(&directory))?.path();
+    for entry in fs::read_dir(directory).map_err(at(directory))? {
+        let path = entry.map_err(at(directory))?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().to_uppercase();
         if path.is_file() && FILE_NAMES.iter().any(|start| name.starts_with(start)) {
             let bytes = fs::read(&path).map_err(at(&path))?;
