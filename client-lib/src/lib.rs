@@ -52,6 +52,7 @@ mod space;
 mod status;
 mod stranded;
 mod throttle;
+mod transfers;
 mod tree_cache;
 mod trees;
 mod usage;

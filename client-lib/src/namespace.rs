@@ -81,14 +81,29 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn backing_ctime_ns(&self, path: &[u8]) -> Result<i64> {
-        let mut op = NamespaceOp::Stat(path_op(path)?);
-        self.meter.count_namespace(&op);
-        Box::pin(self.admit_op(&mut op)).await?;
         // A sync recalls no lease.
-        let request = self.inner.send_namespace_op(&self.credentials, op, ReplyDetail::Attributes);
-        let reply = self.meter.time(Timed::Metadata, std::pin::pin!(request)).await?;
+        let reply = self.uncached_stat(path_op(path)?).await?;
         let of_older_server = reply.attributes.map(|attributes| attributes.ctime_ns);
         reply.backing_ctime_ns.or(of_older_server).ok_or_else(|| missing("attributes"))
+    }
+
+    /// The birth time on the backing file system, in nanoseconds since 1970, if that file system and
+    /// the server know it. A final symbolic link is not followed.
+    ///
+    /// # Errors
+    /// [`Error`].
+    #[doc(hidden)]
+    pub async fn birth_time_ns(&self, path: &[u8]) -> Result<Option<i64>> {
+        let op = OpPath { path: validate_path(path)?, no_follow: true };
+        Ok(Some(self.uncached_stat(op).await?.backing_birth_ns).filter(|birth_ns| *birth_ns != 0))
+    }
+
+    async fn uncached_stat(&self, op: OpPath) -> Result<NamespaceReply> {
+        let mut op = NamespaceOp::Stat(op);
+        self.meter.count_namespace(&op);
+        Box::pin(self.admit_op(&mut op)).await?;
+        let request = self.inner.send_namespace_op(&self.credentials, op, ReplyDetail::Attributes);
+        self.meter.time(Timed::Metadata, std::pin::pin!(request)).await
     }
 
     /// Returns the attributes, and this client's inode for the file if it has one. The match is by

@@ -47,6 +47,9 @@ pub struct Annex {
     /// The setting `job-retention`. Negative: never.
     #[prost(sint64, optional, tag = "16", default = "604800")]
     pub job_retention_seconds: Option<i64>,
+    /// Format 13 was enabled, so an older server must refuse the stored annex.
+    #[prost(bool, tag = "17")]
+    pub has_format_13: bool,
 }
 
 /// Cluster settings. An unset field has its default, which the method of the same name returns.
@@ -162,6 +165,9 @@ pub enum AnnexChange {
     /// Sets [`Annex::job_retention_seconds`].
     #[prost(sint64, tag = "55")]
     JobRetention(i64),
+    /// Records that every node can read format version 13.
+    #[prost(message, tag = "56")]
+    EnableFormat13(()),
 }
 
 /// See [`AnnexChange::Impairments`].

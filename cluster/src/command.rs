@@ -12,7 +12,7 @@ use crate::policy::Policy;
 use crate::trees::{TreeChange, TreeCommand};
 
 /// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
-pub const COMMAND_VERSION: u32 = 9;
+pub const COMMAND_VERSION: u32 = 10;
 /// The version that every release which supports rolling upgrades can apply.
 const BASE_VERSION: u32 = 3;
 /// The version of [`Command::enable_format_8`].
@@ -25,6 +25,8 @@ pub(crate) const TREES_VERSION: u32 = 7;
 pub(crate) const FORMAT_11_VERSION: u32 = 8;
 /// The version of [`AnnexChange::EnableFormat12`].
 pub(crate) const FORMAT_12_VERSION: u32 = 9;
+/// The version of [`AnnexChange::EnableFormat13`].
+pub(crate) const FORMAT_13_VERSION: u32 = 10;
 
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Message)]
@@ -52,7 +54,7 @@ pub struct Command {
     #[prost(message, repeated, tag = "29")]
     pub events: Vec<Event>,
     /// A change of the annex. It counts only without a `change`.
-    #[prost(oneof = "AnnexChange", tags = "40, 41, 42, 43, 48, 49, 50, 51, 52, 53, 54, 55")]
+    #[prost(oneof = "AnnexChange", tags = "40, 41, 42, 43, 48, 49, 50, 51, 52, 53, 54, 55, 56")]
     pub annex: Option<AnnexChange>,
 }
 
@@ -156,6 +158,11 @@ impl ClusterMap {
     /// Whether every node can read stored format 12.
     pub const fn has_format_12(&self) -> bool {
         self.command_version >= FORMAT_12_VERSION
+    }
+
+    /// Whether every node can read stored format 13.
+    pub const fn has_format_13(&self) -> bool {
+        self.command_version >= FORMAT_13_VERSION
     }
 }
 
@@ -473,6 +480,7 @@ impl Command {
     /// Creates a command for the annex that is valid in any term. See [`ClusterMap::has_annex`].
     pub fn annex(change: AnnexChange) -> Self {
         let version = match change {
+            AnnexChange::EnableFormat13(()) => FORMAT_13_VERSION,
             AnnexChange::EnableFormat12(())
             | AnnexChange::Rules(_)
             | AnnexChange::JobRetention(_) => FORMAT_12_VERSION,

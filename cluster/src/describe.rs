@@ -40,6 +40,7 @@ impl Command {
             (_, Some(AnnexChange::Enable(()))) => enabled(9),
             (_, Some(AnnexChange::EnableFormat11(()))) => enabled(11),
             (_, Some(AnnexChange::EnableFormat12(()))) => enabled(12),
+            (_, Some(AnnexChange::EnableFormat13(()))) => enabled(13),
             (_, Some(AnnexChange::Rules(command))) => {
                 Vec::from_iter(command.event(state.annex.rules()))
             }

@@ -11,7 +11,9 @@ use crate::limits::MASS_FAILURE_TICKS;
 use crate::map::{ClusterMap, MapError};
 
 /// Version of the encoded state. A newer one is refused.
-const FORMAT_VERSION: u32 = 4;
+const FORMAT_VERSION: u32 = 5;
+/// The version until format 13 is enabled.
+const VERSION_WITHOUT_TRANSFERS: u32 = 4;
 /// The version until format 12 is enabled.
 const VERSION_WITHOUT_RULES: u32 = 3;
 /// The version until the first command for trees.
@@ -73,7 +75,8 @@ impl ClusterState {
         let has_annex = self.map.has_annex();
         StateWire {
             version: match has_annex {
-                true if self.annex.has_format_12 => FORMAT_VERSION,
+                true if self.annex.has_format_13 => FORMAT_VERSION,
+                true if self.annex.has_format_12 => VERSION_WITHOUT_TRANSFERS,
                 true if self.annex.has_format_10 => VERSION_WITHOUT_RULES,
                 true => VERSION_WITHOUT_TREES,
                 false => VERSION_WITHOUT_ANNEX,

@@ -204,4 +204,8 @@ pub enum Mutant {
     /// Invariant 21: an answer is granted under the version at the end of its fill, which hides the
     /// recalls during the fill.
     LateGrant,
+
+    // Transfer queues
+    /// A new primary gives the claims on transfers no fresh lease.
+    ExpireClaimsAtTakeOver,
 }

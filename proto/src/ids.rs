@@ -149,6 +149,11 @@ pub fn partition_of_session(session: SessionId, partitions: u32) -> PartitionId 
     reduce(xxhash_rust::xxh3::xxh3_64(&session.0.to_le_bytes()), partitions)
 }
 
+/// The partition that holds a user's transfer queue. It is part of the format.
+pub fn partition_of_user(uid: u32, partitions: u32) -> PartitionId {
+    reduce(xxhash_rust::xxh3::xxh3_64(&uid.to_le_bytes()), partitions)
+}
+
 fn reduce(hash: u64, partitions: u32) -> PartitionId {
     let rest = hash % u64::from(partitions.max(1));
     PartitionId(u32::try_from(rest).unwrap_or(0))

@@ -77,6 +77,8 @@ pub enum Service {
     Stranded,
     /// Leases and cached answers of trees.
     Leases,
+    /// The users' transfer queues.
+    Transfers,
 }
 
 /// A latency histogram. One per kind would be too many time series. Control requests have none,
@@ -420,6 +422,9 @@ kinds! {
     QosDraw = 182: 14, Node, None, Any, Node, None;
     /// Asks for the user and the directory of an open. Target: partition of (file, region 0).
     FilePayer = 183: 14, Partition, Examined, Server, Files, None;
+
+    /// Reads or changes a user's transfer queue. Target: partition of the user.
+    TransferQueue = 190: 15, Partition, Primary, Varies, Transfers, None;
 }
 
 #[cfg(test)]

@@ -17,6 +17,24 @@ pub const ERROR_BYTES_MAX: usize = 4 << 10;
 pub const LEASE_MS: u32 = 10_000;
 /// The longest time that a request waits at the server.
 pub const WAIT_MS_MAX: u32 = 5_000;
+/// The longest job id of a transfer.
+pub const JOB_BYTES_MAX: usize = 256;
+/// The most unfinished transfers of a user.
+pub const UNFINISHED_MAX: usize = 4_096;
+/// The most memory that they take in a server.
+pub const UNFINISHED_BYTES_MAX: u64 = 16 << 20;
+/// The most live movers of a user.
+pub const MOVERS_MAX: usize = 4_096;
+
+/// Displays the id of a transfer as users see it.
+#[derive(Clone, Copy, Debug)]
+pub struct Handle(pub u64);
+
+impl std::fmt::Display for Handle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "t{:012x}", self.0)
+    }
+}
 
 /// The order in which waiting transfers start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
@@ -112,7 +130,7 @@ pub struct Transfer {
     /// At least one part.
     #[prost(message, repeated, tag = "4")]
     pub parts: Vec<Part>,
-    /// Transfers that must succeed first. Unknown ids count as done.
+    /// Transfers that must succeed first. Ids that are unknown at the submission count as done.
     #[prost(fixed64, repeated, tag = "5")]
     pub needs: Vec<u64>,
     /// Transfers that must end first.
@@ -293,7 +311,8 @@ pub struct Claim {
     /// The mover.
     #[prost(message, required, tag = "1")]
     pub mover: Mover,
-    /// How long to wait for a part; at most [`WAIT_MS_MAX`].
+    /// How long to wait for a part; at most [`WAIT_MS_MAX`]. The wait also ends when
+    /// [`QueueReply::has_work`] becomes false.
     #[prost(uint32, tag = "2")]
     pub wait_ms: u32,
     /// Whether the cluster is busy, for [`Policy::Idle`].
@@ -373,7 +392,7 @@ pub enum Action {
     /// See [`Report`].
     #[prost(message, tag = "8")]
     Report(Report),
-    /// Ends the registration of the mover with this id.
+    /// Ends the registration of the mover with this id, and abandons its claim.
     #[prost(fixed64, tag = "9")]
     Leave(u64),
 }

@@ -169,6 +169,31 @@ pub async fn visible_user(shared: &Shared, peer: &Peer) -> Result<Option<u32>, F
     }
 }
 
+/// Checks that the peer may act on the transfer queue of `uid`. Root and the administrators may use
+/// another user's queue only for an action that `is_open_to_admins`.
+///
+/// # Errors
+/// EPERM, [`Code::Denied`] without authentication, or [`Code::Busy`] if the group lookup fails.
+pub async fn check_queue(
+    shared: &Shared,
+    uid: u32,
+    is_open_to_admins: bool,
+    peer: &Peer,
+) -> Result<(), Failure> {
+    let Some(own) = authenticated_uid(shared, peer)?.filter(|own| *own != uid) else {
+        return Ok(());
+    };
+    let why = match visible_user(shared, peer).await? {
+        None if is_open_to_admins => return Ok(()),
+        None => {
+            "an administrator may only list, reorder, limit and cancel another user's transfers"
+                .to_owned()
+        }
+        Some(_) => format!("user {own} may not use the transfer queue of user {uid}"),
+    };
+    Err(Failure::errno(libc::EPERM, why))
+}
+
 /// Checks that the peer owns the session. Root is not exempt.
 ///
 /// # Errors

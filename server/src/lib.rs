@@ -35,6 +35,7 @@ pub mod residency;
 pub mod scrub;
 pub mod shard_id;
 pub mod sizing;
+mod transfers;
 mod tree_counters;
 mod trees;
 pub mod unmap;

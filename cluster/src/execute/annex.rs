@@ -6,7 +6,8 @@ use prost::Message;
 use super::{Effect, Outcome};
 use crate::annex::{Annex, AnnexChange, Impairments, Outage};
 use crate::command::{
-    ANNEX_VERSION, CommandResult, FORMAT_11_VERSION, FORMAT_12_VERSION, TREES_VERSION,
+    ANNEX_VERSION, CommandResult, FORMAT_11_VERSION, FORMAT_12_VERSION, FORMAT_13_VERSION,
+    TREES_VERSION,
 };
 use crate::event::{Event, EventKind};
 use crate::map::{ClusterMap, NodeState};
@@ -30,6 +31,7 @@ impl ClusterState {
                 return Ok(Effect::Changed);
             }
             AnnexChange::EnableFormat12(()) => next.has_format_12 = true,
+            AnnexChange::EnableFormat13(()) => next.has_format_13 = true,
             AnnexChange::Rules(command) => {
                 next.qos.get_or_insert_default().apply(command, self.map.epoch + 1)?;
                 next.has_format_12 = true;
@@ -55,7 +57,9 @@ impl ClusterState {
             return Ok(Effect::Unchanged);
         }
         // The proposer has asked all nodes.
-        if next.has_format_12 {
+        if next.has_format_13 {
+            self.map.command_version = self.map.command_version.max(FORMAT_13_VERSION);
+        } else if next.has_format_12 {
             self.map.command_version = self.map.command_version.max(FORMAT_12_VERSION);
         } else if next.has_format_10 {
             self.map.command_version = self.map.command_version.max(TREES_VERSION);

@@ -261,6 +261,9 @@ pub struct NamespaceReply {
     /// For a stat: the ctime on the backing file system.
     #[prost(int64, optional, tag = "24")]
     pub backing_ctime_ns: Option<i64>,
+    /// For a stat: the birth time on the backing file system, or 0 if it is unknown.
+    #[prost(int64, tag = "27")]
+    pub backing_birth_ns: i64,
     /// Attributes (open, stat, mkdir).
     #[prost(message, optional, tag = "1")]
     pub attributes: Option<Attributes>,

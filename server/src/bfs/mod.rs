@@ -95,6 +95,9 @@ pub struct FoundFile {
     pub bfs_handle: BfsHandle,
     /// True if this call created it.
     pub created: bool,
+    /// The birth time in nanoseconds since 1970, if the file was found by name and the file system
+    /// records it.
+    pub birth_ns: Option<i64>,
 }
 
 /// Statistics of BFS calls since the process started.

@@ -71,7 +71,7 @@ impl Membership {
 
     async fn enable_newest_format(self: &Rc<Self>) -> Result<(), Failure> {
         self.enable_annex().await?;
-        let command = Command::annex(AnnexChange::EnableFormat12(()));
+        let command = Command::annex(AnnexChange::EnableFormat13(()));
         if self.shared.map().command_version < command.version {
             self.check_version(command.version).await?;
             self.propose_once(&command).await?;

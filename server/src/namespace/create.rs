@@ -113,6 +113,7 @@ impl WriteThrough {
                     bfs_handle: bfs_handle.clone(),
                     attributes,
                     created: false,
+                    birth_ns: None,
                 })
             }
             None => {

@@ -139,6 +139,7 @@ impl WriteThrough {
             attributes: Some(attributes),
             file,
             backing_ctime_ns,
+            backing_birth_ns: found.birth_ns.unwrap_or(0),
             ..Default::default()
         })
     }

@@ -175,6 +175,7 @@ pub struct Shard {
     scrubber: Rc<Scrubber>,
     rebalancer: Rc<Rebalancer>,
     lost: Rc<LostService>,
+    transfers: Rc<crate::transfers::TransferService>,
     throttle: Rc<crate::qos::Throttle>,
     /// Only that of the first shard is used.
     coordinator: crate::qos::Coordinator,

@@ -10,6 +10,7 @@ use crate::partition::pg::mutation::PgMutation;
 use crate::partition::record::Record;
 use crate::partition::region::mutation::RegionMutation;
 use crate::partition::session::SessionChange;
+use crate::partition::transfers::Step;
 
 /// Returns the name of a record of `stream`.
 pub(super) fn name(stream: StreamId, payload: &[u8]) -> &'static str {
@@ -56,6 +57,17 @@ const fn mutation(mutation: &Mutation) -> &'static str {
             RegionMutation::MarkUnknown { .. } => "region mark unknown",
         },
         Mutation::File(file) => file_change(&file.change),
+        Mutation::Transfer(transfer) => match transfer.step {
+            Some(Step::Submit(_)) => "transfer submit",
+            Some(Step::Change(_)) => "transfer change",
+            Some(Step::SetPolicy(_)) => "transfer policy",
+            Some(Step::Claim(_)) => "transfer claim",
+            Some(Step::Finish(_)) => "transfer finish",
+            Some(Step::Skip(_)) => "transfer skip",
+            Some(Step::Sweep(())) => "transfer sweep",
+            Some(Step::Piece(_)) => "transfer piece",
+            None => UNKNOWN,
+        },
         Mutation::Session(session) => match session.change {
             SessionChange::Open(_) => "session open",
             SessionChange::Begin { .. } => "session begin",

@@ -201,6 +201,7 @@ impl Shard {
                 let partition = self.partitions.addressed(&request.header)?;
                 boxed(|| self.leases.handle(&partition, &request)).await
             }
+            Handler::Transfers => boxed(|| self.transfers.serve(&self.partitions, &request)).await,
             Handler::Lost => boxed(|| self.lost.handle(request)).await,
             Handler::Stranded => boxed(|| self.stranded.handle(request)).await,
         }

@@ -42,6 +42,7 @@ use crate::residency::ResidencyService;
 use crate::scrub::Scrubber;
 use crate::shard_id::ShardId;
 use crate::sizing::MemorySettings;
+use crate::transfers::TransferService;
 
 /// The default session lease. It outlasts several lost renewals and a server restart.
 pub const SESSION_LEASE: Duration = Duration::from_secs(60);
@@ -209,7 +210,10 @@ impl Shard {
         };
         let residency = ResidencyService::new(ctx.clone(), partitions.clone(), files.clone());
         let links = Links::new(wiring.id, wiring.inboxes.clone());
-        let on_serve = on_serve(&namespace, &files, &sessions, &residency, &leases);
+        let transfers =
+            TransferService::new(ctx.rt.clone(), ctx.shared.clone(), metadata_bytes_max);
+        let on_serve =
+            on_serve(&namespace, &files, &sessions, &residency, &leases, transfers.clone());
         partitions.attach_membership(links.clone(), on_serve);
         Rc::new(Self {
             rebalancer: Rebalancer::new((&ctx).into(), partitions.clone()),
@@ -231,6 +235,7 @@ impl Shard {
             files,
             sessions,
             leases,
+            transfers,
             namespace,
             residency,
             metadata_bytes_max,
@@ -299,6 +304,7 @@ fn on_serve(
     sessions: &Rc<SessionService>,
     residency: &Rc<ResidencyService>,
     leases: &Rc<LeaseService>,
+    transfers: Rc<TransferService>,
 ) -> OnServe {
     let (namespace, files, leases) = (namespace.clone(), files.clone(), leases.clone());
     let (sessions, residency) = (Rc::downgrade(sessions), Rc::downgrade(residency));
@@ -307,6 +313,7 @@ fn on_serve(
         leases.begin_grace(partition.id());
         namespace.clone().resume(partition);
         files.resume(partition);
+        transfers.resume(partition);
         if let Some(sessions) = sessions.upgrade() {
             sessions.begin_lease(partition);
         }

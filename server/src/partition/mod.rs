@@ -8,6 +8,7 @@
 //! | `pg` | parity groups: records, stubs and tombstones |
 //! | `region` | regions and their fragment maps |
 //! | `file`, `session` | file records and client sessions |
+//! | `transfers` | the users' transfer queues |
 //! | `size_limit` | the maximum file size |
 //! | `record`, `snapshot`, `pieces`, `replay` | log formats, snapshots in pieces, and recovery |
 //! | `replication` | numbering, logging and replicating mutations; takeover and backfill |
@@ -51,6 +52,7 @@ pub mod state;
 pub mod table;
 #[cfg(test)]
 pub(crate) mod test_world;
+pub mod transfers;
 
 pub use host::{HostConfig, OnServe, PartitionHost};
 pub use mutation::{Mutation, Outcome};

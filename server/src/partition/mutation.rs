@@ -8,6 +8,7 @@ use super::record::RECORD_HEADER_BYTES;
 use super::region::mutation::{RegionMutation, RegionOutcome};
 use super::session::{SessionMutation, SessionOutcome};
 use super::table::Encoded;
+use super::transfers::{TransferMutation, TransferOutcome};
 
 /// The table that a record applies to. The values are part of the on-disk format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,6 +22,8 @@ pub enum TableKind {
     File = 3,
     /// Sessions.
     Session = 4,
+    /// Transfer queues.
+    Transfer = 5,
 }
 
 /// A change to a partition.
@@ -34,6 +37,8 @@ pub enum Mutation {
     File(FileMutation),
     /// Changes sessions.
     Session(SessionMutation),
+    /// Changes a transfer queue.
+    Transfer(TransferMutation),
 }
 
 /// The result of applying a mutation. The variant matches the mutation's.
@@ -47,6 +52,8 @@ pub enum Outcome {
     File(FileOutcome),
     /// Of [`Mutation::Session`].
     Session(SessionOutcome),
+    /// Of [`Mutation::Transfer`].
+    Transfer(TransferOutcome),
 }
 
 impl Mutation {
@@ -57,6 +64,7 @@ impl Mutation {
             Self::Region(_) => TableKind::Region,
             Self::File(_) => TableKind::File,
             Self::Session(_) => TableKind::Session,
+            Self::Transfer(_) => TableKind::Transfer,
         }
     }
 
@@ -86,6 +94,7 @@ impl Mutation {
             Self::Region(mutation) => mutation.encode(out),
             Self::File(mutation) => mutation.encode(out),
             Self::Session(mutation) => mutation.encode(out),
+            Self::Transfer(mutation) => mutation.encode(out),
         }
     }
 
@@ -100,6 +109,7 @@ impl Mutation {
             2 => Self::Region(RegionMutation::decode(&mut reader)?),
             3 => Self::File(FileMutation::decode(&mut reader)?),
             4 => Self::Session(SessionMutation::decode(&mut reader)?),
+            5 => Self::Transfer(TransferMutation::decode(&mut reader)?),
             _ => return Err(DecodeError::Field("table")),
         };
         reader.finish()?;
@@ -142,5 +152,13 @@ impl Outcome {
     /// If it belongs to another table, which is a bug.
     pub fn session(self) -> Result<SessionOutcome, Failure> {
         if let Self::Session(outcome) = self { Ok(outcome) } else { Err(wrong_table()) }
+    }
+
+    /// Returns the outcome of a transfer mutation.
+    ///
+    /// # Errors
+    /// If the mutation was refused, or belongs to another table, which is a bug.
+    pub fn transfer(self) -> TransferOutcome {
+        if let Self::Transfer(outcome) = self { outcome } else { Err(wrong_table()) }
     }
 }

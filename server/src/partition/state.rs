@@ -13,6 +13,7 @@ use super::region::table::RegionTable;
 use super::session::SessionTable;
 use super::table::{ApplyContext, Encoded, FileRecords, PartitionTable, TruncateState};
 use super::table::{fill_len, put_u32, put_u64, reserve_len, take_u32, take_u64};
+use super::transfers::TransferTable;
 use crate::process_id::ProcessId;
 
 /// All tables of a partition.
@@ -29,6 +30,8 @@ pub struct PartitionState {
     pub files: FileTable,
     /// Sessions.
     pub sessions: SessionTable,
+    /// Transfer queues.
+    pub transfers: TransferTable,
 }
 
 impl PartitionState {
@@ -42,6 +45,7 @@ impl PartitionState {
             regions: RegionTable::default(),
             files: FileTable::default(),
             sessions: SessionTable::default(),
+            transfers: TransferTable::default(),
         }
     }
 
@@ -88,6 +92,7 @@ impl PartitionState {
             + self.regions.memory_bytes()
             + self.files.memory_bytes()
             + self.sessions.memory_bytes()
+            + self.transfers.memory_bytes()
     }
 
     /// Whether any logged operation of `process` on the backing file system is unfinished. Those of
@@ -128,6 +133,9 @@ impl PartitionState {
             Mutation::File(mutation) => Outcome::File(self.apply_file(&context, mutation)),
             Mutation::Session(mutation) => {
                 Outcome::Session(self.sessions.apply(&context, mutation))
+            }
+            Mutation::Transfer(mutation) => {
+                Outcome::Transfer(self.transfers.apply(&context, mutation))
             }
         }
     }
@@ -233,7 +241,21 @@ pub(crate) async fn encode_state(source: &impl Source, out: &mut Writer) -> Resu
     let at = reserve_len(out);
     source.item(|state| state.sessions.encode(out)).await?;
     end_table(source, out, at, LONG_TABLE).await?;
-    Ok(())
+    // Without transfers, earlier releases can read the state.
+    if source.item(|state| state.transfers.is_empty()).await? {
+        return Ok(());
+    }
+    let (at, mut cursor) = (reserve_len(out), None);
+    loop {
+        let next = source.piece(|state| {
+            let before = out.written().len();
+            (state.transfers.encode_next(cursor, out), items_of(out.written().len() - before))
+        });
+        cursor = next.await?;
+        if cursor.is_none() {
+            return end_table(source, out, at, LONG_TABLE).await;
+        }
+    }
 }
 
 /// In place of a table's length, this says that a length of 64 bits follows.
@@ -296,7 +318,14 @@ impl PartitionState {
         let files =
             take_table(reader, async |r| FileTable::decode_in_pieces(r, pieces).await).await?;
         let sessions = take_table(reader, async |r| Encoded::decode(r)).await?;
-        Ok(Self { id, applied, applied_config, pgs, regions, files, sessions })
+        let transfers = match reader.is_empty() {
+            true => TransferTable::default(),
+            false => {
+                take_table(reader, async |r| TransferTable::decode_in_pieces(r, pieces).await)
+                    .await?
+            }
+        };
+        Ok(Self { id, applied, applied_config, pgs, regions, files, sessions, transfers })
     }
 }
 

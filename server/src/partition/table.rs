@@ -1,8 +1,8 @@
 //! The interface and encoding helpers shared by all tables of a partition.
 //!
-//! A partition has four tables: parity groups, regions, files and sessions. Each has a mutation
-//! type and an outcome type. The engine numbers and logs mutations, and every replica applies the
-//! committed ones in log order.
+//! A partition has five tables: parity groups, regions, files, sessions and transfers. Each has a
+//! mutation type and an outcome type. The engine numbers and logs mutations, and every replica
+//! applies the committed ones in log order.
 //!
 //! **`apply` must be deterministic.** It may use only the table, the mutation and [`ApplyContext`]:
 //! no clock, map, device or unreplicated state. Any other input, such as a tick, an incarnation or

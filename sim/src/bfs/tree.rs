@@ -58,6 +58,7 @@ struct SimInode {
     atime_ns: i64,
     mtime_ns: i64,
     ctime_ns: i64,
+    birth_ns: i64,
     xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
@@ -99,6 +100,7 @@ impl Tree {
             atime_ns: 0,
             mtime_ns: 0,
             ctime_ns: 0,
+            birth_ns: 0,
             xattrs: BTreeMap::new(),
         };
         Self {
@@ -270,7 +272,14 @@ impl Tree {
     /// The result of a lookup by name, which makes the file reachable by handle.
     fn found(&self, inode: u64, created: bool) -> FoundFile {
         self.inode(inode).is_reachable.set(true);
-        FoundFile { attributes: self.attributes(inode), bfs_handle: self.handle_of(inode), created }
+        let node = self.inode(inode);
+        let birth_ns = (node.shape != HandleShape::Opaque).then_some(node.birth_ns);
+        FoundFile {
+            attributes: self.attributes(inode),
+            bfs_handle: self.handle_of(inode),
+            created,
+            birth_ns,
+        }
     }
 
     fn handle_of(&self, inode: u64) -> BfsHandle {
@@ -328,6 +337,7 @@ impl Tree {
             atime_ns: now,
             mtime_ns: now,
             ctime_ns: now,
+            birth_ns: now,
             xattrs: BTreeMap::new(),
         };
         self.inodes.insert(inode, node);

@@ -21,6 +21,7 @@ mod small_files;
 mod starting;
 mod stranded;
 mod times;
+mod transfers;
 mod tree_cache;
 mod tree_leases;
 mod tree_registry;

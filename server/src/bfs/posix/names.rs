@@ -111,7 +111,8 @@ impl Inner {
     pub(super) fn found(&self, fd: &OwnedFd, created: bool) -> Result<FoundFile, BfsError> {
         let status = sys::status(fd.as_fd(), c"")?;
         let bfs_handle = self.bfs_handle_at(fd.as_fd(), c"", Some(&status))?;
-        Ok(FoundFile { attributes: visible(&self.root(), status.attributes), bfs_handle, created })
+        let attributes = visible(&self.root(), status.attributes);
+        Ok(FoundFile { attributes, bfs_handle, created, birth_ns: status.birth_ns })
     }
 
     pub(super) fn lookup(
@@ -136,7 +137,7 @@ impl Inner {
         {
             let (fd, attributes) = self.open_anchor(&root, &bfs_handle)?;
             let attributes = visible(&root, attributes);
-            return Ok((fd, FoundFile { attributes, bfs_handle, created: false }));
+            return Ok((fd, FoundFile { attributes, bfs_handle, created: false, birth_ns: None }));
         }
         let fd = self.resolve(&root, caller, path, no_follow)?;
         let found = self.found(&fd, false)?;

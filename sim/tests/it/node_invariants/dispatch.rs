@@ -9,6 +9,7 @@ use bb_proto::meta::{Credentials, PgStatus, decode, encode};
 use bb_proto::qos::{RuleChange, RulesReply, RulesRequest, Subject};
 use bb_proto::quota::{GroupUsageRequest, QuotaOrder};
 use bb_proto::stranded::{StrandedDiscard, StrandedList};
+use bb_proto::transfer::QueueRequest;
 use bb_proto::unmap::Unmap;
 use bb_proto::{Code, DeviceId, Failure, Header, Kind, PartitionId, ServiceClass};
 use bb_runtime::Executor;
@@ -82,6 +83,10 @@ fn restricted_form(header: &mut Header) -> (Vec<u8>, (Code, &'static str)) {
         Kind::QosRules => {
             let change = Some(RuleChange::removal(Subject::user(USER + 1)));
             (encode(&RulesRequest { change, ..Default::default() }), ADMINS_ONLY)
+        }
+        Kind::TransferQueue => {
+            let request = QueueRequest { uid: USER + 1, action: None };
+            (encode(&request), (Code::Errno, "may not use the transfer queue"))
         }
         Kind::Flush => (Vec::new(), ADMINS_ONLY),
         Kind::StrandedList => {

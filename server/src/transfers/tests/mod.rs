@@ -1,0 +1,1 @@
+//! Tests of the table and the scheduler together, without a server.
