@@ -178,6 +178,6 @@ mod tests {
             let error = Mutation::decode_body(table, &body).expect_err("not a kind").to_string();
             assert!(error.contains("mutation") || error.contains("change"), "{table}: {error}");
         }
-        assert!(Mutation::decode_body(5, &[0; 200]).is_err(), "a fifth table");
+        assert!(Mutation::decode_body(6, &[0; 200]).is_err(), "a sixth table");
     }
 }

@@ -23,7 +23,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bb_proto::meta::{decode, encode};
-use bb_proto::transfer::{Action, Change, QueueReply, QueueRequest};
+use bb_proto::transfer::{Action, Change, Handle, QueueReply, QueueRequest};
 use bb_proto::{Code, Failure, PartitionId, partition_of_user};
 use bb_runtime::Rt;
 use bb_transport::{Incoming, Response};
@@ -97,7 +97,15 @@ impl TransferService {
     ) -> Result<Response, Failure> {
         let QueueRequest { uid, action } = decode(&request.body)?;
         let is_open = is_open_to_admins(action.as_ref());
-        authorize::check_queue(&self.shared, uid, is_open, &request.peer).await?;
+        let verdict = authorize::check_queue(&self.shared, uid, is_open, &request.peer).await;
+        if let Some(Action::Change(change)) = &action
+            && request.peer.proven.is_some_and(|caller| caller.uid != uid)
+        {
+            let verb = if change.cancel { "cancel" } else { "change" };
+            let command = format!("{verb} transfer {} of user {uid}", Handle(change.id));
+            authorize::log_command(&request.peer, &command, &verdict);
+        }
+        verdict?;
         self.await_format().await?;
         let partition = host.addressed(&request.header)?;
         if partition.id() != partition_of_user(uid, self.shared.map().partition_count()) {

@@ -49,7 +49,7 @@ pub enum Step {
     /// Gives up cleanup parts.
     #[prost(message, tag = "9")]
     Skip(Skipped),
-    /// Drops old results, and cancels transfers that have been held for too long.
+    /// Drops old results and leftover pieces, and cancels transfers that have been held for too long.
     #[prost(message, tag = "10")]
     Sweep(()),
     /// A piece of a large mutation.

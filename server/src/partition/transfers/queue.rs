@@ -79,9 +79,11 @@ impl Queue {
         self.entries.len() - self.results.len()
     }
 
-    /// Whether [`Step::Sweep`] would drop or cancel a transfer.
+    /// Whether [`Step::Sweep`] would change anything.
     pub fn needs_sweep(&self, now_ms: u64) -> bool {
-        self.has_old_result(now_ms) || self.forgotten(now_ms).next().is_some()
+        !self.pieces.is_empty()
+            || self.has_old_result(now_ms)
+            || self.forgotten(now_ms).next().is_some()
     }
 
     /// Whether the queue has nothing to store.
@@ -311,6 +313,8 @@ impl Queue {
     }
 
     fn sweep(&mut self, now_ms: u64) {
+        // If their request is still in flight, its client retries.
+        self.pieces = Vec::new();
         while self.has_old_result(now_ms) {
             self.drop_oldest_result();
         }
