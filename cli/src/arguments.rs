@@ -76,9 +76,25 @@ pub enum Command {
     Pin(ResidencyArgs),
     /// Allow automatic sync and purge again
     Unpin(ResidencyArgs),
-    /// List, await or cancel syncs, prestages and purges.
+    /// Queue a copy of a file or a tree between tiers, and print its handle.
     ///
-    /// A sync or prestage is queued on the servers, and continues after its command has exited and
+    /// Names have the form TIER:/path; `bbctl tiers` lists the tiers. A target is the name that the
+    /// copy gets, and a tree is merged into it. Each file is replaced only when its copy is complete
+    /// and durable. Between bb and bfs at one path, a transfer is a sync or a prestage.
+    ///
+    /// A process of yours, the mover, does the work after this command has exited. `bbctl ops` shows
+    /// the progress and the result.
+    Transfer(Box<crate::transfer::arguments::Transfer>),
+    /// List the tiers that a transfer can name
+    Tiers,
+    /// Tell what a job's datasets are for, which changes what is kept and what goes first
+    #[command(subcommand)]
+    Dataset(crate::transfer::arguments::DatasetCommand),
+    /// Run your queued transfers on this host, also those whose mover has died
+    Mover(crate::transfer::arguments::Mover),
+    /// List, await, reorder or cancel transfers, syncs, prestages and purges.
+    ///
+    /// A transfer, sync or prestage is queued on the servers, and continues after its command has exited and
     /// after a failover. With munge, you see only your own operations, unless you are root.
     Ops(crate::operations::Ops),
     /// Cache directory trees, such as software environments and training sets.

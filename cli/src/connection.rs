@@ -188,7 +188,8 @@ pub fn why(error: &Error) -> String {
     }
 }
 
-fn umask() -> u32 {
+/// The umask of this process. Call it before other threads create files.
+pub fn umask() -> u32 {
     // The umask can be read only by setting it. No other thread creates files yet.
     let mask = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     rustix::process::umask(mask);

@@ -511,9 +511,10 @@ impl Copy<'_> {
         let (threads, dereference) = (&self.session.threads, self.options.dereference);
         match source {
             Location::Buffer(path) => tree::walk_buffer(self.session, path, true),
-            Location::Local(_) => {
-                tree::local(Walk::new(LocalTree { threads, dereference }, source.as_bytes()))
-            }
+            Location::Local(_) => tree::local(Walk::new(
+                LocalTree { threads, dereference, is_sorted: true },
+                source.as_bytes(),
+            )),
         }
     }
 

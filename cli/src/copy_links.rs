@@ -16,7 +16,7 @@ use crate::session::Session;
 use crate::tree::{Kind, SourceAttributes, kind_of_mode};
 
 /// Errors with which an older server or a file system refuses a hard link, but would accept a copy.
-const CANNOT_LINK: [i32; 4] = [libc::EOPNOTSUPP, libc::EPERM, libc::EXDEV, libc::EMLINK];
+pub const CANNOT_LINK: [i32; 4] = [libc::EOPNOTSUPP, libc::EPERM, libc::EXDEV, libc::EMLINK];
 
 /// Copies a symbolic link, replacing any file other than a directory. Returns false if the server
 /// does not support symbolic links.
@@ -122,7 +122,7 @@ pub async fn stat(
     }
 }
 
-async fn read_link(session: &Session, at: &Location) -> Result<Vec<u8>, CommandError> {
+pub async fn read_link(session: &Session, at: &Location) -> Result<Vec<u8>, CommandError> {
     match at {
         Location::Buffer(path) => Ok(session.client.readlink(Place::NoFollow(path)).await?),
         Location::Local(path) => {
@@ -132,7 +132,7 @@ async fn read_link(session: &Session, at: &Location) -> Result<Vec<u8>, CommandE
     }
 }
 
-async fn create_symbolic(
+pub async fn create_symbolic(
     session: &Session,
     text: &[u8],
     at: &Location,
@@ -148,7 +148,7 @@ async fn create_symbolic(
     }
 }
 
-async fn create_hard(
+pub async fn create_hard(
     session: &Session,
     first: &Location,
     to: &Location,
@@ -165,7 +165,7 @@ async fn create_hard(
     }
 }
 
-async fn unlink(session: &Session, at: &Location) -> Result<(), CommandError> {
+pub async fn unlink(session: &Session, at: &Location) -> Result<(), CommandError> {
     match at {
         Location::Buffer(path) => Ok(session.client.unlink(path).await?),
         Location::Local(path) => {
@@ -176,7 +176,7 @@ async fn unlink(session: &Session, at: &Location) -> Result<(), CommandError> {
 }
 
 /// Sets the owner and timestamps of a symbolic link. As for a file, a refused chown is no error.
-async fn finish_symbolic(
+pub async fn finish_symbolic(
     session: &Session,
     at: &Location,
     facts: &SourceAttributes,
@@ -206,8 +206,13 @@ async fn sync_name(run: &Copy<'_>, name: &Location) -> Result<(), CommandError> 
     if !run.options.fsync {
         return Ok(());
     }
-    let session = run.session;
-    let synced = match name.ancestor(1) {
+    let synced = sync_directory(run.session, name.ancestor(1)).await;
+    synced.map_err(|why| name.error("error syncing", why))
+}
+
+/// Makes the names in a directory durable.
+pub async fn sync_directory(session: &Session, directory: Location) -> Result<(), CommandError> {
+    match directory {
         Location::Buffer(path) => {
             session.client.sync_directory(Place::Path(&path)).await.map_err(CommandError::from)
         }
@@ -215,6 +220,5 @@ async fn sync_name(run: &Copy<'_>, name: &Location) -> Result<(), CommandError> 
             let sync = move || fs::File::open(path.join("."))?.sync_all();
             session.local(sync).await.map_err(CommandError::from)
         }
-    };
-    synced.map_err(|why| name.error("error syncing", why))
+    }
 }

@@ -5,9 +5,10 @@ use std::process::ExitCode;
 use crate::arguments::{Bbctl, Command, Cp};
 use crate::copy_plan::{CopyPlan, Operand};
 use crate::session::Session;
+use crate::transfer::queue::with_queue;
 use crate::{
     FAILED, USAGE, admin, cached_trees, copy, documents, job, list, namespace, operations, report,
-    residency, run, space, statistics, warnings,
+    residency, run, space, statistics, transfer, warnings,
 };
 
 /// Runs a `bbctl` command.
@@ -33,7 +34,15 @@ pub fn bbctl(arguments: &Bbctl) -> ExitCode {
         Command::FragStat(what) => {
             with_session(arguments, async |s| statistics::frag_stat(s, what).await)
         }
-        Command::Ops(ops) => with_session(arguments, async |s| operations::run(s, ops).await),
+        Command::Ops(ops) => {
+            return with_queue(arguments, ops.user, async |q| operations::run(q, ops).await);
+        }
+        Command::Transfer(what) => return transfer::submit::run(arguments, what),
+        Command::Tiers => transfer::tiers::list(arguments).map_err(report::error).is_err().into(),
+        Command::Dataset(what) => {
+            return with_queue(arguments, None, async |q| transfer::datasets::run(q, what).await);
+        }
+        Command::Mover(what) => return transfer::mover::run(arguments, what),
         Command::Tree(what) => with_session(arguments, async |s| cached_trees::run(s, what).await),
         Command::Rm(rm) => with_session(arguments, async |s| namespace::rm(s, rm).await),
         Command::Mkdir(mkdir) => {

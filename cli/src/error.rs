@@ -49,6 +49,11 @@ impl CommandError {
         self.errno
     }
 
+    /// The path, if there is one.
+    pub fn path(&self) -> Option<&[u8]> {
+        self.path.as_deref()
+    }
+
     /// The value of the JSON key `error`.
     pub fn to_json(&self) -> Value {
         json!({

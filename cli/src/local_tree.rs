@@ -20,6 +20,8 @@ pub struct LocalTree<'a> {
     pub threads: &'a ThreadPool,
     /// Whether every symbolic link stands for its target, as in `cp -L`.
     pub dereference: bool,
+    /// Whether names are listed in byte order. That takes memory for all names of a directory.
+    pub is_sorted: bool,
 }
 
 /// A directory that is being listed.
@@ -28,9 +30,13 @@ pub struct Directory {
     shortcut: Shortcut,
     /// With `dereference`, the device and inode numbers from the root down to this directory.
     lineage: Vec<(u64, u64)>,
-    /// The remaining names. The kernel does not sort them, so the first read takes them all.
-    names: Option<std::vec::IntoIter<OsString>>,
+    is_sorted: bool,
+    /// The remaining names, from the first read on.
+    names: Option<Names>,
+    is_done: bool,
 }
+
+type Names = Box<dyn Iterator<Item = io::Result<OsString>> + Send>;
 
 fn as_path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
@@ -50,27 +56,33 @@ fn examine(path: Vec<u8>, short: &Path, follow: bool) -> Result<Node<Metadata>, 
 }
 
 impl Directory {
-    fn sorted_names(&self) -> Result<Vec<OsString>, CommandError> {
+    fn list(&self) -> Result<Names, CommandError> {
         if self.lineage.split_last().is_some_and(|(own, above)| above.contains(own)) {
             let why = format!("'{}' leads back to itself", display_local(as_path(&self.path)));
             return Err(CommandError::new(libc::ELOOP, why).at(&self.path));
         }
-        let mut names: Vec<OsString> = fs::read_dir(self.shortcut.path())
-            .and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect())
-            .map_err(|error| CommandError::from(error).cannot("open directory", &self.path))?;
+        let failed = |error| CommandError::from(error).cannot("open directory", &self.path);
+        let entries = fs::read_dir(self.shortcut.path()).map_err(failed)?;
+        let names = entries.map(|entry| Ok(entry?.file_name()));
+        if !self.is_sorted {
+            return Ok(Box::new(names));
+        }
+        let mut names = names.collect::<io::Result<Vec<OsString>>>().map_err(failed)?;
         names.sort_unstable();
-        Ok(names)
+        Ok(Box::new(names.into_iter().map(Ok)))
     }
 
     fn read(mut self, follow: bool) -> Result<(Self, Page<Metadata, CommandError>), CommandError> {
         if self.names.is_none() {
             self.shortcut = self.shortcut.shortened();
-            self.names = Some(self.sorted_names()?.into_iter());
+            self.names = Some(self.list()?);
         }
         let page = self.names.iter_mut().flatten().take(PAGE_ENTRIES).map(|name| {
+            let name = name.map_err(|why| CommandError::from(why).cannot("list", &self.path))?;
             examine(join(&self.path, name.as_bytes()), &self.shortcut.path().join(&name), follow)
         });
-        let page = page.collect();
+        let page: Page<_, _> = page.collect();
+        self.is_done = page.len() < PAGE_ENTRIES;
         Ok((self, page))
     }
 }
@@ -98,14 +110,15 @@ impl Source for LocalTree<'_> {
         };
         let attributes = directory.attributes.as_ref().filter(|_| self.dereference);
         lineage.extend(attributes.map(|of| (of.dev(), of.ino())));
-        Some(Directory { path: directory.path.clone(), shortcut, lineage, names: None })
+        let (path, is_sorted) = (directory.path.clone(), self.is_sorted);
+        Some(Directory { path, shortcut, lineage, is_sorted, names: None, is_done: false })
     }
 
     async fn read(
         &self,
         cursor: &mut Self::Cursor,
     ) -> Option<Result<Page<Metadata, CommandError>, CommandError>> {
-        let directory = cursor.take_if(|at| at.names.as_ref().is_none_or(|left| left.len() > 0))?;
+        let directory = cursor.take_if(|at| !at.is_done)?;
         let follow = self.dereference;
         let read = self.threads.run(move || directory.read(follow)).await;
         let read = read.unwrap_or_else(|error| Err(io::Error::other(error).into()));

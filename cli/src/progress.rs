@@ -57,6 +57,12 @@ impl ProgressMeter {
         self.0.inc(amount);
     }
 
+    /// Sets the position, and a total that grows while the work is found.
+    pub fn set(&self, done: u64, total: u64) {
+        self.0.set_length(total);
+        self.0.set_position(done);
+    }
+
     /// Sets the number of finished files that is shown beside a bar of bytes.
     pub fn set_files(&self, files: u64) {
         self.0.set_message(crate::output::counted(files, "file"));

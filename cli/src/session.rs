@@ -8,7 +8,8 @@ use std::pin::pin;
 
 use bb_client::{Client, ClientOptions};
 use bb_runtime::sync::Notify;
-use bb_runtime::{Instant, Rt, ThreadPool};
+use bb_runtime::uring::Uring;
+use bb_runtime::{Executor, Instant, Rt, ThreadPool};
 use futures_util::future::{Either, select};
 
 use crate::connection::{Connection, ConnectionArgs, Interfaces};
@@ -44,6 +45,14 @@ pub struct Session {
     started: Instant,
 }
 
+/// Creates this thread's executor.
+pub fn executor() -> Result<(Executor, Uring), CommandError> {
+    bb_client::executor().map_err(|error| match error {
+        bb_client::Error::Errno { errno, detail } => CommandError::new(errno, detail),
+        error => CommandError::new(error.errno(), error.to_string()),
+    })
+}
+
 impl Session {
     /// Connects, calls `run` and disconnects. Returns the number of failures, which have all been
     /// reported.
@@ -64,80 +73,17 @@ impl Session {
         interfaces: Option<Interfaces>,
         run: impl AsyncFnOnce(&Session) -> u64,
     ) -> u64 {
-        let (executor, ring) = match bb_client::executor() {
-            Ok(both) => both,
-            Err(bb_client::Error::Errno { errno, detail }) => {
-                report::error(CommandError::new(errno, detail));
-                return 1;
-            }
-            Err(error) => {
-                report::error(CommandError::new(error.errno(), error.to_string()));
-                return 1;
-            }
-        };
+        let Ok((executor, ring)) = executor().map_err(report::error) else { return 1 };
         executor.block_on(async {
-            let interfaces = interfaces.unwrap_or_else(|| connection.options.interfaces.clone());
-            let options = ClientOptions { interfaces, ..connection.options.clone() };
-            let servers = &connection.servers;
-            let Connection { network, pool_bytes, .. } = *connection;
-            let network = if program == "bbadm" { network.for_administration() } else { network };
-            let connect =
-                Client::connect_with(&executor, &ring, servers, options, pool_bytes, network);
-            let client = match connect.await {
-                Ok(client) => client,
-                Err(bb_client::Error::Errno { errno: libc::ENODEV, detail }) => {
-                    report::error(CommandError::new(libc::ENODEV, detail));
-                    return 1;
-                }
-                Err(error) => {
-                    let servers = servers.join(", ");
-                    let message = format!(
-                        "cannot connect to {servers}: {}{}",
-                        client_error(&error),
-                        connect_hint(&error)
-                    );
-                    report::error(CommandError::new(error.errno(), message));
-                    return 1;
-                }
-            };
-            // A cached open would read and prestage each file that a command examines or purges.
-            client.set_tree_cache(bb_client::TreeCache::new(0));
-            let table = match connection.has_posix_paths {
-                true => mount_table::of_cluster(&client, servers).await,
-                false => Vec::new(),
-            };
-            let whole =
-                table.iter().rfind(|mount| mount.is_whole()).map(|mount| mount.path.clone());
-            let rt = executor.rt();
-            let session = Self {
-                program,
-                client: client.clone(),
-                started: rt.now(),
-                stalls: StallTimer::new(&rt),
-                rt,
-                threads: ThreadPool::new("files", 4, usize::MAX),
-                json: connection.json,
-                mounts: Mounts {
-                    bfs: connection
-                        .bfs_mount_point
-                        .clone()
-                        .or_else(|| client.mount_point().map(PathBuf::from)),
-                    fuse: connection.fuse_mount_point.clone().or(whole),
-                    table,
-                    has_posix_paths: connection.has_posix_paths,
-                },
-                spellings: Spellings::default(),
-                failures: Cell::new(0),
-                stdout_closed: Cell::new(false),
-                on_stdout_closed: Notify::new(),
-            };
+            let session = Self::connect(&executor, &ring, program, connection, interfaces).await;
+            let Ok(session) = session.map_err(report::error) else { return 1 };
             // Stop as soon as standard output is closed, as in `bbctl ls | head`.
             let muted = pin!(session.on_stdout_closed.notified());
             let failures = match select(pin!(run(&session)), muted).await {
                 Either::Left((failures, _)) => failures,
                 Either::Right(_) => session.failures(),
             };
-            if let Err(error) = client.disconnect().await {
+            if let Err(error) = session.client.clone().disconnect().await {
                 let message = format!(
                     "cannot flush buffered writes to the cluster: {}; recently \
                      written files may be incomplete",
@@ -147,6 +93,67 @@ impl Session {
                 return failures + 1;
             }
             failures
+        })
+    }
+
+    /// Connects on an executor that runs already. The caller disconnects.
+    pub async fn connect(
+        executor: &Executor,
+        ring: &Uring,
+        program: &'static str,
+        connection: &Connection,
+        interfaces: Option<Interfaces>,
+    ) -> Result<Self, CommandError> {
+        let interfaces = interfaces.unwrap_or_else(|| connection.options.interfaces.clone());
+        let options = ClientOptions { interfaces, ..connection.options.clone() };
+        let servers = &connection.servers;
+        let Connection { network, pool_bytes, .. } = *connection;
+        let network = if program == "bbadm" { network.for_administration() } else { network };
+        let connect = Client::connect_with(executor, ring, servers, options, pool_bytes, network);
+        let client = match connect.await {
+            Ok(client) => client,
+            Err(bb_client::Error::Errno { errno: libc::ENODEV, detail }) => {
+                return Err(CommandError::new(libc::ENODEV, detail));
+            }
+            Err(error) => {
+                let servers = servers.join(", ");
+                let message = format!(
+                    "cannot connect to {servers}: {}{}",
+                    client_error(&error),
+                    connect_hint(&error)
+                );
+                return Err(CommandError::new(error.errno(), message));
+            }
+        };
+        // A cached open would read and prestage each file that a command examines or purges.
+        client.set_tree_cache(bb_client::TreeCache::new(0));
+        let table = match connection.has_posix_paths {
+            true => mount_table::of_cluster(&client, servers).await,
+            false => Vec::new(),
+        };
+        let whole = table.iter().rfind(|mount| mount.is_whole()).map(|mount| mount.path.clone());
+        let rt = executor.rt();
+        Ok(Self {
+            program,
+            client: client.clone(),
+            started: rt.now(),
+            stalls: StallTimer::new(&rt),
+            rt,
+            threads: ThreadPool::new("files", 4, usize::MAX),
+            json: connection.json,
+            mounts: Mounts {
+                bfs: connection
+                    .bfs_mount_point
+                    .clone()
+                    .or_else(|| client.mount_point().map(PathBuf::from)),
+                fuse: connection.fuse_mount_point.clone().or(whole),
+                table,
+                has_posix_paths: connection.has_posix_paths,
+            },
+            spellings: Spellings::default(),
+            failures: Cell::new(0),
+            stdout_closed: Cell::new(false),
+            on_stdout_closed: Notify::new(),
         })
     }
 

@@ -36,7 +36,7 @@ pub type Entries<'a> = LocalBoxStream<'a, Result<Entry, CommandError>>;
 pub type Files<'a> = LocalBoxStream<'a, Result<Vec<u8>, CommandError>>;
 
 /// Attributes that `cp` needs.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct SourceAttributes {
     /// Size in bytes.
     pub size: u64,
@@ -58,6 +58,8 @@ pub struct SourceAttributes {
     pub atime_ns: i64,
     /// Modification time in nanoseconds since the Unix epoch.
     pub mtime_ns: i64,
+    /// Change time in nanoseconds since the Unix epoch.
+    pub ctime_ns: i64,
 }
 
 impl Entry {
@@ -68,9 +70,21 @@ impl Entry {
 
 impl From<&Attributes> for SourceAttributes {
     fn from(of: &Attributes) -> Self {
-        let Attributes { size, uid, gid, inode, blocks, atime_ns, mtime_ns, .. } = *of;
+        let Attributes { size, uid, gid, inode, blocks, atime_ns, mtime_ns, ctime_ns, .. } = *of;
         let (mode, links) = (of.mode & 0o7777, u64::from(of.links));
-        Self { size, mode, uid, gid, inode, device: None, links, blocks, atime_ns, mtime_ns }
+        Self {
+            size,
+            mode,
+            uid,
+            gid,
+            inode,
+            device: None,
+            links,
+            blocks,
+            atime_ns,
+            mtime_ns,
+            ctime_ns,
+        }
     }
 }
 
@@ -87,6 +101,7 @@ impl From<&fs::Metadata> for SourceAttributes {
             blocks: of.blocks(),
             atime_ns: ns(of.atime(), of.atime_nsec()),
             mtime_ns: ns(of.mtime(), of.mtime_nsec()),
+            ctime_ns: changed_ns(of),
         }
     }
 }

@@ -42,6 +42,7 @@ const WITHOUT_PEERS: &[&str] = &[
     "--profile",
     "--qos",
     "--rebuild",
+    "--transfers",
     "--walk",
     "--help",
     "-h",

@@ -200,7 +200,7 @@ fn parse_geometry(text: &str) -> Result<Geometry, &'static str> {
 }
 
 /// A bare number is refused, because Slurm reads it as minutes and most programs as seconds.
-fn parse_seconds(text: &str) -> Result<u64, &'static str> {
+pub(crate) fn parse_seconds(text: &str) -> Result<u64, &'static str> {
     let ms = parse_duration_ms(text).filter(|ms| *ms > 0 && text.contains(char::is_alphabetic));
     ms.map(|ms| ms.div_ceil(1000)).ok_or("expected a time with a unit, such as 45s, 90m or 2h30m")
 }

@@ -48,7 +48,7 @@ pub fn default_name() -> String {
     hosts::job_id().map_or_else(|| "default".to_owned(), |job| format!("job-{job}"))
 }
 
-fn random<const N: usize>() -> Result<[u8; N]> {
+pub fn random<const N: usize>() -> Result<[u8; N]> {
     let (mut bytes, source) = ([0; N], Path::new("/dev/urandom"));
     File::open(source)
         .and_then(|mut it| it.read_exact(&mut bytes))
@@ -84,7 +84,7 @@ fn read_fresh(path: &Path) -> std::io::Result<Vec<u8>> {
 }
 
 /// Removes a tree, also if the user has protected directories in it.
-fn remove_tree(path: &Path) {
+pub fn remove_tree(path: &Path) {
     if !fs::remove_dir_all(path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
         return;
     }

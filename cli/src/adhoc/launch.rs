@@ -12,7 +12,7 @@ use crate::error::CommandError;
 
 /// How many launchers may be waiting for their servers. sshd and the Raft leader both prefer a
 /// steady stream to a burst.
-const LAUNCHES_MAX: usize = 64;
+pub const LAUNCHES_MAX: usize = 64;
 /// The other servers get this long after the first failure, so that one run names all bad hosts.
 const FAILURE_PATIENCE_SECONDS: u64 = 2;
 const FAILURES_SHOWN_MAX: usize = 10;
@@ -72,6 +72,25 @@ pub fn plan(state: &State, slots: &[u32], chosen: Option<Launcher>) -> Result<Ve
     Ok(launches)
 }
 
+/// Runs `words` on another host, without a password.
+pub fn through_ssh(host: &str, words: &[String]) -> Result<Command> {
+    let line = shlex::try_join(words.iter().map(String::as_str));
+    let mut command = process::in_new_session("ssh");
+    command.args(["-T", "-x", "-oBatchMode=yes", "-oConnectTimeout=15", "--", host]);
+    command.arg(line.map_err(|error| invalid(error.to_string()))?);
+    Ok(command)
+}
+
+/// Runs `words` once on each of these nodes of the Slurm job.
+pub fn through_srun(hosts: &[&str], words: &[String]) -> Command {
+    let mut command = process::in_new_session("srun");
+    command.args(SRUN_OPTIONS.split_whitespace());
+    command.args(["nodes", "ntasks"].map(|option| format!("--{option}={}", hosts.len())));
+    command.arg(format!("--nodelist={}", hosts.join(","))).args(words);
+    SRUN_VARIABLES.iter().for_each(|name| _ = command.env_remove(name));
+    command
+}
+
 impl Launch {
     fn command(&self, instance: &Instance, state: &State) -> Result<Command> {
         let hosts: Vec<&str> = self.slots.iter().map(|slot| &*state.slots[slot]).collect();
@@ -86,17 +105,8 @@ impl Launch {
                 command.args(&agent[1..]).arg("--background");
             }
             Some(Launcher::Ssh) => {
-                let line = shlex::try_join(agent.iter().map(String::as_str));
-                command = process::in_new_session("ssh");
-                command.args([
-                    "-T",
-                    "-x",
-                    "-oBatchMode=yes",
-                    "-oConnectTimeout=15",
-                    "--",
-                    hosts[0],
-                ]);
-                command.arg(line.map_err(|error| invalid(error.to_string()))? + " --background");
+                agent.push("--background".into());
+                command = through_ssh(hosts[0], &agent)?;
             }
             // One mpirun for all hosts would kill all agents when one dies.
             Some(Launcher::Mpirun) => {
@@ -105,14 +115,7 @@ impl Launch {
                 command.env("OMPI_MCA_hwloc_base_binding_policy", "none");
                 command.env("PRTE_MCA_hwloc_default_binding_policy", "none");
             }
-            Some(Launcher::Srun) => {
-                command = process::in_new_session("srun");
-                command.args(SRUN_OPTIONS.split_whitespace());
-                command
-                    .args(["nodes", "ntasks"].map(|option| format!("--{option}={}", hosts.len())));
-                command.arg(format!("--nodelist={}", hosts.join(","))).args(agent);
-                SRUN_VARIABLES.iter().for_each(|name| _ = command.env_remove(name));
-            }
+            Some(Launcher::Srun) => command = through_srun(&hosts, &agent),
         }
         Ok(command)
     }

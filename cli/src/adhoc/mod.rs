@@ -16,21 +16,21 @@
 mod agent;
 pub mod arguments;
 mod cluster;
-mod directory;
+pub(crate) mod directory;
 mod duty;
 mod end;
 pub mod hercules;
-mod hosts;
-mod launch;
-mod lock;
-mod process;
+pub(crate) mod hosts;
+pub(crate) mod launch;
+pub(crate) mod lock;
+pub(crate) mod process;
 mod resize;
 mod run;
 mod server;
 mod show;
 mod sizes;
 mod start;
-mod state;
+pub(crate) mod state;
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;

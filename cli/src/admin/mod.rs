@@ -47,7 +47,7 @@ use crate::connection::{Connection, ConnectionArgs};
 use crate::output::{client_error, connect_hint};
 
 /// How long to wait for one server's status. The server replies from memory, so this can be short.
-const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Upper limit on `--timeout`: a status query must report an unreachable cluster promptly.
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 

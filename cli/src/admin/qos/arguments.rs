@@ -130,7 +130,7 @@ impl Values {
 }
 
 /// As in chown(1), a name wins over a number.
-fn user(text: &str) -> Result<u32, String> {
+pub(crate) fn user(text: &str) -> Result<u32, String> {
     match (User::from_name(text), text.parse()) {
         (Ok(Some(user)), _) => Ok(user.uid.as_raw()),
         (_, Ok(uid)) => Ok(uid),
@@ -172,7 +172,7 @@ fn rate(text: &str, parse: impl Fn(&str) -> Result<u64, String>) -> Result<u64, 
     }
 }
 
-fn byte_rate(text: &str) -> Result<u64, String> {
+pub(crate) fn byte_rate(text: &str) -> Result<u64, String> {
     if ["Kb", "Mb", "Gb", "Tb"].iter().any(|bits| text.contains(bits)) {
         return Err("rates count bytes, not bits; write a unit such as MB or GiB".to_owned());
     }
@@ -180,7 +180,7 @@ fn byte_rate(text: &str) -> Result<u64, String> {
 }
 
 /// k and M are powers of 1000.
-fn operation_rate(text: &str) -> Result<u64, String> {
+pub(crate) fn operation_rate(text: &str) -> Result<u64, String> {
     let expected = "expected a whole number such as 500 or 20k";
     rate(text, |count| parse_size(&format!("{count}B")).map_err(|_| expected.to_owned()))
 }

@@ -1,6 +1,6 @@
 //! `bbadm qos` and `bbctl qos`.
 
-mod arguments;
+pub(crate) mod arguments;
 pub(crate) mod show;
 
 use std::ffi::OsString;

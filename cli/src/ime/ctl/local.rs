@@ -146,7 +146,10 @@ fn expand(text: &[u8]) -> Result<Vec<PathBuf>, CommandError> {
 
 impl Tree for Local {
     fn walk(&self, root: &[u8], follows_links: bool) -> Entries<'_> {
-        let walk = Walk::new(LocalTree { threads: &self.threads, dereference: false }, root);
+        let walk = Walk::new(
+            LocalTree { threads: &self.threads, dereference: false, is_sorted: true },
+            root,
+        );
         let target = |link: Vec<u8>| ready(self.target(&link));
         tree::local(if follows_links { walk.following(target) } else { walk })
     }

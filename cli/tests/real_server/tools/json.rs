@@ -15,7 +15,7 @@ use crate::support::{TestCluster, write};
 
 /// Each command, with arguments that succeed and arguments that fail. They run in this order.
 /// `bbadm device` must not change this machine, so it is only given names that do not exist.
-const CASES: [(&str, Option<&str>, Option<&str>); 65] = [
+const CASES: [(&str, Option<&str>, Option<&str>); 77] = [
     ("bbctl mkdir", Some("/d"), Some("/d")),
     ("bbctl cp", Some("bb:/f bb:/d/g"), Some("bb:/absent bb:/d")),
     ("bbctl cat", Some("/f"), Some("/absent")),
@@ -28,6 +28,18 @@ const CASES: [(&str, Option<&str>, Option<&str>); 65] = [
     ("bbctl prestage", Some("/f"), Some("/d")),
     ("bbctl pin", Some("/f"), Some("/d/../f")),
     ("bbctl unpin", Some("/f"), Some("/absent")),
+    ("bbctl tiers", Some(""), None),
+    ("bbctl transfer", Some("--wait bb:/f bfs:/f"), Some("bb:/absent bb:/a")),
+    ("bbctl mover", Some(""), None),
+    ("bbctl dataset hint", Some("bb:/f --job 1 --shared"), Some("absent:/f --job 1")),
+    ("bbctl dataset list", Some(""), None),
+    ("bbctl dataset release", Some("--job 1"), None),
+    ("bbctl ops show", None, Some("t1")),
+    ("bbctl ops move", None, Some("t1 -1")),
+    ("bbctl ops limit", None, Some("t1 --bandwidth 1MB")),
+    ("bbctl ops link", None, Some("t1 --in-situ cat")),
+    ("bbctl ops release", Some("--job 1"), Some("t1")),
+    ("bbctl ops policy", Some("fifo"), None),
     ("bbctl ops list", Some("--all"), None),
     ("bbctl ops wait", Some(""), Some("abc")),
     ("bbctl ops cancel", Some("--all"), Some("abc")),
@@ -102,8 +114,8 @@ fn command(cluster: &TestCluster, name: &str, arguments: &str) -> Command {
     if name.contains("adhoc") {
         // Instances are found by name, and `--server` is refused.
         command = Command::new(command.get_program());
-        command.env("BB_INSTANCE_HOME", cluster.path("instances"));
     }
+    command.env("BB_INSTANCE_HOME", cluster.path("instances"));
     command.args(words).current_dir(cluster.directory());
     command
 }
@@ -165,7 +177,13 @@ fn results_and_errors_of_every_command_are_json() {
     }
 
     cluster.stop(0);
-    let local = ["bbctl run", "bbadm device list", "bbadm device setup", "bbadm device release"];
+    let local = [
+        "bbctl run",
+        "bbctl tiers",
+        "bbadm device list",
+        "bbadm device setup",
+        "bbadm device release",
+    ];
     let connecting =
         CASES.iter().filter(|case| !local.contains(&case.0) && !case.0.contains("adhoc"));
     let start = |&(name, good, bad): &(&'static str, Option<&str>, Option<&str>)| {

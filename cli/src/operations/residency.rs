@@ -1,13 +1,11 @@
-//! `bbctl ops`: lists, awaits and cancels residency operations.
+//! The part of `bbctl ops` that concerns syncs, prestages and purges.
 
 use std::time::Duration;
 
 use bb_client::Error;
-use bb_health::table::{Table, left, right};
 use bb_proto::engine::OperationEntry;
 use bb_proto::meta::{OPERATION_UNKNOWN, OperationState, Residency};
 use bb_proto::{Code, Fid, OpId};
-use clap::{Args, Subcommand};
 use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 
@@ -17,15 +15,6 @@ use crate::progress::{ProgressMeter, Total};
 use crate::report;
 use crate::session::Session;
 
-const TABLE: Table<6> = Table([
-    left("id", 16),
-    left("operation", 9),
-    left("state", 9),
-    right("done", 11),
-    right("total", 11),
-    left("file", 0),
-]);
-
 /// The number of operations that are awaited or cancelled concurrently.
 const REQUESTS_IN_FLIGHT: usize = 64;
 /// How long one request waits at the server.
@@ -33,64 +22,7 @@ const WAIT: Duration = Duration::from_secs(5);
 /// The pause before a query that has reached a former primary is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// `ops`
-#[derive(Args, Debug)]
-pub struct Ops {
-    /// What to do [default: list]
-    #[command(subcommand)]
-    pub command: Option<OpsCommand>,
-}
-
-/// Commands of `bbctl ops`.
-#[derive(Subcommand, Debug)]
-pub enum OpsCommand {
-    /// List the operations that are queued or running
-    List {
-        /// Also list the operations that ended recently, with their results
-        #[arg(short, long)]
-        all: bool,
-    },
-    /// Wait for operations to end; the exit status is 1 if one of them failed
-    Wait {
-        /// IDs from the list [default: all requested operations that have not ended, and the syncs
-        /// that have failed in the last ten minutes and were not repeated]
-        #[arg(value_name = "ID", value_parser = parse_id)]
-        ids: Vec<u64>,
-    },
-    /// Cancel the remaining work of operations; data that was already moved stays
-    Cancel {
-        /// IDs from the list
-        #[arg(value_name = "ID", value_parser = parse_id, required_unless_present = "all")]
-        ids: Vec<u64>,
-        /// Cancel all requested operations that the list shows
-        #[arg(long, conflicts_with = "ids")]
-        all: bool,
-    },
-}
-
-fn parse_id(text: &str) -> Result<u64, &'static str> {
-    u64::from_str_radix(text, 16).map_err(|_| "expected a hexadecimal ID from `bbctl ops`")
-}
-
-/// Runs the command. Returns the number of failures.
-pub async fn run(session: &Session, ops: &Ops) -> u64 {
-    report::hold_errors();
-    let operations = match &ops.command {
-        None => list(session, false).await,
-        Some(OpsCommand::List { all }) => list(session, *all).await,
-        Some(OpsCommand::Wait { ids }) => finish(session, ids, false).await,
-        Some(OpsCommand::Cancel { ids, .. }) => finish(session, ids, true).await,
-    };
-    if !session.json && !operations.is_empty() {
-        session.print(TABLE.heading());
-        operations.iter().for_each(|entry| session.print(row(entry)));
-    }
-    let operations: Vec<Value> = operations.iter().map(object).collect();
-    session.print_summary(json!({ "operations": operations }));
-    session.failures()
-}
-
-async fn list(session: &Session, ended: bool) -> Vec<OperationEntry> {
+pub async fn list(session: &Session, ended: bool) -> Vec<OperationEntry> {
     let listing = session.client.operations(ended).await;
     for (node, error) in &listing.unreachable {
         let reason = CommandError::new(error.errno(), client_error(error));
@@ -113,7 +45,7 @@ async fn failed_syncs(session: &Session) -> Vec<OperationEntry> {
 }
 
 /// Waits for the operations `ids`, or for all requested ones, and returns them as they ended.
-async fn finish(session: &Session, ids: &[u64], cancel: bool) -> Vec<OperationEntry> {
+pub async fn finish(session: &Session, ids: &[u64], cancel: bool) -> Vec<OperationEntry> {
     let mut operations = list(session, !ids.is_empty()).await;
     operations.retain(|entry| {
         if ids.is_empty() { !entry.automatic } else { ids.contains(&entry.state.op) }
@@ -213,15 +145,15 @@ fn file(entry: &OperationEntry) -> String {
     if entry.path.is_empty() { Fid::from(entry.fid).to_string() } else { path(&entry.path) }
 }
 
-fn row(entry: &OperationEntry) -> String {
+pub fn cells(entry: &OperationEntry) -> [String; 6] {
     let OperationState { op, bytes_done, bytes_total, .. } = entry.state;
     let note = reason(entry).or_else(|| entry.automatic.then(|| "automatic".to_owned()));
     let note = note.map(|note| format!(" ({})", line(&note))).unwrap_or_default();
     let (id, done, total) = (format!("{op:x}"), bytes(bytes_done), bytes(bytes_total));
-    TABLE.row([&id, &kind(entry), &state(entry), &done, &total, &file(entry)]) + &note
+    [id, kind(entry).to_owned(), state(entry).to_owned(), done, total, file(entry) + &note]
 }
 
-fn object(entry: &OperationEntry) -> Value {
+pub fn object(entry: &OperationEntry) -> Value {
     json!({
         "id": format!("{:x}", entry.state.op), "operation": kind(entry), "state": state(entry),
         "automatic": entry.automatic, "uid": entry.owner, "fid": Fid::from(entry.fid).to_string(),

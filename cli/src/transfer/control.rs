@@ -1,0 +1,213 @@
+//! The part of `bbctl ops` that concerns transfers.
+
+use bb_proto::transfer::{Action, Change, Policy, Replacement, State};
+use serde_json::{Value, json};
+
+use super::arguments::{Launch, Launcher, Limits, Operations};
+use super::datasets::is_pending_hint;
+use super::launch::own_context;
+use super::plan::Renaming;
+use super::queue::{Entry, Queue};
+use super::signature::{self, Key};
+use super::wait::{self, Waiter};
+use super::{Result, invalid, order, planner, show};
+use crate::error::CommandError;
+
+pub use super::show::cells;
+
+/// Some transfers of a queue.
+pub struct Selection<'a> {
+    /// The transfers with these ids or, without any, all that are unfinished.
+    pub ids: Vec<u64>,
+    /// Only those of this job.
+    pub job: Option<&'a str>,
+}
+
+/// The transfers that `bbctl ops` lists. Older servers have none.
+pub async fn list(queue: &Queue<'_>, ended: bool, job: Option<&str>) -> Result<Vec<Entry>> {
+    let mut entries = match queue.list(ended).await {
+        Err(why) if why.errno() == Some(libc::EOPNOTSUPP) => Vec::new(),
+        entries => entries?,
+    };
+    let is_unused_hint = |it: &Entry| it.plan.is_hint() && it.status.state() == State::Cancelled;
+    entries.retain(|it| !is_pending_hint(it) && !is_unused_hint(it));
+    entries.retain(|it| job.is_none_or(|job| job == it.job()));
+    entries.sort_by_key(|it| (!it.status.state().has_ended(), it.status.position));
+    Ok(entries)
+}
+
+/// An unknown id is reported and skipped.
+async fn select(queue: &Queue<'_>, Selection { ids, job }: &Selection<'_>) -> Result<Vec<Entry>> {
+    if ids.is_empty() {
+        return list(queue, false, *job).await;
+    }
+    let mut entries = Vec::new();
+    for id in ids {
+        match queue.query(*id, 0).await {
+            Err(why) if why.errno() == Some(libc::ENOENT) => queue.session().report_error(why),
+            entry => entries.push(entry?),
+        }
+    }
+    Ok(entries)
+}
+
+/// The transfers that have failed recently, and that no later one has repeated. The status of a wait
+/// must not depend on whether one has failed before the wait began.
+async fn recent_failures(queue: &Queue<'_>, job: Option<&str>) -> Result<Vec<Entry>> {
+    const RECENT_MS: u64 = 600_000;
+    let now_ms = queue.session().rt.wall().0.unsigned_abs() / 1_000_000;
+    let (mut all, mut failed) = (list(queue, true, job).await?, Vec::<Entry>::new());
+    all.sort_by_key(|it| it.status.submitted_ms);
+    for entry in all {
+        failed.retain(|it| it.plan.request.routes != entry.plan.request.routes);
+        let is_recent = job.is_some() || entry.status.ended_ms + RECENT_MS > now_ms;
+        failed.extend((entry.status.state() == State::Failed && is_recent).then_some(entry));
+    }
+    Ok(failed)
+}
+
+pub async fn wait(
+    queue: &Queue<'_>,
+    selection: &Selection<'_>,
+    launch: Launch,
+    seconds: Option<u32>,
+) -> Result<Vec<Entry>> {
+    let mut entries = select(queue, selection).await?;
+    if selection.ids.is_empty() {
+        entries.retain(|entry| entry.status.state() != State::Held);
+        let mut failed = recent_failures(queue, selection.job).await?;
+        failed.retain(|failed| entries.iter().all(|entry| entry.id() != failed.id()));
+        entries.extend(failed);
+    }
+    let (mut waiter, mut ended) = (Waiter::new(queue, launch, seconds), Vec::new());
+    for entry in entries {
+        let entry = waiter.end_of(entry).await?;
+        wait::report_end(queue, &entry);
+        ended.push(entry);
+    }
+    Ok(ended)
+}
+
+pub async fn cancel(queue: &Queue<'_>, selection: &Selection<'_>) -> Result<Vec<Entry>> {
+    let mut entries = select(queue, selection).await?;
+    // The last go first, so that none starts or fails because an earlier one has ended.
+    entries.sort_by_key(|entry| entry.status.submitted_ms);
+    for entry in entries.iter_mut().rev() {
+        *entry = queue.change(entry.id(), Change { cancel: true, ..Change::default() }).await?;
+    }
+    let mut waiter = Waiter::new(queue, Launch { launcher: Some(Launcher::None) }, None);
+    let mut ended = Vec::new();
+    for entry in entries {
+        ended.push(waiter.end_of(entry).await?);
+    }
+    Ok(ended)
+}
+
+pub async fn release(
+    queue: &Queue<'_>,
+    selection: &Selection<'_>,
+    launch: Launch,
+) -> Result<Vec<Entry>> {
+    let mut released = Vec::new();
+    for entry in select(queue, selection).await? {
+        if entry.status.state() != State::Held {
+            released.extend((!selection.ids.is_empty()).then_some(entry));
+            continue;
+        }
+        // The job's transfers that were submitted meanwhile come first, unless they wait for this.
+        let mut others = list(queue, false, Some(entry.job())).await?;
+        others.retain(|it| it.status.state() != State::Held && it.status.waits_for == 0);
+        others.retain(|it| !it.status.transfer.needs.contains(&entry.id()));
+        let order::Dependencies { needs, after } =
+            order::dependencies(&entry.plan.request, entry.job(), &others);
+        let change = Change {
+            release: Some(own_context()),
+            after: [needs, after].concat(),
+            ..Change::default()
+        };
+        released.push(
+            wait::start_movers(queue, queue.change(entry.id(), change).await?, launch).await?,
+        );
+    }
+    Ok(released)
+}
+
+fn print_one(queue: &Queue<'_>, entry: &Entry) {
+    queue.session().print_summary(json!({ "transfer": show::object(entry, queue.uid) }));
+}
+
+pub async fn show(queue: &Queue<'_>, id: u64) -> Result<()> {
+    let entry = queue.query(id, 0).await?;
+    if !queue.session().json {
+        queue.session().print(show::details(&entry));
+    }
+    print_one(queue, &entry);
+    Ok(())
+}
+
+pub async fn reorder(queue: &Queue<'_>, id: u64, places: i32) -> Result<()> {
+    print_one(
+        queue,
+        &queue.change(id, Change { places: Some(places), ..Change::default() }).await?,
+    );
+    Ok(())
+}
+
+pub async fn limit(
+    queue: &Queue<'_>,
+    id: u64,
+    Limits { bandwidth, operations }: Limits,
+) -> Result<()> {
+    if bandwidth.is_none() && operations.is_none() {
+        return Err(invalid("give --bandwidth or --operations"));
+    }
+    print_one(
+        queue,
+        &queue.change(id, Change { bandwidth, operations, ..Change::default() }).await?,
+    );
+    Ok(())
+}
+
+pub async fn link(queue: &Queue<'_>, id: u64, operations: &Operations) -> Result<()> {
+    let (added, renaming) = (operations.programs()?, operations.renaming());
+    if added.is_empty() {
+        return Err(invalid("give --in-situ or --in-transit"));
+    }
+    let transfer = queue.query(id, 0).await?.status.transfer;
+    // The new signature must not cover a plan that another user has written.
+    if !queue.call(None).await?.is_authenticated && !Key::load()?.has_signed(&transfer) {
+        return Err(CommandError::new(libc::EACCES, "the transfer was not signed with your key"));
+    }
+    let mut request = signature::decode(&transfer.plan)?.request;
+    if request.operations.iter().any(|old| added.iter().any(|new| new.place == old.place)) {
+        return Err(CommandError::new(libc::EEXIST, "the transfer has such an operation already"));
+    }
+    request.operations.extend(added);
+    request.operations.sort_by_key(|operation| operation.place as u8);
+    if renaming != Renaming::default() {
+        request.renaming = renaming;
+    }
+    let context = transfer.parts.iter().map(|part| part.context).find(|context| *context != 0);
+    let plan = planner::plan(request)?;
+    let parts = plan.parts(context.unwrap_or_else(own_context));
+    let replacement = Some(Replacement { plan: queue.encode(&plan, id).await?, parts });
+    print_one(queue, &queue.change(id, Change { replacement, ..Change::default() }).await?);
+    Ok(())
+}
+
+/// Parses the name of a policy.
+pub fn parse_policy(text: &str) -> std::result::Result<Policy, &'static str> {
+    let mut all = [Policy::Fifo, Policy::SharedFirst, Policy::Idle].into_iter();
+    let typed = text.trim().to_ascii_lowercase().replace('_', "-");
+    all.find(|it| show::policy(*it) == typed).ok_or("expected fifo, shared-first or idle")
+}
+
+/// Sets the policy if one is given, and returns its name.
+pub async fn policy(queue: &Queue<'_>, policy: Option<Policy>) -> Result<&'static str> {
+    let reply = queue.call(policy.map(|policy| Action::SetPolicy(policy.into()))).await?;
+    Ok(show::policy(reply.policy()))
+}
+
+pub fn objects(queue: &Queue<'_>, entries: &[Entry]) -> Vec<Value> {
+    entries.iter().map(|entry| show::object(entry, queue.uid)).collect()
+}

@@ -1,0 +1,225 @@
+//! `bbctl dataset`. A hint is a held transfer, whose tasks run when its job ends.
+
+use std::ffi::OsStr;
+
+use bb_health::table::{Table, left};
+use bb_proto::meta::Residency;
+use bb_proto::transfer::{Action, Change, State, Transfer};
+use serde_json::{Value, json};
+
+use super::arguments::{DatasetCommand, Launch, job_or_own};
+use super::launch::own_context;
+use super::plan::{Access, Endpoint, Hints, Lifespan, Request, Store};
+use super::queue::{Entry, Queue, new_id};
+use super::resolve::{Names, own_host};
+use super::wait::{self, Waiter};
+use super::{Result, clusters, invalid, order, planner, show, submit};
+use crate::output::line;
+use crate::{report, residency, tree};
+
+const START_VARIABLES: [&str; 2] = ["BB_JOB_START_TIME", "SLURM_JOB_START_TIME"];
+/// Later than any job, so that a start in the wrong unit is noticed.
+const START_SECONDS_MAX: i64 = 9_000_000_000;
+
+/// The start of `job`. If that is unknown, it is the time of the job's first hint in `entries`, or
+/// the present. A later time spares more files.
+pub(super) fn job_start_ns(queue: &Queue<'_>, job: &str, entries: &[Entry]) -> Result<i64> {
+    let (own, now_ns) = (job_or_own(None), queue.session().rt.wall().0);
+    let is_known = |name: &&str| own == job || (own.is_empty() && *name == START_VARIABLES[0]);
+    let mut variables = START_VARIABLES.into_iter().filter(is_known);
+    let set = |name| Some((name, std::env::var(name).ok().filter(|text| !text.is_empty())?));
+    let Some((name, text)) = variables.find_map(set) else {
+        let hints = entries.iter().filter(|it| it.job() == job && is_pending_hint(it));
+        return Ok(hints.map(|it| it.plan.request.job_start_ns).fold(now_ns, i64::min));
+    };
+    let seconds = text.trim().parse::<i64>().ok().filter(|it| (1..START_SECONDS_MAX).contains(it));
+    let seconds = seconds.ok_or_else(|| invalid(format!("{name} must be seconds since 1970")))?;
+    // The job began at some time in that second.
+    Ok(((seconds + 1) * 1_000_000_000).min(now_ns))
+}
+
+/// Whether the entry is a hint whose job has not ended.
+pub(super) fn is_pending_hint(entry: &Entry) -> bool {
+    entry.plan.is_hint() && entry.status.state() == State::Held
+}
+
+async fn add(queue: &Queue<'_>, request: Request, job: &str, needs: Vec<u64>) -> Result<Entry> {
+    let record = submit::record(queue, &planner::plan(request)?, new_id()?, job).await?;
+    let record = Transfer { is_held: true, is_input: true, needs, ..record };
+    queue.one(Action::Submit(record)).await
+}
+
+/// Records what the job's end does to the targets of a new transfer, if it does anything.
+pub(super) async fn note_targets(queue: &Queue<'_>, entry: &Entry, hints: Hints) -> Result<()> {
+    let Request { routes, job_start_ns, host, .. } = entry.plan.request.clone();
+    let hinted = routes.into_iter().flat_map(|route| route.targets);
+    let hinted = hinted.filter(|it| hints.is_temporary() || !it.is_backing).collect();
+    let request = Request { hinted, hints, job_start_ns, host, ..Request::default() };
+    if planner::plan(request.clone())?.tasks.iter().all(|task| task.steps.is_empty()) {
+        return Ok(());
+    }
+    // The targets of a transfer that has failed may hold only other files.
+    let needs = hints.is_temporary().then_some(entry.id()).into_iter().collect();
+    add(queue, request, entry.job(), needs).await.map(drop)
+}
+
+/// Runs a command.
+pub async fn run(queue: &Queue<'_>, command: &DatasetCommand) -> Result<()> {
+    let required = |job: &Option<String>| {
+        let job = Some(job_or_own(job.as_ref())).filter(|job| !job.is_empty());
+        job.ok_or_else(|| invalid("hints belong to a job; run in one, or give --job"))
+    };
+    match command {
+        DatasetCommand::Hint { name, job, hints } => {
+            hint(queue, name, &required(job)?, *hints).await
+        }
+        DatasetCommand::Release { job, launch } => release(queue, &required(job)?, *launch).await,
+        DatasetCommand::List { job } => {
+            let mut entries = queue.list(false).await?;
+            entries
+                .retain(|it| is_pending_hint(it) && job.as_ref().is_none_or(|job| job == it.job()));
+            print(queue, &entries, true);
+            Ok(())
+        }
+    }
+}
+
+fn print(queue: &Queue<'_>, entries: &[Entry], has_text: bool) {
+    const TABLE: Table<3> = Table([left("job", 9), left("dataset", 30), left("hints", 0)]);
+    let (session, mut objects) = (queue.session(), Vec::<Value>::new());
+    for entry in entries {
+        let Request { hinted, hints, .. } = &entry.plan.request;
+        for dataset in hinted {
+            if has_text && !session.json {
+                objects.is_empty().then(|| session.print(TABLE.heading()));
+                session.print(TABLE.row([
+                    &line(entry.job()),
+                    &line(&dataset.text),
+                    &show::hints(*hints),
+                ]));
+            }
+            objects.push(json!({ "name": dataset.text, "job": entry.job(), "hints": hints }));
+        }
+    }
+    session.print_summary(json!({ "datasets": objects }));
+}
+
+async fn hint(queue: &Queue<'_>, name: &OsStr, job: &str, hints: Hints) -> Result<()> {
+    let dataset = Names::new(queue, job, false)?.dataset(name).await?;
+    if !dataset.ranges.is_empty() {
+        return Err(invalid("a hint concerns whole files, not ranges"));
+    }
+    if let Store::Cluster(name) = &dataset.endpoint.store
+        && hints.lifespan == Some(Lifespan::Persistent)
+        && clusters::is_scratch(name)?
+    {
+        report::warning("the instance has no backing directory; transfer the dataset to keep it");
+    }
+    let mut earlier = queue.list(false).await?;
+    earlier.retain(|entry| entry.job() == job);
+    let job_start_ns = job_start_ns(queue, job, &earlier)?;
+    let hinted = vec![dataset.clone()];
+    let request = Request { hinted, hints, job_start_ns, host: own_host(), ..Request::default() };
+    let entry = add(queue, request, job, Vec::new()).await?;
+    let mut was_pinned = false;
+    for other in &earlier {
+        let Request { hinted, hints: before, job_start_ns, .. } = &other.plan.request;
+        if is_pending_hint(other) && hinted.iter().any(|it| it.is_same(&dataset)) {
+            was_pinned |= before.access == Some(Access::Read);
+            let hinted: Vec<_> =
+                hinted.iter().filter(|it| !it.is_same(&dataset)).cloned().collect();
+            if !hinted.is_empty() {
+                let rest =
+                    Request { hinted, job_start_ns: *job_start_ns, ..other.plan.request.clone() };
+                add(queue, rest, job, other.status.transfer.needs.clone()).await?;
+            }
+            queue.change(other.id(), Change { cancel: true, ..Change::default() }).await?;
+        } else if order::touches(&other.plan.request, &dataset) {
+            let (is_shared, is_input) =
+                (hints.shared.then_some(true), hints.is_input().then_some(true));
+            // The transfer may have ended meanwhile.
+            let _ =
+                queue.change(other.id(), Change { is_shared, is_input, ..Change::default() }).await;
+        }
+    }
+    report::hold_errors();
+    let is_pinned = hints.access == Some(Access::Read);
+    if is_pinned || was_pinned {
+        set_pin(queue, &dataset.endpoint, is_pinned).await?;
+    }
+    print(queue, &[entry], false);
+    Ok(())
+}
+
+/// Pins or unpins the files that a dataset in a buffer has now.
+async fn set_pin(queue: &Queue<'_>, dataset: &Endpoint, is_pinned: bool) -> Result<()> {
+    let Store::Cluster(name) = &dataset.store else { return Ok(()) };
+    let (cluster, root) = (queue.clusters.get(name).await?, &dataset.path.0);
+    let session = &cluster.session;
+    if cluster.is_scratch || session.client.stat(root).await.is_err() {
+        return Ok(());
+    }
+    let task = residency::Task {
+        residency: if is_pinned { Residency::Pin } else { Residency::Unpin },
+        force: None,
+        keep: false,
+        no_wait: false,
+        examines_dirty: false,
+        feedback: residency::Feedback::Bar,
+    };
+    residency::apply(session, &task, &|| tree::regular_files(session, root, true)).await;
+    if session.failures() == 0 {
+        Ok(())
+    } else {
+        Err("the hint is set, but some files have failed".into())
+    }
+}
+
+async fn release(queue: &Queue<'_>, job: &str, launch: Launch) -> Result<()> {
+    let mut entries = queue.list(false).await?;
+    entries.retain(|entry| entry.job() == job);
+    let (hints, transfers): (Vec<_>, Vec<_>) =
+        entries.into_iter().partition(|it| it.plan.is_hint());
+    // A temporary dataset can be the only copy of an output that was not saved.
+    let ended = queue.list(true).await?;
+    report::hold_errors();
+    let mut waiter = Waiter::new(queue, launch, None);
+    let mut unsaved = Vec::new();
+    for entry in ended.into_iter().filter(|it| it.job() == job && !it.plan.is_hint()) {
+        let is_waited_for = !hints.is_empty() && entry.status.state() != State::Held;
+        let entry = if is_waited_for { waiter.end_of(entry).await? } else { entry };
+        let routes = entry.plan.request.routes;
+        match entry.status.state() {
+            State::Done => {
+                unsaved.retain(|it| routes.iter().all(|route| !route.source.contains(it)))
+            }
+            State::Cancelled if entry.status.started_ms == 0 => {}
+            _ => unsaved.extend(routes.into_iter().map(|route| route.source)),
+        }
+    }
+    let mut objects = Vec::new();
+    for hint in hints {
+        let Request { hinted, hints, .. } = &hint.plan.request;
+        let needed = hinted.iter().find(|it| unsaved.iter().any(|source| source.overlaps(it)));
+        let is_blocked = transfers.iter().any(|it| {
+            it.status.state() == State::Held && hint.status.transfer.needs.contains(&it.id())
+        });
+        let keeps = is_blocked || (hints.is_temporary() && needed.is_some());
+        if let Some(dataset) = needed.filter(|_| keeps) {
+            let name = line(&dataset.text);
+            report::warning(format_args!(
+                "keeping '{name}': a transfer from there has not succeeded"
+            ));
+        }
+        let release = (!keeps).then(own_context);
+        let entry =
+            queue.change(hint.id(), Change { release, cancel: keeps, ..Change::default() }).await?;
+        let entry = waiter.end_of(wait::start_movers(queue, entry, launch).await?).await?;
+        if !keeps {
+            wait::report_end(queue, &entry);
+        }
+        objects.push(show::object(&entry, queue.uid));
+    }
+    queue.session().print_summary(json!({ "transfers": objects }));
+    Ok(())
+}

@@ -1,0 +1,246 @@
+//! `bbctl mover`: claims the parts of its user's transfers, and carries them out one at a time.
+//!
+//! | module | job |
+//! |---|---|
+//! | `attempt`, `load` | one claim: its steps, limits and counters; whether the cluster is busy |
+//! | `place` | a name in any tier |
+//! | `tree`, `file` | copying a tree, and each of its files |
+//! | `draft`, `object` | writing a file under a temporary name; reading and writing S3 |
+//! | `program` | data operations |
+//! | `residency`, `discard` | syncs, prestages and pins; removing a job's files |
+
+mod attempt;
+mod discard;
+mod draft;
+mod file;
+mod load;
+mod object;
+mod place;
+mod program;
+mod residency;
+mod tree;
+
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::pin::pin;
+use std::process::{ExitCode, Stdio};
+use std::time::Duration;
+
+use bb_proto::transfer::{
+    self, Action, Claim, Grant, Outcome, Policy, Progress, QueueReply, Report, Status,
+};
+use futures_util::future::{Either, select};
+
+use self::attempt::Attempt;
+use self::load::Load;
+use super::arguments::Mover;
+use super::launch::{SIGTERM_VARIABLE, own_context};
+use super::plan::Plan;
+use super::queue::{Queue, handle, new_id, with_queue};
+use super::resolve::own_host;
+use super::signature::{self, Key};
+use super::{Result, invalid, show};
+use crate::adhoc::process::{self, Caught};
+use crate::arguments::Bbctl;
+use crate::error::CommandError;
+use crate::{FAILED, output, report};
+
+/// How long a claim waits for work. A mover that has none exits after one such wait.
+const CLAIM_WAIT_MS: u32 = 1_000;
+/// Progress, new limits and a cancellation take this long to arrive.
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+const SIGNAL_INTERVAL: Duration = Duration::from_millis(100);
+/// After a signal, an attempt has this long to remove its temporary files.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Runs the command.
+pub fn run(arguments: &Bbctl, options: &Mover) -> ExitCode {
+    if let Some(instance) = &options.background_on {
+        let started = in_background(instance).map_err(report::error);
+        return ExitCode::from(if started.is_ok() { 0 } else { FAILED });
+    }
+    let umask = crate::connection::umask();
+    // Each of 128 files in flight has a descriptor for its source and for each target.
+    let _ = bb_runtime::allow_many_open_files();
+    with_queue(arguments, None, async |queue| {
+        let mover = transfer::Mover {
+            id: new_id()?,
+            host: own_host(),
+            context: options.context.unwrap_or_else(own_context),
+            adopts: options.context.is_none(),
+        };
+        Worker { queue, options, mover, umask, signals: watch_signals(options)? }.serve().await
+    })
+}
+
+/// Starts this command again in a session of its own, so that ssh returns.
+fn in_background(instance: &str) -> Result<()> {
+    let words = std::env::args().skip(1).filter(|word| !word.starts_with("--background-on"));
+    let mut command = process::in_new_session(std::env::current_exe()?);
+    Ok(command.args(words).env("BB_INSTANCE", instance).stderr(Stdio::null()).spawn().map(drop)?)
+}
+
+fn watch_signals(options: &Mover) -> Result<Caught> {
+    if options.ignore_sigterm || std::env::var(SIGTERM_VARIABLE).is_ok_and(|it| it == "1") {
+        // Unlike SIG_IGN, a handler is not inherited by data operations.
+        Caught::watch(&[libc::SIGTERM])?;
+        return Caught::watch(&[libc::SIGINT]);
+    }
+    Caught::watch(&[libc::SIGTERM, libc::SIGINT])
+}
+
+struct Worker<'a> {
+    queue: &'a Queue<'a>,
+    options: &'a Mover,
+    mover: transfer::Mover,
+    umask: u32,
+    signals: Caught,
+}
+
+impl Worker<'_> {
+    /// An abstract socket shows that this host has a mover for the context. It leaves no file behind.
+    fn lock(&self) -> std::io::Result<UnixDatagram> {
+        let cluster = output::uuid(&self.queue.session().client.map().cluster);
+        let name = format!("burstbay-mover-{}-{cluster}-{:x}", self.queue.uid, self.mover.context);
+        UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name)?)
+    }
+
+    async fn serve(&self) -> Result<()> {
+        let mut lock = None;
+        if !self.mover.adopts {
+            match self.lock() {
+                Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => return Ok(()),
+                taken => lock = taken.ok(),
+            }
+        }
+        let (mut load, mut is_busy, mut wait_ms) = (Load::new(self.queue)?, true, 0);
+        let mut is_leaving = false;
+        while !self.signals.take() {
+            let claim = Claim { mover: self.mover.clone(), wait_ms, is_busy };
+            let mut reply = self.queue.call(Some(Action::Claim(claim))).await?;
+            let claimed = reply.grant.zip(reply.transfers.pop());
+            wait_ms = CLAIM_WAIT_MS;
+            if claimed.is_none() && !reply.has_work && !self.options.stay {
+                if std::mem::replace(&mut is_leaving, true) {
+                    break;
+                }
+                // A submitter whose mover has found the lock taken is served by one more claim.
+                lock = None;
+                continue;
+            }
+            if std::mem::take(&mut is_leaving) && !self.mover.adopts {
+                lock = self.lock().ok();
+            }
+            if let Some((grant, status)) = claimed
+                && !self.carry_out(grant, &status, reply.is_authenticated).await?
+            {
+                break;
+            }
+            is_busy = reply.policy() != Policy::Idle || load.is_busy().await;
+        }
+        drop(lock);
+        self.queue.call(Some(Action::Leave(self.mover.id))).await.map(drop)
+    }
+
+    async fn report(
+        &self,
+        grant: Grant,
+        progress: Progress,
+        outcome: Outcome,
+        message: String,
+    ) -> Result<QueueReply> {
+        let report =
+            Report { mover: self.mover.clone(), grant, progress, outcome: outcome.into(), message };
+        self.queue.call(Some(Action::Report(report))).await
+    }
+
+    /// The plan of a claimed part, if it is this user's and for this host.
+    fn trusted_plan(&self, grant: Grant, status: &Status, is_authenticated: bool) -> Result<Plan> {
+        if !is_authenticated && !Key::load()?.has_signed(&status.transfer) {
+            let why = "the transfer was not signed with this host's transfer.key; the cluster has \
+                       no authentication, so the submitter and the mover must share a home directory";
+            return Err(CommandError::new(libc::EACCES, why));
+        }
+        let plan = signature::decode(&status.transfer.plan)?;
+        let host = plan.shares().nth(grant.part as usize).map(|share| share.host);
+        if !host.is_some_and(|host| host.is_empty() || host == self.mover.host) {
+            return Err(invalid("the plan has no such part for this host"));
+        }
+        Ok(plan)
+    }
+
+    /// Renews the claim until it is lost, or the cluster has not replied within the timeout.
+    async fn renew(&self, attempt: &Attempt<'_>) {
+        let rt = &self.queue.session().rt;
+        loop {
+            let sent = rt.now();
+            match self
+                .report(attempt.grant, attempt.progress(), Outcome::Running, String::new())
+                .await
+            {
+                Ok(reply) if !reply.is_lost => attempt.renewed(sent, &reply),
+                _ => return attempt.stop(),
+            }
+            rt.sleep(REPORT_INTERVAL).await;
+        }
+    }
+
+    /// Runs a part. Returns false if a signal has asked the mover to exit.
+    async fn carry_out(
+        &self,
+        grant: Grant,
+        status: &Status,
+        is_authenticated: bool,
+    ) -> Result<bool> {
+        let plan = match self.trusted_plan(grant, status, is_authenticated) {
+            Ok(plan) => plan,
+            Err(why) => {
+                self.finish(grant, Progress::default(), Outcome::Failed, why.to_string()).await?;
+                return Ok(true);
+            }
+        };
+        let attempt = Attempt::new(self.queue, &plan, grant, status, self.umask);
+        let (rt, mut is_signalled) = (&self.queue.session().rt, false);
+        let renew = async {
+            self.renew(&attempt).await;
+            std::future::pending::<()>().await;
+        };
+        let watch = async {
+            while !self.signals.take() {
+                rt.sleep(SIGNAL_INTERVAL).await;
+            }
+            is_signalled = true;
+            attempt.stop();
+            rt.sleep(STOP_TIMEOUT).await;
+        };
+        let (outcome, message) =
+            match select(Box::pin(attempt.run()), select(Box::pin(renew), pin!(watch))).await {
+                Either::Left((ended, _)) => ended,
+                Either::Right(_) => (Outcome::Abandoned, String::new()),
+            };
+        self.finish(grant, attempt.progress(), outcome, message).await?;
+        let _ = rt.timeout(STOP_TIMEOUT, attempt.clusters.disconnect()).await;
+        Ok(!is_signalled)
+    }
+
+    async fn finish(
+        &self,
+        grant: Grant,
+        progress: Progress,
+        outcome: Outcome,
+        message: String,
+    ) -> Result<()> {
+        let what = match outcome {
+            Outcome::Done => "done".to_owned(),
+            Outcome::Failed => format!("failed: {}", show::lines(&message)),
+            _ => "stopped".to_owned(),
+        };
+        self.report(grant, progress, outcome, message).await?;
+        let session = self.queue.session();
+        if self.mover.adopts && !session.json {
+            session.print(format_args!("{}: {what}", handle(grant.id)));
+        }
+        session.print_summary(serde_json::json!({ "id": handle(grant.id), "result": what }));
+        Ok(())
+    }
+}

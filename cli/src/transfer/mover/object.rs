@@ -1,0 +1,521 @@
+//! Presents a bucket's objects as a tree of files.
+//!
+//! The metadata `mode` and `mtime` have the forms that rclone uses. A symbolic link is an object
+//! whose `mode` says so, and whose data is the link's text.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+
+use bb_s3::{Bucket, Location};
+use futures_util::future::{FutureExt, LocalBoxFuture};
+use futures_util::stream::{self, StreamExt};
+
+use super::attempt::Attempt;
+use super::file::{Chunk, Data, generate, pieces};
+use super::place::{Item, Items};
+use super::tree::new_attributes;
+use crate::error::CommandError;
+use crate::open_file::CHUNK_BYTES;
+use crate::output;
+use crate::transfer::{Result, invalid};
+use crate::tree::{Kind, SourceAttributes, kind_of_mode};
+
+/// The size of a request, unless the object needs larger parts.
+const PART_BYTES: usize = 8 << 20;
+const PART_BYTES_MAX: usize = 1 << 30;
+const PARTS_IN_FLIGHT: usize = 3;
+/// The memory for one object that is read or written.
+pub const MEMORY_BYTES: u64 = (PART_BYTES * (PARTS_IN_FLIGHT + 1)) as u64;
+/// S3 allows 10,000 parts. Those of a stream of unknown size double after each tenth of that.
+const PARTS_MAX: usize = 10_000;
+const SECOND_NS: i64 = 1_000_000_000;
+
+type Metadata = BTreeMap<String, String>;
+
+/// A key, or the start of the keys of a tree.
+#[derive(Clone)]
+pub struct Object {
+    bucket: Arc<Bucket>,
+    bucket_name: Arc<str>,
+    /// Without a leading or trailing slash.
+    key: Vec<u8>,
+}
+
+impl From<bb_s3::Error> for CommandError {
+    fn from(error: bb_s3::Error) -> Self {
+        Self::new(error.errno, output::line(&error.message))
+    }
+}
+
+fn metadata(facts: &SourceAttributes, file_type: u32) -> Metadata {
+    let (seconds, ns) =
+        (facts.mtime_ns.div_euclid(SECOND_NS), facts.mtime_ns.rem_euclid(SECOND_NS));
+    let mode = format!("{:o}", file_type | facts.mode & 0o777);
+    [("mode".to_owned(), mode), ("mtime".to_owned(), format!("{seconds}.{ns:09}"))].into()
+}
+
+fn parse_time(text: &str) -> Option<i64> {
+    let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let ns: u32 = format!("{fraction:0<9}").get(..9)?.parse().ok()?;
+    seconds.parse::<i64>().ok()?.checked_mul(SECOND_NS)?.checked_add(ns.into())
+}
+
+/// The bucket's writers are not trusted with setuid bits or special files.
+fn item(object: bb_s3::Object, defaults: SourceAttributes) -> Item {
+    let text = |name: &str| object.metadata.get(name).map(String::as_str);
+    // s3fs writes a decimal mode, which is then too short to have a type.
+    let mode = text("mode").and_then(|it| u32::from_str_radix(it, 8).ok());
+    let mode = mode.filter(|mode| matches!(kind_of_mode(*mode), Kind::File | Kind::Link));
+    let mtime_ns = text("mtime").and_then(parse_time).unwrap_or(object.modified_ns);
+    let facts = SourceAttributes {
+        size: object.size,
+        mode: mode.unwrap_or(defaults.mode) & 0o777,
+        mtime_ns,
+        ctime_ns: object.modified_ns,
+        ..defaults
+    };
+    let kind = mode.map_or(Kind::File, kind_of_mode);
+    Item { relative: Vec::new(), kind, facts, is_leaving: false, etag: object.etag }
+}
+
+/// Turns a listing, in which the keys of each tree are adjacent, into the steps of a walk.
+struct Listing {
+    prefix: String,
+    /// The attributes of files, and of directories.
+    defaults: [SourceAttributes; 2],
+    /// The directory that the walk is in, with a final slash unless it is the root.
+    current: String,
+    steps: VecDeque<Result<Item>>,
+}
+
+impl Listing {
+    fn visit(&mut self, is_leaving: bool) {
+        let relative = self.current.trim_end_matches('/').into();
+        let (facts, etag) = (self.defaults[1], String::new());
+        self.steps.push_back(Ok(Item { relative, kind: Kind::Directory, facts, is_leaving, etag }));
+    }
+
+    fn move_to(&mut self, directory: &str) {
+        while !directory.starts_with(&self.current) {
+            self.visit(true);
+            self.current.pop();
+            self.current.truncate(self.current.rfind('/').map_or(0, |slash| slash + 1));
+        }
+        for name in directory[self.current.len()..].split_inclusive('/') {
+            self.current += name;
+            self.visit(false);
+        }
+    }
+
+    /// A key that is no plain path could lead outside the target, and is an error.
+    fn add(&mut self, object: bb_s3::Object) {
+        let is_name = |name: &str| !matches!(name, "" | "." | "..") && !name.contains('\0');
+        let relative = object.key.strip_prefix(&self.prefix).map(str::to_owned);
+        let is_path = |it: &String| {
+            it.split_terminator('/').all(is_name)
+                && (object.size == 0 || !object.key.ends_with('/'))
+        };
+        let Some(relative) = relative.filter(is_path) else {
+            let why = invalid("its key is not a plain path below the source");
+            return self.steps.push_back(Err(why.cannot("copy the object", object.key.as_bytes())));
+        };
+        let (directory, name) = relative.split_at(relative.rfind('/').map_or(0, |slash| slash + 1));
+        self.move_to(directory);
+        if !name.is_empty() {
+            self.steps.push_back(Ok(Item {
+                relative: relative.into(),
+                ..item(object, self.defaults[0])
+            }));
+        }
+    }
+}
+
+impl Object {
+    pub fn open(location: &Location, path: &[u8]) -> Result<Self> {
+        let (bucket, key) =
+            (Arc::new(Bucket::open(location)?), path.strip_prefix(b"/").unwrap_or(path));
+        Ok(Self { bucket, bucket_name: location.bucket.as_str().into(), key: key.to_vec() })
+    }
+
+    pub fn join(&self, relative: &[u8]) -> Self {
+        let parts = [&self.key[..], relative].into_iter().filter(|part| !part.is_empty());
+        Self { key: parts.collect::<Vec<_>>().join(&b'/'), ..self.clone() }
+    }
+
+    pub fn parent(&self) -> Self {
+        let end = self.key.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
+        Self { key: self.key[..end].to_vec(), ..self.clone() }
+    }
+
+    pub const fn is_root(&self) -> bool {
+        self.key.is_empty()
+    }
+
+    pub fn name(&self) -> Option<Vec<u8>> {
+        self.key.rsplit(|byte| *byte == b'/').next().filter(|name| !name.is_empty()).map(Vec::from)
+    }
+
+    pub fn display(&self) -> String {
+        format!("s3://{}/{}", self.bucket_name, output::path(&self.key))
+    }
+
+    /// Starts a request at once.
+    fn request<T: Send + 'static>(
+        &self,
+        attempt: &Attempt<'_>,
+        send: impl FnOnce(&Bucket, &str) -> std::result::Result<T, bb_s3::Error> + Send + 'static,
+    ) -> LocalBoxFuture<'static, Result<T>> {
+        let (bucket, key) = (self.bucket.clone(), String::from_utf8(self.key.clone()));
+        let not_text = |_| CommandError::new(libc::EILSEQ, "the key of an object must be UTF-8");
+        attempt.spawn(move || Ok(send(&bucket, &key.map_err(not_text)?)?)).boxed_local()
+    }
+
+    pub async fn head(&self, attempt: &Attempt<'_>) -> Result<Option<Item>> {
+        let found = attempt.until_stopped(self.request(attempt, Bucket::head)).await?;
+        Ok(found.map(|object| item(object, new_attributes(attempt, Kind::File))))
+    }
+
+    pub fn walk<'a>(&'a self, attempt: &'a Attempt<'_>) -> Items<'a> {
+        let key = String::from_utf8_lossy(&self.key);
+        let listing = Listing {
+            prefix: if self.is_root() { String::new() } else { format!("{key}/") },
+            defaults: [Kind::File, Kind::Directory].map(|kind| new_attributes(attempt, kind)),
+            current: String::new(),
+            steps: VecDeque::new(),
+        };
+        // The token is `None` after the last page.
+        let step = async |(mut listing, mut token): (Listing, Option<Option<String>>)| {
+            while listing.steps.is_empty() {
+                let page = self.list(attempt, &mut listing, token.take()?).await;
+                let page = page
+                    .map_err(|why| why.context(format_args!("cannot read '{}'", self.display())));
+                token =
+                    page.map_err(|why| listing.steps.push_back(Err(why))).ok().flatten().map(Some);
+            }
+            Some((listing.steps.pop_front()?, (listing, token)))
+        };
+        stream::unfold((listing, Some(None)), step).fuse().boxed_local()
+    }
+
+    /// Adds a page to the listing, and returns the token of the next.
+    async fn list(
+        &self,
+        attempt: &Attempt<'_>,
+        listing: &mut Listing,
+        token: Option<String>,
+    ) -> Result<Option<String>> {
+        let (is_first, prefix) = (token.is_none(), listing.prefix.clone());
+        let page = self.request(attempt, move |bucket, _| bucket.list(&prefix, token.as_deref()));
+        let page = attempt.until_stopped(page).await;
+        let is_tree = page.as_ref().is_ok_and(|it| !it.objects.is_empty() || it.next.is_some());
+        if is_first && !is_tree && !self.is_root() {
+            // A single object needs no right to list its bucket.
+            let Some(found) = self.head(attempt).await? else {
+                return page.and(Err(CommandError::from_errno(libc::ENOENT)));
+            };
+            listing.steps.push_back(Ok(found));
+            return Ok(None);
+        }
+        let page = page?;
+        if is_first {
+            listing.visit(false);
+        }
+        page.objects.into_iter().for_each(|object| listing.add(object));
+        if page.next.is_none() {
+            listing.move_to("");
+            listing.visit(true);
+        }
+        Ok(page.next)
+    }
+
+    /// Reads ranges, or else all, of the version that `item` describes.
+    pub fn read<'a>(
+        &'a self,
+        attempt: &'a Attempt<'_>,
+        item: &'a Item,
+        ranges: &'a [Range<u64>],
+    ) -> Data<'a> {
+        generate(async move |out| {
+            let whole = 0..item.facts.size;
+            let ranges = if ranges.is_empty() { std::slice::from_ref(&whole) } else { ranges };
+            let mut requests = pieces(ranges, PART_BYTES).map(|range| {
+                let etag = item.etag.clone();
+                self.request(attempt, move |bucket, key| bucket.get(key, &etag, range))
+            });
+            let (mut in_flight, mut end) =
+                (VecDeque::from_iter(requests.by_ref().take(PARTS_IN_FLIGHT)), 0);
+            while let Some(request) = in_flight.pop_front() {
+                let data = request.await?;
+                in_flight.extend(requests.next());
+                let length = data.len() as u64;
+                out.send(end, data).await;
+                end += length;
+            }
+            Ok(end)
+        })
+    }
+
+    pub async fn read_link(&self, attempt: &Attempt<'_>, item: &Item) -> Result<Vec<u8>> {
+        let (etag, size) = (item.etag.clone(), item.facts.size);
+        if !(1..libc::PATH_MAX as u64).contains(&size) {
+            return Err(invalid("its mode is that of a symbolic link, but its size is not"));
+        }
+        self.request(attempt, move |bucket, key| bucket.get(key, &etag, 0..size)).await
+    }
+
+    pub async fn put_link(
+        &self,
+        attempt: &Attempt<'_>,
+        text: Vec<u8>,
+        facts: &SourceAttributes,
+    ) -> Result<()> {
+        let metadata = metadata(facts, libc::S_IFLNK);
+        attempt.await_lease().await?;
+        self.request(attempt, move |bucket, key| bucket.put(key, &metadata, &text)).await
+    }
+
+    /// Marks an empty directory, which no other key would show.
+    pub async fn put_directory(&self, attempt: &Attempt<'_>) -> Result<()> {
+        if self.is_root() {
+            return Ok(());
+        }
+        self.request(attempt, |bucket, key| bucket.put(&format!("{key}/"), &Metadata::new(), &[]))
+            .await
+    }
+
+    /// The marker of a directory stays, because some servers remove its contents with it.
+    pub async fn remove(&self, attempt: &Attempt<'_>, kind: Kind) -> Result<()> {
+        if kind == Kind::Directory { Ok(()) } else { self.request(attempt, Bucket::delete).await }
+    }
+}
+
+/// An object that is being written. It appears only when it is complete.
+pub struct Upload<'a> {
+    attempt: &'a Attempt<'a>,
+    object: &'a Object,
+    metadata: Metadata,
+    /// The size of the first parts.
+    part_bytes: usize,
+    has_size: bool,
+    buffer: Vec<u8>,
+    /// The bytes that were added.
+    end: u64,
+    /// The id of a multipart upload.
+    id: Option<String>,
+    in_flight: VecDeque<LocalBoxFuture<'static, Result<String>>>,
+    etags: Vec<String>,
+}
+
+impl<'a> Upload<'a> {
+    pub fn new(
+        attempt: &'a Attempt<'a>,
+        object: &'a Object,
+        facts: &SourceAttributes,
+        size: Option<u64>,
+    ) -> Self {
+        let size = usize::try_from(size.unwrap_or(0)).unwrap_or(usize::MAX);
+        let part_bytes = size.div_ceil(PARTS_MAX).clamp(PART_BYTES, PART_BYTES_MAX);
+        Self {
+            attempt,
+            object,
+            metadata: metadata(facts, libc::S_IFREG),
+            part_bytes,
+            has_size: size > 0,
+            buffer: Vec::with_capacity(size.min(part_bytes)),
+            end: 0,
+            id: None,
+            in_flight: VecDeque::new(),
+            etags: Vec::new(),
+        }
+    }
+
+    fn parts(&self) -> usize {
+        self.etags.len() + self.in_flight.len()
+    }
+
+    fn next_part_bytes(&self) -> usize {
+        let doublings = if self.has_size { 0 } else { self.parts() / (PARTS_MAX / 10) };
+        (self.part_bytes << doublings).min(PART_BYTES_MAX)
+    }
+
+    /// Waits until at most `count` parts are in flight.
+    async fn drain(&mut self, count: usize) -> Result<()> {
+        while self.in_flight.len() > count
+            && let Some(part) = self.in_flight.pop_front()
+        {
+            self.etags.push(part.await?);
+        }
+        Ok(())
+    }
+
+    async fn send_part(&mut self) -> Result<()> {
+        let (attempt, object) = (self.attempt, self.object);
+        if self.id.is_none() {
+            let (metadata, since_ns) = (self.metadata.clone(), attempt.started_ns - SECOND_NS);
+            if attempt.grant.attempt > 1 {
+                // The user may lack the right to list uploads.
+                let _ = object
+                    .request(attempt, move |bucket, key| bucket.abort_uploads(key, since_ns))
+                    .await;
+            }
+            self.id = Some(
+                object
+                    .request(attempt, move |bucket, key| bucket.begin_upload(key, &metadata))
+                    .await?,
+            );
+        }
+        self.drain((PART_BYTES * PARTS_IN_FLIGHT / self.next_part_bytes()).saturating_sub(1))
+            .await?;
+        let number =
+            u16::try_from(self.parts() + 1).ok().filter(|it| usize::from(*it) <= PARTS_MAX);
+        let number = number.ok_or_else(|| CommandError::from_errno(libc::EFBIG))?;
+        let (id, data) = (self.id.clone().unwrap_or_default(), std::mem::take(&mut self.buffer));
+        self.in_flight.push_back(
+            object.request(attempt, move |bucket, key| bucket.put_part(key, &id, number, &data)),
+        );
+        Ok(())
+    }
+
+    async fn append(&mut self, mut data: &[u8]) -> Result<()> {
+        while !data.is_empty() {
+            if self.buffer.len() == self.next_part_bytes() {
+                self.send_part().await?;
+                self.buffer.reserve_exact(self.next_part_bytes());
+            }
+            let (now, later) =
+                data.split_at(data.len().min(self.next_part_bytes() - self.buffer.len()));
+            self.buffer.extend_from_slice(now);
+            (self.end, data) = (self.end + now.len() as u64, later);
+        }
+        Ok(())
+    }
+
+    /// An object has no holes.
+    async fn fill_to(&mut self, offset: u64) -> Result<()> {
+        while self.end < offset {
+            let count = usize::try_from(offset - self.end).unwrap_or(usize::MAX).min(CHUNK_BYTES);
+            self.attempt.pace(count as u64).await;
+            self.append(&vec![0; count]).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn write(&mut self, chunk: &Chunk) -> Result<()> {
+        self.fill_to(chunk.offset).await?;
+        self.append(&chunk.data).await
+    }
+
+    async fn send_rest(&mut self, size: u64) -> Result<()> {
+        self.fill_to(size).await?;
+        if self.id.is_some() {
+            self.send_part().await?;
+        }
+        self.drain(0).await?;
+        self.attempt.await_lease().await
+    }
+
+    pub async fn publish(mut self, size: u64) -> Result<()> {
+        let attempt = self.attempt;
+        let mut result = attempt.until_stopped(self.send_rest(size)).await;
+        if result.is_ok() {
+            let (id, metadata) = (self.id.clone(), self.metadata.clone());
+            let (etags, data) = (std::mem::take(&mut self.etags), std::mem::take(&mut self.buffer));
+            let last = self.object.request(attempt, move |bucket, key| match id {
+                Some(id) => bucket.complete_upload(key, &id, &etags),
+                None => bucket.put(key, &metadata, &data),
+            });
+            result = last.await;
+        }
+        if result.is_err() {
+            self.abandon().await;
+        }
+        result
+    }
+
+    pub async fn abandon(self) {
+        let Some(id) = self.id else { return };
+        // A part that ends after the abort would stay in the bucket.
+        futures_util::future::join_all(self.in_flight).await;
+        let _ = self
+            .object
+            .request(self.attempt, move |bucket, key| bucket.abort_upload(key, &id))
+            .await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn steps(keys: &[&str]) -> Vec<String> {
+        let defaults = [SourceAttributes::default(); 2];
+        let mut listing = Listing {
+            prefix: "p/".into(),
+            defaults,
+            current: String::new(),
+            steps: VecDeque::new(),
+        };
+        for key in keys {
+            let (key, etag, metadata) = ((*key).to_owned(), String::new(), Metadata::new());
+            listing.add(bb_s3::Object { key, size: 0, etag, modified_ns: 0, metadata });
+        }
+        listing.move_to("");
+        let step = |item: Item| {
+            let mark = if item.is_leaving {
+                "<"
+            } else if item.kind == Kind::Directory {
+                ">"
+            } else {
+                ""
+            };
+            format!("{mark}{}", String::from_utf8(item.relative).unwrap())
+        };
+        listing.steps.into_iter().map(|it| it.map_or("!".to_owned(), step)).collect()
+    }
+
+    #[test]
+    fn keys_become_a_walk() {
+        let found = steps(&["p/", "p/a.txt", "p/a/b/c", "p/a/d", "p/ab/", "p/z"]);
+        assert_eq!(found, ["a.txt", ">a", ">a/b", "a/b/c", "<a/b", "a/d", "<a", ">ab", "<ab", "z"]);
+    }
+
+    #[test]
+    fn key_cannot_lead_outside_the_target() {
+        for key in [
+            "p/../x",
+            "p/a/../../x",
+            "p//etc/x",
+            "p/./x",
+            "p/..",
+            "p/../",
+            "p/a//",
+            "p//",
+            "q/x",
+            "p/a\0",
+        ] {
+            assert_eq!(steps(&[key]), ["!"], "{key}");
+        }
+    }
+
+    #[test]
+    fn attributes_return_without_special_bits() {
+        let back = |metadata| {
+            let (key, etag) = (String::new(), String::new());
+            let found = item(
+                bb_s3::Object { key, size: 0, etag, modified_ns: 9, metadata },
+                SourceAttributes::default(),
+            );
+            (found.kind, found.facts.mode, found.facts.mtime_ns)
+        };
+        for mtime_ns in [1_700_000_000_000_000_001, -1_500_000_000] {
+            let facts = SourceAttributes { mode: 0o750, mtime_ns, ..SourceAttributes::default() };
+            assert_eq!(back(metadata(&facts, libc::S_IFLNK)), (Kind::Link, 0o750, mtime_ns));
+        }
+        let given = |mode: &str, mtime: &str| {
+            [("mode".into(), mode.into()), ("mtime".into(), mtime.into())].into()
+        };
+        assert_eq!(back(given("104755", "2.5")), (Kind::File, 0o755, 2_500_000_000));
+        assert_eq!(back(given("20666", "soon")), (Kind::File, 0, 9));
+    }
+}

@@ -1,0 +1,163 @@
+//! Formats transfers for people and for programs.
+
+use bb_proto::transfer::{Obstacle, Policy, State};
+use serde_json::{Value, json};
+
+use super::plan::{Dataset, Hints, Stage};
+use super::queue::{Entry, handle};
+use crate::output::{bytes, counted, line, time};
+
+const HOSTS_SHOWN_MAX: usize = 5;
+
+pub const fn policy(policy: Policy) -> &'static str {
+    ["fifo", "shared-first", "idle"][policy as usize]
+}
+
+const fn state(state: State) -> &'static str {
+    ["queued", "held", "running", "done", "failed", "cancelled"][state as usize]
+}
+
+/// Escapes a mover's message, which can have several lines.
+pub fn lines(text: &str) -> String {
+    text.lines().map(line).collect::<Vec<_>>().join("\n  ")
+}
+
+fn hosts_without_mover(entry: &Entry) -> Vec<&str> {
+    let parts = &entry.status.transfer.parts;
+    let unserved = entry.status.unserved.iter().filter_map(|index| parts.get(*index as usize));
+    unserved.map(|part| &*part.host).filter(|host| !host.is_empty()).collect()
+}
+
+/// Why a transfer does not advance, as the predicate of a sentence. It is empty if it does.
+pub fn obstacle(entry: &Entry) -> String {
+    match entry.status.obstacle() {
+        _ if entry.status.state() == State::Held => "is held until `bbctl ops release`".to_owned(),
+        Obstacle::None => String::new(),
+        Obstacle::Dependency => format!("waits for {}", handle(entry.status.waits_for)),
+        Obstacle::Busy => "waits until the cluster is idle".to_owned(),
+        Obstacle::NoMover => match &hosts_without_mover(entry)[..] {
+            [] => "has no mover; `bbctl ops wait` or `bbctl mover` starts one".to_owned(),
+            hosts => {
+                let (shown, more) = hosts.split_at(hosts.len().min(HOSTS_SHOWN_MAX));
+                let more = if more.is_empty() {
+                    String::new()
+                } else {
+                    format!(" and {} more", more.len())
+                };
+                format!(
+                    "has no mover on {}{more}; run `bbctl mover` there",
+                    line(&shown.join(", "))
+                )
+            }
+        },
+    }
+}
+
+fn names(datasets: &[Dataset]) -> Vec<&str> {
+    datasets.iter().map(|dataset| &*dataset.text).collect()
+}
+
+fn routes(entry: &Entry) -> Vec<String> {
+    let request = &entry.plan.request;
+    let routes = request.routes.iter();
+    let routes =
+        routes.map(|it| format!("{} -> {}", it.source.text, names(&it.targets).join(", ")));
+    let hinted = request.hinted.iter().map(|it| format!("hints for {}", it.text));
+    routes.chain(hinted).map(|text| line(&text)).collect()
+}
+
+/// The hints as options.
+pub fn hints(hints: Hints) -> String {
+    let value = json!(hints);
+    let option = |name: &str| value[name].as_str().map(|text| format!("--{name} {text}"));
+    let options = ["lifespan", "usage", "access"].into_iter().filter_map(option);
+    options.chain(hints.shared.then(|| "--shared".to_owned())).collect::<Vec<_>>().join(" ")
+}
+
+/// The cells of a transfer in the table of `bbctl ops`.
+pub fn cells(entry: &Entry) -> [String; 6] {
+    let (status, routes) = (&entry.status, routes(entry));
+    let state = match status.state() {
+        _ if status.obstacle() == Obstacle::NoMover => "no mover".to_owned(),
+        State::Queued => format!("queued {}", status.position),
+        other => state(other).to_owned(),
+    };
+    let mut last = routes.first().cloned().unwrap_or_default();
+    if routes.len() > 1 {
+        last += &format!(" and {} more", routes.len() - 1);
+    }
+    let remark = status.error.lines().next().map_or_else(|| obstacle(entry), line);
+    if !remark.is_empty() {
+        last += &format!(" ({remark})");
+    }
+    let (done, total) = (bytes(status.progress.bytes_done), bytes(status.progress.bytes_total));
+    [handle(entry.id()), "transfer".to_owned(), state, done, total, last]
+}
+
+/// The output of `bbctl ops show`.
+pub fn details(entry: &Entry) -> String {
+    let (status, request) = (&entry.status, &entry.plan.request);
+    let (progress, limits) = (status.progress, status.transfer.limits);
+    let when = |ms: u64| {
+        if ms == 0 { String::new() } else { time(ms.cast_signed().saturating_mul(1_000_000)) }
+    };
+    let rate = |rate: u64, text: String| if rate == 0 { String::new() } else { text + "/s" };
+    let mut rows = vec![("transfer", handle(entry.id())), ("state", cells(entry)[2].clone())];
+    rows.extend([("obstacle", obstacle(entry)), ("job", line(entry.job()))]);
+    rows.extend(routes(entry).into_iter().map(|route| ("route", route)));
+    for operation in &request.operations {
+        let label = if operation.place == Stage::InSitu { "in situ" } else { "in transit" };
+        let words = operation.command.iter().map(String::as_str);
+        rows.push((label, line(&shlex::try_join(words).unwrap_or_default())));
+    }
+    let files = format!(
+        "{} of {}; {} skipped, {} failed",
+        progress.files_done,
+        counted(progress.files_total, "file"),
+        progress.files_skipped,
+        progress.files_failed
+    );
+    rows.extend([
+        ("hints", hints(request.hints)),
+        ("bandwidth", rate(limits.bandwidth, bytes(limits.bandwidth))),
+        ("operations", rate(limits.operations, limits.operations.to_string())),
+        ("bytes", format!("{} of {}", bytes(progress.bytes_done), bytes(progress.bytes_total))),
+        ("files", files),
+        ("submitted", when(status.submitted_ms)),
+        ("started", when(status.started_ms)),
+        ("ended", when(status.ended_ms)),
+        ("note", lines(&status.note)),
+        ("error", lines(&status.error)),
+    ]);
+    rows.retain(|(_, value)| !value.is_empty());
+    rows.iter().map(|(label, value)| format!("{label:11} {value}")).collect::<Vec<_>>().join("\n")
+}
+
+/// A transfer in JSON.
+pub fn object(entry: &Entry, uid: u32) -> Value {
+    let (status, request) = (&entry.status, &entry.plan.request);
+    let (progress, limits) = (status.progress, status.transfer.limits);
+    let number = |number: u64| (number != 0).then_some(number);
+    let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let routes = request.routes.iter();
+    let routes =
+        routes.map(|it| json!({ "source": it.source.text, "targets": names(&it.targets) }));
+    let operations = request.operations.iter();
+    let operations = operations.map(|it| json!({ "place": it.place, "command": it.command }));
+    let obstacle = ["", "no_mover", "dependency", "busy"][status.obstacle() as usize];
+    json!({
+        "id": handle(entry.id()), "operation": "transfer", "state": state(status.state()),
+        "uid": uid, "job": text(entry.job()), "position": number(status.position.into()),
+        "obstacle": text(obstacle), "waits_for": number(status.waits_for).map(handle),
+        "hosts_without_mover": hosts_without_mover(entry),
+        "routes": routes.collect::<Vec<_>>(), "data_operations": operations.collect::<Vec<_>>(),
+        "limits": { "bandwidth": number(limits.bandwidth), "operations": number(limits.operations) },
+        "hints": request.hints,
+        "bytes_done": progress.bytes_done, "bytes_total": progress.bytes_total,
+        "files_done": progress.files_done, "files_total": progress.files_total,
+        "files_skipped": progress.files_skipped, "files_failed": progress.files_failed,
+        "reason": text(&status.error), "note": text(&status.note),
+        "submitted_ms": status.submitted_ms, "started_ms": number(status.started_ms),
+        "ended_ms": number(status.ended_ms),
+    })
+}

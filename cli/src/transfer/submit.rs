@@ -1,0 +1,206 @@
+//! `bbctl transfer`.
+
+use std::os::unix::ffi::OsStrExt;
+use std::process::ExitCode;
+
+use bb_proto::transfer::{self, Action, DEPENDENCIES_MAX, Limits};
+use serde_json::json;
+
+use super::arguments::{Transfer, job_or_own};
+use super::launch::own_context;
+use super::name::Name;
+use super::order::{self, Dependencies};
+use super::plan::{Access, Plan, Request, Route, Step, Store, TEMPORARY_PREFIX};
+use super::queue::{Entry, Queue, handle, new_id, with_queue};
+use super::resolve::{Names, own_host};
+use super::wait::{self, Waiter};
+use super::{Result, datasets, invalid, planner, show};
+use crate::arguments::Bbctl;
+use crate::error::CommandError;
+use crate::location::Location;
+use crate::output::line;
+use crate::{USAGE, copy_links, report};
+
+/// More would not fit into a plan.
+const NAMES_MAX: usize = 1_024;
+
+/// Runs the command.
+pub fn run(arguments: &Bbctl, what: &Transfer) -> ExitCode {
+    match check_syntax(what) {
+        Err(error) => {
+            report::error(error);
+            ExitCode::from(USAGE)
+        }
+        Ok(()) if what.check => ExitCode::SUCCESS,
+        Ok(()) => with_queue(arguments, None, async |queue| submit(queue, what).await),
+    }
+}
+
+fn check_syntax(what: &Transfer) -> Result<()> {
+    let count = what.names.len();
+    if count > NAMES_MAX {
+        return Err(invalid(format!("a transfer has at most {NAMES_MAX} names; name a directory")));
+    }
+    if if what.pairs { !count.is_multiple_of(2) } else { count < 2 } {
+        return Err(invalid("each source needs a target"));
+    }
+    for (index, text) in what.names.iter().enumerate() {
+        let name = Name::parse(text.as_bytes()).map_err(invalid)?;
+        let is_source = if what.pairs { index.is_multiple_of(2) } else { index == 0 };
+        if !is_source && !name.ranges.is_empty() {
+            return Err(
+                invalid("only a source can have ranges").cannot("write to", text.as_bytes())
+            );
+        }
+    }
+    what.operations.programs().map(drop)
+}
+
+async fn request(queue: &Queue<'_>, what: &Transfer, job: &str, id: u64) -> Result<Request> {
+    let (names, mut routes) = (Names::new(queue, job, what.hold)?, Vec::new());
+    for group in what.names.chunks(if what.pairs { 2 } else { what.names.len() }) {
+        let mut route = Route { source: names.dataset(&group[0]).await?, targets: Vec::new() };
+        for text in &group[1..] {
+            let target = names.dataset(text).await?;
+            if route.targets.iter().any(|other| other.is_same(&target)) {
+                return Err(invalid(format!("the target '{}' is named twice", line(&target.text))));
+            }
+            route.targets.push(target);
+        }
+        routes.push(route);
+    }
+    let spool = names.spool_parent(what.spool.as_deref()).await?;
+    Ok(Request {
+        routes,
+        hinted: Vec::new(),
+        hints: what.hints,
+        job_start_ns: 0,
+        operations: what.operations.programs()?,
+        renaming: what.operations.renaming(),
+        is_update: what.update,
+        min_age_seconds: what.min_age,
+        host: own_host(),
+        spool: Some(spool.join(&format!("{TEMPORARY_PREFIX}{id:012x}"))),
+    })
+}
+
+/// Reports the commonest mistakes at once, instead of in the result of a queued transfer.
+async fn check_files(queue: &Queue<'_>, plan: &Plan) -> Result<()> {
+    let request = &plan.request;
+    for Route { source, .. } in &request.routes {
+        let path = &source.endpoint.path;
+        let found = match &source.endpoint.store {
+            Store::Cluster(name) => {
+                let session = &queue.clusters.get(name).await?.session;
+                copy_links::stat(session, &Location::Buffer(path.0.clone()), true).await.map(drop)
+            }
+            Store::Directory if source.hosts.iter().all(|host| *host == request.host) => {
+                path.as_path().metadata().map(drop).map_err(CommandError::from)
+            }
+            _ => Ok(()),
+        };
+        found.map_err(|why| why.cannot("read", source.text.as_bytes()))?;
+    }
+    let is_here = plan.shares().all(|it| it.host.is_empty() || it.host == request.host);
+    for program in request.operations.iter().map(|it| &it.command[0]).filter(|_| is_here) {
+        if !crate::run::find(program.as_ref()).is_some_and(|path| path.is_file()) {
+            return Err(CommandError::from_errno(libc::ENOENT).cannot("run", program.as_bytes()));
+        }
+    }
+    Ok(())
+}
+
+async fn check_spool(queue: &Queue<'_>, plan: &Plan) -> Result<()> {
+    for step in plan.tasks.iter().flat_map(|task| &task.steps) {
+        if let Step::RemoveSpool(spool) = step
+            && let Store::Cluster(name) = &spool.store
+        {
+            let parent = Location::Buffer(spool.path.0.clone()).ancestor(1);
+            let client = &queue.clusters.get(name).await?.session.client;
+            client.access(parent.as_bytes(), libc::W_OK as u32).await.map_err(|error| {
+                let what = "choose another --spool; the data between hosts cannot pass through";
+                parent.error(what, error.into())
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// The record of a plan, without limits and dependencies.
+pub(super) async fn record(
+    queue: &Queue<'_>,
+    plan: &Plan,
+    id: u64,
+    job: &str,
+) -> Result<transfer::Transfer> {
+    let Request { hints, routes, .. } = &plan.request;
+    let copies =
+        |route: &Route| route.targets.iter().map(|it| it.hosts.len().max(1)).sum::<usize>();
+    let is_broadcast = routes.iter().any(|route| copies(route) > route.source.hosts.len().max(1));
+    Ok(transfer::Transfer {
+        id,
+        job: job.to_owned(),
+        plan: queue.encode(plan, id).await?,
+        parts: plan.parts(own_context()),
+        is_shared: hints.shared || is_broadcast,
+        is_input: hints.is_input(),
+        ..transfer::Transfer::default()
+    })
+}
+
+async fn enqueue(queue: &Queue<'_>, what: &Transfer) -> Result<Entry> {
+    let (id, job) = (new_id()?, job_or_own(what.job.as_ref()));
+    let mut request = request(queue, what, &job, id).await?;
+    if job.is_empty() && request.hints.is_temporary() {
+        return Err(invalid("--lifespan temporary needs a job; run in one, or give --job"));
+    }
+    if job.is_empty() && request.hints.access == Some(Access::Read) {
+        report::warning("--access read pins nothing outside a job, whose end would unpin it");
+        request.hints.access = None;
+    }
+    let (given, earlier) = (request.hints, queue.list(false).await?);
+    request.hints = order::inherited(&request, &job, &earlier);
+    request.job_start_ns = datasets::job_start_ns(queue, &job, &earlier)?;
+    let Dependencies { needs, after } = order::dependencies(&request, &job, &earlier);
+    if needs.len() + after.len() > DEPENDENCIES_MAX {
+        let why =
+            format!("more than {DEPENDENCIES_MAX} queued transfers use these files; wait for them");
+        return Err(CommandError::new(libc::EDQUOT, why));
+    }
+    let plan = planner::plan(request)?;
+    if !what.hold {
+        check_spool(queue, &plan).await?;
+        if needs.is_empty() {
+            check_files(queue, &plan).await?;
+        }
+    }
+    let limits = Limits {
+        bandwidth: what.limits.bandwidth.unwrap_or(0),
+        operations: what.limits.operations.unwrap_or(0),
+    };
+    let record = record(queue, &plan, id, &job).await?;
+    let record = transfer::Transfer { needs, after, is_held: what.hold, limits, ..record };
+    let entry = queue.one(Action::Submit(record)).await?;
+    if !job.is_empty() {
+        let noted = datasets::note_targets(queue, &entry, given).await;
+        noted.unwrap_or_else(|why| {
+            report::warning(why.context("the job's end will ignore the hints"))
+        });
+    }
+    Ok(entry)
+}
+
+async fn submit(queue: &Queue<'_>, what: &Transfer) -> Result<()> {
+    let (session, mut entry) = (queue.session(), enqueue(queue, what).await?);
+    report::hold_errors();
+    if !session.json {
+        session.print(handle(entry.id()));
+    }
+    entry = wait::start_movers(queue, entry, what.launch).await?;
+    if what.wait {
+        entry = Waiter::new(queue, what.launch, None).end_of(entry).await?;
+        wait::report_end(queue, &entry);
+    }
+    session.print_summary(json!({ "transfer": show::object(&entry, queue.uid) }));
+    Ok(())
+}

@@ -1,0 +1,145 @@
+# shellcheck shell=bash
+# What a transfer writes, in which tiers and on which hosts.
+
+trees() {
+    define_tiers
+    make_tree tree
+    bbctl adhoc start --memory 512MiB
+    local from=./tree to
+    for to in bb:/one bb:/two adhoc:/new/three 'gekkofs: /four' bfs:/five tmp:/six ./seven \
+        lustre:/eight hercules:/nine ./ten; do
+        transfer "$from" "$to"
+        from=$to
+    done
+    for to in "$BFS/five" local/six ten; do
+        same "$(describe "$to")" "$(describe tree)"
+        (($(stat -c %b "$to/sparse") < 8192))
+    done
+    same "$(in_buffer /five/large '.clean + .dirty')" 0
+    bbctl tiers | grep -E "^tmp +directory +$HOME/local"
+
+    # A second run merges, replaces files in read-only directories, and keeps the root's mode.
+    echo other >ten/other
+    chmod 2770 ten
+    echo newer >tree/locked/file
+    transfer ./tree ./ten
+    same "$(cat ten/other ten/locked/file; stat -c %a ten ten/locked)" $'other\nnewer\n2770\n555'
+    echo newest >tree/locked/file
+    same "$(bbctl transfer --json --wait --update ./tree ./ten | jq '.transfer | .files_done - .files_skipped')" 3
+    echo young >tree/young
+    transfer --min-age 1h ./tree ./old
+    [[ -e old/large && ! -e old/young ]]
+    has_no_temporary
+}
+
+in_place() {
+    random 3000000 data
+    bbctl cp data bb:/data
+    local inode
+    inode=$(stat -c %i "$BFS/data")
+    transfer bb:/data bfs:/data
+    cmp data "$BFS/data"
+    same "$(in_buffer /data '"\(.dirty) \(.clean + .deletable)"')" "0 3000000"
+    bbctl purge /data
+    transfer bfs:/data@range=0+1MiB bb:/data
+    same "$(in_buffer /data '.clean + .deletable')" 1048576
+    transfer bfs:/data bb:/data
+    same "$(in_buffer /data '.clean + .deletable') $(stat -c %i "$BFS/data")" "3000000 $inode"
+    # The backing file system is read through the buffer.
+    echo unsynced | bbctl cp - bb:/data
+    transfer bfs:/data ./read
+    same "$(cat read)" unsynced
+}
+
+ranges() {
+    printf 0123456789 >digits
+    transfer './digits@ranges=7+3, 0+2' bb:/digits
+    transfer bb:/digits@range=1+3 ./part
+    same "$(cat part)" 890
+    fails 1 'exceeds its 5 bytes' transfer bb:/digits@range=1+5 ./part
+    fails 1 'Is a directory' transfer ./tree@range=0+1 ./part
+    same "$(cat part)" 890
+}
+
+single_files() {
+    mkdir into
+    transfer ./digits ./into ./made/ bb:/made/name
+    same "$(cat into/digits made/digits; bbctl cat /made/name)" 012345678901234567890123456789
+    transfer --pairs ./digits ./first bb:/digits ./second
+    same "$(cat first second)" 012345678978901
+}
+
+# A file that cannot be written fails alone, and nothing outside the target changes.
+obstacles() {
+    mkdir -p source/{dir,linked} target outside
+    echo new | tee source/{good,unreadable,linked/file,dir/file,fifo} >/dev/null
+    ln -s "$HOME/target/precious" source/precious
+    mkfifo source/special target/fifo
+    chmod 0 source/unreadable
+    echo old | tee target/{unreadable,precious,dir} >/dev/null
+    ln -s ../outside target/linked
+    fails 1 'Permission denied' transfer ./source ./target
+    same "$(cat target/{good,unreadable,precious,dir}; ls outside)" $'new\nold\nold\nold'
+    [[ -p target/fifo && ! -e target/special ]]
+    fails 1 'Permission denied' transfer ./digits /etc/burstbay-test
+    ln -s source/dir alias
+    fails 1 'it is the target' transfer ./source ./alias/copy
+    has_no_temporary
+}
+
+mistakes() {
+    fails 2 @slice bbctl transfer 'dataclay:a.Block/b@slice([:2])' bb:/a
+    fails 2 'needs a target' bbctl transfer bb:/a
+    fails 2 'no shell' bbctl transfer --in-situ 'gzip > a' bb:/a bb:/b
+    fails 1 "no tier 'lusre'" bbctl transfer lusre:/a bb:/a
+    fails 1 'No such file' bbctl transfer bb:/absent ./a
+    fails 1 'inside the source' bbctl transfer bb:/one bfs:/one/a/copy
+    fails 1 'source itself' bbctl transfer ./digits ./digits
+    fails 1 'source itself' transfer ./digits .
+    fails 1 "'..'" bbctl transfer ./digits tmp:/../a
+    fails 1 'at most one' bbctl transfer ./digits 'n[1-2][bb]:/a'
+    fails 1 'cannot run' bbctl transfer --in-situ absent ./digits bb:/a
+}
+
+broadcast() {
+    simulate_hosts
+    make_tree tree
+    # The program counts the reads of the source.
+    transfer --in-situ "sh -c 'echo >>$HOME/reads; cat'" ./tree/large 'n[1-3][tmp]:/in/' ./here/ bb:/in/
+    same "$(wc -l <reads)" 1
+    for copy in nodes/n{1,2,3}/in here; do cmp tree/large "$copy/large"; done
+
+    cp -a tree "$BFS/tree"
+    transfer bfs:/tree 'n[1-3][tmp]:/tree'
+    for host in n1 n2 n3; do same "$(describe "nodes/$host/tree")" "$(describe tree)"; done
+    same "$(in_buffer /tree/large '.clean + .deletable')" 20000000
+    has_no_temporary
+}
+
+between_hosts() {
+    for host in n1 n2 n3; do
+        mkdir "nodes/$host/out"
+        echo "$host" >"nodes/$host/out/rank"
+    done
+    transfer 'n[1-3][tmp]:/out' bfs:/gathered
+    transfer 'n[1-2][tmp]:/out' ./gathered
+    same "$(cat "$BFS"/gathered/n{1,2,3}/rank gathered/n{1,2}/rank | xargs)" "n1 n2 n3 n1 n2"
+    transfer --in-situ "sh -c 'cat; hostname'" --in-transit "sh -c 'cat; hostname'" \
+        'n[1-2][tmp]:/out/rank' 'n[2-3][tmp]:/next/'
+    same "$(cat nodes/n{2,3}/next/rank | xargs)" "n1 n1 n2 n2 n2 n3"
+    fails 1 'n2: cannot stat' transfer 'n2[tmp]:/absent' 'n1[tmp]:/a'
+    fails 1 'must form pairs' bbctl transfer 'n[1-2][tmp]:/out' 'n[1-3][tmp]:/a'
+    has_no_temporary
+}
+
+missing_mover() {
+    local id
+    id=$(bbctl transfer 'n4[tmp]:/a' bb:/from-n4 2>said)
+    grep 'no route to n4' said
+    bbctl ops | grep "$id.*no mover on n4"
+    mkdir nodes/n4
+    echo late >nodes/n4/a
+    bbctl ops wait "$id"
+    same "$(bbctl cat /from-n4)" late
+    await has_no_mover
+}

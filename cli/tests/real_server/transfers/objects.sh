@@ -1,0 +1,53 @@
+# shellcheck shell=bash
+# Transfers to and from a bucket.
+
+# A bucket has no hard links, and no attributes of directories.
+files_of() { describe "$1" '%l' | grep -v '^\./[^ ]*$' && find "$1" -type f -printf '%P %m %T@\n' | sort; }
+
+objects() {
+    define_tiers
+    make_tree tree
+    transfer ./tree bb:/tree
+    transfer bb:/tree archive:/run ./tee
+    transfer "s3://$BUCKET/site/4242/run" bfs:/back
+    same "$(files_of "$BFS/back")" "$(files_of tree)"
+    same "$(describe tee)" "$(describe tree)"
+    transfer archive:/run/large@ranges=9000000+3,0+2 ./part
+    cmp part <(tail -c +9000001 tree/large | head -c 3 && head -c 2 tree/large)
+    transfer --in-transit cat bb:/tree/large archive:/streamed/
+    transfer archive:/streamed/large ./streamed
+    cmp streamed tree/large
+    same "$(bbctl transfer --json --wait --update ./tree archive:/run | jq .transfer.files_skipped)" 7
+
+    fails 1 'exit status' transfer --in-transit "sh -c 'cat; false'" ./tree/sparse archive:/streamed/large
+    transfer archive:/streamed/large ./streamed
+    cmp streamed tree/large
+    fails 1 'No such file' transfer archive:/absent ./absent
+    AWS_ACCESS_KEY_ID=wrong fails 1 'cannot read' transfer archive:/run ./refused
+    same "$(bbctl ops list --all --json | grep -cF "$AWS_SECRET_ACCESS_KEY" || true)" 0
+}
+
+many_objects() {
+    define_tiers
+    mkdir many
+    for name in {1..2100}; do echo "$name" >"many/$name"; done
+    transfer ./many archive:/many
+    transfer archive:/many bb:/many
+    transfer bb:/many ./many-back
+    diff -r many many-back
+}
+
+interrupt_objects() {
+    make_files
+    bbctl transfer --bandwidth 2MB ./files archive:/files >slow
+    await has "$(cat slow)" '.files_done == 6 and .bytes_done > 10000000'
+    movers | xargs kill -KILL
+    bbctl ops limit "$(cat slow)" --bandwidth none
+}
+
+resume_objects() {
+    bbctl ops wait "$(cat slow)"
+    same "$(field "$(cat slow)" .files_skipped)" 6
+    transfer archive:/files ./files-back
+    diff -r files files-back
+}
