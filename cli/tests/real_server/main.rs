@@ -69,6 +69,7 @@ mod stranded;
 mod support;
 mod tools;
 mod trace;
+mod transfer_queue;
 mod transfers;
 mod trial_cluster;
 mod truncate_race;

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bb_client::Observer;
+use bb_proto::transfer::{Action, Part, Transfer};
 use bb_testkit::{ClusterSpec, clock};
 
 use crate::load::{Model, Stop, check, check_backing, under_load};
@@ -28,7 +29,7 @@ fn has_new_format(cluster: &TestCluster) -> bool {
     let observer = Observer::over_tcp(&executor, &ring, &cluster.addresses(), "test");
     let observer = observer.expect("an observer");
     let view = executor.block_on(observer.poll(Duration::from_secs(30)));
-    view.expect("a server replies").map.has_format_12()
+    view.expect("a server replies").map.has_format_13()
 }
 
 /// Changes the cluster map with this build's tool.
@@ -52,6 +53,13 @@ fn accepts(cluster: &TestCluster, (program, arguments): (&str, &str)) -> bool {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() || errors.contains("must first run this release"), "{errors}");
     output.status.success()
+}
+
+/// Whether the cluster accepts a transfer, which an old backup could not store.
+fn accepts_transfer(cluster: &TestCluster) -> bool {
+    let transfer = Transfer { id: 1, parts: vec![Part::default()], ..Transfer::default() };
+    let result = crate::transfer_queue::send(&cluster.addresses(), Action::Submit(transfer));
+    result.inspect_err(|error| assert_eq!(error.errno(), libc::EOPNOTSUPP, "{error}")).is_ok()
 }
 
 /// Runs the program that calls every function of the C API.
@@ -153,6 +161,7 @@ fn upgrade_servers(
         for index in 0..cluster.servers.len() {
             assert!(!are_older || !has_new_format(cluster), "an old server is still running");
             assert!(!are_older || NEW_COMMANDS.iter().all(|it| !accepts(cluster, *it)));
+            assert_eq!(accepts_transfer(cluster), !are_older);
             set_quota(cluster, &format!("{}TB", index + 1));
             cluster.stop(index);
             cluster.start(index);
@@ -163,6 +172,7 @@ fn upgrade_servers(
             if index + 1 == cluster.servers.len() {
                 clock::wait("the new format", 120, || Ok(has_new_format(cluster))).expect("is on");
                 assert!(NEW_COMMANDS.iter().all(|it| accepts(cluster, *it)));
+                assert!(accepts_transfer(cluster));
             }
             let before = writes.count();
             after_each(cluster, index);

@@ -38,6 +38,21 @@ fn first_tree_does_not_turn_format_11_off() {
 }
 
 #[test]
+fn format_13_enables_the_earlier_formats_and_stays_on() {
+    let mut state = enabled(3);
+    let enable = Command::annex(bb_cluster::AnnexChange::EnableFormat13(()));
+    assert_eq!(Command::decode_command(&enable.encode_command()).unwrap(), enable);
+    assert_eq!((enable.version, lead(&mut state, enable)), (10, String::new()));
+    assert!(state.map.has_format_11() && state.map.has_format_12());
+    // A server of an earlier build may have proposed its own format meanwhile.
+    assert_eq!(lead(&mut state, Command::annex(bb_cluster::AnnexChange::EnableFormat12(()))), "");
+    assert_eq!(start(&mut state, "/a"), "");
+    assert!(state.map.has_format_13());
+    assert_eq!(state.encode_snapshot()[1], 5);
+    assert_eq!(ClusterState::decode_snapshot(&state.encode_snapshot()).unwrap(), state);
+}
+
+#[test]
 fn first_tree_starts_format_10_and_survives_a_restore() {
     let mut state = enabled(3);
     assert_ne!(start(&mut state, "/"), "");

@@ -4,6 +4,7 @@
 #[path = "../../../../compat/c3f7d93/client.rs"]
 mod client;
 mod state;
+mod transfers;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -45,6 +46,7 @@ fn fixtures_are_unchanged() {
         "../format-10",
         "../format-11",
         "../format-12",
+        "../format-13",
     ]
     .map(fixture)
     {

@@ -189,6 +189,15 @@ fn real_cluster_state_of_format_12_is_read_written_and_synced() {
     });
 }
 
+#[test]
+fn real_cluster_state_of_format_13_is_read_written_and_synced() {
+    check_state(&fixture("../format-13"), |cluster, bfs| {
+        let began = bb_testkit::clock::now();
+        start_all(cluster, bfs);
+        super::transfers::check(&cluster.addresses(), began);
+    });
+}
+
 fn stat(cluster: &TestCluster, path: &str) -> Value {
     serde_json::from_str(&cluster.bbctl_ok(&["--json", "stat", path])).expect("JSON")
 }

@@ -309,7 +309,7 @@ fn random_change(rng: &mut Rng, model: &mut Model, primary: &mut Primary, token:
 
 fn random_step(rng: &mut Rng, model: &mut Model, primary: &mut Primary, step: u64) {
     let id = rng.u64(1..=6);
-    let host = if id % 2 == 0 { "a" } else { "b" }.into();
+    let host = if id.is_multiple_of(2) { "a" } else { "b" }.into();
     let mover = Mover { id, host, context: id % 3, adopts: id > 4 };
     match rng.u8(..20) {
         0..3 => {

@@ -1,5 +1,7 @@
 //! The users' transfer queues, with fake movers over the real client.
 
+#![expect(clippy::unwrap_used, reason = "the helpers are parts of the tests")]
+
 mod failover;
 mod requests;
 
