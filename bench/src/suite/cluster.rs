@@ -192,6 +192,11 @@ impl Cluster {
         self.local.directory().join("mount")
     }
 
+    /// A command of a client, with the settings that reach this cluster.
+    pub fn client_command(&self, program: &str) -> std::process::Command {
+        self.local.client_command(program)
+    }
+
     /// The root of the backing file system.
     pub fn bfs(&self) -> &Path {
         self.local.bfs()

@@ -102,6 +102,9 @@ pub enum OpsCommand {
         /// Release the transfers of this job
         #[arg(long, value_name = "ID", value_parser = parse_job, conflicts_with = "ids")]
         job: Option<String>,
+        /// Also move each transfer this many places towards the front, before it can start
+        #[arg(long, allow_negative_numbers = true)]
+        places: Option<i32>,
         /// How movers start.
         #[command(flatten)]
         launch: Launch,
@@ -226,9 +229,9 @@ pub async fn run(queue: &Queue<'_>, ops: &Ops) -> Result<(), CommandError> {
                 operations = residency::finish(session, &ids, true).await;
             }
         }
-        OpsCommand::Release { ids, job, launch } => {
+        OpsCommand::Release { ids, job, places, launch } => {
             let selection = Selection { ids: ids.clone(), job: job.as_deref() };
-            transfers = control::release(queue, &selection, *launch).await;
+            transfers = control::release(queue, &selection, *places, *launch).await;
         }
     }
     let transfers = transfers.map_err(|why| session.report_error(why));

@@ -106,6 +106,7 @@ pub async fn cancel(queue: &Queue<'_>, selection: &Selection<'_>) -> Result<Vec<
 pub async fn release(
     queue: &Queue<'_>,
     selection: &Selection<'_>,
+    places: Option<i32>,
     launch: Launch,
 ) -> Result<Vec<Entry>> {
     let mut released = Vec::new();
@@ -122,6 +123,7 @@ pub async fn release(
             order::dependencies(&entry.plan.request, entry.job(), &others);
         let change = Change {
             release: Some(own_context()),
+            places,
             after: [needs, after].concat(),
             ..Change::default()
         };

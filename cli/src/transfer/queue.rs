@@ -40,7 +40,7 @@ impl Entry {
 
 /// A transfer's id as users see it.
 pub fn handle(id: u64) -> String {
-    format!("t{id:012x}")
+    bb_proto::transfer::Handle(id).to_string()
 }
 
 /// A random number of 48 bits, other than 0.

@@ -9,7 +9,7 @@ field() { bbctl ops show --json "$1" | jq -r ".transfer | $2"; }
 has() { [[ $(field "$1" "$2") == true ]]; }
 
 # in_buffer PATH FILTER
-in_buffer() { bbctl frag-stat --json "$1" | jq -r "$2"; }
+in_buffer() { bbctl frag-stat --json "$1" | jq -rs ".[0] | $2"; }
 
 # The processes of this test's movers.
 movers() {

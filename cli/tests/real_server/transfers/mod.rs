@@ -7,10 +7,10 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
 
-use bb_testkit::{S3Server, ServerSpec, tie_to_parent};
+use bb_testkit::{S3Server, tie_to_parent};
 use tempfile::TempDir;
 
-use crate::support::cluster::{server, spec};
+use crate::support::cluster::{server, single, spec};
 use crate::support::mount::output_of;
 use crate::support::munged::Munged;
 use crate::support::programs::preload_library;
@@ -30,7 +30,8 @@ impl Site {
     fn start(servers: usize, has_munge: bool) -> Option<Self> {
         let munged = Munged::start("transfers").map_err(|missing| not_run(&missing)).ok()?;
         let tables = if has_munge { munged.section("cluster.key") } else { String::new() };
-        let mut spec = spec(vec![ServerSpec { tables, ..server(1, 512) }; servers]);
+        let mut spec = if servers == 1 { single(256) } else { spec(vec![server(1, 256); servers]) };
+        spec.servers.iter_mut().for_each(|server| server.tables.clone_from(&tables));
         spec.client_environment
             .push(("BB_MUNGE_SOCKET", munged.socket().display().to_string().leak()));
         let cluster = TestCluster::started(spec);
