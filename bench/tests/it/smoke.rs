@@ -348,6 +348,19 @@ fn real_qos_benchmark_measures_latency_shares_and_limits() {
 }
 
 #[test]
+fn real_transfer_benchmark_measures_rates_and_memory() {
+    let scratch = Scratch::new();
+    let file = scratch.0.path().join("transfers.json");
+    let output = scratch.bench(&["--transfers", "--json"]).arg(&file).output().expect("starts");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(scratch.leftovers(), Vec::<String>::new());
+    let report: Value = serde_json::from_slice(&fs::read(&file).expect("a file")).expect("JSON");
+    for name in ["transfer in", "transfer out", "MiB, many"] {
+        assert!(report["figures"][name][0].as_f64() > Some(0.0), "{report:#}");
+    }
+}
+
+#[test]
 fn real_existing_cluster_is_measured_and_keeps_its_own_files() {
     let scratch = Scratch::new();
     let server = bb_testkit::ServerSpec::on_files(128 << 20, 3, 128 << 20).with_shards(2);

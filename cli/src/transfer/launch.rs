@@ -22,9 +22,19 @@ use crate::error::CommandError;
 use crate::output::line;
 use crate::report;
 
-/// The variables, besides those of S3, that decide what a mover can run or reach.
-const VARIABLES: [&str; 6] =
-    ["BB_IDLE_BANDWIDTH", "PATH", "LD_LIBRARY_PATH", "HOME", "TMPDIR", SIGTERM_VARIABLE];
+/// The variables that decide what a mover can run or reach, besides those that select S3's files.
+const VARIABLES: [&str; 10] = [
+    "PATH",
+    "LD_LIBRARY_PATH",
+    "HOME",
+    "TMPDIR",
+    "AWS_ACCESS_KEY_ID",
+    "AWS_MAX_ATTEMPTS",
+    "BB_SERVERS",
+    "IM_CLIENT_CFG_FILE",
+    "BB_IDLE_BANDWIDTH",
+    SIGTERM_VARIABLE,
+];
 /// Makes the movers of a job outlast the SIGTERM at its end.
 pub const SIGTERM_VARIABLE: &str = "BB_MOVER_IGNORE_SIGTERM";
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -44,6 +54,9 @@ pub fn own_context() -> u64 {
     for name in VARIABLES.iter().chain(bb_s3::VARIABLES) {
         std::env::var_os(name).hash(&mut hasher);
     }
+    // The servers see the result. Some bits tell a corrected secret apart, and cannot reveal it.
+    let secret = std::env::var_os("AWS_SECRET_ACCESS_KEY").unwrap_or_default();
+    (SipHasher24::new().hash(secret.as_encoded_bytes()) % 4_096).hash(&mut hasher);
     hasher.finish().max(1)
 }
 

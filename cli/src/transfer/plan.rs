@@ -287,11 +287,28 @@ pub enum Action {
     Unpin,
 }
 
+/// The actions on a new file.
+#[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Actions {
+    /// These run before the file replaces another.
+    pub before_rename: Vec<Action>,
+    /// A rename drops a file's clean data, so a sync that should keep it comes afterwards.
+    pub after_rename: Vec<Action>,
+}
+
+impl Actions {
+    pub const NONE: &Self = &Self { before_rename: Vec::new(), after_rename: Vec::new() };
+
+    pub fn all(&self) -> Vec<Action> {
+        [&self.before_rename[..], &self.after_rename].concat()
+    }
+}
+
 #[derive(Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     pub endpoint: Endpoint,
-    /// Run on each file before it gets its name.
-    pub actions: Vec<Action>,
+    /// What happens to each file in a buffer.
+    pub residency: Actions,
 }
 
 #[derive(Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]

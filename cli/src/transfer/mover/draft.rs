@@ -18,7 +18,7 @@ use crate::error::CommandError;
 use crate::location::Location;
 use crate::open_file::{CHUNK_BYTES, OpenFile};
 use crate::transfer::Result;
-use crate::transfer::plan::Action;
+use crate::transfer::plan::Actions;
 use crate::tree::SourceAttributes;
 
 /// The temporary names of so many earlier attempts are removed.
@@ -154,19 +154,21 @@ impl Draft {
         if is_intact { Ok(()) } else { Err(CommandError::new(libc::EIO, why)) }
     }
 
-    /// Completes the file, runs `actions` on it, and renames it.
+    /// Completes the file, renames it, and runs `actions` on it.
     pub async fn publish(
         mut self,
         attempt: &Attempt<'_>,
         size: u64,
         facts: SourceAttributes,
-        actions: &[Action],
+        actions: &Actions,
     ) -> Result<()> {
         let finished = async {
             self.complete(size).await?;
             self.temporary.set_attributes(facts).await?;
             if let OpenFile::Buffer(file) = &self.file {
-                for action in actions.iter().filter(|_| !self.target.cluster.is_scratch) {
+                for action in
+                    actions.before_rename.iter().filter(|_| !self.target.cluster.is_scratch)
+                {
                     residency::act(attempt, file, *action, 0, 0, |_| ()).await?;
                 }
             }
@@ -174,7 +176,8 @@ impl Draft {
         };
         let finished: Result<()> = Box::pin(finished).await;
         let closed = Box::pin(self.file.close_written(self.target.session())).await;
-        publish(attempt, finished.and(closed), &self.temporary, &self.target).await
+        publish(attempt, finished.and(closed), &self.temporary, &self.target).await?;
+        Box::pin(residency::act_on_name(attempt, &self.target, &actions.after_rename)).await
     }
 
     pub async fn abandon(self) {

@@ -17,7 +17,7 @@ use super::{discard, residency};
 use crate::copy_links;
 use crate::error::CommandError;
 use crate::open_file::{CHUNK_BYTES, Chunks, buffer_bytes, may_be_sparse, open_source};
-use crate::transfer::plan::{Action, Operation};
+use crate::transfer::plan::{Actions, Operation};
 use crate::transfer::{Result, invalid};
 use crate::tree::{Kind, SourceAttributes};
 
@@ -37,7 +37,7 @@ pub type Data<'a> = LocalBoxStream<'a, Result<Chunk>>;
 #[derive(Clone)]
 pub struct Destination<'a> {
     pub place: Place,
-    pub actions: &'a [Action],
+    pub actions: &'a Actions,
     /// This attempt has created its directory, so the name is free.
     pub is_new: bool,
 }
@@ -218,7 +218,7 @@ impl Source<'_> {
             && has_time_of(&found, &self.item.facts)
             && (found.size == self.size() || !attempt.request.operations.is_empty());
         if let (true, Place::File(name)) = (is_current, &target.place) {
-            Box::pin(residency::act_on_name(attempt, name, target.actions)).await?;
+            Box::pin(residency::act_on_name(attempt, name, &target.actions.all())).await?;
         }
         Ok(is_current)
     }

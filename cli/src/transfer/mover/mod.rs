@@ -20,16 +20,19 @@ mod program;
 mod residency;
 mod tree;
 
+use std::hash::{Hash, Hasher};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::pin::pin;
-use std::process::{ExitCode, Stdio};
+use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use bb_proto::transfer::{
     self, Action, Claim, Grant, Outcome, Policy, Progress, QueueReply, Report, Status,
 };
 use futures_util::future::{Either, select};
+use serde_json::json;
+use siphasher::sip::SipHasher24;
 
 use self::attempt::Attempt;
 use self::load::Load;
@@ -43,7 +46,7 @@ use super::{Result, invalid, show};
 use crate::adhoc::process::{self, Caught};
 use crate::arguments::Bbctl;
 use crate::error::CommandError;
-use crate::{FAILED, output, report};
+use crate::{FAILED, report};
 
 /// How long a claim waits for work. A mover that has none exits after one such wait.
 const CLAIM_WAIT_MS: u32 = 1_000;
@@ -56,7 +59,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Runs the command.
 pub fn run(arguments: &Bbctl, options: &Mover) -> ExitCode {
     if let Some(instance) = &options.background_on {
-        let started = in_background(instance).map_err(report::error);
+        let started = in_background(arguments, instance).map_err(report::error);
         return ExitCode::from(if started.is_ok() { 0 } else { FAILED });
     }
     let umask = crate::connection::umask();
@@ -73,10 +76,18 @@ pub fn run(arguments: &Bbctl, options: &Mover) -> ExitCode {
     })
 }
 
-/// Starts this command again in a session of its own, so that ssh returns.
-fn in_background(instance: &str) -> Result<()> {
+/// Starts this command again in a session of its own, so that ssh returns. That process has no
+/// error output, so a query first shows whether this host reaches the queue.
+fn in_background(arguments: &Bbctl, instance: &str) -> Result<()> {
+    let own = std::env::current_exe()?;
+    let mut query = Command::new(&own);
+    query.args(arguments.connection.servers.iter().map(|list| format!("--server={list}")));
+    query.args(["--timeout=15", "ops", "policy"]).env("BB_INSTANCE", instance);
+    if !query.stdout(Stdio::null()).status()?.success() {
+        return Err("this host cannot reach the queue".into());
+    }
     let words = std::env::args().skip(1).filter(|word| !word.starts_with("--background-on"));
-    let mut command = process::in_new_session(std::env::current_exe()?);
+    let mut command = process::in_new_session(own);
     Ok(command.args(words).env("BB_INSTANCE", instance).stderr(Stdio::null()).spawn().map(drop)?)
 }
 
@@ -100,8 +111,12 @@ struct Worker<'a> {
 impl Worker<'_> {
     /// An abstract socket shows that this host has a mover for the context. It leaves no file behind.
     fn lock(&self) -> std::io::Result<UnixDatagram> {
-        let cluster = output::uuid(&self.queue.session().client.map().cluster);
-        let name = format!("burstbay-mover-{}-{cluster}-{:x}", self.queue.uid, self.mover.context);
+        let cluster = self.queue.session().client.map().cluster.clone();
+        // Containers can share the network, and have their own host names.
+        let transfer::Mover { host, context, .. } = &self.mover;
+        let mut hasher = SipHasher24::new();
+        (cluster, host, context).hash(&mut hasher);
+        let name = format!("burstbay-mover-{}-{:x}", self.queue.uid, hasher.finish());
         UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name)?)
     }
 
@@ -114,12 +129,13 @@ impl Worker<'_> {
             }
         }
         let (mut load, mut is_busy, mut wait_ms) = (Load::new(self.queue)?, true, 0);
-        let mut is_leaving = false;
+        let (mut is_leaving, mut parts) = (false, 0_u64);
         while !self.signals.take() {
             let claim = Claim { mover: self.mover.clone(), wait_ms, is_busy };
             let mut reply = self.queue.call(Some(Action::Claim(claim))).await?;
             let claimed = reply.grant.zip(reply.transfers.pop());
             wait_ms = CLAIM_WAIT_MS;
+            parts += u64::from(claimed.is_some());
             if claimed.is_none() && !reply.has_work && !self.options.stay {
                 if std::mem::replace(&mut is_leaving, true) {
                     break;
@@ -139,6 +155,7 @@ impl Worker<'_> {
             is_busy = reply.policy() != Policy::Idle || load.is_busy().await;
         }
         drop(lock);
+        self.queue.session().print_summary(json!({ "parts": parts }));
         self.queue.call(Some(Action::Leave(self.mover.id))).await.map(drop)
     }
 
@@ -240,7 +257,7 @@ impl Worker<'_> {
         if self.mover.adopts && !session.json {
             session.print(format_args!("{}: {what}", handle(grant.id)));
         }
-        session.print_summary(serde_json::json!({ "id": handle(grant.id), "result": what }));
+        session.print_summary(json!({ "id": handle(grant.id), "result": what }));
         Ok(())
     }
 }

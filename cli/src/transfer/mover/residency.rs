@@ -64,7 +64,7 @@ async fn open(name: &FileName) -> Result<File> {
     }
 }
 
-/// Runs actions on a target that needed no copy.
+/// Runs actions on a whole file.
 pub async fn act_on_name(attempt: &Attempt<'_>, name: &FileName, actions: &[Action]) -> Result<()> {
     if actions.is_empty() || name.cluster.is_scratch {
         return Ok(());

@@ -18,7 +18,7 @@ use super::file::{self, Destination, Source};
 use super::place::{FileName, Item, Items, Place, is_missing};
 use super::program::{self, Input, Output};
 use crate::error::CommandError;
-use crate::transfer::plan::{Copy, Operation, Renaming};
+use crate::transfer::plan::{Actions, Copy, Operation, Renaming};
 use crate::transfer::{Result, invalid};
 use crate::tree::{Kind, SourceAttributes};
 
@@ -82,7 +82,7 @@ pub async fn run(attempt: &Attempt<'_>, copy: &Copy) -> Result<()> {
     let mut targets = Vec::new();
     for target in &copy.targets {
         let place = Place::open(attempt, &target.endpoint).await?;
-        let destination = Destination { place, actions: &target.actions, is_new: false };
+        let destination = Destination { place, actions: &target.residency, is_new: false };
         targets.push((destination, target.endpoint.is_directory));
     }
     let job = Job {
@@ -176,7 +176,8 @@ impl<'a> Job<'a> {
             None => {
                 let path = scratch.path().join(program::file_name(&self.source));
                 let place = Place::File(FileName::local(attempt, path.clone()));
-                let targets = vec![(Destination { place, actions: &[], is_new: false }, false)];
+                let targets =
+                    vec![(Destination { place, actions: Actions::NONE, is_new: false }, false)];
                 Job { operations: before, targets, renaming: None, ..self.clone() }.run().await?;
                 if attempt.failures() > failures {
                     return Ok(());

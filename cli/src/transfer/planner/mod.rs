@@ -1,8 +1,8 @@
 //! Decides which host does what, and in which order. It needs no cluster and no file.
 
 use super::plan::{
-    Access, Action, Copy, Dataset, Endpoint, Hints, Lifespan, Operation, PerPart, Plan, Renaming,
-    Request, Residency, Route, Stage, Step, Store, Target, Task, Text, Usage, VERSION,
+    Access, Action, Actions, Copy, Dataset, Endpoint, Hints, Lifespan, Operation, PerPart, Plan,
+    Renaming, Request, Residency, Route, Stage, Step, Store, Target, Task, Text, Usage, VERSION,
 };
 use super::{Result, invalid};
 use crate::output::line;
@@ -163,19 +163,17 @@ impl Planner<'_> {
 
     fn target(&self, dataset: &Dataset) -> Target {
         let hints = self.request.hints;
-        let actions = if !dataset.endpoint.is_in_cluster() {
-            Vec::new()
-        } else if dataset.is_backing {
-            [Action::Sync].into_iter().chain((!hints.shared).then_some(Action::Purge)).collect()
-        } else {
-            let mut actions = saving(hints);
+        let mut residency = Actions::default();
+        if dataset.is_backing {
+            residency.before_rename = vec![Action::Sync, Action::Purge];
+        } else if dataset.endpoint.is_in_cluster() {
+            residency.after_rename = saving(hints);
             if hints.access == Some(Access::Read) {
-                actions.retain(|action| *action != Action::Purge);
-                actions.push(Action::Pin);
+                residency.after_rename.retain(|action| *action != Action::Purge);
+                residency.before_rename.push(Action::Pin);
             }
-            actions
-        };
-        Target { endpoint: dataset.endpoint.clone(), actions }
+        }
+        Target { endpoint: dataset.endpoint.clone(), residency }
     }
 
     fn route(&mut self, Route { source, targets }: &Route) -> Result<()> {
@@ -184,12 +182,12 @@ impl Planner<'_> {
         let (in_place, copied): (Vec<&Dataset>, Vec<&Dataset>) =
             targets.iter().partition(|target| is_plain && is_residency(source, target));
         if let Some(target) = in_place.first() {
-            let mut actions = self.target(target).actions;
+            let mut actions = self.target(target).residency.all();
             if !target.is_backing && hints.access != Some(Access::Write) {
                 // A pin that comes first keeps the loaded data from eviction.
                 actions.retain(|action| *action != Action::Purge);
                 actions.push(Action::Prestage);
-            } else if hints.usage != Some(Usage::Output) {
+            } else if hints.usage != Some(Usage::Output) || hints.shared {
                 actions.retain(|action| *action != Action::Purge);
             }
             let (root, ranges) = (source.endpoint.clone(), source.ranges.clone());
@@ -229,7 +227,7 @@ impl Planner<'_> {
         let spool = self.request.spool.as_ref().ok_or_else(|| invalid("there is no spool"))?;
         let endpoint = Endpoint { per_part: each, ..spool.join(&self.spools.to_string()) };
         self.spools += 1;
-        let target = Target { endpoint: endpoint.clone(), actions: Vec::new() };
+        let target = Target { endpoint: endpoint.clone(), residency: Actions::default() };
         let whole = self.copy(source, vec![target]);
         let (first, second) =
             whole.operations.iter().cloned().partition(|it| it.place == Stage::InSitu);

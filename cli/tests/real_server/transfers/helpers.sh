@@ -73,7 +73,7 @@ simulate_hosts() {
 host=${*: -2:1}
 [[ -d $HOME/nodes/$host ]] || { echo "no route to $host" >&2 && exit 255; }
 exec env -u BB_SERVERS unshare -cum --keep-caps bash -ec \
-    "echo $host >/proc/sys/kernel/hostname || hostname $host; mount --bind ~/nodes/$host ~/local; ${*: -1}"
+    "hostname $host; mount --bind ~/nodes/$host ~/local; ${*: -1}"
 END
     chmod +x bin/ssh
 }

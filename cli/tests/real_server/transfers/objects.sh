@@ -13,7 +13,7 @@ objects() {
     same "$(files_of "$BFS/back")" "$(files_of tree)"
     same "$(describe tee)" "$(describe tree)"
     transfer archive:/run/large@ranges=9000000+3,0+2 ./part
-    cmp part <(tail -c +9000001 tree/large | head -c 3 && head -c 2 tree/large)
+    cmp part <(head -c 9000003 tree/large | tail -c 3 && head -c 2 tree/large)
     transfer --in-transit cat bb:/tree/large archive:/streamed/
     transfer archive:/streamed/large ./streamed
     cmp streamed tree/large
