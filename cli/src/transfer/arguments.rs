@@ -48,7 +48,7 @@ pub struct Transfer {
     /// The limits.
     #[command(flatten)]
     pub limits: Limits,
-    /// A source and one or more targets: TIER:/path, HOSTS\[TIER\]:/path, or a local path. A source
+    /// A source and one or more targets: `TIER:/path`, `HOSTS[TIER]:/path`, or a local path. A source
     /// can end with @range=OFFSET+LENGTH or @ranges=OFFSET+LENGTH,...
     #[arg(value_name = "NAME", required_unless_present = "pairs")]
     pub names: Vec<OsString>,

@@ -10,11 +10,12 @@ use super::arguments::{Transfer, job_or_own};
 use super::launch::own_context;
 use super::name::Name;
 use super::order::{self, Dependencies};
-use super::plan::{Access, Plan, Request, Route, Step, Store, TEMPORARY_PREFIX};
+use super::plan::{Access, ClusterName, Plan, Request, Route, Step, Store, TEMPORARY_PREFIX};
 use super::queue::{Entry, Queue, handle, new_id, with_queue};
 use super::resolve::{Names, own_host};
 use super::wait::{self, Waiter};
 use super::{Result, datasets, invalid, planner, show};
+use crate::adhoc::directory::Instance;
 use crate::arguments::Bbctl;
 use crate::error::CommandError;
 use crate::location::Location;
@@ -190,8 +191,22 @@ async fn enqueue(queue: &Queue<'_>, what: &Transfer) -> Result<Entry> {
     Ok(entry)
 }
 
+fn uses_attached_instance(plan: &Plan) -> bool {
+    plan.request.routes.iter().any(|route| match &route.source.endpoint.store {
+        Store::Cluster(ClusterName::Instance(directory)) => {
+            Instance::named(directory).and_then(|it| it.state()).is_ok_and(|it| it.is_attached)
+        }
+        _ => false,
+    })
+}
+
 async fn submit(queue: &Queue<'_>, what: &Transfer) -> Result<()> {
     let (session, mut entry) = (queue.session(), enqueue(queue, what).await?);
+    if !what.wait && !what.hold && uses_attached_instance(&entry.plan) {
+        report::warning(
+            "the instance ends with its program, and this transfer with it; run `bbctl ops wait` before that",
+        );
+    }
     report::hold_errors();
     if !session.json {
         session.print(handle(entry.id()));

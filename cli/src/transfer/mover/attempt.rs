@@ -18,7 +18,7 @@ use bb_runtime::{Instant, Rt, ThreadPool};
 use futures_util::future::{Either, select};
 use tempfile::TempDir;
 
-use super::{discard, residency, tree};
+use super::{copy, discard, residency};
 use crate::error::CommandError;
 use crate::output::counted;
 use crate::transfer::Result;
@@ -33,6 +33,7 @@ const THREADS_MAX: usize = 128;
 const PROGRAMS_MAX: usize = 8;
 /// A limit lets work run this far ahead, and is looked at again after this long.
 const PACE_STEP: Duration = Duration::from_millis(100);
+const WAKERS_MAX: u64 = 1_024;
 const ERRORS_SHOWN_MAX: usize = 5;
 /// After so many failures in a row of a kind that concerns a whole tier, the attempt gives up. Each
 /// further file would wait for a timeout.
@@ -89,6 +90,8 @@ pub struct Attempt<'a> {
     lease_end: Cell<Instant>,
     is_stopped: Cell<bool>,
     on_stop: Notify,
+    /// The calls of `until_stopped` so far.
+    waits: Cell<u64>,
     on_renewal: Notify,
     errors: RefCell<Vec<String>>,
     failures: Cell<u64>,
@@ -124,6 +127,7 @@ impl<'a> Attempt<'a> {
             lease_end: Cell::default(),
             is_stopped: Cell::new(false),
             on_stop: Notify::new(),
+            waits: Cell::new(0),
             on_renewal: Notify::new(),
             errors: RefCell::default(),
             failures: Cell::new(0),
@@ -140,7 +144,7 @@ impl<'a> Attempt<'a> {
         for step in self.share.iter().flat_map(|share| &share.task.steps) {
             let result = match step {
                 _ if self.is_stopped() => break,
-                Step::Copy(copy) => Box::pin(tree::run(self, copy)).await,
+                Step::Copy(step) => Box::pin(copy::run(self, step)).await,
                 Step::Residency(step) => Box::pin(residency::run(self, step)).await,
                 Step::Discard(root) => Box::pin(discard::new_files(self, root)).await,
                 Step::RemoveSpool(root) => Box::pin(discard::everything(self, root)).await,
@@ -198,13 +202,19 @@ impl<'a> Attempt<'a> {
 
     /// Drops `work` when the attempt stops.
     pub async fn until_stopped<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        if !self.is_stopped()
-            && let Either::Right((result, _)) =
-                select(pin!(self.on_stop.notified()), pin!(work)).await
-        {
-            return result;
+        // The event keeps the wakers of finished files until it fires.
+        if self.waits.replace(self.waits.get() + 1).is_multiple_of(WAKERS_MAX) {
+            self.on_stop.notify_all();
         }
-        Err(CommandError::from_errno(libc::ECANCELED))
+        let stopped = async {
+            while !self.is_stopped() {
+                self.on_stop.notified().await;
+            }
+        };
+        match select(pin!(stopped), pin!(work)).await {
+            Either::Left(_) => Err(CommandError::from_errno(libc::ECANCELED)),
+            Either::Right((result, _)) => result,
+        }
     }
 
     /// Waits until the limits allow one operation with this many bytes.

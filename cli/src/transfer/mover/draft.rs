@@ -10,7 +10,7 @@ use bb_erasure::crc32c_append;
 use rustix::fs::{Advice, fadvise};
 
 use super::attempt::Attempt;
-use super::file::Chunk;
+use super::data::Chunk;
 use super::place::FileName;
 use super::residency;
 use crate::copy_links;

@@ -4,12 +4,15 @@
 //! |---|---|
 //! | `attempt`, `load` | one claim: its steps, limits and counters; whether the cluster is busy |
 //! | `place` | a name in any tier |
-//! | `tree`, `file` | copying a tree, and each of its files |
-//! | `draft`, `object` | writing a file under a temporary name; reading and writing S3 |
+//! | `copy`, `tree`, `file`, `data` | a copy, its directories, each of its files, and their data |
+//! | `draft` | writing a file under a temporary name |
+//! | `object`, `upload` | reading and writing S3 |
 //! | `program` | data operations |
 //! | `residency`, `discard` | syncs, prestages and pins; removing a job's files |
 
 mod attempt;
+mod copy;
+mod data;
 mod discard;
 mod draft;
 mod file;
@@ -19,6 +22,7 @@ mod place;
 mod program;
 mod residency;
 mod tree;
+mod upload;
 
 use std::hash::{Hash, Hasher};
 use std::os::linux::net::SocketAddrExt;

@@ -63,6 +63,20 @@ pub fn is_missing(why: &CommandError) -> bool {
     why.errno() == Some(libc::ENOENT)
 }
 
+/// The attributes of a file that has none of its own.
+pub fn new_attributes(attempt: &Attempt<'_>, kind: Kind) -> SourceAttributes {
+    let now_ns = attempt.rt.wall().0;
+    SourceAttributes {
+        mode: if kind == Kind::Directory { 0o777 } else { 0o666 } & !attempt.umask,
+        uid: rustix::process::geteuid().as_raw(),
+        gid: rustix::process::getegid().as_raw(),
+        links: 1,
+        atime_ns: now_ns,
+        mtime_ns: now_ns,
+        ..SourceAttributes::default()
+    }
+}
+
 impl Place {
     pub async fn open(attempt: &Attempt<'_>, endpoint: &Endpoint) -> Result<Self> {
         let path = &endpoint.path;

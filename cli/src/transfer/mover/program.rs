@@ -23,7 +23,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 
 use super::attempt::Attempt;
-use super::file::{Data, generate, next, read_file};
+use super::data::{Data, generate, next, read_file};
 use super::place::{FileName, Place};
 use crate::adhoc::process;
 use crate::error::CommandError;

@@ -143,3 +143,16 @@ missing_mover() {
     same "$(bbctl cat /from-n4)" late
     await has_no_mover
 }
+
+# The peak memory of a new mover that copies this many files, in KiB.
+peak_for() {
+    mkdir "many-$1"
+    seq -f "many-$1/%.0f" "$1" | xargs touch
+    bbctl mover --stay >/dev/null &
+    transfer --launcher none "./many-$1" "./copy-$1"
+    awk '$1 == "VmHWM:" { print $2 }' "/proc/$!/status"
+    kill $!
+    wait
+}
+
+many_files() { (($(peak_for 60000) < $(peak_for 6000) * 3 / 2)); }

@@ -46,7 +46,7 @@ make_tree() {
 
 # describe DIRECTORY [FORMAT]
 describe() (
-    cd "$1"
+    cd "$1" || exit
     find . -type f -exec sha256sum {} + | sort
     find . -printf "%p %y ${2:-%m %T@ %l}\n" | sort
     find . -type f -links +1 | sort

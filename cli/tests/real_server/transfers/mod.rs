@@ -128,6 +128,13 @@ fn real_long_transfer_continues_while_each_server_fails() {
 }
 
 #[test]
+#[ignore = "too slow for CI: ./x test --long"]
+fn real_long_mover_keeps_no_state_for_finished_files() {
+    let Some(site) = Site::start(1, true) else { return };
+    site.run("many_files");
+}
+
+#[test]
 fn real_hints_keep_pin_and_remove_only_the_jobs_files() {
     let Some(site) = Site::start(1, true) else { return };
     site.run("temporary; residency_hints");

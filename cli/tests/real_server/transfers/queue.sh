@@ -173,6 +173,7 @@ signed() {
 }
 
 instance_alone() {
+    bbctl adhoc run --memory 512MiB -- bbctl transfer --launcher none adhoc:/ ./lost 2>&1 | grep 'ends with its program'
     mkdir backing
     bbctl adhoc start --memory 512MiB --backing "$HOME/backing"
     eval "$(bbctl adhoc env)"
