@@ -10,7 +10,7 @@ use crate::architecture::Architecture;
 use crate::cargo::{quoted, root, run as start, target_directory};
 use crate::pgo::Pgo;
 use crate::portable::{self, Toolkit};
-use crate::{bb_conf, man};
+use crate::{bb_conf, man, scord};
 
 /// Arguments of `./x install`.
 #[derive(clap::Args)]
@@ -152,7 +152,7 @@ pub fn licence_path(library: &str) -> String {
 pub fn lay_out(
     final_prefix: &Path,
     prefix: &Path,
-    Binaries { library, preload, hercules, archive, programs }: &Binaries,
+    Binaries { library, preload, hercules, archive, admire, programs }: &Binaries,
     licences: &[(&str, PathBuf)],
 ) -> Outcome {
     for (name, licence) in licences {
@@ -168,6 +168,7 @@ pub fn lay_out(
         copy(&here.join("include").join(name), &prefix.join("include").join(name), 0o644)?;
     }
     lay_out_hercules(prefix, hercules, archive)?;
+    scord::lay_out(final_prefix, prefix, admire)?;
     for name in ["burstbay.pc", "im_client.pc"] {
         fill(
             &here.join("install/burstbay.pc.in"),
@@ -239,6 +240,7 @@ pub struct Binaries {
     hercules: PathBuf,
     /// The static form of `hercules`.
     archive: PathBuf,
+    admire: PathBuf,
     /// The programs.
     pub programs: Vec<PathBuf>,
 }
@@ -247,9 +249,10 @@ impl Binaries {
     /// Those of an installation.
     pub fn installed(parts: Parts, prefix: &Path) -> Self {
         let lib = prefix.join("lib");
-        let [library, hercules, archive] =
-            [LIBRARY, HERCULES_LIBRARY, HERCULES_ARCHIVE].map(|name| lib.join(name));
-        Self { library, hercules, archive, ..Self::built(parts, &lib, &prefix.join("bin")) }
+        let [library, hercules, archive, admire] =
+            [LIBRARY, HERCULES_LIBRARY, HERCULES_ARCHIVE, scord::LIBRARY]
+                .map(|name| lib.join(name));
+        Self { library, hercules, archive, admire, ..Self::built(parts, &lib, &prefix.join("bin")) }
     }
 
     /// Those in cargo's output directories.
@@ -259,6 +262,7 @@ impl Binaries {
             preload: libraries_in.join(PRELOAD_LIBRARY),
             hercules: libraries_in.join("libbb_hercules.so"),
             archive: libraries_in.join("libbb_hercules.a"),
+            admire: libraries_in.join("libbb_admire.so"),
             programs: programs(parts).map(|(name, _)| programs_in.join(name)).collect(),
         }
     }
@@ -277,7 +281,7 @@ impl Binaries {
 
     /// Every shared library and program.
     pub fn all(&self) -> impl Iterator<Item = &PathBuf> {
-        self.programs.iter().chain([&self.library, &self.preload, &self.hercules])
+        self.programs.iter().chain([&self.library, &self.preload, &self.hercules, &self.admire])
     }
 }
 
@@ -326,10 +330,8 @@ pub fn build_with(
         toolkit.map_or(Ok(()), |toolkit| toolkit.configure(&mut cargo))?;
         start(&mut cargo)
     };
-    let of_libraries =
-        ["--lib", "--package=bb-capi", "--package=bb-preload", "--package=bb-hercules"]
-            .map(str::to_owned)
-            .to_vec();
+    let packages = ["capi", "preload", "hercules", "admire"].map(|it| format!("--package=bb-{it}"));
+    let of_libraries = [&["--lib".to_owned()][..], &packages].concat();
     let select =
         |(name, package): (&str, &str)| [format!("--package={package}"), format!("--bin={name}")];
     let of_programs: Vec<String> = programs(parts).flat_map(select).collect();
@@ -382,7 +384,8 @@ pub fn link(target: &str, path: &Path) -> Outcome {
     symlink(target, path).map_err(failed(path))
 }
 
-fn fill(template: &Path, to: &Path, prefix: &Path) -> Outcome {
+/// Copies a template, with its prefix and version filled in.
+pub fn fill(template: &Path, to: &Path, prefix: &Path) -> Outcome {
     let text = fs::read_to_string(template).map_err(failed(template))?;
     let prefix = prefix.display().to_string();
     let filled = text.replace("@PREFIX@", &prefix).replace("@VERSION@", env!("CARGO_PKG_VERSION"));

@@ -21,6 +21,7 @@ mod portable;
 mod power_cuts;
 mod previous_release;
 mod scale;
+mod scord;
 mod semver;
 mod sim;
 mod slurm_test;

@@ -4,6 +4,7 @@
 
 mod accounting;
 mod adhoc;
+mod admire;
 mod authority;
 mod automatic;
 mod bbd_check;

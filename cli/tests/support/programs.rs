@@ -174,3 +174,9 @@ pub fn hercules_library() -> PathBuf {
     static BUILT: Once = Once::new();
     artifact(&BUILT, "libbb_hercules.so", &["--package", "bb-hercules"])
 }
+
+/// The path of the shared library of ADMIRE, which is built on first use.
+pub fn admire_library() -> PathBuf {
+    static BUILT: Once = Once::new();
+    artifact(&BUILT, "libbb_admire.so", &["--package", "bb-admire"])
+}

@@ -85,7 +85,8 @@ pub(crate) fn start(config: &Config, files: &[KeptFile]) -> io::Result<()> {
         .collect::<Result<Vec<_>, _>>()?;
     let passed: Vec<_> =
         order.files.iter().map(|it| it.probe).chain([theirs.as_raw_fd()]).collect();
-    detached::start(c"/bin/sh", &[NAME, c"-c", c":"], &environment, &passed)?;
+    let inherited = detached::Inherited::Descriptors(&passed);
+    detached::start(c"/bin/sh", &[NAME, c"-c", c":"], &environment, inherited)?;
     drop(theirs);
     socket.set_write_timeout(Some(START_TIMEOUT))?;
     socket.set_read_timeout(Some(START_TIMEOUT))?;

@@ -1,5 +1,6 @@
 //! What the C API and the preload library share, because both run inside other programs.
 
+pub mod bbctl;
 pub mod credentials;
 mod detached;
 pub mod device;

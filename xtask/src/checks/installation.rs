@@ -88,7 +88,19 @@ fn check(parts: Parts, build: Build) -> Outcome {
     check_other_names(&installation, &cluster, parts)?;
     use_cluster(&installation, &mut cluster, directory.path())?;
     use_static_library(&installation, directory.path())?;
+    use_admire(&installation, &cluster)?;
     cluster.check_logs()
+}
+
+/// Copies a file with a program of ADMIRE. The library must find `bbctl` without `PATH`.
+fn use_admire(installed: &Installation, cluster: &LocalCluster) -> Outcome {
+    let (prefix, mut cc) = (&installed.prefix, installed.toolkit.compiler());
+    cc.arg(root().join("client-lib/admire/tests/user.c")).arg("-o").arg(prefix.join("bin/user"));
+    cc.arg("-I").arg(prefix.join("include")).arg("-L").arg(prefix.join("lib"));
+    output(cc.arg("-lscord-user"))?;
+    let (mut user, copy) = (installed.command("user", cluster), prefix.join("copy"));
+    output(user.env("HOME", prefix).env("PATH", "").arg("bb:/written").arg(&copy))?;
+    fs::metadata(&copy).map(drop).map_err(at(&copy))
 }
 
 /// Links a program of Hercules as the manual describes, which starts an instance.

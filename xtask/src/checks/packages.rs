@@ -12,12 +12,12 @@ use crate::vm::at;
 use crate::{Outcome, dist};
 
 /// Files that users and the Ansible roles rely on, for each package in the order of the build.
-const REQUIRED: [&str; 5] = [
+const REQUIRED: [&str; 6] = [
     "usr/bin/bbctl usr/bin/bbadm usr/bin/bbfs usr/sbin/mount.bbfs usr/lib/libbb_client.so.1 \
      usr/lib/libbb_preload.so usr/lib/systemd/system/bbfs@.service usr/share/man/man5/bb.conf.5.gz \
      usr/share/bash-completion/completions/bbctl usr/share/doc/burstbay/LICENSE-rust-crates \
      usr/share/burstbay/examples/client.conf etc/security/limits.d/burstbay.conf \
-     usr/bin/imssfs usr/lib/libimss_posix.so usr/lib/libimss_shared.so.1",
+     usr/bin/imssfs usr/lib/libimss_posix.so usr/lib/libimss_shared.so.1 usr/lib/libbb_admire.so.1",
     "usr/bin/bbd usr/lib/systemd/system/bbd.service usr/share/man/man8/bbd.8.gz \
      usr/share/burstbay/examples/server.conf usr/share/burstbay/monitoring/burstbay-alerts.yml \
      usr/share/burstbay/monitoring/burstbay-dashboard.json",
@@ -29,6 +29,8 @@ const REQUIRED: [&str; 5] = [
      opt/ddn/ime/sbin/ime-traffic-monitor.sh usr/share/man/man1/ime-stage-out.sh.1.gz",
     "usr/share/burstbay/slurm/burst_buffer.lua usr/share/burstbay/slurm/as-owner.sh \
      usr/share/burstbay/slurm/prolog.sh usr/lib/systemd/system/burstbay-slurm-licence.timer",
+    "usr/include/scord/scord.h usr/include/scord/scord-user.h usr/lib/libscord.so \
+     usr/lib/libscord-user.so usr/share/pkgconfig/scord.pc",
 ];
 /// A package that owned one of these would replace, hide or remove a site's settings.
 const FORBIDDEN: [&str; 3] =

@@ -31,6 +31,7 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ("client-lib", "mutants proto runtime erasure rdma-transport cluster pgio qos"),
     ("client-lib/hosted", "proto client-lib"),
     ("client-lib/c-api", "proto erasure client-lib client-lib/hosted"),
+    ("client-lib/admire", "client-lib client-lib/hosted"),
     ("client-lib/hercules", "client-lib client-lib/hosted"),
     ("preload/intercept", ""),
     ("preload/library", "proto client-lib client-lib/hosted preload/intercept"),

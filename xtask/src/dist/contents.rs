@@ -10,7 +10,7 @@ use crate::architecture::Architecture;
 use crate::cargo::{command, output, root};
 use crate::install::{self, Binaries};
 use crate::vm::at;
-use crate::{Outcome, bb_conf};
+use crate::{Outcome, bb_conf, scord};
 
 /// The package on which all others depend.
 pub const CLIENT: &str = "burstbay-client";
@@ -18,6 +18,7 @@ const SERVER: &str = "burstbay-server";
 const DEVELOPMENT: &str = "burstbay-dev";
 const IME: &str = "burstbay-ime-compat";
 const SLURM: &str = "burstbay-slurm";
+const SCORD: &str = "burstbay-scord-dev";
 
 /// The directory of the licences and the manual.
 pub const DOCUMENTS: &str = "usr/share/doc/burstbay";
@@ -66,6 +67,11 @@ impl Package {
             fs::read_to_string(&path).map_err(at(&path))
         };
         Ok(Some([script("remove.sh")?.replace("@UNIT@", unit), script("reload.sh")?]))
+    }
+
+    /// Another project's package that has files of the same names.
+    pub fn conflict(&self) -> Option<&'static str> {
+        (self.name == SCORD).then_some("scord")
     }
 
     /// The programs and libraries.
@@ -183,6 +189,14 @@ pub fn collect(
              burst_buffer.lua, a prolog and an epilog, and a timer that withdraws a Slurm\n\
              licence while the buffer is down. It activates none of them.",
         ),
+        package(
+            SCORD,
+            None,
+            "NVMe burst buffer: development files for ADMIRE's interface",
+            "This package lets programs that were written for scord, the I/O scheduler of\n\
+             the ADMIRE project, be built for Burstbay. It has headers, and the linker's\n\
+             names libscord.so and libscord-user.so.",
+        ),
     ];
     packages.retain(|package| package.name != SERVER || server.is_some());
     Ok(packages)
@@ -196,7 +210,10 @@ fn owner(name: &str) -> &'static str {
     let file = name.rsplit('/').next().unwrap_or(name).trim_start_matches('_');
     let for_builds = ["include/", "lib/cmake/", "lib/pkgconfig/", "share/man/man3/"];
     let for_linkers = ["libbb_client.so", install::HERCULES_LINK, install::HERCULES_ARCHIVE];
-    if for_linkers.contains(&file) || for_builds.iter().any(|start| name.starts_with(start)) {
+    if scord::is_for_builds(name) {
+        SCORD
+    } else if for_linkers.contains(&file) || for_builds.iter().any(|start| name.starts_with(start))
+    {
         DEVELOPMENT
     } else if name.starts_with(install::SLURM) {
         SLURM
@@ -237,6 +254,7 @@ fn installed_entries(
             (packaged, Entry::Link(format!("burstbay/{file}"))),
         ],
         ("lib", install::HERCULES_ARCHIVE) => vec![(packaged, source(stripped()?)?)],
+        ("lib", _) if scord::is_for_builds(name) => vec![(packaged, source(path)?)],
         ("lib", _) => vec![(packaged, Entry::Library(stripped()?))],
         // RHEL's pkg-config does not search /usr/lib.
         ("lib/pkgconfig", file) => vec![(format!("usr/share/pkgconfig/{file}"), source(path)?)],

@@ -28,7 +28,10 @@ pub fn pack(package: &Package, release: u32, work: &Path) -> Result<PathBuf, Str
     let mut metadata = vec![("control", control), ("md5sums", sums), ("conffiles", conffiles)];
     if package.name == CLIENT {
         let line = |library| format!("{library} 1 {CLIENT} (>= {VERSION})\n");
-        metadata.push(("shlibs", ["libbb_client", "libimss_shared"].map(line).concat()));
+        metadata.push((
+            "shlibs",
+            ["libbb_admire", "libbb_client", "libimss_shared"].map(line).concat(),
+        ));
         metadata.push(("triggers", "activate-noawait ldconfig\n".to_owned()));
     }
     let metadata = metadata.into_iter().filter(|(_, text)| !text.is_empty());
@@ -88,6 +91,7 @@ fn control(
     } else {
         depends.push(format!("{CLIENT} (= {version})"));
     }
+    let conflicts = package.conflict().map(|it| format!("Conflicts: {it}\n")).unwrap_or_default();
     let usage = output(command("du").args(["--summarize", "--apparent-size", "-k"]).arg(tree))?;
     let kib = usage.split_whitespace().next().unwrap_or_default();
     let section = if name.ends_with("-dev") { "libdevel" } else { "admin" };
@@ -95,7 +99,7 @@ fn control(
     Ok(format!(
         "Package: {name}\nSource: burstbay\nVersion: {version}\nArchitecture: {architecture}\n\
          Maintainer: {MAINTAINER}\nInstalled-Size: {kib}\nDepends: {depends}\n{recommends}\
-         Section: {section}\nPriority: optional\nDescription: {summary}\n {description}\n"
+         {conflicts}Section: {section}\nPriority: optional\nDescription: {summary}\n {description}\n"
     ))
 }
 

@@ -49,6 +49,8 @@ fn specification(package: &Package, name: &str, release: u32) -> Result<String, 
     } else {
         format!("Requires: {CLIENT} = {VERSION}-{release}")
     };
+    let conflicts = package.conflict().map(|it| format!("\nConflicts: {it}")).unwrap_or_default();
+    let relations = relations + &conflicts;
     let licence = env!("CARGO_PKG_LICENSE");
     let mut text = format!(
         "Name: {name}\nVersion: {VERSION}\nRelease: {release}\nSummary: {summary}\n\
@@ -78,6 +80,6 @@ fn own_directories(package: &Package) -> BTreeSet<&str> {
         let parents = path.match_indices('/').map(|(end, _)| &path[..end]);
         parents.chain(matches!(entry, Entry::Directory).then_some(path.as_str()))
     });
-    let is_own = |part: &str| matches!(part, "burstbay" | "Burstbay" | "ddn");
+    let is_own = |part: &str| matches!(part, "burstbay" | "Burstbay" | "ddn" | "scord");
     directories.filter(|path| path.split('/').any(is_own)).collect()
 }

@@ -19,12 +19,12 @@ use crate::support::{TestCluster, bbd, is_root, not_run};
 const UNPRIVILEGED: u32 = 65534;
 
 /// An installation and a home directory. Another user may be unable to reach the build.
-struct User {
+pub struct User {
     prefix: TempDir,
 }
 
 impl User {
-    fn new() -> Self {
+    pub fn new() -> Self {
         // /tmp may be in memory, which `--directory` refuses.
         let prefix = TempDir::with_prefix_in("adhoc-", "/var/tmp").expect("a directory");
         let (user, bbctl) = (Self { prefix }, PathBuf::from(env!("CARGO_BIN_EXE_bbctl")));
@@ -58,11 +58,11 @@ impl User {
         user
     }
 
-    fn path(&self, name: impl AsRef<Path>) -> PathBuf {
+    pub fn path(&self, name: impl AsRef<Path>) -> PathBuf {
         self.prefix.path().join(name)
     }
 
-    fn shell(&self, script: &str) -> Command {
+    pub fn shell(&self, script: &str) -> Command {
         let mut shell = Command::new("bash");
         shell.arg("-c").arg(format!("for file in ../src/*.sh; do source $file; done; {script}"));
         shell.env_clear().env("PATH", format!("{}:/usr/bin:/bin", self.path("bin").display()));

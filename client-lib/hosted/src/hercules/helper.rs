@@ -3,12 +3,14 @@
 //! The helper replies on a socket with one line: [`READY`], or an error. For an attached instance it
 //! then stays until the attached process has ended, or until it receives a byte and has replied again.
 
-use std::ffi::{CStr, CString, OsString};
+use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader};
 use std::os::fd::AsRawFd;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
+
+use crate::detached::Inherited;
 
 /// The helper's reply after a success.
 pub const READY: &str = "ok";
@@ -98,36 +100,12 @@ impl Holder {
     }
 }
 
-/// The `bbctl` of this library's installation, or else the one in `PATH`.
-fn program() -> io::Result<PathBuf> {
-    let own = PathBuf::from(OsString::from_vec(crate::keeper::own_library()?));
-    // A program that was linked statically may lie below a directory that others can write to.
-    let is_installed =
-        own.ends_with("bbctl") || own.extension().is_some_and(|it| it == "so" || it == "1");
-    let near = own.parent().filter(|_| is_installed).into_iter().flat_map(|directory| {
-        let lib = directory.ancestors().take(2).find(|it| it.ends_with("lib"));
-        [Some(directory.to_owned()), lib.map(|lib| lib.with_file_name("bin"))].into_iter().flatten()
-    });
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut programs =
-        near.chain(std::env::split_paths(&path)).map(|directory| directory.join("bbctl"));
-    programs.find(|it| it.is_file()).ok_or_else(|| io::Error::other("it is not in PATH"))
-}
-
 fn call(name: &str, options: Vec<Vec<u8>>) -> Result<Holder, String> {
     let start = || -> io::Result<Holder> {
         let (socket, theirs) = UnixStream::pair()?;
         let number = theirs.as_raw_fd().to_string();
-        let words =
-            ["bbctl", "adhoc", "hercules", name, &number].map(Vec::from).into_iter().chain(options);
-        let words = words.map(CString::new).collect::<Result<Vec<_>, _>>()?;
-        let environment = std::env::vars_os()
-            .filter(|(name, _)| name != "LD_PRELOAD")
-            .map(|(name, value)| CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()))
-            .collect::<Result<Vec<_>, _>>()?;
-        let program = CString::new(program()?.into_os_string().into_vec())?;
-        let words: Vec<&CStr> = words.iter().map(CString::as_c_str).collect();
-        crate::detached::start(&program, &words, &environment, &[theirs.as_raw_fd()])?;
+        let words = ["adhoc", "hercules", name, &number].map(Vec::from).into_iter().chain(options);
+        crate::bbctl::start(words, &[], Inherited::Descriptors(&[theirs.as_raw_fd()]))?;
         Ok(Holder(socket))
     };
     let holder = start().map_err(|error| format!("cannot run bbctl: {error}"))?;

@@ -1,0 +1,204 @@
+//! Limits on transfers, and the user's QoS rules for jobs, nodes and datasets.
+
+use std::ffi::{c_int, c_void};
+
+use bb_hosted::host_file::comparable;
+use serde_json::Value;
+
+use crate::boundary::{
+    Code, Out, Result, allocate_list, call, call_into, choice, create, destructors, given, invalid,
+    list,
+};
+use crate::dataset::Dataset;
+use crate::job::{Caller, JobHandle};
+use crate::nodes::Node;
+use crate::server::{Command, Server, items, text};
+use crate::transfer::Transfer;
+
+/// `ADM_qos_class_t`
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Class {
+    Bandwidth,
+    Operations,
+}
+
+const CLASSES: [Class; 2] = [Class::Bandwidth, Class::Operations];
+
+impl Class {
+    /// Its option and its JSON key.
+    fn key(self) -> &'static str {
+        ["bandwidth", "operations"][self as usize]
+    }
+
+    fn argument(self, value: u64) -> String {
+        match (self, value) {
+            (_, 0) => "none".to_owned(),
+            (Self::Bandwidth, mib) => format!("{mib}MiB"),
+            (Self::Operations, count) => count.to_string(),
+        }
+    }
+
+    /// A rate below 1 MiB/s must not read as "no limit".
+    fn value(self, rate: u64) -> u64 {
+        if self == Self::Bandwidth { rate.div_ceil(1 << 20) } else { rate }
+    }
+}
+
+#[derive(Clone)]
+pub enum Entity {
+    Dataset(Dataset),
+    Node(Node),
+    Job(String),
+    Transfer(Transfer),
+}
+
+#[derive(Clone)]
+pub struct Limit {
+    entity: Option<Entity>,
+    class: Class,
+    /// MiB or operations per second. 0 is no limit.
+    value: u64,
+}
+
+impl Limit {
+    pub fn bandwidth(mib_per_second: u64) -> Self {
+        Self { entity: None, class: Class::Bandwidth, value: mib_per_second }
+    }
+}
+
+/// Adds the lowest limit of each class to a new transfer.
+pub fn with_limits<'a>(command: Command<'a>, limits: &[Limit]) -> Command<'a> {
+    CLASSES.into_iter().fold(command, |command, class| {
+        let values = limits.iter().filter(|it| it.class == class && it.value > 0);
+        let lowest = values.map(|limit| limit.value).min();
+        command.optional(class.key(), lowest.map(|value| class.argument(value)))
+    })
+}
+
+/// The cluster that has a dataset, and the dataset's path there.
+fn directory(caller: &Caller<'_>, dataset: &Dataset) -> Result<(Server, Vec<u8>)> {
+    let name = caller.resolve(dataset)?;
+    let server = match (name.instance(), &*name.tier) {
+        (Some(instance), _) => caller.server.on_instance(instance),
+        (None, "bb" | "bfs" | "lustre") => caller.server.clone(),
+        (None, tier) => {
+            return Err(invalid(format!(
+                "a QoS rule needs a directory in bb, bfs, lustre or an ad hoc storage, not in {tier}"
+            )));
+        }
+    };
+    Ok((server, name.path))
+}
+
+fn set(caller: &Caller<'_>, entity: &Entity, Limit { class, value, .. }: &Limit) -> Result<()> {
+    let run = |command: Command<'_>| command.option(class.key(), class.argument(*value)).run();
+    match entity {
+        Entity::Transfer(transfer) => run(transfer.command("ops limit")),
+        Entity::Job(id) => run(caller.server.command("qos set").option("job", id)),
+        Entity::Node(node) => run(caller.server.command("qos set").option("node", node.name())),
+        Entity::Dataset(dataset) => {
+            let (server, path) = directory(caller, dataset)?;
+            run(server.command("qos set").option("path", path))
+        }
+    }
+    .map(drop)
+}
+
+/// The objects that have the entity's rates: the user's rule and the administrators'.
+fn rules(caller: &Caller<'_>, entity: &Entity) -> Result<Vec<Value>> {
+    let listed = |server: &Server, scope: &str, is_subject: &dyn Fn(&str) -> bool| {
+        let reply = server.command("qos list").run()?;
+        let matches = |rule: &&Value| rule["scope"] == scope && is_subject(text(&rule["name"]));
+        Ok(items(&reply["rules"]).iter().filter(matches).cloned().collect())
+    };
+    match entity {
+        Entity::Transfer(transfer) => Ok(vec![transfer.report()?.0["limits"].take()]),
+        Entity::Job(id) => listed(caller.server, "job", &|name| name == id),
+        Entity::Node(node) => {
+            listed(caller.server, "node", &|name| comparable(name) == comparable(node.name()))
+        }
+        Entity::Dataset(dataset) => {
+            let (server, path) = directory(caller, dataset)?;
+            let found = server.command("stat").operands([path]).run()?;
+            listed(&server, "path", &|name| found["path"] == name)
+        }
+    }
+}
+
+/// # Safety
+/// `data` is NULL, or a handle of the type that the scope names.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ADM_qos_entity_create(
+    scope: c_int,
+    data: *const c_void,
+) -> Option<Box<Entity>> {
+    create(|| {
+        choice(scope, &[(); 4], "ADM_qos_scope_t")?;
+        // SAFETY: the caller's guarantee.
+        let entity = unsafe {
+            match scope {
+                0 => data.cast::<Dataset>().as_ref().cloned().map(Entity::Dataset),
+                1 => data.cast::<Node>().as_ref().cloned().map(Entity::Node),
+                2 => data.cast::<JobHandle>().as_ref().map(|job| Entity::Job(job.id.clone())),
+                _ => data.cast::<Transfer>().as_ref().cloned().map(Entity::Transfer),
+            }
+        };
+        given(entity, "the entity's handle")
+    })
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn ADM_qos_limit_create(
+    entity: Option<&Entity>,
+    class: c_int,
+    value: u64,
+) -> Option<Box<Limit>> {
+    create(|| {
+        let class = choice(class, &CLASSES, "ADM_qos_class_t")?;
+        Ok(Limit { entity: entity.cloned(), class, value })
+    })
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn ADM_qos_limit_get_class(limit: Option<&Limit>) -> c_int {
+    limit.map_or(0, |limit| limit.class as c_int)
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn ADM_qos_limit_get_value(limit: Option<&Limit>) -> u64 {
+    limit.map_or(0, |limit| limit.value)
+}
+
+list!(ADM_qos_limit_list_create, ADM_qos_limit_list_destroy: Limit);
+destructors!(ADM_qos_entity_destroy: Entity, ADM_qos_limit_destroy: Limit);
+
+#[unsafe(no_mangle)]
+pub extern "C" fn ADM_set_qos_constraints(
+    server: Option<&Server>,
+    job: Option<&JobHandle>,
+    entity: Option<&Entity>,
+    limit: Option<&Limit>,
+) -> Code {
+    call(|| {
+        let (caller, limit) = (Caller::new(server, job)?, given(limit, "the limit")?);
+        set(&caller, given(entity.or(limit.entity.as_ref()), "the entity")?, limit)
+    })
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn ADM_get_qos_constraints(
+    server: Option<&Server>,
+    job: Option<&JobHandle>,
+    entity: Option<&Entity>,
+    out: Out<'_, *mut Limit>,
+) -> Code {
+    call_into(out, || {
+        let entity = given(entity, "the entity")?;
+        let rules = rules(&Caller::new(server, job)?, entity)?;
+        let lowest = |class: Class| {
+            let rate = rules.iter().filter_map(|rule| rule[class.key()].as_u64()).min()?;
+            Some(Limit { entity: Some(entity.clone()), class, value: class.value(rate) })
+        };
+        allocate_list(CLASSES.into_iter().filter_map(lowest).collect())
+    })
+}
