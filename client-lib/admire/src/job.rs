@@ -13,7 +13,6 @@ use crate::flush::Flusher;
 use crate::names::Name;
 use crate::nodes::Resources;
 use crate::server::{Command, Server};
-use crate::status::Report;
 use crate::storage::{self, Storage, StorageHandle};
 use crate::transfer::Transfer;
 
@@ -156,17 +155,11 @@ impl Job {
             let has_tier = || source.instance().is_none_or(|name| storage::status(name).is_ok());
             match Transfer::submit(&self.server, command, pair) {
                 Err(error) if !is_required && source.is_missing(&error) && has_tier() => {}
-                transfer => submitted.push((transfer, is_required)),
+                transfer => submitted.push(transfer),
             }
         }
-        let mut first = Ok(());
-        for (transfer, is_required) in submitted {
-            let outcome = |report: Report| match report.outcome() {
-                Err(error) if error.code == Code::NotFound && !is_required => Ok(()),
-                result => result,
-            };
-            first = first.and(transfer.and_then(|it| it.wait(None)).and_then(outcome));
-        }
+        let ended: Vec<_> = submitted.into_iter().map(|transfer| transfer?.complete()).collect();
+        let first: Result<()> = ended.into_iter().collect();
         first.map_err(|error| error.context(format_args!("cannot stage out job {}", self.id)))
     }
 

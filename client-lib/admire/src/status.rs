@@ -65,13 +65,12 @@ impl Report {
         })
     }
 
-    /// Succeeds if the transfer has. `NotFound` means that a source is missing.
+    /// Succeeds if the transfer has.
     pub fn outcome(&self) -> Result<()> {
         let (id, reason) = (self.id(), text(&self.0["reason"]));
-        let code = if self.0["errno"] == "ENOENT" { Code::NotFound } else { Code::Other };
         Err(match self.state() {
             State::Finished => return Ok(()),
-            State::Failed => code.because(format!("transfer {id} failed: {reason}")),
+            State::Failed => Code::Other.because(format!("transfer {id} failed: {reason}")),
             State::Cancelled => Code::Other.because(format!("transfer {id} was cancelled")),
             State::Queued | State::Running => {
                 Code::Timeout.because(format!("transfer {id} is {}", text(&self.0["state"])))

@@ -2,12 +2,13 @@
 
 use std::ffi::{CString, c_char, c_int};
 use std::mem::MaybeUninit;
+use std::sync::{Arc, Mutex};
 
 use serde_json::Value;
 
 use crate::boundary::{
     Array, Code, Error, Out, Result, Text, allocate_list, c_string, call, call_into, choice,
-    destructors, given, handle, invalid,
+    destructors, given, handle, invalid, lock,
 };
 use crate::dataset::Dataset;
 use crate::job::{Caller, JobHandle};
@@ -20,17 +21,19 @@ use crate::status::{Report, Status};
 const FOREVER_SECONDS: i64 = 1_000_000_000;
 
 /// `ADM_transfer_t`. It keeps the server that has its queue.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Transfer {
     server: Server,
     id: CString,
     pairs: Vec<[CString; 2]>,
+    /// A held transfer has no place in the queue, so it makes these moves at its release.
+    places: Arc<Mutex<c_int>>,
 }
 
 impl Transfer {
     pub fn new(server: &Server, report: &Report) -> Self {
         let pairs = report.pairs().map(|pair| pair.map(c_string)).collect();
-        Self { server: server.clone(), id: c_string(report.id()), pairs }
+        Self { server: server.clone(), id: c_string(report.id()), pairs, places: Arc::default() }
     }
 
     /// Runs `bbctl transfer`.
@@ -62,7 +65,21 @@ impl Transfer {
     }
 
     fn release(&self) -> Result<()> {
-        self.server.launching("ops release").operands([self.id.as_bytes()]).run().map(drop)
+        let places = lock(&self.places);
+        let command = self.server.launching("ops release");
+        let command = command.optional("places", (*places != 0).then(|| places.to_string()));
+        command.operands([self.id.as_bytes()]).run().map(drop)
+    }
+
+    fn reorder(&self, places: c_int) -> Result<()> {
+        let mut deferred = lock(&self.places);
+        match self.command("ops move").operands([places.to_string()]).run() {
+            Err(error) if error.code == Code::Busy && self.report()?.is_held() => {
+                *deferred = deferred.saturating_add(places);
+                Ok(())
+            }
+            result => result.map(drop).map_err(too_late),
+        }
     }
 
     pub fn complete(&self) -> Result<()> {
@@ -237,7 +254,7 @@ pub extern "C" fn ADM_transfer_open(
 ) -> Code {
     call_into(out, || {
         let (server, id) = (given(server, "the server")?, c_string(id.utf8("the id")?));
-        let report = Transfer { server: server.clone(), id, pairs: Vec::new() }.report()?;
+        let report = Transfer { server: server.clone(), id, ..Transfer::default() }.report()?;
         Ok(handle(Transfer::new(server, &report)))
     })
 }
@@ -282,8 +299,9 @@ pub extern "C" fn ADM_get_transfer_priority(
     on_transfer(server, transfer, |transfer| {
         let priority = given(priority, "the pointer for the priority")?;
         let report = transfer.report()?;
-        if !report.is_pending() {
-            return Err(Code::NotFound.because(format!("transfer {} has ended", report.id())));
+        if report.is_held() || !report.is_pending() {
+            let state = if report.is_held() { "is held" } else { "has ended" };
+            return Err(Code::NotFound.because(format!("transfer {} {state}", report.id())));
         }
         let position = report.0["position"].as_u64().unwrap_or(0);
         priority.write(position.try_into().unwrap_or(c_int::MAX));
@@ -298,14 +316,7 @@ pub extern "C" fn ADM_set_transfer_priority(
     transfer: Option<&Transfer>,
     places: c_int,
 ) -> Code {
-    on_transfer(server, transfer, |transfer| {
-        transfer
-            .command("ops move")
-            .operands([places.to_string()])
-            .run()
-            .map(drop)
-            .map_err(too_late)
-    })
+    on_transfer(server, transfer, |transfer| transfer.reorder(places))
 }
 
 #[unsafe(no_mangle)]

@@ -72,11 +72,16 @@ static void queue(void)
     SH("echo data >queued");
     OK(ADM_server_set_launcher(server, "none"));
     ADM_transfer_t a = held("queued", "qa"), b = held("queued", "qb"), c = held("queued", "qc");
-    CHECK(priority(a) == 1 && priority(c) == 3);
+    int position;
+    FAILS(ADM_ENOENT, "held", ADM_get_transfer_priority(server, job, c, &position));
     OK(ADM_set_transfer_priority(server, job, c, 1));
-    OK(ADM_set_transfer_priority(server, job, a, -2));
-    CHECK(priority(c) == 1 && priority(a) == 3);
-    CHECK(pending(job, "/qc") == 3 && pending(OWN(job, ADM_job_open("17")), "") == 0);
+    OK(ADM_release_transfer(server, job, a));
+    OK(ADM_release_transfer(server, job, c));
+    CHECK(priority(c) == 1 && priority(a) == 2);
+    OK(ADM_set_transfer_priority(server, job, c, -5));
+    CHECK(priority(c) == 2 && priority(a) == 1);
+    OK(ADM_set_transfer_priority(server, job, c, 1));
+    CHECK(pending(job, "/qb") == 3 && pending(OWN(job, ADM_job_open("17")), "") == 0);
 
     ADM_transfer_status_t status;
     CHECK(ADM_transfer_wait(b, &status, &(struct timespec){0, 1}) == ADM_ETIMEOUT);
@@ -87,13 +92,10 @@ static void queue(void)
     CHECK(status->state == ADM_TRANSFER_CANCELLED && ADM_TRANSFER_FAILED(status));
     free(status);
 
-    OK(ADM_release_transfer(server, job, a));
-    OK(ADM_release_transfer(server, job, c));
     CHECK(pending(NULL, "/qc") == 2);
     SH("[[ ! -e qa ]]; bbctl mover; cmp queued qa; cmp queued qc; [[ ! -e qb ]];"
        "bbctl ops list --all --job 16 --json | jq -e '[.transfers[] | select(.state == \"done\")]"
        " | sort_by(.started_ms) | map(.routes[0].targets[0][-2:]) == [\"qc\", \"qa\"]'");
-    int position;
     FAILS(ADM_ENOENT, "has ended", ADM_get_transfer_priority(server, job, a, &position));
     CHECK(ADM_set_transfer_priority(server, job, a, 1) == ADM_ENOENT);
 

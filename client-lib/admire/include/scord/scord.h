@@ -91,10 +91,12 @@ ADM_return_t ADM_transfer_datasets_1(ADM_server_t server, ADM_job_t job, ADM_dat
                                      size_t limit_count, ADM_transfer_mapping_t mapping,
                                      ADM_transfer_t *transfer, bool should_wait);
 
-/* The position in the user's queue: 1 is next, and 0 is running. ADM_ENOENT after the end. */
+/* The position in the user's queue: 1 is next, and 0 is running. ADM_ENOENT if it is held or has
+ * ended. */
 ADM_return_t ADM_get_transfer_priority(ADM_server_t server, ADM_job_t job, ADM_transfer_t transfer,
                                        ADM_transfer_priority_t *priority);
-/* Moves it towards the front, or back if `places` is negative. ADM_ENOENT after the start. */
+/* Moves it towards the front, or back if `places` is negative. ADM_ENOENT after the start. A held
+ * transfer moves when this handle releases it. */
 ADM_return_t ADM_set_transfer_priority(ADM_server_t server, ADM_job_t job, ADM_transfer_t transfer,
                                        int places);
 /* Returns when the transfer has stopped. Its finished files stay. */
