@@ -78,7 +78,7 @@ fn real_rules_statistics_and_operations_work_with_munge() {
         Err(missing) => return not_run(&missing),
     };
     let mut spec =
-        spec(vec![ServerSpec { tables: munged.section("cluster.key"), ..server(1, 64) }]);
+        spec(vec![ServerSpec { tables: munged.section("cluster.key"), ..server(4, 64) }]);
     spec.client_environment.push(("BB_MUNGE_SOCKET", munged.socket().display().to_string().leak()));
     let site = Site::new(spec);
     let mut bbadm = site.cluster.client_command("bbadm");
