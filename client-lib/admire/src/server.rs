@@ -80,7 +80,9 @@ impl Command<'_> {
         let mut objects: Vec<Value> =
             lines.filter_map(|line| serde_json::from_slice(line).ok()).collect();
         if let Some(error) = objects.iter().map(|it| &it["error"]).find(|it| it.is_object()) {
-            return Err(reported(error));
+            // A usage error has no errno, and its text has the prefix of the parser.
+            let is_usage = error["errno"].is_null() && output.stderr.starts_with(b"error: ");
+            return Err(if is_usage { invalid(text(&error["message"])) } else { reported(error) });
         }
         objects.pop().ok_or_else(|| {
             let end = &output.stderr[output.stderr.len().saturating_sub(STDERR_BYTES_MAX)..];

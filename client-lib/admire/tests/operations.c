@@ -53,6 +53,10 @@ static void in_transit(void)
     OK(ADM_release_transfer(server, job, transfer));
     OK(ADM_finalize_data_operation(server, job, gzip, NULL));
     SH("zcat $IM_CLIENT_BFS_PATH/results/a.gz | cmp - results/a.raw");
+    CHECK(ADM_link_transfer_to_data_operation(server, job, gzip, transfer, true) == ADM_EEXISTS);
+    transfer = held("results", "plain");
+    OK(ADM_release_transfer(server, job, transfer));
+    OK(finish(transfer));
     CHECK(ADM_link_transfer_to_data_operation(server, job, gzip, transfer, true) == ADM_ENOENT);
 }
 

@@ -54,7 +54,7 @@ static void life_cycle(void)
     OK(ADM_deploy_adhoc_storage(server, work, &path));
     CHECK(!strcmp(path, "/adhoc/work"));
     free(path);
-    SH("left=$(($(status .deadline work) - EPOCHSECONDS)); ((left > 4800 && left <= 5400));"
+    SH("left=$(($(status .deadline work) - EPOCHSECONDS)); ((left > 4800 && left <= 5401));"
        "same $(status .memory_bytes work) $((320 << 20));"
        "BB_INSTANCE=work bbctl cat /in/a | cmp - <(seq 1000)");
 

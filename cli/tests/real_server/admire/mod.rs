@@ -58,7 +58,8 @@ fn run(script: &str) {
 
 #[test]
 fn real_transfers_are_mapped_reordered_and_cancelled() {
-    run("admire transfers mappings queue transfer_limits bad_input");
+    // The first case must find no mover.
+    run("admire transfers queue mappings transfer_limits bad_input");
 }
 
 #[test]
