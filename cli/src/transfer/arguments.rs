@@ -23,6 +23,9 @@ pub struct Transfer {
     /// Take the names as pairs of a source and a target
     #[arg(long)]
     pub pairs: bool,
+    /// Take all names after the first as targets
+    #[arg(long, conflicts_with = "pairs")]
+    pub broadcast: bool,
     /// Skip files whose target has the same modification time and size
     #[arg(long)]
     pub update: bool,
@@ -48,7 +51,7 @@ pub struct Transfer {
     /// The limits.
     #[command(flatten)]
     pub limits: Limits,
-    /// A source and one or more targets: `TIER:/path`, `HOSTS[TIER]:/path`, or a local path. A source
+    /// The source and the target: `TIER:/path`, `HOSTS[TIER]:/path`, or a local path. A source
     /// can end with @range=OFFSET+LENGTH or @ranges=OFFSET+LENGTH,...
     #[arg(value_name = "NAME", required_unless_present = "pairs")]
     pub names: Vec<OsString>,

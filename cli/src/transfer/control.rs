@@ -1,16 +1,15 @@
 //! The part of `bbctl ops` that concerns transfers.
 
-use bb_proto::transfer::{Action, Change, Policy, Replacement, State};
+use bb_proto::transfer::{Action, Change, Policy, State};
 use serde_json::{Value, json};
 
 use super::arguments::{Launch, Launcher, Limits, Operations};
 use super::datasets::is_pending_hint;
 use super::launch::own_context;
-use super::plan::Renaming;
+use super::plan::{Renaming, Request};
 use super::queue::{Entry, Queue};
-use super::signature::{self, Key};
 use super::wait::{self, Waiter};
-use super::{Result, invalid, order, planner, show};
+use super::{Result, invalid, order, show};
 use crate::error::CommandError;
 
 pub use super::show::cells;
@@ -175,25 +174,21 @@ pub async fn link(queue: &Queue<'_>, id: u64, operations: &Operations) -> Result
     if added.is_empty() {
         return Err(invalid("give --in-situ or --in-transit"));
     }
-    let transfer = queue.query(id, 0).await?.status.transfer;
-    // The new signature must not cover a plan that another user has written.
-    if !queue.call(None).await?.is_authenticated && !Key::load()?.has_signed(&transfer) {
-        return Err(CommandError::new(libc::EACCES, "the transfer was not signed with your key"));
-    }
-    let mut request = signature::decode(&transfer.plan)?.request;
-    if request.operations.iter().any(|old| added.iter().any(|new| new.place == old.place)) {
-        return Err(CommandError::new(libc::EEXIST, "the transfer has such an operation already"));
-    }
-    request.operations.extend(added);
-    request.operations.sort_by_key(|operation| operation.place as u8);
-    if renaming != Renaming::default() {
-        request.renaming = renaming;
-    }
-    let context = transfer.parts.iter().map(|part| part.context).find(|context| *context != 0);
-    let plan = planner::plan(request)?;
-    let parts = plan.parts(context.unwrap_or_else(own_context));
-    let replacement = Some(Replacement { plan: queue.encode(&plan, id).await?, parts });
-    print_one(queue, &queue.change(id, Change { replacement, ..Change::default() }).await?);
+    let add = |request: &mut Request| {
+        if request.operations.iter().any(|old| added.iter().any(|new| new.place == old.place)) {
+            return Err(CommandError::new(
+                libc::EEXIST,
+                "the transfer has such an operation already",
+            ));
+        }
+        request.operations.extend(added);
+        request.operations.sort_by_key(|operation| operation.place as u8);
+        if renaming != Renaming::default() {
+            request.renaming = renaming;
+        }
+        Ok(())
+    };
+    print_one(queue, &queue.amend(id, add).await?);
     Ok(())
 }
 

@@ -2,21 +2,26 @@
 
 use std::ffi::OsStr;
 
+use bb_client::walk::Walk;
 use bb_health::table::{Table, left};
 use bb_proto::meta::Residency;
 use bb_proto::transfer::{Action, Change, State, Transfer};
+use futures_util::stream::StreamExt;
 use serde_json::{Value, json};
 
-use super::arguments::{DatasetCommand, Launch, job_or_own};
-use super::launch::own_context;
-use super::plan::{Access, Endpoint, Hints, Lifespan, Request, Store};
+use super::arguments::{DatasetCommand, job_or_own};
+use super::mover::FileName;
+use super::plan::{Access, Dataset, Endpoint, Hints, Lifespan, Request, Route, Store, Text};
 use super::queue::{Entry, Queue, new_id};
 use super::resolve::{Names, own_host};
-use super::wait::{self, Waiter};
 use super::{Result, clusters, invalid, order, planner, show, submit};
+use crate::local_tree::LocalTree;
+use crate::location::Location;
 use crate::output::line;
 use crate::{report, residency, tree};
 
+/// Their paths must fit into a plan.
+const OLDER_FILES_MAX: usize = 1_000;
 const START_VARIABLES: [&str; 2] = ["BB_JOB_START_TIME", "SLURM_JOB_START_TIME"];
 /// Later than any job, so that a start in the wrong unit is noticed.
 const START_SECONDS_MAX: i64 = 9_000_000_000;
@@ -52,6 +57,14 @@ async fn add(queue: &Queue<'_>, request: Request, job: &str, needs: Vec<u64>) ->
 /// Records what the job's end does to the targets of a new transfer, if it does anything.
 pub(super) async fn note_targets(queue: &Queue<'_>, entry: &Entry, hints: Hints) -> Result<()> {
     let Request { routes, job_start_ns, host, .. } = entry.plan.request.clone();
+    // A sync or a prestage creates no file, so the job's end has none to remove.
+    let is_in_place = |route: &Route| route.targets.iter().any(|it| route.source.is_same(it));
+    let hints = Hints {
+        lifespan: hints
+            .lifespan
+            .filter(|_| !hints.is_temporary() || !routes.iter().any(is_in_place)),
+        ..hints
+    };
     let hinted = routes.into_iter().flat_map(|route| route.targets);
     let hinted = hinted.filter(|it| hints.is_temporary() || !it.is_backing).collect();
     let request = Request { hinted, hints, job_start_ns, host, ..Request::default() };
@@ -73,7 +86,9 @@ pub async fn run(queue: &Queue<'_>, command: &DatasetCommand) -> Result<()> {
         DatasetCommand::Hint { name, job, hints } => {
             hint(queue, name, &required(job)?, *hints).await
         }
-        DatasetCommand::Release { job, launch } => release(queue, &required(job)?, *launch).await,
+        DatasetCommand::Release { job, launch } => {
+            super::job_end::run(queue, &required(job)?, *launch).await
+        }
         DatasetCommand::List { job } => {
             let mut entries = queue.list(false).await?;
             entries
@@ -119,7 +134,11 @@ async fn hint(queue: &Queue<'_>, name: &OsStr, job: &str, hints: Hints) -> Resul
     earlier.retain(|entry| entry.job() == job);
     let job_start_ns = job_start_ns(queue, job, &earlier)?;
     let hinted = vec![dataset.clone()];
-    let request = Request { hinted, hints, job_start_ns, host: own_host(), ..Request::default() };
+    let mut request =
+        Request { hinted, hints, job_start_ns, host: own_host(), ..Request::default() };
+    if hints.is_temporary() {
+        request.spared = older_files(queue, &dataset, job_start_ns).await?;
+    }
     let entry = add(queue, request, job, Vec::new()).await?;
     let mut was_pinned = false;
     for other in &earlier {
@@ -175,51 +194,47 @@ async fn set_pin(queue: &Queue<'_>, dataset: &Endpoint, is_pinned: bool) -> Resu
     }
 }
 
-async fn release(queue: &Queue<'_>, job: &str, launch: Launch) -> Result<()> {
-    let mut entries = queue.list(false).await?;
-    entries.retain(|entry| entry.job() == job);
-    let (hints, transfers): (Vec<_>, Vec<_>) =
-        entries.into_iter().partition(|it| it.plan.is_hint());
-    // A temporary dataset can be the only copy of an output that was not saved.
-    let ended = queue.list(true).await?;
-    report::hold_errors();
-    let mut waiter = Waiter::new(queue, launch, None);
-    let mut unsaved = Vec::new();
-    for entry in ended.into_iter().filter(|it| it.job() == job && !it.plan.is_hint()) {
-        let is_waited_for = !hints.is_empty() && entry.status.state() != State::Held;
-        let entry = if is_waited_for { waiter.end_of(entry).await? } else { entry };
-        let routes = entry.plan.request.routes;
-        match entry.status.state() {
-            State::Done => {
-                unsaved.retain(|it| routes.iter().all(|route| !route.source.contains(it)))
-            }
-            State::Cancelled if entry.status.started_ms == 0 => {}
-            _ => unsaved.extend(routes.into_iter().map(|route| route.source)),
+/// The files of a dataset that are older than the job. An editor replaces such a file with a new
+/// one, so the birth time at the job's end does not suffice. Other hosts and buckets are not listed.
+async fn older_files(queue: &Queue<'_>, dataset: &Dataset, start_ns: i64) -> Result<Vec<Text>> {
+    let (root, own) = (&dataset.endpoint.path, [own_host()]);
+    let cluster = match &dataset.endpoint.store {
+        Store::Cluster(name) => queue.clusters.get(name).await?,
+        Store::Directory if dataset.hosts.is_empty() || dataset.hosts == own => {
+            queue.cluster.clone()
+        }
+        _ => return Ok(Vec::new()),
+    };
+    let (session, is_local) = (&cluster.session, dataset.endpoint.store == Store::Directory);
+    let local = LocalTree { threads: &session.threads, dereference: false, is_sorted: false };
+    let mut entries = if is_local {
+        tree::local(Walk::new(local, &root.0))
+    } else {
+        tree::walk_buffer(session, &root.0, true)
+    };
+    let mut older = Vec::new();
+    while let Some(entry) = entries.next().await {
+        let Ok(tree::Entry { node, .. }) = entry else { continue };
+        if node.kind == tree::Kind::Directory
+            || node.attributes.is_some_and(|it| it.mtime_ns >= start_ns)
+        {
+            continue;
+        }
+        let path = Text(node.path);
+        let at = if is_local {
+            Location::Local(path.as_path().to_owned())
+        } else {
+            Location::Buffer(path.0.clone())
+        };
+        let birth_ns = FileName { cluster: cluster.clone(), at }.birth_ns().await;
+        older.extend(birth_ns.is_ok_and(|it| it.is_some_and(|it| it < start_ns)).then_some(path));
+        if older.len() > OLDER_FILES_MAX {
+            return Err(invalid(format!(
+                "'{}' has more than {OLDER_FILES_MAX} files that are older than the job; make a \
+                 new directory for its temporary files",
+                line(&dataset.text)
+            )));
         }
     }
-    let mut objects = Vec::new();
-    for hint in hints {
-        let Request { hinted, hints, .. } = &hint.plan.request;
-        let needed = hinted.iter().find(|it| unsaved.iter().any(|source| source.overlaps(it)));
-        let is_blocked = transfers.iter().any(|it| {
-            it.status.state() == State::Held && hint.status.transfer.needs.contains(&it.id())
-        });
-        let keeps = is_blocked || (hints.is_temporary() && needed.is_some());
-        if let Some(dataset) = needed.filter(|_| keeps) {
-            let name = line(&dataset.text);
-            report::warning(format_args!(
-                "keeping '{name}': a transfer from there has not succeeded"
-            ));
-        }
-        let release = (!keeps).then(own_context);
-        let entry =
-            queue.change(hint.id(), Change { release, cancel: keeps, ..Change::default() }).await?;
-        let entry = waiter.end_of(wait::start_movers(queue, entry, launch).await?).await?;
-        if !keeps {
-            wait::report_end(queue, &entry);
-        }
-        objects.push(show::object(&entry, queue.uid));
-    }
-    queue.session().print_summary(json!({ "transfers": objects }));
-    Ok(())
+    Ok(older)
 }

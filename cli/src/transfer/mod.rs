@@ -6,7 +6,7 @@
 //! | `arguments`, `name`, `tiers`, `resolve` | the command line, and the data that it names |
 //! | `plan`, `planner`, `order` | the work of a transfer, its hosts, and the transfers that it waits for |
 //! | `clusters`, `queue`, `signature` | connections, and requests to the queue |
-//! | `submit`, `control`, `datasets`, `wait`, `show` | the commands |
+//! | `submit`, `control`, `datasets`, `job_end`, `wait`, `show` | the commands |
 //! | `launch` | starting movers |
 //! | `mover` | claiming parts, and moving the data |
 
@@ -14,6 +14,7 @@ pub mod arguments;
 mod clusters;
 pub mod control;
 pub mod datasets;
+mod job_end;
 mod launch;
 pub mod mover;
 pub mod name;

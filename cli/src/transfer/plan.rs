@@ -264,6 +264,10 @@ pub struct Request {
     /// For the record of a hint: the datasets that it concerns. Its tasks run at the job's end.
     pub hinted: Vec<Dataset>,
     pub hints: Hints,
+    /// The transfer has its own `--lifespan temporary`, which will cover its whole targets.
+    pub owns_targets: bool,
+    /// The paths in `hinted` that the job's end must not remove.
+    pub spared: Vec<Text>,
     /// The start of the job, in nanoseconds since 1970.
     pub job_start_ns: i64,
     pub operations: Vec<Operation>,

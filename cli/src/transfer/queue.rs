@@ -4,12 +4,13 @@ use std::process::ExitCode;
 use std::rc::Rc;
 
 use bb_client::Error;
-use bb_proto::transfer::{Action, Change, List, Query, QueueReply, Status};
+use bb_proto::transfer::{Action, Change, List, Query, QueueReply, Replacement, Status};
 
 use super::clusters::{Cluster, Clusters};
-use super::plan::{ClusterName, Plan};
+use super::launch::own_context;
+use super::plan::{ClusterName, Plan, Request};
 use super::signature::{self, Key};
-use super::{Result, invalid};
+use super::{Result, invalid, planner};
 use crate::adhoc::directory::random;
 use crate::arguments::Bbctl;
 use crate::error::CommandError;
@@ -107,6 +108,29 @@ impl Queue<'_> {
 
     pub async fn change(&self, id: u64, change: Change) -> Result<Entry> {
         self.one(Action::Change(Change { id, token: new_id()?, ..change })).await
+    }
+
+    /// Changes the request of a transfer that has not started, and plans it again.
+    pub(super) async fn amend(
+        &self,
+        id: u64,
+        edit: impl FnOnce(&mut Request) -> Result<()>,
+    ) -> Result<Entry> {
+        let transfer = self.query(id, 0).await?.status.transfer;
+        // The new signature must not cover a plan that another user has written.
+        if !self.call(None).await?.is_authenticated && !Key::load()?.has_signed(&transfer) {
+            return Err(CommandError::new(
+                libc::EACCES,
+                "the transfer was not signed with your key",
+            ));
+        }
+        let mut request = signature::decode(&transfer.plan)?.request;
+        edit(&mut request)?;
+        let context = transfer.parts.iter().map(|part| part.context).find(|context| *context != 0);
+        let plan = planner::plan(request)?;
+        let parts = plan.parts(context.unwrap_or_else(own_context));
+        let replacement = Some(Replacement { plan: self.encode(&plan, id).await?, parts });
+        self.change(id, Change { replacement, ..Change::default() }).await
     }
 
     /// The unfinished transfers and, with `ended`, the others, in the order of their submission.

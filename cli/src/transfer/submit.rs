@@ -10,7 +10,7 @@ use super::arguments::{Transfer, job_or_own};
 use super::launch::own_context;
 use super::name::Name;
 use super::order::{self, Dependencies};
-use super::plan::{Access, ClusterName, Plan, Request, Route, Step, Store, TEMPORARY_PREFIX};
+use super::plan::{Access, ClusterName, Plan, Request, Route, Step, Store, TEMPORARY_PREFIX, Text};
 use super::queue::{Entry, Queue, handle, new_id, with_queue};
 use super::resolve::{Names, own_host};
 use super::wait::{self, Waiter};
@@ -45,6 +45,11 @@ fn check_syntax(what: &Transfer) -> Result<()> {
     if if what.pairs { !count.is_multiple_of(2) } else { count < 2 } {
         return Err(invalid("each source needs a target"));
     }
+    if count > 2 && !what.pairs && !what.broadcast {
+        return Err(invalid(
+            "unlike cp, this takes one source; name its directory, or use --pairs or --broadcast",
+        ));
+    }
     for (index, text) in what.names.iter().enumerate() {
         let name = Name::parse(text.as_bytes()).map_err(invalid)?;
         let is_source = if what.pairs { index.is_multiple_of(2) } else { index == 0 };
@@ -66,6 +71,15 @@ async fn request(queue: &Queue<'_>, what: &Transfer, job: &str, id: u64) -> Resu
             if route.targets.iter().any(|other| other.is_same(&target)) {
                 return Err(invalid(format!("the target '{}' is named twice", line(&target.text))));
             }
+            let name = |it: &Route| it.source.endpoint.path.as_path().file_name().map(Text::of);
+            let collides = |other: &Route| {
+                other.targets.iter().any(|it| it.is_same(&target))
+                    && (!target.endpoint.is_directory || name(other) == name(&route))
+            };
+            if routes.iter().any(collides) {
+                let why = "two pairs would write it; only a directory with a final / can be shared";
+                return Err(invalid(why).cannot("use", text.as_bytes()));
+            }
             route.targets.push(target);
         }
         routes.push(route);
@@ -75,6 +89,8 @@ async fn request(queue: &Queue<'_>, what: &Transfer, job: &str, id: u64) -> Resu
         routes,
         hinted: Vec::new(),
         hints: what.hints,
+        owns_targets: what.hints.is_temporary(),
+        spared: Vec::new(),
         job_start_ns: 0,
         operations: what.operations.programs()?,
         renaming: what.operations.renaming(),

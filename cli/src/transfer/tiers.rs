@@ -205,6 +205,7 @@ fn built_in(name: &str, clusters: &Clusters<'_>, selected: &ClusterName) -> Resu
         }
         "bfs" | "lustre" => everything(true),
         FILE_TIER => everything(false),
+        "s3" => return Err(invalid("write s3://BUCKET/key, or configure a tier for the bucket")),
         "adhoc" => Tier::Instance(Instance::find(None)?),
         key if key.starts_with(INSTANCE_PREFIX) => {
             Tier::Instance(Instance::named(&name[INSTANCE_PREFIX.len()..])?)

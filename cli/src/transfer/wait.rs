@@ -85,7 +85,13 @@ impl<'a> Waiter<'a> {
         while !entry.status.state().has_ended() && self.deadline.is_none_or(|it| rt.now() < it) {
             entry = self.queue.query(entry.id(), refresh_ms).await?;
             meter.above(|| self.started.retain_mut(Started::is_running));
-            let obstacle = show::obstacle(&entry);
+            let mut obstacle = show::obstacle(&entry);
+            if obstacle.is_empty() && entry.status.state() == State::Queued {
+                obstacle = "waits until its mover has finished an earlier transfer".to_owned();
+            } else if lacks_mover(&entry) && self.launch.launcher != Some(Launcher::None) {
+                obstacle =
+                    obstacle.split(';').next().unwrap_or_default().to_owned() + "; starting one";
+            }
             if obstacle.is_empty() {
                 restart_at = None;
             } else if rt.now() >= *restart_at.get_or_insert(rt.now() + PATIENCE) {

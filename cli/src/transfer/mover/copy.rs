@@ -193,8 +193,7 @@ impl<'a> Job<'a> {
                 }
                 Place::Object(object) => object.is_root(),
             };
-            if is_directory && self.renaming.is_some() && self.attempt.request.hints.is_temporary()
-            {
+            if is_directory && self.renaming.is_some() && self.attempt.request.owns_targets {
                 return Err(failed(invalid(
                     "the hint would cover the whole directory; name the file in it",
                 )));
@@ -238,6 +237,8 @@ impl<'a> Job<'a> {
         }
         if result.is_ok() {
             attempt.count(|it| it.bytes_done += size.saturating_sub(source.counted.get()));
+        } else {
+            attempt.count(|it| it.bytes_done -= source.counted.get());
         }
         result
     }
@@ -266,7 +267,10 @@ impl<'a> Job<'a> {
                 source.item = Item { relative: std::mem::take(&mut source.item.relative), ..item };
             }
             _ if min_age.is_some() => return Ok(false),
-            _ => return Err(source.place.cannot("read")(CommandError::from_errno(libc::ENOENT))),
+            _ => {
+                let why = "it was removed during the transfer, perhaps by a data operation";
+                return Err(source.place.cannot("read")(CommandError::new(libc::ENOENT, why)));
+            }
         }
         let age_ns = i128::from(attempt.rt.wall().0) - i128::from(source.item.facts.mtime_ns);
         if min_age.is_some_and(|seconds| age_ns.abs() < i128::from(seconds) * 1_000_000_000) {

@@ -1,5 +1,10 @@
 //! Removes a job's temporary files, and a transfer's spool.
 
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
 use futures_util::future::join_all;
 use futures_util::stream::StreamExt;
 
@@ -7,7 +12,7 @@ use super::attempt::Attempt;
 use super::draft::{self, Draft};
 use super::place::{Place, is_missing};
 use crate::transfer::Result;
-use crate::transfer::plan::Endpoint;
+use crate::transfer::plan::{Endpoint, Text};
 use crate::tree::{Kind, NAMESPACE_REQUESTS_MAX};
 
 /// Whether a file is known to have been created since the job's start. Its tier's clock is ahead of
@@ -113,7 +118,11 @@ pub async fn new_files(attempt: &Attempt<'_>, root: &Endpoint) -> Result<()> {
         Place::Object(object) => Place::Object(object.parent()),
     };
     let lead_ns = clock_lead_ns(attempt, &directory).await.unwrap_or(0);
+    let spared: BTreeSet<&Path> = attempt.request.spared.iter().map(Text::as_path).collect();
     remove(attempt, &root, async |place, kind| {
+        if Path::new(OsStr::from_bytes(&place.path())).ancestors().any(|it| spared.contains(it)) {
+            return Ok(false);
+        }
         let is_new = is_new(attempt, place, lead_ns).await?;
         if !is_new && kind != Kind::Directory {
             attempt.note(format!("kept '{}', which may be older than the job", place.display()));

@@ -40,6 +40,7 @@ use siphasher::sip::SipHasher24;
 
 use self::attempt::Attempt;
 use self::load::Load;
+pub(super) use self::place::FileName;
 use super::arguments::Mover;
 use super::launch::{SIGTERM_VARIABLE, own_context};
 use super::plan::Plan;

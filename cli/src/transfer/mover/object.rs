@@ -151,6 +151,10 @@ impl Object {
         self.key.rsplit(|byte| *byte == b'/').next().filter(|name| !name.is_empty()).map(Vec::from)
     }
 
+    pub fn path(&self) -> Vec<u8> {
+        [b"/", &self.key[..]].concat()
+    }
+
     pub fn display(&self) -> String {
         format!("s3://{}/{}", self.bucket_name, output::path(&self.key))
     }

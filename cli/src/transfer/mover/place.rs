@@ -116,6 +116,14 @@ impl Place {
         }
     }
 
+    /// The absolute path in its store.
+    pub fn path(&self) -> Vec<u8> {
+        match self {
+            Self::File(file) => file.at.as_bytes().to_vec(),
+            Self::Object(object) => object.path(),
+        }
+    }
+
     /// Rewrites an error in the form "cannot open 'x': ...".
     pub fn cannot<'a>(&'a self, doing: &'a str) -> impl Fn(CommandError) -> CommandError + 'a {
         move |why| why.context(format_args!("cannot {doing} '{}'", self.display()))

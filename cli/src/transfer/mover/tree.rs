@@ -215,6 +215,14 @@ impl Job<'_> {
             Ok(Some(_)) => return Err(CommandError::from_errno(libc::ENOTDIR)),
             _ => return Err(refusal),
         };
+        let request = attempt.request;
+        if is_root
+            && request.owns_targets
+            && name.birth_ns().await?.is_some_and(|it| it < request.job_start_ns)
+        {
+            let why = "it is older than the job, and the hint would cover all new files in it; name a new one";
+            return Err(CommandError::new(libc::EEXIST, why));
+        }
         // An existing root can be a project's directory, whose mode others depend on.
         let is_resumed = attempt.grant.attempt > 1;
         let is_copy = !is_root

@@ -152,6 +152,9 @@ impl Planner<'_> {
             } else if !source.is_same(target) {
                 "it lies inside the source"
             } else if *renaming == Renaming::default() || is_whole {
+                if is_plain {
+                    return Err(invalid(format!("'{}' is the source itself", line(&target.text))));
+                }
                 "it is the source itself; a data operation needs another name, or --suffix"
             } else {
                 continue;

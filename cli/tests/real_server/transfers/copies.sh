@@ -63,7 +63,9 @@ ranges() {
 
 single_files() {
     mkdir into
-    transfer ./digits ./into ./made/ bb:/made/name
+    fails 2 'unlike cp' transfer ./digits ./part ./into/
+    fails 1 'two pairs' transfer --pairs ./digits ./first ./part ./first
+    transfer --broadcast ./digits ./into ./made/ bb:/made/name
     same "$(cat into/digits made/digits; bbctl cat /made/name)" 012345678901234567890123456789
     transfer --pairs ./digits ./first bb:/digits ./second
     same "$(cat first second)" 012345678978901
@@ -105,7 +107,7 @@ broadcast() {
     simulate_hosts
     make_tree tree
     # The program counts the reads of the source.
-    transfer --in-situ "sh -c 'echo >>$HOME/reads; cat'" ./tree/large 'n[1-3][tmp]:/in/' ./here/ bb:/in/
+    transfer --broadcast --in-situ "sh -c 'echo >>$HOME/reads; cat'" ./tree/large 'n[1-3][tmp]:/in/' ./here/ bb:/in/
     same "$(wc -l <reads)" 1
     for copy in nodes/n{1,2,3}/in here; do cmp tree/large "$copy/large"; done
 

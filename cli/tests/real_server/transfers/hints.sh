@@ -6,7 +6,7 @@ temporary() {
     echo data >file
     for place in "$BFS" "$HOME"; do
         mkdir -p "$place/work"
-        echo old | tee "$place"/{work/old,work/changed,moved} >/dev/null
+        echo old | tee "$place"/{work/old,work/changed,work/edited,moved} >/dev/null
     done
     sleep 1.1
     export SLURM_JOB_ID=1
@@ -15,6 +15,7 @@ temporary() {
     for place in "$BFS" "$HOME"; do
         mkdir -p "$place/work/new/deep"
         echo new | tee -a "$place"/work/{changed,created,new/deep/file} >/dev/null
+        sed -i s/old/new/ "$place/work/edited"
         chmod 555 "$place/work/new/deep"
         mv "$place/moved" "$place/work/new"
     done
@@ -22,6 +23,14 @@ temporary() {
     transfer --lifespan temporary --shared ./file bb:/shared
     fails 1 'older than the job' transfer --lifespan temporary ./file bb:/work/old
     fails 1 'whole directory' transfer --lifespan temporary ./file bb:/
+    fails 1 'name a new one' transfer --lifespan temporary ./work bb:/work
+    # Nearer hints, other jobs and stage-outs keep their files in a temporary directory.
+    bbctl dataset hint bb:/scratch --lifespan temporary
+    bbctl dataset hint bb:/scratch/shared --shared
+    for name in shared saved plain; do transfer ./file "bb:/scratch/$name"; done
+    transfer --lifespan persistent ./file bb:/scratch/persistent
+    transfer --job 9 ./file bb:/scratch/foreign
+    transfer bb:/scratch/saved bfs:/scratch/saved
     bbctl dataset list | grep 'bb:/staged .*--lifespan temporary'
     # The output of a failed stage-out stays.
     bbctl dataset hint ./unsaved --lifespan temporary
@@ -29,9 +38,15 @@ temporary() {
     fails 1 'Permission denied' transfer ./unsaved /etc/burstbay-test
     bbctl dataset release
     for place in "$BFS" "$HOME"; do
-        same "$(cd "$place/work" && find . | sort | xargs)" ". ./changed ./new ./new/moved ./old"
+        same "$(cd "$place/work" && find . | sort | xargs)" ". ./changed ./edited ./new ./new/moved ./old"
     done
     [[ ! -e $BFS/staged && -e $BFS/shared && -e unsaved ]]
+    same "$(bbctl ls /scratch | xargs)" "foreign persistent saved shared"
+    transfer --min-age 1h ./unsaved ./copy
+    bbctl dataset release
+    transfer ./unsaved ./copy
+    bbctl dataset release
+    [[ ! -e unsaved && -e copy ]]
     same "$(bbctl dataset list)" ""
 }
 

@@ -8,7 +8,7 @@ objects() {
     define_tiers
     make_tree tree
     transfer ./tree bb:/tree
-    transfer bb:/tree archive:/run ./tee
+    transfer --broadcast bb:/tree archive:/run ./tee
     transfer "s3://$BUCKET/site/4242/run" bfs:/back
     same "$(files_of "$BFS/back")" "$(files_of tree)"
     same "$(describe tee)" "$(describe tree)"

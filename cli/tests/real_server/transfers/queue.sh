@@ -124,7 +124,7 @@ until [[ $1 != *large || -e go ]]; do sleep 0.2; done
 tail -c +2000001 "$1"
 END
     chmod +x hold
-    bbctl transfer --in-transit './hold {input}' ./files ./out bb:/out >slow
+    bbctl transfer --broadcast --in-transit './hold {input}' ./files ./out bb:/out >slow
     for name in a b; do bbctl transfer --launcher none ./files/1 "./$name" >"$name.id"; done
     bbctl ops move "$(cat b.id)" 1
     await has "$(cat slow)" '.files_done == 6'
