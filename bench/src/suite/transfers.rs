@@ -125,7 +125,7 @@ impl Site<'_> {
     }
 
     fn with_s3(&mut self) -> Result<(), String> {
-        let server = S3Server::start().map_err(|error| error.to_string())?;
+        let server = S3Server::start()?;
         self.environment = server.environment();
         let remote = [
             ("TYPE", "s3"),

@@ -23,7 +23,7 @@ fn unsaved<'a>(entries: &'a [Entry], job: &str) -> Vec<&'a Dataset> {
             plan.request.min_age_seconds.is_some() && status.progress.files_skipped > 0;
         match status.state() {
             State::Done if !is_partial => {
-                unsaved.retain(|it| sources().all(|source| !source.contains(it)))
+                unsaved.retain(|it| sources().all(|source| !source.contains(it)));
             }
             State::Cancelled if status.started_ms == 0 => {}
             _ => unsaved.extend(sources()),

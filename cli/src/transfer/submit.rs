@@ -201,7 +201,7 @@ async fn enqueue(queue: &Queue<'_>, what: &Transfer) -> Result<Entry> {
     if !job.is_empty() {
         let noted = datasets::note_targets(queue, &entry, given).await;
         noted.unwrap_or_else(|why| {
-            report::warning(why.context("the job's end will ignore the hints"))
+            report::warning(why.context("the job's end will ignore the hints"));
         });
     }
     Ok(entry)

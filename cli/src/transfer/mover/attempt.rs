@@ -15,7 +15,7 @@ use bb_proto::transfer::{
 use bb_runtime::limiter::{Rate, TokenBucket, WaitMeter};
 use bb_runtime::sync::{Notify, Semaphore};
 use bb_runtime::{Instant, Rt, ThreadPool};
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, FutureExt, select};
 use tempfile::TempDir;
 
 use super::{copy, discard, residency};
@@ -221,6 +221,11 @@ impl<'a> Attempt<'a> {
     pub async fn pace(&self, bytes: u64) {
         self.operations.take(&self.rt, 1).await;
         self.bandwidth.take(&self.rt, bytes).await;
+    }
+
+    /// Like [`Self::pace`], but fails when the attempt stops.
+    pub async fn admit(&self, bytes: u64) -> Result<()> {
+        self.until_stopped(self.pace(bytes).map(Ok)).await
     }
 
     /// The limit on bytes per second, if there is one.

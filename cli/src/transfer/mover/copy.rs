@@ -124,7 +124,7 @@ impl<'a> Job<'a> {
                     attempt.pace(bytes).await;
                     attempt.count(|it| {
                         (it.bytes_done, it.bytes_total) =
-                            (it.bytes_done + bytes, it.bytes_total + bytes)
+                            (it.bytes_done + bytes, it.bytes_total + bytes);
                     });
                     chunk
                 });
@@ -226,9 +226,9 @@ impl<'a> Job<'a> {
         let size = if source.item.kind == Kind::File { source.size() } else { 0 };
         attempt.count(|it| {
             (it.files_total, it.bytes_total) =
-                (it.files_total + 1, it.bytes_total.saturating_add(size))
+                (it.files_total + 1, it.bytes_total.saturating_add(size));
         });
-        attempt.until_stopped(async { Ok::<_, CommandError>(attempt.pace(0).await) }).await?;
+        attempt.admit(0).await?;
         let is_gone = |why: &CommandError| matches!(why.errno(), Some(libc::ESTALE | libc::ENOENT));
         let mut result = Box::pin(self.version(&mut source, targets, first, false)).await;
         if result.as_ref().is_err_and(is_gone) {

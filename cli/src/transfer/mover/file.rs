@@ -259,7 +259,7 @@ impl<'a> Output<'a> {
         let mut result = self.result;
         match (self.writer, size.filter(|_| result.is_ok())) {
             (Writer::File(draft), Some(size)) => {
-                result = draft.publish(attempt, size, facts, self.target.actions).await
+                result = draft.publish(attempt, size, facts, self.target.actions).await;
             }
             (Writer::Object(upload), Some(size)) => result = upload.publish(size).await,
             (Writer::File(draft), None) => draft.abandon().await,

@@ -69,7 +69,7 @@ pub fn run(arguments: &Bbctl, options: &Mover) -> ExitCode {
     }
     let umask = crate::connection::umask();
     // Each of 128 files in flight has a descriptor for its source and for each target.
-    let _ = bb_runtime::allow_many_open_files();
+    bb_runtime::allow_many_open_files();
     with_queue(arguments, None, async |queue| {
         let mover = transfer::Mover {
             id: new_id()?,

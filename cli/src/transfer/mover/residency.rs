@@ -112,9 +112,7 @@ impl Run<'_> {
             let moved =
                 act(attempt, file, action, offset, asked, |state| count(state.bytes_done)).await?;
             count(len);
-            attempt
-                .until_stopped(async { Ok::<_, CommandError>(attempt.pace(moved).await) })
-                .await?;
+            attempt.admit(moved).await?;
             if is_last {
                 return Ok(());
             }
@@ -160,7 +158,7 @@ impl Run<'_> {
             let bytes = if moves.is_some() { bytes } else { 0 };
             attempt.count(|it| {
                 (it.files_total, it.bytes_total) =
-                    (it.files_total + 1, it.bytes_total.saturating_add(bytes))
+                    (it.files_total + 1, it.bytes_total.saturating_add(bytes));
             });
         }
         let age_ns = i128::from(attempt.rt.wall().0) - i128::from(item.facts.mtime_ns);

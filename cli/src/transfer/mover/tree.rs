@@ -111,12 +111,12 @@ impl Job<'_> {
         let items = items.filter_map(|item| {
             let is_tolerated =
                 |why: &CommandError| is_missing(why) && attempt.request.min_age_seconds.is_some();
-            ready(
-                item.map_err(|why| {
-                    is_tolerated(&why).then_some(()).unwrap_or_else(|| attempt.fail(&why))
-                })
-                .ok(),
-            )
+            let report = |why| {
+                if !is_tolerated(&why) {
+                    attempt.fail(&why);
+                }
+            };
+            ready(item.map_err(report).ok())
         });
         // Through a symbolic link, a target can lie inside the source. The walk would never end.
         let items = items.take_while(|item| {
@@ -196,7 +196,7 @@ impl Job<'_> {
 
     async fn create_directory(&self, name: &FileName, item: &Item) -> Result<Found> {
         let (attempt, is_root) = (self.attempt, item.relative.is_empty());
-        attempt.until_stopped(async { Ok::<_, CommandError>(attempt.pace(0).await) }).await?;
+        attempt.admit(0).await?;
         if is_root {
             name.create_parents(self.parent_mode()).await?;
         }
@@ -286,7 +286,7 @@ impl Job<'_> {
         let targets: Vec<_> = targets.collect();
         if targets.is_empty() {
             return attempt.count(|it| {
-                (it.files_total, it.files_failed) = (it.files_total + 1, it.files_failed + 1)
+                (it.files_total, it.files_failed) = (it.files_total + 1, it.files_failed + 1);
             });
         }
         let is_linked =

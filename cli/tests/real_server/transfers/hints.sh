@@ -23,7 +23,8 @@ temporary() {
     transfer --lifespan temporary --shared ./file bb:/shared
     fails 1 'older than the job' transfer --lifespan temporary ./file bb:/work/old
     fails 1 'whole directory' transfer --lifespan temporary ./file bb:/
-    fails 1 'name a new one' transfer --lifespan temporary ./work bb:/work
+    mkdir tree
+    fails 1 'name a new one' transfer --lifespan temporary ./tree bb:/work
     # Nearer hints, other jobs and stage-outs keep their files in a temporary directory.
     bbctl dataset hint bb:/scratch --lifespan temporary
     bbctl dataset hint bb:/scratch/shared --shared

@@ -35,9 +35,10 @@ impl Site {
         spec.client_environment
             .push(("BB_MUNGE_SOCKET", munged.socket().display().to_string().leak()));
         let cluster = TestCluster::started(spec);
-        fs::set_permissions(cluster.bfs(), Permissions::from_mode(0o1777)).unwrap();
+        fs::set_permissions(cluster.bfs(), Permissions::from_mode(0o1777))
+            .expect("the site is set up");
         // /tmp may be in memory, and then has no birth times.
-        let prefix = TempDir::with_prefix_in("transfers-", "/var/tmp").unwrap();
+        let prefix = TempDir::with_prefix_in("transfers-", "/var/tmp").expect("the site is set up");
         let layout = r#"chmod 755 "$1"; mkdir "$1"/{bin,lib,home,src,bfs}; mount --bind "$2" "$1/bfs"
             cp tests/real_server/{transfers/*,adhoc/common}.sh "$1/src""#;
         let mut shell = Command::new("bash");
@@ -48,9 +49,11 @@ impl Site {
             [(bbctl, "bin/bbctl"), (bbd(), "bin/bbd"), (preload_library(), "lib/libbb_preload.so")]
         {
             let to = prefix.path().join(name);
-            fs::hard_link(&from, &to).or_else(|_| fs::copy(from, to).map(drop)).unwrap();
+            fs::hard_link(&from, &to)
+                .or_else(|_| fs::copy(from, to).map(drop))
+                .expect("the site is set up");
         }
-        chown(prefix.path().join("home"), Some(USER), Some(USER)).unwrap();
+        chown(prefix.path().join("home"), Some(USER), Some(USER)).expect("the site is set up");
         Some(Self { prefix, cluster, munged, environment: Vec::new() })
     }
 
