@@ -136,6 +136,12 @@ pub struct Shape {
     /// End the instance after this time, such as 90m or 2h30m
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     pub time_limit: Option<u64>,
+    /// Outlast SIGTERM, because Slurm's hooks stop the instance after their stage-out
+    #[arg(long, hide = true)]
+    pub in_hooks: bool,
+    /// Keep the job's other steps off the servers' nodes
+    #[arg(long, hide = true)]
+    pub dedicated: bool,
 }
 
 /// The servers of an instance.

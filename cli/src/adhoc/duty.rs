@@ -41,7 +41,7 @@ pub fn duty(state: &State, slot: u32, seen: Observed) -> Duty {
         || has_passed(state.deadline, if state.is_attached { GRACE_SECONDS } else { 0 })
     {
         Duty::End
-    } else if has_passed(seen.terminated_at, GRACE_SECONDS) {
+    } else if has_passed(seen.terminated_at, GRACE_SECONDS) && !state.spec.outlasts_sigterm {
         if can_be_spared { Duty::Exit } else { Duty::End }
     } else if state.needs_sync()
         && (!can_be_spared || is_near(state.deadline) || is_near(state.job_end))
@@ -70,6 +70,14 @@ mod tests {
         };
         assert_eq!([after(1, 1), after(15, 1)], [Duty::Serve, Duty::Exit]);
         assert_eq!([after(1, 2), after(15, 2)], [Duty::SyncEarly, Duty::End]);
+    }
+
+    #[test]
+    fn instance_of_the_slurm_hooks_outlasts_sigterm() {
+        let mut state = running();
+        (state.spec.backing, state.spec.outlasts_sigterm) = (None, true);
+        let seen = Observed { now: 600, failing: 3, terminated_at: Some(0), has_owner: false };
+        assert_eq!(duty(&state, 1, seen), Duty::Serve);
     }
 
     #[test]

@@ -83,8 +83,13 @@ pub fn through_ssh(host: &str, words: &[String]) -> Result<Command> {
 
 /// Runs `words` once on each of these nodes of the Slurm job.
 pub fn through_srun(hosts: &[&str], words: &[String]) -> Command {
+    step(hosts, words, false)
+}
+
+/// Slurm keeps other steps off the nodes of a dedicated one.
+fn step(hosts: &[&str], words: &[String], is_dedicated: bool) -> Command {
     let mut command = process::in_new_session("srun");
-    command.args(SRUN_OPTIONS.split_whitespace());
+    command.args(SRUN_OPTIONS.split_whitespace().filter(|it| !is_dedicated || *it != "--overlap"));
     command.args(["nodes", "ntasks"].map(|option| format!("--{option}={}", hosts.len())));
     command.arg(format!("--nodelist={}", hosts.join(","))).args(words);
     SRUN_VARIABLES.iter().for_each(|name| _ = command.env_remove(name));
@@ -115,7 +120,7 @@ impl Launch {
                 command.env("OMPI_MCA_hwloc_base_binding_policy", "none");
                 command.env("PRTE_MCA_hwloc_default_binding_policy", "none");
             }
-            Some(Launcher::Srun) => command = through_srun(&hosts, &agent),
+            Some(Launcher::Srun) => command = step(&hosts, &agent, state.spec.is_dedicated),
         }
         Ok(command)
     }

@@ -38,6 +38,7 @@ use std::process::ExitCode;
 
 use self::arguments::AdhocCommand;
 use self::directory::Instance;
+pub(crate) use self::start::check_sizes;
 use crate::arguments::Bbctl;
 use crate::error::CommandError;
 use crate::{FAILED, USAGE, output, report};

@@ -89,8 +89,8 @@ fn file_replicas(shape: &Shape, memory_bytes: u64) -> Result<u64> {
     sizes.fit(memory_bytes).then_some(replicas).ok_or_else(too_many)
 }
 
-fn spec(start: &Start, interfaces: Option<&Interfaces>) -> Result<Spec> {
-    let shape = &start.shape;
+/// Fails if a server would be too small.
+pub fn check_sizes(shape: &Shape) -> Result<()> {
     for (option, given, least) in [
         ("--memory", shape.memory, MEMORY_BYTES_MIN),
         ("--capacity", shape.capacity, STORE_BYTES_MIN),
@@ -100,6 +100,12 @@ fn spec(start: &Start, interfaces: Option<&Interfaces>) -> Result<Spec> {
             return Err(invalid(format!("{option} must be at least {least}, not {given}")));
         }
     }
+    Ok(())
+}
+
+fn spec(start: &Start, interfaces: Option<&Interfaces>) -> Result<Spec> {
+    let shape = &start.shape;
+    check_sizes(shape)?;
     let existing = |path: &Path| {
         absolute(&path.read_dir().and(path.canonicalize()).map_err(cannot("buffer", path))?)
     };
@@ -122,6 +128,8 @@ fn spec(start: &Start, interfaces: Option<&Interfaces>) -> Result<Spec> {
         launcher: shape.hosts.launcher,
         interface: interface.map(|it| it.name.clone()),
         is_on_loopback: false,
+        outlasts_sigterm: shape.in_hooks,
+        is_dedicated: shape.dedicated,
     })
 }
 

@@ -30,6 +30,12 @@ pub struct Spec {
     pub interface: Option<String>,
     /// True if only the servers' host can reach them.
     pub is_on_loopback: bool,
+    /// True if Slurm's hooks stop the instance, and need it for a stage-out after SIGTERM.
+    #[serde(default)]
+    pub outlasts_sigterm: bool,
+    /// True if the step of srun takes the CPUs of its nodes.
+    #[serde(default)]
+    pub is_dedicated: bool,
 }
 
 /// The holder of the control lock advances the phase. If it dies in another phase than `Running`, an
