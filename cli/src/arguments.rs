@@ -128,6 +128,9 @@ pub enum Command {
     /// servers' interface, and the default of --timeout is 120.
     #[command(subcommand)]
     Adhoc(Box<crate::adhoc::arguments::AdhocCommand>),
+    /// The work of the hooks for Slurm
+    #[command(subcommand, hide = true)]
+    Slurm(crate::slurm::SlurmCommand),
     /// Print the man page
     #[command(hide = true)]
     Man,

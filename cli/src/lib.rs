@@ -32,6 +32,7 @@ mod residency;
 mod run;
 mod session;
 mod shortcut;
+mod slurm;
 mod space;
 mod stalls;
 mod statistics;

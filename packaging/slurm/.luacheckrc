@@ -7,4 +7,7 @@ for hook in ([[job_process pools setup data_in test_data_in real_size paths pre_
                data_out test_data_out job_teardown get_status]]):gmatch("%S+") do
     globals[#globals + 1] = "slurm_bb_" .. hook
 end
+for hook in ("setup_defaults pre_submit post_submit"):gmatch("%S+") do
+    globals[#globals + 1] = "slurm_cli_" .. hook
+end
 files["tests"] = { globals = { "slurm" } }

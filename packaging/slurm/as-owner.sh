@@ -11,10 +11,10 @@ for variable in timeout SLURM_JOB_ID SLURM_JOB_USER SLURM_ARRAY_JOB_ID SLURM_ARR
 done
 export "${!SLURM_@}" IM_CLIENT_INIT_TIMEOUT=${timeout:?} IM_CLIENT_COMMAND_TIMEOUT=$timeout
 
-# Runs one of IME's commands until standard input ends. Slurm's user cannot signal the command.
+# Runs bbctl under the name $1 until standard input ends. Slurm's user cannot signal the command.
 run() {
     local command watcher status
-    (exec -a "$1" bbctl "${@:2}" --directory="$directory" --job-script=- <<<"$directives") &
+    (exec -a "$1" bbctl "${@:2}" <<<"$directives") &
     command=$!
     { read -r _ || kill "$command"; } <&0 &>/dev/null &
     watcher=$!
@@ -24,9 +24,20 @@ run() {
     return "$status"
 }
 
+ime() { run "$@" --directory="$directory" --job-script=-; }
+
+admire() {
+    local pattern='#BB_LUA[[:blank:]]+(--)?ADM_'
+    [[ ! ${directives^^} =~ $pattern ]] || run bbctl slurm "$1"
+}
+
 case ${1:-} in
     # A mistake in the names of the output must stop the job before it has computed anything.
-    in) run ime-stage-out --check --wait && run ime-stage-in ;;
-    out) run ime-stage-out ;;
+    in) ime ime-stage-out --check --wait && ime ime-stage-in && admire prepare ;;
+    out)
+        admire conclude
+        concluded=$?
+        ime ime-stage-out && exit "$concluded"
+        ;;
     *) exit 2 ;;
 esac

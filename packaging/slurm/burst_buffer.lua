@@ -118,6 +118,10 @@ local function check_name(keyword, word, is_first, is_last)
     end
 end
 
+local function is_admire(text)
+    return text:upper():gsub("^%-%-", ""):find("^ADM_")
+end
+
 -- Returns the mistake in the text after #BB_LUA, if there is one.
 local function check_directive(text)
     if text:find("\\", 1, true) then
@@ -130,6 +134,8 @@ local function check_directive(text)
         return mistake
     elseif #words == 0 then
         return "a keyword is missing"
+    elseif is_admire(text:match("%S+")) then
+        return nil
     end
     local keyword = words[1].text:upper()
     if not KEYWORDS[keyword] and keyword ~= "POLICY" then
@@ -150,7 +156,7 @@ local function resembles_directive(text)
     return first and (first:find("^#BB[-_]?LUA")
         or (first == "#BB" or first:find("^#BB[-_:]")
             or is_near(first, DIRECTIVE) and not first:find("BB_LUA$"))
-        and (KEYWORDS[second] or second == "POLICY" or second == "LUA"))
+        and (KEYWORDS[second] or second == "POLICY" or second == "LUA" or is_admire(second)))
 end
 
 -- Returns the word that ends the here-document of a command, which may be another job's script.
@@ -192,9 +198,38 @@ local function check_script(file)
     return mistakes
 end
 
+local function quoted(text)
+    return "'" .. text:gsub("'", "'\\''") .. "'"
+end
+
+-- True if Slurm passes on a directive of the script that starts with ADM_.
+local function has_admire(job_script)
+    local file, found = assert(io.open(job_script)), false
+    for line in file:lines() do
+        found = is_admire(line:match("^" .. DIRECTIVE .. "%s+(%S+)") or "")
+        if found or line:find("^[^#\r]") then
+            break
+        end
+    end
+    file:close()
+    return found
+end
+
+-- Returns the result of `bbctl slurm check`. Only jobs with ADM_ directives pay for this process.
+local function check_admire(job_script)
+    local command = quoted(SCRIPTS .. "/controller.sh") .. " check <" .. quoted(job_script)
+    local pipe = assert(io.popen(command .. ' 2>&1 >/dev/null; echo "=$?"'))
+    local output, status = (pipe:read("*a") or ""):match("^(.-)\n?=(%d+)\n$")
+    pipe:close()
+    if status == "0" then
+        return slurm.SUCCESS
+    end
+    return slurm.ERROR, output ~= "" and output or "the check of the ADM_ directives was killed"
+end
+
 -- Runs controller.sh, and returns a hook's result. No text of a user reaches this shell.
 local function run(action, job_id, uid)
-    local script = "'" .. SCRIPTS:gsub("'", "'\\''") .. "/controller.sh'"
+    local script = quoted(SCRIPTS .. "/controller.sh")
     local number = job_id and assert(job_id:match("^%d+$"), "the job id is not a number") or ""
     local command = script .. " " .. action .. " " .. number
     if uid then
@@ -259,6 +294,19 @@ function slurm_bb_job_process(job_script)
     file:close()
     if #mistakes > 0 then
         return slurm.ERROR, table.concat(mistakes, "\n")
+    elseif has_admire(job_script) then
+        return check_admire(job_script)
+    end
+    return slurm.SUCCESS
+end
+
+-- These variables make task-prolog.sh and task-epilog.sh act. Slurm gives them to all steps, and then
+-- sets the id of each but the batch step. That one could inherit an id from its submitter.
+function slurm_bb_paths(job_id, job_script, path_file)
+    if has_admire(job_script) then
+        local file = assert(io.open(path_file, "a"))
+        assert(file:write("BB_ADM_JOB=", job_id, "\nSLURM_STEP_ID=\n"))
+        assert(file:close())
     end
     return slurm.SUCCESS
 end
@@ -283,6 +331,5 @@ end
 slurm_bb_pools = succeed
 slurm_bb_setup = succeed
 slurm_bb_real_size = succeed
-slurm_bb_paths = succeed
 slurm_bb_pre_run = succeed
 slurm_bb_post_run = succeed

@@ -6,6 +6,7 @@ scripts=$(dirname -- "$(readlink -f -- "${BASH_SOURCE[0]}")")
 export PATH=${scripts%/share/*}/bin:/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin
 cd / || exit
 
+export BB_SLURM_ADMIRE=0
 export BB_SLURM_LICENCES=burstbay
 export BB_SLURM_STAGING_JOBS=16
 export BB_SLURM_STAGE_TIMEOUT=86400

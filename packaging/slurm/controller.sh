@@ -1,5 +1,6 @@
 #!/bin/bash
-# The work of burst_buffer.lua, as Slurm's user: `status`, `teardown`, or `in|out JOB [UID [polled]]`.
+# The work of burst_buffer.lua, as Slurm's user: `status`, `check`, `teardown`, or
+# `in|out JOB [UID [polled]]`.
 set -uo pipefail
 # shellcheck source=packaging/slurm/common.sh
 source "$(dirname -- "$(readlink -f -- "$0")")/common.sh"
@@ -9,6 +10,16 @@ if [[ $1 == status ]]; then
         bbctl df --timeout 5
     fi
     exit 0
+fi
+
+if [[ $1 == check ]]; then
+    # Without the task hooks, a job would compute without its input, and lose its output.
+    if [[ $BB_SLURM_ADMIRE != 1 ]]; then
+        echo "this site has not enabled ADM_ directives; see BB_SLURM_ADMIRE in Burstbay's manual" >&2
+        exit 1
+    fi
+    # slurmctld serves nothing meanwhile.
+    exec timeout --signal=KILL 5 bbctl slurm check
 fi
 
 # shellcheck source=packaging/slurm/slots.sh

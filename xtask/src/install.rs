@@ -78,10 +78,26 @@ const MOUNT_HELPER: &str = "sbin/mount.bbfs";
 const WRAPPER: &str = include_str!("../../packaging/ime/wrapper.sh");
 /// The directory of the files for Slurm, below the prefix.
 pub const SLURM: &str = "share/burstbay/slurm";
-const SLURM_SCRIPTS: [&str; 5] =
-    ["as-owner.sh", "controller.sh", "epilog.sh", "licence.sh", "prolog.sh"];
-const SLURM_FILES: [&str; 6] =
-    ["burst_buffer.conf", "burst_buffer.lua", "common.sh", "node.sh", "slots.sh", "sudoers"];
+const SLURM_SCRIPTS: [&str; 8] = [
+    "as-owner.sh",
+    "controller.sh",
+    "epilog.sh",
+    "licence.sh",
+    "prolog.sh",
+    "task.sh",
+    "task-epilog.sh",
+    "task-prolog.sh",
+];
+const SLURM_FILES: [&str; 8] = [
+    "burst_buffer.conf",
+    "burst_buffer.lua",
+    "cli_filter.lua",
+    "common.sh",
+    "node.sh",
+    "slots.sh",
+    "spank.c",
+    "sudoers",
+];
 /// The crates that [`Build::Unoptimised`] does not optimise.
 const LARGE_CRATES: [&str; 9] =
     ["capi", "cli", "client", "cluster", "fuse", "pgio", "proto", "runtime", "transport"];

@@ -19,7 +19,7 @@ mod ctl;
 mod forms;
 mod inspect;
 mod parse;
-mod stage;
+pub(crate) mod stage;
 mod traffic;
 mod transfer;
 mod walk;

@@ -22,7 +22,7 @@ mod order;
 mod plan;
 mod planner;
 pub mod queue;
-mod resolve;
+pub mod resolve;
 mod show;
 mod signature;
 pub mod submit;

@@ -35,3 +35,45 @@ assert(message:find("\nline 20: [^\n]*\nand 30 more$"), message)
 local status, reason = slurm_bb_data_in("7")
 assert(status == slurm.ERROR and reason:find("controller.sh"), reason)
 assert(select("#", slurm_bb_data_out("7")) == 2 and slurm_bb_get_status() == slurm.SUCCESS)
+
+-- Only a job with ADM_ directives is checked by a command, and is marked for the task hooks.
+local function variables(script)
+    local path, variables_path = os.tmpname(), os.tmpname()
+    local file = assert(io.open(path, "w"))
+    assert(file:write(script))
+    file:close()
+    assert(slurm_bb_paths("7", path, variables_path) == slurm.SUCCESS)
+    local text = assert(io.open(variables_path)):read("*a")
+    os.remove(path)
+    os.remove(variables_path)
+    return text
+end
+for _, directive in ipairs({ "ADM_input n[1-2][t]:/a b:/c", "--adm_adhoc_nodes=2" }) do
+    local script = "#!/bin/sh\r\n\r\n#BB_LUA IN a\n#BB_LUA " .. directive .. "\ntrue\n"
+    status, reason = submit(script)
+    assert(status == slurm.ERROR and reason:find("controller.sh"), reason)
+    assert(variables(script) == "BB_ADM_JOB=7\nSLURM_STEP_ID=\n")
+end
+assert(variables("#BB_LUA IN ADM_input\nsbatch <<E\n#BB_LUA ADM_adhoc_nodes 1\nE\n") == "")
+
+-- The options of sbatch, with a stand-in for `bbctl slurm options`.
+local errors, commands, reply = {}, {}, nil
+function slurm.log_error(_, text)
+    errors[#errors + 1] = text
+end
+rawset(os, "getenv", function() return reply end)
+rawset(io, "popen", function(command)
+    commands[#commands + 1] = command
+    return { read = function() return reply end, close = function() end }
+end)
+dofile("cli_filter.lua")
+local options = { type = "sbatch", nodes = "2-4", chdir = "/it's $(id)", bb = "#BB_LUA IN a" }
+assert(slurm_cli_pre_submit(options, 0) == slurm.SUCCESS and #commands == 0)
+reply = "#BB_LUA ADM_adhoc_nodes 1\n=0\n"
+assert(slurm_cli_pre_submit(options, 0) == slurm.SUCCESS)
+assert(options.bb == "#BB_LUA ADM_adhoc_nodes 1\n#BB_LUA IN a")
+assert(commands[1]:find([[--nodes=4 --directory='/it'\''s $(id)' ]], 1, true), commands[1])
+assert(slurm_cli_pre_submit(options, 1) == slurm.ERROR)
+assert(slurm_cli_pre_submit({ type = "salloc" }, 0) == slurm.ERROR)
+errors, reply = {}, "first\n100%s\n=1\n"
+assert(slurm_cli_pre_submit(options, 0) == slurm.ERROR and table.concat(errors, "|") == "first|100%s")

@@ -14,9 +14,9 @@
 mod arguments;
 mod cache;
 mod check;
-mod messages;
+pub mod messages;
 mod plan;
-mod policy;
+pub mod policy;
 mod resident;
 mod sources;
 

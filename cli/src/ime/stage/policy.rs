@@ -69,6 +69,15 @@ pub struct Name {
     pub is_plain_word: bool,
 }
 
+/// A directive that starts with `ADM_`. The module `slurm` interprets it, and the staging commands
+/// skip it.
+pub struct AdmireDirective {
+    /// The start of a message about it.
+    pub origin: String,
+    /// Its words, without quotes and symbols. The first is the keyword.
+    pub words: Vec<Vec<u8>>,
+}
+
 /// The statements of all sources that have been added.
 #[derive(Default)]
 pub struct Policy {
@@ -76,6 +85,8 @@ pub struct Policy {
     pub names: Vec<(Keyword, Name)>,
     /// The policy files that directives name.
     pub files: Vec<Name>,
+    /// The directives for ADMIRE's options.
+    pub admire: Vec<AdmireDirective>,
     /// A message for each line with a mistake.
     pub mistakes: Messages,
     /// A warning for each line of a job script that only looks like a directive.
@@ -167,6 +178,12 @@ impl Policy {
                 count += 1;
                 let origin = if source == "-" { format!("directive {count}: ") } else { at() };
                 match check_directive(rest, has_gap) {
+                    Ok(()) if is_admire(rest.trim_ascii_start()) => {
+                        match admire_words(rest, symbols) {
+                            Ok(words) => self.admire.push(AdmireDirective { origin, words }),
+                            Err(why) => self.mistakes.push(origin + &why),
+                        }
+                    }
                     Ok(()) => self.add_line(rest, &origin, Some(symbols)),
                     Err(why) => self.mistakes.push(origin + why),
                 }
@@ -195,11 +212,7 @@ impl Policy {
             Err(why) => return self.mistakes.push(format!("{origin}{why}")),
         };
         if let Some(word) = words.iter().find(|word| word.is_expanded_by_shell()) {
-            self.unexpanded.push(format!(
-                "{origin}wildcards, variables and ~ are not expanded in '{}'; name a directory, \
-                 use %j in a directive, or put a literal name in single quotes",
-                word.shown()
-            ));
+            self.unexpanded.push(format!("{origin}{}", unexpanded(word)));
         }
         let names = texts.into_iter().zip(words.iter().skip(1)).map(|(text, word)| Name {
             text,
@@ -233,6 +246,31 @@ fn check_directive(rest: &[u8], has_gap: bool) -> Result<(), &'static str> {
     }
 }
 
+/// True if the text starts with `ADM_`, or with `--ADM_` as the option of sbatch does.
+fn is_admire(text: &[u8]) -> bool {
+    let start = text.strip_prefix(b"--").unwrap_or(text).get(..4);
+    start.is_some_and(|start| start.eq_ignore_ascii_case(b"ADM_"))
+}
+
+/// Brackets are no wildcards here, because they enclose hosts and tiers.
+fn admire_words(line: &[u8], symbols: Symbols<'_>) -> Result<Vec<Vec<u8>>, String> {
+    let text = |word: &Word| {
+        if word.bare.starts_with(b"~") || word.bare.iter().any(|byte| b"$`*?{".contains(byte)) {
+            return Err(unexpanded(word));
+        }
+        substitute(&word.text, symbols)
+    };
+    words(line)?.iter().map(text).collect()
+}
+
+fn unexpanded(word: &Word) -> String {
+    format!(
+        "wildcards, variables and ~ are not expanded in '{}'; name a directory, use %j in a \
+         directive, or put a literal name in single quotes",
+        word.shown()
+    )
+}
+
 /// True for an exclusion in the syntax of other tools, such as `--exclude=a` or `!a`.
 pub fn is_option(word: &[u8]) -> bool {
     word.starts_with(b"--") || word.starts_with(b"!")
@@ -256,7 +294,8 @@ fn resembles_directive(line: &[u8]) -> bool {
     let mut words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
     let first = words.next().unwrap_or_default();
     let has_keyword = words.next().is_some_and(|second| {
-        Keyword::parse(second).is_some() || second == POLICY.as_bytes() || second == b"LUA"
+        let is_other = second == POLICY.as_bytes() || second == b"LUA" || is_admire(second);
+        Keyword::parse(second).is_some() || is_other
     });
     match first.strip_prefix(b"#BB") {
         Some([b'-' | b'_', b'L', b'U', b'A', ..] | [b'L', b'U', b'A', ..]) => true,

@@ -146,6 +146,19 @@ fn real_instance_serves_all_interfaces_beside_a_cluster() {
 }
 
 #[test]
+fn real_slurm_hooks_stage_a_job_and_protect_its_consumer() {
+    let (site, user) = (TestCluster::started(single(64)), User::new());
+    let scripts = user.path("share/burstbay");
+    fs::create_dir_all(&scripts).expect("a directory");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/slurm");
+    output_of(Command::new("cp").args(["-r", source]).arg(scripts));
+    output_of(Command::new("chmod").arg("1777").arg(site.bfs()));
+    let mut shell = user.shell("admire_hooks");
+    shell.env("BB_SERVERS", site.addresses().join(",")).env("IM_CLIENT_BFS_PATH", site.bfs());
+    output_of(&mut shell);
+}
+
+#[test]
 fn real_clients_fail_at_once_when_their_instance_has_ended() {
     if can_mount() {
         User::new().run("survivors");
