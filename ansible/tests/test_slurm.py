@@ -2,7 +2,7 @@
 
 import pytest
 
-from plugins.module_utils.slurm import edited, with_own_memlock
+from plugins.module_utils.slurm import edited, with_admire, with_own_memlock
 
 SITE = "ClusterName=a\n#Prolog=/old\nTaskProlog=/t\nlicenses=matlab:4,bb:1 # ours\nNodeName=n"
 
@@ -56,3 +56,16 @@ def test_settings_in_an_included_file_count() -> None:
 def test_setting_of_the_site_is_not_replaced(text: str, included: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         edited(text, included, "prolog", "/s", {"bb": 9})
+
+
+def test_hooks_for_admire_come_and_go_and_replace_none_of_the_site() -> None:
+    site = "CliFilterPlugins=syslog\n"
+    hooks = "TaskProlog=/s/task-prolog.sh\nTaskEpilog=/s/task-epilog.sh\n"
+    added = with_admire(site, "", "/s", True, True)
+    assert added == "CliFilterPlugins=syslog,lua\n" + hooks
+    assert with_admire(added, "", "/s", True, True) == added
+    assert with_admire(added, "", "/s", False, False) == site
+    own = SITE + "\nCliFilterPlugins=lua"
+    assert with_admire(own, "", "/s", False, None) == own
+    with pytest.raises(ValueError, match="TaskProlog is already /t"):
+        with_admire(SITE, "", "/s", True, None)

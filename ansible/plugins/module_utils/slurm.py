@@ -73,3 +73,26 @@ def edited(text: str, included: str, staging: str, scripts: str, licences: Dict[
             raise ValueError(f"{key} is already {found[0]}")
         text = _with_value(text, included, key, own if is_wanted else None)
     return _with_licences(text, included, licences)
+
+
+def with_admire(
+    text: str, included: str, scripts: str, has_hooks: bool, has_filter: Optional[bool]
+) -> str:
+    """Adds or removes the task hooks and the filter for sbatch. `None` leaves the filters alone.
+
+    Raises ValueError.
+    """
+    for key, name in [("TaskProlog", "task-prolog.sh"), ("TaskEpilog", "task-epilog.sh")]:
+        own = f"{scripts}/{name}"
+        found = [value for value in values(f"{text}\n{included}", key) if value]
+        if has_hooks == (own in found):
+            continue
+        if has_hooks and found:
+            raise ValueError(f"{key} is already {found[0]}")
+        text = _with_value(text, included, key, own if has_hooks else None)
+    key = "CliFilterPlugins"
+    plugins = [name for name in ",".join(values(f"{text}\n{included}", key)).split(",") if name]
+    others = [name for name in plugins if name not in ("lua", "cli_filter/lua")]
+    if has_filter is None or has_filter == (others != plugins):
+        return text
+    return _with_value(text, included, key, ",".join(others + ["lua"] * has_filter))

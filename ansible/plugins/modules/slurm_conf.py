@@ -1,4 +1,4 @@
-"""Adds the burst buffer plugin or the prolog, the licences and the memlock rule to slurm.conf."""
+"""Adds Burstbay's hooks, the licences and the memlock rule to slurm.conf."""
 
 import difflib
 import glob
@@ -14,6 +14,8 @@ OPTIONS: Json = {
     "scripts": {"type": "str", "required": True},
     "licences": {"type": "dict", "required": True},
     "memlock": {"type": "bool", "default": False},
+    "admire": {"type": "bool", "default": False},
+    "cli_filter": {"type": "bool"},
 }
 INCLUDE_DEPTH_MAX = 8
 
@@ -37,6 +39,8 @@ def apply(host: Host) -> Json:
     others = included(old, os.path.dirname(path))
     try:
         new = slurm.edited(old, others, params["staging"], params["scripts"], params["licences"])
+        hooks = params["admire"], params["cli_filter"]
+        new = slurm.with_admire(new, others, params["scripts"], *hooks)
         if params["memlock"]:
             advice = "exclude MEMLOCK by hand, or set burstbay_slurm_memlock to false"
             new = slurm.with_own_memlock(new, others)

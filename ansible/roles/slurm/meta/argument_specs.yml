@@ -15,6 +15,14 @@ argument_specs:
         type: str
         choices: [lua, prolog, none]
         default: lua
+      burstbay_slurm_admire:
+        description: Whether jobs may have ADMIRE's directives. This needs burst_buffer.lua.
+        type: bool
+        default: false
+      burstbay_slurm_admire_options:
+        description: Whether this host compiles the plugin that adds ADMIRE's options to sbatch.
+        type: bool
+        default: false
       burstbay_slurm_licences:
         description: The licences that follow the availability of the buffer.
         type: list

@@ -34,6 +34,32 @@
       or a count is not positive.
     quiet: true
 
+- name: Check the choice of ADMIRE's options
+  ansible.builtin.assert:
+    that:
+      - not bb.slurm_admire or bb.slurm_staging == 'lua'
+      - bb.slurm_admire or not bb_slurm_has_filter
+      - bb.slurm_admire == hostvars[groups.burstbay_slurm[0]].burstbay_slurm_admire | default(false) | bool
+    fail_msg: >-
+      burstbay_slurm_admire must be the same on all hosts, and needs burstbay_slurm_staging: lua.
+      burstbay_slurm_admire_options needs burstbay_slurm_admire.
+    quiet: true
+
+- name: Look for a cli_filter.lua of the site
+  ansible.builtin.stat:
+    path: "{{ bb.slurm_config | dirname }}/cli_filter.lua"
+    get_checksum: false
+  register: bb_slurm_filter
+
+- name: Check that the site has no cli_filter.lua
+  ansible.builtin.assert:
+    that: not bb_slurm_filter.stat.exists or bb_slurm_owns_filter
+    fail_msg: >-
+      The site has its own cli_filter.lua. Call Burstbay's from it as docs/admin/slurm.md describes,
+      and set burstbay_slurm_edit to false.
+    quiet: true
+  when: bb_slurm_has_filter and bb.slurm_edit
+
 # A slurm.conf that cannot be edited stops the role before any change.
 - name: Check slurm.conf
   burstbay.deploy.slurm_conf: &bb_slurm_conf
@@ -42,6 +68,9 @@
     scripts: "{{ bb_slurm_scripts }}"
     licences: "{{ bb.slurm_licences | items2dict(key_name='name', value_name='count') }}"
     memlock: "{{ bb.slurm_memlock }}"
+    admire: "{{ bb.slurm_admire }}"
+    # A filter of the site stays enabled.
+    cli_filter: "{{ bb_slurm_has_filter if bb_slurm_has_filter or bb_slurm_owns_filter else omit }}"
   check_mode: true
   diff: false
   changed_when: false
@@ -94,10 +123,38 @@
     mode: "0644"
   when: bb_slurm_has_lua and bb_slurm_is_installed
 
+- name: Link cli_filter.lua
+  ansible.builtin.file:
+    src: "{{ bb_slurm_scripts }}/cli_filter.lua"
+    dest: "{{ bb.slurm_config | dirname }}/cli_filter.lua"
+    state: link
+    follow: false
+  when: bb_slurm_has_filter and bb.slurm_edit and bb_slurm_is_installed
+
 - name: Edit slurm.conf
   burstbay.deploy.slurm_conf: *bb_slurm_conf
   when: bb.slurm_edit
   notify: Apply slurm.conf
+
+- name: Build the plugin for sbatch
+  ansible.builtin.include_tasks: plugin.yml
+  when: bb.slurm_admire_options and bb_slurm_is_installed
+
+# Without the filter, sbatch would accept the plugin's options and ignore them.
+- name: Load or unload the plugin
+  ansible.builtin.lineinfile:
+    path: "{{ bb.slurm_config | dirname }}/plugstack.conf"
+    line: optional {{ bb_slurm_plugin }}
+    state: "{{ 'present' if bb.slurm_admire_options else 'absent' }}"
+    create: true
+    mode: "0644"
+  when: bb.slurm_edit
+
+- name: Remove the link to cli_filter.lua
+  ansible.builtin.file:
+    path: "{{ bb.slurm_config | dirname }}/cli_filter.lua"
+    state: absent
+  when: bb_slurm_owns_filter and bb.slurm_edit and not bb_slurm_has_filter
 
 - name: Let Slurm know the licences before the timer uses them
   ansible.builtin.meta: flush_handlers

@@ -14,3 +14,9 @@ bb_slurm_mount_points: >-
      | map(attribute='burstbay_mount_point',
            default=bb_slurm_client_spec.argument_specs.main.options.burstbay_mount_point.default)
      | select | list }}
+# slurm.conf is the same on all hosts, so all load the filter if one has the plugin.
+bb_slurm_has_filter: >-
+  {{ groups.burstbay_slurm | map('extract', hostvars)
+     | map(attribute='burstbay_slurm_admire_options', default=false) | map('bool') is any }}
+bb_slurm_owns_filter: "{{ bb_slurm_filter.stat.lnk_target | default('') == bb_slurm_scripts ~ '/cli_filter.lua' }}"
+bb_slurm_plugin: /usr/local/lib/burstbay/spank.so
