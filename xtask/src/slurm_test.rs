@@ -1,14 +1,15 @@
 //! `./x slurm-test`: runs jobs under Debian's Slurm, in the containers of `./x deploy-test`.
 //!
 //! bb1 is the server. bb2 is the controller, which sees neither the buffer nor the backing file
-//! system. bb3 and bb4 are compute nodes with mounts. jobs.sh has the jobs and their checks.
+//! system. bb3 and bb4 are compute nodes with mounts. jobs.sh and admire.sh have the jobs and their
+//! checks.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use crate::cargo::root;
+use crate::cargo::{command, output, root};
 use crate::deploy_test::hosts::{NAMES, address};
 use crate::deploy_test::site::{CLIENT, Site};
 use crate::deploy_test::{self, Debian, Step};
@@ -20,6 +21,9 @@ const SERVER: &str = "bb1";
 const CONTROLLER: &str = "bb2";
 const NODES: [&str; 2] = ["bb3", CLIENT];
 
+/// The steps that prepare the hosts for others start with these words. `--only` keeps them.
+const PREPARING: [&str; 5] = ["deploy", "install", "the role", "ADMIRE: the role", "switch"];
+
 /// Each step starts from the state that the previous one has left.
 const STEPS: &[Step] = &[
     ("deploy a server and three clients", deploy),
@@ -28,6 +32,30 @@ const STEPS: &[Step] = &[
     ("the role supports --check, and is idempotent", apply_role),
     ("a job now gets slurmd's memlock limit", |site| jobs(site, "raised_memlock")),
     ("a licence follows its slice", |site| jobs(site, "slice_licences")),
+    ("ADMIRE: the role enables the hooks, and builds the plugin", enable_admire),
+    ("ADMIRE: wrong options are refused", |site| jobs(site, "wrong_options")),
+    ("ADMIRE: the manual's workflow", |site| jobs(site, "workflow")),
+    ("ADMIRE: input, output, inout and access", |site| {
+        jobs(site, "input_and_output; inout_and_access")
+    }),
+    ("ADMIRE: dedicated nodes, and the distributions", |site| {
+        jobs(site, "dedicated; distribution")
+    }),
+    ("ADMIRE: background flush, and data operations", |site| {
+        jobs(site, "background_flush; operations")
+    }),
+    ("ADMIRE: a second job uses the first job's instance", |site| jobs(site, "separate")),
+    ("ADMIRE: a separate instance ends at its walltime", |site| jobs(site, "walltime")),
+    ("ADMIRE: consumers wait for a job, and for an array", |site| {
+        jobs(site, "producer_and_consumer; array_of_producers")
+    }),
+    ("ADMIRE: a failed stage-in, and a failed stage-out", |site| {
+        jobs(site, "failed_stage_in; failed_stage_out")
+    }),
+    ("ADMIRE: a cancelled job saves its output, or names it", |site| {
+        jobs(site, "cancelled_job; killed_job")
+    }),
+    ("ADMIRE: a job saves its output at its time limit", |site| jobs(site, "timed_out_job")),
     ("wrong directives are rejected at submission", |site| jobs(site, "wrong_directives")),
     ("a job is staged in and out", |site| jobs(site, "completed")),
     ("a failed job is staged out", |site| jobs(site, "failed")),
@@ -42,7 +70,9 @@ const STEPS: &[Step] = &[
     ("prolog: completed, failed and cancelled jobs", |site| {
         jobs(site, "completed; failed; cancelled; array")
     }),
-    ("prolog: a wrong directive and a private file", |site| jobs(site, "refused_by_prolog")),
+    ("prolog: a wrong directive and a private file", |site| {
+        jobs(site, "refused_by_prolog; refused_without_lua")
+    }),
     ("prolog: the controller restarts while a job runs", restart_while_running),
 ];
 
@@ -59,6 +89,9 @@ pub struct Arguments {
     /// target/debug
     #[arg(long, value_name = "DIRECTORY", conflicts_with = "packages")]
     programs: Option<PathBuf>,
+    /// Run only the steps whose title contains this text, and those that prepare the hosts
+    #[arg(long, value_name = "TEXT")]
+    only: Option<String>,
     /// After a failure or the last step, keep the hosts running until Ctrl-C
     #[arg(long)]
     keep: bool,
@@ -71,13 +104,19 @@ pub fn run(arguments: &Arguments) -> Outcome {
 
 /// Like [`run`], with other steps.
 pub fn run_steps(arguments: &Arguments, steps: &[Step]) -> Outcome {
+    let text = arguments.only.as_deref().unwrap_or_default();
+    let last = steps.iter().rposition(|(title, _)| title.contains(text));
+    let mut steps = steps[..=last.ok_or(format!("no step has '{text}' in its title"))?].to_vec();
+    steps.retain(|(title, _)| {
+        title.contains(text) || PREPARING.iter().any(|it| title.starts_with(it))
+    });
     let (directory, _lock) = deploy_test::lock_directory()?;
     let packages = match &arguments.programs {
         Some(programs) => package(programs, directory.join("programs"))?,
         None => deploy_test::packages(arguments.packages.as_deref(), 1, &directory)?,
     };
     let packages = [packages.clone(), packages];
-    deploy_test::run_on_site(&directory, arguments.debian, packages, steps, arguments.keep)
+    deploy_test::run_on_site(&directory, arguments.debian, packages, &steps, arguments.keep)
 }
 
 fn package(programs: &Path, output: PathBuf) -> Result<PathBuf, String> {
@@ -94,13 +133,14 @@ pub fn call(site: &Site, host: &str, functions: &str) -> Outcome {
 
 /// Calls them on a compute node, which also serves as the login node.
 fn jobs(site: &Site, functions: &str) -> Outcome {
-    call(site, CLIENT, functions)
+    call(site, CLIENT, &format!("source /srv/burstbay/admire.sh; {functions}"))
 }
 
 /// Boots all hosts, and adds their names and users.
 pub fn boot(site: &mut Site) -> Outcome {
-    for name in ["jobs.sh", "slurm.conf"] {
-        let source = root().join("xtask/src/slurm_test").join(name);
+    let own = ["admire.sh", "jobs.sh", "slurm.conf"].map(|name| ("xtask/src/slurm_test", name));
+    for (directory, name) in own.into_iter().chain([("docs/users", "slurm-admire.md")]) {
+        let source = root().join(directory).join(name);
         fs::copy(&source, site.hosts.directory.join("repository").join(name))
             .map_err(at(&source))?;
     }
@@ -153,6 +193,23 @@ fn apply_role(site: &mut Site) -> Outcome {
     jobs(site, "available")
 }
 
+/// The later steps thus show that the hooks leave other jobs alone.
+fn enable_admire(site: &mut Site) -> Outcome {
+    jobs(site, "not_enabled; install_compiler")?;
+    let mut copy = command("sh");
+    copy.args(["-c", r#"cp "$0"/burstbay-server_*.deb "$1""#]).arg(&site.new_packages);
+    output(copy.arg(site.hosts.directory.join("repository")))?;
+    for name in NODES {
+        call(site, name, "source /srv/burstbay/admire.sh; prepare_node")?;
+    }
+    site.inventory["burstbay_slurm"]["vars"]["burstbay_slurm_admire"] = json!(true);
+    site.inventory["burstbay_slurm"]["hosts"][CLIENT] =
+        json!({ "burstbay_slurm_admire_options": true });
+    site.play("slurm")?.changed()?;
+    site.play("slurm")?.unchanged()?;
+    jobs(site, "available")
+}
+
 fn private_file(site: &mut Site) -> Outcome {
     jobs(site, "private_file")?;
     call(site, CONTROLLER, "sudo_rule")
@@ -200,6 +257,9 @@ fn backlog(site: &mut Site) -> Outcome {
 
 fn switch_to_prolog(site: &mut Site) -> Outcome {
     site.inventory["burstbay_slurm"]["vars"]["burstbay_slurm_staging"] = json!("prolog");
+    site.inventory["burstbay_slurm"]["vars"]["burstbay_slurm_admire"] = json!(false);
+    site.inventory["burstbay_slurm"]["hosts"][CLIENT] = json!({});
     site.play("slurm")?.changed()?;
+    jobs(site, "no_hooks_for_admire")?;
     site.hosts.run(CONTROLLER, "test ! -e /etc/sudoers.d/burstbay-slurm").map(drop)
 }

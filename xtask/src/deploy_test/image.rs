@@ -12,7 +12,8 @@ use crate::vm::at;
 /// What a host has before the playbooks run.
 const INSTALLED: &str = "systemd,systemd-sysv,dbus,python3,openssh-server,iproute2,procps";
 /// What the playbooks may install. The hosts have no route to a mirror, so the image contains one.
-const AVAILABLE: &str = "munge libmunge2 fuse3 prometheus libisal2 slurmctld slurmd slurm-client sudo openssl fio jq mpich";
+const AVAILABLE: &str = "munge libmunge2 fuse3 prometheus libisal2 slurmctld slurmd slurm-client sudo \
+                         openssl fio jq mpich gcc libc6-dev libslurm-dev";
 const MIRROR: &str = "http://deb.debian.org/debian";
 const SOURCES: &str =
     "deb [trusted=yes] file:/srv/debian ./\ndeb [trusted=yes] file:/srv/burstbay ./\n";
