@@ -127,6 +127,7 @@ fn submit(
     };
     let names = datasets.into_iter().map(|it| caller.resolve(it)).collect::<Result<Vec<_>>>()?;
     let command = caller.transfer().flag("pairs", !is_broadcast || names.is_empty());
+    let command = command.flag("broadcast", is_broadcast && !names.is_empty());
     let command = qos::with_limits(command, limits);
     if start == Start::Queue {
         match Transfer::submit(caller.server, command.clone(), &names) {

@@ -36,7 +36,7 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ("preload/intercept", ""),
     ("preload/library", "proto client-lib client-lib/hosted preload/intercept"),
     ("fuse", "proto runtime client-lib"),
-    ("cli", "proto runtime erasure cluster health client-lib client-lib/hosted"),
+    ("cli", "proto runtime erasure s3 cluster health client-lib client-lib/hosted"),
     // Benchmarks also measure single components.
     (
         "bench",
