@@ -38,8 +38,8 @@ impl Site {
         output_of(layout.current_dir(env!("CARGO_MANIFEST_DIR")));
         let environment = spec.client_environment.clone();
         let cluster = TestCluster::started(ClusterSpec { parent: user.path(""), ..spec });
-        fs::set_permissions(cluster.directory(), fs::Permissions::from_mode(0o755)).unwrap();
-        fs::set_permissions(cluster.bfs(), fs::Permissions::from_mode(0o1777)).unwrap();
+        fs::set_permissions(cluster.directory(), fs::Permissions::from_mode(0o755)).expect("chmod");
+        fs::set_permissions(cluster.bfs(), fs::Permissions::from_mode(0o1777)).expect("chmod");
         Self { cluster, user, environment }
     }
 
