@@ -32,6 +32,16 @@ const STEPS: &[Step] = &[
     ("the role supports --check, and is idempotent", apply_role),
     ("a job now gets slurmd's memlock limit", |site| jobs(site, "raised_memlock")),
     ("a licence follows its slice", |site| jobs(site, "slice_licences")),
+    ("wrong directives are rejected at submission", |site| jobs(site, "wrong_directives")),
+    ("a job is staged in and out", |site| jobs(site, "completed")),
+    ("a failed job is staged out", |site| jobs(site, "failed")),
+    ("a cancelled job is staged out after its checkpoint", |site| jobs(site, "cancelled")),
+    ("the tasks of an array, and srun --bb", |site| jobs(site, "array; interactive")),
+    ("a job is held until its input exists", |site| jobs(site, "missing_input")),
+    ("another user's private file is neither staged nor discarded", private_file),
+    ("the controller restarts while a job runs", restart_while_running),
+    ("jobs wait while the buffer is down, and across a restart", outage),
+    ("many jobs that wait put a bounded load on the controller", backlog),
     ("ADMIRE: the role enables the hooks, and builds the plugin", enable_admire),
     ("ADMIRE: wrong options are refused", |site| jobs(site, "wrong_options")),
     ("ADMIRE: the manual's workflow", |site| jobs(site, "workflow")),
@@ -56,16 +66,9 @@ const STEPS: &[Step] = &[
         jobs(site, "cancelled_job; killed_job")
     }),
     ("ADMIRE: a job saves its output at its time limit", |site| jobs(site, "timed_out_job")),
-    ("wrong directives are rejected at submission", |site| jobs(site, "wrong_directives")),
-    ("a job is staged in and out", |site| jobs(site, "completed")),
-    ("a failed job is staged out", |site| jobs(site, "failed")),
-    ("a cancelled job is staged out after its checkpoint", |site| jobs(site, "cancelled")),
-    ("the tasks of an array, and srun --bb", |site| jobs(site, "array; interactive")),
-    ("a job is held until its input exists", |site| jobs(site, "missing_input")),
-    ("another user's private file is neither staged nor discarded", private_file),
-    ("the controller restarts while a job runs", restart_while_running),
-    ("jobs wait while the buffer is down, and across a restart", outage),
-    ("many jobs that wait put a bounded load on the controller", backlog),
+    ("ADMIRE: the hooks leave other jobs alone", |site| {
+        jobs(site, "completed; failed; cancelled; array; interactive")
+    }),
     ("switch to the prolog and epilog", switch_to_prolog),
     ("prolog: completed, failed and cancelled jobs", |site| {
         jobs(site, "completed; failed; cancelled; array")
@@ -193,7 +196,7 @@ fn apply_role(site: &mut Site) -> Outcome {
     jobs(site, "available")
 }
 
-/// The later steps thus show that the hooks leave other jobs alone.
+/// This follows the outages, during which Slurm cannot start a task epilog in the mount.
 fn enable_admire(site: &mut Site) -> Outcome {
     jobs(site, "not_enabled; install_compiler")?;
     let mut copy = command("sh");
