@@ -150,7 +150,7 @@ mod tests {
             ("results/a:b", "expected TIER:/path"),
             ("bb:", "empty"),
             (":/a", "before the colon"),
-            ("-oProxyCommand=x[tmp]:/a", "host"),
+            ("-x[tmp]:/a", "-x"),
             ("n[1-2000][tmp]:/a", "at most"),
             ("dataclay: mathlib.matrix.Block/b01_12@slice([:2, :2])", "@slice"),
             ("a:/f@range=0-4096", "OFFSET+LENGTH"),

@@ -101,9 +101,9 @@ fn leaves(command: &clap::Command, name: &str) -> Vec<String> {
         return vec![name.to_owned()];
     }
     // These print documents in formats of their own, or serve other programs.
-    let subcommands = command
-        .get_subcommands()
-        .filter(|sub| !["man", "completions", "agent", "hercules"].contains(&sub.get_name()));
+    let subcommands = command.get_subcommands().filter(|sub| {
+        !["man", "completions", "agent", "hercules", "slurm"].contains(&sub.get_name())
+    });
     subcommands.flat_map(|sub| leaves(sub, &format!("{name} {}", sub.get_name()))).collect()
 }
 
