@@ -42,8 +42,10 @@ fn traced_operations() {
             let found = bfs.open(&caller, &name, O_NEW, 0o644).await.unwrap();
             let file = anchored(&found.bfs_handle, b"");
             mark(method, "lookup");
-            let described = bfs.lookup_with_xattrs(&caller, &name, true).await.unwrap();
+            let mut described = bfs.lookup_with_xattrs(&caller, &name, true).await.unwrap();
             assert!(described.1.is_some());
+            // Only a lookup by name reports the birth time.
+            described.0.birth_ns = None;
             mark(method, "stat");
             assert_eq!(bfs.lookup_with_xattrs(&caller, &file, true).await, Ok(described));
             mark(method, "open");
