@@ -91,7 +91,8 @@ impl Site<'_> {
             _ => self.cluster.client_command("bbctl"),
         };
         command.args(words).current_dir(self.home).env("HOME", self.home);
-        command.envs(self.environment.iter().cloned());
+        // rclone fails on a profile that no file defines.
+        command.envs(self.environment.iter().cloned()).env_remove("AWS_PROFILE");
         command
     }
 
