@@ -16,7 +16,7 @@ use crate::profile::Identity;
 use crate::retry::Backoff;
 use crate::{Error, check_key, xml};
 
-/// Each attempt is signed anew. The margin is for a server whose clock is ahead.
+/// Each attempt has its own signature. The margin is for a server whose clock is ahead.
 const SIGNATURE_SECONDS: u64 = 900;
 /// A page of 1,000 keys of 1,024 bytes, each percent-encoded, has under 4 MiB.
 const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
