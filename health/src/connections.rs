@@ -80,22 +80,18 @@ pub(crate) fn encryption_warning(health: &Health<'_>) -> Option<Warning> {
     let all = health.connections.iter().map(|(node, status)| (*node, status));
     let (nodes, figures): (Vec<u32>, Vec<_>) =
         all.filter(|(_, status)| status.unencrypted > 0 || setting(status) == "off").unzip();
-    let off = figures.iter().filter(|status| setting(status) == "off").count() as u64;
+    let is_off = |node: &u32| setting(&health.connections[node]) == "off";
+    let off: Vec<u32> = nodes.iter().copied().filter(is_off).collect();
     let peers: BTreeSet<&str> =
         figures.iter().flat_map(|status| &status.unencrypted_peers).map(String::as_str).collect();
     let more = if peers.len() > PEERS_NAMED { " and others" } else { "" };
-    let message = if off > 0 {
-        format!(
-            "encryption is off on {}; set `encryption` under [auth] there",
-            counted(off, "node")
-        )
-    } else {
+    let (nodes, message) = if off.is_empty() {
         let peers: Vec<&str> = peers.into_iter().take(PEERS_NAMED).collect();
-        format!(
-            "connections from {}{more} are not encrypted; upgrade or restart their programs \
-             before you require encryption",
-            peers.join(", ")
-        )
+        let remedy = "upgrade or restart their programs before you require encryption";
+        (nodes, format!("connections from {}{more} are not encrypted; {remedy}", peers.join(", ")))
+    } else {
+        let count = counted(off.len() as u64, "node");
+        (off, format!("encryption is off on {count}; set `encryption` under [auth] there"))
     };
     (!nodes.is_empty()).then_some(Warning { kind: "unencrypted_connections", nodes, message })
 }

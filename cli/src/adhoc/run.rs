@@ -73,6 +73,10 @@ fn program(
 ) -> Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     command.arg("run").env("BB_INSTANCE", &instance.path).env_remove(MOUNT_VARIABLE);
+    if instance.state()?.spec.encrypts {
+        // The variable would override the instance's own setting.
+        command.env_remove("BB_ENCRYPTION");
+    }
     if let Some(path) = mount_point {
         command.arg("--mount-point").arg(std::path::absolute(path)?);
     }

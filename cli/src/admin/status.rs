@@ -34,7 +34,9 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &S
         loop {
             match poll_counted(rt, observer).await {
                 Ok(view) => return show(observer, &view, connection, what.devices, "").await,
-                Err(error) if rt.now() >= deadline || observer.spans_clusters() => {
+                Err(error)
+                    if rt.now() >= deadline || matches!(error, bb_client::Error::Rejected(_)) =>
+                {
                     report_unreachable(connection, &error);
                     return FAILED;
                 }

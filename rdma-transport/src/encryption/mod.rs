@@ -129,10 +129,10 @@ impl Policy {
     /// Decides for the accepting side. The error is the reason for the peer.
     pub fn choose(self, carrier: Carrier, is_offered: bool) -> Result<Choice, &'static str> {
         match (self.mode, carrier) {
-            (Encryption::Required, _) if !is_offered => Err(
-                "the server requires encryption; upgrade Burstbay on this host, and do not set \
-                 `encryption` to \"off\" there",
-            ),
+            (Encryption::Required, _) if !is_offered => {
+                Err("the server requires encryption; the connecting program has `encryption` or \
+                 BB_ENCRYPTION set to \"off\", or is of a release without encryption")
+            }
             (_, Carrier::Verbs) if self.trusts_verbs => Ok(Choice::Plain(Some(MARK_TRUSTED_RAIL))),
             (Encryption::Required, Carrier::Verbs | Carrier::Other) => {
                 Err("the server requires encryption, which this rail cannot provide")

@@ -43,6 +43,7 @@ pub(super) fn document(health: &Health<'_>, details: &Details, names: &Names) ->
             "degraded_groups": health.groups.degraded,
         },
         "rebalance": health.rebalance.as_ref().map(rebalance),
+        "encryption": bb_health::connections::encryption_text(health),
         "counter_names": Counter::NAMES,
         "nodes": Vec::from_iter(nodes),
         "events": events,

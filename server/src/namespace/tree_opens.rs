@@ -125,11 +125,12 @@ impl InTree<'_> {
             },
         };
         let Opened { mut file, mut node, is_written } = match opened {
-            Err(failure)
-                if failure.kind() == Code::StaleFile
-                    && existing.is_some()
-                    && !self.place.name.is_empty() =>
-            {
+            Err(failure) if failure.kind() == Code::StaleFile && existing.is_none() => {
+                // A second create would undo that removal, which has followed this call's effect.
+                let why = "the file was created, but removed before it could be opened";
+                return Err(Failure::new(Code::StaleFile, why));
+            }
+            Err(failure) if failure.kind() == Code::StaleFile && !self.place.name.is_empty() => {
                 return Ok(None);
             }
             opened => *opened?,

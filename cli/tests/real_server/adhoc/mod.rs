@@ -94,7 +94,8 @@ fn real_attached_instance_ends_with_its_program() {
 fn real_instance_follows_a_setting_that_requires_encryption() {
     let script = "BB_ENCRYPTION=required bbctl adhoc run --hosts localhost -- sh -ec \
                   'unset BB_ENCRYPTION; bbadm cluster status | grep \"^tls *required; .* 0 unencrypted\"
-                   bbctl --json adhoc list | grep \"encrypted.:true\"'";
+                   bbctl --json adhoc list | grep \"encrypted.:true\"'
+                  BB_ENCRYPTION=off bbctl adhoc run --hosts localhost --encrypt -- bbctl ls /";
     output_of(&mut User::new().shell(script));
 }
 

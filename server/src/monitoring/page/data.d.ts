@@ -37,6 +37,8 @@ export type ClusterEvent = { time_ms: number; kind: string; node: number; text: 
 export type Job = { job: string | null; user: string | null; rates: number[] };
 
 export type Status = {
+  /** Null if no node encrypts. */
+  encryption: string | null;
   cluster: string;
   served_by: number;
   time_ms: number;

@@ -49,7 +49,8 @@ function showState(status) {
   const active = status.nodes.filter(isServing);
   byId("about").textContent =
     `${active.length} of ${status.nodes.length} nodes active · ${status.geometry} parity · ` +
-    `cluster ${status.cluster} · seen from node ${status.served_by}`;
+    `cluster ${status.cluster} · seen from node ${status.served_by}` +
+    (status.encryption ? ` · TLS ${status.encryption}` : "");
 }
 
 /** @param {Status} status */

@@ -217,9 +217,11 @@ impl Checker {
             self.claims.push(Claim::in_doubt(call, &changed));
             return Ok(BTreeSet::new());
         }
-        for results in [&mut unchanged, &mut changed] {
-            results.retain(|(at, id)| reply.describes(&states[*at], *id));
-        }
+        // A create reports that a racing change has removed its file before the open.
+        let is_stale = matches!((&call.op, reply), (Op::Create { .. }, Reply::Errno(libc::ESTALE)));
+        let was_removed = |id| is_stale && posix::name_count(&states[states.len() - 1], id) == 0;
+        unchanged.retain(|(at, id)| reply.describes(&states[*at], *id));
+        changed.retain(|(at, id)| reply.describes(&states[*at], *id) || was_removed(*id));
         let ids: BTreeSet<u64> = unchanged.iter().chain(&changed).map(|(_, id)| *id).collect();
         if ids.is_empty() && !matches!(reply, Reply::Errno(errno) if errors.contains(errno)) {
             let ended = states.len() - 1;
@@ -231,8 +233,9 @@ impl Checker {
         }
         if !changed.is_empty() {
             // The only change during a call in doubt may be that of an equal call.
-            let count =
-                if unchanged.is_empty() && !is_in_doubt { Count::One } else { Count::AtMostOne };
+            let is_certain = unchanged.is_empty() && !is_in_doubt;
+            let has_other_cause = is_stale && errors.contains(&libc::ESTALE);
+            let count = if is_certain && !has_other_cause { Count::One } else { Count::AtMostOne };
             self.claims.push(Claim { count, ..Claim::in_doubt(call, &changed) });
         }
         Ok(ids)

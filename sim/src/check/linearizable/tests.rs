@@ -93,6 +93,17 @@ fn failed_chmod_takes_no_effect_even_on_a_file_that_is_then_deleted() {
 }
 
 #[test]
+fn create_is_stale_only_if_its_file_was_removed() {
+    let states = [state(&[]), state(&[(1, "a", 10)]), state(&[])];
+    let (create, unlink) =
+        (call(0, Op::Create { exclusive: true }, "a", 0), call(0, Op::Unlink, "a", 0));
+    let calls = [(&create, Some(Reply::Errno(libc::ESTALE))), (&unlink, None)];
+    assert!(passes(&states, &calls, false));
+    assert!(!passes(&states[..2], &calls, false));
+    assert!(!passes(&states[..1], &calls, false));
+}
+
+#[test]
 fn components_are_resolved_in_order() {
     let mut states = [state(&[(1, "d", 2)]), state(&[(1, "e", 2), (2, "a", 10)])];
     assert!(allows(&states, call(USER, Op::OpenToRead, "d/a", 0), &Reply::Object(10)));
