@@ -80,7 +80,9 @@ pub fn named(hosts: Vec<String>) -> Vec<String> {
 /// Each block of parity adds a replica of the metadata.
 fn file_replicas(shape: &Shape, memory_bytes: u64) -> Result<u64> {
     let (files, parity) = (shape.files.unwrap_or(0), shape.geometry.map_or(0, |it| it.parity()));
-    let replicas = u64::from(files) * (1 + parity as u64);
+    // Without a backing directory, the servers also hold the names, which take a third more.
+    let thirds = if shape.backing.is_some() { 3 } else { 4 };
+    let replicas = (u64::from(files) * thirds).div_ceil(3) * (1 + parity as u64);
     let sizes = match shape.directory {
         Some(_) => Sizes::on_disk(memory_bytes, STORE_BYTES_MIN, replicas),
         None => Sizes::in_memory(memory_bytes, replicas),
