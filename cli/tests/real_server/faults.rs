@@ -110,7 +110,11 @@ struct Rig<'a> {
     directory: &'a str,
     /// How long a partial fault stays.
     length: Duration,
+    link_repaired: std::cell::Cell<Option<std::time::Instant>>,
 }
+
+/// How long a link can stay silent after a fault of 6.5 s, plus the time for the verdict on it.
+const LINK_SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// The results of one kind of fault.
 #[derive(Default)]
@@ -145,7 +149,14 @@ fn thrash(servers: usize, chosen: &[Fault], minutes: u64, length: Duration, is_w
         cluster.bbctl_ok(&["tree", "write-back", pace.directory]);
     }
     let mounts: Vec<TestMount> = (0..mounts).map(|_| TestMount::new(&cluster, &[])).collect();
-    let rig = Rig { net: &net, logs: &logs, mounts: &mounts, length, directory: pace.directory };
+    let rig = Rig {
+        net: &net,
+        logs: &logs,
+        mounts: &mounts,
+        length,
+        directory: pace.directory,
+        link_repaired: None.into(),
+    };
     cluster.set_thresholds(Thresholds::LOW).expect("sets the thresholds");
     pin_half(&cluster, pace.directory);
     let (mut tallies, mut mounted) = (BTreeMap::<Fault, Tally>::new(), Model::new());
@@ -256,7 +267,12 @@ fn inject(
     // A fault that outlasts a lease causes a failover. A shorter one does not.
     let length_ms = if random.u32(0..4) == 0 { random.u64(500..3_000) } else { 6_500 };
     if DESTRUCTIVE.contains(&fault) {
+        // TCP's backoff keeps a repaired link silent, so an earlier fault can still exclude a node.
+        while rig.link_repaired.get().is_some_and(|at| at.elapsed() < LINK_SILENCE_MAX) {
+            pause(100);
+        }
         cluster.wait_until_rebuilt(120).expect("the cluster recovers");
+        cluster.wait_until_full(90);
     }
     let (began, mut is_served) = (now(), true);
     match fault {
@@ -292,6 +308,9 @@ fn inject(
         Fault::Pull => pull_device(cluster, victim, random),
     }
     let over = now();
+    if matches!(fault, Fault::Link | Fault::Blackhole) {
+        rig.link_repaired.set(Some(over));
+    }
     if DESTRUCTIVE.contains(&fault) {
         cluster.wait_until_rebuilt(120).expect("the rebuild completes");
     }
