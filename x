@@ -14,7 +14,7 @@ command -v micromamba >/dev/null 2>&1 || CONDA_PACKAGES="python3-pip ca-certific
 # `./x install` builds a static ISA-L, and takes glibc 2.28 from conda-forge.
 INSTALL_PACKAGES="make nasm binutils $CONDA_PACKAGES"
 # `./x dist` packs and checks the packages. None of these starts a service.
-DIST_PACKAGES="dpkg-dev rpm lintian"
+DIST_PACKAGES="dpkg-dev rpm lintian python3-venv"
 # A profile is recorded with the mount, and merged by an LLVM tool.
 PGO_PACKAGES="llvm-19 $DEMO_PACKAGES"
 # A build for the other architecture.
@@ -28,7 +28,7 @@ TEST_PACKAGES="$TEST_PACKAGES libibverbs-dev librdmacm-dev jq xz-utils libibverb
 # The tests of file identity mount a directory through FUSE.
 TEST_PACKAGES="$TEST_PACKAGES bindfs fuse3"
 # Programs that run on the mount. pjdfstest links libacl.
-TEST_PACKAGES="$TEST_PACKAGES acl attr libacl1-dev fio git rsync sqlite3 python3 python3-h5py"
+TEST_PACKAGES="$TEST_PACKAGES acl attr libacl1-dev fio git rsync sqlite3 python3 python3-h5py python3-venv"
 # Backing file systems. The GlusterFS client package brings the brick server too, and no service.
 TEST_PACKAGES="$TEST_PACKAGES mount e2fsprogs xfsprogs glusterfs-client"
 # The status page is tested in a browser.
@@ -242,6 +242,8 @@ needs_of_step() {
         # The units and man pages are checked with systemd-analyze and groff.
         packages) need "$BUILD_PACKAGES dpkg-dev rpm systemd groff-base" ;;
         dist) needs_of_step packages && need "$INSTALL_PACKAGES $DIST_PACKAGES" ;;
+        python) need python3-venv ansible ;;
+        wheel) need "$BUILD_PACKAGES $INSTALL_PACKAGES git munge libmunge2 python3-venv" ;;
         ansible) need "$BUILD_PACKAGES git python3-venv" ansible ;;
         seaweedfs) need "$CONDA_PACKAGES" ;;
         tests | long-tests) need "$BUILD_PACKAGES $TEST_PACKAGES" "nextest cbindgen suites promtool" ;;
@@ -296,6 +298,7 @@ case $command in
         check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" "$DEMO_PACKAGES" iproute2
         case " $* " in
             *" --profile "* | *" --profile="*) check_inferno ;;
+            *" --python "*) check_packages python3-venv ;;
             *" --trace "*) check_packages strace ;;
             *" --metadata "* | *" --calls "*) check_packages fuse3 mount iproute2 python3-numpy strace ;;
         esac

@@ -80,6 +80,10 @@ pub fn run(arguments: &[String]) -> Outcome {
     if !["--programs", "--help", "-h"].into_iter().any(has) {
         install::build_with(Parts::All, Build::Release, Some(&toolkit), &pgo)?;
     }
+    if has("--python") && !has("--interpreter") {
+        let python = crate::python::with_pytorch(&target_directory()?.join("bench-python"))?;
+        peer_arguments.extend(["--interpreter".into(), python]);
+    }
     let program = build_program(Some(&toolkit))?;
     // Exec the program, so that Ctrl-C reaches only the process that cleans up.
     let error = command(&program.to_string_lossy()).args(arguments).args(peer_arguments).exec();

@@ -1,8 +1,8 @@
-//! `./x dist`: builds the .deb and .rpm packages. packaging/README.md describes their sources.
+//! `./x dist`: builds the .deb and .rpm packages, and the Python wheel. packaging/README.md describes their sources.
 
 mod contents;
 mod deb;
-mod notices;
+pub mod notices;
 mod rpm;
 mod spdk;
 mod unpackaged;
@@ -60,6 +60,7 @@ pub struct Arguments {
 enum Format {
     Deb,
     Rpm,
+    Wheel,
 }
 
 /// Builds the packages, and checks them with lintian.
@@ -70,6 +71,24 @@ pub fn run(arguments: &Arguments) -> Outcome {
         None => target_directory()?.join("dist"),
     };
     fs::create_dir_all(&directory).map_err(at(&directory))?;
+    // The wheel is always portable, and for this machine's architecture.
+    let has_wheel = arguments.from.is_none()
+        && arguments.programs.is_none()
+        && !arguments.host_libraries
+        && !arguments.target.is_some_and(Architecture::is_foreign);
+    let wheel = || {
+        let file = crate::python::wheel(&Toolkit::get()?, &directory)?;
+        println!("{}", file.display());
+        Ok(())
+    };
+    match (arguments.format, has_wheel) {
+        (Some(Format::Wheel), true) => return wheel(),
+        (Some(Format::Wheel), false) => {
+            let options = "--from, --programs, --host-libraries or another architecture";
+            return Err(format!("the wheel cannot be built with {options}"));
+        }
+        _ => {}
+    }
     let parts = if arguments.client_only { Parts::Client } else { Parts::All };
     let (binaries, licences) = match (&arguments.from, &arguments.programs) {
         (Some(prefix), _) => installed(parts, &absolute(prefix)?)?,
@@ -82,7 +101,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
         lint(&files)?;
     }
     files.iter().for_each(|file| println!("{}", file.display()));
-    Ok(())
+    if has_wheel && arguments.format.is_none() { wheel() } else { Ok(()) }
 }
 
 /// The name and the licence file of each C library that the binaries contain.

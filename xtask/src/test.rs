@@ -24,6 +24,7 @@ const STEPS: &[Step] = &[
     Step { name: "build", about: "the programs and the tests build", run: build },
     Step { name: "packages", about: "contents and units of the debug packages", run: packaged },
     Step { name: "ansible", about: "the collection's linters and tests", run: collection },
+    Step { name: "python", about: "ruff and mypy pass on the package", run: crate::python::check },
     Step { name: "pure-codec", about: "the codec tests pass without ISA-L", run: pure_codec },
     Step { name: "doc-tests", about: "examples in the documentation", run: doc_tests },
     Step { name: "seaweedfs", about: "the S3 server for the tests is installed", run: seaweedfs },
@@ -58,6 +59,11 @@ const LONG_STEPS: &[Step] = &[
         name: "dist",
         about: "the release packages pass lintian (--long)",
         run: packages::release,
+    },
+    Step {
+        name: "wheel",
+        about: "the wheel installs, and works with PyTorch (--long)",
+        run: wheel,
     },
     // These replace programs in target/debug, so they follow all steps that use those.
     Step { name: "portable", about: "a portable client, native servers (--long)", run: portable },
@@ -196,6 +202,11 @@ fn collection() -> Outcome {
     ansible::check()
 }
 
+fn wheel() -> Outcome {
+    build()?;
+    crate::python::check_wheel()
+}
+
 fn portable() -> Outcome {
     build()?;
     installation::client()
@@ -210,6 +221,7 @@ fn seaweedfs() -> Outcome {
 }
 
 fn tests() -> Outcome {
+    crate::python::install_test_packages()?;
     nextest(&["--profile=ci"])
 }
 

@@ -25,6 +25,7 @@ mod output;
 mod peers;
 mod plot;
 mod profile;
+mod python;
 mod qos;
 mod rebuild;
 mod reference_run;

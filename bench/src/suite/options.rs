@@ -23,8 +23,8 @@ const OTHER_MODES: [&str; 10] = [
 
 /// The options that do not apply to `--metadata` and `--calls`.
 const NOT_FOR_METADATA: [&str; 10] = [
-    "only",
     "size",
+    "only",
     "svg",
     "instructions",
     "cluster",
@@ -135,9 +135,16 @@ pub struct Options {
     #[arg(conflicts_with_all = ["metadata", "calls", "systems", "peers", "adhoc", "qos", "transfers", "trace", "against"])]
     pub write_back: bool,
     /// Measure sequential I/O with and without encryption instead
-    #[arg(long, conflicts_with_all = NOT_FOR_METADATA)]
+    #[arg(long, conflicts_with_all = &NOT_FOR_METADATA[1..])]
     #[arg(conflicts_with_all = ["metadata", "calls", "systems", "peers", "adhoc", "qos", "transfers", "trace", "against", "write_back"])]
     pub encryption: bool,
+    /// Compare the Python package with the C API, and its checkpoints with CephFS, instead
+    #[arg(long, conflicts_with_all = &NOT_FOR_METADATA[1..])]
+    #[arg(conflicts_with_all = ["metadata", "calls", "adhoc", "qos", "transfers", "trace", "against", "write_back", "encryption"])]
+    pub python: bool,
+    /// The interpreter for --python, with the package and PyTorch [default: python3]
+    #[arg(long, value_name = "PROGRAM", requires = "python")]
+    pub interpreter: Option<PathBuf>,
     /// Write a flame graph of this benchmark to the --svg file (needs perf and root)
     #[arg(long, value_name = "BENCHMARK", requires = "svg")]
     #[arg(conflicts_with_all = ["quick", "smoke", "only", "systems", "json", "instructions", "against"])]

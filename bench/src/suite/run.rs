@@ -68,6 +68,10 @@ pub fn run(options: &Options) -> Result<(), String> {
         let library = library(options, &programs)?;
         return encryption::run(options, &Workdir::create(&directory)?, &programs, &library);
     }
+    if options.python {
+        let library = library(options, &programs)?;
+        return super::python::run(options, &Workdir::create(&directory)?, &programs, &library);
+    }
     if options.trace {
         let library = library(options, &programs)?;
         return super::trace::run(options, &Workdir::create(&directory)?, &programs, &library);

@@ -49,6 +49,7 @@ mod native_api;
 mod old_kernels;
 mod partial_faults;
 mod permissions;
+mod python;
 mod qos;
 mod quarantine;
 mod quorum;

@@ -186,3 +186,9 @@ pub fn admire_library() -> PathBuf {
     static BUILT: Once = Once::new();
     artifact(&BUILT, "libbb_admire.so", &["--package", "bb-admire"])
 }
+
+/// The path of Python's extension module, which is built on first use.
+pub fn python_module() -> PathBuf {
+    static BUILT: Once = Once::new();
+    artifact(&BUILT, "libbb_python.so", &["--package", "bb-python"])
+}

@@ -21,6 +21,7 @@ mod core;
 mod drive;
 mod periodic;
 mod ring;
+mod task;
 #[cfg(test)]
 mod tests;
 mod tree_cache;
@@ -43,6 +44,7 @@ use drive::Shared;
 pub use callbacks::RawBuffer;
 pub use core::Platform;
 pub use ring::{Completion, Ring};
+pub use task::{Scope, Task};
 
 /// A thread-safe client.
 #[derive(Clone)]

@@ -299,6 +299,12 @@ fn directory_of(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(directory, _)| directory)
 }
 
+/// The environment variable of a setting, if it has one.
+#[doc(hidden)]
+pub fn variable_of(name: &str) -> Option<&'static str> {
+    definition(name)?.variables.first().copied()
+}
+
 /// Shortens input for a message, and escapes its control characters.
 #[doc(hidden)]
 pub fn excerpt(text: &str) -> String {

@@ -39,6 +39,7 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ("client-lib/c-api", "proto erasure client-lib client-lib/hosted"),
     ("client-lib/admire", "client-lib client-lib/hosted"),
     ("client-lib/hercules", "client-lib client-lib/hosted"),
+    ("python", "proto client-lib client-lib/hosted"),
     ("preload/intercept", "preload/interpose"),
     (
         "preload/library",

@@ -11,11 +11,12 @@ use crate::cargo::{cargo, output};
 use crate::portable::source_packages;
 use crate::vm::at;
 
-const SHIPPED: [&str; 8] = [
+const SHIPPED: [&str; 9] = [
     "bb-admire",
     "bb-capi",
     "bb-hercules",
     "bb-preload",
+    "bb-python",
     "bb-trace",
     "bb-cli",
     "bb-fuse",

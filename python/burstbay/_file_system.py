@@ -1,0 +1,484 @@
+"""The fsspec file system."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import errno
+import os
+import posixpath
+import shutil
+import stat
+from collections.abc import Callable, Iterable, Iterator
+from glob import has_magic
+from typing import Any, Literal, TypeAlias
+
+from fsspec import AbstractFileSystem
+from fsspec.callbacks import DEFAULT_CALLBACK
+
+from . import _connections, _native
+from ._file import File
+from ._handles import Census, Handle, Operation, Residency
+from ._transfer import Transfer
+
+Path: TypeAlias = str | os.PathLike[str]
+Paths: TypeAlias = Path | Iterable[Path]
+Winner: TypeAlias = Literal["buffer", "backing"] | None
+Range: TypeAlias = tuple[str, int | None, int | None]
+
+# Options that fsspec's users pass to any file system. This one has no cache of listings.
+_GENERIC_OPTIONS = {
+    "asynchronous",
+    "loop",
+    "use_listings_cache",
+    "listings_expiry_time",
+    "max_paths",
+}
+# The ranges of one round of concurrent requests. Their files are open together.
+_BATCH_RANGES = 512
+_MISSING = (FileNotFoundError, NotADirectoryError)
+_FORCE = {None: 0, "buffer": 1, "backing": 2}
+
+
+def _error(number: int, path: str) -> OSError:
+    return OSError(number, os.strerror(number), path)
+
+
+def _raise_unless(*ignored: type[OSError]) -> Callable[[OSError], None]:
+    def handle(error: OSError) -> None:
+        if not isinstance(error, ignored):
+            raise error
+
+    return handle
+
+
+class FileSystem(AbstractFileSystem):
+    """The buffer. "/" is the root of the backing file system, and bb://a/b is /a/b.
+
+    The keyword arguments are client settings, such as `servers` or `command_timeout`. They
+    override the environment and the configuration file. With `auto_mkdir`, writing a file
+    creates its missing directories. The object connects when it is first used.
+    """
+
+    protocol = "bb"
+    root_marker = "/"
+    blocksize = 8 << 20
+
+    def __init__(self, *, auto_mkdir: bool = True, **options: Any) -> None:
+        super().__init__()
+        own = {name: value for name, value in options.items() if name not in _GENERIC_OPTIONS}
+        self._settings = _connections.settings_of(own)
+        self.auto_mkdir = auto_mkdir
+
+    @property
+    def _connection(self) -> _native.Connection:
+        return _connections.connection(self._settings)
+
+    @classmethod
+    def _strip_protocol(cls, path: Any) -> Any:
+        if isinstance(path, list):
+            return [cls._strip_protocol(one) for one in path]
+        # A pathlib.Path reduces bb://a to bb:/a.
+        text = os.fsdecode(path)
+        rest = text[3:] if text.startswith("bb:/") else text
+        return posixpath.normpath("/" + rest.lstrip("/"))
+
+    def unstrip_protocol(self, name: str) -> str:
+        return f"bb://{self._strip_protocol(name)}"
+
+    def _bytes(self, path: Path) -> bytes:
+        return os.fsencode(self._strip_protocol(path))
+
+    # Attributes and listings
+
+    def _status(self, path: Path, follows: bool = True) -> _native._Status | None:
+        """Unlike fsspec's own checks, it never takes a timeout for a missing file."""
+        try:
+            return self._connection.stat(self._bytes(path), follows)
+        except _MISSING:
+            return None
+
+    def _describe(self, path: str, own: _native._Status) -> dict[str, Any]:
+        is_link, shown, link = stat.S_ISLNK(own[0]), own, {}
+        if is_link:
+            link = {"destination": os.fsdecode(self._connection.readlink(os.fsencode(path)))}
+            try:
+                shown = self._status(path) or own
+            except OSError as error:
+                if error.errno not in (errno.ELOOP, errno.EXDEV, errno.EACCES):
+                    raise
+        mode, inode, links, uid, gid, size, _, mtime_ns, ctime_ns = shown
+        kind = "directory" if stat.S_ISDIR(mode) else "file" if stat.S_ISREG(mode) else "other"
+        return {
+            "name": path,
+            "size": size,
+            "type": kind,
+            "islink": is_link,
+            "mode": mode,
+            "ino": inode,
+            "nlink": links,
+            "uid": uid,
+            "gid": gid,
+            "mtime": mtime_ns / 1e9,
+            "ctime": ctime_ns / 1e9,
+            **link,
+        }
+
+    def info(self, path: Path, **kwargs: Any) -> dict[str, Any]:
+        path = self._strip_protocol(path)
+        return self._describe(path, self._connection.stat(os.fsencode(path), False))
+
+    def exists(self, path: Path, **kwargs: Any) -> bool:
+        return self._status(path) is not None
+
+    def lexists(self, path: Path, **kwargs: Any) -> bool:
+        return self._status(path, follows=False) is not None
+
+    def isdir(self, path: Path) -> bool:
+        return (found := self._status(path)) is not None and stat.S_ISDIR(found[0])
+
+    def isfile(self, path: Path) -> bool:
+        return (found := self._status(path)) is not None and stat.S_ISREG(found[0])
+
+    def modified(self, path: Path) -> datetime.datetime:
+        return datetime.datetime.fromtimestamp(self.info(path)["mtime"], datetime.UTC)
+
+    def ls(self, path: Path, detail: bool = True, **kwargs: Any) -> list[Any]:
+        try:
+            listed = self._connection.listdir(self._bytes(path), detail)
+        except NotADirectoryError:
+            own = self.info(path)
+            return [own if detail else own["name"]]
+        entries: list[Any] = []
+        for name, status in listed:
+            entry = self._describe(os.fsdecode(name), status) if status and detail else None
+            if entry and entry["islink"] and entry["type"] == "directory":
+                # A walk must not follow the link.
+                entry["type"] = "other"
+            entries.append(entry or os.fsdecode(name))
+        return entries
+
+    def walk(
+        self,
+        path: Path,
+        maxdepth: int | None = None,
+        topdown: bool = True,
+        on_error: Any = None,
+        **kwargs: Any,
+    ) -> Iterator[Any]:
+        """As in fsspec. By default only missing directories are omitted, and other errors raise."""
+        # fsspec passes kwargs to the walks of subdirectories, but not on_error.
+        on_error = kwargs.setdefault("on_nested_error", on_error or _raise_unless(*_MISSING))
+        yield from super().walk(path, maxdepth, topdown, on_error, **kwargs)
+
+    def glob(self, path: Path, maxdepth: int | None = None, **kwargs: Any) -> Any:
+        """As in a shell, directories without permission have no matches."""
+        kwargs.setdefault("on_error", _raise_unless(*_MISSING, PermissionError))
+        return super().glob(os.fspath(path), maxdepth, **kwargs)
+
+    # Names
+
+    def mkdir(self, path: Path, create_parents: bool = True, **kwargs: Any) -> None:
+        name, mode = self._bytes(path), kwargs.get("mode", 0o777)
+        try:
+            self._connection.mkdir(name, mode)
+        except FileNotFoundError:
+            if not create_parents or name == b"/":
+                raise
+            self.makedirs(self._parent(path), exist_ok=True)
+            self._connection.mkdir(name, mode)
+
+    def makedirs(self, path: Path, exist_ok: bool = False) -> None:
+        if exist_ok and self.isdir(path):
+            return
+        try:
+            self.mkdir(path)
+        except FileExistsError:
+            if not exist_ok or not self.isdir(path):
+                raise
+
+    def rmdir(self, path: Path) -> None:
+        self._connection.rmdir(self._bytes(path))
+
+    def rm_file(self, path: Path) -> None:
+        self._connection.unlink(self._bytes(path))
+
+    def _named(self, paths: Paths) -> list[str]:
+        """Expands the wildcards in each path that is not the name of a file."""
+        found: list[str] = []
+        for path in [paths] if isinstance(paths, str | os.PathLike) else paths:
+            is_pattern = has_magic(os.fspath(path)) and not self.lexists(path)
+            matches = self.glob(path) if is_pattern else [self._strip_protocol(path)]
+            if not matches:
+                raise _error(errno.ENOENT, self._strip_protocol(path))
+            found += matches
+        return found
+
+    def rm(self, path: Paths, recursive: bool = False, maxdepth: int | None = None) -> None:
+        """Removes files, and with `recursive` directories. It follows no symbolic link."""
+        if maxdepth is not None and maxdepth < 1:
+            raise ValueError("maxdepth must be at least 1")
+        names = sorted(set(self._named(path)), reverse=True)
+        if "/" in names:
+            raise OSError(errno.EBUSY, "refusing to remove the root of the file system", "/")
+        for name in names:
+            status = self._connection.stat(os.fsencode(name), False)
+            if stat.S_ISDIR(status[0]) and not recursive:
+                raise _error(errno.EISDIR, name)
+            self._remove(os.fsencode(name), status, maxdepth)
+
+    def _remove(self, path: bytes, status: _native._Status | None, depth: int | None) -> None:
+        if status is None or not stat.S_ISDIR(status[0]):
+            return self._connection.unlink(path)
+        for child in self._connection.listdir(path, True) if depth != 0 else []:
+            with contextlib.suppress(FileNotFoundError):
+                self._remove(*child, None if depth is None else depth - 1)
+        return self._connection.rmdir(path)
+
+    def mv(
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        **kwargs: Any,
+    ) -> None:
+        """Renames files and directories, as mv(1) does."""
+        if maxdepth is not None:
+            raise ValueError("a directory moves as a whole, so maxdepth does not apply")
+        if isinstance(path2, list):
+            pairs = list(zip(self._strip_protocol(list(path1)), path2, strict=True))
+        else:
+            sources = self._named(path1)
+            into = len(sources) > 1 or os.fspath(path2).endswith("/") or self.isdir(path2)
+            into = into and sources != [self._strip_protocol(path2)]
+            pairs = [(it, f"{path2}/{posixpath.basename(it)}" if into else path2) for it in sources]
+        targets = [self._strip_protocol(target) for _, target in pairs]
+        if len(set(targets)) < len(targets):
+            raise ValueError("several files would get the same name")
+        for (source, _), target in zip(pairs, targets, strict=True):
+            self._move(source, target)
+
+    def _move(self, source: str, target: str) -> None:
+        names = os.fsencode(source), os.fsencode(target)
+        try:
+            self._connection.rename(*names)
+        except FileNotFoundError:
+            if not self.auto_mkdir or not self.lexists(source):
+                raise
+            self.makedirs(self._parent(target), exist_ok=True)
+            self._move(source, target)
+        except OSError as error:
+            # A rename cannot cross the boundary of a tree.
+            if error.errno != errno.EXDEV or not stat.S_ISREG(
+                self._connection.stat(names[0], False)[0]
+            ):
+                error.filename2 = target
+                raise
+            self._copy(source, target, autocommit=False)
+            self.rm_file(source)
+
+    def chmod(self, path: Path, mode: int) -> None:
+        self._connection.chmod(self._bytes(path), mode)
+
+    def touch(self, path: Path, truncate: bool = True, **kwargs: Any) -> None:
+        if truncate or not self.exists(path):
+            self.open(path, "wb" if truncate else "ab", **kwargs).close()
+        else:
+            self._connection.touch(self._bytes(path))
+
+    # Contents
+
+    def _open_native(self, path: str, flags: int) -> _native.File:
+        try:
+            return self._connection.open(os.fsencode(path), flags)
+        except FileNotFoundError:
+            if not self.auto_mkdir or not flags & os.O_CREAT:
+                raise
+        self.makedirs(self._parent(path), exist_ok=True)
+        return self._connection.open(os.fsencode(path), flags)
+
+    def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any) -> File:
+        # The other arguments choose among fsspec's caches. The client library has its own.
+        return File(self, self._strip_protocol(path), mode, autocommit)
+
+    def _read_ranges(self, ranges: list[Range]) -> Iterator[bytes | OSError]:
+        for first in range(0, len(ranges), _BATCH_RANGES):
+            batch, connection = ranges[first : first + _BATCH_RANGES], self._connection
+            paths = list(dict.fromkeys(path for path, _, _ in batch))
+            files = dict(
+                zip(paths, connection.open_many(list(map(self._bytes, paths))), strict=True)
+            )
+            reads = []
+            for path, start, end in batch:
+                if isinstance(file := files[path], _native.File):
+                    offset, stop, _ = slice(start, end).indices(file.size_at_open)
+                    reads.append((file, offset, max(0, stop - offset)))
+            results = iter(connection.read_many(reads))
+            for path, _, _ in batch:
+                yield file if isinstance(file := files[path], OSError) else next(results)
+
+    def cat_file(
+        self, path: str, start: int | None = None, end: int | None = None, **kwargs: Any
+    ) -> bytes:
+        [data] = self._read_ranges([(path, start, end)])
+        if isinstance(data, OSError):
+            raise data
+        return data
+
+    def cat_ranges(
+        self,
+        paths: list[str],
+        starts: Any,
+        ends: Any,
+        max_gap: int | None = None,
+        on_error: str = "return",
+        **kwargs: Any,
+    ) -> list[bytes | OSError]:
+        """Reads the ranges concurrently. Each file is opened once for up to 512 of them."""
+        if not isinstance(paths, list):
+            raise TypeError("paths must be a list")
+        starts, ends = (
+            it if isinstance(it, Iterable) else [it] * len(paths) for it in (starts, ends)
+        )
+        results = []
+        for data in self._read_ranges(list(zip(paths, starts, ends, strict=True))):
+            if isinstance(data, OSError) and on_error != "return":
+                raise data
+            results.append(data)
+        return results
+
+    def cat(
+        self,
+        path: Any,
+        recursive: bool = False,
+        on_error: str = "raise",
+        start: int | None = None,
+        end: int | None = None,
+        **kwargs: Any,
+    ) -> Any:
+        """Returns a file's contents, or a dictionary for several, which are read concurrently."""
+        paths = self._named(path)
+        is_single = isinstance(path, str | os.PathLike) and paths == [self._strip_protocol(path)]
+        if is_single and not (recursive and self.isdir(path)):
+            return self.cat_file(path, start, end)
+        if recursive:
+            paths = [it for one in paths for it in (self.find(one) if self.isdir(one) else [one])]
+        contents = {}
+        for name, data in zip(
+            paths, self._read_ranges([(it, start, end) for it in paths]), strict=True
+        ):
+            if isinstance(data, OSError) and on_error == "raise":
+                raise data
+            if not isinstance(data, OSError) or on_error == "return":
+                contents[name] = data
+        return contents
+
+    def pipe_file(self, path: Path, value: Any, mode: str = "overwrite", **kwargs: Any) -> None:
+        with self.open(path, "xb" if mode == "create" else "wb", **kwargs) as file:
+            file.write(value)
+
+    def _copy(self, source: str, target: str, autocommit: bool) -> None:
+        with File(self, source, "rb") as reader:
+            writer = File(self, target, "wb", autocommit)
+            try:
+                with writer:
+                    shutil.copyfileobj(reader, writer, self.blocksize)
+                writer.commit()
+            except Exception:
+                writer.discard()
+                raise
+
+    def cp_file(self, path1: Path, path2: Path, **kwargs: Any) -> None:
+        source, target = self._strip_protocol(path1), self._strip_protocol(path2)
+        found, existing = self._connection.stat(os.fsencode(source), True), self._status(target)
+        if stat.S_ISDIR(found[0]):
+            return self.makedirs(target, exist_ok=True)
+        # Files in different trees can share an inode number, but not their ctime too.
+        if existing and (found[1], found[8]) == (existing[1], existing[8]):
+            raise shutil.SameFileError(f"{source!r} and {target!r} are the same file")
+        return self._copy(source, target, autocommit=True)
+
+    def _refuse_same_file(self, local: Any, path: Path) -> None:
+        """A copy between a file and its backing file would truncate its source."""
+        if not isinstance(local, str | os.PathLike):
+            return
+        try:
+            before = os.stat(local)
+            aliases = self._connection.aliases(self._bytes(path))
+            after = os.stat(local)
+        except _MISSING:
+            return
+        is_alias = any(
+            inode == before.st_ino and before.st_ctime_ns <= ctime_ns <= after.st_ctime_ns
+            for inode, ctime_ns in aliases
+        )
+        if is_alias and stat.S_ISREG(before.st_mode):
+            names = f"{os.fspath(local)!r} and {self.unstrip_protocol(os.fspath(path))!r}"
+            raise shutil.SameFileError(f"{names} are the same file; use prestage() or sync()")
+
+    def get_file(self, rpath: Path, lpath: Any = None, *args: Any, **kwargs: Any) -> None:
+        self._refuse_same_file(lpath, rpath)
+        super().get_file(rpath, lpath, *args, **kwargs)
+
+    def put_file(
+        self,
+        lpath: Path,
+        rpath: Path,
+        callback: Any = DEFAULT_CALLBACK,
+        mode: str = "overwrite",
+        **kwargs: Any,
+    ) -> None:
+        if os.path.isdir(lpath):
+            return self.makedirs(rpath, exist_ok=True)
+        self._refuse_same_file(lpath, rpath)
+        with open(lpath, "rb", buffering=0) as reader:
+            callback.set_size(os.fstat(reader.fileno()).st_size)
+            with self.open(rpath, "xb" if mode == "create" else "wb", **kwargs) as writer:
+                while data := reader.read(self.blocksize):
+                    callback.relative_update(writer.write(data))
+        return None
+
+    # Residency
+
+    def _start(self, paths: Paths, action: str, force: Winner = None) -> _native.Operation:
+        if force not in _FORCE:
+            raise ValueError(f"force must be 'buffer' or 'backing', not {force!r}")
+        names = list(map(os.fsencode, self._named(paths)))
+        return self._connection.start(names, action, _FORCE[force])
+
+    def sync(self, path: Paths, *, force: Winner = None) -> Operation:
+        """Writes the dirty data of files, or of trees, to the backing file system.
+
+        If a file has also changed there, `force` names the version to keep.
+        """
+        return Operation(self._start(path, "sync", force))
+
+    def prestage(self, path: Paths, *, keep: bool = False, force: Winner = None) -> Operation:
+        """Loads files into the buffer. With `keep`, buffered clean data is not read again."""
+        return Operation(self._start(path, "prestage-keep" if keep else "prestage", force))
+
+    def purge(self, path: Paths, *, dirty: bool = False) -> Operation:
+        """Evicts clean data. With `dirty`, it also discards changes that were not synced."""
+        return Operation(self._start(path, "purge-dirty" if dirty else "purge"))
+
+    def pin(self, path: Paths) -> Operation:
+        """Exempts files from automatic sync and purge."""
+        return Operation(self._start(path, "pin"))
+
+    def unpin(self, path: Paths) -> Operation:
+        """Allows automatic sync and purge again."""
+        return Operation(self._start(path, "unpin"))
+
+    def residency(self, path: Paths) -> Handle[Residency]:
+        """Counts the bytes of files, or of trees, in each state."""
+        return Census(self._start(path, "count"))
+
+    def transfer(self, source: Path, target: Path, *more: Path, **options: Any) -> Transfer:
+        """Queues a copy between tiers, with the names and options of `bbctl transfer`."""
+
+        def name(path: Path) -> str:
+            text = os.fspath(path)
+            return "bb:/" + text[5:].lstrip("/") if text.startswith("bb://") else text
+
+        return Transfer(self._settings, list(map(name, (source, target, *more))), options)

@@ -1,0 +1,103 @@
+import asyncio
+import errno
+import gzip
+import os
+import subprocess
+import time
+
+import pytest
+
+import burstbay
+
+DATA = os.urandom(300_000)
+
+
+def test_data_moves_between_the_states(fs, here, backing):
+    fs.pipe({f"{here}/a": DATA, f"{here}/d/b": DATA})
+    size = 2 * len(DATA)
+    assert fs.residency(here).wait() == burstbay.Residency(files=2, size=size, dirty=size)
+    fs.pin(f"{here}/*").wait()
+    assert fs.residency(here).wait().pinned_files == 2
+    fs.unpin([f"{here}/a", f"{here}/d"]).wait()
+    assert fs.sync(here).wait() == burstbay.Summary(files=2, bytes=size)
+    assert (backing / "d/b").read_bytes() == DATA
+    fs.purge(here).wait()
+    assert fs.residency(here).wait() == burstbay.Residency(files=2, size=size)
+
+    async def prestage():
+        await asyncio.gather(fs.prestage(f"{here}/a"), fs.prestage(f"{here}/d", keep=True))
+        return await fs.residency(here)
+
+    state = asyncio.run(prestage())
+    assert state.clean + state.deletable == size
+    with fs.open(f"{here}/a", "r+b") as file:
+        file.write(b"changed")
+    fs.purge(f"{here}/a", dirty=True).wait()
+    assert fs.cat(f"{here}/a") == DATA
+
+
+def test_failures_name_their_files(fs, here, backing):
+    fs.pipe({f"{here}/conflict": b"buffer", f"{here}/good": b"good"})
+    (backing / "conflict").write_bytes(b"changed elsewhere")
+    with pytest.raises(OSError) as raised:
+        fs.sync([here, f"{here}/missing"]).wait()
+    text = " ".join([str(raised.value), *raised.value.__notes__])
+    assert f"{here}/conflict" in text and f"{here}/missing" in text
+    assert (backing / "good").read_bytes() == b"good"
+    fs.sync(here, force="buffer").wait()
+    assert (backing / "conflict").read_bytes().startswith(b"buffer")
+
+
+def test_sync_publishes_a_write_back_tree(fs, here, backing):
+    subprocess.run(["bbctl", "tree", "write-back", here], check=True)
+    fs.pipe(f"{here}/d/a", DATA)
+    fs.mkdir(f"{here}/empty")
+    assert fs.residency(here).wait().unpublished_names >= 3
+    fs.sync(here).wait()
+    assert (backing / "d/a").read_bytes() == DATA and (backing / "empty").is_dir()
+    assert fs.residency(here).wait().unpublished_names == 0
+
+
+def test_handle_times_out_and_cancels(fs, here, frozen):
+    fs.pipe(f"{here}/a", DATA)
+    with frozen():
+        handle = fs.sync(here)
+        with pytest.raises(TimeoutError):
+            handle.wait(0.05)
+        assert not handle.done()
+        handle.cancel()
+    with pytest.raises(OSError) as raised:
+        handle.wait()
+    assert raised.value.errno == errno.ECANCELED
+    assert fs.residency(here).wait().dirty == len(DATA)
+
+
+def test_sync_continues_after_the_program_exits(fs, here, backing, program):
+    fs.pipe({f"{here}/{number}": DATA[:1000] for number in range(100)})
+    ended = program(f"fs.sync({here!r}); fs.pin('{here}/missing')")
+    assert "a background operation failed" in ended.stderr and "missing" in ended.stderr
+    deadline = time.monotonic() + 60
+    while any(file.read_bytes() != DATA[:1000] for file in backing.iterdir()):
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+def test_transfer(fs, here, tmp_path):
+    fs.pipe(f"{here}/d/-a b", DATA)
+
+    async def copy():
+        return await fs.transfer(f"bb:/{here}/d", tmp_path / "d", in_situ="gzip", suffix=".gz")
+
+    assert asyncio.run(copy()).files == 1
+    assert gzip.decompress((tmp_path / "d/-a b.gz").read_bytes()) == DATA
+    held = fs.transfer(f"bb:{here}/d", tmp_path / "e", hold=True)
+    assert not held.done() and held.status()["state"] == "held"
+    held.cancel()
+    with pytest.raises(OSError, match="cancelled"):
+        held.wait()
+    with pytest.raises(OSError, match="exit"):
+        fs.transfer(f"bb:{here}/d", tmp_path / "f", in_situ="false").wait()
+    with pytest.raises(FileNotFoundError):
+        fs.transfer(f"bb:{here}/missing", tmp_path / "g")
+    with pytest.raises(OSError, match="--colour"):
+        fs.transfer(f"bb:{here}/d", tmp_path / "g", colour="red")

@@ -1,0 +1,143 @@
+"""Tests with PyTorch, for `./x test --long`. The last one kills a server."""
+
+import io
+import os
+import pathlib
+import signal
+import subprocess
+import sys
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
+from torch.utils.data import DataLoader
+
+from burstbay.checkpoint import Reader, Writer
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
+EXAMPLE = pathlib.Path(__file__).parent.parent / "examples/train.py"
+
+
+def model(seed, layers=2, width=64):
+    torch.manual_seed(seed)
+    return {f"layer{number}": torch.randn(width, width) for number in range(layers)}
+
+
+def assert_holds(path, expected):
+    found = {name: torch.zeros_like(tensor) for name, tensor in expected.items()}
+    dcp.load(found, storage_reader=Reader(path))
+    assert all(torch.equal(found[name], tensor) for name, tensor in expected.items())
+
+
+class FailingWriter(Writer):
+    def write_data(self, plan, planner):
+        super().write_data(plan, planner)
+        raise RuntimeError("the rank has failed")
+
+
+def test_plain_url(here):
+    dcp.save(model(1), checkpoint_id=f"bb:/{here}/c")
+    found = model(2)
+    dcp.load(found, checkpoint_id=f"bb:/{here}/c")
+    assert torch.equal(found["layer1"], model(1)["layer1"])
+
+
+@pytest.mark.parametrize("in_tree", [False, True])
+def test_checkpoint_is_visible_only_when_complete(fs, here, backing, in_tree):
+    if in_tree:
+        subprocess.run(["bbctl", "tree", "write-back", here], check=True)
+    path = f"{here}/c"
+    with pytest.raises(dcp.CheckpointException):
+        dcp.save(model(1), storage_writer=FailingWriter(path))
+    assert not fs.exists(path)
+    dcp.save(model(2), storage_writer=Writer(path))
+    fs.pipe(f"{path}/notes", b"kept")
+    with pytest.raises(dcp.CheckpointException):
+        dcp.save(model(3), storage_writer=FailingWriter(path))
+    with pytest.raises(dcp.CheckpointException, match="the checkpoint exists"):
+        dcp.save(model(3), storage_writer=Writer(path, overwrite=False))
+    assert_holds(path, model(2))
+    writer = Writer(path, sync=True)
+    dcp.async_save(model(4), storage_writer=writer).result()
+    assert_holds(path, model(4))
+    writer.syncing.wait()
+    assert len(fs.find(here)) == 3 and fs.cat(f"{path}/notes") == b"kept"
+    found = model(5)
+    dcp.load(found, checkpoint_id=backing / "c")
+    assert torch.equal(found["layer0"], model(4)["layer0"])
+
+
+class Samples:
+    def __init__(self, fs, path):
+        self.fs, self.path, self.file = fs, path, fs.open(path)
+
+    def __len__(self):
+        return 16
+
+    def __getitem__(self, index):
+        self.file.seek(index)
+        return self.file.read(1)[0] + self.fs.cat_file(self.path, index, index + 1)[0]
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_data_loader(fs, here, method):
+    fs.pipe(f"{here}/f", bytes(range(16)))
+    loader = DataLoader(Samples(fs, f"{here}/f"), 4, num_workers=2, multiprocessing_context=method)
+    assert torch.cat(list(loader)).tolist() == list(range(0, 32, 2))
+
+
+def test_example_of_the_manual(fs, here):
+    torch.manual_seed(1)
+    for number in range(64):
+        inputs, data = torch.randn(15), io.BytesIO()
+        torch.save(torch.cat([inputs.sum(0, keepdim=True), inputs]), data)
+        fs.pipe(f"{here}/samples/{number}.pt", data.getvalue())
+
+    def train():
+        launcher = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
+        launcher += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
+        output = subprocess.check_output([*launcher, EXAMPLE, f"bb:/{here}"], text=True)
+        return [line for line in output.splitlines() if line.startswith("epoch 2")], output
+
+    first, _ = train()
+    fs.rm(f"{here}/epoch-0002", recursive=True)
+    again, output = train()
+    assert again == first != [] and "epoch 1" not in output
+
+
+class KillingWriter(Writer):
+    """Kills a server after this rank has written a part of its data."""
+
+    def write_data(self, plan, planner):
+        resolve, items = planner.resolve_data, []
+
+        def resolve_data(item):
+            items.append(item)
+            if len(items) == 4:
+                os.kill(int(os.environ["BB_TEST_SERVERS"].split()[-1]), signal.SIGKILL)
+            return resolve(item)
+
+        planner.resolve_data = resolve_data
+        return super().write_data(plan, planner)
+
+
+def save_as_rank(rank, store, here):
+    dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=2)
+    for kind in AsyncCheckpointerType:
+        writer = Writer(f"{here}/{kind.value}")
+        dcp.async_save(model(6), storage_writer=writer, async_checkpointer_type=kind).result()
+    writer = (KillingWriter if rank == 1 else Writer)(f"{here}/killed")
+    dcp.save(model(7, 16, 1024), storage_writer=writer)
+    dist.destroy_process_group()
+
+
+def test_two_ranks_save_while_a_server_is_killed(fs, here, tmp_path, servers):
+    torch.multiprocessing.spawn(save_as_rank, (tmp_path / "store", here), nprocs=2)
+    status = pathlib.Path(f"/proc/{servers[-1]}/status")
+    assert not status.exists() or "zombie" in status.read_text()
+    assert len(fs.glob(f"{here}/killed/*.distcp")) == 2
+    assert_holds(f"{here}/killed", model(7, 16, 1024))
+    for kind in AsyncCheckpointerType:
+        assert_holds(f"{here}/{kind.value}", model(6))

@@ -1,0 +1,109 @@
+//! The Python package: its wheel, its checks, and the environments of its tests.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::Outcome;
+use crate::cargo::{cargo, command, output, root, run, target_directory};
+use crate::portable::{self, Toolkit, cached};
+use crate::vm::at;
+
+const MATURIN: &str = "maturin==1.17.3";
+const PYTORCH: &str = "pytorch-cpu==2.14.1";
+const REQUIREMENTS: &str = "python/tests/requirements.txt";
+
+/// Creates a virtual environment on `base`, and returns its command `pip install`.
+fn environment(base: &Path, options: &[&str], directory: &Path) -> Result<Command, String> {
+    run(Command::new(base).args(["-m", "venv", "--clear"]).args(options).arg(directory))?;
+    let mut pip = Command::new(directory.join("bin/python"));
+    pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile"]);
+    // Outside the checkout, Python cannot import the sources by accident.
+    pip.current_dir(directory);
+    Ok(pip)
+}
+
+/// Installs the packages of the tests, again when their pinned versions change.
+pub fn install_test_packages() -> Outcome {
+    let (directory, list) =
+        (target_directory()?.join("tools/python-tests"), root().join(REQUIREMENTS));
+    let (wanted, installed) =
+        (fs::read(&list).map_err(at(&list))?, directory.join("requirements.txt"));
+    if fs::read(&installed).ok().as_ref() != Some(&wanted) {
+        run(environment("python3".as_ref(), &[], &directory)?.arg("--requirement").arg(list))?;
+        fs::write(&installed, wanted).map_err(at(&installed))?;
+    }
+    Ok(())
+}
+
+/// Runs the linter and the type checker. `./x` installs them.
+pub fn check() -> Outcome {
+    let tool = |program| {
+        let mut tool = command(program);
+        tool.current_dir(root().join("python"));
+        tool
+    };
+    let sources = ["--no-cache", "--config=ruff.toml", ".", "../bench/python"];
+    run(tool("ruff").args(["format", "--check"]).args(sources))?;
+    run(tool("ruff").arg("check").args(sources))?;
+    run(tool("mypy").env("MYPY_CACHE_DIR", target_directory()?.join("python-cache/package")))?;
+    install_test_packages()
+}
+
+/// Builds the wheel for glibc 2.28 in `directory`, and returns its path.
+pub fn wheel(toolkit: &Toolkit, directory: &Path) -> Result<PathBuf, String> {
+    let install = |into: &Path| run(environment("python3".as_ref(), &[], into)?.arg(MATURIN));
+    let tools = cached(&target_directory()?.join("tools"), &MATURIN.replace("==", "-"), install)?;
+    let mut text = crate::dist::notices::of_linked_crates(toolkit.architecture)?;
+    for (name, licence) in &toolkit.licences {
+        let licence = fs::read_to_string(licence).map_err(at(licence))?;
+        text += &format!("\n{}\n{name}\n\n{licence}\n", "=".repeat(80));
+    }
+    let notices = root().join("python/burstbay/THIRD-PARTY-NOTICES");
+    fs::write(&notices, text).map_err(at(&notices))?;
+    let scratch = tempfile::tempdir().map_err(|error| error.to_string())?;
+    let mut maturin = command(&tools.join("bin/maturin").to_string_lossy());
+    maturin.args(["build", "--compatibility=manylinux_2_28", "--auditwheel=check", "--strip"]);
+    toolkit.configure(maturin.arg("--out").arg(scratch.path()))?;
+    let built = run(&mut maturin);
+    fs::remove_file(&notices).map_err(at(&notices))?;
+    built?;
+    portable::verify(&target_directory()?.join("library/libbb_python.so"))?;
+    let mut files = fs::read_dir(scratch.path()).map_err(at(scratch.path()))?.flatten();
+    let file = files.next().ok_or("maturin has built no wheel")?;
+    let wheel = directory.join(file.file_name());
+    crate::install::copy(&file.path(), &wheel, 0o644).map(|()| wheel)
+}
+
+/// Returns an interpreter in `directory` that has PyTorch, pytest and a new wheel.
+pub fn with_pytorch(directory: &Path) -> Result<PathBuf, String> {
+    let fill = |into: &Path| portable::download(PYTORCH, into, "the tests of checkpoints need it");
+    let base = cached(&target_directory()?.join("tools"), &PYTORCH.replace("==", "-"), fill)?;
+    let mut pip = environment(&base.join("bin/python"), &["--system-site-packages"], directory)?;
+    pip.arg(wheel(&Toolkit::get()?, directory)?).args(["pytest", "numpy", "--constraint"]);
+    run(pip.arg(root().join(REQUIREMENTS)))?;
+    Ok(directory.join("bin/python"))
+}
+
+/// Installs the package from its wheel and from a git URL, and tests it with PyTorch.
+pub fn check_wheel() -> Outcome {
+    let scratch = tempfile::tempdir().map_err(|error| error.to_string())?;
+    let (python, from_git) =
+        (with_pytorch(&scratch.path().join("wheel"))?, scratch.path().join("git"));
+    let mut test = cargo();
+    test.args(["test", "--locked", "--workspace", "--test=real_server", "--", "--ignored"]);
+    run(test.arg("python::real_wheel_").env("BB_TEST_BUILT", "1").env("BB_TEST_PYTHON", &python))?;
+
+    let mut pip = environment("python3".as_ref(), &[], &from_git)?;
+    // Only the packaging is under test, so the quickest build will do.
+    pip.env("MATURIN_PEP517_ARGS", "--profile=dev --config=profile.dev.opt-level=0");
+    run(pip.arg(format!("git+file://{}", root().display())))?;
+    for python in [python, from_git.join("bin/python")] {
+        let program = "import fsspec; print(type(fsspec.filesystem('bb')).__module__)";
+        let found = output(Command::new(&python).args(["-I", "-c", program]))?;
+        if !found.starts_with("burstbay.") {
+            return Err(format!("{}: fsspec takes bb:// for {found}", python.display()));
+        }
+    }
+    Ok(())
+}
