@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::path::Path;
+use std::process::Command;
 
 use serde_json::Value;
 
@@ -9,10 +10,13 @@ use crate::Outcome;
 use crate::cargo::{cargo, command, output, run as start, target_directory};
 use crate::checks::report;
 
-/// The crates that have fuzz tests, without their prefix.
-const PACKAGES: &str = "cli client cluster commitlog consensus fuse hosted icf nvme proto s3 server trace-tools transport";
-/// The targets that have them. libFuzzer must be linked into each.
-const TESTS: &str = "--lib --test=fuzz --test=decoder --bin=bbfs";
+/// The crates whose unit tests have fuzz targets, without their prefix.
+const PACKAGES: &str =
+    "cli client commitlog consensus fuse hosted icf nvme s3 server trace-tools transport";
+/// Further crates and the test programs of each build. An instrumented program links only if it
+/// has a target, which brings libFuzzer.
+const BUILDS: [(&str, &str); 2] =
+    [("", "--lib --bin=bbfs --test=decoder"), ("cluster proto", "--test=fuzz")];
 const INSTRUMENTATION: &str = "-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=3 \
     -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
     -Cllvm-args=-sanitizer-coverage-trace-compares -Cdebuginfo=0";
@@ -33,16 +37,16 @@ pub struct Arguments {
     write_corpus: bool,
 }
 
-fn cargo_test() -> std::process::Command {
+fn cargo_test((packages, tests): (&str, &str)) -> Command {
     let mut test = cargo();
-    test.args(["test", "--locked"]).args(TESTS.split(' '));
-    test.args(PACKAGES.split(' ').map(|name| format!("--package=bb-{name}")));
+    test.args(["test", "--locked"]).args(tests.split(' '));
+    let packages = PACKAGES.split(' ').chain(packages.split_whitespace());
+    test.args(packages.map(|name| format!("--package=bb-{name}")));
     test
 }
 
 /// Builds the instrumented tests, and returns each target's program and name.
-fn build(filter: &str) -> Result<Vec<(String, String)>, String> {
-    let mut build = cargo_test();
+fn build(mut build: Command, filter: &str) -> Result<Vec<(String, String)>, String> {
     // With an explicit platform, build scripts are not instrumented.
     build.args(["--target=host-tuple", "--no-run", "--message-format=json-render-diagnostics"]);
     build.args(["--package=bb-fuzz", "--features=bb-fuzz/guided"]);
@@ -94,11 +98,14 @@ fn fuzz(
 /// Runs each target for its share of the time.
 pub fn run(arguments: &Arguments) -> Outcome {
     if arguments.write_corpus {
-        return start(
-            cargo_test().args(["--", &arguments.target]).env("BB_FUZZ_WRITE_CORPUS", "1"),
-        );
+        return BUILDS.into_iter().map(cargo_test).try_for_each(|mut test| {
+            start(test.args(["--", &arguments.target]).env("BB_FUZZ_WRITE_CORPUS", "1"))
+        });
     }
-    let (targets, directory) = (build(&arguments.target)?, target_directory()?.join("fuzz"));
+    let (mut targets, directory) = (Vec::new(), target_directory()?.join("fuzz"));
+    for test in BUILDS.map(cargo_test) {
+        targets.extend(build(test, &arguments.target)?);
+    }
     if targets.is_empty() {
         return Err(format!("no fuzz target has '{}' in its name", arguments.target));
     }
