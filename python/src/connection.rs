@@ -97,7 +97,7 @@ impl Connection {
             let client =
                 Client::connect_with(&servers, options, settings.pool_bytes(), settings.network)
                     .inspect(|client| {
-                        client.set_tree_cache(TreeCache::new(settings.tree_cache_bytes))
+                        client.set_tree_cache(TreeCache::new(settings.tree_cache_bytes));
                     });
             drop(sender.send(client));
         };
