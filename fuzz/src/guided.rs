@@ -5,6 +5,7 @@ use std::ffi::{CString, c_char, c_int};
 use std::hash::{DefaultHasher, Hasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use crate::Target;
@@ -43,6 +44,9 @@ extern "C" fn run_input(data: *const u8, len: usize) -> c_int {
     // SAFETY: libFuzzer passes its input, on the thread that waits in `run_if_asked`.
     let (target, mut bytes) =
         unsafe { (&*TARGET.get(), std::slice::from_raw_parts(data, len).to_vec()) };
+    // The hook of libfuzzer-sys would abort before the input is in the corpus.
+    static DEFAULT_HOOK: Once = Once::new();
+    DEFAULT_HOOK.call_once(|| drop(std::panic::take_hook()));
     // One length in eight keeps its wrong checksums.
     if let Some(repair) = target.repair.filter(|_| len % 8 != 7) {
         repair(&mut bytes);

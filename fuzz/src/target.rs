@@ -153,7 +153,8 @@ pub fn check_parser(
     seeds: &[impl AsRef<[u8]>],
     run: &dyn Fn(&[u8]) -> bool,
 ) {
-    let memory_bytes_max = (16 << 20, 1_000);
+    // A short range can expand to the most hosts that a list may have, with the longest names.
+    let memory_bytes_max = (256 << 20, 1_000);
     let target = Target { name, crate_dir, seeds: Vec::new(), repair: None, memory_bytes_max, run };
     let seeds = seeds
         .iter()
