@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 
     from ._file_system import FileSystem
 
+# Listings omit the names that start with a dot and end with this.
+PARTIAL_SUFFIX = ".bb-partial"
+
 _FLAGS = {
     "r": 0,
     "w": os.O_CREAT | os.O_TRUNC,
@@ -53,8 +56,12 @@ class File(io.BufferedIOBase):
                 raise ValueError(f"autocommit=False needs the mode 'w' or 'x', not {mode!r}")
             if kind == "x" and fs.lexists(path):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
-            path = self._temporary = f"{path.rpartition('/')[0]}/.{uuid.uuid4().hex}.partial"
+            path = self._temporary = (
+                f"{path.rpartition('/')[0]}/.{uuid.uuid4().hex}{PARTIAL_SUFFIX}"
+            )
         self._open = fs._open_native(path, flags)
+        if self._temporary is not None and (old := fs._status(self.path)):
+            fs.chmod(self._temporary, old[0] & 0o777)
         if kind == "a":
             self._position = self._open.size_at_open
 
@@ -145,14 +152,14 @@ class File(io.BufferedIOBase):
         return b"".join(parts)
 
     def write(self, buffer: Buffer, /) -> int:
-        """Writes all of a contiguous buffer."""
+        """Writes all of a C-contiguous buffer."""
         file, self._lines = self._native(self._writes), b""
         try:
             count = file.write(buffer, self._position)
         except KeyboardInterrupt:
             self._was_interrupted = True
             raise
-        self._position = file.size(False) if self._kind == "a" else self._position + count
+        self._position = file.size(False) if count and self._kind == "a" else self._position + count
         return count
 
     def truncate(self, size: int | None = None, /) -> int:
@@ -186,10 +193,12 @@ class File(io.BufferedIOBase):
             self._is_complete = not gives_up
 
     def commit(self) -> None:
-        """Closes a file that was opened with autocommit=False, and gives it its name."""
-        self.close()
+        """Gives a closed file that was opened with autocommit=False its name."""
         if self._temporary is None:
             return
+        if not self.closed:
+            # A wrapper for text or compression may still hold data.
+            raise ValueError(f"close {self.path!r} before it is committed")
         if not self._is_complete:
             raise OSError(errno.EIO, "cannot commit a file whose close has failed", self.path)
         connection = self.fs._connection

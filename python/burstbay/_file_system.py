@@ -7,6 +7,7 @@ import datetime
 import errno
 import os
 import posixpath
+import re
 import shutil
 import stat
 from collections.abc import Callable, Iterable, Iterator
@@ -15,10 +16,12 @@ from typing import Any, Literal, TypeAlias
 
 from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK
+from fsspec.implementations.local import LocalFileSystem
 
 from . import _connections, _native
-from ._file import File
+from ._file import PARTIAL_SUFFIX, File
 from ._handles import Census, Handle, Operation, Residency
+from ._literal import copy_literally
 from ._transfer import Transfer
 
 Path: TypeAlias = str | os.PathLike[str]
@@ -37,6 +40,7 @@ _GENERIC_OPTIONS = {
 # The ranges of one round of concurrent requests. Their files are open together.
 _BATCH_RANGES = 512
 _MISSING = (FileNotFoundError, NotADirectoryError)
+_OTHER_URL = re.compile(r"(?!bb:)[A-Za-z][\w+.-]*://")
 _FORCE = {None: 0, "buffer": 1, "backing": 2}
 
 
@@ -80,6 +84,8 @@ class FileSystem(AbstractFileSystem):
             return [cls._strip_protocol(one) for one in path]
         # A pathlib.Path reduces bb://a to bb:/a.
         text = os.fsdecode(path)
+        if _OTHER_URL.match(text):
+            raise ValueError(f"not a path in the buffer: {text!r}")
         rest = text[3:] if text.startswith("bb:/") else text
         return posixpath.normpath("/" + rest.lstrip("/"))
 
@@ -144,6 +150,7 @@ class FileSystem(AbstractFileSystem):
         return datetime.datetime.fromtimestamp(self.info(path)["mtime"], datetime.UTC)
 
     def ls(self, path: Path, detail: bool = True, **kwargs: Any) -> list[Any]:
+        """Lists a directory, without files and checkpoints that are not committed."""
         try:
             listed = self._connection.listdir(self._bytes(path), detail)
         except NotADirectoryError:
@@ -151,6 +158,8 @@ class FileSystem(AbstractFileSystem):
             return [own if detail else own["name"]]
         entries: list[Any] = []
         for name, status in listed:
+            if name.endswith(PARTIAL_SUFFIX.encode()) and posixpath.basename(name)[:1] == b".":
+                continue
             entry = self._describe(os.fsdecode(name), status) if status and detail else None
             if entry and entry["islink"] and entry["type"] == "directory":
                 # A walk must not follow the link.
@@ -207,6 +216,9 @@ class FileSystem(AbstractFileSystem):
         """Expands the wildcards in each path that is not the name of a file."""
         found: list[str] = []
         for path in [paths] if isinstance(paths, str | os.PathLike) else paths:
+            if not os.fspath(path):
+                # An unset variable must not stand for the root.
+                raise _error(errno.ENOENT, "")
             is_pattern = has_magic(os.fspath(path)) and not self.lexists(path)
             matches = self.glob(path) if is_pattern else [self._strip_protocol(path)]
             if not matches:
@@ -275,7 +287,7 @@ class FileSystem(AbstractFileSystem):
             ):
                 error.filename2 = target
                 raise
-            self._copy(source, target, autocommit=False)
+            self._copy_atomically(source, target)
             self.rm_file(source)
 
     def chmod(self, path: Path, mode: int) -> None:
@@ -375,12 +387,15 @@ class FileSystem(AbstractFileSystem):
         return contents
 
     def pipe_file(self, path: Path, value: Any, mode: str = "overwrite", **kwargs: Any) -> None:
+        # This check precedes the open, which truncates the file.
+        if not memoryview(value).c_contiguous:
+            raise BufferError("the buffer is not C-contiguous")
         with self.open(path, "xb" if mode == "create" else "wb", **kwargs) as file:
             file.write(value)
 
-    def _copy(self, source: str, target: str, autocommit: bool) -> None:
+    def _copy_atomically(self, source: str, target: str) -> None:
         with File(self, source, "rb") as reader:
-            writer = File(self, target, "wb", autocommit)
+            writer = File(self, target, "wb", autocommit=False)
             try:
                 with writer:
                     shutil.copyfileobj(reader, writer, self.blocksize)
@@ -397,7 +412,27 @@ class FileSystem(AbstractFileSystem):
         # Files in different trees can share an inode number, but not their ctime too.
         if existing and (found[1], found[8]) == (existing[1], existing[8]):
             raise shutil.SameFileError(f"{source!r} and {target!r} are the same file")
-        return self._copy(source, target, autocommit=True)
+        with self.open(source) as reader, self.open(target, "wb") as writer:
+            return shutil.copyfileobj(reader, writer, self.blocksize)
+
+    def copy(
+        self, path1: Any, path2: Any, recursive: bool = False, *args: Any, **kwargs: Any
+    ) -> None:
+        copy_literally(super().copy, (self, path1), (self, path2), recursive, args, kwargs)
+
+    def get(
+        self, rpath: Any, lpath: Any, recursive: bool = False, *args: Any, **kwargs: Any
+    ) -> None:
+        copy_literally(
+            super().get, (self, rpath), (LocalFileSystem(), lpath), recursive, args, kwargs
+        )
+
+    def put(
+        self, lpath: Any, rpath: Any, recursive: bool = False, *args: Any, **kwargs: Any
+    ) -> None:
+        copy_literally(
+            super().put, (LocalFileSystem(), lpath), (self, rpath), recursive, args, kwargs
+        )
 
     def _refuse_same_file(self, local: Any, path: Path) -> None:
         """A copy between a file and its backing file would truncate its source."""
@@ -460,6 +495,8 @@ class FileSystem(AbstractFileSystem):
 
     def purge(self, path: Paths, *, dirty: bool = False) -> Operation:
         """Evicts clean data. With `dirty`, it also discards changes that were not synced."""
+        if not isinstance(dirty, bool):
+            raise TypeError(f"dirty must be True or False, not {dirty!r}")
         return Operation(self._start(path, "purge-dirty" if dirty else "purge"))
 
     def pin(self, path: Paths) -> Operation:
@@ -478,7 +515,7 @@ class FileSystem(AbstractFileSystem):
         """Queues a copy between tiers, with the names and options of `bbctl transfer`."""
 
         def name(path: Path) -> str:
-            text = os.fspath(path)
+            text = path if isinstance(path, str) else os.path.abspath(path)
             return "bb:/" + text[5:].lstrip("/") if text.startswith("bb://") else text
 
         return Transfer(self._settings, list(map(name, (source, target, *more))), options)

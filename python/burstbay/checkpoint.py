@@ -17,6 +17,7 @@ from typing import Any
 
 from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader, FsspecWriter
 
+from ._file import PARTIAL_SUFFIX
 from ._file_system import FileSystem, Path
 from ._handles import Operation
 
@@ -64,7 +65,7 @@ class Writer(FsspecWriter):
         parent, name = posixpath.split(self._target)
         if not name:
             raise ValueError("a checkpoint needs a directory of its own")
-        self.path = posixpath.join(parent, f".{name}.partial")
+        self.path = posixpath.join(parent, f".{name}{PARTIAL_SUFFIX}")
 
     @property
     def checkpoint_id(self) -> str:
@@ -89,9 +90,9 @@ class Writer(FsspecWriter):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), self._target)
         if not self._overwrites and fs.exists(f"{self._target}/{_METADATA}"):
             raise FileExistsError(errno.EEXIST, "the checkpoint exists", self._target)
-        if fs.lexists(self.path):
-            # An earlier save has failed.
-            fs.rm(self.path, recursive=True)
+        # An earlier save may have failed.
+        with contextlib.suppress(FileNotFoundError):
+            fs.rm(self._claim(), recursive=True)
         fs.makedirs(self.path, exist_ok=True)
         return super().prepare_global_plan(plans)
 
@@ -100,17 +101,31 @@ class Writer(FsspecWriter):
         named = dataclasses.replace(plan.storage_data, prefix=prefix)
         return super().write_data(dataclasses.replace(plan, storage_data=named), planner)
 
+    def _claim(self) -> str:
+        """Gives the hidden directory a name that no concurrent save knows."""
+        name = f".{uuid.uuid4().hex}{PARTIAL_SUFFIX}"
+        claimed = posixpath.join(posixpath.dirname(self._target), name)
+        self._rename(self.path, claimed)
+        return claimed
+
     def finish(self, metadata: Any, results: list[list[Any]]) -> None:
-        fs = self._buffer
-        super().finish(metadata, results)
+        fs, shared = self._buffer, self.path
         written = {result.storage_data.relative_path for rank in results for result in rank}
-        staged = self._names(self.path)
-        if not written <= staged:
-            text = "another save to the same path has removed files of this one"
-            raise OSError(errno.EBUSY, text, self._target)
+        self.path = self._claim()
+        try:
+            super().finish(metadata, results)
+            self._commit(written)
+        finally:
+            claimed, self.path = self.path, shared
+            with contextlib.suppress(FileNotFoundError):
+                fs.rm(claimed, recursive=True)
+        if self._syncs:
+            self.syncing = fs.sync(self._target)
+
+    def _commit(self, written: set[str]) -> None:
         # A rank without items leaves an empty file.
-        for name in staged - written - {_METADATA}:
-            fs.rm_file(f"{self.path}/{name}")
+        for name in self._others(self.path, written) - {_METADATA}:
+            self._buffer.rm_file(f"{self.path}/{name}")
         self._make_durable(self.path)
         try:
             self._rename(self.path, self._target)
@@ -120,8 +135,6 @@ class Writer(FsspecWriter):
                 raise
             self._replace(written)
         self._make_durable(posixpath.dirname(self._target))
-        if self._syncs:
-            self.syncing = fs.sync(self._target)
 
     def _replace(self, written: set[str]) -> None:
         old = {name for name in self._names(self._target) if name.endswith(_DATA_SUFFIX)}
@@ -129,10 +142,17 @@ class Writer(FsspecWriter):
             for name in names:
                 self._rename(f"{self.path}/{name}", f"{self._target}/{name}")
             self._make_durable(self._target)
-        self._buffer.rmdir(self.path)
-        for name in old:
+        for name in old & self._others(self._target, written):
             with contextlib.suppress(FileNotFoundError):
                 self._buffer.rm_file(f"{self._target}/{name}")
+
+    def _others(self, directory: str, written: set[str]) -> set[str]:
+        """The other names in a directory, which must have all of `written`."""
+        names = self._names(directory)
+        if not written <= names:
+            text = "another save to the same path has removed files of this one"
+            raise OSError(errno.EBUSY, text, self._target)
+        return names - written
 
     def _names(self, directory: str) -> set[str]:
         return {posixpath.basename(path) for path in self._buffer.ls(directory, detail=False)}

@@ -36,7 +36,7 @@ unsafe impl Sync for Borrowed {}
 impl Borrowed {
     fn of(buffer: &PyUntypedBuffer) -> PyResult<Self> {
         if !buffer.is_c_contiguous() {
-            return Err(PyBufferError::new_err("the buffer is not contiguous"));
+            return Err(PyBufferError::new_err("the buffer is not C-contiguous"));
         }
         let len = buffer.len_bytes();
         Ok(Self(if len == 0 { std::ptr::dangling_mut() } else { buffer.buf_ptr().cast() }, len))

@@ -67,6 +67,33 @@ def test_urls_and_unusual_names(fs, here):
     assert list(fs.cat(names[1:])) == names[1:]
 
 
+def test_copies_take_the_name_of_a_file_literally(fs, here, tmp_path):
+    fs.pipe({f"{here}/d[1]/a[1]": b"named", f"{here}/d[1]/a1": b"other", f"{here}/d1/a1": b"no"})
+    fs.cp(f"{here}/d[1]/a[1]", f"{here}/c")
+    fs.get(fs.find(f"{here}/d[1]"), f"{tmp_path}/flat/")
+    fs.get(f"{here}/d[1]", tmp_path, recursive=True)
+    fs.put(tmp_path / "d[1]", f"{here}/back", recursive=True)
+    assert fs.cat(f"{here}/c") == (tmp_path / "flat/a[1]").read_bytes() == b"named"
+    assert fs.cat(f"{here}/back/*") == {f"{here}/back/a[1]": b"named", f"{here}/back/a1": b"other"}
+
+
+def test_mistakes_destroy_nothing(fs, here):
+    path = f"{here}/f"
+    fs.pipe(path, b"old")
+    for kind, call in [
+        (FileNotFoundError, lambda: fs.residency("")),
+        (TypeError, lambda: fs.purge(path, dirty="no")),
+        (TypeError, lambda: fs.pipe(path, "text")),
+        (ValueError, lambda: fs.pipe("s3://bucket/f", b"x")),
+    ]:
+        with pytest.raises(kind):
+            call()
+    with pytest.raises(ValueError, match="close"), fs.transaction:
+        text = fs.open(path, "w")
+        text.write("still in the wrapper")
+    assert fs.cat(path) == b"old"
+
+
 def test_errors_are_the_usual_ones_with_the_path(fs, here):
     fs.pipe(f"{here}/f", b"x")
     for kind, call, path in [
@@ -106,16 +133,19 @@ def test_many_files_and_ranges(fs, here):
         fs.cat(paths[-2:])
 
 
-def test_transaction_shows_all_files_or_none(fs, here):
+def test_transaction_shows_all_files_or_none(fs, here, backing):
     fs.pipe(f"{here}/old", b"old")
+    fs.chmod(f"{here}/old", 0o600)
     with pytest.raises(ZeroDivisionError), fs.transaction:
         fs.pipe({f"{here}/old": b"new", f"{here}/new": b"new"})
+        fs.cp(f"{here}/old", f"{here}/copy")
         _ = 1 / 0
-    assert fs.cat(here, recursive=True) == {f"{here}/old": b"old"}
+    assert os.listdir(backing) == ["old"]
     with fs.transaction:
         fs.pipe(f"{here}/old", b"new")
         fs.pipe_file(f"{here}/new", b"new", mode="create")
-        assert fs.cat(f"{here}/old") == b"old" and not fs.exists(f"{here}/new")
+        assert fs.cat(f"{here}/*") == {f"{here}/old": b"old"}
+    assert fs.info(f"{here}/old")["mode"] & 0o777 == 0o600
     assert fs.cat(here, recursive=True) == {f"{here}/new": b"new", f"{here}/old": b"new"}
 
 

@@ -113,6 +113,22 @@ ctypes.pythonapi.Py_IncRef(ctypes.py_object(leaked))
     assert fs.cat(f"{here}/*") == {f"{here}/leaked": b"leaked", f"{here}/text": b"text"}
 
 
+def test_daemon_threads_do_not_disturb_the_exit(fs, here, program):
+    fs.pipe(f"{here}/f", b"x")
+    ended = program(f"""
+import threading
+begun = threading.Semaphore(0)
+def read():
+    while fs.cat("{here}/f"):
+        begun.release()
+for _ in range(4):
+    threading.Thread(target=read, daemon=True).start()
+for _ in range(50):
+    begun.acquire()
+""")
+    assert (ended.returncode, ended.stderr) == (0, "")
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="acting as another user needs root")
 def test_unprivileged_user_has_its_own_rights(fs, here, program):
     fs.pipe(f"{here}/private/f", b"secret")

@@ -51,7 +51,7 @@ def test_checkpoint_is_visible_only_when_complete(fs, here, backing, in_tree):
     path = f"{here}/c"
     with pytest.raises(dcp.CheckpointException):
         dcp.save(model(1), storage_writer=FailingWriter(path))
-    assert not fs.exists(path)
+    assert fs.ls(here) == []
     dcp.save(model(2), storage_writer=Writer(path))
     fs.pipe(f"{path}/notes", b"kept")
     with pytest.raises(dcp.CheckpointException):
@@ -64,9 +64,21 @@ def test_checkpoint_is_visible_only_when_complete(fs, here, backing, in_tree):
     assert_holds(path, model(4))
     writer.syncing.wait()
     assert len(fs.find(here)) == 3 and fs.cat(f"{path}/notes") == b"kept"
+    assert os.listdir(backing) == ["c"]
     found = model(5)
     dcp.load(found, checkpoint_id=backing / "c")
     assert torch.equal(found["layer0"], model(4)["layer0"])
+
+
+def test_save_fails_if_another_takes_its_files(here):
+    class Overtaken(Writer):
+        def finish(self, metadata, results):
+            dcp.save(model(2), storage_writer=Writer(f"{here}/c"))
+            super().finish(metadata, results)
+
+    with pytest.raises(dcp.CheckpointException):
+        dcp.save(model(1), storage_writer=Overtaken(f"{here}/c"))
+    assert_holds(f"{here}/c", model(2))
 
 
 class Samples:

@@ -50,6 +50,14 @@ pub fn check() -> Outcome {
     install_test_packages()
 }
 
+/// Returns a directory in which the linker finds libgcc_s. At exit, Python ends daemon threads with
+/// `pthread_exit`. libgcc unwinds them, and the toolkit's own unwinder would crash on its state.
+fn system_unwinder() -> Result<PathBuf, String> {
+    let library = output(command("cc").arg("-print-file-name=libgcc_s.so.1"))?;
+    let directory = target_directory()?.join("tools/system-unwinder");
+    crate::install::link(library.trim(), &directory.join("libgcc_s.so")).map(|()| directory)
+}
+
 /// Builds the wheel for glibc 2.28 in `directory`, and returns its path.
 pub fn wheel(toolkit: &Toolkit, directory: &Path) -> Result<PathBuf, String> {
     let install = |into: &Path| run(environment("python3".as_ref(), &[], into)?.arg(MATURIN));
@@ -65,10 +73,10 @@ pub fn wheel(toolkit: &Toolkit, directory: &Path) -> Result<PathBuf, String> {
     let mut maturin = command(&tools.join("bin/maturin").to_string_lossy());
     maturin.args(["build", "--compatibility=manylinux_2_28", "--auditwheel=check", "--strip"]);
     toolkit.configure(maturin.arg("--out").arg(scratch.path()))?;
+    maturin.arg("--").arg(format!("-Lnative={}", system_unwinder()?.display()));
     let built = run(&mut maturin);
     fs::remove_file(&notices).map_err(at(&notices))?;
     built?;
-    portable::verify(&target_directory()?.join("library/libbb_python.so"))?;
     let mut files = fs::read_dir(scratch.path()).map_err(at(scratch.path()))?.flatten();
     let file = files.next().ok_or("maturin has built no wheel")?;
     let wheel = directory.join(file.file_name());

@@ -121,7 +121,7 @@ pub struct Shape {
     /// Each server's space for data under --directory [default: half of the free space]
     #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "directory")]
     pub capacity: Option<u64>,
-    /// The small files that each server must have room for [default: about 6000 per GiB of --memory]
+    /// The small files that each server must have room for [default: about 4500 per GiB of --memory]
     #[arg(long, value_name = "N")]
     pub files: Option<u32>,
     /// Data and parity blocks; the data survives the loss of K servers [default: 1+0]

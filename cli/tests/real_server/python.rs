@@ -13,9 +13,9 @@ use crate::support::programs::python_module;
 use crate::support::{TestCluster, not_run};
 
 /// Without an `interpreter` that has the wheel, it tests the source tree and the debug build.
-fn pytest(interpreter: Option<PathBuf>, files: &str) {
+fn pytest(interpreter: Option<&Path>, files: &str) {
     let tools = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("tools");
-    let python = interpreter.clone().unwrap_or_else(|| tools.join("python-tests/bin/python"));
+    let python = interpreter.map_or_else(|| tools.join("python-tests/bin/python"), PathBuf::from);
     if !python.exists() {
         return not_run("the Python packages are missing: run `./x test --only python`");
     }
@@ -66,5 +66,5 @@ fn real_python_package_passes_its_own_tests() {
 #[ignore = "needs PyTorch and the wheel: ./x test --only wheel"]
 fn real_wheel_passes_the_tests_with_pytorch() {
     let interpreter = std::env::var_os("BB_TEST_PYTHON").expect("BB_TEST_PYTHON is set");
-    pytest(Some(interpreter.into()), "test_files test_residency test_processes with_torch");
+    pytest(Some(interpreter.as_ref()), "test_files test_residency test_processes with_torch");
 }
