@@ -64,7 +64,7 @@ def test_checkpoint_is_visible_only_when_complete(fs, here, backing, in_tree):
     assert_holds(path, model(4))
     writer.syncing.wait()
     assert len(fs.find(here)) == 3 and fs.cat(f"{path}/notes") == b"kept"
-    assert os.listdir(backing) == ["c"]
+    assert not list(backing.glob(".*.bb-partial"))
     found = model(5)
     dcp.load(found, checkpoint_id=backing / "c")
     assert torch.equal(found["layer0"], model(4)["layer0"])

@@ -124,6 +124,30 @@ fn short_parent_and_children_keep_transferring_after_fork() {
 
 #[test]
 #[ignore = "needs the QEMU guest: ./x vm"]
+fn trusted_rail_carries_data_although_encryption_is_required() {
+    let munged = Munged::start("trusted").expect("munged");
+    let (auth, rail) = (munged.section("cluster.key"), rail(1, 7400, "all"));
+    let tables = format!("{auth}encryption = 'required'\n{rail}trusted = true\n");
+    let mut spec = guest_spec(vec![ServerSpec { tables, ..on_files() }]);
+    spec.client_environment.push(("BB_MUNGE_SOCKET", munged.socket().display().to_string().leak()));
+    let node = TestCluster::started(spec);
+    let (source, copy) = (node.path("source"), node.path("copy"));
+    fs::write(&source, bytes(1, FILE_BYTES)).expect("writes");
+    let cp = |encryption: &str, names: [&str; 2]| {
+        let mut command = node.bbctl_command(&["cp", names[0], names[1]]);
+        command.env("BB_ENCRYPTION", encryption).env("BB_CONNECT_TIMEOUT", "60");
+        command.status().expect("bbctl starts").success()
+    };
+    let ([from, to], before) =
+        ([&source, &copy].map(|it| it.to_str().expect("UTF-8")), tcp_bytes());
+    assert!(cp("required", [from, "bb:/file"]) && cp("required", ["bb:/file", to]));
+    assert!(fs::read(&copy).expect("reads") == bytes(1, FILE_BYTES));
+    assert!(tcp_bytes() - before < FILE_BYTES / 50, "TCP carried no payload");
+    assert!(!cp("off", ["bb:/file", to]));
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
 fn short_munge_authenticates_verbs_connections_on_a_second_reactor() {
     let munged = Munged::start("verbs").expect("munged");
     let tables = munged.section("cluster.key") + &rail(1, 7400, "all");

@@ -6,6 +6,8 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Output;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bb_client::ClientOptions;
 use bb_client::blocking::Client;
@@ -17,7 +19,7 @@ use crate::metrics::{get, with_metrics};
 use crate::support::cluster::{server, spec};
 use crate::support::munged::Munged;
 use crate::support::programs::preloaded;
-use crate::support::{TestCluster, bytes, is_root, not_run, read, write};
+use crate::support::{TestCluster, bytes, is_root, not_run, now, pause, read, write};
 
 const NAME: &str = "/patient-4711";
 const SECRET: &str = "the diagnosis is confidential\n";
@@ -90,6 +92,52 @@ fn warning(status: &Value) -> Option<&str> {
     warnings.find(|it| it["kind"] == "unencrypted_connections")?["message"].as_str()
 }
 
+/// Sends the start of a recorded connection again.
+fn replay(server: &str, bytes: &[u8]) -> std::io::Result<TcpStream> {
+    let mut stream = TcpStream::connect(server)?;
+    let header = bb_proto::Header::decode(bytes.first_chunk().expect("a header"));
+    let hello = bb_proto::HEADER_BYTES + header.expect("a header").body_len as usize;
+    stream.write_all(&bytes[..hello]).and_then(|()| stream.read_exact(&mut [0]))?;
+    let _ = stream.write_all(&bytes[hello..bytes.len().min(50_000)]);
+    Ok(stream)
+}
+
+#[test]
+#[ignore = "too slow for CI: ./x test --long"]
+fn real_long_flood_of_handshakes_starves_no_lease() {
+    let Some(site) = Site::new("tls-flood", 3, "required") else { return };
+    let (cluster, client) = (&site.cluster, site.client());
+    // Only this thread enters the proxy's namespace.
+    let record = || {
+        let proxy = Proxy::interpose(cluster.addresses());
+        cluster.status();
+        let sent = |it: &proxy::Stream| it.to_server.then(|| (it.server.clone(), it.bytes.clone()));
+        let streams = proxy.state().streams.iter().filter_map(sent).collect::<Vec<_>>();
+        streams.into_iter().filter(|(_, bytes)| bytes.len() > 500).collect::<Vec<_>>()
+    };
+    let recorded = std::thread::scope(|scope| scope.spawn(record).join().unwrap());
+    let (began, answered) = (now(), AtomicUsize::new(0));
+    let is_running = || began.elapsed() < Duration::from_secs(15);
+    std::thread::scope(|scope| {
+        for (server, bytes) in recorded.iter().cycle().take(96) {
+            scope.spawn(|| {
+                for _ in (0..400).take_while(|_| is_running()) {
+                    let mut replies = Vec::new();
+                    let _ = replay(server, bytes).and_then(|mut it| it.read_to_end(&mut replies));
+                    answered.fetch_add((replies.len() > 300).into(), Ordering::Relaxed);
+                }
+            });
+        }
+        while is_running() {
+            write(&client, "/f", &bytes(1, 1 << 16)).unwrap();
+            pause(100);
+        }
+    });
+    println!("{answered:?} key exchanges");
+    assert!(answered.into_inner() > 100, "the servers computed the key exchanges");
+    assert!(!site.has_logged("lost the lease") && !site.has_logged("marking it down"));
+}
+
 #[test]
 fn real_proxy_sees_and_changes_nothing_with_required_encryption() {
     if !is_root() {
@@ -124,13 +172,8 @@ fn real_proxy_sees_and_changes_nothing_with_required_encryption() {
     let sent = |it: &proxy::Stream| it.to_server.then(|| (it.server.clone(), it.bytes.clone()));
     let recorded: Vec<_> = proxy.state().streams.iter().filter_map(sent).collect();
     for (server, bytes) in recorded.iter().filter(|(_, bytes)| bytes.len() > 1_000).take(20) {
-        let mut stream = TcpStream::connect(server).unwrap();
-        let hello = bb_proto::HEADER_BYTES
-            + bb_proto::Header::decode(bytes.first_chunk().unwrap()).unwrap().body_len as usize;
-        stream.write_all(&bytes[..hello]).and_then(|()| stream.read_exact(&mut [0])).unwrap();
-        let _ = stream.write_all(&bytes[hello..bytes.len().min(50_000)]);
         let mut replies = Vec::new();
-        let _ = stream.read_to_end(&mut replies);
+        let _ = replay(server, bytes).unwrap().read_to_end(&mut replies);
         assert!(replies.len() < 700, "the server ends the connection within its handshake");
     }
     assert_eq!(cluster.bbctl_ok(&["ls", "/"]), "");
