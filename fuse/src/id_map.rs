@@ -21,7 +21,7 @@ impl IdMap {
     fn translate(&self, id: u32, from: usize) -> Option<u32> {
         self.0.iter().find_map(|range| {
             let offset = id.checked_sub(range[from]).filter(|offset| *offset < range[2])?;
-            Some(range[1 - from] + offset)
+            range[1 - from].checked_add(offset)
         })
     }
 
