@@ -119,7 +119,7 @@ pub async fn df(session: &Session, df: &Df) -> u64 {
         Usage { free_bytes: for_clients.values().sum(), ..raw }.after_parity(data, parity);
     let uneven_bytes = if_even.free_bytes.saturating_sub(free_bytes);
     let held = nodes.replies.iter().fold(ByteCounts::default(), |all, node| all.plus(&node.bytes));
-    let unpublished: u64 = nodes.replies.iter().map(|node| node.unpublished_names).sum();
+    let unpublished: u64 = nodes.replies.iter().map(|node| node.unpublished_names()).sum();
     let backing = match session.client.statvfs(b"/").await {
         Ok(space) => Some(Usage::of_backing(&space)),
         Err(error) => {

@@ -191,7 +191,11 @@ pub struct Health<'a> {
 impl Health<'_> {
     /// The names in write-back trees that differ on the backing file system.
     pub fn unpublished_names(&self) -> u64 {
-        self.nodes.iter().flat_map(|node| node.status).map(|status| status.unpublished_names).sum()
+        self.nodes
+            .iter()
+            .flat_map(|node| node.status)
+            .map(|status| status.unpublished_names())
+            .sum()
     }
 
     /// The state that the most severe problem implies.

@@ -129,7 +129,7 @@ pub fn unpublished_names(view: &ClusterView) -> u64 {
     view.reports
         .iter()
         .flat_map(|report| &report.status)
-        .map(|status| status.unpublished_names)
+        .map(|status| status.unpublished_names())
         .sum()
 }
 

@@ -136,9 +136,16 @@ pub struct NodeStatus {
     /// The newest version of Raft commands that the server can apply. It is 0 before version 4.
     #[prost(uint32, tag = "64")]
     pub command_version: u32,
+}
+
+impl NodeStatus {
     /// The names and attributes in write-back trees that differ on the backing file system.
-    #[prost(uint64, tag = "65")]
-    pub unpublished_names: u64,
+    ///
+    /// Programs build this struct with literals, so it cannot gain a field. The count is in
+    /// `bytes.end`, which has no other meaning for a node, and is 0 on older servers.
+    pub const fn unpublished_names(&self) -> u64 {
+        self.bytes.end
+    }
 }
 
 /// One shard's part of a [`NodeStatus`].

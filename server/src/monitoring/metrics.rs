@@ -183,7 +183,7 @@ fn data(out: &mut Families, status: &NodeStatus) {
         ("pinned_bytes", "Buffered bytes of pinned files.", engine.pinned_bytes),
         ("fragments", "Fragments in the partitions that the server serves.", bytes.fragments),
         ("parity_groups", "Parity groups in the partitions that the server serves.", bytes.groups),
-        ("unpublished_names", "Names in write-back trees that differ on the backing file system.", status.unpublished_names),
+        ("unpublished_names", "Names in write-back trees that differ on the backing file system.", status.unpublished_names()),
         ("stranded_files", "Files with dirty data that are gone from the backing file system.", status.stranded.files),
         ("stranded_bytes", "The dirty data of the stranded files.", status.stranded.bytes),
         ("commit_log_capacity_bytes", "The size of the commit log's ring.", status.log_bytes),

@@ -126,7 +126,8 @@ impl Shard {
                 pending: counts.pending,
                 clean: counts.clean,
                 deletable: counts.deletable,
-                end: 0,
+                // See `NodeStatus::unpublished_names`.
+                end: self.names.unpublished_names(),
                 fragments: counts.fragments,
                 groups: sum(|state| state.pgs.len() as u64),
             },
@@ -144,7 +145,6 @@ impl Shard {
             unreadable_groups: degraded.unreadable,
             crowded_groups: degraded.colocated,
             stranded,
-            unpublished_names: self.names.unpublished_names(),
             rebuild,
             unmap: Some(self.unmap_status()),
             log_free_bytes: Some(usage.client_free_bytes),

@@ -89,6 +89,7 @@ pub(crate) fn status(all: Vec<NodeStatus>) -> NodeStatus {
         add!(sum, one; log_bytes, log_used_bytes, metadata_bytes, metadata_bytes_max);
         add!(sum, one; reconstructed_blocks, sessions);
         add!(sum, one; degraded_groups, unreadable_groups, crowded_groups);
+        sum.bytes.end += one.unpublished_names();
         add!(sum.bytes, one.bytes; dirty, pending, clean, deletable, fragments, groups, unknown);
         add!(sum.replicas, one.replicas; serving, changing, following, filling, absent);
         add!(sum.stranded, one.stranded; files, bytes);
@@ -97,7 +98,6 @@ pub(crate) fn status(all: Vec<NodeStatus>) -> NodeStatus {
         sum.metadata_free_bytes = sum.metadata_free_bytes.min(one.metadata_free_bytes);
         sum.devices.extend(one.devices);
         sum.shards.extend(one.shards);
-        add!(sum, one; unpublished_names);
         add_rebuild(&mut sum.rebuild, one.rebuild);
         fold_option(&mut sum.unmap, one.unmap, add_unmap);
         fold_option(&mut sum.scrub, one.scrub, add_scrub);
