@@ -17,6 +17,8 @@ DATA = os.urandom(3 << 20)
 
 def interrupted(call):
     """Sends SIGINT from a thread, which can run only if the call releases the GIL."""
+    # A shell's background job starts with the signal ignored.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     timer = threading.Timer(0.1, os.kill, [os.getpid(), signal.SIGINT])
     with pytest.raises(KeyboardInterrupt):
         timer.start()
