@@ -59,7 +59,9 @@ def program():
     """Runs Python code in a new process, with `fs` defined."""
 
     def run(code, **options):
-        words = [sys.executable, "-c", f"import burstbay\nfs = burstbay.FileSystem()\n{code}"]
+        # Python warns about a fork if the process has a thread, as the client does.
+        words = [sys.executable, "-Wignore:This process:DeprecationWarning"]
+        words += ["-c", f"import burstbay\nfs = burstbay.FileSystem()\n{code}"]
         return subprocess.run(words, capture_output=True, text=True, check=False, **options)
 
     return run

@@ -122,9 +122,10 @@ fn real_long_flood_of_handshakes_starves_no_lease() {
         for (server, bytes) in recorded.iter().cycle().take(96) {
             scope.spawn(|| {
                 for _ in (0..400).take_while(|_| is_running()) {
-                    let mut replies = Vec::new();
-                    let _ = replay(server, bytes).and_then(|mut it| it.read_to_end(&mut replies));
-                    answered.fetch_add((replies.len() > 300).into(), Ordering::Relaxed);
+                    if let Ok(mut stream) = replay(server, bytes) {
+                        answered.fetch_add(1, Ordering::Relaxed);
+                        let _ = stream.read_to_end(&mut Vec::new());
+                    }
                 }
             });
         }
@@ -133,8 +134,8 @@ fn real_long_flood_of_handshakes_starves_no_lease() {
             pause(100);
         }
     });
-    println!("{answered:?} key exchanges");
-    assert!(answered.into_inner() > 100, "the servers computed the key exchanges");
+    // A server can detect the replay only after its key exchange.
+    assert!(answered.into_inner() > 100 && site.has_logged("a TLS record was changed or replayed"));
     assert!(!site.has_logged("lost the lease") && !site.has_logged("marking it down"));
 }
 
