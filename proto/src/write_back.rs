@@ -148,6 +148,7 @@ pub struct PublishState {
 
 /// A name that was not published, or that had a conflict.
 #[derive(Clone, PartialEq, Eq, Message)]
+#[non_exhaustive]
 pub struct PublishFailure {
     /// Its absolute path, or that of the tree's root if the caller may not see it.
     #[prost(bytes = "vec", tag = "1")]
@@ -158,6 +159,13 @@ pub struct PublishFailure {
     /// The user who made the name.
     #[prost(uint32, tag = "3")]
     pub uid: u32,
+}
+
+impl PublishFailure {
+    /// A failure with these fields.
+    pub const fn new(path: Vec<u8>, failure: Failure, uid: u32) -> Self {
+        Self { path, failure, uid }
+    }
 }
 
 /// The further fields of the reply to an operation in a write-back tree.

@@ -36,7 +36,7 @@ impl Pass<'_> {
         let tree = self.view.tree.label();
         tracing::warn!(tree, %failure, "failed to publish the names of a write-back tree");
         let (path, uid) = (self.view.tree.path.clone(), self.view.tree.uid);
-        let failure = PublishFailure { path, failure: failure.clone(), uid };
+        let failure = PublishFailure::new(path, failure.clone(), uid);
         self.jobs.iter().for_each(|running| running.add(failure.clone()));
     }
 
@@ -76,7 +76,7 @@ impl Pass<'_> {
             let own = Some(&name.name[..]).filter(|name| !name.is_empty());
             self.view.path(gap.into_iter().chain(parents).chain(own))
         };
-        let (failure, mut concerned) = (PublishFailure { path, failure, uid }, Vec::new());
+        let (failure, mut concerned) = (PublishFailure::new(path, failure, uid), Vec::new());
         for running in self.jobs {
             let own = running.job.inode;
             let is_above =
