@@ -182,14 +182,19 @@ impl Options {
         resident::warn_if_evicted(session, &loaded.into_inner()).await;
     }
 
+    /// Removes the names of one depth concurrently, and reports them in the order of the plan.
     async fn discard(&self, session: &Session, removals: &[(Vec<u8>, Kind)]) {
         let depth = |(path, _): &(Vec<u8>, Kind)| ancestors(path).count();
+        let remove = async |(path, kind): &(Vec<u8>, Kind)| match kind {
+            Kind::Directory => session.client.rmdir(path).await,
+            _ => session.client.unlink(path).await,
+        };
         for level in removals.chunk_by(|a, b| depth(a) == depth(b)) {
-            stream::iter(level)
-                .for_each_concurrent(NAMESPACE_REQUESTS_MAX, async |(path, kind)| {
-                    self.remove(session, path, *kind).await;
-                })
-                .await;
+            let results = stream::iter(level).map(&remove).buffered(NAMESPACE_REQUESTS_MAX);
+            let mut results = results.zip(stream::iter(level));
+            while let Some((removed, (path, _))) = results.next().await {
+                self.report_removal(session, path, removed);
+            }
         }
     }
 
@@ -204,11 +209,7 @@ impl Options {
         residency::apply(session, &task, &file).await["files"] == 1
     }
 
-    async fn remove(&self, session: &Session, path: &[u8], kind: Kind) {
-        let removed = match kind {
-            Kind::Directory => session.client.rmdir(path).await,
-            _ => session.client.unlink(path).await,
-        };
+    fn report_removal(&self, session: &Session, path: &[u8], removed: bb_client::Result<()>) {
         match removed {
             Err(error) if error.errno() != libc::ENOENT => {
                 session.report_path_error("discard", path, &error);

@@ -50,6 +50,12 @@ pub fn keywords_and_options(site: &Site) {
         "0 2 0 0 2 0 0 0 0 0 0 0 2 0 0\nprestage 'd/e': done, 2 bytes\n\
          discard 'ime://options/d/e': done\ndiscard 'ime://options/d': done\ndiscard 'ime://options/h': done\n",
     );
+    // A directory takes longer to remove than a file, but the report keeps its order.
+    here.prints(
+        "mkdir n{10..38..2}; dirty n{11..39..2}
+         ime-stage-out.sh -v -d n{10..39} | tr -dc '0-9\n' | diff - <(seq 10 39)",
+        "",
+    );
     here.reports("ime-stage-in.sh --config-file absent.conf a", 1, "absent.conf");
     here.reports("ime-stage-in.sh absent c", 1, "IN 'absent': No such file");
     // The policy exists only in the buffer.
