@@ -1,12 +1,16 @@
 //! Requests to the servers of an instance.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bb_client::config::{Config, Overrides, instance};
 use bb_client::{ClusterView, Observer};
-use bb_cluster::{AnnexChange, AnnexSettings, Change, Command, Policy};
-use bb_proto::Kind;
+use bb_cluster::{
+    AnnexChange, AnnexSettings, Change, ClusterMap, Command, PlanInput, PlanLimits, Policy,
+};
+use bb_proto::lease::LEASE;
 use bb_proto::tree::{TreeAction, TreeReply, TreeRequest};
+use bb_proto::{Kind, NodeId};
 use bb_runtime::Executor;
 
 use super::arguments::Placement;
@@ -28,6 +32,22 @@ const REBUILD_PERCENT: u32 = 50;
 /// See [`TIMEOUT_SECONDS`].
 pub fn timeout(options: &ConnectionArgs) -> u64 {
     options.timeout.unwrap_or(TIMEOUT_SECONDS)
+}
+
+/// Whether the planner will move no more partitions.
+fn is_balanced(map: &ClusterMap) -> bool {
+    let input = PlanInput {
+        // The leader matters only for the choice of voters.
+        leader: NodeId(0),
+        time_in_state: &BTreeMap::new(),
+        backfilled: &BTreeSet::new(),
+        load: &BTreeMap::new(),
+        impaired: &BTreeSet::new(),
+    };
+    let plan = bb_cluster::plan(map, &input, &PlanLimits::default());
+    map.partitions.iter().all(|entry| entry.filling.is_empty())
+        && plan.handovers.is_empty()
+        && !plan.commands.iter().any(|it| matches!(it.change, Some(Change::Reconfigure(_))))
 }
 
 /// Writes the clients' settings.
@@ -126,9 +146,6 @@ impl Cluster {
     pub fn configure(&self, state: &State) -> Result<()> {
         let policy = Policy { rebuild_percent: Some(REBUILD_PERCENT), ..Policy::default() };
         self.propose(&Change::Policy(policy).into())?;
-        if state.spec.backing.is_none() {
-            self.retry(|view| self.keep_names(&view))?;
-        }
         if state.spec.rebalances {
             return Ok(());
         }
@@ -137,8 +154,19 @@ impl Cluster {
         })))
     }
 
-    /// Makes the whole namespace a write-back tree.
-    fn keep_names(&self, view: &ClusterView) -> Result<()> {
+    /// Makes the whole namespace a write-back tree. Its changes pause for a lease whenever its owner
+    /// moves, so this first waits up to that long for the new cluster to balance its partitions.
+    pub fn keep_names(&self) -> Result<()> {
+        let mut progress = Progress::new();
+        while progress.seconds() < LEASE.as_secs()
+            && !self.view().is_ok_and(|view| is_balanced(&view.map))
+        {
+            progress.pause("waiting: the servers are still distributing metadata");
+        }
+        self.retry(|view| self.start_tree(&view))
+    }
+
+    fn start_tree(&self, view: &ClusterView) -> Result<()> {
         let credentials = self.connection.options.credentials.clone();
         let request =
             TreeRequest { credentials, action: Some(TreeAction::WriteBack(b"/".to_vec())) };

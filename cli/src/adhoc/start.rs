@@ -177,6 +177,9 @@ impl Plan {
             let cluster = Cluster::new(&instance, &state, options)?;
             cluster.configure(&state)?;
             cluster.settle()?;
+            if state.spec.backing.is_none() {
+                cluster.keep_names()?;
+            }
             let deadline = time_limit.map(|seconds| process::now().saturating_add(seconds + 1));
             instance.save(&State { phase: Phase::Running, deadline, ..state.clone() }, &control)?;
             cluster::configure_clients(&instance, &state).map(|()| owner)

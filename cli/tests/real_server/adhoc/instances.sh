@@ -14,6 +14,15 @@ attached() {
     await nothing_is_left
 }
 
+# A partition that moves later would stall the first writes for a lease.
+balanced_at_start() {
+    local began=$SECONDS primaries
+    primaries=$(on_new --servers 4 --memory 320MiB -- bbadm --json cluster status |
+        jq '[.nodes[].primaries] | max - min')
+    # On a busy machine, the start gives up waiting.
+    ((primaries <= 1 || SECONDS - began > 5))
+}
+
 killed_owner() {
     bbctl adhoc run --servers 2 -- sh -c 'echo $$ >pid; exec sleep 600' &
     await test -s pid

@@ -87,7 +87,7 @@ impl Drop for User {
 
 #[test]
 fn real_attached_instance_ends_with_its_program() {
-    User::new().run("attached; killed_owner");
+    User::new().run("attached; balanced_at_start; killed_owner");
 }
 
 #[test]
