@@ -91,7 +91,7 @@ pub fn run(arguments: &[String]) -> Outcome {
 }
 
 /// Returns the directory of the unpacked peers, which it downloads once.
-fn peers() -> Result<PathBuf, String> {
+pub fn peers() -> Result<PathBuf, String> {
     cached(&target_directory()?.join("tools"), "ceph-moosefs", |into: &Path| {
         debian::retry_after_update(|| {
             let _ = std::fs::remove_dir_all(into);

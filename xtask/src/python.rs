@@ -99,8 +99,9 @@ pub fn check_wheel() -> Outcome {
     let (python, from_git) =
         (with_pytorch(&scratch.path().join("wheel"))?, scratch.path().join("git"));
     let mut test = cargo();
-    test.args(["test", "--locked", "--workspace", "--test=real_server", "--", "--ignored"]);
-    run(test.arg("python::real_wheel_").env("BB_TEST_BUILT", "1").env("BB_TEST_PYTHON", &python))?;
+    test.args(["test", "--locked", "--workspace", "--test=real_server", "--test=it"]);
+    test.args(["--", "--ignored", "::real_wheel_"]).env("BB_TEST_BUILT", "1");
+    run(test.env("BB_TEST_PYTHON", &python).env("BB_TEST_PEERS", crate::bench::peers()?))?;
 
     let mut pip = environment("python3".as_ref(), &[], &from_git)?;
     // Only the packaging is under test, so the quickest build will do.

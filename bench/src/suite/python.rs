@@ -11,9 +11,9 @@ use super::goals::{Bound, Goal, OURS};
 use super::load::remove_user_settings;
 use super::many_files::report;
 use super::options::Options;
-use super::peers::{self, CEPH};
+use super::peers::CEPH;
 use super::statistic::spread;
-use super::systems::posix_shape;
+use super::systems::{posix_shape, start_peers};
 use super::workdir::Workdir;
 use super::{clock, output};
 use crate::process;
@@ -32,19 +32,18 @@ pub fn run(
     programs: &Path,
     library: &Path,
 ) -> Result<(), String> {
+    // This enters a network namespace, in which the cluster must start too.
+    let peers = start_peers(options, workdir, &[CEPH]);
     let size = options.size_wanted();
     let shape = posix_shape(options, 2 * size);
     let cluster = Cluster::start_with(&|server| server, workdir, programs, OURS, shape)?;
-    let ceph = options.wants(CEPH).then(|| peers::start(options, workdir, CEPH));
     clock::check()?;
-    let missing = |why| output::progress(&format!("bench: {CEPH}: {why}"));
-    let ceph = ceph.and_then(|started| started.map_err(missing).ok());
 
     let mut python = Command::new(options.interpreter.as_deref().unwrap_or("python3".as_ref()));
     remove_user_settings(&mut python).env("IM_CLIENT_CFG_FILE", &cluster.configuration);
     python.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("python/measure.py")).arg(library);
     python.args([size.to_string(), options.rounds().to_string()]);
-    python.args(ceph.as_ref().map(peers::Peer::work));
+    python.args(peers.all.iter().map(|system| &system.path));
     output::progress(&format!("bench: {} rounds in Python", options.rounds()));
     let figures: BTreeMap<String, Vec<f64>> =
         serde_json::from_str(&process::output(process::tie_to_parent(python))?)

@@ -7,6 +7,7 @@ use super::core_time::CoreTime;
 use super::goals::{self, OURS};
 use super::load::Loader;
 use super::options::Options;
+use super::peers::{CEPH, MOOSE};
 use super::profile::Profile;
 use super::reference_run::Reference;
 use super::report::{Run, builds, devices, json, small_files, summaries};
@@ -104,7 +105,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     let library = library(options, &programs)?;
     let mut loader = Loader::compile(&workdir.folder("client")?, &library)?;
     loader.keeps_user_settings = options.cluster.is_some();
-    let peers = systems::start_peers(options, &workdir);
+    let peers = systems::start_peers(options, &workdir, &[CEPH, MOOSE]);
     let reference = match options.wants(REFERENCE) {
         true => Some(Reference::prepare(&workdir, options.clients, size)?),
         false => None,

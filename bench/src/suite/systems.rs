@@ -187,12 +187,12 @@ pub fn start(
     Ok(systems)
 }
 
-/// Starts the selected systems among CephFS and MooseFS. This moves the whole run into private
+/// Starts the selected systems among `names`, which are peers. This moves the whole run into private
 /// namespaces, so it precedes the start of all others.
-pub fn start_peers(options: &Options, workdir: &Workdir) -> Systems {
+pub fn start_peers(options: &Options, workdir: &Workdir, names: &[&str]) -> Systems {
     let mut systems = Systems { all: Vec::new(), missing: Vec::new() };
     let entered = std::cell::LazyCell::new(super::namespace::enter);
-    for name in [CEPH, MOOSE].into_iter().filter(|name| options.wants(name)) {
+    for name in names.iter().copied().filter(|name| options.wants(name)) {
         match entered.clone().and_then(|()| peers::start(options, workdir, name)) {
             Ok(peer) => {
                 let (path, kind) = (peer.work().display().to_string(), Kind::Peer(Box::new(peer)));

@@ -262,7 +262,7 @@ fn real_listing_and_walk_count_requests_and_memory() {
     assert!(report["walk"]["ratio"].as_f64() >= Some(1.0), "{report:#}");
 }
 
-/// Runs `--metadata` or `--calls`, and returns the report.
+/// Runs a separate benchmark such as `--metadata`, and returns the report.
 fn metadata_report(arguments: &[&str]) -> Value {
     let scratch = Scratch::new();
     let file = scratch.0.path().join("metadata.json");
@@ -325,6 +325,22 @@ fn real_encryption_benchmark_measures_both_instances() {
     assert!(output.status.success(), "{output:?}");
     let report: Value = serde_json::from_slice(&fs::read(&file).expect("a file")).expect("JSON");
     for name in ["seq-write encrypted", "seq-read encrypted", "seq-read plain"] {
+        assert!(report["figures"][name][0].as_f64() > Some(0.0), "{report:#}");
+    }
+}
+
+#[test]
+#[ignore = "needs PyTorch, the wheel and Ceph: ./x test --only wheel"]
+fn real_wheel_benchmark_measures_all_goals() {
+    let [python, peers] = ["BB_TEST_PYTHON", "BB_TEST_PEERS"]
+        .map(|name| std::env::var(name).unwrap_or_else(|_| panic!("{name} is not set")));
+    let report = metadata_report(&[
+        "--python",
+        "--systems=cephfs-2+1",
+        &format!("--interpreter={python}"),
+        &format!("--peers={peers}"),
+    ]);
+    for name in ["write python", "read c", "save python", "save mount"] {
         assert!(report["figures"][name][0].as_f64() > Some(0.0), "{report:#}");
     }
 }
