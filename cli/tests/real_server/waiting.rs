@@ -85,6 +85,9 @@ fn status_text(cluster: &TestCluster, timeout_seconds: &str) -> String {
 fn real_full_buffer_is_named_by_writers_and_by_status() {
     // A buffer that empties itself never gets full.
     let cluster = TestCluster::started(ClusterSpec { automatic: false, ..single(64) });
+    // A rebalance between the devices would make room after the first ENOSPC.
+    let stopped = cluster.client_command("bbadm").args(["cluster", "rebalance", "stop"]).status();
+    assert!(stopped.expect("bbadm starts").success());
     let programs = Programs::new(&cluster, 60);
     let (code, before) = cluster.code_and_status();
     assert_eq!(before["warnings"][0]["kind"], "no_spare_voter");
