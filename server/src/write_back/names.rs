@@ -215,7 +215,26 @@ impl View {
             return Err(errno(libc::EBUSY));
         }
         let (source, target) = (from.slot_to_remove(caller).await?, to.slot_to_fill(caller).await?);
-        let (moved, exchanges) = (source.existing()?, flags == libc::RENAME_EXCHANGE);
+        let moved = source.existing()?;
+        let planned = self.plan_move(caller, moved, (&source, &target), flags).await;
+        // No transaction checks a result without a plan, so the source must have stayed in place
+        // while the target was read.
+        if !matches!(planned, Ok(Some(_)))
+            && self.entry(source.directory, &source.name).await?.entry.current != moved.number
+        {
+            return Err(busy("the file has just been renamed"));
+        }
+        planned
+    }
+
+    async fn plan_move(
+        &self,
+        caller: &Credentials,
+        moved: &Node,
+        (source, target): (&Slot, &Slot),
+        flags: u32,
+    ) -> Result<Option<Plan>, Failure> {
+        let exchanges = flags == libc::RENAME_EXCHANGE;
         let replaces = target.entry.current != 0;
         if replaces && flags == libc::RENAME_NOREPLACE {
             return Err(errno(EEXIST));
@@ -226,13 +245,10 @@ impl View {
         source.set(&mut plan, caller, back, back_mode);
         let crosses = source.directory != target.directory;
         if crosses && (source.entry.is_directory() || target.entry.is_directory()) {
-            self.check_ancestry(&mut plan, (&source, &target), exchanges).await?;
+            self.check_ancestry(&mut plan, (source, target), exchanges).await?;
         }
         if target.entry.current == moved.number {
-            // Another rename may have moved the file between the two reads.
-            let has_stayed =
-                self.entry(source.directory, &source.name).await?.entry.current == moved.number;
-            return if has_stayed { Ok(None) } else { Err(busy("the file has just been renamed")) };
+            return Ok(None);
         }
         source.check_removal(caller)?;
         match replaces {
@@ -243,12 +259,12 @@ impl View {
             return Err(errno(if moved.inode.is_directory() { ENOTDIR } else { EISDIR }));
         }
         target.set(&mut plan, caller, moved.number, moved.inode.mode);
-        let moves = [(moved, &source, &target)].into_iter();
-        for (node, old, new) in moves.chain(exchanged.map(|node| (node, &target, &source))) {
+        let moves = [(moved, source, target)].into_iter();
+        for (node, old, new) in moves.chain(exchanged.map(|node| (node, target, source))) {
             self.relocate(&mut plan, caller, node, (old, new))?;
         }
         if !exchanges {
-            self.unlink(&mut plan, &target).await?;
+            self.unlink(&mut plan, target).await?;
         }
         Ok(Some(plan))
     }

@@ -153,3 +153,25 @@ fn tree_has_boundaries_and_ends_only_when_closed() {
         super::expect_bytes(&world, b"/t/f", b"data").await;
     });
 }
+
+/// A rename reads its two names one after the other, and may thus see two different files.
+#[test]
+fn rename_onto_itself_succeeds_while_the_name_is_exchanged() {
+    in_tree(
+        4,
+        |_| (),
+        async |world, owner| {
+            owner.mkdir(b"/t/a", 0o777).await.expect("mkdir");
+            assert_eq!(make(owner, "/t/b".to_owned()).await, 0);
+            let exchange = (b"/t/b", libc::RENAME_EXCHANGE);
+            let renames = stream::iter([exchange].into_iter().chain([(b"/t/a", 0); 4]));
+            let renames = renames.for_each_concurrent(None, async |(to, flags)| {
+                let process = client(world).await;
+                for _ in 0..100 {
+                    assert_eq!(errno(process.client.rename(b"/t/a", to, flags).await), 0);
+                }
+            });
+            renames.await;
+        },
+    );
+}
