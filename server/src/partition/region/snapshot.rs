@@ -36,6 +36,8 @@ struct FragmentRecord {
 
 const _: () = assert!(size_of::<FragmentRecord>() == 20);
 const PLACEHOLDER: u32 = 4;
+/// The data of the largest group that a descriptor can describe: 16 blocks of 1 MiB.
+const GROUP_BYTES_MAX: u64 = 16 << 20;
 
 /// The flags of a region.
 const TRUNCATING: u8 = 1;
@@ -236,6 +238,10 @@ fn decode_extent(
     }
     let location = match tail & 7 {
         PLACEHOLDER => ExtentLocation::Placeholder(StageRef(reference)),
+        // A later split would advance the offset in the group beyond the bits that store it.
+        _ if u64::from(tail >> 3) + u64::from(len) > GROUP_BYTES_MAX => {
+            return Err(DecodeError::Field("fragment beyond its group"));
+        }
         state => ExtentLocation::Pg {
             pg: groups[reference as usize],
             pg_offset: tail >> 3,
