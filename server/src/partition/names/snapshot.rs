@@ -84,7 +84,7 @@ impl NameTable {
                 let Some((key, inode)) = self.tree(tree).inodes().range(from(after)).next() else {
                     return (next_stripe(tree, None), 1);
                 };
-                put(out, tree, *key, Record::Inode(inode.clone()), Vec::new());
+                put(out, tree, *key, Record::Inode(Inode::clone(inode)), Vec::new());
                 (Some(Cursor::Inodes { tree, after: Some(*key) }), 2)
             }
             Cursor::Entries { tree, directory, after } => {
@@ -145,7 +145,7 @@ impl NameTable {
                 Record::Prepared(prepared) => _ = table.prepared.insert(prepared.attempt, prepared),
                 Record::Decision(it) => _ = table.decisions.insert(it.attempt, it.participants),
                 Record::Inode(inode) => {
-                    table.trees.entry(tree).or_default().set_inode(key, Some(inode));
+                    table.trees.entry(tree).or_default().set_inode(key, Some(Box::new(inode)));
                 }
                 Record::Stripe(new) => {
                     let tree = table.trees.entry(tree).or_default();

@@ -120,7 +120,7 @@ impl TreeTable {
                     let new = Stripe { mode, uid, gid, holder, ..Stripe::default() };
                     self.edit_stripe(number, |stripe| *stripe = new);
                 }
-                self.set_inode(number, Some((**inode).clone()));
+                self.set_inode(number, Some(inode.clone()));
             }
             Action::Link(link) => self.edit_inode(number, |inode| relink(inode, link, now_ns)),
             Action::Update(new) => self.edit_inode(number, |inode| update(inode, new, now_ns)),

@@ -34,7 +34,8 @@ impl Directory {
 /// The records of one tree in one partition.
 #[derive(Default, Debug, PartialEq, Eq)]
 pub struct TreeTable {
-    inodes: BTreeMap<u64, Inode>,
+    /// Boxed, so that the free slots of the B-tree are small.
+    inodes: BTreeMap<u64, Box<Inode>>,
     directories: BTreeMap<u64, Directory>,
     /// The inodes without links whose data is not dropped yet.
     unlinked: BTreeSet<u64>,
@@ -65,7 +66,8 @@ fn inode_bytes(inode: &Inode) -> usize {
     let rare = inode.rare.as_ref().map_or(0, |rare| {
         size_of::<Rare>() + rare.link.len() + rare.xattrs.iter().map(xattr).sum::<usize>()
     });
-    slot_bytes::<u64, Inode>() + inode.name.len() + ALLOCATION_BYTES + backing + rare
+    let name = inode.name.len() + ALLOCATION_BYTES;
+    slot_bytes::<u64, Box<Inode>>() + size_of::<Inode>() + name + backing + rare
 }
 
 const fn entry_bytes(name: &[u8]) -> usize {
@@ -88,7 +90,7 @@ fn set_member(set: &mut BTreeSet<u64>, member: u64, is_member: bool) {
 
 impl TreeTable {
     /// All inodes by number.
-    pub const fn inodes(&self) -> &BTreeMap<u64, Inode> {
+    pub const fn inodes(&self) -> &BTreeMap<u64, Box<Inode>> {
         &self.inodes
     }
 
@@ -146,7 +148,7 @@ impl TreeTable {
     }
 
     /// Adds, replaces or removes an inode, and returns the old one.
-    pub(super) fn set_inode(&mut self, number: u64, new: Option<Inode>) -> Option<Inode> {
+    pub(super) fn set_inode(&mut self, number: u64, new: Option<Box<Inode>>) -> Option<Box<Inode>> {
         let old = self.inodes.remove(&number);
         if let Some(old) = &old {
             self.count_inode(number, old, false);

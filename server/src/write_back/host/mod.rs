@@ -187,7 +187,8 @@ impl Hosted {
     }
 
     fn inode(&self, number: u64) -> Option<Inode> {
-        self.partition.state().names.tree(self.id()).inodes().get(&number).cloned()
+        let state = self.partition.state();
+        state.names.tree(self.id()).inodes().get(&number).map(|inode| Inode::clone(inode))
     }
 
     /// An inode that still has its data.
