@@ -37,6 +37,7 @@ const STEPS: &[Step] = &[
     ("a failed job is staged out", |site| jobs(site, "failed")),
     ("a cancelled job is staged out after its checkpoint", |site| jobs(site, "cancelled")),
     ("the tasks of an array, and srun --bb", |site| jobs(site, "array; interactive")),
+    ("a job's output is a write-back tree", |site| jobs(site, "write_back_tree")),
     ("a job is held until its input exists", |site| jobs(site, "missing_input")),
     ("another user's private file is neither staged nor discarded", private_file),
     ("the controller restarts while a job runs", restart_while_running),
@@ -73,6 +74,7 @@ const STEPS: &[Step] = &[
     ("prolog: completed, failed and cancelled jobs", |site| {
         jobs(site, "completed; failed; cancelled; array")
     }),
+    ("prolog: a write-back tree", |site| jobs(site, "write_back_tree")),
     ("prolog: a wrong directive and a private file", |site| {
         jobs(site, "refused_by_prolog; refused_without_lua")
     }),

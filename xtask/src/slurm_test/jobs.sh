@@ -176,6 +176,21 @@ array() {
     same "$(cat "$bfs/alice.$job"_{1,2,3} | xargs)" '1 2 3'
 }
 
+# The names reach the backing file system only with the stage-out, which ends the tree.
+write_back_tree() {
+    create tree
+    submit alice '#SBATCH --nodes=2' '#BB_LUA WRITE_BACK_TREE out.%j' '#BB_LUA DISCARD out.%j/tmp' \
+        'set -e; cd out.$SLURM_JOB_ID; mkdir tmp' \
+        'srun sh -c "echo out | tee \$SLURMD_NODENAME >tmp/\$SLURMD_NODENAME"' \
+        'chmod 640 bb3; ln -s bb4 link; test ! -e "/scratch${PWD#/mnt/bb}/bb3"'
+    ends_as COMPLETED
+    local published=$bfs/out.$job
+    same "$(find "$published" -mindepth 1 -printf '%P\n' | sort | xargs)" 'bb3 bb4 link'
+    same "$(stat -c '%U %a' "$published/bb3") $(cat "$published/link")" 'alice 640 out'
+    alice mkdir "out.$job/later"
+    test -d "$published/later"
+}
+
 interactive() {
     create interactive
     same "$(alice timeout 180 srun --bb='#BB_LUA IN input' bash -c 'counts input')" '0 6 0'
