@@ -150,7 +150,8 @@ impl PgTable {
             let descriptor = PgDescriptor::decode(reader)?;
             let home = take_bool(reader)?.then(|| HomeRecord::decode(reader)).transpose()?;
             let inline = InlineBytes::from(take_bytes(reader)?);
-            if !inline.is_empty() && !matches!(descriptor.body, PgBody::Inline { .. }) {
+            let has_data = home.is_some() && matches!(descriptor.body, PgBody::Inline { .. });
+            if !inline.is_empty() && !has_data {
                 return Err(DecodeError::Field("inline"));
             }
             if last.replace(descriptor.pg).is_some_and(|last| last >= descriptor.pg) {
