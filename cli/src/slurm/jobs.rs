@@ -74,9 +74,11 @@ pub struct Job {
 
 /// Parses `[[DAYS-]HOURS:]MINUTES:SECONDS`.
 fn minutes(limit: &str) -> Option<u32> {
-    let parts = limit.rsplit([':', '-']).skip(1).zip([1, 60, 1_440]);
-    let parts = parts.map(|(part, unit)| part.parse::<u32>().ok()?.checked_mul(unit));
-    parts.sum::<Option<u32>>().filter(|sum| *sum > 0)
+    let mut parts = limit.rsplit([':', '-']).skip(1).zip([1, 60, 1_440]);
+    let sum = parts.try_fold(0_u32, |sum, (part, unit)| {
+        sum.checked_add(part.parse::<u32>().ok()?.checked_mul(unit)?)
+    });
+    sum.filter(|sum| *sum > 0)
 }
 
 fn parse(record: &str) -> Option<Job> {
