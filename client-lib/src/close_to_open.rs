@@ -106,9 +106,11 @@ impl Inode {
         // Buffered writes within an earlier, larger size count too: another client may have
         // truncated the file since.
         attributes.size = attributes.size.max(self.unacked_end.get()).max(self.dirty_end());
-        // So do writes that were acknowledged while the request was in flight.
-        if self.size_updated_at.get() >= sent_at {
-            attributes.size = attributes.size.max(self.size());
+        // So do writes that were acknowledged while the request was in flight. The size in
+        // another reply does not, because it may predate another client's truncate.
+        let (acknowledged_at, end) = self.last_extension.get();
+        if acknowledged_at >= sent_at {
+            attributes.size = attributes.size.max(end.min(self.size()));
         }
         if let mtime_ns @ 1.. = self.mtime_ns.get() {
             attributes.mtime_ns = attributes.mtime_ns.max(mtime_ns);

@@ -50,6 +50,8 @@ pub(crate) struct Inode {
     pub size_requested_at: Cell<Instant>,
     /// When a reply last updated the size.
     pub size_updated_at: Cell<Instant>,
+    /// When a reply last found writes beyond the acknowledged size, and the end of those writes.
+    pub last_extension: Cell<(Instant, u64)>,
     /// Time of the last write, if it has not been sent to the cluster yet. Otherwise 0.
     pub mtime_ns: Cell<i64>,
     pub name_is_durable: Cell<bool>,
@@ -212,6 +214,7 @@ impl Inode {
             committed_end: Cell::default(),
             size_requested_at: Cell::new(now),
             size_updated_at: Cell::new(now),
+            last_extension: Cell::new((now, 0)),
             mtime_ns: Cell::new(0),
             name_is_durable: Cell::new(false),
             background: Background::default(),
@@ -291,6 +294,13 @@ impl Inode {
         }
     }
 
+    /// Keeps `unacked_end` for the stats in flight, before a reply can clear it.
+    fn note_extension(&self, now: Instant) {
+        if let end @ 1.. = self.unacked_end.get() {
+            self.last_extension.set((now, end));
+        }
+    }
+
     /// Sets the acknowledged size. Buffered writes within an earlier, larger size now extend it.
     fn set_acknowledged_size(&self, size: u64) {
         self.size_acknowledged.set(size);
@@ -305,6 +315,7 @@ impl Inode {
     }
 
     fn apply_epoch(&self, epoch: TruncateEpoch, size: u64, sent_at: Instant, now: Instant) {
+        self.note_extension(now);
         if size > self.size() {
             // The cached fragment map would show another client's new bytes as a hole.
             self.maps.borrow_mut().invalidate();
@@ -329,6 +340,7 @@ impl Inode {
     /// Records that a request in `epoch` to raise the size to `end` was acknowledged.
     pub fn size_raised(&self, epoch: TruncateEpoch, end: u64, now: Instant) {
         if epoch == self.epoch.get() {
+            self.note_extension(now);
             self.set_acknowledged_size(self.size_acknowledged.get().max(end));
             self.size_updated_at.set(now);
         }
@@ -468,8 +480,16 @@ mod tests {
         assert!(bytes < 1024, "{bytes}");
     }
 
-    #[test]
-    fn reordered_reply_does_not_shrink_the_file() {
+    fn at(ns: u64) -> Instant {
+        Instant::ZERO + std::time::Duration::from_nanos(ns)
+    }
+
+    fn state(epoch: u64, size: u64) -> FileState {
+        FileState { epoch, size, ..FileState::default() }
+    }
+
+    /// An empty file in epoch 5.
+    fn empty_inode() -> Rc<Inode> {
         let capability = Capability {
             session: SessionId(1),
             fid: Fid(1),
@@ -488,9 +508,33 @@ mod tests {
             size_max: None,
             contents: None,
         };
-        let at = |ns| Instant::ZERO + std::time::Duration::from_nanos(ns);
-        let inode = Inode::new(&handle, b"/f", at(0));
-        let state = |epoch, size| FileState { epoch, size, ..FileState::default() };
+        Inode::new(&handle, b"/f", at(0))
+    }
+
+    #[test]
+    fn stat_adds_only_own_writes_that_were_acknowledged_in_flight() {
+        let inode = empty_inode();
+        let stat = |size, sent_at| {
+            let mut attributes = bb_proto::meta::Attributes { size, ..Default::default() };
+            inode.add_local_writes(&mut attributes, at(sent_at));
+            attributes.size
+        };
+        // A late reply has the size from before another client's truncate.
+        inode.apply_state(&state(5, 217), at(1), at(20));
+        assert_eq!(stat(119, 10), 119);
+        inode.note_write(700);
+        inode.apply_state(&state(5, 900), at(25), at(40));
+        assert_eq!((stat(217, 30), stat(0, 50)), (700, 0));
+        inode.note_write(1000);
+        inode.size_raised(TruncateEpoch(5), 1000, at(60));
+        assert_eq!(stat(900, 55), 1000);
+        inode.apply_state(&state(6, 50), at(65), at(70));
+        assert_eq!(stat(0, 55), 50);
+    }
+
+    #[test]
+    fn reordered_reply_does_not_shrink_the_file() {
+        let inode = empty_inode();
         inode.note_write(700);
         // The request was processed before the raise, but its reply arrives afterwards.
         inode.size_raised(TruncateEpoch(5), 700, at(20));
