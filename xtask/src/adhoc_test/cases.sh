@@ -181,8 +181,9 @@ forgotten() {
     cmp data saved/forgotten
 }
 
+# MPICH over UCX occasionally hangs in MPI_Finalize.
 hercules() {
-    same "$(mpirun -f hosts -n 3 /srv/burstbay/calls "$PWD/hosts")" '3 ranks'
+    same "$(MPIEXEC_TIMEOUT=300 mpirun -f hosts -n 3 /srv/burstbay/calls "$PWD/hosts")" '3 ranks'
     await hosts_are_clean
 }
 
