@@ -322,6 +322,10 @@ impl PartitionState {
     ) -> Result<Self, DecodeError> {
         let id = PartitionId(take_u32(reader)?);
         let applied = take_u64(reader)?;
+        // No partition gets this far, and the next numbers could overflow.
+        if applied > u64::MAX / 2 {
+            return Err(DecodeError::Field("sequence number"));
+        }
         let applied_config = ConfigNumber(take_u64(reader)?);
         let (mut pgs, groups) =
             take_table(reader, async |r| PgTable::decode(r, pieces).await).await?;

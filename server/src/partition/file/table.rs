@@ -121,7 +121,7 @@ impl FileTable {
     /// The initial truncate epoch for a record created at `tick`. It is higher than any epoch that
     /// regions and clients can have seen for an earlier record.
     pub fn first_epoch(&self, tick: Tick) -> TruncateEpoch {
-        TruncateEpoch(tick.0.max(self.epoch_floor.0 + 1))
+        TruncateEpoch(tick.0.max(self.epoch_floor.0.saturating_add(1)))
     }
 
     /// The record that a `Create` change would create, or `None` for any other change.
@@ -317,7 +317,7 @@ fn truncate(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
             if *size > FILE_BYTES_MAX {
                 return FileOutcome::Rejected(FileRejection::TooLarge);
             }
-            let epoch = TruncateEpoch(record.epoch.0 + 1);
+            let epoch = TruncateEpoch(record.epoch.0.saturating_add(1));
             record.epoch = epoch;
             record.size = *size;
             // The mtime that the truncate sets on the BFS applies until the next write.
