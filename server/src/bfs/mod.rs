@@ -41,6 +41,10 @@ pub enum BfsError {
     /// restored or copied. Unlike an outage, this lasts until an administrator acts.
     #[error("backing file system replaced: {0}")]
     Replaced(String),
+    /// The file is in a write-back tree, and this shard does not serve its partition now. The
+    /// caller retries at the primary.
+    #[error("{0}")]
+    NotServed(String),
 }
 
 /// The properties of a BFS to which the server adapts.

@@ -223,6 +223,7 @@ pub fn to_failure(error: &BfsError) -> Failure {
         }
         BfsError::Errno(errno) => Failure::errno(*errno, ""),
         BfsError::Unavailable(why) => Failure::new(Code::BfsUnavailable, why.clone()),
+        BfsError::NotServed(why) => Failure::new(Code::Fenced, why.clone()),
         BfsError::Replaced(_) => Failure::errno(libc::EIO, error.to_string()),
     }
 }

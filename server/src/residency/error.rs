@@ -34,6 +34,7 @@ pub(super) fn from_bfs(error: &BfsError, what: &str) -> Failure {
             Failure::errno(*errno, format!("{what} failed on the backing file system"))
         }
         BfsError::Unavailable(why) => Failure::new(Code::BfsUnavailable, why.clone()),
+        BfsError::NotServed(why) => Failure::new(Code::Fenced, why.clone()),
         BfsError::Replaced(_) => Failure::errno(libc::EIO, error.to_string()),
     }
 }

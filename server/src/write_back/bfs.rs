@@ -3,7 +3,7 @@
 
 use std::future::ready;
 use std::ops::Range;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 use bb_mutants::Mutant;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, Space};
@@ -58,6 +58,19 @@ impl File {
         let call = Call::File(FileCall { inode: self.inode, action: Some(action) });
         let reply = self.view.call(self.view.home(self.inode), call).await.map_err(from_failure)?;
         reply.nodes.into_iter().next().ok_or(BfsError::Errno(libc::ESTALE))
+    }
+
+    /// Changes the size or the times. The caller holds the file lock, and is thus on the inode's
+    /// shard. The change is no request, because a late copy of one would run without that lock, and
+    /// could truncate data that has been synced since.
+    async fn change(self, action: FileAction) -> Result<(), BfsError> {
+        let host = self.view.trees.host.get().and_then(Weak::upgrade);
+        let host = host.ok_or_else(|| BfsError::NotServed("the server is stopping".to_owned()))?;
+        let call = FileCall { inode: self.inode, action: Some(action) };
+        host.serve_file(self.view, call).await.map_err(|failure| match failure.kind() {
+            Code::Busy | Code::Fenced => BfsError::NotServed(failure.to_string()),
+            _ => from_failure(failure),
+        })
     }
 
     async fn backing(&self) -> Result<Option<BfsHandle>, BfsError> {
@@ -166,7 +179,7 @@ impl TreeBfs {
     fn change_times(&self, path: &[u8], times: Times) -> Option<BfsFuture<()>> {
         let (Times { atime_ns, mtime_ns }, (handle, _)) = (times, anchor::split(path).ok()??);
         let action = FileAction::SetTimes(NewTimes { atime_ns, mtime_ns, is_change: true });
-        self.on_file(&handle, async move |file| file.call(action).await.map(drop))
+        self.on_file(&handle, async move |file| file.change(action).await)
     }
 }
 
@@ -332,15 +345,14 @@ impl Bfs for TreeBfs {
     }
 
     fn truncate(&self, handle: &BfsHandle, size: u64) -> BfsFuture<()> {
-        let truncate =
-            async move |file: File| file.call(FileAction::Truncate(size)).await.map(drop);
+        let truncate = async move |file: File| file.change(FileAction::Truncate(size)).await;
         self.on_file(handle, truncate).unwrap_or_else(|| self.real().truncate(handle, size))
     }
 
     fn set_times(&self, handle: &BfsHandle, times: Times) -> BfsFuture<()> {
         let Times { atime_ns, mtime_ns } = times;
         let action = FileAction::SetTimes(NewTimes { atime_ns, mtime_ns, is_change: false });
-        self.on_file(handle, async move |file| file.call(action).await.map(drop))
+        self.on_file(handle, async move |file| file.change(action).await)
             .unwrap_or_else(|| self.real().set_times(handle, times))
     }
 }

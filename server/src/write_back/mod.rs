@@ -30,10 +30,10 @@ mod staging;
 pub(crate) mod transaction;
 pub(crate) mod view;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 use bb_cluster::{Annex, Tree};
 use bb_proto::meta::BfsHandle;
@@ -80,6 +80,8 @@ impl<K: Ord, V: Clone> Hints<K, V> {
 pub struct WriteBack {
     /// Its backing file system is the real one.
     ctx: FileContext,
+    /// The host of this shard's inodes.
+    host: OnceCell<Weak<NameHost>>,
     split_entries: u32,
     attempts: Cell<u64>,
     /// The partitions of split directories, by tree and directory. They never change.
@@ -99,6 +101,7 @@ impl WriteBack {
     pub fn new(ctx: FileContext, split_entries: u32) -> Rc<Self> {
         Rc::new(Self {
             ctx,
+            host: OnceCell::new(),
             split_entries,
             attempts: Cell::new(0),
             stripes: Hints::default(),

@@ -28,7 +28,7 @@ use bb_transport::{Incoming, Response};
 use self::backing::Preparations;
 use self::budget::Budget;
 use self::upkeep::Chore;
-use super::messages::{Call, Reply, Request};
+use super::messages::{Call, FileCall, Reply, Request};
 use super::publish::Publishers;
 use super::view::View;
 use super::{WriteBack, busy};
@@ -83,7 +83,7 @@ impl NameHost {
         residency: Rc<ResidencyService>,
         metadata_bytes_max: u64,
     ) -> Rc<Self> {
-        Rc::new(Self {
+        let host = Rc::new(Self {
             trees,
             partitions,
             files,
@@ -94,7 +94,9 @@ impl NameHost {
             preparations: Preparations::default(),
             publishers: Publishers::default(),
             chores: RefCell::default(),
-        })
+        });
+        host.trees.host.get_or_init(|| Rc::downgrade(&host));
+        host
     }
 
     /// The names and attributes in the served partitions that differ on the BFS.
@@ -112,6 +114,18 @@ impl NameHost {
     fn hosted(self: &Rc<Self>, partition: &Rc<Partition>, tree: u64) -> Option<Hosted> {
         let (view, tenure) = (self.trees.view(self.trees.tree(tree)?), partition.tenure());
         Some(Hosted { host: self.clone(), view, partition: partition.clone(), tenure })
+    }
+
+    /// Runs a call on a file without a request. Fails unless this shard serves its partition.
+    pub(super) async fn serve_file(
+        self: Rc<Self>,
+        view: View,
+        call: FileCall,
+    ) -> Result<(), Failure> {
+        let partition = self.partitions.partition(view.home(call.inode));
+        let partition = partition.ok_or_else(|| busy("the file's partition is moving"))?;
+        let hosted = Hosted { host: self, view, tenure: partition.tenure(), partition };
+        boxed(|| hosted.serve_file(call)).await.map(drop)
     }
 
     /// Handles `Kind::Names`. With `refuses_writes`, clients cannot change names.

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use bb_client::{Client, Place};
-use bb_proto::meta::Credentials;
+use bb_proto::meta::{Credentials, Residency};
 use bb_runtime::Executor;
 use bb_sim::scenario::profile::Scenario;
 use bb_sim::world::{Setup, World};
+use bb_transport::sim::SimNetConfig;
 use futures_util::{StreamExt, stream};
 
 use super::{FAILOVER_TIME, FLAGS, client, in_cluster};
@@ -29,6 +30,7 @@ fn in_tree(nodes: usize, prepare: fn(&World), test: impl AsyncFnOnce(&World, &Cl
     let rt = executor.rt();
     executor.block_on(async {
         let setup = Setup { log_bytes: 200 << 20, ..Setup::draw(&rt, Scenario::NodesCalm) };
+        let setup = Setup { calls_itself_by_network: true, ..setup };
         let partitions = 4 * u32::try_from(nodes).expect("few nodes");
         let world = World::new(
             &rt,
@@ -172,6 +174,33 @@ fn rename_onto_itself_succeeds_while_the_name_is_exchanged() {
                 }
             });
             renames.await;
+        },
+    );
+}
+
+/// A late copy of a request must not truncate the backing file after the next sync.
+#[test]
+fn synced_data_survives_late_duplicates_of_a_truncate() {
+    in_tree(
+        4,
+        |_| (),
+        async |world, client| {
+            let file = client.open(b"/t/f", FLAGS, 0o644).await.unwrap();
+            for round in 0..20 {
+                world.net.set_config(SimNetConfig {
+                    duplicate_ppm: 1_000_000,
+                    late_ppm: 500_000,
+                    late_max: Duration::from_secs(2),
+                    ..SimNetConfig::fault_free()
+                });
+                file.truncate(0).await.unwrap();
+                world.net.set_config(SimNetConfig::fault_free());
+                file.pwrite(&[round; 100], 0).await.unwrap();
+                file.fsync().await.unwrap();
+                file.start(Residency::Sync, 0, 0, 0).await.unwrap().wait(|_| {}).await.unwrap();
+                world.rt.sleep(Duration::from_secs(3)).await;
+                super::expect_bytes(world, b"/t/f", &[round; 100]).await;
+            }
         },
     );
 }
