@@ -240,7 +240,7 @@ needs_of_step() {
             ;;
         clippy | spdk) check_component clippy clippy && need "$BUILD_PACKAGES" ;;
         # The units and man pages are checked with systemd-analyze and groff.
-        packages) need "$BUILD_PACKAGES dpkg-dev rpm systemd groff-base" ;;
+        packages) need "$BUILD_PACKAGES dpkg-dev rpm systemd groff-base cmake git python3-venv" ;;
         dist) needs_of_step packages && need "$INSTALL_PACKAGES $DIST_PACKAGES" ;;
         python) need python3-venv ansible ;;
         wheel) need "$BUILD_PACKAGES $INSTALL_PACKAGES git munge libmunge2 python3-venv" ;;
@@ -281,6 +281,13 @@ check_steps() {
     case $tools in *ansible*) check_ansible ;; esac
 }
 
+# Prints the time of a first build in the profile $1, which takes $2 minutes on the slowest machine
+# of CONTRIBUTING.md.
+announce_build() {
+    [ -x "${CARGO_TARGET_DIR:-target}/$1/bbd" ] ||
+        say "the first build takes about $2 minutes on two slow cores; this machine has $(nproc)"
+}
+
 # CI builds once. Without incremental state, line tables and the code that codegen units duplicate,
 # an optimised crate takes little more than half the CPU time.
 case ${CI:-} in
@@ -319,7 +326,11 @@ case $command in
     demo)
         case " $* " in
             *" --appliance "*) check_packages "$BUILD_PACKAGES" "$GUEST_PACKAGES" ;;
-            *) check_packages "$BUILD_PACKAGES" "$DEMO_PACKAGES" ;;
+            *" --programs"* | *" --help "* | *" -h "*) check_packages "$BUILD_PACKAGES" "$DEMO_PACKAGES" ;;
+            *)
+                announce_build demo 6
+                check_packages "$BUILD_PACKAGES" "$DEMO_PACKAGES"
+                ;;
         esac
         ;;
     adhoc-test) check_packages "$BUILD_PACKAGES" "$DEPLOY_PACKAGES" "$DIST_PACKAGES" mpich libmpich-dev ;;

@@ -17,7 +17,7 @@ use crate::connection::{ConnectionArgs, Interfaces};
 ///
 /// Exit status: 0 on success, 1 if an operation failed, 2 for a usage error.
 #[derive(Parser, Debug)]
-#[command(name = "bbctl", version)]
+#[command(name = "bbctl", version = crate::version::text())]
 pub struct Bbctl {
     /// Options that all commands share.
     #[command(flatten)]

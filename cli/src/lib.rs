@@ -8,6 +8,7 @@ pub mod documents;
 pub mod ime;
 pub mod report;
 pub mod trace;
+pub mod version;
 
 mod connection;
 mod copy;

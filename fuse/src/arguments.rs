@@ -26,7 +26,7 @@ To unmount, run umount MOUNTPOINT, or fusermount3 -u MOUNTPOINT.";
 
 /// Mount the Burstbay burst buffer as a POSIX file system
 #[derive(Parser)]
-#[command(name = "bbfs", version, after_help = OPTIONS_HELP)]
+#[command(name = "bbfs", version = bb_version::version!(), after_help = OPTIONS_HELP)]
 struct Arguments {
     /// An existing directory [default: the setting fuse_mount_point, or MNTDIR in ime-fuse.conf]
     #[arg(value_name = "MOUNTPOINT")]
@@ -65,7 +65,7 @@ struct Arguments {
 
 /// Mount the Burstbay burst buffer. mount(8) runs this for the type bbfs
 #[derive(Parser)]
-#[command(name = "mount.bbfs", version, after_help = OPTIONS_HELP.split("\n\n").next())]
+#[command(name = "mount.bbfs", version = bb_version::version!(), after_help = OPTIONS_HELP.split("\n\n").next())]
 struct HelperArguments {
     /// Servers, separated by commas, or "none" to take them from the configuration
     source: String,

@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import subprocess
+import sysconfig
 import tempfile
 from typing import IO, Any
 
@@ -19,7 +20,9 @@ class Bbctl:
     """Runs `bbctl --json` with the settings of a file system."""
 
     def __init__(self, settings: Settings) -> None:
-        program = shutil.which("bbctl")
+        # The wheel with the programs may be in an environment that was not activated.
+        scripts = sysconfig.get_path("scripts")
+        program = shutil.which("bbctl") or shutil.which("bbctl", path=scripts)
         if program is None:
             text = "transfers need Burstbay's client package; add its programs to PATH"
             raise FileNotFoundError(errno.ENOENT, text, "bbctl")

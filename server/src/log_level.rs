@@ -15,6 +15,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
 
 use crate::log_limit::RateLimit;
+use crate::log_targets::expand;
 
 static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
@@ -46,14 +47,14 @@ impl MakeWriter<'_> for Journal {
 }
 
 fn from_environment() -> Option<EnvFilter> {
-    EnvFilter::try_from_env("BB_LOG").ok()
+    EnvFilter::try_new(expand(&std::env::var("BB_LOG").ok()?)).ok()
 }
 
 /// Applies the configuration's `log_level`, or else `BB_LOG`. Returns false in the latter case.
 pub fn configure(log_level: &str) -> bool {
     let overriding = from_environment();
     let is_applied = overriding.is_none();
-    set(overriding.unwrap_or_else(|| log_level.into()));
+    set(overriding.unwrap_or_else(|| expand(log_level).into()));
     is_applied
 }
 

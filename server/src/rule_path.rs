@@ -1,6 +1,10 @@
 //! The paths that users give for trees and QoS rules.
 
+use bb_bfs::{FoundFile, confirmed};
+use bb_files::FileContext;
+use bb_files::context::to_failure;
 use bb_proto::Failure;
+use bb_proto::meta::Credentials;
 
 /// Removes dots and spare slashes. Rejects NUL bytes, with which a client could forge a handle.
 pub(crate) fn normalized(path: &[u8]) -> Result<Vec<u8>, Failure> {
@@ -11,6 +15,27 @@ pub(crate) fn normalized(path: &[u8]) -> Result<Vec<u8>, Failure> {
         return Err(Failure::errno(libc::EINVAL, why));
     }
     Ok([b"/", &names.join(&b'/')[..]].concat())
+}
+
+pub(crate) const fn is_directory(found: &FoundFile) -> bool {
+    found.attributes.mode & libc::S_IFMT == libc::S_IFDIR
+}
+
+/// Looks up a directory as the caller. Returns it with its path without symbolic links.
+pub(crate) async fn real_directory(
+    ctx: &FileContext,
+    caller: &Credentials,
+    path: &[u8],
+) -> Result<(Vec<u8>, FoundFile), Failure> {
+    let bfs = &*ctx.bfs;
+    let found = confirmed(bfs, bfs.lookup(caller, path, false).await).await;
+    let found = found.map_err(|error| to_failure(&error))?;
+    if !is_directory(&found) {
+        return Err(Failure::errno(libc::ENOTDIR, ""));
+    }
+    let real = ctx.retry_if_stale(|| bfs.path_of(&found.bfs_handle)).await;
+    let real = real.map_err(|error| to_failure(&error))?.filter(|real| !real.is_empty());
+    Ok((real.unwrap_or_else(|| path.to_vec()), found))
 }
 
 #[cfg(test)]

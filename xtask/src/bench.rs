@@ -53,12 +53,13 @@ const WITHOUT_PEERS: &[&str] = &[
 
 /// Builds the benchmark program, and returns its path. With the toolkit of the programs under test,
 /// the reference data path gets the same ISA-L.
-pub fn build_program(toolkit: Option<&Toolkit>) -> Result<PathBuf, String> {
+pub fn build_program(settings: Build, toolkit: Option<&Toolkit>) -> Result<PathBuf, String> {
     let mut cargo = cargo();
-    cargo.args(["build", "--locked", "--release", "--package=bb-bench", "--bin=bench"]);
+    cargo.args(["build", "--locked", "--package=bb-bench", "--bin=bench"]);
+    cargo.args(["--profile", settings.profile()]);
     toolkit.map_or(Ok(()), |toolkit| toolkit.configure(&mut cargo))?;
     start(&mut cargo)?;
-    Ok(target_directory()?.join("release/bench"))
+    Ok(target_directory()?.join(settings.directory()).join("bench"))
 }
 
 /// Builds, then passes all arguments to the benchmark program, including `--help`.
@@ -77,14 +78,15 @@ pub fn run(arguments: &[String]) -> Outcome {
     // PGO profile.
     let (pgo, toolkit) =
         (if has("--instructions") { Pgo::Off } else { Pgo::find()? }, Toolkit::get()?);
+    let settings = Build::of_installation(&pgo, has("--profile"));
     if !["--programs", "--help", "-h"].into_iter().any(has) {
-        install::build_with(Parts::All, Build::Release, Some(&toolkit), &pgo)?;
+        install::build_with(Parts::All, settings, Some(&toolkit), &pgo)?;
     }
     if has("--python") && !has("--interpreter") {
         let python = crate::python::with_pytorch(&target_directory()?.join("bench-python"))?;
         peer_arguments.extend(["--interpreter".into(), python]);
     }
-    let program = build_program(Some(&toolkit))?;
+    let program = build_program(settings, Some(&toolkit))?;
     // Exec the program, so that Ctrl-C reaches only the process that cleans up.
     let error = command(&program.to_string_lossy()).args(arguments).args(peer_arguments).exec();
     Err(format!("{}: {error}", program.display()))

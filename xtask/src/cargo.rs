@@ -18,6 +18,14 @@ pub fn root() -> PathBuf {
 pub fn command(program: &str) -> Command {
     let mut command = Command::new(program);
     command.current_dir(root()).stdin(Stdio::null());
+    // `cargo run` has set these for xtask. The build script of ring watches them, so every change
+    // between `./x` and plain cargo would compile most of the workspace again.
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(&name);
+        }
+    }
     command
 }
 
@@ -97,4 +105,16 @@ pub fn quoted(path: &Path) -> String {
         return text.into_owned();
     }
     format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands_do_not_inherit_the_variables_of_this_package() {
+        assert!(std::env::var_os("CARGO_PKG_NAME").is_some());
+        let variables = output(&mut command("env")).unwrap();
+        assert!(!variables.contains("CARGO_PKG_") && !variables.contains("CARGO_MANIFEST_"));
+    }
 }

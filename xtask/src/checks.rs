@@ -6,6 +6,7 @@ pub mod installation;
 pub mod links;
 pub mod monitoring;
 pub mod packages;
+mod programs_wheel;
 pub mod tidy;
 
 use crate::Outcome;

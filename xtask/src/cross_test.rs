@@ -68,7 +68,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
         }
         output(command("cp").arg("-a").arg(client).arg(&prefix))?;
     } else {
-        install::install(&prefix, &prefix, Parts::Client, Build::Unoptimised, Some(&toolkit))?;
+        install::install(&prefix, Parts::Client, Build::Unoptimised, &toolkit)?;
     }
     for name in API_PROGRAMS.into_iter().chain(["open_flags"]) {
         compile(&toolkit, &prefix, "client-lib/c-api/tests", name, "-lim_client")?;

@@ -31,7 +31,7 @@ pub struct Arguments {
     /// Leave the servers and a mount running, and print how to use and stop them
     #[arg(long)]
     keep: bool,
-    /// Approximate amount of data to copy (K, M and G are powers of 1024) [default: 1200M; 64M with
+    /// Approximate amount of data to copy (K, M and G are powers of 1024) [default: 256M; 64M with
     /// --appliance]
     #[arg(long, value_name = "BYTES", value_parser = size_bytes)]
     size: Option<u64>,
@@ -71,8 +71,8 @@ pub fn run(arguments: &Arguments) -> Outcome {
         None => build()?,
     };
     println!("\n== choose what to copy");
-    let bytes = arguments.size.unwrap_or(1200 << 20);
-    let wanted = Wanted { bytes, files_min: 2_000, files_max: 12_000 };
+    let bytes = arguments.size.unwrap_or(256 << 20);
+    let wanted = Wanted { bytes, files_min: 1_000, files_max: 2_000 };
     let source = source::choose(arguments.source.as_deref(), wanted)?;
     source.print();
     let logs = fresh_logs()?;
@@ -101,9 +101,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
 /// Builds the programs and the preload library, and returns their directory.
 fn build() -> Result<PathBuf, String> {
     let packages = ["server", "cli", "fuse", "preload"].map(|name| format!("--package=bb-{name}"));
-    let mut build = cargo();
-    build.env("RUSTC_WORKSPACE_WRAPPER", root().join(".cargo/rustc-demo.sh"));
-    start(build.args(["build", "--locked", "--profile=demo"]).args(packages))?;
+    start(cargo().args(["build", "--locked", "--profile=demo"]).args(packages))?;
     Ok(target_directory()?.join("demo"))
 }
 

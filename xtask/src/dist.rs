@@ -1,4 +1,5 @@
-//! `./x dist`: builds the .deb and .rpm packages, and the Python wheel. packaging/README.md describes their sources.
+//! `./x dist`: builds the .deb and .rpm packages, and the wheels. packaging/README.md describes
+//! their sources.
 
 mod contents;
 mod deb;
@@ -6,6 +7,7 @@ pub mod notices;
 mod rpm;
 mod spdk;
 mod unpackaged;
+mod wheel;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -39,7 +41,7 @@ pub struct Arguments {
     /// Build the server against the SPDK that pkg-config finds. It then needs this distribution
     #[arg(long)]
     spdk: bool,
-    /// Leave out the server
+    /// Leave out the server, and the wheel with the programs
     #[arg(long, conflicts_with = "spdk")]
     client_only: bool,
     /// Link this host's glibc, ISA-L and mimalloc. By default the binaries need only glibc 2.28
@@ -63,6 +65,13 @@ enum Format {
     Wheel,
 }
 
+impl Format {
+    /// True if this format is built with the given `--format`.
+    fn is_in(self, only: Option<Self>) -> bool {
+        only.is_none_or(|format| format == self)
+    }
+}
+
 /// Builds the packages, and checks them with lintian.
 pub fn run(arguments: &Arguments) -> Outcome {
     let absolute = |path: &PathBuf| std::path::absolute(path).map_err(at(path));
@@ -71,23 +80,22 @@ pub fn run(arguments: &Arguments) -> Outcome {
         None => target_directory()?.join("dist"),
     };
     fs::create_dir_all(&directory).map_err(at(&directory))?;
-    // The wheel is always portable, and for this machine's architecture.
-    let has_wheel = arguments.from.is_none()
+    // The Python package is always portable, and for this machine's architecture.
+    let has_python = arguments.from.is_none()
         && arguments.programs.is_none()
         && !arguments.host_libraries
         && !arguments.target.is_some_and(Architecture::is_foreign);
-    let wheel = || {
-        let file = crate::python::wheel(&Toolkit::get()?, &directory)?;
+    let python = || {
+        let file = crate::python::wheel(&Toolkit::get()?, Build::Release, &directory)?;
         println!("{}", file.display());
         Ok(())
     };
-    match (arguments.format, has_wheel) {
-        (Some(Format::Wheel), true) => return wheel(),
-        (Some(Format::Wheel), false) => {
-            let options = "--from, --programs, --host-libraries or another architecture";
-            return Err(format!("the wheel cannot be built with {options}"));
+    if arguments.format == Some(Format::Wheel) && arguments.client_only {
+        if has_python {
+            return python();
         }
-        _ => {}
+        let options = "--from, --programs, --host-libraries or another architecture";
+        return Err(format!("the wheel of the Python package cannot be built with {options}"));
     }
     let parts = if arguments.client_only { Parts::Client } else { Parts::All };
     let (binaries, licences) = match (&arguments.from, &arguments.programs) {
@@ -97,11 +105,11 @@ pub fn run(arguments: &Arguments) -> Outcome {
     };
     check_binaries(&binaries, arguments)?;
     let files = pack(&binaries, &licences, arguments.release, arguments.format, &directory)?;
-    if arguments.format != Some(Format::Rpm) {
+    if Format::Deb.is_in(arguments.format) {
         lint(&files)?;
     }
     files.iter().for_each(|file| println!("{}", file.display()));
-    if has_wheel && arguments.format.is_none() { wheel() } else { Ok(()) }
+    if has_python && Format::Wheel.is_in(arguments.format) { python() } else { Ok(()) }
 }
 
 /// The name and the licence file of each C library that the binaries contain.
@@ -188,13 +196,21 @@ fn check_binaries(binaries: &Binaries, arguments: &Arguments) -> Outcome {
         return Err(format!("{} lacks SPDK; build it with --features spdk", server.display()));
     }
     for program in &binaries.programs {
-        let found = output(runnable(program, &program.to_string_lossy())?.arg("--version"))?;
-        if found.split_whitespace().nth(1) != Some(VERSION) {
-            let (path, found) = (program.display(), found.trim());
-            return Err(format!("{path} is {found}, but this source tree has version {VERSION}"));
+        let found = reported_version(program)?;
+        if found.split_whitespace().next() != Some(VERSION) {
+            let path = program.display();
+            return Err(format!(
+                "{path} has version {found}, but this source tree has version {VERSION}"
+            ));
         }
     }
     Ok(())
+}
+
+/// The release and the commit from a program's `--version`.
+pub fn reported_version(program: &Path) -> Result<String, String> {
+    let line = output(runnable(program, &program.to_string_lossy())?.arg("--version"))?;
+    Ok(line.trim().split_once(' ').unwrap_or_default().1.to_owned())
 }
 
 /// Writes all packages into `directory`, and returns their paths.
@@ -220,7 +236,7 @@ fn pack(
     println!("collecting the files");
     let packages = contents::collect(binaries, licences, scratch.path())?;
     let mut files = Vec::new();
-    for package in &packages {
+    for package in packages.iter().filter(|_| only != Some(Format::Wheel)) {
         println!("packing {}", package.name);
         for library in unpackaged::libraries(package)? {
             let (name, library) = (package.name, library.display());
@@ -234,6 +250,13 @@ fn pack(
             install::copy(&packed, &file, 0o644)?;
             files.push(file);
         }
+    }
+    if Format::Wheel.is_in(only) && packages.iter().any(|it| it.name == contents::SERVER) {
+        println!("packing {}", wheel::NAME);
+        let packed = wheel::pack(&packages, &binaries.programs[0], &scratch.path().join("wheel"))?;
+        let file = directory.join(packed.file_name().unwrap_or_default());
+        install::copy(&packed, &file, 0o644)?;
+        files.push(file);
     }
     Ok(files)
 }

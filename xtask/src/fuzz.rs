@@ -11,8 +11,8 @@ use crate::cargo::{cargo, command, output, run as start, target_directory};
 use crate::checks::report;
 
 /// The crates whose unit tests have fuzz targets, without their prefix.
-const PACKAGES: &str =
-    "cli client commitlog consensus fuse hosted icf nvme s3 server trace-tools transport";
+const PACKAGES: &str = "bfs blockstore cli client commitlog consensus fuse hosted icf membership \
+                        nvme partition s3 server trace-tools transport";
 /// Further crates and the test programs of each build. An instrumented program links only if it
 /// has a target, which brings libFuzzer.
 const BUILDS: [(&str, &str); 2] =

@@ -1,16 +1,18 @@
 //! `./x install --prefix P`: installs into `P/include`, `P/lib` and `P/bin`, where makefiles and
 //! scripts written for IME expect the files.
 
+mod binaries;
+
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use crate::Outcome;
-use crate::architecture::Architecture;
-use crate::cargo::{quoted, root, run as start, target_directory};
+use crate::cargo::{quoted, root};
 use crate::pgo::Pgo;
-use crate::portable::{self, Toolkit};
+use crate::portable::Toolkit;
 use crate::{bb_conf, man, scord};
+pub use binaries::{Binaries, Build, Parts, build, build_with};
 
 /// Arguments of `./x install`.
 #[derive(clap::Args)]
@@ -30,31 +32,21 @@ pub struct Arguments {
     /// Install a debug build
     #[arg(long)]
     debug: bool,
+    /// Keep symbols and line tables in the installed files, for debuggers and profilers
+    #[arg(long)]
+    debug_info: bool,
     /// Link this host's glibc, ISA-L and mimalloc. By default the binaries need only glibc 2.28
     #[arg(long)]
     host_libraries: bool,
 }
 
-/// The parts to install.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Parts {
-    /// The client libraries.
-    Library,
-    /// The client libraries, the tools and the mount.
-    Client,
-    /// The client and the server.
-    All,
-}
-
-/// The compiler's settings.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Build {
-    /// The profiles `release` and `library`, with PGO if there is a profile.
-    Release,
-    /// The profile `dev`.
-    Debug,
-    /// The profile `dev` without optimisation of the large crates, which compiles fastest.
-    Unoptimised,
+/// What happens to the symbols and the debug information of installed binaries.
+#[derive(Clone, Copy)]
+pub enum Symbols {
+    /// They stay.
+    Keep,
+    /// Only the symbols that linking needs stay.
+    Strip,
 }
 
 /// The library's soname, which linked programs record. The other names are symbolic links to it.
@@ -70,9 +62,6 @@ const HERCULES_LIBRARY: &str = "libimss_shared.so.1";
 pub const HERCULES_LINK: &str = "libimss_shared.so";
 pub const HERCULES_ARCHIVE: &str = "libimss_static.a";
 pub const HERCULES_HEADERS: [&str; 2] = ["imss.h", "hercules.h"];
-/// The programs, and the package of each.
-const TOOLS: [(&str, &str); 3] = [("bbctl", "bb-cli"), ("bbadm", "bb-cli"), ("bbfs", "bb-fuse")];
-const SERVER: (&str, &str) = ("bbd", "bb-server");
 /// The other names of `bbfs`, and the text of each link. Relative links let the prefix move.
 const MOUNT_LINKS: [(&str, &str); 2] = [("bin/ime-fuse", "bbfs"), (MOUNT_HELPER, "../bin/bbfs")];
 const MOUNT_HELPER: &str = "sbin/mount.bbfs";
@@ -100,9 +89,6 @@ const SLURM_FILES: [&str; 8] = [
     "spank.c",
     "sudoers",
 ];
-/// The crates that [`Build::Unoptimised`] does not optimise.
-const LARGE_CRATES: [&str; 9] =
-    ["capi", "cli", "client", "cluster", "fuse", "pgio", "proto", "runtime", "transport"];
 /// The man pages that are not generated, and the section of each.
 const MAN_PAGES: [(&str, u8); 2] = [("ime-native-api", 3), ("ime-environment-variables", 7)];
 
@@ -122,9 +108,20 @@ pub fn run(arguments: &Arguments) -> Outcome {
         (_, true) => Parts::Client,
         _ => Parts::All,
     };
-    let build = if arguments.debug { Build::Debug } else { Build::Release };
+    let pgo = if arguments.debug { Pgo::Off } else { Pgo::find()? };
+    let settings = if arguments.debug {
+        Build::Debug
+    } else {
+        Build::of_installation(&pgo, arguments.debug_info)
+    };
+    // An unusable prefix must not cost the user a whole build.
+    fs::create_dir_all(&prefix).map_err(failed(&prefix))?;
     let toolkit = (!arguments.host_libraries).then(Toolkit::get).transpose()?;
-    install(&arguments.prefix, &prefix, parts, build, toolkit.as_ref())?;
+    let binaries = build_with(parts, settings, toolkit.as_ref(), &pgo)?;
+    let symbols =
+        if arguments.debug || arguments.debug_info { Symbols::Keep } else { Symbols::Strip };
+    let licences = toolkit.map(|toolkit| toolkit.licences).unwrap_or_default();
+    lay_out(&arguments.prefix, &prefix, &binaries, &licences, symbols)?;
     println!("installed in {}", prefix.display());
     println!(
         "to compile: cc -I {0}/include -L {0}/lib ... -lim_client",
@@ -148,17 +145,10 @@ fn explain_mount_helper(helper: &Path) {
     }
 }
 
-/// Builds the parts and copies them into `prefix`, for use at `final_prefix`. With a toolkit the
-/// binaries are portable.
-pub fn install(
-    final_prefix: &Path,
-    prefix: &Path,
-    parts: Parts,
-    settings: Build,
-    toolkit: Option<&Toolkit>,
-) -> Outcome {
-    let binaries = build(parts, settings, toolkit)?;
-    lay_out(final_prefix, prefix, &binaries, toolkit.map_or(&[], |toolkit| &toolkit.licences))
+/// Builds portable binaries, and installs them in `prefix`.
+pub fn install(prefix: &Path, parts: Parts, settings: Build, toolkit: &Toolkit) -> Outcome {
+    let binaries = build(parts, settings, Some(toolkit))?;
+    lay_out(prefix, prefix, &binaries, &toolkit.licences, Symbols::Strip)
 }
 
 /// The path, below the prefix, of the licence of a C library that the binaries contain.
@@ -170,9 +160,15 @@ pub fn licence_path(library: &str) -> String {
 pub fn lay_out(
     final_prefix: &Path,
     prefix: &Path,
-    Binaries { library, preload, tracer, hercules, archive, admire, programs }: &Binaries,
+    binaries: &Binaries,
     licences: &[(&str, PathBuf)],
+    symbols: Symbols,
 ) -> Outcome {
+    let scratch = tempfile::tempdir().map_err(|error| format!("temporary directory: {error}"))?;
+    let Binaries { library, preload, tracer, hercules, archive, admire, programs } = match symbols {
+        Symbols::Keep => binaries,
+        Symbols::Strip => &binaries.stripped_into(scratch.path())?,
+    };
     for (name, licence) in licences {
         copy(licence, &prefix.join(licence_path(name)), 0o644)?;
     }
@@ -205,9 +201,10 @@ pub fn lay_out(
         copy(&here.join(format!("install/{name}.{section}")), &installed, 0o644)?;
     }
     write(&share.join("man/man5/bb.conf.5"), bb_conf::man_page()?.as_bytes(), 0o644)?;
-    for path in programs {
+    // The originals print the documents, because the temporary directory may not allow programs.
+    for (path, to_install) in binaries.programs.iter().zip(programs) {
         let name = path.file_name().unwrap_or_default();
-        copy(path, &prefix.join("bin").join(name), 0o755)?;
+        copy(to_install, &prefix.join("bin").join(name), 0o755)?;
         for (other, _) in man::other_names(path) {
             link(&name.to_string_lossy(), &prefix.join("bin").join(other))?;
             if man::SCRIPTS.contains(&other) {
@@ -250,134 +247,6 @@ fn lay_out_slurm(final_prefix: &Path, directory: &Path) -> Outcome {
     SLURM_FILES
         .iter()
         .try_for_each(|name| fill(&source.join(name), &directory.join(name), final_prefix))
-}
-
-/// The paths of the libraries and programs.
-pub struct Binaries {
-    library: PathBuf,
-    preload: PathBuf,
-    tracer: PathBuf,
-    hercules: PathBuf,
-    /// The static form of `hercules`.
-    archive: PathBuf,
-    admire: PathBuf,
-    /// The programs.
-    pub programs: Vec<PathBuf>,
-}
-
-impl Binaries {
-    /// Those of an installation.
-    pub fn installed(parts: Parts, prefix: &Path) -> Self {
-        let lib = prefix.join("lib");
-        let [library, hercules, archive, admire] =
-            [LIBRARY, HERCULES_LIBRARY, HERCULES_ARCHIVE, scord::LIBRARY]
-                .map(|name| lib.join(name));
-        Self { library, hercules, archive, admire, ..Self::built(parts, &lib, &prefix.join("bin")) }
-    }
-
-    /// Those in cargo's output directories.
-    pub fn built(parts: Parts, libraries_in: &Path, programs_in: &Path) -> Self {
-        Self {
-            library: libraries_in.join("libbb_capi.so"),
-            preload: libraries_in.join(PRELOAD_LIBRARY),
-            tracer: libraries_in.join(TRACER),
-            hercules: libraries_in.join("libbb_hercules.so"),
-            archive: libraries_in.join("libbb_hercules.a"),
-            admire: libraries_in.join("libbb_admire.so"),
-            programs: programs(parts).map(|(name, _)| programs_in.join(name)).collect(),
-        }
-    }
-
-    /// Their architecture. Fails if they have several.
-    pub fn architecture(&self) -> Result<Architecture, String> {
-        let first = Architecture::of(&self.library)?;
-        for binary in self.all() {
-            if Architecture::of(binary)? != first {
-                let (one, other) = (self.library.display(), binary.display());
-                return Err(format!("{one} and {other} are for different architectures"));
-            }
-        }
-        Ok(first)
-    }
-
-    /// Every shared library and program.
-    pub fn all(&self) -> impl Iterator<Item = &PathBuf> {
-        self.programs.iter().chain([
-            &self.library,
-            &self.preload,
-            &self.tracer,
-            &self.hercules,
-            &self.admire,
-        ])
-    }
-}
-
-fn programs(parts: Parts) -> impl Iterator<Item = (&'static str, &'static str)> {
-    let tools = TOOLS.into_iter().filter(move |_| parts != Parts::Library);
-    tools.chain((parts == Parts::All).then_some(SERVER))
-}
-
-/// Builds the libraries and the programs. The libraries have their own cargo profile, which unwinds
-/// so that a panic becomes an error return. The programs abort on a panic.
-///
-/// Each profile takes one cargo command. Packages that are built separately enable different
-/// features of their dependencies, and each would compile the whole client again.
-pub fn build(parts: Parts, settings: Build, toolkit: Option<&Toolkit>) -> Result<Binaries, String> {
-    let is_native = toolkit.is_none_or(|toolkit| !toolkit.architecture.is_foreign());
-    let pgo = if settings == Build::Release && is_native { Pgo::find()? } else { Pgo::Off };
-    build_with(parts, settings, toolkit, &pgo)
-}
-
-/// Like [`build`], with a given use of PGO.
-pub fn build_with(
-    parts: Parts,
-    settings: Build,
-    toolkit: Option<&Toolkit>,
-    pgo: &Pgo,
-) -> Result<Binaries, String> {
-    let foreign = toolkit.map(|toolkit| toolkit.architecture).filter(|it| it.is_foreign());
-    let target = match (foreign, pgo) {
-        (Some(architecture), _) => portable::cross_directory()?.join(architecture.triple()),
-        (None, Pgo::Generate(directory)) => directory.clone(),
-        (None, _) => target_directory()?,
-    };
-    let is_release = settings == Build::Release;
-    let build = |profile: &str, selection: &[String]| {
-        let mut cargo = pgo.cargo();
-        cargo.args(["build", "--locked", "--profile", profile]).args(selection);
-        if settings == Build::Unoptimised && foreign.is_some() {
-            // No other build shares these crates.
-            let cheapest = ["opt-level=0", "debug=false", "incremental=false"];
-            cargo.args(cheapest.map(|setting| format!("--config=profile.dev.{setting}")));
-        } else if settings == Build::Unoptimised {
-            cargo.args(
-                LARGE_CRATES.map(|c| format!("--config=profile.dev.package.bb-{c}.opt-level=0")),
-            );
-        }
-        toolkit.map_or(Ok(()), |toolkit| toolkit.configure(&mut cargo))?;
-        start(&mut cargo)
-    };
-    let packages =
-        ["capi", "preload", "trace", "hercules", "admire"].map(|it| format!("--package=bb-{it}"));
-    let of_libraries = [&["--lib".to_owned()][..], &packages].concat();
-    let select =
-        |(name, package): (&str, &str)| [format!("--package={package}"), format!("--bin={name}")];
-    let of_programs: Vec<String> = programs(parts).flat_map(select).collect();
-    let (libraries_in, programs_in) = if is_release {
-        build("library", &of_libraries)?;
-        if !of_programs.is_empty() {
-            build("release", &of_programs)?;
-        }
-        (target.join("library"), target.join("release"))
-    } else {
-        build("dev", &[of_libraries, of_programs].concat())?;
-        (target.join("debug"), target.join("debug"))
-    };
-    let binaries = Binaries::built(parts, &libraries_in, &programs_in);
-    if toolkit.is_some() {
-        binaries.all().try_for_each(|binary| portable::verify(binary))?;
-    }
-    Ok(binaries)
 }
 
 fn failed(path: &Path) -> impl Fn(std::io::Error) -> String + '_ {

@@ -19,8 +19,8 @@ mod man;
 mod pgo;
 mod portable;
 mod power_cuts;
-mod previous_release;
 mod python;
+mod releases;
 mod scale;
 mod scord;
 mod semver;
@@ -66,7 +66,7 @@ enum Command {
     Man,
     /// Build and install programs, the client library, its headers and man pages
     Install(install::Arguments),
-    /// Build the .deb and .rpm packages and the Python wheel (target/dist)
+    /// Build the .deb and .rpm packages and the wheels (target/dist)
     Dist(dist::Arguments),
     /// Generate client-lib/c-api/include/bb_client.h (needs cbindgen)
     Headers,

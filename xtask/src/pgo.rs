@@ -94,7 +94,7 @@ pub fn record(profile: &Path, toolkit: Option<&Toolkit>) -> Outcome {
     let tool = tool.ok_or("llvm-profdata not found; install the Debian package llvm-19")?;
     let directory = target_directory()?.join("pgo/instrumented");
     install::build_with(Parts::All, Build::Release, toolkit, &Pgo::Generate(directory.clone()))?;
-    let mut bench = command(&bench::build_program(toolkit)?.to_string_lossy());
+    let mut bench = command(&bench::build_program(Build::Install, toolkit)?.to_string_lossy());
     // Empty the directory: build scripts and procedural macros also write counts to it.
     let raw = directory.join("raw");
     fs::create_dir_all(&raw).and_then(|()| fs::remove_dir_all(&raw)).map_err(at(&raw))?;

@@ -35,6 +35,9 @@ const UNWINDER: &str = "libunwind-14-dev";
 const SYSTEM_LIBRARIES: [&str; 7] =
     ["ld-linux", "libc.so", "libdl.so", "libm.so", "libpthread.so", "librt.so", "libutil.so"];
 
+/// The wrapper of .cargo/config.toml, which a toolkit's wrapper calls.
+const USUAL_WRAPPER: &str = ".cargo/rustc-wrapper.sh";
+
 /// The static libraries, by the names of their installed licences.
 pub const LICENSED: [&str; 3] = ["isa-l", "mimalloc", "libunwind"];
 
@@ -129,7 +132,11 @@ impl Toolkit {
         let for_host = if self.architecture.is_foreign() { for_host } else { "" };
         // A static library must contain ISA-L, which the user's linker may not find.
         let bundle = "case \" $* \" in *\" staticlib \"*) set -- \"$@\" -lstatic=isal ;; esac\n";
-        let script = format!("#!/bin/sh\n{for_host}{bundle}exec \"$@\" {}\n", words.join(" "));
+        // The compiler itself loads a macro.
+        let macros = "case \" $* \" in *\" proc-macro \"*) exec \"$@\" ;; esac\n";
+        let usual = quoted(&root().join(USUAL_WRAPPER));
+        let words = words.join(" ");
+        let script = format!("#!/bin/sh\n{macros}{for_host}{bundle}exec {usual} \"$@\" {words}\n");
         // Cargo notices a change of the wrapper's path, but not of its contents.
         let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&script);
         let path = target_directory()?.join(format!("tools/rustc-portable-{hash:016x}.sh"));
@@ -335,6 +342,24 @@ fn unportable_needs(readelf: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Builds a stand-in for the workspace, so that the wrapper gets cargo's real arguments.
+    #[test]
+    fn optimised_programs_abort_on_a_panic_and_libraries_unwind() {
+        let package = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| {
+            crate::install::write(&package.path().join(name), text.as_bytes(), 0o644).unwrap();
+        };
+        write("Cargo.toml", "[package]\nname = 'probe'\nedition = '2024'\n[workspace]\n");
+        write("src/lib.rs", r#"const _: () = assert!(cfg!(panic = "unwind"));"#);
+        write("src/main.rs", r#"const _: () = assert!(cfg!(panic = "abort")); fn main() {}"#);
+        for profile in ["installed", "installed-lines", "demo"] {
+            let mut check = crate::cargo::cargo();
+            check.current_dir(&package).env("RUSTC_WORKSPACE_WRAPPER", root().join(USUAL_WRAPPER));
+            check.args(["check", "--offline", "--target-dir=target", "--profile", profile]);
+            output(check.arg(format!("--config=profile.{profile}.inherits='release'"))).unwrap();
+        }
+    }
 
     #[test]
     fn newer_glibc_versions_and_other_libraries_are_reported() {

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use crate::Outcome;
 use crate::cargo::{cargo, command, output, root, run, target_directory};
+use crate::install::Build;
 use crate::portable::{self, Toolkit, cached};
 use crate::vm::at;
 
@@ -14,7 +15,7 @@ const PYTORCH: &str = "pytorch-cpu==2.14.1";
 const REQUIREMENTS: &str = "python/tests/requirements.txt";
 
 /// Creates a virtual environment on `base`, and returns its command `pip install`.
-fn environment(base: &Path, options: &[&str], directory: &Path) -> Result<Command, String> {
+pub fn environment(base: &Path, options: &[&str], directory: &Path) -> Result<Command, String> {
     run(Command::new(base).args(["-m", "venv", "--clear"]).args(options).arg(directory))?;
     let mut pip = Command::new(directory.join("bin/python"));
     pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile"]);
@@ -58,10 +59,17 @@ fn system_unwinder() -> Result<PathBuf, String> {
     crate::install::link(library.trim(), &directory.join("libgcc_s.so")).map(|()| directory)
 }
 
+/// Returns a command for the program of a pinned package, such as `wheel==0.45.1`. Installs it once.
+pub fn tool(package: &str) -> Result<Command, String> {
+    let install = |into: &Path| run(environment("python3".as_ref(), &[], into)?.arg(package));
+    let tools = cached(&target_directory()?.join("tools"), &package.replace("==", "-"), install)?;
+    let (name, _) = package.split_once("==").unwrap_or_default();
+    Ok(command(&tools.join("bin").join(name).to_string_lossy()))
+}
+
 /// Builds the wheel for glibc 2.28 in `directory`, and returns its path.
-pub fn wheel(toolkit: &Toolkit, directory: &Path) -> Result<PathBuf, String> {
-    let install = |into: &Path| run(environment("python3".as_ref(), &[], into)?.arg(MATURIN));
-    let tools = cached(&target_directory()?.join("tools"), &MATURIN.replace("==", "-"), install)?;
+pub fn wheel(toolkit: &Toolkit, settings: Build, directory: &Path) -> Result<PathBuf, String> {
+    let mut maturin = tool(MATURIN)?;
     let mut text = crate::dist::notices::of_linked_crates(toolkit.architecture)?;
     for (name, licence) in &toolkit.licences {
         let licence = fs::read_to_string(licence).map_err(at(licence))?;
@@ -70,8 +78,11 @@ pub fn wheel(toolkit: &Toolkit, directory: &Path) -> Result<PathBuf, String> {
     let notices = root().join("python/burstbay/THIRD-PARTY-NOTICES");
     fs::write(&notices, text).map_err(at(&notices))?;
     let scratch = tempfile::tempdir().map_err(|error| error.to_string())?;
-    let mut maturin = command(&tools.join("bin/maturin").to_string_lossy());
     maturin.args(["build", "--compatibility=manylinux_2_28", "--auditwheel=check", "--strip"]);
+    maturin.args([
+        "--profile",
+        if settings == Build::Release { "library" } else { settings.profile() },
+    ]);
     toolkit.configure(maturin.arg("--out").arg(scratch.path()))?;
     maturin.arg("--").arg(format!("-Lnative={}", system_unwinder()?.display()));
     let built = run(&mut maturin);
@@ -88,7 +99,11 @@ pub fn with_pytorch(directory: &Path) -> Result<PathBuf, String> {
     let fill = |into: &Path| portable::download(PYTORCH, into, "the tests of checkpoints need it");
     let base = cached(&target_directory()?.join("tools"), &PYTORCH.replace("==", "-"), fill)?;
     let mut pip = environment(&base.join("bin/python"), &["--system-site-packages"], directory)?;
-    pip.arg(wheel(&Toolkit::get()?, directory)?).args(["pytest", "numpy", "--constraint"]);
+    pip.arg(wheel(&Toolkit::get()?, Build::Install, directory)?).args([
+        "pytest",
+        "numpy",
+        "--constraint",
+    ]);
     run(pip.arg(root().join(REQUIREMENTS)))?;
     Ok(directory.join("bin/python"))
 }

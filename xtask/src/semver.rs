@@ -1,4 +1,4 @@
-//! Checks the client library's Rust API against the last release, with cargo-semver-checks.
+//! Checks the client library's Rust API against earlier releases, with cargo-semver-checks.
 //!
 //! The tool examines one crate, and follows neither a re-export nor a signature into another. It
 //! therefore runs on each crate of the library, with a baseline that has only the items that the
@@ -12,7 +12,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::cargo::{cargo, command, root, run, target_directory};
-use crate::previous_release::{self, COMMIT, QUICK_BUILD};
+use crate::releases::{QUICK_BUILD, SUPPORTED};
 use crate::vm::at;
 use crate::{Outcome, checks};
 use api::Api;
@@ -27,12 +27,23 @@ const GROWING_ENUMS: [(&str, &str); 1] = [("bb_proto", "Kind")];
 const RUSTDOC_FLAGS: &str = "-Zunstable-options --output-format=json --document-private-items \
                              --document-hidden-items --cap-lints=allow";
 
-/// Fails if a program for the last release might not compile, or if a new type could never grow.
+/// Fails if a program for an earlier release might not compile, or if a new type could never grow.
 pub fn check() -> Outcome {
     let directory = target_directory()?.join("semver");
-    let previous = document(&previous_release::source()?, &directory.join(COMMIT))?;
     let current = document(&root(), &directory.join("current"))?;
-    let mut problems = current.problems_since(&previous);
+    let mut problems = Vec::new();
+    for release in SUPPORTED {
+        println!("comparing with release {}", release.name);
+        let previous = document(&release.source()?, &directory.join(release.name))?;
+        let found = compare(&previous, &current, &directory)?;
+        problems.extend(found.iter().map(|problem| format!("since {}: {problem}", release.name)));
+    }
+    checks::report(&problems)
+}
+
+/// Returns the problems. The tool's input files go into `directory`.
+fn compare(previous: &Api, current: &Api, directory: &Path) -> Result<Vec<String>, String> {
+    let mut problems = current.problems_since(previous);
     for name in CRATES {
         let mut tool = command("cargo-semver-checks");
         tool.args(["semver-checks", "--release-type=minor"]);
@@ -48,7 +59,7 @@ pub fn check() -> Outcome {
         }
         problems.extend(run(&mut tool).err());
     }
-    checks::report(&problems)
+    Ok(problems)
 }
 
 /// Runs rustdoc as cargo-semver-checks would. Each workspace needs its own `target`, because cargo

@@ -7,7 +7,7 @@ use crate::checks::{self, guarantees, installation, links, monitoring, packages,
 use crate::portable::{cached, download};
 use crate::step::{self, Step};
 use crate::vm::{self, Length, Provider};
-use crate::{Outcome, ansible, sim};
+use crate::{Outcome, ansible, releases, sim};
 
 /// The default steps, cheapest first. A step's function returns an error message if it fails.
 /// `needs_of_step` in `./x` lists the tools of each step.
@@ -42,7 +42,7 @@ const LONG_STEPS: &[Step] = &[
     Step { name: "spdk", about: "no warnings in SPDK's unit and guest tests (--long)", run: spdk },
     Step {
         name: "install",
-        about: "the release build works with glibc 2.28 (--long)",
+        about: "an installation works with glibc 2.28 (--long)",
         run: installation::release,
     },
     Step {
@@ -52,7 +52,7 @@ const LONG_STEPS: &[Step] = &[
     },
     Step {
         name: "semver",
-        about: "the Rust API of the last release still holds (--long)",
+        about: "the Rust API of earlier releases still holds (--long)",
         run: crate::semver::check,
     },
     Step {
@@ -177,10 +177,10 @@ fn whole_guest() -> Outcome {
 
 /// Runs the tests that inject a mutant, then the simulator's search for those in its catalog.
 fn mutants() -> Outcome {
-    let packages = ["client", "commitlog", "consensus", "server", "sim", "transport"];
+    let packages = "blockstore client commitlog consensus partition residency server sim transport";
     let mut test = cargo();
     test.args(["test", "--locked", "--lib", "--features=mutants"]);
-    test.args(packages.map(|name| format!("--package=bb-{name}")));
+    test.args(packages.split(' ').map(|name| format!("--package=bb-{name}")));
     test.args(["--test=blockstore", "--test=it"]);
     start(test.args(["--", "mutant", "injected", "invariant_"]))?;
     // Cargo has built the simulator for the tests of its package, with the mutants.
@@ -229,12 +229,19 @@ fn long_tests() -> Outcome {
     nextest(&["--profile=long", "--run-ignored=all"])
 }
 
+/// Upgrades the servers of the last release, once under the clients of each release.
 fn upgrade() -> Outcome {
-    let previous = crate::previous_release::programs()?;
+    let servers = releases::LAST.programs()?;
     build()?;
-    let mut test = cargo();
-    test.args(["test", "--locked", "--workspace", "--test=real_server", "--", "upgrade::"]);
-    start(test.env("BB_TEST_BUILT", "1").env("BB_PREVIOUS_PROGRAMS", previous))
+    for release in releases::SUPPORTED {
+        println!("upgrading from {}, with clients of {}", releases::LAST.name, release.name);
+        let mut test = cargo();
+        test.args(["test", "--locked", "--workspace", "--test=real_server", "--", "upgrade::"]);
+        test.env("BB_TEST_BUILT", "1").env("BB_PREVIOUS_PROGRAMS", &servers);
+        test.env("BB_CLIENT_PROGRAMS", release.programs()?);
+        start(test.env("BB_CLIENT_RELEASE", release.name))?;
+    }
+    Ok(())
 }
 
 fn pure_codec() -> Outcome {

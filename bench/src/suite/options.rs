@@ -158,8 +158,8 @@ pub struct Options {
     /// Directory of bbd, bbadm and bbfs [default: this program's directory]
     #[arg(long, value_name = "DIRECTORY")]
     pub programs: Option<PathBuf>,
-    /// The client library [default: libbb_capi.so in ../library or in --programs]. preload-2+1 uses
-    /// the libbb_preload.so beside it
+    /// The client library [default: libbb_capi.so in --programs, or in ../library for target/release].
+    /// preload-2+1 uses the libbb_preload.so beside it
     #[arg(long, value_name = "FILE")]
     pub library: Option<PathBuf>,
     /// Also measure another build, as system other-2+1. The directory holds its bbd, bbadm and

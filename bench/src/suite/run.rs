@@ -307,6 +307,8 @@ fn library(options: &Options, programs: &Path) -> Result<PathBuf, String> {
         return Ok(path.clone());
     }
     let candidates = [parent_of(programs).join("library").join(LIBRARY), programs.join(LIBRARY)];
-    let found = candidates.iter().find(|path| path.exists());
+    // Only the profile `release` has its libraries elsewhere.
+    let skipped = usize::from(!programs.ends_with("release"));
+    let found = candidates.iter().skip(skipped).find(|path| path.exists());
     found.cloned().ok_or_else(|| format!("{LIBRARY} not found next to the programs; use --library"))
 }

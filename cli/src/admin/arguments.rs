@@ -6,7 +6,7 @@ use crate::connection::ConnectionArgs;
 
 /// Monitor and manage a Burstbay cluster, recover stranded data and prepare NVMe devices.
 #[derive(Parser, Debug)]
-#[command(name = "bbadm", version)]
+#[command(name = "bbadm", version = crate::version::text())]
 pub struct Bbadm {
     /// Options that all commands share.
     #[command(flatten)]

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    bb_cli::version::set(bb_version::version!());
     bb_cli::ime::main()
         .or_else(bb_cli::adhoc::hercules::main)
         .or_else(bb_cli::trace::main)

@@ -21,7 +21,7 @@ arguments are still processed.";
 /// `-h` and `-v`.
 #[derive(Args)]
 #[command(
-    version,
+    version = crate::version::text(),
     disable_help_flag = true,
     disable_version_flag = true,
     args_override_self = true

@@ -56,7 +56,7 @@ warning.";
 /// Call it with -c at the start of a job, and with -d at its end. Without -c, -d or -i, the report
 /// goes to the output file. The figures cover the mount, the preload library and the C API.
 #[derive(Parser)]
-#[command(name = NAME, version, args_override_self = true, after_long_help = REFERENCE)]
+#[command(name = NAME, version = crate::version::text(), args_override_self = true, after_long_help = REFERENCE)]
 struct TrafficMonitor {
     /// Reset the traffic count of the nodes to 0, before any report
     #[arg(short, long)]

@@ -12,7 +12,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 /// This is `bbctl trace`. It needs no root, no recompilation and no cluster. The exit status is the
 /// program's, or 125 if the trace could not start, and 126 or 127 if the program did not.
 #[derive(Parser, Debug)]
-#[command(name = "iot", version)]
+#[command(name = "iot", version = crate::version::text())]
 pub(super) struct Iot {
     /// Print JSON
     #[arg(long, global = true)]
@@ -25,7 +25,7 @@ pub(super) struct Iot {
 ///
 /// This is `bbctl trace extents`.
 #[derive(Parser, Debug)]
-#[command(name = "llfie", version)]
+#[command(name = "llfie", version = crate::version::text())]
 pub(super) struct Llfie {
     /// Print JSON
     #[arg(long)]
@@ -38,7 +38,7 @@ pub(super) struct Llfie {
 ///
 /// This is `bbctl trace proxies`.
 #[derive(Parser, Debug)]
-#[command(name = "ipsctl", version)]
+#[command(name = "ipsctl", version = crate::version::text())]
 pub(super) struct Ipsctl {
     /// Print JSON
     #[arg(long, global = true)]

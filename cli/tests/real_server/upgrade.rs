@@ -1,5 +1,6 @@
-//! A rolling upgrade under load. `./x test --long` sets `BB_PREVIOUS_PROGRAMS` to the previous
-//! release. Without it, the test replaces this build by itself.
+//! A rolling upgrade under load. `./x test --long` sets `BB_PREVIOUS_PROGRAMS` to the last release,
+//! and `BB_CLIENT_PROGRAMS` to the clients of the release `BB_CLIENT_RELEASE`. Without them, the
+//! test replaces this build by itself.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -23,7 +24,12 @@ fn install(file: &Path, link: &Path) {
     std::os::unix::fs::symlink(file, link).expect("links");
 }
 
-/// Whether the servers may write the format that the previous release cannot read.
+/// Write-back trees came with release 0.3.
+fn clients_know_trees() -> bool {
+    !std::env::var("BB_CLIENT_RELEASE").is_ok_and(|release| release == "0.2")
+}
+
+/// Whether the servers have enabled the format that transfers need.
 fn has_new_format(cluster: &TestCluster) -> bool {
     let (executor, ring) = bb_client::executor().expect("an executor");
     let observer = Observer::over_tcp(&executor, &ring, &cluster.addresses(), "test");
@@ -38,7 +44,7 @@ fn set_quota(cluster: &TestCluster, limit: &str) {
     output_of(command.args(["--server", cluster.address(), "quota", "set", "4242", limit]));
 }
 
-/// Commands that an old voter could not apply.
+/// Commands that need a confirmation from every server.
 const NEW_COMMANDS: [(&str, &str); 3] = [
     ("bbctl", "tree cached /tree"),
     ("bbctl", "tree write-back /new-tree"),
@@ -58,7 +64,7 @@ fn accepts(cluster: &TestCluster, (program, arguments): (&str, &str)) -> bool {
     output.status.success()
 }
 
-/// Whether the cluster accepts a transfer, which an old backup could not store.
+/// Whether the cluster accepts a transfer.
 fn accepts_transfer(cluster: &TestCluster) -> bool {
     let transfer = Transfer { id: 1, parts: vec![Part::default()], ..Transfer::default() };
     let result = crate::transfer_queue::send(&cluster.addresses(), Action::Submit(transfer));
@@ -104,10 +110,12 @@ fn keep_writing(path: &Path, stop: &AtomicBool) -> Vec<u8> {
 #[test]
 fn real_rolling_upgrade_keeps_clients_running() {
     let new = bbd().parent().expect("a directory").to_owned();
-    let old = std::env::var_os("BB_PREVIOUS_PROGRAMS").map_or_else(|| new.clone(), PathBuf::from);
+    let directory_in = |name| std::env::var_os(name).map_or_else(|| new.clone(), PathBuf::from);
+    let old = directory_in("BB_CLIENT_PROGRAMS");
     let installed = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
     let programs = installed.path().to_owned();
-    for program in ["bbd", "bbctl", "bbadm", "bbfs"] {
+    install(&directory_in("BB_PREVIOUS_PROGRAMS").join("bbd"), &programs.join("bbd"));
+    for program in ["bbctl", "bbadm", "bbfs"] {
         install(&old.join(program), &programs.join(program));
     }
     let servers = vec![server(2, 256); 3];
@@ -122,7 +130,7 @@ fn real_rolling_upgrade_keeps_clients_running() {
     let model = std::thread::scope(|scope| {
         let guard = Stop(&stop);
         let writer = mount.as_ref().map(|m| scope.spawn(|| keep_writing(&m.join("open"), &stop)));
-        let mut model = upgrade_servers(&mut cluster, old != new, |cluster, round| {
+        let mut model = upgrade_servers(&mut cluster, |cluster, round| {
             use_library(&library, round);
             if let Some(mount) = &mount {
                 use_mount(cluster, mount, round);
@@ -139,7 +147,10 @@ fn real_rolling_upgrade_keeps_clients_running() {
         assert!(accepts(&cluster, NEW_COMMANDS[1]));
         let created =
             fs::write(mount.join("new-tree/f"), "data").map_err(|error| error.raw_os_error());
-        assert_eq!(created, if old == new { Ok(()) } else { Err(Some(libc::EOPNOTSUPP)) });
+        assert_eq!(
+            created,
+            if clients_know_trees() { Ok(()) } else { Err(Some(libc::EOPNOTSUPP)) }
+        );
     }
 }
 
@@ -159,16 +170,11 @@ fn limits_apply(cluster: &TestCluster, mount: &TestMount) {
 }
 
 /// Restarts the servers in turn under load, and calls `after_each` with each one's index.
-fn upgrade_servers(
-    cluster: &mut TestCluster,
-    are_older: bool,
-    after_each: impl Fn(&TestCluster, usize),
-) -> Model {
+fn upgrade_servers(cluster: &mut TestCluster, after_each: impl Fn(&TestCluster, usize)) -> Model {
+    clock::wait("the newest format", 120, || Ok(has_new_format(cluster))).expect("is on");
     under_load(cluster, &mut random(), |cluster, _, writes| {
         for index in 0..cluster.servers.len() {
-            assert!(!are_older || !has_new_format(cluster), "an old server is still running");
-            assert!(!are_older || NEW_COMMANDS.iter().all(|it| !accepts(cluster, *it)));
-            assert_eq!(accepts_transfer(cluster), !are_older);
+            assert!(accepts_transfer(cluster));
             set_quota(cluster, &format!("{}TB", index + 1));
             cluster.stop(index);
             cluster.start(index);
@@ -177,7 +183,6 @@ fn upgrade_servers(
             let program = fs::read_link(format!("/proc/{pid}/exe")).expect("runs");
             assert_eq!(program, bbd().canonicalize().expect("exists"));
             if index + 1 == cluster.servers.len() {
-                clock::wait("the new format", 120, || Ok(has_new_format(cluster))).expect("is on");
                 assert!(NEW_COMMANDS.iter().all(|it| accepts(cluster, *it)));
                 assert!(accepts_transfer(cluster));
             }
@@ -185,7 +190,7 @@ fn upgrade_servers(
             after_each(cluster, index);
             clock::wait("more writes", 60, || Ok(writes.count() > before + 50)).expect("writes");
             // The old tool cannot enter a write-back tree.
-            if are_older && index + 1 == cluster.servers.len() {
+            if !clients_know_trees() && index + 1 == cluster.servers.len() {
                 assert!(accepts(cluster, ("bbctl", "tree off /new-tree")));
             }
             cluster.bbctl_ok(&["sync", "-r", "/"]);

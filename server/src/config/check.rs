@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bb_commitlog::RINGS_MAX;
+use bb_context::auth::signer::Group;
 use bb_erasure::Geometry;
 use bb_runtime::uring::IoDriver;
 use bb_transport::encryption::Encryption;
@@ -14,7 +15,6 @@ use toml::Spanned;
 use super::raw::{RawAuth, RawCluster, RawConfig, RawNode};
 use super::values::scalar_text;
 use super::{AuthConfig, BfsConfig, ClusterConfig, Config, KeyLines, NodeConfig};
-use crate::auth::signer::Group;
 use crate::node::PARTITIONS_MAX;
 
 /// The buffer space with which a shard can serve every service class. See invariant 14 (no deadlock

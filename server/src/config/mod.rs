@@ -3,6 +3,8 @@
 mod bytes;
 mod check;
 mod fence;
+#[cfg(test)]
+mod fuzz_tests;
 mod keys;
 mod monitoring;
 mod network;
@@ -22,14 +24,13 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bb_context::auth::signer::Group;
 use bb_proto::bb_conf;
 use bb_runtime::uring::IoDriver;
+use bb_transport::encryption::Encryption;
 use serde::Deserialize;
 use toml::de::DeTable;
 
-use bb_transport::encryption::Encryption;
-
-use crate::auth::signer::Group;
 use check::Validator;
 use raw::RawConfig;
 

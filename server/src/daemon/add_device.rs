@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bb_blockstore::Uuid;
 use bb_nvme::{ControllerAddress, DeviceAddress, DeviceRef, Opener, UringDevice};
 use bb_proto::{DeviceId, Failure};
 use bb_runtime::ThreadPool;
@@ -20,7 +21,6 @@ use futures_util::future::{Either, pending, select};
 use super::format::CheckedStore;
 use super::reactor_shards::Reactor;
 use super::{DaemonError, error_report};
-use crate::blockstore::{self, Uuid};
 use crate::config::{Config, StoreConfig};
 use crate::node::{Addition, Shard};
 
@@ -174,7 +174,7 @@ impl DeviceDispatcher<'_> {
             let opened =
                 UringDevice::open_read_only(&ctx.rt, &self.reactor.uring, threads, path).await;
             let device: DeviceRef = Rc::new(opened.ok()?);
-            let found = blockstore::peek_superblock(&device, &ctx.pool).await.ok()?;
+            let found = bb_blockstore::peek_superblock(&device, &ctx.pool).await.ok()?;
             serving.retain(|(_, uuid, _)| *uuid == found.uuid);
         }
         serving.first().map(|(id, ..)| *id)

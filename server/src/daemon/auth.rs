@@ -3,21 +3,20 @@
 use std::path::PathBuf;
 use std::rc::Rc;
 
+use bb_context::auth::signer::{Group, SecurityConfig};
+use bb_context::auth::unix_groups::OsGroups;
 use bb_runtime::Rt;
 use bb_transport::auth::{ClusterKey, LibMunge, Method, Munge, NoAuth, OwnerKey};
-
 use bb_transport::encryption::Encryption;
 
 use super::DaemonError;
-use crate::auth::signer::{Group, SecurityConfig};
-use crate::auth::unix_groups::OsGroups;
 use crate::config::AuthConfig;
 
 /// Makes the process a single-user server if its method is `key`. Call this before any use of the
 /// backing file system.
 pub fn choose_users(config: &AuthConfig) {
     if config.single_user {
-        crate::bfs::posix::serve_single_user();
+        bb_bfs::posix::serve_single_user();
     }
 }
 

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bb_membership::Membership;
 use bb_proto::NodeId;
 use bb_proto::eject::Eject;
 use bb_runtime::{Rt, ThreadPool};
@@ -13,7 +14,6 @@ use bb_transport::rails::{LinkState, link_states};
 
 use super::DaemonError;
 use crate::config::Config;
-use crate::membership::Membership;
 
 const STOP_ON_EJECTED: &str = "IM_STOP_ON_EJECTED";
 const EJECT_ON_LINK_FAILURE: &str = "IM_SERVER_EJECT_NODE_ON_NET_DEV_FAILURE";

@@ -1,5 +1,7 @@
 //! An error as `--json` prints it.
 
+use bb_bfs::BfsError;
+use bb_bfs::posix::SetupError;
 use bb_nvme::OpenError;
 use bb_runtime::errno_name;
 use bb_runtime::uring::UringError;
@@ -7,8 +9,6 @@ use bb_transport::auth::KeyError;
 use serde::Serialize;
 
 use super::{DaemonError, FormatError};
-use crate::bfs::BfsError;
-use crate::bfs::posix::SetupError;
 use crate::node::StartError;
 
 /// The value of the key `error`. `bbctl` and `bbadm` print the same keys.

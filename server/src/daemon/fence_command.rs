@@ -10,12 +10,12 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use bb_cluster::NodeEntry;
+use bb_membership::{FenceCommand, FenceFuture};
 use bb_runtime::{Rt, ThreadPool};
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::restart::close_descriptors_on_exec;
 use crate::config::FenceConfig;
-use crate::membership::{FenceCommand, FenceFuture};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The end of a failed command's output is logged.

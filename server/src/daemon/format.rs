@@ -30,14 +30,15 @@ pub(super) use self::stores::{
     CheckedStore, head_bytes, ignored_size, is_device_node, link_target,
 };
 pub use self::warnings::FormatWarning;
+use bb_bfs::fencing::test_locks_before_join;
+use bb_bfs::ownership::{Marker, Owner, Past, cluster_of};
+use bb_bfs::posix::{self, OwnershipFiles};
+
 use super::auth::Auth;
 use super::{
     DaemonError, StoreReport, check_providers, kernel, opener, ownership, pool, shard_count,
 };
-use crate::bfs::ownership::{Marker, Owner, Past, cluster_of};
-use crate::bfs::posix::{self, OwnershipFiles};
 use crate::config::Config;
-use crate::fencing::test_locks_before_join;
 use crate::node::shards::ShardPlan;
 use crate::node::{self, FormatPlan, JoinPlan, LoggedNode, Progress};
 use crate::sizing::{FormatSizes, Model};

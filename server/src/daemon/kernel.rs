@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use bb_bfs::posix::has_openat2;
 use bb_runtime::Executor;
 use bb_runtime::uring::{self, FILE_THREADS_MAX, IoDriver, Uring, UringError, UringOptions};
 use rustix::process::{getegid, getgroups};
@@ -10,7 +11,6 @@ use rustix::thread::{CapabilitySet, capabilities};
 use serde::Serialize;
 
 use super::DaemonError;
-use crate::bfs::posix::has_openat2;
 use crate::config::Config;
 
 /// The first release with `IORING_SETUP_DEFER_TASKRUN`. Older kernels with a backport also work, so

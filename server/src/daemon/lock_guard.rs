@@ -2,11 +2,11 @@
 
 use std::pin::pin;
 
+use bb_bfs::fencing::quiesce;
+use bb_bfs::posix::PosixBfs;
 use bb_runtime::uring::{self, IoDriver, UringOptions};
 
 use super::service_manager;
-use crate::bfs::posix::PosixBfs;
-use crate::fencing::quiesce;
 
 /// Keeps the process's lock files open. Dropping it blocks until they may be released.
 pub(super) struct LockGuard {

@@ -26,14 +26,14 @@ mod signals;
 mod signature;
 mod survey;
 
+use bb_bfs::ownership::OwnershipError;
+use bb_bfs::posix::SetupError;
 use bb_commitlog::LogError;
 use bb_nvme::{AttachError, DeviceAddress, DeviceRef, HAS_SPDK, Opener, Provider};
 use bb_runtime::uring::{Uring, UringError};
 use bb_runtime::{BufPool, Rt, ThreadPool};
 use bb_transport::auth::{KeyError, MungeError};
 
-use crate::bfs::ownership::OwnershipError;
-use crate::bfs::posix::SetupError;
 use crate::config::{Config, ConfigErrors};
 use crate::node::StartError;
 

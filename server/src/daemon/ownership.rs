@@ -3,18 +3,18 @@
 
 use std::time::Duration;
 
+use bb_bfs::ownership::{Marker, NodeRecord, Owner, OwnershipError, cluster_of};
+use bb_bfs::posix::{OwnershipFiles, SetupError};
+use bb_bfs::process_id::ProcessId;
+use bb_blockstore::Uuid;
 use bb_cluster::ClusterMap;
 use bb_commitlog::ClusterUuid;
+use bb_context::Shared;
 use bb_runtime::{Rt, ThreadPool};
 
 use super::{DaemonError, check_providers, kernel, opener, pool};
-use crate::bfs::ownership::{Marker, NodeRecord, Owner, OwnershipError, cluster_of};
-use crate::bfs::posix::{OwnershipFiles, SetupError};
-use crate::blockstore::Uuid;
 use crate::config::Config;
-use crate::context::Shared;
 use crate::node::{self, StartError};
-use crate::process_id::ProcessId;
 
 /// How often a running server reads the marker.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);

@@ -3,9 +3,13 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use bb_bfs::ownership::cluster_of;
+use bb_bfs::posix::PosixBfs;
+use bb_blockstore::BlockStoreConfig;
 use bb_cluster::ClusterMap;
 use bb_commitlog::Options;
 use bb_nvme::{DeviceAddress, DeviceLoan, DeviceRef, OpenError, Opener, SlowDevice};
+use bb_partition::HostConfig;
 use bb_proto::DeviceId;
 use bb_runtime::uring::Uring;
 use bb_runtime::{BufPool, Rt};
@@ -19,13 +23,9 @@ use futures_util::future::join_all;
 use super::auth::Auth;
 use super::survey::Survey;
 use super::{Slowdown, open_devices, ownership};
-use crate::bfs::ownership::cluster_of;
-use crate::bfs::posix::PosixBfs;
-use crate::blockstore::BlockStoreConfig;
 use crate::config::Config;
 use crate::node::shards::{ReactorWiring, ShardWiring};
 use crate::node::{NodeResources, SESSION_LEASE, Shard, StartError};
-use crate::partition::HostConfig;
 
 /// What all reactors of the process use.
 pub(super) struct Process {

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bb_bfs::posix::{Limits, PosixBfs};
 use bb_nvme::{DeviceAddress, DeviceLoan, DeviceRef, Opener};
 use bb_proto::DeviceId;
 use bb_runtime::uring::{self, Uring};
@@ -26,7 +27,6 @@ use super::service_manager::{Phase, ServiceManager};
 use super::signals::{Signals, reload_on_hangup};
 use super::survey::survey;
 use super::{DaemonError, check_providers, kernel, opener, ownership, shard_count};
-use crate::bfs::posix::{Limits, PosixBfs};
 use crate::config::{AuthConfig, Config, MetricsConfig};
 use crate::monitoring::Monitoring;
 use crate::node::Shard;

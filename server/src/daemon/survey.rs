@@ -6,7 +6,6 @@ use bb_runtime::Rt;
 use bb_runtime::uring::Uring;
 
 use super::{DaemonError, opener};
-use crate::blockstore;
 use crate::config::Config;
 use crate::node::shards::NodeLayout;
 
@@ -45,7 +44,7 @@ pub(super) async fn survey(config: &Config, rt: &Rt, uring: &Uring) -> Result<Su
     for address in addresses() {
         let read = async {
             let device = opener.open(&address).await.map_err(|error| error.to_string())?;
-            blockstore::peek_superblock(&device, &pool).await.map_err(|error| error.to_string())
+            bb_blockstore::peek_superblock(&device, &pool).await.map_err(|error| error.to_string())
         };
         match read.await.map(|superblock| layout.add_device(&superblock)) {
             Ok(Some(shard)) => devices[shard as usize].push(address),

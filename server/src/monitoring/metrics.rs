@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use bb_cluster::ImpairmentCause;
+use bb_context::tree_counters::TreeCounters;
 use bb_health::{Health, HealthState, text};
 use bb_nvme::DeviceStats;
 use bb_proto::connections::ConnectionStatus;
@@ -16,7 +17,6 @@ use super::families::{Families, Labels};
 use super::http::Reply;
 use super::sample::Sample;
 use crate::node::request_stats::RequestStats;
-use crate::tree_counters::TreeCounters;
 
 pub(super) fn render(sample: &Sample, shows_names: bool) -> Reply {
     let (cluster, node) = (text::uuid(&sample.cluster_id), sample.status.node.to_string());

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bb_cluster::{Annex, ClusterMap, Event, EventQuery, NodeEntry};
+use bb_context::pacing::Waited;
+use bb_context::tree_counters::TreeCounters;
 use bb_health::Health;
 use bb_nvme::DeviceStats;
 use bb_proto::activity::{ActivityRequest, NodeActivity};
@@ -23,8 +25,6 @@ use prost::Message;
 
 use crate::node::request_stats::RequestStats;
 use crate::node::{BlockTables, Figures, Shard};
-use crate::pacing::Waited;
-use crate::tree_counters::TreeCounters;
 
 /// As in `bbadm cluster status`.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);

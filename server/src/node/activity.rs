@@ -7,6 +7,8 @@ use std::collections::VecDeque;
 use std::rc::Weak;
 use std::time::Duration;
 
+use bb_context::authorize::visible_user;
+use bb_namespace::accounting::recent_ms;
 use bb_nvme::DeviceStats;
 use bb_proto::accounting::PAGE_ROWS;
 use bb_proto::activity::{
@@ -18,8 +20,6 @@ use bb_transport::{Incoming, Response};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Shard;
-use crate::accounting::recent_ms;
-use crate::authorize::visible_user;
 
 /// The node's totals at each step, oldest first. Only the first shard has any.
 #[derive(Default)]

@@ -1,5 +1,8 @@
 //! Authorizes and logs the requests that only administrators may send.
 
+use bb_context::Shared;
+use bb_context::authorize::{check_admin, check_node_command};
+use bb_membership::describe_proposal;
 use bb_proto::device_change::AddDevice;
 use bb_proto::eject::Eject;
 use bb_proto::kind::Scope;
@@ -10,9 +13,6 @@ use bb_proto::{Failure, Kind};
 use bb_transport::{Incoming, Role};
 
 use super::additions::NAME_BYTES_MAX;
-use crate::authorize::{check_admin, check_node_command};
-use crate::context::Shared;
-use crate::membership::describe_proposal;
 
 /// Checks that the peer is an administrator or a server.
 pub(super) async fn check(shared: &Shared, request: &Incoming) -> Result<(), Failure> {

@@ -3,22 +3,22 @@
 
 use std::rc::Rc;
 
+use bb_bfs::fencing::{LockTest, RENEWAL_INTERVAL, take_lock};
+use bb_bfs::process_id::ProcessId;
+use bb_bfs::{Bfs, BfsError};
+use bb_blockstore::Uuid;
 use bb_cluster::{ClusterMap, ClusterState, DeviceState, PlanLimits};
 use bb_commitlog::Log;
+use bb_context::Context;
+use bb_context::shard_id::ShardId;
 use bb_erasure::{CodecId, codec};
+use bb_membership::{LocalStore, MembershipInit, adopt_restored_map};
 use bb_mutants::Mutant;
 use bb_proto::{DeviceId, Incarnation, NodeId};
 
 use super::replay::Replayed;
 use super::shards::startup::{Admitted, FoundDevices};
 use super::{NodeResources, Shard, StartError};
-use crate::bfs::{Bfs, BfsError};
-use crate::blockstore::Uuid;
-use crate::context::Context;
-use crate::fencing::{LockTest, RENEWAL_INTERVAL, take_lock};
-use crate::membership::{LocalStore, MembershipInit, adopt_restored_map};
-use crate::process_id::ProcessId;
-use crate::shard_id::ShardId;
 
 /// A callback that decides whether a process may start, before it changes any state.
 pub type Admission<'a> = &'a dyn Fn(&ClusterMap, ProcessId) -> Result<(), StartError>;

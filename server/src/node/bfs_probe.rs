@@ -4,9 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_bfs::BfsFuture;
 use bb_runtime::{Instant, Rt};
-
-use crate::bfs::BfsFuture;
 
 /// A probe that takes longer than this counts as a problem.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -55,11 +54,11 @@ impl BfsProbe {
 
 #[cfg(test)]
 mod tests {
+    use bb_bfs::BfsError;
     use bb_runtime::Executor;
     use bb_runtime::sync::Notify;
 
     use super::*;
-    use crate::bfs::BfsError;
 
     #[test]
     fn hung_probe_is_reported_and_not_repeated() {

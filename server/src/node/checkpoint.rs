@@ -5,10 +5,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_commitlog::{CheckpointSchedule, LogError, LogErrorKind, StreamId};
+use bb_context::Stream;
 use bb_proto::Code;
 
 use super::Shard;
-use crate::context::Stream;
 
 /// Polling interval. Even the smallest log takes at least this long to fill by half.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

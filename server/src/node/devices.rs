@@ -17,8 +17,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_blockstore::{BlockStore, BlockStoreConfig, OpenError, Recovery, Uuid};
 use bb_cluster::{AddDevice, Change, DeviceEntry, DeviceIncarnation, DeviceState, NewDevice};
 use bb_commitlog::StreamId;
+use bb_context::Stream;
 use bb_nvme::DeviceRef;
 use bb_proto::meta::DeviceStatus;
 use bb_proto::{DeviceId, Incarnation};
@@ -26,8 +28,6 @@ use bb_runtime::sync::Semaphore;
 
 use super::Shard;
 use super::format::uuid;
-use crate::blockstore::{self, BlockStore, BlockStoreConfig, OpenError, Recovery, Uuid};
-use crate::context::Stream;
 
 /// How often the devices are checked for removal, and compared with the map.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -132,7 +132,7 @@ impl Shard {
         uuid: Uuid,
     ) -> Result<Rc<BlockStore>, OpenError> {
         let log = self.ctx.log.identity();
-        let identity = blockstore::DeviceIdentity {
+        let identity = bb_blockstore::DeviceIdentity {
             device: id,
             uuid,
             incarnation: Incarnation(1),
@@ -140,7 +140,7 @@ impl Shard {
             nonce: log.nonce,
         };
         let superblock =
-            blockstore::format_device(device, &self.ctx.pool, identity, false, |_| {}).await?;
+            bb_blockstore::format_device(device, &self.ctx.pool, identity, false, |_| {}).await?;
         let (env, config) = ((&self.ctx).into(), self.device_changes.config.clone());
         Ok(Recovery::new(superblock).finish(env, device.clone(), config, |_| {}).await?.0)
     }

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_blockstore::Uuid;
 use bb_cluster::{
     Change, ClusterMap, ClusterState, Command, CommandResult, DeviceEntry, Join, Leave, NewDevice,
     NodeEntry, PartitionEntry,
@@ -12,7 +13,12 @@ use bb_commitlog::{
     ClusterUuid, FormatOptions as LogFormat, Layout, Log, LogError, LogIdentity, LogUuid, Nonce,
     Options,
 };
+use bb_context::Stream;
+use bb_context::shard_id::shard_of;
+use bb_membership::{LocalState, create_raft_group};
 use bb_nvme::DeviceRef;
+use bb_partition::PartitionState;
+use bb_partition::snapshot::encode_snapshot;
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::meta::{GetMap, GetMapReply, decode, encode};
 use bb_proto::{DeviceId, Incarnation, Kind, NodeId, PartitionId, ServiceClass, Tick};
@@ -22,12 +28,6 @@ use bb_transport::{Address, CallError, Caller, Outgoing};
 use super::StartError;
 use super::replay::Replayed;
 use super::shards::ShardPlan;
-use crate::blockstore::{self, Uuid};
-use crate::context::Stream;
-use crate::membership::{LocalState, create_raft_group};
-use crate::partition::PartitionState;
-use crate::partition::snapshot::encode_snapshot;
-use crate::shard_id::shard_of;
 use crate::sizing::FormatSizes;
 
 /// Maximum number of partitions. Each needs one of the commit log's 65,536 streams.
@@ -85,7 +85,7 @@ pub const LOG_BYTES_MIN: u64 = RING_OFFSET + 16 * bb_runtime::SLAB_BYTES_MAX as 
 /// [`StartError`].
 pub fn check_capacity(device: &DeviceRef, is_log: bool) -> Result<(), StartError> {
     /// The superblocks, and one chunk.
-    const DATA_BYTES_MIN: u64 = 2 * blockstore::CHUNK_BYTES;
+    const DATA_BYTES_MIN: u64 = 2 * bb_blockstore::CHUNK_BYTES;
     let found = device.info().capacity_bytes;
     if is_log && found < LOG_BYTES_MIN {
         return Err(LogError::DeviceTooSmall {
@@ -97,7 +97,7 @@ pub fn check_capacity(device: &DeviceRef, is_log: bool) -> Result<(), StartError
     if found < DATA_BYTES_MIN {
         let device = device.info().name.clone();
         return Err(
-            blockstore::OpenError::TooSmall { device, found, needed: DATA_BYTES_MIN }.into()
+            bb_blockstore::OpenError::TooSmall { device, found, needed: DATA_BYTES_MIN }.into()
         );
     }
     Ok(())
@@ -328,7 +328,7 @@ impl NewStores<'_> {
         let mut capacities = Vec::new();
         for (at, (device, (id, uuid))) in devices.iter().zip(named).enumerate() {
             let ring = self.layout.identity(self.shards.shard_of(at));
-            let id = blockstore::DeviceIdentity {
+            let id = bb_blockstore::DeviceIdentity {
                 device: DeviceId(*id),
                 uuid: Uuid(*uuid),
                 incarnation: Incarnation(1),
@@ -338,7 +338,7 @@ impl NewStores<'_> {
             let info = device.info();
             let report = |done| progress(&info.name, done, info.capacity_bytes);
             let formatted =
-                blockstore::format_device(device, self.pool, id, self.zero_fill, report);
+                bb_blockstore::format_device(device, self.pool, id, self.zero_fill, report);
             capacities.push(formatted.await?.capacity_bytes);
         }
         Ok(capacities)

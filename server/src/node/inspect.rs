@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use bb_blockstore::{DEVICE_PAGE, Superblock};
 use bb_commitlog::format::RecordType;
 use bb_commitlog::inspect::{
     EndReason, Finding, GroupReport, StrayReport, SuperblockReport, inspect,
 };
 use bb_commitlog::{Layout, LogError, Lsn, Options, StreamId, dry_replay};
+use bb_context::Stream;
 use bb_nvme::DeviceRef;
 use bb_runtime::{BufPool, Rt};
 use serde::Serialize;
@@ -16,8 +18,6 @@ use super::logged::devices_of_ring;
 use super::record_names;
 use super::replay::Replayed;
 use super::start::with_expected_identity;
-use crate::blockstore::{self, DEVICE_PAGE, Superblock};
-use crate::context::Stream;
 
 /// The owner of a stream.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
@@ -283,7 +283,7 @@ pub async fn inspect_log(
 ) -> Result<LogInspection, LogError> {
     let mut superblocks = Vec::new();
     for device in devices {
-        match blockstore::peek_superblock(device, pool).await {
+        match bb_blockstore::peek_superblock(device, pool).await {
             Ok(superblock) => superblocks.push(superblock),
             Err(error) => unusable.push((device.info().name.clone(), error.to_string())),
         }

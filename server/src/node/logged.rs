@@ -1,16 +1,16 @@
 //! Reads what a stopped node's commit log says about the node, without changing the log.
 
+use bb_blockstore::Superblock;
 use bb_cluster::{ClusterMap, ClusterState, Command};
 use bb_commitlog::{Layout, Options, dry_replay};
 use bb_nvme::DeviceRef;
+use bb_partition::replay::Replica;
 use bb_runtime::{BufPool, Rt};
 
 use super::StartError;
 use super::admission::newest_map;
 use super::replay::Replayed;
 use super::start::with_expected_identity;
-use crate::blockstore::Superblock;
-use crate::partition::replay::Replica;
 
 /// A node, as its commit log describes it.
 #[derive(Clone, Debug)]

@@ -57,23 +57,23 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_bfs::BfsError;
+use bb_blockstore::{BlockStore, OpenError};
 use bb_commitlog::LogError;
+use bb_context::Context;
+use bb_context::shard_id::ShardId;
+use bb_files::lost::LostService;
+use bb_files::{FileService, StrandedService};
+use bb_membership::{Membership, VoterError};
+use bb_namespace::leases::LeaseService;
+use bb_namespace::{NamespaceService, SessionService};
+use bb_partition::scrub::Scrubber;
+use bb_partition::{Partition, PartitionHost};
 use bb_proto::rebalance::RebalanceStatus;
 use bb_proto::{DeviceId, PgId};
+use bb_residency::ResidencyService;
 
-use crate::bfs::BfsError;
-use crate::blockstore::{BlockStore, OpenError};
-use crate::context::Context;
-use crate::files::{FileService, StrandedService};
-use crate::leases::LeaseService;
-use crate::lost::LostService;
-use crate::membership::{Membership, VoterError};
-use crate::namespace::{NamespaceService, SessionService};
-use crate::partition::{Partition, PartitionHost};
 use crate::rebalance::Rebalancer;
-use crate::residency::ResidencyService;
-use crate::scrub::Scrubber;
-use crate::shard_id::ShardId;
 use shards::{DeviceTable, Links};
 
 pub(crate) use additions::Addition;
@@ -116,22 +116,22 @@ pub enum StartError {
     )]
     WrongBfs {
         /// UUID of the mounted file system.
-        found: crate::blockstore::Uuid,
+        found: bb_blockstore::Uuid,
         /// UUID in the cluster map.
-        expected: crate::blockstore::Uuid,
+        expected: bb_blockstore::Uuid,
     },
     /// The node may not use the backing file system.
     #[error(transparent)]
-    Ownership(#[from] crate::bfs::ownership::OwnershipError),
+    Ownership(#[from] bb_bfs::ownership::OwnershipError),
     /// Burstbay's files on the backing file system cannot be used.
     #[error("backing file system: {0}")]
-    Setup(#[from] crate::bfs::posix::SetupError),
+    Setup(#[from] bb_bfs::posix::SetupError),
     /// The log's format was interrupted.
     #[error("commit log: its format did not finish; run `bbd format` again")]
     Unfinished,
     /// The locks of the backing file system cannot fence a failed server.
     #[error(transparent)]
-    Locks(#[from] crate::fencing::LockError),
+    Locks(#[from] bb_bfs::fencing::LockError),
     /// The node cannot join the cluster.
     #[error("cannot join the cluster: {0}")]
     Join(String),
@@ -176,9 +176,9 @@ pub struct Shard {
     rebalancer: Rc<Rebalancer>,
     lost: Rc<LostService>,
     transfers: Rc<crate::transfers::TransferService>,
-    trees: Rc<crate::write_back::WriteBack>,
-    names: Rc<crate::write_back::NameHost>,
-    throttle: Rc<crate::qos::Throttle>,
+    trees: Rc<bb_namespace::write_back::WriteBack>,
+    names: Rc<bb_namespace::write_back::NameHost>,
+    throttle: Rc<bb_files::throttle::Throttle>,
     /// Only that of the first shard is used.
     coordinator: crate::qos::Coordinator,
     /// See [`bb_proto::engine::RefuseWrites`].
@@ -188,7 +188,7 @@ pub struct Shard {
     block_table_bytes_max: u64,
     bfs_probe: Rc<bfs_probe::BfsProbe>,
     mount_monitor: Rc<mount_monitor::MountMonitor>,
-    log_unmapper: Rc<crate::unmap::Unmapper>,
+    log_unmapper: Rc<bb_context::unmap::Unmapper>,
     stopping: Cell<bool>,
     history: activity::History,
     requests: RefCell<request_stats::RequestStats>,

@@ -2,12 +2,13 @@
 
 use std::rc::Rc;
 
+use bb_files::throttle::Throttle;
 use bb_proto::Kind;
 use bb_proto::qos::Throttled;
 use bb_transport::{Incoming, Role, Service, ServiceReply};
 
 use super::Shard;
-use crate::qos::{RuleRegistry, Throttle};
+use crate::qos::RuleRegistry;
 
 impl Shard {
     pub(super) fn rule_registry(&self) -> RuleRegistry {

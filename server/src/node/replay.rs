@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use bb_blockstore::{Recovery, Superblock};
 use bb_commitlog::{Lsn, Replay, ReplayError, StreamId};
+use bb_context::Stream;
+use bb_membership::{LocalState, RaftReplay};
+use bb_partition::PartitionReplay;
 use bb_proto::DeviceId;
 
 use super::StartTracker;
-use crate::blockstore::{Recovery, Superblock};
-use crate::context::Stream;
-use crate::membership::{LocalState, RaftReplay};
-use crate::partition::PartitionReplay;
 
 /// The state recovered by replay.
 #[derive(Default)]

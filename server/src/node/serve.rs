@@ -2,6 +2,9 @@
 
 use std::rc::Rc;
 
+use bb_context::authorize::check_server;
+use bb_files::{FileContext, WHOLE_NODE};
+use bb_partition::Partition;
 use bb_proto::engine::RefuseWrites;
 use bb_proto::kind::{Caller, Lease, Scope, Service as Handler};
 use bb_proto::{Code, DeviceId, Failure, Kind, PartitionId, meta};
@@ -11,9 +14,6 @@ use bb_transport::{
 };
 
 use super::{Shard, admin_commands};
-use crate::authorize::check_server;
-use crate::files::{FileContext, WHOLE_NODE};
-use crate::partition::Partition;
 
 impl Service for Shard {
     fn handle(self: Rc<Self>, request: Incoming) -> HandleFuture {

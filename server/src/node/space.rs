@@ -1,12 +1,12 @@
 //! Divides the node's memory budgets among its shards and devices, and measures their use for
 //! automatic sync and purge.
 
+use bb_blockstore::TableCost;
 use bb_cluster::DeviceState;
+use bb_context::Context;
+use bb_residency::NodeSpace;
 
 use super::Shard;
-use crate::blockstore::TableCost;
-use crate::context::Context;
-use crate::residency::NodeSpace;
 use crate::sizing::{Budgets, MemorySettings, Model, device_sizes};
 
 /// The budgets of the whole node. All its shards compute the same ones.

@@ -11,11 +11,26 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_bfs::Bfs;
+use bb_blockstore::{BlockStore, Env, Expected, Superblock, Uuid};
 use bb_cluster::{DeviceState, PlanLimits};
 use bb_commitlog::{ClusterUuid, Log, Options};
+use bb_context::auth::signer::SecurityConfig;
+use bb_context::shard_id::ShardId;
+use bb_context::{Context, ProcessWide, Shared};
+use bb_files::lost::LostService;
+use bb_files::{FileService, StrandedService};
+use bb_membership::{Membership, MembershipInit};
 use bb_mutants::Mutant;
+use bb_namespace::leases::LeaseService;
+use bb_namespace::write_back::{NameHost, TreeBfs, WriteBack};
+use bb_namespace::{FindPartition, NamespaceService, SessionService, WriteThrough};
 use bb_nvme::DeviceRef;
+use bb_partition::replication::journal::Journal;
+use bb_partition::scrub::Scrubber;
+use bb_partition::{HostConfig, OnServe, PartitionHost, background};
 use bb_proto::DeviceId;
+use bb_residency::ResidencyService;
 use bb_runtime::{BufPool, Rt};
 use bb_transport::{Address, Caller};
 
@@ -26,24 +41,9 @@ use super::shards::startup::{Admitted, FoundDevices, Startup};
 use super::shards::{Links, ShardWiring};
 use super::stores::Stores;
 use super::{Shard, StartError, StartTracker};
-use crate::auth::signer::SecurityConfig;
-use crate::bfs::Bfs;
-use crate::blockstore::{self, BlockStore, Env, Expected, Superblock, Uuid};
-use crate::context::{Context, ProcessWide, Shared};
-use crate::files::{FileService, StrandedService};
-use crate::leases::LeaseService;
-use crate::lost::LostService;
-use crate::membership::{Membership, MembershipInit};
-use crate::namespace::{FindPartition, NamespaceService, SessionService, WriteThrough};
-use crate::partition::replication::journal::Journal;
-use crate::partition::{HostConfig, OnServe, PartitionHost, background};
 use crate::rebalance::Rebalancer;
-use crate::residency::ResidencyService;
-use crate::scrub::Scrubber;
-use crate::shard_id::ShardId;
 use crate::sizing::MemorySettings;
 use crate::transfers::TransferService;
-use crate::write_back::{NameHost, TreeBfs, WriteBack};
 
 /// The default session lease. It outlasts several lost renewals and a server restart.
 pub const SESSION_LEASE: Duration = Duration::from_secs(60);
@@ -74,7 +74,7 @@ pub struct NodeResources {
     /// Sends requests to any node, including this one.
     pub caller: Rc<dyn Caller>,
     /// Settings of the block stores.
-    pub blocks: blockstore::BlockStoreConfig,
+    pub blocks: bb_blockstore::BlockStoreConfig,
     /// A session expires after this long without a renewal. It is also the grace period in which
     /// clients reclaim their open files after a restart.
     pub session_lease: Duration,
@@ -231,7 +231,7 @@ impl Shard {
             rebalancer: Rebalancer::new((&ctx).into(), partitions.clone()),
             scrubber: Scrubber::new((&ctx).into(), partitions.clone()),
             lost: LostService::new((&ctx).into(), files.clone(), partitions.clone(), links.clone()),
-            throttle: crate::qos::Throttle::new((&ctx).into()),
+            throttle: bb_files::throttle::Throttle::new((&ctx).into()),
             coordinator: crate::qos::Coordinator::new(&ctx.rt, ctx.shared.clone()),
             ctx,
             links,
@@ -277,7 +277,7 @@ impl Shard {
     fn start_background(self: &Rc<Self>) {
         let rt = &self.ctx.rt;
         rt.spawn(self.clone().run_checkpoints());
-        rt.spawn(crate::membership::sample_unresponsive_peers(self.ctx.clone()));
+        rt.spawn(bb_membership::sample_unresponsive_peers(self.ctx.clone()));
         self.start_log_unmap();
         self.stores.values().for_each(|store| self.start_store(&store));
         rt.spawn(self.clone().watch_devices());
@@ -351,7 +351,7 @@ async fn identify(
     let mut formatted = Vec::new();
     for device in &resources.devices {
         let name = device.info().name.clone();
-        match blockstore::read_superblock(device, &resources.pool).await {
+        match bb_blockstore::read_superblock(device, &resources.pool).await {
             Ok(found) => formatted.push((found.check(&name, &expected), name, found, device)),
             Err(error) => resources.unusable.push((name, error.to_string())),
         }

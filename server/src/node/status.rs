@@ -2,6 +2,7 @@
 
 use bb_cluster::DeviceState;
 use bb_nvme::DeviceStats;
+use bb_partition::PartitionState;
 use bb_proto::meta::{self, ByteCounts, DeviceStatus, NodeStatus, ShardStatus, StatusRequest};
 use bb_proto::traffic::NodeTraffic;
 use bb_proto::{DeviceId, Failure};
@@ -11,7 +12,6 @@ use futures_util::future::join;
 use super::Shard;
 use super::request_stats::RequestStats;
 use super::shards::merge;
-use crate::partition::PartitionState;
 
 /// The status of a node or a shard, with the counters that only the metrics show.
 #[derive(Default)]
@@ -78,13 +78,13 @@ impl Shard {
             log_flushes: all.log.flushes(),
             log_read_bytes: all.log.read.bytes,
             log_provider: log.info().provider.name().to_owned(),
-            log_health: crate::blockstore::device_health(log),
+            log_health: bb_blockstore::device_health(log),
             bfs_calls: bfs_calls.count,
             bfs_us: bfs_calls.took_us,
             traffic: Some(NodeTraffic {
                 sampled_ns: self.ctx.rt.now().as_nanos(),
                 log_name: log.info().name.clone(),
-                log: crate::blockstore::device_traffic(&all.log),
+                log: bb_blockstore::device_traffic(&all.log),
                 bfs: self.ctx.bfs.traffic(),
             }),
             authenticates: Some(shared.security().is_some()),

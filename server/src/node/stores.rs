@@ -4,9 +4,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use bb_blockstore::BlockStore;
 use bb_proto::DeviceId;
-
-use crate::blockstore::BlockStore;
 
 /// A store that a caller keeps across an await may be closed meanwhile. Its requests then fail, and
 /// its device stays open until the caller drops it.

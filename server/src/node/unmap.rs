@@ -3,7 +3,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_blockstore::BlockStore;
 use bb_cluster::Policy;
+use bb_context::authorize::check_node_command;
+use bb_context::unmap::{Space, Target};
 use bb_nvme::DeviceError;
 use bb_proto::Failure;
 use bb_proto::meta::{decode, encode};
@@ -11,9 +14,6 @@ use bb_proto::unmap::{Unmap, UnmapReply, UnmapStatus};
 use bb_transport::{Incoming, Response};
 
 use super::Shard;
-use crate::authorize::check_node_command;
-use crate::blockstore::BlockStore;
-use crate::unmap::{Space, Target};
 
 /// Ticks keep every log a little busy. A log counts as idle in an interval in which its head stays
 /// within one step of this size.

@@ -4,6 +4,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::bucket_coordinator;
+use bb_context::Shared;
+use bb_context::authorize::check_server;
+use bb_context::payer::verified;
 use bb_proto::accounting::{JOB_BYTES_MAX, clipped};
 use bb_proto::meta::{decode, encode};
 use bb_proto::qos::{Draw, GetTerms, Grant, Payer, Terms, Throttled};
@@ -12,10 +15,7 @@ use bb_qos::{Bucket, RecentMap};
 use bb_runtime::Rt;
 use bb_transport::{Incoming, Peer, Response, Role};
 
-use super::throttle::verified;
 use super::waits::Waits;
-use crate::authorize::check_server;
-use crate::context::Shared;
 
 /// An idle bucket keeps its evidence against a client for this long.
 const BUCKET_LIFETIME: Duration = Duration::from_secs(3_600);

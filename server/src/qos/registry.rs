@@ -4,6 +4,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::{AnnexChange, Command, RuleCommand};
+use bb_context::authorize::{check_admin, effective_credentials, visible_user};
+use bb_context::event_queue::unix_ms;
+use bb_files::FileContext;
+use bb_membership::Membership;
 use bb_proto::meta::{Credentials, decode, encode};
 use bb_proto::qos::{
     Class, Rule, RuleChange, RulesReply, RulesRequest, Scope, Subject, UNLIMITED, WEIGHT_DEFAULT,
@@ -12,11 +16,7 @@ use bb_proto::qos::{
 use bb_proto::{Code, Failure};
 use bb_transport::{Incoming, Peer, Response};
 
-use crate::authorize::{check_admin, effective_credentials, visible_user};
-use crate::event_queue::unix_ms;
-use crate::files::FileContext;
-use crate::membership::Membership;
-use crate::rule_path::normalized;
+use crate::rule_path::{normalized, real_directory};
 
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -98,7 +98,7 @@ impl RuleRegistry {
             let claimed = Credentials { uid: proven.uid, gid: proven.gid, ..caller };
             caller = effective_credentials(&self.ctx.shared, claimed, peer).await?;
         }
-        match self.ctx.real_directory(&caller, &path).await {
+        match real_directory(&self.ctx, &caller, &path).await {
             Err(failure) if failure.kind() == Code::Errno && change.only_clears() => Ok(path),
             found => Ok(found?.0),
         }

@@ -11,6 +11,7 @@ use bb_cluster::{
     ClusterMap, Event, EventKind, NodeEntry, candidates, membership_digest, slice_label,
     writable_bytes, write_candidates,
 };
+use bb_partition::host::HostEnv;
 use bb_proto::meta::{decode, encode};
 use bb_proto::rebalance::{
     DeviceUse, RebalancePoll, RebalanceReport, RebalanceState, RebalanceStatus, SliceBalance,
@@ -21,7 +22,6 @@ use bb_transport::{Address, Outgoing};
 use futures_util::future::join_all;
 
 use super::Rebalancer;
-use crate::partition::host::HostEnv;
 
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);

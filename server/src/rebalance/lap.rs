@@ -5,9 +5,8 @@
 
 use std::collections::VecDeque;
 
+use bb_blockstore::{BlockStore, StoredBlock};
 use bb_runtime::Rt;
-
-use crate::blockstore::{BlockStore, StoredBlock};
 
 /// A lap ends after this many refusals in a row, whatever the size of the device.
 const REFUSALS_MAX: u64 = 4096;

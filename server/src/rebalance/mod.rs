@@ -16,15 +16,15 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_blockstore::BlockStore;
+use bb_partition::PartitionHost;
+use bb_partition::host::HostEnv;
 use bb_proto::meta::{decode, encode};
 use bb_proto::rebalance::{RebalancePoll, RebalanceReport, RebalanceStatus, SendOrder};
 use bb_proto::{DeviceId, Failure, Kind};
 use bb_runtime::Instant;
 use bb_transport::{Incoming, Response};
 
-use crate::blockstore::BlockStore;
-use crate::partition::PartitionHost;
-use crate::partition::host::HostEnv;
 use sender::Sender;
 
 /// An order or a status expires after this time without a poll.

@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_blockstore::{BlockStore, StoredBlock};
 use bb_cluster::rebalance::{Reach, has_excess, move_targets};
+use bb_partition::rebuild::Batch;
 use bb_proto::meta::{BlockName, decode, encode};
 use bb_proto::rebalance::{DeviceUse, MoveBlock, MoveBlockReply};
 use bb_proto::{Kind, ServiceClass};
@@ -16,8 +18,6 @@ use futures_util::StreamExt;
 
 use super::Rebalancer;
 use super::lap::{Lap, Offer, take_random};
-use crate::blockstore::{BlockStore, StoredBlock};
-use crate::partition::rebuild::Batch;
 
 /// The targets in one request. Home takes the first that the group permits.
 const TARGETS_MAX: usize = 16;

@@ -1,9 +1,9 @@
 //! The default memory budgets, log size, partition count and chunk size.
 
+use bb_blockstore::TableCost;
 use bb_pgio::ChunkSize;
 
 use super::{GIB, Limit, MemorySettings, Model, Workload, whole};
-use crate::blockstore::TableCost;
 
 /// Checkpoints may take a quarter of a ring. A third of that is left for block tables, for replicas
 /// taken over from failed nodes, and for backups, whose primaries cannot see this log's usage.

@@ -1,9 +1,9 @@
 //! How far a workload fills a server, and what limits it.
 
+use bb_blockstore::{BlockStoreConfig, TableCost};
 use serde::Serialize;
 
 use super::{Model, Workload, whole};
-use crate::blockstore::{BlockStoreConfig, TableCost};
 
 /// A warning is due if large files fill less of the devices.
 const FILL_MIN: f64 = 0.9;

@@ -1,7 +1,7 @@
+use bb_context::shard_id::shard_of;
 use bb_proto::PartitionId;
 
 use super::*;
-use crate::shard_id::shard_of;
 
 const TB: u64 = 1_000_000_000_000;
 const DRIVE_BYTES: u64 = 3_840_000_000_000;

@@ -1,14 +1,14 @@
 //! What one parity group of a workload costs. `server/tests/metadata_bytes.rs` and the block store's
 //! tests compare these figures with the real tables.
 
+use bb_blockstore::TableCost;
 use bb_erasure::Geometry;
+use bb_partition::pg::record_bytes;
+use bb_partition::region::table::FRAGMENT_BYTES;
 use bb_pgio::PgLayout;
 use serde::Serialize;
 
 use super::{Model, whole};
-use crate::blockstore::TableCost;
-use crate::partition::pg::record_bytes;
-use crate::partition::region::table::FRAGMENT_BYTES;
 
 /// The memory of a region without its fragments.
 const REGION_BYTES: f64 = 512.0;

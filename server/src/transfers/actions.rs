@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bb_partition::transfers::{Claimed, Entry, Finished, Step, not_found};
 use bb_proto::accounting::clipped;
 use bb_proto::transfer::{
     Action, Claim, ERROR_BYTES_MAX, List, Outcome, Query, QueueReply, Report, State, WAIT_MS_MAX,
@@ -11,7 +12,6 @@ use bb_runtime::Instant;
 use prost::Message;
 
 use super::tenure::User;
-use crate::partition::transfers::{Claimed, Entry, Finished, Step, not_found};
 
 /// A page ends after it has reached this size. The largest transfer still fits behind it.
 const PAGE_BYTES: usize = BODY_BYTES_MAX as usize / 4;

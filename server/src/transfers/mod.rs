@@ -1,6 +1,6 @@
 //! Serves the users' transfer queues (docs/users/transfers.md).
 //!
-//! The queues are [replicated](crate::partition::transfers). The movers' registrations and the
+//! The queues are [replicated](bb_partition::transfers). The movers' registrations and the
 //! progress of running parts exist only in the primary's memory.
 //!
 //! | module | responsibility |
@@ -22,6 +22,10 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use bb_context::Shared;
+use bb_context::authorize;
+use bb_partition::table::PartitionTable;
+use bb_partition::{Partition, PartitionHost};
 use bb_proto::meta::{decode, encode};
 use bb_proto::transfer::{Action, Change, Handle, QueueReply, QueueRequest};
 use bb_proto::{Code, Failure, PartitionId, partition_of_user};
@@ -29,10 +33,6 @@ use bb_runtime::Rt;
 use bb_transport::{Incoming, Response};
 
 use self::tenure::Tenure;
-use crate::authorize;
-use crate::context::Shared;
-use crate::partition::table::PartitionTable;
-use crate::partition::{Partition, PartitionHost};
 
 /// The queues of all replicas of a shard may take this part of its metadata budget. The unfinished
 /// transfers of one partition may take half of that, within these bounds.

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bb_partition::transfers::{Claimed, Entry, Finished, Queue, Skipped};
 use bb_proto::transfer::{
     Grant, LEASE_MS, Mover, Obstacle, Outcome, Part, Policy, Progress, State, Status,
 };
@@ -10,7 +11,6 @@ use bb_runtime::Instant;
 use rustc_hash::FxHashMap;
 
 use super::movers::{Movers, Venue};
-use crate::partition::transfers::{Claimed, Entry, Finished, Queue, Skipped};
 
 /// Under [`Policy::Idle`], a transfer starts after this long even if the cluster is busy.
 const PATIENCE_MS: u64 = 600_000;

@@ -5,7 +5,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_context::event_queue::unix_ms;
 use bb_mutants::Mutant;
+use bb_partition::replication::engine::not_primary;
+use bb_partition::transfers::{Queue, Step, TransferMutation, check_mover};
+use bb_partition::{Mutation, Partition};
 use bb_proto::transfer::{MOVERS_MAX, Mover};
 use bb_proto::{Code, Failure, ServiceClass};
 use bb_runtime::sync::{Notify, Semaphore};
@@ -14,10 +18,6 @@ use futures_util::future::join_all;
 
 use super::movers::LEASE;
 use super::scheduler::{Now, Scheduler};
-use crate::event_queue::unix_ms;
-use crate::partition::replication::engine::not_primary;
-use crate::partition::transfers::{Queue, Step, TransferMutation, check_mover};
-use crate::partition::{Mutation, Partition};
 
 /// The delay with which an expiry is noticed.
 const TICK: Duration = Duration::from_millis(500);

@@ -11,15 +11,14 @@ mod stages;
 use std::rc::Rc;
 
 use bb_cluster::{Command, Tree, TreeChange};
+use bb_context::authorize::effective_credentials;
+use bb_files::FileContext;
+use bb_membership::Membership;
+use bb_namespace::write_back::WriteBack;
 use bb_proto::meta::{decode, encode};
 use bb_proto::tree::{TreeAction, TreeBarrier, TreeMode, TreeReply, TreeRequest, TreeState};
 use bb_proto::{Code, Failure};
 use bb_transport::{Incoming, Peer, Response};
-
-use crate::authorize::effective_credentials;
-use crate::files::FileContext;
-use crate::membership::Membership;
-use crate::write_back::WriteBack;
 
 /// Changes the registry of trees. All its state is in the annex, so any node can continue the work
 /// of another.
@@ -79,7 +78,7 @@ impl TreeRegistry {
                 let mut path = crate::rule_path::normalized(&path)?;
                 // A root that was removed directly cannot be resolved.
                 if annex.trees.iter().all(|tree| tree.path != path) {
-                    path = self.ctx.real_directory(&caller, &path).await?.0;
+                    path = crate::rule_path::real_directory(&self.ctx, &caller, &path).await?.0;
                 }
                 reply.trees.extend(annex.tree_of(&path).map(Tree::info));
                 reply.is_root = reply.trees.iter().any(|tree| tree.path == path);

@@ -1,45 +1,22 @@
 //! Resolves the root of a tree and its ancestors, and checks who may control the tree.
 
+use bb_bfs::{BfsError, FoundFile, confirmed};
 use bb_cluster::{Tree, WriteBack, path_chain};
+use bb_context::authorize::is_in_admin_group;
+use bb_files::context::to_failure;
+use bb_files::fid_of;
 use bb_proto::Failure;
 use bb_proto::meta::{Credentials, PFid};
 use bb_proto::tree::TreeMode;
 use bb_transport::Peer;
 
 use super::TreeRegistry;
-use crate::authorize::is_in_admin_group;
-use crate::bfs::{BfsError, FoundFile, confirmed};
-use crate::files::context::to_failure;
-use crate::files::{FileContext, fid_of};
-use crate::rule_path::normalized;
+use crate::rule_path::{is_directory, normalized, real_directory};
 
 pub(super) const REPLACED: &str = "the root was moved, removed or replaced";
 
-const fn is_directory(found: &FoundFile) -> bool {
-    found.attributes.mode & libc::S_IFMT == libc::S_IFDIR
-}
-
 fn fids_of(chain: &[FoundFile]) -> Vec<PFid> {
     chain.iter().map(|found| fid_of(&found.bfs_handle).into()).collect()
-}
-
-impl FileContext {
-    /// Looks up a directory as the caller. Returns it with its path without symbolic links.
-    pub(crate) async fn real_directory(
-        &self,
-        caller: &Credentials,
-        path: &[u8],
-    ) -> Result<(Vec<u8>, FoundFile), Failure> {
-        let bfs = &*self.bfs;
-        let found = confirmed(bfs, bfs.lookup(caller, path, false).await).await;
-        let found = found.map_err(|error| to_failure(&error))?;
-        if !is_directory(&found) {
-            return Err(Failure::errno(libc::ENOTDIR, ""));
-        }
-        let real = self.retry_if_stale(|| bfs.path_of(&found.bfs_handle)).await;
-        let real = real.map_err(|error| to_failure(&error))?.filter(|real| !real.is_empty());
-        Ok((real.unwrap_or_else(|| path.to_vec()), found))
-    }
 }
 
 impl TreeRegistry {
@@ -63,7 +40,7 @@ impl TreeRegistry {
         path: &[u8],
         mode: TreeMode,
     ) -> Result<Tree, Failure> {
-        let (path, root) = self.ctx.real_directory(caller, &normalized(path)?).await?;
+        let (path, root) = real_directory(&self.ctx, caller, &normalized(path)?).await?;
         if ![0, root.attributes.uid].contains(&caller.uid) {
             return Err(Failure::errno(
                 libc::EPERM,

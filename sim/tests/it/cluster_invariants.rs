@@ -336,11 +336,7 @@ fn lease_of_a_node_with_a_corrupt_log_ends_before_failover() {
         let other = world.machines.iter().find(|m| m.address != victim.address).expect("four");
         let membership = other.node().expect("runs").membership().clone();
         let report = || {
-            bb_server::partition::MembershipHooks::report_corrupt_log(
-                &membership,
-                id,
-                "injected by a test",
-            );
+            membership.report_corrupt_log(id, "injected by a test");
         };
         assert_stops_before_failover(&world, &victim, report).await;
     });

@@ -1,6 +1,8 @@
 //! Checks that every test named in docs/internals/failure-model.md exists. A simulator scenario
 //! counts as a test, and is named by the command that runs it.
 
+use std::collections::BTreeSet;
+
 use super::{files, report};
 use crate::Outcome;
 use crate::cargo::root;
@@ -20,6 +22,8 @@ pub fn check() -> Outcome {
     for path in files()?.iter().filter(|path| path.ends_with(".rs")) {
         sources.push_str(&read(path)?);
     }
+    let functions: BTreeSet<&str> =
+        sources.split("fn ").filter_map(|rest| Some(rest.split_once('(')?.0)).collect();
     let page = read(PAGE)?;
     let named = named(&page);
     println!("checked {} named tests and files", named.len());
@@ -27,7 +31,7 @@ pub fn check() -> Outcome {
     let exists = |name: &str| match scenario_name(name) {
         Some(scenario) => is_scenario(&scenarios, scenario),
         None if name.contains('/') => root().join(name).exists(),
-        None => sources.contains(&format!("fn {name}(")),
+        None => functions.contains(name),
     };
     let missing = named.into_iter().filter(|name| !exists(name));
     report(&missing.map(|name| format!("{PAGE}: `{name}` does not exist")).collect::<Vec<_>>())

@@ -19,9 +19,9 @@ pub fn client() -> Outcome {
     check(Parts::Client, Build::Unoptimised)
 }
 
-/// Installs the release build, servers included.
+/// Installs the build of `./x install`, servers included.
 pub fn release() -> Outcome {
-    check(Parts::All, Build::Release)
+    check(Parts::All, Build::Install)
 }
 
 struct Installation {
@@ -72,7 +72,7 @@ fn check(parts: Parts, build: Build) -> Outcome {
     let directory = directory.map_err(at(&target))?;
     let prefix = directory.path().join("prefix");
     let installation = Installation { prefix: prefix.clone(), toolkit: Toolkit::get()? };
-    install::install(&prefix, &prefix, parts, build, Some(&installation.toolkit))?;
+    install::install(&prefix, parts, build, &installation.toolkit)?;
     let mut server = ServerSpec::on_files(64 << 20, 1, 256 << 20);
     if parts == Parts::All {
         server.wrapper = installation.loader();

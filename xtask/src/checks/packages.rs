@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::report;
+use super::{programs_wheel, report};
 use crate::cargo::{command, output, root, target_directory};
 use crate::install::{Binaries, Parts};
 use crate::vm::at;
@@ -76,6 +76,9 @@ fn check(
     report(&problems)?;
     resolve_links(&tree)?;
     use_files(&tree)?;
+    let wheel = files.iter().find(|file| file.extension().is_some_and(|kind| kind == "whl"));
+    programs_wheel::check(wheel.ok_or("no wheel was built")?)?;
+    check_cmake_versions(&tree)?;
     UNITS.iter().try_for_each(|&(unit, instance, limit)| check_unit(&tree, unit, instance, limit))
 }
 
@@ -125,6 +128,22 @@ fn use_files(tree: &Path) -> Outcome {
     let page = tree.join("usr/share/man/man5/bb.conf.5");
     output(command("gzip").arg("-d").arg(page.with_added_extension("gz")))?;
     without_messages(command("groff").args(["-man", "-Tutf8", "-ww", "-z"]).arg(page))
+}
+
+/// A project that asks CMake for an earlier release must find this one.
+fn check_cmake_versions(tree: &Path) -> Outcome {
+    let script = tree.join("find.cmake");
+    let text = "include(usr/lib/cmake/Burstbay/BurstbayConfigVersion.cmake)\n\
+                message(STATUS ${PACKAGE_VERSION_COMPATIBLE})\n";
+    fs::write(&script, text).map_err(at(&script))?;
+    for (wanted, expected) in [("0.1", "TRUE"), ("99.0", "FALSE")] {
+        let mut cmake = command("cmake");
+        cmake.current_dir(tree).arg(format!("-DPACKAGE_FIND_VERSION={wanted}"));
+        if !output(cmake.arg("-P").arg(&script))?.contains(expected) {
+            return Err(format!("CMake does not answer {expected} for version {wanted}"));
+        }
+    }
+    Ok(())
 }
 
 fn check_unit(tree: &Path, unit: &str, instance: &str, exposure_max: u8) -> Outcome {

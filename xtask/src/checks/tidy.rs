@@ -16,6 +16,7 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ("erasure", ""),
     ("testkit", ""),
     ("s3", ""),
+    ("packaging/version", ""),
     ("preload/interpose", ""),
     ("preload/cache", ""),
     ("trace/spool", ""),
@@ -30,9 +31,38 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ("trace/tools", "health trace/spool trace/icf"),
     ("qos", "proto runtime rdma-transport cluster"),
     ("pgio", "mutants proto runtime erasure rdma-transport cluster"),
+    ("server/bfs", "mutants proto runtime erasure commitlog rdma-transport cluster health"),
+    (
+        "server/context",
+        "mutants proto runtime nvme commitlog rdma-transport cluster qos pgio server/bfs",
+    ),
+    (
+        "server/blockstore",
+        "mutants proto runtime erasure nvme commitlog rdma-transport cluster qos pgio server/context",
+    ),
+    (
+        "server/partition",
+        "mutants proto runtime erasure commitlog rdma-transport cluster pgio server/bfs server/context",
+    ),
+    (
+        "server/membership",
+        "mutants proto runtime erasure commitlog rdma-transport consensus cluster pgio server/bfs server/context server/partition",
+    ),
+    (
+        "server/files",
+        "mutants proto runtime erasure rdma-transport cluster qos server/bfs server/context server/partition",
+    ),
+    (
+        "server/residency",
+        "mutants proto runtime erasure rdma-transport cluster qos pgio server/bfs server/context server/partition server/files",
+    ),
+    (
+        "server/namespace",
+        "mutants proto runtime erasure rdma-transport cluster qos pgio server/bfs server/context server/partition server/files server/residency",
+    ),
     (
         "server",
-        "mutants proto runtime erasure nvme commitlog rdma-transport consensus cluster health pgio qos",
+        "mutants proto runtime erasure nvme commitlog rdma-transport cluster health qos pgio packaging/version server/bfs server/context server/blockstore server/partition server/membership server/files server/residency server/namespace",
     ),
     ("client-lib", "mutants proto runtime erasure rdma-transport cluster pgio qos"),
     ("client-lib/hosted", "proto client-lib preload/interpose"),
@@ -45,10 +75,10 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
         "preload/library",
         "proto client-lib client-lib/hosted preload/intercept preload/interpose preload/cache trace/icf trace/spool",
     ),
-    ("fuse", "proto runtime client-lib"),
+    ("fuse", "proto runtime client-lib packaging/version"),
     (
         "cli",
-        "proto runtime erasure s3 cluster health client-lib client-lib/hosted trace/icf trace/tools",
+        "proto runtime erasure s3 cluster health client-lib client-lib/hosted trace/icf trace/tools packaging/version",
     ),
     // Benchmarks also measure single components.
     (

@@ -5,16 +5,17 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use super::{notices, spdk};
+use super::{notices, reported_version, spdk};
 use crate::architecture::Architecture;
 use crate::cargo::{command, output, root};
-use crate::install::{self, Binaries};
+use crate::install::{self, Binaries, Symbols};
 use crate::vm::at;
 use crate::{Outcome, bb_conf, scord};
 
 /// The package on which all others depend.
 pub const CLIENT: &str = "burstbay-client";
-const SERVER: &str = "burstbay-server";
+/// The package of `bbd`.
+pub const SERVER: &str = "burstbay-server";
 const DEVELOPMENT: &str = "burstbay-dev";
 const IME: &str = "burstbay-ime-compat";
 const SLURM: &str = "burstbay-slurm";
@@ -51,7 +52,7 @@ pub struct Package {
     /// One line.
     pub summary: &'static str,
     /// Lines of at most 79 characters.
-    pub description: &'static str,
+    pub description: String,
     /// The systemd unit that stops when the package is removed.
     unit: Option<&'static str>,
     /// The files, by their path without the leading slash.
@@ -128,7 +129,7 @@ pub fn collect(
     scratch: &Path,
 ) -> Result<Vec<Package>, String> {
     let (prefix, architecture) = (scratch.join("usr"), binaries.architecture()?);
-    install::lay_out(Path::new("/usr"), &prefix, binaries, licences)?;
+    install::lay_out(Path::new("/usr"), &prefix, binaries, licences, Symbols::Strip)?;
     let mut files = added_files(architecture)?;
     let server = binaries.programs.iter().find(|program| program.ends_with("bbd"));
     let has_spdk = server.is_some_and(|program| spdk::is_in(program));
@@ -137,11 +138,13 @@ pub fn collect(
     }
     for name in files_below(&prefix)? {
         let (owner, path) = (owner(&name), prefix.join(&name));
-        let entries = installed_entries(&name, &path, architecture)?;
+        let entries = installed_entries(&name, &path)?;
         files.extend(entries.into_iter().map(|(name, entry)| (owner, name, entry)));
     }
     files.extend(ime_prefix(&files));
+    let version = reported_version(binaries.programs.first().ok_or("there are no programs")?)?;
     let package = |name, unit, summary, description| {
+        let description = format!("{description}\nThis is Burstbay {version}.");
         let own = files.iter().filter(|(owner, ..)| *owner == name);
         let entries = own.map(|(_, path, entry)| (path.clone(), entry.clone())).collect();
         Package { name, architecture, summary, description, unit, entries }
@@ -227,17 +230,7 @@ fn owner(name: &str) -> &'static str {
 }
 
 /// The packaged form of the installed file `name`, which is at `path`.
-fn installed_entries(
-    name: &str,
-    path: &Path,
-    architecture: Architecture,
-) -> Result<Vec<(String, Entry)>, String> {
-    let stripped = || {
-        let mut strip = command(&architecture.tool("strip"));
-        // The objects of an archive also contain LLVM's bitcode.
-        strip.args(["--strip-unneeded", "-R.comment", "-R.llvmbc", "-R.llvmcmd"]).arg(path);
-        output(&mut strip).map(|_| path.to_owned())
-    };
+fn installed_entries(name: &str, path: &Path) -> Result<Vec<(String, Entry)>, String> {
     let packaged = format!("usr/{name}");
     if let Ok(target) = fs::read_link(path) {
         return Ok(vec![(packaged, Entry::Link(target.to_string_lossy().into_owned()))]);
@@ -247,15 +240,15 @@ fn installed_entries(
         _ if name.ends_with(".sh") && is_executable => {
             vec![(packaged, Entry::Script(fs::read(path).map_err(at(path))?))]
         }
-        ("bin", _) => vec![(packaged, Entry::Program(stripped()?))],
+        ("bin", _) => vec![(packaged, Entry::Program(path.to_owned()))],
         // Only libraries with a soname belong in /usr/lib, where `bbctl` looks for these.
         ("lib", file @ (install::PRELOAD_LIBRARY | install::TRACER)) => vec![
-            (format!("usr/lib/burstbay/{file}"), Entry::Library(stripped()?)),
+            (format!("usr/lib/burstbay/{file}"), Entry::Library(path.to_owned())),
             (packaged, Entry::Link(format!("burstbay/{file}"))),
         ],
-        ("lib", install::HERCULES_ARCHIVE) => vec![(packaged, source(stripped()?)?)],
+        ("lib", install::HERCULES_ARCHIVE) => vec![(packaged, source(path)?)],
         ("lib", _) if scord::is_for_builds(name) => vec![(packaged, source(path)?)],
-        ("lib", _) => vec![(packaged, Entry::Library(stripped()?))],
+        ("lib", _) => vec![(packaged, Entry::Library(path.to_owned()))],
         // RHEL's pkg-config does not search /usr/lib.
         ("lib/pkgconfig", file) => vec![(format!("usr/share/pkgconfig/{file}"), source(path)?)],
         _ if name.starts_with("share/man/") => vec![(packaged + ".gz", compressed(path)?)],

@@ -9,7 +9,7 @@ use clap::{ArgAction, Args, Parser};
 ///
 /// With -d 0 or 1 the command starts the instance, which ends with its last mount.
 #[derive(Parser)]
-#[command(name = "imssfs", version, disable_help_flag = true)]
+#[command(name = "imssfs", version = crate::version::text(), disable_help_flag = true)]
 pub struct Imssfs {
     #[command(flatten)]
     pub flags: Flags,
@@ -17,7 +17,7 @@ pub struct Imssfs {
 
 /// Start an ad hoc instance for libimss_posix.so. It lives until umount.imss
 #[derive(Parser)]
-#[command(name = "mount.imss", version, disable_help_flag = true)]
+#[command(name = "mount.imss", version = crate::version::text(), disable_help_flag = true)]
 pub struct Mount {
     #[command(flatten)]
     pub flags: Flags,
@@ -25,7 +25,7 @@ pub struct Mount {
 
 /// Stop the instance of mount.imss or imssfs, and unmount it on this host. Its data is discarded
 #[derive(Parser)]
-#[command(name = "umount.imss", version)]
+#[command(name = "umount.imss", version = crate::version::text())]
 pub struct Unmount {
     /// The mount point that -l gave, if several instances run
     pub mount_point: Option<PathBuf>,
@@ -85,7 +85,7 @@ pub struct Flags {
 /// Run it on each host of the host file. The instance ends with the last such process. With three
 /// arguments, which start a metadata server in Hercules, the process only waits for a signal.
 #[derive(Parser)]
-#[command(name = "imss-server", version)]
+#[command(name = "imss-server", version = crate::version::text())]
 pub struct Server {
     /// The instance's URI, such as imss://
     #[arg(value_name = "URI")]

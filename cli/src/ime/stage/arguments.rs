@@ -26,7 +26,7 @@ After a mistake, nothing is done. After a failed operation, the other names are 
 /// The options of both commands.
 #[derive(Args)]
 #[command(
-    version,
+    version = crate::version::text(),
     disable_help_flag = true,
     disable_version_flag = true,
     args_override_self = true,

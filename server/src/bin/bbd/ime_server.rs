@@ -14,7 +14,7 @@ const NAME: &str = "ime-server";
 /// to standard error. Without --coredump-dir, it uses the directory in IM_COREDUMP_DIR. bbd(8)
 /// describes restarts and the exit status.
 #[derive(Parser)]
-#[command(name = NAME, version, disable_version_flag = true)]
+#[command(name = NAME, version = bb_version::version!(), disable_version_flag = true)]
 pub struct ImeServer {
     /// Path of the node's configuration file, in the format of bb.conf.
     #[arg(long, short, env = "IM_CLIENT_CFG_FILE", hide_env_values = true)]

@@ -26,7 +26,7 @@ const DEFAULT_CONFIG: &str = "/etc/burstbay/bb.conf";
 /// The Burstbay server. It stores data on this node's devices and moves it to and from the backing
 /// file system.
 #[derive(Parser)]
-#[command(name = "bbd", version)]
+#[command(name = "bbd", version = bb_version::version!())]
 struct Arguments {
     /// Path of the node's configuration file.
     #[arg(long, short, default_value = DEFAULT_CONFIG, global = true)]

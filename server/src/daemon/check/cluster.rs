@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bb_bfs::posix::OwnershipFiles;
 use bb_cluster::ClusterMap;
 use bb_commitlog::LogIdentity;
 use bb_nvme::DeviceRef;
@@ -11,7 +12,6 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::store::{Contents, Store};
 use super::{Finding, Reactor};
-use crate::bfs::posix::OwnershipFiles;
 use crate::config::Config;
 use crate::daemon::auth::Auth;
 use crate::daemon::format::{get_map, status};

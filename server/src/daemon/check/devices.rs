@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 
+use bb_blockstore::Superblock;
 use bb_cluster::{ClusterMap, DeviceState};
 use bb_nvme::DeviceAddress;
 
 use super::Finding;
 use super::cluster::Cluster;
 use super::store::{Contents, Store};
-use crate::blockstore::Superblock;
 use crate::daemon::format::{ignored_size, link_target};
 
 /// `stores` starts with the log.

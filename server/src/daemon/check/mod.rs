@@ -22,12 +22,13 @@ pub use self::finding::{Finding, Severity};
 pub(super) use self::settings::differences;
 pub use self::settings::{ClusterSettings, first_node_geometry};
 pub use self::sizing::SizingReport;
+use bb_bfs::ownership::cluster_of;
+use bb_bfs::posix::{self, SetupError};
+use bb_context::auth::signer::Group;
+use bb_context::auth::unix_groups::lookup_group_id;
+
 use self::store::{Contents, Store};
 use super::{DaemonError, check_format, check_providers, kernel, ownership, shard_count};
-use crate::auth::signer::Group;
-use crate::auth::unix_groups::lookup_group_id;
-use crate::bfs::ownership::cluster_of;
-use crate::bfs::posix::{self, SetupError};
 use crate::config::{AuthConfig, Config};
 
 /// Enough for log read-ahead and for a client's connections.

@@ -1,12 +1,12 @@
 //! Compares the settings of a file with the cluster map, and a geometry with the devices. This
 //! module does no I/O.
 
+use bb_bfs::ownership::cluster_of;
 use bb_cluster::{ClusterMap, DeviceState, NodeEntry, layout};
 use bb_proto::NodeId;
 use serde::Serialize;
 
 use super::Finding;
-use crate::bfs::ownership::cluster_of;
 use crate::config::Config;
 
 /// The current settings of a cluster.

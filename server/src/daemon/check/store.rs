@@ -6,12 +6,12 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::rc::Rc;
 
+use bb_blockstore::Superblock;
 use bb_commitlog::{Layout, LogError};
 use bb_nvme::{AttachError, DeviceAddress, DeviceRef, OpenError, UringDevice};
 use bb_runtime::ThreadPool;
 
 use super::{Finding, Reactor, StoreReport};
-use crate::blockstore::{self, Superblock};
 use crate::config::{Config, StoreConfig};
 use crate::daemon::format::{head_bytes, is_device_node, link_target};
 use crate::daemon::{DaemonError, signature};
@@ -142,9 +142,9 @@ impl Store {
                 Err(error) => return Err(error.to_string()),
             }
         } else {
-            match blockstore::peek_superblock(device, pool).await {
+            match bb_blockstore::peek_superblock(device, pool).await {
                 Ok(superblock) => return Ok(Contents::Data(superblock)),
-                Err(blockstore::OpenError::NotFormatted { .. }) => {}
+                Err(bb_blockstore::OpenError::NotFormatted { .. }) => {}
                 Err(error) => return Err(error.to_string()),
             }
         }

@@ -4,8 +4,9 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use bb_bfs::PRIVATE_DIRECTORY;
+
 use super::FormatError;
-use crate::bfs::PRIVATE_DIRECTORY;
 use crate::config::Config;
 
 /// The number of entries of the root that are searched for another cluster's marker. Each costs a

@@ -14,8 +14,9 @@ use bb_nvme::{DeviceAddress, DeviceError, DeviceRef, Durability, OpenError, Open
 use bb_runtime::{BufPool, Rt};
 
 pub use self::added::CheckedStore;
+use bb_blockstore::Superblock;
+
 use super::interrupt::Interrupt;
-use crate::blockstore::{self, Superblock};
 use crate::config::{Config, StoreConfig};
 use crate::daemon::{DaemonError, StoreReport, signature};
 use crate::node::{self, LoggedNode, Progress, StartError};
@@ -285,7 +286,7 @@ impl Store {
                 return Err(DaemonError::Unreadable { device: config.address.to_string(), source });
             }
         }
-        store.superblock = blockstore::peek_superblock(&device, pool).await.ok();
+        store.superblock = bb_blockstore::peek_superblock(&device, pool).await.ok();
         Ok(Self { device: Some(device), ..store })
     }
 }

@@ -1,10 +1,10 @@
 //! Describes the data that a format would destroy or make unreachable.
 
+use bb_bfs::ownership::{Marker, cluster_of};
 use bb_cluster::ClusterMap;
 use bb_commitlog::ClusterUuid;
 use serde::Serialize;
 
-use crate::bfs::ownership::{Marker, cluster_of};
 use crate::node::LoggedNode;
 
 /// A warning of `bbd format`.

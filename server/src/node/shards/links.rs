@@ -7,12 +7,12 @@
 use std::cell::OnceCell;
 use std::rc::{Rc, Weak};
 
+use bb_context::shard_id::ShardId;
 use bb_runtime::mailbox::{Receiver, Sender};
 use futures_channel::oneshot;
 use futures_util::future::{Either, join_all, pending};
 
 use crate::node::Shard;
-use crate::shard_id::ShardId;
 
 /// A message to a shard.
 pub type Message = Box<dyn FnOnce(&Rc<Shard>) + Send>;

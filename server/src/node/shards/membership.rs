@@ -6,20 +6,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bb_cluster::{Change, ClusterMap, CommandResult};
+use bb_context::Shared;
+use bb_context::shard_id::shard_of;
+use bb_files::lost::MapChanges;
+use bb_membership::{Grant, LocalShards, ViewChange};
 use bb_mutants::Mutant;
+use bb_partition::MembershipHooks;
+use bb_partition::replication::role::Phase;
 use bb_proto::quorum::ReplicaEnd;
 use bb_proto::{ConfigNumber, DeviceId, NodeId, PartitionId, Tick};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 
 use super::Links;
-use crate::context::Shared;
-use crate::lost::MapChanges;
-use crate::membership::{Grant, LocalShards, ViewChange};
 use crate::node::Shard;
-use crate::partition::MembershipHooks;
-use crate::partition::replication::role::Phase;
-use crate::shard_id::shard_of;
 
 /// After each of these calls, the caller has the map that the first shard had at its end.
 impl Links {

@@ -6,8 +6,7 @@ use bb_proto::rebuild::RebuildStatus;
 use bb_proto::scrub::{ScrubProgressReply, ScrubStatus};
 use bb_proto::stranded::RemovalQuery;
 use bb_proto::unmap::{UnmapReply, UnmapStatus};
-
-use crate::residency::{FAILURES_LISTED, PAGE_OPERATIONS};
+use bb_residency::{FAILURES_LISTED, PAGE_OPERATIONS};
 
 /// Adds these fields of `$from` to those of `$to`.
 macro_rules! add {

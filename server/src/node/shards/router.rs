@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use std::future::ready;
 use std::rc::Rc;
 
+use bb_context::shard_id::shard_of;
+use bb_files::WHOLE_NODE;
 use bb_mutants::Mutant;
 use bb_proto::cluster::{ReplicaStatus, ReplicateReply, put_replicate, take_replicate};
 use bb_proto::kind::Scope;
@@ -28,9 +30,7 @@ use futures_util::future::join_all;
 use prost::Message;
 
 use super::{DeviceTable, merge};
-use crate::files::WHOLE_NODE;
 use crate::node::commit_batch;
-use crate::shard_id::shard_of;
 
 /// The mailboxes between one reactor and the others, each with its shard.
 pub struct Routes {
@@ -137,7 +137,7 @@ impl Router {
             Kind::Risk => boxed(|| self.all(request, |all: Vec<_>| RiskReply::sum(all))),
             Kind::RebuildDemand => boxed(|| self.all(request, RebuildDemand::sum)),
             Kind::RebalancePoll => boxed(|| self.all(request, RebalanceReport::sum)),
-            Kind::Accounting => boxed(|| self.all(request, crate::accounting::merge)),
+            Kind::Accounting => boxed(|| self.all(request, bb_namespace::accounting::merge)),
             Kind::PinnedSpace => boxed(|| self.all(request, PinnedSpace::sum)),
             Kind::GroupUsage => boxed(|| self.all(request, GroupUsageReply::sum)),
             Kind::TreeBarrier | Kind::RefuseWrites => {

@@ -7,11 +7,11 @@
 //!
 //! No shard changes its state before step 3, so a start that is refused loses nothing.
 
+use bb_blockstore::Superblock;
 use bb_cluster::ClusterMap;
 use bb_proto::{Incarnation, NodeId, Tick};
 use futures_channel::oneshot;
 
-use crate::blockstore::Superblock;
 use crate::node::StartError;
 
 /// The data devices of one or more shards.

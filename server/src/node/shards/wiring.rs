@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use bb_blockstore::Superblock;
 use bb_commitlog::{Layout, LogError, LogIdentity};
+use bb_context::ProcessWide;
+use bb_context::shard_id::ShardId;
 use bb_mutants::Mutant;
 use bb_nvme::DeviceRef;
 use bb_proto::DeviceId;
@@ -13,10 +16,7 @@ use bb_transport::relay;
 
 use super::startup::Startup;
 use super::{Message, Routes};
-use crate::blockstore::Superblock;
-use crate::context::ProcessWide;
 use crate::node::{StartError, StartTracker};
-use crate::shard_id::ShardId;
 
 /// The shard of each data device that this process has seen. An entry never changes.
 #[derive(Clone, Default)]

@@ -1,12 +1,12 @@
 //! Fuzzes the decoders of the transfer table, and uses whatever they accept.
 
 use bb_fuzz::Target;
+use bb_partition::table::Encoded;
+use bb_partition::transfers::{Claimed, Piece, Skipped, TransferTable};
 use bb_proto::transfer::{Policy, Replacement};
 use bb_proto::{Reader, Writer};
 
 use super::*;
-use crate::partition::table::Encoded;
-use crate::partition::transfers::{Claimed, Piece, Skipped, TransferTable};
 
 /// A history with every kind of step.
 fn steps() -> Vec<Step> {

@@ -7,14 +7,14 @@ mod rules;
 
 use std::time::Duration;
 
+use bb_partition::snapshot::{decode_snapshot, encode_snapshot};
+use bb_partition::transfers::{Finished, Queue, Step, TransferMutation};
+use bb_partition::{Mutation, PartitionState};
 use bb_proto::transfer::{Change, Grant, Mover, Outcome, Part, Status, Transfer};
 use bb_proto::{Failure, PartitionId};
 use bb_runtime::Instant;
 
 use super::scheduler::{Now, Scheduler};
-use crate::partition::snapshot::{decode_snapshot, encode_snapshot};
-use crate::partition::transfers::{Finished, Queue, Step, TransferMutation};
-use crate::partition::{Mutation, PartitionState};
 
 /// A primary whose log commits at once.
 struct Primary {

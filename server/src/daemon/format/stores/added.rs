@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use bb_cluster::{ClusterMap, DeviceState};
 use bb_commitlog::LogIdentity;
+use bb_context::Context;
+use bb_context::shard_id::ShardId;
 use bb_nvme::{DeviceRef, Opener, create_file};
 use bb_runtime::{BufPool, Rt, ThreadPool};
 
 use super::{Store, Stores, cannot_create, remove_files};
 use crate::config::StoreConfig;
-use crate::context::Context;
 use crate::daemon::DaemonError;
 use crate::node::check_capacity;
-use crate::shard_id::ShardId;
 
 /// How often the progress of zero-filling is published.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);

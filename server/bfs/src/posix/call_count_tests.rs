@@ -1,0 +1,86 @@
+//! Bounds the system calls that the common operations make on the file system.
+
+use std::process::Command;
+
+use super::Method;
+use super::tests::{O_NEW, Scratch, errno, real, user};
+use crate::Bfs;
+use crate::anchor::anchored;
+
+const METHODS: [Method; 3] = [Method::KernelHandle, Method::InodeAndBirth, Method::InodeAndTag];
+
+/// The most calls for each operation and method. A create includes a new bucket for its hint.
+const BOUNDS: [(&str, [usize; 3]); 7] = [
+    ("missing", [3, 4, 5]),
+    ("create", [5, 13, 16]),
+    ("lookup", [6, 8, 10]),
+    ("stat", [4, 4, 5]),
+    ("open", [6, 11, 13]),
+    ("chmod", [3, 3, 4]),
+    ("unlink", [3, 12, 15]),
+];
+
+/// Starts a section of the trace.
+fn mark(method: Method, operation: &str) {
+    assert!(std::fs::metadata(format!("/mark/{method:?}/{operation}")).is_err());
+}
+
+#[test]
+#[ignore = "operations_stay_within_their_system_calls runs it under strace"]
+fn traced_operations() {
+    for method in METHODS {
+        let scratch = Scratch::new();
+        let (bfs, caller) = (scratch.bfs_with(method), user(4001));
+        real().block_on(async {
+            let base = bfs.mkdir(&caller, b"/d", 0o755).await.unwrap().bfs_handle;
+            bfs.check().await.unwrap();
+            bfs.open(&caller, &anchored(&base, b"first"), O_NEW, 0o644).await.unwrap();
+            let name = anchored(&base, b"f");
+            mark(method, "missing");
+            assert_eq!(errno(bfs.lookup_with_xattrs(&caller, &name, true).await), libc::ENOENT);
+            mark(method, "create");
+            let found = bfs.open(&caller, &name, O_NEW, 0o644).await.unwrap();
+            let file = anchored(&found.bfs_handle, b"");
+            mark(method, "lookup");
+            let mut described = bfs.lookup_with_xattrs(&caller, &name, true).await.unwrap();
+            assert!(described.1.is_some());
+            // Only a lookup by name reports the birth time.
+            described.0.birth_ns = None;
+            mark(method, "stat");
+            assert_eq!(bfs.lookup_with_xattrs(&caller, &file, true).await, Ok(described));
+            mark(method, "open");
+            bfs.open(&caller, &file, libc::O_RDONLY, 0).await.unwrap();
+            mark(method, "chmod");
+            bfs.chmod(&caller, &file, 0o600).await.unwrap();
+            mark(method, "unlink");
+            bfs.unlink(&caller, &name).await.unwrap();
+            mark(method, "end");
+        });
+    }
+}
+
+#[test]
+fn operations_stay_within_their_system_calls() {
+    let mut strace = Command::new("strace");
+    strace.args(["-fqqy", "-e", "trace=%file,%fstat,open_by_handle_at,pread64,getdents64"]);
+    strace.arg(std::env::current_exe().unwrap());
+    let output =
+        strace.args(["--ignored", "call_count_tests::traced_operations"]).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    let trace = String::from_utf8_lossy(&output.stderr);
+    let is_call = |line: &&str| {
+        (line.contains("/bfs") || line.contains("/proc/self/fd")) && !line.contains("resumed>")
+    };
+    let mut excess = Vec::new();
+    for (operation, bounds) in BOUNDS {
+        for (method, bound) in METHODS.into_iter().zip(bounds) {
+            let title = format!("{method:?}/{operation}");
+            let section = trace.split("/mark/").find(|text| text.starts_with(&title)).unwrap();
+            let calls = section.lines().filter(is_call).count();
+            if !(1..=bound).contains(&calls) {
+                excess.push((title, calls));
+            }
+        }
+    }
+    assert_eq!(excess, []);
+}

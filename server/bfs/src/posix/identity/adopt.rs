@@ -1,0 +1,187 @@
+//! Writes the identity file: at format, at the first start after an upgrade, and on request after
+//! a restore.
+
+use std::fs::File;
+use std::io::Write;
+use std::os::fd::AsFd;
+use std::path::Path;
+
+use rustix::fs::{AtFlags, fsync, linkat, renameat, unlinkat};
+use rustix::io::Errno;
+
+use super::method::{Method, Scheme, Tagging};
+use super::random;
+use super::record::{self, Measured, Record};
+use super::verify::{RootIdentity, Verdict, is_same_file, reference};
+use crate::posix::root::{Root, SetupError, display_path, io_error, open_formatted};
+use crate::posix::{marker, probe, sys};
+use crate::{BfsError, PRIVATE_DIRECTORY};
+
+/// A network file system may take the birth time and the mtime from different clocks.
+const CLOCK_SKEW_NS_MAX: i64 = 2_000_000_000;
+
+/// The result of [`adopt`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Adoption {
+    /// False if the files already had their recorded identities.
+    pub changed: bool,
+    /// The method in use from now on.
+    pub method: Method,
+}
+
+/// Accepts the files of a restored or copied backing file system with the identities that they
+/// have now. Running servers notice at their next call. Does nothing if no identity has changed.
+///
+/// # Errors
+/// [`SetupError`].
+pub fn adopt(path: &Path) -> Result<Adoption, SetupError> {
+    probe::require_root()?;
+    let (root, _) = open_formatted(path, 0)?;
+    let (verdict, mount) = (root.identity.verdict, &root.identity.mount);
+    if let Verdict::Valid(record) = verdict {
+        return Ok(Adoption { changed: false, method: record.scheme.method });
+    }
+    let (method, measured) = probe::examine(path, root.private.as_fd(), None)?;
+    let failed = write_failed(path);
+    let scheme = match verdict {
+        // Files were restored over the original tree. Handles are unique within one file system, so
+        // the files that the restore left alone can keep theirs, and with them their dirty data.
+        Verdict::Changed(old)
+            if old.scheme.method.uses_kernel_handles()
+                && is_same_file(old.scheme, mount, root.private.as_fd(), old.directory)
+                    .map_err(&failed)? =>
+        {
+            old.scheme
+        }
+        _ => Scheme { method, salt: random().map_err(&failed)? },
+    };
+    write(&root, scheme, measured, Mode::Replace).map_err(failed)?;
+    Ok(Adoption { changed: true, method: scheme.method })
+}
+
+/// Gives a new cluster its identity file, unless the directory has a valid one. The private
+/// directory must exist. Call this before the first [`PosixBfs::open`], which would otherwise take
+/// the cluster for one of an earlier release.
+///
+/// [`PosixBfs::open`]: crate::posix::PosixBfs::open
+///
+/// # Errors
+/// [`SetupError`].
+pub fn create_identity(path: &Path) -> Result<(), SetupError> {
+    let failed = write_failed(path);
+    let root = Root::open(path, 0).map_err(&failed)?;
+    if let Verdict::Valid(_) = RootIdentity::of(&root).map_err(&failed)?.verdict {
+        return Ok(());
+    }
+    let (method, measured) = probe::examine(path, root.private.as_fd(), None)?;
+    write(&root, Scheme { method, salt: 0 }, measured, Mode::Replace).map_err(failed)
+}
+
+/// Undoes [`create_identity`] as far as possible, after a failed format.
+pub fn remove_identity(path: &Path) {
+    for name in [record::REQUIRED_NAME, record::NAME] {
+        let _ = std::fs::remove_file(path.join(PRIVATE_DIRECTORY).join(name));
+    }
+}
+
+/// Gives a cluster of an earlier release an identity file that preserves its handles. If those
+/// handles cannot be trusted on this mount, the verdict stays [`Verdict::Absent`] until [`adopt`].
+pub(in crate::posix) fn upgrade(path: &Path, root: &mut Root) -> Result<(), SetupError> {
+    if root.identity.verdict != Verdict::Absent || root.identity.mount.is_fuse() {
+        return Ok(());
+    }
+    let failed = write_failed(path);
+    let scheme = Scheme { method: Method::Legacy, salt: 0 };
+    match reference(scheme, root.private.as_fd(), Tagging::ReadOnly) {
+        // The earlier release refused such a file system, so the files were copied here.
+        Err(BfsError::Errno(libc::EOPNOTSUPP | libc::EOVERFLOW)) => return Ok(()),
+        found => found.map_err(&failed)?,
+    };
+    let measured = probe::measure(path, root.private.as_fd())?;
+    let is_restored = is_marker_restored(root).map_err(&failed)?;
+    write(root, scheme, measured, Mode::Upgrade { is_restored }).map_err(&failed)?;
+    root.identity = RootIdentity::of(root).map_err(failed)?;
+    Ok(())
+}
+
+/// An earlier release recorded no identity, so its marker is the only evidence of a restore: an
+/// archiver gives the new file an mtime from before its birth.
+fn is_marker_restored(root: &Root) -> Result<bool, BfsError> {
+    let status = sys::status(root.open_private(marker::NAME, libc::O_PATH)?.as_fd(), c"")?;
+    let limit_ns = status.attributes.mtime_ns.saturating_add(CLOCK_SKEW_NS_MAX);
+    Ok(status.birth_ns.is_some_and(|birth_ns| birth_ns > limit_ns))
+}
+
+/// Rewrites the identity file with another method.
+#[cfg(test)]
+pub(in crate::posix) fn force_method(path: &Path, method: Method) {
+    let (root, _) = open_formatted(path, 0).expect("formatted");
+    let Verdict::Valid(record) = root.identity.verdict else { panic!("no identity file") };
+    write(&root, Scheme { method, salt: 0 }, record.measured, Mode::Replace).expect("write");
+}
+
+fn write_failed(path: &Path) -> impl Fn(BfsError) -> SetupError {
+    move |error| SetupError::Os {
+        doing: format!("write {}/.burstbay/{}", display_path(path), record::NAME),
+        error,
+    }
+}
+
+/// How the identity file is written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Replace,
+    /// An existing file stays: several nodes may upgrade at once, and the first one wins. If
+    /// `is_restored`, the record does not match its own file, so that it needs adoption.
+    Upgrade {
+        is_restored: bool,
+    },
+}
+
+/// Writes the identity file atomically and durably.
+fn write(root: &Root, scheme: Scheme, measured: Measured, mode: Mode) -> Result<(), BfsError> {
+    let (private, draft) = (&root.private, format!("{}.{:016x}", record::NAME, random()?));
+    let written = write_draft(root, &draft, scheme, measured, mode).and_then(|()| {
+        let installed = match mode {
+            Mode::Replace => renameat(private, &draft, private, record::NAME),
+            // NFS lacks `RENAME_NOREPLACE`.
+            Mode::Upgrade { .. } => {
+                linkat(private, &draft, private, record::NAME, AtFlags::empty())
+            }
+        };
+        match installed {
+            Ok(()) | Err(Errno::EXIST) => Ok(()),
+            Err(errno) => Err(errno.into()),
+        }
+    });
+    // After a rename, the draft's name no longer exists.
+    let _ = unlinkat(private, &draft, AtFlags::empty());
+    written?;
+    let directory = sys::open_without_links(private.as_fd(), c".", libc::O_RDONLY, 0)?;
+    fsync(&directory)?;
+    // On Lustre, this fsync also commits the directory operations before it.
+    fsync(root.open_private(record::REQUIRED_NAME, libc::O_WRONLY | libc::O_CREAT)?)?;
+    Ok(fsync(&directory)?)
+}
+
+fn write_draft(
+    root: &Root,
+    name: &str,
+    scheme: Scheme,
+    measured: Measured,
+    mode: Mode,
+) -> Result<(), BfsError> {
+    let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_EXCL;
+    let mut file = File::from(root.open_private(name, flags)?);
+    let mut record = Record {
+        scheme,
+        file: reference(scheme, file.as_fd(), Tagging::Assign)?,
+        directory: reference(scheme, root.private.as_fd(), Tagging::Assign)?,
+        measured,
+    };
+    if mode == (Mode::Upgrade { is_restored: true }) {
+        record.file.handle_hash = !record.file.handle_hash;
+    }
+    let written = file.write_all(&record.encode()).and_then(|()| file.sync_all());
+    written.map_err(|error| io_error(&error))
+}

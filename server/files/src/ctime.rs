@@ -1,0 +1,133 @@
+//! Hides the changes that a sync makes to a file's ctime on the BFS.
+//!
+//! No call sets a ctime, so a sync first stores the one that applications see in the file's record.
+//! This *kept ctime* applies during the sync, and afterwards while the BFS has the ctime that the
+//! sync left. A write advances it.
+//!
+//! During the sync, the ctime on the BFS reveals no other change. A digest of the file's status
+//! shows most of them, and the namespace service reports the rest.
+
+use std::rc::Rc;
+
+use bb_erasure::crc32c;
+use bb_partition::Partition;
+use bb_partition::file::record::{recorded_mtime, reported_mtime};
+use bb_partition::file::{FileChange, FileRecord};
+use bb_proto::meta::{Attributes, BfsStatus};
+use bb_proto::{Failure, Fid};
+
+use super::context::{FileContext, to_failure};
+use super::service::FileService;
+
+/// The status in a file's attributes on the BFS.
+pub fn status_of(found: &Attributes) -> BfsStatus {
+    let fields = [found.mode, found.uid, found.gid, found.links].map(u32::to_le_bytes);
+    BfsStatus { ctime_ns: found.ctime_ns, digest: crc32c(fields.as_flattened()) }
+}
+
+/// The record's kept ctime, if it applies to a file with this status.
+fn kept(record: &FileRecord, status: BfsStatus) -> Option<i64> {
+    let is_explained = record.rare().sync.is_some() || status.ctime_ns == record.clean_ctime_ns;
+    (record.kept_ctime_ns != 0 && is_explained && status.digest == record.kept_digest)
+        .then_some(record.kept_ctime_ns)
+}
+
+/// True if `status` may date from the middle of a sync, and the kept ctime does not match it.
+fn is_in_doubt(record: &FileRecord, status: BfsStatus) -> bool {
+    record.kept_ctime_ns != 0
+        && kept(record, status).is_none()
+        && (record.rare().sync.is_some() || status.ctime_ns < record.clean_ctime_ns)
+}
+
+impl FileContext {
+    /// The ctime to show if none is kept. A buffered write is a status change too.
+    pub fn ctime_with_writes(&self, found: &Attributes, recorded_mtime_ns: i64) -> i64 {
+        // A time that utimens has set is on the BFS too, and may lie far in the future.
+        let granularity_ns = self.bfs.properties().timestamp_granularity_ns.cast_unsigned();
+        reported_mtime(recorded_mtime_ns)
+            .filter(|mtime_ns| mtime_ns.abs_diff(found.mtime_ns) >= granularity_ns)
+            .map_or(found.ctime_ns, |mtime_ns| mtime_ns.max(found.ctime_ns))
+    }
+
+    /// The change that makes a new sync session keep the times that applications see now.
+    pub fn keep_times(&self, record: &FileRecord, found: &Attributes) -> Option<FileChange> {
+        let shown = kept(record, status_of(found));
+        self.keep(
+            record,
+            found,
+            shown.unwrap_or_else(|| self.ctime_with_writes(found, record.mtime_ns)),
+        )
+    }
+
+    fn keep(&self, record: &FileRecord, found: &Attributes, ctime_ns: i64) -> Option<FileChange> {
+        let mtime_ns = match record.mtime_ns {
+            0 if record.was_truncated() => recorded_mtime(found.mtime_ns),
+            // The writer has not reported a time, so only the sync shows that the file has changed.
+            0 => return None,
+            mtime_ns => mtime_ns,
+        };
+        let change = FileChange::KeepTimes { ctime_ns, mtime_ns, digest: status_of(found).digest };
+        (ctime_ns > 0 && self.shared.map().has_format_8()).then_some(change)
+    }
+}
+
+impl FileService {
+    /// The ctime to show instead of the one in `seen`, if any.
+    pub(super) async fn kept_ctime(
+        &self,
+        partition: &Rc<Partition>,
+        fid: Fid,
+        seen: Option<BfsStatus>,
+    ) -> Option<i64> {
+        let seen = seen?;
+        {
+            let state = partition.state();
+            let record = state.files.get(fid)?;
+            if !is_in_doubt(record, seen) {
+                return kept(record, seen);
+            }
+        }
+        // After an error the ctime on the BFS applies, which hides no change.
+        let _lock = self.locks.lock(fid).await;
+        let status = status_of(&self.stat_on_bfs(&self.record(partition, fid)?).await.ok()?);
+        if is_in_doubt(&self.record(partition, fid)?, status) {
+            self.advance_ctime(partition, fid).await.ok()?;
+        }
+        Some(kept(&self.record(partition, fid)?, status).unwrap_or(status.ctime_ns))
+    }
+
+    /// Handles the report of a change that the digest does not show.
+    pub(super) async fn status_changed(
+        &self,
+        partition: &Rc<Partition>,
+        fid: Fid,
+    ) -> Result<(), Failure> {
+        let _lock = self.locks.lock(fid).await;
+        self.advance_ctime(partition, fid).await
+    }
+
+    /// Advances the kept ctime after a change that a sync could hide. The caller holds the file lock.
+    pub(super) async fn advance_ctime(
+        &self,
+        partition: &Rc<Partition>,
+        fid: Fid,
+    ) -> Result<(), Failure> {
+        let tenure = partition.tenure();
+        let may_hide =
+            |record: &FileRecord| record.kept_ctime_ns != 0 || record.rare().sync.is_some();
+        let Some(record) = self.record(partition, fid).filter(may_hide) else { return Ok(()) };
+        let found = self.stat_on_bfs(&record).await?;
+        if record.rare().sync.is_none() && found.ctime_ns != record.clean_ctime_ns {
+            return Ok(());
+        }
+        let ctime_ns = found.ctime_ns.max(record.kept_ctime_ns.saturating_add(1));
+        let Some(change) = self.ctx.keep(&record, &found, ctime_ns) else { return Ok(()) };
+        self.change_within(partition, tenure, fid, change).await.map(drop)
+    }
+
+    async fn stat_on_bfs(&self, record: &FileRecord) -> Result<Attributes, Failure> {
+        let bfs_handle = self.bfs_handle(&record.key);
+        let found = self.ctx.retry_if_stale(|| self.ctx.bfs.stat(&bfs_handle)).await;
+        found.map_err(|error| to_failure(&error))
+    }
+}

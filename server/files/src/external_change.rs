@@ -1,0 +1,186 @@
+//! Handles out-of-band changes that an open or a stat reveals. See [`super::stamp`].
+
+use std::rc::Rc;
+
+use bb_mutants::Mutant;
+use bb_partition::Partition;
+use bb_partition::file::FileChange;
+use bb_partition::file::record::FileRecord;
+use bb_proto::meta::{
+    BfsStamp, FileCheck, FileCheckReply, FileState, RegionOperation, RegionOperationReply,
+    Residency,
+};
+use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, Tick};
+
+use super::context::to_failure;
+use super::identify::is_unidentified;
+use super::quarantine::SIZE_MIN;
+use super::service::FileService;
+use super::stamp::{Comparison, compare, stamp_of};
+
+/// A stat does not count the bytes of a smaller file, because its holes do not matter.
+const COUNTED_BYTES_MIN: u64 = 64 << 10;
+/// A stat does not count the bytes of a file with more regions, because each takes a request.
+const COUNTED_REGIONS_MAX: usize = 16;
+
+impl FileService {
+    /// Like [`Self::check`], and also counts the buffered bytes if the request asks for that.
+    pub(super) async fn check_and_count(
+        &self,
+        partition: &Rc<Partition>,
+        request: &FileCheck,
+    ) -> Result<FileCheckReply, Failure> {
+        let fid = Fid::from(request.fid);
+        if self.is_quarantined(partition, fid) {
+            Box::pin(self.await_creator(partition, fid, request.stamp)).await;
+        }
+        let state = self.check(partition, request).await?;
+        let (may_be_deleted, mut state) = (state.is_none(), state.unwrap_or_default());
+        if request.stamp.size == 0 && self.is_quarantined(partition, fid) {
+            (state.known, state.size) = (true, state.size.max(SIZE_MIN));
+        }
+        let kept_ctime_ns = self.kept_ctime(partition, fid, request.status).await;
+        if request.count_bytes
+            && state.size > COUNTED_BYTES_MIN
+            && let Some(record) = self.record(partition, fid)
+            && self.is_worth_counting(fid, &record)
+        {
+            // A drop during the count would make the file look like one hole.
+            let counts = self.count(fid, &record).await.ok();
+            state.bytes = counts.filter(|_| self.live_record(partition, fid).is_some());
+        }
+        Ok(FileCheckReply { state, kept_ctime_ns, may_be_deleted })
+    }
+
+    /// Serves a stat. The record's size and mtime replace those on the BFS, so they must first be
+    /// brought up to date. Returns `None` if the file may have been deleted since its lookup.
+    async fn check(
+        &self,
+        partition: &Rc<Partition>,
+        request: &FileCheck,
+    ) -> Result<Option<FileState>, Failure> {
+        let fid = Fid::from(request.fid);
+        if is_unidentified(partition, fid) {
+            let _lock = self.locks.lock(fid).await;
+            self.identify(partition, fid, &request.bfs_handle).await?;
+        }
+        if let Some(record) = self.live_record(partition, fid) {
+            if record.stamp == request.stamp || is_mismatch_expected(&record) {
+                return Ok(Some(self.state(fid, &record)));
+            }
+            let _lock = self.locks.lock(fid).await;
+            match self.check_external_change(partition, fid, request.stamp, 0).await {
+                // The file may have been unlinked since the lookup. That is no reason to fail a stat.
+                Err(failure) if failure.kind() == Code::StaleFile => {}
+                result => result?,
+            }
+        }
+        if let Some(record) = self.record(partition, fid) {
+            return Ok((!record.rare().dropping).then(|| self.state(fid, &record)));
+        }
+        match self.stamp_if_evicted(fid, &request.bfs_handle, Tick(request.tick)).await {
+            Ok(Some(BfsStamp { size, mtime_ns })) => {
+                Ok(Some(FileState { known: true, size, mtime_ns, ..FileState::default() }))
+            }
+            Ok(None) => Ok(Some(FileState::default())),
+            Err(failure) if failure.kind() == Code::StaleFile => Ok(None),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Whether a stat counts the buffered bytes of a file.
+    pub(super) fn is_worth_counting(&self, fid: Fid, record: &FileRecord) -> bool {
+        record.size > COUNTED_BYTES_MIN
+            && !self.has_writer(fid)
+            && record.regions().nth(COUNTED_REGIONS_MAX).is_none()
+    }
+
+    pub(super) fn live_record(&self, partition: &Partition, fid: Fid) -> Option<FileRecord> {
+        self.record(partition, fid).filter(|record| !record.rare().dropping)
+    }
+
+    /// Runs before clean data is served. If the file may have changed out of band, its clean data
+    /// is purged. If it has changed and also has dirty data, it is marked as in conflict, which the
+    /// user must resolve. The caller holds the file lock.
+    pub(super) async fn check_external_change(
+        &self,
+        partition: &Rc<Partition>,
+        fid: Fid,
+        seen: BfsStamp,
+        seen_ctime_ns: i64,
+    ) -> Result<(), Failure> {
+        let tenure = partition.tenure();
+        let Some(record) = self.record(partition, fid) else { return Ok(()) };
+        if compare(&record, seen, seen_ctime_ns) == Comparison::Same
+            || is_mismatch_expected(&record)
+            || Mutant::IgnoreGuard.is_active()
+        {
+            return Ok(());
+        }
+        // The opener's stamp may predate one of Burstbay's own changes, so stat the file again.
+        let bfs_handle = self.bfs_handle(&record.key);
+        let found = self.ctx.retry_if_stale(|| self.ctx.bfs.stat(&bfs_handle)).await;
+        let found = found.map_err(|error| to_failure(&error))?;
+        let stamp = stamp_of(&found);
+        let Some(record) = self.record(partition, fid) else { return Ok(()) };
+        let comparison = compare(&record, stamp, found.ctime_ns);
+        if comparison == Comparison::Same || is_mismatch_expected(&record) {
+            return Ok(());
+        }
+        let revalidation = self.ctx.revalidation(&record, &found);
+        let purge = async || {
+            self.purge(&record, fid).await?;
+            for change in revalidation {
+                self.change_within(partition, tenure, fid, change).await?;
+            }
+            Ok::<(), Failure>(())
+        };
+        if comparison == Comparison::Suspect {
+            return purge().await;
+        }
+        let counts = self.count(fid, &record).await?;
+        let size_is_dirty = record.size != record.stamp.size && counts.fragments == 0;
+        if counts.dirty > 0 || counts.pending > 0 || size_is_dirty {
+            let conflict = FileChange::SetConflict { conflict: true };
+            return self.change_within(partition, tenure, fid, conflict).await.map(drop);
+        }
+        purge().await?;
+        // A client may have written meanwhile, which makes this a conflict after all.
+        let counts = self.count(fid, &record).await?;
+        let change = if counts.dirty > 0 || counts.pending > 0 {
+            FileChange::SetConflict { conflict: true }
+        } else {
+            FileChange::Rebase { stamp }
+        };
+        self.change_within(partition, tenure, fid, change).await.map(drop)
+    }
+
+    /// Purges all clean data of a file.
+    pub(super) async fn purge(&self, record: &FileRecord, fid: Fid) -> Result<(), Failure> {
+        let op = self.ctx.rt.random_u64();
+        let bfs_handle = self.bfs_handle(&record.key);
+        let request = |region: RegionIndex| RegionOperation {
+            fid: fid.into(),
+            region: region.0,
+            op,
+            residency: Residency::Purge.into(),
+            offset: 0,
+            end: u64::MAX,
+            bfs_handle: bfs_handle.clone(),
+            epoch: record.epoch.0,
+            size: record.size,
+            region_log2: u32::from(record.region_log2),
+            cancel: false,
+            with_mark: false,
+            requester: None,
+        };
+        let on_reply = |_: RegionOperationReply| ();
+        self.ctx.call_regions(Kind::RegionOperation, fid, record.regions(), request, on_reply).await
+    }
+}
+
+/// True if a stamp mismatch is explained by a sync or truncate in progress, or by a known conflict.
+fn is_mismatch_expected(record: &FileRecord) -> bool {
+    let rare = record.rare();
+    rare.sync.is_some() || rare.truncating.is_some() || rare.conflict
+}

@@ -1,0 +1,250 @@
+//! Recalls cached answers before a change, and keeps them out of all caches until it has ended. See
+//! [`bb_proto::lease`] and invariant 21 (cached trees).
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
+
+use bb_bfs::FoundFile;
+use bb_partition::Partition;
+use bb_partition::file::FileRecord;
+use bb_proto::lease::{
+    Change, ChangeReply, EVERYTHING, FileCacheable, WAIT_MAX, file_key, owner_of,
+};
+use bb_proto::meta::{BfsHandle, Credentials, FileSize, FileTruncate, PFid, decode};
+use bb_proto::write_back::synthetic;
+use bb_proto::{Capability, Code, Commit, Failure, Fid, Kind, Rights};
+use bb_runtime::Instant;
+use bb_transport::{Incoming, Role};
+use futures_util::future::{select, try_join_all};
+
+use super::{FileContext, FileService, fid_of};
+
+/// How long a change waits for its recalls and for other changes of the same name.
+const RECALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The keys that a change affects, by tree.
+#[derive(Default)]
+pub struct Affected(BTreeMap<u64, Change>);
+
+impl Affected {
+    /// Adds a key in each of `trees`.
+    pub fn add(&mut self, trees: &[u64], key: u64) {
+        for tree in trees {
+            self.0.entry(*tree).or_default().keys.push(key);
+        }
+    }
+
+    /// Adds a key that concurrent changes must hold in turn.
+    pub fn add_exclusive(&mut self, tree: u64, key: u64) {
+        self.add(&[tree], key);
+        self.0.entry(tree).or_default().exclusive.push(key);
+    }
+}
+
+impl FileContext {
+    /// False if no change needs a recall.
+    pub fn has_trees(&self) -> bool {
+        !self.shared.annex().trees.is_empty()
+    }
+
+    /// The cached trees.
+    pub fn all_trees(&self) -> Vec<u64> {
+        let annex = self.shared.annex();
+        // No file of the BFS is in a write-back tree.
+        annex.trees.iter().filter(|tree| tree.write_back.is_none()).map(|tree| tree.id).collect()
+    }
+
+    /// Finds a path of a file. The kernel may report one from before another node's rename, so a
+    /// lookup must confirm it.
+    pub async fn locate(&self, file: &BfsHandle) -> Option<(Vec<u8>, FoundFile)> {
+        let path = self.bfs.path_of(file).await.ok()??;
+        let found = self.bfs.lookup(&Credentials::default(), &path, true).await.ok()?;
+        (found.bfs_handle == *file).then_some((path, found))
+    }
+
+    /// The trees that may have cached a file of any type.
+    pub async fn trees_of(&self, file: &BfsHandle) -> Vec<u64> {
+        if let Some((tree, _)) = synthetic(file) {
+            return vec![tree];
+        }
+        let annex = self.shared.annex();
+        let through: Vec<u64> = annex.trees_through(fid_of(file)).map(|tree| tree.id).collect();
+        if annex.trees.is_empty() || !through.is_empty() {
+            return through;
+        }
+        match self.locate(file).await {
+            Some((path, found)) if !has_other_names(&found) => {
+                annex.tree_of(&path).iter().map(|tree| tree.id).collect()
+            }
+            _ => self.all_trees(),
+        }
+    }
+
+    /// Asks a regular file's partition whether the file may be cached.
+    pub async fn is_cacheable(&self, fid: Fid) -> Result<bool, Failure> {
+        let reply: FileCacheable =
+            self.call_file(Kind::FileCacheable, fid, &PFid::from(fid)).await?;
+        Ok(reply.is_cacheable)
+    }
+
+    /// Runs a change of one file's attributes or contents.
+    pub async fn change_file<T>(
+        &self,
+        file: &BfsHandle,
+        change: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let mut affected = Affected::default();
+        affected.add(&self.trees_of(file).await, file_key(fid_of(file)));
+        self.hold(affected, change).await
+    }
+
+    /// Removes a file from all caches.
+    pub async fn recall_file(&self, file: &BfsHandle) -> Result<(), Failure> {
+        // A write that no open announces must fail once its tree may have been published for good.
+        let annex = self.shared.annex();
+        if synthetic(file)
+            .is_some_and(|(id, _)| !annex.tree(id).is_some_and(bb_cluster::Tree::is_active))
+        {
+            return Err(Failure::errno(libc::ESTALE, "the file's write-back tree has ended"));
+        }
+        if !self.has_trees() {
+            return Ok(());
+        }
+        Box::pin(self.change_file(file, async { Ok(()) })).await
+    }
+
+    /// Recalls a key that only the cache `holder` can have, and that it never gets again.
+    pub async fn recall_from(&self, tree: u64, holder: u64, key: u64) -> Result<(), Failure> {
+        let annex_epoch = self.shared.annex().epoch;
+        let change = Change { tree, annex_epoch, holder, keys: vec![key], ..Change::default() };
+        self.acquire(&[change]).await.map(drop)
+    }
+
+    /// Empties all caches of a tree.
+    pub async fn recall_tree(&self, tree: u64) -> Result<(), Failure> {
+        let mut affected = Affected::default();
+        affected.add(&[tree], EVERYTHING);
+        self.hold(affected, async { Ok(()) }).await
+    }
+
+    /// Runs `change` while no cache has the affected keys. After `Busy`, it may have taken effect.
+    pub async fn hold<T>(
+        &self,
+        affected: Affected,
+        change: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        if affected.0.is_empty() {
+            return change.await;
+        }
+        let (id, annex_epoch) = (self.rt.random_u64(), self.shared.annex().epoch);
+        let complete = |(tree, keys)| Change { tree, annex_epoch, id, ..keys };
+        let requests: Vec<Change> = affected.0.into_iter().map(complete).collect();
+        let result = Box::pin(self.run_held(&requests, change)).await;
+        for Change { tree, keys, .. } in requests {
+            let (ctx, end) = (self.clone(), Change { tree, id, ..Change::default() });
+            // If this fails, the hold expires.
+            let ended = self.rt.spawn(async move { drop(ctx.send_change(&end).await) });
+            if keys.contains(&EVERYTHING) {
+                // Until then, all queries are declined.
+                let _ = ended.await;
+            }
+        }
+        result
+    }
+
+    async fn run_held<T>(
+        &self,
+        requests: &[Change],
+        change: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let until = Cell::new(self.acquire(requests).await?);
+        let renew = async {
+            loop {
+                self.rt.sleep(WAIT_MAX).await;
+                until.set(self.acquire(requests).await.unwrap_or(until.get()));
+            }
+        };
+        let (result, _) = select(pin!(change), pin!(renew)).await.factor_first();
+        if self.rt.now() >= until.get() {
+            // The hold has lapsed, so the old state may have been cached again.
+            let recalled = self.acquire(requests).await;
+            return result.and_then(|done| recalled.map(|_| done));
+        }
+        result
+    }
+
+    /// Returns the time until which all owners hold the keys.
+    async fn acquire(&self, requests: &[Change]) -> Result<Instant, Failure> {
+        let deadline = self.rt.now() + RECALL_TIMEOUT;
+        while self.rt.now() < deadline {
+            let sent_at = self.rt.now();
+            let replies = try_join_all(requests.iter().map(|one| self.send_change(one))).await?;
+            let held_ms = replies.iter().map(|reply| reply.held_ms).min().unwrap_or(0);
+            let until = sent_at + Duration::from_millis(held_ms.into());
+            if self.rt.now() < until {
+                return Ok(until);
+            }
+        }
+        Err(Failure::new(Code::Busy, "waiting for another change in a cached tree"))
+    }
+
+    async fn send_change(&self, request: &Change) -> Result<ChangeReply, Failure> {
+        let owner = owner_of(request.tree, self.shared.map().partition_count());
+        self.call(Kind::TreeChange, owner, request).await
+    }
+}
+
+/// True if the file has hard links, which can be in any tree.
+pub const fn has_other_names(found: &FoundFile) -> bool {
+    found.attributes.links > 1 && found.attributes.mode & libc::S_IFMT != libc::S_IFDIR
+}
+
+impl FileService {
+    /// A new writer recalls the file after it has registered its open.
+    pub fn cacheable(&self, partition: &Partition, fid: Fid) -> FileCacheable {
+        // A writer cannot reclaim its open without a record.
+        let may_change = self.may_have_writer(fid) && partition.file(fid).is_some()
+            || self.is_quarantined(partition, fid)
+            || self.record(partition, fid).is_some_and(|record| record.rare().truncating.is_some());
+        FileCacheable { is_cacheable: !may_change }
+    }
+
+    /// Runs a server's correction of a size that a writer has not reported.
+    pub async fn resize<T>(
+        &self,
+        record: &FileRecord,
+        change: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        Box::pin(self.ctx.change_file(&self.bfs_handle(&record.key), change)).await
+    }
+
+    /// The file that a client changes with `request`, if the server knows of no writer. That happens
+    /// after a session has expired, or an open was not reclaimed in time. The file may be cached.
+    pub fn written_without_open(
+        &self,
+        partition: &Partition,
+        request: &Incoming,
+    ) -> Option<BfsHandle> {
+        if request.peer.role != Role::Client
+            || !(self.ctx.has_trees() || self.ctx.shared.annex().has_format_14)
+        {
+            return None;
+        }
+        let body = &request.body;
+        let Capability { fid, rights, .. } = match request.header.kind {
+            Kind::Commit => Commit::decode(body).ok()?.capability,
+            Kind::FileSize | Kind::FileClose => (&decode::<FileSize>(body).ok()?.capability).into(),
+            Kind::FileTruncate => (&decode::<FileTruncate>(body).ok()?.capability).into(),
+            _ => return None,
+        };
+        // After a failover, most writers are unknown. Their data must not wait for recalls.
+        let is_only_data = request.header.kind == Kind::Commit && Commit::closing(body).is_none();
+        let is_known = if is_only_data { self.may_have_writer(fid) } else { self.has_writer(fid) };
+        if is_known || !rights.allows(Rights::WRITE) {
+            return None;
+        }
+        Some(self.bfs_handle(&self.record(partition, fid)?.key))
+    }
+}

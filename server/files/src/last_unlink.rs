@@ -1,0 +1,301 @@
+//! Drops a file's buffered data after its last link is removed.
+//!
+//! The data is dropped only when no client has the file open and there is positive evidence that
+//! the file has no other name. `ESTALE` alone is none. See invariants 8 (namespace operations) and 11 (BFS identity). This module also resumes
+//! unfinished drops and truncates after a restart or failover.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_bfs::{BfsError, confirmed};
+use bb_mutants::Mutant;
+use bb_partition::file::{FileChange, FileMutation, FileRecord};
+use bb_partition::region::mutation::{RegionId, RegionMutation};
+use bb_partition::{Mutation, Partition};
+use bb_proto::meta::{BfsHandle, FileDrop, RegionName};
+use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, ServiceClass};
+
+use super::context::{hidden_name, to_failure};
+use super::service::FileService;
+
+/// Interval between background retries.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// For a file that cannot be reached on the BFS, the interval doubles up to this limit. The file may
+/// have been deleted out of band, and then no retry ever succeeds.
+const UNREACHABLE_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(32);
+
+/// The links that a file has on the BFS.
+enum Links {
+    /// The file was deleted.
+    None,
+    /// The hidden link is the only one.
+    OnlyHidden,
+    /// The file has a hidden link and a name.
+    HiddenAndOther,
+    /// The file has no hidden link. It has a name, or at least there is no evidence against that.
+    Other,
+}
+
+impl FileService {
+    pub(super) async fn handle_last_unlink(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        request: &FileDrop,
+    ) -> Result<(), Failure> {
+        let fid = Fid::from(request.fid);
+        if !request.last_link {
+            self.removals.cancel(fid);
+        }
+        let _lock = self.locks.lock(fid).await;
+        self.identify(partition, fid, &request.bfs_handle).await?;
+        let Some(record) = self.record(partition, fid) else {
+            // The file is not open and has no buffered data. It may still have a hidden link: if it
+            // was open at the unlink, the last close may have removed the record before this
+            // request arrived.
+            return self.remove_hidden(fid).await;
+        };
+        if self.bfs_handle(&record.key) != request.bfs_handle {
+            return Ok(());
+        }
+        if self.opens.is_open(fid, self.ctx.rt.now()) && !record.rare().dropping {
+            if request.last_link && !record.rare().deleted {
+                self.change(partition, fid, FileChange::SetDeleted).await?;
+            } else if !record.rare().hidden {
+                self.change(partition, fid, FileChange::SetHidden { hidden: true }).await?;
+            }
+            // Drop the file after the grace period or at the last close.
+            self.finish_later(partition, fid);
+            return Ok(());
+        }
+        self.drop_file(partition, fid, request.last_link).await
+    }
+
+    async fn remove_hidden(&self, fid: Fid) -> Result<(), Failure> {
+        let removed = self.ctx.bfs.remove_hidden(&hidden_name(fid)).await;
+        removed.map_err(|error| to_failure(&error))
+    }
+
+    /// Determines which links a file has. `last_link` is the evidence that Burstbay removed its
+    /// last one.
+    async fn links(
+        &self,
+        fid: Fid,
+        bfs_handle: &BfsHandle,
+        last_link: bool,
+    ) -> Result<Links, Failure> {
+        let bfs = &*self.ctx.bfs;
+        if Mutant::DropBeforeBfsAgreed.is_active() {
+            return Ok(Links::OnlyHidden);
+        }
+        if (Mutant::TrustUnmounted.is_active() || Mutant::TrustEstale.is_active())
+            && bfs.stat(bfs_handle).await == Err(BfsError::Errno(libc::ESTALE))
+        {
+            return Ok(Links::None);
+        }
+        if last_link {
+            // A link may have been created out of band at the moment of the removal.
+            match confirmed(bfs, bfs.stat(bfs_handle).await).await {
+                Err(BfsError::Errno(libc::ESTALE)) => return Ok(Links::None),
+                Err(error) => return Err(to_failure(&error)),
+                Ok(_) => {}
+            }
+        }
+        let links = confirmed(bfs, bfs.hidden_links(&hidden_name(fid)).await).await;
+        match links.map_err(|error| to_failure(&error))? {
+            Some(1) => Ok(Links::OnlyHidden),
+            Some(_) => Ok(Links::HiddenAndOther),
+            // Another file system would lack the hidden link too.
+            None => bfs.check().await.map(|()| Links::Other).map_err(|error| to_failure(&error)),
+        }
+    }
+
+    /// Drops a file that is not open, provided that it has no name on the BFS. The caller holds the
+    /// file lock.
+    pub(super) async fn drop_file(
+        &self,
+        partition: &Rc<Partition>,
+        fid: Fid,
+        last_link: bool,
+    ) -> Result<(), Failure> {
+        let Some(record) = self.record(partition, fid) else { return Ok(()) };
+        let (bfs_handle, rare) = (self.bfs_handle(&record.key), record.rare());
+        let is_in_tree = record.key.tree().is_some();
+        let mut may_be_hidden = !is_in_tree;
+        if !rare.dropping {
+            let links = match is_in_tree {
+                true => Links::None,
+                false => self.links(fid, &bfs_handle, last_link || rare.deleted).await?,
+            };
+            match links {
+                Links::None => may_be_hidden = false,
+                Links::OnlyHidden => {}
+                links @ (Links::HiddenAndOther | Links::Other) => {
+                    if matches!(links, Links::HiddenAndOther) {
+                        self.remove_hidden(fid).await?;
+                    }
+                    if rare.hidden {
+                        self.change(partition, fid, FileChange::SetHidden { hidden: false })
+                            .await?;
+                    }
+                    return Ok(());
+                }
+            }
+            self.evictions.note_drop(fid, self.ctx.shared.tick());
+            if !may_be_hidden && self.drop_in_one_write(partition, fid).await? {
+                self.forget(fid, &bfs_handle).await;
+                return Ok(());
+            }
+            self.change(partition, fid, FileChange::DropBegin).await?;
+        }
+        // The hidden link is the evidence, so it is removed only after the decision is logged.
+        if may_be_hidden {
+            self.remove_hidden(fid).await?;
+        }
+        // Read the record again: a region may have been registered during the BFS calls.
+        let Some(record) = self.record(partition, fid) else { return Ok(()) };
+        let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
+        self.ctx.notify_regions(Kind::RegionDrop, fid, record.regions(), name).await?;
+        // The hidden link has kept the handle valid since the drop began.
+        self.evictions.note_drop(fid, self.ctx.shared.tick());
+        // If this record is lost, the next primary drops the regions again and logs it.
+        self.change_no_wait(partition, fid, FileChange::DropEnd).await?;
+        self.forget(fid, &bfs_handle).await;
+        Ok(())
+    }
+
+    /// Logs all steps of a drop together, if the file's regions are all in the record's partition.
+    /// The log keeps their order, so a crash leaves a drop that the next primary resumes. Returns
+    /// false if the caller must take the steps one by one.
+    async fn drop_in_one_write(
+        &self,
+        partition: &Rc<Partition>,
+        fid: Fid,
+    ) -> Result<bool, Failure> {
+        let (tenure, class) = (partition.tenure(), ServiceClass::Client);
+        let is_local = |record: &FileRecord| {
+            record.regions().all(|region| self.ctx.partition_of(fid, region) == partition.id())
+        };
+        let local_record = || self.record(partition, fid).filter(is_local);
+        if local_record().is_none() {
+            return Ok(false);
+        }
+        let begin = Mutation::File(FileMutation { fid, change: FileChange::DropBegin });
+        partition.submit_ahead(tenure, class, begin).await?;
+        // No later mutation can register a region, but an earlier one may be unapplied.
+        let may_register = partition.has_pending(|mutation| match mutation {
+            Mutation::File(of) => of.fid == fid && of.change != FileChange::DropBegin,
+            Mutation::Region(RegionMutation::Open { id }) => id.fid == fid,
+            _ => false,
+        });
+        let Some(record) = local_record().filter(|_| !may_register) else { return Ok(false) };
+        for region in record.regions() {
+            let (id, tick) = (RegionId { fid, region }, self.ctx.shared.tick());
+            let mutation = Mutation::Region(RegionMutation::Drop { id, tick });
+            partition.submit_ahead(tenure, class, mutation).await?;
+        }
+        self.change_within(partition, tenure, fid, FileChange::DropEnd).await.map(|_| true)
+    }
+
+    /// Completes a file's unfinished truncate or drop in the background. If this node's tenure
+    /// ends, the next primary takes over the work.
+    pub(super) fn finish_later(self: &Rc<Self>, partition: &Rc<Partition>, fid: Fid) {
+        let Some(tenure) = partition.tenure() else { return };
+        if !self.background_tasks.borrow_mut().insert((fid, tenure)) {
+            return;
+        }
+        let (this, partition) = (self.clone(), partition.clone());
+        self.ctx.rt.spawn(async move {
+            let mut interval = RETRY_INTERVAL;
+            loop {
+                // The grace period restarts whenever this node takes over a partition. A truncate
+                // may need finishing meanwhile, so poll.
+                if this.waits_for_grace(&partition, fid) {
+                    this.ctx.rt.sleep(RETRY_INTERVAL).await;
+                    continue;
+                }
+                let permit = this.background_permits.acquire(1).await;
+                if this.waits_for_grace(&partition, fid) {
+                    continue;
+                }
+                // A truncate can wait for hours for the sync of a server that is not fenced.
+                let record = this.record(&partition, fid);
+                let permit =
+                    record.is_none_or(|it| it.rare().truncating.is_none()).then_some(permit);
+                let Err(failure) = this.finish(&partition, tenure, fid).await else { break };
+                drop(permit);
+                if failure.kind() != Code::Busy {
+                    tracing::warn!(%fid, %failure, "cannot finish a truncate or drop; will retry");
+                }
+                this.ctx.rt.sleep(interval).await;
+                interval = match failure.kind() {
+                    Code::StaleFile => (interval * 2).min(UNREACHABLE_RETRY_INTERVAL_MAX),
+                    _ => RETRY_INTERVAL,
+                };
+            }
+            this.background_tasks.borrow_mut().remove(&(fid, tenure));
+        });
+    }
+
+    /// True if the file is unlinked, clients may still reclaim their opens of it, and no other work
+    /// is pending. A pending truncate must not wait for the grace period, because clients wait for
+    /// it.
+    fn waits_for_grace(&self, partition: &Partition, fid: Fid) -> bool {
+        let only_hidden = |record: FileRecord| {
+            let rare = record.rare();
+            rare.hidden && !rare.dropping && rare.truncating.is_none()
+        };
+        self.opens.is_in_grace(fid, self.ctx.rt.now())
+            && self.record(partition, fid).is_some_and(only_hidden)
+    }
+
+    /// Makes one attempt. An unlinked file that is still open is left to its last close.
+    async fn finish(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        tenure: u64,
+        fid: Fid,
+    ) -> Result<(), Failure> {
+        let _lock = self.locks.lock(fid).await;
+        if partition.tenure() != Some(tenure) {
+            return Ok(());
+        }
+        let Some(record) = self.record(partition, fid) else { return Ok(()) };
+        if !record.rare().dropping {
+            self.finish_truncate(partition, fid).await?;
+        }
+        let rare = record.rare();
+        if rare.dropping {
+            return self.drop_file(partition, fid, false).await;
+        }
+        if !rare.hidden || self.opens.is_known(fid) {
+            return Ok(());
+        }
+        if self.opens.is_open(fid, self.ctx.rt.now()) {
+            // A grace period began while this task waited for the file lock. No close will trigger
+            // the drop, so retry.
+            return Err(Failure::new(
+                Code::Busy,
+                "clients may still reclaim their opens of the file",
+            ));
+        }
+        self.drop_file(partition, fid, false).await
+    }
+
+    /// Resumes the truncates, drops and evictions that the previous primary left unfinished in
+    /// `partition`.
+    pub fn resume(self: &Rc<Self>, partition: &Rc<Partition>) {
+        self.start_sweep(partition);
+        self.start_size_recovery(partition);
+        let unfinished: Vec<Fid> = {
+            let state = partition.state();
+            let files = state.files.iter().filter(|(_, record)| {
+                let rare = record.rare();
+                rare.truncating.is_some() || rare.hidden || rare.dropping
+            });
+            files.map(|(fid, _)| fid).collect()
+        };
+        for fid in unfinished {
+            self.finish_later(partition, fid);
+        }
+    }
+}

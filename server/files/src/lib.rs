@@ -1,0 +1,67 @@
+//! File-level operations: open, close, stat, size updates, truncate and deletion.
+//!
+//! Each file that the buffer knows has a *file record* in the partition of its region 0, called the
+//! file's partition. The primary of that partition serves these operations. The records are a table
+//! of the partition engine (see `bb_partition::table`).
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `service` | open, close, stat, size updates, region registration |
+//! | `append` | appends, which the primary of the file's last region serves |
+//! | `truncate` | the truncate protocol, invariant 7 (truncate) |
+//! | `unreported_size` | raising the size to the data of a writer that has died |
+//! | `times` | setting times on the backing file system and in the record |
+//! | `blocks` | the space that stat reports |
+//! | `ctime` | hiding the changes that a sync makes to the ctime |
+//! | `lock_requests`, `lock_table` | the advisory locks of applications |
+//! | `limits` | refusing sizes and truncates that the backing file system would not accept |
+//! | `last_unlink` | dropping deleted files; resuming work after a restart |
+//! | `racing_opens` | opens that arrive during the unlink of their file |
+//! | `external_change` | detecting out-of-band changes at open and stat |
+//! | `stamp` | comparing a file on the BFS with its record |
+//! | `eviction` | removing the metadata of files that have no buffered data |
+//! | `stranded` | files whose dirty data no name reaches |
+//! | `buffered` | listing the files that have data in the buffer |
+//! | `identify` | completing the records that an abandoned partition has restored |
+//! | `quarantine` | opens and stats of the files whose records may have been lost there |
+//! | `holds` | recalling the answers of cached trees for a change |
+//! | `write_back` | the calls of the host of write-back trees |
+//! | `opens` | the table of open files, and per-file locks |
+//! | `dir_sync` | making new directory entries durable |
+//! | `context`, `broadcast` | requests to other partitions and to all nodes |
+
+mod append;
+pub mod blocks;
+mod broadcast;
+mod buffered;
+pub mod context;
+pub mod ctime;
+mod dir_sync;
+mod eviction;
+mod external_change;
+pub mod holds;
+mod identify;
+mod last_unlink;
+mod limits;
+mod lock_requests;
+mod lock_table;
+pub mod lost;
+pub mod opens;
+mod payers;
+mod quarantine;
+mod racing_opens;
+mod service;
+pub mod stamp;
+mod stranded;
+pub mod throttle;
+mod times;
+mod truncate;
+mod unreported_size;
+mod write_back;
+
+pub use broadcast::WHOLE_NODE;
+pub use context::{FileContext, fid_of};
+pub use dir_sync::needs_barrier;
+pub use eviction::FileHold;
+pub use service::FileService;
+pub use stranded::StrandedService;

@@ -1,0 +1,719 @@
+//! Request handlers for files. They run on the primary of the file's partition, which is that of
+//! its region 0.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_context::authorize::{check_capability, check_server, group_permission, signed};
+use bb_partition::file::record::{FileRecord, HandleKey, PATH_BYTES_MAX, RUN_REGIONS};
+use bb_partition::file::{FileChange, FileMutation, FileOutcome, FileRejection, has_run};
+use bb_partition::handlers::lookup::lookup_fragments;
+use bb_partition::handlers::single_flight::SingleFlight;
+use bb_partition::table::FileRecords;
+use bb_partition::{Mutation, Partition, PartitionHost};
+use bb_proto::meta::{
+    BfsHandle, ByteCounts, ContentsState, Done, FileDrop, FileHandle, FileOpen, FileRegions,
+    FileRenamed, FileSize, FileStart, FileStat, FileState, FileTruncate, PFid, RegionName,
+    RegionSlices, SessionRenew, decode, encode,
+};
+use bb_proto::{
+    Capability, Code, Commit, Failure, Fid, Kind, PartitionId, RegionIndex, Rights, ServiceClass,
+    SessionId, Tick, TruncateEpoch,
+};
+use bb_runtime::sync::Semaphore;
+use bb_transport::{Incoming, Peer, Response, Role};
+use futures_util::future::join;
+
+use super::context::{FileContext, fid_of};
+use super::dir_sync::DirSync;
+use super::eviction::Evictions;
+use super::lock_requests::AdvisoryLocks;
+use super::opens::{FileLocks, Open, Opener, Opens};
+use super::quarantine::SIZE_MIN;
+use super::racing_opens::Removals;
+
+/// Serves the files of this node's partitions.
+pub struct FileService {
+    pub(super) ctx: FileContext,
+    pub(super) opens: Opens,
+    pub(super) dir_sync: Rc<DirSync>,
+    pub(super) locks: FileLocks,
+    /// Serializes the appends to the files that end in this shard's regions.
+    pub(super) append_locks: FileLocks,
+    /// The registrations of regions that are being logged.
+    registrations: SingleFlight,
+    pub(super) advisory: AdvisoryLocks,
+    pub(super) evictions: Evictions,
+    pub(super) removals: Removals,
+    /// Files that have a background task, with the tenure of their partition.
+    pub(super) background_tasks: RefCell<BTreeSet<(Fid, u64)>>,
+    /// Limits concurrent background tasks. When a grace period ends, thousands of deleted files may
+    /// be due at once, and clients need the BFS too.
+    pub(super) background_permits: Semaphore,
+    grace: Duration,
+}
+
+/// The open reply for a file up to this size includes its fragment map and inline data.
+const START_BYTES_MAX: u64 = 1 << 20;
+/// The open reply omits them if the encoded fragment map exceeds this size, in bytes.
+const START_FRAGMENTS_BYTES_MAX: usize = 2 << 10;
+
+/// A registration waits for this many others of its file, which may make it unnecessary. A run is
+/// registered by doubling. Ranks that write in different runs each need their own.
+const REGISTRATION_WAITS_MAX: u32 = RUN_REGIONS.ilog2() + 1;
+
+/// Maximum number of files that are finished in the background concurrently.
+const BACKGROUND_TASKS_MAX: u64 = 16;
+
+impl FileService {
+    /// Creates the service with no known opens. `grace` is how long clients have to reclaim theirs.
+    pub fn new(ctx: FileContext, grace: Duration) -> Rc<Self> {
+        let opens = Opens::new(ctx.rt.now() + grace);
+        let (locks, background_tasks) = (FileLocks::default(), RefCell::default());
+        let finishing = Semaphore::new(BACKGROUND_TASKS_MAX);
+        let names = Rc::default();
+        Rc::new(Self {
+            ctx,
+            opens,
+            dir_sync: names,
+            locks,
+            append_locks: FileLocks::default(),
+            registrations: SingleFlight::default(),
+            advisory: AdvisoryLocks::new(grace),
+            evictions: Evictions::default(),
+            removals: Removals::default(),
+            background_tasks,
+            background_permits: finishing,
+            grace,
+        })
+    }
+
+    /// Starts the grace period for a newly served partition. Opens recorded in an earlier tenure
+    /// are discarded, because they may have been closed on another node.
+    pub fn begin_grace(&self, partition: PartitionId) {
+        let is_here = |fid| self.ctx.partition_of(fid, RegionIndex(0)) == partition;
+        self.opens.remove_files(is_here);
+        self.advisory.begin_grace(partition, is_here, self.ctx.rt.now());
+        self.evictions.begin_grace(is_here, self.ctx.shared.tick());
+        self.opens.begin_grace(self.ctx.rt.now() + self.grace);
+    }
+
+    /// Acquires a file's lock, which excludes truncates and BFS stamp checks.
+    pub async fn lock(&self, fid: Fid) -> super::opens::FileLock {
+        self.locks.lock(fid).await
+    }
+
+    /// Handles a request addressed to `partition`.
+    ///
+    /// # Errors
+    /// The handler's error.
+    pub async fn handle(
+        self: Rc<Self>,
+        partition: Rc<Partition>,
+        request: Incoming,
+    ) -> Result<Response, Failure> {
+        let body = request.body.as_slice();
+        let peer = &request.peer;
+        let reply = match request.header.kind {
+            Kind::FileOpen => {
+                let message: FileOpen = decode(body)?;
+                let (fid, status) = (message.fid.into(), message.status);
+                let awaits_removal = message.awaits_removal;
+                let mut handle = self.open(&partition, message).await?;
+                if awaits_removal && let Some(began) = self.removals.began(fid) {
+                    Box::pin(self.await_removal(&partition, &handle, began)).await?;
+                }
+                if let Some(contents) = &mut handle.contents {
+                    contents.kept_ctime_ns = self.kept_ctime(&partition, fid, status).await;
+                }
+                encode(&handle)
+            }
+            Kind::FileClose => {
+                encode(&self.update_size(&partition, peer, decode(body)?, true).await?)
+            }
+            Kind::FileSize => {
+                encode(&self.update_size(&partition, peer, decode(body)?, false).await?)
+            }
+            Kind::FileStat => {
+                let message: FileStat = decode(body)?;
+                if peer.role == Role::Client {
+                    // The client would take the size for the end of the file.
+                    self.check_quarantine(&partition, message.fid.into())?;
+                }
+                let state = self.stat(&partition, &message).await?;
+                if message.before_removal && !state.open {
+                    check_server(peer)?;
+                    let is_empty = state.known && state.size == 0;
+                    self.removals.begin(message.fid.into(), self.ctx.rt.now(), is_empty);
+                }
+                encode(&state)
+            }
+            Kind::FileCheck => encode(&self.check_and_count(&partition, &decode(body)?).await?),
+            Kind::FilePayer => encode(&Box::pin(self.payer(&partition, decode(body)?)).await?),
+            Kind::FileCacheable => {
+                encode(&self.cacheable(&partition, decode::<PFid>(body)?.into()))
+            }
+            Kind::FileTimes => {
+                self.set_times(&partition, &decode(body)?).await?;
+                encode(&Done {})
+            }
+            Kind::SetLocks => encode(&self.set_locks(&partition, peer, &decode(body)?).await?),
+            Kind::TestLock => encode(&self.test_lock(&partition, peer, &decode(body)?).await?),
+            Kind::FileRenamed => {
+                let message: FileRenamed = decode(body)?;
+                self.set_path(&partition, message.fid.into(), &message.path).await?;
+                self.status_changed(&partition, message.fid.into()).await?;
+                encode(&Done {})
+            }
+            Kind::FileRegions => {
+                encode(&self.register_regions(&partition, peer, decode(body)?).await?)
+            }
+            Kind::FileTruncate => {
+                let message: FileTruncate = decode(body)?;
+                encode(&self.truncate(&partition, peer, &message).await?)
+            }
+            Kind::FileDrop => {
+                let message: FileDrop = decode(body)?;
+                self.handle_last_unlink(&partition, &message).await?;
+                encode(&Done {})
+            }
+            Kind::SessionClose => {
+                let message: SessionRenew = decode(body)?;
+                let served = BTreeMap::from([(partition.id(), partition.clone())]);
+                self.end_session(&served, SessionId(message.session)).await;
+                encode(&Done {})
+            }
+            kind => return Err(Failure::unhandled(kind)),
+        };
+        Ok(Response::body(reply))
+    }
+
+    /// Handles a commit and, if the commit requests it, closes the open. Such a commit carries the
+    /// last data, size and mtime.
+    ///
+    /// If the file's directory entry cannot be made durable, the open stays. The client then gets
+    /// the error from its explicit close.
+    ///
+    /// # Errors
+    /// The commit handler's error.
+    pub async fn commit(
+        self: &Rc<Self>,
+        host: &Rc<PartitionHost>,
+        request: Incoming,
+    ) -> Result<Response, Failure> {
+        let Some((fid, open_id)) = Commit::closing(&request.body) else {
+            return host.clone().handle(request).await;
+        };
+        let partition = host.addressed(&request.header)?;
+        let named = self.make_name_durable(&partition, fid);
+        let (response, named) = join(host.clone().handle(request), named).await;
+        let response = response?;
+        if let Err(failure) = named {
+            tracing::debug!(
+                %fid,
+                %failure,
+                "cannot make the directory entry durable; the file stays open"
+            );
+            return Ok(response);
+        }
+        self.opens.remove(fid, open_id);
+        if let Some(record) = self.record(&partition, fid) {
+            self.after_close(&partition, fid, &record);
+        }
+        Ok(Response::body(Commit::OPEN_ENDED.to_vec()))
+    }
+
+    /// Logs a change of a file's record and applies it.
+    pub(super) async fn change(
+        &self,
+        partition: &Rc<Partition>,
+        fid: Fid,
+        change: FileChange,
+    ) -> Result<FileOutcome, Failure> {
+        self.change_within(partition, partition.tenure(), fid, change).await
+    }
+
+    /// Logs a change only if `tenure` is still current. Use it for state that was read from the
+    /// BFS. See [`Partition::submit_within`].
+    pub(super) async fn change_within(
+        &self,
+        partition: &Rc<Partition>,
+        tenure: Option<u64>,
+        fid: Fid,
+        change: FileChange,
+    ) -> Result<FileOutcome, Failure> {
+        let mutation = Mutation::File(FileMutation { fid, change });
+        let submitted = partition.submit_within(tenure, ServiceClass::Client, mutation);
+        match submitted.await?.file()? {
+            FileOutcome::Rejected(rejection) => Err(rejection_to_failure(rejection)),
+            outcome => Ok(outcome),
+        }
+    }
+
+    /// Logs a change without waiting for it to be durable. Use it only for changes that are redone
+    /// if lost.
+    pub(super) async fn change_no_wait(
+        &self,
+        partition: &Rc<Partition>,
+        fid: Fid,
+        change: FileChange,
+    ) -> Result<(), Failure> {
+        let mutation = Mutation::File(FileMutation { fid, change });
+        partition.submit_unawaited(ServiceClass::Client, mutation).await
+    }
+
+    /// A copy of a file's record, unless it is unidentified.
+    pub(super) fn record(&self, partition: &Partition, fid: Fid) -> Option<FileRecord> {
+        partition.file(fid).filter(|record| !record.is_unidentified())
+    }
+
+    /// Whether the file is known to be open for writing.
+    pub fn has_writer(&self, fid: Fid) -> bool {
+        self.opens.any(fid, |open| open.rights.allows(Rights::WRITE))
+    }
+
+    /// Whether the file has a writer, or one may still reclaim its open.
+    pub fn may_have_writer(&self, fid: Fid) -> bool {
+        self.has_writer(fid) || self.may_be_reclaimed(fid)
+    }
+
+    /// Rebuilds the full BFS handle from a record's key.
+    pub(super) fn bfs_handle(&self, key: &HandleKey) -> BfsHandle {
+        BfsHandle {
+            bfs: self.ctx.bfs.uuid().to_vec(),
+            handle_type: key.handle_type,
+            handle: key.handle.to_vec(),
+            birth_ns: key.birth_ns,
+        }
+    }
+
+    /// Registers an open of a file, on the primary of the file's partition.
+    pub async fn open(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        request: FileOpen,
+    ) -> Result<FileHandle, Failure> {
+        let fid = Fid::from(request.fid);
+        if request.open_id == 0 {
+            return Err(Failure::new(Code::Invalid, "the open request has no open id"));
+        }
+        if request.truncate {
+            // Such a truncate would have no sequence number, so a delayed duplicate could destroy
+            // newer data.
+            return Err(Failure::new(
+                Code::Unsupported,
+                "truncate is not supported in a file open request; send it separately",
+            ));
+        }
+        if request.bfs_handle.bfs != self.ctx.bfs.uuid() || fid_of(&request.bfs_handle) != fid {
+            return Err(Failure::new(
+                Code::StaleFile,
+                "the file handle does not belong to this cluster's backing file system",
+            ));
+        }
+        if request.created_after == 0 && self.is_quarantined(partition, fid) {
+            Box::pin(self.await_creator(partition, fid, request.stamp)).await;
+        }
+        let _lock = self.locks.lock(fid).await;
+        self.evictions.cancel(fid);
+        self.identify(partition, fid, &request.bfs_handle).await?;
+        // A reader's path only labels a record that has lost its own.
+        let is_reader = !Rights(request.rights).allows(Rights::WRITE);
+        let lacks_path = |record: &FileRecord| record.path.is_none() && record.mtime_ns != 0;
+        let key = HandleKey {
+            handle_type: request.bfs_handle.handle_type,
+            handle: request.bfs_handle.handle.as_slice().into(),
+            birth_ns: request.bfs_handle.birth_ns,
+        };
+        let is_deleted = request.is_new
+            && self.removals.began(fid).is_some()
+            && Box::pin(self.is_gone(&request.bfs_handle)).await;
+        let known = self.record(partition, fid);
+        let stays = |record: &FileRecord| record.key == key && !record.rare().dropping;
+        if !known.as_ref().is_some_and(stays) || partition.has_pending_removal(fid) {
+            let (handle, tick) = (&request.bfs_handle, Tick(request.tick));
+            let stamp = match is_deleted && self.removals.was_empty(fid) {
+                true => request.stamp,
+                // The inode of a write-back tree may not be applied yet.
+                false if request.is_new && key.tree().is_some() => request.stamp,
+                false => self.stamp_if_evicted(fid, handle, tick).await?.unwrap_or(request.stamp),
+            };
+            let epoch = partition.state().files.first_epoch(self.ctx.shared.tick());
+            let seen = known.as_ref().map_or(0, |record| record.epoch.0);
+            let region_log2 = self.ctx.shared.map().region_log2;
+            let create = FileChange::Create {
+                key,
+                region_log2: u8::try_from(region_log2).unwrap_or(u8::MAX),
+                epoch: epoch.max(TruncateEpoch(seen + 1)),
+                stamp,
+                path: (!is_reader && is_storable(&request.path))
+                    .then(|| request.path.as_slice().into()),
+            };
+            if known.is_none() {
+                if self.ctx.rt.now() < self.opens.grace_until() {
+                    self.evictions.note_created_in_grace(fid);
+                }
+                if request.is_new {
+                    self.opens.note_created(fid, self.ctx.rt.now());
+                }
+                // Do not wait for the log. Later changes to the file are logged after this one, and
+                // if the record is lost, the client opens the file again.
+                self.change_no_wait(partition, fid, create).await?;
+            } else {
+                self.change(partition, fid, create).await?;
+            }
+        }
+        if is_deleted {
+            self.change(partition, fid, FileChange::SetDeleted).await?;
+        } else if let Some(known) = &known {
+            self.check_external_change(partition, fid, request.stamp, request.ctime_ns).await?;
+            if !is_reader || lacks_path(known) {
+                self.set_path(partition, fid, &request.path).await?;
+            }
+        }
+        if self.is_quarantined(partition, fid) {
+            Box::pin(self.admit(partition, &request)).await?;
+        }
+        if !is_reader && known.is_some() {
+            Box::pin(self.forget_synced(partition, fid)).await?;
+        }
+        let is_quarantined = self.is_quarantined(partition, fid);
+        let record = self.record(partition, fid).ok_or_else(stale)?;
+        let session = SessionId(request.session);
+        let rights = Rights(request.rights);
+        let opener = request.uid.map(|uid| Opener { uid, path_rule: request.path_rule });
+        // The session may have ended while the request waited for the file lock.
+        if !self.opens.add(fid, request.open_id, Open { session, rights, opener }) {
+            return Err(session_ended());
+        }
+        if !is_reader && !request.path.is_empty() && record.key.tree().is_none() {
+            self.dir_sync.on_open(&self.ctx, fid, request.bfs_handle.clone(), &request.path);
+        }
+        let capability = Capability { session, fid, rights, signature: [0; 16] };
+        let capability = signed(&self.ctx.shared, capability, request.owner);
+        Ok(FileHandle {
+            capability: (&capability).into(),
+            region_log2: u32::from(record.region_log2),
+            epoch: record.epoch.0,
+            size: if is_quarantined { record.size.max(SIZE_MIN) } else { record.size },
+            open_id: request.open_id,
+            runs: record.whole_runs(),
+            size_max: Some(self.size_limit(&record).bytes()),
+            contents: request.with_contents.then(|| ContentsState {
+                is_quarantined,
+                kept_ctime_ns: None,
+                mtime_ns: record.mtime_ns,
+                is_settled: !is_quarantined
+                    && !self.has_writer(fid)
+                    && self.ctx.rt.now() >= self.opens.grace_until()
+                    && self.ctx.is_settled(request.ctime_ns),
+            }),
+            bfs_handle: Some(request.bfs_handle),
+            start: if rights.allows(Rights::READ) {
+                self.small_file_data(partition, fid, record.size, request.owner)
+            } else {
+                None
+            },
+        })
+    }
+
+    /// Logs that a synced file gets a writer, who may never report its writes to other partitions.
+    /// The file has no other writer whose newer mtime this could replace.
+    async fn forget_synced(&self, partition: &Rc<Partition>, fid: Fid) -> Result<(), Failure> {
+        let synced = self.record(partition, fid).filter(FileRecord::is_synced);
+        let Some(FileRecord { mtime_ns, .. }) = synced else { return Ok(()) };
+        let change = FileChange::RaiseSize { epoch: TruncateEpoch(0), size: 0, mtime_ns };
+        self.change(partition, fid, change).await.map(drop)
+    }
+
+    /// Records a file's name if it has a record and the name is new.
+    async fn set_path(
+        &self,
+        partition: &Rc<Partition>,
+        fid: Fid,
+        path: &[u8],
+    ) -> Result<(), Failure> {
+        let is_new = |record: FileRecord| record.path.as_deref() != Some(path);
+        if !is_storable(path) || !self.record(partition, fid).is_some_and(is_new) {
+            return Ok(());
+        }
+        self.change_no_wait(partition, fid, FileChange::SetPath { path: path.into() }).await
+    }
+
+    /// Returns the fragment map and inline data of a small file, for the open reply. Region 0 is in
+    /// the same partition as the record.
+    fn small_file_data(
+        &self,
+        partition: &Partition,
+        fid: Fid,
+        size: u64,
+        owner: Option<u32>,
+    ) -> Option<FileStart> {
+        if !(1..=START_BYTES_MAX).contains(&size) {
+            return None;
+        }
+        let state = partition.state();
+        let permit = |pg| group_permission(&self.ctx.shared, pg, fid, owner);
+        let found = lookup_fragments(&state, fid, 0, size, 0, permit).ok()?;
+        let contents = match &found.groups[..] {
+            [(group, _)] => state.pgs.find(group.pg).map(|pg| pg.inline.to_vec()),
+            _ => None,
+        };
+        let fragments = found.encode();
+        let is_short = fragments.len() <= START_FRAGMENTS_BYTES_MAX;
+        is_short.then(|| FileStart { fragments, contents: contents.unwrap_or_default() })
+    }
+
+    /// Handles a size update or a close: raises size and mtime, makes the directory entry durable,
+    /// reserves an append range and ends the open, each as requested.
+    async fn update_size(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        peer: &Peer,
+        request: FileSize,
+        close: bool,
+    ) -> Result<FileState, Failure> {
+        let capability = Capability::from(&request.capability);
+        let fid = capability.fid;
+        let changes = request.size > 0 || request.append > 0 || request.mtime_ns != 0;
+        let wanted = if changes { Rights::WRITE } else { Rights(0) };
+        check_capability(&self.ctx.shared, &capability, wanted, peer)?;
+        if changes {
+            self.check_quarantine(partition, fid)?;
+        }
+        let Some(record) = self.record(partition, fid) else {
+            self.opens.remove(fid, request.open_id);
+            let nothing_left = close && !request.durable_name;
+            return if nothing_left { Ok(FileState::default()) } else { Err(stale()) };
+        };
+        if request.open_id != 0 && !close {
+            let open =
+                Open { session: capability.session, rights: capability.rights, opener: None };
+            if !self.opens.add(fid, request.open_id, open) {
+                return Err(session_ended());
+            }
+        }
+        self.size_limit(&record).check(request.size)?;
+        if request.size > record.size
+            || (request.mtime_ns != 0 && request.mtime_ns != record.mtime_ns)
+        {
+            let (epoch, size) = (TruncateEpoch(request.epoch), request.size);
+            let raise = FileChange::RaiseSize { epoch, size, mtime_ns: request.mtime_ns };
+            self.change(partition, fid, raise).await?;
+        }
+        if request.durable_name {
+            // Size and mtime are already logged, even if this fails.
+            self.make_name_durable(partition, fid).await?;
+        }
+        let append_at = match request.append {
+            0 => 0,
+            len => Box::pin(self.reserve(partition, fid, len)).await?,
+        };
+        let record = self.record(partition, fid).ok_or_else(stale)?;
+        if close {
+            self.opens.remove(fid, request.open_id);
+            self.after_close(partition, fid, &record);
+        }
+        Ok(FileState { append_at, ..self.state(fid, &record) })
+    }
+
+    /// Cleans up after a close: drops an unlinked file, or evicts one without buffered data.
+    pub(super) fn after_close(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        fid: Fid,
+        record: &FileRecord,
+    ) {
+        if record.rare().hidden && !self.opens.is_known(fid) {
+            // This also waits out a grace period that another partition has started meanwhile.
+            self.finish_later(partition, fid);
+        } else {
+            self.evict_after_close(partition, fid, record);
+        }
+    }
+
+    /// Builds the `FileState` reply from a record.
+    pub(super) fn state(&self, fid: Fid, record: &FileRecord) -> FileState {
+        let state = FileState {
+            size: record.size,
+            epoch: record.epoch.0,
+            mtime_ns: record.mtime_ns,
+            append_at: 0,
+            known: true,
+            bytes: None,
+            pinned: record.rare().pinned,
+            conflict: record.rare().conflict,
+            region_log2: u32::from(record.region_log2),
+            runs: record.whole_runs(),
+            binding: Some(self.bfs_handle(&record.key)),
+            truncating: record.rare().truncating.is_some(),
+            open: self.opens.is_open(fid, self.ctx.rt.now()),
+            run_ends: record.run_ends(),
+            slices: Vec::new(),
+        };
+        self.restrict(fid, record, state)
+    }
+
+    pub(super) async fn stat(
+        &self,
+        partition: &Partition,
+        request: &FileStat,
+    ) -> Result<FileState, Failure> {
+        let fid = Fid::from(request.fid);
+        let Some(record) = self.record(partition, fid).filter(|r| !r.rare().dropping) else {
+            return Ok(FileState::default());
+        };
+        let mut state = self.state(fid, &record);
+        if let Some(after) = request.truncates_after {
+            self.keep_for_region(partition, fid)?;
+            let truncates = partition.state().files.truncate_state(fid, TruncateEpoch(after));
+            state.size = truncates.map_or(u64::MAX, |truncates| truncates.size);
+        }
+        if request.counts {
+            state.bytes = Some(self.count(fid, &record).await?);
+            if self.ctx.shared.map().has_named_slices() {
+                state.slices = self.slices(fid, &record).await?;
+            }
+        }
+        Ok(state)
+    }
+
+    async fn slices(&self, fid: Fid, record: &FileRecord) -> Result<Vec<String>, Failure> {
+        let mut slices = BTreeSet::new();
+        let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
+        let add = |one: RegionSlices| slices.extend(one.slices);
+        self.ctx.call_regions(Kind::RegionSlices, fid, record.regions(), name, add).await?;
+        Ok(slices.into_iter().collect())
+    }
+
+    /// Sums the bytes in each state over all regions.
+    pub async fn count(&self, fid: Fid, record: &FileRecord) -> Result<ByteCounts, Failure> {
+        let mut total = ByteCounts::default();
+        let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
+        let add = |one: ByteCounts| {
+            total.dirty += one.dirty;
+            total.pending += one.pending;
+            total.clean += one.clean;
+            total.deletable += one.deletable;
+            total.end = total.end.max(one.end);
+            total.fragments += one.fragments;
+            total.groups += one.groups;
+            total.unknown += one.unknown;
+        };
+        self.ctx.call_regions(Kind::RegionStat, fid, record.regions(), name, add).await?;
+        Ok(total)
+    }
+
+    async fn register_regions(
+        &self,
+        partition: &Rc<Partition>,
+        peer: &Peer,
+        request: FileRegions,
+    ) -> Result<FileState, Failure> {
+        let capability = Capability::from(&request.capability);
+        check_capability(&self.ctx.shared, &capability, Rights::WRITE, peer)?;
+        let fid = capability.fid;
+        self.check_quarantine(partition, fid)?;
+        let record = self.record(partition, fid).ok_or_else(stale)?;
+        if !has_run(request.run, record.region_log2) {
+            // The commit to such a region fails with `EFBIG`. An error here would make a client that
+            // does not know the limit discard the valid writes in the same group.
+            return Ok(self.state(fid, &record));
+        }
+        if !(1..=RUN_REGIONS).contains(&request.regions) {
+            return Err(Failure::new(
+                Code::Invalid,
+                "the region count of a run must be from 1 to 1,024",
+            ));
+        }
+        let last = RegionIndex(request.run * RUN_REGIONS + request.regions - 1);
+        // All ranks of a shared file ask for the same regions at about the same time.
+        let (mut record, key) = (record, (partition.id(), fid));
+        for _ in 0..REGISTRATION_WAITS_MAX {
+            if record.is_registered(last) || !self.registrations.wait(key).await {
+                break;
+            }
+            record = self.record(partition, fid).ok_or_else(stale)?;
+        }
+        if !record.is_registered(last) {
+            let _in_flight = self.registrations.start(key);
+            let register = FileChange::Register { run: request.run, regions: request.regions };
+            self.change(partition, fid, register).await?;
+        }
+        let record = self.record(partition, fid).ok_or_else(stale)?;
+        Ok(self.state(fid, &record))
+    }
+
+    /// Ends a session's opens in all partitions that this node serves.
+    ///
+    /// # Errors
+    /// [`Code::Denied`] if the peer is not a server, or a decode error.
+    pub async fn end_session_here(
+        self: &Rc<Self>,
+        served: impl Iterator<Item = Rc<Partition>>,
+        request: &Incoming,
+    ) -> Result<Response, Failure> {
+        check_server(&request.peer)?;
+        let message: SessionRenew = decode(&request.body)?;
+        let served: BTreeMap<_, _> = served.map(|partition| (partition.id(), partition)).collect();
+        self.end_session(&served, SessionId(message.session)).await;
+        Ok(Response::body(encode(&Done {})))
+    }
+
+    /// Ends a session's opens. The client can no longer report how far it wrote, so each written
+    /// file's size is raised to the highest byte in its regions. See invariant 8 (namespace
+    /// operations).
+    async fn end_session(
+        self: &Rc<Self>,
+        served: &BTreeMap<PartitionId, Rc<Partition>>,
+        session: SessionId,
+    ) {
+        let at = |fid| served.get(&self.ctx.partition_of(fid, RegionIndex(0)));
+        let ended = self.opens.end_session(session, self.ctx.rt.now(), |fid| at(fid).is_some());
+        for (fid, wrote) in ended {
+            let Some(partition) = at(fid) else { continue };
+            if wrote {
+                self.recover_size(partition, fid).await;
+            }
+            if let Some(record) = self.record(partition, fid) {
+                self.after_close(partition, fid, &record);
+            }
+        }
+        // The next holder of a lock must see the final sizes.
+        self.advisory.table.borrow_mut().end_session(session, |fid| at(fid).is_some());
+    }
+}
+
+fn is_storable(path: &[u8]) -> bool {
+    (1..=PATH_BYTES_MAX).contains(&path.len())
+}
+
+/// The error for a file that has no record.
+pub(super) fn stale() -> Failure {
+    Failure::new(Code::StaleFile, "the server has no record of the file; open it again")
+}
+
+/// The error for an open whose session has ended. The client then opens a new session.
+pub(super) fn session_ended() -> Failure {
+    Failure::new(Code::NoSession, "the session has ended")
+}
+
+fn rejection_to_failure(rejection: FileRejection) -> Failure {
+    match rejection {
+        FileRejection::Unknown | FileRejection::OtherFile => stale(),
+        FileRejection::Dropping => Failure::new(Code::StaleFile, "the file was deleted"),
+        FileRejection::Truncating => {
+            Failure::new(Code::Busy, "a truncate of the file is in progress")
+        }
+        FileRejection::Syncing => Failure::new(Code::Busy, "a sync of the file is in progress"),
+        FileRejection::TooLarge => {
+            Failure::errno(libc::EFBIG, "the maximum file size would be exceeded")
+        }
+        FileRejection::QueueFull => {
+            Failure::new(Code::Busy, "too many operations on the file are queued")
+        }
+        FileRejection::Needed => Failure::new(Code::Busy, "the file record is still in use"),
+    }
+}

@@ -1,0 +1,69 @@
+//! Distributes the annex of the cluster map. A node installs it before the map that it came with.
+
+use std::rc::Rc;
+
+use bb_cluster::{Annex, Command, CommandResult};
+use bb_proto::cluster::{Propose, ProposeReply};
+use bb_proto::meta::{GetMapReply, decode};
+use bb_proto::{Code, Failure, Kind};
+use prost::Message;
+
+use super::{Membership, ViewChange};
+
+impl Membership {
+    /// Applies a command for trees or rules. Afterwards this node's annex shows its effect.
+    pub async fn change_annex(self: &Rc<Self>, command: &Command) -> Result<(), Failure> {
+        self.check_annex_command(command).await.map_err(|failure| match failure.kind() {
+            Code::Invalid => Failure::errno(libc::EOPNOTSUPP, failure.detail),
+            _ => failure,
+        })?;
+        let rejection = self.apply_and_fetch(command).await?.rejection;
+        if rejection.is_empty() { Ok(()) } else { Err(Failure::errno(libc::EINVAL, rejection)) }
+    }
+
+    /// Fetches all changes of the annex that were committed before the call. An empty command
+    /// proves that the leader has not been deposed.
+    pub async fn catch_up(self: &Rc<Self>) -> Result<(), Failure> {
+        if self.shared.map().has_annex() {
+            self.apply_and_fetch(&Command::record(Vec::new())).await?;
+        }
+        Ok(())
+    }
+
+    async fn apply_and_fetch(self: &Rc<Self>, command: &Command) -> Result<CommandResult, Failure> {
+        let request = Propose { command: command.encode_command() };
+        let reply: ProposeReply = decode(&self.call_leader(Kind::Propose, &request).await?)?;
+        self.update_map().await;
+        // Before it has joined, a node has its stored map but no annex.
+        if !self.has_joined() || self.shared.map().epoch < reply.epoch {
+            return Err(Failure::new(Code::Busy, "this node has an older cluster map"));
+        }
+        decode(&reply.outcome)
+    }
+
+    /// Installs `annex` on all shards, if it is newer than the current one.
+    pub(super) fn install_annex(&self, annex: &Annex) {
+        if annex.epoch > self.shared.annex().epoch {
+            self.shared.set_annex(annex.clone());
+            self.local.persist_annex(annex);
+            self.publish(ViewChange { map: true, ..ViewChange::default() });
+        }
+    }
+
+    /// Installs the annex of a reply, if it has one.
+    pub(super) fn accept_annex(&self, reply: &GetMapReply) {
+        match Annex::decode_annex(&reply.annex) {
+            Ok(annex) => self.install_annex(&annex),
+            Err(error) => tracing::debug!(%error, "ignoring the annex of a cluster map"),
+        }
+    }
+
+    /// Adds the annex to a reply, if the caller wants it and has an older one.
+    pub(super) fn with_annex(&self, reply: GetMapReply, known: Option<u64>) -> GetMapReply {
+        let annex = self.shared.annex();
+        if known.is_none_or(|epoch| epoch >= annex.epoch) {
+            return reply;
+        }
+        GetMapReply { annex: annex.encode_to_vec(), ..reply }
+    }
+}

@@ -1,0 +1,75 @@
+//! Publishes the processes that block work because they are not fenced. Each node reports its own
+//! waits with its lease requests, and the leader enters their sum in the annex.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_cluster::{AnnexChange, Blockers, Command, Event, EventKind};
+use bb_proto::fencing::FencingWait;
+
+use super::Membership;
+
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+/// A new leader has the reports of all nodes after this many rounds.
+const FIRST_ROUND: u64 = 4;
+/// Each update raises the map's epoch, so a mere change of the counts waits for up to 30 s.
+const ROUNDS_PER_COUNT: u64 = 60;
+/// A lease request must fit into a small packet.
+const REPORTED_MAX: usize = 8;
+
+impl Membership {
+    /// Reports this node's waits for fencing until it stops. The leader also publishes all waits.
+    pub async fn report_blockers(self: Rc<Self>) {
+        let (process, mut rounds_led) = (&self.shared.process_wide, 0);
+        while !self.stopping.get() {
+            self.rt.sleep(ROUND_INTERVAL).await;
+            let mut waits = process.fencing.waits.status(self.rt.now());
+            waits.truncate(REPORTED_MAX);
+            process.observations.update(|own| own.fencing_waits = waits);
+            rounds_led = if self.leading_voter().is_ok() { rounds_led + 1 } else { 0 };
+            if rounds_led >= FIRST_ROUND
+                && let Some(update) = self.blockers_update(rounds_led % ROUNDS_PER_COUNT == 0)
+                && let Err(failure) = self.propose_once(&update).await
+            {
+                tracing::debug!(%failure, "failed to publish the blocking nodes; will retry");
+            }
+        }
+    }
+
+    fn blockers_update(&self, with_counts: bool) -> Option<Command> {
+        let (map, annex, leading) = (self.shared.map(), self.shared.annex(), self.leading.borrow());
+        let reports = leading.reports.current(&map, self.now());
+        let all = sum(reports.flat_map(|(_, report)| &report.fencing_waits));
+        let old = &annex.fencing.blockers;
+        let key = |wait: &FencingWait| {
+            (wait.node, wait.incarnation, wait.obstacle, with_counts.then_some(wait.operations))
+        };
+        if !map.has_annex() || all.iter().map(key).eq(old.iter().map(key)) {
+            return None;
+        }
+        let mut events = Vec::new();
+        for (these, others, text) in [
+            (&all, old, "file operations wait until the node is fenced"),
+            (old, &all, "file operations no longer wait for the node"),
+        ] {
+            let changed = these.iter().filter(|one| others.iter().all(|it| it.node != one.node));
+            events.extend(changed.map(|one| Event::new(EventKind::Fence, one.node, text)));
+        }
+        Some(Command::annex(AnnexChange::Blockers(Blockers { all })).with_events(events))
+    }
+}
+
+/// Combines the nodes' reports into one for each blocking process.
+fn sum<'a>(waits: impl Iterator<Item = &'a FencingWait>) -> Vec<FencingWait> {
+    let mut all: BTreeMap<(u32, u64), FencingWait> = BTreeMap::new();
+    for wait in waits {
+        let add = |sum: &mut FencingWait| {
+            sum.operations = sum.operations.saturating_add(wait.operations);
+            // A lock that any node sees held is held.
+            sum.obstacle = sum.obstacle.min(wait.obstacle);
+        };
+        all.entry((wait.node, wait.incarnation)).and_modify(add).or_insert(*wait);
+    }
+    all.into_values().collect()
+}

@@ -1,0 +1,96 @@
+//! Sends this node's events to the replicated log, and answers queries for that log.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_cluster::{Command, Event, EventKind, EventLog, EventQuery, RebuildWatch};
+use bb_context::event_queue::unix_ms;
+use bb_proto::meta::decode;
+use bb_proto::{Code, Failure, Kind, NodeId};
+
+use super::Membership;
+use super::raft::voter::Voter;
+
+/// How often a node looks for events that its shards have queued.
+const SEND_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the leader looks at the reported rebuild.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Membership {
+    /// Reads the event log. A voter replies from its own copy, so the log stays readable without a
+    /// Raft majority. Any other node asks the leader.
+    ///
+    /// # Errors
+    /// This node is not a voter, and has reached none.
+    pub async fn events(&self, query: EventQuery) -> Result<EventLog, Failure> {
+        if let Some(voter) = self.current_voter() {
+            return Ok(voter.replicated.state().events.select(query));
+        }
+        if query.local {
+            return Err(Failure::new(Code::Busy, "this node is not a Raft voter"));
+        }
+        let voter = self.leader().unwrap_or_else(|| self.random_voter());
+        decode(&self.call_node(voter, Kind::Events, &EventQuery { local: true, ..query }).await?)
+    }
+
+    /// Proposes the queued events, once the annex is enabled.
+    pub(super) async fn send_events(&self) {
+        while !self.stopping.get() {
+            let queue = &self.shared.process_wide.events;
+            let events = if self.shared.map().has_annex() { queue.take() } else { Vec::new() };
+            if !events.is_empty() {
+                self.propose(Command::record(events)).await;
+            }
+            self.rt.sleep(SEND_INTERVAL).await;
+        }
+    }
+
+    /// Records each election that this node wins, and the rebuilds while it leads.
+    pub(super) async fn record_elections(self: Rc<Self>, voter: Rc<Voter>) {
+        let (mut previous, mut recorded_term) = (None, 0);
+        while voter.consensus.stopped().is_none() {
+            let changed = voter.consensus.changed().notified();
+            let term = voter.consensus.term();
+            if voter.is_leader() && std::mem::replace(&mut recorded_term, term) != term {
+                let (this, voter) = (self.clone(), voter.clone());
+                self.rt.spawn(async move {
+                    this.record_election(&voter, term, previous).await;
+                    this.record_rebuilds(&voter, term).await;
+                });
+            }
+            previous = voter.leader_node(&self.shared.map()).or(previous);
+            changed.await;
+        }
+    }
+
+    async fn record_rebuilds(&self, voter: &Voter, term: u64) {
+        let mut watch = RebuildWatch::new(&voter.replicated.state().events, self.now());
+        while voter.is_leader() && voter.consensus.term() == term {
+            let event = {
+                let (state, leading) = (voter.replicated.state(), self.leading.borrow());
+                let reports = leading.reports.current(&state.map, self.now());
+                let work: Vec<_> = reports.map(|(node, own)| (node, own.rebuild)).collect();
+                state.map.has_annex().then(|| watch.observe(&state, &work, self.now())).flatten()
+            };
+            if let Some(event) = event {
+                self.shared.record_event(&self.rt, event);
+            }
+            self.rt.sleep(WATCH_INTERVAL).await;
+        }
+    }
+
+    async fn record_election(&self, voter: &Rc<Voter>, term: u64, previous: Option<NodeId>) {
+        let cause = match previous {
+            Some(node) if node == self.shared.node => "re-elected".to_owned(),
+            Some(node) => format!("node {node} stepped down or was unreachable"),
+            None => "no leader since this server started".to_owned(),
+        };
+        let text = format!("became the Raft leader in term {term}");
+        let event = Event::new(EventKind::Leader, self.shared.node.0, text).because(cause);
+        let event = Event { time_ms: unix_ms(&self.rt), ..event };
+        // The queue would delay the event until after this leader's first decisions.
+        if voter.catch_up().await && voter.replicated.state().map.has_annex() {
+            self.propose(Command::record(vec![event])).await;
+        }
+    }
+}

@@ -1,0 +1,290 @@
+//! The tasks of every node: joining the cluster, renewing the lease and fetching new maps.
+
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_cluster::{ClusterMap, MapDelta};
+use bb_context::lease::{DenialTimer, exit_after};
+use bb_proto::cluster::{Filled, Lease as LeaseRequest, LeaseReply};
+use bb_proto::meta::{GetMap, GetMapReply, decode};
+use bb_proto::{Code, Kind, NodeId, Tick};
+use futures_util::future::select;
+
+use super::lease_log::LeaseLog;
+use super::{Grant, Membership, NODE_REMOVED, RETRY_DELAY, ViewChange};
+
+/// Interval between reports of completed backfills.
+const BACKFILL_REPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a process that cannot join or renew its lease asks a peer for the map.
+const PEER_MAP_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Membership {
+    pub(super) async fn run(self: Rc<Self>) {
+        self.rt.spawn(self.clone().monitor_links());
+        self.rt.spawn(self.clone().report_loop());
+        let announced =
+            select(pin!(self.wait_for_removal()), pin!(self.announce())).await.factor_first().0;
+        if let Err(why) = announced {
+            return self.exit_permanently(why);
+        }
+        loop {
+            if self.is_removed_in_map() {
+                return self.exit_permanently(NODE_REMOVED.to_owned());
+            }
+            let map = self.shared.map();
+            let mine = map.node(self.shared.node);
+            if mine.is_some_and(|node| node.incarnation == self.shared.incarnation.0) {
+                break;
+            }
+            self.rt.sleep(RETRY_DELAY).await;
+            self.fetch_map(None).await;
+        }
+        self.joined.set(true);
+        self.enter_slice();
+        self.enable_format();
+        self.changed.notify_all();
+        self.publish(ViewChange { moves_replicas: true, ..ViewChange::default() });
+        let tasks: [std::pin::Pin<Box<dyn Future<Output = ()>>>; 3] = [
+            Box::pin(self.clone().renew_lease_loop()),
+            Box::pin(self.clone().heartbeat_loop()),
+            Box::pin(self.clone().report_backfills_loop()),
+        ];
+        for task in tasks {
+            self.rt.spawn(task);
+        }
+    }
+
+    fn is_removed_in_map(&self) -> bool {
+        self.shared.map().node(self.shared.node).is_some_and(|me| me.has_left() || me.damaged)
+    }
+
+    /// Fails once the map shows that this node may not rejoin. After a long absence, the node's own
+    /// map may list neither the leader nor any current voter, so it asks any peer.
+    async fn wait_for_removal(self: &Rc<Self>) -> Result<(), String> {
+        while !self.is_removed_in_map() {
+            self.rt.sleep(PEER_MAP_INTERVAL).await;
+            self.refresh_map_from_peer();
+        }
+        Err(NODE_REMOVED.to_owned())
+    }
+
+    /// Starts to fetch the map from a random other node.
+    fn refresh_map_from_peer(self: &Rc<Self>) {
+        if let Some(peer) = self.random_peer() {
+            let this = self.clone();
+            self.rt.spawn(async move { this.fetch_map(Some(peer)).await });
+        }
+    }
+
+    pub(super) fn random_peer(&self) -> Option<NodeId> {
+        let map = self.shared.map();
+        let others = map.nodes.iter().filter(|n| !n.has_left() && n.id != self.shared.node.0);
+        let peers: Vec<NodeId> = others.map(bb_cluster::NodeEntry::node_id).collect();
+        let at = self.rt.random_below(peers.len().max(1) as u64);
+        peers.get(usize::try_from(at).ok()?).copied()
+    }
+
+    async fn renew_lease_loop(self: Rc<Self>) {
+        let mut granted = (None, 0);
+        let mut denials = DenialTimer::default();
+        let mut ask_peer_at = self.rt.now();
+        let mut log = LeaseLog::default();
+        let has_lease = || self.shared.lease.is_valid(self.shared.map().epoch);
+        while self.is_running() {
+            let map = self.shared.map();
+            let interval = Duration::from_millis(u64::from(map.lease_ms / 6).max(1));
+            let requested_at = self.rt.now();
+            let leader = self.leader();
+            let request = LeaseRequest {
+                node: self.shared.node.0,
+                incarnation: self.shared.incarnation.0,
+                epoch: map.epoch,
+                granted: if granted.0 == leader { granted.1 } else { 0 },
+                observations: self.observations(),
+                annex_epoch: Some(self.shared.annex().epoch),
+            };
+            let result = self.call_leader(Kind::Lease, &request).await;
+            if let Err(failure) = &result {
+                log.renewal_failed(leader, failure);
+            }
+            if !has_lease() && !self.shared.lease.has_ended() {
+                log.expired(self.rt.now());
+            }
+            match result {
+                Ok(body) => match decode::<LeaseReply>(&body) {
+                    Ok(reply) => {
+                        granted = (leader, reply.grant);
+                        denials = DenialTimer::default();
+                        self.accept_lease(requested_at, &reply);
+                        if has_lease() {
+                            log.renewed(self.rt.now());
+                        }
+                        self.rt.sleep(interval).await;
+                    }
+                    Err(failure) => {
+                        tracing::warn!(%failure, "cannot decode a lease reply; will retry");
+                        self.rt.sleep(RETRY_DELAY.min(interval)).await;
+                    }
+                },
+                Err(failure) => {
+                    tracing::debug!(%failure, "lease request failed; will retry");
+                    // The leader is reachable but denies this process a lease.
+                    if failure.kind() == Code::Denied
+                        && denials.record(self.rt.now()) >= exit_after(&map)
+                    {
+                        let why = "the leader has denied this node a lease for too long";
+                        return self.request_exit(why.to_owned());
+                    }
+                    self.rt.sleep(RETRY_DELAY.min(interval)).await;
+                    if self.rt.now() >= ask_peer_at {
+                        ask_peer_at = self.rt.now() + PEER_MAP_INTERVAL;
+                        self.refresh_map_from_peer();
+                    }
+                    // The leader may have marked this node down. The map would show that.
+                    self.fetch_map(None).await;
+                }
+            }
+        }
+    }
+
+    fn accept_lease(self: &Rc<Self>, requested_at: bb_runtime::Instant, reply: &LeaseReply) {
+        let held = self.shared.lease.was_held();
+        let length = Duration::from_millis(reply.lease_ms.into());
+        self.shared.lease.granted(requested_at, length, reply.epoch);
+        self.shared.set_tick(Tick(reply.tick));
+        if let Some(update) = &reply.map {
+            self.apply_map_update(update);
+        }
+        self.shared.lease.is_valid(self.shared.map().epoch);
+        // With the first lease, the map is recent enough to delete the replicas that it lacks.
+        let moves_replicas = !held && self.shared.lease.was_held();
+        let grant = Some(Grant { requested_at, length, epoch: reply.epoch });
+        self.publish(ViewChange { map: false, grant, moves_replicas });
+    }
+
+    /// Fetches the latest map from `from`, or from the leader.
+    pub(super) async fn fetch_map(self: &Rc<Self>, from: Option<NodeId>) {
+        let request = GetMap {
+            epoch: self.shared.map().epoch,
+            deltas: true,
+            annex_epoch: Some(self.shared.annex().epoch),
+        };
+        let result = match from {
+            Some(node) => self.call_node(node, Kind::GetMap, &request).await,
+            None => self.call_leader(Kind::GetMap, &request).await,
+        };
+        match result.and_then(|body| decode::<GetMapReply>(&body)) {
+            Ok(reply) => self.apply_map_update(&reply),
+            Err(failure) => tracing::debug!(%failure, "failed to fetch the cluster map"),
+        }
+    }
+
+    fn apply_map_update(self: &Rc<Self>, reply: &GetMapReply) {
+        self.accept_annex(reply);
+        let map = if reply.delta.is_empty() {
+            if reply.map.is_empty() {
+                return;
+            }
+            ClusterMap::decode_map(&reply.map)
+        } else {
+            MapDelta::decode_delta(&reply.delta).and_then(|delta| delta.apply(&self.shared.map()))
+        };
+        match map {
+            Ok(map) => self.install_map(map),
+            // Either another update arrived first, or the sender runs another version. The latter
+            // repeats often, so log at debug level.
+            Err(error) => tracing::debug!(%error, "ignoring a cluster map update"),
+        }
+    }
+
+    async fn report_backfills_loop(self: Rc<Self>) {
+        loop {
+            let changed = self.changed.notified();
+            let map = self.shared.map();
+            self.backfilled.borrow_mut().retain(|replica| {
+                map.partitions.get(replica.partition as usize).is_some_and(|entry| {
+                    entry.config == replica.config && entry.filling.contains(&replica.node)
+                })
+            });
+            let replicas: Vec<_> = self.backfilled.borrow().iter().copied().collect();
+            if replicas.is_empty() {
+                changed.await;
+                continue;
+            }
+            if let Err(failure) = self.call_leader(Kind::Filled, &Filled { replicas }).await {
+                tracing::debug!(%failure, "failed to report completed backfills; will retry");
+            }
+            self.rt.sleep(BACKFILL_REPORT_INTERVAL).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::{Cell, RefCell};
+
+    use bb_cluster::NodeEntry;
+    use bb_context::Shared;
+    use bb_proto::Incarnation;
+    use bb_runtime::sync::Notify;
+    use bb_runtime::{Executor, Rt};
+    use bb_transport::{Address, CallFuture, CallReply, Caller, LoadReport, Outgoing};
+
+    use super::*;
+    use crate::local::{LocalState, LocalStore};
+
+    /// A leader that answers every request with garbage after a millisecond.
+    struct Garbage {
+        rt: Rt,
+        requests: Cell<u32>,
+    }
+
+    impl Caller for Garbage {
+        fn call(&self, _: &Address, _: Outgoing) -> CallFuture {
+            self.requests.set(self.requests.get() + 1);
+            let rt = self.rt.clone();
+            Box::pin(async move {
+                rt.sleep(Duration::from_millis(1)).await;
+                Ok(CallReply { body: vec![0xff; 3], payload: None, vitals: LoadReport::default() })
+            })
+        }
+    }
+
+    #[test]
+    fn undecodable_lease_reply_is_retried_after_a_pause() {
+        let executor = Executor::simulated(1);
+        let rt = &executor.rt();
+        executor.block_on(async {
+            let node = NodeEntry { id: 1, address: "n1".to_owned(), ..NodeEntry::default() };
+            let map = ClusterMap { lease_ms: 3_000, nodes: vec![node], ..ClusterMap::default() };
+            let shared = Shared::new(rt, NodeId(1), "n1".into(), Incarnation(1), map, Tick(1000));
+            let map = shared.map();
+            let log = crate::test_log::empty(rt).await;
+            let leader = Rc::new(Garbage { rt: rt.clone(), requests: Cell::new(0) });
+            let membership = Rc::new(Membership {
+                rt: rt.clone(),
+                local: LocalStore::new(rt.clone(), log.clone(), LocalState::new(NodeId(1), &map)),
+                log,
+                caller: leader.clone(),
+                shared: Rc::new(shared),
+                voter: RefCell::default(),
+                history: RefCell::new(crate::MapHistory::new(&map)),
+                shards: RefCell::default(),
+                joined: Cell::new(true),
+                changed: Notify::new(),
+                exit_reason: RefCell::default(),
+                removed: Cell::default(),
+                leader: Cell::default(),
+                backfilled: RefCell::default(),
+                leading: RefCell::default(),
+                limits: bb_cluster::PlanLimits::default(),
+                stopping: Cell::default(),
+                reporting: RefCell::default(),
+                fetching: Cell::default(),
+            });
+            let _ = rt.timeout(RETRY_DELAY * 10, membership.renew_lease_loop()).await;
+            assert_eq!(leader.requests.get(), 10);
+        });
+    }
+}

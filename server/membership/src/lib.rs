@@ -1,0 +1,362 @@
+//! Cluster membership: a node votes on the cluster map, follows it, holds a lease and monitors its
+//! peers.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `local` | the node's own persistent state |
+//! | `raft` | a voter: Raft storage, state machine and network |
+//! | `follower` | joining, lease renewal and map updates |
+//! | `annex` | distributing the annex of the map |
+//! | `events` | recording and reading cluster events |
+//! | `propose` | sending commands to the leader |
+//! | `leader` | the tick, lease grants, failure detection and planning |
+//! | `eject` | ejecting nodes, on request and after the grace period |
+//! | `fence`, `blockers` | fencing the processes that are down; publishing those that block work |
+//! | `starting` | following the starts of nodes that are down |
+//! | `handover` | moving the primary role to a backup |
+//! | `shutdown` | handing over all roles before a clean exit |
+//! | `heartbeat` | monitoring peers |
+//! | `link_monitor` | probing the links on which requests get no reply |
+//! | `report` | reporting to the leader without a lease |
+//! | `impairments` | the leader's actions against partly broken nodes |
+//! | `lease_log` | logging the loss of the lease |
+//! | `restore` | restoring a lost Raft majority |
+//! | `serve` | request handlers |
+//! | `shards` | the interface to the shards of this node |
+//!
+//! `docs/internals/replication.md` is the specification.
+
+mod admin;
+mod annex;
+mod blockers;
+mod eject;
+mod events;
+mod fence;
+mod follower;
+#[cfg(test)]
+mod fuzz_tests;
+mod handover;
+mod heartbeat;
+mod impairments;
+mod leader;
+mod lease_log;
+mod link_monitor;
+mod local;
+mod new_commands;
+mod propose;
+mod raft;
+mod report;
+mod restore;
+mod serve;
+mod shards;
+mod shutdown;
+mod starting;
+#[cfg(test)]
+mod test_log;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_cluster::{
+    ClusterMap, CommandResult, LeaseHistory, MapHistory, NodeEntry, PlanLimits, StartWatch,
+    Suspicion,
+};
+use bb_commitlog::Log;
+use bb_context::{Context, Shared};
+use bb_proto::cluster::FilledReplica;
+use bb_proto::{ConfigNumber, NodeId, PartitionId};
+use bb_runtime::Rt;
+use bb_runtime::sync::Notify;
+use bb_transport::Caller;
+
+pub use admin::describe_proposal;
+pub use fence::{FenceCommand, FenceFuture};
+pub use link_monitor::sample_unresponsive_peers;
+pub use local::{LocalState, LocalStore};
+pub use raft::state_machine::ReplicatedState;
+pub use raft::storage::{RaftReplay, RaftStorage};
+pub use raft::voter::{VoterError, create_raft_group};
+pub use restore::adopt_restored_map;
+pub use shards::{Grant, LocalShards, ViewChange};
+
+use raft::voter::Voter;
+
+/// Timeout of one request between nodes.
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+/// The error for a node that may not rejoin with its current log.
+const NODE_REMOVED: &str =
+    "this node was removed from the cluster (ejected) or its commit log is corrupt";
+/// Delay before a retry.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The membership service of one node.
+pub struct Membership {
+    rt: Rt,
+    log: Rc<Log>,
+    caller: Rc<dyn Caller>,
+    shared: Rc<Shared>,
+    local: Rc<LocalStore>,
+    voter: RefCell<Option<Rc<Voter>>>,
+    /// Computes deltas up to this node's current map.
+    history: RefCell<MapHistory>,
+    shards: RefCell<Option<Rc<dyn LocalShards>>>,
+    /// This process's `Started` command was applied, and the current map shows it.
+    joined: Cell<bool>,
+    changed: Notify,
+    /// Why this process must exit, if it must.
+    exit_reason: RefCell<Option<String>>,
+    /// The node was removed from the cluster or its log is corrupt, so a restart would not help.
+    removed: Cell<bool>,
+    /// The last known leader.
+    leader: Cell<Option<NodeId>>,
+    /// Completed backfills to report to the leader.
+    backfilled: RefCell<BTreeSet<FilledReplica>>,
+    leading: RefCell<LeaderState>,
+    limits: PlanLimits,
+    stopping: Cell<bool>,
+    /// Nodes whose corrupt logs are being reported.
+    reporting: RefCell<BTreeSet<NodeId>>,
+    fetching: Cell<bool>,
+}
+
+/// The leader's state for its term. Empty on other nodes.
+#[derive(Default)]
+struct LeaderState {
+    term: u64,
+    grants: u64,
+    last_grants: BTreeMap<NodeId, u64>,
+    /// Nodes that have a corrupt log and may still hold a lease.
+    corrupt: BTreeSet<NodeId>,
+    leases: BTreeMap<NodeId, LeaseHistory>,
+    suspicions: Vec<Suspicion>,
+    reports: bb_cluster::Reports,
+    /// The earliest time at which an impaired leader tries again to step down.
+    next_transfer_at: Duration,
+    going_down: BTreeSet<NodeId>,
+    backfilled: BTreeSet<FilledReplica>,
+    states: BTreeMap<NodeId, (i32, u64, Duration)>,
+    /// The configuration and time of the last handover request for each partition.
+    handover_requests: BTreeMap<PartitionId, (ConfigNumber, Duration)>,
+    ejections: eject::Ejections,
+    /// The starts of nodes that are down, by node and by the tick at which it went down.
+    starts: BTreeMap<(u32, u64), StartWatch>,
+}
+
+/// The inputs of [`Membership::new`].
+pub struct MembershipInit {
+    /// The node's local state.
+    pub local: Rc<LocalStore>,
+    /// The replayed Raft log.
+    pub raft_log: RaftReplay,
+    /// Rate limits of the planner, used while this node is the leader.
+    pub limits: PlanLimits,
+}
+
+impl Membership {
+    /// Creates the service. It does not announce the node until [`Membership::start`].
+    pub fn new(ctx: &Context, init: MembershipInit) -> Result<Rc<Self>, VoterError> {
+        let map = ctx.shared.map();
+        let membership = Rc::new(Self {
+            rt: ctx.rt.clone(),
+            log: ctx.log.clone(),
+            caller: ctx.caller.clone(),
+            shared: ctx.shared.clone(),
+            local: init.local,
+            voter: RefCell::default(),
+            history: RefCell::new(MapHistory::new(&map)),
+            shards: RefCell::default(),
+            joined: Cell::new(false),
+            changed: Notify::new(),
+            exit_reason: RefCell::default(),
+            removed: Cell::new(false),
+            leader: Cell::new(None),
+            backfilled: RefCell::default(),
+            leading: RefCell::default(),
+            limits: init.limits,
+            stopping: Cell::new(false),
+            reporting: RefCell::default(),
+            fetching: Cell::new(false),
+        });
+        membership.start_voter(init.raft_log)?;
+        Ok(membership)
+    }
+
+    /// Joins the cluster as a new incarnation, and then keeps `shards` in step with the map.
+    /// Call it right after [`Membership::new`], so that they miss no map.
+    pub fn start(self: &Rc<Self>, shards: Rc<dyn LocalShards>) {
+        *self.shards.borrow_mut() = Some(shards);
+        let this = self.clone();
+        self.rt.spawn(async move { this.run().await });
+    }
+
+    /// Waits until the map shows this incarnation.
+    pub async fn joined(&self) {
+        loop {
+            let changed = self.changed.notified();
+            if self.joined.get() {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Whether the map shows this incarnation.
+    pub fn has_joined(&self) -> bool {
+        self.joined.get()
+    }
+
+    /// Waits until this process must exit, and returns the reason. The caller should restart it
+    /// unless [`Membership::is_removed`].
+    pub async fn wait_for_exit(&self) -> String {
+        loop {
+            let changed = self.changed.notified();
+            if let Some(why) = &*self.exit_reason.borrow() {
+                return why.clone();
+            }
+            changed.await;
+        }
+    }
+
+    /// Whether the cluster refuses this node with its current log. The operator must then
+    /// intervene.
+    pub fn is_removed(&self) -> bool {
+        self.removed.get()
+    }
+
+    fn is_running(&self) -> bool {
+        !self.stopping.get() && self.exit_reason.borrow().is_none()
+    }
+
+    /// Exits without a restart: no process can serve with this log.
+    fn exit_permanently(&self, why: String) {
+        self.removed.set(true);
+        self.request_exit(why);
+    }
+
+    /// Ends the lease and makes this process exit, so that it can restart as a new incarnation.
+    pub fn request_exit(&self, why: String) {
+        tracing::warn!(why, "this process must exit");
+        drop(self.end_lease());
+        self.exit_reason.borrow_mut().get_or_insert(why);
+        self.changed.notify_all();
+    }
+
+    /// Stops the service, ends the lease and shuts the voter down.
+    pub fn stop(&self) {
+        self.stopping.set(true);
+        drop(self.end_lease());
+        if let Some(voter) = &*self.voter.borrow() {
+            voter.consensus.shutdown();
+        }
+    }
+
+    /// The current leader, if known.
+    pub fn leader(&self) -> Option<NodeId> {
+        let known = self.current_voter().and_then(|voter| voter.leader_node(&self.shared.map()));
+        // A voter whose log has stalled learns of no election.
+        known.filter(|_| self.local_health().log_stalled_s == 0).or(self.leader.get())
+    }
+
+    /// This node's voter, unless the map has dropped it. Such a voter receives no more messages.
+    fn current_voter(&self) -> Option<Rc<Voter>> {
+        let map = self.shared.map();
+        self.voter.borrow().clone().filter(|voter| !map.is_former_voter(voter.consensus.number().0))
+    }
+
+    /// The Raft term as this node knows it, or 0 if it is not a voter.
+    pub fn term(&self) -> u64 {
+        self.current_voter().map_or(0, |voter| voter.consensus.term())
+    }
+
+    /// The Raft voters as this node knows them. Empty if it is not a voter. During a change they
+    /// include those being replaced, because a majority of those is still needed too.
+    pub fn raft_voters(&self) -> Vec<u64> {
+        let Some(voter) = self.current_voter() else { return Vec::new() };
+        let status = voter.consensus.status();
+        status.voters.union(&status.voters_outgoing).map(|number| number.0).collect()
+    }
+
+    /// Checkpoints the Raft stream. Returns `None` if this node is not a voter.
+    pub fn checkpoint_raft_log(&self) -> Option<raft::storage::WriteFuture> {
+        self.voter.borrow().as_ref().map(|voter| voter.store.checkpoint_now())
+    }
+
+    /// The node's local state.
+    pub const fn local(&self) -> &Rc<LocalStore> {
+        &self.local
+    }
+
+    /// Installs `map` if it is newer than the current one, and acts on it.
+    fn install_map(self: &Rc<Self>, map: ClusterMap) {
+        let before = self.shared.map();
+        if map.epoch <= before.epoch {
+            return;
+        }
+        self.history.borrow_mut().changed(&before, &map);
+        let entry = map.node(self.shared.node).cloned();
+        self.caller.set_rails(&map.rails());
+        self.shared.set_map(map);
+        self.local.persist_map(&self.shared.map());
+        self.update_voter();
+        let moves_replicas = self.joined.get() && self.stays_member(entry);
+        self.publish(ViewChange { map: true, moves_replicas, ..ViewChange::default() });
+    }
+
+    /// Returns true if this process is active in the new map, and otherwise makes it exit.
+    fn stays_member(self: &Rc<Self>, entry: Option<NodeEntry>) -> bool {
+        if self.leading_voter().is_ok() {
+            self.broadcast_epoch();
+        }
+        match entry {
+            Some(node) if node.damaged || node.has_left() => {
+                self.exit_permanently(NODE_REMOVED.to_owned());
+            }
+            Some(node) if node.is_active() && node.incarnation == self.shared.incarnation.0 => {
+                return true;
+            }
+            _ => self.exit_as_marked_down(),
+        }
+        false
+    }
+}
+
+// The shards forward the calls of `bb_partition::MembershipHooks` to these methods.
+impl Membership {
+    /// Reports that the log of `node` has lost acknowledged records.
+    pub fn report_corrupt_log(self: &Rc<Self>, node: NodeId, why: &str) {
+        tracing::error!(node = node.0, why, "a node's commit log has lost acknowledged records");
+        if self.reporting.borrow_mut().insert(node) {
+            let (this, why) = (self.clone(), why.to_owned());
+            self.rt.spawn(async move {
+                this.report_corruption(node, &why).await;
+                this.reporting.borrow_mut().remove(&node);
+            });
+        }
+    }
+
+    /// Requests the promotion of a backfill target that has caught up.
+    pub fn backfilled(&self, partition: PartitionId, config: ConfigNumber, node: NodeId) {
+        let replica = FilledReplica { partition: partition.0, config: config.0, node: node.0 };
+        if self.backfilled.borrow_mut().insert(replica) {
+            self.changed.notify_all();
+        }
+    }
+
+    /// Requests a newer map, from `from` or from the leader.
+    pub fn refresh_map(self: &Rc<Self>, from: Option<NodeId>) {
+        let this = self.clone();
+        if !self.fetching.replace(true) {
+            self.rt.spawn(async move {
+                this.fetch_map(from).await;
+                this.fetching.set(false);
+            });
+        }
+    }
+}
+
+/// Describes a command's result for log messages.
+fn outcome(executed: &CommandResult) -> &str {
+    if executed.rejection.is_empty() { "done" } else { &executed.rejection }
+}

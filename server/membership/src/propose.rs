@@ -1,0 +1,242 @@
+//! Sends requests and map commands to the current Raft leader.
+
+use std::rc::Rc;
+
+use bb_cluster::{
+    AnnexChange, Change, Command, CommandResult, DeviceIncarnation, NodeIncarnation, Started,
+};
+use bb_context::event_queue::unix_ms;
+use bb_mutants::Mutant;
+use bb_proto::cluster::{Propose, ProposeReply};
+use bb_proto::meta::{decode, encode};
+use bb_proto::{Code, DeviceId, Failure, Kind, NodeId, ServiceClass};
+use bb_transport::{CallError, Outgoing};
+use prost::Message;
+
+use super::raft::voter::Voter;
+use super::{Membership, NODE_REMOVED, RETRY_DELAY, RPC_TIMEOUT, outcome};
+
+impl Membership {
+    /// Calls one node.
+    pub(super) async fn call_node<M: Message>(
+        &self,
+        node: NodeId,
+        kind: Kind,
+        message: &M,
+    ) -> Result<Vec<u8>, Failure> {
+        let busy = |why: &dyn std::fmt::Display| Failure::new(Code::Busy, why.to_string());
+        let address = self
+            .shared
+            .address_of(node)
+            .ok_or_else(|| busy(&"the node is not in the cluster map"))?;
+        let request = Outgoing::new(kind, ServiceClass::Control, RPC_TIMEOUT, encode(message));
+        match self.caller.call(&address, request).await {
+            Ok(reply) => Ok(reply.body),
+            Err(CallError::Refused(failure, _)) => Err(failure),
+            Err(error) => Err(busy(&error)),
+        }
+    }
+
+    /// Calls the leader. If it is unknown, calls a random voter and remembers the leader hint in
+    /// its reply.
+    pub(super) async fn call_leader<M: Message>(
+        &self,
+        kind: Kind,
+        message: &M,
+    ) -> Result<Vec<u8>, Failure> {
+        let leader = self.leader().unwrap_or_else(|| self.random_voter());
+        let reply = self.call_node(leader, kind, message).await;
+        match &reply {
+            Ok(_) => self.leader.set(Some(leader)),
+            Err(failure) if failure.kind() == Code::NotLeader => {
+                let hint = u32::try_from(failure.value).unwrap_or(0);
+                self.leader.set((hint != 0 && hint != leader.0).then_some(NodeId(hint)));
+            }
+            Err(failure) if failure.kind() == Code::Busy => self.leader.set(None),
+            Err(_) => {}
+        }
+        reply
+    }
+
+    pub(super) fn random_voter(&self) -> NodeId {
+        let map = self.shared.map();
+        let voters: Vec<u32> =
+            map.nodes.iter().filter(|node| node.voter != 0).map(|node| node.id).collect();
+        match voters.as_slice() {
+            [] => self.shared.node,
+            all => {
+                let at = self.rt.random_below(all.len() as u64);
+                NodeId(all[usize::try_from(at).unwrap_or(0)])
+            }
+        }
+    }
+
+    /// Proposes a command without retrying.
+    pub(super) async fn propose_once(&self, command: &Command) -> Result<CommandResult, Failure> {
+        if matches!(command.change, Some(Change::Started(_))) {
+            self.report_before_joining().await?;
+        }
+        let own = self.voter.borrow().clone().filter(|voter| voter.is_leader());
+        if let Some(voter) = own {
+            self.check_lease_expired(&voter, command)?;
+            return Self::propose_as_leader(&voter, command.encode_command()).await;
+        }
+        let request = Propose { command: command.encode_command() };
+        let reply: ProposeReply = decode(&self.call_leader(Kind::Propose, &request).await?)?;
+        decode(&reply.outcome)
+    }
+
+    /// Defers a `Damaged` command for an active node, which may still be serving. The leader
+    /// proposes the command itself once the node's leases have expired. Also defers the `Started`
+    /// of a node that is being ejected or is excluded.
+    pub(super) fn check_lease_expired(
+        &self,
+        voter: &Voter,
+        command: &Command,
+    ) -> Result<(), Failure> {
+        if let Some(Change::Started(started)) = &command.change
+            && self.leading.borrow().ejections.current == Some(NodeId(started.node))
+        {
+            return Err(Failure::new(Code::Busy, "the node is being ejected"));
+        }
+        if let Some(Change::Started(started)) = &command.change {
+            Self::check_not_excluded(voter, started)?;
+        }
+        let Some(Change::Damaged(name)) = &command.change else { return Ok(()) };
+        let is_serving = voter.replicated.state().map.is_active(name.node);
+        if !is_serving || Mutant::SkipLeaseWait.is_active() {
+            return Ok(());
+        }
+        let mut leading = self.leading.borrow_mut();
+        if leading.term == voter.consensus.term() {
+            leading.corrupt.insert(NodeId(name.node));
+        }
+        Err(Failure::new(Code::Busy, "the node may still hold a lease"))
+    }
+
+    /// Checks a command before it enters the Raft log, and adds the leader's term and the events.
+    fn complete(voter: &Voter, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
+        // A command in the log that cannot be decoded would stop every voter.
+        let parse = |bytes: &[u8]| {
+            Command::decode_command(bytes)
+                .map_err(|error| Failure::new(Code::Invalid, error.to_string()))
+        };
+        let (command, state) = (parse(&bytes)?, voter.replicated.state());
+        let is_enabled = state.map.has_annex() || command.annex == Some(AnnexChange::Enable(()));
+        if !is_enabled && command.annex.is_some() {
+            return Err(Failure::new(Code::Invalid, "all servers must first run this release"));
+        }
+        let bytes = Self::stamp_term(bytes, voter.consensus.term());
+        let events = command.describe(&state, unix_ms(&voter.rt));
+        if !is_enabled || events.is_empty() {
+            return Ok(bytes);
+        }
+        Ok(parse(&bytes)?.with_events(events).encode_command())
+    }
+
+    /// Proposes a command on this node, which must be the leader.
+    pub(super) async fn propose_as_leader(
+        voter: &Rc<Voter>,
+        command: Vec<u8>,
+    ) -> Result<CommandResult, Failure> {
+        if !voter.catch_up().await {
+            return Err(Failure::new(Code::NotLeader, ""));
+        }
+        let command = Self::complete(voter, command)?;
+        match voter.consensus.propose(command).await {
+            Ok(bytes) => decode(&bytes),
+            Err(bb_consensus::ProposeError::NotLeader(_)) => Err(Failure::new(Code::NotLeader, "")),
+            Err(error) => Err(Failure::new(Code::Busy, error.to_string())),
+        }
+    }
+
+    /// Retries a proposal until it is applied or rejected.
+    pub(super) async fn propose(&self, command: impl Into<Command>) -> CommandResult {
+        let command = command.into();
+        loop {
+            match self.propose_once(&command).await {
+                Ok(executed) => return executed,
+                Err(failure) => {
+                    tracing::debug!(%failure, "failed to propose a command; will retry");
+                    self.rt.sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
+    /// Announces this incarnation with `Started`. Fails if the node may never rejoin with this log.
+    pub(super) async fn announce(self: &Rc<Self>) -> Result<(), String> {
+        self.enter_slice_early().await;
+        let started = Started {
+            node: self.shared.node.0,
+            log: self.log.identity().log.0.to_vec(),
+            incarnation: self.shared.incarnation.0,
+            address: self.shared.address.0.to_string(),
+            rails: self.shared.rails.clone(),
+        };
+        let executed = self.propose(Change::Started(started)).await;
+        tracing::debug!(outcome = outcome(&executed), "announced this incarnation");
+        self.fetch_map(None).await;
+        let map = self.shared.map();
+        let entry = map.node(self.shared.node);
+        match entry {
+            Some(node) if node.incarnation == self.shared.incarnation.0 => Ok(()),
+            Some(node) if node.damaged || node.has_left() => Err(NODE_REMOVED.to_owned()),
+            _ if executed.rejection.is_empty() => Ok(()),
+            _ => Err(executed.rejection),
+        }
+    }
+
+    /// Retries a proposal until it is applied or rejected, and then tries to fetch the new map.
+    pub async fn change_map(self: &Rc<Self>, change: impl Into<Command>) -> CommandResult {
+        let executed = self.propose(change).await;
+        self.update_map().await;
+        executed
+    }
+
+    /// Tries once to fetch the leader's map.
+    pub async fn update_map(self: &Rc<Self>) {
+        self.fetch_map(None).await;
+    }
+
+    /// Marks a device of this node as permanently failed in the map.
+    pub async fn mark_device_failed(self: &Rc<Self>, device: DeviceId) {
+        let incarnation = self.shared.map().device_incarnation(device).0;
+        let name = DeviceIncarnation { device: device.0, incarnation };
+        let executed = self.propose(Change::DeviceFailed(name)).await;
+        tracing::warn!(%device, outcome = outcome(&executed), "marked the device as failed in the cluster map");
+        self.fetch_map(None).await;
+    }
+
+    /// Retries a proposal until it is applied or rejected, and fetches the resulting map.
+    pub async fn propose_and_fetch(self: &Rc<Self>, change: Change) -> CommandResult {
+        self.change_map(change).await
+    }
+
+    /// Reports a node's log as corrupt. Retries if the node restarts meanwhile, because the new
+    /// incarnation has the same log.
+    pub(super) async fn report_corruption(self: &Rc<Self>, node: NodeId, why: &str) {
+        loop {
+            let known = self.shared.map().node(node).cloned();
+            let Some(entry) = known.filter(|node| !node.damaged && !node.has_left()) else {
+                return;
+            };
+            let name = NodeIncarnation { node: node.0, incarnation: entry.incarnation };
+            match self.propose_once(&Command::new(Change::Damaged(name))).await {
+                Ok(executed) => {
+                    let outcome = outcome(&executed);
+                    tracing::warn!(node = node.0, why, outcome, "reported a corrupt commit log");
+                    self.fetch_map(None).await;
+                    let now = self.shared.map().node(node).map(|node| node.incarnation);
+                    if executed.rejection.is_empty() || now == Some(entry.incarnation) {
+                        return;
+                    }
+                }
+                Err(failure) => {
+                    tracing::debug!(%failure, "failed to report a corrupt commit log; will retry");
+                }
+            }
+            self.rt.sleep(RETRY_DELAY).await;
+        }
+    }
+}

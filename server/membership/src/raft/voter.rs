@@ -1,0 +1,226 @@
+//! Starts and runs this node's Raft voter.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use bb_bfs::BfsError;
+use bb_cluster::{ClusterMap, ClusterState, MapError};
+use bb_commitlog::{Log, LogError};
+use bb_consensus::{Consensus, CreateError, Role, Settings, StartError, StopReason, VoterNumber};
+use bb_context::Stream;
+use bb_proto::NodeId;
+use bb_runtime::Rt;
+
+use super::network::{AddressOverrides, RaftNetwork};
+use super::state_machine::{MapStateMachine, ReplicatedState};
+use super::storage::{Mirror, RaftReplay, RaftStorage, StorageHandle};
+use crate::Membership;
+
+/// An error from starting a voter.
+#[derive(Debug, thiserror::Error)]
+pub enum VoterError {
+    /// The Raft log cannot be loaded.
+    #[error("Raft log: {0}")]
+    Start(#[from] StartError),
+    /// The stream of a previous voter cannot be retired.
+    #[error("Raft log: {0}")]
+    Log(#[from] LogError),
+    /// A new Raft group cannot be created.
+    #[error("cannot create the Raft group: {0}")]
+    Create(#[from] CreateError),
+    /// The backing file system cannot show whether the Raft majority was restored.
+    #[error("cannot look for a restored cluster map: {0}")]
+    Bfs(#[from] BfsError),
+    /// The map of a restore is invalid.
+    #[error("cannot create the Raft group: {0}")]
+    Map(#[from] MapError),
+    /// The log holds a command or a snapshot that this program cannot apply.
+    #[error("{0}; install the release that the other servers run")]
+    Incompatible(StopReason),
+}
+
+/// This node's member of the Raft group.
+pub(crate) struct Voter {
+    pub(crate) rt: Rt,
+    pub(crate) consensus: Consensus,
+    pub(crate) replicated: Rc<ReplicatedState>,
+    pub(crate) store: Rc<RaftStorage>,
+    pub(crate) moved: Rc<AddressOverrides>,
+    /// A change of voters is in progress.
+    pub(crate) changing: Cell<bool>,
+    /// The last term in which [`Self::catch_up`] succeeded.
+    caught_up: Cell<u64>,
+}
+
+/// Creates the Raft group of a new cluster, with a single voter. `bbd format` calls this.
+///
+/// # Errors
+/// [`VoterError`].
+pub async fn create_raft_group(
+    rt: &Rt,
+    log: &Rc<Log>,
+    number: u64,
+    state: ClusterState,
+) -> Result<(), VoterError> {
+    found_raft_group(rt, log, number, 1, state).await.map(drop)
+}
+
+/// Replaces the Raft stream with a new group of one voter, and returns the stream's contents.
+pub(crate) async fn found_raft_group(
+    rt: &Rt,
+    log: &Rc<Log>,
+    number: u64,
+    term: u64,
+    state: ClusterState,
+) -> Result<RaftReplay, VoterError> {
+    let number = VoterNumber(number);
+    let store = StorageHandle(RaftStorage::new(rt.clone(), log.clone(), Mirror::default()));
+    let machine = MapStateMachine(ReplicatedState::new(state));
+    let voters = BTreeSet::from([number]);
+    let recovered = Consensus::create_in_term(number, &voters, term, &machine, &store).await?;
+    Ok(store.0.take_replay(recovered))
+}
+
+impl Voter {
+    pub(crate) fn is_leader(&self) -> bool {
+        self.consensus.role() == Role::Leader
+    }
+
+    /// Waits until this leader has applied the commands of earlier terms, so that it describes no
+    /// event by an outdated state. Returns false if it loses the leadership first.
+    pub(crate) async fn catch_up(&self) -> bool {
+        let term = self.consensus.term();
+        if self.caught_up.get() != term && self.consensus.read_barrier().await.is_ok() {
+            self.caught_up.set(term);
+        }
+        self.caught_up.get() == self.consensus.term()
+    }
+
+    /// The node that is the Raft leader, if known.
+    pub(crate) fn leader_node(&self, map: &ClusterMap) -> Option<NodeId> {
+        let number = self.consensus.leader()?;
+        let known = |map: &ClusterMap| {
+            map.nodes.iter().find(|node| node.voter == number.0).map(|node| NodeId(node.id))
+        };
+        known(&self.replicated.state().map).or_else(|| known(map))
+    }
+}
+
+impl Membership {
+    /// Starts the voter if the map lists this node as one.
+    pub(crate) fn start_voter(self: &Rc<Self>, raft_log: RaftReplay) -> Result<(), VoterError> {
+        let map = self.shared.map();
+        let Some(number) = map.node(self.shared.node).map(|node| node.voter).filter(|n| *n != 0)
+        else {
+            return Ok(());
+        };
+        let raft_log = match raft_log.recovered().voter() {
+            Some(own) if own.0 == number => raft_log,
+            _ => {
+                self.retire_raft_log()?;
+                RaftReplay::default()
+            }
+        };
+        let (recovered, mirror) = raft_log.take();
+        let number = VoterNumber(number);
+        let replicated = ReplicatedState::new(ClusterState::default());
+        let store = RaftStorage::new(self.rt.clone(), self.log.clone(), mirror);
+        let moved = Rc::new(AddressOverrides::default());
+        let net = RaftNetwork {
+            rt: self.rt.clone(),
+            caller: self.caller.clone(),
+            shared: self.shared.clone(),
+            replicated: replicated.clone(),
+            own: number,
+            address_overrides: moved.clone(),
+        };
+        let consensus = Consensus::start(
+            &self.rt,
+            number,
+            Rc::new(StorageHandle(store.clone())),
+            Rc::new(net),
+            Box::new(MapStateMachine(replicated.clone())),
+            recovered,
+            Settings::default(),
+        )?;
+        let (changing, caught_up) = Default::default();
+        let voter = Rc::new(Voter {
+            rt: self.rt.clone(),
+            consensus,
+            replicated,
+            store,
+            moved,
+            changing,
+            caught_up,
+        });
+        *self.voter.borrow_mut() = Some(voter.clone());
+        self.rt.spawn(self.clone().record_elections(voter.clone()));
+        let this = self.clone();
+        self.rt.spawn({
+            let voter = voter.clone();
+            async move { this.follow_raft(&voter).await }
+        });
+        let this = self.clone();
+        self.rt.spawn(async move { this.lead_when_elected(voter).await });
+        Ok(())
+    }
+
+    /// Retires the stream of a previous voter id. This must precede the new voter's first record,
+    /// or the next replay would mix the records of two voters.
+    fn retire_raft_log(&self) -> Result<(), VoterError> {
+        match self.log.retire(Stream::Map.id()) {
+            // The log preserves the order, so no later record becomes durable before the
+            // retirement.
+            Ok(_) | Err(LogError::UnknownStream { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Starts voting, or restarts the process, if the map has given this node a new voter id.
+    pub(crate) fn update_voter(self: &Rc<Self>) {
+        let map = self.shared.map();
+        if map.generation() > self.local.generation() {
+            // A peer has sent the restored map before this process found it by itself.
+            return self.restart_after_restore();
+        }
+        let wanted = map.node(self.shared.node).map_or(0, |node| node.voter);
+        let own = self.voter.borrow().as_ref().map_or(0, |voter| voter.consensus.number().0);
+        if wanted == own || wanted == 0 {
+            // A removed voter cannot lead. It is discarded at the next start.
+            return;
+        }
+        if own != 0 {
+            return self.request_exit(format!("this node's voter id changed to {wanted}"));
+        }
+        if let Err(error) = self.start_voter(RaftReplay::default()) {
+            self.request_exit(format!("cannot start the Raft voter: {error}"));
+        }
+    }
+
+    /// The error, if the voter has stopped at an entry that a restart would only find again.
+    pub fn voter_error(&self) -> Option<VoterError> {
+        match self.voter.borrow().as_ref()?.consensus.stopped()? {
+            reason @ (StopReason::Log { .. } | StopReason::Machine(_)) => {
+                Some(VoterError::Incompatible(reason))
+            }
+            _ => None,
+        }
+    }
+
+    /// Installs each map that the Raft group commits.
+    async fn follow_raft(self: Rc<Self>, voter: &Rc<Voter>) {
+        loop {
+            let (applied, role) =
+                (voter.replicated.changed.notified(), voter.consensus.changed().notified());
+            if let Some(why) = voter.consensus.stopped() {
+                if self.stopping.get() {
+                    return;
+                }
+                return self.request_exit(format!("the Raft voter has stopped: {why}"));
+            }
+            self.sync_from_raft(voter);
+            futures_util::future::select(Box::pin(applied), Box::pin(role)).await;
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Handlers for membership requests from other nodes, and for map requests from clients.
+
+use std::rc::Rc;
+
+use bb_cluster::{Command, MapUpdate, NodeEntry, Reconfigure};
+use bb_consensus::VoterNumber;
+use bb_proto::cluster::{
+    Filled, HandOver, Heartbeat, Lease as LeaseRequest, Propose, ProposeReply, RaftMessages,
+    Suspect,
+};
+use bb_proto::meta::{Done, GetMap, GetMapReply, decode, encode};
+use bb_proto::{Code, Failure, Kind, NodeId};
+use bb_transport::{Incoming, Response};
+
+use super::raft::voter::Voter;
+use super::{Membership, ViewChange};
+
+impl Membership {
+    /// Handles a membership request.
+    ///
+    /// # Errors
+    /// The handler's failure.
+    pub async fn handle(self: &Rc<Self>, request: Incoming) -> Result<Response, Failure> {
+        let body = request.body.as_slice();
+        let reply = match request.header.kind {
+            Kind::GetMap => encode(&self.get_map(decode(body)?)),
+            Kind::Events => encode(&self.events(decode(body)?).await?),
+            Kind::AdminPropose => encode(&self.handle_admin_propose(&request).await?),
+            Kind::Eject => encode(&self.handle_eject(&request).await?),
+            Kind::Raft => {
+                self.handle_raft(&decode(body)?)?;
+                encode(&Done {})
+            }
+            Kind::Propose => encode(&self.handle_propose(decode(body)?).await?),
+            Kind::Lease => encode(&self.grant_lease(decode::<LeaseRequest>(body)?).await?),
+            Kind::Heartbeat => {
+                self.handle_heartbeat(decode(body)?)?;
+                encode(&Done {})
+            }
+            Kind::Suspect => {
+                self.handle_suspect(&decode::<Suspect>(body)?)?;
+                encode(&Done {})
+            }
+            Kind::Report => {
+                self.handle_report(decode(body)?).await?;
+                encode(&Done {})
+            }
+            Kind::Filled => {
+                self.handle_backfilled(decode::<Filled>(body)?.replicas)?;
+                encode(&Done {})
+            }
+            Kind::HandOver => {
+                self.handle_handover(&decode(body)?)?;
+                encode(&Done {})
+            }
+            kind => return Err(Failure::unhandled(kind)),
+        };
+        Ok(Response::body(reply))
+    }
+
+    fn get_map(self: &Rc<Self>, request: GetMap) -> GetMapReply {
+        if let Some(voter) = &*self.voter.borrow() {
+            self.sync_from_raft(voter);
+        }
+        let chunk_log2 = self.shared.chunk.encode();
+        let reply = GetMapReply { chunk_log2, ..self.map_update(request.epoch, request.deltas) };
+        self.with_annex(reply, request.annex_epoch)
+    }
+
+    /// Installs the map and tick from this voter's applied state.
+    pub(super) fn sync_from_raft(self: &Rc<Self>, voter: &Voter) {
+        let tick = self.shared.tick();
+        let newer = {
+            let state = voter.replicated.state();
+            self.shared.set_tick(state.tick);
+            self.install_annex(&state.annex);
+            (state.map.epoch > self.shared.map().epoch).then(|| state.map.clone())
+        };
+        if let Some(map) = newer {
+            self.install_map(map);
+        } else if self.shared.tick() != tick {
+            self.publish(ViewChange::default());
+        }
+    }
+
+    /// Returns the update from `epoch` to the current map.
+    pub(super) fn map_update(&self, epoch: u64, deltas: bool) -> GetMapReply {
+        let map = self.shared.map();
+        if !deltas {
+            let map = if epoch >= map.epoch { Vec::new() } else { map.encode_map() };
+            return GetMapReply { map, ..GetMapReply::default() };
+        }
+        match self.history.borrow_mut().update(&map, epoch) {
+            MapUpdate::Current => GetMapReply::default(),
+            MapUpdate::Delta(delta) => GetMapReply { delta, ..GetMapReply::default() },
+            MapUpdate::Whole(map) => GetMapReply { map, ..GetMapReply::default() },
+        }
+    }
+
+    fn handle_raft(&self, messages: &RaftMessages) -> Result<(), Failure> {
+        if self.shared.map().is_former_voter(messages.from) {
+            return Err(Failure::new(Code::Denied, "the sender is no longer a voter"));
+        }
+        let voter = self.voter.borrow().clone();
+        let Some(voter) = voter else { return Ok(()) };
+        let from = VoterNumber(messages.from);
+        voter.moved.record(&self.shared.map(), from, &messages.address);
+        for message in &messages.messages {
+            if let Err(error) = voter.consensus.step(from, message) {
+                tracing::debug!(%error, from = messages.from, "dropped a Raft message");
+            }
+        }
+        Ok(())
+    }
+
+    async fn handle_propose(self: &Rc<Self>, request: Propose) -> Result<ProposeReply, Failure> {
+        let voter = self.leading_voter()?;
+        // A command that cannot be decoded is rejected below, before it enters the log.
+        if let Ok(command) = Command::decode_command(&request.command) {
+            self.check_lease_expired(&voter, &command)?;
+        }
+        let executed = match Self::propose_as_leader(&voter, request.command).await {
+            Err(failure) if failure.kind() == Code::NotLeader => return Err(self.not_leader()),
+            other => other?,
+        };
+        self.sync_from_raft(&voter);
+        Ok(ProposeReply { epoch: self.shared.map().epoch, outcome: encode(&executed) })
+    }
+
+    fn handle_heartbeat(self: &Rc<Self>, request: Heartbeat) -> Result<(), Failure> {
+        if self.shared.map().node(NodeId(request.from)).is_some_and(NodeEntry::has_left) {
+            return Err(Failure::new(Code::Denied, "the sender was ejected"));
+        }
+        if request.epoch > self.shared.map().epoch {
+            self.refresh_map(Some(NodeId(request.from)));
+        }
+        let me = (self.shared.node.0, self.shared.incarnation.0);
+        if (request.node, request.incarnation) == me {
+            Ok(())
+        } else {
+            let text = format!("this is node {} in incarnation {}", me.0, me.1);
+            Err(Failure::new(Code::Fenced, text))
+        }
+    }
+
+    fn handle_handover(self: &Rc<Self>, request: &HandOver) -> Result<(), Failure> {
+        let wanted: Reconfigure = decode(&request.reconfigure)?;
+        for change in wanted.changes {
+            let this = self.clone();
+            self.rt.spawn(async move { this.hand_over_one(change).await });
+        }
+        Ok(())
+    }
+}

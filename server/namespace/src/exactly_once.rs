@@ -1,0 +1,667 @@
+//! Operations that must run exactly once: unlink, rename, mkdir, rmdir, symlink, link, mknod and
+//! exclusive create.
+//!
+//! The primary logs an intent, calls the BFS and logs the result. An operation with an intent but
+//! no result is in doubt. It is resolved by checking on the BFS whether it took effect. See
+//! invariant 8 (namespace operations).
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use bb_bfs::anchor::is_anchored;
+use bb_bfs::fencing::Waiter;
+use bb_bfs::process_id::ProcessId;
+use bb_bfs::{BfsError, FoundFile, NewEntry};
+use bb_files::context::to_failure;
+use bb_files::fid_of;
+use bb_mutants::Mutant;
+use bb_partition::session::OperationRecord;
+use bb_partition::session::{
+    NamespaceIntent, Removal, SessionChange, SessionMutation, SessionOutcome, StoredReply,
+};
+use bb_partition::{Mutation, Partition};
+use bb_proto::meta::{
+    Credentials, Done, FileRenamed, Namespace as Request, NamespaceOp, NamespaceReply, OpRename,
+};
+use bb_proto::{ClientSequence, Code, Failure, Kind, ServiceClass, SessionId};
+use futures_util::FutureExt;
+
+use super::last_link::{Removed, link_count};
+use super::links::{created_by, with_type};
+use super::pending_removals::removal_of;
+use super::write_through::{WriteThrough, check_tenure, final_reply, is_retryable, no_session};
+
+/// A rename does not wait longer for the file's partition, which may be failing over.
+const REPORT_WAIT_MAX: std::time::Duration = std::time::Duration::from_millis(500);
+
+/// How much older than its intent a file or directory may appear and still count as created by that
+/// intent. The clocks of BFS servers differ, and BFS timestamps are coarse. The name did not exist
+/// when the intent was logged, so this only matters for an object that another client has moved
+/// there since.
+const CLOCK_SLACK_NS: i64 = 2_000_000_000;
+
+/// Number of lookups that must all fail before a name counts as absent. A single lookup on the BFS
+/// can lose a race and miss an existing entry.
+pub(super) const LOOKUP_ATTEMPTS: u32 = 3;
+/// Like [`LOOKUP_ATTEMPTS`], for the check before a create or mkdir. It is lower because every such
+/// operation waits for these lookups.
+const PRECHECK_ATTEMPTS: u32 = 2;
+
+type OperationId = (SessionId, ClientSequence);
+
+impl WriteThrough {
+    /// Runs a new operation: checks the names, logs the intent, calls the BFS and logs the result.
+    pub(super) async fn run_logged(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        tenure: Option<u64>,
+        op_id: OperationId,
+        request: Request,
+    ) -> Result<NamespaceReply, Failure> {
+        let found = match self.precheck(&request).await {
+            Ok(found) => found,
+            Err(failure) => {
+                // Nothing was started, so nothing is logged. Cache the error, so that a delayed
+                // duplicate of the request gets the same reply and is not executed.
+                self.cache_reply(op_id, &Err(failure.clone()));
+                return Err(failure);
+            }
+        };
+        let intent = self.log_intent(partition, tenure, op_id, request, found).await?;
+        let has_called = Cell::new(false);
+        let result = match self.execute(partition, op_id, &intent, &has_called).await {
+            // A recall has failed, or the directory was removed. If the intent stayed in doubt,
+            // another client's change of the name could be taken for its effect.
+            Err(failure) if !has_called.get() && is_retryable(&failure) => {
+                abort(partition, tenure, op_id).await.and(Err(failure))
+            }
+            Ok((reply, _)) if is_exclusive_create(&intent) => {
+                // Reply without waiting for the log. If the result record is lost, the client
+                // either does not retry or finds its file (see `resolve_abandoned_create`).
+                let stored_reply = StoredReply::Done(Box::new(reply.clone()));
+                let end = SessionChange::End {
+                    sequence: op_id.1,
+                    reply: stored_reply,
+                    removals: Vec::new(),
+                };
+                let result = Ok(reply);
+                self.cache_reply(op_id, &result);
+                self.log_no_wait(partition, op_id.0, end).await?;
+                return result;
+            }
+            result => self.log_result(partition, op_id, result).await,
+        };
+        if final_reply(&result).is_none() {
+            // Give the client a chance to retry before resolving it in the background.
+            self.resolve_later(partition, op_id, super::RETRY_INTERVAL);
+        }
+        result
+    }
+
+    async fn log_intent(
+        &self,
+        partition: &Rc<Partition>,
+        tenure: Option<u64>,
+        op_id: OperationId,
+        request: Request,
+        (source, victim): (Option<FoundFile>, Option<FoundFile>),
+    ) -> Result<NamespaceIntent, Failure> {
+        let intent = NamespaceIntent {
+            process: self.ctx.process(),
+            at_ns: self.ctx.rt.wall().0,
+            links: match request.op {
+                Some(NamespaceOp::Unlink(_)) => source.as_ref().map(link_count),
+                _ => victim.as_ref().map(link_count),
+            },
+            source: source.map(|found| found.bfs_handle),
+            victim: victim.map(|found| found.bfs_handle),
+            request,
+        };
+        let begin = SessionChange::Begin {
+            sequence: op_id.1,
+            acknowledged: ClientSequence(intent.request.acknowledged),
+            intent: Box::new(intent.clone()),
+        };
+        let begin = Mutation::Session(SessionMutation { session: op_id.0, change: begin });
+        match partition.submit_within(tenure, ServiceClass::Client, begin).await?.session()? {
+            SessionOutcome::Done => {}
+            SessionOutcome::Duplicate if Mutant::RetryTwice.is_active() => {}
+            SessionOutcome::Duplicate => {
+                return Err(Failure::new(Code::Busy, "the operation is already in progress"));
+            }
+            _ => return Err(no_session()),
+        }
+        Ok(intent)
+    }
+
+    /// Replaces the intent of a removal if its names have got other files while it waited for a
+    /// recall. The file that it removes could otherwise vanish while open, or leave its data behind.
+    async fn update_intent(
+        &self,
+        partition: &Rc<Partition>,
+        tenure: Option<u64>,
+        op_id: OperationId,
+        intent: NamespaceIntent,
+    ) -> Result<NamespaceIntent, Failure> {
+        check_tenure(partition, tenure)?;
+        if !matches!(intent.request.op, Some(NamespaceOp::Unlink(_) | NamespaceOp::Rename(_))) {
+            return Ok(intent);
+        }
+        let found = self.precheck(&intent.request).await?;
+        let files = [&found.0, &found.1].map(|file| file.as_ref().map(|file| &file.bfs_handle));
+        if files == [intent.source.as_ref(), intent.victim.as_ref()] {
+            return Ok(intent);
+        }
+        abort(partition, tenure, op_id).await?;
+        self.log_intent(partition, tenure, op_id, intent.request, found).await
+    }
+
+    /// Resolves an in-doubt exclusive create that its client is not retrying.
+    ///
+    /// This never creates the file: the client may have received a reply, and the file may have
+    /// been unlinked since. If the client does retry later, it either finds its file or starts the
+    /// operation again.
+    pub(super) async fn resolve_abandoned_create(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        op_id: OperationId,
+        intent: NamespaceIntent,
+    ) -> Result<(), Failure> {
+        self.take_over(partition, op_id, intent.process).await?;
+        self.recall_intent(&intent).await?;
+        let path = match &intent.request.op {
+            Some(NamespaceOp::Open(op)) => &op.path,
+            _ => return self.log(partition, op_id.0, undone(op_id.1)).await.map(drop),
+        };
+        let found = match self.lookup_as_server(path).await {
+            Err(failure) if failure.kind() == Code::StaleFile => None,
+            found => found?,
+        };
+        let change = match found {
+            Some(found) if self.was_created_by(&intent, path, &found).await? => {
+                let reply = self.reply_with_entry(&intent.request, &found, found.attributes);
+                SessionChange::End {
+                    sequence: op_id.1,
+                    reply: StoredReply::Done(Box::new(reply)),
+                    removals: Vec::new(),
+                }
+            }
+            _ => undone(op_id.1),
+        };
+        self.log(partition, op_id.0, change).await.map(drop)
+    }
+
+    /// Takes over an intent from `previous`, which must be fenced first because its BFS call could
+    /// still complete. See invariant 10 (fencing).
+    async fn take_over(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        op_id: OperationId,
+        previous: ProcessId,
+    ) -> Result<(), Failure> {
+        let process = self.ctx.process();
+        if previous != process {
+            let fenced = self.ctx.is_fenced(previous).await;
+            let fenced = fenced.map_err(|error| still_in_doubt(&error))?;
+            if !fenced && !Mutant::SettleUnproven.is_active() {
+                self.ctx.shared.note_waiter(
+                    &self.ctx.rt,
+                    previous,
+                    Waiter::Operation(op_id.0, op_id.1),
+                );
+                return Err(Failure::new(
+                    Code::Busy,
+                    "waiting for the server that began this operation to be fenced",
+                ));
+            }
+            let resume = SessionChange::Resume { sequence: op_id.1, process };
+            self.log(partition, op_id.0, resume).await?;
+        }
+        self.ctx.bfs.check().await.map_err(|error| still_in_doubt(&error))
+    }
+
+    /// Resolves an in-doubt operation, executing it if it did not take effect.
+    pub(super) async fn resolve_in_doubt(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        op_id: OperationId,
+        intent: NamespaceIntent,
+    ) -> Result<NamespaceReply, Failure> {
+        self.take_over(partition, op_id, intent.process).await?;
+        let outcome = self.check_outcome(&intent).await;
+        self.recall_intent(&intent).await?;
+        let result = match outcome {
+            Ok(Some(done)) => Ok((done, Removed::Unknown)),
+            Ok(None) => self.execute(partition, op_id, &intent, &Cell::new(true)).await,
+            Err(failure) => Err(failure),
+        };
+        let (session, sequence) = (op_id.0.0, op_id.1.0);
+        let failure = result.as_ref().err().map(|failure| failure.to_string());
+        tracing::debug!(session, sequence, failure, "checked an in-doubt operation");
+        self.log_result(partition, op_id, result).await
+    }
+
+    async fn log_result(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        op_id: OperationId,
+        executed: Result<(NamespaceReply, Removed), Failure>,
+    ) -> Result<NamespaceReply, Failure> {
+        let removed = executed.as_ref().map_or(Removed::Nothing, |(_, removed)| *removed);
+        let result = executed.map(|(reply, _)| reply);
+        let Some(stored_reply) = final_reply(&result) else { return result };
+        let intent = {
+            let state = partition.state();
+            let session = state.sessions.iter().find(|(id, _)| *id == op_id.0);
+            match session.and_then(|(_, session)| session.operation(op_id.1)) {
+                Some(OperationRecord::Begun(intent)) => Some(intent.clone()),
+                _ => None,
+            }
+        };
+        // Notify the file's partition even if nothing was removed, because the attempt may have
+        // created a hidden link. Only that partition knows whether another client's unlink still
+        // needs the link.
+        let removal = match &intent {
+            Some(intent) => self.removal_after(intent, removed).await?,
+            None => None,
+        };
+        let with_fid = |removal: &Removal| (fid_of(&removal.bfs_handle), removal.clone());
+        let removals = removal.iter().map(|(removal, _)| with_fid(removal)).collect();
+        let end = SessionChange::End { sequence: op_id.1, reply: stored_reply, removals };
+        self.log(partition, op_id.0, end).await?;
+        if let Some((removal, directory)) = removal {
+            self.queue_removal(partition, op_id.0, with_fid(&removal), Some(directory));
+        }
+        if let Some(intent) = intent.filter(|_| result.is_ok()) {
+            self.report_new_name(&intent).await;
+        }
+        result
+    }
+
+    /// After a rename, sends the new name to the file's partition. The name labels recovered data.
+    /// The report can also advance the file's kept ctime, which a stat after the rename must see.
+    /// The rename has taken effect, so a failure is ignored.
+    async fn report_new_name(self: &Rc<Self>, intent: &NamespaceIntent) {
+        let (Some(NamespaceOp::Rename(op)), Some(source)) = (&intent.request.op, &intent.source)
+        else {
+            return;
+        };
+        let (this, source, to) = (self.clone(), source.clone(), op.to.clone());
+        let reported = self.ctx.rt.spawn(async move {
+            let (fid, path) = (fid_of(&source), this.absolute_path(&to, &source).await);
+            let message = FileRenamed { fid: fid.into(), path };
+            let _ = this.ctx.call_file::<_, Done>(Kind::FileRenamed, fid, &message).await;
+        });
+        let _ = self.ctx.rt.timeout(REPORT_WAIT_MAX, reported).await;
+    }
+
+    /// Looks up the operation's names before the intent is logged. Returns the object to be
+    /// removed, moved or linked (the source) and the object that a rename replaces (the victim).
+    ///
+    /// A create or mkdir starts only if the name does not exist. Otherwise, after an I/O error, an
+    /// existing object could be mistaken for the operation's result. This costs two lookups.
+    async fn precheck(
+        &self,
+        request: &Request,
+    ) -> Result<(Option<FoundFile>, Option<FoundFile>), Failure> {
+        let lookup = |path: &[u8]| self.ctx.bfs.lookup(&request.credentials, path, true);
+        Ok(match &request.op {
+            Some(NamespaceOp::Unlink(op) | NamespaceOp::Rmdir(op)) => {
+                (Some(self.check_found(lookup(&op.path).await).await?), None)
+            }
+            Some(NamespaceOp::Rename(op)) => {
+                let source = self.check_found(lookup(&op.from).await).await?;
+                let victim = match self.check_found(lookup(&op.to).await).await {
+                    Err(failure) if failure.errno == libc::ENOENT => None,
+                    other => Some(other?),
+                };
+                (Some(source), victim)
+            }
+            op => {
+                let Some((path, _)) = created_by(op.as_ref()) else { return Ok((None, None)) };
+                let source = match op {
+                    Some(NamespaceOp::Link(op)) => {
+                        let found =
+                            self.ctx.bfs.lookup(&request.credentials, &op.from, op.no_follow);
+                        Some(self.check_found(found.await).await?)
+                    }
+                    _ => None,
+                };
+                // One lookup may lose a race. If the create then failed with an I/O error, another
+                // client's new file would be mistaken for this one.
+                for _ in 0..PRECHECK_ATTEMPTS {
+                    match self.check_found(lookup(path).await).await {
+                        Err(failure) if failure.errno == libc::ENOENT => {}
+                        found => {
+                            found?;
+                            return Err(Failure::errno(libc::EEXIST, ""));
+                        }
+                    }
+                }
+                (source, None)
+            }
+        })
+    }
+
+    /// Checks on the BFS whether an in-doubt operation took effect. Returns its reply if it did, or
+    /// `None` if it must be executed.
+    async fn check_outcome(
+        &self,
+        intent: &NamespaceIntent,
+    ) -> Result<Option<NamespaceReply>, Failure> {
+        let (request, created) = (&intent.request, created_by(intent.request.op.as_ref()));
+        let path = match (&request.op, created) {
+            (_, Some((path, _))) => path,
+            (Some(NamespaceOp::Unlink(op) | NamespaceOp::Rmdir(op)), _) => &op.path,
+            (Some(NamespaceOp::Rename(op)), _) => &op.from,
+            _ => {
+                return Err(Failure::new(
+                    Code::Unsupported,
+                    "the operation type does not use an intent",
+                ));
+            }
+        };
+        let found = self.lookup_as_server(path).await?;
+        match (created, found) {
+            // The name does not exist: a create did not happen, and a removal did.
+            (Some(_), None) => Ok(None),
+            (None, found) => {
+                let same =
+                    found.is_some_and(|found| Some(&found.bfs_handle) == intent.source.as_ref());
+                Ok((!same).then(NamespaceReply::default))
+            }
+            (Some(_), Some(found)) => {
+                if !self.was_created_by(intent, path, &found).await? {
+                    return Err(Failure::errno(libc::EEXIST, ""));
+                }
+                let found = FoundFile { created: true, ..found };
+                Ok(Some(match &request.op {
+                    Some(NamespaceOp::Open(op)) => self.finish_open(request, op, found).await?,
+                    Some(NamespaceOp::Link(_)) => self.linked_reply(request, &found).await?,
+                    _ => self.reply_with_entry(request, &found, found.attributes),
+                }))
+            }
+        }
+    }
+
+    /// Looks up `path` with the server's credentials, because the caller's permissions may have
+    /// changed.
+    ///
+    /// The name counts as absent only if every lookup fails. One lookup may lose a race, and a
+    /// wrong conclusion (such as "the rename happened") cannot be undone.
+    ///
+    /// Fails with `StaleFile` if the directory of an anchored path stays unreachable. It has
+    /// probably been removed, but that allows no conclusion about the name.
+    pub(super) async fn lookup_as_server(&self, path: &[u8]) -> Result<Option<FoundFile>, Failure> {
+        let mut unreachable = None;
+        for _ in 0..LOOKUP_ATTEMPTS {
+            match self.ctx.bfs.lookup(&Credentials::default(), path, true).await {
+                Ok(found) => return Ok(Some(found)),
+                Err(BfsError::Errno(libc::ENOENT | libc::ENOTDIR | libc::EXDEV | libc::ELOOP)) => {
+                    self.ctx.bfs.check().await.map_err(|error| still_in_doubt(&error))?;
+                }
+                Err(error @ BfsError::Errno(libc::ESTALE)) if is_anchored(path) => {
+                    self.ctx.bfs.check().await.map_err(|error| still_in_doubt(&error))?;
+                    unreachable = Some(to_failure(&error));
+                }
+                Err(error) => return Err(still_in_doubt(&error)),
+            }
+        }
+        unreachable.map_or(Ok(None), Err)
+    }
+
+    /// True if `found` is the object that the intent created: it has the right type, is empty,
+    /// belongs to the caller and is not older than the intent. A hard link must name its source.
+    async fn was_created_by(
+        &self,
+        intent: &NamespaceIntent,
+        path: &[u8],
+        found: &FoundFile,
+    ) -> Result<bool, Failure> {
+        let attributes = &found.attributes;
+        let Some((_, Some(kind))) = created_by(intent.request.op.as_ref()) else {
+            return Ok(Some(&found.bfs_handle) == intent.source.as_ref());
+        };
+        if attributes.mode & libc::S_IFMT != kind
+            || attributes.uid != intent.request.credentials.uid
+            || attributes.mtime_ns < intent.at_ns.saturating_sub(CLOCK_SLACK_NS)
+        {
+            return Ok(false);
+        }
+        if let Some(NamespaceOp::Symlink(op)) = &intent.request.op {
+            let target = self.ctx.bfs.readlink(&Credentials::default(), path).await;
+            return Ok(target.map_err(|error| still_in_doubt(&error))? == op.target);
+        }
+        if kind != libc::S_IFDIR {
+            return Ok(attributes.size == 0);
+        }
+        let page = self.ctx.bfs.readdir(&Credentials::default(), path, b"", 1).await;
+        Ok(page.map_err(|error| still_in_doubt(&error))?.entries.is_empty())
+    }
+
+    /// Executes the operation on the BFS. Sets `has_called` before it can take effect.
+    async fn execute(
+        &self,
+        partition: &Rc<Partition>,
+        op_id: OperationId,
+        intent: &NamespaceIntent,
+        has_called: &Cell<bool>,
+    ) -> Result<(NamespaceReply, Removed), Failure> {
+        self.check_boundaries(intent).await?;
+        if !self.ctx.has_trees() {
+            has_called.set(true);
+            return self.call_bfs(partition, op_id, intent).await;
+        }
+        let tenure = partition.tenure();
+        let run = |request| {
+            let intent = NamespaceIntent { request, ..intent.clone() };
+            async move {
+                let intent = self.update_intent(partition, tenure, op_id, intent).await?;
+                let had_called = has_called.replace(true);
+                let result = self.call_bfs(partition, op_id, &intent).await;
+                if result.as_ref().is_err_and(|failure| failure.kind() == Code::StaleFile)
+                    && self.has_lost_directory(intent.request).await
+                {
+                    has_called.set(had_called);
+                }
+                result
+            }
+            .boxed_local()
+        };
+        let files: Vec<_> = intent.source.iter().chain(&intent.victim).collect();
+        Box::pin(self.change_names(&intent.request, &files, &run)).await
+    }
+
+    async fn call_bfs(
+        &self,
+        partition: &Rc<Partition>,
+        op_id: OperationId,
+        intent: &NamespaceIntent,
+    ) -> Result<(NamespaceReply, Removed), Failure> {
+        let (bfs, caller) = (&self.ctx.bfs, &intent.request.credentials);
+        let created_reply = |found: FoundFile| {
+            (self.reply_with_entry(&intent.request, &found, found.attributes), Removed::Nothing)
+        };
+        let removed = match &intent.request.op {
+            Some(NamespaceOp::Mkdir(op)) => {
+                let created = bfs.mkdir(caller, &op.path, op.mode).await;
+                let found = self.check_created(intent, created).await?;
+                return Ok(created_reply(found));
+            }
+            Some(NamespaceOp::Symlink(op)) => {
+                let entry = NewEntry::Symlink { target: op.target.clone() };
+                return self.make(intent, &op.path, entry).await.map(created_reply);
+            }
+            Some(NamespaceOp::Mknod(op)) => {
+                let entry = NewEntry::Special { mode: with_type(op.mode), rdev: op.rdev };
+                return self.make(intent, &op.path, entry).await.map(created_reply);
+            }
+            Some(NamespaceOp::Link(op)) => {
+                return Ok((self.link(intent, op).await?, Removed::Nothing));
+            }
+            Some(NamespaceOp::Open(op)) => {
+                let opened = bfs.open(caller, &op.path, op.flags, op.mode).await;
+                let found = self.check_created(intent, opened).await?;
+                return Ok((self.finish_open(&intent.request, op, found).await?, Removed::Nothing));
+            }
+            Some(NamespaceOp::Rmdir(op)) => {
+                self.remove(intent, async || bfs.rmdir(caller, &op.path).await.map(|()| None))
+                    .await?
+            }
+            Some(NamespaceOp::Unlink(op)) => {
+                self.remove(intent, async || bfs.unlink(caller, &op.path).await).await?
+            }
+            Some(NamespaceOp::Rename(op)) => self.rename(partition, op_id, intent, op).await?,
+            _ => {
+                return Err(Failure::new(
+                    Code::Unsupported,
+                    "the operation type does not use an intent",
+                ));
+            }
+        };
+        Ok((NamespaceReply::default(), removed))
+    }
+
+    /// Renames a file. If the lookup found no target, the rename must not replace one. The lookup
+    /// may have missed it, or it may be new, and its buffered data would never be dropped.
+    async fn rename(
+        &self,
+        partition: &Rc<Partition>,
+        op_id: OperationId,
+        intent: &NamespaceIntent,
+        op: &OpRename,
+    ) -> Result<Removed, Failure> {
+        if op.flags != 0 || intent.victim.is_some() {
+            return self.rename_over(intent, op, op.flags).await;
+        }
+        let caller = &intent.request.credentials;
+        for _ in 0..LOOKUP_ATTEMPTS {
+            let flags = libc::RENAME_NOREPLACE;
+            match self.rename_over(intent, op, flags).await {
+                Err(failure) if failure.errno == libc::EEXIST => {}
+                // The BFS does not support `RENAME_NOREPLACE`.
+                Err(failure) if failure.errno == libc::EINVAL => {
+                    return self.rename_over(intent, op, op.flags).await;
+                }
+                result => return result,
+            }
+            match self.check_found(self.ctx.bfs.lookup(caller, &op.to, true).await).await {
+                Err(failure) if failure.errno == libc::ENOENT => {}
+                Err(failure) => return Err(failure),
+                Ok(found) => {
+                    let intent = NamespaceIntent {
+                        links: Some(link_count(&found)),
+                        victim: Some(found.bfs_handle),
+                        ..intent.clone()
+                    };
+                    let begin = SessionChange::Begin {
+                        sequence: op_id.1,
+                        acknowledged: ClientSequence(intent.request.acknowledged),
+                        intent: Box::new(intent.clone()),
+                    };
+                    return match self.log(partition, op_id.0, begin).await? {
+                        SessionOutcome::Done => self.rename_over(&intent, op, op.flags).await,
+                        _ => Err(Failure::new(
+                            Code::Busy,
+                            "the rename is already in progress with a different target",
+                        )),
+                    };
+                }
+            }
+        }
+        Err(Failure::new(Code::Busy, "the rename target is repeatedly being created and removed"))
+    }
+
+    async fn rename_over(
+        &self,
+        intent: &NamespaceIntent,
+        op: &OpRename,
+        flags: u32,
+    ) -> Result<Removed, Failure> {
+        let caller = &intent.request.credentials;
+        self.remove(intent, async || self.ctx.bfs.rename(caller, &op.from, &op.to, flags).await)
+            .await
+    }
+
+    /// Runs `call`, which may remove a link. After an I/O error its effect is unknown, so the names
+    /// on the BFS decide.
+    async fn remove(
+        &self,
+        intent: &NamespaceIntent,
+        call: impl AsyncFnOnce() -> Result<Option<u64>, BfsError>,
+    ) -> Result<Removed, Failure> {
+        if let Some((bfs_handle, path)) = removal_of(intent) {
+            self.hide_if_open(bfs_handle, path, intent.links).await?;
+        }
+        match call().await {
+            Err(error) if is_ambiguous(&error) => match self.check_outcome(intent).await {
+                Ok(Some(_)) => Ok(Removed::Unknown),
+                Ok(None) => Err(to_failure(&error)),
+                Err(_) => Err(Failure::new(
+                    Code::Busy,
+                    "the outcome of the operation is unknown after an I/O error on the backing \
+                     file system",
+                )),
+            },
+            result => {
+                Ok(self.check_result(result).await?.map_or(Removed::Nothing, Removed::LastLinkOf))
+            }
+        }
+    }
+
+    /// Checks the result of a create or mkdir.
+    pub(super) async fn check_created(
+        &self,
+        intent: &NamespaceIntent,
+        result: Result<FoundFile, BfsError>,
+    ) -> Result<FoundFile, Failure> {
+        match result {
+            // The operation is in doubt. The next attempt checks whether the object exists.
+            Err(error) if is_ambiguous(&error) => {
+                let detail = format!(
+                    "the outcome of the create is unknown after an error on the backing file \
+                     system: {error}"
+                );
+                tracing::warn!(session = intent.request.session, "{detail}");
+                Err(Failure::new(Code::Busy, detail))
+            }
+            result => self.check_found(result).await,
+        }
+    }
+}
+
+/// Converts a BFS error during resolution to a retryable failure. The operation stays in doubt.
+pub(super) fn still_in_doubt(error: &BfsError) -> Failure {
+    match error {
+        BfsError::Errno(_) | BfsError::Replaced(_) => Failure::new(
+            Code::Busy,
+            format!(
+                "cannot check the outcome of the operation on the backing file system: {error}"
+            ),
+        ),
+        error => to_failure(error),
+    }
+}
+
+/// Removes the intent of an operation that has not called the BFS.
+async fn abort(
+    partition: &Rc<Partition>,
+    tenure: Option<u64>,
+    op_id: OperationId,
+) -> Result<(), Failure> {
+    let abort = Mutation::Session(SessionMutation { session: op_id.0, change: undone(op_id.1) });
+    partition.submit_within(tenure, ServiceClass::Client, abort).await.map(drop)
+}
+
+const fn undone(sequence: ClientSequence) -> SessionChange {
+    SessionChange::Abort { sequence }
+}
+
+/// True for an exclusive create.
+pub(super) fn is_exclusive_create(intent: &NamespaceIntent) -> bool {
+    matches!(&intent.request.op, Some(NamespaceOp::Open(_)))
+}
+
+pub(super) fn is_ambiguous(error: &BfsError) -> bool {
+    matches!(error, BfsError::Errno(libc::EIO | libc::ETIMEDOUT | libc::EINTR))
+}

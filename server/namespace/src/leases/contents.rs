@@ -1,0 +1,106 @@
+//! Reads a whole small file. Any problem declines the query, because the client's ordinary read
+//! knows how to retry, repair and report it.
+
+use std::time::Duration;
+
+use bb_context::Context;
+use bb_erasure::crc32c;
+use bb_files::FileContext;
+use bb_pgio::{Limits, PgIo, ReadOptions};
+use bb_proto::meta::{
+    FileHandle, FileSize, FileState, Lookup, ReadThrough, ReadThroughReply, decode, encode,
+};
+use bb_proto::{Capability, Kind, LookupReply, RegionIndex, Rights, ServiceClass};
+use bb_runtime::sync::Semaphore;
+use bb_runtime::{BufMut, BufPool};
+use bb_transport::{CallReply, Outgoing};
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Limits the buffers that reads take from the shard's pool.
+const BYTES_IN_FLIGHT: u64 = 4 << 20;
+
+pub(super) struct Reader {
+    ctx: FileContext,
+    pool: BufPool,
+    io: PgIo,
+    budget: Semaphore,
+}
+
+impl Reader {
+    pub fn new(ctx: &Context) -> Self {
+        let Context { rt, pool, caller, shared, .. } = ctx.clone();
+        Self {
+            ctx: ctx.into(),
+            io: PgIo::new(rt, pool.clone(), caller, shared, Limits::default()),
+            pool,
+            budget: Semaphore::new(BYTES_IN_FLIGHT),
+        }
+    }
+
+    /// Returns the contents of an open file if it has `size` bytes, all in its first region.
+    pub async fn read_and_close(&self, file: &FileHandle, size: u64) -> Option<Vec<u8>> {
+        let capability = Capability::from(&file.capability);
+        let contents = match size {
+            _ if size != file.size => None,
+            0 => Some(Vec::new()),
+            _ => self.read(capability, size).await,
+        };
+        let (ctx, open_id) = (self.ctx.clone(), file.open_id);
+        let close =
+            FileSize { capability: file.capability.clone(), open_id, ..FileSize::default() };
+        // If this fails, the open ends with the client's session.
+        self.ctx.rt.spawn(async move {
+            drop(ctx.call_file::<_, FileState>(Kind::FileClose, capability.fid, &close).await);
+        });
+        contents
+    }
+
+    async fn read(&self, capability: Capability, size: u64) -> Option<Vec<u8>> {
+        let _permit = self.budget.acquire(size).await;
+        let lookup = Lookup { capability: (&capability).into(), len: size, ..Lookup::default() };
+        let reply = self.call(&capability, Kind::Lookup, encode(&lookup), None).await?;
+        let map = LookupReply::decode(&reply.body).ok()?;
+        if map.end < size || map.zeros_from < size {
+            return None;
+        }
+        let buffered: u64 = map.fragments.iter().map(|(one, _)| u64::from(one.len)).sum();
+        let len = u32::try_from(size).ok()?;
+        let mut contents = match buffered < size {
+            true => self.read_through(capability, len).await?,
+            false => vec![0; len as usize],
+        };
+        for (fragment, group) in &map.fragments {
+            let (group, start) =
+                (&map.groups[*group as usize].0, usize::try_from(fragment.offset).ok()?);
+            let out = contents.get_mut(start..start + fragment.len as usize)?;
+            let (pg_offset, options) = (fragment.pg_offset as usize, ReadOptions::default());
+            self.io.read(&capability, group, pg_offset, out, options).await.ok()?;
+        }
+        Some(contents)
+    }
+
+    /// Also prestages the file, so that the devices have it after an eviction from memory.
+    async fn read_through(&self, capability: Capability, len: u32) -> Option<Vec<u8>> {
+        let capability =
+            Capability { rights: capability.rights.with(Rights::PROMOTE), ..capability };
+        let read = ReadThrough { capability: (&capability).into(), len, ..ReadThrough::default() };
+        let mut sink = self.pool.alloc(len as usize).await;
+        sink.set_len(len as usize);
+        let reply = self.call(&capability, Kind::ReadThrough, encode(&read), Some(sink)).await?;
+        let (crc, bytes) = (decode::<ReadThroughReply>(&reply.body).ok()?.crc, reply.payload?);
+        (bytes.len() == len as usize && crc32c(&bytes) == crc).then(|| bytes.to_vec())
+    }
+
+    async fn call(
+        &self,
+        capability: &Capability,
+        kind: Kind,
+        body: Vec<u8>,
+        sink: Option<BufMut>,
+    ) -> Option<CallReply> {
+        let FileContext { rt, caller, shared, .. } = &self.ctx;
+        let request = Outgoing { sink, ..Outgoing::new(kind, ServiceClass::Client, TIMEOUT, body) };
+        let partition = self.ctx.partition_of(capability.fid, RegionIndex(0));
+        shared.call_primary(rt, &**caller, partition, request).await.ok()
+    }
+}

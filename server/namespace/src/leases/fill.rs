@@ -1,0 +1,102 @@
+//! Computes an answer, and the keys that it depends on.
+
+use std::rc::Rc;
+
+use bb_bfs::anchor::anchored;
+use bb_context::Context;
+use bb_erasure::crc32c;
+use bb_proto::lease::{Answer, CONTENTS_BYTES_MAX, Query, Question};
+use bb_proto::lease::{file_key, listing_key, name_key};
+use bb_proto::meta::{FileHandle, Namespace as Request, OpReaddir};
+use bb_proto::{Code, Failure, Fid};
+
+use super::answer_cache::Filled;
+use super::contents::Reader;
+use crate::WriteThrough;
+
+pub(super) fn declined() -> Filled {
+    (Answer { is_declined: true, ..Answer::default() }, Rc::default())
+}
+
+pub(super) fn failed(errno: i32, keys: Vec<u64>) -> Filled {
+    (Answer { errno, keys, ..Answer::default() }, Rc::default())
+}
+
+/// Turns a lack of permission into an answer. Other failures can end without a recall.
+fn refusal(failure: Failure, keys: Vec<u64>) -> Result<Filled, Failure> {
+    if failure.errno == libc::EACCES { Ok(failed(libc::EACCES, keys)) } else { Err(failure) }
+}
+
+pub(super) struct Filler {
+    pub namespace: Rc<WriteThrough>,
+    reader: Reader,
+}
+
+impl Filler {
+    pub fn new(ctx: &Context, namespace: Rc<WriteThrough>) -> Self {
+        Self { namespace, reader: Reader::new(ctx) }
+    }
+
+    /// Answers `query` about `directory`. `listing` is the id for [`OpReaddir::listing`].
+    pub async fn fill(
+        &self,
+        request: &Request,
+        query: &Query,
+        directory: Fid,
+        listing: u64,
+    ) -> Result<Filled, Failure> {
+        let path = match &query.directory {
+            Some(handle) => anchored(&handle.bfs_handle, &query.name),
+            None => [b"/", &query.name[..]].concat(),
+        };
+        if let Some(Question::List(after)) = &query.question {
+            if !query.name.is_empty() {
+                return Err(Failure::new(Code::Invalid, "a query for a listing takes no name"));
+            }
+            let keys = vec![file_key(directory), listing_key(directory)];
+            let op = OpReaddir { path, after: after.clone(), listing };
+            return match self.namespace.answer_list(request, op).await {
+                Ok(page) => Ok((Answer { keys, ..page }, Rc::default())),
+                Err(failure) => refusal(failure, keys),
+            };
+        }
+        let keys = [file_key(directory), name_key(directory, &query.name)];
+        let mut found = match self.namespace.answer_lookup(request, &path).await {
+            Ok(found) => found,
+            Err(failure) if failure.errno == libc::ENOENT => {
+                return Ok(failed(libc::ENOENT, keys.into()));
+            }
+            Err(failure) => return refusal(failure, keys.into()),
+        };
+        if !found.keys.is_empty() {
+            found.keys.extend(keys);
+        }
+        let (Some(question), Some(entry)) = (&query.question, &found.entry) else {
+            return Ok((found, Rc::default()));
+        };
+        let (file, attributes) = (anchored(&entry.handle.bfs_handle, b""), entry.attributes);
+        if let Question::Access(mode) = question {
+            return match self.namespace.answer_access(request, &file, *mode).await {
+                Ok(()) => Ok((Answer { keys: found.keys, ..Answer::default() }, Rc::default())),
+                Err(failure) => refusal(failure, found.keys),
+            };
+        }
+        let is_regular = attributes.mode & libc::S_IFMT == libc::S_IFREG;
+        if !is_regular || attributes.size > CONTENTS_BYTES_MAX || found.keys.is_empty() {
+            return Ok(declined());
+        }
+        let open = match self.namespace.open_for_answer(request, file).await {
+            Ok(open) => open,
+            Err(failure) => return refusal(failure, found.keys),
+        };
+        Ok(self.with_contents(&open, attributes.size, found).await)
+    }
+
+    /// Adds the contents of an open file to its answer, and closes the file.
+    pub async fn with_contents(&self, open: &FileHandle, size: u64, found: Answer) -> Filled {
+        self.reader.read_and_close(open, size).await.map_or_else(declined, |contents| {
+            let (capability, crc) = (Some(open.capability.clone()), crc32c(&contents));
+            (Answer { capability, crc, ..found }, contents.into())
+        })
+    }
+}

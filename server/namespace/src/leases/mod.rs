@@ -1,0 +1,139 @@
+//! The leases and cached answers of cached trees. [`bb_proto::lease`] states the protocol. Nothing
+//! here is logged. Changes reach an owner through `files::holds`.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `owner` | one tree's leases, recalls and holds |
+//! | `direct_changes` | the owner's checks of directories on the BFS |
+//! | `queries` | serving answers from the cache, and following the owners' recalls |
+//! | `fill` | computing an answer and its keys |
+//! | `write_back` | the same in a write-back tree |
+//! | `contents` | reading a small file from the buffer and the BFS |
+//! | `answer_cache` | the bounded store of answers |
+
+mod answer_cache;
+mod contents;
+mod direct_changes;
+mod fill;
+mod owner;
+mod queries;
+mod write_back;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use bb_context::Context;
+use bb_files::FileContext;
+use bb_partition::Partition;
+use bb_proto::lease::{
+    Change, ChangeReply, EVERYTHING, Follow, FollowReply, LEASE, Recalls, WAIT_MAX, Watch,
+    WatchReply, owner_of,
+};
+use bb_proto::meta::{decode, encode};
+use bb_proto::{Code, Failure, Kind, PartitionId};
+use bb_runtime::Instant;
+use bb_transport::{Incoming, Response};
+
+use crate::WriteThrough;
+use owner::Owner;
+use queries::Queries;
+
+/// A small log limits the metadata budget to a few MiB, which would hold hardly any file.
+const CACHE_BYTES_MIN: u64 = 64 << 20;
+
+/// Serves a shard's requests about cached trees.
+pub struct LeaseService {
+    ctx: FileContext,
+    /// When the leases and holds of each partition's previous primary have expired, and the epoch of
+    /// the map at the takeover. A later tree had no previous owner.
+    grace_until: RefCell<BTreeMap<PartitionId, (Instant, u64)>>,
+    owners: RefCell<BTreeMap<u64, Rc<Owner>>>,
+    queries: Queries,
+}
+
+impl LeaseService {
+    /// Creates the service. The size of its caches follows the shard's metadata budget.
+    pub fn new(ctx: &Context, namespace: Rc<WriteThrough>, metadata_bytes_max: u64) -> Rc<Self> {
+        Rc::new(Self {
+            ctx: ctx.into(),
+            grace_until: RefCell::default(),
+            owners: RefCell::default(),
+            queries: Queries::new(ctx, namespace, CACHE_BYTES_MIN.max(metadata_bytes_max / 4)),
+        })
+    }
+
+    /// Starts a tenure as a partition's primary.
+    pub fn begin_grace(&self, partition: PartitionId) {
+        self.grace_until
+            .borrow_mut()
+            .insert(partition, (self.ctx.rt.now() + LEASE, self.ctx.shared.map().epoch));
+        let partitions = self.ctx.shared.map().partition_count();
+        self.owners.borrow_mut().retain(|tree, _| owner_of(*tree, partitions) != partition);
+    }
+
+    /// Handles a request addressed to `partition`.
+    pub async fn handle(
+        &self,
+        partition: &Partition,
+        request: &Incoming,
+    ) -> Result<Response, Failure> {
+        let everything = || Recalls { keys: vec![EVERYTHING], ..Recalls::default() };
+        let reply = match request.header.kind {
+            Kind::TreeQuery => {
+                return self.queries.serve(decode(&request.body)?, &request.peer).await;
+            }
+            Kind::TreeWatch => {
+                let watch: Watch = decode(&request.body)?;
+                encode(&match self.owner(partition, watch.tree)? {
+                    Some(owner) => owner.watch(watch).await,
+                    None => {
+                        self.ctx.rt.sleep(WAIT_MAX * u32::from(watch.wait)).await;
+                        WatchReply { recalls: everything(), lease_ms: 0 }
+                    }
+                })
+            }
+            Kind::TreeChange => {
+                let change: Change = decode(&request.body)?;
+                if self.ctx.shared.annex().epoch < change.annex_epoch {
+                    return Err(Failure::new(Code::Busy, "the tree's owner has an older map"));
+                }
+                let is_held = match self.owner(partition, change.tree)? {
+                    Some(owner) => owner.change(&change).await?,
+                    None => true,
+                };
+                encode(&ChangeReply { held_ms: if is_held { owner::GRANTED_MS } else { 0 } })
+            }
+            Kind::TreeFollow => {
+                let follow: Follow = decode(&request.body)?;
+                encode(&match self.owner(partition, follow.tree)? {
+                    Some(owner) => owner.follow(&follow).await,
+                    None => FollowReply {
+                        recalls: everything(),
+                        held: vec![EVERYTHING],
+                        is_checked: false,
+                    },
+                })
+            }
+            kind => return Err(Failure::unhandled(kind)),
+        };
+        Ok(Response::body(reply))
+    }
+
+    /// The state of a tree that `partition` owns, or `None` if there is no such tree.
+    fn owner(&self, partition: &Partition, id: u64) -> Result<Option<Rc<Owner>>, Failure> {
+        if owner_of(id, self.ctx.shared.map().partition_count()) != partition.id() {
+            return Err(Failure::new(Code::Invalid, "another partition owns the tree"));
+        }
+        let Some((grace_until, epoch)) = self.grace_until.borrow().get(&partition.id()).copied()
+        else {
+            return Err(Failure::new(Code::Busy, "the tree's owner is starting"));
+        };
+        let grace_until = if id > epoch { Instant::ZERO } else { grace_until };
+        let (annex, mut owners) = (self.ctx.shared.annex(), self.owners.borrow_mut());
+        owners.retain(|id, _| annex.tree(*id).is_some());
+        Ok(annex.tree(id).map(|tree| {
+            owners.entry(id).or_insert_with(|| Owner::new(&self.ctx, tree, grace_until)).clone()
+        }))
+    }
+}

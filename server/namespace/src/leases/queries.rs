@@ -1,0 +1,329 @@
+//! Serves queries from this shard's cache. The shard has a copy of each tree's recall log, and
+//! updates it when a query names a later version.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bb_cluster::Tree;
+use bb_context::Context;
+use bb_context::authorize;
+use bb_files::opens::FileLocks;
+use bb_files::{FileContext, fid_of};
+use bb_mutants::Mutant;
+use bb_proto::lease::{
+    Answer, EVERYTHING, Follow, FollowReply, Query, Question, RecallLog, Version, exclusive_key,
+    owner_of,
+};
+use bb_proto::lease::{file_key, listing_key};
+use bb_proto::meta::{
+    Credentials, Namespace as Request, NamespaceOp, OpAt, OpPath, SignedHandle, encode,
+};
+use bb_proto::{Capability, Failure, Fid, Kind, SessionId};
+use bb_runtime::BufPool;
+use bb_transport::{Peer, Response};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::answer_cache::{AnswerCache, Filled};
+use super::fill::{Filler, declined};
+use crate::WriteThrough;
+use crate::write_back::routing::Place;
+
+/// What this shard has last heard from a tree's owner.
+#[derive(Default)]
+struct Follower {
+    log: RefCell<RecallLog>,
+    held: RefCell<Rc<BTreeSet<u64>>>,
+}
+
+impl Follower {
+    fn version(&self) -> Version {
+        self.log.borrow().version()
+    }
+
+    fn has_reached(&self, version: Version) -> bool {
+        self.version().term == version.term && self.version().sequence >= version.sequence
+    }
+
+    fn is_current(&self, answer: &Answer) -> bool {
+        self.log.borrow().is_current(answer.version, &answer.keys)
+    }
+
+    fn get(&self, cache: &RefCell<AnswerCache>, key: &[u8]) -> Option<Filled> {
+        let (answer, contents) = cache.borrow_mut().get(key)?;
+        self.is_current(&answer).then(|| (Answer { version: self.version(), ..answer }, contents))
+    }
+}
+
+pub(super) struct Queries {
+    ctx: FileContext,
+    pool: BufPool,
+    namespace: Rc<WriteThrough>,
+    filler: Filler,
+    followers: RefCell<BTreeMap<u64, Rc<Follower>>>,
+    names: RefCell<AnswerCache>,
+    /// Separate, so that a pass over a training set does not evict the names.
+    contents: RefCell<AnswerCache>,
+    /// Admits one fill at a time for each query.
+    fills: FileLocks,
+}
+
+impl Queries {
+    pub fn new(ctx: &Context, namespace: Rc<WriteThrough>, bytes_max: u64) -> Self {
+        Self {
+            ctx: ctx.into(),
+            pool: ctx.pool.clone(),
+            filler: Filler::new(ctx, namespace.clone()),
+            namespace,
+            followers: RefCell::default(),
+            names: AnswerCache::new(bytes_max / 2).into(),
+            contents: AnswerCache::new(bytes_max / 2).into(),
+            fills: FileLocks::default(),
+        }
+    }
+
+    pub async fn serve(&self, query: Query, peer: &Peer) -> Result<Response, Failure> {
+        let (request, shared) = (self.authorize(&query, peer).await?, &self.ctx.shared);
+        let annex = shared.annex();
+        let (mut answer, contents) = match annex.tree(query.tree) {
+            Some(tree) => self.answer(tree, &query, &request).await?,
+            None => declined(),
+        };
+        // Root's mount shares answers with its users' own clients, but not signatures.
+        if let Some(handle) = answer.entry.as_mut().map(|entry| &mut entry.handle) {
+            handle.signature =
+                authorize::handle_signature(shared, handle.fid.into(), request.owner);
+        }
+        if let Some(proof) = &mut answer.capability {
+            // The query's session is not verified, and its id would give access to its blocks.
+            let plain =
+                Capability { session: SessionId(0), signature: [0; 16], ..(&*proof).into() };
+            *proof = (&authorize::signed(shared, plain, request.owner)).into();
+        }
+        let mut response = Response::body(encode(&answer));
+        if !contents.is_empty() {
+            let mut buffer = self.pool.alloc(contents.len()).await;
+            buffer.set_len(contents.len());
+            buffer.copy_from_slice(&contents);
+            response.payload.push(buffer.freeze());
+        }
+        Ok(response)
+    }
+
+    /// Verifies the caller and its handle. Returns the request on whose behalf a fill runs.
+    async fn authorize(&self, query: &Query, peer: &Peer) -> Result<Request, Failure> {
+        let shared = &self.ctx.shared;
+        let Credentials { uid, gid, mut groups, .. } =
+            authorize::effective_credentials(shared, query.credentials.clone(), peer).await?;
+        groups.retain(|group| *group != gid);
+        groups.sort_unstable();
+        groups.dedup();
+        let op = Some(NamespaceOp::Lookup(OpPath { path: query.name.clone(), no_follow: true }));
+        let at = OpAt { base: query.directory.clone(), op, ..OpAt::default() };
+        let mut request = Request {
+            session: query.session,
+            sequence: self.ctx.rt.random_u64(),
+            credentials: Credentials { uid, gid, groups, umask: 0 },
+            owner: authorize::owner(shared, peer)?,
+            sent_tick: shared.tick().0,
+            with_xattr_names: true,
+            keeps_ctime: true,
+            op: Some(NamespaceOp::At(Box::new(at))),
+            ..Request::default()
+        };
+        self.namespace.anchor_paths(&mut request)?;
+        Ok(request)
+    }
+
+    async fn answer(
+        &self,
+        tree: &Tree,
+        query: &Query,
+        request: &Request,
+    ) -> Result<Filled, Failure> {
+        let Some((directory, is_ancestor)) = directory_of(tree, query) else {
+            return Ok(declined());
+        };
+        let follower = self.follower(tree.id);
+        if let Some(trees) = self.namespace.trees.get().filter(|_| tree.write_back.is_some()) {
+            match Box::pin(Filler::place_of(trees, request, query)).await? {
+                Some(place) => {
+                    return Box::pin(self.answer_at(
+                        (&place, directory),
+                        &follower,
+                        query,
+                        request,
+                    ))
+                    .await;
+                }
+                None if !is_ancestor => return Ok(declined()),
+                None => {}
+            }
+        }
+        let key = cache_key(directory, query, &request.credentials);
+        let _fill = self.fills.lock(Fid(xxh3_128(&key))).await;
+        if !follower.has_reached(query.version) {
+            self.follow(tree.id, &follower, None).await?;
+        }
+        if !follower.has_reached(query.version) {
+            return Ok(declined());
+        }
+        let is_contents = query.question == Some(Question::Contents(()));
+        let cache = if is_contents { &self.contents } else { &self.names };
+        let counters = &self.ctx.shared.process_wide.trees;
+        if let Some(filled) = follower.get(cache, &key) {
+            counters.hits.fetch_add(1, Relaxed);
+            return Ok(filled);
+        }
+        counters.misses.fetch_add(1, Relaxed);
+        let checked = query.directory.as_ref().filter(|_| !is_ancestor);
+        if !self.prepare_fill(tree.id, &follower, checked).await? {
+            return Ok(declined());
+        }
+        let (version, held) = (follower.version(), follower.held.borrow().clone());
+        // Pages of one version may come from one scan.
+        let is_changing =
+            held.contains(&listing_key(directory)) || held.contains(&file_key(directory));
+        let listing =
+            if is_changing { 0 } else { listing_key(directory) ^ version.term ^ version.sequence };
+        let mut filled = Box::pin(self.filler.fill(request, query, directory, listing)).await?;
+        let answer = &mut filled.0;
+        answer.version = version;
+        if Mutant::LateGrant.is_active() {
+            self.follow(tree.id, &follower, None).await?;
+            answer.version = follower.version();
+        } else if answer.keys.iter().any(|key| held.contains(key)) {
+            answer.keys.clear();
+        }
+        if is_contents && !answer.is_declined {
+            // A read is not atomic, so a new writer may have torn it.
+            self.follow(tree.id, &follower, None).await?;
+            if answer.keys.is_empty() || !follower.is_current(answer) {
+                return Ok(declined());
+            }
+        }
+        if !answer.keys.is_empty() {
+            self.store(cache, &key, &filled);
+        }
+        Ok(filled)
+    }
+
+    /// Answers a query in a write-back tree, whose records need no cache on the servers.
+    async fn answer_at(
+        &self,
+        place: (&Place, Fid),
+        follower: &Follower,
+        query: &Query,
+        request: &Request,
+    ) -> Result<Filled, Failure> {
+        if !follower.has_reached(query.version) || !follower.held.borrow().is_empty() {
+            self.follow(query.tree, follower, None).await?;
+        }
+        if !follower.has_reached(query.version) {
+            return Ok(declined());
+        }
+        let (version, held) = (follower.version(), follower.held.borrow().clone());
+        let mut filled = self.filler.fill_at(request, query, place).await?;
+        let answer = &mut filled.0;
+        // The holder knows only that it had its exclusive lease at the version in its query.
+        let is_exclusive = answer.keys.contains(&exclusive_key(place.1));
+        answer.version = if is_exclusive { query.version } else { version };
+        if answer.keys.iter().chain(&[EVERYTHING]).any(|key| held.contains(key)) {
+            answer.keys.clear();
+        }
+        Ok(filled)
+    }
+
+    /// Learns which holds have ended, and has the owner check `directory` for direct changes. Returns
+    /// false if nothing in the directory may be cached.
+    async fn prepare_fill(
+        &self,
+        tree: u64,
+        follower: &Follower,
+        directory: Option<&SignedHandle>,
+    ) -> Result<bool, Failure> {
+        if !follower.held.borrow().is_empty() {
+            self.follow(tree, follower, None).await?;
+        }
+        if let Some(fid) = directory.map(|directory| fid_of(&directory.bfs_handle))
+            && follower.get(&self.names, &fid.0.to_le_bytes()).is_none()
+        {
+            // The owner's promise is cached as an empty answer.
+            let reply = self.follow(tree, follower, directory).await?;
+            let (version, keys) = (reply.recalls.version, vec![file_key(fid)]);
+            let promise = Answer { version, keys, ..Answer::default() };
+            if !reply.is_checked || !follower.is_current(&promise) {
+                return Ok(false);
+            }
+            self.store(&self.names, &fid.0.to_le_bytes(), &(promise, Rc::default()));
+        }
+        Ok(!follower.held.borrow().contains(&EVERYTHING))
+    }
+
+    fn store(&self, cache: &RefCell<AnswerCache>, key: &[u8], filled: &Filled) {
+        let mut cache = cache.borrow_mut();
+        let before = cache.bytes();
+        cache.insert(key, filled);
+        let total = &self.ctx.shared.process_wide.trees.cached_bytes;
+        total.fetch_add(cache.bytes().wrapping_sub(before), Relaxed);
+    }
+
+    fn follower(&self, tree: u64) -> Rc<Follower> {
+        let mut followers = self.followers.borrow_mut();
+        if !followers.contains_key(&tree) {
+            followers.retain(|id, _| self.ctx.shared.annex().tree(*id).is_some());
+        }
+        // Until the owner has replied, nothing may be cached.
+        let held = || RefCell::new(Rc::new([EVERYTHING].into()));
+        let new = || Rc::new(Follower { held: held(), ..Follower::default() });
+        followers.entry(tree).or_insert_with(new).clone()
+    }
+
+    async fn follow(
+        &self,
+        tree: u64,
+        follower: &Follower,
+        directory: Option<&SignedHandle>,
+    ) -> Result<FollowReply, Failure> {
+        let follow = Follow {
+            tree,
+            version: follower.version(),
+            directory: directory.map(|handle| handle.bfs_handle.clone()),
+            location: directory.map(|handle| handle.location.clone()).unwrap_or_default(),
+        };
+        let owner = owner_of(tree, self.ctx.shared.map().partition_count());
+        let reply: FollowReply = self.ctx.call(Kind::TreeFollow, owner, &follow).await?;
+        // A late reply must not bring back the term of a previous owner.
+        if [follow.version.term, reply.recalls.version.term].contains(&follower.version().term) {
+            follower.log.borrow_mut().apply(&reply.recalls);
+        }
+        if follower.version() == reply.recalls.version {
+            follower.held.replace(Rc::new(reply.held.iter().copied().collect()));
+        }
+        Ok(reply)
+    }
+}
+
+/// The query's directory, and whether it is an ancestor. `None` if the query leaves the path to the
+/// root, because no change there is recalled.
+fn directory_of(tree: &Tree, query: &Query) -> Option<(Fid, bool)> {
+    let directory = match &query.directory {
+        Some(handle) => fid_of(&handle.bfs_handle),
+        None => tree.chain().next()?.1,
+    };
+    let Some((next, _)) = tree.chain().skip_while(|(_, fid)| *fid != directory).nth(1) else {
+        return Some((directory, false));
+    };
+    let is_on_path =
+        query.name.is_empty() || next.rsplit(|byte| *byte == b'/').next() == Some(&query.name);
+    (is_on_path && !matches!(query.question, Some(Question::List(_)))).then_some((directory, true))
+}
+
+/// The parts of a query that determine its answer.
+fn cache_key(directory: Fid, query: &Query, credentials: &Credentials) -> Vec<u8> {
+    let (name, question) = (query.name.clone(), query.question.clone());
+    let credentials = credentials.clone();
+    let rest = Query { tree: query.tree, credentials, name, question, ..Query::default() };
+    [&directory.0.to_le_bytes()[..], &encode(&rest)].concat()
+}

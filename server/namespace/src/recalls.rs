@@ -1,0 +1,242 @@
+//! Finds the cached answers that an operation affects, and holds them while it runs. See invariant
+//! 21 (cached trees).
+//!
+//! The operation's paths are first anchored at handles. Otherwise a concurrent rename could lead
+//! it to a file that was not recalled. Without any tree, none of this runs.
+
+use bb_bfs::anchor::{anchored, is_anchored, is_name, split};
+use bb_files::context::to_failure;
+use bb_files::fid_of;
+use bb_files::holds::{Affected, has_other_names};
+use bb_partition::session::NamespaceIntent;
+use bb_proto::lease::EVERYTHING;
+use bb_proto::lease::{file_key, listing_key, name_key};
+use bb_proto::meta::{BfsHandle, Namespace as Request, NamespaceOp, NamespaceReply};
+use bb_proto::{Code, Failure, SessionId, partition_of_session};
+use futures_util::future::{FutureExt, LocalBoxFuture};
+
+use super::write_through::{WriteThrough, is_retryable};
+
+/// Runs an operation with the anchored form of its request.
+type Run<'a, T> = &'a dyn Fn(Request) -> LocalBoxFuture<'a, Result<T, Failure>>;
+
+/// An anchored path that an operation changes, and the trees that may have cached its directory.
+type ChangedName = (Vec<u8>, Vec<u64>);
+
+impl WriteThrough {
+    /// Runs an operation that has no intent of its own.
+    pub(super) async fn run_idempotent(
+        &self,
+        request: &Request,
+    ) -> Result<NamespaceReply, Failure> {
+        if !self.ctx.has_trees() {
+            return self.apply_idempotent(request).await;
+        }
+        let run = |request| async move { self.apply_idempotent(&request).await }.boxed_local();
+        let no_follow = match &request.op {
+            Some(NamespaceOp::Open(op)) if op.flags & libc::O_CREAT != 0 => {
+                return Box::pin(self.create_if_missing(request, &run)).await;
+            }
+            Some(NamespaceOp::Chmod(_) | NamespaceOp::Chown(_) | NamespaceOp::Utimens(_)) => false,
+            Some(NamespaceOp::SetAttributes(op)) => op.no_follow,
+            Some(NamespaceOp::SetXattr(op) | NamespaceOp::RemoveXattr(op)) => op.no_follow,
+            // An open for writing recalls its file when it registers.
+            _ => return self.apply_idempotent(request).await,
+        };
+        Box::pin(self.change_attributes(request, no_follow, &run)).await
+    }
+
+    async fn change_attributes(
+        &self,
+        original: &Request,
+        no_follow: bool,
+        run: Run<'_, NamespaceReply>,
+    ) -> Result<NamespaceReply, Failure> {
+        let mut request = original.clone();
+        let Some([Some(path), _]) = request.op.as_mut().map(NamespaceOp::paths_mut) else {
+            return run(request).await;
+        };
+        let found = self.ctx.bfs.lookup(&request.credentials, path, no_follow).await;
+        let file = self.check_found(found).await?.bfs_handle;
+        *path = anchored(&file, b"");
+        self.ctx.change_file(&file, self.run_anchored(original, request, run)).await
+    }
+
+    async fn create_if_missing(
+        &self,
+        request: &Request,
+        run: Run<'_, NamespaceReply>,
+    ) -> Result<NamespaceReply, Failure> {
+        let follows = matches!(&request.op, Some(NamespaceOp::Open(op))
+            if !is_anchored(&op.path) && op.flags & libc::O_NOFOLLOW == 0);
+        match self.change_names(request, &[], run).await {
+            Err(failure) if failure.errno == libc::ELOOP && follows => {}
+            result => return result,
+        }
+        match run(super::create::without_creation(request)).await {
+            Err(failure) if failure.errno == libc::ENOENT => {}
+            Ok(reply) if reply.file.is_none() => return Err(Failure::errno(libc::EISDIR, "")),
+            result => return result,
+        }
+        // The name is a dangling symbolic link, so the new file can be anywhere.
+        let mut affected = Affected::default();
+        affected.add(&self.ctx.all_trees(), EVERYTHING);
+        self.ctx.hold(affected, self.run_anchored(request, request.clone(), run)).await
+    }
+
+    /// Runs an operation that creates, removes or renames names. `files` are the source and the
+    /// victim in its intent.
+    pub(super) async fn change_names<T>(
+        &self,
+        original: &Request,
+        files: &[&BfsHandle],
+        run: Run<'_, T>,
+    ) -> Result<T, Failure> {
+        let (mut request, mut affected) = (original.clone(), Affected::default());
+        let linked = files.first().filter(|_| matches!(request.op, Some(NamespaceOp::Link(_))));
+        if let Some(file) = linked {
+            affected.add(&self.ctx.trees_of(file).await, file_key(fid_of(file)));
+        }
+        let mut names = Vec::new();
+        let paths = request.op.iter_mut().flat_map(NamespaceOp::paths_mut).flatten();
+        for path in paths.skip(linked.is_some().into()) {
+            let Some((directory, name)) = self.split_name(original, path).await? else { continue };
+            *path = anchored(&directory, &name);
+            let (fid, trees) = (fid_of(&directory), self.trees_listing(&directory).await);
+            affected.add(&trees, listing_key(fid));
+            match trees[..] {
+                [tree] => affected.add_exclusive(tree, name_key(fid, &name)),
+                // Exclusive keys at several owners could deadlock.
+                _ => affected.add(&trees, name_key(fid, &name)),
+            }
+            if !files.is_empty() && linked.is_none() {
+                files.iter().for_each(|file| affected.add(&trees, file_key(fid_of(file))));
+                names.push((path.clone(), trees));
+            }
+        }
+        let change = async {
+            // The names are held, so they keep their files from here on.
+            let further = self.files_at(&names, files).await?;
+            self.ctx.hold(further, self.run_anchored(original, request, run)).await
+        };
+        self.ctx.hold(affected, change).await
+    }
+
+    /// Recalls the keys of an in-doubt operation, whose call may have outlasted its server's hold.
+    pub(super) async fn recall_intent(&self, intent: &NamespaceIntent) -> Result<(), Failure> {
+        if !self.ctx.has_trees() {
+            return Ok(());
+        }
+        for file in intent.source.iter().chain(&intent.victim) {
+            self.ctx.recall_file(file).await?;
+        }
+        let nothing = |_| async { Ok(()) }.boxed_local();
+        match Box::pin(self.change_names(&intent.request, &[], &nothing)).await {
+            // The directory is no longer at its path.
+            Err(failure) if !is_retryable(&failure) => {
+                for tree in self.ctx.all_trees() {
+                    Box::pin(self.ctx.recall_tree(tree)).await?;
+                }
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    /// Whether a directory in which the request changes a name no longer exists.
+    pub(super) async fn has_lost_directory(&self, mut request: Request) -> bool {
+        for path in request.op.iter_mut().flat_map(NamespaceOp::paths_mut).flatten() {
+            if let Ok(Some((directory, [_, ..]))) = split(path)
+                && let Err(error) = self.ctx.retry_if_stale(|| self.ctx.bfs.stat(&directory)).await
+                && to_failure(&error).kind() == Code::StaleFile
+            {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// The directory and the last name of a path. Without them, the operation changes no name.
+    async fn split_name(
+        &self,
+        request: &Request,
+        path: &[u8],
+    ) -> Result<Option<(BfsHandle, Vec<u8>)>, Failure> {
+        if let Some((directory, name)) = split(path).map_err(|error| to_failure(&error))? {
+            return Ok(is_name(name).then(|| (directory, name.to_vec())));
+        }
+        let parts = path.split(|byte| *byte == b'/');
+        let mut parts: Vec<&[u8]> = parts.filter(|part| !matches!(*part, b"" | b".")).collect();
+        let Some(name) = parts.pop().filter(|name| is_name(name)) else { return Ok(None) };
+        let parent = [b"/", &parts.join(&b'/')[..]].concat();
+        let found = self.ctx.bfs.lookup(&request.credentials, &parent, false).await;
+        Ok(Some((self.check_found(found).await?.bfs_handle, name.to_vec())))
+    }
+
+    /// The trees that may have cached a directory's names. In an ancestor, the only cached name is
+    /// one that cannot change.
+    async fn trees_listing(&self, directory: &BfsHandle) -> Vec<u64> {
+        let fid = fid_of(directory);
+        if self.ctx.shared.annex().trees_through(fid).any(|tree| tree.root() != fid) {
+            return Vec::new();
+        }
+        self.ctx.trees_of(directory).await
+    }
+
+    /// The further keys of the files at `names`: those that have replaced an `expected` file, and
+    /// those with hard links.
+    async fn files_at(
+        &self,
+        names: &[ChangedName],
+        expected: &[&BfsHandle],
+    ) -> Result<Affected, Failure> {
+        let mut affected = Affected::default();
+        for (path, trees) in names {
+            let found = match self.lookup_as_server(path).await {
+                Err(failure) if failure.kind() == Code::StaleFile => None,
+                found => found?,
+            };
+            let Some(found) = found else { continue };
+            let key = file_key(fid_of(&found.bfs_handle));
+            if has_other_names(&found) {
+                affected.add(&self.ctx.all_trees(), key);
+            } else if !expected.contains(&&found.bfs_handle) {
+                affected.add(trees, key);
+            }
+        }
+        Ok(affected)
+    }
+
+    async fn run_anchored<T>(
+        &self,
+        original: &Request,
+        request: Request,
+        run: Run<'_, T>,
+    ) -> Result<T, Failure> {
+        // A recall can take seconds, in which another primary may have served a retry.
+        let (shared, map) = (&self.ctx.shared, self.ctx.shared.map());
+        let partition = partition_of_session(SessionId(request.session), map.partition_count());
+        let is_primary = map.partition(partition).is_some_and(|one| one.primary == shared.node.0);
+        if !is_primary || !shared.lease.is_valid(map.epoch) {
+            return Err(Failure::new(
+                Code::Fenced,
+                "the session's primary changed during a recall",
+            ));
+        }
+        let result = run(request).await;
+        let is_absolute = |path: &mut Vec<u8>| !is_anchored(path);
+        if result.as_ref().is_err_and(|failure| failure.kind() == Code::StaleFile)
+            && original
+                .op
+                .clone()
+                .iter_mut()
+                .flat_map(NamespaceOp::paths_mut)
+                .flatten()
+                .all(is_absolute)
+        {
+            // The caller has named no handle. Its retry resolves the path again.
+            return Err(Failure::new(Code::Busy, "the path changed during the operation"));
+        }
+        result
+    }
+}

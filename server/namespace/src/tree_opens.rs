@@ -1,0 +1,253 @@
+//! Opens, creates and truncates the files of a write-back tree.
+
+use bb_bfs::FoundFile;
+use bb_bfs::anchor::anchored;
+use bb_context::authorize::{handle_signature, is_handle_authentic, signed};
+use bb_mutants::Mutant;
+use bb_proto::meta::{NamespaceReply, OpOpen};
+use bb_proto::write_back::{OpCreate, Spare, TreeDetail, may_be_in_tree, synthetic};
+use bb_proto::{Capability, Code, Failure, Fid, PartitionId, Rights, SessionId};
+
+use super::create::open_id;
+use super::tree_operations::{InTree, with_detail};
+use super::write_through::is_retryable;
+use crate::write_back::errno;
+use crate::write_back::messages::{Call, Node, Opened, Opening};
+use crate::write_back::names::NewFile;
+use crate::write_back::permissions::Rules;
+use crate::write_back::transaction::{Committed, Planned};
+
+/// How often an open may find that its file has just been removed.
+const OPEN_ATTEMPTS: u32 = 8;
+
+/// A ticket is the signature of a handle that no file has.
+const fn ticket_of(file: Fid) -> Fid {
+    Fid(!file.0)
+}
+
+impl InTree<'_> {
+    /// Handles for deferred creates in `partition`, if the caller has a cache.
+    pub fn spares(&self, partition: PartitionId, count: usize) -> Vec<Spare> {
+        let (view, shared) = (&self.place.view, &self.namespace.ctx.shared);
+        let spare = |_| {
+            let number = view.new_number(Some(partition));
+            let (fid, owner) = (view.fid(number), self.request.owner);
+            let rights = Rights::READ.with(Rights::WRITE);
+            let proof = Capability { session: SessionId(0), fid, rights, signature: [0; 16] };
+            Spare {
+                handle: self.namespace.sign_handle(self.request, &view.handle(number)),
+                ticket: handle_signature(shared, ticket_of(fid), owner),
+                capability: (&signed(shared, proof, owner)).into(),
+            }
+        };
+        (0..count).filter(|_| self.request.holder != 0).map(spare).collect()
+    }
+
+    pub async fn create_deferred(&self, op: &OpCreate) -> Result<NamespaceReply, Failure> {
+        let (view, shared) = (&self.place.view, &self.namespace.ctx.shared);
+        let number = synthetic(&op.spare.handle.bfs_handle).filter(|(tree, number)| {
+            let ticket = ticket_of(view.fid(*number));
+            *tree == view.tree.id
+                && may_be_in_tree(*number)
+                && is_handle_authentic(shared, ticket, self.request.owner, &op.spare.ticket)
+        });
+        let (_, number) =
+            number.ok_or_else(|| Failure::new(Code::Denied, "the spare handle is invalid"))?;
+        let truncates = if Mutant::LateCreateTruncates.is_active() { libc::O_TRUNC } else { 0 };
+        let flags = op.access & libc::O_ACCMODE | libc::O_CREAT | truncates;
+        self.open(&OpOpen { flags, mode: op.mode & 0o777, ..OpOpen::default() }, Some((op, number)))
+            .await
+    }
+
+    pub async fn open(
+        &self,
+        op: &OpOpen,
+        deferred: Option<(&OpCreate, u64)>,
+    ) -> Result<NamespaceReply, Failure> {
+        if op.flags & libc::O_TMPFILE == libc::O_TMPFILE {
+            return Err(errno(libc::EOPNOTSUPP));
+        }
+        for _ in 1..OPEN_ATTEMPTS {
+            match self.try_open(op, deferred).await {
+                Ok(None) => {}
+                result => return result.map(Option::unwrap_or_default),
+            }
+        }
+        Err(Failure::new(Code::Busy, "the file is replaced again and again"))
+    }
+
+    fn opening(&self, inode: u64, rights: Rights, deferred: Option<(&OpCreate, u64)>) -> Opening {
+        let (request, deferred) = (self.request, deferred.filter(|(_, number)| *number == inode));
+        Opening {
+            inode,
+            session: request.session,
+            open_id: open_id(request.session, request.sequence),
+            rights: rights.0,
+            owner: request.owner,
+            uid: request.credentials.uid,
+            path_rule: 0,
+            data: deferred.and_then(|(op, _)| op.data.clone()),
+            closes: deferred.is_some_and(|(op, _)| op.closes),
+        }
+    }
+
+    /// Returns `None` if the name has lost its file meanwhile.
+    async fn try_open(
+        &self,
+        op: &OpOpen,
+        deferred: Option<(&OpCreate, u64)>,
+    ) -> Result<Option<NamespaceReply>, Failure> {
+        let (view, is_reopen) =
+            (&self.place.view, self.namespace.valid_reopen(self.request, op).is_some());
+        let (mut committed, mut detail, existing) = match op.flags & libc::O_CREAT {
+            0 => (
+                Committed::default(),
+                TreeDetail::default(),
+                Some(self.place.node(&self.request.credentials).await?),
+            ),
+            _ => self.create(op, deferred).await?,
+        };
+        if let Some(node) = existing.as_ref().filter(|_| !is_reopen) {
+            Rules::from(&node.inode).check_open(&self.request.credentials, op.flags)?;
+            if node.inode.is_directory() {
+                let attributes = Some(view.attributes(node).await?);
+                return Ok(Some(NamespaceReply { attributes, ..NamespaceReply::default() }));
+            }
+        }
+        let number = existing.as_ref().map_or(committed.result, |node| node.number);
+        let path_rule = self.path_rule(number).await;
+        let (opened, granted) = match committed.opened.take() {
+            Some(opened) => (Ok(opened), None),
+            None => match self.register(op, number, existing.as_ref(), (path_rule, deferred)).await
+            {
+                Ok((opened, granted)) => (Ok(opened), granted),
+                Err(failure) => (Err(failure), None),
+            },
+        };
+        let Opened { mut file, mut node, is_written } = match opened {
+            Err(failure) if failure.kind() == Code::StaleFile && existing.is_none() => {
+                // A second create would undo that removal, which has followed this call's effect.
+                let why = "the file was created, but removed before it could be opened";
+                return Err(Failure::new(Code::StaleFile, why));
+            }
+            Err(failure) if failure.kind() == Code::StaleFile && !self.place.name.is_empty() => {
+                return Ok(None);
+            }
+            opened => *opened?,
+        };
+        if let Some(granted) = granted {
+            file.capability = self.namespace.issue(self.request, view.fid(number), granted);
+        }
+        if existing.is_some() && op.flags & libc::O_TRUNC != 0 {
+            let state = match self.namespace.truncate_file(self.request, view.fid(number), 0).await
+            {
+                // The client never learns of this open. A retry would register the same one.
+                Err(failure) if !is_retryable(&failure) => {
+                    let _ = self.namespace.close_record(view.fid(number), &file).await;
+                    return Err(failure);
+                }
+                state => state?,
+            };
+            (file.size, file.epoch, file.start) = (state.size, state.epoch, None);
+            node = view.node(number).await?;
+        }
+        // An unlinked file that is open counts as having a hidden link.
+        node.attributes.links = node.attributes.links.max(is_reopen.into());
+        (detail.is_created, detail.is_written) =
+            (existing.is_none(), existing.is_none() && is_written);
+        let entry = self.entry(&node).await?;
+        Ok(Some(NamespaceReply {
+            attributes: Some(entry.attributes),
+            entry: self.request.with_entry.then(|| Box::new(entry)),
+            file: Some(Box::new(file)),
+            path_rule,
+            ..with_detail(detail)
+        }))
+    }
+
+    /// Creates the file, or returns the one that has its name.
+    async fn create(
+        &self,
+        op: &OpOpen,
+        deferred: Option<(&OpCreate, u64)>,
+    ) -> Result<(Committed, TreeDetail, Option<Node>), Failure> {
+        let (place, caller) = (&self.place, &self.request.credentials);
+        let number = deferred.map(|(_, number)| number);
+        let new = NewFile { mode: libc::S_IFREG | op.mode & 0o7777, rare: None, number };
+        let (is_exclusive, found) = (op.flags & libc::O_EXCL != 0, std::cell::RefCell::default());
+        let plan = async || {
+            if place.name.is_empty() && !is_exclusive {
+                found.replace((Some(place.node(caller).await?), None));
+                return Ok(Planned::Done(Committed::default()));
+            }
+            let slot = place.slot_to_fill(caller).await?;
+            if slot.entry.current != 0 && !is_exclusive {
+                found.replace((Some(slot.existing()?.clone()), None));
+                return Ok(Planned::Done(Committed::default()));
+            }
+            let mut plan = place.view.plan_create(caller, &slot, &new)?;
+            // Any other open needs the new inode before its rights and its QoS rule are known.
+            if op.mode & 0o6000 == 0
+                && op.flags & libc::O_ACCMODE != libc::O_RDONLY
+                && !self.namespace.has_path_rules()
+            {
+                plan.opening =
+                    Some(self.opening(plan.result, super::rights::access_of(op.flags), deferred));
+            }
+            found.replace((None, Some((slot.partition, slot.stripe.stripe))));
+            Ok(Planned::Steps(plan))
+        };
+        let committed = self.commit(plan).await?;
+        let ((existing, slot), mut detail) = (found.into_inner(), committed.detail());
+        if let Some((partition, stripe)) =
+            slot.filter(|(_, stripe)| stripe.holder == self.request.holder)
+        {
+            detail.spares = self.spares(partition, if deferred.is_some() { 1 } else { 2 });
+            detail.stripes = stripe.partitions;
+        }
+        Ok((committed, detail, existing))
+    }
+
+    /// Registers the open. Also returns the rights for the client, if they are fewer.
+    async fn register(
+        &self,
+        op: &OpOpen,
+        number: u64,
+        existing: Option<&Node>,
+        (path_rule, deferred): (u32, Option<(&OpCreate, u64)>),
+    ) -> Result<(Box<Opened>, Option<Rights>), Failure> {
+        let (view, bfs_handle) = (&self.place.view, self.place.view.handle(number));
+        let attributes = match existing {
+            Some(node) => node.attributes,
+            None => view.node(number).await?.attributes,
+        };
+        let op = OpOpen { path: anchored(&bfs_handle, b""), ..op.clone() };
+        let mut found =
+            FoundFile { attributes, bfs_handle, created: existing.is_none(), birth_ns: None };
+        let granted = self.namespace.grant(self.request, &op, &mut found).await?;
+        let granted = self.namespace.with_auto_prestage(granted, &op.path, &found.bfs_handle).await;
+        let rights = granted.after_exchange();
+        let opening = self.opening(number, rights, deferred.filter(|_| existing.is_none()));
+        let reply = view
+            .call(view.home(number), Call::Open(Box::new(Opening { path_rule, ..opening })))
+            .await?;
+        let opened =
+            reply.opened.ok_or_else(|| Failure::new(Code::Invalid, "the reply has no open"))?;
+        Ok((opened, Some(granted).filter(|granted| *granted != rights)))
+    }
+
+    pub async fn truncate(&self, size: u64) -> Result<NamespaceReply, Failure> {
+        let (view, request) = (&self.place.view, self.request);
+        let node = self.place.node(&request.credentials).await?;
+        if !matches!(node.inode.kind(), libc::S_IFREG | libc::S_IFDIR) {
+            return Err(Failure::errno(libc::EINVAL, "not a regular file"));
+        }
+        Rules::from(&node.inode).check_open(&request.credentials, libc::O_WRONLY)?;
+        // The flag makes the grant clear the setuid and setgid bits.
+        let op = OpOpen { flags: libc::O_WRONLY | libc::O_TRUNC, ..OpOpen::default() };
+        let (opened, _) = self.register(&op, node.number, Some(&node), (0, None)).await?;
+        let truncated = self.namespace.truncate_file(request, view.fid(node.number), size).await;
+        let closed = self.namespace.close_record(view.fid(node.number), &opened.file).await;
+        truncated.and(closed).map(|()| NamespaceReply::default())
+    }
+}

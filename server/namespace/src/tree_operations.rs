@@ -1,0 +1,473 @@
+//! Runs a client's operation in a write-back tree, and builds its reply. `crate::write_back` has
+//! the rules.
+
+use std::rc::Rc;
+
+use bb_bfs::XattrCall;
+use bb_bfs::anchor::{anchored, is_anchored, is_name};
+use bb_partition::Partition;
+use bb_partition::names::records::{Inode, ROOT, Rare};
+use bb_proto::meta::{
+    BfsHandle, Done, FileTimes, FoundEntry, LOOKUP_NAMES_MAX, Namespace as Request,
+    NamespaceOp as Op, NamespaceReply, NewTime, OpOpen, OpSetAttributes,
+};
+use bb_proto::write_back::{OpPublish, PublishState, TreeDetail, synthetic};
+use bb_proto::{Code, Failure, Kind};
+use futures_util::stream::{self, StreamExt};
+
+use super::idempotent::{handle_without_rights, unsupported_operation};
+use super::links::with_type;
+use super::write_through::{WriteThrough, is_retryable};
+use crate::write_back::attributes::{xattr_names, xattr_value};
+use crate::write_back::messages::{Job, Node, Scope};
+use crate::write_back::names::NewFile;
+use crate::write_back::permissions::{READ, Rules};
+use crate::write_back::routing::{Place, Target, Walker};
+use crate::write_back::transaction::{Committed, Operation, Planned};
+use crate::write_back::view::View;
+use crate::write_back::{WriteBack, errno};
+
+/// The lookups of one request in flight. They wait for other servers and need no thread.
+const LOOKUPS_IN_FLIGHT: usize = 32;
+/// A longer list of extended attributes is left out of an entry.
+const XATTR_NAMES_BYTES_MAX: usize = 256;
+
+/// An operation whose places are in one tree.
+pub(super) struct InTree<'a> {
+    pub namespace: &'a WriteThrough,
+    pub request: &'a Request,
+    pub operation: Operation<'a>,
+    pub place: Place,
+    /// The target of a rename or link.
+    to: Option<Place>,
+    /// The result of an attempt that an earlier coordinator has committed.
+    pub earlier: Option<u64>,
+}
+
+fn needs_newer_client() -> Failure {
+    let why = "this directory is in a write-back tree, which needs a client of a newer release";
+    Failure::errno(libc::EOPNOTSUPP, why)
+}
+
+/// The paths of an operation.
+fn paths_of(op: &Op) -> [Option<Vec<u8>>; 2] {
+    match op {
+        Op::Fstat(proof) => [
+            Some(anchored(&proof.bfs_handle, b""))
+                .filter(|_| synthetic(&proof.bfs_handle).is_some()),
+            None,
+        ],
+        Op::Statvfs(_) => [None, None],
+        Op::Create(op) => [Some(op.path.clone()), None],
+        op => op.clone().paths_mut().map(|path| path.cloned()),
+    }
+}
+
+impl WriteThrough {
+    /// Runs the operation if it concerns a write-back tree. Otherwise its paths may be replaced.
+    pub(super) async fn perform_in_tree(
+        &self,
+        trees: &Rc<WriteBack>,
+        (partition, tenure): (&Rc<Partition>, Option<u64>),
+        request: &mut Request,
+    ) -> Result<Option<NamespaceReply>, Failure> {
+        let Some(op) = &request.op else { return Ok(None) };
+        let (mut paths, follows) = (paths_of(op), op.follows());
+        if let Op::Open(open) = op
+            && let Some((proof, _)) = self.valid_reopen(request, open)
+        {
+            paths[0] = Some(anchored(&proof.bfs_handle, b""));
+        }
+        let walker = |follows| Walker {
+            caller: &request.credentials,
+            holder: Some(request.holder),
+            follows,
+        };
+        let mut targets = [Ok(Target::Bfs(None)), Ok(Target::Bfs(None))];
+        for ((path, follows), target) in paths.iter().zip(follows).zip(&mut targets) {
+            if let Some(path) = path {
+                *target = trees.route(path, walker(follows)).await;
+            }
+        }
+        let (operation, mut earlier) =
+            (Operation { request, session: Some((partition, tenure)) }, None);
+        if request.is_retry && !op.is_read_only() {
+            let is_by_path =
+                request.follows || paths[0].as_ref().is_some_and(|it| !is_anchored(it));
+            let place = targets[0].as_ref().ok().and_then(Target::place);
+            earlier = Box::pin(operation.earlier(trees, place, is_by_path)).await?;
+        }
+        if let Ok(Target::Tree(place)) = &targets[0]
+            && request.follows
+            && follows[0] == Some(true)
+            && earlier.is_none()
+            && !place.name.is_empty()
+            && let Some(target) = trees.follow(place, walker(Some(true))).await?
+        {
+            targets[0] = Ok(target);
+        }
+        let (place, to) = match (targets, &earlier) {
+            (_, Some((view, inode))) => (
+                Place { view: view.clone(), inode: *inode, name: Vec::new(), is_anchored: true },
+                None,
+            ),
+            ([from, to], None) => match (from?, to?) {
+                (Target::Bfs(from), Target::Bfs(to)) => {
+                    let paths = request.op.iter_mut().flat_map(Op::paths_mut);
+                    paths
+                        .zip([from, to])
+                        .filter_map(|(old, new)| old.zip(new))
+                        .for_each(|(old, new)| *old = new);
+                    return Ok(None);
+                }
+                (Target::Tree(place), _) if paths[1].is_none() => (place, None),
+                (Target::Tree(from), Target::Tree(to)) if from.view.tree.id == to.view.tree.id => {
+                    (from, Some(to))
+                }
+                _ => return Err(super::boundaries::crosses_boundary()),
+            },
+        };
+        let is_root = place.inode == ROOT && place.name.is_empty();
+        let only_sees_root = is_root && matches!(op, Op::Stat(_) | Op::Lookup(_));
+        if !request.knows_write_back && !only_sees_root && !place.view.tree.is_whole_namespace() {
+            return Err(needs_newer_client());
+        }
+        let earlier = earlier.map(|(_, inode)| inode);
+        let in_tree = InTree { namespace: self, request, operation, place, to, earlier };
+        match op.is_read_only() {
+            true => Box::pin(in_tree.read(op)).await.map(Some),
+            false => Box::pin(in_tree.change(op)).await.map(Some),
+        }
+    }
+
+    /// Opens an existing file, so that this server can read it for the caller.
+    pub(crate) async fn open_in_tree(
+        &self,
+        request: &Request,
+        place: Place,
+        op: &OpOpen,
+    ) -> Result<NamespaceReply, Failure> {
+        let operation = Operation { request, session: None };
+        InTree { namespace: self, request, operation, place, to: None, earlier: None }
+            .open(op, None)
+            .await
+    }
+
+    /// The attributes of a tree's root, which differ from those on the BFS.
+    pub(super) async fn root_entry(
+        &self,
+        request: &Request,
+        found: &BfsHandle,
+    ) -> Result<Option<FoundEntry>, Failure> {
+        let Some(trees) = self.trees.get().filter(|trees| trees.has_trees()) else {
+            return Ok(None);
+        };
+        let Some((tree, _)) = trees.inode_of(found)?.filter(|(tree, _)| tree.is_active()) else {
+            return Ok(None);
+        };
+        let view = trees.view(tree);
+        Box::pin(async { self.tree_entry(request, &view, &view.node(ROOT).await?).await.map(Some) })
+            .await
+    }
+
+    /// Describes an inode for the request's caller.
+    pub(crate) async fn tree_entry(
+        &self,
+        request: &Request,
+        view: &View,
+        node: &Node,
+    ) -> Result<FoundEntry, Failure> {
+        let names =
+            request.with_xattr_names.then(|| xattr_names(&node.inode, &request.credentials));
+        Ok(FoundEntry {
+            attributes: view.attributes(node).await?,
+            handle: self.sign_handle(request, &view.handle(node.number)),
+            xattr_names: names.filter(|names| names.len() <= XATTR_NAMES_BYTES_MAX),
+            index: 0,
+        })
+    }
+}
+
+/// A reply with only these details.
+pub(super) fn with_detail(detail: TreeDetail) -> NamespaceReply {
+    NamespaceReply { tree: Some(Box::new(detail)), ..NamespaceReply::default() }
+}
+
+impl InTree<'_> {
+    async fn read(&self, op: &Op) -> Result<NamespaceReply, Failure> {
+        let (view, caller) = (&self.place.view, &self.request.credentials);
+        let mut reply = NamespaceReply::default();
+        if let Op::Fstat(proof) = op {
+            if self.namespace.proven_rights(self.request, proof).is_some() {
+                reply.attributes =
+                    view.node(self.place.inode).await.ok().map(|node| node.attributes);
+                reply.path_rule = self.path_rule(self.place.inode).await;
+            }
+            return Ok(reply);
+        }
+        let node = self.place.node(caller).await?;
+        let (inode, rules) = (&node.inode, Rules::from(&node.inode));
+        match op {
+            Op::Stat(_) => {
+                let attributes = view.attributes(&node).await?;
+                let file = || handle_without_rights(view.fid(node.number), &Default::default());
+                reply.file = (inode.kind() == libc::S_IFREG).then(|| Box::new(file()));
+                (reply.attributes, reply.backing_ctime_ns) =
+                    (Some(attributes), Some(attributes.ctime_ns));
+                reply.backing_birth_ns = inode.birth_ns;
+            }
+            Op::Lookup(_) => reply.entry = Some(Box::new(self.entry(&node).await?)),
+            Op::Readlink(_) if inode.kind() == libc::S_IFLNK => {
+                reply.bytes.clone_from(&inode.rare().link);
+            }
+            Op::Readlink(_) => return Err(errno(libc::EINVAL)),
+            Op::GetXattr(op) => reply.bytes = xattr_value(inode, caller, &op.name)?,
+            Op::ListXattr(_) => reply.bytes = xattr_names(inode, caller),
+            Op::Access(op) if op.mode > 7 => return Err(errno(libc::EINVAL)),
+            Op::Access(op) => {
+                rules.check(caller, op.mode)?;
+                reply.path_rule = self.path_rule(node.number).await;
+            }
+            Op::Publish(op) if op.finds_backing => {
+                if let Some(backing) = &inode.backing {
+                    reply.attributes = view.backing_attributes(backing).await?;
+                }
+            }
+            Op::Publish(op) => reply = with_detail(self.publish(&node, op).await?),
+            _ if !inode.is_directory() => return Err(errno(libc::ENOTDIR)),
+            // Every change is durable before its reply.
+            Op::SyncDirectory(_) => {}
+            Op::LookupNames(op) => reply.found = self.lookup_names(node.number, &op.names).await?,
+            Op::Readdir(list) | Op::ReaddirPlus(list) => {
+                rules.check(caller, READ)?;
+                let page = view.list(node.number, &list.after).await?;
+                if matches!(op, Op::ReaddirPlus(_)) {
+                    let names: Vec<_> = page.entries.iter().map(|it| it.name.clone()).collect();
+                    reply.found = self.lookup_names(node.number, &names).await?;
+                }
+                (reply.entries, reply.last) = (page.entries, page.last);
+            }
+            _ => return Err(unsupported_operation()),
+        }
+        Ok(reply)
+    }
+
+    pub async fn entry(&self, node: &Node) -> Result<FoundEntry, Failure> {
+        self.namespace.tree_entry(self.request, &self.place.view, node).await
+    }
+
+    pub async fn path_rule(&self, inode: u64) -> u32 {
+        if !self.namespace.has_path_rules() {
+            return 0;
+        }
+        let handle = self.place.view.handle(inode);
+        Box::pin(self.namespace.path_rule(&anchored(&handle, b""), &handle)).await
+    }
+
+    async fn lookup_names(
+        &self,
+        directory: u64,
+        names: &[Vec<u8>],
+    ) -> Result<Vec<FoundEntry>, Failure> {
+        if names.len() > LOOKUP_NAMES_MAX || !names.iter().all(|name| is_name(name)) {
+            return Err(Failure::new(
+                Code::Invalid,
+                "a lookup takes at most 1,000 names without slashes",
+            ));
+        }
+        let lookup = async |(index, name): (u32, &Vec<u8>)| {
+            let place = Place { inode: directory, name: name.clone(), ..self.place.clone() };
+            let node = place.node(&self.request.credentials).await?;
+            Ok::<_, Failure>(FoundEntry { index, ..self.entry(&node).await? })
+        };
+        let results = stream::iter((0..).zip(names)).map(lookup).buffered(LOOKUPS_IN_FLIGHT);
+        let results =
+            results.take_while(|it| std::future::ready(!it.as_ref().is_err_and(is_retryable)));
+        Ok(results.filter_map(async |result| result.ok()).collect().await)
+    }
+
+    async fn publish(&self, node: &Node, op: &OpPublish) -> Result<TreeDetail, Failure> {
+        let (view, caller) = (&self.place.view, &self.request.credentials);
+        let mut state = PublishState::default();
+        if op.id == 0 {
+            (state.ended, state.names) = (true, view.count_unpublished(node.number).await?);
+            return Ok(TreeDetail { publishing: Some(state), ..TreeDetail::default() });
+        }
+        // As for the sync of a file, any access permits it.
+        let rules = Rules::from(&node.inode);
+        rules.check_owner(caller).or_else(|_| rules.check(caller, READ))?;
+        let scope = if node.inode.is_directory() { Scope::Below } else { Scope::File };
+        // Another user cannot ask for this job.
+        let id = xxhash_rust::xxh3::xxh3_64_with_seed(&op.id.to_le_bytes(), self.request.session);
+        state = view.poll(Job { id, ..view.job(scope, node.number) }).await?;
+        for hidden in
+            state.failures.iter_mut().filter(|it| ![0, view.tree.uid, it.uid].contains(&caller.uid))
+        {
+            hidden.path.clone_from(&view.tree.path);
+            "a name of another user was not published".clone_into(&mut hidden.failure.detail);
+        }
+        Ok(TreeDetail { publishing: Some(state), ..TreeDetail::default() })
+    }
+
+    async fn change(&self, op: &Op) -> Result<NamespaceReply, Failure> {
+        let (place, view, caller) = (&self.place, &self.place.view, &self.request.credentials);
+        view.tree.check_active()?;
+        let to = self.to.as_ref().unwrap_or(place);
+        let attributes = OpSetAttributes::default();
+        let time = |ns: Option<i64>| ns.map(|ns| NewTime { ns: Some(ns) });
+        let committed = match op {
+            Op::Open(op) => return self.open(op, None).await,
+            Op::Create(op) => return self.create_deferred(op).await,
+            Op::Truncate(op) => return self.truncate(op.size).await,
+            Op::Mkdir(op) => return self.make(libc::S_IFDIR | op.mode & 0o7777, None).await,
+            Op::Mknod(op) => {
+                let mode = with_type(op.mode) & (libc::S_IFMT | 0o7777);
+                return match mode & libc::S_IFMT {
+                    libc::S_IFREG | libc::S_IFIFO | libc::S_IFSOCK => self.make(mode, None).await,
+                    libc::S_IFCHR | libc::S_IFBLK => {
+                        self.make(mode, Some(Rare { number: op.rdev, ..Rare::default() })).await
+                    }
+                    _ => Err(errno(libc::EINVAL)),
+                };
+            }
+            Op::Symlink(op) => {
+                return match op.target.len() {
+                    0 => Err(errno(libc::ENOENT)),
+                    4_096.. => Err(errno(libc::ENAMETOOLONG)),
+                    _ if op.target.contains(&0) => Err(errno(libc::EINVAL)),
+                    _ => {
+                        self.make(
+                            libc::S_IFLNK | 0o777,
+                            Some(Rare { link: op.target.clone(), ..Rare::default() }),
+                        )
+                        .await
+                    }
+                };
+            }
+            Op::SetAttributes(op) => return self.set_attributes(op).await,
+            Op::Chmod(op) => {
+                return self
+                    .set_attributes(&OpSetAttributes { mode: Some(op.mode), ..attributes })
+                    .await;
+            }
+            Op::Chown(op) => {
+                let (uid, gid) = (op.uid.or(Some(u32::MAX)), op.gid);
+                return self.set_attributes(&OpSetAttributes { uid, gid, ..attributes }).await;
+            }
+            Op::Utimens(op) => {
+                let (atime, mtime) = (time(op.atime_ns), time(op.mtime_ns));
+                return self.set_attributes(&OpSetAttributes { atime, mtime, ..attributes }).await;
+            }
+            Op::Link(_) => {
+                let plan = async || view.plan_link(caller, place, to).await.map(Planned::Steps);
+                return self.reply_about(&self.commit(plan).await?).await;
+            }
+            Op::Unlink(_) | Op::Rmdir(_) => {
+                let is_directory = matches!(op, Op::Rmdir(_));
+                self.commit(async || {
+                    view.plan_remove(caller, place, is_directory).await.map(Planned::Steps)
+                })
+                .await?
+            }
+            Op::Rename(op) => {
+                let plan = async || {
+                    let plan = view.plan_rename(caller, (place, to), op.flags).await?;
+                    Ok(plan.map_or_else(|| Planned::Done(Committed::default()), Planned::Steps))
+                };
+                self.commit(plan).await?
+            }
+            Op::SetXattr(xattr) | Op::RemoveXattr(xattr) => {
+                let (name, value, flags) = (xattr.name.clone(), xattr.value.clone(), xattr.flags);
+                let call = match op {
+                    Op::SetXattr(_) => XattrCall::Set { name, value, flags },
+                    _ => XattrCall::Remove { name },
+                };
+                self.commit(async || {
+                    view.plan_xattr(caller, place, &call).await.map(Planned::Steps)
+                })
+                .await?;
+                return Ok(NamespaceReply::default());
+            }
+            _ => return Err(unsupported_operation()),
+        };
+        Ok(with_detail(committed.detail()))
+    }
+
+    /// Commits the operation, unless an earlier attempt has.
+    pub async fn commit(
+        &self,
+        plan: impl AsyncFn() -> Result<Planned, Failure>,
+    ) -> Result<Committed, Failure> {
+        match self.earlier {
+            Some(result) => Ok(Committed { result, is_earlier: true, ..Committed::default() }),
+            None => self.operation.run(&self.place, plan).await,
+        }
+    }
+
+    async fn make(&self, mode: u32, rare: Option<Rare>) -> Result<NamespaceReply, Failure> {
+        let (place, caller) = (&self.place, &self.request.credentials);
+        let new = NewFile { mode, rare: rare.map(Box::new), number: None };
+        let plan = async || {
+            let slot = place.slot_to_fill(caller).await?;
+            place.view.plan_create(caller, &slot, &new).map(Planned::Steps)
+        };
+        let committed = self.commit(plan).await?;
+        let mut reply = self.reply_about(&committed).await?;
+        let detail = reply.tree.get_or_insert_default();
+        // An earlier attempt may have had another holder.
+        detail.is_created = !committed.is_earlier;
+        if mode & libc::S_IFMT == libc::S_IFDIR {
+            detail.spares = self.spares(place.view.home(committed.result), 2);
+        }
+        Ok(reply)
+    }
+
+    /// The reply of an operation, with its inode as it is now.
+    async fn reply_about(&self, committed: &Committed) -> Result<NamespaceReply, Failure> {
+        let view = &self.place.view;
+        let node = match &committed.created {
+            Some(created) => Node::of_new(committed.result, created.clone()),
+            // The operation has succeeded, even if another has removed the file since.
+            None => match view.node(committed.result).await {
+                Err(failure) if failure.kind() == Code::StaleFile => {
+                    Node::of_new(committed.result, Inode::default())
+                }
+                node => node?,
+            },
+        };
+        let entry = self.entry(&node).await?;
+        let attributes = Some(entry.attributes);
+        Ok(NamespaceReply {
+            attributes,
+            entry: Some(Box::new(entry)),
+            ..with_detail(committed.detail())
+        })
+    }
+
+    async fn set_attributes(&self, op: &OpSetAttributes) -> Result<NamespaceReply, Failure> {
+        let (place, view, caller) = (&self.place, &self.place.view, &self.request.credentials);
+        let plan = async || {
+            let unchanged = |node: Node| {
+                Planned::Done(Committed { result: node.number, ..Committed::default() })
+            };
+            Ok(view
+                .plan_attributes(caller, place, op)
+                .await?
+                .map_or_else(unchanged, Planned::Steps))
+        };
+        let committed = Committed { now_ns: 0, ..self.commit(plan).await? };
+        let reply = self.reply_about(&committed).await?;
+        if op.mtime.is_none()
+            || !reply.attributes.as_ref().is_some_and(super::idempotent::is_regular)
+        {
+            return Ok(reply);
+        }
+        let (bfs_handle, credentials) = (view.handle(committed.result), caller.clone());
+        let times = FileTimes { bfs_handle, credentials, atime: op.atime, mtime: op.mtime };
+        let ctx = &self.namespace.ctx;
+        match ctx.call_file::<_, Done>(Kind::FileTimes, view.fid(committed.result), &times).await {
+            Err(failure) if failure.kind() == Code::StaleFile => Ok(reply),
+            result => result.map(drop).and(self.reply_about(&committed).await),
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! Limits the memory of names. Unlike other metadata, a sync does not free it.
+
+use std::time::Duration;
+
+use bb_partition::names::mutation::{Action, Transaction};
+use bb_proto::Failure;
+use bb_runtime::Instant;
+
+use super::Hosted;
+use crate::write_back::Hints;
+
+/// Names may take the metadata budget divided by this. Inline data takes up to half of it.
+const SHARE_DIVISOR: u64 = 4;
+/// Far from the limit, a user's verdict is kept for this long. Counting visits all partitions.
+const VERDICT_TIME: Duration = Duration::from_millis(100);
+/// More than a shard can add in that time.
+const MARGIN_BYTES: u64 = 4 << 20;
+
+pub(super) struct Budget {
+    bytes_max: u64,
+    /// Until when each user has room.
+    has_room: Hints<u32, Instant>,
+}
+
+impl Budget {
+    pub fn new(metadata_bytes_max: u64) -> Self {
+        Self { bytes_max: metadata_bytes_max / SHARE_DIVISOR, has_room: Hints::default() }
+    }
+}
+
+/// The user whose memory a transaction adds to. Removals and renames always work.
+fn payer(transaction: &Transaction) -> Option<u32> {
+    transaction.steps.iter().find_map(|step| match step.action.as_ref()? {
+        Action::Create(inode) => Some(inode.uid),
+        Action::Name(set) if set.new != 0 && set.new == transaction.result => Some(set.uid),
+        Action::Update(update)
+            if update.xattrs.as_ref().is_some_and(|it| !it.xattrs.is_empty()) =>
+        {
+            Some(update.uid)
+        }
+        _ => None,
+    })
+}
+
+impl Hosted {
+    /// Refuses new names to a user who has as much as remains free. A single user thus gets half of
+    /// the share, and leaves the rest to the others.
+    pub(super) fn check_budget(&self, transaction: &Transaction) -> Result<(), Failure> {
+        let (budget, now) = (&self.host.budget, self.view.trees.ctx.rt.cached_now());
+        let Some(uid) = payer(transaction) else { return Ok(()) };
+        if budget.has_room.get(&uid).is_some_and(|until| now < until) {
+            return Ok(());
+        }
+        let (mut all, mut own) = (0, 0);
+        for replica in self.host.partitions.replicas() {
+            for tree in replica.state().names.trees().values() {
+                (all, own) = (all + tree.bytes(), own + tree.bytes_of(uid));
+            }
+        }
+        // An ad hoc instance has no other user.
+        let used = if self.view.tree.is_whole_namespace() { all / 2 } else { all + own };
+        if used + MARGIN_BYTES < budget.bytes_max {
+            budget.has_room.set(uid, now + VERDICT_TIME);
+        }
+        if used < budget.bytes_max {
+            return Ok(());
+        }
+        let why = "the names of this user in write-back trees fill their share of a server's \
+                   memory; remove files, or end a tree with `bbctl tree off`";
+        Err(Failure::errno(libc::ENOSPC, why))
+    }
+}

@@ -1,0 +1,223 @@
+//! Serves the records of write-back trees in this shard's partitions.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `reads` | entries, listings, inodes and scans |
+//! | `transactions` | logging transactions, and bringing prepared ones to an end |
+//! | `budget` | the memory that each user's names may take |
+//! | `opens` | opens, and the data of deferred creates |
+//! | `backing` | creating backing files, and keeping them in step with their inodes |
+//! | `upkeep` | splitting directories, and dropping files, results and ended trees |
+
+mod backing;
+mod budget;
+mod opens;
+mod reads;
+mod transactions;
+mod upkeep;
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use bb_files::FileService;
+use bb_files::opens::FileLocks;
+use bb_partition::names::mutation::{Local, NameChange, NameMutation, NameOutcome};
+use bb_partition::names::records::Inode;
+use bb_partition::{Mutation, Partition, PartitionHost};
+use bb_proto::meta::{decode, encode};
+use bb_proto::{Code, Failure, ServiceClass};
+use bb_residency::ResidencyService;
+use bb_runtime::boxed;
+use bb_transport::{Incoming, Response};
+
+use self::backing::Preparations;
+use self::budget::Budget;
+use self::upkeep::Chore;
+use super::messages::{Call, FileCall, Reply, Request};
+use super::publish::Publishers;
+use super::view::View;
+use super::{WriteBack, busy};
+
+/// The host of one shard's names and inodes.
+pub struct NameHost {
+    trees: Rc<WriteBack>,
+    partitions: Rc<PartitionHost>,
+    files: Rc<FileService>,
+    residency: Rc<ResidencyService>,
+    budget: Budget,
+    /// Orders a file's opens and its drop. It is taken before the file lock.
+    lifetimes: FileLocks,
+    /// Orders the calls on a backing file. It is taken after the file lock.
+    backings: FileLocks,
+    preparations: Preparations,
+    publishers: Publishers,
+    /// The background work in flight, by partition and tenure.
+    chores: RefCell<BTreeSet<(u32, Option<u64>, Chore)>>,
+}
+
+/// One tree's records in one partition, for one tenure.
+#[derive(Clone)]
+struct Hosted {
+    host: Rc<NameHost>,
+    view: View,
+    partition: Rc<Partition>,
+    tenure: Option<u64>,
+}
+
+fn mutation(change: NameChange) -> Mutation {
+    Mutation::Name(NameMutation { change: Some(change) })
+}
+
+/// Logs a change that frees memory or ends work, and waits for it.
+async fn log(partition: &Rc<Partition>, change: NameChange) -> Result<NameOutcome, Failure> {
+    partition.submit(ServiceClass::Reclaim, mutation(change)).await?.name()
+}
+
+impl NameHost {
+    /// Creates the host. The names may take a part of the shard's `metadata_bytes_max`.
+    pub fn new(
+        trees: Rc<WriteBack>,
+        partitions: Rc<PartitionHost>,
+        files: Rc<FileService>,
+        residency: Rc<ResidencyService>,
+        metadata_bytes_max: u64,
+    ) -> Rc<Self> {
+        let host = Rc::new(Self {
+            trees,
+            partitions,
+            files,
+            residency,
+            budget: Budget::new(metadata_bytes_max),
+            lifetimes: FileLocks::default(),
+            backings: FileLocks::default(),
+            preparations: Preparations::default(),
+            publishers: Publishers::default(),
+            chores: RefCell::default(),
+        });
+        host.trees.host.get_or_init(|| Rc::downgrade(&host));
+        host
+    }
+
+    /// The names and attributes in the served partitions that differ on the BFS.
+    pub fn unpublished_names(&self) -> u64 {
+        let of = |partition: Rc<Partition>| -> u64 {
+            let state = partition.state();
+            let is_listed =
+                |id: u64| self.trees.tree(id).is_some_and(|it| !it.is_whole_namespace());
+            let trees = state.names.trees().iter().filter(|(id, _)| is_listed(**id));
+            trees.map(|(_, tree)| tree.differing + tree.changed).sum()
+        };
+        self.partitions.partitions().map(of).sum()
+    }
+
+    fn hosted(self: &Rc<Self>, partition: &Rc<Partition>, tree: u64) -> Option<Hosted> {
+        let (view, tenure) = (self.trees.view(self.trees.tree(tree)?), partition.tenure());
+        Some(Hosted { host: self.clone(), view, partition: partition.clone(), tenure })
+    }
+
+    /// Runs a call on a file without a request. Fails unless this shard serves its partition.
+    pub(super) async fn serve_file(
+        self: Rc<Self>,
+        view: View,
+        call: FileCall,
+    ) -> Result<(), Failure> {
+        let partition = self.partitions.partition(view.home(call.inode));
+        let partition = partition.ok_or_else(|| busy("the file's partition is moving"))?;
+        let hosted = Hosted { host: self, view, tenure: partition.tenure(), partition };
+        boxed(|| hosted.serve_file(call)).await.map(drop)
+    }
+
+    /// Handles `Kind::Names`. With `refuses_writes`, clients cannot change names.
+    ///
+    /// # Errors
+    /// The call's failure.
+    pub async fn serve(
+        self: &Rc<Self>,
+        request: &Incoming,
+        refuses_writes: impl Fn() -> Result<(), Failure>,
+    ) -> Result<Response, Failure> {
+        let partition = self.partitions.addressed(&request.header)?;
+        let Request { tree, call } = decode(&request.body)?;
+        let call = call.ok_or_else(|| Failure::new(Code::Unsupported, "unknown call on names"))?;
+        let outcome = |outcome| Reply { outcome, ..Reply::default() };
+        let reply = match (call, self.hosted(&partition, tree)) {
+            (Call::Finish(finish), _) => outcome(self.finish(&partition, finish).await?),
+            (Call::Resolve(attempt), _) => {
+                outcome(log(&partition, NameChange::Resolve(attempt)).await?)
+            }
+            (_, None) if self.trees.ctx.shared.annex().epoch < tree => {
+                return Err(busy("this node does not know the tree yet"));
+            }
+            (_, None) => {
+                return Err(Failure::new(Code::StaleFile, "the write-back tree has ended"));
+            }
+            (Call::Transact(transact), Some(hosted))
+                if transact.transaction.attempt.sequence != 0 =>
+            {
+                refuses_writes()?;
+                let reply = boxed(|| hosted.transact(*transact)).await?;
+                refuses_writes().map(|()| reply)?
+            }
+            (call, Some(hosted)) => hosted.serve(call).await?,
+        };
+        Ok(Response::body(encode(&reply)))
+    }
+}
+
+impl Hosted {
+    async fn serve(&self, call: Call) -> Result<Reply, Failure> {
+        let mut reply = Reply::default();
+        match call {
+            Call::Read(name) => return boxed(|| self.read(name)).await,
+            Call::List(after) => return boxed(|| self.list(after)).await,
+            Call::Scan(scan) => return boxed(|| self.scan(scan)).await,
+            Call::Transact(transact) => return boxed(|| self.transact(*transact)).await,
+            Call::Prepare(prepare) => return boxed(|| self.prepare(prepare)).await,
+            Call::Nodes(numbers) => {
+                for number in numbers.inodes {
+                    reply.nodes.extend(boxed(|| self.node(number)).await?);
+                }
+            }
+            Call::Open(opening) => {
+                reply.opened = Some(Box::new(boxed(|| self.open(&opening)).await?));
+            }
+            Call::File(call) => reply.nodes.push(boxed(|| self.serve_file(call)).await?),
+            Call::Remove(numbers) => {
+                let remove = |inode| self.change(Local { removes: true, ..self.local(inode) });
+                futures_util::future::try_join_all(numbers.inodes.into_iter().map(remove)).await?;
+            }
+            Call::Publish(job) => {
+                reply.publishing = Some(self.host.publishers.serve(&self.view, job).await);
+            }
+            Call::CheckClosed(()) => self.host.files.check_closed(&self.partition, self.id())?,
+            Call::Finish(_) | Call::Resolve(_) => unreachable!("these need no tree"),
+        }
+        Ok(reply)
+    }
+
+    fn id(&self) -> u64 {
+        self.view.tree.id
+    }
+
+    fn inode(&self, number: u64) -> Option<Inode> {
+        let state = self.partition.state();
+        state.names.tree(self.id()).inodes().get(&number).map(|inode| Inode::clone(inode))
+    }
+
+    /// An inode that still has its data.
+    fn live_inode(&self, number: u64) -> Result<Inode, Failure> {
+        let inode = self.inode(number).filter(|inode| !inode.is_dropped);
+        inode.ok_or_else(|| self.view.missing(self.partition.id()))
+    }
+
+    /// A change of an inode that changes nothing yet.
+    fn local(&self, inode: u64) -> Local {
+        Local { tree: self.id(), inode, ..Local::default() }
+    }
+
+    async fn change(&self, local: Local) -> Result<(), Failure> {
+        let change = mutation(NameChange::Local(Box::new(local)));
+        self.partition.submit_within(self.tenure, ServiceClass::Reclaim, change).await.map(drop)
+    }
+}

@@ -1,0 +1,222 @@
+//! Reads entries and inodes. A read waits for the prepared transactions that concern it, because
+//! their clients may already have a reply.
+
+use std::collections::BTreeSet;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::time::Duration;
+
+use bb_files::blocks::blocks_with_buffer;
+use bb_partition::file::record::reported_mtime;
+use bb_partition::names::Key;
+use bb_partition::names::mutation::Attempt;
+use bb_partition::names::records::{Entry, Inode, NamedEntry};
+use bb_partition::{Mutation, PartitionState};
+use bb_proto::Failure;
+use bb_proto::meta::{ByteCounts, FileState};
+
+use super::Hosted;
+use crate::write_back::busy;
+use crate::write_back::messages::{
+    Name, Node, PAGE_ENTRIES, Reply, Scan, Selection, StripeState, attributes_of,
+};
+
+/// A read that waits for longer is repeated by its caller.
+const LOCK_WAIT: Duration = Duration::from_secs(5);
+/// The records that one request of a scan examines, in about a millisecond.
+const SCAN_RECORDS: usize = 20_000;
+/// A later mtime was set by utimens, and is not the time of a write.
+const CLOCK_SKEW_MAX_NS: i64 = 60_000_000_000;
+
+/// Selects inodes by their numbers and records.
+type Filter<'a> = &'a dyn Fn(u64, &Inode) -> bool;
+
+impl Hosted {
+    /// Waits until `holds` is true of the partition's state.
+    pub(super) async fn until(
+        &self,
+        holds: impl Fn(&PartitionState) -> bool,
+    ) -> Result<(), Failure> {
+        if holds(&self.partition.state()) {
+            return Ok(());
+        }
+        let wait = async {
+            while !holds(&self.partition.state()) {
+                self.partition.changed().notified().await;
+            }
+        };
+        let waited = self.view.trees.ctx.rt.timeout(LOCK_WAIT, wait).await;
+        waited.map_err(|_| busy("a change of these names waits for another partition"))
+    }
+
+    pub(super) async fn unlocked(&self, key: Key<'_>) -> Result<(), Failure> {
+        self.until(|state| !state.names.is_locked(self.id(), key)).await
+    }
+
+    /// Waits for the transactions that are prepared now. Later ones must not starve the caller.
+    async fn settled(&self, key: Option<Key<'_>>) -> Result<(), Failure> {
+        let earlier: Vec<Attempt> = {
+            let state = self.partition.state();
+            let of_tree = state.names.prepared().values().filter(|it| it.tree == self.id());
+            of_tree
+                .filter(|it| key.is_none_or(|key| it.steps.iter().any(|step| step.locks(key))))
+                .map(|it| it.attempt)
+                .collect()
+        };
+        self.until(|state| earlier.iter().all(|it| !state.names.prepared().contains_key(it))).await
+    }
+
+    fn stripe(&self, directory: u64) -> Option<StripeState> {
+        let state = self.partition.state();
+        let found = state.names.tree(self.id()).directories().get(&directory)?;
+        let (names, subdirectories) = (found.names, found.subdirectories);
+        Some(StripeState { stripe: found.stripe.clone(), names, subdirectories })
+    }
+
+    pub(super) async fn read(&self, Name { directory, name }: Name) -> Result<Reply, Failure> {
+        if name.is_empty() {
+            self.settled(Some(Key::Stripe(directory))).await?;
+            return Ok(Reply { stripe: self.stripe(directory), ..Reply::default() });
+        }
+        self.unlocked(Key::Name(directory, &name)).await?;
+        let entry = self.partition.state().names.tree(self.id()).entry(directory, &name);
+        let mut reply = Reply { stripe: self.stripe(directory), entry, ..Reply::default() };
+        if entry.current != 0 {
+            reply.nodes.extend(self.node(entry.current).await?.filter(|it| it.inode.links > 0));
+        }
+        Ok(reply)
+    }
+
+    pub(super) async fn list(&self, Name { directory, name }: Name) -> Result<Reply, Failure> {
+        self.settled(Some(Key::Stripe(directory))).await?;
+        let (state, mut reply) = (self.partition.state(), Reply::default());
+        let Some(found) = state.names.tree(self.id()).directories().get(&directory) else {
+            return Ok(reply);
+        };
+        // Each stripe has about the same share of a page of the directory.
+        let limit = (2 * PAGE_ENTRIES / found.stripe.partitions.len().max(2)).max(32);
+        let current = found.after(&name).filter(|(_, entry)| entry.current != 0).take(limit);
+        let named = |(name, entry): (&[u8], &Entry)| NamedEntry {
+            directory: 0,
+            name: name.to_vec(),
+            entry: *entry,
+        };
+        reply.entries = current.map(named).collect();
+        let last = reply.entries.get(limit - 1);
+        reply.next = last.map(|last| Name { directory, name: last.name.clone() });
+        Ok(Reply { stripe: self.stripe(directory), ..reply })
+    }
+
+    /// Reads an inode with its file record.
+    pub(super) async fn node(&self, number: u64) -> Result<Option<Node>, Failure> {
+        self.unlocked(Key::Inode(number)).await?;
+        let Some(inode) = self.inode(number) else { return Ok(None) };
+        if inode.is_directory() {
+            self.settled(Some(Key::Stripe(number))).await?;
+        }
+        let counts = match inode.kind() {
+            libc::S_IFREG => self.host.files.counts(&self.partition, self.view.fid(number)).await,
+            _ => None,
+        };
+        Ok(self.inode(number).map(|inode| self.describe(number, inode, counts)))
+    }
+
+    pub(super) fn describe(&self, number: u64, inode: Inode, bytes: Option<ByteCounts>) -> Node {
+        let mut attributes = attributes_of(number, &inode);
+        let (mut is_cacheable, mut is_deleted) = (true, inode.is_dropped);
+        if inode.kind() == libc::S_IFREG {
+            let (files, fid) = (&self.host.files, self.view.fid(number));
+            let state = FileState { bytes, ..files.state_of(&self.partition, fid) };
+            attributes.size = if state.known { state.size } else { inode.size };
+            attributes.blocks = blocks_with_buffer(&attributes, &state);
+            attributes.mtime_ns = reported_mtime(state.mtime_ns).unwrap_or(inode.mtime_ns);
+            attributes.ctime_ns = self.ctime_with_writes(&inode, attributes.mtime_ns);
+            is_deleted |= inode.links == 0 && !state.known;
+            is_cacheable = !state.known || files.cacheable(&self.partition, fid).is_cacheable;
+        }
+        let stripe = self.stripe(number).filter(|_| inode.is_directory());
+        Node { number, inode, attributes, stripe, is_cacheable, is_deleted }
+    }
+
+    /// A buffered write changes the ctime. The mtime in the record may also come from utimens, which
+    /// has set that of the inode too, as exactly as the backing file permits.
+    fn ctime_with_writes(&self, inode: &Inode, mtime_ns: i64) -> i64 {
+        let ctx = &self.view.trees.ctx;
+        let tolerance_ns = match inode.backing {
+            Some(_) => ctx.bfs.properties().timestamp_granularity_ns.cast_unsigned(),
+            None => 1,
+        };
+        let is_write = mtime_ns.abs_diff(inode.mtime_ns) >= tolerance_ns
+            && mtime_ns <= ctx.rt.wall().0.saturating_add(CLOCK_SKEW_MAX_NS);
+        if is_write { inode.ctime_ns.max(mtime_ns) } else { inode.ctime_ns }
+    }
+
+    pub(super) async fn scan(&self, scan: Scan) -> Result<Reply, Failure> {
+        if scan.after == Name::default() {
+            // The end of a tree must see the changes that were admitted before it began.
+            let is_change = |mutation: &Mutation| matches!(mutation, Mutation::Name(_));
+            if !self.view.tree.is_active() && self.partition.has_pending(is_change) {
+                self.change(self.local(0)).await?;
+            }
+            self.settled(None).await?;
+        }
+        Ok(match scan.selection() {
+            Selection::Differing | Selection::Outdated | Selection::Naming => {
+                self.scan_entries(&scan)
+            }
+            Selection::Changed | Selection::Dropped | Selection::Unsettled => {
+                self.scan_inodes(&scan)
+            }
+        })
+    }
+
+    fn scan_entries(&self, scan: &Scan) -> Reply {
+        let (state, mut reply) = (self.partition.state(), Reply::default());
+        let tree = state.names.tree(self.id());
+        let inodes: BTreeSet<u64> = scan.inodes.iter().copied().collect();
+        let (count, is_wanted): (u64, &dyn Fn(&Entry) -> bool) = match scan.selection() {
+            Selection::Differing => (tree.differing, &Entry::differs),
+            Selection::Outdated => (tree.outdated, &Entry::is_outdated),
+            _ => (1, &|entry| inodes.contains(&entry.current)),
+        };
+        let directories = tree.directories().range(scan.after.directory..);
+        let entries = directories.flat_map(|(number, directory)| {
+            let after = if *number == scan.after.directory { &scan.after.name[..] } else { b"" };
+            directory.after(after).map(|(name, entry)| (*number, name, *entry))
+        });
+        for (examined, (directory, name, entry)) in (1..).zip(entries.take_while(|_| count > 0)) {
+            if is_wanted(&entry) {
+                reply.entries.push(NamedEntry { directory, name: name.to_vec(), entry });
+            }
+            if examined == SCAN_RECORDS || reply.entries.len() == PAGE_ENTRIES / 2 {
+                reply.next = Some(Name { directory, name: name.to_vec() });
+                break;
+            }
+        }
+        reply
+    }
+
+    fn scan_inodes(&self, scan: &Scan) -> Reply {
+        let (state, mut reply) = (self.partition.state(), Reply::default());
+        let tree = state.names.tree(self.id());
+        let is_unsettled = |number: u64, inode: &Inode| {
+            !inode.is_published
+                || inode.is_changed()
+                || inode.is_directory()
+                || state.files.get(self.view.fid(number)).is_some()
+        };
+        let (count, is_wanted): (u64, Filter<'_>) = match scan.selection() {
+            Selection::Changed => (tree.changed, &|_, inode| inode.is_changed()),
+            Selection::Dropped => (tree.dropped, &|_, inode| inode.is_dropped),
+            _ => (1, &|number, inode| inode.links > 0 && is_unsettled(number, inode)),
+        };
+        let inodes = tree.inodes().range((Excluded(scan.after.directory), Unbounded));
+        for (examined, (number, inode)) in (1..).zip(inodes.take_while(|_| count > 0)) {
+            reply.inodes.extend(is_wanted(*number, inode).then_some(*number));
+            if examined == SCAN_RECORDS || reply.inodes.len() == PAGE_ENTRIES / 2 {
+                reply.next = Some(Name { directory: *number, name: Vec::new() });
+                break;
+            }
+        }
+        reply
+    }
+}

@@ -1,0 +1,333 @@
+//! The body and the reply of `Kind::Names`. Only servers exchange them.
+
+use bb_partition::names::mutation::{Attempt, Finish, NameOutcome, Transaction};
+use bb_partition::names::records::{Entry, Inode, NamedEntry, ROOT, Stripe};
+use bb_proto::Failure;
+use bb_proto::meta::{Attributes, BfsHandle, FileHandle};
+use bb_proto::write_back::{FirstData, PublishState};
+use prost::{Message, Oneof};
+
+/// The most inodes in one request. Each takes up to 10 KiB in the reply.
+pub const INODES_MAX: usize = 96;
+/// The most entries in one reply.
+pub const PAGE_ENTRIES: usize = 1_000;
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Request {
+    #[prost(uint64, tag = "1")]
+    pub tree: u64,
+    #[prost(oneof = "Call", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14")]
+    pub call: Option<Call>,
+}
+
+#[derive(Clone, PartialEq, Oneof)]
+pub enum Call {
+    /// Returns the stripe, the entry, and its inode if that is in the same partition. Without a
+    /// name, only the stripe.
+    #[prost(message, tag = "2")]
+    Read(Name),
+    /// Returns the stripe, and a page of its current names after this one.
+    #[prost(message, tag = "3")]
+    List(Name),
+    /// Returns those of the inodes that exist.
+    #[prost(message, tag = "4")]
+    Nodes(Numbers),
+    #[prost(message, boxed, tag = "5")]
+    Transact(Box<Transact>),
+    #[prost(message, tag = "6")]
+    Finish(Finish),
+    #[prost(message, tag = "7")]
+    Resolve(Attempt),
+    #[prost(message, boxed, tag = "8")]
+    Open(Box<Opening>),
+    #[prost(message, tag = "9")]
+    File(FileCall),
+    #[prost(message, tag = "10")]
+    Scan(Scan),
+    #[prost(message, tag = "11")]
+    Prepare(Prepare),
+    /// Removes dropped inodes whose backing files are gone.
+    #[prost(message, tag = "12")]
+    Remove(Numbers),
+    /// Starts a job at the root's primary, or waits a few seconds for its end.
+    #[prost(message, tag = "13")]
+    Publish(Job),
+    /// Fails with `EBUSY` if a file is open, and with `Busy` while that is unknown.
+    #[prost(message, tag = "14")]
+    CheckClosed(()),
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct Name {
+    #[prost(fixed64, tag = "1")]
+    pub directory: u64,
+    #[prost(bytes = "vec", tag = "2")]
+    pub name: Vec<u8>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Numbers {
+    #[prost(fixed64, repeated, tag = "1")]
+    pub inodes: Vec<u64>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Transact {
+    #[prost(message, required, tag = "1")]
+    pub transaction: Transaction,
+    /// An open of the file that the transaction creates, whose records share its log write.
+    #[prost(message, optional, tag = "2")]
+    pub opening: Option<Opening>,
+}
+
+/// An open that the coordinator has permitted. See [`bb_proto::meta::FileOpen`].
+#[derive(Clone, PartialEq, Message)]
+pub struct Opening {
+    #[prost(fixed64, tag = "1")]
+    pub inode: u64,
+    #[prost(fixed64, tag = "2")]
+    pub session: u64,
+    #[prost(fixed64, tag = "3")]
+    pub open_id: u64,
+    #[prost(uint32, tag = "4")]
+    pub rights: u32,
+    #[prost(uint32, optional, tag = "5")]
+    pub owner: Option<u32>,
+    #[prost(uint32, tag = "6")]
+    pub uid: u32,
+    #[prost(uint32, tag = "7")]
+    pub path_rule: u32,
+    /// The data of a deferred create.
+    #[prost(message, optional, tag = "8")]
+    pub data: Option<FirstData>,
+    /// Ends the open once that data is stored.
+    #[prost(bool, tag = "9")]
+    pub closes: bool,
+}
+
+/// A call of the [`super::TreeBfs`] that the inode's host runs.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct FileCall {
+    #[prost(fixed64, tag = "1")]
+    pub inode: u64,
+    #[prost(oneof = "FileAction", tags = "2, 3, 4, 5, 6, 7")]
+    pub action: Option<FileAction>,
+}
+
+/// Each returns the inode.
+#[derive(Clone, Copy, PartialEq, Eq, Oneof)]
+pub enum FileAction {
+    #[prost(message, tag = "2")]
+    Get(()),
+    /// Takes the size and the mtime from the backing file.
+    #[prost(message, tag = "3")]
+    Stat(()),
+    /// Makes sure that there is a backing file, with the inode's owner and mode.
+    #[prost(message, tag = "4")]
+    BeginWrite(()),
+    #[prost(uint64, tag = "5")]
+    Truncate(u64),
+    #[prost(message, tag = "6")]
+    SetTimes(NewTimes),
+    /// Gives any backing file the inode's owner and mode.
+    #[prost(message, tag = "7")]
+    Apply(()),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct NewTimes {
+    #[prost(sfixed64, optional, tag = "1")]
+    pub atime_ns: Option<i64>,
+    #[prost(sfixed64, optional, tag = "2")]
+    pub mtime_ns: Option<i64>,
+    /// A user sets the times, which changes the ctime. Otherwise a sync does.
+    #[prost(bool, tag = "3")]
+    pub is_change: bool,
+}
+
+/// The records that a scan returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub enum Selection {
+    /// The entries that differ on the backing file system.
+    Differing = 0,
+    /// Those of them that may have an old inode there.
+    Outdated = 1,
+    /// The entries that name one of [`Scan::inodes`].
+    Naming = 2,
+    /// The published inodes with new attributes.
+    Changed = 3,
+    /// The dropped inodes.
+    Dropped = 4,
+    /// The inodes for which the end of the tree may have work.
+    Unsettled = 5,
+}
+
+/// Returns a page of entries or of inode numbers, and the position at which to continue.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Scan {
+    #[prost(enumeration = "Selection", tag = "1")]
+    pub selection: i32,
+    /// The last entry, or the last inode in place of the directory.
+    #[prost(message, required, tag = "2")]
+    pub after: Name,
+    #[prost(fixed64, repeated, tag = "3")]
+    pub inodes: Vec<u64>,
+}
+
+/// Gives inodes a backing file with their data and attributes, and marks them as published. The
+/// reply leaves out those that are gone, and the caller repeats the request for the pending ones.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Prepare {
+    /// Identifies the request across its repetitions.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    #[prost(fixed64, repeated, tag = "2")]
+    pub inodes: Vec<u64>,
+    /// Directories get their attributes too. Those may forbid the changes of a pass.
+    #[prost(bool, tag = "3")]
+    pub completes: bool,
+}
+
+/// What a job publishes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub enum Scope {
+    /// The names of one file and of its ancestors.
+    File = 0,
+    /// Also all names below a directory, and all removals and renames of published files.
+    Below = 1,
+    /// Only the removal of deleted files, to free their space.
+    Removals = 2,
+    /// Only the work that an interrupted pass has begun.
+    Recovery = 3,
+    /// Everything, for the end of the tree.
+    End = 4,
+    /// The staging directory of a sealed tree is removed.
+    CleanUp = 5,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Job {
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    #[prost(enumeration = "Scope", tag = "2")]
+    pub scope: i32,
+    #[prost(fixed64, tag = "3")]
+    pub inode: u64,
+}
+
+/// A stripe with its counts.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct StripeState {
+    #[prost(message, required, tag = "1")]
+    pub stripe: Stripe,
+    #[prost(uint64, tag = "2")]
+    pub names: u64,
+    #[prost(uint32, tag = "3")]
+    pub subdirectories: u32,
+}
+
+/// An inode, as its host has read it.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Node {
+    #[prost(fixed64, tag = "1")]
+    pub number: u64,
+    #[prost(message, required, tag = "2")]
+    pub inode: Inode,
+    /// With the buffered writes. Those of a directory lack the times and links of its stripes.
+    #[prost(message, required, tag = "3")]
+    pub attributes: Attributes,
+    /// A directory's own stripe.
+    #[prost(message, optional, tag = "4")]
+    pub stripe: Option<StripeState>,
+    /// The size and contents cannot change without a new open.
+    #[prost(bool, tag = "5")]
+    pub is_cacheable: bool,
+    /// The file has no link and no open, so its data may be gone already.
+    #[prost(bool, tag = "6")]
+    pub is_deleted: bool,
+}
+
+/// The attributes in an inode itself.
+pub fn attributes_of(number: u64, inode: &Inode) -> Attributes {
+    const DIRECTORY_BYTES: u64 = 4_096;
+    Attributes {
+        inode: if number == ROOT { inode.rare().number } else { number },
+        mode: inode.mode,
+        links: inode.links,
+        uid: inode.uid,
+        gid: inode.gid,
+        size: if inode.is_directory() { DIRECTORY_BYTES } else { inode.size },
+        atime_ns: inode.atime_ns,
+        mtime_ns: inode.mtime_ns,
+        ctime_ns: inode.ctime_ns,
+        blocks: inode.backing.as_ref().map_or(0, |backing| backing.blocks),
+        rdev: if number == ROOT { 0 } else { inode.rare().number },
+    }
+}
+
+impl Node {
+    /// An inode that has no buffered data and no names in it yet.
+    pub fn of_new(number: u64, inode: Inode) -> Self {
+        Self { number, attributes: attributes_of(number, &inode), inode, ..Self::default() }
+    }
+
+    pub fn backing(&self) -> Option<&BfsHandle> {
+        self.inode.backing.as_ref().map(|backing| &backing.handle)
+    }
+
+    /// The partitions of a split directory.
+    pub fn partitions(&self) -> &[u32] {
+        self.stripe.as_ref().map_or(&[], |state| &state.stripe.partitions)
+    }
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Opened {
+    #[prost(message, required, tag = "1")]
+    pub file: FileHandle,
+    #[prost(message, required, tag = "2")]
+    pub node: Node,
+    /// [`Opening::data`] is stored. Otherwise it never will be.
+    #[prost(bool, tag = "3")]
+    pub is_written: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Failed {
+    #[prost(fixed64, tag = "1")]
+    pub inode: u64,
+    #[prost(message, required, tag = "2")]
+    pub failure: Failure,
+}
+
+/// The call determines which fields are set.
+#[derive(Clone, PartialEq, Message)]
+pub struct Reply {
+    #[prost(message, optional, tag = "1")]
+    pub stripe: Option<StripeState>,
+    #[prost(message, required, tag = "2")]
+    pub entry: Entry,
+    #[prost(message, repeated, tag = "3")]
+    pub nodes: Vec<Node>,
+    #[prost(message, repeated, tag = "4")]
+    pub entries: Vec<NamedEntry>,
+    /// The inodes of a scan, or those whose preparation is pending.
+    #[prost(fixed64, repeated, tag = "5")]
+    pub inodes: Vec<u64>,
+    /// Where a scan or a listing continues.
+    #[prost(message, optional, tag = "6")]
+    pub next: Option<Name>,
+    #[prost(message, required, tag = "7")]
+    pub outcome: NameOutcome,
+    #[prost(message, optional, boxed, tag = "8")]
+    pub opened: Option<Box<Opened>>,
+    #[prost(message, repeated, tag = "9")]
+    pub failed: Vec<Failed>,
+    /// The bytes that a preparation has synced.
+    #[prost(uint64, tag = "10")]
+    pub bytes: u64,
+    #[prost(message, optional, tag = "11")]
+    pub publishing: Option<PublishState>,
+}

@@ -1,0 +1,194 @@
+//! Write-back trees: the buffer is authoritative for all names below a root. See decision 63, and
+//! invariants 22 (names) and 23 (publishing).
+//!
+//! A session's primary *coordinates* each operation: it reads the records, checks the permissions,
+//! and commits a transaction whose conditions are what it has read. The *hosts* are the primaries
+//! of the partitions with those records.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `messages` | the requests to hosts |
+//! | `view` | reading one tree; the recall of exclusive leases |
+//! | `routing` | deciding whether a path or handle leads into a tree |
+//! | `transaction` | the two-phase commit, and the attempts of one operation |
+//! | `permissions` | the rules of POSIX and Linux for modes and owners |
+//! | `names`, `attributes` | the steps of each operation |
+//! | `bfs` | presents a tree's files to the rest of the server as files of the BFS |
+//! | `staging` | the directory on the BFS for files that have no name there |
+//! | `host` | serving one shard's records |
+//! | `publish` | bringing the names to the BFS, and ending a tree |
+
+pub(crate) mod attributes;
+mod bfs;
+mod host;
+pub(crate) mod messages;
+pub(crate) mod names;
+pub(crate) mod permissions;
+mod publish;
+pub(crate) mod routing;
+mod staging;
+pub(crate) mod transaction;
+pub(crate) mod view;
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::rc::{Rc, Weak};
+
+use bb_cluster::{Annex, Tree};
+use bb_proto::meta::BfsHandle;
+use bb_proto::write_back::synthetic;
+use bb_proto::{Code, Failure};
+use bb_runtime::Instant;
+
+pub use self::bfs::TreeBfs;
+pub use self::host::NameHost;
+use bb_files::{FileContext, fid_of};
+use bb_partition::names::records::ROOT;
+
+/// A cache of hints is emptied at this size.
+const HINTS_MAX: usize = 16_384;
+
+/// Remembers facts that a request can establish again.
+struct Hints<K, V>(RefCell<BTreeMap<K, V>>);
+
+impl<K, V> Default for Hints<K, V> {
+    fn default() -> Self {
+        Self(RefCell::default())
+    }
+}
+
+impl<K: Ord, V: Clone> Hints<K, V> {
+    fn get(&self, key: &K) -> Option<V> {
+        self.0.borrow().get(key).cloned()
+    }
+
+    fn set(&self, key: K, value: V) {
+        let mut hints = self.0.borrow_mut();
+        if hints.len() >= HINTS_MAX {
+            hints.clear();
+        }
+        hints.insert(key, value);
+    }
+
+    fn remove(&self, key: &K) {
+        self.0.borrow_mut().remove(key);
+    }
+}
+
+/// One shard's access to the write-back trees of the cluster.
+pub struct WriteBack {
+    /// Its backing file system is the real one.
+    ctx: FileContext,
+    /// The host of this shard's inodes.
+    host: OnceCell<Weak<NameHost>>,
+    split_entries: u32,
+    attempts: Cell<u64>,
+    /// The partitions of split directories, by tree and directory. They never change.
+    stripes: Hints<(u64, u64), Rc<[u32]>>,
+    /// The directories whose exclusive lease has ended for good.
+    recalled: Hints<(u64, u64), ()>,
+    /// Until when a caller may search a tree's ancestors, by tree, user and groups.
+    admitted: Hints<(u64, u32, u32, Vec<u32>), Instant>,
+    /// The subdirectories of each tree's staging directory.
+    staging: Hints<(u64, u64), BfsHandle>,
+    /// When this shard last had a tree's deleted files removed from a full BFS.
+    freed_at: Hints<u64, Instant>,
+}
+
+impl WriteBack {
+    /// `split_entries` is the size at which a directory splits.
+    pub fn new(ctx: FileContext, split_entries: u32) -> Rc<Self> {
+        Rc::new(Self {
+            ctx,
+            host: OnceCell::new(),
+            split_entries,
+            attempts: Cell::new(0),
+            stripes: Hints::default(),
+            recalled: Hints::default(),
+            admitted: Hints::default(),
+            staging: Hints::default(),
+            freed_at: Hints::default(),
+        })
+    }
+
+    fn find(&self, is_wanted: impl Fn(&Tree) -> bool) -> Option<TreeRef> {
+        let annex = self.ctx.shared.annex();
+        let index = annex.trees.iter().position(|it| it.write_back.is_some() && is_wanted(it))?;
+        Some(TreeRef { annex, index })
+    }
+
+    /// False if no operation concerns a write-back tree.
+    pub(crate) fn has_trees(&self) -> bool {
+        self.find(|_| true).is_some()
+    }
+
+    /// The write-back tree with this id.
+    pub fn tree(&self, id: u64) -> Option<TreeRef> {
+        self.find(|tree| tree.id == id)
+    }
+
+    /// The tree and the inode of a handle. `None` for a file of the backing file system.
+    ///
+    /// # Errors
+    /// `StaleFile` if the tree has ended.
+    pub(crate) fn inode_of(&self, handle: &BfsHandle) -> Result<Option<(TreeRef, u64)>, Failure> {
+        let Some((id, inode)) = synthetic(handle) else {
+            let fid = fid_of(handle);
+            return Ok(self.find(|tree| tree.root() == fid).map(|tree| (tree, ROOT)));
+        };
+        match self.tree(id) {
+            Some(tree) => Ok(Some((tree, inode))),
+            None if self.ctx.shared.annex().epoch < id => Err(busy("this node has an older map")),
+            None => Err(Failure::new(Code::StaleFile, "the file's write-back tree has ended")),
+        }
+    }
+}
+
+/// A write-back tree, as of one annex.
+#[derive(Clone)]
+pub struct TreeRef {
+    annex: Rc<Annex>,
+    index: usize,
+}
+
+impl Deref for TreeRef {
+    type Target = Tree;
+
+    fn deref(&self) -> &Tree {
+        &self.annex.trees[self.index]
+    }
+}
+
+impl TreeRef {
+    /// The settings that only a write-back tree has.
+    pub fn details(&self) -> &bb_cluster::WriteBack {
+        self.write_back.as_ref().expect("only write-back trees are referenced")
+    }
+
+    /// True for the tree of an ad hoc instance without a backing directory.
+    pub fn is_whole_namespace(&self) -> bool {
+        self.path == b"/"
+    }
+
+    /// Makes a change or an open wait while the tree starts or ends.
+    pub(crate) fn check_active(&self) -> Result<(), Failure> {
+        if self.is_active() { Ok(()) } else { Err(busy("the tree is starting or ending")) }
+    }
+}
+
+fn busy(why: &str) -> Failure {
+    Failure::new(Code::Busy, why)
+}
+
+/// A failure with only an errno.
+pub(crate) fn errno(errno: i32) -> Failure {
+    Failure::errno(errno, "")
+}
+
+fn deleted_directly() -> Failure {
+    Failure::errno(
+        libc::EIO,
+        "the file or its directory was deleted directly on the backing file system",
+    )
+}

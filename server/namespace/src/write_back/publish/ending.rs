@@ -1,0 +1,239 @@
+//! The start and the end of a write-back tree. `bb_server::trees` takes it through its states.
+
+use std::time::Duration;
+
+use bb_bfs::anchor::anchored;
+use bb_bfs::{Bfs, STAGING_DIRECTORY, XattrCall, confirmed};
+use bb_files::context::to_failure;
+use bb_partition::names::mutation::Action;
+use bb_partition::names::records::{Backing, Inode, ROOT, Rare, Xattr};
+use bb_proto::meta::{BfsHandle, Credentials};
+use bb_proto::{Code, Failure, PartitionId};
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::pass::{IN_FLIGHT, Pass};
+use crate::write_back::messages::{Call, Job, Scope};
+use crate::write_back::staging::staged_inode;
+use crate::write_back::transaction::Plan;
+use crate::write_back::view::View;
+use crate::write_back::{WriteBack, busy};
+
+/// A close does not wait for the server, so an open may outlast its program by a moment.
+const CLOSE_WAIT: Duration = Duration::from_secs(2);
+const LOST_AND_FOUND: &[u8] = b"lost+found";
+
+async fn xattr(bfs: &dyn Bfs, directory: &BfsHandle, call: XattrCall) -> Result<Vec<u8>, Failure> {
+    let result = bfs.xattr(&Credentials::default(), &anchored(directory, b""), true, call).await;
+    match confirmed(bfs, result).await.map_err(|error| to_failure(&error)) {
+        Err(failure) if failure.errno == libc::EOPNOTSUPP => Ok(Vec::new()),
+        result => result,
+    }
+}
+
+impl WriteBack {
+    /// Checks that a directory can be the root of a write-back tree.
+    pub async fn check_root(&self, root: &BfsHandle, is_whole: bool) -> Result<(), Failure> {
+        let bfs = &*self.ctx.bfs;
+        let page = bfs.readdir(&Credentials::default(), &anchored(root, b""), b"", 2).await;
+        let page = confirmed(bfs, page).await.map_err(|error| to_failure(&error))?;
+        if page.entries.iter().any(|entry| entry.name != STAGING_DIRECTORY) {
+            let why =
+                "a write-back tree must start as an empty directory; copy the files in afterwards";
+            return Err(Failure::errno(libc::ENOTEMPTY, why));
+        }
+        let names = xattr(bfs, root, XattrCall::List).await?;
+        if !is_whole
+            && names.split(|byte| *byte == 0).any(|name| name.starts_with(b"system.posix_acl_"))
+        {
+            let why =
+                "a write-back tree cannot have access control lists; remove them with `setfacl -b`";
+            return Err(Failure::errno(libc::EOPNOTSUPP, why));
+        }
+        Ok(())
+    }
+}
+
+impl View {
+    /// Gives the root an inode with its attributes on the BFS, unless it has one.
+    pub async fn create_root(&self) -> Result<(), Failure> {
+        let (bfs, root) = (&*self.trees.ctx.bfs, &self.tree.details().root);
+        self.retry(async || {
+            if !self.nodes([ROOT]).await?.is_empty() {
+                return Ok(Some(()));
+            }
+            let (found, mut xattrs) = (self.on_bfs(|| bfs.stat(root)).await?, Vec::new());
+            let names = xattr(bfs, root, XattrCall::List).await?;
+            for name in names.split(|byte| *byte == 0).filter(|name| name.starts_with(b"user.")) {
+                let value = xattr(bfs, root, XattrCall::Get { name: name.to_vec() }).await?;
+                xattrs.push(Xattr { name: name.to_vec(), value });
+            }
+            xattrs.sort_by(|a, b| a.name.cmp(&b.name));
+            // The buffer's files would be stranded if a power cut undid the mkdir of the root.
+            self.flush(root).await?;
+            for (path, _) in self.tree.chain() {
+                self.on_bfs(|| bfs.fsync_removals(Some(path))).await?;
+            }
+            let backing = Backing { handle: root.clone(), ..Default::default() };
+            let inode = Inode {
+                mode: found.mode,
+                uid: found.uid,
+                gid: found.gid,
+                links: 1,
+                atime_ns: found.atime_ns,
+                mtime_ns: found.mtime_ns,
+                ctime_ns: found.ctime_ns,
+                version: 1,
+                applied: 1,
+                is_published: true,
+                backing: Some(Box::new(backing)),
+                rare: Some(Box::new(Rare { number: found.inode, xattrs, ..Rare::default() })),
+                ..Inode::default()
+            };
+            let mut plan = Plan::default();
+            plan.add(self.home(ROOT), ROOT, Action::Create(Box::new(inode)));
+            Ok(self.commit_own(plan).await?.then_some(()))
+        })
+        .await
+    }
+
+    /// Fails with `EBUSY` if a file of the tree is open.
+    pub async fn check_closed(&self) -> Result<(), Failure> {
+        let ctx = &self.trees.ctx;
+        let deadline = ctx.rt.now() + CLOSE_WAIT;
+        let check = async |partition| loop {
+            match self.call(PartitionId(partition), Call::CheckClosed(())).await {
+                Err(failure) if failure.errno == libc::EBUSY && ctx.rt.now() < deadline => {
+                    ctx.rt.sleep(CLOSE_WAIT / 20).await;
+                }
+                result => return result.map(drop),
+            }
+        };
+        let checks = stream::iter(0..ctx.shared.map().partition_count()).map(check);
+        checks.buffer_unordered(IN_FLIGHT).try_collect().await
+    }
+
+    /// Publishes a tree that is ending. Returns the reason why it must stay, if there is one.
+    ///
+    /// # Errors
+    /// The attempt must be repeated.
+    pub async fn publish_all(&self) -> Result<Option<Failure>, Failure> {
+        let details = self.tree.details();
+        let published = async {
+            if !details.is_forced {
+                self.check_closed().await?;
+            }
+            let job = Job { id: details.ending, ..self.job(Scope::End, ROOT) };
+            let state = self.publish(job).await?;
+            // The list of trees is public, so this names no path.
+            state.failures.into_iter().next().map_or(Ok(()), |first| {
+                let why = match state.failed {
+                    1 => "1 name cannot be published; `bbctl sync -r` shows it".to_owned(),
+                    all => format!("{all} names cannot be published; `bbctl sync -r` shows them"),
+                };
+                Err(if is_transient(&first.failure) {
+                    first.failure
+                } else {
+                    Failure::errno(libc::EIO, why)
+                })
+            })
+        };
+        match published.await {
+            // Even a forced end discards nothing because of an outage.
+            Err(failure) if details.is_forced && is_transient(&failure) => Err(failure),
+            result => Ok(result.err().filter(|_| !details.is_forced)),
+        }
+    }
+
+    /// Removes the staging directory of a sealed tree.
+    pub async fn clean_up(&self) -> Result<(), Failure> {
+        let state = self.publish(self.job(Scope::CleanUp, ROOT)).await?;
+        // Any other failure has been logged, and leaves the directory behind.
+        match state.failures.iter().any(|it| is_transient(&it.failure)) {
+            true => Err(busy("the staging directory cannot be removed yet")),
+            false => Ok(()),
+        }
+    }
+}
+
+fn is_transient(failure: &Failure) -> bool {
+    matches!(failure.kind(), Code::Busy | Code::Fenced | Code::BfsUnavailable)
+}
+
+impl Pass<'_> {
+    /// Calls `visit` with the path and the name of each entry of a directory.
+    async fn each_entry(
+        &self,
+        directory: &BfsHandle,
+        visit: impl AsyncFn(Vec<u8>, Vec<u8>) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let (bfs, path, mut after) =
+            (&*self.view.trees.ctx.bfs, anchored(directory, b""), Vec::new());
+        loop {
+            let page = self
+                .view
+                .on_bfs(|| bfs.readdir(&Credentials::default(), &path, &after, 10_000))
+                .await?;
+            let Some(last) = page.entries.last() else { return Ok(()) };
+            after.clone_from(&last.name);
+            for entry in page.entries {
+                visit(anchored(directory, &entry.name), entry.name).await?;
+            }
+        }
+    }
+
+    pub async fn remove_staging(&self) -> Result<(), Failure> {
+        let (view, root) = (&self.view, &self.view.tree.details().root);
+        let path = anchored(root, STAGING_DIRECTORY);
+        let Some(found) = view.find(&path).await? else { return Ok(()) };
+        let empty = async |path: Vec<u8>, _| {
+            let Some(found) = view.find(&path).await? else { return Ok(()) };
+            self.each_entry(&found.bfs_handle, async |path, name| self.clear(&path, &name).await)
+                .await?;
+            view.remove(&path, true).await
+        };
+        self.each_entry(&view.check_staging(found)?, empty).await?;
+        view.remove(&path, true).await?;
+        self.complete(vec![ROOT]).await
+    }
+
+    /// Removes a file from the staging directory. One that may be wanted goes to `lost+found`.
+    async fn clear(&self, path: &[u8], name: &[u8]) -> Result<(), Failure> {
+        let view = &self.view;
+        let Some(found) = view.find(path).await? else { return Ok(()) };
+        let number = staged_inode(name).unwrap_or(ROOT);
+        let node = view.nodes([number]).await?.remove(&number);
+        let is_wanted = node.map_or(view.may_have_lost(view.home(number)), |node| {
+            node.inode.links > 0 && node.backing() == Some(&found.bfs_handle)
+        });
+        let is_directory = found.attributes.mode & libc::S_IFMT == libc::S_IFDIR;
+        if !is_wanted || !is_directory && found.attributes.links > 1 {
+            match view.remove(path, is_directory).await {
+                Err(failure) if failure.errno == libc::ENOTEMPTY => {}
+                result => return result,
+            }
+        }
+        let target = self.lost_and_found().await?;
+        tracing::warn!(tree = view.tree.label(), "a file without a name goes to lost+found");
+        match view.rename(path, &anchored(&target, name), false).await {
+            Err(failure) if failure.errno == libc::EEXIST => {
+                view.set_aside(path, &target, name).await.map(drop)?;
+            }
+            result => result?,
+        }
+        view.flush(&target).await
+    }
+
+    /// Finds or creates the directory, which belongs to the owner of the root.
+    async fn lost_and_found(&self) -> Result<BfsHandle, Failure> {
+        let (view, root) = (&self.view, &self.view.tree.details().root);
+        let (bfs, path) = (&*view.trees.ctx.bfs, anchored(root, LOST_AND_FOUND));
+        if let Some(found) = view.find(&path).await? {
+            return Ok(found.bfs_handle);
+        }
+        let owner = view.on_bfs(|| bfs.stat(root)).await?;
+        let made = view.own_directory(root, LOST_AND_FOUND, 0o700).await?.bfs_handle;
+        let (server, path) = (Credentials::default(), anchored(&made, b""));
+        view.on_bfs(|| bfs.chown(&server, &path, Some(owner.uid), Some(owner.gid))).await?;
+        Ok(made)
+    }
+}

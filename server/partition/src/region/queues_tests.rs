@@ -1,0 +1,96 @@
+use bb_bfs::process_id::ProcessId;
+use bb_proto::{Fragment, OpId, TruncateEpoch};
+
+use super::*;
+use crate::pg::RefChanges;
+use crate::region::WrittenFragment;
+use crate::region::fragment_map::PgRef;
+use crate::region::mutation::{PurgeMode, Range};
+use crate::region::table::RegionTable;
+
+fn id(file: u32) -> RegionId {
+    RegionId { fid: Fid(file.into()), region: RegionIndex(0) }
+}
+
+fn write(table: &mut RegionTable, id: RegionId, len: u32, tick: u64) {
+    table.regions.entry(id).or_insert_with(|| Region::new(26, TruncateEpoch(0)));
+    table.change(id, |region| {
+        let fragment = Fragment { offset: 0, pg_offset: 0, len };
+        region.write(PgRef(0), &fragment, &mut RefChanges::default());
+        region.note_written(Tick(tick));
+    });
+}
+
+fn sync(table: &mut RegionTable, id: RegionId) {
+    let process = ProcessId { node: bb_proto::NodeId(1), incarnation: bb_proto::Incarnation(1) };
+    table.change(id, |region| {
+        let fragment = Fragment { offset: 0, pg_offset: 0, len: 1 << 26 };
+        region.sync_begin(OpId(1), process, Range::ALL);
+        region.sync_end(OpId(1), &[WrittenFragment { pg: Some(PgRef(0)), fragment }]);
+    });
+}
+
+#[test]
+fn old_and_large_regions_go_first() {
+    let mut table = RegionTable::default();
+    write(&mut table, id(1), 64 << 20, 999);
+    write(&mut table, id(2), 64 << 20, 900);
+    write(&mut table, id(3), 4096, 900);
+    write(&mut table, id(4), 4096, 0);
+    let mut order = Vec::new();
+    while let Some(next) = table.queues().next(Work::Sync, Tick(1000), |_| true) {
+        order.push(next.id.fid.0);
+        sync(&mut table, next.id);
+    }
+    assert_eq!(order, [2, 4, 1, 3]);
+    assert_eq!(table.queues().next(Work::Purge, Tick(1000), |_| true).unwrap().id, id(2));
+}
+
+#[test]
+fn new_data_takes_a_region_off_its_shelf() {
+    let mut table = RegionTable::default();
+    let is_offered = |table: &RegionTable| {
+        Work::ALL.map(|work| table.queues().next(work, Tick(9), |s| s != Shelf(1)).is_some())
+    };
+    write(&mut table, id(1), 4096, 0);
+    Work::ALL.into_iter().for_each(|work| table.shelve(id(1), work, Shelf(1)));
+    assert_eq!(is_offered(&table), [false, false]);
+    write(&mut table, id(1), 4096, 0);
+    assert_eq!(is_offered(&table), [true, false]);
+    sync(&mut table, id(1));
+    assert_eq!(is_offered(&table), [false, true]);
+}
+
+#[test]
+fn queues_match_a_full_scan() {
+    let (mut rng, mut table) = (fastrand::Rng::with_seed(5), RegionTable::default());
+    for tick in 0..5_000 {
+        let (at, work) = (id(rng.u32(..40)), Work::ALL[rng.usize(..2)]);
+        match rng.u32(..7) {
+            0 | 1 => write(&mut table, at, 1 << rng.u32(..26), tick),
+            2 => sync(&mut table, at),
+            3 => {
+                _ = table.change(at, |r| {
+                    r.purge(Range::ALL, PurgeMode::Clean, &mut RefChanges::default())
+                });
+            }
+            4 => table.shelve(at, work, Shelf(rng.u16(..3))),
+            _ => table.set_exempt(at, work, rng.u32(..3) == 0),
+        }
+        let (skipped, at) = (Shelf(rng.u16(..4)), work as usize);
+        let wanted = |shelf| shelf != skipped;
+        let queued =
+            || table.iter().filter(|(_, r)| !r.queue.exempt[at] && wanted(r.queue.shelves[at]));
+        let total = queued().fold(Volume::default(), |sum, (_, r)| sum.plus(r.volume(work)));
+        assert_eq!(table.queues().eligible(work, wanted), total);
+        assert_eq!(table.queues().unsynced().bytes, table.totals().dirty);
+        let best = queued().filter_map(|(id, region)| {
+            let entry = region.standing().entry(*id, work as usize)?;
+            Some((tick - u64::from(entry.written) + 1) << entry.class)
+        });
+        assert_eq!(
+            table.queues().next(work, Tick(tick), wanted).map(|next| next.priority),
+            best.max()
+        );
+    }
+}

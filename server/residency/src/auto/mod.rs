@@ -1,0 +1,171 @@
+//! The engine: automatic sync, purge and prestage. `docs/users/automatic-sync.md` describes its
+//! rules.
+//!
+//! Each shard chooses among the regions that it serves, and asks their files' primaries to run the
+//! operations. The engine stores nothing, so a failover or restart needs no recovery.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `usage` | how full this node and the cluster are |
+//! | `needs` | where the cluster needs room |
+//! | `pressure` | how much work that calls for |
+//! | `targets` | which regions make room there |
+//! | `schedule` | the choice of regions; pins and pauses |
+//! | `serve` | the operations, on the file's primary |
+//! | `staged` | sparing recently prestaged data |
+//! | `promote` | auto-prestage |
+//! | `pinned` | the count of pinned bytes |
+//! | `census`, `quota` | the bytes of each Unix group, and the enforcement of quotas |
+
+mod census;
+mod needs;
+mod pinned;
+mod pressure;
+mod promote;
+mod quota;
+mod schedule;
+mod serve;
+mod staged;
+mod targets;
+mod usage;
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_proto::Commit;
+use bb_proto::engine::EngineStatus;
+use bb_proto::needs::Need;
+use bb_runtime::Instant;
+use bb_transport::{Incoming, Role};
+
+use self::pressure::{Portion, Pressure, Thresholds};
+use self::usage::Report;
+pub use self::usage::{NodeSpace, ShardUsage};
+use bb_partition::region::queues::Work;
+
+use super::ResidencyService;
+
+/// Interval between reports while a node's usage changes or work is due.
+const BUSY_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between the reports of an idle node.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The state of a node's engine.
+#[derive(Default)]
+pub(super) struct Engine {
+    /// The pressure of the whole cluster, which is at least that of any target.
+    pressure: Cell<Pressure>,
+    schedule: schedule::Schedule,
+    targets: targets::Targets,
+    reports: usage::Reports,
+    promotions: promote::Promotions,
+    pinned: pinned::PinnedCount,
+    census: census::Census,
+    quotas: quota::Enforcement,
+}
+
+impl Engine {
+    /// Whether writers are about to wait for space.
+    pub(super) const fn is_tight(&self) -> bool {
+        self.pressure.get().is_tight
+    }
+
+    pub(super) const fn wants_compaction(&self) -> bool {
+        self.pressure.get().compact
+    }
+}
+
+impl ResidencyService {
+    /// Runs the engine until `space` returns `None`. `report` calls [`Self::report_shard`] on the
+    /// node's first shard.
+    pub async fn run_engine(
+        self: Rc<Self>,
+        space: impl Fn() -> Option<NodeSpace>,
+        report: impl AsyncFn(ShardUsage) -> Option<Report>,
+    ) {
+        let (rt, engine) = (&self.ctx.rt, &self.engine);
+        let (mut reported, mut due) = (ShardUsage::default(), Instant::default());
+        loop {
+            rt.sleep(BUSY_INTERVAL).await;
+            let Some(space) = space() else { return };
+            self.expire_holds();
+            self.check_quotas();
+            let thresholds = Thresholds::of(&self.ctx.shared.map().policy());
+            if thresholds.are_off() {
+                self.follow(None, thresholds);
+                rt.sleep(IDLE_INTERVAL).await;
+                continue;
+            }
+            let own = self.measure(&space, thresholds);
+            if own == reported && rt.now() < due {
+                continue;
+            }
+            let cluster = report(own.clone()).await;
+            let is_idle = cluster.as_ref().is_some_and(|cluster| cluster.usage.in_flight == 0);
+            self.follow(cluster, thresholds);
+            let is_settled = is_idle && engine.targets.all().iter().all(|t| t.spared.is_empty());
+            (reported, due) =
+                (own, rt.now() + if is_settled { IDLE_INTERVAL } else { BUSY_INTERVAL });
+        }
+    }
+
+    /// Sets the quotas from the coordinator's reply, and starts their work.
+    fn follow(self: &Rc<Self>, cluster: Option<Report>, thresholds: Thresholds) {
+        let (engine, now, tick) = (&self.engine, self.ctx.rt.now(), self.ctx.shared.tick());
+        let whole = cluster.as_ref().map(|all| engine.pressure.get().next(&all.usage, thresholds));
+        engine.pressure.set(whole.unwrap_or_default());
+        let needs = match cluster {
+            Some(Report { detail, .. }) if detail.has_needs => detail.needs,
+            Some(Report { usage, .. }) => vec![Need { usage, ..Need::default() }],
+            None => Vec::new(),
+        };
+        engine.targets.update(&needs, now);
+        let (map, partitions) = (self.ctx.shared.map(), self.partitions.all());
+        for (target, need) in engine.targets.all().iter().zip(&needs) {
+            let pressure = target.pressure.get().next(&need.usage, thresholds.for_need(&need.id));
+            target.pressure.set(pressure);
+            let own = target.candidates(&map, &partitions);
+            target.spared.review(
+                pressure.is_short,
+                pressure.purge != Portion::default(),
+                now,
+                tick,
+            );
+            let (sync, purge) = (pressure.sync.of(own.unsynced), pressure.purge.of(own.purgeable));
+            for (at, wanted) in [(Work::Sync as usize, sync), (Work::Purge as usize, purge)] {
+                target.quota[at].set(wanted.minus(target.in_flight[at].get()));
+            }
+        }
+        Work::ALL.into_iter().for_each(|work| self.start_work(work));
+    }
+
+    /// How long to delay a commit because its space is nearly full. A client has a limited amount
+    /// of uncommitted data, so the delay limits its rate.
+    pub fn commit_delay(&self, request: &Incoming) -> Option<Duration> {
+        if !self.engine.pressure.get().slows_writers() || request.peer.role != Role::Client {
+            return None;
+        }
+        let commit = Commit::decode(&request.body).ok()?;
+        let bytes: u64 = commit.fragments.iter().map(|fragment| u64::from(fragment.len)).sum();
+        let (map, targets) = (self.ctx.shared.map(), self.engine.targets.all());
+        let filled = targets.iter().filter(|target| target.is_filled_by(&map, &commit.descriptor));
+        filled.map(|target| target.pressure.get().delay(bytes)).max()
+    }
+
+    /// The engine's part of the node's status.
+    pub async fn engine_status(self: &Rc<Self>) -> EngineStatus {
+        let schedule = &self.engine.schedule;
+        let pinned_bytes = self.pinned_bytes().await;
+        let (paused_files, paused) = schedule.paused();
+        EngineStatus {
+            pinned_bytes,
+            operations: self.queue.unfinished(),
+            synced_bytes: schedule.done_bytes(Work::Sync),
+            purged_bytes: schedule.done_bytes(Work::Purge),
+            paused_files,
+            paused,
+            prestage_bytes: self.queue.prestage_backlog(),
+        }
+    }
+}

@@ -1,0 +1,296 @@
+//! Chooses the regions to sync and purge, and keeps files out of the queues when it must.
+//!
+//! A region leaves its queue while its operation is in flight, and while its file is *held*: pinned,
+//! paused after an error, or briefly busy. A choice therefore never skips over regions.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_partition::Partition;
+use bb_partition::region::mutation::RegionId;
+use bb_partition::region::queues::Work;
+use bb_proto::engine::{AutoOperation, AutoReply, PausedFile, Volume};
+use bb_proto::meta::{FileStat, FileState, Residency};
+use bb_proto::{Code, Failure, Fid, Kind, PartitionId, RegionIndex};
+use bb_runtime::Instant;
+
+use super::targets::Target;
+use crate::ResidencyService;
+
+/// The most regions that a shard has in flight for each kind of work. Small files need this many
+/// to keep the threads of the backing file system busy.
+const IN_FLIGHT_MAX: u64 = 64;
+/// The hold of a busy file, and the first pause after an error.
+const HOLD_MIN: Duration = Duration::from_secs(1);
+/// The pause doubles up to this. Waiting writers need at most this long to notice a repair.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// Interval between checks of a pin whose record is in another partition.
+const PIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of paused files that a status lists.
+const PAUSED_LISTED: usize = 8;
+
+type HoldKey = (Work, PartitionId, Fid);
+
+/// Why a file's regions in one partition are out of a queue.
+#[derive(Clone, PartialEq, Eq)]
+enum Reason {
+    Busy,
+    Pinned,
+    Failed(String),
+}
+
+struct Hold {
+    partition: Rc<Partition>,
+    reason: Reason,
+    duration: Duration,
+    until: Instant,
+    /// The regions are back in the queue. The hold is kept for its reason until they are synced.
+    is_lifted: bool,
+}
+
+/// The progress of one kind of work.
+#[derive(Default)]
+struct Lane {
+    regions_in_flight: Cell<u64>,
+    done_bytes: Cell<u64>,
+}
+
+/// The state of a node's automatic syncs and purges.
+#[derive(Default)]
+pub(super) struct Schedule {
+    lanes: [Lane; 2],
+    holds: RefCell<BTreeMap<HoldKey, Hold>>,
+    deadlines: RefCell<BTreeSet<(Instant, HoldKey)>>,
+    /// Nothing starts before this time, because the backing file system was unavailable.
+    outage_until: Cell<Instant>,
+}
+
+impl Schedule {
+    pub(super) fn in_flight(&self) -> u64 {
+        self.lanes.iter().map(|lane| lane.regions_in_flight.get()).sum()
+    }
+
+    pub(super) fn done_bytes(&self, work: Work) -> u64 {
+        self.lanes[work as usize].done_bytes.get()
+    }
+
+    pub(super) fn count_done(&self, work: Work, bytes: u64) {
+        self.lanes[work as usize].done_bytes.update(|done| done + bytes);
+    }
+
+    /// The number of paused files, and the first few.
+    pub(super) fn paused(&self) -> (u64, Vec<PausedFile>) {
+        let holds = self.holds.borrow();
+        let failed = holds.iter().filter_map(|((work, _, fid), hold)| match &hold.reason {
+            Reason::Failed(why)
+                if *work == Work::Sync && has_work(&hold.partition, *fid, *work) =>
+            {
+                Some((*fid, why))
+            }
+            _ => None,
+        });
+        let files: BTreeMap<Fid, &String> = failed.collect();
+        let listed = files.iter().take(PAUSED_LISTED);
+        let listed =
+            listed.map(|(fid, why)| PausedFile { fid: (*fid).into(), reason: (*why).clone() });
+        (files.len() as u64, listed.collect())
+    }
+
+    fn insert(&self, key: HoldKey, hold: Hold) {
+        self.remove(key);
+        self.deadlines.borrow_mut().insert((hold.until, key));
+        self.holds.borrow_mut().insert(key, hold);
+    }
+
+    fn remove(&self, key: HoldKey) -> Option<Hold> {
+        let hold = self.holds.borrow_mut().remove(&key)?;
+        self.deadlines.borrow_mut().remove(&(hold.until, key));
+        Some(hold)
+    }
+}
+
+/// Whether this node serves any data of the file in `partition` that `work` would process.
+fn has_work(partition: &Partition, fid: Fid, work: Work) -> bool {
+    let state = partition.state();
+    let has = |id| state.regions.get(id).is_some_and(|region| region.volume(work).bytes > 0);
+    partition.serves() && state.regions.of_file(fid).any(has)
+}
+
+impl ResidencyService {
+    /// Starts operations for the targets that have a quota left. They share the free slots.
+    pub(super) fn start_work(self: &Rc<Self>, work: Work) {
+        let schedule = &self.engine.schedule;
+        let in_flight = &schedule.lanes[work as usize].regions_in_flight;
+        // Start in batches, because each call looks at all partitions.
+        if in_flight.get() > IN_FLIGHT_MAX / 2 || self.ctx.rt.now() < schedule.outage_until.get() {
+            return;
+        }
+        let mut targets = self.engine.targets.all();
+        targets.retain(|target| target.quota[work as usize].get() != Volume::default());
+        for (left, target) in (1..=targets.len() as u64).rev().zip(&targets) {
+            self.start_regions(target, work, (IN_FLIGHT_MAX - in_flight.get()).div_ceil(left));
+        }
+    }
+
+    /// Starts operations on up to `slots` regions that help `target`, in the order of priority.
+    fn start_regions(self: &Rc<Self>, target: &Rc<Target>, work: Work, mut slots: u64) {
+        let (map, tick) = (self.ctx.shared.map(), self.ctx.shared.tick());
+        let (targets, quota) = (&self.engine.targets, &target.quota[work as usize]);
+        let mut partitions = self.partitions.all();
+        partitions.retain(|one| !one.is_draining() && target.covers(&map, one.id()));
+        let offer = |at: usize| {
+            let state = partitions[at].state();
+            Some((state.regions.queues().next(work, tick, |shelf| target.visits(shelf))?, at))
+        };
+        let mut offers: BinaryHeap<_> = (0..partitions.len()).filter_map(offer).collect();
+        while slots > 0 && quota.get() != Volume::default() {
+            let Some((choice, at)) = offers.pop() else { return };
+            let (partition, id) = (&partitions[at], choice.id);
+            if targets.shelve(&map, target, (&**partition, id), work, self.ctx.rt.now()) {
+                if !targets.may_examine() {
+                    return;
+                }
+            } else if !(work == Work::Purge && target.spared.spare(partition, id, tick))
+                && let Some(operation) =
+                    self.begin_region(partition, id, work, Some(target.clone()))
+            {
+                self.ctx.rt.spawn(operation);
+                slots -= 1;
+            }
+            offers.extend(offer(at));
+        }
+    }
+
+    /// Takes a region out of its queue. Returns its operation, which must be run to its end, unless
+    /// the file is held. It counts against the quota of `target`.
+    pub(super) fn begin_region(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        id: RegionId,
+        work: Work,
+        target: Option<Rc<Target>>,
+    ) -> Option<impl Future<Output = ()> + use<>> {
+        let schedule = &self.engine.schedule;
+        partition.set_exempt(id, work, true);
+        let state = partition.state();
+        // An unpin puts the regions in the record's partition back.
+        if self.is_held(partition, id.fid, work)
+            || state.files.get(id.fid).is_some_and(|file| file.rare().pinned)
+        {
+            return None;
+        }
+        let region = state.regions.get(id)?;
+        let (lane, volume) = (&schedule.lanes[work as usize], region.volume(work));
+        let request = AutoOperation {
+            fid: id.fid.into(),
+            region: id.region.0,
+            residency: if work == Work::Sync { Residency::Sync } else { Residency::Purge }.into(),
+            epoch: region.epoch().0,
+            end: region.fragments().end(),
+            payer: None,
+        };
+        if let Some(target) = &target {
+            target.quota[work as usize].update(|quota| quota.minus(volume));
+            target.in_flight[work as usize].update(|in_flight| in_flight.plus(volume));
+        }
+        lane.regions_in_flight.update(|count| count + 1);
+        let (this, partition) = (self.clone(), partition.clone());
+        Some(async move {
+            let result = this.file_ctx.call_file(Kind::AutoOperation, id.fid, &request).await;
+            let lane = &this.engine.schedule.lanes[work as usize];
+            if let Some(target) = target {
+                target.in_flight[work as usize].update(|in_flight| in_flight.minus(volume));
+            }
+            lane.regions_in_flight.update(|count| count - 1);
+            this.end_region(&partition, id, work, result);
+            this.start_work(work);
+        })
+    }
+
+    fn is_held(&self, partition: &Rc<Partition>, fid: Fid, work: Work) -> bool {
+        let holds = self.engine.schedule.holds.borrow();
+        // The replica may have been removed and created again since the hold began.
+        let applies = |hold: &Hold| !hold.is_lifted && Rc::ptr_eq(&hold.partition, partition);
+        holds.get(&(work, partition.id(), fid)).is_some_and(applies)
+    }
+
+    fn end_region(
+        &self,
+        partition: &Rc<Partition>,
+        id: RegionId,
+        work: Work,
+        result: Result<AutoReply, Failure>,
+    ) {
+        let (schedule, key) = (&self.engine.schedule, (work, partition.id(), id.fid));
+        if self.is_held(partition, id.fid, work) {
+            return;
+        }
+        partition.set_exempt(id, work, false);
+        let before = schedule.remove(key);
+        let has_record = self.file_ctx.partition_of(id.fid, RegionIndex(0)) == partition.id();
+        let (reason, duration) = match result {
+            Ok(reply) if reply.pinned && !has_record => (Reason::Pinned, PIN_CHECK_INTERVAL),
+            Ok(reply) if reply.bytes > 0 || !has_work(partition, id.fid, work) => return,
+            Ok(_) => (Reason::Busy, HOLD_MIN),
+            Err(failure) => match failure.kind() {
+                Code::Busy | Code::Fenced | Code::Cancelled => (Reason::Busy, HOLD_MIN),
+                // The status reports the outage, which is not this file's fault.
+                Code::BfsUnavailable => {
+                    return schedule.outage_until.set(self.ctx.rt.now() + HOLD_MIN);
+                }
+                _ if !has_work(partition, id.fid, work) => return,
+                _ => {
+                    if before.is_none() {
+                        tracing::warn!(fid = %id.fid, ?work, %failure, "pausing a file's automatic work");
+                    }
+                    let duration =
+                        before.map_or(HOLD_MIN, |hold| (hold.duration * 2).min(PAUSE_MAX));
+                    (Reason::Failed(failure.to_string()), duration)
+                }
+            },
+        };
+        partition.set_file_exempt(id.fid, work, true);
+        let until = self.ctx.rt.now() + duration;
+        schedule.insert(
+            key,
+            Hold { partition: partition.clone(), reason, duration, until, is_lifted: false },
+        );
+    }
+
+    /// Puts the files whose holds have expired back into their queues.
+    pub(super) fn expire_holds(self: &Rc<Self>) {
+        let (schedule, now) = (&self.engine.schedule, self.ctx.rt.now());
+        loop {
+            let due = schedule.deadlines.borrow().first().filter(|(at, _)| *at <= now).copied();
+            let Some((_, key @ (work, _, fid))) = due else { return };
+            let Some(hold) = schedule.remove(key) else { return };
+            let is_needed = has_work(&hold.partition, fid, work);
+            if is_needed && hold.reason == Reason::Pinned {
+                schedule.insert(key, Hold { until: now + hold.duration, ..hold });
+                let this = self.clone();
+                self.ctx.rt.spawn(async move { this.check_pin(key).await });
+                continue;
+            }
+            if !hold.is_lifted {
+                hold.partition.set_file_exempt(fid, work, false);
+            }
+            if is_needed && hold.reason != Reason::Busy {
+                schedule.insert(key, Hold { until: now + PAUSE_MAX, is_lifted: true, ..hold });
+            }
+        }
+    }
+
+    /// Ends the hold of a pinned file if it is no longer pinned.
+    async fn check_pin(&self, key @ (work, _, fid): HoldKey) {
+        let query = FileStat { fid: fid.into(), ..FileStat::default() };
+        let file: Result<FileState, Failure> =
+            self.file_ctx.call_file(Kind::FileStat, fid, &query).await;
+        if file.is_ok_and(|file| !file.pinned)
+            && let Some(hold) = self.engine.schedule.remove(key)
+        {
+            hold.partition.set_file_exempt(fid, work, false);
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Runs a region's automatic operation on the primary of its file, which knows the pin and owns the
+//! sync session.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use bb_mutants::Mutant;
+use bb_partition::Partition;
+use bb_partition::file::FileRecord;
+use bb_partition::region::mutation::Range;
+use bb_partition::region::queues::Work;
+use bb_proto::engine::{AutoOperation, AutoReply};
+use bb_proto::meta::{Residency as Kind, decode, encode};
+use bb_proto::{Code, Failure, Fid, RegionIndex, TruncateEpoch};
+use bb_transport::{Incoming, Response};
+
+use crate::ResidencyService;
+use crate::file_jobs::{FileJob, Origin};
+use crate::region::reply_wait;
+
+/// A file of up to this many regions is synced as a whole. Of a larger file only the chosen regions
+/// are synced, which keeps each job short.
+const WHOLE_FILE_REGIONS: u64 = 4;
+
+impl ResidencyService {
+    pub(crate) async fn serve_automatic(
+        self: &Rc<Self>,
+        partition: Rc<Partition>,
+        request: &Incoming,
+    ) -> Result<Response, Failure> {
+        let message: AutoOperation = decode(&request.body)?;
+        let fid = Fid::from(message.fid);
+        if self.file_ctx.partition_of(fid, RegionIndex(0)) != partition.id() {
+            return Err(Failure::new(Code::Invalid, "the file belongs to another partition"));
+        }
+        if partition.is_draining() {
+            return Err(Failure::new(Code::Busy, "the partition is changing its primary"));
+        }
+        // The regions of a deleted file are about to be dropped.
+        let Some(record) = partition.file(fid).filter(|record| !record.rare().dropping) else {
+            return Ok(Response::body(encode(&AutoReply::default())));
+        };
+        if record.is_unidentified() {
+            let why = "the file's record was lost; see `bbadm data list`";
+            return Err(Failure::new(Code::StaleFile, why));
+        }
+        let start = u64::from(message.region).saturating_mul(1 << record.region_log2);
+        let range = Range { start, end: start.saturating_add(1 << record.region_log2) };
+        let op = self.queue.new_op();
+        let mut job = FileJob::new(op, fid, partition.clone(), message.residency(), range);
+        job.origin = Origin::Engine;
+        job.charge_to(message.payer);
+        // An empty reply makes the caller turn to other files for a while.
+        if job.residency == Kind::Sync && self.is_blocked(&job) {
+            return Ok(Response::body(encode(&AutoReply::default())));
+        }
+        let job = match job.residency {
+            Kind::Sync => self.join_sync(job, &record, &message).await?,
+            Kind::Purge | Kind::Prestage => self.queue.submit(self, job),
+            _ => return Err(Failure::new(Code::Invalid, "the operation is never automatic")),
+        };
+        let ended = self.unless_blocked(&job, Box::pin(job.result()));
+        let ended = self.ctx.rt.timeout(reply_wait(&request.header), ended).await;
+        ended
+            .map_err(|_| Failure::new(Code::Busy, "the operation is still running"))?
+            .transpose()?;
+        let pinned = partition.file(fid).is_some_and(|record| record.rare().pinned);
+        Ok(Response::body(encode(&AutoReply { pinned, bytes: job.bytes_done.get() })))
+    }
+
+    /// Submits the sync of a region, or of its whole file if that is small.
+    async fn join_sync(
+        self: &Rc<Self>,
+        mut job: FileJob,
+        record: &FileRecord,
+        message: &AutoOperation,
+    ) -> Result<Rc<FileJob>, Failure> {
+        // A sync stops at the file's size, which a writer reports only at fsync and close.
+        if message.end > record.size && !record.rare().pinned {
+            let (epoch, size) = (TruncateEpoch(message.epoch), message.end);
+            let raise = self.files.raise_to_data(job.fid, record, epoch, size).await?;
+            self.files.resize(record, job.change_file(raise)).await?;
+        }
+        let region = RegionIndex(message.region);
+        job.range = Range::ALL;
+        if record.size.max(message.end) > WHOLE_FILE_REGIONS << record.region_log2 {
+            job.regions.replace(Some(BTreeSet::from([region])));
+        }
+        Ok(self.queue.submit_automatic_sync(self, job, region))
+    }
+
+    /// Runs an automatic sync or purge, unless the file is pinned. A pin takes both locks, so it
+    /// takes effect only after the automatic operations in flight.
+    pub(crate) async fn run_automatic(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
+        let is_sync = job.residency == Kind::Sync;
+        let record = self.record(job)?;
+        // Without a hidden link, the buffer holds the only copy of an unlinked open file.
+        if record.rare().pinned && !Mutant::IgnorePin.is_active() || record.rare().deleted {
+            return Ok(());
+        }
+        let (work, result) = if is_sync {
+            (Work::Sync, self.run_sync(job).await)
+        } else {
+            let region = u32::try_from(job.range.start >> record.region_log2).unwrap_or(u32::MAX);
+            (Work::Purge, self.run_regions(job, &[RegionIndex(region)]).await)
+        };
+        self.engine.schedule.count_done(work, job.bytes_done.get());
+        result
+    }
+}

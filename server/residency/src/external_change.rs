@@ -1,0 +1,116 @@
+//! Handles out-of-band changes at the start of a sync or prestage. The caller holds the file lock.
+
+use std::rc::Rc;
+
+use bb_files::stamp::{Comparison, compare, stamp_of};
+use bb_mutants::Mutant;
+use bb_partition::file::FileChange;
+use bb_partition::file::record::FileRecord;
+use bb_partition::region::mutation::Range;
+use bb_proto::meta::{Attributes, Residency as Kind};
+use bb_proto::{Code, Failure, RegionIndex};
+
+use super::file_jobs::{FileJob, Force};
+use super::{ResidencyService, error};
+
+impl ResidencyService {
+    /// Like [`Self::resolve_external_change`], but returns the file's attributes afterwards, or
+    /// `None` if nothing is left to sync. An unchanged file takes one stat.
+    pub(super) async fn resolve_and_stat(
+        &self,
+        job: &Rc<FileJob>,
+    ) -> Result<Option<Attributes>, Failure> {
+        let found = self.stat(&self.quiescent_record(job)?).await?;
+        let record = self.quiescent_record(job)?;
+        if compare(&record, stamp_of(&found), found.ctime_ns) == Comparison::Same
+            && !record.rare().conflict
+        {
+            return Ok(Some(found));
+        }
+        if !self.resolve_external_change(job).await? {
+            return Ok(None);
+        }
+        self.stat(&self.record(job)?).await.map(Some)
+    }
+
+    /// Compares the file on the BFS with its BFS stamp. If it may have changed, its clean data is
+    /// purged. If it has changed and also has dirty data, that is a conflict, which
+    /// [`Force::Buffer`] resolves.
+    /// Returns false if nothing is left to sync.
+    pub(super) async fn resolve_external_change(&self, job: &Rc<FileJob>) -> Result<bool, Failure> {
+        let record = self.quiescent_record(job)?;
+        let found = self.stat(&record).await?;
+        let mut stamp = stamp_of(&found);
+        // Another node may have served the partition and synced the file during the stat.
+        let record = self.quiescent_record(job)?;
+        let comparison = compare(&record, stamp, found.ctime_ns);
+        if comparison == Comparison::Same && !record.rare().conflict
+            || Mutant::IgnoreGuard.is_active()
+        {
+            return Ok(true);
+        }
+        if comparison != Comparison::Changed && !record.rare().conflict {
+            let revalidation = self.file_ctx.revalidation(&record, &found);
+            self.purge_clean(job, &record, Range::ALL).await?;
+            for change in revalidation {
+                job.change_file(change).await?;
+            }
+            return Ok(true);
+        }
+        // Dirty data outside the job's range conflicts too.
+        let in_file =
+            |region: &RegionIndex| (u64::from(region.0) << record.region_log2) < record.size;
+        let regions = record.regions().filter(in_file).collect();
+        let has_unsynced = self.unsynced(job.fid, regions).await?.bytes > 0;
+        let has_local_changes =
+            has_unsynced || record.rare().conflict || record.size != record.stamp.size;
+        match (has_local_changes, job.force) {
+            (false, _) => {
+                self.purge_clean(job, &record, Range::ALL).await?;
+                job.change_file(FileChange::Rebase { stamp }).await?;
+                // A client may have written since the dirty data was counted.
+                self.files.raise_to_regions(&job.partition, job.fid, &self.record(job)?).await?;
+                Ok(false)
+            }
+            // `Backing` was applied before the request was acknowledged. This conflict is newer.
+            (true, Force::Stop | Force::Backing) => {
+                job.change_file(FileChange::SetConflict { conflict: true }).await?;
+                Err(Failure::new(
+                    Code::Conflict,
+                    "the file changed both in the buffer and on the backing file system; choose \
+                     with `bbctl sync --force buffer` or `--force backing`",
+                ))
+            }
+            (true, Force::Buffer) => {
+                self.purge_clean(job, &record, Range::ALL).await?;
+                if stamp.size > record.size {
+                    // Remove the data that was written out of band beyond the buffered file's end.
+                    let (bfs, bfs_handle) = (&*self.ctx.bfs, self.bfs_handle(&record));
+                    let truncated = bfs.truncate(&bfs_handle, record.size).await;
+                    error::confirm(bfs, truncated, "truncate").await?;
+                    stamp = stamp_of(&self.stat(&record).await?);
+                }
+                job.change_file(FileChange::SetStamp { stamp }).await?;
+                job.change_file(FileChange::SetConflict { conflict: false }).await?;
+                Ok(true)
+            }
+        }
+    }
+
+    /// Drops the clean data in a range on behalf of `job`, without counting it as its progress.
+    pub(super) async fn purge_clean(
+        &self,
+        job: &FileJob,
+        record: &FileRecord,
+        range: Range,
+    ) -> Result<(), Failure> {
+        let end = record.size.max(record.stamp.size).min(range.end);
+        let wanted =
+            range.start >> record.region_log2..=end.saturating_sub(1) >> record.region_log2;
+        let regions: Vec<RegionIndex> =
+            record.regions().filter(|region| wanted.contains(&u64::from(region.0))).collect();
+        let op = self.queue.new_op();
+        let purge = FileJob::new(op, job.fid, job.partition.clone(), Kind::Purge, range);
+        self.run_regions(&purge, &regions).await
+    }
+}

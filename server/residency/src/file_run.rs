@@ -1,0 +1,686 @@
+//! The file-level half of a residency operation. It manages the sync session and sends each region
+//! its request.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_files::stamp::{UNKNOWN_NS, stamp_of};
+use bb_mutants::Mutant;
+use bb_partition::Mutation;
+use bb_partition::file::record::{FileRecord, RUN_REGIONS};
+use bb_partition::file::{FileChange, FileMutation};
+use bb_proto::meta::{
+    Attributes, BfsHandle, BfsStamp, ByteCounts, RegionName, RegionOperation, RegionOperationReply,
+    Residency as Kind, decode, encode,
+};
+use bb_proto::{Code, Failure, Fid, RegionIndex, ServiceClass};
+use bb_transport::{CallError, Outgoing};
+use futures_util::future::{Either, OptionFuture, join, join3, select};
+use futures_util::stream::{self, StreamExt};
+
+use super::file_jobs::{FileJob, Origin, Turn};
+use super::queue::Runner;
+use super::region::STILL_RUNNING;
+use super::rights::check_pin;
+use super::small_sync::{SmallIntent, SmallOutcome};
+use super::{ResidencyService, error};
+
+/// Number of regions of a file that are processed concurrently: a minimum, and a number per node so
+/// that few nodes are idle.
+const REGIONS_IN_FLIGHT_MIN: usize = 8;
+const REGIONS_PER_NODE: usize = 2;
+/// Maximum number of byte count requests in flight.
+const COUNTS_IN_FLIGHT: usize = 64;
+/// Timeout of one region request. The request is then sent again.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a busy region is retried before the operation fails.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between retries.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between retries while the BFS is unavailable.
+const OUTAGE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The regions that hold dirty or pending data, and its total size.
+pub(super) struct UnsyncedData {
+    pub regions: Vec<RegionIndex>,
+    pub bytes: u64,
+}
+
+/// An open sync session.
+struct Session {
+    /// The intent that was logged with it, on the fast path.
+    intent: Option<SmallIntent>,
+}
+
+impl Runner for ResidencyService {
+    async fn prepare(&self, job: &Rc<FileJob>, turn: Turn) -> Result<Turn, Failure> {
+        if job.discards() { self.discard(job, turn).await } else { Ok(turn) }
+    }
+
+    async fn run(&self, job: &Rc<FileJob>, turn: Turn) -> Result<(), Failure> {
+        if job.origin == Origin::Engine && job.residency != Kind::Prestage {
+            let _lock = turn.await;
+            self.queue.start_automatic(job);
+            return self.run_automatic(job).await;
+        }
+        let _lock = unless_cancelled(job, turn).await?;
+        loop {
+            let mut result = self.attempt(job).await;
+            if result.is_ok() {
+                result = self.publish_synced(job).await;
+            }
+            let is_transient = result.as_ref().is_err_and(|failure| match failure.kind() {
+                // The previous primary may not be fenced yet, or the BFS not be mounted again.
+                Code::Busy | Code::BfsUnavailable => job.origin == Origin::Recovered,
+                // A handover may be abandoned, and no other node would then run the job.
+                Code::Fenced => job.is_queued.get(),
+                _ => false,
+            });
+            if !is_transient || job.has_ended() {
+                return result;
+            }
+            self.record(job)?;
+            unless_cancelled(job, self.ctx.rt.sleep(OUTAGE_RETRY_INTERVAL)).await?;
+        }
+    }
+}
+
+impl ResidencyService {
+    async fn attempt(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
+        let mut work = std::pin::pin!(self.execute(job));
+        if job.is_requested_transfer() && !job.resumed {
+            let _payer_slot = unless_cancelled(job, self.payer_slot(job)).await?;
+            let slot = unless_cancelled(job, self.queue.transfer_slot()).await?;
+            let limited = std::pin::pin!(self.until_limited(job));
+            let mut running = std::pin::pin!(self.unless_blocked(job, work.as_mut()));
+            let ended = match select(running.as_mut(), limited).await {
+                Either::Left((ended, _)) => ended,
+                Either::Right(_) => {
+                    drop(slot);
+                    running.await
+                }
+            };
+            if let Some(result) = ended {
+                return result;
+            }
+        }
+        work.await
+    }
+
+    async fn execute(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
+        if job.origin == Origin::Recovered && !job.resumed {
+            job.region_op.set(self.queue.new_op());
+            job.bytes_done.set(0);
+        }
+        job.started.set(true);
+        self.locate_requester(job).await;
+        match job.residency {
+            Kind::Pin => {
+                let _purge_lock = self.queue.exclude_automatic_purges(job.fid).await;
+                job.change_file(FileChange::SetPinned { pinned: true }).await
+            }
+            Kind::Unpin => job.change_file(FileChange::SetPinned { pinned: false }).await,
+            Kind::Purge | Kind::PurgeDirty | Kind::CountLost | Kind::PurgeLost => {
+                self.run_purge(job).await
+            }
+            Kind::Prestage => self.run_prestage(job).await,
+            _ => self.run_sync(job).await,
+        }
+    }
+
+    pub(super) async fn run_sync(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
+        self.check_bfs_for(job).await?;
+        let record = self.record(job)?;
+        // A writer can have reported the time of a write that it has not yet committed, and need
+        // not report its later ones.
+        let is_alone = !self.files.may_have_writer(job.fid);
+        let synced = FileChange::SetSynced { epoch: record.epoch, mtime_ns: record.mtime_ns };
+        let mut synced = (job.is_whole() && is_alone && !job.resumed).then_some(synced);
+        let unsynced = self.unsynced(job.fid, regions_of(job, &record)).await?;
+        job.bytes_total.set(unsynced.bytes);
+        let grown = job.is_whole() && record.size > record.stamp.size;
+        // After a BFS outage, a truncate may still be unfinished. The sync must wait for it.
+        let quiescent = !record.rare().conflict && record.rare().truncating.is_none();
+        if unsynced.bytes == 0 && !grown && quiescent && !job.resumed {
+            if record.mtime_ns != 0 && !record.synced {
+                self.note_synced(job, synced).await;
+            }
+            return Ok(());
+        }
+        if job.resumed {
+            self.await_predecessor(job).await?;
+        }
+        // The fast path has no rounds between which it could wait.
+        if self.ctx.shared.rules_stamp().has_rules() && self.is_small(job, &record) {
+            let requester = job.requester.borrow().clone();
+            let check = || self.record(job).map(drop);
+            let paid = self.pay_transfer((requester.as_ref(), Kind::Sync), unsynced.bytes, check);
+            Box::pin(unless_cancelled(job, paid)).await??;
+        }
+        let Some(session) = self.begin_session(job).await? else { return Ok(()) };
+        // The session has recorded the mtime that a truncate left on the BFS.
+        if let Some(FileChange::SetSynced { mtime_ns: mtime_ns @ 0, .. }) = &mut synced
+            && self.record(job).is_ok_and(|now| now.mtime_ns == record.stamp.mtime_ns)
+        {
+            *mtime_ns = record.stamp.mtime_ns;
+        }
+        if let Some(intent) = session.intent {
+            match self.sync_small(job, &intent, synced.clone()).await {
+                SmallOutcome::Ended(result) => return result,
+                SmallOutcome::Failed(failure) => return self.end_session(job, Err(failure)).await,
+                SmallOutcome::Unfinished => {}
+            }
+        }
+        let mut regions = unsynced.regions;
+        loop {
+            let result = self.run_regions(job, &regions).await;
+            match result {
+                // The previous primary may still be writing. The session stays open until it is
+                // fenced.
+                Err(failure) if job.resumed && failure.kind() == Code::Busy => {
+                    tracing::warn!(
+                        fid = %job.fid,
+                        %failure,
+                        "cannot resume a sync session; will retry"
+                    );
+                    self.ctx.rt.sleep(OUTAGE_RETRY_INTERVAL).await;
+                    regions =
+                        self.unsynced(job.fid, regions_of(job, &self.record(job)?)).await?.regions;
+                }
+                result => {
+                    let result = result.and_then(|()| self.check_size_limit(job));
+                    self.note_synced(job, synced.filter(|_| result.is_ok())).await;
+                    return self.end_session(job, result).await;
+                }
+            }
+        }
+    }
+
+    /// Logs [`FileChange::SetSynced`] without waiting. If the record is lost, the file only counts
+    /// as unsynced.
+    pub(super) async fn note_synced(&self, job: &FileJob, synced: Option<FileChange>) {
+        let holds = self.record(job).is_ok() && !self.files.has_writer(job.fid);
+        let Some(change) = synced.filter(|_| holds) else { return };
+        let mutation = Mutation::File(FileMutation { fid: job.fid, change });
+        let _ = job.partition.submit_unawaited(ServiceClass::Reclaim, mutation).await;
+    }
+
+    /// Checks for out-of-band changes and logs the start of the sync session. Returns `None` if
+    /// nothing is left to sync.
+    async fn begin_session(&self, job: &Rc<FileJob>) -> Result<Option<Session>, Failure> {
+        let process = self.process();
+        self.retry_while_busy(job, async || {
+            let _lock = self.files.lock(job.fid).await;
+            let mut keep = None;
+            if !job.resumed {
+                let Some(found) = self.resolve_and_stat(job).await? else { return Ok(None) };
+                keep = self.file_ctx.keep_times(&self.record(job)?, &found);
+            }
+            // The mutations share one write. Only the first decides whether a session is open.
+            let begin = job.change_file(FileChange::SyncBegin { op: job.op, process });
+            let keep = OptionFuture::from(keep.map(|change| job.change_file(change)));
+            let (begun, _, intent) = join3(begin, keep, self.log_small_intent(job)).await;
+            if let (Err(_), Some(intent)) = (&begun, &intent) {
+                self.end_small_intent(job, intent, Vec::new()).await?;
+            }
+            begun.map(|()| Some(Session { intent }))
+        })
+        .await
+    }
+
+    /// Ends the sync session: sets the application's size and mtime on the BFS and records the new
+    /// BFS stamp.
+    ///
+    /// If the BFS is unavailable, this retries until it is back. Until then the session stays open,
+    /// and stamps are not compared.
+    async fn end_session(
+        &self,
+        job: &Rc<FileJob>,
+        mut result: Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        // A direct rewrite after the sync must not get the mtime that the sync is about to set.
+        let mtime_ns = self.record(job).map_or(0, |record| record.mtime_ns);
+        self.file_ctx.settle(if mtime_ns == 0 { self.ctx.rt.wall().0 } else { mtime_ns }).await;
+        loop {
+            let whole = job.is_whole() && result.is_ok();
+            let ended = {
+                let _lock = self.files.lock(job.fid).await;
+                self.try_end_session(job, whole).await
+            };
+            match ended {
+                Ok(size) => return result.and(size),
+                // The file is gone, or another node now serves its partition and resumes the
+                // session.
+                Err(failure) if matches!(failure.kind(), Code::StaleFile | Code::Fenced) => {
+                    return result.and(Err(failure));
+                }
+                Err(failure) => {
+                    tracing::warn!(
+                        fid = %job.fid,
+                        %failure,
+                        "cannot end a sync session; will retry"
+                    );
+                    result = result.and(Err(failure));
+                    job.end(result.clone());
+                    self.ctx.rt.sleep(OUTAGE_RETRY_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    /// The inner result is that of setting size and times.
+    async fn try_end_session(
+        &self,
+        job: &FileJob,
+        whole: bool,
+    ) -> Result<Result<(), Failure>, Failure> {
+        let record = self.record(job)?;
+        let bfs_handle = self.bfs_handle(&record);
+        let bfs = &self.ctx.bfs;
+        self.check_bfs_for(job).await?;
+        let mut attributes_set = Ok(());
+        if record.rare().truncating.is_none() {
+            attributes_set = self.sync_size_and_time(job.fid, &record, &bfs_handle, whole).await;
+        }
+        // Close the file before the stat, because a close may change its attributes. If this fails,
+        // no descriptor is open.
+        let _ = bfs.release(&bfs_handle).await;
+        let (stamp, ctime_ns) = match self.stat(&record).await {
+            Ok(found) => (stamp_of(&found), found.ctime_ns),
+            // The file may have been deleted, so the session cannot wait for it. With the old
+            // stamp, this sync's writes would look like an out-of-band change.
+            Err(failure) if failure.kind() == Code::StaleFile => {
+                (BfsStamp { mtime_ns: UNKNOWN_NS, ..record.stamp }, UNKNOWN_NS)
+            }
+            Err(failure) => return Err(failure),
+        };
+        // The two mutations are logged in this order, and share one write.
+        let (ctime_set, ended) = join(
+            job.change_file(FileChange::SetCleanCtime { ctime_ns }),
+            job.change_file(FileChange::SyncEnd { op: job.op, stamp: Some(stamp) }),
+        )
+        .await;
+        ctime_set.and(ended)?;
+        Ok(attributes_set)
+    }
+
+    async fn sync_size_and_time(
+        &self,
+        fid: Fid,
+        record: &FileRecord,
+        bfs_handle: &BfsHandle,
+        whole: bool,
+    ) -> Result<(), Failure> {
+        let bfs = &self.ctx.bfs;
+        let found = self.stat(record).await?;
+        let grows = whole && found.size < record.size;
+        if !grows && record.mtime_ns == 0 {
+            return Ok(());
+        }
+        let set = self.set_size_and_time(record, bfs_handle, grows).await;
+        if Mutant::TrustLooseChange.is_active() {
+            return set;
+        }
+        // The log is about to record the file's current stamp, even if a call took effect and then
+        // failed. Make it durable first: a change undone by a power cut would look like an
+        // out-of-band change.
+        let fsync = async || {
+            self.ctx.shared.process_wide.writers.begin(fid).fsync(&**bfs, bfs_handle).await
+        };
+        let mut durable = fsync().await;
+        if durable.is_err() {
+            // A retried fsync proves nothing about data, but the data is already durable here.
+            durable = fsync().await;
+        }
+        set.and(error::confirm(&*self.ctx.bfs, durable, "fsync of size and times").await)
+    }
+
+    pub(super) async fn set_size_and_time(
+        &self,
+        record: &FileRecord,
+        bfs_handle: &BfsHandle,
+        grows: bool,
+    ) -> Result<(), Failure> {
+        let bfs = &self.ctx.bfs;
+        if grows {
+            // The file ends in a hole. The file lock excludes a concurrent truncate.
+            let grown = bfs.truncate(bfs_handle, record.size).await;
+            error::confirm(&**bfs, grown, "setting the size").await?;
+        }
+        if let mtime_ns @ Some(_) = bb_partition::file::record::reported_mtime(record.mtime_ns) {
+            let times = bb_bfs::Times { atime_ns: None, mtime_ns };
+            let set = bfs.set_times(bfs_handle, times).await;
+            error::confirm(&**bfs, set, "setting the times").await?;
+        }
+        Ok(())
+    }
+
+    async fn run_prestage(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
+        self.check_bfs_for(job).await?;
+        let (record, found) = self
+            .retry_while_busy(job, async || {
+                let _lock = self.files.lock(job.fid).await;
+                // This stat precedes the check. A change in between then shows as a newer ctime.
+                let ctime_ns = self.stat(&self.quiescent_record(job)?).await?.ctime_ns;
+                self.resolve_external_change(job).await?;
+                let record = self.record(job)?;
+                if record.clean_ctime_ns != ctime_ns {
+                    job.change_file(FileChange::SetCleanCtime { ctime_ns }).await?;
+                }
+                let found = self.stat(&record).await?;
+                Ok((record, found))
+            })
+            .await?;
+        let (first, log2) = (job.range.start, record.region_log2);
+        let end = job.range.end.min(found.size).min(record.size);
+        self.check_fits(end.saturating_sub(first))?;
+        if job.refresh && check_pin(job, &record).is_ok() {
+            self.purge_clean(job, &record, job.range).await?;
+        }
+        if first >= end {
+            return Ok(());
+        }
+        job.bytes_total.set(end - first);
+        // A rewrite after the data is read must change the ctime.
+        self.file_ctx.settle(found.ctime_ns).await;
+        let index = |offset: u64| {
+            u32::try_from(offset >> log2)
+                .map_err(|_| Failure::errno(libc::EFBIG, "the file has too many regions"))
+        };
+        let (from, to) = (index(first)?, index(end - 1)?);
+        for run in from / RUN_REGIONS..=to / RUN_REGIONS {
+            // Register only the regions needed. Every truncate, byte count and drop of the file
+            // contacts each registered region.
+            let regions = (to - run * RUN_REGIONS).min(RUN_REGIONS - 1) + 1;
+            job.change_file(FileChange::Register { run, regions }).await?;
+        }
+        let regions: Vec<RegionIndex> = (from..=to).map(RegionIndex).collect();
+        self.run_regions(job, &regions).await?;
+        // Data that was already buffered counts as done.
+        job.bytes_done.set(job.bytes_total.get());
+        Ok(())
+    }
+
+    async fn run_purge(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
+        self.check_bfs_for(job).await?;
+        let record = self.record(job)?;
+        job.await_syncs_ahead().await?;
+        if job.region_kind() == Kind::Purge {
+            check_pin(job, &record)?;
+            // Without a hidden link, the buffer holds the only copy of an unlinked open file.
+            if record.rare().deleted {
+                return Ok(());
+            }
+        }
+        self.run_regions(job, &regions_of(job, &record)).await
+    }
+
+    /// Runs the operation on each region. After a failure no new request starts, but those in
+    /// flight are awaited, because the sync session must not end before them. Lost data is
+    /// the exception: it fails the operation, but the other regions are still saved.
+    pub(super) async fn run_regions(
+        &self,
+        job: &FileJob,
+        regions: &[RegionIndex],
+    ) -> Result<(), Failure> {
+        let stop = std::cell::Cell::new(false);
+        let run_one = |region: RegionIndex| {
+            let stop = &stop;
+            async move {
+                if stop.get() || job.is_cancelled() {
+                    return Ok(());
+                }
+                let result = self.run_region(job, region, job.region_kind()).await;
+                match &result {
+                    Ok(reply) => job.bytes_done.set(job.bytes_done.get() + reply.bytes),
+                    Err(failure) if failure.kind() == Code::Corrupt => {}
+                    Err(_) => stop.set(true),
+                }
+                result.map(drop)
+            }
+        };
+        let nodes = self.ctx.shared.map().nodes.iter().filter(|node| node.is_active()).count();
+        let in_flight_max = REGIONS_IN_FLIGHT_MIN.max(REGIONS_PER_NODE * nodes);
+        let mut replies =
+            stream::iter(regions.iter().copied()).map(run_one).buffer_unordered(in_flight_max);
+        let mut failure = None;
+        while let Some(reply) = replies.next().await {
+            failure = failure.or(reply.err());
+        }
+        match failure {
+            Some(failure) => Err(failure),
+            None if job.is_cancelled() => Err(cancelled()),
+            None => Ok(()),
+        }
+    }
+
+    /// Runs the operation on one region, retrying until there is a result.
+    pub(super) async fn run_region(
+        &self,
+        job: &FileJob,
+        region: RegionIndex,
+        residency: Kind,
+    ) -> Result<RegionOperationReply, Failure> {
+        let mut deadline = self.ctx.rt.now() + RETRY_TIMEOUT;
+        let mut cancel_sent = false;
+        loop {
+            let record = self.record(job)?;
+            let mut operation = self.region_request(job, &record, region, residency);
+            if job.is_cancelled() && !cancel_sent {
+                operation.cancel = true;
+                cancel_sent = true;
+            }
+            let is_cancel = operation.cancel;
+            let call = Box::pin(self.call_region(job, &operation));
+            let result = if cancel_sent {
+                call.await
+            } else {
+                let cancel = Box::pin(job.cancelled());
+                match select(call, cancel).await {
+                    Either::Left((result, _)) => result,
+                    // The region's job continues without its caller. The next request cancels it.
+                    Either::Right(_) => continue,
+                }
+            };
+            match result {
+                Ok(reply) if !is_cancel => return Ok(reply),
+                Ok(_) => {}
+                Err(CallError::TimedOut) => deadline = self.ctx.rt.now() + RETRY_TIMEOUT,
+                Err(CallError::Refused(failure, _)) => match failure.kind() {
+                    Code::Busy if failure.value == STILL_RUNNING => {
+                        deadline = self.ctx.rt.now() + RETRY_TIMEOUT;
+                    }
+                    // After a concurrent truncate, the retry uses the new size and epoch.
+                    Code::Busy | Code::Fenced | Code::OldTruncateEpoch
+                        if self.ctx.rt.now() < deadline =>
+                    {
+                        self.blocked.note(self.ctx.rt.now(), job.fid, &failure);
+                        self.ctx.rt.sleep(RETRY_INTERVAL).await;
+                    }
+                    _ => return Err(failure),
+                },
+                Err(error) if self.ctx.rt.now() >= deadline => {
+                    return Err(Failure::new(Code::Busy, error.to_string()));
+                }
+                Err(_) => self.ctx.rt.sleep(RETRY_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn call_region(
+        &self,
+        job: &FileJob,
+        operation: &RegionOperation,
+    ) -> Result<RegionOperationReply, CallError> {
+        let to = self.file_ctx.partition_of(job.fid, RegionIndex(operation.region));
+        let (kind, class) = (bb_proto::Kind::RegionOperation, ServiceClass::Reclaim);
+        let request = Outgoing::new(kind, class, ATTEMPT_TIMEOUT, encode(operation));
+        let ctx = &self.ctx;
+        let reply = ctx.shared.call_primary(&ctx.rt, &*ctx.caller, to, request).await?;
+        decode(&reply.body).map_err(|failure| CallError::Refused(failure, reply.vitals))
+    }
+
+    pub(super) fn region_request(
+        &self,
+        job: &FileJob,
+        record: &FileRecord,
+        region: RegionIndex,
+        residency: Kind,
+    ) -> RegionOperation {
+        RegionOperation {
+            fid: job.fid.into(),
+            region: region.0,
+            op: job.region_op.get().0,
+            residency: residency.into(),
+            offset: job.range.start,
+            end: job.range.end,
+            bfs_handle: self.bfs_handle(record),
+            epoch: record.epoch.0,
+            size: record.size.min(self.syncable_bytes(record)),
+            region_log2: u32::from(record.region_log2),
+            cancel: false,
+            with_mark: job.with_mark,
+            requester: job.requester.borrow().clone(),
+        }
+    }
+
+    /// Finds those of `regions` that hold data not yet on the BFS.
+    pub(super) async fn unsynced(
+        &self,
+        fid: Fid,
+        regions: Vec<RegionIndex>,
+    ) -> Result<UnsyncedData, Failure> {
+        let count = |region: RegionIndex| async move {
+            let name = RegionName { fid: fid.into(), region: region.0 };
+            let to = self.file_ctx.partition_of(fid, region);
+            let counts: ByteCounts =
+                self.file_ctx.call(bb_proto::Kind::RegionStat, to, &name).await?;
+            Ok::<_, Failure>((region, counts.dirty + counts.pending))
+        };
+        let mut replies = stream::iter(regions).map(count).buffer_unordered(COUNTS_IN_FLIGHT);
+        let mut unsynced = UnsyncedData { regions: Vec::new(), bytes: 0 };
+        while let Some(reply) = replies.next().await {
+            let (region, bytes) = reply?;
+            if bytes > 0 {
+                unsynced.regions.push(region);
+                unsynced.bytes += bytes;
+            }
+        }
+        unsynced.regions.sort_unstable();
+        Ok(unsynced)
+    }
+
+    /// Retries `attempt` while it fails with `Busy`, for long enough that an interrupted truncate's
+    /// server can be fenced. A resumed job retries without limit.
+    pub(super) async fn retry_while_busy<T>(
+        &self,
+        job: &FileJob,
+        mut attempt: impl AsyncFnMut() -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let deadline = self.ctx.rt.now() + bb_bfs::fencing::FENCING_TIMEOUT;
+        loop {
+            match attempt().await {
+                Err(failure)
+                    if failure.kind() == Code::Busy
+                        && (job.resumed || self.ctx.rt.now() < deadline) =>
+                {
+                    if job.is_cancelled() {
+                        return Err(cancelled());
+                    }
+                    self.ctx.rt.sleep(RETRY_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    pub(super) async fn check_bfs_for(&self, job: &FileJob) -> Result<(), Failure> {
+        loop {
+            match self.ctx.bfs.check().await {
+                Ok(()) => return Ok(()),
+                Err(_) if job.resumed => self.ctx.rt.sleep(OUTAGE_RETRY_INTERVAL).await,
+                Err(error) => return Err(error::from_bfs(&error, "checking the marker file")),
+            }
+        }
+    }
+
+    pub(super) fn record(&self, job: &FileJob) -> Result<FileRecord, Failure> {
+        if job.tenure.is_none() || job.partition.tenure() != job.tenure {
+            // The primary role has moved. The client restarts the operation on the new primary.
+            return Err(Failure::new(
+                Code::Fenced,
+                "the primary of the file's partition changed during the operation; start it again",
+            ));
+        }
+        let record = job.partition.file(job.fid).filter(|record| !record.rare().dropping);
+        record.ok_or_else(|| {
+            Failure::new(
+                Code::StaleFile,
+                "the server has no record of the file; it may have been deleted",
+            )
+        })
+    }
+
+    /// Returns the file's record, or `Busy` if a truncate or another sync is in progress.
+    pub(super) fn quiescent_record(&self, job: &FileJob) -> Result<FileRecord, Failure> {
+        let record = self.record(job)?;
+        if record.rare().truncating.is_some() {
+            return Err(Failure::new(Code::Busy, "a truncate of the file is in progress"));
+        }
+        if record.rare().sync.is_some_and(|sync| sync.op != job.op) {
+            return Err(Failure::new(Code::Busy, "another sync of the file is in progress"));
+        }
+        Ok(record)
+    }
+
+    /// Returns the file's attributes on the BFS.
+    pub(super) async fn stat(&self, record: &FileRecord) -> Result<Attributes, Failure> {
+        let bfs_handle = self.bfs_handle(record);
+        let found = self.file_ctx.retry_if_stale(|| self.ctx.bfs.stat(&bfs_handle)).await;
+        found.map_err(|error| error::from_bfs(&error, "stat"))
+    }
+
+    pub(super) fn bfs_handle(&self, record: &FileRecord) -> BfsHandle {
+        BfsHandle {
+            bfs: self.ctx.bfs.uuid().to_vec(),
+            handle_type: record.key.handle_type,
+            handle: record.key.handle.to_vec(),
+            birth_ns: record.key.birth_ns,
+        }
+    }
+}
+
+/// The regions in the job's range that can hold file data. Data beyond the file's size, which a
+/// client has not reported yet, is left alone unless it is lost.
+fn regions_of(job: &FileJob, record: &FileRecord) -> Vec<RegionIndex> {
+    let bytes = 1_u64 << record.region_log2;
+    let is_about_lost = matches!(job.residency, Kind::CountLost | Kind::PurgeLost);
+    let end = if is_about_lost { job.range.end } else { job.range.end.min(record.size) };
+    let in_range = |region: &RegionIndex| {
+        let start = u64::from(region.0) << record.region_log2;
+        start < end && start.saturating_add(bytes) > job.range.start
+    };
+    match &*job.regions.borrow() {
+        Some(chosen) => chosen.iter().copied().filter(in_range).collect(),
+        None => record.regions().filter(in_range).collect(),
+    }
+}
+
+/// Awaits `future`, unless the job is cancelled first. A resumed sync session must be ended, so it
+/// continues regardless.
+pub(super) async fn unless_cancelled<T>(
+    job: &FileJob,
+    future: impl Future<Output = T>,
+) -> Result<T, Failure> {
+    if job.resumed {
+        return Ok(future.await);
+    }
+    match select(std::pin::pin!(job.cancelled()), std::pin::pin!(future)).await {
+        Either::Left(_) => Err(cancelled()),
+        Either::Right((value, _)) => Ok(value),
+    }
+}
+
+fn cancelled() -> Failure {
+    Failure::new(Code::Cancelled, "the operation was cancelled")
+}

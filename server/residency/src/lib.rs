@@ -1,0 +1,250 @@
+//! Residency operations. Sync writes dirty data to the backing file system (BFS), prestage reads
+//! data from it into the buffer, and purge removes data from the buffer.
+//!
+//! An operation has two halves. The file-level half runs in the partition of region 0. It owns the
+//! sync session and sends a request to the primary of each region. Only the region-level half
+//! touches the region's data. See invariant 9 (sync against writes). Both halves run as their own
+//! tasks, so a lost connection stops neither.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `file_jobs`, `file_run` | file-level jobs and their execution |
+//! | `file_requests` | the requests that start, query, cancel and list them |
+//! | `queue` | their order, their entries in the log, and their results |
+//! | `discard`, `marks` | the file-level and region-level halves of discarding dirty data |
+//! | `auto` | the engine: automatic sync, purge and prestage, and quotas |
+//! | `flush` | the sync of all files |
+//! | `limits` | QoS rules and fair shares |
+//! | `rights` | the rights that each operation requires |
+//! | `external_change` | out-of-band changes found at the start of an operation |
+//! | `region_request` | validation and deduplication of region requests |
+//! | `region` | the region-level half, and purge |
+//! | `sync`, `batch` | the rounds of a sync, and planning of their I/O |
+//! | `small_sync` | the fast path that runs both halves of a small file's sync together |
+//! | `lost` | counting and discarding lost data |
+//! | `prestage` | prestage of a region |
+//! | `pack` | packing inline groups into full parity groups |
+//! | `compact` | reclaiming mostly overwritten parity groups |
+//! | `group`, `group_io` | writing parity groups for prestage, packing and compaction |
+//! | `intent_recovery` | intents left by previous primaries |
+//! | `blocked` | files that wait for such intents |
+//! | `read_through` | reads of unbuffered data from the BFS |
+//! | `partitions`, `error` | access to this node's partitions; error conversion |
+
+mod auto;
+mod batch;
+mod blocked;
+mod compact;
+mod discard;
+mod error;
+mod external_change;
+mod file_jobs;
+mod file_requests;
+mod file_run;
+mod flush;
+mod group;
+mod group_io;
+mod intent_recovery;
+mod limits;
+mod lost;
+mod marks;
+mod pack;
+mod partitions;
+mod prestage;
+pub mod publishing;
+mod queue;
+mod read_through;
+mod region;
+mod region_request;
+mod rights;
+mod size_limit;
+mod small_sync;
+mod sync;
+#[cfg(test)]
+mod tests;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_pgio::View;
+use bb_proto::{Code, Failure, Kind, ServiceClass};
+use bb_runtime::sync::Semaphore;
+use bb_transport::{Incoming, Response};
+
+pub use self::auto::{NodeSpace, ShardUsage};
+pub use self::file_requests::PAGE_OPERATIONS;
+pub use self::flush::FAILURES_LISTED;
+use self::group_io::{GroupIo, SliceIo};
+pub use self::partitions::Partitions;
+use bb_bfs::process_id::ProcessId;
+use bb_context::Context;
+use bb_files::{FileContext, FileService};
+use bb_partition::region::mutation::{RegionMutation, RegionOutcome};
+use bb_partition::{Mutation, Partition};
+
+/// Residency may hold the buffer pool's size divided by this number while it waits for more
+/// buffers. That is small enough never to starve other users. See invariant 14 (no deadlock when
+/// full).
+const POOL_DIVISOR: u64 = 8;
+/// Minimum buffer budget: enough for two batches.
+const BUDGET_BYTES_MIN: u64 = 10 << 20;
+/// Interval between scans for intents of previous primaries.
+const INTENT_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between scans for cached descriptors of files that were deleted out of band.
+const DELETED_SCAN_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The residency operations of a node.
+pub struct ResidencyService {
+    ctx: Context,
+    file_ctx: FileContext,
+    partitions: Rc<dyn Partitions>,
+    files: Rc<FileService>,
+    io: GroupIo,
+    slice_io: SliceIo,
+    /// Buffer budget of sync, prestage and packing, in bytes.
+    budget: Semaphore,
+    /// Buffer budget of read-through, in bytes.
+    read_through_budget: Semaphore,
+    limits: limits::Limits,
+    jobs: region_request::RegionJobs,
+    queue: Rc<queue::OperationQueue>,
+    marks: marks::Marks,
+    blocked: blocked::BlockedFiles,
+    engine: auto::Engine,
+    flushes: flush::Flushes,
+    publishing: publishing::Publishing,
+    /// Sequence number of the last parity group that this process wrote.
+    pg_sequence: Cell<u32>,
+    /// Processes known to be fenced.
+    fenced: RefCell<BTreeSet<ProcessId>>,
+    started: Cell<bool>,
+}
+
+impl ResidencyService {
+    /// Creates the service with no jobs.
+    pub fn new(ctx: Context, partitions: Rc<dyn Partitions>, files: Rc<FileService>) -> Rc<Self> {
+        let view: Rc<dyn View> = ctx.shared.clone();
+        let budget = (ctx.pool.stats().total_bytes / POOL_DIVISOR).max(BUDGET_BYTES_MIN);
+        Rc::new(Self {
+            file_ctx: FileContext::from(&ctx),
+            partitions,
+            queue: queue::OperationQueue::new(&ctx, files.clone()),
+            files,
+            io: GroupIo::new(&ctx, &view),
+            slice_io: SliceIo::default(),
+            publishing: publishing::Publishing::default(),
+            budget: Semaphore::new(budget),
+            read_through_budget: Semaphore::new(budget),
+            limits: limits::Limits::new(&ctx, budget),
+            jobs: region_request::RegionJobs::default(),
+            marks: marks::Marks::default(),
+            blocked: blocked::BlockedFiles::default(),
+            engine: auto::Engine::default(),
+            flushes: flush::Flushes::default(),
+            pg_sequence: Cell::new(0),
+            fenced: RefCell::default(),
+            started: Cell::new(false),
+            ctx,
+        })
+    }
+
+    /// Blocks that this process reconstructed because it could not read them.
+    pub fn reconstructed_blocks(&self) -> u64 {
+        self.io.reclaim.stats().reconstructed
+    }
+
+    /// Starts the background tasks. Call it once, before serving requests.
+    pub fn start(self: &Rc<Self>) {
+        if self.started.replace(true) {
+            return;
+        }
+        self.resume_sessions();
+        let this = self.clone();
+        self.ctx.rt.spawn(async move {
+            loop {
+                this.recover_intents().await;
+                this.marks.expire(this.ctx.rt.now());
+                this.blocked.expire(this.ctx.rt.now());
+                this.ctx.rt.sleep(INTENT_SCAN_INTERVAL).await;
+            }
+        });
+        let this = self.clone();
+        self.ctx.rt.spawn(async move { this.pack_loop().await });
+        let this = self.clone();
+        self.ctx.rt.spawn(async move { this.compact_loop().await });
+        let (rt, bfs) = (self.ctx.rt.clone(), self.ctx.bfs.clone());
+        self.ctx.rt.spawn(async move {
+            loop {
+                rt.sleep(DELETED_SCAN_INTERVAL).await;
+                // If no thread is available, the next scan does it.
+                let _ = bfs.release_deleted().await;
+            }
+        });
+    }
+
+    /// Handles a residency request.
+    ///
+    /// # Errors
+    /// The handler's error.
+    pub async fn serve(self: &Rc<Self>, request: Incoming) -> Result<Response, Failure> {
+        let partition =
+            || partitions::addressed(&*self.partitions, &self.ctx.shared, &request.header);
+        match request.header.kind {
+            Kind::FileOperation => self.serve_file_operation(partition()?, &request).await,
+            Kind::OperationStatus => {
+                partition()?;
+                self.serve_operation_status(&request).await
+            }
+            Kind::ReadThrough => self.serve_read_through(&partition()?, &request).await,
+            Kind::RegionOperation => self.serve_region(partition()?, &request).await,
+            Kind::AutoOperation => self.serve_automatic(partition()?, &request).await,
+            Kind::UsageReport => self.serve_usage_report(&request),
+            Kind::PinnedSpace => Ok(Response::body(bb_proto::meta::encode(&self.pinned_space()))),
+            Kind::GroupUsage => self.serve_group_usage(&request).await,
+            Kind::OperationList => self.serve_operation_list(&request).await,
+            Kind::Flush => self.serve_flush(&request).await,
+            kind => Err(Failure::unhandled(kind)),
+        }
+    }
+
+    /// This incarnation of this node.
+    fn process(&self) -> ProcessId {
+        self.ctx.shared.process()
+    }
+
+    /// Logs and applies a region mutation. These mutations free space or lead to that, so they use
+    /// the log's reclaim reserve.
+    async fn change(
+        &self,
+        partition: &Rc<Partition>,
+        mutation: RegionMutation,
+    ) -> Result<RegionOutcome, Failure> {
+        partition.submit(ServiceClass::Reclaim, Mutation::Region(mutation)).await?.region()
+    }
+
+    /// Like `change`, but retries while the log is full. For mutations that must not be left
+    /// undone.
+    async fn change_with_retry(
+        &self,
+        partition: &Rc<Partition>,
+        mutation: RegionMutation,
+    ) -> Result<RegionOutcome, Failure> {
+        let mut backoff = Duration::from_millis(10);
+        for _ in 0..60 {
+            match self.change(partition, mutation.clone()).await {
+                Err(failure) if failure.kind() == Code::Busy => {
+                    tracing::debug!(
+                        %failure,
+                        "cannot log the end of a residency operation; will retry"
+                    );
+                }
+                result => return result,
+            }
+            self.ctx.rt.sleep(backoff).await;
+            backoff = (backoff * 2).min(Duration::from_secs(1));
+        }
+        self.change(partition, mutation).await
+    }
+}

@@ -1,0 +1,302 @@
+//! Prestage of a region:
+//!
+//! ```text
+//! log placeholders -> read the file, write and commit groups (a few in parallel) -> log the end
+//! ```
+//!
+//! A prestage commit replaces only ranges that are still placeholders, so concurrent writes are
+//! preserved. See invariant 9 (sync against writes).
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_erasure::Geometry;
+use bb_partition::Partition;
+use bb_partition::region::fragment_map::ExtentLocation;
+use bb_partition::region::mutation::{Range, RegionMutation, RegionOutcome, RegionRejection};
+use bb_pgio::{PgLayout, Sealed};
+use bb_proto::meta::{FileStat, FileState, RegionOperationReply};
+use bb_proto::{Code, Failure, Fragment, Kind, PG_DATA_BYTES_MAX, TruncateEpoch};
+use bb_runtime::{Buf, BufMut};
+use futures_util::stream::{self, StreamExt};
+
+use super::group::GroupContents;
+use super::region_request::RegionJob;
+use super::{ResidencyService, error};
+
+/// Maximum number of groups in flight per region.
+const GROUPS_IN_FLIGHT: usize = 2;
+/// Space taken by the smallest group, without parity.
+const GROUP_BYTES_MIN: u64 = 4096;
+/// How long a group write is retried if too few devices have space. An unresponsive device is
+/// avoided for about a second.
+const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(3);
+const NO_SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+impl ResidencyService {
+    pub(super) async fn prestage(
+        &self,
+        job: &RegionJob,
+        partition: &Rc<Partition>,
+    ) -> Result<RegionOperationReply, Failure> {
+        let (id, op) = (job.request.id, job.request.op);
+        job.check_known(partition)?;
+        self.wait_for_range(partition, job).await?;
+        self.open_region(job, partition).await?;
+        let begin = RegionMutation::StageBegin {
+            id,
+            op,
+            process: self.process(),
+            range: job.request.range,
+            epoch: job.request.epoch,
+        };
+        match self.change(partition, begin).await? {
+            RegionOutcome::Bytes(0) => return Ok(RegionOperationReply::default()),
+            RegionOutcome::Bytes(_) => {}
+            RegionOutcome::Rejected(rejection) => return Err(error::from_region(rejection)),
+            _ => {
+                return Err(Failure::new(
+                    Code::Unknown,
+                    "internal error: unexpected outcome of a prestage intent",
+                ));
+            }
+        }
+        let result = self.stage_all(job, partition).await;
+        let end = RegionMutation::StageEnd { id, op };
+        match self.change_with_retry(partition, end).await? {
+            RegionOutcome::Rejected(rejection)
+                if rejection != RegionRejection::UnknownOperation =>
+            {
+                result.and(Err(error::from_region(rejection)))
+            }
+            _ => result.map(|bytes| RegionOperationReply { bytes, dirty_again: 0 }),
+        }
+    }
+
+    /// Opens the region with the file's region size and epoch, if it is not open yet.
+    async fn open_region(&self, job: &RegionJob, partition: &Rc<Partition>) -> Result<(), Failure> {
+        let id = job.request.id;
+        let known = partition.state().regions.get(id).map(|region| self.check_epoch(job, region));
+        if let Some(check) = known {
+            return check;
+        }
+        // A delayed request may refer to a file that was dropped or evicted long ago. Reopening its
+        // region would leak it.
+        let truncates_after = Some(job.request.epoch.0);
+        let query = FileStat { fid: id.fid.into(), truncates_after, ..FileStat::default() };
+        let file: FileState = self.file_ctx.call_file(Kind::FileStat, id.fid, &query).await?;
+        if !file.known {
+            return Err(error::from_region(RegionRejection::Dropped));
+        }
+        if file.epoch != job.request.epoch.0 {
+            return Err(error::from_region(RegionRejection::Epoch(TruncateEpoch(file.epoch))));
+        }
+        let (region_log2, epoch) = (job.request.region_log2, job.request.epoch);
+        let open = RegionMutation::Truncate { id, region_log2, epoch, size: u64::MAX, done: true };
+        match self.change(partition, open).await? {
+            RegionOutcome::Rejected(rejection) => Err(error::from_region(rejection)),
+            _ => Ok(()),
+        }
+    }
+
+    async fn stage_all(&self, job: &RegionJob, partition: &Rc<Partition>) -> Result<u64, Failure> {
+        let window = window_of(self.stage_geometry()?);
+        let failure: RefCell<Option<Failure>> = RefCell::default();
+        let stage = |range: Range| {
+            let failure = &failure;
+            async move {
+                if failure.borrow().is_some() {
+                    return 0;
+                }
+                let staged = self.stage_range(job, partition, range).await;
+                staged.unwrap_or_else(|error| {
+                    failure.borrow_mut().get_or_insert(error);
+                    0
+                })
+            }
+        };
+        let ranges = windows(job, partition, window);
+        let counts = stream::iter(ranges).map(stage).buffer_unordered(GROUPS_IN_FLIGHT);
+        let bytes = counts.fold(0, |total, bytes| async move { total + bytes }).await;
+        failure.into_inner().map_or(Ok(bytes), Err)
+    }
+
+    /// Refuses a prestage that not even an empty buffer could hold, before it displaces other data.
+    pub(super) fn check_fits(&self, bytes: u64) -> Result<(), Failure> {
+        let map = self.ctx.shared.map();
+        let devices = map.devices.iter().filter(|device| !device.retired);
+        let capacity = devices.map(|device| device.capacity_bytes).fold(0, u64::saturating_add);
+        if bytes <= capacity {
+            return Ok(());
+        }
+        let why = format!(
+            "the prestage needs {} MiB, holes included, but the whole buffer has {} MiB; the file \
+             can be read without a prestage",
+            bytes.div_ceil(1 << 20),
+            capacity >> 20
+        );
+        Err(Failure::errno(libc::ENOSPC, why))
+    }
+
+    /// The geometry for new groups, reduced if fewer devices are available. Too few devices gives
+    /// `Busy` and not `NoSpace`, because most are only temporarily offline.
+    pub(super) fn stage_geometry(&self) -> Result<Geometry, Failure> {
+        self.geometry_for(&self.io)
+    }
+
+    /// The geometry of a group that `io` writes now.
+    pub(super) fn geometry_for(&self, io: &super::GroupIo) -> Result<Geometry, Failure> {
+        let map = self.ctx.shared.map();
+        let small = |count: u32| u8::try_from(count).unwrap_or(u8::MAX);
+        let wanted = Geometry::new(small(map.data), small(map.parity));
+        let wanted = wanted.map_err(|e| Failure::new(Code::Invalid, e.to_string()))?;
+        io.background.usable_geometry(wanted).ok_or_else(|| {
+            Failure::new(Code::Busy, "too few devices are available to write a parity group")
+        })
+    }
+
+    /// Prestages one range. It becomes one group, unless devices were lost since the range was
+    /// planned.
+    async fn stage_range(
+        &self,
+        job: &RegionJob,
+        partition: &Rc<Partition>,
+        range: Range,
+    ) -> Result<u64, Failure> {
+        self.pay_region(job, partition, range.end - range.start).await?;
+        let (mut start, mut bytes) = (range.start, 0);
+        let mut deadline = None;
+        while start < range.end {
+            let geometry = self.stage_geometry()?;
+            let window = window_of(geometry);
+            let end = range.end.min((start / window + 1) * window);
+            match self.stage_group(job, partition, geometry, Range { start, end }).await {
+                Ok(staged) => {
+                    bytes += staged;
+                    start = end;
+                    deadline = None;
+                }
+                Err(failure) if matches!(failure.kind(), Code::NoSpace | Code::Busy) => {
+                    // Devices of the group may have failed or stopped responding. Soon either the
+                    // map shows that or they are back.
+                    let until = *deadline.get_or_insert(self.ctx.rt.now() + NO_SPACE_TIMEOUT);
+                    self.ctx.rt.sleep(NO_SPACE_RETRY_INTERVAL).await;
+                    let shrank = self.stage_geometry()?.total() < geometry.total();
+                    if !shrank && self.ctx.rt.now() >= until {
+                        return Err(failure);
+                    }
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(bytes)
+    }
+
+    /// Prestages one range as one group. Returns the number of file bytes in the range.
+    async fn stage_group(
+        &self,
+        job: &RegionJob,
+        partition: &Rc<Partition>,
+        geometry: Geometry,
+        range: Range,
+    ) -> Result<u64, Failure> {
+        job.check_cancelled()?;
+        self.check_bfs(job, partition).await?;
+        let len = usize::try_from(range.end - range.start).unwrap_or(PG_DATA_BYTES_MAX);
+        let layout = PgLayout::fit(geometry, len, self.ctx.shared.chunk.log2_for(len, 1))
+            .with_codec(self.ctx.shared.map().codec);
+        let block = layout.block_bytes();
+        let _turn = self.transfer_turn(job, len as u64).await;
+        let (_permit, data, parity) = self.group_buffers(&layout).await;
+        let mut filled: Vec<Buf> = Vec::with_capacity(data.len());
+        let mut used = 0;
+        for (index, buffer) in data.into_iter().enumerate() {
+            let at = range.start + (index * block) as u64;
+            let wanted = block.min(len.saturating_sub(index * block));
+            // A short block marks the end of the file.
+            let wanted = if used == index * block { wanted } else { 0 };
+            let (buffer, got) = self.read_block(job, at, buffer, block, wanted).await?;
+            used += got;
+            filled.push(buffer.freeze());
+        }
+        if used == 0 {
+            return Ok(0);
+        }
+        let sealed = Sealed::new(layout, filled, parity).map_err(|e| error::from_write(&e))?;
+        let len = u32::try_from(used).expect("a group's size fits 32 bits");
+        let contents = GroupContents {
+            fid: job.request.id.fid,
+            epoch: job.request.epoch,
+            stage: job.request.op,
+            packed: Vec::new(),
+            fragments: vec![Fragment { offset: range.start, pg_offset: 0, len }],
+        };
+        self.write_group(&self.io.background, partition, &sealed, &contents).await?;
+        Ok(used as u64)
+    }
+
+    /// Reads up to `wanted` bytes of the file into a block and pads it with zeros.
+    async fn read_block(
+        &self,
+        job: &RegionJob,
+        at: u64,
+        mut buffer: BufMut,
+        block: usize,
+        wanted: usize,
+    ) -> Result<(BufMut, usize), Failure> {
+        let mut got = 0;
+        if wanted > 0 {
+            buffer.set_len(wanted);
+            let read = self.ctx.bfs.read(&job.request.bfs_handle, at, buffer).await;
+            let (filled, count) = error::confirm(&*self.ctx.bfs, read, "read").await?;
+            (buffer, got) = (filled, count.min(wanted));
+        }
+        buffer.set_len(block);
+        buffer[got..].fill(0);
+        Ok((buffer, got))
+    }
+}
+
+/// Maximum number of data bytes in a group.
+pub(super) fn window_of(geometry: Geometry) -> u64 {
+    PgLayout::full(geometry, 14).data_bytes().min(PG_DATA_BYTES_MAX) as u64
+}
+
+/// Splits the ranges under the job's placeholders at multiples of the group size. Separate ranges
+/// share one group, including the data between them, if that takes at most twice the space of one
+/// group per range.
+fn windows(job: &RegionJob, partition: &Partition, window: u64) -> Vec<Range> {
+    let state = partition.state();
+    let Some(region) = state.regions.get(job.request.id) else { return Vec::new() };
+    let Some(stage) = region.stages().get(&job.request.op) else { return Vec::new() };
+    let Range { start, end } = job.request.range;
+    let placeholders = region
+        .fragments()
+        .extents(start, end)
+        .filter(|extent| extent.location == ExtentLocation::Placeholder(stage.local));
+    let mut ranges: Vec<Range> = Vec::new();
+    let mut separate_bytes = 0;
+    for extent in placeholders {
+        let mut at = extent.offset;
+        while at < extent.end() {
+            let to = extent.end().min((at / window + 1) * window);
+            let bytes = (to - at).max(GROUP_BYTES_MIN);
+            separate_bytes += bytes;
+            match ranges.last_mut() {
+                Some(last)
+                    if last.start / window == at / window
+                        && to - last.start <= 2 * separate_bytes =>
+                {
+                    last.end = to;
+                }
+                _ => {
+                    ranges.push(Range { start: at, end: to });
+                    separate_bytes = bytes;
+                }
+            }
+            at = to;
+        }
+    }
+    ranges
+}

@@ -1,0 +1,102 @@
+//! Connects syncs with the names of write-back trees. A requested sync also publishes its file, and
+//! a pass syncs the files that it publishes.
+
+use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::rc::Rc;
+
+use bb_partition::Partition;
+use bb_partition::region::mutation::Range;
+use bb_proto::engine::FlushProgress;
+use bb_proto::meta::{BfsHandle, Residency as Kind};
+use bb_proto::{Code, Failure, Fid, PartitionId};
+use bb_runtime::sync::Notify;
+use futures_util::future::{Either, LocalBoxFuture, select};
+
+use super::ResidencyService;
+use super::file_jobs::{FileJob, Origin};
+use super::file_run::unless_cancelled;
+use super::flush::may_need_sync;
+
+/// Publishes names. The write-back trees implement it, because they depend on this module.
+pub trait Publisher {
+    /// Publishes the names of a file, if it is in a write-back tree.
+    fn publish_file<'a>(self: Rc<Self>, file: BfsHandle)
+    -> LocalBoxFuture<'a, Result<(), Failure>>;
+
+    /// Publishes the trees whose roots are in `partition`, and adds to the progress of a flush.
+    fn publish_trees(
+        self: Rc<Self>,
+        partition: PartitionId,
+        progress: &RefCell<FlushProgress>,
+    ) -> LocalBoxFuture<'_, ()>;
+}
+
+#[derive(Default)]
+pub(super) struct Publishing {
+    pub trees: OnceCell<Rc<dyn Publisher>>,
+    /// The files whose requested sync has written their data, and waits for a pass.
+    waiting: RefCell<BTreeSet<Fid>>,
+    began: Notify,
+}
+
+impl ResidencyService {
+    /// Makes syncs and flushes publish the names of write-back trees.
+    pub fn attach(&self, trees: Rc<dyn Publisher>) {
+        assert!(self.publishing.trees.set(trees).is_ok(), "a shard has one set of trees");
+    }
+
+    /// Publishes the file of a requested sync that has succeeded, if it is in a write-back tree.
+    pub(super) async fn publish_synced(&self, job: &FileJob) -> Result<(), Failure> {
+        let Publishing { trees, waiting, began } = &self.publishing;
+        let record = job.partition.file(job.fid).filter(|it| it.key.tree().is_some());
+        let Some((trees, record)) = trees.get().zip(record).filter(|_| job.is_requested_sync())
+        else {
+            return Ok(());
+        };
+        waiting.borrow_mut().insert(job.fid);
+        began.notify_all();
+        let published =
+            unless_cancelled(job, trees.clone().publish_file(self.bfs_handle(&record))).await;
+        waiting.borrow_mut().remove(&job.fid);
+        published?
+    }
+
+    /// Syncs a file for a pass, and returns the bytes written.
+    pub async fn sync_to_publish(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        fid: Fid,
+    ) -> Result<u64, Failure> {
+        let Publishing { waiting, began, .. } = &self.publishing;
+        let is_synced = || waiting.borrow().contains(&fid);
+        let Some(record) = partition.file(fid).filter(|it| may_need_sync(it) && !is_synced())
+        else {
+            return Ok(0);
+        };
+        if record.rare().truncating.is_none() {
+            let _ = self.files.raise_to_regions(partition, fid, &record).await;
+        }
+        let mut job =
+            FileJob::new(self.queue.new_op(), fid, partition.clone(), Kind::Sync, Range::ALL);
+        job.origin = Origin::Flush;
+        let job = self.queue.submit(self, job);
+        // A requested sync that is ahead in the file's line keeps its turn until this pass ends.
+        let overtaken = async {
+            while !is_synced() {
+                began.notified().await;
+            }
+        };
+        match select(pin!(job.result()), pin!(overtaken)).await {
+            // The record was evicted or dropped meanwhile.
+            Either::Left((Err(failure), _))
+                if failure.kind() == Code::StaleFile && self.record(&job).is_err() =>
+            {
+                Ok(0)
+            }
+            Either::Left((result, _)) => result.map(|()| job.bytes_done.get()),
+            Either::Right(_) => Ok(0),
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! Builds the libraries and programs of an installation.
+
+use std::path::{Path, PathBuf};
+
+use super::{HERCULES_ARCHIVE, HERCULES_LIBRARY, LIBRARY, PRELOAD_LIBRARY, TRACER};
+use crate::architecture::Architecture;
+use crate::cargo::{command, output, run as start, target_directory};
+use crate::pgo::Pgo;
+use crate::portable::{self, Toolkit};
+use crate::scord;
+
+/// The programs, and the package of each.
+const TOOLS: [(&str, &str); 3] = [("bbctl", "bb-cli"), ("bbadm", "bb-cli"), ("bbfs", "bb-fuse")];
+const SERVER: (&str, &str) = ("bbd", "bb-server");
+/// The crates that [`Build::Unoptimised`] does not optimise.
+const LARGE_CRATES: [&str; 9] =
+    ["capi", "cli", "client", "cluster", "fuse", "pgio", "proto", "runtime", "transport"];
+
+/// The parts to install.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Parts {
+    /// The client libraries.
+    Library,
+    /// The client libraries, the tools and the mount.
+    Client,
+    /// The client and the server.
+    All,
+}
+
+/// The compiler's settings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Build {
+    /// The profile `installed`.
+    Install,
+    /// The profile `installed` with line tables.
+    InstallWithLines,
+    /// The profiles `release` and `library`, with PGO if there is a profile.
+    Release,
+    /// The profile `dev`.
+    Debug,
+    /// The profile `dev` without optimisation of the large crates, which compiles fastest.
+    Unoptimised,
+}
+
+impl Build {
+    /// The build of `./x install`. A PGO profile fits only the build that recorded it.
+    pub fn of_installation(pgo: &Pgo, has_debug_info: bool) -> Self {
+        match pgo {
+            Pgo::Off if has_debug_info => Self::InstallWithLines,
+            Pgo::Off => Self::Install,
+            _ => Self::Release,
+        }
+    }
+
+    /// Cargo's profile for the programs.
+    pub fn profile(self) -> &'static str {
+        match self {
+            Self::Install => "installed",
+            Self::InstallWithLines => "installed-lines",
+            Self::Release => "release",
+            Self::Debug | Self::Unoptimised => "dev",
+        }
+    }
+
+    /// The programs' directory, below the target directory.
+    pub fn directory(self) -> &'static str {
+        match self {
+            Self::Debug | Self::Unoptimised => "debug",
+            _ => self.profile(),
+        }
+    }
+}
+
+/// The paths of the libraries and programs.
+pub struct Binaries {
+    pub(super) library: PathBuf,
+    pub(super) preload: PathBuf,
+    pub(super) tracer: PathBuf,
+    pub(super) hercules: PathBuf,
+    /// The static form of `hercules`.
+    pub(super) archive: PathBuf,
+    pub(super) admire: PathBuf,
+    /// The programs.
+    pub programs: Vec<PathBuf>,
+}
+
+impl Binaries {
+    /// Those of an installation.
+    pub fn installed(parts: Parts, prefix: &Path) -> Self {
+        let lib = prefix.join("lib");
+        let [library, hercules, archive, admire] =
+            [LIBRARY, HERCULES_LIBRARY, HERCULES_ARCHIVE, scord::LIBRARY]
+                .map(|name| lib.join(name));
+        Self { library, hercules, archive, admire, ..Self::built(parts, &lib, &prefix.join("bin")) }
+    }
+
+    /// Those in cargo's output directories.
+    pub fn built(parts: Parts, libraries_in: &Path, programs_in: &Path) -> Self {
+        Self {
+            library: libraries_in.join("libbb_capi.so"),
+            preload: libraries_in.join(PRELOAD_LIBRARY),
+            tracer: libraries_in.join(TRACER),
+            hercules: libraries_in.join("libbb_hercules.so"),
+            archive: libraries_in.join("libbb_hercules.a"),
+            admire: libraries_in.join("libbb_admire.so"),
+            programs: programs(parts).map(|(name, _)| programs_in.join(name)).collect(),
+        }
+    }
+
+    /// Writes copies without symbols and debug information into `directory`.
+    pub fn stripped_into(&self, directory: &Path) -> Result<Self, String> {
+        let tool = self.architecture()?.tool("strip");
+        let stripped = |original: &PathBuf| {
+            let copy = directory.join(original.file_name().unwrap_or_default());
+            let mut strip = command(&tool);
+            // The objects of an archive also contain LLVM's bitcode.
+            strip.args(["--strip-unneeded", "-R.comment", "-R.llvmbc", "-R.llvmcmd"]);
+            output(strip.arg(original).arg("-o").arg(&copy)).map(|_| copy)
+        };
+        Ok(Self {
+            library: stripped(&self.library)?,
+            preload: stripped(&self.preload)?,
+            tracer: stripped(&self.tracer)?,
+            hercules: stripped(&self.hercules)?,
+            archive: stripped(&self.archive)?,
+            admire: stripped(&self.admire)?,
+            programs: self.programs.iter().map(stripped).collect::<Result<_, _>>()?,
+        })
+    }
+
+    /// Their architecture. Fails if they have several.
+    pub fn architecture(&self) -> Result<Architecture, String> {
+        let first = Architecture::of(&self.library)?;
+        for binary in self.all() {
+            if Architecture::of(binary)? != first {
+                let (one, other) = (self.library.display(), binary.display());
+                return Err(format!("{one} and {other} are for different architectures"));
+            }
+        }
+        Ok(first)
+    }
+
+    /// Every shared library and program.
+    pub fn all(&self) -> impl Iterator<Item = &PathBuf> {
+        self.programs.iter().chain([
+            &self.library,
+            &self.preload,
+            &self.tracer,
+            &self.hercules,
+            &self.admire,
+        ])
+    }
+}
+
+fn programs(parts: Parts) -> impl Iterator<Item = (&'static str, &'static str)> {
+    let tools = TOOLS.into_iter().filter(move |_| parts != Parts::Library);
+    tools.chain((parts == Parts::All).then_some(SERVER))
+}
+
+/// Builds the libraries and the programs. The libraries unwind, so that a panic becomes an error
+/// return. Optimised programs abort on a panic.
+///
+/// Each profile takes one cargo command. Packages that are built separately enable different
+/// features of their dependencies, and each would compile the whole client again.
+pub fn build(parts: Parts, settings: Build, toolkit: Option<&Toolkit>) -> Result<Binaries, String> {
+    let is_native = toolkit.is_none_or(|toolkit| !toolkit.architecture.is_foreign());
+    let pgo = if settings == Build::Release && is_native { Pgo::find()? } else { Pgo::Off };
+    build_with(parts, settings, toolkit, &pgo)
+}
+
+/// Like [`build`], with a given use of PGO.
+pub fn build_with(
+    parts: Parts,
+    settings: Build,
+    toolkit: Option<&Toolkit>,
+    pgo: &Pgo,
+) -> Result<Binaries, String> {
+    let foreign = toolkit.map(|toolkit| toolkit.architecture).filter(|it| it.is_foreign());
+    let target = match (foreign, pgo) {
+        (Some(architecture), _) => portable::cross_directory()?.join(architecture.triple()),
+        (None, Pgo::Generate(directory)) => directory.clone(),
+        (None, _) => target_directory()?,
+    };
+    let build = |profile: &str, selection: &[String]| {
+        let mut cargo = pgo.cargo();
+        cargo.args(["build", "--locked", "--profile", profile]).args(selection);
+        if settings == Build::Unoptimised && foreign.is_some() {
+            // No other build shares these crates.
+            let cheapest = ["opt-level=0", "debug=false", "incremental=false"];
+            cargo.args(cheapest.map(|setting| format!("--config=profile.dev.{setting}")));
+        } else if settings == Build::Unoptimised {
+            cargo.args(
+                LARGE_CRATES.map(|c| format!("--config=profile.dev.package.bb-{c}.opt-level=0")),
+            );
+        }
+        toolkit.map_or(Ok(()), |toolkit| toolkit.configure(&mut cargo))?;
+        start(&mut cargo)
+    };
+    let packages =
+        ["capi", "preload", "trace", "hercules", "admire"].map(|it| format!("--package=bb-{it}"));
+    let of_libraries = [&["--lib".to_owned()][..], &packages].concat();
+    let select =
+        |(name, package): (&str, &str)| [format!("--package={package}"), format!("--bin={name}")];
+    let of_programs: Vec<String> = programs(parts).flat_map(select).collect();
+    let binaries = if settings == Build::Release {
+        build("library", &of_libraries)?;
+        if !of_programs.is_empty() {
+            build("release", &of_programs)?;
+        }
+        Binaries::built(parts, &target.join("library"), &target.join("release"))
+    } else {
+        build(settings.profile(), &[of_libraries, of_programs].concat())?;
+        let directory = target.join(settings.directory());
+        Binaries::built(parts, &directory, &directory)
+    };
+    if toolkit.is_some() {
+        binaries.all().try_for_each(|binary| portable::verify(binary))?;
+    }
+    Ok(binaries)
+}
