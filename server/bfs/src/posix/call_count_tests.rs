@@ -63,7 +63,8 @@ fn traced_operations() {
 fn operations_stay_within_their_system_calls() {
     let mut strace = Command::new("strace");
     strace.args(["-fqqy", "-e", "trace=%file,%fstat,open_by_handle_at,pread64,getdents64"]);
-    strace.arg(std::env::current_exe().unwrap());
+    // strace prints the working directory, which must not look like the BFS of the test.
+    strace.arg(std::env::current_exe().unwrap()).current_dir("/");
     let output =
         strace.args(["--ignored", "call_count_tests::traced_operations"]).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
