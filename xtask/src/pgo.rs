@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn release_build_gets_pgo_flags_only_with_a_profile() {
-        assert_eq!(Pgo::Off.cargo().get_envs().count(), 0);
+        assert!(Pgo::Off.cargo().get_envs().eq(cargo().get_envs()));
         let cargo = Pgo::Use("/a b/p.profdata".into()).cargo();
         let (_, flags) = cargo.get_envs().find(|(k, _)| *k == "CARGO_ENCODED_RUSTFLAGS").unwrap();
         let flags = flags.unwrap().to_string_lossy();
