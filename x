@@ -281,7 +281,7 @@ check_steps() {
     case $tools in *ansible*) check_ansible ;; esac
 }
 
-# Prints the time of a first build in the profile $1, which takes $2 minutes on the slowest machine
+# Prints the time of a first build in the profile $1, which takes $2 minutes on the machine
 # of CONTRIBUTING.md.
 announce_build() {
     [ -x "${CARGO_TARGET_DIR:-target}/$1/bbd" ] ||

@@ -78,7 +78,12 @@ pub fn run(arguments: &[String]) -> Outcome {
     // PGO profile.
     let (pgo, toolkit) =
         (if has("--instructions") { Pgo::Off } else { Pgo::find()? }, Toolkit::get()?);
-    let settings = Build::of_installation(&pgo, has("--profile"));
+    // That baseline is of the release build.
+    let settings = if has("--instructions") {
+        Build::Release
+    } else {
+        Build::of_installation(&pgo, has("--profile"))
+    };
     if !["--programs", "--help", "-h"].into_iter().any(has) {
         install::build_with(Parts::All, settings, Some(&toolkit), &pgo)?;
     }
