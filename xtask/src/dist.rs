@@ -251,7 +251,8 @@ fn pack(
             files.push(file);
         }
     }
-    if Format::Wheel.is_in(only) && packages.iter().any(|it| it.name == contents::SERVER) {
+    if Format::Wheel.is_in(only) && packages.iter().any(|package| package.name == contents::SERVER)
+    {
         println!("packing {}", wheel::NAME);
         let packed = wheel::pack(&packages, &binaries.programs[0], &scratch.path().join("wheel"))?;
         let file = directory.join(packed.file_name().unwrap_or_default());

@@ -68,7 +68,7 @@ mod tests {
         let source = Source::at(root.path());
         assert_eq!(source.commit, Some(first));
         let contents =
-            || Vec::from_iter(source.watched.iter().map(|it| std::fs::read(it).unwrap()));
+            || Vec::from_iter(source.watched.iter().map(|path| std::fs::read(path).unwrap()));
         let before = contents();
         let second = commit(root.path());
         assert_ne!(contents(), before);

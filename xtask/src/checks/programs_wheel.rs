@@ -11,7 +11,7 @@ use crate::vm::at;
 use crate::{Outcome, dist, python};
 
 /// The user and group of the job, if root runs the check.
-const NOBODY: u32 = 65534;
+const UNPRIVILEGED_ID: u32 = 65534;
 
 /// Checks the versions of the installed programs, and the result of a job.
 pub fn check(wheel: &Path) -> Outcome {
@@ -44,8 +44,9 @@ fn run_job(programs: &Path, home: &Path) -> Outcome {
     let mut job = Command::new(programs.join("bbctl"));
     job.current_dir(home).env_clear().env("HOME", home).env("PATH", "/usr/bin:/bin");
     if rustix::process::geteuid().is_root() {
-        std::os::unix::fs::chown(home, Some(NOBODY), Some(NOBODY)).map_err(at(home))?;
-        job.uid(NOBODY).gid(NOBODY);
+        std::os::unix::fs::chown(home, Some(UNPRIVILEGED_ID), Some(UNPRIVILEGED_ID))
+            .map_err(at(home))?;
+        job.uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID);
     }
     job.args(["adhoc", "run", "--memory=1GiB", "--mount-point=/bb", "--"]);
     let printed =

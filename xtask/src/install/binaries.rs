@@ -133,7 +133,8 @@ impl Binaries {
         let first = Architecture::of(&self.library)?;
         for binary in self.all() {
             if Architecture::of(binary)? != first {
-                let (one, other) = (self.library.display(), binary.display());
+                let one = self.library.display();
+                let other = binary.display();
                 return Err(format!("{one} and {other} are for different architectures"));
             }
         }
