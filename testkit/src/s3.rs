@@ -154,6 +154,11 @@ impl S3Server {
 
 impl Drop for S3Server {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            let log = fs::read_to_string(self.path("log")).unwrap_or_default();
+            let lines: Vec<&str> = log.lines().collect();
+            eprintln!("SeaweedFS logged:\n{}", lines[lines.len().saturating_sub(20)..].join("\n"));
+        }
         self.stop();
     }
 }

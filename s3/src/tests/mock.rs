@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use super::{environment, location};
 use crate::Bucket;
+use crate::connections::STALL_TIMEOUT;
 
 pub const SECRET: &str = "mock-secret";
 pub const TOKEN: &str = "mock/token+";
@@ -41,15 +42,24 @@ pub fn refusal(status: u16, code: &str) -> Action {
     reply(status, &[], &format!("<Error><Code>{code}</Code><Message>Sorry.</Message></Error>"))
 }
 
-/// Passes a request on to a real server, and returns its reply.
+/// Passes a request on to a real server, and returns its reply. The proxy repeats a request that
+/// stalls, because the tests count the client's attempts.
 pub fn forward(endpoint: &str, request: &Message) -> Vec<u8> {
+    (0..4).find_map(|_| forward_once(endpoint, request)).expect("the server replies")
+}
+
+fn forward_once(endpoint: &str, request: &Message) -> Option<Vec<u8>> {
     let mut server = TcpStream::connect(endpoint.trim_start_matches("http://")).unwrap();
     let head = request.head.replace("expect: 100-continue\r\n", "");
     server.write_all(format!("{head}connection: close\r\n\r\n").as_bytes()).unwrap();
     server.write_all(&request.body).unwrap();
     let mut reply = Vec::new();
-    server.read_to_end(&mut reply).unwrap();
-    reply
+    server.set_read_timeout(Some(STALL_TIMEOUT / 4)).unwrap();
+    if let Err(error) = server.read_to_end(&mut reply) {
+        eprintln!("{error} after '{}', for {head}", reply.escape_ascii());
+        return None;
+    }
+    Some(reply)
 }
 
 #[derive(Default)]
