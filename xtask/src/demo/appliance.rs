@@ -25,6 +25,8 @@ const RAILS: [&str; 2] = ["10.71.0.1", "10.72.0.1"];
 const CLIENT_INTERFACES: &str = "ib0-verbs,ib1-verbs";
 /// A small number of partitions spreads over the servers sooner.
 const PARTITIONS: u32 = 12;
+/// Under emulation on a busy host, a server can stall for longer than the default lease.
+pub const SETTINGS: [[&str; 2]; 2] = [["lease", "12s"], ["suspect-after", "10s"]];
 /// File in the shared directory: the [`Source`], which the host has measured.
 const SOURCE: &str = "source.json";
 

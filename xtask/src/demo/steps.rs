@@ -49,7 +49,7 @@ impl<'a> Demo<'a> {
 
     /// Runs all steps in the guest, and verifies the NVMe providers and the payload's network path.
     pub fn run_appliance(mut self, provider: Provider) -> Result<(), String> {
-        self.form()?;
+        self.form(&appliance::SETTINGS)?;
         let probe = Probe::write(self.commands())?;
         let counters = Counters::read()?;
         let victim = self.copy_in(Progress::Read, &probe)?;
@@ -72,7 +72,7 @@ impl<'a> Demo<'a> {
     /// Runs all steps on the host. With `keep`, returns instructions for using and stopping the
     /// servers.
     pub fn run(mut self, keep: bool) -> Result<Option<String>, String> {
-        self.form()?;
+        self.form(&[])?;
         let probe = Probe::write(self.commands())?;
         let victim = self.copy_in(Progress::Committed, &probe)?;
         self.all_dirty()?;
@@ -110,11 +110,15 @@ impl<'a> Demo<'a> {
         self.cluster.wait_for(what, SETTLE_SECONDS, condition)
     }
 
-    fn form(&mut self) -> Result<(), String> {
+    /// `settings` has the names and values of cluster settings.
+    fn form(&mut self, settings: &[[&str; 2]]) -> Result<(), String> {
         let count = self.cluster.servers.len();
         let since =
             self.step(&format!("format a cluster of one, and let {} servers join it", count - 1))?;
         print!("{}", self.cluster.bootstrap()?);
+        for [name, value] in settings {
+            self.commands().show_bbadm(&["--timeout=180", "cluster", "set", name, value])?;
+        }
         self.cluster.wait_until_balanced(SETTLE_SECONDS)?;
         self.commands().print_status()?;
         self.row("format, join, spread partitions", 0, 0, since);
