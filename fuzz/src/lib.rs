@@ -18,6 +18,12 @@ mod target;
 pub use count::Counting;
 pub use target::{Target, check_parser, crc_slot};
 
+/// The number of seeds or cases for a costly random test: `all` under `./x test --long`, which sets
+/// `BB_TEST_LONG`, and otherwise a quarter of that.
+pub fn cases(all: u32) -> u32 {
+    if std::env::var_os("BB_TEST_LONG").is_some() { all } else { all.div_ceil(4) }
+}
+
 /// Defines the test `$name`, which fuzzes a parser from seeds that it must accept. The closure
 /// takes `bytes` or `text`, and returns true if it accepts them.
 #[macro_export]

@@ -7,8 +7,8 @@ use fastrand::Rng;
 use crate::count::peak_bytes;
 use crate::mutate::mutate;
 
-/// Number of mutations in a normal test run.
-const MUTATIONS: u64 = 4000;
+/// Number of mutations in a long test run.
+const MUTATIONS: u32 = 4000;
 
 /// Recomputes the checksums of a mutated input, if it is still long enough to have any.
 type Repair<'a> = &'a dyn Fn(&mut Vec<u8>);
@@ -108,7 +108,7 @@ impl Target<'_> {
         let first =
             std::env::var("BB_FUZZ_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(1_u64);
         let (mut runs, mut accepted) = (0, 0);
-        while runs < MUTATIONS {
+        while runs < crate::cases(MUTATIONS).into() {
             let seed = first.wrapping_add(runs);
             let mut random = Rng::with_seed(seed);
             let mut bytes = inputs[random.usize(..inputs.len())].clone();

@@ -1,5 +1,6 @@
 //! `./x test`: all checks that must pass before a change lands.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use crate::cargo::{cargo, command, root, run as start, target_directory};
@@ -77,6 +78,9 @@ const INCLUDED: [(&str, &str); 3] =
 /// The seeds that a later step waits for. They start with the tests, and use the idle cores.
 static PLANNED_SEEDS: Mutex<Option<Length>> = Mutex::new(None);
 
+/// True if the random tests run all their cases.
+static IS_LONG: AtomicBool = AtomicBool::new(false);
+
 /// Arguments of `./x test`.
 #[derive(clap::Args)]
 pub struct Arguments {
@@ -116,6 +120,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
             PLANNED_SEEDS.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(length);
         }
     }
+    IS_LONG.store(arguments.long, Ordering::Relaxed);
     step::run(&chosen, arguments.keep_going)
 }
 
@@ -272,6 +277,9 @@ fn nextest(arguments: &[&str]) -> Outcome {
     if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         test.arg(format!("--test-threads={}", cores.max(4)));
+    }
+    if IS_LONG.load(Ordering::Relaxed) {
+        test.env("BB_TEST_LONG", "1");
     }
     start(test.env("BB_TEST_BUILT", "1"))
 }

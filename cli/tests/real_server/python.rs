@@ -53,13 +53,14 @@ fn pytest(interpreter: Option<&Path>, files: &str) {
 }
 
 #[test]
-fn real_python_package_passes_the_suite_of_fsspec() {
-    pytest(None, "test_abstract test_libraries");
+#[ignore = "too slow for CI: ./x test --long"]
+fn real_long_python_package_passes_the_suite_of_fsspec() {
+    pytest(None, "test_abstract");
 }
 
 #[test]
 fn real_python_package_passes_its_own_tests() {
-    pytest(None, "test_files test_residency test_processes");
+    pytest(None, "test_files test_residency test_processes test_libraries");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use bb_erasure::{ErasureError, Geometry, crc32c, default_codec, seal};
 use proptest::prelude::*;
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(200))]
+    #![proptest_config(ProptestConfig::with_cases(bb_fuzz::cases(200)))]
 
     #[test]
     fn sealing_equals_encoding_and_checksumming(

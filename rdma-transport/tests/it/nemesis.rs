@@ -165,7 +165,8 @@ fn record_outcome(
 }
 
 fn seeds() -> u64 {
-    std::env::var("BB_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(10)
+    let chosen = std::env::var("BB_SEEDS").ok().and_then(|text| text.parse().ok());
+    chosen.unwrap_or(bb_fuzz::cases(10).into())
 }
 
 #[test]

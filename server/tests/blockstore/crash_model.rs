@@ -201,7 +201,7 @@ pub fn run(seed: u64) {
 
 #[test]
 fn acknowledged_blocks_survive_crashes_and_no_space_leaks() {
-    for seed in 0..8 {
+    for seed in 0..bb_fuzz::cases(8).into() {
         run(seed);
     }
 }

@@ -80,7 +80,8 @@ fn real_long_cached_tree_passes_pjdfstest() {
 }
 
 #[test]
-fn real_write_back_tree_passes_pjdfstest() {
+#[ignore = "too slow for CI: ./x test --long"]
+fn real_long_write_back_tree_passes_pjdfstest() {
     run_pjdfstest("tree", start_write_back);
 }
 

@@ -38,7 +38,7 @@ fn below(rt: &Rt, bound: u64) -> usize {
 
 #[test]
 fn sync_writes_sparse_overlapping_fragments_durably() {
-    for seed in 0..20 {
+    for seed in 0..bb_fuzz::cases(20).into() {
         simulate(seed, |world| async move {
             let before = pattern(7, 700_000);
             world.bfs.put(HANDLE, &before);
@@ -479,7 +479,7 @@ fn data_is_clean_only_after_bfs_fsync() {
 
 #[test]
 fn writeback_error_keeps_all_affected_regions_dirty() {
-    for seed in 0..20 {
+    for seed in 0..bb_fuzz::cases(20).into() {
         simulate(seed, |world| async move {
             let node = world.start_with_an_empty_file().await;
             let mut model = Vec::new();
