@@ -35,6 +35,8 @@ TEST_PACKAGES="$TEST_PACKAGES mount e2fsprogs xfsprogs glusterfs-client"
 TEST_PACKAGES="$TEST_PACKAGES chromium"
 # The S3 tests take SeaweedFS from conda-forge, and create a certificate for it.
 TEST_PACKAGES="$TEST_PACKAGES $CONDA_PACKAGES openssl curl"
+# `--long` runs HDF5 and PnetCDF on both MPI libraries.
+LONG_PACKAGES="openmpi-bin libopenmpi-dev libhdf5-mpich-dev libhdf5-openmpi-dev libpnetcdf-dev"
 # The QEMU guest runs the host's programs. QEMU, the kernel and the NFS tools are unpacked, not
 # installed: see docs/internals/guest.md.
 GUEST_PACKAGES="kmod xz-utils e2fsprogs iproute2 libibverbs1 ibverbs-providers librdmacm1"
@@ -200,6 +202,17 @@ check_promtool() {
     unpack_tool prometheus promtool || die "cannot get promtool from Debian's package prometheus (see above)"
 }
 
+# Makes mpicc and mpirun those of MPICH. Debian prefers Open MPI if both are installed.
+check_mpich() {
+    command -v mpirun.mpich >/dev/null 2>&1 || return 0
+    use_tool mpich debian mpirun && return 0
+    mkdir -p "$prefix/bin"
+    for program in mpicc mpirun; do
+        printf '#!/bin/sh\nexec %s.mpich "$@"\n' "$program" >"$prefix/bin/$program"
+        chmod +x "$prefix/bin/$program"
+    done
+}
+
 check_script_tools() {
     use_tool biome-typescript "$BIOME-$TYPESCRIPT" tsc && return 0
     say "installing biome $BIOME and TypeScript $TYPESCRIPT"
@@ -246,7 +259,8 @@ needs_of_step() {
         wheel) need "$BUILD_PACKAGES $INSTALL_PACKAGES git munge libmunge2 python3-venv" ;;
         ansible) need "$BUILD_PACKAGES git python3-venv" ansible ;;
         seaweedfs) need "$CONDA_PACKAGES" ;;
-        tests | long-tests) need "$BUILD_PACKAGES $TEST_PACKAGES" "nextest cbindgen suites promtool" ;;
+        tests) need "$BUILD_PACKAGES $TEST_PACKAGES" "nextest cbindgen suites promtool mpich" ;;
+        long-tests) needs_of_step tests && need "$LONG_PACKAGES" ;;
         guest | vm) need "$BUILD_PACKAGES $GUEST_PACKAGES munge libmunge2" ;;
         portable | install) need "$BUILD_PACKAGES $INSTALL_PACKAGES $DEMO_PACKAGES" ;;
         upgrade) need "$BUILD_PACKAGES $DEMO_PACKAGES git" ;;
@@ -306,6 +320,7 @@ case $command in
         case " $* " in
             *" --profile "* | *" --profile="*) check_inferno ;;
             *" --python "*) check_packages python3-venv ;;
+            *" --mpi "*) check_packages mpich libmpich-dev && check_mpich ;;
             *" --trace "*) check_packages strace ;;
             *" --metadata "* | *" --calls "*) check_packages fuse3 mount iproute2 python3-numpy strace ;;
         esac
@@ -333,7 +348,7 @@ case $command in
                 ;;
         esac
         ;;
-    adhoc-test) check_packages "$BUILD_PACKAGES" "$DEPLOY_PACKAGES" "$DIST_PACKAGES" mpich libmpich-dev ;;
+    adhoc-test) check_packages "$BUILD_PACKAGES" "$DEPLOY_PACKAGES" "$DIST_PACKAGES" mpich libmpich-dev && check_mpich ;;
     deploy-test | slurm-test)
         check_packages "$BUILD_PACKAGES" "$DEPLOY_PACKAGES" "$DIST_PACKAGES"
         check_ansible

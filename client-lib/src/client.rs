@@ -70,6 +70,8 @@ pub(crate) struct Inner {
     pub space_timeout: Cell<Option<Duration>>,
     /// True for an instance whose backing file system holds only names.
     pub is_scratch: Cell<bool>,
+    /// True if new opens are strict.
+    pub is_strict: Cell<bool>,
     pub recovering: Semaphore,
     /// Nodes that have no space for inline groups, and when that information expires.
     pub full_nodes: RefCell<BTreeMap<NodeId, Instant>>,
@@ -139,6 +141,7 @@ impl Client {
             session,
             io,
             space_timeout: Cell::new(None),
+            is_strict: Cell::new(false),
             is_scratch: Cell::new(false),
             recovering: Semaphore::new(1),
             full_nodes: RefCell::default(),

@@ -48,6 +48,7 @@ pub struct File {
     pub(crate) version: Option<ContentsVersion>,
     /// For a local open in a tree. `inode` and `opened` then only identify the file.
     pub(crate) local: Option<Rc<LocalOpen>>,
+    pub(crate) is_strict: Cell<bool>,
     append: Cell<bool>,
     closed: Cell<bool>,
     /// Number of writes in progress through this handle.
@@ -155,6 +156,7 @@ impl Client {
             version: ContentsVersion::of(&attributes, handle.contents)
                 .filter(|_| flags & libc::O_TRUNC == 0),
             local: None,
+            is_strict: self.inner.is_strict.clone(),
             append: Cell::new(flags & libc::O_APPEND != 0),
             closed: Cell::new(false),
             writing: Cell::new(0),
@@ -232,6 +234,7 @@ impl File {
             attributes,
             version: ContentsVersion::of(&attributes, Some(settled)),
             local: None,
+            is_strict: Cell::new(false),
             append: Cell::new(false),
             closed: Cell::new(false),
             writing: Cell::new(0),
@@ -336,7 +339,11 @@ impl File {
         let file = self.current();
         if wanted.end > file.inode.size() {
             // Boxed to keep this future small: few calls need it.
-            Box::pin(file.inner().revalidate_size(&file.inode)).await?;
+            if file.needs_fresh_size() {
+                Box::pin(file.inner().query_size(&file.inode)).await?;
+            } else {
+                Box::pin(file.inner().revalidate_size(&file.inode)).await?;
+            }
         }
         let len = loop {
             let end = wanted.end.min(file.inode.size());
@@ -346,7 +353,7 @@ impl File {
             }
             file.inner().read(file, offset..end, &mut out[..len], loans.as_deref_mut()).await?;
             // The read may have found that another client has truncated the file.
-            if out[len - 1] != 0 || end <= file.inode.size() {
+            if end <= file.inode.size() || out[len - 1] != 0 && !file.is_strict.get() {
                 break len;
             }
             if let Some(loans) = &mut loans {
@@ -479,6 +486,9 @@ impl File {
         meter.count_write(len);
         if self.opened.flags & (libc::O_SYNC | libc::O_DSYNC) != 0 {
             self.fsync().await?;
+        } else if self.is_strict.get() {
+            let end = if append { self.inode.size() } else { offset + len as u64 };
+            Box::pin(self.commit_write(end)).await?;
         }
         Ok(len)
     }

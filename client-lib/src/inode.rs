@@ -413,7 +413,8 @@ impl Inode {
 
     /// Records a write-back error, unless there is one already.
     pub fn fail(&self, error: Error) {
-        tracing::warn!(fid = %self.fid, %error, "write-back failed; fsync and close will fail");
+        let path = self.path.borrow().escape_ascii().to_string();
+        tracing::warn!(fid = %self.fid, %path, %error, "write-back failed; fsync and close will fail");
         self.error.borrow_mut().get_or_insert(error);
     }
 

@@ -140,6 +140,7 @@ impl Client {
     pub(crate) fn apply(&self, settings: &NetworkSettings) -> Result<()> {
         self.inner.space_timeout.set(settings.space_timeout);
         self.inner.is_scratch.set(settings.is_scratch);
+        self.set_strict(settings.is_strict);
         if settings.places_locally {
             let links =
                 link_states().map_err(|error| interface_error(&InterfaceError::Io(error)))?;

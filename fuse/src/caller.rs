@@ -98,13 +98,18 @@ impl Callers {
         Some(Payer { uid: self.users.to_host(request.uid()?)?, job: self.job_of(request.pid()) })
     }
 
+    /// True if /proc describes the thread that a request names.
+    pub const fn is_visible(&self, pid: u32) -> bool {
+        pid != 0 && self.has_proc
+    }
+
     fn job_of(&self, pid: u32) -> Job {
-        self.jobs.as_ref().filter(|_| pid != 0 && self.has_proc)?.of(pid)
+        self.jobs.as_ref().filter(|_| self.is_visible(pid))?.of(pid)
     }
 
     /// Reads a file of a thread in /proc, if the thread is visible.
     pub fn read_proc(&self, pid: u32, file: &str) -> Option<String> {
-        if pid == 0 || !self.has_proc {
+        if !self.is_visible(pid) {
             return None;
         }
         let mut bytes = Vec::with_capacity(4096);

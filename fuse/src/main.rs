@@ -4,6 +4,7 @@ mod arguments;
 mod attributes;
 mod cached;
 mod caller;
+mod consistency;
 mod daemon;
 mod early_writes;
 mod filesystem;

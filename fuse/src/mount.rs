@@ -13,6 +13,7 @@ use fuser::FileAttr;
 use crate::attributes::to_kernel;
 use crate::cached::StaleLookups;
 use crate::caller::{Callers, Reader};
+use crate::consistency::Chooser;
 use crate::early_writes::EarlyWrites;
 use crate::invalidate::Invalidator;
 use crate::nodes::Nodes;
@@ -39,6 +40,7 @@ pub struct Mount {
     /// It may be locked while `nodes` is.
     pub early_writes: Mutex<EarlyWrites>,
     pub callers: Callers,
+    pub consistency: Chooser,
     pub invalidator: Invalidator,
     pub buffers: Buffers,
     /// This host's mount point of the backing file system, or empty if it is not configured.
@@ -69,6 +71,7 @@ impl Mount {
             retries: Mutex::default(),
             early_writes: Mutex::default(),
             callers: Callers::new(settings.track_job),
+            consistency: Chooser::new(settings.consistency),
             invalidator: Invalidator::new(options.inodes),
             buffers: Buffers::default(),
             backing_path: settings.mount_point.clone(),

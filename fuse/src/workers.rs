@@ -239,6 +239,8 @@ fn run(
             settings.network,
         );
         let client = Box::pin(connect).await.map_err(failed)?.with_cluster_ids().with_xattr_names();
+        // The mount decides for each open, because a job may override its setting.
+        client.set_strict(false);
         client.set_tree_cache(tree_cache);
         let root = client.lookup(Place::Path(b"/")).await.map_err(|error| match error.errno() {
             libc::EOPNOTSUPP => "the servers are too old for a mount; upgrade them".to_owned(),

@@ -197,6 +197,14 @@ pub enum Mutant {
     HoldAndWait,
     /// fsync returns before the participants have acknowledged the commit.
     FsyncBeforeCommit,
+    /// Invariant 24: a strict write returns while its data is still buffered.
+    BufferStrictWrite,
+    /// Invariant 24: a strict write returns before the file's size includes it.
+    SkipStrictSize,
+    /// Invariant 24: a strict read uses a cached fragment map.
+    CacheStrictMap,
+    /// Invariant 24: a strict read uses a cached size.
+    CacheStrictSize,
 
     // Cached trees
     /// Invariant 21: a holder gets the version of a recall without its keys.

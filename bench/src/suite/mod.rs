@@ -19,6 +19,7 @@ mod instructions;
 mod load;
 mod many_files;
 mod metadata;
+mod mpi;
 mod namespace;
 mod options;
 mod output;

@@ -142,6 +142,10 @@ pub struct Options {
     #[arg(long, conflicts_with_all = &NOT_FOR_METADATA[1..])]
     #[arg(conflicts_with_all = ["metadata", "calls", "adhoc", "qos", "transfers", "trace", "against", "write_back", "encryption"])]
     pub python: bool,
+    /// Measure MPI-IO with each consistency, beside CephFS, instead (needs MPICH and root)
+    #[arg(long, conflicts_with_all = &NOT_FOR_METADATA[1..])]
+    #[arg(conflicts_with_all = ["metadata", "calls", "systems", "adhoc", "qos", "transfers", "trace", "against", "write_back", "encryption", "python"])]
+    pub mpi: bool,
     /// The interpreter for --python, with the package and PyTorch [default: python3]
     #[arg(long, value_name = "PROGRAM", requires = "python")]
     pub interpreter: Option<PathBuf>,

@@ -80,6 +80,9 @@ pub fn run(options: &Options) -> Result<(), String> {
     if options.transfers {
         return super::transfers::run(options, &Workdir::create(&directory)?, &programs);
     }
+    if options.mpi {
+        return super::mpi::run(options, &Workdir::create(&directory)?, &programs);
+    }
     if options.qos {
         return qos::run(options, &Workdir::create(&directory)?, &programs);
     }

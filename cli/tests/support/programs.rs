@@ -165,12 +165,12 @@ pub fn preloaded(cluster: &LocalCluster, mount_point: &Path) -> Command {
     command
 }
 
-/// Compiles a program of preload/library/tests into `directory`. It uses only the C library.
+/// Compiles a program of preload/library/tests into `directory`.
 pub fn compile_posix(compiler: &str, program: &str, flags: &[&str], directory: &Path) -> PathBuf {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../preload/library/tests");
     let (mut command, binary) = (Command::new(compiler), directory.join(program));
     command.args(["-std=gnu11", "-D_GNU_SOURCE", "-Wall", "-Wextra", "-Werror", "-g", "-pthread"]);
-    command.args(flags).arg("-o").arg(&binary).arg(tests.join(program).with_extension("c"));
+    command.arg("-o").arg(&binary).arg(tests.join(program).with_extension("c")).args(flags);
     super::mount::output_of(&mut command);
     binary
 }

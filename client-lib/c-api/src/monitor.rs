@@ -1,12 +1,10 @@
 //! I/O counters for `IM_MONITOR_FILE`.
 
-use std::ffi::CString;
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bb_client::Counters;
-
-use crate::syscalls;
+use bb_hosted::monitor_file;
 
 /// A named counter.
 pub struct Counter {
@@ -27,6 +25,8 @@ impl Counter {
 
 /// Files opened.
 pub static OPENS: Counter = Counter::new("opens");
+/// Those of them that were strict.
+pub static STRICT_OPENS: Counter = Counter::new("strict_opens");
 /// Successful reads of all kinds.
 pub static READS: Counter = Counter::new("reads");
 /// Bytes read.
@@ -69,7 +69,6 @@ pub fn ended(done: Counters) {
 /// Writes all counters to `path`, including those of the `present` connection. `%p` in the path is
 /// replaced by the process id.
 pub fn write(path: &str, present: Counters) {
-    let path = path.replace("%p", &std::process::id().to_string());
     let mut text = String::new();
     for counter in [&OPENS, &READS, &READ_BYTES, &WRITES, &WRITE_BYTES, &FSYNCS, &FAILURES] {
         let _ = writeln!(text, "{} {}", counter.name, counter.value.load(Ordering::Relaxed));
@@ -89,13 +88,6 @@ pub fn write(path: &str, present: Counters) {
         let most = ended.value.load(Ordering::Relaxed).max(other);
         let _ = writeln!(text, "{} {most}", ended.name);
     }
-    let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC | libc::O_CLOEXEC;
-    let opened = CString::new(path.as_str()).map(|name| syscalls::open(&name, flags, 0o644));
-    match opened {
-        Ok(Ok(fd)) => {
-            syscalls::write_all(fd, text.as_bytes());
-            let _ = syscalls::close(fd);
-        }
-        _ => crate::log::error(&format!("cannot write monitor file {path}")),
-    }
+    let _ = writeln!(text, "{} {}", STRICT_OPENS.name, STRICT_OPENS.value.load(Ordering::Relaxed));
+    monitor_file::write(path, &text, libc::O_TRUNC);
 }

@@ -4,14 +4,15 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 
-use bb_client::FileIdentity;
 use bb_client::blocking::File;
+use bb_client::{Consistency, FileIdentity};
+use bb_hosted::mpi;
 use bb_proto::meta::Credentials;
 
 use crate::ffi_boundary::{Errno, Result};
 use crate::library::{self, Connection};
 use crate::memfd::LastCloseProbe;
-use crate::{closing, fork, monitor, syscalls};
+use crate::{closing, fork, log, monitor, syscalls};
 
 /// Maximum size of one client read. A read's plan takes memory in proportion to its size.
 const READ_BYTES_MAX: usize = 64 << 20;
@@ -24,6 +25,10 @@ pub struct OpenFile {
     /// The `O_APPEND` setting of the client's file. It changes only under the lock on `backend`.
     append: AtomicBool,
     credentials: Credentials,
+    is_strict: bool,
+    /// True if an MPI library has opened the file for writing. ROMIO's driver ignores all failed
+    /// transfers, so fsync and close must report them.
+    is_for_mpi: bool,
     /// The value of [`fork::count`] at the open. `u64::MAX` if the file is inherited, or is already
     /// kept for its heirs.
     forks_before: AtomicU64,
@@ -74,13 +79,26 @@ impl OpenFile {
         mode: u32,
         credentials: Credentials,
     ) -> Result<Self> {
-        let (file, identity) = connection
-            .client
-            .acting_as(credentials.clone())
-            .open_with_identity(path, flags, mode)?;
+        let is_for_mpi = flags & libc::O_ACCMODE != libc::O_RDONLY && mpi::is_caller();
+        let is_strict = match library::settings()?.consistency {
+            Consistency::Auto => is_for_mpi,
+            chosen => chosen == Consistency::Strict,
+        };
+        let client = connection.client.acting_as(credentials.clone());
+        let open = |flags| client.open_with_identity(path, flags, mode).map(|open| (open, flags));
+        // ROMIO's collective write reads the gaps between its blocks, also in a write-only file.
+        let wanted = if is_for_mpi { flags & !libc::O_ACCMODE | libc::O_RDWR } else { flags };
+        let ((file, identity), flags) = match open(wanted) {
+            Err(error) if error.errno() == libc::EACCES && wanted != flags => open(flags),
+            opened => opened,
+        }?;
+        if is_strict {
+            file.make_strict()?;
+            monitor::STRICT_OPENS.add(1);
+        }
         closing::watch(&connection);
         let backend = Backend { file: Arc::new(file), connection };
-        Ok(Self::new(identity, flags, credentials, Some(backend)))
+        Ok(Self { is_strict, is_for_mpi, ..Self::new(identity, flags, credentials, Some(backend)) })
     }
 
     fn new(
@@ -94,6 +112,8 @@ impl OpenFile {
             flags: flags & !libc::O_APPEND,
             append: AtomicBool::new(flags & libc::O_APPEND != 0),
             credentials,
+            is_strict: false,
+            is_for_mpi: false,
             forks_before: AtomicU64::new(if backend.is_some() { fork::count() } else { u64::MAX }),
             backend: Mutex::new(backend),
             wrote: AtomicBool::default(),
@@ -113,7 +133,7 @@ impl OpenFile {
         let new =
             Self::new(self.identity.clone(), self.current_flags(), self.credentials.clone(), None);
         new.async_close.store(self.async_close.load(Ordering::Relaxed), Ordering::Relaxed);
-        new
+        Self { is_strict: self.is_strict, is_for_mpi: self.is_for_mpi, ..new }
     }
 
     fn current_flags(&self) -> i32 {
@@ -144,6 +164,9 @@ impl OpenFile {
         let connection = library::connection()?;
         let client = connection.client.acting_as(self.credentials.clone());
         let file = Arc::new(client.reopen(&self.identity, self.current_flags())?);
+        if self.is_strict {
+            file.make_strict()?;
+        }
         closing::watch(&connection);
         *slot = Some(Backend { file: file.clone(), connection });
         Ok(file)
@@ -248,12 +271,28 @@ impl OpenFile {
     /// `EBADF`.
     pub fn check_access(&self, write: bool) -> Result<()> {
         let refused = if write { libc::O_RDONLY } else { libc::O_WRONLY };
-        if self.flags & libc::O_ACCMODE == refused { Err(Errno(libc::EBADF)) } else { Ok(()) }
+        if self.flags & libc::O_ACCMODE == refused {
+            self.record_failure(0..u64::MAX, Errno(libc::EBADF));
+            return Err(Errno(libc::EBADF));
+        }
+        Ok(())
+    }
+
+    /// Records the result of a read, and returns it. After a failure, ROMIO's collective write
+    /// would fill the gaps with the old contents of its buffer.
+    fn finish_read(&self, result: Result<usize>) -> Result<usize> {
+        monitor::transferred(false, result.map_err(|errno| errno.0));
+        if let Err(errno) = result
+            && self.is_for_mpi
+        {
+            self.record_failure(0..u64::MAX, errno);
+        }
+        result
     }
 
     /// Records a failed write.
     fn record_failure(&self, range: Range<u64>, errno: Errno) {
-        if is_argument_error(errno.0) {
+        if is_argument_error(errno.0) && !self.is_for_mpi {
             return;
         }
         let mut failed = lock(&self.failed);
@@ -262,7 +301,13 @@ impl OpenFile {
                 let range = before.range.start.min(range.start)..before.range.end.max(range.end);
                 before.range = range;
             }
-            none => *none = Some(FailedWrite { errno, range }),
+            None => {
+                *failed = Some(FailedWrite { errno, range });
+                drop(failed);
+                let path = self.path().escape_ascii();
+                let error = std::io::Error::from_raw_os_error(errno.0);
+                log::error(&format!("I/O on '{path}' failed: {error}; fsync and close will fail"));
+            }
         }
     }
 
@@ -275,6 +320,13 @@ impl OpenFile {
         self.wrote.store(true, Ordering::Release);
         self.writes.fetch_add(1, Ordering::AcqRel);
         match result {
+            // A later write never clears the failure, because it may only fill a gap with old data.
+            Ok(bytes) if self.is_for_mpi => {
+                if (bytes as u64) < range.end - range.start {
+                    self.record_failure(range, Errno(libc::EFBIG));
+                }
+                Ok(bytes)
+            }
             Ok(bytes) => {
                 let mut failed = lock(&self.failed);
                 let again =
@@ -304,9 +356,7 @@ impl OpenFile {
     /// # Errors
     /// As pread(2).
     pub fn pread(&self, out: &mut [u8], offset: u64) -> Result<usize> {
-        let result = self.pread_chunked(out, offset);
-        monitor::transferred(false, result.map_err(|errno| errno.0));
-        result
+        self.finish_read(self.pread_chunked(out, offset))
     }
 
     fn pread_chunked(&self, out: &mut [u8], offset: u64) -> Result<usize> {
@@ -340,9 +390,7 @@ impl OpenFile {
     /// # Errors
     /// As preadv(2).
     pub fn preadv(&self, outs: &mut [&mut [u8]], offset: u64) -> Result<usize> {
-        let result = self.file().and_then(|file| Ok(file.preadv(outs, offset)?));
-        monitor::transferred(false, result.map_err(|errno| errno.0));
-        result
+        self.finish_read(self.file().and_then(|file| Ok(file.preadv(outs, offset)?)))
     }
 
     /// Writes the buffers, up to the maximum file size.

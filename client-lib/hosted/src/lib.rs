@@ -12,6 +12,8 @@ pub mod learned_mount;
 pub mod log;
 mod log_descriptor;
 pub mod memory_map;
+pub mod monitor_file;
+pub mod mpi;
 pub mod paths;
 pub mod preloading;
 pub mod status;

@@ -9,6 +9,8 @@ pub struct Mapping<'a> {
     pub addresses: Range<usize>,
     /// True for `MAP_SHARED`.
     pub is_shared: bool,
+    /// True if it contains code.
+    pub is_executable: bool,
     /// The file's inode number, or 0.
     pub inode: u64,
     /// The file's path. It may be empty.
@@ -21,9 +23,11 @@ pub fn parse(maps: &[u8]) -> impl Iterator<Item = Mapping<'_>> {
         let mut fields = line.splitn(6, |byte| *byte == b' ');
         let (start, end) = str::from_utf8(fields.next()?).ok()?.split_once('-')?;
         let address = |text| usize::from_str_radix(text, 16).ok();
+        let permissions = fields.next()?;
         Some(Mapping {
             addresses: address(start)?..address(end)?,
-            is_shared: fields.next()?.ends_with(b"s"),
+            is_shared: permissions.ends_with(b"s"),
+            is_executable: permissions.contains(&b'x'),
             inode: str::from_utf8(fields.nth(2)?).ok()?.parse().ok()?,
             path: fields.next().unwrap_or_default().trim_ascii_start(),
         })
@@ -36,10 +40,22 @@ mod tests {
 
     #[test]
     fn path_may_have_spaces_or_be_missing() {
-        let maps = b"1000-3000 rw-s 00000000 00:2f 77     /a b\n3000-4000 r--p 00000000 00:00 0 \n";
+        let maps = b"1000-3000 rw-s 00000000 00:2f 77     /a b\n3000-4000 r-xp 00000000 00:00 0 \n";
         let expected = [
-            Mapping { addresses: 0x1000..0x3000, is_shared: true, inode: 77, path: b"/a b" },
-            Mapping { addresses: 0x3000..0x4000, is_shared: false, inode: 0, path: b"" },
+            Mapping {
+                addresses: 0x1000..0x3000,
+                is_shared: true,
+                is_executable: false,
+                inode: 77,
+                path: b"/a b",
+            },
+            Mapping {
+                addresses: 0x3000..0x4000,
+                is_shared: false,
+                is_executable: true,
+                inode: 0,
+                path: b"",
+            },
         ];
         assert_eq!(parse(maps).collect::<Vec<_>>(), expected);
     }

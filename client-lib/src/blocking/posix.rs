@@ -88,6 +88,7 @@ impl File {
     forward! {
         as_file, "File";
         fn write_back() -> ();
+        fn make_strict() -> ();
         fn allocate(mode: i32, offset: u64, len: u64) -> ();
         fn seek_data(offset: u64) -> u64;
         fn seek_hole(offset: u64) -> u64;

@@ -91,6 +91,8 @@ pub const DEFINITIONS: &[Definition] = settings! {
     "resolve_timeout" ["BB_RESOLVE_TIMEOUT"] [] = "1.2", Works, timeout, ("7", "8", "9");
     "space_timeout" ["BB_SPACE_TIMEOUT"] [] = "", Works, timeout, ("7", "8", "9");
     "tree_cache" ["BB_TREE_CACHE"] [] = "", Works, cache_size, ("0", "8", "9");
+    "consistency" ["BB_CONSISTENCY"] [] = "auto", Works, consistency,
+        ("strict", "close-to-open", "strict");
     "bulkdata_pool_large" ["IM_BULKDATA_POOL_LARGE_MIN_MAX"] [] = "", None, minimum_maximum, ("1", "2", "3");
     "bulkdata_pool_medium" ["IM_BULKDATA_POOL_MEDIUM_MIN_MAX"] [] = "", None, minimum_maximum, ("1", "2", "3");
     "bulkdata_pool_small" ["IM_BULKDATA_POOL_SMALL_MIN_MAX"] [] = "", None, minimum_maximum, ("1", "2", "3");

@@ -11,6 +11,7 @@ use bb_transport::encryption::Encryption;
 
 use super::Config;
 use super::job_size::JobSize;
+use crate::Consistency;
 
 /// The connect rate is divided by at least this number. Mounts and small jobs on many nodes do not
 /// know of each other.
@@ -32,6 +33,7 @@ pub struct NetworkSettings {
     pub(crate) places_locally: bool,
     pub(crate) space_timeout: Option<Duration>,
     pub(crate) is_scratch: bool,
+    pub(crate) is_strict: bool,
     /// The path is leaked, because this type is `Copy`.
     pub(crate) instance_key_file: Option<&'static CStr>,
 }
@@ -95,6 +97,7 @@ impl Config {
             space_timeout: time("space_timeout"),
             instance_key_file: key_file.map(|path| &*Box::leak(path.into_boxed_c_str())),
             is_scratch: is_instance && self.text("mount_point").is_empty(),
+            is_strict: self.text("consistency") == Consistency::Strict.name(),
             queue_pairs_max: usize::try_from(queue_pairs).unwrap_or(usize::MAX),
             connect_rate: rate.divided_by(job.ranks.max(RATE_PARTS_MIN)),
             connect_timeout: time("connect_timeout")

@@ -7,7 +7,7 @@ use bb_erasure::Geometry;
 use super::{Config, NetworkSettings};
 use crate::mount_point::normalized;
 use crate::tree_cache::DEFAULT_MIB;
-use crate::{Authentication, BatchJob, ClientOptions, InterfaceName, process};
+use crate::{Authentication, BatchJob, ClientOptions, Consistency, InterfaceName, process};
 
 /// About 30 years. A longer timeout could overflow the clock.
 pub(super) const SECONDS_MAX: u64 = 1_000_000_000;
@@ -39,6 +39,10 @@ pub struct Settings {
     pub request_timeout: Option<Duration>,
     /// How long the mount lets the kernel cache names and attributes.
     pub entry_timeout: Duration,
+    /// Which opens are strict.
+    pub consistency: Consistency,
+    /// The number of ranks that the launcher has started, or 1 if that is unknown.
+    pub launched_ranks: u64,
     /// Geometry of new parity groups. `None` uses the cluster's default.
     pub geometry: Option<Geometry>,
     /// Whether blocks are placed by rendezvous hashing. `None` uses the cluster's setting.
@@ -113,6 +117,8 @@ impl Config {
             )
             .unwrap_or(Duration::MAX)
             .min(Duration::from_secs(SECONDS_MAX)),
+            consistency: text("consistency").parse().unwrap_or_default(),
+            launched_ranks: self.launched.ranks,
             geometry: text("pgeom").parse().ok(),
             deterministic: optional("data_placement_type").map(|kind| kind == "DETERMINISTIC"),
             slice: optional("slice").and_then(|name| bb_cluster::parse_slice(name).ok()),

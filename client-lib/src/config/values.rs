@@ -7,7 +7,7 @@ use bb_erasure::Geometry;
 use bb_proto::bb_conf::{parse_duration_ms, parse_size};
 use bb_transport::host_port;
 
-use crate::InterfaceName;
+use crate::{Consistency, InterfaceName};
 
 /// The canonical text, or the reason for rejecting a value.
 pub type Parsed = Result<String, String>;
@@ -142,6 +142,10 @@ pub fn authentication(text: &str) -> Parsed {
 
 pub fn encryption(text: &str) -> Parsed {
     one_of(text, bb_transport::encryption::Encryption::NAMES)
+}
+
+pub fn consistency(text: &str) -> Parsed {
+    Ok(text.parse::<Consistency>()?.name().to_owned())
 }
 
 pub fn servers(text: &str) -> Parsed {

@@ -32,7 +32,7 @@ impl Inner {
         let at = wanted.start;
         let region_bytes = 1 << inode.region_log2;
         let page_bytes = match reach {
-            LookupScope::Records(_) => 1,
+            LookupScope::Fresh | LookupScope::Records(_) => 1,
             LookupScope::Narrow => self.options.map_piece_bytes / NARROW_LOOKUP_DIVISOR,
             LookupScope::Page => {
                 inode.maps.borrow().page_bytes(wanted.end - at, self.options.map_piece_bytes)
@@ -47,13 +47,18 @@ impl Inner {
                 let records = Records { end: records.end.min(region_end), ..records };
                 (wanted.end.min(region_end), Some(records))
             }
+            LookupScope::Fresh => (wanted.end.min(region_end), None),
             _ => (start.saturating_add(page_bytes), None),
         };
         // This also serves a strided reader if the server is too old for records.
         let follows_group =
             reach == LookupScope::Narrow || records.is_some_and(|records| records.end > end);
+        let uses_cache = reach != LookupScope::Fresh;
         let now = loop {
             let now = self.rt().cached_now();
+            if !uses_cache {
+                break now;
+            }
             let in_flight = {
                 let maps = inode.maps.borrow();
                 if let Some(page) = maps.get(at, now, self.options.map_age_max) {
@@ -72,7 +77,7 @@ impl Inner {
             (None, LookupScope::Forward) => region_end,
             (None, _) => end,
         };
-        let lookup = LookupGuard::new(inode, start..expected_end);
+        let lookup = uses_cache.then(|| LookupGuard::new(inode, start..expected_end));
         let mut page = MapPage { records, ..MapPage::new(start..end, now) };
         let partition =
             partition_of(inode.fid, inode.region_of(start), self.rpc.map().partition_count());
@@ -98,6 +103,7 @@ impl Inner {
             };
             from = add_reply(&mut page, &reply.body, from)?;
         }
+        let Some(lookup) = lookup else { return Ok(Rc::new(page)) };
         // End on a page boundary. Otherwise the next page would overlap this one and evict it.
         let covered = from.min(region_end);
         page.range.end = end.max(covered & !(page_bytes - 1));

@@ -71,6 +71,11 @@ impl ReadExtent {
     pub const fn is_gap(&self) -> bool {
         matches!(self.source, ExtentSource::Backing(_))
     }
+
+    /// True if a parity group holds the extent.
+    const fn is_buffered(&self) -> bool {
+        matches!(self.source, ExtentSource::Group { .. })
+    }
 }
 
 /// The data fetched for an extent.
@@ -87,7 +92,8 @@ pub(crate) fn index(n: u64) -> usize {
 }
 
 impl Inner {
-    /// Fills `out` with the bytes of `range`, which must be within the file.
+    /// Fills `out` with the bytes of `range`, which must be within the file. A strict read that
+    /// finds the file to be shorter returns without the bytes, and the caller must repeat it.
     ///
     /// A small random read usually takes one request. Its future stays small, and the general path
     /// is allocated only when needed.
@@ -98,8 +104,10 @@ impl Inner {
         out: &'a mut [u8],
         loans: Option<&'a mut Loans>,
     ) -> impl Future<Output = Result<()>> + 'a {
-        let how @ (order, _) = self.classify_read(file, &range);
-        let fast = if order == AccessPattern::Random {
+        let (order, reach) = self.classify_read(file, &range);
+        // Readahead may still use cached maps, because the data of a group never changes.
+        let how = (order, if file.needs_fresh_map() { LookupScope::Fresh } else { reach });
+        let fast = if order == AccessPattern::Random && !file.needs_fresh_map() {
             self.plan_fast_read(&file.inode, &range)
         } else {
             None
@@ -178,6 +186,13 @@ impl Inner {
                 let capability = file.opened.capability.get();
                 self.plan(inode, &capability, hole, reach, &mut plans).await?;
             }
+            if file.needs_fresh_size() && plans.last().is_some_and(|last| !last.is_buffered()) {
+                // Ask before the fetch, which would overwrite `out` beyond a new end of the file.
+                Box::pin(self.query_size(inode)).await?;
+                if inode.size() < range.end {
+                    return Ok(());
+                }
+            }
             if let Some(gate) = self.rpc.payers().limited_gate(inode.fid).filter(|_| round == 0) {
                 Box::pin(self.admit_gaps(gate, &plans)).await;
             }
@@ -190,7 +205,7 @@ impl Inner {
                 loans.clear();
             }
             match fetched {
-                Ok(()) if out.last() == Some(&0) && self.may_be_cut_off(inode, plans.last()) => {
+                Ok(()) if out.last() == Some(&0) && self.may_be_cut_off(file, plans.last()) => {
                     return Box::pin(self.query_size(inode)).await.map(drop);
                 }
                 Ok(()) => return Ok(()),
@@ -221,8 +236,13 @@ impl Inner {
 
     /// True if a read's `last` extent is a gap in a map that is newer than the known size. The map
     /// does not tell a hole from the part of the file that another client has truncated.
-    fn may_be_cut_off(&self, inode: &Inode, last: Option<&ReadExtent>) -> bool {
-        last.filter(|last| !matches!(last.source, ExtentSource::Group { .. })).is_some_and(|gap| {
+    fn may_be_cut_off(&self, file: &File, last: Option<&ReadExtent>) -> bool {
+        if file.needs_fresh_size() {
+            // The size is newer than the map, but older than the bytes of the backing file.
+            return last.is_some_and(ReadExtent::is_gap);
+        }
+        let inode = &file.inode;
+        last.filter(|last| !last.is_buffered()).is_some_and(|gap| {
             let (now, age_max) = (self.rt().cached_now(), self.options.map_age_max);
             let page = inode.maps.borrow().get(gap.range.end - 1, now, age_max);
             page.is_none_or(|page| page.fetched > inode.size_requested_at.get())

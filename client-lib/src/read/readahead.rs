@@ -18,7 +18,7 @@ use super::cache::{CacheKey, SEGMENT_BYTES};
 use super::cache_share::CacheShare;
 use super::map_cache::{GrantedGroup, is_later};
 use super::read_through::is_large;
-use super::{ExtentSource, ReadExtent, index, segments};
+use super::{ExtentSource, ReadExtent, WHOLE_BYTES_MAX, index, segments};
 use crate::client::Inner;
 use crate::file::File;
 use crate::inode::Inode;
@@ -64,6 +64,8 @@ pub(crate) enum AccessPattern {
 /// How much of the fragment map to look up beyond the range being read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LookupScope {
+    /// Only the range itself, with a new request whose reply is not cached.
+    Fresh,
     /// Only these records, up to the end of the region.
     Records(Records),
     /// A small page, because the next read is far away, and the rest of the group that is being
@@ -356,6 +358,8 @@ impl Inner {
     ) {
         let (inner, inode) = (self.clone(), file.inode.clone());
         let opened = file.opened.clone();
+        // The data of a gap is cached with its map page, and a strict read has a page of its own.
+        let caches_gaps = !file.is_strict();
         self.rt().spawn(async move {
             let capability = inner.capability_of(&inode, &opened.capability.get());
             let plans = inner.plan_ahead(&inode, &capability, &wanted, reach).await;
@@ -373,7 +377,7 @@ impl Inner {
             let (now, generation) = (inner.rt().cached_now(), inode.maps.borrow().generation());
             let is_in_time =
                 ahead.borrow_mut().is_in_time(now, generation, inner.options.map_age_max);
-            if is_in_time && !is_large(&ahead.borrow().last) {
+            if caches_gaps && is_in_time && !is_large(&ahead.borrow().last) {
                 let order = if packed { AccessPattern::Sequential } else { AccessPattern::Strided };
                 let reached = || ahead.borrow().last.end;
                 let of_gaps =
@@ -428,7 +432,8 @@ impl Inner {
                     wanted.push((descriptor.clone(), key));
                 }
             };
-            if packed {
+            // The reader fetches a small group whole, and would not find a part of it in the cache.
+            if packed || descriptor.data_bytes() <= WHOLE_BYTES_MAX {
                 segments(descriptor, *pg_offset, len).for_each(want);
             } else {
                 want(CacheKey::new(descriptor.pg, *pg_offset, len));

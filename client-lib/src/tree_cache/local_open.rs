@@ -282,7 +282,7 @@ impl Client {
         flags: i32,
         mode: u32,
     ) -> Option<Result<(File, Entry)>> {
-        if !self.inner.may_have_trees() || place.path().is_err() {
+        if !self.inner.may_have_trees() || self.inner.is_strict.get() || place.path().is_err() {
             return None;
         }
         if flags & libc::O_CREAT != 0 {

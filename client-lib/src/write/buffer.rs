@@ -15,7 +15,7 @@ use super::packer::Packer;
 use super::truncate_order::TruncateOrder;
 use crate::client::Inner;
 use crate::error::{Error, Result};
-use crate::inode::{GroupBytes, Inode, InodeOpen, OpenGroup, SealedGroup, ranges_of};
+use crate::inode::{GroupBytes, Inode, InodeOpen, OpenGroup, SealedGroup, for_slabs, ranges_of};
 
 /// Initial buffer size of an open group, enough for a small file. The data is copied once more when
 /// the group outgrows it.
@@ -198,13 +198,12 @@ impl Inner {
         let slab_bytes = open.slabs[0].len();
         let mut initialized_bytes = used;
         if used > self.options.inline_bytes_max {
-            // Blocks are views of the slabs, including the unused part, so zero it. Small data is
-            // sent inline or copied.
-            for (index, slab) in open.slabs.iter_mut().enumerate() {
-                let from = used.saturating_sub(index * slab_bytes).min(slab_bytes);
-                slab[from..].fill(0);
-            }
-            initialized_bytes = open.slabs.len() * slab_bytes;
+            // Blocks are views of the slabs, including their unused part, so zero it. The blocks
+            // of a partly filled group end within twice its data. Any other block is copied.
+            initialized_bytes = (open.slabs.len() * slab_bytes).min(2 * used);
+            for_slabs(slab_bytes, used, initialized_bytes - used, |slab, unused, _| {
+                open.slabs[slab][unused].fill(0);
+            });
         }
         let fragments = open.packer.fragments();
         let contents = GroupBytes {

@@ -1,5 +1,6 @@
 //! Reads and changes attributes and extended attributes.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bb_client::{AttributeChanges, Entry, SetTime};
@@ -172,9 +173,10 @@ impl Call {
         }
         let (pid, inodes) = (std::process::id(), lock(&self.mount.nodes).len());
         let cache = format!(r#""tree_cache_bytes":{}"#, self.mount.tree_cache.used_bytes());
+        let strict = self.mount.consistency.strict_opens.load(Ordering::Relaxed);
+        let counts = format!(r#""namespace_requests":{requests},"strict_opens":{strict}"#);
         // A program asks for the size first, so the value must not grow in between.
-        let json =
-            format!(r#"{{"pid":{pid},"inodes":{inodes},"namespace_requests":{requests},{cache}}}"#);
-        Ok(format!("{json:<136}").into_bytes())
+        let json = format!(r#"{{"pid":{pid},"inodes":{inodes},{counts},{cache}}}"#);
+        Ok(format!("{json:<172}").into_bytes())
     }
 }

@@ -112,7 +112,7 @@ impl FileCall {
         let known = self.open.file.size_hint();
         let seen =
             lock(&self.mount.nodes).get(self.open.node).map_or(0, |node| node.attributes.size);
-        if seen.min(offset + len as u64) > known {
+        if seen.min(offset + len as u64) > known && !self.open.file.is_strict() {
             self.open.file.size().await.map_err(errno)?;
         }
         let mut buffer = self.mount.buffers.take(len);

@@ -137,12 +137,14 @@ impl Call {
         let is_retry =
             lock(&self.mount.retries).0.remove(&pid).is_some_and(|retry| now() < retry.expires);
         let Place::Handle(handle) = self.target.place() else { return Err(Errno::EISDIR) };
+        let is_strict = self.is_strict(kernel_flags).await?;
         let parked = self.worker.parked.0.borrow_mut().remove(&pid).map(|(_, file)| file);
         // Threads in another pid namespace all have the id 0, and may belong to different users.
         // The kernel has checked this one's permissions.
         if let Some(file) = parked.filter(|file| {
             file.fid() == handle.fid() && file.flags() & libc::O_ACCMODE == flags & libc::O_ACCMODE
         }) {
+            self.apply_consistency(&file, is_strict).await?;
             return Ok(self.register(id, file, kernel_flags));
         }
         let (name, size, named) = {
@@ -179,7 +181,27 @@ impl Call {
             retries.0.retain(|_, retry| now() < retry.expires);
             retries.0.insert(pid, Retry { name, flags, expires: now() + RETRY_TIME });
         }
-        Ok(self.register(id, Rc::new(opened?), kernel_flags))
+        let file = opened?;
+        self.apply_consistency(&file, is_strict).await?;
+        Ok(self.register(id, Rc::new(file), kernel_flags))
+    }
+
+    async fn is_strict(&self, kernel_flags: i32) -> Result<bool, Errno> {
+        // During execve(2), the caller holds locks that a look into /proc needs.
+        if kernel_flags & FMODE_EXEC != 0 {
+            return Ok(false);
+        }
+        let thread = Some(self.caller.pid).filter(|pid| self.mount.callers.is_visible(*pid));
+        let is_writable = kernel_flags & libc::O_ACCMODE != libc::O_RDONLY;
+        self.mount.consistency.is_strict(thread, is_writable).await
+    }
+
+    async fn apply_consistency(&self, file: &File, is_strict: bool) -> Result<(), Errno> {
+        if is_strict {
+            Box::pin(file.make_strict()).await.map_err(errno)?;
+            self.mount.consistency.strict_opens.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     async fn open_by_handle(&self, flags: i32, executes: bool) -> Result<File, Errno> {
@@ -208,6 +230,7 @@ impl Call {
         let flags = server_flags(kernel_flags)
             | libc::O_CREAT
             | kernel_flags & (libc::O_EXCL | libc::O_TRUNC);
+        let is_strict = self.is_strict(kernel_flags).await?;
         let opened = self.open_target(self.target.clone(), flags, mode).await;
         lock(&self.mount.nodes).note_change(name.0);
         // The name may have appeared since the kernel looked for it. The kernel must find it itself
@@ -215,6 +238,7 @@ impl Call {
         let (file, entry) = opened.map_err(|error| {
             if matches!(error, Errno::ELOOP | Errno::ENXIO) { Errno::ESTALE } else { error }
         })?;
+        self.apply_consistency(&file, is_strict).await?;
         if lock(&self.mount.nodes)
             .of_entry(&entry)
             .is_some_and(|node| node.worker != self.worker.index)
@@ -229,6 +253,7 @@ impl Call {
     /// Records an open, and decides how the kernel caches it. See decision 34.
     fn register(&self, id: u64, file: Rc<File>, kernel_flags: i32) -> (FileHandle, FopenFlags) {
         let is_cached = match file.flags() & libc::O_ACCMODE {
+            _ if file.is_strict() => false,
             libc::O_RDONLY => {
                 file.size_hint() < self.mount.direct_read_bytes || kernel_flags & FMODE_EXEC != 0
             }

@@ -39,6 +39,9 @@ unsafe extern "C" {
 
 /// Runs the code of this library. It defers cancellation and signals, turns a panic into `EIO`, and
 /// leaves `errno` as it was.
+///
+/// # Errors
+/// The error of `call`.
 pub fn inside<T>(call: impl FnOnce() -> Result<T>) -> Result<T> {
     const PTHREAD_CANCEL_DISABLE: c_int = 1;
     let (before, was_inside, mut cancel_state) = (errno(), enter(), 0);

@@ -32,7 +32,7 @@ mod tests;
 mod working_directory;
 
 use bb_interpose::sys;
-pub use boundary::{Errno, Result};
+pub use boundary::{Errno, Result, inside};
 pub use file_system::{
     Anchor, Changes, DirectoryEntry, Ending, FileId, FileSystem, Listing, NewTime, Opened, Target,
     below,

@@ -184,7 +184,8 @@ impl FileSystem for Buffer {
         let token = token::encode(&entry.handle, Some(&file.identity().map_err(errno)?));
         let open = Some(Open::new(file, connection(self.mount)?));
         let (path, inode) = ([self.root(), &target.path].concat(), entry.attributes.inode);
-        let file = BufferFile::new(self.mount, token.clone(), flags, path, inode, open);
+        let mut file = BufferFile::new(self.mount, token.clone(), flags, path, inode, open);
+        file.choose_consistency()?;
         if flags & libc::O_TRUNC != 0 {
             mapped::follow_truncate(&entry, 0)?;
         } else if let Some(mapped) = mapped::find(inode) {

@@ -16,6 +16,9 @@ use bb_interpose::sys::{self, call};
 use bb_spool::Operation;
 use libc::c_int;
 
+use crate::consistency::may_be_strict;
+use crate::mount::BUFFER;
+
 /// The cache's descriptors leave this share of the process's limit to the program.
 const DESCRIPTORS_DIVISOR: u64 = 8;
 /// A write from here on may exceed the largest file, which only the kernel knows.
@@ -69,7 +72,9 @@ impl Layer for CacheLayer {
     fn wants(&self, opening: &Opening<'_>) -> bool {
         // The size of these files says nothing about their contents.
         let is_generated = [&b"/proc/"[..], b"/sys/"].iter().any(|it| opening.path.starts_with(it));
-        !is_generated && self.section.rule(opening.path).is_some_and(|rule| rule.is_cached)
+        !is_generated
+            && self.section.rule(opening.path).is_some_and(|rule| rule.is_cached)
+            && !may_be_strict(&BUFFER, opening.flags)
     }
 
     fn attach(&self, opening: &Opening<'_>, below: Box<dyn File>) -> Box<dyn File> {

@@ -8,11 +8,12 @@ use std::time::Duration;
 use bb_client::blocking::Client;
 use bb_client::{ClientOptions, TreeCache};
 use bb_hosted::heirs::KeptFiles;
-use bb_hosted::{credentials, log};
+use bb_hosted::{credentials, log, monitor_file};
 use bb_intercept::{Ending, Errno, Result};
 use bb_proto::Fid;
 
 use crate::buffer::report_loss;
+use crate::consistency::MpiOpen;
 use crate::listed::Listed;
 use crate::mount::Mount;
 
@@ -33,6 +34,7 @@ pub struct Process {
     connecting: Mutex<()>,
     /// Held while a thread changes the set of mapped files.
     pub mappings: Mutex<()>,
+    pub mpi_opens: Mutex<Vec<MpiOpen>>,
 }
 
 pub struct Connection {
@@ -43,6 +45,8 @@ pub struct Connection {
     has_ended: AtomicBool,
     /// The number of files that are open.
     pub files: AtomicUsize,
+    /// The strict opens that the monitor file does not show yet.
+    pub strict_opens: AtomicUsize,
     /// Set once the end of the session could release a lock or delete an open file.
     pub is_irreplaceable: AtomicBool,
     /// The open files that were written: the absolute path of each, and the number of its opens.
@@ -131,6 +135,7 @@ pub fn connection(mount: &'static Mount) -> Result<Arc<Connection>> {
         tree_cache,
         has_ended: AtomicBool::new(false),
         files: AtomicUsize::new(0),
+        strict_opens: AtomicUsize::new(0),
         is_irreplaceable: AtomicBool::new(false),
         written: Mutex::default(),
         kept: OnceLock::new(),
@@ -193,9 +198,22 @@ pub fn end(ending: Ending) {
     all().iter().for_each(|connection| end_one(connection, ending));
 }
 
+/// Appends to the monitor file, because the C API and other processes may use the same one.
+fn report_strict_opens(connection: &Connection) {
+    let count = connection.strict_opens.swap(0, Ordering::Relaxed);
+    if count == 0 {
+        return;
+    }
+    let path = connection.mount.config.valid_settings().monitor_file;
+    if !path.is_empty() {
+        monitor_file::write(&path, &format!("strict_opens {count}\n"), libc::O_APPEND);
+    }
+}
+
 /// Ends the session. Before an exec, an irreplaceable one is left to expire instead: the exec may
 /// fail. So is one whose inherited files no keeper has taken.
 fn end_one(connection: &Connection, ending: Ending) {
+    report_strict_opens(connection);
     let is_needed = connection.is_irreplaceable.load(Ordering::Acquire)
         && connection.files.load(Ordering::Acquire) > 0;
     let has_heirs =

@@ -15,7 +15,7 @@ use libc::c_int;
 use crate::connection::{Connection, connection, errno, is_in_use, lock};
 use crate::mount::Mount;
 use crate::position::stat_of;
-use crate::{listed, mapped, token};
+use crate::{consistency, listed, mapped, token};
 
 /// Maximum size of one client read. A read's plan takes memory in proportion to its size.
 const READ_BYTES_MAX: usize = 64 << 20;
@@ -29,6 +29,8 @@ pub struct BufferFile {
     /// `None` until an inherited file is first used.
     open: Mutex<Option<Arc<Open>>>,
     inode: u64,
+    /// True if the file must be strict after it has been opened again.
+    reopens_strictly: bool,
     /// Set once the transfers go through the kernel's mount.
     mapped: OnceLock<mapped::User>,
     /// The latest [`mapped::version`] at which reads, and writes, did not need the mount.
@@ -58,13 +60,42 @@ pub struct Open {
     connection: Arc<Connection>,
     /// Set once the open counts among the connection's written files.
     written: OnceLock<Fid>,
+    is_strict: AtomicBool,
+    /// The error of a write-back that no call of the program could return.
+    failure: OnceLock<Errno>,
 }
 
 impl Open {
     /// `file` was opened without `O_APPEND`.
     pub fn new(file: blocking::File, connection: Arc<Connection>) -> Self {
         connection.files.fetch_add(1, Ordering::AcqRel);
-        Self { file, appends: RwLock::new(false), connection, written: OnceLock::new() }
+        Self {
+            file,
+            appends: RwLock::new(false),
+            connection,
+            written: OnceLock::new(),
+            is_strict: AtomicBool::new(false),
+            failure: OnceLock::new(),
+        }
+    }
+
+    pub fn make_strict(&self) -> Result<()> {
+        if self.is_strict.swap(true, Ordering::AcqRel) {
+            return Ok(());
+        }
+        self.connection.strict_opens.fetch_add(1, Ordering::Relaxed);
+        self.file.make_strict().map_err(errno)
+    }
+
+    /// Sends the buffered writes, and makes the next read see those of other clients.
+    pub fn synchronize(&self) -> Result<()> {
+        let written = self.file.write_back();
+        self.file.discard_cached_state().and(written).map_err(errno)
+    }
+
+    /// Makes fsync and close fail.
+    pub fn fail(&self, error: Errno) {
+        self.failure.get_or_init(|| error);
     }
 
     fn note_write(&self, file: &BufferFile) -> Result<()> {
@@ -130,6 +161,7 @@ impl BufferFile {
             path,
             open: Mutex::new(open.map(Arc::new)),
             inode,
+            reopens_strictly: false,
             mapped: OnceLock::new(),
             unmapped_at: Default::default(),
             is_kept: AtomicBool::new(false),
@@ -138,6 +170,15 @@ impl BufferFile {
             has_locked: AtomicBool::new(false),
             has_lost: AtomicBool::new(false),
         }
+    }
+
+    /// Applies the setting `consistency` to a file that the calling thread has just opened.
+    pub fn choose_consistency(&mut self) -> Result<()> {
+        if !consistency::may_be_strict(self.mount, self.flags) {
+            return Ok(());
+        }
+        self.reopens_strictly = true;
+        consistency::adopt(self.mount, &self.open()?, self.inode)
     }
 
     /// The file, if it is open in a usable connection.
@@ -159,6 +200,9 @@ impl BufferFile {
         let connection = connection(self.mount)?;
         let client = connection.client.acting_as(credentials::current());
         let file = client.reopen(&token::identity(&self.token)?, self.flags).map_err(errno)?;
+        if self.reopens_strictly {
+            file.make_strict().map_err(errno)?;
+        }
         Ok(lock(&self.open).get_or_insert_with(|| Arc::new(Open::new(file, connection))).clone())
     }
 
@@ -179,6 +223,9 @@ impl BufferFile {
             call(&open.file)
                 .map_err(errno)
                 .inspect_err(|_| self.is_dirty.store(true, Ordering::Release))?;
+            if let Some(error) = open.failure.get() {
+                return Err(*error);
+            }
         }
         if self.has_lost.load(Ordering::Acquire) { Err(Errno(libc::EIO)) } else { Ok(()) }
     }

@@ -3,8 +3,9 @@
 use std::os::unix::fs::MetadataExt;
 use std::sync::{LazyLock, OnceLock};
 
+use bb_client::Consistency;
 use bb_client::blocking::Client;
-use bb_client::config::{Config, Overrides};
+use bb_client::config::{Config, Overrides, Settings};
 use bb_hosted::log;
 
 /// The exit status of `bbctl run` for invalid settings.
@@ -23,6 +24,9 @@ pub struct Mount {
     pub config: Config,
     /// Without a trailing slash.
     pub root: Vec<u8>,
+    pub consistency: Consistency,
+    /// The number of ranks of this process's job.
+    pub launched_ranks: u64,
     device: OnceLock<u64>,
 }
 
@@ -32,7 +36,7 @@ pub static BUFFER: LazyLock<Mount> = LazyLock::new(|| {
     let configured = config.valid_settings().fuse_mount_point;
     let root =
         Some(configured.trim_end_matches('/')).filter(|it| !it.is_empty()).unwrap_or(DEFAULT_ROOT);
-    Mount { number: 0, root: root.into(), config, device: OnceLock::new() }
+    Mount::new(0, config, root)
 });
 
 /// Ends a program that would write its files to another place than the user expects.
@@ -46,11 +50,23 @@ fn load(overrides: Result<Overrides, String>) -> Config {
 }
 
 impl Mount {
+    fn new(number: u32, config: Config, root: &str) -> Self {
+        let Settings { consistency, launched_ranks, .. } = config.valid_settings();
+        Self {
+            number,
+            config,
+            root: root.into(),
+            consistency,
+            launched_ranks,
+            device: OnceLock::new(),
+        }
+    }
+
     /// A proxy, which is the instance with this path. It appears at its own backing directory.
     pub fn proxy(number: u32, instance: &str, directory: &str) -> Self {
         let mut overrides = Overrides::new();
         let config = load(overrides.set("instance", Some(instance)).map(|()| overrides));
-        Self { number, config, root: directory.into(), device: OnceLock::new() }
+        Self::new(number, config, directory)
     }
 
     /// True if fsync and close must reach the backing directory.

@@ -30,6 +30,9 @@ struct Arguments {
     /// Number of small files that each rank creates
     #[arg(long, default_value_t = ScaleSpec::default().files_each)]
     files: u64,
+    /// Let each rank write this many records strictly, so that each is a parity group
+    #[arg(long, value_name = "RECORDS", conflicts_with = "groups", value_parser = clap::value_parser!(u64).range(1..))]
+    strict: Option<u64>,
 }
 
 fn geometry(text: &str) -> Result<(u8, u8), String> {
@@ -48,6 +51,7 @@ fn main() -> ExitCode {
         region_log2: arguments.region_log2,
         groups_each: arguments.groups.max(1),
         files_each: arguments.files,
+        strict_records_each: arguments.strict,
     };
     match run(&spec) {
         Ok(counted) => {

@@ -54,6 +54,8 @@ pub struct ScaleSpec {
     pub groups_each: u64,
     /// Small files that each rank creates.
     pub files_each: u64,
+    /// If present, each rank writes this many records strictly instead of `groups_each` groups.
+    pub strict_records_each: Option<u64>,
 }
 
 impl Default for ScaleSpec {
@@ -67,6 +69,7 @@ impl Default for ScaleSpec {
             region_log2: 26,
             groups_each: 8,
             files_each: 50,
+            strict_records_each: None,
         }
     }
 }
@@ -74,7 +77,10 @@ impl Default for ScaleSpec {
 impl ScaleSpec {
     /// The number of records that each rank writes. Its last group is not quite full.
     pub const fn records_each(&self) -> u64 {
-        self.groups_each * GROUP_BYTES / RECORD_BYTES
+        match self.strict_records_each {
+            Some(records) => records,
+            None => self.groups_each * GROUP_BYTES / RECORD_BYTES,
+        }
     }
 
     /// Bytes that all ranks write into the shared file.
@@ -226,6 +232,9 @@ async fn write_records(
     spec: ScaleSpec,
 ) -> Result<(), bb_client::Error> {
     let file = process.client.open(SHARED, libc::O_RDWR, 0).await?;
+    if spec.strict_records_each.is_some() {
+        file.make_strict().await?;
+    }
     for number in 0..spec.records_each() {
         let offset = (number * spec.ranks + rank) * RECORD_BYTES;
         file.pwrite(&record_at(offset), offset).await?;

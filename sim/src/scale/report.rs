@@ -183,6 +183,9 @@ impl ScaleSpec {
     /// `ranks` times its own size, starts anywhere in a region, and has a limited number of
     /// fragments.
     pub fn expected_participants(&self) -> f64 {
+        if self.strict_records_each.is_some() {
+            return 1.0;
+        }
         let reach = (self.ranks * GROUP_BYTES) as f64;
         let records = GROUP_BYTES as f64 / RECORD_BYTES as f64;
         let regions = 1.0 + reach / (1_u64 << self.region_log2) as f64;

@@ -20,6 +20,7 @@ mod slices;
 mod small_files;
 mod starting;
 mod stranded;
+mod strict;
 mod times;
 mod transfers;
 mod tree_cache;

@@ -50,6 +50,19 @@ fn many_ranks_share_mutations_and_look_up_only_their_records() {
     assert!(lookups.bytes < 500 * lookups.requests, "{lookups:?}");
 }
 
+#[test]
+fn strict_record_takes_one_commit_and_is_fetched_once() {
+    let spec =
+        ScaleSpec { strict_records_each: Some(40), files_each: 0, region_log2: 26, ..small() };
+    let counted = run(&spec).unwrap();
+    let records = spec.ranks * spec.records_each();
+    assert_eq!(requests(&counted.write, Kind::Commit, Origin::Client), records);
+    // In the first region, commits carry the size. Each rank makes the name durable once.
+    assert_eq!(requests(&counted.write, Kind::FileSize, Origin::Client), spec.ranks);
+    let reads = counted.read.traffic.sum(|class| class.from == Origin::Client);
+    assert!(2 * reads.requests < 5 * records, "{reads:?}");
+}
+
 fn check_shared_writes(spec: &ScaleSpec, counted: &PhaseCounts) {
     let (write, groups) = (&counted.write, &counted.groups);
     let number = groups.spread.len() as u64;

@@ -75,7 +75,7 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
         "preload/library",
         "proto client-lib client-lib/hosted preload/intercept preload/interpose preload/cache trace/icf trace/spool",
     ),
-    ("fuse", "proto runtime client-lib packaging/version"),
+    ("fuse", "proto runtime client-lib client-lib/hosted packaging/version"),
     (
         "cli",
         "proto runtime erasure s3 cluster health client-lib client-lib/hosted trace/icf trace/tools packaging/version",

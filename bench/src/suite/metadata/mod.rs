@@ -11,6 +11,7 @@ mod targets;
 mod workloads;
 mod write_back;
 
+pub use self::targets::await_grace;
 pub use calls::run as count_calls;
 pub use rates::run as measure_rates;
 pub use write_back::run as measure_write_back;

@@ -36,7 +36,7 @@ fn one_server() -> TestCluster {
 }
 
 /// One of the mount's counters.
-fn counter(mount: &TestMount, name: &str) -> u64 {
+pub fn counter(mount: &TestMount, name: &str) -> u64 {
     let mut json = [0; 256];
     let len =
         rustix::fs::getxattr(mount.path(), "burstbay.statistics", &mut json).expect("counters");

@@ -11,6 +11,7 @@ mod headers;
 mod host_process;
 mod io_uring;
 mod mpi;
+mod mpi_consistency;
 mod no_loss;
 mod preload;
 mod settings;

@@ -7,7 +7,7 @@ use crate::support::mount::{TestMount, can_mount, output_of};
 use crate::support::programs::{Programs, compile_posix, preloaded};
 use crate::support::{TestCluster, not_run};
 
-fn has_mpi() -> bool {
+pub fn has_mpi() -> bool {
     let is_found = Command::new("mpicc").arg("-show").output().is_ok();
     if !is_found {
         not_run("MPICH (apt-get install mpich libmpich-dev)");

@@ -1,0 +1,90 @@
+//! The identity and the environment of the program that a thread runs.
+
+use std::fs::File;
+use std::io::{self, Read};
+
+use bb_client::Consistency;
+use bb_hosted::mpi::RANK_VARIABLES;
+use memchr::{memchr_iter, memmem, memrchr};
+
+const VARIABLE: &str = "BB_CONSISTENCY";
+/// Longer than any `stat`, and than a `status` with fewer than 300 groups.
+const TEXT_BYTES: usize = 4_096;
+
+/// Changes when a thread's id is reused or the thread calls exec.
+#[derive(PartialEq, Eq)]
+pub struct ProgramId([u64; 5]);
+
+impl ProgramId {
+    /// This takes no lock that a caller can hold during an open.
+    pub fn of(thread: u32) -> io::Result<Self> {
+        let mut stat = [0; TEXT_BYTES];
+        let len = File::open(format!("/proc/{thread}/task/{thread}/stat"))?.read(&mut stat)?;
+        Self::parse(&stat[..len]).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    }
+
+    fn parse(stat: &[u8]) -> Option<Self> {
+        // The name is the second field, and may contain spaces.
+        let fields = &stat[memrchr(b')', stat)?..];
+        let mut starts = (3..).zip(memchr_iter(b' ', fields));
+        let mut field = |wanted| {
+            let (_, start) = starts.find(|(number, _)| *number == wanted)?;
+            leading_number(&fields[start..])
+        };
+        // In proc(5), these are starttime, endcode, startstack, env_start and env_end.
+        Some(Self([field(22)?, field(27)?, field(28)?, field(50)?, field(51)?]))
+    }
+}
+
+/// The size of the code of a thread's libraries, which changes with each dlopen(3).
+pub fn library_kib(thread: u32) -> io::Result<u64> {
+    const LABEL: &[u8] = b"\nVmLib:";
+    let mut status = Vec::with_capacity(TEXT_BYTES);
+    File::open(format!("/proc/{thread}/status"))?.read_to_end(&mut status)?;
+    let value = memmem::find(&status, LABEL).map(|start| &status[start + LABEL.len()..]);
+    value.and_then(leading_number).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}
+
+fn leading_number(text: &[u8]) -> Option<u64> {
+    let word = text.trim_ascii_start().split(u8::is_ascii_whitespace).next()?;
+    str::from_utf8(word).ok()?.parse().ok()
+}
+
+/// The variables of a program at its start.
+pub struct Environment {
+    /// The program's own setting. An invalid one has been logged.
+    pub consistency: Result<Option<Consistency>, ()>,
+    /// True if a launcher of parallel jobs has started the program.
+    pub is_rank: bool,
+}
+
+impl Environment {
+    pub fn of(thread: u32) -> io::Result<Self> {
+        let environ = std::fs::read(format!("/proc/{thread}/environ"))?;
+        let entries: Vec<&[u8]> = environ.split(|byte| *byte == 0).collect();
+        let variable = |name: &str| {
+            entries.iter().find_map(|entry| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"="))
+        };
+        let text = variable(VARIABLE).filter(|text| !text.trim_ascii().is_empty());
+        let parsed = text.map(|text| String::from_utf8_lossy(text).parse()).transpose();
+        Ok(Self {
+            consistency: parsed.map_err(|reason| {
+                tracing::warn!("refusing the opens of process {thread}: its {VARIABLE} {reason}");
+            }),
+            is_rank: RANK_VARIABLES.into_iter().any(|name| variable(name).is_some()),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_with_spaces_does_not_shift_the_fields() {
+        let numbers: Vec<String> = (3..=52).map(|number| number.to_string()).collect();
+        let stat = format!("1 (a) b c) {}\n", numbers.join(" "));
+        assert_eq!(ProgramId::parse(stat.as_bytes()).unwrap().0, [22, 27, 28, 50, 51]);
+        assert!(ProgramId::parse(&stat.as_bytes()[..100]).is_none());
+    }
+}
