@@ -118,6 +118,9 @@ impl Options {
             Some((name, _)) if sloppy && Overrides::new().set(name, None).is_err() => {}
             Some((name, value)) => self.settings.set(name, Some(value))?,
             None if sloppy => {}
+            None if Overrides::new().set(item, None).is_ok() => {
+                return Err(format!("the mount option {item:?} needs a value, as in {item}=VALUE"));
+            }
             None => return Err(format!("unknown mount option {item:?}; see bbfs --help")),
         }
         Ok(())

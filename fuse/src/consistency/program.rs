@@ -8,6 +8,7 @@ use bb_hosted::mpi::RANK_VARIABLES;
 use memchr::{memchr_iter, memmem, memrchr};
 
 const VARIABLE: &str = "BB_CONSISTENCY";
+const LOGGED_CHARS_MAX: usize = 40;
 /// Longer than any `stat`, and than a `status` with fewer than 300 groups.
 const TEXT_BYTES: usize = 4_096;
 
@@ -66,11 +67,17 @@ impl Environment {
             entries.iter().find_map(|entry| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"="))
         };
         let text = variable(VARIABLE).filter(|text| !text.trim_ascii().is_empty());
-        let parsed = text.map(|text| String::from_utf8_lossy(text).parse()).transpose();
+        let parse = |text: &[u8]| {
+            let text = String::from_utf8_lossy(text);
+            text.parse().map_err(|reason| {
+                let value: String = text.chars().take(LOGGED_CHARS_MAX).collect();
+                tracing::warn!(
+                    "refusing the opens of process {thread}: {VARIABLE}: {value:?} {reason}"
+                );
+            })
+        };
         Ok(Self {
-            consistency: parsed.map_err(|reason| {
-                tracing::warn!("refusing the opens of process {thread}: its {VARIABLE} {reason}");
-            }),
+            consistency: text.map(parse).transpose(),
             is_rank: RANK_VARIABLES.into_iter().any(|name| variable(name).is_some()),
         })
     }

@@ -15,6 +15,7 @@ const SCRIPT: &str = r#"
     gone() { timeout 60 tail -s 0.05 --pid "$1" -f /dev/null; }
     mkdir m 'ime mount' inside
     fails 2 'unknown mount option' bbfs -o nonsense m
+    fails 2 'needs a value' bbfs -o consistency m
     fails 2 '--pgeom' ime-fuse --pgeom=many m
     fails 1 'No such file' bbfs missing
     fails 1 'no mount point' bbfs

@@ -177,7 +177,7 @@ fn real_job_overrides_the_consistency_of_a_shared_mount() {
     assert_eq!(counter(&mount, "strict_opens"), 1);
     let refused = mount.shell("BB_CONSISTENCY=stirct cat f").output().expect("runs");
     assert!(String::from_utf8_lossy(&refused.stderr).contains("Invalid argument"), "{refused:?}");
-    assert!(mount.log().contains("BB_CONSISTENCY is not auto, strict or close-to-open"));
+    assert!(mount.log().contains(r#"BB_CONSISTENCY: "stirct" is not auto, strict or"#));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::ffi::{CStr, CString};
 use std::ops::Range;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
 use libc::{c_int, c_void, dl_phdr_info};
 
@@ -80,13 +80,22 @@ pub fn loaded_libraries() -> Vec<CString> {
 /// True if an MPI library is on the calling thread's stack. In a rank whose MPI library is linked
 /// statically, every call counts.
 pub fn is_caller() -> bool {
+    /// The loader's count of loaded objects when none of them was an MPI library.
+    static LOADS_WITHOUT_MPI: AtomicU64 = AtomicU64::new(0);
+    let examined = LOADS_WITHOUT_MPI.load(SeqCst);
+    let mut loads = examined;
     let mut code = Vec::new();
     for_each_object(&mut |object| {
-        if is_library(object.path().to_bytes()) {
+        loads = object.0.dlpi_adds;
+        if loads != examined && is_library(object.path().to_bytes()) {
             code.extend(object.constant_segments());
         }
     });
-    if code.is_empty() { is_static_rank() } else { is_on_stack(&code) }
+    if code.is_empty() {
+        LOADS_WITHOUT_MPI.store(loads, SeqCst);
+        return is_static_rank();
+    }
+    is_on_stack(&code)
 }
 
 fn is_on_stack(code: &[Range<u64>]) -> bool {
