@@ -165,8 +165,7 @@ fn record_outcome(
 }
 
 fn seeds() -> u64 {
-    let chosen = std::env::var("BB_SEEDS").ok().and_then(|text| text.parse().ok());
-    chosen.unwrap_or(bb_fuzz::cases(10).into())
+    std::env::var("BB_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(10)
 }
 
 #[test]

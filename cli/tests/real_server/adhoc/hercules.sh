@@ -3,8 +3,8 @@
 
 hercules_calls() {
     echo localhost >hosts
-    mpicc -Wall -Wextra -Werror -I ../src -o calls ../src/calls.c -L ../lib -limss_shared
-    same "$(LD_LIBRARY_PATH=$PWD/../lib mpirun -n 3 ./calls hosts)" '3 ranks'
+    mpicc.mpich -Wall -Wextra -Werror -I ../src -o calls ../src/calls.c -L ../lib -limss_shared
+    same "$(LD_LIBRARY_PATH=$PWD/../lib mpirun.mpich -n 3 ./calls hosts)" '3 ranks'
     await nothing_is_left
     c++ -Wall -Werror -I ../src -o single ../src/single.cpp -L ../lib -limss_static -lisal
     ./single hosts

@@ -159,16 +159,16 @@ incomplete() {
 }
 
 ranks() {
-    mpicc -O1 -o ranks ../src/ranks.c
-    trace -m mpich -- mpirun -n 4 ./ranks
+    mpicc.mpich -O1 -o ranks ../src/ranks.c
+    trace -m mpich -- mpirun.mpich -n 4 ./ranks
     same "$(query '[.processes[].rank | values] | sort | join(" ")' run.trace)" "0 1 2 3"
     same "$(of_file early .write.calls) $(of_file strided .write.calls)" "4 1200"
     same "$(query '[.findings[].kind] | contains(["small_strided_writes", "repeated_reads", "missing_names"])' run.trace)" true
     cp run.trace ranks.trace
-    trace --from-mpi-init -- mpirun -n 2 ./ranks
+    trace --from-mpi-init -- mpirun.mpich -n 2 ./ranks
     same "$(of_file early .write.calls)/$(of_file strided .write.calls)" /600
     # Each rank has its own launcher.
-    mpirun -n 3 bbctl trace -q -c run.trace -- ./ranks
+    mpirun.mpich -n 3 bbctl trace -q -c run.trace -- ./ranks
     same "$(of_file strided .write.calls)" 900
 }
 
