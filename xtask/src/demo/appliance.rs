@@ -116,7 +116,10 @@ fn steps(task: &Task, logs: &Path) -> Outcome {
     let cluster = LocalCluster::create(ClusterSpec {
         partitions: Some(PARTITIONS),
         logs: Some(logs.to_owned()),
-        client_environment: vec![("IM_CLIENT_NET_IF", CLIENT_INTERFACES)],
+        client_environment: vec![
+            ("IM_CLIENT_NET_IF", CLIENT_INTERFACES),
+            ("BB_CONNECT_TIMEOUT", "15"),
+        ],
         poll_interval_ms: 400,
         // The demo shows that reads come from the buffer, so the backing files must stay empty.
         automatic: false,

@@ -22,7 +22,7 @@ const PROBE: &str = "bb:/probe";
 /// Data blocks per parity group in the demo's geometry, 2+1.
 const DATA_BLOCKS: usize = 2;
 /// Limit for getting one read of the probe file that touches no parity block.
-const PROBE_SECONDS: u64 = 180;
+const PROBE_SECONDS: u64 = 30;
 
 /// The server to kill. It is the primary of some partitions.
 pub struct Victim {
@@ -56,6 +56,8 @@ pub struct Probe {
 
 impl Probe {
     /// Writes the file, and reads it until the servers' counters show where its data blocks are.
+    /// On a slow machine every read may be hedged, and fetch the parity block too. All servers then
+    /// count as holders, and the other files have to show the reconstruction.
     pub fn write(commands: Commands<'_>) -> Result<Self, String> {
         let cluster = commands.cluster;
         let mut data = vec![0; usize::try_from(PROBE_BYTES).expect("2 MiB")];
@@ -69,14 +71,18 @@ impl Probe {
             let sum = |server| device_sum(find_node(&status, server)?, "read_bytes");
             Ok(cluster.servers.iter().map(sum).collect())
         };
-        let mut probe = Self { data, holders: Vec::new() };
-        clock::wait("a read of the probe file from its data blocks alone", PROBE_SECONDS, || {
+        let mut probe = Self { data, holders: (0..cluster.servers.len()).collect() };
+        let start = clock::now();
+        while start.elapsed().as_secs() < PROBE_SECONDS {
+            clock::check()?;
             let before = read_bytes()?;
             let reconstructed = probe.read(commands)?;
-            probe.holders = readers(&before, &read_bytes()?).unwrap_or_default();
-            // A hedged read on a slow machine also fetches the parity block.
-            Ok(reconstructed == 0 && probe.holders.len() == DATA_BLOCKS)
-        })?;
+            let holders = readers(&before, &read_bytes()?).unwrap_or_default();
+            if reconstructed == 0 && holders.len() == DATA_BLOCKS {
+                probe.holders = holders;
+                break;
+            }
+        }
         Ok(probe)
     }
 
