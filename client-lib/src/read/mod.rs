@@ -181,6 +181,7 @@ impl Inner {
             if attempt >= STALE_TRIES {
                 break;
             }
+            let epoch = inode.epoch.get();
             let mut plans = Vec::new();
             for hole in &holes {
                 let capability = file.opened.capability.get();
@@ -191,6 +192,10 @@ impl Inner {
                 Box::pin(self.query_size(inode)).await?;
                 if inode.size() < range.end {
                     return Ok(());
+                }
+                if inode.epoch.get() != epoch {
+                    // The map may date from between a truncate and the write that followed it.
+                    continue;
                 }
             }
             if let Some(gate) = self.rpc.payers().limited_gate(inode.fid).filter(|_| round == 0) {

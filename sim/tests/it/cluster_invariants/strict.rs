@@ -194,7 +194,7 @@ fn run(seed: u64) -> Outcome {
 #[test]
 fn invariant_24_strict_reads_see_all_returned_writes_despite_faults() {
     let chosen = std::env::var("BB_SEEDS").ok().and_then(|text| text.parse().ok());
-    assert_eq!((0..chosen.unwrap_or(bb_fuzz::cases(12).into())).try_for_each(run), Ok(()));
+    assert_eq!((0..chosen.unwrap_or(bb_fuzz::cases(28).into())).try_for_each(run), Ok(()));
 }
 
 #[cfg(feature = "mutants")]
