@@ -54,20 +54,22 @@ impl Chooser {
     /// Decides for a thread that is waiting in its open. `None` stands for one that /proc does not
     /// show. Fails with `EINVAL` if the thread's environment has an invalid setting.
     pub async fn is_strict(&self, thread: Option<u32>, is_writable: bool) -> Result<bool, Errno> {
-        let decided = match thread {
-            Some(thread) => self.decide(thread, is_writable).await,
-            None => Err(io::Error::other("it is in another pid namespace")),
+        let Some(thread) = thread else {
+            let cause = io::Error::other("it is in another pid namespace");
+            return Ok(self.decide_blindly(is_writable, &cause));
         };
-        decided.unwrap_or_else(|error| Ok(self.decide_blindly(is_writable, &error)))
-    }
-
-    async fn decide(&self, thread: u32, is_writable: bool) -> io::Result<Result<bool, Errno>> {
-        let known = self.known(thread).await?;
-        let Ok(chosen) = known.environment.consistency else { return Ok(Err(Errno::EINVAL)) };
-        Ok(Ok(match chosen.unwrap_or(self.default) {
-            Consistency::Auto => is_writable && self.is_mpi_caller(thread, &known).await?,
+        let known = match self.known(thread).await {
+            Ok(known) => known,
+            Err(cause) => return Ok(self.decide_blindly(is_writable, &cause)),
+        };
+        let chosen = known.environment.consistency.map_err(|()| Errno::EINVAL)?;
+        Ok(match chosen.unwrap_or(self.default) {
+            Consistency::Auto if is_writable => self
+                .is_mpi_caller(thread, &known)
+                .await
+                .unwrap_or_else(|cause| self.decide_blindly(true, &cause)),
             chosen => chosen == Consistency::Strict,
-        }))
+        })
     }
 
     fn decide_blindly(&self, is_writable: bool, cause: &io::Error) -> bool {

@@ -96,6 +96,11 @@ pub fn synchronize(handle: usize) {
     for_each_open(handle, Open::synchronize);
 }
 
+/// Makes the later writes through `handle` follow the truncate of another rank.
+pub fn learn_size(handle: usize) {
+    for_each_open(handle, Open::learn_size);
+}
+
 fn opens(is_wanted: impl Fn(&MpiOpen) -> bool) -> Vec<Arc<Open>> {
     let all = lock(&process().mpi_opens);
     all.iter().filter(|known| is_wanted(known)).filter_map(|known| known.open.upgrade()).collect()

@@ -93,6 +93,12 @@ impl Open {
         self.file.discard_cached_state().and(written).map_err(errno)
     }
 
+    /// Fetches the size and the truncate epoch.
+    pub fn learn_size(&self) -> Result<()> {
+        self.synchronize()?;
+        self.file.size().map(drop).map_err(errno)
+    }
+
     /// Makes fsync and close fail.
     pub fn fail(&self, error: Errno) {
         self.failure.get_or_init(|| error);

@@ -18,6 +18,7 @@ const SUCCESS: c_int = 0;
 const UNIQUE_OPEN: c_int = 32;
 
 type OpenCall = unsafe extern "C-unwind" fn(usize, usize, c_int, usize, *mut usize) -> c_int;
+type ResizeCall = unsafe extern "C-unwind" fn(usize, i64) -> c_int;
 type SizeCall = unsafe extern "C-unwind" fn(usize, *mut c_int) -> c_int;
 
 export! {
@@ -27,6 +28,12 @@ export! {
     fn PMPI_File_open(group: usize, name: usize, mode: c_int, info: usize, out: *mut usize) -> c_int {
         open(next_address!(PMPI_File_open, find_local), group, name, mode, info, out)
     }
+    fn MPI_File_set_size(handle: usize, size: i64) -> c_int {
+        resize(next_address!(MPI_File_set_size, find_local), handle, size)
+    }
+    fn PMPI_File_set_size(handle: usize, size: i64) -> c_int {
+        resize(next_address!(PMPI_File_set_size, find_local), handle, size)
+    }
 }
 
 // From these calls on, one rank may read or write for another. A view counts even without gaps,
@@ -34,7 +41,6 @@ export! {
 export_with_hook!(consistency::end_buffering, find_local;
     MPI_File_set_view PMPI_File_set_view
     MPI_File_set_atomicity PMPI_File_set_atomicity
-    MPI_File_set_size PMPI_File_set_size
     MPI_File_preallocate PMPI_File_preallocate
     MPI_File_seek_shared PMPI_File_seek_shared
     MPI_File_read_all PMPI_File_read_all MPI_File_read_all_c PMPI_File_read_all_c
@@ -95,6 +101,22 @@ unsafe fn open(
         // Other ranks may open the file too, and this process would not see their calls.
         consistency::end_buffering(handle);
     }
+    status
+}
+
+/// One rank truncates for all. The file stays buffered, because IOR and others call this after each
+/// open.
+///
+/// # Safety
+/// `address` is 0 or that of `MPI_File_set_size`, and `handle` is valid for that function.
+unsafe fn resize(address: usize, handle: usize, size: i64) -> c_int {
+    if address == 0 {
+        return missing();
+    }
+    consistency::synchronize(handle);
+    // SAFETY: the caller's guarantee.
+    let status = unsafe { transmute::<usize, ResizeCall>(address)(handle, size) };
+    consistency::learn_size(handle);
     status
 }
 

@@ -246,6 +246,14 @@ static void resize(void)
     CHECK(size == 3 * BLOCK);
 }
 
+static void write_after_resize(void)
+{
+    MPI_File_set_size(file, 0);
+    put(1, 0, "nn");
+    sync_barrier_sync();
+    expect("nn?");
+}
+
 static void shared_pointer(void)
 {
     MPI_File_write_shared(file, data, fill("s"), MPI_BYTE, &status);
@@ -264,7 +272,7 @@ static const struct {
     RULE(gap_independent), RULE(gap_separate_opens), RULE(overwrite), RULE(synced),
     RULE(synced_nonblocking), RULE(own_collective_write), RULE(own_collective_read),
     RULE(atomic_independent), RULE(atomic_collective_write), RULE(atomic_collective_read),
-    RULE(resize), RULE(shared_pointer),
+    RULE(resize), RULE(write_after_resize), RULE(shared_pointer),
 };
 
 /* Each rule starts with six old blocks, which both ranks have read. */

@@ -16,7 +16,7 @@ use crate::support::programs::{Programs, compile_posix, crate_directory, preload
 const MPICH: &str = "mpirun -launcher fork -hosts 127.0.0.1";
 const OPEN_MPI: &str = "mpirun.openmpi --allow-run-as-root --oversubscribe --mca pml ob1 \
                         --mca btl self,vader --mca oob_tcp_if_include lo --mca io";
-const ALL_RULES: &str = "16 rules\n";
+const ALL_RULES: &str = "17 rules\n";
 /// Runs the `main` of a library, which Python loads with `RTLD_LOCAL`. The earlier open makes the
 /// clients examine the process before it has an MPI library.
 const LOAD_LATE: &str = "import ctypes, sys
@@ -140,6 +140,7 @@ fn real_auto_is_strict_only_for_the_files_of_mpi_io() {
     let site = Site::new(TestCluster::started(single(256)));
     let program = site.compile("mpicc", "mpi_rules", "-O0");
     assert_eq!(site.run(MPICH, Way::Preload, &program, &["synced"]).strict_opens, 0);
+    assert_eq!(site.run(MPICH, Way::Preload, &program, &["write_after_resize"]).strict_opens, 0);
     for way in [Way::Mounts, Way::Preload] {
         let strict_opens = |setting: &str, rule| {
             let launcher = format!("env BB_CONSISTENCY={setting} {MPICH}");
