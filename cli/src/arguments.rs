@@ -1,11 +1,14 @@
 //! The command line of `bbctl`. The doc comments are the help texts and man pages.
 
-use std::ffi::OsString;
+use clap::{Parser, Subcommand};
 
-use bb_client::InterfaceName;
-use clap::{Args, Parser, Subcommand};
-
-use crate::connection::{ConnectionArgs, Interfaces};
+use crate::connection::CommonArgs;
+use crate::cp::Cp;
+use crate::list::{Ls, Paths};
+use crate::namespace::{Mkdir, Mv, Rm};
+use crate::run::Run;
+use crate::space::Df;
+use crate::statistics::FragStatArgs;
 
 /// Copy files to and from the Burstbay burst buffer, list them, and move their data between the
 /// buffer and the backing file system.
@@ -19,19 +22,9 @@ use crate::connection::{ConnectionArgs, Interfaces};
 #[derive(Parser, Debug)]
 #[command(name = "bbctl", version = crate::version::text())]
 pub struct Bbctl {
-    /// Options that all commands share.
+    /// The options of all commands.
     #[command(flatten)]
-    pub connection: ConnectionArgs,
-    /// Network interfaces to use, such as ib0-verbs,ib1-verbs or eth0-tcp [default: verbs where
-    /// both ends have it, otherwise TCP]
-    #[arg(
-        long,
-        global = true,
-        value_name = "INTERFACE-PROTOCOL,...",
-        env = "IM_CLIENT_NET_IF",
-        value_parser = InterfaceName::parse_list
-    )]
-    pub net_if: Option<Interfaces>,
+    pub common: CommonArgs,
     /// The command to run.
     #[command(subcommand)]
     pub command: Command,
@@ -63,19 +56,9 @@ pub enum Command {
         #[command(subcommand)]
         command: Option<crate::admin::qos::UserQos>,
     },
-    /// Write dirty data to the backing file system
-    Sync(TransferArgs),
-    /// Load data from the backing file system into the buffer
-    Prestage(Prestage),
-    /// Evict clean data from the buffer; it remains on the backing file system.
-    ///
-    /// Dirty data stays, unless it is lost (see `bbadm cluster lost`). Lost data is discarded with
-    /// a warning, which needs write access. Its ranges then read as on the backing file system.
-    Purge(Purge),
-    /// Exempt files from automatic sync and purge
-    Pin(ResidencyArgs),
-    /// Allow automatic sync and purge again
-    Unpin(ResidencyArgs),
+    /// The residency operations.
+    #[command(flatten)]
+    Residency(crate::residency::Command),
     /// Queue a copy of a file or a tree between tiers, and print its handle.
     ///
     /// Names have the form TIER:/path; `bbctl tiers` lists the tiers. A target is the name that the
@@ -84,14 +67,14 @@ pub enum Command {
     ///
     /// A process of yours, the mover, does the work after this command has exited. `bbctl ops` shows
     /// the progress and the result.
-    Transfer(Box<crate::transfer::arguments::Transfer>),
+    Transfer(Box<bb_transfer::options::Transfer>),
     /// List the tiers that a transfer can name
     Tiers,
     /// Tell what a job's datasets are for, which changes what is kept and what goes first
     #[command(subcommand)]
-    Dataset(crate::transfer::arguments::DatasetCommand),
+    Dataset(crate::transfer::dataset::DatasetCommand),
     /// Run your queued transfers on this host, also those whose mover has died
-    Mover(crate::transfer::arguments::Mover),
+    Mover(crate::transfer::serve::Mover),
     /// List, await, reorder or cancel transfers, syncs, prestages and purges.
     ///
     /// A transfer, sync or prestage is queued on the servers, and continues after its command has exited and
@@ -156,185 +139,6 @@ pub enum Command {
     },
 }
 
-/// `run`
-#[derive(Args, Debug)]
-pub struct Run {
-    /// The directory at which the buffer appears; it need not exist [default: BB_FUSE_MOUNT, then
-    /// the configuration file]
-    #[arg(long, value_name = "DIRECTORY")]
-    pub mount_point: Option<std::path::PathBuf>,
-    /// The program and its arguments
-    #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
-    pub command: Vec<OsString>,
-}
-
-/// `cp`
-#[derive(Args, Debug)]
-pub struct Cp {
-    /// Copy directories recursively, keeping symbolic and hard links; special files are skipped,
-    /// and symbolic links below the destination are never followed
-    #[arg(short, visible_short_alias = 'R', long)]
-    pub recursive: bool,
-    /// Follow symbolic links in local sources
-    #[arg(short = 'L', long)]
-    pub dereference: bool,
-    /// Preserve permissions and timestamps, and ownership when run as root
-    #[arg(short, long)]
-    pub preserve: bool,
-    /// Append the full source path to the destination, creating parent directories as needed
-    #[arg(long)]
-    pub parents: bool,
-    /// Call fsync on each file, so that its data and name are durable before it counts as copied
-    #[arg(long)]
-    pub fsync: bool,
-    /// Number of files to copy concurrently
-    #[arg(long, value_name = "COUNT", default_value_t = 128, value_parser = clap::value_parser!(u16).range(1..=1024))]
-    pub jobs: u16,
-    /// One or more sources, followed by the destination; prefix paths in the buffer with "bb:" or
-    /// "ime:", and write "-" for standard input or output
-    #[arg(required = true, num_args = 2.., value_names = ["SOURCE", "DESTINATION"])]
-    pub paths: Vec<OsString>,
-}
-
-/// Paths in the buffer.
-#[derive(Args, Debug)]
-pub struct Paths {
-    /// Paths in the buffer
-    #[arg(required = true, value_name = "PATH")]
-    pub paths: Vec<OsString>,
-}
-
-/// `frag-stat`
-#[derive(Args, Debug)]
-pub struct FragStatArgs {
-    /// Include all files under directories
-    #[arg(short, visible_short_alias = 'R', long)]
-    pub recursive: bool,
-    /// Print only the totals
-    #[arg(short, long)]
-    pub summarize: bool,
-    /// Paths in the buffer
-    #[arg(required = true, value_name = "PATH")]
-    pub paths: Vec<OsString>,
-}
-
-/// `df`
-#[derive(Args, Debug)]
-pub struct Df {
-    /// Fail unless this path exists in the buffer; the figures are the same for all paths
-    pub path: Option<OsString>,
-}
-
-/// `ls`
-#[derive(Args, Debug)]
-pub struct Ls {
-    /// Use the long format: mode, links, owner, group, size and modification time
-    #[arg(short)]
-    pub long: bool,
-    /// Include names that begin with a dot
-    #[arg(short, long)]
-    pub all: bool,
-    /// List subdirectories recursively
-    #[arg(short = 'R', visible_short_alias = 'r', long)]
-    pub recursive: bool,
-    /// Paths in the buffer
-    #[arg(value_name = "PATH", default_value = "/")]
-    pub paths: Vec<OsString>,
-}
-
-/// Arguments of `pin` and `unpin`, which `sync`, `prestage` and `purge` also take.
-#[derive(Args, Debug)]
-pub struct ResidencyArgs {
-    /// Apply to all files under directories
-    #[arg(short, visible_short_alias = 'R', long)]
-    pub recursive: bool,
-    /// Start the operation and return without waiting for it to finish
-    #[arg(long)]
-    pub no_wait: bool,
-    /// Paths in the buffer
-    #[arg(required = true, value_name = "PATH")]
-    pub paths: Vec<OsString>,
-}
-
-/// `sync`, `prestage`
-#[derive(Args, Debug)]
-pub struct TransferArgs {
-    /// Resolve a conflict: the version to keep if a file changed both in the buffer and on the
-    /// backing file system
-    #[arg(long, value_name = "VERSION", value_enum, ignore_case = true)]
-    pub force: Option<Winner>,
-    /// Arguments that all residency commands share.
-    #[command(flatten)]
-    pub residence: ResidencyArgs,
-}
-
-/// Arguments of `prestage`.
-#[derive(Args, Debug)]
-pub struct Prestage {
-    /// The arguments shared with `sync`.
-    #[command(flatten)]
-    pub transfer: TransferArgs,
-    /// Keep the clean data that is already buffered, instead of reading it afresh
-    #[arg(short = 'K', long)]
-    pub keep: bool,
-}
-
-/// The version of a file to keep after a conflict.
-#[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Winner {
-    /// Keep the changes made in the buffer
-    Buffer,
-    /// Keep the file on the backing file system and discard the dirty data in the buffer
-    Backing,
-}
-
-/// `purge`
-#[derive(Args, Debug)]
-pub struct Purge {
-    /// Also discard dirty data; changes that were not synced to the backing file system are lost
-    #[arg(long)]
-    pub dirty: bool,
-    /// Arguments that all residency commands share.
-    #[command(flatten)]
-    pub residence: ResidencyArgs,
-}
-
-/// `rm`
-#[derive(Args, Debug)]
-pub struct Rm {
-    /// Remove directories and their contents recursively
-    #[arg(short, visible_short_alias = 'R', long)]
-    pub recursive: bool,
-    /// Ignore paths that do not exist
-    #[arg(short, long)]
-    pub force: bool,
-    /// Paths in the buffer
-    #[arg(required = true, value_name = "PATH")]
-    pub paths: Vec<OsString>,
-}
-
-/// `mkdir`
-#[derive(Args, Debug)]
-pub struct Mkdir {
-    /// Create missing parent directories, and accept directories that already exist
-    #[arg(short, long)]
-    pub parents: bool,
-    /// Paths in the buffer
-    #[arg(required = true, value_name = "PATH")]
-    pub paths: Vec<OsString>,
-}
-
-/// `mv`
-#[derive(Args, Debug)]
-pub struct Mv {
-    /// Fail instead of overwriting an existing file
-    #[arg(short, long)]
-    pub no_clobber: bool,
-    /// One or more paths in the buffer, followed by the new path or a directory to move them into
-    #[arg(required = true, num_args = 2.., value_names = ["SOURCE", "DESTINATION"])]
-    pub paths: Vec<OsString>,
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -349,7 +153,7 @@ mod tests {
     fn connection_options_may_follow_the_command() {
         let line = ["bbctl", "cp", "-rp", "a", "b", "bb:/c", "--server", "h:1,h:2", "--json"];
         let parsed = Bbctl::try_parse_from(line).expect("valid command line");
-        assert_eq!(parsed.connection.servers, ["h:1,h:2"]);
+        assert_eq!(parsed.common.connection.servers, ["h:1,h:2"]);
         let Command::Cp(cp) = parsed.command else { panic!("cp") };
         assert!(cp.recursive && cp.preserve && cp.paths.len() == 3);
     }

@@ -2,25 +2,27 @@
 
 use std::process::ExitCode;
 
-use crate::arguments::{Bbctl, Command, Cp};
-use crate::copy_plan::{CopyPlan, Operand};
-use crate::session::Session;
-use crate::transfer::queue::with_queue;
+use bb_staging::session::Session;
+
+use crate::arguments::{Bbctl, Command};
+use crate::connection::CommonArgs;
+use crate::cp::{self, CopyPlan, Cp, Operand};
+use crate::transfer::{self, with_queue};
 use crate::{
-    FAILED, USAGE, admin, copy, documents, job, list, namespace, operations, report, residency,
-    run, space, statistics, transfer, trees, warnings,
+    FAILED, USAGE, admin, console, documents, job, list, namespace, operations, report, residency,
+    run, space, statistics, trees, warnings,
 };
 
 /// Runs a `bbctl` command.
-pub fn bbctl(arguments: &Bbctl) -> ExitCode {
-    let failures = match &arguments.command {
+pub fn bbctl(Bbctl { common: arguments, command }: &Bbctl) -> ExitCode {
+    let failures = match command {
         Command::Man => return documents::man::<Bbctl>(),
         Command::Completions { shell } => return documents::completions::<Bbctl>(*shell, "bbctl"),
         Command::Cp(cp) => return run_cp(arguments, cp),
         Command::Run(run) => return run::run(arguments, run),
         Command::Adhoc(what) => return crate::adhoc::run(arguments, what),
         Command::Trace(what) => return crate::trace::run(&arguments.connection, what),
-        Command::Slurm(what) => return crate::slurm::run(arguments, what),
+        Command::Slurm(what) => return crate::slurm::run(what),
         Command::Job(job) => return job::run(&arguments.connection, job),
         Command::Cat(cat) => {
             report::reserve_stdout();
@@ -39,30 +41,26 @@ pub fn bbctl(arguments: &Bbctl) -> ExitCode {
         Command::Ops(ops) => {
             return with_queue(arguments, ops.user, async |q| operations::run(q, ops).await);
         }
-        Command::Transfer(what) => return transfer::submit::run(arguments, what),
-        Command::Tiers => transfer::tiers::list(arguments).map_err(report::error).is_err().into(),
+        Command::Transfer(what) => return transfer::run(arguments, what),
+        Command::Tiers => transfer::list_tiers(arguments).map_err(report::error).is_err().into(),
         Command::Dataset(what) => {
-            return with_queue(arguments, None, async |q| transfer::datasets::run(q, what).await);
+            return with_queue(arguments, None, async |q| transfer::dataset::run(q, what).await);
         }
-        Command::Mover(what) => return transfer::mover::run(arguments, what),
+        Command::Mover(what) => return transfer::serve::run(arguments, what),
         Command::Tree(what) => with_session(arguments, async |s| trees::run(s, what).await),
         Command::Rm(rm) => with_session(arguments, async |s| namespace::rm(s, rm).await),
         Command::Mkdir(mkdir) => {
             with_session(arguments, async |s| namespace::mkdir(s, mkdir).await)
         }
         Command::Mv(mv) => with_session(arguments, async |s| namespace::mv(s, mv).await),
-        Command::Sync(_)
-        | Command::Prestage(_)
-        | Command::Purge(_)
-        | Command::Pin(_)
-        | Command::Unpin(_) => {
-            with_session(arguments, async |s| residency::run(s, &arguments.command).await)
+        Command::Residency(what) => {
+            with_session(arguments, async |s| residency::run(s, what).await)
         }
     };
     ExitCode::from(if failures == 0 { 0 } else { FAILED })
 }
 
-fn run_cp(arguments: &Bbctl, cp: &Cp) -> ExitCode {
+fn run_cp(arguments: &CommonArgs, cp: &Cp) -> ExitCode {
     let plan = match CopyPlan::new(cp) {
         Ok(plan) => plan,
         Err(error) => {
@@ -75,7 +73,7 @@ fn run_cp(arguments: &Bbctl, cp: &Cp) -> ExitCode {
     }
     let mut status = FAILED;
     let failures = with_session(arguments, async |session| {
-        if let Err(error) = copy::run(session, &plan).await {
+        if let Err(error) = cp::run(session, &plan).await {
             session.report_error(error);
             status = USAGE;
         }
@@ -85,7 +83,7 @@ fn run_cp(arguments: &Bbctl, cp: &Cp) -> ExitCode {
 }
 
 /// Connects, calls `run` and disconnects. Returns the number of failures.
-fn with_session(arguments: &Bbctl, run: impl AsyncFnOnce(&Session) -> u64) -> u64 {
+fn with_session(arguments: &CommonArgs, run: impl AsyncFnOnce(&Session) -> u64) -> u64 {
     warnings::print_as("bbctl");
-    Session::run("bbctl", &arguments.connection, arguments.net_if.clone(), run)
+    console::run("bbctl", &arguments.connection, arguments.net_if.clone(), run)
 }

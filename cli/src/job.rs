@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use bb_client::{BatchJob, Observer};
 use bb_health::table::{Table, left, right};
-use bb_proto::accounting::{
-    AccountingQuery, Call, JOB_BYTES_MAX, MERGED_STEPS, Row, Usage, clipped, sum_rows,
-};
+use bb_proto::accounting::{AccountingQuery, Call, MERGED_STEPS, Row, Usage, sum_rows};
 use bb_proto::qos::Throttled;
 use bb_runtime::Rt;
+use bb_staging::values::parse_job;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
@@ -86,13 +85,6 @@ impl Step {
             Some(MERGED_STEPS) => "merged".to_owned(),
             Some(number) => number.to_string(),
         }
-    }
-}
-
-pub(crate) fn parse_job(text: &str) -> Result<String, &'static str> {
-    match clipped(text.trim(), JOB_BYTES_MAX) {
-        "" => Err("expected a job id"),
-        id => Ok(id.to_owned()),
     }
 }
 

@@ -5,14 +5,39 @@ use std::ffi::OsString;
 use bb_client::walk::{BufferTree, Node, Source};
 use bb_health::table::{Table, left, right};
 use bb_proto::meta::Attributes;
+use bb_staging::paths::{self, Effect};
+use bb_staging::session::Session;
+use bb_staging::store::tree::{self, Kind, kind_of_mode};
+use clap::Args;
 use serde_json::{Value, json};
 
-use crate::arguments::{Ls, Paths};
 use crate::error::CommandError;
-use crate::output;
-use crate::paths::{self, Effect};
-use crate::session::Session;
-use crate::tree::{self, Kind, kind_of_mode};
+use crate::{console, output, report};
+
+/// Paths in the buffer.
+#[derive(Args, Debug)]
+pub struct Paths {
+    /// Paths in the buffer
+    #[arg(required = true, value_name = "PATH")]
+    pub paths: Vec<OsString>,
+}
+
+/// `ls`
+#[derive(Args, Debug)]
+pub struct Ls {
+    /// Use the long format: mode, links, owner, group, size and modification time
+    #[arg(short)]
+    pub long: bool,
+    /// Include names that begin with a dot
+    #[arg(short, long)]
+    pub all: bool,
+    /// List subdirectories recursively
+    #[arg(short = 'R', visible_short_alias = 'r', long)]
+    pub recursive: bool,
+    /// Paths in the buffer
+    #[arg(value_name = "PATH", default_value = "/")]
+    pub paths: Vec<OsString>,
+}
 
 /// The columns of `ls -l`, which prints no headings.
 const LONG: Table<7> = Table([
@@ -63,7 +88,7 @@ async fn cat_one(
         if read == 0 {
             break;
         }
-        session.write(&chunk[..read]);
+        console::write(&chunk[..read]);
         *offset += read as u64;
     }
     Ok(file.close().await?)
@@ -73,8 +98,10 @@ async fn cat_one(
 pub async fn stat(session: &Session, paths: &Paths) -> u64 {
     for path in paths::existing(session, &paths.paths, Effect::Harmless).await {
         match session.client.lstat(&path).await {
-            Ok(attributes) if session.json => session.print(attributes_json(&path, &attributes)),
-            Ok(attributes) => print_attributes(session, &path, &attributes),
+            Ok(attributes) if report::is_json() => {
+                console::print(attributes_json(&path, &attributes));
+            }
+            Ok(attributes) => print_attributes(&path, &attributes),
             Err(error) => session.report_path_error("stat", &path, &error),
         }
     }
@@ -82,20 +109,20 @@ pub async fn stat(session: &Session, paths: &Paths) -> u64 {
 }
 
 /// Prints attributes in the form of stat(1).
-pub fn print_attributes(session: &Session, path: &[u8], of: &Attributes) {
-    session.print(format_args!("  File: {}", output::path(path)));
+pub fn print_attributes(path: &[u8], of: &Attributes) {
+    console::print(format_args!("  File: {}", output::path(path)));
     let (size, links) = (left("", 15).pad(of.size), left("", 5).pad(of.links));
-    session.print(format_args!("  Size: {size} Links: {links} Inode: {}", of.inode));
+    console::print(format_args!("  Size: {size} Links: {links} Inode: {}", of.inode));
     let mode = output::mode(of.mode);
-    session.print(format_args!(
+    console::print(format_args!(
         "  Mode: ({:04o}/{mode})  Uid: {}  Gid: {}",
         of.mode & 0o7777,
         of.uid,
         of.gid
     ));
-    session.print(format_args!("Access: {}", output::time(of.atime_ns)));
-    session.print(format_args!("Modify: {}", output::time(of.mtime_ns)));
-    session.print(format_args!("Change: {}", output::time(of.ctime_ns)));
+    console::print(format_args!("Access: {}", output::time(of.atime_ns)));
+    console::print(format_args!("Modify: {}", output::time(of.mtime_ns)));
+    console::print(format_args!("Change: {}", output::time(of.ctime_ns)));
 }
 
 fn attributes_json(path: &[u8], of: &Attributes) -> Value {
@@ -119,7 +146,7 @@ pub async fn ls(session: &Session, ls: &Ls) -> u64 {
                     paths.extend(below.into_iter().rev());
                 }
             }
-            Ok(attributes) => line(session, ls, &path, &path, Some(&attributes)),
+            Ok(attributes) => line(ls, &path, &path, Some(&attributes)),
             Err(error) => session.report_path_error("access", &path, &error),
         }
     }
@@ -130,32 +157,32 @@ pub async fn ls(session: &Session, ls: &Ls) -> u64 {
 async fn directory(session: &Session, ls: &Ls, path: &[u8], headed: bool) -> Vec<Vec<u8>> {
     let name_start = path.strip_suffix(b"/").unwrap_or(path).len() + 1;
     let is_shown = |full: &[u8]| ls.all || !full[name_start..].starts_with(b".");
-    let source = BufferTree::new(&session.client, ls.long || session.json).only(&is_shown);
+    let source = BufferTree::new(&session.client, ls.long || report::is_json()).only(&is_shown);
     let mut cursor = source.open(&Node::new(path.to_vec(), libc::S_IFDIR, 0, None), None);
     let report = |failure| session.report_error(tree::skipped(session, &failure, "access"));
-    let (mut below, mut needs_heading) = (Vec::new(), headed && !session.json);
+    let (mut below, mut needs_heading) = (Vec::new(), headed && !report::is_json());
     while let Some(page) = source.read(&mut cursor).await {
         let Ok(page) = page.map_err(report) else { return below };
         if std::mem::take(&mut needs_heading) {
-            session.print(format_args!("{}:", output::path(path)));
+            console::print(format_args!("{}:", output::path(path)));
         }
         for node in page.into_iter().filter_map(|node| node.map_err(report).ok()) {
-            line(session, ls, &node.path[name_start..], &node.path, node.attributes.as_ref());
+            line(ls, &node.path[name_start..], &node.path, node.attributes.as_ref());
             if node.kind == Kind::Directory {
                 below.push(node.path);
             }
         }
     }
-    if headed && !session.json {
-        session.print("");
+    if headed && !report::is_json() {
+        console::print("");
     }
     below
 }
 
-fn line(session: &Session, ls: &Ls, name: &[u8], path: &[u8], attributes: Option<&Attributes>) {
+fn line(ls: &Ls, name: &[u8], path: &[u8], attributes: Option<&Attributes>) {
     match attributes {
-        Some(attributes) if session.json => session.print(attributes_json(path, attributes)),
-        Some(of) if ls.long => session.print(LONG.row([
+        Some(attributes) if report::is_json() => console::print(attributes_json(path, attributes)),
+        Some(of) if ls.long => console::print(LONG.row([
             &output::mode(of.mode),
             &of.links,
             &of.uid,
@@ -164,7 +191,7 @@ fn line(session: &Session, ls: &Ls, name: &[u8], path: &[u8], attributes: Option
             &output::time(of.mtime_ns),
             &output::path(name),
         ])),
-        _ => session.print(output::path(name)),
+        _ => console::print(output::path(name)),
     }
 }
 

@@ -2,18 +2,56 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
+use bb_hosted::paths::strip_ime_prefix;
+use bb_staging::paths::{self, Effect, Resolver, syntax};
+use bb_staging::session::Session;
+use bb_staging::store::location::{join, means_directory};
+use bb_staging::store::tree::{self, Entry, Kind, NAMESPACE_REQUESTS_MAX, kind_of_mode};
+use clap::Args;
 use futures_util::stream::{self, StreamExt};
 use serde_json::json;
 
-use crate::arguments::{Mkdir, Mv, Rm};
 use crate::error::CommandError;
-use crate::location::{join, means_directory};
-use crate::paths::{self, Effect, Resolver, prefix, syntax};
-use crate::session::Session;
-use crate::tree::{self, Entry, Kind, NAMESPACE_REQUESTS_MAX, kind_of_mode};
-use crate::{output, report};
+use crate::{console, output, report};
+
+/// `rm`
+#[derive(Args, Debug)]
+pub struct Rm {
+    /// Remove directories and their contents recursively
+    #[arg(short, visible_short_alias = 'R', long)]
+    pub recursive: bool,
+    /// Ignore paths that do not exist
+    #[arg(short, long)]
+    pub force: bool,
+    /// Paths in the buffer
+    #[arg(required = true, value_name = "PATH")]
+    pub paths: Vec<OsString>,
+}
+
+/// `mkdir`
+#[derive(Args, Debug)]
+pub struct Mkdir {
+    /// Create missing parent directories, and accept directories that already exist
+    #[arg(short, long)]
+    pub parents: bool,
+    /// Paths in the buffer
+    #[arg(required = true, value_name = "PATH")]
+    pub paths: Vec<OsString>,
+}
+
+/// `mv`
+#[derive(Args, Debug)]
+pub struct Mv {
+    /// Fail instead of overwriting an existing file
+    #[arg(short, long)]
+    pub no_clobber: bool,
+    /// One or more paths in the buffer, followed by the new path or a directory to move them into
+    #[arg(required = true, num_args = 2.., value_names = ["SOURCE", "DESTINATION"])]
+    pub paths: Vec<OsString>,
+}
 
 /// The number of entries that `rm` takes from its walk at a time.
 const REMOVAL_BATCH_ENTRIES: usize = 4096;
@@ -56,7 +94,7 @@ pub async fn remove_all(session: &Session, rm: &Rm, empties_linked: bool) -> u64
         "operation": "rm", "files": removal.files.get(),
         "directories": removal.directories.get(), "failed": session.failures(),
     });
-    session.print_summary(summary);
+    console::print_summary(summary);
     session.failures()
 }
 
@@ -66,7 +104,7 @@ fn protect(text: &[u8], paths: Vec<Vec<u8>>) -> Result<Vec<Vec<u8>>, CommandErro
     if matches!(syntax::exact(text), Some(Ok(exact)) if paths == [exact.path()]) {
         return Ok(paths);
     }
-    let rest = text.strip_prefix(b"bb:").or_else(|| prefix::strip_ime_prefix(text)).unwrap_or(text);
+    let rest = text.strip_prefix(b"bb:").or_else(|| strip_ime_prefix(text)).unwrap_or(text);
     let why = match rest.rsplit(|byte| *byte == b'/').find(|name| !name.is_empty()) {
         Some(b"." | b"..") => "the last component is '.' or '..'; name the directory instead",
         _ if paths == [b"/"] => "it is the root of the buffer; write bb:/ to remove all files",
@@ -176,7 +214,7 @@ pub async fn mkdir(session: &Session, mkdir: &Mkdir) -> u64 {
     }
     let summary =
         json!({ "operation": "mkdir", "directories": created, "failed": session.failures() });
-    session.print_summary(summary);
+    console::print_summary(summary);
     session.failures()
 }
 
@@ -205,7 +243,7 @@ pub async fn mv(session: &Session, mv: &Mv) -> u64 {
         Ok(moved) => {
             let summary =
                 json!({ "operation": "mv", "moved": moved, "failed": session.failures() });
-            session.print_summary(summary);
+            console::print_summary(summary);
         }
         Err(error) => session.report_error(error),
     }

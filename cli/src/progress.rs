@@ -1,5 +1,6 @@
 //! A progress bar, shown only on a terminal.
 
+use bb_staging::events::{Meter, Total};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 // The fields have fixed widths, and the bar takes the rest of the line. With the longest label and
@@ -8,17 +9,6 @@ const BYTES: &str = "{prefix} [{wide_bar}] {binary_bytes:>11}/{binary_total_byte
                      {binary_bytes_per_sec:>13!} ETA {eta:3!} {msg}";
 const FILES: &str = "{prefix} [{wide_bar}] {pos}/{len} files ETA {eta:3!}";
 const STREAM: &str = "{prefix} {binary_bytes:>11} {binary_bytes_per_sec:>13!}";
-
-/// The amount of work, which is known before the bar appears.
-#[derive(Clone, Copy)]
-pub enum Total {
-    /// The bar counts bytes.
-    Bytes(u64),
-    /// The bar counts files.
-    Files(u64),
-    /// The bytes come from a pipe, so a counter replaces the bar.
-    Unknown,
-}
 
 /// A progress bar on standard error.
 pub struct ProgressMeter(ProgressBar);
@@ -34,8 +24,20 @@ impl ProgressMeter {
         !ProgressDrawTarget::stderr().is_hidden()
     }
 
-    /// Shows the bar, if standard error is a terminal.
-    pub fn start(&self, total: Total) {
+    /// Hides the bar while `print` runs, so that the output appears above it.
+    pub fn above(&self, print: impl FnOnce()) {
+        crate::warnings::above_bar(print);
+    }
+}
+
+impl Drop for ProgressMeter {
+    fn drop(&mut self) {
+        self.finish();
+    }
+}
+
+impl Meter for ProgressMeter {
+    fn start(&self, total: Total) {
         let (template, length) = match total {
             Total::Bytes(bytes) => (BYTES, bytes),
             Total::Files(files) => (FILES, files),
@@ -52,40 +54,24 @@ impl ProgressMeter {
         crate::warnings::print_above(&self.0);
     }
 
-    /// Advances the bar, in the unit of its total.
-    pub fn advance(&self, amount: u64) {
+    fn advance(&self, amount: u64) {
         self.0.inc(amount);
     }
 
-    /// Sets the position, and a total that grows while the work is found.
-    pub fn set(&self, done: u64, total: u64) {
+    fn set(&self, done: u64, total: u64) {
         self.0.set_length(total);
         self.0.set_position(done);
     }
 
-    /// Sets the number of finished files that is shown beside a bar of bytes.
-    pub fn set_files(&self, files: u64) {
+    fn set_files(&self, files: u64) {
         self.0.set_message(crate::output::counted(files, "file"));
     }
 
-    /// Removes the number of files, for work that is not about files.
-    pub fn hide_files(&self) {
+    fn hide_files(&self) {
         self.0.set_message("");
     }
 
-    /// Hides the bar while `print` runs, so that the output appears above it.
-    pub fn above(&self, print: impl FnOnce()) {
-        self.0.suspend(print);
-    }
-
-    /// Removes the bar, so that the command can print its result.
-    pub fn finish(&self) {
+    fn finish(&self) {
         self.0.finish_and_clear();
-    }
-}
-
-impl Drop for ProgressMeter {
-    fn drop(&mut self) {
-        self.finish();
     }
 }

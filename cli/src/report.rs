@@ -7,12 +7,15 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use bb_staging::events::{self, Listener, Meter};
 use clap::Parser;
 use clap::error::ErrorKind;
 use serde_json::{Value, json};
 
-use crate::USAGE;
 use crate::error::CommandError;
+use crate::progress::ProgressMeter;
+use crate::warnings::above_bar;
+use crate::{FAILED, USAGE};
 
 struct Reporter {
     program: &'static str,
@@ -42,12 +45,44 @@ impl Reporter {
     }
 }
 
+/// Prints the events of the libraries.
+struct Terminal;
+
+impl Listener for Terminal {
+    fn failure(&self, failure: CommandError) {
+        above_bar(|| error(failure));
+    }
+
+    fn warning(&self, text: &str) {
+        above_bar(|| warning(text));
+    }
+
+    fn waiting(&self, text: &str) {
+        let program = reporter().program;
+        above_bar(|| to_stderr(format_args!("{program}: {text}\n")));
+    }
+
+    fn shows_progress(&self) -> bool {
+        ProgressMeter::is_wanted()
+    }
+
+    fn meter(&self, label: &'static str) -> Box<dyn Meter> {
+        Box::new(ProgressMeter::new(label))
+    }
+}
+
+/// Whether `--json` was given.
+pub(crate) fn is_json() -> bool {
+    reporter().json
+}
+
 /// Parses the command line and calls `run` with it.
 pub fn main<C: Parser>(program: &'static str, run: impl FnOnce(&C) -> ExitCode) -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
     // The parser returns no options after a usage error.
     let json = words.iter().skip(1).take_while(|word| *word != "--").any(|word| word == "--json");
     *reporter() = Reporter { program, json, stdout_reserved: false, held: None };
+    events::set_listener(&Terminal);
     let status = match C::try_parse_from(words) {
         Ok(arguments) => run(&arguments),
         Err(error) if json && error.use_stderr() => {
@@ -68,6 +103,7 @@ pub fn main<C: Parser>(program: &'static str, run: impl FnOnce(&C) -> ExitCode) 
 /// Sets the name that prefixes errors, for a program that does not use [`main`].
 pub(crate) fn set_program(program: &'static str) {
     reporter().program = program;
+    events::set_listener(&Terminal);
 }
 
 /// The parser's message on one line, without the usage text.
@@ -138,4 +174,9 @@ pub(crate) fn summarize(mut summary: Value, print: impl FnOnce(Value)) {
     } else {
         print(summary);
     }
+}
+
+/// Reports an error, and returns the exit status.
+pub(crate) fn status_of(result: Result<(), CommandError>) -> ExitCode {
+    result.map_err(error).map_or(ExitCode::from(FAILED), |()| ExitCode::SUCCESS)
 }

@@ -2,17 +2,29 @@
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use bb_client::config::{Config, Overrides, instance};
-use bb_hosted::preloading::{self, LAYERS_ONLY, LIBRARY};
+use bb_hosted::preloading;
+use bb_instances::programs::{find, loading_variables};
+use clap::Args;
 
-use crate::arguments::{Bbctl, Run};
+use crate::connection::CommonArgs;
 use crate::error::CommandError;
 use crate::report;
+
+/// `run`
+#[derive(Args, Debug)]
+pub struct Run {
+    /// The directory at which the buffer appears; it need not exist [default: BB_FUSE_MOUNT, then
+    /// the configuration file]
+    #[arg(long, value_name = "DIRECTORY")]
+    pub mount_point: Option<std::path::PathBuf>,
+    /// The program and its arguments
+    #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
+    pub command: Vec<OsString>,
+}
 
 /// The exit statuses of env(1).
 pub const NOT_PREPARED: u8 = 125;
@@ -20,7 +32,7 @@ const NOT_STARTED: u8 = 126;
 const NOT_FOUND: u8 = 127;
 
 /// Replaces this process with the program. Returns only after an error.
-pub fn run(arguments: &Bbctl, run: &Run) -> ExitCode {
+pub fn run(arguments: &CommonArgs, run: &Run) -> ExitCode {
     let [program, words @ ..] = &run.command[..] else { return ExitCode::from(crate::USAGE) };
     let environment = match environment(arguments, run) {
         Ok(environment) => environment,
@@ -48,7 +60,7 @@ pub fn not_started(program: &OsStr, error: &std::io::Error) -> ExitCode {
 
 /// The variables that load the library and pass the options to it.
 fn environment(
-    arguments: &Bbctl,
+    arguments: &CommonArgs,
     run: &Run,
 ) -> Result<Vec<(&'static str, OsString)>, CommandError> {
     let invalid = |message| CommandError::new(libc::EINVAL, message);
@@ -88,57 +100,9 @@ fn environment(
     Ok(variables.chain(loading).collect())
 }
 
-/// The variables that make the library serve the buffer, also within `bbctl trace`.
-pub fn loading_variables() -> Result<Vec<(&'static str, OsString)>, CommandError> {
-    let reset = std::env::var_os(LAYERS_ONLY).map(|_| (LAYERS_ONLY, OsString::new()));
-    Ok([("LD_PRELOAD", preload_list(&library()?))].into_iter().chain(reset).collect())
-}
-
 /// The library sets this default too, but a program can replace the defaults with its own.
 pub fn sanitizer_options() -> OsString {
     let mut options = OsString::from("verify_asan_link_order=0:");
     options.push(std::env::var_os("ASAN_OPTIONS").unwrap_or_default());
     options
-}
-
-/// The preload library.
-pub fn library() -> Result<PathBuf, CommandError> {
-    find_library(LIBRARY)
-}
-
-/// A library of this installation, or of this build directory.
-pub fn find_library(name: &str) -> Result<PathBuf, CommandError> {
-    let program = std::env::current_exe().unwrap_or_default();
-    let beside = program.parent().unwrap_or(Path::new("/"));
-    let installed = beside.parent().unwrap_or(beside).join("lib").join(name);
-    let missing = format!("cannot find the preload library {}", installed.display());
-    let found = [installed, beside.join(name)].into_iter().find(|path| path.is_file());
-    let found = found.ok_or_else(|| CommandError::new(libc::ENOENT, missing))?;
-    if found.as_os_str().as_bytes().iter().any(|byte| b" :".contains(byte)) {
-        let message =
-            format!("cannot preload {}: the path has a space or a colon", found.display());
-        return Err(CommandError::new(libc::EINVAL, message));
-    }
-    Ok(found)
-}
-
-/// Appends the library to `LD_PRELOAD`, so that a tracer before it still sees the calls. A second
-/// copy of the library is left out.
-fn preload_list(library: &Path) -> OsString {
-    let present = std::env::var_os("LD_PRELOAD").unwrap_or_default();
-    let others =
-        preloading::entries(present.as_bytes()).filter(|path| !preloading::is_library(path));
-    others.chain([library.as_os_str()]).collect::<Vec<_>>().join(OsStr::new(":"))
-}
-
-/// The file that execvp(3) would run.
-pub fn find(program: &OsStr) -> Option<PathBuf> {
-    if program.as_bytes().contains(&b'/') {
-        return Some(program.into());
-    }
-    let is_program =
-        |path: &PathBuf| path.metadata().is_ok_and(|of| of.is_file() && of.mode() & 0o111 != 0);
-    std::env::split_paths(&std::env::var_os("PATH")?)
-        .map(|directory| directory.join(program))
-        .find(is_program)
 }

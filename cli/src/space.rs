@@ -1,21 +1,29 @@
 //! `df`: the space in the buffer and on the backing file system.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
 use bb_cluster::{layout_over, slice_label, writable_bytes, write_candidates};
 use bb_health::table::{Table, left, right};
 use bb_proto::DeviceId;
 use bb_proto::meta::{ByteCounts, NodeStatus, Space};
+use bb_staging::paths::{Effect, Resolver};
+use bb_staging::session::Session;
+use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::arguments::Df;
 use crate::error::CommandError;
 use crate::output::{bytes, counted};
-use crate::paths::{Effect, Resolver};
-use crate::report;
-use crate::session::Session;
+use crate::{console, report};
+
+/// `df`
+#[derive(Args, Debug)]
+pub struct Df {
+    /// Fail unless this path exists in the buffer; the figures are the same for all paths
+    pub path: Option<OsString>,
+}
 
 const TABLE: Table<5> = Table([
     left("", 26),
@@ -31,6 +39,8 @@ pub struct NodeStatuses {
     pub replies: Vec<NodeStatus>,
     /// The number of active nodes that did not reply.
     pub unreachable: u64,
+    /// The age of their oldest unsynced data.
+    pub unsynced_seconds: Option<u64>,
 }
 
 impl NodeStatuses {
@@ -39,7 +49,8 @@ impl NodeStatuses {
         let reports = session.client.node_reports().await;
         let map = session.client.map();
         let is_active = |id| map.nodes.iter().any(|node| node.id == id && node.is_active());
-        let mut statuses = Self { replies: Vec::new(), unreachable: 0 };
+        let unsynced_seconds = session.client.unsynced_seconds(&reports).await;
+        let mut statuses = Self { replies: Vec::new(), unreachable: 0, unsynced_seconds };
         for report in reports.into_iter().filter(|report| is_active(report.node)) {
             match report.status {
                 Ok(status) => statuses.replies.push(status),
@@ -132,10 +143,11 @@ pub async fn df(session: &Session, df: &Df) -> u64 {
         let nodes = counted(nodes.unreachable, "node");
         report::warning(format_args!("the figures omit {nodes} that did not reply"));
     }
-    if session.json {
+    if report::is_json() {
         let mut buffer = json!(raw);
         buffer["dirty_bytes"] = json!(held.dirty);
         buffer["pending_bytes"] = json!(held.pending);
+        buffer["oldest_unsynced_seconds"] = json!(nodes.unsynced_seconds);
         buffer["clean_bytes"] = json!(held.clean);
         buffer["unpublished_names"] = json!(unpublished);
         let summary = json!({
@@ -143,26 +155,29 @@ pub async fn df(session: &Session, df: &Df) -> u64 {
             "backing": backing, "unreachable_nodes": nodes.unreachable,
             "slice": slice.as_deref().map(slice_label), "uneven_bytes": uneven_bytes,
         });
-        session.print_summary(summary);
+        console::print_summary(summary);
         return session.failures();
     }
-    session.print(TABLE.heading());
-    session.print(raw.row("buffer, raw"));
-    session.print(usable.row(&format!("buffer, after {data}+{parity} parity")));
+    console::print(TABLE.heading());
+    console::print(raw.row("buffer, raw"));
+    console::print(usable.row(&format!("buffer, after {data}+{parity} parity")));
     if let Some(backing) = backing {
-        session.print(backing.row("backing file system"));
+        console::print(backing.row("backing file system"));
     }
     let [dirty, pending, clean] = [held.dirty, held.pending, held.clean].map(bytes);
-    session.print(format!("buffered data: {dirty} dirty, {pending} pending, {clean} clean"));
+    console::print(format!("buffered data: {dirty} dirty, {pending} pending, {clean} clean"));
+    if let Some(seconds) = nodes.unsynced_seconds {
+        console::print(crate::output::unsynced_age(seconds));
+    }
     if unpublished > 0 {
-        session.print(format!("write-back trees: {}", counted(unpublished, "unpublished name")));
+        console::print(format!("write-back trees: {}", counted(unpublished, "unpublished name")));
     }
     if let Some(slice) = slice.filter(|name| map.slices().len() > 1 && !map.slice_overflows(name)) {
-        session.print(format!("the buffer's space is that of slice {}", slice_label(&slice)));
+        console::print(format!("the buffer's space is that of slice {}", slice_label(&slice)));
     }
     if uneven_bytes > usable.capacity_bytes / 100 {
         let amount = bytes(uneven_bytes);
-        session.print(format!("{amount} more is on too few nodes; see `bbadm cluster rebalance`"));
+        console::print(format!("{amount} more is on too few nodes; see `bbadm cluster rebalance`"));
     }
     session.failures()
 }

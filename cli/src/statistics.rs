@@ -1,18 +1,33 @@
 //! `frag-stat`: bytes by state.
 
 use std::cell::Cell;
+use std::ffi::OsString;
 
 use bb_client::{Error, slice_labels};
 use bb_health::table::{Table, left, right};
 use bb_proto::meta::{ByteCounts, FileState};
+use bb_staging::paths::{self, Effect};
+use bb_staging::session::Session;
+use bb_staging::store::tree::{self, NAMESPACE_REQUESTS_MAX};
+use clap::Args;
 use futures_util::stream::StreamExt;
 use serde_json::{Value, json};
 
-use crate::arguments::FragStatArgs;
-use crate::output;
-use crate::paths::{self, Effect};
-use crate::session::Session;
-use crate::tree::{self, NAMESPACE_REQUESTS_MAX};
+use crate::{console, output, report};
+
+/// `frag-stat`
+#[derive(Args, Debug)]
+pub struct FragStatArgs {
+    /// Include all files under directories
+    #[arg(short, visible_short_alias = 'R', long)]
+    pub recursive: bool,
+    /// Print only the totals
+    #[arg(short, long)]
+    pub summarize: bool,
+    /// Paths in the buffer
+    #[arg(required = true, value_name = "PATH")]
+    pub paths: Vec<OsString>,
+}
 
 const TABLE: Table<5> = Table([
     right("dirty", 14),
@@ -24,8 +39,8 @@ const TABLE: Table<5> = Table([
 
 /// Prints each file's bytes by state, and the totals.
 pub async fn frag_stat(session: &Session, what: &FragStatArgs) -> u64 {
-    if !session.json {
-        session.print(TABLE.heading());
+    if !report::is_json() {
+        console::print(TABLE.heading());
     }
     let (files, sums) = (Cell::new(0_u64), Cell::new(ByteCounts::default()));
     let roots = paths::existing(session, &what.paths, Effect::Harmless).await;
@@ -41,7 +56,7 @@ pub async fn frag_stat(session: &Session, what: &FragStatArgs) -> u64 {
                     files.set(files.get() + 1);
                     sums.set(sums.get().plus(&bytes));
                     if !what.summarize {
-                        print(session, &path, &state, &bytes);
+                        print(&path, &state, &bytes);
                     }
                 }
                 Err(error) => session.report_path_error("stat", &path, &error),
@@ -49,16 +64,16 @@ pub async fn frag_stat(session: &Session, what: &FragStatArgs) -> u64 {
         }
     }
     let (files, sums) = (files.get(), sums.get());
-    let unpublished = crate::publish::count(session, &roots).await;
-    if session.json {
+    let unpublished = bb_staging::residency::publish::count(session, &roots).await;
+    if report::is_json() {
         let mut line = counts(&sums);
         (line["files"], line["unpublished_names"]) = (json!(files), json!(unpublished));
-        session.print(json!({ "total": line }));
+        console::print(json!({ "total": line }));
     } else if what.recursive || files != 1 {
-        session.print(row(&sums, &format!("total of {files} files")));
+        console::print(row(&sums, &format!("total of {files} files")));
     }
-    if unpublished > 0 && !session.json {
-        session.print(format!(
+    if unpublished > 0 && !report::is_json() {
+        console::print(format!(
             "{} in write-back trees",
             output::counted(unpublished, "unpublished name")
         ));
@@ -74,15 +89,15 @@ pub async fn state(session: &Session, path: &[u8]) -> Result<FileState, Error> {
     state.and_then(|state| closed.map(|()| state))
 }
 
-fn print(session: &Session, path: &[u8], state: &FileState, bytes: &ByteCounts) {
-    if session.json {
+fn print(path: &[u8], state: &FileState, bytes: &ByteCounts) {
+    if report::is_json() {
         let mut line = counts(bytes);
         line["path"] = json!(output::json_path(path));
         line["size"] = json!(state.size);
         line["slices"] = json!(slices(state));
         line["pinned"] = json!(state.pinned);
         line["conflict"] = json!(state.conflict);
-        session.print(line);
+        console::print(line);
         return;
     }
     let mut name = output::path(path);
@@ -95,7 +110,7 @@ fn print(session: &Session, path: &[u8], state: &FileState, bytes: &ByteCounts) 
     if state.conflict {
         name.push_str(" (conflict: also changed on the backing file system)");
     }
-    session.print(row(bytes, &name));
+    console::print(row(bytes, &name));
 }
 
 fn row(of: &ByteCounts, name: &str) -> String {

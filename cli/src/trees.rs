@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use bb_client::{Error, Place, TreeInfo, TreeState};
 use bb_health::table::{Table, left, right};
+use bb_proto::meta::Residency;
+use bb_staging::error::explain;
+use bb_staging::paths::{self, Effect};
+use bb_staging::residency::Task;
+use bb_staging::session::Session;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use crate::error::CommandError;
-use crate::paths::{self, Effect};
-use crate::publish::{Manner, publish};
-use crate::session::Session;
-use crate::{output, report};
+use crate::{console, output, report};
 
 const FAILOVER_WAIT: Duration = Duration::from_secs(90);
 const TABLE: Table<4> =
@@ -69,9 +70,9 @@ pub async fn run(session: &Session, command: &TreeCommand) -> u64 {
             roots.each(session, "turn off", async |at| end(session, at, *force).await).await,
         ),
     };
-    let has_table = matches!(command, TreeCommand::List) && !session.json;
+    let has_table = matches!(command, TreeCommand::List) && !report::is_json();
     if has_table && !trees.is_empty() {
-        session.print(TABLE.heading());
+        console::print(TABLE.heading());
     }
     let mut objects = Vec::new();
     for tree in &trees {
@@ -82,12 +83,12 @@ pub async fn run(session: &Session, command: &TreeCommand) -> u64 {
         };
         let (path, mode) = (output::json_path(&tree.path), tree.mode().name());
         if has_table {
-            session.print(TABLE.row([&mode, &state, &tree.uid, &output::path(&tree.path)]));
+            console::print(TABLE.row([&mode, &state, &tree.uid, &output::path(&tree.path)]));
         }
         objects.push(json!({ "path": path, "mode": mode, "state": state, "uid": tree.uid }));
     }
     let (trees, failed) = (Value::from(objects), session.failures());
-    session.print_summary(json!({ "operation": operation, "trees": trees, "failed": failed }));
+    console::print_summary(json!({ "operation": operation, "trees": trees, "failed": failed }));
     session.failures()
 }
 
@@ -99,8 +100,8 @@ pub async fn end(session: &Session, root: &[u8], force: bool) -> Result<TreeInfo
     if client.write_back_trees().await?.iter().any(is_write_back)
         && client.access(root, libc::R_OK.cast_unsigned()).await.is_ok()
     {
-        publish(session, &[root.to_vec()], Manner { recursive: true, waits: true, has_bar: true })
-            .await;
+        let task = Task { shows_progress: true, ..Task::new(Residency::Sync) };
+        task.publish(session, &[root.to_vec()]).await;
     }
     match session.failures() - failures {
         _ if force => client.abandon_tree(root).await,
@@ -158,15 +159,5 @@ impl Roots {
             }
         }
         trees
-    }
-}
-
-/// Prefers the server's reason to the text of the errno.
-pub fn explain(error: Error) -> CommandError {
-    match error {
-        Error::Errno { errno, detail } if !detail.is_empty() => {
-            CommandError::new(errno, output::line(&detail))
-        }
-        error => error.into(),
     }
 }

@@ -18,6 +18,19 @@ pub fn print_above(bar: &ProgressBar) {
     *BAR.lock().unwrap_or_else(PoisonError::into_inner) = Some(bar.downgrade());
 }
 
+/// Hides the progress bar while `print` runs. Calls may nest.
+pub fn above_bar(print: impl FnOnce()) {
+    let slot = || BAR.lock().unwrap_or_else(PoisonError::into_inner);
+    let bar = slot().take().and_then(|bar| bar.upgrade());
+    match bar.filter(|bar| !bar.is_finished()) {
+        Some(bar) => {
+            bar.suspend(print);
+            print_above(&bar);
+        }
+        None => print(),
+    }
+}
+
 struct Printer {
     program: &'static str,
 }
@@ -31,11 +44,7 @@ impl<S: Subscriber> Layer<S> for Printer {
         let line = format!("{}: warning: {}\n", self.program, log_limit::line(event));
         // Standard error may be closed.
         let print = || drop(std::io::stderr().write_all(line.as_bytes()));
-        let bar = BAR.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        match bar.and_then(|bar| bar.upgrade()) {
-            Some(bar) => bar.suspend(print),
-            None => print(),
-        }
+        above_bar(print);
     }
 }
 

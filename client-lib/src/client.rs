@@ -13,23 +13,23 @@ use bb_runtime::sync::{Notify, Semaphore};
 use bb_runtime::{BufPool, Instant, Rt};
 use bb_transport::{Address, Caller};
 
-use crate::counters::Counters;
+use crate::accounting::counters::Counters;
+use crate::accounting::throttle::Throttle;
+use crate::accounting::usage::Meter;
+use crate::connection::open_reclaim::reclaim_opens;
+use crate::connection::rpc::Rpc;
+use crate::connection::session::Session;
 use crate::error::{Error, Result};
-use crate::evicted_inodes::EvictedInodes;
-use crate::inode::Inode;
+use crate::file::evicted_inodes::EvictedInodes;
+use crate::file::inode::Inode;
 use crate::locks::Locks;
-use crate::name_hints::NameHints;
 use crate::namespace::ReplyDetail;
-use crate::open_reclaim::reclaim_opens;
+use crate::namespace::name_hints::NameHints;
 use crate::options::ClientOptions;
 use crate::read::cache::PgCache;
 use crate::read::cache_share::Readers;
 use crate::read::readahead::ReadAhead;
-use crate::rpc::Rpc;
-use crate::session::Session;
-use crate::throttle::Throttle;
 use crate::tree_cache::CacheUser;
-use crate::usage::Meter;
 
 /// Maximum number of sessions to try while reopening files after a session was lost.
 const RECOVERY_ATTEMPTS: u32 = 4;

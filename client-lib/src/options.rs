@@ -77,7 +77,7 @@ impl Default for ClientOptions {
             pid: 0,
             job: 0,
             batch_job: None,
-            credentials: crate::process::credentials(0o022),
+            credentials: crate::connection::process::credentials(0o022),
             auth: Choice::default(),
             interfaces: Vec::new(),
             geometry: None,

@@ -53,6 +53,10 @@ pub struct Annex {
     /// A write-back tree was started, so an older server must refuse the stored annex.
     #[prost(bool, tag = "18")]
     pub has_format_14: bool,
+    /// The setting `sync-age`. Negative: never. If it is present, an older server must refuse the
+    /// stored annex (format 15).
+    #[prost(sint64, optional, tag = "19", default = "-1")]
+    pub sync_age_seconds: Option<i64>,
 }
 
 /// Cluster settings. An unset field has its default, which the method of the same name returns.
@@ -171,6 +175,9 @@ pub enum AnnexChange {
     /// Records that every node can read format version 13.
     #[prost(message, tag = "56")]
     EnableFormat13(()),
+    /// Sets [`Annex::sync_age_seconds`].
+    #[prost(sint64, tag = "57")]
+    SyncAge(i64),
 }
 
 /// See [`AnnexChange::Impairments`].

@@ -12,7 +12,7 @@ use crate::policy::Policy;
 use crate::trees::{TreeChange, TreeCommand};
 
 /// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
-pub const COMMAND_VERSION: u32 = 11;
+pub const COMMAND_VERSION: u32 = 12;
 /// The version that every release which supports rolling upgrades can apply.
 const BASE_VERSION: u32 = 3;
 /// The version of [`Command::enable_format_8`].
@@ -29,6 +29,8 @@ pub(crate) const FORMAT_12_VERSION: u32 = 9;
 pub(crate) const FORMAT_13_VERSION: u32 = 10;
 /// The version of the commands for write-back trees.
 pub(crate) const WRITE_BACK_VERSION: u32 = 11;
+/// The version of the setting `sync-age`.
+pub(crate) const SYNC_AGE_VERSION: u32 = 12;
 
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Message)]
@@ -56,7 +58,10 @@ pub struct Command {
     #[prost(message, repeated, tag = "29")]
     pub events: Vec<Event>,
     /// A change of the annex. It counts only without a `change`.
-    #[prost(oneof = "AnnexChange", tags = "40, 41, 42, 43, 48, 49, 50, 51, 52, 53, 54, 55, 56")]
+    #[prost(
+        oneof = "AnnexChange",
+        tags = "40, 41, 42, 43, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57"
+    )]
     pub annex: Option<AnnexChange>,
 }
 
@@ -489,6 +494,7 @@ impl Command {
             AnnexChange::EnableFormat12(())
             | AnnexChange::Rules(_)
             | AnnexChange::JobRetention(_) => FORMAT_12_VERSION,
+            AnnexChange::SyncAge(_) => SYNC_AGE_VERSION,
             AnnexChange::EnableFormat11(()) => FORMAT_11_VERSION,
             AnnexChange::Tree(_) => TREES_VERSION,
             _ => ANNEX_VERSION,

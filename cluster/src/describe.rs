@@ -19,6 +19,9 @@ impl Command {
         match (&self.change, &self.annex) {
             (Some(change), None) => admin_action(change),
             (None, Some(AnnexChange::Tree(command))) => command.change.as_ref()?.admin_action(),
+            (None, Some(AnnexChange::SyncAge(seconds))) => {
+                Some(format!("set sync-age to {}", crate::Unit::Seconds.describe(*seconds)))
+            }
             (None, Some(AnnexChange::JobRetention(seconds))) => {
                 Some(format!("set job-retention to {}", crate::Unit::Seconds.describe(*seconds)))
             }

@@ -130,6 +130,13 @@ settings! {
     /// Rate limit of unmap on each device, in MiB per second.
     policy(unmap_mib_per_s: u32, uint32, tag = "7", default = "4096");
 
+    "sync-age", Seconds,
+    "How long dirty data rests before it is synced, or never",
+    other(Storage::Annex {
+        read: crate::Annex::sync_age_seconds,
+        change: crate::AnnexChange::SyncAge,
+    });
+
     "job-retention", Seconds,
     "How long the statistics of a job step are kept after its last call",
     other(Storage::Annex {

@@ -93,11 +93,9 @@ impl MountPoint {
 
     /// True if `path` is in a Burstbay mount.
     pub fn covers(path: &Path) -> bool {
-        let (table, device) = (std::fs::read("/proc/self/mountinfo"), device_of(path));
-        let is_it = |line: &str| {
-            line.split(' ').nth(2) == device.as_deref() && line.contains(&format!(" - {TYPE} "))
-        };
-        String::from_utf8_lossy(&table.unwrap_or_default()).lines().any(is_it)
+        let device = device_of(path);
+        let table = bb_runtime::mount_table::read().unwrap_or_default();
+        table.iter().any(|mount| mount.kind == TYPE && Some(&mount.device) == device.as_ref())
     }
 
     /// Changes the flags of an existing mount, such as `ro`.

@@ -12,7 +12,7 @@ use bb_erasure::Geometry;
 use bb_mutants::Mutant;
 use bb_proto::{DeviceId, Failure, NodeId, PartitionId, ServiceClass};
 use bb_runtime::sync::{Permit, Semaphore};
-use bb_runtime::{BufMut, BufPool, Instant, Rt};
+use bb_runtime::{Backoff, BufMut, BufPool, Instant, Rt};
 use bb_transport::{Address, CallError, CallFuture, CallReply, Caller, LoadReport};
 use futures_util::future::{Either, select};
 
@@ -441,7 +441,7 @@ impl PgIo {
     /// Sleeps before retry number `attempt`. Half of the delay is random jitter, so that clients do
     /// not retry in lockstep.
     pub(crate) async fn back_off(&self, attempt: u32) {
-        let wait = (BACK_OFF_MIN * 2_u32.saturating_pow(attempt.min(10))).min(BACK_OFF_MAX);
+        let wait = Backoff::new(BACK_OFF_MIN, BACK_OFF_MAX).after(attempt);
         let nanos = u64::try_from(wait.as_nanos()).unwrap_or(u64::MAX);
         let jitter = self.rt.random_below(nanos / 2 + 1);
         self.rt.sleep(Duration::from_nanos(nanos / 2 + jitter)).await;

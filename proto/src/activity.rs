@@ -234,6 +234,9 @@ pub struct NodeActivity {
     /// The waits for this node's token buckets that the caller may see.
     #[prost(message, repeated, tag = "10")]
     pub throttled: Vec<crate::qos::Throttled>,
+    /// The age of the oldest data that the backing file system lacks, or 0. Older servers omit it.
+    #[prost(uint64, optional, tag = "11")]
+    pub unsynced_seconds: Option<u64>,
 }
 
 /// Adds up the rows of each account, and returns the `count` busiest accounts in that order.

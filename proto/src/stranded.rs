@@ -5,6 +5,17 @@ use prost::Message;
 
 use crate::meta::{BfsStamp, ByteCounts, Credentials, PCapability, PFid};
 
+/// The most paths in [`StrandedList::below`].
+pub const BELOW_MAX: usize = 64;
+
+/// An absolute path and the directories above it, up to the root.
+pub fn ancestors(path: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::successors(Some(path), |path| {
+        let slash = path.iter().rposition(|byte| *byte == b'/').filter(|_| path.len() > 1)?;
+        Some(&path[..slash.max(1)])
+    })
+}
+
 /// The stranded files that a node knows of, in the partitions that it serves.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct StrandedTotals {
@@ -19,7 +30,7 @@ pub struct StrandedTotals {
 /// Checks a page of a partition's files on the backing file system, and lists the stranded ones.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct StrandedList {
-    /// The caller, who must be root.
+    /// The caller, who must be root unless `below` is given.
     #[prost(message, required, tag = "1")]
     pub credentials: Credentials,
     /// The session for which the capabilities are issued.
@@ -31,6 +42,10 @@ pub struct StrandedList {
     /// Checks only this file, and fails unless it is stranded.
     #[prost(message, optional, tag = "4")]
     pub only: Option<PFid>,
+    /// Checks only the unsynced files whose last names are at or below these paths. The reply has only
+    /// their paths and bytes, as far as the caller may see them.
+    #[prost(bytes = "vec", repeated, tag = "5")]
+    pub below: Vec<Vec<u8>>,
 }
 
 /// The reply to [`StrandedList`].

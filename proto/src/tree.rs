@@ -92,7 +92,7 @@ pub struct TreeRequest {
     #[prost(message, required, tag = "1")]
     pub credentials: Credentials,
     /// `None` for an action of a later release.
-    #[prost(oneof = "TreeAction", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "TreeAction", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub action: Option<TreeAction>,
 }
 
@@ -127,6 +127,9 @@ pub enum TreeAction {
     /// Returns the tree with this id, if it still exists. If not, all servers know that.
     #[prost(uint64, tag = "10")]
     Get(u64),
+    /// Lists the write-back trees whose roots are no longer at their paths.
+    #[prost(message, tag = "11")]
+    Moved(()),
 }
 
 /// The reply to [`TreeRequest`].

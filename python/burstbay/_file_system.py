@@ -479,8 +479,33 @@ class FileSystem(AbstractFileSystem):
     def _start(self, paths: Paths, action: str, force: Winner = None) -> _native.Operation:
         if force not in _FORCE:
             raise ValueError(f"force must be 'buffer' or 'backing', not {force!r}")
-        names = list(map(os.fsencode, self._named(paths)))
+        names: list[bytes] = []
+        for path in [paths] if isinstance(paths, str | os.PathLike) else paths:
+            names += self._resolve(os.fsdecode(path), action, _FORCE[force])
         return self._connection.start(names, action, _FORCE[force])
+
+    def _resolve(self, text: str, action: str, force: int) -> list[bytes]:
+        """Reads a path as bbctl does, but keeps fsspec's patterns and its relative paths."""
+        if text.lower().startswith("ime:") or (text.startswith("/") and not has_magic(text)):
+            plain = posixpath.normpath(text) if text.startswith("/") else text
+            return self._connection.resolve(os.fsencode(plain), action, force)
+        try:
+            named = self._named(text)
+        except FileNotFoundError:
+            named = []
+        found = [os.fsencode(path) for path in named[:1] if self.lexists(path)]
+        found += map(os.fsencode, named[1:])
+        # A sync takes both readings. A repeated purge must not reach a second file.
+        is_destructive = force != 0 or action.startswith("purge")
+        if not is_destructive and (not found or action == "sync") and not text.startswith("bb:"):
+            try:
+                local = self._connection.resolve(os.fsencode(text), action, force)
+            except OSError as error:
+                if error.errno not in (errno.EINVAL, errno.ENOENT, errno.EXDEV):
+                    raise
+                local = []
+            found += [path for path in set(local) - set(found) if self.lexists(os.fsdecode(path))]
+        return found or list(map(os.fsencode, self._named(text)))
 
     def sync(self, path: Paths, *, force: Winner = None) -> Operation:
         """Writes the dirty data of files, or of trees, to the backing file system.

@@ -138,6 +138,9 @@ class Writer(FsspecWriter):
 
     def _replace(self, written: set[str]) -> None:
         old = {name for name in self._names(self._target) if name.endswith(_DATA_SUFFIX)}
+        if self._is_saved():
+            # The renames and removals below act on the backing file system at once.
+            self._buffer.sync(f"bb://{self.path}").wait()
         for names in (written, [_METADATA]):
             for name in names:
                 self._rename(f"{self.path}/{name}", f"{self._target}/{name}")
@@ -145,6 +148,14 @@ class Writer(FsspecWriter):
         for name in old & self._others(self._target, written):
             with contextlib.suppress(FileNotFoundError):
                 self._buffer.rm_file(f"{self._target}/{name}")
+
+    def _is_saved(self) -> bool:
+        """Whether the backing file system has the checkpoint that is about to be replaced."""
+        try:
+            state = self._buffer.residency(f"bb://{self._target}/{_METADATA}").wait()
+        except FileNotFoundError:
+            return False
+        return state.dirty + state.pending + state.unpublished_names == 0
 
     def _others(self, directory: str, written: set[str]) -> set[str]:
         """The other names in a directory, which must have all of `written`."""

@@ -10,14 +10,15 @@ use bb_client::walk::{BufferTree, Source};
 use bb_client::{ClientOptions, Place, TreeCache};
 use bb_hosted::{credentials, log};
 use bb_proto::meta::Attributes;
+use bb_staging::paths::mounts::Mounts;
 use futures_util::{StreamExt, stream};
 use pyo3::exceptions::{PyOSError, PyValueError};
 use pyo3::prelude::*;
 
-use crate::errors::{errno, message, os_error};
+use crate::errors::{errno, message, os_error, staging_error};
 use crate::file::{self, File, Open, REQUESTS_IN_FLIGHT};
 use crate::lifetime::{self, Local};
-use crate::residency::{Operation, Request};
+use crate::residency::{self, Operation, Request};
 use crate::waiting::{SLICE, finish, task, until};
 
 type Settings = BTreeMap<String, String>;
@@ -46,13 +47,16 @@ pub fn environment(settings: Settings) -> PyResult<BTreeMap<&'static str, String
 
 /// A client.
 #[pyclass(frozen, module = "burstbay._native")]
-pub struct Connection(Local<Client>);
+pub struct Connection {
+    client: Local<Client>,
+    mounts: Mounts,
+}
 
 impl Connection {
     /// The client, with the calling thread's credentials. Reading the umask is slow.
     pub fn client(&self, creates: bool) -> PyResult<Client> {
         let inherited = || PyOSError::new_err((libc::EBADF, "the connection was inherited"));
-        let client = self.0.get().ok_or_else(inherited)?;
+        let client = self.client.get().ok_or_else(inherited)?;
         let identity = if creates { credentials::for_create() } else { Ok(credentials::current()) };
         let failed = |errno| PyOSError::new_err((errno, "cannot read the umask"));
         Ok(client.acting_as(identity.map_err(|error| failed(error.0))?))
@@ -88,6 +92,12 @@ impl Connection {
             tracing::warn!(target: bb_client::NOTICE_TARGET, "{warning}");
         }
         let (servers, command_timeout) = (settings.servers.join(", "), settings.command_timeout);
+        let point = |text: &str| (!text.is_empty()).then(|| text.into());
+        let mounts = Mounts {
+            bfs: point(&settings.mount_point),
+            fuse: point(&settings.fuse_mount_point),
+            ..Mounts::default()
+        };
         let (sender, receiver) = channel();
         // The client has no executor yet that could run this wait in slices.
         let connect = move || {
@@ -111,12 +121,12 @@ impl Connection {
             PyOSError::new_err((error.errno(), text))
         })?;
         lifetime::keep(py, &client, command_timeout);
-        Ok(Self(Local::new(client)))
+        Ok(Self { client: Local::new(client), mounts })
     }
 
     #[getter]
     fn is_usable(&self) -> bool {
-        self.0.get().is_some_and(|client| !client.is_broken())
+        self.client.get().is_some_and(|client| !client.is_broken())
     }
 
     fn stat(&self, py: Python<'_>, path: &[u8], follows: bool) -> PyResult<Status> {
@@ -253,6 +263,21 @@ impl Connection {
             bytes.unwrap_or_else(|error| error.into_value(py).into_any())
         };
         Ok(read.into_iter().map(object).collect())
+    }
+
+    fn resolve(
+        &self,
+        py: Python<'_>,
+        text: &[u8],
+        action: &str,
+        force: u32,
+    ) -> PyResult<Vec<Vec<u8>>> {
+        let request = Request::new(Vec::new(), action, force)?;
+        let mounts = self.mounts.clone();
+        let resolved = self.call(py, (text, false), async move |scope, text| {
+            Ok(Box::pin(residency::resolve(scope.client, mounts, &text, &request)).await)
+        })?;
+        resolved.map_err(|error| staging_error(&error))
     }
 
     fn start(

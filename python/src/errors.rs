@@ -21,3 +21,9 @@ pub fn os_error(error: &Error, path: &[u8]) -> PyErr {
 pub fn message(error: &Error) -> String {
     error.to_string().replace(&format!(" (os error {})", error.errno()), "")
 }
+
+/// Like [`os_error`], for an error that has its own path.
+pub fn staging_error(error: &bb_staging::error::Error) -> PyErr {
+    let path = OsString::from_vec(error.path().unwrap_or_default().to_vec());
+    PyOSError::new_err((error.errno().unwrap_or(libc::EIO), error.to_string(), path))
+}

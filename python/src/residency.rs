@@ -2,35 +2,29 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bb_client::File;
 use bb_client::blocking::{Client, Task};
-use bb_client::walk::{BufferTree, Kind, Walk, kind_of_mode};
-use bb_client::{Error, Place};
 use bb_proto::meta::Residency;
+use bb_staging::error::Error;
+use bb_staging::paths::mounts::Mounts;
+use bb_staging::paths::{Effect, Resolver};
+use bb_staging::residency::operation::with_file;
+use bb_staging::residency::visit::{Interruption, Listed, Processed, Work};
+use bb_staging::residency::{self, Winner, publish};
+use bb_staging::session::Session;
+use bb_staging::store::tree::{Entries, walk_buffer};
 use futures_channel::oneshot;
-use futures_util::future::{Either, Shared, select};
-use futures_util::{FutureExt, StreamExt, stream};
+use futures_util::FutureExt;
+use futures_util::future::{LocalBoxFuture, Shared};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
-use crate::errors::{errno, os_error};
-use crate::file::REQUESTS_IN_FLIGHT;
+use crate::errors::{errno, os_error, staging_error};
 use crate::lifetime::Local;
 use crate::waiting::task;
-
-/// Further failures are only counted.
-const FAILURES_KEPT: usize = 100;
-
-/// How the caller stops waiting for the servers.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Stop {
-    /// The remaining files are only queued.
-    Detach,
-    Cancel,
-}
 
 /// What to do.
 pub struct Request {
@@ -38,7 +32,7 @@ pub struct Request {
     /// `None` only counts the bytes in each state.
     residency: Option<Residency>,
     keeps: bool,
-    force: u32,
+    force: Option<Winner>,
 }
 
 impl Request {
@@ -53,141 +47,123 @@ impl Request {
             "count" => None,
             _ => return Err(PyValueError::new_err(format!("unknown action '{action}'"))),
         };
+        let force = match force {
+            0 => None,
+            1 => Some(Winner::Buffer),
+            _ => Some(Winner::Backing),
+        };
         Ok(Self { paths, residency, keeps: action == "prestage-keep", force })
     }
 }
 
-#[derive(Default)]
+type Counts = BTreeMap<&'static str, u64>;
+
 struct Summary {
-    counts: BTreeMap<&'static str, u64>,
-    failures: Vec<(Vec<u8>, Error)>,
+    counts: Counts,
+    failures: Vec<Error>,
 }
 
-struct Job {
-    client: bb_client::Client,
-    request: Request,
-    stop: Shared<oneshot::Receiver<Stop>>,
-    summary: RefCell<Summary>,
+/// Sums the bytes of files by their state.
+struct Census<'a> {
+    session: &'a Session,
+    stop: Stop<'a>,
+    counts: RefCell<Counts>,
 }
 
-impl Job {
-    fn count(&self, name: &'static str, amount: u64) {
-        *self.summary.borrow_mut().counts.entry(name).or_default() += amount;
+impl Work for Census<'_> {
+    fn walk(&self, root: &[u8], with_attributes: bool) -> Entries<'_> {
+        walk_buffer(self.session, root, with_attributes)
     }
 
-    fn fail(&self, path: Vec<u8>, error: Error) {
-        self.count("failed", 1);
-        let failures = &mut self.summary.borrow_mut().failures;
-        failures.extend((failures.len() < FAILURES_KEPT).then_some((path, error)));
-    }
-
-    /// The result of `wait`, unless the caller stops first. A dropped handle detaches.
-    async fn unless_stopped<T>(&self, wait: impl Future<Output = T>) -> Result<T, Stop> {
-        match select(self.stop.clone(), pin!(wait)).await {
-            Either::Left((stop, _)) => Err(stop.unwrap_or(Stop::Detach)),
-            Either::Right((result, _)) => Ok(result),
-        }
-    }
-
-    fn is_cancelled(&self) -> bool {
-        self.stop.clone().now_or_never() == Some(Ok(Stop::Cancel))
-    }
-
-    async fn run(self) -> Summary {
-        // As in `bbctl sync`, only the sync of a file can resolve its conflict.
-        let is_forced = self.request.force != 0;
-        if is_forced {
-            self.walk().await;
-        }
-        for path in &self.request.paths {
-            if let Err(error) = self.names(path).await {
-                self.fail(path.clone(), error);
+    async fn process(&self, listed: &Listed) -> Result<Processed, Error> {
+        let count = async |file: &File| {
+            let state = file.fragment_statistics().await?;
+            let held = state.bytes.unwrap_or_default();
+            for (name, amount) in [
+                ("files", 1),
+                ("size", file.size_hint()),
+                ("dirty", held.dirty),
+                ("pending", held.pending),
+                ("clean", held.clean),
+                ("deletable", held.deletable),
+                ("pinned_files", state.pinned.into()),
+            ] {
+                *self.counts.borrow_mut().entry(name).or_default() += amount;
             }
-        }
-        if !is_forced {
-            self.walk().await;
-        }
-        self.count("cancelled", self.is_cancelled().into());
-        self.summary.into_inner()
-    }
-
-    /// Publishes or counts the names of write-back trees.
-    async fn names(&self, path: &[u8]) -> Result<(), Error> {
-        let (client, place) = (&self.client, Place::NoFollow(path));
-        let applies = matches!(self.request.residency, None | Some(Residency::Sync));
-        if !applies || self.is_cancelled() || client.write_back_trees().await?.is_empty() {
-            return Ok(());
-        }
-        // The walk reports a failed lookup, and the sync of a regular file publishes it.
-        let Ok(found) = client.lstat(path).await else { return Ok(()) };
-        if self.request.residency.is_none() {
-            self.count("unpublished_names", client.unpublished(place).await?);
-        } else if kind_of_mode(found.mode) != Kind::File {
-            let state = match self.unless_stopped(client.publish(place, |_| ())).await {
-                Ok(state) => state?,
-                Err(Stop::Detach) => client.start_publishing(place).await?,
-                Err(Stop::Cancel) => return Ok(()),
-            };
-            self.count("bytes", state.bytes);
-            self.count("failed", state.failed.saturating_sub(state.failures.len() as u64));
-            state.failures.into_iter().for_each(|it| self.fail(it.path, it.failure.into()));
-        }
-        Ok(())
-    }
-
-    async fn walk(&self) {
-        let walk =
-            |path: &Vec<u8>| Walk::new(BufferTree::new(&self.client, false), path).into_stream();
-        let visits = stream::iter(&self.request.paths).flat_map(walk);
-        let visits = visits.take_while(|_| std::future::ready(!self.is_cancelled()));
-        let visited = visits.for_each_concurrent(REQUESTS_IN_FLIGHT, async |visit| match visit {
-            Ok(visit) if visit.node.kind != Kind::File => {}
-            Ok(visit) => match Box::pin(self.file(&visit.node.path)).await {
-                Ok(()) => self.count("files", 1),
-                // The file was removed after its directory was listed.
-                Err(error)
-                    if error.errno() == libc::ENOENT
-                        && !self.request.paths.contains(&visit.node.path) => {}
-                Err(error) => self.fail(visit.node.path, error),
-            },
-            Err(failure) => self.fail(failure.path, failure.error),
-        });
-        visited.await;
-    }
-
-    async fn file(&self, path: &[u8]) -> Result<(), Error> {
-        let changes =
-            self.request.residency == Some(Residency::PurgeDirty) || self.request.force != 0;
-        let flags = if changes { libc::O_WRONLY } else { libc::O_RDONLY };
-        let file = self.client.open(path, flags, 0).await?;
-        let done = self.operate(&file).await;
-        done.and(file.close().await)
-    }
-
-    async fn operate(&self, file: &bb_client::File) -> Result<(), Error> {
-        let Request { residency, keeps, force, .. } = self.request;
-        let operation = match residency {
-            Some(_) if keeps => file.start_prestage_keeping(0, 0, force).await?,
-            Some(residency) => file.start(residency, 0, 0, force).await?,
-            None => {
-                let state = file.fragment_statistics().await?;
-                let held = state.bytes.unwrap_or_default();
-                self.count("size", file.size_hint());
-                self.count("dirty", held.dirty);
-                self.count("pending", held.pending);
-                self.count("clean", held.clean);
-                self.count("deletable", held.deletable);
-                self.count("pinned_files", state.pinned.into());
-                return Ok(());
-            }
+            Ok(Processed { inode: listed.inode, bytes: 0 })
         };
-        match self.unless_stopped(operation.wait(|_| ())).await {
-            Ok(state) => self.count("bytes", state?.bytes_done),
-            Err(Stop::Cancel) => self.count("bytes", operation.cancel().await?.bytes_done),
-            Err(Stop::Detach) => {}
-        }
-        Ok(())
+        with_file(&self.session.client, &listed.path, false, count)
+            .await
+            .map_err(|why| why.at(&listed.path))
     }
+
+    fn finished(&self, _: &Listed, result: Result<Option<u64>, Error>) {
+        if let Err(error) = result {
+            self.fail(error);
+        }
+    }
+
+    fn fail(&self, error: Error) {
+        self.session.report_error(error);
+    }
+
+    async fn interruption(&self) -> Interruption {
+        self.stop.clone().await
+    }
+}
+
+type Stop<'a> = Shared<LocalBoxFuture<'a, Interruption>>;
+
+async fn run(
+    session: &Session,
+    request: Request,
+    stop: oneshot::Receiver<Interruption>,
+) -> Summary {
+    // A dropped handle detaches.
+    let stop = stop.map(|sent| sent.unwrap_or(Interruption::Detach)).boxed_local().shared();
+    let Request { paths, residency, keeps, force } = request;
+    let mut counts = Counts::new();
+    if let Some(residency) = residency {
+        let task = residency::Task {
+            force,
+            keep: keeps,
+            interruption: Some(stop.clone()),
+            ..residency::Task::new(residency)
+        };
+        let done = task.run(session, &paths).await;
+        counts.extend([
+            ("files", done.files),
+            ("bytes", done.bytes),
+            ("lacks_backing", done.synced.published.lacks_backing.into()),
+        ]);
+    } else {
+        let census = Census { session, stop: stop.clone(), counts: RefCell::default() };
+        residency::apply(&paths, &census).await;
+        counts = census.counts.take();
+        counts.insert("unpublished_names", publish::count(session, &paths).await);
+    }
+    counts.insert("failed", session.failures());
+    counts.insert("cancelled", (stop.now_or_never() == Some(Interruption::Cancel)).into());
+    Summary { counts, failures: session.first_failures() }
+}
+
+/// The paths in the buffer that an argument names, as in `bbctl`.
+pub async fn resolve(
+    client: bb_client::Client,
+    mounts: Mounts,
+    text: &[u8],
+    request: &Request,
+) -> Result<Vec<Vec<u8>>, Error> {
+    let mut session = Session::new(client);
+    session.mounts = mounts;
+    session.mounts.discover(&session.client, &[]).await;
+    let effect = match request.residency {
+        Some(Residency::Purge | Residency::PurgeDirty) => Effect::Destructive,
+        _ if request.force.is_some() => Effect::Destructive,
+        Some(Residency::Sync) => Effect::Saving,
+        _ => Effect::Harmless,
+    };
+    Resolver::new(&session, effect).existing(text).await
 }
 
 /// The counts, and an `OSError` for each of the first failures.
@@ -199,7 +175,7 @@ pub struct Operation(Local<Running>);
 
 struct Running {
     task: Mutex<Task<Summary>>,
-    stop: Mutex<Option<oneshot::Sender<Stop>>>,
+    stop: Mutex<Option<oneshot::Sender<Interruption>>>,
     /// The result, if it came with the start.
     early: Mutex<Option<bb_client::Result<Summary>>>,
 }
@@ -212,8 +188,7 @@ impl Operation {
     pub fn start(py: Python<'_>, client: &Client, request: Request) -> Self {
         let (sender, stop) = oneshot::channel();
         let mut task = task(client, async move |scope| {
-            let (client, stop) = (scope.client, stop.shared());
-            Ok(Job { client, request, stop, summary: RefCell::default() }.run().await)
+            Ok(Box::pin(run(&Session::new(scope.client), request, stop)).await)
         });
         let early = py.detach(|| task.wait(Duration::ZERO)).into();
         Self(Local::new(Running { task: task.into(), stop: Some(sender).into(), early }))
@@ -231,14 +206,13 @@ impl Operation {
         let (running, patience) = (self.running()?, Duration::from_millis(milliseconds));
         let wait = || lock(&running.early).take().or_else(|| lock(&running.task).wait(patience));
         let summary = py.detach(wait).transpose().map_err(|error| os_error(&error, b""))?;
-        let exception =
-            |(path, error): &(Vec<u8>, Error)| os_error(error, path).into_value(py).into_any();
+        let exception = |error: &Error| staging_error(error).into_value(py).into_any();
         Ok(summary.map(|it| (it.counts, it.failures.iter().map(exception).collect())))
     }
 
     fn stop(&self, cancels: bool) -> PyResult<()> {
         if let Some(sender) = lock(&self.running()?.stop).take() {
-            let _ = sender.send(if cancels { Stop::Cancel } else { Stop::Detach });
+            let _ = sender.send(if cancels { Interruption::Cancel } else { Interruption::Detach });
         }
         Ok(())
     }

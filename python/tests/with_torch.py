@@ -153,3 +153,20 @@ def test_two_ranks_save_while_a_server_is_killed(fs, here, tmp_path, servers):
     assert_holds(f"{here}/killed", model(7, 16, 1024))
     for kind in AsyncCheckpointerType:
         assert_holds(f"{here}/{kind.value}", model(6))
+
+
+def test_backing_file_system_keeps_a_complete_checkpoint(fs, here, backing):
+    path = f"bb://{here}/c"
+    saved = []
+
+    class Watched(Writer):
+        def _make_durable(self, directory):
+            super()._make_durable(directory)
+            found = model(0)
+            dcp.load(found, checkpoint_id=backing / "c")
+            saved.extend(n for n in (1, 2) if torch.equal(found["layer0"], model(n)["layer0"]))
+
+    dcp.save(model(1), storage_writer=Writer(path))
+    fs.sync(path).wait()
+    dcp.save(model(2), storage_writer=Watched(path))
+    assert saved == [1, 1, 2, 2]

@@ -4,6 +4,7 @@
 //! All decision-making code is written against [`Rt`] and never gets time, randomness or threads
 //! from the operating system, so the same code runs unchanged in the simulator.
 
+mod backoff;
 mod buf;
 mod compat;
 pub mod cores;
@@ -17,6 +18,7 @@ pub mod log_limit;
 pub mod mailbox;
 mod memory_limit;
 mod memory_region;
+pub mod mount_table;
 mod open_files;
 pub mod private_fd;
 pub mod reactor;
@@ -29,6 +31,7 @@ mod time;
 pub mod uring;
 mod virtual_time;
 
+pub use backoff::Backoff;
 pub use buf::{Buf, BufMut, BufPool, PoolStats, SLAB_BYTES_MAX, SLAB_BYTES_MIN};
 pub use driver::{Demand, Driver, PollSource, Sleeper, Unpark};
 pub use errno::errno_name;

@@ -1,81 +1,45 @@
-//! `bbctl adhoc`: a cluster that one user runs on the nodes of a job (decision 58).
-//!
-//! An *instance* has a directory on a shared file system. Each of its servers fills a *slot*, and has
-//! an *agent* that owns its memory and follows the state in that directory.
-//!
-//! | module | job |
-//! |---|---|
-//! | `arguments`, `hosts`, `sizes` | the command line, and what follows from it |
-//! | `state`, `directory`, `lock` | the files of an instance |
-//! | `start`, `run`, `resize`, `end`, `show` | the commands |
-//! | `launch`, `process` | starting agents through srun, ssh or mpirun |
-//! | `agent`, `duty`, `server` | an agent, its decisions, and its `bbd` |
-//! | `cluster` | requests to the servers |
-//! | `hercules` | the programs of Hercules, and the helper of its libraries |
+//! `bbctl adhoc` and the programs of Hercules, which call [`bb_instances`].
 
-mod agent;
 pub mod arguments;
-mod cluster;
-pub(crate) mod directory;
-mod duty;
-mod end;
 pub mod hercules;
-pub(crate) mod hosts;
-pub(crate) mod launch;
-pub(crate) mod lock;
-pub(crate) mod process;
-mod resize;
-mod run;
-mod server;
 mod show;
-mod sizes;
-mod start;
-pub(crate) mod state;
 
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::cell::RefCell;
 use std::process::ExitCode;
 
+use bb_instances::directory::Instance;
+use bb_instances::options::HostArgs;
+use bb_instances::{agent, end, process, start};
+use bb_staging::error::{Result, invalid};
+use bb_transfer::instance_end::finish_transfers;
+
 use self::arguments::AdhocCommand;
-use self::directory::Instance;
-pub(crate) use self::start::check_sizes;
-use crate::arguments::Bbctl;
-use crate::error::CommandError;
-use crate::{FAILED, USAGE, output, report};
-
-type Result<T> = std::result::Result<T, CommandError>;
-
-/// Turns an I/O error into a message such as "cannot read 'x': ...".
-pub(crate) fn cannot(doing: &str, path: &Path) -> impl Fn(std::io::Error) -> CommandError {
-    move |error| CommandError::from(error).cannot(doing, path.as_os_str().as_bytes())
-}
-
-pub(crate) fn invalid(message: impl Into<String>) -> CommandError {
-    CommandError::new(libc::EINVAL, message)
-}
-
-/// A path for a message.
-pub(crate) fn shown(path: &Path) -> String {
-    output::path(path.as_os_str().as_bytes())
-}
-
-/// Reports an error, and returns the exit status.
-pub(crate) fn status_of(result: Result<()>) -> ExitCode {
-    result.map_err(report::error).map_or(ExitCode::from(FAILED), |()| ExitCode::SUCCESS)
-}
+use crate::USAGE;
+use crate::admin::rebuild_wait::Display;
+use crate::connection::{CommonArgs, ConnectionArgs};
+use crate::report::{self, status_of};
+use crate::run::NOT_PREPARED;
 
 /// Runs a subcommand.
-pub fn run(arguments: &Bbctl, command: &AdhocCommand) -> ExitCode {
+pub fn run(arguments: &CommonArgs, command: &AdhocCommand) -> ExitCode {
     let options = &arguments.connection;
     if !options.servers.is_empty() {
         report::error(invalid("--server does not apply to instances, which are found by name"));
         return ExitCode::from(USAGE);
     }
     process::leave_preload_library();
+    let plain = &options.options(arguments.net_if.clone());
     let find = |which: &arguments::Which| Instance::find(which.name());
     status_of(match command {
-        AdhocCommand::Run(what) => return run::run(arguments, what),
-        AdhocCommand::Start(what) => start::detached(arguments, what),
+        AdhocCommand::Run(what) => {
+            report::reserve_stdout();
+            let status =
+                bb_instances::run::run(&what.start, &what.command, plain, finish_transfers);
+            return ExitCode::from(status.map_err(report::error).unwrap_or(NOT_PREPARED));
+        }
+        AdhocCommand::Start(what) => {
+            start::detached(what, plain).and_then(|instance| show::started(&instance, options))
+        }
         AdhocCommand::List => show::list(options),
         AdhocCommand::Status(which) => {
             match find(which).and_then(|it| show::status(&it, options)) {
@@ -87,13 +51,28 @@ pub fn run(arguments: &Bbctl, command: &AdhocCommand) -> ExitCode {
             find(which).and_then(|it| show::environment(&it, *preload, options))
         }
         AdhocCommand::Resize { which, hosts } => {
-            find(which).and_then(|it| resize::run(&it, hosts, options))
+            find(which).and_then(|it| resize(&it, hosts, options))
         }
         AdhocCommand::Stop { which, force } => find(which).and_then(|it| {
-            end::warn_of_clients(&it, options);
-            show::stopped(&it, end::stop(&it, *force, options)?, options)
+            end::warn_of_clients(&it, plain);
+            show::stopped(&it, end::stop(&it, *force, plain, finish_transfers)?, options)
         }),
-        AdhocCommand::Agent(what) => agent::run(what),
+        AdhocCommand::Agent(what) => agent::run(what, finish_transfers),
         AdhocCommand::Hercules(what) => hercules::helper::run(what),
     })
+}
+
+fn resize(instance: &Instance, hosts: &HostArgs, options: &ConnectionArgs) -> Result<()> {
+    let shown = RefCell::new(None);
+    bb_instances::resize::run(
+        instance,
+        hosts,
+        &options.options(None),
+        &|goal, now, work, is_done| {
+            let mut display = shown.take().unwrap_or_else(|| Display::new(goal, options.json));
+            display.show(now, work, is_done);
+            shown.replace((!is_done).then_some(display));
+        },
+    )?;
+    show::resized(instance, options)
 }

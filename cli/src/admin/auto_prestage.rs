@@ -6,16 +6,16 @@ use std::os::unix::ffi::OsStrExt;
 use std::process::ExitCode;
 
 use bb_client::admin::{AutoPrestage, Change};
+use bb_staging::error::explain_refusal;
+use bb_staging::paths::{self, Effect};
+use bb_staging::session::Session;
 use clap::Args;
 use serde_json::json;
 
-use super::settings::explain;
 use crate::connection::ConnectionArgs;
 use crate::error::CommandError;
 use crate::output::{client_error, json_path, path};
-use crate::paths::{self, Effect};
-use crate::session::Session;
-use crate::{FAILED, report};
+use crate::{FAILED, console, report};
 
 /// `auto-prestage`
 #[derive(Args, Debug)]
@@ -30,7 +30,7 @@ pub struct AutoPrestageArgs {
 
 /// Changes the directories, and prints those that have auto-prestage afterwards.
 pub(super) fn run(what: &AutoPrestageArgs, connection: &ConnectionArgs) -> ExitCode {
-    let failures = Session::run("bbadm", connection, None, async |session| {
+    let failures = console::run("bbadm", connection, None, async |session| {
         report::hold_errors();
         let mut enabled = BTreeSet::from_iter(session.client.auto_prestage_directories());
         // A listed directory may no longer exist.
@@ -43,12 +43,12 @@ pub(super) fn run(what: &AutoPrestageArgs, connection: &ConnectionArgs) -> ExitC
                 session.report_error(error.cannot("change auto-prestage for", &directory));
             }
         }
-        if !session.json {
-            enabled.iter().for_each(|directory| session.print(path(directory)));
+        if !report::is_json() {
+            enabled.iter().for_each(|directory| console::print(path(directory)));
         }
         let directories: Vec<String> =
             enabled.iter().map(|directory| json_path(directory)).collect();
-        session.print_summary(json!({ "directories": directories }));
+        console::print_summary(json!({ "directories": directories }));
         session.failures()
     });
     ExitCode::from(if failures == 0 { 0 } else { FAILED })
@@ -66,7 +66,7 @@ async fn change(
         return Err(CommandError::new(libc::ENOENT, "it is not in the list of directories"));
     }
     let change = Change::AutoPrestage(AutoPrestage { directory: directory.to_vec(), on });
-    session.client.change_cluster(change).await.map_err(|error| explain(&error))?;
+    session.client.change_cluster(change).await.map_err(|error| explain_refusal(&error))?;
     if on {
         enabled.insert(directory.to_vec());
     } else {

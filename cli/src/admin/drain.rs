@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use bb_client::admin::{Change, Drain};
 use bb_client::{ClusterMap, Observer};
+use bb_instances::admin::rebuild::Goal;
 use bb_proto::rebuild::RiskReply;
 use bb_runtime::Rt;
 use clap::Args;
 use serde_json::json;
 
 use super::node_name::{describe, resolve};
-use super::rebuild_wait::{self, Goal};
-use super::{POLL_TIMEOUT, report_unreachable};
+use super::{POLL_TIMEOUT, rebuild_wait, report_unreachable};
 use crate::connection::Connection;
 use crate::error::CommandError;
 use crate::output::{bytes, counted};

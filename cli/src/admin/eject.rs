@@ -1,10 +1,10 @@
 //! `bbadm cluster eject`. The Raft leader makes every decision; this command shows and confirms it.
 
 use std::io::{IsTerminal, Write};
-use std::time::Duration;
 
 use bb_client::{ClusterMap, ClusterView, NodeEntry, Observer};
-use bb_proto::Kind;
+use bb_instances::admin::eject::send;
+use bb_instances::admin::rebuild::Goal;
 use bb_proto::eject::{Eject, EjectReply};
 use bb_runtime::Rt;
 use clap::Args;
@@ -12,15 +12,11 @@ use serde_json::json;
 
 use super::node_name::{describe, resolve};
 use super::rebuild_space::RebuildSpace;
-use super::rebuild_wait::{self, Goal};
-use super::{POLL_TIMEOUT, confirm, report_unreachable};
+use super::{POLL_TIMEOUT, confirm, rebuild_wait, report_unreachable};
 use crate::connection::Connection;
 use crate::error::CommandError;
 use crate::output::{bytes, counted};
 use crate::{FAILED, report};
-
-/// How long a server may take to reply. It exceeds the servers' own limits.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// `eject`
 #[derive(Args, Debug)]
@@ -130,44 +126,6 @@ async fn eject(
     // The node is ejected even if the output is closed.
     let _ = writeln!(std::io::stdout(), "{result}");
     Ok(epoch)
-}
-
-/// Ejects a node without a preview, unless that would lose data.
-pub(crate) async fn without_loss(
-    observer: &Observer,
-    view: &ClusterView,
-    node: u32,
-) -> Result<(), CommandError> {
-    if view.map.node(bb_proto::NodeId(node)).is_some_and(NodeEntry::has_left) {
-        return Ok(());
-    }
-    let request = Eject { node, force: false, preview: false, automatic: false };
-    match send(observer, view, request).await?.refusal.as_str() {
-        "" => Ok(()),
-        why => Err(CommandError::new(libc::EBUSY, why)),
-    }
-}
-
-/// Sends the request through the servers that replied to the poll, until one has a decision. The
-/// node to eject comes last, because it stops before it could reply.
-async fn send(
-    observer: &Observer,
-    view: &ClusterView,
-    request: Eject,
-) -> Result<EjectReply, CommandError> {
-    let mut servers: Vec<_> = view.reports.iter().filter(|report| report.status.is_ok()).collect();
-    servers.sort_by_key(|report| (report.node == request.node, !view.map.is_active(report.node)));
-    let mut last = CommandError::new(libc::ENOTCONN, "no node replies");
-    for server in servers {
-        match observer.request(&server.address, Kind::Eject, &request, REQUEST_TIMEOUT).await {
-            Ok(reply) => return Ok(reply),
-            Err(ref error @ bb_client::Error::Refused(ref failure)) => {
-                return Err(CommandError::new(error.errno(), failure.to_string()));
-            }
-            Err(error) => last = error.into(),
-        }
-    }
-    Err(last)
 }
 
 fn preview_text(map: &ClusterMap, node: &NodeEntry, reply: &EjectReply) -> String {

@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 
 use bb_client::{
-    ClusterMap, DeviceEntry, DeviceState, NodeEntry, NodeReport, NodeState, PartitionEntry,
+    ClusterMap, DeviceEntry, DeviceState, Error, NodeEntry, NodeReport, NodeState, PartitionEntry,
 };
 use bb_health::Problem;
 use bb_proto::meta::{DeviceHealth, DeviceStatus, NodeStatus, ReplicaCounts};

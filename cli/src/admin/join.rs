@@ -7,13 +7,14 @@ use bb_client::config::usable_servers;
 use bb_client::{ClusterView, Observer};
 use bb_health::voters;
 use bb_runtime::Rt;
+use bb_staging::connection::why;
 use clap::Args;
 use serde_json::json;
 
 use super::health::{Health, HealthState, NodeHealth, health};
 use super::{POLL_TIMEOUT, report_unreachable};
 use crate::FAILED;
-use crate::connection::{Connection, why};
+use crate::connection::Connection;
 use crate::error::CommandError;
 
 /// Time between two polls.

@@ -40,14 +40,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use bb_client::{ClusterView, Observer};
+use bb_instances::admin::POLL_TIMEOUT;
 use bb_runtime::Rt;
 
 use crate::FAILED;
 use crate::connection::{Connection, ConnectionArgs};
 use crate::output::{client_error, connect_hint};
 
-/// How long to wait for one server's status. The server replies from memory, so this can be short.
-pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Upper limit on `--timeout`: a status query must report an unreachable cluster promptly.
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 

@@ -10,11 +10,11 @@ use bb_client::{ClusterMap, Observer};
 use bb_health::table::{Table, left, right};
 use bb_proto::quota::{GroupUsage, GroupUsageReply};
 use bb_runtime::Rt;
+use bb_staging::error::explain_refusal;
 use clap::{Args, Subcommand};
 use nix::unistd::{Gid, Group};
 use serde_json::json;
 
-use super::settings::explain;
 use super::{first_view, observe_as, print_result};
 use crate::connection::{Connection, ConnectionArgs};
 use crate::error::CommandError;
@@ -101,7 +101,7 @@ async fn set(rt: &Rt, observer: &Observer, connection: &Connection, quota: Quota
     let failure = match observer.propose(&view.map, Change::Quota(quota), REQUEST_TIMEOUT).await {
         Ok(result) if result.rejection.is_empty() => None,
         Ok(result) => Some(CommandError::new(libc::EINVAL, result.rejection)),
-        Err(error) => Some(explain(&error)),
+        Err(error) => Some(explain_refusal(&error)),
     };
     if let Some(failure) = failure {
         report::error(failure);

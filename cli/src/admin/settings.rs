@@ -10,6 +10,7 @@ use bb_client::{
 use bb_cluster::{Annex, Command, SETTINGS, Setting, Unit, setting_named};
 use bb_health::table::{Table, left};
 use bb_runtime::Rt;
+use bb_staging::error::explain_refusal;
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use serde_json::json;
@@ -19,7 +20,6 @@ use super::setting_value::{Value, parse};
 use super::{POLL_TIMEOUT, first_reply, print_result};
 use crate::connection::Connection;
 use crate::error::CommandError;
-use crate::output::client_error;
 use crate::{FAILED, USAGE, report};
 
 /// Upper limit on `--timeout` for a change. It outlasts a Raft election.
@@ -221,28 +221,19 @@ pub(super) async fn apply(
             Err(error)
                 if matches!(error.errno(), libc::EACCES | libc::EINVAL | libc::EOPNOTSUPP) =>
             {
-                return Err(explain(&error));
+                return Err(explain_refusal(&error));
             }
             Err(error) if rt.now() >= deadline => {
                 let text = format!(
                     "the cluster did not confirm the change ({}); it needs a Raft leader, and may \
                      still apply it; see `bbadm cluster status`",
-                    explain(&error)
+                    explain_refusal(&error)
                 );
                 return Err(CommandError::new(libc::ETIMEDOUT, text));
             }
             Err(_) => rt.sleep(Duration::from_secs(1)).await,
         }
     }
-}
-
-/// The server's own reason for a refusal.
-pub(super) fn explain(error: &Error) -> CommandError {
-    let text = match error {
-        Error::Refused(failure) if !failure.detail.is_empty() => failure.detail.clone(),
-        other => client_error(other),
-    };
-    CommandError::new(error.errno(), text)
 }
 
 #[cfg(test)]

@@ -92,10 +92,14 @@ async fn show(
     }
     health.connections = observer.connections(view, POLL_TIMEOUT).await;
     health.rebalance = observer.rebalance_status(&view.map, POLL_TIMEOUT).await;
+    let age = observer.unsynced_seconds(&view.reports, POLL_TIMEOUT).await;
     let text = if connection.json {
-        format!("{}\n", json::object(&health))
+        let mut object = json::object(&health);
+        object["oldest_unsynced_seconds"] = age.into();
+        format!("{object}\n")
     } else {
-        format!("{clear}{}", table::text(&health, devices))
+        let age = age.map(|seconds| crate::output::unsynced_age(seconds) + "\n");
+        format!("{clear}{}{}", table::text(&health, devices), age.unwrap_or_default())
     };
     let mut out = std::io::stdout().lock();
     if out.write_all(text.as_bytes()).and_then(|()| out.flush()).is_err() {

@@ -8,7 +8,7 @@ use bb_cluster::{Command, TREES_MAX, TreeChange};
 use clap::{Args, ValueEnum};
 use serde_json::json;
 
-use super::{POLL_TIMEOUT, health, report_unreachable, settings};
+use super::{POLL_TIMEOUT, health, report_unreachable};
 use crate::connection::Connection;
 use crate::error::CommandError;
 use crate::{FAILED, report};
@@ -70,7 +70,7 @@ async fn apply(
     }
     let command = Command::tree(TreeChange::Forbid(action == Action::Forbid));
     let result = observer.propose_command(&view.map, &command, PROPOSE_TIMEOUT).await;
-    let rejection = result.map_err(|error| settings::explain(&error))?.rejection;
+    let rejection = result.map_err(|error| bb_staging::error::explain_refusal(&error))?.rejection;
     if !rejection.is_empty() {
         return Err(CommandError::new(libc::EINVAL, rejection));
     }

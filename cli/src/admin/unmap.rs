@@ -6,20 +6,22 @@ use std::time::Duration;
 use bb_client::admin::{Change, Policy};
 use bb_client::{NodeEntry, NodeState, Observer};
 use bb_health::table::{Table, left, right};
-use bb_proto::Kind;
-use bb_proto::unmap::{self as message, UnmapReply, UnmapStatus};
+use bb_proto::unmap::{UnmapReply, UnmapStatus};
+use bb_proto::{Kind, unmap as message};
 use bb_runtime::Rt;
+use bb_staging::error::explain_refusal;
+use bb_staging::events::{Meter, Total};
 use clap::Args;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::setting_value::threshold;
-use super::settings::{apply, explain};
+use super::settings::apply;
 use super::{first_view, print_result};
 use crate::connection::Connection;
 use crate::error::CommandError;
 use crate::output::{bytes, counted, path};
-use crate::progress::{ProgressMeter, Total};
+use crate::progress::ProgressMeter;
 use crate::{FAILED, report};
 
 const TABLE: Table<6> = Table([
@@ -115,7 +117,7 @@ impl Job<'_> {
             return Err(CommandError::new(libc::EHOSTDOWN, "it is down"));
         }
         let reply = self.observer.request(&node.address, Kind::Unmap, &what, REQUEST_TIMEOUT).await;
-        reply.map_err(|error| explain(&error))
+        reply.map_err(|error| explain_refusal(&error))
     }
 
     /// Waits until the node has finished, and returns its counters relative to `first`.

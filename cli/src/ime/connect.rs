@@ -3,12 +3,13 @@
 use std::fs::File;
 
 use bb_client::config::{Config, Overrides};
+use bb_staging::paths::mounts;
+use bb_staging::session::Session;
 
 use super::arguments::Common;
 use crate::connection::{Connection, ConnectionArgs};
 use crate::error::CommandError;
-use crate::session::Session;
-use crate::{mount_table, report};
+use crate::{console, report};
 
 /// Connects, calls `run` and disconnects. Returns the number of failures.
 pub fn with_session(name: &'static str, common: &Common, run: impl AsyncFnOnce(&Session)) -> u64 {
@@ -19,7 +20,7 @@ pub fn with_session(name: &'static str, common: &Common, run: impl AsyncFnOnce(&
         tracing::info!(failures = session.failures(), "{name} has finished");
         session.failures()
     };
-    failures + Session::run_on(name, &connection, None, run)
+    failures + console::run_on(&connection, run)
 }
 
 /// Also returns the number of failures that do not prevent the command.
@@ -39,7 +40,7 @@ pub fn configure(common: &Common) -> Result<(Connection, u64), CommandError> {
         return Err(invalid(error.to_string()));
     }
     if !config.is_set("servers")
-        && let Some(mount) = mount_table::find(&common.paths)
+        && let Some(mount) = mounts::find(&common.paths)
     {
         overrides.set("servers", Some(&mount.servers().join(","))).map_err(invalid)?;
         config = Config::load(&overrides);
@@ -47,7 +48,7 @@ pub fn configure(common: &Common) -> Result<(Connection, u64), CommandError> {
     let failures = u64::from(start_log(&config).map_err(report::error).is_err());
     let arguments = ConnectionArgs { servers: Vec::new(), timeout: None, json: false };
     let mut connection = Connection::from_config(&config, &arguments)?;
-    connection.has_posix_paths = true;
+    connection.settings.has_posix_paths = true;
     Ok((connection, failures))
 }
 

@@ -4,6 +4,10 @@ use std::os::unix::ffi::OsStrExt;
 
 use bb_client::{Error, Place};
 use bb_proto::meta::{ByteCounts, FileState};
+use bb_staging::paths::{self, Effect, Resolver};
+use bb_staging::session::Session;
+use bb_staging::store::location::join;
+use bb_staging::store::tree::{self, Entry, Files, Kind, NAMESPACE_REQUESTS_MAX, kind_of_mode};
 use futures_util::stream::{Stream, StreamExt};
 
 use super::arguments::{FileToFid, FragStat, Lsfiles, Stat};
@@ -11,11 +15,7 @@ use super::connect::with_session;
 use super::walk::{self, Reach, Tree};
 use super::{Tool, forms};
 use crate::error::CommandError;
-use crate::location::join;
-use crate::paths::{self, Effect, Resolver};
-use crate::session::Session;
-use crate::tree::{self, Entry, Files, Kind, NAMESPACE_REQUESTS_MAX, kind_of_mode};
-use crate::{list, output, statistics};
+use crate::{console, list, output, statistics};
 
 async fn byte_counts(session: &Session, path: &[u8]) -> Result<ByteCounts, Error> {
     Ok(statistics::state(session, path).await?.bytes.unwrap_or_default())
@@ -40,7 +40,7 @@ impl Tool for FragStat {
             let files = walk::regular_files(session, &roots, Reach::new(self.recursive));
             let print = async |(state, path): (Result<FileState, Error>, Vec<u8>)| match state {
                 Ok(state) => {
-                    session.print(forms::frag_stat(
+                    console::print(forms::frag_stat(
                         &session.mounts.full_path(&path),
                         &state,
                         false,
@@ -92,14 +92,14 @@ async fn stat_one(session: &Session, path: &[u8], follow: bool) {
         Ok(attributes) => attributes,
         Err(error) => return session.report_path_error("stat", path, &error),
     };
-    list::print_attributes(session, &session.mounts.full_path(path), &attributes);
+    list::print_attributes(&session.mounts.full_path(path), &attributes);
     if kind_of_mode(attributes.mode) != Kind::File {
         return;
     }
     match byte_counts(session, path).await {
         Ok(bytes) => {
             let [dirty, clean, syncing] = forms::sizes(&bytes, false);
-            session.print(format_args!(" Dirty: {dirty}  Clean: {clean}  Syncing: {syncing}"));
+            console::print(format_args!(" Dirty: {dirty}  Clean: {clean}  Syncing: {syncing}"));
         }
         // The counts need read permission, which the attributes do not.
         Err(error) if error.errno() == libc::EACCES => {}
@@ -122,7 +122,7 @@ impl Tool for FileToFid {
             let is_named = self.common.paths.len() > 1;
             for text in self.common.paths.iter().map(|text| text.as_bytes()) {
                 match look_up(text).await {
-                    Ok(of) => session.print(forms::fid(of.handle.fid(), is_named.then_some(text))),
+                    Ok(of) => console::print(forms::fid(of.handle.fid(), is_named.then_some(text))),
                     Err(error) => session.report_error(error),
                 }
             }
@@ -140,7 +140,7 @@ impl Tool for Lsfiles {
                     Ok(mut files) => {
                         files.sort_unstable();
                         for path in files {
-                            session.print(output::path(&session.mounts.full_path(&path)));
+                            console::print(output::path(&session.mounts.full_path(&path)));
                         }
                     }
                     Err(error) => session.report_path_error("list", &root, &error),

@@ -30,7 +30,7 @@ use std::process::ExitCode;
 
 use self::arguments::{Cat, Remove};
 use self::connect::with_session;
-use crate::arguments::Rm;
+use crate::namespace::Rm;
 use crate::{FAILED, USAGE, documents, list, namespace, report};
 
 /// One of IME's commands.

@@ -21,6 +21,7 @@ use bb_client::config::{Config, Overrides};
 use bb_client::{ClusterMap, Observer};
 use bb_proto::accounting::AccountingQuery;
 use bb_runtime::Rt;
+use bb_staging::paths::mounts;
 use clap::Parser;
 
 use self::counts::{Baselines, Reading};
@@ -29,7 +30,7 @@ use crate::connection::ConnectionArgs;
 use crate::error::CommandError;
 use crate::output::{self, path};
 use crate::usage::{ClusterUsage, REPORT_DELAY, TIMEOUT};
-use crate::{FAILED, USAGE, documents, mount_table, report};
+use crate::{FAILED, USAGE, documents, report};
 
 /// The name under which the program runs this command.
 pub const NAME: &str = "ime-traffic-monitor";
@@ -104,7 +105,7 @@ pub fn start(words: &[OsString]) -> ExitCode {
         }
     };
     let is_configured = Config::load(&Overrides::new()).is_set("servers");
-    let mount = if is_configured { None } else { mount_table::find(&[]) };
+    let mount = if is_configured { None } else { mounts::find(&[]) };
     let servers = mount.map(|mount| mount.servers()).unwrap_or_default();
     let arguments = ConnectionArgs { servers, timeout: None, json: false };
     observe_as(NAME, &arguments, async |rt, observer, connection| {

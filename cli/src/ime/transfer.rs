@@ -1,39 +1,57 @@
 //! `ime-sync`, `ime-prestage`, `ime-release` and `ime-pin`.
 
 use bb_proto::meta::Residency;
+use bb_staging::paths::{self, Effect};
+use bb_staging::residency::{Step, Task};
 
 use super::Tool;
 use super::arguments::{Common, Pin, Prestage, Release, Sync, Transfer};
 use super::connect::with_session;
 use super::walk::{self, Reach};
-use crate::paths::{self, Effect};
-use crate::residency::{self, Feedback, Task};
+use crate::residency::print_step;
 
-/// An operation without options or output.
-pub const fn task(residency: Residency, block: bool) -> Task {
-    Task {
-        residency,
-        force: None,
-        keep: false,
-        no_wait: !block,
-        examines_dirty: false,
-        feedback: Feedback::Silent,
-    }
+/// The options that these commands share.
+struct Request {
+    residency: Residency,
+    keep: bool,
+    block: bool,
+    recursive: bool,
+    verbose: bool,
 }
 
 impl Transfer {
-    const fn task(&self, residency: Residency, keep: bool) -> Task {
-        let feedback = if self.verbose { Feedback::Lines } else { Feedback::Silent };
-        Task { keep, feedback, ..task(residency, self.block) }
+    const fn request(&self, residency: Residency, keep: bool) -> Request {
+        Request {
+            residency,
+            keep,
+            block: self.block,
+            recursive: self.recursive,
+            verbose: self.verbose,
+        }
     }
 }
 
-fn run(name: &'static str, common: &Common, task: &Task, recursive: bool) -> u64 {
+const fn silent(residency: Residency, block: bool, recursive: bool) -> Request {
+    Request { residency, keep: false, block, recursive, verbose: false }
+}
+
+fn run(name: &'static str, common: &Common, request: &Request) -> u64 {
+    let Request { residency, keep, block, recursive, verbose } = *request;
     with_session(name, common, async |session| {
         // A path has only one reading in these commands, so even a purge cannot misread it.
         let roots = paths::existing(session, &common.paths, Effect::Harmless).await;
-        let files = || walk::regular_files(session, &roots, Reach::of(task.residency, recursive));
-        residency::apply_below(session, task, (&roots, recursive), &files).await;
+        let walker = |root: &[u8]| walk::entries(session, root, Reach::of(residency, recursive));
+        let watcher =
+            |residency, path: &[u8], step: Step<'_>| print_step(session, residency, path, &step);
+        let task = Task {
+            keep,
+            recursive,
+            no_wait: !block,
+            walker: Some(&walker),
+            watcher: verbose.then_some(&watcher),
+            ..Task::new(residency)
+        };
+        task.run(session, &roots).await;
     })
 }
 
@@ -41,8 +59,7 @@ impl Tool for Sync {
     const NAME: &'static str = "ime-sync";
 
     fn run(&self) -> u64 {
-        let task = self.transfer.task(Residency::Sync, false);
-        run(Self::NAME, &self.common, &task, self.transfer.recursive)
+        run(Self::NAME, &self.common, &self.transfer.request(Residency::Sync, false))
     }
 }
 
@@ -50,8 +67,7 @@ impl Tool for Prestage {
     const NAME: &'static str = "ime-prestage";
 
     fn run(&self) -> u64 {
-        let task = self.transfer.task(Residency::Prestage, self.keep);
-        run(Self::NAME, &self.common, &task, self.transfer.recursive)
+        run(Self::NAME, &self.common, &self.transfer.request(Residency::Prestage, self.keep))
     }
 }
 
@@ -64,7 +80,7 @@ impl Tool for Release {
 
     fn run(&self) -> u64 {
         let residency = if self.keep_dirty { Residency::Purge } else { Residency::PurgeDirty };
-        run(Self::NAME, &self.common, &task(residency, self.block), self.recursive)
+        run(Self::NAME, &self.common, &silent(residency, self.block, self.recursive))
     }
 }
 
@@ -73,6 +89,6 @@ impl Tool for Pin {
 
     fn run(&self) -> u64 {
         let residency = if self.unpin { Residency::Unpin } else { Residency::Pin };
-        run(Self::NAME, &self.common, &task(residency, true), self.recursive)
+        run(Self::NAME, &self.common, &silent(residency, true, self.recursive))
     }
 }

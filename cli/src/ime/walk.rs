@@ -3,13 +3,13 @@
 
 use bb_client::walk::{BufferTree, Linked, Node, Walk};
 use bb_proto::meta::{Attributes, Residency};
+use bb_staging::paths::{Effect, Resolver, lineage};
+use bb_staging::session::Session;
+use bb_staging::store::tree::{self, Entries, Files, Kind};
 use futures_util::stream::{self, StreamExt};
 
 use crate::error::CommandError;
-use crate::paths::{Effect, Resolver};
-use crate::session::Session;
-use crate::tree::{self, Entries, Files, Kind};
-use crate::{lineage, output};
+use crate::output;
 
 /// A namespace: the buffer through a session, or a mount through the kernel.
 pub trait Tree {
@@ -87,18 +87,23 @@ impl Reach {
 
 /// The regular files within `reach` of the `roots`, each root's in byte order.
 pub fn regular_files<'a>(tree: &'a impl Tree, roots: &'a [Vec<u8>], reach: Reach) -> Files<'a> {
-    let files = stream::iter(roots).flat_map(move |root| {
-        tree::files_of(tree.walk(root, reach == Reach::Links), move |kind| {
-            let shown = output::path(&tree.shown(root));
-            let (errno, why) = match kind {
-                Kind::Directory if reach == Reach::Arguments => {
-                    (libc::EISDIR, format!("-R not specified; omitting directory '{shown}'"))
-                }
-                Kind::Other => (libc::EINVAL, format!("'{shown}' is not a regular file")),
-                _ => return None,
-            };
-            Some(CommandError::new(errno, why).at(root))
-        })
-    });
-    files.boxed_local()
+    stream::iter(roots)
+        .flat_map(move |root| tree::files_of(entries(tree, root, reach)))
+        .boxed_local()
+}
+
+/// Walks one argument.
+pub fn entries<'a>(tree: &'a impl Tree, root: &[u8], reach: Reach) -> Entries<'a> {
+    let owned = root.to_vec();
+    tree::checking_root(tree.walk(root, reach == Reach::Links), move |kind| {
+        let shown = output::path(&tree.shown(&owned));
+        let (errno, why) = match kind {
+            Kind::Directory if reach == Reach::Arguments => {
+                (libc::EISDIR, format!("-R not specified; omitting directory '{shown}'"))
+            }
+            Kind::Other => (libc::EINVAL, format!("'{shown}' is not a regular file")),
+            _ => return None,
+        };
+        Some(CommandError::new(errno, why).at(&owned))
+    })
 }

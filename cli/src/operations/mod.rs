@@ -4,15 +4,16 @@ mod residency;
 
 use bb_health::table::{Table, left, right};
 use bb_proto::transfer::Policy;
+use bb_staging::values::parse_job;
+use bb_transfer::control::{self, Selection};
+use bb_transfer::options::{Launch, Limits, Operations};
+use bb_transfer::queue::{Queue, parse_handle};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::error::CommandError;
-use crate::job::parse_job;
-use crate::report;
-use crate::transfer::arguments::{Launch, Limits, Operations};
-use crate::transfer::control::{self, Selection};
-use crate::transfer::queue::Queue;
+use crate::transfer::show;
+use crate::{console, report};
 
 const TABLE: Table<6> = Table([
     left("id", 16),
@@ -144,11 +145,6 @@ pub enum Id {
     Residency(u64),
 }
 
-fn parse_handle(text: &str) -> Result<u64, &'static str> {
-    let id = text.trim().strip_prefix(['t', 'T']).and_then(|it| u64::from_str_radix(it, 16).ok());
-    id.ok_or("expected the handle of a transfer, such as t3f2a9c01be44")
-}
-
 fn parse_id(text: &str) -> Result<Id, &'static str> {
     let id = parse_handle(text).map(Id::Transfer);
     id.or_else(|_| u64::from_str_radix(text, 16).map(Id::Residency))
@@ -179,22 +175,28 @@ pub async fn run(queue: &Queue<'_>, ops: &Ops) -> Result<(), CommandError> {
     report::hold_errors();
     let (mut operations, mut transfers) = (Vec::new(), Ok(Vec::new()));
     match ops.command.as_ref().unwrap_or(&default) {
-        OpsCommand::Show(Handle { id }) => return control::show(queue, *id).await,
+        OpsCommand::Show(Handle { id }) => return show::show(queue, *id).await,
         OpsCommand::Move { handle, places } => {
-            return control::reorder(queue, handle.id, *places).await;
+            return control::reorder(queue, handle.id, *places)
+                .await
+                .map(|entry| show::print_one(queue, &entry));
         }
         OpsCommand::Limit { handle, limits } => {
-            return control::limit(queue, handle.id, *limits).await;
+            return control::limit(queue, handle.id, *limits)
+                .await
+                .map(|entry| show::print_one(queue, &entry));
         }
         OpsCommand::Link { handle, operations } => {
-            return control::link(queue, handle.id, operations).await;
+            return control::link(queue, handle.id, operations)
+                .await
+                .map(|entry| show::print_one(queue, &entry));
         }
         OpsCommand::Policy { name } => {
             let policy = control::policy(queue, *name).await?;
-            if name.is_none() && !session.json {
-                session.print(policy);
+            if name.is_none() && !report::is_json() {
+                console::print(policy);
             }
-            session.print_summary(json!({ "policy": policy }));
+            console::print_summary(json!({ "policy": policy }));
             return Ok(());
         }
         OpsCommand::List { all, job } => {
@@ -236,21 +238,21 @@ pub async fn run(queue: &Queue<'_>, ops: &Ops) -> Result<(), CommandError> {
     }
     let transfers = transfers.map_err(|why| session.report_error(why));
     let listed = transfers.as_deref().unwrap_or_default();
-    if session.json {
+    if report::is_json() {
         let operations: Vec<Value> = operations.iter().map(residency::object).collect();
         let policy = if transfers.is_ok() { control::policy(queue, None).await.ok() } else { None };
-        let transfers = control::objects(queue, listed);
-        session.print_summary(
+        let transfers = show::objects(queue, listed);
+        console::print_summary(
             json!({ "operations": operations, "transfers": transfers, "policy": policy }),
         );
         return Ok(());
     }
-    let rows = listed.iter().map(control::cells).chain(operations.iter().map(residency::cells));
+    let rows = listed.iter().map(show::cells).chain(operations.iter().map(residency::cells));
     for (index, cells) in rows.enumerate() {
         if index == 0 {
-            session.print(TABLE.heading());
+            console::print(TABLE.heading());
         }
-        session.print(TABLE.row(cells.each_ref().map(|cell| cell as _)));
+        console::print(TABLE.row(cells.each_ref().map(|cell| cell as _)));
     }
     Ok(())
 }

@@ -6,14 +6,15 @@ use bb_client::Error;
 use bb_proto::engine::OperationEntry;
 use bb_proto::meta::{OPERATION_UNKNOWN, OperationState, Residency};
 use bb_proto::{Code, Fid, OpId};
+use bb_staging::events::{Meter, Total};
+use bb_staging::session::Session;
 use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 
 use crate::error::CommandError;
 use crate::output::{bytes, client_error, json_path, line, path};
-use crate::progress::{ProgressMeter, Total};
+use crate::progress::ProgressMeter;
 use crate::report;
-use crate::session::Session;
 
 /// The number of operations that are awaited or cancelled concurrently.
 const REQUESTS_IN_FLIGHT: usize = 64;

@@ -4,17 +4,18 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use super::commands::{self, Transfer};
+use bb_proto::transfer::State;
+use bb_transfer::queue::Entry;
+
 use super::directives::Mode;
 use super::jobs::{self, Job, Jobs};
 use super::request::Request;
-use super::{Result, instance, overlap};
-use crate::arguments::Bbctl;
+use super::{Result, commands, instance, overlap, queue};
 use crate::output::line;
 
 /// `bbctl slurm prepare`. The job waits through Slurm's dependencies, and so holds neither nodes nor
 /// a staging slot that the other job may need. It waits only for earlier jobs, so there is no cycle.
-pub fn prepare(arguments: &Bbctl) -> Result<()> {
+pub fn prepare() -> Result<()> {
     let jobs = Jobs::read()?;
     let job = jobs.own()?;
     if !job.has_directives() {
@@ -24,7 +25,7 @@ pub fn prepare(arguments: &Bbctl) -> Result<()> {
     }
     let request = job.request()?;
     request.check_nodes(job.nodes_max)?;
-    let mut conditions = producers(arguments, &jobs, job, &request)?;
+    let mut conditions = producers(&jobs, job, &request)?;
     if let Some(context) = request.context(job.id) {
         let server = match instance::server_job(&jobs, context) {
             Some(server) => server.selector(),
@@ -46,12 +47,12 @@ pub fn prepare(arguments: &Bbctl) -> Result<()> {
 }
 
 /// A dependency on each earlier job that has yet to write an input of `job`.
-fn producers(arguments: &Bbctl, jobs: &Jobs, job: &Job, request: &Request) -> Result<Vec<String>> {
+fn producers(jobs: &Jobs, job: &Job, request: &Request) -> Result<Vec<String>> {
     let earlier = jobs.active().filter(|other| other.array < job.array && other.has_directives());
     let outputs = earlier.flat_map(|other| {
         other.request().unwrap_or_default().outputs.into_iter().map(move |route| (route, other))
     });
-    let feeding = overlap::feeding(arguments, job.id, &request.inputs, outputs.collect())?;
+    let feeding = overlap::feeding(job.id, &request.inputs, outputs.collect())?;
     let conditions = feeding.iter().map(|(_, other)| format!("afterany:{}", other.selector()));
     Ok(conditions.collect::<BTreeSet<_>>().into_iter().collect())
 }
@@ -66,15 +67,14 @@ fn creator(jobs: &Jobs, context: u32) -> Result<&Job> {
 /// `bbctl slurm conclude`. The batch step may have been killed before or during its stage-out.
 pub fn conclude() -> Result<()> {
     let job = jobs::own_id()?;
-    commands::cancel(job, false)?;
-    let listed = commands::ops(&["list", "--all", &format!("--job={job}")])?;
-    let unsaved = |(route, transfer): (_, Transfer)| match transfer.outcome().err()? {
-        _ if transfer.state == "cancelled" => {
+    queue::cancel(job, false)?;
+    let listed = queue::list(Some(job))?;
+    let unsaved = |(route, transfer): (_, Entry)| match queue::outcome(&transfer).err()? {
+        _ if transfer.status.state() == State::Cancelled => {
             Some(format!("not saved: {route}: the job ended first"))
         }
         why => Some(format!("not saved: {route}: {}", line(&why.to_string()))),
     };
-    let lines: Vec<String> =
-        commands::last_outputs(listed).into_iter().filter_map(unsaved).collect();
+    let lines: Vec<String> = queue::last_outputs(listed).into_iter().filter_map(unsaved).collect();
     if lines.is_empty() { Ok(()) } else { Err(lines.join("\n").into()) }
 }

@@ -1,11 +1,10 @@
 //! The syntax of each `ADM_` directive. `request` checks their combination.
 
 use bb_client::config::excerpt;
-use clap::Parser;
+use bb_instances::options::{SERVERS_MAX, Start};
+use bb_transfer::name::Name;
 
-use crate::adhoc::arguments::{SERVERS_MAX, Start};
 use crate::ime::stage::policy::{AdmireDirective, Policy, Symbols};
-use crate::transfer::name::Name;
 
 /// Each pair is a transfer, and a user's queue is bounded.
 pub const PAIRS_MAX: usize = 64;
@@ -209,21 +208,15 @@ fn inout(words: &[String]) -> Result<Setting, String> {
 }
 
 fn instance_options(words: &[String]) -> Result<Setting, String> {
-    #[derive(Parser)]
-    #[command(no_binary_name = true)]
-    struct Options {
-        #[command(flatten)]
-        start: Start,
-    }
     let is_other = |word: &String| {
         word.starts_with('-') && !INSTANCE_OPTIONS.contains(&word.split('=').next().unwrap_or(word))
     };
     if words.is_empty() || words.iter().any(is_other) {
         return Err(format!("expected some of {}", INSTANCE_OPTIONS.join(", ")));
     }
-    let parsed =
-        Options::try_parse_from(words).map_err(|why| crate::report::usage_message(&why))?;
-    crate::adhoc::check_sizes(&parsed.start.shape).map_err(|why| why.to_string())?;
+    let start: Start =
+        super::parse(words.iter().map(String::as_str)).map_err(|why| why.to_string())?;
+    bb_instances::start::check_sizes(&start.shape).map_err(|why| why.to_string())?;
     Ok(Setting::Options(words.to_vec()))
 }
 

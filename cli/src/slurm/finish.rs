@@ -1,21 +1,26 @@
 //! `bbctl slurm finish`, the TaskEpilog of the batch step. It also runs after scancel and at the time
 //! limit, and may then be killed at any point.
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
-use super::commands;
+use bb_hosted::paths::links::{absolute, split};
+use bb_instances::process;
+use bb_staging::in_place::{self, CopyOptions};
+use bb_staging::residency::visit::FILES_IN_FLIGHT;
+use bb_staging::store;
+use bb_staging::store::location::{Location, display_local};
+use bb_transfer::control::{self, Selection};
+use bb_transfer::name::Name;
+use bb_transfer::options::Launch;
+use bb_transfer::plan::ClusterName;
+use bb_transfer::queue::{Queue, parse_handle};
+
 use super::record::{Place, Record};
 use super::request::Route;
-use super::{Result, instance};
-use crate::adhoc::process;
-use crate::location::display_local;
-use crate::transfer::name::Name;
+use super::{Result, instance, queue};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const WAIT_SECONDS: u32 = 3_600;
 
 pub fn run() -> Result<()> {
     let place = Place::of_own_job()?;
@@ -34,24 +39,18 @@ pub fn run() -> Result<()> {
 }
 
 fn stage_out(record: &Record) {
-    let released = record.outputs.iter().map(|(_, handle)| commands::ops(&["release", handle]));
+    let released = record.outputs.iter().map(|(_, handle)| -> Result<u64> {
+        let id = parse_handle(handle)?;
+        queue::release(id).map(|()| id)
+    });
     let released: Vec<_> = released.collect();
-    for (number, ((route, handle), released)) in (1..).zip(record.outputs.iter().zip(released)) {
-        match released.and_then(|_| await_end(handle)) {
+    for (number, ((route, _), released)) in (1..).zip(record.outputs.iter().zip(released)) {
+        match released.and_then(|id| queue::outcome(&queue::wait(id, None)?)) {
             Ok(()) => record.tell(format_args!("saved {route}")),
             Err(why) => {
                 record.tell(why.context(format_args!("not saved: {route}")));
                 rescue(record, route, number);
             }
-        }
-    }
-}
-
-fn await_end(handle: &str) -> Result<()> {
-    loop {
-        let transfer = commands::wait(handle, WAIT_SECONDS)?;
-        if transfer.has_ended() {
-            return transfer.outcome();
         }
     }
 }
@@ -64,23 +63,29 @@ fn rescue(record: &Record, route: &Route, number: u32) {
     else {
         return;
     };
-    let on_instance = |words: &[&OsStr]| {
-        let mut command = commands::bbctl(words)?;
-        command.env("BB_INSTANCE", instance);
-        commands::run(command)
-    };
-    let origin = [b"bb:/", &name.path[..]].concat();
-    let origin = OsStr::from_bytes(&origin);
+    let cluster = Some(ClusterName::Instance(instance.to_owned()));
+    let origin = Location::Buffer(absolute(&split(&name.path, true)));
+    let find = async |queue: &Queue<'_>| store::stat(queue.session(), &origin, false).await;
     if name.tier != format!("adhoc.job-{}", record.job)
-        || on_instance(&["stat".as_ref(), origin])
-            .is_err_and(|why| why.errno() == Some(libc::ENOENT))
+        || queue::on(cluster.clone(), find).is_err_and(|why| why.errno() == Some(libc::ENOENT))
     {
         return;
     }
     let copy_into = |parent: &Path| -> Result<String> {
         let directory = parent.join(format!("burstbay-unsaved-{}/{number}", record.job));
         std::fs::create_dir_all(&directory)?;
-        on_instance(&["cp".as_ref(), "-r".as_ref(), origin, directory.as_os_str()])?;
+        let request = in_place::Request {
+            sources: Some(vec![origin.clone()]),
+            target: Location::Local(directory.clone()),
+            has_many_sources: false,
+            to_directory: true,
+            options: CopyOptions {
+                recursive: true,
+                jobs: FILES_IN_FLIGHT,
+                ..CopyOptions::default()
+            },
+        };
+        queue::on(cluster.clone(), async |queue| in_place::run(queue.session(), &request).await)?;
         Ok(display_local(&directory))
     };
     match copy_into(&record.directory).or_else(|_| copy_into(&instance::user_home()?)) {
@@ -91,19 +96,20 @@ fn rescue(record: &Record, route: &Route, number: u32) {
 
 /// Ends the job's transfers, applies its hints, and stops its instance.
 pub fn release(record: &Record) {
-    let mut results = vec![commands::cancel(record.job, !record.has_started)];
-    let on = |queue: &Path, words: &[&str]| {
-        let mut command = commands::bbctl(words)?;
-        command.env("BB_INSTANCE", queue);
-        commands::run(command).map(drop)
-    };
+    let mut results = vec![queue::cancel(record.job, !record.has_started)];
+
     // The script's own transfers and hints are in the instance's queue.
     if let Some(instance) = record.instance.as_ref().filter(|it| record.has_started && it.exists())
     {
-        results.push(on(instance, &["ops", "wait", &format!("--job={}", record.job)]));
-        results.push(on(instance, &["dataset", "release"]));
+        let name = Some(ClusterName::Instance(instance.to_string_lossy().into_owned()));
+        let job = record.job.to_string();
+        let selection = Selection { ids: Vec::new(), job: Some(&job) };
+        results.push(queue::on(name.clone(), async |queue| {
+            control::wait(queue, &selection, Launch::default(), None).await.map(drop)
+        }));
+        results.push(queue::release_hints(name, record.job));
     }
-    results.push(on(Path::new(""), &["dataset", "release"]));
+    results.push(queue::release_hints(None, record.job));
     results.extend(record.own_instance().map(instance::stop));
     results.into_iter().filter_map(Result::err).for_each(|why| record.tell(why));
 }

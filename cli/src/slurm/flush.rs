@@ -3,13 +3,16 @@
 
 use std::time::Duration;
 
-use rustix::process::{Pid, test_kill_process};
+use bb_instances::directory::Instance;
+use bb_instances::process;
+use bb_transfer::options::Transfer;
+use bb_transfer::queue::Entry;
+use rustix::process::{Pid, WaitOptions, test_kill_process};
 
 use super::jobs::Jobs;
 use super::record::{Place, Record};
-use super::{Result, commands, instance};
-use crate::adhoc::directory::Instance;
-use crate::adhoc::process;
+use super::request::Route;
+use super::{Result, instance, queue};
 
 const INTERVAL_VARIABLE: &str = "BB_SLURM_FLUSH_SECONDS";
 /// A file is flushed once it has been unchanged for an interval.
@@ -58,14 +61,20 @@ pub fn run(place: &Place) -> Result<()> {
         // The pauses grow with the job, because each flush lists all outputs and leaves a record.
         let pause = if is_ending { ((now - began) / 20).clamp(age, 15) } else { interval };
         if (is_ending || record.flushes) && now >= last + pause {
-            let age = format!("--min-age={age}s");
             for (route, _) in record.outputs.iter().filter(|it| it.0.is_per_file() && is_running())
             {
                 // An output may not exist yet. The stage-out reports the failures that last.
-                let _ = commands::submit(route, &["--wait", "--update", &age]);
+                let _ = save(route, age);
             }
             last = process::now();
+            // The movers are children of this process.
+            while let Ok(Some(_)) = rustix::process::wait(WaitOptions::NOHANG) {}
         }
     }
     Ok(())
+}
+
+fn save(route: &Route, age_seconds: u64) -> Result<Entry> {
+    let transfer = Transfer { update: true, min_age: Some(age_seconds), ..queue::transfer(route)? };
+    queue::wait(queue::submit(&transfer)?, None)
 }

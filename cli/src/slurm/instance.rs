@@ -7,14 +7,17 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use serde_json::Value;
+use bb_instances::directory::Instance;
+use bb_instances::options::Start;
+use bb_instances::status::Report;
+use bb_instances::{end, hosts, process, programs};
+use bb_staging::connection::ConnectOptions;
+use bb_transfer::instance_end::finish_transfers;
 
 use super::directives::Mode;
 use super::jobs::{Job, Jobs};
 use super::request::{Request, context_instance};
 use super::{Result, commands, print};
-use crate::adhoc::directory::Instance;
-use crate::adhoc::{hosts, process};
 use crate::error::CommandError;
 
 const MOUNT_POINT: &str = "/adhoc";
@@ -86,15 +89,17 @@ pub fn submit(job: &Job, request: &Request, conditions: &[String]) -> Result<Str
     Ok(printed.trim().split(';').next().unwrap_or_default().to_owned())
 }
 
-fn start(name: &str, options: &[String]) -> Result<Value> {
-    let mut command = commands::bbctl(["adhoc", "start", "--in-hooks", "--name", name])?;
-    command.args(options);
-    commands::run(command).map_err(|why| why.context("cannot start the instance"))
+fn start(name: &str, options: &[String]) -> Result<Instance> {
+    let mut start: Start = super::parse(options.iter().map(String::as_str))?;
+    start.name = Some(name.to_owned());
+    start.shape.in_hooks = true;
+    bb_instances::start::detached(&start, &ConnectOptions::default())
+        .map_err(|why| why.context("cannot start the instance"))
 }
 
 /// Stops an instance, if it exists.
 pub fn stop(name: &str) -> Result<()> {
-    match commands::run(commands::bbctl(["adhoc", "stop", name])?) {
+    match end::stop(&Instance::named(name)?, false, &ConnectOptions::default(), finish_transfers) {
         Err(why) if why.errno() != Some(libc::ENOENT) => {
             Err(why.context("cannot stop the instance"))
         }
@@ -115,12 +120,13 @@ pub fn serve(context: u32, options: &[String]) -> Result<()> {
     stop(&name)
 }
 
-/// Waits while the server job starts the instance, and returns its status.
-fn join(context: u32) -> Result<Value> {
+/// Waits while the server job starts the instance.
+fn join(context: u32) -> Result<Instance> {
     let name = context_instance(context);
+    let instance = Instance::named(&name)?;
     loop {
-        let (status, _) = commands::reply(commands::bbctl(["adhoc", "status", &name])?)?;
-        let state = status["state"].as_str();
+        let state =
+            Report::polled(&instance, &ConnectOptions::default()).ok().map(|report| report.state);
         // A killed server job leaves the instance's files behind.
         let server = server_job(&Jobs::read()?, context).map(Job::is_pending);
         match (server, state) {
@@ -128,7 +134,7 @@ fn join(context: u32) -> Result<Value> {
             (Some(true), _) => {
                 return Err(format!("the job of context {context} is pending").into());
             }
-            (_, Some("running" | "degraded")) => return Ok(status),
+            (_, Some("running" | "degraded")) => return Ok(instance),
             (_, None | Some("starting")) => process::sleep(POLL_INTERVAL),
             (_, Some(state)) => return Err(format!("the instance {name} is {state}").into()),
         }
@@ -166,7 +172,7 @@ fn narrowed(nodes: &[String]) -> Variables {
 /// Starts or joins the job's instance, and returns the variables through which programs find it.
 pub fn provide(job: u32, request: &Request) -> Result<Variables> {
     let (name, mut variables) = (request.instance(job), Variables::new());
-    let status = if let Some(context) = request.context(job) {
+    let instance = if let Some(context) = request.context(job) {
         variables.push(("BB_CONTEXT_ID", context.to_string()));
         join(context)?
     } else {
@@ -184,13 +190,12 @@ pub fn provide(job: u32, request: &Request) -> Result<Variables> {
         stop(&name)?;
         start(&name, &options)?
     };
-    let selecting = commands::run(commands::bbctl(["adhoc", "env", "--preload", &name])?)?;
-    let values = [
-        ("BB_INSTANCE", &selecting["BB_INSTANCE"]),
-        ("LD_PRELOAD", &selecting["LD_PRELOAD"]),
-        (bb_client::config::instance::MOUNT_VARIABLE, &status["mount_point"]),
-    ];
-    variables.extend(values.map(|(name, value)| (name, value.as_str().unwrap_or("").to_owned())));
+    let mount_point = instance.state()?.spec.mount_point.unwrap_or_default();
+    let mut values = programs::loading_variables()?;
+    values.push(("BB_INSTANCE", instance.path.into()));
+    values.push((bb_client::config::instance::MOUNT_VARIABLE, mount_point.into()));
+    variables
+        .extend(values.iter().map(|(name, value)| (*name, value.to_string_lossy().into_owned())));
     Ok(variables)
 }
 

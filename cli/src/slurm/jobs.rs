@@ -4,9 +4,10 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use bb_instances::process;
+
 use super::request::Request;
 use super::{Result, commands, directives};
-use crate::adhoc::process;
 
 /// Separators that names and directives do not contain.
 const UNIT: char = '\x1f';

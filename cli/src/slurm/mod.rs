@@ -1,5 +1,5 @@
 //! `bbctl slurm`: ADMIRE's options of sbatch (decision 61). Only the scripts in packaging/slurm run
-//! these commands, which in turn run `bbctl adhoc`, `transfer`, `ops` and `dataset`.
+//! these commands.
 //!
 //! | module | job |
 //! |---|---|
@@ -8,7 +8,7 @@
 //! | `controller` | before the job gets nodes, and after it has lost them |
 //! | `start`, `flush`, `finish`, `record` | in the batch step: before, during and after the script |
 //! | `instance` | the four contexts |
-//! | `jobs`, `commands`, `overlap` | Slurm's records, the queue, and names that share data |
+//! | `jobs`, `commands`, `queue`, `overlap` | Slurm's records, the queue, and names that share data |
 
 mod commands;
 mod controller;
@@ -19,6 +19,7 @@ mod instance;
 mod jobs;
 mod operations;
 mod overlap;
+mod queue;
 mod record;
 mod request;
 mod start;
@@ -27,9 +28,9 @@ mod submission;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use bb_staging::events;
 use clap::Subcommand;
 
-use crate::arguments::Bbctl;
 use crate::error::CommandError;
 use crate::{FAILED, report};
 
@@ -77,13 +78,21 @@ pub enum SlurmCommand {
 }
 
 /// Runs a subcommand.
-pub fn run(arguments: &Bbctl, command: &SlurmCommand) -> ExitCode {
-    crate::adhoc::process::leave_preload_library();
+pub fn run(command: &SlurmCommand) -> ExitCode {
+    bb_instances::process::leave_preload_library();
+    // Slurm shows the error output of some hooks to the user, so it has only the final error.
+    events::set_listener(&events::Silent);
+    // The hooks use the site's cluster, and their movers outlast the SIGTERM at a job's end.
+    // SAFETY: this process has no other thread yet.
+    unsafe {
+        std::env::remove_var("BB_INSTANCE");
+        std::env::set_var(bb_transfer::launch::SIGTERM_VARIABLE, "1");
+    }
     let result = match command {
         SlurmCommand::Check { directory } => submission::check(directory.as_deref()),
         SlurmCommand::Options { nodes, directory } => submission::options(*nodes, directory),
-        SlurmCommand::Prepare => controller::prepare(arguments),
-        SlurmCommand::Start => start::run(arguments),
+        SlurmCommand::Prepare => controller::prepare(),
+        SlurmCommand::Start => start::run(),
         SlurmCommand::Flush { record } => flush::run(&record::Place(record.clone())),
         SlurmCommand::Finish => finish::run(),
         SlurmCommand::Conclude => controller::conclude(),
@@ -97,4 +106,12 @@ pub fn run(arguments: &Bbctl, command: &SlurmCommand) -> ExitCode {
 
 fn print(text: &str) -> Result<()> {
     Ok(std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes())?)
+}
+
+/// Parses the options of a command of `bbctl`, which a directive or a file has given as text.
+fn parse<'a, T: clap::Args>(words: impl IntoIterator<Item = &'a str>) -> Result<T> {
+    let command = T::augment_args(clap::Command::new("bbctl").no_binary_name(true));
+    let parsed =
+        command.try_get_matches_from(words).and_then(|matches| T::from_arg_matches(&matches));
+    parsed.map_err(|why| report::usage_message(&why).into())
 }

@@ -5,12 +5,12 @@ use std::io::Read;
 use std::path::Path;
 
 use bb_proto::bb_conf::{FILE_BYTES_MAX, decode, quote_bare_values};
+use bb_staging::store::location::display_local;
 use serde::Deserialize;
 
 use super::request::{Request, Route, anchored};
-use super::{Result, commands};
+use super::{Result, queue};
 use crate::error::CommandError;
-use crate::location::display_local;
 use crate::output::line;
 
 #[derive(Deserialize)]
@@ -75,9 +75,8 @@ fn parse(bytes: &[u8]) -> std::result::Result<Vec<Operation>, String> {
 }
 
 fn check(options: &[String]) -> Result<()> {
-    let options = options.iter().map(String::as_str);
-    let words = ["transfer", "--check"].into_iter().chain(options).chain(["/a", "/b"]);
-    commands::run(commands::bbctl(words)?).map(drop)
+    let route = Route { origin: "/a".into(), target: "/b".into(), operations: options.to_vec() };
+    queue::transfer(&route).map(drop)
 }
 
 /// The operations of one place.

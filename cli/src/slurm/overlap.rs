@@ -2,14 +2,12 @@
 
 use std::ffi::OsStr;
 use std::path::Path;
-use std::process::ExitCode;
 
-use super::Result;
+use bb_transfer::resolve::Names;
+
 use super::jobs::UNKNOWN;
 use super::request::Route;
-use crate::arguments::Bbctl;
-use crate::transfer::queue::with_queue;
-use crate::transfer::resolve::Names;
+use super::{Result, queue};
 
 /// The name of the directory that holds the outputs of all tasks of a pending array.
 fn certain(name: &str) -> &str {
@@ -32,17 +30,12 @@ fn overlap_as_written(one: &str, other: &str) -> bool {
 }
 
 /// Keeps the `outputs` whose target shares data with the origin of one of `inputs`.
-pub fn feeding<T>(
-    arguments: &Bbctl,
-    job: u32,
-    inputs: &[Route],
-    outputs: Vec<(Route, T)>,
-) -> Result<Vec<(Route, T)>> {
+pub fn feeding<T>(job: u32, inputs: &[Route], outputs: Vec<(Route, T)>) -> Result<Vec<(Route, T)>> {
     let mut kept = Vec::new();
     if inputs.is_empty() || outputs.is_empty() {
         return Ok(kept);
     }
-    let status = with_queue(arguments, None, async |queue| {
+    let compared = queue::on(None, async |queue| {
         let (job, mut origins) = (job.to_string(), Vec::new());
         let names = Names::new(queue, &job, true)?;
         for Route { origin, .. } in inputs {
@@ -61,7 +54,7 @@ pub fn feeding<T>(
         Ok(())
     });
     let why = "cannot compare the job's inputs with the outputs of other jobs";
-    if status == ExitCode::SUCCESS { Ok(kept) } else { Err(why.into()) }
+    compared.map(|()| kept).map_err(|error| error.context(why))
 }
 
 #[cfg(test)]

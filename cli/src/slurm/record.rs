@@ -6,15 +6,15 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
+use bb_instances::directory::replace;
+use bb_instances::lock::Lock;
+use bb_staging::store::location::display_local;
 use serde::{Deserialize, Serialize};
 
 use super::Result;
 use super::jobs::{self, Jobs};
 use super::request::Route;
-use crate::adhoc::directory::replace;
-use crate::adhoc::lock::Lock;
 use crate::error::CommandError;
-use crate::location::display_local;
 use crate::output::line;
 
 /// The state of a running job.

@@ -3,9 +3,10 @@
 use std::fmt;
 use std::path::Path;
 
+use bb_transfer::name::Name;
+
 use super::directives::{Directive, Mode, PAIRS_MAX, Pair, Setting};
 use crate::output::line;
-use crate::transfer::name::Name;
 
 /// The tiers that stand for the job's instance.
 const INSTANCE_TIERS: [&str; 3] = ["adhoc", "gekkofs", "hercules"];

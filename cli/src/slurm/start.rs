@@ -2,16 +2,19 @@
 
 use std::path::Path;
 
-use super::commands::{self, Transfer};
+use bb_instances::directory::Instance;
+use bb_instances::process;
+use bb_proto::transfer::State;
+use bb_transfer::datasets;
+use bb_transfer::plan::Usage;
+use bb_transfer::queue::{Entry, handle};
+
 use super::instance::{self, Variables};
 use super::jobs::{Job, Jobs};
 use super::record::{Place, Record, prefixed};
 use super::request::{Request, Route};
 use super::submission::OPTIONS_VARIABLE;
-use super::{Result, finish, operations, overlap, print};
-use crate::adhoc::directory::Instance;
-use crate::adhoc::process;
-use crate::arguments::Bbctl;
+use super::{Result, finish, operations, overlap, print, queue};
 
 /// The time between two looks at the job for which an input waits.
 const WAIT_SECONDS: u32 = 10;
@@ -27,7 +30,7 @@ fn export(variables: &mut Variables, name: &'static str, value: String) {
     variables.push((name, value));
 }
 
-pub fn run(arguments: &Bbctl) -> Result<()> {
+pub fn run() -> Result<()> {
     // Jobs that the script submits must not inherit its options, nor it the instance of its submitter.
     let mut own: Vec<String> =
         std::env::vars_os().flat_map(|(name, _)| name.into_string()).collect();
@@ -37,7 +40,7 @@ pub fn run(arguments: &Bbctl) -> Result<()> {
         unsafe { std::env::remove_var(name) };
         print(&format!("unset {name}\n"))?;
     }
-    match start(arguments) {
+    match start() {
         Ok(variables) => variables.iter().try_for_each(|(name, value)| {
             print(&format!("export {name}={}\n", value.replace('\n', "")))
         }),
@@ -48,7 +51,7 @@ pub fn run(arguments: &Bbctl) -> Result<()> {
     }
 }
 
-fn start(arguments: &Bbctl) -> Result<Variables> {
+fn start() -> Result<Variables> {
     let mut variables = Variables::new();
     let began =
         std::env::var("SLURM_JOB_START_TIME").unwrap_or_else(|_| process::now().to_string());
@@ -73,11 +76,11 @@ fn start(arguments: &Bbctl) -> Result<Variables> {
     };
     for killed in place.prepare(&jobs)? {
         // Hints need a mover, so the controller has left them. A failure is not this job's concern.
-        let release = commands::bbctl(["dataset", "release", &format!("--job={killed}")])?;
-        let _ = commands::cancel(killed, false).and_then(|()| commands::run(release));
+
+        let _ = queue::cancel(killed, false).and_then(|()| queue::release_hints(None, killed));
     }
     place.save(&record)?;
-    let staged = stage_in(arguments, &jobs, &mut request, &mut record).and_then(|found| {
+    let staged = stage_in(&jobs, &mut request, &mut record).and_then(|found| {
         record.has_started = true;
         place.save(&record)?;
         start_flush(&record, &place).map(|()| found)
@@ -95,41 +98,46 @@ fn start(arguments: &Bbctl) -> Result<Variables> {
     Ok(variables)
 }
 
+fn submit(route: &Route, usage: Usage) -> Result<u64> {
+    let mut transfer = queue::transfer(route)?;
+    transfer.hints.usage = Some(usage);
+    transfer.hold = usage == Usage::Output;
+    transfer.update = transfer.hold && route.is_per_file();
+    queue::submit(&transfer)
+}
+
 /// Queues an output's transfer, which the job's end releases.
 fn declare(route: &Route) -> Result<String> {
-    let options = ["--hold", "--usage=output", "--update"];
-    let declared = commands::submit(route, &options[..if route.is_per_file() { 3 } else { 2 }]);
+    let declared = submit(route, Usage::Output).map(handle);
     declared.map_err(|why| why.context(format_args!("cannot declare the output {route}")))
 }
 
-fn stage_in(
-    arguments: &Bbctl,
-    jobs: &Jobs,
-    request: &mut Request,
-    record: &mut Record,
-) -> Result<Variables> {
+fn stage_in(jobs: &Jobs, request: &mut Request, record: &mut Record) -> Result<Variables> {
     let job = jobs.own()?;
     operations::attach(request, job.id, &job.directory)?;
     request.outputs.iter().try_for_each(find_programs)?;
-    check_producers(arguments, jobs, job, &request.inputs)?;
+    check_producers(jobs, job, &request.inputs)?;
     let variables = request.mode.map(|_| instance::provide(job.id, request)).transpose()?;
     if let Some(access) = request.access {
         let root = format!("adhoc.{}:/", request.instance(job.id));
-        commands::run(commands::bbctl(["dataset", "hint", "--access", access, &root])?)?;
+        let hints = super::parse(["--access", access])?;
+        queue::on(None, async |queue| {
+            datasets::hint(queue, root.as_ref(), &job.id.to_string(), hints).await
+        })?;
     }
     let failed = |route: &Route| format!("cannot stage in {route}");
     let mut inputs = Vec::new();
     for route in &request.inputs {
-        let handle = commands::submit(route, &["--usage=input"]);
-        inputs.push((route, handle.map_err(|why| why.context(failed(route)))?));
+        let id = submit(route, Usage::Input);
+        inputs.push((route, id.map_err(|why| why.context(failed(route)))?));
     }
     // A transfer waits only for earlier ones. If the outputs came first, two tasks of an array that
     // update one dataset could wait for each other.
     for route in &request.outputs {
         record.outputs.push((route.clone(), declare(route)?));
     }
-    for (route, handle) in inputs {
-        await_input(&handle).map_err(|why| why.context(failed(route)))?;
+    for (route, id) in inputs {
+        await_input(id).map_err(|why| why.context(failed(route)))?;
     }
     Ok(variables.unwrap_or_default())
 }
@@ -140,8 +148,9 @@ fn find_programs(route: &Route) -> Result<()> {
     let mut programs =
         commands.filter_map(|it| shlex::split(it.split_once('=')?.1)?.into_iter().next());
     let is_here = [&route.origin, &route.target].iter().all(|name| !name.contains("]:"));
-    let is_missing =
-        |name: &String| !crate::run::find(name.as_ref()).as_deref().is_some_and(Path::is_file);
+    let is_missing = |name: &String| {
+        !bb_instances::programs::find(name.as_ref()).as_deref().is_some_and(Path::is_file)
+    };
     match programs.find(is_missing).filter(|_| is_here) {
         Some(program) => Err(format!("cannot find the program '{program}' for {route}").into()),
         None => Ok(()),
@@ -149,29 +158,29 @@ fn find_programs(route: &Route) -> Result<()> {
 }
 
 /// The job has waited for the end of its producers, which may have failed to save their outputs.
-fn check_producers(arguments: &Bbctl, jobs: &Jobs, job: &Job, inputs: &[Route]) -> Result<()> {
+fn check_producers(jobs: &Jobs, job: &Job, inputs: &[Route]) -> Result<()> {
     if inputs.is_empty() {
         return Ok(());
     }
-    let outputs = commands::last_outputs(commands::ops(&["list", "--all"])?);
+    let outputs = queue::last_outputs(queue::list(None)?);
     let saved: Vec<(String, u64)> = outputs
         .iter()
-        .filter(|(_, it)| it.state == "done")
-        .map(|(route, it)| (route.target.clone(), it.submitted_ms))
+        .filter(|(_, it)| it.status.state() == State::Done)
+        .map(|(route, it)| (route.target.clone(), it.status.submitted_ms))
         .collect();
-    let is_unsaved = |(route, it): &(Route, Transfer)| {
+    let is_unsaved = |(route, it): &(Route, Entry)| {
         let is_replaced =
-            saved.iter().any(|(name, at)| *name == route.target && *at > it.submitted_ms);
+            saved.iter().any(|(name, at)| *name == route.target && *at > it.status.submitted_ms);
         let is_earlier =
-            it.job_id().is_some_and(|id| jobs.find(id).map_or(id, |it| it.array) < job.array);
+            queue::job_id(it).is_some_and(|id| jobs.find(id).map_or(id, |it| it.array) < job.array);
         // The user knows of a failure before the submission, and may have repaired it.
-        let is_news = it.ended_ms.is_some_and(|ended| ended / 1_000 >= job.submitted);
-        it.state != "done" && is_earlier && is_news && !is_replaced
+        let is_news = it.status.state().has_ended() && it.status.ended_ms / 1_000 >= job.submitted;
+        it.status.state() != State::Done && is_earlier && is_news && !is_replaced
     };
     let unsaved = outputs.into_iter().filter(is_unsaved).collect();
-    match overlap::feeding(arguments, job.id, inputs, unsaved)?.first() {
+    match overlap::feeding(job.id, inputs, unsaved)?.first() {
         Some((route, it)) => {
-            let producer = it.job_id().unwrap_or_default();
+            let producer = queue::job_id(it).unwrap_or_default();
             Err(format!("an input is an output of job {producer}, which has not saved {route}")
                 .into())
         }
@@ -180,29 +189,31 @@ fn check_producers(arguments: &Bbctl, jobs: &Jobs, job: &Job, inputs: &[Route]) 
 }
 
 /// Waits for an input. It may wait for a job that runs, but for no job that needs nodes or is gone.
-fn await_input(handle: &str) -> Result<()> {
+fn await_input(input: u64) -> Result<()> {
     loop {
-        let transfer = commands::wait(handle, WAIT_SECONDS)?;
-        let other = match &transfer.waits_for {
-            _ if transfer.has_ended() => return transfer.outcome(),
-            Some(other) => other,
-            None => continue,
+        let transfer = queue::wait(input, Some(WAIT_SECONDS))?;
+        let awaited = match transfer.status.waits_for {
+            _ if transfer.status.state().has_ended() => return queue::outcome(&transfer),
+            0 => continue,
+            id => id,
         };
-        let Some(other) = commands::ops(&["list"])?.into_iter().find(|it| it.id == *other) else {
+        let is_awaited = |other: &Entry| other.id() == awaited && !other.status.state().has_ended();
+        let Some(other) = queue::list(None)?.into_iter().find(is_awaited) else {
             continue;
         };
-        let (Some(id), jobs) = (other.job_id(), Jobs::read()?) else { continue };
+        let (Some(id), jobs) = (queue::job_id(&other), Jobs::read()?) else { continue };
         match jobs.find(id).filter(|job| job.is_active()) {
-            Some(job) if job.is_pending() && other.is_held() => {
-                let why = format!("it waits for transfer {} of the pending job {id}", other.id);
+            Some(job) if job.is_pending() && other.status.state() == State::Held => {
+                let why =
+                    format!("it waits for transfer {} of the pending job {id}", handle(awaited));
                 return Err(format!("{why}; submit with --dependency=afterany:{id}").into());
             }
             Some(_) => {}
             // After `scancel --hurry`, the controller does not clean up. The job's other transfers
             // have lost their mover.
             None => {
-                commands::cancel(id, false)?;
-                commands::wait(&other.id, WAIT_SECONDS)?;
+                queue::cancel(id, false)?;
+                queue::wait(awaited, Some(WAIT_SECONDS))?;
             }
         }
     }

@@ -5,13 +5,13 @@ use std::ffi::OsStr;
 
 use bb_hosted::preloading;
 use bb_icf::{Run, VARIABLE};
+use bb_instances::admin::POLL_TIMEOUT;
 use bb_proto::activity::{ActivityRequest, Counter, Counters, NodeActivity};
+use bb_staging::connection::{ConnectOptions, ConnectionSettings};
 use bb_trace_tools::collect::{self, Reading, Site, Unit};
 
 use super::Result;
-use crate::admin::POLL_TIMEOUT;
 use crate::admin::top::activity;
-use crate::connection::{Connection, ConnectionArgs};
 use crate::output::client_error;
 
 /// The figures of the probe `burstbay`, which are sums over the cluster.
@@ -28,13 +28,14 @@ const FIGURES: [(&str, Unit, Counter); 9] = [
 ];
 
 fn obstacle(program: &OsStr) -> Option<&'static str> {
-    let path = crate::run::find(program).filter(|path| path.is_file())?;
+    let path = bb_instances::programs::find(program).filter(|path| path.is_file())?;
     preloading::obstacle(&path)
         .or(Some("had other values of LD_PRELOAD or BB_TRACE, or could not create its spool"))
 }
 
 fn counters() -> bb_trace_tools::Result<collect::Counters> {
-    let connection = Connection::new(&ConnectionArgs::default()).map_err(|it| it.to_string())?;
+    let connection =
+        ConnectionSettings::new(&ConnectOptions::default()).map_err(|it| it.to_string())?;
     let (executor, observer) = connection.observer().map_err(|it| client_error(&it))?;
     let (mut last, mut sums) = (BTreeMap::<u32, NodeActivity>::new(), Counters::default());
     Ok(Box::new(move || {

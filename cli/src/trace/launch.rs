@@ -10,17 +10,20 @@ use std::process::{Child, ChildStdout, Command, ExitCode, Stdio};
 
 use bb_hosted::preloading::{self, LAYERS_ONLY, LIBRARY, TRACER};
 use bb_icf::{BYTES_MAX, Flavor, Icf, Run, VARIABLE};
+use bb_instances::programs::find_library;
+use bb_instances::{directory, process};
+use bb_staging::error::{cannot, invalid};
+use bb_staging::text::shown;
 use bb_trace_tools::collect::{Outcome, announcement, host_name};
 use serde_json::json;
 
 use super::arguments::Launch;
 use super::program::Program;
 use super::{Result, proxies};
-use crate::adhoc::{cannot, directory, invalid, process, shown};
 use crate::connection::ConnectionArgs;
-use crate::output::counted;
-use crate::run::{NOT_PREPARED, find_library, not_started, sanitizer_options};
-use crate::{output, report};
+use crate::output::{self, counted};
+use crate::report;
+use crate::run::{NOT_PREPARED, not_started, sanitizer_options};
 
 /// Replaces /dev/shm as the place of the spools.
 const SPOOL_VARIABLE: &str = "BB_TRACE_SPOOL";
@@ -238,7 +241,7 @@ fn try_run(options: &ConnectionArgs, launch: &Launch) -> Result<ExitCode> {
     let (run, icf) = describe(launch)?;
     let mut command = Command::new(program);
     command.args(words).envs(environment(&run, &icf, options)?);
-    if crate::run::find(program).is_none_or(|path| !path.exists()) {
+    if bb_instances::programs::find(program).is_none_or(|path| !path.exists()) {
         // The previous trace stays.
         return Ok(not_started(program, &std::io::Error::from_raw_os_error(libc::ENOENT)));
     }
@@ -250,8 +253,9 @@ fn try_run(options: &ConnectionArgs, launch: &Launch) -> Result<ExitCode> {
         Ok(child) => child,
         Err(error) => return collector.finish().map(|_| not_started(program, &error)),
     };
-    let path =
-        crate::run::find(program).and_then(|it| std::path::absolute(it).ok()).unwrap_or_default();
+    let path = bb_instances::programs::find(program)
+        .and_then(|it| std::path::absolute(it).ok())
+        .unwrap_or_default();
     collector.child.stdin.as_mut().map(|it| it.write_all(&announcement(child.id(), path.as_ref())));
     let status = child.wait()?;
     match collector.finish() {

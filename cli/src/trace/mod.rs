@@ -19,10 +19,10 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use self::arguments::{Iot, Ipsctl, Launch, Llfie, Tool, Trace};
-use crate::adhoc::status_of;
 use crate::connection::ConnectionArgs;
 use crate::documents::main_with_documents;
 use crate::error::CommandError;
+use crate::report::status_of;
 
 type Result<T> = std::result::Result<T, CommandError>;
 

@@ -7,10 +7,9 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitCode, ExitStatus};
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use bb_instances::process;
 use libc::{c_int, sigset_t};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getpgid, getpgrp, setrlimit};
-
-use crate::adhoc::process;
 
 /// How long a signal for the whole group may take to reach the witness too.
 const WITNESS_PATIENCE_MS: c_int = 100;

@@ -6,17 +6,21 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use bb_icf::{Pattern, Selection};
+use bb_instances::directory;
+use bb_instances::process::Caught;
+use bb_staging::error::{cannot, invalid};
+use bb_staging::events::{Meter, Total};
+use bb_staging::text::shown;
 use bb_trace_tools::format::{Reader, encode};
 use bb_trace_tools::listen::Listener;
-use bb_trace_tools::report::{self as render, Filter, Source, Summary, Table};
+use bb_trace_tools::report as render;
+use bb_trace_tools::report::{Filter, Source, Summary, Table};
 use bb_trace_tools::sink::{Address, Sink};
 use serde_json::json;
 
 use super::Result;
 use super::arguments::{Export, Extents, Format, Input, Listen, Report, TableName};
-use crate::adhoc::process::Caught;
-use crate::adhoc::{cannot, directory, invalid, shown};
-use crate::progress::{ProgressMeter, Total};
+use crate::progress::ProgressMeter;
 use crate::report;
 
 /// Reads the sums of the input, and calls `then`, which reads it so many more times.

@@ -1,38 +1,80 @@
-//! Transfers between tiers (decision 60). The commands turn names into a plan, which the servers
-//! queue and a mover of the same user carries out.
-//!
-//! | module | job |
-//! |---|---|
-//! | `arguments`, `name`, `tiers`, `resolve` | the command line, and the data that it names |
-//! | `plan`, `planner`, `order` | the work of a transfer, its hosts, and the transfers that it waits for |
-//! | `clusters`, `queue`, `signature` | connections, and requests to the queue |
-//! | `submit`, `control`, `datasets`, `job_end`, `wait`, `show` | the commands |
-//! | `launch` | starting movers |
-//! | `mover` | claiming parts, and moving the data |
+//! The commands for transfers, which call [`bb_transfer`].
 
-pub mod arguments;
-mod clusters;
-pub mod control;
-pub mod datasets;
-mod job_end;
-mod launch;
-pub mod mover;
-pub mod name;
-mod order;
-mod plan;
-mod planner;
-pub mod queue;
-pub mod resolve;
-mod show;
-mod signature;
-pub mod submit;
-pub mod tiers;
-mod wait;
+pub mod dataset;
+pub mod serve;
+pub mod show;
 
-use crate::error::CommandError;
+use std::process::ExitCode;
 
-type Result<T> = std::result::Result<T, CommandError>;
+use bb_health::table::{Table, left};
+use bb_staging::error::Result;
+use bb_transfer::options::Transfer;
+use bb_transfer::queue::{Queue, handle};
+use bb_transfer::submit::{check_syntax, enqueue};
+use bb_transfer::tiers;
+use bb_transfer::wait::{self, Waiter};
+use serde_json::json;
 
-fn invalid(message: impl Into<String>) -> CommandError {
-    CommandError::new(libc::EINVAL, message)
+use crate::connection::CommonArgs;
+use crate::output::line;
+use crate::{FAILED, USAGE, console, report};
+
+/// Connects to the queue of `user`, or else to the caller's, and calls `run`. The status is 1 if
+/// that has returned or reported an error.
+pub fn with_queue(
+    arguments: &CommonArgs,
+    user: Option<u32>,
+    run: impl AsyncFnOnce(&Queue<'_>) -> Result<()>,
+) -> ExitCode {
+    bb_instances::process::leave_preload_library();
+    crate::warnings::print_as("bbctl");
+    let options = arguments.connection.options(arguments.net_if.clone());
+    let failures = bb_transfer::queue::with_queue(&options, None, async |queue| {
+        queue.uid = user.unwrap_or(queue.uid);
+        run(queue).await.map(|()| queue.session().failures())
+    });
+    let has_succeeded = failures.map_err(report::error) == Ok(0) && !console::has_failed();
+    ExitCode::from(if has_succeeded { 0 } else { FAILED })
+}
+
+/// Runs the command.
+pub fn run(arguments: &CommonArgs, what: &Transfer) -> ExitCode {
+    match check_syntax(what) {
+        Err(error) => {
+            report::error(error);
+            ExitCode::from(USAGE)
+        }
+        Ok(()) if what.check => ExitCode::SUCCESS,
+        Ok(()) => with_queue(arguments, None, async |queue| submit(queue, what).await),
+    }
+}
+
+async fn submit(queue: &Queue<'_>, what: &Transfer) -> Result<()> {
+    let mut entry = enqueue(queue, what).await?;
+    report::hold_errors();
+    if !report::is_json() {
+        console::print(handle(entry.id()));
+    }
+    entry = wait::start_movers(queue, entry, what.launch).await?;
+    if what.wait {
+        entry = Waiter::new(queue, what.launch, None).end_of(entry).await?;
+        wait::report_end(queue, &entry);
+    }
+    console::print_summary(json!({ "transfer": show::object(&entry, queue.uid) }));
+    Ok(())
+}
+
+/// `bbctl tiers`
+pub fn list_tiers(arguments: &CommonArgs) -> Result<()> {
+    let all = tiers::list(&arguments.connection.options(None))?;
+    let text = if arguments.connection.json {
+        json!({ "tiers": all }).to_string()
+    } else {
+        let names = all.iter().map(|tier| &tier.name);
+        let table = Table([left("tier", 9).fit(names), left("kind", 9), left("location", 0)]);
+        let rows =
+            all.iter().map(|tier| table.row([&tier.name, &tier.kind, &line(&tier.location)]));
+        std::iter::once(table.heading()).chain(rows).collect::<Vec<_>>().join("\n")
+    };
+    Ok(std::io::Write::write_all(&mut std::io::stdout(), (text + "\n").as_bytes())?)
 }

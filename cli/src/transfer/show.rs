@@ -1,57 +1,14 @@
 //! Formats transfers for people and for programs.
 
-use bb_proto::transfer::{Obstacle, Policy, State};
+use bb_proto::transfer::{Obstacle, State};
+use bb_staging::error::Result;
+use bb_transfer::describe::{hosts_without_mover, lines, obstacle, state};
+use bb_transfer::plan::{Dataset, Hints, Stage};
+use bb_transfer::queue::{Entry, Queue, handle};
 use serde_json::{Value, json};
 
-use super::plan::{Dataset, Hints, Stage};
-use super::queue::{Entry, handle};
 use crate::output::{bytes, counted, line, time};
-
-const HOSTS_SHOWN_MAX: usize = 5;
-
-pub const fn policy(policy: Policy) -> &'static str {
-    ["fifo", "shared-first", "idle"][policy as usize]
-}
-
-const fn state(state: State) -> &'static str {
-    ["queued", "held", "running", "done", "failed", "cancelled"][state as usize]
-}
-
-/// Escapes a mover's message, which can have several lines.
-pub fn lines(text: &str) -> String {
-    text.lines().map(line).collect::<Vec<_>>().join("\n  ")
-}
-
-fn hosts_without_mover(entry: &Entry) -> Vec<&str> {
-    let parts = &entry.status.transfer.parts;
-    let unserved = entry.status.unserved.iter().filter_map(|index| parts.get(*index as usize));
-    unserved.map(|part| &*part.host).filter(|host| !host.is_empty()).collect()
-}
-
-/// Why a transfer does not advance, as the predicate of a sentence. It is empty if it does.
-pub fn obstacle(entry: &Entry) -> String {
-    match entry.status.obstacle() {
-        _ if entry.status.state() == State::Held => "is held until `bbctl ops release`".to_owned(),
-        Obstacle::None => String::new(),
-        Obstacle::Dependency => format!("waits for {}", handle(entry.status.waits_for)),
-        Obstacle::Busy => "waits until the cluster is idle".to_owned(),
-        Obstacle::NoMover => match &hosts_without_mover(entry)[..] {
-            [] => "has no mover; `bbctl ops wait` or `bbctl mover` starts one".to_owned(),
-            hosts => {
-                let (shown, more) = hosts.split_at(hosts.len().min(HOSTS_SHOWN_MAX));
-                let more = if more.is_empty() {
-                    String::new()
-                } else {
-                    format!(" and {} more", more.len())
-                };
-                format!(
-                    "has no mover on {}{more}; run `bbctl mover` there",
-                    line(&shown.join(", "))
-                )
-            }
-        },
-    }
-}
+use crate::{console, report};
 
 fn names(datasets: &[Dataset]) -> Vec<&str> {
     datasets.iter().map(|dataset| &*dataset.text).collect()
@@ -160,4 +117,21 @@ pub fn object(entry: &Entry, uid: u32) -> Value {
         "submitted_ms": status.submitted_ms, "started_ms": number(status.started_ms),
         "ended_ms": number(status.ended_ms),
     })
+}
+
+pub fn print_one(queue: &Queue<'_>, entry: &Entry) {
+    console::print_summary(json!({ "transfer": object(entry, queue.uid) }));
+}
+
+pub async fn show(queue: &Queue<'_>, id: u64) -> Result<()> {
+    let entry = queue.query(id, 0).await?;
+    if !report::is_json() {
+        console::print(details(&entry));
+    }
+    print_one(queue, &entry);
+    Ok(())
+}
+
+pub fn objects(queue: &Queue<'_>, entries: &[Entry]) -> Vec<Value> {
+    entries.iter().map(|entry| object(entry, queue.uid)).collect()
 }

@@ -227,11 +227,30 @@ impl<'a> Run<'a> {
     fn operate(&self, name: usize, residency: Residency, waits: bool) -> Outcome {
         let is_change = residency == Residency::PurgeDirty;
         let file = self.open(name, if is_change { libc::O_RDWR } else { libc::O_RDONLY })?;
+        let before =
+            (waits && residency == Residency::Sync).then(|| self.acknowledged(name)).transpose()?;
         let operation = file.start(residency, 0, 0, 0)?;
         if waits {
             operation.wait(|_| {})?;
         }
+        // Invariant 25. A program's buffered writes can arrive meanwhile, and then nothing is known.
+        if let Some(data) = before {
+            let saved = contents(&self.backing, name)?;
+            if data == self.acknowledged(name)? {
+                compare(&Reply { text: saved.text.clone(), data }, &saved)?;
+            }
+        }
         Ok(file.close()?)
+    }
+
+    /// The contents that the servers have.
+    fn acknowledged(&self, name: usize) -> Outcome<Vec<u8>> {
+        let file = self.open(name, libc::O_RDONLY)?;
+        let mut data = vec![0; file.size()?.try_into()?];
+        let len = file.pread(&mut data, 0)?;
+        data.truncate(len);
+        file.close()?;
+        Ok(data)
     }
 
     fn settle(&self, name: usize) -> Outcome {

@@ -48,6 +48,7 @@ fn pytest(interpreter: Option<&Path>, files: &str) {
     command.env("BB_SERVERS", cluster.addresses().join(",")).env("BB_MUNGE_SOCKET", socket);
     command.env("BB_TEST_BACKING", cluster.bfs()).env("BB_TEST_SERVERS", pids.join(" "));
     command.env("XDG_STATE_HOME", cluster.path("state")).env("GLOO_SOCKET_IFNAME", "lo");
+    command.env("BB_TEST_LIBRARY", crate::support::programs::library());
     command.env("MASTER_ADDR", "127.0.0.1");
     assert!(tie_to_parent(&mut command).status().expect("Python starts").success());
 }
@@ -68,4 +69,9 @@ fn real_python_package_passes_its_own_tests() {
 fn real_wheel_passes_the_tests_with_pytorch() {
     let interpreter = std::env::var_os("BB_TEST_PYTHON").expect("BB_TEST_PYTHON is set");
     pytest(Some(interpreter.as_ref()), "test_files test_residency test_processes with_torch");
+}
+
+#[test]
+fn real_table_of_paths_holds_for_every_command_and_library() {
+    pytest(None, "test_paths");
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bb_proto::meta::LOOKUP_NAMES_MAX;
 use bb_runtime::Instant;
 
-use crate::place::Entry;
+use crate::namespace::place::Entry;
 
 /// How long a fetched entry is used.
 const ENTRY_TTL: Duration = Duration::from_secs(1);

@@ -4,8 +4,8 @@
 use std::sync::atomic::AtomicBool;
 
 use super::{Client, File};
-use crate::by_handle::FileIdentity;
 use crate::error::Result;
+use crate::namespace::by_handle::FileIdentity;
 
 impl Client {
     /// [`Self::open`] and [`File::identity`] in one call.

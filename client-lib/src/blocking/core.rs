@@ -31,9 +31,10 @@ impl Platform {
         pool_bytes: usize,
         network: crate::config::NetworkSettings,
     ) -> Result<Self> {
-        let (executor, ring) = crate::network::executor_with_default(IoDriver::Epoll)?;
-        let pool = crate::network::buffer_pool(pool_bytes)?;
-        let transport = crate::network::transport(&executor, &ring, &pool, options, network)?;
+        let (executor, ring) = crate::connection::network::executor_with_default(IoDriver::Epoll)?;
+        let pool = crate::connection::network::buffer_pool(pool_bytes)?;
+        let transport =
+            crate::connection::network::transport(&executor, &ring, &pool, options, network)?;
         Ok(Self {
             executor,
             pool,

@@ -34,12 +34,12 @@ use bb_pgio::PgStats;
 use bb_proto::meta::{
     Attributes, Credentials, DirEntry, FileState, OperationState, Residency, Space,
 };
+use drive::Shared;
 
+use crate::accounting::counters::Counters;
 use crate::config::NetworkSettings;
-use crate::counters::Counters;
 use crate::error::{Error, Result};
 use crate::options::ClientOptions;
-use drive::Shared;
 
 pub use callbacks::RawBuffer;
 pub use core::Platform;
@@ -278,7 +278,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub fn change_cluster(&self, change: crate::admin::Change) -> Result<()> {
+    pub fn change_cluster(&self, change: crate::cluster::admin::Change) -> Result<()> {
         as_client!(self, client, client.change_cluster(change))
     }
 

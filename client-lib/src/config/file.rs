@@ -7,7 +7,7 @@ use bb_proto::bb_conf::{FILE_BYTES_MAX, decode_lossy};
 
 use super::fuse_conf::{self, FuseConf};
 use super::{ConfigError, Origin, abridged, keys, syntax};
-use crate::process;
+use crate::connection::process;
 
 /// The default configuration files, in search order.
 pub const DEFAULT_PATHS: [&str; 2] = ["/etc/ddn/ime/ime.conf", "/etc/burstbay/bb.conf"];

@@ -93,7 +93,7 @@ impl Config {
             (_, path) => path,
         };
         let name = CString::new(path).map_err(|_| invalid("the path contains a NUL byte"))?;
-        let bytes = crate::process::read_file(&name, KEY_BYTES + 1)
+        let bytes = crate::connection::process::read_file(&name, KEY_BYTES + 1)
             .map_err(|error| ConfigError::system(path, &error))?;
         let wrong = |_| invalid(&format!("{path} is not a key of {KEY_BYTES} bytes"));
         Ok(Some(OwnerKey::new(&ClusterKey::new(bytes.try_into().map_err(wrong)?))))

@@ -289,7 +289,7 @@ fn absolute(path: &str, origin: &Origin) -> io::Result<String> {
     }
     let base = match origin {
         Origin::File { path, .. } => directory_of(path).to_owned(),
-        _ => crate::process::working_directory()?,
+        _ => crate::connection::process::working_directory()?,
     };
     Ok(format!("{}/{}", base.trim_end_matches('/'), path.strip_prefix("./").unwrap_or(path)))
 }

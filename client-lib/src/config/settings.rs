@@ -5,9 +5,10 @@ use std::time::Duration;
 use bb_erasure::Geometry;
 
 use super::{Config, NetworkSettings};
-use crate::mount_point::normalized;
+use crate::connection::mount_point::normalized;
+use crate::connection::process;
 use crate::tree_cache::DEFAULT_MIB;
-use crate::{Authentication, BatchJob, ClientOptions, Consistency, InterfaceName, process};
+use crate::{Authentication, BatchJob, ClientOptions, Consistency, InterfaceName};
 
 /// About 30 years. A longer timeout could overflow the clock.
 pub(super) const SECONDS_MAX: u64 = 1_000_000_000;

@@ -9,9 +9,9 @@ use bb_proto::{Capability, Code, Fid, Kind, SessionId};
 use bb_runtime::sync::Semaphore;
 
 use crate::client::Inner;
+use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
-use crate::inode::Inode;
-use crate::rpc::Request;
+use crate::file::inode::Inode;
 
 /// Renewals per session lease. A server's grace period is a third of the lease.
 const RENEWALS_PER_LEASE: u32 = 12;

@@ -13,11 +13,12 @@ use std::time::Duration;
 use bb_proto::meta::{self, LockOutcome, LockOwnerId, LockRange, LockReply, TestLock};
 use bb_proto::{Code, Kind, Rights};
 
-pub(crate) use self::holdings::Locks;
+use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
 use crate::file::File;
-use crate::place::Place;
-use crate::rpc::Request;
+use crate::namespace::place::Place;
+
+pub(crate) use self::holdings::Locks;
 
 /// How long one request waits at the server for a conflicting lock to be released.
 const POLL_TIME: Duration = Duration::from_secs(2);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bb_runtime::{Buf, Rt};
 
-use crate::copy::copy;
+use crate::file::copy::copy;
 
 /// A shorter part is cheaper to copy than to list.
 const LOAN_BYTES_MIN: usize = 4096;

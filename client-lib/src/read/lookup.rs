@@ -13,9 +13,9 @@ use super::cache::CacheKey;
 use super::map_cache::{GrantedGroup, LookupGuard, MapPage};
 use super::readahead::LookupScope;
 use crate::client::Inner;
+use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
-use crate::inode::Inode;
-use crate::rpc::Request;
+use crate::file::inode::Inode;
 
 /// A narrow map lookup covers `map_piece_bytes` divided by this.
 const NARROW_LOOKUP_DIVISOR: u64 = 4;

@@ -11,7 +11,7 @@ use bb_proto::{Capability, Fragment, Permission, PgDescriptor, PgId, Records};
 use bb_runtime::Instant;
 use bb_runtime::sync::Notify;
 
-use crate::inode::Inode;
+use crate::file::inode::Inode;
 
 /// Maximum cached pages per file. This exceeds what readahead needs when each record is in a
 /// different page.

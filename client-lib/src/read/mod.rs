@@ -20,27 +20,27 @@ use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 
+use amplification::{Amplification, pages};
 use bb_mutants::Mutant;
 use bb_pgio::{PgSlice, ReadError, ReadOptions};
 use bb_proto::meta::{self, PgStatus, PgStatusReply};
 use bb_proto::{Capability, Code, Kind, PgBody, PgDescriptor, PgId, Reader};
 use bb_runtime::sync::Permit;
+use cache::{CacheKey, FetchGuard, SEGMENT_BYTES};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-
-use crate::client::Inner;
-use crate::copy::copy;
-use crate::error::{Error, Result};
-use crate::file::File;
-use crate::inode::Inode;
-use crate::rpc::Request;
-use crate::waiting::Cause;
-use amplification::{Amplification, pages};
-use cache::{CacheKey, FetchGuard, SEGMENT_BYTES};
 use loans::Loans;
 use map_cache::{GrantedGroup, MapPage};
 use read_through::fill_gaps;
 use readahead::{AccessPattern, LookupScope};
+
+use crate::client::Inner;
+use crate::connection::rpc::Request;
+use crate::error::{Error, Result};
+use crate::file::File;
+use crate::file::copy::copy;
+use crate::file::inode::Inode;
+use crate::waiting::Cause;
 
 /// Maximum attempts of a read whose fragment map turns out to be stale.
 const STALE_TRIES: u32 = 16;

@@ -19,12 +19,12 @@ use super::cache::{CacheKey, SEGMENT_BYTES};
 use super::map_cache::MapPage;
 use super::readahead::{AHEAD_PARALLEL, AccessPattern};
 use super::{ExtentSource, ReadExtent, index};
+use crate::accounting::payers::data_headroom;
 use crate::client::Inner;
-use crate::copy::copy;
+use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
-use crate::inode::Inode;
-use crate::payers::data_headroom;
-use crate::rpc::Request;
+use crate::file::copy::copy;
+use crate::file::inode::Inode;
 use crate::waiting::Cause;
 
 /// Gaps at most this far apart are read with one request. A request costs about as much as reading

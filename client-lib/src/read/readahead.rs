@@ -21,7 +21,7 @@ use super::read_through::is_large;
 use super::{ExtentSource, ReadExtent, WHOLE_BYTES_MAX, index, segments};
 use crate::client::Inner;
 use crate::file::File;
-use crate::inode::Inode;
+use crate::file::inode::Inode;
 
 /// Initial readahead window, in bytes. It doubles with each round.
 const AHEAD_BYTES_MIN: u64 = 1 << 20;

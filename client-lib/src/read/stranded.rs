@@ -15,8 +15,8 @@ use super::cache::SEGMENT_BYTES;
 use super::map_cache::GrantedGroup;
 use super::{STALE_TRIES, index};
 use crate::client::{Client, Inner};
+use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
-use crate::rpc::Request;
 
 /// A batch ends after this many bytes.
 const BATCH_BYTES: u64 = 8 << 20;

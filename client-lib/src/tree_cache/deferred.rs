@@ -26,8 +26,8 @@ use super::store::{Cached, Key, Topic};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::file::File;
+use crate::namespace::place::{Entry, Place};
 use crate::namespace::{ReplyDetail, Tracking};
-use crate::place::{Entry, Place};
 
 /// A file that is still open after this time is created, so that it is not lost with its client.
 const DELAY: Duration = Duration::from_millis(100);

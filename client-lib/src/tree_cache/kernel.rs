@@ -14,7 +14,7 @@ use super::{State, TreeCache};
 use crate::client::Inner;
 use crate::error::{Error, Result};
 use crate::namespace::ReplyDetail;
-use crate::place::{Entry, Handle, Place};
+use crate::namespace::place::{Entry, Handle, Place};
 
 /// For this long after the kernel got a cached ancestor, its requests may depend on that.
 const ANCESTOR_USE_TIME: Duration = Duration::from_secs(1);

@@ -25,12 +25,12 @@ use super::resolve::{Resolved, verdict};
 use super::routes::{Step, is_about, kind_of};
 use super::store::{Cached, Key, Topic};
 use super::{State, TreeCache};
-use crate::by_handle::FileIdentity;
 use crate::client::{Client, Inner};
 use crate::error::{Error, Result};
 use crate::file::File;
 use crate::namespace::ReplyDetail;
-use crate::place::{Entry, Handle, Place};
+use crate::namespace::by_handle::FileIdentity;
+use crate::namespace::place::{Entry, Handle, Place};
 
 /// An open with any of these needs a server.
 const SERVER_FLAGS: i32 = libc::O_ACCMODE
@@ -240,7 +240,7 @@ impl LocalOpen {
         let rest = usize::try_from(offset).ok().and_then(|offset| cached.data.get(offset..));
         let rest = rest.unwrap_or_default();
         let len = rest.len().min(out.len());
-        crate::copy::copy(&mut out[..len], &rest[..len]);
+        crate::file::copy::copy(&mut out[..len], &rest[..len]);
         Ok(len)
     }
 

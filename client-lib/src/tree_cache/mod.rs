@@ -29,14 +29,15 @@ use futures_channel::oneshot;
 use futures_util::future::join_all;
 
 use self::discovery::Discovery;
-pub use self::kernel::KernelAnswer;
 use self::lease::Lease;
-pub(crate) use self::local_open::LocalOpen;
 use self::local_open::{LocalOpens, Sweep};
 use self::routes::Tree;
 use self::store::{Cached, Key, Store, Topic};
 use crate::client::Client;
-use crate::place::Place;
+use crate::namespace::place::Place;
+
+pub use self::kernel::KernelAnswer;
+pub(crate) use self::local_open::LocalOpen;
 
 /// The size of a client's own cache.
 pub(crate) const DEFAULT_MIB: u64 = 64;

@@ -16,7 +16,7 @@ use super::own_changes::DIRECTORY_TIME;
 use super::routes::{Step, kind_of};
 use super::store::{Cached, Key, Topic};
 use crate::client::Inner;
-use crate::rpc::Request;
+use crate::connection::rpc::Request;
 
 /// Serves one call of one user.
 pub struct Resolver<'a> {

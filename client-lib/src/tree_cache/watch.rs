@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use super::TreeCache;
 use super::lease::Lease;
 use crate::client::{Client, Inner};
-use crate::rpc::{Request, Rpc};
+use crate::connection::rpc::{Request, Rpc};
 
 /// An unused lease is returned after this time, because every change in the tree waits for it.
 const IDLE_TIME: Duration = Duration::from_secs(5);

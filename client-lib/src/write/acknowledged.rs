@@ -1,8 +1,8 @@
 //! Writes that the caller has already reported as successful.
 
+use crate::accounting::usage::Meter;
 use crate::error::Error;
 use crate::file::File;
-use crate::usage::Meter;
 
 impl File {
     /// A write that ends at or below this offset can fail only as a buffered write does later, so

@@ -17,10 +17,10 @@ use futures_util::future::join_all;
 
 use super::store::StoreError;
 use crate::client::Inner;
-use crate::copy::copy;
+use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
-use crate::inode::Inode;
-use crate::rpc::Request;
+use crate::file::copy::copy;
+use crate::file::inode::Inode;
 use crate::waiting::Cause;
 
 /// Number of groups of one large append that are stored concurrently.

@@ -10,7 +10,7 @@ use bb_runtime::Rt;
 use crate::client::Inner;
 use crate::error::Result;
 use crate::file::close_in_background;
-use crate::inode::Inode;
+use crate::file::inode::Inode;
 
 /// The client looks for written files this long after a write. A file that is closed before then
 /// costs no task and no timer.

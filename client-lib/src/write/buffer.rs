@@ -15,7 +15,9 @@ use super::packer::Packer;
 use super::truncate_order::TruncateOrder;
 use crate::client::Inner;
 use crate::error::{Error, Result};
-use crate::inode::{GroupBytes, Inode, InodeOpen, OpenGroup, SealedGroup, for_slabs, ranges_of};
+use crate::file::inode::{
+    GroupBytes, Inode, InodeOpen, OpenGroup, SealedGroup, for_slabs, ranges_of,
+};
 
 /// Initial buffer size of an open group, enough for a small file. The data is copied once more when
 /// the group outgrows it.

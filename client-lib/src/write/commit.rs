@@ -12,9 +12,9 @@ use bb_transport::CallError;
 
 use super::truncate_order::InFlightCommit;
 use crate::client::Inner;
+use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
-use crate::inode::{Inode, RUN_REGIONS, SealedGroup};
-use crate::rpc::Request;
+use crate::file::inode::{Inode, RUN_REGIONS, SealedGroup};
 use crate::waiting::Cause;
 
 /// The fragments for one partition.

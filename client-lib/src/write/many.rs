@@ -9,8 +9,8 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::inode::Inode;
-use crate::place::Place;
+use crate::file::inode::Inode;
+use crate::namespace::place::Place;
 
 /// The interval at which [`Client::write_back_all`] looks for progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);

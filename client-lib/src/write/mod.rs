@@ -6,6 +6,7 @@ mod append;
 pub(crate) mod background;
 pub(crate) mod buffer;
 pub(crate) mod commit;
+pub(crate) mod commit_batcher;
 mod many;
 pub mod packer;
 pub(crate) mod store;

@@ -9,20 +9,19 @@ use std::time::Duration;
 use bb_erasure::crc32c;
 use bb_mutants::Mutant;
 use bb_pgio::{PgLayout, Sealed, WriteError};
-use bb_proto::meta;
 use bb_proto::{
     Capability, Code, Failure, Fragment, Kind, NodeId, PartitionId, PgBody, PgDescriptor, PgId,
-    RegionIndex, partition_of,
+    RegionIndex, meta, partition_of,
 };
 use bb_runtime::Buf;
 use futures_util::future::join_all;
 
 use super::commit::{CommitOutcome, CommitPart};
 use crate::client::Inner;
+use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
-use crate::inode::{GroupBytes, Inode, RUN_REGIONS, SealedGroup, for_slabs};
-use crate::ranges::overlap;
-use crate::rpc::Request;
+use crate::file::inode::{GroupBytes, Inode, RUN_REGIONS, SealedGroup, for_slabs};
+use crate::file::ranges::overlap;
 use crate::waiting::Cause;
 
 /// How long a node that had no space for an inline group is sent no others.

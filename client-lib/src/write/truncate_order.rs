@@ -18,9 +18,9 @@ use bb_proto::{Fragment, Kind, TruncateEpoch};
 use bb_runtime::Instant;
 
 use crate::client::Inner;
+use crate::connection::rpc::Request;
 use crate::error::Result;
-use crate::inode::{Inode, SealedGroup};
-use crate::rpc::Request;
+use crate::file::inode::{Inode, SealedGroup};
 
 /// The position of a sealed group relative to the file's truncates.
 #[derive(Default)]

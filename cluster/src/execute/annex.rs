@@ -7,13 +7,28 @@ use super::{Effect, Outcome};
 use crate::annex::{Annex, AnnexChange, Impairments, Outage};
 use crate::command::{
     ANNEX_VERSION, CommandResult, FORMAT_11_VERSION, FORMAT_12_VERSION, FORMAT_13_VERSION,
-    TREES_VERSION, WRITE_BACK_VERSION,
+    SYNC_AGE_VERSION, TREES_VERSION, WRITE_BACK_VERSION,
 };
 use crate::event::{Event, EventKind};
 use crate::map::{ClusterMap, NodeState};
 use crate::state::ClusterState;
 
+fn set_sync_age(annex: &mut Annex, seconds: i64) {
+    annex.sync_age_seconds = Some(seconds);
+    annex.has_format_12 = true;
+    annex.has_format_13 = true;
+}
+
 impl ClusterState {
+    /// Gives a new cluster its `sync-age`. It has no older server to wait for.
+    #[must_use]
+    pub fn with_sync_age(mut self, seconds: i64) -> Self {
+        self.map.command_version = SYNC_AGE_VERSION;
+        self.annex.epoch = self.map.epoch;
+        set_sync_age(&mut self.annex, seconds);
+        self
+    }
+
     pub(super) fn change_annex(&mut self, change: &AnnexChange, events: &[Event]) -> Outcome {
         let mut next = self.annex.clone();
         match change {
@@ -40,6 +55,8 @@ impl ClusterState {
             AnnexChange::JobRetention(seconds) => {
                 (next.job_retention_seconds, next.has_format_12) = (Some(*seconds), true);
             }
+            AnnexChange::SyncAge(0) => return Err("sync-age must be at least 1 s".into()),
+            AnnexChange::SyncAge(seconds) => set_sync_age(&mut next, *seconds),
             AnnexChange::Record(()) => events.iter().for_each(|one| self.events.append_once(one)),
             AnnexChange::Impairments(new) => set_impairments(&mut next, &self.map, new)?,
             AnnexChange::Fence(fence) => next.fencing.admit(&self.map, self.tick, fence)?,
@@ -57,7 +74,9 @@ impl ClusterState {
             return Ok(Effect::Unchanged);
         }
         // The proposer has asked all nodes.
-        if next.has_format_14 {
+        if next.sync_age_seconds.is_some() {
+            self.map.command_version = self.map.command_version.max(SYNC_AGE_VERSION);
+        } else if next.has_format_14 {
             self.map.command_version = self.map.command_version.max(WRITE_BACK_VERSION);
         } else if next.has_format_13 {
             self.map.command_version = self.map.command_version.max(FORMAT_13_VERSION);

@@ -83,6 +83,13 @@ impl Call {
             true => self.client.publish(self.target.place(), |_| ()).await?,
             false => self.client.start_publishing(self.target.place()).await?,
         };
+        if waits && let Ok(Some(path)) = self.client.real_path(self.target.place()).await {
+            let found = Box::pin(self.client.unreachable_below(&[path])).await?;
+            if let Some((path, error)) = found.failures.first() {
+                let path = String::from_utf8_lossy(path);
+                return Ok(Reply::failure(libc::EIO, &format!("'{path}': {error}")));
+            }
+        }
         Ok(state.failures.first().map_or_else(
             || Reply { bytes_done: state.bytes, ..Reply::default() },
             |first| {

@@ -120,13 +120,21 @@ pub trait FileSystem: Send + Sync {
     /// allocate.
     fn may_be_entered_by(&self, path: &[u8]) -> bool {
         let root_name = self.root().rsplit(|byte| *byte == b'/').next();
-        path.split(|byte| *byte == b'/').any(|name| Some(name) == root_name)
+        self.hides_files() || path.split(|byte| *byte == b'/').any(|name| Some(name) == root_name)
     }
     /// True if the kernel may have other files under the paths of this file system. A call that the
     /// kernel can serve must then be checked for symbolic links too.
     fn hides_files(&self) -> bool {
         false
     }
+    /// Gives the kernel the current contents of a hidden file, which it is about to load.
+    ///
+    /// # Errors
+    /// The kernel would load an older version.
+    fn expose(&self, _target: &Target) -> Result<()> {
+        Ok(())
+    }
+
     /// True if the kernel has the same file system mounted at the root.
     fn is_mounted(&self) -> bool;
     /// True if `path` has a syntax of this file system's own, such as a URL. This must not

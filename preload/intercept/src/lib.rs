@@ -17,6 +17,7 @@ mod heap;
 mod kernel_file;
 mod last_thread;
 mod layer;
+mod loading;
 mod locate;
 mod mapped_copy;
 mod placeholder;

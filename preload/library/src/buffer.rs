@@ -16,15 +16,14 @@ use bb_intercept::{
     Changes, DirectoryEntry, Ending, Errno, File, FileId, FileSystem, Listing, NewTime, Opened,
     Result, Target,
 };
-use bb_proto::meta::Attributes;
+use bb_proto::meta::{Attributes, Residency};
 use libc::c_int;
 
 use crate::connection::{self, connection, current, errno};
 use crate::file::{BufferFile, Open};
-use crate::mapped;
 use crate::mount::Mount;
 use crate::position::{Position, kind_of, stat_of};
-use crate::{listed, token};
+use crate::{listed, mapped, token};
 
 pub struct Buffer {
     mount: &'static Mount,
@@ -105,7 +104,7 @@ impl Buffer {
         Ok(Opened {
             kind,
             inode: attributes.inode,
-            token: token::encode(&entry.handle, None),
+            token: token::encode(&self.mount.instance, &entry.handle, None),
             file: None,
         })
     }
@@ -130,6 +129,35 @@ fn modify<T>(
 impl FileSystem for Buffer {
     fn root(&self) -> &[u8] {
         &self.mount.root
+    }
+
+    fn hides_files(&self) -> bool {
+        self.mount.covers_backing
+    }
+
+    fn expose(&self, target: &Target) -> Result<()> {
+        let client = self.client()?;
+        let opened = client
+            .open(&target.path, libc::O_RDONLY, 0)
+            .or_else(|_| client.open(&target.path, libc::O_WRONLY, 0));
+        let file = match opened.map_err(errno) {
+            // The kernel reports these itself.
+            Err(Errno(libc::ENOENT | libc::ENOTDIR | libc::EISDIR | libc::EACCES)) => return Ok(()),
+            opened => opened?,
+        };
+        let held = file.fragment_statistics().map_err(errno)?.bytes.unwrap_or_default();
+        if held.dirty + held.pending > 0 {
+            let synced = file.start(Residency::Sync, 0, 0, 0).and_then(|sync| sync.wait(|_| ()));
+            synced
+                .inspect_err(|error| {
+                    log::error(&format!(
+                        "cannot sync '{}' in order to run it: {error}",
+                        target.path.escape_ascii()
+                    ));
+                })
+                .map_err(errno)?;
+        }
+        file.close().map_err(errno)
     }
 
     fn is_mounted(&self) -> bool {
@@ -181,7 +209,11 @@ impl FileSystem for Buffer {
             }
             opened => opened?,
         };
-        let token = token::encode(&entry.handle, Some(&file.identity().map_err(errno)?));
+        let token = token::encode(
+            &self.mount.instance,
+            &entry.handle,
+            Some(&file.identity().map_err(errno)?),
+        );
         let open = Some(Open::new(file, connection(self.mount)?));
         let (path, inode) = ([self.root(), &target.path].concat(), entry.attributes.inode);
         let mut file = BufferFile::new(self.mount, token.clone(), flags, path, inode, open);
@@ -207,7 +239,7 @@ impl FileSystem for Buffer {
 
     fn restore(&self, path: &[u8], inode: u64, token: &[u8], flags: c_int) -> Box<dyn File> {
         Box::new(BufferFile::new(
-            self.mount,
+            self.mount.of_inherited(token::instance(token)),
             token.to_vec(),
             flags,
             [self.root(), path].concat(),

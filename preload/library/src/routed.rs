@@ -33,12 +33,10 @@ impl Routed {
     /// `None` if the section has no proxy.
     pub fn new(run: &Run, section: &'static Section, serves_buffer: bool) -> Option<Self> {
         let mut routes = Vec::<Route>::new();
-        for (number, proxy) in
-            (1..).zip(section.rules.iter().filter_map(|rule| rule.proxy.as_ref()))
-        {
+        for proxy in section.rules.iter().filter_map(|rule| rule.proxy.as_ref()) {
             if routes.iter().all(|route| route.proxy.instance() != proxy.instance()) {
                 let instance = run.instances.join(proxy.instance());
-                let mount = Mount::proxy(number, &instance.to_string_lossy(), &proxy.directory);
+                let mount = Mount::proxy(&instance.to_string_lossy(), &proxy.directory);
                 let roots =
                     [mount.root.clone()].into_iter().chain(run.resolved(&mount.root)).collect();
                 routes.push(Route {
@@ -117,10 +115,6 @@ impl FileSystem for Routed {
         let mut roots = self.routes.iter().flat_map(|route| &route.roots);
         self.serves_buffer && self.buffer.leads_to_root(path)
             || roots.any(|it| below(it, path).is_some())
-    }
-
-    fn may_be_entered_by(&self, _: &[u8]) -> bool {
-        true
     }
 
     fn hides_files(&self) -> bool {

@@ -194,6 +194,9 @@ pub struct FileRenamed {
     /// The new path. It is empty to report another change of status.
     #[prost(bytes = "vec", tag = "2")]
     pub path: Vec<u8>,
+    /// The rename has replaced another file.
+    #[prost(bool, tag = "3")]
+    pub has_replaced: bool,
 }
 
 /// Closes a file, raises its size, or makes its name durable.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bb_context::Shared;
 use bb_proto::{Code, Failure, Kind, ServiceClass};
-use bb_runtime::Rt;
+use bb_runtime::{Backoff, Rt};
 use bb_transport::{Address, CallError, Caller, Outgoing};
 use futures_util::stream::{self, StreamExt};
 
@@ -46,7 +46,7 @@ pub async fn broadcast(
 ) -> Result<(), Failure> {
     let deadline = rt.now() + RETRY_TIMEOUT;
     let mut acknowledged: BTreeSet<(u32, u64)> = BTreeSet::new();
-    let mut backoff = BACKOFF_MIN;
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     loop {
         let mut remaining = primaries(shared);
         remaining.retain(|process| !acknowledged.contains(&(process.node, process.incarnation)));
@@ -74,11 +74,10 @@ pub async fn broadcast(
             }
         }
         let Some((node, error)) = last_error else { continue };
-        if rt.now() + backoff > deadline {
+        if rt.now() + backoff.after(0) > deadline {
             return Err(Failure::new(Code::Busy, format!("node {node}: {error}")));
         }
-        rt.sleep(backoff).await;
-        backoff = (backoff * 2).min(BACKOFF_MAX);
+        rt.sleep(backoff.pause()).await;
     }
 }
 

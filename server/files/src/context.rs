@@ -9,7 +9,7 @@ use bb_bfs::{Bfs, BfsError, confirmed};
 use bb_context::{Context, Shared};
 use bb_proto::meta::{BfsHandle, Done, decode, encode};
 use bb_proto::{Code, Failure, Fid, Kind, PartitionId, RegionIndex, ServiceClass, partition_of};
-use bb_runtime::Rt;
+use bb_runtime::{Backoff, Rt};
 use bb_transport::{CallError, Caller, Outgoing};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
@@ -116,7 +116,7 @@ impl FileContext {
         message: &M,
     ) -> Result<R, Failure> {
         let deadline = self.rt.now() + RETRY_TIMEOUT;
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
             let last = match self.call_once(kind, to, message).await {
                 Ok(body) => return decode(&body),
@@ -127,11 +127,10 @@ impl FileContext {
                 Err(error) => Failure::new(Code::Busy, error.to_string()),
             };
             tracing::debug!(partition = to.0, ?kind, failure = %last, "retrying a request");
-            if self.rt.now() + backoff > deadline {
+            if self.rt.now() + backoff.after(0) > deadline {
                 return Err(Failure::new(Code::Busy, format!("partition {to}: {last}")));
             }
-            self.rt.sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            self.rt.sleep(backoff.pause()).await;
         }
     }
 

@@ -47,6 +47,7 @@ mod lock_requests;
 mod lock_table;
 pub mod lost;
 pub mod opens;
+mod overwritten;
 mod payers;
 mod quarantine;
 mod racing_opens;

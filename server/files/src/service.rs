@@ -31,6 +31,7 @@ use super::dir_sync::DirSync;
 use super::eviction::Evictions;
 use super::lock_requests::AdvisoryLocks;
 use super::opens::{FileLocks, Open, Opener, Opens};
+use super::overwritten::Overwritten;
 use super::quarantine::SIZE_MIN;
 use super::racing_opens::Removals;
 
@@ -47,6 +48,7 @@ pub struct FileService {
     pub(super) advisory: AdvisoryLocks,
     pub(super) evictions: Evictions,
     pub(super) removals: Removals,
+    pub(super) overwritten: Overwritten,
     /// Files that have a background task, with the tenure of their partition.
     pub(super) background_tasks: RefCell<BTreeSet<(Fid, u64)>>,
     /// Limits concurrent background tasks. When a grace period ends, thousands of deleted files may
@@ -84,6 +86,7 @@ impl FileService {
             advisory: AdvisoryLocks::new(grace),
             evictions: Evictions::default(),
             removals: Removals::default(),
+            overwritten: Overwritten::default(),
             background_tasks,
             background_permits: finishing,
             grace,
@@ -163,6 +166,9 @@ impl FileService {
             Kind::TestLock => encode(&self.test_lock(&partition, peer, &decode(body)?).await?),
             Kind::FileRenamed => {
                 let message: FileRenamed = decode(body)?;
+                if message.has_replaced {
+                    self.note_overwritten(&partition, message.fid.into());
+                }
                 self.set_path(&partition, message.fid.into(), &message.path).await?;
                 self.status_changed(&partition, message.fid.into()).await?;
                 encode(&Done {})

@@ -46,6 +46,9 @@ impl FileService {
         }
         if retried_epoch.is_none() {
             self.check_truncate(&capability, &known, request.size).await?;
+            if request.size < known.stamp.size {
+                self.note_overwritten(partition, fid);
+            }
             let begin = FileChange::TruncateBegin {
                 size: request.size,
                 session,

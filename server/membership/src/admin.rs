@@ -25,7 +25,10 @@ impl Membership {
         };
         match (&command.change, &command.annex) {
             (Some(change), _) => self.check_supported(change).await?,
-            (None, Some(AnnexChange::Tree(_) | AnnexChange::JobRetention(_))) => {
+            (
+                None,
+                Some(AnnexChange::Tree(_) | AnnexChange::JobRetention(_) | AnnexChange::SyncAge(_)),
+            ) => {
                 self.check_annex_command(&command).await?;
             }
             (None, _) => self.enable_annex().await?,

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bb_cluster::{AnnexChange, Change, Command, SetSlice};
 use bb_proto::meta::{NodeStatus, StatusRequest, decode};
 use bb_proto::{Code, Failure, Kind};
+use bb_runtime::Backoff;
 use futures_util::future::join_all;
 
 use super::Membership;
@@ -86,11 +87,10 @@ impl Membership {
         self.rt.spawn(async move { this.send_events().await });
         let this = self.clone();
         self.rt.spawn(async move {
-            let mut pause = FORMAT_RETRY_MIN;
+            let mut backoff = Backoff::new(FORMAT_RETRY_MIN, FORMAT_RETRY_MAX);
             while let Err(failure) = this.enable_newest_format().await {
                 tracing::debug!(%failure, "cannot enable the new stored format yet; will retry");
-                this.rt.sleep(pause).await;
-                pause = (pause * 2).min(FORMAT_RETRY_MAX);
+                this.rt.sleep(backoff.pause()).await;
             }
         });
     }

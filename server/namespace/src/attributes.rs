@@ -99,7 +99,7 @@ impl WriteThrough {
     async fn report_status_change(&self, found: &FoundFile) {
         if is_regular(&found.attributes) {
             let fid = fid_of(&found.bfs_handle);
-            let message = FileRenamed { fid: fid.into(), path: Vec::new() };
+            let message = FileRenamed { fid: fid.into(), path: Vec::new(), has_replaced: false };
             let _ = self.ctx.call_file::<_, Done>(Kind::FileRenamed, fid, &message).await;
         }
     }

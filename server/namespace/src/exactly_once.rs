@@ -33,6 +33,8 @@ use super::write_through::{WriteThrough, check_tenure, final_reply, is_retryable
 
 /// A rename does not wait longer for the file's partition, which may be failing over.
 const REPORT_WAIT_MAX: std::time::Duration = std::time::Duration::from_millis(500);
+/// A rename that a failover interrupts stays in the set `overwriting`, so that has a limit.
+const OVERWRITING_MAX: usize = 4_096;
 
 /// How much older than its intent a file or directory may appear and still count as created by that
 /// intent. The clocks of BFS servers differ, and BFS timestamps are coarse. The name did not exist
@@ -106,6 +108,13 @@ impl WriteThrough {
         request: Request,
         (source, victim): (Option<FoundFile>, Option<FoundFile>),
     ) -> Result<NamespaceIntent, Failure> {
+        if victim.as_ref().is_some_and(|found| found.attributes.size > 0) {
+            let mut overwriting = self.overwriting.borrow_mut();
+            if overwriting.len() >= OVERWRITING_MAX {
+                overwriting.pop_first();
+            }
+            overwriting.insert(op_id);
+        }
         let intent = NamespaceIntent {
             process: self.ctx.process(),
             at_ns: self.ctx.rt.wall().0,
@@ -272,8 +281,9 @@ impl WriteThrough {
         if let Some((removal, directory)) = removal {
             self.queue_removal(partition, op_id.0, with_fid(&removal), Some(directory));
         }
+        let has_replaced = self.overwriting.borrow_mut().remove(&op_id);
         if let Some(intent) = intent.filter(|_| result.is_ok()) {
-            self.report_new_name(&intent).await;
+            self.report_new_name(&intent, has_replaced).await;
         }
         result
     }
@@ -281,15 +291,16 @@ impl WriteThrough {
     /// After a rename, sends the new name to the file's partition. The name labels recovered data.
     /// The report can also advance the file's kept ctime, which a stat after the rename must see.
     /// The rename has taken effect, so a failure is ignored.
-    async fn report_new_name(self: &Rc<Self>, intent: &NamespaceIntent) {
+    async fn report_new_name(self: &Rc<Self>, intent: &NamespaceIntent, has_replaced: bool) {
         let (Some(NamespaceOp::Rename(op)), Some(source)) = (&intent.request.op, &intent.source)
         else {
             return;
         };
         let (this, source, to) = (self.clone(), source.clone(), op.to.clone());
+
         let reported = self.ctx.rt.spawn(async move {
             let (fid, path) = (fid_of(&source), this.absolute_path(&to, &source).await);
-            let message = FileRenamed { fid: fid.into(), path };
+            let message = FileRenamed { fid: fid.into(), path, has_replaced };
             let _ = this.ctx.call_file::<_, Done>(Kind::FileRenamed, fid, &message).await;
         });
         let _ = self.ctx.rt.timeout(REPORT_WAIT_MAX, reported).await;

@@ -98,7 +98,12 @@ impl WriteThrough {
             }
             // Outside write-back trees, every name is on the BFS.
             Some(NamespaceOp::Publish(op)) => {
-                self.check_found(bfs.lookup(caller, &op.path, true).await).await?;
+                let found =
+                    self.check_found(bfs.lookup(caller, &op.path, !op.finds_backing).await).await?;
+                if op.finds_backing {
+                    reply.bytes =
+                        bfs.path_of(&found.bfs_handle).await.ok().flatten().unwrap_or_default();
+                }
             }
             Some(NamespaceOp::Statvfs(_)) => {
                 reply.space = Some(bfs.statvfs().await.map_err(|error| to_failure(&error))?);

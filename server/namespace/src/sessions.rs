@@ -1,8 +1,8 @@
 //! Session handlers and lease expiry. Every namespace request enters here.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bb_context::authorize;
@@ -29,6 +29,13 @@ const KEY_BYTES: std::ops::RangeInclusive<usize> = 16..=64;
 /// How often sessions are checked for expiry.
 const CHECKS_PER_LEASE: u32 = 4;
 
+/// In an instance, clients are told this lease, and so renew their sessions every 1.5 s.
+const JOB_LEASE: Duration = Duration::from_millis(4_500);
+const JOB_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// In a full instance, a session without a connection ends after this silence. A killed program would
+/// otherwise hold the space of its removed files for a whole lease.
+const JOB_SILENCE_WHEN_FULL: Duration = Duration::from_secs(2);
+
 /// Finds a partition of this node.
 pub type FindPartition = Rc<dyn Fn(PartitionId) -> Option<Rc<Partition>>>;
 
@@ -42,6 +49,9 @@ pub struct SessionService {
     /// The expiry checks since each session's last request. Unlike the clock, this count stands
     /// still while the server is frozen and cannot receive renewals.
     silence: RefCell<BTreeMap<SessionId, u32>>,
+    /// Only in an instance: the connection of each session's last request. A stopped program renews
+    /// nothing, but its connection stays open, and it holds up no other user.
+    connections: OnceCell<RefCell<BTreeMap<SessionId, Weak<Peer>>>>,
     ledger: Ledger,
     limits: Limits,
 }
@@ -75,6 +85,7 @@ impl SessionService {
             files,
             lease,
             silence: RefCell::default(),
+            connections: OnceCell::new(),
             ledger,
             limits,
         })
@@ -129,7 +140,10 @@ impl SessionService {
         let reply = SessionOpenReply {
             session: session.0,
             tick: self.ctx.shared.tick().0,
-            lease_ms: u32::try_from(self.lease.as_millis()).unwrap_or(u32::MAX),
+            lease_ms: u32::try_from(
+                self.connections.get().map_or(self.lease, |_| JOB_LEASE).as_millis(),
+            )
+            .unwrap_or(u32::MAX),
             mount_point: self.ctx.bfs.mount_point().unwrap_or_default().to_owned(),
             uid,
             gid,
@@ -154,6 +168,7 @@ impl SessionService {
                 let session = SessionId(message.session);
                 message.owner = self.authorize(&partition, session, &request.peer)?;
                 self.renew_lease(session);
+                self.note_connection(session, &request.peer);
                 let shared = &self.ctx.shared;
                 let claimed = message.credentials.groups.clone();
                 message.credentials =
@@ -177,6 +192,7 @@ impl SessionService {
                 let session = SessionId(message.session);
                 self.authorize(&partition, session, &request.peer)?;
                 self.renew_lease(session);
+                self.note_connection(session, &request.peer);
                 Box::pin(self.ledger.record(&partition, session, message.usage)).await?;
                 let (epoch, rules) = (self.ctx.shared.map().epoch, self.ctx.shared.rules_stamp().0);
                 Ok(Response::body(encode(&SessionRenewReply {
@@ -252,13 +268,28 @@ impl SessionService {
         Ok(())
     }
 
+    /// Applies the rules of an ad hoc instance: a session lasts while its connection is open.
+    pub fn follow_connections(&self) {
+        self.connections.get_or_init(RefCell::default);
+    }
+
+    fn note_connection(&self, session: SessionId, peer: &Rc<Peer>) {
+        if let Some(connections) = self.connections.get() {
+            connections.borrow_mut().insert(session, Rc::downgrade(peer));
+        }
+    }
+
+    fn check_interval(&self) -> Duration {
+        self.connections.get().map_or(self.lease / CHECKS_PER_LEASE, |_| JOB_CHECK_INTERVAL)
+    }
+
     /// Gives each session of a newly served partition a full lease.
     pub fn begin_lease(&self, partition: &Partition) {
         self.silence.borrow_mut().extend(partition.state().sessions.iter().map(|(id, _)| (id, 0)));
     }
 
     /// Counts one expiry check of a session, and returns true if it has expired.
-    fn check_expiry(&self, partition: &Partition, session: SessionId) -> bool {
+    fn check_expiry(&self, partition: &Partition, session: SessionId, is_full: bool) -> bool {
         // Without a node lease, another primary may be receiving the renewals. The log would refuse
         // the close, but only after the broadcast has ended the session's opens.
         let shared = &self.ctx.shared;
@@ -269,14 +300,30 @@ impl SessionService {
         let mut silence = self.silence.borrow_mut();
         let checks = silence.entry(session).or_default();
         *checks += 1;
-        *checks > CHECKS_PER_LEASE
+        let peer = self.connections.get().and_then(|all| all.borrow().get(&session).cloned());
+        let limit = match peer {
+            Some(peer) if peer.strong_count() > 0 => {
+                *checks = 0;
+                return false;
+            }
+            Some(_) if is_full => JOB_SILENCE_WHEN_FULL,
+            _ => self.lease,
+        };
+        self.check_interval() * *checks > limit
     }
 
     /// Ends the expired sessions of the served partitions, in an endless loop. After a restart
     /// every session gets a full lease.
-    pub async fn expire(self: Rc<Self>, served: impl Fn() -> Vec<Rc<Partition>>) {
+    pub async fn expire(
+        self: Rc<Self>,
+        served: impl Fn() -> Vec<Rc<Partition>>,
+        is_full: impl Fn() -> bool,
+    ) {
         loop {
-            self.ctx.rt.sleep(self.lease / CHECKS_PER_LEASE).await;
+            self.ctx.rt.sleep(self.check_interval()).await;
+            if let Some(connections) = self.connections.get() {
+                connections.borrow_mut().retain(|id, _| self.silence.borrow().contains_key(id));
+            }
             for partition in &served() {
                 let open: Vec<SessionId> = {
                     let state = partition.state();
@@ -284,7 +331,9 @@ impl SessionService {
                     open.map(|(id, _)| id).collect()
                 };
                 // A close can take long, so each session is checked only when its turn comes.
-                for session in open.into_iter().filter(|id| self.check_expiry(partition, *id)) {
+                for session in
+                    open.into_iter().filter(|id| self.check_expiry(partition, *id, is_full()))
+                {
                     tracing::info!(session = session.0, "session lease expired");
                     if let Err(failure) = self.close(partition, session).await {
                         tracing::warn!(

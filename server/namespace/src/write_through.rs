@@ -13,15 +13,16 @@
 //! result of an exclusive create is logged after the reply is sent (decision 16).
 
 use std::cell::{OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_files::FileContext;
 use bb_files::context::was_acknowledged;
 use bb_mutants::Mutant;
-use bb_partition::session::OperationRecord;
-use bb_partition::session::{SessionChange, SessionMutation, SessionOutcome, StoredReply};
+use bb_partition::session::{
+    OperationRecord, SessionChange, SessionMutation, SessionOutcome, StoredReply,
+};
 use bb_partition::{Mutation, Partition};
 use bb_proto::meta::{Namespace as Request, NamespaceOp, NamespaceReply, OpOpen};
 use bb_proto::{ClientSequence, Code, Failure, ServiceClass, SessionId};
@@ -46,6 +47,8 @@ pub struct WriteThrough {
     reply_cache: RefCell<BTreeMap<SessionId, SessionReplies>>,
     pub(super) removals: PendingRemovals,
     pub(super) listings: ListingCache,
+    /// The renames in flight that replace a file with data on the BFS.
+    pub(super) overwriting: RefCell<BTreeSet<OperationId>>,
     pub(crate) trees: OnceCell<Rc<WriteBack>>,
 }
 
@@ -84,6 +87,7 @@ impl WriteThrough {
             reply_cache,
             removals: PendingRemovals::default(),
             listings,
+            overwriting: RefCell::default(),
             trees: OnceCell::new(),
         })
     }

@@ -68,21 +68,23 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_pgio::View;
-use bb_proto::{Code, Failure, Kind, ServiceClass};
-use bb_runtime::sync::Semaphore;
-use bb_transport::{Incoming, Response};
-
-pub use self::auto::{NodeSpace, ShardUsage};
-pub use self::file_requests::PAGE_OPERATIONS;
-pub use self::flush::FAILURES_LISTED;
-use self::group_io::{GroupIo, SliceIo};
-pub use self::partitions::Partitions;
 use bb_bfs::process_id::ProcessId;
 use bb_context::Context;
 use bb_files::{FileContext, FileService};
 use bb_partition::region::mutation::{RegionMutation, RegionOutcome};
 use bb_partition::{Mutation, Partition};
+use bb_pgio::View;
+use bb_proto::{Code, Failure, Kind, ServiceClass};
+use bb_runtime::Backoff;
+use bb_runtime::sync::Semaphore;
+use bb_transport::{Incoming, Response};
+
+use self::group_io::{GroupIo, SliceIo};
+
+pub use self::auto::{NodeSpace, ShardUsage};
+pub use self::file_requests::PAGE_OPERATIONS;
+pub use self::flush::FAILURES_LISTED;
+pub use self::partitions::Partitions;
 
 /// Residency may hold the buffer pool's size divided by this number while it waits for more
 /// buffers. That is small enough never to starve other users. See invariant 14 (no deadlock when
@@ -231,7 +233,7 @@ impl ResidencyService {
         partition: &Rc<Partition>,
         mutation: RegionMutation,
     ) -> Result<RegionOutcome, Failure> {
-        let mut backoff = Duration::from_millis(10);
+        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
         for _ in 0..60 {
             match self.change(partition, mutation.clone()).await {
                 Err(failure) if failure.kind() == Code::Busy => {
@@ -242,8 +244,7 @@ impl ResidencyService {
                 }
                 result => return result,
             }
-            self.ctx.rt.sleep(backoff).await;
-            backoff = (backoff * 2).min(Duration::from_secs(1));
+            self.ctx.rt.sleep(backoff.pause()).await;
         }
         self.change(partition, mutation).await
     }

@@ -16,7 +16,7 @@ use bb_partition::region::is_packable;
 use bb_partition::region::mutation::RegionId;
 use bb_pgio::{PgLayout, Sealed};
 use bb_proto::{Failure, Fid, Fragment, OpId, PG_DATA_BYTES_MAX, PgId, TruncateEpoch};
-use bb_runtime::{Buf, BufMut};
+use bb_runtime::{Backoff, Buf, BufMut};
 use futures_util::stream::{self, StreamExt};
 
 use super::group::GroupContents;
@@ -50,17 +50,16 @@ pub(super) struct Packing {
 impl ResidencyService {
     /// Packs whenever inline groups exceed their high watermark. Never returns.
     pub(super) async fn pack_loop(&self) {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
             let woken = self.partitions.inline().high_watermark_crossed.notified();
             if !self.partitions.inline().is_above_high_watermark() {
                 woken.await;
             }
             if self.pack_round().await > 0 {
-                backoff = BACKOFF_MIN;
+                backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
             } else {
-                self.ctx.rt.sleep(backoff).await;
-                backoff = (backoff * 2).min(BACKOFF_MAX);
+                self.ctx.rt.sleep(backoff.pause()).await;
             }
         }
     }

@@ -46,6 +46,8 @@ use crate::sizing::{FormatSizes, Model};
 /// The window W of invariant 1 (orphan blocks). It exceeds the time for which a client may hold a
 /// sealed group, plus a failover.
 const WINDOW_TICKS: u32 = 60;
+/// The setting `sync-age` of a new cluster.
+const SYNC_AGE_SECONDS: i64 = 600;
 
 /// The flags of a format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -453,6 +455,7 @@ fn plan(
         partitions: model.partitions,
         region_log2: cluster.region_bytes.trailing_zeros(),
         window_ticks: WINDOW_TICKS,
+        sync_age_seconds: Some(SYNC_AGE_SECONDS),
         deterministic: cluster.deterministic,
         policy: bb_cluster::Policy {
             sync_percent: Some(cluster.sync_percent),

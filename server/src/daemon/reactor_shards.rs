@@ -183,6 +183,7 @@ impl Reactor {
             blocks: BlockStoreConfig { punch_holes: config.node.punch_holes, ..Default::default() },
             host: HostConfig::default(),
             session_lease: SESSION_LEASE,
+            in_job: config.node.in_job,
             memory: super::memory::settings(config),
             plan: bb_cluster::PlanLimits::default(),
             security: auth.secured(&self.rt),

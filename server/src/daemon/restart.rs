@@ -8,6 +8,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use bb_runtime::Backoff;
+
 use super::{DaemonError, service_manager};
 
 /// Passes the number of consecutive quick restarts to the next process image.
@@ -126,7 +128,7 @@ pub(super) fn close_descriptors_on_exec() {
 }
 
 fn backoff(quick_restarts: u32) -> Duration {
-    BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(quick_restarts)).min(BACKOFF_MAX)
+    Backoff::new(BACKOFF_MIN, BACKOFF_MAX).after(quick_restarts)
 }
 
 #[expect(clippy::disallowed_methods, reason = "between two process images there is no runtime")]

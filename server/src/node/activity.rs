@@ -85,6 +85,7 @@ impl Shard {
             let rows = shards.iter().flat_map(|(rows, _)| rows);
             accounts = busiest(rows.map(|row| (&row.account, &row.counters)), count);
         }
+        let ages = self.links.call_all(async |shard| shard.residency.unsynced_seconds()).await;
         let totals = self.activity_totals().await;
         let (now, cpu) = (self.ctx.rt.now(), clock_gettime(ClockId::ProcessCPUTime));
         let process = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
@@ -92,6 +93,7 @@ impl Shard {
             node: self.ctx.shared.node.0,
             incarnation: self.ctx.shared.incarnation.0,
             sampled_ns: now.as_nanos(),
+            unsynced_seconds: Some(ages.into_iter().flatten().max().unwrap_or(0)),
             totals,
             cpu_us: cpu.tv_sec.unsigned_abs() * 1_000_000 + cpu.tv_nsec.unsigned_abs() / 1_000,
             memory_bytes: resident_bytes(&process),

@@ -36,6 +36,8 @@ pub const PARTITIONS_MAX: u32 = 32_768;
 /// The parameters of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FormatPlan {
+    /// The setting `sync-age`. Without it, the cluster starts like one of an older release.
+    pub sync_age_seconds: Option<i64>,
     /// Id of the first node.
     pub node: u32,
     /// The first node's listen address.
@@ -151,7 +153,10 @@ pub async fn format(
             retired: false,
         })
         .collect();
-    let state = ClusterState::new(first_map(plan, identity, entries), Tick(1))?;
+    let mut state = ClusterState::new(first_map(plan, identity, entries), Tick(1))?;
+    if let Some(seconds) = plan.sync_age_seconds {
+        state = state.with_sync_age(seconds);
+    }
     let map = state.map.clone();
     create_raft_group(rt, &log, 1, state).await?;
     write_local_state(&log, NodeId(plan.node), &map, layout, plan.sizes).await?;
@@ -486,6 +491,7 @@ mod tests {
 
     fn plan(partitions: u32) -> FormatPlan {
         FormatPlan {
+            sync_age_seconds: None,
             node: 1,
             address: "n1".into(),
             bfs: [5; 16],

@@ -78,6 +78,8 @@ pub struct NodeResources {
     /// A session expires after this long without a renewal. It is also the grace period in which
     /// clients reclaim their open files after a restart.
     pub session_lease: Duration,
+    /// True in an ad hoc instance.
+    pub in_job: bool,
     /// Settings of the partitions. The memory budget follows from `memory`.
     pub host: HostConfig,
     /// The memory of the whole node. See invariant 16 (metadata budget).
@@ -212,6 +214,9 @@ impl Shard {
                 metadata_bytes_max,
             )
         };
+        if resources.in_job {
+            sessions.follow_connections();
+        }
         let residency = ResidencyService::new(ctx.clone(), partitions.clone(), files.clone());
         residency.attach(trees.clone());
         let names = NameHost::new(
@@ -285,7 +290,12 @@ impl Shard {
         self.partitions.start_rebuild();
         self.rebalancer.start();
         let served = self.partitions.clone();
-        rt.spawn(self.sessions.clone().expire(move || served.partitions().collect()));
+        let residency = self.residency.clone();
+        rt.spawn(
+            self.sessions
+                .clone()
+                .expire(move || served.partitions().collect(), move || residency.has_full_device()),
+        );
         self.residency.start();
         rt.spawn(NameHost::run(Rc::downgrade(&self.names), rt.clone()));
         let node = self.clone();

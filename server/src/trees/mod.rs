@@ -62,7 +62,7 @@ impl TreeRegistry {
         let shared = &self.ctx.shared;
         let is_current = shared.lease.is_valid(shared.map().epoch)
             && shared.map().partitions.iter().any(|entry| entry.primary == shared.node.0);
-        if action != TreeAction::List(()) {
+        if !matches!(action, TreeAction::List(()) | TreeAction::Moved(())) {
             self.membership.catch_up().await?;
         } else if !is_current {
             return Err(Failure::new(Code::Busy, "this node serves no partition"));
@@ -70,6 +70,13 @@ impl TreeRegistry {
         let (annex, mut reply) = (self.ctx.shared.annex(), TreeReply::default());
         match action {
             TreeAction::List(()) => reply.trees.extend(annex.trees.iter().map(Tree::info)),
+            TreeAction::Moved(()) => {
+                for tree in &annex.trees {
+                    if tree.info().mode() == TreeMode::WriteBack && !self.is_in_place(tree).await? {
+                        reply.trees.push(tree.info());
+                    }
+                }
+            }
             TreeAction::Get(id) => match annex.tree(id) {
                 Some(tree) => reply.trees.push(tree.info()),
                 None => self.barrier(TreeBarrier::default()).await?,

@@ -347,15 +347,6 @@ impl SimBfs {
         tree.fsync_removals(None);
         Ok(())
     }
-
-    /// Creates a symbolic link out of band.
-    ///
-    /// # Errors
-    /// The errors of symlink.
-    pub fn external_symlink(&self, path: &[u8], target: &[u8]) -> Result<(), BfsError> {
-        let entry = NewEntry::Symlink { target: target.to_vec() };
-        self.shared.current_tree().make(&Credentials::default(), path, entry).map(drop)
-    }
 }
 
 impl Shared {

@@ -29,8 +29,8 @@ impl Worker {
         ctx.log_event(|| format!("c{} {kind:?} f{}", actor.0, handle.id));
         let ok = self.run_residency(&handle.file, kind, handle.id).await;
         ctx.log_event(|| format!("c{} {kind:?} f{} succeeded: {ok}", actor.0, handle.id));
-        let quiet = ctx.model.borrow().is_quiet_since(handle.id, before);
-        if !ok || !quiet || kind != Residency::Sync {
+        // The backing file must now look like a read that began before the sync.
+        if !ok || kind != Residency::Sync {
             return;
         }
         let slots = (0..ctx.names.len()).map(|at| ctx.names.get(at));

@@ -45,6 +45,7 @@ impl World {
         let devices: Vec<DeviceRef> =
             machine.disks.iter().map(|disk| -> DeviceRef { disk.attach() }).collect();
         let plan = FormatPlan {
+            sync_age_seconds: None,
             node: 1,
             address: machine.address.0.to_string(),
             bfs: [7; 16],

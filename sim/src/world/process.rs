@@ -163,6 +163,7 @@ impl Machine {
                 ..blockstore::BlockStoreConfig::default()
             },
             session_lease: SESSION_LEASE,
+            in_job: false,
             host: HostConfig {
                 pack_above_bytes,
                 pack_groups_min,

@@ -18,6 +18,7 @@ mod rebuild;
 mod shards;
 mod slices;
 mod small_files;
+mod staging;
 mod starting;
 mod stranded;
 mod strict;

@@ -1,8 +1,8 @@
-//! Rejects import cycles between the top-level modules of the server.
+//! Rejects import cycles between the top-level modules of some crates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-const SERVER: &str = "server/src/";
+const CRATES: [&str; 2] = ["server/src/", "cli/src/"];
 
 /// Which top-level module imports which.
 #[derive(Default)]
@@ -11,15 +11,17 @@ pub struct Imports(BTreeMap<String, BTreeSet<String>>);
 impl Imports {
     /// Records the `crate::` paths of one source file. Comments and test code do not count.
     pub fn add(&mut self, path: &str, text: &str) {
-        let Some(path) = path.strip_prefix(SERVER).filter(|path| !path.contains("test")) else {
+        let Some(root) =
+            CRATES.iter().find(|root| path.starts_with(*root) && !path.contains("test"))
+        else {
             return;
         };
         let product = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or(text);
-        let code = product.lines().filter_map(|line| line.split("//").next());
-        let imported = code.flat_map(|line| line.split("crate::").skip(1)).map(first_word);
-        let module = first_word(path);
-        let others = imported.filter(|name| *name != module).map(str::to_owned);
-        self.0.entry(module.to_owned()).or_default().extend(others);
+        let code: String = product.lines().filter_map(|line| line.split("//").next()).collect();
+        let imported = code.split("crate::").skip(1).flat_map(modules);
+        let module = first_word(&path[root.len()..]);
+        let others = imported.filter(|name| *name != module).map(|name| format!("{root}{name}"));
+        self.0.entry(format!("{root}{module}")).or_default().extend(others);
     }
 
     /// Describes each import that is part of a cycle.
@@ -27,13 +29,21 @@ impl Imports {
         let imports = self.0.iter().flat_map(|(from, all)| all.iter().map(move |to| (from, to)));
         imports
             .filter(|(from, to)| self.reaches(to, from, &mut BTreeSet::new()))
-            .map(|(from, to)| format!("{SERVER}{from} imports {to}, which depends on it"))
+            .map(|(from, to)| format!("{from} imports {to}, which depends on it"))
             .collect()
     }
 
     fn reaches<'a>(&'a self, from: &'a str, to: &str, seen: &mut BTreeSet<&'a str>) -> bool {
         let mut imported = self.0.get(from).into_iter().flatten();
         from == to || seen.insert(from) && imported.any(|next| self.reaches(next, to, seen))
+    }
+}
+
+/// The modules at the start of a path, which can be a list in braces.
+fn modules(path: &str) -> Vec<&str> {
+    match path.strip_prefix('{').and_then(|rest| rest.split_once('}')) {
+        Some((list, _)) => list.split(',').map(|item| first_word(item.trim())).collect(),
+        None => vec![first_word(path)],
     }
 }
 
@@ -55,5 +65,8 @@ mod tests {
         assert!(imports.cycles().is_empty());
         imports.add("server/src/c/inner.rs", "use crate::a::Y;");
         assert_eq!(imports.cycles().len(), 3);
+        imports.add("cli/src/a.rs", "use crate::{\n    b, c,\n};");
+        imports.add("cli/src/c.rs", "use crate::a::Y;");
+        assert_eq!(imports.cycles().len(), 5);
     }
 }

@@ -69,7 +69,16 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ("client-lib/c-api", "proto erasure client-lib client-lib/hosted"),
     ("client-lib/admire", "client-lib client-lib/hosted"),
     ("client-lib/hercules", "client-lib client-lib/hosted"),
-    ("python", "proto client-lib client-lib/hosted"),
+    ("client-lib/staging", "proto runtime cluster health client-lib client-lib/hosted"),
+    (
+        "client-lib/instances",
+        "proto runtime erasure cluster health client-lib client-lib/hosted client-lib/staging",
+    ),
+    (
+        "client-lib/staging/transfer",
+        "proto runtime erasure s3 client-lib client-lib/hosted client-lib/staging client-lib/instances",
+    ),
+    ("python", "proto client-lib client-lib/hosted client-lib/staging"),
     ("preload/intercept", "preload/interpose"),
     (
         "preload/library",
@@ -78,7 +87,7 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ("fuse", "proto runtime client-lib client-lib/hosted packaging/version"),
     (
         "cli",
-        "proto runtime erasure s3 cluster health client-lib client-lib/hosted trace/icf trace/tools packaging/version",
+        "proto runtime erasure cluster health client-lib client-lib/hosted client-lib/staging client-lib/staging/transfer client-lib/instances trace/icf trace/tools packaging/version",
     ),
     // Benchmarks also measure single components.
     (
@@ -87,7 +96,7 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ),
     (
         "sim",
-        "mutants proto runtime erasure nvme commitlog rdma-transport consensus cluster pgio health server client-lib",
+        "mutants proto runtime erasure nvme commitlog rdma-transport consensus cluster pgio health server client-lib client-lib/staging client-lib/staging/transfer",
     ),
     // Tests of any crate may use it.
     ("fuzz", ""),

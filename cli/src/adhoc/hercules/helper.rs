@@ -9,17 +9,19 @@ use std::time::Duration;
 
 use bb_erasure::Geometry;
 use bb_hosted::hercules::{CAPACITY_BYTES, READY};
+use bb_instances::directory::Instance;
+use bb_instances::launch::Launch;
+use bb_instances::lock::Lock;
+use bb_instances::options::{HostArgs, Placement, Shape, Start};
+use bb_instances::sizes::Sizes;
+use bb_instances::start::Plan;
+use bb_instances::state::{Phase, State};
+use bb_instances::{end, hosts, process};
+use bb_staging::connection::ConnectOptions;
+use bb_staging::error::{Result, invalid};
+use bb_transfer::instance_end::finish_transfers;
 use clap::Args;
 
-use crate::adhoc::arguments::{HostArgs, Placement, Shape, Start};
-use crate::adhoc::directory::Instance;
-use crate::adhoc::launch::Launch;
-use crate::adhoc::lock::Lock;
-use crate::adhoc::sizes::Sizes;
-use crate::adhoc::start::Plan;
-use crate::adhoc::state::{Phase, State};
-use crate::adhoc::{Result, end, hosts, invalid, process};
-use crate::connection::ConnectionArgs;
 use crate::output::line;
 
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -54,10 +56,10 @@ pub struct Request {
 }
 
 pub(in crate::adhoc) fn run(request: &Request) -> Result<()> {
-    let (mut socket, options) = (take_over_process(request.socket)?, ConnectionArgs::default());
+    let (mut socket, options) = (take_over_process(request.socket)?, ConnectOptions::default());
     let instance = Instance::named(&request.name)?;
     if request.stop {
-        return reply(&mut socket, &end::stop(&instance, false, &options));
+        return reply(&mut socket, &end::stop(&instance, false, &options, finish_transfers));
     }
     let owner = request.owner.map(|pid| (pid, start_time(pid)));
     let attached = ensure(request, &instance, &options);
@@ -119,7 +121,7 @@ fn start_time(pid: u32) -> Option<String> {
 }
 
 /// Starts or joins the instance. Returns the owners' lock.
-fn ensure(request: &Request, instance: &Instance, options: &ConnectionArgs) -> Result<Lock> {
+fn ensure(request: &Request, instance: &Instance, options: &ConnectOptions) -> Result<Lock> {
     for _ in 0..ATTEMPTS {
         if instance
             .state()
@@ -155,7 +157,7 @@ fn join(request: &Request, instance: &Instance, state: &State) -> Result<Lock> {
 }
 
 /// Ends an instance whose programs or servers are all gone, without waiting for an agent to notice.
-fn end_if_abandoned(instance: &Instance, options: &ConnectionArgs) -> Result<()> {
+fn end_if_abandoned(instance: &Instance, options: &ConnectOptions) -> Result<()> {
     let is_abandoned = |state: &State| {
         state.phase != Phase::Running
             || state.is_attached && !instance.has_owner()
@@ -165,7 +167,7 @@ fn end_if_abandoned(instance: &Instance, options: &ConnectionArgs) -> Result<()>
         && let Ok(control) = instance.control()
         && let Some(state) = instance.state().ok().filter(is_abandoned)
     {
-        end::end(instance, state, &control, false, options)?;
+        end::end(instance, state, &control, false, options, finish_transfers)?;
     }
     Ok(())
 }

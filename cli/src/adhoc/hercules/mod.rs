@@ -9,13 +9,17 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use bb_hosted::hercules::{self, BYTES_MIN, Deployment, Scope, parse_capacity, variables};
+use bb_instances::directory::Instance;
+use bb_instances::{end, process};
+use bb_staging::connection::ConnectOptions;
+use bb_staging::error::{Result, cannot, invalid};
+use bb_staging::text::shown;
+use bb_transfer::instance_end::finish_transfers;
 use clap::Parser;
 
 use self::arguments::{Flags, Imssfs, Mount, Server, Unmount};
-use super::directory::Instance;
-use super::{Result, cannot, end, invalid, process, shown, status_of};
-use crate::connection::ConnectionArgs;
 use crate::documents;
+use crate::report::status_of;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The value of `-d` with which the servers were started separately.
@@ -109,9 +113,11 @@ fn unmount(Unmount { mount_point }: &Unmount) -> Result<()> {
         std::env::var_os("IMSS_META_HOSTFILE").map(|_| variables::instance()).transpose()?;
     let mut found = Instance::all()?;
     found.retain(|instance| {
-        let fits = |state: super::state::State| match (&given, &selected) {
+        let fits = |state: bb_instances::state::State| match (&given, &selected) {
             // Another job may use the same mount point on other hosts.
-            (_, None) if !state.slots.values().any(|host| super::hosts::is_own(host)) => false,
+            (_, None) if !state.slots.values().any(|host| bb_instances::hosts::is_own(host)) => {
+                false
+            }
             (_, Some(name)) if instance.name() != *name => false,
             _ => given.is_none() || state.spec.mount_point == given,
         };
@@ -130,7 +136,7 @@ fn unmount(Unmount { mount_point }: &Unmount) -> Result<()> {
     };
     let mounted = instance.state()?.spec.mount_point.filter(|it| mount_process(it).is_some());
     mounted.as_deref().map(unmount_fuse).transpose()?;
-    end::stop(instance, false, &ConnectionArgs::default()).map(drop)
+    end::stop(instance, false, &ConnectOptions::default(), finish_transfers).map(drop)
 }
 
 /// Returns false if `path` is no mount, or one whose servers still reply.

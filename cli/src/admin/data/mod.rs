@@ -13,6 +13,7 @@ use bb_client::Error;
 use bb_health::table::{Table, left, right};
 use bb_proto::Fid;
 use bb_proto::stranded::StrandedFile;
+use bb_staging::session::Session;
 use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 
@@ -20,9 +21,8 @@ use self::arguments::{DataCommand, Discard};
 use super::confirm;
 use crate::connection::ConnectionArgs;
 use crate::error::CommandError;
-use crate::output::counted;
-use crate::session::Session;
-use crate::{FAILED, USAGE, output, report};
+use crate::output::{self, counted};
+use crate::{FAILED, USAGE, console, report};
 
 const TABLE: Table<5> = Table([
     left("id", 32),
@@ -43,7 +43,7 @@ pub fn run(command: &DataCommand, connection: &ConnectionArgs) -> ExitCode {
         report::error(error.to_string());
         return ExitCode::from(USAGE);
     }
-    let failures = Session::run("bbadm", connection, None, async |session| {
+    let failures = console::run("bbadm", connection, None, async |session| {
         report::hold_errors();
         match command {
             DataCommand::List => list(session).await,
@@ -125,21 +125,22 @@ fn object(file: &StrandedFile) -> Value {
 
 async fn list(session: &Session) {
     let Some(files) = find(session, &[]).await else { return };
-    if session.json {
+    if report::is_json() {
         let objects: Vec<Value> = files.iter().map(object).collect();
-        return session
-            .print_summary(json!({ "files": objects, "dirty_bytes": dirty_bytes(&files) }));
+        return console::print_summary(
+            json!({ "files": objects, "dirty_bytes": dirty_bytes(&files) }),
+        );
     }
     if !files.is_empty() {
-        session.print(TABLE.heading());
+        console::print(TABLE.heading());
     }
     for file in &files {
         let path = if file.path.is_empty() { "(unknown)".to_owned() } else { name(file) };
         let (fid, size, dirty) = (file.fid(), file.size, file.dirty_bytes());
         let time = output::time(file.mtime_ns);
-        session.print(TABLE.row([&fid, &size, &dirty, &time, &path]));
+        console::print(TABLE.row([&fid, &size, &dirty, &time, &path]));
     }
-    session.print(summary(files.len() as u64, dirty_bytes(&files)));
+    console::print(summary(files.len() as u64, dirty_bytes(&files)));
 }
 
 async fn discard(session: &Session, what: &Discard) {
@@ -158,10 +159,10 @@ async fn discard(session: &Session, what: &Discard) {
         };
     stream::iter(&files).for_each_concurrent(REQUESTS_IN_FLIGHT, discard_one).await;
     let (files, bytes, failed) = (count.get(), bytes.get(), session.failures());
-    if session.json {
-        session.print_summary(json!({ "files": files, "dirty_bytes": bytes, "failed": failed }));
+    if report::is_json() {
+        console::print_summary(json!({ "files": files, "dirty_bytes": bytes, "failed": failed }));
     } else {
-        session.print(format!("discarded {}", summary(files, bytes)));
+        console::print(format!("discarded {}", summary(files, bytes)));
     }
 }
 

@@ -8,6 +8,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bb_proto::stranded::StrandedFile;
+use bb_staging::events::{Meter, Total};
+use bb_staging::session::Session;
 use futures_util::stream::{self, StreamExt};
 use rustix::fs::{Timespec, Timestamps, UTIME_OMIT, futimens};
 use serde_json::json;
@@ -18,9 +20,8 @@ use super::manifest::Origins;
 use super::{explain, failure, find, name};
 use crate::error::CommandError;
 use crate::output::{self, counted};
-use crate::progress::{ProgressMeter, Total};
-use crate::report;
-use crate::session::Session;
+use crate::progress::ProgressMeter;
+use crate::{console, report};
 
 /// Maximum number of files that are copied concurrently.
 const FILES_IN_FLIGHT: usize = 8;
@@ -72,18 +73,19 @@ struct Totals {
 fn print_summary(session: &Session, totals: &Totals, manifest: Option<&Path>) {
     let Totals { files, incomplete, bytes } = *totals;
     let manifest = manifest.map(|path| path.display().to_string());
-    if session.json {
-        return session.print_summary(json!({
+    if report::is_json() {
+        return console::print_summary(json!({
             "files": files, "incomplete": incomplete, "bytes": bytes,
             "failed": session.failures(), "manifest": manifest,
         }));
     }
     let (files, bytes) = (counted(files, "file"), output::bytes(bytes));
-    session
-        .print(format!("recovered {files} with {bytes} from the buffer; {incomplete} incomplete"));
+    console::print(format!(
+        "recovered {files} with {bytes} from the buffer; {incomplete} incomplete"
+    ));
     if let Some(manifest) = manifest {
-        session.print(format!("the manifest is {manifest}"));
-        session.print("the data stays in the buffer until you run `bbadm data discard`");
+        console::print(format!("the manifest is {manifest}"));
+        console::print("the data stays in the buffer until you run `bbadm data discard`");
     }
 }
 

@@ -69,13 +69,11 @@ impl<'a> Usage<'a> {
         let block = format!("/sys/class/block/{name}");
         let number = self.host.read(&format!("{block}/dev"));
         let mut users = Vec::new();
-        for line in self.mounts.lines() {
-            let fields: Vec<_> = line.split(' ').collect();
-            let [_, _, device, _, mount_point, ..] = fields[..] else { continue };
+        for mount in bb_runtime::mount_table::parse(self.mounts.as_bytes()) {
             // Btrfs reports an anonymous device number, so compare the source as well.
-            let source = fields.iter().skip_while(|field| **field != "-").nth(2);
-            if number.as_deref() == Some(device) || source == Some(&file.as_str()) {
-                users.push(format!("{file} is mounted on {}", mount_point.replace("\\040", " ")));
+            if number.as_ref() == Some(&mount.device) || mount.source == file {
+                users
+                    .push(format!("{file} is mounted on {}", bb_staging::text::shown(&mount.path)));
             }
         }
         if self.swaps.lines().any(|line| line.split_whitespace().next() == Some(&file)) {

@@ -3,11 +3,10 @@
 use std::ffi::OsString;
 
 use bb_proto::bb_conf::{parse_duration_ms, parse_size};
-use bb_proto::qos::{Class, RuleChange, Subject, UNLIMITED, WEIGHT_MAX};
+use bb_proto::qos::{Class, RuleChange, Subject, WEIGHT_MAX};
+use bb_staging::values::{byte_rate, operation_rate, parse_job};
 use clap::{ArgGroup, Args, Subcommand};
 use nix::unistd::User;
-
-use crate::job::parse_job;
 
 /// `bbadm qos`
 #[derive(Subcommand, Debug)]
@@ -158,33 +157,6 @@ fn host(text: &str) -> Result<String, &'static str> {
     is_name.then(|| text.to_owned()).ok_or("expected one name, as `hostname` prints it on the node")
 }
 
-fn rate(text: &str, parse: impl Fn(&str) -> Result<u64, String>) -> Result<u64, String> {
-    let text = text.trim();
-    let (amount, per) = text.split_once('/').unwrap_or((text, "s"));
-    match (&*text.to_ascii_lowercase(), &*per.trim().to_ascii_lowercase()) {
-        ("none", _) => Ok(0),
-        ("unlimited", _) => Ok(UNLIMITED),
-        (_, "s" | "sec" | "second") => match parse(amount.trim())? {
-            0 => Err("a limit must not be 0; \"none\" clears it".to_owned()),
-            rate => Ok(rate),
-        },
-        _ => Err("a rate is per second".to_owned()),
-    }
-}
-
-pub(crate) fn byte_rate(text: &str) -> Result<u64, String> {
-    if ["Kb", "Mb", "Gb", "Tb"].iter().any(|bits| text.contains(bits)) {
-        return Err("rates count bytes, not bits; write a unit such as MB or GiB".to_owned());
-    }
-    rate(text, parse_size)
-}
-
-/// k and M are powers of 1000.
-pub(crate) fn operation_rate(text: &str) -> Result<u64, String> {
-    let expected = "expected a whole number such as 500 or 20k";
-    rate(text, |count| parse_size(&format!("{count}B")).map_err(|_| expected.to_owned()))
-}
-
 fn weight(text: &str) -> Result<u32, &'static str> {
     let text = text.trim();
     if text.eq_ignore_ascii_case("none") {
@@ -206,6 +178,8 @@ fn lifetime(text: &str) -> Result<u64, &'static str> {
 
 #[cfg(test)]
 mod tests {
+    use bb_proto::qos::UNLIMITED;
+
     use super::*;
 
     #[test]

@@ -11,17 +11,18 @@ use bb_client::{Error, Observer};
 use bb_proto::qos::{RuleChange, RulesReply, RulesRequest, Scope, Subject};
 use bb_proto::{Code, Kind};
 use bb_runtime::Rt;
+use bb_staging::error::explain_refusal;
+use bb_staging::paths::{self, Effect};
 use serde_json::json;
 
-pub use self::arguments::{AdminQos, UserQos};
 use self::arguments::{AnySubject, NamedSubject};
-use super::settings::{CHANGE_TIMEOUT_MAX, REQUEST_TIMEOUT, explain};
+use super::settings::{CHANGE_TIMEOUT_MAX, REQUEST_TIMEOUT};
 use super::{POLL_TIMEOUT, first_reply, observe_as, print_result};
 use crate::connection::{Connection, ConnectionArgs};
 use crate::error::CommandError;
-use crate::paths::{self, Effect};
-use crate::session::Session;
-use crate::{FAILED, report};
+use crate::{FAILED, console, report};
+
+pub use self::arguments::{AdminQos, UserQos};
 
 /// Runs `bbadm qos`.
 pub(super) fn as_admin(command: &AdminQos, connection: &ConnectionArgs) -> ExitCode {
@@ -79,7 +80,7 @@ fn directory(
     connection: &ConnectionArgs,
 ) -> Option<Vec<u8>> {
     let mut found = Vec::new();
-    let failures = Session::run(program, connection, None, async |session| {
+    let failures = console::run(program, connection, None, async |session| {
         found = paths::existing(session, std::slice::from_ref(text), Effect::Harmless).await;
         if found.len() > 1 {
             session.report_error(CommandError::new(
@@ -164,7 +165,7 @@ async fn send(
                 );
                 return Some(Err(CommandError::new(libc::EOPNOTSUPP, why)));
             }
-            Err(error) => why = explain(&error).to_string(),
+            Err(error) => why = explain_refusal(&error).to_string(),
         }
         if rt.now() >= deadline {
             break;

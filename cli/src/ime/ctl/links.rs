@@ -5,8 +5,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::mount_table::BufferMount;
-use crate::paths::syntax::LINKS_MAX;
+use bb_hosted::paths::links::LINKS_MAX;
+use bb_staging::paths::mounts::BufferMount;
 
 /// A path in a mount for the file that `path` names. Returns `None` if the file is neither in the
 /// buffer of the link that leads to it nor on that buffer's backing file system.

@@ -10,19 +10,19 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use bb_client::walk::{Linked, Node, Walk};
+use bb_hosted::paths::strip_ime_prefix;
 use bb_runtime::ThreadPool;
+use bb_staging::paths::mounts::BufferMount;
+use bb_staging::paths::{lineage, wildcard};
+use bb_staging::store::local_tree::LocalTree;
+use bb_staging::store::location::means_directory;
+use bb_staging::store::tree::{self, Entries};
 
 use super::ioctl::check_mounted;
 use super::links::into_mount;
 use crate::error::CommandError;
 use crate::ime::walk::{Tree, is_dangling};
-use crate::local_tree::LocalTree;
-use crate::location::means_directory;
-use crate::mount_table::BufferMount;
-use crate::paths::prefix::strip_ime_prefix;
-use crate::paths::wildcard;
-use crate::tree::{self, Entries};
-use crate::{lineage, output, report};
+use crate::{output, report};
 
 /// The local namespace.
 pub struct Local {

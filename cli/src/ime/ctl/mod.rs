@@ -4,21 +4,28 @@ mod arguments;
 mod ioctl;
 mod links;
 mod local;
+mod operations;
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 
 use bb_proto::meta::Residency;
 use bb_proto::mount_control::{Command, Reply, Start};
 use bb_runtime::ThreadPool;
+use bb_staging::residency::{verb, visit};
+use bb_staging::store::tree;
 use futures_util::stream::{self, StreamExt};
 
-pub use self::arguments::Ctl;
 use self::local::Local;
+use self::operations::Operations;
 use super::walk::{self, Reach};
 use super::{Tool, forms};
 use crate::error::CommandError;
-use crate::residency::{progress_line, verb};
-use crate::{output, tree};
+use crate::output;
+use crate::residency::progress_line;
+
+pub use self::arguments::Ctl;
 
 /// The maximum number of concurrent ioctls. Each needs a thread.
 const CALLS_IN_FLIGHT: usize = 32;
@@ -46,7 +53,7 @@ impl Tool for Ctl {
     }
 
     fn run(&self) -> u64 {
-        let local = Local::new(crate::mount_table::all());
+        let local = Local::new(bb_staging::paths::mounts::all());
         let roots = local.resolve(&self.paths);
         let mut printed = self.control_mounts(&local, &roots);
         if let Some(command) = self.file_command() {
@@ -148,6 +155,19 @@ impl Ctl {
                     Ok(_) => {}
                 }
             }
+        }
+        if let Command::Start(start) = command {
+            let threads = ThreadPool::new("ioctl", CALLS_IN_FLIGHT, usize::MAX);
+            let work = Operations {
+                ctl: self,
+                local,
+                start,
+                reach,
+                threads,
+                printed: RefCell::new(Ok(())),
+            };
+            visit::files(&work, roots, &BTreeSet::new(), self.sync && start.wait).await;
+            return work.printed.into_inner();
         }
         let files = walk::regular_files(local, roots, reach);
         let mut files = tree::reporting(files, |error| local.fail(error)).fuse();

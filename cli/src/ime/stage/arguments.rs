@@ -88,6 +88,9 @@ pub struct StageIn {
 #[derive(Parser)]
 #[command(name = Self::NAME)]
 pub struct StageOut {
+    /// Remove nothing for DISCARD, as for a job that will run again
+    #[arg(long)]
+    pub no_discard: bool,
     /// Remove these files or directories from the buffer and the backing file system
     #[arg(short, long = "DISCARD", alias = "discard", value_name = "NAME", num_args = 1..)]
     pub discard: Vec<OsString>,

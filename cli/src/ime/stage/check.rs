@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
+use bb_staging::session::Session;
 use futures_util::FutureExt;
 
 use crate::ime::arguments::Common;
 use crate::ime::connect::configure;
-use crate::report;
-use crate::session::Session;
+use crate::{console, report};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Calls `check` with a session, or without one if the cluster does not reply soon. Returns the
 /// number of failures.
-pub fn run(name: &'static str, common: &Common, check: &impl AsyncFn(Option<&Session>)) -> u64 {
+pub fn run(common: &Common, check: &impl AsyncFn(Option<&Session>)) -> u64 {
     match configure(common) {
         Ok((mut connection, earlier_failures)) => {
             let timeout = connection.connect_timeout().min(CONNECT_TIMEOUT);
-            connection.options.connect_timeout = Some(timeout);
+            connection.settings.options.connect_timeout = Some(timeout);
             let mut is_checked = false;
-            let failures = Session::run_on(name, &connection, None, async |session| {
+            let failures = console::run_on(&connection, async |session| {
                 check(Some(session)).await;
                 is_checked = true;
                 session.failures()

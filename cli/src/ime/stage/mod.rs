@@ -21,27 +21,26 @@ mod sources;
 mod trees;
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::ffi::OsString;
+use std::future::ready;
 
+use bb_client::walk::{BufferTree, Node, Walk};
 use bb_proto::meta::Residency;
+use bb_staging::residency::{Step, Task};
+use bb_staging::session::Session;
+use bb_staging::store::location::ancestors;
+use bb_staging::store::tree::{self, Entries, Entry, Kind, NAMESPACE_REQUESTS_MAX};
 use futures_util::stream::{self, StreamExt};
 
 use self::arguments::Options;
-pub use self::arguments::{StageIn, StageOut};
 use self::policy::Keyword;
 use super::Tool;
 use super::arguments::Common;
 use super::connect::with_session;
-use crate::location::ancestors;
-use crate::publish::{self, Manner};
-use crate::residency::{self, Feedback, Task};
-use crate::session::Session;
-use crate::tree::{Kind, NAMESPACE_REQUESTS_MAX};
-use crate::{output, report};
+use crate::residency::print_step;
+use crate::{console, output, report};
 
-/// The maximum number of files that are being copied.
-const TRANSFERS_IN_FLIGHT: usize = 64;
+pub use self::arguments::{StageIn, StageOut};
 
 /// The names on a command line, by keyword.
 type Arguments<'a> = [(Keyword, &'a Vec<OsString>)];
@@ -59,8 +58,12 @@ impl Tool for StageIn {
 
     fn run(&self) -> u64 {
         let arguments = [(Keyword::In, &self.names)];
-        self.options
-            .run(Self::NAME, &arguments, |keyword| keyword == Keyword::In || keyword.is_tree())
+        self.options.run(
+            Self::NAME,
+            &arguments,
+            |keyword| keyword == Keyword::In || keyword.is_tree(),
+            false,
+        )
     }
 
     fn found_mistakes(&self) -> bool {
@@ -91,7 +94,12 @@ impl Tool for StageOut {
     }
 
     fn run(&self) -> u64 {
-        self.options.run(Self::NAME, &self.arguments(), |keyword| keyword != Keyword::In)
+        self.options.run(
+            Self::NAME,
+            &self.arguments(),
+            |keyword| keyword != Keyword::In,
+            !self.no_discard,
+        )
     }
 
     fn found_mistakes(&self) -> bool {
@@ -117,6 +125,7 @@ impl Options {
         name: &'static str,
         arguments: &Arguments<'_>,
         is_own: fn(Keyword) -> bool,
+        discards: bool,
     ) -> u64 {
         let given = || {
             let lists = arguments.iter();
@@ -133,53 +142,99 @@ impl Options {
                 return self.has_mistakes.set(true);
             };
             if let Some(session) = session.filter(|_| !self.check) {
-                self.perform(session, items, is_own(Keyword::In)).await;
+                self.perform(session, items, is_own(Keyword::In), discards).await;
             }
         };
         if self.check && !self.wait {
-            return check::run(name, &common, &run);
+            return check::run(&common, &run);
         }
         with_session(name, &common, async |session| run(Some(session)).await)
     }
 
-    async fn perform(&self, session: &Session, items: Vec<sources::Item>, is_stage_in: bool) {
+    async fn perform(
+        &self,
+        session: &Session,
+        items: Vec<sources::Item>,
+        is_stage_in: bool,
+        discards: bool,
+    ) {
         let (trees, items): (Vec<_>, Vec<_>) =
             items.into_iter().partition(|it| it.keyword.is_tree());
         let mut plan = plan::make(session, &items).await;
         if is_stage_in {
-            self.transfer(session, &plan, &BTreeSet::new()).await;
+            let loaded = self.apply(session, &plan, Residency::Prestage, &[Keyword::In]).await;
+            resident::warn_if_evicted(session, &Vec::from_iter(loaded.iter().map(Vec::as_slice)))
+                .await;
             return trees::start(session, &trees, self.verbose).await;
+        }
+        if !discards {
+            plan.removals.clear();
         }
         // A file that is discarded from a write-back tree must not reach the backing file system.
         let write_back = session.client.write_back_trees().await.unwrap_or_default();
         let is_root = |path: &[u8]| write_back.iter().any(|tree| tree.path == path);
         let is_inside = |(path, _): &mut (Vec<u8>, Kind)| ancestors(path).skip(1).any(is_root);
         self.discard(session, &Vec::from_iter(plan.removals.extract_if(.., is_inside))).await;
-        let manner = Manner { recursive: true, waits: true, has_bar: false };
-        let failed = publish::publish(session, &plan.directories, manner).await.failed;
-        self.transfer(session, &plan, &failed).await;
+        let mut synced =
+            self.apply(session, &plan, Residency::Sync, &[Keyword::Sync, Keyword::Purge]).await;
+        synced.retain(|path| {
+            let rule = ancestors(path).find_map(|above| plan.rules.get(above));
+            matches!(rule, Some((Keyword::Purge, _)))
+        });
+        // This purge drops only clean data, so it also spares a write after the sync.
+        self.run_task(session, Residency::Purge, &[b"/".to_vec()], &|_| known_files(&synced)).await;
         // The job's output is synced first. A tree must end before its root is discarded.
         trees::release(session, &trees, self.verbose).await;
         self.discard(session, &plan.removals).await;
     }
 
-    /// Copies the plan's files, except those that have `failed` already.
-    async fn transfer(&self, session: &Session, plan: &plan::Plan, failed: &BTreeSet<Vec<u8>>) {
-        let loaded = RefCell::new(Vec::new());
-        stream::iter(plan.transfers.iter().filter(|(path, _)| !failed.contains(path)))
-            .for_each_concurrent(TRANSFERS_IN_FLIGHT, async |(path, keyword)| {
-                let first =
-                    if *keyword == Keyword::In { Residency::Prestage } else { Residency::Sync };
-                let is_done = self.apply(session, first, path).await;
-                if is_done && *keyword == Keyword::In {
-                    loaded.borrow_mut().push(path.as_slice());
-                } else if is_done && *keyword == Keyword::Purge {
-                    // This purge drops only clean data, so it also spares a write after the sync.
-                    self.apply(session, Residency::Purge, path).await;
-                }
-            })
-            .await;
-        resident::warn_if_evicted(session, &loaded.into_inner()).await;
+    /// Runs an operation on the files that the `keywords` govern, and returns those that succeeded.
+    async fn apply(
+        &self,
+        session: &Session,
+        plan: &plan::Plan,
+        residency: Residency,
+        keywords: &[Keyword],
+    ) -> Vec<Vec<u8>> {
+        let rules = plan.rules.iter().filter(|(_, (keyword, _))| keywords.contains(keyword));
+        let roots: Vec<_> = rules.map(|(path, _)| path.clone()).collect();
+        let is_own = |path: &[u8]| !plan.rules.contains_key(path);
+        let walker = |root: &[u8]| {
+            if plan.rules[root].1 == Kind::File {
+                return stream::iter([Ok(entry(root, libc::S_IFREG))]).boxed_local();
+            }
+            let source = BufferTree::new(&session.client, true).only(&is_own);
+            let entries = tree::in_buffer(session, Walk::new(source, root));
+            entries.filter(|entry| ready(entry.is_ok() || !plan.has_reported)).boxed_local()
+        };
+        self.run_task(session, residency, &roots, &walker).await
+    }
+
+    async fn run_task<'a>(
+        &self,
+        session: &Session,
+        residency: Residency,
+        roots: &[Vec<u8>],
+        walker: &dyn Fn(&[u8]) -> Entries<'a>,
+    ) -> Vec<Vec<u8>> {
+        let done = RefCell::new(Vec::new());
+        let watcher = |residency, path: &[u8], step: Step<'_>| {
+            if self.verbose {
+                print_step(session, residency, path, &step);
+            }
+            if matches!(step, Step::Done(_)) {
+                done.borrow_mut().push(path.to_vec());
+            }
+        };
+        let walker = |root: &[u8]| -> Entries<'_> { walker(root) };
+        let task = Task {
+            keep: true,
+            walker: Some(&walker),
+            watcher: Some(&watcher),
+            ..Task::new(residency)
+        };
+        task.run(session, roots).await;
+        done.take()
     }
 
     /// Removes the names of one depth concurrently, and reports them in the order of the plan.
@@ -198,26 +253,26 @@ impl Options {
         }
     }
 
-    /// Runs an operation on one file, and returns whether it succeeded.
-    async fn apply(&self, session: &Session, residency: Residency, path: &[u8]) -> bool {
-        let task = Task {
-            keep: residency == Residency::Prestage,
-            feedback: if self.verbose { Feedback::Lines } else { Feedback::Silent },
-            ..super::transfer::task(residency, true)
-        };
-        let file = || stream::iter([Ok(path.to_vec())]).boxed_local();
-        residency::apply(session, &task, &file).await["files"] == 1
-    }
-
     fn report_removal(&self, session: &Session, path: &[u8], removed: bb_client::Result<()>) {
         match removed {
             Err(error) if error.errno() != libc::ENOENT => {
                 session.report_path_error("discard", path, &error);
             }
             _ if self.verbose => {
-                session.print(format!("discard '{}': done", output::path(&session.shown(path))));
+                console::print(format!("discard '{}': done", output::path(&session.shown(path))));
             }
             _ => {}
         }
     }
+}
+
+/// A step of a walk for a name whose type is known, which saves a request.
+fn entry(path: &[u8], mode: u32) -> Entry {
+    Entry { node: Node::new(path.to_vec(), mode, 0, None), is_leaving: false }
+}
+
+/// A walk of the root that shows only these files.
+fn known_files(paths: &[Vec<u8>]) -> Entries<'_> {
+    let files = paths.iter().map(|path| entry(path, libc::S_IFREG));
+    stream::iter([entry(b"/", libc::S_IFDIR)].into_iter().chain(files).map(Ok)).boxed_local()
 }

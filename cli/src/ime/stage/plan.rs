@@ -7,27 +7,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bb_client::walk::{BufferTree, Walk};
+use bb_staging::paths::canonical::{Canonicalizer, Target};
+use bb_staging::paths::wildcard;
+use bb_staging::session::Session;
+use bb_staging::store::location::ancestors;
+use bb_staging::store::tree::{self, Kind, NAMESPACE_REQUESTS_MAX};
 use futures_util::stream::{self, StreamExt};
 
 use super::messages::Messages;
 use super::policy::{Keyword, is_option};
 use super::sources::{Item, Resolvers};
 use crate::error::CommandError;
-use crate::location::ancestors;
-use crate::paths::canonical::{Canonicalizer, Target};
-use crate::paths::wildcard;
-use crate::session::Session;
-use crate::tree::{self, Kind, NAMESPACE_REQUESTS_MAX};
 use crate::{output, report};
 
 type Path = Vec<u8>;
 
 /// The work of a command.
 pub struct Plan {
-    /// The regular files to prestage, sync or purge.
-    pub transfers: Vec<(Path, Keyword)>,
-    /// The directories to sync, whose names a write-back tree must publish.
-    pub directories: Vec<Path>,
+    /// The names with a keyword of their own. Each governs its tree down to the next one.
+    pub rules: BTreeMap<Path, (Keyword, Kind)>,
+    /// True if a listing has failed, and has been reported.
+    pub has_reported: bool,
     /// The entries to remove. A directory follows its contents.
     pub removals: Vec<(Path, Kind)>,
 }
@@ -78,18 +78,17 @@ pub async fn make(session: &Session, items: &[Item]) -> Plan {
     }
     missing.iter().for_each(|(item, path)| planner.spare_surroundings(item, path));
     let failures = session.failures();
-    let transfers = planner.transfers().await;
+    planner.follow_links().await;
+    let has_reported = session.failures() > failures;
     let mut removals = Vec::new();
     if has_remark {
         report::warning("nothing is discarded, because a DISCARD line may name files to keep");
-    } else if is_complete && session.failures() == failures {
+    } else if is_complete && !has_reported {
         removals = planner.removals().await;
     } else if !planner.roots(|keyword| keyword == Keyword::Discard).is_empty() {
         report::warning("nothing is discarded, because not all files to keep could be examined");
     }
-    let synced = planner.roots(|keyword| matches!(keyword, Keyword::Sync | Keyword::Purge));
-    let directories = synced.into_iter().filter(|(_, kind)| *kind == Kind::Directory);
-    Plan { transfers, directories: directories.map(|(path, _)| path).collect(), removals }
+    Plan { rules: planner.rules, has_reported, removals }
 }
 
 /// Reports each line such as `DISCARD tmp and leave results`, and returns whether there is one.
@@ -195,7 +194,13 @@ impl Planner<'_> {
                 return vec![(root, kind)];
             }
             let entries = tree::in_buffer(self.session, Walk::new(source, &root));
-            tree::reporting(entries, |error| self.session.report_error(error))
+            // A running job may remove names.
+            let report = |error: CommandError| {
+                if error.errno() != Some(libc::ENOENT) {
+                    self.session.report_error(error);
+                }
+            };
+            tree::reporting(entries, report)
                 .filter_map(async |of| (!of.is_leaving).then_some((of.node.path, of.node.kind)))
                 .collect()
                 .await
@@ -203,27 +208,23 @@ impl Planner<'_> {
         trees.buffered(NAMESPACE_REQUESTS_MAX).concat().await
     }
 
-    /// Finds the files to copy, and adds the rules for the links among them.
-    async fn transfers(&mut self) -> Vec<(Path, Keyword)> {
+    /// Adds the rules for the links in the trees that are kept.
+    async fn follow_links(&mut self) {
         // The trees of RETAIN matter only for their links into the trees of DISCARD.
         let discards = !self.roots(|keyword| keyword == Keyword::Discard).is_empty();
         let least = if discards { Keyword::Retain } else { Keyword::Sync };
-        let (mut roots, mut files) = (self.roots(|keyword| keyword >= least), BTreeSet::new());
+        let mut roots = self.roots(|keyword| keyword >= least);
         let named: BTreeSet<Path> = self.rules.keys().cloned().collect();
         while !roots.is_empty() {
             let entries = self.list(std::mem::take(&mut roots)).await;
-            let of_kind = |wanted| entries.iter().filter(move |(_, kind)| *kind == wanted);
-            files.extend(of_kind(Kind::File).map(|(path, _)| path.clone()));
-            let lookups = stream::iter(of_kind(Kind::Link))
+
+            let lookups = stream::iter(entries.iter().filter(|(_, kind)| *kind == Kind::Link))
                 .map(async |(link, _)| (link, self.links.resolve(link, true).await));
             let targets: Vec<_> = lookups.buffered(NAMESPACE_REQUESTS_MAX).collect().await;
             for (link, target) in targets {
                 roots.extend(self.add_linked(link, target, &named));
             }
         }
-        let with_keyword = |path: Path| self.governing(&path).map(|rule| rule.1).map(|k| (path, k));
-        let files = files.into_iter().filter_map(with_keyword);
-        files.filter(|(_, keyword)| *keyword >= Keyword::Sync).collect()
     }
 
     /// Gives a link's keyword to its target. Returns the target if its tree must be listed.

@@ -2,12 +2,12 @@
 //! jobs, may have displaced the earlier ones.
 
 use bb_client::{Error, File, Result};
+use bb_staging::session::Session;
+use bb_staging::store::tree::NAMESPACE_REQUESTS_MAX;
 use futures_util::stream::{self, StreamExt};
 
 use crate::output::{self, bytes, counted};
 use crate::report;
-use crate::session::Session;
-use crate::tree::NAMESPACE_REQUESTS_MAX;
 
 /// Warns if the buffer lacks data of these files. The job can still run, so that is no failure.
 pub async fn warn_if_evicted(session: &Session, paths: &[&[u8]]) {

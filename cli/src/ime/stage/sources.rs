@@ -5,13 +5,14 @@ use std::fs::File;
 use std::io::Read;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
+use bb_hosted::paths::strip_ime_prefix;
+use bb_staging::paths::{Effect, Resolver};
+use bb_staging::session::Session;
+use bb_staging::store::location::join;
+
 use super::arguments::Options;
 use super::policy::{Keyword, Name, Policy};
 use crate::error::CommandError;
-use crate::location::join;
-use crate::paths::prefix::strip_ime_prefix;
-use crate::paths::{Effect, Resolver};
-use crate::session::Session;
 use crate::{output, report};
 
 /// The largest policy. The limit protects against a data file that was named by mistake.

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use bb_client::{TreeInfo, TreeMode, TreeState};
+use bb_staging::error::explain;
+use bb_staging::paths::Resolver;
+use bb_staging::paths::canonical::{Canonicalizer, Target};
+use bb_staging::session::Session;
+use bb_staging::store::location::ancestors;
+use bb_staging::store::tree::Kind;
 
 use super::policy::Keyword;
 use super::sources::{Item, Resolvers};
 use crate::error::CommandError;
-use crate::location::ancestors;
-use crate::paths::Resolver;
-use crate::paths::canonical::{Canonicalizer, Target};
-use crate::session::Session;
-use crate::tree::Kind;
-use crate::trees::{self, explain};
-use crate::{output, report};
+use crate::{console, output, report, trees};
 
 /// The files of a killed job stay open until the servers end its sessions.
 const CLOSE_WAIT: Duration = Duration::from_secs(90);
@@ -154,7 +154,7 @@ async fn for_each(
         };
         match outcome.await {
             Ok(result) if verbose => {
-                session.print(format!("{verb} '{}': {result}", output::path(text)));
+                console::print(format!("{verb} '{}': {result}", output::path(text)));
             }
             Ok(_) => {}
             Err(error) => {

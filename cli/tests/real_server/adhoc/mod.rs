@@ -202,3 +202,30 @@ fn real_hercules_programs_and_variables_work() {
 fn real_trial_cluster_needs_no_root() {
     User::new().run("trial_cluster");
 }
+
+#[test]
+fn real_instance_outlives_all_processes_of_its_job() {
+    User::new().run("late_writers; signalled_wrapper; nested_instances");
+}
+
+#[test]
+fn real_status_of_a_job_tells_of_a_writer_that_was_cut_off() {
+    User::new().run("cut_off_writer");
+}
+
+#[test]
+fn real_ending_instance_completes_its_transfers() {
+    User::new().run("declared_outputs");
+}
+
+#[test]
+fn real_instance_on_its_backing_directory_shows_no_old_data() {
+    User::new().run("mount_point_on_the_backing_directory");
+}
+
+#[test]
+fn real_instance_frees_the_files_of_a_killed_program_but_not_of_a_stopped_one() {
+    // A session without a connection ends after a minute.
+    let seconds = if std::env::var_os("BB_TEST_LONG").is_some() { 80 } else { 1 };
+    User::new().run(&format!("killed_and_stopped_programs {seconds}"));
+}

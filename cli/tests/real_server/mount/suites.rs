@@ -97,6 +97,8 @@ fn real_write_back_tree_passes_fsx() {
         return;
     }
     let (mut random, cluster) = (crate::support::random(), TestCluster::balanced(3, "2+1", None));
+    // Overwritten files would be synced.
+    assert_eq!(crate::membership::bbadm(&cluster, "set sync-age never").0, Some(0));
     let (mount, nowhere) = (TestMount::new(&cluster, &[]), cluster.path("nowhere"));
     start_write_back(&cluster, &mount);
     fs::create_dir(mount.join("tree/d")).expect("mkdir");
@@ -120,6 +122,8 @@ fn run_pjdfstest(directory: &str, prepare: fn(&TestCluster, &TestMount)) {
         return;
     }
     let cluster = one_server();
+    // Overwritten files would be synced.
+    assert_eq!(crate::membership::bbadm(&cluster, "set sync-age never").0, Some(0));
     let mount = TestMount::new(&cluster, &[]);
     prepare(&cluster, &mount);
     let mut command = Command::new("pjdfstest");

@@ -47,7 +47,31 @@ fn sync_of_the_root_reports_stranded_files() {
     write(&cluster.client(60), "/gone", &bytes(1, MIB)).expect("written");
     fs::remove_file(cluster.bfs().join("gone")).expect("removed");
     let sync = cluster.bbctl(&["sync", "-r", "/", "--json"]);
-    assert_exits(&sync, 0, "did not sync 1 stranded file with 1.00 MiB of dirty data");
+    assert_exits(&sync, 1, "cannot sync '/gone': it was deleted or replaced directly");
+    assert_exits(&sync, 1, "did not sync 1 stranded file with 1.00 MiB of dirty data");
     let summary = object(&sync.stdout);
     assert!(summary["stranded_files"] == 1 && summary["stranded_bytes"] == MIB, "{summary}");
+}
+
+#[test]
+fn sync_through_a_link_publishes_all_names_and_reports_stranded_files() {
+    let cluster = TestCluster::started(single(64));
+    let client = cluster.client(60);
+    for name in ["tree", "plain"] {
+        fs::create_dir(cluster.bfs().join(name)).expect("mkdir");
+        std::os::unix::fs::symlink(name, cluster.bfs().join(format!("to-{name}"))).expect("a link");
+    }
+    cluster.bbctl_ok(&["tree", "write-back", "/tree"]);
+    cluster.bbctl_ok(&["mkdir", "/tree/empty"]);
+    cluster.bbctl_ok(&["sync", "-r", "/to-tree"]);
+    assert!(cluster.bfs().join("tree/empty").is_dir());
+    write(&client, "/plain/f", b"first").expect("written");
+    assert!(
+        object(&cluster.bbctl(&["df", "--json"]).stdout)["buffer"]["oldest_unsynced_seconds"]
+            .is_u64()
+    );
+    fs::remove_file(cluster.bfs().join("plain/f")).expect("removed");
+    assert_exits(&cluster.bbctl(&["sync", "-r", "/to-plain"]), 1, "cannot sync '/plain/f'");
+    write(&client, "/plain/f", b"second").expect("written");
+    cluster.bbctl_ok(&["sync", "-r", "/to-plain"]);
 }

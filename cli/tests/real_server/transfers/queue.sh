@@ -179,7 +179,8 @@ signed() {
 }
 
 instance_alone() {
-    bbctl adhoc run --memory 512MiB -- bbctl transfer --launcher none adhoc:/ ./lost 2>&1 | grep 'ends with its program'
+    bbctl adhoc run --memory 512MiB -- bbctl transfer --launcher none adhoc:/ ./saved
+    test -d saved
     mkdir backing
     bbctl adhoc start --memory 512MiB --backing "$HOME/backing"
     eval "$(bbctl adhoc env)"

@@ -6,7 +6,7 @@ use libc::{c_int, pid_t};
 
 use crate::boundary::{Text, inside};
 use crate::file_system::Ending;
-use crate::{handover, process, table};
+use crate::{handover, loading, process, table};
 
 unsafe extern "C" {
     static mut environ: *const Text<'static>;
@@ -20,6 +20,9 @@ export! {
     fn execve(
         program: Text<'_>, arguments: *const Text<'_>, environment: *const Text<'_>
     ) -> c_int {
+        if !loading::prepare(program) {
+            return -1;
+        }
         process::end_for_exec();
         if table::descriptors().next().is_some() && process::is_usable() {
             let _ = inside(|| handover::prepare(program.get()?, &strings(environment)));
@@ -48,10 +51,14 @@ unsafe fn strings<'a>(list: *const Text<'a>) -> Vec<&'a CStr> {
     if list.is_null() { Vec::new() } else { (0..).map_while(element).collect() }
 }
 
-export_with_hook! {
-    |_| process::end_for_exec();
-    execvp execvpe execl execlp execle fexecve execveat
+fn before_exec(program: usize) {
+    loading::prepare_or_exit(program, "PATH");
+    process::end_for_exec();
 }
+
+export_with_hook!(before_exec; execvp execvpe execl execlp execle);
+export_with_hook!(|_| process::end_for_exec(); fexecve execveat);
+export_with_hook!(|name| loading::prepare_or_exit(name, "LD_LIBRARY_PATH"); dlopen);
 export_with_hook!(|_| process::prepare_for_child(); system popen);
 export_with_hook!(|_| crate::signals::note_abort(); abort __assert_fail);
 export_with_hook!(|_| crate::last_thread::note_thread_exit(); pthread_exit);

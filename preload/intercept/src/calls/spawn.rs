@@ -10,7 +10,7 @@ use super::{descriptors, open, paths};
 use crate::boundary::{Errno, Result, Text, errno, inside, set_errno};
 use crate::file_system::{FileSystem, Target};
 use crate::locate::{Named, named_descriptor, on_path};
-use crate::{process, sys, table, working_directory};
+use crate::{loading, process, sys, table, working_directory};
 
 /// glibc's `posix_spawn_file_actions_t`.
 #[derive(Clone, Copy)]
@@ -60,6 +60,9 @@ export! {
         pid: *mut c_void, program: Text<'_>, actions: Option<&Actions<'_>>,
         attributes: *const c_void, arguments: *const c_void, environment: *const c_void
     ) -> c_int {
+        if !loading::prepare_sought(program, "PATH") {
+            return libc::EIO;
+        }
         spawn(actions, |actions| {
             next!(posix_spawn(pid, program, actions, attributes, arguments, environment))
         })
@@ -68,6 +71,9 @@ export! {
         pid: *mut c_void, program: Text<'_>, actions: Option<&Actions<'_>>,
         attributes: *const c_void, arguments: *const c_void, environment: *const c_void
     ) -> c_int {
+        if !loading::prepare_sought(program, "PATH") {
+            return libc::EIO;
+        }
         spawn(actions, |actions| {
             next!(posix_spawnp(pid, program, actions, attributes, arguments, environment))
         })

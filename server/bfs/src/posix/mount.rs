@@ -4,6 +4,8 @@
 
 use std::os::fd::BorrowedFd;
 
+use bb_runtime::mount_table::{self, MountEntry};
+
 use super::sys;
 use crate::BfsError;
 
@@ -47,16 +49,9 @@ impl Mount {
 
     /// Finds the mount `id` in a table with the format of proc_pid_mountinfo(5).
     fn parse(magic: u32, id: u64, table: &str) -> Self {
-        let prefix = format!("{id} ");
-        let line = table.lines().find(|line| line.starts_with(&prefix));
-        let (mount, file_system) = line.and_then(|line| line.split_once(" - ")).unwrap_or_default();
-        let lists = [mount.split(' ').nth(5), file_system.split(' ').nth(2)];
-        let options = lists.into_iter().flatten().flat_map(|list| list.split(','));
-        Self {
-            magic,
-            kind: file_system.split(' ').next().unwrap_or_default().to_owned(),
-            options: options.map(str::to_owned).collect(),
-        }
+        let entry = mount_table::parse(table.as_bytes()).into_iter().find(|entry| entry.id == id);
+        let MountEntry { kind, options, .. } = entry.unwrap_or_default();
+        Self { magic, kind, options }
     }
 
     fn has(&self, option: &str) -> bool {

@@ -61,11 +61,13 @@ pub(super) fn despite_mode<T, L>(
     }
     let _lock = lock()?;
     let file = sys::status(fd, c"")?.attributes;
-    if file.uid != geteuid().as_raw() || file.mode & OWNER_ACCESS == OWNER_ACCESS {
+    let is_directory = file.mode & libc::S_IFMT == libc::S_IFDIR;
+    let access = if is_directory { OWNER_ACCESS | libc::S_IXUSR } else { OWNER_ACCESS };
+    if file.uid != geteuid().as_raw() || file.mode & access == access {
         return call();
     }
     let set_mode = |mode| chmod(sys::proc_name(fd), sys::permissions(mode));
-    set_mode(file.mode | OWNER_ACCESS)?;
+    set_mode(file.mode | access)?;
     let result = call();
     set_mode(file.mode)?;
     result

@@ -11,8 +11,10 @@
 //! | `findings` | the table of unreachable files |
 //! | `removals` | recognizes files that are being deleted through Burstbay |
 //! | `scan` | the background scan, and its rate limit |
+//! | `below` | the check at the end of a user's sync |
 //! | `requests` | the administrator's requests |
 
+mod below;
 mod examine;
 mod findings;
 mod removals;

@@ -48,6 +48,10 @@ impl StrandedService {
             }
             Kind::StrandedList => {
                 let message: StrandedList = decode(&request.body)?;
+                if !message.below.is_empty() {
+                    let reply = self.list_below(&partition, message, &request.peer).await?;
+                    return Ok(Response::body(encode(&reply)));
+                }
                 let is_root = self.authorize(&message.credentials, &request.peer).await;
                 // A discard begins with a list, so this is where it is normally refused.
                 let is_root = is_root.inspect_err(|failure| {

@@ -17,6 +17,7 @@ use bb_partition::names::records::Inode;
 use bb_proto::meta::Namespace;
 use bb_proto::write_back::TreeDetail;
 use bb_proto::{Code, Failure, PartitionId};
+use bb_runtime::Backoff;
 use futures_util::future::join_all;
 
 use super::messages::{Call, Opened, Opening, Transact};
@@ -183,7 +184,8 @@ impl View {
         &self,
         attempt: impl AsyncFn() -> Result<Option<T>, Failure>,
     ) -> Result<T, Failure> {
-        let (rt, mut pause) = (&self.trees.ctx.rt, Duration::from_micros(500));
+        let rt = &self.trees.ctx.rt;
+        let mut backoff = Backoff::new(Duration::from_micros(500), PAUSE_MAX);
         let deadline = rt.now() + CONFLICT_TIME;
         loop {
             if let Some(result) = attempt().await? {
@@ -192,8 +194,8 @@ impl View {
             if rt.now() >= deadline {
                 return Err(busy("other operations keep changing the same names"));
             }
-            rt.sleep(pause.mul_f64(f64::from(rt.random_u64().to_le_bytes()[0]) / 255.0)).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            rt.sleep(backoff.pause().mul_f64(f64::from(rt.random_u64().to_le_bytes()[0]) / 255.0))
+                .await;
         }
     }
 

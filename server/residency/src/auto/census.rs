@@ -25,7 +25,7 @@ use crate::ResidencyService;
 const COUNT_WAIT: Duration = Duration::from_secs(1);
 /// Sets the pause after a count, which keeps counting at about 1 % of a core. No task waits for the
 /// pause: a request gets the previous result.
-const REGIONS_PER_SHARD: Rate = Rate::per_second(50_000);
+pub(super) const REGIONS_PER_SHARD: Rate = Rate::per_second(50_000);
 /// A count with a shorter pause is repeated for every request.
 const FREE_PAUSE: Duration = Duration::from_millis(100);
 /// A file's group is looked up again after this time, to notice a chgrp.

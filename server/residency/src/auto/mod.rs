@@ -12,11 +12,13 @@
 //! | `targets` | which regions make room there |
 //! | `schedule` | the choice of regions; pins and pauses |
 //! | `serve` | the operations, on the file's primary |
+//! | `aging` | syncs because of age, and of overwritten files |
 //! | `staged` | sparing recently prestaged data |
 //! | `promote` | auto-prestage |
 //! | `pinned` | the count of pinned bytes |
 //! | `census`, `quota` | the bytes of each Unix group, and the enforcement of quotas |
 
+mod aging;
 mod census;
 mod needs;
 mod pinned;
@@ -62,6 +64,8 @@ pub(super) struct Engine {
     promotions: promote::Promotions,
     pinned: pinned::PinnedCount,
     census: census::Census,
+    aging: aging::Aging,
+    has_full_device: Cell<bool>,
     quotas: quota::Enforcement,
 }
 
@@ -91,6 +95,10 @@ impl ResidencyService {
             let Some(space) = space() else { return };
             self.expire_holds();
             self.check_quotas();
+            self.check_ages();
+            engine
+                .has_full_device
+                .set(space.devices.iter().any(|(_, (capacity, free))| *free < capacity / 8));
             let thresholds = Thresholds::of(&self.ctx.shared.map().policy());
             if thresholds.are_off() {
                 self.follow(None, thresholds);
@@ -108,6 +116,11 @@ impl ResidencyService {
             (reported, due) =
                 (own, rt.now() + if is_settled { IDLE_INTERVAL } else { BUSY_INTERVAL });
         }
+    }
+
+    /// Whether a device of this node has less than an eighth of its space left.
+    pub const fn has_full_device(&self) -> bool {
+        self.engine.has_full_device.get()
     }
 
     /// Sets the quotas from the coordinator's reply, and starts their work.

@@ -72,6 +72,11 @@ impl Schedule {
         self.lanes.iter().map(|lane| lane.regions_in_flight.get()).sum()
     }
 
+    /// Whether work that can wait may start.
+    pub(super) fn has_spare_slots(&self, now: Instant) -> bool {
+        self.in_flight() < IN_FLIGHT_MAX / 2 && now >= self.outage_until.get()
+    }
+
     pub(super) fn done_bytes(&self, work: Work) -> u64 {
         self.lanes[work as usize].done_bytes.get()
     }
@@ -164,14 +169,14 @@ impl ResidencyService {
     }
 
     /// Takes a region out of its queue. Returns its operation, which must be run to its end, unless
-    /// the file is held. It counts against the quota of `target`.
+    /// the file is held. It counts against the quota of `target`, and tells whether it moved data.
     pub(super) fn begin_region(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         id: RegionId,
         work: Work,
         target: Option<Rc<Target>>,
-    ) -> Option<impl Future<Output = ()> + use<>> {
+    ) -> Option<impl Future<Output = bool> + use<>> {
         let schedule = &self.engine.schedule;
         partition.set_exempt(id, work, true);
         let state = partition.state();
@@ -204,8 +209,10 @@ impl ResidencyService {
                 target.in_flight[work as usize].update(|in_flight| in_flight.minus(volume));
             }
             lane.regions_in_flight.update(|count| count - 1);
+            let has_moved = result.as_ref().is_ok_and(|reply: &AutoReply| reply.bytes > 0);
             this.end_region(&partition, id, work, result);
             this.start_work(work);
+            has_moved
         })
     }
 

@@ -32,7 +32,8 @@ fn is_idle_mount_point(path: &Path, fstab: &str, mounts: &str) -> bool {
     let lists = |table: &str| {
         let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
         let mut targets = entries.filter_map(|line| line.split_whitespace().nth(1));
-        targets.any(|target| Path::new(&target.replace("\\040", " ")) == path)
+        targets
+            .any(|target| Path::new(&bb_runtime::mount_table::unescape(target.as_bytes())) == path)
     };
     !mounts.is_empty() && lists(fstab) && !lists(mounts)
 }

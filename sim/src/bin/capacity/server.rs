@@ -66,6 +66,7 @@ impl Hardware {
     pub async fn format(&self, partitions: u32) -> Outcome<()> {
         let locations = vec![Location::default(); self.devices.len()];
         let plan = FormatPlan {
+            sync_age_seconds: None,
             node: 1,
             address: ADDRESS.to_owned(),
             bfs: BFS_UUID,
@@ -115,6 +116,7 @@ impl Hardware {
                 caller: Rc::new(caller.clone()),
                 blocks: Default::default(),
                 session_lease: node::SESSION_LEASE,
+                in_job: false,
                 host: Default::default(),
                 memory: MemorySettings::fixed(self.log.info().capacity_bytes),
                 plan: Default::default(),

@@ -287,7 +287,11 @@ impl World {
             server.files.resume(partition);
             namespace.clone().resume(partition);
         }
-        drop(server.domain.spawn(server.sessions.clone().expire(move || partitions.clone())));
+        drop(
+            server
+                .domain
+                .spawn(server.sessions.clone().expire(move || partitions.clone(), || false)),
+        );
     }
 
     /// Kills the server immediately.

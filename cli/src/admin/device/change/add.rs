@@ -5,6 +5,7 @@ use std::time::Duration;
 use bb_client::{Error, NodeEntry};
 use bb_proto::device_change::{AddDevice, AddDeviceState, AddDeviceStatus};
 use bb_proto::{Code, Kind};
+use bb_staging::events::{Meter, Total};
 use serde_json::json;
 
 use super::arguments::Format;
@@ -12,7 +13,7 @@ use super::{Cluster, PATIENCE, is_transient, server_error};
 use crate::admin::node_name;
 use crate::error::CommandError;
 use crate::output;
-use crate::progress::{ProgressMeter, Total};
+use crate::progress::ProgressMeter;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time between two lines of progress, if there is no progress bar.

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use bb_client::admin::{Change, DeviceIncarnation, Drain};
 use bb_client::{ClusterMap, ClusterView, DeviceEntry, DeviceState};
+use bb_instances::admin::rebuild::Goal;
 use bb_proto::rebuild::RiskReply;
 use serde_json::json;
 
 use super::{Cluster, PATIENCE, RETRY_DELAY, entry, obstacle};
-use crate::admin::confirm;
-use crate::admin::rebuild_wait::{self, Goal};
+use crate::admin::{confirm, rebuild_wait};
 use crate::error::CommandError;
 use crate::output::{bytes, counted};
 

@@ -16,6 +16,7 @@ use super::method::Scheme;
 use super::search::{self, Search, join, split};
 use super::{UNREACHABLE, now, random};
 use crate::posix::root::Root;
+use crate::posix::single_user::{despite_mode, is_single_user, lock_modes};
 use crate::posix::sys;
 use crate::{BfsError, PRIVATE_DIRECTORY};
 
@@ -288,8 +289,21 @@ const fn is_absent(error: &BfsError) -> bool {
     )
 }
 
+/// A server without privileges must also reach the files in its user's closed directories.
+fn open_path(root: &Root, path: &[u8]) -> Result<OwnedFd, BfsError> {
+    match search::open(root.fd.as_fd(), path, libc::O_PATH) {
+        Err(BfsError::Errno(libc::EACCES)) if is_single_user() => {}
+        opened => return opened,
+    }
+    let start = search::open(root.fd.as_fd(), b"", libc::O_PATH)?;
+    path.split(|byte| *byte == b'/').try_fold(start, |directory, name| {
+        let open = || search::open(directory.as_fd(), name, libc::O_PATH);
+        despite_mode(directory.as_fd(), || lock_modes(root), open)
+    })
+}
+
 fn inode_at(root: &Root, path: &[u8]) -> Result<u64, BfsError> {
-    let fd = search::open(root.fd.as_fd(), path, libc::O_PATH)?;
+    let fd = open_path(root, path)?;
     Ok(sys::cached_status(fd.as_fd(), c"")?.attributes.inode)
 }
 
@@ -301,8 +315,7 @@ fn open_verified(
     inode: u64,
     bfs_handle: &BfsHandle,
 ) -> Result<Option<(OwnedFd, Attributes)>, BfsError> {
-    let opened = search::open(root.fd.as_fd(), path, libc::O_PATH)
-        .and_then(|fd| Ok((sys::status(fd.as_fd(), c"")?, fd)));
+    let opened = open_path(root, path).and_then(|fd| Ok((sys::status(fd.as_fd(), c"")?, fd)));
     let (status, fd) = match opened {
         Err(error) if is_absent(&error) => return Ok(None),
         opened => opened?,

@@ -1,0 +1,82 @@
+//! The space that a client can write to, and the state of the rebalance.
+
+use std::time::Duration;
+
+use bb_cluster::{ClusterMap, writable_bytes, write_candidates};
+use bb_pgio::View as _;
+use bb_proto::meta::{self, Done, Space};
+use bb_proto::rebalance::RebalanceStatus;
+use bb_proto::{Kind, NodeId};
+use futures_util::future::join_all;
+
+use super::observe::Observer;
+use crate::client::Client;
+use crate::error::Result;
+
+/// A server replies from memory. Without its reply, only the backing file system counts.
+const LIMIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Client {
+    /// The slice that this client writes to, or `None` if it writes to all.
+    pub fn write_slice(&self) -> Option<String> {
+        self.inner.rpc.slice().map(|name| name.to_string())
+    }
+
+    /// Like [`Self::statvfs`]. If automatic sync and purge are off or cannot make room, `free` is
+    /// limited to what the buffer can still take, and the rest counts as reserved.
+    ///
+    /// # Errors
+    /// As for [`Self::statvfs`].
+    pub async fn writable_space(&self) -> Result<Space> {
+        let mut space = self.statvfs(b"/").await?;
+        if let Ok(Some(bytes)) = self.inner.rt().timeout(LIMIT_TIMEOUT, self.write_limit()).await {
+            let beyond = space.free.saturating_sub(bytes / space.block_bytes.max(1));
+            space.free -= beyond;
+            space.reserved = space.reserved.saturating_add(beyond);
+        }
+        Ok(space)
+    }
+
+    /// Replaces the blocks of the file system that holds the names by those of the devices.
+    pub(crate) async fn scratch_space(&self, names: Space) -> Space {
+        let map = self.inner.rpc.map();
+        let capacity = |id| map.device(id).map_or(0, |device| device.capacity_bytes);
+        let size = writable_bytes(&map, &write_candidates(&map, None, |_| 0), capacity);
+        // The servers make their first measurement a few seconds after their start.
+        let free = self.inner.rt().timeout(LIMIT_TIMEOUT, self.write_limit()).await;
+        let free = free.ok().flatten().map_or(size, |free| free.min(size));
+        let [blocks, free] = [size, free].map(|bytes| bytes / names.block_bytes.max(1));
+        Space { blocks, free, reserved: 0, ..names }
+    }
+
+    /// Asks the session's server, to which the client is connected anyway.
+    async fn write_limit(&self) -> Option<u64> {
+        let rpc = &self.inner.rpc;
+        let map = rpc.map();
+        let home = self.inner.session.partition();
+        let node = map.node(NodeId(map.partition(home)?.primary))?;
+        let reply = rpc.call_node(&node.address, Kind::RebalanceStatus, Vec::new()).await.ok()?;
+        let status: RebalanceStatus = meta::decode(&reply.body).ok()?;
+        match self.write_slice() {
+            Some(name) => status.slices.iter().find(|one| one.slice == name)?.write_limit_bytes,
+            None => status.write_limit_bytes,
+        }
+    }
+}
+
+impl Observer {
+    /// The latest state of the rebalance that the coordinator or its successor knows. `None` before
+    /// the first poll, and until all servers support rebalancing.
+    #[doc(hidden)]
+    pub async fn rebalance_status(
+        &self,
+        map: &ClusterMap,
+        timeout: Duration,
+    ) -> Option<RebalanceStatus> {
+        let (kind, request) = (Kind::RebalanceStatus, Done {});
+        let calls = (map.data_nodes().take(2))
+            .map(|node| self.request::<_, RebalanceStatus>(&node.address, kind, &request, timeout));
+        let replies = join_all(calls).await.into_iter().flatten();
+        replies.filter(|one| !one.slices.is_empty()).max_by_key(|one| (one.epoch, one.tick))
+    }
+}

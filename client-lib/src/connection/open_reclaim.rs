@@ -1,0 +1,84 @@
+//! Open reclaim. Servers track opens only in memory (invariant 8, namespace operations). When a
+//! different server process takes over a file's record, the client reports its opens again before
+//! the grace period ends. This includes idle files.
+
+use std::rc::{Rc, Weak};
+
+use bb_proto::meta::{self, FileSize};
+use bb_proto::{Code, Kind};
+use bb_runtime::Rt;
+use bb_transport::CallError;
+
+use super::rpc::Request;
+use crate::client::Inner;
+use crate::file::close_in_background;
+use crate::file::inode::{Inode, InodeOpen};
+
+/// Checks three times per lease, for as long as the client exists. A server's grace period is one
+/// lease long.
+pub(crate) async fn reclaim_opens(client: Weak<Inner>, rt: Rt) {
+    loop {
+        let Some(wait) = client.upgrade().map(|inner| inner.session.lease() / 3) else { return };
+        rt.sleep(wait).await;
+        let Some(inner) = client.upgrade() else { return };
+        let inodes: Vec<Rc<Inode>> = inner.inodes.borrow().values().cloned().collect();
+        if inodes.is_empty() {
+            continue;
+        }
+        // An idle client may not refresh the map for a long time otherwise.
+        inner.rpc.refresh_map().await;
+        for inode in inodes {
+            let process = inner.rpc.process_of(inner.record_partition(inode.fid));
+            if process.is_some()
+                && inode.reclaimed_at.get() != process
+                && inner.reclaim_inode(&inode).await
+            {
+                inode.reclaimed_at.set(process);
+            }
+        }
+    }
+}
+
+impl Inner {
+    /// Reclaims all opens of a file. Returns false if it must be retried.
+    async fn reclaim_inode(self: &Rc<Self>, inode: &Rc<Inode>) -> bool {
+        let opens = inode.opens.borrow().clone();
+        for opened in opens.iter().filter(|opened| !opened.closing.get()) {
+            let request = open_request(inode, opened, Kind::FileSize);
+            let result = self.rpc.call_once(self.record_partition(inode.fid), request).await;
+            if opened.closing.get() {
+                // The reclaim may have arrived after the close. Send the close again, with retries,
+                // or the file would stay open until the session ends. The other opens do not wait
+                // for it.
+                let (this, inode, opened) = (self.clone(), inode.clone(), opened.clone());
+                self.rt().spawn(async move { close_in_background(this, &inode, &opened).await });
+                continue;
+            }
+            match result {
+                Ok(_) => {}
+                // The session or the file was lost. The next call on the file handles that.
+                Err(CallError::Refused(failure, _))
+                    if matches!(failure.kind(), Code::NoSession | Code::StaleFile) => {}
+                Err(error) => {
+                    tracing::debug!(%error, "failed to reclaim an open; will retry");
+                    return false;
+                }
+            }
+        }
+        true
+    }
+}
+
+/// Builds a request that only identifies an open, to reclaim or close it.
+pub(crate) fn open_request(inode: &Inode, opened: &InodeOpen, kind: Kind) -> Request {
+    let body = meta::encode(&FileSize {
+        capability: (&opened.capability.get()).into(),
+        epoch: inode.epoch.get().0,
+        size: 0,
+        append: 0,
+        durable_name: false,
+        open_id: opened.open_id.get(),
+        mtime_ns: 0,
+    });
+    Request::new(kind, body)
+}

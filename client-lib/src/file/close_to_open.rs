@@ -1,0 +1,120 @@
+//! What a cache above the client needs for close-to-open consistency.
+
+use std::pin::pin;
+use std::rc::Rc;
+
+use bb_proto::Rights;
+use bb_proto::activity::Timed;
+use bb_proto::meta::{Attributes, ContentsState};
+use bb_runtime::Instant;
+
+use super::File;
+use super::inode::Inode;
+use crate::client::Inner;
+use crate::error::Result;
+
+/// Identifies the contents of a file. Two opens with equal versions saw the same bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ContentsVersion {
+    size: u64,
+    mtime_ns: i64,
+    ctime_ns: i64,
+}
+
+impl ContentsVersion {
+    pub(crate) fn of(attributes: &Attributes, state: Option<ContentsState>) -> Option<Self> {
+        let Attributes { size, mtime_ns, ctime_ns, .. } = *attributes;
+        state?.is_settled.then_some(Self { size, mtime_ns, ctime_ns })
+    }
+}
+
+impl File {
+    /// The version of the contents when [`Client::open_at`](crate::Client::open_at) opened the
+    /// file. `None` if they could change without a new version, as while a client writes.
+    pub const fn version_at_open(&self) -> Option<ContentsVersion> {
+        self.version
+    }
+
+    /// Has the effects of a close on data, size and mtime, but leaves the file open. Does nothing
+    /// for a read-only open.
+    ///
+    /// # Errors
+    /// [`Error`](crate::Error), including errors of earlier writes.
+    pub async fn write_back(&self) -> Result<()> {
+        if self.flags() & libc::O_ACCMODE == libc::O_RDONLY {
+            return Ok(());
+        }
+        let Some(Self { inode, .. }) = self.saved().await? else { return Ok(()) };
+        let sent = pin!(self.client.inner.write_back(inode, !inode.name_is_durable.get()));
+        if !inode.has_unsent_writes() {
+            return sent.await;
+        }
+        // On the mount, an application's close waits here.
+        self.client.meter.time(Timed::Flush, sent).await
+    }
+
+    /// Makes the next read fetch the size and the fragment map again, so that it sees the data that
+    /// other clients have made durable.
+    pub fn discard_cached_state(&self) {
+        let file = self.current();
+        file.inode.maps.borrow_mut().invalidate();
+        file.inode.size_requested_at.set(Instant::ZERO);
+    }
+}
+
+impl Inner {
+    /// Sends a file's buffered data, size and mtime. With `durable_name`, also makes its name
+    /// durable.
+    pub async fn write_back(self: &Rc<Self>, inode: &Rc<Inode>, durable_name: bool) -> Result<()> {
+        if durable_name {
+            self.flush_with_name(inode).await?;
+        } else {
+            self.flush(inode).await?;
+        }
+        let durable_name = durable_name && !inode.name_is_durable.get();
+        let (raise, mtime_ns) = (inode.unacked_end.get(), inode.mtime_ns.get());
+        let may_write = inode.write_capability.get().rights.after_exchange().allows(Rights::WRITE);
+        if may_write && (raise > 0 || mtime_ns != 0 || durable_name) {
+            self.update_size(inode, raise, 0, durable_name).await?;
+            inode.name_is_durable.set(inode.name_is_durable.get() || durable_name);
+            inode.mtime_acknowledged(mtime_ns);
+            // A background request with the same mtime may have started meanwhile.
+            while inode.background.is_sending.get() {
+                inode.progress.notified().await;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Inode {
+    /// True if the servers lack data, the size or the mtime of one of this client's writes.
+    pub fn has_unsent_writes(&self) -> bool {
+        self.is_dirty() || self.mtime_ns.get() != 0 || self.background.is_sending.get()
+    }
+
+    /// Records that a size update has carried `mtime_ns`. If the close sent it again, it would
+    /// replace the time of another client's later change.
+    pub fn mtime_acknowledged(&self, mtime_ns: i64) {
+        if self.mtime_ns.get() == mtime_ns && self.is_flushed() {
+            self.mtime_ns.set(0);
+        }
+    }
+
+    /// Adds this client's writes to the attributes that a request sent at `sent_at` has returned.
+    pub fn add_local_writes(&self, attributes: &mut Attributes, sent_at: Instant) {
+        // Buffered writes within an earlier, larger size count too: another client may have
+        // truncated the file since.
+        attributes.size = attributes.size.max(self.unacked_end.get()).max(self.dirty_end());
+        // So do writes that were acknowledged while the request was in flight. The size in
+        // another reply does not, because it may predate another client's truncate.
+        let (acknowledged_at, end) = self.last_extension.get();
+        if acknowledged_at >= sent_at {
+            attributes.size = attributes.size.max(end.min(self.size()));
+        }
+        if let mtime_ns @ 1.. = self.mtime_ns.get() {
+            attributes.mtime_ns = attributes.mtime_ns.max(mtime_ns);
+            attributes.ctime_ns = attributes.ctime_ns.max(mtime_ns);
+        }
+    }
+}

@@ -1,0 +1,895 @@
+//! An open file.
+
+pub(crate) mod close_to_open;
+pub(crate) mod consistency;
+pub(crate) mod copy;
+pub(crate) mod evicted_inodes;
+pub(crate) mod holes;
+pub(crate) mod inode;
+pub(crate) mod ranges;
+
+use std::cell::{Cell, RefCell};
+use std::future::{Future, poll_fn};
+use std::ops::Range;
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::Poll;
+
+use bb_proto::accounting::Call;
+use bb_proto::activity::Timed;
+use bb_proto::meta::{
+    self, Attributes, ContentsState, FileHandle, FileSize, FileStat, FileState, FileTruncate,
+    NamespaceOp, NamespaceReply, OpOpen,
+};
+use bb_proto::{Code, Kind, Rights};
+use bb_runtime::Instant;
+
+use self::close_to_open::ContentsVersion;
+use self::copy::copy;
+use self::inode::{Inode, InodeOpen};
+use crate::accounting::usage::Meter;
+use crate::client::{Client, Inner};
+use crate::connection::open_reclaim::open_request;
+use crate::connection::rpc::Request;
+use crate::error::{Error, Result};
+use crate::namespace::validate_path;
+use crate::read::loans::Loans;
+use crate::read::readahead::ReadAhead;
+use crate::tree_cache::LocalOpen;
+
+/// A vectored read fills small buffers from a single read of up to this many bytes.
+const COALESCED_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of background closes. Beyond it, a close waits for its reply.
+const BACKGROUND_CLOSES_MAX: u32 = 64;
+/// Maximum attempts of a size query whose replies are reordered.
+const SIZE_ATTEMPTS: u32 = 4;
+
+/// An open file. Close it explicitly: a dropped file is closed in the background, and its errors
+/// are lost.
+pub struct File {
+    pub(crate) client: Client,
+    pub(crate) inode: Rc<Inode>,
+    pub(crate) opened: Rc<InodeOpen>,
+    readahead: Rc<RefCell<ReadAhead>>,
+    /// The attributes at the time of the open.
+    pub(crate) attributes: Attributes,
+    pub(crate) version: Option<ContentsVersion>,
+    /// For a local open in a tree. `inode` and `opened` then only identify the file.
+    pub(crate) local: Option<Rc<LocalOpen>>,
+    pub(crate) is_strict: Cell<bool>,
+    append: Cell<bool>,
+    closed: Cell<bool>,
+    /// Number of writes in progress through this handle.
+    writing: Cell<u32>,
+}
+
+/// Marks a write as in progress until it is dropped.
+struct WriteGuard<'a>(&'a File);
+
+impl Drop for WriteGuard<'_> {
+    fn drop(&mut self) {
+        let File { writing, closed, inode, .. } = self.0;
+        writing.set(writing.get() - 1);
+        if closed.get() {
+            // A close is waiting for this write.
+            inode.progress.notify_all();
+        }
+    }
+}
+
+impl Client {
+    /// Opens a file: `flags` and `mode` are those of open(2).
+    ///
+    /// # Errors
+    /// [`Error`], as open(2) would fail.
+    pub async fn open(&self, path: &[u8], flags: i32, mode: u32) -> Result<File> {
+        let path = validate_path(path)?;
+        if let Some(opened) = self.open_cached(crate::Place::Path(&path), flags, mode).await {
+            return opened.map(|(file, _)| file);
+        }
+        self.open_with(&path, flags, || self.send_open(&path, flags, mode)).await
+    }
+
+    /// Runs `request`, which sends an open, and builds the file from its reply.
+    pub(crate) async fn open_with<F: Future<Output = Result<NamespaceReply>>>(
+        &self,
+        path: &[u8],
+        flags: i32,
+        request: impl FnOnce() -> F,
+    ) -> Result<File> {
+        check_flags(flags)?;
+        self.meter.count(if flags & libc::O_CREAT == 0 { Call::Open } else { Call::Create });
+        self.open_uncounted(path, flags, request).await
+    }
+
+    pub(crate) async fn open_uncounted<F: Future<Output = Result<NamespaceReply>>>(
+        &self,
+        path: &[u8],
+        flags: i32,
+        request: impl FnOnce() -> F,
+    ) -> Result<File> {
+        // Data written back while the server truncates the file would be rejected for its epoch,
+        // resent, and applied after the truncate. The path is not resolved yet, so note all dirty
+        // files.
+        let dirty_before =
+            if flags & libc::O_TRUNC == 0 { Vec::new() } else { self.inner.dirty_files() };
+        let sent_at = self.inner.rt().now();
+        let in_flight = self.inner.evicted_inodes.begin_request();
+        let reply = request().await?;
+        let attributes = reply
+            .attributes
+            .ok_or_else(|| Error::Protocol("open reply has no attributes".into()))?;
+        let is = |kind: u32| attributes.mode & libc::S_IFMT == kind;
+        if flags & libc::O_DIRECTORY != 0 && !is(libc::S_IFDIR) {
+            return Err(Error::errno_of(libc::ENOTDIR, "not a directory"));
+        }
+        if is(libc::S_IFDIR) {
+            return Err(Error::errno_of(libc::EISDIR, "cannot open a directory as a file"));
+        }
+        let handle = reply
+            .file
+            .ok_or_else(|| Error::errno_of(libc::EOPNOTSUPP, "only regular files can be opened"))?;
+        let fid = bb_proto::Capability::from(&handle.capability).fid;
+        let now = self.inner.rt().now();
+        let make = || Inode::new(&handle, path, now);
+        let was_evicted_meanwhile = in_flight.was_evicted(fid);
+        // Another reply arrived meanwhile, and either one may be the older.
+        let reordered = self.inner.inodes.borrow().get(&fid).is_some_and(|inode| {
+            sent_at < inode.size_updated_at.get() && handle.size != inode.size_acknowledged.get()
+        });
+        let is_new = !self.inner.inodes.borrow().contains_key(&fid);
+        let inode = self.inner.inodes.borrow_mut().entry(fid).or_insert_with(make).clone();
+        inode.path_rule.set((bb_proto::qos::Stamp(reply.rules), reply.path_rule));
+        let was_dirty = inode.is_dirty() || dirty_before.contains(&fid);
+        let opened = inode.add_open(&handle, flags, &self.credentials, sent_at, now);
+        // Close-to-open consistency: state cached before this open may be stale.
+        inode.maps.borrow_mut().invalidate();
+        // A read at the end of a quarantined file must ask the server, which refuses it.
+        let is_quarantined = handle.contents.is_some_and(|contents| contents.is_quarantined);
+        inode.size_requested_at.set(if is_quarantined { Instant::ZERO } else { sent_at });
+        drop(in_flight);
+        // If the client had an inode for the file meanwhile, the reply may miss its own writes.
+        if is_new
+            && !was_evicted_meanwhile
+            && let Some(start) = &handle.start
+        {
+            self.inner.cache_file_start(&inode, start, sent_at);
+        }
+        let file = File {
+            client: self.clone(),
+            inode,
+            opened,
+            readahead: Rc::default(),
+            attributes,
+            version: ContentsVersion::of(&attributes, handle.contents)
+                .filter(|_| flags & libc::O_TRUNC == 0),
+            local: None,
+            is_strict: self.inner.is_strict.clone(),
+            append: Cell::new(flags & libc::O_APPEND != 0),
+            closed: Cell::new(false),
+            writing: Cell::new(0),
+        };
+        if was_evicted_meanwhile || reordered {
+            // The reply's size may be stale. Another open of the file may have sent a new size in
+            // its close after the server replied to this open. Or the file may have been shortened
+            // on the backing file system since the other reply.
+            self.inner.query_size(&file.inode).await?;
+        }
+        if flags & libc::O_TRUNC != 0 && was_dirty {
+            // The server truncated the data that it had. This client's earlier writes must be
+            // discarded too.
+            file.truncate_unchecked(0).await?;
+        }
+        Ok(file)
+    }
+
+    /// Sends the open. If the file is known to exist, tries without `O_CREAT` first. A stalled
+    /// server may still execute a create when it resumes, so a create has to wait until that server
+    /// is fenced.
+    async fn send_open(&self, path: &[u8], flags: i32, mode: u32) -> Result<NamespaceReply> {
+        let request = |flags| {
+            self.namespace_op(NamespaceOp::Open(OpOpen {
+                path: path.to_vec(),
+                flags,
+                mode,
+                reopen: None,
+            }))
+        };
+        let known = &self.inner.name_hints;
+        let may_create = flags & (libc::O_CREAT | libc::O_EXCL) == libc::O_CREAT;
+        if may_create && known.has(path) {
+            match request(flags & !libc::O_CREAT).await {
+                Err(error) if error.errno() == libc::ENOENT => known.remove(path),
+                result => return result,
+            }
+        }
+        let reply = request(flags).await?;
+        known.add(path);
+        Ok(reply)
+    }
+}
+
+fn check_flags(flags: i32) -> Result<()> {
+    if flags & libc::O_PATH != 0 || flags & libc::O_TMPFILE == libc::O_TMPFILE {
+        return Err(Error::errno_of(libc::EOPNOTSUPP, "O_PATH and O_TMPFILE are not supported"));
+    }
+    if flags & libc::O_ACCMODE == libc::O_ACCMODE {
+        return Err(Error::errno_of(libc::EINVAL, "invalid access mode"));
+    }
+    if flags & libc::O_DIRECTORY != 0 && flags & libc::O_CREAT != 0 {
+        return Err(Error::errno_of(libc::EINVAL, "O_DIRECTORY cannot be combined with O_CREAT"));
+    }
+    Ok(())
+}
+
+impl File {
+    /// The file of a local open.
+    pub(crate) fn unregistered(
+        client: &Client,
+        handle: &FileHandle,
+        path: &[u8],
+        flags: i32,
+        attributes: Attributes,
+    ) -> Self {
+        let now = client.inner.rt().now();
+        let inode = Inode::new(handle, path, now);
+        let settled = ContentsState { is_settled: true, ..ContentsState::default() };
+        Self {
+            client: client.clone(),
+            opened: inode.add_open(handle, flags, &client.credentials, now, now),
+            inode,
+            readahead: Rc::default(),
+            attributes,
+            version: ContentsVersion::of(&attributes, Some(settled)),
+            local: None,
+            is_strict: Cell::new(false),
+            append: Cell::new(false),
+            closed: Cell::new(false),
+            writing: Cell::new(0),
+        }
+    }
+
+    fn inner(&self) -> &Rc<Inner> {
+        &self.client.inner
+    }
+
+    /// The readahead state.
+    pub(crate) fn readahead(&self) -> &Rc<RefCell<ReadAhead>> {
+        &self.readahead
+    }
+
+    /// Flags it was opened with.
+    pub fn flags(&self) -> i32 {
+        self.opened.flags
+    }
+
+    /// Turns `O_APPEND` on or off for the writes that start from now on.
+    pub fn set_append(&self, append: bool) {
+        self.append.set(append);
+    }
+
+    /// The inode number that the open has found.
+    pub const fn inode_number(&self) -> u64 {
+        self.attributes.inode
+    }
+
+    /// The file's id.
+    pub fn fid(&self) -> bb_proto::Fid {
+        self.inode.fid
+    }
+
+    pub(crate) fn check_access(&self, right: Rights) -> Result<()> {
+        let mode = self.opened.flags & libc::O_ACCMODE;
+        let refused = if right == Rights::READ { libc::O_WRONLY } else { libc::O_RDONLY };
+        if mode == refused {
+            return Err(Error::errno_of(
+                libc::EBADF,
+                "the file's access mode does not permit this operation",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Reads into `out` at `offset` and returns the number of bytes read. A short read means end of
+    /// file.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub fn pread(&self, out: &mut [u8], offset: u64) -> impl Future<Output = Result<usize>> {
+        self.pread_for(&self.client.meter, out, offset)
+    }
+
+    /// Like [`Self::pread`], but counts on `meter` instead of the meter of the open.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn pread_for(&self, meter: &Meter, out: &mut [u8], offset: u64) -> Result<usize> {
+        meter.time_transfer(Timed::Read, pin!(self.read_at(out, offset, Some(meter), None))).await
+    }
+
+    /// Like [`Self::pread`], but may leave parts of the data in the client's buffers, which saves a
+    /// copy. [`Loans::gather`] lists the whole data. A `meter` replaces the meter of the open.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn pread_borrowing(
+        &self,
+        meter: Option<&Meter>,
+        out: &mut [u8],
+        offset: u64,
+    ) -> Result<(usize, Loans)> {
+        let (meter, mut loans) = (meter.unwrap_or(&self.client.meter), Loans::default());
+        let len = meter
+            .time_transfer(
+                Timed::Read,
+                pin!(self.read_at(out, offset, Some(meter), Some(&mut loans))),
+            )
+            .await?;
+        Ok((len, loans))
+    }
+
+    pub(crate) async fn read_at(
+        &self,
+        out: &mut [u8],
+        offset: u64,
+        meter: Option<&Meter>,
+        mut loans: Option<&mut Loans>,
+    ) -> Result<usize> {
+        self.check_access(Rights::READ)?;
+        let wanted = checked(offset, out.len())?;
+        if self.inner().rpc.payers().is_active()
+            && let Some(len) = Box::pin(self.admit_read(out, offset, meter)).await?
+        {
+            return Ok(len);
+        }
+        if let Some(local) = &self.local
+            && Box::pin(local.successor()).await?.is_none()
+        {
+            let len = local.read(out, offset)?;
+            meter.inspect(|meter| meter.count_read(len));
+            return Ok(len);
+        }
+        let file = self.current();
+        if wanted.end > file.inode.size() {
+            // Boxed to keep this future small: few calls need it.
+            if file.needs_fresh_size() {
+                Box::pin(file.inner().query_size(&file.inode)).await?;
+            } else {
+                Box::pin(file.inner().revalidate_size(&file.inode)).await?;
+            }
+        }
+        let len = loop {
+            let end = wanted.end.min(file.inode.size());
+            let len = usize::try_from(end.saturating_sub(offset)).unwrap_or(0);
+            if len == 0 {
+                break 0;
+            }
+            file.inner().read(file, offset..end, &mut out[..len], loans.as_deref_mut()).await?;
+            // The read may have found that another client has truncated the file.
+            if end <= file.inode.size() || out[len - 1] != 0 && !file.is_strict.get() {
+                break len;
+            }
+            if let Some(loans) = &mut loans {
+                loans.clear();
+            }
+        };
+        if let Some(meter) = meter {
+            meter.count_read(len);
+        }
+        Ok(len)
+    }
+
+    /// Writes `data` at `offset`, or at the end of the file with `O_APPEND`, and returns the number
+    /// of bytes written. A write is short only if it reaches the maximum file size.
+    ///
+    /// An append of up to 1 MiB is atomic. A larger one is a series of such appends.
+    ///
+    /// # Errors
+    /// [`Error`], with `EFBIG` if no byte is below the maximum file size. Write-back errors are
+    /// reported by fsync and close.
+    pub async fn pwrite(&self, data: &[u8], offset: u64) -> Result<usize> {
+        let (datas, meter) = ([data], &self.client.meter);
+        meter.time_transfer(Timed::Write, pin!(self.writev_at(&datas, offset, meter))).await
+    }
+
+    /// Like [`Self::pwrite`], but counts on `meter` instead of the meter of the open.
+    ///
+    /// # Errors
+    /// As for [`Self::pwrite`].
+    pub async fn pwrite_for(&self, meter: &Meter, data: &[u8], offset: u64) -> Result<usize> {
+        let datas = [data];
+        meter.time_transfer(Timed::Write, pin!(self.writev_at(&datas, offset, meter))).await
+    }
+
+    /// Reads into several buffers, one after the other.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn preadv(&self, outs: &mut [&mut [u8]], offset: u64) -> Result<usize> {
+        self.client.meter.time_transfer(Timed::Read, pin!(self.readv_at(outs, offset))).await
+    }
+
+    async fn readv_at(&self, outs: &mut [&mut [u8]], offset: u64) -> Result<usize> {
+        if self.inner().has_rules() {
+            Box::pin(self.admit(&self.client.meter, 0)).await?;
+        }
+        let mut done = 0;
+        let mut rest = outs;
+        while !rest.is_empty() {
+            // Small buffers share a read: a copy costs less than a request for each.
+            let (mut count, mut wanted) = (1, rest[0].len());
+            while count < rest.len() && wanted + rest[count].len() <= COALESCED_BYTES_MAX {
+                wanted += rest[count].len();
+                count += 1;
+            }
+            let (now, later) = rest.split_at_mut(count);
+            let read = match now {
+                [out] => self.read_at(out, offset + done as u64, None, None).await?,
+                several => {
+                    let mut bytes = Vec::new();
+                    bytes.try_reserve_exact(wanted).map_err(|_| {
+                        Error::errno_of(libc::ENOMEM, "no memory for a vectored read")
+                    })?;
+                    bytes.resize(wanted, 0);
+                    let read = self.read_at(&mut bytes, offset + done as u64, None, None).await?;
+                    scatter(&bytes[..read], several);
+                    read
+                }
+            };
+            done += read;
+            if read < wanted {
+                break;
+            }
+            rest = later;
+        }
+        self.client.meter.count_read(done);
+        Ok(done)
+    }
+
+    /// Writes several buffers, one after the other.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn pwritev(&self, datas: &[&[u8]], offset: u64) -> Result<usize> {
+        let meter = &self.client.meter;
+        meter.time_transfer(Timed::Write, pin!(self.writev_at(datas, offset, meter))).await
+    }
+
+    async fn writev_at(&self, datas: &[&[u8]], offset: u64, meter: &Meter) -> Result<usize> {
+        self.check_access(Rights::WRITE)?;
+        let len: usize = datas.iter().map(|d| d.len()).sum();
+        if len == 0 {
+            return Ok(0);
+        }
+        if let Some(local) = &self.local {
+            return Box::pin(self.write_locally(local, datas, offset, meter)).await;
+        }
+        self.writing.set(self.writing.get() + 1);
+        let _writing = WriteGuard(self);
+        let append = self.append.get();
+        if self.opened.is_deferred() {
+            // A write that is refused must leave the setuid bit alone.
+            if !append {
+                self.inode.writable_len(offset, len)?;
+            }
+            Box::pin(self.begin_write()).await?;
+        }
+        let is_gated = self.inner().rpc.payers().is_active();
+        let len = if append {
+            if is_gated {
+                Box::pin(self.admit(meter, len)).await?;
+            }
+            // Boxed to keep this future small, here and in `fsync`: few calls need it.
+            Box::pin(self.inner().append(&self.inode, datas, len)).await?
+        } else if is_gated {
+            let len = self.inode.writable_len(offset, len)?;
+            Box::pin(self.write_admitted(datas, offset, len, meter)).await?;
+            len
+        } else {
+            let len = self.inode.writable_len(offset, len)?;
+            let (mut at, mut left) = (offset, len);
+            for data in datas {
+                let data = &data[..data.len().min(left)];
+                self.inner().write(&self.inode, at, data).await?;
+                at += data.len() as u64;
+                left -= data.len();
+            }
+            len
+        };
+        meter.count_write(len);
+        if self.opened.flags & (libc::O_SYNC | libc::O_DSYNC) != 0 {
+            self.fsync().await?;
+        } else if self.is_strict.get() {
+            let end = if append { self.inode.size() } else { offset + len as u64 };
+            Box::pin(self.commit_write(end)).await?;
+        }
+        Ok(len)
+    }
+
+    async fn write_locally(
+        &self,
+        local: &Rc<LocalOpen>,
+        datas: &[&[u8]],
+        offset: u64,
+        meter: &Meter,
+    ) -> Result<usize> {
+        if !self.append.get() && local.try_write(datas, offset) {
+            let len = datas.iter().map(|data| data.len()).sum();
+            meter.count_write(len);
+            return Ok(len);
+        }
+        let file = local.on_server().await?;
+        file.set_append(self.append.get());
+        file.writev_at(datas, offset, meter).await
+    }
+
+    /// Returns when everything written to the file through this client is durable and visible.
+    ///
+    /// # Errors
+    /// [`Error`], including errors of earlier writes.
+    pub async fn fsync(&self) -> Result<()> {
+        self.client.meter.count(Call::Fsync);
+        let Some(file) = self.saved().await? else { return Ok(()) };
+        self.client.meter.time(Timed::Flush, pin!(file.make_durable())).await
+    }
+
+    async fn make_durable(&self) -> Result<()> {
+        let inner = self.inner();
+        inner.flush(&self.inode).await?;
+        self.discard_cached_state();
+        let inode = &self.inode;
+        let (raise, mtime_ns) = (inode.unacked_end.get(), inode.mtime_ns.get());
+        let may_write = inode.write_capability.get().rights.after_exchange().allows(Rights::WRITE);
+        if (raise > 0 || !inode.name_is_durable.get()) && may_write {
+            Box::pin(inner.update_size(inode, raise, 0, !inode.name_is_durable.get())).await?;
+            inode.name_is_durable.set(true);
+            inode.mtime_acknowledged(mtime_ns);
+        }
+        Ok(())
+    }
+
+    /// Attributes, with the size as this client sees it.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn fstat(&self) -> Result<Attributes> {
+        self.client.meter.count(Call::Stat);
+        let Some(file) = self.unless_cached().await? else { return Ok(self.local_attributes()) };
+        let mut attributes = file.query_attributes().await?.unwrap_or(file.attributes);
+        let state = file.inner().query_size(&file.inode).await?;
+        attributes.size = file.inode.size();
+        let mtime_ns = file.inode.mtime_ns.get().max(state.mtime_ns);
+        if mtime_ns != 0 {
+            attributes.mtime_ns = mtime_ns;
+        }
+        Ok(attributes)
+    }
+
+    /// The size as this client sees it, without a request to the server.
+    pub fn size_hint(&self) -> u64 {
+        match self.local.as_ref().and_then(|local| local.own_attributes()) {
+            Some(attributes) => attributes.size,
+            None => self.current().inode.size(),
+        }
+    }
+
+    /// Truncates or extends to `size` bytes.
+    ///
+    /// # Errors
+    /// [`Error`], with `EFBIG` beyond the maximum file size.
+    pub async fn truncate(&self, size: u64) -> Result<()> {
+        if self.local.is_some() && self.check_access(Rights::WRITE).is_ok() {
+            return Box::pin(self.on_server().await?.truncate(size)).await;
+        }
+        self.client.meter.count(Call::Truncate);
+        self.check_access(Rights::WRITE)?;
+        checked(size, 0)?;
+        if self.opened.is_deferred() && size > 0 {
+            self.inode.writable_len(size - 1, 1)?;
+        }
+        if self.inner().has_rules() {
+            Box::pin(self.admit(&self.client.meter, 0)).await?;
+        }
+        self.begin_write().await?;
+        self.truncate_unchecked(size).await
+    }
+
+    async fn truncate_unchecked(&self, size: u64) -> Result<()> {
+        let inner = self.inner();
+        // This client's earlier writes must be ordered before the truncate.
+        inner.flush(&self.inode).await?;
+        loop {
+            let number = inner.session.next_sequence();
+            let capability = self.inode.write_capability.get();
+            let body = meta::encode(&FileTruncate {
+                capability: (&capability).into(),
+                size,
+                session: number.id.0,
+                sequence: number.sequence,
+            });
+            let request = Request::new(Kind::FileTruncate, body);
+            let sent_at = inner.rt().now();
+            match inner.rpc.call(inner.record_partition(self.inode.fid), &request).await {
+                Ok(reply) => {
+                    // This may not be the latest state: the reply to a later truncate may have
+                    // arrived first.
+                    let state: FileState = meta::decode(&reply.body)?;
+                    self.inode.apply_state(&state, sent_at, inner.rt().now());
+                    self.inode.maps.borrow_mut().invalidate();
+                    return Ok(());
+                }
+                Err(error)
+                    if inner.renew_capability(&error, &self.inode, capability.session).await => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Writes back buffered data, sends the size and mtime, and closes the file.
+    ///
+    /// # Errors
+    /// [`Error`] of asynchronous writes. The file is closed regardless.
+    pub async fn close(self) -> Result<()> {
+        self.close_in_place().await
+    }
+
+    /// Like [`Self::close`], for a file that other tasks still reference. Only the first call has
+    /// an effect.
+    ///
+    /// Waits for writes in progress. Otherwise the rest of such a write would never be sealed and
+    /// its size never sent, although both calls report success. Does not wait if the file already
+    /// has an error: the close reports it anyway, and the write may take very long.
+    pub(crate) async fn close_in_place(&self) -> Result<()> {
+        if self.closed.replace(true) {
+            return Ok(());
+        }
+        self.client.meter.count(Call::Close);
+        if let Some(local) = &self.local {
+            return local.close().await;
+        }
+        loop {
+            let progress = self.inode.progress.notified();
+            if self.writing.get() == 0 || self.inode.check().is_err() {
+                break;
+            }
+            progress.await;
+        }
+        let closed =
+            pin!(close(self.client.inner.clone(), self.inode.clone(), self.opened.clone()));
+        if self.opened.flags & libc::O_ACCMODE == libc::O_RDONLY || !self.inode.has_unsent_writes()
+        {
+            return closed.await;
+        }
+        self.client.meter.time(Timed::Flush, closed).await
+    }
+}
+
+impl Drop for File {
+    fn drop(&mut self) {
+        if !self.closed.get() {
+            self.client.meter.count(Call::Close);
+            if let Some(local) = self.local.take() {
+                self.inner().rt().spawn(async move {
+                    if let Err(error) = local.close().await {
+                        tracing::warn!(%error, "write-back of a dropped file failed");
+                    }
+                });
+                return;
+            }
+            let (inner, inode, opened) =
+                (self.client.inner.clone(), self.inode.clone(), self.opened.clone());
+            self.inner().rt().spawn(async move {
+                if let Err(error) = close(inner, inode, opened).await {
+                    tracing::warn!(%error, "write-back of a dropped file failed");
+                }
+            });
+        }
+    }
+}
+
+async fn close(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<InodeOpen>) -> Result<()> {
+    let closed = end_open(inner.clone(), inode.clone(), opened).await;
+    inner.release_locks_after_close(&inode).await;
+    closed
+}
+
+async fn end_open(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<InodeOpen>) -> Result<()> {
+    opened.closing.set(true);
+    if opened.flags & libc::O_ACCMODE == libc::O_RDONLY || opened.leaves_writes_to_another(&inode) {
+        inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));
+        inner.evict_if_unused(&inode);
+        close_in_background(inner, &inode, &opened).await;
+        return Ok(());
+    }
+    let flushed = inner.flush_for_close(&inode, &opened).await;
+    if matches!(flushed, Ok(true)) {
+        inode.name_is_durable.set(true);
+        inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));
+        inner.evict_if_unused(&inode);
+        return Ok(());
+    }
+    let raise = match (&flushed, inode.committed_end.get()) {
+        (Ok(_), _) => inode.unacked_end.get(),
+        // Committed data beyond the size could never be synced or purged.
+        (Err(_), (epoch, end)) if epoch == inode.epoch.get() => inode.unacked_end.get().min(end),
+        (Err(_), _) => 0,
+    };
+    let mtime_ns = inode.mtime_ns.take();
+    let durable_name = !inode.name_is_durable.get();
+    let epoch = inode.epoch.get();
+    let mut sent_at;
+    let sent = loop {
+        let capability = opened.capability.get();
+        let body = meta::encode(&FileSize {
+            capability: (&capability).into(),
+            epoch: epoch.0,
+            size: raise,
+            append: 0,
+            durable_name,
+            open_id: opened.open_id.get(),
+            mtime_ns,
+        });
+        let request = Request::new(Kind::FileClose, body);
+        sent_at = inner.rt().now();
+        match inner.rpc.call(inner.record_partition(inode.fid), &request).await {
+            Err(error) if inner.renew_capability(&error, &inode, capability.session).await => {}
+            sent => break sent,
+        }
+    };
+    inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));
+    inner.evict_if_unused(&inode);
+    if sent.is_err() {
+        // The close failed, but the server should still release the open.
+        close_in_background(inner.clone(), &inode, &opened).await;
+    }
+    flushed?;
+    match sent {
+        Ok(reply) => {
+            inode.name_is_durable.set(true);
+            let state: FileState = meta::decode(&reply.body)?;
+            if state.known {
+                // Use the server's size, not the one that was sent: the file may have been
+                // truncated since.
+                inode.apply_state(&state, sent_at, inner.rt().now());
+            }
+            Ok(())
+        }
+        // The session's opens are gone, so the file is effectively closed.
+        Err(error) if error.is(Code::NoSession) && raise == 0 && !durable_name => Ok(()),
+        // The file was removed, and only its name remained to be made durable.
+        Err(error) if error.is(Code::StaleFile) && raise == 0 => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Closes an open that has no size or mtime to send, without waiting for the reply. If the request
+/// is lost, the open ends with the session.
+pub(crate) async fn close_in_background(inner: Rc<Inner>, inode: &Inode, opened: &InodeOpen) {
+    let (fid, request) = (inode.fid, open_request(inode, opened, Kind::FileClose));
+    let in_flight = inner.background_closes.replace(inner.background_closes.get() + 1);
+    let rt = inner.rt().clone();
+    let mut sent = bb_runtime::boxed(|| async move {
+        if let Err(error) = inner.rpc.call(inner.record_partition(fid), &request).await {
+            tracing::debug!(%fid, %error, "background close failed");
+        }
+        inner.background_closes.set(inner.background_closes.get() - 1);
+    });
+    if in_flight >= BACKGROUND_CLOSES_MAX {
+        return sent.await;
+    }
+    // Send the request now: the caller may not drive the executor again for a while.
+    let begun = poll_fn(|context| Poll::Ready(sent.as_mut().poll(context)));
+    if begun.await.is_pending() {
+        rt.spawn_boxed(sent);
+    }
+}
+
+/// Fills buffers one after the other.
+fn scatter(mut bytes: &[u8], outs: &mut [&mut [u8]]) {
+    for out in outs {
+        let (now, later) = bytes.split_at(out.len().min(bytes.len()));
+        copy(&mut out[..now.len()], now);
+        bytes = later;
+    }
+}
+
+/// The byte range of a transfer. Fails with `EFBIG` beyond the maximum file offset.
+fn checked(offset: u64, len: usize) -> Result<Range<u64>> {
+    match offset.checked_add(len as u64) {
+        Some(end) if i64::try_from(end).is_ok() => Ok(offset..end),
+        _ => Err(Error::errno_of(libc::EFBIG, "range exceeds the maximum file offset")),
+    }
+}
+
+impl Inner {
+    /// Files with bytes that the cluster has not acknowledged.
+    fn dirty_files(&self) -> Vec<bb_proto::Fid> {
+        let inodes = self.inodes.borrow();
+        inodes.values().filter(|inode| inode.is_dirty()).map(|inode| inode.fid).collect()
+    }
+
+    /// Evicts the inode if the file is no longer open. An inode with in-doubt commits stays,
+    /// because later commits must wait for them. Its error is cleared, because it has been
+    /// reported.
+    pub fn evict_if_unused(&self, inode: &Rc<Inode>) {
+        if !inode.opens.borrow().is_empty() {
+            return;
+        }
+        *inode.error.borrow_mut() = None;
+        let mut inodes = self.inodes.borrow_mut();
+        let is_this = inodes.get(&inode.fid).is_some_and(|other| Rc::ptr_eq(other, inode));
+        if is_this && inode.groups.borrow().is_empty() {
+            inodes.remove(&inode.fid);
+            self.rpc.payers().forget(inode.fid);
+            self.evicted_inodes.record(inode.fid);
+        }
+    }
+
+    /// Queries the size and truncate epoch. Retries if a different reply arrived meanwhile, because
+    /// either one may be the older.
+    pub async fn query_size(self: &Rc<Self>, inode: &Rc<Inode>) -> Result<FileState> {
+        let mut attempt = 0;
+        loop {
+            let body = FileStat { fid: inode.fid.into(), ..FileStat::default() };
+            let request = Request::new(Kind::FileStat, meta::encode(&body));
+            let sent_at = self.rt().now();
+            let reply = self.rpc.call(self.record_partition(inode.fid), &request).await?;
+            let state: FileState = meta::decode(&reply.body)?;
+            inode.size_requested_at.set(sent_at);
+            let reordered = sent_at < inode.size_updated_at.get()
+                && state.size != inode.size_acknowledged.get();
+            if state.known {
+                inode.apply_state(&state, sent_at, self.rt().now());
+            }
+            attempt += 1;
+            if !reordered || attempt == SIZE_ATTEMPTS {
+                return Ok(state);
+            }
+        }
+    }
+
+    /// Queries the size if the cached one is older than `map_age_max`.
+    pub async fn revalidate_size(self: &Rc<Self>, inode: &Rc<Inode>) -> Result<()> {
+        let requested_at = inode.size_requested_at.get();
+        if requested_at == Instant::ZERO
+            || self.rt().now().since(requested_at) >= self.options.map_age_max
+        {
+            self.query_size(inode).await?;
+        }
+        Ok(())
+    }
+
+    /// Raises the size, reserves a range at the end of the file, or makes the name durable.
+    pub async fn update_size(
+        self: &Rc<Self>,
+        inode: &Rc<Inode>,
+        size: u64,
+        append: u64,
+        durable_name: bool,
+    ) -> Result<FileState> {
+        loop {
+            let capability = inode.write_capability.get();
+            let body = meta::encode(&FileSize {
+                capability: (&capability).into(),
+                epoch: inode.epoch.get().0,
+                size,
+                append,
+                durable_name,
+                // Tells a restarted server that the file is open here.
+                open_id: inode.opens.borrow().first().map_or(0, |open| open.open_id.get()),
+                mtime_ns: inode.mtime_ns.get(),
+            });
+            let request = Request::new(Kind::FileSize, body);
+            let sent_at = self.rt().now();
+            match self.rpc.call(self.record_partition(inode.fid), &request).await {
+                Ok(reply) => {
+                    let state: FileState = meta::decode(&reply.body)?;
+                    inode.apply_state(&state, sent_at, self.rt().now());
+                    return Ok(state);
+                }
+                Err(error) if self.renew_capability(&error, inode, capability.session).await => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}

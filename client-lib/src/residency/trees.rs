@@ -1,0 +1,123 @@
+//! Starts, lists, refreshes and ends trees.
+
+use std::time::Duration;
+
+use bb_proto::tree::{TreeAction, TreeInfo, TreeMode, TreeReply, TreeRequest, TreeState};
+use bb_proto::{Code, Kind, meta};
+
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::namespace::validate_path;
+
+/// How often the end of a write-back tree is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Client {
+    /// Makes a directory a cached tree, unless it is one. Returns when all servers cache it.
+    ///
+    /// # Errors
+    /// `EPERM` unless the caller owns the directory or is root. `EINVAL` if trees would nest, are
+    /// forbidden or exceed a limit. `EOPNOTSUPP` until all servers are upgraded.
+    pub async fn cache_tree(&self, path: &[u8]) -> Result<TreeInfo> {
+        let mut reply = self.tree_request(TreeAction::Cache(validate_path(path)?)).await?;
+        reply.trees.pop().ok_or_else(|| Error::Protocol("missing tree".to_owned()))
+    }
+
+    /// Makes an empty directory a write-back tree, unless it is one.
+    ///
+    /// # Errors
+    /// As [`Self::cache_tree`], and `ENOTEMPTY`.
+    pub async fn write_back_tree(&self, path: &[u8]) -> Result<TreeInfo> {
+        let mut reply = self.tree_request(TreeAction::WriteBack(validate_path(path)?)).await?;
+        reply.trees.pop().ok_or_else(|| Error::Protocol("missing tree".to_owned()))
+    }
+
+    /// All trees, sorted by path.
+    ///
+    /// # Errors
+    /// `EOPNOTSUPP` if no server is upgraded, or a timeout.
+    pub async fn trees(&self) -> Result<Vec<TreeInfo>> {
+        Ok(self.tree_request(TreeAction::List(())).await?.trees)
+    }
+
+    /// Makes all servers and clients discard what they have cached of the tree with this root.
+    /// Afterwards they see the earlier direct changes on the backing file system.
+    ///
+    /// # Errors
+    /// As [`Self::end_tree`], and `ESTALE` if the root was moved or replaced directly.
+    pub async fn refresh_tree(&self, path: &[u8]) -> Result<TreeInfo> {
+        let tree = self.tree_at(path).await?;
+        self.tree_request(TreeAction::Refresh(tree.id)).await.map(|_| tree)
+    }
+
+    /// Ends the tree with this root, and returns it as it was. No lease remains afterwards. A
+    /// write-back tree is synced and published first, and leaves nothing in the buffer.
+    ///
+    /// # Errors
+    /// `EINVAL` if the directory is not the root of a tree. `EPERM` unless the caller owns it or an
+    /// ancestor, or is an administrator. A write-back tree stays if a file is open (`EBUSY`), or if a
+    /// name cannot be published.
+    pub async fn end_tree(&self, path: &[u8]) -> Result<TreeInfo> {
+        let tree = self.tree_at(path).await?;
+        match tree.mode() {
+            TreeMode::WriteBack => self.retire(TreeAction::Retire(tree.id), tree).await,
+            _ => self.tree_request(TreeAction::End(tree.id)).await.map(|_| tree),
+        }
+    }
+
+    /// Like [`Self::end_tree`], but a write-back tree ends although files are open, and loses the
+    /// files that cannot be published.
+    ///
+    /// # Errors
+    /// As [`Self::end_tree`].
+    pub async fn abandon_tree(&self, path: &[u8]) -> Result<TreeInfo> {
+        let tree = self.tree_at(path).await?;
+        match tree.mode() {
+            TreeMode::WriteBack => self.retire(TreeAction::Abandon(tree.id), tree).await,
+            _ => self.end_tree(path).await,
+        }
+    }
+
+    async fn retire(&self, action: TreeAction, tree: TreeInfo) -> Result<TreeInfo> {
+        self.tree_request(action).await?;
+        let mut pause = POLL_INTERVAL;
+        loop {
+            // Unlike the list, this has the latest state on any server.
+            let reply = self.tree_request(TreeAction::Get(tree.id)).await?;
+            match reply.trees.into_iter().next() {
+                None => return Ok(tree),
+                Some(kept) if kept.state() == TreeState::Active => {
+                    let why = "the tree was kept; repeat the command";
+                    return Err(kept
+                        .failure
+                        .map_or_else(|| Error::errno_of(libc::EAGAIN, why), Error::from));
+                }
+                Some(_) => self.inner.rt().sleep(pause).await,
+            }
+            pause = (pause * 3 / 2).min(POLL_INTERVAL * 20);
+        }
+    }
+
+    async fn tree_at(&self, path: &[u8]) -> Result<TreeInfo> {
+        let mut reply = self.tree_request(TreeAction::Find(validate_path(path)?)).await?;
+        let why = match reply.trees.pop() {
+            Some(tree) if reply.is_root => return Ok(tree),
+            Some(tree) => format!("its tree has the root {}", String::from_utf8_lossy(&tree.path)),
+            None => "it is not a tree; see `bbctl tree list`".to_owned(),
+        };
+        Err(Error::errno_of(libc::EINVAL, why))
+    }
+
+    pub(crate) async fn tree_request(&self, action: TreeAction) -> Result<TreeReply> {
+        let credentials = self.inner.session.identity.credentials(&self.credentials);
+        let body = meta::encode(&TreeRequest { credentials, action: Some(action) });
+        let reply: TreeReply = match self.inner.rpc.call_any(Kind::Tree, || body.clone()).await {
+            Err(error) if error.is(Code::Unsupported) => {
+                let why = "all servers must first run this release";
+                return Err(Error::errno_of(libc::EOPNOTSUPP, why));
+            }
+            reply => meta::decode(&reply?.body)?,
+        };
+        if reply.errno == 0 { Ok(reply) } else { Err(Error::errno_of(reply.errno, reply.refusal)) }
+    }
+}

@@ -1,0 +1,232 @@
+//! Writes a file or a link under a temporary name, and gives it its own when it is complete.
+
+use std::fs::{File, OpenOptions};
+use std::hash::{Hash, Hasher};
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::sync::Arc;
+
+use bb_erasure::crc32c_append;
+use bb_staging::error::{Error, Result};
+use bb_staging::store;
+use bb_staging::store::location::Location;
+use bb_staging::store::open_file::{CHUNK_BYTES, OpenFile};
+use bb_staging::store::tree::SourceAttributes;
+use rustix::fs::{Advice, fadvise};
+
+use super::attempt::Attempt;
+use super::data::Chunk;
+use super::place::FileName;
+use super::residency;
+use crate::plan::Actions;
+
+/// The temporary names of so many earlier attempts are removed.
+const EARLIER_ATTEMPTS_MAX: usize = 24;
+
+/// The temporary name for `target`. Each claim has its own, so that a mover that was paused cannot
+/// write into the file of its successor.
+pub async fn temporary_name(attempt: &Attempt<'_>, target: &FileName) -> FileName {
+    let mut hasher = siphasher::sip::SipHasher24::new();
+    target.at.name().hash(&mut hasher);
+    let name = |number: u32| {
+        let name = format!("{}-{number}-{:016x}", attempt.temporary_prefix(), hasher.finish());
+        target.with(target.at.ancestor(1).join(name.as_bytes()))
+    };
+    for earlier in (1..attempt.grant.attempt).rev().take(EARLIER_ATTEMPTS_MAX) {
+        remove(&name(earlier)).await;
+    }
+    name(attempt.grant.attempt)
+}
+
+async fn remove(name: &FileName) {
+    let _ = store::unlink(name.session(), &name.at).await;
+}
+
+/// Renames a finished temporary name, or removes it after an error.
+async fn publish(
+    attempt: &Attempt<'_>,
+    made: Result<()>,
+    temporary: &FileName,
+    target: &FileName,
+) -> Result<()> {
+    let published = async {
+        made?;
+        attempt.await_lease().await?;
+        temporary.rename(target).await
+    };
+    let published = published.await;
+    if published.is_err() {
+        remove(temporary).await;
+    }
+    published
+}
+
+pub async fn symbolic_link(
+    attempt: &Attempt<'_>,
+    target: &FileName,
+    text: &[u8],
+    facts: &SourceAttributes,
+) -> Result<()> {
+    let (session, temporary) = (target.session(), temporary_name(attempt, target).await);
+    store::create_symbolic(session, text, &temporary.at).await?;
+    let finished = store::finish_symbolic(session, &temporary.at, facts).await;
+    publish(attempt, finished, &temporary, target).await
+}
+
+/// Gives `first` the further name `target`. Returns false if the file must be copied instead.
+pub async fn hard_link(attempt: &Attempt<'_>, first: &FileName, target: &FileName) -> Result<bool> {
+    let temporary = temporary_name(attempt, target).await;
+    match store::create_hard(target.session(), &first.at, &temporary.at).await {
+        Err(why) if why.errno().is_some_and(|it| store::CANNOT_LINK.contains(&it)) => {
+            return Ok(false);
+        }
+        linked => publish(attempt, linked, &temporary, target).await?,
+    }
+    // A rename between two names of one file keeps both.
+    remove(&temporary).await;
+    Ok(true)
+}
+
+/// A file that is being written.
+pub struct Draft {
+    target: FileName,
+    temporary: FileName,
+    file: OpenFile,
+    /// The end of the written data.
+    end: u64,
+    /// For a local file: the ranges that were written, and the checksum of their data.
+    written: Vec<Range<u64>>,
+    crc: u32,
+}
+
+impl Draft {
+    pub async fn create(attempt: &Attempt<'_>, target: &FileName) -> Result<Self> {
+        let (session, temporary) = (target.session(), temporary_name(attempt, target).await);
+        let flags = libc::O_CREAT | libc::O_EXCL;
+        let file = match temporary.at.clone() {
+            Location::Buffer(path) => OpenFile::Buffer(
+                Box::pin(session.client.open(&path, flags | libc::O_WRONLY, 0o600)).await?,
+            ),
+            Location::Local(path) => {
+                let create = move || {
+                    OpenOptions::new()
+                        .read(true)
+                        .write(true)
+                        .custom_flags(flags)
+                        .mode(0o600)
+                        .open(path)
+                };
+                OpenFile::Local(Arc::new(session.local(create).await?))
+            }
+        };
+        Ok(Self { target: target.clone(), temporary, file, end: 0, written: Vec::new(), crc: 0 })
+    }
+
+    pub async fn write(&mut self, Chunk { offset, data }: &Chunk) -> Result<()> {
+        self.end = offset + data.len() as u64;
+        if let OpenFile::Local(_) = self.file {
+            self.crc = crc32c_append(self.crc, data);
+            match self.written.last_mut().filter(|last| last.end == *offset) {
+                Some(last) => last.end = self.end,
+                None => self.written.push(*offset..self.end),
+            }
+        }
+        self.file.write(self.target.session(), *offset, data.clone()).await
+    }
+
+    /// Makes the data durable, and verifies it. A cluster has compared the checksum of each block
+    /// with the writer's before it acknowledged that block, so only a local file is read back.
+    async fn complete(&mut self, size: u64) -> Result<()> {
+        let session = self.target.session();
+        if self.end < size {
+            self.file.set_len(session, size).await?;
+        }
+        self.file.fsync(session).await?;
+        let is_intact = match &self.file {
+            OpenFile::Buffer(file) => file.size_hint() == size,
+            OpenFile::Local(file) | OpenFile::Input(file) => {
+                let (file, written) = (file.clone(), std::mem::take(&mut self.written));
+                session.local(move || read_back(&file, &written)).await? == (size, self.crc)
+            }
+        };
+        let why = "the written data does not read back as it was written";
+        if is_intact { Ok(()) } else { Err(Error::new(libc::EIO, why)) }
+    }
+
+    /// Completes the file, renames it, and runs `actions` on it.
+    pub async fn publish(
+        mut self,
+        attempt: &Attempt<'_>,
+        size: u64,
+        facts: SourceAttributes,
+        actions: &Actions,
+    ) -> Result<()> {
+        // In a write-back tree, a sync would publish the temporary name. A later one is atomic too.
+        let deferred = Actions { before_rename: Vec::new(), after_rename: actions.all() };
+        let is_deferred = !actions.before_rename.is_empty() && self.is_in_tree().await;
+        let actions = if is_deferred { &deferred } else { actions };
+        let finished = async {
+            self.complete(size).await?;
+            self.temporary.set_attributes(facts).await?;
+            if let OpenFile::Buffer(file) = &self.file {
+                for action in
+                    actions.before_rename.iter().filter(|_| !self.target.cluster.is_scratch)
+                {
+                    residency::act(attempt, file, *action, 0, 0, |_| ()).await?;
+                }
+            }
+            Ok(())
+        };
+        let finished: Result<()> = Box::pin(finished).await;
+        let closed = Box::pin(self.file.close_written(self.target.session())).await;
+        publish(attempt, finished.and(closed), &self.temporary, &self.target).await?;
+        Box::pin(residency::act_on_name(attempt, &self.target, &actions.after_rename)).await
+    }
+
+    async fn is_in_tree(&self) -> bool {
+        let Location::Buffer(path) = &self.temporary.at else { return false };
+        let client = &self.temporary.session().client;
+        Box::pin(client.is_in_tree(bb_client::Place::NoFollow(path))).await.unwrap_or(false)
+    }
+
+    pub async fn abandon(self) {
+        remove(&self.temporary).await;
+        // The close may wait for space in a full buffer.
+        drop(self.file);
+    }
+}
+
+/// The size of a synced file, and the checksum of these ranges on its device.
+fn read_back(file: &File, ranges: &[Range<u64>]) -> std::io::Result<(u64, u32)> {
+    let _ = fadvise(file, 0, None, Advice::DontNeed);
+    let size = file.metadata()?.len();
+    let (mut buffer, mut crc) =
+        (vec![0; usize::try_from(size).unwrap_or(usize::MAX).min(CHUNK_BYTES)], 0);
+    for range in ranges.iter().filter(|range| range.end <= size) {
+        for offset in range.clone().step_by(CHUNK_BYTES) {
+            let count = usize::try_from(range.end - offset).unwrap_or(usize::MAX).min(CHUNK_BYTES);
+            file.read_exact_at(&mut buffer[..count], offset)?;
+            crc = crc32c_append(crc, &buffer[..count]);
+        }
+    }
+    Ok((size, crc))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn read_back_notices_a_changed_byte_and_a_short_file() {
+        let (file, data) = (tempfile::tempfile().unwrap(), vec![7; CHUNK_BYTES + 5]);
+        let ranges = [0..3, 4096..4096 + data.len() as u64];
+        file.write_all_at(b"abc", 0).unwrap();
+        file.write_all_at(&data, 4096).unwrap();
+        let intact = (ranges[1].end, crc32c_append(crc32c_append(0, b"abc"), &data));
+        assert_eq!(read_back(&file, &ranges).unwrap(), intact);
+        file.write_all_at(b"x", ranges[1].end - 1).unwrap();
+        assert_ne!(read_back(&file, &ranges).unwrap(), intact);
+        file.set_len(5000).unwrap();
+        assert_ne!(read_back(&file, &ranges).unwrap(), intact);
+    }
+}

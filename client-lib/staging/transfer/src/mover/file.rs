@@ -1,0 +1,319 @@
+//! Copies one file from any tier, through any programs, to several targets.
+
+use std::cell::Cell;
+use std::ops::Range;
+use std::pin::pin;
+
+use bb_staging::error::{Error, Result, invalid};
+use bb_staging::store;
+use bb_staging::store::open_file::buffer_bytes;
+use bb_staging::store::tree::{Kind, SourceAttributes};
+use futures_util::future::{join, join_all};
+use futures_util::stream::{StreamExt, TryStreamExt};
+
+use super::attempt::{Attempt, MEMORY_BYTES};
+use super::data::{Chunk, Data, changed, next, read_file, selected_bytes};
+use super::draft::{self, Draft};
+use super::object::{self, SECOND_NS};
+use super::place::{Item, Place};
+use super::program::{self, Input};
+use super::upload::Upload;
+use super::{discard, residency};
+use crate::plan::{Actions, Operation};
+
+/// Where a file goes.
+#[derive(Clone)]
+pub struct Destination<'a> {
+    pub place: Place,
+    pub actions: &'a Actions,
+    /// This attempt has created its directory, so the name is free.
+    pub is_new: bool,
+}
+
+/// A file to copy.
+pub struct Source<'a> {
+    pub place: Place,
+    pub item: Item,
+    pub ranges: &'a [Range<u64>],
+    pub operations: &'a [Operation],
+    /// The bytes that have been added to the progress.
+    pub counted: Cell<u64>,
+}
+
+/// Whether a target has the modification time of its source. If the times have only seconds, the
+/// source can have changed again in that second, unless the target was written later.
+fn has_time_of(target: &SourceAttributes, source: &SourceAttributes) -> bool {
+    if target.mtime_ns % SECOND_NS != 0 {
+        return target.mtime_ns == source.mtime_ns;
+    }
+    target.mtime_ns / SECOND_NS == source.mtime_ns.div_euclid(SECOND_NS)
+        && target.ctime_ns >= target.mtime_ns.saturating_add(SECOND_NS)
+}
+
+impl Destination<'_> {
+    /// The present file. Fails if a file of type `kind` must not replace it.
+    pub async fn existing(
+        &self,
+        attempt: &Attempt<'_>,
+        kind: Kind,
+    ) -> Result<Option<(Kind, SourceAttributes)>> {
+        let is_temporary = attempt.request.hints.is_temporary();
+        let found = match &self.place {
+            _ if self.is_new => None,
+            Place::File(name) => name.find(false).await?,
+            Place::Object(_)
+                if !is_temporary && !attempt.request.is_update && attempt.grant.attempt == 1 =>
+            {
+                None
+            }
+            Place::Object(object) => object.head(attempt).await?.map(|it| (it.kind, it.facts)),
+        };
+        let why = match found {
+            Some((Kind::Directory, _)) => return Err(Error::from_errno(libc::EISDIR)),
+            Some((Kind::Other, _)) => "it is a special file",
+            // The link may point to that very file.
+            Some((Kind::File, _)) if kind == Kind::Link => "a symbolic link would replace a file",
+            Some(_) if is_temporary && !discard::is_new(attempt, &self.place, 0).await? => {
+                "it may be older than the job, and a temporary copy would replace it"
+            }
+            _ => return Ok(found),
+        };
+        Err(Error::new(libc::EEXIST, why))
+    }
+}
+
+impl Source<'_> {
+    /// The bytes to read.
+    pub fn size(&self) -> u64 {
+        selected_bytes(self.ranges, self.item.facts.size)
+    }
+
+    /// Advances the progress to `done` bytes of this file.
+    pub fn reach(&self, attempt: &Attempt<'_>, done: u64) {
+        let more = done.min(self.size()).saturating_sub(self.counted.get());
+        self.counted.set(self.counted.get() + more);
+        attempt.count(|progress| progress.bytes_done += more);
+    }
+
+    /// Whether the target needs no copy, because of `--update` or an earlier attempt.
+    pub async fn is_at(&self, attempt: &Attempt<'_>, target: &Destination<'_>) -> Result<bool> {
+        let Some((Kind::File, found)) = target.existing(attempt, Kind::File).await? else {
+            return Ok(false);
+        };
+        // S3 reports the time of an upload in seconds.
+        let slack_ns = if matches!(target.place, Place::Object(_)) { SECOND_NS - 1 } else { 0 };
+        let is_resumed =
+            attempt.grant.attempt > 1 && found.ctime_ns + slack_ns >= attempt.started_ns;
+        let is_current = (attempt.request.is_update || is_resumed)
+            && has_time_of(&found, &self.item.facts)
+            && (found.size == self.size() || !attempt.request.operations.is_empty());
+        if let (true, Place::File(name)) = (is_current, &target.place) {
+            Box::pin(residency::act_on_name(attempt, name, &target.actions.all())).await?;
+        }
+        Ok(is_current)
+    }
+
+    /// The data, at the pace of the transfer's limits.
+    fn read<'a>(&'a self, attempt: &'a Attempt<'_>) -> Data<'a> {
+        let data = match &self.place {
+            Place::File(name) => {
+                read_file(name.clone(), self.item.facts, self.ranges, self.operations.is_empty())
+            }
+            Place::Object(object) => object.read(attempt, &self.item, self.ranges),
+        };
+        let paced = data.map_err(self.place.cannot("read")).and_then(async |chunk: Chunk| {
+            if !chunk.data.is_empty() {
+                attempt.pace(chunk.data.len() as u64).await;
+            }
+            self.reach(attempt, chunk.offset + chunk.data.len() as u64);
+            Ok(chunk)
+        });
+        paced.boxed_local()
+    }
+
+    /// The data after all programs.
+    async fn transformed<'a>(&'a self, attempt: &'a Attempt<'_>) -> Data<'a> {
+        let path =
+            self.operations.first().filter(|it| it.has(Operation::INPUT) && self.ranges.is_empty());
+        let input = match path.and_then(|operation| program::direct_path(operation, &self.place)) {
+            Some(path) => {
+                attempt.pace(self.size()).await;
+                Input::Path(path)
+            }
+            None => Input::Data(self.read(attempt)),
+        };
+        program::chain(attempt, self.operations, input, &self.place)
+    }
+
+    /// An object is read with its version, so only a file can change unnoticed.
+    async fn check_unchanged(&self) -> Result<()> {
+        let Place::File(name) = &self.place else { return Ok(()) };
+        let key = |it: SourceAttributes| (it.inode, it.size, it.mtime_ns);
+        let found = name.find(true).await.map_err(self.place.cannot("stat"))?;
+        let is_same = found.is_some_and(|(_, now)| key(now) == key(self.item.facts));
+        if is_same { Ok(()) } else { Err(self.place.cannot("read")(changed())) }
+    }
+
+    /// Writes a regular file to all `targets`. A target that fails does not stop the others.
+    pub async fn copy(&self, attempt: &Attempt<'_>, targets: &[Destination<'_>]) -> Result<()> {
+        if let Some(range) = self.ranges.iter().find(|range| range.end > self.item.facts.size) {
+            let (start, size) = (range.start, self.item.facts.size);
+            let why = format!("the range {start}+{} exceeds its {size} bytes", range.end - start);
+            return Err(self.place.cannot("read")(invalid(why)));
+        }
+        let has_programs = !self.operations.is_empty();
+        let size = if has_programs { u64::MAX } else { self.size() };
+        let places = targets.iter().map(|it| &it.place).chain([&self.place]);
+        let objects = places.filter(|it| matches!(it, Place::Object(_))).count() as u64;
+        let memory = buffer_bytes(size) as u64 * 2 + objects * size.min(object::MEMORY_BYTES);
+        let turn = async {
+            let program = attempt.programs.acquire(has_programs.into()).await;
+            Ok((program, attempt.memory.acquire(memory.min(MEMORY_BYTES)).await))
+        };
+        let _turn = attempt.until_stopped(turn).await?;
+        let data = attempt.until_stopped(async { Ok(self.transformed(attempt).await) }).await?;
+        deliver(
+            attempt,
+            data,
+            self.item.facts,
+            (!has_programs).then_some(size),
+            targets,
+            self.check_unchanged(),
+        )
+        .await
+    }
+
+    /// Copies a symbolic link.
+    pub async fn copy_link(
+        &self,
+        attempt: &Attempt<'_>,
+        targets: &[Destination<'_>],
+    ) -> Result<()> {
+        let text = match &self.place {
+            Place::File(name) => store::read_link(name.session(), &name.at).await,
+            Place::Object(object) => object.read_link(attempt, &self.item).await,
+        };
+        let (text, facts) = (text.map_err(self.place.cannot("read"))?, &self.item.facts);
+        let one = async |target: &Destination<'_>| {
+            let created = async {
+                target.existing(attempt, Kind::Link).await?;
+                match &target.place {
+                    Place::File(name) => draft::symbolic_link(attempt, name, &text, facts).await,
+                    Place::Object(object) => object.put_link(attempt, text.clone(), facts).await,
+                }
+            };
+            created.await.map_err(target.place.cannot("create"))
+        };
+        join_all(targets.iter().map(one)).await.into_iter().collect()
+    }
+}
+
+enum Writer<'a> {
+    File(Box<Draft>),
+    Object(Box<Upload<'a>>),
+}
+
+/// A writer, which stays after an error until its temporary file is removed.
+struct Output<'a> {
+    target: &'a Destination<'a>,
+    writer: Writer<'a>,
+    result: Result<()>,
+}
+
+impl<'a> Output<'a> {
+    async fn create(
+        attempt: &'a Attempt<'a>,
+        target: &'a Destination<'a>,
+        facts: &SourceAttributes,
+        size: Option<u64>,
+    ) -> Result<Self> {
+        let writer = match &target.place {
+            Place::File(name) => {
+                Draft::create(attempt, name).await.map(|it| Writer::File(it.into()))
+            }
+            Place::Object(object) => {
+                Ok(Writer::Object(Upload::new(attempt, object, facts, size).into()))
+            }
+        };
+        Ok(Self { target, writer: writer.map_err(target.place.cannot("create"))?, result: Ok(()) })
+    }
+
+    async fn write(&mut self, chunk: &Chunk) {
+        if self.result.is_ok() {
+            self.result = match &mut self.writer {
+                Writer::File(draft) => draft.write(chunk).await,
+                Writer::Object(upload) => upload.write(chunk).await,
+            };
+        }
+    }
+
+    /// Publishes the file if `size` is known, and removes it otherwise.
+    async fn end(
+        self,
+        attempt: &Attempt<'_>,
+        size: Option<u64>,
+        facts: SourceAttributes,
+    ) -> Result<()> {
+        let mut result = self.result;
+        match (self.writer, size.filter(|_| result.is_ok())) {
+            (Writer::File(draft), Some(size)) => {
+                result = draft.publish(attempt, size, facts, self.target.actions).await;
+            }
+            (Writer::Object(upload), Some(size)) => result = upload.publish(size).await,
+            (Writer::File(draft), None) => draft.abandon().await,
+            (Writer::Object(upload), None) => upload.abandon().await,
+        }
+        result.map_err(self.target.place.cannot("write"))
+    }
+}
+
+/// Writes `data` to the targets. They get their names only if `check` succeeds after the last byte.
+pub async fn deliver(
+    attempt: &Attempt<'_>,
+    mut data: Data<'_>,
+    facts: SourceAttributes,
+    size: Option<u64>,
+    targets: &[Destination<'_>],
+    check: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    let (mut outputs, mut created) = (Vec::new(), Ok(()));
+    let mut chunk = attempt.until_stopped(next(&mut data)).await?;
+    for output in join_all(targets.iter().map(|it| Output::create(attempt, it, &facts, size))).await
+    {
+        created = created.and(output.map(|output| outputs.push(output)));
+    }
+    let pump = async {
+        while !chunk.data.is_empty() {
+            if outputs.iter().all(|output| output.result.is_err()) {
+                return Ok(None);
+            }
+            let writes = join_all(outputs.iter_mut().map(|output| output.write(&chunk)));
+            chunk = join(next(&mut data), writes).await.0?;
+        }
+        check.await.map(|()| Some(chunk.offset))
+    };
+    let pumped = attempt.until_stopped(pin!(pump)).await;
+    drop(data);
+    let size = pumped.clone().ok().flatten();
+    let ended = join_all(outputs.into_iter().map(|it| it.end(attempt, size, facts))).await;
+    pumped.and(created).and(ended.into_iter().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_in_seconds_counts_only_if_the_copy_is_later() {
+        let at = |mtime_ms: i64, ctime_ms: i64| SourceAttributes {
+            mtime_ns: mtime_ms * 1_000_000,
+            ctime_ns: ctime_ms * 1_000_000,
+            ..SourceAttributes::default()
+        };
+        assert!(has_time_of(&at(5_300, 5_400), &at(5_300, 0)));
+        assert!(!has_time_of(&at(5_300, 9_000), &at(5_301, 0)));
+        assert!(has_time_of(&at(5_000, 6_000), &at(5_300, 0)));
+        assert!(!has_time_of(&at(5_000, 5_000), &at(5_300, 0)));
+        assert!(!has_time_of(&at(5_000, 9_000), &at(6_300, 0)));
+    }
+}

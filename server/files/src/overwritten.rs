@@ -1,0 +1,69 @@
+//! Remembers the files whose saved contents a truncate or a rename has just removed from the BFS, so
+//! that the new contents follow at the close. After a failover, `sync-age` syncs them.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use bb_partition::Partition;
+use bb_proto::{Fid, Rights};
+use bb_runtime::Instant;
+
+use crate::FileService;
+
+/// Further files wait for `sync-age`.
+const FILES_MAX: usize = 16_384;
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A shell can truncate and close a file before a program opens it to write.
+const WRITER_WAIT: Duration = Duration::from_secs(60);
+
+struct Marked {
+    partition: Weak<Partition>,
+    expires_at: Instant,
+}
+
+#[derive(Default)]
+pub(crate) struct Overwritten {
+    files: RefCell<BTreeMap<Fid, Marked>>,
+    next_check: Cell<Instant>,
+}
+
+impl FileService {
+    pub(crate) fn note_overwritten(&self, partition: &Rc<Partition>, fid: Fid) {
+        let mut files = self.overwritten.files.borrow_mut();
+        if files.len() < FILES_MAX {
+            let expires_at = self.ctx.rt.now() + WRITER_WAIT;
+            files.insert(fid, Marked { partition: Rc::downgrade(partition), expires_at });
+        }
+    }
+
+    /// Takes the overwritten files that have new data, and no writer any more.
+    pub fn take_overwritten(&self) -> Vec<(Rc<Partition>, Fid)> {
+        let now = self.ctx.rt.now();
+        let mut closed = Vec::new();
+        if now < self.overwritten.next_check.get() {
+            return closed;
+        }
+        self.overwritten.next_check.set(now + CHECK_INTERVAL);
+        self.overwritten.files.borrow_mut().retain(|fid, marked| {
+            let Some(partition) = marked.partition.upgrade().filter(|partition| partition.serves())
+            else {
+                return false;
+            };
+            if self.opens.any(*fid, |open| open.rights.allows(Rights::WRITE)) {
+                marked.expires_at = now + WRITER_WAIT;
+                return true;
+            }
+            let has_data =
+                partition.state().files.get(*fid).is_some_and(|record| {
+                    !record.synced && record.size > 0 && !record.runs.is_empty()
+                });
+            if has_data {
+                closed.push((partition, *fid));
+            }
+            !has_data && now < marked.expires_at
+        });
+        closed
+    }
+}
