@@ -47,6 +47,8 @@ fn fixtures_are_unchanged() {
         "../format-11",
         "../format-12",
         "../format-13",
+        "../format-14",
+        "../format-15",
     ]
     .map(fixture)
     {

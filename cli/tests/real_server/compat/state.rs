@@ -199,11 +199,25 @@ fn real_cluster_state_of_format_13_is_read_written_and_synced() {
 }
 
 #[test]
+fn real_cluster_state_of_format_15_is_read_written_and_synced() {
+    check_state(&fixture("../format-15"), |cluster, bfs| {
+        start_all(cluster, bfs);
+        assert_eq!(sync_age(cluster), 600);
+    });
+}
+
+fn sync_age(cluster: &TestCluster) -> serde_json::Value {
+    let (_, output) = crate::membership::bbadm(cluster, "get sync-age --json");
+    serde_json::from_str::<serde_json::Value>(&output).expect("JSON")["sync-age"].take()
+}
+
+#[test]
 fn real_cluster_state_of_format_14_is_read_written_and_synced() {
     check_state(&fixture("../format-14"), |cluster, bfs| {
         start_all(cluster, bfs);
         let client = cluster.client(60);
         assert_eq!(client.readdir(b"/tree/many").expect("lists").len(), 600);
+        assert_eq!(sync_age(cluster), -1);
         assert_eq!(client.stat(b"/tree/published").expect_err("was renamed").errno(), libc::ENOENT);
         assert!(bfs.join("tree/published").exists());
         cluster.bbctl_ok(&["sync", "-r", "/tree"]);
