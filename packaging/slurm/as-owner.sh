@@ -6,7 +6,7 @@ set -uo pipefail
 source "$(dirname -- "$(readlink -f -- "$0")")/common.sh"
 
 for variable in timeout SLURM_JOB_ID SLURM_JOB_USER SLURM_ARRAY_JOB_ID SLURM_ARRAY_TASK_ID \
-    SLURM_JOB_NAME directory directives; do
+    SLURM_JOB_NAME directory directives requeued; do
     IFS= read -r -d '' "${variable?}" || exit 2
 done
 export "${!SLURM_@}" IM_CLIENT_INIT_TIMEOUT=${timeout:?} IM_CLIENT_COMMAND_TIMEOUT=$timeout
@@ -37,7 +37,7 @@ case ${1:-} in
     out)
         admire conclude
         concluded=$?
-        ime ime-stage-out && exit "$concluded"
+        ime ime-stage-out ${requeued:+--no-discard} && exit "$concluded"
         ;;
     *) exit 2 ;;
 esac

@@ -58,15 +58,31 @@ wait_for_processes() {
     done
 }
 
+# Prints how often the job has been requeued.
+restart_count() {
+    squeue --noheader --states=all --jobs="$job" --Format=JobID:=,RestartCnt:= | sed -n "s/^$job=\(.*\)=/\1/p"
+}
+
+# True if the job will run again, or if Slurm does not tell. During its epilog, such a job is only
+# COMPLETING, but its count exceeds the `restarts` that its prolog has recorded.
+is_requeued() {
+    if [[ -n ${restarts:-} ]]; then
+        [[ $(restart_count) != "$restarts" ]]
+    else
+        [[ $(job_fields "$job" %T) =~ ^(PENDING|REQUEUE.*|SPECIAL_EXIT|COMPLETING)?$ ]]
+    fi
+}
+
 # Stages in or out ($1), and waits at most $2 seconds for the servers. It stops if the command $3
 # fails. The other arguments are a command that runs its arguments as the job's owner.
 stage() {
-    local direction=$1 timeout=$2 is_wanted=$3 input holder status
+    local direction=$1 timeout=$2 is_wanted=$3 input holder status requeued=
     shift 3
+    [[ $direction == out ]] && is_requeued && requeued=1
     # as-owner.sh stops when its input ends, which also happens if Slurm kills these processes.
     exec {input}< <(
         exec 2>/dev/null
-        printf '%s\0' "$timeout" "$job" "$user" "$array" "$task" "$name" "$directory" "$directives"
+        printf '%s\0' "$timeout" "$job" "$user" "$array" "$task" "$name" "$directory" "$directives" "$requeued"
         # Slurm waits for every process that a hook has started.
         trap 'kill $!; exit' TERM
         while { sleep 5 & } && wait $! && kill -0 $$ && "$is_wanted"; do :; done

@@ -26,6 +26,7 @@ if ! stage_on_node in; then
 elif [[ $(job_fields "$job" %T) != COMPLETING ]]; then
     # A job that was cancelled meanwhile never runs, so nothing of it may be discarded.
     mkdir -p -- "${record%/*}"
-    (umask 077 && declare -p job uid user array task name directory directives >"$record")
+    restarts=$(restart_count)
+    (umask 077 && declare -p restarts job uid user array task name directory directives >"$record")
 fi
 exit 0

@@ -153,6 +153,25 @@ failed() {
     contains "$(reason)" 'job.ime:2: SYNC'
 }
 
+requeued() {
+    create requeued
+    submit alice '#SBATCH --requeue' '#BB_LUA DISCARD state' '#BB_LUA SYNC log' \
+        'echo run >>log; [ ! -e state ] || exec cp state log; echo kept >state; sleep 600'
+    await test -e state
+    alice scontrol requeue "$job"
+    await test -s "$bfs/log"
+    # Slurm would let the job wait for two minutes.
+    await is_restarted
+    ends_as COMPLETED
+    same "$(cat "$bfs/log")" kept
+    test ! -e state
+}
+
+is_restarted() {
+    scontrol update JobId="$job" StartTime=now 2>/dev/null || true
+    grep -q kept log
+}
+
 # The second node writes its checkpoint some seconds after the signal.
 cancelled() {
     create cancelled
