@@ -298,6 +298,8 @@ fn files_that_wait_for_fencing_delay_no_other_sync() {
         victim.freeze();
         soon(&world, "the files wait", || !blockers(&world).is_empty()).await;
 
+        // A create that was first sent to the victim would wait for the fencing too.
+        let writer = client(&world).await;
         write(&writer.client, &others[0], 0, b"requested").await;
         let sync = Box::pin(run(&writer.client, &others[0], Residency::Sync));
         world.rt.timeout(10 * SECOND, sync).await.expect("a slot is free");
