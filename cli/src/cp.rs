@@ -82,8 +82,12 @@ impl Operand {
             return Ok(Self::Buffer(text.to_owned()));
         }
         // "ime:" can also begin the name of a local file or directory.
-        let is_local =
-            || path.symlink_metadata().is_ok() || path.parent().is_some_and(Path::is_dir);
+        // The preload library would find the name in the buffer, but not after "./".
+        let local = Path::new(".").join(path);
+        let is_local = || {
+            local.symlink_metadata().is_ok()
+                || path.components().count() > 1 && local.parent().is_some_and(Path::is_dir)
+        };
         if strip_ime_prefix(bytes).is_some() && !is_local() {
             return Ok(Self::Buffer(text.to_owned()));
         }

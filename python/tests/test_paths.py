@@ -85,6 +85,7 @@ def result(row, interface, places, monkeypatch):
     run = f"run{next(NUMBERS)}"
     (mount / run).mkdir()
     (mount / run / "out").write_bytes(b"new")
+    (mount / run / "link").symlink_to(mount / run / "out")
 
     def spell(text):
         text = text.replace("run", run).replace("/scratch", str(bfs))

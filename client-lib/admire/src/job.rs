@@ -1,5 +1,6 @@
 //! Jobs, and the staging of their inputs and outputs.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use bb_client::BatchJob;
@@ -56,6 +57,9 @@ struct Stage {
     /// True once the inputs have arrived.
     has_run: bool,
     flusher: Option<Flusher>,
+    /// Held transfers, which the storage runs if it reaches its walltime. The keys count through the
+    /// outputs, and then through the expected ones.
+    declared: BTreeMap<usize, Transfer>,
     /// True once the outputs on the storage are saved, or their loss has been reported.
     has_left_storage: bool,
     /// True once all outputs are saved, and the hints have been applied.
@@ -149,6 +153,19 @@ impl Job {
         self.storage.as_ref().is_some_and(|storage| name.instance() == Some(&storage.name))
     }
 
+    fn declare_outputs(&self) -> Result<BTreeMap<usize, Transfer>> {
+        let mut declared = BTreeMap::new();
+        let has_walltime =
+            self.storage.as_ref().is_some_and(|storage| storage.context.walltime_minutes > 0);
+        for (index, pair) in self.outputs.iter().chain(&self.expected_outputs).enumerate() {
+            if has_walltime && self.is_on_storage(&pair[0]) {
+                let command = self.transfer().flag("hold", true);
+                declared.insert(index, Transfer::submit(&self.server, command, pair)?);
+            }
+        }
+        Ok(declared)
+    }
+
     /// Tries each selected output, and returns the first failure. A job that has not run need not
     /// have any.
     fn save(&self, stage: &mut Stage, is_selected: impl Fn(&Name) -> bool) -> Result<()> {
@@ -156,10 +173,20 @@ impl Job {
         let required = self.outputs.iter().map(|pair| (pair, stage.has_run));
         let all = required.chain(self.expected_outputs.iter().map(|pair| (pair, false)));
         let mut submitted = Vec::new();
-        for (pair @ [source, _], is_required) in all.filter(|(pair, _)| is_selected(&pair[0])) {
+        for (index, (pair @ [source, _], is_required)) in all.enumerate() {
+            if !is_selected(source) {
+                continue;
+            }
             let command = self.transfer().flag("update", self.flush_interval().is_some());
             // The outputs on an instance that has ended are lost, not absent.
             let has_tier = || source.instance().is_none_or(|name| storage::status(name).is_ok());
+            if let Some(declared) = stage.declared.remove(&index) {
+                if declared.report().is_ok_and(|report| report.is_held()) {
+                    declared.command("ops cancel").run()?;
+                } else if declared.complete().is_ok() && !has_tier() {
+                    continue;
+                }
+            }
             match Transfer::submit(&self.server, command, pair) {
                 Err(error) if !is_required && source.is_missing(&error) && has_tier() => {}
                 transfer => submitted.push(transfer),
@@ -207,11 +234,12 @@ pub fn stage_in(job: &JobHandle) -> Result<()> {
     let command = job.transfer().option("usage", "input").optional("access", access);
     let copied = job.copy(&command, &job.inputs);
     copied.map_err(|error| error.context(format_args!("cannot stage in job {}", job.id)))?;
+    let declared = job.declare_outputs()?;
     let flusher = job.flush_interval().map(|interval| {
         let job = job.clone();
         Flusher::start(interval, move || job.flush(interval.as_secs()))
     });
-    *stage = Stage { has_run: true, flusher: flusher.transpose()?, ..Stage::default() };
+    *stage = Stage { has_run: true, declared, flusher: flusher.transpose()?, ..Stage::default() };
     Ok(())
 }
 

@@ -181,14 +181,15 @@ static void own_queue(void)
     SH("cmp given taken; [[ -z $(names) ]]");
 }
 
-/* The instance ends after a minute, and its termination reports the lost output. */
+/* The instance ends after a minute, and saves the output first. */
 static void walltime(void)
 {
     ADM_adhoc_storage_t it = storage("brief", context(ADM_ADHOC_MODE_SEPARATE_NEW, 1, false), 1);
     OK(ADM_deploy_adhoc_storage(server, it, NULL));
-    begin_job(7, NULL, needs(NULL, route("brief:/out", "lost"), NULL, it));
-    SH("has_ended() { [[ -z $(names) ]]; }; await has_ended");
-    CHECK(ADM_terminate_adhoc_storage(server, it) && strstr(ADM_last_error(), "cannot stage out"));
+    begin_job(7, NULL, needs(NULL, route("brief:/out", "saved"), NULL, it));
+    SH("echo result | BB_INSTANCE=brief bbctl cp - bb:/out");
+    SH("has_ended() { [[ -z $(names) ]]; }; await has_ended; grep -q result saved");
+    OK(ADM_terminate_adhoc_storage(server, it));
     OK(ADM_remove_job(server, job));
     OK(ADM_remove_adhoc_storage(server, it));
 }

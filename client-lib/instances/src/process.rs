@@ -130,6 +130,7 @@ pub fn leave_preload_library() {
     if let (false, Ok(program)) = (own.is_empty(), std::env::current_exe()) {
         let (mut words, mut command) = (std::env::args_os(), Command::new(program));
         command.arg0(words.next().unwrap_or_default()).args(words);
+        command.envs(std::env::current_dir().map(|path| (bb_staging::paths::KEPT_DIRECTORY, path)));
         // After a failure, the command runs under the library.
         let _ = command.env("LD_PRELOAD", others.join(OsStr::new(":"))).exec();
     }

@@ -32,16 +32,21 @@ cut_off_writer() {
 }
 
 declared_outputs() {
-    on_new --memory 320MiB -- sh -ec 'bbctl transfer --hold adhoc:/result ./held
+    on_new --memory 320MiB -- sh -ec 'bbctl transfer --hold --min-age 1h adhoc:/result adhoc:/copy
+        bbctl transfer --hold adhoc:/copy ./held
         bbctl transfer --hold adhoc:/never ./never
-        seq 200000 >/bb/result; bbctl transfer --bandwidth 1MiB adhoc:/result ./slow
+        seq 200000 >/bb/result; bbctl cp ime://result copied
+        (cd /bb; bbctl transfer --bandwidth 1MiB ./result ~/slow)
         bbctl sync /bb/result 2>warning'
     seq 200000 | cmp - held
     cmp held slow
     grep -q 'still ends with it' warning
     fails 74 'is not saved' on_new --memory 320MiB -- sh -ec \
         'echo 1 >/bb/f; bbctl transfer --hold adhoc:/f /proc/f'
+    fails 1 'submit it again' bbctl adhoc stop "$(names)"
+    BB_INSTANCE=$(names) bbctl transfer adhoc:/f ./repeated
     bbctl adhoc stop "$(names)"
+    test -s repeated
     bbctl adhoc start --memory 320MiB --time-limit 8s
     BB_INSTANCE=default bbctl transfer --hold adhoc:/f ./at-walltime
     echo saved | BB_INSTANCE=default bbctl cp - bb:/f

@@ -9,6 +9,7 @@ use bb_client::Place;
 use bb_hosted::paths::links::LINKS_MAX;
 
 use super::Resolver;
+use super::syntax::Side;
 use crate::error::Error;
 use crate::session::Session;
 use crate::store::location::{ancestors, join};
@@ -92,8 +93,11 @@ impl<'a> Canonicalizer<'a> {
 
     /// Translates a local path at which the resolution of `whole` continues.
     async fn enter(&self, local: &[u8], whole: &[u8]) -> Result<Vec<u8>, Error> {
-        if self.resolver.parse(local).is_ok() {
-            return self.resolver.literal(local).await;
+        let entered =
+            self.resolver.syntax.local(local, true).filter(|found| found.side != Side::Foreign);
+        if let Some(found) = entered {
+            self.resolver.check_cancelled(local, &found.reading).await?;
+            return Ok(found.reading.path());
         }
         // The servers can have another mount point than this host, and follow the link.
         Err(match self.session.client.stat(whole).await {

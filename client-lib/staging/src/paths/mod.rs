@@ -10,7 +10,7 @@ pub mod wildcard;
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bb_hosted::paths::links::{Part, absolute};
 use bb_proto::meta::Attributes;
@@ -46,6 +46,9 @@ pub struct Mounted {
     pub is_backing: bool,
 }
 
+/// See [`working_directory`].
+pub const KEPT_DIRECTORY: &str = "BB_KEPT_DIRECTORY";
+
 type Paths = Result<Vec<Vec<u8>>, Error>;
 
 /// Resolves the arguments of one command.
@@ -68,6 +71,15 @@ pub async fn existing(session: &Session, texts: &[OsString], effect: Effect) -> 
     paths
 }
 
+/// The working directory. The kernel does not know one in the buffer, which a command keeps in a
+/// variable when it leaves the preload library.
+pub fn working_directory() -> std::io::Result<PathBuf> {
+    std::env::current_dir().or_else(|error| {
+        let kept = std::env::var_os(KEPT_DIRECTORY).map(PathBuf::from);
+        kept.ok_or(error)
+    })
+}
+
 fn is_absent(error: &bb_client::Error) -> bool {
     matches!(error.errno(), libc::ENOENT | libc::ENOTDIR)
 }
@@ -75,7 +87,7 @@ fn is_absent(error: &bb_client::Error) -> bool {
 impl<'a> Resolver<'a> {
     /// Creates a resolver for the current working directory.
     pub fn new(session: &'a Session, effect: Effect) -> Self {
-        let syntax = Syntax::new(session.mounts.clone(), std::env::current_dir().ok());
+        let syntax = Syntax::new(session.mounts.clone(), working_directory().ok());
         Self { session, syntax, effect }
     }
 

@@ -9,8 +9,8 @@ use bb_staging::events;
 use crate::clusters::{Clusters, HostNetwork, name_of};
 use crate::control::{self, Selection};
 use crate::options::Launch;
-use crate::plan::{ClusterName, Store};
-use crate::queue::{Entry, Queue, with_queue};
+use crate::plan::{ClusterName, Request, Store};
+use crate::queue::{Entry, Queue, handle, with_queue};
 use crate::wait::{self, Waiter};
 
 /// A cluster that is down must not use up the time for the final sync.
@@ -35,13 +35,14 @@ pub fn finish_transfers(
         HostNetwork::new().is_ok_and(|network| Clusters::new(&probe, &network).has_site());
     let mut unsaved = Vec::new();
     if has_site {
-        match with_queue(&probe, Some(ClusterName::Site), async |queue| affected(queue, &own).await)
-        {
+        match with_queue(&probe, Some(ClusterName::Site), async |queue| {
+            affected(queue, &own, &state.unsaved).await
+        }) {
             Ok(entries) if entries.is_empty() => {}
             Ok(_) => {
                 let finished =
                     with_queue(&options(grace_seconds), Some(ClusterName::Site), async |queue| {
-                        finish(queue, &own, grace_seconds).await
+                        finish(queue, &own, &state.unsaved, grace_seconds).await
                     });
                 unsaved = finished.unwrap_or_else(|why| vec![why.to_string()]);
             }
@@ -54,42 +55,68 @@ pub fn finish_transfers(
     let options = ConnectOptions { servers: Vec::new(), ..options(grace_seconds) };
     if instance.has_queue() {
         let finished = with_queue(&options, Some(own.clone()), async |queue| {
-            finish(queue, &own, grace_seconds).await
+            finish(queue, &own, &state.unsaved, grace_seconds).await
         });
         unsaved.extend(finished.unwrap_or_else(|why| vec![why.to_string()]));
     }
     unsaved
 }
 
-/// The paths in `instance` that a transfer copies to another place.
+/// The paths in `instance` that a transfer reads.
 fn outputs<'a>(entry: &'a Entry, instance: &ClusterName) -> Vec<&'a [u8]> {
     let own = Store::Cluster(instance.clone());
-    let routes = entry.plan.request.routes.iter().filter(|route| {
-        route.source.endpoint.store == own
-            && route.targets.iter().any(|target| target.endpoint.store != own || target.is_backing)
-    });
+    let routes =
+        entry.plan.request.routes.iter().filter(|route| route.source.endpoint.store == own);
     routes.map(|route| &route.source.endpoint.path.0[..]).collect()
 }
 
-/// The unfinished transfers whose results the instance's end would lose.
-async fn affected(queue: &Queue<'_>, instance: &ClusterName) -> Result<Vec<Entry>> {
-    let mut entries = control::list(queue, false, None).await?;
-    entries.retain(|entry| {
-        !outputs(entry, instance).is_empty()
-            || queue.name == *instance && entry.status.state() != State::Held
-    });
-    entries.sort_by_key(|entry| entry.status.submitted_ms);
-    Ok(entries)
+/// The transfers whose results the instance's end would lose. One whose failure has stopped an
+/// `earlier` ending counts until a later transfer has copied its sources.
+async fn affected(
+    queue: &Queue<'_>,
+    instance: &ClusterName,
+    earlier: &[String],
+) -> Result<Vec<Entry>> {
+    let mut all = control::list(queue, !earlier.is_empty(), None).await?;
+    all.sort_by_key(|entry| entry.status.submitted_ms);
+    let mut found = Vec::<Entry>::new();
+    for entry in all {
+        let sources = outputs(&entry, instance);
+        let is_affected = match entry.status.state() {
+            State::Done | State::Cancelled => false,
+            State::Failed => earlier.iter().any(|reason| reason.contains(&handle(entry.id()))),
+            State::Held => !sources.is_empty(),
+            _ => !sources.is_empty() || queue.name == *instance,
+        };
+        if is_affected || entry.status.state() == State::Done {
+            found.retain(|other| {
+                other.status.state() != State::Failed || outputs(other, instance) != sources
+            });
+        }
+        if is_affected {
+            found.push(entry);
+        }
+    }
+    Ok(found)
 }
 
 async fn finish(
     queue: &Queue<'_>,
     instance: &ClusterName,
+    earlier: &[String],
     grace_seconds: u64,
 ) -> Result<Vec<String>> {
     let mut unsaved = Vec::new();
-    for mut entry in affected(queue, instance).await? {
+    for mut entry in affected(queue, instance, earlier).await? {
         if entry.status.state() == State::Held {
+            if entry.plan.request.min_age_seconds.is_some() {
+                // No later transfer will copy the young files.
+                let take_all = |request: &mut Request| {
+                    request.min_age_seconds = None;
+                    Ok(())
+                };
+                queue.amend(entry.id(), take_all).await?;
+            }
             let selection = Selection { ids: vec![entry.id()], job: None };
             entry = control::release(queue, &selection, None, Launch::default())
                 .await?
@@ -104,7 +131,8 @@ async fn finish(
             _ => true,
         };
         if is_lost {
-            unsaved.push(why.to_string());
+            let advice = if entry.status.state().has_ended() { "; submit it again" } else { "" };
+            unsaved.push(format!("{why}{advice}"));
         } else {
             events::warning(why);
         }

@@ -47,7 +47,10 @@ fn below(root: &Path, path: &[u8]) -> Result<Vec<u8>> {
 
 /// An absolute path without "..", whose meaning depends on symbolic links.
 fn absolute(path: &[u8]) -> Result<Vec<u8>> {
-    let path = std::path::absolute(OsStr::from_bytes(path))?;
+    let mut path = PathBuf::from(OsStr::from_bytes(path));
+    if path.is_relative() {
+        path = bb_staging::paths::working_directory()?.join(path);
+    }
     let Some(up) = path.ancestors().find(|it| it.ends_with("..")) else {
         return below(Path::new("/"), path.as_os_str().as_bytes());
     };
@@ -107,7 +110,9 @@ impl<'a> Names<'a> {
                     self.under_mount(Path::new(OsStr::from_bytes(&local))).await?
                 {
                     is_backing = mounted.is_backing && !cluster.is_scratch;
-                    (Store::Cluster(cluster.name.clone()), mounted.path)
+                    let inside =
+                        resolver(&cluster.session).through_mounts(&mounted.path, true).await;
+                    (Store::Cluster(cluster.name.clone()), inside.unwrap_or(mounted.path))
                 } else {
                     is_local = !is_shared;
                     (Store::Directory, local)
