@@ -42,20 +42,24 @@ pub fn run(arguments: &CommonArgs, command: &AdhocCommand) -> ExitCode {
         }
         AdhocCommand::List => show::list(options),
         AdhocCommand::Status(which) => {
-            match find(which).and_then(|it| show::status(&it, options)) {
+            match find(which).and_then(|instance| show::status(&instance, options)) {
                 Ok(status) => return ExitCode::from(status),
                 Err(error) => Err(error),
             }
         }
         AdhocCommand::Env { which, preload } => {
-            find(which).and_then(|it| show::environment(&it, *preload, options))
+            find(which).and_then(|instance| show::environment(&instance, *preload, options))
         }
         AdhocCommand::Resize { which, hosts } => {
-            find(which).and_then(|it| resize(&it, hosts, options))
+            find(which).and_then(|instance| resize(&instance, hosts, options))
         }
-        AdhocCommand::Stop { which, force } => find(which).and_then(|it| {
-            end::warn_of_clients(&it, plain);
-            show::stopped(&it, end::stop(&it, *force, plain, finish_transfers)?, options)
+        AdhocCommand::Stop { which, force } => find(which).and_then(|instance| {
+            end::warn_of_clients(&instance, plain);
+            show::stopped(
+                &instance,
+                end::stop(&instance, *force, plain, finish_transfers)?,
+                options,
+            )
         }),
         AdhocCommand::Agent(what) => agent::run(what, finish_transfers),
         AdhocCommand::Hercules(what) => hercules::helper::run(what),

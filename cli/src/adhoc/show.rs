@@ -21,7 +21,8 @@ fn print(options: &ConnectionArgs, object: &Value, text: &str) -> Result<()> {
 
 pub fn started(instance: &Instance, options: &ConnectionArgs) -> Result<()> {
     let report = Report::polled(instance, &options.options(None))?;
-    let (name, summary) = (&report.name, summary(&report));
+    let name = &report.name;
+    let summary = summary(&report);
     let text = format!(
         "started instance {name}: {summary}\nto use it:  eval \"$(bbctl adhoc env {name})\"\nto \
          stop it: bbctl adhoc stop {name}"
@@ -35,7 +36,8 @@ pub fn resized(instance: &Instance, options: &ConnectionArgs) -> Result<()> {
 }
 
 pub fn stopped(instance: &Instance, synced: Option<u64>, options: &ConnectionArgs) -> Result<()> {
-    let (name, sync) = (instance.name(), synced.map(|it| format!(" after syncing {}", bytes(it))));
+    let name = instance.name();
+    let sync = synced.map(|count| format!(" after syncing {}", bytes(count)));
     let object = json!({ "name": name, "state": "stopped", "synced_bytes": synced });
     print(options, &object, &format!("stopped instance {name}{}", sync.unwrap_or_default()))
 }
@@ -57,9 +59,9 @@ pub fn list(options: &ConnectionArgs) -> Result<()> {
         left("ENDS", 4).fit(reports.iter().map(ending)),
         left("BACKING", 0),
     ]);
-    let rows = reports.iter().map(|it| {
-        let backing = it.backing.as_deref().map_or("-".to_owned(), shown);
-        table.row([&it.name, &it.state, &it.servers.len(), &ending(it), &backing])
+    let rows = reports.iter().map(|report| {
+        let backing = report.backing.as_deref().map_or("-".to_owned(), shown);
+        table.row([&report.name, &report.state, &report.servers.len(), &ending(report), &backing])
     });
     let lines: Vec<String> = [table.heading()].into_iter().chain(rows).collect();
     let text = if reports.is_empty() { "no instance is running" } else { &lines.join("\n") };
@@ -100,7 +102,7 @@ fn summary(report: &Report) -> String {
 fn text(report: &Report) -> String {
     let mut text = format!("instance {}: {}\n  {}\n", report.name, report.state, summary(report));
     let dirty = report.dirty_bytes.map(|dirty| format!(" ({} to sync)", bytes(dirty)));
-    let backing = report.backing.as_deref().map(|it| shown(it) + &dirty.unwrap_or_default());
+    let backing = report.backing.as_deref().map(|path| shown(path) + &dirty.unwrap_or_default());
     let rows = [
         ("placement", Some(format!("{:?}", report.placement).to_lowercase())),
         ("mount point", report.mount_point.as_deref().map(shown)),
@@ -109,10 +111,9 @@ fn text(report: &Report) -> String {
         ("logs", Some(shown(&report.path.join("slots")))),
     ];
     let unsaved = report.unsaved.iter().map(|why| ("unsaved", Some(line(why))));
-    let errors = report
-        .servers
-        .iter()
-        .map(|it| ("error", it.error.as_ref().map(|why| format!("{}: {}", it.host, line(why)))));
+    let errors = report.servers.iter().map(|server| {
+        ("error", server.error.as_ref().map(|why| format!("{}: {}", server.host, line(why))))
+    });
     for (label, value) in rows.into_iter().chain(unsaved).chain(errors) {
         let _ = value.map(|value| writeln!(text, "  {label:<12} {value}"));
     }
@@ -126,12 +127,21 @@ fn text(report: &Report) -> String {
         right("READ", 11),
         right("METADATA", 8),
     ]);
-    let rows = report.servers.iter().map(|it| {
+    let rows = report.servers.iter().map(|server| {
         let [used, size, written, read] =
-            [it.used_bytes, it.capacity_bytes, it.written_bytes, it.read_bytes]
+            [server.used_bytes, server.capacity_bytes, server.written_bytes, server.read_bytes]
                 .map(|count| count.map_or("-".to_owned(), bytes));
-        let metadata = it.metadata_percent.map_or("-".to_owned(), |used| format!("{used}%"));
-        table.row([&it.host, &it.address, &it.state, &used, &size, &written, &read, &metadata])
+        let metadata = server.metadata_percent.map_or("-".to_owned(), |used| format!("{used}%"));
+        table.row([
+            &server.host,
+            &server.address,
+            &server.state,
+            &used,
+            &size,
+            &written,
+            &read,
+            &metadata,
+        ])
     });
     [text, table.heading()].into_iter().chain(rows).collect::<Vec<_>>().join("\n")
 }

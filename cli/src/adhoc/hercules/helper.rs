@@ -56,7 +56,8 @@ pub struct Request {
 }
 
 pub(in crate::adhoc) fn run(request: &Request) -> Result<()> {
-    let (mut socket, options) = (take_over_process(request.socket)?, ConnectOptions::default());
+    let mut socket = take_over_process(request.socket)?;
+    let options = ConnectOptions::default();
     let instance = Instance::named(&request.name)?;
     if request.stop {
         return reply(&mut socket, &end::stop(&instance, false, &options, finish_transfers));
