@@ -10,5 +10,11 @@ source "$(dirname -- "$(readlink -f -- "$0")")/node.sh"
 source "$record"
 wait_for_processes "${SLURMD_NODENAME:?}"
 stage_on_node out
-rm -f -- "$record"
+if is_requeued; then
+    # slurmd skips the prolog of a job that returns within seconds. Its next epilog needs the record.
+    restarts=$(restart_count)
+    declare -p restarts >>"$record"
+else
+    rm -f -- "$record"
+fi
 exit 0

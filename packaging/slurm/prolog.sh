@@ -5,9 +5,9 @@ set -uo pipefail
 # shellcheck source=packaging/slurm/node.sh
 source "$(dirname -- "$(readlink -f -- "$0")")/node.sh"
 
+rm -f -- "$record"
 # This command asks no server, so the other nodes of a large job add no load to the controller.
 [[ $(scontrol show hostnames "${SLURM_NODELIST:?}" | sed -n 1p) == "${SLURMD_NODENAME:?}" ]] || exit 0
-rm -f -- "$record"
 if ! read_job "$SLURM_JOB_ID"; then
     logger --tag burstbay --priority warning "cannot read the job $SLURM_JOB_ID; it is not staged"
     exit 0
