@@ -7,12 +7,12 @@ use bb_files::fid_of;
 use bb_proto::meta::{BfsHandle, Namespace as Request, NamespaceOp, SignedHandle};
 use bb_proto::{Code, Failure};
 
-use super::write_through::WriteThrough;
+use super::access::FileAccess;
 
 /// The longest path or name in a request, in bytes.
 const PATH_BYTES_MAX: usize = 4095;
 
-impl WriteThrough {
+impl FileAccess {
     /// Issues the handle of a file that the request's caller has looked up.
     pub(super) fn sign_handle(&self, request: &Request, bfs_handle: &BfsHandle) -> SignedHandle {
         let fid = fid_of(bfs_handle);

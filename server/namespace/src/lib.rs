@@ -20,7 +20,7 @@
 //!
 //! 1. [`SessionService::handle`] checks the session and the caller's credentials, and renews the
 //!    lease.
-//! 2. [`WriteThrough`] looks up the operation id. A retry of a completed operation gets the stored
+//! 2. [`Namespace`] looks up the operation id. A retry of a completed operation gets the stored
 //!    reply.
 //! 3. With `O_EXCL`, `exactly_once` logs an intent for this operation. Without it, `create` makes
 //!    sure that the primary has logged a blanket create intent, one record that covers all such
@@ -36,45 +36,25 @@
 //! | module | purpose |
 //! |---|---|
 //! | `sessions` | session open, renewal, close and expiry; the entry point of namespace requests |
-//! | `write_through` | duplicate detection and dispatch; recovery after a failover |
-//! | `exactly_once` | logged operations: unlink, rename, mkdir, rmdir, links, exclusive create |
-//! | `boundaries` | the renames and removals that trees forbid |
-//! | `recalls`, `answers` | changes and queries in cached trees |
-//! | `tree_operations`, `tree_opens` | operations in write-back trees |
+//! | `front` | checks each request, and routes it to one of the two back ends |
+//! | `duplicates` | the operations in flight, and the replies for retries |
+//! | `write_through` | the back end for default directories and cached trees |
+//! | `write_back` | the back end for write-back trees |
+//! | `leases` | the leases and cached answers of trees |
+//! | `access` | the steps of an open that both back ends share |
 //! | `handles` | signed handles, and the paths that start at them |
-//! | `entries` | stat and lookup, of one name or many |
-//! | `attributes` | mode, owner, times and extended attributes |
-//! | `links` | symbolic links, hard links and special files |
-//! | `create` | opens, and the blanket create intent |
-//! | `recheck` | a stat or open that races with the deletion of its file |
 //! | `rights` | the rights that an open grants; setuid and setgid files |
-//! | `idempotent` | read-only and other idempotent operations |
-//! | `last_link` | evidence that a removal took a file's last link, and hidden links |
-//! | `pending_removals` | files that may have lost their last link |
 //! | `limits` | QoS rules and fair shares |
-//! | `listings` | paginated listings of large directories |
 
+mod access;
 pub mod accounting;
-mod answers;
-mod attributes;
-mod boundaries;
-mod create;
-mod entries;
-mod exactly_once;
+mod duplicates;
+mod front;
 mod handles;
-mod idempotent;
-mod last_link;
 pub mod leases;
 mod limits;
-mod links;
-mod listings;
-mod pending_removals;
-mod recalls;
-mod recheck;
 mod rights;
 mod sessions;
-mod tree_opens;
-mod tree_operations;
 pub mod write_back;
 mod write_through;
 
@@ -86,8 +66,8 @@ use std::time::Duration;
 use bb_proto::meta::NamespaceReply;
 use bb_proto::{Failure, SessionId};
 
+pub use front::Namespace;
 pub use sessions::{FindPartition, SessionService, session_of_key};
-pub use write_through::WriteThrough;
 
 use bb_partition::Partition;
 

@@ -14,7 +14,7 @@ use bb_qos::{Cost, Directories, FairQueue};
 use bb_transport::Incoming;
 
 use super::NamespaceService;
-use super::write_through::WriteThrough;
+use super::access::FileAccess;
 
 /// Under contention, a node runs this many operations at a time: two for each BFS thread.
 const NODE_WINDOW: u32 = 32;
@@ -76,7 +76,7 @@ impl Limits {
     }
 }
 
-impl WriteThrough {
+impl FileAccess {
     pub(super) fn has_path_rules(&self) -> bool {
         self.ctx.shared.rules_stamp().has_paths()
     }

@@ -17,12 +17,12 @@ use bb_proto::meta::{
 };
 use bb_proto::{Capability, Code, Failure, Fid, Rights, SessionId};
 
-use super::write_through::WriteThrough;
+use super::access::FileAccess;
 
 /// The rights that a reopen carries over. The client expects a new capability to cover the old one.
 const CARRIED_OVER: Rights = Rights::PIN.with(Rights::DEFERRED_WRITE);
 
-impl WriteThrough {
+impl FileAccess {
     /// Returns the rights of a capability that was issued to the caller for this file.
     pub(super) fn proven_rights(&self, request: &Request, proof: &Reopen) -> Option<Rights> {
         let had = Capability::from(&proof.capability);

@@ -20,8 +20,8 @@ use bb_transport::{Incoming, Peer, Response, Role};
 
 use super::NamespaceService;
 use super::limits::Limits;
-use super::write_through::no_session;
 use crate::accounting::Ledger;
+use crate::duplicates::no_session;
 
 /// Valid key lengths. A key has at least 128 random bits, so that no two clients pick the same one.
 const KEY_BYTES: std::ops::RangeInclusive<usize> = 16..=64;

@@ -24,7 +24,7 @@ use bb_membership::{Membership, MembershipInit};
 use bb_mutants::Mutant;
 use bb_namespace::leases::LeaseService;
 use bb_namespace::write_back::{NameHost, TreeBfs, WriteBack};
-use bb_namespace::{FindPartition, NamespaceService, SessionService, WriteThrough};
+use bb_namespace::{FindPartition, Namespace, NamespaceService, SessionService};
 use bb_nvme::DeviceRef;
 use bb_partition::replication::journal::Journal;
 use bb_partition::scrub::Scrubber;
@@ -197,8 +197,7 @@ impl Shard {
         let states = replayed.partitions.finish();
         let partitions = PartitionHost::new((&ctx).into(), &journal, host_config, states);
         let files = FileService::new((&ctx).into(), resources.session_lease);
-        let namespace = WriteThrough::new((&ctx).into());
-        namespace.attach(trees.clone());
+        let namespace = Namespace::new((&ctx).into(), trees.clone());
         let leases = LeaseService::new(&ctx, namespace.clone(), metadata_bytes_max);
         let namespace: Rc<dyn NamespaceService> = namespace;
         let sessions = {

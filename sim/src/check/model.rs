@@ -172,13 +172,6 @@ impl Model {
         }
     }
 
-    /// Whether every write and truncate of the file was durable before `moment`.
-    pub fn is_quiet_since(&self, file: u64, moment: Moment) -> bool {
-        self.files.get(&file).is_some_and(|model| {
-            model.writes.iter().all(|write| write.durable.is_some_and(|at| at < moment))
-        })
-    }
-
     fn with(&mut self, file: u64, id: WriteId, change: impl FnOnce(&mut Write)) {
         if let Some(model) = self.files.get_mut(&file)
             && let Some(write) = model.writes.iter_mut().rev().find(|w| w.id == id)

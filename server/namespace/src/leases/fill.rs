@@ -12,7 +12,7 @@ use bb_proto::{Code, Failure, Fid};
 
 use super::answer_cache::Filled;
 use super::contents::Reader;
-use crate::WriteThrough;
+use crate::Namespace;
 
 pub(super) fn declined() -> Filled {
     (Answer { is_declined: true, ..Answer::default() }, Rc::default())
@@ -28,12 +28,12 @@ fn refusal(failure: Failure, keys: Vec<u64>) -> Result<Filled, Failure> {
 }
 
 pub(super) struct Filler {
-    pub namespace: Rc<WriteThrough>,
+    pub namespace: Rc<Namespace>,
     reader: Reader,
 }
 
 impl Filler {
-    pub fn new(ctx: &Context, namespace: Rc<WriteThrough>) -> Self {
+    pub fn new(ctx: &Context, namespace: Rc<Namespace>) -> Self {
         Self { namespace, reader: Reader::new(ctx) }
     }
 
@@ -55,13 +55,13 @@ impl Filler {
             }
             let keys = vec![file_key(directory), listing_key(directory)];
             let op = OpReaddir { path, after: after.clone(), listing };
-            return match self.namespace.answer_list(request, op).await {
+            return match self.namespace.write_through.answer_list(request, op).await {
                 Ok(page) => Ok((Answer { keys, ..page }, Rc::default())),
                 Err(failure) => refusal(failure, keys),
             };
         }
         let keys = [file_key(directory), name_key(directory, &query.name)];
-        let mut found = match self.namespace.answer_lookup(request, &path).await {
+        let mut found = match self.namespace.write_through.answer_lookup(request, &path).await {
             Ok(found) => found,
             Err(failure) if failure.errno == libc::ENOENT => {
                 return Ok(failed(libc::ENOENT, keys.into()));
@@ -76,7 +76,7 @@ impl Filler {
         };
         let (file, attributes) = (anchored(&entry.handle.bfs_handle, b""), entry.attributes);
         if let Question::Access(mode) = question {
-            return match self.namespace.answer_access(request, &file, *mode).await {
+            return match self.namespace.write_through.answer_access(request, &file, *mode).await {
                 Ok(()) => Ok((Answer { keys: found.keys, ..Answer::default() }, Rc::default())),
                 Err(failure) => refusal(failure, found.keys),
             };
@@ -85,7 +85,7 @@ impl Filler {
         if !is_regular || attributes.size > CONTENTS_BYTES_MAX || found.keys.is_empty() {
             return Ok(declined());
         }
-        let open = match self.namespace.open_for_answer(request, file).await {
+        let open = match self.namespace.write_through.open_for_answer(request, file).await {
             Ok(open) => open,
             Err(failure) => return refusal(failure, found.keys),
         };

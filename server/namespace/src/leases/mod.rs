@@ -35,7 +35,7 @@ use bb_proto::{Code, Failure, Kind, PartitionId};
 use bb_runtime::Instant;
 use bb_transport::{Incoming, Response};
 
-use crate::WriteThrough;
+use crate::Namespace;
 use owner::Owner;
 use queries::Queries;
 
@@ -54,7 +54,7 @@ pub struct LeaseService {
 
 impl LeaseService {
     /// Creates the service. The size of its caches follows the shard's metadata budget.
-    pub fn new(ctx: &Context, namespace: Rc<WriteThrough>, metadata_bytes_max: u64) -> Rc<Self> {
+    pub fn new(ctx: &Context, namespace: Rc<Namespace>, metadata_bytes_max: u64) -> Rc<Self> {
         Rc::new(Self {
             ctx: ctx.into(),
             grace_until: RefCell::default(),

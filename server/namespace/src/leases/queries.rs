@@ -27,7 +27,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::answer_cache::{AnswerCache, Filled};
 use super::fill::{Filler, declined};
-use crate::WriteThrough;
+use crate::Namespace;
 use crate::write_back::routing::Place;
 
 /// What this shard has last heard from a tree's owner.
@@ -59,7 +59,7 @@ impl Follower {
 pub(super) struct Queries {
     ctx: FileContext,
     pool: BufPool,
-    namespace: Rc<WriteThrough>,
+    namespace: Rc<Namespace>,
     filler: Filler,
     followers: RefCell<BTreeMap<u64, Rc<Follower>>>,
     names: RefCell<AnswerCache>,
@@ -70,7 +70,7 @@ pub(super) struct Queries {
 }
 
 impl Queries {
-    pub fn new(ctx: &Context, namespace: Rc<WriteThrough>, bytes_max: u64) -> Self {
+    pub fn new(ctx: &Context, namespace: Rc<Namespace>, bytes_max: u64) -> Self {
         Self {
             ctx: ctx.into(),
             pool: ctx.pool.clone(),
@@ -132,7 +132,7 @@ impl Queries {
             op: Some(NamespaceOp::At(Box::new(at))),
             ..Request::default()
         };
-        self.namespace.anchor_paths(&mut request)?;
+        self.namespace.access.anchor_paths(&mut request)?;
         Ok(request)
     }
 
@@ -146,8 +146,8 @@ impl Queries {
             return Ok(declined());
         };
         let follower = self.follower(tree.id);
-        if let Some(trees) = self.namespace.trees.get().filter(|_| tree.write_back.is_some()) {
-            match Box::pin(Filler::place_of(trees, request, query)).await? {
+        if tree.write_back.is_some() {
+            match Box::pin(Filler::place_of(&self.namespace.write_back, request, query)).await? {
                 Some(place) => {
                     return Box::pin(self.answer_at(
                         (&place, directory),

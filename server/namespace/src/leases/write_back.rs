@@ -14,8 +14,10 @@ use bb_proto::{Failure, Fid};
 use super::answer_cache::Filled;
 use super::fill::{Filler, declined, failed};
 use crate::write_back::WriteBack;
+use crate::write_back::operations::Places;
 use crate::write_back::permissions::Rules;
 use crate::write_back::routing::{Place, Target, Walker};
+use crate::write_back::transaction::Operation;
 
 impl Filler {
     /// The place of a query in a write-back tree, unless it concerns an ancestor.
@@ -75,7 +77,7 @@ impl Filler {
         } else {
             keys.clear();
         }
-        let entry = self.namespace.tree_entry(request, view, &node).await?;
+        let entry = self.namespace.access.tree_entry(request, view, &node).await?;
         let found = Answer { keys, link: inode.rare().link.clone(), ..Answer::default() };
         let wanted = match query.question {
             None => return Ok((Answer { entry: Some(entry), ..found }, Rc::default())),
@@ -93,9 +95,13 @@ impl Filler {
             return Ok(declined());
         }
         let op = OpOpen { flags: libc::O_RDONLY, ..OpOpen::default() };
-        let request = Request { op: Some(NamespaceOp::Open(op.clone())), ..request.clone() };
+        let request =
+            Request { op: Some(NamespaceOp::Open(op)), knows_write_back: true, ..request.clone() };
         let place = Place { inode: node.number, name: Vec::new(), ..place.clone() };
-        let Some(open) = self.namespace.open_in_tree(&request, place, &op).await?.file else {
+        let operation =
+            Operation { request: &request, access: &self.namespace.access, session: None };
+        let places = Places { place, to: None, earlier: None };
+        let Some(open) = self.namespace.write_back.perform(operation, places).await?.file else {
             return Ok(declined());
         };
         Ok(self.with_contents(&open, size, Answer { entry: Some(entry), ..found }).await)

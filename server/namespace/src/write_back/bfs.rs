@@ -157,7 +157,7 @@ impl TreeBfs {
         (caller, path, follows): (&Credentials, &[u8], bool),
         call: impl FnOnce(&Place, Node, &Credentials) -> Result<T, Failure> + 'static,
     ) -> Option<BfsFuture<T>> {
-        if !self.0.has_trees() {
+        if !self.0.is_in_use() {
             return None;
         }
         match anchor::split(path).ok()? {

@@ -12,17 +12,20 @@
 //! | `routing` | deciding whether a path or handle leads into a tree |
 //! | `transaction` | the two-phase commit, and the attempts of one operation |
 //! | `permissions` | the rules of POSIX and Linux for modes and owners |
+//! | `operations`, `opens` | running a client's request, and building its reply |
 //! | `names`, `attributes` | the steps of each operation |
 //! | `bfs` | presents a tree's files to the rest of the server as files of the BFS |
 //! | `staging` | the directory on the BFS for files that have no name there |
 //! | `host` | serving one shard's records |
 //! | `publish` | bringing the names to the BFS, and ending a tree |
 
-pub(crate) mod attributes;
+mod attributes;
 mod bfs;
 mod host;
 pub(crate) mod messages;
-pub(crate) mod names;
+mod names;
+mod opens;
+pub(crate) mod operations;
 pub(crate) mod permissions;
 mod publish;
 pub(crate) mod routing;
@@ -119,7 +122,7 @@ impl WriteBack {
     }
 
     /// False if no operation concerns a write-back tree.
-    pub(crate) fn has_trees(&self) -> bool {
+    pub(crate) fn is_in_use(&self) -> bool {
         self.find(|_| true).is_some()
     }
 

@@ -145,7 +145,7 @@ impl WriteBack {
         if let Some(tree) = self.find(|tree| walk.leads_through(tree)) {
             walk.rest.truncate(walk.rest.len() - (tree.fids.len() - 1));
             walk.at = Position::Outside(tree.path.clone(), None);
-        } else if !self.has_trees()
+        } else if !self.is_in_use()
             || !self.ctx.bfs.may_have_links(path).await.map_err(|error| to_failure(&error))?
         {
             return Ok(Target::Bfs(None));

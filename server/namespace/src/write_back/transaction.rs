@@ -24,6 +24,7 @@ use super::messages::{Call, Opened, Opening, Transact};
 use super::routing::Place;
 use super::view::View;
 use super::{WriteBack, busy};
+use crate::access::FileAccess;
 
 /// How long an operation may lose against others before its client is told to retry.
 const CONFLICT_TIME: Duration = Duration::from_secs(5);
@@ -82,6 +83,7 @@ pub enum Planned {
 /// A client's operation, on its session's primary.
 pub struct Operation<'a> {
     pub request: &'a Namespace,
+    pub access: &'a FileAccess,
     /// The session's partition and the tenure in which it admitted the request. Without them, the
     /// operation can change no name.
     pub session: Option<(&'a Rc<Partition>, Option<u64>)>,

@@ -15,7 +15,7 @@ use bb_commitlog::{
 };
 use bb_context::{Context, Shared, Stream};
 use bb_files::{FileContext, FileService};
-use bb_namespace::WriteThrough;
+use bb_namespace::write_back::WriteBack;
 use bb_nvme::{DeviceRef, SimDisk, SimDiskOptions};
 use bb_partition::file::record::HandleKey;
 use bb_partition::file::{FileChange, FileMutation};
@@ -204,7 +204,7 @@ pub struct World {
 pub struct ServerProcess {
     pub host: Rc<PartitionHost>,
     pub files: Rc<FileService>,
-    pub namespace: Rc<WriteThrough>,
+    pub namespace: Rc<bb_namespace::Namespace>,
     pub shared: Rc<Shared>,
     pub process: Rt,
     pub log: Log,
@@ -347,7 +347,7 @@ impl World {
         };
         let host = PartitionHost::new((&ctx).into(), &journal, config, replay.0.finish());
         let files = FileService::new(FileContext::from(&ctx), Duration::from_secs(1));
-        let names = WriteThrough::new((&ctx).into());
+        let names = bb_namespace::Namespace::new((&ctx).into(), WriteBack::new((&ctx).into(), 512));
         let elsewhere = Rc::new(Cell::new(None));
         let seen = Rc::new(PartitionView { host: host.clone(), elsewhere: elsewhere.clone() });
         let residency = ResidencyService::new(ctx.clone(), seen, files.clone());

@@ -22,7 +22,8 @@ use bb_proto::{
 use bb_runtime::{BufPool, Executor, Rt};
 use bb_server::context::Shared;
 use bb_server::files::{FileContext, FileService};
-use bb_server::namespace::{NamespaceService as _, SessionService, WriteThrough};
+use bb_server::namespace::write_back::WriteBack;
+use bb_server::namespace::{NamespaceService as _, SessionService};
 use bb_server::partition::host::{HostConfig, HostEnv, PartitionHost};
 use bb_server::partition::region::mutation::{PurgeMode, Range, RegionId, RegionMutation};
 use bb_server::partition::replication::journal::{FrameTicket, Journal, JournalFuture, Ticket};
@@ -275,7 +276,8 @@ impl World {
         let host = PartitionHost::new(env, &journal, HostConfig::default(), replay.finish());
         let parts = FileContext { rt: domain.clone(), caller, bfs, shared };
         let files = FileService::new(parts.clone(), self.grace.get());
-        let namespace = WriteThrough::new(parts.clone());
+        let namespace =
+            bb_server::namespace::Namespace::new(parts.clone(), WriteBack::new(parts.clone(), 512));
         let finder = host.clone();
         let find = Rc::new(move |id| finder.partition(id));
         let sessions = SessionService::new(parts, find, namespace.clone(), files.clone(), LEASE, 0);

@@ -9,7 +9,8 @@ use bb_partition::session::NamespaceIntent;
 use bb_proto::Failure;
 use bb_proto::meta::{Credentials, NamespaceOp};
 
-use super::write_through::WriteThrough;
+use super::WriteThrough;
+use crate::access::crosses_boundary;
 
 impl WriteThrough {
     /// Fails with `EBUSY` or `EXDEV` if a tree forbids the operation.
@@ -54,11 +55,6 @@ impl WriteThrough {
         let path = self.ctx.retry_if_stale(|| self.ctx.bfs.path_of(&directory)).await;
         path.map(Option::unwrap_or_default).map_err(|error| to_failure(&error))
     }
-}
-
-pub(super) fn crosses_boundary() -> Failure {
-    let why = "a rename or hard link cannot cross the boundary of a tree; copy the file instead";
-    Failure::errno(libc::EXDEV, why)
 }
 
 fn check_movable(annex: &Annex, intent: &NamespaceIntent) -> Result<(), Failure> {

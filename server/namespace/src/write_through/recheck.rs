@@ -8,7 +8,7 @@ use bb_bfs::anchor::is_anchored;
 use bb_proto::meta::Namespace as Request;
 use bb_proto::{Code, Failure};
 
-use super::write_through::WriteThrough;
+use super::WriteThrough;
 
 /// The lookup that has found a file.
 #[derive(Clone, Copy)]

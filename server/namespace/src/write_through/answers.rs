@@ -3,17 +3,16 @@
 use bb_bfs::BfsError;
 use bb_bfs::anchor::anchored;
 use bb_files::fid_of;
-use bb_proto::lease::Answer;
-use bb_proto::lease::{file_key, listing_key};
+use bb_proto::lease::{Answer, file_key, listing_key};
 use bb_proto::meta::{
     FileHandle, FoundEntry, Namespace as Request, NamespaceOp, OpOpen, OpReaddir,
 };
 use bb_proto::{Code, Failure};
 
+use super::WriteThrough;
 use super::exactly_once::LOOKUP_ATTEMPTS;
-use super::idempotent::is_regular;
 use super::recheck::FoundAt;
-use super::write_through::WriteThrough;
+use crate::access::is_regular;
 
 impl WriteThrough {
     /// Describes the file at `path`. The answer has the file's keys, unless it may have a writer.
@@ -47,7 +46,7 @@ impl WriteThrough {
         let at = Some(FoundAt { path, no_follow: true });
         answer.entry = Some(FoundEntry {
             attributes: self.described_attributes(request, &found, at).await?.0,
-            handle: self.sign_handle(request, file),
+            handle: self.access.sign_handle(request, file),
             xattr_names: self.xattr_names(request, &found).await,
             index: 0,
         });

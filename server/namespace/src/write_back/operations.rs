@@ -1,31 +1,28 @@
-//! Runs a client's operation in a write-back tree, and builds its reply. `crate::write_back` has
-//! the rules.
+//! Runs a client's operation in a write-back tree, and builds its reply.
 
 use std::rc::Rc;
 
 use bb_bfs::XattrCall;
-use bb_bfs::anchor::{anchored, is_anchored, is_name};
-use bb_partition::Partition;
+use bb_bfs::anchor::{anchored, is_name};
 use bb_partition::names::records::{Inode, ROOT, Rare};
 use bb_proto::meta::{
-    BfsHandle, Done, FileTimes, FoundEntry, LOOKUP_NAMES_MAX, Namespace as Request,
-    NamespaceOp as Op, NamespaceReply, NewTime, OpOpen, OpSetAttributes,
+    Done, FileTimes, FoundEntry, LOOKUP_NAMES_MAX, Namespace as Request, NamespaceOp as Op,
+    NamespaceReply, NewTime, OpSetAttributes,
 };
-use bb_proto::write_back::{OpPublish, PublishState, TreeDetail, synthetic};
+use bb_proto::write_back::{OpPublish, PublishState, TreeDetail};
 use bb_proto::{Code, Failure, Kind};
 use futures_util::stream::{self, StreamExt};
 
-use super::idempotent::{handle_without_rights, unsupported_operation};
-use super::links::with_type;
-use super::write_through::{WriteThrough, is_retryable};
-use crate::write_back::attributes::{xattr_names, xattr_value};
-use crate::write_back::messages::{Job, Node, Scope};
-use crate::write_back::names::NewFile;
-use crate::write_back::permissions::{READ, Rules};
-use crate::write_back::routing::{Place, Target, Walker};
-use crate::write_back::transaction::{Committed, Operation, Planned};
-use crate::write_back::view::View;
-use crate::write_back::{WriteBack, errno};
+use super::attributes::{xattr_names, xattr_value};
+use super::messages::{Job, Node, Scope};
+use super::names::NewFile;
+use super::permissions::{READ, Rules};
+use super::routing::Place;
+use super::transaction::{Committed, Operation, Planned};
+use super::view::View;
+use super::{WriteBack, errno};
+use crate::access::{FileAccess, handle_without_rights, unsupported_operation, with_type};
+use crate::duplicates::is_retryable;
 
 /// The lookups of one request in flight. They wait for other servers and need no thread.
 const LOOKUPS_IN_FLIGHT: usize = 32;
@@ -34,7 +31,7 @@ const XATTR_NAMES_BYTES_MAX: usize = 256;
 
 /// An operation whose places are in one tree.
 pub(super) struct InTree<'a> {
-    pub namespace: &'a WriteThrough,
+    pub access: &'a FileAccess,
     pub request: &'a Request,
     pub operation: Operation<'a>,
     pub place: Place,
@@ -49,127 +46,60 @@ fn needs_newer_client() -> Failure {
     Failure::errno(libc::EOPNOTSUPP, why)
 }
 
-/// The paths of an operation.
-fn paths_of(op: &Op) -> [Option<Vec<u8>>; 2] {
-    match op {
-        Op::Fstat(proof) => [
-            Some(anchored(&proof.bfs_handle, b""))
-                .filter(|_| synthetic(&proof.bfs_handle).is_some()),
-            None,
-        ],
-        Op::Statvfs(_) => [None, None],
-        Op::Create(op) => [Some(op.path.clone()), None],
-        op => op.clone().paths_mut().map(|path| path.cloned()),
-    }
+/// The places of an operation in one tree.
+pub(crate) struct Places {
+    pub place: Place,
+    /// The target of a rename or link.
+    pub to: Option<Place>,
+    /// The result of an attempt that an earlier coordinator has committed.
+    pub earlier: Option<u64>,
 }
 
-impl WriteThrough {
-    /// Runs the operation if it concerns a write-back tree. Otherwise its paths may be replaced.
-    pub(super) async fn perform_in_tree(
+impl WriteBack {
+    /// Runs an operation that the front has routed into a tree.
+    pub(crate) async fn perform(
         &self,
-        trees: &Rc<WriteBack>,
-        (partition, tenure): (&Rc<Partition>, Option<u64>),
-        request: &mut Request,
-    ) -> Result<Option<NamespaceReply>, Failure> {
-        let Some(op) = &request.op else { return Ok(None) };
-        let (mut paths, follows) = (paths_of(op), op.follows());
-        if let Op::Open(open) = op
-            && let Some((proof, _)) = self.valid_reopen(request, open)
-        {
-            paths[0] = Some(anchored(&proof.bfs_handle, b""));
-        }
-        let walker = |follows| Walker {
-            caller: &request.credentials,
-            holder: Some(request.holder),
-            follows,
-        };
-        let mut targets = [Ok(Target::Bfs(None)), Ok(Target::Bfs(None))];
-        for ((path, follows), target) in paths.iter().zip(follows).zip(&mut targets) {
-            if let Some(path) = path {
-                *target = trees.route(path, walker(follows)).await;
-            }
-        }
-        let (operation, mut earlier) =
-            (Operation { request, session: Some((partition, tenure)) }, None);
-        if request.is_retry && !op.is_read_only() {
-            let is_by_path =
-                request.follows || paths[0].as_ref().is_some_and(|it| !is_anchored(it));
-            let place = targets[0].as_ref().ok().and_then(Target::place);
-            earlier = Box::pin(operation.earlier(trees, place, is_by_path)).await?;
-        }
-        if let Ok(Target::Tree(place)) = &targets[0]
-            && request.follows
-            && follows[0] == Some(true)
-            && earlier.is_none()
-            && !place.name.is_empty()
-            && let Some(target) = trees.follow(place, walker(Some(true))).await?
-        {
-            targets[0] = Ok(target);
-        }
-        let (place, to) = match (targets, &earlier) {
-            (_, Some((view, inode))) => (
-                Place { view: view.clone(), inode: *inode, name: Vec::new(), is_anchored: true },
-                None,
-            ),
-            ([from, to], None) => match (from?, to?) {
-                (Target::Bfs(from), Target::Bfs(to)) => {
-                    let paths = request.op.iter_mut().flat_map(Op::paths_mut);
-                    paths
-                        .zip([from, to])
-                        .filter_map(|(old, new)| old.zip(new))
-                        .for_each(|(old, new)| *old = new);
-                    return Ok(None);
-                }
-                (Target::Tree(place), _) if paths[1].is_none() => (place, None),
-                (Target::Tree(from), Target::Tree(to)) if from.view.tree.id == to.view.tree.id => {
-                    (from, Some(to))
-                }
-                _ => return Err(super::boundaries::crosses_boundary()),
-            },
-        };
+        operation: Operation<'_>,
+        places: Places,
+    ) -> Result<NamespaceReply, Failure> {
+        let Places { place, to, earlier } = places;
+        let request = operation.request;
+        let op = request.op.as_ref().ok_or_else(unsupported_operation)?;
         let is_root = place.inode == ROOT && place.name.is_empty();
         let only_sees_root = is_root && matches!(op, Op::Stat(_) | Op::Lookup(_));
         if !request.knows_write_back && !only_sees_root && !place.view.tree.is_whole_namespace() {
             return Err(needs_newer_client());
         }
-        let earlier = earlier.map(|(_, inode)| inode);
-        let in_tree = InTree { namespace: self, request, operation, place, to, earlier };
-        match op.is_read_only() {
-            true => Box::pin(in_tree.read(op)).await.map(Some),
-            false => Box::pin(in_tree.change(op)).await.map(Some),
+        let in_tree = InTree { access: operation.access, request, operation, place, to, earlier };
+        if op.is_read_only() {
+            Box::pin(in_tree.read(op)).await
+        } else {
+            Box::pin(in_tree.change(op)).await
         }
     }
 
-    /// Opens an existing file, so that this server can read it for the caller.
-    pub(crate) async fn open_in_tree(
-        &self,
+    /// Gives the entries of roots their attributes in the tree, which differ from those on the BFS.
+    pub(crate) async fn describe_roots(
+        self: &Rc<Self>,
+        access: &FileAccess,
         request: &Request,
-        place: Place,
-        op: &OpOpen,
-    ) -> Result<NamespaceReply, Failure> {
-        let operation = Operation { request, session: None };
-        InTree { namespace: self, request, operation, place, to: None, earlier: None }
-            .open(op, None)
-            .await
+        reply: &mut NamespaceReply,
+    ) -> Result<(), Failure> {
+        let entries = reply.found.iter_mut().chain(reply.entry.as_deref_mut());
+        for entry in entries.filter(|entry| entry.attributes.mode & libc::S_IFMT == libc::S_IFDIR) {
+            if let Some((tree, _)) = self.inode_of(&entry.handle.bfs_handle)?
+                && tree.is_active()
+            {
+                let view = self.view(tree);
+                let root = access.tree_entry(request, &view, &view.node(ROOT).await?).await?;
+                *entry = FoundEntry { index: entry.index, ..root };
+            }
+        }
+        Ok(())
     }
+}
 
-    /// The attributes of a tree's root, which differ from those on the BFS.
-    pub(super) async fn root_entry(
-        &self,
-        request: &Request,
-        found: &BfsHandle,
-    ) -> Result<Option<FoundEntry>, Failure> {
-        let Some(trees) = self.trees.get().filter(|trees| trees.has_trees()) else {
-            return Ok(None);
-        };
-        let Some((tree, _)) = trees.inode_of(found)?.filter(|(tree, _)| tree.is_active()) else {
-            return Ok(None);
-        };
-        let view = trees.view(tree);
-        Box::pin(async { self.tree_entry(request, &view, &view.node(ROOT).await?).await.map(Some) })
-            .await
-    }
-
+impl FileAccess {
     /// Describes an inode for the request's caller.
     pub(crate) async fn tree_entry(
         &self,
@@ -198,7 +128,7 @@ impl InTree<'_> {
         let (view, caller) = (&self.place.view, &self.request.credentials);
         let mut reply = NamespaceReply::default();
         if let Op::Fstat(proof) = op {
-            if self.namespace.proven_rights(self.request, proof).is_some() {
+            if self.access.proven_rights(self.request, proof).is_some() {
                 reply.attributes =
                     view.node(self.place.inode).await.ok().map(|node| node.attributes);
                 reply.path_rule = self.path_rule(self.place.inode).await;
@@ -253,15 +183,15 @@ impl InTree<'_> {
     }
 
     pub async fn entry(&self, node: &Node) -> Result<FoundEntry, Failure> {
-        self.namespace.tree_entry(self.request, &self.place.view, node).await
+        self.access.tree_entry(self.request, &self.place.view, node).await
     }
 
     pub async fn path_rule(&self, inode: u64) -> u32 {
-        if !self.namespace.has_path_rules() {
+        if !self.access.has_path_rules() {
             return 0;
         }
         let handle = self.place.view.handle(inode);
-        Box::pin(self.namespace.path_rule(&anchored(&handle, b""), &handle)).await
+        Box::pin(self.access.path_rule(&anchored(&handle, b""), &handle)).await
     }
 
     async fn lookup_names(
@@ -457,14 +387,12 @@ impl InTree<'_> {
         };
         let committed = Committed { now_ns: 0, ..self.commit(plan).await? };
         let reply = self.reply_about(&committed).await?;
-        if op.mtime.is_none()
-            || !reply.attributes.as_ref().is_some_and(super::idempotent::is_regular)
-        {
+        if op.mtime.is_none() || !reply.attributes.as_ref().is_some_and(crate::access::is_regular) {
             return Ok(reply);
         }
         let (bfs_handle, credentials) = (view.handle(committed.result), caller.clone());
         let times = FileTimes { bfs_handle, credentials, atime: op.atime, mtime: op.mtime };
-        let ctx = &self.namespace.ctx;
+        let ctx = &self.access.ctx;
         match ctx.call_file::<_, Done>(Kind::FileTimes, view.fid(committed.result), &times).await {
             Err(failure) if failure.kind() == Code::StaleFile => Ok(reply),
             result => result.map(drop).and(self.reply_about(&committed).await),

@@ -18,7 +18,7 @@ use bb_proto::meta::{BfsHandle, NamespaceOp};
 use bb_proto::{Fid, SessionId};
 use bb_runtime::sync::Semaphore;
 
-use super::write_through::WriteThrough;
+use super::WriteThrough;
 
 /// Maximum number of directory fsyncs in flight. Each occupies a BFS thread that clients also need.
 const FSYNCS_IN_FLIGHT: u64 = 2;
@@ -147,7 +147,7 @@ impl WriteThrough {
                     tracing::warn!(%error, "cannot make removals durable on the BFS; will retry");
                 }
             }
-            self.ctx.rt.sleep(super::RETRY_INTERVAL).await;
+            self.ctx.rt.sleep(crate::RETRY_INTERVAL).await;
         }
     }
 
@@ -158,7 +158,7 @@ impl WriteThrough {
             let Err(failure) = self.report_removal(fid, &removal, is_resumed).await else { break };
             drop(permit);
             tracing::warn!(%fid, %failure, "cannot drop the data of a deleted file; will retry");
-            self.ctx.rt.sleep(super::RETRY_INTERVAL).await;
+            self.ctx.rt.sleep(crate::RETRY_INTERVAL).await;
         }
         // If this record is lost, the notification is repeated after a restart.
         let change =

@@ -9,13 +9,13 @@ use bb_files::context::to_failure;
 use bb_files::fid_of;
 use bb_files::holds::{Affected, has_other_names};
 use bb_partition::session::NamespaceIntent;
-use bb_proto::lease::EVERYTHING;
-use bb_proto::lease::{file_key, listing_key, name_key};
+use bb_proto::lease::{EVERYTHING, file_key, listing_key, name_key};
 use bb_proto::meta::{BfsHandle, Namespace as Request, NamespaceOp, NamespaceReply};
 use bb_proto::{Code, Failure, SessionId, partition_of_session};
 use futures_util::future::{FutureExt, LocalBoxFuture};
 
-use super::write_through::{WriteThrough, is_retryable};
+use super::WriteThrough;
+use crate::duplicates::is_retryable;
 
 /// Runs an operation with the anchored form of its request.
 type Run<'a, T> = &'a dyn Fn(Request) -> LocalBoxFuture<'a, Result<T, Failure>>;

@@ -14,9 +14,9 @@ use bb_partition::session::{LinkCount, NamespaceIntent, Removal};
 use bb_proto::meta::{BfsHandle, Done, FileDrop, FileStat, FileState};
 use bb_proto::{Code, Failure, Fid, Kind};
 
+use super::WriteThrough;
 use super::exactly_once::still_in_doubt;
 use super::pending_removals::removal_of;
-use super::write_through::WriteThrough;
 
 /// The number of stats that must all fail after a removal whose result was lost, and the interval
 /// between them.

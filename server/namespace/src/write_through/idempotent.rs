@@ -2,29 +2,23 @@
 //! harmless.
 
 use bb_bfs::anchor::anchored;
-use bb_bfs::{BfsError, DirPage, FoundFile, XattrCall, confirmed};
+use bb_bfs::{BfsError, DirPage, FoundFile, XattrCall};
 use bb_files::context::{hidden_name, to_failure};
 use bb_files::{fid_of, needs_barrier};
 use bb_proto::meta::{
-    Attributes, ByteRange, FileHandle, FileSize, FileState, FileTruncate, Namespace as Request,
-    NamespaceOp, NamespaceReply, NewTime, OpLookupNames, OpNextData, OpPath, OpReaddir, OpTimes,
-    OpTruncate, Reopen,
+    Attributes, ByteRange, Namespace as Request, NamespaceOp, NamespaceReply, NewTime,
+    OpLookupNames, OpNextData, OpPath, OpReaddir, OpTimes, OpTruncate, Reopen,
 };
-use bb_proto::{Capability, Code, Failure, Fid, Kind, Rights, SessionId};
+use bb_proto::{Code, Failure, Rights};
 
+use super::WriteThrough;
 use super::recheck::FoundAt;
-use super::write_through::WriteThrough;
+use crate::access::{handle_without_rights, is_regular, unsupported_operation};
 
 impl WriteThrough {
-    /// Converts a BFS result. An errno such as `ENOENT` or `EEXIST` is trusted only if the file
-    /// system is still the BFS. See invariant 11 (BFS identity).
-    pub(super) async fn check_result<T>(&self, result: Result<T, BfsError>) -> Result<T, Failure> {
-        confirmed(&*self.ctx.bfs, result).await.map_err(|error| to_failure(&error))
-    }
-
     /// Like [`Self::check_result`], for a call on a single path.
     pub(super) async fn check_path<T>(&self, result: Result<T, BfsError>) -> Result<T, Failure> {
-        self.check_result(result).await.map_err(|failure| match failure.errno {
+        self.access.check_result(result).await.map_err(|failure| match failure.errno {
             libc::EXDEV => Failure::errno(
                 libc::EXDEV,
                 "the path leaves the backing file system through a symbolic link or a mount point",
@@ -50,15 +44,17 @@ impl WriteThrough {
         }
     }
 
-    pub(super) async fn run_read_only(&self, request: &Request) -> Result<NamespaceReply, Failure> {
+    pub(crate) async fn run_read_only(&self, request: &Request) -> Result<NamespaceReply, Failure> {
         let (bfs, caller) = (&self.ctx.bfs, &request.credentials);
         let mut reply = NamespaceReply::default();
         match &request.op {
             Some(NamespaceOp::Stat(op)) => reply = self.stat(request, op).await?,
             Some(NamespaceOp::Fstat(proof)) => {
                 reply.attributes = self.fstat(request, proof).await;
-                if self.has_path_rules() && self.proven_rights(request, proof).is_some() {
-                    reply.path_rule = Box::pin(self.rule_of_open(request, proof)).await;
+                if self.access.has_path_rules()
+                    && self.access.proven_rights(request, proof).is_some()
+                {
+                    reply.path_rule = Box::pin(self.access.rule_of_open(request, proof)).await;
                 }
             }
             Some(NamespaceOp::Lookup(op)) => {
@@ -92,8 +88,8 @@ impl WriteThrough {
             Some(NamespaceOp::Access(op)) => {
                 let result = bfs.access(caller, &op.path, op.mode).await;
                 self.check_path(result).await?;
-                if self.has_path_rules() && op.mode == 0 {
-                    reply.path_rule = Box::pin(self.rule_at(request, op)).await;
+                if self.access.has_path_rules() && op.mode == 0 {
+                    reply.path_rule = Box::pin(self.access.rule_at(request, op)).await;
                 }
             }
             // Outside write-back trees, every name is on the BFS.
@@ -122,7 +118,9 @@ impl WriteThrough {
             Some(NamespaceOp::Open(op)) => return self.open(request, op).await,
             Some(NamespaceOp::Truncate(op)) => return self.truncate(request, op).await,
             Some(NamespaceOp::Utimens(op)) => return self.utimens(request, op).await,
-            Some(NamespaceOp::BeginWrite(proof)) => return self.begin_write(request, proof).await,
+            Some(NamespaceOp::BeginWrite(proof)) => {
+                return self.access.begin_write(request, proof).await;
+            }
             Some(NamespaceOp::SetAttributes(op)) => return self.set_attributes(request, op).await,
             Some(NamespaceOp::SetXattr(op)) => return self.set_xattr(request, op).await,
             Some(NamespaceOp::RemoveXattr(op)) => return self.remove_xattr(request, op).await,
@@ -174,10 +172,10 @@ impl WriteThrough {
             return Err(Failure::errno(libc::ENOTDIR, ""));
         }
         if needs_barrier(bfs) {
-            return self.check_result(bfs.commit_metadata().await).await;
+            return self.access.check_result(bfs.commit_metadata().await).await;
         }
         let path = anchored(&found.bfs_handle, b"");
-        match self.check_result(bfs.fsync_removals(Some(&path)).await).await? {
+        match self.access.check_result(bfs.fsync_removals(Some(&path)).await).await? {
             true => Ok(()),
             false => Err(to_failure(&BfsError::Errno(libc::ESTALE))),
         }
@@ -188,7 +186,7 @@ impl WriteThrough {
         request: &Request,
         op: &OpNextData,
     ) -> Result<Option<ByteRange>, Failure> {
-        if self.proven_rights(request, &op.file).is_none_or(|rights| rights == Rights(0)) {
+        if self.access.proven_rights(request, &op.file).is_none_or(|rights| rights == Rights(0)) {
             return Err(Failure::new(Code::Denied, "the file is not open"));
         }
         let next = || self.ctx.bfs.next_data(&op.file.bfs_handle, op.offset);
@@ -204,7 +202,7 @@ impl WriteThrough {
         let mut attributes = found.attributes;
         if is_regular(&attributes) && attributes.links > 1 {
             let hidden = self.ctx.bfs.hidden_links(&hidden_name(fid_of(&found.bfs_handle))).await;
-            if let Some(links) = self.check_result(hidden).await? {
+            if let Some(links) = self.access.check_result(hidden).await? {
                 // The name may have been removed since the lookup.
                 attributes.links = links.saturating_sub(1).max(1);
             } else if let Ok(now) = self.ctx.bfs.stat(&found.bfs_handle).await {
@@ -218,7 +216,7 @@ impl WriteThrough {
     /// Returns the BFS attributes of an open file, without counting a hidden link. Returns `None`
     /// on any error, because an open file stays usable while the BFS is not.
     async fn fstat(&self, request: &Request, proof: &Reopen) -> Option<Attributes> {
-        self.proven_rights(request, proof)?;
+        self.access.proven_rights(request, proof)?;
         let bfs = &self.ctx.bfs;
         let mut attributes = bfs.stat(&proof.bfs_handle).await.ok()?;
         if request.keeps_ctime {
@@ -229,22 +227,6 @@ impl WriteThrough {
         let hidden = bfs.hidden_links(&hidden_name(fid_of(&proof.bfs_handle))).await.ok()?;
         attributes.links = hidden.map_or(attributes.links, |links| links.saturating_sub(1));
         Some(attributes)
-    }
-
-    /// Truncates under the request's operation id, so that a delayed duplicate is recognized.
-    pub(super) async fn truncate_file(
-        &self,
-        request: &Request,
-        fid: Fid,
-        size: u64,
-    ) -> Result<FileState, Failure> {
-        let message = FileTruncate {
-            capability: (&Capability::server(fid)).into(),
-            size,
-            session: request.session,
-            sequence: request.sequence,
-        };
-        self.ctx.call_file(Kind::FileTruncate, fid, &message).await
     }
 
     async fn truncate(
@@ -258,24 +240,14 @@ impl WriteThrough {
         if !is_regular(&found.attributes) {
             return Err(Failure::errno(libc::EINVAL, "not a regular file"));
         }
-        self.clear_set_id(&request.credentials, &mut found).await?;
+        self.access.clear_set_id(&request.credentials, &mut found).await?;
         let fid = fid_of(&found.bfs_handle);
         let handle = self.open_record(request, &found, Rights::WRITE, (&[], 0), true).await?;
-        let result = self.truncate_file(request, fid, op.size).await;
-        let closed = self.close_record(fid, &handle).await;
+        let result = self.access.truncate_file(request, fid, op.size).await;
+        let closed = self.access.close_record(fid, &handle).await;
         result?;
         closed?;
         Ok(NamespaceReply::default())
-    }
-
-    /// Ends an open that this server made for the duration of an operation.
-    pub(super) async fn close_record(&self, fid: Fid, handle: &FileHandle) -> Result<(), Failure> {
-        let close = FileSize {
-            capability: (&Capability::server(fid)).into(),
-            open_id: handle.open_id,
-            ..FileSize::default()
-        };
-        self.ctx.call_file::<_, FileState>(Kind::FileClose, fid, &close).await.map(drop)
     }
 
     async fn utimens(&self, request: &Request, op: &OpTimes) -> Result<NamespaceReply, Failure> {
@@ -284,29 +256,4 @@ impl WriteThrough {
         self.set_times(request, &self.check_found(found).await?, times).await?;
         Ok(NamespaceReply::default())
     }
-}
-
-pub(super) const fn is_regular(attributes: &Attributes) -> bool {
-    attributes.mode & libc::S_IFMT == libc::S_IFREG
-}
-
-/// A `FileHandle` that identifies a file but grants no rights.
-pub(super) fn handle_without_rights(fid: Fid, state: &FileState) -> FileHandle {
-    let (session, rights) = (SessionId(0), Rights(0));
-    FileHandle {
-        capability: (&Capability { session, fid, rights, signature: [0; 16] }).into(),
-        region_log2: state.region_log2,
-        epoch: state.epoch,
-        size: state.size,
-        open_id: 0,
-        runs: Vec::new(),
-        bfs_handle: None,
-        start: None,
-        size_max: None,
-        contents: None,
-    }
-}
-
-pub(super) fn unsupported_operation() -> Failure {
-    Failure::new(Code::Unsupported, "this server does not support the namespace operation")
 }

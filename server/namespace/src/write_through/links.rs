@@ -8,8 +8,8 @@ use bb_partition::session::NamespaceIntent;
 use bb_proto::meta::{Namespace as Request, NamespaceOp, NamespaceReply, OpLink};
 use bb_proto::{Code, Failure, Rights};
 
-use super::idempotent::is_regular;
-use super::write_through::WriteThrough;
+use super::WriteThrough;
+use crate::access::{is_regular, with_type};
 
 /// The path that an operation creates, and the type of the file unless the operation is a hard
 /// link. A create without `O_EXCL` has no intent and does not get here.
@@ -22,11 +22,6 @@ pub(super) fn created_by(op: Option<&NamespaceOp>) -> Option<(&[u8], Option<u32>
         NamespaceOp::Link(op) => Some((&op.to, None)),
         _ => None,
     }
-}
-
-/// mknod(2) creates a regular file if the mode has no type.
-pub(super) const fn with_type(mode: u32) -> u32 {
-    if mode & libc::S_IFMT == 0 { mode | libc::S_IFREG } else { mode }
 }
 
 impl WriteThrough {
@@ -44,7 +39,7 @@ impl WriteThrough {
             // Only an open by its creator keeps a file out of quarantine.
             let handle =
                 self.open_record(&intent.request, &found, Rights(0), (&[], 0), true).await?;
-            self.close_record(fid_of(&found.bfs_handle), &handle).await?;
+            self.access.close_record(fid_of(&found.bfs_handle), &handle).await?;
         }
         Ok(found)
     }
@@ -67,12 +62,13 @@ impl WriteThrough {
             return self.linked_reply(request, &linked).await;
         }
         let handle = self.open_record(request, &found, Rights(0), (&[], 0), true).await?;
-        let linked = match self.check_result(bfs.hidden_links(&hidden_name(fid)).await).await {
+        let linked = match self.access.check_result(bfs.hidden_links(&hidden_name(fid)).await).await
+        {
             Ok(Some(1)) => Err(Failure::errno(libc::ENOENT, "the file was deleted")),
             Ok(_) => self.make(intent, &op.to, entry).await,
             Err(failure) => Err(failure),
         };
-        self.close_record(fid, &handle).await?;
+        self.access.close_record(fid, &handle).await?;
         self.linked_reply(request, &linked?).await
     }
 

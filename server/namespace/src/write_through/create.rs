@@ -21,12 +21,13 @@ use bb_proto::meta::{
     Attributes, BfsHandle, BfsStamp, FileHandle, FileOpen, Namespace as Request, NamespaceOp,
     NamespaceReply, OpOpen, Reopen,
 };
-use bb_proto::{ClientSequence, Code, Commit, Failure, Kind, Rights, SessionId, Tick};
+use bb_proto::{ClientSequence, Code, Failure, Kind, Rights, SessionId, Tick};
 
+use super::WriteThrough;
 use super::exactly_once::is_ambiguous;
-use super::idempotent::is_regular;
 use super::recheck::FoundAt;
-use super::write_through::{WriteThrough, check_tenure};
+use crate::access::{is_regular, open_id};
+use crate::duplicates::check_tenure;
 
 /// How far a client's tick may be ahead of this server's, which may receive each tick later.
 const TICKS_AHEAD_MAX: u64 = 5;
@@ -96,7 +97,7 @@ impl WriteThrough {
                         return;
                     }
                 }
-                this.ctx.rt.sleep(super::RETRY_INTERVAL).await;
+                this.ctx.rt.sleep(crate::RETRY_INTERVAL).await;
             }
         });
     }
@@ -106,7 +107,7 @@ impl WriteThrough {
         request: &Request,
         op: &OpOpen,
     ) -> Result<NamespaceReply, Failure> {
-        let opened = match self.valid_reopen(request, op) {
+        let opened = match self.access.valid_reopen(request, op) {
             Some((Reopen { bfs_handle, .. }, _)) => {
                 let found = self.ctx.bfs.stat(bfs_handle).await;
                 found.map(|attributes| FoundFile {
@@ -152,8 +153,8 @@ impl WriteThrough {
         if !is_regular(&found.attributes) {
             return Ok(self.reply_with_entry(request, &found, found.attributes));
         }
-        let granted = self.grant(request, op, &mut found).await?;
-        let granted = self.with_auto_prestage(granted, &op.path, &found.bfs_handle).await;
+        let granted = self.access.grant(request, op, &mut found).await?;
+        let granted = self.access.with_auto_prestage(granted, &op.path, &found.bfs_handle).await;
         let mut attributes = self.visible_attributes(&found).await?;
         // The file's partition is not told of an exchange, so it counts the open as a writer.
         let rights = granted.after_exchange();
@@ -162,8 +163,8 @@ impl WriteThrough {
             true => self.absolute_path(&op.path, &found.bfs_handle).await,
             false => Vec::new(),
         };
-        let path_rule = match self.has_path_rules() {
-            true => Box::pin(self.path_rule(&op.path, &found.bfs_handle)).await,
+        let path_rule = match self.access.has_path_rules() {
+            true => Box::pin(self.access.path_rule(&op.path, &found.bfs_handle)).await,
             false => 0,
         };
         let opened =
@@ -179,13 +180,13 @@ impl WriteThrough {
             self.apply_times(&mut attributes, contents.mtime_ns, contents.kept_ctime_ns);
         }
         if granted != rights {
-            file.capability = self.issue(request, fid_of(&found.bfs_handle), granted);
+            file.capability = self.access.issue(request, fid_of(&found.bfs_handle), granted);
         }
         if found.created {
             // This reply is stored for retries, and a new file has no data to include.
             file.start = None;
         } else if op.flags & libc::O_TRUNC != 0 {
-            let truncate = self.truncate_file(request, fid_of(&found.bfs_handle), 0);
+            let truncate = self.access.truncate_file(request, fid_of(&found.bfs_handle), 0);
             let state = match rights.allows(Rights::WRITE) {
                 true => truncate.await?,
                 false => Box::pin(self.ctx.change_file(&found.bfs_handle, truncate)).await?,
@@ -206,23 +207,6 @@ impl WriteThrough {
             return path.to_vec();
         }
         self.ctx.bfs.path_of(file).await.ok().flatten().unwrap_or_default()
-    }
-
-    /// Adds [`Rights::PROMOTE`] for a reader of a file below a directory with auto-prestage.
-    pub(super) async fn with_auto_prestage(
-        &self,
-        rights: Rights,
-        path: &[u8],
-        file: &BfsHandle,
-    ) -> Rights {
-        let map = self.ctx.shared.map();
-        if map.auto_prestage.is_empty() || !rights.allows(Rights::READ) {
-            return rights;
-        }
-        // The path that the client used may lead through a symbolic link.
-        let found = self.ctx.bfs.path_of(file).await.ok().flatten();
-        let is_below = map.has_auto_prestage(found.as_deref().unwrap_or(path));
-        if is_below { rights.with(Rights::PROMOTE) } else { rights }
     }
 
     pub(super) async fn open_record(
@@ -297,13 +281,6 @@ pub(super) const fn is_nonexclusive_create(open: &OpOpen) -> bool {
 /// True if the operation needs a blanket create intent.
 pub(super) fn needs_blanket_intent(op: Option<&NamespaceOp>) -> bool {
     matches!(op, Some(NamespaceOp::Open(open)) if is_nonexclusive_create(open))
-}
-
-/// Derives the open id from the operation id. It differs between requests and is never 0. It is the
-/// same for a retry, whether by the client or towards the file's partition.
-pub(super) fn open_id(session: u64, sequence: u64) -> u64 {
-    // The factor is odd, so the requests of one session never collide.
-    (session ^ sequence.wrapping_mul(0x9E37_79B9_7F4A_7C15)).clamp(1, Commit::NO_OPEN - 1)
 }
 
 #[cfg(test)]

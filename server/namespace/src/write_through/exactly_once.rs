@@ -15,9 +15,9 @@ use bb_bfs::{BfsError, FoundFile, NewEntry};
 use bb_files::context::to_failure;
 use bb_files::fid_of;
 use bb_mutants::Mutant;
-use bb_partition::session::OperationRecord;
 use bb_partition::session::{
-    NamespaceIntent, Removal, SessionChange, SessionMutation, SessionOutcome, StoredReply,
+    NamespaceIntent, OperationRecord, Removal, SessionChange, SessionMutation, SessionOutcome,
+    StoredReply,
 };
 use bb_partition::{Mutation, Partition};
 use bb_proto::meta::{
@@ -26,10 +26,12 @@ use bb_proto::meta::{
 use bb_proto::{ClientSequence, Code, Failure, Kind, ServiceClass, SessionId};
 use futures_util::FutureExt;
 
+use super::WriteThrough;
 use super::last_link::{Removed, link_count};
-use super::links::{created_by, with_type};
+use super::links::created_by;
 use super::pending_removals::removal_of;
-use super::write_through::{WriteThrough, check_tenure, final_reply, is_retryable, no_session};
+use crate::access::with_type;
+use crate::duplicates::{check_tenure, final_reply, is_retryable, no_session};
 
 /// A rename does not wait longer for the file's partition, which may be failing over.
 const REPORT_WAIT_MAX: std::time::Duration = std::time::Duration::from_millis(500);
@@ -65,7 +67,7 @@ impl WriteThrough {
             Err(failure) => {
                 // Nothing was started, so nothing is logged. Cache the error, so that a delayed
                 // duplicate of the request gets the same reply and is not executed.
-                self.cache_reply(op_id, &Err(failure.clone()));
+                self.duplicates.cache_reply(op_id, &Err(failure.clone()));
                 return Err(failure);
             }
         };
@@ -87,7 +89,7 @@ impl WriteThrough {
                     removals: Vec::new(),
                 };
                 let result = Ok(reply);
-                self.cache_reply(op_id, &result);
+                self.duplicates.cache_reply(op_id, &result);
                 self.log_no_wait(partition, op_id.0, end).await?;
                 return result;
             }
@@ -95,7 +97,7 @@ impl WriteThrough {
         };
         if final_reply(&result).is_none() {
             // Give the client a chance to retry before resolving it in the background.
-            self.resolve_later(partition, op_id, super::RETRY_INTERVAL);
+            self.resolve_later(partition, op_id, crate::RETRY_INTERVAL);
         }
         result
     }
@@ -614,9 +616,11 @@ impl WriteThrough {
                      file system",
                 )),
             },
-            result => {
-                Ok(self.check_result(result).await?.map_or(Removed::Nothing, Removed::LastLinkOf))
-            }
+            result => Ok(self
+                .access
+                .check_result(result)
+                .await?
+                .map_or(Removed::Nothing, Removed::LastLinkOf)),
         }
     }
 

@@ -8,14 +8,14 @@ use bb_proto::meta::{NamespaceReply, OpOpen};
 use bb_proto::write_back::{OpCreate, Spare, TreeDetail, may_be_in_tree, synthetic};
 use bb_proto::{Capability, Code, Failure, Fid, PartitionId, Rights, SessionId};
 
-use super::create::open_id;
-use super::tree_operations::{InTree, with_detail};
-use super::write_through::is_retryable;
-use crate::write_back::errno;
-use crate::write_back::messages::{Call, Node, Opened, Opening};
-use crate::write_back::names::NewFile;
-use crate::write_back::permissions::Rules;
-use crate::write_back::transaction::{Committed, Planned};
+use super::errno;
+use super::messages::{Call, Node, Opened, Opening};
+use super::names::NewFile;
+use super::operations::{InTree, with_detail};
+use super::permissions::Rules;
+use super::transaction::{Committed, Planned};
+use crate::access::open_id;
+use crate::duplicates::is_retryable;
 
 /// How often an open may find that its file has just been removed.
 const OPEN_ATTEMPTS: u32 = 8;
@@ -28,14 +28,14 @@ const fn ticket_of(file: Fid) -> Fid {
 impl InTree<'_> {
     /// Handles for deferred creates in `partition`, if the caller has a cache.
     pub fn spares(&self, partition: PartitionId, count: usize) -> Vec<Spare> {
-        let (view, shared) = (&self.place.view, &self.namespace.ctx.shared);
+        let (view, shared) = (&self.place.view, &self.access.ctx.shared);
         let spare = |_| {
             let number = view.new_number(Some(partition));
             let (fid, owner) = (view.fid(number), self.request.owner);
             let rights = Rights::READ.with(Rights::WRITE);
             let proof = Capability { session: SessionId(0), fid, rights, signature: [0; 16] };
             Spare {
-                handle: self.namespace.sign_handle(self.request, &view.handle(number)),
+                handle: self.access.sign_handle(self.request, &view.handle(number)),
                 ticket: handle_signature(shared, ticket_of(fid), owner),
                 capability: (&signed(shared, proof, owner)).into(),
             }
@@ -44,7 +44,7 @@ impl InTree<'_> {
     }
 
     pub async fn create_deferred(&self, op: &OpCreate) -> Result<NamespaceReply, Failure> {
-        let (view, shared) = (&self.place.view, &self.namespace.ctx.shared);
+        let (view, shared) = (&self.place.view, &self.access.ctx.shared);
         let number = synthetic(&op.spare.handle.bfs_handle).filter(|(tree, number)| {
             let ticket = ticket_of(view.fid(*number));
             *tree == view.tree.id
@@ -67,7 +67,7 @@ impl InTree<'_> {
         if op.flags & libc::O_TMPFILE == libc::O_TMPFILE {
             return Err(errno(libc::EOPNOTSUPP));
         }
-        for _ in 1..OPEN_ATTEMPTS {
+        for _ in 0..OPEN_ATTEMPTS {
             match self.try_open(op, deferred).await {
                 Ok(None) => {}
                 result => return result.map(Option::unwrap_or_default),
@@ -98,7 +98,7 @@ impl InTree<'_> {
         deferred: Option<(&OpCreate, u64)>,
     ) -> Result<Option<NamespaceReply>, Failure> {
         let (view, is_reopen) =
-            (&self.place.view, self.namespace.valid_reopen(self.request, op).is_some());
+            (&self.place.view, self.access.valid_reopen(self.request, op).is_some());
         let (mut committed, mut detail, existing) = match op.flags & libc::O_CREAT {
             0 => (
                 Committed::default(),
@@ -136,14 +136,13 @@ impl InTree<'_> {
             opened => *opened?,
         };
         if let Some(granted) = granted {
-            file.capability = self.namespace.issue(self.request, view.fid(number), granted);
+            file.capability = self.access.issue(self.request, view.fid(number), granted);
         }
         if existing.is_some() && op.flags & libc::O_TRUNC != 0 {
-            let state = match self.namespace.truncate_file(self.request, view.fid(number), 0).await
-            {
+            let state = match self.access.truncate_file(self.request, view.fid(number), 0).await {
                 // The client never learns of this open. A retry would register the same one.
                 Err(failure) if !is_retryable(&failure) => {
-                    let _ = self.namespace.close_record(view.fid(number), &file).await;
+                    let _ = self.access.close_record(view.fid(number), &file).await;
                     return Err(failure);
                 }
                 state => state?,
@@ -189,10 +188,10 @@ impl InTree<'_> {
             // Any other open needs the new inode before its rights and its QoS rule are known.
             if op.mode & 0o6000 == 0
                 && op.flags & libc::O_ACCMODE != libc::O_RDONLY
-                && !self.namespace.has_path_rules()
+                && !self.access.has_path_rules()
             {
                 plan.opening =
-                    Some(self.opening(plan.result, super::rights::access_of(op.flags), deferred));
+                    Some(self.opening(plan.result, crate::rights::access_of(op.flags), deferred));
             }
             found.replace((None, Some((slot.partition, slot.stripe.stripe))));
             Ok(Planned::Steps(plan))
@@ -224,8 +223,8 @@ impl InTree<'_> {
         let op = OpOpen { path: anchored(&bfs_handle, b""), ..op.clone() };
         let mut found =
             FoundFile { attributes, bfs_handle, created: existing.is_none(), birth_ns: None };
-        let granted = self.namespace.grant(self.request, &op, &mut found).await?;
-        let granted = self.namespace.with_auto_prestage(granted, &op.path, &found.bfs_handle).await;
+        let granted = self.access.grant(self.request, &op, &mut found).await?;
+        let granted = self.access.with_auto_prestage(granted, &op.path, &found.bfs_handle).await;
         let rights = granted.after_exchange();
         let opening = self.opening(number, rights, deferred.filter(|_| existing.is_none()));
         let reply = view
@@ -246,8 +245,8 @@ impl InTree<'_> {
         // The flag makes the grant clear the setuid and setgid bits.
         let op = OpOpen { flags: libc::O_WRONLY | libc::O_TRUNC, ..OpOpen::default() };
         let (opened, _) = self.register(&op, node.number, Some(&node), (0, None)).await?;
-        let truncated = self.namespace.truncate_file(request, view.fid(node.number), size).await;
-        let closed = self.namespace.close_record(view.fid(node.number), &opened.file).await;
+        let truncated = self.access.truncate_file(request, view.fid(node.number), size).await;
+        let closed = self.access.close_record(view.fid(node.number), &opened.file).await;
         truncated.and(closed).map(|()| NamespaceReply::default())
     }
 }

@@ -16,9 +16,9 @@ use bb_proto::{Code, Failure, Kind};
 use futures_util::stream::{self, StreamExt};
 use prost::Message;
 
-use super::idempotent::is_regular;
+use super::WriteThrough;
 use super::recheck::FoundAt;
-use super::write_through::WriteThrough;
+use crate::access::is_regular;
 
 /// Number of concurrent lookups for one request: half of the BFS threads.
 const LOOKUPS_IN_FLIGHT: usize = 8;
@@ -114,17 +114,13 @@ impl WriteThrough {
         };
         let (found, listed) = self.check_path(found).await?;
         let found = self.check_found(Ok(found)).await?;
-        if found.attributes.mode & libc::S_IFMT == libc::S_IFDIR
-            && let Some(root) = self.root_entry(request, &found.bfs_handle).await?
-        {
-            return Ok(root);
-        }
+
         let at = Some(FoundAt { path, no_follow });
         let (mut attributes, is_open) = self.described_attributes(request, &found, at).await?;
         // Only a handle reaches a file whose one link is the hidden one.
         if is_open && attributes.links == 1 && is_anchored(path) && !path.contains(&b'/') {
             let hidden = self.ctx.bfs.hidden_links(&hidden_name(fid_of(&found.bfs_handle)));
-            if self.check_result(hidden.await).await? == Some(1) {
+            if self.access.check_result(hidden.await).await? == Some(1) {
                 attributes.links = 0;
             }
         }
@@ -132,7 +128,7 @@ impl WriteThrough {
             None => self.xattr_names(request, &found).await,
             listed => listed.filter(|names| names.len() <= XATTR_NAMES_BYTES_MAX),
         };
-        let handle = self.sign_handle(request, &found.bfs_handle);
+        let handle = self.access.sign_handle(request, &found.bfs_handle);
         Ok(FoundEntry { attributes, handle, xattr_names, index: 0 })
     }
 
@@ -161,7 +157,7 @@ impl WriteThrough {
     ) -> NamespaceReply {
         let entry = request.with_entry.then(|| FoundEntry {
             attributes,
-            handle: self.sign_handle(request, &found.bfs_handle),
+            handle: self.access.sign_handle(request, &found.bfs_handle),
             xattr_names: None,
             index: 0,
         });
@@ -195,7 +191,7 @@ impl WriteThrough {
             let entry: FoundEntry = match result {
                 Ok(entry) => entry,
                 // The other lookups would wait for the same outage.
-                Err(failure) if super::write_through::is_retryable(&failure) => break,
+                Err(failure) if crate::duplicates::is_retryable(&failure) => break,
                 Err(_) => continue,
             };
             bytes += entry.encoded_len();

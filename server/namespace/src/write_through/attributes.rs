@@ -9,8 +9,8 @@ use bb_proto::meta::{
 };
 use bb_proto::{Code, Failure, Kind};
 
-use super::idempotent::is_regular;
-use super::write_through::WriteThrough;
+use super::WriteThrough;
+use crate::access::is_regular;
 
 impl WriteThrough {
     /// Resolves the path once, so that all changes apply to the same file.
@@ -23,13 +23,13 @@ impl WriteThrough {
         let found = self.check_found(bfs.lookup(caller, &op.path, op.no_follow).await).await?;
         let path = anchored(&found.bfs_handle, b"");
         if op.uid.is_some() || op.gid.is_some() {
-            self.check_result(bfs.chown(caller, &path, op.uid, op.gid).await).await?;
+            self.access.check_result(bfs.chown(caller, &path, op.uid, op.gid).await).await?;
         }
         if let Some(mode) = op.mode {
             if found.attributes.mode & libc::S_IFMT == libc::S_IFLNK {
                 return Err(Failure::errno(libc::EOPNOTSUPP, "a symbolic link has no mode"));
             }
-            self.check_result(bfs.chmod(caller, &path, mode).await).await?;
+            self.access.check_result(bfs.chmod(caller, &path, mode).await).await?;
         }
         let old = found.attributes;
         let mode = op.mode.map(|mode| mode & 0o7777);
@@ -71,7 +71,7 @@ impl WriteThrough {
             mtime_ns: time(op.mtime, old.mtime_ns),
             ..old
         };
-        let handle = self.sign_handle(request, &found.bfs_handle);
+        let handle = self.access.sign_handle(request, &found.bfs_handle);
         Ok(FoundEntry { attributes, handle, xattr_names: None, index: 0 })
     }
 

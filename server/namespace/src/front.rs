@@ -1,0 +1,238 @@
+//! The front of the namespace: checks a request, detects duplicates, and chooses its back end.
+
+use std::rc::Rc;
+
+use bb_bfs::anchor::{anchored, is_anchored};
+use bb_files::FileContext;
+use bb_files::context::was_acknowledged;
+use bb_mutants::Mutant;
+use bb_partition::Partition;
+use bb_partition::session::OperationRecord;
+use bb_proto::meta::{Namespace as Request, NamespaceOp as Op, NamespaceReply};
+use bb_proto::write_back::synthetic;
+use bb_proto::{ClientSequence, Code, Failure, SessionId};
+use bb_runtime::boxed;
+
+use super::write_through::WriteThrough;
+use super::{NamespaceFuture, NamespaceService};
+use crate::access::{FileAccess, crosses_boundary};
+use crate::duplicates::{Duplicates, OperationId, check_tenure, no_session};
+use crate::write_back::WriteBack;
+use crate::write_back::operations::Places;
+use crate::write_back::routing::{Place, Target, Walker};
+use crate::write_back::transaction::Operation;
+
+/// The namespace of one shard.
+pub struct Namespace {
+    pub(crate) access: FileAccess,
+    pub(crate) write_through: Rc<WriteThrough>,
+    pub(crate) write_back: Rc<WriteBack>,
+    duplicates: Rc<Duplicates>,
+}
+
+/// The back end of an operation.
+enum Route {
+    /// A path that has passed through a write-back tree has a replacement.
+    Through([Option<Vec<u8>>; 2]),
+    Back(Places),
+}
+
+impl Namespace {
+    /// Creates the namespace with no operation in flight.
+    pub fn new(ctx: FileContext, write_back: Rc<WriteBack>) -> Rc<Self> {
+        let duplicates = Rc::<Duplicates>::default();
+        let write_through = WriteThrough::new(ctx.clone(), duplicates.clone());
+        Rc::new(Self { access: FileAccess::new(ctx), write_through, write_back, duplicates })
+    }
+
+    async fn read(
+        &self,
+        partition: &Rc<Partition>,
+        mut request: Request,
+    ) -> Result<NamespaceReply, Failure> {
+        partition.state().sessions.get(SessionId(request.session)).ok_or_else(no_session)?;
+        if let Some(reply) = self.try_write_back(partition, None, &mut request).await? {
+            return Ok(reply);
+        }
+        let mut reply = self.write_through.run_read_only(&request).await?;
+        if self.write_back.is_in_use() {
+            boxed(|| self.write_back.describe_roots(&self.access, &request, &mut reply)).await?;
+        }
+        Ok(reply)
+    }
+
+    async fn change(
+        &self,
+        partition: &Rc<Partition>,
+        mut request: Request,
+    ) -> Result<NamespaceReply, Failure> {
+        if request.sequence == 0 {
+            return Err(Failure::new(
+                Code::Invalid,
+                "a namespace change requires a sequence number",
+            ));
+        }
+        let op_id = (SessionId(request.session), ClientSequence(request.sequence));
+        let tenure = partition.tenure();
+        let _claim = self.duplicates.claim(op_id).await;
+        check_tenure(partition, tenure)?;
+        let logged = logged_record(partition, op_id)?;
+        if let Some(reply) =
+            self.duplicates.cached_reply(op_id, ClientSequence(request.acknowledged))?
+        {
+            return reply.into();
+        }
+        match logged {
+            Some(OperationRecord::Ended(_)) if Mutant::RetryTwice.is_active() => {}
+            Some(record) => {
+                return self.write_through.retry(partition, op_id, &request, record).await;
+            }
+            None => {}
+        }
+        if let Some(result) = self.try_write_back(partition, tenure, &mut request).await.transpose()
+        {
+            self.duplicates.cache_reply(op_id, &result);
+            return result;
+        }
+        self.write_through.change(partition, tenure, op_id, request).await
+    }
+
+    /// Runs the operation if it concerns a write-back tree. Otherwise its paths may be replaced.
+    async fn try_write_back(
+        &self,
+        partition: &Rc<Partition>,
+        tenure: Option<u64>,
+        request: &mut Request,
+    ) -> Result<Option<NamespaceReply>, Failure> {
+        // The handles of a tree that has ended need their error too.
+        if !self.access.ctx.shared.annex().has_format_14 {
+            return Ok(None);
+        }
+        let operation =
+            Operation { request, access: &self.access, session: Some((partition, tenure)) };
+        match boxed(|| self.route(&operation)).await? {
+            Route::Back(places) => {
+                boxed(|| self.write_back.perform(operation, places)).await.map(Some)
+            }
+            Route::Through(replacements) => {
+                for paths in request.op.iter_mut().flat_map(Op::paths_mut).zip(replacements) {
+                    if let (Some(path), Some(replacement)) = paths {
+                        *path = replacement;
+                    }
+                }
+                Ok(None)
+            }
+        }
+    }
+
+    async fn route(&self, operation: &Operation<'_>) -> Result<Route, Failure> {
+        let request = operation.request;
+        let Some(op) = &request.op else { return Ok(Route::Through([None, None])) };
+        let [mut path, to_path] = paths_of(op);
+        if let Op::Open(open) = op
+            && let Some((proof, _)) = self.access.valid_reopen(request, open)
+        {
+            path = Some(anchored(&proof.bfs_handle, b""));
+        }
+        let [follows, to_follows] = op.follows();
+        let walker = Walker { caller: &request.credentials, holder: Some(request.holder), follows };
+        let target = self.resolve(path.as_deref(), walker).await;
+        let to = self.resolve(to_path.as_deref(), Walker { follows: to_follows, ..walker }).await;
+        // An earlier attempt may be the reason why a path no longer resolves.
+        if request.is_retry && !op.is_read_only() {
+            let is_by_path = request.follows || path.is_some_and(|path| !is_anchored(&path));
+            let place = target.as_ref().ok().and_then(Target::place);
+            let earlier = Box::pin(operation.earlier(&self.write_back, place, is_by_path)).await?;
+            if let Some((view, inode)) = earlier {
+                let place = Place { view, inode, name: Vec::new(), is_anchored: true };
+                return Ok(Route::Back(Places { place, to: None, earlier: Some(inode) }));
+            }
+        }
+        let mut target = target?;
+        if let Target::Tree(place) = &target
+            && request.follows
+            && follows == Some(true)
+            && !place.name.is_empty()
+            && let Some(followed) = self.write_back.follow(place, walker).await?
+        {
+            target = followed;
+        }
+        match (target, to?) {
+            (Target::Bfs(from), Target::Bfs(to)) => Ok(Route::Through([from, to])),
+            (Target::Tree(place), _) if to_path.is_none() => {
+                Ok(Route::Back(Places { place, to: None, earlier: None }))
+            }
+            (Target::Tree(place), Target::Tree(to)) if place.view.tree.id == to.view.tree.id => {
+                Ok(Route::Back(Places { place, to: Some(to), earlier: None }))
+            }
+            _ => Err(crosses_boundary()),
+        }
+    }
+
+    async fn resolve(&self, path: Option<&[u8]>, walker: Walker<'_>) -> Result<Target, Failure> {
+        match path {
+            Some(path) => self.write_back.route(path, walker).await,
+            None => Ok(Target::Bfs(None)),
+        }
+    }
+}
+
+impl NamespaceService for Namespace {
+    fn perform(
+        self: Rc<Self>,
+        partition: Rc<Partition>,
+        mut request: Request,
+    ) -> NamespaceFuture<NamespaceReply> {
+        Box::pin(async move {
+            self.access.anchor_paths(&mut request)?;
+            if request.op.as_ref().is_some_and(Op::is_read_only) {
+                self.read(&partition, request).await
+            } else {
+                self.change(&partition, request).await
+            }
+        })
+    }
+
+    fn drain_changes(&self) -> NamespaceFuture<()> {
+        let drained = self.duplicates.drained();
+        Box::pin(async move {
+            drained.await;
+            Ok(())
+        })
+    }
+
+    fn session_ended(&self, session: SessionId) {
+        self.duplicates.forget_session(session);
+    }
+
+    fn resume(self: Rc<Self>, partition: &Rc<Partition>) {
+        self.write_through.resume(partition);
+    }
+}
+
+/// The logged intent or result of an operation that the client has not acknowledged.
+fn logged_record(
+    partition: &Partition,
+    op_id: OperationId,
+) -> Result<Option<OperationRecord>, Failure> {
+    let state = partition.state();
+    let session = state.sessions.get(op_id.0).ok_or_else(no_session)?;
+    if op_id.1 <= session.acknowledged {
+        return Err(was_acknowledged());
+    }
+    Ok(session.operation(op_id.1).cloned())
+}
+
+/// The paths of an operation.
+fn paths_of(op: &Op) -> [Option<Vec<u8>>; 2] {
+    match op {
+        Op::Fstat(proof) => [
+            Some(anchored(&proof.bfs_handle, b""))
+                .filter(|_| synthetic(&proof.bfs_handle).is_some()),
+            None,
+        ],
+        Op::Statvfs(_) => [None, None],
+        Op::Create(op) => [Some(op.path.clone()), None],
+        op => op.clone().paths_mut().map(|path| path.cloned()),
+    }
+}
