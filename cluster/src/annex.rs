@@ -57,6 +57,9 @@ pub struct Annex {
     /// stored annex (format 15).
     #[prost(sint64, optional, tag = "19", default = "-1")]
     pub sync_age_seconds: Option<i64>,
+    /// Write-back trees may move and fork files, so an older server must refuse the stored annex.
+    #[prost(bool, tag = "20")]
+    pub has_format_16: bool,
 }
 
 /// Cluster settings. An unset field has its default, which the method of the same name returns.

@@ -12,7 +12,7 @@ use crate::policy::Policy;
 use crate::trees::{TreeChange, TreeCommand};
 
 /// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
-pub const COMMAND_VERSION: u32 = 12;
+pub const COMMAND_VERSION: u32 = 13;
 /// The version that every release which supports rolling upgrades can apply.
 const BASE_VERSION: u32 = 3;
 /// The version of [`Command::enable_format_8`].
@@ -31,6 +31,8 @@ pub(crate) const FORMAT_13_VERSION: u32 = 10;
 pub(crate) const WRITE_BACK_VERSION: u32 = 11;
 /// The version of the setting `sync-age`.
 pub(crate) const SYNC_AGE_VERSION: u32 = 12;
+/// The version of the commands of format 16.
+pub(crate) const FORMAT_16_VERSION: u32 = 13;
 
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Message)]
@@ -489,6 +491,9 @@ impl Command {
         let version = match &change {
             AnnexChange::Tree(TreeCommand { change: Some(change) }) if change.is_write_back() => {
                 WRITE_BACK_VERSION
+            }
+            AnnexChange::Tree(TreeCommand { change: Some(change) }) if change.needs_format_16() => {
+                FORMAT_16_VERSION
             }
             AnnexChange::EnableFormat13(()) => FORMAT_13_VERSION,
             AnnexChange::EnableFormat12(())

@@ -87,4 +87,7 @@ pub use slices::{DEFAULT_SLICE, parse_slice, slice_label, slice_labels, write_ca
 pub use space::{rebuild_shortfall, writable_bytes};
 pub use starting::{StartProgress, StartWatch};
 pub use state::ClusterState;
-pub use trees::{Conclusion, TREES_MAX, Tree, TreeChange, TreeCommand, WriteBack, path_chain};
+pub use trees::{
+    Conclusion, Relocation, Substitute, TREES_MAX, Tree, TreeChange, TreeCommand, WriteBack,
+    path_chain,
+};

@@ -11,7 +11,9 @@ use crate::limits::MASS_FAILURE_TICKS;
 use crate::map::{ClusterMap, MapError};
 
 /// Version of the encoded state. A newer one is refused.
-const FORMAT_VERSION: u32 = 7;
+const FORMAT_VERSION: u32 = 8;
+/// The version until write-back trees can follow their roots.
+const VERSION_WITHOUT_RELOCATION: u32 = 7;
 /// The version until `sync-age` is set.
 const VERSION_WITHOUT_SYNC_AGE: u32 = 6;
 /// The version until the first write-back tree.
@@ -79,7 +81,8 @@ impl ClusterState {
         let has_annex = self.map.has_annex();
         StateWire {
             version: match has_annex {
-                true if self.annex.sync_age_seconds.is_some() => FORMAT_VERSION,
+                true if self.annex.has_format_16 => FORMAT_VERSION,
+                true if self.annex.sync_age_seconds.is_some() => VERSION_WITHOUT_RELOCATION,
                 true if self.annex.has_format_14 => VERSION_WITHOUT_SYNC_AGE,
                 true if self.annex.has_format_13 => VERSION_WITHOUT_WRITE_BACK,
                 true if self.annex.has_format_12 => VERSION_WITHOUT_TRANSFERS,

@@ -62,6 +62,46 @@ pub struct WriteBack {
     /// Why the latest attempt failed.
     #[prost(message, optional, tag = "5")]
     pub failure: Option<Failure>,
+    /// See [`TreeInfo::moved_at`].
+    #[prost(uint64, tag = "6")]
+    pub moved_at: u64,
+    /// See [`TreeInfo::former_path`].
+    #[prost(bytes = "vec", tag = "7")]
+    pub former_path: Vec<u8>,
+    /// Present if the servers have created `root`, because the first one was lost.
+    #[prost(message, optional, tag = "8")]
+    pub substitute: Option<Substitute>,
+}
+
+/// See [`WriteBack::substitute`].
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Substitute {
+    /// The first root, in whose partition the root's records stay.
+    #[prost(message, required, tag = "1")]
+    pub first_root: PFid,
+    /// The inode number of the new root.
+    #[prost(uint64, tag = "2")]
+    pub inode: u64,
+}
+
+/// The new place of a write-back tree.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Relocation {
+    /// The [`Tree::revision`] that has lost its root.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    /// See [`Tree::path`].
+    #[prost(bytes = "vec", tag = "2")]
+    pub path: Vec<u8>,
+    /// See [`Tree::fids`].
+    #[prost(message, repeated, tag = "3")]
+    pub fids: Vec<PFid>,
+    /// The directory at that path.
+    #[prost(message, required, tag = "4")]
+    pub root: BfsHandle,
+    /// Its inode number.
+    #[prost(uint64, tag = "5")]
+    pub inode: u64,
 }
 
 /// The result of an attempt to end a write-back tree.
@@ -82,7 +122,7 @@ pub struct Conclusion {
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct TreeCommand {
     /// The change.
-    #[prost(oneof = "TreeChange", tags = "1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "TreeChange", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     pub change: Option<TreeChange>,
 }
 
@@ -111,6 +151,12 @@ pub enum TreeChange {
     /// Concludes an attempt to end a write-back tree.
     #[prost(message, tag = "7")]
     Conclude(Conclusion),
+    /// Records that every node can read format version 16.
+    #[prost(message, tag = "8")]
+    EnableFormat16(()),
+    /// Makes a write-back tree follow its root.
+    #[prost(message, tag = "9")]
+    Relocate(Relocation),
 }
 
 /// The paths from "/" to the canonical `path`, both included.
@@ -123,6 +169,14 @@ impl Tree {
     /// The root directory.
     pub fn root(&self) -> Fid {
         self.fids.last().copied().unwrap_or_default().into()
+    }
+
+    /// See [`bb_proto::tree::revision`].
+    pub fn revision(&self) -> u64 {
+        bb_proto::tree::revision(
+            self.id,
+            self.write_back.as_ref().map_or(0, |details| details.moved_at),
+        )
     }
 
     /// The ancestors from "/" on, and then the root.
@@ -152,7 +206,11 @@ impl Tree {
         (info.id, info.mode, info.state, info.uid) = (self.id, self.mode, self.state, self.uid);
         info.path.clone_from(&self.path);
         info.fids.clone_from(&self.fids);
-        info.failure = self.write_back.as_ref().and_then(|it| it.failure.clone());
+        if let Some(details) = &self.write_back {
+            info.failure.clone_from(&details.failure);
+            info.moved_at = details.moved_at;
+            info.former_path.clone_from(&details.former_path);
+        }
         info
     }
 
@@ -244,12 +302,52 @@ impl Annex {
                 let has_names = tree.write_back.as_ref().is_some_and(|it| !it.is_sealed);
                 tree.id != *id || tree.state() != TreeState::Ending || has_names
             }),
+            TreeChange::EnableFormat16(()) => {}
+            TreeChange::Relocate(relocation) => self.relocate(relocation, epoch)?,
             TreeChange::Forbid(forbid) => self.forbids_trees = *forbid,
         }
         self.has_format_10 = true;
-        if change.is_write_back() {
+        self.has_format_16 |= change.needs_format_16();
+        if change.is_write_back() || change.needs_format_16() {
             (self.has_format_12, self.has_format_13, self.has_format_14) = (true, true, true);
         }
+        Ok(())
+    }
+
+    /// Moves a write-back tree, unless it has moved since.
+    ///
+    /// # Errors
+    /// The reason why no tree can be there.
+    pub fn relocate(&mut self, to: &Relocation, epoch: u64) -> Result<(), String> {
+        let Some(index) = self.trees.iter().position(|tree| tree.revision() == to.revision) else {
+            return Ok(());
+        };
+        let old = &self.trees[index];
+        let mut new = Tree { path: to.path.clone(), fids: to.fids.clone(), ..old.clone() };
+        let details = new.write_back.as_mut().ok_or("only a write-back tree follows its root")?;
+        if details.root != to.root {
+            let first_root =
+                details.substitute.map_or(old.root().into(), |earlier| earlier.first_root);
+            details.substitute = Some(Substitute { first_root, inode: to.inode });
+            details.root = to.root.clone();
+        }
+        details.moved_at = epoch;
+        details.former_path = if old.path.len() + to.path.len() <= PATH_BYTES_MAX {
+            old.path.clone()
+        } else {
+            Vec::new()
+        };
+        new.check()?;
+        // Another tree may not have followed its root yet, so its path proves nothing.
+        if self
+            .trees
+            .iter()
+            .any(|other| other.id != new.id && new.fids.contains(&other.root().into()))
+        {
+            return Err("trees cannot be nested".into());
+        }
+        self.trees[index] = new;
+        self.trees.sort_by(|one, other| one.path.cmp(&other.path));
         Ok(())
     }
 
@@ -288,6 +386,10 @@ impl TreeChange {
         )
     }
 
+    pub(crate) const fn needs_format_16(&self) -> bool {
+        matches!(self, Self::EnableFormat16(()) | Self::Relocate(_))
+    }
+
     /// Describes the change if administrators may propose it.
     pub(crate) fn admin_action(&self) -> Option<String> {
         let Self::Forbid(forbid) = self else { return None };
@@ -298,6 +400,9 @@ impl TreeChange {
     pub(crate) fn event(&self, annex: &Annex) -> Option<Event> {
         let (verb, tree) = match self {
             Self::Start(tree) => ("start", tree),
+            Self::Relocate(to) => {
+                ("move", annex.trees.iter().find(|tree| tree.revision() == to.revision)?)
+            }
             Self::End(id) | Self::Abandon(id) => ("end", annex.tree(*id)?),
             Self::Conclude(Conclusion { id, failure: Some(_), .. }) => ("keep", annex.tree(*id)?),
             _ => return Some(Event::new(EventKind::Settings, 0, self.admin_action()?)),

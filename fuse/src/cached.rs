@@ -94,10 +94,10 @@ impl Mount {
         let may_keep_name = is_directory(&entry.attributes) && kernel_can_check(nodes.get(name.0)?);
         let entry_ttl = if may_keep_name { timeout } else { Duration::ZERO };
         let (worker, generation) = (nodes.default_worker(name), Found::generation_of(&entry));
-        let id = nodes.add(name.clone(), &entry, worker, caller.credentials.uid);
+        let id = nodes.add(name.clone(), &entry, worker, caller);
         self.invalidator.limit_inodes(nodes.len());
         let (attributes, attributes_ttl) = self.describe_leased(&mut nodes, id, &entry, timeout);
-        Some(Ok(Found { attributes, attributes_ttl, entry_ttl, generation }))
+        Some(Ok(Found { attributes, attributes_ttl, entry_ttl, generation }.for_node(&nodes, id)))
     }
 
     pub fn cached_attributes(

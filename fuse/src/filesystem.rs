@@ -68,7 +68,12 @@ impl Bbfs {
     ) {
         let mount = self.0.clone();
         let found = mount.callers.of(request, umask).and_then(|caller| {
-            let (nodes, uid) = (lock(&mount.nodes), caller.credentials.uid);
+            let mut nodes = lock(&mount.nodes);
+            let uid = caller.credentials.uid;
+            let (Subject::Node(INodeNo(used))
+            | Subject::Descriptor(INodeNo(used))
+            | Subject::Name((used, _))) = subject;
+            nodes.note_use(*used, caller.pid);
             let target = match subject {
                 Subject::Node(id) => nodes.target(id.0, uid),
                 Subject::Descriptor(id) => nodes.target_of_descriptor(id.0, uid),

@@ -110,7 +110,7 @@ impl Mount {
                 ttl = Duration::ZERO;
             }
         }
-        (to_kernel(id, attributes, &self.callers), ttl)
+        (to_kernel(nodes.shown_number(id), attributes, &self.callers), ttl)
     }
 }
 

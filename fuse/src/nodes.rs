@@ -3,6 +3,11 @@
 //! A node's id is its inode number on the backing file system, so that it is the same on every
 //! host. FUSE gives the root the id 1, so those two numbers are swapped. If the backing file system
 //! reuses a number, the new generation makes the kernel discard the old inode.
+//!
+//! The kernel has one name for a directory. If another client has moved the directory, the kernel
+//! moves that name at the next lookup, but only if no rename holds its locks. Otherwise the call
+//! fails with `ESTALE`, and is repeated once. That second lookup gets an *alias*: a new node, whose
+//! id is not its inode number.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -15,6 +20,7 @@ use fuser::Errno;
 use rustc_hash::{FxHashMap, FxHasher};
 
 use crate::attributes::is_directory;
+use crate::caller::Caller;
 use crate::mount::now;
 
 /// The id of the root directory.
@@ -59,6 +65,8 @@ pub struct Node {
     pub handle: Option<Handle>,
     /// The kernel's references.
     lookups: u64,
+    /// For an alias: the usual id of its directory.
+    alias_of: Option<u64>,
     /// The worker that has all opens of the file.
     pub worker: usize,
     /// The name under which the kernel last found the node.
@@ -83,6 +91,9 @@ pub struct Node {
     changed_at: u64,
     seen_at: u64,
     reused_for: Option<Box<(u32, Instant)>>,
+    /// For a directory that was found in a new parent: the threads that got that reply. The kernel
+    /// has moved its name once one of them makes a request on it.
+    moved_for: Vec<u32>,
 }
 
 /// All nodes.
@@ -90,6 +101,8 @@ pub struct Nodes {
     nodes: FxHashMap<u64, Node>,
     /// Users choose names, so this map must not depend on a weak hash function.
     by_name: BTreeMap<Name, u64>,
+    /// The newest alias of each directory that has one, by its usual id.
+    aliases: FxHashMap<u64, u64>,
     root_inode: u64,
     workers: usize,
     clock: u64,
@@ -98,7 +111,14 @@ pub struct Nodes {
 impl Nodes {
     pub fn new(root_inode: u64, workers: usize) -> Self {
         let nodes = [(ROOT, Node::default())].into_iter().collect();
-        Self { nodes, by_name: BTreeMap::new(), root_inode, workers, clock: 0 }
+        Self {
+            nodes,
+            by_name: BTreeMap::new(),
+            aliases: FxHashMap::default(),
+            root_inode,
+            workers,
+            clock: 0,
+        }
     }
 
     /// Number of nodes.
@@ -107,7 +127,18 @@ impl Nodes {
     }
 
     /// The id for an inode number of the backing file system.
-    pub const fn id_of(&self, inode: u64) -> u64 {
+    pub fn id_of(&self, inode: u64) -> u64 {
+        let number = self.number_of(inode);
+        self.aliases.get(&number).copied().unwrap_or(number)
+    }
+
+    /// The inode number that programs see for a node.
+    pub fn shown_number(&self, id: u64) -> u64 {
+        self.nodes.get(&id).and_then(|node| node.alias_of).unwrap_or(id)
+    }
+
+    /// The inode number that programs see for one of the backing file system.
+    pub const fn number_of(&self, inode: u64) -> u64 {
         match inode {
             _ if inode == self.root_inode => ROOT,
             ROOT => self.root_inode,
@@ -185,9 +216,16 @@ impl Nodes {
 
     /// Counts a reference that the kernel is about to get, and returns the node's id. A new node is
     /// assigned to `worker`.
-    pub fn add(&mut self, name: Name, entry: &Entry, worker: usize, uid: u32) -> u64 {
-        let (id, is_known) = (self.id_of(entry.attributes.inode), self.of_entry(entry).is_some());
+    pub fn add(&mut self, name: Name, entry: &Entry, worker: usize, caller: &Caller) -> u64 {
+        let uid = caller.credentials.uid;
+        let is_known = self.of_entry(entry).is_some();
         self.clock += 1;
+        if !is_known {
+            self.aliases.remove(&self.number_of(entry.attributes.inode));
+        } else if is_directory(&entry.attributes) {
+            self.follow_directory(name.0, entry, caller.pid);
+        }
+        let id = self.id_of(entry.attributes.inode);
         let node = self.nodes.entry(id).or_default();
         if !is_known {
             let reused_for = (node.lookups > 0).then(|| Box::new((uid, now() + REUSE_GUARD)));
@@ -208,6 +246,45 @@ impl Nodes {
         id
     }
 
+    /// Notes that the thread `pid` has found a known directory in `parent`, and gives the directory an
+    /// alias if the kernel cannot move it there.
+    fn follow_directory(&mut self, parent: u64, entry: &Entry, pid: u32) {
+        let number = self.number_of(entry.attributes.inode);
+
+        let Some(node) = self.nodes.get_mut(&self.id_of(entry.attributes.inode)) else { return };
+        if node.moved_for.is_empty() && node.name.as_ref().is_some_and(|name| name.0 == parent) {
+            return;
+        }
+        let is_repeated = node.moved_for.contains(&pid);
+        node.moved_for.push(pid);
+        let alias = Node { alias_of: Some(number), worker: node.worker, ..Node::default() };
+        // Below a new alias, the call has used its one repetition already.
+        if !is_repeated && self.lineage(parent).all(|above| self.shown_number(above) == above) {
+            return;
+        }
+        // No file system comes near these inode numbers, and those of a tree are random.
+        let id = u64::MAX - self.clock;
+        self.nodes.insert(id, alias);
+        self.aliases.insert(number, id);
+    }
+
+    /// Notes a request of the thread `pid` on a node.
+    pub fn note_use(&mut self, id: u64, pid: u32) {
+        if let Some(node) = self.nodes.get_mut(&id)
+            && node.moved_for.contains(&pid)
+        {
+            node.moved_for = Vec::new();
+        }
+    }
+
+    /// True if the kernel must not keep the attributes from a lookup of the node. Its request for them
+    /// confirms a move, and gives an alias its inode number.
+    pub fn is_provisional(&self, id: u64) -> bool {
+        self.nodes
+            .get(&id)
+            .is_some_and(|node| node.alias_of.is_some() || !node.moved_for.is_empty())
+    }
+
     /// Gives a node a name, which any other node loses.
     pub fn set_name(&mut self, id: u64, name: Option<Name>) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.name != name) else { return };
@@ -226,6 +303,10 @@ impl Nodes {
         node.lookups = node.lookups.saturating_sub(lookups);
         if node.lookups == 0 {
             self.set_name(id, None);
+            let number = self.shown_number(id);
+            if self.aliases.get(&number) == Some(&id) {
+                self.aliases.remove(&number);
+            }
             self.nodes.remove(&id);
         }
     }

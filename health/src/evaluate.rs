@@ -21,7 +21,7 @@ use super::rebuild::Rebuild;
 pub enum HealthState {
     /// All data and metadata are fully redundant, and every node is active and reachable.
     Healthy,
-    /// Everything is served, but redundancy is reduced, a node is missing or files are stranded.
+    /// Everything is served, but redundancy is reduced or a node is missing.
     Degraded,
     /// Some data or metadata cannot be served.
     Unavailable,

@@ -67,7 +67,8 @@ impl Problem {
     pub const fn severity(&self) -> HealthState {
         match self {
             // Redundancy is intact until the device fails.
-            Self::Smart { .. } => HealthState::Healthy,
+            // Any user can strand a file, and the cluster still serves all others.
+            Self::Smart { .. } | Self::FilesStranded { .. } => HealthState::Healthy,
             Self::PartitionsDegraded { .. }
             | Self::TooFewNodesForReplicas { .. }
             | Self::PartitionsAbandoned(_)
@@ -76,7 +77,6 @@ impl Problem {
             | Self::Bfs { .. }
             | Self::DevicesFailed(_)
             | Self::NodesRemoved(_)
-            | Self::FilesStranded { .. }
             | Self::GroupsDegraded(_)
             | Self::GroupsColocated(_)
             | Self::BlocksCorrupt(_)

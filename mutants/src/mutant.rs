@@ -236,6 +236,26 @@ pub enum Mutant {
     TrustLostNames,
     /// Invariant 23: a full BFS does not start the removal of published files.
     KeepRemovedFiles,
+    /// Invariant 26: a host takes a direct edit for its own write.
+    OwnDirectEdit,
+    /// Invariant 26: a host changes a backing file wherever it is.
+    FollowMovedFile,
+    /// Invariant 26: a pass removes names in a directory wherever it is.
+    FollowMovedDirectory,
+    /// Invariant 26: the text of a root's path leads into its tree.
+    TrustRootPath,
+    /// Invariant 26: a replaced file is removed before its successor is in place.
+    RemovePredecessor,
+    /// Invariant 26: new data goes below directories that permit more than in the tree.
+    ExposeNewData,
+    /// Invariant 26: a directory gets a wider mode before its outdated names have gone.
+    WidenEarly,
+    /// Invariant 26: a sync undoes a direct chmod.
+    UndoDirectChmod,
+    /// Invariant 26: a job ignores its caller's permissions.
+    PublishForAnyUser,
+    /// Invariant 26: the answers of a cached tree never expire.
+    KeepOldAnswers,
 
     // Transfer queues
     /// A new primary gives the claims on transfers no fresh lease.

@@ -78,9 +78,20 @@ pub struct TreeInfo {
     /// Why the last attempt to end a write-back tree failed.
     #[prost(message, optional, tag = "7")]
     pub failure: Option<Failure>,
+    /// The epoch at which a write-back tree last followed a direct move of its root, or 0.
+    #[prost(uint64, tag = "8")]
+    pub moved_at: u64,
+    /// Its path before that. It may be empty.
+    #[prost(bytes = "vec", tag = "9")]
+    pub former_path: Vec<u8>,
 }
 
-/// Summarises a set of trees by their ids. It is 0 for the empty set.
+/// Identifies a tree at one path. Both arguments are epochs, which no other tree has.
+pub fn revision(id: u64, moved_at: u64) -> u64 {
+    id.max(moved_at)
+}
+
+/// Summarises a set of trees by their revisions. It is 0 for the empty set.
 pub fn digest(ids: impl Iterator<Item = u64>) -> u64 {
     ids.fold(0, |sum, id| sum ^ xxhash_rust::xxh3::xxh3_64(&id.to_le_bytes()))
 }
@@ -127,7 +138,7 @@ pub enum TreeAction {
     /// Returns the tree with this id, if it still exists. If not, all servers know that.
     #[prost(uint64, tag = "10")]
     Get(u64),
-    /// Lists the write-back trees whose roots are no longer at their paths.
+    /// Makes the write-back trees follow their roots, and lists those for which that fails.
     #[prost(message, tag = "11")]
     Moved(()),
 }

@@ -123,6 +123,9 @@ pub struct OpPublish {
     /// Outside a tree, the reply has the path without symbolic links.
     #[prost(bool, tag = "3")]
     pub finds_backing: bool,
+    /// Selects the QoS rules. The server that receives the request sets it.
+    #[prost(message, optional, tag = "4")]
+    pub payer: Option<crate::qos::Payer>,
 }
 
 /// The progress of a request to publish.

@@ -174,7 +174,12 @@ async fn simulate(rt: &Rt, spec: &RunSpec, shared: &RefCell<Option<Rc<RunContext
     if let Err(why) = world.start_cluster(late).await {
         return ctx.violation(why);
     }
-    if spec.scenario == Scenario::WriteBackFailures {
+    if spec.scenario == Scenario::WriteBackDirect {
+        return Box::pin(write_back::direct::run(&ctx))
+            .await
+            .unwrap_or_else(|why| ctx.violation(why));
+    }
+    if matches!(spec.scenario, Scenario::WriteBackFailures | Scenario::WriteBackRules) {
         return Box::pin(write_back::run(&ctx)).await.unwrap_or_else(|why| ctx.violation(why));
     }
     if spec.scenario.is_trees() {

@@ -73,6 +73,7 @@ fn test_arguments(length: Length) -> Vec<String> {
     );
     let trees = if length == Length::Full { "--seeds 80" } else { "--seeds 4 --operations 1100" };
     all.extend(["trees", "write-back"].map(|kind| format!("--{kind} {trees}")));
+    all.push("--write-back --seed 4 --seeds 2 --operations 600".to_owned());
     all
 }
 

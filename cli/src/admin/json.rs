@@ -291,7 +291,7 @@ mod tests {
              one of them",
             "3 4+2 groups need 3 nodes at least: they protect against the loss of devices only",
             "4 nothing can be written: fewer than 3 devices",
-            "3 2 files with 7 dirty bytes are stranded: run bbadm data list",
+            "0 2 files with 7 dirty bytes are stranded: run bbadm data list",
         ];
         let line = |problem: Problem| {
             format!("{} {}", problem.severity().exit_code(), problem.json_value())

@@ -127,7 +127,7 @@ fn files_deleted_on_the_bfs_are_reported_recovered_and_discarded() {
     let dirty = small.len() + large.len() + 1_000_000;
     wait_for_stranded(&cluster, 2, dirty);
     let (code, full) = cluster.code_and_status();
-    assert!(code == 3 && has_problem(&full, "bbadm data list"), "{full:#}");
+    assert!(code == 0 && has_problem(&full, "bbadm data list"), "{full:#}");
     // The findings are in memory only.
     drop(client);
     cluster.kill(0);

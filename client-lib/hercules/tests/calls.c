@@ -159,5 +159,8 @@ int main(int argc, char **argv) {
     REFUSED(open_imss("imss://"), ENOTCONN);
     if (rank == 0)
         printf("%d ranks\n", ranks);
+    /* MPICH over UCX can hang if one rank closes its connections while another still uses them. */
+    MPI_Barrier(MPI_COMM_WORLD);
+    sleep(1);
     return MPI_Finalize();
 }

@@ -147,7 +147,7 @@ impl Client {
     async fn publish_request(&self, place: Place<'_>, id: u64) -> Result<PublishState> {
         let op = place.wrap(
             None,
-            NamespaceOp::Publish(OpPublish { path: place.path()?, id, finds_backing: false }),
+            NamespaceOp::Publish(OpPublish { path: place.path()?, id, ..OpPublish::default() }),
         );
         let reply = self.admitted_op(op, ReplyDetail::Attributes).await?;
         let mut outside = PublishState::default();

@@ -20,7 +20,7 @@ use crate::walk::{BufferTree, Kind, Walk};
 const STRANDED: &str = "it was deleted or replaced directly on the backing file system, and its \
                         unsynced data is stranded; an administrator finds it with `bbadm data list`";
 const MOVED: &str = "this write-back tree or a directory above it was moved or replaced directly \
-                     on the backing file system; move it back";
+                     on the backing file system, and the servers cannot follow it yet";
 
 /// The data that a sync of some paths cannot save.
 #[derive(Debug, Default)]
@@ -73,6 +73,20 @@ impl Client {
         for tree in self.moved_trees(&roots).await? {
             found.failures.push((tree.path, Error::errno_of(libc::ESTALE, MOVED)));
         }
+        for tree in self.write_back_trees().await? {
+            let has_left = !tree.former_path.is_empty()
+                && is_below(&tree.former_path, &roots)
+                && !is_below(&tree.path, &roots);
+            if has_left
+                && self.unpublished(Place::Path(&tree.path)).await.is_ok_and(|names| names > 0)
+            {
+                let path = String::from_utf8_lossy(&tree.path).replace(char::is_control, "?");
+                let why = format!(
+                    "the write-back tree there was moved or removed directly, and is now '{path}'; sync that"
+                );
+                found.failures.push((tree.former_path, Error::errno_of(libc::ESTALE, why)));
+            }
+        }
         found.failures.sort_by(|one, other| one.0.cmp(&other.0));
         Ok(found)
     }
@@ -83,7 +97,7 @@ impl Client {
     /// [`Error`] of the lookup.
     #[doc(hidden)]
     pub async fn real_path(&self, place: Place<'_>) -> Result<Option<Vec<u8>>> {
-        let op = OpPublish { path: place.path()?, id: 0, finds_backing: true };
+        let op = OpPublish { path: place.path()?, id: 0, finds_backing: true, payer: None };
         let reply = self
             .admitted_op(place.wrap(None, NamespaceOp::Publish(op)), ReplyDetail::Attributes)
             .await?;
@@ -126,12 +140,23 @@ impl Client {
             .await
     }
 
+    /// Has the servers follow the roots that were moved directly. Returns the trees that cannot.
+    ///
+    /// # Errors
+    /// [`Error`] of the request.
+    #[doc(hidden)]
+    pub async fn follow_moved_trees(&self) -> Result<Vec<TreeInfo>> {
+        match self.tree_request(TreeAction::Moved(())).await {
+            Err(error) if matches!(error.errno(), libc::EINVAL | libc::EOPNOTSUPP) => {
+                Ok(Vec::new())
+            }
+            reply => Ok(reply?.trees),
+        }
+    }
+
     /// The moved trees whose former or present place overlaps the `roots`.
     async fn moved_trees(&self, roots: &Paths) -> Result<Vec<TreeInfo>> {
-        let mut trees = match self.tree_request(TreeAction::Moved(())).await {
-            Err(error) if matches!(error.errno(), libc::EINVAL | libc::EOPNOTSUPP) => Vec::new(),
-            reply => reply?.trees,
-        };
+        let mut trees = self.follow_moved_trees().await?;
         if trees.is_empty() {
             return Ok(trees);
         }

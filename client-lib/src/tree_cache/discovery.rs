@@ -71,7 +71,9 @@ impl Inner {
         attempt.set((wanted, self.rt().now() + 2 * LIST_TIME));
         let fetch = Box::pin(self.rt().timeout(LIST_TIME, self.active_trees()));
         if let Ok(Some(trees)) = fetch.await {
-            listed.set(digest(trees.iter().map(|tree| tree.id)));
+            listed.set(digest(
+                trees.iter().map(|tree| bb_proto::tree::revision(tree.id, tree.moved_at)),
+            ));
             self.trees.cache().lock().set_trees(&trees);
         }
     }

@@ -328,13 +328,14 @@ impl Inner {
                 WriteError::NoSpace { .. } | WriteError::Unreachable => {}
             }
             let is_full = matches!(error, WriteError::NoSpace { .. });
+            let began = self.rpc.wait_until(deadline).began;
             let deadline = if is_full { self.space_deadline(deadline) } else { deadline };
             if self.rt().now() >= deadline {
                 return Err(StoreError::Failed(error.into(), Vec::new()));
             }
             tracing::debug!(fid = %inode.fid, %error, "parity group write failed; will retry");
             let cause = if is_full { Cause::BufferFull } else { Cause::TooFewReplies };
-            self.rpc.waiting(self.rpc.wait_until(deadline), cause);
+            self.rpc.waiting(crate::waiting::Wait { began, deadline }, cause);
             self.rpc.back_off(attempt.max(4)).await;
             self.rpc.refresh_map().await;
             // Space may have been freed on fewer devices than this layout needs.

@@ -7,7 +7,7 @@ use super::{Effect, Outcome};
 use crate::annex::{Annex, AnnexChange, Impairments, Outage};
 use crate::command::{
     ANNEX_VERSION, CommandResult, FORMAT_11_VERSION, FORMAT_12_VERSION, FORMAT_13_VERSION,
-    SYNC_AGE_VERSION, TREES_VERSION, WRITE_BACK_VERSION,
+    FORMAT_16_VERSION, SYNC_AGE_VERSION, TREES_VERSION, WRITE_BACK_VERSION,
 };
 use crate::event::{Event, EventKind};
 use crate::map::{ClusterMap, NodeState};
@@ -74,7 +74,9 @@ impl ClusterState {
             return Ok(Effect::Unchanged);
         }
         // The proposer has asked all nodes.
-        if next.sync_age_seconds.is_some() {
+        if next.has_format_16 {
+            self.map.command_version = self.map.command_version.max(FORMAT_16_VERSION);
+        } else if next.sync_age_seconds.is_some() {
             self.map.command_version = self.map.command_version.max(SYNC_AGE_VERSION);
         } else if next.has_format_14 {
             self.map.command_version = self.map.command_version.max(WRITE_BACK_VERSION);

@@ -13,7 +13,7 @@ use crate::caller::Caller;
 use crate::mount::{Mount, lock};
 use crate::nodes::Target;
 
-/// An entry for the kernel: its node's id, the position after it, its type and its name.
+/// An entry for the kernel: its inode number, the position after it, its type and its name.
 pub type Listed = (u64, u64, FileType, Vec<u8>);
 
 /// A directory that the kernel has open.
@@ -75,9 +75,9 @@ impl OpenDirectory {
         let nodes = lock(&mount.nodes);
         let listed = |(entry, next): (&DirEntry, u64)| {
             let id = match &entry.name[..] {
-                b"." => self.id,
-                b".." => self.parent,
-                _ => nodes.id_of(entry.inode),
+                b"." => nodes.shown_number(self.id),
+                b".." => nodes.shown_number(self.parent),
+                _ => nodes.number_of(entry.inode),
             };
             let kind = file_type(entry.kind << 12).unwrap_or(FileType::RegularFile);
             (id, next, kind, entry.name.clone())

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use super::{Call, errno};
 use crate::attributes::{is_directory, is_regular};
 use crate::mount::lock;
-use crate::nodes::{Name, ROOT, Target};
+use crate::nodes::{Name, Nodes, ROOT, Target};
 
 /// A node that the kernel gets a reference to.
 pub struct Found {
@@ -21,6 +21,15 @@ pub struct Found {
 }
 
 impl Found {
+    /// Completes the reply to a lookup, which names the node by the inode number.
+    pub fn for_node(mut self, nodes: &Nodes, id: u64) -> Self {
+        self.attributes.ino = fuser::INodeNo(id);
+        if nodes.is_provisional(id) {
+            self.attributes_ttl = Duration::ZERO;
+        }
+        self
+    }
+
     pub fn generation_of(entry: &Entry) -> Generation {
         // The kernel keeps 32 bits.
         Generation(u64::try_from(entry.handle.fid().0 & u128::from(u32::MAX)).unwrap_or(0))
@@ -31,7 +40,7 @@ impl Call {
     /// Adds the node of an entry.
     pub(super) fn found(&self, name: Name, entry: &Entry, worker: usize) -> Found {
         let mut nodes = lock(&self.mount.nodes);
-        let id = nodes.add(name, entry, worker, self.caller.credentials.uid);
+        let id = nodes.add(name, entry, worker, &self.caller);
         self.mount.invalidator.limit_inodes(nodes.len());
         let (attributes, attributes_ttl) =
             self.mount.describe(&mut nodes, id, &entry.attributes, entry.xattr_names.as_deref());
@@ -41,6 +50,7 @@ impl Call {
             entry_ttl: self.mount.entry_timeout,
             generation: Found::generation_of(entry),
         }
+        .for_node(&nodes, id)
     }
 
     /// Fetches an entry again if it may miss writes that another worker has buffered.

@@ -173,6 +173,8 @@ impl Call {
             {
                 Err(Errno::ESTALE)
             }
+            // The root of the tree may have been moved, and the handle would lead to the old file.
+            Err(Errno::ESTALE) if !is_retry && handle.tree().is_some() => Err(Errno::ESTALE),
             Err(error @ Errno::ETIMEDOUT) => Err(error),
             _ => self.open_by_handle(flags, kernel_flags & FMODE_EXEC != 0).await,
         };

@@ -220,8 +220,23 @@ impl FileService {
         Box::pin(self.ctx.change_file(&self.bfs_handle(&record.key), change)).await
     }
 
+    /// True if the file's write-back tree ends or has ended in spite of its opens.
+    fn is_abandoned(&self, partition: &Partition, fid: Fid) -> bool {
+        let Some(id) = partition.state().files.get(fid).and_then(|record| record.key.tree()) else {
+            return false;
+        };
+        self.ctx.shared.annex().tree(id).is_none_or(|tree| {
+            !tree.is_active()
+                && tree
+                    .write_back
+                    .as_ref()
+                    .is_some_and(|details| details.is_forced || details.is_sealed)
+        })
+    }
+
     /// The file that a client changes with `request`, if the server knows of no writer. That happens
     /// after a session has expired, or an open was not reclaimed in time. The file may be cached.
+    /// The same holds for a file whose tree was ended by force, where the request must fail.
     pub fn written_without_open(
         &self,
         partition: &Partition,
@@ -242,7 +257,7 @@ impl FileService {
         // After a failover, most writers are unknown. Their data must not wait for recalls.
         let is_only_data = request.header.kind == Kind::Commit && Commit::closing(body).is_none();
         let is_known = if is_only_data { self.may_have_writer(fid) } else { self.has_writer(fid) };
-        if is_known || !rights.allows(Rights::WRITE) {
+        if is_known && !self.is_abandoned(partition, fid) || !rights.allows(Rights::WRITE) {
             return None;
         }
         Some(self.bfs_handle(&self.record(partition, fid)?.key))

@@ -135,6 +135,13 @@ impl Opens {
         self.is_in_grace(fid, now) || self.is_known(fid)
     }
 
+    /// The files of which an open is known.
+    pub fn files(&self) -> Vec<Fid> {
+        let mut files: Vec<Fid> = self.files.borrow().keys().map(|(fid, _)| *fid).collect();
+        files.dedup();
+        files
+    }
+
     /// True if an open of the file is known.
     pub fn is_known(&self, fid: Fid) -> bool {
         self.files.borrow().range((fid, 0)..).next().is_some_and(|((next, _), _)| *next == fid)

@@ -24,11 +24,6 @@ impl FileService {
         Box::pin(self.count(fid, &record)).await.ok()
     }
 
-    /// Whether a sync of the file is in progress.
-    pub fn is_syncing(&self, partition: &Partition, fid: Fid) -> bool {
-        self.record(partition, fid).is_some_and(|record| record.rare().sync.is_some())
-    }
-
     /// Whether a client has the file open, or may still reclaim an open of it.
     pub fn is_in_use(&self, partition: &Partition, fid: Fid) -> bool {
         self.opens.is_open(fid, self.ctx.rt.now()) && self.live_record(partition, fid).is_some()
@@ -47,25 +42,19 @@ impl FileService {
         }
     }
 
-    /// Checks that no file of a tree is open in `partition`.
-    pub fn check_closed(&self, partition: &Partition, tree: u64) -> Result<(), Failure> {
-        let state = partition.state();
-        let is_own =
-            |record: &FileRecord| record.key.tree() == Some(tree) && !record.rare().dropping;
-        let mut result = Ok(());
-        for (fid, _) in state.files.iter().filter(|(_, record)| is_own(record)) {
-            if self.opens.is_known(fid) {
-                let why =
-                    "a file in the tree is open; a killed program's files close after a minute";
-                return Err(Failure::errno(libc::EBUSY, why));
-            }
-            if self.opens.is_in_grace(fid, self.ctx.rt.now()) {
-                let why =
-                    "a server has just taken over, and learns within a minute which files are open";
-                result = Err(Failure::errno(libc::EAGAIN, why));
-            }
+    /// The files of which an open is known, in all partitions.
+    pub fn open_files(&self) -> Vec<Fid> {
+        self.opens.files()
+    }
+
+    /// Whether a file has a writer, or changes that its backing file lacks.
+    pub async fn has_changes(&self, partition: &Partition, fid: Fid) -> Result<bool, Failure> {
+        let Some(record) = self.live_record(partition, fid) else { return Ok(false) };
+        if self.has_writer(fid) || record.size != record.stamp.size {
+            return Ok(true);
         }
-        result
+        let counts = Box::pin(self.count(fid, &record)).await?;
+        Ok(counts.dirty + counts.pending > 0)
     }
 
     /// Drops a file's record and data. `interrupt` runs first if a change of the backing file has

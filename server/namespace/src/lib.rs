@@ -42,12 +42,14 @@
 //! | `write_back` | the back end for write-back trees |
 //! | `leases` | the leases and cached answers of trees |
 //! | `access` | the steps of an open that both back ends share |
+//! | `contents` | reading a file's data on a server |
 //! | `handles` | signed handles, and the paths that start at them |
 //! | `rights` | the rights that an open grants; setuid and setgid files |
 //! | `limits` | QoS rules and fair shares |
 
 mod access;
 pub mod accounting;
+mod contents;
 mod duplicates;
 mod front;
 mod handles;

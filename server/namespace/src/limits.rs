@@ -106,3 +106,14 @@ impl FileAccess {
         self.ctx.call_file(Kind::FilePayer, fid, &query).await.map_or(0, |found: Payer| found.path)
     }
 }
+
+/// Makes the verified caller pay for the syncs that a request to publish starts.
+pub(super) fn charge_publishing(incoming: &Incoming, request: &mut Request) {
+    let op = match &mut request.op {
+        Some(NamespaceOp::At(at)) => &mut at.op,
+        op => op,
+    };
+    if let Some(NamespaceOp::Publish(publish)) = op {
+        publish.payer = Some(Payer { uid: request.credentials.uid, ..payer_of(incoming) });
+    }
+}

@@ -180,6 +180,7 @@ impl SessionService {
                     Box::pin(self.limits.admit((&self.namespace, &partition), &request, &message))
                         .await?;
                 }
+                super::limits::charge_publishing(&request, &mut message);
                 let share = share_of(shared, &request, message.credentials.uid);
                 let _turn = self.limits.queue.enter(share, 1, TURN_WAIT_MAX).await;
                 let reply = self.namespace.clone().perform(partition, message).await;
@@ -235,7 +236,7 @@ impl SessionService {
     fn tree_digest(&self) -> u64 {
         let annex = self.ctx.shared.annex();
         bb_proto::tree::digest(
-            annex.trees.iter().filter(|tree| tree.is_active()).map(|tree| tree.id),
+            annex.trees.iter().filter(|tree| tree.is_active()).map(bb_cluster::Tree::revision),
         )
     }
 

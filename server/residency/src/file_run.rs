@@ -213,6 +213,7 @@ impl ResidencyService {
             let _lock = self.files.lock(job.fid).await;
             let mut keep = None;
             if !job.resumed {
+                self.claim_backing(job).await?;
                 let Some(found) = self.resolve_and_stat(job).await? else { return Ok(None) };
                 keep = self.file_ctx.keep_times(&self.record(job)?, &found);
             }

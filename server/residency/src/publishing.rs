@@ -21,6 +21,9 @@ use super::flush::may_need_sync;
 
 /// Publishes names. The write-back trees implement it, because they depend on this module.
 pub trait Publisher {
+    /// Gives a file of a tree a backing file that a sync may change. The caller holds the file lock.
+    fn claim_file<'a>(self: Rc<Self>, file: BfsHandle) -> LocalBoxFuture<'a, Result<(), Failure>>;
+
     /// Publishes the names of a file, if it is in a write-back tree.
     fn publish_file<'a>(self: Rc<Self>, file: BfsHandle)
     -> LocalBoxFuture<'a, Result<(), Failure>>;
@@ -47,6 +50,22 @@ impl ResidencyService {
         assert!(self.publishing.trees.set(trees).is_ok(), "a shard has one set of trees");
     }
 
+    /// See [`Publisher::claim_file`].
+    pub(super) async fn claim_backing(&self, job: &FileJob) -> Result<(), Failure> {
+        let record = self.quiescent_record(job)?;
+        let Some(trees) = self.publishing.trees.get().filter(|_| record.key.tree().is_some())
+        else {
+            return Ok(());
+        };
+        trees.clone().claim_file(self.bfs_handle(&record)).await?;
+        // The file was rewritten since its conflict, and the tree keeps the other version beside it.
+        if record.rare().conflict && record.stamp.size == 0 {
+            job.change_file(bb_partition::file::FileChange::SetConflict { conflict: false })
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Publishes the file of a requested sync that has succeeded, if it is in a write-back tree.
     pub(super) async fn publish_synced(&self, job: &FileJob) -> Result<(), Failure> {
         let Publishing { trees, waiting, began } = &self.publishing;
@@ -68,6 +87,7 @@ impl ResidencyService {
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         fid: Fid,
+        payer: Option<bb_proto::qos::Payer>,
     ) -> Result<u64, Failure> {
         let Publishing { waiting, began, .. } = &self.publishing;
         let is_synced = || waiting.borrow().contains(&fid);
@@ -81,6 +101,7 @@ impl ResidencyService {
         let mut job =
             FileJob::new(self.queue.new_op(), fid, partition.clone(), Kind::Sync, Range::ALL);
         job.origin = Origin::Flush;
+        job.charge_to(payer);
         let job = self.queue.submit(self, job);
         // A requested sync that is ahead in the file's line keeps its turn until this pass ends.
         let overtaken = async {

@@ -3,8 +3,10 @@
 //! | module | purpose |
 //! |---|---|
 //! | `roots` | resolves a root and its ancestors, and checks the caller's rights |
+//! | `following` | follows the root of a write-back tree after a direct move |
 //! | `stages` | takes a tree through its states, with a barrier on all primaries between them |
 
+mod following;
 mod roots;
 mod stages;
 
@@ -67,15 +69,14 @@ impl TreeRegistry {
         } else if !is_current {
             return Err(Failure::new(Code::Busy, "this node serves no partition"));
         }
+        if matches!(action, TreeAction::Find(_) | TreeAction::Cache(_) | TreeAction::WriteBack(_)) {
+            self.follow_roots().await;
+        }
         let (annex, mut reply) = (self.ctx.shared.annex(), TreeReply::default());
         match action {
             TreeAction::List(()) => reply.trees.extend(annex.trees.iter().map(Tree::info)),
             TreeAction::Moved(()) => {
-                for tree in &annex.trees {
-                    if tree.info().mode() == TreeMode::WriteBack && !self.is_in_place(tree).await? {
-                        reply.trees.push(tree.info());
-                    }
-                }
+                reply.trees.extend(self.follow_roots().await.iter().map(Tree::info));
             }
             TreeAction::Get(id) => match annex.tree(id) {
                 Some(tree) => reply.trees.push(tree.info()),
@@ -83,6 +84,13 @@ impl TreeRegistry {
             },
             TreeAction::Find(path) => {
                 let mut path = crate::rule_path::normalized(&path)?;
+                // The former path of a moved tree names it, unless another tree is there.
+                if annex.tree_of(&path).is_none()
+                    && let Some(moved) =
+                        annex.trees.iter().find(|tree| tree.info().former_path == path)
+                {
+                    path.clone_from(&moved.path);
+                }
                 // A root that was removed directly cannot be resolved.
                 if annex.trees.iter().all(|tree| tree.path != path) {
                     path = crate::rule_path::real_directory(&self.ctx, &caller, &path).await?.0;
@@ -139,6 +147,9 @@ impl TreeRegistry {
             && self.ctx.shared.annex().tree_of(&new.path).is_none()
         {
             self.write_back.check_root(&details.root, new.path == b"/").await?;
+        }
+        if new.write_back.is_some() {
+            self.enable_format_16().await;
         }
         let start = Command::tree(TreeChange::Start(new.clone())).because(cause);
         self.membership.change_annex(&start).await?;

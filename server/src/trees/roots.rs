@@ -15,13 +15,13 @@ use crate::rule_path::{is_directory, normalized, real_directory};
 
 pub(super) const REPLACED: &str = "the root was moved, removed or replaced";
 
-fn fids_of(chain: &[FoundFile]) -> Vec<PFid> {
+pub(super) fn fids_of(chain: &[FoundFile]) -> Vec<PFid> {
     chain.iter().map(|found| fid_of(&found.bfs_handle).into()).collect()
 }
 
 impl TreeRegistry {
     /// The directories from "/" to `path`, up to the first that is missing or of another type.
-    async fn chain(&self, path: &[u8]) -> Result<Vec<FoundFile>, Failure> {
+    pub(super) async fn chain(&self, path: &[u8]) -> Result<Vec<FoundFile>, Failure> {
         let (bfs, mut chain) = (&*self.ctx.bfs, Vec::new());
         for path in path_chain(path) {
             match confirmed(bfs, bfs.lookup(&Credentials::default(), path, true).await).await {

@@ -6,6 +6,8 @@
 use std::time::Duration;
 
 use bb_cluster::{Command, Conclusion, Tree, TreeChange};
+use bb_files::holds::Affected;
+use bb_proto::lease::EVERYTHING;
 use bb_proto::tree::{TreeBarrier, TreeState};
 use bb_proto::{Code, Failure, Kind};
 
@@ -68,12 +70,20 @@ impl TreeRegistry {
         is_forced: bool,
         cause: &str,
     ) -> Result<(), Failure> {
-        // An open file need not stop all others.
-        if let Some(tree) = self.write_back.tree(id).filter(|tree| tree.is_active() && !is_forced) {
-            self.write_back.view(tree).check_closed().await?;
-        }
         let change = if is_forced { TreeChange::Abandon(id) } else { TreeChange::End(id) };
-        self.membership.change_annex(&Command::tree(change).because(cause)).await?;
+        let begin = async {
+            // An open file need not stop all others.
+            if let Some(tree) =
+                self.write_back.tree(id).filter(|tree| tree.is_active() && !is_forced)
+            {
+                self.write_back.view(tree).check_closed().await?;
+            }
+            self.membership.change_annex(&Command::tree(change).because(cause)).await
+        };
+        // The recall makes the clients register the opens that only they know of.
+        let mut affected = Affected::default();
+        affected.add(&[id], EVERYTHING);
+        Box::pin(self.ctx.hold(affected, begin)).await?;
         let this = self.clone();
         // After a failure, the Raft leader continues.
         self.ctx.rt.spawn(async move { this.remove(id).await });

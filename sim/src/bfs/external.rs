@@ -1,12 +1,55 @@
 //! Changes that users and administrators make directly on the file system.
 
-use bb_proto::meta::Credentials;
+use bb_proto::meta::{Attributes, BfsHandle, Credentials};
 use bb_server::bfs::{BfsError, Times};
 use bb_server::process_id::ProcessId;
 
 use super::SimBfs;
 
+/// A name on the file system.
+#[derive(Clone)]
+pub(crate) struct Listed {
+    pub path: String,
+    pub handle: BfsHandle,
+    pub attributes: Attributes,
+    /// The contents of a regular file.
+    pub data: Option<Vec<u8>>,
+    /// Whether any user may read it.
+    pub is_public: bool,
+}
+
 impl SimBfs {
+    /// All names, with each directory before its entries.
+    pub(crate) fn listing(&self) -> Vec<Listed> {
+        self.shared.tree.borrow().listing()
+    }
+
+    /// Creates a directory of the user `uid` out of band.
+    pub(crate) fn external_mkdir(&self, path: &str, mode: u32, uid: u32) -> Result<(), BfsError> {
+        let mut tree = self.shared.current_tree();
+        tree.mkdir(&Credentials::default(), path.as_bytes(), mode)?;
+        tree.commit_metadata();
+        tree.chown(&Credentials::default(), path.as_bytes(), Some(uid), Some(uid))
+    }
+
+    /// Removes an empty directory out of band.
+    pub(crate) fn external_rmdir(&self, path: &str) -> Result<(), BfsError> {
+        let mut tree = self.shared.current_tree();
+        tree.remove(&Credentials::default(), path.as_bytes(), true).map(|_| tree.commit_metadata())
+    }
+
+    /// Changes a mode out of band.
+    pub(crate) fn external_chmod(&self, path: &str, mode: u32) -> Result<(), BfsError> {
+        self.shared.current_tree().chmod(&Credentials::default(), path.as_bytes(), mode)
+    }
+
+    /// Like [`SimBfs::external_rename`], but keeps any file at the target, and the handle valid.
+    pub(crate) fn external_move(&self, from: &str, to: &str) -> Result<(), BfsError> {
+        let mut tree = self.shared.current_tree();
+        tree.rename(&Credentials::default(), from.as_bytes(), to.as_bytes(), libc::RENAME_NOREPLACE)
+            .map(|_| tree.commit_metadata())
+    }
+
     /// Like [`SimBfs::external_write`], but restores the file's mtime, as `rsync --inplace -t`
     /// does. Only the ctime reveals a rewrite of the same size.
     ///

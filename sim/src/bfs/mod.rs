@@ -29,6 +29,7 @@ use bb_server::files::context::fid_of;
 use bb_server::process_id::ProcessId;
 use futures_channel::oneshot;
 
+pub(crate) use self::external::Listed;
 use self::hosts::Host;
 use self::locks::Locks;
 pub use self::personality::{EVICTION_TIME, HandleShape, Personality};

@@ -796,6 +796,32 @@ impl Tree {
         })
     }
 
+    /// See [`super::SimBfs::listing`].
+    pub(super) fn listing(&self) -> Vec<super::Listed> {
+        let mut all = Vec::new();
+        let mut left = vec![(String::new(), ROOT, true)];
+        while let Some((path, inode, is_reached)) = left.pop() {
+            let node = self.inode(inode);
+            for (name, child) in self.entries(inode).into_iter().flatten() {
+                left.push((
+                    format!("{path}/{}", name.escape_ascii()),
+                    *child,
+                    is_reached && node.mode & SEARCH != 0,
+                ));
+            }
+            let data =
+                if let Kind::File { data, .. } = &node.kind { Some(data.clone()) } else { None };
+            all.push(super::Listed {
+                path,
+                handle: self.handle_of(inode),
+                attributes: self.attributes(inode),
+                data,
+                is_public: is_reached && node.mode & READ != 0,
+            });
+        }
+        all
+    }
+
     /// The path and contents of every file.
     pub(super) fn files(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
         let mut files = BTreeMap::new();

@@ -193,6 +193,22 @@ pub const ALL: &[MutantTarget] = &[
         0,
     ),
     target("23", "keep-removed-files", Mutant::KeepRemovedFiles, Scenario::WriteBackFailures, 0),
+    target("26", "own-direct-edit", Mutant::OwnDirectEdit, Scenario::WriteBackRules, 0),
+    target("26", "follow-moved-file", Mutant::FollowMovedFile, Scenario::WriteBackRules, 0),
+    target(
+        "26",
+        "follow-moved-directory",
+        Mutant::FollowMovedDirectory,
+        Scenario::WriteBackRules,
+        0,
+    ),
+    target("26", "trust-root-path", Mutant::TrustRootPath, Scenario::WriteBackRules, 0),
+    target("26", "remove-predecessor", Mutant::RemovePredecessor, Scenario::WriteBackRules, 0),
+    target("26", "expose-new-data", Mutant::ExposeNewData, Scenario::WriteBackRules, 0),
+    target("26", "widen-early", Mutant::WidenEarly, Scenario::WriteBackRules, 0),
+    target("26", "undo-direct-chmod", Mutant::UndoDirectChmod, Scenario::WriteBackRules, 0),
+    target("26", "publish-for-any-user", Mutant::PublishForAnyUser, Scenario::WriteBackRules, 0),
+    target("26", "keep-old-answers", Mutant::KeepOldAnswers, Scenario::WriteBackRules, 0),
 ];
 
 /// Looks a mutant up by its name on the command line.

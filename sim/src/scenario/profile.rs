@@ -237,6 +237,10 @@ pub enum Scenario {
     WriteBackFailover,
     /// Directed tests of publishing, leases and lost partitions in write-back trees.
     WriteBackFailures,
+    /// A user changes the backing file system of a write-back tree directly.
+    WriteBackDirect,
+    /// Directed tests of such changes.
+    WriteBackRules,
 }
 
 impl Scenario {
@@ -292,14 +296,18 @@ impl Scenario {
         [Self::TreesCalm, Self::TreesHolders, Self::TreesFailover, Self::TreesNone];
 
     /// The scenarios that the seeds of `--write-back` take in turn. No default seed has them.
-    pub const WRITE_BACK: [Self; 7] = [
+    pub const WRITE_BACK: [Self; 11] = [
         Self::WriteBackCalm,
         Self::WriteBackFailover,
         Self::WriteBackHolders,
         Self::WriteBackFailures,
+        Self::WriteBackDirect,
+        Self::WriteBackRules,
         Self::WriteBackFailover,
+        Self::WriteBackDirect,
         Self::WriteBackHolders,
         Self::WriteBackFailover,
+        Self::WriteBackDirect,
     ];
 
     /// This many consecutive seeds cover the default scenarios.
@@ -315,7 +323,7 @@ impl Scenario {
             .chain(partial)
             .chain([Self::SiteGrow, Self::SiteAny])
             .chain(Self::TREES)
-            .chain(Self::WRITE_BACK.into_iter().take(4))
+            .chain(Self::WRITE_BACK.into_iter().take(6))
     }
 
     /// The scenario of up to 16 nodes for a seed. Any 20 consecutive seeds cover all of them.
@@ -406,6 +414,8 @@ impl Scenario {
             Self::WriteBackHolders => "write-back-holders",
             Self::WriteBackFailover => "write-back-failover",
             Self::WriteBackFailures => "write-back-failures",
+            Self::WriteBackDirect => "write-back-direct",
+            Self::WriteBackRules => "write-back-rules",
         }
     }
 
@@ -439,6 +449,8 @@ impl Scenario {
                 | Self::WriteBackHolders
                 | Self::WriteBackFailover
                 | Self::WriteBackFailures
+                | Self::WriteBackDirect
+                | Self::WriteBackRules
         )
     }
 
@@ -512,9 +524,12 @@ impl Scenario {
             }
             Self::RebuildFull => &[T::FillsUp],
             Self::Partial(PartialKind::Rail) => &[T::Rails],
-            Self::Partial(_) | Self::TreesCalm | Self::WriteBackCalm | Self::WriteBackFailures => {
-                &[]
-            }
+            Self::Partial(_)
+            | Self::TreesCalm
+            | Self::WriteBackCalm
+            | Self::WriteBackFailures
+            | Self::WriteBackDirect
+            | Self::WriteBackRules => &[],
             Self::WriteBackFailover => {
                 return Features::random_subset(
                     rt,
@@ -537,7 +552,11 @@ impl Scenario {
     pub fn automatic_policy(self, seed: u64) -> Option<Policy> {
         let is_mixed = matches!(self, Self::Mixed | Self::Any | Self::NodesMixed | Self::NodesAny)
             || self.is_large()
-            || self.is_trees() && self != Self::WriteBackFailures;
+            || self.is_trees()
+                && !matches!(
+                    self,
+                    Self::WriteBackFailures | Self::WriteBackDirect | Self::WriteBackRules
+                );
         let (sync, purge) = match seed / 20 % 4 {
             1 => (0, 100),
             3 => (1, 95),

@@ -1,6 +1,6 @@
 //! The client workload: random operations, each of whose results is checked against a model.
 
-mod context;
+pub(crate) mod context;
 mod driver;
 mod external;
 mod files;

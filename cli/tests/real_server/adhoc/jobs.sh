@@ -94,6 +94,7 @@ END
     on_new --memory 320MiB -- bash -ec 'python3 hold.py 2000000 "$(kill -l STOP)" &
         until [[ -e ready ]]; do sleep 0.1; done
         python3 hold.py 70000000 9 || true
-        head -c 70000000 /dev/zero >/bb/again
+        head -c 70000000 /dev/zero >/bb/again 2>said
+        if grep "up to [78] s more" said; then exit 1; fi # A notice is due only after 5 of the 8 s.
         sleep "$0"; kill -CONT $!; wait $!' "$1"
 }

@@ -49,6 +49,7 @@ fn fixtures_are_unchanged() {
         "../format-13",
         "../format-14",
         "../format-15",
+        "../format-16",
     ]
     .map(fixture)
     {

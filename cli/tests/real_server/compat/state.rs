@@ -206,6 +206,22 @@ fn real_cluster_state_of_format_15_is_read_written_and_synced() {
     });
 }
 
+#[test]
+fn real_cluster_state_of_format_16_is_read_written_and_synced() {
+    check_state(&fixture("../format-16"), |cluster, bfs| {
+        start_all(cluster, bfs);
+        let output = cluster.bbctl(&["sync", "-r", "/moved"]);
+        assert!(format!("{output:?}").contains("'/moved/forked': conflict"), "{output:?}");
+        for (path, label, len) in [
+            ("archived", "old", 3_000),
+            ("moved/forked", "new", 5_000),
+            ("moved/replaced", "new", 5_000),
+        ] {
+            assert!(fs::read(bfs.join(path)).expect(path) == contents(label, len), "{path}");
+        }
+    });
+}
+
 fn sync_age(cluster: &TestCluster) -> serde_json::Value {
     let (_, output) = crate::membership::bbadm(cluster, "get sync-age --json");
     serde_json::from_str::<serde_json::Value>(&output).expect("JSON")["sync-age"].take()

@@ -27,6 +27,9 @@ fn real_write_back_trees_follow_the_manual() {
     tools(&mut site);
     commands(&site);
     conflicts(&site);
+    direct_changes(&site);
+    recursive_changes(&site);
+    moved_directories(&site);
     self_copies(&site);
     transfers(&site);
     staging(&site);
@@ -100,13 +103,47 @@ fn conflicts(site: &Site) {
         "cannot sync '/w/f': conflict: another file had this name",
     );
     site.prints("bbctl sync -r /w; cat $SCRATCH/w/f $SCRATCH/w/f.conflict-1", "own\nforeign\n");
-    site.fails("rm $SCRATCH/w/f; echo new >$CSCRATCH/w/f", 1, "Input/output error");
+    site.fails(
+        "bbctl purge /w/f; rm $SCRATCH/w/f; echo new >$CSCRATCH/w/f",
+        1,
+        "Input/output error",
+    );
     site.prints("rm $CSCRATCH/w/f; bbctl sync -r /w", "");
     site.fails(
         "cd $CSCRATCH; mkdir e; bbctl tree write-back /e; mkdir e/d; cd e/d; : >f; bbctl tree off /e; ls",
         2,
         "Stale file handle",
     );
+}
+
+fn direct_changes(site: &Site) {
+    site.fails(r"cd $CSCRATCH; mkdir run archive; bbctl tree write-back /run; mkdir run/d; echo first >run/d/f
+        bbctl sync -r /run; mv $SCRATCH/run/d $SCRATCH/archive; echo second >>run/d/f; bbctl sync -r /run", 1, "conflict: the file was moved directly");
+    site.prints(r"bbctl sync -r /run; echo late >$CSCRATCH/run/g; cd $SCRATCH; chmod 700 run
+        mv run run.1; mkdir -p run/d; echo third >$CSCRATCH/run/d/f; bbctl tree off /run.1; bbctl sync -r /run
+        stat -c %a run.1; cat archive/d/f run.1/{d/f,g} run/d/f | xargs", "700\nfirst first second late third\n");
+}
+
+/// A script of root also changes the staging directory.
+fn recursive_changes(site: &Site) {
+    site.prints(
+        "cd $CSCRATCH; mkdir r; bbctl tree write-back /r; echo 1 >r/f; bbctl sync -r /r",
+        "",
+    );
+    for script in ["chmod -R g+rX,o-w $SCRATCH/r", "chown -R 4241 $SCRATCH/r"] {
+        site.as_user(ROOT, || site.prints(script, ""));
+        site.prints(
+            "for n in $(seq 20); do mktemp -p $CSCRATCH/r; done >/dev/null; bbctl sync -r /r",
+            "",
+        );
+    }
+    site.prints("bbctl tree off /r; ls $SCRATCH/r | grep -c ^tmp", "40\n");
+}
+
+/// The kernel cannot move its name of a directory during a rename.
+fn moved_directories(site: &Site) {
+    site.prints(r#"cd $CSCRATCH; mkdir -p from/d/e to; before=$(stat -c %i from/d); bbctl mv /from/d /to/d
+        perl -e 'rename "to/d", "from/d" or die $!'; ls from/d; test $(stat -c %i from/d) = $before"#, "e\n");
 }
 
 /// A published file has another inode number on the backing file system.

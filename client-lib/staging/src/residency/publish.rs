@@ -93,6 +93,9 @@ impl Published {
             Ok(trees) => self.lacks_backing = trees.iter().any(|tree| tree.path == b"/"),
             Err(error) => return work.fail(Error::from(error).context("cannot list the trees")),
         }
+        if let Err(error) = client.follow_moved_trees().await {
+            return work.fail(Error::from(error).context("cannot find the trees"));
+        }
         let meter = events::listener().meter("publish");
         if manner.has_bar && manner.waits && events::listener().shows_progress() {
             let mut total = 0;

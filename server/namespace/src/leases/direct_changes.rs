@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use bb_bfs::{BfsError, FoundFile, confirmed};
 use bb_files::fid_of;
+use bb_mutants::Mutant;
 use bb_proto::Fid;
-use bb_proto::lease::EVERYTHING;
-use bb_proto::lease::file_key;
+use bb_proto::lease::{EVERYTHING, file_key};
 use bb_proto::meta::{BfsHandle, Credentials};
 use bb_runtime::Instant;
 use futures_util::stream::{self, StreamExt};
@@ -21,6 +21,9 @@ use super::owner::Owner;
 const PATH_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval for the directories with cached answers.
 const DIRECTORY_INTERVAL: Duration = Duration::from_secs(30);
+/// No check covers files, so all answers of a cached tree are recalled after this time. Clients
+/// then fetch those that they use again.
+const ANSWER_TIME: Duration = Duration::from_secs(290);
 /// A further directory displaces another, whose answers are recalled.
 const DIRECTORIES_MAX: usize = 65_536;
 /// A directory with a longer path is not cached.
@@ -35,6 +38,7 @@ type Stamp = Option<i64>;
 enum Check {
     Path,
     Directories,
+    Age,
 }
 
 #[derive(Default)]
@@ -47,7 +51,7 @@ struct Schedule {
 
 #[derive(Default)]
 pub(super) struct Checks {
-    schedules: [Schedule; 2],
+    schedules: [Schedule; 3],
     has_moved: Cell<bool>,
     ancestors: RefCell<BTreeMap<Fid, Stamp>>,
     directories: RefCell<BTreeMap<Fid, (Vec<u8>, Stamp)>>,
@@ -66,7 +70,8 @@ impl Checks {
 
 impl Owner {
     pub(super) fn start_checks(self: &Rc<Self>) {
-        for check in [Check::Path, Check::Directories] {
+        let age = self.tree.write_back.is_none().then_some(Check::Age);
+        for check in [Check::Path, Check::Directories].into_iter().chain(age) {
             let schedule = &self.checks.schedules[check as usize];
             if !schedule.is_running.replace(true) {
                 schedule.is_behind.set(self.ctx.rt.now() >= schedule.due.get());
@@ -83,6 +88,14 @@ impl Owner {
                     Check::Path => {
                         self.check_path().await;
                         PATH_INTERVAL
+                    }
+                    Check::Age => {
+                        if schedule.due.get() != Instant::ZERO
+                            && !Mutant::KeepOldAnswers.is_active()
+                        {
+                            self.recall(&[EVERYTHING]);
+                        }
+                        ANSWER_TIME
                     }
                     Check::Directories => {
                         self.check_directories().await;
@@ -102,10 +115,13 @@ impl Owner {
     }
 
     async fn check_path(&self) {
-        for (path, fid) in self.tree.chain() {
+        // A write-back tree follows its root.
+        let annex = self.ctx.shared.annex();
+        let tree = annex.tree(self.tree.id).unwrap_or(&self.tree);
+        for (path, fid) in tree.chain() {
             match self.find(path, fid).await {
                 // A new entry in the root is no reason to recall all others every second.
-                Ok(Some(_)) if fid == self.tree.root() => self.checks.has_moved.set(false),
+                Ok(Some(_)) if fid == tree.root() => self.checks.has_moved.set(false),
                 Ok(Some(found)) => {
                     let known = self.checks.ancestors.borrow_mut().insert(fid, self.stamp(&found));
                     if known.flatten() != Some(found.attributes.ctime_ns) {
@@ -114,7 +130,7 @@ impl Owner {
                 }
                 Ok(None) => {
                     if !self.checks.has_moved.replace(true) {
-                        let path = String::from_utf8_lossy(&self.tree.path);
+                        let path = String::from_utf8_lossy(&tree.path);
                         tracing::warn!(%path, "a cached tree was moved or removed directly; it is not cached");
                         self.recall(&[EVERYTHING]);
                     }

@@ -5,14 +5,15 @@ use std::rc::Rc;
 use bb_bfs::anchor::anchored;
 use bb_context::Context;
 use bb_erasure::crc32c;
-use bb_proto::lease::{Answer, CONTENTS_BYTES_MAX, Query, Question};
-use bb_proto::lease::{file_key, listing_key, name_key};
+use bb_proto::lease::{
+    Answer, CONTENTS_BYTES_MAX, Query, Question, file_key, listing_key, name_key,
+};
 use bb_proto::meta::{FileHandle, Namespace as Request, OpReaddir};
 use bb_proto::{Code, Failure, Fid};
 
 use super::answer_cache::Filled;
-use super::contents::Reader;
 use crate::Namespace;
+use crate::contents::Reader;
 
 pub(super) fn declined() -> Filled {
     (Answer { is_declined: true, ..Answer::default() }, Rc::default())

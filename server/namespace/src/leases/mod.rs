@@ -8,11 +8,9 @@
 //! | `queries` | serving answers from the cache, and following the owners' recalls |
 //! | `fill` | computing an answer and its keys |
 //! | `write_back` | the same in a write-back tree |
-//! | `contents` | reading a small file from the buffer and the BFS |
 //! | `answer_cache` | the bounded store of answers |
 
 mod answer_cache;
-mod contents;
 mod direct_changes;
 mod fill;
 mod owner;

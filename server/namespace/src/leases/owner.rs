@@ -46,6 +46,7 @@ impl Holders {
     fn insert(&mut self, id: u64, sequence: u64, until: Instant) {
         self.by_id.insert(id, (sequence, until));
         self.by_sequence.insert((sequence, id));
+        assert_eq!(self.by_id.len(), self.by_sequence.len(), "a holder has two sequence numbers");
     }
 
     fn have_acknowledged(&self, sequence: u64, now: Instant) -> bool {
@@ -98,8 +99,24 @@ impl Owner {
             && self.ctx.shared.annex().tree(self.tree.id).is_some_and(Tree::is_active)
     }
 
+    /// True while a write-back tree looks for open files. A lease would permit new local opens.
+    fn is_suspended(&self) -> bool {
+        let now = self.ctx.rt.now();
+        self.tree.write_back.is_some()
+            && self
+                .holds
+                .borrow()
+                .values()
+                .any(|hold| now < hold.until && hold.keys == [EVERYTHING])
+    }
+
     pub fn recall(&self, keys: &[u64]) {
+        let before = self.log.borrow().version().sequence;
         self.log.borrow_mut().recall(keys);
+        assert!(
+            self.log.borrow().version().sequence > before,
+            "a recall has no new sequence number"
+        );
         self.ctx.shared.process_wide.trees.recalls.fetch_add(1, Relaxed);
         self.news.notify_all();
     }
@@ -130,7 +147,8 @@ impl Owner {
             }
         };
         let _ = self.ctx.rt.timeout(WAIT_MAX, wait).await;
-        let is_granted = is_registered && self.is_caching() && self.checks.are_fresh();
+        let is_granted =
+            is_registered && self.is_caching() && !self.is_suspended() && self.checks.are_fresh();
         let mut recalls = self.log.borrow().since(watch.version);
         if Mutant::LoseRecall.is_active() {
             recalls.keys.clear();

@@ -203,6 +203,24 @@ impl View {
         Ok(self.add_update(plan, &node, update))
     }
 
+    /// Gives an inode the permissions that `merge` derives from its own, after a direct change.
+    pub async fn import_rules(
+        &self,
+        inode: u64,
+        merge: impl Fn(Rules) -> Rules,
+    ) -> Result<(), Failure> {
+        // As for a client's change, the read ends any exclusive lease.
+        let view = Self { holder: Some(0), ..self.clone() };
+        self.retry(async || {
+            let node = view.node(inode).await?;
+            let update = update_to(&node, merge(Rules::from(&node.inode)));
+            let mut plan = self.add_update(Plan::default(), &node, update);
+            let affected = plan.take_recalls(self.tree.id);
+            Ok(Box::pin(self.trees.ctx.hold(affected, self.commit_own(plan))).await?.then_some(()))
+        })
+        .await
+    }
+
     /// Clears the setuid and setgid bits that a write clears.
     pub async fn clear_set_id(&self, inode: u64) -> Result<(), Failure> {
         self.retry(async || {

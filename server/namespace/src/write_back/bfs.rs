@@ -3,7 +3,7 @@
 
 use std::future::ready;
 use std::ops::Range;
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 
 use bb_bfs::process_id::ProcessId;
 use bb_bfs::{
@@ -17,11 +17,11 @@ use bb_proto::write_back::synthetic;
 use bb_proto::{Code, Failure};
 use bb_runtime::{Buf, BufMut};
 
-use super::messages::{Call, FileAction, FileCall, NewTimes, Node};
+use super::WriteBack;
+use super::messages::{FileAction, NewTimes, Node};
 use super::permissions::Rules;
 use super::routing::{Place, Target, Walker};
 use super::view::View;
-use super::{WriteBack, errno};
 
 /// The ctime that the rest of the server sees. Publishing changes the real one, which must not make
 /// the file's clean data suspect.
@@ -55,19 +55,11 @@ struct File {
 
 impl File {
     async fn call(&self, action: FileAction) -> Result<Node, BfsError> {
-        let call = Call::File(FileCall { inode: self.inode, action: Some(action) });
-        let reply = self.view.call(self.view.home(self.inode), call).await.map_err(from_failure)?;
-        reply.nodes.into_iter().next().ok_or(BfsError::Errno(libc::ESTALE))
+        self.view.call_file(self.inode, action).await.map_err(from_failure)
     }
 
-    /// Changes the size or the times. The caller holds the file lock, and is thus on the inode's
-    /// shard. The change is no request, because a late copy of one would run without that lock, and
-    /// could truncate data that has been synced since.
     async fn change(self, action: FileAction) -> Result<(), BfsError> {
-        let host = self.view.trees.host.get().and_then(Weak::upgrade);
-        let host = host.ok_or_else(|| BfsError::NotServed("the server is stopping".to_owned()))?;
-        let call = FileCall { inode: self.inode, action: Some(action) };
-        host.serve_file(self.view, call).await.map_err(|failure| match failure.kind() {
+        self.view.change_file(self.inode, action).await.map_err(|failure| match failure.kind() {
             Code::Busy | Code::Fenced => BfsError::NotServed(failure.to_string()),
             _ => from_failure(failure),
         })
@@ -91,6 +83,14 @@ impl File {
 
     async fn read(&self, offset: u64, mut buf: BufMut) -> Result<(BufMut, usize), BfsError> {
         let node = self.call(FileAction::Get(())).await?;
+        // Only the buffer has the tree's version of the file.
+        if node.has_diverged() {
+            return if offset < node.inode.size {
+                Err(BfsError::Errno(libc::EIO))
+            } else {
+                Ok((buf, 0))
+            };
+        }
         let mut backing = node.backing();
         if let Some(lost) = backing.filter(|_| Mutant::ZerosForLostBacking.is_active()) {
             backing = self.bfs().stat(lost).await.ok().and(backing);
@@ -151,11 +151,13 @@ impl TreeBfs {
         self.on_file(handle, mapped).unwrap_or_else(|| call(self.real(), handle))
     }
 
-    /// Runs `call` if the path is a synthetic handle, or lies below a root by its names alone.
+    /// Runs `call` if the path is a synthetic handle, or lies below a root by its names alone. If
+    /// such a path leads to the BFS after all, this runs `outside`.
     fn on_path<T: 'static>(
         &self,
         (caller, path, follows): (&Credentials, &[u8], bool),
         call: impl FnOnce(&Place, Node, &Credentials) -> Result<T, Failure> + 'static,
+        outside: impl FnOnce(&dyn Bfs, &Credentials, &[u8]) -> BfsFuture<T> + 'static,
     ) -> Option<BfsFuture<T>> {
         if !self.0.is_in_use() {
             return None;
@@ -165,14 +167,19 @@ impl TreeBfs {
             None => self.0.find(|tree| tree.contains(path) && tree.path != path).map(drop)?,
         }
         let (trees, caller, path) = (self.0.clone(), caller.clone(), path.to_vec());
-        let run = async move {
+        Some(Box::pin(async move {
             let walker = Walker { caller: &caller, holder: None, follows: Some(follows) };
-            let Target::Tree(place) = trees.route(&path, walker).await? else {
-                return Err(errno(libc::EXDEV));
-            };
-            call(&place, place.node(&caller).await?, &caller)
-        };
-        Some(Box::pin(async move { run.await.map_err(from_failure) }))
+            match trees.route(&path, walker).await.map_err(from_failure)? {
+                Target::Tree(place) => place
+                    .node(&caller)
+                    .await
+                    .and_then(|node| call(&place, node, &caller))
+                    .map_err(from_failure),
+                Target::Bfs(other) => {
+                    outside(&*trees.ctx.bfs, &caller, &other.unwrap_or(path)).await
+                }
+            }
+        }))
     }
 
     /// Sets the times at an anchored synthetic handle. The coordinator has checked the permission.
@@ -245,16 +252,20 @@ impl Bfs for TreeBfs {
             let (attributes, bfs_handle) = (unbuffered(&node), place.view.handle(node.number));
             Ok(FoundFile { attributes, bfs_handle, created: false, birth_ns: None })
         };
-        self.on_path((caller, path, !no_follow), found)
-            .unwrap_or_else(|| self.real().lookup(caller, path, no_follow))
+        self.on_path((caller, path, !no_follow), found, move |bfs, caller, path| {
+            bfs.lookup(caller, path, no_follow)
+        })
+        .unwrap_or_else(|| self.real().lookup(caller, path, no_follow))
     }
 
     fn access(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<()> {
         let check = move |_: &Place, node: Node, caller: &Credentials| {
             Rules::from(&node.inode).check(caller, mode)
         };
-        self.on_path((caller, path, true), check)
-            .unwrap_or_else(|| self.real().access(caller, path, mode))
+        self.on_path((caller, path, true), check, move |bfs, caller, path| {
+            bfs.access(caller, path, mode)
+        })
+        .unwrap_or_else(|| self.real().access(caller, path, mode))
     }
 
     fn utimens(&self, caller: &Credentials, path: &[u8], times: Times) -> BfsFuture<()> {
@@ -270,7 +281,7 @@ impl Bfs for TreeBfs {
     fn clear_set_id(&self, handle: &BfsHandle) -> BfsFuture<Attributes> {
         let clear = async |file: File| {
             file.view.clear_set_id(file.inode).await.map_err(from_failure)?;
-            Ok(unbuffered(&file.call(FileAction::Apply(())).await?))
+            Ok(unbuffered(&file.call(FileAction::Restrict(())).await?))
         };
         self.on_file(handle, clear).unwrap_or_else(|| self.real().clear_set_id(handle))
     }
@@ -296,9 +307,16 @@ impl Bfs for TreeBfs {
     }
 
     fn next_data(&self, handle: &BfsHandle, offset: u64) -> BfsFuture<Option<Range<u64>>> {
-        let next = async move |file: File| match file.backing().await? {
-            Some(backing) => file.bfs().next_data(&backing, offset).await,
-            None => Ok(None),
+        let next = async move |file: File| {
+            let node = file.call(FileAction::Get(())).await?;
+            let Some(backing) = node.backing() else { return Ok(None) };
+            match file.bfs().next_data(backing, offset).await {
+                found if !node.has_diverged() && found != Err(BfsError::Errno(libc::ESTALE)) => {
+                    found
+                }
+                // The holes of the tree's version are unknown.
+                _ => Ok(Some(offset..node.inode.size).filter(|data| !data.is_empty())),
+            }
         };
         self.on_file(handle, next).unwrap_or_else(|| self.real().next_data(handle, offset))
     }

@@ -1,9 +1,10 @@
 //! The body and the reply of `Kind::Names`. Only servers exchange them.
 
 use bb_partition::names::mutation::{Attempt, Finish, NameOutcome, Transaction};
-use bb_partition::names::records::{Entry, Inode, NamedEntry, ROOT, Stripe};
+use bb_partition::names::records::{Contents, Entry, Inode, NamedEntry, ROOT, Stripe};
 use bb_proto::Failure;
-use bb_proto::meta::{Attributes, BfsHandle, FileHandle};
+use bb_proto::meta::{Attributes, BfsHandle, Credentials, FileHandle};
+use bb_proto::qos::Payer;
 use bb_proto::write_back::{FirstData, PublishState};
 use prost::{Message, Oneof};
 
@@ -110,7 +111,7 @@ pub struct Opening {
 pub struct FileCall {
     #[prost(fixed64, tag = "1")]
     pub inode: u64,
-    #[prost(oneof = "FileAction", tags = "2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "FileAction", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub action: Option<FileAction>,
 }
 
@@ -129,9 +130,18 @@ pub enum FileAction {
     Truncate(u64),
     #[prost(message, tag = "6")]
     SetTimes(NewTimes),
-    /// Gives any backing file the inode's owner and mode.
+    /// Imports a direct chmod, and takes the permissions that the inode lacks from any backing file.
     #[prost(message, tag = "7")]
-    Apply(()),
+    Restrict(()),
+    /// Closes a backing directory to all users but its owner, until a pass widens it again.
+    #[prost(message, tag = "8")]
+    Close(()),
+    /// Forks the file unless a sync may write to its backing file.
+    #[prost(message, tag = "9")]
+    Claim(()),
+    /// Forgets the former backing file that has this nonce.
+    #[prost(fixed32, tag = "10")]
+    ForgetFormer(u32),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -151,7 +161,7 @@ pub struct NewTimes {
 pub enum Selection {
     /// The entries that differ on the backing file system.
     Differing = 0,
-    /// Those of them that may have an old inode there.
+    /// Those of them that may have an old inode there: one of [`Scan::inodes`], if that has any.
     Outdated = 1,
     /// The entries that name one of [`Scan::inodes`].
     Naming = 2,
@@ -161,6 +171,8 @@ pub enum Selection {
     Dropped = 4,
     /// The inodes for which the end of the tree may have work.
     Unsettled = 5,
+    /// The entries that do not differ.
+    Published = 6,
 }
 
 /// Returns a page of entries or of inode numbers, and the position at which to continue.
@@ -184,9 +196,27 @@ pub struct Prepare {
     pub id: u64,
     #[prost(fixed64, repeated, tag = "2")]
     pub inodes: Vec<u64>,
-    /// Directories get their attributes too. Those may forbid the changes of a pass.
+    /// Directories get their attributes too, apart from wider permissions.
     #[prost(bool, tag = "3")]
     pub completes: bool,
+    #[prost(enumeration = "Check", tag = "4")]
+    pub check: i32,
+    /// The directories that get wider permissions too, if they still have this version.
+    #[prost(btree_map = "fixed64, uint32", tag = "5")]
+    pub widens: std::collections::BTreeMap<u64, u32>,
+    /// Selects the QoS rules of the syncs.
+    #[prost(message, optional, tag = "6")]
+    pub payer: Option<Payer>,
+}
+
+/// When a preparation checks that a backing file is in its place, and forks it otherwise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub enum Check {
+    BeforeChange = 0,
+    Always = 1,
+    /// The pass has just checked.
+    Never = 2,
 }
 
 /// What a job publishes.
@@ -195,7 +225,7 @@ pub struct Prepare {
 pub enum Scope {
     /// The names of one file and of its ancestors.
     File = 0,
-    /// Also all names below a directory, and all removals and renames of published files.
+    /// Also all names below a directory, with the removals.
     Below = 1,
     /// Only the removal of deleted files, to free their space.
     Removals = 2,
@@ -207,7 +237,7 @@ pub enum Scope {
     CleanUp = 5,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message)]
 pub struct Job {
     #[prost(fixed64, tag = "1")]
     pub id: u64,
@@ -215,6 +245,12 @@ pub struct Job {
     pub scope: i32,
     #[prost(fixed64, tag = "3")]
     pub inode: u64,
+    /// The user whose permissions limit the names below a directory.
+    #[prost(message, optional, tag = "4")]
+    pub caller: Option<Credentials>,
+    /// See [`Prepare::payer`].
+    #[prost(message, optional, tag = "5")]
+    pub payer: Option<Payer>,
 }
 
 /// A stripe with its counts.
@@ -277,6 +313,10 @@ impl Node {
         self.inode.backing.as_ref().map(|backing| &backing.handle)
     }
 
+    pub fn has_diverged(&self) -> bool {
+        self.inode.backing.as_ref().is_some_and(|backing| backing.contents() == Contents::Diverged)
+    }
+
     /// The partitions of a split directory.
     pub fn partitions(&self) -> &[u32] {
         self.stripe.as_ref().map_or(&[], |state| &state.stripe.partitions)
@@ -330,4 +370,7 @@ pub struct Reply {
     pub bytes: u64,
     #[prost(message, optional, tag = "11")]
     pub publishing: Option<PublishState>,
+    /// The prepared directories that still lack wider permissions.
+    #[prost(fixed64, repeated, tag = "12")]
+    pub withheld: Vec<u64>,
 }

@@ -16,6 +16,10 @@
 //! | `names`, `attributes` | the steps of each operation |
 //! | `bfs` | presents a tree's files to the rest of the server as files of the BFS |
 //! | `staging` | the directory on the BFS for files that have no name there |
+//! | `moves` | single changes of names on the BFS |
+//! | `survey` | where backing files are on the BFS, and which users reach them there |
+//! | `scans` | finding entries in all partitions |
+//! | `roots` | checking that a root is still at its path |
 //! | `host` | serving one shard's records |
 //! | `publish` | bringing the names to the BFS, and ending a tree |
 
@@ -23,13 +27,17 @@ mod attributes;
 mod bfs;
 mod host;
 pub(crate) mod messages;
+mod moves;
 mod names;
 mod opens;
 pub(crate) mod operations;
 pub(crate) mod permissions;
 mod publish;
+mod roots;
 pub(crate) mod routing;
+mod scans;
 mod staging;
+mod survey;
 pub(crate) mod transaction;
 pub(crate) mod view;
 
@@ -91,10 +99,13 @@ pub struct WriteBack {
     stripes: Hints<(u64, u64), Rc<[u32]>>,
     /// The directories whose exclusive lease has ended for good.
     recalled: Hints<(u64, u64), ()>,
-    /// Until when a caller may search a tree's ancestors, by tree, user and groups.
-    admitted: Hints<(u64, u32, u32, Vec<u32>), Instant>,
-    /// The subdirectories of each tree's staging directory.
-    staging: Hints<(u64, u64), BfsHandle>,
+    /// Until when a caller reaches a root by its registered path.
+    admitted: Hints<roots::Admission, Instant>,
+    /// The revisions of the moved trees to which no cached route leads any more.
+    rerouted: Hints<u64, ()>,
+    /// The subdirectories of the staging directories, by tree, root and index, with the time of
+    /// their last check.
+    staging: Hints<(u64, bb_proto::Fid, u64), (BfsHandle, Instant)>,
     /// When this shard last had a tree's deleted files removed from a full BFS.
     freed_at: Hints<u64, Instant>,
 }
@@ -110,6 +121,7 @@ impl WriteBack {
             stripes: Hints::default(),
             recalled: Hints::default(),
             admitted: Hints::default(),
+            rerouted: Hints::default(),
             staging: Hints::default(),
             freed_at: Hints::default(),
         })
@@ -189,9 +201,17 @@ pub(crate) fn errno(errno: i32) -> Failure {
     Failure::errno(errno, "")
 }
 
-fn deleted_directly() -> Failure {
-    Failure::errno(
-        libc::EIO,
-        "the file or its directory was deleted directly on the backing file system",
-    )
+fn data_is_gone() -> Failure {
+    let why = "the file was deleted or overwritten directly on the backing file system, and the \
+               buffer lacks its data; remove it from the tree";
+    Failure::errno(libc::EIO, why)
+}
+
+/// A pass starts another round after this failure.
+fn changed_meanwhile() -> Failure {
+    Failure::errno(libc::EAGAIN, "the file has changed meanwhile; sync again")
+}
+
+fn root_is_missing() -> Failure {
+    busy("the tree's root was removed directly; `bbctl tree list` will show its new one")
 }

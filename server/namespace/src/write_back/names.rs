@@ -49,8 +49,8 @@ impl Slot {
         plan.add(self.partition, self.directory, Action::Name(set));
     }
 
-    fn link(&self, change: i32) -> Action {
-        Action::Link(Link { change, directory: self.directory, name: self.name.clone() })
+    fn link(&self, change: i32) -> Link {
+        Link { change, directory: self.directory, name: self.name.clone(), successor: 0 }
     }
 
     fn check_removal(&self, caller: &Credentials) -> Result<(), Failure> {
@@ -74,7 +74,11 @@ impl Place {
             return Err(errno(libc::EBUSY));
         }
         let slot = self.slot(caller).await?;
-        if slot.entry.current == 0 { Err(errno(libc::ENOENT)) } else { Ok(slot) }
+        if slot.entry.current == 0 {
+            return Err(errno(libc::ENOENT));
+        }
+        self.confirm_route(slot.entry.published != 0).await?;
+        Ok(slot)
     }
 }
 
@@ -136,15 +140,19 @@ impl View {
             return Err(errno(if is_directory { ENOTDIR } else { EISDIR }));
         }
         slot.set(&mut plan, caller, 0, 0);
-        self.unlink(&mut plan, &slot).await?;
+        self.unlink(&mut plan, &slot, 0).await?;
         Ok(plan)
     }
 
-    /// Adds the steps that take a link from the inode in `slot`.
-    async fn unlink(&self, plan: &mut Plan, slot: &Slot) -> Result<(), Failure> {
+    /// Adds the steps that take a link from the inode in `slot`. `successor` takes the name, or is 0.
+    async fn unlink(&self, plan: &mut Plan, slot: &Slot, successor: u64) -> Result<(), Failure> {
         // The name of a lost inode can still be removed.
         let Some(node) = &slot.node else { return Ok(()) };
-        plan.add(self.home(node.number), node.number, slot.link(-1));
+        plan.add(
+            self.home(node.number),
+            node.number,
+            Action::Link(Link { successor, ..slot.link(-1) }),
+        );
         let Some(own) = &node.stripe else { return Ok(()) };
         self.admit(node.number, own.stripe.holder).await?;
         let count = u32::try_from(node.partitions().len()).unwrap_or(u32::MAX);
@@ -195,7 +203,7 @@ impl View {
             LINKS_MAX.. => return Err(errno(libc::EMLINK)),
             _ => {}
         }
-        plan.add(self.home(node.number), node.number, slot.link(1));
+        plan.add(self.home(node.number), node.number, Action::Link(slot.link(1)));
         slot.set(&mut plan, caller, node.number, node.inode.mode);
         plan.result = node.number;
         Ok(plan)
@@ -216,6 +224,7 @@ impl View {
         }
         let (source, target) = (from.slot_to_remove(caller).await?, to.slot_to_fill(caller).await?);
         let moved = source.existing()?;
+        to.confirm_route(target.entry.published != 0).await?;
         let planned = self.plan_move(caller, moved, (&source, &target), flags).await;
         // No transaction checks a result without a plan, so the source must have stayed in place
         // while the target was read.
@@ -264,7 +273,7 @@ impl View {
             self.relocate(&mut plan, caller, node, (old, new))?;
         }
         if !exchanges {
-            self.unlink(&mut plan, target).await?;
+            self.unlink(&mut plan, target, moved.number).await?;
         }
         Ok(Some(plan))
     }
@@ -284,7 +293,7 @@ impl View {
             self.recall_directory(plan, old);
             plan.recalls.push(listing_key(self.fid(new.directory)));
         }
-        plan.add(self.home(node.number), node.number, new.link(0));
+        plan.add(self.home(node.number), node.number, Action::Link(new.link(0)));
         Ok(())
     }
 

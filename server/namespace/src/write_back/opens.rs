@@ -220,6 +220,10 @@ impl InTree<'_> {
             Some(node) => node.attributes,
             None => view.node(number).await?.attributes,
         };
+        let writes = op.flags & (libc::O_ACCMODE | libc::O_TRUNC) != 0 && op.reopen.is_none();
+        self.place
+            .confirm_route(writes && existing.is_some_and(|node| node.inode.is_published))
+            .await?;
         let op = OpOpen { path: anchored(&bfs_handle, b""), ..op.clone() };
         let mut found =
             FoundFile { attributes, bfs_handle, created: existing.is_none(), birth_ns: None };

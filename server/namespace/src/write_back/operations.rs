@@ -229,7 +229,14 @@ impl InTree<'_> {
         let scope = if node.inode.is_directory() { Scope::Below } else { Scope::File };
         // Another user cannot ask for this job.
         let id = xxhash_rust::xxh3::xxh3_64_with_seed(&op.id.to_le_bytes(), self.request.session);
-        state = view.poll(Job { id, ..view.job(scope, node.number) }).await?;
+        state = view
+            .poll(Job {
+                id,
+                caller: Some(caller.clone()),
+                payer: op.payer,
+                ..view.job(scope, node.number)
+            })
+            .await?;
         for hidden in
             state.failures.iter_mut().filter(|it| ![0, view.tree.uid, it.uid].contains(&caller.uid))
         {

@@ -1,9 +1,9 @@
 //! The permission checks of Linux for a file system without access control lists.
 
 use bb_bfs::set_id_bits;
-use bb_partition::names::records::{Inode, Stripe};
+use bb_partition::names::records::{Inode, Permissions, Stripe};
 use bb_proto::Failure;
-use bb_proto::meta::Credentials;
+use bb_proto::meta::{Attributes, Credentials};
 use libc::{EACCES, EPERM, S_IFDIR, S_IFMT, S_IFREG, S_ISGID, S_ISUID, S_ISVTX, S_IXGRP};
 
 use super::errno;
@@ -30,6 +30,45 @@ impl From<&Stripe> for Rules {
     fn from(stripe: &Stripe) -> Self {
         Self { mode: stripe.mode, uid: stripe.uid, gid: stripe.gid }
     }
+}
+
+impl From<&Attributes> for Rules {
+    fn from(found: &Attributes) -> Self {
+        Self { mode: found.mode, uid: found.uid, gid: found.gid }
+    }
+}
+
+impl From<Permissions> for Rules {
+    fn from(Permissions { mode, uid, gid }: Permissions) -> Self {
+        Self { mode, uid, gid }
+    }
+}
+
+impl From<Rules> for Permissions {
+    fn from(Rules { mode, uid, gid }: Rules) -> Self {
+        Self { mode, uid, gid }
+    }
+}
+
+/// True if each user who passes all of `gates` certainly passes all of `others`. A user passes a
+/// directory by searching it, and a file by reading it. An owner can give itself both.
+pub fn is_as_strict(gates: &[Rules], others: &[Rules]) -> bool {
+    const GROUP_AND_OTHERS: u32 = 0o011;
+    let admitted = |rules: &Rules| {
+        if rules.is_directory() {
+            rules.mode & GROUP_AND_OTHERS
+        } else {
+            (rules.mode >> 2) & GROUP_AND_OTHERS
+        }
+    };
+    let implies = |gate: &Rules, other: &Rules| {
+        gate.uid == other.uid
+            && (gate.gid == other.gid || admitted(gate) == 0)
+            && admitted(gate) & !admitted(other) == 0
+    };
+    others.iter().all(|other| {
+        admitted(other) == GROUP_AND_OTHERS || gates.iter().any(|gate| implies(gate, other))
+    })
 }
 
 fn is_member(caller: &Credentials, gid: u32) -> bool {
@@ -138,5 +177,89 @@ impl Rules {
             self.check_owner(caller)?;
         }
         require(matches!(self.mode & S_IFMT, S_IFREG | S_IFDIR), libc::ENXIO)
+    }
+}
+
+/// True if a backing file may permit more than its inode.
+pub(super) fn needs_restriction(inode: &Inode) -> bool {
+    let Some(backing) = inode.backing.as_ref().filter(|_| inode.applied != inode.version) else {
+        return false;
+    };
+    backing.rare().intent.is_some()
+        || backing.permissions.is_none_or(|seen| {
+            seen.mode & !inode.mode != 0 || seen.uid != inode.uid || seen.gid != inode.gid
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn user(uid: u32, gid: u32) -> Credentials {
+        Credentials { uid, gid, ..Credentials::default() }
+    }
+
+    fn errno_of<T>(result: Result<T, Failure>) -> i32 {
+        result.map_or_else(|failure| failure.errno, |_| 0)
+    }
+
+    #[test]
+    fn rules_match_linux() {
+        let file = |mode| Rules { mode: S_IFREG | mode, uid: 1, gid: 1 };
+        let directory = |mode| Rules { mode: S_IFDIR | mode, uid: 1, gid: 1 };
+        let [root, owner, member, other] = [user(0, 0), user(1, 1), user(2, 1), user(3, 3)];
+        let table = [
+            (file(0o077).check(&owner, READ), EACCES),
+            (file(0o604).check(&member, READ), EACCES),
+            (file(0o604).check(&other, READ), 0),
+            (file(0o000).check(&root, READ | WRITE), 0),
+            (file(0o666).check(&root, SEARCH), EACCES),
+            (directory(0o000).check(&root, SEARCH), 0),
+            (directory(0o1777).check_removal(&other, 2), EPERM),
+            (directory(0o1777).check_removal(&member, 2), 0),
+            (directory(0o1777).check_removal(&owner, 2), 0),
+            (directory(0o766).check_removal(&other, 3), EACCES),
+            (directory(0o1777).check_follow(&root, 2), EACCES),
+            (directory(0o1777).check_follow(&other, 1), 0),
+            (file(0o644).check_link(&other), EPERM),
+            (file(0o666).check_link(&other), 0),
+            (file(0o4666).check_link(&other), EPERM),
+            (file(0o444).check_open(&other, libc::O_TRUNC), EACCES),
+            (directory(0o777).check_open(&owner, libc::O_WRONLY), libc::EISDIR),
+            (file(0o777).with_mode(&member, 0).map(drop), EPERM),
+            (file(0o777).with_owner(&owner, [None, Some(3)]).map(drop), EPERM),
+        ];
+        for (row, (result, expected)) in table.into_iter().enumerate() {
+            assert_eq!(errno_of(result), expected, "row {row}");
+        }
+        assert_eq!(file(0o6755).with_owner(&root, [Some(1), None]), Ok(file(0o755)));
+        assert_eq!(
+            directory(0o2777).for_new(&other, S_IFDIR | 0o700),
+            Rules { uid: 3, ..directory(0o2700) }
+        );
+    }
+
+    #[test]
+    fn stricter_gate_admits_no_further_user() {
+        let mut all = Vec::new();
+        for mode in [0o700, 0o701, 0o710, 0o711] {
+            all.extend([(1, 1), (1, 2), (2, 1)].map(|(uid, gid)| Rules {
+                mode: S_IFDIR | mode,
+                uid,
+                gid,
+            }));
+        }
+        for gate in &all {
+            assert!(is_as_strict(&[*gate], &[*gate]));
+            for other in all.iter().filter(|other| is_as_strict(&[*gate], &[**other])) {
+                for caller in (0..9).map(|number| user(1 + number / 3, 1 + number % 3)) {
+                    assert!(
+                        gate.check(&caller, SEARCH).is_err()
+                            || other.check(&caller, SEARCH).is_ok(),
+                        "{gate:?} {other:?}"
+                    );
+                }
+            }
+        }
     }
 }

@@ -2,7 +2,6 @@
 //! path that does, because a published file would then have a second identity.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use bb_bfs::{BfsError, anchor, confirmed, is_reserved};
 use bb_files::context::to_failure;
@@ -20,8 +19,6 @@ use super::{TreeRef, WriteBack, errno};
 
 /// As in Linux.
 const LINKS_MAX: u32 = 40;
-/// How long a caller's right to search the ancestors of a root is trusted.
-const ADMISSION_TIME: Duration = Duration::from_secs(1);
 
 /// Where a path leads.
 pub enum Target {
@@ -111,6 +108,8 @@ fn parent(path: &[u8]) -> Option<Vec<u8>> {
 enum Position {
     /// On the BFS, with the directory's attributes if the walk has seen them.
     Outside(Vec<u8>, Option<Rules>),
+    /// At the root of a tree, which has this path.
+    Root(TreeRef, Vec<u8>),
     Inside(View, u64),
 }
 
@@ -143,8 +142,11 @@ impl WriteBack {
         let at = Position::Outside(b"/".to_vec(), None);
         let mut walk = Walk { trees: self, walker, at, rest, links: 0, has_entered: false };
         if let Some(tree) = self.find(|tree| walk.leads_through(tree)) {
-            walk.rest.truncate(walk.rest.len() - (tree.fids.len() - 1));
-            walk.at = Position::Outside(tree.path.clone(), None);
+            // Otherwise the walk finds out what is there now.
+            if self.reaches_root(&tree, walker.caller).await? {
+                walk.rest.truncate(walk.rest.len() - (tree.fids.len() - 1));
+                walk.at = Position::Root(tree.clone(), tree.path.clone());
+            }
         } else if !self.is_in_use()
             || !self.ctx.bfs.may_have_links(path).await.map_err(|error| to_failure(&error))?
         {
@@ -167,11 +169,10 @@ impl WriteBack {
         let (tree, inode, name) = match self.inode_of(base)? {
             Some((tree, inode)) => (tree, inode, name),
             None => match self.find(is_named).filter(|_| walker.follows.is_some()) {
-                Some(tree) => {
-                    self.admit_to(&tree, walker.caller).await?;
+                Some(tree) if self.reaches_root(&tree, walker.caller).await? => {
                     (tree, ROOT, &b""[..])
                 }
-                None => return Ok(Target::Bfs(None)),
+                _ => return Ok(Target::Bfs(None)),
             },
         };
         if name.is_empty() && inode == ROOT && tree.state() == TreeState::Starting {
@@ -186,21 +187,6 @@ impl WriteBack {
             tree.check_active()?;
         }
         Ok(self.view(tree))
-    }
-
-    /// Checks that the caller may reach the root through its ancestors.
-    async fn admit_to(&self, tree: &TreeRef, caller: &Credentials) -> Result<(), Failure> {
-        let Some(parent) = parent(&tree.path) else { return Ok(()) };
-        let (key, now) =
-            ((tree.id, caller.uid, caller.gid, caller.groups.clone()), self.ctx.rt.now());
-        if caller.uid == 0 || self.admitted.get(&key).is_some_and(|until| now < until) {
-            return Ok(());
-        }
-        let bfs = &*self.ctx.bfs;
-        let verdict = confirmed(bfs, bfs.access(caller, &parent, SEARCH).await).await;
-        verdict.map_err(|error| to_failure(&error))?;
-        self.admitted.set(key, now + ADMISSION_TIME);
-        Ok(())
     }
 
     /// Follows the symbolic link at an anchored place, if it has one.
@@ -230,6 +216,7 @@ impl Walk<'_> {
         loop {
             let target = match &self.at {
                 Position::Outside(path, rules) => self.step_outside(path.clone(), *rules).await?,
+                Position::Root(tree, path) => self.step_in(tree.clone(), path.clone())?,
                 Position::Inside(view, inode) => self.step_inside(view.clone(), *inode).await?,
             };
             if let Some(target) = target {
@@ -246,22 +233,29 @@ impl Walk<'_> {
         self.rest.is_empty() && self.walker.follows != Some(true)
     }
 
+    fn step_in(&mut self, tree: TreeRef, path: Vec<u8>) -> Result<Option<Target>, Failure> {
+        // The root's own name is on the BFS.
+        if self.rest.is_empty()
+            && (self.walker.follows.is_none() || tree.state() == TreeState::Starting)
+        {
+            return Ok(self.on_bfs(path));
+        }
+        let view = View { holder: self.walker.holder.map(|_| 0), ..self.trees.enter(tree)? };
+        self.at = Position::Inside(view, ROOT);
+        self.has_entered = true;
+        Ok(None)
+    }
+
     async fn step_outside(
         &mut self,
         path: Vec<u8>,
         rules: Option<Rules>,
     ) -> Result<Option<Target>, Failure> {
-        let Walker { caller, holder, follows } = self.walker;
-        if let Some(tree) = self.trees.find(|tree| tree.path == path) {
-            let is_starting = tree.state() == TreeState::Starting;
-            // The root's own name is on the BFS.
-            if self.rest.is_empty() && (follows.is_none() || is_starting) {
-                return Ok(self.on_bfs(path));
-            }
-            self.trees.admit_to(&tree, caller).await?;
-            let view = View { holder: holder.map(|_| 0), ..self.trees.enter(tree)? };
-            (self.at, self.has_entered) = (Position::Inside(view, ROOT), true);
-            return Ok(None);
+        let caller = self.walker.caller;
+        if path == b"/"
+            && let Some(tree) = self.trees.find(|tree| tree.path == path)
+        {
+            return self.step_in(tree, path);
         }
         let Some(name) = self.rest.pop() else { return Ok(self.on_bfs(path)) };
         let next = match &name[..] {
@@ -278,7 +272,11 @@ impl Walk<'_> {
             return Ok(self.on_bfs(next));
         }
         let found = match confirmed(bfs, bfs.lookup(caller, &next, true).await).await {
-            Ok(found) => found.attributes,
+            Ok(found) => match self.trees.inode_of(&found.bfs_handle)? {
+                Some((tree, _)) => return self.step_in(tree, next),
+                None if self.ends_here() => return Ok(self.on_bfs(next)),
+                None => found.attributes,
+            },
             Err(BfsError::Errno(libc::ENOENT)) if self.rest.is_empty() => {
                 return Ok(self.on_bfs(next));
             }
@@ -290,7 +288,7 @@ impl Walk<'_> {
                 self.follow(&text.map_err(|error| to_failure(&error))?, rules, found.uid)
             }
             libc::S_IFDIR => {
-                let rules = Rules { mode: found.mode, uid: found.uid, gid: found.gid };
+                let rules = Rules::from(&found);
                 self.at = Position::Outside(next, Some(rules));
                 Ok(None)
             }

@@ -11,16 +11,28 @@ use bb_partition::names::records::Backing;
 use bb_proto::Failure;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials};
 
+use super::moves::is_gone;
+use super::survey::Spot;
 use super::view::View;
 
 /// The number of its subdirectories, which keep the servers from waiting for one lock.
 pub const SUBDIRECTORIES: u64 = 16;
+const TOP_MODE: u32 = 0o700;
+const SUBDIRECTORY_MODE: u32 = 0o1733;
+/// How long the place and the modes of the staging directory are trusted.
+const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
 /// A lookup on the BFS can lose a race and miss an existing entry.
-const LOOKUP_ATTEMPTS: u32 = 3;
+pub const LOOKUP_ATTEMPTS: u32 = 3;
+/// `ESTALE` may be transient.
+const STALE_PAUSE: std::time::Duration = std::time::Duration::from_millis(20);
 
 /// The name of a backing file in the staging directory.
 pub fn staged_name(inode: u64, nonce: u32) -> Vec<u8> {
     format!("{inode:016x}.{nonce:08x}").into_bytes()
+}
+
+fn subdirectory_name(inode: u64) -> Vec<u8> {
+    format!("{:x}", inode % SUBDIRECTORIES).into_bytes()
 }
 
 /// The inode number in a result of [`staged_name`].
@@ -48,12 +60,16 @@ impl View {
         self.trees.ctx.retry_if_stale(call).await.map_err(|error| to_failure(&error))
     }
 
-    /// Looks up a name on the BFS as the server.
+    /// Looks up a name on the BFS as the server. A directory that was removed has no names.
     pub(super) async fn find(&self, path: &[u8]) -> Result<Option<FoundFile>, Failure> {
         let (bfs, server) = (&*self.trees.ctx.bfs, Credentials::default());
         for _ in 0..LOOKUP_ATTEMPTS {
-            match self.on_bfs(|| bfs.lookup(&server, path, true)).await {
+            match confirmed(bfs, bfs.lookup(&server, path, true).await)
+                .await
+                .map_err(|error| to_failure(&error))
+            {
                 Err(failure) if failure.errno == libc::ENOENT => {}
+                Err(failure) if is_gone(&failure) => self.trees.ctx.rt.sleep(STALE_PAUSE).await,
                 found => return found.map(Some),
             }
         }
@@ -91,41 +107,158 @@ impl View {
                 }
             }
         };
-        self.flush(parent).await.map(|()| found)
-    }
-
-    /// Checks that only the server controls a directory that should be the staging directory.
-    pub(super) fn check_staging(&self, found: FoundFile) -> Result<BfsHandle, Failure> {
-        let attributes = found.attributes;
-        if attributes.mode & (libc::S_IFMT | 0o077) == libc::S_IFDIR
-            && attributes.uid == self.trees.ctx.bfs.server_uid()
-        {
-            return Ok(found.bfs_handle);
-        }
-        let why = "the root has a .burstbay-hidden.tree that is not the servers'; remove it there";
-        Err(Failure::errno(libc::EEXIST, why))
-    }
-
-    /// The directory in which the backing file of an inode is staged. This creates it.
-    pub(super) async fn staging(&self, inode: u64) -> Result<BfsHandle, Failure> {
-        let key = (self.tree.id, inode % SUBDIRECTORIES);
-        if let Some(known) = self.trees.staging.get(&key) {
-            return Ok(known);
-        }
-        let top = self.own_directory(&self.tree.details().root, STAGING_DIRECTORY, 0o700).await?;
-        let (top, name) = (self.check_staging(top)?, format!("{:x}", key.1));
-        let found = self.own_directory(&top, name.as_bytes(), 0o1733).await?.bfs_handle;
-        self.trees.staging.set(key, found.clone());
         Ok(found)
     }
 
-    /// Makes the next call look for the directory again. An administrator may have removed it.
-    pub(super) fn forget_staging(&self, inode: u64) {
-        self.trees.staging.remove(&(self.tree.id, inode % SUBDIRECTORIES));
+    /// Finds the staging directory, and closes it again after a `chmod -R` by root. One that belongs
+    /// to a user is set aside, because that user may have opened it. Its files then count as moved.
+    pub(super) async fn staging_top(&self) -> Result<Option<BfsHandle>, Failure> {
+        let root = &self.tree.details().root;
+        let path = anchored(root, STAGING_DIRECTORY);
+        let Some(found) = self.find(&path).await? else { return Ok(None) };
+        if self.restore_mode(&found, TOP_MODE).await? {
+            return Ok(Some(found.bfs_handle));
+        }
+        for index in 0..SUBDIRECTORIES {
+            let _ =
+                self.remove(&anchored(&found.bfs_handle, &subdirectory_name(index)), true).await;
+        }
+        if self.spot_at(0, path.clone(), &found.bfs_handle).await?.is_some()
+            && self.remove(&path, true).await.is_err()
+        {
+            self.set_aside(&path, root, b"staging").await?;
+        }
+        Ok(None)
     }
 
-    /// The anchored path of a backing file in the staging directory.
-    pub(super) async fn staged_path(&self, inode: u64, nonce: u32) -> Result<Vec<u8>, Failure> {
-        Ok(anchored(&self.staging(inode).await?, &staged_name(inode, nonce)))
+    /// Gives a directory of the server its mode. Returns false for any other file.
+    async fn restore_mode(&self, found: &FoundFile, mode: u32) -> Result<bool, Failure> {
+        let bfs = &self.trees.ctx.bfs;
+        let is_own = found.attributes.mode & libc::S_IFMT == libc::S_IFDIR
+            && found.attributes.uid == bfs.server_uid();
+        if is_own && found.attributes.mode & 0o1777 != mode {
+            self.on_bfs(|| {
+                bfs.chmod(&Credentials::default(), &anchored(&found.bfs_handle, b""), mode)
+            })
+            .await?;
+        }
+        Ok(is_own)
+    }
+
+    /// The directory in which an inode is staged, if it was checked within the last second.
+    fn known_staging(&self, inode: u64) -> Option<BfsHandle> {
+        let (directory, checked_at) = self.trees.staging.get(&self.staging_key(inode))?;
+        (self.trees.ctx.rt.now() < checked_at + CHECK_INTERVAL).then_some(directory)
+    }
+
+    fn staging_key(&self, inode: u64) -> (u64, bb_proto::Fid, u64) {
+        (self.tree.id, self.tree.root(), inode % SUBDIRECTORIES)
+    }
+
+    /// Runs a call that gives a backing file its name in the staging directory. This creates that
+    /// directory, also after a site's purge of empty directories.
+    pub(super) async fn stage<T>(
+        &self,
+        inode: u64,
+        nonce: u32,
+        call: impl AsyncFn(&[u8]) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let name = staged_name(inode, nonce);
+        for attempt in 0..LOOKUP_ATTEMPTS {
+            match async { call(&anchored(&self.make_staging(inode).await?, &name)).await }.await {
+                Err(failure)
+                    if is_gone(&failure) || failure.errno == libc::EACCES && attempt == 0 =>
+                {
+                    self.trees.staging.remove(&self.staging_key(inode));
+                }
+                result => return result,
+            }
+        }
+        let root = self.find(&anchored(&self.tree.details().root, b"")).await?;
+        Err(if root.is_some() { super::changed_meanwhile() } else { super::root_is_missing() })
+    }
+
+    async fn make_staging(&self, inode: u64) -> Result<BfsHandle, Failure> {
+        if let Some(found) = self.staging(inode).await? {
+            return Ok(found);
+        }
+        let gone = || super::errno(libc::ENOENT);
+        self.own_directory(&self.tree.details().root, STAGING_DIRECTORY, TOP_MODE).await?;
+        self.own_directory(
+            &self.staging_top().await?.ok_or_else(gone)?,
+            &subdirectory_name(inode),
+            SUBDIRECTORY_MODE,
+        )
+        .await?;
+        self.find_staging(inode).await?.ok_or_else(gone)
+    }
+
+    async fn staging(&self, inode: u64) -> Result<Option<BfsHandle>, Failure> {
+        match self.known_staging(inode) {
+            None => Box::pin(self.find_staging(inode)).await,
+            known => Ok(known),
+        }
+    }
+
+    /// Looks up the directory in which an inode is staged, and makes sure that it is durable.
+    async fn find_staging(&self, inode: u64) -> Result<Option<BfsHandle>, Failure> {
+        let key = self.staging_key(inode);
+        let Some(top) = self.staging_top().await? else { return Ok(None) };
+        let Some(found) = self.find(&anchored(&top, &subdirectory_name(inode))).await? else {
+            return Ok(None);
+        };
+        self.restore_mode(&found, SUBDIRECTORY_MODE).await?;
+        if self.trees.staging.get(&key).is_none_or(|(known, _)| known != found.bfs_handle) {
+            self.flush(&self.tree.details().root).await?;
+            self.flush(&top).await?;
+        }
+        self.trees.staging.set(key, (found.bfs_handle.clone(), self.trees.ctx.rt.now()));
+        Ok(Some(found.bfs_handle))
+    }
+
+    /// Looks for a backing file in the staging directory.
+    pub(super) async fn find_staged(
+        &self,
+        inode: u64,
+        backing: &Backing,
+    ) -> Result<Option<Spot>, Failure> {
+        let name = staged_name(inode, backing.nonce);
+        let known = self.known_staging(inode);
+        if let Some(known) = &known
+            && let Some(spot) = self.spot_at(0, anchored(known, &name), &backing.handle).await?
+        {
+            return Ok(Some(spot));
+        }
+        match self.find_staging(inode).await? {
+            Some(found) if Some(&found) != known.as_ref() => {
+                self.spot_at(0, anchored(&found, &name), &backing.handle).await
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Removes a backing file from the staging directory, if it is there.
+    pub(super) async fn remove_staged(
+        &self,
+        inode: u64,
+        backing: &Backing,
+        is_directory: bool,
+    ) -> Result<(), Failure> {
+        // Most files have gone with their last name, and the end of the tree removes any rest.
+        if self.trees.ctx.bfs.stat(&backing.handle).await == Err(BfsError::Errno(libc::ESTALE)) {
+            return Ok(());
+        }
+        match self.find_staged(inode, backing).await? {
+            Some(spot) => self.remove(&spot.path, is_directory).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Makes the names durable in the directory in which an inode is staged.
+    pub(super) async fn flush_staging(&self, inode: u64) -> Result<(), Failure> {
+        match self.staging(inode).await? {
+            Some(directory) => self.flush(&directory).await,
+            None => Ok(()),
+        }
     }
 }

@@ -46,6 +46,12 @@ pub struct Plan {
 }
 
 impl Plan {
+    pub fn take_recalls(&mut self, tree: u64) -> Affected {
+        let mut affected = Affected::default();
+        self.recalls.drain(..).for_each(|key| affected.add(&[tree], key));
+        affected
+    }
+
     pub fn add(&mut self, partition: PartitionId, inode: u64, action: Action) {
         self.first.get_or_insert(partition);
         self.steps.entry(partition).or_default().push(Step::new(inode, action));
@@ -161,10 +167,9 @@ impl Operation<'_> {
                 Planned::Steps(plan) => plan,
                 Planned::Done(done) => return Ok(Some(done)),
             };
-            let (first, mut affected) =
-                (plan.first.filter(|_| place.is_anchored), Affected::default());
+            let first = plan.first.filter(|_| place.is_anchored);
             let decider = first.map_or_else(|| self.partition(view), Ok)?;
-            plan.recalls.drain(..).for_each(|key| affected.add(&[view.tree.id], key));
+            let affected = plan.take_recalls(view.tree.id);
             let commit = async {
                 view.commit(self.attempt(view)?, self.request.acknowledged, decider, plan).await
             };

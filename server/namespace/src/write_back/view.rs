@@ -14,7 +14,8 @@ use bb_proto::{Code, Failure, Fid, Kind, PartitionId, RegionIndex};
 use futures_util::future::try_join_all;
 
 use super::messages::{
-    Call, INODES_MAX, Name, Node, Numbers, PAGE_ENTRIES, Reply, Request, StripeState,
+    Call, FileAction, FileCall, INODES_MAX, Name, Node, Numbers, PAGE_ENTRIES, Reply, Request,
+    StripeState,
 };
 use super::{TreeRef, WriteBack, busy};
 
@@ -69,7 +70,11 @@ impl View {
 
     /// The partition of an inode.
     pub fn home(&self, inode: u64) -> PartitionId {
-        self.trees.ctx.partition_of(self.fid(inode), RegionIndex(0))
+        let fid = match &self.tree.details().substitute {
+            Some(substitute) if inode == ROOT => substitute.first_root.into(),
+            _ => self.fid(inode),
+        };
+        self.trees.ctx.partition_of(fid, RegionIndex(0))
     }
 
     /// A random number for a new inode, in `partition` if one is given.
@@ -88,6 +93,25 @@ impl View {
     pub async fn call(&self, to: PartitionId, call: Call) -> Result<Reply, Failure> {
         let request = Request { tree: self.tree.id, call: Some(call) };
         bb_runtime::boxed(|| self.trees.ctx.call(Kind::Names, to, &request)).await
+    }
+
+    /// Runs an action on the host of an inode, and returns the inode.
+    pub async fn call_file(&self, inode: u64, action: FileAction) -> Result<Node, Failure> {
+        let call = Call::File(FileCall { inode, action: Some(action) });
+        self.call(self.home(inode), call)
+            .await?
+            .nodes
+            .pop()
+            .ok_or_else(|| self.missing(self.home(inode)))
+    }
+
+    /// Runs an action that needs the file lock. The caller holds it, and is thus on the inode's
+    /// shard. The action is no request, because a late copy of one would run without that lock, and
+    /// could truncate data that has been synced since.
+    pub async fn change_file(self, inode: u64, action: FileAction) -> Result<(), Failure> {
+        let host = self.trees.host.get().and_then(std::rc::Weak::upgrade);
+        let host = host.ok_or_else(|| busy("the server is stopping"))?;
+        host.serve_file(self, FileCall { inode, action: Some(action) }).await
     }
 
     /// True if a record that is missing in `partition` may have been lost there.

@@ -175,6 +175,9 @@ pub struct Link {
     /// That name.
     #[prost(bytes = "vec", tag = "3")]
     pub name: Vec<u8>,
+    /// For a removal by a rename: the inode that takes the name.
+    #[prost(fixed64, tag = "4")]
+    pub successor: u64,
 }
 
 /// See [`Action::Update`].
@@ -303,6 +306,9 @@ pub struct Local {
     /// Removes the inode, if it has no links.
     #[prost(bool, tag = "11")]
     pub removes: bool,
+    /// See [`Inode::open_tick`].
+    #[prost(uint32, optional, tag = "12")]
+    pub open_tick: Option<u32>,
 }
 
 /// The state of an attempt at a partition.

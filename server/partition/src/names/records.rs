@@ -63,6 +63,9 @@ pub struct Inode {
     /// Time of its creation.
     #[prost(sfixed64, tag = "18")]
     pub birth_ns: i64,
+    /// A recent tick at which the file was open, or 0. A new primary learns the opens only slowly.
+    #[prost(uint32, tag = "19")]
+    pub open_tick: u32,
 }
 
 /// The file that stands for an inode on the backing file system.
@@ -81,6 +84,70 @@ pub struct Backing {
     /// Its space at that time, in units of 512 bytes.
     #[prost(uint64, tag = "4")]
     pub blocks: u64,
+    /// Its permissions when they were last seen. A difference reveals a direct chmod or chown.
+    #[prost(message, optional, tag = "5")]
+    pub permissions: Option<Permissions>,
+    /// A [`Contents`].
+    #[prost(enumeration = "Contents", tag = "6")]
+    pub contents: i32,
+    /// The fields that most backing files lack.
+    #[prost(message, optional, boxed, tag = "7")]
+    pub rare: Option<Box<RareBacking>>,
+}
+
+/// See [`Backing::rare`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RareBacking {
+    /// The permissions that a server is setting. After a crash, they are no direct change.
+    #[prost(message, optional, tag = "1")]
+    pub intent: Option<Permissions>,
+    /// The extended attributes that the tree has set, and may therefore remove.
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub xattr_names: Vec<Vec<u8>>,
+    /// The backing file from before a fork, to which the inode's published names still refer.
+    #[prost(message, optional, tag = "3")]
+    pub former: Option<Backing>,
+}
+
+/// The mode, the owner and the group of a backing file.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Permissions {
+    /// Type and permissions.
+    #[prost(uint32, tag = "1")]
+    pub mode: u32,
+    /// Owner.
+    #[prost(uint32, tag = "2")]
+    pub uid: u32,
+    /// Group.
+    #[prost(uint32, tag = "3")]
+    pub gid: u32,
+}
+
+/// The origin of a backing file's data. The tree overwrites and removes only its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub enum Contents {
+    /// The tree has written it.
+    Own = 0,
+    /// A user has changed it directly, and the tree shows that version.
+    Adopted = 1,
+    /// A user has changed it directly, and the tree has only its buffered version.
+    Diverged = 2,
+}
+
+impl Backing {
+    /// The rare fields, or their defaults.
+    pub fn rare(&self) -> &RareBacking {
+        static NONE: RareBacking =
+            RareBacking { intent: None, xattr_names: Vec::new(), former: None };
+        self.rare.as_deref().unwrap_or(&NONE)
+    }
+
+    /// Changes the rare fields, and frees them if none is set.
+    pub fn edit_rare(&mut self, edit: impl FnOnce(&mut RareBacking)) {
+        edit(self.rare.get_or_insert_default());
+        self.rare.take_if(|rare| **rare == RareBacking::default());
+    }
 }
 
 /// See [`Inode::rare`].
@@ -101,6 +168,9 @@ pub struct Rare {
     /// For the root: the pass that may be changing names on the backing file system.
     #[prost(message, optional, tag = "5")]
     pub publisher: Option<Publisher>,
+    /// For a published file that a rename has replaced: the inode that must be published first.
+    #[prost(fixed64, tag = "6")]
+    pub successor: u64,
 }
 
 /// An extended attribute.
@@ -128,6 +198,13 @@ pub struct Publisher {
     pub pass: u64,
 }
 
+impl Rare {
+    /// The names of the extended attributes.
+    pub fn xattr_names(&self) -> Vec<Vec<u8>> {
+        self.xattrs.iter().map(|xattr| xattr.name.clone()).collect()
+    }
+}
+
 impl Inode {
     /// The type bits of the mode.
     pub const fn kind(&self) -> u32 {
@@ -139,15 +216,28 @@ impl Inode {
         self.kind() == libc::S_IFDIR
     }
 
-    /// True if a published file has other attributes on the backing file system.
-    pub const fn is_changed(&self) -> bool {
-        self.is_published && self.links > 0 && self.applied != self.version
+    /// True if a published file has other attributes on the backing file system, or has forked.
+    pub fn is_changed(&self) -> bool {
+        self.is_published
+            && self.links > 0
+            && (self.applied != self.version || self.former().is_some())
+    }
+
+    /// See [`RareBacking::former`].
+    pub fn former(&self) -> Option<&Backing> {
+        self.backing.as_ref()?.rare().former.as_ref()
     }
 
     /// The rare fields, or their defaults.
     pub fn rare(&self) -> &Rare {
-        static NONE: Rare =
-            Rare { link: Vec::new(), number: 0, xattrs: Vec::new(), moves: 0, publisher: None };
+        static NONE: Rare = Rare {
+            link: Vec::new(),
+            number: 0,
+            xattrs: Vec::new(),
+            moves: 0,
+            publisher: None,
+            successor: 0,
+        };
         self.rare.as_deref().unwrap_or(&NONE)
     }
 }

@@ -103,7 +103,8 @@ impl TreeTable {
 
     /// Applies a step whose condition has held since it was prepared.
     pub(super) fn apply_step(&mut self, transaction: &Transaction, step: &Step) {
-        let (number, now_ns) = (step.inode, transaction.now_ns);
+        let number = step.inode;
+        let now_ns = transaction.now_ns;
         let Some(action) = &step.action else { return };
         match action {
             Action::Name(set) => self.set_name(number, set, transaction),
@@ -116,7 +117,8 @@ impl TreeTable {
             }
             Action::Create(inode) => {
                 let Inode { mode, uid, gid, holder, .. } = **inode;
-                if inode.is_directory() {
+                assert!(!self.inodes().contains_key(&number), "the new inode exists");
+                if inode.is_directory() && !inode.is_dropped {
                     let new = Stripe { mode, uid, gid, holder, ..Stripe::default() };
                     self.edit_stripe(number, |stripe| *stripe = new);
                 }
@@ -125,10 +127,20 @@ impl TreeTable {
             Action::Link(link) => self.edit_inode(number, |inode| relink(inode, link, now_ns)),
             Action::Update(new) => self.edit_inode(number, |inode| update(inode, new, now_ns)),
             Action::Access(access) => self.edit_stripe(number, |stripe| {
-                (stripe.mode, stripe.uid, stripe.gid) = (access.mode, access.uid, access.gid);
-                stripe.changed_ns *= i64::from(!access.resets_time);
+                stripe.mode = access.mode;
+                stripe.uid = access.uid;
+                stripe.gid = access.gid;
+                if access.resets_time {
+                    stripe.changed_ns = 0;
+                }
             }),
-            Action::RemoveStripe(_) => self.edit_stripe(number, |stripe| stripe.is_removed = true),
+            Action::RemoveStripe(_) => {
+                assert!(
+                    self.directories().get(&number).is_none_or(|directory| directory.names == 0),
+                    "a locked stripe has gained a name"
+                );
+                self.edit_stripe(number, |stripe| stripe.is_removed = true);
+            }
             Action::Split(split) => {
                 self.edit_stripe(number, |stripe| stripe.clone_from(&split.stripe));
                 self.clear_entries(number, usize::MAX);
@@ -145,6 +157,7 @@ impl TreeTable {
 
     fn set_name(&mut self, number: u64, set: &SetName, transaction: &Transaction) {
         let old = self.entry(number, &set.name);
+        assert_eq!(old.current, set.expected, "a locked name has changed");
         let new = Entry { current: set.new, kind: set.kind, uid: set.uid, ..old };
         self.set_entry(number, &set.name, new);
         let entries = self.directories().get(&number).map_or(0, |it| it.entries.len());
@@ -166,6 +179,7 @@ impl TreeTable {
             inode.atime_ns = local.atime_ns.unwrap_or(inode.atime_ns);
             inode.ctime_ns = inode.ctime_ns.max(local.ctime_ns.unwrap_or(i64::MIN));
             inode.applied = local.applied.unwrap_or(inode.applied);
+            inode.open_tick = local.open_tick.unwrap_or(inode.open_tick);
             inode.is_published |= local.publishes;
             inode.is_dropped |= local.drops && inode.links == 0;
             if let Some(backing) = &local.backing {
@@ -179,7 +193,11 @@ impl TreeTable {
 }
 
 fn relink(inode: &mut Inode, link: &Link, now_ns: i64) {
-    inode.links = inode.links.saturating_add_signed(link.change);
+    assert!(inode.links > 0, "a locked inode has lost its last link");
+    inode.links = inode.links.checked_add_signed(link.change).expect("the count was checked");
+    if inode.links == 0 && inode.is_published && link.successor != 0 {
+        inode.rare.get_or_insert_default().successor = link.successor;
+    }
     inode.ctime_ns = inode.ctime_ns.max(now_ns);
     // Other clients may reach the file without an access to its first directory.
     if link.change > 0 || link.directory != inode.parent {
@@ -193,7 +211,10 @@ fn relink(inode: &mut Inode, link: &Link, now_ns: i64) {
 }
 
 fn update(inode: &mut Inode, new: &Update, now_ns: i64) {
-    (inode.mode, inode.uid, inode.gid) = (new.mode, new.uid, new.gid);
+    assert_eq!(inode.version, new.version, "a locked inode has changed");
+    inode.mode = new.mode;
+    inode.uid = new.uid;
+    inode.gid = new.gid;
     inode.atime_ns = new.atime_ns.unwrap_or(inode.atime_ns);
     inode.mtime_ns = new.mtime_ns.unwrap_or(inode.mtime_ns);
     inode.ctime_ns = inode.ctime_ns.max(now_ns);

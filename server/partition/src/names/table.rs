@@ -221,7 +221,9 @@ impl PartitionTable for NameTable {
             }
             Some(NameChange::Finish(finish)) => {
                 let prepared = self.prepared.remove(&finish.attempt);
-                prepared.iter().filter(|_| finish.commits).for_each(|it| self.commit(it));
+                if let Some(prepared) = prepared.filter(|_| finish.commits) {
+                    self.commit(&prepared);
+                }
             }
             Some(NameChange::Acknowledge(attempt)) => _ = self.decisions.remove(attempt),
             Some(NameChange::Forget(sessions)) => {
@@ -235,6 +237,8 @@ impl PartitionTable for NameTable {
                 self.edit_tree(local.tree, |tree| tree.apply_local(local));
             }
             Some(NameChange::Discard(id)) => {
+                // Their conditions would no longer hold.
+                self.prepared.retain(|_, prepared| prepared.tree != *id);
                 self.edit_tree(*id, |tree| tree.discard(DISCARD_RECORDS));
             }
             None => {}

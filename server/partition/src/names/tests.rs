@@ -96,8 +96,12 @@ fn random_transactions_match_a_map_and_free_all_memory() {
             let name = format!("n{}", random.u8(..12));
             let (old, new) = (model.get(&name).copied().unwrap_or(0), sequence << 8);
             let (is_stale, is_participant) = (random.u8(..8) == 0, random.bool());
-            let unlink =
-                Action::Link(Link { change: -1, directory: ROOT, name: name.clone().into() });
+            let unlink = Action::Link(Link {
+                successor: 0,
+                change: -1,
+                directory: ROOT,
+                name: name.clone().into(),
+            });
             let steps = match old {
                 0 => vec![set(&name, is_stale.into(), new), create(new, libc::S_IFREG)],
                 _ => vec![set(&name, old + u64::from(is_stale), 0), Step::new(old, unlink)],

@@ -50,6 +50,7 @@ pub struct TreeTable {
     pub dropped: u64,
     bytes_by_user: BTreeMap<u32, u64>,
     bytes: u64,
+    backing_bytes: u64,
 }
 
 /// The memory of one element of a B-tree, which is two thirds full on average.
@@ -57,17 +58,22 @@ const fn slot_bytes<K, V>() -> usize {
     (size_of::<K>() + size_of::<V>()) * 3 / 2
 }
 
-fn inode_bytes(inode: &Inode) -> usize {
-    let backing = inode.backing.as_ref().map_or(0, |backing| {
-        let handle = backing.handle.bfs.len() + backing.handle.handle.len();
-        size_of::<Backing>() + handle + 3 * ALLOCATION_BYTES
+fn backing_bytes(backing: &Backing) -> usize {
+    let handle = backing.handle.bfs.len() + backing.handle.handle.len();
+    let rare = backing.rare.as_deref().map_or(0, |rare| {
+        let names: usize = rare.xattr_names.iter().map(|name| size_of_val(name) + name.len()).sum();
+        size_of_val(rare) + names + rare.former.as_ref().map_or(0, backing_bytes)
     });
+    size_of::<Backing>() + handle + 3 * ALLOCATION_BYTES + rare
+}
+
+fn inode_bytes(inode: &Inode) -> usize {
     let xattr = |one: &Xattr| size_of::<Xattr>() + one.name.len() + one.value.len();
     let rare = inode.rare.as_ref().map_or(0, |rare| {
         size_of::<Rare>() + rare.link.len() + rare.xattrs.iter().map(xattr).sum::<usize>()
     });
     let name = inode.name.len() + ALLOCATION_BYTES;
-    slot_bytes::<u64, Box<Inode>>() + size_of::<Inode>() + name + backing + rare
+    slot_bytes::<u64, Box<Inode>>() + size_of::<Inode>() + name + rare
 }
 
 const fn entry_bytes(name: &[u8]) -> usize {
@@ -117,10 +123,15 @@ impl TreeTable {
 
     /// The memory of all records.
     pub const fn bytes(&self) -> u64 {
+        self.bytes + self.backing_bytes
+    }
+
+    /// The memory without that of the backing files, so that a sync does not change it.
+    pub const fn charged_bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The memory of one user's records.
+    /// One user's part of that.
     pub fn bytes_of(&self, uid: u32) -> u64 {
         self.bytes_by_user.get(&uid).copied().unwrap_or(0)
     }
@@ -140,6 +151,11 @@ impl TreeTable {
 
     fn count_inode(&mut self, number: u64, inode: &Inode, adds: bool) {
         self.charge(inode.uid, inode_bytes(inode), adds);
+        count(
+            &mut self.backing_bytes,
+            inode.backing.as_deref().map_or(0, backing_bytes) as u64,
+            adds,
+        );
         count(&mut self.changed, inode.is_changed(), adds);
         count(&mut self.dropped, inode.is_dropped, adds);
         if inode.links == 0 && !inode.is_dropped {

@@ -162,12 +162,11 @@ fn invariant_25_sync_names_stranded_files_and_moved_trees() {
 
         assert_eq!(sync("/other").await, [""; 0]);
         world.bfs.external_rename(b"/job", b"/other/job").expect("moves");
-        for root in ["/other", "/other/job/tree", "/"] {
-            assert!(sync(root).await.contains(&"/job/tree".to_owned()), "{root}");
-        }
-        world.bfs.external_rename(b"/other/job", b"/job").expect("moves");
+        owner.mkdir(b"/job", 0o755).await.expect("mkdir");
+        assert_eq!(sync("/job").await, ["/job/tree"]);
+        assert_eq!(sync("/other").await, [""; 0]);
+        assert!(is_saved(world, "/other/job/tree/f", 1));
         assert_eq!(sync("/job").await, [""; 0]);
-        assert!(is_saved(world, "/job/tree/f", 1));
     });
 }
 

@@ -100,6 +100,27 @@ fn one_user_cannot_use_up_the_memory_for_names() {
 }
 
 #[test]
+fn sync_takes_no_room_from_new_names() {
+    in_tree(
+        3,
+        |world| world.metadata_bytes_max.set(1 << 20),
+        async |_, client| {
+            let mut made = 0;
+            while make(client, format!("/t/{made}")).await == 0 {
+                made += 1;
+            }
+            for number in 0..made / 6 {
+                client.unlink(format!("/t/{number}").as_bytes()).await.unwrap();
+            }
+            assert_eq!(client.publish(Place::Path(b"/t"), |_| ()).await.unwrap().failed, 0);
+            for number in 0..made / 20 {
+                assert_eq!(make(client, format!("/t/{number}")).await, 0);
+            }
+        },
+    );
+}
+
+#[test]
 fn names_make_no_call_on_the_backing_file_system() {
     in_cluster(4, |world| async move {
         let client = &client(&world).await.client;

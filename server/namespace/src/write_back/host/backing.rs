@@ -1,180 +1,223 @@
-//! Creates backing files, and keeps their size, times and attributes in step with their inodes.
+//! Creates backing files, and keeps their size and times in step with their inodes.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::rc::Rc;
-use std::time::Duration;
-
-use bb_bfs::anchor::anchored;
-use bb_bfs::{NewEntry, Times, XattrCall, confirmed};
+use bb_bfs::{NewEntry, Times, confirmed};
 use bb_files::context::to_failure;
-use bb_files::stamp::stamp_of;
+use bb_files::stamp::{UNKNOWN_NS, stamp_of};
 use bb_mutants::Mutant;
 use bb_partition::names::mutation::Local;
-use bb_partition::names::records::{Backing, Inode};
+use bb_partition::names::records::{Backing, Contents, Inode};
+use bb_proto::Failure;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials};
-use bb_proto::{Code, Failure};
-use bb_runtime::Instant;
-use bb_runtime::sync::Notify;
 
 use super::Hosted;
-use crate::write_back::messages::{Failed, FileAction, FileCall, NewTimes, Node, Prepare, Reply};
-
-/// A request waits no longer for preparations, because its caller's timeout is near.
-const PREPARE_WAIT: Duration = Duration::from_secs(3);
-/// A result that no request has fetched for this long belongs to a pass that has ended.
-const RESULT_RETENTION: Duration = Duration::from_secs(120);
-
-/// The synced bytes of a preparation, once it has ended.
-type Outcome = Rc<RefCell<Option<Result<u64, Failure>>>>;
-
-/// The preparations whose results have not been fetched.
-#[derive(Default)]
-pub(super) struct Preparations {
-    /// By request and inode, with the time of the last request.
-    all: RefCell<BTreeMap<(u64, u64), (Outcome, Instant)>>,
-    ended: Notify,
-}
-
-impl Preparations {
-    pub fn expire(&self, now: Instant) {
-        self.all.borrow_mut().retain(|_, (_, asked_at)| now < *asked_at + RESULT_RETENTION);
-    }
-}
+use super::fork::Purpose;
+use super::permissions::Limit;
+use crate::write_back::messages::{FileAction, FileCall, NewTimes, Node};
+use crate::write_back::permissions::{Rules, needs_restriction};
+use crate::write_back::survey::Spot;
+use crate::write_back::{busy, changed_meanwhile};
 
 impl Hosted {
-    fn bfs(&self) -> &dyn bb_bfs::Bfs {
-        &*self.view.trees.ctx.bfs
-    }
-
     pub(super) async fn serve_file(&self, call: FileCall) -> Result<Node, Failure> {
         let number = call.inode;
-        let inode = match call.action {
-            None | Some(FileAction::Get(())) => self.live_inode(number)?,
-            Some(FileAction::Stat(())) => self.refresh(number).await?,
+        match call.action {
+            None | Some(FileAction::Get(())) => {}
+            Some(FileAction::Stat(())) => drop(self.refresh(number).await?),
+            Some(FileAction::BeginWrite(())) => Box::pin(self.begin_write(number)).await?,
+            Some(FileAction::ForgetFormer(nonce)) => {
+                return self.forget_former(number, nonce).await.map(|()| Node::default());
+            }
             Some(action) => {
                 let _lock = self.host.backings.lock(self.view.fid(number)).await;
-                self.change_file(number, self.live_inode(number)?, action).await?;
-                self.live_inode(number)?
+                Box::pin(self.change_file(number, action)).await?;
             }
-        };
-        Ok(self.describe(number, inode, None))
+        }
+        Ok(self.describe(number, self.live_inode(number)?, None))
     }
 
-    async fn change_file(
-        &self,
-        number: u64,
-        inode: Inode,
-        action: FileAction,
-    ) -> Result<(), Failure> {
-        let (view, now_ns) = (&self.view, self.view.trees.ctx.rt.wall().0);
-        let backing = inode.backing.as_ref().map(|backing| &backing.handle);
-        let mut local = self.local(number);
-        match (action, backing) {
-            (FileAction::BeginWrite(()), None) => {
-                local = self.create(number, &inode, false).await?;
-            }
+    async fn change_file(&self, number: u64, action: FileAction) -> Result<(), Failure> {
+        let inode = self.live_inode(number)?;
+        match action {
+            FileAction::Truncate(size) => self.truncate(number, &inode, size).await,
+            FileAction::SetTimes(times) => self.set_times(number, &inode, times).await,
+            _ if inode.backing.is_none() => Ok(()),
+            FileAction::Claim(()) => self.claim(number, Purpose::Data, u64::MAX).await,
+            FileAction::Close(()) => self.restrict(number, Limit::OwnerOnly).await,
+            FileAction::Restrict(()) => match &self.spots(&self.view.survey(), number).await?[..] {
+                [] => Ok(()),
+                spots if Spot::are_all(spots) => self.restrict(number, Limit::NoWider).await,
+                _ => self.import_permissions(number).await.map(drop),
+            },
+            _ => Ok(()),
+        }
+    }
+
+    async fn begin_write(&self, number: u64) -> Result<(), Failure> {
+        self.check_claim(number).await?;
+        let _lock = self.host.backings.lock(self.view.fid(number)).await;
+        let inode = self.live_inode(number)?;
+        match &inode.backing {
+            None => self.change(self.create(number, &inode, false).await?).await,
             // New data must not appear under an old mode.
-            (FileAction::BeginWrite(()) | FileAction::Apply(()), Some(backing)) => {
-                if inode.applied == inode.version {
-                    return Ok(());
-                }
-                self.apply(number, &inode, backing).await?;
-                local.applied = Some(inode.version);
-            }
-            (FileAction::Truncate(size), None) => {
-                (local.size, local.mtime_ns, local.ctime_ns) =
-                    (Some(size), Some(now_ns), Some(now_ns));
-            }
-            (FileAction::Truncate(size), Some(backing)) => {
-                view.on_bfs(|| self.bfs().check()).await?;
-                view.on_bfs(|| self.bfs().truncate(backing, size)).await?;
-                local = self.adopt(number, &inode).await?.unwrap_or(local);
-                // A sync only extends the file to the size that the record has already.
-                let is_sync = self.host.files.is_syncing(&self.partition, view.fid(number));
-                local.ctime_ns = local.ctime_ns.max(Some(now_ns).filter(|_| !is_sync));
-            }
-            (FileAction::SetTimes(NewTimes { atime_ns, mtime_ns, is_change }), backing) => {
-                if let Some(backing) = backing {
-                    let times = Times { atime_ns, mtime_ns };
-                    view.on_bfs(|| self.bfs().set_times(backing, times)).await?;
-                    local = self.adopt(number, &inode).await?.unwrap_or(local);
-                }
-                let shown_ns = self.describe(number, inode, None).attributes.ctime_ns;
-                (local.atime_ns, local.mtime_ns) = (atime_ns, mtime_ns.or(local.mtime_ns));
-                local.ctime_ns = Some(if is_change { now_ns.max(shown_ns) } else { shown_ns });
-            }
-            _ => return Ok(()),
+            Some(_) if needs_restriction(&inode) => self.restrict(number, Limit::NoWider).await,
+            Some(_) => Ok(()),
+        }
+    }
+
+    async fn truncate(&self, number: u64, inode: &Inode, size: u64) -> Result<(), Failure> {
+        let now_ns = Some(self.view.trees.ctx.rt.wall().0);
+        if inode.backing.is_none() {
+            return self
+                .change(Local {
+                    size: Some(size),
+                    mtime_ns: now_ns,
+                    ctime_ns: now_ns,
+                    ..self.local(number)
+                })
+                .await;
+        }
+        self.view.on_bfs(|| self.bfs().check()).await?;
+        // A sync only extends the file to the size that the record has already.
+        let is_sync = self.is_only_syncing(number);
+        if !is_sync {
+            self.claim(number, Purpose::Data, size).await?;
+        }
+        let mut local = self
+            .change_backing(number, is_sync, |handle| self.bfs().truncate(handle, size))
+            .await?;
+        if !is_sync {
+            local.ctime_ns = local.ctime_ns.max(now_ns);
         }
         self.change(local).await
     }
 
-    /// Takes the size and the mtime from the backing file, and returns the inode.
-    pub(super) async fn refresh(&self, number: u64) -> Result<Inode, Failure> {
-        let _lock = self.host.backings.lock(self.view.fid(number)).await;
-        if let Some(local) = self.adopt(number, &self.live_inode(number)?).await? {
-            self.change(local).await?;
+    async fn set_times(&self, number: u64, inode: &Inode, new: NewTimes) -> Result<(), Failure> {
+        let NewTimes { atime_ns, mtime_ns, is_change } = new;
+        let now_ns = self.view.trees.ctx.rt.wall().0;
+        let mut local = self.local(number);
+        if inode.backing.is_some() {
+            let is_sync = self.is_only_syncing(number);
+            if !is_sync {
+                self.claim(number, Purpose::Times, u64::MAX).await?;
+            }
+            let set =
+                |handle: &BfsHandle| self.bfs().set_times(handle, Times { atime_ns, mtime_ns });
+            local = self.change_backing(number, is_sync, set).await?;
         }
-        self.live_inode(number)
+        let shown_ns = self.shown_ctime(number, inode);
+        local.atime_ns = atime_ns;
+        local.mtime_ns = mtime_ns.or(local.mtime_ns);
+        local.ctime_ns = Some(if is_change { now_ns.max(shown_ns) } else { shown_ns });
+        self.change(local).await
     }
 
-    /// The change that brings an inode up to date with its backing file, if it needs one.
-    async fn adopt(&self, number: u64, inode: &Inode) -> Result<Option<Local>, Failure> {
-        let Some(old) = inode.backing.as_deref() else { return Ok(None) };
-        let found = self.view.on_bfs(|| self.bfs().stat(&old.handle)).await?;
-        let new = Backing { stamp: stamp_of(&found), blocks: found.blocks, ..old.clone() };
-        if new.stamp == old.stamp && new.blocks <= old.blocks {
-            return Ok(None);
+    /// Runs a call that changes the stamp of a claimed backing file. Returns the change to log.
+    async fn change_backing(
+        &self,
+        number: u64,
+        is_sync: bool,
+        call: impl Fn(&BfsHandle) -> bb_bfs::BfsFuture<()>,
+    ) -> Result<Local, Failure> {
+        let mut backing = self.backing(number)?;
+        if backing.contents() != Contents::Own {
+            return Err(changed_meanwhile());
         }
-        Ok(Some(Local {
+        // After a crash, the call must not look like a direct change. A sync has its own intent.
+        let needs_intent = !is_sync && self.live_inode(number)?.is_published;
+        if needs_intent {
+            backing.stamp.mtime_ns = UNKNOWN_NS;
+            self.store_backing(number, backing.clone()).await?;
+        }
+        self.view.on_bfs(|| call(&backing.handle)).await?;
+        if needs_intent {
+            self.flush_file(number, &backing.handle).await?;
+        }
+        let found = self.view.on_bfs(|| self.bfs().stat(&backing.handle)).await?;
+        self.with_stamp(number, backing, &found)
+    }
+
+    /// The change that takes an inode's size and mtime from its backing file.
+    pub(super) fn with_stamp(
+        &self,
+        number: u64,
+        old: Backing,
+        found: &Attributes,
+    ) -> Result<Local, Failure> {
+        Ok(Local {
             size: Some(found.size),
-            mtime_ns: (new.stamp != old.stamp).then_some(found.mtime_ns),
-            ctime_ns: Some(self.describe(number, inode.clone(), None).attributes.ctime_ns),
-            backing: Some(new),
+            mtime_ns: (stamp_of(found) != old.stamp).then_some(found.mtime_ns),
+            ctime_ns: Some(self.shown_ctime(number, &self.live_inode(number)?)),
+            backing: Some(Backing { stamp: stamp_of(found), blocks: found.blocks, ..old }),
             ..self.local(number)
-        }))
+        })
     }
 
-    /// Creates a durable backing file in the staging directory, and returns the change that records
-    /// it. Without `is_complete`, a sync follows, whose fsync covers the size and the times.
-    async fn create(
+    fn shown_ctime(&self, number: u64, inode: &Inode) -> i64 {
+        self.describe(number, inode.clone(), None).attributes.ctime_ns
+    }
+
+    /// The record of an inode's backing file, which must exist.
+    pub(super) fn backing(&self, number: u64) -> Result<Backing, Failure> {
+        let backing = self.live_inode(number)?.backing;
+        backing.map(|backing| *backing).ok_or_else(|| busy("the file's partition is moving"))
+    }
+
+    /// Logs that record, unless it is unchanged. The caller holds the lock of the backing file.
+    pub(super) async fn store_backing(&self, number: u64, new: Backing) -> Result<(), Failure> {
+        if self.inode(number).and_then(|inode| inode.backing).as_deref() == Some(&new) {
+            return Ok(());
+        }
+        self.change(Local { backing: Some(new), ..self.local(number) }).await
+    }
+
+    /// Creates a durable backing file in the staging directory, with the data of any earlier one.
+    /// Returns the change that records it. Without `is_complete`, the fsync of a sync follows.
+    pub(super) async fn create(
         &self,
         number: u64,
         inode: &Inode,
         is_complete: bool,
     ) -> Result<Local, Failure> {
-        let (view, bfs) = (&self.view, self.bfs());
-        let nonce = u32::try_from(view.trees.ctx.rt.random_u64() >> 32).unwrap_or_default();
-        let path = view.staged_path(number, nonce).await?;
-        let owner = Credentials { uid: inode.uid, gid: inode.gid, ..Credentials::default() };
-        let created = match inode.kind() {
-            libc::S_IFREG => {
-                bfs.open(&owner, &path, libc::O_WRONLY | libc::O_CREAT | libc::O_EXCL, 0o600).await
-            }
-            libc::S_IFDIR => bfs.mkdir(&owner, &path, 0o700).await,
-            libc::S_IFLNK => {
-                bfs.make(&owner, &path, NewEntry::Symlink { target: inode.rare().link.clone() })
-                    .await
-            }
-            kind => {
-                let special = NewEntry::Special { mode: kind, rdev: inode.rare().number };
-                bfs.make(&Credentials::default(), &path, special).await
-            }
-        };
-        let created = confirmed(bfs, created).await.map_err(|error| to_failure(&error));
-        let handle = created.inspect_err(|_| view.forget_staging(number))?.bfs_handle;
-        let completed = self.complete(number, inode, &handle, is_complete).await;
-        let Ok(found) = completed else {
-            let _ = view.remove(&path, inode.is_directory()).await;
-            return completed.map(|_| self.local(number));
-        };
-        let (stamp, blocks) = (stamp_of(&found), found.blocks);
+        let nonce = u32::try_from(self.view.trees.ctx.rt.random_u64() >> 32).unwrap_or_default();
+        let handle =
+            self.view.stage(number, nonce, async |path| self.make(inode, path).await).await?;
+        let mut backing = Backing { handle, nonce, ..Backing::default() };
+        let completed = Box::pin(self.complete(number, inode, &backing.handle, is_complete)).await;
+        if completed.is_err() {
+            let _ = self.bfs().release(&backing.handle).await;
+            let _ = self.view.remove_staged(number, &backing, inode.is_directory()).await;
+        }
+        let found = completed?;
+        backing.stamp = stamp_of(&found);
+        backing.blocks = found.blocks;
+        backing.permissions = Some(Rules::from(&found).into());
+        backing.edit_rare(|rare| rare.xattr_names = inode.rare().xattr_names());
         Ok(Local {
-            backing: Some(Backing { handle, nonce, stamp, blocks }),
+            backing: Some(backing),
             applied: Some(if inode.is_directory() { 0 } else { inode.version }),
-            ctime_ns: Some(self.describe(number, inode.clone(), None).attributes.ctime_ns),
+            ctime_ns: Some(self.shown_ctime(number, inode)),
             ..self.local(number)
         })
+    }
+
+    async fn make(&self, inode: &Inode, path: &[u8]) -> Result<BfsHandle, Failure> {
+        let bfs = self.bfs();
+        let owner = Credentials { uid: inode.uid, gid: inode.gid, ..Credentials::default() };
+        let call = match inode.kind() {
+            libc::S_IFREG => {
+                bfs.open(&owner, path, libc::O_WRONLY | libc::O_CREAT | libc::O_EXCL, 0o600)
+            }
+            libc::S_IFDIR => bfs.mkdir(&owner, path, inode.mode & 0o777),
+            libc::S_IFLNK => {
+                bfs.make(&owner, path, NewEntry::Symlink { target: inode.rare().link.clone() })
+            }
+            kind => bfs.make(
+                &Credentials::default(),
+                path,
+                NewEntry::Special { mode: kind, rdev: inode.rare().number },
+            ),
+        };
+        Ok(confirmed(bfs, call.await).await.map_err(|error| to_failure(&error))?.bfs_handle)
     }
 
     async fn complete(
@@ -184,167 +227,28 @@ impl Hosted {
         handle: &BfsHandle,
         is_complete: bool,
     ) -> Result<Attributes, Failure> {
-        let (view, is_regular) = (&self.view, inode.kind() == libc::S_IFREG);
+        let view = &self.view;
+        let is_regular = inode.kind() == libc::S_IFREG;
         if is_regular && inode.size > 0 {
+            self.copy_data(number, inode, handle).await?;
             view.on_bfs(|| self.bfs().truncate(handle, inode.size)).await?;
         }
-        if !inode.is_directory() {
-            self.set_attributes(inode, handle, Some(inode.mtime_ns)).await?;
-        }
+        self.initialize(inode, handle).await?;
         if is_regular && is_complete {
             self.flush_file(number, handle).await?;
         }
         if !Mutant::LogUnflushedHandle.is_active() {
-            view.flush(&view.staging(number).await?).await?;
+            view.flush_staging(number).await?;
         }
         view.on_bfs(|| self.bfs().stat(handle)).await
     }
 
-    async fn flush_file(&self, number: u64, handle: &BfsHandle) -> Result<(), Failure> {
+    pub(super) async fn flush_file(&self, number: u64, handle: &BfsHandle) -> Result<(), Failure> {
         // A writeback error that this reports must also reach a sync of the file.
         let (writers, bfs) = (&self.view.trees.ctx.shared.process_wide.writers, self.bfs());
         let fid = self.view.fid(number);
         self.view.on_bfs(async || writers.begin(fid).fsync(bfs, handle).await).await?;
         let _ = bfs.release(handle).await;
         Ok(())
-    }
-
-    /// Gives a backing file the inode's attributes, durably.
-    async fn apply(&self, number: u64, inode: &Inode, backing: &BfsHandle) -> Result<(), Failure> {
-        let is_regular = inode.kind() == libc::S_IFREG;
-        self.set_attributes(inode, backing, (!is_regular).then_some(inode.mtime_ns)).await?;
-        match inode.kind() {
-            libc::S_IFREG => self.flush_file(number, backing).await,
-            libc::S_IFDIR => self.view.flush(backing).await,
-            _ => Ok(()),
-        }
-    }
-
-    async fn set_attributes(
-        &self,
-        inode: &Inode,
-        backing: &BfsHandle,
-        mtime_ns: Option<i64>,
-    ) -> Result<(), Failure> {
-        let (view, bfs, server) = (&self.view, self.bfs(), &Credentials::default());
-        let path = &anchored(backing, b"");
-        let found = view.on_bfs(|| bfs.lookup(server, path, true)).await?.attributes;
-        let changes_owner = (found.uid, found.gid) != (inode.uid, inode.gid);
-        if changes_owner {
-            view.on_bfs(|| bfs.chown(server, path, Some(inode.uid), Some(inode.gid))).await?;
-        }
-        // Only an inode that has had extended attributes can have some on the BFS.
-        let has_xattrs =
-            inode.rare.is_some() && matches!(inode.kind(), libc::S_IFREG | libc::S_IFDIR);
-        if has_xattrs {
-            self.set_xattrs(inode, path, found.mode).await?;
-        }
-        if inode.kind() != libc::S_IFLNK
-            && (changes_owner || has_xattrs || found.mode != inode.mode)
-        {
-            view.on_bfs(|| bfs.chmod(server, path, inode.mode & 0o7777)).await?;
-        }
-        let times = Times { atime_ns: Some(inode.atime_ns), mtime_ns };
-        view.on_bfs(|| bfs.utimens(server, path, times)).await
-    }
-
-    async fn set_xattrs(&self, inode: &Inode, path: &[u8], mode: u32) -> Result<(), Failure> {
-        let (bfs, server, wanted) = (self.bfs(), &Credentials::default(), &inode.rare().xattrs);
-        let call = async |call: XattrCall| {
-            self.view.on_bfs(|| bfs.xattr(server, path, true, call.clone())).await
-        };
-        let listed = match call(XattrCall::List).await {
-            Err(failure) if failure.errno == libc::EOPNOTSUPP && wanted.is_empty() => Vec::new(),
-            listed => listed?,
-        };
-        if mode & libc::S_IWUSR == 0 {
-            // A server without privileges needs this.
-            self.view.on_bfs(|| bfs.chmod(server, path, mode & 0o777 | libc::S_IWUSR)).await?;
-        }
-        // The file system may keep attributes of its own in the other namespaces.
-        for name in listed.split(|byte| *byte == 0).filter(|name| name.starts_with(b"user.")) {
-            if wanted.iter().all(|xattr| xattr.name != name) {
-                call(XattrCall::Remove { name: name.to_vec() }).await?;
-            }
-        }
-        for xattr in wanted.iter().cloned() {
-            call(XattrCall::Set { name: xattr.name, value: xattr.value, flags: 0 }).await?;
-        }
-        Ok(())
-    }
-
-    /// Handles [`Prepare`].
-    pub(super) async fn prepare(&self, request: Prepare) -> Result<Reply, Failure> {
-        let (preparations, rt) = (&self.host.preparations, &self.view.trees.ctx.rt);
-        let start = |number: u64| {
-            let (this, outcome) = (self.clone(), Outcome::default());
-            let result = outcome.clone();
-            rt.spawn(async move {
-                let prepared = Box::pin(this.prepare_inode(number, request.completes)).await;
-                result.replace(Some(prepared));
-                this.host.preparations.ended.notify_all();
-            });
-            (outcome, rt.now())
-        };
-        let find = |number: &u64| {
-            let mut all = preparations.all.borrow_mut();
-            let found = all.entry((request.id, *number)).or_insert_with(|| start(*number));
-            found.1 = rt.now();
-            (*number, found.0.clone())
-        };
-        let outcomes: Vec<(u64, Outcome)> = request.inodes.iter().map(find).collect();
-        let ended = async {
-            while outcomes.iter().any(|(_, outcome)| outcome.borrow().is_none()) {
-                preparations.ended.notified().await;
-            }
-        };
-        let _ = rt.timeout(PREPARE_WAIT, ended).await;
-        let mut reply = Reply::default();
-        for (number, outcome) in outcomes {
-            let Some(result) = outcome.borrow().clone() else {
-                reply.inodes.push(number);
-                continue;
-            };
-            preparations.all.borrow_mut().remove(&(request.id, number));
-            let inode = self.inode(number).filter(|inode| inode.links > 0);
-            match (result, inode) {
-                (Err(failure), _) if failure.kind() == Code::Fenced => reply.inodes.push(number),
-                (_, None) => {}
-                (Ok(bytes), Some(inode)) => {
-                    reply.bytes += bytes;
-                    reply.nodes.push(self.describe(number, inode, None));
-                }
-                (Err(failure), Some(_)) => reply.failed.push(Failed { inode: number, failure }),
-            }
-        }
-        Ok(reply)
-    }
-
-    async fn prepare_inode(&self, number: u64, completes: bool) -> Result<u64, Failure> {
-        let fid = self.view.fid(number);
-        let bytes = self.host.residency.sync_to_publish(&self.partition, fid).await?;
-        let _lock = self.host.backings.lock(fid).await;
-        let mut inode = self.live_inode(number)?;
-        let mut local = match &inode.backing {
-            None => self.create(number, &inode, true).await?,
-            Some(_) => self.local(number),
-        };
-        let backing =
-            local.backing.as_ref().or(inode.backing.as_deref()).map(|it| it.handle.clone());
-        let is_due = match inode.is_directory() {
-            true => completes,
-            false => local.backing.is_none() && inode.applied != inode.version,
-        };
-        if let Some(backing) = backing.filter(|_| is_due) {
-            let node = self.describe(number, inode.clone(), None);
-            inode.mtime_ns = self.view.attributes(&node).await?.mtime_ns;
-            self.apply(number, &inode, &backing).await?;
-            local.applied = Some(inode.version);
-        }
-        local.publishes = !inode.is_published;
-        if local != self.local(number) {
-            self.change(local).await?;
-        }
-        Ok(bytes)
     }
 }

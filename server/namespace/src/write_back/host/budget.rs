@@ -54,7 +54,8 @@ impl Hosted {
         let (mut all, mut own) = (0, 0);
         for replica in self.host.partitions.replicas() {
             for tree in replica.state().names.trees().values() {
-                (all, own) = (all + tree.bytes(), own + tree.bytes_of(uid));
+                all += tree.charged_bytes();
+                own += tree.bytes_of(uid);
             }
         }
         // An ad hoc instance has no other user.

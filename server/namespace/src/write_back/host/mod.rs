@@ -7,11 +7,19 @@
 //! | `budget` | the memory that each user's names may take |
 //! | `opens` | opens, and the data of deferred creates |
 //! | `backing` | creating backing files, and keeping them in step with their inodes |
+//! | `permissions` | their modes, owners and extended attributes, and direct changes of those |
+//! | `fork` | direct changes of their data and places, and the copies that spare them |
+//! | `prepare` | completing them for a pass |
+//! | `open_marks` | the open files that keep a tree from ending |
 //! | `upkeep` | splitting directories, and dropping files, results and ended trees |
 
 mod backing;
 mod budget;
+mod fork;
+mod open_marks;
 mod opens;
+mod permissions;
+mod prepare;
 mod reads;
 mod transactions;
 mod upkeep;
@@ -23,7 +31,7 @@ use std::rc::Rc;
 use bb_files::FileService;
 use bb_files::opens::FileLocks;
 use bb_partition::names::mutation::{Local, NameChange, NameMutation, NameOutcome};
-use bb_partition::names::records::Inode;
+use bb_partition::names::records::{Inode, ROOT};
 use bb_partition::{Mutation, Partition, PartitionHost};
 use bb_proto::meta::{decode, encode};
 use bb_proto::{Code, Failure, ServiceClass};
@@ -31,13 +39,14 @@ use bb_residency::ResidencyService;
 use bb_runtime::boxed;
 use bb_transport::{Incoming, Response};
 
-use self::backing::Preparations;
 use self::budget::Budget;
+use self::prepare::Preparations;
 use self::upkeep::Chore;
 use super::messages::{Call, FileCall, Reply, Request};
 use super::publish::Publishers;
 use super::view::View;
 use super::{WriteBack, busy};
+use crate::contents::Reader;
 
 /// The host of one shard's names and inodes.
 pub struct NameHost {
@@ -52,6 +61,11 @@ pub struct NameHost {
     backings: FileLocks,
     preparations: Preparations,
     publishers: Publishers,
+    reader: Reader,
+    /// The open files of the last sweep.
+    marked: RefCell<BTreeSet<open_marks::OpenFile>>,
+    /// For each file in a sync, the permissions above it with which it was last checked.
+    claimed: super::Hints<bb_proto::Fid, Vec<super::permissions::Rules>>,
     /// The background work in flight, by partition and tenure.
     chores: RefCell<BTreeSet<(u32, Option<u64>, Chore)>>,
 }
@@ -77,6 +91,7 @@ async fn log(partition: &Rc<Partition>, change: NameChange) -> Result<NameOutcom
 impl NameHost {
     /// Creates the host. The names may take a part of the shard's `metadata_bytes_max`.
     pub fn new(
+        ctx: &bb_context::Context,
         trees: Rc<WriteBack>,
         partitions: Rc<PartitionHost>,
         files: Rc<FileService>,
@@ -94,6 +109,9 @@ impl NameHost {
             preparations: Preparations::default(),
             publishers: Publishers::default(),
             chores: RefCell::default(),
+            reader: Reader::new(ctx),
+            marked: RefCell::default(),
+            claimed: super::Hints::default(),
         });
         host.trees.host.get_or_init(|| Rc::downgrade(&host));
         host
@@ -190,10 +208,14 @@ impl Hosted {
             Call::Publish(job) => {
                 reply.publishing = Some(self.host.publishers.serve(&self.view, job).await);
             }
-            Call::CheckClosed(()) => self.host.files.check_closed(&self.partition, self.id())?,
+            Call::CheckClosed(()) => self.check_closed()?,
             Call::Finish(_) | Call::Resolve(_) => unreachable!("these need no tree"),
         }
         Ok(reply)
+    }
+
+    fn bfs(&self) -> &dyn bb_bfs::Bfs {
+        &*self.view.trees.ctx.bfs
     }
 
     fn id(&self) -> u64 {
@@ -202,7 +224,15 @@ impl Hosted {
 
     fn inode(&self, number: u64) -> Option<Inode> {
         let state = self.partition.state();
-        state.names.tree(self.id()).inodes().get(&number).map(|inode| Inode::clone(inode))
+        let mut inode = Inode::clone(state.names.tree(self.id()).inodes().get(&number)?);
+        let details = self.view.tree.details();
+        if number == ROOT
+            && let Some(substitute) = &details.substitute
+        {
+            inode.backing.get_or_insert_default().handle = details.root.clone();
+            inode.rare.get_or_insert_default().number = substitute.inode;
+        }
+        Some(inode)
     }
 
     /// An inode that still has its data.

@@ -1,7 +1,7 @@
 //! Opens the files of a tree, and stores the data of deferred creates.
 
 use bb_partition::Mutation;
-use bb_partition::names::records::Inode;
+use bb_partition::names::records::{Contents, Inode};
 use bb_partition::pg::mutation::{PgMutation, PgOutcome};
 use bb_proto::meta::{BfsStamp, FileHandle, FileOpen};
 use bb_proto::write_back::{DEFERRED_BYTES_MAX, FirstData};
@@ -12,7 +12,7 @@ use bb_proto::{
 
 use super::Hosted;
 use crate::write_back::bfs::FIXED_CTIME_NS;
-use crate::write_back::deleted_directly;
+use crate::write_back::data_is_gone;
 use crate::write_back::messages::{Opened, Opening};
 
 impl Hosted {
@@ -29,11 +29,17 @@ impl Hosted {
                 // New data could never be synced.
                 Err(failure) if writes && failure.kind() == Code::StaleFile => {
                     self.live_inode(opening.inode)?;
-                    return Err(deleted_directly());
+                    return Err(data_is_gone());
                 }
                 // Without the backing file, the buffered data is still readable.
                 refreshed => refreshed.unwrap_or(inode),
             };
+            if writes
+                && self.backing(opening.inode)?.contents() == Contents::Diverged
+                && !self.is_buffered(opening.inode).await?
+            {
+                return Err(data_is_gone());
+            }
         }
         let opened = self.open_inode(opening, &inode, false).await?;
         self.opened(opening, opened)

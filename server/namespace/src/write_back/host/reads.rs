@@ -160,9 +160,10 @@ impl Hosted {
             self.settled(None).await?;
         }
         Ok(match scan.selection() {
-            Selection::Differing | Selection::Outdated | Selection::Naming => {
-                self.scan_entries(&scan)
-            }
+            Selection::Published
+            | Selection::Differing
+            | Selection::Outdated
+            | Selection::Naming => self.scan_entries(&scan),
             Selection::Changed | Selection::Dropped | Selection::Unsettled => {
                 self.scan_inodes(&scan)
             }
@@ -175,7 +176,13 @@ impl Hosted {
         let inodes: BTreeSet<u64> = scan.inodes.iter().copied().collect();
         let (count, is_wanted): (u64, &dyn Fn(&Entry) -> bool) = match scan.selection() {
             Selection::Differing => (tree.differing, &Entry::differs),
-            Selection::Outdated => (tree.outdated, &Entry::is_outdated),
+            Selection::Outdated => (tree.outdated, &|entry| {
+                entry.is_outdated()
+                    && (inodes.is_empty()
+                        || inodes.contains(&entry.published)
+                        || inodes.contains(&entry.intent))
+            }),
+            Selection::Published => (1, &|entry| !entry.differs()),
             _ => (1, &|entry| inodes.contains(&entry.current)),
         };
         let directories = tree.directories().range(scan.after.directory..);

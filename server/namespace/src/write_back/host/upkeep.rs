@@ -52,6 +52,7 @@ impl NameHost {
             let Some(host) = host.upgrade() else { return };
             host.preparations.expire(rt.now());
             host.publishers.expire(rt.now());
+            host.mark_open_files();
             let before = std::mem::take(&mut prepared);
             for partition in host.partitions.partitions() {
                 if partition.state().names.is_empty() {
@@ -208,8 +209,7 @@ impl Hosted {
         let _backing = self.host.backings.lock(fid).await;
         let Some(inode) = self.inode(number) else { return Ok(()) };
         if let Some(backing) = inode.backing.as_ref().filter(|_| !inode.is_published) {
-            let path = self.view.staged_path(number, backing.nonce).await?;
-            self.view.remove(&path, inode.is_directory()).await?;
+            self.view.remove_staged(number, backing, inode.is_directory()).await?;
         }
         let local = Local { drops: true, removes: !inode.is_published, ..self.local(number) };
         let change = mutation(NameChange::Local(Box::new(local)));

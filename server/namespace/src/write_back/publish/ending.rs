@@ -7,12 +7,17 @@ use bb_bfs::{Bfs, STAGING_DIRECTORY, XattrCall, confirmed};
 use bb_files::context::to_failure;
 use bb_partition::names::mutation::Action;
 use bb_partition::names::records::{Backing, Inode, ROOT, Rare, Xattr};
-use bb_proto::meta::{BfsHandle, Credentials};
+use bb_proto::meta::{Attributes, BfsHandle, Credentials};
+use bb_proto::qos::Payer;
 use bb_proto::{Code, Failure, PartitionId};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::pass::{IN_FLIGHT, Pass};
-use crate::write_back::messages::{Call, Job, Scope};
+use super::pass::Pass;
+use super::phases::Agenda;
+use super::round::Round;
+use crate::write_back::messages::{Call, Check, Job, Scope};
+use crate::write_back::permissions::Rules;
+use crate::write_back::scans::IN_FLIGHT;
 use crate::write_back::staging::staged_inode;
 use crate::write_back::transaction::Plan;
 use crate::write_back::view::View;
@@ -20,7 +25,7 @@ use crate::write_back::{WriteBack, busy};
 
 /// A close does not wait for the server, so an open may outlast its program by a moment.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
-const LOST_AND_FOUND: &[u8] = b"lost+found";
+const LOST_AND_FOUND: &str = "lost+found";
 
 async fn xattr(bfs: &dyn Bfs, directory: &BfsHandle, call: XattrCall) -> Result<Vec<u8>, Failure> {
     let result = bfs.xattr(&Credentials::default(), &anchored(directory, b""), true, call).await;
@@ -73,7 +78,13 @@ impl View {
             for (path, _) in self.tree.chain() {
                 self.on_bfs(|| bfs.fsync_removals(Some(path))).await?;
             }
-            let backing = Backing { handle: root.clone(), ..Default::default() };
+            let rare = Rare { number: found.inode, xattrs, ..Rare::default() };
+            let mut backing = Backing {
+                handle: root.clone(),
+                permissions: Some(Rules::from(&found).into()),
+                ..Default::default()
+            };
+            backing.edit_rare(|own| own.xattr_names = rare.xattr_names());
             let inode = Inode {
                 mode: found.mode,
                 uid: found.uid,
@@ -86,7 +97,7 @@ impl View {
                 applied: 1,
                 is_published: true,
                 backing: Some(Box::new(backing)),
-                rare: Some(Box::new(Rare { number: found.inode, xattrs, ..Rare::default() })),
+                rare: Some(Box::new(rare)),
                 ..Inode::default()
             };
             let mut plan = Plan::default();
@@ -122,11 +133,16 @@ impl View {
             if !details.is_forced {
                 self.check_closed().await?;
             }
-            let job = Job { id: details.ending, ..self.job(Scope::End, ROOT) };
+            let payer = Some(Payer { uid: self.tree.uid, ..Payer::default() });
+            let job = Job { id: details.ending, payer, ..self.job(Scope::End, ROOT) };
             let state = self.publish(job).await?;
             // The list of trees is public, so this names no path.
             state.failures.into_iter().next().map_or(Ok(()), |first| {
                 let why = match state.failed {
+                    _ if first.failure.errno == libc::EEXIST => {
+                        "a name had a conflict, and both versions are kept; repeat the command"
+                            .to_owned()
+                    }
                     1 => "1 name cannot be published; `bbctl sync -r` shows it".to_owned(),
                     all => format!("{all} names cannot be published; `bbctl sync -r` shows them"),
                 };
@@ -184,16 +200,16 @@ impl Pass<'_> {
     pub async fn remove_staging(&self) -> Result<(), Failure> {
         let (view, root) = (&self.view, &self.view.tree.details().root);
         let path = anchored(root, STAGING_DIRECTORY);
-        let Some(found) = view.find(&path).await? else { return Ok(()) };
+        let Some(top) = view.staging_top().await? else { return Ok(()) };
         let empty = async |path: Vec<u8>, _| {
             let Some(found) = view.find(&path).await? else { return Ok(()) };
             self.each_entry(&found.bfs_handle, async |path, name| self.clear(&path, &name).await)
                 .await?;
             view.remove(&path, true).await
         };
-        self.each_entry(&view.check_staging(found)?, empty).await?;
+        self.each_entry(&top, empty).await?;
         view.remove(&path, true).await?;
-        self.complete(vec![ROOT]).await
+        Round::new(self, Agenda::default()).complete(vec![ROOT], Check::Never).await
     }
 
     /// Removes a file from the staging directory. One that may be wanted goes to `lost+found`.
@@ -202,9 +218,10 @@ impl Pass<'_> {
         let Some(found) = view.find(path).await? else { return Ok(()) };
         let number = staged_inode(name).unwrap_or(ROOT);
         let node = view.nodes([number]).await?.remove(&number);
-        let is_wanted = node.map_or(view.may_have_lost(view.home(number)), |node| {
-            node.inode.links > 0 && node.backing() == Some(&found.bfs_handle)
-        });
+        let is_wanted = number == ROOT
+            || node.map_or(view.may_have_lost(view.home(number)), |node| {
+                node.inode.links > 0 && node.backing() == Some(&found.bfs_handle)
+            });
         let is_directory = found.attributes.mode & libc::S_IFMT == libc::S_IFDIR;
         if !is_wanted || !is_directory && found.attributes.links > 1 {
             match view.remove(path, is_directory).await {
@@ -212,7 +229,7 @@ impl Pass<'_> {
                 result => return result,
             }
         }
-        let target = self.lost_and_found().await?;
+        let target = self.lost_and_found(&found.attributes).await?;
         tracing::warn!(tree = view.tree.label(), "a file without a name goes to lost+found");
         match view.rename(path, &anchored(&target, name), false).await {
             Err(failure) if failure.errno == libc::EEXIST => {
@@ -223,17 +240,16 @@ impl Pass<'_> {
         view.flush(&target).await
     }
 
-    /// Finds or creates the directory, which belongs to the owner of the root.
-    async fn lost_and_found(&self) -> Result<BfsHandle, Failure> {
-        let (view, root) = (&self.view, &self.view.tree.details().root);
-        let (bfs, path) = (&*view.trees.ctx.bfs, anchored(root, LOST_AND_FOUND));
-        if let Some(found) = view.find(&path).await? {
-            return Ok(found.bfs_handle);
-        }
-        let owner = view.on_bfs(|| bfs.stat(root)).await?;
-        let made = view.own_directory(root, LOST_AND_FOUND, 0o700).await?.bfs_handle;
-        let (server, path) = (Credentials::default(), anchored(&made, b""));
-        view.on_bfs(|| bfs.chown(&server, &path, Some(owner.uid), Some(owner.gid))).await?;
-        Ok(made)
+    /// Finds or creates a directory that only the owner of a file can enter.
+    async fn lost_and_found(&self, file: &Attributes) -> Result<BfsHandle, Failure> {
+        let view = &self.view;
+        let root = &view.tree.details().root;
+        let owns_root = view.on_bfs(|| view.trees.ctx.bfs.stat(root)).await?.uid == file.uid;
+        let name = if owns_root {
+            LOST_AND_FOUND.to_owned()
+        } else {
+            format!("{LOST_AND_FOUND}.{}", file.uid)
+        };
+        Ok(view.private_directory(root, name.as_bytes(), Rules::from(file)).await?.1)
     }
 }

@@ -6,16 +6,31 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `pass` | the lock of a pass, and finding the entries for its jobs |
-//! | `reconcile` | making a batch of entries true on the BFS |
-//! | `moves` | single changes of names on the BFS |
+//! | `pass` | the lock of a pass, and its rounds |
+//! | `phases`, `round` | the phases of a round, and their work |
+//! | `backlog` | the outdated entries |
+//! | `selection` | the entries that jobs ask for, and their prerequisites |
+//! | `prepare` | the requests to the hosts |
+//! | `batch` | making a batch of entries true on the BFS |
+//! | `steps` | the change of one name |
+//! | `widening` | wider modes of directories |
+//! | `repair` | files that were changed directly |
+//! | `requests` | the syncs and flushes of the residency service |
 //! | `report` | giving each job its failures, by path |
 //! | `ending` | the start and the end of a tree |
 
+mod backlog;
+mod batch;
 mod ending;
-mod moves;
 mod pass;
-mod reconcile;
+mod phases;
+mod prepare;
+mod repair;
+mod round;
+mod selection;
+mod steps;
+mod widening;
+
 mod report;
 mod requests;
 
@@ -26,7 +41,7 @@ use std::time::Duration;
 
 use bb_mutants::Mutant;
 use bb_partition::names::records::ROOT;
-use bb_proto::write_back::PublishState;
+use bb_proto::write_back::{PublishFailure, PublishState};
 use bb_proto::{Code, Failure, PartitionId};
 use bb_runtime::Instant;
 use bb_runtime::sync::Notify;
@@ -55,6 +70,8 @@ struct Queues {
     jobs: BTreeMap<(u64, u64), (Rc<Running>, Instant)>,
     /// For each tree with a pass in flight, the jobs of the next.
     waiting: BTreeMap<u64, Vec<Rc<Running>>>,
+    /// The conflicts that a server's own job has found, for each tree's next recursive sync.
+    unreported: BTreeMap<u64, Vec<PublishFailure>>,
 }
 
 /// The jobs of the trees whose roots this shard serves.
@@ -89,7 +106,7 @@ impl Publishers {
     /// Completes the pass that the root names, unless this shard is running one.
     pub fn recover(&self, view: &View) {
         if !self.0.borrow().waiting.contains_key(&view.tree.id) {
-            self.start(view, Job { id: 0, scope: Scope::Recovery.into(), inode: ROOT });
+            self.start(view, view.job(Scope::Recovery, ROOT));
         }
     }
 
@@ -104,11 +121,42 @@ impl Publishers {
     }
 }
 
+impl Queues {
+    fn pass_on_conflicts(&mut self, tree: u64, ended: &Running) {
+        match ended.job.scope() {
+            Scope::Removals | Scope::Recovery => {
+                for conflict in ended
+                    .state
+                    .borrow()
+                    .failures
+                    .iter()
+                    .filter(|failed| failed.failure.errno == libc::EEXIST)
+                {
+                    self.unreported.entry(tree).or_default().push(conflict.clone());
+                }
+            }
+            Scope::Below | Scope::CleanUp => self
+                .unreported
+                .remove(&tree)
+                .into_iter()
+                .flatten()
+                .for_each(|conflict| ended.add(conflict)),
+            Scope::File | Scope::End => {}
+        }
+    }
+}
+
+/// Takes the jobs of the next pass, whose syncs have one payer.
+fn take_jobs(waiting: &mut Vec<Rc<Running>>) -> Vec<Rc<Running>> {
+    let payer = waiting.first().and_then(|first| first.job.payer);
+    waiting.extract_if(.., |running| running.job.payer == payer).collect()
+}
+
 /// Runs passes until no job waits.
 async fn run(queues: Rc<RefCell<Queues>>, view: View) {
     let id = view.tree.id;
     loop {
-        let jobs = queues.borrow_mut().waiting.get_mut(&id).map(std::mem::take).unwrap_or_default();
+        let jobs = queues.borrow_mut().waiting.get_mut(&id).map(take_jobs).unwrap_or_default();
         if jobs.is_empty() {
             queues.borrow_mut().waiting.remove(&id);
             return;
@@ -118,6 +166,7 @@ async fn run(queues: Rc<RefCell<Queues>>, view: View) {
             Box::pin(Pass::new(view.trees.view(tree), &jobs).run()).await;
         }
         for running in jobs {
+            queues.borrow_mut().pass_on_conflicts(id, &running);
             running.state.borrow_mut().ended = true;
             running.ended.notify_all();
         }
@@ -132,7 +181,7 @@ impl View {
 
     /// A new job for an inode.
     pub fn job(&self, scope: Scope, inode: u64) -> Job {
-        Job { id: self.trees.ctx.rt.random_u64(), scope: scope.into(), inode }
+        Job { id: self.trees.ctx.rt.random_u64(), scope: scope.into(), inode, ..Job::default() }
     }
 
     /// Starts a job, or asks for its progress. After a failover, this starts it again.
@@ -143,7 +192,7 @@ impl View {
     /// Runs a job to its end.
     pub async fn publish(&self, job: Job) -> Result<PublishState, Failure> {
         loop {
-            match self.poll(job).await {
+            match self.poll(job.clone()).await {
                 Err(failure) if failure.kind() == Code::StaleFile => {
                     return Ok(PublishState::default());
                 }

@@ -12,10 +12,19 @@ use bb_residency::publishing::Publisher;
 use futures_util::future::LocalBoxFuture;
 
 use crate::write_back::WriteBack;
-use crate::write_back::messages::Scope;
+use crate::write_back::messages::{FileAction, Scope};
 use crate::write_back::view::View;
 
 impl Publisher for WriteBack {
+    fn claim_file<'a>(self: Rc<Self>, file: BfsHandle) -> LocalBoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let Some((tree, inode)) = self.inode_of(&file)? else { return Ok(()) };
+            let view = self.view(tree);
+            let claimed = view.clone().change_file(inode, FileAction::Claim(())).await;
+            claimed.inspect_err(|failure| view.free_space_after(failure.errno))
+        })
+    }
+
     fn publish_file<'a>(
         self: Rc<Self>,
         file: BfsHandle,
@@ -49,7 +58,7 @@ impl View {
         let (job, mut seen) = (self.job(Scope::Below, ROOT), PublishState::default());
         let fid = self.tree.root().into();
         while !seen.ended {
-            let now = self.poll(job).await;
+            let now = self.poll(job.clone()).await;
             let mut progress = progress.borrow_mut();
             match now {
                 Ok(now) => {

@@ -123,3 +123,19 @@ fn full_buffer_is_freed_without_the_limits_of_users() {
         assert!(world.rt.now().since(began) < SECOND * 60, "{:?}", world.rt.now().since(began));
     });
 }
+
+#[test]
+fn publishing_keeps_the_limit_of_its_job() {
+    on_servers(1, async |world| {
+        let job = Job::start(world, ALICE, 1, Current).await;
+        let client = &job.processes[0].client;
+        client.mkdir(b"/a/tree", 0o755).await.unwrap();
+        client.write_back_tree(b"/a/tree").await.unwrap();
+        write(client, "/a/tree/f", 0, &contents(8 << 20, 0)).await;
+        limit(world, &Subject::new(Scope::Job, "1001"), Class::BfsBandwidth, MIB / 2).await;
+        world.rt.sleep(SECOND * 2).await;
+        let began = world.rt.now();
+        assert_eq!(client.publish(bb_client::Place::Path(b"/a"), |_| ()).await.unwrap().failed, 0);
+        assert_near("publish", world.rt.now().since(began).as_millis().try_into().unwrap(), 16_000);
+    });
+}

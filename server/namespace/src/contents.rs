@@ -1,6 +1,7 @@
-//! Reads a whole small file. Any problem declines the query, because the client's ordinary read
-//! knows how to retry, repair and report it.
+//! Reads a file's data on a server. Any problem declines a query, because the client's ordinary
+//! read knows how to retry, repair and report it.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use bb_context::Context;
@@ -10,7 +11,9 @@ use bb_pgio::{Limits, PgIo, ReadOptions};
 use bb_proto::meta::{
     FileHandle, FileSize, FileState, Lookup, ReadThrough, ReadThroughReply, decode, encode,
 };
-use bb_proto::{Capability, Kind, LookupReply, RegionIndex, Rights, ServiceClass};
+use bb_proto::{
+    Capability, Fragment, Kind, LookupReply, PgDescriptor, RegionIndex, Rights, ServiceClass,
+};
 use bb_runtime::sync::Semaphore;
 use bb_runtime::{BufMut, BufPool};
 use bb_transport::{CallReply, Outgoing};
@@ -21,7 +24,7 @@ const BYTES_IN_FLIGHT: u64 = 4 << 20;
 
 pub(super) struct Reader {
     ctx: FileContext,
-    pool: BufPool,
+    pub pool: BufPool,
     io: PgIo,
     budget: Semaphore,
 }
@@ -57,9 +60,7 @@ impl Reader {
 
     async fn read(&self, capability: Capability, size: u64) -> Option<Vec<u8>> {
         let _permit = self.budget.acquire(size).await;
-        let lookup = Lookup { capability: (&capability).into(), len: size, ..Lookup::default() };
-        let reply = self.call(&capability, Kind::Lookup, encode(&lookup), None).await?;
-        let map = LookupReply::decode(&reply.body).ok()?;
+        let map = self.lookup(&capability, RegionIndex(0), 0..size).await?;
         if map.end < size || map.zeros_from < size {
             return None;
         }
@@ -79,6 +80,38 @@ impl Reader {
         Some(contents)
     }
 
+    /// A page of the fragments in a range of one region.
+    pub async fn lookup(
+        &self,
+        capability: &Capability,
+        region: RegionIndex,
+        range: Range<u64>,
+    ) -> Option<LookupReply> {
+        let lookup = Lookup {
+            capability: capability.into(),
+            offset: range.start,
+            len: range.end - range.start,
+            ..Lookup::default()
+        };
+        let reply = self.call(capability, region, Kind::Lookup, encode(&lookup), None).await?;
+        LookupReply::decode(&reply.body).ok()
+    }
+
+    /// Reads buffered data.
+    pub async fn read_fragment(
+        &self,
+        capability: &Capability,
+        group: &PgDescriptor,
+        fragment: Fragment,
+    ) -> Option<Vec<u8>> {
+        let mut data = vec![0; fragment.len as usize];
+        self.io
+            .read(capability, group, fragment.pg_offset as usize, &mut data, ReadOptions::default())
+            .await
+            .ok()?;
+        Some(data)
+    }
+
     /// Also prestages the file, so that the devices have it after an eviction from memory.
     async fn read_through(&self, capability: Capability, len: u32) -> Option<Vec<u8>> {
         let capability =
@@ -86,7 +119,9 @@ impl Reader {
         let read = ReadThrough { capability: (&capability).into(), len, ..ReadThrough::default() };
         let mut sink = self.pool.alloc(len as usize).await;
         sink.set_len(len as usize);
-        let reply = self.call(&capability, Kind::ReadThrough, encode(&read), Some(sink)).await?;
+        let reply = self
+            .call(&capability, RegionIndex(0), Kind::ReadThrough, encode(&read), Some(sink))
+            .await?;
         let (crc, bytes) = (decode::<ReadThroughReply>(&reply.body).ok()?.crc, reply.payload?);
         (bytes.len() == len as usize && crc32c(&bytes) == crc).then(|| bytes.to_vec())
     }
@@ -94,13 +129,14 @@ impl Reader {
     async fn call(
         &self,
         capability: &Capability,
+        region: RegionIndex,
         kind: Kind,
         body: Vec<u8>,
         sink: Option<BufMut>,
     ) -> Option<CallReply> {
         let FileContext { rt, caller, shared, .. } = &self.ctx;
         let request = Outgoing { sink, ..Outgoing::new(kind, ServiceClass::Client, TIMEOUT, body) };
-        let partition = self.ctx.partition_of(capability.fid, RegionIndex(0));
+        let partition = self.ctx.partition_of(capability.fid, region);
         shared.call_primary(rt, &**caller, partition, request).await.ok()
     }
 }

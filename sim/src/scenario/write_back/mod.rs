@@ -1,6 +1,9 @@
 //! The scenario `write-back-failures`: one directed test for each way in which a write-back tree
 //! could lose or destroy a file. The seed varies the timing, the shards and the file system.
 
+pub(crate) mod direct;
+mod rules;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,6 +16,7 @@ use bb_server::bfs::{Bfs, BfsError};
 use bb_server::node::SESSION_LEASE;
 use futures_util::future::select;
 
+use super::profile::Scenario;
 use crate::bfs::BfsFaults;
 use crate::check::{accounting, logs};
 use crate::workload::{RunContext, run_to_end};
@@ -84,6 +88,12 @@ async fn write(client: &Client, path: &str, data: &[u8]) -> Result<(), Error> {
     file.close().await
 }
 
+async fn append(client: &Client, path: &str, data: &[u8]) -> Result<(), Error> {
+    let file = client.open(path.as_bytes(), libc::O_WRONLY, 0).await?;
+    file.pwrite(data, client.stat(path.as_bytes()).await?.size).await?;
+    file.close().await
+}
+
 async fn act(client: &Client, path: &str, residency: Residency) -> Result<(), Error> {
     let file = client.open(path.as_bytes(), libc::O_RDONLY, 0).await?;
     let result = run_to_end(&file, residency).await;
@@ -132,7 +142,10 @@ pub(crate) async fn run(ctx: &Rc<RunContext>) -> Result<(), String> {
         .bfs
         .set_faults(BfsFaults { latency_max: Duration::from_millis(2), ..BfsFaults::default() });
     world.rt.sleep(SESSION_LEASE).await;
-    let names = ["swap", "foreign", "lease", "late", "purged", "full", "crash", "power", "lost"];
+    let names: &[&str] = match ctx.scenario {
+        Scenario::WriteBackRules => &rules::NAMES,
+        _ => &["swap", "foreign", "lease", "late", "purged", "full", "crash", "power", "lost"],
+    };
     for name in names {
         ctx.log_event(|| format!("directed test: {name}"));
         let process = world.connect(client_options(&world.rt, false)).await?;
@@ -159,6 +172,7 @@ impl Test<'_> {
             "full" => Box::pin(self.removed_files_free_a_full_file_system()).await,
             "crash" => Box::pin(self.publishing_survives_crashes()).await,
             "power" => Box::pin(self.staged_file_survives_a_power_cut()).await,
+            _ if rules::NAMES.contains(&name) => Box::pin(self.run_rule(name)).await,
             _ => {
                 logs::expecting(crate::run::GROUPS_LOST, Box::pin(self.lost_names_are_errors()))
                     .await
@@ -256,7 +270,7 @@ impl Test<'_> {
         self.client().rmdir(self.path("d").as_bytes()).await?;
         // The directory is removed in the background.
         self.ctx.rt().sleep(Duration::from_secs(2)).await;
-        ensure(self.publish().await?.failed == 2, "the sync does not report two conflicts")?;
+        ensure(self.publish().await?.failed == 3, "the sync does not report three conflicts")?;
         self.sync().await?;
         self.expect_files(&[
             ("d.conflict-1/inner", "d/inner"),

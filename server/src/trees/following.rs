@@ -1,0 +1,181 @@
+//! Makes write-back trees follow their roots after a direct move. A tree whose root is gone, or is
+//! in a place where no tree can be, gets a new one.
+
+use super::TreeRegistry;
+use super::roots::{REPLACED, fids_of};
+use bb_bfs::{BfsError, confirmed};
+use bb_cluster::{Command, Relocation, Tree, TreeChange};
+use bb_files::context::to_failure;
+use bb_files::fid_of;
+use bb_mutants::Mutant;
+use bb_namespace::write_back::TreeRef;
+use bb_proto::meta::Credentials;
+use bb_proto::tree::{TreeBarrier, TreeState};
+use bb_proto::{Code, Failure};
+use futures_util::{StreamExt, stream};
+use std::time::Duration;
+
+/// How often the Raft leader checks the roots.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// During an upgrade, it asks all nodes for their release once in this many checks.
+const UPGRADE_ROUNDS: u64 = 10;
+/// A root that is moving again can escape one search.
+const SEARCHES: u32 = 3;
+/// The most entries beside the old name of a moved directory that a search examines.
+const SIBLINGS_MAX: usize = 1_000;
+const TREES_IN_FLIGHT: usize = 8;
+
+fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
+    [directory.strip_suffix(b"/").unwrap_or(directory), name].join(&b'/')
+}
+
+impl TreeRegistry {
+    /// On the Raft leader, checks the roots for as long as the server runs.
+    pub(crate) async fn watch_roots(self) {
+        for round in 0_u64.. {
+            self.ctx.rt.sleep(INTERVAL).await;
+            let annex = self.ctx.shared.annex();
+            if self.membership.leader() != Some(self.ctx.shared.node)
+                || annex.trees.iter().all(|tree| tree.write_back.is_none())
+            {
+                continue;
+            }
+            if annex.has_format_16 {
+                self.follow_roots().await;
+            } else if round % UPGRADE_ROUNDS == 0 {
+                self.enable_format_16().await;
+            }
+        }
+    }
+
+    /// This has no effect until all servers are upgraded.
+    pub(super) async fn enable_format_16(&self) {
+        if !self.ctx.shared.annex().has_format_16
+            && let Err(failure) =
+                self.membership.change_annex(&Command::tree(TreeChange::EnableFormat16(()))).await
+        {
+            tracing::debug!(%failure, "cannot enable format 16 yet; will retry");
+        }
+    }
+
+    /// Returns the trees that are not known to be at their paths afterwards.
+    pub(super) async fn follow_roots(&self) -> Vec<Tree> {
+        let annex = self.ctx.shared.annex();
+        let follow = async |tree: &Tree| {
+            let failure = Box::pin(self.follow(tree.id)).await.err()?;
+            tracing::debug!(tree = tree.label(), %failure, "cannot follow a root; will retry");
+            Some(tree.clone())
+        };
+        stream::iter(&annex.trees)
+            .map(follow)
+            .buffered(TREES_IN_FLIGHT)
+            .filter_map(std::future::ready)
+            .collect()
+            .await
+    }
+
+    async fn follow(&self, id: u64) -> Result<(), Failure> {
+        let is_live = |tree: &TreeRef| {
+            tree.state() != TreeState::Starting
+                && !tree.details().is_sealed
+                && !tree.is_whole_namespace()
+        };
+        let Some(tree) = self.write_back.tree(id).filter(is_live) else { return Ok(()) };
+        // A lookup can miss an existing entry.
+        if Mutant::TrustRootPath.is_active()
+            || self.is_in_place(&tree).await?
+            || self.is_in_place(&tree).await?
+        {
+            return Ok(());
+        }
+        if !self.ctx.shared.annex().has_format_16 {
+            return Err(Failure::new(Code::Unsupported, "all servers must first run this release"));
+        }
+        self.write_back.view(tree.clone()).reroute().await?;
+        self.membership.catch_up().await?;
+        if self.write_back.tree(id).is_some_and(|now| now.revision() == tree.revision()) {
+            let to = match self.search(&tree).await? {
+                Some(found) => found,
+                None => self.substitute(&tree).await?,
+            };
+            if to.path == tree.path && to.fids == tree.fids {
+                return Ok(());
+            }
+            let path = String::from_utf8_lossy(&to.path).replace(char::is_control, "?");
+            let cause = format!("{REPLACED} directly; the tree is now {path}");
+            self.membership
+                .change_annex(&Command::tree(TreeChange::Relocate(to)).because(&cause))
+                .await?;
+        }
+        self.barrier(TreeBarrier::default()).await
+    }
+
+    /// Describes a move to `path`, if it is a directory at which the tree can be.
+    async fn relocation(&self, tree: &Tree, path: Vec<u8>) -> Result<Option<Relocation>, Failure> {
+        let chain = self.chain(&path).await?;
+        let Some(root) = chain.last() else { return Ok(None) };
+        let to = Relocation {
+            revision: tree.revision(),
+            path,
+            fids: fids_of(&chain),
+            root: root.bfs_handle.clone(),
+            inode: root.attributes.inode,
+        };
+        let mut annex = (*self.ctx.shared.annex()).clone();
+        Ok(annex.relocate(&to, 0).is_ok().then_some(to))
+    }
+
+    /// The path of the deepest ancestor that is still in its place.
+    async fn surviving_ancestor<'a>(&self, tree: &'a Tree) -> Result<&'a [u8], Failure> {
+        let chain = self.chain(&tree.path).await?;
+        let ancestors = tree.chain().take(tree.fids.len() - 1).zip(&chain);
+        let intact = ancestors.take_while(|((_, fid), found)| *fid == fid_of(&found.bfs_handle));
+        Ok(intact.last().map_or(b"/", |((path, _), _)| path))
+    }
+
+    async fn search(&self, tree: &TreeRef) -> Result<Option<Relocation>, Failure> {
+        let bfs = &*self.ctx.bfs;
+        let root = &tree.details().root;
+        let is_at = async |path| {
+            Ok::<_, Failure>(self.relocation(tree, path).await?.filter(|to| to.root == *root))
+        };
+        for _ in 0..SEARCHES {
+            let reported = match confirmed(bfs, bfs.path_of(root).await).await {
+                Err(BfsError::Errno(libc::ESTALE)) => None,
+                reported => reported.map_err(|error| to_failure(&error))?,
+            };
+            if let Some(to) = is_at(reported.unwrap_or_else(|| tree.path.clone())).await? {
+                return Ok(Some(to));
+            }
+            self.ctx.rt.sleep(INTERVAL / 10).await;
+        }
+        // Some file systems find no path for a handle. Most moves only change one name.
+        let parent = self.surviving_ancestor(tree).await?;
+        let below = &tree.path[join(parent, b"").len()..];
+        let rest = &below[below.iter().position(|byte| *byte == b'/').unwrap_or(below.len())..];
+        let page =
+            confirmed(bfs, bfs.readdir(&Credentials::default(), parent, b"", SIBLINGS_MAX).await)
+                .await;
+        for entry in page.map_err(|error| to_failure(&error))?.entries {
+            if let Some(to) = is_at([&join(parent, &entry.name), rest].concat()).await? {
+                return Ok(Some(to));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn substitute(&self, tree: &TreeRef) -> Result<Relocation, Failure> {
+        let view = self.write_back.view(tree.clone());
+        // The longer path may exceed the limits of a tree.
+        for parent in [self.surviving_ancestor(tree).await?, b"/"] {
+            let (_, found) =
+                crate::rule_path::real_directory(&self.ctx, &Credentials::default(), parent)
+                    .await?;
+            let path = join(parent, &view.create_substitute(&found.bfs_handle).await?);
+            if let Some(to) = self.relocation(tree, path).await? {
+                return Ok(to);
+            }
+        }
+        Err(Failure::errno(libc::ESTALE, REPLACED))
+    }
+}
