@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bb_client::{Entry, File, LockOwner, Place};
+use bb_proto::write_back::may_be_in_tree;
 use fuser::{Errno, FileHandle, FopenFlags};
 
 use super::names::Found;
@@ -174,7 +175,7 @@ impl Call {
                 Err(Errno::ESTALE)
             }
             // The root of the tree may have been moved, and the handle would lead to the old file.
-            Err(Errno::ESTALE) if !is_retry && handle.tree().is_some() => Err(Errno::ESTALE),
+            Err(Errno::ESTALE) if !is_retry && may_be_in_tree(id) => Err(Errno::ESTALE),
             Err(error @ Errno::ETIMEDOUT) => Err(error),
             _ => self.open_by_handle(flags, kernel_flags & FMODE_EXEC != 0).await,
         };
