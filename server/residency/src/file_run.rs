@@ -491,8 +491,9 @@ impl ResidencyService {
                     Code::Busy if failure.value == STILL_RUNNING => {
                         deadline = self.ctx.rt.now() + RETRY_TIMEOUT;
                     }
-                    // After a concurrent truncate, the retry uses the new size and epoch.
-                    Code::Busy | Code::Fenced | Code::OldTruncateEpoch
+                    // After a concurrent truncate, the retry uses the new size and epoch. It also
+                    // opens a region again that was closed before a prestage had logged its intent.
+                    Code::Busy | Code::Fenced | Code::OldTruncateEpoch | Code::RegionUnknown
                         if self.ctx.rt.now() < deadline =>
                     {
                         self.blocked.note(self.ctx.rt.now(), job.fid, &failure);

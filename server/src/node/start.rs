@@ -130,7 +130,6 @@ impl Shard {
             rt.spawn(shard.membership().clone().watch_for_restore(shard.ctx.bfs.clone()));
             rt.spawn(super::activity::record(rt.clone(), Rc::downgrade(&shard)));
             rt.spawn(shard.tree_registry().resume_interrupted());
-            rt.spawn(shard.tree_registry().watch_roots());
             rt.spawn(shard.rule_registry().expire());
             rt.spawn(shard.clone().record_waits());
             shard.mark_devices_failed(resources.failed_devices);

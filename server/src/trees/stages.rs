@@ -128,8 +128,14 @@ impl TreeRegistry {
 
     /// On the Raft leader, completes the starts and ends whose server and client have both gone.
     pub(crate) async fn resume_interrupted(self) {
+        let mut watches_roots = false;
         loop {
             let before = self.ctx.shared.annex();
+            // A cluster without write-back trees needs no check every second.
+            if before.has_format_14 && !watches_roots {
+                watches_roots = true;
+                self.ctx.rt.spawn(self.clone().watch_roots());
+            }
             self.ctx.rt.sleep(RESUME_INTERVAL).await;
             for tree in before.trees.iter().filter(|tree| !tree.is_active()) {
                 if self.membership.leader() == Some(self.ctx.shared.node)
