@@ -74,7 +74,8 @@ pub(super) const fn is_regular(attributes: &Attributes) -> bool {
 
 /// A `FileHandle` that identifies a file but grants no rights.
 pub(super) fn handle_without_rights(fid: Fid, state: &FileState) -> FileHandle {
-    let (session, rights) = (SessionId(0), Rights(0));
+    let session = SessionId(0);
+    let rights = Rights(0);
     FileHandle {
         capability: (&Capability { session, fid, rights, signature: [0; 16] }).into(),
         region_log2: state.region_log2,

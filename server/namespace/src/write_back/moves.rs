@@ -24,7 +24,8 @@ pub fn with_suffix(name: &[u8], suffix: &str) -> Vec<u8> {
 impl View {
     /// Removes a name. A missing one is no failure.
     pub(super) async fn remove(&self, path: &[u8], is_directory: bool) -> Result<(), Failure> {
-        let (bfs, server) = (&*self.trees.ctx.bfs, &Credentials::default());
+        let bfs = &*self.trees.ctx.bfs;
+        let server = &Credentials::default();
         let remove = async || match is_directory {
             true => bfs.rmdir(server, path).await,
             false => bfs.unlink(server, path).await.map(drop),
@@ -43,7 +44,8 @@ impl View {
         paths: [&[u8]; N],
         call: impl Fn() -> F,
     ) -> Result<(), Failure> {
-        let (bfs, server) = (&*self.trees.ctx.bfs, &Credentials::default());
+        let bfs = &*self.trees.ctx.bfs;
+        let server = &Credentials::default();
         match call().await {
             Err(failure) if failure.errno == libc::EACCES && bfs.is_single_user() => {}
             result => return result,
@@ -65,7 +67,8 @@ impl View {
         to: &[u8],
         replaces: bool,
     ) -> Result<(), Failure> {
-        let (bfs, server) = (&*self.trees.ctx.bfs, &Credentials::default());
+        let bfs = &*self.trees.ctx.bfs;
+        let server = &Credentials::default();
         let rename = |flags| {
             let call = move || {
                 self.on_bfs(

@@ -28,7 +28,8 @@ const fn ticket_of(file: Fid) -> Fid {
 impl InTree<'_> {
     /// Handles for deferred creates in `partition`, if the caller has a cache.
     pub fn spares(&self, partition: PartitionId, count: usize) -> Vec<Spare> {
-        let (view, shared) = (&self.place.view, &self.access.ctx.shared);
+        let view = &self.place.view;
+        let shared = &self.access.ctx.shared;
         let spare = |_| {
             let number = view.new_number(Some(partition));
             let (fid, owner) = (view.fid(number), self.request.owner);
@@ -44,7 +45,8 @@ impl InTree<'_> {
     }
 
     pub async fn create_deferred(&self, op: &OpCreate) -> Result<NamespaceReply, Failure> {
-        let (view, shared) = (&self.place.view, &self.access.ctx.shared);
+        let view = &self.place.view;
+        let shared = &self.access.ctx.shared;
         let number = synthetic(&op.spare.handle.bfs_handle).filter(|(tree, number)| {
             let ticket = ticket_of(view.fid(*number));
             *tree == view.tree.id
