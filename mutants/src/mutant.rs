@@ -220,7 +220,7 @@ pub enum Mutant {
     KeepExclusiveLease,
     /// Invariant 22: a deferred create that finds a file truncates it.
     LateCreateTruncates,
-    /// Invariant 23: a renamed file is replaced on the BFS without a move to the staging directory.
+    /// Invariant 23: a renamed file is replaced on the BFS before it has its new name.
     SkipWithdrawal,
     /// Invariant 23: a pass takes any file under a name for the one that it has published there.
     SkipIdentityCheck,
@@ -256,6 +256,12 @@ pub enum Mutant {
     PublishForAnyUser,
     /// Invariant 26: the answers of a cached tree never expire.
     KeepOldAnswers,
+    /// Invariant 26: several calls retire a user's staging directory at once.
+    RetireStagingTwice,
+
+    // Staging
+    /// Invariant 25: a sync walks its tree only once.
+    WalkOnce,
 
     // Transfer queues
     /// A new primary gives the claims on transfers no fresh lease.

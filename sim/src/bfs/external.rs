@@ -43,6 +43,11 @@ impl SimBfs {
         self.shared.current_tree().chmod(&Credentials::default(), path.as_bytes(), mode)
     }
 
+    /// Changes an owner out of band.
+    pub(crate) fn external_chown(&self, path: &str, uid: u32) -> Result<(), BfsError> {
+        self.shared.current_tree().chown(&Credentials::default(), path.as_bytes(), Some(uid), None)
+    }
+
     /// Like [`SimBfs::external_rename`], but keeps any file at the target, and the handle valid.
     pub(crate) fn external_move(&self, from: &str, to: &str) -> Result<(), BfsError> {
         let mut tree = self.shared.current_tree();

@@ -209,6 +209,7 @@ pub const ALL: &[MutantTarget] = &[
     target("26", "undo-direct-chmod", Mutant::UndoDirectChmod, Scenario::WriteBackRules, 0),
     target("26", "publish-for-any-user", Mutant::PublishForAnyUser, Scenario::WriteBackRules, 0),
     target("26", "keep-old-answers", Mutant::KeepOldAnswers, Scenario::WriteBackRules, 0),
+    target("26", "retire-staging-twice", Mutant::RetireStagingTwice, Scenario::WriteBackRules, 0),
 ];
 
 /// Looks a mutant up by its name on the command line.

@@ -17,7 +17,7 @@ pub const PAGE_ENTRIES: usize = 1_000;
 pub struct Request {
     #[prost(uint64, tag = "1")]
     pub tree: u64,
-    #[prost(oneof = "Call", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14")]
+    #[prost(oneof = "Call", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15")]
     pub call: Option<Call>,
 }
 
@@ -56,6 +56,9 @@ pub enum Call {
     /// Fails with `EBUSY` if a file is open, and with `Busy` while that is unknown.
     #[prost(message, tag = "14")]
     CheckClosed(()),
+    /// Has the root's primary remove a staging directory that belongs to a user.
+    #[prost(message, tag = "15")]
+    RetireStaging(()),
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
@@ -173,6 +176,8 @@ pub enum Selection {
     Unsettled = 5,
     /// The entries that do not differ.
     Published = 6,
+    /// The files that have a writer or unsynced data.
+    Unsynced = 7,
 }
 
 /// Returns a page of entries or of inode numbers, and the position at which to continue.

@@ -11,6 +11,7 @@ use bb_partition::names::records::Backing;
 use bb_proto::Failure;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials};
 
+use super::messages::Call;
 use super::moves::is_gone;
 use super::survey::Spot;
 use super::view::View;
@@ -97,38 +98,49 @@ impl View {
         mode: u32,
     ) -> Result<FoundFile, Failure> {
         let (bfs, path) = (&*self.trees.ctx.bfs, anchored(parent, name));
-        let found = match self.find(&path).await? {
-            Some(found) => found,
-            None => {
-                match confirmed(bfs, bfs.mkdir(&Credentials::default(), &path, mode).await).await {
-                    Ok(found) => found,
-                    // Another server was faster, or the call has failed after it took effect.
-                    Err(error) => self.find(&path).await?.ok_or_else(|| to_failure(&error))?,
-                }
-            }
-        };
-        Ok(found)
+        if let Some(found) = self.find(&path).await? {
+            return Ok(found);
+        }
+        let failure =
+            match confirmed(bfs, bfs.mkdir(&Credentials::default(), &path, mode).await).await {
+                Ok(found) => return Ok(found),
+                // Another server was faster. If its directory is missing below, a purge has removed it.
+                Err(BfsError::Errno(libc::EEXIST)) => super::errno(libc::ENOENT),
+                Err(error) => to_failure(&error),
+            };
+        // The call may also have failed after it took effect.
+        self.find(&path).await?.ok_or(failure)
     }
 
     /// Finds the staging directory, and closes it again after a `chmod -R` by root. One that belongs
-    /// to a user is set aside, because that user may have opened it. Its files then count as moved.
+    /// to a user is retired, because that user may have opened it. Its files then count as moved.
     pub(super) async fn staging_top(&self) -> Result<Option<BfsHandle>, Failure> {
-        let root = &self.tree.details().root;
-        let path = anchored(root, STAGING_DIRECTORY);
+        let path = anchored(&self.tree.details().root, STAGING_DIRECTORY);
         let Some(found) = self.find(&path).await? else { return Ok(None) };
         if self.restore_mode(&found, TOP_MODE).await? {
             return Ok(Some(found.bfs_handle));
+        }
+        Box::pin(self.call(self.publisher(), Call::RetireStaging(()))).await?;
+        Ok(None)
+    }
+
+    /// Removes a user's staging directory, or sets it aside if it has files. Calls must take turns,
+    /// because a second one could otherwise remove the new directory that another host has made.
+    pub(super) async fn retire_staging(&self) -> Result<(), Failure> {
+        let root = &self.tree.details().root;
+        let path = anchored(root, STAGING_DIRECTORY);
+        let Some(found) = self.find(&path).await? else { return Ok(()) };
+        if self.restore_mode(&found, TOP_MODE).await? {
+            return Ok(());
         }
         for index in 0..SUBDIRECTORIES {
             let _ =
                 self.remove(&anchored(&found.bfs_handle, &subdirectory_name(index)), true).await;
         }
-        if self.spot_at(0, path.clone(), &found.bfs_handle).await?.is_some()
-            && self.remove(&path, true).await.is_err()
-        {
+        if self.remove(&path, true).await.is_err() {
             self.set_aside(&path, root, b"staging").await?;
         }
-        Ok(None)
+        Ok(())
     }
 
     /// Gives a directory of the server its mode. Returns false for any other file.

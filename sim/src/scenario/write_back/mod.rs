@@ -119,6 +119,10 @@ pub(crate) async fn sync(
     Ok(())
 }
 
+fn calm() -> BfsFaults {
+    BfsFaults { latency_max: Duration::from_millis(2), ..BfsFaults::default() }
+}
+
 fn ensure(holds: bool, why: &str) -> Outcome {
     if holds { Ok(()) } else { Err(why.into()) }
 }
@@ -138,9 +142,7 @@ struct Test<'a> {
 pub(crate) async fn run(ctx: &Rc<RunContext>) -> Result<(), String> {
     let world = &ctx.world;
     world.bfs.evict_dead_hosts();
-    world
-        .bfs
-        .set_faults(BfsFaults { latency_max: Duration::from_millis(2), ..BfsFaults::default() });
+    world.bfs.set_faults(calm());
     world.rt.sleep(SESSION_LEASE).await;
     let names: &[&str] = match ctx.scenario {
         Scenario::WriteBackRules => &rules::NAMES,

@@ -1,11 +1,12 @@
 //! The scenario `write-back-rules`: directed tests of invariant 26 (direct changes).
 
-use super::{Outcome, Test, act, ensure, errno, read, write};
+use super::{Outcome, Test, act, calm, ensure, errno, read, write};
+use crate::bfs::BfsFaults;
 use bb_client::{Client, Place};
 use bb_proto::meta::{Credentials, Residency};
 use std::time::Duration;
 
-pub(super) const NAMES: [&str; 13] = [
+pub(super) const NAMES: [&str; 14] = [
     "archive",
     "edit",
     "snapshot",
@@ -15,6 +16,7 @@ pub(super) const NAMES: [&str; 13] = [
     "private",
     "widen",
     "chmod",
+    "chown",
     "stranger",
     "forced",
     "open",
@@ -33,6 +35,7 @@ impl Test<'_> {
             "private" => Box::pin(self.automatic_sync_keeps_data_private()).await,
             "widen" => Box::pin(self.wider_mode_waits_for_removals()).await,
             "chmod" => Box::pin(self.direct_chmod_is_kept()).await,
+            "chown" => Box::pin(self.recursive_chown_fails_no_sync()).await,
             "stranger" => Box::pin(self.stranger_publishes_no_private_name()).await,
             "forced" => Box::pin(self.forced_end_keeps_files_private()).await,
             "open" => Box::pin(self.only_open_files_keep_a_tree()).await,
@@ -240,6 +243,36 @@ impl Test<'_> {
             "the tree keeps the old mode",
         )?;
         self.expect_secret()
+    }
+
+    /// A `chown -R` by root gives the staging directory to a user. All hosts then need a new one at
+    /// the same time.
+    async fn recursive_chown_fails_no_sync(&self) -> Outcome {
+        let bfs = &self.ctx.world.bfs;
+        self.start_with(&["first"]).await?;
+        // Some calls are late enough for other hosts to make the new directory meanwhile.
+        bfs.set_faults(BfsFaults {
+            hang_ppm: 100_000,
+            hang_max: Duration::from_millis(50),
+            ..calm()
+        });
+        for round in 0..2 {
+            for file in bfs.listing().iter().filter(|file| file.path.starts_with(&self.root)) {
+                bfs.external_chown(&file.path, 7)?;
+            }
+            for number in 0..20 {
+                self.put(&format!("{round}.{number}"), b"new").await?;
+            }
+            // Until then, the hosts trust the old staging directory.
+            self.ctx.rt().sleep(Duration::from_secs(2)).await;
+            self.sync().await?;
+        }
+        bfs.set_faults(calm());
+        let aside = self.path("staging.conflict");
+        ensure(
+            bfs.listing().iter().all(|file| !file.path.starts_with(&aside)),
+            "a host has set the new staging directory aside",
+        )
     }
 
     async fn stranger_publishes_no_private_name(&self) -> Outcome {

@@ -30,6 +30,7 @@ use std::rc::Rc;
 
 use bb_files::FileService;
 use bb_files::opens::FileLocks;
+use bb_mutants::Mutant;
 use bb_partition::names::mutation::{Local, NameChange, NameMutation, NameOutcome};
 use bb_partition::names::records::{Inode, ROOT};
 use bb_partition::{Mutation, Partition, PartitionHost};
@@ -59,6 +60,8 @@ pub struct NameHost {
     lifetimes: FileLocks,
     /// Orders the calls on a backing file. It is taken after the file lock.
     backings: FileLocks,
+    /// Admits one call of [`View::retire_staging`] for each root.
+    retirements: FileLocks,
     preparations: Preparations,
     publishers: Publishers,
     reader: Reader,
@@ -106,6 +109,7 @@ impl NameHost {
             budget: Budget::new(metadata_bytes_max),
             lifetimes: FileLocks::default(),
             backings: FileLocks::default(),
+            retirements: FileLocks::default(),
             preparations: Preparations::default(),
             publishers: Publishers::default(),
             chores: RefCell::default(),
@@ -209,6 +213,11 @@ impl Hosted {
                 reply.publishing = Some(self.host.publishers.serve(&self.view, job).await);
             }
             Call::CheckClosed(()) => self.check_closed()?,
+            Call::RetireStaging(()) => {
+                let turn = self.host.retirements.lock(self.view.tree.root()).await;
+                let _turn = (!Mutant::RetireStagingTwice.is_active()).then_some(turn);
+                boxed(|| self.view.retire_staging()).await?;
+            }
             Call::Finish(_) | Call::Resolve(_) => unreachable!("these need no tree"),
         }
         Ok(reply)

@@ -10,7 +10,7 @@ mod owner;
 
 use self::model::{Model, records};
 use self::neighbour::Guarded;
-use super::{Outcome, RECOVERY_TIME, STAGING, act, ensure, read};
+use super::{Outcome, RECOVERY_TIME, STAGING, act, calm, ensure, read};
 use crate::bfs::BfsFaults;
 use crate::workload::RunContext;
 use crate::world::{Operator, Setup, client_options};
@@ -49,10 +49,6 @@ pub(crate) async fn run(ctx: &Rc<RunContext>) -> Result<(), String> {
         guarded: RefCell::default(),
     };
     Box::pin(run.run()).await.map_err(|why| why.to_string())
-}
-
-fn calm() -> BfsFaults {
-    BfsFaults { latency_max: Duration::from_millis(2), ..BfsFaults::default() }
 }
 
 impl Run<'_> {
