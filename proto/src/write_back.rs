@@ -148,6 +148,9 @@ pub struct PublishState {
     /// The first of them.
     #[prost(message, repeated, tag = "5")]
     pub failures: Vec<PublishFailure>,
+    /// For a count at a root that was moved directly: a file has a writer or unsynced data.
+    #[prost(bool, tag = "6")]
+    pub has_unsynced_files: bool,
 }
 
 /// A name that was not published, or that had a conflict.

@@ -77,9 +77,7 @@ impl Client {
             let has_left = !tree.former_path.is_empty()
                 && is_below(&tree.former_path, &roots)
                 && !is_below(&tree.path, &roots);
-            if has_left
-                && self.unpublished(Place::Path(&tree.path)).await.is_ok_and(|names| names > 0)
-            {
+            if has_left && self.moved_tree_needs_sync(&tree).await? {
                 let path = String::from_utf8_lossy(&tree.path).replace(char::is_control, "?");
                 let why = format!(
                     "the write-back tree there was moved or removed directly, and is now '{path}'; sync that"

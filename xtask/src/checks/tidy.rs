@@ -69,7 +69,7 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ("client-lib/c-api", "proto erasure client-lib client-lib/hosted"),
     ("client-lib/admire", "client-lib client-lib/hosted"),
     ("client-lib/hercules", "client-lib client-lib/hosted"),
-    ("client-lib/staging", "proto runtime cluster health client-lib client-lib/hosted"),
+    ("client-lib/staging", "mutants proto runtime cluster health client-lib client-lib/hosted"),
     (
         "client-lib/instances",
         "proto runtime erasure cluster health client-lib client-lib/hosted client-lib/staging",

@@ -6,6 +6,7 @@
 use crate::error::{Error, Result};
 use crate::store::tree::{Entries, Entry, Kind, SourceAttributes};
 use bb_client::walk::Node;
+use bb_mutants::Mutant;
 use futures_util::future::{Either, FutureExt, select};
 use futures_util::stream::{self, StreamExt};
 use std::cell::RefCell;
@@ -136,7 +137,8 @@ pub async fn files(
         roots = Box::pin(run.walk(&roots, !misses.is_empty())).await;
         let mut history = run.history.borrow_mut();
         history.walks += 1;
-        let is_settled = history.walks > 1 && history.missed.is_empty();
+        let is_settled =
+            history.walks > 1 && history.missed.is_empty() || Mutant::WalkOnce.is_active();
         for (identity, error) in std::mem::take(&mut history.missed) {
             let count = misses.entry(identity).or_default();
             *count += 1;

@@ -14,7 +14,7 @@ use bb_proto::{Code, Failure, Kind};
 use futures_util::stream::{self, StreamExt};
 
 use super::attributes::{xattr_names, xattr_value};
-use super::messages::{Job, Node, Scope};
+use super::messages::{Job, Node, Scope, Selection};
 use super::names::NewFile;
 use super::permissions::{READ, Rules};
 use super::routing::Place;
@@ -220,7 +220,12 @@ impl InTree<'_> {
         let (view, caller) = (&self.place.view, &self.request.credentials);
         let mut state = PublishState::default();
         if op.id == 0 {
-            (state.ended, state.names) = (true, view.count_unpublished(node.number).await?);
+            state.ended = true;
+            state.names = view.count_unpublished(node.number).await?;
+            if node.number == ROOT && !view.tree.details().former_path.is_empty() {
+                let unsynced = view.collect(Selection::Unsynced, &[]).await?;
+                state.has_unsynced_files = !unsynced.inodes.is_empty();
+            }
             return Ok(TreeDetail { publishing: Some(state), ..TreeDetail::default() });
         }
         // As for the sync of a file, any access permits it.

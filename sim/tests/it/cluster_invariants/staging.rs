@@ -104,6 +104,18 @@ async fn populate(client: &Client, seed: u64) {
 
 #[test]
 fn invariant_25_sync_saves_the_files_that_a_job_renames_meanwhile() {
+    sync_beside_renames();
+}
+
+#[cfg(feature = "mutants")]
+#[test]
+#[should_panic(expected = "the sync has missed file")]
+fn invariant_25_detects_the_mutant_that_walks_once() {
+    let _injection = bb_mutants::Mutant::WalkOnce.inject();
+    sync_beside_renames();
+}
+
+fn sync_beside_renames() {
     for seed in seeds() {
         simulate(seed, async |world, owner| {
             populate(owner, seed).await;
@@ -137,7 +149,7 @@ fn invariant_25_sync_saves_the_files_that_a_job_renames_meanwhile() {
                     let places = [format!("/job/a/{number}"), format!("/job/z/deep/{number}")];
                     assert!(
                         places.iter().any(|path| is_saved(world, path, number)),
-                        "file {number}"
+                        "the sync has missed file {number}"
                     );
                 }
             };
@@ -167,6 +179,16 @@ fn invariant_25_sync_names_stranded_files_and_moved_trees() {
         assert_eq!(sync("/other").await, [""; 0]);
         assert!(is_saved(world, "/other/job/tree/f", 1));
         assert_eq!(sync("/job").await, [""; 0]);
+
+        // New data in a published file adds no unpublished name.
+        let file = owner.open(b"/other/job/tree/f", libc::O_WRONLY, 0).await.expect("opens");
+        file.pwrite(&contents(2), 0).await.expect("writes");
+        file.close().await.expect("closes");
+        world.bfs.external_rename(b"/other/job", b"/plain/job").expect("moves");
+        assert_eq!(sync("/other").await, ["/other/job/tree"]);
+        assert_eq!(sync("/plain/job").await, [""; 0]);
+        assert!(is_saved(world, "/plain/job/tree/f", 2));
+        assert_eq!(sync("/other").await, [""; 0]);
     });
 }
 

@@ -6,7 +6,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
 use bb_files::blocks::blocks_with_buffer;
-use bb_partition::file::record::reported_mtime;
+use bb_partition::file::record::{FileRecord, reported_mtime};
 use bb_partition::names::Key;
 use bb_partition::names::mutation::Attempt;
 use bb_partition::names::records::{Entry, Inode, NamedEntry};
@@ -167,7 +167,18 @@ impl Hosted {
             Selection::Changed | Selection::Dropped | Selection::Unsettled => {
                 self.scan_inodes(&scan)
             }
+            Selection::Unsynced => Box::pin(self.scan_unsynced(&scan)).await?,
         })
+    }
+
+    async fn scan_unsynced(&self, scan: &Scan) -> Result<Reply, Failure> {
+        let mut reply = self.scan_inodes(scan);
+        for number in std::mem::take(&mut reply.inodes) {
+            if self.host.files.has_changes(&self.partition, self.view.fid(number)).await? {
+                reply.inodes.push(number);
+            }
+        }
+        Ok(reply)
     }
 
     fn scan_entries(&self, scan: &Scan) -> Reply {
@@ -211,7 +222,11 @@ impl Hosted {
                 || inode.is_directory()
                 || state.files.get(self.view.fid(number)).is_some()
         };
+        let may_be_unsynced = |number: u64| {
+            state.files.get(self.view.fid(number)).is_some_and(FileRecord::may_have_unsynced_data)
+        };
         let (count, is_wanted): (u64, Filter<'_>) = match scan.selection() {
+            Selection::Unsynced => (1, &|number, inode| inode.links > 0 && may_be_unsynced(number)),
             Selection::Changed => (tree.changed, &|_, inode| inode.is_changed()),
             Selection::Dropped => (tree.dropped, &|_, inode| inode.is_dropped),
             _ => (1, &|number, inode| inode.links > 0 && is_unsettled(number, inode)),
