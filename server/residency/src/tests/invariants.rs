@@ -624,6 +624,25 @@ fn prestage_never_overwrites_newer_data() {
 }
 
 #[test]
+fn prestage_reopens_a_region_that_is_evicted_before_its_intent() {
+    simulate(1, |world| async move {
+        world.bfs.put(HANDLE, &[1; 50_000]);
+        let node = world.start().await;
+        node.create_record(&world).await;
+        let op = node.begin(Op::Prestage, 0).await.unwrap();
+        let id = RegionId { fid: FID, region: RegionIndex(0) };
+        let until = world.rt.now() + std::time::Duration::from_millis(50);
+        while world.rt.now() < until {
+            let evict = Mutation::Region(RegionMutation::Evict { id });
+            node.partition(0).submit(ServiceClass::Client, evict).await.unwrap();
+        }
+        let state = node.status(op, 60_000, false).await;
+        assert!(state.ended && state.failure.is_none(), "{state:?}");
+        assert_eq!(node.counts().await.clean, 50_000);
+    });
+}
+
+#[test]
 fn prestage_waits_for_offline_devices_instead_of_enospc() {
     simulate(1, |world| async move {
         world.bfs.put(HANDLE, &pattern(3, 100_000));
