@@ -95,6 +95,30 @@ fn use_mount(cluster: &TestCluster, mount: &TestMount, round: usize) {
     assert!(fs::read(mount.join(&name)).expect("reads") == data, "{path} differs after a purge");
 }
 
+/// Makes the same changes in a write-back tree and in a plain directory, and compares them after a
+/// sync. Eight directories are likely to have hosts of both releases.
+fn use_tree(cluster: &TestCluster, mount: &TestMount, round: usize) {
+    const CHANGES: &str = "for n in 1 2 3 4 5 6 7 8; do
+        mkdir -p -m 700 $n/$round; echo $round | tee -a $n/log $n/$round/f >$n/new
+        mv $n/new $n/checkpoint; last=$n/$((round - 1))
+        if [ -d $last ]; then chmod 755 $last; mv $last/f $n/moved; fi
+    done";
+    const LIST: &str = "find . -name .burstbay-hidden.tree -prune -o -printf '%p %m\n' \
+        -type f -exec cksum {} + | sort";
+    let run = |directory: &Path, script: &str| {
+        let mut shell = Command::new("sh");
+        output_of(
+            shell.args(["-ec", script]).env("round", round.to_string()).current_dir(directory),
+        )
+    };
+    let plain = cluster.path("plain");
+    fs::create_dir_all(&plain).expect("mkdir");
+    run(&plain, CHANGES);
+    run(&mount.join("live-tree"), CHANGES);
+    cluster.bbctl_ok(&["sync", "-r", "/live-tree"]);
+    assert_eq!(run(&cluster.bfs().join("live-tree"), LIST), run(&plain, LIST), "round {round}");
+}
+
 /// Keeps a file of the mount open, and extends it until `stop` is set.
 fn keep_writing(path: &Path, stop: &AtomicBool) -> Vec<u8> {
     let (mut file, mut written) = (File::create(path).expect("creates"), Vec::new());
@@ -126,6 +150,12 @@ fn real_rolling_upgrade_keeps_clients_running() {
     let library = Programs::new(&cluster, 60);
     install(&old.join("libbb_capi.so"), &library.path("lib/libbb_client.so.1"));
     let mount = can_mount().then(|| TestMount::new(&cluster, &[]));
+    let tree_user = mount.as_ref().filter(|_| clients_know_trees());
+    if let Some(mount) = tree_user {
+        fs::create_dir(mount.join("live-tree")).expect("mkdir");
+        cluster.bbctl_ok(&["tree", "write-back", "/live-tree"]);
+        use_tree(&cluster, mount, 0);
+    }
     let stop = AtomicBool::new(false);
     let model = std::thread::scope(|scope| {
         let guard = Stop(&stop);
@@ -135,6 +165,9 @@ fn real_rolling_upgrade_keeps_clients_running() {
             if let Some(mount) = &mount {
                 use_mount(cluster, mount, round);
             }
+            if let Some(mount) = tree_user {
+                use_tree(cluster, mount, round + 1);
+            }
         });
         drop(guard);
         model.extend(writer.map(|w| ("/open".to_owned(), w.join().expect("no write failed"))));
@@ -142,6 +175,9 @@ fn real_rolling_upgrade_keeps_clients_running() {
     });
     check(&cluster, &model);
     check_backing(&cluster, &model);
+    if tree_user.is_some() {
+        cluster.bbctl_ok(&["tree", "off", "/live-tree"]);
+    }
     if let Some(mount) = &mount {
         limits_apply(&cluster, mount);
         assert!(accepts(&cluster, NEW_COMMANDS[1]));
