@@ -63,11 +63,29 @@ restart_count() {
     squeue --noheader --states=all --jobs="$job" --Format=JobID:=,RestartCnt:= | sed -n "s/^$job=\(.*\)=/\1/p"
 }
 
+# Names the job for scancel and scontrol. The id of an array's last task would mean the whole array.
+selector() {
+    if [[ -n $array ]]; then echo "${array}_$task"; else echo "$job"; fi
+}
+
+# True if RequeueExit or RequeueExitHold lists the job's exit status, or if Slurm does not tell.
+# Slurm applies these settings only after the epilog.
+has_requeue_status() {
+    local status settings range
+    status=$(scontrol show job "$(selector)" | sed -n 's/^   Requeue=.* ExitCode=\([0-9]*\):.*/\1/p')
+    [[ $status != 0 ]] || return 1
+    [[ $status =~ ^[0-9]+$ ]] && settings=$(scontrol show config) || return 0
+    for range in $(sed -n 's/^RequeueExit\(Hold\)\? *= \([0-9]\)/\2/p' <<<"$settings" | tr , ' '); do
+        ((status < 10#${range%-*} || status > 10#${range#*-})) || return 0
+    done
+    return 1
+}
+
 # True if the job will run again, or if Slurm does not tell. During its epilog, such a job is only
 # COMPLETING, but its count exceeds the `restarts` that its prolog has recorded.
 is_requeued() {
     if [[ -n ${restarts:-} ]]; then
-        [[ $(restart_count) != "$restarts" ]]
+        [[ $(restart_count) != "$restarts" ]] || has_requeue_status
     else
         [[ $(job_fields "$job" %T) =~ ^(PENDING|REQUEUE.*|SPECIAL_EXIT|COMPLETING)?$ ]]
     fi

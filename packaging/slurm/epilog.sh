@@ -12,7 +12,9 @@ wait_for_processes "${SLURMD_NODENAME:?}"
 stage_on_node out
 if is_requeued; then
     # slurmd skips the prolog of a job that returns within seconds. Its next epilog needs the record.
-    restarts=$(restart_count)
+    # Slurm has not yet counted a restart that the exit status causes.
+    count=$(restart_count)
+    restarts=$((count > restarts ? count : restarts + 1))
     declare -p restarts >>"$record"
 else
     rm -f -- "$record"

@@ -8,11 +8,6 @@ source "$(dirname -- "$(readlink -f -- "${BASH_SOURCE[0]}")")/common.sh"
 # shellcheck disable=SC2034
 record=/run/burstbay/slurm/${SLURM_JOB_ID:?}
 
-# Names the job for scancel and scontrol. The id of an array's last task would mean the whole array.
-selector() {
-    if [[ -n $array ]]; then echo "${array}_$task"; else echo "$job"; fi
-}
-
 # Stages in or out ($1) as the job's owner. Reports a failure in the system's log and in the job's
 # error file, because Slurm does not let the record of a finished job change.
 stage_on_node() {

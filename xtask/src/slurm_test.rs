@@ -36,7 +36,7 @@ const STEPS: &[Step] = &[
     ("a job is staged in and out", |site| jobs(site, "completed")),
     ("a failed job is staged out", |site| jobs(site, "failed")),
     ("a cancelled job is staged out after its checkpoint", |site| jobs(site, "cancelled")),
-    ("DISCARD spares the files of a requeued job", |site| jobs(site, "requeued")),
+    ("DISCARD spares the files of a requeued job", requeued),
     ("the tasks of an array, and srun --bb", |site| jobs(site, "array; interactive")),
     ("a job's output is a write-back tree", |site| jobs(site, "write_back_tree")),
     ("a job is held until its input exists", |site| jobs(site, "missing_input")),
@@ -75,7 +75,7 @@ const STEPS: &[Step] = &[
     ("prolog: completed, failed and cancelled jobs", |site| {
         jobs(site, "completed; failed; cancelled; array")
     }),
-    ("prolog: a requeued job", |site| jobs(site, "requeued")),
+    ("prolog: a requeued job", requeued),
     ("prolog: a write-back tree", |site| jobs(site, "write_back_tree")),
     ("prolog: a wrong directive and a private file", |site| {
         jobs(site, "refused_by_prolog; refused_without_lua")
@@ -215,6 +215,10 @@ fn enable_admire(site: &mut Site) -> Outcome {
     site.play("slurm")?.changed()?;
     site.play("slurm")?.unchanged()?;
     jobs(site, "available")
+}
+
+fn requeued(site: &mut Site) -> Outcome {
+    jobs(site, "requeued; requeued_by_status")
 }
 
 fn private_file(site: &mut Site) -> Outcome {

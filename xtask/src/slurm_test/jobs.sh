@@ -167,6 +167,18 @@ requeued() {
     test ! -e state
 }
 
+# slurm.conf has this exit status in RequeueExit.
+requeued_by_status() {
+    create requeued-by-status
+    submit alice '#SBATCH --requeue' '#BB_LUA DISCARD state' '#BB_LUA SYNC log' \
+        'echo run >>log; [ ! -e state ] || exec cp state log; echo kept >state; exit 72'
+    await test -s "$bfs/log"
+    await is_restarted
+    ends_as COMPLETED
+    same "$(cat "$bfs/log")" kept
+    test ! -e state
+}
+
 is_restarted() {
     scontrol update JobId="$job" StartTime=now 2>/dev/null || true
     grep -q kept log
