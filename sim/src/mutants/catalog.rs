@@ -158,7 +158,7 @@ pub const ALL: &[MutantTarget] = &[
     target("5", "rebalance-ignores-nodes", Mutant::RebalanceIgnoresNodes, Scenario::SiteGrow, 5),
     target("21", "lose-recall", Mutant::LoseRecall, Scenario::TreesCalm, 0),
     target("21", "late-grant", Mutant::LateGrant, Scenario::TreesHolders, 0),
-    target("22", "forget-name-result", Mutant::ForgetNameResult, Scenario::WriteBackFailover, 4),
+    target("22", "forget-name-result", Mutant::ForgetNameResult, Scenario::WriteBackFailover, 11),
     target(
         "22",
         "keep-exclusive-lease",

@@ -420,7 +420,28 @@ impl Test<'_> {
             old = new;
         }
         self.sync().await?;
+        self.expect_files(&[("d3/f", "f")]).await?;
+        Box::pin(self.remove_a_file_in_doubt()).await?;
+        self.sync().await?;
         self.expect_files(&[("d3/f", "f")]).await
+    }
+
+    /// Only the intent of the interrupted pass then shows that the name has a file on the BFS.
+    async fn remove_a_file_in_doubt(&self) -> Outcome {
+        let world = &self.ctx.world;
+        let path = self.path("late");
+        self.put("late", b"").await?;
+        world.bfs.set_faults(BfsFaults { latency_max: Duration::from_millis(100), ..calm() });
+        let placed = async {
+            while !world.bfs.files().contains_key(path.as_bytes()) {
+                world.rt.sleep(Duration::from_millis(1)).await;
+            }
+        };
+        select(Box::pin(self.publish()), Box::pin(placed)).await;
+        self.client().unlink(path.as_bytes()).await?;
+        world.machines.iter().for_each(|machine| machine.kill());
+        world.bfs.set_faults(calm());
+        Ok(())
     }
 
     async fn lost_names_are_errors(&self) -> Outcome {
