@@ -146,7 +146,10 @@ pub(crate) async fn run(ctx: &Rc<RunContext>) -> Result<(), String> {
     world.rt.sleep(SESSION_LEASE).await;
     let names: &[&str] = match ctx.scenario {
         Scenario::WriteBackRules => &rules::NAMES,
-        _ => &["swap", "foreign", "lease", "late", "purged", "full", "crash", "power", "lost"],
+        _ => &[
+            "swap", "rotate", "foreign", "lease", "late", "purged", "full", "crash", "power",
+            "lost",
+        ],
     };
     for name in names {
         ctx.log_event(|| format!("directed test: {name}"));
@@ -167,6 +170,7 @@ impl Test<'_> {
         self.client().report_usage().await;
         match name {
             "swap" => Box::pin(self.swapped_names_keep_both_files()).await,
+            "rotate" => Box::pin(self.failed_rename_is_no_conflict()).await,
             "foreign" => Box::pin(self.foreign_files_stay_visible()).await,
             "lease" => Box::pin(self.others_end_an_exclusive_lease()).await,
             "late" => Box::pin(self.late_create_keeps_the_other_file()).await,
@@ -255,6 +259,33 @@ impl Test<'_> {
         self.rename("d", "e/d", 0).await?;
         self.sync().await?;
         self.expect_files(&[("a", "b"), ("b", "a"), ("e/d/x", "d/x"), ("e/y", "e/y")]).await
+    }
+
+    /// Rotates logs while calls fail or are slow. An old log may then still have the new one's name.
+    async fn failed_rename_is_no_conflict(&self) -> Outcome {
+        const LOGS: u32 = 30;
+        let bfs = &self.ctx.world.bfs;
+        for round in 0..4 {
+            for log in 0..LOGS {
+                let name = format!("log{log}");
+                if round > 0 {
+                    self.rename(&name, &format!("{name}.{round}"), 0).await?;
+                }
+                self.mkdir(&name).await?;
+            }
+            let hang_max = Duration::from_millis(100);
+            bfs.set_faults(BfsFaults {
+                io_error_ppm: 30_000,
+                hang_ppm: 200_000,
+                hang_max,
+                ..calm()
+            });
+            let _ = self.publish().await;
+            bfs.set_faults(calm());
+            self.sync().await?;
+        }
+        let has_conflict = bfs.listing().iter().any(|file| file.path.contains(".conflict-"));
+        ensure(!has_conflict, "the tree has set its own file aside")
     }
 
     async fn foreign_files_stay_visible(&self) -> Outcome {

@@ -175,9 +175,9 @@ impl Batch<'_> {
 
     /// Deals with the old file of a name. Returns true if it is still there, and may be unlinked.
     async fn vacate(&self, task: &Task) -> Result<bool, Halt> {
-        let Some(old) = task.holds.get().and_then(|old| self.survey.loaded(old)) else {
-            return Ok(false);
-        };
+        // Another task may just have failed to move the file away, so the name need not be free.
+        let holds = task.holds.get().ok_or_else(changed_meanwhile)?;
+        let Some(old) = self.survey.loaded(holds) else { return Ok(false) };
         let is_live = old.inode.links > 0;
         if is_live && task.intent != 0 && Mutant::SkipWithdrawal.is_active() {
             return Ok(true);
