@@ -6,7 +6,7 @@ use bb_client::{Client, Place};
 use bb_proto::meta::{Credentials, Residency};
 use std::time::Duration;
 
-pub(super) const NAMES: [&str; 14] = [
+pub(super) const NAMES: [&str; 15] = [
     "archive",
     "edit",
     "snapshot",
@@ -17,6 +17,7 @@ pub(super) const NAMES: [&str; 14] = [
     "widen",
     "chmod",
     "chown",
+    "opened",
     "stranger",
     "forced",
     "open",
@@ -36,6 +37,7 @@ impl Test<'_> {
             "widen" => Box::pin(self.wider_mode_waits_for_removals()).await,
             "chmod" => Box::pin(self.direct_chmod_is_kept()).await,
             "chown" => Box::pin(self.recursive_chown_fails_no_sync()).await,
+            "opened" => Box::pin(self.opened_staging_gets_no_new_data()).await,
             "stranger" => Box::pin(self.stranger_publishes_no_private_name()).await,
             "forced" => Box::pin(self.forced_end_keeps_files_private()).await,
             "open" => Box::pin(self.only_open_files_keep_a_tree()).await,
@@ -273,6 +275,23 @@ impl Test<'_> {
             bfs.listing().iter().all(|file| !file.path.starts_with(&aside)),
             "a host has set the new staging directory aside",
         )
+    }
+
+    async fn opened_staging_gets_no_new_data(&self) -> Outcome {
+        let bfs = &self.ctx.world.bfs;
+        self.mkdir("d").await?;
+        self.chmod("d", 0o700).await?;
+        self.put("d/f", b"old").await?;
+        self.with_automatic_sync(&self.path("d/f")).await?;
+        for file in bfs.listing().iter().filter(|file| file.path.starts_with(&self.root)) {
+            bfs.external_chmod(&file.path, 0o755)?;
+            bfs.external_chown(&file.path, 7)?;
+        }
+        self.ctx.rt().sleep(Duration::from_secs(2)).await;
+        self.append("d/f", b"secret").await?;
+        self.with_automatic_sync(&self.path("d/f")).await?;
+        self.expect_secret()?;
+        ensure(read(self.client(), &self.path("d/f")).await? == b"oldsecret", "data is missing")
     }
 
     async fn stranger_publishes_no_private_name(&self) -> Outcome {

@@ -154,7 +154,12 @@ impl Hosted {
 
     async fn may_change(&self, number: u64, purpose: Purpose) -> Result<bool, Failure> {
         let inode = self.live_inode(number)?;
-        match self.backing(number)?.contents() {
+        let backing = self.backing(number)?;
+        match backing.contents() {
+            // A recursive chmod or chown may have opened the staging directory, which this closes.
+            _ if !inode.is_published && purpose == Purpose::Data => {
+                return Ok(self.view.find_staged(number, &backing).await?.is_some());
+            }
             _ if !inode.is_published => return Ok(true),
             Contents::Own => {}
             Contents::Adopted if purpose == Purpose::Attributes => {}
