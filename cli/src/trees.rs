@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use bb_client::{Error, Place, TreeInfo, TreeState};
+use bb_client::{Error, Place, TreeInfo, TreeMode, TreeState};
 use bb_health::table::{Table, left, right};
 use bb_proto::meta::Residency;
 use bb_staging::error::explain;
@@ -95,16 +95,21 @@ pub async fn run(session: &Session, command: &TreeCommand) -> u64 {
 /// Ends a tree. A write-back tree is published first, which shows the progress and the paths that
 /// fail, and keeps its other users waiting only for the rest.
 pub async fn end(session: &Session, root: &[u8], force: bool) -> Result<TreeInfo, Error> {
-    let (client, failures) = (&session.client, session.failures());
-    let is_write_back = |tree: &TreeInfo| tree.path == root && tree.state() == TreeState::Active;
-    if client.write_back_trees().await?.iter().any(is_write_back)
+    let client = &session.client;
+    let failures = session.failures();
+    // The user may have given the previous path of a moved tree.
+    let tree = client.tree_at(root).await?;
+    let root = &tree.path;
+    if tree.mode() == TreeMode::WriteBack
+        && tree.state() == TreeState::Active
         && client.access(root, libc::R_OK.cast_unsigned()).await.is_ok()
     {
         let task = Task { shows_progress: true, ..Task::new(Residency::Sync) };
-        task.publish(session, &[root.to_vec()]).await;
+        task.publish(session, std::slice::from_ref(root)).await;
     }
     match session.failures() - failures {
-        _ if force => client.abandon_tree(root).await,
+        0 if force => end_or_abandon(session, root).await,
+        _ if force => abandon(session, root).await,
         0 => end_patiently(session, root).await,
         _ => {
             let detail =
@@ -112,6 +117,31 @@ pub async fn end(session: &Session, root: &[u8], force: bool) -> Result<TreeInfo
             Err(Error::Errno { errno: libc::EIO, detail: detail.to_owned() })
         }
     }
+}
+
+/// The caller's sync has skipped the private files of other users. Only an ordinary end reports a
+/// failure of those.
+async fn end_or_abandon(session: &Session, root: &[u8]) -> Result<TreeInfo, Error> {
+    let refusal = match session.client.end_tree(root).await {
+        Ok(tree) => return Ok(tree),
+        Err(refusal) => refusal,
+    };
+    let tree = abandon(session, root).await?;
+    if refusal.errno() == libc::EIO {
+        let detail = "files that you cannot see were discarded, or had a conflict".to_owned();
+        session
+            .report_error(explain(Error::Errno { errno: libc::EIO, detail }).cannot("sync", root));
+    }
+    Ok(tree)
+}
+
+async fn abandon(session: &Session, root: &[u8]) -> Result<TreeInfo, Error> {
+    let tree = session.client.abandon_tree(root).await?;
+    let rescued = [&tree.path[..], b"/lost+found"].concat();
+    if session.client.lookup(Place::NoFollow(&rescued)).await.is_ok() {
+        report::warning(format_args!("data without a name is in '{}'", output::path(&rescued)));
+    }
+    Ok(tree)
 }
 
 /// After a failover, the servers need a minute to learn which files are open.

@@ -65,9 +65,9 @@ pub struct WriteBack {
     /// See [`TreeInfo::moved_at`].
     #[prost(uint64, tag = "6")]
     pub moved_at: u64,
-    /// See [`TreeInfo::former_path`].
-    #[prost(bytes = "vec", tag = "7")]
-    pub former_path: Vec<u8>,
+    /// See [`TreeInfo::former_paths`].
+    #[prost(bytes = "vec", repeated, tag = "7")]
+    pub former_paths: Vec<Vec<u8>>,
     /// Present if the servers have created `root`, because the first one was lost.
     #[prost(message, optional, tag = "8")]
     pub substitute: Option<Substitute>,
@@ -209,7 +209,7 @@ impl Tree {
         if let Some(details) = &self.write_back {
             info.failure.clone_from(&details.failure);
             info.moved_at = details.moved_at;
-            info.former_path.clone_from(&details.former_path);
+            info.former_paths.clone_from(&details.former_paths);
         }
         info
     }
@@ -332,11 +332,13 @@ impl Annex {
             details.root = to.root.clone();
         }
         details.moved_at = epoch;
-        details.former_path = if old.path.len() + to.path.len() <= PATH_BYTES_MAX {
-            old.path.clone()
-        } else {
-            Vec::new()
-        };
+        let former = &mut details.former_paths;
+        former.retain(|path| *path != old.path);
+        former.push(old.path.clone());
+        // Jobs have most likely used the first path and the latest one, so those go last.
+        while !former.is_empty() && former.concat().len() + to.path.len() > PATH_BYTES_MAX {
+            former.remove(usize::from(former.len() > 2));
+        }
         new.check()?;
         // Another tree may not have followed its root yet, so its path proves nothing.
         if self

@@ -81,9 +81,9 @@ pub struct TreeInfo {
     /// The epoch at which a write-back tree last followed a direct move of its root, or 0.
     #[prost(uint64, tag = "8")]
     pub moved_at: u64,
-    /// Its path before that. It may be empty.
-    #[prost(bytes = "vec", tag = "9")]
-    pub former_path: Vec<u8>,
+    /// Its earlier paths, oldest first, as far as they fit into the registry.
+    #[prost(bytes = "vec", repeated, tag = "9")]
+    pub former_paths: Vec<Vec<u8>>,
 }
 
 /// Identifies a tree at one path. Both arguments are epochs, which no other tree has.

@@ -148,7 +148,7 @@ pub struct PublishState {
     /// The first of them.
     #[prost(message, repeated, tag = "5")]
     pub failures: Vec<PublishFailure>,
-    /// For a count at a root that was moved directly: a file has a writer or unsynced data.
+    /// For a count in a tree that was moved directly: a file has a writer or unsynced data.
     #[prost(bool, tag = "6")]
     pub has_unsynced_files: bool,
 }

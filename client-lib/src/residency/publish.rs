@@ -54,12 +54,14 @@ impl Client {
         Ok(names)
     }
 
-    /// Whether a tree that was moved directly has unpublished names or unsynced data. False if the
-    /// caller cannot reach it.
-    pub(super) async fn moved_tree_needs_sync(&self, tree: &TreeInfo) -> Result<bool> {
-        match self.publish_request(Place::Path(&tree.path), 0).await {
+    /// Whether a path in a tree that was moved directly has unpublished names or unsynced data. False
+    /// if the caller cannot reach it.
+    pub(super) async fn needs_sync_after_move(&self, path: &[u8]) -> Result<bool> {
+        match self.publish_request(Place::Path(path), 0).await {
             Ok(count) => Ok(count.names > 0 || count.has_unsynced_files),
-            Err(error) if matches!(error.errno(), libc::EACCES | libc::ENOENT) => Ok(false),
+            Err(error) if matches!(error.errno(), libc::EACCES | libc::ENOENT | libc::ENOTDIR) => {
+                Ok(false)
+            }
             Err(error) => Err(error),
         }
     }

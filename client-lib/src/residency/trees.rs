@@ -98,7 +98,12 @@ impl Client {
         }
     }
 
-    async fn tree_at(&self, path: &[u8]) -> Result<TreeInfo> {
+    /// The tree with this root, or with this previous path.
+    ///
+    /// # Errors
+    /// `EINVAL` if there is none.
+    #[doc(hidden)]
+    pub async fn tree_at(&self, path: &[u8]) -> Result<TreeInfo> {
         let mut reply = self.tree_request(TreeAction::Find(validate_path(path)?)).await?;
         let why = match reply.trees.pop() {
             Some(tree) if reply.is_root => return Ok(tree),

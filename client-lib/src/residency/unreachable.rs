@@ -1,7 +1,7 @@
 //! Finds acknowledged data under a path that a walk cannot reach, after a direct change on the
 //! backing file system: stranded files, and write-back trees whose roots have moved.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bb_proto::PartitionId;
 use bb_proto::meta::{NamespaceOp, PFid};
@@ -46,6 +46,23 @@ fn covering(mut roots: Paths) -> Vec<Vec<u8>> {
     roots.into_iter().collect()
 }
 
+/// The parts of a tree that a direct move has taken out of the `roots`: each former path, with its
+/// present one.
+fn departed(tree: &TreeInfo, roots: &Paths) -> BTreeMap<Vec<u8>, Vec<u8>> {
+    let mut parts = BTreeMap::new();
+    for former in &tree.former_paths {
+        if is_below(former, roots) {
+            parts.insert(former.clone(), tree.path.clone());
+            continue;
+        }
+        for root in roots.iter().filter(|root| ancestors(root).any(|above| above == former)) {
+            parts.insert(root.clone(), [&tree.path, &root[former.len()..]].concat());
+        }
+    }
+    parts.retain(|_, present| !is_below(present, roots));
+    parts
+}
+
 impl Client {
     /// Looks for unreachable data at and below the `paths`. Servers before release 0.4 report only
     /// stranded files, and only to root.
@@ -74,15 +91,15 @@ impl Client {
             found.failures.push((tree.path, Error::errno_of(libc::ESTALE, MOVED)));
         }
         for tree in self.write_back_trees().await? {
-            let has_left = !tree.former_path.is_empty()
-                && is_below(&tree.former_path, &roots)
-                && !is_below(&tree.path, &roots);
-            if has_left && self.moved_tree_needs_sync(&tree).await? {
-                let path = String::from_utf8_lossy(&tree.path).replace(char::is_control, "?");
-                let why = format!(
-                    "the write-back tree there was moved or removed directly, and is now '{path}'; sync that"
-                );
-                found.failures.push((tree.former_path, Error::errno_of(libc::ESTALE, why)));
+            for (old, new) in departed(&tree, &roots) {
+                if self.needs_sync_after_move(&new).await? {
+                    let path = String::from_utf8_lossy(&new).replace(char::is_control, "?");
+                    let why = format!(
+                        "the write-back tree there was moved or removed directly, and its files are \
+                         now at '{path}'; sync that"
+                    );
+                    found.failures.push((old, Error::errno_of(libc::ESTALE, why)));
+                }
             }
         }
         found.failures.sort_by(|one, other| one.0.cmp(&other.0));

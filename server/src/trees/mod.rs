@@ -86,8 +86,10 @@ impl TreeRegistry {
                 let mut path = crate::rule_path::normalized(&path)?;
                 // The former path of a moved tree names it, unless another tree is there.
                 if annex.tree_of(&path).is_none()
-                    && let Some(moved) =
-                        annex.trees.iter().find(|tree| tree.info().former_path == path)
+                    && let Some(moved) = annex
+                        .trees
+                        .iter()
+                        .find(|tree| tree.info().former_paths.last() == Some(&path))
                 {
                     path.clone_from(&moved.path);
                 }

@@ -29,6 +29,7 @@ fn real_write_back_trees_follow_the_manual() {
     conflicts(&site);
     direct_changes(&site);
     recursive_changes(&site);
+    forced_ends(&site);
     moved_directories(&site);
     self_copies(&site);
     transfers(&site);
@@ -138,6 +139,20 @@ fn recursive_changes(site: &Site) {
         );
     }
     site.prints("bbctl tree off /r; ls $SCRATCH/r | grep -c ^tmp", "40\n");
+}
+
+/// A forced end that discards a file fails, also by the previous path and for a hidden file.
+fn forced_ends(site: &Site) {
+    const LOSE: &str = "echo old >$CSCRATCH$f; bbctl sync $f; bbctl purge $f; echo new >>$CSCRATCH$f; rm $SCRATCH$f";
+    site.prints("cd $CSCRATCH; mkdir x y; bbctl tree write-back /x /y", "");
+    site.prints(&format!("f=/x/f; {LOSE}; bbctl sync -r /x 2>&1 | wc -l"), "1\n");
+    site.prints("mv $SCRATCH/x $SCRATCH/x.1; mkdir $SCRATCH/x; bbctl sync -r /y", "");
+    site.fails("bbctl tree off --force /x", 1, "cannot sync '/x.1/f'");
+    site.as_user(ROOT, || {
+        site.prints(&format!("mkdir -m 700 $CSCRATCH/y/d; f=/y/d/f; {LOSE}"), "")
+    });
+    site.fails("bbctl tree off --force /y", 1, "files that you cannot see were discarded");
+    site.prints("bbctl tree list | grep -c ' /[xy]' || true", "0\n");
 }
 
 /// The kernel cannot move its name of a directory during a rename.

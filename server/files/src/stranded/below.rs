@@ -40,7 +40,9 @@ impl StrandedService {
             (1..).zip(partition.state().files.iter_after(request.after.map(Fid::from)))
         {
             let is_below = |path| ancestors(path).any(|above| roots.contains(above));
+            // A file in a write-back tree keeps its name, so the sync reports it under that.
             if !record.synced
+                && record.key.tree().is_none()
                 && is_worth_checking(record)
                 && record.path.as_deref().is_some_and(is_below)
             {

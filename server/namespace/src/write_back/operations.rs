@@ -14,7 +14,7 @@ use bb_proto::{Code, Failure, Kind};
 use futures_util::stream::{self, StreamExt};
 
 use super::attributes::{xattr_names, xattr_value};
-use super::messages::{Job, Node, Scope, Selection};
+use super::messages::{Job, Node, Scope};
 use super::names::NewFile;
 use super::permissions::{READ, Rules};
 use super::routing::Place;
@@ -222,9 +222,8 @@ impl InTree<'_> {
         if op.id == 0 {
             state.ended = true;
             state.names = view.count_unpublished(node.number).await?;
-            if node.number == ROOT && !view.tree.details().former_path.is_empty() {
-                let unsynced = view.collect(Selection::Unsynced, &[]).await?;
-                state.has_unsynced_files = !unsynced.inodes.is_empty();
+            if view.tree.details().moved_at != 0 {
+                state.has_unsynced_files = view.has_unsynced_files(node.number).await?;
             }
             return Ok(TreeDetail { publishing: Some(state), ..TreeDetail::default() });
         }

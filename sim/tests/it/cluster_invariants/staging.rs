@@ -186,6 +186,13 @@ fn invariant_25_sync_names_stranded_files_and_moved_trees() {
         file.close().await.expect("closes");
         world.bfs.external_rename(b"/other/job", b"/plain/job").expect("moves");
         assert_eq!(sync("/other").await, ["/other/job/tree"]);
+        // Each earlier path counts, and so does a new file that has taken the place of a moved one.
+        assert_eq!(sync("/job").await, ["/job/tree"]);
+        owner.mkdir(b"/job/tree", 0o755).await.expect("mkdir");
+        for (path, failures) in [("/job/tree/f", 1), ("/job/tree/g", 0)] {
+            write(owner, path, 3).await;
+            assert_eq!(sync(path).await, vec![path; failures]);
+        }
         assert_eq!(sync("/plain/job").await, [""; 0]);
         assert!(is_saved(world, "/plain/job/tree/f", 2));
         assert_eq!(sync("/other").await, [""; 0]);

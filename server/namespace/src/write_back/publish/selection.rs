@@ -14,7 +14,7 @@ use super::phases::{Agenda, Phase};
 use super::round::Round;
 use crate::write_back::messages::{Job, Name, Node, Scope, Selection};
 use crate::write_back::permissions::{READ, Rules, SEARCH, WRITE};
-use crate::write_back::scans::{IN_FLIGHT, Item, Page, only_name};
+use crate::write_back::scans::{BATCH_ENTRIES, IN_FLIGHT, Item, Page, only_name};
 use crate::write_back::survey::Survey;
 use crate::write_back::view::View;
 
@@ -226,6 +226,22 @@ impl Round<'_> {
 }
 
 impl View {
+    /// Whether a file at or below an inode has a writer or unsynced data.
+    pub async fn has_unsynced_files(&self, inode: u64) -> Result<bool, Failure> {
+        let unsynced = self.collect(Selection::Unsynced, &[]).await?.inodes;
+        let survey = self.survey();
+        for some in unsynced.chunks(BATCH_ENTRIES) {
+            survey.load(some.iter().copied()).await?;
+            for file in some {
+                let ancestry = survey.ancestry(*file).await?;
+                if inode == ROOT || ancestry.iter().any(|node| node.number == inode) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
     /// The number of names at and below an inode, and of its ancestors, that differ on the BFS.
     pub async fn count_unpublished(&self, inode: u64) -> Result<u64, Failure> {
         let pass = Pass::new(self.clone(), &[]);
