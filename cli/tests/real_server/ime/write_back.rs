@@ -145,7 +145,7 @@ fn recursive_changes(site: &Site) {
 fn forced_ends(site: &Site) {
     const LOSE: &str = "echo old >$CSCRATCH$f; bbctl sync $f; bbctl purge $f; echo new >>$CSCRATCH$f; rm $SCRATCH$f";
     site.prints("cd $CSCRATCH; mkdir x y; bbctl tree write-back /x /y", "");
-    site.prints(&format!("f=/x/f; {LOSE}; bbctl sync -r /x 2>&1 | wc -l"), "1\n");
+    site.prints(&format!("f=/x/f; {LOSE}; bbctl sync -r /x 2>&1 | wc -l || true"), "1\n");
     site.prints("mv $SCRATCH/x $SCRATCH/x.1; mkdir $SCRATCH/x; bbctl sync -r /y", "");
     site.fails("bbctl tree off --force /x", 1, "cannot sync '/x.1/f'");
     site.as_user(ROOT, || {
