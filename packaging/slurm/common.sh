@@ -69,10 +69,12 @@ selector() {
 }
 
 # True if RequeueExit or RequeueExitHold lists the job's exit status, or if Slurm does not tell.
-# Slurm applies these settings only after the epilog.
+# Slurm applies these settings only after the stage-out.
 has_requeue_status() {
     local status settings range
-    status=$(scontrol show job "$(selector)" | sed -n 's/^   Requeue=.* ExitCode=\([0-9]*\):.*/\1/p')
+    status=$(scontrol show job "$(selector)" 2>/dev/null | sed -n 's/^   Requeue=.* ExitCode=\([0-9]*\):.*/\1/p')
+    # The other components of a heterogeneous job follow.
+    status=${status%%$'\n'*}
     [[ $status != 0 ]] || return 1
     [[ $status =~ ^[0-9]+$ ]] && settings=$(scontrol show config) || return 0
     for range in $(sed -n 's/^RequeueExit\(Hold\)\? *= \([0-9]\)/\2/p' <<<"$settings" | tr , ' '); do
@@ -85,10 +87,10 @@ has_requeue_status() {
 # COMPLETING, but its count exceeds the `restarts` that its prolog has recorded.
 is_requeued() {
     if [[ -n ${restarts:-} ]]; then
-        [[ $(restart_count) != "$restarts" ]] || has_requeue_status
+        [[ $(restart_count) != "$restarts" ]]
     else
         [[ $(job_fields "$job" %T) =~ ^(PENDING|REQUEUE.*|SPECIAL_EXIT|COMPLETING)?$ ]]
-    fi
+    fi || has_requeue_status
 }
 
 # Stages in or out ($1), and waits at most $2 seconds for the servers. It stops if the command $3
