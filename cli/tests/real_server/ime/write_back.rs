@@ -149,7 +149,7 @@ fn forced_ends(site: &Site) {
     site.prints("mv $SCRATCH/x $SCRATCH/x.1; mkdir $SCRATCH/x; bbctl sync -r /y", "");
     site.fails("bbctl tree off --force /x", 1, "cannot sync '/x.1/f'");
     site.as_user(ROOT, || {
-        site.prints(&format!("mkdir -m 700 $CSCRATCH/y/d; f=/y/d/f; {LOSE}"), "")
+        site.prints(&format!("mkdir -m 700 $CSCRATCH/y/d; f=/y/d/f; {LOSE}"), "");
     });
     site.fails("bbctl tree off --force /y", 1, "files that you cannot see were discarded");
     site.prints("bbctl tree list | grep -c ' /[xy]' || true", "0\n");
