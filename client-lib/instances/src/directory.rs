@@ -308,7 +308,7 @@ impl Instance {
 
     /// Whether a process keeps an attached instance alive.
     pub fn has_owner(&self) -> bool {
-        Lock::is_held(&self.path.join(OWNERS))
+        Lock::is_shared(&self.path.join(OWNERS))
     }
 
     /// Records that a transfer was queued in the instance. Without one, its end needs no connection.
