@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
+use bb_client::Place;
 use bb_hosted::paths::strip_ime_prefix;
 use bb_staging::paths::{self, Effect, Resolver, syntax};
 use bb_staging::session::Session;
@@ -260,7 +261,6 @@ async fn move_all(session: &Session, mv: &Mv) -> Result<usize, CommandError> {
         let why = format!("target '{}' is not a directory", output::path(&target));
         return Err(CommandError::new(libc::ENOTDIR, why).at(&target));
     }
-    let flags = if mv.no_clobber { libc::RENAME_NOREPLACE } else { 0 };
     let mut taken = BTreeSet::new();
     for from in paths {
         let name = from.rsplit(|b| *b == b'/').next().unwrap_or_default();
@@ -272,8 +272,10 @@ async fn move_all(session: &Session, mv: &Mv) -> Result<usize, CommandError> {
             // Otherwise the name would become a file, which the next move to it would overwrite.
             shown.push('/');
             Err(CommandError::from_errno(libc::ENOTDIR))
+        } else if mv.no_clobber {
+            move_without_replacing(session, &from, &to).await
         } else {
-            session.client.rename(&from, &to, flags).await.map_err(CommandError::from)
+            session.client.rename(&from, &to, 0).await.map_err(CommandError::from)
         };
         if let Err(error) = result {
             let context = format!("cannot move '{source}' to '{shown}'");
@@ -283,6 +285,34 @@ async fn move_all(session: &Session, mv: &Mv) -> Result<usize, CommandError> {
         }
     }
     Ok(taken.len())
+}
+
+/// Lustre, BeeGFS and NFS refuse `RENAME_NOREPLACE`. A new link fails as well if its name exists.
+async fn move_without_replacing(
+    session: &Session,
+    from: &[u8],
+    to: &[u8],
+) -> Result<(), CommandError> {
+    let client = &session.client;
+    match client.rename(from, to, libc::RENAME_NOREPLACE).await {
+        Err(error) if error.errno() == libc::EINVAL => {}
+        result => return Ok(result?),
+    }
+    match client.link(Place::NoFollow(from), Place::Path(to)).await {
+        Ok(_) => return Ok(client.unlink(from).await?),
+        // A directory cannot be linked, and on some systems another user's file cannot.
+        Err(error)
+            if matches!(
+                error.errno(),
+                libc::EPERM | libc::EOPNOTSUPP | libc::EXDEV | libc::EMLINK
+            ) => {}
+        Err(error) => return Err(error.into()),
+    }
+    match client.lstat(to).await {
+        Err(error) if error.errno() == libc::ENOENT => Ok(client.rename(from, to, 0).await?),
+        Err(error) => Err(error.into()),
+        Ok(_) => Err(CommandError::from_errno(libc::EEXIST)),
+    }
 }
 
 /// Whether `path` exists and is not a directory.
