@@ -180,6 +180,13 @@ const fn as_lock(request: &Request, kind: i32, waits: bool) -> (&Request, Interr
     )
 }
 
+/// `lfs setstripe` creates a file with `O_ASYNC`, and then sends an ioctl whose argument FUSE cannot
+/// carry. It would fail and leave the empty file. Other programs may pass that flag and carry on.
+fn is_lfs_setstripe(request: &Request, flags: i32) -> bool {
+    flags & libc::O_ASYNC != 0
+        && std::fs::read(format!("/proc/{}/comm", request.pid())).is_ok_and(|name| name == b"lfs\n")
+}
+
 impl Filesystem for Bbfs {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         let wanted = InitFlags::FUSE_POSIX_LOCKS
@@ -390,6 +397,9 @@ impl Filesystem for Bbfs {
         _: Owner,
         reply: ReplyCreate,
     ) {
+        if is_lfs_setstripe(request, flags) {
+            return reply.error(Errno::EOPNOTSUPP);
+        }
         self.change_name((request, umask), name(parent, entry), reply, move |call, name| {
             call.create(name, flags, mode)
         });
