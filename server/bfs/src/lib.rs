@@ -6,6 +6,7 @@
 //! A call can hang in the kernel for minutes and complete late, even after its future was dropped or
 //! the process was killed. This module does not fence such calls. See invariant 10 (fencing).
 
+pub mod acl;
 pub mod anchor;
 pub mod fencing;
 mod fsync_errors;
@@ -56,6 +57,7 @@ pub enum BfsError {
 
 /// The properties of a BFS to which the server adapts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "the properties are independent")]
 pub struct BfsProperties {
     /// Two changes that are at least this far apart get different timestamps, in nanoseconds.
     pub timestamp_granularity_ns: i64,
@@ -65,6 +67,12 @@ pub struct BfsProperties {
     pub fsyncs_directories: bool,
     /// False if file locks are known to be local to each host.
     pub locks_are_shared: bool,
+    /// False if this mount refuses the extended attributes `user.*`.
+    pub has_user_xattrs: bool,
+    /// False if this mount refuses the extended attributes `trusted.*`.
+    pub has_trusted_xattrs: bool,
+    /// True if a new file takes a stripe layout from its directory.
+    pub has_layouts: bool,
 }
 
 impl Default for BfsProperties {
@@ -75,6 +83,9 @@ impl Default for BfsProperties {
             file_size_max: i64::MAX as u64,
             fsyncs_directories: true,
             locks_are_shared: true,
+            has_user_xattrs: true,
+            has_trusted_xattrs: true,
+            has_layouts: false,
         }
     }
 }
@@ -109,6 +120,31 @@ pub struct FoundFile {
     /// The birth time in nanoseconds since 1970, if the file was found by name and the file system
     /// records it.
     pub birth_ns: Option<i64>,
+    /// The result of [`Bfs::path_of`], if the call had it at hand.
+    pub path: Option<Vec<u8>>,
+}
+
+/// The changes that a metadata barrier must make durable.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Touched {
+    /// The inode of this file.
+    File(BfsHandle),
+    /// The entries and attributes of the directory at this path.
+    Directory(Vec<u8>),
+    /// The same, and those of all directories above it.
+    Lineage(Vec<u8>),
+}
+
+/// A closed file of at most this size gains nothing from further stripes.
+pub const UNSTRIPED_BYTES_MAX: u64 = 1 << 20;
+
+/// Decides the layout of a new file, which may later move to another directory.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct Destination {
+    /// The directory whose layout applies. `None` stands for the one in which the file is created.
+    pub directory: Option<BfsHandle>,
+    /// True if the file exceeds [`UNSTRIPED_BYTES_MAX`], or may still grow.
+    pub may_be_large: bool,
 }
 
 /// Statistics of BFS calls since the process started.
@@ -359,6 +395,27 @@ pub trait Bfs {
     /// Creates a directory.
     fn mkdir(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<FoundFile>;
 
+    /// Creates a directory, or a regular file that the caller then writes and releases. `mode`
+    /// includes the type.
+    fn create_for(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+        mode: u32,
+        _destination: Destination,
+    ) -> BfsFuture<FoundFile> {
+        if mode & libc::S_IFMT == libc::S_IFDIR {
+            return self.mkdir(caller, path, mode & 0o7777);
+        }
+        self.open(caller, path, libc::O_WRONLY | libc::O_CREAT | libc::O_EXCL, mode & 0o7777)
+    }
+
+    /// Precedes the writes to a file that may be large. It stripes a file that has no layout yet,
+    /// unless its directory has one.
+    fn prepare_layout(&self, _bfs_handle: &BfsHandle) -> BfsFuture<()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Creates a link or a special file.
     fn make(&self, caller: &Credentials, path: &[u8], entry: NewEntry) -> BfsFuture<FoundFile>;
 
@@ -389,6 +446,13 @@ pub trait Bfs {
         to: &[u8],
         flags: u32,
     ) -> BfsFuture<Option<u64>>;
+
+    /// Stands in for `RENAME_NOREPLACE`: links a file and removes its old name, as the server. No
+    /// user may be able to replace that name. After `EIO` or a crash, the file can have both names.
+    /// Fails with `EOPNOTSUPP` if the file cannot be moved this way.
+    fn move_by_link(&self, _from: &[u8], _to: &[u8]) -> BfsFuture<()> {
+        Box::pin(std::future::ready(Err(BfsError::Errno(libc::EOPNOTSUPP))))
+    }
 
     /// Lists names after `after`, at most `limit`.
     fn readdir(
@@ -513,6 +577,11 @@ pub trait Bfs {
     fn commit_metadata(&self) -> BfsFuture<()> {
         let synced = self.fsync_removals(None);
         Box::pin(async move { synced.await.map(drop) })
+    }
+
+    /// Like [`Bfs::commit_metadata`], on only those metadata servers that have these changes.
+    fn commit_touched(&self, _touched: Vec<Touched>) -> BfsFuture<()> {
+        self.commit_metadata()
     }
 
     /// Sets the size.

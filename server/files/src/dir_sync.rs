@@ -15,7 +15,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use bb_bfs::{Bfs, BfsError, confirmed};
+use bb_bfs::{Bfs, BfsError, Touched, confirmed};
 use bb_mutants::Mutant;
 use bb_partition::Partition;
 use bb_proto::meta::BfsHandle;
@@ -41,14 +41,29 @@ pub(super) struct DirSync {
     queued: RefCell<BTreeMap<Option<Vec<u8>>, Vec<QueuedFile>>>,
 }
 
-/// A file's name in its directory, and its BFS handle.
-type NamedFile = (Vec<u8>, BfsHandle);
 /// A file queued for a directory fsync.
-type QueuedFile = (Fid, NamedFile);
+struct QueuedFile {
+    fid: Fid,
+    directory: Vec<u8>,
+    name: Vec<u8>,
+    bfs_handle: BfsHandle,
+}
 
 /// True if names and removals become durable only through [`Bfs::commit_metadata`].
 pub fn needs_barrier(bfs: &dyn Bfs) -> bool {
     !bfs.properties().fsyncs_directories && !Mutant::TrustDirectoryFsync.is_active()
+}
+
+/// The changes on which the names of these files depend. Their directories may be new too.
+fn touched_by(files: Vec<QueuedFile>) -> Vec<Touched> {
+    let mut directories = BTreeSet::new();
+    let mut touched = Vec::new();
+    for file in files {
+        directories.insert(file.directory);
+        touched.push(Touched::File(file.bfs_handle));
+    }
+    touched.extend(directories.into_iter().map(Touched::Lineage));
+    touched
 }
 
 impl DirSync {
@@ -68,7 +83,12 @@ impl DirSync {
         }
         self.pending.borrow_mut().insert(fid, Vec::new());
         let directory = (!needs_barrier(&*ctx.bfs)).then(|| path[..cut].to_vec());
-        let wanted = (fid, (path[cut + 1..].to_vec(), bfs_handle));
+        let wanted = QueuedFile {
+            fid,
+            directory: path[..cut].to_vec(),
+            name: path[cut + 1..].to_vec(),
+            bfs_handle,
+        };
         let mut next = self.queued.borrow_mut();
         if let Some(others) = next.get_mut(&directory) {
             others.push(wanted);
@@ -100,11 +120,13 @@ impl DirSync {
                 self.queued.borrow_mut().remove(&directory);
                 return;
             }
-            let (fids, files): (Vec<Fid>, Vec<NamedFile>) = wanted.into_iter().unzip();
-            let found = match &directory {
-                Some(directory) => ctx.bfs.fsync_names(directory, files).await,
+            let fids: Vec<Fid> = wanted.iter().map(|file| file.fid).collect();
+            let found = if let Some(directory) = &directory {
+                let files = wanted.into_iter().map(|file| (file.name, file.bfs_handle));
+                ctx.bfs.fsync_names(directory, files.collect()).await
+            } else {
                 // Each entry existed before its open reached this server.
-                None => ctx.bfs.commit_metadata().await.map(|()| vec![true; fids.len()]),
+                ctx.bfs.commit_touched(touched_by(wanted)).await.map(|()| vec![true; fids.len()])
             };
             // After an error, close retries by handle. That cannot mask the error, because a file
             // system whose journal write failed accepts no further writes.

@@ -285,6 +285,12 @@ impl FileService {
         self.has_writer(fid) || self.may_be_reclaimed(fid)
     }
 
+    /// Whether the file is worth several stripes on the BFS, or has a writer that may make it so.
+    pub fn may_be_large(&self, partition: &Partition, fid: Fid) -> bool {
+        let size = partition.file(fid).map_or(0, |record| record.size);
+        size > bb_bfs::UNSTRIPED_BYTES_MAX || self.has_writer(fid)
+    }
+
     /// Rebuilds the full BFS handle from a record's key.
     pub(super) fn bfs_handle(&self, key: &HandleKey) -> BfsHandle {
         BfsHandle {

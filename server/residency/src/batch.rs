@@ -12,7 +12,7 @@ use bb_proto::{Fragment, PgDescriptor, PgId};
 use bb_runtime::{SLAB_BYTES_MAX, SLAB_BYTES_MIN};
 
 /// Maximum size of a batch, and the alignment of batch boundaries in the file.
-pub(super) const BATCH_BYTES: u64 = 4 << 20;
+pub(super) const BATCH_BYTES: u64 = bb_bfs::posix::STRIPE_BYTES as u64;
 /// Maximum buffer size. A buffer never crosses a multiple of this file offset.
 const BUFFER_BYTES: u64 = SLAB_BYTES_MAX as u64;
 /// Two ranges of a parity group with at most this gap are read together. A separate request would

@@ -164,6 +164,11 @@ impl ResidencyService {
         {
             *mtime_ns = record.stamp.mtime_ns;
         }
+        if self.ctx.bfs.properties().has_layouts && self.files.may_be_large(&job.partition, job.fid)
+        {
+            // The writes report a file that cannot be reached.
+            let _ = self.ctx.bfs.prepare_layout(&self.bfs_handle(&record)).await;
+        }
         if let Some(intent) = session.intent {
             match self.sync_small(job, &intent, synced.clone()).await {
                 SmallOutcome::Ended(result) => return result,

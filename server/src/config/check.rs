@@ -124,6 +124,9 @@ impl Validator<'_> {
         let bfs = raw.bfs.get_ref();
         let threads = *bfs.threads.get_ref();
         self.require(&bfs.threads, (1..=256).contains(&threads), "threads must be 1 to 256");
+        let stripe_count = *bfs.stripe_count.get_ref();
+        let is_possible = stripe_count <= bb_bfs::posix::STRIPE_COUNT_MAX;
+        self.require(&bfs.stripe_count, is_possible, "stripe_count must be 0 to 2000");
         let (log, devices) = self.stores(&raw.log, &raw.device);
         let nvme_timeout = *node.nvme_timeout.get_ref();
         let text = "nvme_timeout must be 1 to 3600 seconds";
@@ -161,7 +164,7 @@ impl Validator<'_> {
             rails,
             log,
             devices,
-            bfs: BfsConfig { path: self.absolute(&bfs.path), threads },
+            bfs: BfsConfig { path: self.absolute(&bfs.path), threads, stripe_count },
             auth,
             fence: self.fence(&raw.fence),
             metrics: self.metrics(&raw.metrics, &listen),

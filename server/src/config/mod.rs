@@ -136,6 +136,8 @@ pub struct BfsConfig {
     pub path: PathBuf,
     /// Number of threads for blocking calls.
     pub threads: usize,
+    /// The most stripes of a large file on Lustre, unless its directory has a layout.
+    pub stripe_count: u16,
 }
 
 /// `[auth]`

@@ -75,6 +75,8 @@ pub(super) struct RawBfs {
     pub(super) path: Spanned<PathBuf>,
     #[serde(default = "default_threads", deserialize_with = "number")]
     pub(super) threads: Spanned<usize>,
+    #[serde(default = "default_stripe_count", deserialize_with = "number")]
+    pub(super) stripe_count: Spanned<u16>,
 }
 
 #[derive(Deserialize)]
@@ -142,6 +144,9 @@ fn default_buffers() -> Spanned<Bytes> {
 }
 fn default_threads() -> Spanned<usize> {
     without_span(8)
+}
+fn default_stripe_count() -> Spanned<u16> {
+    without_span(bb_bfs::posix::STRIPE_COUNT_DEFAULT)
 }
 fn default_nvme_timeout() -> Spanned<u64> {
     without_span(COMMAND_TIMEOUT_DEFAULT.as_secs())

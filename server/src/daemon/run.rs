@@ -135,7 +135,12 @@ fn start_monitoring(config: &MetricsConfig) -> Result<Monitoring, DaemonError> {
 
 fn bfs_limits(config: &Config) -> Limits {
     let threads = config.bfs.threads;
-    Limits { name_threads: threads, data_threads: threads, ..Limits::default() }
+    Limits {
+        name_threads: threads,
+        data_threads: threads,
+        stripe_count: config.bfs.stripe_count,
+        ..Limits::default()
+    }
 }
 
 async fn serve(

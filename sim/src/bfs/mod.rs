@@ -577,6 +577,8 @@ impl Bfs for SimProcess {
             fsyncs_directories: !personality.ignores_directory_fsync,
             // Only some mounts reveal it. BeeGFS has the setting in a configuration file.
             locks_are_shared: !has_local_locks || personality.handles == HandleShape::Opaque,
+            has_user_xattrs: !personality.lacks_user_xattrs,
+            has_layouts: personality.ignores_directory_fsync,
             ..BfsProperties::default()
         }
     }
@@ -693,7 +695,14 @@ impl Bfs for SimProcess {
         call: XattrCall,
     ) -> BfsFuture<Vec<u8>> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.change(CallKind::Other, move |tree| tree.xattr(&caller, &path, !no_follow, call))
+        self.change(CallKind::Other, move |tree| {
+            let is_user =
+                matches!(&call, XattrCall::Set { name, .. } if name.starts_with(b"user."));
+            if is_user && tree.personality.lacks_user_xattrs {
+                return Err(BfsError::Errno(libc::EOPNOTSUPP));
+            }
+            tree.xattr(&caller, &path, !no_follow, call)
+        })
     }
 
     fn touch(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()> {
@@ -731,7 +740,34 @@ impl Bfs for SimProcess {
         flags: u32,
     ) -> BfsFuture<Option<u64>> {
         let (caller, from, to) = (caller.clone(), from.to_vec(), to.to_vec());
-        self.change(CallKind::Other, move |tree| tree.rename(&caller, &from, &to, flags))
+        self.change(CallKind::Other, move |tree| {
+            if flags == 0 || !tree.personality.lacks_rename_flags {
+                return tree.rename(&caller, &from, &to, flags);
+            }
+            // The kernel looks up both names before it asks the file system.
+            tree.lookup(&caller, &from, false)?;
+            let is_taken =
+                flags == libc::RENAME_NOREPLACE && tree.lookup(&caller, &to, false).is_ok();
+            Err(BfsError::Errno(if is_taken { libc::EEXIST } else { libc::EINVAL }))
+        })
+    }
+
+    fn move_by_link(&self, from: &[u8], to: &[u8]) -> BfsFuture<()> {
+        let from = from.to_vec();
+        let to = to.to_vec();
+        let shared = self.shared.clone();
+        let process_state = self.process_state.clone();
+        self.change(CallKind::Other, move |tree| {
+            let server = &Credentials::default();
+            if !process_state.killed.get() && !shared.hits(shared.faults.get().io_error_ppm) {
+                return tree.rename(server, &from, &to, libc::RENAME_NOREPLACE).map(drop);
+            }
+            // The old name stays.
+            let file = tree.lookup(server, &from, false)?.bfs_handle;
+            tree.make(server, &to, NewEntry::HardLink { file })?;
+            shared.record_fault(BfsFault::IoError);
+            Err(BfsError::Errno(libc::EIO))
+        })
     }
 
     fn readdir(

@@ -27,6 +27,10 @@ pub struct Personality {
     pub whole_seconds: bool,
     /// An fsync of a directory and a syncfs succeed without effect, as on Lustre 2.16 and later.
     pub ignores_directory_fsync: bool,
+    /// A rename with flags fails with `EINVAL`, as on Lustre, BeeGFS and NFS.
+    pub lacks_rename_flags: bool,
+    /// Setting an attribute `user.*` fails, as with Lustre's default mount options.
+    pub lacks_user_xattrs: bool,
     /// The shape of handles.
     pub handles: HandleShape,
     /// Files belong to another project than the private directory, so they cannot be linked there.
@@ -37,12 +41,16 @@ pub struct Personality {
 }
 
 impl Personality {
-    /// Draws each property independently.
+    /// Draws the properties independently, apart from three of Lustre's.
     pub(super) fn draw(random: &mut fastrand::Rng) -> Self {
         let shapes = [HandleShape::Generation, HandleShape::BirthTime, HandleShape::Opaque];
+        let whole_seconds = random.u8(..3) == 0;
+        let is_lustre = random.u8(..3) == 0;
         Self {
-            whole_seconds: random.u8(..3) == 0,
-            ignores_directory_fsync: random.u8(..3) == 0,
+            whole_seconds,
+            ignores_directory_fsync: is_lustre,
+            lacks_rename_flags: is_lustre,
+            lacks_user_xattrs: is_lustre,
             handles: shapes[usize::from(random.u8(..3))],
             has_projects: random.u8(..3) == 0,
             evicts_slowly: random.u8(..3) == 0,

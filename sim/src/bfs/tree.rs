@@ -275,6 +275,7 @@ impl Tree {
         let node = self.inode(inode);
         let birth_ns = (node.shape != HandleShape::Opaque).then_some(node.birth_ns);
         FoundFile {
+            path: None,
             attributes: self.attributes(inode),
             bfs_handle: self.handle_of(inode),
             created,

@@ -188,7 +188,7 @@ impl Worker {
             return;
         }
         let Some(guard) = ctx.names.lock_exclusive(&[from, to]) else { return };
-        let no_replace = self.draw(4) == 0;
+        let no_replace = self.draw(4) == 0 && !ctx.world.bfs.personality().lacks_rename_flags;
         let flags = if no_replace { libc::RENAME_NOREPLACE } else { 0 };
         ctx.log_event(|| {
             let (x, y) = (a.file, b.file);

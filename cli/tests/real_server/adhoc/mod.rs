@@ -91,6 +91,13 @@ fn real_attached_instance_ends_with_its_program() {
 }
 
 #[test]
+fn real_instance_runs_if_a_lock_query_misses_other_hosts() {
+    let user = User::new();
+    let shim = crate::lustre::compile_shim(&user.path("lib"));
+    output_of(user.shell("on_new -- bbctl ls /; await nothing_is_left").env("LD_PRELOAD", shim));
+}
+
+#[test]
 fn real_instance_follows_a_setting_that_requires_encryption() {
     let script = "BB_ENCRYPTION=required bbctl adhoc run --hosts localhost -- sh -ec \
                   'unset BB_ENCRYPTION; bbadm cluster status | grep \"^tls *required; .* 0 unencrypted\"

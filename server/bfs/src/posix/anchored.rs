@@ -103,10 +103,14 @@ impl Inner {
     pub(super) fn path_of(&self, file: &BfsHandle) -> Result<Option<Vec<u8>>, BfsError> {
         let root = self.root();
         let (fd, _) = self.open_by_handle(&root, file, libc::O_PATH | libc::O_NOFOLLOW)?;
-        // The kernel reports the root of the mount for a file whose name it has not cached.
-        let path = root.relative_path(fd.as_fd()).filter(|path| !path.is_empty());
-        let is_visible =
-            |path: &Vec<u8>| !path.split(|byte| *byte == b'/').any(|name| is_internal(name, true));
-        Ok(path.filter(is_visible).map(|path| [b"/", &path[..]].concat()))
+        Ok(visible_path(&root, &fd))
     }
+}
+
+/// The absolute path of an open file, if the kernel knows it and users can see it.
+pub(super) fn visible_path(root: &Root, fd: &OwnedFd) -> Option<Vec<u8>> {
+    // The kernel reports the root of the mount for a file whose name it has not cached.
+    let path = root.relative_path(fd.as_fd()).filter(|path| !path.is_empty())?;
+    let is_hidden = path.split(|byte| *byte == b'/').any(|name| is_internal(name, true));
+    (!is_hidden).then(|| [b"/", &path[..]].concat())
 }

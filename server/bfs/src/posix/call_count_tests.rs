@@ -9,10 +9,11 @@ use crate::anchor::anchored;
 
 const METHODS: [Method; 3] = [Method::KernelHandle, Method::InodeAndBirth, Method::InodeAndTag];
 
-/// The most calls for each operation and method. A create includes a new bucket for its hint.
+/// The most calls for each operation and method. A create includes its path, and a new bucket for
+/// its hint.
 const BOUNDS: [(&str, [usize; 3]); 7] = [
     ("missing", [3, 4, 5]),
-    ("create", [5, 13, 16]),
+    ("create", [7, 15, 18]),
     ("lookup", [6, 8, 10]),
     ("stat", [4, 4, 5]),
     ("open", [6, 11, 13]),
@@ -40,6 +41,7 @@ fn traced_operations() {
             assert_eq!(errno(bfs.lookup_with_xattrs(&caller, &name, true).await), libc::ENOENT);
             mark(method, "create");
             let found = bfs.open(&caller, &name, O_NEW, 0o644).await.unwrap();
+            assert_eq!(found.path.as_deref(), Some(&b"/d/f"[..]));
             let file = anchored(&found.bfs_handle, b"");
             mark(method, "lookup");
             let mut described = bfs.lookup_with_xattrs(&caller, &name, true).await.unwrap();

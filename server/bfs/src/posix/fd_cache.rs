@@ -96,8 +96,8 @@ impl FdCache {
     }
 
     /// Evicts the writable descriptor of a file.
-    pub(super) fn evict_writable(&mut self, bfs_handle: &BfsHandle) {
-        self.entries.remove(&key(bfs_handle, true));
+    pub(super) fn evict_writable(&mut self, bfs_handle: &BfsHandle) -> Option<Arc<OwnedFd>> {
+        self.entries.remove(&key(bfs_handle, true)).map(|entry| entry.fd)
     }
 
     /// Returns weak references to all descriptors, so that the caller can scan them without holding

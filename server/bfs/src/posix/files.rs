@@ -12,6 +12,7 @@ use rustix::io::Errno;
 
 use super::identity::method::Method;
 use super::identity::{UNREACHABLE, search};
+use super::lustre::stripes::with_any_lock;
 use super::root::Root;
 use super::single_user::{despite_mode, is_single_user, lock_modes};
 use super::{Inner, sys};
@@ -23,7 +24,7 @@ const WRITEBACK_BYTES_MIN: usize = 1 << 20;
 
 impl Inner {
     /// Returns an open descriptor for a file, and its attributes. Fails with `ESTALE` if the file
-    /// has no links left or cannot be reached.
+    /// has no links left or cannot be reached. With `writable`, the size and times may be outdated.
     pub(super) fn cached_fd(
         &self,
         bfs_handle: &BfsHandle,
@@ -35,9 +36,7 @@ impl Inner {
         }
         let flags = if writable { libc::O_RDWR } else { libc::O_RDONLY };
         let (fd, attributes) = self.open_by_handle(&root, bfs_handle, flags)?;
-        let fd = Arc::new(fd);
-        root.files().put(bfs_handle, writable, fd.clone(), attributes.inode);
-        Ok((fd, attributes))
+        Ok((root.keep_open(bfs_handle, writable, fd, attributes.inode), attributes))
     }
 
     /// Returns a cached descriptor, unless it no longer shows the file. A network file system can
@@ -50,7 +49,7 @@ impl Inner {
     ) -> Option<(Arc<OwnedFd>, Attributes)> {
         let fd = root.files().get(bfs_handle, writable).filter(|_| bfs_handle.bfs == self.uuid)?;
         let inode = root.identity.verdict.scheme().ok()?.inode_of(bfs_handle);
-        match sys::status(fd.as_fd(), c"").map(|status| status.attributes) {
+        match status_for(root, &fd, writable).map(|status| status.attributes) {
             Ok(found) if found.links > 0 && inode.is_none_or(|inode| inode == found.inode) => {
                 Some((fd, found))
             }
@@ -73,7 +72,8 @@ impl Inner {
             return Err(UNREACHABLE);
         }
         let fd = if scheme.method.uses_kernel_handles() {
-            sys::open_handle(root.fd.as_fd(), bfs_handle.handle_type, &bfs_handle.handle, flags)?
+            sys::open_handle(root.fd.as_fd(), bfs_handle.handle_type, &bfs_handle.handle, flags)
+                .map_err(stale_if_missing)?
         } else {
             let (fd, attributes) = root.identity.locator.open(root, scheme, bfs_handle)?;
             if flags & libc::O_PATH != 0 {
@@ -81,7 +81,7 @@ impl Inner {
             }
             despite_mode(fd.as_fd(), || lock_modes(root), || reopen(&fd, flags))?
         };
-        let status = sys::status(fd.as_fd(), c"")?;
+        let status = status_for(root, &fd, flags & libc::O_RDWR != 0).map_err(stale_if_missing)?;
         let is_verified =
             root.identity.mount.verifies_generations() && scheme.relies_on_generation(bfs_handle);
         if status.attributes.links == 0
@@ -113,7 +113,8 @@ impl Inner {
         if root.identity.mount.is_fuse() && root.files().note_read(&fd, version) {
             fadvise(&fd, 0, None, Advice::DontNeed)?;
         }
-        let len = sys::read_all(fd.as_fd(), offset, &mut buf)?;
+        let read = || sys::read_all(fd.as_fd(), offset, &mut buf);
+        let len = with_any_lock(&root, fd.as_fd(), read).map_err(stale_if_missing)?;
         Ok((buf, len))
     }
 
@@ -145,19 +146,22 @@ impl Inner {
     ) -> Result<(), BfsError> {
         let (fd, file) = self.cached_fd(bfs_handle, true)?;
         let root = self.root();
-        let written = self.change_as_owner(&fd, &file, |fd| {
+        let mut written = self.change_as_owner(&fd, &file, |fd| {
             for run in extents.chunk_by(|(at, bytes), (next, _)| at + bytes.len() as u64 == *next) {
                 let (offset, bufs) = (run[0].0, run.iter().map(|(_, bytes)| bytes));
                 let len = bufs.clone().map(|bytes| bytes.len()).sum();
-                sys::write_all(fd, offset, bufs)?;
+                with_any_lock(&root, fd, || sys::write_all(fd, offset, bufs.clone()))?;
                 if len >= WRITEBACK_BYTES_MIN {
                     sys::start_writeback(fd, offset, len)?;
                 }
             }
             Ok(())
         });
+        if written.is_ok() && root.identity.mount.is_lustre() {
+            written = self.written_objects.note(bfs_handle, &fd);
+        }
         self.changes.note_write(root, bfs_handle, &fd);
-        written
+        written.map_err(stale_if_missing)
     }
 
     pub(super) fn release_deleted(&self) {
@@ -174,11 +178,14 @@ impl Inner {
 
     pub(super) fn fsync(&self, bfs_handle: &BfsHandle) -> Result<(), BfsError> {
         let (fd, file) = self.cached_fd(bfs_handle, true)?;
-        self.changes.track_fsync(bfs_handle, || self.fsync_as_owner(&fd, &file))
+        self.changes
+            .track_fsync(bfs_handle, || self.fsync_as_owner(&fd, &file))
+            .map_err(stale_if_missing)
     }
 
     /// Opens the file again, because the kernel does not recheck a cached descriptor.
     pub(super) fn check_writable(&self, bfs_handle: &BfsHandle) -> Result<(), BfsError> {
+        self.prepare_layout(bfs_handle)?;
         self.open_by_handle(&self.root(), bfs_handle, libc::O_RDWR).map(drop)
     }
 
@@ -186,8 +193,9 @@ impl Inner {
         if size > sys::OFFSET_MAX {
             return Err(BfsError::Errno(libc::EFBIG));
         }
+        self.prepare_layout(bfs_handle)?;
         let (fd, file) = self.cached_fd(bfs_handle, true)?;
-        self.change_as_owner(&fd, &file, |fd| Ok(ftruncate(fd, size)?))
+        self.change_as_owner(&fd, &file, |fd| Ok(ftruncate(fd, size)?)).map_err(stale_if_missing)
     }
 
     pub(super) fn set_times(&self, bfs_handle: &BfsHandle, times: Times) -> Result<(), BfsError> {
@@ -199,7 +207,7 @@ impl Inner {
         {
             // Only the owner may choose a time, so a colleague's file keeps that of the sync.
             Err(BfsError::Errno(libc::EPERM)) if is_single_user() && is_foreign() => Ok(()),
-            result => result,
+            result => result.map_err(stale_if_missing),
         }
     }
 
@@ -277,6 +285,20 @@ impl Inner {
     }
 }
 
+/// Lustre opens a cached inode without a request. If another client has deleted the file, the next
+/// call reports `ENOENT`.
+fn stale_if_missing(error: BfsError) -> BfsError {
+    if error == BfsError::Errno(libc::ENOENT) { UNREACHABLE } else { error }
+}
+
+fn status_for(root: &Root, fd: &OwnedFd, writable: bool) -> Result<sys::FileStatus, BfsError> {
+    if writable && root.identity.mount.is_lustre() {
+        sys::owner_status(fd.as_fd())
+    } else {
+        sys::status(fd.as_fd(), c"")
+    }
+}
+
 /// Turns an `O_PATH` descriptor into one with `flags`. Opening the path with those flags at once
 /// could open a device or a FIFO that has taken the file's place.
 pub(super) fn reopen(fd: &OwnedFd, flags: i32) -> Result<OwnedFd, BfsError> {
@@ -289,7 +311,7 @@ pub(super) fn reopen(fd: &OwnedFd, flags: i32) -> Result<OwnedFd, BfsError> {
 }
 
 /// Opens the parent directory that the kernel reports for an open file, if the file is still in it.
-fn parent_of(root: &Root, fd: &OwnedFd) -> Option<OwnedFd> {
+pub(super) fn parent_of(root: &Root, fd: &OwnedFd) -> Option<OwnedFd> {
     let path = root.relative_path(fd.as_fd())?;
     let (parent, name) = search::split(&path);
     let parent = search::open_directory(root.fd.as_fd(), parent).ok()?;

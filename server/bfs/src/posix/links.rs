@@ -3,7 +3,8 @@
 use std::os::fd::AsFd;
 
 use bb_proto::meta::Credentials;
-use rustix::fs::{AtFlags, CWD, FileType, linkat, mknodat, readlinkat, symlinkat};
+use rustix::fs::{AtFlags, CWD, FileType, linkat, mknodat, readlinkat, symlinkat, unlinkat};
+use rustix::io::Errno;
 
 use super::credentials::as_caller;
 use super::resolve::c_path;
@@ -43,6 +44,28 @@ impl Inner {
             }
         };
         self.found(&fd, true)
+    }
+
+    /// See `Bfs::move_by_link`.
+    pub(super) fn move_by_link(&self, from: &[u8], to: &[u8]) -> Result<(), BfsError> {
+        const UNSUPPORTED: BfsError = BfsError::Errno(libc::EOPNOTSUPP);
+        let root = self.root();
+        // An open file would keep a second link under a temporary name.
+        if root.identity.mount.may_silly_rename() {
+            return Err(UNSUPPORTED);
+        }
+        let (from_directory, from_name) = self.own_parent(&root, from)?;
+        let (to_directory, to_name) = self.own_parent(&root, to)?;
+        match linkat(&from_directory, &from_name, &to_directory, &to_name, AtFlags::empty()) {
+            Err(Errno::PERM | Errno::XDEV | Errno::MLINK | Errno::NOSYS) => {
+                return Err(UNSUPPORTED);
+            }
+            linked => linked?,
+        }
+        match unlinkat(&from_directory, &from_name, AtFlags::empty()) {
+            Ok(()) | Err(Errno::NOENT) => Ok(()),
+            Err(_) => Err(BfsError::Errno(libc::EIO)),
+        }
     }
 
     /// See `Bfs::readlink`.

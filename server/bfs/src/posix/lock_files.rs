@@ -170,7 +170,7 @@ fn lock_name(process: ProcessId) -> String {
 /// Takes a shared lock, which lasts until `file` is closed. With an exclusive one, two servers that
 /// inspect a free lock together would each see it as held. `F_OFD_GETLK` is not used, because a
 /// file system may answer it from the local node's locks alone.
-fn try_shared_lock(file: &File) -> Result<bool, BfsError> {
+pub(super) fn try_shared_lock(file: &File) -> Result<bool, BfsError> {
     // SAFETY: all zeros is a valid flock. It covers the whole file.
     let mut request: libc::flock = unsafe { std::mem::zeroed() };
     request.l_type = libc::c_short::try_from(libc::F_RDLCK).expect("small");

@@ -7,7 +7,6 @@
 
 mod access;
 mod anchored;
-mod barrier;
 #[cfg(test)]
 mod call_count_tests;
 mod changes;
@@ -19,6 +18,7 @@ mod hidden;
 mod identity;
 mod links;
 mod lock_files;
+mod lustre;
 mod marker;
 mod mount;
 mod names;
@@ -26,6 +26,7 @@ mod node_record;
 mod owner;
 mod ownership_files;
 mod probe;
+mod recheck;
 mod resolve;
 mod root;
 mod single_user;
@@ -43,6 +44,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
 
 use bb_commitlog::ClusterUuid;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, Space};
@@ -50,19 +52,24 @@ use bb_proto::traffic::BfsTraffic;
 use bb_runtime::{Buf, BufMut, ThreadPool};
 
 use self::credentials::ServerCredentials;
-pub use self::identity::adopt::{Adoption, adopt, create_identity, remove_identity};
+pub use self::identity::adopt::{
+    Adoption, adopt, create_identity, drop_birth_time, remove_identity,
+};
 pub use self::identity::method::Method;
 use self::identity::verify::RootIdentity;
+use self::lustre::barrier::Barrier;
+pub use self::lustre::stripes::{STRIPE_BYTES, STRIPE_COUNT_DEFAULT, STRIPE_COUNT_MAX};
+use self::lustre::written::WrittenObjects;
 pub use self::marker::MarkerError;
 pub use self::ownership_files::{LockedMarker, OwnershipFiles};
-pub use self::probe::{Findings, Refusal, check_before_format, probe};
+pub use self::probe::{AclKind, Features, Findings, Refusal, check_before_format, probe};
 use self::root::{Root, display_path};
 pub use self::root::{SetupError, format};
 pub use self::single_user::serve_single_user;
 pub use self::sys::has_openat2;
 use super::{
-    Bfs, BfsCalls, BfsError, BfsFuture, BfsProperties, DirPage, FoundFile, NewEntry, Times,
-    XattrCall,
+    Bfs, BfsCalls, BfsError, BfsFuture, BfsProperties, Destination, DirPage, FoundFile, NewEntry,
+    Times, Touched, XattrCall,
 };
 use crate::process_id::ProcessId;
 
@@ -77,11 +84,19 @@ pub struct Limits {
     pub waiting_max: usize,
     /// Capacity of the descriptor cache for files. That for directories has a quarter of it.
     pub files_max: usize,
+    /// The most stripes of a large file whose directory has no layout. With 0, Lustre chooses.
+    pub stripe_count: u16,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { name_threads: 16, data_threads: 8, waiting_max: 4096, files_max: 256 }
+        Self {
+            name_threads: 16,
+            data_threads: 8,
+            waiting_max: 4096,
+            files_max: 256,
+            stripe_count: STRIPE_COUNT_DEFAULT,
+        }
     }
 }
 
@@ -91,6 +106,8 @@ pub struct PosixBfs {
     inner: Arc<Inner>,
     names: ThreadPool,
     data: ThreadPool,
+    /// Waits for metadata barriers, so that the other threads can make the changes that share them.
+    barriers: ThreadPool,
     /// Runs the calls before an exit, when hung reads may occupy the other threads.
     exit: ThreadPool,
     probes: ThreadPool,
@@ -109,7 +126,9 @@ struct Inner {
     passed_check: AtomicBool,
     locks: lock_files::LockFiles,
     changes: changes::Changes,
-    barrier: barrier::Barrier,
+    barrier: Barrier,
+    written_objects: WrittenObjects,
+    stripe_count: u16,
     /// Directory fsyncs in flight.
     directories: dir_fsync_batch::DirFsyncBatcher,
     pending_renames: hidden::PendingRenames,
@@ -140,17 +159,23 @@ impl PosixBfs {
             passed_check: AtomicBool::new(false),
             locks: lock_files::LockFiles::default(),
             changes: changes::Changes::default(),
-            barrier: barrier::Barrier::default(),
+            barrier: Barrier::default(),
+            written_objects: WrittenObjects::default(),
+            stripe_count: limits.stripe_count,
             directories: dir_fsync_batch::DirFsyncBatcher::default(),
             pending_renames: hidden::PendingRenames::default(),
             is_nfs: OnceLock::new(),
             traffic: traffic::Traffic::default(),
         };
         inner.test_handles()?;
+        if inner.root().identity.has_unstable_births() {
+            tracing::warn!("backing file system: {}", probe::UNSTABLE_BIRTHS);
+        }
         Ok(Self {
             inner: Arc::new(inner),
             names: ThreadPool::new("bfs-name", limits.name_threads, limits.waiting_max),
             data: ThreadPool::new("bfs-data", limits.data_threads, limits.waiting_max),
+            barriers: ThreadPool::new("bfs-barrier", limits.data_threads, limits.waiting_max),
             exit: ThreadPool::new("bfs-exit", 1, 1),
             probes: ThreadPool::new("bfs-probe", 2, 2),
         })
@@ -186,6 +211,16 @@ impl PosixBfs {
             inner.refresh_names(&path);
             inner.traffic.by_path.count(call(inner, &path))
         })
+    }
+
+    /// Runs a metadata barrier. `None` stands for all changes.
+    fn commit(&self, touched: Option<Vec<Touched>>) -> BfsFuture<()> {
+        let request = self.inner.barrier.ticket();
+        self.run(&self.barriers, move |inner| inner.commit_metadata(request, touched.as_deref()))
+    }
+
+    fn is_lustre(&self) -> bool {
+        self.inner.root().identity.mount.is_lustre()
     }
 
     /// Like [`Self::run`], for a call that changes a file or a name.
@@ -316,6 +351,13 @@ impl Inner {
     /// changed, a new root replaces the old one. A negative verdict is not an error here, because
     /// lock files must work regardless.
     fn check(&self) -> Result<(), BfsError> {
+        let root = self.root();
+        if self.passed_check.load(Ordering::SeqCst)
+            && root.last_check.still_holds()
+            && root.identity.is_current(&root)
+        {
+            return Ok(());
+        }
         let result = self.check_marker();
         self.passed_check.store(result.is_ok(), Ordering::SeqCst);
         result
@@ -352,6 +394,7 @@ impl Inner {
             && (held.identity.is_current(&held)
                 || held.identity.still_holds(&held).map_err(unreadable)?)
         {
+            held.last_check.record(&held, &self.path, bytes);
             return Ok(());
         }
         there.identity = RootIdentity::of(&there).map_err(unreadable)?;
@@ -419,14 +462,19 @@ impl Bfs for PosixBfs {
     }
 
     fn calls(&self) -> BfsCalls {
-        let of = [self.names.stats(), self.data.stats()];
-        let took = of[0].worked + of[1].worked;
+        let pools = [&self.names, &self.data, &self.barriers];
+        let of = pools.map(ThreadPool::stats);
+        let took: Duration = of.iter().map(|pool| pool.worked).sum();
         BfsCalls {
-            count: of[0].completed + of[1].completed,
+            count: of.iter().map(|pool| pool.completed).sum(),
             took_us: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
             in_flight: of.iter().map(|pool| (pool.running + pool.queued) as u64).sum(),
-            oldest: of[0].oldest_running.max(of[1].oldest_running).unwrap_or_default(),
-            blocked: self.names.blocked_for().max(self.data.blocked_for()).unwrap_or_default(),
+            oldest: of.iter().filter_map(|pool| pool.oldest_running).max().unwrap_or_default(),
+            blocked: pools
+                .into_iter()
+                .filter_map(ThreadPool::blocked_for)
+                .max()
+                .unwrap_or_default(),
         }
     }
 
@@ -496,7 +544,51 @@ impl Bfs for PosixBfs {
     }
 
     fn commit_metadata(&self) -> BfsFuture<()> {
-        self.run(&self.data, Inner::commit_metadata)
+        self.commit(None)
+    }
+
+    fn commit_touched(&self, touched: Vec<Touched>) -> BfsFuture<()> {
+        self.commit(Some(touched))
+    }
+
+    fn prepare_layout(&self, bfs_handle: &BfsHandle) -> BfsFuture<()> {
+        let bfs_handle = bfs_handle.clone();
+        self.change(&self.data, move |inner| inner.prepare_layout(&bfs_handle))
+    }
+
+    fn create_for(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+        mode: u32,
+        destination: Destination,
+    ) -> BfsFuture<FoundFile> {
+        let caller = caller.clone();
+        self.change_on_path(path, move |inner, path| {
+            let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_EXCL;
+            let is_directory = mode & libc::S_IFMT == libc::S_IFDIR;
+            let created = inner.verified(|| {
+                if inner.root().identity.mount.is_lustre() {
+                    inner.create_with_layout(&caller, path, mode, &destination)
+                } else if is_directory {
+                    inner.mkdir(&caller, path, mode)
+                } else {
+                    inner.open(&caller, path, flags, mode)
+                }
+            });
+            if is_directory {
+                return created;
+            }
+            inner.traffic.count_open(flags, created).inspect(|found| inner.publish(found))
+        })
+    }
+
+    fn move_by_link(&self, from: &[u8], to: &[u8]) -> BfsFuture<()> {
+        let to = to.to_vec();
+        self.change_on_path(from, move |inner, from| {
+            let call = || inner.move_by_link(from, &to);
+            inner.track_rename(&Credentials::default(), [from, &to], libc::RENAME_NOREPLACE, call)
+        })
     }
 
     fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<FoundFile> {
@@ -716,14 +808,29 @@ impl Bfs for PosixBfs {
     }
 
     fn fsync(&self, bfs_handle: &BfsHandle) -> BfsFuture<()> {
-        let bfs_handle = bfs_handle.clone();
-        self.run(&self.data, move |inner| inner.traffic.fsync.count(inner.fsync(&bfs_handle)))
+        let file = bfs_handle.clone();
+        let data = self.run(&self.data, move |inner| inner.traffic.fsync.count(inner.fsync(&file)));
+        if !self.is_lustre() {
+            return data;
+        }
+        // Lustre's fsync reaches the MDT at most once for each cached inode. A power cut could then
+        // undo a later change of the layout, and with it the data in the new stripes.
+        let file = bfs_handle.clone();
+        let written = self.inner.written_objects.take(&file);
+        let request = self.inner.barrier.ticket();
+        let inode = self.run(&self.barriers, move |inner| {
+            inner.commit_metadata(request, Some(&[Touched::File(file.clone())]))?;
+            written.map_or(Ok(()), |written| inner.check_objects(&file, &written))
+        });
+        Box::pin(async move { data.await.and(inode.await) })
     }
 
     fn release(&self, bfs_handle: &BfsHandle) -> BfsFuture<()> {
         let bfs_handle = bfs_handle.clone();
         self.submit(&self.data, move |inner| {
-            inner.root().files().evict_writable(&bfs_handle);
+            // The close can be a request, so it follows the release of the cache's lock.
+            let evicted = inner.root().files().evict_writable(&bfs_handle);
+            drop(evicted);
             Ok(())
         })
     }

@@ -32,6 +32,8 @@ pub(super) struct Mount {
     magic: u32,
     /// The type in the mount table, such as "ext4". Empty if the table does not list the mount.
     pub kind: String,
+    /// The device or server.
+    pub source: String,
     /// The options of the mount and of its file system.
     options: Vec<String>,
 }
@@ -48,13 +50,13 @@ impl Mount {
     }
 
     /// Finds the mount `id` in a table with the format of proc_pid_mountinfo(5).
-    fn parse(magic: u32, id: u64, table: &str) -> Self {
+    pub(super) fn parse(magic: u32, id: u64, table: &str) -> Self {
         let entry = mount_table::parse(table.as_bytes()).into_iter().find(|entry| entry.id == id);
-        let MountEntry { kind, options, .. } = entry.unwrap_or_default();
-        Self { magic, kind, options }
+        let MountEntry { kind, source, options, .. } = entry.unwrap_or_default();
+        Self { magic, kind, source, options }
     }
 
-    fn has(&self, option: &str) -> bool {
+    pub(super) fn has(&self, option: &str) -> bool {
         self.options.iter().any(|present| present == option)
     }
 
@@ -95,7 +97,9 @@ impl Mount {
 
     /// Returns the remedy if an option confines locks to this node.
     pub(super) fn local_lock_remedy(&self) -> Option<&'static str> {
-        LOCAL_LOCK_OPTIONS.iter().find(|(option, _)| self.has(option)).map(|(_, remedy)| *remedy)
+        // Lustre's `nolock` concerns extent locks, and release 2.17 shows it when it is off.
+        let applies = |option: &str| self.has(option) && !(self.is_lustre() && option == "nolock");
+        LOCAL_LOCK_OPTIONS.iter().find(|(option, _)| applies(option)).map(|(_, remedy)| *remedy)
     }
 
     /// Since release 2.16, Lustre's fsync of a directory does not reach the metadata server.
@@ -116,6 +120,7 @@ mod tests {
 34 3 0:43 / /d rw - nfs4 server:/x rw,lookupcache=none,local_lock=flock
 35 3 0:44 / /e rw - fuse.glusterfs server:v rw,user_id=0,group_id=0,allow_other
 36 3 0:45 / /f rw - fuse.sshfs server: rw,user_id=0,group_id=0
+37 3 0:46 / /g rw - lustre 0@lo:/fs rw,checksum,flock,nolock,nouser_xattr
 ";
 
     #[test]
@@ -124,6 +129,7 @@ mod tests {
         assert_eq!(remedy(31), Some("replace the mount option localflock with flock"));
         assert_eq!(remedy(33), Some("remove the mount option nolock"));
         assert_eq!([3, 32, 34, 35, 99].map(remedy), [None; 5]);
+        assert_eq!(Mount::parse(LUSTRE_MAGIC, 37, TABLE).local_lock_remedy(), None);
     }
 
     #[test]

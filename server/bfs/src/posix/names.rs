@@ -13,6 +13,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
+use super::anchored::visible_path;
 use super::credentials::as_caller;
 use super::hidden::move_local_names_out;
 use super::resolve::{c_path, is_internal, is_refused};
@@ -109,11 +110,30 @@ impl Inner {
         Ok((fd, last))
     }
 
+    /// Like [`Self::parent`], for an anchored path that a server has chosen. A removed directory
+    /// gives `ENOENT` in the call that follows.
+    pub(super) fn own_parent(
+        &self,
+        root: &Root,
+        path: &[u8],
+    ) -> Result<(Arc<OwnedFd>, CString), BfsError> {
+        match anchor::split(path)? {
+            Some((_, name)) if !name.is_empty() && !is_internal(name, true) => {
+                Ok((self.find_directory(root, path)?, c_path(name)?))
+            }
+            _ => self.parent(root, None, path, libc::EEXIST),
+        }
+    }
+
     pub(super) fn found(&self, fd: &OwnedFd, created: bool) -> Result<FoundFile, BfsError> {
+        if created && self.root().identity.has_unstable_births() {
+            // A committed create is never replayed, so its birth time is final.
+            self.commit_metadata(self.barrier.ticket(), None)?;
+        }
         let status = sys::status(fd.as_fd(), c"")?;
         let bfs_handle = self.bfs_handle_at(fd.as_fd(), c"", Some(&status))?;
         let attributes = visible(&self.root(), status.attributes);
-        Ok(FoundFile { attributes, bfs_handle, created, birth_ns: status.birth_ns })
+        Ok(FoundFile { attributes, bfs_handle, created, birth_ns: status.birth_ns, path: None })
     }
 
     pub(super) fn lookup(
@@ -138,7 +158,10 @@ impl Inner {
         {
             let (fd, attributes) = self.open_anchor(&root, &bfs_handle)?;
             let attributes = visible(&root, attributes);
-            return Ok((fd, FoundFile { attributes, bfs_handle, created: false, birth_ns: None }));
+            return Ok((
+                fd,
+                FoundFile { attributes, bfs_handle, created: false, birth_ns: None, path: None },
+            ));
         }
         let fd = self.resolve(&root, caller, path, no_follow)?;
         let found = self.found(&fd, false)?;
@@ -172,15 +195,26 @@ impl Inner {
         // terminal.
         let open_flags = passed | libc::O_NONBLOCK | libc::O_NOCTTY;
         let root = self.root();
+        let has_layouts = root.identity.properties.has_layouts;
         let open = |flags| self.open_as(&root, caller, path, flags, mode);
         if passed & libc::O_CREAT != 0 {
             if !anchor::is_anchored(path) && SplitPath::parse(path)?.last.is_none() {
                 return Err(BfsError::Errno(libc::EISDIR));
             }
-            match open(open_flags | libc::O_EXCL | libc::O_NOFOLLOW) {
+            // A new file permits any access. Only an open for writing would fix its layout.
+            let new_flags = if has_layouts { open_flags & !libc::O_ACCMODE } else { open_flags };
+            match open(new_flags | libc::O_EXCL | libc::O_NOFOLLOW) {
                 Err(BfsError::Errno(libc::EEXIST)) if passed & libc::O_EXCL == 0 => {}
-                result => return self.found(&result?, true),
+                result => {
+                    let fd = result?;
+                    let path =
+                        anchor::is_anchored(path).then(|| visible_path(&root, &fd)).flatten();
+                    return Ok(FoundFile { path, ..self.found(&fd, true)? });
+                }
             }
+        }
+        if has_layouts && passed & libc::O_ACCMODE != libc::O_RDONLY {
+            self.prepare_layout_at(&root, caller, path);
         }
         let (fd, created) = match open(open_flags & !(libc::O_CREAT | libc::O_EXCL)) {
             // The name is a dangling symbolic link or was just removed.

@@ -7,12 +7,12 @@
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use bb_proto::meta::{Attributes, BfsHandle};
-use rustix::fs::{Mode, NFS_SUPER_MAGIC, OFlags, fchmod, fstatfs, fsync};
+use rustix::fs::{Mode, NFS_SUPER_MAGIC, OFlags, fchmod, fdatasync, fstatfs, fsync};
 
 use super::credentials::as_owner;
 use super::single_user::{is_single_user, lock_modes};
 use super::{Inner, sys};
-use crate::{BfsError, set_id_bits};
+use crate::{BfsError, Touched, set_id_bits};
 
 impl Inner {
     /// Runs `change`, a write or a truncate of the file `fd`, as the file's owner. It may run twice.
@@ -59,7 +59,9 @@ impl Inner {
 
     /// Fsyncs the file `fd` as its owner, because a file system may allocate blocks only now.
     pub(super) fn fsync_as_owner(&self, fd: &OwnedFd, file: &Attributes) -> Result<(), BfsError> {
-        as_owner(&self.credentials, file.uid, file.gid, || Ok(fsync(fd)?))
+        // On Lustre, a shared barrier commits the inode.
+        let flush = if self.root().identity.mount.is_lustre() { fdatasync } else { fsync };
+        as_owner(&self.credentials, file.uid, file.gid, || Ok(flush(fd)?))
     }
 
     fn is_nfs(&self, fd: &OwnedFd) -> Result<bool, BfsError> {
@@ -81,6 +83,12 @@ impl Inner {
         let fd = reopen(&cached, OFlags::RDONLY)?;
         fchmod(&fd, sys::permissions(file.mode & !bits))?;
         fsync(&fd)?;
+        if self.root().identity.mount.is_lustre() {
+            self.commit_metadata(
+                self.barrier.ticket(),
+                Some(&[Touched::File(bfs_handle.clone())]),
+            )?;
+        }
         Ok(sys::status(fd.as_fd(), c"")?.attributes)
     }
 }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use bb_commitlog::ClusterUuid;
 
+use super::lock_files::try_shared_lock;
 use super::root::display_path;
 use super::{SetupError, marker, node_record};
 use crate::ownership::{Evidence, Marker, NodeRecord, NodeTrace, Owner};
@@ -74,7 +75,7 @@ impl OwnershipFiles {
     pub fn lock_marker(&self) -> Result<LockedMarker> {
         let path = self.private.join(marker::NAME);
         let file = open_for_locking(&path).map_err(failed("open", &path))?;
-        write_lock(&file, libc::F_OFD_SETLKW).map_err(failed("lock", &path))?;
+        write_lock(&file).map_err(failed("lock", &path))?;
         let mut bytes = [0; 4096];
         let len = file.read_at(&mut bytes, 0).map_err(failed("read", &path))?;
         Ok(LockedMarker { marker: self.decode(&bytes[..len])?, file, path })
@@ -209,14 +210,15 @@ impl OwnershipFiles {
         Ok(bytes.and_then(|bytes| node_record::decode(&bytes)))
     }
 
-    /// Tests a lock file without taking the lock, which could make its server's start fail.
+    /// Tests a lock file. Its server may be about to take the lock, so this holds it only briefly.
     fn is_locked(&self, node: u32, incarnation: u64) -> Result<bool> {
         let path = self.private.join(format!("lock.{node}.{incarnation}"));
-        let test = || {
-            let Some(file) = unless_missing(open_for_locking(&path))? else { return Ok(false) };
-            Ok(i32::from(write_lock(&file, libc::F_OFD_GETLK)?.l_type) != libc::F_UNLCK)
-        };
-        test().map_err(failed("test the lock on", &path))
+        let opened = unless_missing(open_for_locking(&path)).map_err(failed("open", &path))?;
+        let Some(file) = opened else { return Ok(false) };
+        let doing = format!("test the lock on {}", path.display());
+        try_shared_lock(&file)
+            .map(|is_free| !is_free)
+            .map_err(|error| SetupError::Os { doing, error })
     }
 
     fn entries(&self) -> Result<Vec<(Entry, PathBuf)>> {
@@ -279,14 +281,14 @@ fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes).and_then(|()| file.sync_all())
 }
 
-/// Runs a lock command of fcntl(2) for a write lock on the whole file.
-fn write_lock(file: &File, command: i32) -> io::Result<libc::flock> {
+/// Waits for a write lock on the whole file.
+fn write_lock(file: &File) -> io::Result<()> {
     // SAFETY: all zeros is a valid flock, and means the whole file.
     let mut lock: libc::flock = unsafe { std::mem::zeroed() };
     lock.l_type = libc::c_short::try_from(libc::F_WRLCK).expect("small");
-    // SAFETY: the lock commands read and write only the flock.
-    if unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) } < 0 {
+    // SAFETY: the call reads only the flock.
+    if unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_SETLKW, &raw mut lock) } < 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok(lock)
+    Ok(())
 }

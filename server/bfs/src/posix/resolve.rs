@@ -9,6 +9,7 @@ use std::ffi::{CStr, CString};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use bb_proto::meta::Credentials;
 use rustix::fs::{Mode, OFlags, openat, readlinkat};
@@ -70,6 +71,21 @@ impl Inner {
             sys::open_without_links(self.root().fd.as_fd(), &path, libc::O_PATH, 0),
             Err(HAS_LINK)
         ))
+    }
+
+    /// Opens a directory as the server, with `O_PATH`. It skips the stat of a cached directory, which
+    /// costs a request after each change in it, so the directory may have been removed.
+    pub(super) fn find_directory(
+        &self,
+        root: &Root,
+        path: &[u8],
+    ) -> Result<Arc<OwnedFd>, BfsError> {
+        if let Some((base, _)) = anchor::split(path)? {
+            let cached = root.directories().get(&base, false);
+            return cached.map_or_else(|| self.open_base(root, &base), Ok);
+        }
+        self.open_path(root, None, &c_path(&[b"./", path, b"/."].concat())?, libc::O_PATH, 0)
+            .map(Arc::new)
     }
 
     /// Opens a directory as the server, for an fsync.

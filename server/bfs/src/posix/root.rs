@@ -6,14 +6,17 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bb_proto::meta::BfsHandle;
 
 use super::fd_cache::FdCache;
 use super::identity::adopt::create_identity;
 use super::identity::verify::RootIdentity;
 use super::marker::{self, MarkerError};
 use super::probe::Refusal;
-use super::sys;
+use super::recheck::LastCheck;
+use super::{lustre, sys};
 use crate::{BfsError, PRIVATE_DIRECTORY};
 
 /// Why a directory cannot be used as a backing file system.
@@ -110,6 +113,8 @@ pub(super) struct Root {
     directories: Mutex<FdCache>,
     /// Identifies no file until it is set to [`RootIdentity::of`] this root.
     pub identity: RootIdentity,
+    pub last_check: LastCheck,
+    pub lustre: lustre::Caches,
 }
 
 impl Root {
@@ -135,6 +140,8 @@ impl Root {
             files: Mutex::new(FdCache::new(files_max)),
             directories: Mutex::new(FdCache::new(files_max / 4)),
             identity: RootIdentity::default(),
+            last_check: LastCheck::default(),
+            lustre: lustre::Caches::default(),
         })
     }
 
@@ -173,6 +180,22 @@ impl Root {
         let (path, top) = (sys::path_of(fd).ok()?, sys::path_of(self.fd.as_fd()).ok()?);
         let inner = Path::new(OsStr::from_bytes(&path)).strip_prefix(OsStr::from_bytes(&top));
         Some(inner.ok()?.as_os_str().as_bytes().to_vec())
+    }
+
+    /// Puts the descriptor of a regular file into the cache.
+    pub(super) fn keep_open(
+        &self,
+        file: &BfsHandle,
+        writable: bool,
+        fd: OwnedFd,
+        inode: u64,
+    ) -> Arc<OwnedFd> {
+        if writable && self.identity.mount.is_lustre() {
+            lustre::stripes::lock_exact_ranges(fd.as_fd());
+        }
+        let fd = Arc::new(fd);
+        self.files().put(file, writable, fd.clone(), inode);
+        fd
     }
 
     /// Locks the descriptor cache for directories.

@@ -59,7 +59,7 @@ fn last_error() -> BfsError {
 }
 
 /// Converts a negative return value of a libc call to the errno.
-fn check(result: libc::c_int) -> Result<libc::c_int, BfsError> {
+pub(super) fn check(result: libc::c_int) -> Result<libc::c_int, BfsError> {
     if result < 0 { Err(last_error()) } else { Ok(result) }
 }
 
@@ -139,6 +139,18 @@ pub(super) fn handle_of(fd: BorrowedFd<'_>, name: &CStr) -> Result<(i32, Vec<u8>
     let (raw, _) = handle_and_mount(fd, name)?;
     let len = usize::try_from(raw.bytes).unwrap_or(usize::MAX).min(HANDLE_BYTES_MAX);
     Ok((raw.kind, raw.data[..len].to_vec()))
+}
+
+/// Identifies a file together with the mount through which a path reaches it.
+#[derive(PartialEq, Eq)]
+pub(super) struct Place {
+    mount: i32,
+    handle: [u8; HANDLE_BYTES_MAX],
+}
+
+/// Returns the place of `path` below `fd`, or of `fd` itself if `path` is empty.
+pub(super) fn place_of(fd: BorrowedFd<'_>, path: &CStr) -> Result<Place, BfsError> {
+    handle_and_mount(fd, path).map(|(raw, mount)| Place { mount, handle: raw.data })
 }
 
 /// The id of an open file's mount, as in the mount table. `statx` has it only since Linux 5.8.
@@ -235,9 +247,30 @@ pub(super) fn cached_status(fd: BorrowedFd<'_>, name: &CStr) -> Result<FileStatu
     status_with(fd, name, AtFlags::empty())
 }
 
+/// Like [`cached_status`], and never asks the file system's servers.
+pub(super) fn local_status(fd: BorrowedFd<'_>) -> Result<FileStatus, BfsError> {
+    status_with(fd, c"", AtFlags::STATX_DONT_SYNC)
+}
+
+/// Like [`status`], but the size and the times may be outdated. For those, Lustre would ask the
+/// target of each stripe, which in turn asks the other writers.
+pub(super) fn owner_status(fd: BorrowedFd<'_>) -> Result<FileStatus, BfsError> {
+    let omitted = StatxFlags::SIZE | StatxFlags::BLOCKS | StatxFlags::MTIME;
+    status_of_fields(fd, c"", AtFlags::STATX_FORCE_SYNC, StatxFlags::BASIC_STATS - omitted)
+}
+
 fn status_with(fd: BorrowedFd<'_>, name: &CStr, sync: AtFlags) -> Result<FileStatus, BfsError> {
+    status_of_fields(fd, name, sync, StatxFlags::BASIC_STATS)
+}
+
+fn status_of_fields(
+    fd: BorrowedFd<'_>,
+    name: &CStr,
+    sync: AtFlags,
+    fields: StatxFlags,
+) -> Result<FileStatus, BfsError> {
     let flags = AtFlags::EMPTY_PATH | AtFlags::SYMLINK_NOFOLLOW | sync;
-    let mask = StatxFlags::BASIC_STATS | StatxFlags::BTIME;
+    let mask = fields | StatxFlags::BTIME;
     let raw = rustix::fs::statx(fd, name, flags, mask)?;
     let ns = |time: StatxTimestamp| {
         time.tv_sec.saturating_mul(1_000_000_000).saturating_add(i64::from(time.tv_nsec))

@@ -1,7 +1,7 @@
 //! Extended attributes, which include access control lists.
 
 use std::ffi::CStr;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 
 use bb_proto::meta::Credentials;
 use rustix::buffer::spare_capacity;
@@ -27,8 +27,17 @@ impl Inner {
         no_follow: bool,
     ) -> Result<(FoundFile, Option<Vec<u8>>), BfsError> {
         let (fd, found) = self.find(caller, path, no_follow)?;
-        let names = match as_caller(&self.credentials, caller, || list(&sys::proc_name(fd.as_fd())))
-        {
+        let root = self.root();
+        let is_directory = found.attributes.mode & libc::S_IFMT == libc::S_IFDIR;
+        let listed = if is_directory && root.identity.mount.is_lustre() {
+            let is_visible = |name: &[u8]| caller.uid == 0 || !name.starts_with(b"trusted.");
+            root.lustre
+                .xattr_names(fd.as_fd(), found.attributes.inode)
+                .map(|names| select(&names, is_visible))
+        } else {
+            as_caller(&self.credentials, caller, || list(&sys::proc_name(fd.as_fd())))
+        };
+        let names = match listed {
             Err(BfsError::Errno(libc::EOPNOTSUPP)) => Some(Vec::new()),
             names => names.ok(),
         };
@@ -78,10 +87,31 @@ fn is_reserved(name: &[u8]) -> bool {
         || is_single_user() && name.starts_with(b"user.burstbay.")
 }
 
-fn list(file: &CStr) -> Result<Vec<u8>, BfsError> {
+/// Whether an open file has an attribute.
+pub(super) fn has(file: BorrowedFd<'_>, name: impl rustix::path::Arg) -> Result<bool, BfsError> {
+    match getxattr(sys::proc_name(file), name, &mut [0_u8; 0]) {
+        Err(Errno::NODATA) => Ok(false),
+        result => Ok(result.map(|_| true)?),
+    }
+}
+
+/// False if the mount of an open file has no attributes of this name's kind.
+pub(super) fn is_supported(file: BorrowedFd<'_>, name: &str) -> bool {
+    has(file, name) != Err(BfsError::Errno(libc::EOPNOTSUPP))
+}
+
+pub(super) fn value(file: BorrowedFd<'_>, name: &CStr) -> Result<Vec<u8>, BfsError> {
+    read(|buffer| getxattr(sys::proc_name(file), name, spare_capacity(buffer)))
+}
+
+pub(super) fn list(file: &CStr) -> Result<Vec<u8>, BfsError> {
     let names = read(|buffer| listxattr(file, spare_capacity(buffer)))?;
+    Ok(select(&names, |name| !is_reserved(name)))
+}
+
+fn select(names: &[u8], is_wanted: impl Fn(&[u8]) -> bool) -> Vec<u8> {
     let names = names.split_inclusive(|byte| *byte == 0);
-    Ok(names.filter(|name| !is_reserved(name)).flatten().copied().collect())
+    names.filter(|name| is_wanted(name)).flatten().copied().collect()
 }
 
 fn read(call: impl Fn(&mut Vec<u8>) -> Result<usize, Errno>) -> Result<Vec<u8>, BfsError> {

@@ -199,8 +199,26 @@ impl View {
         let (node, plan) = self.begin_update(caller, place).await?;
         let xattrs =
             Some(Rare { xattrs: changed_xattrs(&node.inode, caller, call)?, ..Rare::default() });
+        if let XattrCall::Set { name, .. } = call {
+            self.check_storable(name)?;
+        }
         let update = Update { xattrs, ..update_to(&node, Rules::from(&node.inode)) };
         Ok(self.add_update(plan, &node, update))
+    }
+
+    /// Refuses an extended attribute with which the file could not be published. An instance without
+    /// a backing directory need not publish its files.
+    pub fn check_storable(&self, name: &[u8]) -> Result<(), Failure> {
+        let properties = self.trees.ctx.bfs.properties();
+        let is_stored = if name.starts_with(b"user.") {
+            properties.has_user_xattrs
+        } else {
+            properties.has_trusted_xattrs
+        };
+        if is_stored || self.tree.is_whole_namespace() {
+            return Ok(());
+        }
+        Err(Failure::errno(EOPNOTSUPP, "the backing file system has no such extended attributes"))
     }
 
     /// Gives an inode the permissions that `merge` derives from its own, after a direct change.

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use bb_bfs::process_id::ProcessId;
 use bb_bfs::{
     Bfs, BfsCalls, BfsError, BfsFuture, BfsProperties, DirPage, FoundFile, LockStatus, NewEntry,
-    Times, XattrCall, anchor,
+    Times, Touched, XattrCall, anchor,
 };
 use bb_mutants::Mutant;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, Space};
@@ -245,12 +245,22 @@ impl Bfs for TreeBfs {
         fsync_names(directory: &[u8], files: Vec<(Vec<u8>, BfsHandle)>) -> BfsFuture<Vec<bool>>;
         fsync_removals(directory: Option<&[u8]>) -> BfsFuture<bool>;
         commit_metadata() -> BfsFuture<()>;
+        commit_touched(touched: Vec<Touched>) -> BfsFuture<()>;
+    }
+
+    /// A backing file gets its layout when it is created.
+    fn prepare_layout(&self, handle: &BfsHandle) -> BfsFuture<()> {
+        if synthetic(handle).is_some() {
+            Box::pin(ready(Ok(())))
+        } else {
+            self.real().prepare_layout(handle)
+        }
     }
 
     fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<FoundFile> {
         let found = |place: &Place, node: Node, _: &Credentials| {
             let (attributes, bfs_handle) = (unbuffered(&node), place.view.handle(node.number));
-            Ok(FoundFile { attributes, bfs_handle, created: false, birth_ns: None })
+            Ok(FoundFile { attributes, bfs_handle, created: false, birth_ns: None, path: None })
         };
         self.on_path((caller, path, !no_follow), found, move |bfs, caller, path| {
             bfs.lookup(caller, path, no_follow)

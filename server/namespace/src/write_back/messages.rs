@@ -114,7 +114,7 @@ pub struct Opening {
 pub struct FileCall {
     #[prost(fixed64, tag = "1")]
     pub inode: u64,
-    #[prost(oneof = "FileAction", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "FileAction", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub action: Option<FileAction>,
 }
 
@@ -145,6 +145,9 @@ pub enum FileAction {
     /// Forgets the former backing file that has this nonce.
     #[prost(fixed32, tag = "10")]
     ForgetFormer(u32),
+    /// Gives a directory a new backing file, if its present one has the nonce of this subtree.
+    #[prost(fixed32, tag = "11")]
+    LeaveSubtree(u32),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -212,6 +215,21 @@ pub struct Prepare {
     /// Selects the QoS rules of the syncs.
     #[prost(message, optional, tag = "6")]
     pub payer: Option<Payer>,
+    /// Where the inodes get their first backing files, if not directly in the staging directory.
+    #[prost(btree_map = "fixed64, message", tag = "7")]
+    pub places: std::collections::BTreeMap<u64, SubtreePlace>,
+}
+
+/// A name in a staged subtree.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SubtreePlace {
+    #[prost(fixed32, tag = "1")]
+    pub nonce: u32,
+    /// `None` for the top of the subtree.
+    #[prost(message, optional, tag = "2")]
+    pub directory: Option<BfsHandle>,
+    #[prost(bytes = "vec", tag = "3")]
+    pub name: Vec<u8>,
 }
 
 /// When a preparation checks that a backing file is in its place, and forks it otherwise.

@@ -16,6 +16,7 @@
 //! | `names`, `attributes` | the steps of each operation |
 //! | `bfs` | presents a tree's files to the rest of the server as files of the BFS |
 //! | `staging` | the directory on the BFS for files that have no name there |
+//! | `subtrees` | new directories that are built there with their contents |
 //! | `moves` | single changes of names on the BFS |
 //! | `survey` | where backing files are on the BFS, and which users reach them there |
 //! | `scans` | finding entries in all partitions |
@@ -37,6 +38,7 @@ mod roots;
 pub(crate) mod routing;
 mod scans;
 mod staging;
+mod subtrees;
 mod survey;
 pub(crate) mod transaction;
 pub(crate) mod view;
@@ -95,6 +97,8 @@ pub struct WriteBack {
     host: OnceCell<Weak<NameHost>>,
     split_entries: u32,
     attempts: Cell<u64>,
+    /// True once the BFS has refused `RENAME_NOREPLACE`.
+    lacks_rename_flags: Cell<bool>,
     /// The partitions of split directories, by tree and directory. They never change.
     stripes: Hints<(u64, u64), Rc<[u32]>>,
     /// The directories whose exclusive lease has ended for good.
@@ -106,6 +110,14 @@ pub struct WriteBack {
     /// The subdirectories of the staging directories, by tree, root and index, with the time of
     /// their last check.
     staging: Hints<(u64, bb_proto::Fid, u64), (BfsHandle, Instant)>,
+    /// Until when a subtree is known not to be staged, by tree and nonce.
+    absent_subtrees: Hints<(u64, u32), Instant>,
+    /// Until when files may be created in a subtree without a further check.
+    present_subtrees: Hints<(u64, u32), Instant>,
+    /// Admits one such check for each subtree.
+    subtree_checks: bb_files::opens::FileLocks,
+    /// The paths in staged subtrees, by nonce and inode number on the BFS.
+    subtree_paths: Hints<(u32, u64), Vec<u8>>,
     /// When this shard last had a tree's deleted files removed from a full BFS.
     freed_at: Hints<u64, Instant>,
 }
@@ -118,11 +130,16 @@ impl WriteBack {
             host: OnceCell::new(),
             split_entries,
             attempts: Cell::new(0),
+            lacks_rename_flags: Cell::new(false),
             stripes: Hints::default(),
             recalled: Hints::default(),
             admitted: Hints::default(),
             rerouted: Hints::default(),
             staging: Hints::default(),
+            absent_subtrees: Hints::default(),
+            present_subtrees: Hints::default(),
+            subtree_checks: bb_files::opens::FileLocks::default(),
+            subtree_paths: Hints::default(),
             freed_at: Hints::default(),
         })
     }

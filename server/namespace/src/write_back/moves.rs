@@ -67,18 +67,8 @@ impl View {
         to: &[u8],
         replaces: bool,
     ) -> Result<(), Failure> {
-        let bfs = &*self.trees.ctx.bfs;
-        let server = &Credentials::default();
-        let rename = |flags| {
-            let call = move || {
-                self.on_bfs(
-                    move || async move { bfs.rename(server, from, to, flags).await.map(drop) },
-                )
-            };
-            self.despite_modes([from, to], call)
-        };
         if !replaces {
-            match rename(libc::RENAME_NOREPLACE).await {
+            match self.rename_with(from, to, libc::RENAME_NOREPLACE).await {
                 // The BFS may not know the flag.
                 Err(failure) if failure.errno == libc::EINVAL => {}
                 result => return result,
@@ -87,7 +77,32 @@ impl View {
                 return Err(errno(EEXIST));
             }
         }
-        rename(0).await
+        self.rename_with(from, to, 0).await
+    }
+
+    async fn rename_with(&self, from: &[u8], to: &[u8], flags: u32) -> Result<(), Failure> {
+        let server = &Credentials::default();
+        let rename = async || self.trees.ctx.bfs.rename(server, from, to, flags).await.map(drop);
+        self.despite_modes([from, to], || self.on_bfs(rename)).await
+    }
+
+    /// Moves a staged file that is no directory to a free name. If the BFS lacks `RENAME_NOREPLACE`,
+    /// a link spares a file that a user creates at the same moment. Unlike a rename between
+    /// directories, it also takes no lock on the whole file system.
+    pub(super) async fn unstage(&self, from: &[u8], to: &[u8]) -> Result<(), Failure> {
+        if !self.trees.lacks_rename_flags.get() {
+            match self.rename_with(from, to, libc::RENAME_NOREPLACE).await {
+                Err(failure) if failure.errno == libc::EINVAL => {
+                    self.trees.lacks_rename_flags.set(true);
+                }
+                result => return result,
+            }
+        }
+        let link = || self.on_bfs(|| self.trees.ctx.bfs.move_by_link(from, to));
+        match self.despite_modes([from, to], link).await {
+            Err(failure) if failure.errno == libc::EOPNOTSUPP => self.rename(from, to, false).await,
+            result => result,
+        }
     }
 
     /// Moves a file to a free name `NAME.conflict-N` in `directory`, and returns that name.

@@ -227,8 +227,13 @@ impl InTree<'_> {
             .confirm_route(writes && existing.is_some_and(|node| node.inode.is_published))
             .await?;
         let op = OpOpen { path: anchored(&bfs_handle, b""), ..op.clone() };
-        let mut found =
-            FoundFile { attributes, bfs_handle, created: existing.is_none(), birth_ns: None };
+        let mut found = FoundFile {
+            attributes,
+            bfs_handle,
+            created: existing.is_none(),
+            birth_ns: None,
+            path: None,
+        };
         let granted = self.access.grant(self.request, &op, &mut found).await?;
         let granted = self.access.with_auto_prestage(granted, &op.path, &found.bfs_handle).await;
         let rights = granted.after_exchange();

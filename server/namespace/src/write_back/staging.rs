@@ -4,7 +4,7 @@
 //! credentials, so that the owner's quota applies.
 
 use bb_bfs::anchor::anchored;
-use bb_bfs::{BfsError, FoundFile, STAGING_DIRECTORY, confirmed};
+use bb_bfs::{BfsError, FoundFile, STAGING_DIRECTORY, Touched, confirmed};
 use bb_files::context::to_failure;
 use bb_files::needs_barrier;
 use bb_partition::names::records::Backing;
@@ -21,7 +21,7 @@ pub const SUBDIRECTORIES: u64 = 16;
 const TOP_MODE: u32 = 0o700;
 const SUBDIRECTORY_MODE: u32 = 0o1733;
 /// How long the place and the modes of the staging directory are trusted.
-const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
+pub const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
 /// A lookup on the BFS can lose a race and miss an existing entry.
 pub const LOOKUP_ATTEMPTS: u32 = 3;
 /// `ESTALE` may be transient.
@@ -81,7 +81,9 @@ impl View {
     pub(super) async fn flush(&self, directory: &BfsHandle) -> Result<(), Failure> {
         let (bfs, path) = (&*self.trees.ctx.bfs, anchored(directory, b""));
         if needs_barrier(bfs) {
-            return self.on_bfs(|| bfs.commit_metadata()).await;
+            return self
+                .on_bfs(|| bfs.commit_touched(vec![Touched::Directory(path.clone())]))
+                .await;
         }
         let flush = async || match bfs.fsync_removals(Some(&path)).await? {
             true => Ok(()),
@@ -234,17 +236,32 @@ impl View {
         inode: u64,
         backing: &Backing,
     ) -> Result<Option<Spot>, Failure> {
-        let name = staged_name(inode, backing.nonce);
-        let known = self.known_staging(inode);
-        if let Some(known) = &known
-            && let Some(spot) = self.spot_at(0, anchored(known, &name), &backing.handle).await?
-        {
+        if let Some(spot) = Box::pin(self.find_in_subtree(backing)).await? {
             return Ok(Some(spot));
         }
+        let staged = self.find_staged_name(inode, backing.nonce).await?;
+        let staged = staged.filter(|(_, found)| found.bfs_handle == backing.handle);
+        Ok(staged.map(|(path, found)| Spot { directory: 0, path, found: found.attributes }))
+    }
+
+    /// Looks up a [`staged_name`], and returns its path and its file.
+    pub(super) async fn find_staged_name(
+        &self,
+        inode: u64,
+        nonce: u32,
+    ) -> Result<Option<(Vec<u8>, FoundFile)>, Failure> {
+        let find_in = async |directory: &BfsHandle| {
+            let path = anchored(directory, &staged_name(inode, nonce));
+            self.find(&path).await.map(|found| Some((path, found?)))
+        };
+        let known = self.known_staging(inode);
+        if let Some(known) = &known
+            && let Some(found) = find_in(known).await?
+        {
+            return Ok(Some(found));
+        }
         match self.find_staging(inode).await? {
-            Some(found) if Some(&found) != known.as_ref() => {
-                self.spot_at(0, anchored(&found, &name), &backing.handle).await
-            }
+            Some(directory) if Some(&directory) != known.as_ref() => find_in(&directory).await,
             _ => Ok(None),
         }
     }

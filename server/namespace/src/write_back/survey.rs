@@ -288,8 +288,12 @@ impl Survey {
                 );
             }
         }
-        if !Spot::are_all(&spots) {
-            spots.extend(view.find_staged(inode, backing).await?);
+        // In a staged subtree, both ways lead to the same name.
+        if !Spot::are_all(&spots)
+            && let Some(staged) = view.find_staged(inode, backing).await?
+            && spots.iter().all(|spot| spot.path != staged.path)
+        {
+            spots.push(staged);
         }
         Ok(spots)
     }

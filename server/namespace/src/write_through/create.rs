@@ -115,6 +115,7 @@ impl WriteThrough {
                     attributes,
                     created: false,
                     birth_ns: None,
+                    path: None,
                 })
             }
             None => {
@@ -160,7 +161,10 @@ impl WriteThrough {
         let rights = granted.after_exchange();
         // A record that was restored in an abandoned partition takes its path from any open.
         let path = match rights.allows(Rights::WRITE) || self.abandoned_at(&found) != 0 {
-            true => self.absolute_path(&op.path, &found.bfs_handle).await,
+            true => match found.path.take() {
+                Some(path) => path,
+                None => self.absolute_path(&op.path, &found.bfs_handle).await,
+            },
             false => Vec::new(),
         };
         let path_rule = match self.access.has_path_rules() {

@@ -171,10 +171,11 @@ impl WriteThrough {
         if found.attributes.mode & libc::S_IFMT != libc::S_IFDIR {
             return Err(Failure::errno(libc::ENOTDIR, ""));
         }
-        if needs_barrier(bfs) {
-            return self.access.check_result(bfs.commit_metadata().await).await;
-        }
         let path = anchored(&found.bfs_handle, b"");
+        if needs_barrier(bfs) {
+            let barrier = bfs.commit_touched(vec![bb_bfs::Touched::Lineage(path)]);
+            return self.access.check_result(barrier.await).await;
+        }
         match self.access.check_result(bfs.fsync_removals(Some(&path)).await).await? {
             true => Ok(()),
             false => Err(to_failure(&BfsError::Errno(libc::ESTALE))),

@@ -6,10 +6,11 @@
 //! of a directory has no effect on the BFS, all directories share a metadata barrier instead.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_bfs::Touched;
 use bb_files::needs_barrier;
 use bb_mutants::Mutant;
 use bb_partition::Partition;
@@ -49,8 +50,8 @@ impl Default for PendingRemovals {
 struct PendingRemoval {
     fid: Fid,
     removal: Removal,
-    /// True if an earlier primary logged the removal. A power cut may have undone it since.
-    is_resumed: bool,
+    /// `None` if an earlier primary logged the removal. A power cut may have undone it since.
+    directory: Option<Vec<u8>>,
     partition: Rc<Partition>,
     session: SessionId,
 }
@@ -74,6 +75,14 @@ fn replaces(intent: &NamespaceIntent) -> bool {
     }
 }
 
+/// The changes of these removals, unless the directory of one is unknown.
+fn touched_by(removed: &[PendingRemoval]) -> Option<Vec<Touched>> {
+    let directories: Option<BTreeSet<_>> =
+        removed.iter().map(|one| one.directory.clone()).collect();
+    let files = removed.iter().map(|one| Touched::File(one.removal.bfs_handle.clone()));
+    Some(directories?.into_iter().map(Touched::Directory).chain(files).collect())
+}
+
 impl WriteThrough {
     /// Queues a notification to a file's partition that the file may have lost its last link. The
     /// session table holds the removal until the notification is delivered. `directory` is `None`
@@ -85,12 +94,9 @@ impl WriteThrough {
         (fid, removal): (Fid, Removal),
         directory: Option<Vec<u8>>,
     ) {
-        let (is_resumed, partition) = (directory.is_none(), partition.clone());
-        let directory = directory.filter(|_| !needs_barrier(&*self.ctx.bfs));
-        self.enqueue_removal(
-            PendingRemoval { fid, removal, is_resumed, partition, session },
-            directory,
-        );
+        let partition = partition.clone();
+        let queue = directory.clone().filter(|_| !needs_barrier(&*self.ctx.bfs));
+        self.enqueue_removal(PendingRemoval { fid, removal, directory, partition, session }, queue);
     }
 
     fn enqueue_removal(self: &Rc<Self>, removed: PendingRemoval, directory: Option<Vec<u8>>) {
@@ -115,7 +121,7 @@ impl WriteThrough {
                 return;
             }
             let next_at = self.ctx.rt.now() + FSYNC_INTERVAL;
-            let is_durable = self.make_durable(directory.as_deref()).await;
+            let is_durable = self.make_durable(directory.as_deref(), &removed).await;
             drop(permit);
             for one in removed {
                 if is_durable {
@@ -131,13 +137,17 @@ impl WriteThrough {
     }
 
     /// Fsyncs `directory`, retrying on errors. Returns false if it no longer exists.
-    async fn make_durable(&self, directory: Option<&[u8]>) -> bool {
+    async fn make_durable(&self, directory: Option<&[u8]>, removed: &[PendingRemoval]) -> bool {
         if Mutant::DropLooseRemoval.is_active() {
             return true;
         }
         loop {
             let flushed = if needs_barrier(&*self.ctx.bfs) {
-                self.ctx.bfs.commit_metadata().await.map(|()| true)
+                let barrier = match touched_by(removed) {
+                    Some(touched) => self.ctx.bfs.commit_touched(touched),
+                    None => self.ctx.bfs.commit_metadata(),
+                };
+                barrier.await.map(|()| true)
             } else {
                 self.ctx.bfs.fsync_removals(directory).await
             };
@@ -152,7 +162,8 @@ impl WriteThrough {
     }
 
     async fn notify_removal(&self, removed: PendingRemoval) {
-        let PendingRemoval { fid, removal, is_resumed, partition, session } = removed;
+        let PendingRemoval { fid, removal, directory, partition, session } = removed;
+        let is_resumed = directory.is_none();
         loop {
             let permit = self.removals.notifications.acquire(1).await;
             let Err(failure) = self.report_removal(fid, &removal, is_resumed).await else { break };

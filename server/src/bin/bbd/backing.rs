@@ -30,6 +30,12 @@ fn findings_to_json(path: &str, findings: &Findings) -> Value {
         "file_size_max": properties.file_size_max,
         "fsyncs_directories": properties.fsyncs_directories,
         "locks_are_shared": properties.locks_are_shared,
+        "user_xattrs": findings.features.user_xattrs,
+        "rename_noreplace": findings.features.rename_noreplace,
+        "rename_exchange": findings.features.rename_exchange,
+        "hard_links": findings.features.hard_links,
+        "acls": findings.features.acls.name(),
+        "costs": findings.features.costs(findings.method),
         "notes": findings.notes,
     })
 }
@@ -50,7 +56,11 @@ fn print_findings(findings: &Findings) {
     } else {
         "local to this node"
     };
-    let fsync = if properties.fsyncs_directories { "durable" } else { "not durable" };
+    let fsync = if properties.fsyncs_directories {
+        "durable"
+    } else {
+        "not durable; the servers use barriers instead"
+    };
     outln!("backing file system: {}", findings.file_system);
     outln!("  file identity: {}", findings.method.name());
     outln!("  file locks: {locks}");
@@ -59,16 +69,35 @@ fn print_findings(findings: &Findings) {
     outln!("  timestamp granularity: at most {granularity_ms} ms");
     outln!("  maximum file size: {} bytes", properties.file_size_max);
     outln!("  directory fsync: {fsync}");
+    let features = findings.features;
+    let yes_or_no = |works: bool| if works { "yes" } else { "no" };
+    outln!("  user.* extended attributes: {}", yes_or_no(features.user_xattrs));
+    outln!("  RENAME_NOREPLACE: {}", yes_or_no(features.rename_noreplace));
+    outln!("  RENAME_EXCHANGE: {}", yes_or_no(features.rename_exchange));
+    outln!("  hard links: {}", yes_or_no(features.hard_links));
+    outln!("  access control lists: {}", features.acls.name());
+    for cost in features.costs(findings.method) {
+        outln!("limit: {cost}");
+    }
     findings.notes.iter().for_each(|note| outln!("note: {note}"));
 }
 
 /// Runs `bbd adopt`.
-pub fn adopt(path: &Path, json: bool) -> Result<(), DaemonError> {
-    let adoption = posix::adopt(path)?;
+pub fn adopt(path: &Path, drop_birth_time: bool, json: bool) -> Result<(), DaemonError> {
+    let adoption =
+        if drop_birth_time { posix::drop_birth_time(path)? } else { posix::adopt(path)? };
     let path = path.display();
     if json {
         let (path, identity) = (path.to_string(), adoption.method.name());
         print_json(&json!({ "path": path, "changed": adoption.changed, "identity": identity }));
+    } else if drop_birth_time && adoption.changed {
+        outln!(
+            "{path}: in five minutes, new files get the identity method {}",
+            adoption.method.name()
+        );
+        outln!("existing files keep their identities and their buffered data");
+    } else if drop_birth_time {
+        outln!("{path}: the identity method stays {}; nothing was changed", adoption.method.name());
     } else if adoption.changed {
         outln!("{path}: adopted the files, with the identity method {}", adoption.method.name());
         outln!("dirty data of the previous files stays in the buffer; see `bbadm data`");

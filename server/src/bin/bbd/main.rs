@@ -103,7 +103,13 @@ enum Command {
     /// Servers refuse such a file system, because the buffer's data belongs to the original files.
     /// Save dirty data with `bbadm data recover`, then run this command on one server once the
     /// restore is complete. Running servers resume without a restart.
-    Adopt,
+    Adopt {
+        /// Instead, identify future files without their birth time. A cluster that release 0.3 or
+        /// earlier has formatted on Lustre needs this once, after all servers are upgraded. The
+        /// servers may be running, and all files keep their buffered data.
+        #[arg(long)]
+        drop_birth_time: bool,
+    },
     /// Summarize the commit log and check whether `bbd run` could replay it.
     ///
     /// This command only reads. The server must be stopped.
@@ -192,10 +198,10 @@ fn execute(arguments: &Arguments) -> Result<ExitCode, DaemonError> {
         }
         Command::TakeOver => take_over(path, json)?,
         Command::Check => return Ok(check::run(path, json)),
-        Command::Adopt => {
+        &Command::Adopt { drop_birth_time } => {
             let config = Config::load(path)?;
             daemon::choose_users(&config.auth);
-            backing::adopt(&config.bfs.path, json)?;
+            backing::adopt(&config.bfs.path, drop_birth_time, json)?;
         }
         &Command::LogInspect { records } => {
             let config = Config::load(path)?;

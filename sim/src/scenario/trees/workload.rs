@@ -102,7 +102,9 @@ async fn change(caller: &Caller) {
     let (race, world) = (&caller.race, &caller.race.ctx.world);
     let directories: &[&str] = if race.names.is_some() { &MORE_DIRECTORIES } else { &DIRECTORIES };
     let (file, directory) = (pick_path(race, files(race)), pick_path(race, directories));
-    let rename = |all| Op::Rename { to: pick(race, all), exchange: world.one_in(4) };
+    let can_exchange = race.names.is_some() || !world.bfs.personality().lacks_rename_flags;
+    let rename =
+        |all| Op::Rename { to: pick(race, all), exchange: world.one_in(4) && can_exchange };
     let (op, path) = match world.draw(30) {
         0..=5 => (Op::Create { exclusive: world.one_in(2) }, file),
         6..=8 => (Op::OpenToWrite, file),

@@ -2,6 +2,7 @@
 //! could lose or destroy a file. The seed varies the timing, the shards and the file system.
 
 pub(crate) mod direct;
+mod lustre;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -147,7 +148,18 @@ pub(crate) async fn run(ctx: &Rc<RunContext>) -> Result<(), String> {
     let names: &[&str] = match ctx.scenario {
         Scenario::WriteBackRules => &rules::NAMES,
         _ => &[
-            "swap", "rotate", "foreign", "lease", "late", "purged", "full", "crash", "power",
+            "swap",
+            "rotate",
+            "foreign",
+            "lease",
+            "late",
+            "purged",
+            "full",
+            "crash",
+            "power",
+            "subtree",
+            "interrupted",
+            "xattr",
             "lost",
         ],
     };
@@ -178,6 +190,9 @@ impl Test<'_> {
             "full" => Box::pin(self.removed_files_free_a_full_file_system()).await,
             "crash" => Box::pin(self.publishing_survives_crashes()).await,
             "power" => Box::pin(self.staged_file_survives_a_power_cut()).await,
+            "subtree" => Box::pin(self.new_subtree_appears_at_once()).await,
+            "interrupted" => Box::pin(self.interrupted_subtree_shows_no_old_name()).await,
+            "xattr" => Box::pin(self.refused_xattr_loses_no_file()).await,
             _ if rules::NAMES.contains(&name) => Box::pin(self.run_rule(name)).await,
             _ => {
                 logs::expecting(crate::run::GROUPS_LOST, Box::pin(self.lost_names_are_errors()))

@@ -14,16 +14,20 @@ use super::random;
 use super::record::{self, Measured, Record};
 use super::verify::{RootIdentity, Verdict, is_same_file, reference};
 use crate::posix::root::{Root, SetupError, display_path, io_error, open_formatted};
-use crate::posix::{marker, probe, sys};
+use crate::posix::{OwnershipFiles, marker, probe, sys};
 use crate::{BfsError, PRIVATE_DIRECTORY};
 
 /// A network file system may take the birth time and the mtime from different clocks.
 const CLOCK_SKEW_NS_MAX: i64 = 2_000_000_000;
 
-/// The result of [`adopt`].
+/// How far the end of birth times lies in the future. No file may be born after it while a server
+/// still has the old record, even on a metadata server whose clock is ahead.
+const CHANGE_DELAY_NS: i64 = 300 * 1_000_000_000;
+
+/// The result of [`adopt`] or [`drop_birth_time`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Adoption {
-    /// False if the files already had their recorded identities.
+    /// False if the identity file has stayed as it was.
     pub changed: bool,
     /// The method in use from now on.
     pub method: Method,
@@ -39,7 +43,7 @@ pub fn adopt(path: &Path) -> Result<Adoption, SetupError> {
     let (root, _) = open_formatted(path, 0)?;
     let (verdict, mount) = (root.identity.verdict, &root.identity.mount);
     if let Verdict::Valid(record) = verdict {
-        return Ok(Adoption { changed: false, method: record.scheme.method });
+        return Ok(Adoption { changed: false, method: record.scheme.newest_method() });
     }
     let (method, measured) = probe::examine(path, root.private.as_fd(), None)?;
     let failed = write_failed(path);
@@ -53,10 +57,35 @@ pub fn adopt(path: &Path) -> Result<Adoption, SetupError> {
         {
             old.scheme
         }
-        _ => Scheme { method, salt: random().map_err(&failed)? },
+        _ => Scheme::new(method, random().map_err(&failed)?),
     };
     write(&root, scheme, measured, Mode::Replace).map_err(failed)?;
-    Ok(Adoption { changed: true, method: scheme.method })
+    Ok(Adoption { changed: true, method: scheme.newest_method() })
+}
+
+/// Takes the birth time out of the identities of future files, if the file system does not need it.
+/// Existing files keep their identities, so the servers may be running and may have dirty data.
+///
+/// # Errors
+/// [`SetupError`].
+pub fn drop_birth_time(path: &Path) -> Result<Adoption, SetupError> {
+    drop_birth_time_after(path, CHANGE_DELAY_NS)
+}
+
+pub(super) fn drop_birth_time_after(path: &Path, delay_ns: i64) -> Result<Adoption, SetupError> {
+    probe::require_root()?;
+    // Two commands must not record different times.
+    let _lock = OwnershipFiles::new(path).lock_marker()?;
+    let (root, _) = open_formatted(path, 0)?;
+    let failed = write_failed(path);
+    let old = root.identity.verdict.scheme().map_err(&failed)?;
+    let (method, measured) = probe::examine(path, root.private.as_fd(), None)?;
+    if method == old.newest_method() || method != old.method.without_birth() {
+        return Ok(Adoption { changed: false, method: old.newest_method() });
+    }
+    let births_end_ns = probe::birth_clock_ns(root.private.as_fd()).map_err(&failed)? + delay_ns;
+    write(&root, Scheme { births_end_ns, ..old }, measured, Mode::Replace).map_err(failed)?;
+    Ok(Adoption { changed: true, method })
 }
 
 /// Gives a new cluster its identity file, unless the directory has a valid one. The private
@@ -74,7 +103,7 @@ pub fn create_identity(path: &Path) -> Result<(), SetupError> {
         return Ok(());
     }
     let (method, measured) = probe::examine(path, root.private.as_fd(), None)?;
-    write(&root, Scheme { method, salt: 0 }, measured, Mode::Replace).map_err(failed)
+    write(&root, Scheme::new(method, 0), measured, Mode::Replace).map_err(failed)
 }
 
 /// Undoes [`create_identity`] as far as possible, after a failed format.
@@ -91,7 +120,7 @@ pub(in crate::posix) fn upgrade(path: &Path, root: &mut Root) -> Result<(), Setu
         return Ok(());
     }
     let failed = write_failed(path);
-    let scheme = Scheme { method: Method::Legacy, salt: 0 };
+    let scheme = Scheme::new(Method::Legacy, 0);
     match reference(scheme, root.private.as_fd(), Tagging::ReadOnly) {
         // The earlier release refused such a file system, so the files were copied here.
         Err(BfsError::Errno(libc::EOPNOTSUPP | libc::EOVERFLOW)) => return Ok(()),
@@ -117,7 +146,7 @@ fn is_marker_restored(root: &Root) -> Result<bool, BfsError> {
 pub(in crate::posix) fn force_method(path: &Path, method: Method) {
     let (root, _) = open_formatted(path, 0).expect("formatted");
     let Verdict::Valid(record) = root.identity.verdict else { panic!("no identity file") };
-    write(&root, Scheme { method, salt: 0 }, record.measured, Mode::Replace).expect("write");
+    write(&root, Scheme::new(method, 0), record.measured, Mode::Replace).expect("write");
 }
 
 fn write_failed(path: &Path) -> impl Fn(BfsError) -> SetupError {
@@ -159,7 +188,10 @@ fn write(root: &Root, scheme: Scheme, measured: Measured, mode: Mode) -> Result<
     written?;
     let directory = sys::open_without_links(private.as_fd(), c".", libc::O_RDONLY, 0)?;
     fsync(&directory)?;
-    // On Lustre, this fsync also commits the directory operations before it.
+    // On Lustre, only the fsync of a new file commits the directory operations before it.
+    let flushed = root.open_private(&draft, libc::O_WRONLY | libc::O_CREAT).map(fsync);
+    let _ = unlinkat(private, &draft, AtFlags::empty());
+    flushed??;
     fsync(root.open_private(record::REQUIRED_NAME, libc::O_WRONLY | libc::O_CREAT)?)?;
     Ok(fsync(&directory)?)
 }

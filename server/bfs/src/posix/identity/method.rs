@@ -65,6 +65,15 @@ impl Method {
         }
     }
 
+    /// The method that finds files in the same way, and trusts the handle instead of the birth time.
+    pub(in crate::posix) const fn without_birth(self) -> Self {
+        match self {
+            Self::KernelHandleAndBirth => Self::KernelHandle,
+            Self::InodeAndBirth => Self::InodeAndHandle,
+            other => other,
+        }
+    }
+
     /// True if the kernel opens files by their handles. Otherwise the locator finds their paths.
     pub const fn uses_kernel_handles(self) -> bool {
         matches!(self, Self::Legacy | Self::KernelHandle | Self::KernelHandleAndBirth)
@@ -85,9 +94,21 @@ pub(in crate::posix) struct Scheme {
     /// Part of every handle. Adoption changes it, so that a handle from before a restore cannot
     /// match a restored file by coincidence.
     pub salt: u64,
+    /// If not 0, files that are born from this time on use [`Method::without_birth`]. Older files
+    /// keep their identities, and with them their buffered data.
+    pub births_end_ns: i64,
 }
 
 impl Scheme {
+    pub const fn new(method: Method, salt: u64) -> Self {
+        Self { method, salt, births_end_ns: 0 }
+    }
+
+    /// The method for new files.
+    pub const fn newest_method(self) -> Method {
+        if self.births_end_ns == 0 { self.method } else { self.method.without_birth() }
+    }
+
     /// Returns the handle of `name` in the directory `fd`, or of `fd` itself if `name` is empty.
     /// [`Method::InodeAndTag`] needs an empty name. `status` saves a call if the caller has it.
     /// The caller fills in the UUID.
@@ -98,6 +119,15 @@ impl Scheme {
         status: Option<&FileStatus>,
         tagging: Tagging,
     ) -> Result<BfsHandle, BfsError> {
+        if self.births_end_ns != 0 {
+            let status = match status {
+                Some(status) => status,
+                None => &sys::cached_status(fd, name)?,
+            };
+            let is_old = birth_of(status)? < self.births_end_ns;
+            let method = if is_old { self.method } else { self.newest_method() };
+            return Self::new(method, self.salt).identify(fd, name, Some(status), tagging);
+        }
         if self.method.uses_kernel_handles() {
             let (handle_type, handle) = sys::handle_of(fd, name)?;
             let needs_birth = match self.method {

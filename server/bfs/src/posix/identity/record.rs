@@ -14,7 +14,9 @@ pub(in crate::posix) const NAME: &str = "identity";
 pub(in crate::posix) const REQUIRED_NAME: &str = "identity.required";
 
 const MAGIC: u64 = u64::from_le_bytes(*b"BBIDENTY");
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
+/// A record without `births_end_ns` keeps the version that earlier releases accept.
+const VERSION_ONE_METHOD: u32 = 1;
 
 /// The identity that a file had when the record was written.
 #[derive(
@@ -70,7 +72,8 @@ struct IdentityFile {
     directory: Reference,
     timestamp_granularity_ns: U64,
     file_size_max: U64,
-    reserved: [u8; 48],
+    births_end_ns: I64,
+    reserved: [u8; 40],
 }
 
 const _: () = assert!(size_of::<IdentityFile>() == 128);
@@ -89,9 +92,10 @@ pub(in crate::posix) enum RecordError {
 
 impl Record {
     pub fn encode(&self) -> Vec<u8> {
+        let version = if self.scheme.births_end_ns == 0 { VERSION_ONE_METHOD } else { VERSION };
         let mut file = IdentityFile {
             magic: MAGIC.into(),
-            version: VERSION.into(),
+            version: version.into(),
             crc: 0.into(),
             method: (self.scheme.method as u64).into(),
             salt: self.scheme.salt.into(),
@@ -99,7 +103,8 @@ impl Record {
             directory: self.directory,
             timestamp_granularity_ns: self.measured.timestamp_granularity_ns.into(),
             file_size_max: self.measured.file_size_max.into(),
-            reserved: [0; 48],
+            births_end_ns: self.scheme.births_end_ns.into(),
+            reserved: [0; 40],
         };
         file.crc = crc32c(file.as_bytes()).into();
         file.as_bytes().to_vec()
@@ -118,7 +123,11 @@ impl Record {
         }
         let method = Method::ALL.into_iter().find(|method| *method as u64 == file.method.get());
         Ok(Self {
-            scheme: Scheme { method: method.ok_or(RecordError::Corrupt)?, salt: file.salt.get() },
+            scheme: Scheme {
+                method: method.ok_or(RecordError::Corrupt)?,
+                salt: file.salt.get(),
+                births_end_ns: file.births_end_ns.get(),
+            },
             file: file.file,
             directory: file.directory,
             measured: Measured {
@@ -137,13 +146,14 @@ mod tests {
     fn identity_file_round_trips_and_rejects_corrupt_or_newer_files() {
         let reference = |n: u8| Reference { handle_hash: 9.into(), birth_ns: i64::from(n).into() };
         let record = Record {
-            scheme: Scheme { method: Method::InodeAndTag, salt: 7 },
+            scheme: Scheme::new(Method::InodeAndTag, 7),
             file: reference(1),
             directory: reference(2),
             measured: Measured { timestamp_granularity_ns: 3, file_size_max: 4 },
         };
         let good = record.encode();
         assert_eq!(Record::decode(&good), Ok(record));
+        assert_eq!(good[8], 1, "earlier releases read it");
         for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 1;
@@ -151,10 +161,10 @@ mod tests {
             assert_eq!(Record::decode(&good[..at]), Err(RecordError::Corrupt), "{at} bytes");
         }
         let mut newer = [good, vec![1; 16]].concat();
-        newer[8..16].copy_from_slice(&[2, 0, 0, 0, 0, 0, 0, 0]);
+        newer[8..16].copy_from_slice(&[3, 0, 0, 0, 0, 0, 0, 0]);
         let crc = crc32c(&newer);
         newer[12..16].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(Record::decode(&newer), Err(RecordError::Newer(2)));
+        assert_eq!(Record::decode(&newer), Err(RecordError::Newer(3)));
 
         assert!(reference(1).matches(reference(0)) && !reference(1).matches(reference(2)));
     }

@@ -52,6 +52,39 @@ async fn read_by_hints(scratch: &Scratch, bfs_handle: &BfsHandle) -> Result<Stri
     read(&bfs, bfs_handle).await
 }
 
+#[test]
+fn dropping_the_birth_time_keeps_the_identities_of_existing_files() {
+    const DELAY_NS: i64 = 20_000_000;
+    let scratch = Scratch::new();
+    let running = scratch.bfs_with(Method::KernelHandleAndBirth);
+    let change = || super::adopt::drop_birth_time_after(&scratch.bfs_path(), DELAY_NS).unwrap();
+    real().block_on(async {
+        let old = create(&scratch, &running, "/old").await;
+        assert_ne!(old.birth_ns, 0);
+        assert_eq!((change().changed, change().changed), (true, false));
+        assert_eq!(change().method, Method::KernelHandle);
+        let record = fs::read(scratch.bfs_path().join(".burstbay/identity")).unwrap();
+        assert_eq!((record[8], record[16]), (2, 3), "the version and the method");
+        let end_ns = i64::from_le_bytes(record[80..88].try_into().unwrap());
+        let top = fs::File::open(scratch.bfs_path()).unwrap();
+        while crate::posix::probe::birth_clock_ns(std::os::fd::AsFd::as_fd(&top)).unwrap() < end_ns
+        {
+        }
+        running.check().await.unwrap();
+        let new = create(&scratch, &running, "/new").await;
+        assert_eq!(new.birth_ns, 0);
+        for bfs in [running, node(&scratch)] {
+            for (path, handle) in [("/old", &old), ("/new", &new)] {
+                assert_eq!(
+                    bfs.lookup(&user(0), path.as_bytes(), true).await.unwrap().bfs_handle,
+                    *handle
+                );
+                assert_eq!(read(&bfs, handle).await.as_deref(), Ok(path));
+            }
+        }
+    });
+}
+
 fn is_replaced<T>(result: &Result<T, BfsError>) -> bool {
     matches!(result, Err(BfsError::Replaced(why)) if why.contains("bbd adopt"))
 }

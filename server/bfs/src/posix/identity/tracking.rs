@@ -81,7 +81,7 @@ impl Inner {
             let (private, name) = (root.private.as_fd(), private_name(name)?);
             let attributes = sys::status(private, &name)?.attributes;
             let bfs_handle = self.bfs_handle_at(private, &name, None)?;
-            Ok(FoundFile { attributes, bfs_handle, created: false, birth_ns: None })
+            Ok(FoundFile { attributes, bfs_handle, created: false, birth_ns: None, path: None })
         };
         self.track(find, call)
     }

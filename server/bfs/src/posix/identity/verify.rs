@@ -15,6 +15,7 @@ use crate::posix::mount::Mount;
 use crate::posix::resolve::c_path;
 use crate::posix::root::{Root, private_name};
 use crate::posix::sys::{self, FileStatus};
+use crate::posix::xattrs;
 use crate::{BfsError, BfsProperties, PRIVATE_DIRECTORY};
 
 /// Assumed while there is no valid identity file.
@@ -85,8 +86,17 @@ impl RootIdentity {
             Verdict::Valid(record) | Verdict::Changed(record) => record.measured,
             Verdict::Lost | Verdict::Absent => UNMEASURED,
         };
-        let (properties, version) = (properties(measured, &mount), Mutex::new(version));
+        let (properties, version) =
+            (properties(root.fd.as_fd(), measured, &mount), Mutex::new(version));
         Ok(Self { verdict, mount, properties, locator: Locator::default(), version })
+    }
+
+    /// True if a failover of a metadata server can change the identity of a new file. Lustre then
+    /// replays the uncommitted creates, with new birth times.
+    pub fn has_unstable_births(&self) -> bool {
+        let Verdict::Valid(record) = self.verdict else { return false };
+        self.mount.is_lustre()
+            && record.scheme.newest_method() != record.scheme.method.without_birth()
     }
 
     /// True if the identity file is still the one that was examined. This costs one call, so it
@@ -120,13 +130,20 @@ impl RootIdentity {
 }
 
 /// Combines the limits of the file system with those of this mount and this process.
-pub(in crate::posix) fn properties(measured: Measured, mount: &Mount) -> BfsProperties {
+pub(in crate::posix) fn properties(
+    root: BorrowedFd<'_>,
+    measured: Measured,
+    mount: &Mount,
+) -> BfsProperties {
     let own_limit = getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX);
     BfsProperties {
         timestamp_granularity_ns: measured.timestamp_granularity_ns.cast_signed(),
         file_size_max: measured.file_size_max.min(own_limit),
         fsyncs_directories: mount.fsyncs_directories(),
         locks_are_shared: mount.local_lock_remedy().is_none(),
+        has_user_xattrs: xattrs::is_supported(root, "user.burstbay.probe"),
+        has_trusted_xattrs: xattrs::is_supported(root, "trusted.burstbay.probe"),
+        has_layouts: mount.is_lustre(),
     }
 }
 

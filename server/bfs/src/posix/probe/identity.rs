@@ -13,7 +13,7 @@ use crate::posix::identity::method::{Method, assign_tag, read_tag};
 use crate::posix::identity::search;
 use crate::posix::mount::Mount;
 use crate::posix::single_user::is_single_user;
-use crate::posix::sys;
+use crate::posix::{lustre, sys};
 
 /// How often one name is deleted and created again.
 const RECREATIONS: usize = 16;
@@ -153,11 +153,14 @@ impl Observations {
 
 impl Sample {
     /// True if the handle contains more than the inode number, in any byte order. A handle that is
-    /// only that number would be reused with it, even if the probe saw no reuse.
+    /// only that number would be reused with it, even if the probe saw no reuse. Lustre derives
+    /// the inode number from the bytes of a FID, which it never reuses.
     fn handle_exceeds_inode(&self) -> bool {
         let used = |bytes: &[u8]| bytes.iter().filter(|byte| **byte != 0).count();
         let inode = self.inode.to_le_bytes();
-        self.handle.as_ref().is_some_and(|(_, handle)| used(handle) > used(&inode))
+        self.handle.as_ref().is_some_and(|(kind, handle)| {
+            *kind == lustre::HANDLE_TYPE || used(handle) > used(&inode)
+        })
     }
 }
 
@@ -197,6 +200,21 @@ mod tests {
         assert_eq!(no_generation.choose(), Ok(Method::KernelHandleAndBirth));
         let constant_generation = observed(false, |n, _| sample(12, Some(n), &[12, 1]));
         assert_eq!(constant_generation.choose(), Ok(Method::KernelHandleAndBirth));
+    }
+
+    #[test]
+    fn lustre_needs_neither_a_birth_time_nor_a_tag() {
+        const SEQUENCE: u64 = 0x2_0000_0401;
+        for birth_ns in [Some(1), None] {
+            let lustre = observed(true, |n, _| {
+                let mut file = sample((SEQUENCE << 24) + n, birth_ns, &[SEQUENCE, n, 0, 0]);
+                file.handle.as_mut().unwrap().0 = 0x97;
+                file
+            });
+            assert_eq!(lustre.choose(), Ok(Method::KernelHandle));
+            let unprivileged = Observations { opens_handles: false, ..lustre };
+            assert_eq!(unprivileged.choose(), Ok(Method::InodeAndHandle));
+        }
     }
 
     #[test]

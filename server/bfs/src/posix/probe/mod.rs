@@ -3,6 +3,8 @@
 //! The probe works in a temporary directory, which it removes. It runs on one node, so it cannot
 //! show that nodes agree: the identity file and the lock test between servers do that.
 
+mod features;
+mod gpfs;
 mod identity;
 mod limits;
 mod scratch;
@@ -14,6 +16,7 @@ use std::path::Path;
 use rustix::fs::{Gid, Uid, fchown, fsync};
 use rustix::io::Errno;
 
+pub use self::features::{AclKind, Features};
 use self::scratch::Scratch;
 use super::credentials::ServerCredentials;
 use super::identity::method::Method;
@@ -24,6 +27,11 @@ use super::root::{Root, SetupError, display_path, io_error};
 use super::single_user::is_single_user;
 use super::sys;
 use crate::{BfsError, BfsProperties};
+
+/// The warning for a cluster that an earlier release has formatted on Lustre.
+pub(super) const UNSTABLE_BIRTHS: &str = "file identities include the birth time, which an MDT \
+    failover can change; this slows creates and can strand data; upgrade all servers, then run \
+    `bbd adopt --drop-birth-time` on one";
 
 /// Why a file system cannot back a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -58,6 +66,12 @@ pub enum Refusal {
          enable-ino32)"
     )]
     ReusedInodes,
+    /// A stat does not show the mtime of another node's write.
+    #[error(
+        "modification times reach other nodes late, so a direct change could go unnoticed; run \
+         `mmchfs DEVICE -E yes`, and mount without nomtime"
+    )]
+    LateMtimes,
 }
 
 /// The results of [`probe`].
@@ -70,9 +84,11 @@ pub struct Findings {
     pub method: Method,
     /// What a server on this node would assume.
     pub properties: BfsProperties,
+    /// The optional features of this node's mount.
+    pub features: Features,
     /// Set if a server would refuse to serve because identities have changed. Includes the remedy.
     pub replaced: Option<String>,
-    /// Conditions that matter only to a cluster of several servers, each with its remedy.
+    /// Conditions that may need an administrator, each with its remedy.
     pub notes: Vec<String>,
 }
 
@@ -91,29 +107,41 @@ pub fn probe(path: &Path) -> Result<Findings, SetupError> {
         Err(BfsError::Errno(libc::ENOENT)) => None,
         opened => Some(opened.map_err(cannot_open)?),
     };
-    let verdict = match root.as_ref().map(RootIdentity::of) {
+    let identity = match root.as_ref().map(RootIdentity::of) {
         Some(Err(BfsError::Errno(libc::EACCES))) if !is_single_user() => {
             return Err(refuse(path, Refusal::RootSquash));
         }
-        Some(identity) => Some(identity.map_err(cannot_open)?.verdict),
+        Some(identity) => Some(identity.map_err(cannot_open)?),
         None => None,
     };
+    let verdict = identity.as_ref().map(|identity| identity.verdict);
     let recorded = match verdict {
-        Some(Verdict::Valid(record)) => Some(record.scheme.method),
+        Some(Verdict::Valid(record)) => Some(record.scheme.newest_method()),
         _ => None,
     };
     let parent = root.as_ref().map_or(top.as_fd(), |root| root.private.as_fd());
     let (method, measured) = examine(path, parent, recorded)?;
     // The first start creates the identity file of an earlier release's cluster.
     let verdict = verdict.filter(|verdict| *verdict != Verdict::Absent || mount.is_fuse());
+    let features = Scratch::create(parent).and_then(|scratch| Features::observe(&scratch));
+    let mut notes = notes(&mount);
+    if identity.is_some_and(|identity| identity.has_unstable_births()) {
+        notes.push(UNSTABLE_BIRTHS.to_owned());
+    }
+    match gpfs::has_exact_mtimes(&mount) {
+        Some(true) => {}
+        Some(false) => return Err(refuse(path, Refusal::LateMtimes)),
+        None => notes.push("cannot run `mmlsfs DEVICE -E`; check that it shows yes".to_owned()),
+    }
     Ok(Findings {
         method,
-        properties: properties(measured, &mount),
+        features: features.map_err(probe_failed(path))?,
+        properties: properties(top.as_fd(), measured, &mount),
         replaced: match verdict.map(|verdict| verdict.scheme()) {
             Some(Err(BfsError::Replaced(why))) => Some(why),
             _ => None,
         },
-        notes: notes(&mount),
+        notes,
         file_system: mount.kind,
     })
 }
@@ -201,6 +229,12 @@ pub(super) fn measure(path: &Path, parent: BorrowedFd<'_>) -> Result<Measured, S
     Mount::of(parent)
         .and_then(|mount| limits::measure(&Scratch::create(parent)?, &mount))
         .map_err(probe_failed(path))
+}
+
+/// The birth time that a file gets now, from the clock of the file system's server.
+pub(super) fn birth_clock_ns(parent: BorrowedFd<'_>) -> Result<i64, BfsError> {
+    let scratch = Scratch::create(parent)?;
+    sys::status(scratch.fd(), c"")?.birth_ns.ok_or(BfsError::Errno(libc::EOPNOTSUPP))
 }
 
 fn refuse(path: &Path, refusal: Refusal) -> SetupError {

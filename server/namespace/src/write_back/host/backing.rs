@@ -1,19 +1,17 @@
-//! Creates backing files, and keeps their size and times in step with their inodes.
+//! Keeps the size and times of backing files in step with their inodes.
 
-use bb_bfs::{NewEntry, Times, confirmed};
-use bb_files::context::to_failure;
+use bb_bfs::Times;
 use bb_files::stamp::{UNKNOWN_NS, stamp_of};
-use bb_mutants::Mutant;
 use bb_partition::names::mutation::Local;
 use bb_partition::names::records::{Backing, Contents, Inode};
 use bb_proto::Failure;
-use bb_proto::meta::{Attributes, BfsHandle, Credentials};
+use bb_proto::meta::{Attributes, BfsHandle};
 
 use super::Hosted;
 use super::fork::Purpose;
 use super::permissions::Limit;
 use crate::write_back::messages::{FileAction, FileCall, NewTimes, Node};
-use crate::write_back::permissions::{Rules, needs_restriction};
+use crate::write_back::permissions::needs_restriction;
 use crate::write_back::survey::Spot;
 use crate::write_back::{busy, changed_meanwhile};
 
@@ -42,6 +40,9 @@ impl Hosted {
             FileAction::SetTimes(times) => self.set_times(number, &inode, times).await,
             _ if inode.backing.is_none() => Ok(()),
             FileAction::Claim(()) => self.claim(number, Purpose::Data, u64::MAX).await,
+            FileAction::LeaveSubtree(nonce) if self.backing(number)?.nonce == nonce => {
+                self.change(self.create(number, &inode, true).await?).await
+            }
             FileAction::Close(()) => self.restrict(number, Limit::OwnerOnly).await,
             FileAction::Restrict(()) => match &self.spots(&self.view.survey(), number).await?[..] {
                 [] => Ok(()),
@@ -100,6 +101,8 @@ impl Hosted {
             if !is_sync {
                 self.claim(number, Purpose::Times, u64::MAX).await?;
             }
+            // A file that a sync has created has no access time yet.
+            let atime_ns = atime_ns.or((!inode.is_published).then_some(inode.atime_ns));
             let set =
                 |handle: &BfsHandle| self.bfs().set_times(handle, Times { atime_ns, mtime_ns });
             local = self.change_backing(number, is_sync, set).await?;
@@ -152,7 +155,7 @@ impl Hosted {
         })
     }
 
-    fn shown_ctime(&self, number: u64, inode: &Inode) -> i64 {
+    pub(super) fn shown_ctime(&self, number: u64, inode: &Inode) -> i64 {
         self.describe(number, inode.clone(), None).attributes.ctime_ns
     }
 
@@ -168,79 +171,6 @@ impl Hosted {
             return Ok(());
         }
         self.change(Local { backing: Some(new), ..self.local(number) }).await
-    }
-
-    /// Creates a durable backing file in the staging directory, with the data of any earlier one.
-    /// Returns the change that records it. Without `is_complete`, the fsync of a sync follows.
-    pub(super) async fn create(
-        &self,
-        number: u64,
-        inode: &Inode,
-        is_complete: bool,
-    ) -> Result<Local, Failure> {
-        let nonce = u32::try_from(self.view.trees.ctx.rt.random_u64() >> 32).unwrap_or_default();
-        let handle =
-            self.view.stage(number, nonce, async |path| self.make(inode, path).await).await?;
-        let mut backing = Backing { handle, nonce, ..Backing::default() };
-        let completed = Box::pin(self.complete(number, inode, &backing.handle, is_complete)).await;
-        if completed.is_err() {
-            let _ = self.bfs().release(&backing.handle).await;
-            let _ = self.view.remove_staged(number, &backing, inode.is_directory()).await;
-        }
-        let found = completed?;
-        backing.stamp = stamp_of(&found);
-        backing.blocks = found.blocks;
-        backing.permissions = Some(Rules::from(&found).into());
-        backing.edit_rare(|rare| rare.xattr_names = inode.rare().xattr_names());
-        Ok(Local {
-            backing: Some(backing),
-            applied: Some(if inode.is_directory() { 0 } else { inode.version }),
-            ctime_ns: Some(self.shown_ctime(number, inode)),
-            ..self.local(number)
-        })
-    }
-
-    async fn make(&self, inode: &Inode, path: &[u8]) -> Result<BfsHandle, Failure> {
-        let bfs = self.bfs();
-        let owner = Credentials { uid: inode.uid, gid: inode.gid, ..Credentials::default() };
-        let call = match inode.kind() {
-            libc::S_IFREG => {
-                bfs.open(&owner, path, libc::O_WRONLY | libc::O_CREAT | libc::O_EXCL, 0o600)
-            }
-            libc::S_IFDIR => bfs.mkdir(&owner, path, inode.mode & 0o777),
-            libc::S_IFLNK => {
-                bfs.make(&owner, path, NewEntry::Symlink { target: inode.rare().link.clone() })
-            }
-            kind => bfs.make(
-                &Credentials::default(),
-                path,
-                NewEntry::Special { mode: kind, rdev: inode.rare().number },
-            ),
-        };
-        Ok(confirmed(bfs, call.await).await.map_err(|error| to_failure(&error))?.bfs_handle)
-    }
-
-    async fn complete(
-        &self,
-        number: u64,
-        inode: &Inode,
-        handle: &BfsHandle,
-        is_complete: bool,
-    ) -> Result<Attributes, Failure> {
-        let view = &self.view;
-        let is_regular = inode.kind() == libc::S_IFREG;
-        if is_regular && inode.size > 0 {
-            self.copy_data(number, inode, handle).await?;
-            view.on_bfs(|| self.bfs().truncate(handle, inode.size)).await?;
-        }
-        self.initialize(inode, handle).await?;
-        if is_regular && is_complete {
-            self.flush_file(number, handle).await?;
-        }
-        if !Mutant::LogUnflushedHandle.is_active() {
-            view.flush_staging(number).await?;
-        }
-        view.on_bfs(|| self.bfs().stat(handle)).await
     }
 
     pub(super) async fn flush_file(&self, number: u64, handle: &BfsHandle) -> Result<(), Failure> {

@@ -6,7 +6,7 @@
 //! | `transactions` | logging transactions, and bringing prepared ones to an end |
 //! | `budget` | the memory that each user's names may take |
 //! | `opens` | opens, and the data of deferred creates |
-//! | `backing` | creating backing files, and keeping them in step with their inodes |
+//! | `creation`, `backing` | creating backing files, and keeping them in step with their inodes |
 //! | `permissions` | their modes, owners and extended attributes, and direct changes of those |
 //! | `fork` | direct changes of their data and places, and the copies that spare them |
 //! | `prepare` | completing them for a pass |
@@ -15,6 +15,7 @@
 
 mod backing;
 mod budget;
+mod creation;
 mod fork;
 mod open_marks;
 mod opens;
@@ -69,6 +70,8 @@ pub struct NameHost {
     marked: RefCell<BTreeSet<open_marks::OpenFile>>,
     /// For each file in a sync, the permissions above it with which it was last checked.
     claimed: super::Hints<bb_proto::Fid, Vec<super::permissions::Rules>>,
+    /// The places in staged subtrees for the files that are being prepared.
+    places: super::Hints<bb_proto::Fid, super::messages::SubtreePlace>,
     /// The background work in flight, by partition and tenure.
     chores: RefCell<BTreeSet<(u32, Option<u64>, Chore)>>,
 }
@@ -116,6 +119,7 @@ impl NameHost {
             reader: Reader::new(ctx),
             marked: RefCell::default(),
             claimed: super::Hints::default(),
+            places: super::Hints::default(),
         });
         host.trees.host.get_or_init(|| Rc::downgrade(&host));
         host

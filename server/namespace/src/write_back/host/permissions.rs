@@ -115,7 +115,7 @@ impl Hosted {
         Ok(is_complete)
     }
 
-    /// Gives a new backing file its attributes. A directory gets the rest once it has its names.
+    /// Gives a new backing file its permissions, and a regular one its extended attributes.
     pub(super) async fn initialize(
         &self,
         inode: &Inode,
@@ -130,14 +130,10 @@ impl Hosted {
             };
             found = self.set_xattrs(inode, &new, found).await?;
         }
-        self.change_rules(handle, found, Rules::from(inode)).await?;
-        if inode.is_directory() {
-            return Ok(());
-        }
-        self.set_backing_times(inode, handle, Some(inode.mtime_ns)).await
+        self.change_rules(handle, found, Rules::from(inode)).await
     }
 
-    async fn set_backing_times(
+    pub(super) async fn set_backing_times(
         &self,
         inode: &Inode,
         handle: &BfsHandle,
@@ -221,7 +217,7 @@ impl Hosted {
                 .await
         };
         let listed = match call(XattrCall::List).await {
-            Err(failure) if failure.errno == libc::EOPNOTSUPP && wanted.is_empty() => Vec::new(),
+            Err(failure) if failure.errno == libc::EOPNOTSUPP => Vec::new(),
             listed => listed?,
         };
         if self.bfs().is_single_user() {
@@ -237,10 +233,32 @@ impl Hosted {
                 call(XattrCall::Remove { name: name.to_vec() }).await?;
             }
         }
-        for xattr in wanted.iter().cloned() {
-            call(XattrCall::Set { name: xattr.name, value: xattr.value, flags: 0 }).await?;
+        for xattr in wanted {
+            let set =
+                XattrCall::Set { name: xattr.name.clone(), value: xattr.value.clone(), flags: 0 };
+            if let Err(failure) = call(set).await {
+                self.skip_refused_xattr(&xattr.name, failure)?;
+            }
         }
         Ok(found)
+    }
+
+    /// An earlier release, or a server with other mount options, may have accepted an attribute that
+    /// the BFS refuses. A forced end then saves the file without it.
+    pub(super) fn skip_refused_xattr(&self, name: &[u8], failure: Failure) -> Result<(), Failure> {
+        let name = name.escape_ascii();
+        let is_refused = matches!(failure.errno, libc::EOPNOTSUPP | libc::E2BIG | libc::ERANGE);
+        if self.view.tree.details().is_forced && (is_refused || failure.errno == libc::ENOSPC) {
+            tracing::warn!(tree = self.view.tree.label(), %name, "a forced end drops an extended attribute");
+            return Ok(());
+        }
+        if !is_refused {
+            return Err(failure);
+        }
+        let why = format!(
+            "the backing file system refuses the extended attribute {name}; remove it with `setfattr -x`"
+        );
+        Err(Failure::errno(failure.errno, why))
     }
 }
 

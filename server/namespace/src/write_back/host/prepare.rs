@@ -58,7 +58,12 @@ impl Hosted {
             let outcome = Outcome::default();
             let result = outcome.clone();
             rt.spawn(async move {
+                let fid = this.view.fid(number);
+                if let Some(place) = request.places.get(&number) {
+                    this.host.places.set(fid, place.clone());
+                }
                 let prepared = Box::pin(this.prepare_inode(number, &request)).await;
+                this.host.places.remove(&fid);
                 result.replace(Some(prepared));
                 this.host.preparations.ended.notify_all();
             });
@@ -101,8 +106,16 @@ impl Hosted {
 
     async fn prepare_inode(&self, number: u64, request: &Prepare) -> Result<Prepared, Failure> {
         let fid = self.view.fid(number);
-        let synced_bytes =
-            self.host.residency.sync_to_publish(&self.partition, fid, request.payer).await?;
+        let synced = self.host.residency.sync_to_publish(&self.partition, fid, request.payer).await;
+        if synced.as_ref().is_err_and(|failure| failure.errno == libc::EOPNOTSUPP) {
+            // A sync reports only the errno.
+            for xattr in &self.live_inode(number)?.rare().xattrs {
+                if let Err(failure) = self.view.check_storable(&xattr.name) {
+                    self.skip_refused_xattr(&xattr.name, failure)?;
+                }
+            }
+        }
+        let synced_bytes = synced?;
         let _file = self.host.files.lock(fid).await;
         let _backing = self.host.backings.lock(fid).await;
         let inode = self.live_inode(number)?;

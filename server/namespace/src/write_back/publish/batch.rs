@@ -101,9 +101,13 @@ pub(super) struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    pub async fn reconcile(round: &'a Round<'a>, items: Vec<Item>) -> Result<(), Failure> {
+    /// Returns the names that are done.
+    pub async fn reconcile(
+        round: &'a Round<'a>,
+        items: Vec<Item>,
+    ) -> Result<BTreeSet<Name>, Failure> {
         if items.is_empty() {
-            return Ok(());
+            return Ok(BTreeSet::new());
         }
         let mut batch = Self {
             round,
@@ -126,8 +130,10 @@ impl<'a> Batch<'a> {
             task.holds.get() == Some(task.item.entry.current)
                 && !refused.contains(&task.item.partition)
         };
-        round.pass.count(batch.tasks.values().filter(is_done).count() as u64, 0);
-        Ok(())
+        let done: BTreeSet<Name> =
+            batch.tasks.values().filter(is_done).map(|task| task.item.key.clone()).collect();
+        round.pass.count(done.len() as u64, 0);
+        Ok(done)
     }
 
     /// True if an event is still to come. Fails if it will not.
@@ -155,11 +161,15 @@ impl<'a> Batch<'a> {
         });
         let inodes: BTreeSet<u64> =
             placing.flat_map(|item| [item.key.directory, item.entry.current]).collect();
-        let prepared =
+        let mut prepared =
             round.prepare(Prepare { inodes: Vec::from_iter(inodes), ..Prepare::default() }).await?;
         // A preparation can take hours, so the inodes are read after it.
         let involved = |item: &Item| item.occupants().chain([item.key.directory, intent_of(item)]);
         self.survey.load(items.iter().flat_map(involved)).await?;
+        if Box::pin(round.leave_subtrees(&self.survey, &mut prepared)).await {
+            self.survey = self.view.survey();
+            self.survey.load(items.iter().flat_map(involved)).await?;
+        }
         let mut ready = Vec::new();
         let mut gone = Vec::new();
         for item in items {
@@ -280,6 +290,7 @@ impl<'a> Batch<'a> {
     async fn observe(&self, task: &Task) -> Result<u64, Failure> {
         let mut holds = 0;
         if task.item.occupants().next().is_some()
+            && !Box::pin(self.is_in_subtree(task)).await?
             && let Some(found) = self.view.find(&task.path()).await?
         {
             let is_there = |inode: &u64| {
@@ -292,9 +303,27 @@ impl<'a> Batch<'a> {
                 *inode == task.item.entry.published || !Mutant::IgnoreOldIntent.is_active()
             };
             holds = task.item.occupants().filter(is_known).find(is_there).unwrap_or(0);
+            // An interrupted move by link has left the staged name.
+            if task.item.entry.is_in_doubt
+                && found.attributes.links > 1
+                && let Some(node) = self.survey.loaded(holds)
+                && node.inode.links > 0
+                && !node.inode.is_directory()
+                && let Some(backing) = &node.inode.backing
+            {
+                self.view.remove_staged(holds, backing, false).await?;
+            }
         }
         task.holds.set(Some(holds));
         Ok(holds)
+    }
+
+    /// A file in a staged subtree has its name there, and is still unpublished.
+    async fn is_in_subtree(&self, task: &Task) -> Result<bool, Failure> {
+        match self.survey.loaded(task.item.key.directory) {
+            Some(directory) => Ok(self.view.subtree_of(&directory).await?.is_some()),
+            None => Ok(false),
+        }
     }
 
     /// Step 3. Runs the tasks in waves. Each wave ends the waits of the next.

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use bb_bfs::anchor::anchored;
-use bb_bfs::{Bfs, STAGING_DIRECTORY, XattrCall, confirmed};
+use bb_bfs::{Bfs, STAGING_DIRECTORY, XattrCall, acl, confirmed};
 use bb_files::context::to_failure;
+use bb_files::needs_barrier;
 use bb_partition::names::mutation::Action;
 use bb_partition::names::records::{Backing, Inode, ROOT, Rare, Xattr};
 use bb_proto::meta::{Attributes, BfsHandle, Credentials};
@@ -16,9 +17,11 @@ use super::pass::Pass;
 use super::phases::Agenda;
 use super::round::Round;
 use crate::write_back::messages::{Call, Check, Job, Scope};
+use crate::write_back::moves::with_suffix;
 use crate::write_back::permissions::Rules;
 use crate::write_back::scans::IN_FLIGHT;
 use crate::write_back::staging::staged_inode;
+use crate::write_back::subtrees::is_subtree;
 use crate::write_back::transaction::Plan;
 use crate::write_back::view::View;
 use crate::write_back::{WriteBack, busy};
@@ -30,7 +33,7 @@ const LOST_AND_FOUND: &str = "lost+found";
 async fn xattr(bfs: &dyn Bfs, directory: &BfsHandle, call: XattrCall) -> Result<Vec<u8>, Failure> {
     let result = bfs.xattr(&Credentials::default(), &anchored(directory, b""), true, call).await;
     match confirmed(bfs, result).await.map_err(|error| to_failure(&error)) {
-        Err(failure) if failure.errno == libc::EOPNOTSUPP => Ok(Vec::new()),
+        Err(failure) if matches!(failure.errno, libc::EOPNOTSUPP | libc::ENODATA) => Ok(Vec::new()),
         result => result,
     }
 }
@@ -46,16 +49,27 @@ impl WriteBack {
                 "a write-back tree must start as an empty directory; copy the files in afterwards";
             return Err(Failure::errno(libc::ENOTEMPTY, why));
         }
-        let names = xattr(bfs, root, XattrCall::List).await?;
-        if !is_whole
-            && names.split(|byte| *byte == 0).any(|name| name.starts_with(b"system.posix_acl_"))
-        {
-            let why =
-                "a write-back tree cannot have access control lists; remove them with `setfacl -b`";
-            return Err(Failure::errno(libc::EOPNOTSUPP, why));
-        }
-        Ok(())
+        if is_whole { Ok(()) } else { check_without_acl(bfs, root).await }
     }
+}
+
+/// A tree checks only modes, so the grants and denials of an ACL would stop applying.
+async fn check_without_acl(bfs: &dyn Bfs, root: &BfsHandle) -> Result<(), Failure> {
+    let names = xattr(bfs, root, XattrCall::List).await?;
+    let names = String::from_utf8_lossy(&names);
+    let is_acl = |name: &&str| name.starts_with("system.") && name.contains("acl");
+    let acls: Vec<&str> = names.split('\0').filter(is_acl).collect();
+    let nfs4 = xattr(bfs, root, XattrCall::Get { name: acl::NFS4_ACL.into() }).await?;
+    let has_other = if nfs4.is_empty() { !acls.is_empty() } else { !acl::is_trivial(&nfs4) };
+    let remedy = if acls.iter().any(|name| name.starts_with("system.posix_acl_")) {
+        "remove them with `setfacl -b`"
+    } else if has_other {
+        "remove the named and inheritable entries on the backing file system"
+    } else {
+        return Ok(());
+    };
+    let why = format!("a write-back tree cannot have access control lists; {remedy}");
+    Err(Failure::errno(libc::EOPNOTSUPP, why))
 }
 
 impl View {
@@ -74,6 +88,9 @@ impl View {
             }
             xattrs.sort_by(|a, b| a.name.cmp(&b.name));
             // The buffer's files would be stranded if a power cut undid the mkdir of the root.
+            if needs_barrier(bfs) {
+                self.on_bfs(|| bfs.commit_metadata()).await?;
+            }
             self.flush(root).await?;
             for (path, _) in self.tree.chain() {
                 self.on_bfs(|| bfs.fsync_removals(Some(path))).await?;
@@ -216,6 +233,9 @@ impl Pass<'_> {
     async fn clear(&self, path: &[u8], name: &[u8]) -> Result<(), Failure> {
         let view = &self.view;
         let Some(found) = view.find(path).await? else { return Ok(()) };
+        if is_subtree(name) {
+            return Box::pin(self.clear_subtree(path, found.bfs_handle)).await;
+        }
         let number = staged_inode(name).unwrap_or(ROOT);
         let node = view.nodes([number]).await?.remove(&number);
         let is_wanted = number == ROOT
@@ -229,7 +249,30 @@ impl Pass<'_> {
                 result => return result,
             }
         }
-        let target = self.lost_and_found(&found.attributes).await?;
+        self.rescue(path, name, &found.attributes).await
+    }
+
+    /// Removes a subtree that was given up. Only a forced end can leave wanted files in it.
+    async fn clear_subtree(&self, path: &[u8], top: BfsHandle) -> Result<(), Failure> {
+        let view = &self.view;
+        for member in view.members(top).await?.iter().rev() {
+            let Some(found) = view.find(&member.path).await? else { continue };
+            if view.tree.details().is_forced && !member.is_directory && found.attributes.links == 1
+            {
+                let name = member.path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+                let name = with_suffix(name, &format!(".{}", found.attributes.inode));
+                self.rescue(&member.path, &name, &found.attributes).await?;
+            } else {
+                view.remove(&member.path, member.is_directory).await?;
+            }
+        }
+        view.remove(path, true).await
+    }
+
+    /// Moves a staged file to `lost+found`.
+    async fn rescue(&self, path: &[u8], name: &[u8], file: &Attributes) -> Result<(), Failure> {
+        let view = &self.view;
+        let target = self.lost_and_found(file).await?;
         tracing::warn!(tree = view.tree.label(), "a file without a name goes to lost+found");
         match view.rename(path, &anchored(&target, name), false).await {
             Err(failure) if failure.errno == libc::EEXIST => {

@@ -13,6 +13,7 @@
 //! | `prepare` | the requests to the hosts |
 //! | `batch` | making a batch of entries true on the BFS |
 //! | `steps` | the change of one name |
+//! | `building` | new directories, which one rename publishes with their contents |
 //! | `widening` | wider modes of directories |
 //! | `repair` | files that were changed directly |
 //! | `requests` | the syncs and flushes of the residency service |
@@ -21,6 +22,7 @@
 
 mod backlog;
 mod batch;
+mod building;
 mod ending;
 mod pass;
 mod phases;

@@ -1,7 +1,7 @@
 //! One pass: takes the tree's lock, and runs rounds until its jobs are done.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -32,6 +32,8 @@ pub(super) struct Pass<'a> {
     pub unrepairable: RefCell<BTreeMap<u64, Failure>>,
     /// The round in which each removed directory was first found to have files.
     pub nonempty: RefCell<BTreeMap<u64, u32>>,
+    /// The nonces of the staged subtrees that directories have left.
+    pub left_subtrees: RefCell<BTreeSet<u32>>,
 }
 
 /// The tree's lock.
@@ -49,6 +51,7 @@ impl<'a> Pass<'a> {
             failed: RefCell::default(),
             unrepairable: RefCell::default(),
             nonempty: RefCell::default(),
+            left_subtrees: RefCell::default(),
         }
     }
 
@@ -60,6 +63,10 @@ impl<'a> Pass<'a> {
         let result = match self.lock().await {
             Ok(lock) => {
                 let result = self.work(lock.was_held).await;
+                for nonce in self.left_subtrees.take() {
+                    // The end of the tree removes any rest.
+                    let _ = Box::pin(self.view.prune_subtree(nonce)).await;
+                }
                 self.unlock(lock.own).await;
                 result
             }

@@ -7,8 +7,9 @@
 //! | `Remove` | plain removals, which free space for the rest | `Rename` |
 //! | `Rename` | renamed and replaced files, and the remaining directories | `Forget` |
 //! | `Forget` | discards the deleted inodes that have left all their names | `Name` |
-//! | `Name` | the names of the jobs' own inodes and their ancestors | `Verify` if the agenda asks for it; `Place` if a job covers a directory; else `Widen` |
-//! | `Verify` | checks the names that are published already, and syncs their files | `Place` |
+//! | `Name` | the names of the jobs' own inodes and their ancestors | `Verify` if the agenda asks for it; `Build` if a job covers a directory; else `Widen` |
+//! | `Verify` | checks the names that are published already, and syncs their files | `Build` |
+//! | `Build` | new directories with their contents, as staged subtrees | `Place` |
 //! | `Place` | the other new names | `Attributes` |
 //! | `Attributes` | new attributes, apart from wider modes of directories | `Widen` |
 //! | `Widen` | those modes, where no outdated name is left below them | the end |
@@ -25,6 +26,7 @@ pub(super) enum Phase {
     Forget,
     Name,
     Verify,
+    Build,
     Place,
     Attributes,
     Widen,
@@ -82,8 +84,9 @@ impl Phase {
             Self::Rename => Some(Self::Forget),
             Self::Repair | Self::Forget => Some(Self::Name),
             Self::Name if agenda.verifies => Some(Self::Verify),
-            Self::Verify => Some(Self::Place),
-            Self::Name if agenda.walks => Some(Self::Place),
+            Self::Verify => Some(Self::Build),
+            Self::Name if agenda.walks => Some(Self::Build),
+            Self::Build => Some(Self::Place),
             Self::Place => Some(Self::Attributes),
             Self::Name | Self::Attributes => Some(Self::Widen),
             Self::Widen => None,

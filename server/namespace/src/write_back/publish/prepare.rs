@@ -21,7 +21,7 @@ pub(super) type Prepared = BTreeMap<u64, Result<(), Failure>>;
 impl Round<'_> {
     /// Sends each host its part of a request.
     pub async fn prepare(&self, request: Prepare) -> Result<Prepared, Failure> {
-        let Prepare { inodes, completes, check, widens, .. } = request;
+        let Prepare { inodes, completes, check, widens, places, .. } = request;
         assert!(widens.is_empty() || self.phase == Phase::Widen, "a mode gets wider too early");
         let id = self.view.trees.ctx.rt.random_u64();
         let payer = self.pass.jobs.iter().find_map(|running| running.job.payer);
@@ -30,7 +30,11 @@ impl Round<'_> {
             while !inodes.is_empty() {
                 let widens =
                     inodes.iter().filter_map(|inode| Some((*inode, *widens.get(inode)?))).collect();
-                let part = Prepare { id, inodes, completes, check, widens, payer };
+                let places = inodes
+                    .iter()
+                    .filter_map(|inode| Some((*inode, places.get(inode)?.clone())))
+                    .collect();
+                let part = Prepare { id, inodes, completes, check, widens, payer, places };
                 let reply = self.view.call(host, Call::Prepare(part)).await?;
                 for node in reply.nodes {
                     if reply.withheld.contains(&node.number) {

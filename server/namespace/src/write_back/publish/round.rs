@@ -30,6 +30,8 @@ pub(super) struct Round<'a> {
     pub withheld: RefCell<BTreeMap<u64, u32>>,
     /// The directories that decide which jobs a name concerns.
     pub directories: Survey,
+    /// The nonces of the complete subtrees that the current batch may publish.
+    pub complete_subtrees: RefCell<BTreeSet<u32>>,
     /// The deleted inodes whose old names are all in the backlog.
     dropped: Vec<u64>,
     next: RefCell<Option<Agenda>>,
@@ -46,6 +48,7 @@ impl<'a> Round<'a> {
             drawn_in: RefCell::default(),
             withheld: RefCell::default(),
             directories: pass.view.survey(),
+            complete_subtrees: RefCell::default(),
             dropped: Vec::new(),
             next: RefCell::default(),
         }
@@ -89,6 +92,7 @@ impl<'a> Round<'a> {
             Phase::Forget => Box::pin(self.forget()).await,
             Phase::Name => Box::pin(self.name()).await,
             Phase::Verify => Box::pin(self.verify_published()).await,
+            Phase::Build => Box::pin(self.build()).await,
             Phase::Place => Box::pin(self.place()).await,
             Phase::Attributes => Box::pin(self.attributes()).await,
             Phase::Widen => Box::pin(self.widen()).await,
@@ -140,7 +144,7 @@ impl<'a> Round<'a> {
                     .filter_map(|inode| nodes.get(&inode))
                     .all(|old| is_plain(item, &old.inode))
             });
-            Batch::reconcile(self, items).await
+            Batch::reconcile(self, items).await.map(drop)
         })
         .await
     }
@@ -246,7 +250,7 @@ impl<'a> Round<'a> {
             .await
     }
 
-    async fn publish(&self, items: Vec<Item>) -> Result<(), Failure> {
-        Batch::reconcile(self, Box::pin(self.with_prerequisites(items)).await?).await
+    pub async fn publish(&self, items: Vec<Item>) -> Result<(), Failure> {
+        Batch::reconcile(self, Box::pin(self.with_prerequisites(items)).await?).await.map(drop)
     }
 }

@@ -364,9 +364,9 @@ impl Batch<'_> {
         }
         match source {
             Source::There => task.holds.set(Some(new.number)),
-            Source::Staged(path) => self.rename_to(task, &path, replaces).await?,
+            Source::Staged(path) => self.unstage_to(task, new, &path, replaces).await?,
             Source::Link => {
-                self.rename_to(task, &self.link_into_staging(new).await?, replaces).await?;
+                self.unstage_to(task, new, &self.link_into_staging(new).await?, replaces).await?;
             }
             Source::Name(old) => {
                 if new.inode.is_directory() {
@@ -396,12 +396,33 @@ impl Batch<'_> {
         Ok(())
     }
 
+    async fn unstage_to(
+        &self,
+        task: &Task,
+        new: &Node,
+        from: &[u8],
+        replaces: bool,
+    ) -> Result<(), Failure> {
+        if replaces || new.inode.is_directory() {
+            return self.rename_to(task, from, replaces).await;
+        }
+        self.occupy(task, async || self.view.unstage(from, &task.path()).await).await
+    }
+
     async fn rename_to(&self, task: &Task, from: &[u8], replaces: bool) -> Result<(), Failure> {
-        let path = task.path();
-        match self.change(task, task.intent, self.view.rename(from, &path, replaces)).await {
+        self.occupy(task, async || self.view.rename(from, &task.path(), replaces).await).await
+    }
+
+    /// Runs a call that gives a name its intent, and repeats it if another file had to make way.
+    async fn occupy(
+        &self,
+        task: &Task,
+        call: impl AsyncFn() -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        match self.change(task, task.intent, call()).await {
             Err(failure) if failure.errno == libc::EEXIST => {
                 self.set_aside(task, "another file had this name").await?;
-                self.change(task, task.intent, self.view.rename(from, &path, false)).await
+                self.change(task, task.intent, call()).await
             }
             result => result,
         }
