@@ -236,3 +236,25 @@ fn invariant_10_single_server_runs_with_node_local_locks_and_restores_its_lock_f
     fs::remove_file(&lock_file).expect("the lock file exists");
     wait("a new lock file", 30, || Ok(lock_file.exists())).expect("the server renews its lock");
 }
+
+#[test]
+fn servers_that_are_evicted_together_renew_their_locks() {
+    let mut cluster = TestCluster::unformatted(spec(vec![server(4, 64); 2]));
+    let triggers = ["evict-first", "evict-second"].map(|name| cluster.path(name));
+    let preload = preload(&cluster);
+    for (index, trigger) in triggers.iter().enumerate() {
+        let variable = format!("EVICT={}", trigger.display());
+        cluster.servers[index].spec.wrapper = [preload.clone(), vec![variable]].concat();
+        cluster.format(index);
+        cluster.start(index);
+    }
+    // A server removes its file at its next renewal, so the second round waits for the recovery.
+    for _ in 0..2 {
+        for trigger in &triggers {
+            fs::write(trigger, "").expect("evicts");
+        }
+        wait("a renewal", 30, || Ok(triggers.iter().all(|trigger| !trigger.exists())))
+            .expect("both renew");
+    }
+    assert!(!(cluster.log(0) + &cluster.log(1)).contains("must exit"));
+}

@@ -1,12 +1,14 @@
 /* An LD_PRELOAD library that gives a local file system the behaviour of parallel ones.
  *
  * F_OFD_GETLK sees no lock, as on another host of BeeGFS. With LOCALFLOCK in the environment, every
- * request for a server's lock succeeds, as on a node whose locks are not shared.
+ * request for a server's lock succeeds, as on a node whose locks are not shared. If the file
+ * $EVICT exists, the next such request removes it, loses the lock and fails, as after an eviction.
  *
  * With LUSTRE_LOG, it logs some calls to that file, and behaves as Lustre 2.17 does:
  * - It has the metadata targets 0 and 2, with volatile files. Paths with "/remote" are on target 2.
  * - A handle has type 0x97, and no more bytes than the inode number. A deleted file gives ENOENT.
  * - Birth times change once the file $LUSTRE_LOG.replayed exists.
+ * - A read-only create needs O_LOV_DELAY_CREATE. Lustre itself refuses only its replay.
  * - Rename flags and user.* attributes are refused.
  * - The first open for writing fixes a file's layout.
  * - A file named "on-mdt" refuses writes while its locks may not expand.
@@ -82,6 +84,12 @@ int fcntl(int fd, int command, ...)
     }
     if (command == F_OFD_SETLK && getenv("LOCALFLOCK") && strstr(path_of(fd, path), "/.burstbay/lock."))
         return 0;
+    if (command == F_OFD_SETLK && argument->l_type == F_WRLCK && getenv("EVICT") && unlink(getenv("EVICT")) == 0) {
+        next(fd, command, &(struct flock) { .l_type = F_UNLCK });
+        /* The other servers lose their locks meanwhile. */
+        sleep(3);
+        return fail(ESHUTDOWN);
+    }
     return next(fd, command, argument);
 }
 
@@ -118,6 +126,8 @@ static long mdt_of(long mount, const void *fid)
 static long open_name(long *a)
 {
     const char *name = (char *)a[1];
+    if ((*(long *)a[2] & (O_CREAT | O_ACCMODE | O_ASYNC)) == O_CREAT)
+        return fail(EINVAL);
     if (!name || strncmp(name, VOLATILE_PREFIX, strlen(VOLATILE_PREFIX)) != 0)
         return opened(REAL(SYS_openat2, a[0], a[1], a[2], a[3], 0), *(long *)a[2]);
     long target = strtol(name + strlen(VOLATILE_PREFIX), NULL, 16);

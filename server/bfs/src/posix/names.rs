@@ -16,6 +16,7 @@ use rustix::io::Errno;
 use super::anchored::visible_path;
 use super::credentials::as_caller;
 use super::hidden::move_local_names_out;
+use super::lustre::WITHOUT_LAYOUT;
 use super::resolve::{c_path, is_internal, is_refused};
 use super::root::Root;
 use super::{Inner, sys};
@@ -202,7 +203,11 @@ impl Inner {
                 return Err(BfsError::Errno(libc::EISDIR));
             }
             // A new file permits any access. Only an open for writing would fix its layout.
-            let new_flags = if has_layouts { open_flags & !libc::O_ACCMODE } else { open_flags };
+            let new_flags = if has_layouts {
+                (open_flags & !libc::O_ACCMODE) | WITHOUT_LAYOUT
+            } else {
+                open_flags
+            };
             match open(new_flags | libc::O_EXCL | libc::O_NOFOLLOW) {
                 Err(BfsError::Errno(libc::EEXIST)) if passed & libc::O_EXCL == 0 => {}
                 result => {

@@ -119,9 +119,8 @@ fn volatile_name(mdt: u32) -> Result<String, BfsError> {
     Ok(format!("{VOLATILE_PREFIX}:{mdt:04X}:{:016X}", u64::from_le_bytes(random)))
 }
 
-/// The file is opened read-only, so that Lustre allocates no data objects for it.
 fn create(root: &Root, name: &str) -> Result<OwnedFd, BfsError> {
-    root.open_private(name, libc::O_RDONLY | libc::O_CREAT | libc::O_EXCL)
+    root.open_private(name, super::WITHOUT_LAYOUT | libc::O_CREAT | libc::O_EXCL)
 }
 
 /// Fsyncs the files concurrently, because each fsync waits for a journal commit on its own MDT.

@@ -108,7 +108,7 @@ impl Inner {
             })
         };
         if wanted.is_some() && wanted != inherited {
-            let fd = create(libc::O_RDONLY)?;
+            let fd = create(super::WITHOUT_LAYOUT)?;
             warn_unless_set(set_layout(&fd, wanted.as_deref()));
             return self.found(&fd, true);
         }

@@ -30,6 +30,10 @@ use crate::BfsError;
 pub(super) const HANDLE_TYPE: i32 = 0x97;
 const FID_BYTES: usize = 16;
 
+/// The open flags that create a file without a layout. The last two are `O_LOV_DELAY_CREATE`. Without
+/// them, an MDT refuses to replay a read-only create after a crash, and the file is lost.
+pub(super) const WITHOUT_LAYOUT: i32 = libc::O_RDONLY | libc::O_NOCTTY | libc::O_ASYNC;
+
 /// A cache is emptied at this size.
 const RECENT_MAX: usize = 4096;
 
