@@ -337,7 +337,12 @@ case $command in
         ;;
     cross-test) check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" "$CROSS_PACKAGES" ;;
     headers) check_packages "$BUILD_PACKAGES" && check_cbindgen ;;
-    vm) check_packages "$BUILD_PACKAGES" "$GUEST_PACKAGES" ;;
+    vm)
+        check_packages "$BUILD_PACKAGES" "$GUEST_PACKAGES"
+        case " $* " in
+            *" --lustre"*) check_packages munge libmunge2 fuse3 attr libacl1-dev python3 && check_suites ;;
+        esac
+        ;;
     demo)
         case " $* " in
             *" --appliance "*) check_packages "$BUILD_PACKAGES" "$GUEST_PACKAGES" ;;

@@ -2,6 +2,7 @@
 
 pub mod build;
 mod initramfs;
+mod lustre;
 pub mod machine;
 pub mod node;
 mod qemu;
@@ -10,12 +11,13 @@ mod suite;
 mod tools;
 
 use std::num::NonZeroUsize;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::ValueEnum;
 
 use crate::{Outcome, demo, power_cuts};
+use lustre::Lustre;
 pub use machine::Machine;
 pub use qemu::Guest;
 
@@ -47,6 +49,10 @@ pub struct Arguments {
     /// The user-space NVMe provider; spdk needs an installed SPDK
     #[arg(long, value_name = "PROVIDER", default_value = "vfio", conflicts_with = "run")]
     nvme: Provider,
+    /// Run the tests on Lustre instead. ZFS and Lustre must be installed below this directory, with
+    /// modules for one of Debian's kernels
+    #[arg(long, value_name = "DIRECTORY", conflicts_with = "power_cuts")]
+    lustre: Option<PathBuf>,
 }
 
 /// A user-space NVMe provider.
@@ -87,24 +93,26 @@ pub enum Task {
 
 /// Runs `./x vm`.
 pub fn run(arguments: &Arguments) -> Outcome {
+    let lustre = arguments.lustre.as_deref().map(Lustre::find).transpose()?;
     if let Some(command) = &arguments.run {
         let limit = Duration::from_secs(arguments.timeout);
-        let status = Guest::new(Machine::default())?.run(command, limit)?;
+        let status = Guest::with_lustre(Machine::default(), lustre)?.run(command, limit)?;
         std::process::exit(status.into());
     }
     if arguments.power_cuts {
         let seed = arguments.seed.unwrap_or_else(|| fastrand::u32(..).into());
         return power_cuts::run(arguments.nvme, arguments.cuts.get(), seed);
     }
-    match &arguments.tests {
-        Some(text) => suite::run(&build::programs_and_tests(arguments.nvme)?, Length::Full, text),
-        None => tests_and_demo(arguments.nvme, Length::Full),
+    if arguments.tests.is_none() && lustre.is_none() {
+        return tests_and_demo(arguments.nvme, Length::Full);
     }
+    let text = arguments.tests.as_deref().unwrap_or_default();
+    suite::run(&build::programs_and_tests(arguments.nvme)?, Length::Full, text, lustre.as_ref())
 }
 
 /// Builds, then runs the tests and the demo in the guest.
 pub fn tests_and_demo(provider: Provider, length: Length) -> Outcome {
-    suite::run(&build::programs_and_tests(provider)?, length, "")?;
+    suite::run(&build::programs_and_tests(provider)?, length, "", None)?;
     demo::appliance::check(&build::programs_directory()?, provider, length)
 }
 

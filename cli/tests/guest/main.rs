@@ -1,6 +1,7 @@
 //! Tests that need the QEMU guest's hardware or kernel (docs/internals/guest.md).
 
 mod device;
+mod lustre;
 mod nfs;
 #[path = "../scenario/mod.rs"]
 mod scenario;

@@ -7,6 +7,7 @@ use std::process::{Child, Stdio};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use super::lustre::Lustre;
 use super::machine::{self, Machine};
 use super::tools::Tools;
 use super::{at, initramfs};
@@ -26,6 +27,7 @@ pub struct Guest {
     directory: PathBuf,
     /// Host directories that the guest must see even if they are below its own `/tmp` or `/run`.
     exposed: Vec<PathBuf>,
+    lustre: Option<PathBuf>,
     emulator_crashed: Cell<bool>,
 }
 
@@ -35,7 +37,13 @@ struct Qemu(Child, Option<JoinHandle<()>>);
 impl Guest {
     /// Downloads what is missing and creates the guest's directory.
     pub fn new(machine: Machine) -> Result<Self, String> {
-        let tools = Tools::get()?;
+        Self::with_lustre(machine, None)
+    }
+
+    /// Like [`Self::new`]. With `lustre`, the guest has its files and its kernel.
+    pub(super) fn with_lustre(machine: Machine, lustre: Option<Lustre>) -> Result<Self, String> {
+        let tools = Tools::get(lustre.as_ref().map(|lustre| lustre.kernel_package.as_str()))?;
+        let lustre = lustre.map(|lustre| lustre.directory);
         clock::watch_signals();
         let target = target_directory()?;
         let parent = target.join("guests");
@@ -47,7 +55,8 @@ impl Guest {
             machine,
             tools,
             directory,
-            exposed: vec![root(), target],
+            exposed: [root(), target].into_iter().chain(lustre.clone()).collect(),
+            lustre,
             emulator_crashed: Cell::new(false),
         })
     }
@@ -154,6 +163,10 @@ impl Guest {
         }
         script += &format!("export BB_GUEST_NVME={}\n", self.machine.pci_addresses().join(","));
         script += &format!("export BB_GUEST_NFS={}\n", quote_path(self.tools.nfs()));
+        if let Some(lustre) = &self.lustre {
+            let loader = root().join("xtask/src/vm/guest/load-lustre.sh");
+            script += &format!("/bin/sh {} {} || exit\n", quote_path(&loader), quote_path(lustre));
+        }
         script += &format!("cd {} && exec /bin/sh -c {}\n", quote_path(&here), quote(command));
 
         let visible = self.exposed.iter().cloned().chain([here, self.tools.nfs().to_owned()]);

@@ -68,7 +68,10 @@ fn run_one(test: &Test) -> Outcome {
     // With CI set, a test fails instead of skipping itself. BB_TEST_BUILT keeps it from running
     // cargo.
     command.env("CI", "1").env("BB_TEST_BUILT", "1");
-    command.stdin(Stdio::null()).stdout(log).stderr(errors);
+    command.stdin(Stdio::null());
+    if !test.shows_output {
+        command.stdout(log).stderr(errors);
+    }
     let mut child = command.spawn().map_err(|error| format!("unshare: {error}"))?;
     let started = clock::now();
     while started.elapsed() < test.limit {

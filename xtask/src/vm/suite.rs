@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::build::TestTarget;
-use super::{Guest, Length, Machine, at};
+use super::{Guest, Length, Lustre, Machine, at};
 use crate::Outcome;
 use crate::cargo::{output, root};
 
@@ -33,6 +33,8 @@ pub struct Test {
     pub directory: PathBuf,
     /// The test fails if it takes longer.
     pub limit: Duration,
+    /// Its output appears as it runs. Otherwise it appears only after a failure.
+    pub shows_output: bool,
 }
 
 /// The result of one test.
@@ -43,18 +45,24 @@ pub struct Verdict {
 }
 
 /// Runs the ignored tests of `targets` whose title contains `filter`.
-pub fn run(targets: &[TestTarget], length: Length, filter: &str) -> Outcome {
+pub fn run(
+    targets: &[TestTarget],
+    length: Length,
+    filter: &str,
+    lustre: Option<&Lustre>,
+) -> Outcome {
     let mut tests = Vec::new();
     for target in targets {
         let mut list = Command::new(&target.executable);
         let listing = output(list.args(["--list", "--ignored", "--format=terse"]))?;
         tests.extend(select(target, &listing, length));
     }
-    tests.retain(|test| test.title.contains(filter));
+    tests
+        .retain(|test| test.title.contains(filter) && needs_lustre(&test.name) == lustre.is_some());
     if tests.is_empty() {
         return Err("no guest test was selected".to_owned());
     }
-    let verdicts = collect(tests.len(), |first| boot(&tests[first..]))?;
+    let verdicts = collect(tests.len(), |first| boot(&tests[first..], lustre))?;
     let failures: Vec<String> = std::iter::zip(&tests, verdicts)
         .filter_map(|(test, verdict)| Some(format!("{}: {}", test.title, verdict.failure?)))
         .collect();
@@ -63,6 +71,10 @@ pub fn run(targets: &[TestTarget], length: Length, filter: &str) -> Outcome {
         return Ok(());
     }
     Err(format!("guest tests failed:\n  {}", failures.join("\n  ")))
+}
+
+fn needs_lustre(name: &str) -> bool {
+    name.starts_with("lustre::")
 }
 
 fn select(target: &TestTarget, listing: &str, length: Length) -> Vec<Test> {
@@ -75,7 +87,14 @@ fn select(target: &TestTarget, listing: &str, length: Length) -> Vec<Test> {
             name: name.to_owned(),
             executable: target.executable.clone(),
             directory: target.directory.clone(),
-            limit: Duration::from_secs(if short { 300 } else { 900 }),
+            limit: Duration::from_secs(if short {
+                300
+            } else if needs_lustre(name) {
+                3600
+            } else {
+                900
+            }),
+            shows_output: needs_lustre(name),
         })
     });
     tests.collect()
@@ -118,8 +137,8 @@ fn collect(
 }
 
 /// Runs `tests` in one guest until they finish or the guest stops.
-fn boot(tests: &[Test]) -> Result<Boot, String> {
-    let guest = Guest::new(Machine::default())?;
+fn boot(tests: &[Test], lustre: Option<&Lustre>) -> Result<Boot, String> {
+    let guest = Guest::with_lustre(Machine::default(), lustre.cloned())?;
     let plan = guest.share().join(PLAN);
     let text = serde_json::to_string(tests).map_err(|error| error.to_string())?;
     std::fs::write(&plan, text).map_err(at(&plan))?;

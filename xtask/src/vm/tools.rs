@@ -42,7 +42,7 @@ pub struct Tools {
 
 impl Tools {
     /// Finds the packages in the cache, and downloads those that are missing.
-    pub fn get() -> Result<Self, String> {
+    pub fn get(kernel_package: Option<&str>) -> Result<Self, String> {
         if std::env::consts::ARCH != "x86_64" {
             return Err("the guest runs the host's programs and needs an x86-64 host".to_owned());
         }
@@ -51,9 +51,10 @@ impl Tools {
         // Other checkouts share the cache.
         let lock = File::create(cache.join("lock")).map_err(at(&cache))?;
         lock.lock().map_err(at(&cache))?;
-        let package = std::env::var("BB_GUEST_KERNEL").unwrap_or(KERNEL_PACKAGE.to_owned());
+        let usual = std::env::var("BB_GUEST_KERNEL").unwrap_or(KERNEL_PACKAGE.to_owned());
+        let package = kernel_package.unwrap_or(&usual);
         let qemu = cached(&cache, "qemu", unpack_qemu)?;
-        let kernel = cached(&cache, &package, |directory| unpack_kernel(&package, directory))?;
+        let kernel = cached(&cache, package, |directory| unpack_kernel(package, directory))?;
         let release = release(&kernel)?;
         let nfs = cached(&cache, "nfs", unpack_nfs)?;
         Ok(Self { qemu, kernel, nfs, release })
@@ -154,13 +155,14 @@ fn unpack_nfs(directory: &Path) -> Outcome {
     unpack_with_libraries(&["nfs-common", "nfs-kernel-server", "rpcbind"], directory)
 }
 
-fn unpack_kernel(metapackage: &str, directory: &Path) -> Outcome {
-    let depends = output(Command::new("apt-cache").args(["depends", metapackage]))?;
+/// `package` has a kernel, or depends on the package that has it.
+fn unpack_kernel(package: &str, directory: &Path) -> Outcome {
+    let depends = output(Command::new("apt-cache").args(["depends", package]))?;
     let image = depends
         .lines()
         .filter_map(|line| line.trim().strip_prefix("Depends: "))
         .find(|name| name.starts_with("linux-image-"))
-        .ok_or_else(|| format!("apt knows no kernel metapackage {metapackage}"))?;
+        .unwrap_or(package);
     unpack(&[image], directory)?;
     let lib = directory.join("lib");
     if !lib.exists() {
@@ -170,7 +172,8 @@ fn unpack_kernel(metapackage: &str, directory: &Path) -> Outcome {
         .map(drop)
 }
 
-fn release(kernel: &Path) -> Result<String, String> {
+/// The kernel release of the modules below a directory.
+pub fn release(kernel: &Path) -> Result<String, String> {
     let modules = kernel.join("lib/modules");
     let first = std::fs::read_dir(&modules).map_err(at(&modules))?.flatten().next();
     let first = first.ok_or_else(|| format!("{} is empty", modules.display()))?;
