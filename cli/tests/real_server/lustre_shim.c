@@ -145,6 +145,8 @@ static long xattr(long number, long *a)
     char name[300];
     if (strncmp((char *)a[1], "user.", 5) == 0)
         return fail(EOPNOTSUPP);
+    if (strcmp((char *)a[1], "trusted.lov") == 0)
+        return REAL(number, a[0], LAYOUT, a[2], a[3], a[4]);
     int is_layout = strcmp((char *)a[1], "lustre.lov") == 0;
     int is_stored = is_layout || strcmp((char *)a[1], "system.nfs4_acl") == 0;
     snprintf(name, sizeof name, "%s%s", is_stored ? "trusted." : "", (char *)a[1]);

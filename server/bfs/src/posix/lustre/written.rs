@@ -12,6 +12,7 @@ use bb_proto::meta::BfsHandle;
 use super::layout::LAYOUT;
 use super::stripes;
 use crate::BfsError;
+use crate::posix::single_user::is_single_user;
 use crate::posix::{Inner, xattrs};
 
 /// The parts of a layout that list objects.
@@ -50,7 +51,9 @@ impl Inner {
 }
 
 fn objects_of(fd: &OwnedFd) -> Result<Objects, BfsError> {
-    let layout = match xattrs::value(fd.as_fd(), LAYOUT) {
+    // The other name needs a check of the file's ACL, which is a request.
+    let name = if is_single_user() { LAYOUT } else { c"trusted.lov" };
+    let layout = match xattrs::value(fd.as_fd(), name) {
         Err(BfsError::Errno(libc::ENODATA)) => return Err(BfsError::Errno(libc::EIO)),
         // A server without privileges may be unable to read the file.
         Err(BfsError::Errno(libc::EACCES)) => return Ok(Objects::new()),
