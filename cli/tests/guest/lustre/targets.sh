@@ -30,6 +30,8 @@ stop() {
 
 create() {
     [ -e /etc/hostid ] || printf '\1\0\0\0' >/etc/hostid
+    # An MDT refuses a user whom it cannot look up. The guest's changes to /etc stay in its memory.
+    getent passwd 4242 || echo 'scenario:x:4242:4242::/:/bin/false' >>/etc/passwd
     format mdt0 --mgs
     for target in "${targets[@]:1}"; do format "$target" "--mgsnode=$mgs"; done
     for target in "${targets[@]}"; do start "$target"; done
