@@ -15,7 +15,6 @@ use bb_erasure::{CodecId, codec};
 use bb_membership::{LocalStore, MembershipInit, adopt_restored_map};
 use bb_mutants::Mutant;
 use bb_proto::{DeviceId, Incarnation, NodeId};
-use futures_util::future::{Either, select};
 
 use super::replay::Replayed;
 use super::shards::startup::{Admitted, FoundDevices};
@@ -80,27 +79,13 @@ impl Shard {
         let ctx = &self.ctx;
         self.membership().joined().await;
         for round in (0..).take_while(|_| !self.stopping.get()) {
-            let map = ctx.shared.map();
-            let test = lock_test(ctx, &map);
-            // Servers that were evicted together each wait in this test for the other's renewal.
-            let renewals = async {
-                loop {
-                    self.renew_lock_later().await;
-                }
-            };
-            let tested = select(Box::pin(test.while_running(round)), Box::pin(renewals)).await;
-            if let Either::Left((Err(error), _)) = tested {
+            if let Err(error) = lock_test(ctx, &ctx.shared.map()).while_running(round).await {
                 return self.membership().request_exit(error.to_string());
             }
-            self.renew_lock_later().await;
-        }
-    }
-
-    async fn renew_lock_later(&self) {
-        let ctx = &self.ctx;
-        ctx.rt.sleep(RENEWAL_INTERVAL).await;
-        if let Err(error) = ctx.bfs.hold_lock(ctx.shared.process()).await {
-            tracing::debug!(%error, "cannot renew this process's lock; will retry");
+            ctx.rt.sleep(RENEWAL_INTERVAL).await;
+            if let Err(error) = ctx.bfs.hold_lock(ctx.shared.process()).await {
+                tracing::debug!(%error, "cannot renew this process's lock; will retry");
+            }
         }
     }
 }

@@ -137,7 +137,7 @@ impl LockTest<'_> {
         if self.fencing.sees_other_hosts() {
             return Ok(());
         }
-        self.confirm(suspects).await
+        self.confirm(suspects, None).await
     }
 
     /// One round of the test on a running server. It covers the members whose lock has not been
@@ -152,7 +152,8 @@ impl LockTest<'_> {
         peers.truncate(PEERS_MAX);
         peers.extend(round.checked_rem(seen.len()).map(|at| seen[at]));
         let suspects = self.without_held_lock(peers).await?;
-        self.confirm(suspects).await
+        let own = self.this_node.and_then(|node| self.map.node(node)).map(process_of);
+        self.confirm(suspects, own).await
     }
 
     fn peers(&self) -> impl Iterator<Item = &NodeEntry> {
@@ -183,7 +184,11 @@ impl LockTest<'_> {
 
     /// Fails if one of `suspects` keeps running without a visible lock, unless this server's own
     /// mount is known to work. The fault is then the peer's, and its own test stops it.
-    async fn confirm(&self, mut suspects: Vec<&NodeEntry>) -> Result<(), LockError> {
+    async fn confirm(
+        &self,
+        mut suspects: Vec<&NodeEntry>,
+        own: Option<ProcessId>,
+    ) -> Result<(), LockError> {
         if Mutant::TrustLocalLock.is_active() {
             return Ok(());
         }
@@ -197,6 +202,12 @@ impl LockTest<'_> {
             };
             if self.rt.now() >= deadline {
                 return Err(LockError::NotShared { node: peer.id, address: peer.address.clone() });
+            }
+            // Servers that were evicted together each wait here for the other's renewal.
+            if let Some(own) = own
+                && let Err(error) = self.bfs.hold_lock(own).await
+            {
+                tracing::debug!(%error, "cannot renew this process's lock; will retry");
             }
             self.rt.sleep(RETRY_INTERVAL).await;
         }
