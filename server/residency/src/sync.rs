@@ -7,6 +7,10 @@
 //! A round covers as many fragments as one log record can list. Once the intent is logged, the
 //! round is never abandoned. Every BFS call is awaited however long it takes, because a late write
 //! could overwrite newer data. See invariant 10 (fencing).
+//!
+//! Data that is overwritten during a round must still reach the BFS, in either version. A round
+//! therefore also writes the dirty data in its range, which stays dirty. If a group is freed before
+//! the round has read it, the next round starts there.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -43,6 +47,8 @@ pub(super) const ROUND_EXTENTS_MAX: usize = 4_096;
 /// Maximum number of bytes per round. Larger rounds need fewer fsyncs but log their progress less
 /// often.
 const ROUND_BYTES: u64 = 256 << 20;
+/// A sync fails after this many consecutive rounds whose first data was freed before it was read.
+const OVERTAKEN_ROUNDS_MAX: u32 = 100;
 /// Maximum number of batches in flight per region.
 const BATCHES_IN_FLIGHT: usize = 3;
 /// Maximum number of reads in flight per batch.
@@ -60,6 +66,8 @@ pub(super) struct RoundProgress {
     /// continues.
     read_failure: RefCell<Option<Failure>>,
     written: RefCell<Vec<SyncExtent>>,
+    /// The offsets of the fragments that were replaced before they could be read.
+    skipped: RefCell<Vec<u64>>,
 }
 
 impl ResidencyService {
@@ -85,6 +93,7 @@ impl ResidencyService {
         let Range { mut start, end } = job.request.range;
         let mut reply = RegionOperationReply::default();
         let mut read_failure = None;
+        let mut overtaken_rounds = 0;
         loop {
             job.check_cancelled()?;
             let mut bytes_max = ROUND_BYTES;
@@ -106,6 +115,11 @@ impl ResidencyService {
             }
             read_failure = read_failure.or(result.read_failure);
             start = result.resume_at.unwrap_or(range.end);
+            overtaken_rounds = if start == range.start { overtaken_rounds + 1 } else { 0 };
+            if overtaken_rounds == OVERTAKEN_ROUNDS_MAX {
+                let cause = "the data is overwritten faster than it can be synced";
+                return Err(Failure::new(Code::Busy, cause));
+            }
         }
         job.check_known(partition)?;
         read_failure.map_or(Ok(reply), Err)
@@ -144,8 +158,8 @@ impl ResidencyService {
         let writer = self.ctx.shared.process_wide.writers.begin(id.fid);
         let begin = RegionMutation::SyncBegin { id, op, process: self.process(), range };
         if Mutant::SyncWithoutIntent.is_active() {
-            let round = collect_round(&partition.state(), job, range, FragmentState::Dirty);
-            let progress = self.write_round(job, partition, &round, FragmentState::Dirty).await;
+            let round = collect_round(&partition.state(), job, range);
+            let progress = self.write_round(job, partition, &round).await;
             self.change(partition, begin).await?;
             return self.end_round(job, partition, &writer, &round, progress).await;
         }
@@ -180,8 +194,8 @@ impl ResidencyService {
             // stale.
             return (SyncRound::default(), RoundProgress::failed(failure));
         }
-        let round = collect_round(&partition.state(), job, range, FragmentState::Pending);
-        let progress = self.write_round(job, partition, &round, FragmentState::Pending).await;
+        let round = collect_round(&partition.state(), job, range);
+        let progress = self.write_round(job, partition, &round).await;
         (round, progress)
     }
 
@@ -218,7 +232,8 @@ impl ResidencyService {
                 // Writes since the round was planned may have pushed it over the fragment limit.
                 let last =
                     round.extents.last().filter(|_| round.extents.len() >= ROUND_EXTENTS_MAX);
-                let resume_at = last.map(|extent| extent.fragment.end());
+                let first_skipped = progress.skipped.into_inner().into_iter().min();
+                let resume_at = first_skipped.or(last.map(|extent| extent.fragment.end()));
                 Ok(RoundResult { clean, dirty_again, failure, read_failure, resume_at })
             }
             RegionOutcome::Rejected(rejection) => Err(error::from_region(rejection)),
@@ -243,7 +258,6 @@ impl ResidencyService {
         job: &RegionJob,
         partition: &Rc<Partition>,
         round: &SyncRound,
-        expected: FragmentState,
     ) -> RoundProgress {
         let progress = RoundProgress::default();
         let batches = ExtentBatch::split(&round.extents);
@@ -253,7 +267,7 @@ impl ResidencyService {
                 if progress.stop.get() {
                     return;
                 }
-                let done = self.write_batch(job, partition, round, &batch, expected, progress);
+                let done = self.write_batch(job, partition, round, &batch, progress);
                 if let Err(failure) = done.await {
                     progress.stop.set(true);
                     progress.failure.borrow_mut().get_or_insert(failure);
@@ -271,7 +285,6 @@ impl ResidencyService {
         partition: &Rc<Partition>,
         round: &SyncRound,
         batch: &ExtentBatch,
-        expected: FragmentState,
         progress: &RoundProgress,
     ) -> Result<(), Failure> {
         job.check_cancelled()?;
@@ -288,8 +301,7 @@ impl ResidencyService {
         let fill = |read: PgRead| {
             let buffers = &buffers;
             async move {
-                let result =
-                    self.fill(job, partition, round, batch, &read, expected, buffers).await;
+                let result = self.fill(job, partition, round, batch, &read, buffers).await;
                 (read, result)
             }
         };
@@ -298,8 +310,10 @@ impl ResidencyService {
         while let Some((read, result)) = fills.next().await {
             match result {
                 Ok(true) => extents.extend(read.extents),
-                // The data was overwritten meanwhile and its group is gone, so skip it.
-                Ok(false) => {}
+                Ok(false) => {
+                    let offsets = read.extents.iter().map(|extent| extent.fragment.offset);
+                    progress.skipped.borrow_mut().extend(offsets);
+                }
                 Err(failure) => {
                     progress.read_failure.borrow_mut().get_or_insert(failure);
                 }
@@ -321,7 +335,6 @@ impl ResidencyService {
 
     /// Reads one range of a group into the buffers of its extents. Returns false if the extents
     /// were replaced meanwhile.
-    #[expect(clippy::too_many_arguments, reason = "one step of one loop")]
     async fn fill(
         &self,
         job: &RegionJob,
@@ -329,14 +342,12 @@ impl ResidencyService {
         round: &SyncRound,
         batch: &ExtentBatch,
         read: &PgRead,
-        expected: FragmentState,
         buffers: &RefCell<Vec<BufMut>>,
     ) -> Result<bool, Failure> {
         let descriptor = &round.groups[read.group];
         let mut result = self.fetch(job, descriptor, read, ReadOptions::default()).await;
         if matches!(result, Err(ReadError::Stale)) {
-            let Some(newer) =
-                self.refresh_descriptor(job, partition, read, descriptor, expected).await?
+            let Some(newer) = self.refresh_descriptor(job, partition, read, descriptor).await?
             else {
                 return Ok(false);
             };
@@ -345,7 +356,7 @@ impl ResidencyService {
         }
         let chunks = match result {
             Ok(chunks) => chunks,
-            Err(_) if !is_current(partition, job, read, descriptor, expected) => return Ok(false),
+            Err(_) if !is_current(partition, job, read, descriptor) => return Ok(false),
             Err(error) => return Err(error::from_read(&error)),
         };
         let mut buffers = buffers.borrow_mut();
@@ -385,9 +396,8 @@ impl ResidencyService {
         partition: &Rc<Partition>,
         read: &PgRead,
         descriptor: &PgDescriptor,
-        expected: FragmentState,
     ) -> Result<Option<PgDescriptor>, Failure> {
-        if !is_current(partition, job, read, descriptor, expected) {
+        if !is_current(partition, job, read, descriptor) {
             return Ok(None);
         }
         let body = encode(&PgStatus { pgs: vec![descriptor.pg.into()], resolve: false, epoch: 0 });
@@ -409,7 +419,7 @@ impl ResidencyService {
         });
         match newer {
             Some(newer) => Ok(Some(newer)),
-            None if is_current(partition, job, read, descriptor, expected) => Err(Failure::new(
+            None if is_current(partition, job, read, descriptor) => Err(Failure::new(
                 Code::Busy,
                 format!("home partition {home} has no record of the parity group"),
             )),
@@ -436,6 +446,7 @@ impl Default for RoundProgress {
             failure: RefCell::default(),
             read_failure: RefCell::default(),
             written: RefCell::default(),
+            skipped: RefCell::default(),
         }
     }
 }
@@ -469,14 +480,13 @@ fn next_dirty_range(region: &Region, range: Range, bytes_max: u64) -> Option<(Ra
     round.map(|round| (round, bytes))
 }
 
+const fn is_unsynced(state: FragmentState) -> bool {
+    matches!(state, FragmentState::Dirty | FragmentState::Pending)
+}
+
 /// Collects the fragments that the round must write from the region's current state, up to the
 /// limit of one log record.
-fn collect_round(
-    state: &PartitionState,
-    job: &RegionJob,
-    range: Range,
-    expected: FragmentState,
-) -> SyncRound {
+fn collect_round(state: &PartitionState, job: &RegionJob, range: Range) -> SyncRound {
     let mut round = SyncRound::default();
     let Some(region) = state.regions.get(job.request.id) else { return round };
     let mut known: BTreeMap<PgRef, usize> = BTreeMap::new();
@@ -484,7 +494,7 @@ fn collect_round(
         let ExtentLocation::Pg { pg, pg_offset, state: fragment } = entry.location else {
             continue;
         };
-        if fragment != expected || round.extents.len() >= ROUND_EXTENTS_MAX {
+        if !is_unsynced(fragment) || round.extents.len() >= ROUND_EXTENTS_MAX {
             continue;
         }
         let group = *known.entry(pg).or_insert_with(|| {
@@ -503,7 +513,6 @@ fn is_current(
     job: &RegionJob,
     read: &PgRead,
     descriptor: &PgDescriptor,
-    expected: FragmentState,
 ) -> bool {
     let state = partition.state();
     let Some(region) = state.regions.get(job.request.id) else { return false };
@@ -511,7 +520,7 @@ fn is_current(
     read.extents.iter().any(|extent| {
         let Fragment { offset, .. } = extent.fragment;
         region.fragments().extents(offset, extent.fragment.end()).any(|entry| {
-            matches!(entry.location, ExtentLocation::Pg { pg, state, .. } if pg == group && state == expected)
+            matches!(entry.location, ExtentLocation::Pg { pg, state, .. } if pg == group && is_unsynced(state))
         })
     })
 }

@@ -2,6 +2,7 @@
 
 mod fake_bfs;
 mod invariants;
+mod overwrites;
 mod size_limit;
 mod small_sync;
 mod world;
