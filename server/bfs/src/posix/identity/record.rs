@@ -143,6 +143,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn stored_identity_file_of_version_2_keeps_its_meaning() {
+        let stored = include_bytes!("../../../../../compat/identity-2");
+        let record = Record::decode(stored).unwrap();
+        assert_eq!(record.scheme.method, Method::KernelHandleAndBirth);
+        assert_eq!(record.scheme.births_end_ns, 1_798_853_623_000_000_000);
+        assert_eq!(record.encode(), stored);
+    }
+
+    #[test]
     fn identity_file_round_trips_and_rejects_corrupt_or_newer_files() {
         let reference = |n: u8| Reference { handle_hash: 9.into(), birth_ns: i64::from(n).into() };
         let record = Record {
