@@ -153,6 +153,29 @@ fn large_files_are_striped_unless_their_directory_has_a_layout() {
 }
 
 #[test]
+fn copied_layout_attribute_does_not_override_the_directory() {
+    if !crate::support::mount::can_mount() {
+        return;
+    }
+    let cluster = on_lustre("");
+    let mount = crate::support::mount::TestMount::new(&cluster, &[]);
+    fs::create_dir(mount.join("own")).expect("creates the directory");
+    set_directly(&cluster, "own", LAYOUT, b"own");
+    fs::write(mount.join("own/copy"), "data").expect("writes");
+    for name in ["lustre.lov", "trusted.lov"] {
+        rustix::fs::setxattr(
+            mount.join("own/copy"),
+            name,
+            b"source",
+            rustix::fs::XattrFlags::empty(),
+        )
+        .expect(name);
+    }
+    cluster.bbctl_ok(&["sync", "/own/copy"]);
+    assert_eq!(layout(&cluster, "own/copy"), b"own");
+}
+
+#[test]
 fn write_back_tree_on_lustre_renames_a_subtree_once_and_refuses_what_it_cannot_keep() {
     let cluster = on_lustre("");
     let client = cluster.client(30);

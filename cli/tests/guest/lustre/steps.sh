@@ -94,6 +94,9 @@ step_layouts() {
     for expected in "large:1 2" small:1 own:2 narrow/file:1 wide/file:2 wide/small:2 "on-mdt/file:0 2"; do
         equal "${expected%:*}:$(stripes "layouts/${expected%:*}")" "$expected"
     done
+    cp -a "$first/layouts/small" "$first/layouts/wide/copy"
+    bbctl sync /layouts/wide/copy
+    equal "$(stripes layouts/wide/copy)" 2
     fails "not supported" lfs setstripe -c 2 "$first/layouts/refused"
     fails "" lfs setstripe -E 1M -c 1 -E -1 -c 2 "$first/layouts/refused"
     [ ! -e "$first/layouts/refused" ]
@@ -291,7 +294,7 @@ step_pjdfstest() {
     mapfile -t cases <"$WORK/failed"
     [ ${#cases[@]} != 0 ] || return 0
     grep -A1 FAILED "$WORK/pjdfstest.log"
-    failed_cases "$login/pjdfstest-direct" --exact "${cases[@]}" | diff "$WORK/failed" -
+    failed_cases "$login/pjdfstest-direct" "${cases[@]}" | diff "$WORK/failed" -
 }
 
 failed=()

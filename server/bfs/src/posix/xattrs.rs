@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 use bb_proto::meta::Credentials;
 use rustix::buffer::spare_capacity;
-use rustix::fs::{XattrFlags, getxattr, listxattr, removexattr, setxattr};
+use rustix::fs::{FileType, XattrFlags, fstat, getxattr, listxattr, removexattr, setxattr};
 use rustix::io::Errno;
 
 use super::credentials::as_caller;
@@ -53,6 +53,14 @@ impl Inner {
         call: &XattrCall,
     ) -> Result<Vec<u8>, BfsError> {
         let fd = self.resolve(&self.root(), caller, path, no_follow)?;
+        // `cp -a` copies the layout of its source. Lustre ignores that, because the open has given
+        // the file a layout. Here the file gets one later, and its directory's must still win.
+        if matches!(call, XattrCall::Set { name, .. } if name == b"lustre.lov" || name == b"trusted.lov")
+            && self.root().identity.mount.is_lustre()
+            && FileType::from_raw_mode(fstat(&fd)?.st_mode) == FileType::RegularFile
+        {
+            return Ok(Vec::new());
+        }
         // The calls on a descriptor reject `O_PATH`.
         let file = sys::proc_name(fd.as_fd());
         let checked = |name: &[u8], errno| match is_reserved(name) {
