@@ -358,7 +358,7 @@ case $command in
         check_packages "$BUILD_PACKAGES" "$DEPLOY_PACKAGES" "$DIST_PACKAGES"
         check_ansible
         ;;
-    thrash) check_packages "$BUILD_PACKAGES" "$TEST_PACKAGES" ;;
+    spdk-test | thrash) check_packages "$BUILD_PACKAGES" "$TEST_PACKAGES" ;;
     *) check_packages "$BUILD_PACKAGES" ;;
 esac
 [ -x "${CARGO_TARGET_DIR:-target}/debug/xtask" ] || say "building xtask (about a minute, once)"

@@ -370,6 +370,24 @@ fn check_nodes(health: &Health<'_>, problems: &mut Vec<Problem>) {
             }
         }
     }
+    let stopped = stopped_devices(health.map, health.nodes.iter().filter_map(|node| node.status));
+    if !stopped.is_empty() {
+        problems.push(Problem::DevicesStopped(device_list(&stopped)));
+    }
+}
+
+/// The devices that report a problem, although they are active in the map.
+pub fn stopped_devices<'m, 's>(
+    map: &'m ClusterMap,
+    nodes: impl IntoIterator<Item = &'s NodeStatus>,
+) -> Vec<&'m DeviceEntry> {
+    nodes
+        .into_iter()
+        .flat_map(|status| &status.devices)
+        .filter(|device| !device.problem.is_empty())
+        .filter_map(|device| map.device(bb_proto::DeviceId(device.device)))
+        .filter(|entry| entry.state() == DeviceState::Active)
+        .collect()
 }
 
 /// The failed devices that still belong to a node of the cluster.

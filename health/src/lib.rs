@@ -20,7 +20,8 @@ mod warning;
 mod writes;
 
 pub use evaluate::{
-    Groups, Health, HealthState, NodeHealth, Spread, connection_error, evaluate, spread_text,
+    Groups, Health, HealthState, NodeHealth, Spread, connection_error, device_list, evaluate,
+    spread_text, stopped_devices,
 };
 pub use problem::Problem;
 pub use rebuild::Rebuild;

@@ -34,6 +34,8 @@ pub enum Problem {
     Bfs { node: u32, error: String },
     /// A data device or commit log reports SMART warnings.
     Smart { node: u32, device: String, warnings: String },
+    /// The list of devices that do not serve, and that have not been given up.
+    DevicesStopped(String),
     /// The list of devices that are marked failed, while the rebuild is unfinished.
     DevicesFailed(String),
     /// The list of nodes that have permanently left the cluster, while the rebuild is unfinished.
@@ -75,6 +77,7 @@ impl Problem {
             | Self::NodeInactive { .. }
             | Self::NodeImpaired(_)
             | Self::Bfs { .. }
+            | Self::DevicesStopped(_)
             | Self::DevicesFailed(_)
             | Self::NodesRemoved(_)
             | Self::GroupsDegraded(_)
@@ -133,6 +136,7 @@ impl Problem {
             Self::Smart { node, device, warnings } => {
                 format!("node {node}, {device}: SMART warning: {warnings}")
             }
+            Self::DevicesStopped(list) => format!("devices stopped, not given up: {list}"),
             Self::DevicesFailed(list) => format!("devices given up, not rebuilt elsewhere: {list}"),
             Self::NodesRemoved(list) => format!("nodes given up, not rebuilt elsewhere: {list}"),
             Self::FilesStranded { files, bytes } => {
@@ -224,6 +228,12 @@ impl fmt::Display for Problem {
             | Self::Bfs { .. }
             | Self::Smart { .. }
             | Self::Counting => f.write_str(&self.json_value()),
+            Self::DevicesStopped(list) => write!(
+                f,
+                "stopped devices: {list}; they are kept while their blocks cannot be rebuilt, and \
+                 that data is offline; restore them, or give each up with `bbadm device remove \
+                 --force NUMBER`"
+            ),
             Self::DevicesFailed(list) => {
                 write!(f, "the rebuild is unfinished; failed devices: {list}")
             }

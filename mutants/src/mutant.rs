@@ -6,6 +6,10 @@ pub enum Mutant {
     // Block store
     /// Invariant 13: a put is acknowledged before its data is flushed.
     AckBeforeFlush,
+    /// Invariant 13: a put is acknowledged although a reset may have dropped its cached data.
+    IgnoreCacheLoss,
+    /// A stopped device is given up although its blocks cannot be rebuilt.
+    GiveUpNeededDevice,
     /// Invariant 4: space is reallocated before the free record is durable.
     GiveBlockTwice,
     /// Invariant 4: a retried free releases the block that now has the old address.

@@ -157,9 +157,15 @@ pub trait Device {
     /// slab must be multiples of [`BLOCK_BYTES`].
     fn write(&self, offset: u64, buf: Buf, durability: Durability) -> IoFuture<()>;
 
-    /// Makes every write that completed before this call durable. After a failure the device is
-    /// [`DeviceError::Failed`], because it is unknown which cached writes were lost.
+    /// Makes every write that completed before this call durable, unless [`Device::cache_losses`]
+    /// has changed since that write began. After a failure the device is [`DeviceError::Failed`].
     fn flush(&self) -> IoFuture<()>;
+
+    /// How often a reset or a lost connection may have dropped the cached writes. A writer that
+    /// sees this change between its write and the end of its flush must write again.
+    fn cache_losses(&self) -> u64 {
+        0
+    }
 
     /// Hints that the contents of a range are no longer needed. They are undefined afterwards. The
     /// space stays reserved for the device, so a later write to it cannot run out of space.

@@ -72,6 +72,9 @@ pub enum AttachError {
         /// The limit.
         limit_bytes: u64,
     },
+    /// An NVMe-oF target does not accept the connection.
+    #[error("SPDK cannot attach it ({0}); check that the target is running and allows this host")]
+    Unreachable(String),
     /// Any other failure of the system, the driver or the controller.
     #[error("{0}")]
     Other(String),
@@ -127,6 +130,18 @@ impl Opener {
                 Ok(Rc::new(device.map_err(failed)?))
             }
         }
+    }
+
+    /// Opens a device to read it. A file or block device is not locked, and refuses writes.
+    ///
+    /// # Errors
+    /// [`OpenError`].
+    pub async fn open_for_reading(
+        &mut self,
+        address: &DeviceAddress,
+    ) -> Result<DeviceRef, OpenError> {
+        let DeviceAddress::Path(path) = address else { return self.open(address).await };
+        Ok(Rc::new(UringDevice::open_read_only(&self.rt, &self.uring, &self.threads, path).await?))
     }
 
     /// Opens a file or block device that another reactor of this process has open. That reactor's

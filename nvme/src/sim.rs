@@ -140,6 +140,7 @@ pub(crate) struct State {
     pub(crate) next_op: u64,
     pub(crate) completions: u64,
     pub(crate) incarnation: u64,
+    pub(crate) resets: u64,
     pub(crate) stalled: Stalled,
     pub(crate) removed: bool,
     /// Set by a failed flush, and cleared when the incarnation ends.
@@ -188,6 +189,7 @@ impl SimDisk {
             next_op: 0,
             completions: 0,
             incarnation: 0,
+            resets: 0,
             stalled: Stalled::Nothing,
             removed: false,
             failed: None,
@@ -231,8 +233,14 @@ impl SimDisk {
     /// of its cached versions, or none.
     pub fn power_loss(&self) {
         self.disk.end_incarnation();
-        let mut state = self.disk.state.borrow_mut();
-        let state = &mut *state;
+        self.reset();
+    }
+
+    /// Simulates a reset of the controller. It drops cached writes as a power cut does, but the
+    /// process continues, and so do its operations in flight.
+    pub fn reset(&self) {
+        let state = &mut *self.disk.state.borrow_mut();
+        state.resets += 1;
         for (block, mut versions) in std::mem::take(&mut state.cache) {
             let keep = self.disk.draw(versions.len() as u64 + 1);
             match usize::try_from(keep).ok().filter(|keep| *keep < versions.len()) {

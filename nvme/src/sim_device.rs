@@ -356,6 +356,10 @@ impl Device for SimDevice {
         self.submit(self.op(|stats| &mut stats.unmap, offset, len).unmap())
     }
 
+    fn cache_losses(&self) -> u64 {
+        self.disk.state.borrow().resets
+    }
+
     fn failure(&self) -> Option<String> {
         let mut state = self.disk.state.borrow_mut();
         if !state.removed {

@@ -102,6 +102,10 @@ impl Device for DeviceSlice {
         self.whole.health()
     }
 
+    fn cache_losses(&self) -> u64 {
+        self.whole.cache_losses()
+    }
+
     fn failure(&self) -> Option<String> {
         self.whole.failure()
     }

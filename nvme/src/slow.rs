@@ -123,6 +123,10 @@ impl Device for SlowDevice {
         self.inner.health()
     }
 
+    fn cache_losses(&self) -> u64 {
+        self.inner.cache_losses()
+    }
+
     fn failure(&self) -> Option<String> {
         self.inner.failure()
     }

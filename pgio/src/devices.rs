@@ -92,6 +92,8 @@ struct DeviceLoad {
     read_ns: u64,
     put_ns: u64,
     avoid: Option<Avoid>,
+    /// Its node has reported it as stopped, and no read has succeeded since.
+    has_stopped: bool,
 }
 
 /// Load and latency statistics by device.
@@ -243,6 +245,7 @@ impl DeviceTracker {
             IoKind::Read => {
                 stats.read_ns = mean(stats.read_ns, took);
                 stats.last_read_reply = Some(now);
+                stats.has_stopped = false;
                 // A successful read does not show that a full device has space again.
                 stats.avoid = stats.avoid.filter(|avoid| avoid.reason == AvoidReason::Rejected);
             }
@@ -252,6 +255,14 @@ impl DeviceTracker {
                 self.put_ns.set(mean(self.put_ns.get(), took));
             }
         });
+    }
+
+    pub(crate) fn record_stop(&self, device: DeviceId) {
+        self.change(device, |stats| stats.has_stopped = true);
+    }
+
+    pub(crate) fn has_stopped(&self, device: DeviceId) -> bool {
+        self.stats.borrow().get(&device).is_some_and(|stats| stats.has_stopped)
     }
 
     /// Records that a put was abandoned after `waited`, which is a lower bound on its latency.

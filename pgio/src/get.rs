@@ -22,7 +22,7 @@ pub(crate) enum Miss {
     Lost,
     /// The member did not reply, or stayed busy for too long. It may recover.
     Unresponsive,
-    /// The member's node is down, so no request was sent. It may return with its blocks.
+    /// The member's node is down, or its device has stopped. It may return with its blocks.
     Offline,
     /// An error that any other member would return too.
     Final(Failure),
@@ -125,6 +125,10 @@ impl PgIo {
             let CallError::Refused(failure, _) = error else { return Err(Miss::Unresponsive) };
             match failure.kind() {
                 Code::Stale => return Err(Miss::Stale),
+                Code::DeviceFailed if failure.value == crate::DEVICE_STOPPED => {
+                    self.devices.record_stop(device);
+                    return Err(Miss::Offline);
+                }
                 Code::Corrupt | Code::DeviceFailed => return Err(Miss::Lost),
                 _ if self.rt.now() >= busy_deadline => return Err(Miss::Unresponsive),
                 Code::Busy => self.back_off(attempt).await,
@@ -136,6 +140,11 @@ impl PgIo {
             }
         }
         Err(Miss::Unresponsive)
+    }
+
+    /// Whether the last read found the device stopped. The cluster map does not show that.
+    pub fn has_stopped(&self, device: DeviceId) -> bool {
+        self.devices.has_stopped(device)
     }
 
     /// Records a read reply for a request sent at `sent_at`.

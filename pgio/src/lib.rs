@@ -23,5 +23,9 @@ pub use read::degraded::{BlockChunks, ReadOptions, ReadReport};
 pub use reconstruct::{WantedBlock, WholeBlock};
 pub use sealed::Sealed;
 
+/// The value of a `DeviceFailed` failure which means that the whole device has stopped. Its blocks
+/// may be intact.
+pub const DEVICE_STOPPED: u64 = 1;
+
 /// The warning that a reader logs for corrupt data from a member. The simulator watches for it.
 pub const CORRUPT_BLOCK_WARNING: &str = "block does not match its checksum";

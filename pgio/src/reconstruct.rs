@@ -38,6 +38,14 @@ pub struct WholeBlock {
     pub reconstructed: bool,
 }
 
+impl WholeBlock {
+    /// Computes the checksums of `bytes`. The caller must compare `crc` with the descriptor.
+    pub fn new(bytes: Buf, chunk_log2: u8, reconstructed: bool) -> Self {
+        let chunk_crcs: Vec<u32> = crc32c_chunks(&bytes, 1 << chunk_log2).collect();
+        Self { crc: member_crc(&chunk_crcs), bytes, chunk_crcs, reconstructed }
+    }
+}
+
 struct Sources<'a> {
     io: &'a PgIo,
     capability: &'a Capability,
@@ -94,9 +102,7 @@ impl Sources<'_> {
     }
 
     fn seal(&self, bytes: Buf, reconstructed: bool) -> WholeBlock {
-        let chunk_crcs: Vec<u32> =
-            crc32c_chunks(&bytes, 1 << self.layout.pg_layout.chunk_log2).collect();
-        WholeBlock { crc: member_crc(&chunk_crcs), bytes, chunk_crcs, reconstructed }
+        WholeBlock::new(bytes, self.layout.pg_layout.chunk_log2, reconstructed)
     }
 
     /// Reads these blocks in parallel, into `held`.

@@ -430,6 +430,11 @@ kinds! {
 
     /// Reads or changes the names and inodes of a write-back tree. Target: their partition.
     Names = 191: 16, Partition, Primary, Server, Names, None;
+
+    /// Reads the block table that a node has kept for a failed device.
+    KeptTable = 192: 17, Device, None, Server, Blocks, None;
+    /// Gives a group's home a block from a failed device.
+    SalvageBlock = 193: 17, Partition, Examined, Server, Partitions, None;
 }
 
 #[cfg(test)]

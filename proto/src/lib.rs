@@ -36,6 +36,7 @@ pub mod quota;
 mod rail;
 pub mod rebalance;
 pub mod rebuild;
+pub mod salvage;
 pub mod scrub;
 pub mod stranded;
 pub mod traffic;

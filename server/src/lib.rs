@@ -11,6 +11,7 @@ pub mod node;
 mod qos;
 mod rebalance;
 mod rule_path;
+pub mod salvage;
 pub mod sizing;
 mod transfers;
 mod trees;

@@ -26,6 +26,7 @@ mod scord;
 mod semver;
 mod sim;
 mod slurm_test;
+mod spdk_test;
 mod step;
 mod test;
 mod thrash;
@@ -79,6 +80,9 @@ enum Command {
     /// Randomly kill, pause, partition and wipe real servers, and pull their devices, under verifying
     /// clients (needs root)
     Thrash(thrash::Arguments),
+    /// Run a cluster through the faults of an NVMe-oF target, with an SPDK that was built elsewhere
+    /// (needs root and huge pages)
+    SpdkTest(spdk_test::Arguments),
     /// Deploy, upgrade and repair a cluster of four systemd containers with Ansible (needs root)
     DeployTest(deploy_test::Arguments),
     /// Run jobs with staging directives under a real Slurm, in four systemd containers (needs root)
@@ -127,6 +131,7 @@ fn main() -> ExitCode {
         Command::Test(arguments) => test::run(&arguments),
         Command::Vm(arguments) => vm::run(&arguments),
         Command::InGuest(task) => vm::run_task(&task),
+        Command::SpdkTest(arguments) => spdk_test::run(&arguments),
         Command::Thrash(arguments) => thrash::run(&arguments),
         Command::DeployTest(arguments) => deploy_test::run(&arguments),
         Command::SlurmTest(arguments) => slurm_test::run(&arguments),

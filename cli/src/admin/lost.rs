@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bb_client::admin::{Change, RecoverPartitions, Recovery, RecreatedPartition};
 use bb_client::lost::{Damage, LostFile, LostListing, LostRange};
-use bb_client::{ClusterMap, Observer};
+use bb_client::{ClusterMap, ClusterView, Observer};
 use bb_health::table::{Table, left, right};
 use bb_proto::Fid;
 use clap::Args;
@@ -38,7 +38,7 @@ States:
 
 Exit status:
   0  no data is lost or offline
-  3  data is offline, or some partitions did not reply
+  3  data is offline, a device has stopped, or some partitions did not reply
   4  data is lost or unknown, or the loss of a partition is not yet accepted
   1  no server replied, or the caller is not an administrator
   2  usage error
@@ -57,17 +57,17 @@ pub struct Lost {
 
 /// Runs the command. Returns the exit status.
 pub async fn run(observer: &Observer, connection: &Connection, what: &Lost) -> u8 {
-    let map = match observer.poll(POLL_TIMEOUT).await {
-        Ok(view) => view.map,
+    let view = match observer.poll(POLL_TIMEOUT).await {
+        Ok(view) => view,
         Err(error) => {
             report_unreachable(connection, &error);
             return FAILED;
         }
     };
     let done = if what.accept {
-        accept(observer, &map, connection.json).await
+        accept(observer, &view.map, connection.json).await
     } else {
-        list(observer, &map, connection.json).await
+        list(observer, &view, connection.json).await
     };
     match done {
         Ok((text, status)) => {
@@ -116,21 +116,41 @@ async fn accept(
 
 async fn list(
     observer: &Observer,
-    map: &ClusterMap,
+    view: &ClusterView,
     json: bool,
 ) -> Result<(String, u8), CommandError> {
+    let map = &view.map;
+    let stopped =
+        bb_health::stopped_devices(map, view.reports.iter().flat_map(|report| &report.status));
     let listing = observer.lost_data(map).await;
     let listing = listing.map_err(|e| CommandError::from(e).context("cannot list lost data"))?;
     let abandoned: Vec<u32> = abandoned(map).iter().map(|name| name.partition).collect();
     let status = if is_any_lost(&listing) || !abandoned.is_empty() {
         LOST
-    } else if !listing.files.is_empty() || !listing.unchecked_partitions.is_empty() {
+    } else if !listing.files.is_empty()
+        || !listing.unchecked_partitions.is_empty()
+        || !stopped.is_empty()
+    {
         UNCERTAIN
     } else {
         0
     };
-    let text =
-        if json { object(&listing, &abandoned).to_string() } else { text(&listing, &abandoned) };
+    if json {
+        let mut object = object(&listing, &abandoned);
+        object["stopped_devices"] = stopped.iter().map(|device| device.id).collect();
+        if !stopped.is_empty() {
+            object["complete"] = false.into();
+        }
+        return Ok((object.to_string(), status));
+    }
+    let mut text = text(&listing, &abandoned);
+    if !stopped.is_empty() {
+        let devices = bb_health::device_list(&stopped);
+        let _ = write!(
+            text,
+            "\n! the list is incomplete: it omits the offline data on the stopped devices {devices}"
+        );
+    }
     Ok((text, status))
 }
 
@@ -205,6 +225,9 @@ fn text(listing: &LostListing, abandoned: &[u32]) -> String {
             total(Damage::Unknown),
             total(Damage::Offline)
         ));
+    }
+    if total_bytes(listing, Damage::Lost) > 0 {
+        line("! if a failed device or an ejected node is readable again, first run `bbd salvage` on its server".into());
     }
     if is_any_lost(listing) {
         line(

@@ -58,6 +58,7 @@ mod rails;
 mod reactors;
 mod rebalance;
 mod rebuild;
+mod salvage;
 mod scrub;
 mod second_cluster;
 mod service_manager;
@@ -67,6 +68,7 @@ mod shards;
 mod size_limit;
 mod sizing;
 mod slices;
+mod spdk;
 mod stranded;
 #[path = "../support/mod.rs"]
 mod support;

@@ -38,8 +38,10 @@ impl Inner {
             // fallback waits for one. See invariant 14 (no deadlock when full).
             let error = {
                 let unreadable = async {
-                    while has_tried || !self.is_unreadable(descriptor) {
+                    let mut has_waited = false;
+                    while has_tried || !self.is_unreadable(descriptor, has_waited) {
                         self.rt().sleep(MAP_POLL_INTERVAL).await;
+                        has_waited = true;
                     }
                 };
                 match select(pin!(read_group()), pin!(unreadable)).await {
@@ -61,13 +63,15 @@ impl Inner {
         }
     }
 
-    /// Whether the cluster map shows more members as failed or offline than there is parity.
-    fn is_unreadable(&self, descriptor: &PgDescriptor) -> bool {
+    /// Whether more members are failed, offline or stopped than there is parity. Stopped members
+    /// count only after a wait, in which the read finds out whether they have returned.
+    fn is_unreadable(&self, descriptor: &PgDescriptor, has_waited: bool) -> bool {
         let PgBody::Blocks { members, parity, .. } = &descriptor.body else { return false };
         let map = self.rpc.map();
         let is_missing = |member: &&Member| {
             let device = map.device(member.device);
             device.is_some_and(|d| d.state() != DeviceState::Active || !map.is_active(d.node))
+                || has_waited && self.io.has_stopped(member.device)
         };
         members.iter().filter(is_missing).count() > usize::from(*parity)
     }

@@ -95,7 +95,8 @@ c_api! {
             _rest: [u32; 5],
         }
         spdk_nvme_cpl {
-            _result_and_queue: [u16; 7],
+            cdw0: u32,
+            _result_and_queue: [u16; 5],
             status_raw: u16,
         }
         spdk_nvme_dsm_range {
@@ -158,6 +159,9 @@ c_api! {
             ctrlr: *mut spdk_nvme_ctrlr, command: *mut spdk_nvme_cmd, buffer: *mut c_void,
             bytes: u32, done: spdk_nvme_cmd_cb, context: *mut c_void
         ) -> c_int;
+        fn spdk_nvme_ctrlr_register_aer_callback(
+            ctrlr: *mut spdk_nvme_ctrlr, event: spdk_nvme_cmd_cb, context: *mut c_void
+        );
         fn spdk_nvme_ctrlr_fail(ctrlr: *mut spdk_nvme_ctrlr);
         fn spdk_nvme_ctrlr_disconnect(ctrlr: *mut spdk_nvme_ctrlr) -> c_int;
         fn spdk_nvme_ctrlr_reconnect_async(ctrlr: *mut spdk_nvme_ctrlr);

@@ -13,8 +13,8 @@ use crate::address::{ControllerAddress, FabricsAddress, FabricsTransport};
 use crate::opener::AttachError;
 use crate::userspace::RESET_POLL_INTERVAL;
 
-/// A target disconnects a host that is silent for this long, which fails a device with unflushed
-/// writes. SPDK's default of 10 s is too short for a stalled server.
+/// A target disconnects a host that is silent for this long. SPDK's default of 10 s is too short
+/// for a stalled server.
 const KEEP_ALIVE_TIMEOUT_MS: u32 = 60_000;
 /// SPDK's default of half a second is too short for a busy target.
 const CONNECT_TIMEOUT_US: u64 = 10_000_000;
@@ -129,11 +129,12 @@ pub(super) async fn connect(
     let controller = probe.take();
     if controller.is_null() {
         let why = log::take_problem().unwrap_or_else(|| "no controller was found".to_owned());
-        let hint = match address.pci() {
-            Some(_) => "check the memlock limit and the free huge pages",
-            None => "check that the target is running and allows this host",
-        };
-        return Err(AttachError::Other(format!("SPDK cannot attach it ({why}); {hint}")));
+        if address.pci().is_none() {
+            return Err(AttachError::Unreachable(why));
+        }
+        return Err(AttachError::Other(format!(
+            "SPDK cannot attach it ({why}); check the memlock limit and the free huge pages"
+        )));
     }
     // SAFETY: the controller has just been attached, and the claim excludes other users.
     Ok(unsafe { Controller::new(controller, claim) })

@@ -33,19 +33,11 @@ enum State {
     ConnectingQueue,
 }
 
-/// A namespace as it was when the controller was attached.
+/// A namespace as it was after the last connect.
 struct Namespace {
-    identity: NamespaceIdentity,
-    /// Null during a reset, and permanently once the namespace has been replaced.
-    handle: *mut ffi::spdk_nvme_ns,
-    replaced: bool,
-}
-
-#[derive(PartialEq, Eq)]
-struct NamespaceIdentity {
     info: NamespaceInfo,
-    /// The UUID, or else the NGUID. SPDK's target keeps only a configured UUID across restarts.
-    unique_id: Option<[u8; 16]>,
+    /// Null during a reset.
+    handle: *mut ffi::spdk_nvme_ns,
 }
 
 /// Owns the SPDK objects. `raw` and `pci` are valid until it is dropped, `qpair` unless it is null.
@@ -80,7 +72,6 @@ impl Controller {
             _claim: claim,
         };
         controller.volatile_cache = controller.reports_volatile_cache();
-        controller.namespaces = controller.active_namespaces();
         controller
     }
 
@@ -93,15 +84,15 @@ impl Controller {
         (self.state == State::Ready).then_some(self.qpair)
     }
 
-    /// The namespace's handle, unless it has been removed or replaced. Valid until the next reset.
+    /// The namespace's handle, unless it has been removed. Valid until the next reset.
     pub(super) fn namespace(&self, id: u32) -> Option<*mut ffi::spdk_nvme_ns> {
-        let handle = self.namespaces.iter().find(|found| found.identity.info.id == id)?.handle;
+        let handle = self.namespaces.iter().find(|found| found.info.id == id)?.handle;
         // SAFETY: SPDK frees namespaces only during a reset, and `start_reset` clears the handles.
         (!handle.is_null() && unsafe { ffi::spdk_nvme_ns_is_active(handle) }).then_some(handle)
     }
 
     pub(super) fn namespace_infos(&self) -> Vec<NamespaceInfo> {
-        self.namespaces.iter().map(|namespace| namespace.identity.info).collect()
+        self.namespaces.iter().map(|namespace| namespace.info).collect()
     }
 
     pub(super) fn has_deallocate(&self) -> bool {
@@ -144,16 +135,14 @@ impl Controller {
                 if !handle.is_null() {
                     let uuid = ffi::spdk_nvme_ns_get_uuid(handle).as_ref();
                     let nguid = ffi::spdk_nvme_ns_get_nguid(handle).cast::<[u8; 16]>().as_ref();
-                    let identity = NamespaceIdentity {
-                        info: NamespaceInfo {
-                            id,
-                            blocks: ffi::spdk_nvme_ns_get_num_sectors(handle),
-                            block_bytes: ffi::spdk_nvme_ns_get_sector_size(handle),
-                            metadata_bytes: ffi::spdk_nvme_ns_get_md_size(handle),
-                        },
+                    let info = NamespaceInfo {
+                        id,
+                        blocks: ffi::spdk_nvme_ns_get_num_sectors(handle),
+                        block_bytes: ffi::spdk_nvme_ns_get_sector_size(handle),
+                        metadata_bytes: ffi::spdk_nvme_ns_get_md_size(handle),
                         unique_id: uuid.map(|uuid| uuid.u).or(nguid.copied()),
                     };
-                    namespaces.push(Namespace { identity, handle, replaced: false });
+                    namespaces.push(Namespace { info, handle });
                 }
                 id = ffi::spdk_nvme_ctrlr_get_next_active_ns(self.raw, id);
             }
@@ -236,7 +225,7 @@ impl Controller {
             }
             State::ConnectingQueue => {
                 if self.connect_queue()? {
-                    self.find_namespaces();
+                    self.namespaces = self.active_namespaces();
                     self.state = State::Ready;
                     return Poll::Ready(Ok(()));
                 }
@@ -297,17 +286,6 @@ impl Controller {
                 return failed();
             }
             Ok(ffi::spdk_nvme_qpair_is_connected(self.qpair))
-        }
-    }
-
-    /// A restarted target may serve other storage under the same ID, which must not be used.
-    fn find_namespaces(&mut self) {
-        let active = self.active_namespaces();
-        for namespace in self.namespaces.iter_mut().filter(|namespace| !namespace.replaced) {
-            match active.iter().find(|found| found.identity == namespace.identity) {
-                Some(found) => namespace.handle = found.handle,
-                None => (namespace.handle, namespace.replaced) = (std::ptr::null_mut(), true),
-            }
         }
     }
 }

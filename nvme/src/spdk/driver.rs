@@ -4,8 +4,9 @@ use std::cell::{Cell, RefCell};
 use std::ffi::{c_int, c_void};
 use std::rc::Rc;
 use std::task::Poll;
+use std::time::Duration;
 
-use bb_runtime::{BufPool, Rt};
+use bb_runtime::{BufPool, Instant, Rt};
 
 use super::controller::Controller;
 use super::ffi;
@@ -31,6 +32,13 @@ const INVALID_NAMESPACE: Status =
     Status { code_type: 0, code: 0x0b, retry_delay: 0, do_not_retry: true };
 /// The generic status with which SPDK ends the commands of a queue that has lost its connection.
 const ABORTED_SQ_DELETION: u8 = 0x08;
+/// The type and the information of an asynchronous event.
+const EVENT_MASK: u32 = 0xff07;
+/// The notice "Namespace Attribute Changed".
+const EVENT_NAMESPACES_CHANGED: u32 = 0x0002;
+/// A command is sent at most this long after a look for events. A target announces the removal of a
+/// namespace, so a write cannot reach a successor unless that is added within this time.
+const EVENT_INTERVAL: Duration = Duration::from_micros(500);
 
 /// The state that completion callbacks update.
 #[derive(Default)]
@@ -41,6 +49,8 @@ struct Inbox {
     admin_tag: Cell<Option<Tag>>,
     /// A queue has failed. Only a reset clears this.
     broken: Cell<bool>,
+    /// The reason for `broken` is that the namespaces must be identified again.
+    namespaces_changed: Cell<bool>,
 }
 
 /// The callback context for one tag.
@@ -56,6 +66,7 @@ pub(super) struct SpdkDriver {
     inbox: Rc<Inbox>,
     rt: Rt,
     name: String,
+    events_due: Instant,
     _registration: Registration,
 }
 
@@ -67,12 +78,16 @@ impl SpdkDriver {
         registration: Registration,
     ) -> Self {
         let inbox = Rc::<Inbox>::default();
+        let context = Rc::as_ptr(&inbox).cast_mut().cast();
+        // SAFETY: the controller is attached, and is dropped before the inbox.
+        unsafe { ffi::spdk_nvme_ctrlr_register_aer_callback(controller.raw(), event, context) };
         Self {
             controller,
             slots: (0..QUEUE_DEPTH).map(|tag| Slot { tag, inbox: inbox.clone() }).collect(),
             inbox,
             rt: rt.clone(),
             name: address.to_string(),
+            events_due: rt.now(),
             _registration: registration,
         }
     }
@@ -199,9 +214,12 @@ impl SpdkDriver {
         if failed || self.inbox.broken.get() {
             self.inbox.broken.set(true);
             self.controller.check_status()?;
-            return Err(ControllerFault::NeedsReset(
-                "the connection to the controller was lost".to_owned(),
-            ));
+            let why = if self.inbox.namespaces_changed.get() {
+                "its namespaces have changed"
+            } else {
+                "the connection to the controller was lost"
+            };
+            return Err(ControllerFault::NeedsReset(why.to_owned()));
         }
         Ok(())
     }
@@ -229,6 +247,15 @@ unsafe extern "C" fn done(slot: *mut c_void, completion: *const ffi::spdk_nvme_c
     }
 }
 
+unsafe extern "C" fn event(inbox: *mut c_void, completion: *const ffi::spdk_nvme_cpl) {
+    // SAFETY: the context is the inbox, which outlives the controller, and SPDK passes a completion.
+    let (inbox, result) = unsafe { (&*inbox.cast::<Inbox>(), (*completion).cdw0) };
+    if result & EVENT_MASK == EVENT_NAMESPACES_CHANGED {
+        inbox.namespaces_changed.set(true);
+        inbox.broken.set(true);
+    }
+}
+
 impl Driver for SpdkDriver {
     fn identity(&self) -> ControllerIdentity {
         ControllerIdentity {
@@ -245,6 +272,10 @@ impl Driver for SpdkDriver {
     }
 
     unsafe fn submit(&mut self, tag: Tag, command: &Command) -> Result<(), QueueFull> {
+        if self.rt.cached_now() >= self.events_due {
+            self.events_due = self.rt.cached_now() + EVENT_INTERVAL;
+            self.process(true).map_err(|_| QueueFull)?;
+        }
         let inbox = &self.inbox;
         let qpair = self.controller.qpair().filter(|_| !inbox.broken.get()).ok_or(QueueFull)?;
         inbox.in_flight.set(inbox.in_flight.get() + 1);
@@ -289,6 +320,7 @@ impl Driver for SpdkDriver {
         self.inbox.in_flight.set(0);
         self.inbox.admin_tag.set(None);
         self.inbox.broken.set(false);
+        self.inbox.namespaces_changed.set(false);
         Poll::Ready(Ok(()))
     }
 }

@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_runtime::{Buf, BufMut, Rt};
+use bb_runtime::{Buf, BufMut, Instant, Rt};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::{pread, pwrite, retry_on_intr};
 
@@ -17,6 +17,12 @@ use crate::flush::FlushTarget;
 
 /// The maximum number of retries after EINTR or EAGAIN. Those after EAGAIN are 1 ms apart.
 const RETRIES_MAX: u32 = 1000;
+
+/// The errors with which the kernel ends a request during a reset, or while it has no path.
+const PATH_ERRORS: [i32; 4] = [libc::EIO, libc::ENOLINK, libc::ETIMEDOUT, libc::EREMOTEIO];
+/// As long as the user-space drivers allow for a reset.
+const PATH_TIMEOUT: Duration = Duration::from_secs(60);
+const PATH_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 const BLOCK_LEN: usize = 4096;
 const _: () = assert!(BLOCK_LEN as u64 == BLOCK_BYTES);
@@ -102,12 +108,30 @@ impl Core {
         }
     }
 
+    /// Pauses after a failed write or flush, and returns true if it should be repeated. A file is
+    /// never retried, because its file system may have lost metadata too.
+    async fn awaits_path(&self, errno: i32, first_error: &mut Option<Instant>) -> bool {
+        if !self.is_block_device || !PATH_ERRORS.contains(&errno) {
+            return false;
+        }
+        self.cache_losses.update(|count| count + 1);
+        let since = *first_error.get_or_insert_with(|| {
+            let error = io::Error::from_raw_os_error(errno);
+            tracing::warn!(device = self.info.name, %error, "a write or flush failed; will retry");
+            self.rt.now()
+        });
+        self.rt.sleep(PATH_RETRY_INTERVAL).await;
+        self.rt.now() - since < PATH_TIMEOUT
+            && !self.presence.has_ended(&self.fd)
+            && self.alive().is_ok()
+    }
+
     pub(super) fn record(
         &self,
         pick: fn(&mut DeviceStats) -> &mut OpStats,
         ok: bool,
         bytes: u64,
-        start: bb_runtime::Instant,
+        start: Instant,
     ) {
         let took = self.rt.now() - start;
         pick(&mut self.stats.borrow_mut()).record(ok, bytes, took);
@@ -168,7 +192,9 @@ impl Core {
         buf: &Buf,
         durability: Durability,
     ) -> Result<(), DeviceError> {
-        let durable = durability == Durability::Durable && self.medium == Medium::Persistent;
+        let durable = self.writes_through
+            || durability == Durability::Durable && self.medium == Medium::Persistent;
+        let mut first_error = None;
         let mut progress = self.progress(offset, buf.len());
         let mut at = 0;
         loop {
@@ -181,6 +207,8 @@ impl Core {
             match progress.advance(result).await {
                 Ok(Next::Finished) => return Ok(()),
                 Ok(Next::At(next)) => at = next,
+                Err(DeviceError::Io { errno, .. })
+                    if self.awaits_path(errno, &mut first_error).await => {}
                 // A failed durable write fails the device, because its flush may have dropped other
                 // cached writes. ENOSPC occurs before that flush.
                 Err(error) if !durable || error.is_out_of_space() => return Err(error),
@@ -262,14 +290,18 @@ impl FlushTarget for Core {
             return Ok(());
         }
         let start = self.rt.now();
+        let mut first_error = None;
         let result = loop {
             match self.uring.fdatasync(&self.fd).await {
                 Ok(()) => break self.check_size(),
                 // The flush did not start, so no data can have been dropped.
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // Do not retry: the kernel reports a lost write only once, and marks the pages
-                // clean.
-                Err(error) => break Err(self.fail(format!("flush: {error}"))),
+                Err(error) => {
+                    let errno = error.raw_os_error().unwrap_or(libc::EIO);
+                    if !self.awaits_path(errno, &mut first_error).await {
+                        break Err(self.fail(format!("flush: {error}")));
+                    }
+                }
             }
         };
         self.record(|stats| &mut stats.flush, result.is_ok(), 0, start);

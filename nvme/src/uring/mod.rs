@@ -49,6 +49,10 @@ struct Core {
     path: PathBuf,
     info: DeviceInfo,
     is_block_device: bool,
+    /// The kernel reconnects to a fabrics target without reporting that its cache was lost, so all
+    /// writes must be durable.
+    writes_through: bool,
+    cache_losses: Cell<u64>,
     medium: open::Medium,
     presence: presence::Presence,
     stats: RefCell<DeviceStats>,
@@ -117,6 +121,8 @@ impl UringDevice {
             },
             path,
             is_block_device: opened.is_block_device,
+            writes_through: opened.may_be_remote && opened.volatile_cache,
+            cache_losses: Cell::new(0),
             medium: opened.medium,
             stats: RefCell::default(),
             health: Cell::default(),
@@ -255,6 +261,10 @@ impl Device for UringDevice {
 
     fn health(&self) -> Option<Health> {
         self.core.health.get()
+    }
+
+    fn cache_losses(&self) -> u64 {
+        self.core.cache_losses.get()
     }
 
     fn failure(&self) -> Option<String> {

@@ -120,6 +120,8 @@ pub(super) struct Opened {
     pub(super) volatile_cache: bool,
     pub(super) is_block_device: bool,
     pub(super) is_nvme: bool,
+    /// An NVMe namespace that is not tied to one PCI function.
+    pub(super) may_be_remote: bool,
 }
 
 pub(super) async fn open(rt: &Rt, path: &Path, access: Access) -> Result<Opened, OpenError> {
@@ -183,7 +185,21 @@ pub(super) async fn open(rt: &Rt, path: &Path, access: Access) -> Result<Opened,
     let volatile_cache = medium == Medium::Persistent
         && (!is_block_device || has_volatile_cache(metadata.rdev()).unwrap_or(true));
     let is_nvme = is_block_device && super::smart::is_nvme(metadata.rdev());
-    Ok(Opened { medium, fd: file.into(), capacity_bytes, volatile_cache, is_block_device, is_nvme })
+    let may_be_remote = is_nvme && is_virtual(metadata.rdev());
+    Ok(Opened {
+        medium,
+        fd: file.into(),
+        capacity_bytes,
+        volatile_cache,
+        is_block_device,
+        is_nvme,
+        may_be_remote,
+    })
+}
+
+fn is_virtual(device: u64) -> bool {
+    let link = format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
+    std::fs::canonicalize(link).is_ok_and(|path| path.starts_with("/sys/devices/virtual"))
 }
 
 async fn lock(rt: &Rt, file: &File, path: &Path, mut tries: u32) -> Result<(), OpenError> {

@@ -73,6 +73,8 @@ impl World {
                 volatile_cache: true,
             },
             is_block_device: false,
+            writes_through: false,
+            cache_losses: Cell::new(0),
             presence: presence::Presence::Unknown,
             stats: RefCell::default(),
             health: Cell::default(),
@@ -163,6 +165,39 @@ fn block_device_conforms_and_is_opened_exclusively() {
     let mode = std::fs::read_to_string(format!("/sys/block/{name}/queue/write_cache"));
     assert_eq!(held.info().volatile_cache, mode.expect("sysfs").trim() != "write through");
     assert!(matches!(world.open(path), Err(OpenError::InUse { .. })));
+}
+
+#[test]
+fn block_device_survives_a_passing_write_error() {
+    let scratch = Scratch::new();
+    let file = scratch.file(CAPACITY_BYTES_MIN);
+    let Some(looped) = Loop::over(&file) else { return };
+    let world = World::new();
+    let device = world.open(Path::new(&looped.0)).expect("opens");
+    let chattr = |flag| {
+        Command::new("chattr").arg(flag).arg(&file).status().is_ok_and(|status| status.success())
+    };
+    // On ext4, the loop device then fails its writes with EIO.
+    if rustix::fs::statfs(&file).expect("statfs").f_type != libc::EXT4_SUPER_MAGIC || !chattr("+i")
+    {
+        return bb_testkit::not_run("needs an immutable file on ext4");
+    }
+    let (written, is_mutable) = world.executor.block_on(async {
+        let mut block = world.pool.alloc(4096).await;
+        block.fill(7);
+        let repair = async {
+            while device.cache_losses() == 0 && device.stats().write == OpStats::default() {
+                world.rt.sleep(Duration::from_millis(10)).await;
+            }
+            chattr("-i")
+        };
+        futures_util::future::join(device.write(0, block.freeze(), Durability::Durable), repair)
+            .await
+    });
+    assert!(is_mutable);
+    assert_eq!(written, Ok(()));
+    assert!(device.cache_losses() > 0);
+    assert_eq!(std::fs::read(&file).expect("reads")[..4096], [7; 4096]);
 }
 
 #[test]

@@ -89,7 +89,7 @@ impl Controller {
         let identity = driver.identity();
         let shared = Rc::new(Shared {
             rt: rt.clone(),
-            queue: RefCell::new(Queue::new(driver, &identity, command_timeout)),
+            queue: RefCell::new(Queue::new(driver, &identity, pool, command_timeout)),
             identity,
             pool: pool.clone(),
             source: Cell::new(None),
@@ -106,7 +106,7 @@ impl Controller {
         &self.0.0
     }
 
-    /// The controller's Identify data.
+    /// The controller's Identify data when it was attached.
     pub fn identity(&self) -> &ControllerIdentity {
         &self.shared().identity
     }
@@ -121,8 +121,9 @@ impl Controller {
         if let Some(why) = &queue.failure {
             return Err(NamespaceError::Failed(why.clone()));
         }
-        let Some(found) = identity.namespaces.iter().find(|namespace| namespace.id == id) else {
-            let active = identity.namespaces.iter().map(|namespace| namespace.id).collect();
+        let namespaces = queue.active_namespaces();
+        let Some(found) = namespaces.iter().find(|namespace| namespace.id == id) else {
+            let active = namespaces.iter().map(|namespace| namespace.id).collect();
             return Err(NamespaceError::Missing { active });
         };
         let (block_bytes, metadata_bytes) = (found.block_bytes, found.metadata_bytes);
@@ -133,13 +134,14 @@ impl Controller {
         if bytes < BLOCK_BYTES {
             return Err(NamespaceError::TooSmall);
         }
-        queue.namespaces.retain(|namespace| namespace.strong_count() > 0);
-        if queue.namespaces.iter().filter_map(Weak::upgrade).any(|open| open.id == id) {
+        queue
+            .namespaces
+            .retain(|namespace| namespace.upgrade().is_some_and(|open| open.alive().is_ok()));
+        if queue.namespaces.iter().filter_map(Weak::upgrade).any(|open| open.identity.id == id) {
             return Err(NamespaceError::AlreadyOpen);
         }
         let namespace = Rc::new(Namespace {
-            id,
-            block_bytes,
+            identity: *found,
             info: DeviceInfo {
                 name: format!("{}/ns{id}", identity.name),
                 capacity_bytes: bytes / BLOCK_BYTES * BLOCK_BYTES,
@@ -148,8 +150,7 @@ impl Controller {
             },
             stats: RefCell::default(),
             failure: RefCell::default(),
-            cached_writes: Cell::new(0),
-            flushed_writes: Cell::new(0),
+            label: RefCell::default(),
         });
         queue.namespaces.push(Rc::downgrade(&namespace));
         Ok(UserspaceDevice::new(self.clone(), namespace))

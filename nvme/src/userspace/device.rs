@@ -8,6 +8,7 @@ use bb_runtime::{Buf, BufMut, Rt, SLAB_BYTES_MAX, SLAB_BYTES_MIN};
 
 use super::controller::Controller;
 use super::driver::{Command, Transfer};
+use super::label::Label;
 use super::operation::{Buffer, Kind, Namespace, Operation};
 use crate::device::{
     BLOCK_BYTES, Device, DeviceError, DeviceInfo, DeviceStats, Durability, IoFuture, check_range,
@@ -70,6 +71,14 @@ impl Target {
         buffer: Buffer,
     ) -> Result<Rc<Operation>, DeviceError> {
         self.namespace.alive()?;
+        if offset == 0 {
+            let mut label = self.namespace.label.borrow_mut();
+            match (kind, &buffer) {
+                (Kind::Read | Kind::Flush, _) => {}
+                (Kind::Write(Durability::Durable), Buffer::Write(bytes)) => label.note_write(bytes),
+                _ => *label = Label::Unknown,
+            }
+        }
         let shared = self.controller.shared();
         let identity = &shared.identity;
         let operation = Rc::new(Operation {
@@ -89,7 +98,7 @@ impl Target {
             operation.remaining.set(operation.remaining.get() + 1);
             queue.push(command, operation.clone(), offset);
         };
-        let namespace = self.namespace.id;
+        let namespace = self.namespace.identity.id;
         match kind {
             Kind::Read | Kind::Write(_) => {
                 let limit = identity.transfer_bytes_max.clamp(SLAB_BYTES_MIN, SLAB_BYTES_MAX);
@@ -107,7 +116,7 @@ impl Target {
                     buffer = buffer.wrapping_add(bytes);
                 }
             }
-            Kind::Flush { .. } if identity.volatile_cache => push(Command::Flush { namespace }, 0),
+            Kind::Flush if identity.volatile_cache => push(Command::Flush { namespace }, 0),
             Kind::Unmap if identity.deallocate => {
                 for CommandRange { offset, lba, blocks, .. } in
                     self.split(offset, bytes, DEALLOCATE_BYTES_MAX)
@@ -116,7 +125,7 @@ impl Target {
                 }
             }
             // There is no cache to flush, and an unmap is only a hint.
-            Kind::Flush { .. } | Kind::Unmap => operation.finish(operation.started),
+            Kind::Flush | Kind::Unmap => operation.finish(operation.started),
         }
         Ok(operation)
     }
@@ -127,7 +136,7 @@ impl Target {
         len: u64,
         limit: usize,
     ) -> impl Iterator<Item = CommandRange> + use<> {
-        let (end, block_bytes) = (start + len, self.namespace.block_bytes);
+        let (end, block_bytes) = (start + len, self.namespace.identity.block_bytes);
         (start..end).step_by(limit).map(move |offset| {
             let bytes = usize::try_from(end - offset).map_or(limit, |rest| rest.min(limit));
             let blocks = u32::try_from(bytes).expect("limits are below 4 GiB") / block_bytes;
@@ -159,8 +168,7 @@ impl FlushTarget for Target {
     }
 
     async fn flush_once(&self) -> Result<(), DeviceError> {
-        let kind = Kind::Flush { covers: self.namespace.cached_writes.get() };
-        wait(self.start(kind, 0, 0, std::ptr::null_mut(), Buffer::None)).await
+        wait(self.start(Kind::Flush, 0, 0, std::ptr::null_mut(), Buffer::None)).await
     }
 }
 
@@ -207,6 +215,10 @@ impl Device for UserspaceDevice {
 
     fn health(&self) -> Option<Health> {
         self.controller().shared().queue.borrow().health
+    }
+
+    fn cache_losses(&self) -> u64 {
+        self.controller().shared().queue.borrow().resets
     }
 
     fn failure(&self) -> Option<String> {

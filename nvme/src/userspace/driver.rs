@@ -64,6 +64,15 @@ pub struct NamespaceInfo {
     pub block_bytes: u32,
     /// Metadata bytes per logical block.
     pub metadata_bytes: u32,
+    /// The UUID or else the NGUID, if the driver reads them.
+    pub unique_id: Option<[u8; 16]>,
+}
+
+impl NamespaceInfo {
+    /// Whether this is the namespace `earlier`, which may have grown.
+    pub(super) fn continues(&self, earlier: &Self) -> bool {
+        self.blocks >= earlier.blocks && Self { blocks: earlier.blocks, ..*self } == *earlier
+    }
 }
 
 /// The blocks and the memory of a read or write.
@@ -194,7 +203,8 @@ pub enum ControllerFault {
 /// releases the controller, and must end all its access to buffers. After a fault or with commands
 /// in flight the drop must not block either, because the server continues.
 pub trait Driver {
-    /// The Identify data, read when the controller was attached.
+    /// The Identify data, read when the controller was attached. A driver whose namespaces can
+    /// change asks for a reset when they do, and lists the new ones after it.
     fn identity(&self) -> ControllerIdentity;
 
     /// Queues a command. The driver may delay the doorbell until the next [`Driver::poll`]. A

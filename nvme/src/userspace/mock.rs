@@ -20,6 +20,7 @@ pub(super) fn identity() -> ControllerIdentity {
         blocks,
         block_bytes,
         metadata_bytes,
+        unique_id: None,
     };
     ControllerIdentity {
         name: "mock".to_owned(),
@@ -57,7 +58,9 @@ pub(super) struct State {
     pub(super) polls: u64,
     pub(super) dropped: bool,
     reset_ends: Instant,
-    blocks: BTreeMap<(u32, u64), Vec<u8>>,
+    /// Replaces the list of namespaces.
+    pub(super) namespaces: Option<Vec<NamespaceInfo>>,
+    pub(super) blocks: BTreeMap<(u32, u64), Vec<u8>>,
 }
 
 pub(super) struct MockDriver {
@@ -98,7 +101,11 @@ impl State {
 
 impl Driver for MockDriver {
     fn identity(&self) -> ControllerIdentity {
-        self.identity.clone()
+        let mut identity = self.identity.clone();
+        if let Some(namespaces) = &self.state.borrow().namespaces {
+            identity.namespaces.clone_from(namespaces);
+        }
+        identity
     }
 
     unsafe fn submit(&mut self, tag: Tag, command: &Command) -> Result<(), QueueFull> {

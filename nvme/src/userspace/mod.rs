@@ -20,6 +20,7 @@
 mod controller;
 mod device;
 mod driver;
+mod label;
 #[cfg(test)]
 mod mock;
 mod operation;

@@ -6,20 +6,18 @@ use std::task::{Context, Poll, Waker};
 
 use bb_runtime::{Buf, BufMut, Instant};
 
-use super::driver::Status;
+use super::driver::{NamespaceInfo, Status};
+use super::label::Label;
 use crate::device::{DeviceError, DeviceInfo, DeviceStats, Durability};
 
 /// The state of an open namespace.
 pub(super) struct Namespace {
-    pub(super) id: u32,
-    pub(super) block_bytes: u32,
+    /// The Identify data when it was opened.
+    pub(super) identity: NamespaceInfo,
     pub(super) info: DeviceInfo,
     pub(super) stats: RefCell<DeviceStats>,
     pub(super) failure: RefCell<Option<String>>,
-    /// Write commands that completed without FUA.
-    pub(super) cached_writes: Cell<u64>,
-    /// The value of `cached_writes` when the last successful flush was requested.
-    pub(super) flushed_writes: Cell<u64>,
+    pub(super) label: RefCell<Label>,
 }
 
 impl Namespace {
@@ -34,20 +32,13 @@ impl Namespace {
             why.to_owned()
         });
     }
-
-    pub(super) fn has_unflushed_writes(&self) -> bool {
-        self.info.volatile_cache && self.cached_writes.get() > self.flushed_writes.get()
-    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Read,
     Write(Durability),
-    /// `covers` is [`Namespace::cached_writes`] at the time of the request.
-    Flush {
-        covers: u64,
-    },
+    Flush,
     Unmap,
 }
 
@@ -57,7 +48,7 @@ pub(super) enum Buffer {
     #[default]
     None,
     Read(BufMut),
-    Write(#[expect(dead_code, reason = "held while the controller reads it")] Buf),
+    Write(Buf),
 }
 
 /// Shared by the caller's future and the commands, so the buffer outlives an abandoned future.
@@ -93,13 +84,9 @@ impl Operation {
     pub(super) fn apply(&self, status: Status, offset: u64) {
         let namespace = &self.namespace;
         match self.kind {
-            Kind::Write(Durability::Cached) if status.is_success() => {
-                namespace.cached_writes.set(namespace.cached_writes.get() + 1);
-            }
-            Kind::Flush { covers } if status.is_success() => namespace.flushed_writes.set(covers),
             _ if status.is_success() => {}
             _ if status.is_invalid_namespace() => namespace.fail("the namespace no longer exists"),
-            Kind::Flush { .. } => namespace.fail(&format!("flush: {status}")),
+            Kind::Flush => namespace.fail(&format!("flush: {status}")),
             Kind::Write(Durability::Durable) => {
                 namespace.fail(&format!("durable write at {offset}: {status}"));
             }
@@ -125,6 +112,16 @@ impl Operation {
             self.error.replace(Some(error));
         }
         let ok = self.error.borrow().is_none();
+        if ok && self.offset == 0 {
+            let mut label = self.namespace.label.borrow_mut();
+            match (self.kind, &*self.buffer.borrow()) {
+                (Kind::Read, Buffer::Read(bytes)) => label.note_read(bytes),
+                (Kind::Write(Durability::Durable), Buffer::Write(bytes)) => {
+                    label.note_durable(bytes);
+                }
+                _ => {}
+            }
+        }
         if !ok || self.kind != Kind::Read {
             self.buffer.take();
         }
@@ -133,7 +130,7 @@ impl Operation {
         let counts = match self.kind {
             Kind::Read => &mut stats.read,
             Kind::Write(_) => &mut stats.write,
-            Kind::Flush { .. } => &mut stats.flush,
+            Kind::Flush => &mut stats.flush,
             Kind::Unmap => &mut stats.unmap,
         };
         counts.record(ok, self.bytes, now - self.started);

@@ -5,11 +5,13 @@ use std::rc::{Rc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
-use bb_runtime::{BufMut, Instant};
+use bb_runtime::{BufMut, BufPool, Instant};
 
 use super::driver::{
-    Command, Completion, ControllerFault, ControllerIdentity, Driver, Status, Tag,
+    Command, Completion, ControllerFault, ControllerIdentity, Driver, NamespaceInfo, Status, Tag,
+    Transfer,
 };
+use super::label::Label;
 use super::operation::{Namespace, Operation};
 use super::retry::RetryPolicy;
 use crate::health::Health;
@@ -17,6 +19,8 @@ use crate::health::Health;
 /// How often a command is resubmitted after a reset.
 pub(super) const RETRIES_MAX: u8 = 3;
 const RETRY_LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// The length of the read that checks a label.
+const LABEL_READ_BYTES: u32 = 4096;
 
 enum QueueOwner {
     /// Part of an operation, starting at byte `offset` of the namespace.
@@ -25,6 +29,11 @@ enum QueueOwner {
         offset: u64,
     },
     Health(BufMut),
+    /// The read of a first block after a reset.
+    Label {
+        namespace: Rc<Namespace>,
+        buffer: BufMut,
+    },
 }
 
 struct Request {
@@ -43,6 +52,10 @@ impl Request {
         if let QueueOwner::Operation { operation, .. } = self.owner {
             operation.end_command(now);
         }
+    }
+
+    const fn is_label_check(&self) -> bool {
+        matches!(self.owner, QueueOwner::Label { .. })
     }
 
     fn has_failed_namespace(&self) -> bool {
@@ -71,6 +84,11 @@ pub(super) struct Queue {
     completions: Vec<Completion>,
     reset_started: Option<Instant>,
     health_requested: bool,
+    pool: BufPool,
+    /// The namespaces whose labels have not been checked since the last reset. All other commands
+    /// wait for them.
+    unchecked: Vec<Rc<Namespace>>,
+    label_requested: bool,
     pub(super) namespaces: Vec<Weak<Namespace>>,
     pub(super) health: Option<Health>,
     pub(super) resets: u64,
@@ -81,6 +99,7 @@ impl Queue {
     pub(super) fn new(
         driver: Box<dyn Driver>,
         identity: &ControllerIdentity,
+        pool: &BufPool,
         timeout: Duration,
     ) -> Self {
         Self {
@@ -100,6 +119,9 @@ impl Queue {
             completions: Vec::new(),
             reset_started: None,
             health_requested: false,
+            pool: pool.clone(),
+            unchecked: Vec::new(),
+            label_requested: false,
             namespaces: Vec::new(),
             health: None,
             resets: 0,
@@ -178,11 +200,67 @@ impl Queue {
         progress
     }
 
+    pub(super) fn active_namespaces(&self) -> Vec<NamespaceInfo> {
+        self.driver.as_ref().map(|driver| driver.identity().namespaces).unwrap_or_default()
+    }
+
+    /// After a reset, fails the open namespaces that have changed, and checks the others' labels.
+    fn check_namespaces(&mut self, now: Instant) {
+        let active = self.active_namespaces();
+        // An interrupted check may use an outdated block size.
+        self.waiting.retain(|request| !request.is_label_check());
+        self.delayed.retain(|(_, request)| !request.is_label_check());
+        self.label_requested = false;
+        self.unchecked.clear();
+        for open in self.namespaces.iter().filter_map(Weak::upgrade) {
+            match active.iter().find(|found| found.id == open.identity.id) {
+                None => open.fail("the namespace no longer exists"),
+                Some(found) if !found.continues(&open.identity) => {
+                    open.fail("the namespace now has another UUID, size or block size");
+                }
+                Some(_) if matches!(*open.label.borrow(), Label::Known(_)) => {
+                    self.unchecked.push(open);
+                }
+                Some(_) => {}
+            }
+        }
+        self.request_label(now);
+    }
+
+    /// Queues the next check of a label. If no buffer is free, the next poll tries again.
+    fn request_label(&mut self, now: Instant) {
+        if let Some(namespace) = self.unchecked.last().filter(|_| !self.label_requested)
+            && let Some(mut buffer) = self.pool.try_alloc(LABEL_READ_BYTES as usize)
+        {
+            let command = Command::Read(Transfer {
+                namespace: namespace.identity.id,
+                lba: 0,
+                blocks: LABEL_READ_BYTES / namespace.identity.block_bytes,
+                buffer: buffer.as_mut_ptr(),
+                bytes: buffer.len(),
+            });
+            let owner = QueueOwner::Label { namespace: namespace.clone(), buffer };
+            self.label_requested = true;
+            self.waiting.push_front(Request {
+                command,
+                owner,
+                since: now,
+                retries: 0,
+                status_retries: 0,
+            });
+        }
+    }
+
     fn submit_waiting(&mut self, now: Instant) -> bool {
+        self.request_label(now);
         let Some(driver) = &mut self.driver else { return false };
         let mut progress = false;
         while let Some(&tag) = self.free_tags.last()
-            && let Some(mut request) = self.waiting.pop_front()
+            && let Some(next) = self
+                .waiting
+                .iter()
+                .position(|request| self.unchecked.is_empty() || request.is_label_check())
+            && let Some(mut request) = self.waiting.remove(next)
         {
             if request.has_failed_namespace() {
                 request.end(now);
@@ -213,6 +291,16 @@ impl Queue {
         }
         match &request.owner {
             QueueOwner::Operation { operation, offset } => operation.apply(status, *offset),
+            QueueOwner::Label { namespace, buffer } => {
+                if !status.is_success() {
+                    namespace.fail(&format!("cannot read the superblock after a reset: {status}"));
+                } else if !namespace.label.borrow().admits(buffer) {
+                    namespace.fail("the namespace now has the contents of another volume");
+                }
+                self.unchecked.pop();
+                self.label_requested = false;
+                self.request_label(now);
+            }
             QueueOwner::Health(page) => {
                 self.health_requested = false;
                 let page = page.first_chunk().filter(|_| status.is_success());
@@ -296,11 +384,6 @@ impl Queue {
         tracing::warn!(controller = self.name, why, "resetting the controller");
         driver.start_reset();
         self.reset_started = Some(now);
-        for namespace in self.namespaces.iter().filter_map(Weak::upgrade) {
-            if namespace.has_unflushed_writes() {
-                namespace.fail(&format!("a controller reset may have lost cached writes ({why})"));
-            }
-        }
     }
 
     fn advance_reset(&mut self, started: Instant, now: Instant) {
@@ -319,6 +402,7 @@ impl Queue {
                 self.resets += 1;
                 self.requeue_in_flight();
                 self.waiting.iter_mut().for_each(|request| request.since = now);
+                self.check_namespaces(now);
                 tracing::info!(controller = self.name, took = ?(now - started), "reset complete");
             }
         }
@@ -342,6 +426,7 @@ impl Queue {
     pub(super) fn close(&mut self, why: &str, now: Instant) {
         self.driver = None;
         self.reset_started = None;
+        self.unchecked.clear();
         self.failure.get_or_insert_with(|| why.to_owned());
         for namespace in self.namespaces.iter().filter_map(Weak::upgrade) {
             namespace.failure.borrow_mut().get_or_insert_with(|| why.to_owned());

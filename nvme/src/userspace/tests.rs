@@ -159,31 +159,57 @@ fn a_timeout_resets_the_controller_and_retries_while_buffers_stay_owned() {
 }
 
 #[test]
-fn a_reset_fails_only_namespaces_with_unflushed_writes() {
+fn a_reset_keeps_a_namespace_with_unflushed_writes_and_reports_the_loss() {
     run(async |rig| {
-        let (dirty, clean) = (rig.open(1), rig.open(2));
-        for device in [&dirty, &clean] {
-            device.write(0, rig.filled(4096, 1), Cached).await.expect("writes");
-        }
-        clean.flush().await.expect("flushes");
-        clean.write(0, rig.filled(4096, 2), Durable).await.expect("writes");
-        let flush = dirty.flush();
+        let device = rig.open(1);
+        device.write(0, rig.filled(4096, 2), Durable).await.expect("writes");
+        device.write(4096, rig.filled(4096, 1), Cached).await.expect("writes");
+        assert_eq!(device.cache_losses(), 0);
+        let flush = device.flush();
         rig.state().fault = Some(ControllerFault::NeedsReset("fatal status".to_owned()));
-        assert_failed(flush.await, "lost cached writes (fatal status)");
-        assert_failed(rig.first_byte(&dirty, 0).await, "lost cached writes");
-        assert_eq!(rig.first_byte(&clean, 0).await, Ok(2));
+        assert_eq!(flush.await, Ok(()));
+        assert_eq!(device.cache_losses(), 1);
+        assert_eq!(rig.first_byte(&device, 0).await, Ok(2));
     });
 }
 
 #[test]
-fn a_flush_does_not_cover_a_write_that_completes_after_it_began() {
+fn another_volume_with_the_same_identity_is_never_written() {
     run(async |rig| {
-        let device = rig.open(1);
-        let (write, flush) = (device.write(0, rig.filled(4096, 1), Cached), device.flush());
-        write.await.and(flush.await).expect("both succeed");
-        rig.controller.reset().await.expect("resets");
-        assert_failed(device.flush().await, "lost cached writes");
+        rig.open(1).write(0, rig.filled(4096, 1), Durable).await.expect("writes");
+        let (swapped, other) = (rig.open(1), rig.open(2));
+        assert_eq!(rig.first_byte(&swapped, 0).await, Ok(1));
+        other.write(0, rig.filled(4096, 2), Durable).await.expect("writes");
+        rig.state().hung_for_resets = 1;
+        rig.state().blocks.remove(&(1, 0));
+        assert_failed(swapped.write(4096, rig.filled(4096, 3), Durable).await, "another volume");
+        assert!(!rig.state().blocks.contains_key(&(1, 1)));
+        assert_eq!(rig.first_byte(&other, 0).await, Ok(2));
     });
+}
+
+#[test]
+fn a_changed_namespace_fails_while_idle_and_opens_with_its_new_format() {
+    let old = mock::identity().namespaces[1];
+    let cases = [
+        (NamespaceInfo { blocks: 2 * old.blocks, ..old }, false),
+        (NamespaceInfo { blocks: old.blocks / 2, ..old }, true),
+        (NamespaceInfo { block_bytes: 4096, ..old }, true),
+        (NamespaceInfo { unique_id: Some([1; 16]), ..old }, true),
+        (NamespaceInfo { id: 9, ..old }, true),
+    ];
+    for (new, fails) in cases {
+        run(async |rig| {
+            let device = rig.open(2);
+            rig.state().namespaces = Some(vec![new]);
+            rig.state().fault = Some(ControllerFault::NeedsReset("a notice".to_owned()));
+            rig.rt.sleep(2 * SECOND).await;
+            assert_eq!(device.failure().is_some(), fails, "{new:?}");
+            drop(device);
+            let bytes = new.blocks * u64::from(new.block_bytes);
+            assert_eq!(rig.open(new.id).info().capacity_bytes, bytes / 4096 * 4096);
+        });
+    }
 }
 
 #[test]
@@ -321,7 +347,7 @@ fn a_media_error_is_retried_briefly_but_never_for_a_flush() {
 }
 
 #[test]
-fn a_reset_before_the_retry_of_a_flush_fails_it() {
+fn a_reset_before_the_retry_of_a_flush_counts_as_a_cache_loss() {
     run(async |rig| {
         let device = rig.open(1);
         device.write(0, rig.filled(4096, 7), Cached).await.expect("writes");
@@ -329,7 +355,8 @@ fn a_reset_before_the_retry_of_a_flush_fails_it() {
         let flush = device.flush();
         rig.rt.sleep(SECOND).await;
         rig.controller.reset().await.expect("resets");
-        assert_failed(flush.await, "lost cached writes");
+        flush.await.expect("retried");
+        assert_eq!(device.cache_losses(), 1);
     });
 }
 
@@ -344,7 +371,7 @@ fn a_flush_does_not_cover_the_delayed_write_that_it_overtakes() {
         assert_eq!(rig.first_byte(&device, 0).await, Ok(0));
         write.await.expect("retried");
         rig.controller.reset().await.expect("resets");
-        assert_failed(device.flush().await, "lost cached writes");
+        assert_eq!(device.cache_losses(), 1);
     });
 }
 

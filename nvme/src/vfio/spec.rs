@@ -200,6 +200,7 @@ pub(super) fn parse_namespace(id: u32, page: &Page) -> NamespaceInfo {
     // FLBAS has the format's index in bits 3:0, and its upper bits in 6:5.
     let format = 128 + 4 * usize::from(page[26] & 0xf | (page[26] >> 1) & 0x30);
     NamespaceInfo {
+        unique_id: None,
         id,
         blocks: u64::from_le_bytes(field(page, 0)),
         block_bytes: 1_u32.checked_shl(page[format + 2].into()).unwrap_or(0),
@@ -226,7 +227,13 @@ mod tests {
         let mut page = [0; PAGE_BYTES];
         (page[1], page[26]) = (1, 0b0011_0001);
         page[128 + 4 * 17..][..3].copy_from_slice(&[8, 0, 12]);
-        let expected = NamespaceInfo { id: 3, blocks: 256, block_bytes: 4096, metadata_bytes: 8 };
+        let expected = NamespaceInfo {
+            id: 3,
+            blocks: 256,
+            block_bytes: 4096,
+            metadata_bytes: 8,
+            unique_id: None,
+        };
         assert_eq!(parse_namespace(3, &page), expected);
     }
 

@@ -2,8 +2,8 @@
 
 use bb_proto::{Code, Failure};
 
-use super::BlockStore;
 use super::table::{BLOCKS_PER_YIELD, BlockTable};
+use super::{BlockStore, KeptTable};
 
 impl Drop for BlockStore {
     /// A full device of 15 TB has 57 million blocks. Freeing them at once could cost the lease.
@@ -33,14 +33,17 @@ impl BlockStore {
         is_empty
     }
 
-    /// Stops serving and discards the block table in the log. The blocks are lost. The device is
-    /// released when the requests in flight have dropped the store.
-    pub fn discard(&self) {
+    /// Stops serving for good, and returns the block table. The device is released when the
+    /// requests in flight have dropped the store.
+    pub async fn close(&self) -> KeptTable {
         self.stop_serving(&Failure::new(Code::DeviceFailed, "the device is out of service"));
-        for page in self.pages() {
-            // Most pages have no stream. After any other error, the checkpointer retires the stream
-            // once it is the oldest.
-            let _ = self.env.log.retire(self.stream(page).id());
+        let mut table = KeptTable::default();
+        for page in 0..self.superblock.pages() {
+            if let Some(snapshot) = self.snapshot(page) {
+                table.pages.insert(page, snapshot);
+                self.env.rt.yield_to_io().await;
+            }
         }
+        table
     }
 }

@@ -59,12 +59,17 @@ impl Flusher {
         if volatile && self.writes_in_flight.get() == 1 && !Mutant::AckBeforeFlush.is_active() {
             return self.dev.write(offset, buf, Durability::Durable).await;
         }
-        self.dev.write(offset, buf, Durability::Cached).await?;
+        let cache_losses = self.dev.cache_losses();
+        self.dev.write(offset, buf.clone(), Durability::Cached).await?;
         drop(in_flight);
         if !volatile || Mutant::AckBeforeFlush.is_active() {
             return Ok(());
         }
-        self.flush_completed_writes().await
+        self.flush_completed_writes().await?;
+        if self.dev.cache_losses() != cache_losses && !Mutant::IgnoreCacheLoss.is_active() {
+            self.dev.write(offset, buf, Durability::Durable).await?;
+        }
+        Ok(())
     }
 
     /// Makes all writes durable that completed before this call.

@@ -35,6 +35,7 @@ mod free;
 #[cfg(test)]
 mod fuzz_tests;
 mod get;
+mod kept_table;
 mod orphans;
 mod page_crcs;
 mod prefill;
@@ -69,6 +70,7 @@ use bb_transport::Caller;
 pub use allocator::CHUNK_BYTES;
 pub use budget::TableCost;
 pub use error::{OpenError, ReplayFault};
+pub use kept_table::{KeptTable, LocatedBlock};
 pub use rebalance::StoredBlock;
 pub use record::{DEVICE_PAGE, kind_name};
 pub use recovery::{Recovery, RecoveryProgress, RecoveryReport};
@@ -286,14 +288,15 @@ impl BlockStore {
         true
     }
 
-    /// Marks the device as failed. The node continues with its other devices.
+    /// Stops serving because the device has failed. The node continues with its other devices.
     fn fail_device(&self, doing: &str, error: &DeviceError) -> Failure {
         let why = format!("{doing}: {error}");
-        let failure = Failure::new(Code::DeviceFailed, why.as_str());
+        let failure =
+            Failure::new(Code::DeviceFailed, why.as_str()).with_value(bb_pgio::DEVICE_STOPPED);
         if self.stop_serving(&failure) {
             tracing::error!(
                 device = %self.dev.info().name, id = %self.superblock.device, why,
-                "data device failed: replace it; its blocks are reconstructed from others"
+                "data device failed; see `bbadm cluster status`"
             );
             if let Some(callback) = &*self.on_failure.borrow() {
                 callback(&why);

@@ -55,7 +55,8 @@ fn busy(why: &str) -> Failure {
 }
 
 impl BlockStore {
-    /// Obtains and stores a block that its home has assigned to this device.
+    /// Obtains and stores a block that its home has assigned to this device. If home has sent the
+    /// `salvaged` bytes, no other member is read.
     ///
     /// # Errors
     /// `Busy`, `NoSpace`, `Invalid`, `DeviceFailed`, or `Corrupt` if a rewritten block does not
@@ -63,11 +64,12 @@ impl BlockStore {
     pub async fn handle_rebuild(
         self: &Rc<Self>,
         request: RebuildBlock,
+        salvaged: Option<Buf>,
     ) -> Result<RebuildBlockReply, Failure> {
         self.check_alive()?;
         let store = self.clone();
         // A separate task keeps the block locked until its write ends, even if the caller is gone.
-        let task = self.env.rt.spawn(async move { store.rebuild(&request).await });
+        let task = self.env.rt.spawn(async move { store.rebuild(&request, salvaged).await });
         task.await.unwrap_or_else(|_| Err(busy("the server is stopping")))
     }
 
@@ -86,6 +88,7 @@ impl BlockStore {
     async fn rebuild(
         self: &Rc<Self>,
         request: &RebuildBlock,
+        salvaged: Option<Buf>,
     ) -> Result<RebuildBlockReply, Failure> {
         let invalid = |why: &dyn std::fmt::Display| Failure::new(Code::Invalid, why.to_string());
         let descriptor = PgDescriptor::decode(&mut Reader::new(&request.descriptor))
@@ -102,8 +105,18 @@ impl BlockStore {
         let capability = Capability::server(Fid(0));
         let (corrupt, wrong_parity) = (request.corrupt, request.wrong_parity);
         let wanted = WantedBlock { index: index.into(), corrupt, wrong_parity };
-        let obtained = self.rebuilder.io.obtain_block(&capability, &descriptor, wanted, buffers);
-        let (block, corrupt) = obtained.await.map_err(|error| invalid(&error))?;
+        let (block, corrupt) = if let Some(bytes) = salvaged {
+            // It restores redundancy, like a reconstructed block.
+            let block = WholeBlock::new(bytes, layout.chunk_log2, true);
+            if descriptor.members().get(wanted.index).is_none_or(|member| member.crc != block.crc) {
+                return Err(invalid(&"the salvaged block does not match its group's checksum"));
+            }
+            (Some(block), 0)
+        } else {
+            let obtained =
+                self.rebuilder.io.obtain_block(&capability, &descriptor, wanted, buffers);
+            obtained.await.map_err(|error| invalid(&error))?
+        };
         let crc = block.as_ref().map(|block| block.crc);
         if let Some(WholeBlock { bytes, chunk_crcs, reconstructed, .. }) = block {
             let (pg, block_log2, chunk_log2) =

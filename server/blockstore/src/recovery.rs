@@ -22,8 +22,11 @@ use hashbrown::HashTable;
 
 use super::allocator::{BlockAllocator, CHUNK_BYTES};
 use super::error::{OpenError, ReplayFault};
-use super::record::{DEVICE_PAGE, PageRecord, decode_confirmed, decode_page, decode_record};
-use super::superblock::Superblock;
+use super::kept_table::{KeptTable, LocatedBlock};
+use super::record::{
+    DEVICE_PAGE, PageRecord, decode_confirmed, decode_page, decode_record, encode_page,
+};
+use super::superblock::{PAGES_MAX, Superblock};
 use super::table::{BLOCKS_PER_YIELD, BlockEntry, BlockKey, BlockTable, CommitStatus, hash_of};
 use super::{BlockStore, BlockStoreConfig, Env, State, external_tag};
 use bb_proto::Tick;
@@ -34,7 +37,8 @@ const TORN_BATCH_LEN: usize = 32;
 
 /// Collects one device's log records during replay.
 pub struct Recovery {
-    superblock: Superblock,
+    /// `None` if the device is absent.
+    superblock: Option<Superblock>,
     /// Blocks by page. Replay may delay one page's records until the end of a snapshot, so a block
     /// can appear in two pages until replay is complete.
     pages: Vec<ReplayedPage>,
@@ -105,14 +109,6 @@ pub struct RecoveryReport {
     pub unreadable: usize,
 }
 
-struct SuspectBlock {
-    key: BlockKey,
-    offset: u64,
-    len: usize,
-    chunk_log2: u8,
-    crcs: super::table::ChunkCrcs,
-}
-
 /// Blocks that failed verification or could not be read.
 #[derive(Default)]
 struct BadBlocks {
@@ -130,7 +126,21 @@ impl Recovery {
     /// Starts recovery for a device whose superblock has been validated.
     pub fn new(superblock: Superblock) -> Self {
         let pages = (0..superblock.pages()).map(|_| ReplayedPage::default()).collect();
-        Self { superblock, pages, confirmed_through: Tick(0) }
+        Self { superblock: Some(superblock), pages, confirmed_through: Tick(0) }
+    }
+
+    /// Collects the records of an absent device, for [`Self::into_kept_table`] only.
+    pub fn without_device() -> Self {
+        let pages = (0..PAGES_MAX).map(|_| ReplayedPage::default()).collect();
+        Self { superblock: None, pages, confirmed_through: Tick(0) }
+    }
+
+    /// The table of a device that will not serve.
+    pub fn into_kept_table(self) -> KeptTable {
+        let used = (0..).zip(self.pages).filter(|(_, page)| !page.entries.is_empty());
+        KeptTable {
+            pages: used.map(|(number, page)| (number, encode_page(page.entries.iter()))).collect(),
+        }
     }
 
     fn page(&mut self, page: u32) -> Result<&mut ReplayedPage, ReplayFault> {
@@ -192,8 +202,9 @@ impl Recovery {
     }
 
     fn add(&mut self, page: u32, entry: BlockEntry) -> Result<(), ReplayFault> {
-        let in_page = entry.chunk >> self.superblock.page_log2 == page;
-        if !in_page || entry.chunk >= self.superblock.chunks() {
+        if let Some(superblock) = &self.superblock
+            && (entry.chunk >> superblock.page_log2 != page || entry.chunk >= superblock.chunks())
+        {
             return Err(ReplayFault::Page(page));
         }
         self.page(page)?.insert(entry)
@@ -204,6 +215,9 @@ impl Recovery {
     /// # Errors
     /// [`OpenError`] if the log is inconsistent, or the device or the log fails. The node may
     /// continue without this device.
+    ///
+    /// # Panics
+    /// After [`Self::without_device`].
     pub async fn finish(
         self,
         env: Env,
@@ -211,11 +225,12 @@ impl Recovery {
         config: BlockStoreConfig,
         progress: impl Fn(RecoveryProgress),
     ) -> Result<(Rc<BlockStore>, RecoveryReport), OpenError> {
-        let superblock = self.superblock;
+        let superblock = self.superblock.expect("the device is present");
+        let cache_losses = dev.cache_losses();
         let device = dev.info().name.clone();
         let through = env.log.external_durable(external_tag(&superblock));
         let (mut state, suspects) = self
-            .into_state(&env.rt, config.reserve_permille, through)
+            .into_state(&env.rt, &superblock, config.reserve_permille, through)
             .await
             .map_err(|fault| OpenError::Replay { device: device.clone(), fault })?;
         let mut report = RecoveryReport { blocks: state.table.len(), ..Default::default() };
@@ -228,6 +243,10 @@ impl Recovery {
         let store = BlockStore::new(env, config, dev, superblock, state);
         let flushed = store.flusher.flush_completed_writes().await;
         flushed.map_err(|error| OpenError::Device { device: device.clone(), error })?;
+        if report.checked > 0 && store.dev.cache_losses() != cache_losses {
+            let error = DeviceError::Failed("it was reset during its recovery; start again".into());
+            return Err(OpenError::Device { device, error });
+        }
         if !torn.is_empty() {
             let freed = store.free_all(torn, Class::Start, TORN_BATCH_LEN).await;
             freed.map_err(|failure| OpenError::Log { device: device.clone(), failure })?;
@@ -245,13 +264,14 @@ impl Recovery {
     async fn into_state(
         self,
         rt: &Rt,
+        superblock: &Superblock,
         reserve_permille: u32,
         through: Option<Lsn>,
-    ) -> Result<(State, Vec<SuspectBlock>), ReplayFault> {
-        let chunks = self.superblock.chunks();
+    ) -> Result<(State, Vec<LocatedBlock>), ReplayFault> {
+        let chunks = superblock.chunks();
         let reserve = u64::from(chunks) * u64::from(reserve_permille) / 1000;
         let mut state = State {
-            table: BlockTable::new(self.superblock.pages(), self.superblock.page_log2),
+            table: BlockTable::new(superblock.pages(), superblock.page_log2),
             space: BlockAllocator::new(chunks, u32::try_from(reserve.max(1)).unwrap_or(u32::MAX)),
             unconfirmed: BTreeSet::new(),
             confirmed_through: self.confirmed_through,
@@ -269,7 +289,7 @@ impl Recovery {
                 if through.is_none_or(|through| entry.lsn > through)
                     && !Mutant::SkipTornCheck.is_active()
                 {
-                    suspects.push(SuspectBlock::new(&entry, &self.superblock));
+                    suspects.push(LocatedBlock::new(&entry, superblock));
                 }
                 insert_recovered(&mut state, entry)?;
                 if state.table.len().is_multiple_of(BLOCKS_PER_YIELD) {
@@ -304,18 +324,6 @@ fn insert_recovered(state: &mut State, mut entry: BlockEntry) -> Result<(), Repl
     Ok(())
 }
 
-impl SuspectBlock {
-    fn new(entry: &BlockEntry, superblock: &Superblock) -> Self {
-        Self {
-            key: entry.key(),
-            offset: superblock.data_offset() + entry.address().offset(entry.block_log2),
-            len: entry.bytes(),
-            chunk_log2: entry.chunk_log2,
-            crcs: entry.crcs.clone(),
-        }
-    }
-}
-
 impl State {
     /// Tracks the unconfirmed blocks that recovery could not read. A client that got no reply may
     /// retry their put, and every recovery verifies them again. That ends when the home confirms
@@ -337,7 +345,7 @@ async fn verify_all(
     pool: &BufPool,
     dev: &DeviceRef,
     config: &BlockStoreConfig,
-    suspects: Vec<SuspectBlock>,
+    suspects: Vec<LocatedBlock>,
     report: &mut RecoveryReport,
     progress: impl Fn(RecoveryProgress),
 ) -> Result<BadBlocks, DeviceError> {
@@ -376,17 +384,13 @@ async fn verify_all(
 async fn verify_block(
     pool: &BufPool,
     dev: &DeviceRef,
-    suspect: SuspectBlock,
-) -> (SuspectBlock, VerifyResult) {
+    suspect: LocatedBlock,
+) -> (LocatedBlock, VerifyResult) {
     let buf = pool.alloc(suspect.len).await;
     let finding = match dev.read(suspect.offset, buf).await {
         Err(error) => VerifyResult::Unreadable(error),
-        Ok(buf) => {
-            let chunks = buf.chunks_exact(1 << suspect.chunk_log2);
-            let intact =
-                chunks.zip(suspect.crcs.as_slice()).all(|(c, crc)| bb_erasure::crc32c(c) == *crc);
-            if intact { VerifyResult::Intact } else { VerifyResult::Torn }
-        }
+        Ok(buf) if suspect.matches(&buf) => VerifyResult::Intact,
+        Ok(_) => VerifyResult::Torn,
     };
     (suspect, finding)
 }

@@ -77,7 +77,9 @@ impl BlockStore {
             }
             Kind::RebuildBlock => {
                 let rebuild = decode(&request.body)?;
-                Ok(Response::body(encode(&boxed(|| self.handle_rebuild(rebuild)).await?)))
+                Ok(Response::body(encode(
+                    &boxed(|| self.handle_rebuild(rebuild, request.payload)).await?,
+                )))
             }
             kind => Err(Failure::unhandled(kind)),
         }

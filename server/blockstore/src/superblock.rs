@@ -32,7 +32,7 @@ const DATA_OFFSET: u64 = 1 << 20;
 const BLOCK_LEN: usize = 4096;
 /// Maximum number of page streams per device, in addition to its device stream. The log holds
 /// 65,536 streams, which is enough for 24 devices and 16,384 partitions.
-const PAGES_MAX: u64 = 1024;
+pub(super) const PAGES_MAX: u64 = 1024;
 /// log2 of the minimum page size, in chunks. Below 64 MiB, a snapshot's framing would outweigh its
 /// contents.
 const PAGE_LOG2_MIN: u8 = 6;

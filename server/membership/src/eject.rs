@@ -293,17 +293,22 @@ impl Membership {
     }
 
     async fn survey_risk(&self, voter: &Voter, map: &ClusterMap, node: &NodeEntry) -> EjectSurvey {
-        let question = Risk { devices: devices_in_use(map, node) };
-        let ask = async |other: &NodeEntry| {
+        let greet = async |other: &NodeEntry| {
             // The heartbeat also proves that no other node has taken the address.
             let heartbeat = self.heartbeat(other.id, other.incarnation);
             self.call_node(other.node_id(), Kind::Heartbeat, &heartbeat).await.ok()?;
-            let is_asked = !other.witness && !question.devices.is_empty();
-            let risk = if is_asked { self.ask_risk(other, &question).await } else { None };
-            Some((other.id, risk))
+            Some((other.id, self.stopped_devices(map, other).await?))
         };
-        let replies = join_all(map.nodes.iter().filter(|other| other.is_active()).map(ask)).await;
-        let (reachable, risks): (Vec<u32>, Vec<_>) = replies.into_iter().flatten().unzip();
+        let replies = join_all(map.nodes.iter().filter(|other| other.is_active()).map(greet)).await;
+        let (reachable, stopped): (Vec<u32>, Vec<_>) = replies.into_iter().flatten().unzip();
+        let mut question = Risk { devices: devices_in_use(map, node) };
+        let mut risks = Vec::new();
+        if !question.devices.is_empty() {
+            // A rebuild could not read the stopped devices.
+            question.devices.extend(stopped.concat());
+            let asked = map.data_nodes().filter(|other| reachable.contains(&other.id));
+            risks = join_all(asked.map(|other| self.ask_risk(other, &question))).await;
+        }
         let leading = self.leading.borrow();
         let status = voter.consensus.status();
         let configurations = [status.voters, status.voters_outgoing].into_iter();
@@ -320,7 +325,7 @@ impl Membership {
         }
     }
 
-    async fn ask_risk(&self, node: &NodeEntry, question: &Risk) -> Option<RiskReply> {
+    pub(super) async fn ask_risk(&self, node: &NodeEntry, question: &Risk) -> Option<RiskReply> {
         let request =
             Outgoing::new(Kind::Risk, ServiceClass::Control, RISK_TIMEOUT, encode(question));
         let reply = self.caller.call(&Address::from(node.address.as_str()), request).await.ok()?;

@@ -29,6 +29,7 @@
 mod admin;
 mod annex;
 mod blockers;
+mod device_loss;
 mod eject;
 mod events;
 mod fence;
@@ -72,6 +73,7 @@ use bb_runtime::sync::Notify;
 use bb_transport::Caller;
 
 pub use admin::describe_proposal;
+pub use device_loss::DeviceLoss;
 pub use fence::{FenceCommand, FenceFuture};
 pub use link_monitor::sample_unresponsive_peers;
 pub use local::{LocalState, LocalStore};

@@ -325,6 +325,7 @@ impl PartitionHost {
             Kind::PgHolds => self.serve_pg_holds(&partition, &request).await,
             Kind::UpdateStubs => self.serve_update_stubs(&partition, &request).await,
             Kind::MoveBlock => self.serve_move_block(&partition, &request).await,
+            Kind::SalvageBlock => self.serve_salvage_block(partition, &request).await,
             Kind::ReportCorrupt => self.serve_report_corrupt(&partition, &request).await,
             Kind::Lookup => self.serve_lookup(&partition, &request),
             Kind::GetInline => self.serve_inline(&partition, &request),

@@ -18,6 +18,7 @@ use bb_runtime::mailbox::{Receiver, Sender};
 use futures_channel::oneshot;
 use futures_util::future::{Either, pending, select};
 
+use super::device_return::ReturnWatch;
 use super::format::CheckedStore;
 use super::reactor_shards::Reactor;
 use super::{DaemonError, error_report};
@@ -65,16 +66,21 @@ impl DeviceAdder<'_> {
 
     async fn serve(mut self, mut jobs: Receiver<DeviceJob>) -> Infallible {
         let threads = ThreadPool::new("add-device", 1, 4);
+        let mut watch = ReturnWatch::default();
+        watch
+            .addresses
+            .extend(self.reactor.process.config.devices.iter().map(|store| store.address.clone()));
         loop {
             let next = self.reactor.rt.timeout(RELEASE_INTERVAL, jobs.recv()).await;
             self.opener.release_unused();
             match next {
                 Ok(Some(job)) => {
                     let added = self.add(&job, &threads).await;
+                    watch.addresses.push(job.store.address);
                     drop(job.result.send(added));
                 }
                 Ok(None) => return pending().await,
-                Err(_) => {}
+                Err(_) => watch.probe(self.shards, self.opener, self.reactor.rt.now()).await,
             }
         }
     }

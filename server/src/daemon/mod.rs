@@ -5,6 +5,7 @@
 mod add_device;
 mod auth;
 mod check;
+mod device_return;
 mod ejection;
 mod error_report;
 mod fence_command;
@@ -20,6 +21,7 @@ mod reactor_shards;
 mod reactors;
 mod restart;
 mod run;
+mod salvage;
 mod service_manager;
 mod shard_count;
 mod signals;
@@ -50,6 +52,7 @@ pub use log_inspect::{InspectOptions, log_inspect};
 pub use ownership::take_over;
 pub use restart::Restart;
 pub use run::{Slowdown, run};
+pub use salvage::{SalvageEvent, salvage};
 pub use service_manager::notify_restart;
 
 /// An error that ends the process.
@@ -168,6 +171,9 @@ pub enum DaemonError {
     /// The inspection found that replay would fail.
     #[error("replay would fail: {0}")]
     Replay(String),
+    /// A salvage did not finish.
+    #[error("cannot salvage: {0}")]
+    Salvage(String),
     /// A system call failed.
     #[error("{context}: {error}")]
     Os {

@@ -16,6 +16,7 @@ use futures_util::future;
 use super::add_device::{DeviceAdder, DeviceDispatcher};
 use super::auth::Auth;
 use super::check::differences;
+use super::device_return::restart_for_target;
 use super::ejection::{EjectionSettings, watch_links};
 use super::fence_command::fence_command;
 use super::listen::{ServerIdentity, connection_table};
@@ -57,6 +58,16 @@ pub struct Slowdown {
 /// # Errors
 /// [`DaemonError`].
 pub fn run(
+    config: &Config,
+    failed_devices: &[DeviceId],
+    slowdown: Slowdown,
+    ready: impl FnOnce() + 'static,
+) -> Result<(), DaemonError> {
+    run_once(config, failed_devices, slowdown, ready)
+        .map_err(|error| restart_for_target(config, error))
+}
+
+fn run_once(
     config: &Config,
     failed_devices: &[DeviceId],
     slowdown: Slowdown,

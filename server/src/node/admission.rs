@@ -194,7 +194,8 @@ fn check_devices(
         ". Restore them, or start with --give-up N for each to mark it as failed permanently; \
          reads then reconstruct its data from parity",
     );
-    Err(StartError::Devices(text))
+    let unusable = unusable.iter().map(|(name, _)| name.clone()).collect();
+    Err(StartError::MissingDevices { text, unusable })
 }
 
 /// Checks that the backing file system belongs to the cluster.

@@ -44,7 +44,9 @@ impl Shard {
     /// Falls when files are removed or purged.
     fn live_metadata_bytes(&self) -> u64 {
         let blocks: u64 = self.stores.values().map(|store| store.status().blocks).sum();
-        self.partitions.metadata_bytes() + blocks * BLOCK_ENTRY_BYTES
+        self.partitions.metadata_bytes()
+            + blocks * BLOCK_ENTRY_BYTES
+            + self.failed_devices.table_bytes()
     }
 
     /// Snapshots every stream once, so that replay needs no earlier record.
@@ -76,8 +78,11 @@ impl Shard {
             }
             Some(Stream::Blocks { device, page }) => match self.stores.get(&device) {
                 Some(store) => store.checkpoint(page)?,
-                // The stream belongs to a failed device, and would pin the log's tail forever.
-                None => self.ctx.log.retire(id)?,
+                None => match self.failed_devices.snapshot(device, page) {
+                    Some(snapshot) => self.ctx.log.checkpoint(id, snapshot)?,
+                    // The stream would pin the log's tail forever.
+                    None => self.ctx.log.retire(id)?,
+                },
             },
             Some(Stream::Partition(partition)) => {
                 let done = self.partitions.checkpoint(partition).await;

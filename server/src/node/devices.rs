@@ -113,7 +113,7 @@ impl Shard {
         }
         self.device_changes.entering.set(None);
         if !entered.rejection.is_empty() {
-            self.close_unused_stores();
+            self.close_unused_stores().await;
             return Err(DeviceChangeError::Rejected(entered.rejection));
         }
         if let Some(why) = store.device_failure() {
@@ -160,7 +160,7 @@ impl Shard {
             return Err(DeviceChangeError::Rejected(executed.rejection));
         }
         tracing::info!(device = %id, "retired a data device");
-        self.close_unused_stores();
+        self.close_unused_stores().await;
         Ok(())
     }
 
@@ -204,9 +204,9 @@ impl Shard {
 
     /// Compares the devices with the map once. The node must have joined, so that its map has all
     /// changes that an earlier incarnation proposed.
-    async fn check_devices(&self) {
+    async fn check_devices(self: &Rc<Self>) {
         self.stores.values().for_each(|store| store.check_device());
-        self.close_unused_stores();
+        self.close_unused_stores().await;
         self.divide_block_table_budget();
         for entry in self.listed_devices() {
             let id = DeviceId(entry.id);
@@ -216,22 +216,23 @@ impl Shard {
                 if let Err(error) = self.retire_device(id).await {
                     tracing::warn!(device = %id, %error, "cannot retire a drained device");
                 }
-            } else if entry.state() == DeviceState::Active && store.is_none() {
+            } else if entry.state() == DeviceState::Active
+                && store.is_none()
+                && !self.failed_devices.is_stopped(id)
+            {
                 // The start did not miss the device, because its copy of the map was older.
-                tracing::error!(device = %id, "data device is missing; marking it as failed");
-                self.links.mark_device_failed(id).await;
+                tracing::error!(device = %id, "data device is missing");
+                self.give_up_when_safe(id);
             }
         }
     }
 
     /// Closes the stores that the map lists as failed, or does not list. A failed device must not
     /// stay open, because its successor may need the same path or controller.
-    fn close_unused_stores(&self) {
-        let map = self.ctx.shared.map();
-        let closed = &mut *self.device_changes.closed.borrow_mut();
+    async fn close_unused_stores(&self) {
         for store in self.stores.values() {
             let id = store.superblock().device;
-            let is_used = match map.device(id) {
+            let is_used = match self.ctx.shared.map().device(id) {
                 Some(entry) => entry.state() == DeviceState::Active,
                 None => self.device_changes.entering.get() == Some(id),
             };
@@ -240,12 +241,18 @@ impl Shard {
             }
             let DeviceStatus { name, problem, provider, health, .. } = store.status();
             tracing::info!(device = %id, name, "closing a data device that is out of service");
-            closed
+            self.device_changes
+                .closed
+                .borrow_mut()
                 .insert(id, DeviceStatus { name, problem, provider, health, ..Default::default() });
-            store.discard();
+            self.failed_devices.keep(id, store.close().await);
             self.stores.remove(id);
         }
-        closed.retain(|id, _| map.device(*id).is_some_and(|entry| !entry.retired));
+        let map = self.ctx.shared.map();
+        self.device_changes
+            .closed
+            .borrow_mut()
+            .retain(|id, _| map.device(*id).is_some_and(|entry| !entry.retired));
         // The log has room for few durability marks, so those of former devices must go.
         self.ctx.log.retain_external_marks(|tag| match Stream::from_id(StreamId(tag)) {
             Some(Stream::Blocks { device, .. }) => self.stores.get(&device).is_some(),

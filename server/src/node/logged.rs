@@ -1,6 +1,6 @@
 //! Reads what a stopped node's commit log says about the node, without changing the log.
 
-use bb_blockstore::Superblock;
+use bb_blockstore::{KeptTable, Recovery, Superblock};
 use bb_cluster::{ClusterMap, ClusterState, Command};
 use bb_commitlog::{Layout, Options, dry_replay};
 use bb_nvme::DeviceRef;
@@ -62,6 +62,24 @@ pub async fn read_logged_node(
     }
     let [dirty_bytes, unpublished_names] = [0, 1].map(|at| replicas.iter().map(|of| of[at]).sum());
     Ok(LoggedNode { node, incarnation, map, dirty_bytes, unpublished_names, chunk })
+}
+
+/// Replays the block table of one device in memory.
+///
+/// # Errors
+/// Any error of a replay, such as that the device was formatted with another log.
+pub async fn read_kept_table(
+    rt: &Rt,
+    pool: &BufPool,
+    log: &DeviceRef,
+    device: Superblock,
+) -> Result<KeptTable, StartError> {
+    let layout = Layout::read(log, pool).await?;
+    let ring = layout.device(rt, log, layout.ring_of(device.nonce).unwrap_or(0))?;
+    let options = with_expected_identity(Options::default(), &[device]);
+    let mut replayed = Replayed::new(&[device]);
+    dry_replay(rt, pool, &ring, &options, &mut replayed).await?;
+    Ok(replayed.stores.remove(&device.device).map(Recovery::into_kept_table).unwrap_or_default())
 }
 
 /// The devices that must belong to a ring. Those of another log go to the first, which rejects them.

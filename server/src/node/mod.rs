@@ -17,6 +17,7 @@
 //! | `additions` | queues the administrators' requests to add a device |
 //! | `qos` | admits requests under the QoS rules |
 //! | `trees` | the barrier between the states of a tree |
+//! | `failed_devices` | gives up a stopped device if that is safe, and keeps its block table |
 //! | `checkpoint` | keeps the log short |
 //! | `unmap` | unmaps the commit log, and serves the administrator's unmap request |
 //! | `bfs_probe` | probes the backing file system for status requests |
@@ -31,6 +32,7 @@ mod bfs_probe;
 mod checkpoint;
 pub(crate) mod commit_batch;
 mod devices;
+mod failed_devices;
 mod format;
 mod inspect;
 mod log_monitor;
@@ -86,7 +88,7 @@ pub use format::{
 pub use inspect::{
     LogInspection, RecordLine, RecordTotals, ReplayVerdict, StreamOwner, inspect_log,
 };
-pub use logged::{LoggedNode, read_logged_node};
+pub use logged::{LoggedNode, read_kept_table, read_logged_node};
 pub use start::{NodeResources, SESSION_LEASE};
 pub use start_progress::StartTracker;
 pub(crate) use status::{BlockTables, Figures};
@@ -97,6 +99,14 @@ pub enum StartError {
     /// A data device cannot be used.
     #[error(transparent)]
     Device(#[from] OpenError),
+    /// Active devices of the cluster map were not found.
+    #[error("{text}")]
+    MissingDevices {
+        /// The causes and the remedy.
+        text: String,
+        /// The names of the configured devices that cannot be used.
+        unusable: Vec<String>,
+    },
     /// The commit log cannot be used.
     #[error("commit log: {0}")]
     Log(#[from] LogError),
@@ -163,6 +173,7 @@ pub struct Shard {
     membership: OnceCell<Rc<Membership>>,
     supervision: supervision::Supervision,
     stores: stores::Stores,
+    failed_devices: failed_devices::FailedDevices,
     device_changes: devices::DeviceChanges,
     additions: additions::Additions,
     partitions: Rc<PartitionHost>,

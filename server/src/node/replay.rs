@@ -17,6 +17,8 @@ pub(super) struct Replayed {
     pub(super) local: LocalState,
     pub(super) raft_log: RaftReplay,
     pub(super) stores: BTreeMap<DeviceId, Recovery>,
+    /// Whether `stores` also gets the devices that are absent.
+    pub(super) keeps_absent: bool,
     pub(super) partitions: PartitionReplay,
     /// Receives the progress, if the replay belongs to a start.
     pub(super) tracker: Option<StartTracker>,
@@ -61,11 +63,11 @@ impl Replayed {
                 ReplayEvent::Retired => Err("the node's own stream cannot be retired".to_owned()),
             },
             Some(Stream::Blocks { device, page }) => {
-                let Some(store) = self.stores.get_mut(&device) else {
-                    // The device is absent. The map, which may be replayed later, decides whether
-                    // that is allowed. The checkpointer retires the leftover stream.
+                // The map, which may be replayed later, decides whether a device may be absent.
+                if !self.keeps_absent && !self.stores.contains_key(&device) {
                     return Ok(());
-                };
+                }
+                let store = self.stores.entry(device).or_insert_with(Recovery::without_device);
                 match event {
                     ReplayEvent::Snapshot(bytes) => store.snapshot(page, bytes),
                     ReplayEvent::Record(bytes) => store.record(page, lsn, bytes),

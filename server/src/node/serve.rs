@@ -130,6 +130,7 @@ impl Shard {
                 Kind::AddDevice | Kind::AddDeviceStatus => self.serve_addition(&request),
                 _ => Err(Failure::unhandled(kind)),
             },
+            Handler::Blocks if kind == Kind::KeptTable => self.serve_kept_table(&request),
             Handler::Blocks => {
                 let device = DeviceId(request.header.target);
                 let store = self.stores.get(&device).ok_or_else(|| {

@@ -36,6 +36,7 @@ use bb_transport::{Address, Caller};
 
 use super::admission::{Admission, begin_incarnation, check_node};
 use super::devices::DeviceChanges;
+use super::failed_devices::FailedDevices;
 use super::replay::Replayed;
 use super::shards::startup::{Admitted, FoundDevices, Startup};
 use super::shards::{Links, ShardWiring};
@@ -147,6 +148,7 @@ impl Shard {
     ) -> Result<(Rc<Self>, Option<MembershipInit>), StartError> {
         let (superblocks, devices) = identify(resources, wiring).await?;
         let mut replayed = Replayed::new(&superblocks);
+        replayed.keeps_absent = true;
         replayed.tracker = Some(wiring.tracker.clone());
         let log = open_log(rt, resources, wiring, &superblocks, &mut replayed).await?;
         wiring.tracker.update(|own| (own.is_replayed, own.devices) = (true, devices.len() as u64));
@@ -182,6 +184,11 @@ impl Shard {
         replayed: Replayed,
         stores: BTreeMap<DeviceId, Rc<BlockStore>>,
     ) -> Rc<Self> {
+        let failed_devices = FailedDevices::default();
+        for (id, recovery) in replayed.stores {
+            wiring.devices.insert(id, wiring.id.index);
+            failed_devices.keep(id, recovery.into_kept_table());
+        }
         let trees = WriteBack::new((&ctx).into(), resources.host.split_entries);
         let ctx = Context { bfs: Rc::new(TreeBfs::new(trees.clone())), ..ctx };
         let budgets = super::space::budgets(resources.memory, &ctx);
@@ -246,6 +253,7 @@ impl Shard {
             stranded: StrandedService::new(files.clone(), partitions.clone()),
             stores: Stores::new(stores),
             device_changes: DeviceChanges::new(resources.blocks.clone()),
+            failed_devices,
             additions: Default::default(),
             refuses_writes: Default::default(),
             partitions,
@@ -286,6 +294,7 @@ impl Shard {
         self.start_log_unmap();
         self.stores.values().for_each(|store| self.start_store(&store));
         rt.spawn(self.clone().watch_devices());
+        rt.spawn(self.clone().drop_unneeded_tables());
         rt.spawn(background::run(Rc::downgrade(&self.partitions)));
         self.partitions.start_rebuild();
         self.rebalancer.start();
@@ -314,7 +323,13 @@ impl Shard {
 
     /// Starts the background work of a store, at start-up or when its device is added.
     pub(super) fn start_store(self: &Rc<Self>, store: &Rc<BlockStore>) {
-        self.watch_device_failure(store.superblock().device, store);
+        let shard = Rc::downgrade(self);
+        let id = store.superblock().device;
+        store.on_failure(move |_| {
+            if let Some(shard) = shard.upgrade() {
+                shard.give_up_when_safe(id);
+            }
+        });
         self.divide_block_table_budget();
         store.start();
         store.start_recheck();
@@ -389,24 +404,6 @@ async fn identify(
     Ok((superblocks, devices))
 }
 
-impl Shard {
-    /// Marks the device as failed in the map when it fails. Clients then stop placing blocks on it
-    /// and reconstruct the blocks that it held.
-    fn watch_device_failure(self: &Rc<Self>, id: DeviceId, store: &BlockStore) {
-        let node = Rc::downgrade(self);
-        store.on_failure(move |why| {
-            let Some(node) = node.upgrade() else { return };
-            tracing::error!(device = %id, why, "data device failed; marking it as failed in the cluster map");
-            let rt = node.ctx.rt.clone();
-            rt.spawn(async move {
-                // The map from the log may lack a device that was added just before a crash.
-                node.links.joined().await;
-                node.links.mark_device_failed(id).await;
-            });
-        });
-    }
-}
-
 /// Replays the shard's ring, and checks that its devices belong to it.
 async fn open_log(
     rt: &Rt,
@@ -477,7 +474,6 @@ async fn recover_stores(
         let map = ctx.shared.map();
         if map.device(id).is_some_and(|entry| entry.state() == DeviceState::Failed) {
             // A failed device returns only after a format, under a new id.
-            replayed.stores.remove(&id);
             tracker.update(|own| own.devices_done += 1);
             continue;
         }

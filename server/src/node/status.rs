@@ -166,6 +166,10 @@ impl Shard {
                 let mut status = store.map_or_else(|| self.closed_status(&entry), |s| s.status());
                 if failed && status.problem.is_empty() {
                     status.problem = "given up".to_owned();
+                } else if status.problem.is_empty()
+                    && self.failed_devices.is_stopped(DeviceId(entry.id))
+                {
+                    status.problem = "missing".to_owned();
                 }
                 status
             })

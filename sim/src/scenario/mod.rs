@@ -4,6 +4,7 @@ mod beyond_parity;
 pub mod directed;
 pub mod file_systems;
 pub mod local_locks;
+mod many_devices;
 pub mod partition_loss;
 pub mod profile;
 pub mod rack;

@@ -10,9 +10,9 @@ use bb_erasure::Geometry;
 use bb_proto::{DeviceId, Fid, NodeId};
 use bb_runtime::Rt;
 
-use super::beyond_parity;
 use super::file_systems::text;
 use super::profile::Scenario;
+use super::{beyond_parity, many_devices};
 use crate::check::logs;
 use crate::check::redundancy::{self, Group, Survey};
 use crate::run::GROUPS_LOST;
@@ -39,6 +39,12 @@ pub enum RebuildTest {
     FullSpare,
     /// K+1 members of some groups are lost.
     BeyondParity,
+    /// Invariant 13 (volatile caches): all devices are reset at once, under load.
+    Resets,
+    /// More than K devices stop at once, and return.
+    Outage,
+    /// More than K devices are given up, and are salvaged.
+    Salvage,
 }
 
 impl RebuildTest {
@@ -68,7 +74,7 @@ impl RebuildTest {
         };
         let setup = Setup {
             nodes,
-            devices: 1,
+            devices: if matches!(self, Self::Outage | Self::Salvage) { 2 } else { 1 },
             device_bytes: if self == Self::FullSpare { 12 << 20 } else { 96 << 20 },
             data: 2,
             parity,
@@ -86,6 +92,9 @@ impl RebuildTest {
             Self::OldDescriptor => old_descriptor(&world, client).await?,
             Self::LateReturn => late_return(&world, client).await?,
             Self::FullSpare => full_spare(&world, client).await?,
+            Self::Resets => Box::pin(many_devices::resets(&world, client)).await?,
+            Self::Outage => Box::pin(many_devices::outage(&world, client)).await?,
+            Self::Salvage => Box::pin(many_devices::salvage(&world, client)).await?,
             Self::BeyondParity => {
                 let test = logs::expecting_corruption(Box::pin(beyond_parity::run(&world, client)));
                 logs::expecting(GROUPS_LOST, test).await?;

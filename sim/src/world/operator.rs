@@ -37,6 +37,11 @@ fn text(error: impl std::fmt::Display) -> String {
 }
 
 impl<'a> Operator<'a> {
+    /// Sends the requests of this process.
+    pub fn caller(&self) -> &dyn Caller {
+        &self.caller
+    }
+
     /// Starts the process. It has the rights of a server, so it may also send internal requests.
     ///
     /// # Errors

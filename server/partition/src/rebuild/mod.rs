@@ -8,6 +8,7 @@
 //! | `throttle` | keeps the work within the node's limits |
 //! | `replace` | replaces one block |
 //! | `relocate` | moves one block for rebalancing |
+//! | `salvage` | replaces one block with a copy from its failed member |
 //! | `notify` | tells participants and former members about replacements |
 //! | `serve` | corruption reports, stub updates and risk queries |
 
@@ -15,6 +16,7 @@ mod notify;
 mod queue;
 mod relocate;
 mod replace;
+mod salvage;
 mod serve;
 mod survey;
 mod throttle;

@@ -8,12 +8,12 @@ use std::time::Duration;
 use bb_cluster::{
     Candidate, DeviceState, FailureDomain, Placement, PlacementRules, choose_members,
 };
-use bb_proto::meta::decode;
+use bb_proto::meta::{decode, encode};
 use bb_proto::rebalance::MoveTarget;
 use bb_proto::rebuild::{RebuildBlock, RebuildBlockReply};
 use bb_proto::{Code, DeviceId, Failure, Kind, PgDescriptor, PgId, ServiceClass, Writer};
-use bb_runtime::Instant;
-use bb_transport::CallError;
+use bb_runtime::{Buf, Instant};
+use bb_transport::{CallError, Outgoing};
 
 use crate::pg::mutation::PgMutation;
 use crate::pg::repair::{BlockPlace, Repair, RepairMutation};
@@ -65,6 +65,8 @@ pub(super) struct Task<'a> {
     bytes: u64,
     /// For [`Reason::Rebalance`], the devices to try.
     targets: Vec<MoveTarget>,
+    /// The block, if it was read from its failed member.
+    pub(super) salvaged: Option<Buf>,
 }
 
 impl PartitionHost {
@@ -240,8 +242,15 @@ impl PartitionHost {
             wrong_parity: task.repair.wrong_parity & 1 << task.need.index != 0,
             used_bytes_max: target.map(|target| target.used_bytes_max),
         };
-        let (kind, class) = (Kind::RebuildBlock, ServiceClass::Background);
-        match self.call(&address, kind, class, (device.0, fence), &request).await {
+        let request = Outgoing::new(
+            Kind::RebuildBlock,
+            ServiceClass::Background,
+            self.config.call_deadline,
+            encode(&request),
+        )
+        .to(device.0, fence)
+        .with_payload(task.salvaged.iter().cloned().collect());
+        match self.env.caller.call(&address, request).await {
             Ok(reply) => decode(&reply.body),
             Err(CallError::Refused(failure, _)) => Err(failure),
             Err(error) => Err(busy(error.to_string())),
@@ -272,6 +281,7 @@ impl<'a> Task<'a> {
             member: state.pgs.member(id, need.index)?,
             bytes: pg.block_bytes(),
             targets: Vec::new(),
+            salvaged: None,
         })
     }
 

@@ -8,6 +8,7 @@ mod core_dump;
 mod dev;
 mod ime_server;
 mod output;
+mod salvage;
 
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -121,6 +122,20 @@ enum Command {
         #[arg(long)]
         records: bool,
     },
+    /// Copy the blocks of lost parity groups from a failed device or an ejected node.
+    ///
+    /// Run this on the server that had the device, once the device is readable again. The cluster
+    /// must be running. The command only reads the device, and verifies each block. Neither the
+    /// device nor the node returns to service. An interrupted run can be repeated.
+    ///
+    /// Exit status: 0 = all needed blocks were copied; 4 = some are damaged; 2 = invalid
+    /// configuration; 3 = no failed device could be read, or the commit log is unusable; 1 = any
+    /// other error.
+    Salvage {
+        /// Read these block devices or image files instead of the configured devices.
+        #[arg(value_name = "PATH")]
+        paths: Vec<PathBuf>,
+    },
     /// Run a trial cluster on files and loopback, and print how to use it.
     ///
     /// DIR gets the servers' devices and the backing file system. If it already holds a trial
@@ -208,6 +223,7 @@ fn execute(arguments: &Arguments) -> Result<ExitCode, DaemonError> {
             let mut out = std::io::BufWriter::new(std::io::stdout().lock());
             daemon::log_inspect(&config, InspectOptions { json, records }, &mut out)?;
         }
+        Command::Salvage { paths } => return salvage::run(&Config::load(path)?, paths, json),
         Command::Dev(options) => {
             return Ok(dev::run(options, path != Path::new(DEFAULT_CONFIG), json));
         }

@@ -8,6 +8,7 @@ mod devices;
 mod finding;
 mod settings;
 mod sizing;
+mod spdk;
 mod store;
 
 use std::net::{SocketAddr, UdpSocket};
@@ -90,6 +91,7 @@ struct Reactor {
 pub fn check(config: &Config) -> CheckReport {
     let mut findings = Vec::new();
     findings.extend(check_providers(config).err().map(|error| Finding::of("device", &error)));
+    findings.extend(spdk::check(config));
     findings.extend(auth(config));
     findings.extend(admin_group(&config.auth));
     let fence = config.fence.as_ref().and_then(super::fence_command::problem);

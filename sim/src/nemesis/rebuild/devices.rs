@@ -14,7 +14,7 @@ use crate::check::redundancy::{REBUILD_TIMEOUT, Survey};
 
 /// A server notices that writes fail only when it writes. After this time the operator pulls the
 /// disk.
-const OPERATOR_DELAY: Duration = Duration::from_secs(2);
+const OPERATOR_DELAY: Duration = Duration::from_secs(4);
 const FILLER_PATH: &[u8] = b"/filler";
 
 impl RebuildNemesis<'_> {

@@ -46,3 +46,23 @@ fn more_than_k_failures_give_eio_only_for_the_affected_files() {
         assert_eq!(run(RebuildTest::BeyondParity, seed), Ok(()), "seed {seed}");
     }
 }
+
+#[test]
+fn invariant_13_resets_of_all_devices_lose_no_acknowledged_data() {
+    check(RebuildTest::Resets, Mutant::IgnoreCacheLoss, "data is gone");
+}
+
+#[test]
+fn devices_and_nodes_are_kept_while_their_blocks_cannot_be_rebuilt() {
+    check(RebuildTest::Outage, Mutant::GiveUpNeededDevice, "was given up");
+    for seed in 2..6 {
+        assert_eq!(run(RebuildTest::Outage, seed), Ok(()), "seed {seed}");
+    }
+}
+
+#[test]
+fn salvage_restores_lost_groups_and_skips_a_damaged_block() {
+    for seed in 0..3 {
+        assert_eq!(run(RebuildTest::Salvage, seed), Ok(()), "seed {seed}");
+    }
+}

@@ -26,6 +26,12 @@ pub(super) fn find(view: &ClusterView, device: &DeviceEntry, risk: &RiskReply) -
         let text = format!("node {node} is down, so the blocks cannot be copied; start it first");
         return blocking(libc::EHOSTDOWN, text);
     }
+    if bb_health::stopped_devices(map, status_of(view, node)).contains(&device) {
+        return blocking(
+            libc::EIO,
+            "it has stopped, so its blocks cannot be copied; restore it first".to_owned(),
+        );
+    }
     if risk.partitions.len() < map.partitions.len() {
         return minor(libc::EAGAIN, "some partitions do not reply, so the effect is unknown");
     }

@@ -115,7 +115,18 @@ impl Cluster<'_> {
         let deadline = self.rt.now() + PATIENCE;
         loop {
             let view = self.view().await?;
-            let risk = self.observer.risk(&view.map, &[id], RISK_TIMEOUT).await;
+            // A rebuild could not read the stopped devices.
+            let stopped = bb_health::stopped_devices(
+                &view.map,
+                view.reports.iter().flat_map(|report| &report.status),
+            );
+            let missing: Vec<u32> = stopped.iter().map(|device| device.id).chain([id]).collect();
+            let mut risk = self.observer.risk(&view.map, &[id], RISK_TIMEOUT).await;
+            if !stopped.is_empty() {
+                let together = self.observer.risk(&view.map, &missing, RISK_TIMEOUT).await;
+                risk.lost_groups = risk.lost_groups.max(together.lost_groups);
+                risk.lost_bytes = risk.lost_bytes.max(together.lost_bytes);
+            }
             let is_current = risk.epoch >= view.map.epoch;
             if (is_current && risk.partitions.len() == view.map.partitions.len())
                 || self.rt.now() >= deadline
