@@ -34,8 +34,9 @@ pub struct ConnectionLimits {
     pub tcp_connections: u32,
     /// Clients get no queue pair while the process has this many.
     pub queue_pairs: u32,
-    /// A client's connection is closed after this time without a request.
-    pub idle_timeout: Duration,
+    /// A client's connection is closed after this time without a request. With `None`, it stays
+    /// until the client is dead or a limit needs its room.
+    pub idle_timeout: Option<Duration>,
     /// Whether clients may move file data over the main address although they have a rail.
     pub allows_fallback: bool,
 }
@@ -45,7 +46,7 @@ impl Default for ConnectionLimits {
         Self {
             tcp_connections: 262_144,
             queue_pairs: 40_000,
-            idle_timeout: Duration::from_secs(2 * 3600),
+            idle_timeout: None,
             allows_fallback: true,
         }
     }

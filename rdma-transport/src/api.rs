@@ -130,6 +130,12 @@ pub(crate) const CONNECTION_LIMIT: u64 = 1;
 /// clients ignore it as a duplicate.
 pub(crate) const CLOSE_NOTICE: u64 = 0;
 
+/// An empty ping only tests a connection. It does not count as use, so it cannot protect an idle
+/// connection from eviction.
+pub(crate) fn is_keepalive(header: &Header) -> bool {
+    header.kind == Kind::Ping && header.body_len == 0 && header.payload_len == 0
+}
+
 impl CallError {
     pub(crate) fn connection_wait(why: impl Into<String>) -> Self {
         let failure = Failure::new(Code::Busy, why).with_value(CONNECTION_LIMIT);

@@ -12,7 +12,7 @@ use bb_runtime::{Buf, BufMut, Instant, Rt};
 use futures_channel::oneshot;
 use rustc_hash::FxHashMap;
 
-use crate::api::CLOSE_NOTICE;
+use crate::api::{CLOSE_NOTICE, is_keepalive};
 use crate::client::ClientConfig;
 use crate::handshake::Negotiated;
 use crate::link::{Frame, Lane, Link, LinkError, LinkRecv, next_head};
@@ -98,7 +98,6 @@ impl Conn {
         link: Link,
         agreed: &Negotiated,
         config: Rc<ClientConfig>,
-        idle_limit: Option<Duration>,
     ) -> Rc<Self> {
         let Link { mut recv, send, remote } = link;
         let state = State { window_bytes: u64::from(agreed.credit_bytes), ..State::default() };
@@ -129,9 +128,9 @@ impl Conn {
             let error = reader.receive(recv.as_mut()).await;
             reader.close(&error);
         });
-        let watch = conn.clone();
+        let (watch, lane) = (conn.clone(), agreed.lane);
         rt.spawn(async move {
-            if let Some(error) = watch.watch_overdue(idle_limit).await {
+            if let Some(error) = watch.watch_overdue(lane).await {
                 watch.close(&error);
             }
         });
@@ -215,6 +214,12 @@ impl Conn {
     pub(crate) fn close(&self, why: &LinkError) {
         if self.closed.replace(true) {
             return;
+        }
+        // A server that restarts between two checkpoints must not leave its rail marked as failed,
+        // because file data would then fall back to TCP instead of waiting for the rail.
+        if self.config.idle_limit.is_some_and(|limit| self.rt.now().since(self.used.get()) >= limit)
+        {
+            self.is_released.set(true);
         }
         if why.is_protocol_violation() {
             tracing::warn!(
@@ -306,7 +311,9 @@ impl Conn {
             entry.deadline
         };
         let now = self.rt.cached_now();
-        self.used.set(now);
+        if !is_keepalive(frame.header()) {
+            self.used.set(now);
+        }
         let left = deadline.since(now).as_millis();
         // 0 would mean "no limit".
         frame.header_mut().deadline_ms = u32::try_from(left).unwrap_or(u32::MAX).max(1);
@@ -432,8 +439,12 @@ impl Conn {
     }
 
     /// Waits until there are too many abandoned requests or one is too old. Closing the connection
-    /// is then the only way to reclaim their buffers. It also releases an idle connection.
-    async fn watch_overdue(&self, idle_limit: Option<Duration>) -> Option<LinkError> {
+    /// is then the only way to reclaim their buffers. It also detects a dead server on an idle
+    /// connection.
+    async fn watch_overdue(self: &Rc<Self>, lane: Lane) -> Option<LinkError> {
+        // The kernel's keepalive covers sockets, without waking either process.
+        let interval = self.config.idle_limit.filter(|_| self.outbox.link().is_one_sided());
+        let mut pinged_at = self.opened;
         loop {
             if self.closed.get() {
                 return None;
@@ -447,6 +458,7 @@ impl Conn {
             if count > self.config.overdue_max {
                 return Some(LinkError::Protocol("too many timed-out requests have no reply"));
             }
+            let quiet = self.unused_for().unwrap_or_default().min(self.rt.now().since(pinged_at));
             match oldest.map(|deadline| deadline + self.config.overdue_limit) {
                 Some(end) if end <= self.rt.now() => {
                     return Some(LinkError::Protocol(
@@ -457,12 +469,18 @@ impl Conn {
                     // After either a timeout or a change, the loop checks again.
                     let _ = self.rt.timeout(end.since(self.rt.now()), changed).await;
                 }
-                None => match (idle_limit, self.unused_for().unwrap_or_default()) {
-                    (Some(limit), unused) if unused >= limit => self.release(),
-                    (Some(limit), unused) => {
-                        let _ = self.rt.timeout(limit - unused, changed).await;
+                None => match interval {
+                    Some(interval) if quiet >= interval => {
+                        let replies = self.replies();
+                        if !self.ping(lane, 0).await && self.replies() == replies {
+                            return Some(LinkError::Closed);
+                        }
+                        pinged_at = self.rt.now();
                     }
-                    (None, _) => changed.await,
+                    Some(interval) => {
+                        let _ = self.rt.timeout(interval - quiet, changed).await;
+                    }
+                    None => changed.await,
                 },
             }
         }

@@ -11,7 +11,7 @@ use bb_runtime::sync::{Permit, Semaphore};
 use bb_runtime::{Buf, Instant};
 
 use crate::admission::{Admitted, Eviction};
-use crate::api::CLOSE_NOTICE;
+use crate::api::{CLOSE_NOTICE, is_keepalive};
 use crate::budget::Reservation;
 use crate::handshake::Negotiated;
 use crate::link::{Frame, Lane, Link, LinkError, LinkRecv, RemotePayload, next_head};
@@ -152,12 +152,17 @@ impl Connection {
     /// knows when no request is in transit, so none is lost. An older client ignores the notice.
     async fn close_when_due(self: Rc<Self>, mut eviction: Eviction) {
         let (rt, config) = (&self.server.rt, &self.server.config);
-        let limit = config.connections.limits.idle_timeout;
-        while rt.timeout(limit.saturating_sub(self.unused_for()), &mut eviction).await.is_err() {
-            if self.unused_for() >= limit {
-                config.connections.count_idle_close();
-                break;
+        if let Some(limit) = config.connections.limits.idle_timeout {
+            while rt.timeout(limit.saturating_sub(self.unused_for()), &mut eviction).await.is_err()
+            {
+                if self.unused_for() >= limit {
+                    config.connections.count_idle_close();
+                    break;
+                }
             }
+        } else {
+            // The table evicts by dropping the sender.
+            let _ = eviction.await;
         }
         self.send_close_notice();
         let deadline = rt.now() + config.stall_limit;
@@ -202,7 +207,9 @@ impl Connection {
             return Err(LinkError::Protocol("received a reply instead of a request"));
         }
         let arrived = self.server.rt.cached_now();
-        self.used_ns.store(arrived.as_nanos(), Relaxed);
+        if !is_keepalive(&header) {
+            self.used_ns.store(arrived.as_nanos(), Relaxed);
+        }
         let mut payload = None;
         if header.payload_len > 0 {
             self.charge(header.payload_len)?;

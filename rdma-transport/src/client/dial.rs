@@ -288,13 +288,7 @@ impl Inner {
             Ok(agreed) => {
                 tracing::debug!(%route, host = %agreed.host, ?lane, "connected");
                 self.is_accepted.set(true);
-                let conn = Conn::start(
-                    &self.rt,
-                    link,
-                    &agreed,
-                    self.config.clone(),
-                    self.idle_limit(route),
-                );
+                let conn = Conn::start(&self.rt, link, &agreed, self.config.clone());
                 return Ok((conn, agreed.cluster));
             }
             Err(error) => error,

@@ -69,7 +69,8 @@ pub struct ClientConfig {
     pub queue_pairs_max: usize,
     /// The rate at which a client opens queue pairs, each of which costs a path query.
     pub connect_rate: Rate,
-    /// A client closes a connection after this time without a request. It must not be zero.
+    /// A connection is idle after this time without a request. An idle queue pair is pinged at this
+    /// interval, and closed if the server does not reply. It must not be zero.
     pub idle_limit: Option<Duration>,
     /// Use the connections that servers reserve for administrators.
     pub is_admin: bool,

@@ -21,9 +21,6 @@ const BURST: Duration = Duration::from_millis(100);
 /// A queue pair that was used more recently is not given up while TCP can carry the request.
 /// Random access to many servers would otherwise connect for every request.
 const UNUSED_MIN: Duration = Duration::from_secs(5);
-/// An idle queue pair stays open for at least this many connect intervals. A large job would
-/// otherwise wait for its connections again at every checkpoint.
-const IDLE_INTERVALS: u64 = 1000;
 /// Clients use the control lane and the bulk lane.
 const CLIENT_LANES: usize = 2;
 
@@ -62,13 +59,6 @@ impl Inner {
         let routes = tiers.values().flatten().flatten().filter(|route| self.is_limited(route));
         let wanted = routes.count() * CLIENT_LANES;
         self.queue_pairs.is_rationed.set(wanted > self.config.queue_pairs_max);
-    }
-
-    /// How long a connection on `route` stays open without a request.
-    pub(super) fn idle_limit(&self, route: &Route) -> Option<Duration> {
-        let limit = self.config.idle_limit.filter(|_| self.config.identity.role == Role::Client)?;
-        let paced = self.config.connect_rate.cost(IDLE_INTERVALS);
-        Some(if self.is_limited(route) { limit.max(paced) } else { limit })
     }
 
     /// Whether a request may connect `slot`, or wait for its attempt. This may close an unused

@@ -261,14 +261,53 @@ fn server_catches_up_with_a_queue_longer_than_the_connect_timeout() {
 }
 
 #[test]
-fn either_side_closes_idle_connections_except_those_of_servers() {
+fn idle_connections_stay_open_until_a_limit_needs_their_room() {
+    for rails in [0, 1] {
+        let limits = ConnectionLimits { tcp_connections: 2, queue_pairs: 2, ..no_fallback() };
+        run(1, rails, limits, async |site| {
+            let rank = || site.client(|config| config.idle_limit = Some(ms(360_000)));
+            let clients = [rank(), rank()];
+            for _ in 0..2 {
+                join_all(clients.iter().map(|client| site.put(client, 0))).await;
+                site.rt.sleep(ms(3 * 3_600_000)).await;
+                assert_eq!(site.total(|s| s.tcp_connections + s.queue_pairs), 2);
+            }
+            assert!(clients.iter().all(|client| client.stats().attempts == 1));
+            site.put(&rank(), 0).await;
+            assert!(site.total(|s| s.evicted) > 0);
+        });
+    }
+}
+
+#[test]
+fn idle_client_frees_a_dead_queue_pair_and_returns_to_its_rail() {
+    run(1, 1, ConnectionLimits::default(), async |site| {
+        let budget = QueuePairBudget::default();
+        let client =
+            site.counted_client(budget.clone(), |config| config.idle_limit = Some(ms(5000)));
+        site.put(&client, 0).await;
+        site.rt.sleep(ms(7000)).await;
+        assert_eq!(budget.stats().open, 1);
+        let rail = Address::from("server0-ib0");
+        site.net.set_rail_failed(&rail, true);
+        // The server's own probe is not due yet.
+        site.rt.sleep(ms(15_000)).await;
+        assert_eq!(budget.stats().open, 0);
+        site.net.set_rail_failed(&rail, false);
+        site.put(&client, 0).await;
+        assert_eq!(site.total(|s| s.fallback_bytes), 0);
+    });
+}
+
+#[test]
+fn configured_idle_timeout_ignores_keepalives_and_spares_servers() {
     run(
         1,
         1,
-        ConnectionLimits { idle_timeout: ms(20_000), ..ConnectionLimits::default() },
+        ConnectionLimits { idle_timeout: Some(ms(20_000)), ..ConnectionLimits::default() },
         async |site| {
             let clients = [
-                site.client(|config| config.idle_limit = Some(ms(10_000))),
+                site.client(|config| config.idle_limit = Some(ms(7000))),
                 site.client(|_| {}),
                 site.client(|config| config.identity.role = Role::Server),
             ];
@@ -276,11 +315,11 @@ fn either_side_closes_idle_connections_except_those_of_servers() {
                 for client in &clients {
                     site.call(client, 0, Kind::PutBlock).await.expect("connects");
                 }
-                for open in [3, 2, 1] {
+                for open in [3, 3, 1] {
                     site.rt.sleep(ms(8000)).await;
                     assert_eq!(site.total(|s| s.queue_pairs), open);
                 }
-                assert_eq!(site.total(|s| s.idle_closed), round);
+                assert_eq!(site.total(|s| s.idle_closed), 2 * round);
             }
             assert!(clients.iter().all(|client| client.stats().failures == 0));
         },

@@ -39,6 +39,11 @@ pub(super) struct RawNetwork {
     fallback: Option<bool>,
 }
 
+/// The value, unless it is the word for the key's default.
+fn unless<'a>(raw: Option<&'a Spanned<Value>>, word: &str) -> Option<&'a Spanned<Value>> {
+    raw.filter(|raw| !scalar_text(raw.get_ref()).eq_ignore_ascii_case(word))
+}
+
 impl Validator<'_> {
     pub(super) fn network(
         &mut self,
@@ -54,9 +59,7 @@ impl Validator<'_> {
             queue_pairs: self
                 .connection_limit(raw.queue_pairs.as_ref())
                 .unwrap_or(defaults.queue_pairs),
-            idle_timeout: self
-                .network_timeout(raw.idle_timeout.as_ref())
-                .unwrap_or(defaults.idle_timeout),
+            idle_timeout: self.network_timeout(unless(raw.idle_timeout.as_ref(), "never")),
             allows_fallback: raw.fallback.unwrap_or(defaults.allows_fallback),
         };
         let has_rail = rails.iter().any(|rail| rail.traffic() != RailTraffic::Servers);
