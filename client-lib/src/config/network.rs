@@ -27,6 +27,8 @@ pub struct NetworkSettings {
     pub(crate) connect_timeout: Duration,
     pub(crate) resolve_timeout: Duration,
     pub(crate) idle_timeout: Option<Duration>,
+    pub(crate) relaxed_ordering: bool,
+    pub(crate) traffic_class: Option<u8>,
     pub(crate) is_admin: bool,
     pub(crate) key: Option<OwnerKey>,
     encryption: Encryption,
@@ -104,6 +106,8 @@ impl Config {
                 .unwrap_or(ClientConfig::connect_limit_for(resolve_timeout)),
             resolve_timeout,
             idle_timeout: idle_seconds.map(Duration::from_secs),
+            relaxed_ordering: self.text("relaxed_ordering") == "1",
+            traffic_class: self.text("traffic_class").parse().ok(),
             is_admin: false,
         }
     }
@@ -139,6 +143,15 @@ mod tests {
                 (settings.pool_bytes() >> 20, settings.network.queue_pairs_max, interval_ms);
             assert_eq!(found, expected, "{variables}");
         }
+    }
+
+    #[test]
+    fn verbs_options_are_read() {
+        let defaults = config("").network();
+        assert_eq!((defaults.relaxed_ordering, defaults.traffic_class), (true, None));
+        let changed = config("BB_RELAXED_ORDERING=off BB_TRAFFIC_CLASS=106").network();
+        assert_eq!((changed.relaxed_ordering, changed.traffic_class), (false, Some(106)));
+        assert_eq!(config("BB_TRAFFIC_CLASS=256").errors().len(), 1);
     }
 
     #[test]

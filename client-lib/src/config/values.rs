@@ -38,6 +38,13 @@ pub fn count(text: &str) -> Parsed {
     number_in(text, 1..=100_000_000, "is not a number from 1 to 100000000")
 }
 
+pub fn traffic_class(text: &str) -> Parsed {
+    if text.eq_ignore_ascii_case("auto") {
+        return any("auto");
+    }
+    number_in(text, 0..=255, "is not auto or a number from 0 to 255")
+}
+
 pub fn timeout(text: &str) -> Parsed {
     let is_valid = |text: &String| text.parse::<f64>().is_ok_and(|s| (0.1..=3600.0).contains(&s));
     seconds(text).ok().filter(is_valid).ok_or_else(|| "is not a time from 100ms to 1h".to_owned())

@@ -90,7 +90,12 @@ pub(crate) fn transport(
     config.is_admin = settings.is_admin;
     let (rt, resolve_timeout) = (executor.rt(), settings.resolve_timeout);
     let network = SystemNetwork::new(&rt, ring, pool);
-    network.verbs().configure(VerbsSettings { resolve_timeout, ..VerbsSettings::default() });
+    network.verbs().configure(VerbsSettings {
+        resolve_timeout,
+        relaxed_ordering: settings.relaxed_ordering,
+        traffic_class: settings.traffic_class,
+        ..VerbsSettings::default()
+    });
     let transport = bb_transport::Client::new(&rt, network, config);
     Ok(match settings.instance_key_file {
         Some(path) => Rc::new(UntilEnd::new(rt, transport, path)),

@@ -27,7 +27,7 @@ const ESSENTIAL: [&str; 8] = [
     "slice",
 ];
 /// The other settings that affect a tool.
-const USED: [&str; 19] = [
+const USED: [&str; 21] = [
     "space_timeout",
     "mount_point",
     "fuse_mount_point",
@@ -41,6 +41,8 @@ const USED: [&str; 19] = [
     "connect_rate",
     "connect_timeout",
     "resolve_timeout",
+    "relaxed_ordering",
+    "traffic_class",
     "pgeom",
     "data_placement_type",
     "disable_ra",

@@ -27,12 +27,24 @@ pub struct VerbsSettings {
     /// Only a full adapter refuses the connections that a server makes, at either end. Clients
     /// therefore cannot lock out replication and leases.
     pub is_server: bool,
+    /// Lets the adapter reorder its PCIe accesses to registered memory. Buffers are read only after
+    /// a completion, which stays ordered. It does not affect an adapter that is open already.
+    pub relaxed_ordering: bool,
+    /// The type of service of the connections that this process opens, in both directions. `None`
+    /// keeps the port's default.
+    pub traffic_class: Option<u8>,
 }
 
 impl Default for VerbsSettings {
     fn default() -> Self {
         let resolve_timeout = Duration::from_millis(1200);
-        Self { queue_pairs: QueuePairBudget::default(), resolve_timeout, is_server: false }
+        Self {
+            queue_pairs: QueuePairBudget::default(),
+            resolve_timeout,
+            is_server: false,
+            relaxed_ordering: true,
+            traffic_class: None,
+        }
     }
 }
 

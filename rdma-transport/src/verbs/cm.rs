@@ -295,6 +295,19 @@ fn milliseconds(timeout: Duration) -> c_int {
 }
 
 impl RawId {
+    /// Must precede the resolution of the route. The connection request tells the peer the class.
+    pub(super) fn set_traffic_class(&self, mut class: u8) -> io::Result<()> {
+        let value = (&raw mut class).cast();
+        call!(
+            self,
+            rdma_set_option,
+            sys::RDMA_OPTION_ID,
+            sys::RDMA_OPTION_ID_TOS,
+            value,
+            size_of::<u8>()
+        )
+    }
+
     pub(super) fn listen(&self, at: SocketAddr) -> io::Result<()> {
         let at = RawAddress::new(at);
         call!(self, rdma_bind_addr, at.as_ptr())?;

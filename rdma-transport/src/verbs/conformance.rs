@@ -55,7 +55,7 @@ impl End {
     }
 }
 
-async fn connect(verbs: &Verbs, at: SocketAddr) -> Result<(End, End), LinkError> {
+async fn connect(verbs: &Verbs, at: SocketAddr) -> Result<[Endpoint; 2], LinkError> {
     let listener = verbs.bind(at)?;
     let caller =
         verbs.connect_endpoint(None, listener.raw.local_address().unwrap_or(at), Lane::Bulk);
@@ -64,7 +64,18 @@ async fn connect(verbs: &Verbs, at: SocketAddr) -> Result<(End, End), LinkError>
         verbs.accept_endpoint(event.request.expect("a request"), None).await
     };
     let (caller, server) = join(caller, server).await;
-    Ok((End::start(verbs, caller?), End::start(verbs, server?.ok_or(LinkError::Closed)?)))
+    Ok([caller?, server?.ok_or(LinkError::Closed)?])
+}
+
+/// Connects `verbs` to itself at the local address `at`. Shows that the kernel gives both ends this
+/// traffic class, and whether it has accepted relaxed ordering.
+pub async fn check_settings(verbs: &Verbs, at: SocketAddr, traffic_class: u8, is_relaxed: bool) {
+    for end in &connect(verbs, at).await.expect("a connection") {
+        let (attributes, _) = end.id.raw.qp_attributes(sys::IBV_QPS_RTR).expect("a path");
+        assert_eq!(attributes.traffic_class, traffic_class);
+        let adapter = verbs.adapter(&end.id.raw).await.expect("an adapter");
+        assert_eq!(adapter.device.relaxed_ordering.is_on(), is_relaxed);
+    }
 }
 
 /// Connects `verbs` to itself at the local address `at`. Shows that a probe and a write with a
@@ -73,7 +84,8 @@ async fn connect(verbs: &Verbs, at: SocketAddr) -> Result<(End, End), LinkError>
 pub async fn check_revoked_key(verbs: &Verbs, at: SocketAddr) {
     let pool = &verbs.inner.pool;
     let (mut sink, mut source) = (pool.alloc(8192).await, pool.alloc(8192).await);
-    let (caller, server) = connect(verbs, at).await.expect("a connection");
+    let ends = connect(verbs, at).await.expect("a connection");
+    let [caller, server] = ends.map(|end| End::start(verbs, end));
     server.0.probe();
     assert!(server.run().await, "a probe succeeds");
     let (into, from) = (LocalRange::of_mut(&mut sink), LocalRange::of_mut(&mut source));

@@ -41,8 +41,12 @@ impl Verbs {
         to: SocketAddr,
         lane: Lane,
     ) -> io::Result<Endpoint> {
-        let VerbsSettings { resolve_timeout, is_server, .. } = *self.inner.settings.borrow();
+        let VerbsSettings { resolve_timeout, is_server, traffic_class, .. } =
+            *self.inner.settings.borrow();
         let (id, threads) = (self.event_channel()?.create_id()?, self.threads(is_server));
+        if let Some(class) = traffic_class {
+            id.raw.set_traffic_class(class)?;
+        }
         id.resolve_address(source, to, resolve_timeout).await?;
         let adapter = self.adapter(&id.raw).await?;
         let create =

@@ -3,6 +3,7 @@
 
 use std::ffi::{c_int, c_uint};
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use bb_runtime::{BufMut, BufPool};
@@ -28,6 +29,34 @@ pub(super) struct DeviceOptions {
     /// Selects the interrupt for completions, modulo the number that the device has.
     pub(super) vector: u32,
     pub(super) shares_descriptors: bool,
+    pub(super) relaxed_ordering: bool,
+}
+
+/// Whether a device's registrations ask for relaxed PCIe ordering.
+pub(super) struct RelaxedOrdering(AtomicBool);
+
+impl RelaxedOrdering {
+    pub(super) fn is_on(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Calls `register` with the access flags. An old rdma-core passes the optional flag even to a
+    /// kernel that rejects it, so a rejection turns it off.
+    fn apply<T>(
+        &self,
+        access: c_uint,
+        register: impl Fn(c_uint) -> io::Result<T>,
+    ) -> io::Result<T> {
+        if !self.is_on() {
+            return register(access);
+        }
+        match register(access | sys::IBV_ACCESS_RELAXED_ORDERING) {
+            Err(error) if error.kind() != io::ErrorKind::OutOfMemory => {
+                register(access).inspect(|_| self.0.store(false, Ordering::Relaxed))
+            }
+            result => result,
+        }
+    }
 }
 
 /// Fields drop in this order: dependent objects first.
@@ -46,6 +75,7 @@ pub(super) struct Device {
     pub(super) send_depth: u32,
     pub(super) max_qp: u32,
     pub(super) vector: c_int,
+    pub(super) relaxed_ordering: RelaxedOrdering,
 }
 
 impl Device {
@@ -94,6 +124,7 @@ impl Device {
             send_depth: attr.max_qp_wr.cast_unsigned().min(SEND_DEPTH_MAX),
             max_qp: attr.max_qp.cast_unsigned(),
             vector: options.vector.cast_signed().rem_euclid(vectors),
+            relaxed_ordering: RelaxedOrdering(options.relaxed_ordering.into()),
         })
     }
 
@@ -159,10 +190,11 @@ impl Device {
         access: c_uint,
     ) -> io::Result<Owned<sys::Mr>> {
         // SAFETY: the caller's guarantee.
-        let registered = unsafe {
+        let register = |access| unsafe {
             let create = || (self.library.ibv_reg_mr)(self.pd(), start.cast(), bytes, access);
             Owned::create("ibv_reg_mr", create, self.library.ibv_dereg_mr)
         };
+        let registered = self.relaxed_ordering.apply(access, register);
         registered.map_err(|error| match error.kind() {
             io::ErrorKind::OutOfMemory | io::ErrorKind::PermissionDenied => {
                 io::Error::other(format!(
@@ -242,5 +274,20 @@ impl ReceiveBuffers {
         let start = std::ptr::with_exposed_provenance(self.address(index));
         // SAFETY: the range is within the slab, and the adapter does not write to it.
         unsafe { std::slice::from_raw_parts(start, MESSAGE_BYTES) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn relaxed_ordering_is_requested_until_the_kernel_rejects_it() {
+        let (ordering, plain) = (RelaxedOrdering(true.into()), sys::IBV_ACCESS_LOCAL_WRITE);
+        assert_eq!(ordering.apply(plain, Ok).unwrap(), plain | sys::IBV_ACCESS_RELAXED_ORDERING);
+        let old_kernel =
+            |access| if access == plain { Ok(()) } else { Err(io::ErrorKind::InvalidInput.into()) };
+        ordering.apply(plain, old_kernel).unwrap();
+        assert_eq!(ordering.apply(plain, Ok).unwrap(), plain);
     }
 }

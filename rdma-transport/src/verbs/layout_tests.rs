@@ -42,7 +42,8 @@ fn declarations_match_the_headers_of_rdma_core() {
         max_send_wr = "cap.max_send_wr", max_recv_wr = "cap.max_recv_wr",
         max_send_sge = "cap.max_send_sge", max_recv_sge = "cap.max_recv_sge");
     offsets!(checks, QpAttr as ibv_qp_attr:
-        qp_state, qp_access_flags, max_rd_atomic, max_dest_rd_atomic, timeout);
+        qp_state, qp_access_flags, max_rd_atomic, max_dest_rd_atomic, timeout,
+        traffic_class = "ah_attr.grh.traffic_class");
     offsets!(checks, Sge as ibv_sge: addr, length, lkey);
     offsets!(checks, SendWr as ibv_send_wr:
         wr_id, next, sg_list, num_sge, opcode, send_flags, invalidate_rkey,
@@ -75,6 +76,7 @@ fn declarations_match_the_headers_of_rdma_core() {
         IBV_ACCESS_REMOTE_WRITE,
         IBV_ACCESS_REMOTE_READ,
         IBV_ACCESS_MW_BIND,
+        IBV_ACCESS_RELAXED_ORDERING,
         IBV_DEVICE_MEM_WINDOW_TYPE_2A,
         IBV_DEVICE_MEM_WINDOW_TYPE_2B,
         IBV_MW_TYPE_2,
@@ -93,6 +95,8 @@ fn declarations_match_the_headers_of_rdma_core() {
         IBV_WC_SUCCESS,
         IBV_WC_WR_FLUSH_ERR,
         RDMA_PS_TCP,
+        RDMA_OPTION_ID,
+        RDMA_OPTION_ID_TOS,
         RDMA_CM_EVENT_ADDR_RESOLVED,
         RDMA_CM_EVENT_ROUTE_RESOLVED,
         RDMA_CM_EVENT_CONNECT_REQUEST,

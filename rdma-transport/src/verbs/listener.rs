@@ -50,7 +50,7 @@ impl Verbs {
             && self.known_adapter(&id.raw)?.is_none()
         {
             // Registering the pool takes long, and a low limit on locked memory must show at start.
-            let prepared = Prepared::open(&id.raw, self.inner.options, &self.inner.pool)?;
+            let prepared = Prepared::open(&id.raw, self.device_options(), &self.inner.pool)?;
             self.add_adapter(&id.raw, prepared)?;
         }
         let at = id.as_ref().and_then(|id| id.raw.local_address()).unwrap_or(at);

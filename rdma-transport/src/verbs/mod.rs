@@ -67,7 +67,8 @@ struct Inner {
     rt: Rt,
     uring: Uring,
     pool: BufPool,
-    options: DeviceOptions,
+    key_scope: KeyScope,
+    vector: u32,
     settings: RefCell<VerbsSettings>,
     threads: SetupThreads,
     /// For connections between servers.
@@ -92,12 +93,12 @@ impl Verbs {
         // client node.
         static PROVIDERS: AtomicU32 = AtomicU32::new(0);
         let vector = std::process::id().wrapping_add(PROVIDERS.fetch_add(1, Ordering::Relaxed));
-        let shares_descriptors = uring.shares_descriptors();
         let inner = Inner {
             rt: rt.clone(),
             uring: uring.clone(),
             pool: pool.clone(),
-            options: DeviceOptions { key_scope, vector, shares_descriptors },
+            key_scope,
+            vector,
             settings: RefCell::default(),
             threads: SetupThreads::new(),
             server_threads: SetupThreads::new(),
@@ -111,6 +112,15 @@ impl Verbs {
     /// Replaces the settings for later connections.
     pub fn configure(&self, settings: VerbsSettings) {
         self.inner.settings.replace(settings);
+    }
+
+    fn device_options(&self) -> DeviceOptions {
+        DeviceOptions {
+            key_scope: self.inner.key_scope,
+            vector: self.inner.vector,
+            shares_descriptors: self.inner.uring.shares_descriptors(),
+            relaxed_ordering: self.inner.settings.borrow().relaxed_ordering,
+        }
     }
 
     fn check(&self) -> io::Result<()> {
@@ -151,7 +161,7 @@ impl Verbs {
         // Registering a large pool can take longer than a connection attempt, so it outlives one.
         self.inner.rt.spawn(async move {
             let (bound, options, pool) =
-                (id.clone(), verbs.inner.options, verbs.inner.pool.clone());
+                (id.clone(), verbs.device_options(), verbs.inner.pool.clone());
             let open = move || Prepared::open(&bound, options, &pool);
             let prepared = verbs.inner.threads.run(open).await;
             let _ = done.send(prepared.and_then(|prepared| verbs.add_adapter(&id, prepared)));

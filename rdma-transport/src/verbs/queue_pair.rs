@@ -23,7 +23,7 @@ const POLL_BATCH: usize = 16;
 /// One end of a connection.
 pub(super) struct Endpoint {
     subscription: Subscription,
-    id: CmId,
+    pub(super) id: CmId,
     queues: QueuesGuard,
     sends: SendQueue,
     _counted: Option<ConnectionCount>,

@@ -8,6 +8,7 @@ pub(super) const IBV_ACCESS_LOCAL_WRITE: c_uint = 1;
 pub(super) const IBV_ACCESS_REMOTE_WRITE: c_uint = 2;
 pub(super) const IBV_ACCESS_REMOTE_READ: c_uint = 4;
 pub(super) const IBV_ACCESS_MW_BIND: c_uint = 16;
+pub(super) const IBV_ACCESS_RELAXED_ORDERING: c_uint = 1 << 20;
 pub(super) const IBV_DEVICE_MEM_WINDOW_TYPE_2A: c_uint = 1 << 23;
 pub(super) const IBV_DEVICE_MEM_WINDOW_TYPE_2B: c_uint = 1 << 24;
 pub(super) const IBV_MW_TYPE_2: c_uint = 2;
@@ -26,6 +27,8 @@ pub(super) const IBV_SEND_SIGNALED: c_uint = 2;
 pub(super) const IBV_WC_SUCCESS: c_uint = 0;
 pub(super) const IBV_WC_WR_FLUSH_ERR: c_uint = 5;
 pub(super) const RDMA_PS_TCP: c_uint = 0x0106;
+pub(super) const RDMA_OPTION_ID: c_int = 0;
+pub(super) const RDMA_OPTION_ID_TOS: c_int = 0;
 pub(super) const RDMA_CM_EVENT_ADDR_RESOLVED: c_uint = 0;
 pub(super) const RDMA_CM_EVENT_ROUTE_RESOLVED: c_uint = 2;
 pub(super) const RDMA_CM_EVENT_CONNECT_REQUEST: c_uint = 4;
@@ -129,7 +132,9 @@ pub(super) struct QpAttr {
     _before_access_flags: [u32; 7],
     pub(super) qp_access_flags: c_uint,
     _cap: [u32; 5],
-    _address_vectors: [u64; 8],
+    _before_traffic_class: [u8; 22],
+    pub(super) traffic_class: u8,
+    _rest_of_address_vectors: [u64; 5],
     _before_max_rd_atomic: [u16; 3],
     pub(super) max_rd_atomic: u8,
     pub(super) max_dest_rd_atomic: u8,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bb_transport::Address;
 use bb_transport::link::Network;
-use bb_transport::verbs::conformance::{SETUP_HOOK, SetupCall};
+use bb_transport::verbs::conformance::{SETUP_HOOK, SetupCall, check_settings};
 use bb_transport::verbs::{AtLimit, KeyScope, QueuePairBudget, Verbs, VerbsSettings};
 use futures_util::future::{Either, select};
 
@@ -63,6 +63,7 @@ fn provider(reactor: &Reactor, budget: &QueuePairBudget, is_server: bool) -> Ver
         queue_pairs: budget.clone(),
         resolve_timeout: LONG,
         is_server,
+        ..VerbsSettings::default()
     });
     verbs
 }
@@ -162,5 +163,21 @@ fn short_a_full_server_refuses_clients_and_admits_servers() {
         drop((link, peer));
         reactor.until("the server has room", || budget.stats().open == 0).await;
         second.connect(&to).await.expect("admitted");
+    });
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
+fn short_traffic_class_and_relaxed_ordering_follow_the_settings() {
+    run(|reactor| async move {
+        let at = format!("{}:0", RAILS[0]).parse().expect("an address");
+        let defaults = VerbsSettings { resolve_timeout: LONG, ..VerbsSettings::default() };
+        let changed =
+            VerbsSettings { traffic_class: Some(106), relaxed_ordering: false, ..defaults.clone() };
+        for (settings, class, is_relaxed) in [(defaults, 0, true), (changed, 106, false)] {
+            let verbs = Verbs::new(&reactor.rt, &reactor.uring, &pool(2));
+            verbs.configure(settings);
+            check_settings(&verbs, at, class, is_relaxed).await;
+        }
     });
 }

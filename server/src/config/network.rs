@@ -1,4 +1,4 @@
-//! `[network]`: limits on connections, and timeouts for connecting.
+//! `[network]`: limits on connections, timeouts for connecting, and options of verbs.
 
 use std::time::Duration;
 
@@ -23,6 +23,10 @@ pub struct NetworkConfig {
     pub connect_timeout: Duration,
     /// Timeout for resolving a verbs address, and again for its path.
     pub resolve_timeout: Duration,
+    /// See [`VerbsSettings::relaxed_ordering`].
+    pub relaxed_ordering: bool,
+    /// See [`VerbsSettings::traffic_class`].
+    pub traffic_class: Option<u8>,
 }
 
 #[derive(Deserialize, Default)]
@@ -37,6 +41,9 @@ pub(super) struct RawNetwork {
     resolve_timeout: Option<Spanned<Value>>,
     #[serde(deserialize_with = "optional_flag")]
     fallback: Option<bool>,
+    #[serde(deserialize_with = "optional_flag")]
+    relaxed_ordering: Option<bool>,
+    traffic_class: Option<Spanned<Value>>,
 }
 
 /// The value, unless it is the word for the key's default.
@@ -72,7 +79,20 @@ impl Validator<'_> {
         let connect_timeout = self.network_timeout(raw.connect_timeout.as_ref());
         let connect_timeout =
             connect_timeout.unwrap_or(ClientConfig::connect_limit_for(resolve_timeout));
-        NetworkConfig { limits, connect_timeout, resolve_timeout }
+        NetworkConfig {
+            limits,
+            connect_timeout,
+            resolve_timeout,
+            relaxed_ordering: raw.relaxed_ordering.unwrap_or(true),
+            traffic_class: self.traffic_class(raw.traffic_class.as_ref()),
+        }
+    }
+
+    fn traffic_class(&mut self, raw: Option<&Spanned<Value>>) -> Option<u8> {
+        let raw = unless(raw, "auto")?;
+        let class = scalar_text(raw.get_ref()).parse::<u8>().ok();
+        self.require(raw, class.is_some(), "the traffic class must be from 0 to 255, or \"auto\"");
+        class
     }
 
     fn connection_limit(&mut self, raw: Option<&Spanned<u32>>) -> Option<u32> {
@@ -111,12 +131,20 @@ mod tests {
     }
 
     #[test]
+    fn verbs_options_are_read() {
+        let read = |keys| parse(keys).map(|it| (it.relaxed_ordering, it.traffic_class)).unwrap();
+        assert_eq!(read(""), (true, None));
+        assert_eq!(read("relaxed_ordering = false\ntraffic_class = 106"), (false, Some(106)));
+    }
+
+    #[test]
     fn bad_network_keys_are_reported() {
         for (keys, line, text) in [
             ("queue_pairs = 0", 10, "at least 2"),
             ("tcp_connections = -1", 10, "out of range"),
             ("idle_timeout = 0", 10, "from 100ms"),
             ("connect_timeout = \"soon\"", 10, "from 100ms"),
+            ("traffic_class = 256", 10, "from 0 to 255"),
             ("fallback = false", 0, "needs a [[rail]]"),
         ] {
             let errors = parse(keys).unwrap_err();

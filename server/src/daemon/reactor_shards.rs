@@ -80,6 +80,8 @@ impl Reactor {
             queue_pairs: process.connections.queue_pairs(),
             resolve_timeout: process.config.network.resolve_timeout,
             is_server: true,
+            relaxed_ordering: process.config.network.relaxed_ordering,
+            traffic_class: process.config.network.traffic_class,
         });
         Self { process: process.clone(), number, rt: rt.clone(), uring: uring.clone(), network }
     }
