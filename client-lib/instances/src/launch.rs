@@ -1,7 +1,9 @@
 //! Starts agents, and waits until their servers serve.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::process::{Child, Command};
+use std::ffi::OsString;
+use std::process::{Child, Command, Stdio};
+use std::sync::LazyLock;
 
 use bb_staging::error::{Error, Result, invalid};
 
@@ -19,20 +21,21 @@ const FAILURE_PATIENCE_SECONDS: u64 = 2;
 const FAILURES_SHOWN_MAX: usize = 10;
 
 /// The step runs beside the job's other steps, on all its cores and memory, and outlives the loss
-/// of a task or a node.
+/// of a task or a node. Without `--gres=none` it would inherit the job's total of GPUs, which a part
+/// of the job's nodes cannot provide.
 const SRUN_OPTIONS: &str = "--job-name=burstbay --overlap --whole --mem=0 --ntasks-per-node=1 \
                             --cpu-bind=none --mpi=none --export=ALL --input=none --no-kill \
-                            --kill-on-bad-exit=0 --wait=0";
-/// The job's requests, which srun would apply to this step too.
-const SRUN_VARIABLES: [&str; 7] = [
-    "SLURM_CPUS_PER_TASK",
-    "SLURM_DISTRIBUTION",
-    "SLURM_EXCLUSIVE",
-    "SLURM_HOSTFILE",
-    "SLURM_MEM_PER_CPU",
-    "SLURM_NTASKS_PER_GPU",
-    "SLURM_TRES_PER_TASK",
-];
+                            --kill-on-bad-exit=0 --wait=0 --gres=none";
+/// srun reads options from variables that are meant for the job's own steps (`env_vars` in Slurm's
+/// `src/srun/opt.c`). These are the starts of their names after `SLURM_` or `SRUN_`, which also match
+/// the forms for heterogeneous jobs. The other variables select the job or its container, apply only
+/// to a new job, or yield to [`SRUN_OPTIONS`].
+const SRUN_VARIABLES: &str = "\
+    ACCTG_FREQ BCAST BURST_BUFFER COMPRESS CONSTRAINT CORE_SPEC CPU_ CPUS_PER_ DEPENDENCY \
+    DISTRIBUTION EPILOG ERROR EXACT EXCLUSIVE EXTERNAL_LAUNCHER GPU GRES HINT HOSTFILE LABELIO \
+    MEM_ NCORES_PER_ NETWORK NSOCKETS_PER_ NTASKS_PER_ OOM_KILL_STEP OPEN_MODE OUTPUT OVERCOMMIT \
+    OVERLAP PROFILE PROLOG REMOTE_CWD RESV_PORTS SEND_LIBS SIGNAL SRUN_MULTI STDERRMODE \
+    STDOUTMODE TASK_EPILOG TASK_PROLOG THREAD TIMELIMIT TRES_ UNBUFFEREDIO WORKING_DIR";
 
 /// One command, and the slots that it fills. Without a launcher, it runs on this host.
 #[derive(Debug, PartialEq, Eq)]
@@ -89,13 +92,40 @@ pub fn through_srun(hosts: &[&str], words: &[String]) -> Command {
     step(hosts, words, false)
 }
 
+/// srun, without the options that `environment` would give it.
+fn srun(environment: impl IntoIterator<Item = (OsString, OsString)>) -> Command {
+    let mut command = process::in_new_session("srun");
+    for (name, _) in environment {
+        if let Some(("SLURM" | "SRUN", option)) =
+            name.to_str().and_then(|name| name.split_once('_'))
+            && SRUN_VARIABLES.split_whitespace().any(|start| option.starts_with(start))
+        {
+            command.env_remove(&name);
+        }
+    }
+    command
+}
+
+/// A Slingshot node has room for only a few steps with a virtual network (VNI), and TCP needs none.
+/// Other networks ignore the option, but the Slingshot plugin rejects it before Slurm 23.02.
+/// `version` is the output of `srun --version`.
+fn network_option(version: &str) -> Option<&'static str> {
+    let (year, _) = version.split_whitespace().nth(1)?.split_once('.')?;
+    (year.parse::<u32>().ok()? >= 23).then_some("--network=no_vni")
+}
+
 /// Slurm keeps other steps off the nodes of a dedicated one.
 fn step(hosts: &[&str], words: &[String], is_dedicated: bool) -> Command {
-    let mut command = process::in_new_session("srun");
+    static NETWORK: LazyLock<Option<&str>> = LazyLock::new(|| {
+        let output =
+            srun(std::env::vars_os()).arg("--version").stdout(Stdio::piped()).output().ok()?;
+        network_option(&String::from_utf8_lossy(&output.stdout))
+    });
+    let mut command = srun(std::env::vars_os());
+    command.args(*NETWORK);
     command.args(SRUN_OPTIONS.split_whitespace().filter(|it| !is_dedicated || *it != "--overlap"));
     command.args(["nodes", "ntasks"].map(|option| format!("--{option}={}", hosts.len())));
     command.arg(format!("--nodelist={}", hosts.join(","))).args(words);
-    SRUN_VARIABLES.iter().for_each(|name| _ = command.env_remove(name));
     command
 }
 
@@ -227,4 +257,38 @@ fn summarize(state: &State, failures: &BTreeMap<u32, String>) -> Result<()> {
         lines.push(format!("and {more} more"));
     }
     if lines.is_empty() { Ok(()) } else { Err(Error::new(libc::EHOSTDOWN, lines.join("\n"))) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn step_inherits_the_job_but_not_its_requests() {
+        let is_removed = |name: &str| {
+            let command = srun([(OsString::from(name), OsString::from("1"))]);
+            command.get_envs().any(|(found, value)| found == name && value.is_none())
+        };
+        for name in [
+            "SLURM_GPUS",
+            "SLURM_EXACT",
+            "SLURM_MEM_PER_GPU",
+            "SLURM_CPUS_PER_TASK_HET_GROUP_0",
+            "SLURM_TIMELIMIT",
+            "SRUN_CPUS_PER_TASK",
+        ] {
+            assert!(is_removed(name), "{name}");
+        }
+        for name in ["SLURM_JOB_ID", "SLURM_CONF", "SLURM_HET_SIZE", "SRUN_CONTAINER", "MY_GPUS"] {
+            assert!(!is_removed(name), "{name}");
+        }
+        assert!(through_srun(&["node1"], &[]).get_args().any(|word| word == "--gres=none"));
+    }
+
+    #[test]
+    fn step_declines_a_vni_only_if_slurm_knows_the_option() {
+        assert_eq!(network_option("slurm 23.02.0\n"), Some("--network=no_vni"));
+        assert_eq!(network_option("slurm-wlm 22.05.8\n"), None);
+        assert_eq!(network_option(""), None);
+    }
 }
