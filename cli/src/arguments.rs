@@ -113,7 +113,7 @@ pub enum Command {
     ///
     /// An instance keeps its settings, and the names of its files, under BB_INSTANCE_HOME, by default
     /// ~/.local/state/burstbay. All its hosts must share that directory. --net-if selects the
-    /// servers' interface, and the default of --timeout is 120.
+    /// servers' interfaces, such as ib0-verbs or eth0-tcp. The default of --timeout is 120.
     #[command(subcommand)]
     Adhoc(Box<crate::adhoc::arguments::AdhocCommand>),
     /// Run a program, and record what it and its children do with their files.

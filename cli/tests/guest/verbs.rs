@@ -17,8 +17,8 @@ use bb_transport::{CallError, Caller, ClientConfig, Identity, Outgoing, Role};
 
 use crate::support::cluster::server;
 use crate::support::munged::Munged;
-use crate::support::programs::Programs;
-use crate::support::{TestCluster, bytes, read, write};
+use crate::support::programs::{Programs, preload_library};
+use crate::support::{TestCluster, bbd, bytes, read, write};
 use crate::userspace_node::{Controllers, guest_spec, on_stores, wait_until};
 
 const FILE_BYTES: usize = 4 << 20;
@@ -239,4 +239,42 @@ fn a_client_that_may_not_lock_its_pool_warns_and_uses_tcp() {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && errors.matches("ulimit -l").count() == 1, "{output:?}");
     assert!(read(&node.client(120), "/file") == bytes(1, 8 * FILE_BYTES));
+}
+
+/// Copies a file through an instance on ib0, and returns the warnings. `bbctl` lacks its arguments.
+fn copy_through_instance(mut bbctl: Command) -> String {
+    assert!(bbd().exists() && preload_library().exists());
+    let home = tempfile::tempdir().expect("a directory");
+    fs::write(home.path().join("source"), bytes(1, FILE_BYTES)).expect("writes");
+    let script = r#"set -e
+        grep -rq 'traffic_class = "106"' "$BB_INSTANCE_HOME"
+        cp source /bb/file
+        cmp source /bb/file"#;
+    bbctl.args("adhoc run --net-if ib0-verbs --memory 320MiB --mount-point /bb --".split(' '));
+    bbctl.args(["sh", "-c", script]).current_dir(home.path());
+    bbctl.env("BB_INSTANCE_HOME", home.path().join("instances"));
+    bbctl.env("BB_CONNECT_TIMEOUT", "60").env("BB_TRAFFIC_CLASS", "106");
+    // The smallest pool, because the emulated guest registers memory slowly.
+    bbctl.env("BB_RANKS_PER_NODE", "128");
+    let output = bbctl.output().expect("starts");
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
+fn short_adhoc_instance_moves_its_data_over_verbs() {
+    let before = tcp_bytes();
+    let warnings = copy_through_instance(Command::new(env!("CARGO_BIN_EXE_bbctl")));
+    assert!(tcp_bytes() - before < FILE_BYTES / 2, "TCP carried payload: {warnings}");
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
+fn adhoc_instance_that_may_not_lock_its_pool_warns_and_uses_tcp() {
+    let mut bbctl = Command::new("setpriv");
+    bbctl.args(["--bounding-set=-ipc_lock", "prlimit", "--memlock=8388608"]);
+    bbctl.arg(env!("CARGO_BIN_EXE_bbctl"));
+    let warnings = copy_through_instance(bbctl);
+    assert!(warnings.contains("rail is missing") && warnings.contains("ulimit -l"), "{warnings}");
 }

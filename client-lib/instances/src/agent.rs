@@ -1,5 +1,6 @@
 //! The agent of one slot. It runs the server, and ends the instance if no command is left to do so.
 
+use std::net::IpAddr;
 use std::process::ExitStatus;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use crate::cluster::Cluster;
 use crate::directory::Instance;
 use crate::duty::{Duty, Observed, duty};
 use crate::end::{self, FinishTransfers};
+use crate::hosts;
 use crate::lock::Lock;
 use crate::options::Agent as Arguments;
 use crate::process::{self, Caught, Progress};
@@ -43,6 +45,10 @@ struct Agent {
     slot: u32,
     state: State,
     member: Member,
+    /// The servers through which this one joins.
+    seeds: Vec<String>,
+    /// The addresses of the server's verbs rails.
+    rails: Vec<IpAddr>,
     terminated_at: Option<u64>,
     /// The thread that ends the instance, and the time of its start.
     ending: Option<(JoinHandle<()>, u64)>,
@@ -88,6 +94,8 @@ pub fn run(arguments: &Arguments, transfers: FinishTransfers) -> Result<()> {
         slot,
         state,
         member,
+        seeds: Vec::new(),
+        rails: Vec::new(),
         terminated_at: None,
         ending: None,
         cluster: None,
@@ -120,6 +128,12 @@ impl Agent {
         }
         let server = Server::new(&self.instance, &self.state, self.slot)?;
         self.member.address = server.address.to_string();
+        for name in &self.state.spec.verbs_interfaces {
+            match hosts::address_on(Some(name), &self.state.slots[&self.slot]) {
+                Ok(address) => self.rails.push(address),
+                Err(error) => self.member.verbs_error = Some(error.to_string()),
+            }
+        }
         self.report()?;
         let (mut stage, mut starting, mut touched_at) = (Stage::AwaitingSeeds, Progress::new(), 0);
         loop {
@@ -159,7 +173,8 @@ impl Agent {
                 if seeds.is_empty() && self.slot != 1 {
                     return Ok(stage);
                 }
-                server.configure(&self.instance, &self.state, &seeds)?;
+                server.configure(&self.instance, &self.state, &seeds, &self.rails)?;
+                self.seeds = seeds;
                 server.spawn(&["format", "--sparse"]).map(Stage::Formatting)
             }
             Stage::Formatting(mut format) => match format.child.try_wait()? {
@@ -172,6 +187,14 @@ impl Agent {
                 Some(status) => Err(self.explain(&mut format, status).into()),
             },
             Stage::Running(mut running, since) => match running.child.try_wait()? {
+                // A site may export IM_CLIENT_NET_IF also to hosts that lack an adapter or enough
+                // locked memory. If the failure has another cause, the next start reports it.
+                Some(status) if !self.member.has_served && !self.rails.is_empty() => {
+                    self.member.verbs_error = Some(self.explain(&mut running, status));
+                    self.rails.clear();
+                    server.configure(&self.instance, &self.state, &self.seeds, &self.rails)?;
+                    self.start(server)
+                }
                 Some(status)
                     if status.code() == Some(CANNOT_RESTART) || !self.member.has_served =>
                 {

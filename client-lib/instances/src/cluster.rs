@@ -58,6 +58,9 @@ pub fn configure_clients(instance: &Instance, state: &State) -> Result<()> {
     if spec.encrypts {
         set("encryption", spec.encryption());
     }
+    for (key, value) in &spec.verbs_settings {
+        set(key, value);
+    }
     // No administrator will bring a lost server back.
     set("init_timeout", "60");
     set("command_timeout", "300");

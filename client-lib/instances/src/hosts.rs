@@ -71,16 +71,21 @@ pub fn listen_address(spec: &Spec, host: &str) -> Result<IpAddr> {
     if spec.is_on_loopback {
         return Ok(Ipv4Addr::LOCALHOST.into());
     }
+    address_on(spec.interface.as_deref(), host)
+}
+
+/// This machine's best address on `interface`, or on any interface.
+pub fn address_on(interface: Option<&str>, host: &str) -> Result<IpAddr> {
     let mut links = link_states()?;
     // Debian resolves a host's own name to a loopback address.
     links.retain(|link| link.is_up && !link.address.is_loopback());
-    links.retain(|link| spec.interface.as_ref().is_none_or(|name| *name == link.name));
+    links.retain(|link| interface.is_none_or(|name| name == link.name));
     let named = resolve(host);
     let reached = std::env::var("SSH_CONNECTION").ok();
     let reached: Option<IpAddr> = reached.and_then(|text| text.split(' ').nth(2)?.parse().ok());
     let rank = |ip: &IpAddr| (!named.contains(ip), Some(*ip) != reached, ip.is_ipv6());
     links.iter().map(|link| link.address).min_by_key(rank).ok_or_else(|| {
-        invalid(match &spec.interface {
+        invalid(match interface {
             Some(name) => format!("the interface {name} is missing, is down or has no address"),
             None => "the host has no network address".to_owned(),
         })

@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
 
 use bb_staging::error::{Error, Result, invalid};
+use bb_staging::events;
 
 use crate::directory::Instance;
 use crate::hosts;
@@ -224,7 +225,23 @@ pub fn run(
                 .insert(slot, format!("no server within {timeout} s{}", said.unwrap_or_default()));
         }
     }
-    summarize(state, &failures)
+    summarize(state, &failures)?;
+    if !state.spec.verbs_interfaces.is_empty() {
+        warn_of_missing_rails(instance, state, slots);
+    }
+    Ok(())
+}
+
+fn warn_of_missing_rails(instance: &Instance, state: &State, slots: &[u32]) {
+    let mut errors = slots
+        .iter()
+        .filter_map(|slot| Some((&state.slots[slot], instance.member(*slot)?.verbs_error?)));
+    if let Some((host, why)) = errors.next() {
+        let (count, all) = (1 + errors.count(), slots.len());
+        events::warning(format_args!(
+            "a verbs rail is missing on {count} of {all} servers, the first on {host}: {why}"
+        ));
+    }
 }
 
 /// `None` while the slot's server is starting.

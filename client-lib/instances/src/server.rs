@@ -70,6 +70,12 @@ fn reserve_port(ip: IpAddr) -> rustix::io::Result<(SocketAddr, OwnedFd)> {
     Ok((net::getsockname(&socket)?.try_into()?, socket))
 }
 
+/// RDMA has its own ports, which the agent cannot reserve. This maps Linux's ephemeral ports (32768
+/// to 60999) one to one below that range, in which an outgoing RDMA connection could hold the port.
+const fn verbs_port(tcp_port: u16) -> u16 {
+    tcp_port % 32768 + 4500
+}
+
 fn in_memory(bytes: u64) -> Result<File> {
     let create = || {
         let file = File::from(memfd_create("burstbay", MemfdFlags::CLOEXEC)?);
@@ -133,8 +139,15 @@ impl Server {
         Ok(Self { program, config, sizes, stores, address, _port })
     }
 
-    /// Writes the configuration. Without `seeds`, the server creates the cluster.
-    pub fn configure(&self, instance: &Instance, state: &State, seeds: &[String]) -> Result<()> {
+    /// Writes the configuration. Without `seeds`, the server creates the cluster. It gets a verbs
+    /// rail on each of `rails`.
+    pub fn configure(
+        &self,
+        instance: &Instance,
+        state: &State,
+        seeds: &[String],
+        rails: &[IpAddr],
+    ) -> Result<()> {
         let (spec, sizes) = (&state.spec, &self.sizes);
         let path = |file: &File| format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
         let mut cluster = json!({ "join": seeds });
@@ -147,7 +160,7 @@ impl Server {
                 cluster["sync_threshold"] = "never".into();
             }
         }
-        let config = json!({
+        let mut config = json!({
             "node": {
                 "listen": self.address,
                 "memory": spec.memory_bytes,
@@ -165,6 +178,13 @@ impl Server {
             "auth": { "method": "key", "key": instance.key(), "encryption": spec.encryption() },
             "cluster": cluster,
         });
+        if !rails.is_empty() {
+            let port = verbs_port(self.address.port());
+            let rail =
+                |ip: &IpAddr| json!({ "address": SocketAddr::new(*ip, port), "protocol": "verbs" });
+            config["rail"] = rails.iter().map(rail).collect();
+            config["network"] = json!(spec.verbs_settings);
+        }
         let text = toml::to_string(&config).map_err(|error| invalid(error.to_string()))?;
         directory::replace(&self.config, text.as_bytes())
     }

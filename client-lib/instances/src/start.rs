@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use bb_client::config::{Config, Overrides};
 use bb_hosted::host_file::{is_loopback, own_name};
+use bb_proto::RailProtocol;
 use bb_staging::connection::{ConnectOptions, Interfaces};
 use bb_staging::error::{Result, cannot, invalid};
 use bb_staging::events;
@@ -116,9 +117,20 @@ fn spec(start: &Start, interfaces: Option<&Interfaces>) -> Result<Spec> {
         absolute(&path.read_dir().and(path.canonicalize()).map_err(cannot("buffer", path))?)
     };
     let interface = interfaces.and_then(|all| all.first());
-    if let Some(verbs) = interface.filter(|it| it.protocol.name() != "tcp") {
-        events::warning(format_args!("an instance uses TCP on {}, not verbs", verbs.name));
+    let config = Config::load(&Overrides::new());
+    let encrypts = shape.encrypt || config.set_values().any(|it| it == ("encryption", "required"));
+    let verbs = interfaces.into_iter().flatten().filter(|it| it.protocol == RailProtocol::Verbs);
+    let mut verbs_interfaces: Vec<String> = verbs.map(|it| it.name.clone()).collect();
+    if encrypts && !verbs_interfaces.is_empty() {
+        events::warning("the instance uses TCP, because verbs cannot be encrypted");
+        verbs_interfaces.clear();
     }
+    // The instance's processes do not read the site's configuration, but share its fabric.
+    let verbs_settings = config
+        .set_values()
+        .filter(|(name, _)| matches!(*name, "relaxed_ordering" | "traffic_class"))
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect();
     let memory_bytes = shape.memory.unwrap_or(MEMORY_BYTES_DEFAULT);
     Ok(Spec {
         memory_bytes,
@@ -141,10 +153,9 @@ fn spec(start: &Start, interfaces: Option<&Interfaces>) -> Result<Spec> {
         outlasts_sigterm: shape.in_hooks,
         is_dedicated: shape.dedicated,
         syncs_continuously: shape.continuous,
-        encrypts: shape.encrypt
-            || Config::load(&Overrides::new())
-                .set_values()
-                .any(|it| it == ("encryption", "required")),
+        encrypts,
+        verbs_interfaces,
+        verbs_settings,
     })
 }
 

@@ -30,6 +30,12 @@ pub struct Spec {
     pub launcher: Option<Launcher>,
     /// The network interface of the servers.
     pub interface: Option<String>,
+    /// The interfaces on which each server has a verbs rail.
+    #[serde(default)]
+    pub verbs_interfaces: Vec<String>,
+    /// Keys of both `[network]` and `[client]` that describe the fabric.
+    #[serde(default)]
+    pub verbs_settings: BTreeMap<String, String>,
     /// True if only the servers' host can reach them.
     pub is_on_loopback: bool,
     /// True if Slurm's hooks stop the instance, and need it for a stage-out after SIGTERM.
@@ -132,4 +138,7 @@ pub struct Member {
     pub is_terminating: bool,
     /// Why the agent has given up.
     pub error: Option<String>,
+    /// Why the server lacks a verbs rail.
+    #[serde(default)]
+    pub verbs_error: Option<String>,
 }
