@@ -145,11 +145,15 @@ fn compile(parts: Parts, arguments: &Arguments) -> Result<(Binaries, Licences), 
         let mut all =
             install::build_with(Parts::All, Build::Release, toolkit.as_ref(), &Pgo::Use(profile))?;
         all.programs.retain(|program| parts == Parts::All || !program.ends_with("bbd"));
+        all.benchmark = all.benchmark.filter(|_| parts == Parts::All);
         all
     } else {
         install::build(parts, Build::Release, toolkit.as_ref())?
     };
-    binaries.programs.extend(server);
+    if let Some(server) = server {
+        binaries.benchmark = Some(server.with_file_name("device"));
+        binaries.programs.push(server);
+    }
     Ok((binaries, toolkit.map(|toolkit| toolkit.licences).unwrap_or_default()))
 }
 

@@ -56,6 +56,8 @@ const LIBRARY_NAMES: [&str; 2] = ["libbb_client.so", "libim_client.so"];
 pub const PRELOAD_LIBRARY: &str = "libbb_preload.so";
 /// The file name of the tracer.
 pub const TRACER: &str = "libbb_trace.so";
+/// The device benchmark, below the prefix. It overwrites devices, so it stays out of `PATH`.
+pub const DEVICE_BENCHMARK: &str = "lib/burstbay/device-benchmark";
 const HEADERS: [&str; 4] = ["ime_native.h", "im_client_native2.h", "bb_ime_types.h", "bb_client.h"];
 /// The soname of the library of Hercules, its name for the linker, and its static form.
 const HERCULES_LIBRARY: &str = "libimss_shared.so.1";
@@ -165,10 +167,11 @@ pub fn lay_out(
     symbols: Symbols,
 ) -> Outcome {
     let scratch = tempfile::tempdir().map_err(|error| format!("temporary directory: {error}"))?;
-    let Binaries { library, preload, tracer, hercules, archive, admire, programs } = match symbols {
-        Symbols::Keep => binaries,
-        Symbols::Strip => &binaries.stripped_into(scratch.path())?,
-    };
+    let Binaries { library, preload, tracer, hercules, archive, admire, programs, benchmark } =
+        match symbols {
+            Symbols::Keep => binaries,
+            Symbols::Strip => &binaries.stripped_into(scratch.path())?,
+        };
     for (name, licence) in licences {
         copy(licence, &prefix.join(licence_path(name)), 0o644)?;
     }
@@ -176,6 +179,9 @@ pub fn lay_out(
     copy(library, &prefix.join("lib").join(LIBRARY), 0o755)?;
     copy(preload, &prefix.join("lib").join(PRELOAD_LIBRARY), 0o755)?;
     copy(tracer, &prefix.join("lib").join(TRACER), 0o755)?;
+    if let Some(benchmark) = benchmark {
+        copy(benchmark, &prefix.join(DEVICE_BENCHMARK), 0o755)?;
+    }
     for name in LIBRARY_NAMES {
         link(LIBRARY, &prefix.join("lib").join(name))?;
     }

@@ -21,7 +21,7 @@ const REQUIRED: [&str; 6] = [
      usr/bin/imssfs usr/lib/libimss_posix.so usr/lib/libimss_shared.so.1 usr/lib/libbb_admire.so.1",
     "usr/bin/bbd usr/lib/systemd/system/bbd.service usr/share/man/man8/bbd.8.gz \
      usr/share/burstbay/examples/server.conf usr/share/burstbay/monitoring/burstbay-alerts.yml \
-     usr/share/burstbay/monitoring/burstbay-dashboard.json",
+     usr/share/burstbay/monitoring/burstbay-dashboard.json usr/lib/burstbay/device-benchmark",
     "usr/include/ime_native.h usr/lib/libbb_client.so usr/share/pkgconfig/burstbay.pc \
      usr/lib/cmake/Burstbay/BurstbayConfig.cmake usr/include/imss.h usr/lib/libimss_static.a",
     "usr/bin/ime-ctl usr/share/man/man1/ime-ctl.1.gz opt/ddn/ime/bin/ime-ctl opt/ddn/ime/bin/ime-fuse \

@@ -222,7 +222,7 @@ fn owner(name: &str) -> &'static str {
         SLURM
     } else if file.starts_with("ime-") && !name.starts_with("share/man/man7/") {
         IME
-    } else if file.split('.').next() == Some("bbd") {
+    } else if file.split('.').next() == Some("bbd") || name == install::DEVICE_BENCHMARK {
         SERVER
     } else {
         CLIENT
@@ -240,7 +240,7 @@ fn installed_entries(name: &str, path: &Path) -> Result<Vec<(String, Entry)>, St
         _ if name.ends_with(".sh") && is_executable => {
             vec![(packaged, Entry::Script(fs::read(path).map_err(at(path))?))]
         }
-        ("bin", _) => vec![(packaged, Entry::Program(path.to_owned()))],
+        ("bin" | "lib/burstbay", _) => vec![(packaged, Entry::Program(path.to_owned()))],
         // Only libraries with a soname belong in /usr/lib, where `bbctl` looks for these.
         ("lib", file @ (install::PRELOAD_LIBRARY | install::TRACER)) => vec![
             (format!("usr/lib/burstbay/{file}"), Entry::Library(path.to_owned())),

@@ -11,8 +11,9 @@ use crate::cargo::{cargo, output};
 use crate::portable::source_packages;
 use crate::vm::at;
 
-const SHIPPED: [&str; 9] = [
+const SHIPPED: [&str; 10] = [
     "bb-admire",
+    "bb-bench",
     "bb-capi",
     "bb-hercules",
     "bb-preload",

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use crate::cargo::{command, output, run as start, target_directory};
 use crate::pgo::Pgo;
 
-/// Builds the server, and returns its path. It links this machine's libraries, as SPDK does.
+/// Builds the server, and returns its path. The device benchmark is beside it. Both link this
+/// machine's libraries, as SPDK does.
 pub fn build_server() -> Result<PathBuf, String> {
     if output(command("pkg-config").args(["--exists", "spdk_nvme"])).is_err() {
         return Err(
@@ -16,7 +17,8 @@ pub fn build_server() -> Result<PathBuf, String> {
     }
     let mut cargo = Pgo::find()?.cargo();
     cargo.args(["build", "--locked", "--release", "--package=bb-server", "--bin=bbd"]);
-    start(cargo.arg("--features=spdk"))?;
+    cargo.args(["--package=bb-bench", "--bin=device"]);
+    start(cargo.arg("--features=bb-server/spdk,bb-bench/spdk"))?;
     Ok(target_directory()?.join("release/bbd"))
 }
 

@@ -24,7 +24,7 @@ pub fn pack(packages: &[Package], program: &Path, work: &Path) -> Result<PathBuf
         let (directory, file) = path.rsplit_once('/').unwrap_or_default();
         let is_licence = file.starts_with("LICENSE") || file.starts_with("NOTICE");
         let place = match (directory, entry) {
-            (_, Entry::Program(_)) => "data/scripts",
+            ("usr/bin", Entry::Program(_)) => "data/scripts",
             ("usr/lib/burstbay", Entry::Library(_)) => "data/data/lib",
             (DOCUMENTS, _) if is_licence => "dist-info/licenses",
             _ => continue,

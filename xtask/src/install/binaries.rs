@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{HERCULES_ARCHIVE, HERCULES_LIBRARY, LIBRARY, PRELOAD_LIBRARY, TRACER};
+use super::{
+    DEVICE_BENCHMARK, HERCULES_ARCHIVE, HERCULES_LIBRARY, LIBRARY, PRELOAD_LIBRARY, TRACER,
+};
 use crate::architecture::Architecture;
 use crate::cargo::{command, output, run as start, target_directory};
 use crate::pgo::Pgo;
@@ -12,6 +14,7 @@ use crate::scord;
 /// The programs, and the package of each.
 const TOOLS: [(&str, &str); 3] = [("bbctl", "bb-cli"), ("bbadm", "bb-cli"), ("bbfs", "bb-fuse")];
 const SERVER: (&str, &str) = ("bbd", "bb-server");
+const BENCHMARK: (&str, &str) = ("device", "bb-bench");
 /// The crates that [`Build::Unoptimised`] does not optimise.
 const LARGE_CRATES: [&str; 9] =
     ["capi", "cli", "client", "cluster", "fuse", "pgio", "proto", "runtime", "transport"];
@@ -82,6 +85,8 @@ pub struct Binaries {
     pub(super) admire: PathBuf,
     /// The programs.
     pub programs: Vec<PathBuf>,
+    /// The device benchmark, which comes with the server.
+    pub benchmark: Option<PathBuf>,
 }
 
 impl Binaries {
@@ -91,7 +96,9 @@ impl Binaries {
         let [library, hercules, archive, admire] =
             [LIBRARY, HERCULES_LIBRARY, HERCULES_ARCHIVE, scord::LIBRARY]
                 .map(|name| lib.join(name));
-        Self { library, hercules, archive, admire, ..Self::built(parts, &lib, &prefix.join("bin")) }
+        let benchmark = (parts == Parts::All).then(|| prefix.join(DEVICE_BENCHMARK));
+        let others = Self::built(parts, &lib, &prefix.join("bin"));
+        Self { library, hercules, archive, admire, benchmark, ..others }
     }
 
     /// Those in cargo's output directories.
@@ -104,6 +111,7 @@ impl Binaries {
             archive: libraries_in.join("libbb_hercules.a"),
             admire: libraries_in.join("libbb_admire.so"),
             programs: programs(parts).map(|(name, _)| programs_in.join(name)).collect(),
+            benchmark: (parts == Parts::All).then(|| programs_in.join(BENCHMARK.0)),
         }
     }
 
@@ -125,6 +133,7 @@ impl Binaries {
             archive: stripped(&self.archive)?,
             admire: stripped(&self.admire)?,
             programs: self.programs.iter().map(stripped).collect::<Result<_, _>>()?,
+            benchmark: self.benchmark.as_ref().map(stripped).transpose()?,
         })
     }
 
@@ -143,7 +152,7 @@ impl Binaries {
 
     /// Every shared library and program.
     pub fn all(&self) -> impl Iterator<Item = &PathBuf> {
-        self.programs.iter().chain([
+        self.programs.iter().chain(&self.benchmark).chain([
             &self.library,
             &self.preload,
             &self.tracer,
@@ -202,7 +211,8 @@ pub fn build_with(
     let of_libraries = [&["--lib".to_owned()][..], &packages].concat();
     let select =
         |(name, package): (&str, &str)| [format!("--package={package}"), format!("--bin={name}")];
-    let of_programs: Vec<String> = programs(parts).flat_map(select).collect();
+    let benchmark = (parts == Parts::All).then_some(BENCHMARK);
+    let of_programs: Vec<String> = programs(parts).chain(benchmark).flat_map(select).collect();
     let binaries = if settings == Build::Release {
         build("library", &of_libraries)?;
         if !of_programs.is_empty() {
