@@ -42,6 +42,8 @@ LONG_PACKAGES="openmpi-bin libopenmpi-dev libhdf5-mpich-dev libhdf5-openmpi-dev 
 GUEST_PACKAGES="kmod xz-utils e2fsprogs iproute2 libibverbs1 ibverbs-providers librdmacm1"
 # The NFS tools read /etc/netconfig, /etc/protocols and /etc/rpc.
 GUEST_PACKAGES="$GUEST_PACKAGES mount libtirpc-common netbase"
+# A long guest test runs the commands of the playbook accept.
+ACCEPT_PACKAGES="python3 perftest rdmacm-utils"
 # `./x deploy-test` and `./x slurm-test` boot Debian containers, and reach them over ssh.
 DEPLOY_PACKAGES="debootstrap systemd-container openssh-client iproute2 dpkg-dev"
 CBINDGEN=0.29.4
@@ -261,7 +263,8 @@ needs_of_step() {
         seaweedfs) need "$CONDA_PACKAGES" ;;
         tests) need "$BUILD_PACKAGES $TEST_PACKAGES" "nextest cbindgen suites promtool mpich" ;;
         long-tests) needs_of_step tests && need "$LONG_PACKAGES" ;;
-        guest | vm) need "$BUILD_PACKAGES $GUEST_PACKAGES munge libmunge2" ;;
+        guest) need "$BUILD_PACKAGES $GUEST_PACKAGES munge libmunge2" ;;
+        vm) needs_of_step guest && need "$ACCEPT_PACKAGES" ;;
         portable | install) need "$BUILD_PACKAGES $INSTALL_PACKAGES $DEMO_PACKAGES" ;;
         upgrade) need "$BUILD_PACKAGES $DEMO_PACKAGES git" ;;
         semver) need "$BUILD_PACKAGES git" semver_checks ;;
@@ -338,7 +341,7 @@ case $command in
     cross-test) check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" "$CROSS_PACKAGES" ;;
     headers) check_packages "$BUILD_PACKAGES" && check_cbindgen ;;
     vm)
-        check_packages "$BUILD_PACKAGES" "$GUEST_PACKAGES"
+        check_packages "$BUILD_PACKAGES" "$GUEST_PACKAGES" "$ACCEPT_PACKAGES"
         case " $* " in
             *" --lustre"*) check_packages munge libmunge2 fuse3 attr libacl1-dev python3 && check_suites ;;
         esac

@@ -1,5 +1,6 @@
 //! `./x deploy-test`: runs the playbooks against four systemd containers.
 
+mod acceptance;
 mod faults;
 pub mod hosts;
 mod image;
@@ -26,6 +27,7 @@ pub type Step = (&'static str, fn(&mut Site) -> Outcome);
 
 /// Each step starts from the state that the previous one has left.
 const STEPS: &[Step] = &[
+    ("accept tests fresh hosts, and refuses unsafe runs", acceptance::accept),
     ("boot four hosts", installation::boot),
     ("--check on fresh hosts changes nothing", installation::check_fresh_hosts),
     ("unsafe first deployments are refused", installation::refusals),

@@ -1,6 +1,9 @@
 //! Checks that `./x vm` gives each test the machine that docs/internals/guest.md describes,
 //! whatever the previous test left behind. The tests run in the order of their names.
+//!
+//! The guest test of the Ansible collection is here too, because the collection has no crate.
 
+use std::path::Path;
 use std::process::Command;
 
 const INITIAL_STATE: &str = r#"
@@ -23,6 +26,15 @@ const INITIAL_STATE: &str = r#"
 fn after_initial_state(script: &str) {
     let status = Command::new("sh").arg("-exc").arg(format!("{INITIAL_STATE}{script}")).status();
     assert!(status.is_ok_and(|status| status.success()));
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
+fn accept_measures_nvme_and_verbs() {
+    let mut python = Command::new("/usr/bin/python3");
+    python.current_dir("../ansible").args(["-m", "tests.hosts.accept_in_guest"]);
+    let programs = Path::new(env!("CARGO_BIN_EXE_xtask")).with_file_name("");
+    assert!(python.arg(programs).status().is_ok_and(|status| status.success()));
 }
 
 #[test]

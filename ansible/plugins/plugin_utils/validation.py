@@ -31,6 +31,7 @@ RANGES = {
     "bfs_threads": (1, 256),
     "nvme_timeout": (1, 3600),
     "timeout": (1, 1 << 31),
+    "accept_idle_seconds": (1, 3600),
     "scrape_interval": (1, 3600),
 }
 PATHS = (
@@ -41,6 +42,8 @@ PATHS = (
     "mount_point",
     "prometheus_config",
     "grafana_provisioning",
+    "accept_directory",
+    "accept_reports",
 )
 SAME_ON_SERVERS = (
     "bfs_path",
@@ -190,6 +193,7 @@ def _server_settings(host: Settings) -> Problems:
 def _server(host: Settings) -> Problems:
     for check in (_network, _stores, _memory, _format, _server_settings):
         yield from check(host)
+    yield from _size("burstbay_accept_size", host["accept_size"], 16 * MIB)
     if not host["bfs_path"]:
         yield "burstbay_bfs_path is empty"
     directives = (host["log_level"] or "info").split(",")

@@ -27,7 +27,8 @@ pub fn boot(site: &mut Site) -> Outcome {
     site.hosts.run(CLIENT, &script).map(drop)
 }
 
-fn require_untouched(site: &Site) -> Outcome {
+/// Fails if a playbook has configured a host.
+pub fn require_untouched(site: &Site) -> Outcome {
     let script = "test ! -e /etc/burstbay -a ! -e /etc/prometheus -a ! -e /scratch/.burstbay";
     NAMES.iter().try_for_each(|name| site.hosts.run(name, script).map(drop))?;
     SERVERS.iter().try_for_each(|name| site.hosts.run(name, "test ! -e /etc/munge").map(drop))

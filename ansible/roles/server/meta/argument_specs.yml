@@ -173,3 +173,21 @@ argument_specs:
         description: Whether shutdown.yml syncs all dirty data first.
         type: bool
         default: true
+      burstbay_accept_destructive:
+        description: Whether accept.yml may overwrite and format blank devices, and kill a server.
+        type: bool
+        default: false
+      burstbay_accept_size:
+        description: The size of the tree that each client copies in accept.yml. The default is four times the buffers.
+        type: str
+      burstbay_accept_directory:
+        description: A local directory on the clients with room for that tree.
+        type: str
+        default: /var/tmp
+      burstbay_accept_idle_seconds:
+        description: How long accept.yml measures the idle load.
+        type: int
+        default: 60
+      burstbay_accept_reports:
+        description: The controller's directory for the report of accept.yml. The default is the current one.
+        type: str

@@ -1,0 +1,1 @@
+"""The steps of the acceptance procedure in docs/admin/hardware.md, as one host runs them."""
