@@ -108,11 +108,12 @@ fn srun(environment: impl IntoIterator<Item = (OsString, OsString)>) -> Command 
 }
 
 /// A Slingshot node has room for only a few steps with a virtual network (VNI), and TCP needs none.
-/// Other networks ignore the option, but the Slingshot plugin rejects it before Slurm 23.02.
+/// Other networks ignore the option, but the Slingshot plugin rejects it before Slurm 23.02.1.
 /// `version` is the output of `srun --version`.
 fn network_option(version: &str) -> Option<&'static str> {
-    let (year, _) = version.split_whitespace().nth(1)?.split_once('.')?;
-    (year.parse::<u32>().ok()? >= 23).then_some("--network=no_vni")
+    let parts = version.split_whitespace().nth(1)?.split(['.', '-']);
+    let numbers: Vec<u32> = parts.map_while(|part| part.parse().ok()).collect();
+    (numbers >= vec![23, 2, 1]).then_some("--network=no_vni")
 }
 
 /// Slurm keeps other steps off the nodes of a dedicated one.
@@ -304,7 +305,8 @@ mod tests {
 
     #[test]
     fn step_declines_a_vni_only_if_slurm_knows_the_option() {
-        assert_eq!(network_option("slurm 23.02.0\n"), Some("--network=no_vni"));
+        assert_eq!(network_option("slurm 23.02.1\n"), Some("--network=no_vni"));
+        assert_eq!(network_option("slurm 23.02.0\n"), None);
         assert_eq!(network_option("slurm-wlm 22.05.8\n"), None);
         assert_eq!(network_option(""), None);
     }
