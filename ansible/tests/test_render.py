@@ -61,6 +61,13 @@ def test_expected_nodes_omit_witnesses_and_yield_to_variables() -> None:
     assert expected(site(partitions=12)) is None
 
 
+def test_domain_is_optional_and_a_change_restarts_the_server() -> None:
+    without, named = rendered(site()), rendered(site(domain=7))
+    assert "domain" not in without["config"]
+    assert tomllib.loads(named["config"])["node"]["domain"] == "7"
+    assert named["digest"] != without["digest"]
+
+
 def test_slice_applies_to_the_server_and_its_tools_and_quotas_become_bytes() -> None:
     found = rendered(site(slice=2, quotas={"climate": "2GiB", "7": 5000000}))
     config = tomllib.loads(found["config"])

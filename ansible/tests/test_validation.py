@@ -51,6 +51,7 @@ FABRIC = "tcp://192.0.2.9:4420/nqn.2016-06.io.spdk:cnode1"
         ({"server_settings": {"cluster": {"join": []}}}, "cluster.join is managed"),
         ({"server_settings": {"auth": {"method": "none"}}}, "auth.method is managed"),
         ({"server_settings": {"node": {"a = 1 #": 1}}}, "needs a plain name"),
+        ({"domain": "-rack"}, "burstbay_domain must be"),
         ({"slice": "a b"}, "burstbay_slice must be"),
         ({"quotas": {"climate": "plenty"}}, "burstbay_quotas.climate"),
         ({"quotas": {"climate": 0}}, "at least 1 MiB"),

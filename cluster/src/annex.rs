@@ -60,6 +60,10 @@ pub struct Annex {
     /// Write-back trees may move and fork files, so an older server must refuse the stored annex.
     #[prost(bool, tag = "20")]
     pub has_format_16: bool,
+    /// See [`Self::domains`]. If it is present, an older server must refuse the stored annex
+    /// (format 17).
+    #[prost(message, optional, tag = "21")]
+    pub domain_record: Option<crate::DomainRecord>,
 }
 
 /// Cluster settings. An unset field has its default, which the method of the same name returns.
@@ -181,6 +185,12 @@ pub enum AnnexChange {
     /// Sets [`Annex::sync_age_seconds`].
     #[prost(sint64, tag = "57")]
     SyncAge(i64),
+    /// Moves a node to a failure domain. The first such command starts format version 17.
+    #[prost(message, tag = "58")]
+    SetDomain(crate::SetDomain),
+    /// Starts or ends the maintenance of a failure domain.
+    #[prost(message, tag = "59")]
+    StopDomain(crate::StopDomain),
 }
 
 /// See [`AnnexChange::Impairments`].

@@ -12,7 +12,7 @@ use crate::policy::Policy;
 use crate::trees::{TreeChange, TreeCommand};
 
 /// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
-pub const COMMAND_VERSION: u32 = 13;
+pub const COMMAND_VERSION: u32 = 14;
 /// The version that every release which supports rolling upgrades can apply.
 const BASE_VERSION: u32 = 3;
 /// The version of [`Command::enable_format_8`].
@@ -33,6 +33,8 @@ pub(crate) const WRITE_BACK_VERSION: u32 = 11;
 pub(crate) const SYNC_AGE_VERSION: u32 = 12;
 /// The version of the commands of format 16.
 pub(crate) const FORMAT_16_VERSION: u32 = 13;
+/// The version of the commands for failure domains.
+pub(crate) const DOMAINS_VERSION: u32 = 14;
 
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Message)]
@@ -62,7 +64,7 @@ pub struct Command {
     /// A change of the annex. It counts only without a `change`.
     #[prost(
         oneof = "AnnexChange",
-        tags = "40, 41, 42, 43, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57"
+        tags = "40, 41, 42, 43, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59"
     )]
     pub annex: Option<AnnexChange>,
 }
@@ -499,6 +501,7 @@ impl Command {
             AnnexChange::EnableFormat12(())
             | AnnexChange::Rules(_)
             | AnnexChange::JobRetention(_) => FORMAT_12_VERSION,
+            AnnexChange::SetDomain(_) | AnnexChange::StopDomain(_) => DOMAINS_VERSION,
             AnnexChange::SyncAge(_) => SYNC_AGE_VERSION,
             AnnexChange::EnableFormat11(()) => FORMAT_11_VERSION,
             AnnexChange::Tree(_) => TREES_VERSION,

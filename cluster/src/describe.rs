@@ -25,6 +25,16 @@ impl Command {
             (None, Some(AnnexChange::JobRetention(seconds))) => {
                 Some(format!("set job-retention to {}", crate::Unit::Seconds.describe(*seconds)))
             }
+            (None, Some(AnnexChange::StopDomain(order))) => {
+                let domain = order.domain.escape_debug();
+                Some(match order.seconds {
+                    0 => format!("end the maintenance of domain {domain}"),
+                    seconds => {
+                        let time = crate::Unit::Seconds.describe(seconds.into());
+                        format!("stop domain {domain} for a maintenance of {time}")
+                    }
+                })
+            }
             (None, Some(AnnexChange::Settings(new))) => {
                 Some(format!("switch rebalancing {}", on_or_off(new.rebalance?)))
             }
@@ -49,6 +59,13 @@ impl Command {
             }
             (_, Some(AnnexChange::Tree(command))) => {
                 command.change.iter().filter_map(|change| change.event(&state.annex)).collect()
+            }
+            (_, Some(AnnexChange::SetDomain(new))) => {
+                let text = match new.domain.as_str() {
+                    "" => "left its domain".to_owned(),
+                    name => format!("entered domain {name}"),
+                };
+                vec![Event::new(EventKind::Settings, new.node, text)]
             }
             (_, Some(AnnexChange::Impairments(new))) => impairments(&state.annex, &new.all),
             (

@@ -69,6 +69,9 @@ pub enum EjectRefusal {
     /// Only the node's return or a new node can restore the redundancy.
     #[error("too few nodes would remain to restore the redundancy; start the node, or add one")]
     NoSpareNode,
+    /// No node of this failure domain is active.
+    #[error("its whole domain {0} is down; start the servers, or eject each of them")]
+    DomainDown(String),
 }
 
 /// What the leader has found out about the cluster, under one map.
@@ -208,7 +211,8 @@ pub fn membership_digest(map: &ClusterMap) -> u64 {
 /// The grace period is counted in ticks. They are replicated, so it survives a change of leader,
 /// and they stand still while the cluster has no quorum. `leading_for` is the time since the
 /// leader's election. `since_outage` is the time since this leader last saw a partition
-/// unavailable, as during a rolling start. Every node gets a whole grace period after that.
+/// unavailable, as during a rolling start. Every node gets a whole grace period after that, and after
+/// its maintenance.
 pub fn overdue_nodes(
     state: &ClusterState,
     leading_for: Duration,
@@ -220,7 +224,9 @@ pub fn overdue_nodes(
         return Vec::new();
     }
     let is_overdue = |node: &&NodeEntry| {
-        node.state() == NodeState::Down && state.tick.0.saturating_sub(node.down_since) >= seconds
+        let maintenance = state.annex.domains().maintenance.get(&node.id);
+        let since = node.down_since.max(maintenance.map_or(0, |entry| entry.until));
+        node.state() == NodeState::Down && state.tick.0 >= since.saturating_add(seconds)
     };
     let mut nodes: Vec<&NodeEntry> = state.map.nodes.iter().filter(is_overdue).collect();
     nodes.sort_by_key(|node| node.down_since);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bb_proto::{Incarnation, NodeId};
 
-use crate::execute::nodes::recently_down_count;
+use crate::execute::nodes::is_mass_failure;
 use crate::heartbeat_graph::monitors_of;
 use crate::map::ClusterMap;
 use crate::state::ClusterState;
@@ -95,10 +95,6 @@ pub fn decide_down(
     if view.going_down.contains(&candidate) {
         return down;
     }
-    // Do not withhold the lease if `Down` would be rejected.
-    if !may_mark_down(state, candidate, view) {
-        return DownDecision::Keep;
-    }
     let suspect = Duration::from_millis(map.suspect_ms.into());
     // Silence counts only from the election or the process's start: no renewal could arrive
     // earlier.
@@ -108,20 +104,17 @@ pub fn decide_down(
     let agreed = reporters(map, candidate, incarnation, view, suspect).len()
         >= monitors_of(map, candidate).len().clamp(1, 2);
     let dead = silent >= 3 * suspect || (silent >= suspect && agreed);
-    if dead || (!map.has_annex() && loses_link_tiebreak(map, candidate, view, suspect)) {
-        down
-    } else {
-        DownDecision::Keep
-    }
+    let must_go = dead || (!map.has_annex() && loses_link_tiebreak(map, candidate, view, suspect));
+    // Do not withhold the lease if `Down` would be rejected.
+    if must_go && may_mark_down(state, candidate, view) { down } else { DownDecision::Keep }
 }
 
 /// Whether a `Down` command for `node` would be accepted.
 pub(crate) fn may_mark_down(state: &ClusterState, node: NodeId, view: &LivenessView<'_>) -> bool {
     let map = &state.map;
-    let others = recently_down_count(map, state.tick, node.0)
-        + view.going_down.iter().filter(|other| map.is_active(other.0)).count();
+    let leaving = view.going_down.iter().map(|other| other.0).filter(|id| map.is_active(*id));
     node != view.leader
-        && others < map.backups.max(1) as usize
+        && !is_mass_failure(map, state.annex.domains(), state.tick, leaving.chain([node.0]))
         && leaves_majority(map, node, view.going_down)
 }
 

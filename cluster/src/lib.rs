@@ -8,6 +8,7 @@ mod compat;
 mod delta;
 mod describe;
 mod diagnose;
+mod domains;
 mod eject;
 mod event;
 mod execute;
@@ -52,6 +53,9 @@ pub use command::{RecoverPartitions, RecreatedPartition};
 pub use compat::Apart;
 pub use delta::MapDelta;
 pub use diagnose::{Diagnosis, SLOW_LOG_US_MIN, Verdict, diagnose};
+pub use domains::{
+    DomainId, DomainRecord, Domains, Maintenance, SetDomain, StopDomain, parse_domain,
+};
 pub use eject::{
     EjectMode, EjectRefusal, EjectSurvey, devices_in_use, last_replicas, membership_digest,
     overdue_nodes,
@@ -72,8 +76,8 @@ pub use map::{
 };
 pub use map::{Quota, Recovery};
 pub use placement::{
-    Candidate, Placement, PlacementRules, RandomBelow, choose_additional_members, choose_members,
-    preferred_nodes,
+    Candidate, Occupied, Placement, PlacementRules, RandomBelow, choose_additional_members,
+    choose_members, preferred_nodes,
 };
 pub use plan::{Plan, PlanInput, PlanLimits, plan, voter_target};
 pub use policy::{Policy, SETTINGS, setting_named};

@@ -10,8 +10,8 @@ pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 pub(crate) const NODES_MAX: u32 = 100_000;
 /// Maximum length of an address or a slice name.
 pub(crate) const NAME_BYTES_MAX: usize = 255;
-/// At most K nodes are marked down within this many ticks. A slow start after a power cut must not
-/// look like the failure of most nodes.
+/// At most K nodes are marked down within this many ticks, and one domain counts as one node. A slow
+/// start after a power cut must not look like the failure of most nodes.
 pub const MASS_FAILURE_TICKS: u64 = 60;
 /// Lease length in milliseconds. A shorter lease would expire on network jitter. A lease plus its
 /// drift must end within [`MASS_FAILURE_TICKS`] seconds, even if a restart has advanced the tick by

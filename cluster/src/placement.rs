@@ -1,7 +1,10 @@
 //! Chooses the devices that store the blocks of a parity group.
 
+use std::collections::BTreeMap;
+
 use bb_proto::{DeviceId, PgId, SessionId};
 
+use crate::domains::{DomainId, Domains};
 use crate::geometry::FailureDomain;
 use crate::rendezvous::mix;
 
@@ -37,6 +40,44 @@ pub struct Candidate {
     pub load: u32,
 }
 
+/// The places that a group's other blocks have.
+#[derive(Clone, Copy, Debug)]
+pub struct Occupied<'a> {
+    /// The cluster's domains.
+    pub table: &'a Domains,
+    /// The node of each block.
+    pub nodes: &'a [u32],
+    /// The domain of each block. It is not used if `table` is empty.
+    pub domains: &'a [DomainId],
+    /// A domain with this many blocks gets no further one.
+    pub per_domain_max: usize,
+}
+
+impl<'a> Occupied<'a> {
+    /// Blocks on `nodes`, without regard to domains.
+    pub fn on(nodes: &'a [u32]) -> Self {
+        static NONE: Domains = Domains { by_node: Vec::new() };
+        Self { table: &NONE, nodes, domains: &[], per_domain_max: usize::MAX }
+    }
+
+    /// Keeps the indexes in `open` whose domain has the fewest blocks, including the `chosen` ones.
+    fn keep_emptiest_domains(
+        &self,
+        left: &[Candidate],
+        chosen: &[Candidate],
+        open: &mut Vec<usize>,
+    ) {
+        let mut used = self.domains.to_vec();
+        used.extend(chosen.iter().map(|member| self.table.of(member.node)));
+        let blocks = |at: &usize| {
+            let domain = self.table.of(left[*at].node);
+            used.iter().filter(|other| **other == domain).count()
+        };
+        let fewest = open.iter().map(blocks).min().unwrap_or(0);
+        open.retain(|at| fewest < self.per_domain_max && blocks(at) == fewest);
+    }
+}
+
 /// A random source that returns a number below its argument.
 pub type RandomBelow<'a> = &'a mut dyn FnMut(u64) -> u64;
 
@@ -49,20 +90,20 @@ pub fn choose_members(
     count: usize,
     random: RandomBelow<'_>,
 ) -> Vec<DeviceId> {
-    choose_additional_members(rules, pg, candidates, &[], count, random)
+    choose_additional_members(rules, pg, candidates, Occupied::on(&[]), count, random)
 }
 
-/// Like [`choose_members`], for replacing members of an existing group. `taken` lists the node of
-/// each block that stays, and those blocks count as already chosen.
+/// Like [`choose_members`], for a group that may have blocks already. Among equally suitable nodes,
+/// those in the domains with the fewest blocks compete.
 pub fn choose_additional_members(
     rules: PlacementRules,
     pg: PgId,
     candidates: &[Candidate],
-    taken: &[u32],
+    occupied: Occupied<'_>,
     count: usize,
     random: RandomBelow<'_>,
 ) -> Vec<DeviceId> {
-    let before = |node: u32| taken.iter().filter(|other| **other == node).count();
+    let before = |node: u32| occupied.nodes.iter().filter(|other| **other == node).count();
     let mut left: Vec<Candidate> = candidates.to_vec();
     let mut chosen: Vec<Candidate> = Vec::with_capacity(count);
     while chosen.len() < count && !left.is_empty() {
@@ -74,7 +115,14 @@ pub fn choose_additional_members(
         if fewest > 0 && rules.failure_domain == FailureDomain::Nodes {
             break;
         }
-        let open: Vec<usize> = (0..left.len()).filter(|at| taken(&left[*at]) == fewest).collect();
+        let mut open: Vec<usize> =
+            (0..left.len()).filter(|at| taken(&left[*at]) == fewest).collect();
+        if !occupied.table.is_empty() {
+            occupied.keep_emptiest_domains(&left, &chosen, &mut open);
+            if open.is_empty() {
+                break;
+            }
+        }
         let at = match rules.placement {
             Placement::Deterministic => highest_weight(pg, &left, &open),
             Placement::LeastLoaded => less_loaded_of_two(&left, &open, random),
@@ -85,12 +133,27 @@ pub fn choose_additional_members(
 }
 
 /// The `count` nodes that a session writes to if it cannot stay connected to all. Sessions spread
-/// evenly, and the loss of a node replaces only that node.
-pub fn preferred_nodes(session: SessionId, candidates: &[Candidate], count: usize) -> Vec<u32> {
+/// evenly, and the loss of a node replaces only that node. The domains take turns.
+pub fn preferred_nodes(
+    session: SessionId,
+    candidates: &[Candidate],
+    domains: &Domains,
+    count: usize,
+) -> Vec<u32> {
     let mut nodes: Vec<u32> = candidates.iter().map(|c| c.node).collect();
     nodes.sort_unstable();
     nodes.dedup();
     nodes.sort_by_cached_key(|node| rendezvous_weight(mix(session.0), FOR_NODE, *node));
+    if !domains.is_empty() {
+        let mut seen: BTreeMap<DomainId, usize> = BTreeMap::new();
+        let mut turns: BTreeMap<usize, Vec<u32>> = BTreeMap::new();
+        for node in nodes {
+            let turn = seen.entry(domains.of(node)).or_default();
+            turns.entry(*turn).or_default().push(node);
+            *turn += 1;
+        }
+        nodes = turns.into_values().flatten().collect();
+    }
     nodes.truncate(count);
     nodes
 }
@@ -158,10 +221,10 @@ mod tests {
     fn preferred_nodes_are_even_and_survive_the_loss_of_one() {
         let (all, mut sessions) = (candidates(110, 2), [0_u32; 110]);
         for session in (0..2_200).map(SessionId) {
-            let nodes = preferred_nodes(session, &all, 20);
+            let nodes = preferred_nodes(session, &all, &Domains::default(), 20);
             nodes.iter().for_each(|node| sessions[*node as usize] += 1);
             let rest: Vec<Candidate> = all.iter().copied().filter(|c| c.node != nodes[0]).collect();
-            assert_eq!(preferred_nodes(session, &rest, 19), nodes[1..]);
+            assert_eq!(preferred_nodes(session, &rest, &Domains::default(), 19), nodes[1..]);
         }
         assert!(sessions.iter().all(|count| (320..480).contains(count)), "{sessions:?}");
     }

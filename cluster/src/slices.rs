@@ -17,15 +17,21 @@ const NAME_CHARS_MAX: usize = 32;
 /// # Errors
 /// The rule for names, if `text` breaks it.
 pub fn parse_slice(text: &str) -> Result<String, String> {
+    check_name("slice", text)?;
+    Ok(if text == DEFAULT_SLICE { String::new() } else { text.to_owned() })
+}
+
+/// Checks the name of a slice or a domain.
+pub(crate) fn check_name(kind: &str, text: &str) -> Result<(), String> {
     let is_valid = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let starts_well = text.starts_with(|c: char| c.is_ascii_alphanumeric());
     if !starts_well || text.len() > NAME_CHARS_MAX || !text.chars().all(is_valid) {
         return Err(format!(
-            "a slice name has 1 to {NAME_CHARS_MAX} letters, digits, dots, hyphens and \
+            "a {kind} name has 1 to {NAME_CHARS_MAX} letters, digits, dots, hyphens and \
              underscores, and starts with a letter or digit"
         ));
     }
-    Ok(if text == DEFAULT_SLICE { String::new() } else { text.to_owned() })
+    Ok(())
 }
 
 /// Converts a name in the map to the name that users see.

@@ -11,7 +11,9 @@ use crate::limits::MASS_FAILURE_TICKS;
 use crate::map::{ClusterMap, MapError};
 
 /// Version of the encoded state. A newer one is refused.
-const FORMAT_VERSION: u32 = 8;
+const FORMAT_VERSION: u32 = 9;
+/// The version until the first failure domain.
+const VERSION_WITHOUT_DOMAINS: u32 = 8;
 /// The version until write-back trees can follow their roots.
 const VERSION_WITHOUT_RELOCATION: u32 = 7;
 /// The version until `sync-age` is set.
@@ -81,7 +83,8 @@ impl ClusterState {
         let has_annex = self.map.has_annex();
         StateWire {
             version: match has_annex {
-                true if self.annex.has_format_16 => FORMAT_VERSION,
+                true if self.annex.domain_record.is_some() => FORMAT_VERSION,
+                true if self.annex.has_format_16 => VERSION_WITHOUT_DOMAINS,
                 true if self.annex.sync_age_seconds.is_some() => VERSION_WITHOUT_RELOCATION,
                 true if self.annex.has_format_14 => VERSION_WITHOUT_SYNC_AGE,
                 true if self.annex.has_format_13 => VERSION_WITHOUT_WRITE_BACK,

@@ -1,6 +1,7 @@
 //! The health of a cluster, derived from its map and its nodes' status replies.
 
 pub mod connections;
+pub mod domains;
 pub mod engine;
 mod evaluate;
 pub mod fencing;

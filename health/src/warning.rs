@@ -35,7 +35,7 @@ pub fn warnings(health: &Health<'_>) -> Vec<Warning> {
         super::connections::limit_warning(health),
     ];
     let all = space::warnings(health).into_iter().chain(others.into_iter().flatten());
-    let all = all.chain(slices_overflowing(health));
+    let all = all.chain(slices_overflowing(health)).chain(super::domains::warnings(health));
     all.chain(nodes_replaced(health)).chain(ejections_deferred(health)).collect()
 }
 

@@ -31,6 +31,10 @@ pub trait View {
     fn slice(&self) -> Option<Rc<str>> {
         None
     }
+    /// The failure domains over which new groups spread.
+    fn domains(&self) -> Rc<bb_cluster::Domains> {
+        Rc::default()
+    }
     /// Frees some cached buffers. Returns false if there are none.
     fn evict_cached(&self) -> bool {
         false

@@ -10,8 +10,8 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bb_cluster::{
-    Candidate, FailureDomain, Placement, PlacementRules, choose_additional_members, layout_over,
-    preferred_nodes,
+    Candidate, DomainId, Domains, FailureDomain, Occupied, Placement, PlacementRules,
+    choose_additional_members, layout_over, preferred_nodes,
 };
 use bb_proto::{Capability, Code, DeviceId, Failure, Kind, PgDescriptor, PgId, PutBlock};
 use bb_runtime::Instant;
@@ -255,7 +255,7 @@ impl<'a> GroupWrite<'a> {
             io.devices.is_avoided(&map, device, now)
                 && !io.devices.is_unresponsive(&map, device, now)
         };
-        if let [device] = self.choose_of(1, true, |it| io.is_local(it) && !has_refused(it))[..] {
+        if let [device] = self.choose_of(1, None, |it| io.is_local(it) && !has_refused(it))[..] {
             io.put_hedges.earn();
             io.count(|stats| stats.puts += 1);
             self.launch(0, device);
@@ -330,8 +330,8 @@ impl<'a> GroupWrite<'a> {
     }
 
     fn replace(&mut self, index: usize) -> bool {
-        let is_needed = self.blocks[index].pending.is_empty();
-        let Some(other) = self.choose_of(1, is_needed, |_| true).first().copied() else {
+        let hedged = (!self.blocks[index].pending.is_empty()).then_some(index);
+        let Some(other) = self.choose_of(1, hedged, |_| true).first().copied() else {
             return false;
         };
         self.io.count(|stats| stats.puts_replaced += 1);
@@ -392,7 +392,7 @@ impl<'a> GroupWrite<'a> {
     fn hedge(&mut self, index: usize, waited: Duration) {
         let now = self.io.rt.now();
         let faster = |other| self.io.devices.is_clearly_faster(other, waited, now);
-        let Some(other) = self.choose_of(1, false, faster).first().copied() else { return };
+        let Some(other) = self.choose_of(1, Some(index), faster).first().copied() else { return };
         if self.io.put_hedges.spend(1) {
             self.io.count(|stats| stats.hedge_puts += 1);
             self.launch(index, other);
@@ -415,15 +415,15 @@ impl<'a> GroupWrite<'a> {
     /// Chooses devices for `count` blocks, excluding those that hold, are receiving or have
     /// rejected a block of this group. May return fewer.
     fn choose(&self, count: usize) -> Vec<DeviceId> {
-        self.choose_of(count, true, |_| true)
+        self.choose_of(count, None, |_| true)
     }
 
-    /// Like [`Self::choose`], restricted to the devices that `may` accepts. Only a block that
-    /// `is_needed` may go beyond the preferred nodes.
+    /// Like [`Self::choose`], restricted to the devices that `may` accepts. A `hedged` block
+    /// has a put in flight, so it neither goes beyond the preferred nodes nor crowds a domain.
     fn choose_of(
         &self,
         count: usize,
-        is_needed: bool,
+        hedged: Option<usize>,
         may: impl Fn(DeviceId) -> bool,
     ) -> Vec<DeviceId> {
         let (io, map, now) = (self.io, self.io.view.map(), self.io.rt.now());
@@ -440,26 +440,38 @@ impl<'a> GroupWrite<'a> {
                 && !self.unresponsive.contains(&c.device)
                 && may(c.device)
         };
-        let preferred = self.preferred_nodes(&all);
+        let table = io.view.domains();
+        let preferred = self.preferred_nodes(&all, &table);
+        let domains = self.occupied_domains(&table, hedged);
+        let slow_logs = io.devices.slow_logs(now);
+        let even_share = if table.is_empty() || (hedged.is_none() && slow_logs.is_empty()) {
+            usize::MAX
+        } else {
+            table.even_share(&all.iter().map(|device| device.node).collect(), self.blocks.len())
+        };
         let free: Vec<Candidate> = all.into_iter().filter(free).collect();
         let healthy = |c: &Candidate| !io.devices.is_avoided(&map, c.device, now);
         let healthy: Vec<Candidate> = free.iter().copied().filter(healthy).collect();
         let node = |d: &DeviceId| map.device(*d).map(|entry| entry.node);
         let taken: Vec<u32> = given.iter().filter_map(node).collect();
         let mut random = |bound: u64| io.rt.random_below(bound);
-        let mut choose = |from: &[Candidate]| {
-            choose_additional_members(rules, self.pg, from, &taken, count, &mut random)
+        let mut choose_within = |from: &[Candidate], per_domain_max: usize| {
+            let occupied =
+                Occupied { table: &table, nodes: &taken, domains: &domains, per_domain_max };
+            choose_additional_members(rules, self.pg, from, occupied, count, &mut random)
         };
-        // A put waits for the commit log. Avoiding a slow one must not put two blocks on one node.
-        let slow_logs = io.devices.slow_logs(now);
+        // A put waits for the commit log. Avoiding a slow one must not crowd a node or a domain.
         if !slow_logs.is_empty() && rules.failure_domain == FailureDomain::Nodes {
             let is_near = |node| preferred.as_ref().is_none_or(|nodes| nodes.contains(&node));
             let is_fast = |c: &Candidate| !slow_logs.contains(&c.node) && is_near(c.node);
-            let chosen = choose(&healthy.iter().copied().filter(is_fast).collect::<Vec<_>>());
+            let fast: Vec<Candidate> = healthy.iter().copied().filter(is_fast).collect();
+            let chosen = choose_within(&fast, even_share);
             if chosen.len() >= count {
                 return chosen;
             }
         }
+        let per_domain_max = if hedged.is_some() { even_share } else { usize::MAX };
+        let mut choose = |from: &[Candidate]| choose_within(from, per_domain_max);
         if let Some(nodes) = preferred {
             // A device also seems slow while its connection is paced.
             let slow = free.iter().filter(|c| io.devices.is_unresponsive(&map, c.device, now));
@@ -470,7 +482,7 @@ impl<'a> GroupWrite<'a> {
                 near.extend(slow.filter(|c| nodes.contains(&c.node)));
                 chosen = choose(&near);
             }
-            if chosen.len() >= count || !is_needed {
+            if chosen.len() >= count || hedged.is_some() {
                 return chosen;
             }
         }
@@ -482,11 +494,28 @@ impl<'a> GroupWrite<'a> {
         choose(&free)
     }
 
+    /// The domains in which each block may end up, other than the `hedged` one.
+    fn occupied_domains(&self, table: &Domains, hedged: Option<usize>) -> Vec<DomainId> {
+        if table.is_empty() {
+            return Vec::new();
+        }
+        let map = self.io.view.map();
+        let domains_of = |block: &BlockWrite| -> BTreeSet<DomainId> {
+            block
+                .devices()
+                .filter_map(|id| map.device(id))
+                .map(|entry| table.of(entry.node))
+                .collect()
+        };
+        let others = self.blocks.iter().enumerate().filter(|(index, _)| Some(*index) != hedged);
+        others.flat_map(|(_, block)| domains_of(block)).collect()
+    }
+
     /// The nodes to write to, if the caller cannot stay connected to all (decision 45).
-    fn preferred_nodes(&self, all: &[Candidate]) -> Option<Vec<u32>> {
+    fn preferred_nodes(&self, all: &[Candidate], table: &Domains) -> Option<Vec<u32>> {
         let count = self.io.caller.write_peers_max()?.max(self.blocks.len());
         (self.placement() == Placement::LeastLoaded)
-            .then(|| preferred_nodes(self.pg.session, all, count))
+            .then(|| preferred_nodes(self.pg.session, all, table, count))
     }
 
     fn placement(&self) -> Placement {

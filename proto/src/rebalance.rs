@@ -65,6 +65,33 @@ pub struct RebalanceReport {
     /// Bytes that the devices have sent since the server started.
     #[prost(uint64, tag = "3")]
     pub moved_bytes: u64,
+    /// The groups whose home the node serves.
+    #[prost(message, required, tag = "4")]
+    pub spread: DomainSpread,
+}
+
+/// Counts of parity groups by their spread over the failure domains.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct DomainSpread {
+    /// The number of partitions that the counts cover.
+    #[prost(uint32, tag = "1")]
+    pub partitions: u32,
+    /// Groups with a block that is due to move to another domain.
+    #[prost(uint64, tag = "2")]
+    pub uneven_groups: u64,
+    /// Groups with parity that the loss of one domain would make unreadable.
+    #[prost(uint64, tag = "3")]
+    pub exposed_groups: u64,
+}
+
+impl DomainSpread {
+    const fn plus(self, other: Self) -> Self {
+        Self {
+            partitions: self.partitions.saturating_add(other.partitions),
+            uneven_groups: self.uneven_groups.saturating_add(other.uneven_groups),
+            exposed_groups: self.exposed_groups.saturating_add(other.exposed_groups),
+        }
+    }
 }
 
 impl RebalanceReport {
@@ -73,6 +100,7 @@ impl RebalanceReport {
         let mut sum = Self::default();
         for one in reports {
             sum.devices.extend(one.devices);
+            sum.spread = sum.spread.plus(one.spread);
             sum.rebuilding |= one.rebuilding;
             sum.moved_bytes = sum.moved_bytes.saturating_add(one.moved_bytes);
         }
@@ -181,6 +209,9 @@ pub struct RebalanceStatus {
     /// [`SliceBalance::write_limit_bytes`] for a client that writes to all slices.
     #[prost(uint64, optional, tag = "8")]
     pub write_limit_bytes: Option<u64>,
+    /// Absent without failure domains, and until all groups are counted.
+    #[prost(message, optional, tag = "9")]
+    pub spread: Option<DomainSpread>,
 }
 
 impl RebalanceStatus {

@@ -43,6 +43,8 @@ pub struct ServerSpec {
     pub reactors: Option<u32>,
     /// `slice` in `[node]`.
     pub slice: Option<String>,
+    /// `domain` in `[node]`.
+    pub domain: Option<String>,
     /// `listen` in `[metrics]`.
     pub metrics: Option<String>,
     /// `show_names` in `[metrics]`. It needs `metrics`.
@@ -77,6 +79,7 @@ impl ServerSpec {
             shards: None,
             reactors: None,
             slice: None,
+            domain: None,
             metrics: None,
             show_names: false,
             log,
@@ -184,6 +187,7 @@ impl ClusterSpec {
         text.extend(server.buffer_bytes.map(|bytes| format!("buffers = {bytes}\n")));
         text.extend(server.shards.map(|count| format!("shards = {count}\n")));
         text.extend(server.reactors.map(|count| format!("reactors = {count}\n")));
+        text.extend(server.domain.iter().map(|name| format!("domain = \"{name}\"\n")));
         text.extend(server.slice.iter().map(|name| format!("slice = \"{name}\"\n")));
         text += &format!("\n[log]\n{}\n", server.log.keys(&directory.join("log")));
         for (number, device) in server.devices.iter().enumerate() {

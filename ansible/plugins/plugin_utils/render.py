@@ -111,6 +111,7 @@ def managed_tables(host: Settings, metrics: str | None, log_level: str | None) -
     node = {
         "listen": endpoint(host["address"], host["port"]),
         **{key: host[key] for key in (*keys, "io_driver", "punch_holes", "witness", "slice")},
+        "domain": host["domain"],
         "log_level": log_level,
     }
     auth = {key: host[key] for key in ("munge_socket", "admin_group", "encryption")}

@@ -58,7 +58,7 @@ SAME_ON_SERVERS = (
     "qos_rules",
 )
 SAME_ON_SERVERS_AND_CLIENTS = ("auth", "encryption", "munge_key_file")
-SLICE = r"[A-Za-z0-9][\w.-]{0,31}"
+NAME = r"[A-Za-z0-9][\w.-]{0,31}"
 KEY = r"[A-Za-z0-9_-]+"
 VARIABLE_OF_TABLE = {
     "rail": "rails",
@@ -228,8 +228,9 @@ def check_host(host: Settings) -> Problems:
             yield f"{PREFIX}{name} must be {RANGES[name][0]} to {RANGES[name][1]}, not {value}"
     if host["version"] and not re.fullmatch(r"\d[\w.+~]*-[\w.+~]+", host["version"]):
         yield f"burstbay_version must be VERSION-RELEASE, such as 0.4.0-1, not {host['version']}"
-    if host["slice"] is not None and not re.fullmatch(SLICE, host["slice"], re.ASCII):
-        yield "burstbay_slice must be 1 to 32 letters, digits, dots, hyphens and underscores"
+    for name in ("slice", "domain"):
+        if host.get(name) is not None and not re.fullmatch(NAME, host[name], re.ASCII):
+            yield f"{PREFIX}{name} must be 1 to 32 letters, digits, dots, hyphens and underscores"
     if "server" in host["roles"]:
         yield from _server(host)
 

@@ -107,6 +107,7 @@ fn converge(state: &mut ClusterState) -> Result<(usize, Duration), String> {
             backfilled: &filled,
             load: &BTreeMap::new(),
             impaired: &BTreeSet::new(),
+            domains: &bb_cluster::Domains::default(),
         };
         let (next, took) = timed(|| plan(&state.map, &known, &limits));
         longest = longest.max(took);

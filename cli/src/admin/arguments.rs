@@ -262,6 +262,12 @@ pub enum ClusterCommand {
     /// Exit status: 0 if the drain has started and, with --wait, the node is empty; 3 if it cannot
     /// be emptied or the wait timed out; 1 if the drain is refused or fails.
     Drain(super::drain::DrainArgs),
+    /// Stop a failure domain, such as a rack, for maintenance
+    Domain {
+        /// The operation
+        #[command(subcommand)]
+        command: super::domain::DomainCommand,
+    },
     #[expect(missing_docs, reason = "the help is that of the arguments")]
     RestoreQuorum(super::restore_quorum::Arguments),
 }

@@ -32,6 +32,9 @@ pub struct EjectArgs {
     /// Show the progress of the rebuild until it ends
     #[arg(long)]
     pub wait: bool,
+    /// Only show the effect; the exit status is 1 if the cluster would refuse
+    #[arg(long, conflicts_with = "wait")]
+    pub dry_run: bool,
 }
 
 /// Previews, confirms and ejects. Returns the exit status.
@@ -84,27 +87,30 @@ async fn eject(
         }
         let text = preview_text(&view.map, node, &preview) + &space.text();
         // The preview belongs to the question, so it must be visible even if the output is not.
-        if !what.yes && (as_json || std::io::stdin().is_terminal()) {
+        let asks = !what.yes && !what.dry_run;
+        if asks && (as_json || std::io::stdin().is_terminal()) {
             let _ = write!(std::io::stderr(), "{text}");
         } else if !as_json {
             let _ = write!(std::io::stdout(), "{text}");
         }
         check(&preview)?;
-        if !what.yes {
+        if asks {
             let question =
                 format!("Eject node {}? It can return only as a new, empty node.", node.id);
             confirm::require_terminal().and_then(|()| confirm::ask(&question)).map_err(cannot)?;
         }
-        let reply = ask(false).await?;
-        check(&reply)?;
-        epoch = reply.epoch;
+        if !what.dry_run {
+            let reply = ask(false).await?;
+            check(&reply)?;
+            epoch = reply.epoch;
+        }
     }
     let result = if as_json {
         let risk = &preview.risk;
         json!({
             "node": node.id,
             "address": node.address,
-            "ejected": true,
+            "ejected": preview.ejected || !what.dry_run,
             "already_ejected": preview.ejected,
             "blocks": risk.blocks,
             "bytes": risk.bytes,
@@ -120,6 +126,8 @@ async fn eject(
         .to_string()
     } else if preview.ejected {
         format!("node {} is already ejected", node.id)
+    } else if what.dry_run {
+        format!("node {} can be ejected; nothing was changed", node.id)
     } else {
         format!("ejected node {}", node.id)
     };

@@ -8,6 +8,7 @@ mod confirm;
 pub mod data;
 pub mod device;
 pub mod dispatch;
+pub mod domain;
 pub mod drain;
 pub mod eject;
 pub mod events;

@@ -103,6 +103,12 @@ fn heading(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
     if map.has_named_slices() {
         writeln!(out, "slices   {}", slices(map))?;
     }
+    if let Some(summary) = bb_health::domains::summary(health) {
+        writeln!(out, "domains  {summary}")?;
+        for domain in bb_health::domains::lines(health) {
+            writeln!(out, "         {domain}")?;
+        }
+    }
     writeln!(out, "rebuild  {}", health.rebuild.text())?;
     if let Some(status) = &health.rebalance {
         writeln!(out, "balance  {}", bb_health::rebalance::text(status))?;

@@ -20,6 +20,7 @@ mod damage;
 mod destructive_faults;
 mod devices;
 mod direct_changes;
+mod domains;
 mod drain;
 mod eject;
 mod encryption;

@@ -42,6 +42,7 @@ fn is_balanced(map: &ClusterMap) -> bool {
         backfilled: &BTreeSet::new(),
         load: &BTreeMap::new(),
         impaired: &BTreeSet::new(),
+        domains: &bb_cluster::Domains::default(),
     };
     let plan = bb_cluster::plan(map, &input, &PlanLimits::default());
     map.partitions.iter().all(|entry| entry.filling.is_empty())

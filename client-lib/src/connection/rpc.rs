@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{ClusterMap, MapDelta};
+use bb_cluster::{ClusterMap, Domains, MapDelta};
 use bb_pgio::{ChunkSize, Obstacle, Primary, partition_lost, while_current};
 use bb_proto::meta::{self, GetMap, GetMapReply};
 use bb_proto::{Code, Incarnation, Kind, NodeId, PartitionId, ServiceClass, Tick};
@@ -45,6 +45,7 @@ struct Inner {
     seeds: Vec<Address>,
     map: RefCell<Rc<ClusterMap>>,
     chunk_size: Cell<ChunkSize>,
+    domains: RefCell<Rc<Domains>>,
     tick: Cell<Tick>,
     refreshing: Cell<bool>,
     refreshed: Notify,
@@ -109,6 +110,7 @@ impl Rpc {
             seeds,
             map: RefCell::new(Rc::new(ClusterMap::default())),
             chunk_size: Cell::default(),
+            domains: RefCell::default(),
             tick: Cell::new(Tick(0)),
             refreshing: Cell::new(false),
             refreshed: Notify::new(),
@@ -556,6 +558,7 @@ impl Rpc {
         };
         if map.epoch >= self.map().epoch {
             self.0.caller.set_rails(&map.rails());
+            self.0.domains.replace(Rc::new(Domains { by_node: reply.domains.clone() }));
             *self.0.map.borrow_mut() = Rc::new(map);
         }
         Ok(())
@@ -650,6 +653,10 @@ impl bb_pgio::View for Rpc {
     fn refresh(&self) -> Pin<Box<dyn Future<Output = ()>>> {
         let rpc = self.clone();
         Box::pin(async move { rpc.refresh_map_for(rpc.wait_until(rpc.deadline())).await })
+    }
+
+    fn domains(&self) -> Rc<Domains> {
+        self.0.domains.borrow().clone()
     }
 
     fn slice(&self) -> Option<Rc<str>> {

@@ -6,8 +6,8 @@ use prost::Message;
 use super::{Effect, Outcome};
 use crate::annex::{Annex, AnnexChange, Impairments, Outage};
 use crate::command::{
-    ANNEX_VERSION, CommandResult, FORMAT_11_VERSION, FORMAT_12_VERSION, FORMAT_13_VERSION,
-    FORMAT_16_VERSION, SYNC_AGE_VERSION, TREES_VERSION, WRITE_BACK_VERSION,
+    ANNEX_VERSION, CommandResult, DOMAINS_VERSION, FORMAT_11_VERSION, FORMAT_12_VERSION,
+    FORMAT_13_VERSION, FORMAT_16_VERSION, SYNC_AGE_VERSION, TREES_VERSION, WRITE_BACK_VERSION,
 };
 use crate::event::{Event, EventKind};
 use crate::map::{ClusterMap, NodeState};
@@ -57,6 +57,14 @@ impl ClusterState {
             }
             AnnexChange::SyncAge(0) => return Err("sync-age must be at least 1 s".into()),
             AnnexChange::SyncAge(seconds) => set_sync_age(&mut next, *seconds),
+            AnnexChange::SetDomain(new) => {
+                next.domain_record.get_or_insert_default().set(&self.map, new)?;
+                next.has_format_12 = true;
+                next.has_format_13 = true;
+            }
+            AnnexChange::StopDomain(order) => {
+                next.domain_record.get_or_insert_default().stop(&self.map, self.tick, order)?;
+            }
             AnnexChange::Record(()) => events.iter().for_each(|one| self.events.append_once(one)),
             AnnexChange::Impairments(new) => set_impairments(&mut next, &self.map, new)?,
             AnnexChange::Fence(fence) => next.fencing.admit(&self.map, self.tick, fence)?,
@@ -74,7 +82,9 @@ impl ClusterState {
             return Ok(Effect::Unchanged);
         }
         // The proposer has asked all nodes.
-        if next.has_format_16 {
+        if next.domain_record.is_some() {
+            self.map.command_version = self.map.command_version.max(DOMAINS_VERSION);
+        } else if next.has_format_16 {
             self.map.command_version = self.map.command_version.max(FORMAT_16_VERSION);
         } else if next.sync_age_seconds.is_some() {
             self.map.command_version = self.map.command_version.max(SYNC_AGE_VERSION);
@@ -110,6 +120,9 @@ impl ClusterState {
         let is_down = |id| map.node(NodeId(id)).is_some_and(|node| node.state() == NodeState::Down);
         next.outages.retain(|outage| is_down(outage.node));
         next.impairments.retain(|impairment| is_member(map, impairment.node));
+        if let Some(record) = &mut next.domain_record {
+            record.follow(map);
+        }
         if next != self.annex {
             self.annex = Annex { epoch: map.epoch, ..next };
         }

@@ -90,13 +90,22 @@ impl ClusterState {
     fn change(&mut self, change: &Change, executed: &mut CommandResult) -> Outcome {
         let tick = self.tick;
         let map = &mut self.map;
+        let domains = self.annex.domains();
         match change {
             Change::Create(_) => Err("the cluster already exists".into()),
             Change::Tick(tick) => self.advance(Tick(tick.tick)),
             Change::Join(join) => nodes::join(map, join, executed),
-            Change::Started(started) => nodes::started(map, started),
-            Change::Down(name) => nodes::down(map, tick, *name, map.backups.max(1) as usize),
-            Change::Suspend(name) => nodes::down(map, tick, *name, usize::MAX),
+            Change::Started(started) => {
+                let companions = domains.down_with(map, started.node).unwrap_or_default();
+                let effect = nodes::started(map, started)?;
+                nodes::renew_grace(map, tick, &companions);
+                Ok(effect)
+            }
+            Change::Down(name) => {
+                let is_allowed = !nodes::is_mass_failure(map, domains, tick, [name.node]);
+                nodes::down(map, tick, *name, is_allowed)
+            }
+            Change::Suspend(name) => nodes::down(map, tick, *name, true),
             Change::Eject(ejection) => nodes::eject(map, *ejection, executed),
             Change::Damaged(name) => nodes::damaged(map, tick, *name),
             Change::Leave(leave) => nodes::leave(map, *leave, executed),

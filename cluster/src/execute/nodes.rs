@@ -1,11 +1,14 @@
 //! Commands for the life cycle of nodes and devices.
 
+use std::collections::BTreeSet;
+
 use bb_proto::{NodeId, PartitionId, Tick};
 
 use super::{Effect, Outcome};
 use crate::command::{
     CommandResult, DeviceIncarnation, Ejection, Join, Leave, NodeIncarnation, SetSlice, Started,
 };
+use crate::domains::DomainRecord;
 use crate::eject::membership_digest;
 use crate::failover::{fail_over, recreate_empty};
 use crate::limits::{MASS_FAILURE_TICKS, NAME_BYTES_MAX, NODES_MAX};
@@ -163,12 +166,22 @@ pub(super) fn set_slice(map: &mut ClusterMap, new: &SetSlice) -> Outcome {
     Ok(Effect::Changed)
 }
 
-/// Marks a node down, unless `recent_max` other nodes went down recently.
+/// Begins the grace periods of `nodes` again. When a domain returns after a long outage, its slower
+/// nodes would otherwise be ejected at once.
+pub(super) fn renew_grace(map: &mut ClusterMap, tick: Tick, nodes: &[u32]) {
+    for id in nodes {
+        if let Some(entry) = map.node_mut(*id).filter(|entry| entry.state() == NodeState::Down) {
+            entry.down_since = tick.0.max(1);
+        }
+    }
+}
+
+/// Marks a node down. `is_allowed` is false if too many others went down recently.
 pub(super) fn down(
     map: &mut ClusterMap,
     tick: Tick,
     name: NodeIncarnation,
-    recent_max: usize,
+    is_allowed: bool,
 ) -> Outcome {
     let entry = node(map, name.node)?;
     if entry.incarnation != name.incarnation {
@@ -180,23 +193,32 @@ pub(super) fn down(
     if entry.state == NodeState::Down as i32 {
         return Ok(Effect::Unchanged);
     }
-    if entry.voter != 0 && !super::voters::majority_without(map, name.node) {
+    if entry.voter != 0 && !map.has_majority_without(&[name.node]) {
         return Err(format!("the voters would lose quorum without node {}", entry.id));
     }
-    if recently_down_count(map, tick, name.node) >= recent_max {
+    if !is_allowed {
         return Err(format!("K nodes already went down within {MASS_FAILURE_TICKS} ticks"));
     }
     mark_down(map, tick, name.node);
     Ok(Effect::Changed)
 }
 
-/// Counts the other nodes that went down within [`MASS_FAILURE_TICKS`] and are still down.
-pub(crate) fn recently_down_count(map: &ClusterMap, tick: Tick, node: u32) -> usize {
+/// Whether `nodes` make more than K failures, together with those that went down within
+/// [`MASS_FAILURE_TICKS`] and are still down.
+pub(crate) fn is_mass_failure(
+    map: &ClusterMap,
+    domains: &DomainRecord,
+    tick: Tick,
+    nodes: impl IntoIterator<Item = u32>,
+) -> bool {
     let is_recent = |n: &&NodeEntry| {
         n.state == NodeState::Down as i32
             && tick.0 < n.down_since.saturating_add(MASS_FAILURE_TICKS)
     };
-    map.nodes.iter().filter(|n| n.id != node).filter(is_recent).count()
+    let failed: BTreeSet<u32> =
+        map.nodes.iter().filter(is_recent).map(|node| node.id).chain(nodes).collect();
+    let tolerated = map.backups.max(1) as usize;
+    failed.len() > tolerated && domains.table().failures(map, &failed) > tolerated
 }
 
 fn mark_down(map: &mut ClusterMap, tick: Tick, id: u32) {
@@ -256,7 +278,7 @@ pub(super) fn eject(
     if entry.is_active() {
         return Err(format!("node {id} is active and may hold a lease"));
     }
-    if !super::voters::majority_without(map, id) {
+    if !map.has_majority_without(&[id]) {
         return Err(format!("the voters would lose quorum without node {id}"));
     }
     let incarnation = entry.incarnation;

@@ -9,11 +9,6 @@ use super::{Effect, Outcome};
 use crate::command::{VoterChange, Voters};
 use crate::map::{ClusterMap, NodeEntry};
 
-/// Whether a majority of voters is active without `node`.
-pub(super) fn majority_without(map: &ClusterMap, node: u32) -> bool {
-    is_majority(map, |n| n.voter != 0, |n| n.is_active() && n.id != node)
-}
-
 fn is_majority(
     map: &ClusterMap,
     votes: impl Fn(&NodeEntry) -> bool,

@@ -90,7 +90,8 @@ impl Round<'_> {
         complete
     }
 
-    /// Returns the emptiest node that the entry does not list and that can accept another backfill.
+    /// Returns the emptiest node that the entry does not list and that can accept another backfill,
+    /// in a domain with the fewest of its replicas.
     pub(super) fn target(
         &self,
         id: u32,
@@ -101,6 +102,10 @@ impl Round<'_> {
         if self.tally.get(entry.primary).backfills_out >= most {
             return None;
         }
+        let staying: Vec<u32> = entry
+            .all_nodes()
+            .filter(|node| !self.tally.get(*node).condition.sheds_roles())
+            .collect();
         self.tally
             .nodes()
             .filter(|(node, load)| load.backfills_in < most && !entry.includes(*node))
@@ -108,7 +113,8 @@ impl Round<'_> {
             .min_by_key(|(node, load)| {
                 let busy = self.input.load.get(&NodeId(*node)).copied().unwrap_or(0) / 100;
                 let weight = weight(HashPurpose::Partition, id, *node);
-                (load.condition, load.replicas, busy, std::cmp::Reverse(weight))
+                let crowding = self.input.domains.count_beside(*node, staying.iter().copied());
+                (load.condition, crowding, load.replicas, busy, std::cmp::Reverse(weight))
             })
             .map(|(node, _)| node)
     }

@@ -1,7 +1,7 @@
 //! Rebalances replicas and primaries once no partition is degraded. Each move narrows the gap
 //! between two nodes that differ by at least two, so rebalancing terminates.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Round;
 use crate::map::PartitionEntry;
@@ -11,13 +11,7 @@ impl Round<'_> {
     pub(super) fn balance_replicas(&mut self) {
         let mut movable: BTreeMap<u32, Vec<(u32, &PartitionEntry)>> = BTreeMap::new();
         for (id, entry) in self.unchanged() {
-            // A replica that is being shed would be removed instead of the one that is to move.
-            let is_shedding =
-                entry.replicas().any(|node| self.tally.get(node).condition.sheds_roles());
-            if entry.filling.is_empty()
-                && entry.replica_count() == self.target_replicas
-                && !is_shedding
-            {
+            if self.is_movable(entry) {
                 entry
                     .replicas()
                     .for_each(|node| movable.entry(node).or_default().push((id, entry)));
@@ -33,6 +27,13 @@ impl Round<'_> {
         }
     }
 
+    /// Whether the partition has its replicas, and none is moving.
+    pub(super) fn is_movable(&self, entry: &PartitionEntry) -> bool {
+        // A replica that is being shed would be removed instead of the one that is to move.
+        let is_shedding = entry.replicas().any(|node| self.tally.get(node).condition.sheds_roles());
+        entry.filling.is_empty() && entry.replica_count() == self.target_replicas && !is_shedding
+    }
+
     fn next_move<'e>(
         &self,
         movable: &BTreeMap<u32, Vec<(u32, &'e PartitionEntry)>>,
@@ -42,17 +43,27 @@ impl Round<'_> {
             self.tally.nodes().map(|(node, load)| (load.replicas, node)).collect();
         by_count.sort_unstable();
         for (many, from) in by_count.iter().rev() {
+            let candidates = movable.get(from).map_or(&[][..], Vec::as_slice);
+            // Unequal domains stay unbalanced, so each round must rule them out quickly.
+            let mut barred = BTreeSet::new();
             for (few, to) in by_count.iter().take_while(|(few, _)| few + 2 <= *many) {
                 let settled = self.input.is_stable(self.map, *to, self.limits);
                 if !settled || self.tally.get(*to).backfills_in >= most {
                     continue;
                 }
+                let domain = self.input.domains.of(*to);
+                if barred.contains(&domain)
+                    || !candidates.iter().any(|(_, entry)| self.keeps_spread(entry, *from, *to))
+                {
+                    barred.insert(domain);
+                    continue;
+                }
                 let fits = |(id, entry): &&(u32, &PartitionEntry)| {
                     !self.changes.contains_key(id)
                         && !entry.includes(*to)
+                        && self.keeps_spread(entry, *from, *to)
                         && self.tally.get(entry.primary).backfills_out < most
                 };
-                let candidates = movable.get(from).map_or(&[][..], Vec::as_slice);
                 // Prefer moving a backup: a primary would have to hand over first.
                 let found = candidates
                     .iter()

@@ -1,10 +1,11 @@
 //! The planner: a pure function that computes the Raft leader's next commands. It restores missing
-//! replicas first, then empties impaired and draining nodes, then rebalances, then adjusts the
-//! voters. Repeated planning converges.
+//! replicas first, then empties impaired and draining nodes, then spreads replicas over the
+//! domains, then rebalances, then adjusts the voters. Repeated planning converges.
 
 mod backfill;
 mod balance;
 mod evacuate;
+mod spread;
 mod tally;
 mod voters;
 
@@ -15,6 +16,7 @@ use bb_proto::{NodeId, PartitionId};
 
 pub use self::voters::voter_target;
 use crate::command::{Change, Command, NewReplicas, Reconfigure};
+use crate::domains::Domains;
 use crate::map::{ClusterMap, PartitionEntry};
 use tally::{Condition, Tally};
 
@@ -31,6 +33,8 @@ pub struct PlanInput<'a> {
     pub load: &'a BTreeMap<NodeId, u32>,
     /// Nodes that run, but should hold no role.
     pub impaired: &'a BTreeSet<NodeId>,
+    /// The failure domains.
+    pub domains: &'a Domains,
 }
 
 impl PlanInput<'_> {
@@ -101,6 +105,7 @@ pub fn plan(map: &ClusterMap, input: &PlanInput<'_>, limits: &PlanLimits) -> Pla
     if is_complete {
         // Move replicas only when none is missing.
         round.evacuate(Condition::Draining);
+        round.spread_replicas();
         round.balance_replicas();
         round.balance_primaries();
     }
@@ -140,7 +145,7 @@ impl<'a> Round<'a> {
     fn new(map: &'a ClusterMap, input: &'a PlanInput<'a>, limits: &'a PlanLimits) -> Self {
         let wanted = (1 + map.backups as usize).min(map.data_nodes().count()).max(1);
         let mut tally = Tally::new(map, input.impaired);
-        let surplus = tally.project(map, wanted);
+        let surplus = tally.project(map, input.domains, wanted);
         Self {
             map,
             input,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bb_proto::NodeId;
 
+use crate::domains::Domains;
 use crate::map::{ClusterMap, NodeEntry, PartitionEntry};
 
 /// How suitable a node is for roles, from best to worst.
@@ -103,13 +104,19 @@ impl Tally {
     }
 
     /// For each partition with more replicas and backfill targets than `wanted`, discounts the one
-    /// in the worst condition, or else the fullest one. Returns those nodes by partition. On a tie,
-    /// a backup goes before a backfill target, whose work would be lost, and the primary goes last.
-    pub(super) fn project(&mut self, map: &ClusterMap, wanted: usize) -> BTreeMap<u32, u32> {
+    /// in the worst condition, or else the fullest one in the most crowded domain. Returns those
+    /// nodes by partition. On a tie, a backup goes before a backfill target, whose work would be
+    /// lost, and the primary goes last.
+    pub(super) fn project(
+        &mut self,
+        map: &ClusterMap,
+        domains: &Domains,
+        wanted: usize,
+    ) -> BTreeMap<u32, u32> {
         let mut surplus = BTreeMap::new();
         for (id, entry) in map.numbered().filter(|(_, entry)| map.is_active(entry.primary)) {
             if entry.all_nodes().count() > wanted
-                && let Some(node) = self.fullest(entry)
+                && let Some(node) = self.fullest(entry, domains)
             {
                 self.remove(node);
                 surplus.insert(id, node);
@@ -118,13 +125,16 @@ impl Tally {
         surplus
     }
 
-    fn fullest(&self, entry: &PartitionEntry) -> Option<u32> {
+    fn fullest(&self, entry: &PartitionEntry, domains: &Domains) -> Option<u32> {
         let backups = entry.backups.iter().map(|id| (*id, 2));
         let filling = entry.filling.iter().map(|id| (*id, 1));
         backups
             .chain(filling)
             .chain([(entry.primary, 0)])
-            .max_by_key(|(id, kind)| (self.get(*id).condition, self.get(*id).replicas, *kind, *id))
+            .max_by_key(|(id, kind)| {
+                let crowding = domains.count_beside(*id, entry.all_nodes());
+                (self.get(*id).condition, crowding, self.get(*id).replicas, *kind, *id)
+            })
             .map(|(id, _)| id)
     }
 }

@@ -3,7 +3,11 @@
 use super::tally::Condition;
 use super::{PlanInput, PlanLimits};
 use crate::command::{Change, Command, VoterChange, Voters};
+use crate::domains::Domains;
 use crate::map::{ClusterMap, NodeEntry};
+
+/// The worst rank of a node that may be preferred to a better one for its domain.
+const RANK_HEALTHY_MAX: u32 = 4;
 
 /// Returns the number of voters for `eligible` nodes. An even number tolerates no more failures
 /// than the odd number below it. With two nodes both vote, because neither can tell alone what the
@@ -37,7 +41,10 @@ pub(super) fn plan_voters(
     let mut eligible: Vec<(u32, &NodeEntry)> =
         map.nodes.iter().filter_map(|n| Some((rank(n)?, n))).collect();
     eligible.sort_by_key(|(rank, n)| (*rank, n.id));
-    let dismissed = eligible.split_off(voter_target(map, eligible.len()));
+    let target = voter_target(map, eligible.len());
+    let healthy = eligible.partition_point(|(rank, _)| *rank <= RANK_HEALTHY_MAX);
+    spread(&mut eligible[..healthy], known.domains, target);
+    let dismissed = eligible.split_off(target);
     // Raft messages no longer reach a voter that the map has dropped. The voters that stay must
     // therefore be a majority of the present ones, and the others go in a later round.
     let is_live_voter = |(_, n): &(u32, &NodeEntry)| n.voter != 0 && n.is_active();
@@ -65,4 +72,16 @@ pub(super) fn plan_voters(
         .map(|n| VoterChange { node: n.id, seen: n.voter, votes: chosen(n) })
         .collect();
     (!voters.is_empty()).then(|| Change::Voters(Voters { voters }).into())
+}
+
+/// Gives each of the first `count` places to the best node in a domain with the fewest places.
+fn spread(ranked: &mut [(u32, &NodeEntry)], domains: &Domains, count: usize) {
+    for place in 0..count {
+        let crowding = |at: &usize| {
+            domains.count_beside(ranked[*at].1.id, ranked[..place].iter().map(|(_, node)| node.id))
+        };
+        if let Some(best) = (place..ranked.len()).min_by_key(crowding) {
+            ranked[place..=best].rotate_right(1);
+        }
+    }
 }

@@ -3,6 +3,7 @@
 mod commands;
 mod common;
 mod diagnose;
+mod domains;
 mod eject;
 mod events;
 mod failure_detector;

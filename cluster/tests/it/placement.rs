@@ -52,7 +52,7 @@ proptest! {
         let rest: Vec<Candidate> =
             all.iter().copied().filter(|c| !members.contains(&c.device)).collect();
         let free = rest.iter().any(|c| !stay.contains(&c.node));
-        let other = choose_additional_members(rules, pg, &rest, &stay, 1, &mut random);
+        let other = choose_additional_members(rules, pg, &rest, Occupied::on(&stay), 1, &mut random);
         prop_assert!(!free || other.iter().all(|d| !stay.contains(&node_of(*d))));
     }
 }

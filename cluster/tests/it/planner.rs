@@ -10,7 +10,7 @@ use proptest::prelude::*;
 
 /// Plans and applies until the plan is empty, and returns the number of rounds. `seed` selects
 /// which backfills complete in each round.
-fn converge(state: &mut ClusterState, seed: u64) -> usize {
+pub fn converge(state: &mut ClusterState, seed: u64) -> usize {
     converge_without(state, seed, &BTreeSet::new())
 }
 
@@ -18,6 +18,7 @@ fn converge_without(state: &mut ClusterState, seed: u64, impaired: &BTreeSet<Nod
     let long: BTreeMap<NodeId, Duration> =
         state.map.nodes.iter().map(|n| (NodeId(n.id), Duration::from_secs(3600))).collect();
     let leader = state.map.nodes.iter().find(|n| n.is_active() && n.voter != 0).map_or(1, |n| n.id);
+    let domains = &state.annex.domains().table();
     for round in 0..3000 {
         let filling = |part: u64| -> BTreeSet<(PartitionId, NodeId)> {
             let all = (0_u32..).zip(&state.map.partitions);
@@ -30,7 +31,14 @@ fn converge_without(state: &mut ClusterState, seed: u64, impaired: &BTreeSet<Nod
         let leader = NodeId(leader);
         let mut next = plan(
             &state.map,
-            &PlanInput { leader, time_in_state: &long, backfilled: &filled, load: &none, impaired },
+            &PlanInput {
+                leader,
+                time_in_state: &long,
+                backfilled: &filled,
+                load: &none,
+                impaired,
+                domains,
+            },
             &PlanLimits::default(),
         );
         if next.is_empty() {
@@ -43,6 +51,7 @@ fn converge_without(state: &mut ClusterState, seed: u64, impaired: &BTreeSet<Nod
                     backfilled: &all,
                     load: &none,
                     impaired,
+                    domains,
                 },
                 &PlanLimits::default(),
             );
@@ -183,6 +192,7 @@ fn rebalancing_uses_a_new_node_but_not_a_restarted_one() {
         backfilled: &none.0,
         load: &none.1,
         impaired: &BTreeSet::new(),
+        domains: &Domains::default(),
     };
     assert!(!plan(&state.map, &known, &PlanLimits::default()).is_empty());
     let change = started(&state, id);

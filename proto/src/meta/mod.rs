@@ -170,6 +170,9 @@ pub struct GetMapReply {
     /// The encoded annex of the map (crate cluster), if the caller has an older one.
     #[prost(bytes = "vec", tag = "4")]
     pub annex: Vec<u8>,
+    /// With `map` or `delta`: a number for the failure domain of each node id (crate cluster).
+    #[prost(uint32, repeated, tag = "5")]
+    pub domains: Vec<u32>,
 }
 
 /// The identity under which calls on the backing file system run.

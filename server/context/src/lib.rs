@@ -24,7 +24,7 @@ use std::time::Duration;
 use bb_bfs::fencing::{Fencing, Waiter};
 use bb_bfs::process_id::ProcessId;
 use bb_bfs::{Bfs, BfsError, Writers};
-use bb_cluster::{Annex, ClusterMap, Event};
+use bb_cluster::{Annex, ClusterMap, Domains, Event};
 use bb_commitlog::{Log, StreamId};
 use bb_pgio::{Primary, View, partition_lost};
 use bb_proto::qos::Stamp;
@@ -145,6 +145,8 @@ pub struct Shared {
     pub rails: Vec<Rail>,
     /// This node's configured slice, which it enters in the map.
     pub slice: String,
+    /// This node's configured failure domain, or an empty string.
+    pub domain: String,
     /// The chunk size of new parity groups.
     pub chunk: bb_pgio::ChunkSize,
     /// Incarnation of this process.
@@ -156,6 +158,7 @@ pub struct Shared {
     security: OnceCell<Security>,
     map: RefCell<Rc<ClusterMap>>,
     annex: RefCell<Rc<Annex>>,
+    domains: RefCell<Rc<Domains>>,
     rules: RefCell<Rc<Rules>>,
     rules_stamp: Cell<Stamp>,
     /// Cache of node addresses. Replication frames go to the same few nodes.
@@ -183,6 +186,7 @@ impl Shared {
             address,
             rails: Vec::new(),
             slice: String::new(),
+            domain: String::new(),
             chunk: Default::default(),
             incarnation,
             lease: Lease::new(rt.clone()),
@@ -191,6 +195,7 @@ impl Shared {
             security: OnceCell::new(),
             map: RefCell::new(Rc::new(map)),
             annex: RefCell::default(),
+            domains: RefCell::default(),
             rules: RefCell::default(),
             rules_stamp: Cell::default(),
             addresses: RefCell::default(),
@@ -231,6 +236,7 @@ impl Shared {
             self.rules.replace(Rc::new(Rules::new(annex.rules())));
             self.rules_stamp.set(self.rules().stamp());
         }
+        self.domains.replace(Rc::new(annex.domains().table()));
         *self.annex.borrow_mut() = Rc::new(annex);
     }
 
@@ -362,6 +368,10 @@ impl Shared {
 impl View for Shared {
     fn map(&self) -> Rc<ClusterMap> {
         Self::map(self)
+    }
+
+    fn domains(&self) -> Rc<Domains> {
+        self.domains.borrow().clone()
     }
 
     fn observe_load(&self, _load: LoadReport) {}

@@ -27,7 +27,12 @@ impl Membership {
             (Some(change), _) => self.check_supported(change).await?,
             (
                 None,
-                Some(AnnexChange::Tree(_) | AnnexChange::JobRetention(_) | AnnexChange::SyncAge(_)),
+                Some(
+                    AnnexChange::Tree(_)
+                    | AnnexChange::JobRetention(_)
+                    | AnnexChange::SyncAge(_)
+                    | AnnexChange::StopDomain(_),
+                ),
             ) => {
                 self.check_annex_command(&command).await?;
             }

@@ -47,6 +47,9 @@ impl Membership {
             self.shared.set_annex(annex.clone());
             self.local.persist_annex(annex);
             self.publish(ViewChange { map: true, ..ViewChange::default() });
+            if self.must_stop_for_maintenance() {
+                self.changed.notify_all();
+            }
         }
     }
 

@@ -273,13 +273,14 @@ impl Membership {
                 let text = format!("the cluster has no node {}", request.node);
                 return Err(Failure::new(Code::Invalid, text));
             };
-            if node.has_left() {
-                return Ok(Judgement {
-                    map,
-                    node,
-                    survey: EjectSurvey::default(),
-                    verdict: Ok(()),
-                });
+            let verdict = match mode {
+                EjectMode::Automatic => {
+                    voter.replicated.state().annex.domains().check_ejection(&map, &node)
+                }
+                EjectMode::Requested | EjectMode::Forced => Ok(()),
+            };
+            if node.has_left() || verdict.is_err() {
+                return Ok(Judgement { map, node, survey: EjectSurvey::default(), verdict });
             }
             let survey = self.survey_risk(voter, &map, &node).await;
             self.check_term(voter, term)?;

@@ -42,6 +42,7 @@ impl Membership {
         }
         self.joined.set(true);
         self.enter_slice();
+        self.enter_domain();
         self.enable_format();
         self.changed.notify_all();
         self.publish(ViewChange { moves_replicas: true, ..ViewChange::default() });

@@ -224,6 +224,7 @@ impl Membership {
                 backfilled: &filled,
                 load: &BTreeMap::new(),
                 impaired: &state.annex.impaired().map(|found| NodeId(found.node)).collect(),
+                domains: &state.annex.domains().table(),
             };
             plan(&state.map, &known, &self.limits)
         };

@@ -7,6 +7,7 @@
 //! | `raft` | a voter: Raft storage, state machine and network |
 //! | `follower` | joining, lease renewal and map updates |
 //! | `annex` | distributing the annex of the map |
+//! | `domain` | the node's failure domain and its maintenance |
 //! | `events` | recording and reading cluster events |
 //! | `propose` | sending commands to the leader |
 //! | `leader` | the tick, lease grants, failure detection and planning |
@@ -30,6 +31,7 @@ mod admin;
 mod annex;
 mod blockers;
 mod device_loss;
+mod domain;
 mod eject;
 mod events;
 mod fence;

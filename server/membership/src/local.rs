@@ -17,7 +17,7 @@ use prost::Message;
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The newest version of the records of this stream.
-const FORMAT_VERSION: u32 = 9;
+const FORMAT_VERSION: u32 = 10;
 
 /// A record or snapshot of the stream. Fields that are set replace the previous values.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -87,7 +87,8 @@ impl LocalState {
     /// The oldest version that has all fields in use. An older release must refuse the record.
     const fn version(&self) -> u32 {
         match (&self.annex, self.shards) {
-            (Some(annex), _) if annex.has_format_16 => FORMAT_VERSION,
+            (Some(annex), _) if annex.domain_record.is_some() => FORMAT_VERSION,
+            (Some(annex), _) if annex.has_format_16 => 9,
             (Some(annex), _) if annex.sync_age_seconds.is_some() => 8,
             (Some(annex), _) if annex.has_format_14 => 7,
             (Some(annex), _) if annex.has_format_13 => 6,
@@ -206,6 +207,11 @@ impl LocalStore {
     /// The last annex that was persisted.
     pub(super) fn annex(&self) -> Annex {
         self.state.borrow().annex.clone().unwrap_or_default()
+    }
+
+    /// The failure domains. Unlike the shared annex, they are known before the node has joined.
+    pub(super) fn domains(&self) -> bb_cluster::Domains {
+        self.state.borrow().annex.as_ref().map(|annex| annex.domains().table()).unwrap_or_default()
     }
 
     /// The generation in which this process runs. It must restart to follow a later one.

@@ -167,6 +167,7 @@ impl Membership {
     /// Announces this incarnation with `Started`. Fails if the node may never rejoin with this log.
     pub(super) async fn announce(self: &Rc<Self>) -> Result<(), String> {
         self.enter_slice_early().await;
+        self.enter_domain_early().await;
         let started = Started {
             node: self.shared.node.0,
             log: self.log.identity().log.0.to_vec(),

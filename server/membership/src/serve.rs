@@ -63,7 +63,11 @@ impl Membership {
             self.sync_from_raft(voter);
         }
         let chunk_log2 = self.shared.chunk.encode();
-        let reply = GetMapReply { chunk_log2, ..self.map_update(request.epoch, request.deltas) };
+        let mut reply =
+            GetMapReply { chunk_log2, ..self.map_update(request.epoch, request.deltas) };
+        if request.epoch < self.shared.map().epoch {
+            reply.domains = self.local.domains().by_node;
+        }
         self.with_annex(reply, request.annex_epoch)
     }
 

@@ -1,9 +1,13 @@
 //! Judges a group's redundancy under a cluster map, and finds the blocks that must be replaced.
 //! These are pure functions; [`super::rebuild`] acts on them.
 
-use bb_cluster::{Candidate, ClusterMap, DeviceState, candidates};
+mod spread;
+
+use bb_cluster::{Candidate, ClusterMap, DeviceState, DomainRecord, candidates};
 use bb_mutants::Mutant;
 use bb_proto::{DeviceId, Member, NodeId, PgBody, PgDescriptor, Tick};
+
+use self::spread::Topology;
 
 /// Whether a group has more failed or corrupt members than parity blocks. `corrupt` is a bitmap.
 /// Offline members do not count, because they may return.
@@ -24,7 +28,7 @@ fn bitmap(members: &[Member], is_set: impl Fn(&Member) -> bool) -> u32 {
 enum Availability {
     Up,
     Draining,
-    /// Its node is down, and may be restarting.
+    /// Its node is down, and may be restarting or in maintenance.
     Offline,
     /// Its node has been down for longer than `rebuild_after_s`.
     Overdue,
@@ -44,6 +48,7 @@ pub struct Devices {
     /// Sorted by id.
     all: Vec<DeviceView>,
     spares: Vec<Candidate>,
+    topology: Topology,
 }
 
 /// Why a block must be replaced.
@@ -59,6 +64,8 @@ pub enum Reason {
     Draining,
     /// Its node holds another block of the group.
     Colocated,
+    /// Its failure domain holds at least two more blocks of the group than another one.
+    Uneven,
     /// Its device is fuller than others. Only a request of that device gives this reason.
     Rebalance,
 }
@@ -66,7 +73,7 @@ pub enum Reason {
 impl Reason {
     /// Whether the block is intact and available, so that a copy suffices.
     pub const fn is_move(self) -> bool {
-        matches!(self, Self::Draining | Self::Colocated | Self::Rebalance)
+        matches!(self, Self::Draining | Self::Colocated | Self::Uneven | Self::Rebalance)
     }
 }
 
@@ -80,7 +87,10 @@ pub struct Need {
 }
 
 /// The number of values of [`Assessment::urgency`].
-pub const URGENCIES: usize = 6;
+pub const URGENCIES: usize = REBUILD_URGENCIES + 2;
+/// The lower values. The others are for [`Reason::Uneven`], which does not count as a rebuild: a
+/// domain without space would keep that unfinished.
+pub const REBUILD_URGENCIES: usize = 6;
 
 /// The redundancy of one group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -93,20 +103,22 @@ pub struct Assessment {
     pub lost: bool,
     /// The group has parity, and two of its available blocks are on one node.
     pub colocated: bool,
+    /// The cluster has failure domains, and the loss of one would defeat the parity.
+    pub needs_a_domain: bool,
     /// Some block must be replaced, but no device is suitable.
     pub unplaceable: bool,
     /// The number of blocks that must be replaced and have a suitable device.
     pub pending: u32,
-    /// The first of those blocks.
+    /// The first of those blocks, or else one that should move to another domain.
     pub next: Option<Need>,
     /// Groups with lower values go first: the number of further failures that a degraded group
-    /// survives, or the highest value if `next` is a move.
+    /// survives, or a higher value if `next` is a move.
     pub urgency: usize,
 }
 
 impl Devices {
     /// The devices of `map` at `tick`.
-    pub fn of(map: &ClusterMap, tick: Tick) -> Self {
+    pub fn of(map: &ClusterMap, domains: &DomainRecord, tick: Tick) -> Self {
         let grace = u64::try_from(map.policy().rebuild_after_s()).ok();
         let all = map.devices.iter().map(|entry| {
             let node = map.node(NodeId(entry.node));
@@ -114,6 +126,7 @@ impl Devices {
                 None => Availability::Failed,
                 Some(node) if node.is_active() && map.is_draining(entry) => Availability::Draining,
                 Some(node) if node.is_active() => Availability::Up,
+                Some(node) if domains.maintenance_left(node.id, tick) > 0 => Availability::Offline,
                 Some(node)
                     if grace.is_some_and(|s| tick.0 >= node.down_since.saturating_add(s)) =>
                 {
@@ -123,7 +136,9 @@ impl Devices {
             };
             DeviceView { id: DeviceId(entry.id), node: entry.node, availability }
         });
-        Self { all: all.collect(), spares: candidates(map, None, |_| 0) }
+        let spares = candidates(map, None, |_| 0);
+        let topology = Topology::new(map, domains.table(), &spares);
+        Self { all: all.collect(), spares, topology }
     }
 
     /// These devices after the loss of `lost`.
@@ -221,9 +236,10 @@ impl Group<'_> {
             if assessment.next.is_none_or(|next| next.reason.is_move() && !reason.is_move()) {
                 assessment.next = Some(need);
                 let margin = margin.filter(|_| !reason.is_move());
-                assessment.urgency = margin.unwrap_or(URGENCIES).min(URGENCIES - 1);
+                assessment.urgency = margin.unwrap_or(URGENCIES).min(REBUILD_URGENCIES - 1);
             }
         }
+        self.assess_spread(gone | offline, &mut assessment);
         assessment
     }
 
@@ -252,13 +268,13 @@ impl Group<'_> {
             Reason::Rebalance if Mutant::RebalanceIgnoresNodes.is_active() => usize::MAX,
             Reason::Draining | Reason::Rebalance if self.parity == 0 => usize::MAX,
             Reason::Draining | Reason::Rebalance => now + 1,
-            Reason::Overdue => 1,
+            Reason::Overdue | Reason::Uneven => 1,
             Reason::Colocated => now,
         };
         let is_member = |id| self.members.iter().any(|member| member.id == id);
         let others = all.iter().filter(move |spare| !is_member(spare.device));
         let counted = others.map(move |spare| (*spare, self.others_on(spare.node, index)));
-        counted.filter(move |(_, count)| *count < limit)
+        counted.filter(move |(spare, count)| *count < limit && self.domain_admits(need, spare.node))
     }
 
     /// A corrupt block of a lost group that is worth reading again.
@@ -320,7 +336,10 @@ mod tests {
     }
 
     fn assess(map: &ClusterMap, tick: u64, group: &PgDescriptor, corrupt: u32) -> Assessment {
-        Devices::of(map, Tick(tick)).group(group, corrupt).unwrap().assess()
+        Devices::of(map, &DomainRecord::default(), Tick(tick))
+            .group(group, corrupt)
+            .unwrap()
+            .assess()
     }
 
     fn take_down(map: &mut ClusterMap, node: usize) {
@@ -345,7 +364,7 @@ mod tests {
         let mut map = map(6);
         let group = descriptor(2, &[10, 20, 30, 40]);
         map.nodes[0].draining = true;
-        assert_eq!(assess(&map, 0, &group, 0).urgency, URGENCIES - 1);
+        assert_eq!(assess(&map, 0, &group, 0).urgency, REBUILD_URGENCIES - 1);
         map.devices[2].set_state(DeviceState::Failed);
         let one_lost = assess(&map, 0, &group, 0);
         assert_eq!((one_lost.urgency, one_lost.next.unwrap().index), (1, 1));
@@ -370,6 +389,27 @@ mod tests {
         assert!(small.colocated && small.unplaceable && small.next.is_none());
         let moved = Some(Need { index: 1, reason: Reason::Colocated });
         assert_eq!(assess(&map(3), 0, &group, 0).next, moved);
+    }
+
+    #[test]
+    fn moves_respect_domains_and_slices_but_a_rebuild_takes_any_node() {
+        let mut map = map(6);
+        let names = (1..=6_u32).map(|node| (node, node.div_ceil(2).to_string())).collect();
+        let domains = DomainRecord { names, ..DomainRecord::default() };
+        let targets = |map: &ClusterMap, members: [u32; 3], reason| {
+            let devices = Devices::of(map, &domains, Tick(0));
+            let group = devices.group(&descriptor(1, &members), 0).unwrap();
+            let need = Need { index: 1, reason };
+            let mut nodes = Vec::from_iter(group.spares(need).map(|(spare, _)| spare.node));
+            nodes.dedup();
+            (nodes, group.assess().next == Some(need))
+        };
+        assert_eq!(targets(&map, [10, 20, 30], Reason::Uneven), (vec![5, 6], true));
+        assert_eq!(targets(&map, [10, 30, 50], Reason::Rebalance).0, [3, 4]);
+        assert_eq!(targets(&map, [10, 30, 50], Reason::Draining).0, [2, 3, 4, 6]);
+        assert_eq!(targets(&map, [10, 30, 50], Reason::Failed).0.len(), 6);
+        map.nodes[4..].iter_mut().for_each(|node| node.slice = "b".to_owned());
+        assert_eq!(targets(&map, [10, 20, 30], Reason::Uneven), (vec![], false));
     }
 
     #[test]

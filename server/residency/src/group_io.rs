@@ -61,6 +61,10 @@ impl View for SliceView {
         View::refresh(&*self.shared)
     }
 
+    fn domains(&self) -> Rc<bb_cluster::Domains> {
+        self.shared.domains()
+    }
+
     fn slice(&self) -> Option<Rc<str>> {
         Some(self.slice.clone())
     }

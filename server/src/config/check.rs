@@ -102,11 +102,17 @@ impl Validator<'_> {
         self.require(at, !is_group, text);
     }
 
-    fn slice(&mut self, raw: &Spanned<toml::Value>) -> String {
+    fn name(
+        &mut self,
+        key: &str,
+        raw: Option<&Spanned<toml::Value>>,
+        parse: fn(&str) -> Result<String, String>,
+    ) -> String {
+        let Some(raw) = raw else { return String::new() };
         let value = raw.get_ref();
         let is_name = value.is_str() || value.is_integer();
-        self.require(raw, is_name, "slice must be a name in quotes, or a whole number");
-        bb_cluster::parse_slice(&scalar_text(value)).unwrap_or_else(|rule| {
+        self.require(raw, is_name, format!("{key} must be a name in quotes, or a whole number"));
+        parse(&scalar_text(value)).unwrap_or_else(|rule| {
             self.require(raw, !is_name, rule);
             String::new()
         })
@@ -153,7 +159,8 @@ impl Validator<'_> {
                 huge_pages: node.huge_pages,
                 sizes: self.sizes(node),
                 witness: node.witness,
-                slice: node.slice.as_ref().map(|raw| self.slice(raw)).unwrap_or_default(),
+                slice: self.name("slice", node.slice.as_ref(), bb_cluster::parse_slice),
+                domain: self.name("domain", node.domain.as_ref(), bb_cluster::parse_domain),
                 restart: node.restart,
                 in_job: false,
                 nvme_timeout: Duration::from_secs(nvme_timeout),

@@ -115,6 +115,8 @@ pub struct NodeConfig {
     pub witness: bool,
     /// The node's slice, as the map names it.
     pub slice: String,
+    /// The node's failure domain, or an empty string.
+    pub domain: String,
     /// Whether the process restarts itself after the cluster marks it down. Otherwise it exits with
     /// status 75 and leaves the restart to its supervisor.
     pub restart: bool,

@@ -65,6 +65,7 @@ pub(super) struct RawNode {
     #[serde(default, deserialize_with = "flag")]
     pub(super) punch_holes: bool,
     pub(super) slice: Option<Spanned<toml::Value>>,
+    pub(super) domain: Option<Spanned<toml::Value>>,
     pub(super) io_driver: Option<Spanned<toml::Value>>,
     pub(super) log_level: Option<Spanned<toml::Value>>,
 }

@@ -36,7 +36,7 @@ fn sample_parses_and_shows_the_real_defaults() {
     assert!(config.cluster.join.is_empty() && config.node.restart);
     // Uncomment the lines that show a default.
     let is_example = |line: &str| {
-        ["join", "shards", "reactors", "memory", "_size", "expected_nodes", "partitions"]
+        ["join", "shards", "reactors", "memory", "_size", "expected_nodes", "partitions", "domain"]
             .iter()
             .any(|k| line.contains(k))
     };

@@ -174,6 +174,7 @@ impl Reactor {
             address: Address::from(config.node.listen.as_str()),
             rails: config.rails.clone(),
             slice: config.node.slice.clone(),
+            domain: config.node.domain.clone(),
             pool: pool.clone(),
             log,
             log_options: Options::default(),

@@ -253,7 +253,7 @@ async fn wait_until_unbound(rt: &Rt, address: &Address) {
     }
 }
 
-/// Waits for a termination signal or a fatal error.
+/// Waits for a termination signal, the maintenance of the node's domain, or a fatal error.
 async fn until_stopped(
     config: &Config,
     uring: &Uring,
@@ -262,7 +262,15 @@ async fn until_stopped(
     signals: OwnedFd,
 ) -> Result<(), DaemonError> {
     let signals = uring.adopt(signals);
-    let signal = std::pin::pin!(uring.poll_fd(&signals, libc::POLLIN));
+    let signal = async {
+        let maintenance = std::pin::pin!(node.membership().wait_for_maintenance());
+        let signal = std::pin::pin!(uring.poll_fd(&signals, libc::POLLIN));
+        if let future::Either::Left((result, _)) = future::select(signal, maintenance).await {
+            return result.map(drop);
+        }
+        tracing::info!("an administrator has stopped this node's domain for maintenance");
+        Ok(())
+    };
     let failed = async {
         let ends = std::pin::pin!(node.membership().wait_for_exit());
         match future::select(std::pin::pin!(node.log_failed()), ends).await {
@@ -292,7 +300,7 @@ async fn until_stopped(
         let taken_over = std::pin::pin!(taken_over);
         future::select(std::pin::pin!(failed), taken_over).await.factor_first().0
     };
-    match future::select(signal, std::pin::pin!(failed)).await {
+    match future::select(std::pin::pin!(signal), std::pin::pin!(failed)).await {
         future::Either::Left((signal, _)) => {
             signal
                 .map_err(|error| DaemonError::Os { context: "cannot wait for signals", error })?;

@@ -3,6 +3,7 @@
 use bb_cluster::{DeviceEntry, DeviceState, Event, slice_label};
 use bb_health::rates::Rates;
 use bb_health::{Health, HealthState, NodeHealth, Problem, smart, text};
+use bb_proto::Tick;
 use bb_proto::activity::{Counter, Counters, NodeActivity};
 use bb_proto::meta::NodeStatus;
 use bb_proto::rebalance::RebalanceStatus;
@@ -43,6 +44,7 @@ pub(super) fn document(health: &Health<'_>, details: &Details, names: &Names) ->
             "degraded_groups": health.groups.degraded,
         },
         "rebalance": health.rebalance.as_ref().map(rebalance),
+        "domains": bb_health::domains::summary(health),
         "encryption": bb_health::connections::encryption_text(health),
         "counter_names": Counter::NAMES,
         "nodes": Vec::from_iter(nodes),
@@ -106,6 +108,8 @@ fn node(health: &Health<'_>, node: &NodeHealth<'_>, activity: Option<&NodeActivi
         "address": node.entry.address,
         "state": node.state_text(),
         "slice": (!node.entry.witness).then(|| slice_label(&node.entry.slice)),
+        "domain": health.annex.domains().name(node.entry.id),
+        "maintenance": health.annex.domains().maintenance_left(node.entry.id, Tick(health.tick)) > 0,
         "since_ms": since_ms,
         "cause": text::line(cause.as_ref().unwrap_or(&node.error)),
         "memory": activity.and_then(|activity| activity.memory_bytes),

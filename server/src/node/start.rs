@@ -57,6 +57,8 @@ pub struct NodeResources {
     pub rails: Vec<bb_proto::Rail>,
     /// The node's slice. It replaces the one in the map.
     pub slice: String,
+    /// The node's failure domain, or an empty string.
+    pub domain: String,
     /// The buffer pool.
     pub pool: BufPool,
     /// The shard's ring of the commit log.
@@ -447,6 +449,7 @@ fn context(
     (shared.shard, shared.process_wide) = (shard, process_wide);
     shared.chunk = chunk;
     shared.rails.clone_from(&resources.rails);
+    shared.domain.clone_from(&resources.domain);
     shared.slice.clone_from(&resources.slice);
     if let Some(security) = &resources.security {
         shared.enable_auth(security.clone());

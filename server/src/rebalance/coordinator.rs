@@ -115,6 +115,7 @@ impl Coordinator {
             epoch: map.epoch,
             tick,
             moved_bytes: report.moved_bytes,
+            spread: Some(report.spread).filter(|spread| spread.partitions == map.partition_count()),
             write_limit_bytes: self.write_limit(map, None, &uses, now).filter(|_| is_complete),
             ..RebalanceStatus::default()
         };

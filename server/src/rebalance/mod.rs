@@ -108,6 +108,7 @@ impl Rebalancer {
             self.senders.borrow_mut().insert(device, sender);
         }
         let rebuilding = self.partitions.is_rebuilding();
-        RebalanceReport { devices, rebuilding, moved_bytes: self.moved_bytes.get() }
+        let spread = self.partitions.domain_spread();
+        RebalanceReport { devices, rebuilding, spread, moved_bytes: self.moved_bytes.get() }
     }
 }

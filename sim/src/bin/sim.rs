@@ -50,6 +50,9 @@ struct Arguments {
     #[arg(long, value_name = "SERVERS", value_parser = clap::value_parser!(u16).range(20..=1000))]
     #[arg(conflicts_with_all = ["scenario", "rebuild", "mutants", "mutant", "seeds", "operations"])]
     rack: Option<Option<u16>>,
+    /// Make the racks failure domains, and require service within 30 s; needs 50 servers
+    #[arg(long, requires = "rack")]
+    domains: bool,
     /// Number of client operations in each run
     #[arg(long, default_value_t = 2_200)]
     operations: u64,
@@ -101,7 +104,7 @@ fn main() -> ExitCode {
         batch(&arguments, arguments.seed.unwrap_or(0), arguments.seeds.unwrap_or(1))
             .run_in_process()
     } else if let Some(servers) = arguments.rack {
-        run_racks(arguments.seed.unwrap_or(0), servers.unwrap_or(RACK_SERVERS))
+        run_racks(arguments.seed.unwrap_or(0), servers.unwrap_or(RACK_SERVERS), arguments.domains)
     } else if arguments.mutants {
         find_mutants(&arguments)
     } else if let (Some(seed), None) = (arguments.seed, arguments.seeds) {
@@ -175,13 +178,24 @@ fn run_one(arguments: &Arguments, seed: u64) -> Result<(), String> {
     Err("failed".to_owned())
 }
 
-fn run_racks(seed: u64, servers: u16) -> Result<(), String> {
+fn run_racks(seed: u64, servers: u16, has_domains: bool) -> Result<(), String> {
     let (partitions, servers) = ((4 * u32::from(servers)).next_power_of_two(), servers.into());
-    let spec = RackSpec { seed, servers, rack: 10, data: 8, parity: 2, partitions, clients: 16 };
+    let spec = RackSpec {
+        seed,
+        servers,
+        rack: 10,
+        has_domains,
+        data: 8,
+        parity: 2,
+        partitions,
+        clients: 16,
+    };
     let result = std::panic::catch_unwind(|| rack::run(&spec, &|line| println!("{line}")));
     let result = result.unwrap_or_else(|_| Err(bb_sim::check::logs::last_panic()));
-    result
-        .map_err(|why| format!("FAILED: {why}\nto replay: ./x sim --rack {servers} --seed {seed}"))
+    let flag = if has_domains { " --domains" } else { "" };
+    result.map_err(|why| {
+        format!("FAILED: {why}\nto replay: ./x sim --rack {servers} --seed {seed}{flag}")
+    })
 }
 
 fn run_many(arguments: &Arguments) -> Result<(), String> {

@@ -1,6 +1,7 @@
 //! Oracles that check a run: the file model, replica equality, accounting, liveness and the logs.
 
 pub(crate) mod accounting;
+pub mod domains;
 pub(crate) mod final_state;
 pub(crate) mod linearizable;
 pub mod liveness;

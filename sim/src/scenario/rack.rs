@@ -1,5 +1,6 @@
-//! Racks of a large cluster restart under load. A rack is more than K servers, so calls may wait.
-//! None may fail, no data may be lost, and no server may be ejected.
+//! Racks of a large cluster restart under load. A rack is more than K servers, so calls may wait,
+//! but only briefly if the racks are failure domains. None may fail, no data may be lost, and no
+//! server may be ejected.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -14,6 +15,7 @@ use futures_util::future::{join_all, try_join, try_join_all};
 
 use super::file_systems::text;
 use super::profile::Scenario;
+use crate::check::domains::wait_until_spread;
 use crate::check::logs;
 use crate::check::redundancy::{Survey, check_idle, wait_until_steady};
 use crate::workload::FixedFile;
@@ -27,6 +29,8 @@ const SPREAD: Duration = Duration::from_secs(2);
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for each client to complete a round once the cluster has recovered.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
+/// With domains, no round of a client may take longer.
+const OUTAGE_MAX: Duration = Duration::from_secs(30);
 /// Inline, narrow and full-width groups.
 const FILE_BYTES: [usize; 4] = [3_000, 40_000, 100_000, 300_000];
 
@@ -39,6 +43,8 @@ pub struct RackSpec {
     pub servers: usize,
     /// Servers that restart together.
     pub rack: usize,
+    /// Whether the servers name their racks as failure domains.
+    pub has_domains: bool,
     /// Data blocks per parity group (N).
     pub data: u8,
     /// Parity blocks per parity group (K).
@@ -72,15 +78,25 @@ impl RackSpec {
 #[derive(Clone, Copy)]
 struct Restart {
     name: &'static str,
-    /// The rack holds the voters, so the cluster map cannot change while it is down.
+    /// The rack holds the voters, so the cluster map cannot change while it is down. With domains,
+    /// it holds the leader.
     has_voters: bool,
-    is_orderly: bool,
+    stop: Stop,
 }
 
-const RESTARTS: [Restart; 3] = [
-    Restart { name: "power cut, other servers", has_voters: false, is_orderly: false },
-    Restart { name: "power cut, the voters", has_voters: true, is_orderly: false },
-    Restart { name: "reboot, the voters", has_voters: true, is_orderly: true },
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stop {
+    PowerCut,
+    Orderly,
+    /// The servers neither reply nor refuse connections, as behind a failed switch.
+    Silence,
+}
+
+const RESTARTS: [Restart; 4] = [
+    Restart { name: "power cut, other servers", has_voters: false, stop: Stop::PowerCut },
+    Restart { name: "power cut, the voters", has_voters: true, stop: Stop::PowerCut },
+    Restart { name: "reboot, the voters", has_voters: true, stop: Stop::Orderly },
+    Restart { name: "silence, the voters", has_voters: true, stop: Stop::Silence },
 ];
 
 /// Clients that each keep writing a new file and verifying a random one.
@@ -139,20 +155,27 @@ impl Load {
     }
 
     /// Returns a line for the report.
-    async fn restart(&self, size: usize, restart: Restart) -> Result<String, String> {
+    async fn restart(&self, spec: &RackSpec, restart: Restart) -> Result<String, String> {
         let world = &*self.world;
-        let rack = choose_rack(world, size, restart.has_voters)?;
+        let rack = if spec.has_domains {
+            wait_until_spread(world).await?;
+            choose_domain(world, spec.rack, restart.has_voters)?
+        } else {
+            choose_rack(world, spec.rack, restart.has_voters)?
+        };
         let exits = world.tally.borrow().self_exits;
         self.longest_round.take();
         self.pause.set(PAUSE_SHORT);
         world.rt.sleep(PAUSE_SHORT * 2).await;
         let stop = async |machine: &Rc<Machine>| {
             machine.auto_restart.set(false);
-            if restart.is_orderly {
-                world.sleep_up_to(SPREAD).await;
-                machine.stop(STOP_TIMEOUT).await;
-            } else {
-                machine.cut_power();
+            match restart.stop {
+                Stop::PowerCut => machine.cut_power(),
+                Stop::Orderly => {
+                    world.sleep_up_to(SPREAD).await;
+                    machine.stop(STOP_TIMEOUT).await;
+                }
+                Stop::Silence => machine.freeze(),
             }
             self.pause.set(PAUSE);
         };
@@ -162,6 +185,9 @@ impl Load {
         let (written, returned) = (self.files.borrow().len() - written, world.rt.now());
         let start = async |machine: &Rc<Machine>| {
             world.sleep_up_to(SPREAD).await;
+            if restart.stop == Stop::Silence {
+                machine.cut_power();
+            }
             machine.bring_back();
         };
         join_all(rack.iter().map(start)).await;
@@ -169,6 +195,9 @@ impl Load {
         let recovery = world.rt.now().since(returned).as_secs();
         self.advance().await?;
         check_members(world)?;
+        if spec.has_domains && self.longest_round.get() > OUTAGE_MAX {
+            return Err(format!("a client waited for {:?}", self.longest_round.get()));
+        }
         Ok(format!(
             "{written} files written meanwhile, fully redundant {recovery} s after its return, \
              longest wait {} s, {} further restarts",
@@ -176,6 +205,13 @@ impl Load {
             world.tally.borrow().self_exits - exits,
         ))
     }
+}
+
+/// The domain of the leader, or the next one.
+fn choose_domain(world: &World, size: usize, has_leader: bool) -> Result<Vec<Rc<Machine>>, String> {
+    let racks: Vec<_> = world.machines.chunks(size).collect();
+    let leading = world.leader().ok_or("the cluster has no leader")? / size;
+    Ok(racks[(leading + usize::from(!has_leader)) % racks.len()].to_vec())
 }
 
 /// The worst rack of its kind. After the voters, if it has them, it takes all replicas of one
@@ -211,7 +247,7 @@ fn check_members(world: &World) -> Result<(), String> {
     failed.map_or(Ok(()), |device| Err(format!("device {} was marked as failed", device.id)))
 }
 
-/// Restarts three racks in turn, and passes a line to `report` after each step.
+/// Restarts four racks in turn, and passes a line to `report` after each step.
 ///
 /// # Errors
 /// Describes the first violation.
@@ -227,6 +263,10 @@ pub fn run(spec: &RackSpec, report: &dyn Fn(&str)) -> Result<(), String> {
 
 async fn simulate(rt: &Rt, spec: &RackSpec, report: &dyn Fn(&str)) -> Result<(), String> {
     let world = World::new(rt, spec.setup(rt));
+    if spec.has_domains {
+        let name = |machine: usize| format!("rack{}", machine / spec.rack);
+        world.domains.replace((0..spec.servers).map(name).collect());
+    }
     world.net.set_config(SimNetConfig {
         queue_setup: Duration::from_millis(2),
         path_query: Duration::from_micros(100),
@@ -252,7 +292,7 @@ async fn simulate(rt: &Rt, spec: &RackSpec, report: &dyn Fn(&str)) -> Result<(),
         }
         for restart in RESTARTS {
             let named = |line: String| format!("{}: {line}", restart.name);
-            report(&named(load.restart(spec.rack, restart).await.map_err(named)?));
+            report(&named(load.restart(spec, restart).await.map_err(named)?));
         }
         load.is_over.set(true);
         Ok::<(), String>(())

@@ -245,6 +245,8 @@ pub struct Site {
     pub metadata_bytes_max: Cell<u64>,
     /// The size at which future server processes split a directory of a write-back tree.
     pub split_entries: Cell<u32>,
+    /// The failure domain of each machine's future server processes. Further machines have none.
+    pub domains: RefCell<Vec<String>>,
     /// The servers' request counters, if enabled.
     pub traffic: Rc<RefCell<Traffic>>,
     /// The number of client processes started so far, used to name them.
@@ -280,6 +282,7 @@ impl World {
             tally: RefCell::default(),
             metadata_bytes_max: Cell::new(64 << 20),
             split_entries: Cell::new(4),
+            domains: RefCell::default(),
             traffic: Rc::default(),
             clients: Cell::new(0),
             lost_blocks: RefCell::default(),

@@ -150,6 +150,7 @@ impl Machine {
             address: process.address.clone(),
             rails: self.rails(),
             slice: self.site.setup.slices.get(self.number()).copied().unwrap_or("").to_owned(),
+            domain: self.site.domains.borrow().get(self.number()).cloned().unwrap_or_default(),
             pool: pool.clone(),
             log: process.layout.ring(&process.rt, &process.log, shard).map_err(text)?,
             log_options: Options::default(),

@@ -136,9 +136,35 @@ fn check_idle(spec: &ScaleSpec, counted: &PhaseCounts) {
 #[test]
 fn restarts_of_more_than_k_servers_lose_and_eject_nothing() {
     bb_sim::check::logs::install(false);
-    let spec =
-        RackSpec { seed: 0, servers: 8, rack: 3, data: 2, parity: 1, partitions: 16, clients: 3 };
+    let spec = RackSpec {
+        seed: 0,
+        servers: 8,
+        rack: 3,
+        has_domains: false,
+        data: 2,
+        parity: 1,
+        partitions: 16,
+        clients: 3,
+    };
     let result = rack::run(&spec, &|line| println!("{line}"));
     // The simulator's panic hook prints nothing.
+    result.inspect_err(|why| println!("{why}")).unwrap();
+}
+
+/// `./x sim --rack --domains` runs the same with 110 servers.
+#[test]
+fn clients_get_service_while_a_domain_is_down() {
+    bb_sim::check::logs::install(false);
+    let spec = RackSpec {
+        seed: 0,
+        servers: 9,
+        rack: 3,
+        has_domains: true,
+        data: 2,
+        parity: 1,
+        partitions: 16,
+        clients: 3,
+    };
+    let result = rack::run(&spec, &|line| println!("{line}"));
     result.inspect_err(|why| println!("{why}")).unwrap();
 }

@@ -82,8 +82,11 @@ impl Site {
     /// Adds a host to the inventory's servers.
     pub fn list_server(&mut self, name: &str) {
         let rail = json!({ "address": name.replace("bb", "198.51.100."), "protocol": "tcp" });
-        self.inventory["burstbay_servers"]["hosts"][name] =
-            json!({ "burstbay_address": address(name), "burstbay_rails": [rail] });
+        self.inventory["burstbay_servers"]["hosts"][name] = json!({
+            "burstbay_address": address(name),
+            "burstbay_rails": [rail],
+            "burstbay_domain": name.replace("bb", "rack"),
+        });
     }
 
     /// Returns `bbadm cluster status`, whatever the cluster's health.

@@ -42,8 +42,14 @@ argument_specs:
           resolve_timeout:
             description: Seconds to resolve a verbs address, and again for its path.
             type: float
+          relaxed_ordering:
+            description: Whether the adapter may reorder its PCIe accesses.
+            type: bool
+          traffic_class:
+            description: The traffic class of verbs connections, from 0 to 255.
+            type: int
           rpc_conn_no_activity_timeout:
-            description: Seconds after which an idle connection is closed.
+            description: Seconds after which an idle verbs connection is pinged.
             type: int
           pgeom:
             description: The geometry of the data that this host writes.

@@ -72,6 +72,9 @@ argument_specs:
         description: Whether the server only votes, and has no data devices.
         type: bool
         default: false
+      burstbay_domain:
+        description: The server's failure domain, such as its rack.
+        type: str
       burstbay_quotas:
         description: Sizes by the name or number of a Unix group. If it is set, all other quotas are removed.
         type: dict

@@ -50,6 +50,7 @@ fn fixtures_are_unchanged() {
         "../format-14",
         "../format-15",
         "../format-16",
+        "../format-17",
     ]
     .map(fixture)
     {

@@ -222,6 +222,17 @@ fn real_cluster_state_of_format_16_is_read_written_and_synced() {
     });
 }
 
+#[test]
+fn real_cluster_state_of_format_17_is_read_written_and_synced() {
+    check_state(&fixture("../format-17"), |cluster, bfs| {
+        start_all(cluster, bfs);
+        // This configuration has no domains, so each server leaves its stored one.
+        cluster.wait("the servers leave their domains", 60, |status| status["domains"].is_null());
+        let events = crate::salvage::bbadm(cluster, 0, "events");
+        assert_eq!(events.matches("left its domain").count(), 3, "{events}");
+    });
+}
+
 fn sync_age(cluster: &TestCluster) -> serde_json::Value {
     let (_, output) = crate::membership::bbadm(cluster, "get sync-age --json");
     serde_json::from_str::<serde_json::Value>(&output).expect("JSON")["sync-age"].take()

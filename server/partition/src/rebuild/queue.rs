@@ -14,7 +14,7 @@ use futures_util::StreamExt;
 use super::replace::Outcome;
 use super::survey::{GROUPS_PER_YIELD, visit_groups};
 use super::throttle::{BATCH_IDLE, Batch};
-use crate::redundancy::{Assessment, URGENCIES};
+use crate::redundancy::{Assessment, REBUILD_URGENCIES, URGENCIES};
 use crate::{Partition, PartitionHost};
 
 /// The wait after a pass without progress doubles up to this.
@@ -151,13 +151,17 @@ pub(super) async fn run(host: Weak<PartitionHost>, rt: Rt) {
 impl PartitionHost {
     /// Whether the rebuild has work, apart from the blocks that wait for space.
     pub fn is_rebuilding(&self) -> bool {
-        let queued: u64 = self.rebuild.survey.borrow().queued.iter().sum();
+        let queued: u64 = self.rebuild.survey.borrow().queued[..REBUILD_URGENCIES].iter().sum();
         queued > self.rebuild.progress.borrow().no_space_blocks
     }
 
     async fn pass(&self) -> Pass {
         let mut pass = Pass::default();
         for urgency in 0..URGENCIES {
+            // A group may need several passes, which moves between domains must not delay.
+            if urgency >= REBUILD_URGENCIES && pass.done > 0 {
+                break;
+            }
             let is_queued = self.rebuild.survey.borrow().queued[urgency] > 0;
             if is_queued && !self.walk(Walk::Urgency(urgency), &mut pass).await {
                 break;

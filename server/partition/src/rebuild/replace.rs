@@ -24,6 +24,9 @@ use crate::{Mutation, Partition, PartitionHost};
 const ATTEMPTS: usize = 3;
 /// How long a device is avoided after it was full or did not reply.
 const AVOID_FOR: Duration = Duration::from_secs(5);
+/// For this much longer, such a device is not preferred for its domain. It exceeds the wait between
+/// two passes.
+const DISTRUST_FOR: Duration = Duration::from_secs(60);
 /// The load that marks a device as the last choice.
 const LOAD_AVOIDED: u32 = 1 << 16;
 
@@ -85,7 +88,18 @@ impl PartitionHost {
         let devices = self.devices();
         let next = |group: &Group<'_>| group.assess().next.or_else(|| group.doubtful_loss());
         let Some(task) = Task::of(&devices, partition, pg, next) else { return Outcome::Unneeded };
-        self.run_task(&devices, &task).await
+        if task.need.reason != Reason::Uneven {
+            return self.run_task(&devices, &task).await;
+        }
+        // Readers with an old stub then miss at most one block.
+        if partition.state().pgs.repair(pg).is_some() {
+            return Outcome::Failed;
+        }
+        match self.run_task(&devices, &task).await {
+            // The group has its redundancy, so no rebuild lacks space.
+            Outcome::NoSpace => Outcome::Failed,
+            outcome => outcome,
+        }
     }
 
     /// Tries a few spares, unless another task is working on the group.
@@ -138,7 +152,7 @@ impl PartitionHost {
 
     /// Chooses the member itself for a corrupt block. Otherwise it takes a lightly loaded device
     /// with space, on a node with the fewest other blocks of the group. Among those, a device in the
-    /// member's slice is preferred.
+    /// member's slice is preferred, and then one in a domain with the fewest blocks.
     fn choose_spare(
         &self,
         devices: &Devices,
@@ -161,8 +175,19 @@ impl PartitionHost {
         };
         let group = devices.group(&task.descriptor, task.repair.corrupt)?;
         let (map, annex) = (self.env.shared.map(), self.env.shared.annex());
+        let crowding = |spare: &Candidate| {
+            let unresponsive = spares.unresponsive.get(&spare.device);
+            // The last attempt ignores the domains, because the best one may be full.
+            if annex.domains().names.is_empty() || tried.len() + 1 == ATTEMPTS {
+                0
+            } else if unresponsive.is_some_and(|until| now < *until + DISTRUST_FOR) {
+                usize::MAX
+            } else {
+                group.others_beside(spare.node, task.need.index.into())
+            }
+        };
         let rank = |(spare, count): &(Candidate, usize)| {
-            (*count, map.slice_of(spare.device) != map.slice_of(task.member))
+            (*count, map.slice_of(spare.device) != map.slice_of(task.member), crowding(spare))
         };
         let first = group.spares(task.need).filter(is_open).map(|spare| rank(&spare)).min()?;
         let with_load = |(spare, _): (Candidate, usize)| {

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use bb_context::pacing::Limit;
 use bb_proto::PartitionId;
+use bb_proto::rebalance::DomainSpread;
 use bb_proto::rebuild::RebuildStatus;
 use bb_runtime::Rt;
 use bb_runtime::limiter::{DutyCycle, Rate};
 
 use crate::pg::Pg;
-use crate::redundancy::{Assessment, Devices, URGENCIES};
+use crate::redundancy::{Assessment, Devices, REBUILD_URGENCIES, URGENCIES};
 use crate::{Partition, PartitionHost};
 
 /// Groups that a scan visits between two yields, so that it does not stall requests.
@@ -51,6 +52,8 @@ struct Basis {
 pub(super) struct Survey {
     basis: Basis,
     degraded: DegradedCounts,
+    /// See [`DomainSpread::exposed_groups`].
+    exposed_groups: u64,
     /// The counts, and the totals of finished work when the scan began.
     status: RebuildStatus,
     /// The number of groups with pending work, by urgency.
@@ -71,6 +74,7 @@ impl Survey {
         self.degraded.groups += u64::from(assessment.missing > 0);
         self.degraded.unreadable += u64::from(assessment.unreadable);
         self.degraded.colocated += u64::from(assessment.colocated);
+        self.exposed_groups += u64::from(assessment.needs_a_domain);
         let status = &mut self.status;
         status.pending_blocks += u64::from(assessment.pending);
         status.pending_bytes += u64::from(assessment.pending) * pg.block_bytes();
@@ -126,6 +130,21 @@ impl PartitionHost {
         self.rebuild.survey.borrow().degraded
     }
 
+    /// The counts of the latest survey. They cover no partition if the nodes have changed since.
+    pub fn domain_spread(&self) -> DomainSpread {
+        let survey = self.rebuild.survey.borrow();
+        if self.env.shared.annex().domains().names.is_empty()
+            || survey.basis.devices != self.devices()
+        {
+            return DomainSpread::default();
+        }
+        DomainSpread {
+            partitions: survey.status.partitions,
+            uneven_groups: survey.queued[REBUILD_URGENCIES..].iter().sum(),
+            exposed_groups: survey.exposed_groups,
+        }
+    }
+
     /// The state of the rebuild. If the last survey is outdated, this waits briefly for a new one.
     pub async fn rebuild_status(&self) -> RebuildStatus {
         if !self.is_surveyed() {
@@ -152,7 +171,8 @@ impl PartitionHost {
     }
 
     pub(super) fn devices(&self) -> Devices {
-        Devices::of(&self.env.shared.map(), self.env.shared.tick())
+        let shared = &self.env.shared;
+        Devices::of(&shared.map(), shared.annex().domains(), shared.tick())
     }
 
     fn basis(&self) -> Basis {

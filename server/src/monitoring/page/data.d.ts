@@ -20,6 +20,9 @@ export type Server = {
   address: string;
   /** Null for a witness. */
   slice: string | null;
+  domain: string | null;
+  /** The node was stopped with its domain, and its rebuild is suspended. */
+  maintenance: boolean;
   state: string;
   role: string;
   version: string | null;
@@ -37,6 +40,8 @@ export type ClusterEvent = { time_ms: number; kind: string; node: number; text: 
 export type Job = { job: string | null; user: string | null; rates: number[] };
 
 export type Status = {
+  /** What the cluster survives. Null if it has no failure domains. */
+  domains: string | null;
   /** Null if no node encrypts. */
   encryption: string | null;
   cluster: string;

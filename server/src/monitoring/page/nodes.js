@@ -1,4 +1,4 @@
-// The tables of slices and nodes, and the nodes' rates.
+// The tables of slices, domains and nodes, and the nodes' rates.
 
 /** @import {Counters, Device, Rates, Server, Status} from "./data.js" */
 /** @import {Column} from "./table.js" */
@@ -83,6 +83,7 @@ const NODE_COLUMNS = [
 ];
 
 const setSlices = table("slices", SLICE_COLUMNS);
+const setDomains = table("domains", [{ ...SLICE_COLUMNS[0], name: "domain" }, ...SLICE_COLUMNS.slice(1)]);
 const setNodes = table("nodes", NODE_COLUMNS, (node) => (isServing(node) ? "node" : "node alarm"));
 
 /** A node's rates since the previous poll. @param {Server} node @param {string[]} names */
@@ -100,9 +101,9 @@ function advance({ id, counters }, names) {
 function drawNodes() {
   const words = filter.value.toLowerCase().split(/\s+/);
   const matches = (/** @type {Row} */ node) => {
-    const text = [node.state, node.address, node.slice, node.role, node.version, node.condition].join(" ").toLowerCase();
+    const text = [node.state, node.address, node.slice, node.domain, node.role, node.version, node.condition].join(" ").toLowerCase();
     // A number would match most addresses.
-    return words.every((word) => (/^\d+$/.test(word) ? [`${node.id}`, node.slice].includes(word) : text.includes(word)));
+    return words.every((word) => (/^\d+$/.test(word) ? [`${node.id}`, node.slice, node.domain].includes(word) : text.includes(word)));
   };
   const shown = rows.filter(matches).sort((a, b) => rank(a) - rank(b));
   byId("nodes-detail").textContent = `${shown.length} of ${rows.length} listed`;
@@ -110,15 +111,20 @@ function drawNodes() {
 }
 
 /** Returns the rates of the whole cluster, or null after the first poll. @param {Status} status */
-export function showNodes({ nodes, counter_names: names, time_ms }) {
+export function showNodes({ nodes, counter_names: names, time_ms, domains: summary }) {
   const changes = nodes.map((node) => advance(node, names));
   rows = nodes.map((node, at) => {
     const devices = faultyDevices(node).map((device) => `device ${device.id}: ${device.warnings[0] ?? device.state}`);
-    const condition = [node.since_ms && since(node.since_ms, time_ms), node.cause, ...devices].filter(Boolean).join("; ");
+    const cause = node.maintenance ? "maintenance" : node.cause;
+    const condition = [node.since_ms && since(node.since_ms, time_ms), cause, ...devices].filter(Boolean).join("; ");
     return { ...node, rates: named(names, changes[at]?.values ?? []), cpu: changes[at]?.cpu ?? Number.NaN, condition };
   });
   const slices = new Set(nodes.flatMap((node) => node.slice ?? []));
   setSlices([...slices].map((name) => ({ name, nodes: rows.filter((node) => node.slice === name) })));
+  const domains = new Set(nodes.flatMap((node) => node.domain ?? []));
+  setDomains([...domains].map((name) => ({ name, nodes: rows.filter((node) => node.domain === name) })));
+  byId("domains-section").hidden = domains.size === 0;
+  byId("domains-detail").textContent = summary;
   drawNodes();
   const totals = names.map((_, at) => sum(changes, (change) => change?.values[at] ?? 0));
   return changes.some(Boolean) ? named(names, totals) : null;

@@ -106,6 +106,7 @@ impl Hardware {
                 address: Address::from(ADDRESS),
                 rails: Vec::new(),
                 slice: String::new(),
+                domain: String::new(),
                 pool: pool.clone(),
                 log: layout.ring(rt, &self.log, index)?,
                 log_options: Default::default(),
