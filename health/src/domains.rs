@@ -1,6 +1,6 @@
 //! The failure domains in `bbadm cluster status`, and whether the cluster survives the loss of one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bb_cluster::{ClusterMap, slice_label};
 use bb_proto::Tick;
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::rebuild::rounded;
 use crate::text::counted;
-use crate::{Health, Warning};
+use crate::{Health, Problem, Warning};
 
 /// Why the metadata would be unavailable without the `nodes` of the domain `name`.
 pub fn metadata_obstacles(map: &ClusterMap, name: &str, nodes: &[u32]) -> Vec<String> {
@@ -72,6 +72,9 @@ fn obstacles(health: &Health<'_>) -> Vec<String> {
         return vec!["there are too few domains".to_owned()];
     }
     let mut obstacles = Vec::new();
+    if health.problems.iter().any(|problem| matches!(problem, Problem::DevicesStopped(_))) {
+        obstacles.push("some devices have stopped".to_owned());
+    }
     if let Some(count @ 1..) = spread(health).map(|spread| spread.exposed_groups) {
         obstacles.push(format!("{} would be unreadable", counted(count, "parity group")));
     }
@@ -178,6 +181,13 @@ pub(crate) fn warnings(health: &Health<'_>) -> Vec<Warning> {
             node_list(&nodes)
         );
         warnings.push(Warning { kind: "domain_missing", nodes, message });
+    }
+    let mut spellings = BTreeMap::new();
+    for (name, nodes) in record.members() {
+        if let Some(other) = spellings.insert(name.to_ascii_lowercase(), name) {
+            let message = format!("{other} and {name} count as two domains; check the spelling");
+            warnings.push(Warning { kind: "domain_spelling", nodes, message });
+        }
     }
     warnings
 }

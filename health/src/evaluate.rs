@@ -1,6 +1,6 @@
 //! Derives the health of a cluster from its map and its nodes' status replies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bb_cluster::{
     Annex, ClusterMap, DeviceEntry, DeviceState, FailureDomain, ImpairmentCause, NodeEntry,
@@ -373,6 +373,16 @@ fn check_nodes(health: &Health<'_>, problems: &mut Vec<Problem>) {
     let stopped = stopped_devices(health.map, health.nodes.iter().filter_map(|node| node.status));
     if !stopped.is_empty() {
         problems.push(Problem::DevicesStopped(device_list(&stopped)));
+        let map = health.map;
+        let failed = map.devices.iter().filter(|device| device.state() == DeviceState::Failed);
+        let down = map.nodes.iter().filter(|node| node.state() == NodeState::Down && !node.witness);
+        let mut nodes: BTreeSet<u32> = stopped.iter().map(|device| device.node).collect();
+        if health.groups.degraded > 0 {
+            nodes.extend(failed.map(|device| device.node).chain(down.map(|node| node.id)));
+        }
+        if nodes.len() > map.parity as usize && health.bytes.groups > 0 {
+            problems.push(Problem::TooManyStopped);
+        }
     }
 }
 

@@ -11,6 +11,14 @@ impl Health<'_> {
         self.problems.retain(|problem| {
             !matches!(problem, Problem::NodeInactive { node, state: "restarting", .. } if annex.is_excluded(*node))
         });
+        for problem in &mut self.problems {
+            if let Problem::NodeInactive { node, state: state @ "down", error } = problem
+                && annex.domains().maintenance_left(*node, bb_proto::Tick(self.tick)) > 0
+            {
+                *state = "down for maintenance";
+                error.clear();
+            }
+        }
         let links = annex.unresolved_links.iter();
         let links = links.map(|link| Problem::LinkBroken { node: link.node, peer: link.peer });
         let nodes = annex.impaired().map(|impairment| Problem::NodeImpaired(describe(impairment)));

@@ -36,6 +36,8 @@ pub enum Problem {
     Smart { node: u32, device: String, warnings: String },
     /// The list of devices that do not serve, and that have not been given up.
     DevicesStopped(String),
+    /// The stopped devices and the other failures together exceed the parity.
+    TooManyStopped,
     /// The list of devices that are marked failed, while the rebuild is unfinished.
     DevicesFailed(String),
     /// The list of nodes that have permanently left the cluster, while the rebuild is unfinished.
@@ -93,6 +95,7 @@ impl Problem {
             | Self::PartitionsWaiting(_)
             | Self::LinkBroken { .. }
             | Self::NoLeader
+            | Self::TooManyStopped
             | Self::GroupsUnreadable(_)
             | Self::GroupsLost(_)
             | Self::TooFewDevices { .. } => HealthState::Unavailable,
@@ -137,6 +140,9 @@ impl Problem {
                 format!("node {node}, {device}: SMART warning: {warnings}")
             }
             Self::DevicesStopped(list) => format!("devices stopped, not given up: {list}"),
+            Self::TooManyStopped => "more devices are stopped or missing than parity covers, so \
+                reads can wait; the counts of parity groups omit stopped devices"
+                .to_owned(),
             Self::DevicesFailed(list) => format!("devices given up, not rebuilt elsewhere: {list}"),
             Self::NodesRemoved(list) => format!("nodes given up, not rebuilt elsewhere: {list}"),
             Self::FilesStranded { files, bytes } => {
@@ -227,6 +233,7 @@ impl fmt::Display for Problem {
             | Self::NodeInactive { .. }
             | Self::Bfs { .. }
             | Self::Smart { .. }
+            | Self::TooManyStopped
             | Self::Counting => f.write_str(&self.json_value()),
             Self::DevicesStopped(list) => write!(
                 f,

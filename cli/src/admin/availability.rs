@@ -63,6 +63,7 @@ fn further_cause(problem: &Problem) -> Option<String> {
         }
         Problem::NodeInactive { .. }
         | Problem::PartitionsAbandoned(_)
+        | Problem::DevicesStopped(_)
         | Problem::RangesUnknown(_)
         | Problem::GroupsLost(_) => Some(problem.to_string()),
         _ => None,

@@ -86,9 +86,7 @@ pub async fn run(
         Ok(nodes) if connection.json => {
             print_result(json!({ "name": name, "nodes": nodes, "maintenance_seconds": seconds }))
         }
-        Ok(_) if seconds == 0 => {
-            print_result(format!("the rebuild of domain {name} is not suspended"))
-        }
+        Ok(_) if seconds == 0 => print_result(format!("domain {name} is now out of maintenance")),
         Ok(nodes) => print_result(format!(
             "stopped {} in domain {name}; its rebuild is suspended for {}",
             counted(nodes.len() as u64, "server"),
@@ -157,6 +155,10 @@ async fn propose(
     view: &ClusterView,
     order: StopDomain,
 ) -> Result<(), CommandError> {
+    if health::health(view).leader.is_none() {
+        let text = "the cluster has no Raft leader; start the voters that are down";
+        return Err(CommandError::new(libc::EBUSY, text));
+    }
     let command = Command::annex(AnnexChange::StopDomain(order));
     let result = observer.propose_command(&view.map, &command, STEP_TIMEOUT).await;
     let rejection = result.map_err(|error| explain_refusal(&error))?.rejection;

@@ -85,7 +85,19 @@ async fn eject(
         if preview.risk.bytes > 0 {
             space = RebuildSpace::query(observer, view, node, preview.risk.bytes).await;
         }
-        let text = preview_text(&view.map, node, &preview) + &space.text();
+        let mut text = preview_text(&view.map, node, &preview) + &space.text();
+        let stopped = bb_health::stopped_devices(
+            &view.map,
+            view.reports.iter().flat_map(|report| &report.status),
+        );
+        if !stopped.is_empty() {
+            let list = bb_health::device_list(&stopped);
+            text.extend([
+                "  stopped devices count as missing, so restore them first: ",
+                &list,
+                "\n",
+            ]);
+        }
         // The preview belongs to the question, so it must be visible even if the output is not.
         let asks = !what.yes && !what.dry_run;
         if asks && (as_json || std::io::stdin().is_terminal()) {
@@ -93,7 +105,9 @@ async fn eject(
         } else if !as_json {
             let _ = write!(std::io::stdout(), "{text}");
         }
-        check(&preview)?;
+        if !(what.dry_run && as_json) {
+            check(&preview)?;
+        }
         if asks {
             let question =
                 format!("Eject node {}? It can return only as a new, empty node.", node.id);
@@ -133,6 +147,7 @@ async fn eject(
     };
     // The node is ejected even if the output is closed.
     let _ = writeln!(std::io::stdout(), "{result}");
+    check(&preview)?;
     Ok(epoch)
 }
 

@@ -38,7 +38,8 @@ fn real_domain_stops_for_maintenance_while_all_files_stay_readable() {
     cluster.wait_until_failed_over(0, 30);
     cluster.wait_until_failed_over(1, 30);
     assert!(bbadm(&cluster, 1, "cluster domain stop b --for 1h").contains("would be unreadable"));
-    bbadm(&cluster, 1, "cluster eject 3 --dry-run");
+    assert!(bbadm(&cluster, 1, "cluster eject 3 --dry-run --json").contains("lost_groups"));
+    assert!(cluster.status()["problems"].to_string().contains("node 1 is down for maintenance"));
     let left = || cluster.status()["domains"]["list"][0]["maintenance_seconds"].as_u64();
     assert!(left() > Some(3000));
     bbadm(&cluster, 0, "cluster domain resume a");
@@ -50,13 +51,14 @@ fn real_domain_stops_for_maintenance_while_all_files_stay_readable() {
 
 #[test]
 fn real_status_says_what_too_few_domains_survive() {
-    let cluster = in_domains(&["a", "a", "b"]);
+    let cluster = in_domains(&["a", "a", "A"]);
     write(&cluster.client(60), "/f", &bytes(1, 1 << 20)).unwrap();
     cluster.wait("the status warns", 60, |status| {
         let warnings = status["warnings"].to_string();
         status["domains"]["survives_loss"] == false
             && status["domains"]["exposed_groups"].as_u64() > Some(0)
             && warnings.contains("survives the loss of 1 node")
+            && warnings.contains("domain_spelling")
             && warnings.contains("2+1 needs 3 domains")
     });
 }

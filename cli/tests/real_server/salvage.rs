@@ -68,8 +68,11 @@ fn take_away(cluster: &TestCluster, servers: &[usize]) -> Vec<(PathBuf, Vec<u8>)
 #[test]
 fn real_devices_that_stop_together_return_with_their_data() {
     let (cluster, data) = cluster_with_data();
+    let before = bbadm(&cluster, 0, "cluster eject 1 --dry-run");
     let saved = take_away(&cluster, &[2, 3]);
-    assert!(cluster.status()["problems"].to_string().contains("devices stopped"));
+    assert!(bbadm(&cluster, 4, "cluster status").contains("stopped devices"));
+    let preview = bbadm(&cluster, 1, "cluster eject 1 --dry-run");
+    assert!(preview.lines().next() == before.lines().next(), "{before}{preview}");
     assert!(bbadm(&cluster, 3, "cluster lost").contains("stopped devices"));
     let id = &cluster.status()["nodes"][2]["devices"][0]["device"];
     assert!(

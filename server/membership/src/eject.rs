@@ -302,14 +302,24 @@ impl Membership {
         };
         let replies = join_all(map.nodes.iter().filter(|other| other.is_active()).map(greet)).await;
         let (reachable, stopped): (Vec<u32>, Vec<_>) = replies.into_iter().flatten().unzip();
-        let mut question = Risk { devices: devices_in_use(map, node) };
-        let mut risks = Vec::new();
-        if !question.devices.is_empty() {
-            // A rebuild could not read the stopped devices.
-            question.devices.extend(stopped.concat());
+        let risk_of = async |devices: Vec<u32>| {
+            let question = Risk { devices };
             let asked = map.data_nodes().filter(|other| reachable.contains(&other.id));
-            risks = join_all(asked.map(|other| self.ask_risk(other, &question))).await;
-        }
+            let replies = join_all(asked.map(|other| self.ask_risk(other, &question))).await;
+            // A node with an older map may not know of a failure, and may still accept commits.
+            RiskReply::sum(replies.into_iter().flatten().filter(|reply| reply.epoch >= map.epoch))
+        };
+        let own = devices_in_use(map, node);
+        let stopped = stopped.concat();
+        let risk = if own.is_empty() {
+            RiskReply::default()
+        } else if stopped.is_empty() {
+            risk_of(own).await
+        } else {
+            // A rebuild could not read the stopped devices, but their blocks are not this node's.
+            let RiskReply { blocks, bytes, .. } = risk_of(own.clone()).await;
+            RiskReply { blocks, bytes, ..risk_of([own, stopped].concat()).await }
+        };
         let leading = self.leading.borrow();
         let status = voter.consensus.status();
         let configurations = [status.voters, status.voters_outgoing].into_iter();
@@ -321,8 +331,7 @@ impl Membership {
                 .filter(|voters| !voters.is_empty())
                 .map(|voters| voters.iter().map(|voter| voter.0).collect())
                 .collect(),
-            // A node with an older map may not know of a failure, and may still accept commits.
-            risk: RiskReply::sum(risks.into_iter().flatten().filter(|r| r.epoch >= map.epoch)),
+            risk,
         }
     }
 

@@ -134,6 +134,11 @@ impl RaftStorage {
         self.enqueue(StoreOp::Rewrite)
     }
 
+    /// Whether no write is queued, and no snapshot is in flight.
+    pub(crate) fn is_idle(&self) -> bool {
+        !self.busy.get() && self.snapshots.free() > 0
+    }
+
     /// Returns what a replay of the stream would, given the voter's state. The storage must not be
     /// used afterwards.
     pub(crate) fn take_replay(&self, recovered: RecoveredVoter) -> RaftReplay {

@@ -15,7 +15,7 @@ use bb_runtime::Rt;
 use super::network::{AddressOverrides, RaftNetwork};
 use super::state_machine::{MapStateMachine, ReplicatedState};
 use super::storage::{Mirror, RaftReplay, RaftStorage, StorageHandle};
-use crate::Membership;
+use crate::{Membership, RETRY_DELAY};
 
 /// An error from starting a voter.
 #[derive(Debug, thiserror::Error)]
@@ -177,7 +177,7 @@ impl Membership {
         }
     }
 
-    /// Starts voting, or restarts the process, if the map has given this node a new voter id.
+    /// Starts voting if the map has given this node a new voter id.
     pub(crate) fn update_voter(self: &Rc<Self>) {
         let map = self.shared.map();
         if map.generation() > self.local.generation() {
@@ -187,12 +187,32 @@ impl Membership {
         let wanted = map.node(self.shared.node).map_or(0, |node| node.voter);
         let own = self.voter.borrow().as_ref().map_or(0, |voter| voter.consensus.number().0);
         if wanted == own || wanted == 0 {
-            // A removed voter cannot lead. It is discarded at the next start.
+            // A removed voter cannot lead. It is discarded at the next start, or for a new id.
             return;
         }
-        if own != 0 {
-            return self.request_exit(format!("this node's voter id changed to {wanted}"));
+        let former = self.voter.borrow().clone();
+        match former {
+            None => self.start_new_voter(),
+            Some(former) => drop(self.rt.spawn(self.clone().replace_voter(former))),
         }
+    }
+
+    /// The node keeps serving meanwhile. It usually gets a vote because another node is down, so a
+    /// restart could make data unavailable.
+    async fn replace_voter(self: Rc<Self>, former: Rc<Voter>) {
+        former.consensus.shutdown();
+        // No write of the former voter may follow the retirement of its stream.
+        while !former.store.is_idle() {
+            self.rt.sleep(RETRY_DELAY).await;
+        }
+        let is_present =
+            self.voter.borrow().as_ref().is_some_and(|voter| Rc::ptr_eq(voter, &former));
+        if is_present && self.is_running() {
+            self.start_new_voter();
+        }
+    }
+
+    fn start_new_voter(self: &Rc<Self>) {
         if let Err(error) = self.start_voter(RaftReplay::default()) {
             self.request_exit(format!("cannot start the Raft voter: {error}"));
         }
@@ -214,7 +234,7 @@ impl Membership {
             let (applied, role) =
                 (voter.replicated.changed.notified(), voter.consensus.changed().notified());
             if let Some(why) = voter.consensus.stopped() {
-                if self.stopping.get() {
+                if self.stopping.get() || matches!(why, StopReason::Shutdown) {
                     return;
                 }
                 return self.request_exit(format!("the Raft voter has stopped: {why}"));

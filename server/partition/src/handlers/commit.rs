@@ -146,6 +146,8 @@ impl PartitionHost {
             && class == ServiceClass::Client
             && self.env.shared.map().has_format_11()
             && partition.has_other_writers(commit.descriptor.pg.session);
+        let changes_survey =
+            absent_members != 0 || self.is_first_exposed(partition, &commit.descriptor);
         let commit = Commit { closes: 0, ..commit.clone() };
         let record = CommitRecord { commit, absent_members, inline: inline.clone() };
         let outcome = if is_combined && catch_up.is_empty() {
@@ -158,7 +160,7 @@ impl PartitionHost {
             let mutation = Mutation::Pg(PgMutation::Commit(Box::new(record)));
             partition.submit_within(tenure, class, mutation).await.and_then(Outcome::pg)
         };
-        if absent_members != 0 {
+        if changes_survey {
             self.rebuild.mark_outdated();
         }
         match outcome? {

@@ -7,9 +7,10 @@ use std::rc::Weak;
 use std::time::Duration;
 
 use bb_context::pacing::Limit;
-use bb_proto::PartitionId;
+use bb_pgio::View;
 use bb_proto::rebalance::DomainSpread;
 use bb_proto::rebuild::RebuildStatus;
+use bb_proto::{PartitionId, PgBody, PgDescriptor};
 use bb_runtime::Rt;
 use bb_runtime::limiter::{DutyCycle, Rate};
 
@@ -143,6 +144,24 @@ impl PartitionHost {
             uneven_groups: survey.queued[REBUILD_URGENCIES..].iter().sum(),
             exposed_groups: survey.exposed_groups,
         }
+    }
+
+    /// Whether a new group has more than K blocks in one domain, although the last survey found no
+    /// such group. It should not wait for the next periodic survey.
+    pub(crate) fn is_first_exposed(&self, home: &Partition, descriptor: &PgDescriptor) -> bool {
+        let PgBody::Blocks { members, parity: parity @ 1.., .. } = &descriptor.body else {
+            return false;
+        };
+        let domains = self.env.shared.domains();
+        if domains.is_empty()
+            || descriptor.pg.home != home.id()
+            || self.rebuild.survey.borrow().exposed_groups > 0
+        {
+            return false;
+        }
+        let map = self.env.shared.map();
+        let nodes = members.iter().filter_map(|member| Some(map.device(member.device)?.node));
+        domains.sizes(nodes).into_values().any(|blocks| blocks > usize::from(*parity))
     }
 
     /// The state of the rebuild. If the last survey is outdated, this waits briefly for a new one.

@@ -88,3 +88,25 @@ fn write_and_rebuild_succeed_without_a_domain_whose_devices_have_stopped() {
         verify(&world, &files).await;
     });
 }
+
+#[test]
+fn node_that_gets_its_vote_back_does_not_restart() {
+    in_cluster(6, |world| async move {
+        add_domains(&world).await;
+        let exits = world.tally.borrow().self_exits;
+        // Each outage lends the domain's vote to the same node.
+        for _ in 0..2 {
+            world.machines[4..].iter().for_each(|machine| machine.take_out());
+            world.rt.sleep(MINUTE * 3 / 2).await;
+            assert!(
+                world.map().unwrap().nodes.iter().all(|node| node.voter == 0 || node.is_active())
+            );
+            world.machines[4..].iter().for_each(|machine| machine.bring_back());
+            wait_until_spread(&world).await.unwrap();
+        }
+        assert_eq!(world.tally.borrow().self_exits, exits);
+        // The new voters' streams can be replayed.
+        world.machines.iter().for_each(|machine| machine.cut_power());
+        assert!(world.wait_until_healthy(MINUTE).await);
+    });
+}
