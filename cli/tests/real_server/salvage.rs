@@ -9,6 +9,10 @@ use serde_json::Value;
 use crate::support::cluster::{DEVICE_FAILED, GROUPS_LOST, server, spec};
 use crate::support::{TestCluster, bytes, read, write};
 
+/// With this many groups, any two devices of different servers share some.
+const FILES: u64 = 100;
+const FILE_BYTES: usize = 200_000;
+
 /// Runs `bbadm`, checks its exit status, and returns all its output.
 #[track_caller]
 pub fn bbadm(cluster: &TestCluster, status: i32, arguments: &str) -> String {
@@ -39,15 +43,24 @@ pub fn wait_for_log(cluster: &TestCluster, server: usize, text: &str) {
     wait(text, 180, || Ok(cluster.log(server).contains(text))).expect("the server logs it");
 }
 
-/// Four servers with two devices each, and a file that has blocks on all of them.
-fn cluster_with_data() -> (TestCluster, Vec<u8>) {
+/// Four servers with two devices each, and files that have blocks on all of them.
+fn cluster_with_data() -> TestCluster {
     let cluster = TestCluster::started(spec(vec![server(2, 64).with_shards(2); 4]));
     cluster.wait_until_balanced(60).expect("the cluster forms");
     cluster.allow_errors(DEVICE_FAILED);
     bbadm(&cluster, 0, "cluster set placement deterministic");
-    let data = bytes(1, 16 << 20);
-    write(&cluster.client(60), "/f", &data).expect("writes");
-    (cluster, data)
+    let client = cluster.client(60);
+    for seed in 0..FILES {
+        write(&client, &format!("/{seed}"), &bytes(seed, FILE_BYTES)).expect("writes");
+    }
+    cluster
+}
+
+fn verify(cluster: &TestCluster) {
+    let client = cluster.client(120);
+    for seed in 0..FILES {
+        assert!(read(&client, &format!("/{seed}")) == bytes(seed, FILE_BYTES), "file {seed}");
+    }
 }
 
 /// Truncates the devices of some servers, and returns their paths and contents.
@@ -67,7 +80,7 @@ fn take_away(cluster: &TestCluster, servers: &[usize]) -> Vec<(PathBuf, Vec<u8>)
 
 #[test]
 fn real_devices_that_stop_together_return_with_their_data() {
-    let (cluster, data) = cluster_with_data();
+    let cluster = cluster_with_data();
     let before = bbadm(&cluster, 0, "cluster eject 1 --dry-run");
     let saved = take_away(&cluster, &[2, 3]);
     assert!(bbadm(&cluster, 4, "cluster status").contains("stopped devices"));
@@ -81,14 +94,14 @@ fn real_devices_that_stop_together_return_with_their_data() {
     for (path, contents) in saved {
         fs::write(path, contents).expect("restores");
     }
-    assert!(read(&cluster.client(120), "/f") == data);
+    verify(&cluster);
     cluster.wait("all is well", 120, |status| status["state"] == "full");
     assert!(!cluster.status().to_string().contains(r#""given_up":true"#));
 }
 
 #[test]
 fn real_salvage_reads_an_ejected_node_and_a_failed_device() {
-    let (mut cluster, data) = cluster_with_data();
+    let mut cluster = cluster_with_data();
     cluster.allow_errors(GROUPS_LOST);
     assert_eq!(salvage(&cluster, 2, &[]), (Some(3), 0));
     let devices = cluster.status()["nodes"][2]["devices"].clone();
@@ -107,6 +120,6 @@ fn real_salvage_reads_an_ejected_node_and_a_failed_device() {
     assert!(fs::read(image).expect("reads") == saved[0].1);
     assert!(matches!(salvage(&cluster, 3, &[]), (Some(0), 1..)));
     assert_eq!(salvage(&cluster, 3, &[]), (Some(0), 0));
-    assert!(read(&cluster.client(60), "/f") == data);
+    verify(&cluster);
     bbadm(&cluster, 0, "cluster lost");
 }
