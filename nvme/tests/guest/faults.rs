@@ -71,7 +71,9 @@ pub fn reset_while_dirty(provider: Provider) {
         clean.write(0, data.clone(), Cached).await.expect("writes");
         clean.flush().await.expect("flushes");
         controller.reset().await.expect("resets");
-        assert!(matches!(dirty.flush().await, Err(DeviceError::Failed(_))));
+        assert_eq!(dirty.cache_losses(), 1);
+        dirty.write(0, data.clone(), Durable).await.expect("writes again");
+        reactor.assert_reads(&dirty, 0, &data).await;
         reactor.assert_reads(&clean, 0, &data).await;
     });
 }

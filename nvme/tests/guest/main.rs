@@ -18,7 +18,7 @@ macro_rules! provider_tests {
                 data_moves_to_and_from_the_kernel_driver => io::interoperates,
                 deallocate_reaches_the_controller => io::deallocates,
                 smart_log_is_reported => io::reports_health,
-                reset_with_unflushed_writes_fails_the_namespace => faults::reset_while_dirty,
+                reset_with_unflushed_writes_keeps_the_namespace => faults::reset_while_dirty,
                 timed_out_commands_are_retried_after_a_reset => faults::command_timeout,
             );
         }

@@ -1,11 +1,16 @@
 //! A 2+1 cluster with three failure domains of two servers.
 
+use std::rc::Rc;
 use std::time::Duration;
 
+use bb_client::ClientOptions;
 use bb_cluster::{AnnexChange, Command, Policy, StopDomain};
+use bb_proto::Kind;
+use bb_proto::meta::{Credentials, GetMapReply, decode, encode};
 use bb_sim::check::domains::{exposure, offline_blocks, wait_until_spread};
 use bb_sim::workload::FixedFile;
 use bb_sim::world::{Operator, World};
+use bb_transport::{Address, CallFuture, Caller, Outgoing};
 
 use super::{client, in_cluster};
 
@@ -108,5 +113,44 @@ fn node_that_gets_its_vote_back_does_not_restart() {
         // The new voters' streams can be replayed.
         world.machines.iter().for_each(|machine| machine.cut_power());
         assert!(world.wait_until_healthy(MINUTE).await);
+    });
+}
+
+/// Hides the domains from a client, as if it were of an earlier release.
+struct WithoutDomains(Rc<dyn Caller>);
+
+impl Caller for WithoutDomains {
+    fn call(&self, address: &Address, request: Outgoing) -> CallFuture {
+        let is_map = request.kind == Kind::GetMap;
+        let call = self.0.call(address, request);
+        Box::pin(async move {
+            let mut reply = call.await?;
+            if is_map {
+                let map = decode(&reply.body).expect("a map");
+                reply.body = encode(&GetMapReply { domains: Vec::new(), ..map });
+            }
+            Ok(reply)
+        })
+    }
+}
+
+#[test]
+fn groups_of_an_old_client_are_spread_before_the_next_periodic_survey() {
+    in_cluster(6, |world| async move {
+        add_domains(&world).await;
+        let options =
+            ClientOptions { credentials: Credentials::default(), ..ClientOptions::default() };
+        let connect = world.connect_as(options, 32 << 20, |caller| Rc::new(WithoutDomains(caller)));
+        let writer = connect.await.unwrap();
+        let mut files = Vec::new();
+        for number in 0..20 {
+            let write = FixedFile::write(&world, &writer.client, format!("/{number}"), 0, 100_000);
+            files.push(write.await.unwrap());
+            world.rt.sleep(Duration::from_millis(300)).await;
+            assert_eq!(exposure(&world), None);
+        }
+        let nodes = Operator::new(&world).unwrap().status().await;
+        assert!(nodes.iter().any(|node| node.rebuild.done_blocks > 0));
+        verify(&world, &files).await;
     });
 }
