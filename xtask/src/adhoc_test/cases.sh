@@ -148,7 +148,7 @@ wait_for_cancel() {
     fi
     exec bbctl adhoc run "${options[@]}" --mount-point /bb -- bash -c '
         trap "trap \"\" TERM; sleep 1; cp data /bb/checkpoint; exit" TERM
-        cp data /bb; touch ready; sleep 600 & wait'
+        cp data /bb; touch ready; while :; do sleep 600 & wait; done'
 }
 
 cancelled() {
