@@ -255,7 +255,8 @@ impl<'a> GroupWrite<'a> {
             io.devices.is_avoided(&map, device, now)
                 && !io.devices.is_unresponsive(&map, device, now)
         };
-        if let [device] = self.choose_of(1, None, |it| io.is_local(it) && !has_refused(it))[..] {
+        let is_usable = |device| io.is_local(device) && !has_refused(device);
+        if let [device] = self.choose_of(1, None, is_usable)[..] {
             io.put_hedges.earn();
             io.count(|stats| stats.puts += 1);
             self.launch(0, device);

@@ -21,7 +21,7 @@ fn real_domain_stops_for_maintenance_while_all_files_stay_readable() {
     for seed in 0..20 {
         write(&client, &format!("/{seed}"), &bytes(seed, 1 << 20)).unwrap();
     }
-    cluster.wait("all is spread", 90, |status| status["domains"]["survives_loss"] == true);
+    cluster.wait("the groups are spread", 90, |status| status["domains"]["survives_loss"] == true);
     assert!(bbadm(&cluster, 0, "cluster eject 3 --dry-run").contains("can be ejected"));
     assert_eq!(cluster.status()["nodes"][2]["state"], "active");
     assert!(bbadm(&cluster, 1, "cluster domain stop A --for 1h").contains("are a, b, c"));

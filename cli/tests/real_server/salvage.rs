@@ -95,7 +95,7 @@ fn real_devices_that_stop_together_return_with_their_data() {
         fs::write(path, contents).expect("restores");
     }
     verify(&cluster);
-    cluster.wait("all is well", 120, |status| status["state"] == "full");
+    cluster.wait("the cluster is healthy", 120, |status| status["state"] == "full");
     assert!(!cluster.status().to_string().contains(r#""given_up":true"#));
 }
 

@@ -84,7 +84,7 @@ fn under_load(cluster: &TestCluster, fault: impl FnOnce() + Send) {
 }
 
 fn check_all_devices_serve(cluster: &TestCluster) {
-    cluster.wait("all is well", 180, |status| status["state"] == "full");
+    cluster.wait("the cluster is healthy", 180, |status| status["state"] == "full");
     assert!(!cluster.status().to_string().contains(r#""given_up":true"#));
     assert!(read(&cluster.client(120), "/old") == bytes(0, 8 * FILE_BYTES));
 }

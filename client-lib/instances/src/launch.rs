@@ -238,7 +238,8 @@ fn warn_of_missing_rails(instance: &Instance, state: &State, slots: &[u32]) {
         .iter()
         .filter_map(|slot| Some((&state.slots[slot], instance.member(*slot)?.verbs_error?)));
     if let Some((host, why)) = errors.next() {
-        let (count, all) = (1 + errors.count(), slots.len());
+        let count = 1 + errors.count();
+        let all = slots.len();
         events::warning(format_args!(
             "a verbs rail is missing on {count} of {all} servers, the first on {host}: {why}"
         ));

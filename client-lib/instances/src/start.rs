@@ -118,9 +118,13 @@ fn spec(start: &Start, interfaces: Option<&Interfaces>) -> Result<Spec> {
     };
     let interface = interfaces.and_then(|all| all.first());
     let config = Config::load(&Overrides::new());
-    let encrypts = shape.encrypt || config.set_values().any(|it| it == ("encryption", "required"));
-    let verbs = interfaces.into_iter().flatten().filter(|it| it.protocol == RailProtocol::Verbs);
-    let mut verbs_interfaces: Vec<String> = verbs.map(|it| it.name.clone()).collect();
+    let encrypts =
+        shape.encrypt || config.set_values().any(|setting| setting == ("encryption", "required"));
+    let verbs = interfaces
+        .into_iter()
+        .flatten()
+        .filter(|interface| interface.protocol == RailProtocol::Verbs);
+    let mut verbs_interfaces: Vec<String> = verbs.map(|interface| interface.name.clone()).collect();
     if encrypts && !verbs_interfaces.is_empty() {
         events::warning("the instance uses TCP, because verbs cannot be encrypted");
         verbs_interfaces.clear();

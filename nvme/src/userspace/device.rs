@@ -136,7 +136,8 @@ impl Target {
         len: u64,
         limit: usize,
     ) -> impl Iterator<Item = CommandRange> + use<> {
-        let (end, block_bytes) = (start + len, self.namespace.identity.block_bytes);
+        let end = start + len;
+        let block_bytes = self.namespace.identity.block_bytes;
         (start..end).step_by(limit).map(move |offset| {
             let bytes = usize::try_from(end - offset).map_or(limit, |rest| rest.min(limit));
             let blocks = u32::try_from(bytes).expect("limits are below 4 GiB") / block_bytes;
