@@ -33,6 +33,8 @@ const FRAME: u64 = PAYLOAD_BYTES_MAX as u64;
 const PRESENCE: Duration = Duration::from_secs(5);
 /// Beside other users, one may hold this multiple of the free quota.
 const HELD_PER_FREE: u64 = 4;
+/// With a long round trip, the server holds a payload for a small part of its time in flight.
+const WINDOW_PER_IN_FLIGHT: u64 = 16;
 
 /// One reactor's share of the process's budget. The shares add up to no more than the budget,
 /// provided that it is at least [`BudgetShare::bytes_min`].
@@ -165,6 +167,17 @@ impl Budget {
         let quota = &self.quotas[lane as usize];
         let share = quota.bytes / quota.connections.get().max(1);
         u32::try_from(share).unwrap_or(u32::MAX).clamp(PAYLOAD_BYTES_MAX, self.window_max)
+    }
+
+    /// A larger window for a connection with `in_flight_bytes`, from the quota that idle ones leave
+    /// free. It ends with the connection's last request. Under contention it is 0.
+    pub(crate) fn busy_window(&self, lane: Lane, in_flight_bytes: u64, now: Instant) -> u32 {
+        let quota = &self.quotas[lane as usize];
+        if now < quota.contended_until.get() {
+            return 0;
+        }
+        let wanted = (WINDOW_PER_IN_FLIGHT * in_flight_bytes).min(quota.free.free() / 3);
+        u32::try_from(wanted).unwrap_or(u32::MAX).min(self.window_max)
     }
 
     pub(crate) fn opened(&self, lane: Lane) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bb_proto::{FLAG_ERROR, Failure, Header, Kind, ServiceClass, meta};
 use bb_runtime::sync::Notify;
-use bb_runtime::{Buf, BufMut, Instant, Rt};
+use bb_runtime::{Buf, BufMut, Instant, Redirect, Rt};
 use futures_channel::oneshot;
 use rustc_hash::FxHashMap;
 
@@ -23,6 +23,10 @@ use crate::{CallError, CallReply};
 /// Longer than any failover, so that a slow server's pings do not end as overdue requests.
 const PING_DEADLINE: Duration = Duration::from_secs(30);
 
+/// A caller that has stopped waiting for a reply still waits for its exposed memory. After this long
+/// the connection is closed, because only that ends the access of a server that does not reply.
+const EXPOSURE_GRACE: Duration = Duration::from_secs(2);
+
 type Outcome = Result<CallReply, CallError>;
 
 /// A request that has no reply yet. It owns its buffers until the reply arrives or the connection
@@ -31,6 +35,8 @@ struct PendingRequest {
     kind: Kind,
     reply: Option<oneshot::Sender<Outcome>>,
     sink: Option<BufMut>,
+    /// The caller's memory, if the link may expose it.
+    redirect: Option<Redirect>,
     /// Set if a mutant has returned the sink to its pool too early.
     #[cfg(feature = "mutants")]
     recycled: Option<crate::mutants::RecycledSink>,
@@ -255,7 +261,13 @@ impl Conn {
     ) -> PendingCall {
         let (reply, receiver) = oneshot::channel();
         let (mut frame, mut sink) = (frame, sink);
+        let mut redirect = None;
         if self.outbox.link().is_one_sided() {
+            redirect = sink
+                .as_ref()
+                .and_then(BufMut::redirect)
+                .filter(|redirect| redirect.registered().is_some())
+                .cloned();
             frame.set_sink(sink.take());
         }
         let (id, class) = {
@@ -267,6 +279,7 @@ impl Conn {
                 kind: frame.header().kind,
                 reply: Some(reply),
                 sink,
+                redirect,
                 #[cfg(feature = "mutants")]
                 recycled: None,
                 _payload: held,
@@ -415,7 +428,7 @@ impl Conn {
 
     /// The caller of `id` has stopped waiting. An unsent request is dropped. A sent one keeps its
     /// buffers.
-    fn abandon(&self, id: u64, class: ServiceClass) {
+    fn abandon(self: &Rc<Self>, id: u64, class: ServiceClass) {
         let dropped = {
             let mut state = self.state.borrow_mut();
             if state.waiting.remove(&(class, id)).is_some() {
@@ -424,6 +437,9 @@ impl Conn {
                 if let Some(entry) = state.pending.get_mut(&id) {
                     entry.abandoned = true;
                     entry.reply = None;
+                    if let Some(redirect) = entry.redirect.take() {
+                        self.rt.spawn(self.clone().end_exposure(redirect));
+                    }
                     #[cfg(feature = "mutants")]
                     crate::mutants::recycle(&mut entry.sink, &mut entry.recycled);
                     #[cfg(feature = "mutants")]
@@ -436,6 +452,13 @@ impl Conn {
         self.overdue.notify_all();
         // The request may have been blocking others.
         self.spend_credit();
+    }
+
+    async fn end_exposure(self: Rc<Self>, redirect: Redirect) {
+        self.rt.sleep(EXPOSURE_GRACE).await;
+        if redirect.is_exposed() {
+            self.close(&LinkError::Protocol("a read into a registered buffer has no reply"));
+        }
     }
 
     /// Waits until there are too many abandoned requests or one is too old. Closing the connection

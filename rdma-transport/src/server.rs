@@ -65,7 +65,7 @@ impl ServerConfig {
             pool,
             budget_bytes,
             budget_share: BudgetShare::Whole,
-            window_bytes_max: 16 << 20,
+            window_bytes_max: 32 << 20,
             requests_max: 1024,
             handshakes_max: 64,
             handshake_limit: Duration::from_secs(5),

@@ -325,7 +325,11 @@ impl Connection {
     fn reply(&self, request: &Header, (outcome, load): ServiceReply, slot: Permit) {
         let left = self.in_flight_bytes.get() - u64::from(request.payload_len);
         self.in_flight_bytes.set(left);
-        let window = self.server.budget.window(self.lane).max(self.user_window.get());
+        let ServerInner { budget, rt, .. } = &*self.server;
+        let mut window = budget.window(self.lane).max(self.user_window.get());
+        if left > 0 {
+            window = window.max(budget.busy_window(self.lane, left, rt.cached_now()));
+        }
         self.granted_bytes.set(self.granted_bytes.get().max(u64::from(window)));
         let header = reply_header(request, load, window);
         let frame = match outcome {

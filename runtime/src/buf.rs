@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
 use self::arena::Arena;
+use crate::destination::Redirect;
 use crate::memory_region::{MemoryRegion, Pages};
 
 /// Size of the smallest slab class, in bytes; also the alignment of every buffer.
@@ -141,7 +142,7 @@ impl BufPool {
         let others = || arenas[own + 1..].iter().chain(&arenas[..own]).find_map(|a| a.take(class));
         let offset = arenas[own].take(class).or_else(others)?;
         let raw = RawBuf { handle: self.handle.clone(), offset, class };
-        Some(BufMut { raw, len })
+        Some(BufMut { raw, len, redirect: None })
     }
 
     /// Allocates a buffer of `len` bytes, waiting until one is free.
@@ -265,9 +266,22 @@ impl Drop for RawBuf {
 pub struct BufMut {
     raw: RawBuf,
     len: usize,
+    redirect: Option<Redirect>,
 }
 
 impl BufMut {
+    /// Offers other memory for the payload that this buffer would receive.
+    #[inline]
+    pub fn set_redirect(&mut self, redirect: Option<Redirect>) {
+        self.redirect = redirect;
+    }
+
+    /// The offered memory, if it has this buffer's length.
+    #[inline]
+    pub fn redirect(&self) -> Option<&Redirect> {
+        self.redirect.as_ref().filter(|redirect| redirect.bytes() == self.len)
+    }
+
     /// The pool that this buffer belongs to.
     pub fn pool(&self) -> BufPool {
         BufPool { handle: self.raw.handle.clone() }
@@ -358,7 +372,7 @@ impl Buf {
             return Err(self);
         }
         match Arc::try_unwrap(self.raw) {
-            Ok(raw) => Ok(BufMut { raw, len }),
+            Ok(raw) => Ok(BufMut { raw, len, redirect: None }),
             Err(raw) => Err(Buf { raw, start, len }),
         }
     }

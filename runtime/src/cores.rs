@@ -27,6 +27,11 @@ pub fn available() -> Vec<Core> {
     numbers.map(|number| Core { number, numa_node: numa_node(number) }).collect()
 }
 
+/// The number of cores that the calling thread may use, at least 1. This opens no file.
+pub fn count() -> usize {
+    affinity().map_or(1, |cores| cores.len().max(1))
+}
+
 /// Chooses a core for each entry of `wanted`, on that NUMA node while it has a free one. The other
 /// entries get the node with the most free cores. Returns `None` if there are too few cores.
 pub fn place(wanted: &[Option<u32>], cores: &[Core]) -> Option<Vec<Core>> {

@@ -8,6 +8,7 @@ mod backoff;
 mod buf;
 mod compat;
 pub mod cores;
+mod destination;
 mod driver;
 mod errno;
 mod executor;
@@ -33,6 +34,7 @@ mod virtual_time;
 
 pub use backoff::Backoff;
 pub use buf::{Buf, BufMut, BufPool, PoolStats, SLAB_BYTES_MAX, SLAB_BYTES_MIN};
+pub use destination::{Destination, Exposure, Redirect, RegisteredMemory};
 pub use driver::{Demand, Driver, PollSource, Sleeper, Unpark};
 pub use errno::errno_name;
 pub use executor::{

@@ -9,7 +9,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bb_runtime::sync::Notify;
-use bb_runtime::{Buf, BufMut, Rt};
+use bb_runtime::{Buf, BufMut, Exposure, Rt};
 use futures_channel::oneshot;
 use futures_util::FutureExt;
 
@@ -21,8 +21,8 @@ use crate::link::LinkError;
 /// refused handshake.
 const LINGER: Duration = Duration::from_secs(1);
 /// The sender waits while more reply payload than this is in flight, so that a stalled peer holds
-/// a bounded part of the server's pool.
-const WRITE_BYTES_MAX: u64 = 4 << 20;
+/// a bounded part of the server's pool. It allows 200 Gb/s with a round trip of 0.6 ms.
+const WRITE_BYTES_MAX: u64 = 16 << 20;
 
 /// The buffers of a transfer that this side started.
 enum Transfer {
@@ -36,6 +36,8 @@ struct ExposedBuffers {
     keys: Vec<u32>,
     _payload: Vec<Buf>,
     sink: Option<BufMut>,
+    /// The caller's memory, if the peer writes there instead of to the sink.
+    exposure: Option<Exposure>,
 }
 
 /// The buffers that a queue pair owns while it is being destroyed.
@@ -226,12 +228,18 @@ impl Channel {
         }
         self.check_open()?;
         let sources = LocalRange::of_parts(&payload);
-        let target = sink.as_mut().filter(|sink| !sink.is_empty()).map(LocalRange::of_mut);
+        let mut target = sink.as_mut().filter(|sink| !sink.is_empty()).map(LocalRange::of_mut);
+        let exposure = sink.as_ref().and_then(|sink| sink.redirect()?.expose());
+        let exposure = exposure.filter(|exposure| self.queue_pair.register(exposure.memory()));
+        if let Some((target, exposure)) = target.as_mut().zip(exposure.as_ref()) {
+            target.start = exposure.start();
+            target.lent = Some(exposure.memory().clone());
+        }
         if sources.len() > PAYLOAD_RANGES_MAX || self.state.borrow().exposed.contains_key(&request)
         {
             return Err(LinkError::Protocol("a request cannot be sent over RDMA"));
         }
-        let exposed = ExposedBuffers { keys: Vec::new(), _payload: payload, sink };
+        let exposed = ExposedBuffers { keys: Vec::new(), _payload: payload, sink, exposure };
         self.state.borrow_mut().exposed.insert(request, exposed);
         // SAFETY: `exposed` owns the buffers until their keys are revoked or the queue pair is
         // gone.
@@ -243,6 +251,10 @@ impl Channel {
             exposed.keys = sources.iter().chain(&target).map(|range| range.key).collect();
         }
         Ok((sources, target))
+    }
+
+    pub(super) fn exposed_requests(&self) -> usize {
+        self.state.borrow().exposed.len()
     }
 
     /// Queues the revocation of a request's keys. True if it had any.
@@ -267,8 +279,9 @@ impl Channel {
 
     /// Releases the payload of a request whose keys are invalid, and returns its sink.
     pub(super) fn release(&self, request: u64) -> Option<BufMut> {
-        let exposed = self.state.borrow_mut().exposed.remove(&request);
-        exposed?.sink
+        let exposed = self.state.borrow_mut().exposed.remove(&request)?;
+        exposed.exposure.into_iter().for_each(Exposure::finish);
+        exposed.sink
     }
 
     /// Injected bug: the sink returns to its pool while its key is still valid.
@@ -276,6 +289,7 @@ impl Channel {
     pub(super) fn release_sink_early(&self, request: u64) {
         if let Some(exposed) = self.state.borrow_mut().exposed.get_mut(&request) {
             exposed.sink = None;
+            exposed.exposure = None;
         }
     }
 

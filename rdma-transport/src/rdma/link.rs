@@ -130,6 +130,7 @@ impl RdmaRecv {
     /// Decodes all replies that have arrived and revokes their keys in one batch.
     fn revoke_arrived(&mut self, limits: Limits) -> Result<(), LinkError> {
         let mut has_keys = false;
+        let earlier = self.replies.len();
         while let Some(record) = self.next_record(limits)? {
             has_keys |= self.channel.revoke(record.header.request);
             self.replies.push_back((0, record));
@@ -141,13 +142,15 @@ impl RdmaRecv {
         if has_keys {
             // After a failure only the end of the queue pair releases the buffers.
             let operation = self.channel.submit().unwrap_or(u64::MAX);
-            self.replies.iter_mut().for_each(|(at, _)| *at = operation);
+            self.replies.range_mut(earlier..).for_each(|(at, _)| *at = operation);
         }
         Ok(())
     }
 
     fn next_reply(&mut self, limits: Limits) -> Result<Option<Head>, LinkError> {
-        if self.replies.is_empty() {
+        // A revocation can take a round trip, so later ones overlap with it. The bound keeps a peer
+        // from filling the queue.
+        if self.replies.len() <= self.channel.exposed_requests() {
             self.revoke_arrived(limits)?;
         }
         let revoked = self.replies.pop_front_if(|(at, _)| self.channel.is_revoked(*at));

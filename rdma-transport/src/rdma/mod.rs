@@ -13,8 +13,9 @@ mod link;
 pub(crate) mod wire;
 
 use std::rc::Weak;
+use std::sync::Arc;
 
-use bb_runtime::{Buf, BufMut, BufPool};
+use bb_runtime::{Buf, BufMut, BufPool, RegisteredMemory};
 
 use crate::link::{LinkError, LocalFuture};
 
@@ -42,13 +43,20 @@ pub(crate) enum Access {
 #[derive(Clone)]
 pub(crate) struct LocalRange {
     pub(crate) pool: BufPool,
+    /// The program's buffer, if the bytes are there instead of in the pool.
+    pub(crate) lent: Option<Arc<RegisteredMemory>>,
     pub(crate) start: *mut u8,
     pub(crate) bytes: u32,
 }
 
 impl LocalRange {
     fn new(pool: BufPool, start: *mut u8, bytes: usize) -> Self {
-        Self { pool, start, bytes: u32::try_from(bytes).expect("a buffer holds at most 1 MiB") }
+        Self {
+            pool,
+            lent: None,
+            start,
+            bytes: u32::try_from(bytes).expect("a buffer holds at most 1 MiB"),
+        }
     }
 
     pub(crate) fn of_mut(buf: &mut BufMut) -> Self {
@@ -74,7 +82,7 @@ impl LocalRange {
     }
 
     fn part(&self, offset: u32, bytes: u32) -> Self {
-        Self { pool: self.pool.clone(), start: self.start.wrapping_add(offset as usize), bytes }
+        Self { start: self.start.wrapping_add(offset as usize), bytes, ..self.clone() }
     }
 }
 
@@ -105,6 +113,9 @@ pub(crate) trait QueuePair {
 
     /// Queues an operation that the peer's adapter acknowledges and its process does not see.
     fn probe(&self);
+
+    /// Registers a program's buffer if necessary. Returns false if its parts cannot be exposed.
+    fn register(&self, memory: &RegisteredMemory) -> bool;
 
     /// Gives the peer access to `range` under a new key. Messages queued later arrive after the
     /// key has become valid.

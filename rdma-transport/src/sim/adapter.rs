@@ -10,8 +10,8 @@ use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use bb_runtime::Rt;
 use bb_runtime::sync::Notify;
+use bb_runtime::{RegisteredMemory, Rt};
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
 
@@ -117,7 +117,9 @@ impl SimQueuePair {
             net.count(|c| c.payloads_corrupted += 1);
             net.flip_bit(&mut bytes);
         }
-        let mut at = now + retries + net.latency() + net.slowness(self.out.from, self.out.to);
+        let mut at = net.arrival(&self.out, bytes.len())
+            + retries
+            + net.slowness(self.out.from, self.out.to);
         if matches!(packet, Packet::Write(..)) && net.chance(config.late_write_ppm) {
             net.count(|c| c.late_writes += 1);
             // Spread the delay over orders of magnitude, because hedged reads time out within
@@ -238,6 +240,10 @@ impl QueuePair for SimQueuePair {
 
     fn probe(&self) {
         self.queue(Packet::Probe, Vec::new(), None);
+    }
+
+    fn register(&self, _memory: &RegisteredMemory) -> bool {
+        true
     }
 
     unsafe fn expose(&self, range: &LocalRange, access: Access) -> Result<RemoteRange, LinkError> {

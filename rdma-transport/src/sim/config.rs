@@ -9,6 +9,8 @@ pub struct SimNetConfig {
     pub latency_min: Duration,
     /// Maximum one-way latency without faults.
     pub latency_max: Duration,
+    /// The rate of each host's link in each direction, in Gb/s. `None` is unlimited.
+    pub link_gigabits: Option<u64>,
     /// A frame is lost while its connection stays up. This is harsher than TCP, so code that
     /// tolerates it also works on TCP.
     pub loss_ppm: u32,
@@ -56,6 +58,7 @@ impl SimNetConfig {
         Self {
             latency_min: Duration::from_micros(20),
             latency_max: Duration::from_micros(80),
+            link_gigabits: None,
             loss_ppm: 0,
             duplicate_ppm: 0,
             reorder_ppm: 0,

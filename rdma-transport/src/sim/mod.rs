@@ -5,6 +5,7 @@
 
 mod adapter;
 mod config;
+mod link_rate;
 mod paths;
 mod pipe;
 mod setup;
@@ -65,6 +66,7 @@ pub(crate) struct Net {
     /// Slow hosts, with the maximum extra latency of their frames in both directions.
     slow: RefCell<BTreeMap<Address, Duration>>,
     paths: RefCell<Paths>,
+    links: RefCell<link_rate::Links>,
     subnet_manager_idle_at: Cell<Instant>,
 }
 
@@ -90,6 +92,7 @@ impl SimNet {
                 failed_rails: RefCell::default(),
                 slow: RefCell::default(),
                 paths: RefCell::default(),
+                links: RefCell::default(),
                 subnet_manager_idle_at: Cell::new(Instant::ZERO),
             }),
         }

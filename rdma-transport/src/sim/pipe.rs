@@ -241,7 +241,7 @@ impl SimSend {
             self.out.put(at, frame.clone());
         }
         let slowness = net.slowness(self.out.from, self.out.to);
-        let mut at = net.rt.now() + net.latency() + slowness + retries;
+        let mut at = net.arrival(&self.out, frame.bytes()) + slowness + retries;
         if net.chance(config.late_ppm) {
             net.count(|c| c.late += 1);
             let late = u64::try_from(config.late_max.as_nanos()).unwrap_or(u64::MAX);

@@ -1,12 +1,13 @@
 //! Frames over a connected socket.
 
 use std::cell::OnceCell;
+use std::io::ErrorKind;
 use std::net::Shutdown;
 use std::rc::{Rc, Weak};
 
 use bb_proto::Header;
-use bb_runtime::BufMut;
 use bb_runtime::uring::{Receive, RingFd, SendBuffer, Uring};
+use bb_runtime::{BufMut, Redirect};
 
 use super::encrypted::{self, Decrypting};
 use crate::auth::Binding;
@@ -103,6 +104,9 @@ impl TcpRecv {
             self.read_bytes = READ_BYTES_MIN;
         }
         let mut at = self.decoder.take_payload(&mut buf);
+        if let Some(redirect) = buf.redirect().filter(|_| self.decrypting.is_none()).cloned() {
+            at = Box::pin(self.fill_redirected(&redirect, &mut buf, at)).await?;
+        }
         while at < len {
             let received = if let Some(tls) = &mut self.decrypting {
                 Box::pin(tls.read(&mut buf[at..], true)).await?
@@ -120,6 +124,38 @@ impl TcpRecv {
             }
         }
         Ok(buf)
+    }
+
+    /// Receives into the caller's memory, after the `buffered` bytes that `buf` has. Returns the
+    /// position from which `buf` must take the rest. The kernel never holds the memory between two
+    /// calls, so the caller can withdraw it at any time.
+    async fn fill_redirected(
+        &mut self,
+        redirect: &Redirect,
+        buf: &mut [u8],
+        buffered: usize,
+    ) -> Result<usize, LinkError> {
+        redirect.with_bytes(|bytes| bytes[..buffered].copy_from_slice(&buf[..buffered]));
+        let mut at = buffered;
+        while at < buf.len() {
+            match redirect.with_bytes(|bytes| self.fd.recv_now(&mut bytes[at..])) {
+                Some(Ok(0)) => return Err(LinkError::Closed),
+                Some(Ok(received)) => {
+                    at += received;
+                    self.decoder.payload_received_directly(received);
+                }
+                Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => {
+                    self.uring.poll_fd(&self.fd, libc::POLLIN).await?;
+                }
+                // The kernel reports EFAULT for pages that the program unprotects on demand.
+                Some(Err(_)) | None => {
+                    redirect.with_bytes(|bytes| buf[..at].copy_from_slice(&bytes[..at]));
+                    return Ok(at);
+                }
+            }
+        }
+        redirect.mark_filled(at - buffered);
+        Ok(at)
     }
 
     async fn start_tls(&mut self, session: Session, context: &[u8]) -> Result<Binding, LinkError> {

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use bb_runtime::{BufMut, BufPool};
+use bb_runtime::{BufMut, BufPool, RegisteredMemory};
 
 use super::cm::RawId;
 use super::descriptors::Descriptors;
@@ -163,6 +163,38 @@ impl Device {
         Ok(pointer)
     }
 
+    /// The registration of a program's buffer, which is attempted once. It grants no remote access.
+    /// Without windows there is none, because pinning for each request costs more than a copy.
+    pub(super) fn register_lent(
+        self: &Arc<Self>,
+        memory: &RegisteredMemory,
+    ) -> Option<*mut sys::Mr> {
+        if self.key_scope != KeyScope::Window {
+            return None;
+        }
+        let mut registrations = memory.registrations();
+        let mut known =
+            registrations.iter().filter_map(|any| any.downcast_ref::<LentRegistration>());
+        if let Some(own) = known.find(|known| Arc::ptr_eq(&known.device, self)) {
+            return own.mr.as_ref().map(Owned::as_ptr);
+        }
+        let (start, bytes) = memory.region();
+        let access = sys::IBV_ACCESS_LOCAL_WRITE | sys::IBV_ACCESS_MW_BIND;
+        // SAFETY: the registration keeps this device, and the kernel keeps the pages.
+        let mr = self
+            .descriptors
+            .check()
+            .and_then(|()| unsafe { self.register_range(start, bytes, access) });
+        let mr = mr
+            .inspect_err(
+                |error| tracing::warn!(%error, "reads into a registered buffer need a copy"),
+            )
+            .ok();
+        let pointer = mr.as_ref().map(Owned::as_ptr);
+        registrations.push(Box::new(LentRegistration { mr, device: self.clone() }));
+        pointer
+    }
+
     /// Grants no remote access.
     ///
     /// # Safety
@@ -236,6 +268,20 @@ impl Drop for Device {
             self.channel.leak();
             self.pd.leak();
             self.context.leak();
+        }
+    }
+}
+
+/// Unpins a program's buffer when it is dropped.
+struct LentRegistration {
+    mr: Option<Owned<sys::Mr>>,
+    device: Arc<Device>,
+}
+
+impl Drop for LentRegistration {
+    fn drop(&mut self) {
+        if self.device.descriptors.check().is_err() {
+            self.mr.iter_mut().for_each(Owned::leak);
         }
     }
 }

@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::io;
 use std::rc::{Rc, Weak};
 
-use bb_runtime::Rt;
 use bb_runtime::sync::Notify;
+use bb_runtime::{RegisteredMemory, Rt};
 use futures_channel::oneshot;
 
 use super::adapter::{Adapter, Subscription};
@@ -198,6 +198,14 @@ impl QueuePair for VerbsQueuePair {
         if let Some(endpoint) = self.endpoint.borrow_mut().as_mut() {
             endpoint.sends.probe();
         }
+    }
+
+    fn register(&self, memory: &RegisteredMemory) -> bool {
+        let endpoint = self.endpoint.borrow();
+        endpoint
+            .as_ref()
+            .and_then(|endpoint| endpoint.queues.device.register_lent(memory))
+            .is_some()
     }
 
     unsafe fn expose(&self, range: &LocalRange, access: Access) -> Result<RemoteRange, LinkError> {

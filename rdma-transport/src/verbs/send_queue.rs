@@ -124,7 +124,12 @@ impl SendQueue {
     }
 
     fn bind(&mut self, range: &LocalRange, access: c_uint) -> io::Result<(u32, Key)> {
-        let mr = self.adapter.register(&range.pool)?;
+        let mr = match &range.lent {
+            Some(memory) => {
+                self.adapter.device.register_lent(memory).ok_or(io::ErrorKind::InvalidInput)?
+            }
+            None => self.adapter.register(&range.pool)?,
+        };
         let window = self.free_windows.pop_front().map_or_else(|| self.create_window(), Ok)?;
         // SAFETY: the window is valid.
         let [tag, index @ ..] = unsafe { (*window.as_ptr()).rkey }.to_le_bytes();

@@ -6,7 +6,7 @@ use bb_transport::verbs::{KeyScope, Verbs, conformance};
 use bb_transport::{CallError, Caller, Client, ClientConfig, Identity, Role};
 use futures_util::future::join_all;
 
-use crate::common::{EchoSpec, identity, pool};
+use crate::common::{EchoSpec, cancel_lent_read, identity, pool};
 use crate::machine::{LONG, RAILS, echo, packets, run, tcp_segments};
 
 /// The largest path MTU.
@@ -103,6 +103,19 @@ fn a_timed_out_request_keeps_its_sink_until_the_late_write_is_over() {
         assert_eq!(pool.stats().used_bytes, 1 << 20);
         reactor.until("the sink is free", || pool.stats().used_bytes == 0).await;
         assert_eq!(server.stats().accepted, 1, "the reply freed it, not a reconnect");
+    });
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
+fn cancelled_read_keeps_lent_memory_until_no_write_can_land() {
+    run(|reactor| async move {
+        let (server, _) = reactor.serve(0).await;
+        let pool = pool(4);
+        let client = reactor.client(&pool, KeyScope::Window);
+        echo(&client, server.address(), &pool, EchoSpec::new(0)).await.expect("connected");
+        assert!(cancel_lent_read(&reactor.rt, &client, server.address(), &pool, 400).await);
+        assert!(!cancel_lent_read(&reactor.rt, &client, server.address(), &pool, 5000).await);
     });
 }
 

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use crate::common::{Echo, EchoSpec, identity, matches_pattern, pool};
+use crate::common::{Echo, EchoSpec, cancel_lent_read, identity, matches_pattern, pool};
 use bb_proto::meta::Hello;
 use bb_proto::{Header, Kind, ServiceClass, meta};
 use bb_runtime::uring::{Uring, UringOptions, executor};
@@ -77,6 +77,21 @@ fn payload_of_every_size_arrives_whole_both_ways() {
         assert!(echo.seen.borrow().values().all(|times| *times == 1));
         assert_eq!(pool.stats().used_bytes, 0);
         assert!(server.stop(SECOND).await);
+    });
+}
+
+#[test]
+fn invariant_6_cancelled_read_returns_lent_memory_at_once() {
+    run(|rt, uring| async move {
+        let (server, _) = serve(&rt, &uring, server_config()).await;
+        let pool = pool(4);
+        let client = client(&rt, &uring, &pool);
+        client
+            .call(server.address(), EchoSpec::new(0).request(&pool, LONG).unwrap())
+            .await
+            .unwrap();
+        assert!(!cancel_lent_read(&rt, &client, server.address(), &pool, 1000).await);
+        assert_eq!((server.stats().requests, server.stats().connections), (2, 1));
     });
 }
 

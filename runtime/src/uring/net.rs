@@ -233,6 +233,23 @@ impl Uring {
     }
 }
 
+impl RingFd {
+    /// Receives the bytes that have arrived. A result of 0 means end of stream.
+    ///
+    /// # Errors
+    /// `WouldBlock` if there are none, or another error of recv(2).
+    pub fn recv_now(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        recv_now(self.checked()?, buffer)
+    }
+}
+
+pub(super) fn recv_now(fd: RawFd, buffer: &mut [u8]) -> io::Result<usize> {
+    // SAFETY: `buffer` is writable for its length.
+    let received =
+        unsafe { libc::recv(fd, buffer.as_mut_ptr().cast(), buffer.len(), libc::MSG_DONTWAIT) };
+    usize::try_from(received).map_err(|_| io::Error::last_os_error())
+}
+
 impl Message {
     /// Builds a message from `parts`, skipping the first `skip` bytes.
     fn new(parts: Vec<SendBuffer>, skip: usize) -> Box<Self> {

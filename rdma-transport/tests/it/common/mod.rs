@@ -7,12 +7,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_proto::{Code, Failure, Kind, Rail, RailProtocol, RailTraffic, ServiceClass, Tick};
-use bb_runtime::{Buf, BufMut, BufPool, Rt};
+use bb_runtime::{Buf, BufMut, BufPool, Destination, RegisteredMemory, Rt};
 use bb_transport::auth::NoAuth;
 use bb_transport::link::Network;
 use bb_transport::relay::{self, Relay, RelayHost};
 use bb_transport::{
-    HandleFuture, Identity, Incoming, LoadReport, Outgoing, Peer, Response, Role, Server, Service,
+    Address, Caller, Client, HandleFuture, Identity, Incoming, LoadReport, Outgoing, Peer,
+    Response, Role, Server, Service,
 };
 
 /// The parameters of one echo request.
@@ -64,6 +65,34 @@ impl EchoSpec {
         }
         Some(request)
     }
+}
+
+/// Cancels a read into lent memory whose reply takes `delay_ms`. Checks that the memory stays
+/// untouched once it is withdrawn, and returns whether the payload had arrived in it by then.
+pub async fn cancel_lent_read(
+    rt: &Rt,
+    client: &Client,
+    to: &Address,
+    pool: &BufPool,
+    delay_ms: u32,
+) -> bool {
+    let mut memory = vec![0; 1 << 20];
+    let registered = RegisteredMemory::new(memory.as_mut_ptr(), memory.len());
+    // SAFETY: the memory is withdrawn before its next use.
+    let destination = unsafe { Destination::new(&mut memory, Some(registered)) };
+    let spec = EchoSpec { get_len: 1 << 20, delay_ms, ..EchoSpec::new(delay_ms.into()) };
+    let mut request = spec.request(pool, Duration::from_secs(60)).expect("buffers");
+    request.sink.as_mut().expect("a sink").set_redirect(Some(destination.redirect()));
+    assert!(rt.timeout(Duration::from_millis(100), client.call(to, request)).await.is_err());
+    assert_eq!(destination.withdraw().await, None);
+    let has_arrived = matches_pattern(&memory, !spec.id);
+    memory.fill(7);
+    rt.sleep(Duration::from_millis(delay_ms.into())).await;
+    while pool.stats().used_bytes > 0 {
+        rt.sleep(Duration::from_millis(10)).await;
+    }
+    assert!(std::hint::black_box(memory).iter().all(|byte| *byte == 7), "a late write has landed");
+    has_arrived
 }
 
 /// Writes the test pattern for `id`.

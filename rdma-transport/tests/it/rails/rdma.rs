@@ -7,7 +7,7 @@ use bb_transport::{CallError, Caller, Outgoing};
 use futures_util::future::{join, join_all};
 
 use super::fixture::{Fixture, MAIN, ms, run, run_with, verbs};
-use crate::common::EchoSpec;
+use crate::common::{EchoSpec, cancel_lent_read};
 
 #[test]
 fn many_reads_are_in_flight_on_one_connection() {
@@ -95,6 +95,16 @@ fn invariant_6_sink_stays_allocated_while_a_write_is_in_flight() {
         f.rt.sleep(ms(500)).await;
         assert_eq!(f.net.counters().one_sided_bytes - moved, 8192);
         assert_eq!(f.pool.stats().used_bytes, 0);
+    });
+}
+
+#[test]
+fn invariant_6_cancelled_read_keeps_lent_memory_until_no_write_can_land() {
+    run(&[verbs("ib0")], async |f| {
+        assert_eq!(f.routes(BULK).await, ["ib0"]);
+        assert!(cancel_lent_read(&f.rt, &f.client, &MAIN.into(), &f.pool, 500).await);
+        assert_eq!(f.server.stats().accepted, 1);
+        assert!(!cancel_lent_read(&f.rt, &f.client, &MAIN.into(), &f.pool, 5000).await);
     });
 }
 

@@ -11,7 +11,7 @@ use rustix::net::SocketFlags;
 use super::Poller;
 use crate::executor::yield_once;
 use crate::uring::fd::RingFd;
-use crate::uring::net::{SendBuffer, send_now, socket_error};
+use crate::uring::net::{SendBuffer, recv_now, send_now, socket_error};
 
 const READABLE: u32 = libc::EPOLLIN.cast_unsigned();
 const WRITABLE: u32 = libc::EPOLLOUT.cast_unsigned();
@@ -136,11 +136,4 @@ impl Poller {
         let mask = u32::from((events | libc::POLLERR).cast_unsigned());
         self.retry(fd, mask, poll).await
     }
-}
-
-fn recv_now(fd: RawFd, buffer: &mut [u8]) -> io::Result<usize> {
-    // SAFETY: `buffer` is writable for its length.
-    let received =
-        unsafe { libc::recv(fd, buffer.as_mut_ptr().cast(), buffer.len(), libc::MSG_DONTWAIT) };
-    usize::try_from(received).map_err(|_| io::Error::last_os_error())
 }
