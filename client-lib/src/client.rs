@@ -26,6 +26,7 @@ use crate::locks::Locks;
 use crate::namespace::ReplyDetail;
 use crate::namespace::name_hints::NameHints;
 use crate::options::ClientOptions;
+use crate::pace::{BaseLatency, Pace};
 use crate::read::cache::PgCache;
 use crate::read::cache_share::Readers;
 use crate::read::readahead::ReadAhead;
@@ -46,6 +47,7 @@ const REOPEN_GRACE: Duration = Duration::from_secs(1);
 /// - Reads in flight stay within a quarter of the pool, plus an eighth for readahead from the
 ///   backing file system.
 /// - Fragment maps stay within 64 pages of 4 MiB per file.
+/// - Writes that another thread has filled in advance take up to an eighth of the pool.
 /// - Cached trees stay within the size of the [`TreeCache`](crate::TreeCache), outside the pool.
 ///
 /// A pool of at least 32 MiB and at least four times `write_back_bytes` therefore cannot deadlock.
@@ -90,6 +92,13 @@ pub(crate) struct Inner {
     pub reading_bytes_max: u64,
     /// Limits the bytes of readahead from the backing file system that are in flight.
     pub read_through_budget: Semaphore,
+    /// The time to fetch a segment.
+    pub read_latency: BaseLatency,
+    /// The time to store and commit a large group, and the rate of such groups.
+    pub write_latency: BaseLatency,
+    pub write_pace: RefCell<Pace>,
+    /// The memory of all [`crate::FilledBuffers`].
+    pub filled_bytes: std::sync::Arc<std::sync::atomic::AtomicUsize>,
     pub cache: Rc<PgCache>,
     pub readers: Readers<RefCell<ReadAhead>>,
     /// Wakes tasks that wait for memory when a group becomes sealable.
@@ -155,6 +164,10 @@ impl Client {
             reading: Semaphore::new(share.max(4 << 20)),
             reading_bytes_max: share.max(4 << 20),
             read_through_budget: Semaphore::new(options.read_cache_bytes / 2),
+            read_latency: BaseLatency::default(),
+            write_latency: BaseLatency::default(),
+            filled_bytes: std::sync::Arc::default(),
+            write_pace: RefCell::default(),
             cache,
             readers: Readers::new(),
             sealable: Notify::new(),

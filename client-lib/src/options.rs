@@ -46,11 +46,13 @@ pub struct ClientOptions {
     /// Limited to a quarter of the buffer pool.
     pub write_back_bytes: u64,
     /// Maximum number of sealed, unacknowledged parity groups per file. A file gets more than four
-    /// only while over a quarter of `write_back_bytes` is free.
+    /// only while over a quarter of `write_back_bytes` is free, and more than sixteen only if the
+    /// measured latency and rate need that.
     pub sealed_per_file_max: usize,
     /// Size of the read cache, in bytes. Limited to a quarter of the buffer pool.
     pub read_cache_bytes: u64,
-    /// Maximum readahead window, in bytes.
+    /// Maximum readahead window, in bytes. Above 4 MiB, the window follows the measured latency and
+    /// rate, within the read cache.
     pub read_ahead_bytes: u64,
     /// Bytes of a file that one fragment map lookup covers. Must be a power of two. With 4 KiB
     /// fragments, 4 MiB gives a reply of about 50 KiB. Sequential readers get a larger range if the
@@ -87,9 +89,9 @@ impl Default for ClientOptions {
             deterministic: None,
             request_timeout: Duration::from_secs(10),
             write_back_bytes: 64 << 20,
-            sealed_per_file_max: 16,
+            sealed_per_file_max: 512,
             read_cache_bytes: 32 << 20,
-            read_ahead_bytes: 4 << 20,
+            read_ahead_bytes: 1 << 30,
             map_piece_bytes: 4 << 20,
             map_age_max: Duration::from_secs(1),
             inline_bytes_max: 16 << 10,

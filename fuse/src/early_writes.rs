@@ -10,6 +10,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use bb_client::WriteBuffers;
 use bb_runtime::sync::{Permit, Semaphore};
 
 /// The most bytes that wait for a worker: two parity groups per file, and a limit for the mount.
@@ -23,6 +24,8 @@ const JOB_BYTES: u64 = 4 << 10;
 pub struct EarlyWrites {
     /// [`bb_client::File::acknowledgeable_end`] after the last write, by handle.
     limits: BTreeMap<u64, u64>,
+    /// For those of the opens that have made a large write.
+    pub buffers: BTreeMap<u64, WriteBuffers>,
     queued: BTreeMap<u64, Queued>,
     bytes: u64,
 }
@@ -42,6 +45,7 @@ impl EarlyWrites {
     pub fn set_limit(&mut self, handle: u64, limit: u64) {
         if limit == 0 {
             self.limits.remove(&handle);
+            self.buffers.remove(&handle);
         } else {
             self.limits.insert(handle, limit);
         }

@@ -22,7 +22,7 @@ use crate::caller::Caller;
 use crate::interrupt::Interruptible;
 use crate::mount::{Mount, REQUEST_BYTES_MAX, lock};
 use crate::nodes::{Name, Target};
-use crate::operations::{Call, Changes, FileCall, byte_range};
+use crate::operations::{Call, Changes, FileCall, WriteData, byte_range};
 use crate::replies::{Reply, XattrReply};
 use crate::workers::worker_of;
 
@@ -446,8 +446,8 @@ impl Filesystem for Bbfs {
         _: Option<fuser::LockOwner>,
         reply: ReplyWrite,
     ) {
-        let (mut buffer, len) = (self.0.buffers.take(data.len()), data.len());
-        buffer[..len].copy_from_slice(data);
+        let len = data.len();
+        let buffer = WriteData::copy(&self.0, handle.0, data, offset);
         let flags = (!write_flags.contains(WriteFlags::FUSE_WRITE_CACHE)).then_some(flags.0);
         let payer = flags.and_then(|_| self.0.callers.payer_of(request));
         if flags.is_some_and(|flags| flags & (libc::O_APPEND | libc::O_DSYNC) == 0) {

@@ -79,10 +79,7 @@ impl Reply<()> for () {
 impl Reply<ReadData> for (ReplyData, Arc<Mount>) {
     fn send(self, result: Result<ReadData, Errno>) {
         match result {
-            Ok(mut data) => {
-                self.0.data_vectored(&data.slices());
-                self.1.buffers.give_back(data.buffer);
-            }
+            Ok(data) => data.send(self.0, self.1),
             Err(error) => self.0.error(error),
         }
     }

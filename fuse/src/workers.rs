@@ -75,6 +75,10 @@ impl Worker {
         self.files.borrow().get(&handle.0).cloned().ok_or(Errno::EBADF)
     }
 
+    pub fn requests_in_progress(&self) -> usize {
+        self.requests.borrow().len()
+    }
+
     /// Runs the operation of a request until it completes or a signal interrupts it.
     pub async fn serve<T>(
         &self,

@@ -101,8 +101,9 @@ impl PgIo {
                 Ok(reply) => {
                     self.record_read_reply(device, reply.vitals, sent_at);
                     let payload = reply.payload.ok_or(Miss::Lost)?;
-                    let sizes = (bytes, 1 << layout.pg_layout.chunk_log2);
-                    match self.verify_payload(layout, want, sizes, &reply.body, payload) {
+                    let chunk_bytes = 1 << layout.pg_layout.chunk_log2;
+                    let expected = Expected::new(layout, want, bytes, chunk_bytes, reply.body);
+                    match self.verify_payload(expected, payload).await {
                         // A second read shows whether the device or the network corrupted the data.
                         // Counting healthy blocks as lost could exceed what parity can reconstruct.
                         Err(Miss::Lost) if !std::mem::replace(&mut saw_corruption, true) => {
@@ -154,32 +155,84 @@ impl PgIo {
         self.devices.record_success(device, IoKind::Read, now.since(sent_at), now);
     }
 
-    /// Returns the payload if it is `bytes` long and matches its checksums, which cover
-    /// `chunk_bytes` each.
-    pub(crate) fn verify_payload(
+    /// Returns the payload if it is as expected. If its redirect has been filled instead, marks that
+    /// as verified, and returns a buffer with undefined contents.
+    pub(crate) async fn verify_payload(
         &self,
-        layout: &BlockLayout<'_>,
-        want: &BlockChunks,
-        (bytes, chunk_bytes): (usize, usize),
-        body: &[u8],
+        expected: Expected,
         payload: BufMut,
     ) -> Result<Buf, Miss> {
-        let payload = payload.freeze();
-        if Mutant::TrustCrc.is_active() {
-            return if payload.len() == bytes { Ok(payload) } else { Err(Miss::Lost) };
+        let Expected { bytes, device, index, .. } = expected;
+        if bytes < LARGE_BYTES {
+            return expected.verify_now(payload);
         }
-        let member = &layout.members[want.index];
-        let crcs = GetBlockReply::crcs(body).map_err(|_| Miss::Lost)?;
-        let whole = bytes == layout.pg_layout.block_bytes();
-        let fits = payload.len() == bytes
-            && crc32c_chunks(&payload, chunk_bytes).eq(crcs)
-            // A member's checksum is the CRC32C of its chunk checksums, which is the reply body.
-            && (!whole || crc32c(body) == member.crc);
-        if fits {
+        let filled = payload.redirect().filter(|redirect| redirect.is_filled()).cloned();
+        let payload = payload.freeze();
+        if let Some(redirect) = filled {
+            let lent = redirect.clone();
+            let check = move || lent.with_bytes(|bytes| expected.matches(bytes)) == Some(true);
+            if !self.view.verify(bytes, Box::new(check)).await {
+                // No warning, because the program may have touched its memory.
+                return Err(Miss::Lost);
+            }
+            redirect.mark_verified();
             return Ok(payload);
         }
-        let device = member.device.0;
-        tracing::warn!(device, index = want.index, "{}", crate::CORRUPT_BLOCK_WARNING);
-        Err(Miss::Lost)
+        let shared = payload.clone();
+        let matches = self.view.verify(bytes, Box::new(move || expected.matches(&shared))).await;
+        if matches { Ok(payload) } else { Err(corrupt(device, index)) }
     }
+}
+
+/// A smaller payload is verified faster than another thread could take it.
+pub(crate) const LARGE_BYTES: usize = 128 << 10;
+
+/// The length and the checksums that a payload must have.
+pub(crate) struct Expected {
+    bytes: usize,
+    chunk_bytes: usize,
+    /// The reply's body, which lists a checksum for each chunk.
+    body: Vec<u8>,
+    /// For a whole block: the CRC32C of that list, from the descriptor.
+    member_crc: Option<u32>,
+    device: DeviceId,
+    index: usize,
+}
+
+impl Expected {
+    pub(crate) fn new(
+        layout: &BlockLayout<'_>,
+        want: &BlockChunks,
+        bytes: usize,
+        chunk_bytes: usize,
+        body: Vec<u8>,
+    ) -> Self {
+        let member = &layout.members[want.index];
+        let member_crc = (bytes == layout.pg_layout.block_bytes()).then_some(member.crc);
+        Self { bytes, chunk_bytes, body, member_crc, device: member.device, index: want.index }
+    }
+
+    fn matches(&self, payload: &[u8]) -> bool {
+        if Mutant::TrustCrc.is_active() {
+            return payload.len() == self.bytes;
+        }
+        payload.len() == self.bytes
+            && GetBlockReply::crcs(&self.body)
+                .is_ok_and(|crcs| crc32c_chunks(payload, self.chunk_bytes).eq(crcs))
+            && self.member_crc.is_none_or(|crc| crc32c(&self.body) == crc)
+    }
+
+    /// Verifies a payload without a redirect on this thread.
+    pub(crate) fn verify_now(&self, payload: BufMut) -> Result<Buf, Miss> {
+        if self.matches(&payload) {
+            Ok(payload.freeze())
+        } else {
+            Err(corrupt(self.device, self.index))
+        }
+    }
+}
+
+fn corrupt(device: DeviceId, index: usize) -> Miss {
+    tracing::warn!(device = device.0, index, "{}", crate::CORRUPT_BLOCK_WARNING);
+    Miss::Lost
 }

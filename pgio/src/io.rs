@@ -39,6 +39,14 @@ pub trait View {
     fn evict_cached(&self) -> bool {
         false
     }
+    /// Runs a check of a large payload of `_bytes`, possibly on another thread.
+    fn verify(
+        &self,
+        _bytes: usize,
+        check: Box<dyn FnOnce() -> bool + Send>,
+    ) -> Pin<Box<dyn Future<Output = bool> + '_>> {
+        Box::pin(std::future::ready(check()))
+    }
     /// Receives the reason why an operation that fails at `deadline` has not completed yet.
     fn obstructed(&self, _deadline: Instant, _obstacle: crate::Obstacle<'_>) {}
 }

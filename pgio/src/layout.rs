@@ -5,9 +5,11 @@ use bb_proto::{Member, PG_DATA_BYTES_MAX, PgBody};
 
 use crate::ReadError;
 
-/// Data up to this size is stored as 1+K copies of one block. For such small groups the cost is the
-/// number of device operations, not bytes.
+/// Data up to this size is stored as 1+K copies of one block with any geometry. For such small
+/// groups the cost is the number of device operations, not bytes.
 pub const COPIES_BYTES_MAX: usize = 32 << 10;
+/// Copies also replace N blocks of at most this size, because a wider geometry saves more operations.
+const NARROWED_BLOCK_BYTES: usize = 16 << 10;
 
 const BLOCK_LOG2_MIN: u32 = 12;
 const FULL_BLOCK_LOG2_MIN: u32 = 17;
@@ -82,7 +84,9 @@ impl PgLayout {
     /// The smallest layout within `geometry` that holds `used_bytes`. Small data gets copies of one
     /// block; otherwise the layout has N blocks of the smallest sufficient size.
     pub fn fit(geometry: Geometry, used_bytes: usize, chunk_log2: u8) -> Self {
-        if used_bytes <= COPIES_BYTES_MAX
+        let copies_max = (NARROWED_BLOCK_BYTES << geometry.data().ilog2())
+            .clamp(COPIES_BYTES_MAX, 1 << FULL_BLOCK_LOG2_MIN);
+        if used_bytes <= copies_max
             && let Ok(copies) = Geometry::new(1, small(geometry.parity()))
         {
             return Self::with(copies, log2_ceil(used_bytes).max(BLOCK_LOG2_MIN), chunk_log2);
@@ -173,6 +177,15 @@ mod tests {
         assert_eq!((full.block_bytes(), full.data_bytes()), (256 << 10, 2 << 20));
         assert_eq!(PgLayout::fit(g, 2 << 20, 14), full);
         assert_eq!(PgLayout::full(Geometry::new(3, 1).expect("valid"), 14).block_bytes(), 1 << 20);
+    }
+
+    #[test]
+    fn wider_geometries_replicate_larger_groups_and_keep_their_parity() {
+        let fitted = |data, used| {
+            <(u8, u8)>::from(PgLayout::fit(Geometry::new(data, 2).unwrap(), used, 14).geometry)
+        };
+        assert_eq!([fitted(8, 100_000), fitted(4, 47_008)], [(1, 2); 2]);
+        assert_eq!([fitted(16, 140_000), fitted(2, 47_008)], [(16, 2), (2, 2)]);
     }
 
     #[test]

@@ -48,7 +48,8 @@ impl Borrowed {
         // SAFETY: guaranteed by the caller.
         let (out, mut done) = (unsafe { std::slice::from_raw_parts_mut(self.0, self.1) }, 0);
         for chunk in out.chunks_mut(READ_BYTES_MAX) {
-            let read = file.pread(chunk, offset + done as u64).await?;
+            // SAFETY: a cancelled task is dropped.
+            let read = unsafe { file.pread_in_place(chunk, offset + done as u64, None) }.await?;
             done += read;
             if read < chunk.len() {
                 break;

@@ -124,6 +124,34 @@ fn short_parent_and_children_keep_transferring_after_fork() {
 
 #[test]
 #[ignore = "needs the QEMU guest: ./x vm"]
+fn short_ring_reads_arrive_in_registered_buffers() {
+    let node = TestCluster::started(guest_spec(vec![on_files()]));
+    let contents = bytes(1, FILE_BYTES);
+    // Without parity, no slow read is hedged into the pool.
+    let options = ClientOptions {
+        geometry: "1+0".parse().ok(),
+        read_ahead_bytes: 0,
+        ..ClientOptions::default()
+    };
+    let client = Client::connect(&[node.address()], options, 32 << 20).unwrap();
+    write(&client, "/file", &contents).unwrap();
+    let file = client.open(b"/file", libc::O_RDONLY, 0).unwrap();
+    let tcp_before = tcp_bytes();
+    let copied_before = client.copied_bytes();
+    let ring = client.ring(1);
+    let buffer = ring.register(vec![0; FILE_BYTES].into());
+    ring.read(&file, buffer, 0..FILE_BYTES, 0, 0).unwrap();
+    assert_eq!(ring.wait(1, 1, |done| assert_eq!(done.result.unwrap(), FILE_BYTES)), 1);
+    assert!(ring.with_buffer(buffer, |found| found == contents).unwrap());
+    assert_eq!(client.copied_bytes(), copied_before);
+    drop(ring);
+    assert!(read(&client, "/file") == contents);
+    assert_eq!(client.copied_bytes(), copied_before + FILE_BYTES as u64);
+    assert!(tcp_bytes() - tcp_before < FILE_BYTES / 50, "TCP carried no payload");
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
 fn trusted_rail_carries_data_although_encryption_is_required() {
     let munged = Munged::start("trusted").expect("munged");
     let (auth, rail) = (munged.section("cluster.key"), rail(1, 7400, "all"));

@@ -59,7 +59,7 @@ pub struct Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         self.kept.hand_over(&self.config);
-        monitor::ended(self.client.counters());
+        monitor::ended(&self.client);
         if let Err(error) = self.client.shut_down() {
             log::error(&format!("failed to close the session cleanly: {error}"));
         }
@@ -257,8 +257,11 @@ pub fn finalize() -> Result<()> {
     if let Some(LoadedSettings { settings: Ok(settings), .. }) = loaded_settings
         && !settings.monitor_file.is_empty()
     {
-        let present = connected().map(|connection| connection.client.counters());
-        monitor::write(&settings.monitor_file, present.unwrap_or_default());
+        let present = connected();
+        monitor::write(
+            &settings.monitor_file,
+            present.as_ref().map(|connection| &connection.client),
+        );
     }
     result
 }

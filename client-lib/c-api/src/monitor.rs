@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bb_client::Counters;
+use bb_client::blocking::Client;
 use bb_hosted::monitor_file;
 
 /// A named counter.
@@ -53,11 +53,14 @@ static RETRIES: Counter = Counter::new("requests_repeated");
 static BLOCK_READS: Counter = Counter::new("block_reads");
 static BLOCK_WRITES: Counter = Counter::new("block_writes");
 static READ_AHEAD: Counter = Counter::new("read_ahead_pieces");
+static COPIED_BYTES: Counter = Counter::new("copied_bytes");
 static CACHED_MAX: Counter = Counter::new("kept_bytes_max");
 static UNACKNOWLEDGED_MAX: Counter = Counter::new("unacknowledged_bytes_max");
 
 /// Adds the counters of a connection that is closing.
-pub fn ended(done: Counters) {
+pub fn ended(client: &Client) {
+    let done = client.counters();
+    COPIED_BYTES.add(client.copied_bytes());
     RETRIES.add(done.repeated);
     BLOCK_READS.add(done.gets);
     BLOCK_WRITES.add(done.puts);
@@ -68,7 +71,10 @@ pub fn ended(done: Counters) {
 
 /// Writes all counters to `path`, including those of the `present` connection. `%p` in the path is
 /// replaced by the process id.
-pub fn write(path: &str, present: Counters) {
+pub fn write(path: &str, present: Option<&Client>) {
+    let copied =
+        COPIED_BYTES.value.load(Ordering::Relaxed) + present.map_or(0, Client::copied_bytes);
+    let present = present.map(Client::counters).unwrap_or_default();
     let mut text = String::new();
     for counter in [&OPENS, &READS, &READ_BYTES, &WRITES, &WRITE_BYTES, &FSYNCS, &FAILURES] {
         let _ = writeln!(text, "{} {}", counter.name, counter.value.load(Ordering::Relaxed));
@@ -89,5 +95,6 @@ pub fn write(path: &str, present: Counters) {
         let _ = writeln!(text, "{} {most}", ended.name);
     }
     let _ = writeln!(text, "{} {}", STRICT_OPENS.name, STRICT_OPENS.value.load(Ordering::Relaxed));
+    let _ = writeln!(text, "{} {copied}", COPIED_BYTES.name);
     monitor_file::write(path, &text, libc::O_TRUNC);
 }

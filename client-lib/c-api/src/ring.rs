@@ -113,7 +113,7 @@ impl CRing {
         self.check()?;
         let mut all = lock(&self.buffers);
         let first = all.len();
-        all.extend(buffers);
+        all.extend(buffers.inspect(|buffer| self.ring.register_raw(*buffer)));
         Ok(first)
     }
 

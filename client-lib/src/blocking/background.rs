@@ -30,6 +30,7 @@ impl Shared {
         let inbox = Inbox { jobs: VecDeque::new(), leader: Some(core.executor.unparker()) };
         let shared = Arc::new(Self {
             sleeper: core.executor.sleeper(),
+            helpers: core.state.client.inner.rpc.helpers().delegate_start(),
             core: Mutex::new(Some(core)),
             inbox: Mutex::new(inbox),
             outcome: Mutex::new(Leadership::new()),
@@ -74,6 +75,7 @@ impl Shared {
         bb_runtime::wake_without_preempting();
         let mut calls_seen = 0;
         loop {
+            self.helpers.start_requested();
             self.callbacks.run_callbacks();
             let (stop, lead) = {
                 let leadership = self.wait_for_lead(&mut calls_seen);
@@ -83,28 +85,30 @@ impl Shared {
                 break;
             }
             if !lead {
-                // Woken only to run callbacks.
+                // Woken only for a chore.
                 continue;
             }
             self.drive(None, || {
                 let leadership = lock(&self.outcome);
-                leadership.stop || leadership.is_contested() || self.callbacks.has_callbacks()
+                leadership.stop || leadership.is_contested() || self.has_chores()
             });
             self.hand_over();
         }
         self.shut_down()
     }
 
-    /// Waits until this thread is the leader, callbacks are ready, or the client is stopping.
+    /// True if this thread has work outside the executor.
+    fn has_chores(&self) -> bool {
+        self.callbacks.has_callbacks() || self.helpers.are_requested()
+    }
+
+    /// Waits until this thread is the leader, it has chores, or the client is stopping.
     fn wait_for_lead(&self, calls_seen: &mut u64) -> MutexGuard<'_, Leadership> {
         let mut leadership = lock(&self.outcome);
         let (mut checked, mut interval) = (false, QUIET);
         loop {
             // Under contention, a caller may have handed the lead to this thread already.
-            if leadership.stop
-                || leadership.leader == Leader::Background
-                || self.callbacks.has_callbacks()
-            {
+            if leadership.stop || leadership.leader == Leader::Background || self.has_chores() {
                 break;
             }
             // A program that makes back-to-back calls drives the executor itself, unless
@@ -150,6 +154,7 @@ impl Shared {
                 tracing::warn!(%error, "write-back failed at client shutdown; data was lost");
             }
         }
+        self.helpers.stop();
         self.hand_over();
         // Requests in flight were dropped with the executor, and their callbacks are queued.
         self.callbacks.fail_all();

@@ -102,6 +102,7 @@ impl Core {
         let rt = executor.rt();
         let connect = crate::Client::connect(rt, pool, caller, addresses, options);
         let client = executor.block_on(connect)?.with_process_ids();
+        client.inner.rpc.helpers().count.set(crate::config::NetworkSettings::default().helpers);
         let state = Rc::new(ClientState {
             client,
             files: RefCell::default(),

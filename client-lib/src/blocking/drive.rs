@@ -55,6 +55,7 @@ pub(crate) struct Shared {
     pub(super) broken: AtomicBool,
     /// Asynchronous requests and their callbacks.
     pub(super) callbacks: Callbacks,
+    pub(super) helpers: Arc<crate::helpers::Threads>,
     /// The background thread's handle, for joining it.
     pub(super) background: Mutex<Option<JoinHandle<Result<()>>>>,
 }
@@ -360,6 +361,8 @@ impl Shared {
     /// Leaks the executor, whose tasks hold callers' borrows, and wakes all waiters.
     fn abandon(&self, mut core: MutexGuard<'_, Option<Core>>) {
         let _never_dropped = core.take().map(ManuallyDrop::new);
+        // A helper may be verifying a caller's memory.
+        self.helpers.stop();
         let inbox_leader = lock(&self.inbox).leader.clone();
         self.close_inbox();
         self.broken.store(true, Ordering::Release);

@@ -323,6 +323,11 @@ impl Client {
         self.shared.shared.call(move |state| async move { Ok(count(&state)) }).unwrap_or_default()
     }
 
+    /// See [`crate::Client::copied_bytes`]. Zero if the client has failed.
+    pub fn copied_bytes(&self) -> u64 {
+        self.shared.shared.call(|state| async move { Ok(state.client.copied_bytes()) }).unwrap_or(0)
+    }
+
     /// Writes back the buffered data of all files.
     ///
     /// # Errors
@@ -392,7 +397,8 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub fn pread(&self, out: &mut [u8], offset: u64) -> Result<usize> {
-        as_file!(self, file, file.pread(out, offset))
+        // SAFETY: a job is leaked only with its executor, which then never runs again.
+        as_file!(self, file, unsafe { file.pread_in_place(out, offset, None) })
     }
 
     /// Writes `data` at `offset`. The write is short only if it reaches the maximum file size.
@@ -408,7 +414,8 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub fn preadv(&self, outs: &mut [&mut [u8]], offset: u64) -> Result<usize> {
-        as_file!(self, file, file.preadv(outs, offset))
+        // SAFETY: as in `pread`.
+        as_file!(self, file, unsafe { file.preadv_in_place(outs, offset) })
     }
 
     /// Writes several buffers.
@@ -438,7 +445,8 @@ impl File {
                 // dropped.
                 let whole = |b: RawBuffer| unsafe { b.bytes_mut() };
                 let mut outs: Vec<&mut [u8]> = buffers.into_iter().map(whole).collect();
-                file.preadv(&mut outs, offset).await
+                // SAFETY: as in `pread`.
+                unsafe { file.preadv_in_place(&mut outs, offset) }.await
             })
         };
         self.shared.shared.call_async(job, Box::new(done));

@@ -6,9 +6,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, Thread};
+use std::time::Duration;
+
+use bb_runtime::RegisteredMemory;
 
 use super::call::{Job, LocalFuture};
 use super::callbacks::RawBuffer;
@@ -16,6 +19,11 @@ use super::core::ClientState;
 use super::drive::lock;
 use super::{Client, File, Handle, stopped};
 use crate::error::{Error, Result};
+use crate::read::in_place::IN_PLACE_BYTES_MIN;
+
+/// A client that has failed cannot destroy its queue pairs. This is twice the time after which a
+/// server discards a read.
+const EXPOSURE_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A client's submission and completion ring. Several threads may use it. Each completion is
 /// delivered to one of them.
@@ -26,6 +34,8 @@ pub struct Ring {
     shared: Arc<Handle>,
     state: Arc<State>,
     queued: Mutex<Vec<Box<dyn Job<'static>>>>,
+    /// The large registered buffers, by their address.
+    exposable: Mutex<BTreeMap<usize, Arc<RegisteredMemory>>>,
     buffers: Mutex<Vec<Registered>>,
     depth: usize,
 }
@@ -49,6 +59,7 @@ struct State {
     inner: Mutex<Inner>,
     /// Number of completions that have not been reaped.
     ready: AtomicUsize,
+    was_cut_short: AtomicBool,
 }
 
 #[derive(Default)]
@@ -68,6 +79,12 @@ struct InFlight {
 }
 
 impl State {
+    /// Returns the error of a request that did not run to its end.
+    fn cut_short(&self) -> Error {
+        self.was_cut_short.store(true, Ordering::Release);
+        stopped()
+    }
+
     /// Completes a request. Returns true if that satisfied a waiting thread.
     fn complete(&self, id: u64, result: Result<usize>) -> bool {
         let mut inner = lock(&self.inner);
@@ -97,7 +114,7 @@ struct CompletionGuard {
 
 impl Drop for CompletionGuard {
     fn drop(&mut self) {
-        let result = self.result.take().unwrap_or_else(|| Err(stopped()));
+        let result = self.result.take().unwrap_or_else(|| Err(self.state.cut_short()));
         if self.state.complete(self.id, result) {
             self.shared.wake_leader();
         }
@@ -105,7 +122,7 @@ impl Drop for CompletionGuard {
 }
 
 enum RingOp {
-    Read(RawBuffer),
+    Read(RawBuffer, Option<Arc<RegisteredMemory>>),
     Write(RawBuffer),
     Fsync,
 }
@@ -126,7 +143,10 @@ impl Job<'static> for Request {
                 match op {
                     // SAFETY: the caller of `Ring::queue` guarantees that the memory stays valid
                     // until the request completes, and `completion` is dropped after this block.
-                    RingOp::Read(buffer) => file.pread(unsafe { buffer.bytes_mut() }, offset).await,
+                    // If the client stops before that, `Ring::end_exposures` keeps the memory.
+                    RingOp::Read(buffer, memory) => unsafe {
+                        file.pread_in_place(buffer.bytes_mut(), offset, memory).await
+                    },
                     // SAFETY: as above.
                     RingOp::Write(buffer) => file.pwrite(unsafe { buffer.bytes() }, offset).await,
                     RingOp::Fsync => file.fsync().await.map(|()| 0),
@@ -144,6 +164,7 @@ impl Client {
             shared: self.shared.clone(),
             state: Arc::default(),
             queued: Mutex::default(),
+            exposable: Mutex::default(),
             buffers: Mutex::default(),
             depth: depth.max(1),
         }
@@ -152,10 +173,42 @@ impl Client {
 
 impl Ring {
     /// Registers a buffer and returns its index.
-    pub fn register(&self, bytes: Box<[u8]>) -> usize {
+    pub fn register(&self, mut bytes: Box<[u8]>) -> usize {
+        self.register_raw(RawBuffer { address: bytes.as_mut_ptr(), len: bytes.len() });
         let mut buffers = lock(&self.buffers);
         buffers.push(Registered { bytes, requests: 0 });
         buffers.len() - 1
+    }
+
+    /// Declares memory that stays mapped as long as the ring. Over verbs, servers then write large
+    /// reads straight into it. The first such read pins all of it.
+    pub fn register_raw(&self, buffer: RawBuffer) {
+        if buffer.len >= IN_PLACE_BYTES_MIN {
+            let memory = || RegisteredMemory::new(buffer.address, buffer.len);
+            lock(&self.exposable).entry(buffer.address.addr()).or_insert_with(memory);
+        }
+    }
+
+    fn read_into(&self, buffer: RawBuffer) -> RingOp {
+        if buffer.len < IN_PLACE_BYTES_MIN {
+            return RingOp::Read(buffer, None);
+        }
+        let exposable = lock(&self.exposable);
+        let nearest = exposable.range(..=buffer.address.addr()).next_back();
+        RingOp::Read(buffer, nearest.map(|(_, memory)| memory.clone()))
+    }
+
+    /// If the client has stopped in the middle of a request, waits until no server can write to the
+    /// registered buffers.
+    fn end_exposures(&self) {
+        if !self.state.was_cut_short.load(Ordering::Acquire) {
+            return;
+        }
+        let mut exposable = lock(&self.exposable);
+        if !exposable.values().all(|memory| memory.wait_until_unexposed(EXPOSURE_WAIT_MAX)) {
+            tracing::warn!("the stopped client could not revoke the keys of registered buffers");
+        }
+        exposable.clear();
     }
 
     /// Gives access to a registered buffer.
@@ -169,6 +222,7 @@ impl Ring {
         if registered.requests > 0 {
             return Err(Error::errno_of(libc::EBUSY, "the buffer is in use by a request"));
         }
+        self.end_exposures();
         Ok(access(&mut registered.bytes))
     }
 
@@ -191,7 +245,7 @@ impl Ring {
         offset: u64,
         user_data: u64,
     ) -> Result<()> {
-        self.registered(file, buffer, part, offset, user_data, RingOp::Read)
+        self.registered(file, buffer, part, offset, user_data, |raw| self.read_into(raw))
     }
 
     /// Queues a write from a part of a registered buffer.
@@ -248,7 +302,7 @@ impl Ring {
         offset: u64,
         user_data: u64,
     ) -> Result<()> {
-        self.queue(file, RingOp::Read(buffer), offset, user_data, None)
+        self.queue(file, self.read_into(buffer), offset, user_data, None)
     }
 
     /// Queues a write from the caller's memory.
@@ -364,7 +418,7 @@ impl Ring {
         if shared.is_broken() {
             let ids: Vec<u64> = lock(&self.state.inner).in_flight.keys().copied().collect();
             for id in ids {
-                self.state.complete(id, Err(stopped()));
+                self.state.complete(id, Err(self.state.cut_short()));
             }
         }
         let mut reaped = 0;
@@ -376,6 +430,7 @@ impl Ring {
                 next
             };
             let Some(next) = next else { break };
+            self.end_exposures();
             each(next);
             reaped += 1;
         }

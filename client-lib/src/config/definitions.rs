@@ -86,6 +86,7 @@ pub const DEFINITIONS: &[Definition] = settings! {
     "job_ranks" ["BB_JOB_RANKS"] [] = "", Works, count, ("7", "8", "9");
     "ranks_per_node" ["BB_RANKS_PER_NODE"] [] = "", Works, count, ("7", "8", "9");
     "queue_pairs" ["BB_QUEUE_PAIRS"] [] = "", Works, count, ("7", "8", "9");
+    "helper_threads" ["BB_HELPER_THREADS"] [] = "auto", Works, helper_threads, ("0", "8", "9");
     "connect_rate" ["BB_CONNECT_RATE"] [] = "25000", Works, count, ("7", "8", "9");
     "connect_timeout" ["BB_CONNECT_TIMEOUT"] [] = "", Works, timeout, ("7", "8", "9");
     "resolve_timeout" ["BB_RESOLVE_TIMEOUT"] [] = "1.2", Works, timeout, ("7", "8", "9");

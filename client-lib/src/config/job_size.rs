@@ -9,6 +9,10 @@ const BUFFER_MIB_MIN: u64 = 8;
 const NODE_QUEUE_PAIRS: u64 = 2560;
 /// One for each block of the widest geometry.
 const QUEUE_PAIRS_MIN: u64 = 20;
+/// With more ranks than this on a node, each needs less than a core for its share of the link.
+const NODE_HELPERS: u64 = 16;
+/// At 4 GB/s each, these keep up with a link of 200 Gb/s.
+const HELPERS_MAX: u64 = 8;
 
 /// The variables for the ranks of the job and of this node: Open MPI, MPICH and Intel MPI, MVAPICH.
 /// They precede Slurm's, which under `mpirun` count the launcher's daemons.
@@ -43,6 +47,10 @@ impl JobSize {
     /// The upper limit for the defaults of `rd_buffers` and `wr_buffers`.
     pub fn buffer_mib(self) -> u64 {
         (NODE_BUFFER_MIB / self.ranks_per_node).max(BUFFER_MIB_MIN)
+    }
+
+    pub fn helper_threads(self) -> usize {
+        (NODE_HELPERS / self.ranks_per_node).min(HELPERS_MAX) as usize
     }
 
     pub fn queue_pairs(self) -> u64 {

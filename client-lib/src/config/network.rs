@@ -12,6 +12,7 @@ use bb_transport::encryption::Encryption;
 use super::Config;
 use super::job_size::JobSize;
 use crate::Consistency;
+use crate::helpers::HelperCount;
 
 /// The connect rate is divided by at least this number. Mounts and small jobs on many nodes do not
 /// know of each other.
@@ -36,6 +37,7 @@ pub struct NetworkSettings {
     pub(crate) space_timeout: Option<Duration>,
     pub(crate) is_scratch: bool,
     pub(crate) is_strict: bool,
+    pub(crate) helpers: HelperCount,
     /// The path is leaked, because this type is `Copy`.
     pub(crate) instance_key_file: Option<&'static CStr>,
 }
@@ -108,6 +110,8 @@ impl Config {
             idle_timeout: idle_seconds.map(Duration::from_secs),
             relaxed_ordering: self.text("relaxed_ordering") == "1",
             traffic_class: self.text("traffic_class").parse().ok(),
+            helpers: (self.text("helper_threads").parse())
+                .map_or(HelperCount::OnDemand(job.helper_threads()), HelperCount::Fixed),
             is_admin: false,
         }
     }

@@ -45,6 +45,13 @@ pub fn traffic_class(text: &str) -> Parsed {
     number_in(text, 0..=255, "is not auto or a number from 0 to 255")
 }
 
+pub fn helper_threads(text: &str) -> Parsed {
+    if text.eq_ignore_ascii_case("auto") {
+        return any("auto");
+    }
+    number_in(text, 0..=64, "is not auto or a number from 0 to 64")
+}
+
 pub fn timeout(text: &str) -> Parsed {
     let is_valid = |text: &String| text.parse::<f64>().is_ok_and(|s| (0.1..=3600.0).contains(&s));
     seconds(text).ok().filter(is_valid).ok_or_else(|| "is not a time from 100ms to 1h".to_owned())

@@ -141,10 +141,11 @@ impl Client {
         Ok(client.with_process_ids())
     }
 
-    /// Applies the settings that concern writes.
+    /// Applies the settings that the transport does not use.
     pub(crate) fn apply(&self, settings: &NetworkSettings) -> Result<()> {
         self.inner.space_timeout.set(settings.space_timeout);
         self.inner.is_scratch.set(settings.is_scratch);
+        self.inner.rpc.helpers().count.set(settings.helpers);
         self.set_strict(settings.is_strict);
         if settings.places_locally {
             let links =

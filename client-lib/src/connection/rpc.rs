@@ -18,6 +18,7 @@ use bb_transport::{Address, CallError, CallFuture, CallReply, Caller, LoadReport
 use crate::accounting::counters::Counters;
 use crate::accounting::payers::{Payers, payer_of};
 use crate::error::{Error, Result};
+use crate::helpers::Helpers;
 use crate::options::ClientOptions;
 use crate::read::cache::PgCache;
 use crate::waiting::{Cause, Notices, Wait};
@@ -39,6 +40,7 @@ struct Inner {
     pool: BufPool,
     /// Evicted from when the pool is empty.
     cache: Rc<PgCache>,
+    helpers: Helpers,
     caller: Rc<dyn Caller>,
     payers: Rc<Payers>,
     batcher: Rc<CommitBatcher>,
@@ -103,6 +105,7 @@ impl Rpc {
             notices: Notices::new(rt.clone(), caller.clone()),
             batcher: CommitBatcher::new(rt.clone(), payers.clone()),
             payers,
+            helpers: Helpers::new(rt.clone()),
             rt,
             cache: PgCache::new(pool.clone(), options.read_cache_bytes),
             pool,
@@ -186,6 +189,10 @@ impl Rpc {
     /// The current counters.
     pub fn counters(&self) -> Counters {
         self.0.counters.get()
+    }
+
+    pub fn helpers(&self) -> &Helpers {
+        &self.0.helpers
     }
 
     /// The read cache.
@@ -661,6 +668,14 @@ impl bb_pgio::View for Rpc {
 
     fn slice(&self) -> Option<Rc<str>> {
         self.0.slice.clone()
+    }
+
+    fn verify(
+        &self,
+        bytes: usize,
+        check: Box<dyn FnOnce() -> bool + Send>,
+    ) -> Pin<Box<dyn Future<Output = bool> + '_>> {
+        Box::pin(self.0.helpers.run(bytes, check))
     }
 
     fn evict_cached(&self) -> bool {

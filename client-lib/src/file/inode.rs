@@ -13,9 +13,9 @@ use bb_proto::{
 use bb_runtime::sync::{Notify, Permit, Semaphore};
 use bb_runtime::{Buf, BufMut, Instant};
 
-use super::copy::copy;
 use super::ranges::subtract;
 use crate::error::{Error, Result};
+use crate::helpers::Helpers;
 use crate::read::map_cache::MapCache;
 use crate::write::background::Background;
 use crate::write::packer::{Packer, Placed, cut};
@@ -147,7 +147,7 @@ impl OpenGroup {
     }
 
     /// Copies a prefix of `data` into the group and returns its length.
-    pub fn take(&mut self, offset: u64, data: &[u8]) -> usize {
+    pub fn take(&mut self, offset: u64, data: &[u8], helpers: &Helpers) -> usize {
         let free = self.free_bytes();
         let mut taken = 0;
         for placed in self.packer.place(offset, data.len() as u64, free) {
@@ -158,7 +158,7 @@ impl OpenGroup {
                 placed.len as usize,
                 |slab, at, from| {
                     let len = at.len();
-                    copy(&mut self.slabs[slab][at], &data[taken + from..][..len]);
+                    helpers.copy(&mut self.slabs[slab][at], &data[taken + from..][..len]);
                 },
             );
             taken += placed.len as usize;
@@ -422,17 +422,22 @@ impl Inode {
     /// sorted.
     ///
     /// Newer data wins: the open group comes first, then the sealed groups from newest to oldest.
-    pub fn overlay(&self, range: &Range<u64>, out: &mut [u8]) -> Vec<Range<u64>> {
+    pub fn overlay(
+        &self,
+        range: &Range<u64>,
+        out: &mut [u8],
+        helpers: &Helpers,
+    ) -> Vec<Range<u64>> {
         let mut holes: Vec<Range<u64>> = std::iter::once(range.clone()).collect();
         if let Some(open) = &*self.open_group.borrow() {
             let slabs: Vec<&[u8]> = open.slabs.iter().map(|s| &s[..]).collect();
-            copy_out(&mut holes, range, out, &slabs, |hole| open.packer.lookup(hole));
+            copy_out(&mut holes, range, out, &slabs, helpers, |hole| open.packer.lookup(hole));
         }
         for group in self.groups.borrow().iter().rev() {
             if let Some(contents) = &*group.contents.borrow() {
                 let slabs: Vec<&[u8]> = contents.slabs.iter().map(|s| &s[..]).collect();
                 let find = |hole: &Range<u64>| cut(contents.fragments.iter().copied(), hole);
-                copy_out(&mut holes, range, out, &slabs, find);
+                copy_out(&mut holes, range, out, &slabs, helpers, find);
             }
         }
         holes
@@ -444,6 +449,7 @@ fn copy_out(
     range: &Range<u64>,
     out: &mut [u8],
     slabs: &[&[u8]],
+    helpers: &Helpers,
     find: impl Fn(&Range<u64>) -> Vec<Placed>,
 ) {
     let found: Vec<Placed> = holes.iter().flat_map(find).collect();
@@ -452,7 +458,7 @@ fn copy_out(
         let to = index(placed.offset - range.start);
         for_slabs(slab_bytes, placed.pg_offset as usize, placed.len as usize, |slab, at, from| {
             let len = at.len();
-            copy(&mut out[to + from..][..len], &slabs[slab][at]);
+            helpers.copy(&mut out[to + from..][..len], &slabs[slab][at]);
         });
         subtract(holes, &(placed.offset..placed.offset + u64::from(placed.len)));
     }

@@ -4,6 +4,7 @@ pub(crate) mod close_to_open;
 pub(crate) mod consistency;
 pub(crate) mod copy;
 pub(crate) mod evicted_inodes;
+pub(crate) mod filled;
 pub(crate) mod holes;
 pub(crate) mod inode;
 pub(crate) mod ranges;
@@ -33,6 +34,7 @@ use crate::connection::open_reclaim::open_request;
 use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
 use crate::namespace::validate_path;
+use crate::read::Delivery;
 use crate::read::loans::Loans;
 use crate::read::readahead::ReadAhead;
 use crate::tree_cache::LocalOpen;
@@ -318,14 +320,15 @@ impl File {
         out: &mut [u8],
         offset: u64,
     ) -> Result<(usize, Loans)> {
-        let (meter, mut loans) = (meter.unwrap_or(&self.client.meter), Loans::default());
+        let meter = meter.unwrap_or(&self.client.meter);
+        let mut delivery = Delivery::Borrowed(Loans::default());
         let len = meter
             .time_transfer(
                 Timed::Read,
-                pin!(self.read_at(out, offset, Some(meter), Some(&mut loans))),
+                pin!(self.read_at(out, offset, Some(meter), Some(&mut delivery))),
             )
             .await?;
-        Ok((len, loans))
+        Ok((len, delivery.loans().map(std::mem::take).unwrap_or_default()))
     }
 
     pub(crate) async fn read_at(
@@ -333,7 +336,7 @@ impl File {
         out: &mut [u8],
         offset: u64,
         meter: Option<&Meter>,
-        mut loans: Option<&mut Loans>,
+        mut delivery: Option<&mut Delivery>,
     ) -> Result<usize> {
         self.check_access(Rights::READ)?;
         let wanted = checked(offset, out.len())?;
@@ -364,12 +367,12 @@ impl File {
             if len == 0 {
                 break 0;
             }
-            file.inner().read(file, offset..end, &mut out[..len], loans.as_deref_mut()).await?;
+            file.inner().read(file, offset..end, &mut out[..len], delivery.as_deref_mut()).await?;
             // The read may have found that another client has truncated the file.
             if end <= file.inode.size() || out[len - 1] != 0 && !file.is_strict.get() {
                 break len;
             }
-            if let Some(loans) = &mut loans {
+            if let Some(Delivery::Borrowed(loans)) = &mut delivery {
                 loans.clear();
             }
         };
@@ -406,10 +409,15 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub async fn preadv(&self, outs: &mut [&mut [u8]], offset: u64) -> Result<usize> {
-        self.client.meter.time_transfer(Timed::Read, pin!(self.readv_at(outs, offset))).await
+        self.client.meter.time_transfer(Timed::Read, pin!(self.readv_at(outs, offset, None))).await
     }
 
-    async fn readv_at(&self, outs: &mut [&mut [u8]], offset: u64) -> Result<usize> {
+    pub(crate) async fn readv_at(
+        &self,
+        outs: &mut [&mut [u8]],
+        offset: u64,
+        mut delivery: Option<&mut Delivery>,
+    ) -> Result<usize> {
         if self.inner().has_rules() {
             Box::pin(self.admit(&self.client.meter, 0)).await?;
         }
@@ -424,7 +432,9 @@ impl File {
             }
             let (now, later) = rest.split_at_mut(count);
             let read = match now {
-                [out] => self.read_at(out, offset + done as u64, None, None).await?,
+                [out] => {
+                    self.read_at(out, offset + done as u64, None, delivery.as_deref_mut()).await?
+                }
                 several => {
                     let mut bytes = Vec::new();
                     bytes.try_reserve_exact(wanted).map_err(|_| {
@@ -432,6 +442,7 @@ impl File {
                     })?;
                     bytes.resize(wanted, 0);
                     let read = self.read_at(&mut bytes, offset + done as u64, None, None).await?;
+                    self.inner().rpc.helpers().count_copy(read);
                     scatter(&bytes[..read], several);
                     read
                 }

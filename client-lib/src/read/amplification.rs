@@ -15,6 +15,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::cache::{CacheKey, SEGMENT_BYTES};
 use super::map_cache::GrantedGroup;
+use super::readahead::AHEAD_PARALLEL;
 use super::{ExtentSource, ReadExtent, WHOLE_BYTES_MAX, index, segments};
 use crate::client::Inner;
 
@@ -127,7 +128,7 @@ impl Inner {
             }
         }
         let in_blocks = self.prefetch_vectored(capability, wanted, BLOCKS_PARALLEL);
-        join(in_blocks, self.prefetch_ranges(capability, small)).await;
+        join(in_blocks, self.prefetch_ranges(capability, small, AHEAD_PARALLEL)).await;
     }
 
     /// Prefetches non-contiguous ranges with one request per block, `parallel` at a time. All
@@ -168,7 +169,7 @@ impl Inner {
                     fetching.done_with_share(&Rc::new(vec![slice]), bytes);
                 }
             });
-        join(in_blocks, self.prefetch_ranges(capability, others)).await;
+        join(in_blocks, self.prefetch_ranges(capability, others, AHEAD_PARALLEL)).await;
     }
 
     /// Returns the pages of an extent if all of them were prefetched. No page is held while waiting

@@ -6,6 +6,7 @@ pub(crate) mod amplification;
 pub(crate) mod cache;
 pub(crate) mod cache_share;
 mod fallback;
+pub(crate) mod in_place;
 pub(crate) mod joint;
 pub(crate) mod loans;
 mod lookup;
@@ -31,15 +32,15 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use loans::Loans;
 use map_cache::{GrantedGroup, MapPage};
-use read_through::fill_gaps;
+use read_through::gaps_within;
 use readahead::{AccessPattern, LookupScope};
 
 use crate::client::Inner;
 use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
 use crate::file::File;
-use crate::file::copy::copy;
 use crate::file::inode::Inode;
+use crate::helpers::Helpers;
 use crate::waiting::Cause;
 
 /// Maximum attempts of a read whose fragment map turns out to be stale.
@@ -78,6 +79,21 @@ impl ReadExtent {
     }
 }
 
+/// A way to deliver data that saves the copy into the caller's buffer.
+pub(crate) enum Delivery {
+    Borrowed(Loans),
+    InPlace(in_place::InPlace),
+}
+
+impl Delivery {
+    pub const fn loans(&mut self) -> Option<&mut Loans> {
+        match self {
+            Self::Borrowed(loans) => Some(loans),
+            Self::InPlace(_) => None,
+        }
+    }
+}
+
 /// The data fetched for an extent.
 enum Fetched {
     Slices(usize, Vec<PgSlice>),
@@ -102,12 +118,18 @@ impl Inner {
         file: &'a File,
         range: Range<u64>,
         out: &'a mut [u8],
-        loans: Option<&'a mut Loans>,
+        mut delivery: Option<&'a mut Delivery>,
     ) -> impl Future<Output = Result<()>> + 'a {
-        let (order, reach) = self.classify_read(file, &range);
+        let may_be_in_place = matches!(delivery, Some(Delivery::InPlace(_)));
+        let is_deep = may_be_in_place && file.readahead().borrow_mut().is_deep(self, &range);
+        let (order, reach) = self.classify_read(file, &range, is_deep);
+        if may_be_in_place && !is_deep && order != AccessPattern::Random {
+            delivery = None;
+        }
         // Readahead may still use cached maps, because the data of a group never changes.
         let how = (order, if file.needs_fresh_map() { LookupScope::Fresh } else { reach });
-        let fast = if order == AccessPattern::Random && !file.needs_fresh_map() {
+        let fast = if order == AccessPattern::Random && !file.needs_fresh_map() && !may_be_in_place
+        {
             self.plan_fast_read(&file.inode, &range)
         } else {
             None
@@ -118,7 +140,7 @@ impl Inner {
             {
                 return Ok(());
             }
-            bb_runtime::boxed(|| self.read_extents(file, range, out, loans, how)).await
+            bb_runtime::boxed(|| self.read_extents(file, range, out, delivery, how)).await
         }
     }
 
@@ -156,7 +178,7 @@ impl Inner {
         let Some(got) = got.as_pin_mut() else { return false };
         self.prefetch_in_write_order(file, std::slice::from_ref(plan));
         let Some(bytes) = got.await else { return false };
-        copy(out, &bytes);
+        self.rpc.helpers().copy(out, &bytes);
         true
     }
 
@@ -166,13 +188,13 @@ impl Inner {
         file: &File,
         range: Range<u64>,
         out: &mut [u8],
-        mut loans: Option<&mut Loans>,
+        mut delivery: Option<&mut Delivery>,
         (order, reach): (AccessPattern, LookupScope),
     ) -> Result<()> {
         let inode = &file.inode;
         // Apply the overlay before fetching the map. Data that leaves the overlay afterwards is in
         // that map.
-        let mut holes = inode.overlay(&range, out);
+        let mut holes = inode.overlay(&range, out, self.rpc.helpers());
         let mut confirmed: Vec<PgDescriptor> = Vec::new();
         let mut deadline = None;
         for round in 0.. {
@@ -204,9 +226,17 @@ impl Inner {
             if order == AccessPattern::Random {
                 self.prefetch_in_write_order(file, &plans);
             }
-            let target = (&mut *out, loans.as_deref_mut());
-            let fetched = self.fetch_all(file, &plans, &range, target, order, &confirmed).await;
-            if let (Err(_), Some(loans)) = (&fetched, &mut loans) {
+            let fetched = match delivery.as_deref_mut() {
+                Some(Delivery::InPlace(permission)) if round == 0 => {
+                    Box::pin(self.fetch_in_place(file, &plans, &range, (out, permission), order))
+                        .await
+                }
+                delivery => {
+                    let target = (&mut *out, delivery.and_then(Delivery::loans));
+                    self.fetch_all(file, &plans, &range, target, order, &confirmed).await
+                }
+            };
+            if let (Err(_), Some(Delivery::Borrowed(loans))) = (&fetched, &mut delivery) {
                 loans.clear();
             }
             match fetched {
@@ -234,7 +264,7 @@ impl Inner {
                 }
                 Err(FetchError::Error(error)) => return Err(error),
             }
-            holes = inode.overlay(&range, out);
+            holes = inode.overlay(&range, out, self.rpc.helpers());
         }
         Err(Error::Lost("the fragment map refers to blocks that no server holds".into()))
     }
@@ -316,14 +346,23 @@ impl Inner {
             let got = self.fetch_one(file, &plan, order, confirmed).await;
             (plan, order, permit, got)
         };
+        let helpers = self.rpc.helpers();
         let put = |out: &mut [u8], loans: Option<&mut Loans>, plan: &ReadExtent, order, got| {
             let at = index(plan.range.start - range.start);
             let len = index(plan.range.end - plan.range.start);
             let to = &mut out[at..at + len];
             match got {
                 Fetched::Zeros => to.fill(0),
-                Fetched::Copied(bytes) => copy(to, &bytes),
-                Fetched::Gaps(bytes) => fill_gaps(plans, &plan.range, &bytes, to),
+                Fetched::Copied(bytes) => helpers.copy(to, &bytes),
+                Fetched::Gaps(bytes) => {
+                    let mut loans = loans.filter(|_| !self.rpc.pool().is_waited_for());
+                    for gap in gaps_within(plans, &plan.range) {
+                        match &mut loans {
+                            Some(loans) => loans.lend(out, at + gap.start, bytes.slice(gap)),
+                            None => helpers.copy(&mut out[at..][gap.clone()], &bytes[gap]),
+                        }
+                    }
+                }
                 Fetched::Slices(pg_offset, slices) => {
                     match loans.filter(|_| !self.rpc.pool().is_waited_for()) {
                         Some(loans) => {
@@ -331,7 +370,7 @@ impl Inner {
                                 loans.lend(out, at + to, bytes.slice(part));
                             }
                         }
-                        None => copy_slices(pg_offset, &slices, to),
+                        None => copy_slices(pg_offset, &slices, to, helpers),
                     }
                     if self.cache.is_stream(file.inode.size()) {
                         self.mark_consumed(plan, order);
@@ -415,8 +454,8 @@ impl Inner {
         if Mutant::HoldAndWait.is_active() {
             return 0;
         }
-        if order == AccessPattern::Sequential {
-            return SEGMENT_BYTES as u64;
+        if let Some(unit) = order.unit_bytes() {
+            return unit;
         }
         let len = plan.range.end - plan.range.start;
         (len + 2 * SEGMENT_BYTES as u64).min(self.reading_bytes_max)
@@ -524,8 +563,12 @@ impl Inner {
         {
             return self.fetch_cached_stripe(capability, descriptor, key, fetching, options).await;
         }
+        let began = self.rt().cached_now();
         let (slices, _) =
             self.io.fetch(capability, descriptor, key.from(), key.len(), options).await?;
+        if key.is_segment() {
+            self.read_latency.record(self.rt().cached_now().since(began));
+        }
         let slices = Rc::new(slices);
         fetching.done(&slices);
         Ok(slices)
@@ -688,9 +731,9 @@ fn overlaps(
     })
 }
 
-fn copy_slices(pg_offset: usize, slices: &[PgSlice], to: &mut [u8]) {
+fn copy_slices(pg_offset: usize, slices: &[PgSlice], to: &mut [u8], helpers: &Helpers) {
     for (at, bytes, part) in overlaps(pg_offset, to.len(), slices) {
-        copy(&mut to[at..at + part.len()], &bytes[part]);
+        helpers.copy(&mut to[at..at + part.len()], &bytes[part]);
     }
 }
 

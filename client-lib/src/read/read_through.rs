@@ -23,7 +23,6 @@ use crate::accounting::payers::data_headroom;
 use crate::client::Inner;
 use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
-use crate::file::copy::copy;
 use crate::file::inode::Inode;
 use crate::waiting::Cause;
 
@@ -51,10 +50,13 @@ impl Inner {
         join_gaps(plans, |page, gap| {
             // A caller that reads once, or writes between reads, gains nothing from extra data.
             let is_first = page.number.get().is_none();
-            let segment = cache_range(inode, gap, AccessPattern::Sequential);
+            let is_cached =
+                |order| self.cache.contains(self.key_of(page, &cache_range(inode, gap, order)));
             match order {
-                _ if self.cache.contains(self.key_of(page, &segment)) => AccessPattern::Sequential,
-                _ if is_first || is_slow || is_large(read) => AccessPattern::Random,
+                _ if is_cached(AccessPattern::Sequential) => AccessPattern::Sequential,
+                _ if is_cached(AccessPattern::Bulk) => AccessPattern::Bulk,
+                _ if is_first || is_slow => AccessPattern::Random,
+                AccessPattern::Sequential if is_large(read) => AccessPattern::Bulk,
                 AccessPattern::Scattered => AccessPattern::Sequential,
                 order => order,
             }
@@ -104,7 +106,8 @@ impl Inner {
         };
         let mut wanted: Vec<_> =
             join_gaps(plans, |_, _| order).into_iter().filter_map(with_key).collect();
-        wanted.truncate(self.segments_allowed(inode) / 2);
+        let segments_each = wanted.first().map_or(1, |(key, _)| key.len().div_ceil(SEGMENT_BYTES));
+        wanted.truncate(self.segments_allowed(inode) / segments_each / 2);
         let fetch = |(key, range): (CacheKey, Range<u64>)| async move {
             if range.end <= reached() || self.cache.contains(key) {
                 return;
@@ -119,7 +122,9 @@ impl Inner {
             // Ignore errors: the reader gets them when it reads the range.
             let _ = self.read_through_cached(inode, capability, key, &range).await;
         };
-        stream::iter(wanted).for_each_concurrent(AHEAD_PARALLEL, fetch).await;
+        // The window bounds a sequential round, but a strided one can have hundreds of records.
+        let parallel = (order == AccessPattern::Strided).then_some(AHEAD_PARALLEL);
+        stream::iter(wanted).for_each_concurrent(parallel, fetch).await;
     }
 
     /// A throttled reader would pay for more segments than this, and lose them with their map page.
@@ -178,7 +183,9 @@ impl Inner {
                 return Err(Error::Protocol("the server did not check for unsynced data".into()));
             }
             // Unlike blocks, this data has no other checksum.
-            if reply.crc == crc32c(&payload) {
+            let checksum = move || (crc32c(&payload), payload);
+            let (crc, payload) = self.rpc.helpers().run(len as usize, checksum).await;
+            if reply.crc == crc {
                 return Ok(payload.freeze());
             }
             tracing::warn!(host = %self.options.host, "read-through checksum mismatch; retrying");
@@ -202,14 +209,12 @@ const fn is_media_error(error: &Error) -> bool {
     matches!(error, Error::Errno { errno: libc::EIO, .. })
 }
 
-/// The range to fetch and cache. For sequential reads it is the segment in which `range` starts,
+/// The range to fetch and cache. For sequential reads it is the unit in which `range` starts,
 /// clipped to the file size.
 fn cache_range(inode: &Inode, range: &Range<u64>, order: AccessPattern) -> Range<u64> {
-    if order != AccessPattern::Sequential {
-        return range.clone();
-    }
-    let start = range.start - range.start % SEGMENT;
-    start..(start + SEGMENT).min(inode.size().max(range.end))
+    let Some(unit) = order.unit_bytes() else { return range.clone() };
+    let start = range.start - range.start % unit;
+    start..(start + unit).min(inode.size().max(range.end))
 }
 
 /// Groups the gaps in `plans` into requests. Nearby gaps are merged, including the fragments
@@ -227,9 +232,9 @@ fn join_gaps(
                 Some((last, order)) if is_of_page(last) => *order,
                 _ => order_of(page, &gap.range),
             };
-            let limit = |start: u64| match order {
-                AccessPattern::Sequential => (start / SEGMENT + 1) * SEGMENT,
-                _ => start + u64::from(PAYLOAD_BYTES_MAX),
+            let limit = |start: u64| match order.unit_bytes() {
+                Some(unit) => (start / unit + 1) * unit,
+                None => start + u64::from(PAYLOAD_BYTES_MAX),
             };
             let Range { start: mut at, end } = gap.range;
             if let Some((last, _)) = parts.last_mut()
@@ -251,14 +256,15 @@ fn join_gaps(
     parts
 }
 
-/// Copies `bytes` to `to` wherever the sorted `plans` have gaps. Both slices correspond to the file
-/// range `part`.
-pub(crate) fn fill_gaps(plans: &[ReadExtent], part: &Range<u64>, bytes: &[u8], to: &mut [u8]) {
+/// The gaps of the sorted `plans` within the file range `part`, relative to its start.
+pub(crate) fn gaps_within(
+    plans: &[ReadExtent],
+    part: &Range<u64>,
+) -> impl Iterator<Item = Range<usize>> {
     let first = plans.partition_point(|plan| plan.range.end <= part.start);
     let within = plans[first..].iter().take_while(|plan| plan.range.start < part.end);
-    for gap in within.filter(|plan| plan.is_gap()) {
-        let from = index(gap.range.start.saturating_sub(part.start));
-        let end = index(gap.range.end.min(part.end) - part.start);
-        copy(&mut to[from..end], &bytes[from..end]);
-    }
+    within.filter(|plan| plan.is_gap()).map(|gap| {
+        index(gap.range.start.saturating_sub(part.start))
+            ..index(gap.range.end.min(part.end) - part.start)
+    })
 }

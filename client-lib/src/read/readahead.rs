@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_pgio::ReadOptions;
-use bb_proto::{Capability, PgId, Records};
+use bb_proto::{Capability, PAYLOAD_BYTES_MAX, PgId, Records};
 use bb_runtime::Instant;
 use futures_util::future::join;
 use futures_util::{StreamExt, stream};
@@ -22,17 +22,23 @@ use super::{ExtentSource, ReadExtent, WHOLE_BYTES_MAX, index, segments};
 use crate::client::Inner;
 use crate::file::File;
 use crate::file::inode::Inode;
+use crate::pace::Pace;
 
 /// Initial readahead window, in bytes. It doubles with each round.
 const AHEAD_BYTES_MIN: u64 = 1 << 20;
+/// Only a sequential reader whose latency and rate need it gets a larger window. The data would
+/// otherwise leave the CPU cache before it is read.
+const AHEAD_BYTES_USUAL: u64 = 4 << 20;
+/// A larger window advances in rounds of this size, so that nearly all of it is in flight.
+const ROUND_BYTES: u64 = AHEAD_BYTES_USUAL / 2;
 /// Initial window for write-order readahead. It is small, so that a coincidental match costs
 /// little.
 const GROUP_BYTES_MIN: u64 = SEGMENT_BYTES as u64;
-/// Number of concurrent readahead fetches.
+/// Number of concurrent fetches of one round.
 pub(crate) const AHEAD_PARALLEL: usize = 8;
 /// Sequential rounds overlap. The servers would otherwise be idle from the last reply of one round
 /// until the reader starts the next.
-const ROUNDS_MAX: u8 = 3;
+const ROUNDS_MAX: u64 = 3;
 /// Maximum number of strided reads that one round prefetches. With a large stride, each needs its
 /// own map page. `STRIDES_PER_READ` also limits it per read seen at this stride.
 const STRIDES_MAX: u64 = 512;
@@ -42,6 +48,8 @@ const SPARSE_FACTOR: u64 = 16;
 /// A stride shows at the third read. The reads before it may belong to one of a thousand ranks that
 /// all start in the same region.
 const UNCLASSIFIED_READS: u8 = 2;
+/// That needs a file of twice this size, or of two regions.
+const WIDE_FILE_LOG2: u32 = 26;
 /// Number of regions whose maps one round looks up at the same time.
 const LOOKUPS_PARALLEL: usize = 32;
 
@@ -59,6 +67,20 @@ pub(crate) enum AccessPattern {
     /// Sequential in the file but scattered in its groups: fetch only the requested pages, which
     /// may already be in flight.
     Scattered,
+    /// Large sequential reads of gaps: fetch the largest requests, because each is a call to the
+    /// backing file system.
+    Bulk,
+}
+
+impl AccessPattern {
+    /// The size of the aligned units that are fetched and cached, if the pattern has them.
+    pub const fn unit_bytes(self) -> Option<u64> {
+        match self {
+            Self::Sequential => Some(SEGMENT_BYTES as u64),
+            Self::Bulk => Some(PAYLOAD_BYTES_MAX as u64),
+            Self::Random | Self::Strided | Self::Scattered => None,
+        }
+    }
 }
 
 /// How much of the fragment map to look up beyond the range being read.
@@ -90,7 +112,7 @@ pub(crate) struct ReadAhead {
     /// Everything that starts below this offset is fetched or in flight.
     done: u64,
     /// The number of rounds in flight.
-    running: u8,
+    running: u64,
     /// When the last round began, and the map cache's generation at that time.
     last_round: Option<(Instant, u64)>,
     /// True if the strided records are contiguous in their groups.
@@ -99,6 +121,13 @@ pub(crate) struct ReadAhead {
     amplification: Amplification,
     write_order: WriteOrder,
     cache_share: CacheShare,
+    pace: Pace,
+    /// The bytes of the caller's large reads in flight, and their recent peak.
+    pub requested_bytes: u64,
+    requested_peak: u64,
+    /// The mean duration of the recent rounds, if they have read from the backing file system. Its
+    /// cache makes the shortest one meaningless.
+    gap_latency: Option<Duration>,
 }
 
 /// Detects a reader that follows the write order, which is the order of the data in the groups.
@@ -160,11 +189,8 @@ impl ReadAhead {
         let records = Records { first, len: end - first, stride: self.stride, end: u64::MAX };
         let records = if order == AccessPattern::Random {
             let may_be_strided = self.reads <= UNCLASSIFIED_READS && first > 0;
-            (may_be_strided && inode.size() >> inode.region_log2 > 1).then_some(Records {
-                stride: records.len,
-                end,
-                ..records
-            })
+            (may_be_strided && inode.size() >> inode.region_log2.min(WIDE_FILE_LOG2) > 1)
+                .then_some(Records { stride: records.len, end, ..records })
         } else {
             (self.stride_repeats > 0 && self.stride / SPARSE_FACTOR >= records.len)
                 .then_some(records)
@@ -181,19 +207,48 @@ impl ReadAhead {
         last.is_some_and(|(began, of)| of == generation && now.since(began) < map_age_max / 4)
     }
 
+    /// Counts a read, and returns the window that a sequential reader needs and has memory for.
+    fn needed_window(&mut self, client: &Inner, read: &Range<u64>) -> u64 {
+        let latency = self.gap_latency.unwrap_or_else(|| client.read_latency.get());
+        self.pace.record(read.end - read.start, client.rt().cached_now(), latency);
+        if self.amplification.is_high() {
+            return AHEAD_BYTES_USUAL;
+        }
+        // See `Inner::read_through_budget`.
+        let parts = if self.gap_latency.is_some() { 2 } else { 1 };
+        let memory = (client.options.read_cache_bytes / parts).saturating_sub(ROUND_BYTES);
+        self.pace.window_bytes().min(memory).max(AHEAD_BYTES_USUAL)
+    }
+
+    /// Whether the caller's own reads keep the link so busy that readahead would only add a copy.
+    /// The peak decays slowly, so that the start of the next batch of a ring counts too.
+    pub fn is_deep(&mut self, client: &Inner, read: &Range<u64>) -> bool {
+        let decayed = self.requested_peak.saturating_sub((read.end - read.start) / 4);
+        self.requested_peak = self.requested_bytes.max(decayed);
+        let needed = 2 * self.pace.steady_bytes().max(AHEAD_BYTES_USUAL);
+        let needed = needed.min(client.options.read_cache_bytes.max(2 * AHEAD_BYTES_USUAL));
+        self.requested_peak = self.requested_peak.min(needed + needed / 4);
+        self.requested_peak >= needed
+    }
+
     /// Doubles the window.
     fn widen(&mut self, most: u64) {
         self.window = (self.window * 2).max(AHEAD_BYTES_MIN).min(most);
     }
 
     /// The range to prefetch after `range`. Except at the end of the file it is at least half a
-    /// window, which gives a few large rounds instead of many small ones.
+    /// window or [`ROUND_BYTES`], which gives a few large rounds instead of many small ones.
     fn contiguous(&mut self, range: &Range<u64>, size: u64, most: u64) -> Vec<Range<u64>> {
         self.widen(most);
         let from = self.done.max(range.end);
         let to = size.min(range.end + self.window);
-        let rounds_max = if self.amplification.is_high() { 1 } else { ROUNDS_MAX };
-        if self.running >= rounds_max || from >= to || from + self.window / 2 > to && to < size {
+        let rounds_max = if self.amplification.is_high() {
+            1
+        } else {
+            ROUNDS_MAX.max(self.window / ROUND_BYTES + 1)
+        };
+        let step = ROUND_BYTES.min(self.window / 2);
+        if self.running >= rounds_max || from >= to || from + step > to && to < size {
             return Vec::new();
         }
         self.done = to;
@@ -225,12 +280,13 @@ impl ReadAhead {
 }
 
 impl Inner {
-    /// Classifies a read and starts readahead. If readahead is disabled, no read fetches more than
-    /// it requests.
+    /// Classifies a read and starts readahead, unless the read `is_deep`. If readahead is disabled,
+    /// no read fetches more than it requests.
     pub fn classify_read(
         self: &Rc<Self>,
         file: &File,
         range: &Range<u64>,
+        is_deep: bool,
     ) -> (AccessPattern, LookupScope) {
         let most = self.options.read_ahead_bytes;
         if most == 0 || range.is_empty() {
@@ -242,9 +298,16 @@ impl Inner {
         let window_max = (share / 3 * 2).saturating_sub(SEGMENT_BYTES as u64);
         let most =
             most.max(AHEAD_BYTES_MIN).min(window_max).min(self.rpc.payers().headroom(file.fid()));
-        let (mut order, wanted) = ahead.record_read(range, file.inode.size(), most);
+        let needed = if range.start == ahead.last.end && range.start > 0 {
+            ahead.needed_window(self, range)
+        } else {
+            AHEAD_BYTES_USUAL
+        };
+        let end = if is_deep { range.end } else { file.inode.size() };
+        let (mut order, wanted) = ahead.record_read(range, end, most.min(needed));
         // A reader of records has its own readahead, and the page cache reads whole pages.
         let may_be_joint = file.inode.opens.borrow().len() > 1
+            && !is_deep
             && (range.start | range.end).is_multiple_of(1 << bb_proto::PAGE_LOG2);
         let joint = may_be_joint.then(|| self.read_ahead_jointly(file, range, most)).flatten();
         order = joint.unwrap_or(order);
@@ -286,6 +349,7 @@ impl Inner {
             return None;
         }
         ahead.last = range.clone();
+        let most = most.min(ahead.needed_window(self, range));
         let wanted = ahead.contiguous(range, file.inode.size(), most);
         if !wanted.is_empty() {
             ahead.running += 1;
@@ -305,7 +369,7 @@ impl Inner {
         let (Some(first), Some(last)) = (GroupRange::of(first), GroupRange::of(last)) else {
             return;
         };
-        let most = self.options.read_ahead_bytes;
+        let most = self.options.read_ahead_bytes.min(AHEAD_BYTES_USUAL);
         let mut ahead = file.readahead().borrow_mut();
         let writing = &mut ahead.write_order;
         let ends = last.end == last.group.data_bytes();
@@ -345,7 +409,8 @@ impl Inner {
         }
         let (inner, capability) = (self.clone(), file.opened.capability.get());
         let capability = self.capability_of(&file.inode, &capability);
-        self.rt().spawn(async move { inner.prefetch_ranges(&capability, ranges).await });
+        self.rt()
+            .spawn(async move { inner.prefetch_ranges(&capability, ranges, AHEAD_PARALLEL).await });
     }
 
     fn start_readahead(
@@ -362,6 +427,12 @@ impl Inner {
         let caches_gaps = !file.is_strict();
         self.rt().spawn(async move {
             let capability = inner.capability_of(&inode, &opened.capability.get());
+            let window = ahead.borrow().window;
+            let is_wide = window > AHEAD_BYTES_USUAL && !strided;
+            if is_wide {
+                inner.prefetch_map(&inode, capability, wanted[0].end..wanted[0].end + window);
+            }
+            let parallel = if is_wide { usize::MAX } else { AHEAD_PARALLEL };
             let plans = inner.plan_ahead(&inode, &capability, &wanted, reach).await;
             let packed = !strided || are_packed(&plans);
             // Set this before fetching: the next read may want data whose fetch has not started.
@@ -371,22 +442,48 @@ impl Inner {
                 if !strided && ahead.borrow_mut().amplification.add(&plans, cache_bytes) {
                     inner.prefetch_pages(&capability, &plans).await;
                 } else {
-                    inner.prefetch_extents(&capability, &plans, packed).await;
+                    inner.prefetch_extents(&capability, &plans, packed, parallel).await;
                 }
             };
             let (now, generation) = (inner.rt().cached_now(), inode.maps.borrow().generation());
             let is_in_time =
                 ahead.borrow_mut().is_in_time(now, generation, inner.options.map_age_max);
-            if caches_gaps && is_in_time && !is_large(&ahead.borrow().last) {
-                let order = if packed { AccessPattern::Sequential } else { AccessPattern::Strided };
+            if caches_gaps && is_in_time && plans.iter().any(ReadExtent::is_gap) {
+                let order = match (packed, is_large(&ahead.borrow().last) && !strided) {
+                    (_, true) => AccessPattern::Bulk,
+                    (true, false) => AccessPattern::Sequential,
+                    (false, false) => AccessPattern::Strided,
+                };
                 let reached = || ahead.borrow().last.end;
                 let of_gaps =
                     inner.read_through_ahead(&inode, &capability, &plans, order, &reached);
                 join(of_groups, of_gaps).await;
+                let took = inner.rt().cached_now().since(now);
+                let mean = &mut ahead.borrow_mut().gap_latency;
+                *mean = Some(mean.map_or(took, |mean| (mean * 7 + took) / 8));
             } else {
                 of_groups.await;
+                ahead.borrow_mut().gap_latency = None;
             }
             ahead.borrow_mut().running -= 1;
+        });
+    }
+
+    /// Looks up the map for the last region of `range`, which later rounds will read. Each page would
+    /// otherwise interrupt the readahead for a round trip.
+    fn prefetch_map(self: &Rc<Self>, inode: &Rc<Inode>, capability: Capability, range: Range<u64>) {
+        let end = range.end.min(inode.size());
+        let mut at = range.start.max(end >> inode.region_log2 << inode.region_log2);
+        let inner = self.clone();
+        let inode = inode.clone();
+        self.rt().spawn(async move {
+            // Ignore errors: the reader gets them when it reads the range.
+            while at < end
+                && let Ok(page) =
+                    inner.page(&inode, &capability, at..end, LookupScope::Forward).await
+            {
+                at = page.described_until(at);
+            }
         });
     }
 
@@ -421,6 +518,7 @@ impl Inner {
         capability: &Capability,
         plans: &[ReadExtent],
         packed: bool,
+        parallel: usize,
     ) {
         let mut keys = BTreeSet::new();
         let mut wanted = Vec::new();
@@ -440,7 +538,7 @@ impl Inner {
             }
         }
         if packed {
-            self.prefetch_ranges(capability, wanted).await;
+            self.prefetch_ranges(capability, wanted, parallel).await;
         } else {
             wanted.retain(|(_, key)| !self.cache.was_consumed(*key));
             self.prefetch_vectored(capability, wanted, AHEAD_PARALLEL).await;
@@ -452,10 +550,11 @@ impl Inner {
         self: &Rc<Self>,
         capability: &Capability,
         ranges: Vec<(Rc<GrantedGroup>, CacheKey)>,
+        parallel: usize,
     ) {
         self.rpc.count(|counters| counters.read_ahead += ranges.len() as u64);
         stream::iter(ranges)
-            .for_each_concurrent(AHEAD_PARALLEL, |(descriptor, key)| async move {
+            .for_each_concurrent(parallel, |(descriptor, key)| async move {
                 if self.cache.contains(key) || self.cache.was_consumed(key) {
                     return;
                 }

@@ -1,7 +1,7 @@
 //! Writes that the caller has already reported as successful.
 
 use crate::accounting::usage::Meter;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::file::File;
 
 impl File {
@@ -22,12 +22,22 @@ impl File {
     /// Like [`Self::pwrite`], but fsync and close report a failure. A `meter` replaces the meter of
     /// the open.
     pub async fn pwrite_acknowledged(&self, meter: Option<&Meter>, data: &[u8], offset: u64) {
+        let write = self.pwrite_for(meter.unwrap_or(&self.client.meter), data, offset);
+        self.run_acknowledged(data.len(), std::pin::pin!(write)).await;
+    }
+
+    /// Like [`Self::pwrite_acknowledged`], for any `write` of `wanted` bytes to this file.
+    pub async fn run_acknowledged(
+        &self,
+        wanted: usize,
+        write: impl Future<Output = Result<usize>>,
+    ) {
         // Each write of a queue would otherwise wait for the whole command timeout.
         if matches!(self.current().inode.check(), Err(Error::TooFewDevices)) {
             return;
         }
-        match self.pwrite_for(meter.unwrap_or(&self.client.meter), data, offset).await {
-            Ok(len) if len == data.len() => {}
+        match write.await {
+            Ok(len) if len == wanted => {}
             Ok(_) => self
                 .current()
                 .inode

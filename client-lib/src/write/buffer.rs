@@ -2,11 +2,12 @@
 //! write-back memory budget.
 
 use std::cell::{Cell, RefCell};
+use std::ops::Range;
 use std::rc::Rc;
 
 use bb_mutants::Mutant;
 use bb_pgio::PgLayout;
-use bb_proto::Commit;
+use bb_proto::{Commit, PG_DATA_BYTES_MAX};
 use bb_runtime::BufMut;
 use bb_runtime::sync::Permit;
 use futures_util::future::{Either, select};
@@ -24,6 +25,8 @@ use crate::file::inode::{
 const FIRST_SLAB_BYTES: usize = 16 << 10;
 /// Number of sealed groups that a file may have regardless of the memory left for other files.
 const SEALED_GUARANTEED: usize = 4;
+/// More sealed groups only cost CPU cache misses, unless the latency needs them.
+const SEALED_USUAL: usize = 16;
 
 impl Inner {
     /// Copies `data` into the file's open group, and seals the group when it is full. Waits while
@@ -39,7 +42,9 @@ impl Inner {
             let at = offset + done as u64;
             let full = {
                 let mut open = inode.open_group.borrow_mut();
-                let taken = open.as_mut().map_or(0, |group| group.take(at, &data[done..]));
+                let taken = open
+                    .as_mut()
+                    .map_or(0, |group| group.take(at, &data[done..], self.rpc.helpers()));
                 done += taken;
                 if taken > 0 {
                     self.sealable.notify_all();
@@ -59,6 +64,77 @@ impl Inner {
         Ok(())
     }
 
+    /// Like [`Self::write`], for the `part` of a slab. If the open group ends at that position of a
+    /// slab, it takes this one instead of a copy.
+    pub async fn write_slab(
+        self: &Rc<Self>,
+        inode: &Rc<Inode>,
+        offset: u64,
+        slab: BufMut,
+        part: Range<usize>,
+    ) -> Result<()> {
+        // Any other slab can only replace one that is paid for.
+        let permit = self.reserve(if part.start == 0 { slab.len() } else { 0 }).await;
+        self.seal_when_full(inode).await;
+        if let Err(slab) = self.adopt(inode, offset, slab, &part, permit) {
+            return self.write(inode, offset, &slab[part]).await;
+        }
+        self.sealable.notify_all();
+        self.plan_write_back(inode);
+        inode.note_write(offset + part.len() as u64);
+        inode.mtime_ns.set(self.rt().wall().0);
+        self.seal_when_full(inode).await;
+        Ok(())
+    }
+
+    async fn seal_when_full(self: &Rc<Self>, inode: &Rc<Inode>) {
+        if inode.open_group.borrow().as_ref().is_some_and(|open| open.packer.is_full()) {
+            self.wait_for_slot(inode).await;
+            self.seal_if_full(inode);
+        }
+    }
+
+    /// Makes a slab the last one of the open group, or returns it.
+    fn adopt(
+        &self,
+        inode: &Inode,
+        offset: u64,
+        mut slab: BufMut,
+        part: &Range<usize>,
+        permit: Permit,
+    ) -> std::result::Result<(), BufMut> {
+        let is_own = slab.pool().same_as(self.rpc.pool());
+        let Some(geometry) = self.geometry().filter(|_| is_own && inode.check().is_ok()) else {
+            return Err(slab);
+        };
+        let full = PgLayout::full(geometry, 14);
+        let range = offset..offset + part.len() as u64;
+        let mut open = inode.open_group.borrow_mut();
+        let Some(group) = open.as_mut() else {
+            let capacity = u32::try_from(full.data_bytes()).unwrap_or(u32::MAX);
+            let mut packer = Packer::new(capacity, inode.region_log2);
+            if part.start > 0 || slab.len() != full.block_bytes() || !packer.append(&range) {
+                return Err(slab);
+            }
+            *open = Some(OpenGroup { packer, slabs: vec![slab], permit });
+            return Ok(());
+        };
+        let free = group.free_bytes() as usize;
+        let follows_last = free == 0 && part.start == 0;
+        // Copying the bytes before the part is then the smaller copy.
+        let replaces_last = free == slab.len() - part.start && part.start < part.len();
+        let fits = slab.len() == group.slabs[0].len() && (follows_last || replaces_last);
+        if !fits || !group.packer.append(&range) {
+            return Err(slab);
+        }
+        match group.slabs.pop_if(|_| replaces_last) {
+            Some(last) => self.rpc.helpers().copy(&mut slab[..part.start], &last[..part.start]),
+            None => group.permit.merge(permit),
+        }
+        group.slabs.push(slab);
+        Ok(())
+    }
+
     /// True if the file may have one more sealed group. A deep queue keeps a writer going while
     /// devices flush, but a file whose servers are unresponsive must leave memory for other files
     /// (decision 27).
@@ -66,6 +142,8 @@ impl Inner {
         // Failed groups hold no memory, and may stay in doubt for a long time.
         let sealed = inode.groups.borrow().iter().filter(|g| !g.failed.get()).count();
         sealed < self.options.sealed_per_file_max
+            && (sealed < SEALED_USUAL
+                || ((sealed * PG_DATA_BYTES_MAX) as u64) < self.write_pace.borrow().window_bytes())
             && (sealed < SEALED_GUARANTEED
                 || self.budget.free() > self.options.write_back_bytes / 4)
     }
@@ -144,6 +222,14 @@ impl Inner {
     /// Allocates write buffer memory. If the budget is exhausted, seals open groups, the fullest
     /// first. Only a sealed group releases its memory without further calls from its writer.
     async fn alloc_slab(self: &Rc<Self>, bytes: usize) -> (Permit, BufMut) {
+        let permit = self.reserve(bytes).await;
+        match self.rpc.try_buffer(bytes) {
+            Some(slab) => (permit, slab),
+            None => (permit, self.sealing_until(self.rpc.pool().alloc(bytes)).await),
+        }
+    }
+
+    async fn reserve(self: &Rc<Self>, bytes: usize) -> Permit {
         let permit = match self.budget.try_acquire(bytes as u64) {
             Some(permit) => permit,
             None => self.sealing_until(self.budget.acquire(bytes as u64)).await,
@@ -152,10 +238,7 @@ impl Inner {
         self.rpc.count(|counters| {
             counters.unacknowledged_bytes_max = counters.unacknowledged_bytes_max.max(used);
         });
-        match self.rpc.try_buffer(bytes) {
-            Some(slab) => (permit, slab),
-            None => (permit, self.sealing_until(self.rpc.pool().alloc(bytes)).await),
-        }
+        permit
     }
 
     /// Waits for memory, and meanwhile seals groups as they become sealable. Their writers may
@@ -226,7 +309,17 @@ impl Inner {
         });
         inode.groups.borrow_mut().push(group.clone());
         let (inner, inode) = (self.clone(), inode.clone());
-        self.rt().spawn_detached(|| async move { inner.store(&inode, &group).await });
+        self.rt().spawn_detached(|| async move {
+            let began = inner.rt().cached_now();
+            inner.clone().store(&inode, &group).await;
+            if used > PG_DATA_BYTES_MAX / 2 && !group.failed.get() {
+                let now = inner.rt().cached_now();
+                inner.write_latency.record(now.since(began));
+                // The first commits in each region take up to three times as long.
+                let latency = 2 * inner.write_latency.get();
+                inner.write_pace.borrow_mut().record(used as u64, now, latency);
+            }
+        });
     }
 
     /// Flushes for the close of `opened`. Returns true if the last commit also closed it, so that

@@ -89,6 +89,21 @@ impl Packer {
         placed
     }
 
+    /// Places all of `range` behind the group's data. Returns false, without a change, if it
+    /// overlaps that data or does not fit.
+    pub(crate) fn append(&mut self, range: &Range<u64>) -> bool {
+        let len = range.end - range.start;
+        let fragments_max = (small(len >> self.region_log2) as usize).saturating_add(2);
+        let fits = len <= u64::from(self.capacity - self.used)
+            && fragments_max <= FRAGMENTS_MAX - self.extents.len()
+            && self.lookup(range).is_empty();
+        if fits {
+            let placed = self.place(range.start, len, u32::MAX);
+            assert_eq!(placed.iter().map(|part| u64::from(part.len)).sum::<u64>(), len);
+        }
+        fits
+    }
+
     fn find(&self, at: u64) -> Option<(u64, u32, u32)> {
         let (start, (pg, len)) = self.extents.range(..=at).next_back()?;
         (at < start + u64::from(*len)).then_some((*start, *pg, *len))

@@ -13,7 +13,7 @@ use bb_proto::{
     Capability, Code, Failure, Fragment, Kind, NodeId, PartitionId, PgBody, PgDescriptor, PgId,
     RegionIndex, meta, partition_of,
 };
-use bb_runtime::Buf;
+use bb_runtime::{Buf, BufMut};
 use futures_util::future::join_all;
 
 use super::commit::{CommitOutcome, CommitPart};
@@ -299,7 +299,11 @@ impl Inner {
         pg: PgId,
         deadline: bb_runtime::Instant,
     ) -> std::result::Result<PgDescriptor, StoreError> {
-        let sealed = self.encode(group, share).await?;
+        let (data, parity) = self.blocks_of(group, share).await?;
+        let layout = share.layout;
+        let sealed =
+            self.rpc.helpers().run(share.used, move || Sealed::new(layout, data, parity)).await;
+        let sealed = sealed.map_err(|error| StoreError::Failed(error.into(), Vec::new()))?;
         self.put_sealed(inode, &sealed, pg, deadline).await
     }
 
@@ -363,13 +367,13 @@ impl Inner {
         }
     }
 
-    /// Builds and encodes the blocks of a share. A block that is within one slab is a view of it;
-    /// the others are copied.
-    async fn encode(
+    /// Returns the data blocks of a share, and the buffers for its parity. A block that is within
+    /// one slab is a view of it; the others are copied.
+    async fn blocks_of(
         &self,
         group: &SealedGroup,
         share: &Share,
-    ) -> std::result::Result<Sealed, StoreError> {
+    ) -> std::result::Result<(Vec<Buf>, Vec<BufMut>), StoreError> {
         let (layout, block_bytes) = (share.layout, share.layout.block_bytes());
         let view = |index: usize| -> Option<Buf> {
             let contents = group.contents.borrow();
@@ -395,14 +399,14 @@ impl Inner {
                 let from = share.base + index * block_bytes;
                 let len = initialized_bytes.saturating_sub(from).min(block_bytes);
                 for_slabs(slab_bytes, from, len, |slab, at, to| {
-                    buf[to..to + at.len()].copy_from_slice(&slabs[slab][at]);
+                    self.rpc.helpers().copy(&mut buf[to..to + at.len()], &slabs[slab][at]);
                 });
                 buf[len..].fill(0);
                 Some(buf.freeze())
             })
         };
         let data = views.into_iter().enumerate().filter_map(copy).collect();
-        Sealed::new(layout, data, parity).map_err(|e| StoreError::Failed(e.into(), Vec::new()))
+        Ok((data, parity))
     }
 
     /// Waits until every earlier overlapping group of the file has an outcome, for invariant 3

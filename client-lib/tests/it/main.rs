@@ -4,6 +4,7 @@ mod blocking;
 mod failover;
 mod fake;
 mod files;
+mod filled_writes;
 mod full_buffer;
 mod memory;
 mod operations;

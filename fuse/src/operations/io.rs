@@ -2,17 +2,20 @@
 
 use std::io::IoSlice;
 use std::ops::Range;
-use std::sync::Mutex;
+use std::pin::pin;
+use std::rc::Rc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bb_client::{Loans, Meter};
-use fuser::{Errno, FileAttr};
+use bb_client::{FilledBuffers, Loans, Meter, WriteBuffers};
+use fuser::{Errno, FileAttr, ReplyData};
 
 use super::{FileCall, errno};
 use crate::attributes::to_kernel;
 use crate::caller::Payer;
-use crate::mount::lock;
+use crate::mount::{Mount, lock};
+use crate::workers::Worker;
 
 /// The bytes of the buffers that are kept for reuse.
 const SPARE_BYTES_MAX: usize = 16 << 20;
@@ -49,7 +52,8 @@ impl Buffers {
 
 /// The result of a read. Most of its bytes go from the client's buffers straight to the kernel.
 pub struct ReadData {
-    pub buffer: Vec<u8>,
+    worker: Rc<Worker>,
+    buffer: Vec<u8>,
     len: usize,
     loans: Loans,
 }
@@ -57,6 +61,43 @@ pub struct ReadData {
 impl ReadData {
     pub fn slices(&mut self) -> Vec<IoSlice<'_>> {
         self.loans.gather(&self.buffer[..self.len])
+    }
+
+    /// The kernel copies the data within this call, so a worker with several other requests leaves
+    /// it to a helper. A single reader would only wait for one more thread.
+    pub fn send(self, reply: ReplyData, mount: Arc<Mount>) {
+        let Self { worker, buffer, len, mut loans } = self;
+        let send = move || {
+            reply.data_vectored(&loans.gather(&buffer[..len]));
+            mount.buffers.give_back(buffer);
+        };
+        if worker.requests_in_progress() > 1 {
+            worker.client.offload(len, send);
+        } else {
+            send();
+        }
+    }
+}
+
+/// The data of a write, on its way to the worker.
+pub enum WriteData {
+    /// In the client's own buffers.
+    Filled(FilledBuffers),
+    /// At the start of a spare buffer, from which the client copies it again.
+    Spare(Vec<u8>),
+}
+
+impl WriteData {
+    pub fn copy(mount: &Mount, handle: u64, data: &[u8], offset: u64) -> Self {
+        if data.len() >= WriteBuffers::BYTES_MIN {
+            let buffers = lock(&mount.early_writes).buffers.get(&handle).cloned();
+            if let Some(filled) = buffers.and_then(|buffers| buffers.fill(data, offset)) {
+                return Self::Filled(filled);
+            }
+        }
+        let mut buffer = mount.buffers.take(data.len());
+        buffer[..data.len()].copy_from_slice(data);
+        Self::Spare(buffer)
     }
 }
 
@@ -119,14 +160,14 @@ impl FileCall {
         let meter = self.meter(payer);
         let read = self.open.file.pread_borrowing(meter.as_ref(), &mut buffer[..len], offset).await;
         let (len, loans) = read.map_err(errno)?;
-        Ok(ReadData { buffer, len, loans })
+        Ok(ReadData { worker: self.worker.clone(), buffer, len, loans })
     }
 
-    /// Writes the first `len` bytes of `buffer`. `flags` are the open's current flags, or `None`
+    /// Writes the `len` bytes of `data`. `flags` are the open's current flags, or `None`
     /// for the write-back of a mapped page.
     pub async fn write(
         self,
-        buffer: Vec<u8>,
+        data: WriteData,
         len: usize,
         offset: u64,
         flags: Option<i32>,
@@ -136,11 +177,8 @@ impl FileCall {
         // The server decides where an append goes, because other hosts may append too. The write
         // reads the flag before it first waits.
         file.set_append(has(libc::O_APPEND));
-        let written = match self.meter(payer) {
-            Some(meter) => file.pwrite_for(&meter, &buffer[..len], offset).await,
-            None => file.pwrite(&buffer[..len], offset).await,
-        };
-        self.end_write(buffer);
+        let written = self.pwrite(data, len, offset, payer).await;
+        self.end_write(len, offset);
         let written = written.map_err(errno)? as u64;
         if has(libc::O_APPEND) && self.open.is_cached {
             self.open.appends.record(offset, written, file.size_hint());
@@ -161,21 +199,49 @@ impl FileCall {
     }
 
     /// Like [`Self::write`], for a write that has been answered.
-    pub async fn write_early(self, buffer: Vec<u8>, len: usize, offset: u64, payer: Option<Payer>) {
+    pub async fn write_early(self, data: WriteData, len: usize, offset: u64, payer: Option<Payer>) {
         let (file, node) = (&self.open.file, self.open.node);
         let write = async {
             file.set_append(false);
-            file.pwrite_acknowledged(self.meter(payer).as_ref(), &buffer[..len], offset).await;
+            file.run_acknowledged(len, pin!(self.pwrite(data, len, offset, payer))).await;
         };
         self.worker.turns.run(node, write).await;
         lock(&self.mount.early_writes).finish(node, &(offset..offset + len as u64));
-        self.end_write(buffer);
+        self.end_write(len, offset);
     }
 
-    fn end_write(&self, buffer: Vec<u8>) {
+    async fn pwrite(
+        &self,
+        data: WriteData,
+        len: usize,
+        offset: u64,
+        payer: Option<Payer>,
+    ) -> bb_client::Result<usize> {
+        let file = &self.open.file;
+        let meter = self.meter(payer);
+        let buffer = match data {
+            WriteData::Filled(filled) => {
+                return Box::pin(file.pwrite_filled(meter.as_ref(), filled, offset)).await;
+            }
+            WriteData::Spare(buffer) => buffer,
+        };
+        let written = match meter {
+            Some(meter) => file.pwrite_for(&meter, &buffer[..len], offset).await,
+            None => file.pwrite(&buffer[..len], offset).await,
+        };
         self.mount.buffers.give_back(buffer);
+        written
+    }
+
+    fn end_write(&self, len: usize, offset: u64) {
         let limit = self.open.file.acknowledgeable_end();
-        lock(&self.mount.early_writes).set_limit(self.open.handle, limit);
+        let mut early_writes = lock(&self.mount.early_writes);
+        if len >= WriteBuffers::BYTES_MIN
+            && let Some(buffers) = self.open.file.write_buffers(offset + len as u64)
+        {
+            early_writes.buffers.insert(self.open.handle, buffers);
+        }
+        early_writes.set_limit(self.open.handle, limit);
     }
 
     /// Also makes the data that other hosts have synced visible, as MPI-IO requires.

@@ -18,7 +18,7 @@ use fuser::Errno;
 
 pub use self::attributes::Changes;
 pub use self::directories::{Listed, OpenDirectory};
-pub use self::io::{Buffers, ReadData};
+pub use self::io::{Buffers, ReadData, WriteData};
 pub use self::locks::byte_range;
 pub use self::names::Found;
 pub use self::opens::{OpenFile, ParkedFiles, Retries};

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::pin::pin;
 
 use bb_proto::{Capability, Kind, PAGE_LOG2, PgDescriptor, PgId};
-use bb_runtime::{Buf, Instant};
+use bb_runtime::{Buf, BufMut, Instant, Redirect};
 use bb_transport::{CallError, CallFuture, CallReply, Outgoing};
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
@@ -14,7 +14,7 @@ use futures_util::future::{Either, select};
 use super::degraded::{ReadOptions, ReadOutput, ReadReport, SlowRequest};
 use crate::ReadError;
 use crate::devices::IoKind;
-use crate::get::BlockChunks;
+use crate::get::{BlockChunks, Expected, LARGE_BYTES};
 use crate::io::{DeviceRoute, PgIo};
 use crate::layout::BlockLayout;
 
@@ -45,6 +45,10 @@ impl FastRead<'_> {
         buf.slice(self.part.start - from..self.part.end - from)
     }
 
+    fn slice_reply(&self, buf: &Buf) -> (Buf, ReadReport) {
+        (self.slice(buf, self.reply_range().start), ReadReport::default())
+    }
+
     /// Slices the wanted bytes out of the whole chunks that the general path returned.
     fn slice_output(&self, (mut bufs, report): ReadOutput) -> Option<(Buf, ReadReport)> {
         let from = usize::from(self.want.chunks.start) << self.layout.pg_layout.chunk_log2;
@@ -65,6 +69,20 @@ impl PgIo {
         pg_offset: usize,
         len: usize,
     ) -> Option<impl Future<Output = Option<Buf>> + 'a> {
+        self.fetch_redirected(capability, descriptor, pg_offset, len, None)
+    }
+
+    /// Like [`Self::fetch_fast`], but a large range of whole chunks may arrive in the memory of
+    /// `redirect`. If that is verified afterwards, the returned buffer has undefined contents.
+    pub fn fetch_redirected<'a>(
+        &'a self,
+        capability: &'a Capability,
+        descriptor: &'a PgDescriptor,
+        pg_offset: usize,
+        len: usize,
+        redirect: Option<Redirect>,
+    ) -> Option<impl Future<Output = Option<Buf>> + 'a> {
+        let redirect = redirect.filter(|redirect| redirect.bytes() == len && len >= LARGE_BYTES);
         let layout = BlockLayout::of(&descriptor.body).ok()??;
         let block_bytes = layout.pg_layout.block_bytes();
         let (index, from) = (pg_offset / block_bytes, pg_offset % block_bytes);
@@ -72,8 +90,14 @@ impl PgIo {
             return None;
         }
         let part = (index, from..from + len);
-        let got =
-            self.start_fast_read(capability, descriptor.pg, layout, part, ReadOptions::default())?;
+        let got = self.start_fast_read(
+            capability,
+            descriptor.pg,
+            layout,
+            part,
+            ReadOptions::default(),
+            redirect,
+        )?;
         Some(got.map(|got| got.ok().flatten().map(|(buf, _)| buf)))
     }
 
@@ -89,8 +113,14 @@ impl PgIo {
         (index, part): (usize, Range<usize>),
         options: ReadOptions,
     ) -> Result<(Buf, ReadReport), ReadError> {
-        let got =
-            pin!(self.start_fast_read(capability, pg, *layout, (index, part.clone()), options));
+        let got = pin!(self.start_fast_read(
+            capability,
+            pg,
+            *layout,
+            (index, part.clone()),
+            options,
+            None
+        ));
         if let Some(got) = got.as_pin_mut()
             && let Some(done) = got.await?
         {
@@ -113,6 +143,7 @@ impl PgIo {
         layout: BlockLayout<'a>,
         (index, part): (usize, Range<usize>),
         options: ReadOptions,
+        redirect: Option<Redirect>,
     ) -> Option<impl Future<Output = Result<Option<(Buf, ReadReport)>, ReadError>> + 'a> {
         let fast = FastRead::new(layout, index, part);
         let (device, range) = (layout.members[index].device, fast.reply_range());
@@ -124,6 +155,7 @@ impl PgIo {
         }
         let (mut sink, permit) = self.try_take_for_read(range.len())?;
         sink.set_len(range.len());
+        sink.set_redirect(redirect);
         let get = fast.want.to_request(capability, pg, &layout, fast.pages.clone());
         let request =
             Outgoing::new(Kind::GetBlock, self.limits.class, self.limits.get_timeout, get.encode())
@@ -144,7 +176,13 @@ impl PgIo {
                     return Box::pin(hedge).await;
                 }
             };
-            Ok(self.finish_fast_read(&fast, now, reply).map(|buf| (buf, ReadReport::default())))
+            if fast.part.len() >= LARGE_BYTES {
+                return Ok(Box::pin(self.finish_fast_read(&fast, now, reply)).await);
+            }
+            let Some((expected, payload)) = self.accept_reply(&fast, now, reply) else {
+                return Ok(None);
+            };
+            Ok(expected.verify_now(payload).ok().map(|buf| fast.slice_reply(&buf)))
         })
     }
 
@@ -164,29 +202,38 @@ impl PgIo {
         let hedge = self.hedge_read(capability, pg, &fast.layout, wants, options, awaited);
         match select(call, pin!(hedge)).await {
             // If the reply is an error, drop the hedge too: it is still counting on this request.
-            Either::Left((reply, _)) => Ok(self
-                .finish_fast_read(fast, began, reply)
-                .map(|buf| (buf, ReadReport::default()))),
+            Either::Left((reply, _)) => Ok(self.finish_fast_read(fast, began, reply).await),
             Either::Right((done, _)) => Ok(done?.and_then(|done| fast.slice_output(done))),
         }
     }
 
     /// Verifies a reply and returns the wanted bytes.
-    fn finish_fast_read(
+    async fn finish_fast_read(
         &self,
         fast: &FastRead<'_>,
         began: Instant,
         reply: Result<CallReply, CallError>,
-    ) -> Option<Buf> {
+    ) -> Option<(Buf, ReadReport)> {
+        let (expected, payload) = self.accept_reply(fast, began, reply)?;
+        Some(fast.slice_reply(&self.verify_payload(expected, payload).await.ok()?))
+    }
+
+    /// Records a reply, and returns its unverified payload.
+    fn accept_reply(
+        &self,
+        fast: &FastRead<'_>,
+        began: Instant,
+        reply: Result<CallReply, CallError>,
+    ) -> Option<(Expected, BufMut)> {
         let device = fast.layout.members[fast.want.index].device;
         let reply = reply.map_err(|error| self.record_error(device, &error)).ok()?;
         self.record_read_reply(device, reply.vitals, began);
         let range = fast.reply_range();
         let chunk_bytes =
             if fast.pages.is_empty() { 1 << fast.layout.pg_layout.chunk_log2 } else { range.len() };
-        let sizes = (range.len(), chunk_bytes);
-        let buf = self.verify_payload(&fast.layout, &fast.want, sizes, &reply.body, reply.payload?);
-        Some(fast.slice(&buf.ok()?, range.start))
+        let expected =
+            Expected::new(&fast.layout, &fast.want, range.len(), chunk_bytes, reply.body);
+        Some((expected, reply.payload?))
     }
 }
 

@@ -48,6 +48,9 @@ argument_specs:
           traffic_class:
             description: The traffic class of verbs connections, from 0 to 255.
             type: int
+          helper_threads:
+            description: The threads for copies, parity and checksums, from 0 to 64.
+            type: int
           rpc_conn_no_activity_timeout:
             description: Seconds after which an idle verbs connection is pinged.
             type: int

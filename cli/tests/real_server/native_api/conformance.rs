@@ -67,6 +67,28 @@ fn real_ring_completes_reads_writes_and_fsyncs() {
 }
 
 #[test]
+fn real_large_transfers_use_helpers_and_read_without_a_copy() {
+    let (cluster, programs) = one_server();
+    let (directory, _) = programs.create_directory("large");
+    let copied_mib = |driver: &str, mode: &str| {
+        let mut command = programs.command("large_transfers");
+        command.args([&directory, mode]).env("BB_IO_DRIVER", driver).env("BB_HELPER_THREADS", "2");
+        let output = command.env("IM_MONITOR_FILE", cluster.path("counters")).output().unwrap();
+        assert!(output.status.success(), "{mode}: {output:?}");
+        let counters = std::fs::read_to_string(cluster.path("counters")).unwrap();
+        let copied = counters.lines().find_map(|line| line.strip_prefix("copied_bytes "));
+        copied.unwrap().parse::<u64>().unwrap() >> 20
+    };
+    assert!(copied_mib("epoll", "write") >= 18);
+    for driver in ["epoll", "io_uring"] {
+        for mode in ["read", "ring", "protected"] {
+            // On a busy machine, some blocks come from hedged reads, which copy.
+            assert!((0..10).any(|_| copied_mib(driver, mode) <= 2), "{driver}, {mode}");
+        }
+    }
+}
+
+#[test]
 fn real_library_works_in_forked_children() {
     let (_cluster, programs) = one_server();
     programs.run("forks", &["6"]);
