@@ -373,16 +373,16 @@ fn a_fragment_takes_16_bytes_of_log_beyond_its_groups_record() {
 }
 
 /// The counted memory per group, if each region is in a partition of its own.
-fn bytes_per_group(groups: &[Vec<Fragment>]) -> f64 {
+fn bytes_per_group(groups: &[Vec<Fragment>], members: u8, region_log2: u8) -> f64 {
     let region_of =
-        |fragment: &Fragment| u32::try_from(fragment.offset >> REGION_LOG2).expect("small");
+        |fragment: &Fragment| u32::try_from(fragment.offset >> region_log2).expect("small");
     let mut states = std::collections::BTreeMap::new();
     for (group, sequence) in groups.iter().zip(0..) {
         let parts: Vec<&[Fragment]> = group.chunk_by(|a, b| region_of(a) == region_of(b)).collect();
         let ids: Vec<PartitionId> =
             parts.iter().map(|part| PartitionId(region_of(&part[0]))).collect();
         for (part, id) in parts.iter().zip(&ids) {
-            let mut mutation = commit(sequence, 10, part.to_vec());
+            let mut mutation = commit(sequence, members, part.to_vec());
             if let Mutation::Pg(PgMutation::Commit(record)) = &mut mutation {
                 record.commit.descriptor.pg.home = ids[0];
                 if *id == ids[0] {
@@ -391,7 +391,7 @@ fn bytes_per_group(groups: &[Vec<Fragment>]) -> f64 {
             }
             let state = states.entry(id.0).or_insert_with(|| {
                 let mut state = PartitionState::new(*id);
-                open(&mut state, RegionIndex(id.0), REGION_LOG2);
+                open(&mut state, RegionIndex(id.0), region_log2);
                 state
             });
             apply(state, &mutation);
@@ -426,9 +426,17 @@ fn sizing_model_matches_the_tables_for_each_workload() {
     };
     let mut file = PartitionState::new(HOME);
     file.apply(&Mutation::File(FileMutation { fid: FID, change }));
-    let small = file.memory_bytes() as f64 + bytes_per_group(&[group(0, 100_000)]);
-    let real = [bytes_per_group(&sequential), bytes_per_group(&shared_file(1000, 2)), small];
+    let small = file.memory_bytes() as f64 + bytes_per_group(&[group(0, 100_000)], 3, REGION_LOG2);
+    let real = [
+        bytes_per_group(&sequential, 10, REGION_LOG2),
+        bytes_per_group(&shared_file(1000, 2), 10, REGION_LOG2),
+        small,
+    ];
     let modelled = Workload::ALL.map(|workload| model.cost(workload).metadata / 3.0);
     println!("bytes per group and replica: {real:?} in the tables, {modelled:?} in the model");
     assert!(real.iter().zip(modelled).all(|(real, modelled)| (modelled / real - 1.0).abs() < 0.03));
+    let real = bytes_per_group(&shared_file(1000, 2), 10, 30);
+    let modelled =
+        Model { region_bytes: 1 << 30, ..model }.cost(Workload::SharedFile).metadata / 3.0;
+    assert!((0.99..1.1).contains(&(modelled / real)), "regions of 1 GiB: {real} and {modelled}");
 }

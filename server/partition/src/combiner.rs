@@ -25,12 +25,19 @@ const BATCH_BYTES: usize = 32 << 10;
 const FULL_GROUP_BYTES: u64 = 1 << 20;
 /// A thin commit has at most one part in this many of its group.
 const THIN_DIVISOR: u64 = 8;
+/// The same writers' commits to a larger region fill at most one part in this many of their span.
+const SPARSE_DIVISOR: u64 = 256;
 
-/// Whether a commit brings only a small part of a full group.
+/// Whether a commit brings only a small part of a full group, or of the range that it spans.
 pub(super) fn is_thin(commit: &Commit) -> bool {
     let group_bytes = commit.descriptor.data_bytes();
     let lengths = commit.fragments.iter().map(|fragment| u64::from(fragment.len));
-    group_bytes >= FULL_GROUP_BYTES && lengths.sum::<u64>() <= group_bytes / THIN_DIVISOR
+    let span = || match &commit.fragments[..] {
+        [first, .., last] => last.offset.saturating_sub(first.offset),
+        _ => 0,
+    };
+    group_bytes >= FULL_GROUP_BYTES
+        && lengths.sum::<u64>() <= (group_bytes / THIN_DIVISOR).max(span() / SPARSE_DIVISOR)
 }
 
 /// The open batch of one partition.

@@ -453,7 +453,7 @@ fn plan(
         parity: cluster.parity,
         codec: codec.0,
         partitions: model.partitions,
-        region_log2: cluster.region_bytes.trailing_zeros(),
+        region_log2: model.region_bytes.trailing_zeros(),
         window_ticks: WINDOW_TICKS,
         sync_age_seconds: Some(SYNC_AGE_SECONDS),
         deterministic: cluster.deterministic,

@@ -1,4 +1,4 @@
-//! The default memory budgets, log size, partition count and chunk size.
+//! The default memory budgets, log size, partition count, chunk size and region size.
 
 use bb_blockstore::TableCost;
 use bb_pgio::ChunkSize;
@@ -26,6 +26,11 @@ const PRIMARIES_PER_SHARD: u64 = 32;
 const DEVICE_BYTES_PER_PARTITION_MIN: u64 = 16 * GIB;
 /// The large files on this much of the devices make a partition of about 40 MiB.
 const DEVICE_BYTES_PER_PARTITION_MAX: u64 = 256 * GIB;
+/// A group of a 1,000-rank file has two stubs with such regions, so larger ones save little.
+const REGION_BYTES_MAX: u64 = GIB;
+/// Sync and purge work by region, so a region must be a small part of a server.
+const REGIONS_PER_NODE_MIN: u64 = 1024;
+const SHARED_FILL_WANTED: f64 = 0.5;
 
 /// The memory budgets of a node. See invariant 16 (metadata budget).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +97,19 @@ impl Model {
         let wanted = even.max(bytes / DEVICE_BYTES_PER_PARTITION_MAX).max(shards);
         let wanted = u32::try_from(wanted).unwrap_or(u32::MAX);
         wanted.clamp(PARTITIONS_MIN, PARTITIONS_MAX).next_power_of_two()
+    }
+
+    /// Doubles the region size until a shared file can fill half of the devices. A larger region
+    /// saves the memory of stubs, but spreads a file's metadata and its sync over fewer servers.
+    pub fn default_region_bytes(&self) -> u64 {
+        let most = REGION_BYTES_MAX.min(self.device_bytes / REGIONS_PER_NODE_MIN);
+        let mut model = *self;
+        while model.region_bytes * 2 <= most
+            && model.fill(Workload::SharedFile).0 < SHARED_FILL_WANTED
+        {
+            model.region_bytes *= 2;
+        }
+        model.region_bytes
     }
 
     /// The smallest chunk size with which large files fill the devices, or as much of them as with

@@ -24,7 +24,8 @@ fn documented(drive_bytes: u64, memory_gib: u64, nodes: u32) -> Model {
         chunk: ChunkSize::default(),
     };
     model.partitions = model.default_partitions();
-    Model { chunk: model.default_chunk(), ..model }
+    model.chunk = model.default_chunk();
+    Model { region_bytes: model.default_region_bytes(), ..model }
 }
 
 fn warned(model: Model) -> Vec<&'static str> {
@@ -86,6 +87,16 @@ fn chunks_grow_only_if_that_adds_capacity() {
 }
 
 #[test]
+fn regions_grow_until_a_shared_file_fills_half_of_a_large_server() {
+    for nodes in [10, 30, 110] {
+        let shared = documented(DRIVE_BYTES, 124, nodes).estimate(Workload::SharedFile, 11);
+        assert!(shared.fill_percent >= 50, "{nodes} servers: {}", shared.fill_percent);
+    }
+    assert_eq!(documented(DRIVE_BYTES, 512, 110).region_bytes, 64 << 20);
+    assert_eq!(documented(GIB, 1, 4).region_bytes, 64 << 20);
+}
+
+#[test]
 fn each_shortage_has_its_warning() {
     let good = documented(DRIVE_BYTES, 128, 10);
     let with = |metadata_bytes, block_table_bytes| {
@@ -128,12 +139,13 @@ fn manual_shows_the_figures_of_the_model() {
         let server =
             format!("| {} | {memory_gib} GiB | {nodes} |", capacity_text(model.device_bytes));
         defaults += &format!(
-            "{server} {} GiB | {} GiB | {} | {} KiB | {} |\n",
+            "{server} {} GiB | {} GiB | {} | {} KiB | {} | {} MiB |\n",
             model.budgets().metadata_bytes / GIB,
             model.budgets().block_table_bytes / GIB,
             capacity_text(model.log_bytes),
             model.chunk.bytes() >> 10,
-            model.partitions
+            model.partitions,
+            model.region_bytes >> 20
         );
         let all = Workload::ALL.map(|workload| model.estimate(workload, 11));
         let cells =

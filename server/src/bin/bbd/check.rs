@@ -135,7 +135,12 @@ fn print_sizing(sizing: &SizingReport) {
         bytes(sizing.metadata_bytes_max),
         bytes(sizing.block_table_bytes_max)
     );
-    outln!("{} of log rings, chunks of {} KiB", bytes(sizing.log_bytes), sizing.chunk_bytes >> 10);
+    outln!(
+        "{} of log rings, chunks of {} KiB, regions of {} MiB",
+        bytes(sizing.log_bytes),
+        sizing.chunk_bytes >> 10,
+        sizing.region_bytes >> 20
+    );
     let (devices, nodes) = (capacity_text(sizing.device_bytes), sizing.nodes);
     outln!(
         "estimates for this server when full, with {devices} of devices, in a cluster of {nodes}:"

@@ -33,6 +33,8 @@ pub struct SizingReport {
     pub block_table_bytes_max: u64,
     /// The chunk size of new parity groups.
     pub chunk_bytes: u64,
+    /// The region size of new files.
+    pub region_bytes: u64,
     /// The cluster's partitions.
     pub partitions: u32,
     /// One estimate for each workload.
@@ -63,6 +65,7 @@ pub(super) fn report(
         metadata_bytes_max: budgets.metadata_bytes,
         block_table_bytes_max: budgets.block_table_bytes,
         chunk_bytes: model.chunk.bytes(),
+        region_bytes: model.region_bytes,
         partitions: model.partitions,
         workloads: Workload::ALL.map(|workload| model.estimate(workload, cores)).to_vec(),
     })

@@ -51,7 +51,11 @@ pub fn new_node(
             chunk: ChunkSize::default(),
         };
         model.partitions = file.partitions.unwrap_or_else(|| model.default_partitions());
-        Model { chunk: memory.chunk.unwrap_or_else(|| model.default_chunk()), ..model }
+        model.chunk = memory.chunk.unwrap_or_else(|| model.default_chunk());
+        if config.lines.region.is_none() {
+            model.region_bytes = model.default_region_bytes();
+        }
+        model
     };
     let ring_bytes = (used_bytes < log_device_bytes).then_some(ring_bytes);
     (model, FormatSizes { ring_bytes, chunk: model.chunk })
