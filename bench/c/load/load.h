@@ -75,6 +75,7 @@ void print_histogram(void);
 /* The phases. */
 void stream_write(void);
 void stream_read(void);
+void stream_map(void);
 void shared_write(void);
 void shared_read(void);
 void random_read(void);

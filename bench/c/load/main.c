@@ -34,6 +34,7 @@ static const struct phase {
     void (*prepare)(void); /* untimed, before "ready"; may be NULL */
 } phases[] = {
     {"stream-write", stream_write, NULL}, {"stream-read", stream_read, NULL},
+    {"stream-map", stream_map, NULL},
     {"shared-write", shared_write, NULL}, {"shared-read", shared_read, NULL},
     {"random-write", random_write, NULL}, {"random-read", random_read, NULL},
     {"small-create", small_create, NULL}, {"small-stat", small_stat, NULL},

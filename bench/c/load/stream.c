@@ -6,6 +6,8 @@
 #include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
 
 /* Opens the shared file, or the file of rank `owner`. The file's number is part of its content. */
 static int open_stream(bool shared, unsigned owner, int flags)
@@ -57,6 +59,24 @@ void stream_read(void)
     int fd = open_stream(false, owner, O_RDONLY);
     for (uint64_t i = blocks * part / parts; i < blocks * (part + 1) / parts; i++)
         get(fd, data, owner, i * task.len);
+    MUST(io.close(fd) == 0);
+    free(data);
+}
+
+/* Copies a whole file out of a private mapping, as the loaders of safetensors files do. */
+void stream_map(void)
+{
+    char *data = memory(task.len);
+    unsigned owner = (task.rank + task.shift) % task.writers;
+    int fd = open_stream(false, owner, O_RDONLY);
+    char *mapped = mmap(NULL, task.bytes, PROT_READ, MAP_PRIVATE, fd, 0);
+    MUST(mapped != MAP_FAILED);
+    for (uint64_t at = 0; at + task.len <= task.bytes; at += task.len) {
+        memcpy(data, mapped + at, task.len);
+        check(data, task.len, owner, at);
+        done(1, task.len);
+    }
+    MUST(munmap(mapped, task.bytes) == 0);
     MUST(io.close(fd) == 0);
     free(data);
 }

@@ -11,6 +11,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bb_bench::null_server::NullServer;
@@ -206,6 +207,8 @@ fn run() -> Result<(), Failure> {
     let open = |n| client.open(format!("/f{n}").as_bytes(), libc::O_RDWR | libc::O_CREAT, 0o644);
     let files = (0..threads).map(open).collect::<Result<Vec<File>, _>>()?;
     let data = [7; 4096];
+    let large = vec![7; 1 << 20];
+    let end = AtomicU64::new(0);
     for threads in [1, 2, 4, threads] {
         measure("size (local)", threads, calls, &files, |file, _| {
             file.size_hint().expect("the file is open");
@@ -216,6 +219,10 @@ fn run() -> Result<(), Failure> {
         measure("write 4 KiB and fsync", threads, calls / 10, &files, |file, number| {
             file.pwrite(&data, (number % 64 * 4096) as u64).expect("write succeeds");
             file.fsync().expect("fsync succeeds");
+        });
+        measure("write 1 MiB, one file", threads, calls / 20, &files, |_, _| {
+            let offset = end.fetch_add(large.len() as u64, Ordering::Relaxed);
+            files[0].pwrite(&large, offset).expect("write succeeds");
         });
     }
     drop(files);

@@ -334,8 +334,13 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
             Bound::None,
             against("shared-write", MOUNT, GLUSTER),
         ),
-        goal("9e", "sequential reads: mount / C API", least(0.8), against("seq-read", MOUNT, OURS)),
-        goal("9f", "shared reads: mount / C API", least(0.8), against("shared-read", MOUNT, OURS)),
+        goal(
+            "9e",
+            "sequential reads: mount / C API",
+            least(0.85),
+            against("seq-read", MOUNT, OURS),
+        ),
+        goal("9f", "shared reads: mount / C API", least(0.85), against("shared-read", MOUNT, OURS)),
         goal(
             "9g",
             "sequential reads: mount / MooseFS",
@@ -347,6 +352,12 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
             "mount: shared writes / sequential writes",
             least(0.9),
             rates_of(MOUNT, "shared-write", "seq-write", MOUNT),
+        ),
+        goal(
+            "9i",
+            "mount: mmap / sequential reads",
+            least(0.8),
+            rates_of(MOUNT, "seq-read-mmap", "seq-read", MOUNT),
         ),
         goal(
             "9ed",

@@ -27,11 +27,15 @@ const FUNCTIONS: usize = 8;
 const MIB: u64 = 1 << 20;
 /// Size of the file that the read benchmark uses.
 const FILE_BYTES: u64 = 64 * MIB;
+const WITHOUT_PARALLEL_PART: [&str; 2] =
+    ["--toggle-collect=bb_client::helpers::parallel_part*", "--collect-atstart=yes"];
 
 /// The process whose instructions are counted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Side {
     Client,
+    /// A client with helper threads, without the work that any thread may run.
+    SerialClient,
     Server,
 }
 
@@ -45,7 +49,21 @@ struct Count {
     units: [u64; 2],
 }
 
-const COUNTS: [Count; 8] = [
+const COUNTS: [Count; 10] = [
+    Count {
+        name: "client, serial, 1 MiB write",
+        side: Side::SerialClient,
+        phase: "stream-write",
+        len: MIB,
+        units: [16, 64],
+    },
+    Count {
+        name: "client, serial, 1 MiB read",
+        side: Side::SerialClient,
+        phase: "stream-read",
+        len: MIB,
+        units: [16, 60],
+    },
     Count {
         name: "client, 1 MiB write",
         side: Side::Client,
@@ -124,7 +142,7 @@ pub fn run(
     let valgrind = callgrind::version()?;
     let loader = Loader::compile(&workdir.folder("client")?, library)?;
     let mut figures = Vec::new();
-    for side in [Side::Server, Side::Client] {
+    for side in [Side::Server, Side::Client, Side::SerialClient] {
         let mut counter =
             Counter::start(side, workdir, programs, &loader, options.rules.unwrap_or(0))?;
         for count in COUNTS.iter().filter(|count| count.side == side) {
@@ -176,18 +194,19 @@ impl<'a> Counter<'a> {
         // work.
         let (name, servers, data, parity) = match side {
             Side::Client => ("clients", 4, 2, 1),
+            Side::SerialClient => ("serial", 10, 8, 2),
             Side::Server => ("server", 1, 1, 0),
         };
         let geometry = Geometry { data, parity };
         let shim = callgrind::compile_shim(&counts)?;
         let tool = match side {
-            Side::Client => Vec::new(),
+            Side::Client | Side::SerialClient => Vec::new(),
             Side::Server => callgrind::command_prefix(&counts.join("server"), &shim),
         };
         let shape = Dimensions {
             servers,
             geometry,
-            user_bytes: 6 * FILE_BYTES,
+            user_bytes: if side == Side::SerialClient { 12 } else { 6 } * FILE_BYTES,
             // Large enough to hold all inline groups without a checkpoint, which would distort one
             // count.
             log_bytes: 512 * MIB,
@@ -232,22 +251,33 @@ impl<'a> Counter<'a> {
         output::progress(&format!("bench: {}: {units} operations", count.name));
         let arguments = |phase: &str, bytes: u64, len: u64| {
             let path = format!("path={}", self.cluster.work);
-            let numbers = [("rank", rank), ("bytes", bytes), ("len", len), ("ops", units)];
+            let numbers = [
+                ("rank", rank),
+                ("writers", rank + 1),
+                ("bytes", bytes),
+                ("len", len),
+                ("ops", units),
+            ];
             let numbers = numbers.map(|(name, value)| format!("{name}={value}"));
             [vec![phase.to_owned(), path], numbers.to_vec()].concat()
         };
-        let work = if count.phase == "random-read" {
+        if count.phase.ends_with("-read") {
             let file = arguments("stream-write", FILE_BYTES, MIB);
             self.run(self.loader.command(&file, self.configuration()), || ())?;
-            arguments(count.phase, FILE_BYTES, count.len)
-        } else {
-            arguments(count.phase, units * count.len, count.len)
-        };
+        }
+        let bytes = if count.phase == "random-read" { FILE_BYTES } else { units * count.len };
+        let work = arguments(count.phase, bytes, count.len);
         match self.side {
-            Side::Client => {
+            Side::Client | Side::SerialClient => {
                 let file = self.counts.join(format!("client.{rank}"));
-                let tool = callgrind::command_prefix(&file, &self.shim);
-                self.run(self.loader.command_under(&tool, &work, self.configuration()), || ())?;
+                let mut tool = callgrind::command_prefix(&file, &self.shim);
+                let is_serial = self.side == Side::SerialClient;
+                if is_serial {
+                    tool.extend(WITHOUT_PARALLEL_PART.map(str::to_owned));
+                }
+                let mut client = self.loader.command_under(&tool, &work, self.configuration());
+                client.env("BB_HELPER_THREADS", if is_serial { "8" } else { "auto" });
+                self.run(client, || ())?;
                 InstructionCounts::read(&file)
             }
             Side::Server => {

@@ -79,7 +79,7 @@ impl Machine<'_> {
                 add("copy", of_all_cores(|limits| limits.copy_gbps));
                 add("floor", reference("seq-write"));
             }
-            "stream-read" | "shared-read" | "read-through" => {
+            "stream-read" | "stream-map" | "shared-read" | "read-through" => {
                 add("device", direct("seq-read"));
                 add("tcp", tcp);
                 add("crc32c", of_all_cores(|limits| limits.crc_gbps));

@@ -47,6 +47,9 @@ impl System {
             }
             Scope::All => true,
             Scope::Files => !matches!(self.kind, Kind::Direct),
+            Scope::Mounts => {
+                !matches!(self.kind, Kind::Direct) && !self.uses_c_api() && self.name != PRELOAD
+            }
             Scope::Burstbay => self.uses_c_api(),
             Scope::Reference => false,
             Scope::Slow => SLOW_SYSTEMS.contains(&self.name.as_str()),

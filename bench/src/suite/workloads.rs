@@ -40,6 +40,8 @@ pub enum Scope {
     All,
     /// Systems that create their own files. This excludes `direct`, whose files are preallocated.
     Files,
+    /// Mounted file systems with a page cache.
+    Mounts,
     /// Burstbay.
     Burstbay,
     /// Burstbay with parity.
@@ -239,6 +241,15 @@ pub const BENCHMARKS: &[Benchmark] = &[
         phase: "stream-read",
         needs: Some("seq-write"),
         shift: 1,
+        ..BASE
+    },
+    Benchmark {
+        name: "seq-read-mmap",
+        about: "seq-read from a mapping, as a model is loaded",
+        phase: "stream-map",
+        needs: Some("seq-write"),
+        shift: 1,
+        scope: Scope::Mounts,
         ..BASE
     },
     Benchmark {

@@ -1,12 +1,12 @@
 //! `./x scale`: counts the work of a simulated cluster under many ranks.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
-use bb_sim::scale::{ScaleSpec, print, run};
+use bb_sim::scale::{ScaleSpec, StreamSpec, measure_stream, print, run};
 use clap::Parser;
 
-/// Simulates a cluster under many ranks and prints counts of requests, log records and metadata. It
-/// does not measure speed.
+/// Simulates a cluster under many ranks and prints counts of requests, log records and metadata.
 #[derive(Parser)]
 struct Arguments {
     /// Number of client processes, with one rank each
@@ -30,9 +30,33 @@ struct Arguments {
     /// Number of small files that each rank creates
     #[arg(long, default_value_t = ScaleSpec::default().files_each)]
     files: u64,
+    /// The size of each small file
+    #[arg(long, default_value_t = 3901, value_parser = clap::value_parser!(u32).range(1..=2 << 20))]
+    file_bytes: u32,
     /// Let each rank write this many records strictly, so that each is a parity group
     #[arg(long, value_name = "RECORDS", conflicts_with = "groups", value_parser = clap::value_parser!(u64).range(1..))]
     strict: Option<u64>,
+    /// Instead, measure the share of a simulated link of 200 Gb/s that one stream uses
+    #[arg(long, exclusive = true)]
+    stream: bool,
+}
+
+fn print_streams() -> Result<(), String> {
+    println!("round trip   buffers  write  read  unstaged read");
+    for (microseconds, buffer_mib) in [(50, 32), (300, 32), (300, 256), (2000, 32), (2000, 512)] {
+        let round_trip = Duration::from_micros(microseconds);
+        let shares = measure_stream(&StreamSpec {
+            gigabits: 200,
+            round_trip,
+            buffer_mib,
+            file_mib: 256 + 5 * buffer_mib,
+        })?;
+        println!(
+            "{round_trip:>10?}  {buffer_mib:>4} MiB  {:5.2}  {:4.2}  {:13.2}",
+            shares.write, shares.read, shares.unstaged_read
+        );
+    }
+    Ok(())
 }
 
 fn geometry(text: &str) -> Result<(u8, u8), String> {
@@ -51,13 +75,16 @@ fn main() -> ExitCode {
         region_log2: arguments.region_log2,
         groups_each: arguments.groups.max(1),
         files_each: arguments.files,
+        file_bytes: arguments.file_bytes as usize,
         strict_records_each: arguments.strict,
     };
-    match run(&spec) {
-        Ok(counted) => {
-            print(&spec, &counted);
-            ExitCode::SUCCESS
-        }
+    let result = if arguments.stream {
+        print_streams()
+    } else {
+        run(&spec).map(|counted| print(&spec, &counted))
+    };
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
             eprintln!("{why}");
             ExitCode::FAILURE

@@ -5,6 +5,7 @@
 
 mod counters;
 mod report;
+mod stream;
 mod tap;
 
 use std::future::Future;
@@ -16,6 +17,7 @@ use bb_proto::Fid;
 use bb_runtime::{Executor, Rt};
 
 pub use self::report::print;
+pub use self::stream::{StreamShares, StreamSpec, measure_stream};
 pub use self::tap::{Origin, RequestClass, Tally, Tap, Traffic};
 use crate::scenario::profile::Scenario;
 use crate::world::{ClientProcess, Setup, World};
@@ -54,6 +56,8 @@ pub struct ScaleSpec {
     pub groups_each: u64,
     /// Small files that each rank creates.
     pub files_each: u64,
+    /// The size of each of those.
+    pub file_bytes: usize,
     /// If present, each rank writes this many records strictly instead of `groups_each` groups.
     pub strict_records_each: Option<u64>,
 }
@@ -69,6 +73,7 @@ impl Default for ScaleSpec {
             region_log2: 26,
             groups_each: 8,
             files_each: 50,
+            file_bytes: SMALL_BYTES,
             strict_records_each: None,
         }
     }
@@ -88,8 +93,11 @@ impl ScaleSpec {
         self.ranks * self.records_each() * RECORD_BYTES
     }
 
-    fn setup(&self, rt: &Rt) -> Setup {
+    /// The cluster, without faults.
+    pub fn setup(&self, rt: &Rt) -> Setup {
         let blocks = self.shared_bytes() / u64::from(self.data) + self.shared_bytes();
+        let blocks = blocks
+            + self.ranks * self.files_each * self.file_bytes as u64 * u64::from(1 + self.parity);
         let each = 3 * blocks / (2 * self.servers as u64);
         Setup {
             nodes: self.servers,
@@ -268,7 +276,7 @@ async fn create_small_files(
     for number in 0..spec.files_each {
         let name = format!("/small/{rank}.{number}");
         let file = process.client.open(name.as_bytes(), flags, 0o644).await?;
-        file.pwrite(&[0x5A; SMALL_BYTES], 0).await?;
+        file.pwrite(&vec![0x5A; spec.file_bytes], 0).await?;
         file.close().await?;
     }
     Ok(())
@@ -283,9 +291,9 @@ async fn read_small(
     for number in 0..spec.files_each {
         let name = format!("/small/{neighbour}.{number}");
         let file = process.client.open(name.as_bytes(), libc::O_RDONLY, 0).await?;
-        let mut bytes = [0; SMALL_BYTES + 1];
+        let mut bytes = vec![0; spec.file_bytes + 1];
         let len = file.pread(&mut bytes, 0).await?;
-        assert!(len == SMALL_BYTES && bytes[..len].iter().all(|byte| *byte == 0x5A));
+        assert!(len == spec.file_bytes && bytes[..len].iter().all(|byte| *byte == 0x5A));
         file.close().await?;
     }
     Ok(())

@@ -90,7 +90,8 @@ impl Worker {
         let begun = ctx.next_moment();
         ctx.log_event(|| format!("c{} read f{} {offset}+{len}", actor.0, handle.id));
         let mut out = vec![0xEE; len];
-        match handle.file.pread(&mut out, offset).await {
+        // SAFETY: the simulator drops the tasks of a killed client.
+        match unsafe { handle.file.pread_in_place(&mut out, offset, None) }.await {
             Ok(got) => {
                 ctx.count("read", "ok");
                 ctx.log_event(|| format!("c{} read f{} {offset}: {got}", actor.0, handle.id));

@@ -245,6 +245,8 @@ pub struct Site {
     pub metadata_bytes_max: Cell<u64>,
     /// The size at which future server processes split a directory of a write-back tree.
     pub split_entries: Cell<u32>,
+    /// The buffers of each shard of future server processes, in bytes.
+    pub pool_bytes: Cell<usize>,
     /// The failure domain of each machine's future server processes. Further machines have none.
     pub domains: RefCell<Vec<String>>,
     /// The servers' request counters, if enabled.
@@ -282,6 +284,7 @@ impl World {
             tally: RefCell::default(),
             metadata_bytes_max: Cell::new(64 << 20),
             split_entries: Cell::new(4),
+            pool_bytes: Cell::new(machine::POOL_BYTES),
             domains: RefCell::default(),
             traffic: Rc::default(),
             clients: Cell::new(0),

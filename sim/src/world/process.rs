@@ -19,7 +19,6 @@ use bb_transport::verbs::VerbsSettings;
 use bb_transport::{Address, Client, ClientConfig, Identity, Role, Server, ServerConfig, Service};
 use futures_util::future::join_all;
 
-use super::machine::POOL_BYTES;
 use super::node::DelayedShard;
 use super::{Machine, Node};
 use crate::bfs::SimProcess;
@@ -69,7 +68,7 @@ impl Machine {
         bfs: Rc<SimProcess>,
     ) -> Result<Started, String> {
         let pools = BufPool::divided(
-            POOL_BYTES * self.shards as usize,
+            self.site.pool_bytes.get() * self.shards as usize,
             false,
             &vec![None; self.shards as usize],
         );

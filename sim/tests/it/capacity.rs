@@ -33,7 +33,7 @@ fn restarted_server_has_three_groups_for_ten_blocks() {
 
 #[test]
 fn other_shapes_have_their_blocks_and_fragments() {
-    for (shape, blocks, fragments) in [("shared", 20, 6 * 45..=6 * 46), ("small", 320, 96..=96)] {
+    for (shape, blocks, fragments) in [("shared", 20, 6 * 45..=6 * 46), ("small", 42, 42..=42)] {
         let table = report(&format!("--sizes=5MiB --shape={shape}"));
         let row = |name: &str| -> u64 {
             table.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim().parse().unwrap()

@@ -4,5 +4,6 @@ mod bfs_conformance;
 mod capacity;
 mod cluster_invariants;
 mod file_invariants;
+mod lent_memory;
 mod node_invariants;
 mod scale;

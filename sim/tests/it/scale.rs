@@ -2,7 +2,9 @@
 //! cluster, and restarts the racks of a small one.
 
 use bb_proto::Kind;
-use bb_sim::scale::{Origin, PhaseCounts, RECORD_BYTES, ScaleSpec, run};
+use bb_sim::scale::{
+    Origin, PhaseCounts, RECORD_BYTES, ScaleSpec, StreamSpec, measure_stream, run,
+};
 use bb_sim::scenario::rack::{self, RackSpec};
 
 fn small() -> ScaleSpec {
@@ -51,6 +53,13 @@ fn many_ranks_share_mutations_and_look_up_only_their_records() {
 }
 
 #[test]
+fn sparse_commits_to_a_large_region_share_mutations() {
+    let spec = ScaleSpec { ranks: 280, groups_each: 1, files_each: 0, region_log2: 30, ..small() };
+    let mutations: u64 = run(&spec).unwrap().write.mutations.values().sum();
+    assert!(mutations < spec.ranks, "{mutations} mutations");
+}
+
+#[test]
 fn strict_record_takes_one_commit_and_is_fetched_once() {
     let spec =
         ScaleSpec { strict_records_each: Some(40), files_each: 0, region_log2: 26, ..small() };
@@ -61,6 +70,26 @@ fn strict_record_takes_one_commit_and_is_fetched_once() {
     assert_eq!(requests(&counted.write, Kind::FileSize, Origin::Client), spec.ranks);
     let reads = counted.read.traffic.sum(|class| class.from == Origin::Client);
     assert!(2 * reads.requests < 5 * records, "{reads:?}");
+}
+
+#[test]
+fn file_of_100_kb_takes_three_block_writes_and_one_read() {
+    let spec =
+        ScaleSpec { ranks: 2, servers: 10, data: 8, parity: 2, file_bytes: 100_000, ..small() };
+    let counted = run(&spec).unwrap();
+    let files = spec.ranks * spec.files_each;
+    assert_eq!(requests(&counted.small, Kind::PutBlock, Origin::Client), 3 * files);
+    assert_eq!(requests(&counted.small_read, Kind::GetBlock, Origin::Client), files);
+}
+
+/// Fixed windows of 4 and 32 MiB would use less than half of this link.
+#[test]
+fn one_stream_fills_a_link_with_a_long_round_trip() {
+    let round_trip = std::time::Duration::from_millis(8);
+    let shares =
+        measure_stream(&StreamSpec { gigabits: 12, round_trip, buffer_mib: 192, file_mib: 704 })
+            .unwrap();
+    assert!(shares.write.min(shares.read) > 0.7 && shares.unstaged_read > 0.45, "{shares:?}");
 }
 
 fn check_shared_writes(spec: &ScaleSpec, counted: &PhaseCounts) {

@@ -27,14 +27,20 @@ use crate::server::BACKING_FILE;
 use crate::shape::{DATA, Group, PARITY, REGION_LOG2, Shape};
 
 const REPLICAS: u64 = PARITY as u64 + 1;
-const MEMBERS: u32 = (DATA + PARITY) as u32;
+const DEVICES: u32 = (DATA + PARITY) as u32;
 const EPOCH: TruncateEpoch = TruncateEpoch(1);
 const BATCH_MUTATIONS: usize = 2048;
 
 /// The numbers of groups and of local blocks for `bytes` of blocks.
 pub fn counts(shape: Shape, bytes: u64) -> (u64, u64) {
-    let local = bytes.div_ceil(u64::from(MEMBERS) << shape.layout().block_log2);
-    (local * REPLICAS, local * u64::from(MEMBERS))
+    let members = shape.layout().geometry.total() as u64;
+    let local = bytes.div_ceil(members << shape.layout().block_log2);
+    (local * REPLICAS, local * members)
+}
+
+/// The ids of a local group's devices. Narrow groups take the devices in turn.
+fn devices_of(pg: PgId, layout: PgLayout) -> impl Iterator<Item = u32> {
+    (pg.sequence % DEVICES..).map(|at| 1 + at % DEVICES).take(layout.geometry.total())
 }
 
 /// Turns groups into the mutations that their clients would cause.
@@ -77,8 +83,12 @@ pub async fn fill(node: &Node, shape: Shape, bytes: u64, progress: impl Fn(u64))
             continue;
         }
         for store in node.shards.iter().flat_map(|shard| shard.block_stores()) {
-            let index = u8::try_from(store.superblock().device.0 - 1)?;
-            let keys: Vec<_> = writers.local.iter().map(|pg| BlockKey { pg: *pg, index }).collect();
+            let device = store.superblock().device.0;
+            let key_of = |&pg: &PgId| {
+                let (_, index) = devices_of(pg, layout).zip(0..).find(|(id, _)| *id == device)?;
+                Some(BlockKey { pg, index })
+            };
+            let keys: Vec<_> = writers.local.iter().filter_map(key_of).collect();
             store
                 .prefill(&keys, layout.block_log2, layout.chunk_log2)
                 .await
@@ -126,7 +136,7 @@ impl Writers {
                 closes: 0,
                 stage: OpId(0),
                 packed: Vec::new(),
-                descriptor: PgDescriptor { pg, body: self.body(is_local) },
+                descriptor: PgDescriptor { pg, body: self.body(pg, is_local) },
                 participants: if partition == pg.home { all.clone() } else { Vec::new() },
                 fragments,
             };
@@ -136,19 +146,14 @@ impl Writers {
         Ok(())
     }
 
-    fn body(&self, is_local: bool) -> PgBody {
+    fn body(&self, pg: PgId, is_local: bool) -> PgBody {
         let PgLayout { codec, block_log2, chunk_log2, .. } = self.layout;
-        let first = if is_local { 1 } else { 1 + MEMBERS };
-        let members =
-            (first..first + MEMBERS).map(|id| Member { device: DeviceId(id), crc: 0 }).collect();
-        PgBody::Blocks {
-            data: DATA,
-            parity: PARITY,
-            codec: codec.0,
-            block_log2,
-            chunk_log2,
-            members,
-        }
+        let shift = if is_local { 0 } else { DEVICES };
+        let members = devices_of(pg, self.layout)
+            .map(|id| Member { device: DeviceId(id + shift), crc: 0 })
+            .collect();
+        let (data, parity) = self.layout.geometry.into();
+        PgBody::Blocks { data, parity, codec: codec.0, block_log2, chunk_log2, members }
     }
 
     fn create(&mut self, fid: Fid, number: usize) {

@@ -44,7 +44,7 @@ impl Shape {
         match self {
             Self::Large => bytes / 900,
             Self::Shared => bytes / 125,
-            Self::Small => bytes / 40,
+            Self::Small => bytes / 96,
         }
     }
 
