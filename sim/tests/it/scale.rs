@@ -89,7 +89,7 @@ fn one_stream_fills_a_link_with_a_long_round_trip() {
     let shares =
         measure_stream(&StreamSpec { gigabits: 12, round_trip, buffer_mib: 192, file_mib: 704 })
             .unwrap();
-    assert!(shares.write.min(shares.read) > 0.7 && shares.unstaged_read > 0.45, "{shares:?}");
+    assert!(shares.write.min(shares.unstaged_read) > 0.6 && shares.read > 0.8, "{shares:?}");
 }
 
 fn check_shared_writes(spec: &ScaleSpec, counted: &PhaseCounts) {
