@@ -397,6 +397,10 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub fn pread(&self, out: &mut [u8], offset: u64) -> Result<usize> {
+        if out.len() < crate::read::in_place::IN_PLACE_BYTES_MIN {
+            // This future is smaller, and cheaper to move.
+            return as_file!(self, file, file.pread(out, offset));
+        }
         // SAFETY: a job is leaked only with its executor, which then never runs again.
         as_file!(self, file, unsafe { file.pread_in_place(out, offset, None) })
     }

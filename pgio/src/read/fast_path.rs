@@ -74,6 +74,8 @@ impl PgIo {
 
     /// Like [`Self::fetch_fast`], but a large range of whole chunks may arrive in the memory of
     /// `redirect`. If that is verified afterwards, the returned buffer has undefined contents.
+    // Otherwise each small read would copy the future once more.
+    #[inline(always)]
     pub fn fetch_redirected<'a>(
         &'a self,
         capability: &'a Capability,
@@ -136,6 +138,7 @@ impl PgIo {
     /// Starts a fast-path read, or returns `None` if it would have to wait first. The future yields
     /// `None` if the general path is needed. It releases all buffers first, because that path waits
     /// for buffers (invariant 14, no deadlock when full).
+    #[inline(always)]
     fn start_fast_read<'a>(
         &'a self,
         capability: &'a Capability,
