@@ -1,5 +1,5 @@
-//! The workers. Each is a thread with its own executor and client, because one client can use only
-//! one core and sends all its namespace operations to one server.
+//! The workers. Each is a thread with its own executor and client, because one client runs its
+//! protocol on one core and sends all its namespace operations to one server.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

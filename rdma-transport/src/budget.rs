@@ -7,6 +7,8 @@
 //! quota, receivers wait for quota and TCP applies backpressure. This cannot deadlock, because only
 //! a connection's receiver waits for quota, never the work that releases it.
 //!
+//! A busy connection also gets a part of the quota that is free.
+//!
 //! While several users send payload, the windows and the quota are divided by user. Otherwise a
 //! user with many connections would keep the others from reaching the fair queues of the devices.
 
