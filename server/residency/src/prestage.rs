@@ -127,12 +127,13 @@ impl ResidencyService {
         let map = self.ctx.shared.map();
         let devices = map.devices.iter().filter(|device| !device.retired);
         let capacity = devices.map(|device| device.capacity_bytes).fold(0, u64::saturating_add);
+        let capacity = capacity / u64::from(map.data + map.parity).max(1) * u64::from(map.data);
         if bytes <= capacity {
             return Ok(());
         }
         let why = format!(
-            "the prestage needs {} MiB, holes included, but the whole buffer has {} MiB; the file \
-             can be read without a prestage",
+            "the prestage needs {} MiB, holes included, but the whole buffer holds {} MiB without \
+             its parity; the file can be read without a prestage",
             bytes.div_ceil(1 << 20),
             capacity >> 20
         );
