@@ -52,7 +52,7 @@ pub use client::Client;
 pub use cluster::admin;
 pub use cluster::observe::{ClusterView, Observer};
 pub use cluster::status::NodeReport;
-pub use connection::network::executor;
+pub use connection::network::{executor, executor_for_daemon};
 pub use error::{Error, Result};
 pub use file::File;
 pub use file::close_to_open::ContentsVersion;

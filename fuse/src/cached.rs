@@ -109,10 +109,4 @@ impl Mount {
         let KernelAnswer { entry, timeout, .. } = self.cached(caller, target)?;
         Some(self.describe_leased(&mut lock(&self.nodes), id, &entry.ok()?, timeout))
     }
-
-    /// True if a close of the node has no writes to send and no locks to release.
-    pub fn is_flush_needless(&self, id: u64) -> bool {
-        let mut nodes = lock(&self.nodes);
-        nodes.get(id).is_some_and(|node| node.is_leased && node.writers == 0 && !node.was_locked)
-    }
 }

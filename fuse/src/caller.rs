@@ -112,8 +112,15 @@ impl Callers {
         if !self.is_visible(pid) {
             return None;
         }
-        let mut bytes = Vec::with_capacity(4096);
-        std::fs::File::open(format!("/proc/{pid}/{file}")).ok()?.read_to_end(&mut bytes).ok()?;
+        let mut bytes = vec![0; 4096];
+        let mut file = std::fs::File::open(format!("/proc/{pid}/{file}")).ok()?;
+        // One read returns the whole text if it fits. `read_to_end` would take four system calls.
+        let len = file.read(&mut bytes).ok()?;
+        if len == bytes.len() {
+            file.read_to_end(&mut bytes).ok()?;
+        } else {
+            bytes.truncate(len);
+        }
         Some(String::from_utf8_lossy(&bytes).into_owned())
     }
 

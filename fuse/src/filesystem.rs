@@ -218,7 +218,10 @@ impl Filesystem for Bbfs {
     fn lookup(&self, request: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEntry) {
         let name = name(parent, entry);
         let (subject, owned) = (Subject::Name(name.clone()), name.clone());
-        let cached = |caller: &_, target: &_| self.0.cached_lookup(caller, target, &name);
+        let cached = |caller: &_, target: &_| {
+            let in_tree = self.0.cached_lookup(caller, target, &name);
+            in_tree.or_else(|| self.0.listed_lookup(caller, target, &name).map(Ok))
+        };
         self.run_unless_cached((request, 0), &subject, reply, cached, |call| call.lookup(owned));
     }
 
@@ -233,6 +236,13 @@ impl Filesystem for Bbfs {
         handle: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
+        let recent = match handle {
+            Some(_) => self.0.recent_size(id.0),
+            None => self.0.recent_attributes(id.0),
+        };
+        if let Some(recent) = recent {
+            return reply.send(Ok(recent));
+        }
         match handle {
             // Only reads and seeks pass a handle, and they need only the size.
             Some(handle) => self.on_file(normally(request), handle, reply, FileCall::refresh_size),
@@ -402,6 +412,22 @@ impl Filesystem for Bbfs {
         }
         self.change_name((request, umask), name(parent, entry), reply, move |call, name| {
             call.create(name, flags, mode)
+        });
+    }
+
+    fn tmpfile(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _kill_suid_gid: bool,
+        _: Owner,
+        reply: ReplyCreate,
+    ) {
+        self.run_on_fresh_path((request, umask), &Subject::Node(parent), reply, move |call| {
+            call.create_temporary(parent.0, flags, mode)
         });
     }
 
@@ -689,6 +715,9 @@ impl Filesystem for Bbfs {
             return self.0.workers.send(0, async move |worker| {
                 XattrReply(reply, size).send(Ok(mount.describe_cluster(&worker.client)));
             });
+        }
+        if self.0.lacks_xattr(id.0, name.as_bytes()) {
+            return reply.error(Errno::ENODATA);
         }
         let name = name.as_bytes().to_vec();
         self.on_node(request, id, XattrReply(reply, size), move |call| call.get_xattr(id.0, name));

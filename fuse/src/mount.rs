@@ -15,6 +15,7 @@ use crate::cached::StaleLookups;
 use crate::caller::{Callers, Reader};
 use crate::consistency::Chooser;
 use crate::early_writes::EarlyWrites;
+use crate::habits::Habits;
 use crate::invalidate::Invalidator;
 use crate::nodes::Nodes;
 use crate::operations::{Buffers, Retries};
@@ -26,7 +27,10 @@ pub const REQUEST_BYTES_MAX: u32 = 1 << 20;
 
 /// Attributes stay valid at least this long, so that a system call does not fetch those again that
 /// its own lookup has returned. The next call on a path looks it up anew.
-const SAME_CALL_TTL: Duration = Duration::from_millis(20);
+pub const SAME_CALL_TTL: Duration = Duration::from_millis(20);
+
+/// After a listing, Python looks up a source file and `__pycache__`, and then opens one file.
+const FIRST_BATCH_AT: usize = 3;
 
 /// A mount. Code that needs both `nodes` and `attribute_cache` locks them in that order.
 pub struct Mount {
@@ -37,6 +41,7 @@ pub struct Mount {
     pub tree_cache: TreeCache,
     pub stale_lookups: Mutex<StaleLookups>,
     pub retries: Mutex<Retries>,
+    pub habits: Mutex<Habits>,
     /// It may be locked while `nodes` is.
     pub early_writes: Mutex<EarlyWrites>,
     pub callers: Callers,
@@ -65,10 +70,13 @@ impl Mount {
         Ok(Arc::new(Self {
             nodes: Mutex::new(Nodes::new(root_inode, workers.count())),
             workers,
-            attribute_cache: Mutex::new(AttributeCache::new(Reuse::UntilExpiry)),
+            attribute_cache: Mutex::new(
+                AttributeCache::new(Reuse::UntilExpiry).with_first_batch_at(FIRST_BATCH_AT),
+            ),
             tree_cache,
             stale_lookups: Mutex::default(),
             retries: Mutex::default(),
+            habits: Mutex::default(),
             early_writes: Mutex::default(),
             callers: Callers::new(settings.track_job),
             consistency: Chooser::new(settings.consistency),
@@ -105,6 +113,7 @@ impl Mount {
         if let Some(node) = nodes.get(id) {
             node.attributes = *attributes;
             node.is_leased = false;
+            node.recent_until = None;
             node.xattr_names = xattr_names.map(|names| (names.to_vec(), now() + ttl));
             if node.opens > 0 {
                 ttl = Duration::ZERO;

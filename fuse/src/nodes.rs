@@ -50,12 +50,24 @@ impl Target {
         }
     }
 
+    /// The file at which the place starts, unless that is the root.
+    pub fn base_fid(&self) -> Option<bb_proto::Fid> {
+        self.base.as_ref().map(Handle::fid)
+    }
+
     /// The entry `name` of this directory.
     #[must_use]
     pub fn child(mut self, name: &[u8]) -> Self {
         self.path.extend_from_slice(name);
         self
     }
+}
+
+/// A size that no client can change before a time. See [`bb_proto::meta::WRITER_HOLD`].
+#[derive(Clone, Copy)]
+pub struct HeldSize {
+    pub size: u64,
+    pub until: Instant,
 }
 
 /// An inode.
@@ -73,6 +85,12 @@ pub struct Node {
     pub name: Option<Name>,
     /// The attributes that the kernel last got.
     pub attributes: Attributes,
+    /// Until then, `attributes` answer the kernel's requests.
+    pub recent_until: Option<Instant>,
+    /// Set while the file has an open that its lookup has made.
+    pub held: Option<HeldSize>,
+    /// For a directory: the kernel has asked for its attributes since the last unlink in it.
+    pub was_examined: bool,
     /// The names of the extended attributes, and when they expire.
     pub xattr_names: Option<(Vec<u8>, Instant)>,
     /// Number of opens: all, those for writing, and those that use the page cache.
@@ -316,6 +334,7 @@ impl Nodes {
         self.clock += 1;
         if let Some(node) = self.nodes.get_mut(&id) {
             node.changed_at = self.clock;
+            node.recent_until = None;
         }
     }
 
@@ -331,6 +350,17 @@ impl Nodes {
     /// True if this mount is writing the node, or has changed it after the logical time `since`.
     pub fn has_changed(&self, id: u64, since: u64) -> bool {
         self.nodes.get(&id).is_some_and(|node| node.writers > 0 || node.changed_at > since)
+    }
+
+    /// Like [`Self::has_changed`], for the file of an entry or else for its directory.
+    pub fn is_outdated(&self, directory: u64, entry: Option<&Entry>, since: u64) -> bool {
+        self.has_changed(entry.map_or(directory, |entry| self.id_of(entry.attributes.inode)), since)
+    }
+
+    /// True if the kernel last found a directory under `name`.
+    pub fn has_directory_at(&self, name: &Name) -> bool {
+        let node = self.by_name.get(name).and_then(|id| self.nodes.get(id));
+        node.is_some_and(|node| is_directory(&node.attributes))
     }
 
     /// Returns the names of at most `count` files that are not open and were looked up longest ago.

@@ -22,7 +22,7 @@ use crate::caller::{Caller, Callers};
 use crate::early_writes::Turns;
 use crate::interrupt::{Interruptible, interrupted};
 use crate::mount::lock;
-use crate::operations::{OpenDirectory, OpenFile, ParkedFiles};
+use crate::operations::{OpenDirectory, OpenFile, ParkedFiles, SharedLookups};
 use crate::options::CLIENTS_MAX;
 
 type Job = Box<dyn FnOnce(Rc<Worker>) -> Pin<Box<dyn Future<Output = ()>>> + Send>;
@@ -38,6 +38,7 @@ pub struct Worker {
     pub files: RefCell<BTreeMap<u64, Rc<OpenFile>>>,
     pub directories: RefCell<BTreeMap<u64, Rc<OpenDirectory>>>,
     pub parked: ParkedFiles,
+    pub shared_lookups: SharedLookups,
     pub turns: Turns,
     /// The requests in progress, by their id. A message interrupts one.
     requests: RefCell<BTreeMap<u64, oneshot::Sender<()>>>,
@@ -229,7 +230,7 @@ fn run(
     mut jobs: UnboundedReceiver<Job>,
 ) -> Result<(), String> {
     let failed = |error| format!("cannot connect to {}: {error}", settings.servers.join(", "));
-    let (executor, ring) = bb_client::executor().map_err(failed)?;
+    let (executor, ring) = bb_client::executor_for_daemon().map_err(failed)?;
     executor.block_on(async {
         let servers: Vec<&str> = settings.servers.iter().map(String::as_str).collect();
         let servers = bb_client::config::usable_servers(&servers).map_err(failed)?;
@@ -258,6 +259,7 @@ fn run(
             files: RefCell::default(),
             directories: RefCell::default(),
             parked: ParkedFiles::default(),
+            shared_lookups: SharedLookups::default(),
             turns: Turns::default(),
             requests: RefCell::default(),
             handles: Cell::new(0),

@@ -44,7 +44,8 @@ pub fn check() -> Outcome {
         tool.current_dir(root().join("python"));
         tool
     };
-    let sources = ["--no-cache", "--config=ruff.toml", ".", "../bench/python"];
+    let mount_test = "../cli/tests/real_server/mount/expected_calls.py";
+    let sources = ["--no-cache", "--config=ruff.toml", ".", "../bench/python", mount_test];
     run(tool("ruff").args(["format", "--check"]).args(sources))?;
     run(tool("ruff").arg("check").args(sources))?;
     run(tool("mypy").env("MYPY_CACHE_DIR", target_directory()?.join("python-cache/package")))?;

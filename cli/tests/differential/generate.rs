@@ -99,10 +99,9 @@ pub fn shrink(mut program: Vec<Step>, mut fails: impl FnMut(&[Step]) -> bool) ->
     };
     // Removing a process or an open also removes every step that depends on it.
     for at in (0..program.len()).rev() {
-        if program
-            .get(at)
-            .is_some_and(|s| matches!(s.op, Op::Start | Op::Fork | Op::Spawn | Op::Open))
-        {
+        if program.get(at).is_some_and(|s| {
+            matches!(s.op, Op::Start | Op::Fork | Op::Spawn | Op::Open | Op::Tmpfile)
+        }) {
             let rest = [&program[..at], &program[at + 1..]].concat();
             attempt(&mut program, &rest);
         }

@@ -218,6 +218,14 @@ static bool try_name(void)
             flags |= arg[3] >> bit & 1 ? FLAGS[bit] : 0;
         return reply_number(status_flags(fds[arg[0]] = open(path_of(arg[1]), flags, 0600)));
     }
+    if (is("tmpfile")) {
+        fds[arg[0]] = open(directory, O_TMPFILE | (arg[1] ? O_RDWR : O_WRONLY), 0600);
+        return reply_number(status_flags(fds[arg[0]]));
+    }
+    if (is("flink")) {
+        sprintf(buffer, "/proc/self/fd/%d", fds[arg[0]]);
+        return reply_number(linkat(AT_FDCWD, buffer, AT_FDCWD, path_of(arg[1]), AT_SYMLINK_FOLLOW));
+    }
     if (is("cat")) {
         FILE *file = fopen(path_of(arg[0]), "r");
         long len = file ? fread(buffer, 1, sizeof buffer, file) : 0;
@@ -338,6 +346,11 @@ static bool try_descriptor(int fd)
         return reply_number(ftruncate(fd, arg[1]));
     if (is("allocate"))
         return reply_number(fallocate(fd, 0, 0, arg[1]));
+    if (is("zero")) {
+        int mode = arg[3] == 0 ? FALLOC_FL_PUNCH_HOLE : FALLOC_FL_ZERO_RANGE;
+        int size = arg[3] == 2 ? 0 : FALLOC_FL_KEEP_SIZE;
+        return reply_number(fallocate(fd, mode | size, arg[1], arg[2]));
+    }
     if (is("fsync"))
         return reply_number(fsync(fd));
     if (is("lock") || is("trylock") || is("unlock")) {

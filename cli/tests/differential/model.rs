@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 
 use crate::program::{
     ACCESSES, APPEND, CLOEXEC, CREAT, ENDINGS, EXCL, FILE_BYTES_MAX, MODES, NAMES, Op, PROCESSES,
-    RACE_RECORDS, READS, Step, TRUNC,
+    RACE_RECORDS, READS, Step, TRUNC, ZEROINGS,
 };
 use crate::visibility::{ALL, Change, Client, History, Kind, SIZE, View};
 
@@ -28,6 +28,8 @@ struct File {
     locker: Option<usize>,
     /// File systems differ in when a store, or a truncate to the same size, sets the mtime.
     has_vague_mtime: bool,
+    /// It was opened with `O_TMPFILE`, and has had no name yet.
+    is_temporary: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -214,6 +216,7 @@ impl Model {
         match step.op {
             Op::Fork => self.fork(p, argument)?,
             Op::Spawn => self.fork(p, argument).and_then(|()| self.exec(argument))?,
+            Op::Tmpfile => self.open_temporary(step)?,
             Op::Exec => self.exec(p)?,
             Op::End => self.end(p, ENDINGS[argument] == "SIGKILL")?,
             Op::Setuid => process.is_root = false,
@@ -333,6 +336,43 @@ impl Model {
         if has(TRUNC) { self.resize(file, view, 0) } else { Some(()) }
     }
 
+    fn open_temporary(&mut self, step: &Step) -> Option<()> {
+        let [p, fd, mode, ..] = step.arguments;
+        let descriptor = Descriptor { description: self.descriptions.len(), closes_on_exec: false };
+        self.descriptions.push(Description {
+            file: self.files.len(),
+            reads: mode == 1,
+            writes: true,
+            appends: false,
+            can_share: true,
+            offset: Some(0),
+        });
+        self.files.push(File { is_temporary: true, ..File::default() });
+        require(self.processes.get_mut(&p)?.descriptors.insert(fd, descriptor).is_none())
+    }
+
+    fn link_descriptor(&mut self, view: View, name: usize) -> Option<()> {
+        let index = self.descriptions[view.description].file;
+        require(self.files[index].is_temporary || self.names.contains(&Some(index)))?;
+        if self.names[name].is_none() && self.has_directory(name) {
+            self.names[name] = Some(index);
+            self.files[index].is_temporary = false;
+            self.files[index].history.flush(|change| {
+                change.author.client == view.client && !matches!(change.kind, Kind::Store(_))
+            });
+        }
+        Some(())
+    }
+
+    fn zero(&mut self, view: View, range: Range<usize>, extends: bool) -> Option<()> {
+        let file = self.file(view);
+        file.has_vague_mtime = true;
+        require(!range.is_empty() && file.history.is_current_at_open(view.client))?;
+        let size = file.history.size;
+        let end = if extends { range.end } else { range.end.min(size) };
+        file.history.record(view, Kind::Write, range.start.min(size)..end)
+    }
+
     fn resize(&mut self, file: usize, view: View, size: usize) -> Option<()> {
         let file = &mut self.files[file];
         file.has_vague_mtime |= size == file.history.size;
@@ -441,7 +481,7 @@ impl Model {
         let view = self.view(p, fd)?;
         let open = self.descriptions[view.description];
         let is_mapped = self.is_mapped_writable(open.file);
-        if matches!(step.op, Op::Ftruncate | Op::Allocate) {
+        if matches!(step.op, Op::Ftruncate | Op::Allocate | Op::Zero) {
             self.require_mount_access(view)?;
         }
         let (file, process) = (&mut self.files[open.file], self.processes.get_mut(&p)?);
@@ -485,7 +525,9 @@ impl Model {
                 self.descriptions[view.description].offset = Some(size);
             }
             Op::Tell => require(open.offset.is_some())?,
-            Op::Ftruncate | Op::Allocate if !open.writes => {}
+            Op::Ftruncate | Op::Allocate | Op::Zero if !open.writes => {}
+            Op::Zero => self.zero(view, first..first + second, ZEROINGS[third] == "extend")?,
+            Op::Flink => self.link_descriptor(view, first)?,
             Op::Ftruncate => self.resize(open.file, view, first)?,
             Op::Allocate => {
                 file.has_vague_mtime = true;

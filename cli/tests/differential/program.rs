@@ -14,6 +14,8 @@ pub const ENDINGS: &[&str] =
 /// Ways to read a file. `sparse` skips the holes that lseek(2) reports, and the last two map it.
 pub const READS: &[&str] = &["dense", "sparse", "shared", "private"];
 pub const MODES: &[&str] = &["rdonly", "wronly", "rdwr"];
+/// The modes of fallocate(2) that clear a range. Only the last one extends the file.
+pub const ZEROINGS: &[&str] = &["punch", "keep", "extend"];
 /// Bit `n` of an argument stands for flag `n`.
 pub const FLAGS: &[&str] = &["creat", "excl", "trunc", "append", "cloexec", "sync"];
 pub const CREAT: usize = 1;
@@ -91,6 +93,11 @@ operations! {
     Tell 5 [P, FD],
     Ftruncate 6 [P, FD, Offset],
     Allocate 2 [P, FD, Offset],
+    Zero 6 [P, FD, Offset, Length, Word(ZEROINGS)],
+    /// Opens a file with `O_TMPFILE`.
+    Tmpfile 5 [P, FD, Word(&["wronly", "rdwr"])],
+    /// Gives a descriptor's file a name, with linkat(2).
+    Flink 8 [P, FD, NAME],
     Fsync 7 [P, FD],
     Fstat 9 [P, FD],
     Fchmod 2 [P, FD, Tag],
@@ -152,7 +159,7 @@ impl Op {
 
     /// True if the second argument is a descriptor that must be open.
     pub fn has_descriptor(self) -> bool {
-        self != Self::Open && self.arguments().get(1) == Some(&FD)
+        !matches!(self, Self::Open | Self::Tmpfile) && self.arguments().get(1) == Some(&FD)
     }
 
     pub fn has_name(self) -> bool {

@@ -104,7 +104,11 @@ struct Listing<D> {
     batch_len: usize,
     /// The last batch, or the last lookup that found the directory changed.
     planned: Option<Stamp>,
-    /// Whether an entry has answered a lookup since then.
+    /// How many more listed names the reader must look up before the first batch.
+    names_before_batch: usize,
+    /// The index of the last of those names.
+    last_missed: Option<usize>,
+    /// Whether an entry has answered a lookup since `planned`.
     has_hit: bool,
 }
 
@@ -118,6 +122,12 @@ impl<D> Listing<D> {
         has_changed: impl Fn(u64) -> bool,
     ) -> Option<Vec<Vec<u8>>> {
         let first = self.names.binary_search_by(|(listed, _)| listed[..].cmp(name)).ok()?;
+        if self.names_before_batch > 0 {
+            self.names_before_batch -= usize::from(self.last_missed.replace(first) != Some(first));
+            if self.names_before_batch > 0 {
+                return None;
+            }
+        }
         if self.planned.is_some_and(|last| has_changed(last.changes)) {
             // A program such as `rm -r` would invalidate every batch.
             self.round += 1;
@@ -172,6 +182,7 @@ impl<R, D: Ord> Reader<R, D> {
 #[non_exhaustive]
 pub struct AttributeCache<R, D> {
     reuse: Reuse,
+    first_batch_at: usize,
     /// The reader with the most recent listing is last.
     readers: VecDeque<Reader<R, D>>,
 }
@@ -179,7 +190,15 @@ pub struct AttributeCache<R, D> {
 impl<R: PartialEq, D: Ord + Clone> AttributeCache<R, D> {
     /// An empty cache.
     pub const fn new(reuse: Reuse) -> Self {
-        Self { reuse, readers: VecDeque::new() }
+        Self { reuse, first_batch_at: 1, readers: VecDeque::new() }
+    }
+
+    /// Starts a listing's batches only when its reader looks up the `nth` of its names. Python lists
+    /// a directory in order to open a single file.
+    #[must_use]
+    pub const fn with_first_batch_at(mut self, nth: usize) -> Self {
+        self.first_batch_at = nth;
+        self
     }
 
     fn reader(&mut self, id: &R) -> Option<&mut Reader<R, D>> {
@@ -200,7 +219,16 @@ impl<R: PartialEq, D: Ord + Clone> AttributeCache<R, D> {
         let mut listing = earlier.unwrap_or_else(|| {
             reader.entries.retain(|(parent, _), _| *parent != directory);
             let (names, batch_len) = (VecDeque::new(), BATCH_FIRST);
-            Listing { directory, names, round: 1, batch_len, planned: None, has_hit: false }
+            Listing {
+                directory,
+                names,
+                round: 1,
+                batch_len,
+                planned: None,
+                names_before_batch: self.first_batch_at,
+                last_missed: None,
+                has_hit: false,
+            }
         });
         listing.names.extend(names.into_iter().map(|name| (name, 0)));
         reader.listings.push_back(listing);

@@ -39,14 +39,24 @@ impl Client {
 
     /// Replaces the blocks of the file system that holds the names by those of the devices.
     pub(crate) async fn scratch_space(&self, names: Space) -> Space {
-        let map = self.inner.rpc.map();
-        let capacity = |id| map.device(id).map_or(0, |device| device.capacity_bytes);
-        let size = writable_bytes(&map, &write_candidates(&map, None, |_| 0), capacity);
-        // The servers make their first measurement a few seconds after their start.
-        let free = self.inner.rt().timeout(LIMIT_TIMEOUT, self.write_limit()).await;
-        let free = free.ok().flatten().map_or(size, |free| free.min(size));
+        let size = self.buffer_capacity();
+        let free = self.buffer_room().await;
         let [blocks, free] = [size, free].map(|bytes| bytes / names.block_bytes.max(1));
         Space { blocks, free, reserved: 0, ..names }
+    }
+
+    /// The file data that the empty buffer holds.
+    fn buffer_capacity(&self) -> u64 {
+        let map = self.inner.rpc.map();
+        let capacity = |id| map.device(id).map_or(0, |device| device.capacity_bytes);
+        writable_bytes(&map, &write_candidates(&map, None, |_| 0), capacity)
+    }
+
+    /// The buffer's capacity, or its free space if sync and purge do not make room.
+    pub(crate) async fn buffer_room(&self) -> u64 {
+        // The servers make their first measurement a few seconds after their start.
+        let free = self.inner.rt().timeout(LIMIT_TIMEOUT, self.write_limit()).await;
+        free.ok().flatten().unwrap_or(u64::MAX).min(self.buffer_capacity())
     }
 
     /// Asks the session's server, to which the client is connected anyway.

@@ -31,12 +31,27 @@ pub fn executor() -> Result<(Executor, Uring)> {
 
 /// Like [`executor`], with the driver to use unless `BB_IO_DRIVER` names one.
 pub(crate) fn executor_with_default(default: IoDriver) -> Result<(Executor, Uring)> {
+    create_executor(default, &UringOptions::for_library())
+}
+
+/// Like [`executor`], for a program that controls all its descriptors and drives the executor from
+/// this thread alone. That saves a system call before each use of a descriptor.
+///
+/// # Errors
+/// As for [`executor`].
+#[doc(hidden)]
+pub fn executor_for_daemon() -> Result<(Executor, Uring)> {
+    let options = UringOptions { owner: uring::RingOwner::Thread, ..UringOptions::for_library() };
+    create_executor(IoDriver::Auto, &options)
+}
+
+fn create_executor(default: IoDriver, options: &UringOptions) -> Result<(Executor, Uring)> {
     let driver = match IoDriver::from_environment() {
         Ok(IoDriver::Auto) => default,
         Ok(driver) => driver,
         Err(error) => return Err(Error::errno_of(libc::EINVAL, error.to_string())),
     };
-    let (executor, ring) = uring::executor(&UringOptions { driver, ..UringOptions::for_library() })
+    let (executor, ring) = uring::executor(&UringOptions { driver, ..*options })
         .map_err(|error| Error::errno_of(error.errno(), error.to_string()))?;
     let (rt, checked) = (executor.rt(), ring.clone());
     executor.rt().spawn(async move {

@@ -1,4 +1,4 @@
-//! Finds data and holes, and extends files. A range is a hole if neither the buffer nor the backing
+//! Finds data and holes. A range is a hole if neither the buffer nor the backing
 //! file system has data in it.
 //!
 //! A sync and a purge move data from the buffer to the backing file system. Each search therefore
@@ -14,6 +14,9 @@ use crate::error::{Error, Result};
 use crate::namespace::ReplyDetail;
 use crate::read::ExtentSource;
 use crate::read::readahead::LookupScope;
+
+/// Each range of data takes several requests to find, so shorter ones are extended to this length.
+const DATA_RANGE_BYTES_MIN: u64 = 64 << 10;
 
 /// The regions of a file that can have buffered data.
 struct Registered {
@@ -40,40 +43,6 @@ impl Registered {
 }
 
 impl File {
-    /// Extends the file to `offset + len` bytes if it is shorter. `mode` is that of fallocate(2).
-    /// No space is reserved, so `FALLOC_FL_KEEP_SIZE` leaves nothing to do.
-    ///
-    /// # Errors
-    /// [`Error`], with `EOPNOTSUPP` for any other mode.
-    pub async fn allocate(&self, mode: i32, offset: u64, len: u64) -> Result<()> {
-        if len == 0 {
-            return Err(Error::errno_of(libc::EINVAL, "the length must not be 0"));
-        }
-        if mode & !libc::FALLOC_FL_KEEP_SIZE != 0 {
-            return Err(Error::errno_of(libc::EOPNOTSUPP, "fallocate can only extend a file"));
-        }
-        self.check_access(bb_proto::Rights::WRITE)?;
-        if self.local.is_some() {
-            return Box::pin(self.on_server().await?.allocate(mode, offset, len)).await;
-        }
-        let (inner, inode, end) = (&self.client.inner, &self.inode, offset.saturating_add(len));
-        inode.writable_len(end - 1, 1)?;
-        if mode != 0 {
-            return Ok(());
-        }
-        self.begin_write().await?;
-        // The server ignores the size if another client has truncated the file meanwhile.
-        while inner.query_size(inode).await?.size < end {
-            let mtime_ns = inner.rt().wall().0;
-            inode.mtime_ns.set(mtime_ns);
-            if inner.update_size(inode, end, 0, false).await?.size >= end {
-                inode.mtime_acknowledged(mtime_ns);
-                break;
-            }
-        }
-        Ok(())
-    }
-
     /// Returns the first offset at or after `offset` that has data, as `SEEK_DATA` does.
     ///
     /// # Errors
@@ -81,15 +50,22 @@ impl File {
     pub async fn seek_data(&self, offset: u64) -> Result<u64> {
         let file = self.on_server().await?;
         let Some((registered, size)) = file.begin_seek(offset).await? else { return Ok(offset) };
-        let start = |data: Option<Range<u64>>| data.map_or(size, |data| data.start.min(size));
-        let mut found = start(file.backing_data(offset).await?);
+        let found = file.first_data(&registered, offset..size).await?;
+        if found < size { Ok(found) } else { Err(no_data()) }
+    }
+
+    /// The first offset in a range that has data, or the end of the range.
+    async fn first_data(&self, registered: &Registered, range: Range<u64>) -> Result<u64> {
+        let Range { start: offset, end } = range;
+        let start = |data: Option<Range<u64>>| data.map_or(end, |data| data.start.min(end));
+        let mut found = start(self.backing_data(offset).await?);
         if registered.next(offset).is_some_and(|next| next < found) {
-            found = file.first_buffered(&registered, offset..found, true).await?;
+            found = self.first_buffered(registered, offset..found, true).await?;
             if found > offset {
-                found = found.min(start(file.backing_data(offset).await?));
+                found = found.min(start(self.backing_data(offset).await?));
             }
         }
-        if found < size { Ok(found) } else { Err(no_data()) }
+        Ok(found)
     }
 
     /// Returns the first offset at or after `offset` that is in a hole or is the file's end, as
@@ -102,15 +78,39 @@ impl File {
         let Some((registered, size)) = file.begin_seek(offset).await? else {
             return Ok(file.inode.size());
         };
-        let mut at = offset;
-        while at < size {
-            at = file.first_buffered(&registered, at..size, false).await?;
-            match if at < size { file.backing_data(at).await? } else { None } {
+        file.first_hole(&registered, offset..size).await
+    }
+
+    /// The first offset in a range that is in a hole, or the end of the range.
+    async fn first_hole(&self, registered: &Registered, range: Range<u64>) -> Result<u64> {
+        let Range { start: mut at, end } = range;
+        while at < end {
+            at = self.first_buffered(registered, at..end, false).await?;
+            match if at < end { self.backing_data(at).await? } else { None } {
                 Some(data) if data.contains(&at) => at = data.end,
                 _ => break,
             }
         }
-        Ok(at.min(size))
+        Ok(at.min(end))
+    }
+
+    /// The parts of `range` that may have data, including the committed writes of other clients.
+    pub(super) async fn data_ranges(&self, range: Range<u64>) -> Result<Vec<Range<u64>>> {
+        self.client.inner.flush(&self.inode).await?;
+        self.discard_cached_state();
+        let registered = Registered::of(&self.client.inner.query_size(&self.inode).await?);
+        let end = range.end.min(self.inode.size());
+        let mut ranges = Vec::new();
+        let mut at = range.start;
+        while at < end {
+            let start = self.first_data(&registered, at..end).await?;
+            let past_start = (start + DATA_RANGE_BYTES_MIN).min(end);
+            at = self.first_hole(&registered, past_start..end).await?;
+            if start < at {
+                ranges.push(start..at);
+            }
+        }
+        Ok(ranges)
     }
 
     /// Returns the registered regions and the size. Returns `None` if the open does not permit
@@ -142,6 +142,14 @@ impl File {
                     at = next.unwrap_or(range.end);
                     continue;
                 }
+            }
+            if self.flags() & libc::O_ACCMODE == libc::O_WRONLY {
+                // This open may not read the fragment map, so the whole region counts as buffered.
+                if wanted {
+                    return Ok(at);
+                }
+                at = (at + 1).next_multiple_of(1 << registered.region_log2);
+                continue;
             }
             let end = (at | (inner.options.map_piece_bytes - 1)).saturating_add(1).min(range.end);
             let (capability, mut extents) = (self.opened.capability.get(), Vec::new());

@@ -1,5 +1,6 @@
 //! An open file.
 
+pub(crate) mod allocate;
 pub(crate) mod close_to_open;
 pub(crate) mod consistency;
 pub(crate) mod copy;
@@ -466,7 +467,22 @@ impl File {
         meter.time_transfer(Timed::Write, pin!(self.writev_at(datas, offset, meter))).await
     }
 
-    async fn writev_at(&self, datas: &[&[u8]], offset: u64, meter: &Meter) -> Result<usize> {
+    fn writev_at(
+        &self,
+        datas: &[&[u8]],
+        offset: u64,
+        meter: &Meter,
+    ) -> impl Future<Output = Result<usize>> {
+        self.write_placed(datas, offset, self.append.get(), meter)
+    }
+
+    async fn write_placed(
+        &self,
+        datas: &[&[u8]],
+        offset: u64,
+        append: bool,
+        meter: &Meter,
+    ) -> Result<usize> {
         self.check_access(Rights::WRITE)?;
         let len: usize = datas.iter().map(|d| d.len()).sum();
         if len == 0 {
@@ -477,7 +493,6 @@ impl File {
         }
         self.writing.set(self.writing.get() + 1);
         let _writing = WriteGuard(self);
-        let append = self.append.get();
         if self.opened.is_deferred() {
             // A write that is refused must leave the setuid bit alone.
             if !append {
@@ -531,7 +546,7 @@ impl File {
         }
         let file = local.on_server().await?;
         file.set_append(self.append.get());
-        file.writev_at(datas, offset, meter).await
+        file.write_placed(datas, offset, self.append.get(), meter).await
     }
 
     /// Returns when everything written to the file through this client is durable and visible.

@@ -56,7 +56,7 @@ impl Client {
     /// [`Error`], with `ESTALE` if the file was deleted or the path names another file.
     pub async fn reopen(&self, identity: &FileIdentity, flags: i32) -> Result<File> {
         let FileIdentity { fid, path, proof } = identity;
-        let flags = flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC);
+        let flags = flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC | libc::O_TMPFILE);
         let op = OpOpen { path: path.clone(), flags, mode: 0, reopen: proof.clone() };
         let file = self.open_with(path, flags, || self.namespace_op(NamespaceOp::Open(op))).await?;
         // A file that is unlinked while open keeps a hidden link. Without any link, its handle may

@@ -63,7 +63,7 @@ impl Client {
 
     /// Adds this client's buffered writes to the files in a reply. Leaves out a file that this
     /// client has closed meanwhile, because the reply may miss its last writes.
-    async fn with_local_writes<T>(
+    pub(super) async fn with_local_writes<T>(
         &self,
         request: impl Future<Output = Result<(T, Vec<FoundEntry>)>>,
     ) -> Result<(T, Vec<FoundEntry>)> {
@@ -207,11 +207,15 @@ impl Client {
         Ok(reply)
     }
 
-    /// Like [`Self::open`], and also returns the file's entry.
+    /// Like [`Self::open`], and also returns the file's entry. With `O_TMPFILE`, `place` is a
+    /// directory, and [`Self::link`] can give the entry's handle a name.
     ///
     /// # Errors
     /// [`Error`], as open(2) would fail.
     pub async fn open_at(&self, place: Place<'_>, flags: i32, mode: u32) -> Result<(File, Entry)> {
+        if flags & libc::O_TMPFILE == libc::O_TMPFILE {
+            return Box::pin(self.open_temporary(place, flags, mode)).await;
+        }
         if let Some(opened) = self.open_cached(place, flags, mode).await {
             return opened;
         }
@@ -291,7 +295,13 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn link(&self, from: Place<'_>, to: Place<'_>) -> Result<Entry> {
-        let op = OpLink { from: from.path()?, to: to.path()?, no_follow: from.no_follow() };
+        let is_temporary = from.parts().0.is_some_and(|handle| handle.is_linkable);
+        let op = OpLink {
+            from: from.path()?,
+            to: to.path()?,
+            no_follow: from.no_follow(),
+            is_temporary,
+        };
         self.entry_of(from.wrap(Some(to), NamespaceOp::Link(op))).await
     }
 
@@ -301,6 +311,16 @@ impl Client {
     /// [`Error`].
     pub async fn unlink_at(&self, place: Place<'_>) -> Result<()> {
         self.op_at(place, NamespaceOp::Unlink(path_op(place)?)).await.map(drop)
+    }
+
+    /// Like [`Self::unlink_at`]. Also returns the directory's new entry, if the server sends it.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn unlink_and_describe(&self, place: Place<'_>) -> Result<Option<Entry>> {
+        let client = Self { detail: ReplyDetail::Directory, ..self.clone() };
+        let reply = client.op_at(place, NamespaceOp::Unlink(path_op(place)?)).await?;
+        Ok(reply.entry.map(|found| Entry::new(*found)))
     }
 
     /// Removes an empty directory.

@@ -5,7 +5,9 @@ pub(crate) mod by_handle;
 pub(crate) mod directory_reader;
 pub(crate) mod entries;
 pub(crate) mod name_hints;
+pub(crate) mod open_ahead;
 pub(crate) mod place;
+pub(crate) mod temporary;
 
 use std::rc::Rc;
 
@@ -32,6 +34,16 @@ pub(crate) enum ReplyDetail {
     Attributes,
     Entry,
     EntryAndXattrNames,
+    /// The same, and a lookup may open its file. See [`Namespace::opens_ahead`].
+    EntryAndOpen,
+    /// An unlink returns the entry of its directory, with the names of extended attributes.
+    Directory,
+}
+
+impl ReplyDetail {
+    pub const fn has_xattr_names(self) -> bool {
+        !matches!(self, Self::Attributes | Self::Entry)
+    }
 }
 
 /// How a cache takes account of an operation in a write-back tree. See [`Namespace::holder`].
@@ -341,7 +353,9 @@ impl Inner {
             is_retry: false,
             defers_write: true,
             with_entry: detail != ReplyDetail::Attributes,
-            with_xattr_names: detail == ReplyDetail::EntryAndXattrNames,
+            with_xattr_names: detail.has_xattr_names(),
+            opens_ahead: detail == ReplyDetail::EntryAndOpen,
+            with_directory: detail == ReplyDetail::Directory,
             keeps_ctime: true,
             knows_write_back: true,
             holder,

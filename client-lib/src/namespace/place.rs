@@ -30,6 +30,11 @@ impl Handle {
         bb_proto::write_back::synthetic(&self.0.bfs_handle).map(|(tree, _)| tree)
     }
 
+    /// A copy through which [`Client::link`](crate::Client::link) can name a temporary file.
+    pub(crate) fn linkable(&self) -> Self {
+        Self(Arc::new(SignedHandle { is_linkable: true, ..(*self.0).clone() }))
+    }
+
     /// Encodes the handle, to pass it to another process.
     pub fn to_bytes(&self) -> Vec<u8> {
         meta::encode(&*self.0)

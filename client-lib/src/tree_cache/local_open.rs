@@ -28,7 +28,6 @@ use super::{State, TreeCache};
 use crate::client::{Client, Inner};
 use crate::error::{Error, Result};
 use crate::file::File;
-use crate::namespace::ReplyDetail;
 use crate::namespace::by_handle::FileIdentity;
 use crate::namespace::place::{Entry, Handle, Place};
 
@@ -96,6 +95,11 @@ pub(crate) struct LocalOpen {
 }
 
 impl State {
+    /// The size of the largest file whose contents are cached.
+    pub fn contents_bytes_max(&self) -> u64 {
+        CONTENTS_BYTES_MAX.min(self.store.bytes_max() as u64 / 4)
+    }
+
     /// Lets the cache's own changes in a write-back tree find a local open. Returns its id.
     pub fn add_use(&mut self, client: &Inner, step: &Step, file: Fid, is_uncreated: bool) -> u64 {
         let (id, directory) = (client.rt().random_u64(), step.directory_fid());
@@ -315,7 +319,7 @@ impl Client {
     pub(super) fn for_caller(&self, found: FoundEntry) -> Option<FoundEntry> {
         let reply = NamespaceReply { entry: Some(Box::new(found)), ..Default::default() };
         let mut found = *self.inner.session.identity.reply(reply).entry?;
-        found.xattr_names.take_if(|_| self.detail != ReplyDetail::EntryAndXattrNames);
+        found.xattr_names.take_if(|_| !self.detail.has_xattr_names());
         Some(found)
     }
 
@@ -354,7 +358,7 @@ impl Client {
             return Some(Err(error));
         }
         let (found, cache) = (cached.answer.entry.as_ref()?, resolver.cache.clone());
-        let size_max = CONTENTS_BYTES_MAX.min(cache.lock().store.bytes_max() as u64 / 4);
+        let size_max = cache.lock().contents_bytes_max();
         let is_small = kind_of(found) == libc::S_IFREG && found.attributes.size <= size_max;
         if !is_small || !cached.is_cacheable() || !opens.has_room() {
             return None;

@@ -140,6 +140,15 @@ fn key_of((fid, name): &Subject) -> u64 {
     if name.is_empty() { file_key(*fid) } else { name_key(*fid, name) }
 }
 
+/// True for the changes of a directory that its lease outlasts.
+const fn leaves_permissions(op: &Op) -> bool {
+    match op {
+        Op::SetAttributes(op) => op.mode.is_none() && op.uid.is_none() && op.gid.is_none(),
+        Op::Open(op) => op.is_temporary(),
+        _ => false,
+    }
+}
+
 /// True unless an operation leaves all cached answers right.
 fn is_change(op: &Op) -> bool {
     const CHANGES: i32 = libc::O_ACCMODE | libc::O_CREAT | libc::O_TRUNC;
@@ -305,6 +314,18 @@ impl Inner {
                 resolver.settle(tree, &keys, false).await;
             }
             return self.send_with(caller, &|| op.clone(), detail, tracking).await;
+        }
+        if let [(directory, name)] = subjects
+            && name.is_empty()
+            && leaves_permissions(plain)
+            && cache
+                .lock()
+                .leases
+                .get_mut(&tree)
+                .and_then(|lease| lease.leased(*directory))
+                .is_some()
+        {
+            keys = vec![listing_key(*directory)];
         }
         let renamed = resolver.renamed_file(tree, &op, subjects);
         let file = renamed.iter().map(|(_, entry)| file_key(entry.handle.fid.into()));

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use bb_proto::lease::{Answer, Question};
+use bb_proto::lease::{Answer, CONTENTS_BYTES_MAX, Question};
 use bb_proto::meta::{
     Credentials, FileHandle, FoundEntry, NamespaceOp, NamespaceReply, SignedHandle,
 };
@@ -101,6 +101,37 @@ impl Resolver<'_> {
         parents.pop()
     }
 
+    /// For a lookup that an open will follow: fetches the file's contents with its entry. Returns
+    /// false if the file cannot be cached, so that a server should open it instead.
+    async fn prepare_open(&self, base: Option<&SignedHandle>, name: &[u8]) -> bool {
+        let route = self.cache.lock().route(base, name);
+        let Some(Route::Step(step, None)) = route else { return true };
+        self.client.take_lease(&self.cache, step.tree).await;
+        let key = Key::new(&step, Topic::Entry, self.caller);
+        {
+            let mut state = self.cache.lock();
+            if state.valid_answer(&key, self.client.rt().now()).is_some() {
+                return true;
+            }
+            let lease = state.leases.get_mut(&step.tree);
+            let is_leased = lease.and_then(|lease| lease.leased(step.directory_fid())).is_some();
+            if state.is_write_back(step.tree) && !is_leased {
+                return false;
+            }
+            if state.contents_bytes_max() < CONTENTS_BYTES_MAX {
+                return true;
+            }
+        }
+        if let Some(contents) = self.ask(&step, Topic::CONTENTS).await
+            && matches!(contents.answer.errno, 0 | libc::ENOENT)
+        {
+            let answer = Answer { capability: None, ..contents.answer.clone() };
+            let entry = Cached { answer, data: Vec::new(), ..*contents };
+            self.cache.lock().store.add_answer(key, &Arc::new(entry));
+        }
+        true
+    }
+
     /// Looks up the subject of an operation that the cache may be able to answer.
     async fn subject(&self, base: Option<&SignedHandle>, op: &NamespaceOp) -> Option<Resolved> {
         use NamespaceOp as Op;
@@ -131,7 +162,7 @@ impl Resolver<'_> {
         match op {
             NamespaceOp::Lookup(_) => {
                 let found = reply.entry.insert(Box::new(entry.clone()));
-                found.xattr_names.take_if(|_| detail != ReplyDetail::EntryAndXattrNames);
+                found.xattr_names.take_if(|_| !detail.has_xattr_names());
             }
             NamespaceOp::Stat(_) => {
                 reply.attributes = Some(entry.attributes);
@@ -225,7 +256,13 @@ impl Inner {
             op => ([&None, &None], op),
         };
         let resolver = Resolver { registers, ..Resolver::new(self, caller).await };
-        if let Some(subject) = resolver.subject(bases[0].as_ref(), plain).await {
+        let may_query = match plain {
+            NamespaceOp::Lookup(op) if detail == ReplyDetail::EntryAndOpen => {
+                Box::pin(resolver.prepare_open(bases[0].as_ref(), &op.path)).await
+            }
+            _ => true,
+        };
+        if may_query && let Some(subject) = resolver.subject(bases[0].as_ref(), plain).await {
             verdict(&subject.cached.answer)?;
             if let Some(reply) = resolver.reply(&subject, plain, detail).await {
                 return reply;

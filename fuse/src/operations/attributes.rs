@@ -9,16 +9,12 @@ use fuser::{Errno, FileAttr, FileHandle};
 
 use super::{Call, errno};
 use crate::attributes::is_regular;
-use crate::mount::{lock, now};
+use crate::mount::lock;
 use crate::nodes::ROOT;
+use crate::recent::{ACL_PREFIX, CAPABILITY_XATTR};
 
 /// This attribute of the root directory holds the mount's counters, as JSON.
 const STATISTICS_XATTR: &[u8] = b"burstbay.statistics";
-
-/// A sync would clear a file's capabilities, so the mount has none. The kernel asks for them before
-/// writes, which then needs no request to a server.
-const CAPABILITY_XATTR: &[u8] = b"security.capability";
-const ACL_PREFIX: &[u8] = b"system.posix_acl_";
 
 /// The arguments of a `setattr` request.
 pub struct Changes {
@@ -73,6 +69,7 @@ impl Call {
         };
         attributes.uid = host_id(attributes.uid, &self.mount.callers.users)?;
         attributes.gid = host_id(attributes.gid, &self.mount.callers.groups)?;
+        self.close_unused().await;
         self.worker.turns.wait(id).await;
         lock(&self.mount.nodes).note_change(id);
         if let Some(size) = size {
@@ -104,24 +101,9 @@ impl Call {
         self.worker.own_client_for(&self.caller).writable_space().await.map_err(errno)
     }
 
-    /// The names of a node's extended attributes, if they came with its current attributes.
-    fn known_xattr_names(&self, id: u64) -> Option<Vec<u8>> {
-        let (names, expires) = lock(&self.mount.nodes).get(id)?.xattr_names.clone()?;
-        (now() < expires).then_some(names)
-    }
-
     pub async fn get_xattr(self, id: u64, name: Vec<u8>) -> Result<Vec<u8>, Errno> {
         if id == ROOT && name == STATISTICS_XATTR {
             return self.statistics().await;
-        }
-        // Some file systems have attributes in their own namespaces that they do not list.
-        let is_always_listed =
-            [&b"user."[..], b"security.", ACL_PREFIX].iter().any(|prefix| name.starts_with(prefix));
-        let lacks = |names: Vec<u8>| !names.split(|byte| *byte == 0).any(|listed| listed == name);
-        if name == CAPABILITY_XATTR
-            || (is_always_listed && self.known_xattr_names(id).is_some_and(lacks))
-        {
-            return Err(Errno::ENODATA);
         }
         match self.client.get_xattr(self.target.place(), &name).await.map_err(errno) {
             // The kernel would fail its permission check.
@@ -131,7 +113,7 @@ impl Call {
     }
 
     pub async fn list_xattr(self, id: u64) -> Result<Vec<u8>, Errno> {
-        let names = match self.known_xattr_names(id) {
+        let names = match self.mount.known_xattr_names(id) {
             Some(names) => names,
             None => self.client.list_xattr(self.target.place()).await.map_err(errno)?,
         };

@@ -248,6 +248,9 @@ impl FileCall {
     pub async fn fsync(self) -> Result<(), Errno> {
         self.open.file.write_back().await.map_err(errno)?;
         self.open.file.fsync().await.map_err(errno)?;
+        if !self.open.is_writable() {
+            self.mount.expire_attributes(self.open.node);
+        }
         if self.open.is_cached {
             self.drop_cached_pages(0..u64::MAX).await;
         }

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use bb_client::attribute_cache::{Plan, Stamp};
 use bb_client::{Entry, Handle, Place};
+use bb_runtime::boxed;
 use fuser::{Errno, FileAttr, Generation};
 use futures_util::future::join_all;
 
 use super::{Call, errno};
 use crate::attributes::{is_directory, is_regular};
-use crate::mount::lock;
+use crate::caller::Caller;
+use crate::mount::{Mount, SAME_CALL_TTL, lock, now};
 use crate::nodes::{Name, Nodes, ROOT, Target};
 
 /// A node that the kernel gets a reference to.
@@ -36,25 +38,31 @@ impl Found {
     }
 }
 
-impl Call {
+impl Mount {
     /// Adds the node of an entry.
-    pub(super) fn found(&self, name: Name, entry: &Entry, worker: usize) -> Found {
-        let mut nodes = lock(&self.mount.nodes);
-        let id = nodes.add(name, entry, worker, &self.caller);
-        self.mount.invalidator.limit_inodes(nodes.len());
+    pub fn found(&self, caller: &Caller, name: Name, entry: &Entry, worker: usize) -> Found {
+        let mut nodes = lock(&self.nodes);
+        let id = nodes.add(name, entry, worker, caller);
+        self.invalidator.limit_inodes(nodes.len());
         let (attributes, attributes_ttl) =
-            self.mount.describe(&mut nodes, id, &entry.attributes, entry.xattr_names.as_deref());
+            self.describe(&mut nodes, id, &entry.attributes, entry.xattr_names.as_deref());
         Found {
             attributes,
             attributes_ttl,
-            entry_ttl: self.mount.entry_timeout,
+            entry_ttl: self.entry_timeout,
             generation: Found::generation_of(entry),
         }
         .for_node(&nodes, id)
     }
+}
+
+impl Call {
+    pub(super) fn found(&self, name: Name, entry: &Entry, worker: usize) -> Found {
+        self.mount.found(&self.caller, name, entry, worker)
+    }
 
     /// Fetches an entry again if it may miss writes that another worker has buffered.
-    async fn with_buffered_writes(&self, entry: Entry) -> Result<Entry, Errno> {
+    pub(super) async fn with_buffered_writes(&self, entry: Entry) -> Result<Entry, Errno> {
         let other = {
             let nodes = lock(&self.mount.nodes);
             let has_changed = nodes.has_changed(nodes.id_of(entry.attributes.inode), self.clock);
@@ -113,10 +121,12 @@ impl Call {
     }
 
     pub async fn lookup(self, name: Name) -> Result<Found, Errno> {
+        let expects_open = lock(&self.mount.habits).begin_lookup(self.caller.pid, &name);
         if let Some(handle) = Handle::from_name(&name.1).filter(|_| name.0 == ROOT) {
-            return self.lookup_by_handle(name, &handle).await;
+            return boxed(|| self.lookup_by_handle(name, &handle)).await;
         }
-        if let Some(entry) = self.open_for_retry(&name).await {
+        let is_retry = lock(&self.mount.retries).has(self.caller.pid);
+        if is_retry && let Some(entry) = boxed(|| self.open_for_retry(&name)).await {
             return Ok(self.found(
                 name,
                 &self.with_buffered_writes(entry).await?,
@@ -124,36 +134,46 @@ impl Call {
             ));
         }
         self.mount.tree_cache.locate(lock(&self.mount.nodes).handles_upwards(name.0));
-        if self.mount.tree_cache.covers(self.target.place()) {
-            return self.lookup_in_tree(name).await;
+        let was_directory = lock(&self.mount.nodes).has_directory_at(&name);
+        let (found, has_opened) = if expects_open && !was_directory {
+            boxed(|| self.lookup_to_read(&name)).await?
+        } else if self.mount.tree_cache.covers(self.target.place()) {
+            let entry = boxed(|| self.client.lookup(self.target.place())).await;
+            (self.found_in_tree(name.clone(), entry).await?, false)
+        } else {
+            (self.lookup_outside_trees(name.clone(), was_directory).await?, false)
+        };
+        if found.attributes.kind == fuser::FileType::RegularFile {
+            let id = found.attributes.ino.0;
+            lock(&self.mount.habits).note_file(self.caller.pid, name, id, has_opened);
         }
+        Ok(found)
+    }
+
+    async fn lookup_outside_trees(&self, name: Name, was_directory: bool) -> Result<Found, Errno> {
         let (reader, stamp) = (self.caller.reader(), Stamp::now(self.clock));
         let (plan, default_worker) = {
             let nodes = lock(&self.mount.nodes);
-            let has_changed = |entry: Option<&Entry>, since| {
-                nodes
-                    .has_changed(entry.map_or(name.0, |of| nodes.id_of(of.attributes.inode)), since)
-            };
+            let has_changed =
+                |entry: Option<&Entry>, since| nodes.is_outdated(name.0, entry, since);
             let mut cache = lock(&self.mount.attribute_cache);
             (
                 cache.plan(&reader, (&name.0, &name.1), stamp, has_changed),
                 nodes.default_worker(&name),
             )
         };
-        let batched = match plan {
+        let joint = match plan {
             Plan::Cached(entry) => return Ok(self.found(name, &entry, default_worker)),
-            Plan::Batch(names) => self.fetch_batch(name.0, names, stamp).await,
+            Plan::Batch(names) => boxed(|| self.fetch_batch(name.0, names, stamp)).await.map(Ok),
+            _ if was_directory => self.shared_lookup(&name).await,
             _ => None,
         };
-        let entry = match batched {
+        let entry = match joint {
             Some(entry) => entry,
-            None => {
-                let entry = self.client.lookup(self.target.place()).await.map_err(errno);
-                entry.inspect_err(|error| {
-                    self.mount.note_failed_lookup(self.caller.pid, &name, *error);
-                })?
-            }
+            None => boxed(|| self.client.lookup(self.target.place())).await.map_err(errno),
         };
+        let entry = entry
+            .inspect_err(|error| self.mount.note_failed_lookup(self.caller.pid, &name, *error))?;
         if is_directory(&entry.attributes) {
             // The kernel looks up the directories on the path again for every entry.
             let (names, entries) = (vec![name.1.to_vec()], vec![Some(entry.clone())]);
@@ -162,8 +182,11 @@ impl Call {
         Ok(self.found(name, &self.with_buffered_writes(entry).await?, default_worker))
     }
 
-    async fn lookup_in_tree(&self, name: Name) -> Result<Found, Errno> {
-        let entry = self.client.lookup(self.target.place()).await;
+    pub(super) async fn found_in_tree(
+        &self,
+        name: Name,
+        entry: bb_client::Result<Entry>,
+    ) -> Result<Found, Errno> {
         if let Some(found) = self.mount.cached_lookup(&self.caller, &self.target, &name) {
             return found;
         }
@@ -220,8 +243,26 @@ impl Call {
     }
 
     pub async fn unlink(self, name: Name) -> Result<(), Errno> {
-        self.client.unlink_at(self.target.place()).await.map_err(errno)?;
-        lock(&self.mount.nodes).note_removal(&name);
+        self.close_unused().await;
+        // The kernel drops the directory's attributes, and a relative path needs them again.
+        let will_be_examined = lock(&self.mount.nodes)
+            .get(name.0)
+            .is_some_and(|directory| std::mem::take(&mut directory.was_examined));
+        let sent_at = now();
+        let directory = if will_be_examined {
+            self.client.unlink_and_describe(self.target.place()).await
+        } else {
+            self.client.unlink_at(self.target.place()).await.map(|()| None)
+        };
+        let directory = directory.map_err(errno)?;
+        let mut nodes = lock(&self.mount.nodes);
+        nodes.note_removal(&name);
+        if let Some(Entry { attributes, xattr_names, .. }) = directory {
+            self.mount.describe(&mut nodes, name.0, &attributes, xattr_names.as_deref());
+            if let Some(node) = nodes.get(name.0) {
+                node.recent_until = Some(sent_at + SAME_CALL_TTL);
+            }
+        }
         Ok(())
     }
 

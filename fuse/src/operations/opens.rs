@@ -12,14 +12,16 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bb_client::{Entry, File, LockOwner, Place};
+use bb_proto::meta::Attributes;
 use bb_proto::write_back::may_be_in_tree;
 use fuser::{Errno, FileHandle, FopenFlags};
 
 use super::names::Found;
+use super::parked::Parked;
 use super::split_appends::SplitAppends;
 use super::{Call, FileCall, errno};
-use crate::mount::{lock, now};
-use crate::nodes::Name;
+use crate::mount::{SAME_CALL_TTL, lock, now};
+use crate::nodes::{HeldSize, Name, Node};
 
 /// How long the mount expects the kernel's second attempt.
 const RETRY_TIME: Duration = Duration::from_secs(2);
@@ -66,9 +68,40 @@ struct Retry {
     expires: Instant,
 }
 
-/// Files that a lookup has opened, by thread, each with its node.
-#[derive(Default)]
-pub struct ParkedFiles(RefCell<BTreeMap<u32, (u64, Rc<File>)>>);
+/// What an open has learned of its file, beyond its size.
+#[derive(Clone, Copy)]
+enum Learned {
+    Nothing,
+    /// These attributes, from a request that was sent at this time.
+    Attributes(Attributes, Instant),
+    /// The lookup has made the open, and the file has no writer until this time.
+    Held(Instant),
+}
+
+impl Learned {
+    /// Returns true if the kernel may keep the attributes that it has. `may_be_stale` is false without
+    /// `entry_timeout`, and for a file that is strict or may have a writer.
+    fn apply(self, node: &mut Node, size: u64, may_be_stale: bool) -> bool {
+        let of_lookup = node.recent_until.take().filter(|_| may_be_stale);
+        match self {
+            Self::Held(until) => {
+                node.held = Some(HeldSize { size, until });
+                node.recent_until = of_lookup;
+                return of_lookup == Some(until);
+            }
+            // An open does not count the blocks.
+            Self::Attributes(attributes, sent_at)
+                if may_be_stale
+                    && node.attributes
+                        == (Attributes { blocks: node.attributes.blocks, ..attributes }) =>
+            {
+                node.recent_until = Some(sent_at + SAME_CALL_TTL);
+            }
+            _ => {}
+        }
+        false
+    }
+}
 
 /// The flags for the server. The others apply to each write, or only to the kernel.
 const fn server_flags(flags: i32) -> i32 {
@@ -98,12 +131,9 @@ impl Call {
 
     /// Any open of a node.
     pub(super) fn open_file_of(&self, id: u64) -> Option<Rc<File>> {
-        let (files, parked) = (self.worker.files.borrow(), self.worker.parked.0.borrow());
-        let mut all = files
-            .values()
-            .map(|open| (open.node, &open.file))
-            .chain(parked.values().map(|(node, file)| (*node, file)));
-        all.find(|(node, _)| *node == id).map(|(_, file)| file.clone())
+        let files = self.worker.files.borrow();
+        let open = files.values().find(|open| open.node == id);
+        open.map(|open| open.file.clone()).or_else(|| self.worker.parked.file_of(id))
     }
 
     /// If this lookup belongs to the second attempt of an open: opens and parks the file.
@@ -115,21 +145,8 @@ impl Call {
             .filter(|retry| retry.name == *name && now() < retry.expires)?
             .flags;
         let (file, entry) = self.open_target(self.target.clone(), flags, 0).await.ok()?;
-        let (file, worker) = (Rc::new(file), self.worker.clone());
-        let parked = Rc::downgrade(&file);
-        worker
-            .parked
-            .0
-            .borrow_mut()
-            .insert(pid, (lock(&self.mount.nodes).id_of(entry.attributes.inode), file));
-        self.worker.rt.spawn(async move {
-            worker.rt.sleep(RETRY_TIME).await;
-            worker
-                .parked
-                .0
-                .borrow_mut()
-                .retain(|_, (_, file)| !std::ptr::eq(Rc::as_ptr(file), parked.as_ptr()));
-        });
+        let node = lock(&self.mount.nodes).id_of(entry.attributes.inode);
+        self.park(Parked { node, file: Rc::new(file), held_until: None }, RETRY_TIME);
         Some(entry)
     }
 
@@ -138,15 +155,20 @@ impl Call {
         let is_retry =
             lock(&self.mount.retries).0.remove(&pid).is_some_and(|retry| now() < retry.expires);
         let Place::Handle(handle) = self.target.place() else { return Err(Errno::EISDIR) };
-        let is_strict = self.is_strict(kernel_flags).await?;
-        let parked = self.worker.parked.0.borrow_mut().remove(&pid).map(|(_, file)| file);
+        let began = now();
+        let was_guessed = lock(&self.mount.habits).note_open(pid, id, flags == libc::O_RDONLY);
         // Threads in another pid namespace all have the id 0, and may belong to different users.
         // The kernel has checked this one's permissions.
-        if let Some(file) = parked.filter(|file| {
-            file.fid() == handle.fid() && file.flags() & libc::O_ACCMODE == flags & libc::O_ACCMODE
-        }) {
+        let parked = self.worker.parked.take(pid).filter(|Parked { file, held_until, .. }| {
+            file.fid() == handle.fid()
+                && file.flags() & libc::O_ACCMODE == flags & libc::O_ACCMODE
+                && held_until.is_none_or(|until| was_guessed && began < until)
+        });
+        let is_strict = self.is_strict(kernel_flags).await?;
+        if let Some(Parked { file, held_until, .. }) = parked {
             self.apply_consistency(&file, is_strict).await?;
-            return Ok(self.register(id, file, kernel_flags));
+            let learned = held_until.map_or(Learned::Nothing, Learned::Held);
+            return Ok(self.register(id, file, kernel_flags, learned));
         }
         let (name, size, named) = {
             let mut nodes = lock(&self.mount.nodes);
@@ -162,6 +184,12 @@ impl Call {
         let by_name = match named {
             Some(named) => self.open_target(named, flags, 0).await,
             None => Err(Errno::ENOENT),
+        };
+        let learned = match &by_name {
+            Ok((file, entry)) if file.version_at_open().is_some() => {
+                Learned::Attributes(entry.attributes, began)
+            }
+            _ => Learned::Nothing,
         };
         let opened = match by_name {
             // The kernel uses its cached size for mmap and exec.
@@ -186,7 +214,7 @@ impl Call {
         }
         let file = opened?;
         self.apply_consistency(&file, is_strict).await?;
-        Ok(self.register(id, Rc::new(file), kernel_flags))
+        Ok(self.register(id, Rc::new(file), kernel_flags, learned))
     }
 
     async fn is_strict(&self, kernel_flags: i32) -> Result<bool, Errno> {
@@ -248,13 +276,46 @@ impl Call {
         {
             return Err(Errno::ESTALE);
         }
-        let found = self.found(name, &entry, self.worker.index);
-        let (handle, flags) = self.register(found.attributes.ino.0, Rc::new(file), kernel_flags);
-        Ok((Found { attributes_ttl: Duration::ZERO, ..found }, handle, flags))
+        Ok(self.register_new(name, &entry, file, kernel_flags))
+    }
+
+    /// Creates a file without a name in the directory `parent`, which is the target.
+    pub async fn create_temporary(
+        self,
+        parent: u64,
+        kernel_flags: i32,
+        mode: u32,
+    ) -> Result<(Found, FileHandle, FopenFlags), Errno> {
+        let flags = server_flags(kernel_flags) | libc::O_TMPFILE | kernel_flags & libc::O_EXCL;
+        let is_strict = self.is_strict(kernel_flags).await?;
+        let (file, entry) = self.open_target(self.target.clone(), flags, mode).await?;
+        self.apply_consistency(&file, is_strict).await?;
+        let created = self.register_new((parent, [].into()), &entry, file, kernel_flags);
+        lock(&self.mount.nodes).set_name(created.0.attributes.ino.0, None);
+        Ok(created)
+    }
+
+    fn register_new(
+        &self,
+        name: Name,
+        entry: &Entry,
+        file: File,
+        kernel_flags: i32,
+    ) -> (Found, FileHandle, FopenFlags) {
+        let found = self.found(name, entry, self.worker.index);
+        let id = found.attributes.ino.0;
+        let (handle, flags) = self.register(id, Rc::new(file), kernel_flags, Learned::Nothing);
+        (Found { attributes_ttl: Duration::ZERO, ..found }, handle, flags)
     }
 
     /// Records an open, and decides how the kernel caches it. See decision 34.
-    fn register(&self, id: u64, file: Rc<File>, kernel_flags: i32) -> (FileHandle, FopenFlags) {
+    fn register(
+        &self,
+        id: u64,
+        file: Rc<File>,
+        kernel_flags: i32,
+        learned: Learned,
+    ) -> (FileHandle, FopenFlags) {
         let is_cached = match file.flags() & libc::O_ACCMODE {
             _ if file.is_strict() => false,
             libc::O_RDONLY => {
@@ -288,6 +349,9 @@ impl Call {
                 && node.attributes.size == open.file.size_hint();
             node.opens += 1;
             node.writers += u32::from(open.is_writable());
+            let may_be_stale =
+                !self.mount.entry_timeout.is_zero() && node.writers == 0 && !open.file.is_strict();
+            are_attributes_current |= learned.apply(node, open.file.size_hint(), may_be_stale);
             node.cached_opens += u32::from(is_cached);
             node.mappable_opens += u32::from(open.is_mappable());
         }
@@ -334,6 +398,10 @@ impl FileCall {
         lock(&mount.early_writes).set_limit(handle.0, 0);
         drop(open);
         let fid = file.fid();
+        if let Some(node) = lock(&mount.nodes).get(id) {
+            // The close ends the server's hold.
+            node.held = None;
+        }
         // An interrupted request may still use the file. Dropping it then closes it.
         if let Ok(file) = Rc::try_unwrap(file) {
             result = result.and(file.close().await);

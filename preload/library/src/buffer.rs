@@ -179,16 +179,15 @@ impl FileSystem for Buffer {
     }
 
     fn open(&self, target: &Target, flags: c_int, mode: u32) -> Result<Opened> {
-        if flags & libc::O_TMPFILE == libc::O_TMPFILE {
-            return Err(Errno(libc::EOPNOTSUPP));
-        }
-        if flags & (libc::O_DIRECTORY | libc::O_PATH) != 0 {
+        let is_temporary = flags & (libc::O_TMPFILE | libc::O_PATH) == libc::O_TMPFILE;
+        if flags & (libc::O_DIRECTORY | libc::O_PATH) != 0 && !is_temporary {
             return self.open_without_data(target, flags);
         }
-        let creates = flags & libc::O_CREAT != 0;
+        let creates = flags & libc::O_CREAT != 0 || is_temporary;
         let client = if creates { self.creating_client() } else { self.client() }?;
-        let (position, client_flags) =
-            (Position::checked(&client, target)?, flags & !libc::O_APPEND);
+        let locate = if is_temporary { Position::resolved } else { Position::checked };
+        let position = locate(&client, target)?;
+        let client_flags = flags & !libc::O_APPEND;
         let opened = match client.open_at(position.place(), client_flags, mode) {
             Err(error) if error.errno() == libc::ELOOP && position.stops_at_link() => {
                 client.open_at(Place::Path(&target.path), client_flags, mode)
@@ -202,7 +201,7 @@ impl FileSystem for Buffer {
             Err(Errno(libc::EISDIR)) if !creates => {
                 return self.open_without_data(target, flags | libc::O_DIRECTORY);
             }
-            Err(error @ Errno(libc::EINVAL | libc::ENXIO)) => {
+            Err(error @ Errno(libc::EINVAL | libc::ENXIO)) if !is_temporary => {
                 let is_special =
                     position.lookup(&client).is_ok_and(|entry| kind_of(&entry) != libc::S_IFREG);
                 return Err(if is_special { Errno(libc::EOPNOTSUPP) } else { error });
@@ -218,6 +217,9 @@ impl FileSystem for Buffer {
         let (path, inode) = ([self.root(), &target.path].concat(), entry.attributes.inode);
         let mut file = BufferFile::new(self.mount, token.clone(), flags, path, inode, open);
         file.choose_consistency()?;
+        if is_temporary {
+            self.note_unlink()?;
+        }
         if flags & libc::O_TRUNC != 0 {
             mapped::follow_truncate(&entry, 0)?;
         } else if let Some(mapped) = mapped::find(inode) {

@@ -21,6 +21,9 @@ pub struct SignedHandle {
     /// signed, because a server verifies the file that it finds there.
     #[prost(bytes = "vec", tag = "4")]
     pub location: Vec<u8>,
+    /// The client has created the file with `O_TMPFILE` and without `O_EXCL`. Servers ignore this.
+    #[prost(bool, tag = "5")]
+    pub is_linkable: bool,
 }
 
 /// An operation whose paths start at handles. Such a path is one name in that directory, or empty
@@ -97,6 +100,9 @@ pub struct OpLink {
     /// Do not follow a symbolic link at the end of `from`.
     #[prost(bool, tag = "3")]
     pub no_follow: bool,
+    /// The file was created with `O_TMPFILE`, so its owner may link it although it has no name.
+    #[prost(bool, tag = "4")]
+    pub is_temporary: bool,
 }
 
 /// Creates a FIFO, socket, device or empty regular file.

@@ -55,7 +55,14 @@ pub struct ContentsState {
     /// True if the file is quarantined, so that the reported size does not mark its end.
     #[prost(bool, tag = "4")]
     pub is_quarantined: bool,
+    /// Present if the open holds off writers: the bytes that the backing file lacks.
+    #[prost(uint64, optional, tag = "5")]
+    pub held_unsynced_bytes: Option<u64>,
 }
+
+/// An open that a lookup has made delays new writers of its file for this long, or until its close.
+/// The client can therefore use it for an open(2) that begins within this time.
+pub const WRITER_HOLD: std::time::Duration = std::time::Duration::from_millis(20);
 
 /// Sets a file's times. Sent by the session's partition to the file's partition.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -148,6 +155,9 @@ pub struct FileOpen {
     /// See [`crate::qos::Payer::path`].
     #[prost(uint32, tag = "19")]
     pub path_rule: u32,
+    /// A lookup makes this open. See [`WRITER_HOLD`].
+    #[prost(bool, tag = "20")]
+    pub is_ahead: bool,
 }
 
 /// Requests the state of a file after checking it for an out-of-band change. Sent by the session's

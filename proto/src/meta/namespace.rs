@@ -57,6 +57,13 @@ pub struct Namespace {
     /// In a write-back tree, a name after a handle is followed as the end of a path would be.
     #[prost(bool, tag = "75")]
     pub follows: bool,
+    /// A lookup also opens a regular file for reading, if the caller may and the file has no writer.
+    /// See [`super::WRITER_HOLD`].
+    #[prost(bool, tag = "76")]
+    pub opens_ahead: bool,
+    /// The reply to an unlink may describe the directory, in [`NamespaceReply::entry`].
+    #[prost(bool, tag = "77")]
+    pub with_directory: bool,
     /// The operation.
     #[prost(
         oneof = "NamespaceOp",

@@ -26,6 +26,13 @@ pub struct OpOpen {
     pub reopen: Option<Reopen>,
 }
 
+impl OpOpen {
+    /// True if the open creates a file without a name in the directory `path`.
+    pub const fn is_temporary(&self) -> bool {
+        self.flags & libc::O_TMPFILE == libc::O_TMPFILE
+    }
+}
+
 impl Message for OpOpen {
     fn encode_raw(&self, buf: &mut impl BufMut) {
         if !self.path.is_empty() {

@@ -238,6 +238,24 @@ pub const HIDDEN_PREFIX: &str = ".burstbay-hidden.";
 /// The directory in the root of a write-back tree for the files that have no name on the BFS.
 pub const STAGING_DIRECTORY: &[u8] = b".burstbay-hidden.tree";
 
+/// Starts the name that a file of `O_TMPFILE` has while it is being created.
+pub const TEMPORARY_PREFIX: &str = ".burstbay-hidden.new.";
+
+/// True for the reserved names that a server may use after a handle. A client may not.
+pub fn is_for_servers(name: &[u8]) -> bool {
+    name == STAGING_DIRECTORY || name.starts_with(TEMPORARY_PREFIX.as_bytes())
+}
+
+/// The result of [`Bfs::lookup_for_reader`].
+pub struct ReaderLookup {
+    /// The file.
+    pub found: FoundFile,
+    /// As for [`Bfs::lookup_with_xattrs`].
+    pub xattr_names: Option<Vec<u8>>,
+    /// True if the call has also passed the checks of [`Bfs::open`] for reading.
+    pub was_opened: bool,
+}
+
 /// True if `name` is reserved for Burstbay in a directory. Ignores case, as some file systems do.
 pub fn is_reserved(name: &[u8], in_root: bool) -> bool {
     let start = name.get(..HIDDEN_PREFIX.len()).unwrap_or_default();
@@ -379,6 +397,16 @@ pub trait Bfs {
     ) -> BfsFuture<(FoundFile, Option<Vec<u8>>)> {
         let found = self.lookup(caller, path, no_follow);
         Box::pin(async move { Ok((found.await?, None)) })
+    }
+
+    /// Like [`Bfs::lookup_with_xattrs`] without following a link. The same call may open a regular
+    /// file, which saves a second lookup and two thread switches.
+    fn lookup_for_reader(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<ReaderLookup> {
+        let lookup = self.lookup_with_xattrs(caller, path, true);
+        Box::pin(async move {
+            let (found, xattr_names) = lookup.await?;
+            Ok(ReaderLookup { found, xattr_names, was_opened: false })
+        })
     }
 
     /// Opens a file with all the checks of open(2), creating it if the flags say so, and closes it

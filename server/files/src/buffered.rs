@@ -96,6 +96,10 @@ impl FileService {
             Err(BfsError::Errno(libc::ESTALE)) => 0,
             found => found?.links,
         };
+        // A file keeps its hidden link until its last close, even if it has a name too.
+        let is_hidden = record.rare().hidden
+            && bfs.hidden_links(&super::context::hidden_name(fid_of(&handle))).await?.is_some();
+        let links = links.saturating_sub(is_hidden.into());
         if links == 0 {
             return Ok(Names::default());
         }
@@ -111,7 +115,7 @@ impl FileService {
 
 fn may_be_listed(record: &FileRecord) -> bool {
     let rare = record.rare();
-    !(record.runs.is_empty() || rare.dropping || rare.hidden || record.is_unidentified())
+    !(record.runs.is_empty() || rare.dropping || rare.deleted || record.is_unidentified())
 }
 
 /// Returns `None` for an error that concerns only one file or one caller.

@@ -59,6 +59,7 @@ mod times;
 mod truncate;
 mod unreported_size;
 mod write_back;
+mod writer_hold;
 
 pub use broadcast::WHOLE_NODE;
 pub use context::{FileContext, fid_of};

@@ -31,13 +31,15 @@ pub struct Open {
     pub opener: Option<Opener>,
 }
 
-/// The facts of an open that select its QoS rules.
+/// The facts of an open that a reclaim does not repeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Opener {
     /// The user.
     pub uid: u32,
     /// See [`bb_proto::qos::Payer::path`].
     pub path_rule: u32,
+    /// New writers wait until then. See [`bb_proto::meta::WRITER_HOLD`].
+    pub holds_writers_until: Instant,
 }
 
 /// The opens of the files whose records this node has.

@@ -16,7 +16,7 @@ use bb_partition::{Mutation, Partition, PartitionHost};
 use bb_proto::meta::{
     BfsHandle, ByteCounts, ContentsState, Done, FileDrop, FileHandle, FileOpen, FileRegions,
     FileRenamed, FileSize, FileStart, FileStat, FileState, FileTruncate, PFid, RegionName,
-    RegionSlices, SessionRenew, decode, encode,
+    RegionSlices, SessionRenew, WRITER_HOLD, decode, encode,
 };
 use bb_proto::{
     Capability, Code, Commit, Failure, Fid, Kind, PartitionId, RegionIndex, Rights, ServiceClass,
@@ -328,7 +328,7 @@ impl FileService {
         if request.created_after == 0 && self.is_quarantined(partition, fid) {
             Box::pin(self.await_creator(partition, fid, request.stamp)).await;
         }
-        let _lock = self.locks.lock(fid).await;
+        let lock = self.locks.lock(fid).await;
         self.evictions.cancel(fid);
         self.identify(partition, fid, &request.bfs_handle).await?;
         // A reader's path only labels a record that has lost its own.
@@ -395,7 +395,11 @@ impl FileService {
         let record = self.record(partition, fid).ok_or_else(stale)?;
         let session = SessionId(request.session);
         let rights = Rights(request.rights);
-        let opener = request.uid.map(|uid| Opener { uid, path_rule: request.path_rule });
+        let holds = request.is_ahead && self.cacheable(partition, fid).is_cacheable;
+        let holds_writers_until =
+            if holds { self.ctx.rt.now() + WRITER_HOLD } else { bb_runtime::Instant::ZERO };
+        let path_rule = request.path_rule;
+        let opener = request.uid.map(|uid| Opener { uid, path_rule, holds_writers_until });
         // The session may have ended while the request waited for the file lock.
         if !self.opens.add(fid, request.open_id, Open { session, rights, opener }) {
             return Err(session_ended());
@@ -405,7 +409,7 @@ impl FileService {
         }
         let capability = Capability { session, fid, rights, signature: [0; 16] };
         let capability = signed(&self.ctx.shared, capability, request.owner);
-        Ok(FileHandle {
+        let mut handle = FileHandle {
             capability: (&capability).into(),
             region_log2: u32::from(record.region_log2),
             epoch: record.epoch.0,
@@ -416,6 +420,7 @@ impl FileService {
             contents: request.with_contents.then(|| ContentsState {
                 is_quarantined,
                 kept_ctime_ns: None,
+                held_unsynced_bytes: None,
                 mtime_ns: record.mtime_ns,
                 is_settled: !is_quarantined
                     && !self.has_writer(fid)
@@ -428,7 +433,15 @@ impl FileService {
             } else {
                 None
             },
-        })
+        };
+        drop(lock);
+        if !is_reader {
+            self.await_holds(fid).await;
+        }
+        if holds && let Some(contents) = &mut handle.contents {
+            contents.held_unsynced_bytes = Some(self.count_unsynced(partition, fid).await);
+        }
+        Ok(handle)
     }
 
     /// Logs that a synced file gets a writer, who may never report its writes to other partitions.

@@ -94,6 +94,10 @@ pub(super) fn unsupported_operation() -> Failure {
     Failure::new(Code::Unsupported, "this server does not support the namespace operation")
 }
 
+pub(super) fn needs_directory_handle() -> Failure {
+    Failure::errno(libc::EINVAL, "O_TMPFILE needs the handle of a directory")
+}
+
 /// mknod(2) creates a regular file if the mode has no type.
 pub(super) const fn with_type(mode: u32) -> u32 {
     if mode & libc::S_IFMT == 0 { mode | libc::S_IFREG } else { mode }
@@ -109,4 +113,17 @@ pub(super) fn crosses_boundary() -> Failure {
 pub(super) fn open_id(session: u64, sequence: u64) -> u64 {
     // The factor is odd, so the requests of one session never collide.
     (session ^ sequence.wrapping_mul(0x9E37_79B9_7F4A_7C15)).clamp(1, Commit::NO_OPEN - 1)
+}
+
+/// True if an open that a lookup has made holds off writers. Only then may the client get it.
+pub(super) fn holds_writers(file: &FileHandle) -> bool {
+    file.contents.is_some_and(|contents| contents.held_unsynced_bytes.is_some())
+}
+
+/// The directory part of a path, which is empty for the root, and its last name.
+pub(super) fn split_last(path: &[u8]) -> (&[u8], &[u8]) {
+    match path.iter().rposition(|byte| *byte == b'/') {
+        Some(slash) => (&path[..slash], &path[slash + 1..]),
+        None => (path, b""),
+    }
 }

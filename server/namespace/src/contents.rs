@@ -8,11 +8,14 @@ use bb_context::Context;
 use bb_erasure::crc32c;
 use bb_files::FileContext;
 use bb_pgio::{Limits, PgIo, ReadOptions};
+use bb_proto::lease::CONTENTS_BYTES_MAX;
 use bb_proto::meta::{
-    FileHandle, FileSize, FileState, Lookup, ReadThrough, ReadThroughReply, decode, encode,
+    FileHandle, FileSize, FileStart, FileState, Lookup, ReadThrough, ReadThroughReply, decode,
+    encode,
 };
 use bb_proto::{
-    Capability, Fragment, Kind, LookupReply, PgDescriptor, RegionIndex, Rights, ServiceClass,
+    Capability, Fragment, Kind, LookupReply, PgBody, PgDescriptor, RegionIndex, Rights,
+    ServiceClass,
 };
 use bb_runtime::sync::Semaphore;
 use bb_runtime::{BufMut, BufPool};
@@ -44,9 +47,9 @@ impl Reader {
     pub async fn read_and_close(&self, file: &FileHandle, size: u64) -> Option<Vec<u8>> {
         let capability = Capability::from(&file.capability);
         let contents = match size {
-            _ if size != file.size => None,
+            _ if size != file.size || size > CONTENTS_BYTES_MAX => None,
             0 => Some(Vec::new()),
-            _ => self.read(capability, size).await,
+            _ => self.read(capability, size, file.start.as_ref()).await,
         };
         let (ctx, open_id) = (self.ctx.clone(), file.open_id);
         let close =
@@ -58,9 +61,18 @@ impl Reader {
         contents
     }
 
-    async fn read(&self, capability: Capability, size: u64) -> Option<Vec<u8>> {
+    async fn read(
+        &self,
+        capability: Capability,
+        size: u64,
+        start: Option<&FileStart>,
+    ) -> Option<Vec<u8>> {
         let _permit = self.budget.acquire(size).await;
-        let map = self.lookup(&capability, RegionIndex(0), 0..size).await?;
+        let map = match start {
+            Some(start) => LookupReply::decode(&start.fragments).ok()?,
+            None => self.lookup(&capability, RegionIndex(0), 0..size).await?,
+        };
+        let inline = start.map_or(&[][..], |start| &start.contents);
         if map.end < size || map.zeros_from < size {
             return None;
         }
@@ -75,7 +87,14 @@ impl Reader {
                 (&map.groups[*group as usize].0, usize::try_from(fragment.offset).ok()?);
             let out = contents.get_mut(start..start + fragment.len as usize)?;
             let (pg_offset, options) = (fragment.pg_offset as usize, ReadOptions::default());
-            self.io.read(&capability, group, pg_offset, out, options).await.ok()?;
+            match group.body {
+                PgBody::Inline { len, crc }
+                    if len as usize == inline.len() && crc == crc32c(inline) =>
+                {
+                    out.copy_from_slice(inline.get(pg_offset..pg_offset + out.len())?);
+                }
+                _ => _ = self.io.read(&capability, group, pg_offset, out, options).await.ok()?,
+            }
         }
         Some(contents)
     }

@@ -8,14 +8,14 @@ use bb_files::context::was_acknowledged;
 use bb_mutants::Mutant;
 use bb_partition::Partition;
 use bb_partition::session::OperationRecord;
-use bb_proto::meta::{Namespace as Request, NamespaceOp as Op, NamespaceReply};
+use bb_proto::meta::{Namespace as Request, NamespaceOp as Op, NamespaceReply, OpPath};
 use bb_proto::write_back::synthetic;
 use bb_proto::{ClientSequence, Code, Failure, SessionId};
 use bb_runtime::boxed;
 
 use super::write_through::WriteThrough;
 use super::{NamespaceFuture, NamespaceService};
-use crate::access::{FileAccess, crosses_boundary};
+use crate::access::{FileAccess, crosses_boundary, split_last};
 use crate::duplicates::{Duplicates, OperationId, check_tenure, no_session};
 use crate::write_back::WriteBack;
 use crate::write_back::operations::Places;
@@ -54,9 +54,13 @@ impl Namespace {
         if let Some(reply) = self.try_write_back(partition, None, &mut request).await? {
             return Ok(reply);
         }
-        let mut reply = self.write_through.run_read_only(&request).await?;
+        self.read_through(&request).await
+    }
+
+    async fn read_through(&self, request: &Request) -> Result<NamespaceReply, Failure> {
+        let mut reply = self.write_through.run_read_only(request).await?;
         if self.write_back.is_in_use() {
-            boxed(|| self.write_back.describe_roots(&self.access, &request, &mut reply)).await?;
+            boxed(|| self.write_back.describe_roots(&self.access, request, &mut reply)).await?;
         }
         Ok(reply)
     }
@@ -94,7 +98,20 @@ impl Namespace {
             self.duplicates.cache_reply(op_id, &result);
             return result;
         }
-        self.write_through.change(partition, tenure, op_id, request).await
+        if request.opens_ahead {
+            let result = boxed(|| self.read_through(&request)).await;
+            self.duplicates.cache_reply(op_id, &result);
+            return result;
+        }
+        let lookup =
+            std::mem::take(&mut request.with_directory).then(|| lookup_of_parent(&request));
+        let mut reply = self.write_through.change(partition, tenure, op_id, request).await?;
+        if let Some(lookup) = lookup.flatten() {
+            // The unlink has taken effect. Without the entry, the client sends a lookup.
+            let described = boxed(|| self.read_through(&lookup)).await;
+            reply.entry = described.ok().and_then(|described| described.entry);
+        }
+        Ok(reply)
     }
 
     /// Runs the operation if it concerns a write-back tree. Otherwise its paths may be replaced.
@@ -185,7 +202,9 @@ impl NamespaceService for Namespace {
     ) -> NamespaceFuture<NamespaceReply> {
         Box::pin(async move {
             self.access.anchor_paths(&mut request)?;
-            if request.op.as_ref().is_some_and(Op::is_read_only) {
+            request.opens_ahead &= matches!(&request.op, Some(Op::Lookup(op)) if op.no_follow);
+            // A delayed duplicate of an open would never be closed.
+            if request.op.as_ref().is_some_and(Op::is_read_only) && !request.opens_ahead {
                 self.read(&partition, request).await
             } else {
                 self.change(&partition, request).await
@@ -221,6 +240,17 @@ fn logged_record(
         return Err(was_acknowledged());
     }
     Ok(session.operation(op_id.1).cloned())
+}
+
+/// For an unlink, the request that looks up its directory.
+fn lookup_of_parent(request: &Request) -> Option<Box<Request>> {
+    let Some(Op::Unlink(op)) = &request.op else { return None };
+    let path = match split_last(&op.path).0 {
+        b"" => b"/".to_vec(),
+        directory => directory.to_vec(),
+    };
+    let op = Some(Op::Lookup(OpPath { path, no_follow: false }));
+    Some(Box::new(Request { op, ..request.clone() }))
 }
 
 /// The paths of an operation.

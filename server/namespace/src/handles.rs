@@ -1,7 +1,7 @@
 //! Issues and verifies signed handles. See invariant 17 (client trust).
 
-use bb_bfs::STAGING_DIRECTORY;
 use bb_bfs::anchor::{anchored, is_name};
+use bb_bfs::is_for_servers;
 use bb_context::authorize::{handle_signature, is_handle_authentic};
 use bb_files::fid_of;
 use bb_proto::meta::{BfsHandle, Namespace as Request, NamespaceOp, SignedHandle};
@@ -21,6 +21,7 @@ impl FileAccess {
             bfs_handle: bfs_handle.clone(),
             signature: handle_signature(&self.ctx.shared, fid, request.owner),
             location: self.ctx.bfs.location_of(bfs_handle).unwrap_or_default(),
+            is_linkable: false,
         }
     }
 
@@ -39,10 +40,8 @@ impl FileAccess {
             if path.contains(&0) {
                 return Err(Failure::errno(libc::EINVAL, "the path contains a NUL byte"));
             }
-            // The BFS permits this reserved name after a handle, for the servers.
-            if path.rsplit(|byte| *byte == b'/').find(|name| is_name(name))
-                == Some(STAGING_DIRECTORY)
-            {
+            let last_name = path.rsplit(|byte| *byte == b'/').find(|name| is_name(name));
+            if last_name.is_some_and(is_for_servers) {
                 return Err(Failure::errno(
                     if is_read_only { libc::ENOENT } else { libc::EACCES },
                     "",

@@ -83,7 +83,13 @@ impl FileAccess {
 
     /// The [`Payer::path`] of a file that was reached through `path`, which may have symbolic links.
     pub(super) async fn path_rule(&self, path: &[u8], file: &BfsHandle) -> u32 {
-        let real = self.ctx.bfs.path_of(file).await.ok().flatten();
+        let mut real = self.ctx.bfs.path_of(file).await.ok().flatten();
+        if real.is_none()
+            && let Ok(Some((directory, [_, ..]))) = bb_bfs::anchor::split(path)
+        {
+            // A temporary file has the rule of its directory.
+            real = self.ctx.bfs.path_of(&directory).await.ok().flatten();
+        }
         // The root has no path.
         let given = if is_anchored(path) { b"/" } else { path };
         self.ctx.shared.rules().locate(real.as_deref().unwrap_or(given))

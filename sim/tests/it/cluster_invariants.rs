@@ -23,6 +23,7 @@ mod staging;
 mod starting;
 mod stranded;
 mod strict;
+mod temporary_files;
 mod times;
 mod transfers;
 mod tree_cache;

@@ -2,11 +2,13 @@
 
 mod cached_trees;
 mod data_path;
+mod expected_calls;
 mod failures;
 mod kernel_modes;
 mod listings;
 mod locks;
 mod programs;
+mod request_counts;
 mod reused_inodes;
 mod service;
 mod starting;

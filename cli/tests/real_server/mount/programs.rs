@@ -115,8 +115,8 @@ fn direct_io_and_holes(mount: &TestMount, cluster: &crate::support::TestCluster)
     fallocate(&file, FallocateFlags::empty(), 0, 300 * MIB).expect("extends");
     fallocate(&file, FallocateFlags::empty(), 0, 1).expect("does not shrink");
     assert_eq!(file.metadata().expect("stat").size(), 300 * MIB);
-    let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    assert_eq!(fallocate(&file, punch, 0, 1), Err(Errno::OPNOTSUPP));
+    let collapse = FallocateFlags::COLLAPSE_RANGE;
+    assert_eq!(fallocate(&file, collapse, 0, 4096), Err(Errno::OPNOTSUPP));
     let mut at = 0;
     for start in [MIB, 200 * MIB] {
         assert_eq!(seek(&file, SeekFrom::Data(at)), Ok(start));

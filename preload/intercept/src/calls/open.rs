@@ -54,7 +54,8 @@ pub fn named(at: c_int, path: Text<'_>, flags: c_int) -> Named<'_> {
     let is_exclusive = flags & (libc::O_CREAT | libc::O_EXCL) == libc::O_CREAT | libc::O_EXCL;
     let follows = flags & libc::O_NOFOLLOW == 0 && !is_exclusive;
     let lookup = if follows { 0 } else { libc::AT_SYMLINK_NOFOLLOW };
-    Named::new(at, path, lookup).careful(flags & libc::O_CREAT != 0)
+    Named::new(at, path, lookup)
+        .careful(flags & libc::O_CREAT != 0 || flags & libc::O_TMPFILE == libc::O_TMPFILE)
 }
 
 pub fn open_at(at: c_int, path: Text<'_>, flags: c_int, mode: mode_t) -> c_int {

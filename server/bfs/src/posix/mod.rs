@@ -69,7 +69,7 @@ pub use self::single_user::serve_single_user;
 pub use self::sys::has_openat2;
 use super::{
     Bfs, BfsCalls, BfsError, BfsFuture, BfsProperties, Destination, DirPage, FoundFile, NewEntry,
-    Times, Touched, XattrCall,
+    ReaderLookup, Times, Touched, XattrCall,
 };
 use crate::process_id::ProcessId;
 
@@ -615,6 +615,13 @@ impl Bfs for PosixBfs {
                 inner.verify(&root)?;
             }
             Ok((found, names))
+        })
+    }
+
+    fn lookup_for_reader(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<ReaderLookup> {
+        let caller = caller.clone();
+        self.run_on_path(path, move |inner, path| {
+            inner.verified(|| inner.lookup_for_reader(&caller, path))
         })
     }
 

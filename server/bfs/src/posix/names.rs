@@ -20,7 +20,7 @@ use super::lustre::WITHOUT_LAYOUT;
 use super::resolve::{c_path, is_internal, is_refused};
 use super::root::Root;
 use super::{Inner, sys};
-use crate::{BfsError, DirPage, FoundFile, Times, anchor};
+use crate::{BfsError, DirPage, FoundFile, ReaderLookup, Times, anchor};
 
 /// Size of the buffer for getdents64(2). glibc's readdir(3) uses this size by default.
 const DIRENT_BUFFER_BYTES: usize = 32 << 10;
@@ -167,6 +167,24 @@ impl Inner {
         let fd = self.resolve(&root, caller, path, no_follow)?;
         let found = self.found(&fd, false)?;
         Ok((Arc::new(fd), found))
+    }
+
+    /// See `Bfs::lookup_for_reader`.
+    pub(super) fn lookup_for_reader(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+    ) -> Result<ReaderLookup, BfsError> {
+        const FLAGS: i32 = libc::O_RDONLY | libc::O_NONBLOCK;
+        let (fd, mut found) = self.find(caller, path, true)?;
+        let xattr_names = self.xattr_names(caller, fd.as_fd(), &found);
+        let was_opened = found.attributes.mode & libc::S_IFMT == libc::S_IFREG
+            && as_caller(&self.credentials, caller, || super::files::reopen(&fd, FLAGS)).is_ok();
+        if was_opened {
+            found = self.traffic.count_open(FLAGS, Ok(found))?;
+            self.publish(&found);
+        }
+        Ok(ReaderLookup { found, xattr_names, was_opened })
     }
 
     pub(super) fn open(

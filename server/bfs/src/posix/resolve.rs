@@ -98,9 +98,9 @@ impl Inner {
     }
 }
 
-/// Like [`is_internal`], for a name after a handle. Only servers name a staging directory that way.
+/// Like [`is_internal`], for a name after a handle.
 pub(super) fn is_refused(name: &[u8], in_root: bool) -> bool {
-    is_internal(name, in_root) && name != crate::STAGING_DIRECTORY
+    is_internal(name, in_root) && !crate::is_for_servers(name)
 }
 
 /// True if a path without symbolic links may contain an internal name.

@@ -27,21 +27,36 @@ impl Inner {
         no_follow: bool,
     ) -> Result<(FoundFile, Option<Vec<u8>>), BfsError> {
         let (fd, found) = self.find(caller, path, no_follow)?;
+        let names = self.xattr_names(caller, fd.as_fd(), &found);
+        Ok((found, names))
+    }
+
+    /// The names that `caller` sees on a file that it has looked up, unless the call fails.
+    pub(super) fn xattr_names(
+        &self,
+        caller: &Credentials,
+        fd: BorrowedFd<'_>,
+        found: &FoundFile,
+    ) -> Option<Vec<u8>> {
         let root = self.root();
+        let is_lustre = root.identity.mount.is_lustre();
         let is_directory = found.attributes.mode & libc::S_IFMT == libc::S_IFDIR;
-        let listed = if is_directory && root.identity.mount.is_lustre() {
+        let list_all = || list(&sys::proc_name(fd));
+        let listed = if is_directory && is_lustre {
             let is_visible = |name: &[u8]| caller.uid == 0 || !name.starts_with(b"trusted.");
             root.lustre
-                .xattr_names(fd.as_fd(), found.attributes.inode)
+                .xattr_names(fd, found.attributes.inode)
                 .map(|names| select(&names, is_visible))
+        } else if caller.uid != 0 && !is_lustre && list_all().is_ok_and(|names| names.is_empty()) {
+            // Most files have none, and a change of credentials takes six system calls.
+            Ok(Vec::new())
         } else {
-            as_caller(&self.credentials, caller, || list(&sys::proc_name(fd.as_fd())))
+            as_caller(&self.credentials, caller, list_all)
         };
-        let names = match listed {
+        match listed {
             Err(BfsError::Errno(libc::EOPNOTSUPP)) => Some(Vec::new()),
             names => names.ok(),
-        };
-        Ok((found, names))
+        }
     }
 
     /// See `Bfs::xattr`.

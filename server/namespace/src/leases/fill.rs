@@ -62,6 +62,11 @@ impl Filler {
             };
         }
         let keys = [file_key(directory), name_key(directory, &query.name)];
+        if query.question == Some(Question::Contents(()))
+            && let Some(filled) = self.fill_contents(request, &path, keys).await
+        {
+            return Ok(filled);
+        }
         let mut found = match self.namespace.write_through.answer_lookup(request, &path).await {
             Ok(found) => found,
             Err(failure) if failure.errno == libc::ENOENT => {
@@ -91,6 +96,27 @@ impl Filler {
             Err(failure) => return refusal(failure, found.keys),
         };
         Ok(self.with_contents(&open, attributes.size, found).await)
+    }
+
+    /// The fast path for contents: one call on the BFS, and one to the file's partition. It leaves
+    /// errors, and the files of older servers, to the general path.
+    async fn fill_contents(
+        &self,
+        request: &Request,
+        path: &[u8],
+        keys: [u64; 2],
+    ) -> Option<Filled> {
+        // The general path needs an open id of its own.
+        let request = Request { opens_ahead: true, sequence: !request.sequence, ..request.clone() };
+        let reply = self.namespace.write_through.lookup_and_open(&request, path).await.ok()?;
+        let entry = *reply.entry?;
+        if !crate::access::is_regular(&entry.attributes) {
+            return Some(declined());
+        }
+        let open = reply.file?;
+        let keys = [&[file_key(entry.handle.fid.into())], &keys[..]].concat();
+        let found = Answer { keys, entry: Some(entry), ..Answer::default() };
+        Some(self.with_contents(&open, open.size, found).await)
     }
 
     /// Adds the contents of an open file to its answer, and closes the file.

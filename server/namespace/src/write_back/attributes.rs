@@ -4,7 +4,7 @@ use bb_bfs::XattrCall;
 use bb_partition::names::mutation::{Access, Action, Update};
 use bb_partition::names::records::{Inode, Rare, Xattr};
 use bb_proto::Failure;
-use bb_proto::lease::file_key;
+use bb_proto::lease::{file_key, listing_key};
 use bb_proto::meta::{Credentials, NewTime, OpSetAttributes};
 use libc::{ENODATA, EOPNOTSUPP, EPERM};
 
@@ -143,6 +143,9 @@ impl View {
     fn add_update(&self, mut plan: Plan, node: &Node, update: Update) -> Plan {
         let (number, home) = (node.number, self.home(node.number));
         let Update { mode, uid, gid, .. } = update;
+        let old = &node.inode;
+        let sets_only_times =
+            [mode, uid, gid] == [old.mode, old.uid, old.gid] && update.xattrs.is_none();
         let resets_time = update.mtime_ns.is_some();
         plan.add(home, number, Action::Update(Box::new(update)));
         plan.result = number;
@@ -151,7 +154,9 @@ impl View {
             let access = Access { stripes, mode, uid, gid, resets_time };
             let others = node.partitions().iter().skip(1).map(|it| bb_proto::PartitionId(*it));
             others.chain([home]).for_each(|at| plan.add(at, number, Action::Access(access)));
-            plan.recalls.push(file_key(self.fid(number)));
+            // tar sets the times of each directory. Its names and its lease do not depend on them.
+            let key = if sets_only_times { listing_key } else { file_key };
+            plan.recalls.push(key(self.fid(number)));
         }
         plan
     }

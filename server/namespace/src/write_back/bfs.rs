@@ -222,6 +222,7 @@ impl Bfs for TreeBfs {
         may_have_links(path: &[u8]) -> BfsFuture<bool>;
         lookup_with_xattrs(caller: &Credentials, path: &[u8], no_follow: bool)
             -> BfsFuture<(FoundFile, Option<Vec<u8>>)>;
+        lookup_for_reader(caller: &Credentials, path: &[u8]) -> BfsFuture<bb_bfs::ReaderLookup>;
         open(caller: &Credentials, path: &[u8], flags: i32, mode: u32) -> BfsFuture<FoundFile>;
         mkdir(caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<FoundFile>;
         make(caller: &Credentials, path: &[u8], entry: NewEntry) -> BfsFuture<FoundFile>;

@@ -107,6 +107,9 @@ pub struct Opening {
     /// Ends the open once that data is stored.
     #[prost(bool, tag = "9")]
     pub closes: bool,
+    /// See [`bb_proto::meta::FileOpen::is_ahead`].
+    #[prost(bool, tag = "10")]
+    pub is_ahead: bool,
 }
 
 /// A call of the [`super::TreeBfs`] that the inode's host runs.

@@ -102,28 +102,56 @@ impl View {
         // A file shares the partition of its name, so one log write creates it.
         let partition = (kind != libc::S_IFDIR).then_some(slot.partition);
         let number = new.number.unwrap_or_else(|| self.new_number(partition));
-        let now_ns = self.trees.ctx.rt.wall().0;
         let inode = Inode {
-            mode,
-            uid,
-            gid,
             links: 1,
-            atime_ns: now_ns,
-            mtime_ns: now_ns,
-            ctime_ns: now_ns,
-            birth_ns: now_ns,
             size: new.rare.as_ref().map_or(0, |rare| rare.link.len() as u64),
             parent: slot.directory,
             name: slot.name.clone(),
             holder: if kind == libc::S_IFDIR || slot.stripe.stripe.holder == own { own } else { 0 },
-            version: 1,
             rare: new.rare.clone(),
-            ..Inode::default()
+            ..self.new_inode(Rules { mode, uid, gid })
         };
         let mut plan = Plan::default();
         slot.set(&mut plan, caller, number, mode);
         plan.add(self.home(number), number, Action::Create(Box::new(inode)));
         plan.result = number;
+        Ok(plan)
+    }
+
+    fn new_inode(&self, Rules { mode, uid, gid }: Rules) -> Inode {
+        let now_ns = self.trees.ctx.rt.wall().0;
+        Inode {
+            mode,
+            uid,
+            gid,
+            atime_ns: now_ns,
+            mtime_ns: now_ns,
+            ctime_ns: now_ns,
+            birth_ns: now_ns,
+            version: 1,
+            ..Inode::default()
+        }
+    }
+
+    /// Plans a regular file without a name. It shares the partition of `directory`, in which a retry
+    /// looks for the result.
+    pub fn plan_temporary(
+        &self,
+        caller: &Credentials,
+        directory: &Node,
+        mode: u32,
+    ) -> Result<Plan, Failure> {
+        if !directory.inode.is_directory() {
+            return Err(errno(ENOTDIR));
+        }
+        let rules = Rules::from(&directory.inode);
+        rules.check(caller, WRITE | SEARCH)?;
+        let rules = rules.for_new(caller, libc::S_IFREG | mode & 0o7777);
+        let inode = Inode { parent: directory.number, ..self.new_inode(rules) };
+        let partition = self.home(directory.number);
+        let mut plan = Plan::default();
+        plan.result = self.new_number(Some(partition));
+        plan.add(partition, plan.result, Action::Create(Box::new(inode)));
         Ok(plan)
     }
 
@@ -182,6 +210,7 @@ impl View {
         caller: &Credentials,
         from: &Place,
         to: &Place,
+        is_temporary: bool,
     ) -> Result<Plan, Failure> {
         let mut plan = Plan::default();
         let node = match from.name.is_empty() {
@@ -199,6 +228,7 @@ impl View {
         Rules::from(&node.inode).check_link(caller)?;
         slot.rules().check(caller, WRITE | SEARCH)?;
         match node.inode.links {
+            0 if is_temporary && node.inode.is_temporary() => {}
             0 => return Err(errno(libc::ENOENT)),
             LINKS_MAX.. => return Err(errno(libc::EMLINK)),
             _ => {}

@@ -8,13 +8,12 @@ use bb_proto::meta::{NamespaceReply, OpOpen};
 use bb_proto::write_back::{OpCreate, Spare, TreeDetail, may_be_in_tree, synthetic};
 use bb_proto::{Capability, Code, Failure, Fid, PartitionId, Rights, SessionId};
 
-use super::errno;
 use super::messages::{Call, Node, Opened, Opening};
 use super::names::NewFile;
 use super::operations::{InTree, with_detail};
 use super::permissions::Rules;
 use super::transaction::{Committed, Planned};
-use crate::access::open_id;
+use crate::access::{holds_writers, needs_directory_handle, open_id};
 use crate::duplicates::is_retryable;
 
 /// How often an open may find that its file has just been removed.
@@ -66,9 +65,6 @@ impl InTree<'_> {
         op: &OpOpen,
         deferred: Option<(&OpCreate, u64)>,
     ) -> Result<NamespaceReply, Failure> {
-        if op.flags & libc::O_TMPFILE == libc::O_TMPFILE {
-            return Err(errno(libc::EOPNOTSUPP));
-        }
         for _ in 0..OPEN_ATTEMPTS {
             match self.try_open(op, deferred).await {
                 Ok(None) => {}
@@ -90,6 +86,7 @@ impl InTree<'_> {
             path_rule: 0,
             data: deferred.and_then(|(op, _)| op.data.clone()),
             closes: deferred.is_some_and(|(op, _)| op.closes),
+            is_ahead: request.opens_ahead,
         }
     }
 
@@ -102,6 +99,9 @@ impl InTree<'_> {
         let (view, is_reopen) =
             (&self.place.view, self.access.valid_reopen(self.request, op).is_some());
         let (mut committed, mut detail, existing) = match op.flags & libc::O_CREAT {
+            _ if op.is_temporary() => {
+                (Box::pin(self.create_temporary(op)).await?, TreeDetail::default(), None)
+            }
             0 => (
                 Committed::default(),
                 TreeDetail::default(),
@@ -117,7 +117,8 @@ impl InTree<'_> {
             }
         }
         let number = existing.as_ref().map_or(committed.result, |node| node.number);
-        let path_rule = self.path_rule(number).await;
+        let path_rule =
+            self.path_rule(if op.is_temporary() { self.place.inode } else { number }).await;
         let (opened, granted) = match committed.opened.take() {
             Some(opened) => (Ok(opened), None),
             None => match self.register(op, number, existing.as_ref(), (path_rule, deferred)).await
@@ -164,6 +165,64 @@ impl InTree<'_> {
             path_rule,
             ..with_detail(detail)
         }))
+    }
+
+    /// Answers a lookup of `node`, with an open if the caller may read it and it has no writer.
+    pub async fn open_ahead(&self, node: &Node) -> Result<NamespaceReply, Failure> {
+        let view = &self.place.view;
+        let op = OpOpen { flags: libc::O_RDONLY, ..OpOpen::default() };
+        if node.inode.kind() == libc::S_IFREG
+            && node.is_cacheable
+            && view.tree.is_active()
+            && Rules::from(&node.inode).check_open(&self.request.credentials, op.flags).is_ok()
+        {
+            let path_rule = self.path_rule(node.number).await;
+            match self.register(&op, node.number, Some(node), (path_rule, None)).await {
+                Ok((opened, _)) if holds_writers(&opened.file) => {
+                    let entry = self.entry(&opened.node).await?;
+                    return Ok(NamespaceReply {
+                        attributes: Some(entry.attributes),
+                        entry: Some(Box::new(entry)),
+                        file: Some(Box::new(opened.file)),
+                        path_rule,
+                        ..NamespaceReply::default()
+                    });
+                }
+                Ok((opened, _)) => {
+                    self.access.close_record(view.fid(node.number), &opened.file).await?;
+                }
+                Err(failure) if is_retryable(&failure) => return Err(failure),
+                // The program may want only the attributes.
+                Err(_) => {}
+            }
+        }
+        let entry = Some(Box::new(self.entry(node).await?));
+        Ok(NamespaceReply { entry, ..NamespaceReply::default() })
+    }
+
+    /// Creates and opens a file without a name in one request, so that it is never unused.
+    async fn create_temporary(&self, op: &OpOpen) -> Result<Committed, Failure> {
+        let place = &self.place;
+        let caller = &self.request.credentials;
+        if !place.is_anchored || !place.name.is_empty() {
+            return Err(needs_directory_handle());
+        }
+        // A replica of an earlier release would refuse the first link. Formats 16 to 18 came together.
+        if !self.access.ctx.shared.annex().has_format_16 {
+            let why = "O_TMPFILE in a write-back tree needs this release on all servers";
+            return Err(Failure::errno(libc::EOPNOTSUPP, why));
+        }
+        let plan = async || {
+            let mut plan =
+                place.view.plan_temporary(caller, &place.node(caller).await?, op.mode)?;
+            plan.opening =
+                Some(self.opening(plan.result, crate::rights::access_of(op.flags), None));
+            Ok(Planned::Steps(plan))
+        };
+        let mut committed = self.commit(plan).await?;
+        // The caller then repeats the open with the proper rights and QoS rule.
+        committed.opened.take_if(|_| op.mode & 0o6000 != 0 || self.access.has_path_rules());
+        Ok(committed)
     }
 
     /// Creates the file, or returns the one that has its name.

@@ -146,6 +146,9 @@ impl InTree<'_> {
                     (Some(attributes), Some(attributes.ctime_ns));
                 reply.backing_birth_ns = inode.birth_ns;
             }
+            Op::Lookup(_) if self.request.opens_ahead => {
+                reply = Box::pin(self.open_ahead(&node)).await?;
+            }
             Op::Lookup(_) => reply.entry = Some(Box::new(self.entry(&node).await?)),
             Op::Readlink(_) if inode.kind() == libc::S_IFLNK => {
                 reply.bytes.clone_from(&inode.rare().link);
@@ -299,8 +302,10 @@ impl InTree<'_> {
                 let (atime, mtime) = (time(op.atime_ns), time(op.mtime_ns));
                 return self.set_attributes(&OpSetAttributes { atime, mtime, ..attributes }).await;
             }
-            Op::Link(_) => {
-                let plan = async || view.plan_link(caller, place, to).await.map(Planned::Steps);
+            Op::Link(op) => {
+                let plan = async || {
+                    view.plan_link(caller, place, to, op.is_temporary).await.map(Planned::Steps)
+                };
                 return self.reply_about(&self.commit(plan).await?).await;
             }
             Op::Unlink(_) | Op::Rmdir(_) => {
@@ -376,7 +381,15 @@ impl InTree<'_> {
                 node => node?,
             },
         };
-        let entry = self.entry(&node).await?;
+        self.reply_with(&node, committed).await
+    }
+
+    async fn reply_with(
+        &self,
+        node: &Node,
+        committed: &Committed,
+    ) -> Result<NamespaceReply, Failure> {
+        let entry = self.entry(node).await?;
         let attributes = Some(entry.attributes);
         Ok(NamespaceReply {
             attributes,
@@ -387,9 +400,12 @@ impl InTree<'_> {
 
     async fn set_attributes(&self, op: &OpSetAttributes) -> Result<NamespaceReply, Failure> {
         let (place, view, caller) = (&self.place, &self.place.view, &self.request.credentials);
+        let read = std::cell::RefCell::new(None);
         let plan = async || {
             let unchanged = |node: Node| {
-                Planned::Done(Committed { result: node.number, ..Committed::default() })
+                let result = node.number;
+                read.replace(Some(node));
+                Planned::Done(Committed { result, ..Committed::default() })
             };
             Ok(view
                 .plan_attributes(caller, place, op)
@@ -397,7 +413,10 @@ impl InTree<'_> {
                 .map_or_else(unchanged, Planned::Steps))
         };
         let committed = Committed { now_ns: 0, ..self.commit(plan).await? };
-        let reply = self.reply_about(&committed).await?;
+        let reply = match read.into_inner() {
+            Some(node) => self.reply_with(&node, &committed).await?,
+            None => self.reply_about(&committed).await?,
+        };
         if op.mtime.is_none() || !reply.attributes.as_ref().is_some_and(crate::access::is_regular) {
             return Ok(reply);
         }

@@ -4,9 +4,7 @@ use bb_bfs::BfsError;
 use bb_bfs::anchor::anchored;
 use bb_files::fid_of;
 use bb_proto::lease::{Answer, file_key, listing_key};
-use bb_proto::meta::{
-    FileHandle, FoundEntry, Namespace as Request, NamespaceOp, OpOpen, OpReaddir,
-};
+use bb_proto::meta::{FileHandle, Namespace as Request, NamespaceOp, OpOpen, OpReaddir};
 use bb_proto::{Code, Failure};
 
 use super::WriteThrough;
@@ -22,14 +20,15 @@ impl WriteThrough {
         path: &[u8],
     ) -> Result<Answer, Failure> {
         let (bfs, caller) = (&self.ctx.bfs, &request.credentials);
-        let mut found = bfs.lookup(caller, path, true).await;
+        let mut found = bfs.lookup_with_xattrs(caller, path, true).await;
         // A lookup can lose a race inside the BFS, and no recall would end that answer.
         for _ in 1..LOOKUP_ATTEMPTS {
             if found == Err(BfsError::Errno(libc::ENOENT)) {
-                found = bfs.lookup(caller, path, true).await;
+                found = bfs.lookup_with_xattrs(caller, path, true).await;
             }
         }
-        let found = self.check_found(found).await?;
+        let (found, listed) = self.check_path(found).await?;
+        let found = self.check_found(Ok(found)).await?;
         let (file, mut answer) = (&found.bfs_handle, Answer::default());
         // Check this first. A writer that has gone by now has reported its size.
         if !is_regular(&found.attributes) || self.ctx.is_cacheable(fid_of(file)).await? {
@@ -44,12 +43,8 @@ impl WriteThrough {
             _ => {}
         }
         let at = Some(FoundAt { path, no_follow: true });
-        answer.entry = Some(FoundEntry {
-            attributes: self.described_attributes(request, &found, at).await?.0,
-            handle: self.access.sign_handle(request, file),
-            xattr_names: self.xattr_names(request, &found).await,
-            index: 0,
-        });
+        let attributes = self.described_attributes(request, &found, at).await?.0;
+        answer.entry = Some(self.entry_with(request, &found, attributes, listed).await);
         Ok(answer)
     }
 

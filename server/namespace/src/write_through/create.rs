@@ -235,7 +235,8 @@ impl WriteThrough {
             path: path.to_vec(),
             ctime_ns,
             tick: request.sent_tick,
-            with_contents: request.with_entry,
+            with_contents: request.with_entry || request.opens_ahead,
+            is_ahead: request.opens_ahead,
             status: request.keeps_ctime.then(|| status_of(&found.attributes)),
             is_new: found.created,
             uid: Some(request.credentials.uid),
@@ -244,7 +245,8 @@ impl WriteThrough {
             admits_quarantined,
             // Only such an open can resolve its name again.
             awaits_removal: !found.created
-                && matches!(request.op, Some(NamespaceOp::Open(OpOpen { reopen: None, .. }))),
+                && (request.opens_ahead
+                    || matches!(request.op, Some(NamespaceOp::Open(OpOpen { reopen: None, .. })))),
         };
         let file = self.ctx.call_file(Kind::FileOpen, fid, &message).await?;
         // From here on the open keeps the file out of the caches. A new file's name is still held.

@@ -114,9 +114,19 @@ impl WriteThrough {
         };
         let (found, listed) = self.check_path(found).await?;
         let found = self.check_found(Ok(found)).await?;
+        self.describe(request, &found, FoundAt { path, no_follow }, listed).await
+    }
 
-        let at = Some(FoundAt { path, no_follow });
-        let (mut attributes, is_open) = self.described_attributes(request, &found, at).await?;
+    /// Describes the file of a lookup, which may have `listed` its extended attributes.
+    pub(super) async fn describe(
+        &self,
+        request: &Request,
+        found: &FoundFile,
+        at: FoundAt<'_>,
+        listed: Option<Vec<u8>>,
+    ) -> Result<FoundEntry, Failure> {
+        let path = at.path;
+        let (mut attributes, is_open) = self.described_attributes(request, found, Some(at)).await?;
         // Only a handle reaches a file whose one link is the hidden one.
         if is_open && attributes.links == 1 && is_anchored(path) && !path.contains(&b'/') {
             let hidden = self.ctx.bfs.hidden_links(&hidden_name(fid_of(&found.bfs_handle)));
@@ -124,12 +134,23 @@ impl WriteThrough {
                 attributes.links = 0;
             }
         }
+        Ok(self.entry_with(request, found, attributes, listed).await)
+    }
+
+    /// The entry of a file whose current attributes are known.
+    pub(super) async fn entry_with(
+        &self,
+        request: &Request,
+        found: &FoundFile,
+        attributes: Attributes,
+        listed: Option<Vec<u8>>,
+    ) -> FoundEntry {
         let xattr_names = match listed {
-            None => self.xattr_names(request, &found).await,
+            None => self.xattr_names(request, found).await,
             listed => listed.filter(|names| names.len() <= XATTR_NAMES_BYTES_MAX),
         };
         let handle = self.access.sign_handle(request, &found.bfs_handle);
-        Ok(FoundEntry { attributes, handle, xattr_names, index: 0 })
+        FoundEntry { attributes, handle, xattr_names, index: 0 }
     }
 
     pub(super) async fn xattr_names(
@@ -181,7 +202,8 @@ impl WriteThrough {
         }
         let directory = self.ctx.bfs.lookup(&request.credentials, &op.path, false).await;
         let directory = self.check_found(directory).await?.bfs_handle;
-        let lookups = (0..).zip(&op.names).map(|(index, name)| {
+        let names = (0..).zip(&op.names).filter(|(_, name)| !bb_bfs::is_for_servers(name));
+        let lookups = names.map(|(index, name)| {
             let path = anchored(&directory, name);
             async move { Ok(FoundEntry { index, ..self.lookup(request, &path, true).await? }) }
         });

@@ -30,6 +30,7 @@ use super::WriteThrough;
 use super::last_link::{Removed, link_count};
 use super::links::created_by;
 use super::pending_removals::removal_of;
+use super::temporary::temporary_open;
 use crate::access::with_type;
 use crate::duplicates::{check_tenure, final_reply, is_retryable, no_session};
 
@@ -231,18 +232,36 @@ impl WriteThrough {
         self.ctx.bfs.check().await.map_err(|error| still_in_doubt(&error))
     }
 
-    /// Resolves an in-doubt operation, executing it if it did not take effect.
+    /// Resolves an in-doubt operation, executing it if it did not take effect. `is_retried` is true
+    /// if its client is waiting for it.
     pub(super) async fn resolve_in_doubt(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         op_id: OperationId,
         intent: NamespaceIntent,
+        is_retried: bool,
     ) -> Result<NamespaceReply, Failure> {
         self.take_over(partition, op_id, intent.process).await?;
+        if let Some(op) = temporary_open(&intent.request) {
+            // The client has had no reply, so its retry can start again.
+            Box::pin(self.remove_temporary(&intent.request, op)).await?;
+            self.recall_intent(&intent).await?;
+            self.log(partition, op_id.0, undone(op_id.1)).await?;
+            return Err(Failure::new(Code::Busy, "an interrupted create was undone"));
+        }
         let outcome = self.check_outcome(&intent).await;
         self.recall_intent(&intent).await?;
         let result = match outcome {
             Ok(Some(done)) => Ok((done, Removed::Unknown)),
+            Ok(None) if !is_retried && is_unlink(&intent) => {
+                // The client may have its reply. If a power cut has restored the name since, the file
+                // may have new data.
+                if let Some((removal, _)) = self.removal_after(&intent, Removed::Nothing).await? {
+                    self.report_removal(fid_of(&removal.bfs_handle), &removal, false).await?;
+                }
+                self.log(partition, op_id.0, undone(op_id.1)).await?;
+                return Err(Failure::new(Code::Busy, "an interrupted unlink was withdrawn"));
+            }
             Ok(None) => self.execute(partition, op_id, &intent, &Cell::new(true)).await,
             Err(failure) => Err(failure),
         };
@@ -279,7 +298,14 @@ impl WriteThrough {
         let with_fid = |removal: &Removal| (fid_of(&removal.bfs_handle), removal.clone());
         let removals = removal.iter().map(|(removal, _)| with_fid(removal)).collect();
         let end = SessionChange::End { sequence: op_id.1, reply: stored_reply, removals };
-        self.log(partition, op_id.0, end).await?;
+        let was_last = removal.as_ref().is_some_and(|(removal, _)| removal.last_link.is_some());
+        if was_last && intent.as_deref().is_some_and(is_unlink) {
+            // No link can give the file its name back, so the next primary would find the unlink done.
+            self.log_no_wait(partition, op_id.0, end).await?;
+            self.duplicates.cache_reply(op_id, &result);
+        } else {
+            self.log(partition, op_id.0, end).await?;
+        }
         if let Some((removal, directory)) = removal {
             self.queue_removal(partition, op_id.0, with_fid(&removal), Some(directory));
         }
@@ -294,12 +320,13 @@ impl WriteThrough {
     /// The report can also advance the file's kept ctime, which a stat after the rename must see.
     /// The rename has taken effect, so a failure is ignored.
     async fn report_new_name(self: &Rc<Self>, intent: &NamespaceIntent, has_replaced: bool) {
-        let (Some(NamespaceOp::Rename(op)), Some(source)) = (&intent.request.op, &intent.source)
-        else {
-            return;
+        let to = match &intent.request.op {
+            Some(NamespaceOp::Rename(op)) => op.to.clone(),
+            Some(NamespaceOp::Link(op)) if op.is_temporary => op.to.clone(),
+            _ => return,
         };
-        let (this, source, to) = (self.clone(), source.clone(), op.to.clone());
-
+        let Some(source) = intent.source.clone() else { return };
+        let this = self.clone();
         let reported = self.ctx.rt.spawn(async move {
             let (fid, path) = (fid_of(&source), this.absolute_path(&to, &source).await);
             let message = FileRenamed { fid: fid.into(), path, has_replaced };
@@ -330,6 +357,8 @@ impl WriteThrough {
                 };
                 (Some(source), victim)
             }
+            // No other operation can use its name.
+            Some(NamespaceOp::Open(op)) if op.is_temporary() => (None, None),
             op => {
                 let Some((path, _)) = created_by(op.as_ref()) else { return Ok((None, None)) };
                 let source = match op {
@@ -512,6 +541,9 @@ impl WriteThrough {
             Some(NamespaceOp::Link(op)) => {
                 return Ok((self.link(intent, op).await?, Removed::Nothing));
             }
+            Some(NamespaceOp::Open(op)) if op.is_temporary() => {
+                return Ok((Box::pin(self.create_temporary(intent, op)).await?, Removed::Nothing));
+            }
             Some(NamespaceOp::Open(op)) => {
                 let opened = bfs.open(caller, &op.path, op.flags, op.mode).await;
                 let found = self.check_created(intent, opened).await?;
@@ -672,9 +704,13 @@ const fn undone(sequence: ClientSequence) -> SessionChange {
     SessionChange::Abort { sequence }
 }
 
+const fn is_unlink(intent: &NamespaceIntent) -> bool {
+    matches!(intent.request.op, Some(NamespaceOp::Unlink(_)))
+}
+
 /// True for an exclusive create.
 pub(super) fn is_exclusive_create(intent: &NamespaceIntent) -> bool {
-    matches!(&intent.request.op, Some(NamespaceOp::Open(_)))
+    matches!(&intent.request.op, Some(NamespaceOp::Open(op)) if !op.is_temporary())
 }
 
 pub(super) fn is_ambiguous(error: &BfsError) -> bool {

@@ -57,6 +57,9 @@ impl WriteThrough {
                     reply.path_rule = Box::pin(self.access.rule_of_open(request, proof)).await;
                 }
             }
+            Some(NamespaceOp::Lookup(op)) if request.opens_ahead => {
+                reply = bb_runtime::boxed(|| self.lookup_and_open(request, &op.path)).await?;
+            }
             Some(NamespaceOp::Lookup(op)) => {
                 reply.entry = Some(Box::new(self.lookup(request, &op.path, op.no_follow).await?));
             }
@@ -164,7 +167,11 @@ impl WriteThrough {
         self.listings.page(caller, op, scan).await
     }
 
-    async fn sync_directory(&self, request: &Request, op: &OpPath) -> Result<(), Failure> {
+    pub(super) async fn sync_directory(
+        &self,
+        request: &Request,
+        op: &OpPath,
+    ) -> Result<(), Failure> {
         let bfs = &*self.ctx.bfs;
         let found =
             self.check_found(bfs.lookup(&request.credentials, &op.path, false).await).await?;

@@ -62,9 +62,13 @@ impl WriteThrough {
             return self.linked_reply(request, &linked).await;
         }
         let handle = self.open_record(request, &found, Rights(0), (&[], 0), true).await?;
+        let may_lack_name =
+            op.is_temporary && [0, found.attributes.uid].contains(&request.credentials.uid);
         let linked = match self.access.check_result(bfs.hidden_links(&hidden_name(fid)).await).await
         {
-            Ok(Some(1)) => Err(Failure::errno(libc::ENOENT, "the file was deleted")),
+            Ok(Some(1)) if !may_lack_name => {
+                Err(Failure::errno(libc::ENOENT, "the file was deleted"))
+            }
             Ok(_) => self.make(intent, &op.to, entry).await,
             Err(failure) => Err(failure),
         };
@@ -78,6 +82,11 @@ impl WriteThrough {
         request: &Request,
         found: &FoundFile,
     ) -> Result<NamespaceReply, Failure> {
+        if let Some(NamespaceOp::Link(op)) = &request.op
+            && op.is_temporary
+        {
+            Box::pin(self.flush_first_name(&op.to, found)).await?;
+        }
         let (attributes, _) = self.described_attributes(request, found, None).await?;
         Ok(self.reply_with_entry(request, found, attributes))
     }

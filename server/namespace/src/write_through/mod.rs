@@ -10,7 +10,8 @@
 //! | unlink, rename, mkdir, rmdir, symlink, link, mknod, exclusive create | intent and result (`exactly_once`) | logged |
 //!
 //! An operation whose reply is only in memory is idempotent and may run again after a crash. The
-//! result of an exclusive create is logged after the reply is sent (decision 16).
+//! result of an exclusive create, or of the unlink of a last link, is logged after the reply is sent
+//! (decision 16).
 //!
 //! | module | purpose |
 //! |---|---|
@@ -21,6 +22,8 @@
 //! | `attributes` | mode, owner, times and extended attributes |
 //! | `links` | symbolic links, hard links and special files |
 //! | `create` | opens, and the blanket create intent |
+//! | `open_ahead` | a lookup that also opens its file |
+//! | `temporary` | `O_TMPFILE` |
 //! | `recheck` | a stat or open that races with the deletion of its file |
 //! | `idempotent` | read-only and other idempotent operations |
 //! | `last_link` | evidence that a removal took a file's last link, and hidden links |
@@ -37,9 +40,11 @@ mod idempotent;
 mod last_link;
 mod links;
 mod listings;
+mod open_ahead;
 mod pending_removals;
 mod recalls;
 mod recheck;
+mod temporary;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -90,8 +95,9 @@ impl WriteThrough {
         partition: &Rc<Partition>,
         tenure: Option<u64>,
         op_id: OperationId,
-        request: Request,
+        mut request: Request,
     ) -> Result<NamespaceReply, Failure> {
+        temporary::choose_name(&mut request)?;
         if needs_intent(request.op.as_ref()) {
             return self.run_logged(partition, tenure, op_id, request).await;
         }
@@ -114,7 +120,7 @@ impl WriteThrough {
     ) -> Result<NamespaceReply, Failure> {
         match record {
             OperationRecord::Begun(intent) => {
-                self.resolve_in_doubt(partition, op_id, *intent).await
+                self.resolve_in_doubt(partition, op_id, *intent, true).await
             }
             OperationRecord::Ended(reply) => match reopen_request(request, &reply) {
                 Some(existing) => self.run_idempotent(&existing).await,
@@ -197,7 +203,7 @@ impl WriteThrough {
                 let resolved = if is_exclusive_create(&intent) {
                     this.resolve_abandoned_create(&partition, op_id, *intent).await
                 } else {
-                    this.resolve_in_doubt(&partition, op_id, *intent).await.map(drop)
+                    this.resolve_in_doubt(&partition, op_id, *intent, false).await.map(drop)
                 };
                 match resolved {
                     Err(failure) if is_retryable(&failure) => {}
@@ -228,7 +234,7 @@ fn needs_intent(op: Option<&NamespaceOp>) -> bool {
     match op {
         Some(NamespaceOp::Open(open)) => {
             let exclusive = libc::O_CREAT | libc::O_EXCL;
-            open.flags & exclusive == exclusive
+            open.flags & exclusive == exclusive || open.is_temporary()
         }
         Some(
             NamespaceOp::Mkdir(_)

@@ -216,6 +216,11 @@ impl Inode {
         self.kind() == libc::S_IFDIR
     }
 
+    /// True for a file of `O_TMPFILE` that has never had a name, and can still get one (format 18).
+    pub const fn is_temporary(&self) -> bool {
+        self.links == 0 && self.name.is_empty() && !self.is_dropped
+    }
+
     /// True if a published file has other attributes on the backing file system, or has forked.
     pub fn is_changed(&self) -> bool {
         self.is_published

@@ -85,7 +85,8 @@ impl TreeTable {
             }
             Action::Create(_) => inode.is_none() && directory.is_none(),
             Action::Link(link) => inode.is_some_and(|it| {
-                it.links > 0 && it.links.checked_add_signed(link.change).is_some()
+                (it.links > 0 || it.is_temporary() && link.change == 1)
+                    && it.links.checked_add_signed(link.change).is_some()
             }),
             Action::Update(update) => inode.is_some_and(|it| it.version == update.version),
             Action::Access(access) => stripe.is_some_and(|it| it.is_settled_with(access.stripes)),
@@ -193,7 +194,7 @@ impl TreeTable {
 }
 
 fn relink(inode: &mut Inode, link: &Link, now_ns: i64) {
-    assert!(inode.links > 0, "a locked inode has lost its last link");
+    assert!(inode.links > 0 || inode.is_temporary(), "a locked inode has lost its last link");
     inode.links = inode.links.checked_add_signed(link.change).expect("the count was checked");
     if inode.links == 0 && inode.is_published && link.successor != 0 {
         inode.rare.get_or_insert_default().successor = link.successor;

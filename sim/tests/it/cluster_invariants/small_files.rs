@@ -91,9 +91,9 @@ fn small_files_take_few_log_writes() {
         let counts = [
             ("create", log_writes(world, async |path| create(client, path, DATA).await).await, 220),
             ("utimens", log_writes(world, set_time).await, 220),
-            ("unlink", log_writes(world, unlink).await, 550),
+            ("unlink", log_writes(world, unlink).await, 350),
             ("untar", log_writes(world, untar).await, 660),
-            ("unlink", log_writes(world, unlink).await, 550),
+            ("unlink", log_writes(world, unlink).await, 350),
             ("read twice", log_writes(world, read_twice).await, 270),
         ];
         println!("log writes for {FILES} files, with their bounds: {counts:?}");
@@ -207,5 +207,76 @@ fn invariant_8_create_that_an_unlink_overtakes_gets_the_deleted_file() {
             assert_eq!(records(world), 0);
         }
         assert!(overtaken > 0, "{overtaken}");
+    });
+}
+
+#[test]
+fn lookup_that_opens_its_file_describes_it_alike_and_holds_off_writers() {
+    simulate(async |world, client| {
+        let reader = super::client(world).await;
+        let reader = &reader.client;
+        client.mkdir(b"/t", 0o777).await.expect("made");
+        client.write_back_tree(b"/t").await.expect("started");
+        world.rt.sleep(Duration::from_secs(30)).await;
+        client.mkdir(b"/d", 0o777).await.expect("made");
+        for directory in ["/d", "/t"] {
+            let path = format!("{directory}/f").into_bytes();
+            create(client, &path, DATA).await;
+            client.truncate(&path, 900_000).await.expect("extended");
+            let directory = reader.lookup(Place::Path(directory.as_bytes())).await.expect("found");
+            let place = Place::Name(&directory.handle, b"f");
+            let plain = reader.lookup(place).await.expect("found");
+            let began = world.rt.now();
+            let (entry, file) = reader.lookup_to_read(place).await.expect("found");
+            assert_eq!(entry.attributes, plain.attributes);
+            let file = file.expect("the file is open");
+            let opened_at = world.rt.now();
+            let mut bytes = vec![0; DATA.len()];
+            file.pread(&mut bytes, 0).await.expect("read");
+            assert!(bytes == DATA && world.rt.now() == opened_at, "the read needs no request");
+            let writer = client.open(&path, libc::O_WRONLY, 0).await.expect("opened");
+            assert!(world.rt.now().since(began) >= bb_proto::meta::WRITER_HOLD);
+            assert!(reader.lookup_to_read(place).await.expect("found").1.is_none());
+            writer.close().await.expect("closed");
+            file.close().await.expect("closed");
+            client.unlink(&path).await.expect("unlinked");
+        }
+        world.rt.sleep(CLEANUP_TIME).await;
+        assert_eq!(records(world), 0);
+    });
+}
+
+#[test]
+fn invariant_8_unlink_whose_result_is_lost_is_not_repeated() {
+    for is_restored in [false, true] {
+        simulate(async |world, client| {
+            create(client, b"/f", DATA).await;
+            // The directory is then not flushed again for 100 ms.
+            create(client, b"/first", DATA).await;
+            client.unlink(b"/first").await.expect("unlinked");
+            world.rt.sleep(Duration::from_millis(30)).await;
+            client.unlink(b"/f").await.expect("unlinked");
+            world.machines.iter().for_each(|machine| machine.kill());
+            if is_restored {
+                world.bfs.lose_unflushed_names();
+            }
+            world.rt.sleep(Duration::from_secs(180)).await;
+            // A program could have written the restored file by now.
+            assert_eq!(read(client, b"/f").await.ok(), is_restored.then(|| DATA.to_vec()));
+            assert_eq!(records(world), usize::from(is_restored));
+        });
+    }
+}
+
+#[test]
+fn prestage_that_fits_only_without_parity_is_refused_at_once() {
+    simulate(async |world, client| {
+        let map = world.map().expect("a map");
+        let raw_bytes: u64 = map.devices.iter().map(|device| device.capacity_bytes).sum();
+        let file = client.open(b"/f", FLAGS, 0o644).await.expect("created");
+        file.truncate(raw_bytes * 3 / 4).await.expect("extended");
+        let prestage = file.start(bb_proto::meta::Residency::Prestage, 0, 0, 0).await;
+        let error = prestage.expect("queued").wait(|_| ()).await.expect_err("refused");
+        assert!(error.to_string().contains("without its parity"), "{error}");
     });
 }

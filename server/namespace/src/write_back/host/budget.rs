@@ -1,5 +1,6 @@
 //! Limits the memory of names. Unlike other metadata, a sync does not free it.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use bb_partition::names::mutation::{Action, Transaction};
@@ -20,11 +21,17 @@ pub(super) struct Budget {
     bytes_max: u64,
     /// Until when each user has room.
     has_room: Hints<u32, Instant>,
+    /// True if the last count has found a user near the limit.
+    pub is_tight: Cell<bool>,
 }
 
 impl Budget {
     pub fn new(metadata_bytes_max: u64) -> Self {
-        Self { bytes_max: metadata_bytes_max / SHARE_DIVISOR, has_room: Hints::default() }
+        Self {
+            bytes_max: metadata_bytes_max / SHARE_DIVISOR,
+            has_room: Hints::default(),
+            is_tight: Cell::new(false),
+        }
     }
 }
 
@@ -60,7 +67,8 @@ impl Hosted {
         }
         // An ad hoc instance has no other user.
         let used = if self.view.tree.is_whole_namespace() { all / 2 } else { all + own };
-        if used + MARGIN_BYTES < budget.bytes_max {
+        budget.is_tight.set(used + MARGIN_BYTES >= budget.bytes_max);
+        if !budget.is_tight.get() {
             budget.has_room.set(uid, now + VERDICT_TIME);
         }
         if used < budget.bytes_max {

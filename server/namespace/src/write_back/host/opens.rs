@@ -42,7 +42,12 @@ impl Hosted {
             }
         }
         let opened = self.open_inode(opening, &inode, false).await?;
-        self.opened(opening, opened)
+        let mut opened = self.opened(opening, opened)?;
+        if opening.is_ahead {
+            // The reply stands for a lookup too, which counts the file's blocks.
+            opened.node = self.node(opening.inode).await?.unwrap_or(opened.node);
+        }
+        Ok(opened)
     }
 
     /// Completes the reply, once the inode is applied.
@@ -80,6 +85,7 @@ impl Hosted {
             tick: shared.tick().0,
             with_contents: true,
             is_new,
+            is_ahead: opening.is_ahead,
             uid: Some(opening.uid),
             path_rule: opening.path_rule,
             // The inode would have been lost with any earlier record.

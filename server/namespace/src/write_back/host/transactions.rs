@@ -29,14 +29,18 @@ impl Hosted {
         &self,
         Transact { transaction, opening }: Transact,
     ) -> Result<Reply, Failure> {
-        let _lifetime = match &opening {
-            Some(opening) => Some(self.host.lifetimes.lock(self.view.fid(opening.inode)).await),
+        let temporary = self.linked_temporary(&transaction);
+        let _lifetime = match opening.as_ref().map(|opening| opening.inode).or(temporary) {
+            Some(number) => Some(self.host.lifetimes.lock(self.view.fid(number)).await),
             None => None,
         };
         let (attempt, mut reply) = (transaction.attempt, Reply::default());
         let is_old = attempt.tick + ATTEMPT_TICKS < self.view.trees.ctx.shared.tick().0;
         let admitted = match attempt.sequence {
             0 => Ok(()),
+            _ if temporary.is_some_and(|number| self.has_lost_data(number)) => {
+                Err(Failure::errno(libc::ENOENT, "the file was deleted"))
+            }
             _ => self.check_active().and_then(|()| self.check_budget(&transaction)),
         };
         if is_old || admitted.is_err() {
@@ -81,10 +85,26 @@ impl Hosted {
                     Err(failure) => Err(failure),
                 },
             };
+            if self.inode(opening.inode).is_some_and(|inode| inode.is_temporary()) {
+                // Only its file record keeps the file alive through a failover. This write follows it.
+                self.change(self.local(opening.inode)).await?;
+            }
             // After a failure, the coordinator opens the file with a request of its own.
             reply.opened = opened.and_then(|it| self.opened(&opening, it)).ok().map(Box::new);
         }
         Ok(reply)
+    }
+
+    /// The file to which a transaction gives its first name. That must exclude the file's drop.
+    fn linked_temporary(&self, transaction: &Transaction) -> Option<u64> {
+        let mut steps = transaction.steps.iter();
+        let step = steps
+            .find(|step| matches!(&step.action, Some(Action::Link(link)) if link.change > 0))?;
+        self.inode(step.inode)?.is_temporary().then_some(step.inode)
+    }
+
+    fn has_lost_data(&self, number: u64) -> bool {
+        self.inode(number).is_none_or(|inode| self.describe(number, inode, None).is_deleted)
     }
 
     /// True if no mutation ahead of a create in the log can make it fail.

@@ -31,6 +31,8 @@ const STRIPES_PER_NODE: usize = 4;
 const STRIPES_MAX: usize = 128;
 /// After a change, this many unlinked files are examined at once. The rest wait for the sweep.
 const PROMPT_DROPS: usize = 256;
+/// Drops start at multiples of this time, so that those of an `rm -r` share log writes.
+const DROP_INTERVAL_NS: u64 = 100_000_000;
 
 /// One piece of background work.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -192,7 +194,15 @@ impl Hosted {
     /// Drops the data and the inode of a file without links, unless it is open.
     async fn drop_inode(&self, number: u64) -> Result<(), Failure> {
         let (files, fid) = (&self.host.files, self.view.fid(number));
+        // A user who removes names to make room needs it at once.
+        if !self.host.budget.is_tight.get() {
+            let rt = &self.view.trees.ctx.rt;
+            let batch_ns = rt.now().as_nanos().next_multiple_of(DROP_INTERVAL_NS);
+            rt.sleep_until(bb_runtime::Instant::from_nanos(batch_ns)).await;
+        }
         let _lifetime = self.host.lifetimes.lock(fid).await;
+        // A prepared transaction may give a temporary file its name.
+        self.unlocked(Key::Inode(number)).await?;
         let is_unlinked = self.live_inode(number).is_ok_and(|inode| inode.links == 0);
         if !is_unlinked || files.is_in_use(&self.partition, fid) {
             return Ok(());

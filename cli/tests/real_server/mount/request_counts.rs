@@ -1,0 +1,101 @@
+//! The requests that everyday calls cost, and the promises that the shortcuts must keep.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+
+use super::{counter, one_server};
+use crate::support::mount::{TestMount, can_mount};
+
+const FILES: usize = 40;
+
+/// The requests of a call on one of the files. The shortcuts last 20 ms, which a busy machine often
+/// exceeds, so this is the lower quartile.
+fn requests(mount: &TestMount, call: impl Fn(&str)) -> u64 {
+    let count = |number: usize| {
+        let before = counter(mount, "namespace_requests");
+        call(&number.to_string());
+        counter(mount, "namespace_requests") - before
+    };
+    let mut counts: Vec<u64> = (0..FILES).map(count).collect();
+    counts.sort_unstable();
+    counts[FILES / 4]
+}
+
+#[test]
+fn real_small_file_is_read_with_one_request_and_removed_with_two() {
+    if !can_mount() {
+        return;
+    }
+    let cluster = one_server();
+    let writer = TestMount::new(&cluster, &[]);
+    for kind in ["default", "timeout", "cached", "write-back"] {
+        fs::create_dir(writer.join(kind)).expect("mkdir");
+        let is_tree = matches!(kind, "cached" | "write-back");
+        if is_tree {
+            cluster.bbctl_ok(&["tree", kind, &format!("/{kind}")]);
+        }
+        for number in 0..FILES {
+            fs::write(writer.join(&format!("{kind}/{number}")), [7; 3_901]).expect("writes");
+        }
+        let options = format!("entry_timeout={}", u8::from(kind == "timeout"));
+        let mount = TestMount::new(&cluster, &["-o", &options]);
+        let directory = File::open(mount.join(kind)).expect("opens");
+        let path = |name: &str| format!("/proc/self/fd/{}/{name}", directory.as_raw_fd());
+        let read = |name: &str| {
+            let file = File::open(path(name)).expect("opens");
+            if kind == "timeout" {
+                assert_eq!(file.metadata().expect("fstat").size(), 3_901);
+            }
+            assert_eq!(file.read_at(&mut [0; 8_192], 0).expect("reads"), 3_901);
+        };
+        assert_eq!(requests(&mount, read), 1, "{kind}");
+        if !is_tree {
+            let unlink = |name: &str| fs::remove_file(path(name)).expect("unlinks");
+            assert_eq!(requests(&mount, unlink), 2, "{kind}");
+        }
+    }
+}
+
+#[test]
+fn real_wrong_guess_of_an_open_hides_no_change() {
+    if !can_mount() {
+        return;
+    }
+    let cluster = one_server();
+    let other = cluster.client(60);
+    for timeout in ["entry_timeout=0", "entry_timeout=1"] {
+        let mount = TestMount::new(&cluster, &["-o", timeout]);
+        for (round, case) in ["reopen", "rename", "direct", "append"].repeat(5).iter().enumerate() {
+            let names = [0, 1, 2, 3].map(|number| format!("{timeout}-{round}-{number}"));
+            for name in &names {
+                fs::write(cluster.bfs().join(name), "old").expect("writes");
+            }
+            let [learned @ .., name] = &names;
+            for name in learned {
+                assert_eq!(fs::read(mount.join(name)).expect("reads"), b"old");
+            }
+            let mut path = mount.join(name);
+            let flags = if *case == "append" { 0 } else { libc::O_PATH };
+            let first = File::options().read(true).custom_flags(flags).open(&path).expect("opens");
+            match *case {
+                "reopen" => {
+                    crate::support::write(&other, &format!("/{name}"), b"older").expect("writes");
+                    path = format!("/proc/self/fd/{}", first.as_raw_fd()).into();
+                }
+                "rename" => {
+                    fs::write(cluster.bfs().join("new"), "older").expect("writes");
+                    fs::rename(cluster.bfs().join("new"), cluster.bfs().join(name)).expect("moves");
+                }
+                "direct" => fs::write(cluster.bfs().join(name), "older").expect("writes"),
+                _ => {
+                    let mut writer = File::options().append(true).open(&path).expect("opens");
+                    writer.write_all(b"er").expect("appends");
+                    assert_eq!(first.metadata().expect("fstat").size(), 5);
+                }
+            }
+            assert_eq!(fs::read(path).expect("reads"), b"older", "{timeout}, {case}");
+        }
+    }
+}

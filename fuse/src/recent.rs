@@ -1,0 +1,91 @@
+//! Answers requests on the FUSE thread from the reply to an earlier one. That saves the switch to a
+//! worker, and often a request to a server.
+
+use std::time::Duration;
+
+use bb_client::Entry;
+use bb_client::attribute_cache::{Plan, Stamp};
+use fuser::FileAttr;
+
+use crate::attributes::to_kernel;
+use crate::caller::Caller;
+use crate::mount::{Mount, lock, now};
+use crate::nodes::{Name, Target};
+use crate::operations::Found;
+
+/// A sync would clear a file's capabilities, so the mount has none. The kernel asks for them before
+/// writes, which then needs no request to a server.
+pub const CAPABILITY_XATTR: &[u8] = b"security.capability";
+pub const ACL_PREFIX: &[u8] = b"system.posix_acl_";
+
+impl Mount {
+    /// A node's attributes, if they have just come with an open or an unlink.
+    pub fn recent_attributes(&self, id: u64) -> Option<(FileAttr, Duration)> {
+        let mut nodes = lock(&self.nodes);
+        if nodes.is_provisional(id) {
+            return None;
+        }
+        let node = nodes.get(id)?;
+        node.was_examined = true;
+        let ttl = node.recent_until?.checked_duration_since(now())?;
+        Some((to_kernel(id, &node.attributes, &self.callers), ttl))
+    }
+
+    /// Like [`Self::recent_attributes`], for a read or a seek, which needs only the size.
+    pub fn recent_size(&self, id: u64) -> Option<(FileAttr, Duration)> {
+        self.recent_attributes(id).or_else(|| {
+            let mut nodes = lock(&self.nodes);
+            let node = nodes.get(id)?;
+            node.held.filter(|held| now() < held.until && held.size == node.attributes.size)?;
+            Some((to_kernel(id, &node.attributes, &self.callers), Duration::ZERO))
+        })
+    }
+
+    /// Stops the use of those attributes, here and in the kernel.
+    pub fn expire_attributes(&self, id: u64) {
+        if let Some(node) = lock(&self.nodes).get(id) {
+            node.recent_until = None;
+        }
+        self.invalidator.attributes(id);
+    }
+
+    /// The names of a node's extended attributes, if they came with its current attributes.
+    pub fn known_xattr_names(&self, id: u64) -> Option<Vec<u8>> {
+        let (names, expires) = lock(&self.nodes).get(id)?.xattr_names.clone()?;
+        (now() < expires).then_some(names)
+    }
+
+    /// True if a node is known to have no extended attribute of this name.
+    pub fn lacks_xattr(&self, id: u64, name: &[u8]) -> bool {
+        // Some file systems have attributes in their own namespaces that they do not list.
+        let is_always_listed =
+            [&b"user."[..], b"security.", ACL_PREFIX].iter().any(|prefix| name.starts_with(prefix));
+        let lacks = |names: Vec<u8>| !names.split(|byte| *byte == 0).any(|listed| listed == name);
+        name == CAPABILITY_XATTR
+            || (is_always_listed && self.known_xattr_names(id).is_some_and(lacks))
+    }
+
+    /// Answers a lookup from the batch that the thread has fetched after a listing.
+    pub fn listed_lookup(&self, caller: &Caller, target: &Target, name: &Name) -> Option<Found> {
+        if lock(&self.retries).has(caller.pid) || self.tree_cache.covers(target.place()) {
+            return None;
+        }
+        let nodes = lock(&self.nodes);
+        let stamp = Stamp::now(nodes.clock());
+        let has_changed = |entry: Option<&Entry>, since| nodes.is_outdated(name.0, entry, since);
+        let mut cache = lock(&self.attribute_cache);
+        // Only a worker can fetch the batch that a miss would plan.
+        cache.peek(&caller.reader(), (&name.0, &name.1), stamp, has_changed)?;
+        let plan = cache.plan(&caller.reader(), (&name.0, &name.1), stamp, has_changed);
+        let Plan::Cached(entry) = plan else { return None };
+        let worker = nodes.default_worker(name);
+        drop(cache);
+        drop(nodes);
+        Some(self.found(caller, name.clone(), &entry, worker))
+    }
+
+    /// True if a close of the node has no writes to send and no locks to release.
+    pub fn is_flush_needless(&self, id: u64) -> bool {
+        lock(&self.nodes).get(id).is_some_and(|node| node.writers == 0 && !node.was_locked)
+    }
+}
