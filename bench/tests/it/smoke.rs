@@ -281,7 +281,17 @@ fn real_metadata_benchmark_runs_without_its_peers() {
     let peers = format!("--peers={}", no_peers.0.path().display());
     let report =
         metadata_report(&["--metadata", "--systems=burstbay-2+1,mount-2+1,moosefs", &peers]);
-    for benchmark in ["create", "stat", "remove", "untar", "import-again", "rm-r", "epoch-again"] {
+    for benchmark in [
+        "create",
+        "stat",
+        "remove",
+        "untar",
+        "import-again",
+        "tree-first",
+        "rm-r",
+        "remove-shared",
+        "epoch-again",
+    ] {
         assert!(sample_of(&report, benchmark, "mount-2+1")["rate"].as_f64() > Some(0.0));
     }
     assert!(report["goals"][0]["median"].as_f64() > Some(0.0), "{report:#}");

@@ -61,6 +61,13 @@ impl Package {
     }
 }
 
+/// Reads every file below a directory with `cat`, and returns the seconds.
+pub fn read_tree(directory: &Path) -> Result<f64, String> {
+    let mut find = Command::new("find");
+    find.arg(directory).args(["-type", "f", "-exec", "cat", "{}", "+"]).stdout(Stdio::null());
+    timed(find)
+}
+
 /// Runs `rm -r`, and returns the seconds.
 pub fn remove_tree(directory: &Path) -> Result<f64, String> {
     let mut rm = Command::new("rm");

@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::{Map, Value, json};
 
 use super::package::Package;
-use super::targets::{self, CACHED, Target, WRITE_BACK};
+use super::targets::{self, CACHED, TIMEOUT, Target, WRITE_BACK};
 use super::workloads::{Run, WORKLOADS, files_per_client};
 use crate::suite::goals::{Bound, Goal, OURS};
 use crate::suite::load::Loader;
@@ -23,10 +23,11 @@ const QUICK_SECONDS: u64 = 210;
 /// The systems of a ratio's numerator and denominator.
 type Pair = (&'static str, &'static str);
 
-const COLUMNS: [(&str, Pair); 8] = [
+const COLUMNS: [(&str, Pair); 9] = [
     ("mount/C API", (MOUNT, OURS)),
     ("mount/Ceph", (MOUNT, CEPH)),
     ("mount/Moose", (MOUNT, MOOSE)),
+    ("timeout/Moose", (TIMEOUT, MOOSE)),
     ("cached/mount", (CACHED, MOUNT)),
     ("cached/Moose", (CACHED, MOOSE)),
     ("back/mount", (WRITE_BACK, MOUNT)),
@@ -35,7 +36,7 @@ const COLUMNS: [(&str, Pair); 8] = [
 ];
 
 /// Number, text, benchmark, systems and lower bound.
-const GOALS: [(&str, &str, &str, Pair, f64); 14] = [
+const GOALS: [(&str, &str, &str, Pair, f64); 23] = [
     ("12a", "create: mount / C API", "create", (MOUNT, OURS), 0.6),
     ("12b", "stat: mount / C API", "stat", (MOUNT, OURS), 0.6),
     ("12c", "remove: mount / C API", "remove", (MOUNT, OURS), 0.6),
@@ -46,10 +47,19 @@ const GOALS: [(&str, &str, &str, Pair, f64); 14] = [
     ("12h", "second epoch: mount / CephFS", "epoch-again", (MOUNT, CEPH), 1.0),
     ("12i", "Python start-up: cached tree / MooseFS", "import-again", (CACHED, MOOSE), 1.0),
     ("12j", "second epoch: cached tree / MooseFS", "epoch-again", (CACHED, MOOSE), 1.0),
+    ("12k", "read a tree: mount / CephFS", "tree-again", (MOUNT, CEPH), 1.0),
+    ("12l", "create: mount / MooseFS", "create", (MOUNT, MOOSE), 1.0),
+    ("12m", "stat: entry_timeout / MooseFS", "stat", (TIMEOUT, MOOSE), 1.0),
+    ("12n", "Python start-up: entry_timeout / MooseFS", "import-again", (TIMEOUT, MOOSE), 1.0),
+    ("12o", "read a tree: entry_timeout / MooseFS", "tree-again", (TIMEOUT, MOOSE), 1.0),
+    ("12p", "first import: cached tree / MooseFS", "import-first", (CACHED, MOOSE), 1.0),
+    ("12q", "first read: cached tree / MooseFS", "tree-first", (CACHED, MOOSE), 1.0),
     ("18a", "create: write-back tree / CephFS", "create", (WRITE_BACK, CEPH), 2.0),
     ("18b", "remove: write-back tree / CephFS", "remove", (WRITE_BACK, CEPH), 2.0),
     ("18c", "untar: write-back tree / MooseFS", "untar", (WRITE_BACK, MOOSE), 1.0),
     ("18d", "create: write-back tree / MooseFS", "create", (WRITE_BACK, MOOSE), 1.0),
+    ("12r", "read a tree: write-back tree / MooseFS", "tree-again", (WRITE_BACK, MOOSE), 1.0),
+    ("12s", "shared remove: write-back tree / CephFS", "remove-shared", (WRITE_BACK, CEPH), 1.5),
 ];
 
 struct Rate {
@@ -102,7 +112,8 @@ pub fn run(
         return Err("--metadata compares two builds only with --calls".to_owned());
     }
     let began = clock::now();
-    let names = targets::selected(options, &[OURS, MOUNT, CACHED, WRITE_BACK, CEPH, MOOSE])?;
+    let names =
+        targets::selected(options, &[OURS, MOUNT, TIMEOUT, CACHED, WRITE_BACK, CEPH, MOOSE])?;
     namespace::enter()?;
     let loader = &Loader::compile(&workdir.folder("client")?, library)?;
     let package = &Package::pack(options, workdir)?;

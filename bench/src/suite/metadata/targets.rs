@@ -1,10 +1,11 @@
 //! Selects and starts the systems of `--metadata` and `--calls`.
 
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Instant;
 
-use bb_testkit::ServerSpec;
+use bb_testkit::{Mount, ServerSpec};
 
 use crate::suite::cluster::Cluster;
 use crate::suite::goals::OURS;
@@ -13,6 +14,9 @@ use crate::suite::peers::{self, CEPH, MOOSE, Peer};
 use crate::suite::systems::{MOUNT, posix_shape};
 use crate::suite::workdir::{Workdir, free_bytes};
 use crate::suite::{clock, output};
+
+/// The cluster of `mount-2+1`, mounted with `entry_timeout=1`.
+pub const TIMEOUT: &str = "timeout-2+1";
 
 /// A cluster like `mount-2+1`, whose working directory is a cached tree.
 pub const CACHED: &str = "cached-2+1";
@@ -34,15 +38,31 @@ pub struct Target {
 }
 
 enum Servers {
-    Burstbay(Rc<Cluster>),
-    Peer(#[expect(dead_code, reason = "stops its processes on drop")] Peer),
+    Burstbay { mount: RefCell<Option<Mount>>, cluster: Rc<Cluster> },
+    Peer(RefCell<Peer>),
+}
+
+fn mount_for(name: &str, cluster: &Cluster) -> Result<Mount, String> {
+    cluster.further_mount(name, if name == TIMEOUT { &["-o", "entry_timeout=1"] } else { &[] })
 }
 
 impl Target {
+    /// Replaces the mount by a new one, so that the client's and the kernel's caches are empty.
+    pub fn remount(&self) -> Result<(), String> {
+        match &self.servers {
+            Servers::Peer(peer) => peer.borrow_mut().remount(),
+            Servers::Burstbay { mount, cluster } => {
+                mount.take().map(Mount::unmount).transpose()?;
+                mount.replace(Some(mount_for(self.name, cluster)?));
+                Ok(())
+            }
+        }
+    }
+
     /// Returns the cluster, if the load generator uses the C API.
     pub fn c_api(&self) -> Option<&Cluster> {
         match &self.servers {
-            Servers::Burstbay(cluster) if self.name == OURS => Some(cluster),
+            Servers::Burstbay { cluster, .. } if self.name == OURS => Some(cluster),
             _ => None,
         }
     }
@@ -75,21 +95,26 @@ pub fn start(
 ) -> Result<Vec<Target>, String> {
     let mut targets = Vec::new();
     // A tree changes how its ancestors are looked up, so it has a cluster of its own.
-    for sharing in [&[OURS, MOUNT][..], &[CACHED], &[WRITE_BACK]] {
+    for sharing in [&[OURS, MOUNT, TIMEOUT][..], &[CACHED], &[WRITE_BACK]] {
         let sharing: Vec<_> = sharing.iter().copied().filter(|name| names.contains(name)).collect();
         let Some(first) = sharing.first() else { continue };
         let cluster = Rc::new(start_cluster(options, workdir, programs, first, (&[], 0))?);
-        targets.extend(sharing.into_iter().map(|name| Target {
-            name,
-            directory: cluster.mount_point().join("work"),
-            servers: Servers::Burstbay(Rc::clone(&cluster)),
-        }));
+        for name in sharing {
+            let mount = mount_for(name, &cluster)?;
+            let directory = mount.path().join("work");
+            let servers = Servers::Burstbay { mount: Some(mount).into(), cluster: cluster.clone() };
+            targets.push(Target { name, directory, servers });
+        }
     }
     let started = (!targets.is_empty()).then(clock::now);
     for name in [CEPH, MOOSE].into_iter().filter(|name| names.contains(name)) {
         match peers::start(options, workdir, name) {
             Ok(peer) => {
-                targets.push(Target { name, directory: peer.work(), servers: Servers::Peer(peer) });
+                targets.push(Target {
+                    name,
+                    directory: peer.work(),
+                    servers: Servers::Peer(peer.into()),
+                });
             }
             Err(why) => {
                 clock::check()?;

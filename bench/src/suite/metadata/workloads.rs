@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::package::{LIMIT_SECONDS, Package, remove_tree};
+use super::package::{LIMIT_SECONDS, Package, read_tree, remove_tree};
 use super::targets::{Target, settle};
 use crate::suite::load::Loader;
 use crate::suite::many_files::at;
@@ -19,7 +19,7 @@ const IMPORTS: u32 = 3;
 type Rates = Result<Vec<(&'static str, f64)>, String>;
 
 /// Each of these leaves the working directory empty.
-pub const WORKLOADS: [fn(&Run<'_>) -> Rates; 3] = [mdtest, software, epochs];
+pub const WORKLOADS: [fn(&Run<'_>) -> Rates; 4] = [mdtest, shared_directory, software, epochs];
 
 /// One round on one system.
 pub struct Run<'a> {
@@ -54,21 +54,38 @@ fn mdtest(run: &Run<'_>) -> Rates {
     })
 }
 
+fn shared_directory(run: &Run<'_>) -> Rates {
+    let path = run.target.directory.join("shared");
+    fs::create_dir(&path).map_err(at(&path))?;
+    let load = |phase| run.load_in(|_| "shared".to_owned(), phase, SMALL_BYTES, None);
+    let rates =
+        vec![("create-shared", load("small-create")?), ("remove-shared", load("small-unlink")?)];
+    fs::remove_dir(&path).map_err(at(&path))?;
+    Ok(rates)
+}
+
 fn software(run: &Run<'_>) -> Rates {
     if run.target.c_api().is_some() {
         return Ok(Vec::new());
     }
     let (package, directory) = (run.package, &run.target.directory);
     let untar = package.untar(directory)?;
+    run.target.remount()?;
     settle(run.options);
     let first = package.import(directory)?;
     let again = (0..IMPORTS).map(|_| package.import(directory)).sum::<Result<f64, _>>()?;
-    let remove = remove_tree(&directory.join(package.name))?;
+    let tree = directory.join(package.name);
+    run.target.remount()?;
+    let first_read = read_tree(&tree)?;
+    let second_read = read_tree(&tree)?;
+    let remove = remove_tree(&tree)?;
     let files = package.files as f64;
     Ok(vec![
         ("untar", files / untar),
         ("import-first", 1.0 / first),
         ("import-again", f64::from(IMPORTS) / again),
+        ("tree-first", files / first_read),
+        ("tree-again", files / second_read),
         ("rm-r", files / remove),
     ])
 }
@@ -76,6 +93,7 @@ fn software(run: &Run<'_>) -> Rates {
 fn epochs(run: &Run<'_>) -> Rates {
     run.in_directories(|| {
         run.load("small-create", SAMPLE_BYTES, None)?;
+        run.target.remount()?;
         settle(run.options);
         let epoch = |order| run.load("small-read", SAMPLE_BYTES, Some(order));
         Ok(vec![("epoch-first", epoch("shuffle=1")?), ("epoch-again", epoch("shuffle=2")?)])
@@ -101,11 +119,22 @@ impl Run<'_> {
 
     /// Runs a phase of the load generator, and returns the files per second.
     fn load(&self, phase: &str, file_bytes: u64, more: Option<&str>) -> Result<f64, String> {
+        self.load_in(|rank| rank.to_string(), phase, file_bytes, more)
+    }
+
+    fn load_in(
+        &self,
+        directory_of: fn(u64) -> String,
+        phase: &str,
+        file_bytes: u64,
+        more: Option<&str>,
+    ) -> Result<f64, String> {
         let (cluster, files) = (self.target.c_api(), files_per_client(self.options));
         let mounted = self.target.directory.display().to_string();
         let directory = cluster.map_or(&mounted, |cluster| &cluster.work);
         let arguments = |rank| {
-            let mut all = vec![phase.to_owned(), format!("path={directory}/{rank}")];
+            let mut all =
+                vec![phase.to_owned(), format!("path={directory}/{}", directory_of(rank))];
             let numbers =
                 [("rank", rank), ("len", file_bytes), ("ops", files), ("seed", self.round)];
             all.extend(numbers.map(|(key, value)| format!("{key}={value}")));

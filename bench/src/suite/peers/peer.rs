@@ -24,13 +24,21 @@ pub struct Peer {
     /// The directory that contains the packages' `usr`.
     pub packages: PathBuf,
     daemons: Vec<(Process, PathBuf)>,
+    /// The command line of the FUSE client, which is the last daemon.
+    mount_line: String,
 }
 
 impl Peer {
     /// Prepares a peer in the existing directory `folder`.
     pub fn new(packages: &Path, folder: PathBuf) -> Result<Self, String> {
         let packages = packages.canonicalize().map_err(at(packages))?;
-        let peer = Self { folder, packages, environment: Vec::new(), daemons: Vec::new() };
+        let peer = Self {
+            folder,
+            packages,
+            environment: Vec::new(),
+            daemons: Vec::new(),
+            mount_line: String::new(),
+        };
         peer.mkdir("mount")?;
         Ok(peer)
     }
@@ -103,8 +111,17 @@ impl Peer {
     pub fn mount(&mut self, line: &str) -> Result<(), String> {
         let path = self.mount_point();
         let before = path.metadata().map_err(at(&path))?.dev();
+        line.clone_into(&mut self.mount_line);
         self.start(&format!("{line} ./mount"))?;
         self.wait("the mount", |_| Ok(path.metadata().is_ok_and(|now| now.dev() != before)))
+    }
+
+    /// Replaces the FUSE client by one with empty caches.
+    pub fn remount(&mut self) -> Result<(), String> {
+        let (mut client, _) = self.daemons.pop().ok_or("the peer is not mounted")?;
+        run_checked("umount", &[&self.mount_point().to_string_lossy()])?;
+        self.wait("the unmount", |_| Ok(client.exit_status()?.is_some()))?;
+        self.mount(&self.mount_line.clone())
     }
 
     /// Polls `condition`. Fails as soon as a daemon exits.
