@@ -51,6 +51,7 @@ fn fixtures_are_unchanged() {
         "../format-15",
         "../format-16",
         "../format-17",
+        "../format-18",
     ]
     .map(fixture)
     {

@@ -233,6 +233,16 @@ fn real_cluster_state_of_format_17_is_read_written_and_synced() {
     });
 }
 
+#[test]
+fn real_cluster_state_of_format_18_is_read_written_and_synced() {
+    check_state(&fixture("../format-18"), |cluster, bfs| {
+        start_all(cluster, bfs);
+        cluster.bbctl_ok(&["sync", "-r", "/tree"]);
+        assert!(fs::read(bfs.join("tree/linked")).expect("the file") == contents("new", 5_000));
+        assert_eq!(fs::read_dir(bfs.join("tree")).expect("the tree").count(), 1);
+    });
+}
+
 fn sync_age(cluster: &TestCluster) -> serde_json::Value {
     let (_, output) = crate::membership::bbadm(cluster, "get sync-age --json");
     serde_json::from_str::<serde_json::Value>(&output).expect("JSON")["sync-age"].take()
