@@ -197,14 +197,11 @@ impl Call {
                 Err(Errno::ESTALE)
             }
             Ok((file, _)) if file.fid() == handle.fid() => Ok(file),
-            Ok(_) | Err(Errno::ENOENT | Errno::ELOOP | Errno::EISDIR | Errno::ESTALE)
-                if must_match =>
-            {
-                Err(Errno::ESTALE)
-            }
+            Err(Errno::ETIMEDOUT) => Err(Errno::ETIMEDOUT),
+            // A refusal can also come from another file that has taken the name.
+            _ if must_match => Err(Errno::ESTALE),
             // The root of the tree may have been moved, and the handle would lead to the old file.
             Err(Errno::ESTALE) if !is_retry && may_be_in_tree(id) => Err(Errno::ESTALE),
-            Err(error @ Errno::ETIMEDOUT) => Err(error),
             _ => self.open_by_handle(flags, kernel_flags & FMODE_EXEC != 0).await,
         };
         if let (Err(Errno::ESTALE), Some(name)) = (&opened, name) {

@@ -99,9 +99,16 @@ pub fn named_descriptor(path: &[u8]) -> Option<c_int> {
     let standard = streams.iter().position(|stream| *stream == path);
     standard.map(sys::int).or_else(|| {
         let directories: [&[u8]; 3] = [b"/dev/fd/", b"/proc/self/fd/", b"/proc/thread-self/fd/"];
-        let number = directories.iter().find_map(|directory| path.strip_prefix(*directory))?;
+        let number = directories.iter().find_map(|directory| path.strip_prefix(*directory));
+        let number = number.or_else(|| below_own_pid(path))?;
         str::from_utf8(number).ok()?.parse().ok()
     })
+}
+
+/// The rest of a path that starts with /proc/PID/fd/, if PID is this process.
+fn below_own_pid(path: &[u8]) -> Option<&[u8]> {
+    let (pid, rest) = str::from_utf8(path.strip_prefix(b"/proc/")?).ok()?.split_once("/fd/")?;
+    (pid.parse() == Ok(std::process::id())).then_some(rest.as_bytes())
 }
 
 /// Splits a path such as /proc/self/fd/3/name, which programs use for calls that lack an `at` form.

@@ -335,10 +335,12 @@ impl FileSystem for Buffer {
     }
 
     fn mknod(&self, target: &Target, mode: u32, device: u64) -> Result<()> {
+        Position::of_new_file(&self.client()?, target)?;
         modify(&self.creating_client()?, target, |client, place| client.mknod(place, mode, device))
     }
 
     fn symlink(&self, text: &[u8], target: &Target) -> Result<()> {
+        Position::of_new_file(&self.client()?, target)?;
         modify(&self.client()?, target, |client, place| client.symlink(text, place))
     }
 
@@ -348,7 +350,7 @@ impl FileSystem for Buffer {
 
     fn link(&self, from: &Target, to: &Target) -> Result<()> {
         self.write_back_for_new_name(from)?;
-        let to = Position::of(to)?;
+        let to = Position::of_new_file(&self.client()?, to)?;
         modify(&self.client()?, from, |client, from| client.link(from, to.place()))
     }
 

@@ -67,6 +67,15 @@ impl<'a> Position<'a> {
         }
     }
 
+    /// Like [`Self::of`], for a new name that is no directory, and so cannot have a trailing slash.
+    pub fn of_new_file(client: &Client, target: &'a Target) -> Result<Self> {
+        let position = Self::of(target)?;
+        match position.needs_directory().then(|| position.lookup(client)) {
+            Some(Err(error @ Errno(libc::ENOENT))) => Err(error),
+            _ => Ok(position),
+        }
+    }
+
     fn needs_directory(&self) -> bool {
         self.target.path.ends_with(b"/")
     }

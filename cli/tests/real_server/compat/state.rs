@@ -239,7 +239,10 @@ fn real_cluster_state_of_format_18_is_read_written_and_synced() {
         start_all(cluster, bfs);
         cluster.bbctl_ok(&["sync", "-r", "/tree"]);
         assert!(fs::read(bfs.join("tree/linked")).expect("the file") == contents("new", 5_000));
-        assert_eq!(fs::read_dir(bfs.join("tree")).expect("the tree").count(), 1);
+        let entries = fs::read_dir(bfs.join("tree")).expect("the tree");
+        let mut names: Vec<_> = entries.map(|entry| entry.expect("lists").file_name()).collect();
+        names.retain(|name| name != ".burstbay-hidden.tree");
+        assert_eq!(names, ["linked"]);
     });
 }
 

@@ -20,7 +20,7 @@ def status(result: int) -> int:
 
 
 def link(fd: int, name: str) -> int:
-    source = f"/proc/self/fd/{fd}".encode()
+    source = f"/proc/{os.getpid()}/fd/{fd}".encode()
     target = f"{DIRECTORY}/{name}".encode()
     return status(LIBC.linkat(AT_FDCWD, source, AT_FDCWD, target, AT_SYMLINK_FOLLOW))
 
@@ -49,6 +49,7 @@ os.fsync(fd)
 found = os.fstat(fd)
 assert (found.st_nlink, found.st_mode, found.st_gid) == (0, 0o100640, 5000), found
 assert os.listdir(DIRECTORY) == []
+assert link(fd, "f/") == errno.ENOENT
 assert link(fd, "f") == 0
 assert link(fd, "f") == errno.EEXIST
 assert os.fstat(fd).st_nlink == 1

@@ -99,3 +99,28 @@ fn real_wrong_guess_of_an_open_hides_no_change() {
         }
     }
 }
+
+#[test]
+fn real_cached_name_does_not_open_a_file_that_an_unreadable_one_has_replaced() {
+    use std::os::unix::fs::PermissionsExt;
+    use std::os::unix::process::CommandExt;
+    if !can_mount() {
+        return;
+    }
+    let cluster = one_server();
+    fs::set_permissions(cluster.bfs(), PermissionsExt::from_mode(0o755)).expect("chmod");
+    let other = cluster.client(60);
+    let mount = TestMount::new(&cluster, &["-o", "entry_timeout=60"]);
+    let read = || {
+        let mut cat = std::process::Command::new("cat");
+        let root = File::open(mount.join("")).expect("opens");
+        cat.uid(4242).gid(4242).stdin(root).arg("/dev/stdin/f").output().expect("runs").stdout
+    };
+    fs::write(mount.join("f"), "old").expect("writes");
+    let _held = File::open(mount.join("f")).expect("opens");
+    assert_eq!(read(), b"old");
+    crate::support::write(&other, "/new", b"new").expect("writes");
+    other.chmod(b"/new", 0).expect("chmod");
+    other.rename(b"/new", b"/f", 0).expect("renames");
+    assert_eq!(read(), b"");
+}
