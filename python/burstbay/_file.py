@@ -192,6 +192,12 @@ class File(io.BufferedIOBase):
             file.close(self._writes and not gives_up)
             self._is_complete = not gives_up
 
+    def abandon(self) -> None:
+        """Closes a file whose contents are incomplete, so that it cannot be committed."""
+        with contextlib.suppress(OSError):
+            self.close()
+        self._is_complete = False
+
     def commit(self) -> None:
         """Gives a closed file that was opened with autocommit=False its name."""
         if self._temporary is None:

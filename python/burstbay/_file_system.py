@@ -6,6 +6,7 @@ import contextlib
 import datetime
 import errno
 import os
+import pathlib
 import posixpath
 import re
 import shutil
@@ -16,12 +17,15 @@ from typing import Any, Literal, TypeAlias
 
 from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK
+from fsspec.compression import compr
+from fsspec.core import get_compression
 from fsspec.implementations.local import LocalFileSystem
 
-from . import _connections, _native
+from . import _connections, _native, _search
+from ._compressed import CompressedWriter
 from ._file import PARTIAL_SUFFIX, File
 from ._handles import Census, Handle, Operation, Residency
-from ._literal import copy_literally
+from ._literal import behind_link, copy_literally
 from ._transfer import Transfer
 
 Path: TypeAlias = str | os.PathLike[str]
@@ -54,6 +58,16 @@ def _raise_unless(*ignored: type[OSError]) -> Callable[[OSError], None]:
             raise error
 
     return handle
+
+
+def _check_depth(maxdepth: int | None) -> None:
+    if maxdepth is not None and maxdepth < 1:
+        raise ValueError("maxdepth must be at least 1")
+
+
+def _by_name(entries: Iterable[_search.Info], detail: bool) -> Any:
+    named = {entry["name"]: entry for entry in entries}
+    return dict(sorted(named.items())) if detail else sorted(named)
 
 
 class FileSystem(AbstractFileSystem):
@@ -111,7 +125,12 @@ class FileSystem(AbstractFileSystem):
             try:
                 shown = self._status(path) or own
             except OSError as error:
-                if error.errno not in (errno.ELOOP, errno.EXDEV, errno.EACCES):
+                if error.errno in (errno.EXDEV, errno.EACCES):
+                    # Libraries skip other types. They must meet the error instead.
+                    text = link["destination"]
+                    is_directory = os.path.isabs(text) and os.path.isdir(text)
+                    link["type"] = "directory" if is_directory else "file"
+                elif error.errno != errno.ELOOP:
                     raise
         mode, inode, links, uid, gid, size, _, mtime_ns, ctime_ns = shown
         kind = "directory" if stat.S_ISDIR(mode) else "file" if stat.S_ISREG(mode) else "other"
@@ -149,22 +168,27 @@ class FileSystem(AbstractFileSystem):
     def modified(self, path: Path) -> datetime.datetime:
         return datetime.datetime.fromtimestamp(self.info(path)["mtime"], datetime.UTC)
 
+    def _listed(self, path: Path, detail: bool) -> Iterator[tuple[str, _native._Status | None]]:
+        for name, status in self._connection.listdir(self._bytes(path), detail):
+            if not name.endswith(PARTIAL_SUFFIX.encode()) or posixpath.basename(name)[:1] != b".":
+                yield os.fsdecode(name), status
+
+    def _entries(self, path: Path) -> list[_search.Info]:
+        return [self._describe(name, status) for name, status in self._listed(path, True) if status]
+
     def ls(self, path: Path, detail: bool = True, **kwargs: Any) -> list[Any]:
         """Lists a directory, without files and checkpoints that are not committed."""
         try:
-            listed = self._connection.listdir(self._bytes(path), detail)
+            if not detail:
+                return [name for name, _ in self._listed(path, False)]
+            entries = self._entries(path)
         except NotADirectoryError:
             own = self.info(path)
             return [own if detail else own["name"]]
-        entries: list[Any] = []
-        for name, status in listed:
-            if name.endswith(PARTIAL_SUFFIX.encode()) and posixpath.basename(name)[:1] == b".":
-                continue
-            entry = self._describe(os.fsdecode(name), status) if status and detail else None
-            if entry and entry["islink"] and entry["type"] == "directory":
-                # A walk must not follow the link.
+        for entry in entries:
+            if entry["islink"] and entry["type"] == "directory":
+                # As with os.walk, a walk does not follow the link.
                 entry["type"] = "other"
-            entries.append(entry or os.fsdecode(name))
         return entries
 
     def walk(
@@ -180,10 +204,39 @@ class FileSystem(AbstractFileSystem):
         on_error = kwargs.setdefault("on_nested_error", on_error or _raise_unless(*_MISSING))
         yield from super().walk(path, maxdepth, topdown, on_error, **kwargs)
 
+    def find(
+        self,
+        path: Path,
+        maxdepth: int | None = None,
+        withdirs: bool = False,
+        detail: bool = False,
+        **kwargs: Any,
+    ) -> Any:
+        """With `withdirs`, as data sets and copies use it, this follows links to directories.
+
+        Otherwise it lists such a link itself, so that removing the result stops at the link.
+        """
+        found = super().find(path, maxdepth, withdirs, True, **kwargs)
+        entries = [{"name": name, **entry} for name, entry in found.items()]
+        root = self._strip_protocol(path)
+        links = [entry["name"] for entry in entries if withdirs and entry.get("type") == "other"]
+        for link in map(self.info, links):
+            if link["type"] == "directory":
+                parents = pathlib.PurePosixPath(link["name"]).parents
+                above = tuple(found[str(up)]["ino"] for up in parents if up.is_relative_to(root))
+                entries += [link, *_search.descend(self, link, above, maxdepth)]
+        return _by_name(entries, detail)
+
     def glob(self, path: Path, maxdepth: int | None = None, **kwargs: Any) -> Any:
-        """As in a shell, directories without permission have no matches."""
-        kwargs.setdefault("on_error", _raise_unless(*_MISSING, PermissionError))
-        return super().glob(os.fspath(path), maxdepth, **kwargs)
+        """Follows links. As in a shell, directories without permission have no matches."""
+        _check_depth(maxdepth)
+        follows = kwargs.get("follow_links", True)
+        found = _search.match(self, self._strip_protocol(path), maxdepth, follows)
+        if os.fspath(path).endswith("/"):
+            found = [entry for entry in found if entry["type"] == "directory"]
+        if not kwargs.get("withdirs", True):
+            found = [entry for entry in found if entry["type"] != "directory"]
+        return _by_name(found, kwargs.get("detail", False))
 
     # Names
 
@@ -212,25 +265,33 @@ class FileSystem(AbstractFileSystem):
     def rm_file(self, path: Path) -> None:
         self._connection.unlink(self._bytes(path))
 
-    def _named(self, paths: Paths) -> list[str]:
-        """Expands the wildcards in each path that is not the name of a file."""
+    def _named(self, paths: Paths, marks: str = "*", follows: bool = False) -> list[str]:
+        """Expands each path that has one of `marks` and is not the name of a file.
+
+        Libraries pass missing names to rm, cat and mv. Brackets must not lead those to other files.
+        """
         found: list[str] = []
         for path in [paths] if isinstance(paths, str | os.PathLike) else paths:
             if not os.fspath(path):
                 # An unset variable must not stand for the root.
                 raise _error(errno.ENOENT, "")
-            is_pattern = has_magic(os.fspath(path)) and not self.lexists(path)
-            matches = self.glob(path) if is_pattern else [self._strip_protocol(path)]
+            matches = [self._strip_protocol(path)]
+            if self._is_pattern(matches[0], marks):
+                matches = self.glob(path, follow_links=follows)
             if not matches:
                 raise _error(errno.ENOENT, self._strip_protocol(path))
             found += matches
         return found
 
+    def _is_pattern(self, path: str, marks: str) -> bool:
+        """False if the path exists up to its last mark."""
+        last = max(map(path.rfind, marks))
+        return last >= 0 and not self.lexists(path[:last] + path[last:].partition("/")[0])
+
     def rm(self, path: Paths, recursive: bool = False, maxdepth: int | None = None) -> None:
         """Removes files, and with `recursive` directories. It follows no symbolic link."""
-        if maxdepth is not None and maxdepth < 1:
-            raise ValueError("maxdepth must be at least 1")
-        names = sorted(set(self._named(path)), reverse=True)
+        _check_depth(maxdepth)
+        names = self._not_behind_links(set(self._named(path)))
         if "/" in names:
             raise OSError(errno.EBUSY, "refusing to remove the root of the file system", "/")
         for name in names:
@@ -238,6 +299,16 @@ class FileSystem(AbstractFileSystem):
             if stat.S_ISDIR(status[0]) and not recursive:
                 raise _error(errno.EISDIR, name)
             self._remove(os.fsencode(name), status, maxdepth)
+
+    def _not_behind_links(self, names: set[str]) -> list[str]:
+        """Sorts children before parents, without those below a link that is itself a name."""
+
+        def above(name: str) -> Iterator[str]:
+            return map(str, pathlib.PurePosixPath(name).parents)
+
+        parents = names.intersection(parent for name in names for parent in above(name))
+        links = {parent for parent in parents if self.info(parent)["islink"]}
+        return sorted((name for name in names if links.isdisjoint(above(name))), reverse=True)
 
     def _remove(self, path: bytes, status: _native._Status | None, depth: int | None) -> None:
         if status is None or not stat.S_ISDIR(status[0]):
@@ -262,14 +333,25 @@ class FileSystem(AbstractFileSystem):
             pairs = list(zip(self._strip_protocol(list(path1)), path2, strict=True))
         else:
             sources = self._named(path1)
-            into = len(sources) > 1 or os.fspath(path2).endswith("/") or self.isdir(path2)
+            given = [path1] if isinstance(path1, str | os.PathLike) else list(path1)
+            are_several = len(sources) > 1 or sources != self._strip_protocol(given)
+            into = are_several or os.fspath(path2).endswith("/") or self.isdir(path2)
             into = into and sources != [self._strip_protocol(path2)]
             pairs = [(it, f"{path2}/{posixpath.basename(it)}" if into else path2) for it in sources]
         targets = [self._strip_protocol(target) for _, target in pairs]
         if len(set(targets)) < len(targets):
             raise ValueError("several files would get the same name")
         for (source, _), target in zip(pairs, targets, strict=True):
+            self._refuse_link_onto_its_file(source, target)
             self._move(source, target)
+
+    def _refuse_link_onto_its_file(self, source: str, target: str) -> None:
+        replaced = self._status(target, follows=False)
+        if replaced is None or stat.S_ISLNK(replaced[0]):
+            return
+        moved = self.info(source)
+        if moved["islink"] and moved["ino"] == replaced[1]:
+            raise shutil.SameFileError(f"{source!r} is a link to {target!r}")
 
     def _move(self, source: str, target: str) -> None:
         names = os.fsencode(source), os.fsencode(target)
@@ -309,6 +391,23 @@ class FileSystem(AbstractFileSystem):
                 raise
         self.makedirs(self._parent(path), exist_ok=True)
         return self._connection.open(os.fsencode(path), flags)
+
+    def open(
+        self,
+        path: Path,
+        mode: str = "rb",
+        block_size: int | None = None,
+        cache_options: Any = None,
+        compression: str | None = None,
+        **kwargs: Any,
+    ) -> Any:
+        """As in fsspec. The close of a compressed file also raises the errors of its writes."""
+        # An unknown name fails here, before the file is truncated.
+        compression = get_compression(self._strip_protocol(path), compression)
+        if compression is None or "b" not in mode or "r" in mode:
+            return super().open(path, mode, block_size, cache_options, compression, **kwargs)
+        file = super().open(path, mode, block_size, cache_options, **kwargs)
+        return CompressedWriter(compr[compression](file, mode=mode[0]), file)
 
     def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any) -> File:
         # The other arguments choose among fsspec's caches. The client library has its own.
@@ -370,12 +469,12 @@ class FileSystem(AbstractFileSystem):
         **kwargs: Any,
     ) -> Any:
         """Returns a file's contents, or a dictionary for several, which are read concurrently."""
-        paths = self._named(path)
+        paths = self._named(path, follows=True)
         is_single = isinstance(path, str | os.PathLike) and paths == [self._strip_protocol(path)]
         if is_single and not (recursive and self.isdir(path)):
             return self.cat_file(path, start, end)
         if recursive:
-            paths = [it for one in paths for it in (self.find(one) if self.isdir(one) else [one])]
+            paths = [name for top in paths for name in self._files_at(top)]
         contents = {}
         for name, data in zip(
             paths, self._read_ranges([(it, start, end) for it in paths]), strict=True
@@ -385,6 +484,12 @@ class FileSystem(AbstractFileSystem):
             if not isinstance(data, OSError) or on_error == "return":
                 contents[name] = data
         return contents
+
+    def _files_at(self, path: str) -> list[str]:
+        if not self.isdir(path):
+            return [path]
+        found = self.find(path, withdirs=True, detail=True)
+        return [name for name, entry in found.items() if entry["type"] != "directory"]
 
     def pipe_file(self, path: Path, value: Any, mode: str = "overwrite", **kwargs: Any) -> None:
         # This check precedes the open, which truncates the file.
@@ -430,6 +535,9 @@ class FileSystem(AbstractFileSystem):
     def put(
         self, lpath: Any, rpath: Any, recursive: bool = False, *args: Any, **kwargs: Any
     ) -> None:
+        if recursive and kwargs.get("maxdepth") is None:
+            tops = lpath if isinstance(lpath, list) else [lpath]
+            kwargs["walked_tops"] = set(map(LocalFileSystem._strip_protocol, tops))
         copy_literally(
             super().put, (LocalFileSystem(), lpath), (self, rpath), recursive, args, kwargs
         )
@@ -462,17 +570,22 @@ class FileSystem(AbstractFileSystem):
         rpath: Path,
         callback: Any = DEFAULT_CALLBACK,
         mode: str = "overwrite",
+        walked_tops: set[str] | None = None,
         **kwargs: Any,
     ) -> None:
         if os.path.isdir(lpath):
-            return self.makedirs(rpath, exist_ok=True)
+            self.makedirs(rpath, exist_ok=True)
+            # In a recursive put, fsspec enters a link only if the caller has named it.
+            is_skipped = walked_tops is not None and lpath not in walked_tops
+            for below in behind_link(os.fspath(lpath)) if is_skipped else []:
+                self.put_file(f"{lpath}/{below}", f"{rpath}/{below}", mode=mode)
+            return
         self._refuse_same_file(lpath, rpath)
         with open(lpath, "rb", buffering=0) as reader:
             callback.set_size(os.fstat(reader.fileno()).st_size)
             with self.open(rpath, "xb" if mode == "create" else "wb", **kwargs) as writer:
                 while data := reader.read(self.blocksize):
                     callback.relative_update(writer.write(data))
-        return None
 
     # Residency
 
@@ -489,14 +602,14 @@ class FileSystem(AbstractFileSystem):
         if text.lower().startswith("ime:") or (text.startswith("/") and not has_magic(text)):
             plain = posixpath.normpath(text) if text.startswith("/") else text
             return self._connection.resolve(os.fsencode(plain), action, force)
+        is_destructive = force != 0 or action.startswith("purge")
         try:
-            named = self._named(text)
+            named = self._named(text, "*?[", follows=not is_destructive)
         except FileNotFoundError:
             named = []
         found = [os.fsencode(path) for path in named[:1] if self.lexists(path)]
         found += map(os.fsencode, named[1:])
         # A sync takes both readings. A repeated purge must not reach a second file.
-        is_destructive = force != 0 or action.startswith("purge")
         if not is_destructive and (not found or action == "sync") and not text.startswith("bb:"):
             try:
                 local = self._connection.resolve(os.fsencode(text), action, force)
@@ -505,7 +618,7 @@ class FileSystem(AbstractFileSystem):
                     raise
                 local = []
             found += [path for path in set(local) - set(found) if self.lexists(os.fsdecode(path))]
-        return found or list(map(os.fsencode, self._named(text)))
+        return found or list(map(os.fsencode, self._named(text, "*?[")))
 
     def sync(self, path: Paths, *, force: Winner = None) -> Operation:
         """Writes the dirty data of files, or of trees, to the backing file system.

@@ -1,8 +1,9 @@
-"""fsspec's copies take every name with brackets for a pattern, and so can copy another file."""
+"""Corrects fsspec's copies, which take names with brackets for patterns, and skip local links."""
 
 import os
+import pathlib
 import posixpath
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from glob import has_magic
 from typing import Any
 
@@ -44,3 +45,16 @@ def copy_literally(
         if origin.isdir(root):
             paths = origin.find(root, kwargs.get("maxdepth"), withdirs=True) if recursive else []
         copy(paths, [top + path[len(root) :] for path in paths], recursive, *args, **kwargs)
+
+
+def behind_link(link: str) -> Iterator[str]:
+    """If a local path is a link to a directory: the relative paths below it, parents first."""
+    stack = [pathlib.Path(link)] if os.path.islink(link) else []
+    while stack:
+        directory = stack.pop()
+        if any(map(directory.samefile, directory.parents)):
+            continue
+        for path in directory.iterdir():
+            yield str(path.relative_to(link))
+            if path.is_dir():
+                stack.append(path)

@@ -20,7 +20,7 @@ class Connection:
     def __new__(cls, settings: dict[str, str]) -> Connection: ...
     @property
     def is_usable(self) -> bool:
-        """False after a fork, and after an internal failure."""
+        """False after a fork, an internal failure, or a restart of the instance."""
 
     def stat(self, path: bytes, follows: bool) -> _Status: ...
     def aliases(self, path: bytes) -> list[tuple[int, int]]:

@@ -15,11 +15,20 @@ import posixpath
 import uuid
 from typing import Any
 
-from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader, FsspecWriter
+import torch
 
 from ._file import PARTIAL_SUFFIX
 from ._file_system import FileSystem, Path
 from ._handles import Operation
+
+if torch.__version__ < "2.6.0.dev0":
+    # Those versions bypass the writer's file system, and would write to a local path.
+    raise ImportError(
+        f"burstbay.checkpoint needs PyTorch 2.6 or later, but this is {torch.__version__}; "
+        "upgrade it, or save checkpoints through the mount"
+    )
+
+from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader, FsspecWriter
 
 __all__ = ["Reader", "Writer"]
 

@@ -17,6 +17,7 @@ use pyo3::prelude::*;
 
 use crate::errors::{errno, message, os_error, staging_error};
 use crate::file::{self, File, Open, REQUESTS_IN_FLIGHT};
+use crate::instance;
 use crate::lifetime::{self, Local};
 use crate::residency::{self, Operation, Request};
 use crate::waiting::{SLICE, finish, task, until};
@@ -50,6 +51,7 @@ pub fn environment(settings: Settings) -> PyResult<BTreeMap<&'static str, String
 pub struct Connection {
     client: Local<Client>,
     mounts: Mounts,
+    instance: Option<instance::Run>,
 }
 
 impl Connection {
@@ -88,7 +90,8 @@ impl Connection {
         };
         let settings = config.settings().map_err(invalid)?;
         log::start(&settings.log);
-        for warning in config.warnings() {
+        let instance = instance::Run::of(&config);
+        for warning in config.warnings().iter().chain(&instance::unselected(&config)) {
             tracing::warn!(target: bb_client::NOTICE_TARGET, "{warning}");
         }
         let (servers, command_timeout) = (settings.servers.join(", "), settings.command_timeout);
@@ -121,12 +124,13 @@ impl Connection {
             PyOSError::new_err((error.errno(), text))
         })?;
         lifetime::keep(py, &client, command_timeout);
-        Ok(Self { client: Local::new(client), mounts })
+        Ok(Self { client: Local::new(client), mounts, instance })
     }
 
     #[getter]
     fn is_usable(&self) -> bool {
         self.client.get().is_some_and(|client| !client.is_broken())
+            && !self.instance.as_ref().is_some_and(instance::Run::was_replaced)
     }
 
     fn stat(&self, py: Python<'_>, path: &[u8], follows: bool) -> PyResult<Status> {

@@ -3,6 +3,7 @@
 mod connection;
 mod errors;
 mod file;
+mod instance;
 mod lifetime;
 mod residency;
 mod waiting;

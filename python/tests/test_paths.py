@@ -107,3 +107,16 @@ def test_each_path_means_what_the_manual_says(places, monkeypatch):
             if found != row[interface]:
                 wrong.append(f"{row['path']} in {interface}: {found}")
     assert not wrong, "; ".join(wrong)
+
+
+def test_process_follows_an_instance_that_restarts(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    fs = burstbay.FileSystem(instance="again")
+    start = [BBCTL, "adhoc", "start", "--name=again", "--memory=320MiB", "--time-limit=10m"]
+    for name in ["/first", "/second"]:
+        subprocess.run(start, check=True)
+        try:
+            fs.pipe(name, b"data")
+            assert fs.ls("/", detail=False) == [name]
+        finally:
+            subprocess.run([BBCTL, "adhoc", "stop", "again"], check=True)
