@@ -230,7 +230,7 @@ fn report_outcome(launch: &Launch, icf: &Icf, options: &ConnectionArgs, outcome:
         .map(|it| format!(" and {}", counted(it as u64, "other file")));
     if !launch.quiet && !trace.is_empty() {
         let (events, others) = (counted(*events, "event"), others.unwrap_or_default());
-        report::to_stderr(format_args!("traced {events} into {trace}{others}\n"));
+        report::to_stderr(format_args!("traced {events} on this host into {trace}{others}\n"));
     }
 }
 

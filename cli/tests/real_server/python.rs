@@ -61,7 +61,10 @@ fn real_long_python_package_passes_the_suite_of_fsspec() {
 
 #[test]
 fn real_python_package_passes_its_own_tests() {
-    pytest(None, "test_files test_residency test_processes test_libraries test_names test_differential");
+    pytest(
+        None,
+        "test_files test_residency test_processes test_libraries test_names test_differential",
+    );
 }
 
 #[test]

@@ -74,6 +74,10 @@ operations! {
     Unseen "unseen",
     /// For the collector: the process exits, and waits until its events are stored.
     Flush "flush",
+    /// aio_suspend(3) for a read.
+    ReadWait "read_wait",
+    /// aio_suspend(3) for a write or a sync.
+    WriteWait "write_wait",
 }
 
 impl Operation {

@@ -40,6 +40,11 @@ fn real_trace_has_the_counts_of_strace() {
 }
 
 #[test]
+fn real_verdict_has_the_time_that_programs_measure_themselves() {
+    run("shares");
+}
+
+#[test]
 fn real_examples_of_iot_work_as_written() {
     run("examples; extents");
 }

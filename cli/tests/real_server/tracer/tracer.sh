@@ -55,6 +55,23 @@ os.close(fd); mapping.flush(); os.chmod('tree/in', 0o600); os.write(os.open('tre
     fails 0 'that FILES selects' trace -f tree.icf -- true
 }
 
+shares() {
+    local detail kind waited
+    cc -pthread -o shares ../src/shares.c -lrt
+    for detail in 0 2; do
+        for kind in alone threads aio; do
+            waited=$(trace --detail "$detail" -- ./shares "$kind")
+            rm shares.out
+            same "$kind $(query ".findings[0].seconds / $waited | round" run.trace)" "$kind 1"
+        done
+    done
+    # The kernel counts no writes to a file system in memory.
+    if [[ $(stat -f -c %T .) != tmpfs && -e /proc/self/io ]]; then
+        trace -- ./shares raw >/dev/null
+        same "$(query '.findings[0].kind' run.trace)" incomplete
+    fi
+}
+
 examples() {
     cp /bin/dd a.exe
     local data

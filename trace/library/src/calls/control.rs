@@ -119,7 +119,7 @@ fn closed_range([first, last, flags]: [c_uint; 3], status: c_int) -> c_int {
     status
 }
 
-fn note_unseen(interface: &[u8]) {
+pub(super) fn note_unseen(interface: &[u8]) {
     static IS_NOTED: AtomicBool = AtomicBool::new(false);
     if settings::is_tracing() && !IS_NOTED.swap(true, Relaxed) {
         observe::tell_collector(

@@ -45,11 +45,6 @@ wrap! {
         fd: c_int, vector: *const iovec, count: c_int, at: off_t, flags: c_int
     ) -> isize = |next| vectored(Write, fd, at, (vector, count), next);
 
-    fn aio_read | aio_read64(request: *mut libc::aiocb) -> c_int =
-        |next| submit(Read, request.as_ref().copied(), next);
-    fn aio_write | aio_write64(request: *mut libc::aiocb) -> c_int =
-        |next| submit(Write, request.as_ref().copied(), next);
-
     fn copy_file_range | splice(
         from: c_int, from_at: *mut off_t, to: c_int, to_at: *mut off_t, len: usize, flags: c_uint
     ) -> isize = |next| copy([(from, from_at), (to, to_at)], next);
@@ -117,19 +112,6 @@ unsafe fn vectored(
             lengths.fold(0, usize::saturating_add),
             result.value(),
         );
-    })
-}
-
-/// glibc's threads do the transfer out of sight, so the event is that of the request.
-fn submit(
-    operation: Operation,
-    request: Option<libc::aiocb>,
-    call: impl FnOnce() -> c_int,
-) -> c_int {
-    let Some(request) = request else { return call() };
-    on_descriptor(operation, request.aio_fildes, call, |event, descriptor, status| {
-        let bytes = if status == 0 { request.aio_nbytes.cast_signed().value() } else { 0 };
-        describe_transfer(event, descriptor, request.aio_offset.max(0), request.aio_nbytes, bytes);
     })
 }
 

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use bb_spool::{Event, Operation};
 use rustc_hash::FxHashMap;
 
-use crate::format::{CallsWriter, Chunk, Totals, Walk};
+use crate::format::{CallsWriter, Chunk, Spells, ThreadWalks, Totals, Walk};
 
 /// These keep a chunk well below the reader's limit, and a truncated trace loses little.
 const EVENTS_MAX: u64 = 16 << 10;
@@ -29,13 +29,27 @@ pub struct Batch {
     name_bytes: usize,
     calls: CallsWriter,
     totals: Vec<Totals>,
+    spells: Spells,
+    walks: ThreadWalks,
     pub events: u64,
 }
 
 impl Batch {
-    pub fn new(detail: u32) -> Self {
+    pub fn new(detail: u32, spells: Spells) -> Self {
         let (open, indices, names, calls, totals) = Default::default();
-        Self { detail, open, serial: 1, indices, names, name_bytes: 0, calls, totals, events: 0 }
+        Self {
+            detail,
+            open,
+            serial: 1,
+            indices,
+            names,
+            name_bytes: 0,
+            calls,
+            totals,
+            spells,
+            walks: ThreadWalks::default(),
+            events: 0,
+        }
     }
 
     fn index(&mut self, name: &[u8]) -> u32 {
@@ -73,7 +87,12 @@ impl Batch {
             open.index = (self.serial, file);
         }
         match self.totals.get_mut(file as usize) {
-            Some(totals) => totals.add(event, open.map_or(&mut unused, |it| &mut it.walk)),
+            Some(totals) => {
+                self.spells.add(event, open.as_ref().map_or(name, |open| &open.name));
+                let walk = open.map_or(&mut unused, |open| &mut open.walk);
+                self.walks.switch(event, walk);
+                totals.add(event, walk);
+            }
             None => self.calls.push(&Event { file, ..*event }),
         }
         if event.operation == Operation::Close {
@@ -85,6 +104,7 @@ impl Batch {
 
     pub fn is_full(&self) -> bool {
         self.detail == 2 && self.events >= EVENTS_MAX
+            || self.spells.is_full()
             || self.names.len() >= NAMES_MAX
             || self.name_bytes >= NAME_BYTES_MAX
     }
@@ -94,11 +114,13 @@ impl Batch {
         use std::mem::take;
         (self.serial, self.name_bytes, self.events) = (self.serial + 1, 0, 0);
         self.indices.clear();
+        self.walks = ThreadWalks::default();
         let calls = (self.detail == 2).then(|| take(&mut self.calls).finish());
         Chunk {
             names: take(&mut self.names),
             calls,
             totals: take(&mut self.totals),
+            spells: self.spells.take(),
             ..Chunk::default()
         }
     }

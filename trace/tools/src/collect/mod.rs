@@ -2,6 +2,7 @@
 //! writes the trace. It has its own session, so it outlives a job that is killed as a group.
 
 mod batch;
+mod kernel;
 mod output;
 mod probes;
 mod readings;
@@ -17,6 +18,7 @@ use std::sync::mpsc::{self, Receiver, TryRecvError};
 use bb_icf::Run;
 use rustix::fs::inotify;
 
+use self::kernel::KernelCounters;
 use self::output::Output;
 pub use self::output::{Outcome, host_name};
 pub use self::probes::Counters;
@@ -102,6 +104,7 @@ pub fn run(run: &Run, site: &Site, has_launcher: bool) {
         (Watch::new(run), Spools::new(run, &icf), Starts::new(site.obstacle));
     let mut probes = Probes::start(&icf.probes, has_launcher.then_some(site.counters));
     let (mut scanned_ns, mut active_ns, mut launcher_end_ns) = (0, now_ns(), None);
+    let mut kernel = KernelCounters::default();
     let started_ns = now_ns();
     reply(&output.outcome);
     loop {
@@ -119,6 +122,7 @@ pub fn run(run: &Run, site: &Site, has_launcher: bool) {
             spools.scan(&mut starts, &mut output);
             starts.judge(&gone, &mut output);
         }
+        kernel.sample(&spools, &mut output.of_host);
         spools.drain(&mut starts, &mut output);
         probes.deliver(&mut output, false);
         if launcher.is_some() || spools.count() > 0 || starts.is_waiting() {

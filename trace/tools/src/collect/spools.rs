@@ -1,6 +1,6 @@
 //! Finds and drains the spools of a run's processes on this host.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
@@ -16,7 +16,7 @@ use super::batch::Batch;
 use super::output::Output;
 use super::starts::{Starts, is_gone};
 use crate::clock::{SECOND_NS, now_ns};
-use crate::format::{Chunk, Process};
+use crate::format::{Chunk, Process, Spells};
 
 /// A mapped spool.
 struct Mapping {
@@ -117,7 +117,7 @@ impl Pending {
             Operation::Unseen => {
                 let (program, interface) = (text::path(&self.process.program), text::path(name));
                 output.note_missing_calls(format!(
-                    "'{program}' uses {interface}, whose reads and writes are not traced"
+                    "'{program}' uses {interface}, whose reads and writes the tracer cannot time"
                 ));
             }
             _ if !self.batch.add(event, name) => self.count_dropped(1, output),
@@ -182,13 +182,17 @@ impl<'a> Spools<'a> {
         self.all.len()
     }
 
+    pub fn pids(&self) -> BTreeSet<u32> {
+        self.all.values().map(|spool| spool.pending.process.pid).collect()
+    }
+
     fn open(&self, path: &Path) -> Option<(Identity, Spool)> {
         let mapping = Mapping::new(path)?;
         let (identity, program) = mapping.ring()?.identity()?;
         let Identity { pid, parent, rank, start_ns, .. } = identity;
         let pending = Pending {
             process: Process { pid, parent, rank, program, start_ns },
-            batch: Batch::new(self.detail),
+            batch: Batch::new(self.detail, Spells::new(pid, start_ns)),
             dropped: 0,
             is_listed: identity.is_traced && identity.is_exec,
             is_counted: false,

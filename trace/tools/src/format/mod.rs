@@ -3,6 +3,7 @@
 
 mod calls;
 mod member;
+mod spells;
 #[cfg(test)]
 mod tests;
 mod totals;
@@ -10,7 +11,8 @@ mod totals;
 pub use calls::{Calls, CallsWriter};
 pub use member::{Reader, VERSION, encode};
 use prost::Message;
-pub use totals::{Access, Count, SMALL_BYTES, Totals, Walk};
+pub use spells::{Spell, Spells};
+pub use totals::{Access, Count, SMALL_BYTES, ThreadWalks, Totals, Walk};
 
 /// The events of one process for a short time, or the samples and notes of one host.
 #[derive(Clone, PartialEq, Message)]
@@ -60,6 +62,16 @@ pub struct Chunk {
     /// One of the notes is about calls that the trace lacks.
     #[prost(bool, tag = "15")]
     pub lacks_calls: bool,
+    /// Beside `totals`: how long each thread waited.
+    #[prost(message, repeated, tag = "16")]
+    pub spells: Vec<Spell>,
+    /// The bytes that the kernel has read from storage for the host's processes, beyond those in
+    /// earlier chunks.
+    #[prost(uint64, tag = "17")]
+    pub kernel_read_bytes: u64,
+    /// The same for writes.
+    #[prost(uint64, tag = "18")]
+    pub kernel_write_bytes: u64,
 }
 
 impl Chunk {

@@ -2,6 +2,7 @@
 
 use bb_spool::{Event, Operation};
 use prost::Message;
+use rustc_hash::FxHashMap;
 
 /// A read or a write below this size is small.
 pub const SMALL_BYTES: u64 = 64 << 10;
@@ -51,6 +52,9 @@ pub struct Access {
     /// The highest end.
     #[prost(uint64, tag = "5")]
     pub end: u64,
+    /// The time of the calls below [`SMALL_BYTES`]. Older sums lack it.
+    #[prost(uint64, tag = "6")]
+    pub small_ns: u64,
 }
 
 /// The sums of a file or a process.
@@ -69,7 +73,32 @@ pub struct Totals {
 
 /// Where a process's last read and last write of a file ended, and how far each had skipped.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Walk([Option<(u64, u64)>; 2]);
+pub struct Walk {
+    thread: u32,
+    read: Option<(u64, u64)>,
+    write: Option<(u64, u64)>,
+}
+
+/// The walks that another thread has interrupted during a chunk, by file and thread.
+#[derive(Default)]
+pub struct ThreadWalks(FxHashMap<(u32, u32), Walk>);
+
+impl ThreadWalks {
+    /// Makes a file's `walk` that of the event's thread, unless the event continues it.
+    pub fn switch(&mut self, event: &Event, walk: &mut Walk) {
+        if walk.thread == event.thread || event.bytes == 0 {
+            return;
+        }
+        self.0.insert((event.file, walk.thread), *walk);
+        let last = if event.operation == Operation::Read { walk.read } else { walk.write };
+        if last.is_some_and(|(end, _)| end != event.offset)
+            && let Some(own) = self.0.get(&(event.file, event.thread))
+        {
+            *walk = *own;
+        }
+        walk.thread = event.thread;
+    }
+}
 
 /// A damaged trace may have any number.
 const fn add(sum: &mut u64, more: u64) {
@@ -132,8 +161,8 @@ impl Totals {
             errno: if is_missing { 0 } else { event.errno.into() },
         });
         let (access, last) = match event.operation {
-            Operation::Read if event.bytes > 0 => (&mut self.reads, &mut walk.0[0]),
-            Operation::Write if event.bytes > 0 => (&mut self.writes, &mut walk.0[1]),
+            Operation::Read if event.bytes > 0 => (&mut self.reads, &mut walk.read),
+            Operation::Write if event.bytes > 0 => (&mut self.writes, &mut walk.write),
             _ => return,
         };
         let (access, end) =
@@ -141,6 +170,9 @@ impl Totals {
         let class = (event.bytes.ilog2() as usize).min(SIZE_CLASSES - 1);
         access.include(event.offset, end, class + 1);
         add(&mut access.sizes[class], 1);
+        if event.bytes < SMALL_BYTES {
+            add(&mut access.small_ns, event.duration_ns);
+        }
         let gap = last.map_or(0, |(end, _)| event.offset.wrapping_sub(end));
         add(&mut access.sequential, (gap == 0).into());
         add(&mut access.strided, (gap != 0 && last.is_some_and(|it| it.1 == gap)).into());
@@ -160,6 +192,7 @@ impl Totals {
             own.sizes.iter_mut().zip(&other.sizes).for_each(|(sum, more)| add(sum, *more));
             add(&mut own.sequential, other.sequential);
             add(&mut own.strided, other.strided);
+            add(&mut own.small_ns, other.small_ns);
         }
     }
 

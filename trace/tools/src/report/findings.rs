@@ -1,6 +1,6 @@
 //! Findings in plain words, each with its remedy. docs/users/trace.md lists the thresholds.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bb_health::text::{bytes, counted, path};
 use bb_spool::Operation::{self, Read, Write};
@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::summary::{FileSums, Summary};
 use super::text::time;
-use crate::format::{Access, Count};
+use crate::format::{Access, Count, Spell};
 
 /// Fewer calls of a kind cost little on any file system.
 const MANY: u64 = 100;
@@ -127,16 +127,16 @@ fn small_transfers(summary: &Summary) -> impl Iterator<Item = Finding> {
                 && pattern(access) == wanted;
             let usual =
                 access.sizes.iter().zip(0..).max_by_key(|it| it.0).map_or(1, |it| 1_u64 << it.1);
-            is_match.then(|| (access.small(), usual))
+            let ns =
+                if access.small_ns > 0 { access.small_ns } else { file.totals.of(operation).ns };
+            is_match.then(|| (access.small(), usual, ns))
         };
         // The cache has removed this cost already.
         let is_cached = |file: &FileSums| file.totals.sum(Operation::is_of_cache).calls > 0;
-        let cost = |file: &FileSums| {
-            small(file).filter(|_| !is_cached(file)).map(|_| file.totals.of(operation).ns)
-        };
+        let cost = |file: &FileSums| small(file).filter(|_| !is_cached(file)).map(|(_, _, ns)| ns);
         about_files(summary, (kind, remedy), cost, |file| {
-            let ((small, usual), took) =
-                (small(file).unwrap_or_default(), time(file.totals.of(operation).ns));
+            let (small, usual, ns) = small(file).unwrap_or_default();
+            let took = time(ns);
             let sizes = format!("{} to {}", bytes(usual), bytes(usual * 2));
             format!("{} got {small} {words}, mostly of {sizes}. They took {took}.", subject(file))
         })
@@ -348,37 +348,23 @@ fn straggler(summary: &Summary) -> Option<Finding> {
     })
 }
 
-/// The time in writes, reads and other calls that has delayed the run, and whose it is. MPI ranks wait
-/// for the slowest. Other processes run one after another, except as far as they overlap.
-fn waiting(summary: &Summary, run_ns: u64) -> (String, [u64; 3]) {
-    let mut lanes = BTreeMap::<Option<u32>, [u64; 3]>::new();
-    for process in &summary.processes {
-        let sums = lanes.entry(process.rank).or_default();
-        *sums = std::array::from_fn(|at| sums[at].saturating_add(process.storage_ns[at]));
-    }
-    // A parent mostly waits for its children.
-    let parents: BTreeSet<_> = summary.processes.iter().map(|it| (&it.host, it.parent)).collect();
-    let workers = summary
-        .processes
-        .iter()
-        .filter(|it| it.rank.is_none() && !parents.contains(&(&it.host, it.pid)));
-    let lifetimes =
-        workers.fold(0_u64, |sum, it| sum.saturating_add(it.times.end - it.times.start));
-    let in_parallel = percent(lifetimes, run_ns).max(100);
-    lanes.entry(None).and_modify(|sums| *sums = sums.map(|ns| percent(ns, in_parallel)));
-    let (rank, sums) = lanes.into_iter().max_by_key(|it| total(it.1)).unwrap_or_default();
-    (rank.map_or("The run".to_owned(), |rank| format!("Rank {rank}, the slowest,")), sums)
-}
-
-fn total(times: [u64; 3]) -> u64 {
-    times.into_iter().fold(0, u64::saturating_add)
-}
-
 /// Whether faster storage would help.
 fn verdict(summary: &Summary) -> Option<Finding> {
     let run_ns = summary.span().end - summary.span().start;
-    let (who, times @ [writes, reads, names]) = waiting(summary, run_ns);
-    let (ns, maps) = (total(times).min(run_ns), summary.totals.of(Operation::Map).calls > 0);
+    let (rank, waited) = summary.waiting().slowest();
+    let who = rank.map_or("The run".to_owned(), |rank| format!("Rank {rank}, the slowest,"));
+    let Spell { write_ns: writes, read_ns: reads, other_ns: names, .. } = waited;
+    let ns = waited.waited_ns().min(run_ns);
+    if super::unseen::warnings(summary).next().is_some() {
+        return Some(Finding {
+            kind: "incomplete",
+            text: "The kernel has counted I/O that the trace lacks, so there is no verdict.".into(),
+            remedy: "Compare the run's time with that of a run on a mount of the buffer.",
+            file: None,
+            ns,
+        });
+    }
+    let maps = summary.totals.of(Operation::Map).calls > 0;
     let (kind, most, remedy) = match percent(ns, run_ns) {
         ..BOUND_PERCENT if summary.lacks_calls || summary.dropped > 0 => (
             "incomplete",

@@ -11,6 +11,8 @@ mod summary;
 #[cfg(test)]
 mod tests;
 mod text;
+mod unseen;
+mod waiting;
 
 pub use export::{Table, chrome, csv};
 pub use html::html;

@@ -25,6 +25,10 @@ pub struct Filter {
 }
 
 impl Filter {
+    pub(super) fn is_whole(&self) -> bool {
+        self.window.is_none() && self.files == Selection::default()
+    }
+
     pub(super) fn has_time(&self, wall_ns: u64) -> bool {
         self.window.as_ref().is_none_or(|window| window.contains(&wall_ns))
     }
@@ -90,8 +94,7 @@ impl Source<'_> {
             let _: () = summary.add(chunk, &self.filter);
             Ok(())
         })?;
-        let is_filtered = self.filter.window.is_some() || self.filter.files != Selection::default();
-        if is_filtered && summary.files.is_empty() && !summary.has_extents() {
+        if !self.filter.is_whole() && summary.files.is_empty() && !summary.has_extents() {
             summary
                 .note("no call matches --file, --from and --to; --file needs detail 1 or 2".into());
         }

@@ -9,9 +9,10 @@ use bb_spool::{Event, Operation};
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::Filter;
-use crate::format::{Chunk, Extent, Totals, Walk};
+use super::waiting::Waiting;
+use crate::format::{Chunk, Extent, Spell, Spells, ThreadWalks, Totals, Walk};
 
-/// With these limits a summary stays below about 400 MB. Further files are counted together, and
+/// With these limits a summary stays below about 600 MB. Further files are counted together, and
 /// so are further processes.
 const FILES_MAX: usize = 300_000;
 const NAME_BYTES_MAX: usize = 64 << 20;
@@ -20,6 +21,8 @@ const USES_MAX: usize = 2_000_000;
 const NOTES_MAX: usize = 200;
 const SERIES_MAX: usize = 20_000;
 const EXTENTS_MAX: usize = 1_000_000;
+/// The collector notices the end of a process about this late.
+const END_DELAY_NS: u64 = 10_000_000;
 /// These are no paths.
 const OTHER_FILES: &[u8] = b"(further files)";
 const OTHER_PROCESSES: &[u8] = b"(further processes)";
@@ -61,9 +64,9 @@ pub struct ProcessSums {
     pub has_ended: bool,
     pub dropped: u64,
     pub totals: Totals,
-    /// The time of its writes, its reads and its other calls. Locks, devices and the kernel's files
-    /// do not count.
-    pub storage_ns: [u64; 3],
+    spells: Spells,
+    /// Its latest spell, if only one thread made calls then.
+    last_spell: Option<Spell>,
 }
 
 /// A host, a probe, a unit and a figure.
@@ -93,6 +96,10 @@ pub struct Summary {
     pub(super) has_only_sums: bool,
     /// A program or some of its transfers were not traced.
     pub(super) lacks_calls: bool,
+    /// The kernel's counters, unless the report has a filter.
+    pub(super) kernel_read_bytes: u64,
+    pub(super) kernel_write_bytes: u64,
+    waiting: Waiting,
     /// By host: the collectors that have begun, less those that have ended.
     collectors: BTreeMap<Vec<u8>, i64>,
     file_indices: FxHashMap<Rc<[u8]>, usize>,
@@ -179,7 +186,8 @@ impl Summary {
                 has_ended: false,
                 dropped: 0,
                 totals: Totals::default(),
-                storage_ns: [0; 3],
+                spells: Spells::default(),
+                last_spell: None,
             });
             index
         }))
@@ -213,18 +221,6 @@ impl Summary {
         let (file, process) = (&mut self.files[file], &mut self.processes[process]);
         file.processes += u32::from(is_new(false));
         file.writers += u32::from(totals.writes.is_some() && is_new(true));
-        if file.is_stored() || file.name.is_empty() || *file.name == *OTHER_FILES {
-            let class = |operation: Operation| match operation {
-                Operation::Write | Operation::Sync | Operation::Allocate => Some(0),
-                Operation::Read => Some(1),
-                _ => (operation != Operation::Lock && !operation.is_of_cache()).then_some(2),
-            };
-            for count in &totals.counts {
-                if let Some(at) = Operation::from_number(count.operation).and_then(class) {
-                    process.storage_ns[at] = process.storage_ns[at].saturating_add(count.ns);
-                }
-            }
-        }
         [&mut file.totals, &mut process.totals, &mut self.totals]
             .into_iter()
             .for_each(|it| it.merge(totals));
@@ -232,6 +228,7 @@ impl Summary {
 
     fn add_calls(&mut self, process: usize, chunk: &Chunk, filter: &Filter) {
         let mut sums: Vec<Option<(usize, Totals)>> = vec![None; chunk.names.len()];
+        let mut walks = ThreadWalks::default();
         for event in filter.events(chunk) {
             let name = &chunk.names[event.file as usize];
             let (file, totals) = sums[event.file as usize]
@@ -240,6 +237,8 @@ impl Summary {
             if file.walk.0 != process || event.operation == Operation::Open {
                 file.walk = (process, Walk::default());
             }
+            self.processes[process].spells.add(&event, name);
+            walks.switch(&event, &mut file.walk.1);
             totals.add(&event, &mut file.walk.1);
             let Event { start_ns, duration_ns, offset, bytes, .. } = event;
             include(&mut file.times, start_ns, start_ns.saturating_add(duration_ns));
@@ -254,6 +253,11 @@ impl Summary {
 
     fn add_of_host(&mut self, chunk: &Chunk, filter: &Filter) {
         self.lacks_calls |= chunk.lacks_calls;
+        if filter.is_whole() {
+            self.kernel_read_bytes = self.kernel_read_bytes.saturating_add(chunk.kernel_read_bytes);
+            self.kernel_write_bytes =
+                self.kernel_write_bytes.saturating_add(chunk.kernel_write_bytes);
+        }
         if chunk.process.is_none()
             && chunk.is_first != chunk.has_ended
             && self.collectors.len() < PROCESSES_MAX
@@ -309,6 +313,10 @@ impl Summary {
         let [start, end] = [process.start_ns, chunk.end_ns]
             .map(|it| chunk.wall_ns(it).min(window.end).max(window.start));
         let sums = &mut self.processes[index];
+        if sums.times.end == 0 {
+            sums.spells = Spells::new(process.pid, start);
+        }
+        let mut of_sums = Spell::idle(start.max(sums.times.end), end);
         include(&mut sums.times, start, end);
         include(&mut self.times, start, end);
         sums.has_ended |= chunk.has_ended;
@@ -322,8 +330,54 @@ impl Summary {
             if is_selected {
                 let file = self.enter_file(name);
                 self.add_totals(index, file, totals);
+                for count in &totals.counts {
+                    if let Some(operation) = Operation::from_number(count.operation) {
+                        of_sums.add(operation, name, count.ns);
+                    }
+                }
             }
         }
+        self.add_spells(index, chunk, filter, of_sums);
+    }
+
+    /// `of_sums` stands in for the spells that older traces lack, and that no filter can divide.
+    fn add_spells(&mut self, process: usize, chunk: &Chunk, filter: &Filter, of_sums: Spell) {
+        let process = &mut self.processes[process];
+        let mut spells = process.spells.take();
+        if chunk.has_ended {
+            process.spells = Spells::default();
+        }
+        if filter.is_whole() && !chunk.spells.is_empty() {
+            spells.extend(chunk.spells.iter().map(|spell| Spell {
+                start_ns: chunk.wall_ns(spell.start_ns),
+                end_ns: chunk.wall_ns(spell.end_ns),
+                ..*spell
+            }));
+        } else if of_sums.waited_ns() > 0 {
+            spells.push(of_sums);
+        }
+        if spells.is_empty() {
+            return;
+        }
+        let previous = process.last_spell.take();
+        if spells.len() == 1 {
+            process.last_spell = spells.pop();
+        }
+        for spell in spells.into_iter().chain(previous) {
+            self.waiting.add(process.rank, spell);
+        }
+    }
+
+    /// All spells. The last one of a process includes the work after its last call.
+    pub(super) fn waiting(&self) -> Waiting {
+        let mut waiting = self.waiting.clone();
+        for process in &self.processes {
+            if let Some(spell) = process.last_spell {
+                let end_ns = spell.end_ns.max(process.times.end.saturating_sub(END_DELAY_NS));
+                waiting.add(process.rank, Spell { end_ns, ..spell });
+            }
+        }
+        waiting
     }
 
     /// The files, those with the most time first.
@@ -381,6 +435,7 @@ impl Summary {
         own.into_iter()
             .filter(|it| it.0 > 0)
             .map(|it| it.1)
+            .chain(super::unseen::warnings(self))
             .chain(self.notes.iter().cloned())
             .collect()
     }

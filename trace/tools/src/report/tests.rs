@@ -89,3 +89,61 @@ fn verdict_and_straggler_follow_the_time_in_calls() {
         ["write_bound", "straggler"]
     );
 }
+
+const MS: u64 = 1_000_000;
+
+/// The verdict's share in percent, for a run of 20 s. In each second, each of 16 workers makes the
+/// call that `call_ms` places within that second.
+fn share(are_threads: bool, call_ms: fn(u64) -> std::ops::Range<u64>) -> u64 {
+    let mut summary = Summary::default();
+    let workers: Vec<u32> = (0..16).collect();
+    for second in 0..20 {
+        for threads in workers.chunks(if are_threads { 16 } else { 1 }) {
+            let mut writer = CallsWriter::default();
+            for &thread in threads {
+                let times = call_ms(thread.into());
+                let start_ns = (second * 1_000 + times.start) * MS;
+                let duration_ns = (times.end - times.start) * MS;
+                writer.push(&Event {
+                    thread,
+                    start_ns,
+                    duration_ns,
+                    ..call(Operation::Write, 0, 1)
+                });
+            }
+            let chunk = Chunk {
+                process: Some(Process { pid: threads[0], ..Process::default() }),
+                names: vec![b"/f".to_vec()],
+                calls: Some(writer.finish()),
+                end_ns: (second + 1) * 1_000 * MS,
+                ..Chunk::default()
+            };
+            summary.add(&chunk, &Filter::default());
+        }
+    }
+    findings(&summary)[0].ns.div_ceil(200 * MS)
+}
+
+#[test]
+fn verdict_has_the_known_share_of_threads_and_processes() {
+    for are_threads in [false, true] {
+        let together = share(are_threads, |_| 950..1_000);
+        assert!((5..=6).contains(&together), "{together}");
+        let staggered = share(are_threads, |worker| worker * 40..worker * 40 + 50);
+        assert!((5..=8).contains(&staggered), "{staggered}");
+        let beside_idle = share(are_threads, |worker| if worker == 0 { 200..1_000 } else { 0..0 });
+        assert_eq!(beside_idle, 80);
+    }
+    let in_turns = share(true, |worker| worker * 60..worker * 60 + 50);
+    assert_eq!(in_turns, 80);
+}
+
+#[test]
+fn threads_write_in_order_to_their_own_parts_or_to_a_shared_end() {
+    let offsets: [fn(u64) -> u64; 2] = [|at| ((at % 3).pow(2) << 30) + at / 3 * 100, |at| at * 100];
+    for offset in offsets {
+        let write =
+            |at: u32| Event { thread: at % 3, ..call(Operation::Write, offset(at.into()), 100) };
+        assert_eq!(kinds(1, |_| (0..200).map(write))[1..], ["small_writes"]);
+    }
+}
