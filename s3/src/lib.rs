@@ -21,6 +21,7 @@ mod xml;
 pub use bucket::Bucket;
 pub use error::Error;
 pub use location::Location;
+pub use multipart::{UnfinishedUpload, is_etag_of};
 pub use names::check_key;
 pub use object::{Object, Page};
 pub use profile::VARIABLES;

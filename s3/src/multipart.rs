@@ -16,6 +16,20 @@ const PARTS_MAX: usize = 10_000;
 /// Some servers are silent while they join the parts.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// A multipart upload that can be continued.
+pub struct UnfinishedUpload {
+    /// Its id.
+    pub id: String,
+    /// The ETags of its parts, by their numbers.
+    pub etags: BTreeMap<u16, String>,
+}
+
+/// Whether a part with this ETag holds `data`. With some kinds of encryption on the server, an ETag
+/// is no checksum, and the result is always false.
+pub fn is_etag_of(etag: &str, data: &[u8]) -> bool {
+    u128::from_str_radix(unquoted(etag), 16) == Ok(u128::from_be_bytes(Md5::digest(data).into()))
+}
+
 impl Bucket {
     /// Starts a multipart upload, and returns its id. An existing object stays until the upload
     /// is completed. `metadata` has the limits of [`put`](Self::put).
@@ -84,6 +98,42 @@ impl Bucket {
     /// nanoseconds since 1970. The server's clock decides, to the second. If the server does
     /// not report when an upload began, its oldest part counts, and an upload without parts stays.
     pub fn abort_uploads(&self, key: &str, since_ns: i64) -> Result<(), Error> {
+        self.visit_uploads(key, since_ns, |id| self.abort_upload(key, id))
+    }
+
+    /// The upload that [`abort_uploads`](Self::abort_uploads) would discard, if there is exactly one.
+    pub fn unfinished_upload(
+        &self,
+        key: &str,
+        since_ns: i64,
+    ) -> Result<Option<UnfinishedUpload>, Error> {
+        let mut ids = Vec::new();
+        self.visit_uploads(key, since_ns, |id| {
+            ids.push(id.to_owned());
+            Ok(())
+        })?;
+        let [id] = &ids[..] else { return Ok(None) };
+        let mut etags = BTreeMap::new();
+        loop {
+            let marker = etags.keys().next_back().map(u16::to_string);
+            let mut request = upload_request("list the parts of", Method::Get, key, id)?;
+            request.query.extend(marker.as_deref().map(|marker| ("part-number-marker", marker)));
+            let known = etags.len();
+            etags.extend(self.client.call(&request, |reply| {
+                xml::parts(&client::result(&mut reply?)?).map_err(Failure::malformed)
+            })?);
+            if etags.len() == known {
+                return Ok(Some(UnfinishedUpload { id: id.clone(), etags }));
+            }
+        }
+    }
+
+    fn visit_uploads(
+        &self,
+        key: &str,
+        since_ns: i64,
+        mut visit: impl FnMut(&str) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         check_key(key)?;
         let since_ns = since_ns.saturating_sub(since_ns.rem_euclid(SECOND_NS));
         let mut marker: Option<(String, String)> = None;
@@ -107,7 +157,7 @@ impl Bucket {
             })?;
             for upload in page.uploads.iter().filter(|upload| upload.key == key) {
                 if self.start_ns(upload)?.is_some_and(|start_ns| start_ns >= since_ns) {
-                    self.abort_upload(key, &upload.id)?;
+                    visit(&upload.id)?;
                 }
             }
             marker = page.next;

@@ -86,6 +86,20 @@ pub(crate) fn oldest_part_ns(text: &str) -> Result<Option<i64>, String> {
     })
 }
 
+/// The numbers and ETags on a page of ListParts.
+pub(crate) fn parts(text: &str) -> Result<Vec<(u16, String)>, String> {
+    parse(text, "ListPartsResult", |root| {
+        let part = |node| {
+            let number = required(node, "PartNumber")?
+                .trim()
+                .parse()
+                .map_err(|_| "PartNumber is not a number")?;
+            Ok((number, unquoted(required(node, "ETag")?).to_owned()))
+        };
+        children(root, "Part").map(part).collect()
+    })
+}
+
 pub(crate) fn upload_id(text: &str) -> Result<String, String> {
     parse(text, "InitiateMultipartUploadResult", |root| Ok(required(root, "UploadId")?.to_owned()))
 }

@@ -32,6 +32,56 @@ trees() {
     has_no_temporary
 }
 
+attributes_of() (cd "$1" && getfattr -d -m '^(user|system)' . sub sub/file)
+
+extended_attributes() {
+    mkdir -p marked/sub
+    echo data >marked/sub/file
+    setfattr -n user.origin -v 0x00ff marked/sub marked/sub/file
+    setfacl -m u:4300:rx,d:g:4301:rx marked/sub
+    setfacl -m u::r,u:4300:rw marked/sub/file
+    transfer ./marked bb:/marked
+    transfer bb:/marked ./marked-back
+    same "$(attributes_of marked-back)" "$(attributes_of marked)"
+}
+
+# Stores into a dirty mapping change no time, and a writer can set the mtime back.
+changing_source() {
+    mkdir changing
+    python3 - <<'END'
+import mmap, os, subprocess, time
+size = 16 << 20
+fd = os.open("mapped", os.O_RDWR | os.O_CREAT)
+os.ftruncate(fd, size)
+mapping = mmap.mmap(fd, size)
+mapping[:] = b"A" * size
+job = subprocess.Popen("bbctl transfer --wait --bandwidth 8MiB ./mapped ./changing/".split())
+while not os.listdir("changing") and job.poll() is None:
+    time.sleep(0.02)
+mapping[:] = b"B" * size
+assert job.wait() == 0
+assert open("changing/mapped", "rb").read().count(b"A") in (0, size)
+END
+    for text in short 'much longer'; do
+        echo "$text" >fixed
+        touch -d 2020-02-02 fixed
+        transfer --update --in-transit cat ./fixed ./changing/
+        cmp fixed changing/fixed
+    done
+}
+
+removed_source() {
+    local id
+    mkdir -p shrinking/sub
+    random 20000000 shrinking/sub/large
+    id=$(bbctl transfer --bandwidth 1MB ./shrinking ./shrunk)
+    await compgen -G 'shrunk/sub/.bbtransfer-*'
+    movers | xargs kill -KILL
+    rm -r shrinking/sub
+    bbctl ops wait "$id"
+    has_no_temporary
+}
+
 in_place() {
     random 3000000 data
     bbctl cp data bb:/data

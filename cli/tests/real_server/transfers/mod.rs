@@ -95,6 +95,12 @@ fn real_transfers_keep_trees_between_all_tiers() {
 }
 
 #[test]
+fn real_transfers_keep_attributes_and_notice_changed_sources() {
+    let Some(site) = Site::start(1, true) else { return };
+    site.run("extended_attributes; changing_source; removed_source");
+}
+
+#[test]
 fn real_transfers_reach_other_hosts_and_read_once() {
     let Some(site) = Site::start(1, true) else { return };
     site.run("broadcast; between_hosts; missing_mover");
@@ -163,7 +169,7 @@ fn real_transfers_use_s3() {
     let s3 = S3Server::start().unwrap();
     site.environment = s3.environment();
     site.environment.push(("BUCKET".to_owned(), s3.bucket().to_owned()));
-    site.run("objects");
+    site.run("objects; resumed_upload");
 }
 
 #[test]

@@ -46,6 +46,32 @@ foreign_keys() {
     same "$(find outside inner -mindepth 1 -not -path 'inner/keys*'; find . -name escaped -not -path './inner/keys/*')" ""
 }
 
+# The unfinished uploads of the bucket.
+uploads() {
+    curl -s --noproxy '*' --aws-sigv4 "aws:amz:$AWS_REGION:s3" \
+        --user "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" --header 'x-amz-content-sha256: UNSIGNED-PAYLOAD' \
+        "$AWS_ENDPOINT_URL/$BUCKET?uploads=" | grep -o '<UploadId>[^<]*'
+}
+
+resumed_upload() {
+    local id upload
+    random 30000000 resumed
+    id=$(bbctl transfer --in-transit "sh -c 'cat; touch sent; until [ -e go ]; do sleep 0.1; done'" \
+        --bandwidth 10MB ./resumed archive:/resumed)
+    await test -e sent
+    upload=$(uploads)
+    movers | xargs kill -TERM
+    await has_no_mover
+    rm sent
+    bbctl ops wait "$id" &
+    await test -e sent
+    same "$(uploads)" "$upload"
+    touch go
+    wait $!
+    transfer archive:/resumed ./resumed-back
+    cmp resumed resumed-back
+}
+
 many_objects() {
     define_tiers
     mkdir many

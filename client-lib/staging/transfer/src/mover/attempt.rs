@@ -15,7 +15,7 @@ use bb_proto::transfer::{
 use bb_runtime::limiter::{Rate, TokenBucket, WaitMeter};
 use bb_runtime::sync::{Notify, Semaphore};
 use bb_runtime::{Instant, Rt, ThreadPool};
-use bb_staging::error::{Error, Result};
+use bb_staging::error::{Error, Result, invalid};
 use bb_staging::residency::visit::Interruption;
 use bb_staging::text::counted;
 use futures_util::future::{Either, FutureExt, select};
@@ -27,7 +27,8 @@ use crate::plan::{Plan, Request, Share, Step, TEMPORARY_PREFIX};
 use crate::queue::Queue;
 
 /// The memory for the data of all files in flight.
-pub const MEMORY_BYTES: u64 = 128 << 20;
+const MEMORY_BYTES_DEFAULT: u64 = 256 << 20;
+const MEMORY_BYTES_MIN: u64 = 64 << 20;
 /// Threads for S3's requests and for the pipes of programs, which all block.
 const THREADS_MAX: usize = 128;
 const PROGRAMS_MAX: usize = 8;
@@ -40,6 +41,17 @@ const ERRORS_SHOWN_MAX: usize = 5;
 const OUTAGES_MAX: u32 = 16;
 const OUTAGES: [i32; 6] =
     [libc::ETIMEDOUT, libc::ENOTCONN, libc::ECONNREFUSED, libc::EIO, libc::ENOSPC, libc::EDQUOT];
+
+fn memory_setting() -> Result<u64> {
+    let text = std::env::var("BB_MOVER_MEMORY").unwrap_or_default();
+    if text.trim().is_empty() {
+        return Ok(MEMORY_BYTES_DEFAULT);
+    }
+    match bb_proto::bb_conf::parse_size(&text) {
+        Ok(..MEMORY_BYTES_MIN) => Err(invalid("BB_MOVER_MEMORY must be at least 64MiB")),
+        bytes => bytes.map_err(|why| invalid(format!("BB_MOVER_MEMORY: {why}"))),
+    }
+}
 
 /// One of the transfer's limits.
 struct Pace {
@@ -81,6 +93,7 @@ pub struct Attempt<'a> {
     pub local: Rc<Cluster>,
     pub threads: ThreadPool,
     pub memory: Semaphore,
+    pub memory_bytes: u64,
     pub programs: Semaphore,
     progress: Cell<Progress>,
     /// The files and bytes that a walk ahead of the work has found.
@@ -89,6 +102,7 @@ pub struct Attempt<'a> {
     operations: Pace,
     lease_end: Cell<Instant>,
     is_stopped: Cell<bool>,
+    is_cancelled: Cell<bool>,
     on_stop: Notify,
     /// The calls of `until_stopped` so far.
     waits: Cell<u64>,
@@ -108,6 +122,7 @@ impl<'a> Attempt<'a> {
         umask: u32,
     ) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let memory_bytes = memory_setting().unwrap_or(MEMORY_BYTES_DEFAULT);
         Self {
             request: &plan.request,
             share: plan.shares().nth(grant.part as usize),
@@ -118,7 +133,8 @@ impl<'a> Attempt<'a> {
             clusters: queue.clusters.for_job(&status.transfer.job),
             local: queue.cluster.clone(),
             threads: ThreadPool::new("transfer", THREADS_MAX, usize::MAX),
-            memory: Semaphore::new(MEMORY_BYTES),
+            memory: Semaphore::new(memory_bytes),
+            memory_bytes,
             programs: Semaphore::new(cores.min(PROGRAMS_MAX) as u64),
             progress: Cell::default(),
             expected: Cell::default(),
@@ -126,6 +142,7 @@ impl<'a> Attempt<'a> {
             operations: Pace::new(),
             lease_end: Cell::default(),
             is_stopped: Cell::new(false),
+            is_cancelled: Cell::new(false),
             on_stop: Notify::new(),
             waits: Cell::new(0),
             on_renewal: Notify::new(),
@@ -138,6 +155,9 @@ impl<'a> Attempt<'a> {
 
     /// Runs the steps. Returns the outcome, with the errors or the note.
     pub async fn run(&self) -> (Outcome, String) {
+        if let Err(why) = memory_setting() {
+            self.note(format!("{why}; the default was used"));
+        }
         // The first renewal brings the limits.
         let _ = self.await_lease().await;
         self.remove_scratch().await;
@@ -175,6 +195,7 @@ impl<'a> Attempt<'a> {
         self.lease_end.set(sent + Duration::from_millis(LEASE_MS.into()) * 4 / 5);
         self.on_renewal.notify_all();
         if reply.must_stop {
+            self.is_cancelled.set(true);
             self.stop();
         }
     }
@@ -204,6 +225,11 @@ impl<'a> Attempt<'a> {
 
     pub fn is_stopped(&self) -> bool {
         self.is_stopped.get()
+    }
+
+    /// Whether the attempt has stopped in such a way that another one follows.
+    pub fn will_resume(&self) -> bool {
+        self.is_stopped() && !self.is_cancelled.get() && self.outages.get() < OUTAGES_MAX
     }
 
     /// Returns when the attempt stops.

@@ -10,6 +10,7 @@ use bb_staging::store::tree::Kind;
 use futures_util::stream::StreamExt;
 
 use super::attempt::Attempt;
+use super::extended::Extended;
 use super::file::{self, Destination, Source};
 use super::place::{FileName, Item, Place, is_missing, new_attributes};
 use super::program::{self, Input, Output};
@@ -165,8 +166,16 @@ impl<'a> Job<'a> {
                         .map_err(target.place.cannot("write"))?;
                 }
                 attempt.count(|progress| progress.files_total += 1);
-                let written =
-                    file::deliver(attempt, data, facts, None, &targets, ready(Ok(()))).await;
+                let written = file::deliver(
+                    attempt,
+                    data,
+                    facts,
+                    &Extended::default(),
+                    None,
+                    &targets,
+                    ready(Ok(())),
+                )
+                .await;
                 attempt.count_file(written.and(sync_parents(&targets).await).map(|()| true));
                 Ok(())
             }
@@ -244,7 +253,14 @@ impl<'a> Job<'a> {
     ) -> Result<bool> {
         let (attempt, place) = (self.attempt, self.source.join(&item.relative));
         let (ranges, operations) = (self.ranges, self.operations);
-        let mut source = Source { place, item, ranges, operations, counted: Cell::new(0) };
+        let mut source = Source {
+            place,
+            item,
+            ranges,
+            operations,
+            counted: Cell::new(0),
+            checksum: Cell::default(),
+        };
         let size = if source.item.kind == Kind::File { source.size() } else { 0 };
         attempt.count(|it| {
             (it.files_total, it.bytes_total) =
@@ -295,6 +311,13 @@ impl<'a> Job<'a> {
             }
         }
         if attempt.is_too_young(source.item.facts.mtime_ns) {
+            return Ok(false);
+        }
+        if let Place::Object(object) = &source.place
+            && source.item.facts.size == 0
+            && !source.item.relative.is_empty()
+            && object.is_folder(attempt).await.map_err(source.place.cannot("read"))?
+        {
             return Ok(false);
         }
         if source.item.kind == Kind::Link {

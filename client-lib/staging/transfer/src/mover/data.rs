@@ -21,6 +21,22 @@ pub struct Chunk {
 /// The chunks of a file in order. A gap is a hole. An empty chunk has the file's size, and ends it.
 pub type Data<'a> = LocalBoxStream<'a, Result<Chunk>>;
 
+/// The checksum of the chunks that were read so far.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub struct Checksum {
+    crc: u32,
+    pub is_whole: bool,
+}
+
+impl Checksum {
+    pub fn with(self, chunk: &Chunk) -> Self {
+        Self {
+            crc: bb_erasure::crc32c_append(self.crc, &chunk.data),
+            is_whole: chunk.data.is_empty(),
+        }
+    }
+}
+
 /// The error for a source that has changed during its copy.
 pub fn changed() -> Error {
     Error::new(libc::ESTALE, "the file has changed during the transfer")

@@ -12,11 +12,13 @@ use bb_staging::store;
 use bb_staging::store::location::Location;
 use bb_staging::store::open_file::{CHUNK_BYTES, OpenFile};
 use bb_staging::store::tree::SourceAttributes;
+use futures_util::stream::StreamExt;
 use rustix::fs::{Advice, fadvise};
 
 use super::attempt::Attempt;
 use super::data::Chunk;
-use super::place::FileName;
+use super::extended::Extended;
+use super::place::{FileName, Place};
 use super::residency;
 use crate::plan::Actions;
 
@@ -36,6 +38,24 @@ pub async fn temporary_name(attempt: &Attempt<'_>, target: &FileName) -> FileNam
         remove(&name(earlier)).await;
     }
     name(attempt.grant.attempt)
+}
+
+/// Removes the temporary files of earlier attempts from a tree. Their sources may be gone by now.
+pub async fn remove_earlier(attempt: &Attempt<'_>, root: &Place) {
+    let Place::File(directory) = root else { return };
+    let prefix = format!("{}-", attempt.temporary_prefix());
+    let number_of = |path: &[u8]| {
+        let name = str::from_utf8(path.rsplit(|byte| *byte == b'/').next()?).ok()?;
+        name.strip_prefix(&prefix)?.split_once('-')?.0.parse::<u32>().ok()
+    };
+    let mut items = root.walk_all(attempt);
+    while let Some(item) = items.next().await.filter(|_| !attempt.is_stopped()) {
+        if let Ok(item) = item
+            && number_of(&item.relative).is_some_and(|number| number < attempt.grant.attempt)
+        {
+            remove(&directory.with(directory.at.join(&item.relative))).await;
+        }
+    }
 }
 
 async fn remove(name: &FileName) {
@@ -159,6 +179,7 @@ impl Draft {
         attempt: &Attempt<'_>,
         size: u64,
         facts: SourceAttributes,
+        extended: &Extended,
         actions: &Actions,
     ) -> Result<()> {
         // In a write-back tree, a sync would publish the temporary name. A later one is atomic too.
@@ -167,7 +188,7 @@ impl Draft {
         let actions = if is_deferred { &deferred } else { actions };
         let finished = async {
             self.complete(size).await?;
-            self.temporary.set_attributes(facts).await?;
+            extended.finish(attempt, &self.temporary, &self.target, facts).await?;
             if let OpenFile::Buffer(file) = &self.file {
                 for action in
                     actions.before_rename.iter().filter(|_| !self.target.cluster.is_scratch)

@@ -6,20 +6,25 @@ use std::pin::pin;
 
 use bb_staging::error::{Error, Result, invalid};
 use bb_staging::store;
-use bb_staging::store::open_file::buffer_bytes;
+use bb_staging::store::open_file::{CHUNK_BYTES, buffer_bytes};
 use bb_staging::store::tree::{Kind, SourceAttributes};
 use futures_util::future::{join, join_all};
 use futures_util::stream::{StreamExt, TryStreamExt};
 
-use super::attempt::{Attempt, MEMORY_BYTES};
-use super::data::{Chunk, Data, changed, next, read_file, selected_bytes};
+use super::attempt::Attempt;
+use super::data::{Checksum, Chunk, Data, changed, next, read_file, selected_bytes};
 use super::draft::{self, Draft};
-use super::object::{self, SECOND_NS};
-use super::place::{Item, Place};
+use super::extended::Extended;
+use super::object::SECOND_NS;
+use super::place::{FileName, Item, Place};
 use super::program::{self, Input};
 use super::upload::Upload;
 use super::{discard, residency};
 use crate::plan::{Actions, Operation};
+
+/// A store into a mapping changes no time while its page is dirty, which lasts up to 35 s by the
+/// kernel's defaults. A file that has changed this recently is read twice.
+const RECENT_NS: i64 = 60 * SECOND_NS;
 
 /// Where a file goes.
 #[derive(Clone)]
@@ -38,6 +43,8 @@ pub struct Source<'a> {
     pub operations: &'a [Operation],
     /// The bytes that have been added to the progress.
     pub counted: Cell<u64>,
+    /// Of the data that the latest copy has read.
+    pub checksum: Cell<Checksum>,
 }
 
 /// Whether a target has the modification time of its source. If the times have only seconds, the
@@ -102,11 +109,18 @@ impl Source<'_> {
         };
         // S3 reports the time of an upload in seconds.
         let slack_ns = if matches!(target.place, Place::Object(_)) { SECOND_NS - 1 } else { 0 };
-        let is_resumed =
-            attempt.grant.attempt > 1 && found.ctime_ns + slack_ns >= attempt.started_ns;
+        let written_ns = found.ctime_ns + slack_ns;
+        let is_resumed = attempt.grant.attempt > 1
+            && written_ns >= attempt.started_ns.max(self.item.facts.ctime_ns);
+        // The size of a program's output says nothing about its input.
+        let has_contents = if attempt.request.operations.is_empty() {
+            found.size == self.size()
+        } else {
+            found.ctime_ns >= self.item.facts.ctime_ns
+        };
         let is_current = (attempt.request.is_update || is_resumed)
             && has_time_of(&found, &self.item.facts)
-            && (found.size == self.size() || !attempt.request.operations.is_empty());
+            && has_contents;
         if let (true, Place::File(name)) = (is_current, &target.place) {
             Box::pin(residency::act_on_name(attempt, name, &target.actions.all())).await?;
         }
@@ -114,17 +128,18 @@ impl Source<'_> {
     }
 
     /// The data, at the pace of the transfer's limits.
-    fn read<'a>(&'a self, attempt: &'a Attempt<'_>) -> Data<'a> {
+    fn read<'a>(&'a self, attempt: &'a Attempt<'_>, window_bytes: usize) -> Data<'a> {
         let data = match &self.place {
             Place::File(name) => {
                 read_file(name.clone(), self.item.facts, self.ranges, self.operations.is_empty())
             }
-            Place::Object(object) => object.read(attempt, &self.item, self.ranges),
+            Place::Object(object) => object.read(attempt, &self.item, self.ranges, window_bytes),
         };
         let paced = data.map_err(self.place.cannot("read")).and_then(async |chunk: Chunk| {
             if !chunk.data.is_empty() {
                 attempt.pace(chunk.data.len() as u64).await;
             }
+            self.checksum.update(|checksum| checksum.with(&chunk));
             self.reach(attempt, chunk.offset + chunk.data.len() as u64);
             Ok(chunk)
         });
@@ -132,7 +147,7 @@ impl Source<'_> {
     }
 
     /// The data after all programs.
-    async fn transformed<'a>(&'a self, attempt: &'a Attempt<'_>) -> Data<'a> {
+    async fn transformed<'a>(&'a self, attempt: &'a Attempt<'_>, window_bytes: usize) -> Data<'a> {
         let path =
             self.operations.first().filter(|it| it.has(Operation::INPUT) && self.ranges.is_empty());
         let input = match path.and_then(|operation| program::direct_path(operation, &self.place)) {
@@ -140,18 +155,37 @@ impl Source<'_> {
                 attempt.pace(self.size()).await;
                 Input::Path(path)
             }
-            None => Input::Data(self.read(attempt)),
+            None => Input::Data(self.read(attempt, window_bytes)),
         };
         program::chain(attempt, self.operations, input, &self.place)
     }
 
     /// An object is read with its version, so only a file can change unnoticed.
-    async fn check_unchanged(&self) -> Result<()> {
+    async fn check_unchanged(&self, start_ns: i64) -> Result<()> {
         let Place::File(name) = &self.place else { return Ok(()) };
-        let key = |it: SourceAttributes| (it.inode, it.size, it.mtime_ns);
+        let before = self.item.facts;
+        let key = |facts: &SourceAttributes| (facts.inode, facts.size, facts.mtime_ns);
         let found = name.find(true).await.map_err(self.place.cannot("stat"))?;
-        let is_same = found.is_some_and(|(_, now)| key(now) == key(self.item.facts));
+        let is_recent = start_ns.saturating_sub(before.ctime_ns) < RECENT_NS
+            && self.size() > CHUNK_BYTES as u64;
+        let is_same = match found.filter(|(_, now)| key(now) == key(&before)) {
+            None => false,
+            Some((_, now)) if !self.checksum.get().is_whole => now.ctime_ns == before.ctime_ns,
+            Some((_, now)) if now.ctime_ns == before.ctime_ns && !is_recent => true,
+            // A new ctime can stand for a harmless chmod, or for a write whose mtime was set back.
+            Some(_) => self.read_again(name).await? == self.checksum.get(),
+        };
         if is_same { Ok(()) } else { Err(self.place.cannot("read")(changed())) }
+    }
+
+    async fn read_again(&self, name: &FileName) -> Result<Checksum> {
+        let mut data =
+            read_file(name.clone(), self.item.facts, self.ranges, self.operations.is_empty());
+        let mut checksum = Checksum::default();
+        while !checksum.is_whole {
+            checksum = checksum.with(&next(&mut data).await.map_err(self.place.cannot("read"))?);
+        }
+        Ok(checksum)
     }
 
     /// Writes a regular file to all `targets`. A target that fails does not stop the others.
@@ -163,22 +197,33 @@ impl Source<'_> {
         }
         let has_programs = !self.operations.is_empty();
         let size = if has_programs { u64::MAX } else { self.size() };
-        let places = targets.iter().map(|it| &it.place).chain([&self.place]);
-        let objects = places.filter(|it| matches!(it, Place::Object(_))).count() as u64;
-        let memory = buffer_bytes(size) as u64 * 2 + objects * size.min(object::MEMORY_BYTES);
+        let known_size = (!has_programs).then_some(size);
+        let places = targets.iter().map(|target| &target.place).chain([&self.place]);
+        let objects = places.filter(|place| matches!(place, Place::Object(_))).count() as u64;
+        let window_bytes = window_bytes(attempt, known_size, targets);
+        let memory = buffer_bytes(size) as u64 * 2 + objects * size.min(window_bytes as u64);
         let turn = async {
             let program = attempt.programs.acquire(has_programs.into()).await;
-            Ok((program, attempt.memory.acquire(memory.min(MEMORY_BYTES)).await))
+            Ok((program, attempt.memory.acquire(memory.min(attempt.memory_bytes)).await))
         };
         let _turn = attempt.until_stopped(turn).await?;
-        let data = attempt.until_stopped(async { Ok(self.transformed(attempt).await) }).await?;
+        let mut extended = attempt.until_stopped(self.place.extended()).await?;
+        if has_programs || !self.ranges.is_empty() {
+            extended.keep_only_acls();
+        }
+        self.checksum.take();
+        let start_ns = attempt.rt.wall().0;
+        let data = attempt
+            .until_stopped(async { Ok(self.transformed(attempt, window_bytes).await) })
+            .await?;
         deliver(
             attempt,
             data,
             self.item.facts,
-            (!has_programs).then_some(size),
+            &extended,
+            known_size,
             targets,
-            self.check_unchanged(),
+            self.check_unchanged(start_ns),
         )
         .await
     }
@@ -208,6 +253,14 @@ impl Source<'_> {
     }
 }
 
+/// The memory for each object of a copy. It leaves a share for the source.
+fn window_bytes(attempt: &Attempt<'_>, size: Option<u64>, targets: &[Destination<'_>]) -> usize {
+    let uploads = targets.iter().filter(|target| matches!(target.place, Place::Object(_))).count();
+    // Several programs run at once, and each sets its own pace.
+    let shares = (uploads + 1).max(if size.is_some() { 2 } else { 8 });
+    usize::try_from(attempt.memory_bytes).unwrap_or(usize::MAX) / shares
+}
+
 enum Writer<'a> {
     File(Box<Draft>),
     Object(Box<Upload<'a>>),
@@ -226,13 +279,14 @@ impl<'a> Output<'a> {
         target: &'a Destination<'a>,
         facts: &SourceAttributes,
         size: Option<u64>,
+        window_bytes: usize,
     ) -> Result<Self> {
         let writer = match &target.place {
             Place::File(name) => {
                 Draft::create(attempt, name).await.map(|it| Writer::File(it.into()))
             }
             Place::Object(object) => {
-                Ok(Writer::Object(Upload::new(attempt, object, facts, size).into()))
+                Ok(Writer::Object(Upload::new(attempt, object, facts, size, window_bytes).into()))
             }
         };
         Ok(Self { target, writer: writer.map_err(target.place.cannot("create"))?, result: Ok(()) })
@@ -253,11 +307,12 @@ impl<'a> Output<'a> {
         attempt: &Attempt<'_>,
         size: Option<u64>,
         facts: SourceAttributes,
+        extended: &Extended,
     ) -> Result<()> {
         let mut result = self.result;
         match (self.writer, size.filter(|_| result.is_ok())) {
             (Writer::File(draft), Some(size)) => {
-                result = draft.publish(attempt, size, facts, self.target.actions).await;
+                result = draft.publish(attempt, size, facts, extended, self.target.actions).await;
             }
             (Writer::Object(upload), Some(size)) => result = upload.publish(size).await,
             (Writer::File(draft), None) => draft.abandon().await,
@@ -272,13 +327,17 @@ pub async fn deliver(
     attempt: &Attempt<'_>,
     mut data: Data<'_>,
     facts: SourceAttributes,
+    extended: &Extended,
     size: Option<u64>,
     targets: &[Destination<'_>],
     check: impl Future<Output = Result<()>>,
 ) -> Result<()> {
     let (mut outputs, mut created) = (Vec::new(), Ok(()));
     let mut chunk = attempt.until_stopped(next(&mut data)).await?;
-    for output in join_all(targets.iter().map(|it| Output::create(attempt, it, &facts, size))).await
+    let window_bytes = window_bytes(attempt, size, targets);
+    for output in
+        join_all(targets.iter().map(|it| Output::create(attempt, it, &facts, size, window_bytes)))
+            .await
     {
         created = created.and(output.map(|output| outputs.push(output)));
     }
@@ -295,7 +354,8 @@ pub async fn deliver(
     let pumped = attempt.until_stopped(pin!(pump)).await;
     drop(data);
     let size = pumped.clone().ok().flatten();
-    let ended = join_all(outputs.into_iter().map(|it| it.end(attempt, size, facts))).await;
+    let ended =
+        join_all(outputs.into_iter().map(|it| it.end(attempt, size, facts, extended))).await;
     pumped.and(created).and(ended.into_iter().collect())
 }
 

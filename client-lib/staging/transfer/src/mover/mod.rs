@@ -15,6 +15,7 @@ mod copy;
 mod data;
 mod discard;
 mod draft;
+mod extended;
 mod file;
 mod load;
 mod object;

@@ -20,9 +20,8 @@ use crate::tiers::s3_error;
 
 /// The size of a request, unless the object needs larger parts.
 pub const PART_BYTES: usize = 8 << 20;
-pub const PARTS_IN_FLIGHT: usize = 3;
-/// The memory for one object that is read or written.
-pub const MEMORY_BYTES: u64 = (PART_BYTES * (PARTS_IN_FLIGHT + 1)) as u64;
+/// S3 gives each connection about 90 MB/s.
+const PARTS_IN_FLIGHT_MAX: usize = 64;
 pub const SECOND_NS: i64 = 1_000_000_000;
 
 pub type Metadata = BTreeMap<String, String>;
@@ -34,6 +33,11 @@ pub struct Object {
     bucket_name: Arc<str>,
     /// Without a leading or trailing slash.
     key: Vec<u8>,
+}
+
+/// How many requests fit into `window_bytes`, beside the part that is being filled or emptied.
+pub fn parts_in_flight(window_bytes: usize, part_bytes: usize) -> usize {
+    (window_bytes / part_bytes).saturating_sub(1).clamp(1, PARTS_IN_FLIGHT_MAX)
 }
 
 pub fn metadata(facts: &SourceAttributes, file_type: u32) -> Metadata {
@@ -172,6 +176,12 @@ impl Object {
         Ok(found.map(|object| item(object, new_attributes(attempt, Kind::File))))
     }
 
+    /// Whether other keys lie below this one. Some tools mark such a folder with an empty object.
+    pub async fn is_folder(&self, attempt: &Attempt<'_>) -> Result<bool> {
+        let page = self.request(attempt, |bucket, key| bucket.list(&format!("{key}/"), None));
+        Ok(!attempt.until_stopped(page).await?.objects.is_empty())
+    }
+
     pub fn walk<'a>(&'a self, attempt: &'a Attempt<'_>) -> Items<'a> {
         let key = String::from_utf8_lossy(&self.key);
         let listing = Listing {
@@ -231,6 +241,7 @@ impl Object {
         attempt: &'a Attempt<'_>,
         item: &'a Item,
         ranges: &'a [Range<u64>],
+        window_bytes: usize,
     ) -> Data<'a> {
         generate(async move |out| {
             let whole = 0..item.facts.size;
@@ -239,8 +250,12 @@ impl Object {
                 let etag = item.etag.clone();
                 self.request(attempt, move |bucket, key| bucket.get(key, &etag, range))
             });
-            let (mut in_flight, mut end) =
-                (VecDeque::from_iter(requests.by_ref().take(PARTS_IN_FLIGHT)), 0);
+            let (mut in_flight, mut end) = (
+                VecDeque::from_iter(
+                    requests.by_ref().take(parts_in_flight(window_bytes, PART_BYTES)),
+                ),
+                0,
+            );
             while let Some(request) = in_flight.pop_front() {
                 let data = request.await?;
                 in_flight.extend(requests.next());

@@ -17,6 +17,7 @@ use bb_staging::store::{self};
 use futures_util::stream::{LocalBoxStream, StreamExt};
 
 use super::attempt::Attempt;
+use super::extended::Extended;
 use super::object::Object;
 use crate::clusters::Cluster;
 use crate::plan::{Endpoint, PerPart, Store, TEMPORARY_PREFIX, Text};
@@ -186,6 +187,14 @@ impl Place {
         items.filter(move |item| std::future::ready(is_wanted(item))).boxed_local()
     }
 
+    /// The extended attributes. An object has none.
+    pub async fn extended(&self) -> Result<Extended> {
+        match self {
+            Self::Object(_) => Ok(Extended::default()),
+            Self::File(file) => Box::pin(Extended::read(file)).await.map_err(self.cannot("read")),
+        }
+    }
+
     /// The time at which the file was created, if its tier knows that.
     pub async fn birth_ns(&self, attempt: &Attempt<'_>) -> Result<Option<i64>> {
         match self {
@@ -241,7 +250,7 @@ impl FileName {
     }
 
     /// Runs a call on a local name, and the other on one in a cluster.
-    async fn either<T: Send + 'static>(
+    pub async fn either<T: Send + 'static>(
         &self,
         local: impl FnOnce(PathBuf) -> std::io::Result<T> + Send + 'static,
         buffer: impl AsyncFnOnce(&bb_client::Client, &[u8]) -> bb_client::Result<T>,

@@ -12,6 +12,7 @@ use futures_util::stream::{self, StreamExt};
 
 use super::attempt::Attempt;
 use super::copy::Job;
+use super::extended::Extended;
 use super::file::Destination;
 use super::place::{FileName, Item, Items, Place, is_missing};
 
@@ -57,6 +58,11 @@ impl Job<'_> {
         let found = self.create_everywhere(&root, &vec![Found::Foreign; self.targets.len()]).await;
         if found.iter().all(|found| *found == Found::Unusable) {
             return;
+        }
+        if attempt.grant.attempt > 1 {
+            for (root, _) in &self.targets {
+                Box::pin(super::draft::remove_earlier(attempt, &root.place)).await;
+            }
         }
         let roots = self.root_inodes().await;
         let items = items.filter_map(|item| {
@@ -197,7 +203,11 @@ impl Policy for TreeCopy<'_> {
                     (Place::File(name), Found::Foreign) => name.sync_directory().await,
                     (Place::File(name), _) => {
                         name.sync_directory().await?;
-                        name.set_attributes(item.facts).await
+                        let extended = match self.job.source.join(&item.relative).extended().await {
+                            Err(why) if is_missing(&why) => Extended::default(),
+                            extended => extended?,
+                        };
+                        Box::pin(extended.finish(attempt, name, name, item.facts)).await
                     }
                 }
             };

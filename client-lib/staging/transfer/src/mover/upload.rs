@@ -1,6 +1,6 @@
 //! Writes an object, in parts if it is large.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bb_staging::error::{Error, Result};
 use bb_staging::store::open_file::CHUNK_BYTES;
@@ -9,7 +9,7 @@ use futures_util::future::LocalBoxFuture;
 
 use super::attempt::Attempt;
 use super::data::Chunk;
-use super::object::{Metadata, Object, PART_BYTES, PARTS_IN_FLIGHT, SECOND_NS, metadata};
+use super::object::{Metadata, Object, PART_BYTES, SECOND_NS, metadata, parts_in_flight};
 
 const PART_BYTES_MAX: usize = 1 << 30;
 /// S3 allows 10,000 parts. Those of a stream of unknown size double after each tenth of that.
@@ -23,6 +23,11 @@ pub struct Upload<'a> {
     /// The size of the first parts.
     part_bytes: usize,
     has_size: bool,
+    window_bytes: usize,
+    /// The source has not changed since the first attempt, whose upload therefore has its metadata.
+    may_resume: bool,
+    /// The ETags of the parts that earlier attempts have stored, by their numbers.
+    stored: BTreeMap<u16, String>,
     buffer: Vec<u8>,
     /// The bytes that were added.
     end: u64,
@@ -38,6 +43,7 @@ impl<'a> Upload<'a> {
         object: &'a Object,
         facts: &SourceAttributes,
         size: Option<u64>,
+        window_bytes: usize,
     ) -> Self {
         let size = usize::try_from(size.unwrap_or(0)).unwrap_or(usize::MAX);
         let part_bytes = size.div_ceil(PARTS_MAX).clamp(PART_BYTES, PART_BYTES_MAX);
@@ -47,6 +53,9 @@ impl<'a> Upload<'a> {
             metadata: metadata(facts, libc::S_IFREG),
             part_bytes,
             has_size: size > 0,
+            window_bytes,
+            may_resume: facts.ctime_ns < attempt.started_ns,
+            stored: BTreeMap::new(),
             buffer: Vec::with_capacity(size.min(part_bytes)),
             end: 0,
             id: None,
@@ -74,31 +83,46 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
-    async fn send_part(&mut self) -> Result<()> {
-        let (attempt, object) = (self.attempt, self.object);
-        if self.id.is_none() {
-            let (metadata, since_ns) = (self.metadata.clone(), attempt.started_ns - SECOND_NS);
-            if attempt.grant.attempt > 1 {
-                // The user may lack the right to list uploads.
-                let _ = object
-                    .request(attempt, move |bucket, key| bucket.abort_uploads(key, since_ns))
-                    .await;
+    /// Takes over the upload of an earlier attempt, or starts one. Returns its id.
+    async fn begin(&mut self) -> Result<String> {
+        let attempt = self.attempt;
+        let since_ns = attempt.started_ns - SECOND_NS;
+        // Errors are ignored, because the user may lack the right to list uploads.
+        if attempt.grant.attempt > 1 {
+            if self.may_resume {
+                let found = self
+                    .object
+                    .request(attempt, move |bucket, key| bucket.unfinished_upload(key, since_ns));
+                if let Ok(Some(upload)) = found.await {
+                    self.stored = upload.etags;
+                    return Ok(upload.id);
+                }
             }
-            self.id = Some(
-                object
-                    .request(attempt, move |bucket, key| bucket.begin_upload(key, &metadata))
-                    .await?,
-            );
+            let _ = self
+                .object
+                .request(attempt, move |bucket, key| bucket.abort_uploads(key, since_ns))
+                .await;
         }
-        self.drain((PART_BYTES * PARTS_IN_FLIGHT / self.next_part_bytes()).saturating_sub(1))
-            .await?;
+        let metadata = self.metadata.clone();
+        self.object.request(attempt, move |bucket, key| bucket.begin_upload(key, &metadata)).await
+    }
+
+    async fn send_part(&mut self) -> Result<()> {
+        if self.id.is_none() {
+            self.id = Some(self.begin().await?);
+        }
+        self.drain(parts_in_flight(self.window_bytes, self.next_part_bytes()) - 1).await?;
         let number =
             u16::try_from(self.parts() + 1).ok().filter(|it| usize::from(*it) <= PARTS_MAX);
         let number = number.ok_or_else(|| Error::from_errno(libc::EFBIG))?;
         let (id, data) = (self.id.clone().unwrap_or_default(), std::mem::take(&mut self.buffer));
-        self.in_flight.push_back(
-            object.request(attempt, move |bucket, key| bucket.put_part(key, &id, number, &data)),
-        );
+        let stored = self.stored.remove(&number);
+        self.in_flight.push_back(self.object.request(self.attempt, move |bucket, key| {
+            match stored.filter(|etag| bb_s3::is_etag_of(etag, &data)) {
+                Some(etag) => Ok(etag),
+                None => bucket.put_part(key, &id, number, &data),
+            }
+        }));
         Ok(())
     }
 
@@ -159,7 +183,7 @@ impl<'a> Upload<'a> {
     }
 
     pub async fn abandon(self) {
-        let Some(id) = self.id else { return };
+        let Some(id) = self.id.filter(|_| !self.attempt.will_resume()) else { return };
         // A part that ends after the abort would stay in the bucket.
         futures_util::future::join_all(self.in_flight).await;
         let _ = self
