@@ -62,6 +62,9 @@ fn limit(text: &str) -> Result<Limit, String> {
     match bb_proto::bb_conf::parse_size(text)? {
         // Other quota tools read 0 as unlimited, and here it would purge all of the group's data.
         0 => Err("the limit must not be 0; \"none\" removes a quota".to_owned()),
+        bytes if bytes < 1 << 20 && !text.contains(char::is_alphabetic) => Err(format!(
+            "a quota of {bytes} bytes would purge the group's data; give a unit, such as GiB"
+        )),
         bytes => Ok(Limit(Some(bytes))),
     }
 }

@@ -69,6 +69,7 @@ fn real_quota_syncs_and_purges_one_group_and_survives_a_restart() {
     assert_output(&run(PROJECT, "bbadm quota set 4242 1TB"), 1, "may not change the cluster");
     assert_output(&run(ROOT, "bbadm quota set no-such-group 1TB"), 2, "no such group");
     assert_output(&run(ROOT, "bbadm quota set 4242 0"), 2, "removes a quota");
+    assert_output(&run(ROOT, "bbadm quota set 4242 20"), 2, "give a unit");
     assert_output(&run(ROOT, "bbadm quota set 4242 lots"), 2, "lots");
 
     assert_output(&run(ROOT, "bbadm quota set 4242 4MiB"), 0, "group 4242 has a quota of 4");

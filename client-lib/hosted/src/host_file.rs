@@ -1,4 +1,4 @@
-//! Host files, in the forms of MPICH, Open MPI, PBS and Slurm.
+//! Host files, in the forms of MPICH, Open MPI, PBS, Slurm, LSF and Grid Engine.
 
 use std::fs::File;
 use std::io::Read;
@@ -23,26 +23,55 @@ pub fn read(path: &Path) -> Result<Vec<String>, String> {
     read().map_err(|why| format!("host file '{}': {why}", path.to_string_lossy().escape_debug()))
 }
 
-/// Parses a list of hosts. It skips comments, and counts of ranks such as `:4` and `slots=4`.
+/// Parses a list of hosts. It skips comments, options such as `slots=4`, and counts of ranks as in
+/// `a:4`, `a*4` and `a 4`.
 ///
 /// # Errors
 /// A message if the list is empty, or if an item is no host name.
 pub fn parse(text: &str) -> Result<Vec<String>, String> {
-    let is_count = |text: &str| text.parse::<u32>().is_ok();
     let mut items = Vec::new();
     for line in text.split(['\n', '\r']) {
-        let words = hosts::items(line.split('#').next().unwrap_or_default());
-        let names = words.take_while(|it| !it.contains('=') && *it != "slots" && !is_count(it));
-        items.extend(names.map(|name| match name.split_once(':') {
-            Some((host, count)) if is_count(count) => host,
-            _ => name,
-        }));
+        let line = line.split('#').next().unwrap_or_default();
+        let line = line.split('=').map(str::trim).collect::<Vec<_>>().join("=");
+        let mut follows_count = false;
+        for word in hosts::items(&line) {
+            // Grid Engine continues with QUEUE@HOST and the binding.
+            if follows_count && word.contains('@') {
+                break;
+            }
+            follows_count = is_count(word);
+            let name = without_count(word);
+            if !follows_count && !name.contains('=') && name != "slots" {
+                items.push(without_user(name)?.to_owned());
+            }
+        }
     }
     let hosts = hosts::expand(&items.join(","))?;
     match hosts.iter().find(|host| !is_host(host)) {
         Some(wrong) => Err(format!("'{}' is not a host name", excerpt(wrong))),
         None => Ok(hosts),
     }
+}
+
+fn is_count(text: &str) -> bool {
+    text.parse::<u32>().is_ok()
+}
+
+fn without_count(word: &str) -> &str {
+    let mut parts = word.split([':', '*']);
+    let host = parts.next().unwrap_or(word);
+    let has_only_options = parts.all(|part| is_count(part) || part.contains('='));
+    if has_only_options && word.parse::<IpAddr>().is_err() { host } else { word }
+}
+
+/// Open MPI allows `USER@HOST`.
+fn without_user(name: &str) -> Result<&str, String> {
+    let Some((user, host)) = name.split_once('@') else { return Ok(name) };
+    let own = std::env::var("USER").or_else(|_| std::env::var("LOGNAME"));
+    if own.is_ok_and(|own| own != user) {
+        return Err(format!("'{}' names another user, but all servers run as you", excerpt(name)));
+    }
+    Ok(host)
 }
 
 /// A name must not be able to become an option of ssh.
@@ -76,7 +105,20 @@ mod tests {
     fn forms_of_all_launchers_give_each_host_once() {
         let text = "# nodes\r\na slots=4 max_slots=8\nb:2\nb\n\n c[1-2], d 16 # spare\re slots = 2";
         assert_eq!(parse(text).unwrap(), ["a", "b", "c1", "c2", "d", "e"]);
-        for wrong in ["", "# none", "-v", "a;id", "$(id)", "me@a", "a[2-"] {
+        let user = std::env::var("USER").or_else(|_| std::env::var("LOGNAME")).unwrap_or_default();
+        let with_user = format!("{user}@a slots=2\n{user}@b");
+        let grid_engine = "a 4 all.q@a UNDEFINED\nb 4 all.q@b UNDEFINED";
+        for text in [
+            "a 4 b 4",
+            "a slots=4,b slots=4",
+            "a:4:ifhn=x\nb:4",
+            "a*4\nb*4",
+            &with_user,
+            grid_engine,
+        ] {
+            assert_eq!(parse(text).unwrap(), ["a", "b"], "{text}");
+        }
+        for wrong in ["", "# none", "-v", "a;id", "$(id)", "a*b", "a[2-"] {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
         assert_eq!(["N1.site", "10.0.0.1"].map(comparable), ["n1", "10.0.0.1"]);

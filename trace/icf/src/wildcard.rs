@@ -36,13 +36,23 @@ fn class(chars: &mut std::iter::Peekable<std::str::Chars<'_>>) -> Option<Part> {
     }
 }
 
+fn has_variable(text: &str) -> bool {
+    let starts_name = |character: char| character.is_alphanumeric() || "_{(".contains(character);
+    text.match_indices('$')
+        .any(|(at, _)| !text[..at].ends_with('\\') && text[at + 1..].starts_with(starts_name))
+}
+
 impl Pattern {
     /// A relative pattern with a slash starts at `base`, unless it begins with `**`.
     ///
     /// # Errors
     /// A message if a bracket is not closed, or if the pattern cannot match a file.
     pub fn new(text: &str, base: &[u8]) -> Result<Self, String> {
-        if text.is_empty() || text.starts_with(['~', '$']) || text.split('/').any(|it| it == "..") {
+        if text.is_empty()
+            || text.starts_with(['~', '$'])
+            || has_variable(text)
+            || text.split('/').any(|it| it == "..")
+        {
             return Err(format!(
                 "{text:?} is no pattern; \"~\", \"..\" and variables are not expanded"
             ));
@@ -151,6 +161,12 @@ fn matches(parts: &[Part], text: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn variable_is_refused_anywhere() {
+        assert!(Pattern::new("/scratch/$USER/**", b"/").is_err());
+        assert!(Pattern::new("A[$]B.class", b"/").unwrap().matches(b"/A$B.class"));
+    }
 
     fn is_match(pattern: &str, path: &str) -> bool {
         Pattern::new(pattern, b"/ho[me").unwrap().matches(path.as_bytes())

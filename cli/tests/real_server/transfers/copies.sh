@@ -143,6 +143,7 @@ mistakes() {
     fails 2 @slice bbctl transfer 'dataclay:a.Block/b@slice([:2])' bb:/a
     fails 2 'needs a target' bbctl transfer bb:/a
     fails 2 'no shell' bbctl transfer --in-situ 'gzip > a' bb:/a bb:/b
+    fails 2 'no-break space' bbctl transfer --in-situ $'gzip\xc2\xa0-c' bb:/a bb:/b
     fails 1 "no tier 'lusre'" bbctl transfer lusre:/a bb:/a
     fails 1 'No such file' bbctl transfer bb:/absent ./a
     fails 1 'inside the source' bbctl transfer bb:/one bfs:/one/a/copy

@@ -65,7 +65,7 @@ pub struct Transfer {
 #[derive(Args, Clone, Copy, Debug)]
 pub struct Limits {
     /// Bytes per second, such as 200MiB, or "none"
-    #[arg(long, value_name = "RATE", value_parser = |text: &str| values::byte_rate(text).map(limit))]
+    #[arg(long, value_name = "RATE", value_parser = |text: &str| values::plausible_byte_rate(text).map(limit))]
     pub bandwidth: Option<u64>,
     /// Files and writes per second, such as 500 or 20k, or "none"
     #[arg(long, value_name = "RATE", value_parser = |text: &str| values::operation_rate(text).map(limit))]
@@ -124,6 +124,12 @@ type Words = Vec<String>;
 
 fn parse_command(text: &str) -> std::result::Result<Words, String> {
     let words = shlex::split(text).ok_or("a quote is not closed")?;
+    // Text from a web page has no-break spaces.
+    let spaced =
+        text.replace(|character: char| character.is_whitespace() && !character.is_ascii(), " ");
+    if shlex::split(&spaced).is_some_and(|parts| parts.len() != words.len()) {
+        return Err("a no-break space joins two words; use a plain space, or quotes".to_owned());
+    }
     let is_operator = |word: &&str| ["|", "<", ">", ">>", "2>", "&&", "||"].contains(word);
     let is_own_word = |word: &&str| words.iter().any(|other| other == word);
     if let Some(operator) = text.split_whitespace().filter(is_operator).find(is_own_word) {

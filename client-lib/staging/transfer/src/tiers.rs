@@ -112,6 +112,18 @@ fn read(path: &Path, must_exist: bool) -> Result<BTreeMap<String, Definition>> {
 
 /// Replaces the symbols in a directory or a prefix.
 fn expand(text: &str, job: &str) -> Result<String> {
+    // Taken as a name, a variable would send all users or jobs to one directory.
+    let starts_variable =
+        |character: char| character.is_alphanumeric() || "_{(".contains(character);
+    if text
+        .match_indices('$')
+        .any(|(at, _)| !text[..at].ends_with('%') && text[at + 1..].starts_with(starts_variable))
+    {
+        return Err(invalid(format!(
+            "variables in '{}' are not expanded; write %u for the user, %j for the job, or %$ for a dollar sign",
+            line(text)
+        )));
+    }
     let (mut expanded, mut characters) = (String::new(), text.chars());
     while let Some(character) = characters.next() {
         if character != '%' {
@@ -120,11 +132,11 @@ fn expand(text: &str, job: &str) -> Result<String> {
         }
         let uid = rustix::process::geteuid().as_raw();
         expanded += &match characters.next() {
-            Some('%') => "%".to_owned(),
+            Some(literal @ ('%' | '$')) => literal.to_string(),
             Some('u') => user_name(uid).unwrap_or_else(|| uid.to_string()),
             Some('j') if is_tier(job) => job.to_owned(),
             Some('j') => return Err(invalid("it depends on the job; run in one, or give --job")),
-            _ => return Err(invalid("only %u, %j and %% are symbols")),
+            _ => return Err(invalid("only %u, %j, %$ and %% are symbols")),
         };
     }
     Ok(expanded)
@@ -309,6 +321,14 @@ mod tests {
         for (text, job) in [("/a/%j", ""), ("/a/%j", "../b"), ("/a/%x", "17"), ("/a/%", "17")] {
             assert!(expand(text, job).is_err(), "{text} {job}");
         }
+    }
+
+    #[test]
+    fn variable_is_never_a_name() {
+        for text in ["/a/$USER", "job-${SLURM_JOB_ID}", "/a/$(whoami)"] {
+            assert!(expand(text, "17").is_err(), "{text}");
+        }
+        assert_eq!(expand("/share$/%$a", "17").unwrap(), "/share$/$a");
     }
 
     bb_fuzz::parser!(

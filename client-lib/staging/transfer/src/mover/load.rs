@@ -8,7 +8,7 @@ use bb_proto::Kind;
 use bb_proto::activity::{ActivityRequest, Counter, NodeActivity};
 use bb_runtime::Instant;
 use bb_staging::error::{Result, invalid};
-use bb_staging::values::byte_rate;
+use bb_staging::values::plausible_byte_rate;
 use futures_util::future::join_all;
 
 use crate::queue::Queue;
@@ -32,7 +32,7 @@ pub struct Load<'a> {
 impl<'a> Load<'a> {
     pub fn new(queue: &'a Queue<'a>) -> Result<Self> {
         let text = std::env::var(VARIABLE).ok().filter(|text| !text.is_empty());
-        let idle_rate = text.map(|text| byte_rate(&text)).transpose();
+        let idle_rate = text.map(|text| plausible_byte_rate(&text)).transpose();
         let idle_rate = idle_rate.map_err(|why| invalid(format!("{VARIABLE}: {why}")))?;
         Ok(Self { queue, observer: None, idle_rate, sample: None, is_busy: true })
     }
