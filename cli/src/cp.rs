@@ -232,11 +232,6 @@ fn warn_of_other_cluster(resolver: &Resolver<'_>, path: &Path) {
 
 fn summarize(session: &Session, copied: Copied) {
     let Copied { files, directories, bytes, skipped, symbolic_links, hard_links } = copied;
-    if skipped > 0 && !report::is_json() {
-        report::to_stderr(format_args!(
-            "bbctl: skipped {skipped} special files or unsupported symbolic links\n"
-        ));
-    }
     let seconds = session.seconds();
     let summary = Summary {
         files,

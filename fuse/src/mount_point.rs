@@ -115,7 +115,12 @@ impl MountPoint {
         options: &Options,
     ) -> Result<Session<Bbfs>, String> {
         let device = File::options().read(true).write(true).open(DEVICE).map_err(|error| {
-            format!("cannot open {DEVICE}: {error}; load the fuse module, or pass the device into the container")
+            let remedy = match error.raw_os_error() {
+                Some(libc::EACCES) => "an administrator must give it the usual mode 0666",
+                Some(libc::EPERM) => "the container or the job's cgroup must allow the device",
+                _ => "load the fuse module, or pass the device into the container",
+            };
+            format!("cannot open {DEVICE}: {error}; {remedy}")
         })?;
         let mut config = fuser::Config::default();
         let for_all = options.allow_other || geteuid().is_root();

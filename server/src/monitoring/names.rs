@@ -69,10 +69,16 @@ impl Names {
 
     /// The text and the cause of an event.
     pub fn event<'a>(&self, event: &'a Event) -> (&'a str, &'a str) {
+        // The text ends with a path, and the cause can have a user and another path.
+        if event.is(EventKind::Tree) {
+            let end = event.text.find(" tree ").map_or(0, |start| start + " tree".len());
+            let shows_cause = self.are_shown && event.cause.starts_with("requested by ");
+            return (&event.text[..end], if shows_cause { &event.cause } else { "" });
+        }
         let changes = |subject: &str| event.is(EventKind::Settings) && event.text.contains(subject);
         let text = if changes("auto-prestage") {
             "changed auto-prestage for a directory"
-        } else if changes("QoS rule") && (!self.are_shown || changes(" for path ")) {
+        } else if changes("QoS") && (!self.are_shown || changes(" path ")) {
             "changed a QoS rule"
         } else if changes("quota") && !self.are_shown {
             "changed the quota of a group"

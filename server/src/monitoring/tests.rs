@@ -93,7 +93,11 @@ fn status_names_no_job_user_group_or_file() {
     });
     let message = "file 1: cannot write secret.dat".to_owned();
     let warning = names::warning(Warning { kind: "sync_paused", nodes: vec![], message });
-    let text = large_status(events.into()).to_string() + &warning;
+    let tree = Event::new(EventKind::Tree, 0, "move the write-back tree /secret tree ");
+    let mut events = Vec::from(events);
+    events.push(tree.clone().because(format!("requested by user {PRIVATE_ID} on host a")));
+    events.push(tree.because("the tree is now /secret"));
+    let text = large_status(events).to_string() + &warning;
     assert!(text.contains("quota") && text.contains("auto-prestage"));
     assert!(!text.contains("secret") && !text.contains(&PRIVATE_ID.to_string()));
 }

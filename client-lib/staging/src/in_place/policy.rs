@@ -131,7 +131,7 @@ impl<'t> Policy for InPlace<'t> {
                 let _slot = copy.name_slots.acquire(1).await;
                 Box::pin(copy.symbolic_link(item)).await;
             }
-            _ => copy.skipped.update(|count| count + 1),
+            _ => copy.skip("special file", &item),
         }
     }
 }
@@ -194,11 +194,16 @@ impl Copy<'_> {
         Ok(())
     }
 
+    fn skip(&self, what: &str, item: &Item<'_>) {
+        self.skipped.update(|count| count + 1);
+        crate::events::warning(format_args!("skipped the {what} '{}'", item.source().display()));
+    }
+
     async fn symbolic_link(&self, item: Item<'_>) {
         let Some(facts) = item.entry.node.attributes else { return };
         match links::copy_symbolic(self, &item.source(), &item.destination(), &facts).await {
             Ok(true) => self.symbolic_links.set(self.symbolic_links.get() + 1),
-            Ok(false) => self.skipped.set(self.skipped.get() + 1),
+            Ok(false) => self.skip("unsupported symbolic link", &item),
             Err(why) => self.report_error(why),
         }
     }
