@@ -13,6 +13,7 @@ use crate::dataset::{Dataset, Route};
 use crate::flush::Flusher;
 use crate::names::Name;
 use crate::nodes::Resources;
+use crate::qos::JobRules;
 use crate::server::{Command, Server};
 use crate::storage::{self, Storage, StorageHandle};
 use crate::transfer::Transfer;
@@ -48,6 +49,7 @@ pub struct Job {
     /// These may be missing.
     expected_outputs: Vec<Pair>,
     nodes: Mutex<Resources>,
+    rules: Mutex<JobRules>,
     /// Held during a stage-in or a stage-out.
     stage: Mutex<Stage>,
 }
@@ -101,7 +103,7 @@ impl<'a> Caller<'a> {
     }
 }
 
-fn find(id: &str) -> Option<JobHandle> {
+pub fn find(id: &str) -> Option<JobHandle> {
     lock(&REGISTERED).iter().find(|job| job.id == id).cloned()
 }
 
@@ -117,6 +119,16 @@ pub fn using(storage: &Storage) -> Vec<JobHandle> {
 }
 
 impl Job {
+    pub fn rules(&self) -> std::sync::MutexGuard<'_, JobRules> {
+        lock(&self.rules)
+    }
+
+    /// The job's storage, while that runs.
+    pub fn instance(&self) -> Option<Server> {
+        let storage = self.storage.as_ref().filter(|storage| storage.is_deployed())?;
+        Some(self.server.on_instance(&storage.name))
+    }
+
     pub fn nodes(&self) -> Resources {
         lock(&self.nodes).clone()
     }
@@ -229,6 +241,9 @@ pub fn stage_in(job: &JobHandle) -> Result<()> {
     let mut stage = lock(&job.stage);
     if stage.has_run && !stage.has_left_storage {
         return Ok(());
+    }
+    if let Some(instance) = job.instance() {
+        job.rules().apply(&instance)?;
     }
     let access = job.storage.as_ref().map(|storage| storage.context.access);
     let command = job.transfer().option("usage", "input").optional("access", access);

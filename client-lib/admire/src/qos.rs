@@ -1,5 +1,6 @@
 //! Limits on transfers, and the user's QoS rules for jobs, nodes and datasets.
 
+use std::collections::BTreeMap;
 use std::ffi::{c_int, c_void};
 
 use bb_hosted::host_file::comparable;
@@ -10,13 +11,13 @@ use crate::boundary::{
     list,
 };
 use crate::dataset::Dataset;
-use crate::job::{Caller, JobHandle};
+use crate::job::{self, Caller, JobHandle};
 use crate::nodes::Node;
 use crate::server::{Command, Server, items, text};
 use crate::transfer::Transfer;
 
 /// `ADM_qos_class_t`
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
     Bandwidth,
     Operations,
@@ -90,18 +91,52 @@ fn directory(caller: &Caller<'_>, dataset: &Dataset) -> Result<(Server, Vec<u8>)
     Ok((server, name.path))
 }
 
-fn set(caller: &Caller<'_>, entity: &Entity, Limit { class, value, .. }: &Limit) -> Result<()> {
-    let run = |command: Command<'_>| command.option(class.key(), class.argument(*value)).run();
-    match entity {
-        Entity::Transfer(transfer) => run(transfer.command("ops limit")),
-        Entity::Job(id) => run(caller.server.command("qos set").option("job", id)),
-        Entity::Node(node) => run(caller.server.command("qos set").option("node", node.name())),
-        Entity::Dataset(dataset) => {
-            let (server, path) = directory(caller, dataset)?;
-            run(server.command("qos set").option("path", path))
+/// Sets a rule on one cluster. `scope` is the option that takes `name`.
+fn set_rule(server: &Server, scope: &'static str, name: &[u8], limit: &Limit) -> Result<()> {
+    let command = server.command("qos set").option(scope, name);
+    let value = limit.class.argument(limit.value);
+    let command = command.option(limit.class.key(), &value);
+    // The servers move the data of a sync or a prestage, which has a limit of its own. They refuse
+    // it if the administrators have set a lower one.
+    if limit.class == Class::Bandwidth {
+        match command.clone().option("bfs-bandwidth", &value).run() {
+            Err(error) if error.message.contains("tighten") => {}
+            result => return result.map(drop),
         }
     }
-    .map(drop)
+    command.run().map(drop)
+}
+
+/// The limits of a job and its nodes, which also apply to the job's storage.
+#[derive(Default)]
+pub struct JobRules(BTreeMap<(&'static str, String, Class), Limit>);
+
+impl JobRules {
+    pub fn apply(&self, instance: &Server) -> Result<()> {
+        for ((scope, name, _), limit) in &self.0 {
+            set_rule(instance, scope, name.as_bytes(), limit)?;
+        }
+        Ok(())
+    }
+}
+
+fn set(caller: &Caller<'_>, entity: &Entity, limit: &Limit) -> Result<()> {
+    let (scope, name, job_id) = match entity {
+        Entity::Transfer(transfer) => {
+            let value = limit.class.argument(limit.value);
+            return transfer.command("ops limit").option(limit.class.key(), value).run().map(drop);
+        }
+        Entity::Dataset(dataset) => {
+            let (server, path) = directory(caller, dataset)?;
+            return set_rule(&server, "path", &path, limit);
+        }
+        Entity::Job(id) => ("job", id.as_str(), Some(id)),
+        Entity::Node(node) => ("node", node.name(), caller.job_id.as_ref()),
+    };
+    set_rule(caller.server, scope, name.as_bytes(), limit)?;
+    let Some(job) = job_id.and_then(|id| job::find(id)) else { return Ok(()) };
+    job.rules().0.insert((scope, name.to_owned(), limit.class), limit.clone());
+    job.instance().map_or(Ok(()), |instance| set_rule(&instance, scope, name.as_bytes(), limit))
 }
 
 /// The objects that have the entity's rates: the user's rule and the administrators'.

@@ -168,6 +168,7 @@ static void rules(void)
     CHECK(limit_of(entities[0], ADM_QOS_CLASS_IOPS) == 5000);
     SH("same \"$(bbctl qos --json | jq -r '[.rules[] | select(.owner).scope] | sort | @text')\""
        " '[\"job\",\"node\",\"path\"]'");
+    SH("same \"$(bbctl qos --json | jq '[.rules[].bfs_bandwidth] | add')\" $((6 << 20))");
     /* A rule takes effect within two seconds, and a slow machine only adds time. */
     double began, deadline = now() + 60;
     do {
