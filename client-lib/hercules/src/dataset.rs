@@ -62,6 +62,11 @@ impl Shape {
 
     /// Returns `None` if `path` is no dataset.
     pub fn of(client: &Client, path: &str) -> Result<Option<Self>> {
+        // The link outlives a file that was removed.
+        match client.lstat(path.as_bytes()) {
+            Err(error) if matches!(error.errno(), libc::ENOENT | libc::ENOTDIR) => return Ok(None),
+            found => found?,
+        };
         let text = match client.readlink(Place::NoFollow(link_of(path).as_bytes())) {
             Err(error) if matches!(error.errno(), libc::ENOENT | libc::ENOTDIR) => return Ok(None),
             text => String::from_utf8(text?).unwrap_or_default(),
@@ -69,6 +74,23 @@ impl Shape {
         let (policy, numbers) = text.split_once(',').unwrap_or_default();
         let mut numbers = numbers.split(',').map(|number| number.parse().unwrap_or(0));
         Self::new(policy, [(); 3].map(|()| numbers.next().unwrap_or(0))).map(Some)
+    }
+
+    /// Creates the link, or replaces that of a removed dataset.
+    fn store(&self, client: &Client, path: &str) -> Result<()> {
+        let link = link_of(path);
+        let is_stored = || {
+            client
+                .readlink(Place::NoFollow(link.as_bytes()))
+                .map(|text| text == self.text.as_bytes())
+        };
+        if matches!(is_stored(), Ok(false)) && client.lstat(path.as_bytes()).is_err() {
+            let _ = client.unlink(link.as_bytes());
+        }
+        match client.symlink(self.text.as_bytes(), Place::Path(link.as_bytes())) {
+            Err(error) if error.errno() == libc::EEXIST && is_stored()? => Ok(()),
+            created => created.map(drop),
+        }
     }
 
     /// The position in the file and the length of a part of a block. A size of 0 means the rest.
@@ -103,20 +125,24 @@ impl Dataset {
         if client.lstat(path.as_bytes()).is_ok() {
             return Err(error(libc::EEXIST, path.escape_debug().to_string()));
         }
-        client.symlink(shape.text.as_bytes(), Place::Path(link_of(path).as_bytes()))?;
-        Self::with_shape(connection, path, shape)
+        shape.store(client, path)?;
+        Self::with_shape(connection, path, shape, libc::O_CREAT | libc::O_EXCL)
     }
 
     pub fn open(connection: &mut Connection, path: &str) -> Result<Self> {
         let missing = || error(libc::ENOENT, format!("{} is no dataset", path.escape_debug()));
         let shape = Shape::of(&connection.client, path)?.ok_or_else(missing)?;
-        Self::with_shape(connection, path, shape)
+        Self::with_shape(connection, path, shape, 0)
     }
 
-    /// Another process may get here before the one that has created the link.
-    fn with_shape(connection: &mut Connection, path: &str, shape: Shape) -> Result<Self> {
+    fn with_shape(
+        connection: &mut Connection,
+        path: &str,
+        shape: Shape,
+        flags: i32,
+    ) -> Result<Self> {
         let client = connection.writer(shape.placement, shape.copies)?;
-        Ok(Self { file: client.open(path.as_bytes(), libc::O_RDWR | libc::O_CREAT, 0o644)?, shape })
+        Ok(Self { file: client.open(path.as_bytes(), libc::O_RDWR | flags, 0o644)?, shape })
     }
 
     pub fn read(&self, out: &mut [u8], position: u64) -> Result<()> {

@@ -2,6 +2,7 @@
 //! docs/users/hercules.md.
 
 mod helper;
+mod settings;
 pub mod variables;
 
 use std::path::{Path, PathBuf};

@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use bb_client::config::{Overrides, excerpt};
 
+use super::settings::{FILE_VARIABLE, Settings, variable};
 use super::{Deployment, METADATA_PORT, ROOT, Scope, await_start, is_running, parse_capacity};
 use crate::preloading::{self, HERCULES_LIBRARY};
 
@@ -16,19 +17,8 @@ const MOUNT_POINT: &str = "/mnt/imss";
 /// The deployment in which the servers were started separately.
 const DETACHED: u8 = 2;
 
-fn text(name: &str) -> Option<String> {
-    std::env::var(name).ok().map(|it| it.trim().to_owned()).filter(|it| !it.is_empty())
-}
-
-fn number<T: FromStr>(name: &str) -> Result<Option<T>, String> {
-    let parse = |text: String| {
-        text.parse().map_err(|_| format!("{name}: '{}' is not a number in range", excerpt(&text)))
-    };
-    text(name).map(parse).transpose()
-}
-
-fn capacity(name: &str) -> Result<u64, String> {
-    text(name).map_or(Ok(0), |text| parse_capacity(&text).map_err(|why| format!("{name}: {why}")))
+fn number<T: FromStr>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|_| format!("'{}' is not a number in range", excerpt(text)))
 }
 
 /// The instance that the variables select.
@@ -36,7 +26,9 @@ fn capacity(name: &str) -> Result<u64, String> {
 /// # Errors
 /// A message that names the variable or the file.
 pub fn instance() -> Result<String, String> {
-    let (file, port) = (text("IMSS_META_HOSTFILE"), number("IMSS_META_PORT")?);
+    let settings = Settings::load()?;
+    let file = settings.text("IMSS_META_HOSTFILE");
+    let port = settings.parsed("IMSS_META_PORT", number)?;
     Scope::of_file(file.as_deref().map(Path::new), port.unwrap_or(METADATA_PORT))?.instance(ROOT)
 }
 
@@ -57,32 +49,38 @@ pub unsafe fn overrides() -> Result<Overrides, String> {
     if !is_loaded || std::env::current_exe().is_ok_and(|own| own.ends_with("bbctl")) {
         return Ok(overrides);
     }
+    let settings = Settings::load()?;
     let selection = ["IMSS_META_HOSTFILE", "IMSS_META_PORT"]
-        .map(|it| text(it).unwrap_or_default() + ":")
+        .map(|it| settings.text(it).unwrap_or_default() + ":")
         .concat();
-    let inherited = text(RESOLVED).and_then(|it| Some(it.strip_prefix(&selection)?.to_owned()));
+    let inherited = variable(RESOLVED).and_then(|it| Some(it.strip_prefix(&selection)?.to_owned()));
     let name = inherited.clone().map_or_else(instance, Ok)?;
-    match number("IMSS_DEPLOYMENT")?.unwrap_or(DETACHED) {
+    match settings.parsed("IMSS_DEPLOYMENT", number)?.unwrap_or(DETACHED) {
         DETACHED => drop(await_start(&name)),
         0 | 1 if inherited.is_some() && is_running(&name) => {}
-        0 | 1 => drop(attached(&name)?.ensure()?),
+        0 | 1 => drop(attached(&name, &settings)?.ensure()?),
         other => return Err(format!("IMSS_DEPLOYMENT: {other} is none of 0, 1 and 2")),
     }
     // SAFETY: the caller's guarantee.
     unsafe { std::env::set_var(RESOLVED, selection + &name) };
+    if let Some(file) = &settings.file {
+        // SAFETY: as above.
+        unsafe { std::env::set_var(FILE_VARIABLE, file) };
+    }
     overrides.set("instance", Some(&name))?;
     overrides.set(
         "fuse_mount_point",
-        Some(text("IMSS_MOUNT_POINT").as_deref().unwrap_or(MOUNT_POINT)),
+        Some(settings.text("IMSS_MOUNT_POINT").as_deref().unwrap_or(MOUNT_POINT)),
     )?;
     Ok(overrides)
 }
 
-fn attached(name: &str) -> Result<Deployment, String> {
+fn attached(name: &str, settings: &Settings) -> Result<Deployment, String> {
+    let capacity = |name| settings.parsed(name, parse_capacity).map(Option::unwrap_or_default);
     Ok(Deployment {
         name: name.to_owned(),
-        host_file: text("IMSS_HOSTFILE").map(PathBuf::from),
-        servers: number("IMSS_N_SERVERS")?,
+        host_file: settings.text("IMSS_HOSTFILE").map(PathBuf::from),
+        servers: settings.parsed("IMSS_N_SERVERS", number)?,
         capacity_bytes: [capacity("IMSS_BUFFSIZE")?, capacity("IMSS_STORAGE_SIZE")?],
         owner: Some(std::process::id()),
         is_collective: true,
