@@ -311,6 +311,7 @@ pub extern "C" fn ADM_register_job(
             expected_outputs: resolve(&needs.expected_outputs)?,
             storage: needs.storage.clone(),
             nodes: Mutex::new(nodes.cloned().unwrap_or_default()),
+            rules: Mutex::default(),
             stage: Mutex::default(),
         });
         let _control = job.storage.as_deref().map(Storage::control);

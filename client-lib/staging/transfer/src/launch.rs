@@ -22,7 +22,7 @@ use crate::queue::Queue;
 use crate::resolve::own_host;
 
 /// The variables that decide what a mover can run or reach, besides those that select S3's files.
-const VARIABLES: [&str; 10] = [
+const VARIABLES: [&str; 11] = [
     "PATH",
     "LD_LIBRARY_PATH",
     "HOME",
@@ -32,6 +32,7 @@ const VARIABLES: [&str; 10] = [
     "BB_SERVERS",
     "IM_CLIENT_CFG_FILE",
     "BB_IDLE_BANDWIDTH",
+    "BB_MOVER_MEMORY",
     SIGTERM_VARIABLE,
 ];
 /// Makes the movers of a job outlast the SIGTERM at its end.
