@@ -3,9 +3,12 @@
 //! FUSE sends no supplementary groups. They come from /proc, which shows exactly those that the
 //! process has now. For a process that is not visible there, they come from the group database.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::Read;
 use std::mem::MaybeUninit;
+use std::os::unix::fs::FileExt;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -20,6 +23,13 @@ use crate::mount::{lock, now};
 const DATABASE_TTL: Duration = Duration::from_secs(60);
 /// The most groups that a process can have.
 const GROUPS_MAX: usize = 65_536;
+const STATUS_FILES_MAX: usize = 8;
+
+thread_local! {
+    /// The open status files of recent callers. Each read gives the present state, and fails once
+    /// the thread has exited, even if another has its id.
+    static STATUS_FILES: RefCell<BTreeMap<u32, File>> = const { RefCell::new(BTreeMap::new()) };
+}
 
 /// The process that made a request.
 #[derive(Clone, Debug)]
@@ -81,7 +91,7 @@ impl Callers {
             // Root's permissions do not depend on groups.
             0 => Vec::new(),
             _ => self
-                .read_proc(pid, "status")
+                .status_of(pid)
                 .and_then(|status| groups_in_status(&status, own_uid))
                 .unwrap_or_else(|| self.groups_in_database(own_uid)),
         };
@@ -107,13 +117,32 @@ impl Callers {
         self.jobs.as_ref().filter(|_| self.is_visible(pid))?.of(pid)
     }
 
+    /// Reads the status of a thread, mostly with one system call.
+    fn status_of(&self, pid: u32) -> Option<String> {
+        if !self.is_visible(pid) {
+            return None;
+        }
+        let status = STATUS_FILES.with_borrow_mut(|files| {
+            let file =
+                files.remove(&pid).or_else(|| File::open(format!("/proc/{pid}/status")).ok())?;
+            let mut bytes = [0; 4096];
+            let len = file.read_at(&mut bytes, 0).ok().filter(|len| *len < bytes.len())?;
+            if files.len() == STATUS_FILES_MAX {
+                files.clear();
+            }
+            files.insert(pid, file);
+            Some(String::from_utf8_lossy(&bytes[..len]).into_owned())
+        });
+        status.or_else(|| self.read_proc(pid, "status"))
+    }
+
     /// Reads a file of a thread in /proc, if the thread is visible.
     pub fn read_proc(&self, pid: u32, file: &str) -> Option<String> {
         if !self.is_visible(pid) {
             return None;
         }
         let mut bytes = vec![0; 4096];
-        let mut file = std::fs::File::open(format!("/proc/{pid}/{file}")).ok()?;
+        let mut file = File::open(format!("/proc/{pid}/{file}")).ok()?;
         // One read returns the whole text if it fits. `read_to_end` would take four system calls.
         let len = file.read(&mut bytes).ok()?;
         if len == bytes.len() {
@@ -185,6 +214,20 @@ fn look_up_groups(uid: u32) -> Option<Vec<u32>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn open_status_file_follows_its_thread_until_that_exits() {
+        let callers = Callers::new(false);
+        let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        let state = |pid| status_field(&callers.status_of(pid)?, "State")?.chars().next();
+        assert!(state(child.id()).is_some_and(|state| state != 'Z'));
+        child.kill().unwrap();
+        while state(child.id()) != Some('Z') {
+            std::thread::yield_now();
+        }
+        child.wait().unwrap();
+        assert_eq!(state(child.id()), None);
+    }
 
     #[test]
     fn groups_come_only_from_a_process_of_the_same_user() {
