@@ -76,6 +76,11 @@ for index, flags in enumerate([os.O_RDWR, os.O_WRONLY | os.O_APPEND]):
     bbctl("sync")
     assert read(f"{BACKING}/f") == data
 
+for size in range(30):
+    os.truncate(f"{DIRECTORY}/f", size)
+    found = os.stat(f"{DIRECTORY}/f")
+    assert found.st_ctime_ns >= found.st_mtime_ns, found
+
 fd = os.open(DIRECTORY, os.O_TMPFILE | os.O_RDWR, 0o600)
 os.pwrite(fd, b"end", 1 << 39)
 assert fallocate(fd, PUNCH, 0, 1 << 40) == 0, "holes need no room"

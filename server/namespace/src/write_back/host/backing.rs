@@ -87,7 +87,8 @@ impl Hosted {
             .change_backing(number, is_sync, |handle| self.bfs().truncate(handle, size))
             .await?;
         if !is_sync {
-            local.ctime_ns = local.ctime_ns.max(now_ns);
+            // The backing file got its mtime later. A sync would raise an older ctime to it.
+            local.ctime_ns = local.ctime_ns.max(now_ns).max(local.mtime_ns);
         }
         self.change(local).await
     }
