@@ -14,7 +14,7 @@ const CLEANUP_TIME: Duration = Duration::from_secs(200);
 const CRASHES: u32 = 16;
 
 /// Runs a test in `/d`, as a default directory and as each kind of tree.
-fn in_each_directory(test: impl AsyncFn(&Rc<World>)) {
+fn in_each_directory(test: impl AsyncFn(&Rc<World>) + Copy) {
     for kind in ["default", "cached", "write-back"] {
         println!("{kind}");
         in_cluster(4, async |world| {
