@@ -46,8 +46,13 @@ impl FileService {
         if !request.last_link {
             self.removals.cancel(fid);
         }
+        let tenure = partition.tenure();
         let _lock = self.locks.lock(fid).await;
         self.identify(partition, fid, &request.bfs_handle).await?;
+        // A former primary knows neither the record nor the opens, and would delete an open file.
+        if tenure.is_none() || partition.tenure() != tenure {
+            return Err(Failure::new(Code::Busy, "the partition is changing its primary"));
+        }
         let Some(record) = self.record(partition, fid) else {
             // The file is not open and has no buffered data. It may still have a hidden link: if it
             // was open at the unlink, the last close may have removed the record before this
