@@ -51,7 +51,7 @@ impl Pattern {
         if text.is_empty()
             || text.starts_with(['~', '$'])
             || has_variable(text)
-            || text.split('/').any(|it| it == "..")
+            || text.split('/').any(|name| name == "..")
         {
             return Err(format!(
                 "{text:?} is no pattern; \"~\", \"..\" and variables are not expanded"

@@ -51,9 +51,10 @@ pub unsafe fn overrides() -> Result<Overrides, String> {
     }
     let settings = Settings::load()?;
     let selection = ["IMSS_META_HOSTFILE", "IMSS_META_PORT"]
-        .map(|it| settings.text(it).unwrap_or_default() + ":")
+        .map(|name| settings.text(name).unwrap_or_default() + ":")
         .concat();
-    let inherited = variable(RESOLVED).and_then(|it| Some(it.strip_prefix(&selection)?.to_owned()));
+    let inherited =
+        variable(RESOLVED).and_then(|text| Some(text.strip_prefix(&selection)?.to_owned()));
     let name = inherited.clone().map_or_else(instance, Ok)?;
     match settings.parsed("IMSS_DEPLOYMENT", number)?.unwrap_or(DETACHED) {
         DETACHED => drop(await_start(&name)),

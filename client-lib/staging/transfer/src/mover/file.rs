@@ -335,9 +335,10 @@ pub async fn deliver(
     let (mut outputs, mut created) = (Vec::new(), Ok(()));
     let mut chunk = attempt.until_stopped(next(&mut data)).await?;
     let window_bytes = window_bytes(attempt, size, targets);
-    for output in
-        join_all(targets.iter().map(|it| Output::create(attempt, it, &facts, size, window_bytes)))
-            .await
+    for output in join_all(
+        targets.iter().map(|target| Output::create(attempt, target, &facts, size, window_bytes)),
+    )
+    .await
     {
         created = created.and(output.map(|output| outputs.push(output)));
     }
@@ -355,7 +356,8 @@ pub async fn deliver(
     drop(data);
     let size = pumped.clone().ok().flatten();
     let ended =
-        join_all(outputs.into_iter().map(|it| it.end(attempt, size, facts, extended))).await;
+        join_all(outputs.into_iter().map(|output| output.end(attempt, size, facts, extended)))
+            .await;
     pumped.and(created).and(ended.into_iter().collect())
 }
 

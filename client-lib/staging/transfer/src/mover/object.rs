@@ -250,12 +250,9 @@ impl Object {
                 let etag = item.etag.clone();
                 self.request(attempt, move |bucket, key| bucket.get(key, &etag, range))
             });
-            let (mut in_flight, mut end) = (
-                VecDeque::from_iter(
-                    requests.by_ref().take(parts_in_flight(window_bytes, PART_BYTES)),
-                ),
-                0,
-            );
+            let count = parts_in_flight(window_bytes, PART_BYTES);
+            let mut in_flight = VecDeque::from_iter(requests.by_ref().take(count));
+            let mut end = 0;
             while let Some(request) = in_flight.pop_front() {
                 let data = request.await?;
                 in_flight.extend(requests.next());
