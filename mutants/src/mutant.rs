@@ -82,6 +82,10 @@ pub enum Mutant {
     TrustUnsettledTime,
     /// Invariant 11: ESTALE is taken as proof that a file is gone.
     TrustEstale,
+    /// Invariant 8: a request changes the BFS although its partition has moved during a wait.
+    ActAsFormerPrimary,
+    /// Invariant 6: a read returns while a server can still write into the caller's memory.
+    ReturnLentMemoryEarly,
     /// The log records a change on the BFS that a power cut can still undo.
     TrustLooseChange,
     /// Automatic sync and purge process pinned files.

@@ -222,7 +222,12 @@ impl Inner {
         if in_pool.is_some() {
             self.read_latency.record(self.rt().cached_now().since(began));
         }
-        let withdrawn = self.rt().timeout(WITHDRAWAL_MAX, destination.withdraw()).await;
+        let is_early = bb_mutants::Mutant::ReturnLentMemoryEarly.is_active();
+        let patience = if is_early { Duration::from_millis(1) } else { WITHDRAWAL_MAX };
+        let withdrawn = self.rt().timeout(patience, destination.withdraw()).await;
+        if is_early && withdrawn.is_err() {
+            return Ok(false);
+        }
         match (withdrawn.map_err(|_| FetchError::Error(self.rpc.timed_out()))?, in_pool) {
             (Some(uncopied_bytes), _) => self.rpc.helpers().count_copy(len - uncopied_bytes),
             (None, Some(bytes)) => self.rpc.helpers().copy(out, &bytes),

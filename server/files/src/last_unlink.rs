@@ -16,7 +16,7 @@ use bb_proto::meta::{BfsHandle, FileDrop, RegionName};
 use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, ServiceClass};
 
 use super::context::{hidden_name, to_failure};
-use super::service::FileService;
+use super::service::{FileService, check_tenure};
 
 /// Interval between background retries.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,9 +50,7 @@ impl FileService {
         let _lock = self.locks.lock(fid).await;
         self.identify(partition, fid, &request.bfs_handle).await?;
         // A former primary knows neither the record nor the opens, and would delete an open file.
-        if tenure.is_none() || partition.tenure() != tenure {
-            return Err(Failure::new(Code::Busy, "the partition is changing its primary"));
-        }
+        check_tenure(partition, tenure)?;
         let Some(record) = self.record(partition, fid) else {
             // The file is not open and has no buffered data. It may still have a hidden link: if it
             // was open at the unlink, the last close may have removed the record before this

@@ -69,6 +69,16 @@ const REGISTRATION_WAITS_MAX: u32 = RUN_REGIONS.ilog2() + 1;
 /// Maximum number of files that are finished in the background concurrently.
 const BACKGROUND_TASKS_MAX: u64 = 16;
 
+/// Fails if this node has not been the primary throughout `tenure`. The log refuses the changes of
+/// a former primary, but the BFS does not, so a handler checks this after it has waited for a lock.
+pub(super) fn check_tenure(partition: &Partition, tenure: Option<u64>) -> Result<(), Failure> {
+    let has_ended = tenure.is_none() || partition.tenure() != tenure;
+    if has_ended && !bb_mutants::Mutant::ActAsFormerPrimary.is_active() {
+        return Err(Failure::new(Code::Busy, "the partition is changing its primary"));
+    }
+    Ok(())
+}
+
 impl FileService {
     /// Creates the service with no known opens. `grace` is how long clients have to reclaim theirs.
     pub fn new(ctx: FileContext, grace: Duration) -> Rc<Self> {

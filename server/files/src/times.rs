@@ -11,7 +11,7 @@ use bb_proto::meta::{BfsStamp, FileTimes, NewTime};
 use bb_proto::{Code, Failure, ServiceClass, TruncateEpoch};
 
 use super::context::{FileContext, fid_of, to_failure};
-use super::service::FileService;
+use super::service::{FileService, check_tenure};
 use super::stamp::UNKNOWN_NS;
 
 impl FileContext {
@@ -43,8 +43,9 @@ impl FileService {
         request: &FileTimes,
     ) -> Result<(), Failure> {
         let fid = fid_of(&request.bfs_handle);
-        let _lock = self.locks.lock(fid).await;
         let tenure = partition.tenure();
+        let _lock = self.locks.lock(fid).await;
+        check_tenure(partition, tenure)?;
         self.ctx.set_times_on_bfs(request).await?;
         // Without a record, the mtime on the BFS applies.
         let Some(record) = self.record(partition, fid) else { return Ok(()) };

@@ -248,6 +248,11 @@ impl Shard {
         self.rebalancer.status()
     }
 
+    /// The shard's service for files.
+    pub const fn files(&self) -> &Rc<FileService> {
+        &self.files
+    }
+
     /// The shard's scrubber.
     pub const fn scrubber(&self) -> &Rc<Scrubber> {
         &self.scrubber

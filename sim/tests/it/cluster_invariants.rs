@@ -6,6 +6,7 @@ mod domains;
 mod engine;
 mod events;
 mod fencing;
+mod former_primary;
 mod handles;
 mod links;
 mod lost;

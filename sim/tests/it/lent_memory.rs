@@ -57,4 +57,10 @@ fn invariant_6_hedged_read_returns_only_after_its_late_write() {
     let mut memory = vec![0; FILE_BYTES];
     let executor = Executor::simulated(1);
     assert!(!executor.block_on(Box::pin(has_late_write(&executor.rt(), &mut memory))));
+    #[cfg(feature = "mutants")]
+    {
+        let _injection = bb_mutants::Mutant::ReturnLentMemoryEarly.inject();
+        let executor = Executor::simulated(1);
+        assert!(executor.block_on(Box::pin(has_late_write(&executor.rt(), &mut memory))));
+    }
 }
