@@ -9,12 +9,12 @@ use md5::{Digest, Md5};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rusty_s3::Method;
 use ureq::http::{self, Response};
-use ureq::{Agent, AsSendBody, Body};
+use ureq::{Agent, AsSendBody, Body, SendBody};
 
 use crate::error::printable;
 use crate::profile::Identity;
 use crate::retry::Backoff;
-use crate::{Error, check_key, xml};
+use crate::{Error, StreamedPart, check_key, xml};
 
 /// Each attempt has its own signature. The margin is for a server whose clock is ahead.
 const SIGNATURE_SECONDS: u64 = 900;
@@ -39,6 +39,8 @@ pub(crate) struct Request<'a> {
     pub(crate) query: BTreeMap<&'static str, &'a str>,
     pub(crate) headers: BTreeMap<String, String>,
     body: &'a [u8],
+    /// Replaces `body`.
+    stream: Option<&'a StreamedPart<'a>>,
     pub(crate) read_timeout: Option<Duration>,
 }
 
@@ -62,16 +64,27 @@ impl<'a> Request<'a> {
             query: [("prefix", prefix), ("encoding-type", "url")].into(),
             headers: BTreeMap::new(),
             body: &[],
+            stream: None,
             read_timeout: None,
         }
     }
 
-    /// Sets the body and its checksum. Every server verifies MD5, whereas older ones silently
-    /// ignore the faster checksums.
+    /// Every server verifies MD5, whereas older ones silently ignore the faster checksums.
+    fn set_checksum(&mut self, md5: [u8; 16]) {
+        let text = base64::engine::general_purpose::STANDARD.encode(md5);
+        self.headers.insert("content-md5".into(), text);
+    }
+
+    /// Sets the body and its checksum.
     pub(crate) fn set_body(&mut self, body: &'a [u8]) {
-        let checksum = base64::engine::general_purpose::STANDARD.encode(Md5::digest(body));
-        self.headers.insert("content-md5".into(), checksum);
+        self.set_checksum(Md5::digest(body).into());
         self.body = body;
+    }
+
+    /// Sets a body that each attempt reads again.
+    pub(crate) fn set_stream(&mut self, part: &'a StreamedPart<'a>) {
+        self.set_checksum(part.checksum.md5());
+        self.stream = Some(part);
     }
 }
 
@@ -130,7 +143,13 @@ impl Failure {
 impl From<ureq::Error> for Failure {
     fn from(error: ureq::Error) -> Self {
         let tls = |error: &dyn std::fmt::Display| {
-            let advice = "check the endpoint, and set AWS_CA_BUNDLE if it has a private CA";
+            // rustls has no variant for this error of its verifier.
+            let advice = if error.to_string().contains("CaUsedAsEndEntity") {
+                "the server presents a CA certificate as its own; it needs one with \
+                 basicConstraints=CA:FALSE, which may be self-signed"
+            } else {
+                "check the endpoint, and set AWS_CA_BUNDLE if it has a private CA"
+            };
             Self::permanent(libc::EPROTO, format!("TLS failed: {error}; {advice}"))
         };
         match error {
@@ -138,6 +157,9 @@ impl From<ureq::Error> for Failure {
             ureq::Error::Rustls(error) => tls(&error),
             ureq::Error::Io(error) => match error.get_ref() {
                 Some(inner) if inner.is::<rustls::Error>() => tls(inner),
+                Some(inner) if let Some(source) = inner.downcast_ref::<Error>() => {
+                    Self::permanent(source.errno, source.to_string())
+                }
                 _ if error.kind() == ErrorKind::UnexpectedEof => {
                     Self::transient(libc::EIO, "the server closed the connection")
                 }
@@ -183,10 +205,14 @@ impl Client {
         for (name, value) in &request.headers {
             builder = builder.header(name, value);
         }
-        if request.body.len() >= EXPECT_CONTINUE_BYTES {
+        if request.body.len() >= EXPECT_CONTINUE_BYTES || request.stream.is_some() {
             builder = builder.header("expect", "100-continue");
         }
         let mut reply = match request.method {
+            _ if let Some(part) = request.stream => {
+                let builder = builder.header("content-length", part.checksum.bytes());
+                self.send(builder.body(SendBody::from_reader(&mut part.reader())), request)
+            }
             Method::Put | Method::Post => self.send(builder.body(request.body), request),
             _ => self.send(builder.body(()), request),
         }?;

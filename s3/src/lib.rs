@@ -14,6 +14,7 @@ mod names;
 mod object;
 mod profile;
 mod retry;
+mod streamed;
 #[cfg(test)]
 mod tests;
 mod xml;
@@ -21,7 +22,8 @@ mod xml;
 pub use bucket::Bucket;
 pub use error::Error;
 pub use location::Location;
-pub use multipart::{UnfinishedUpload, is_etag_of};
+pub use multipart::UnfinishedUpload;
 pub use names::check_key;
 pub use object::{Object, Page};
 pub use profile::VARIABLES;
+pub use streamed::{PartChecksum, StreamedPart};

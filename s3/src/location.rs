@@ -34,7 +34,8 @@ impl Location {
 
     pub(crate) fn address(&self, profile: &Profile<'_>) -> Result<rusty_s3::Bucket, Error> {
         let (name, style) = (&self.bucket, profile.url_style()?);
-        if !is_name(name) {
+        // Ceph addresses the bucket of another tenant as TENANT:BUCKET.
+        if !name.splitn(2, ':').all(is_name) {
             return Err(Error::invalid(format!("the bucket name {name:?} {NAME_RULE}")));
         }
         let region = self.region.as_deref().unwrap_or_else(|| profile.region());
@@ -44,7 +45,7 @@ impl Location {
         let endpoint = self.endpoint(profile)?;
         // Host names ignore case, so a name with capitals would address another bucket.
         let fits_host = matches!(endpoint.host(), Some(Host::Domain(_)))
-            && !name.bytes().any(|byte| byte.is_ascii_uppercase());
+            && !name.bytes().any(|byte| byte.is_ascii_uppercase() || byte == b':');
         if matches!(style, UrlStyle::VirtualHost) && !fits_host {
             return Err(Error::invalid(format!(
                 "the bucket {name} at {endpoint} has no host name; set addressing_style = path"

@@ -10,7 +10,7 @@ use crate::bucket::{removed, stored_etag};
 use crate::client::{self, Failure, Request};
 use crate::names::metadata_headers;
 use crate::object::{SECOND_NS, unquoted};
-use crate::{Bucket, Error, check_key, xml};
+use crate::{Bucket, Error, StreamedPart, check_key, xml};
 
 const PARTS_MAX: usize = 10_000;
 /// Some servers are silent while they join the parts.
@@ -22,12 +22,6 @@ pub struct UnfinishedUpload {
     pub id: String,
     /// The ETags of its parts, by their numbers.
     pub etags: BTreeMap<u16, String>,
-}
-
-/// Whether a part with this ETag holds `data`. With some kinds of encryption on the server, an ETag
-/// is no checksum, and the result is always false.
-pub fn is_etag_of(etag: &str, data: &[u8]) -> bool {
-    u128::from_str_radix(unquoted(etag), 16) == Ok(u128::from_be_bytes(Md5::digest(data).into()))
 }
 
 impl Bucket {
@@ -55,11 +49,29 @@ impl Bucket {
         number: u16,
         data: &[u8],
     ) -> Result<String, Error> {
+        let mut request = upload_request("write a part of", Method::Put, key, upload)?;
+        request.set_body(data);
+        self.send_part(request, key, number)
+    }
+
+    /// Like [`put_part`](Self::put_part), for a part that is not in memory.
+    pub fn put_streamed_part(
+        &self,
+        key: &str,
+        upload: &str,
+        number: u16,
+        part: &StreamedPart<'_>,
+    ) -> Result<String, Error> {
+        let mut request = upload_request("write a part of", Method::Put, key, upload)?;
+        request.set_stream(part);
+        self.send_part(request, key, number)
+    }
+
+    fn send_part(&self, request: Request<'_>, key: &str, number: u16) -> Result<String, Error> {
         check_part_number(key, number.into())?;
         let number = number.to_string();
-        let mut request = upload_request("write a part of", Method::Put, key, upload)?;
+        let mut request = request;
         request.query.insert("partNumber", &number);
-        request.set_body(data);
         self.client.call(&request, |reply| stored_etag(reply?))
     }
 

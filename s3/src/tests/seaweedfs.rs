@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
 
-use bb_testkit::{S3Server, clock, free_addresses};
+use bb_testkit::{Process, S3Server, clock, free_addresses};
 use libc::{EACCES, EINVAL, EIO, ENOENT, EPROTO, ESTALE};
 
 use super::mock::{Action, Mock, forward};
 use super::{NO_METADATA, assert_fails, content, environment, location, random_bytes};
-use crate::Bucket;
+use crate::{Bucket, Error, PartChecksum, StreamedPart};
 
 fn open(server: &S3Server, variables: &[(&str, &str)]) -> Bucket {
     let mut all: BTreeMap<_, _> = server.environment().into_iter().collect();
@@ -33,7 +33,7 @@ fn keys(bucket: &Bucket, prefix: &str) -> BTreeSet<String> {
 #[test]
 fn real_s3_server_supports_every_operation() {
     let directory = tempfile::tempdir().unwrap();
-    let [certificate, key] = certificate(directory.path(), "server");
+    let [certificate, key] = certificate(directory.path(), "server", "CA:FALSE");
     let tls_address = free_addresses(1).unwrap().remove(0);
     let server = S3Server::start_with(&[
         format!("-s3.port.https={}", tls_address.split_once(':').unwrap().1),
@@ -50,6 +50,8 @@ fn real_s3_server_supports_every_operation() {
     damaged_upload_is_refused(&server);
     lost_replies_are_survived(&server);
     tls_needs_a_trusted_certificate(&server, &tls_address, &certificate, directory.path());
+    ca_certificate_of_a_server_is_named(&server, directory.path());
+    streamed_part_is_verified(&server);
     odd_keys_address_their_own_objects(&bucket);
     unfinished_uploads_are_aborted(&bucket);
 }
@@ -240,12 +242,40 @@ fn tls_needs_a_trusted_certificate(
     let (bucket, data) = (with(trusted), random_bytes(1 << 20));
     bucket.put("tls", NO_METADATA, &data).unwrap();
     assert!(content(&bucket, "tls") == data);
-    let [other, _] = certificate(scratch, "other");
+    let [other, _] = certificate(scratch, "other", "CA:FALSE");
     assert_fails(with(&other).head("tls"), EPROTO, "TLS failed: invalid peer certificate");
 }
 
+/// `openssl req -x509` makes such a certificate by default.
+fn ca_certificate_of_a_server_is_named(server: &S3Server, scratch: &Path) {
+    let [authority, key] = certificate(scratch, "authority", "CA:TRUE");
+    let address = free_addresses(1).expect("a port").remove(0);
+    let mut openssl = Command::new("openssl");
+    openssl.args(["s_server", "-www", "-accept", &address, "-cert", &authority, "-key", &key]);
+    let _process = Process::spawn(&mut openssl, "openssl").expect("started");
+    let endpoint = format!("https://{address}");
+    let bucket = open(server, &[("AWS_ENDPOINT_URL_S3", &endpoint), ("AWS_CA_BUNDLE", &authority)]);
+    assert_fails(bucket.head("tls"), EPROTO, "CA:FALSE");
+}
+
+fn streamed_part_is_verified(server: &S3Server) {
+    let bucket = open(server, &[("AWS_MAX_ATTEMPTS", "2")]);
+    let data = random_bytes(300_000);
+    let upload = bucket.begin_upload("streamed", NO_METADATA).expect("begun");
+    let put = |read_at: &dyn Fn(usize) -> Result<Vec<u8>, Error>| {
+        let mut checksum = PartChecksum::default();
+        checksum.add(&data);
+        bucket.put_streamed_part("streamed", &upload, 1, &StreamedPart { checksum, read_at })
+    };
+    assert_fails(put(&|_| Err(Error::new(ESTALE, "the source is gone"))), ESTALE, "is gone");
+    assert!(put(&|_| Ok(vec![0; 100_000])).is_err());
+    let etag = put(&|offset| Ok(data[offset..][..100_000].to_vec())).expect("stored");
+    bucket.complete_upload("streamed", &upload, &[etag]).expect("completed");
+    assert!(content(&bucket, "streamed") == data);
+}
+
 /// Returns the paths of a new self-signed certificate for 127.0.0.1, and of its key.
-fn certificate(directory: &Path, name: &str) -> [String; 2] {
+fn certificate(directory: &Path, name: &str, constraints: &str) -> [String; 2] {
     let paths = ["crt", "key"].map(|suffix| format!("{}/{name}.{suffix}", directory.display()));
     let mut openssl = Command::new("openssl");
     openssl.args([
@@ -258,7 +288,14 @@ fn certificate(directory: &Path, name: &str) -> [String; 2] {
         "ec_paramgen_curve:P-256",
     ]);
     openssl.args(["-subj", &format!("/CN={name}"), "-addext", "subjectAltName=IP:127.0.0.1"]);
-    openssl.args(["-addext", "basicConstraints=CA:FALSE", "-out", &paths[0], "-keyout", &paths[1]]);
+    openssl.args([
+        "-addext",
+        &format!("basicConstraints={constraints}"),
+        "-out",
+        &paths[0],
+        "-keyout",
+        &paths[1],
+    ]);
     let output = openssl.output().unwrap();
     assert!(output.status.success(), "{output:?}");
     paths

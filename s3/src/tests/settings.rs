@@ -163,7 +163,13 @@ fn invalid_settings_are_refused() {
         let result = settings(&location("b"), [CREDENTIALS, CONFIG], variables);
         assert!(!assert_fails(result, EINVAL, cause).contains("hush"));
     }
-    for name in ["", "..", "a/b", "a?b", "a@b", "%2e%2e"] {
+    for name in ["", "..", "a/b", "a?b", "a@b", "a:", "a:b:c", "%2e%2e"] {
         assert_fails(settings(&location(name), [CREDENTIALS, CONFIG], &[]), EINVAL, "bucket name");
     }
+}
+
+#[test]
+fn bucket_of_another_tenant_is_part_of_the_path() {
+    let found = settings(&location("lab:data"), [CREDENTIALS, CONFIG], &[]).unwrap();
+    assert!(found.contains("/lab%3Adata/ "), "{found}");
 }

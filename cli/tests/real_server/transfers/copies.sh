@@ -140,6 +140,9 @@ obstacles() {
 }
 
 mistakes() {
+    mkdir special
+    mkfifo special/pipe
+    fails 0 "skipped the special file 'special/pipe'" bbctl cp -r special bb:/special
     fails 2 @slice bbctl transfer 'dataclay:a.Block/b@slice([:2])' bb:/a
     fails 2 'needs a target' bbctl transfer bb:/a
     fails 2 'no shell' bbctl transfer --in-situ 'gzip > a' bb:/a bb:/b

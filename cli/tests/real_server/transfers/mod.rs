@@ -169,7 +169,7 @@ fn real_transfers_use_s3() {
     let s3 = S3Server::start().unwrap();
     site.environment = s3.environment();
     site.environment.push(("BUCKET".to_owned(), s3.bucket().to_owned()));
-    site.run("objects; resumed_upload");
+    site.run("objects; resumed_upload; streamed_upload; resumed_download");
 }
 
 #[test]
@@ -183,5 +183,5 @@ fn real_long_transfer_to_s3_survives_its_mover_and_the_server() {
     s3.stop();
     site.run("bbctl ops wait --for 15 || true");
     s3.restart().unwrap();
-    site.run("resume_objects");
+    site.run("resume_objects; streamed_upload; unusable_downloads");
 }

@@ -28,11 +28,11 @@ objects() {
     same "$(bbctl ops list --all --json | grep -cF "$AWS_SECRET_ACCESS_KEY" || true)" 0
 }
 
-# put KEY: the server may normalize the key, or refuse it.
+# put KEY [DATA]: the server may normalize the key, or refuse it.
 put() {
     curl -s --noproxy '*' --path-as-is --aws-sigv4 "aws:amz:$AWS_REGION:s3" --output /dev/null \
         --user "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" --header 'x-amz-content-sha256: UNSIGNED-PAYLOAD' \
-        --request PUT --data-binary data "$AWS_ENDPOINT_URL/$BUCKET/site/4242/$1"
+        --request PUT --data-binary "${2-data}" "$AWS_ENDPOINT_URL/$BUCKET/site/4242/$1"
 }
 
 # Objects that another program has stored, also below the key of a symbolic link.
@@ -70,6 +70,56 @@ resumed_upload() {
     wait $!
     transfer archive:/resumed ./resumed-back
     cmp resumed resumed-back
+}
+
+# With so little memory, the parts are streamed, as those of a huge file are.
+streamed_upload() {
+    random 40000000 whole
+    bbctl cp whole bb:/whole
+    await has_no_mover
+    BB_MOVER_MEMORY=64MiB transfer bb:/whole archive:/large/whole
+    transfer archive:/large/whole ./whole-back
+    cmp whole whole-back
+}
+
+# A temporary file is larger than its object once it records its progress.
+has_mark() { [[ -n $(find "$1" -name '.bbtransfer-*' -size +40000000c) ]]; }
+
+# interrupt_download SIGNAL DIRECTORY: sets `id`.
+interrupt_download() {
+    mkdir "$2"
+    id=$(bbctl transfer --bandwidth 1500KB archive:/large "./$2")
+    await has_mark "$2"
+    movers | xargs kill "-$1"
+    await has_no_mover
+}
+
+finish_download() {
+    bbctl ops limit "$id" --bandwidth none
+    bbctl ops wait "$id"
+    cmp whole "$1/whole"
+    has_no_temporary
+}
+
+has_resumed() { cmp -sn 16777216 whole "$1"/.bbtransfer-*-0-2-*; }
+
+resumed_download() {
+    interrupt_download TERM kept
+    # At this rate, only the earlier attempt can supply the first two parts in time.
+    bbctl ops limit "$id" --bandwidth 10KB
+    bbctl ops wait "$id" &
+    await has_resumed kept
+    finish_download kept
+}
+
+unusable_downloads() {
+    interrupt_download KILL damaged
+    echo damage | dd of="$(echo damaged/.bbtransfer-*)" conv=notrunc status=none
+    finish_download damaged
+    interrupt_download TERM replaced
+    random 40000000 whole
+    put large/whole @whole
+    finish_download replaced
 }
 
 many_objects() {

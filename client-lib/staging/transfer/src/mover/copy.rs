@@ -171,7 +171,7 @@ impl<'a> Job<'a> {
                     data,
                     facts,
                     &Extended::default(),
-                    None,
+                    file::Origin::Stream,
                     &targets,
                     ready(Ok(())),
                 )

@@ -5,8 +5,10 @@ use std::hash::{Hash, Hasher};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bb_erasure::crc32c_append;
+use bb_runtime::Instant;
 use bb_staging::error::{Error, Result};
 use bb_staging::store;
 use bb_staging::store::location::Location;
@@ -18,6 +20,7 @@ use rustix::fs::{Advice, fadvise};
 use super::attempt::Attempt;
 use super::data::Chunk;
 use super::extended::Extended;
+use super::partial::Mark;
 use super::place::{FileName, Place};
 use super::residency;
 use crate::plan::Actions;
@@ -25,19 +28,29 @@ use crate::plan::Actions;
 /// The temporary names of so many earlier attempts are removed.
 const EARLIER_ATTEMPTS_MAX: usize = 24;
 
+/// An interrupted download loses the work of this time. Each mark costs two flushes.
+const MARK_INTERVAL: Duration = Duration::from_secs(5);
+
+fn name_in_attempt(attempt: &Attempt<'_>, target: &FileName, number: u32) -> FileName {
+    let mut hasher = siphasher::sip::SipHasher24::new();
+    target.at.name().hash(&mut hasher);
+    let name = format!("{}-{number}-{:016x}", attempt.temporary_prefix(), hasher.finish());
+    target.with(target.at.ancestor(1).join(name.as_bytes()))
+}
+
+/// The temporary names that earlier attempts have used for `target`, the latest first.
+pub fn earlier_names(attempt: &Attempt<'_>, target: &FileName) -> Vec<FileName> {
+    let numbers = (1..attempt.grant.attempt).rev().take(EARLIER_ATTEMPTS_MAX);
+    numbers.map(|number| name_in_attempt(attempt, target, number)).collect()
+}
+
 /// The temporary name for `target`. Each claim has its own, so that a mover that was paused cannot
 /// write into the file of its successor.
 pub async fn temporary_name(attempt: &Attempt<'_>, target: &FileName) -> FileName {
-    let mut hasher = siphasher::sip::SipHasher24::new();
-    target.at.name().hash(&mut hasher);
-    let name = |number: u32| {
-        let name = format!("{}-{number}-{:016x}", attempt.temporary_prefix(), hasher.finish());
-        target.with(target.at.ancestor(1).join(name.as_bytes()))
-    };
-    for earlier in (1..attempt.grant.attempt).rev().take(EARLIER_ATTEMPTS_MAX) {
-        remove(&name(earlier)).await;
+    for earlier in earlier_names(attempt, target) {
+        remove(&earlier).await;
     }
-    name(attempt.grant.attempt)
+    name_in_attempt(attempt, target, attempt.grant.attempt)
 }
 
 /// Removes the temporary files of earlier attempts from a tree. Their sources may be gone by now.
@@ -58,7 +71,7 @@ pub async fn remove_earlier(attempt: &Attempt<'_>, root: &Place) {
     }
 }
 
-async fn remove(name: &FileName) {
+pub async fn remove(name: &FileName) {
     let _ = store::unlink(name.session(), &name.at).await;
 }
 
@@ -114,9 +127,18 @@ pub struct Draft {
     file: OpenFile,
     /// The end of the written data.
     end: u64,
-    /// For a local file: the ranges that were written, and the checksum of their data.
+    /// For a local file or a download: the ranges that were written, and the checksum of their data.
     written: Vec<Range<u64>>,
     crc: u32,
+    download: Option<Download>,
+    has_mark: bool,
+}
+
+/// An object that a later attempt can continue to download.
+struct Download {
+    version: u64,
+    size: u64,
+    next_mark: Instant,
 }
 
 impl Draft {
@@ -139,26 +161,62 @@ impl Draft {
                 OpenFile::Local(Arc::new(session.local(create).await?))
             }
         };
-        Ok(Self { target: target.clone(), temporary, file, end: 0, written: Vec::new(), crc: 0 })
+        Ok(Self {
+            target: target.clone(),
+            temporary,
+            file,
+            end: 0,
+            written: Vec::new(),
+            crc: 0,
+            download: None,
+            has_mark: false,
+        })
+    }
+
+    /// Records the progress in the file from now on, for [`Partial`](super::partial::Partial).
+    pub fn mark_progress(&mut self, version: u64, size: u64) {
+        let next_mark = self.target.session().rt.now() + MARK_INTERVAL;
+        self.download = Some(Download { version, size, next_mark });
+    }
+
+    async fn mark_if_due(&mut self) -> Result<()> {
+        let session = self.target.session();
+        let Some(download) = &mut self.download else { return Ok(()) };
+        if session.rt.now() < download.next_mark || self.end == download.size {
+            return Ok(());
+        }
+        let mark = Mark { version: download.version, end: self.end, crc: self.crc };
+        self.file.fsync(session).await?;
+        self.has_mark = true;
+        self.file.write(session, download.size, mark.encode()).await?;
+        self.file.fsync(session).await?;
+        download.next_mark = session.rt.now() + MARK_INTERVAL;
+        Ok(())
+    }
+
+    /// Whether a later attempt can use the file.
+    pub const fn has_mark(&self) -> bool {
+        self.has_mark
     }
 
     pub async fn write(&mut self, Chunk { offset, data }: &Chunk) -> Result<()> {
         self.end = offset + data.len() as u64;
-        if let OpenFile::Local(_) = self.file {
+        if matches!(self.file, OpenFile::Local(_)) || self.download.is_some() {
             self.crc = crc32c_append(self.crc, data);
             match self.written.last_mut().filter(|last| last.end == *offset) {
                 Some(last) => last.end = self.end,
                 None => self.written.push(*offset..self.end),
             }
         }
-        self.file.write(self.target.session(), *offset, data.clone()).await
+        self.file.write(self.target.session(), *offset, data.clone()).await?;
+        Box::pin(self.mark_if_due()).await
     }
 
     /// Makes the data durable, and verifies it. A cluster has compared the checksum of each block
     /// with the writer's before it acknowledged that block, so only a local file is read back.
     async fn complete(&mut self, size: u64) -> Result<()> {
         let session = self.target.session();
-        if self.end < size {
+        if self.end < size || self.has_mark {
             self.file.set_len(session, size).await?;
         }
         self.file.fsync(session).await?;

@@ -15,7 +15,8 @@ use super::attempt::Attempt;
 use super::data::{Checksum, Chunk, Data, changed, next, read_file, selected_bytes};
 use super::draft::{self, Draft};
 use super::extended::Extended;
-use super::object::SECOND_NS;
+use super::object::{PART_BYTES, SECOND_NS};
+use super::partial::{self, Partial};
 use super::place::{FileName, Item, Place};
 use super::program::{self, Input};
 use super::upload::Upload;
@@ -45,6 +46,30 @@ pub struct Source<'a> {
     pub counted: Cell<u64>,
     /// Of the data that the latest copy has read.
     pub checksum: Cell<Checksum>,
+}
+
+/// What the writers know about the data before it arrives.
+#[derive(Clone, Copy)]
+pub enum Origin<'a> {
+    /// The output of a program.
+    Stream,
+    /// Some ranges of a source, or a small object.
+    Bytes { size: u64 },
+    /// A whole file, which an upload can read again.
+    File { name: &'a FileName, size: u64 },
+    /// A whole large object, whose download can resume.
+    Object { version: u64, size: u64 },
+}
+
+impl Origin<'_> {
+    const fn size(self) -> Option<u64> {
+        match self {
+            Self::Stream => None,
+            Self::Bytes { size } | Self::File { size, .. } | Self::Object { size, .. } => {
+                Some(size)
+            }
+        }
+    }
 }
 
 /// Whether a target has the modification time of its source. If the times have only seconds, the
@@ -127,27 +152,66 @@ impl Source<'_> {
         Ok(is_current)
     }
 
-    /// The data, at the pace of the transfer's limits.
-    fn read<'a>(&'a self, attempt: &'a Attempt<'_>, window_bytes: usize) -> Data<'a> {
+    fn origin(&self) -> Origin<'_> {
+        let size = self.size();
+        match &self.place {
+            _ if !self.operations.is_empty() => Origin::Stream,
+            Place::File(name) if self.ranges.is_empty() => Origin::File { name, size },
+            Place::Object(_) if self.ranges.is_empty() && size > PART_BYTES as u64 => {
+                Origin::Object { version: partial::version_of(&self.item), size }
+            }
+            _ => Origin::Bytes { size },
+        }
+    }
+
+    /// The data that an earlier attempt has downloaded to one of the targets.
+    async fn partial(&self, attempt: &Attempt<'_>, targets: &[Destination<'_>]) -> Option<Partial> {
+        let Origin::Object { .. } = self.origin() else { return None };
+        for target in targets {
+            if let Place::File(name) = &target.place
+                && let Some(partial) = Partial::find(attempt, name, &self.item).await
+            {
+                return Some(partial);
+            }
+        }
+        None
+    }
+
+    /// The data, at the pace of the transfer's limits. They do not apply to `partial` again.
+    fn read<'a>(
+        &'a self,
+        attempt: &'a Attempt<'_>,
+        window_bytes: usize,
+        partial: Option<Partial>,
+    ) -> Data<'a> {
+        let kept_bytes = partial.as_ref().map_or(0, Partial::end);
         let data = match &self.place {
             Place::File(name) => {
                 read_file(name.clone(), self.item.facts, self.ranges, self.operations.is_empty())
             }
-            Place::Object(object) => object.read(attempt, &self.item, self.ranges, window_bytes),
-        };
-        let paced = data.map_err(self.place.cannot("read")).and_then(async |chunk: Chunk| {
-            if !chunk.data.is_empty() {
-                attempt.pace(chunk.data.len() as u64).await;
+            Place::Object(object) => {
+                object.read(attempt, &self.item, self.ranges, window_bytes, partial)
             }
-            self.checksum.update(|checksum| checksum.with(&chunk));
-            self.reach(attempt, chunk.offset + chunk.data.len() as u64);
-            Ok(chunk)
-        });
+        };
+        let paced =
+            data.map_err(self.place.cannot("read")).and_then(move |chunk: Chunk| async move {
+                if !chunk.data.is_empty() && chunk.offset >= kept_bytes {
+                    attempt.pace(chunk.data.len() as u64).await;
+                }
+                self.checksum.update(|checksum| checksum.with(&chunk));
+                self.reach(attempt, chunk.offset + chunk.data.len() as u64);
+                Ok(chunk)
+            });
         paced.boxed_local()
     }
 
     /// The data after all programs.
-    async fn transformed<'a>(&'a self, attempt: &'a Attempt<'_>, window_bytes: usize) -> Data<'a> {
+    async fn transformed<'a>(
+        &'a self,
+        attempt: &'a Attempt<'_>,
+        window_bytes: usize,
+        targets: &[Destination<'_>],
+    ) -> Data<'a> {
         let path =
             self.operations.first().filter(|it| it.has(Operation::INPUT) && self.ranges.is_empty());
         let input = match path.and_then(|operation| program::direct_path(operation, &self.place)) {
@@ -155,7 +219,10 @@ impl Source<'_> {
                 attempt.pace(self.size()).await;
                 Input::Path(path)
             }
-            None => Input::Data(self.read(attempt, window_bytes)),
+            None => {
+                let partial = Box::pin(self.partial(attempt, targets)).await;
+                Input::Data(self.read(attempt, window_bytes, partial))
+            }
         };
         program::chain(attempt, self.operations, input, &self.place)
     }
@@ -196,11 +263,11 @@ impl Source<'_> {
             return Err(self.place.cannot("read")(invalid(why)));
         }
         let has_programs = !self.operations.is_empty();
-        let size = if has_programs { u64::MAX } else { self.size() };
-        let known_size = (!has_programs).then_some(size);
+        let origin = self.origin();
+        let size = origin.size().unwrap_or(u64::MAX);
         let places = targets.iter().map(|target| &target.place).chain([&self.place]);
         let objects = places.filter(|place| matches!(place, Place::Object(_))).count() as u64;
-        let window_bytes = window_bytes(attempt, known_size, targets);
+        let window_bytes = window_bytes(attempt, origin.size(), targets);
         let memory = buffer_bytes(size) as u64 * 2 + objects * size.min(window_bytes as u64);
         let turn = async {
             let program = attempt.programs.acquire(has_programs.into()).await;
@@ -214,14 +281,14 @@ impl Source<'_> {
         self.checksum.take();
         let start_ns = attempt.rt.wall().0;
         let data = attempt
-            .until_stopped(async { Ok(self.transformed(attempt, window_bytes).await) })
+            .until_stopped(async { Ok(self.transformed(attempt, window_bytes, targets).await) })
             .await?;
         deliver(
             attempt,
             data,
             self.item.facts,
             &extended,
-            known_size,
+            origin,
             targets,
             self.check_unchanged(start_ns),
         )
@@ -278,18 +345,27 @@ impl<'a> Output<'a> {
         attempt: &'a Attempt<'a>,
         target: &'a Destination<'a>,
         facts: &SourceAttributes,
-        size: Option<u64>,
+        origin: Origin<'_>,
         window_bytes: usize,
     ) -> Result<Self> {
         let writer = match &target.place {
             Place::File(name) => {
-                Draft::create(attempt, name).await.map(|it| Writer::File(it.into()))
+                let created = Draft::create(attempt, name).await;
+                let mut draft = created.map_err(target.place.cannot("create"))?;
+                if let Origin::Object { version, size } = origin {
+                    draft.mark_progress(version, size);
+                }
+                Writer::File(draft.into())
             }
             Place::Object(object) => {
-                Ok(Writer::Object(Upload::new(attempt, object, facts, size, window_bytes).into()))
+                let mut upload = Upload::new(attempt, object, facts, origin.size(), window_bytes);
+                if let Origin::File { name, size } = origin {
+                    upload.set_source(name, size).await.map_err(target.place.cannot("create"))?;
+                }
+                Writer::Object(upload.into())
             }
         };
-        Ok(Self { target, writer: writer.map_err(target.place.cannot("create"))?, result: Ok(()) })
+        Ok(Self { target, writer, result: Ok(()) })
     }
 
     async fn write(&mut self, chunk: &Chunk) {
@@ -315,6 +391,7 @@ impl<'a> Output<'a> {
                 result = draft.publish(attempt, size, facts, extended, self.target.actions).await;
             }
             (Writer::Object(upload), Some(size)) => result = upload.publish(size).await,
+            (Writer::File(draft), None) if draft.has_mark() && attempt.will_resume() => {}
             (Writer::File(draft), None) => draft.abandon().await,
             (Writer::Object(upload), None) => upload.abandon().await,
         }
@@ -328,15 +405,15 @@ pub async fn deliver(
     mut data: Data<'_>,
     facts: SourceAttributes,
     extended: &Extended,
-    size: Option<u64>,
+    origin: Origin<'_>,
     targets: &[Destination<'_>],
     check: impl Future<Output = Result<()>>,
 ) -> Result<()> {
     let (mut outputs, mut created) = (Vec::new(), Ok(()));
     let mut chunk = attempt.until_stopped(next(&mut data)).await?;
-    let window_bytes = window_bytes(attempt, size, targets);
+    let window_bytes = window_bytes(attempt, origin.size(), targets);
     for output in join_all(
-        targets.iter().map(|target| Output::create(attempt, target, &facts, size, window_bytes)),
+        targets.iter().map(|target| Output::create(attempt, target, &facts, origin, window_bytes)),
     )
     .await
     {

@@ -19,9 +19,11 @@ mod extended;
 mod file;
 mod load;
 mod object;
+mod partial;
 mod place;
 mod program;
 mod residency;
+mod streamed;
 mod tree;
 mod upload;
 

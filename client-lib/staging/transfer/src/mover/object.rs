@@ -15,6 +15,7 @@ use futures_util::stream::{self, StreamExt};
 
 use super::attempt::Attempt;
 use super::data::{Data, generate, pieces};
+use super::partial::Partial;
 use super::place::{Item, Items, new_attributes};
 use crate::tiers::s3_error;
 
@@ -242,17 +243,22 @@ impl Object {
         item: &'a Item,
         ranges: &'a [Range<u64>],
         window_bytes: usize,
+        partial: Option<Partial>,
     ) -> Data<'a> {
         generate(async move |out| {
-            let whole = 0..item.facts.size;
-            let ranges = if ranges.is_empty() { std::slice::from_ref(&whole) } else { ranges };
+            let mut end = 0;
+            if let Some(partial) = partial {
+                end = partial.end();
+                partial.send(&out).await?;
+            }
+            let rest = end..item.facts.size;
+            let ranges = if ranges.is_empty() { std::slice::from_ref(&rest) } else { ranges };
             let mut requests = pieces(ranges, PART_BYTES).map(|range| {
                 let etag = item.etag.clone();
                 self.request(attempt, move |bucket, key| bucket.get(key, &etag, range))
             });
             let count = parts_in_flight(window_bytes, PART_BYTES);
             let mut in_flight = VecDeque::from_iter(requests.by_ref().take(count));
-            let mut end = 0;
             while let Some(request) = in_flight.pop_front() {
                 let data = request.await?;
                 in_flight.extend(requests.next());

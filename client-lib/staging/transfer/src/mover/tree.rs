@@ -59,10 +59,10 @@ impl Job<'_> {
         if found.iter().all(|found| *found == Found::Unusable) {
             return;
         }
-        if attempt.grant.attempt > 1 {
-            for (root, _) in &self.targets {
-                Box::pin(super::draft::remove_earlier(attempt, &root.place)).await;
-            }
+        // A download continues from its temporary files, so those are removed last.
+        let is_download = matches!(self.source, Place::Object(_));
+        if !is_download {
+            self.remove_earlier().await;
         }
         let roots = self.root_inodes().await;
         let items = items.filter_map(|item| {
@@ -95,6 +95,17 @@ impl Job<'_> {
             limits,
         )
         .await;
+        if is_download {
+            self.remove_earlier().await;
+        }
+    }
+
+    async fn remove_earlier(&self) {
+        if self.attempt.grant.attempt > 1 {
+            for (root, _) in &self.targets {
+                Box::pin(super::draft::remove_earlier(self.attempt, &root.place)).await;
+            }
+        }
     }
 
     /// Creates a directory in all targets that have its parent.

@@ -1,7 +1,9 @@
 //! Writes an object, in parts if it is large.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
 
+use bb_s3::PartChecksum;
 use bb_staging::error::{Error, Result};
 use bb_staging::store::open_file::CHUNK_BYTES;
 use bb_staging::store::tree::SourceAttributes;
@@ -10,10 +12,16 @@ use futures_util::future::LocalBoxFuture;
 use super::attempt::Attempt;
 use super::data::Chunk;
 use super::object::{Metadata, Object, PART_BYTES, SECOND_NS, metadata, parts_in_flight};
+use super::place::FileName;
+use super::streamed::{Part, SourceFile};
 
 const PART_BYTES_MAX: usize = 1 << 30;
 /// S3 allows 10,000 parts. Those of a stream of unknown size double after each tenth of that.
 const PARTS_MAX: usize = 10_000;
+/// If the memory holds fewer parts, they are streamed from their file.
+const PARTS_IN_MEMORY_MIN: usize = 7;
+/// The memory for a streamed part: a chunk, its predecessor and the buffers of its connection.
+const STREAM_BYTES: usize = 3 * CHUNK_BYTES;
 
 /// An object that is being written. It appears only when it is complete.
 pub struct Upload<'a> {
@@ -28,6 +36,9 @@ pub struct Upload<'a> {
     may_resume: bool,
     /// The ETags of the parts that earlier attempts have stored, by their numbers.
     stored: BTreeMap<u16, String>,
+    /// Set if the parts are streamed. `checksum` then takes the place of `buffer`.
+    source: Option<Rc<SourceFile>>,
+    checksum: PartChecksum,
     buffer: Vec<u8>,
     /// The bytes that were added.
     end: u64,
@@ -56,11 +67,40 @@ impl<'a> Upload<'a> {
             window_bytes,
             may_resume: facts.ctime_ns < attempt.started_ns,
             stored: BTreeMap::new(),
+            source: None,
+            checksum: PartChecksum::default(),
             buffer: Vec::with_capacity(size.min(part_bytes)),
             end: 0,
             id: None,
             in_flight: VecDeque::new(),
             etags: Vec::new(),
+        }
+    }
+
+    /// Tells the upload that its data is the whole of `file`, so that it need not keep large parts.
+    pub async fn set_source(&mut self, file: &FileName, size: u64) -> Result<()> {
+        let is_large = size > self.window_bytes.max(self.part_bytes) as u64;
+        if is_large && parts_in_flight(self.window_bytes, self.part_bytes) < PARTS_IN_MEMORY_MIN {
+            self.buffer = Vec::new();
+            self.source = Some(SourceFile::open(file).await?);
+        }
+        Ok(())
+    }
+
+    /// The bytes that the current part lacks.
+    fn room(&self) -> usize {
+        self.next_part_bytes() - self.buffer.len() - self.checksum.bytes()
+    }
+
+    fn take_part(&mut self) -> Part {
+        let Some(source) = &self.source else {
+            return Part::InMemory(std::mem::take(&mut self.buffer));
+        };
+        let checksum = std::mem::take(&mut self.checksum);
+        Part::InFile {
+            reader: source.reader(),
+            start: self.end - checksum.bytes() as u64,
+            checksum,
         }
     }
 
@@ -111,16 +151,18 @@ impl<'a> Upload<'a> {
         if self.id.is_none() {
             self.id = Some(self.begin().await?);
         }
-        self.drain(parts_in_flight(self.window_bytes, self.next_part_bytes()) - 1).await?;
+        let held_bytes = if self.source.is_some() { STREAM_BYTES } else { self.next_part_bytes() };
+        self.drain(parts_in_flight(self.window_bytes, held_bytes) - 1).await?;
         let number =
             u16::try_from(self.parts() + 1).ok().filter(|it| usize::from(*it) <= PARTS_MAX);
         let number = number.ok_or_else(|| Error::from_errno(libc::EFBIG))?;
-        let (id, data) = (self.id.clone().unwrap_or_default(), std::mem::take(&mut self.buffer));
+        let id = self.id.clone().unwrap_or_default();
+        let part = self.take_part();
         let stored = self.stored.remove(&number);
         self.in_flight.push_back(self.object.request(self.attempt, move |bucket, key| {
-            match stored.filter(|etag| bb_s3::is_etag_of(etag, &data)) {
+            match stored.filter(|etag| part.has_etag(etag)) {
                 Some(etag) => Ok(etag),
-                None => bucket.put_part(key, &id, number, &data),
+                None => part.send(bucket, key, &id, number),
             }
         }));
         Ok(())
@@ -128,13 +170,17 @@ impl<'a> Upload<'a> {
 
     async fn append(&mut self, mut data: &[u8]) -> Result<()> {
         while !data.is_empty() {
-            if self.buffer.len() == self.next_part_bytes() {
+            if self.room() == 0 {
                 self.send_part().await?;
-                self.buffer.reserve_exact(self.next_part_bytes());
+                if self.source.is_none() {
+                    self.buffer.reserve_exact(self.next_part_bytes());
+                }
             }
-            let (now, later) =
-                data.split_at(data.len().min(self.next_part_bytes() - self.buffer.len()));
-            self.buffer.extend_from_slice(now);
+            let (now, later) = data.split_at(data.len().min(self.room()));
+            match self.source {
+                Some(_) => self.checksum.add(now),
+                None => self.buffer.extend_from_slice(now),
+            }
             (self.end, data) = (self.end + now.len() as u64, later);
         }
         Ok(())
@@ -183,6 +229,7 @@ impl<'a> Upload<'a> {
     }
 
     pub async fn abandon(self) {
+        drop(self.source);
         let Some(id) = self.id.filter(|_| !self.attempt.will_resume()) else { return };
         // A part that ends after the abort would stay in the bucket.
         futures_util::future::join_all(self.in_flight).await;
