@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use bb_proto::bb_conf::{FILE_BYTES_MAX, decode, quote_bare_values};
+use bb_proto::bb_conf::{FILE_BYTES_MAX, has_variable};
 use bb_staging::store::location::display_local;
 use serde::Deserialize;
 
@@ -60,14 +60,14 @@ impl Operation {
 }
 
 fn parse(bytes: &[u8]) -> std::result::Result<Vec<Operation>, String> {
-    let text = decode(bytes)?;
-    let parsed: Contents = toml::from_str(&text)
-        .or_else(|error| toml::from_str(&quote_bare_values(&text)).map_err(|_| error))
-        .map_err(|error: toml::de::Error| {
-            let start = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-            let (number, why) = (start.matches('\n').count() + 1, line(error.message()));
-            format!("line {number}: {why}; each operation starts with [[operation]]")
-        })?;
+    let parsed: Contents = bb_transfer::tiers::parse_toml(bytes)
+        .map_err(|why| format!("{why}; each operation starts with [[operation]]"))?;
+    for (operation, number) in parsed.operation.iter().zip(1..) {
+        let suffix = operation.suffix.as_deref().unwrap_or_default();
+        if has_variable(suffix, '\\') || suffix.contains("%j") {
+            return Err(format!("operation {number}: variables in a suffix are not expanded"));
+        }
+    }
     if parsed.operation.is_empty() {
         return Err("the file has no [[operation]]".to_owned());
     }
@@ -92,7 +92,10 @@ pub fn read(request: &Request, directory: &Path) -> Result<Vec<OperationFile>> {
         let mut bytes = Vec::new();
         File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
         let operations = parse(&bytes)?;
-        operations.iter().try_for_each(|it| check(&it.options(place)))?;
+        for (operation, number) in operations.iter().zip(1..) {
+            let checked = check(&operation.options(place));
+            checked.map_err(|why| why.context(format_args!("operation {number}")))?;
+        }
         Ok(operations)
     };
     let named = [(&request.in_situ_file, "--in-situ"), (&request.in_transit_file, "--in-transit")];
@@ -150,6 +153,12 @@ fn add(route: &mut Route, options: Vec<String>, place: &str) -> std::result::Res
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn variable_in_a_suffix_is_refused() {
+        let error = parse(b"[[operation]]\ncommand = gzip\nsuffix = .$SLURM_JOB_ID").unwrap_err();
+        assert!(error.starts_with("operation 1: variables"), "{error}");
+    }
 
     #[test]
     fn command_is_a_line_or_a_list_that_no_shell_expands() {

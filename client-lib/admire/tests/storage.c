@@ -123,6 +123,9 @@ static void resizing(void)
     OK(ADM_deploy_adhoc_storage(server, it, NULL));
     SH("seq 1000 >before; BB_INSTANCE=grown bbctl cp before bb:/before;"
        "same $(status '.servers | length' grown) 1");
+    ADM_qos_entity_t entity = OWN(qos_entity, ADM_qos_entity_create(ADM_QOS_SCOPE_JOB, job));
+    OK(ADM_set_qos_constraints(server, job, entity, limit(ADM_QOS_CLASS_BANDWIDTH, 64)));
+    SH("same $(BB_INSTANCE=grown bbctl qos --json | jq .rules[0].bandwidth) $((64 << 20))");
     OK(ADM_update_job(server, job, job_nodes(2)));
     SH("same $(status '.servers | length' grown) 2");
     OK(ADM_set_io_resources(server, job, it, servers(3)));

@@ -128,6 +128,9 @@ static void detached(void) {
         CHECK(sum(".used_bytes") / DATASET_BYTES == 2);
         store("imss://kept/thrice", "RR", TRM);
         CHECK(sum(".used_bytes") / DATASET_BYTES == 5);
+        CHECK(system("BB_INSTANCE=$(bbctl adhoc status --json | jq -r .name) bbctl rm /twice") == 0);
+        CHECK(get_type("imss://kept/twice") == 0);
+        store("imss://kept/twice", "RR", DRM);
         CHECK(release_imss(uri, DISCONNECT) == 0);
         REFUSED(open_dataset("imss://kept/twice"), ENOENT);
         CHECK(system("kill -KILL $(bbctl adhoc status --json | jq .servers[0].agent_pid)") == 0);

@@ -8,19 +8,22 @@ use std::path::Path;
 use bb_client::config::excerpt;
 use bb_proto::bb_conf::{FILE_BYTES_MAX, decode_lossy, hosts};
 
+/// Reads a small file that a user has typed.
+pub(crate) fn read_text(path: &Path) -> Result<String, String> {
+    let mut bytes = Vec::new();
+    let read =
+        File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+    read.map_err(|error| error.to_string())?;
+    Ok(decode_lossy(&bytes)?)
+}
+
 /// Reads the distinct hosts of a file, in order.
 ///
 /// # Errors
 /// A message that names the file.
 pub fn read(path: &Path) -> Result<Vec<String>, String> {
-    let read = || {
-        let mut bytes = Vec::new();
-        let read =
-            File::open(path).and_then(|it| it.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
-        read.map_err(|error| error.to_string())?;
-        parse(&decode_lossy(&bytes)?)
-    };
-    read().map_err(|why| format!("host file '{}': {why}", path.to_string_lossy().escape_debug()))
+    let hosts = read_text(path).and_then(|text| parse(&text));
+    hosts.map_err(|why| format!("host file '{}': {why}", path.to_string_lossy().escape_debug()))
 }
 
 /// Parses a list of hosts. It skips comments, options such as `slots=4`, and counts of ranks as in
@@ -30,27 +33,47 @@ pub fn read(path: &Path) -> Result<Vec<String>, String> {
 /// A message if the list is empty, or if an item is no host name.
 pub fn parse(text: &str) -> Result<Vec<String>, String> {
     let mut items = Vec::new();
-    for line in text.split(['\n', '\r']) {
-        let line = line.split('#').next().unwrap_or_default();
-        let line = line.split('=').map(str::trim).collect::<Vec<_>>().join("=");
-        let mut follows_count = false;
-        for word in hosts::items(&line) {
-            // Grid Engine continues with QUEUE@HOST and the binding.
-            if follows_count && word.contains('@') {
-                break;
-            }
-            follows_count = is_count(word);
-            let name = without_count(word);
-            if !follows_count && !name.contains('=') && name != "slots" {
-                items.push(without_user(name)?.to_owned());
-            }
-        }
+    let has_lines = text.trim_end().contains(['\n', '\r']);
+    for (line, number) in text.replace("\r\n", "\n").split(['\n', '\r']).zip(1..) {
+        let place = |why| if has_lines { format!("line {number}: {why}") } else { why };
+        items.extend(items_of(line).map_err(place)?);
     }
     let hosts = hosts::expand(&items.join(","))?;
-    match hosts.iter().find(|host| !is_host(host)) {
-        Some(wrong) => Err(format!("'{}' is not a host name", excerpt(wrong))),
-        None => Ok(hosts),
+    hosts.iter().try_for_each(|host| check_host(host))?;
+    Ok(hosts)
+}
+
+/// The hosts and the ranges of hosts in one line.
+fn items_of(line: &str) -> Result<Vec<String>, String> {
+    let line = line.split('#').next().unwrap_or_default();
+    let line = line.split('=').map(str::trim).collect::<Vec<_>>().join("=");
+    let mut items: Vec<String> = Vec::new();
+    let mut follows_count = false;
+    for word in hosts::items(&line) {
+        // Grid Engine continues with QUEUE@HOST and the binding.
+        let is_queue = word
+            .split_once('@')
+            .zip(items.last())
+            .is_some_and(|((_, host), last)| comparable(host) == comparable(last));
+        if follows_count && is_queue {
+            break;
+        }
+        follows_count = is_count(word);
+        let name = without_count(word);
+        let is_option = !items.is_empty() && (name.contains('=') || name == "slots");
+        if !follows_count && !is_option {
+            let name = without_user(name)?;
+            if !name.contains('[') {
+                check_host(name)?;
+            }
+            items.push(name.to_owned());
+        }
     }
+    Ok(items)
+}
+
+fn check_host(name: &str) -> Result<(), String> {
+    if is_host(name) { Ok(()) } else { Err(format!("'{}' is not a host name", excerpt(name))) }
 }
 
 fn is_count(text: &str) -> bool {
@@ -114,6 +137,7 @@ mod tests {
             "a:4:ifhn=x\nb:4",
             "a*4\nb*4",
             &with_user,
+            &format!("a 4 {user}@b 4"),
             grid_engine,
         ] {
             assert_eq!(parse(text).unwrap(), ["a", "b"], "{text}");
@@ -121,6 +145,7 @@ mod tests {
         for wrong in ["", "# none", "-v", "a;id", "$(id)", "a*b", "a[2-"] {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
+        assert!(parse("a\r\nhost=b").unwrap_err().starts_with("line 2"));
         assert_eq!(["N1.site", "10.0.0.1"].map(comparable), ["n1", "10.0.0.1"]);
     }
 

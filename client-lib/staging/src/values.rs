@@ -46,10 +46,6 @@ fn plausible_size(text: &str) -> Result<u64, String> {
 /// k and M are powers of 1000.
 pub fn operation_rate(text: &str) -> Result<u64, String> {
     let expected = "expected a whole number such as 500 or 20k";
-    // "20.000" has a thousands separator.
-    if text.split('/').next().is_some_and(|count| count.trim().ends_with(".000")) {
-        return Err(expected.to_owned());
-    }
     rate(text, |count| parse_size(&format!("{count}B")).map_err(|_| expected.to_owned()))
 }
 

@@ -10,4 +10,7 @@ mod text;
 pub use duration::{TIME_UNITS, parse_duration_ms};
 pub use pci::PciAddress;
 pub use size::parse_size;
-pub use text::{FILE_BYTES_MAX, decode, decode_lossy, plain_text, quote_bare_values};
+pub use text::{
+    FILE_BYTES_MAX, decode, decode_lossy, has_variable, plain_text, quote_bare_values,
+    split_comment,
+};

@@ -26,8 +26,10 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
         ));
     }
     let unit_bytes = unit_bytes(&unit.trim().to_ascii_lowercase()).ok_or_else(invalid)?;
-    // "1.500" lacks its unit or has a thousands separator.
-    if unit_bytes == 1 && decimals.bytes().any(|digit| digit != b'0') {
+    // "1.500" and "20.000" lack their unit, or have a thousands separator.
+    let is_grouped =
+        (1..=3).contains(&whole.len()) && !whole.starts_with('0') && decimals.len() == 3;
+    if unit_bytes == 1 && (is_grouped || decimals.bytes().any(|digit| digit != b'0')) {
         return Err(invalid());
     }
     let (fraction, scale) = decimals
@@ -78,7 +80,9 @@ mod tests {
 
     #[test]
     fn malformed_ambiguous_and_huge_sizes_are_rejected() {
-        for text in ["", ".", "GiB", "-1G", "1.2.3G", "1.5", "1 000 GB", "3 parsecs", "1é"] {
+        for text in
+            ["", ".", "GiB", "-1G", "1.2.3G", "1.5", "20.000", "1 000 GB", "3 parsecs", "1é"]
+        {
             assert!(parse_size(text).is_err_and(|why| why.contains("not a size such")), "{text}");
         }
         assert!(parse_size("1,5TiB").is_err_and(|why| why.contains("decimal point")));

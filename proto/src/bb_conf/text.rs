@@ -127,9 +127,16 @@ fn quote_line(line: &str) -> Option<String> {
 }
 
 /// Splits before the first `#` that follows white space.
-fn split_comment(line: &str) -> (&str, &str) {
+pub fn split_comment(line: &str) -> (&str, &str) {
     let is_comment = |at: &usize| line[..*at].ends_with(char::is_whitespace);
     line.split_at(line.match_indices('#').map(|(at, _)| at).find(is_comment).unwrap_or(line.len()))
+}
+
+/// Whether `text` has a `$NAME`, `${NAME}` or `$(COMMAND)` that does not follow `escape`.
+pub fn has_variable(text: &str, escape: char) -> bool {
+    let starts_name = |character: char| character.is_alphanumeric() || "_{(".contains(character);
+    text.match_indices('$')
+        .any(|(at, _)| !text[..at].ends_with(escape) && text[at + 1..].starts_with(starts_name))
 }
 
 #[cfg(test)]

@@ -102,6 +102,12 @@ impl<'a> Scanner<'a> {
             if self.take('}') {
                 return Ok(tokens);
             } else if self.rest.starts_with('{')
+                && matches!(tokens.last(), Some(Token::Word(word)) if word.ends_with('$'))
+            {
+                return Err(self.mistake("variables are not expanded".into()));
+            } else if self.rest.starts_with("// ") {
+                return Err(self.mistake("a comment starts with #".into()));
+            } else if self.rest.starts_with('{')
                 && self.line == unclosed.line
                 && matches!(tokens.last(), Some(Token::Word(it)) if !it.ends_with('='))
             {

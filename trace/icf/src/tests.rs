@@ -97,6 +97,8 @@ fn mistakes_name_their_line() {
         ("LAYERS.use={proxy}\nproxy.host={n}", "line 2: the layer proxy needs proxy.directory"),
         ("proxy.host={-oProxyCommand}", "line 1: proxy.host: \"-oProxyCommand\" is not a name"),
         ("FILES.include={*.{a,b}}", "line 1: braces cannot be nested"),
+        ("FILES.include={/s/${USER}/**}", "line 1: variables are not expanded"),
+        ("FILES.include={*.dat // data\n}", "line 1: a comment starts with #"),
         ("ilz.name={out}", "line 1: ilz.name: unknown variable \"out\""),
         ("FILES.include={~/a}", "line 1: FILES.include: \"~/a\" is no pattern"),
     ] {

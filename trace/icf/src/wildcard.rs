@@ -36,12 +36,6 @@ fn class(chars: &mut std::iter::Peekable<std::str::Chars<'_>>) -> Option<Part> {
     }
 }
 
-fn has_variable(text: &str) -> bool {
-    let starts_name = |character: char| character.is_alphanumeric() || "_{(".contains(character);
-    text.match_indices('$')
-        .any(|(at, _)| !text[..at].ends_with('\\') && text[at + 1..].starts_with(starts_name))
-}
-
 impl Pattern {
     /// A relative pattern with a slash starts at `base`, unless it begins with `**`.
     ///
@@ -50,7 +44,7 @@ impl Pattern {
     pub fn new(text: &str, base: &[u8]) -> Result<Self, String> {
         if text.is_empty()
             || text.starts_with(['~', '$'])
-            || has_variable(text)
+            || bb_proto::bb_conf::has_variable(text, '\\')
             || text.split('/').any(|name| name == "..")
         {
             return Err(format!(

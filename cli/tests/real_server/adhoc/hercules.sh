@@ -26,6 +26,9 @@ hercules_preload() {
     mount.imss -h hosts -a hosts -m 5569 -B 1 -l /imss
     with_library cp data /imss
     with_library cmp data /imss/data
+    printf 'MOUNT_POINT = /configured\nMETADATA_HOSTFILE = hosts\n' >hercules.conf
+    LD_PRELOAD=$HOME/../lib/libimss_posix.so cmp data /configured/data
+    rm hercules.conf
     umount.imss /imss
     await nothing_is_left
 }

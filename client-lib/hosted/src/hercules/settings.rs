@@ -1,11 +1,11 @@
 //! The settings of `libimss_posix.so`: the `IMSS_*` variables, and the file `hercules.conf`.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use bb_proto::bb_conf::{FILE_BYTES_MAX, decode_lossy};
+use bb_proto::bb_conf::split_comment;
+
+use crate::host_file::read_text;
 
 pub const FILE_VARIABLE: &str = "IMSS_CONF";
 const DEFAULT_FILES: [&str; 2] = ["/etc/hercules.conf", "hercules.conf"];
@@ -36,29 +36,25 @@ pub fn variable(name: &str) -> Option<String> {
 fn parse(text: &str) -> Result<Lines, String> {
     let mut lines = Lines::new();
     for (line, number) in text.replace("\r\n", "\n").split(['\n', '\r']).zip(1..) {
-        let line = line.split('#').next().unwrap_or_default().trim();
-        if line.is_empty() {
+        let line = split_comment(line).0.trim();
+        if line.is_empty() || line.starts_with('#') {
             continue;
         }
         let (key, value) =
             line.split_once('=').ok_or_else(|| format!("line {number}: expected KEY = VALUE"))?;
         let value = value.trim().trim_matches(['"', '\'']);
-        let known = KEYS.iter().find(|(known, _)| known.eq_ignore_ascii_case(key.trim()));
+        let key = key.trim_start_matches("export ").trim().to_ascii_uppercase();
+        let known = KEYS.iter().find(|(known, variable)| key == *known || key == *variable);
         let Some((_, variable)) = known.filter(|_| !value.is_empty()) else { continue };
         if value.contains('$') || value.starts_with('~') {
             return Err(format!("line {number}: ~ and variables are not expanded; set {variable}"));
         }
+        if value.contains([';', '"', '\u{201c}', '\u{201d}']) || value.contains(" //") {
+            return Err(format!("line {number}: use plain quotes, and # for a comment"));
+        }
         lines.insert(*variable, (number, value.to_owned()));
     }
     Ok(lines)
-}
-
-fn read(path: &Path) -> Result<Lines, String> {
-    let mut bytes = Vec::new();
-    let read =
-        File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
-    read.map_err(|error| error.to_string())?;
-    parse(&decode_lossy(&bytes)?)
 }
 
 impl Settings {
@@ -67,7 +63,8 @@ impl Settings {
         let Some(path) = variable(FILE_VARIABLE).map(PathBuf::from).or_else(default) else {
             return Ok(Self::default());
         };
-        let lines = read(&path).map_err(|why| format!("{}: {why}", path.display()))?;
+        let lines = read_text(&path).and_then(|text| parse(&text));
+        let lines = lines.map_err(|why| format!("{}: {why}", path.display()))?;
         Ok(Self { file: Some(std::path::absolute(&path).unwrap_or(path)), lines })
     }
 
@@ -99,7 +96,11 @@ mod tests {
     fn file_has_keys_and_comments_and_an_error_has_its_line() {
         let lines = parse("# site\r\nURI = imss://\r\nSTORAGE_SIZE = 0 # no limit\r\n").unwrap();
         assert_eq!(lines, Lines::from([("IMSS_STORAGE_SIZE", (3, "0".to_owned()))]));
-        for wrong in ["\nMOUNT_POINT /mnt", "\nMOUNT_POINT = /mnt/$USER"] {
+        let lines = parse("export IMSS_MOUNT_POINT=/mnt/a#1").unwrap();
+        assert_eq!(lines["IMSS_MOUNT_POINT"].1, "/mnt/a#1");
+        for wrong in
+            ["\nMOUNT_POINT /mnt", "\nMOUNT_POINT = /mnt ; note", "\nMOUNT_POINT = /mnt/$USER"]
+        {
             assert!(parse(wrong).unwrap_err().starts_with("line 2"), "{wrong}");
         }
     }

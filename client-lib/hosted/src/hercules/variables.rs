@@ -21,15 +21,20 @@ fn number<T: FromStr>(text: &str) -> Result<T, String> {
     text.parse().map_err(|_| format!("'{}' is not a number in range", excerpt(text)))
 }
 
+fn host_file(text: &str) -> Result<PathBuf, String> {
+    std::fs::metadata(text).map_err(|why| format!("host file '{}': {why}", excerpt(text)))?;
+    Ok(text.into())
+}
+
 /// The instance that the variables select.
 ///
 /// # Errors
 /// A message that names the variable or the file.
 pub fn instance() -> Result<String, String> {
     let settings = Settings::load()?;
-    let file = settings.text("IMSS_META_HOSTFILE");
+    let file = settings.parsed("IMSS_META_HOSTFILE", host_file)?;
     let port = settings.parsed("IMSS_META_PORT", number)?;
-    Scope::of_file(file.as_deref().map(Path::new), port.unwrap_or(METADATA_PORT))?.instance(ROOT)
+    Scope::of_file(file.as_deref(), port.unwrap_or(METADATA_PORT))?.instance(ROOT)
 }
 
 /// The client's settings, if the preload library was loaded under its name from Hercules. Starts an
@@ -80,7 +85,7 @@ fn attached(name: &str, settings: &Settings) -> Result<Deployment, String> {
     let capacity = |name| settings.parsed(name, parse_capacity).map(Option::unwrap_or_default);
     Ok(Deployment {
         name: name.to_owned(),
-        host_file: settings.text("IMSS_HOSTFILE").map(PathBuf::from),
+        host_file: settings.parsed("IMSS_HOSTFILE", host_file)?,
         servers: settings.parsed("IMSS_N_SERVERS", number)?,
         capacity_bytes: [capacity("IMSS_BUFFSIZE")?, capacity("IMSS_STORAGE_SIZE")?],
         owner: Some(std::process::id()),

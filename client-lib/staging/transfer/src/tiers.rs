@@ -71,14 +71,25 @@ impl Definition {
     }
 }
 
-fn parse(bytes: &[u8]) -> std::result::Result<BTreeMap<String, Definition>, String> {
-    let text = decode(bytes)?;
-    let parsed: BTreeMap<String, Definition> = toml::from_str(&text)
-        .or_else(|error| toml::from_str(&quote_bare_values(&text)).map_err(|_| error))
-        .map_err(|error: toml::de::Error| {
+/// Parses TOML whose values may lack their quotes. An error names its line.
+pub fn parse_toml<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> std::result::Result<T, String> {
+    let parse = |text: &str| {
+        toml::from_str(text).map_err(|error| {
             let start = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-            format!("line {}: {}", start.matches('\n').count() + 1, line(error.message()))
-        })?;
+            (start.matches('\n').count() + 1, error)
+        })
+    };
+    let text = decode(bytes)?;
+    parse(&text).or_else(|strict| {
+        parse(&quote_bare_values(&text)).map_err(|lenient| {
+            let (number, error) = if lenient.0 > strict.0 { lenient } else { strict };
+            format!("line {number}: {}", line(error.message()))
+        })
+    })
+}
+
+fn parse(bytes: &[u8]) -> std::result::Result<BTreeMap<String, Definition>, String> {
+    let parsed: BTreeMap<String, Definition> = parse_toml(bytes)?;
     let mut tiers = BTreeMap::new();
     for (name, definition) in parsed {
         let key = name.to_ascii_lowercase();
@@ -113,12 +124,7 @@ fn read(path: &Path, must_exist: bool) -> Result<BTreeMap<String, Definition>> {
 /// Replaces the symbols in a directory or a prefix.
 fn expand(text: &str, job: &str) -> Result<String> {
     // Taken as a name, a variable would send all users or jobs to one directory.
-    let starts_variable =
-        |character: char| character.is_alphanumeric() || "_{(".contains(character);
-    if text
-        .match_indices('$')
-        .any(|(at, _)| !text[..at].ends_with('%') && text[at + 1..].starts_with(starts_variable))
-    {
+    if bb_proto::bb_conf::has_variable(text, '%') {
         return Err(invalid(format!(
             "variables in '{}' are not expanded; write %u for the user, %j for the job, or %$ for a dollar sign",
             line(text)
@@ -274,7 +280,11 @@ pub fn list(options: &ConnectOptions) -> Result<Vec<Listed>> {
                 (Some(alias), _) => ("alias", alias),
                 (None, Ok(tier)) => describe(&tier),
                 (None, Err(why)) => match definition.directory {
-                    Some(directory) => ("directory", directory),
+                    // Outside a job, %j has no value yet.
+                    Some(directory) if job.is_empty() && directory.contains("%j") => {
+                        ("directory", directory)
+                    }
+                    Some(_) => ("directory", format!("({why})")),
                     None if definition.bucket.is_some() => ("s3", format!("({why})")),
                     None => ("instance", format!("({why})")),
                 },
@@ -305,6 +315,7 @@ mod tests {
         for (text, reason) in [
             ("[a]\n\ndirectry = \"/a\"", "line 3"),
             ("[a]\nbucket = \"b\"\nsecret_access_key = \"c\"", "unknown field"),
+            ("[a]\ndirectory = /a\nshared = True", "line 3"),
             ("[a]", "tier 'a': a tier needs one"),
             ("[a]\ndirectory = \"~/a\"", "absolute"),
             ("[a]\ndirectory = \"/a\"\nregion = \"b\"", "need a bucket"),

@@ -1,4 +1,5 @@
-//! Findings in plain words, each with its remedy. docs/users/trace.md lists the thresholds.
+//! Findings in plain words, each with its remedy. docs/reference/trace-reports.md lists the
+//! thresholds.
 
 use std::collections::BTreeMap;
 
