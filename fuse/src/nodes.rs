@@ -91,6 +91,8 @@ pub struct Node {
     pub held: Option<HeldSize>,
     /// For a directory: the kernel has asked for its attributes since the last unlink in it.
     pub was_examined: bool,
+    /// A process has tried to copy the file onto itself.
+    pub had_self_copy: bool,
     /// The names of the extended attributes, and when they expire.
     pub xattr_names: Option<(Vec<u8>, Instant)>,
     /// Number of opens: all, those for writing, and those that use the page cache.

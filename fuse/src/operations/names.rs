@@ -243,6 +243,7 @@ impl Call {
     }
 
     pub async fn unlink(self, name: Name) -> Result<(), Errno> {
+        self.refuse_forced_self_copy(&name).await?;
         self.close_unused().await;
         // The kernel drops the directory's attributes, and a relative path needs them again.
         let will_be_examined = lock(&self.mount.nodes)

@@ -17,6 +17,7 @@ use super::{Call, FileCall};
 use crate::caller::status_field;
 use crate::mount::{Mount, lock};
 use crate::mount_point::{MountPoint, device_of};
+use crate::nodes::Name;
 
 /// Number of the caller's descriptors that are examined, because each delays the worker.
 const DESCRIPTORS_MAX: usize = 256;
@@ -37,11 +38,29 @@ impl Call {
         tracing::warn!(
             pid,
             path = ?source.path,
-            "refused to truncate a file that the process is reading on the backing file system \
+            "refused to replace a file that the process is reading on the backing file system \
              or on a second mount; \
              use `bbctl prestage` to load a file into the buffer"
         );
+        if let Some(node) = lock(&self.mount.nodes).get(id) {
+            node.had_self_copy = true;
+        }
         Err(Errno::EBUSY)
+    }
+
+    /// After that refusal, `cp -f` removes the destination and creates it again. Other unlinks do
+    /// not pay for the check.
+    pub(super) async fn refuse_forced_self_copy(&self, name: &Name) -> Result<(), Errno> {
+        let suspect = {
+            let mut nodes = lock(&self.mount.nodes);
+            nodes
+                .id_by_name(name)
+                .filter(|id| nodes.get(*id).is_some_and(|node| node.had_self_copy))
+        };
+        match suspect {
+            Some(id) => Box::pin(self.refuse_self_copy(id)).await,
+            None => Ok(()),
+        }
     }
 }
 

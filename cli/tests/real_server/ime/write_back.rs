@@ -165,6 +165,7 @@ fn moved_directories(site: &Site) {
 fn self_copies(site: &Site) {
     site.prints("echo data >$CSCRATCH/w/s; bbctl sync /w/s; bbctl purge /w/s", "");
     site.fails("cp $SCRATCH/w/s $CSCRATCH/w/s", 1, "Device or resource busy");
+    site.fails("cp -f $SCRATCH/w/s $CSCRATCH/w/s", 1, "Device or resource busy");
     for paths in ["$SCRATCH/w/s $OUTSIDE/absent/w/s", "$OUTSIDE/absent/w/s $SCRATCH/w/s"] {
         let script = format!("bbctl run --mount-point $OUTSIDE/absent -- cp {paths}");
         site.fails(&script, 1, "Device or resource busy");

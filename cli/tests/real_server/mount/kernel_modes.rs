@@ -94,5 +94,5 @@ fn copy_onto_itself_is_refused(cluster: &TestCluster, mount: &TestMount) {
         if cp other "$BFS"; then exit 1; fi"#;
     output_of(mount.shell(script).env("BFS", cluster.bfs()));
     let log = mount.log();
-    assert!(log.contains("refused to truncate") && log.contains("its own backing file"), "{log}");
+    assert!(log.contains("refused to replace") && log.contains("its own backing file"), "{log}");
 }
