@@ -53,7 +53,7 @@ event_kinds! {
     Fence, "fence", "A server was fenced, or an attempt failed";
     Lost, "lost", "Partitions were abandoned, or their loss was accepted";
     Restore, "restore", "The Raft majority was restored";
-    Tree, "tree", "A cached tree was started or ended";
+    Tree, "tree", "A cached or write-back tree was started or ended";
 }
 
 /// One entry of the log.

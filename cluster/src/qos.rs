@@ -171,7 +171,11 @@ impl RuleCommand {
     /// Users' own rules are left out, so that no user can flush the event log.
     pub(crate) fn event(&self, before: &RuleSet) -> Option<Event> {
         let text = match &self.change {
-            Some(change) => change.subject.owner.is_none().then(|| change.to_string())?,
+            Some(change) if change.subject.owner.is_some() => return None,
+            Some(change) => {
+                let has_effect = before.clone().change(change, self.now_ms) == Ok(true);
+                has_effect.then(|| change.to_string())?
+            }
             None => {
                 let mut expired = (before.rules.iter())
                     .filter(|rule| rule.subject.owner.is_none() && has_expired(rule, self.now_ms));

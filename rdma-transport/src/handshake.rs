@@ -219,6 +219,8 @@ pub(crate) async fn initiate(
                     HandshakeError::Full(failure.detail)
                 }
                 Code::Busy => HandshakeError::PeerUnavailable(failure.to_string()),
+                // Servers use this code for every refusal, also for that of a wrong key.
+                Code::Unsupported => rejected(failure.detail),
                 _ => rejected(failure.to_string()),
             });
         }

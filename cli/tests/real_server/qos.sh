@@ -33,7 +33,9 @@ takes_a_second() {
 }
 
 rights() {
+    eventually refused 'no such rule' bbadm qos remove --user 5001
     eventually bbadm qos set --user 4242 --bandwidth 200MiB/s
+    [[ $(bbadm events --kind settings) != *'user 5001'* ]]
     alice bbctl qos set --bandwidth 100MiB --weight 0.5
     refused tighten alice bbctl qos set --bandwidth 300MiB
     refused 'lower their weight' alice bbctl qos set --weight 2

@@ -5,6 +5,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bb_proto::meta::{BfsHandle, Credentials, FileHandle, FileState};
 use bb_proto::{
@@ -28,6 +29,8 @@ pub(crate) struct Inode {
     /// The maximum file size in bytes, as of the latest open.
     pub size_max: Cell<u64>,
     pub path: RefCell<Vec<u8>>,
+    /// Names the file in messages, if it was opened without a path.
+    pub label: RefCell<Option<Arc<[u8]>>>,
     /// The QoS rule of the file's directory, as of a version of the rules.
     pub path_rule: Cell<(bb_proto::qos::Stamp, u32)>,
     pub opens: RefCell<Vec<Rc<InodeOpen>>>,
@@ -202,6 +205,7 @@ impl Inode {
             region_log2: handle.region_log2,
             size_max: Cell::new(size_max(handle)),
             path: RefCell::new(path.to_vec()),
+            label: RefCell::default(),
             path_rule: Cell::default(),
             opens: RefCell::default(),
             reclaimed_at: Cell::new(None),
@@ -413,9 +417,15 @@ impl Inode {
 
     /// Records a write-back error, unless there is one already.
     pub fn fail(&self, error: Error) {
-        let path = self.path.borrow().escape_ascii().to_string();
+        if self.error.borrow().is_some() {
+            return;
+        }
+        let path = match &*self.label.borrow() {
+            Some(label) if self.path.borrow().is_empty() => label.escape_ascii().to_string(),
+            _ => self.path.borrow().escape_ascii().to_string(),
+        };
         tracing::warn!(fid = %self.fid, %path, %error, "write-back failed; fsync and close will fail");
-        self.error.borrow_mut().get_or_insert(error);
+        self.error.replace(Some(error));
     }
 
     /// Copies the locally buffered parts of `range` into `out`. Returns the remaining ranges,

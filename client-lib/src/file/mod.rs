@@ -591,6 +591,11 @@ impl File {
         Ok(attributes)
     }
 
+    /// Sets the name for messages about a file that was opened by its handle.
+    pub fn set_label(&self, label: std::sync::Arc<[u8]>) {
+        self.inode.label.replace(Some(label));
+    }
+
     /// The size as this client sees it, without a request to the server.
     pub fn size_hint(&self) -> u64 {
         match self.local.as_ref().and_then(|local| local.own_attributes()) {

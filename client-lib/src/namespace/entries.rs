@@ -241,6 +241,11 @@ impl Client {
             Ok(reply)
         };
         let file = self.open_with(path, flags, || request).await?;
+        if let Place::Name(_, name) = place
+            && flags & libc::O_ACCMODE != libc::O_RDONLY
+        {
+            file.set_label(name.into());
+        }
         let mut entry = Entry::required(found)?;
         entry.attributes.size = file.size_hint();
         entry.attributes.blocks = entry.attributes.blocks.max(entry.attributes.size.div_ceil(512));

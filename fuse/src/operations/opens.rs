@@ -344,6 +344,9 @@ impl Call {
             are_attributes_current = node.is_leased
                 && version.is_some()
                 && node.attributes.size == open.file.size_hint();
+            if let Some((_, name)) = &node.name {
+                open.file.set_label(name.clone());
+            }
             node.opens += 1;
             node.writers += u32::from(open.is_writable());
             let may_be_stale =

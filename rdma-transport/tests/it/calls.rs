@@ -331,7 +331,10 @@ fn wrong_cluster_is_rejected_with_a_reason() {
         };
         for (cluster, role) in [(vec![9; 16], Role::Client), (Vec::new(), Role::Server)] {
             match call(cluster, role).await {
-                Err(CallError::Rejected(why)) => assert!(why.contains("another cluster"), "{why}"),
+                Err(CallError::Rejected(why)) => {
+                    assert!(why.contains("another cluster"), "{why}");
+                    assert!(!why.contains("not supported"), "{why}");
+                }
                 other => panic!("{other:?}"),
             }
         }

@@ -75,7 +75,9 @@ fn real_mount_reports_delayed_write_errors_at_fsync_and_close() {
     assert_eq!(errno(synced.sync_all()), libc::ETIMEDOUT);
     // SAFETY: the descriptor has no other owner.
     assert_eq!(unsafe { libc::close(closed.into_raw_fd()) }, -1);
-    assert!(mount.log().contains("write-back failed"), "{}", mount.log());
+    let log = mount.log();
+    let reports = log.lines().filter(|line| line.contains("write-back failed"));
+    assert_eq!(reports.filter(|line| line.contains("path=synced")).count(), 1, "{log}");
 }
 
 #[test]

@@ -45,7 +45,10 @@ const SCRIPT: &str = r#"
     test "$(stat -c %u 'ime mount/rootless')" = 4242
     head -c 4194304 /dev/urandom >'ime mount/mirrored'
     # The mount also runs inside a container, in which root may be an ordinary user.
-    mknod -m 666 fuse c 10 229; mount --bind fuse /dev/fuse; mkdir -m 777 'ime mount/home'; chown 4242:4242 'ime mount/home'
+    mknod -m 600 fuse c 10 229; mount --bind fuse /dev/fuse
+    setpriv --reuid 4242 --regid 4242 --clear-groups bbfs --server "$SERVER" inside 2>refusal || true
+    grep -q 'mode 0666' refusal
+    chmod 666 fuse; mkdir -m 777 'ime mount/home'; chown 4242:4242 'ime mount/home'
     setpriv --reuid 4242 --regid 4242 --clear-groups unshare -Urmpf --mount-proc \
         sh -ec 'bbfs --server "$SERVER" inside; cat inside/passed >inside/home/copy; test "$(stat -c %u inside/home/copy)" = 0; umount inside'
     test "$(stat -c %u 'ime mount/home/copy') $(cat 'ime mount/home/copy')" = '4242 two'
