@@ -4,6 +4,7 @@ use clap::{Parser, Subcommand};
 
 use crate::connection::CommonArgs;
 use crate::cp::Cp;
+use crate::help::example;
 use crate::list::{Ls, Paths};
 use crate::namespace::{Mkdir, Mv, Rm};
 use crate::run::Run;
@@ -20,7 +21,7 @@ use crate::statistics::FragStatArgs;
 ///
 /// Exit status: 0 on success, 1 if an operation failed, 2 for a usage error.
 #[derive(Parser, Debug)]
-#[command(name = "bbctl", version = crate::version::text())]
+#[command(name = "bbctl", version = crate::version::text(), help_template = crate::help::template())]
 pub struct Bbctl {
     /// The options of all commands.
     #[command(flatten)]
@@ -34,23 +35,31 @@ pub struct Bbctl {
 #[derive(Subcommand, Debug)]
 pub enum Command {
     /// Copy files between the buffer (bb:/path) and local file systems, keeping their holes
+    #[command(after_help = example("cp -r ./input bb:/run17/input"))]
     Cp(Cp),
     /// Write the contents of files to standard output
+    #[command(after_help = example("cat /run17/job.log"))]
     Cat(Paths),
     /// List directory contents
+    #[command(after_help = example("ls -l /run17"))]
     Ls(Ls),
     /// Show file attributes
+    #[command(after_help = example("stat /run17/state.h5"))]
     Stat(Paths),
     /// Show how many bytes of each file are dirty, pending, clean and deletable
+    #[command(after_help = example("frag-stat /run17/state.h5"))]
     FragStat(FragStatArgs),
     /// Show the size, used space and free space of the buffer and the backing file system
+    #[command(after_help = example("df"))]
     Df(Df),
     /// Show how much data Unix groups hold in the buffer, and their quotas.
     ///
     /// A file counts for the group that owns it. A group may pass its limit, and the servers then
     /// sync and purge its oldest data. With munge, you see only your own groups.
+    #[command(after_help = example("quota climate"))]
     Quota(crate::admin::quota::QuotaArgs),
     /// Show the limits on your I/O rates, or tighten them
+    #[command(after_help = example("qos set --job 4711 --bandwidth 200MiB"))]
     Qos {
         /// The operation [default: list]
         #[command(subcommand)]
@@ -67,18 +76,23 @@ pub enum Command {
     ///
     /// A process of yours, the mover, does the work after this command has exited. `bbctl ops` shows
     /// the progress and the result.
+    #[command(after_help = example("transfer --wait bb:/run17 s3://archive/run17"))]
     Transfer(Box<bb_transfer::options::Transfer>),
     /// List the tiers that a transfer can name
+    #[command(after_help = example("tiers"))]
     Tiers,
     /// Tell what a job's datasets are for, which changes what is kept and what goes first
     #[command(subcommand)]
+    #[command(after_help = example("dataset hint --lifespan temporary bb:/run17/tmp"))]
     Dataset(crate::transfer::dataset::DatasetCommand),
     /// Run your queued transfers on this host, also those whose mover has died
+    #[command(after_help = example("mover --stay"))]
     Mover(crate::transfer::serve::Mover),
     /// List, await, reorder or cancel transfers, syncs, prestages and purges.
     ///
     /// A transfer, sync or prestage is queued on the servers, and continues after its command has exited and
     /// after a failover. With munge, you see only your own operations, unless you are root.
+    #[command(after_help = example("ops list --all"))]
     Ops(crate::operations::Ops),
     /// Speed up directories with many small files.
     ///
@@ -92,14 +106,19 @@ pub enum Command {
     /// cannot cross a tree's boundary, and its root and the directories above it cannot be moved or
     /// removed.
     #[command(subcommand)]
+    #[command(after_help = example("tree cached /envs/pytorch"))]
     Tree(crate::trees::TreeCommand),
     /// Show the I/O of batch jobs
+    #[command(after_help = example("job stats 4711"))]
     Job(crate::job::Job),
     /// Remove files or directories
+    #[command(after_help = example("rm -r /run17/tmp"))]
     Rm(Rm),
     /// Create directories
+    #[command(after_help = example("mkdir -p /run17/output"))]
     Mkdir(Mkdir),
     /// Move or rename files and directories
+    #[command(after_help = example("mv /run17/state.new /run17/state.h5"))]
     Mv(Mv),
     /// Run a program with the preload library, so that it reaches the buffer without a mount.
     ///
@@ -108,6 +127,7 @@ pub enum Command {
     ///
     /// The exit status is the program's. It is 127 if the program was not found, 126 if it could
     /// not be started, and 125 if the library is missing or a setting is invalid.
+    #[command(after_help = example("run --mount-point /bb -- wc -l /bb/run17/job.log"))]
     Run(Run),
     /// Run a buffer of your own in the memory or on the disks of a job's nodes, without root.
     ///
@@ -115,6 +135,7 @@ pub enum Command {
     /// ~/.local/state/burstbay. All its hosts must share that directory. --net-if selects the
     /// servers' interfaces, such as ib0-verbs or eth0-tcp. The default of --timeout is 120.
     #[command(subcommand)]
+    #[command(after_help = example("adhoc run --memory 4GiB --backing ./results --mount-point /bb -- ./simulation"))]
     Adhoc(Box<crate::adhoc::arguments::AdhocCommand>),
     /// Run a program, and record what it and its children do with their files.
     ///
@@ -123,6 +144,7 @@ pub enum Command {
     ///
     /// The exit status is the program's, or 125 if the trace could not start, and 126 or 127 if the
     /// program did not.
+    #[command(after_help = example("trace -c run.trace -- ./simulation"))]
     Trace(Box<crate::trace::arguments::Trace>),
     /// The work of the hooks for Slurm
     #[command(subcommand, hide = true)]

@@ -35,7 +35,8 @@ pub struct Cp {
     /// Append the full source path to the destination, creating parent directories as needed
     #[arg(long)]
     pub parents: bool,
-    /// Call fsync on each file, so that its data and name are durable before it counts as copied
+    /// Call fsync on each file, and make links durable too; a file that is copied into the buffer is
+    /// durable without this
     #[arg(long)]
     pub fsync: bool,
     /// Number of files to copy concurrently

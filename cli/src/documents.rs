@@ -46,7 +46,7 @@ fn sections(command: &clap::Command, path: &str, out: &mut dyn Write) -> io::Res
         man.render_synopsis_section(out)?;
         man.render_description_section(out)?;
         man.render_options_section(out)?;
-        if let Some(tables) = sub.get_after_long_help() {
+        if let Some(tables) = sub.get_after_long_help().or(sub.get_after_help()) {
             // No-fill mode keeps the columns aligned.
             writeln!(out, ".PP\n.nf\n{}\n.fi", tables.to_string().replace('-', "\\-"))?;
         }

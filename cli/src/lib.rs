@@ -14,6 +14,7 @@ mod connection;
 mod console;
 mod cp;
 mod error;
+mod help;
 mod job;
 mod list;
 mod namespace;

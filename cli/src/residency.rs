@@ -10,6 +10,7 @@ use bb_staging::session::Session;
 use clap::Args;
 use serde_json::{Value, json};
 
+use crate::help::example;
 use crate::output::{bytes, counted};
 use crate::space::NodeStatuses;
 use crate::{console, report};
@@ -18,17 +19,22 @@ use crate::{console, report};
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
     /// Write dirty data to the backing file system
+    #[command(after_help = example("sync -r /run17/output"))]
     Sync(TransferArgs),
     /// Load data from the backing file system into the buffer
+    #[command(after_help = example("prestage -r /run17/input"))]
     Prestage(Prestage),
     /// Evict clean data from the buffer; it remains on the backing file system.
     ///
     /// Dirty data stays, unless it is lost (see `bbadm cluster lost`). Lost data is discarded with
     /// a warning, which needs write access. Its ranges then read as on the backing file system.
+    #[command(after_help = example("purge -r /run17"))]
     Purge(Purge),
     /// Exempt files from automatic sync and purge
+    #[command(after_help = example("pin -r /run17/input"))]
     Pin(ResidencyArgs),
     /// Allow automatic sync and purge again
+    #[command(after_help = example("unpin -r /run17/input"))]
     Unpin(ResidencyArgs),
 }
 

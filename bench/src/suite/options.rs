@@ -117,7 +117,7 @@ pub struct Options {
     #[arg(value_parser = clap::value_parser!(u64).range(1000..), conflicts_with_all = OTHER_MODES)]
     pub walk: Option<u64>,
     /// Measure names and small files instead, on the systems burstbay-2+1, mount-2+1, cached-2+1,
-    /// write-back-2+1, cephfs-2+1 and moosefs (needs root)
+    /// timeout-2+1, write-back-2+1, cephfs-2+1 and moosefs (needs root)
     #[arg(long, conflicts_with_all = NOT_FOR_METADATA)]
     pub metadata: bool,
     /// The directory into which the packages of Ceph and MooseFS were unpacked

@@ -209,7 +209,7 @@ pub enum ClusterCommand {
     /// that it missed is prestaged in the background. A change applies to files that are opened
     /// afterwards. With munge, a change needs root or the administrators' group.
     AutoPrestage(super::auto_prestage::AutoPrestageArgs),
-    /// Allow or forbid new cached trees.
+    /// Allow or forbid new cached and write-back trees.
     ///
     /// `bbctl tree list` shows the existing trees, and an administrator may end any of them with
     /// `bbctl tree off`. With munge, a change needs root or the administrators' group.

@@ -1,5 +1,5 @@
-//! Parses policy files, and the `#BB_LUA` directives of job scripts. docs/users/jobs.md has the
-//! format.
+//! Parses policy files, and the `#BB_LUA` directives of job scripts. docs/reference/policies.md has
+//! the format.
 //!
 //! packaging/slurm/burst_buffer.lua checks directives at submission, and must agree with this file.
 

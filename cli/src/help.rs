@@ -1,0 +1,54 @@
+//! The layout of `bbctl --help`, because clap cannot group commands.
+
+use clap::Subcommand;
+
+use crate::arguments::Command;
+
+const GROUPS: [(&str, &[&str]); 5] = [
+    ("Stage data", &["prestage", "sync", "purge", "pin", "unpin", "frag-stat", "ops"]),
+    ("Work with files", &["ls", "stat", "cat", "cp", "mv", "rm", "mkdir", "tree"]),
+    ("Run programs", &["run", "adhoc", "trace"]),
+    ("Copy between tiers", &["transfer", "tiers", "dataset", "mover"]),
+    ("Check usage and limits", &["df", "job", "quota", "qos"]),
+];
+
+/// The end of a command's help.
+pub fn example(arguments: &str) -> String {
+    format!("Example:\n  bbctl {arguments}")
+}
+
+/// The help of `bbctl` itself, with clap's placeholders.
+pub fn template() -> String {
+    let all = Command::augment_subcommands(clap::Command::new("bbctl"));
+    let mut lines = vec!["{about-with-newline}\n{usage-heading} {usage}".to_owned()];
+    for (title, names) in GROUPS {
+        lines.push(format!("\n{title}:"));
+        for command in names.iter().filter_map(|name| all.find_subcommand(name)) {
+            let about = command.get_about().cloned().unwrap_or_default();
+            lines.push(format!("  {:<9}  {about}", command.get_name()));
+        }
+    }
+    lines.push("\n`bbctl help COMMAND` shows the options of a command, and an example.".to_owned());
+    lines.push("\nOptions:\n{options}".to_owned());
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use crate::arguments::Bbctl;
+
+    #[test]
+    fn every_command_has_a_group_and_a_valid_example() {
+        let help = Bbctl::command().render_help().to_string();
+        for command in Bbctl::command().get_subcommands().filter(|command| !command.is_hide_set()) {
+            let name = command.get_name();
+            assert_eq!(help.matches(&format!("\n  {name} ")).count(), 1, "{name}");
+            let example = command.get_after_help().expect(name).to_string();
+            let words = example.split_whitespace().skip(1);
+            let parsed = Bbctl::command().try_get_matches_from(words).expect(name);
+            assert_eq!(parsed.subcommand_name(), Some(name));
+        }
+    }
+}
