@@ -3,7 +3,7 @@
 set -eu
 cd "$(dirname "$0")"
 
-# Debian packages. README.md lists them too.
+# Debian packages. docs/admin/admin-guide.md lists them too.
 BUILD_PACKAGES="gcc libc6-dev libisal-dev libmimalloc-dev pkg-config"
 # `./x demo` mounts the buffer, if this machine has FUSE.
 DEMO_PACKAGES=

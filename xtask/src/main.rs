@@ -155,3 +155,19 @@ fn help() -> Outcome {
     use clap::CommandFactory;
     Arguments::command().print_help().map_err(|error| error.to_string())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands_of_the_readme_are_valid() {
+        let readme = std::fs::read_to_string(cargo::root().join("README.md")).unwrap();
+        let commands: Vec<_> = readme.lines().filter(|line| line.starts_with("./x ")).collect();
+        assert!(!commands.is_empty());
+        for command in commands {
+            let words = command.split_whitespace().take_while(|word| *word != "#");
+            assert!(Arguments::try_parse_from(words).is_ok(), "{command}");
+        }
+    }
+}

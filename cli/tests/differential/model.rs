@@ -1,4 +1,4 @@
-//! Decides whether docs/users/mount.md and docs/users/preload.md promise the result of a step.
+//! Decides whether the manual (mount.md, preload.md and posix.md) promises the result of a step.
 //!
 //! The model predicts no results: the kernel supplies them. It only tracks enough to reject steps
 //! whose outcome may differ from the kernel's. On a single mount it rejects next to nothing.

@@ -40,6 +40,7 @@ mod load;
 mod lost;
 mod low_thresholds;
 mod lustre;
+mod manual;
 mod membership;
 mod metrics;
 mod monitoring;

@@ -346,13 +346,16 @@ proptest::proptest! {
 }
 
 #[test]
-fn man_page_and_migration_guide_name_every_variable() {
+fn man_page_and_manual_name_every_variable() {
     let page = include_str!("../../c-api/install/ime-environment-variables.7");
-    let guide = include_str!("../../../docs/users/ime-migration.md");
+    let manual = include_str!("../../../docs/reference/client-configuration.md");
     for variable in DEFINITIONS.iter().flat_map(|definition| definition.variables) {
         assert!(page.contains(&format!("{variable}\n")), "{variable}");
-        let row = format!("| `{variable}` |");
-        assert!(variable.starts_with("BB_") || guide.contains(&row), "{variable}");
+        // The variables of the pools share one row.
+        let is_of_pool = variable.starts_with("IM_BULKDATA_POOL_");
+        let shown = if is_of_pool { "IM_BULKDATA_POOL_{" } else { variable };
+        let has_row = manual.lines().any(|line| line.starts_with('|') && line.contains(shown));
+        assert!(has_row, "{variable}");
     }
 }
 
