@@ -2,7 +2,7 @@
 
 import fsspec
 
-from . import _native
+from . import _local_guard, _native
 from ._file import File
 from ._file_system import FileSystem
 from ._handles import Handle, Operation, Residency, Summary
@@ -13,3 +13,4 @@ __version__: str = _native.VERSION
 
 # fsspec finds an installed package by its entry point. This covers a copy in PYTHONPATH.
 fsspec.register_implementation("bb", FileSystem, clobber=True)
+_local_guard.install()

@@ -1,10 +1,15 @@
-"""Libraries that take a URL."""
+"""Libraries that take a URL, and those that take it for a local path."""
+
+import os
+import pathlib
+import pickle
 
 import fsspec
 import numpy
 import pandas
 import pyarrow.dataset
 import pyarrow.parquet
+import pytest
 import zarr
 
 import burstbay  # noqa: F401
@@ -45,3 +50,48 @@ def test_numpy_and_text(here):
         file.write("é\n" * 50_000)
     with fsspec.open(f"bb:/{here}/t", "r") as file:
         assert list(file) == ["é\n"] * 50_000
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_url_is_refused_as_a_local_directory(tmp_path, monkeypatch, exists):
+    monkeypatch.chdir(tmp_path)
+    if exists:
+        os.makedirs("./bb:/run/model")
+    for url in ["bb://run/model", "bb:///run/model", b"bb://run/model", "bb://"]:
+        with pytest.raises(ValueError, match="Burstbay mount"):
+            os.makedirs(url, exist_ok=True)
+    with pytest.raises(ValueError, match="Burstbay mount"):
+        pathlib.Path("bb://run/model").mkdir(parents=True, exist_ok=True)
+    assert os.path.exists("bb:") == exists
+
+
+def test_directory_of_an_earlier_run_can_be_read_but_not_written_by_url(program, tmp_path):
+    (tmp_path / "bb:").mkdir()
+    code = """
+import os, pathlib, pytest, shutil
+with open("./bb:/old", "w") as file:
+    file.write("kept")
+pytest.raises(ValueError, open, "bb://old", "w")
+pytest.raises(ValueError, pathlib.Path("bb://new").touch)
+pytest.raises(ValueError, shutil.move, "./bb:/old", "bb://new")
+with open(1, "w", closefd=False) as output:
+    output.write(pathlib.Path("bb://old").read_text())
+shutil.rmtree("bb:")
+"""
+    result = program(code, cwd=tmp_path)
+    assert (result.stdout, result.stderr) == ("kept", "")
+
+
+def test_mkdir_is_otherwise_unchanged(tmp_path, monkeypatch):
+    class Accessor:
+        mkdir = os.mkdir
+
+    monkeypatch.chdir(tmp_path)
+    for path in ["./bb:", tmp_path / "bb:/a", "bb:x", b"bb:x/bb:"]:
+        Accessor().mkdir(path, mode=0o700)
+        assert os.stat(path).st_mode & 0o777 == 0o700
+    parent = os.open("bb:", os.O_RDONLY)
+    os.mkdir("bb:", dir_fd=parent)
+    os.close(parent)
+    assert os.path.isdir("bb:/bb:") and os.mkdir in os.supports_dir_fd
+    assert pickle.loads(pickle.dumps(os.mkdir)) is os.mkdir
