@@ -31,6 +31,8 @@ _LINE_BUFFER_BYTES = 64 << 10
 # A larger read first looks up the file's size, so that it allocates no more than it returns.
 _SMALL_READ_BYTES = 64 << 10
 _OFFSET_MAX = (1 << 63) - 1
+# The files that torch.distributed.checkpoint writes.
+_CHECKPOINT_SUFFIXES = (".distcp", "/.metadata.tmp")
 
 
 class File(io.BufferedIOBase):
@@ -95,6 +97,13 @@ class File(io.BufferedIOBase):
 
     def seekable(self) -> bool:
         return True
+
+    def fileno(self) -> int:
+        """Always raises an error, because the file has no descriptor."""
+        if self._writes and self.path.endswith(_CHECKPOINT_SUFFIXES):
+            # PyTorch 2.6 tolerates only this type, and no class can inherit from both.
+            raise AttributeError("fileno")
+        raise io.UnsupportedOperation("fileno")
 
     def tell(self) -> int:
         self._native()

@@ -194,6 +194,8 @@ class Reader(FsspecReader):
     def __init__(self, path: Path, *, storage_options: dict[str, Any] | None = None) -> None:
         super().__init__("bb:///")
         self._buffer = self.fs.fs = FileSystem(**storage_options or {})
+        # That of PyTorch 2.6 removes the file after any exception, even if it was only reading.
+        self.fs.create_stream = self._buffer.open
         self.reset(path)
 
     def reset(self, checkpoint_id: Path | None = None) -> None:

@@ -11,13 +11,22 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
+from torch.distributed.checkpoint import state_dict_saver
 from torch.utils.data import DataLoader
 
 from burstbay.checkpoint import Reader, Writer
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 EXAMPLE = pathlib.Path(__file__).parent.parent / "examples/train.py"
+# The options of async_save, by name. PyTorch 2.6 has no choice, and always uses a thread.
+ASYNC_KINDS = (
+    {"thread": {}}
+    if torch.__version__ < "2.7"
+    else {
+        kind.value: {"async_checkpointer_type": kind}
+        for kind in state_dict_saver.AsyncCheckpointerType
+    }
+)
 
 
 def model(seed, layers=2, width=64):
@@ -81,6 +90,17 @@ def test_save_fails_if_another_takes_its_files(here):
     assert_holds(f"{here}/c", model(2))
 
 
+def test_failed_load_keeps_the_checkpoint(here):
+    class FailingPlanner(dcp.DefaultLoadPlanner):
+        def resolve_tensor(self, read_item):
+            raise MemoryError
+
+    dcp.save(model(1), storage_writer=Writer(f"{here}/c"))
+    with pytest.raises(dcp.CheckpointException, match="MemoryError"):
+        dcp.load(model(2), storage_reader=Reader(f"{here}/c"), planner=FailingPlanner())
+    assert_holds(f"{here}/c", model(1))
+
+
 class Samples:
     def __init__(self, fs, path):
         self.fs, self.path, self.file = fs, path, fs.open(path)
@@ -137,9 +157,9 @@ class KillingWriter(Writer):
 
 def save_as_rank(rank, store, here):
     dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=2)
-    for kind in AsyncCheckpointerType:
-        writer = Writer(f"{here}/{kind.value}")
-        dcp.async_save(model(6), storage_writer=writer, async_checkpointer_type=kind).result()
+    for kind, options in ASYNC_KINDS.items():
+        writer = Writer(f"{here}/{kind}")
+        dcp.async_save(model(6), storage_writer=writer, **options).result()
     writer = (KillingWriter if rank == 1 else Writer)(f"{here}/killed")
     dcp.save(model(7, 16, 1024), storage_writer=writer)
     dist.destroy_process_group()
@@ -151,8 +171,8 @@ def test_two_ranks_save_while_a_server_is_killed(fs, here, tmp_path, servers):
     assert not status.exists() or "zombie" in status.read_text()
     assert len(fs.glob(f"{here}/killed/*.distcp")) == 2
     assert_holds(f"{here}/killed", model(7, 16, 1024))
-    for kind in AsyncCheckpointerType:
-        assert_holds(f"{here}/{kind.value}", model(6))
+    for kind in ASYNC_KINDS:
+        assert_holds(f"{here}/{kind}", model(6))
 
 
 def test_backing_file_system_keeps_a_complete_checkpoint(fs, here, backing):
