@@ -21,7 +21,7 @@ use crate::statistics::FragStatArgs;
 ///
 /// Exit status: 0 on success, 1 if an operation failed, 2 for a usage error.
 #[derive(Parser, Debug)]
-#[command(name = "bbctl", version = crate::version::text(), help_template = crate::help::template())]
+#[command(name = "bbctl", version = crate::version::text(), help_template = crate::help::template::<Command>())]
 pub struct Bbctl {
     /// The options of all commands.
     #[command(flatten)]
@@ -56,7 +56,7 @@ pub enum Command {
     ///
     /// A file counts for the group that owns it. A group may pass its limit, and the servers then
     /// sync and purge its oldest data. With munge, you see only your own groups.
-    #[command(after_help = example("quota climate"))]
+    #[command(after_help = example("quota users"))]
     Quota(crate::admin::quota::QuotaArgs),
     /// Show the limits on your I/O rates, or tighten them
     #[command(after_help = example("qos set --job 4711 --bandwidth 200MiB"))]
@@ -165,6 +165,19 @@ pub enum Command {
 mod tests {
     use super::*;
     use clap::CommandFactory;
+
+    #[test]
+    fn every_command_has_a_group_and_a_valid_example() {
+        let help = Bbctl::command().render_help().to_string();
+        for command in Bbctl::command().get_subcommands().filter(|command| !command.is_hide_set()) {
+            let name = command.get_name();
+            assert_eq!(help.matches(&format!("\n  {name} ")).count(), 1, "{name}");
+            let example = command.get_after_help().expect(name).to_string();
+            let words = example.split_whitespace().skip(1);
+            let parsed = Bbctl::command().try_get_matches_from(words).expect(name);
+            assert_eq!(parsed.subcommand_name(), Some(name));
+        }
+    }
 
     #[test]
     fn clap_definitions_are_consistent() {

@@ -2,8 +2,6 @@
 
 use clap::Subcommand;
 
-use crate::arguments::Command;
-
 const GROUPS: [(&str, &[&str]); 5] = [
     ("Stage data", &["prestage", "sync", "purge", "pin", "unpin", "frag-stat", "ops"]),
     ("Work with files", &["ls", "stat", "cat", "cp", "mv", "rm", "mkdir", "tree"]),
@@ -18,8 +16,8 @@ pub fn example(arguments: &str) -> String {
 }
 
 /// The help of `bbctl` itself, with clap's placeholders.
-pub fn template() -> String {
-    let all = Command::augment_subcommands(clap::Command::new("bbctl"));
+pub fn template<C: Subcommand>() -> String {
+    let all = C::augment_subcommands(clap::Command::new("bbctl"));
     let mut lines = vec!["{about-with-newline}\n{usage-heading} {usage}".to_owned()];
     for (title, names) in GROUPS {
         lines.push(format!("\n{title}:"));
@@ -31,24 +29,4 @@ pub fn template() -> String {
     lines.push("\n`bbctl help COMMAND` shows the options of a command, and an example.".to_owned());
     lines.push("\nOptions:\n{options}".to_owned());
     lines.join("\n")
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::CommandFactory;
-
-    use crate::arguments::Bbctl;
-
-    #[test]
-    fn every_command_has_a_group_and_a_valid_example() {
-        let help = Bbctl::command().render_help().to_string();
-        for command in Bbctl::command().get_subcommands().filter(|command| !command.is_hide_set()) {
-            let name = command.get_name();
-            assert_eq!(help.matches(&format!("\n  {name} ")).count(), 1, "{name}");
-            let example = command.get_after_help().expect(name).to_string();
-            let words = example.split_whitespace().skip(1);
-            let parsed = Bbctl::command().try_get_matches_from(words).expect(name);
-            assert_eq!(parsed.subcommand_name(), Some(name));
-        }
-    }
 }

@@ -68,7 +68,9 @@ fn real_mount_reports_delayed_write_errors_at_fsync_and_close() {
     }
     let mut cluster = one_server();
     let mount = TestMount::new(&cluster, &["-o", "command_timeout=1,rpc_client_timeout=1"]);
-    let files = ["synced", "closed"].map(|name| File::create(mount.join(name)).expect("creates"));
+    std::fs::create_dir(mount.join("d")).expect("creates");
+    let files =
+        ["d/synced", "d/closed"].map(|name| File::create(mount.join(name)).expect("creates"));
     cluster.kill(0);
     files.iter().for_each(|file| file.write_all_at(b"lost", 0).expect("the write is buffered"));
     let [synced, closed] = files;
