@@ -183,5 +183,5 @@ fn real_long_transfer_to_s3_survives_its_mover_and_the_server() {
     s3.stop();
     site.run("bbctl ops wait --for 15 || true");
     s3.restart().unwrap();
-    site.run("resume_objects; streamed_upload; unusable_downloads");
+    site.run("resume_objects; streamed_upload; unusable_downloads; cancelled_hole");
 }

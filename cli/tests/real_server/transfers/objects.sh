@@ -23,6 +23,11 @@ objects() {
     transfer archive:/streamed/large ./streamed
     cmp streamed tree/large
     foreign_keys
+    install -m 600 /dev/null private
+    setfacl -m u:4300:rw private
+    fails 0 'lacks the attribute' bbctl transfer --wait ./private archive:/private
+    transfer archive:/private ./private-back
+    same "$(stat -c %a private-back)" 600
     fails 1 'No such file' transfer archive:/absent ./absent
     AWS_ACCESS_KEY_ID=wrong fails 1 'cannot read' transfer archive:/run ./refused
     same "$(bbctl ops list --all --json | grep -cF "$AWS_SECRET_ACCESS_KEY" || true)" 0
@@ -82,6 +87,8 @@ streamed_upload() {
     cmp whole whole-back
 }
 
+has_draft() { [[ -n $(find "$1" -name '.bbtransfer-*') ]]; }
+
 # A temporary file is larger than its object once it records its progress.
 has_mark() { [[ -n $(find "$1" -name '.bbtransfer-*' -size +40000000c) ]]; }
 
@@ -89,6 +96,9 @@ has_mark() { [[ -n $(find "$1" -name '.bbtransfer-*' -size +40000000c) ]]; }
 interrupt_download() {
     mkdir "$2"
     id=$(bbctl transfer --bandwidth 1500KB archive:/large "./$2")
+    # The second part does not arrive in time, so the pause must record the first.
+    await has_draft "$2"
+    bbctl ops limit "$id" --bandwidth 10KB
     await has_mark "$2"
     movers | xargs kill "-$1"
     await has_no_mover
@@ -101,12 +111,11 @@ finish_download() {
     has_no_temporary
 }
 
-has_resumed() { cmp -sn 16777216 whole "$1"/.bbtransfer-*-0-2-*; }
+has_resumed() { cmp -sn 8388608 whole "$1"/.bbtransfer-*-0-2-*; }
 
 resumed_download() {
     interrupt_download TERM kept
-    # At this rate, only the earlier attempt can supply the first two parts in time.
-    bbctl ops limit "$id" --bandwidth 10KB
+    # At this rate, only the earlier attempt can supply the first part in time.
     bbctl ops wait "$id" &
     await has_resumed kept
     finish_download kept
@@ -120,6 +129,17 @@ unusable_downloads() {
     random 40000000 whole
     put large/whole @whole
     finish_download replaced
+}
+
+# The checksums of a huge hole must leave the mover time to notice a cancellation.
+cancelled_hole() {
+    truncate -s 4T hole
+    id=$(bbctl transfer ./hole archive:/hole)
+    await uploads
+    bbctl ops cancel "$id"
+    await has_no_mover
+    same "$(uploads || true)" ""
+    rm hole
 }
 
 many_objects() {

@@ -179,10 +179,11 @@ impl Draft {
         self.download = Some(Download { version, size, next_mark });
     }
 
-    async fn mark_if_due(&mut self) -> Result<()> {
+    /// Records the progress of a download.
+    pub async fn mark(&mut self) -> Result<()> {
         let session = self.target.session();
         let Some(download) = &mut self.download else { return Ok(()) };
-        if session.rt.now() < download.next_mark || self.end == download.size {
+        if self.end == download.size {
             return Ok(());
         }
         let mark = Mark { version: download.version, end: self.end, crc: self.crc };
@@ -209,7 +210,12 @@ impl Draft {
             }
         }
         self.file.write(self.target.session(), *offset, data.clone()).await?;
-        Box::pin(self.mark_if_due()).await
+        if let Some(download) = &self.download
+            && download.next_mark <= self.target.session().rt.now()
+        {
+            Box::pin(self.mark()).await?;
+        }
+        Ok(())
     }
 
     /// Makes the data durable, and verifies it. A cluster has compared the checksum of each block

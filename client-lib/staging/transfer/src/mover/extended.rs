@@ -53,6 +53,23 @@ impl Extended {
         self.0.retain(|(name, _)| ACLS.contains(&&name[..]));
     }
 
+    /// For a target that can hold none of these attributes. Returns those that it gets instead.
+    pub fn omit(
+        &self,
+        attempt: &Attempt<'_>,
+        target: &str,
+        mut facts: SourceAttributes,
+    ) -> SourceAttributes {
+        for (name, value) in &self.0 {
+            if name == ACCESS_ACL {
+                facts.mode = mode_without(value, facts.mode);
+            }
+            attempt
+                .note(format!("'{target}' lacks the attribute {}", bb_staging::text::path(name)));
+        }
+        facts
+    }
+
     /// Sets these attributes, and then the owner, the mode and the times. A note names `target`.
     pub async fn finish(
         &self,

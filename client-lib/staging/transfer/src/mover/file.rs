@@ -3,12 +3,14 @@
 use std::cell::Cell;
 use std::ops::Range;
 use std::pin::pin;
+use std::time::Duration;
 
 use bb_staging::error::{Error, Result, invalid};
 use bb_staging::store;
 use bb_staging::store::open_file::{CHUNK_BYTES, buffer_bytes};
 use bb_staging::store::tree::{Kind, SourceAttributes};
-use futures_util::future::{join, join_all};
+use futures_channel::oneshot;
+use futures_util::future::{FutureExt, join, join_all};
 use futures_util::stream::{StreamExt, TryStreamExt};
 
 use super::attempt::Attempt;
@@ -26,6 +28,8 @@ use crate::plan::{Actions, Operation};
 /// A store into a mapping changes no time while its page is dirty, which lasts up to 35 s by the
 /// kernel's defaults. A file that has changed this recently is read twice.
 const RECENT_NS: i64 = 60 * SECOND_NS;
+/// Over slow connections, the parts of a download arrive in bursts. Each pause records the progress.
+const PAUSE_BEFORE_MARK: Duration = Duration::from_millis(500);
 
 /// Where a file goes.
 #[derive(Clone)]
@@ -344,7 +348,8 @@ impl<'a> Output<'a> {
     async fn create(
         attempt: &'a Attempt<'a>,
         target: &'a Destination<'a>,
-        facts: &SourceAttributes,
+        facts: SourceAttributes,
+        extended: &Extended,
         origin: Origin<'_>,
         window_bytes: usize,
     ) -> Result<Self> {
@@ -358,7 +363,8 @@ impl<'a> Output<'a> {
                 Writer::File(draft.into())
             }
             Place::Object(object) => {
-                let mut upload = Upload::new(attempt, object, facts, origin.size(), window_bytes);
+                let facts = extended.omit(attempt, &object.display(), facts);
+                let mut upload = Upload::new(attempt, object, &facts, origin.size(), window_bytes);
                 if let Origin::File { name, size } = origin {
                     upload.set_source(name, size).await.map_err(target.place.cannot("create"))?;
                 }
@@ -374,6 +380,12 @@ impl<'a> Output<'a> {
                 Writer::File(draft) => draft.write(chunk).await,
                 Writer::Object(upload) => upload.write(chunk).await,
             };
+        }
+    }
+
+    async fn mark(&mut self) {
+        if let (Ok(()), Writer::File(draft)) = (&self.result, &mut self.writer) {
+            self.result = draft.mark().await;
         }
     }
 
@@ -413,7 +425,9 @@ pub async fn deliver(
     let mut chunk = attempt.until_stopped(next(&mut data)).await?;
     let window_bytes = window_bytes(attempt, origin.size(), targets);
     for output in join_all(
-        targets.iter().map(|target| Output::create(attempt, target, &facts, origin, window_bytes)),
+        targets
+            .iter()
+            .map(|target| Output::create(attempt, target, facts, extended, origin, window_bytes)),
     )
     .await
     {
@@ -424,8 +438,16 @@ pub async fn deliver(
             if outputs.iter().all(|output| output.result.is_err()) {
                 return Ok(None);
             }
-            let writes = join_all(outputs.iter_mut().map(|output| output.write(&chunk)));
-            chunk = join(next(&mut data), writes).await.0?;
+            let (reading, read_ended) = oneshot::channel::<()>();
+            let read = next(&mut data).inspect(|_| drop(reading));
+            let writes = async {
+                join_all(outputs.iter_mut().map(|output| output.write(&chunk))).await;
+                let is_download = matches!(origin, Origin::Object { .. });
+                if is_download && attempt.rt.timeout(PAUSE_BEFORE_MARK, read_ended).await.is_err() {
+                    join_all(outputs.iter_mut().map(Output::mark)).await;
+                }
+            };
+            chunk = join(read, writes).await.0?;
         }
         check.await.map(|()| Some(chunk.offset))
     };

@@ -192,6 +192,8 @@ impl<'a> Upload<'a> {
             let count = usize::try_from(offset - self.end).unwrap_or(usize::MAX).min(CHUNK_BYTES);
             self.attempt.pace(count as u64).await;
             self.append(&vec![0; count]).await?;
+            // A large hole needs no reads, and would keep the mover from renewing its claim.
+            self.attempt.rt.yield_to_io().await;
         }
         Ok(())
     }
