@@ -141,7 +141,7 @@ fn real_long_every_benchmark_runs_on_every_kind_of_system() {
     let samples = report["samples"].as_array().expect("samples");
     let benchmarks: std::collections::BTreeSet<&str> =
         samples.iter().filter_map(|sample| sample["row"].as_str()).collect();
-    assert_eq!(benchmarks.len(), 27, "{benchmarks:?}");
+    assert_eq!(benchmarks.len(), 28, "{benchmarks:?}");
     // A client's peak memory does not include its parent's.
     for system in ["direct", "floor-2+1"] {
         let peak = of("fsync-1", system)["clients"]["peak_kib"][0].as_u64().expect("KiB");
@@ -172,7 +172,7 @@ fn real_long_every_benchmark_runs_on_every_kind_of_system() {
         let mount = processes.iter().find(|process| process["process"] == "bbfs").expect("bbfs");
         assert!(mount["cpu_seconds"].as_f64() > Some(0.0), "{mount}");
     }
-    assert_eq!(report["goals"].as_array().map(Vec::len), Some(44));
+    assert_eq!(report["goals"].as_array().map(Vec::len), Some(45));
 }
 
 #[test]
