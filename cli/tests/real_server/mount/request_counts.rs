@@ -6,9 +6,12 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 
 use super::{counter, one_server};
+use crate::support::TestCluster;
 use crate::support::mount::{TestMount, can_mount};
 
 const FILES: usize = 40;
+/// A busy disk can delay every call of a round. Without the shortcuts, no round has the right counts.
+const ROUNDS_MAX: usize = 15;
 
 /// The requests of a call on one of the files. The shortcuts last 20 ms, which a busy machine often
 /// exceeds, so this is the lower quartile.
@@ -20,7 +23,33 @@ fn requests(mount: &TestMount, call: impl Fn(&str)) -> u64 {
     };
     let mut counts: Vec<u64> = (0..FILES).map(count).collect();
     counts.sort_unstable();
+    println!("requests: {counts:?}");
     counts[FILES / 4]
+}
+
+fn has_least_requests(cluster: &TestCluster, writer: &TestMount, kind: &str, round: usize) -> bool {
+    let place = format!("{kind}-{round}");
+    fs::create_dir(writer.join(&place)).expect("mkdir");
+    let is_tree = matches!(kind, "cached" | "write-back");
+    if is_tree {
+        cluster.bbctl_ok(&["tree", kind, &format!("/{place}")]);
+    }
+    for number in 0..FILES {
+        fs::write(writer.join(&format!("{place}/{number}")), [7; 3_901]).expect("writes");
+    }
+    let options = format!("entry_timeout={}", u8::from(kind == "timeout"));
+    let mount = TestMount::new(cluster, &["-o", &options]);
+    let directory = File::open(mount.join(&place)).expect("opens");
+    let path = |name: &str| format!("/proc/self/fd/{}/{name}", directory.as_raw_fd());
+    let read = |name: &str| {
+        let file = File::open(path(name)).expect("opens");
+        if kind == "timeout" {
+            assert_eq!(file.metadata().expect("fstat").size(), 3_901);
+        }
+        assert_eq!(file.read_at(&mut [0; 8_192], 0).expect("reads"), 3_901);
+    };
+    let unlink = |name: &str| fs::remove_file(path(name)).expect("unlinks");
+    requests(&mount, read) == 1 && (is_tree || requests(&mount, unlink) == 2)
 }
 
 #[test]
@@ -31,30 +60,10 @@ fn real_small_file_is_read_with_one_request_and_removed_with_two() {
     let cluster = one_server();
     let writer = TestMount::new(&cluster, &[]);
     for kind in ["default", "timeout", "cached", "write-back"] {
-        fs::create_dir(writer.join(kind)).expect("mkdir");
-        let is_tree = matches!(kind, "cached" | "write-back");
-        if is_tree {
-            cluster.bbctl_ok(&["tree", kind, &format!("/{kind}")]);
-        }
-        for number in 0..FILES {
-            fs::write(writer.join(&format!("{kind}/{number}")), [7; 3_901]).expect("writes");
-        }
-        let options = format!("entry_timeout={}", u8::from(kind == "timeout"));
-        let mount = TestMount::new(&cluster, &["-o", &options]);
-        let directory = File::open(mount.join(kind)).expect("opens");
-        let path = |name: &str| format!("/proc/self/fd/{}/{name}", directory.as_raw_fd());
-        let read = |name: &str| {
-            let file = File::open(path(name)).expect("opens");
-            if kind == "timeout" {
-                assert_eq!(file.metadata().expect("fstat").size(), 3_901);
-            }
-            assert_eq!(file.read_at(&mut [0; 8_192], 0).expect("reads"), 3_901);
-        };
-        assert_eq!(requests(&mount, read), 1, "{kind}");
-        if !is_tree {
-            let unlink = |name: &str| fs::remove_file(path(name)).expect("unlinks");
-            assert_eq!(requests(&mount, unlink), 2, "{kind}");
-        }
+        assert!(
+            (0..ROUNDS_MAX).any(|round| has_least_requests(&cluster, &writer, kind, round)),
+            "{kind}"
+        );
     }
 }
 

@@ -161,6 +161,8 @@ fn real_long_cached_tree_passes_fsx() {
     }
     let mut random = crate::support::random();
     let cluster = TestCluster::balanced(3, "2+1", None);
+    // Overwritten files would be synced.
+    assert_eq!(crate::membership::bbadm(&cluster, "set sync-age never").0, Some(0));
     let [mount, other] = [(); 2].map(|()| TestMount::new(&cluster, &[]));
     start_tree(&cluster, &other);
     for _ in 0..4 {
