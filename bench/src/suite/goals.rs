@@ -30,7 +30,7 @@ pub enum Bound {
 /// A goal and its result.
 #[derive(Clone, Debug)]
 pub struct Goal {
-    /// The goal's number in docs/reference/performance.md.
+    /// The goal's number in targets.md.
     pub number: &'static str,
     /// Description.
     pub text: &'static str,

@@ -1,5 +1,5 @@
 //! `bench --metadata` and `bench --calls`: names and small files. The method is in
-//! docs/reference/performance.md.
+//! README.md.
 //!
 //! `rates` times the `workloads` on the `targets`, which include CephFS and MooseFS. `calls` counts
 //! the servers' work instead. `write_back` has the further benchmarks of write-back trees.
