@@ -22,18 +22,8 @@ const OTHER_MODES: [&str; 10] = [
 ];
 
 /// The options that do not apply to `--metadata` and `--calls`.
-const NOT_FOR_METADATA: [&str; 10] = [
-    "size",
-    "only",
-    "svg",
-    "instructions",
-    "cluster",
-    "rebuild",
-    "engine",
-    "listing",
-    "walk",
-    "profile",
-];
+const NOT_FOR_METADATA: [&str; 9] =
+    ["size", "only", "instructions", "cluster", "rebuild", "engine", "listing", "walk", "profile"];
 
 /// Arguments of `bench`.
 #[derive(clap::Args, Clone, Debug)]
@@ -70,6 +60,7 @@ pub struct Options {
     pub json: Option<PathBuf>,
     /// Write a plot to this file
     #[arg(long, value_name = "FILE")]
+    #[arg(conflicts_with_all = ["calls", "write_back", "encryption", "python", "mpi"])]
     pub svg: Option<PathBuf>,
     /// Exit with an error if a goal is missed
     #[arg(long)]

@@ -252,22 +252,16 @@ fn print_results(
     };
     if let Some(path) = &options.json {
         let text = format!("{:#}\n", json(&about, &machine, &summaries, &goals));
-        write(path, &text)?;
+        output::save(path, &text)?;
     }
     if let Some((profile, path)) = runner.profile.borrow().as_ref().zip(options.svg.as_ref()) {
-        write(path, &profile.svg()?)?;
+        output::save(path, &profile.svg()?)?;
     } else if let Some(path) = &options.svg {
         let cores = machine.cores;
         let title = format!("Burstbay on one machine of {cores} cores: clients, servers and disk");
-        write(path, &plot::svg(&title, &summaries))?;
+        output::save(path, &plot::svg(&title, &plot::panels(&summaries)))?;
     }
     verdict(options, runner, &goals)
-}
-
-fn write(path: &Path, text: &str) -> Result<(), String> {
-    std::fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))?;
-    output::out(&format!("wrote {}", path.display()));
-    Ok(())
 }
 
 /// Returns an error for failed or invalid measurements, and under `--strict` for missed goals.

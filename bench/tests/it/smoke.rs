@@ -279,8 +279,13 @@ fn real_metadata_benchmark_runs_without_its_peers() {
     }
     let no_peers = Scratch::new();
     let peers = format!("--peers={}", no_peers.0.path().display());
+    let plot = no_peers.0.path().join("metadata.svg");
+    let svg = format!("--svg={}", plot.display());
     let report =
-        metadata_report(&["--metadata", "--systems=burstbay-2+1,mount-2+1,moosefs", &peers]);
+        metadata_report(&["--metadata", "--systems=burstbay-2+1,mount-2+1,moosefs", &peers, &svg]);
+    let plot = fs::read_to_string(plot).expect("a plot");
+    let samples = report["samples"].as_array().expect("samples");
+    assert_eq!(plot.matches("<rect").count(), samples.len(), "{plot}");
     for benchmark in [
         "create",
         "stat",

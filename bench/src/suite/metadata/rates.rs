@@ -12,9 +12,11 @@ use crate::suite::load::Loader;
 use crate::suite::many_files::report;
 use crate::suite::options::Options;
 use crate::suite::peers::{CEPH, MOOSE};
+use crate::suite::plot::{self, Bar, Panel};
 use crate::suite::statistic::{Spread, spread};
 use crate::suite::systems::MOUNT;
 use crate::suite::workdir::{Workdir, has_no_journal};
+use crate::suite::workloads::Unit;
 use crate::suite::{clock, namespace, output};
 
 /// `--quick` starts no round that would end later.
@@ -76,6 +78,21 @@ impl Rates {
         self.0.iter().filter(move |rate| rate.benchmark == benchmark && rate.system == system)
     }
 
+    /// The benchmarks, in the order in which they ran.
+    fn benchmarks(&self) -> Vec<&'static str> {
+        let mut names = Vec::new();
+        for rate in &self.0 {
+            if !names.contains(&rate.benchmark) {
+                names.push(rate.benchmark);
+            }
+        }
+        names
+    }
+
+    fn rate(&self, benchmark: &str, system: &str) -> Option<Spread> {
+        spread(&self.of(benchmark, system).map(|rate| rate.per_second).collect::<Vec<_>>())
+    }
+
     fn ratio(&self, benchmark: &str, (system, baseline): Pair) -> Option<Spread> {
         let ratios = self.of(benchmark, system).filter_map(|rate| {
             let by = self.of(benchmark, baseline).find(|by| by.round == rate.round)?;
@@ -91,13 +108,21 @@ impl Rates {
             output::out(&format!("{first:<14}{}", cells.concat()));
         };
         line(title, &|at| headings[at].to_owned());
-        for (index, Rate { benchmark, .. }) in self.0.iter().enumerate() {
-            if self.0[..index].iter().all(|earlier| earlier.benchmark != *benchmark) {
-                let text = |spread: Spread| format!("{:.2}", spread.median);
-                line(benchmark, &|at| cell(benchmark, at).map_or_else(|| "-".to_owned(), text));
-            }
+        for benchmark in self.benchmarks() {
+            let text = |spread: Spread| format!("{:.2}", spread.median);
+            line(benchmark, &|at| cell(benchmark, at).map_or_else(|| "-".to_owned(), text));
         }
         output::out("");
+    }
+
+    fn svg(&self, targets: &[Target]) -> String {
+        let mut panels = Vec::new();
+        for name in self.benchmarks() {
+            let bar = |system| Some(Bar { system, rate: self.rate(name, system)? });
+            let bars = targets.iter().map(|target| target.name).filter_map(bar).collect();
+            panels.push(Panel { name, about: "", unit: Unit::Operations, bars, limit: None });
+        }
+        plot::svg("Names and small files", &panels)
     }
 }
 
@@ -168,7 +193,11 @@ pub fn run(
         "notes": notes,
         "samples": rates.0.iter().map(sample).collect::<Value>(),
     });
-    measured.and(report(options, &goals, results))
+    let reported = report(options, &goals, results);
+    if let Some(path) = &options.svg {
+        output::save(path, &rates.svg(&targets))?;
+    }
+    measured.and(reported)
 }
 
 /// Runs each workload on all systems in turn, so that the rates of a ratio are close in time.
@@ -192,9 +221,7 @@ fn measure(runs: &[Run<'_>], rates: &mut Rates) -> Result<(), String> {
 
 fn print(targets: &[Target], rates: &Rates, notes: &[String]) {
     let names: Vec<&str> = targets.iter().map(|target| target.name).collect();
-    rates.print("per second", &names, |benchmark, at| {
-        spread(&rates.of(benchmark, names[at]).map(|rate| rate.per_second).collect::<Vec<_>>())
-    });
+    rates.print("per second", &names, |benchmark, at| rates.rate(benchmark, names[at]));
     let headings = COLUMNS.map(|(heading, _)| heading);
     rates.print("ratio", &headings, |benchmark, at| rates.ratio(benchmark, COLUMNS[at].1));
     output::out("durable when close returns");
