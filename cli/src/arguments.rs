@@ -68,7 +68,7 @@ pub enum Command {
     /// The residency operations.
     #[command(flatten)]
     Residency(crate::residency::Command),
-    /// Queue a copy of a file or a tree between tiers, and print its handle.
+    /// Queue a copy of a file or a tree between tiers, and print its ID.
     ///
     /// Names have the form TIER:/path; `bbctl tiers` lists the tiers. A target is the name that the
     /// copy gets, and a tree is merged into it. Each file is replaced only when its copy is complete

@@ -21,7 +21,7 @@ pub struct ConnectionArgs {
     #[arg(long = "server", global = true, value_name = "HOST[:PORT]", value_parser = parse_servers)]
     pub servers: Vec<String>,
     /// How long to wait for unresponsive servers or for free space in the buffer [default: the
-    /// settings command_timeout and init_timeout, otherwise 600]
+    /// settings command_timeout and init_timeout, otherwise 600; 120 for `bbctl adhoc`]
     #[arg(long, global = true, value_name = "SECONDS")]
     pub timeout: Option<u64>,
     /// Print JSON; bytes in file names that are not valid UTF-8 become U+FFFD

@@ -97,7 +97,7 @@ pub enum OpsCommand {
     },
     /// Start held transfers
     Release {
-        /// The handles of the transfers
+        /// The IDs of the transfers
         #[arg(value_name = "ID", value_parser = parse_handle, required_unless_present = "job")]
         ids: Vec<u64>,
         /// Release the transfers of this job
@@ -131,7 +131,7 @@ pub enum OpsCommand {
 /// Selects one transfer.
 #[derive(Args, Debug)]
 pub struct Handle {
-    /// The handle of the transfer
+    /// The ID of the transfer
     #[arg(value_name = "ID", value_parser = parse_handle)]
     id: u64,
 }
@@ -148,7 +148,7 @@ pub enum Id {
 fn parse_id(text: &str) -> Result<Id, &'static str> {
     let id = parse_handle(text).map(Id::Transfer);
     id.or_else(|_| u64::from_str_radix(text, 16).map(Id::Residency))
-        .map_err(|_| "expected a hexadecimal ID or a transfer's handle from `bbctl ops`")
+        .map_err(|_| "expected an ID from `bbctl ops`")
 }
 
 /// The transfers and the residency operations that a command means. An empty list stands for all.

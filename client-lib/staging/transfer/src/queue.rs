@@ -170,5 +170,5 @@ impl<'a> Queue<'a> {
 /// The id of a [`handle`].
 pub fn parse_handle(text: &str) -> std::result::Result<u64, &'static str> {
     let id = text.trim().strip_prefix(['t', 'T']).and_then(|it| u64::from_str_radix(it, 16).ok());
-    id.ok_or("expected the handle of a transfer, such as t3f2a9c01be44")
+    id.ok_or("expected the ID of a transfer, such as t3f2a9c01be44")
 }
