@@ -132,7 +132,8 @@ fn draw(out: &mut String, x: usize, y: usize, panel: &Panel<'_>) {
         );
     }
     if let Some(limit) = limit {
-        let (top, bottom) = (y + HEAD - 13, y + HEAD - 10 + panel.bars.len() * (BAR + 3));
+        let top = y + HEAD - 13;
+        let bottom = y + HEAD - 10 + panel.bars.len() * (BAR + 3);
         let _ = writeln!(
             out,
             "<line class=\"l\" x1=\"{0:.1}\" x2=\"{0:.1}\" y1=\"{top}\" y2=\"{bottom}\"><title>{1}</title></line>",
