@@ -148,7 +148,7 @@ pub enum Id {
 fn parse_id(text: &str) -> Result<Id, &'static str> {
     let id = parse_handle(text).map(Id::Transfer);
     id.or_else(|_| u64::from_str_radix(text, 16).map(Id::Residency))
-        .map_err(|_| "expected an ID from `bbctl ops`")
+        .map_err(|_| "expected a hexadecimal ID or a transfer's ID from `bbctl ops`")
 }
 
 /// The transfers and the residency operations that a command means. An empty list stands for all.
