@@ -114,7 +114,7 @@ const BASE: Benchmark = Benchmark {
 pub const BENCHMARKS: &[Benchmark] = &[
     Benchmark {
         name: "small-create-spread",
-        about: "small-create on the reference, with as many messages as Burstbay",
+        about: "the reference, with as many messages as Burstbay",
         phase: "small-create",
         len: SMALL,
         ops_max: SMALL_FILES,
