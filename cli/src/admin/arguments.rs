@@ -25,6 +25,9 @@ pub enum AdminCommand {
         #[command(subcommand)]
         command: ClusterCommand,
     },
+    /// Show the cluster's health; short for `cluster status`
+    #[command(after_long_help = STATUS_REFERENCE)]
+    Status(super::status::Status),
     /// Show the operations, latency, throughput, space and queues of all nodes and devices.
     ///
     /// On a terminal, the command shows a screen that is updated at every interval. Otherwise, and
@@ -94,8 +97,7 @@ Exit status:
   0  healthy: everything is fully redundant, and every node is active and reachable
   3  degraded: everything is served, but a node is missing, a replica is being
      backfilled, a parity group has a missing or corrupt block or two blocks on one
-     node, the cluster is too small for its configured redundancy, or files are
-     stranded (see `bbadm data`)
+     node, or the cluster is too small for its configured redundancy
   4  unavailable: some metadata is not served, too few devices are active for writes,
      or a parity group is missing more blocks than parity can reconstruct
      (see `bbadm cluster lost`)

@@ -29,7 +29,8 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
         AdminCommand::Quota { command } => quota::run(command, connection),
         AdminCommand::Data { command } => data::run(command, connection),
         AdminCommand::Device { command } => device::run(command, connection),
-        AdminCommand::Cluster { command: ClusterCommand::Status(what) } => {
+        AdminCommand::Status(what)
+        | AdminCommand::Cluster { command: ClusterCommand::Status(what) } => {
             observe(connection, async |rt, observer, connection| {
                 status::run(rt, observer, connection, what).await
             })

@@ -15,7 +15,7 @@ use crate::support::{TestCluster, write};
 
 /// Each command, with arguments that succeed and arguments that fail. They run in this order.
 /// `bbadm device` must not change this machine, so it is only given names that do not exist.
-const CASES: [(&str, Option<&str>, Option<&str>); 86] = [
+const CASES: [(&str, Option<&str>, Option<&str>); 87] = [
     ("bbctl mkdir", Some("/d"), Some("/d")),
     ("bbctl cp", Some("bb:/f bb:/d/g"), Some("bb:/absent bb:/d")),
     ("bbctl cat", Some("/f"), Some("/absent")),
@@ -81,6 +81,7 @@ const CASES: [(&str, Option<&str>, Option<&str>); 86] = [
     ("bbctl trace proxies list", Some(""), None),
     ("bbctl trace proxies stop", Some("--all"), Some("absent")),
     ("bbadm cluster restore-quorum", None, Some("--yes")),
+    ("bbadm status", Some(""), None),
     ("bbadm cluster status", Some(""), None),
     ("bbadm cluster join", Some("$SERVER"), Some("unknown:1 --timeout 0")),
     ("bbadm cluster get", Some(""), Some("nothing")),
@@ -171,7 +172,7 @@ fn results_and_errors_of_every_command_are_json() {
         if let Some(good) = good {
             let output = run(&cluster, name, good);
             // A cluster of one server is degraded.
-            let code = if name == "bbadm cluster status" { 3 } else { 0 };
+            let code = if matches!(name, "bbadm status" | "bbadm cluster status") { 3 } else { 0 };
             assert_eq!(output.status.code(), Some(code), "{name}: {}", errors(&output));
             assert!(objects(&output.stdout).iter().all(|line| line.get("error").is_none()));
         }
