@@ -6,7 +6,8 @@ use bb_runtime::Rt;
 use clap::Args;
 use serde_json::json;
 
-use super::{first_view, print_result};
+use super::health::{poll_settled, primaries_are_changing};
+use super::{first_reply, print_result};
 use crate::FAILED;
 use crate::connection::Connection;
 
@@ -25,7 +26,8 @@ pub(super) async fn run(
     connection: &Connection,
     what: &HealthArgs,
 ) -> u8 {
-    let Some(view) = first_view(rt, observer, connection).await else { return FAILED };
+    let poll = async || poll_settled(rt, observer, primaries_are_changing).await;
+    let Some(view) = first_reply(rt, observer, connection, poll).await else { return FAILED };
     let mut health = super::health::health(&view);
     health.add_annex(super::health::annex(observer, &view).await);
     if view.map.nodes.iter().any(|node| !node.rails.is_empty()) {

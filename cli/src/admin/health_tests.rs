@@ -3,7 +3,6 @@ use std::collections::BTreeSet;
 use bb_client::{
     ClusterMap, DeviceEntry, DeviceState, Error, NodeEntry, NodeReport, NodeState, PartitionEntry,
 };
-use bb_health::Problem;
 use bb_proto::meta::{DeviceHealth, DeviceStatus, NodeStatus, ReplicaCounts};
 use bb_proto::rebuild::RebuildStatus;
 use bb_proto::unmap::UnmapReply;
@@ -138,6 +137,21 @@ fn dead_node_makes_the_cluster_unavailable_until_failover_then_degraded() {
     assert_eq!(state, HealthState::Degraded, "{text}");
     assert!(text.contains("4 partitions have fewer than 2 live copies"), "{text}");
     assert_eq!(health(&view).spread, Spread::OverFewNodes(1));
+}
+
+#[test]
+fn handover_is_transient_but_an_unreachable_primary_is_not() {
+    let mut view = view();
+    assert!(!primaries_are_changing(&health(&view)));
+    view.reports[0].status.as_mut().unwrap().replicas.serving -= 1;
+    assert!(primaries_are_changing(&health(&view)));
+    make_unreachable(&mut view, 3);
+    assert!(!primaries_are_changing(&health(&view)));
+
+    // A node that is down has no primaries after its failover.
+    fail_over(&mut view, 3);
+    view.reports[0].status.as_mut().unwrap().replicas.serving -= 1;
+    assert!(primaries_are_changing(&health(&view)));
 }
 
 #[test]

@@ -8,13 +8,10 @@ use bb_health::Problem;
 use bb_runtime::Rt;
 use clap::Args;
 
-use super::health::health;
+use super::health::{Health, health, poll_settled, primaries_are_changing};
 use super::{CONNECT_TIMEOUT_MAX, POLL_TIMEOUT, json, parse_interval, report_unreachable, table};
 use crate::FAILED;
 use crate::connection::Connection;
-
-/// How long to wait for the nodes to count their groups. They start within a second of a change.
-const COUNT_WAIT: Duration = Duration::from_secs(4);
 
 /// `status`
 #[derive(Args, Debug)]
@@ -32,7 +29,7 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &S
     let deadline = rt.now() + connection.connect_timeout().min(CONNECT_TIMEOUT_MAX);
     let Some(seconds) = what.watch else {
         loop {
-            match poll_counted(rt, observer).await {
+            match poll_settled(rt, observer, is_transient).await {
                 Ok(view) => return show(observer, &view, connection, what.devices, "").await,
                 Err(error)
                     if rt.now() >= deadline || matches!(error, bb_client::Error::Rejected(_)) =>
@@ -52,7 +49,7 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &S
         ""
     };
     loop {
-        match poll_counted(rt, observer).await {
+        match poll_settled(rt, observer, is_transient).await {
             Ok(view) => {
                 // Standard output was closed.
                 if show(observer, &view, connection, what.devices, clear).await == FAILED {
@@ -65,17 +62,8 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &S
     }
 }
 
-/// Polls until the counts allow a verdict, so that a healthy cluster does not appear degraded after
-/// every change of its map.
-async fn poll_counted(rt: &Rt, observer: &Observer) -> bb_client::Result<ClusterView> {
-    let deadline = rt.now() + COUNT_WAIT;
-    loop {
-        let view = observer.poll(POLL_TIMEOUT).await?;
-        if !health(&view).problems.contains(&Problem::Counting) || rt.now() >= deadline {
-            return Ok(view);
-        }
-        rt.sleep(Duration::from_millis(200)).await;
-    }
+fn is_transient(health: &Health<'_>) -> bool {
+    health.problems.contains(&Problem::Counting) || primaries_are_changing(health)
 }
 
 async fn show(

@@ -1,5 +1,7 @@
 //! `bbadm cluster drain`.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use crate::load::{check, under_load};
 use crate::membership::{
     bbadm, blocks, expect, expect_ejected_exit, fill, leader, servers, start, voters,
@@ -41,6 +43,33 @@ fn real_drain_empties_the_leader_under_load_at_full_redundancy() {
     wait_until_healthy(&cluster);
     cluster.kill(other);
     check(&cluster, &model);
+}
+
+#[test]
+fn real_handovers_do_not_appear_as_an_outage() {
+    let cluster = start(servers(4), 0);
+    cluster.wait("node 4 has primaries", 60, |status| {
+        status["nodes"][3]["primaries"].as_u64() > Some(0)
+    });
+    let is_finished = AtomicBool::new(false);
+    let poll = |arguments: &[&str], exit_statuses: &[i32]| {
+        while !is_finished.load(Ordering::Relaxed) {
+            let output = cluster.client_command("bbadm").args(arguments).output().unwrap();
+            assert!(exit_statuses.contains(&output.status.code().unwrap()), "{output:?}");
+        }
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| poll(&["health"], &[0]));
+        scope.spawn(|| poll(&["cluster", "status"], &[0, 3]));
+        // A poll hits the handovers of about every second drain.
+        let mut results = Vec::new();
+        for node in (1..=4).rev() {
+            results.push(bbadm(&cluster, &format!("drain {node} --wait")));
+            results.push(bbadm(&cluster, &format!("drain {node} --cancel")));
+        }
+        is_finished.store(true, Ordering::Relaxed);
+        assert!(results.iter().all(|result| result.0 == Some(0)), "{results:?}");
+    });
 }
 
 #[test]
