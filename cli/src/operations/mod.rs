@@ -1,5 +1,6 @@
 //! `bbctl ops`: the queue of transfers, and the servers' residency operations.
 
+mod failed_syncs;
 mod residency;
 
 use bb_health::table::{Table, left, right};

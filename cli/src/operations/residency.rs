@@ -34,17 +34,6 @@ pub async fn list(session: &Session, ended: bool) -> Vec<OperationEntry> {
     listing.operations
 }
 
-/// The requested syncs that have failed recently and were not repeated. The status of a wait must
-/// not depend on whether such a sync has failed before the wait began.
-async fn failed_syncs(session: &Session) -> Vec<OperationEntry> {
-    let mut syncs = session.client.operations(true).await.operations;
-    syncs.retain(|entry| entry.residency() == Residency::Sync && !entry.automatic);
-    syncs.sort_by_key(|entry| (Fid::from(entry.fid), std::cmp::Reverse(entry.state.op)));
-    syncs.dedup_by_key(|entry| Fid::from(entry.fid));
-    syncs.retain(|entry| reason(entry).is_some());
-    syncs
-}
-
 /// Waits for the operations `ids`, or for all requested ones, and returns them as they ended.
 pub async fn finish(session: &Session, ids: &[u64], cancel: bool) -> Vec<OperationEntry> {
     let mut operations = list(session, !ids.is_empty()).await;
@@ -52,7 +41,7 @@ pub async fn finish(session: &Session, ids: &[u64], cancel: bool) -> Vec<Operati
         if ids.is_empty() { !entry.automatic } else { ids.contains(&entry.state.op) }
     });
     if ids.is_empty() && !cancel {
-        let mut failed = failed_syncs(session).await;
+        let mut failed = super::failed_syncs::find(&session.client).await;
         failed.retain(|failed| operations.iter().all(|entry| entry.state.op != failed.state.op));
         operations.extend(failed);
     }

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
+use crate::membership;
 use crate::support::cluster::single;
 use crate::support::{TestCluster, bytes, read, write};
 
@@ -97,13 +98,37 @@ fn real_prestage_of_a_sparse_file_larger_than_the_buffer_loads_nothing() {
     assert_eq!(json(&cluster, &["frag-stat", "/f"])["clean"], 0);
 }
 
+/// Makes the syncs of `paths` fail, and checks that a wait reports each until it is repeated.
+fn fail_and_repeat_syncs(cluster: &TestCluster, paths: &[&str], winner: &str) {
+    let client = cluster.client(30);
+    for path in paths {
+        write(&client, path, b"buffered").expect("writes");
+        fs::write(cluster.bfs().join(&path[1..]), "direct").expect("writes");
+    }
+    assert!(!cluster.bbctl(&[&["sync"], paths].concat()).status.success());
+    let wait = cluster.bbctl(&["ops", "wait"]);
+    for path in paths {
+        crate::settings::assert_output(&wait, 1, &format!("on '{path}'"));
+    }
+    cluster.bbctl_ok(&[&["sync", "--force", winner], paths].concat());
+    assert_eq!(cluster.bbctl_ok(&["ops", "wait"]), "");
+}
+
 #[test]
 fn real_wait_reports_a_sync_that_has_already_failed() {
     let cluster = TestCluster::started(single(64));
-    write(&cluster.client(30), "/f", b"buffered").expect("writes");
-    fs::write(cluster.bfs().join("f"), "direct").expect("writes");
-    assert!(!cluster.bbctl(&["sync", "/f"]).status.success());
-    crate::settings::assert_output(&cluster.bbctl(&["ops", "wait"]), 1, "on '/f'");
-    cluster.bbctl_ok(&["sync", "--force", "buffer", "/f"]);
-    assert_eq!(cluster.bbctl_ok(&["ops", "wait"]), "");
+    // The id of a sync that discards data is higher than those of later syncs.
+    fail_and_repeat_syncs(&cluster, &["/f"], "backing");
+    fail_and_repeat_syncs(&cluster, &["/f"], "buffer");
+}
+
+#[test]
+fn real_wait_reports_a_failed_sync_after_the_success_of_a_former_primary() {
+    let cluster = membership::start(membership::servers(4), 0);
+    let files = membership::fill(&cluster);
+    let paths: Vec<&str> = files.keys().map(String::as_str).collect();
+    cluster.bbctl_ok(&["sync", "-r", "/"]);
+    // This node has given out the highest ids.
+    membership::expect(&cluster, "drain 4 --wait", 0, "drain: finished");
+    fail_and_repeat_syncs(&cluster, &paths, "buffer");
 }

@@ -48,9 +48,6 @@ fn real_drain_empties_the_leader_under_load_at_full_redundancy() {
 #[test]
 fn real_handovers_do_not_appear_as_an_outage() {
     let cluster = start(servers(4), 0);
-    cluster.wait("node 4 has primaries", 60, |status| {
-        status["nodes"][3]["primaries"].as_u64() > Some(0)
-    });
     let is_finished = AtomicBool::new(false);
     let poll = |arguments: &[&str], exit_statuses: &[i32]| {
         while !is_finished.load(Ordering::Relaxed) {
