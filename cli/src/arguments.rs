@@ -35,7 +35,7 @@ pub struct Bbctl {
 #[derive(Subcommand, Debug)]
 pub enum Command {
     /// Copy files between the buffer (bb:/path) and local file systems, keeping their holes
-    #[command(after_help = example("cp -r ./input bb:/run17/input"))]
+    #[command(after_help = example("cp -r ./input bb:/input"))]
     Cp(Cp),
     /// Write the contents of files to standard output
     #[command(after_help = example("cat /run17/job.log"))]
@@ -81,9 +81,9 @@ pub enum Command {
     /// List the tiers that a transfer can name
     #[command(after_help = example("tiers"))]
     Tiers,
-    /// Tell what a job's datasets are for, which changes what is kept and what goes first
+    /// Tell what a job's datasets are for, so that transfers order and keep them suitably
     #[command(subcommand)]
-    #[command(after_help = example("dataset hint --lifespan temporary bb:/run17/tmp"))]
+    #[command(after_help = example("dataset hint --job 4711 --lifespan temporary bb:/run17/tmp"))]
     Dataset(crate::transfer::dataset::DatasetCommand),
     /// Run your queued transfers on this host, also those whose mover has died
     #[command(after_help = example("mover --stay"))]

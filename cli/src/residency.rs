@@ -78,7 +78,7 @@ pub struct Prestage {
 /// The version of a file to keep after a conflict.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Winner {
-    /// Keep the changes made in the buffer
+    /// Write the dirty data over the file on the backing file system; this can mix both versions
     Buffer,
     /// Keep the file on the backing file system and discard the dirty data in the buffer
     Backing,
