@@ -1,5 +1,5 @@
 //! Remembers the files whose saved contents a truncate or a rename has just removed from the BFS, so
-//! that the new contents follow at the close. After a failover, `sync-age` syncs them.
+//! that the new contents follow soon after the close. After a failover, `sync-age` syncs them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,10 +17,15 @@ const FILES_MAX: usize = 16_384;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A shell can truncate and close a file before a program opens it to write.
 const WRITER_WAIT: Duration = Duration::from_secs(60);
+/// A sync cannot detect a direct change that races with it. This delay lets a script's next command
+/// come first, so that its direct change is reported as a conflict.
+const SYNC_DELAY: Duration = Duration::from_secs(1);
 
 struct Marked {
     partition: Weak<Partition>,
     expires_at: Instant,
+    /// When a check first found new data and no writer.
+    closed_at: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -34,7 +39,8 @@ impl FileService {
         let mut files = self.overwritten.files.borrow_mut();
         if files.len() < FILES_MAX {
             let expires_at = self.ctx.rt.now() + WRITER_WAIT;
-            files.insert(fid, Marked { partition: Rc::downgrade(partition), expires_at });
+            let partition = Rc::downgrade(partition);
+            files.insert(fid, Marked { partition, expires_at, closed_at: None });
         }
     }
 
@@ -59,10 +65,15 @@ impl FileService {
                 partition.state().files.get(*fid).is_some_and(|record| {
                     !record.synced && record.size > 0 && !record.runs.is_empty()
                 });
-            if has_data {
+            if !has_data {
+                return now < marked.expires_at;
+            }
+            let closed_at = *marked.closed_at.get_or_insert(now);
+            let is_due = now >= closed_at + SYNC_DELAY;
+            if is_due {
                 closed.push((partition, *fid));
             }
-            !has_data && now < marked.expires_at
+            !is_due
         });
         closed
     }

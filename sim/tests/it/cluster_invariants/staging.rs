@@ -334,3 +334,18 @@ fn overwritten_file_is_synced_at_its_close_unless_sync_age_is_off() {
         }
     });
 }
+
+#[test]
+fn direct_change_just_after_an_overwrite_is_a_conflict() {
+    simulate(3, async |world, owner| {
+        set_threshold(world, 90).await;
+        write(owner, "/f", 1).await;
+        assert_eq!(run(owner, Residency::Sync, "/f").await, [""; 0]);
+        write(owner, "/f", 2).await;
+        world.rt.sleep(Duration::from_millis(800)).await;
+        world.bfs.external_write(b"/f", &contents(3)).expect("writes");
+        world.rt.sleep(AGE).await;
+        assert_eq!(run(owner, Residency::Sync, "/f").await, ["/f"]);
+        assert!(is_saved(world, "/f", 3));
+    });
+}
