@@ -296,8 +296,12 @@ impl PartitionHost {
             self.membership().refresh_map(None);
         }
         let partition = self.replica(id).ok_or_else(|| not_primary(id))?;
+        // A drain waits for the truncates, removals and syncs that send these requests.
+        let continues_work =
+            matches!(header.kind, Kind::RegionTruncate | Kind::RegionDrop | Kind::RegionStat);
         match partition.phase() {
             Some(Phase::Serving) => {}
+            Some(Phase::Draining) if continues_work => {}
             Some(_) => {
                 return Err(Failure::new(Code::Busy, "the partition is changing its primary"));
             }

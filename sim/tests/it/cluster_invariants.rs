@@ -8,6 +8,7 @@ mod events;
 mod fencing;
 mod former_primary;
 mod handles;
+mod handover;
 mod links;
 mod lost;
 mod mounts_and_logs;

@@ -1,0 +1,30 @@
+//! A draining partition must serve the requests of the work that it waits for.
+
+use std::time::Duration;
+
+use super::{FLAGS, client, home_of, in_cluster, primary};
+
+#[test]
+fn truncate_in_progress_does_not_block_the_handover_of_its_partition() {
+    in_cluster(4, async |world| {
+        let process = client(&world).await;
+        let file = process.client.open(b"/f", FLAGS, 0o644).await.expect("created");
+        file.pwrite(&[1; 1_000], 0).await.expect("written");
+        file.fsync().await.expect("durable");
+        let home = home_of(file.fid(), 0);
+        let machine = primary(&world, home);
+        let node = machine.node().expect("running");
+        let partition = node.partitions().find(|partition| partition.id() == home).expect("served");
+
+        // The drain begins while the truncate's intent is being logged.
+        machine.log_disk.set_extra_latency(Duration::from_millis(300));
+        process.rt.spawn(async move { file.truncate(10).await });
+        world.rt.sleep(Duration::from_millis(100)).await;
+        assert!(partition.begin_hand_over(partition.config()));
+        machine.log_disk.set_extra_latency(Duration::ZERO);
+
+        let drained = partition.drained(partition.config(), node.context().shared.process());
+        assert_eq!(world.rt.timeout(Duration::from_secs(2), drained).await.ok(), Some(true));
+        assert_eq!(world.bfs.files()[&b"/f"[..]].len(), 10);
+    });
+}
