@@ -44,7 +44,7 @@ impl FileService {
         }
     }
 
-    /// Takes the overwritten files that have new data, and no writer any more.
+    /// Takes the overwritten files that have new data, and were closed at least a second ago.
     pub fn take_overwritten(&self) -> Vec<(Rc<Partition>, Fid)> {
         let now = self.ctx.rt.now();
         let mut closed = Vec::new();

@@ -287,7 +287,8 @@ impl PartitionHost {
     ///
     /// # Errors
     /// [`Code::Fenced`] if this node is not its primary, or the request carries another
-    /// configuration number. [`Code::Busy`] during a takeover or handover.
+    /// configuration number. [`Code::Busy`] during a takeover or handover, except for the requests
+    /// that a drain waits for.
     pub fn addressed(&self, header: &Header) -> Result<Rc<Partition>, Failure> {
         let id = PartitionId(header.target);
         if header.fence > self.env.shared.map().config(id).0 {

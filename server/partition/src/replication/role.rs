@@ -36,7 +36,7 @@ pub enum Phase {
     ReplicatingTail,
     /// Serving requests.
     Serving,
-    /// Preparing a handover: new requests are rejected while operations in flight finish.
+    /// Preparing a handover: new operations are rejected while those in flight finish.
     Draining,
     /// Drained and waiting for the handover. The next primary will have the same state.
     HandingOver,
