@@ -18,7 +18,7 @@ local REMARKS = {
     ";", "#%D", "[#:,]$", "^[([<!]", "^/[/*]", "^%-%-", "^\226\128[\147\148]", "^[-=>|&%%]+$",
 }
 
--- The checks of the directives agree with cli/src/ime/stage/policy.rs, which later applies them.
+-- The checks of the directives agree with interfaces/cli/src/ime/stage/policy.rs, which later applies them.
 -- They cannot call it, because slurmctld holds its locks during a submission. Slurm shows no
 -- message about a job that it accepts, so the commands' warnings are mistakes here.
 

@@ -13,7 +13,7 @@ const LOGIN: &str = "bb2";
 /// Copies the packages and the scripts, and builds the MPI program. The hosts have no compiler.
 const PREPARE: &str = r#"
 cp "$1"/burstbay-client_*.deb "$1"/burstbay-server_*.deb xtask/src/adhoc_test/*.sh \
-    cli/tests/real_server/adhoc/common.sh "$2"
+    testing/system/tests/real_server/adhoc/common.sh "$2"
 for package in client dev; do dpkg --extract "$1/burstbay-$package"_*.deb "$2/root"; done
 mpicc -o "$2/calls" client-lib/hercules/tests/calls.c -I "$2/root/usr/include" \
     -L "$2/root/usr/lib" -limss_shared

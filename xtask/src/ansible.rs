@@ -16,7 +16,7 @@ pub fn tool(program: &str) -> Command {
 pub fn check() -> Outcome {
     let target = target_directory()?;
     let cache = target.join("python-cache");
-    let python = [".", "../cli/tests/real_server/tracer"];
+    let python = [".", "../testing/system/tests/real_server/tracer"];
     run(tool("ruff").args(["format", "--check", "--no-cache"]).args(python))?;
     run(tool("ruff").args(["check", "--no-cache"]).args(python))?;
     run(tool("mypy").env("MYPY_CACHE_DIR", cache.join("mypy")))?;

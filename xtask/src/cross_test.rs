@@ -73,7 +73,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
     for name in API_PROGRAMS.into_iter().chain(["open_flags"]) {
         compile(&toolkit, &prefix, "client-lib/c-api/tests", name, "-lim_client")?;
     }
-    compile(&toolkit, &prefix, "preload/library/tests", "calls", "-lrt")?;
+    compile(&toolkit, &prefix, "interfaces/preload/library/tests", "calls", "-lrt")?;
     for (page_bytes, machine) in MACHINES {
         println!("\n== pages of {page_bytes} bytes");
         let directory = tempfile::tempdir_in(scratch.path()).map_err(at(scratch.path()))?;

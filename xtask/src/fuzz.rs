@@ -1,4 +1,4 @@
-//! `./x fuzz`: fuzzes all parsers with coverage guidance. See fuzz/README.md.
+//! `./x fuzz`: fuzzes all parsers with coverage guidance. See testing/fuzz/README.md.
 
 use std::fs::File;
 use std::path::Path;

@@ -12,7 +12,7 @@ use crate::vm::at;
 
 const MATURIN: &str = "maturin==1.17.3";
 const PYTORCH: &str = "pytorch-cpu==2.14.1";
-const REQUIREMENTS: &str = "python/tests/requirements.txt";
+const REQUIREMENTS: &str = "interfaces/python/tests/requirements.txt";
 
 /// Creates a virtual environment on `base`, and returns its command `pip install`.
 pub fn environment(base: &Path, options: &[&str], directory: &Path) -> Result<Command, String> {
@@ -41,11 +41,11 @@ pub fn install_test_packages() -> Outcome {
 pub fn check() -> Outcome {
     let tool = |program| {
         let mut tool = command(program);
-        tool.current_dir(root().join("python"));
+        tool.current_dir(root().join("interfaces/python"));
         tool
     };
-    let mount_test = "../cli/tests/real_server/mount/expected_calls.py";
-    let sources = ["--no-cache", "--config=ruff.toml", ".", "../bench/python", mount_test];
+    let mount_test = "../../testing/system/tests/real_server/mount/expected_calls.py";
+    let sources = ["--no-cache", "--config=ruff.toml", ".", "../../bench/python", mount_test];
     run(tool("ruff").args(["format", "--check"]).args(sources))?;
     run(tool("ruff").arg("check").args(sources))?;
     run(tool("mypy").env("MYPY_CACHE_DIR", target_directory()?.join("python-cache/package")))?;
@@ -76,7 +76,7 @@ pub fn wheel(toolkit: &Toolkit, settings: Build, directory: &Path) -> Result<Pat
         let licence = fs::read_to_string(licence).map_err(at(licence))?;
         text += &format!("\n{}\n{name}\n\n{licence}\n", "=".repeat(80));
     }
-    let notices = root().join("python/burstbay/THIRD-PARTY-NOTICES");
+    let notices = root().join("interfaces/python/burstbay/THIRD-PARTY-NOTICES");
     fs::write(&notices, text).map_err(at(&notices))?;
     let scratch = tempfile::tempdir().map_err(|error| error.to_string())?;
     maturin.args(["build", "--compatibility=manylinux_2_28", "--auditwheel=check", "--strip"]);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-const CRATES: [&str; 2] = ["server/src/", "cli/src/"];
+const CRATES: [&str; 2] = ["server/src/", "interfaces/cli/src/"];
 
 /// Which top-level module imports which.
 #[derive(Default)]
@@ -65,8 +65,8 @@ mod tests {
         assert!(imports.cycles().is_empty());
         imports.add("server/src/c/inner.rs", "use crate::a::Y;");
         assert_eq!(imports.cycles().len(), 3);
-        imports.add("cli/src/a.rs", "use crate::{\n    b, c,\n};");
-        imports.add("cli/src/c.rs", "use crate::a::Y;");
+        imports.add("interfaces/cli/src/a.rs", "use crate::{\n    b, c,\n};");
+        imports.add("interfaces/cli/src/c.rs", "use crate::a::Y;");
         assert_eq!(imports.cycles().len(), 5);
     }
 }

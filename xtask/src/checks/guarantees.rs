@@ -11,7 +11,7 @@ const PAGE: &str = "docs/internals/failure-model.md";
 /// The prefixes of a command that runs a scenario.
 const COMMANDS: [&str; 2] = ["./x sim --scenario ", "./x sim --family "];
 /// Where the families are.
-const SCENARIOS: &str = "sim/src/scenario/profile.rs";
+const SCENARIOS: &str = "testing/sim/src/scenario/profile.rs";
 
 /// Looks up every named test, scenario and file.
 pub fn check() -> Outcome {

@@ -171,7 +171,7 @@ fn use_cluster(installed: &Installation, cluster: &mut LocalCluster, scratch: &P
 fn use_preload(installed: &Installation, cluster: &LocalCluster, data: &[u8]) -> Outcome {
     let (mut cc, program) = (installed.toolkit.compiler(), installed.prefix.join("bin/calls"));
     cc.args(["-std=gnu11", "-D_GNU_SOURCE", "-o"]);
-    cc.arg(program).arg(root().join("preload/library/tests/calls.c"));
+    cc.arg(program).arg(root().join("interfaces/preload/library/tests/calls.c"));
     output(cc.args(["-pthread", "-lrt"]))?;
     let mut calls = installed.command("calls", cluster);
     calls.env("LD_PRELOAD", installed.prefix.join("lib/libbb_preload.so"));

@@ -10,7 +10,7 @@ use crate::vm::at;
 const ALERTS: &str = "ansible/roles/monitoring/files/burstbay-alerts.yml";
 const DASHBOARD: &str = "ansible/roles/monitoring/files/burstbay-dashboard.json";
 const PAGE: &str = "server/src/monitoring/page";
-const REPORT: &str = "trace/tools/src/report/page";
+const REPORT: &str = "interfaces/trace/tools/src/report/page";
 
 /// The step `monitoring`.
 pub fn check() -> Outcome {

@@ -10,97 +10,116 @@ use crate::cargo::{Package, packages, root};
 /// may import, which must come earlier in the table. Tests may import more. Code that runs in
 /// simulation needs `runtime`, and code that communicates needs `proto`.
 const ALLOWED_IMPORTS: &[(&str, &str)] = &[
-    ("mutants", ""),
-    ("proto", ""),
-    ("runtime", ""),
-    ("erasure", ""),
-    ("testkit", ""),
-    ("s3", ""),
-    ("packaging/version", ""),
-    ("preload/interpose", ""),
-    ("preload/cache", ""),
-    ("trace/spool", ""),
-    ("trace/icf", "proto"),
-    ("trace/library", "preload/interpose trace/spool trace/icf"),
-    ("nvme", "proto runtime"),
-    ("commitlog", "mutants runtime erasure nvme"),
-    ("rdma-transport", "mutants proto runtime erasure"),
-    ("consensus", "mutants proto runtime"),
-    ("cluster", "proto runtime rdma-transport"),
-    ("health", "proto cluster"),
-    ("trace/tools", "health trace/spool trace/icf"),
-    ("qos", "proto runtime rdma-transport cluster"),
-    ("pgio", "mutants proto runtime erasure rdma-transport cluster"),
-    ("server/bfs", "mutants proto runtime erasure commitlog rdma-transport cluster health"),
+    ("foundation/mutants", ""),
+    ("foundation/proto", ""),
+    ("foundation/runtime", ""),
+    ("foundation/erasure", ""),
+    ("testing/testkit", ""),
+    ("client-lib/s3", ""),
+    ("foundation/version", ""),
+    ("foundation/interpose", ""),
+    ("interfaces/preload/cache", ""),
+    ("interfaces/trace/spool", ""),
+    ("interfaces/trace/icf", "foundation/proto"),
+    (
+        "interfaces/trace/library",
+        "foundation/interpose interfaces/trace/spool interfaces/trace/icf",
+    ),
+    ("nvme", "foundation/proto foundation/runtime"),
+    ("commitlog", "foundation/mutants foundation/runtime foundation/erasure nvme"),
+    ("rdma-transport", "foundation/mutants foundation/proto foundation/runtime foundation/erasure"),
+    ("cluster/consensus", "foundation/mutants foundation/proto foundation/runtime"),
+    ("cluster", "foundation/proto foundation/runtime rdma-transport"),
+    ("cluster/health", "foundation/proto cluster"),
+    ("interfaces/trace/tools", "cluster/health interfaces/trace/spool interfaces/trace/icf"),
+    ("cluster/qos", "foundation/proto foundation/runtime rdma-transport cluster"),
+    (
+        "cluster/pgio",
+        "foundation/mutants foundation/proto foundation/runtime foundation/erasure rdma-transport cluster",
+    ),
+    (
+        "server/bfs",
+        "foundation/mutants foundation/proto foundation/runtime foundation/erasure commitlog rdma-transport cluster cluster/health",
+    ),
     (
         "server/context",
-        "mutants proto runtime nvme commitlog rdma-transport cluster qos pgio server/bfs",
+        "foundation/mutants foundation/proto foundation/runtime nvme commitlog rdma-transport cluster cluster/qos cluster/pgio server/bfs",
     ),
     (
         "server/blockstore",
-        "mutants proto runtime erasure nvme commitlog rdma-transport cluster qos pgio server/context",
+        "foundation/mutants foundation/proto foundation/runtime foundation/erasure nvme commitlog rdma-transport cluster cluster/qos cluster/pgio server/context",
     ),
     (
         "server/partition",
-        "mutants proto runtime erasure commitlog rdma-transport cluster pgio server/bfs server/context",
+        "foundation/mutants foundation/proto foundation/runtime foundation/erasure commitlog rdma-transport cluster cluster/pgio server/bfs server/context",
     ),
     (
         "server/membership",
-        "mutants proto runtime erasure commitlog rdma-transport consensus cluster pgio server/bfs server/context server/partition",
+        "foundation/mutants foundation/proto foundation/runtime foundation/erasure commitlog rdma-transport cluster/consensus cluster cluster/pgio server/bfs server/context server/partition",
     ),
     (
         "server/files",
-        "mutants proto runtime erasure rdma-transport cluster qos server/bfs server/context server/partition",
+        "foundation/mutants foundation/proto foundation/runtime foundation/erasure rdma-transport cluster cluster/qos server/bfs server/context server/partition",
     ),
     (
         "server/residency",
-        "mutants proto runtime erasure rdma-transport cluster qos pgio server/bfs server/context server/partition server/files",
+        "foundation/mutants foundation/proto foundation/runtime foundation/erasure rdma-transport cluster cluster/qos cluster/pgio server/bfs server/context server/partition server/files",
     ),
     (
         "server/namespace",
-        "mutants proto runtime erasure rdma-transport cluster qos pgio server/bfs server/context server/partition server/files server/residency",
+        "foundation/mutants foundation/proto foundation/runtime foundation/erasure rdma-transport cluster cluster/qos cluster/pgio server/bfs server/context server/partition server/files server/residency",
     ),
     (
         "server",
-        "mutants proto runtime erasure nvme commitlog rdma-transport cluster health qos pgio packaging/version server/bfs server/context server/blockstore server/partition server/membership server/files server/residency server/namespace",
+        "foundation/mutants foundation/proto foundation/runtime foundation/erasure nvme commitlog rdma-transport cluster cluster/health cluster/qos cluster/pgio foundation/version server/bfs server/context server/blockstore server/partition server/membership server/files server/residency server/namespace",
     ),
-    ("client-lib", "mutants proto runtime erasure rdma-transport cluster pgio qos"),
-    ("client-lib/hosted", "proto client-lib preload/interpose"),
-    ("client-lib/c-api", "proto erasure client-lib client-lib/hosted"),
+    (
+        "client-lib",
+        "foundation/mutants foundation/proto foundation/runtime foundation/erasure rdma-transport cluster cluster/pgio cluster/qos",
+    ),
+    ("client-lib/hosted", "foundation/proto client-lib foundation/interpose"),
+    ("client-lib/c-api", "foundation/proto foundation/erasure client-lib client-lib/hosted"),
     ("client-lib/admire", "client-lib client-lib/hosted"),
     ("client-lib/hercules", "client-lib client-lib/hosted"),
-    ("client-lib/staging", "mutants proto runtime cluster health client-lib client-lib/hosted"),
+    (
+        "client-lib/staging",
+        "foundation/mutants foundation/proto foundation/runtime cluster cluster/health client-lib client-lib/hosted",
+    ),
     (
         "client-lib/instances",
-        "proto runtime erasure cluster health client-lib client-lib/hosted client-lib/staging",
+        "foundation/proto foundation/runtime foundation/erasure cluster cluster/health client-lib client-lib/hosted client-lib/staging",
     ),
     (
-        "client-lib/staging/transfer",
-        "proto runtime erasure s3 client-lib client-lib/hosted client-lib/staging client-lib/instances",
+        "client-lib/transfer",
+        "foundation/proto foundation/runtime foundation/erasure client-lib/s3 client-lib client-lib/hosted client-lib/staging client-lib/instances",
     ),
-    ("python", "proto client-lib client-lib/hosted client-lib/staging"),
-    ("preload/intercept", "preload/interpose"),
+    ("interfaces/python", "foundation/proto client-lib client-lib/hosted client-lib/staging"),
+    ("interfaces/preload/intercept", "foundation/interpose"),
     (
-        "preload/library",
-        "proto client-lib client-lib/hosted preload/intercept preload/interpose preload/cache trace/icf trace/spool",
+        "interfaces/preload/library",
+        "foundation/proto client-lib client-lib/hosted interfaces/preload/intercept foundation/interpose interfaces/preload/cache interfaces/trace/icf interfaces/trace/spool",
     ),
-    ("fuse", "proto runtime client-lib client-lib/hosted packaging/version"),
     (
-        "cli",
-        "proto runtime erasure cluster health client-lib client-lib/hosted client-lib/staging client-lib/staging/transfer client-lib/instances trace/icf trace/tools packaging/version",
+        "interfaces/fuse",
+        "foundation/proto foundation/runtime client-lib client-lib/hosted foundation/version",
+    ),
+    (
+        "interfaces/cli",
+        "foundation/proto foundation/runtime foundation/erasure cluster cluster/health client-lib client-lib/hosted client-lib/staging client-lib/transfer client-lib/instances interfaces/trace/icf interfaces/trace/tools foundation/version",
     ),
     // Benchmarks also measure single components.
     (
         "bench",
-        "proto runtime erasure nvme commitlog rdma-transport cluster pgio client-lib testkit",
+        "foundation/proto foundation/runtime foundation/erasure nvme commitlog rdma-transport cluster cluster/pgio client-lib testing/testkit",
     ),
     (
-        "sim",
-        "mutants proto runtime erasure nvme commitlog rdma-transport consensus cluster pgio health server client-lib client-lib/staging client-lib/staging/transfer",
+        "testing/sim",
+        "foundation/mutants foundation/proto foundation/runtime foundation/erasure nvme commitlog rdma-transport cluster/consensus cluster cluster/pgio cluster/health server client-lib client-lib/staging client-lib/transfer",
     ),
     // Tests of any crate may use it.
-    ("fuzz", ""),
-    ("xtask", "testkit"),
+    ("testing/fuzz", ""),
+    ("testing/system", ""),
+    ("xtask", "testing/testkit"),
 ];
 
 const SOURCE_BYTES_MAX: u64 = 40 << 10;
@@ -195,9 +214,10 @@ mod tests {
 
     #[test]
     fn import_of_a_higher_layer_is_rejected() {
-        let workspace = [package("nvme", &["runtime"]), package("runtime", &[])];
+        let workspace =
+            [package("nvme", &["foundation/runtime"]), package("foundation/runtime", &[])];
         assert!(layering_violations(&workspace).is_empty());
-        let workspace = [package("nvme", &[]), package("runtime", &["nvme"])];
+        let workspace = [package("nvme", &[]), package("foundation/runtime", &["nvme"])];
         assert_eq!(layering_violations(&workspace).len(), 1);
         let workspace = [package("client-lib", &["server"]), package("server", &[])];
         assert_eq!(layering_violations(&workspace).len(), 1);
@@ -232,7 +252,7 @@ mod tests {
         let packages = packages().unwrap();
         let server = packages.iter().find(|package| package.folder == "server").unwrap();
         assert!(server.links.iter().any(|folder| folder == "rdma-transport"));
-        assert!(!server.links.iter().any(|folder| folder == "fuzz"));
+        assert!(!server.links.iter().any(|folder| folder == "testing/fuzz"));
     }
 
     #[test]

@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn stored_identity_file_of_version_2_keeps_its_meaning() {
-        let stored = include_bytes!("../../../../../compat/identity-2");
+        let stored = include_bytes!("../../../../../testing/compat/identity-2");
         let record = Record::decode(stored).unwrap();
         assert_eq!(record.scheme.method, Method::KernelHandleAndBirth);
         assert_eq!(record.scheme.births_end_ns, 1_798_853_623_000_000_000);
