@@ -11,6 +11,7 @@ use bb_proto::{Code, DecodeError, Failure, GetBlock, Kind, MEMBERS_MAX, PutBlock
 use bb_qos::device_cost;
 use bb_runtime::boxed;
 use bb_transport::{Incoming, Response, Role};
+use futures_util::future::LocalBoxFuture;
 
 use super::BlockStore;
 use super::table::BlockKey;
@@ -24,65 +25,75 @@ impl BlockStore {
     ///
     /// # Errors
     /// `Fenced`, `Invalid` for a malformed request, or the handler's error.
-    pub async fn serve(self: &Rc<Self>, request: Incoming) -> Result<Response, Failure> {
-        self.check_fence(request.header.fence)?;
-        let mut _turn = None;
-        if request.peer.role == Role::Client {
-            let (shared, now, header) =
-                (&self.env.shared, self.env.rt.cached_now(), &request.header);
-            shared.note_client(now);
-            let share = share_of(shared, &request, header.uid);
-            if self.clients.is_contended(share, now) {
-                let cost = device_cost(header.kind, &request.body, header.payload_len);
-                _turn = boxed(|| self.clients.turn(share, cost, TURN_WAIT_MAX)).await;
+    #[inline(never)]
+    pub fn serve(
+        self: &Rc<Self>,
+        request: Incoming,
+    ) -> LocalBoxFuture<'_, Result<Response, Failure>> {
+        boxed(|| async move {
+            self.check_fence(request.header.fence)?;
+            let mut _turn = None;
+            if request.peer.role == Role::Client {
+                let (shared, now, header) =
+                    (&self.env.shared, self.env.rt.cached_now(), &request.header);
+                shared.note_client(now);
+                let share = share_of(shared, &request, header.uid);
+                if self.clients.is_contended(share, now) {
+                    let cost = device_cost(header.kind, &request.body, header.payload_len);
+                    _turn = boxed(|| self.clients.turn(share, cost, TURN_WAIT_MAX)).await;
+                }
             }
-        }
-        match request.header.kind {
-            Kind::PutBlock => {
-                let put = PutBlock::decode(&request.body).map_err(malformed)?;
-                check_authentic(&self.env.shared, &put.capability, &request.peer)?;
-                let class = class_of(&request);
-                let payload = request
-                    .payload
-                    .ok_or_else(|| Failure::new(Code::Invalid, "the put request has no payload"))?;
-                self.handle_put(put, payload, class).await?;
-                Ok(Response::default())
+            match request.header.kind {
+                Kind::PutBlock => {
+                    let put = PutBlock::decode(&request.body).map_err(malformed)?;
+                    check_authentic(&self.env.shared, &put.capability, &request.peer)?;
+                    let class = class_of(&request);
+                    let payload = request.payload.ok_or_else(|| {
+                        Failure::new(Code::Invalid, "the put request has no payload")
+                    })?;
+                    self.handle_put(put, payload, class).await?;
+                    Ok(Response::default())
+                }
+                Kind::GetBlock => {
+                    let get = GetBlock::decode(&request.body).map_err(malformed)?;
+                    check_block_read(&self.env.shared, &get.capability, get.pg, &request.peer)?;
+                    let outcome = self.handle_get(&get).await;
+                    self.inspect_read(&get, &request.peer.host, &outcome);
+                    outcome
+                }
+                Kind::VerifyBlock => {
+                    let verify: VerifyBlock = decode(&request.body)?;
+                    let key = block_key(verify.pg, verify.index)?;
+                    boxed(|| self.handle_verify(key, &verify)).await
+                }
+                Kind::NoteDefect => {
+                    let note: NoteDefect = decode(&request.body)?;
+                    self.note_defect(
+                        block_key(note.pg, note.index)?,
+                        note.fid.into(),
+                        note.defect(),
+                    );
+                    Ok(Response::body(encode(&Done {})))
+                }
+                Kind::FreeBlocks => {
+                    let free: FreeBlocks = decode(&request.body)?;
+                    self.handle_free(block_keys(&free.blocks)?).await?;
+                    Ok(Response::body(encode(&Done {})))
+                }
+                Kind::RecheckBlocks => {
+                    let recheck: RecheckBlocks = decode(&request.body)?;
+                    boxed(|| self.handle_recheck(&recheck.blocks)).await?;
+                    Ok(Response::body(encode(&Done {})))
+                }
+                Kind::RebuildBlock => {
+                    let rebuild = decode(&request.body)?;
+                    Ok(Response::body(encode(
+                        &boxed(|| self.handle_rebuild(rebuild, request.payload)).await?,
+                    )))
+                }
+                kind => Err(Failure::unhandled(kind)),
             }
-            Kind::GetBlock => {
-                let get = GetBlock::decode(&request.body).map_err(malformed)?;
-                check_block_read(&self.env.shared, &get.capability, get.pg, &request.peer)?;
-                let outcome = self.handle_get(&get).await;
-                self.inspect_read(&get, &request.peer.host, &outcome);
-                outcome
-            }
-            Kind::VerifyBlock => {
-                let verify: VerifyBlock = decode(&request.body)?;
-                let key = block_key(verify.pg, verify.index)?;
-                boxed(|| self.handle_verify(key, &verify)).await
-            }
-            Kind::NoteDefect => {
-                let note: NoteDefect = decode(&request.body)?;
-                self.note_defect(block_key(note.pg, note.index)?, note.fid.into(), note.defect());
-                Ok(Response::body(encode(&Done {})))
-            }
-            Kind::FreeBlocks => {
-                let free: FreeBlocks = decode(&request.body)?;
-                self.handle_free(block_keys(&free.blocks)?).await?;
-                Ok(Response::body(encode(&Done {})))
-            }
-            Kind::RecheckBlocks => {
-                let recheck: RecheckBlocks = decode(&request.body)?;
-                boxed(|| self.handle_recheck(&recheck.blocks)).await?;
-                Ok(Response::body(encode(&Done {})))
-            }
-            Kind::RebuildBlock => {
-                let rebuild = decode(&request.body)?;
-                Ok(Response::body(encode(
-                    &boxed(|| self.handle_rebuild(rebuild, request.payload)).await?,
-                )))
-            }
-            kind => Err(Failure::unhandled(kind)),
-        }
+        })
     }
 }
 

@@ -16,7 +16,9 @@ use bb_proto::meta::{
     decode, encode,
 };
 use bb_proto::{Code, Failure, Kind, PartitionId, ServiceClass, SessionId, partition_of_session};
+use bb_runtime::boxed;
 use bb_transport::{Incoming, Peer, Response, Role};
+use futures_util::future::LocalBoxFuture;
 
 use super::NamespaceService;
 use super::limits::Limits;
@@ -102,122 +104,139 @@ impl SessionService {
     /// # Errors
     /// [`Code::Invalid`] for an unusable key, [`Code::Busy`] if the session's partition has no
     /// serving primary yet, or a log error.
-    pub async fn open(&self, request: &Incoming) -> Result<Response, Failure> {
-        let mut open: SessionOpen = decode(&request.body)?;
-        // A request forwarded by a server already carries its owner.
-        if request.peer.role == Role::Client {
-            open.owner = authorize::owner(&self.ctx.shared, &request.peer)?;
-        }
-        if !KEY_BYTES.contains(&open.key.len()) {
-            return Err(Failure::new(Code::Invalid, "a session key must have 16 to 64 bytes"));
-        }
-        let client = request.peer.proven.filter(|_| request.peer.role == Role::Client);
-        let (uid, gid) = client.map(|user| (user.uid, user.gid)).unzip();
-        let session = session_of_key(&open.key);
-        let id = partition_of_session(session, self.ctx.shared.map().partition_count());
-        let Some(partition) = (self.find)(id) else {
-            // Forward at most once. The map may name this process while it is still taking over,
-            // and two servers with different maps would bounce the request between them.
-            if request.peer.role == Role::Server {
-                return Err(Failure::new(
-                    Code::Busy,
-                    "the session's partition has no serving primary yet",
-                ));
+    #[inline(never)]
+    pub fn open<'a>(
+        &'a self,
+        request: &'a Incoming,
+    ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
+        boxed(|| async move {
+            let mut open: SessionOpen = decode(&request.body)?;
+            // A request forwarded by a server already carries its owner.
+            if request.peer.role == Role::Client {
+                open.owner = authorize::owner(&self.ctx.shared, &request.peer)?;
             }
-            let reply: SessionOpenReply = self.ctx.call(Kind::SessionOpen, id, &open).await?;
-            return Ok(Response::body(encode(&SessionOpenReply { uid, gid, ..reply })));
-        };
-        match self.log(&partition, session, SessionChange::Open(open)).await? {
-            SessionOutcome::Done => {}
-            _ => {
-                return Err(Failure::new(
-                    Code::Invalid,
-                    "the session key was already used; generate a new one",
-                ));
+            if !KEY_BYTES.contains(&open.key.len()) {
+                return Err(Failure::new(Code::Invalid, "a session key must have 16 to 64 bytes"));
             }
-        }
-        self.renew_lease(session);
-        let reply = SessionOpenReply {
-            session: session.0,
-            tick: self.ctx.shared.tick().0,
-            lease_ms: u32::try_from(
-                self.connections.get().map_or(self.lease, |_| JOB_LEASE).as_millis(),
-            )
-            .unwrap_or(u32::MAX),
-            mount_point: self.ctx.bfs.mount_point().unwrap_or_default().to_owned(),
-            uid,
-            gid,
-            trees: self.tree_digest(),
-            rules: self.ctx.shared.rules_stamp().0,
-        };
-        Ok(Response::body(encode(&reply)))
+            let client = request.peer.proven.filter(|_| request.peer.role == Role::Client);
+            let (uid, gid) = client.map(|user| (user.uid, user.gid)).unzip();
+            let session = session_of_key(&open.key);
+            let id = partition_of_session(session, self.ctx.shared.map().partition_count());
+            let Some(partition) = (self.find)(id) else {
+                // Forward at most once. The map may name this process while it is still taking over,
+                // and two servers with different maps would bounce the request between them.
+                if request.peer.role == Role::Server {
+                    return Err(Failure::new(
+                        Code::Busy,
+                        "the session's partition has no serving primary yet",
+                    ));
+                }
+                let reply: SessionOpenReply = self.ctx.call(Kind::SessionOpen, id, &open).await?;
+                return Ok(Response::body(encode(&SessionOpenReply { uid, gid, ..reply })));
+            };
+            match self.log(&partition, session, SessionChange::Open(open)).await? {
+                SessionOutcome::Done => {}
+                _ => {
+                    return Err(Failure::new(
+                        Code::Invalid,
+                        "the session key was already used; generate a new one",
+                    ));
+                }
+            }
+            self.renew_lease(session);
+            let reply = SessionOpenReply {
+                session: session.0,
+                tick: self.ctx.shared.tick().0,
+                lease_ms: u32::try_from(
+                    self.connections.get().map_or(self.lease, |_| JOB_LEASE).as_millis(),
+                )
+                .unwrap_or(u32::MAX),
+                mount_point: self.ctx.bfs.mount_point().unwrap_or_default().to_owned(),
+                uid,
+                gid,
+                trees: self.tree_digest(),
+                rules: self.ctx.shared.rules_stamp().0,
+            };
+            Ok(Response::body(encode(&reply)))
+        })
     }
 
     /// Handles a request addressed to `partition`.
     ///
     /// # Errors
     /// The handler's error.
-    pub async fn handle(
+    #[inline(never)]
+    pub fn handle(
         self: Rc<Self>,
         partition: Rc<Partition>,
         request: Incoming,
-    ) -> Result<Response, Failure> {
-        match request.header.kind {
-            Kind::Namespace => {
-                let mut message: Request = decode(&request.body)?;
-                let session = SessionId(message.session);
-                message.owner = self.authorize(&partition, session, &request.peer)?;
-                self.renew_lease(session);
-                self.note_connection(session, &request.peer);
-                let shared = &self.ctx.shared;
-                let claimed = message.credentials.groups.clone();
-                message.credentials =
-                    authorize::effective_credentials(shared, message.credentials, &request.peer)
+    ) -> LocalBoxFuture<'static, Result<Response, Failure>> {
+        boxed(|| async move {
+            match request.header.kind {
+                Kind::Namespace => {
+                    let mut message: Request = decode(&request.body)?;
+                    let session = SessionId(message.session);
+                    message.owner = self.authorize(&partition, session, &request.peer)?;
+                    self.renew_lease(session);
+                    self.note_connection(session, &request.peer);
+                    let shared = &self.ctx.shared;
+                    let claimed = message.credentials.groups.clone();
+                    message.credentials = authorize::effective_credentials(
+                        shared,
+                        message.credentials,
+                        &request.peer,
+                    )
+                    .await?;
+                    let ignored = authorize::IgnoredGroups::new(claimed, &message.credentials);
+                    let stamp = shared.rules_stamp();
+                    if stamp.has_rules() && Throttle::concerns(&request) {
+                        Box::pin(self.limits.admit(
+                            (&self.namespace, &partition),
+                            &request,
+                            &message,
+                        ))
                         .await?;
-                let ignored = authorize::IgnoredGroups::new(claimed, &message.credentials);
-                let stamp = shared.rules_stamp();
-                if stamp.has_rules() && Throttle::concerns(&request) {
-                    Box::pin(self.limits.admit((&self.namespace, &partition), &request, &message))
-                        .await?;
+                    }
+                    super::limits::charge_publishing(&request, &mut message);
+                    let share = share_of(shared, &request, message.credentials.uid);
+                    let _turn = self.limits.queue.enter(share, 1, TURN_WAIT_MAX).await;
+                    let reply = self.namespace.clone().perform(partition, message).await;
+                    let mut reply = reply.map_err(|failure| ignored.explain(failure))?;
+                    reply.rules = stamp.0;
+                    Ok(Response::body(encode(&reply)))
                 }
-                super::limits::charge_publishing(&request, &mut message);
-                let share = share_of(shared, &request, message.credentials.uid);
-                let _turn = self.limits.queue.enter(share, 1, TURN_WAIT_MAX).await;
-                let reply = self.namespace.clone().perform(partition, message).await;
-                let mut reply = reply.map_err(|failure| ignored.explain(failure))?;
-                reply.rules = stamp.0;
-                Ok(Response::body(encode(&reply)))
-            }
-            Kind::SessionRenew => {
-                let message: SessionRenew = decode(&request.body)?;
-                let session = SessionId(message.session);
-                self.authorize(&partition, session, &request.peer)?;
-                self.renew_lease(session);
-                self.note_connection(session, &request.peer);
-                Box::pin(self.ledger.record(&partition, session, message.usage)).await?;
-                let (epoch, rules) = (self.ctx.shared.map().epoch, self.ctx.shared.rules_stamp().0);
-                Ok(Response::body(encode(&SessionRenewReply {
-                    epoch,
-                    trees: self.tree_digest(),
-                    rules,
-                })))
-            }
-            // From a server, this ends the session's opens in one partition.
-            Kind::SessionClose if request.peer.role == Role::Server => {
-                self.files.clone().handle(partition, request).await
-            }
-            Kind::SessionClose => {
-                let message: SessionRenew = decode(&request.body)?;
-                let session = SessionId(message.session);
-                if is_known(&partition, session) {
+                Kind::SessionRenew => {
+                    let message: SessionRenew = decode(&request.body)?;
+                    let session = SessionId(message.session);
                     self.authorize(&partition, session, &request.peer)?;
+                    self.renew_lease(session);
+                    self.note_connection(session, &request.peer);
                     Box::pin(self.ledger.record(&partition, session, message.usage)).await?;
+                    let (epoch, rules) =
+                        (self.ctx.shared.map().epoch, self.ctx.shared.rules_stamp().0);
+                    Ok(Response::body(encode(&SessionRenewReply {
+                        epoch,
+                        trees: self.tree_digest(),
+                        rules,
+                    })))
                 }
-                self.close(&partition, session).await?;
-                Ok(Response::body(encode(&Done {})))
+                // From a server, this ends the session's opens in one partition.
+                Kind::SessionClose if request.peer.role == Role::Server => {
+                    self.files.clone().handle(partition, request).await
+                }
+                Kind::SessionClose => {
+                    let message: SessionRenew = decode(&request.body)?;
+                    let session = SessionId(message.session);
+                    if is_known(&partition, session) {
+                        self.authorize(&partition, session, &request.peer)?;
+                        Box::pin(self.ledger.record(&partition, session, message.usage)).await?;
+                    }
+                    self.close(&partition, session).await?;
+                    Ok(Response::body(encode(&Done {})))
+                }
+                kind => Err(Failure::unhandled(kind)),
             }
-            kind => Err(Failure::unhandled(kind)),
-        }
+        })
     }
 
     /// Checks that the session exists and that `peer` may use it. Returns its owner.
@@ -315,36 +334,39 @@ impl SessionService {
 
     /// Ends the expired sessions of the served partitions, in an endless loop. After a restart
     /// every session gets a full lease.
-    pub async fn expire(
+    #[inline(never)]
+    pub fn expire(
         self: Rc<Self>,
-        served: impl Fn() -> Vec<Rc<Partition>>,
-        is_full: impl Fn() -> bool,
-    ) {
-        loop {
-            self.ctx.rt.sleep(self.check_interval()).await;
-            if let Some(connections) = self.connections.get() {
-                connections.borrow_mut().retain(|id, _| self.silence.borrow().contains_key(id));
-            }
-            for partition in &served() {
-                let open: Vec<SessionId> = {
-                    let state = partition.state();
-                    let open = state.sessions.iter().filter(|(_, session)| !session.closed);
-                    open.map(|(id, _)| id).collect()
-                };
-                // A close can take long, so each session is checked only when its turn comes.
-                for session in
-                    open.into_iter().filter(|id| self.check_expiry(partition, *id, is_full()))
-                {
-                    tracing::info!(session = session.0, "session lease expired");
-                    if let Err(failure) = self.close(partition, session).await {
-                        tracing::warn!(
-                            session = session.0,
-                            %failure,
-                            "failed to close expired session; will retry"
-                        );
+        served: Box<dyn Fn() -> Vec<Rc<Partition>>>,
+        is_full: Box<dyn Fn() -> bool>,
+    ) -> LocalBoxFuture<'static, ()> {
+        boxed(|| async move {
+            loop {
+                self.ctx.rt.sleep(self.check_interval()).await;
+                if let Some(connections) = self.connections.get() {
+                    connections.borrow_mut().retain(|id, _| self.silence.borrow().contains_key(id));
+                }
+                for partition in &served() {
+                    let open: Vec<SessionId> = {
+                        let state = partition.state();
+                        let open = state.sessions.iter().filter(|(_, session)| !session.closed);
+                        open.map(|(id, _)| id).collect()
+                    };
+                    // A close can take long, so each session is checked only when its turn comes.
+                    for session in
+                        open.into_iter().filter(|id| self.check_expiry(partition, *id, is_full()))
+                    {
+                        tracing::info!(session = session.0, "session lease expired");
+                        if let Err(failure) = self.close(partition, session).await {
+                            tracing::warn!(
+                                session = session.0,
+                                %failure,
+                                "failed to close expired session; will retry"
+                            );
+                        }
                     }
                 }
             }
-        }
+        })
     }
 }

@@ -13,7 +13,8 @@ use bb_proto::meta::{BlockName, FreeBlocks, PgHoldsReply, PgList, decode};
 use bb_proto::{
     DeviceId, Kind, PartitionId, PgBody, PgId, RegionIndex, ServiceClass, TruncateEpoch,
 };
-use futures_util::future::join_all;
+use bb_runtime::boxed;
+use futures_util::future::{LocalBoxFuture, join_all};
 
 use super::host::PartitionHost;
 use super::mutation::Mutation;
@@ -31,36 +32,40 @@ const DEAD_PER_ROUND: usize = 4096;
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 
 /// Runs the background loop until the host is dropped.
-pub async fn run(host: Weak<PartitionHost>) {
-    let Some((rt, config)) = host.upgrade().map(|host| (host.env.rt.clone(), host.config)) else {
-        return;
-    };
-    let mut last_query = rt.now();
-    loop {
-        let Some(woken) = host.upgrade().map(|host| host.meter.work.notified()) else { return };
-        let left = match host.upgrade() {
-            Some(host) => {
-                host.maintain_backfills();
-                host.reclaim().await
-            }
-            None => return,
+#[inline(never)]
+pub fn run(host: Weak<PartitionHost>) -> LocalBoxFuture<'static, ()> {
+    boxed(|| async move {
+        let Some((rt, config)) = host.upgrade().map(|host| (host.env.rt.clone(), host.config))
+        else {
+            return;
         };
-        if rt.now().since(last_query) >= config.query_interval {
-            last_query = rt.now();
-            if let Some(host) = host.upgrade() {
-                host.expire_tombstones().await;
-                host.query_silent_participants().await;
-                host.poll_truncates().await;
+        let mut last_query = rt.now();
+        loop {
+            let Some(woken) = host.upgrade().map(|host| host.meter.work.notified()) else { return };
+            let left = match host.upgrade() {
+                Some(host) => {
+                    host.maintain_backfills();
+                    host.reclaim().await
+                }
+                None => return,
+            };
+            if rt.now().since(last_query) >= config.query_interval {
+                last_query = rt.now();
+                if let Some(host) = host.upgrade() {
+                    host.expire_tombstones().await;
+                    host.query_silent_participants().await;
+                    host.poll_truncates().await;
+                }
+            }
+            if left {
+                rt.sleep(config.work_interval).await;
+            } else {
+                // The timeout is expected: it drives the periodic queries.
+                let _ = rt.timeout(config.work_interval, woken).await;
+                rt.sleep(BATCH_DELAY).await;
             }
         }
-        if left {
-            rt.sleep(config.work_interval).await;
-        } else {
-            // The timeout is expected: it drives the periodic queries.
-            let _ = rt.timeout(config.work_interval, woken).await;
-            rt.sleep(BATCH_DELAY).await;
-        }
-    }
+    })
 }
 
 type Releases = BTreeMap<(PartitionId, PartitionId), Vec<PgId>>;

@@ -15,9 +15,9 @@ use bb_proto::{
     ServiceClass, Tick, partition_of,
 };
 use bb_runtime::sync::Semaphore;
-use bb_runtime::{BufPool, Rt};
+use bb_runtime::{BufPool, Rt, boxed};
 use bb_transport::{Address, CallError, CallReply, Caller, Incoming, Outgoing, Response};
-use futures_util::future::join_all;
+use futures_util::future::{LocalBoxFuture, join_all};
 
 use super::handlers::single_flight::SingleFlight;
 use super::mutation::Mutation;
@@ -320,27 +320,33 @@ impl PartitionHost {
     ///
     /// # Errors
     /// The handler's failure.
-    pub async fn handle(self: Rc<Self>, request: Incoming) -> Result<Response, Failure> {
-        let partition = self.addressed(&request.header)?;
-        match request.header.kind {
-            Kind::Commit => self.serve_commit(&partition, &request).await,
-            Kind::CancelCommit => self.serve_cancel(&partition, &request).await,
-            Kind::PgStatus => self.serve_pg_status(&partition, &request).await,
-            Kind::PgRelease => self.serve_pg_release(&partition, &request).await,
-            Kind::PgHolds => self.serve_pg_holds(&partition, &request).await,
-            Kind::UpdateStubs => self.serve_update_stubs(&partition, &request).await,
-            Kind::MoveBlock => self.serve_move_block(&partition, &request).await,
-            Kind::SalvageBlock => self.serve_salvage_block(partition, &request).await,
-            Kind::ReportCorrupt => self.serve_report_corrupt(&partition, &request).await,
-            Kind::Lookup => self.serve_lookup(&partition, &request),
-            Kind::GetInline => self.serve_inline(&partition, &request),
-            Kind::RegionTruncate => self.serve_truncate(&partition, &request).await,
-            Kind::RegionEvict => self.serve_evict(&partition, &request).await,
-            Kind::RegionDrop => self.serve_drop(&partition, &request).await,
-            Kind::RegionSlices => self.serve_region_slices(&partition, &request),
-            Kind::RegionStat => self.serve_region_stat(&partition, &request),
-            kind => Err(Failure::unhandled(kind)),
-        }
+    #[inline(never)]
+    pub fn handle(
+        self: Rc<Self>,
+        request: Incoming,
+    ) -> LocalBoxFuture<'static, Result<Response, Failure>> {
+        boxed(|| async move {
+            let partition = self.addressed(&request.header)?;
+            match request.header.kind {
+                Kind::Commit => self.serve_commit(&partition, &request).await,
+                Kind::CancelCommit => self.serve_cancel(&partition, &request).await,
+                Kind::PgStatus => self.serve_pg_status(&partition, &request).await,
+                Kind::PgRelease => self.serve_pg_release(&partition, &request).await,
+                Kind::PgHolds => self.serve_pg_holds(&partition, &request).await,
+                Kind::UpdateStubs => self.serve_update_stubs(&partition, &request).await,
+                Kind::MoveBlock => self.serve_move_block(&partition, &request).await,
+                Kind::SalvageBlock => self.serve_salvage_block(partition, &request).await,
+                Kind::ReportCorrupt => self.serve_report_corrupt(&partition, &request).await,
+                Kind::Lookup => self.serve_lookup(&partition, &request),
+                Kind::GetInline => self.serve_inline(&partition, &request),
+                Kind::RegionTruncate => self.serve_truncate(&partition, &request).await,
+                Kind::RegionEvict => self.serve_evict(&partition, &request).await,
+                Kind::RegionDrop => self.serve_drop(&partition, &request).await,
+                Kind::RegionSlices => self.serve_region_slices(&partition, &request),
+                Kind::RegionStat => self.serve_region_stat(&partition, &request),
+                kind => Err(Failure::unhandled(kind)),
+            }
+        })
     }
 
     /// Advances the partition's horizon past the slots older than the window W, then writes a
@@ -348,12 +354,15 @@ impl PartitionHost {
     ///
     /// # Errors
     /// [`Code::Fenced`] if this node has no replica, or the log's failure.
-    pub async fn checkpoint(self: &Rc<Self>, id: PartitionId) -> Result<(), Failure> {
-        let partition = self.replica(id).ok_or_else(|| {
-            Failure::new(Code::Fenced, "this node has no replica of the partition")
-        })?;
-        self.move_horizon(&partition).await;
-        partition.checkpoint(self.config.snapshot_pieces).await
+    #[inline(never)]
+    pub fn checkpoint(self: &Rc<Self>, id: PartitionId) -> LocalBoxFuture<'_, Result<(), Failure>> {
+        boxed(|| async move {
+            let partition = self.replica(id).ok_or_else(|| {
+                Failure::new(Code::Fenced, "this node has no replica of the partition")
+            })?;
+            self.move_horizon(&partition).await;
+            partition.checkpoint(self.config.snapshot_pieces).await
+        })
     }
 
     /// Advances the horizon of each partition with tombstones older than the window W. See

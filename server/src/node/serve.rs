@@ -98,8 +98,8 @@ impl Shard {
         Some((partition, tenure))
     }
 
-    /// The returned future is as large as its largest unboxed branch. Only block I/O is unboxed, so
-    /// that a small read does not pay for the two kilobytes of a commit's state.
+    /// Every branch is boxed, so that a small read does not pay for the two kilobytes of a commit's
+    /// state. The services of other crates return boxed futures (decision 66).
     async fn route(self: &Rc<Self>, request: Incoming) -> Result<Response, Failure> {
         let kind = request.header.kind;
         match kind.caller() {
@@ -162,8 +162,8 @@ impl Shard {
                 _ => Err(Failure::unhandled(kind)),
             },
             Handler::Partitions if kind == Kind::Risk => boxed(|| self.risk(&request)).await,
-            Handler::Partitions => boxed(|| self.partitions.clone().handle(request)).await,
-            Handler::Replication => boxed(|| self.partitions.clone().handle_replica(request)).await,
+            Handler::Partitions => self.partitions.clone().handle(request).await,
+            Handler::Replication => self.partitions.clone().handle_replica(request).await,
             Handler::Membership => boxed(|| self.membership().handle(request)).await,
             Handler::Restore => {
                 boxed(|| self.membership().handle_restore(&*self.ctx.bfs, request)).await
@@ -173,7 +173,7 @@ impl Shard {
             }
             Handler::Scrub => self.scrubber.handle(&request),
             Handler::Sessions => match kind {
-                Kind::SessionOpen => boxed(|| self.sessions.open(&request)).await,
+                Kind::SessionOpen => self.sessions.open(&request).await,
                 // A server announces the end of a session once per node, for all of that node's
                 // partitions.
                 Kind::SessionClose if request.header.target == WHOLE_NODE => {
@@ -181,11 +181,11 @@ impl Shard {
                     boxed(|| self.files.end_session_here(partitions, &request)).await
                 }
                 Kind::Accounting => {
-                    boxed(|| self.sessions.ledger().serve(self.partitions(), &request)).await
+                    self.sessions.ledger().serve(self.partitions().collect(), &request).await
                 }
                 _ => {
                     let partition = self.partitions.addressed(&request.header)?;
-                    boxed(|| self.sessions.clone().handle(partition, request)).await
+                    self.sessions.clone().handle(partition, request).await
                 }
             },
             Handler::Files => {
@@ -200,12 +200,11 @@ impl Shard {
             Handler::Residency => boxed(|| self.residency.serve(request)).await,
             Handler::Leases => {
                 let partition = self.partitions.addressed(&request.header)?;
-                boxed(|| self.leases.handle(&partition, &request)).await
+                self.leases.handle(&partition, &request).await
             }
             Handler::Transfers => boxed(|| self.transfers.serve(&self.partitions, &request)).await,
             Handler::Names => {
-                boxed(|| self.names.serve(&request, || self.check_accepts_writes(Role::Client)))
-                    .await
+                self.names.serve(&request, &|| self.check_accepts_writes(Role::Client)).await
             }
             Handler::Lost => boxed(|| self.lost.handle(request)).await,
             Handler::Stranded => boxed(|| self.stranded.handle(request)).await,

@@ -302,11 +302,10 @@ impl Shard {
         self.rebalancer.start();
         let served = self.partitions.clone();
         let residency = self.residency.clone();
-        rt.spawn(
-            self.sessions
-                .clone()
-                .expire(move || served.partitions().collect(), move || residency.has_full_device()),
-        );
+        rt.spawn(self.sessions.clone().expire(
+            Box::new(move || served.partitions().collect()),
+            Box::new(move || residency.has_full_device()),
+        ));
         self.residency.start();
         rt.spawn(NameHost::run(Rc::downgrade(&self.names), rt.clone()));
         let node = self.clone();

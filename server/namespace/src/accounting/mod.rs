@@ -18,8 +18,9 @@ use bb_proto::activity::{AccountActivity, Counters};
 use bb_proto::meta::{SessionOpen, decode, encode};
 use bb_proto::qos::{Throttled, name_hash};
 use bb_proto::{Failure, ServiceClass, SessionId};
-use bb_runtime::{Instant, Rt};
+use bb_runtime::{Instant, Rt, boxed};
 use bb_transport::{Incoming, Response};
+use futures_util::future::LocalBoxFuture;
 
 use self::recent::Recent;
 pub use self::recent::recent_ms;
@@ -187,40 +188,43 @@ impl Ledger {
     }
 
     /// Handles `Accounting`.
-    pub async fn serve(
-        &self,
-        partitions: impl Iterator<Item = Rc<Partition>>,
-        request: &Incoming,
-    ) -> Result<Response, Failure> {
-        let query: AccountingQuery = decode(&request.body)?;
-        let (shared, query) = (&self.shared, &query);
-        let uid = authorize::visible_user(shared, &request.peer).await?;
-        let (now, mut rows) = (millis(self.rt.now()), BTreeMap::new());
-        let mut page = UsagePage {
-            uptime_ms: now.abs_diff(millis(self.started)),
-            is_restricted: uid.is_some(),
-            ..UsagePage::default()
-        };
-        let table = if query.by_host { self.hosts.borrow() } else { self.steps.borrow() };
-        add_table(
-            &mut page,
-            &mut rows,
-            &table,
-            Selection { query, uid, keep_from: Millis::MIN, now },
-        );
-        if !query.by_host && shared.map().has_format_12() {
-            let UsageRecord { now_ms: now, keep_from_ms: keep_from, .. } = self.empty_record();
-            // Without a lease, another node may be reporting the same partitions.
-            let has_lease = shared.lease.is_valid(shared.map().epoch);
-            page.uptime_ms = u64::MAX;
-            for partition in partitions.filter(|partition| has_lease && partition.serves()) {
-                page.partitions.push(partition.id().0);
-                let which = Selection { query, uid, keep_from, now };
-                add_table(&mut page, &mut rows, &partition.state().sessions.jobs.table, which);
+    #[inline(never)]
+    pub fn serve<'a>(
+        &'a self,
+        partitions: Vec<Rc<Partition>>,
+        request: &'a Incoming,
+    ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
+        boxed(|| async move {
+            let query: AccountingQuery = decode(&request.body)?;
+            let (shared, query) = (&self.shared, &query);
+            let uid = authorize::visible_user(shared, &request.peer).await?;
+            let (now, mut rows) = (millis(self.rt.now()), BTreeMap::new());
+            let mut page = UsagePage {
+                uptime_ms: now.abs_diff(millis(self.started)),
+                is_restricted: uid.is_some(),
+                ..UsagePage::default()
+            };
+            let table = if query.by_host { self.hosts.borrow() } else { self.steps.borrow() };
+            add_table(
+                &mut page,
+                &mut rows,
+                &table,
+                Selection { query, uid, keep_from: Millis::MIN, now },
+            );
+            if !query.by_host && shared.map().has_format_12() {
+                let UsageRecord { now_ms: now, keep_from_ms: keep_from, .. } = self.empty_record();
+                // Without a lease, another node may be reporting the same partitions.
+                let has_lease = shared.lease.is_valid(shared.map().epoch);
+                page.uptime_ms = u64::MAX;
+                for partition in partitions.filter(|partition| has_lease && partition.serves()) {
+                    page.partitions.push(partition.id().0);
+                    let which = Selection { query, uid, keep_from, now };
+                    add_table(&mut page, &mut rows, &partition.state().sessions.jobs.table, which);
+                }
             }
-        }
-        page.rows = rows.into_iter().map(|(account, usage)| Row { account, usage }).collect();
-        Ok(Response::body(encode(&merge(vec![page]))))
+            page.rows = rows.into_iter().map(|(account, usage)| Row { account, usage }).collect();
+            Ok(Response::body(encode(&merge(vec![page]))))
+        })
     }
 }
 

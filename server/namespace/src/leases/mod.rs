@@ -30,8 +30,9 @@ use bb_proto::lease::{
 };
 use bb_proto::meta::{decode, encode};
 use bb_proto::{Code, Failure, Kind, PartitionId};
-use bb_runtime::Instant;
+use bb_runtime::{Instant, boxed};
 use bb_transport::{Incoming, Response};
+use futures_util::future::LocalBoxFuture;
 
 use crate::Namespace;
 use owner::Owner;
@@ -71,51 +72,54 @@ impl LeaseService {
     }
 
     /// Handles a request addressed to `partition`.
-    pub async fn handle(
-        &self,
-        partition: &Partition,
-        request: &Incoming,
-    ) -> Result<Response, Failure> {
-        let everything = || Recalls { keys: vec![EVERYTHING], ..Recalls::default() };
-        let reply = match request.header.kind {
-            Kind::TreeQuery => {
-                return self.queries.serve(decode(&request.body)?, &request.peer).await;
-            }
-            Kind::TreeWatch => {
-                let watch: Watch = decode(&request.body)?;
-                encode(&match self.owner(partition, watch.tree)? {
-                    Some(owner) => owner.watch(watch).await,
-                    None => {
-                        self.ctx.rt.sleep(WAIT_MAX * u32::from(watch.wait)).await;
-                        WatchReply { recalls: everything(), lease_ms: 0 }
-                    }
-                })
-            }
-            Kind::TreeChange => {
-                let change: Change = decode(&request.body)?;
-                if self.ctx.shared.annex().epoch < change.annex_epoch {
-                    return Err(Failure::new(Code::Busy, "the tree's owner has an older map"));
+    #[inline(never)]
+    pub fn handle<'a>(
+        &'a self,
+        partition: &'a Partition,
+        request: &'a Incoming,
+    ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
+        boxed(|| async move {
+            let everything = || Recalls { keys: vec![EVERYTHING], ..Recalls::default() };
+            let reply = match request.header.kind {
+                Kind::TreeQuery => {
+                    return self.queries.serve(decode(&request.body)?, &request.peer).await;
                 }
-                let is_held = match self.owner(partition, change.tree)? {
-                    Some(owner) => owner.change(&change).await?,
-                    None => true,
-                };
-                encode(&ChangeReply { held_ms: if is_held { owner::GRANTED_MS } else { 0 } })
-            }
-            Kind::TreeFollow => {
-                let follow: Follow = decode(&request.body)?;
-                encode(&match self.owner(partition, follow.tree)? {
-                    Some(owner) => owner.follow(&follow).await,
-                    None => FollowReply {
-                        recalls: everything(),
-                        held: vec![EVERYTHING],
-                        is_checked: false,
-                    },
-                })
-            }
-            kind => return Err(Failure::unhandled(kind)),
-        };
-        Ok(Response::body(reply))
+                Kind::TreeWatch => {
+                    let watch: Watch = decode(&request.body)?;
+                    encode(&match self.owner(partition, watch.tree)? {
+                        Some(owner) => owner.watch(watch).await,
+                        None => {
+                            self.ctx.rt.sleep(WAIT_MAX * u32::from(watch.wait)).await;
+                            WatchReply { recalls: everything(), lease_ms: 0 }
+                        }
+                    })
+                }
+                Kind::TreeChange => {
+                    let change: Change = decode(&request.body)?;
+                    if self.ctx.shared.annex().epoch < change.annex_epoch {
+                        return Err(Failure::new(Code::Busy, "the tree's owner has an older map"));
+                    }
+                    let is_held = match self.owner(partition, change.tree)? {
+                        Some(owner) => owner.change(&change).await?,
+                        None => true,
+                    };
+                    encode(&ChangeReply { held_ms: if is_held { owner::GRANTED_MS } else { 0 } })
+                }
+                Kind::TreeFollow => {
+                    let follow: Follow = decode(&request.body)?;
+                    encode(&match self.owner(partition, follow.tree)? {
+                        Some(owner) => owner.follow(&follow).await,
+                        None => FollowReply {
+                            recalls: everything(),
+                            held: vec![EVERYTHING],
+                            is_checked: false,
+                        },
+                    })
+                }
+                kind => return Err(Failure::unhandled(kind)),
+            };
+            Ok(Response::body(reply))
+        })
     }
 
     /// The state of a tree that `partition` owns, or `None` if there is no such tree.

@@ -6,7 +6,9 @@ use std::time::Duration;
 use bb_proto::meta::{Done, PgList, PgStatus, PgStatusReply, decode, encode};
 use bb_proto::rebuild::{RebuildDemand, ReportCorrupt, Risk, RiskReply};
 use bb_proto::{Code, DeviceId, Failure, Kind, PgDescriptor, PgId, Reader, ServiceClass};
+use bb_runtime::boxed;
 use bb_transport::{Incoming, Response};
+use futures_util::future::LocalBoxFuture;
 
 use crate::pg::repair::{BlockPlace, RepairMutation};
 use crate::redundancy::{Need, Reason};
@@ -101,76 +103,87 @@ impl PartitionHost {
     }
 
     /// Sums the space that the loss of some devices would take on the others.
-    pub async fn rebuild_demand(&self, risk: &Risk) -> RebuildDemand {
-        let mut lost: Vec<DeviceId> = risk.devices.iter().copied().map(DeviceId).collect();
-        lost.sort_unstable();
-        let (after, mut demand) = (self.devices().without(&lost), RebuildDemand::default());
-        for partition in self.partitions() {
-            self.scan(&partition, |pg, corrupt| {
-                let members = pg.descriptor.members();
-                if !members.iter().any(|member| lost.binary_search(&member.device).is_ok()) {
-                    return;
-                }
-                let Some(group) = after.group(&pg.descriptor, corrupt) else { return };
-                let bytes = u64::from(group.assess().pending) * pg.block_bytes();
-                demand.bytes += bytes;
-                for member in members {
-                    *demand.excluded_bytes.entry(member.device.0).or_default() += bytes;
-                }
-            })
-            .await;
-            self.env.rt.yield_to_io().await;
-        }
-        demand
+    #[inline(never)]
+    pub fn rebuild_demand<'a>(&'a self, risk: &'a Risk) -> LocalBoxFuture<'a, RebuildDemand> {
+        boxed(|| async move {
+            let mut lost: Vec<DeviceId> = risk.devices.iter().copied().map(DeviceId).collect();
+            lost.sort_unstable();
+            let (after, mut demand) = (self.devices().without(&lost), RebuildDemand::default());
+            for partition in self.partitions() {
+                self.scan(&partition, |pg, corrupt| {
+                    let members = pg.descriptor.members();
+                    if !members.iter().any(|member| lost.binary_search(&member.device).is_ok()) {
+                        return;
+                    }
+                    let Some(group) = after.group(&pg.descriptor, corrupt) else { return };
+                    let bytes = u64::from(group.assess().pending) * pg.block_bytes();
+                    demand.bytes += bytes;
+                    for member in members {
+                        *demand.excluded_bytes.entry(member.device.0).or_default() += bytes;
+                    }
+                })
+                .await;
+                self.env.rt.yield_to_io().await;
+            }
+            demand
+        })
     }
 
     /// Counts what the loss of some devices would mean for the groups whose home this node serves.
-    pub async fn risk(&self, risk: &Risk) -> RiskReply {
-        let mut lost: Vec<DeviceId> = risk.devices.iter().copied().map(DeviceId).collect();
-        lost.sort_unstable();
-        let mut reply = RiskReply { epoch: self.env.shared.map().epoch, ..RiskReply::default() };
-        let before = self.devices();
-        let after = before.clone().without(&lost);
-        let deadline = self.env.rt.now() + COMMIT_WAIT;
-        while self.commits.any_before(reply.epoch) {
-            if self.env.rt.now() >= deadline {
-                return reply;
-            }
-            self.env.rt.sleep(Duration::from_millis(5)).await;
-        }
-        for partition in self.partitions() {
-            let tenure = partition.tenure();
-            self.scan(&partition, |pg, corrupt| {
-                let members = pg.descriptor.members().iter();
-                let blocks =
-                    members.filter(|m| lost.binary_search(&m.device).is_ok()).count() as u64;
-                let Some(group) = after.group(&pg.descriptor, corrupt).filter(|_| blocks > 0)
-                else {
-                    return;
-                };
-                reply.blocks += blocks;
-                reply.bytes += blocks * pg.block_bytes();
-                let mut leaving = (0..)
-                    .zip(pg.descriptor.members())
-                    .filter(|(_, member)| lost.binary_search(&member.device).is_ok())
-                    .map(|(index, _)| Need { index, reason: Reason::Draining });
-                let is_immovable = leaving.any(|need| group.spares(need).next().is_none());
-                reply.immovable_groups += u64::from(is_immovable);
-                if before.group(&pg.descriptor, corrupt).is_some_and(|group| group.assess().lost) {
-                    return;
+    #[inline(never)]
+    pub fn risk<'a>(&'a self, risk: &'a Risk) -> LocalBoxFuture<'a, RiskReply> {
+        boxed(|| async move {
+            let mut lost: Vec<DeviceId> = risk.devices.iter().copied().map(DeviceId).collect();
+            lost.sort_unstable();
+            let mut reply =
+                RiskReply { epoch: self.env.shared.map().epoch, ..RiskReply::default() };
+            let before = self.devices();
+            let after = before.clone().without(&lost);
+            let deadline = self.env.rt.now() + COMMIT_WAIT;
+            while self.commits.any_before(reply.epoch) {
+                if self.env.rt.now() >= deadline {
+                    return reply;
                 }
-                let assessment = group.assess();
-                reply.lost_groups += u64::from(assessment.unreadable);
-                reply.lost_bytes += u64::from(assessment.unreadable) * pg.descriptor.data_bytes();
-                reply.exposed_groups += u64::from(assessment.missing == group.parity());
-                reply.unplaceable_groups += u64::from(group.lacks_nodes());
-            })
-            .await;
-            if partition.serves() && partition.tenure() == tenure {
-                reply.partitions.push(partition.id().0);
+                self.env.rt.sleep(Duration::from_millis(5)).await;
             }
-            self.env.rt.yield_to_io().await;
-        }
-        reply
+            for partition in self.partitions() {
+                let tenure = partition.tenure();
+                self.scan(&partition, |pg, corrupt| {
+                    let members = pg.descriptor.members().iter();
+                    let blocks =
+                        members.filter(|m| lost.binary_search(&m.device).is_ok()).count() as u64;
+                    let Some(group) = after.group(&pg.descriptor, corrupt).filter(|_| blocks > 0)
+                    else {
+                        return;
+                    };
+                    reply.blocks += blocks;
+                    reply.bytes += blocks * pg.block_bytes();
+                    let mut leaving = (0..)
+                        .zip(pg.descriptor.members())
+                        .filter(|(_, member)| lost.binary_search(&member.device).is_ok())
+                        .map(|(index, _)| Need { index, reason: Reason::Draining });
+                    let is_immovable = leaving.any(|need| group.spares(need).next().is_none());
+                    reply.immovable_groups += u64::from(is_immovable);
+                    if before
+                        .group(&pg.descriptor, corrupt)
+                        .is_some_and(|group| group.assess().lost)
+                    {
+                        return;
+                    }
+                    let assessment = group.assess();
+                    reply.lost_groups += u64::from(assessment.unreadable);
+                    reply.lost_bytes +=
+                        u64::from(assessment.unreadable) * pg.descriptor.data_bytes();
+                    reply.exposed_groups += u64::from(assessment.missing == group.parity());
+                    reply.unplaceable_groups += u64::from(group.lacks_nodes());
+                })
+                .await;
+                if partition.serves() && partition.tenure() == tenure {
+                    reply.partitions.push(partition.id().0);
+                }
+                self.env.rt.yield_to_io().await;
+            }
+            reply
+        })
     }
 }

@@ -11,7 +11,9 @@ use bb_proto::cluster::{
 };
 use bb_proto::meta::{decode, encode};
 use bb_proto::{Code, ConfigNumber, Failure, Kind, PartitionId, ServiceClass};
+use bb_runtime::boxed;
 use bb_transport::{Incoming, Response};
+use futures_util::future::LocalBoxFuture;
 
 use super::engine::Partition;
 use crate::host::PartitionHost;
@@ -34,22 +36,28 @@ impl PartitionHost {
     ///
     /// # Errors
     /// The handler's failure.
-    pub async fn handle_replica(self: Rc<Self>, request: Incoming) -> Result<Response, Failure> {
-        // The fence is the addressed node. This one may have taken over its address, and must not
-        // acknowledge records in its name.
-        let me = self.env.shared.node.0;
-        if ![0, me.into()].contains(&request.header.fence) {
-            return Err(Failure::new(Code::Fenced, format!("this is node {me}")));
-        }
-        let body = request.body.as_slice();
-        let reply = match request.header.kind {
-            Kind::Replicate => encode(&self.handle_frame(body).await?),
-            Kind::ReplicaStatus => encode(&self.replica_status(decode(body)?).await?),
-            Kind::FetchTail => encode(&self.fetch_tail(decode(body)?)?),
-            Kind::InstallSnapshot => encode(&self.handle_snapshot_chunk(decode(body)?).await?),
-            kind => return Err(Failure::unhandled(kind)),
-        };
-        Ok(Response::body(reply))
+    #[inline(never)]
+    pub fn handle_replica(
+        self: Rc<Self>,
+        request: Incoming,
+    ) -> LocalBoxFuture<'static, Result<Response, Failure>> {
+        boxed(|| async move {
+            // The fence is the addressed node. This one may have taken over its address, and must not
+            // acknowledge records in its name.
+            let me = self.env.shared.node.0;
+            if ![0, me.into()].contains(&request.header.fence) {
+                return Err(Failure::new(Code::Fenced, format!("this is node {me}")));
+            }
+            let body = request.body.as_slice();
+            let reply = match request.header.kind {
+                Kind::Replicate => encode(&self.handle_frame(body).await?),
+                Kind::ReplicaStatus => encode(&self.replica_status(decode(body)?).await?),
+                Kind::FetchTail => encode(&self.fetch_tail(decode(body)?)?),
+                Kind::InstallSnapshot => encode(&self.handle_snapshot_chunk(decode(body)?).await?),
+                kind => return Err(Failure::unhandled(kind)),
+            };
+            Ok(Response::body(reply))
+        })
     }
 
     async fn handle_frame(self: &Rc<Self>, body: &[u8]) -> Result<ReplicateReply, Failure> {

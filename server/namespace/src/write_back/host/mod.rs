@@ -40,6 +40,7 @@ use bb_proto::{Code, Failure, ServiceClass};
 use bb_residency::ResidencyService;
 use bb_runtime::boxed;
 use bb_transport::{Incoming, Response};
+use futures_util::future::LocalBoxFuture;
 
 use self::budget::Budget;
 use self::prepare::Preparations;
@@ -158,36 +159,40 @@ impl NameHost {
     ///
     /// # Errors
     /// The call's failure.
-    pub async fn serve(
-        self: &Rc<Self>,
-        request: &Incoming,
-        refuses_writes: impl Fn() -> Result<(), Failure>,
-    ) -> Result<Response, Failure> {
-        let partition = self.partitions.addressed(&request.header)?;
-        let Request { tree, call } = decode(&request.body)?;
-        let call = call.ok_or_else(|| Failure::new(Code::Unsupported, "unknown call on names"))?;
-        let outcome = |outcome| Reply { outcome, ..Reply::default() };
-        let reply = match (call, self.hosted(&partition, tree)) {
-            (Call::Finish(finish), _) => outcome(self.finish(&partition, finish).await?),
-            (Call::Resolve(attempt), _) => {
-                outcome(log(&partition, NameChange::Resolve(attempt)).await?)
-            }
-            (_, None) if self.trees.ctx.shared.annex().epoch < tree => {
-                return Err(busy("this node does not know the tree yet"));
-            }
-            (_, None) => {
-                return Err(Failure::new(Code::StaleFile, "the write-back tree has ended"));
-            }
-            (Call::Transact(transact), Some(hosted))
-                if transact.transaction.attempt.sequence != 0 =>
-            {
-                refuses_writes()?;
-                let reply = boxed(|| hosted.transact(*transact)).await?;
-                refuses_writes().map(|()| reply)?
-            }
-            (call, Some(hosted)) => hosted.serve(call).await?,
-        };
-        Ok(Response::body(encode(&reply)))
+    #[inline(never)]
+    pub fn serve<'a>(
+        self: &'a Rc<Self>,
+        request: &'a Incoming,
+        refuses_writes: &'a dyn Fn() -> Result<(), Failure>,
+    ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
+        boxed(|| async move {
+            let partition = self.partitions.addressed(&request.header)?;
+            let Request { tree, call } = decode(&request.body)?;
+            let call =
+                call.ok_or_else(|| Failure::new(Code::Unsupported, "unknown call on names"))?;
+            let outcome = |outcome| Reply { outcome, ..Reply::default() };
+            let reply = match (call, self.hosted(&partition, tree)) {
+                (Call::Finish(finish), _) => outcome(self.finish(&partition, finish).await?),
+                (Call::Resolve(attempt), _) => {
+                    outcome(log(&partition, NameChange::Resolve(attempt)).await?)
+                }
+                (_, None) if self.trees.ctx.shared.annex().epoch < tree => {
+                    return Err(busy("this node does not know the tree yet"));
+                }
+                (_, None) => {
+                    return Err(Failure::new(Code::StaleFile, "the write-back tree has ended"));
+                }
+                (Call::Transact(transact), Some(hosted))
+                    if transact.transaction.attempt.sequence != 0 =>
+                {
+                    refuses_writes()?;
+                    let reply = boxed(|| hosted.transact(*transact)).await?;
+                    refuses_writes().map(|()| reply)?
+                }
+                (call, Some(hosted)) => hosted.serve(call).await?,
+            };
+            Ok(Response::body(encode(&reply)))
+        })
     }
 }
 

@@ -11,6 +11,8 @@ use bb_partition::names::mutation::{Action, Attempt, Local, NameChange, Sessions
 use bb_partition::names::records::{NamedEntry, ROOT, Stripe};
 use bb_proto::write_back::stripe_of;
 use bb_proto::{Failure, Fid, PartitionId, ServiceClass, SessionId};
+use bb_runtime::boxed;
+use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::transactions::ATTEMPT_TICKS;
@@ -47,31 +49,34 @@ pub(super) enum Chore {
 
 impl NameHost {
     /// Sweeps the served partitions until the host is dropped.
-    pub async fn run(host: Weak<Self>, rt: bb_runtime::Rt) {
-        let mut prepared = BTreeSet::new();
-        for round in 0_u64.. {
-            rt.sleep(INTERVAL).await;
-            let Some(host) = host.upgrade() else { return };
-            host.preparations.expire(rt.now());
-            host.publishers.expire(rt.now());
-            host.mark_open_files();
-            let before = std::mem::take(&mut prepared);
-            for partition in host.partitions.partitions() {
-                if partition.state().names.is_empty() {
-                    continue;
-                }
-                for attempt in partition.state().names.prepared().keys() {
-                    prepared.insert((partition.id(), *attempt));
-                    if before.contains(&(partition.id(), *attempt)) {
-                        host.start(&partition, Chore::Inquire(*attempt));
+    #[inline(never)]
+    pub fn run(host: Weak<Self>, rt: bb_runtime::Rt) -> LocalBoxFuture<'static, ()> {
+        boxed(|| async move {
+            let mut prepared = BTreeSet::new();
+            for round in 0_u64.. {
+                rt.sleep(INTERVAL).await;
+                let Some(host) = host.upgrade() else { return };
+                host.preparations.expire(rt.now());
+                host.publishers.expire(rt.now());
+                host.mark_open_files();
+                let before = std::mem::take(&mut prepared);
+                for partition in host.partitions.partitions() {
+                    if partition.state().names.is_empty() {
+                        continue;
                     }
+                    for attempt in partition.state().names.prepared().keys() {
+                        prepared.insert((partition.id(), *attempt));
+                        if before.contains(&(partition.id(), *attempt)) {
+                            host.start(&partition, Chore::Inquire(*attempt));
+                        }
+                    }
+                    if round % ATTEMPT_TICKS == 0 {
+                        host.start(&partition, Chore::Forget);
+                    }
+                    host.sweep(&partition);
                 }
-                if round % ATTEMPT_TICKS == 0 {
-                    host.start(&partition, Chore::Forget);
-                }
-                host.sweep(&partition);
             }
-        }
+        })
     }
 
     fn sweep(self: &Rc<Self>, partition: &Rc<Partition>) {

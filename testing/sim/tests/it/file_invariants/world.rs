@@ -290,9 +290,12 @@ impl World {
             namespace.clone().resume(partition);
         }
         drop(
-            server
-                .domain
-                .spawn(server.sessions.clone().expire(move || partitions.clone(), || false)),
+            server.domain.spawn(
+                server
+                    .sessions
+                    .clone()
+                    .expire(Box::new(move || partitions.clone()), Box::new(|| false)),
+            ),
         );
     }
 
