@@ -96,6 +96,8 @@ check_component() {
     rustup component add --toolchain "$channel" "$2" >&2 || die "rustup could not install $2"
 }
 
+# Installs Debian packages. Without root, a missing one ends the command unless $is_optional is set.
+is_optional=
 check_packages() {
     if ! command -v dpkg-query >/dev/null 2>&1; then
         command -v cc >/dev/null 2>&1 || die "no C compiler found. Install your distribution's equivalents of these Debian packages: $*"
@@ -108,7 +110,11 @@ check_packages() {
     done
     [ -n "$missing" ] || return 0
     if [ "$(id -u)" != 0 ]; then
-        die "Debian packages are missing. Run: sudo apt-get update && sudo apt-get install -y --no-install-recommends$missing"
+        remedy="sudo apt-get update && sudo apt-get install -y --no-install-recommends$missing"
+        [ -n "$is_optional" ] || die "Debian packages are missing. Run: $remedy"
+        say "some tests will be left out. For all of them, run: $remedy"
+        export BB_MISSING_PACKAGES="$missing"
+        return 0
     fi
     say "installing Debian packages:$missing"
     export DEBIAN_FRONTEND=noninteractive
@@ -136,13 +142,8 @@ build_tool() {
 
 # Like build_tool, but prefers conda-forge's binary, which installs in seconds.
 fetch_tool() {
-    if command -v micromamba >/dev/null 2>&1; then
-        say "installing $1 $2 from conda-forge"
-        micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge \
-            "$1==$2" >&2 && return 0
-        say "micromamba could not install $1"
-    fi
-    build_tool "$@"
+    say "installing $1 $2 from conda-forge"
+    cargo xtask download "$1==$2" "$prefix" >&2 || build_tool "$@"
 }
 
 # Copies the program $2 from the Debian package $1 into $prefix, without installing the package.
@@ -245,7 +246,7 @@ needs_of_step() {
     case $1 in
         fmt) check_component fmt rustfmt ;;
         tidy | house | links | guarantees | promises) need git ;;
-        licences) need "" cargo_deny ;;
+        licences) need "$CONDA_PACKAGES" cargo_deny ;;
         shell) need "git shellcheck" ;;
         # The hooks run under the Lua of Debian's Slurm.
         lua) need "lua-check lua5.1" ;;
@@ -260,9 +261,10 @@ needs_of_step() {
         python) need python3-venv ansible ;;
         wheel) need "$BUILD_PACKAGES $INSTALL_PACKAGES git munge libmunge2 python3-venv" ;;
         ansible) need "$BUILD_PACKAGES git python3-venv" ansible ;;
-        seaweedfs) need "$CONDA_PACKAGES" ;;
-        tests) need "$BUILD_PACKAGES $TEST_PACKAGES" "nextest cbindgen suites promtool mpich" ;;
-        long-tests) needs_of_step tests && need "$LONG_PACKAGES" ;;
+        seaweedfs) optional="$optional $CONDA_PACKAGES" ;;
+        tests) need "$BUILD_PACKAGES" "nextest mpich" && optional="$optional $TEST_PACKAGES" ;;
+        more-tests) need "$BUILD_PACKAGES $TEST_PACKAGES" "nextest cbindgen suites promtool mpich" ;;
+        long-tests) needs_of_step more-tests && need "$LONG_PACKAGES" ;;
         guest) need "$BUILD_PACKAGES $GUEST_PACKAGES munge libmunge2" ;;
         vm) needs_of_step guest && need "$ACCEPT_PACKAGES" ;;
         portable | install) need "$BUILD_PACKAGES $INSTALL_PACKAGES $DEMO_PACKAGES" ;;
@@ -279,17 +281,22 @@ steps_in() {
 
 # Installs the prerequisites of the steps that these arguments of `./x test` select.
 check_steps() {
-    steps=$(steps_in STEPS) only='' previous='' packages="gcc libc6-dev" tools=''
+    steps=$(steps_in STEPS) only='' previous='' packages="gcc libc6-dev" optional='' tools=''
     for argument; do
         case $previous,$argument in
             *,--list | *,--help | *,-h) return 0 ;;
-            *,--long) steps="$steps $(steps_in LONG_STEPS)" ;;
+            *,--rest) steps=$(steps_in REST_STEPS) ;;
+            *,--long) steps="$steps $(steps_in REST_STEPS) $(steps_in LONG_STEPS)" ;;
             --only,* | *,--only=*) only="$only,${argument#--only=}" ;;
         esac
         previous=$argument
     done
     for step in $(echo "${only:-$steps}" | tr , ' '); do needs_of_step "$step"; done
     check_packages "$packages"
+    # CI must not pass with tests left out.
+    case ${CI:-} in '' | 0 | false) is_optional=yes ;; esac
+    check_packages "$optional"
+    is_optional=
     # pip uses one core and often waits, so it runs beside the other installations. Its second
     # check, below, sets PATH or reports the failure.
     case $tools in *ansible*) check_ansible & ;; esac
@@ -305,12 +312,12 @@ announce_build() {
         say "the first build takes about $2 minutes on two slow cores; this machine has $(nproc)"
 }
 
-# CI builds once. Without incremental state, line tables and the code that codegen units duplicate,
-# an optimised crate takes little more than half the CPU time.
-case ${CI:-} in
-    '' | 0 | false) ;;
-    *) export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_CODEGEN_UNITS=1 ;;
-esac
+# Without incremental state, line tables and the code that codegen units duplicate, an optimised
+# crate takes little more than half the CPU time. All commands use these settings, so that they share
+# one debug build. The caller's own values win.
+export CARGO_PROFILE_DEV_INCREMENTAL="${CARGO_PROFILE_DEV_INCREMENTAL:-false}"
+export CARGO_PROFILE_DEV_DEBUG="${CARGO_PROFILE_DEV_DEBUG:-false}"
+export CARGO_PROFILE_DEV_CODEGEN_UNITS="${CARGO_PROFILE_DEV_CODEGEN_UNITS:-1}"
 
 command=${1:-help}
 [ $# -gt 0 ] || set -- help
@@ -328,7 +335,10 @@ case $command in
             *" --metadata "* | *" --calls "*) check_packages fuse3 mount iproute2 python3-numpy strace ;;
         esac
         ;;
-    install) check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" ;;
+    install)
+        case " $* " in *" --debug "*) CARGO_PROFILE_DEV_DEBUG=line-tables-only ;; esac
+        check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES"
+        ;;
     dist)
         case " $* " in
             *" --target"*) DIST_PACKAGES="$DIST_PACKAGES $CROSS_PACKAGES" ;;

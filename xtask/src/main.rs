@@ -32,6 +32,7 @@ mod test;
 mod thrash;
 mod vm;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use bb_testkit::clock;
@@ -71,12 +72,15 @@ enum Command {
     Dist(dist::Arguments),
     /// Generate client-lib/c-api/include/bb_client.h (needs cbindgen)
     Headers,
-    /// Run all tests and checks (what CI runs)
+    /// Run the unit tests and a real test of each feature (--rest and --long run more)
     Test(test::Arguments),
     /// Run the tests and the demo that need NVMe controllers and RDMA, in a QEMU guest
     Vm(vm::Arguments),
     #[command(hide = true, subcommand)]
     InGuest(vm::Task),
+    /// Install a package of conda-forge, for `./x`
+    #[command(hide = true)]
+    Download { package: String, prefix: PathBuf },
     /// Randomly kill, pause, partition and wipe real servers, and pull their devices, under verifying
     /// clients (needs root)
     Thrash(thrash::Arguments),
@@ -131,6 +135,9 @@ fn main() -> ExitCode {
         Command::Test(arguments) => test::run(&arguments),
         Command::Vm(arguments) => vm::run(&arguments),
         Command::InGuest(task) => vm::run_task(&task),
+        Command::Download { package, prefix } => {
+            portable::download(&package, &prefix, "it is built from source instead")
+        }
         Command::SpdkTest(arguments) => spdk_test::run(&arguments),
         Command::Thrash(arguments) => thrash::run(&arguments),
         Command::DeployTest(arguments) => deploy_test::run(&arguments),

@@ -1,4 +1,4 @@
-//! Runs the simulator, for `./x sim` and for the step `sim` of `./x test`.
+//! Runs the simulator, for `./x sim` and for the seeds of `./x test`.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -7,7 +7,7 @@ use tempfile::NamedTempFile;
 
 use crate::Outcome;
 use crate::cargo::{cargo, command, output, run as start, target_directory};
-use crate::vm::{Length, at};
+use crate::vm::at;
 
 /// The scenarios of small clusters, without a rebuild, that the first 40 seeds do not reach.
 const LATER_SCENARIOS: [&str; 6] =
@@ -20,8 +20,24 @@ const LARGE_SEED: u64 = 4;
 /// The simulator ends a hung seed by itself, so this limit is only a last resort.
 const WAIT_SECONDS: u64 = 3 * 3600;
 
+/// The seeds of the first tier. The fixed seeds of the second follow them.
+const FIRST_SEEDS: u64 = 12;
+const FIXED_SEEDS: u64 = 40;
+
+/// The seeds of one tier of `./x test`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Seeds {
+    /// A few fixed seeds.
+    First,
+    /// The remaining seeds of CI.
+    Rest,
+    /// The seeds of both other tiers, and many more.
+    Long,
+}
+
 /// A simulator that runs at the lowest priority.
 struct Run {
+    seeds: Seeds,
     arguments: String,
     process: Process,
     log: NamedTempFile,
@@ -44,41 +60,49 @@ pub fn run(arguments: &[String]) -> Outcome {
 
 /// Starts the seeds of `./x test` in the background, unless they run already. They use the build of
 /// the tests, because the profile `sim` takes minutes to compile.
-pub fn start_test_seeds(length: Length) -> Outcome {
+pub fn start_test_seeds(seeds: Seeds) -> Outcome {
     let mut runs = BACKGROUND.lock().unwrap_or_else(PoisonError::into_inner);
-    if runs.is_empty() {
-        *runs = test_arguments(length).into_iter().map(Run::start).collect::<Result<_, _>>()?;
+    if runs.iter().all(|run| run.seeds != seeds) {
+        for arguments in test_arguments(seeds) {
+            runs.push(Run::start(seeds, arguments)?);
+        }
     }
     Ok(())
 }
 
 /// Waits for the seeds of `./x test`. A seed also fails if it produces two different traces or does
 /// too little work.
-pub fn finish_test_seeds(length: Length) -> Outcome {
-    start_test_seeds(length)?;
-    let runs = std::mem::take(&mut *BACKGROUND.lock().unwrap_or_else(PoisonError::into_inner));
+pub fn finish_test_seeds(seeds: Seeds) -> Outcome {
+    start_test_seeds(seeds)?;
+    let mut background = BACKGROUND.lock().unwrap_or_else(PoisonError::into_inner);
+    let runs: Vec<Run> = background.extract_if(.., |run| run.seeds == seeds).collect();
     let failures: Vec<String> = runs.into_iter().filter_map(|run| run.finish().err()).collect();
     if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
 }
 
 /// The fixed seeds, and those that differ from commit to commit. Some faults occur once in 200
-/// seeds, so only the full length makes the simulator check that every fault occurred.
-fn test_arguments(length: Length) -> Vec<String> {
-    let (fixed, seed) = (if length == Length::Full { 240 } else { 40 }, commit_seed());
-    let mut all = vec![format!("--seeds {fixed}"), format!("--rebuild --seed {seed} --seeds 7")];
+/// seeds, so only the long tier makes the simulator check that every fault occurred.
+fn test_arguments(seeds: Seeds) -> Vec<String> {
+    let fixed = match seeds {
+        Seeds::First => return vec![format!("--seeds {FIRST_SEEDS}")],
+        Seeds::Rest => format!("--seed {FIRST_SEEDS} --seeds {}", FIXED_SEEDS - FIRST_SEEDS),
+        Seeds::Long => "--seeds 240".to_owned(),
+    };
+    let seed = commit_seed();
+    let mut all = vec![fixed, format!("--rebuild --seed {seed} --seeds 7")];
     all.extend(LATER_SCENARIOS.map(|name| format!("--scenario {name} --seed {seed} --seeds 1")));
     all.extend(
         LARGE_SCENARIOS
             .map(|name| format!("--scenario {name} --seed {LARGE_SEED} --operations 400")),
     );
-    let trees = if length == Length::Full { "--seeds 80" } else { "--seeds 4 --operations 1100" };
+    let trees = if seeds == Seeds::Long { "--seeds 80" } else { "--seeds 4 --operations 1100" };
     all.extend(["trees", "write-back"].map(|kind| format!("--{kind} {trees}")));
     all.push("--write-back --seed 4 --seeds 2 --operations 600".to_owned());
     all
 }
 
 impl Run {
-    fn start(arguments: String) -> Result<Self, String> {
+    fn start(seeds: Seeds, arguments: String) -> Result<Self, String> {
         let target = target_directory()?;
         let log = NamedTempFile::with_prefix_in("sim-", &target).map_err(at(&target))?;
         let file = || log.as_file().try_clone().map_err(at(log.path()));
@@ -86,7 +110,7 @@ impl Run {
         nice.arg("--adjustment=19").arg(target.join("debug/sim")).args(arguments.split(' '));
         nice.stdout(file()?).stderr(file()?);
         let process = Process::spawn(tie_to_parent(&mut nice), "the simulator")?;
-        Ok(Self { arguments, process, log })
+        Ok(Self { seeds, arguments, process, log })
     }
 
     /// Prints the summary line, or the whole output after a failure.

@@ -1,14 +1,18 @@
-//! `./x test`: all checks that must pass before a change lands.
+//! `./x test`: the checks, in three tiers. CONTRIBUTING.md says what belongs in each.
+
+pub mod features;
+mod nextest;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use crate::cargo::{cargo, command, root, run as start, target_directory};
 use crate::checks::{self, guarantees, installation, links, monitoring, packages, tidy};
-use crate::portable::{cached, download};
+use crate::sim::{self, Seeds};
 use crate::step::{self, Step};
 use crate::vm::{self, Length, Provider};
-use crate::{Outcome, ansible, releases, sim};
+use crate::{Outcome, ansible, releases};
+use nextest::{LeftOut, Tier, install_seaweedfs};
 
 /// The default steps, cheapest first. A step's function returns an error message if it fails.
 /// `needs_of_step` in `./x` lists the tools of each step.
@@ -16,67 +20,71 @@ const STEPS: &[Step] = &[
     Step { name: "fmt", about: "the code is formatted", run: fmt },
     Step { name: "tidy", about: "crate layering, file sizes, READMEs", run: tidy::check },
     Step { name: "links", about: "relative links in *.md resolve", run: links::check },
-    Step { name: "guarantees", about: "the failure model's tests exist", run: guarantees::check },
+    Step { name: "guarantees", about: "the tests that pages name exist", run: guarantees::check },
+    Step { name: "build", about: "the programs and the tests build", run: build },
+    Step { name: "seaweedfs", about: "the tests' S3 server is installed", run: install_seaweedfs },
+    Step { name: "tests", about: "unit tests, and a real test of each feature", run: tests },
+    Step { name: "seeds", about: "12 simulated clusters", run: first_seeds },
+];
+
+/// The steps of `--rest`, which CI runs after the default steps.
+const REST_STEPS: &[Step] = &[
     Step { name: "licences", about: "dependencies comply with deny.toml", run: licences },
     Step { name: "shell", about: "shellcheck passes on every script", run: shell },
     Step { name: "lua", about: "luacheck, and the hooks for Slurm", run: lua },
     Step { name: "monitoring", about: "alerts, dashboard, status page", run: monitoring::check },
     Step { name: "clippy", about: "no warnings in any target", run: clippy },
-    Step { name: "build", about: "the programs and the tests build", run: build },
     Step { name: "packages", about: "contents and units of the debug packages", run: packaged },
     Step { name: "ansible", about: "the collection's linters and tests", run: collection },
     Step { name: "python", about: "ruff and mypy pass on the package", run: crate::python::check },
     Step { name: "pure-codec", about: "the codec tests pass without ISA-L", run: pure_codec },
     Step { name: "doc-tests", about: "examples in the documentation", run: doc_tests },
-    Step { name: "seaweedfs", about: "the S3 server for the tests is installed", run: seaweedfs },
-    Step { name: "tests", about: "unit and integration tests", run: tests },
+    Step { name: "more-tests", about: "the remaining quick tests", run: more_tests },
     Step { name: "guest", about: "short tests and demo on NVMe and verbs in QEMU", run: guest },
-    Step { name: "sim", about: "44 fixed and 13 rotating simulated clusters", run: short_sim },
+    Step { name: "sim", about: "more simulated clusters, 13 of them rotating", run: more_seeds },
 ];
 
 /// Steps that only `--long` or `--only` run.
 const LONG_STEPS: &[Step] = &[
-    Step { name: "pure-rust", about: "the programs build without ISA-L (--long)", run: pure_rust },
-    Step { name: "long-tests", about: "the tests named real_long_* (--long)", run: long_tests },
-    Step { name: "vm", about: "all tests and the whole demo in QEMU (--long)", run: whole_guest },
-    Step { name: "long-sim", about: "240 fixed seeds, with every fault (--long)", run: long_sim },
-    Step { name: "spdk", about: "no warnings in SPDK's unit and guest tests (--long)", run: spdk },
+    Step { name: "pure-rust", about: "the programs build without ISA-L", run: pure_rust },
+    Step { name: "long-tests", about: "the tests named real_long_*", run: long_tests },
+    Step { name: "vm", about: "all tests and the whole demo in QEMU", run: whole_guest },
+    Step { name: "long-sim", about: "240 fixed seeds, with every fault", run: long_sim },
+    Step { name: "spdk", about: "no warnings in SPDK's unit and guest tests", run: spdk },
     Step {
         name: "install",
-        about: "an installation works with glibc 2.28 (--long)",
+        about: "an installation works with glibc 2.28",
         run: installation::release,
     },
-    Step {
-        name: "upgrade",
-        about: "a rolling upgrade from the last release (--long)",
-        run: upgrade,
-    },
+    Step { name: "upgrade", about: "a rolling upgrade from the last release", run: upgrade },
     Step {
         name: "semver",
-        about: "the Rust API of earlier releases still holds (--long)",
+        about: "the Rust API of earlier releases still holds",
         run: crate::semver::check,
     },
-    Step {
-        name: "dist",
-        about: "the release packages pass lintian (--long)",
-        run: packages::release,
-    },
-    Step {
-        name: "wheel",
-        about: "the wheel installs, and works with PyTorch (--long)",
-        run: wheel,
-    },
+    Step { name: "dist", about: "the release packages pass lintian", run: packages::release },
+    Step { name: "wheel", about: "the wheel installs, and works with PyTorch", run: wheel },
     // These replace programs in target/debug, so they follow all steps that use those.
-    Step { name: "portable", about: "a portable client, native servers (--long)", run: portable },
-    Step { name: "mutants", about: "every injected bug is detected (--long)", run: mutants },
+    Step { name: "portable", about: "a portable client, native servers", run: portable },
+    Step { name: "mutants", about: "every injected bug is detected", run: mutants },
 ];
 
 /// Each step that is left out if the other, which includes it, runs too.
-const INCLUDED: [(&str, &str); 3] =
-    [("pure-codec", "pure-rust"), ("guest", "vm"), ("sim", "long-sim")];
+const INCLUDED: [(&str, &str); 4] =
+    [("pure-codec", "pure-rust"), ("guest", "vm"), ("seeds", "long-sim"), ("sim", "long-sim")];
 
-/// The seeds that a later step waits for. They start with the tests, and use the idle cores.
-static PLANNED_SEEDS: Mutex<Option<Length>> = Mutex::new(None);
+/// The steps that wait for seeds, and the tests beside which those seeds run on the idle cores.
+const BACKGROUND_SEEDS: [(&str, Seeds, Tier); 3] = [
+    ("seeds", Seeds::First, Tier::First),
+    ("sim", Seeds::Rest, Tier::Rest),
+    ("long-sim", Seeds::Long, Tier::Rest),
+];
+
+/// The names of the steps of this run.
+static CHOSEN: OnceLock<Vec<&str>> = OnceLock::new();
+
+/// The tests that could not run so far.
+static LEFT_OUT: Mutex<LeftOut> = Mutex::new(LeftOut::new());
 
 /// True if the random tests run all their cases.
 static IS_LONG: AtomicBool = AtomicBool::new(false);
@@ -87,7 +95,10 @@ pub struct Arguments {
     /// Run only these steps (see --list)
     #[arg(long, value_delimiter = ',', value_name = "STEP", value_parser = step_name)]
     only: Vec<String>,
-    /// Also run the steps that take too long for CI
+    /// Run what CI runs after the default steps: the linters, the remaining quick tests and the guest
+    #[arg(long, conflicts_with_all = ["only", "long"])]
+    rest: bool,
+    /// Run all steps, including those that take too long for CI
     #[arg(long, conflicts_with = "only")]
     long: bool,
     /// Run the remaining steps after a failure
@@ -100,28 +111,35 @@ pub struct Arguments {
 
 /// Runs the chosen steps.
 pub fn run(arguments: &Arguments) -> Outcome {
-    let all = || STEPS.iter().chain(LONG_STEPS);
+    let all = || STEPS.iter().chain(REST_STEPS).chain(LONG_STEPS);
     if arguments.list {
-        all().for_each(|step| println!("{:<12} {}", step.name, step.about));
+        list();
         return Ok(());
     }
     if let Some(name) = arguments.only.iter().find(|&name| all().all(|s| s.name != name)) {
         return Err(format!("unknown step '{name}'; see ./x test --list"));
     }
-    let mut chosen: Vec<&Step> = match (arguments.only.as_slice(), arguments.long) {
-        ([], false) => STEPS.iter().collect(),
-        ([], true) => all().collect(),
-        (names, _) => all().filter(|step| names.iter().any(|name| name == step.name)).collect(),
+    let mut chosen: Vec<&Step> = match arguments.only.as_slice() {
+        [] if arguments.long => all().collect(),
+        [] if arguments.rest => REST_STEPS.iter().collect(),
+        [] => STEPS.iter().collect(),
+        names => all().filter(|step| names.iter().any(|name| name == step.name)).collect(),
     };
     let names: Vec<&str> = chosen.iter().map(|step| step.name).collect();
     chosen.retain(|step| !names.iter().any(|&other| INCLUDED.contains(&(step.name, other))));
-    for (name, length) in [("long-sim", Length::Full), ("sim", Length::Short)] {
-        if names.contains(&name) {
-            PLANNED_SEEDS.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(length);
-        }
-    }
+    CHOSEN.get_or_init(|| chosen.iter().map(|step| step.name).collect());
     IS_LONG.store(arguments.long, Ordering::Relaxed);
-    step::run(&chosen, arguments.keep_going)
+    let outcome = step::run(&chosen, arguments.keep_going);
+    LEFT_OUT.lock().unwrap_or_else(PoisonError::into_inner).print();
+    outcome
+}
+
+fn list() {
+    let tiers = [("./x test", STEPS), ("--rest", REST_STEPS), ("only --long", LONG_STEPS)];
+    for (title, steps) in tiers {
+        println!("{title}:");
+        steps.iter().for_each(|step| println!("  {:<12} {}", step.name, step.about));
+    }
 }
 
 /// Accepts `house` and `promises` as aliases.
@@ -217,21 +235,16 @@ fn portable() -> Outcome {
     installation::client()
 }
 
-/// Debian has no S3 server. `S3Server` finds the program in this directory.
-fn seaweedfs() -> Outcome {
-    let version = bb_testkit::S3Server::VERSION;
-    let (package, remedy) = (format!("seaweedfs=={version}"), "the S3 tests need it");
-    let fill = |into: &std::path::Path| download(&package, into, remedy);
-    cached(&target_directory()?.join("tools"), &format!("seaweedfs-{version}"), fill).map(drop)
+fn tests() -> Outcome {
+    run_tier(Tier::First)
 }
 
-fn tests() -> Outcome {
-    crate::python::install_test_packages()?;
-    nextest(&["--profile=ci"])
+fn more_tests() -> Outcome {
+    run_tier(Tier::Rest)
 }
 
 fn long_tests() -> Outcome {
-    nextest(&["--profile=long", "--run-ignored=all"])
+    run_tier(Tier::Long)
 }
 
 /// Upgrades the servers of the last release, once under the clients of each release.
@@ -264,34 +277,31 @@ fn test_without_isal(packages: &[&str]) -> Outcome {
     start(cargo().args(["test", "--locked", "--tests", "--no-default-features"]).args(packages))
 }
 
-/// Runs tests as .config/nextest.toml describes. Those of real processes wait much of the time, so
-/// four run together even on fewer cores.
-fn nextest(arguments: &[&str]) -> Outcome {
-    seaweedfs()?;
+fn run_tier(tier: Tier) -> Outcome {
+    nextest::install_tools()?;
     build()?;
-    if let Some(length) = PLANNED_SEEDS.lock().unwrap_or_else(PoisonError::into_inner).take() {
-        sim::start_test_seeds(length)?;
+    for (step, seeds, beside) in BACKGROUND_SEEDS {
+        if beside == tier && CHOSEN.get().is_some_and(|chosen| chosen.contains(&step)) {
+            sim::start_test_seeds(seeds)?;
+        }
     }
-    let mut test = cargo();
-    test.args(["nextest", "run", "--locked", "--workspace", "--tests"]).args(arguments);
-    if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        test.arg(format!("--test-threads={}", cores.max(4)));
-    }
-    if IS_LONG.load(Ordering::Relaxed) {
-        test.env("BB_TEST_LONG", "1");
-    }
-    start(test.env("BB_TEST_BUILT", "1"))
+    let mut left_out = LEFT_OUT.lock().unwrap_or_else(PoisonError::into_inner);
+    nextest::run(tier, IS_LONG.load(Ordering::Relaxed), &mut left_out)
 }
 
-fn short_sim() -> Outcome {
+fn first_seeds() -> Outcome {
     build()?;
-    sim::finish_test_seeds(Length::Short)
+    sim::finish_test_seeds(Seeds::First)
+}
+
+fn more_seeds() -> Outcome {
+    build()?;
+    sim::finish_test_seeds(Seeds::Rest)
 }
 
 fn long_sim() -> Outcome {
     build()?;
-    sim::finish_test_seeds(Length::Full)
+    sim::finish_test_seeds(Seeds::Long)
 }
 
 fn doc_tests() -> Outcome {

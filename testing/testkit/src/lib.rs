@@ -26,7 +26,7 @@ pub use ports::free_addresses;
 pub use process::{Process, tie_to_parent};
 pub use s3::S3Server;
 pub use server::Server;
-pub use skip::not_run;
+pub use skip::{NOT_RUN_VARIABLE, not_run};
 pub use spec::{ClusterSpec, ServerSpec, Store};
 
 /// An error is a message that names the object and the cause.

@@ -1,11 +1,12 @@
 //! Checks that every test named in docs/internals/failure-model.md exists. A simulator scenario
-//! counts as a test, and is named by the command that runs it.
+//! counts as a test, and is named by the command that runs it. The table of features is checked too.
 
 use std::collections::BTreeSet;
 
 use super::{files, report};
 use crate::Outcome;
 use crate::cargo::root;
+use crate::test::features;
 
 const PAGE: &str = "docs/internals/failure-model.md";
 /// The prefixes of a command that runs a scenario.
@@ -34,7 +35,14 @@ pub fn check() -> Outcome {
         None => functions.contains(name),
     };
     let missing = named.into_iter().filter(|name| !exists(name));
-    report(&missing.map(|name| format!("{PAGE}: `{name}` does not exist")).collect::<Vec<_>>())
+    let mut problems: Vec<_> =
+        missing.map(|name| format!("{PAGE}: `{name}` does not exist")).collect();
+    for test in features::read()?.into_iter().flat_map(|feature| feature.tests) {
+        if !functions.contains(test.as_str()) {
+            problems.push(format!("{}: `{test}` does not exist", features::PAGE));
+        }
+    }
+    report(&problems)
 }
 
 /// Returns the scenario that `command` runs, if it is a simulator command.

@@ -17,7 +17,7 @@ const USER: u32 = 4242;
 /// Takes the place of `./x`, which cannot build or test inside its own tests. A test of xtask
 /// parses those lines of the README.
 const PREBUILT_X: &str =
-    "#!/bin/sh\nif [ \"$1 $2\" = 'install --prefix' ]; then ln -s ~/built \"$3\"; fi\n";
+    "#!/bin/sh\n[ \"$1\" != demo ] || { mkdir target && mv built target/demo; }\n";
 
 /// The shell blocks of a page.
 fn commands_of(page: &str) -> String {
@@ -28,13 +28,12 @@ fn commands_of(page: &str) -> String {
 
 fn home_with_programs() -> std::io::Result<TempDir> {
     let home = TempDir::with_prefix_in("manual-", "/var/tmp")?;
-    fs::create_dir_all(home.path().join("built/bin"))?;
-    fs::create_dir_all(home.path().join("built/lib"))?;
+    fs::create_dir(home.path().join("built"))?;
     for (from, name) in [
-        (PathBuf::from(crate::support::bbctl()), "built/bin/bbctl"),
-        (PathBuf::from(crate::support::bbadm()), "built/bin/bbadm"),
-        (bbd(), "built/bin/bbd"),
-        (preload_library(), "built/lib/libbb_preload.so"),
+        (PathBuf::from(crate::support::bbctl()), "built/bbctl"),
+        (PathBuf::from(crate::support::bbadm()), "built/bbadm"),
+        (bbd(), "built/bbd"),
+        (preload_library(), "built/libbb_preload.so"),
     ] {
         let to = home.path().join(name);
         fs::hard_link(&from, &to).or_else(|_| fs::copy(from, to).map(drop))?;
@@ -48,16 +47,15 @@ fn home_with_programs() -> std::io::Result<TempDir> {
 fn real_readme_and_first_job_work_as_written() {
     let home = home_with_programs().unwrap();
     let readme = commands_of("README.md");
-    // The job runs on the README's cluster, before the README stops it.
-    let (start, stop) = readme.split_at(readme.find("kill ").unwrap());
     let job = commands_of("docs/users/first-job.md");
     let cleanup = "trap 'jobs -p | xargs -r kill' EXIT";
     let mut shell = Command::new("bash");
-    shell.args(["-exc", &format!("{cleanup}\n{start}BFS=~/trial/bfs\n{job}{stop}wait")]);
+    shell.args(["-exc", &format!("{cleanup}\n{readme}{job}wait")]);
     shell.env_clear().env("PATH", "/usr/bin:/bin").env("USER", "alice");
     shell.env("HOME", home.path()).current_dir(home.path());
     if rustix::process::geteuid().is_root() {
         chown(home.path(), Some(USER), Some(USER)).unwrap();
+        chown(home.path().join("built"), Some(USER), Some(USER)).unwrap();
         shell.uid(USER).gid(USER);
     }
     tie_to_parent(&mut shell);

@@ -1,0 +1,78 @@
+//! Reads the table of the tests that `./x test` runs for each feature.
+
+use crate::cargo::root;
+use crate::vm::at;
+
+/// The page with the table.
+pub const PAGE: &str = "testing/features.md";
+
+/// A row of the table.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Feature {
+    /// Its name, for people.
+    pub name: String,
+    /// The functions that test it.
+    pub tests: Vec<String>,
+    /// The Debian packages that those tests need, besides those of the build.
+    pub packages: Vec<String>,
+}
+
+/// Returns all rows.
+pub fn read() -> Result<Vec<Feature>, String> {
+    let path = root().join(PAGE);
+    Ok(parse(&std::fs::read_to_string(&path).map_err(at(&path))?))
+}
+
+fn parse(page: &str) -> Vec<Feature> {
+    let row = |line: &str| {
+        let mut cells = line.strip_prefix('|')?.split('|');
+        let name = cells.next()?.trim().to_owned();
+        let tests = code_spans(cells.next()?);
+        let packages = code_spans(cells.next().unwrap_or_default());
+        (!tests.is_empty()).then_some(Feature { name, tests, packages })
+    };
+    page.lines().filter_map(row).collect()
+}
+
+fn code_spans(cell: &str) -> Vec<String> {
+    cell.split('`').skip(1).step_by(2).map(str::to_owned).collect()
+}
+
+/// Returns nextest's filter for the tests of `features`.
+pub fn filter<'a>(features: impl IntoIterator<Item = &'a Feature>) -> String {
+    let tests = features.into_iter().flat_map(|feature| &feature.tests);
+    let names: Vec<&str> = tests.map(String::as_str).collect();
+    if names.is_empty() {
+        return "none()".to_owned();
+    }
+    format!("test(/(^|::)({})$/)", names.join("|"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_give_tests_and_packages_and_headers_are_skipped() {
+        let page = "`a`\n| feature | tests | needs |\n|---|---|---|\n| `b` c | `d`, `e` | `f` |\n";
+        let features = parse(page);
+        let tests = vec!["d".to_owned(), "e".to_owned()];
+        let packages = vec!["f".to_owned()];
+        assert_eq!(features, [Feature { name: "`b` c".to_owned(), tests, packages }]);
+        assert_eq!(filter(&features), "test(/(^|::)(d|e)$/)");
+        assert_eq!(filter([]), "none()");
+    }
+
+    /// `./x` reports only these packages as missing.
+    #[test]
+    fn every_package_of_a_feature_is_one_of_the_test_packages() {
+        let script = std::fs::read_to_string(root().join("x")).unwrap();
+        let lists = script
+            .lines()
+            .filter(|line| line.contains("TEST_PACKAGES=") || line.contains("CONDA_PACKAGES="));
+        let installed: Vec<&str> = lists.flat_map(|line| line.split([' ', '"'])).collect();
+        for package in read().unwrap().iter().flat_map(|feature| &feature.packages) {
+            assert!(installed.contains(&package.as_str()), "{package}");
+        }
+    }
+}

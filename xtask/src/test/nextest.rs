@@ -1,0 +1,124 @@
+//! Selects and runs the tests of each tier, and reports those that could not run.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use bb_testkit::{NOT_RUN_VARIABLE, S3Server};
+
+use super::features;
+use crate::Outcome;
+use crate::cargo::{cargo, run as start, target_directory};
+use crate::portable::{cached, download};
+use crate::vm::at;
+
+/// The tests of whole programs. `./x test` runs only those that the table of features names.
+const SYSTEM_TESTS: &str = "package(bb-system-tests) | (package(bb-bench) & kind(test))";
+
+/// `./x` lists here the Debian packages that it could not install, because it does not run as root.
+const MISSING_VARIABLE: &str = "BB_MISSING_PACKAGES";
+
+/// A selection of tests. No test is in two of them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Tier {
+    /// The tests of single crates, and one system test of each feature.
+    First,
+    /// The other system tests.
+    Rest,
+    /// The tests named `real_long_*`.
+    Long,
+}
+
+/// The tests that this machine cannot run, for the summary.
+pub struct LeftOut {
+    lines: BTreeSet<String>,
+}
+
+impl LeftOut {
+    /// Creates an empty list.
+    pub const fn new() -> Self {
+        Self { lines: BTreeSet::new() }
+    }
+
+    /// Prints the list, unless it is empty.
+    pub fn print(&self) {
+        if self.lines.is_empty() {
+            return;
+        }
+        println!("\nThese tests were left out, wholly or in part:");
+        self.lines.iter().for_each(|line| println!("  {line}"));
+        if !rustix::process::geteuid().is_root() {
+            println!("Run ./x test as root to include them.");
+        }
+    }
+}
+
+/// Runs the tests of `tier`, which must be built, as .config/nextest.toml describes. With
+/// `is_long`, the random tests run all their cases.
+pub fn run(tier: Tier, is_long: bool, left_out: &mut LeftOut) -> Outcome {
+    let features = features::read()?;
+    let mut impossible = Vec::new();
+    for feature in &features {
+        if let Some(package) = feature.packages.iter().find(|package| is_missing(package)) {
+            left_out.lines.insert(format!("{}: needs the package {package}", feature.name));
+            impossible.push(feature);
+        }
+    }
+    let mut test = cargo();
+    test.args(["nextest", "run", "--locked", "--workspace", "--tests"]);
+    match tier {
+        Tier::First => test.arg("--profile=ci"),
+        Tier::Rest => test.arg("--profile=rest"),
+        Tier::Long => test.args(["--profile=long", "--run-ignored=all"]),
+    };
+    // The filters are long, so a file of their own keeps them off the screen.
+    let configuration = target_directory()?.join("nextest-tiers.toml");
+    let text = tier_profiles(&features::filter(&features), &features::filter(impossible));
+    std::fs::write(&configuration, text).map_err(at(&configuration))?;
+    test.arg(format!("--tool-config-file=x:{}", configuration.display()));
+    // Tests of real processes wait much of the time, so four run together even on fewer cores.
+    if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        test.arg(format!("--test-threads={}", cores.max(4)));
+    }
+    if is_long {
+        test.env("BB_TEST_LONG", "1");
+    }
+    let not_run = tempfile::NamedTempFile::new().map_err(at(&std::env::temp_dir()))?;
+    let outcome = start(test.env("BB_TEST_BUILT", "1").env(NOT_RUN_VARIABLE, not_run.path()));
+    let reported = std::fs::read_to_string(&not_run).map_err(at(not_run.path()))?;
+    left_out.lines.extend(reported.lines().map(str::to_owned));
+    outcome
+}
+
+fn is_missing(package: &str) -> bool {
+    let missing = std::env::var(MISSING_VARIABLE).unwrap_or_default();
+    missing.split_whitespace().any(|name| name == package)
+}
+
+/// The default filters of nextest's profiles for the first two tiers.
+fn tier_profiles(of_features: &str, impossible: &str) -> String {
+    format!(
+        "[profile.ci]\n\
+         default-filter = '(not ({SYSTEM_TESTS}) | {of_features}) - {impossible}'\n\
+         [profile.rest]\n\
+         default-filter = '({SYSTEM_TESTS}) - {of_features}'\n"
+    )
+}
+
+/// Installs the S3 server and the Python packages that tests use, as far as this machine can.
+pub fn install_tools() -> Outcome {
+    install_seaweedfs()?;
+    if is_missing("python3-venv") { Ok(()) } else { crate::python::install_test_packages() }
+}
+
+/// Debian has no S3 server. `S3Server` finds the program in this directory.
+pub fn install_seaweedfs() -> Outcome {
+    // `./x` asks for pip only if there is no micromamba.
+    if is_missing("python3-pip") {
+        return Ok(());
+    }
+    let version = S3Server::VERSION;
+    let package = format!("seaweedfs=={version}");
+    let fill = |into: &Path| download(&package, into, "the S3 tests need it");
+    cached(&target_directory()?.join("tools"), &format!("seaweedfs-{version}"), fill).map(drop)
+}
