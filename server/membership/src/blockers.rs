@@ -22,7 +22,7 @@ impl Membership {
     /// Reports this node's waits for fencing until it stops. The leader also publishes all waits.
     pub async fn report_blockers(self: Rc<Self>) {
         let (process, mut rounds_led) = (&self.shared.process_wide, 0);
-        while !self.stopping.get() {
+        while !self.lifecycle.is_stopped() {
             self.rt.sleep(ROUND_INTERVAL).await;
             let mut waits = process.fencing.waits.status(self.rt.now());
             waits.truncate(REPORTED_MAX);

@@ -343,7 +343,8 @@ impl Membership {
     }
 
     pub(super) fn check_term(&self, voter: &Voter, term: u64) -> Result<(), Failure> {
-        let leads = voter.is_leader() && voter.consensus.term() == term && !self.stopping.get();
+        let leads =
+            voter.is_leader() && voter.consensus.term() == term && !self.lifecycle.is_stopped();
         if leads && self.leading.borrow().term == term { Ok(()) } else { Err(self.not_leader()) }
     }
 

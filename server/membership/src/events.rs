@@ -35,7 +35,7 @@ impl Membership {
 
     /// Proposes the queued events, once the annex is enabled.
     pub(super) async fn send_events(&self) {
-        while !self.stopping.get() {
+        while !self.lifecycle.is_stopped() {
             let queue = &self.shared.process_wide.events;
             let events = if self.shared.map().has_annex() { queue.take() } else { Vec::new() };
             if !events.is_empty() {

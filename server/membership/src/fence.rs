@@ -45,7 +45,7 @@ impl Membership {
     /// Fences the processes that are marked down, whenever this node leads.
     pub async fn fence_down_nodes(self: Rc<Self>, bfs: Rc<dyn Bfs>, command: Option<FenceCommand>) {
         let (command, mut targets) = (command.map(Rc::new), BTreeMap::<_, Target>::new());
-        while !self.stopping.get() {
+        while !self.lifecycle.is_stopped() {
             self.rt.sleep(POLL_INTERVAL).await;
             let (map, leads) = (self.shared.map(), self.leading_voter().is_ok());
             let down: Vec<ProcessId> = (map.nodes.iter())
@@ -180,7 +180,7 @@ impl Membership {
         let shared = &self.shared;
         let has_lease = || shared.lease.is_valid(shared.map().epoch);
         bb_bfs::fencing::down_notice(&self.rt, &*bfs, shared.process(), has_lease).await;
-        if !self.stopping.get() && self.exit_reason.borrow().is_none() {
+        if self.is_running() {
             self.request_exit("the cluster has marked this node down, and cannot reach it".into());
         }
     }

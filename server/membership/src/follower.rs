@@ -40,7 +40,7 @@ impl Membership {
             self.rt.sleep(RETRY_DELAY).await;
             self.fetch_map(None).await;
         }
-        self.joined.set(true);
+        self.lifecycle.join();
         self.enter_slice();
         self.enter_domain();
         self.enable_format();
@@ -272,18 +272,16 @@ mod tests {
                 voter: RefCell::default(),
                 history: RefCell::new(crate::MapHistory::new(&map)),
                 shards: RefCell::default(),
-                joined: Cell::new(true),
+                lifecycle: crate::Lifecycle::default(),
                 changed: Notify::new(),
-                exit_reason: RefCell::default(),
-                removed: Cell::default(),
                 leader: Cell::default(),
                 backfilled: RefCell::default(),
                 leading: RefCell::default(),
                 limits: bb_cluster::PlanLimits::default(),
-                stopping: Cell::default(),
                 reporting: RefCell::default(),
                 fetching: Cell::default(),
             });
+            membership.lifecycle.join();
             let _ = rt.timeout(RETRY_DELAY * 10, membership.renew_lease_loop()).await;
             assert_eq!(leader.requests.get(), 10);
         });

@@ -36,7 +36,7 @@ impl Membership {
     pub(super) async fn lead_when_elected(self: Rc<Self>, voter: Rc<Voter>) {
         loop {
             let changed = voter.consensus.changed().notified();
-            if voter.consensus.stopped().is_some() || self.stopping.get() {
+            if voter.consensus.stopped().is_some() || self.lifecycle.is_stopped() {
                 return;
             }
             if voter.is_leader() {
@@ -63,7 +63,7 @@ impl Membership {
         self.rt.spawn(self.clone().eject_overdue_nodes(voter.clone(), term));
         self.rt.spawn(self.clone().watch_starts(voter.clone(), term));
         let (mut ticked, mut polls) = (self.rt.now(), 0);
-        while voter.is_leader() && voter.consensus.term() == term && !self.stopping.get() {
+        while voter.is_leader() && voter.consensus.term() == term && !self.lifecycle.is_stopped() {
             self.track_node_states(voter);
             if self.rt.now().since(ticked) >= TICK {
                 ticked = self.rt.now();

@@ -4,6 +4,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `local` | the node's own persistent state |
+//! | `phases` | the phases of this process, from its join to its exit |
 //! | `raft` | a voter: Raft storage, state machine and network |
 //! | `follower` | joining, lease renewal and map updates |
 //! | `annex` | distributing the annex of the map |
@@ -46,6 +47,7 @@ mod lease_log;
 mod link_monitor;
 mod local;
 mod new_commands;
+mod phases;
 mod propose;
 mod raft;
 mod report;
@@ -85,6 +87,7 @@ pub use raft::voter::{VoterError, create_raft_group};
 pub use restore::adopt_restored_map;
 pub use shards::{Grant, LocalShards, ViewChange};
 
+use phases::Lifecycle;
 use raft::voter::Voter;
 
 /// Timeout of one request between nodes.
@@ -106,20 +109,14 @@ pub struct Membership {
     /// Computes deltas up to this node's current map.
     history: RefCell<MapHistory>,
     shards: RefCell<Option<Rc<dyn LocalShards>>>,
-    /// This process's `Started` command was applied, and the current map shows it.
-    joined: Cell<bool>,
+    lifecycle: Lifecycle,
     changed: Notify,
-    /// Why this process must exit, if it must.
-    exit_reason: RefCell<Option<String>>,
-    /// The node was removed from the cluster or its log is corrupt, so a restart would not help.
-    removed: Cell<bool>,
     /// The last known leader.
     leader: Cell<Option<NodeId>>,
     /// Completed backfills to report to the leader.
     backfilled: RefCell<BTreeSet<FilledReplica>>,
     leading: RefCell<LeaderState>,
     limits: PlanLimits,
-    stopping: Cell<bool>,
     /// Nodes whose corrupt logs are being reported.
     reporting: RefCell<BTreeSet<NodeId>>,
     fetching: Cell<bool>,
@@ -171,15 +168,12 @@ impl Membership {
             voter: RefCell::default(),
             history: RefCell::new(MapHistory::new(&map)),
             shards: RefCell::default(),
-            joined: Cell::new(false),
+            lifecycle: Lifecycle::default(),
             changed: Notify::new(),
-            exit_reason: RefCell::default(),
-            removed: Cell::new(false),
             leader: Cell::new(None),
             backfilled: RefCell::default(),
             leading: RefCell::default(),
             limits: init.limits,
-            stopping: Cell::new(false),
             reporting: RefCell::default(),
             fetching: Cell::new(false),
         });
@@ -199,7 +193,7 @@ impl Membership {
     pub async fn joined(&self) {
         loop {
             let changed = self.changed.notified();
-            if self.joined.get() {
+            if self.lifecycle.has_joined() {
                 return;
             }
             changed.await;
@@ -208,7 +202,7 @@ impl Membership {
 
     /// Whether the map shows this incarnation.
     pub fn has_joined(&self) -> bool {
-        self.joined.get()
+        self.lifecycle.has_joined()
     }
 
     /// Waits until this process must exit, and returns the reason. The caller should restart it
@@ -216,8 +210,8 @@ impl Membership {
     pub async fn wait_for_exit(&self) -> String {
         loop {
             let changed = self.changed.notified();
-            if let Some(why) = &*self.exit_reason.borrow() {
-                return why.clone();
+            if let Some(why) = self.lifecycle.exit_reason() {
+                return why;
             }
             changed.await;
         }
@@ -226,16 +220,16 @@ impl Membership {
     /// Whether the cluster refuses this node with its current log. The operator must then
     /// intervene.
     pub fn is_removed(&self) -> bool {
-        self.removed.get()
+        self.lifecycle.is_removed()
     }
 
     fn is_running(&self) -> bool {
-        !self.stopping.get() && self.exit_reason.borrow().is_none()
+        self.lifecycle.is_running()
     }
 
     /// Exits without a restart: no process can serve with this log.
     fn exit_permanently(&self, why: String) {
-        self.removed.set(true);
+        self.lifecycle.remove(why.clone());
         self.request_exit(why);
     }
 
@@ -243,13 +237,13 @@ impl Membership {
     pub fn request_exit(&self, why: String) {
         tracing::warn!(why, "this process must exit");
         drop(self.end_lease());
-        self.exit_reason.borrow_mut().get_or_insert(why);
+        self.lifecycle.request_exit(why);
         self.changed.notify_all();
     }
 
     /// Stops the service, ends the lease and shuts the voter down.
     pub fn stop(&self) {
-        self.stopping.set(true);
+        self.lifecycle.stop();
         drop(self.end_lease());
         if let Some(voter) = &*self.voter.borrow() {
             voter.consensus.shutdown();
@@ -304,7 +298,7 @@ impl Membership {
         self.shared.set_map(map);
         self.local.persist_map(&self.shared.map());
         self.update_voter();
-        let moves_replicas = self.joined.get() && self.stays_member(entry);
+        let moves_replicas = self.lifecycle.has_joined() && self.stays_member(entry);
         self.publish(ViewChange { map: true, moves_replicas, ..ViewChange::default() });
     }
 

@@ -170,7 +170,7 @@ impl Membership {
     fn needs_link_to(&self, peer: NodeId) -> bool {
         let map = self.shared.map();
         // A link between two excluded nodes must not keep both of them out.
-        let is_candidate = self.joined.get() && self.shared.annex().is_excluded(peer.0);
+        let is_candidate = self.lifecycle.has_joined() && self.shared.annex().is_excluded(peer.0);
         peer != self.shared.node && (map.is_active(peer.0) || is_candidate)
     }
 

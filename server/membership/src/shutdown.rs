@@ -27,7 +27,10 @@ const CHANGES_PER_COMMAND: usize = 1024;
 impl Membership {
     /// Hands this process's roles over to other nodes as far as possible, within five seconds.
     pub async fn shut_down_gracefully(self: &Rc<Self>) {
-        if !self.joined.get() || self.exit_reason.borrow().is_some() || !self.has_active_peer() {
+        if !self.lifecycle.has_joined()
+            || self.lifecycle.exit_reason().is_some()
+            || !self.has_active_peer()
+        {
             return;
         }
         let began = self.rt.now();

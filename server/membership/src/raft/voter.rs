@@ -234,7 +234,7 @@ impl Membership {
             let (applied, role) =
                 (voter.replicated.changed.notified(), voter.consensus.changed().notified());
             if let Some(why) = voter.consensus.stopped() {
-                if self.stopping.get() || matches!(why, StopReason::Shutdown) {
+                if self.lifecycle.is_stopped() || matches!(why, StopReason::Shutdown) {
                     return;
                 }
                 return self.request_exit(format!("the Raft voter has stopped: {why}"));

@@ -80,7 +80,7 @@ fn with_local_changes(ctx: &Context, mut map: ClusterMap) -> ClusterMap {
 impl Membership {
     /// Restarts this process when a restore has started a new generation.
     pub async fn watch_for_restore(self: Rc<Self>, bfs: Rc<dyn Bfs>) {
-        while !self.stopping.get() && self.exit_reason.borrow().is_none() {
+        while self.is_running() {
             match record::latest_after(&*bfs, &self.shared.map()).await {
                 Ok(Some(_)) => return self.restart_after_restore(),
                 Ok(None) => {}
