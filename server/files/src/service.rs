@@ -317,6 +317,29 @@ impl FileService {
         partition: &Rc<Partition>,
         request: FileOpen,
     ) -> Result<FileHandle, Failure> {
+        let fid = self.validate_open(&request)?;
+        if request.created_after == 0 && self.is_quarantined(partition, fid) {
+            Box::pin(self.await_creator(partition, fid, request.stamp)).await;
+        }
+        let is_writer = opens_for_writing(&request);
+        let lock = self.locks.lock(fid).await;
+        self.prepare_record(partition, fid, &request).await?;
+        let record = self.record(partition, fid).ok_or_else(stale)?;
+        let holds_writers = request.is_ahead && self.cacheable(partition, fid).is_cacheable;
+        self.register_open(fid, &request, &record, holds_writers)?;
+        let mut handle = self.open_reply(partition, fid, request, &record);
+        drop(lock);
+        if is_writer {
+            self.await_holds(fid).await;
+        }
+        if holds_writers && let Some(contents) = &mut handle.contents {
+            contents.held_unsynced_bytes = Some(self.count_unsynced(partition, fid).await);
+        }
+        Ok(handle)
+    }
+
+    /// Checks an open request, and returns its file.
+    fn validate_open(&self, request: &FileOpen) -> Result<Fid, Failure> {
         let fid = Fid::from(request.fid);
         if request.open_id == 0 {
             return Err(Failure::new(Code::Invalid, "the open request has no open id"));
@@ -335,15 +358,20 @@ impl FileService {
                 "the file handle does not belong to this cluster's backing file system",
             ));
         }
-        if request.created_after == 0 && self.is_quarantined(partition, fid) {
-            Box::pin(self.await_creator(partition, fid, request.stamp)).await;
-        }
-        let lock = self.locks.lock(fid).await;
+        Ok(fid)
+    }
+
+    /// Creates the record of a file that is being opened, or brings it up to date. The caller holds
+    /// the file lock.
+    async fn prepare_record(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        fid: Fid,
+        request: &FileOpen,
+    ) -> Result<(), Failure> {
         self.evictions.cancel(fid);
         self.identify(partition, fid, &request.bfs_handle).await?;
-        // A reader's path only labels a record that has lost its own.
-        let is_reader = !Rights(request.rights).allows(Rights::WRITE);
-        let lacks_path = |record: &FileRecord| record.path.is_none() && record.mtime_ns != 0;
+        let is_writer = opens_for_writing(request);
         let key = HandleKey {
             handle_type: request.bfs_handle.handle_type,
             handle: request.bfs_handle.handle.as_slice().into(),
@@ -355,78 +383,120 @@ impl FileService {
         let known = self.record(partition, fid);
         let stays = |record: &FileRecord| record.key == key && !record.rare().dropping;
         if !known.as_ref().is_some_and(stays) || partition.has_pending_removal(fid) {
-            let (handle, tick) = (&request.bfs_handle, Tick(request.tick));
-            let stamp = match is_deleted && self.removals.was_empty(fid) {
-                true => request.stamp,
-                // The inode of a write-back tree may not be applied yet.
-                false if request.is_new && key.tree().is_some() => request.stamp,
-                false => self.stamp_if_evicted(fid, handle, tick).await?.unwrap_or(request.stamp),
-            };
-            let epoch = partition.state().files.first_epoch(self.ctx.shared.tick());
-            let seen = known.as_ref().map_or(0, |record| record.epoch.0);
-            let region_log2 = self.ctx.shared.map().region_log2;
-            let create = FileChange::Create {
-                key,
-                region_log2: u8::try_from(region_log2).unwrap_or(u8::MAX),
-                epoch: epoch.max(TruncateEpoch(seen + 1)),
-                stamp,
-                path: (!is_reader && is_storable(&request.path))
-                    .then(|| request.path.as_slice().into()),
-            };
-            if known.is_none() {
-                if self.ctx.rt.now() < self.opens.grace_until() {
-                    self.evictions.note_created_in_grace(fid);
-                }
-                if request.is_new {
-                    self.opens.note_created(fid, self.ctx.rt.now());
-                }
-                // Do not wait for the log. Later changes to the file are logged after this one, and
-                // if the record is lost, the client opens the file again.
-                self.change_no_wait(partition, fid, create).await?;
-            } else {
-                self.change(partition, fid, create).await?;
-            }
+            let replaced_epoch = known.as_ref().map(|record| record.epoch);
+            self.create_record(partition, request, key, replaced_epoch, is_deleted).await?;
         }
         if is_deleted {
             self.change(partition, fid, FileChange::SetDeleted).await?;
         } else if let Some(known) = &known {
             self.check_external_change(partition, fid, request.stamp, request.ctime_ns).await?;
-            if !is_reader || lacks_path(known) {
+            // A reader's path only labels a record that has lost its own.
+            let lacks_path = known.path.is_none() && known.mtime_ns != 0;
+            if is_writer || lacks_path {
                 self.set_path(partition, fid, &request.path).await?;
             }
         }
         if self.is_quarantined(partition, fid) {
-            Box::pin(self.admit(partition, &request)).await?;
+            Box::pin(self.admit(partition, request)).await?;
         }
-        if !is_reader && known.is_some() {
+        if is_writer && known.is_some() {
             Box::pin(self.forget_synced(partition, fid)).await?;
         }
-        let is_quarantined = self.is_quarantined(partition, fid);
-        let record = self.record(partition, fid).ok_or_else(stale)?;
-        let session = SessionId(request.session);
-        let rights = Rights(request.rights);
-        let holds = request.is_ahead && self.cacheable(partition, fid).is_cacheable;
+        Ok(())
+    }
+
+    /// Logs a new record for an open. `replaced_epoch` is that of the file's present record, if it
+    /// has one.
+    async fn create_record(
+        &self,
+        partition: &Rc<Partition>,
+        request: &FileOpen,
+        key: HandleKey,
+        replaced_epoch: Option<TruncateEpoch>,
+        is_deleted: bool,
+    ) -> Result<(), Failure> {
+        let fid = Fid::from(request.fid);
+        let stamp = match is_deleted && self.removals.was_empty(fid) {
+            true => request.stamp,
+            // The inode of a write-back tree may not be applied yet.
+            false if request.is_new && key.tree().is_some() => request.stamp,
+            false => {
+                let current = self.stamp_if_evicted(fid, &request.bfs_handle, Tick(request.tick));
+                current.await?.unwrap_or(request.stamp)
+            }
+        };
+        let epoch = partition.state().files.first_epoch(self.ctx.shared.tick());
+        let seen = replaced_epoch.map_or(0, |replaced| replaced.0);
+        let region_log2 = self.ctx.shared.map().region_log2;
+        let create = FileChange::Create {
+            key,
+            region_log2: u8::try_from(region_log2).unwrap_or(u8::MAX),
+            epoch: epoch.max(TruncateEpoch(seen + 1)),
+            stamp,
+            path: (opens_for_writing(request) && is_storable(&request.path))
+                .then(|| request.path.as_slice().into()),
+        };
+        if replaced_epoch.is_some() {
+            return self.change(partition, fid, create).await.map(drop);
+        }
+        if self.ctx.rt.now() < self.opens.grace_until() {
+            self.evictions.note_created_in_grace(fid);
+        }
+        if request.is_new {
+            self.opens.note_created(fid, self.ctx.rt.now());
+        }
+        // Do not wait for the log. Later changes to the file are logged after this one, and if the
+        // record is lost, the client opens the file again.
+        self.change_no_wait(partition, fid, create).await
+    }
+
+    /// Enters an open in the table. For a writer, it also starts to make the file's name durable.
+    fn register_open(
+        &self,
+        fid: Fid,
+        request: &FileOpen,
+        record: &FileRecord,
+        holds_writers: bool,
+    ) -> Result<(), Failure> {
         let holds_writers_until =
-            if holds { self.ctx.rt.now() + WRITER_HOLD } else { bb_runtime::Instant::ZERO };
+            if holds_writers { self.ctx.rt.now() + WRITER_HOLD } else { bb_runtime::Instant::ZERO };
         let path_rule = request.path_rule;
-        let opener = request.uid.map(|uid| Opener { uid, path_rule, holds_writers_until });
+        let open = Open {
+            session: SessionId(request.session),
+            rights: Rights(request.rights),
+            opener: request.uid.map(|uid| Opener { uid, path_rule, holds_writers_until }),
+        };
         // The session may have ended while the request waited for the file lock.
-        if !self.opens.add(fid, request.open_id, Open { session, rights, opener }) {
+        if !self.opens.add(fid, request.open_id, open) {
             return Err(session_ended());
         }
-        if !is_reader && !request.path.is_empty() && record.key.tree().is_none() {
+        if opens_for_writing(request) && !request.path.is_empty() && record.key.tree().is_none() {
             self.dir_sync.on_open(&self.ctx, fid, request.bfs_handle.clone(), &request.path);
         }
+        Ok(())
+    }
+
+    /// Builds the reply to an open that is registered.
+    fn open_reply(
+        &self,
+        partition: &Partition,
+        fid: Fid,
+        request: FileOpen,
+        record: &FileRecord,
+    ) -> FileHandle {
+        let is_quarantined = self.is_quarantined(partition, fid);
+        let session = SessionId(request.session);
+        let rights = Rights(request.rights);
         let capability = Capability { session, fid, rights, signature: [0; 16] };
         let capability = signed(&self.ctx.shared, capability, request.owner);
-        let mut handle = FileHandle {
+        FileHandle {
             capability: (&capability).into(),
             region_log2: u32::from(record.region_log2),
             epoch: record.epoch.0,
             size: if is_quarantined { record.size.max(SIZE_MIN) } else { record.size },
             open_id: request.open_id,
             runs: record.whole_runs(),
-            size_max: Some(self.size_limit(&record).bytes()),
+            size_max: Some(self.size_limit(record).bytes()),
             contents: request.with_contents.then(|| ContentsState {
                 is_quarantined,
                 kept_ctime_ns: None,
@@ -443,15 +513,7 @@ impl FileService {
             } else {
                 None
             },
-        };
-        drop(lock);
-        if !is_reader {
-            self.await_holds(fid).await;
         }
-        if holds && let Some(contents) = &mut handle.contents {
-            contents.held_unsynced_bytes = Some(self.count_unsynced(partition, fid).await);
-        }
-        Ok(handle)
     }
 
     /// Logs that a synced file gets a writer, who may never report its writes to other partitions.
@@ -719,6 +781,10 @@ impl FileService {
         // The next holder of a lock must see the final sizes.
         self.advisory.table.borrow_mut().end_session(session, |fid| at(fid).is_some());
     }
+}
+
+fn opens_for_writing(request: &FileOpen) -> bool {
+    Rights(request.rights).allows(Rights::WRITE)
 }
 
 fn is_storable(path: &[u8]) -> bool {
