@@ -229,6 +229,8 @@ impl Membership {
         judged: &Judgement,
         mode: EjectMode,
     ) -> Result<bool, Failure> {
+        assert!(judged.verdict.is_ok(), "a refused ejection is not proposed");
+        assert!(!judged.node.has_left(), "a node is ejected once");
         let ejection = Ejection {
             node: judged.node.id,
             membership: membership_digest(&judged.map),

@@ -150,6 +150,7 @@ impl Membership {
     }
 
     fn accept_lease(self: &Rc<Self>, requested_at: bb_runtime::Instant, reply: &LeaseReply) {
+        assert!(self.has_joined(), "only a process that has joined gets a lease");
         let held = self.shared.lease.was_held();
         let length = Duration::from_millis(reply.lease_ms.into());
         self.shared.lease.granted(requested_at, length, reply.epoch);

@@ -295,7 +295,8 @@ impl Membership {
                     "new Raft voters did not catch up within 60 s; will retry"
                 ),
             }
-            voter.changing.set(false);
+            let was_changing = voter.changing.replace(false);
+            assert!(was_changing, "one change of voters runs at a time");
         });
     }
 
@@ -339,7 +340,12 @@ impl Membership {
         let length = Duration::from_millis(state.map.lease_ms.into());
         seen.granted = Some((now, length));
         leading.grants += 1;
+        assert!(last.is_none_or(|last| last < leading.grants), "the grants of a term are ordered");
         leading.last_grants.insert(node, leading.grants);
+        assert!(
+            state.map.epoch <= self.shared.map().epoch,
+            "a grant comes with a map of its epoch"
+        );
         Ok(LeaseReply {
             lease_ms: state.map.lease_ms,
             epoch: state.map.epoch,

@@ -184,7 +184,8 @@ impl Membership {
     /// Joins the cluster as a new incarnation, and then keeps `shards` in step with the map.
     /// Call it right after [`Membership::new`], so that they miss no map.
     pub fn start(self: &Rc<Self>, shards: Rc<dyn LocalShards>) {
-        *self.shards.borrow_mut() = Some(shards);
+        let previous = self.shards.replace(Some(shards));
+        assert!(previous.is_none(), "the membership service starts once");
         let this = self.clone();
         self.rt.spawn(async move { this.run().await });
     }
@@ -329,7 +330,8 @@ impl Membership {
             let (this, why) = (self.clone(), why.to_owned());
             self.rt.spawn(async move {
                 this.report_corruption(node, &why).await;
-                this.reporting.borrow_mut().remove(&node);
+                let was_reporting = this.reporting.borrow_mut().remove(&node);
+                assert!(was_reporting, "one task reports each corrupt log");
             });
         }
     }

@@ -198,7 +198,8 @@ impl Membership {
                 self.rt.sleep_until(began + interval).await;
             }
         }
-        links.by_peer.borrow_mut().remove(&peer);
+        let link = links.by_peer.borrow_mut().remove(&peer);
+        assert!(link.is_some(), "one task probes each link");
     }
 }
 

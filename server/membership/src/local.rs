@@ -187,6 +187,7 @@ impl LocalStore {
     /// # Errors
     /// If the log fails.
     pub async fn begin_incarnation(&self, incarnation: Incarnation) -> Result<(), LogError> {
+        assert!(incarnation.0 > self.state.borrow().incarnation, "incarnations only increase");
         let record = LocalRecord {
             version: self.state.borrow().version(),
             incarnation: Some(incarnation.0),
@@ -239,7 +240,11 @@ impl LocalStore {
 
     /// Persists a newer annex in the background, for the same reason.
     pub(super) fn persist_annex(self: &Rc<Self>, annex: &Annex) {
-        self.state.borrow_mut().annex = Some(annex.clone());
+        let previous = self.state.borrow_mut().annex.replace(annex.clone());
+        assert!(
+            previous.is_none_or(|previous| previous.epoch < annex.epoch),
+            "the epoch of the stored annex only increases"
+        );
         self.write_soon();
     }
 

@@ -111,6 +111,7 @@ impl Membership {
         }
         let name =
             NodeIncarnation { node: self.shared.node.0, incarnation: self.shared.incarnation.0 };
+        assert!(self.shared.lease.has_ended(), "a process ends its lease before it proposes Down");
         let executed = self.propose(Change::Down(name)).await;
         if !executed.rejection.is_empty() {
             tracing::info!(

@@ -169,6 +169,8 @@ impl Membership {
     /// Retires the stream of a previous voter id. This must precede the new voter's first record,
     /// or the next replay would mix the records of two voters.
     fn retire_raft_log(&self) -> Result<(), VoterError> {
+        let is_idle = self.voter.borrow().as_ref().is_none_or(|former| former.store.is_idle());
+        assert!(is_idle, "the former voter has no write in flight");
         match self.log.retire(Stream::Map.id()) {
             // The log preserves the order, so no later record becomes durable before the
             // retirement.
