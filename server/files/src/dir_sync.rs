@@ -117,7 +117,8 @@ impl DirSync {
             let wanted = self.queued.borrow_mut().get_mut(&directory).map(std::mem::take);
             let wanted = wanted.unwrap_or_default();
             if wanted.is_empty() {
-                self.queued.borrow_mut().remove(&directory);
+                let queue = self.queued.borrow_mut().remove(&directory);
+                assert!(queue.is_some(), "one task fsyncs each directory");
                 return;
             }
             let fids: Vec<Fid> = wanted.iter().map(|file| file.fid).collect();
@@ -132,6 +133,7 @@ impl DirSync {
             // system whose journal write failed accepts no further writes.
             let found = found.unwrap_or_default();
             for (at, fid) in fids.into_iter().enumerate() {
+                assert!(self.pending.borrow().contains_key(&fid), "a queued file is pending");
                 self.complete(fid, found.get(at) == Some(&true));
             }
         }

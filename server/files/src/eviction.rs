@@ -152,9 +152,10 @@ impl Drop for FileHold {
     fn drop(&mut self) {
         let Some(files) = self.files.upgrade() else { return };
         let mut holds = files.evictions.holds.borrow_mut();
-        match holds.get_mut(&self.fid) {
-            Some(count) if *count > 1 => *count -= 1,
-            _ => _ = holds.remove(&self.fid),
+        let count = holds.get_mut(&self.fid).expect("each hold is counted");
+        *count -= 1;
+        if *count == 0 {
+            holds.remove(&self.fid);
         }
     }
 }
@@ -275,7 +276,8 @@ impl FileService {
             if let Err(failure) = this.evict(&partition, fid, epoch).await {
                 tracing::debug!(%fid, %failure, "did not evict a file; the sweep will retry");
             }
-            this.evictions.attempts.borrow_mut().remove(&fid);
+            let attempt = this.evictions.attempts.borrow_mut().remove(&fid);
+            assert!(attempt.is_some(), "only its own task ends an eviction");
         });
     }
 
@@ -303,6 +305,10 @@ impl FileService {
             return Ok(());
         }
         let before = self.evictions.attempts.borrow_mut().insert(fid, Attempt::RemovingRecord);
+        assert!(
+            matches!(before, Some(Attempt::EvictingRegions | Attempt::Cancelled)),
+            "an eviction removes the record once, after the regions"
+        );
         if before != Some(Attempt::EvictingRegions) {
             return Ok(());
         }

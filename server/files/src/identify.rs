@@ -33,6 +33,7 @@ impl FileService {
         if !is_unidentified(partition, fid) || fid_of(bfs_handle) != fid {
             return Ok(());
         }
+        assert!(self.locks.is_locked(fid), "identifying a record needs the file lock");
         let tenure = partition.tenure();
         let stamp = match Box::pin(self.ctx.retry_if_stale(|| self.ctx.bfs.stat(bfs_handle))).await
         {

@@ -131,8 +131,10 @@ impl LockTable {
     pub fn end_session(&mut self, session: SessionId, here: impl Fn(Fid) -> bool) {
         let of_session = (session, Fid(0))..=(session, Fid(u128::MAX));
         for (_, fid) in self.sessions.extract_if(of_session, |(_, fid)| here(*fid)) {
-            let Some(file) = self.files.get_mut(&fid) else { continue };
+            let file = self.files.get_mut(&fid).expect("an indexed file has holders");
+            let holders_before = file.holders.len();
             file.holders.retain(|(other, _), _| *other != session);
+            assert!(file.holders.len() < holders_before, "an indexed session has a holder");
             file.changed.notify_all();
             if file.holders.is_empty() {
                 self.files.remove(&fid);
@@ -146,6 +148,7 @@ impl LockTable {
             file.changed.notify_all();
         }
         self.sessions.retain(|(_, fid)| !which(*fid));
+        assert!(self.files.len() <= self.sessions.len(), "each locked file is indexed");
     }
 
     /// Frees the memory of expired owners, at most once per lifetime.

@@ -76,6 +76,15 @@ impl Opens {
         self.files.borrow_mut().retain(|(fid, _), _| !which(*fid));
         self.sessions.borrow_mut().retain(|(_, fid, _)| !which(*fid));
         self.new_files.borrow_mut().retain(|fid| !which(*fid));
+        self.assert_indexed();
+    }
+
+    fn assert_indexed(&self) {
+        assert_eq!(
+            self.files.borrow().len(),
+            self.sessions.borrow().len(),
+            "each open is indexed once"
+        );
     }
 
     /// Exempts a file that has just been created from the grace period.
@@ -117,6 +126,7 @@ impl Opens {
             }
             sessions.insert((open.session, fid, open_id));
         }
+        self.assert_indexed();
         true
     }
 
@@ -128,7 +138,8 @@ impl Opens {
     /// Removes an open.
     pub fn remove(&self, fid: Fid, open_id: u64) {
         if let Some(open) = self.files.borrow_mut().remove(&(fid, open_id)) {
-            self.sessions.borrow_mut().remove(&(open.session, fid, open_id));
+            let was_indexed = self.sessions.borrow_mut().remove(&(open.session, fid, open_id));
+            assert!(was_indexed, "an open is indexed under its session");
         }
     }
 
@@ -207,6 +218,12 @@ impl FileLocks {
         self.acquire(fid).await
     }
 
+    /// True if any task holds the lock of a file.
+    pub(super) fn is_locked(&self, fid: Fid) -> bool {
+        let semaphore = self.locks.borrow().get(&fid).and_then(Weak::upgrade);
+        semaphore.is_some_and(|semaphore| semaphore.free() == 0)
+    }
+
     /// Takes a place in the line for a file's lock now, instead of when the result is awaited.
     pub fn line_up(&self, fid: Fid) -> LocalBoxFuture<'static, FileLock> {
         let mut lock = self.acquire(fid).boxed_local();
@@ -271,6 +288,16 @@ mod tests {
         assert!((&mut third).now_or_never().is_none());
         drop(second);
         assert!(third.now_or_never().is_some());
+    }
+
+    #[test]
+    fn file_is_locked_until_its_lock_is_dropped() {
+        let locks = FileLocks::default();
+        let lock = locks.lock(FID).now_or_never().expect("it was free");
+        assert!(locks.is_locked(FID));
+        assert!(!locks.is_locked(Fid(8)));
+        drop(lock);
+        assert!(!locks.is_locked(FID));
     }
 
     #[test]

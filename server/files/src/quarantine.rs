@@ -58,6 +58,7 @@ impl FileService {
         request: &FileOpen,
     ) -> Result<(), Failure> {
         let fid = Fid::from(request.fid);
+        assert!(self.locks.is_locked(fid), "the open of a quarantined file needs the file lock");
         let record = self.record(partition, fid).ok_or_else(stale)?;
         // A request from before the loss proves nothing: the file may have been written since.
         let born = self.ctx.shared.map().partition(partition.id()).map(|entry| entry.born);

@@ -81,6 +81,7 @@ impl FileService {
         fid: Fid,
         size: u64,
     ) -> Result<(), Failure> {
+        assert!(self.locks.is_locked(fid), "a reset of the size needs the file lock");
         let sequence = ClientSequence(self.record(partition, fid).ok_or_else(stale)?.epoch.0);
         let (session, process) = (Truncate::RESET, self.ctx.process());
         let begin = FileChange::TruncateBegin { size, session, sequence, process };
@@ -99,6 +100,7 @@ impl FileService {
         let Some(record) = self.record(partition, fid) else { return Ok(()) };
         let Some(process) = record.rare().truncating else { return Ok(()) };
         let Some(last) = record.rare().truncates.last().copied() else { return Ok(()) };
+        assert!(self.locks.is_locked(fid), "a truncate needs the file lock");
         if process != self.ctx.process() {
             // The previous owner's call may still hang in its kernel, and would truncate later
             // writes.

@@ -83,6 +83,7 @@ impl FileEnd<'_> {
         request: Incoming,
         mut commit: Commit,
     ) -> Result<AppendOutcome, Failure> {
+        assert!(self.is_here(), "an append starts in the region in which the file ends");
         let whole = Fragment { offset: self.end, ..commit.fragments[0] };
         let mut head = whole;
         head.truncate(self.range.end);
@@ -95,6 +96,7 @@ impl FileEnd<'_> {
         self.register(self.id.region).await?;
         commit.fragments = vec![head];
         if tail.len > 0 {
+            assert_eq!(tail.offset, self.range.end, "a tail starts at the end of the region");
             self.register(self.next_region()).await?;
             commit.fragments.extend((!is_split).then_some(tail));
         }

@@ -27,6 +27,7 @@ struct PartitionFindings {
 impl PartitionFindings {
     fn remove(&mut self, fid: Fid) {
         if let Some(bytes) = self.files.remove(&fid).and_then(|old| old.stranded_bytes) {
+            assert!(self.totals.files > 0, "each stranded file is counted");
             self.totals.files -= 1;
             self.totals.bytes -= bytes;
         }

@@ -100,7 +100,8 @@ impl StrandedService {
             }
             let is_thorough = scan.wanted.replace(false) && self.can_scan_at_once();
             let mut pass = Pass { is_thorough, ..Pass::default() };
-            scan.running_since.set(Some(rt.now()));
+            let running = scan.running_since.replace(Some(rt.now()));
+            assert!(running.is_none(), "one pass runs at a time");
             self.run_pass(&mut pass).await;
             scan.running_since.set(None);
             scan.passes.set(scan.passes.get() + 1);
