@@ -112,9 +112,14 @@ impl ExtentBatch {
 
     fn push(&mut self, extent: SyncExtent) {
         let len = extent.fragment.len as usize;
+        assert!(
+            self.spans.last().is_none_or(|last| last.end() <= extent.fragment.offset),
+            "the extents of a batch are sorted and disjoint"
+        );
         if self.continues(&extent) {
             if let Some(span) = self.spans.last_mut() {
                 span.len += len;
+                assert!(span.len <= SLAB_BYTES_MAX, "a span fits in one buffer");
             }
         } else {
             self.spans.push(Span { offset: extent.fragment.offset, len });
@@ -179,6 +184,10 @@ pub(super) fn written(groups: &[PgDescriptor], extents: &[SyncExtent]) -> Vec<Wr
     let name = |extent: &SyncExtent| -> PgId { groups[extent.group].pg };
     for extent in extents {
         let (pg, next) = (name(extent), extent.fragment);
+        assert!(
+            list.last().is_none_or(|last| last.fragment.end() <= next.offset),
+            "the written extents are sorted and disjoint"
+        );
         if let Some(last) = list.last_mut()
             && last.pg == pg
             && last.fragment.end() == next.offset

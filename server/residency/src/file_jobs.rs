@@ -223,6 +223,7 @@ impl FileJob {
 
     /// Lets the request that started the job be acknowledged.
     pub(super) fn accept(&self) {
+        assert!(!self.has_ended(), "a job is accepted before it ends");
         self.is_accepted.set(true);
         self.ended.notify_all();
     }

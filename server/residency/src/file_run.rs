@@ -213,6 +213,7 @@ impl ResidencyService {
     /// Checks for out-of-band changes and logs the start of the sync session. Returns `None` if
     /// nothing is left to sync.
     async fn begin_session(&self, job: &Rc<FileJob>) -> Result<Option<Session>, Failure> {
+        assert!(job.started.get(), "a sync session begins only in its job's turn");
         let process = self.process();
         self.retry_while_busy(job, async || {
             let _lock = self.files.lock(job.fid).await;

@@ -221,6 +221,7 @@ impl ResidencyService {
             used += got;
             filled.push(buffer.freeze());
         }
+        assert!(used <= len, "a prestaged group stays within its range");
         if used == 0 {
             return Ok(0);
         }

@@ -74,7 +74,8 @@ impl ResidencyService {
         else {
             return Ok(());
         };
-        waiting.borrow_mut().insert(job.fid);
+        let is_first = waiting.borrow_mut().insert(job.fid);
+        assert!(is_first, "one sync of a file runs at a time");
         began.notify_all();
         let published =
             unless_cancelled(job, trees.clone().publish_file(self.bfs_handle(&record))).await;

@@ -83,6 +83,10 @@ impl OperationQueue {
 
     /// Puts a job in its file's line, and runs it as its own task.
     pub(super) fn submit(self: &Rc<Self>, runner: &Rc<impl Runner>, job: FileJob) -> Rc<FileJob> {
+        assert!(
+            !job.is_queued.get() || job.is_requested_transfer(),
+            "a file's record lists only requested transfers"
+        );
         let job = Rc::new(job);
         self.add(job.clone());
         if job.is_requested_sync() {
@@ -130,7 +134,8 @@ impl OperationQueue {
         if job.residency == Kind::Sync {
             self.waiting_syncs.borrow_mut().remove(&job.fid);
         }
-        job.started.set(true);
+        let had_started = job.started.replace(true);
+        assert!(!had_started, "an automatic job starts once");
     }
 
     /// Waits until the node may run another requested sync or prestage.
@@ -279,6 +284,7 @@ impl OperationQueue {
         let (index, shards) = (u64::from(shared.shard.index), u64::from(shared.shard.count));
         self.counter.update(|round| round % ((0xFF_FFFF - index) / shards) + 1);
         let count = self.counter.get() * shards + index;
+        assert!(count <= 0xFF_FFFF, "the counter of a job id has 24 bits");
         let node = u64::from(shared.node.0 & 0xFFFF);
         OpId(node << 48 | (shared.incarnation.0 & 0x7F_FFFF) << 24 | count)
     }
@@ -321,6 +327,8 @@ impl OperationQueue {
     /// Marks a job as finished, including its cleanup, and expires old jobs. An automatic job is
     /// removed at once, so that it does not displace the results of users.
     fn finished(&self, job: &FileJob, now: Instant) {
+        assert!(job.has_ended(), "a finished job has a result");
+        assert!(self.unfinished.get() > 0, "each unfinished job is counted");
         self.unfinished.update(|count| count - 1);
         if job.is_automatic() {
             return self.remove(job.op);

@@ -138,6 +138,13 @@ impl RegionJobs {
     }
 
     pub(super) fn end(&self, rt: &Rt, job: &Rc<RegionJob>, result: JobResult) {
+        assert!(job.result.borrow().is_none(), "a region job ends once");
+        let is_listed = self
+            .jobs
+            .borrow()
+            .get(&job.request.key())
+            .is_some_and(|listed| Rc::ptr_eq(listed, job));
+        assert!(is_listed, "a retry finds a running region job");
         let evict = |key| drop(self.jobs.borrow_mut().remove(&key));
         match result {
             Ok(_) => {

@@ -172,6 +172,7 @@ impl ResidencyService {
             expires_at: repeat_at + rt.now().since(began) + GROUP_LIFETIME_MIN,
         });
         census.ended.update(|count| count + 1);
+        assert_eq!(census.ended(), census.begun(), "one count of the groups runs at a time");
         census.changed.notify_all();
     }
 

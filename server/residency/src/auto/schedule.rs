@@ -111,7 +111,8 @@ impl Schedule {
 
     fn remove(&self, key: HoldKey) -> Option<Hold> {
         let hold = self.holds.borrow_mut().remove(&key)?;
-        self.deadlines.borrow_mut().remove(&(hold.until, key));
+        let had_deadline = self.deadlines.borrow_mut().remove(&(hold.until, key));
+        assert!(had_deadline, "each hold has a deadline");
         Some(hold)
     }
 }
@@ -208,6 +209,7 @@ impl ResidencyService {
             if let Some(target) = target {
                 target.in_flight[work as usize].update(|in_flight| in_flight.minus(volume));
             }
+            assert!(lane.regions_in_flight.get() > 0, "each region in flight is counted");
             lane.regions_in_flight.update(|count| count - 1);
             let has_moved = result.as_ref().is_ok_and(|reply: &AutoReply| reply.bytes > 0);
             this.end_region(&partition, id, work, result);
