@@ -6,28 +6,39 @@ use bb_cluster::{Annex, Command, CommandResult};
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::meta::{GetMapReply, decode};
 use bb_proto::{Code, Failure, Kind};
+use bb_runtime::boxed;
+use futures_util::future::LocalBoxFuture;
 use prost::Message;
 
 use super::{Membership, ViewChange};
 
 impl Membership {
     /// Applies a command for trees or rules. Afterwards this node's annex shows its effect.
-    pub async fn change_annex(self: &Rc<Self>, command: &Command) -> Result<(), Failure> {
-        self.check_annex_command(command).await.map_err(|failure| match failure.kind() {
-            Code::Invalid => Failure::errno(libc::EOPNOTSUPP, failure.detail),
-            _ => failure,
-        })?;
-        let rejection = self.apply_and_fetch(command).await?.rejection;
-        if rejection.is_empty() { Ok(()) } else { Err(Failure::errno(libc::EINVAL, rejection)) }
+    #[inline(never)]
+    pub fn change_annex<'a>(
+        self: &'a Rc<Self>,
+        command: &'a Command,
+    ) -> LocalBoxFuture<'a, Result<(), Failure>> {
+        boxed(|| async move {
+            self.check_annex_command(command).await.map_err(|failure| match failure.kind() {
+                Code::Invalid => Failure::errno(libc::EOPNOTSUPP, failure.detail),
+                _ => failure,
+            })?;
+            let rejection = self.apply_and_fetch(command).await?.rejection;
+            if rejection.is_empty() { Ok(()) } else { Err(Failure::errno(libc::EINVAL, rejection)) }
+        })
     }
 
     /// Fetches all changes of the annex that were committed before the call. An empty command
     /// proves that the leader has not been deposed.
-    pub async fn catch_up(self: &Rc<Self>) -> Result<(), Failure> {
-        if self.shared.map().has_annex() {
-            self.apply_and_fetch(&Command::record(Vec::new())).await?;
-        }
-        Ok(())
+    #[inline(never)]
+    pub fn catch_up(self: &Rc<Self>) -> LocalBoxFuture<'_, Result<(), Failure>> {
+        boxed(|| async move {
+            if self.shared.map().has_annex() {
+                self.apply_and_fetch(&Command::record(Vec::new())).await?;
+            }
+            Ok(())
+        })
     }
 
     async fn apply_and_fetch(self: &Rc<Self>, command: &Command) -> Result<CommandResult, Failure> {

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use bb_cluster::{AnnexChange, Blockers, Command, Event, EventKind};
 use bb_proto::fencing::FencingWait;
+use bb_runtime::boxed;
+use futures_util::future::LocalBoxFuture;
 
 use super::Membership;
 
@@ -20,21 +22,24 @@ const REPORTED_MAX: usize = 8;
 
 impl Membership {
     /// Reports this node's waits for fencing until it stops. The leader also publishes all waits.
-    pub async fn report_blockers(self: Rc<Self>) {
-        let (process, mut rounds_led) = (&self.shared.process_wide, 0);
-        while !self.lifecycle.is_stopped() {
-            self.rt.sleep(ROUND_INTERVAL).await;
-            let mut waits = process.fencing.waits.status(self.rt.now());
-            waits.truncate(REPORTED_MAX);
-            process.observations.update(|own| own.fencing_waits = waits);
-            rounds_led = if self.leading_voter().is_ok() { rounds_led + 1 } else { 0 };
-            if rounds_led >= FIRST_ROUND
-                && let Some(update) = self.blockers_update(rounds_led % ROUNDS_PER_COUNT == 0)
-                && let Err(failure) = self.propose_once(&update).await
-            {
-                tracing::debug!(%failure, "failed to publish the blocking nodes; will retry");
+    #[inline(never)]
+    pub fn report_blockers(self: Rc<Self>) -> LocalBoxFuture<'static, ()> {
+        boxed(|| async move {
+            let (process, mut rounds_led) = (&self.shared.process_wide, 0);
+            while !self.lifecycle.is_stopped() {
+                self.rt.sleep(ROUND_INTERVAL).await;
+                let mut waits = process.fencing.waits.status(self.rt.now());
+                waits.truncate(REPORTED_MAX);
+                process.observations.update(|own| own.fencing_waits = waits);
+                rounds_led = if self.leading_voter().is_ok() { rounds_led + 1 } else { 0 };
+                if rounds_led >= FIRST_ROUND
+                    && let Some(update) = self.blockers_update(rounds_led % ROUNDS_PER_COUNT == 0)
+                    && let Err(failure) = self.propose_once(&update).await
+                {
+                    tracing::debug!(%failure, "failed to publish the blocking nodes; will retry");
+                }
             }
-        }
+        })
     }
 
     fn blockers_update(&self, with_counts: bool) -> Option<Command> {

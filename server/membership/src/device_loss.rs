@@ -9,8 +9,9 @@ use bb_cluster::{ClusterMap, DeviceState, NodeEntry};
 use bb_proto::meta::{NodeStatus, StatusRequest, decode, encode};
 use bb_proto::rebuild::{Risk, RiskReply};
 use bb_proto::{DeviceId, Kind, ServiceClass};
+use bb_runtime::boxed;
 use bb_transport::{Address, Outgoing};
-use futures_util::future::join_all;
+use futures_util::future::{LocalBoxFuture, join_all};
 
 use super::Membership;
 
@@ -32,37 +33,47 @@ pub enum DeviceLoss {
 
 impl Membership {
     /// Judges the loss of `device` together with all other stopped devices.
-    pub async fn judge_device_loss(&self, device: DeviceId) -> DeviceLoss {
-        let map = self.shared.map();
-        let replies = join_all(map.data_nodes().map(|node| self.stopped_devices(&map, node))).await;
-        let Some(by_node) = replies.into_iter().collect::<Option<Vec<_>>>() else {
-            return DeviceLoss::Unknown;
-        };
-        // This also keeps the devices of an empty cluster.
-        if by_node.iter().filter(|devices| !devices.is_empty()).count() > map.parity.max(1) as usize
-        {
-            return DeviceLoss::Widespread;
-        }
-        let mut stopped = by_node.concat();
-        stopped.retain(|other| *other != device.0);
-        let is_alone = stopped.is_empty();
-        stopped.push(device.0);
-        match self.complete_risk(stopped).await {
-            None => DeviceLoss::Unknown,
-            Some(risk) if risk.lost_groups == 0 => DeviceLoss::Harmless,
-            Some(_) if is_alone => DeviceLoss::Harmful,
-            Some(_) => DeviceLoss::Widespread,
-        }
+    #[inline(never)]
+    pub fn judge_device_loss(&self, device: DeviceId) -> LocalBoxFuture<'_, DeviceLoss> {
+        boxed(|| async move {
+            let map = self.shared.map();
+            let replies =
+                join_all(map.data_nodes().map(|node| self.stopped_devices(&map, node))).await;
+            let Some(by_node) = replies.into_iter().collect::<Option<Vec<_>>>() else {
+                return DeviceLoss::Unknown;
+            };
+            // This also keeps the devices of an empty cluster.
+            if by_node.iter().filter(|devices| !devices.is_empty()).count()
+                > map.parity.max(1) as usize
+            {
+                return DeviceLoss::Widespread;
+            }
+            let mut stopped = by_node.concat();
+            stopped.retain(|other| *other != device.0);
+            let is_alone = stopped.is_empty();
+            stopped.push(device.0);
+            match self.complete_risk(stopped).await {
+                None => DeviceLoss::Unknown,
+                Some(risk) if risk.lost_groups == 0 => DeviceLoss::Harmless,
+                Some(_) if is_alone => DeviceLoss::Harmful,
+                Some(_) => DeviceLoss::Widespread,
+            }
+        })
     }
 
     /// The risk of losing `devices`, if all partitions report it under a current map.
-    pub async fn complete_risk(&self, devices: Vec<u32>) -> Option<RiskReply> {
-        let map = self.shared.map();
-        let question = Risk { devices };
-        let replies = join_all(map.data_nodes().map(|node| self.ask_risk(node, &question))).await;
-        let risk =
-            RiskReply::sum(replies.into_iter().flatten().filter(|reply| reply.epoch >= map.epoch));
-        (risk.partitions.len() == map.partitions.len()).then_some(risk)
+    #[inline(never)]
+    pub fn complete_risk(&self, devices: Vec<u32>) -> LocalBoxFuture<'_, Option<RiskReply>> {
+        boxed(|| async move {
+            let map = self.shared.map();
+            let question = Risk { devices };
+            let replies =
+                join_all(map.data_nodes().map(|node| self.ask_risk(node, &question))).await;
+            let risk = RiskReply::sum(
+                replies.into_iter().flatten().filter(|reply| reply.epoch >= map.epoch),
+            );
+            (risk.partitions.len() == map.partitions.len()).then_some(risk)
+        })
     }
 
     /// The devices of `node` that are active in `map` but do not serve, if the node replies.

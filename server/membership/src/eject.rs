@@ -22,9 +22,9 @@ use bb_proto::eject::{DeferredEjection, Eject, EjectReply};
 use bb_proto::meta::{decode, encode};
 use bb_proto::rebuild::{Risk, RiskReply};
 use bb_proto::{Code, Failure, Kind, NodeId, ServiceClass};
-use bb_runtime::Instant;
+use bb_runtime::{Instant, boxed};
 use bb_transport::{Address, CallError, Incoming, Outgoing, Role};
-use futures_util::future::{Either, join_all, select};
+use futures_util::future::{Either, LocalBoxFuture, join_all, select};
 
 use super::raft::voter::Voter;
 use super::{Membership, RETRY_DELAY};
@@ -94,25 +94,33 @@ impl Membership {
     /// # Errors
     /// [`Code::Invalid`] if there is no such node. [`Code::Busy`] if there is no leader, or if the
     /// cluster did not settle; the node may have been ejected, and the call can be repeated.
-    pub async fn eject(self: &Rc<Self>, request: Eject) -> Result<EjectReply, Failure> {
-        let mut deadline = self.rt.now() + LEADER_TIMEOUT;
-        loop {
-            let began = self.rt.now();
-            let result = match self.leader() {
-                Some(leader) if leader != self.shared.node => self.forward(leader, request).await,
-                _ => self.eject_as_leader(request).await,
-            };
-            match result {
-                Err(failure) if failure.kind() == Code::NotLeader => {}
-                result => return result,
+    #[inline(never)]
+    pub fn eject(
+        self: &Rc<Self>,
+        request: Eject,
+    ) -> LocalBoxFuture<'_, Result<EjectReply, Failure>> {
+        boxed(|| async move {
+            let mut deadline = self.rt.now() + LEADER_TIMEOUT;
+            loop {
+                let began = self.rt.now();
+                let result = match self.leader() {
+                    Some(leader) if leader != self.shared.node => {
+                        self.forward(leader, request).await
+                    }
+                    _ => self.eject_as_leader(request).await,
+                };
+                match result {
+                    Err(failure) if failure.kind() == Code::NotLeader => {}
+                    result => return result,
+                }
+                // The time that a former leader has worked on the request does not count.
+                deadline = deadline + self.rt.now().since(began);
+                if self.rt.now() >= deadline {
+                    return Err(Failure::new(Code::Busy, "the cluster has no Raft leader"));
+                }
+                self.rt.sleep(RETRY_DELAY).await;
             }
-            // The time that a former leader has worked on the request does not count.
-            deadline = deadline + self.rt.now().since(began);
-            if self.rt.now() >= deadline {
-                return Err(Failure::new(Code::Busy, "the cluster has no Raft leader"));
-            }
-            self.rt.sleep(RETRY_DELAY).await;
-        }
+        })
     }
 
     /// The overdue nodes that this node, as the leader, does not eject.

@@ -7,6 +7,8 @@ use bb_cluster::{Command, Event, EventKind, EventLog, EventQuery, RebuildWatch};
 use bb_context::event_queue::unix_ms;
 use bb_proto::meta::decode;
 use bb_proto::{Code, Failure, Kind, NodeId};
+use bb_runtime::boxed;
+use futures_util::future::LocalBoxFuture;
 
 use super::Membership;
 use super::raft::voter::Voter;
@@ -22,15 +24,20 @@ impl Membership {
     ///
     /// # Errors
     /// This node is not a voter, and has reached none.
-    pub async fn events(&self, query: EventQuery) -> Result<EventLog, Failure> {
-        if let Some(voter) = self.current_voter() {
-            return Ok(voter.replicated.state().events.select(query));
-        }
-        if query.local {
-            return Err(Failure::new(Code::Busy, "this node is not a Raft voter"));
-        }
-        let voter = self.leader().unwrap_or_else(|| self.random_voter());
-        decode(&self.call_node(voter, Kind::Events, &EventQuery { local: true, ..query }).await?)
+    #[inline(never)]
+    pub fn events(&self, query: EventQuery) -> LocalBoxFuture<'_, Result<EventLog, Failure>> {
+        boxed(|| async move {
+            if let Some(voter) = self.current_voter() {
+                return Ok(voter.replicated.state().events.select(query));
+            }
+            if query.local {
+                return Err(Failure::new(Code::Busy, "this node is not a Raft voter"));
+            }
+            let voter = self.leader().unwrap_or_else(|| self.random_voter());
+            decode(
+                &self.call_node(voter, Kind::Events, &EventQuery { local: true, ..query }).await?,
+            )
+        })
     }
 
     /// Proposes the queued events, once the annex is enabled.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bb_bfs::process_id::ProcessId;
 use bb_bfs::{Bfs, LockOrigin};
 use bb_cluster::{AnnexChange, Command, Event, EventKind, Fence, NodeIncarnation, NodeState};
-use bb_runtime::Instant;
+use bb_runtime::{Instant, boxed};
 use futures_util::future::LocalBoxFuture;
 
 use super::Membership;
@@ -43,26 +43,35 @@ struct Target {
 
 impl Membership {
     /// Fences the processes that are marked down, whenever this node leads.
-    pub async fn fence_down_nodes(self: Rc<Self>, bfs: Rc<dyn Bfs>, command: Option<FenceCommand>) {
-        let (command, mut targets) = (command.map(Rc::new), BTreeMap::<_, Target>::new());
-        while !self.lifecycle.is_stopped() {
-            self.rt.sleep(POLL_INTERVAL).await;
-            let (map, leads) = (self.shared.map(), self.leading_voter().is_ok());
-            let down: Vec<ProcessId> = (map.nodes.iter())
-                .filter(|node| leads && matches!(node.state(), NodeState::Down | NodeState::Left))
-                .map(|node| ProcessId::new(node.id, node.incarnation))
-                .collect();
-            targets.retain(|process, _| down.contains(process));
-            for process in down {
-                let target = targets.entry(process).or_default();
-                if let Some(held_for) = self.watch_lock(&*bfs, process, target).await
-                    && let Some(command) = command.as_ref().filter(|it| held_for >= it.delay)
-                    && self.may_fence(process, command, target).await
-                {
-                    self.rt.spawn(self.clone().fence(bfs.clone(), command.clone(), process));
+    #[inline(never)]
+    pub fn fence_down_nodes(
+        self: Rc<Self>,
+        bfs: Rc<dyn Bfs>,
+        command: Option<FenceCommand>,
+    ) -> LocalBoxFuture<'static, ()> {
+        boxed(|| async move {
+            let (command, mut targets) = (command.map(Rc::new), BTreeMap::<_, Target>::new());
+            while !self.lifecycle.is_stopped() {
+                self.rt.sleep(POLL_INTERVAL).await;
+                let (map, leads) = (self.shared.map(), self.leading_voter().is_ok());
+                let down: Vec<ProcessId> = (map.nodes.iter())
+                    .filter(|node| {
+                        leads && matches!(node.state(), NodeState::Down | NodeState::Left)
+                    })
+                    .map(|node| ProcessId::new(node.id, node.incarnation))
+                    .collect();
+                targets.retain(|process, _| down.contains(process));
+                for process in down {
+                    let target = targets.entry(process).or_default();
+                    if let Some(held_for) = self.watch_lock(&*bfs, process, target).await
+                        && let Some(command) = command.as_ref().filter(|it| held_for >= it.delay)
+                        && self.may_fence(process, command, target).await
+                    {
+                        self.rt.spawn(self.clone().fence(bfs.clone(), command.clone(), process));
+                    }
                 }
             }
-        }
+        })
     }
 
     /// If the process holds its lock, leaves a down notice and returns how long that has been so.
@@ -176,12 +185,17 @@ impl Membership {
     }
 
     /// Restarts this process if the cluster has marked it down, but cannot reach it to say so.
-    pub async fn exit_on_down_notice(self: Rc<Self>, bfs: Rc<dyn Bfs>) {
-        let shared = &self.shared;
-        let has_lease = || shared.lease.is_valid(shared.map().epoch);
-        bb_bfs::fencing::down_notice(&self.rt, &*bfs, shared.process(), has_lease).await;
-        if self.is_running() {
-            self.request_exit("the cluster has marked this node down, and cannot reach it".into());
-        }
+    #[inline(never)]
+    pub fn exit_on_down_notice(self: Rc<Self>, bfs: Rc<dyn Bfs>) -> LocalBoxFuture<'static, ()> {
+        boxed(|| async move {
+            let shared = &self.shared;
+            let has_lease = || shared.lease.is_valid(shared.map().epoch);
+            bb_bfs::fencing::down_notice(&self.rt, &*bfs, shared.process(), has_lease).await;
+            if self.is_running() {
+                self.request_exit(
+                    "the cluster has marked this node down, and cannot reach it".into(),
+                );
+            }
+        })
     }
 }

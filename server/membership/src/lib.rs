@@ -27,6 +27,9 @@
 //! | `shards` | the interface to the shards of this node |
 //!
 //! `docs/internals/replication.md` is the specification.
+//!
+//! Large futures that other crates await are boxed in non-generic `#[inline(never)]` functions. An
+//! `async fn` would be compiled, with all that it awaits, in each crate that polls it.
 
 mod admin;
 mod annex;

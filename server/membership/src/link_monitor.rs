@@ -10,6 +10,8 @@ use bb_cluster::{NodeEntry, NodeState, PROBE_WINDOW, monitors_of, probe_interval
 use bb_context::Context;
 use bb_proto::NodeId;
 use bb_proto::observations::{BROKEN_LINKS_MAX, BrokenLink, LinkFault};
+use bb_runtime::boxed;
+use futures_util::future::LocalBoxFuture;
 
 use super::Membership;
 
@@ -23,16 +25,19 @@ const FAILURES_TO_REPORT: usize = 3;
 const PROBES_MIN: u32 = 3;
 
 /// Passes the peers that do not reply to this shard on to the link monitor.
-pub async fn sample_unresponsive_peers(ctx: Context) {
-    loop {
-        ctx.rt.sleep(SAMPLE_INTERVAL).await;
-        for address in ctx.caller.sample_unresponsive() {
-            let map = ctx.shared.map();
-            for node in map.nodes.iter().filter(|node| node.address == *address.0) {
-                ctx.shared.process_wide.observations.request_probe(node.node_id());
+#[inline(never)]
+pub fn sample_unresponsive_peers(ctx: Context) -> LocalBoxFuture<'static, ()> {
+    boxed(|| async move {
+        loop {
+            ctx.rt.sleep(SAMPLE_INTERVAL).await;
+            for address in ctx.caller.sample_unresponsive() {
+                let map = ctx.shared.map();
+                for node in map.nodes.iter().filter(|node| node.address == *address.0) {
+                    ctx.shared.process_wide.observations.request_probe(node.node_id());
+                }
             }
         }
-    }
+    })
 }
 
 /// The moving average of how late the reactor's timers fire.

@@ -10,7 +10,8 @@ use bb_commitlog::{Class, Log, LogError};
 use bb_context::Stream;
 use bb_pgio::ChunkSize;
 use bb_proto::{Incarnation, NodeId, Tick};
-use bb_runtime::Rt;
+use bb_runtime::{Rt, boxed};
+use futures_util::future::LocalBoxFuture;
 use prost::Message;
 
 /// Minimum time between two writes of the map. It bounds the log space that a burst of changes uses.
@@ -186,18 +187,24 @@ impl LocalStore {
     ///
     /// # Errors
     /// If the log fails.
-    pub async fn begin_incarnation(&self, incarnation: Incarnation) -> Result<(), LogError> {
-        assert!(incarnation.0 > self.state.borrow().incarnation, "incarnations only increase");
-        let record = LocalRecord {
-            version: self.state.borrow().version(),
-            incarnation: Some(incarnation.0),
-            ..LocalRecord::default()
-        };
-        let bytes = record.encode_to_vec();
-        let mut reservation = self.log.admit(Class::Start, bytes.len()).await?;
-        self.log.append(Stream::Node.id(), &mut reservation, &bytes)?.durable.await?;
-        self.state.borrow_mut().incarnation = incarnation.0;
-        Ok(())
+    #[inline(never)]
+    pub fn begin_incarnation(
+        &self,
+        incarnation: Incarnation,
+    ) -> LocalBoxFuture<'_, Result<(), LogError>> {
+        boxed(|| async move {
+            assert!(incarnation.0 > self.state.borrow().incarnation, "incarnations only increase");
+            let record = LocalRecord {
+                version: self.state.borrow().version(),
+                incarnation: Some(incarnation.0),
+                ..LocalRecord::default()
+            };
+            let bytes = record.encode_to_vec();
+            let mut reservation = self.log.admit(Class::Start, bytes.len()).await?;
+            self.log.append(Stream::Node.id(), &mut reservation, &bytes)?.durable.await?;
+            self.state.borrow_mut().incarnation = incarnation.0;
+            Ok(())
+        })
     }
 
     /// The last map that was persisted, without the changes that start-up makes to its copy.

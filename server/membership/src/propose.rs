@@ -10,7 +10,9 @@ use bb_mutants::Mutant;
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::meta::{decode, encode};
 use bb_proto::{Code, DeviceId, Failure, Kind, NodeId, ServiceClass};
+use bb_runtime::boxed;
 use bb_transport::{CallError, Outgoing};
+use futures_util::future::LocalBoxFuture;
 use prost::Message;
 
 use super::raft::voter::Voter;
@@ -190,23 +192,39 @@ impl Membership {
 
     /// Retries a proposal until it is applied or rejected, and then tries to fetch the new map.
     pub async fn change_map(self: &Rc<Self>, change: impl Into<Command>) -> CommandResult {
-        let executed = self.propose(change).await;
-        self.update_map().await;
-        executed
+        self.propose_command_and_fetch(change.into()).await
+    }
+
+    #[inline(never)]
+    fn propose_command_and_fetch(
+        self: &Rc<Self>,
+        command: Command,
+    ) -> LocalBoxFuture<'_, CommandResult> {
+        boxed(|| async move {
+            let executed = self.propose(command).await;
+            self.update_map().await;
+            executed
+        })
     }
 
     /// Tries once to fetch the leader's map.
-    pub async fn update_map(self: &Rc<Self>) {
-        self.fetch_map(None).await;
+    #[inline(never)]
+    pub fn update_map(self: &Rc<Self>) -> LocalBoxFuture<'_, ()> {
+        boxed(|| async move {
+            self.fetch_map(None).await;
+        })
     }
 
     /// Marks a device of this node as permanently failed in the map.
-    pub async fn mark_device_failed(self: &Rc<Self>, device: DeviceId) {
-        let incarnation = self.shared.map().device_incarnation(device).0;
-        let name = DeviceIncarnation { device: device.0, incarnation };
-        let executed = self.propose(Change::DeviceFailed(name)).await;
-        tracing::warn!(%device, outcome = outcome(&executed), "marked the device as failed in the cluster map");
-        self.fetch_map(None).await;
+    #[inline(never)]
+    pub fn mark_device_failed(self: &Rc<Self>, device: DeviceId) -> LocalBoxFuture<'_, ()> {
+        boxed(|| async move {
+            let incarnation = self.shared.map().device_incarnation(device).0;
+            let name = DeviceIncarnation { device: device.0, incarnation };
+            let executed = self.propose(Change::DeviceFailed(name)).await;
+            tracing::warn!(%device, outcome = outcome(&executed), "marked the device as failed in the cluster map");
+            self.fetch_map(None).await;
+        })
     }
 
     /// Retries a proposal until it is applied or rejected, and fetches the resulting map.

@@ -10,7 +10,9 @@ use bb_proto::cluster::{
 };
 use bb_proto::meta::{Done, GetMap, GetMapReply, decode, encode};
 use bb_proto::{Code, Failure, Kind, NodeId};
+use bb_runtime::boxed;
 use bb_transport::{Incoming, Response};
+use futures_util::future::LocalBoxFuture;
 
 use super::raft::voter::Voter;
 use super::{Membership, ViewChange};
@@ -20,42 +22,48 @@ impl Membership {
     ///
     /// # Errors
     /// The handler's failure.
-    pub async fn handle(self: &Rc<Self>, request: Incoming) -> Result<Response, Failure> {
-        let body = request.body.as_slice();
-        let reply = match request.header.kind {
-            Kind::GetMap => encode(&self.get_map(decode(body)?)),
-            Kind::Events => encode(&self.events(decode(body)?).await?),
-            Kind::AdminPropose => encode(&self.handle_admin_propose(&request).await?),
-            Kind::Eject => encode(&self.handle_eject(&request).await?),
-            Kind::Raft => {
-                self.handle_raft(&decode(body)?)?;
-                encode(&Done {})
-            }
-            Kind::Propose => encode(&self.handle_propose(decode(body)?).await?),
-            Kind::Lease => encode(&self.grant_lease(decode::<LeaseRequest>(body)?).await?),
-            Kind::Heartbeat => {
-                self.handle_heartbeat(decode(body)?)?;
-                encode(&Done {})
-            }
-            Kind::Suspect => {
-                self.handle_suspect(&decode::<Suspect>(body)?)?;
-                encode(&Done {})
-            }
-            Kind::Report => {
-                self.handle_report(decode(body)?).await?;
-                encode(&Done {})
-            }
-            Kind::Filled => {
-                self.handle_backfilled(decode::<Filled>(body)?.replicas)?;
-                encode(&Done {})
-            }
-            Kind::HandOver => {
-                self.handle_handover(&decode(body)?)?;
-                encode(&Done {})
-            }
-            kind => return Err(Failure::unhandled(kind)),
-        };
-        Ok(Response::body(reply))
+    #[inline(never)]
+    pub fn handle(
+        self: &Rc<Self>,
+        request: Incoming,
+    ) -> LocalBoxFuture<'_, Result<Response, Failure>> {
+        boxed(|| async move {
+            let body = request.body.as_slice();
+            let reply = match request.header.kind {
+                Kind::GetMap => encode(&self.get_map(decode(body)?)),
+                Kind::Events => encode(&self.events(decode(body)?).await?),
+                Kind::AdminPropose => encode(&self.handle_admin_propose(&request).await?),
+                Kind::Eject => encode(&self.handle_eject(&request).await?),
+                Kind::Raft => {
+                    self.handle_raft(&decode(body)?)?;
+                    encode(&Done {})
+                }
+                Kind::Propose => encode(&self.handle_propose(decode(body)?).await?),
+                Kind::Lease => encode(&self.grant_lease(decode::<LeaseRequest>(body)?).await?),
+                Kind::Heartbeat => {
+                    self.handle_heartbeat(decode(body)?)?;
+                    encode(&Done {})
+                }
+                Kind::Suspect => {
+                    self.handle_suspect(&decode::<Suspect>(body)?)?;
+                    encode(&Done {})
+                }
+                Kind::Report => {
+                    self.handle_report(decode(body)?).await?;
+                    encode(&Done {})
+                }
+                Kind::Filled => {
+                    self.handle_backfilled(decode::<Filled>(body)?.replicas)?;
+                    encode(&Done {})
+                }
+                Kind::HandOver => {
+                    self.handle_handover(&decode(body)?)?;
+                    encode(&Done {})
+                }
+                kind => return Err(Failure::unhandled(kind)),
+            };
+            Ok(Response::body(reply))
+        })
     }
 
     fn get_map(self: &Rc<Self>, request: GetMap) -> GetMapReply {

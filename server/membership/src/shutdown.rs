@@ -12,7 +12,8 @@ use bb_cluster::{
 };
 use bb_mutants::Mutant;
 use bb_proto::PartitionId;
-use futures_util::future::FutureExt;
+use bb_runtime::boxed;
+use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::{Membership, RETRY_DELAY};
@@ -26,24 +27,27 @@ const CHANGES_PER_COMMAND: usize = 1024;
 
 impl Membership {
     /// Hands this process's roles over to other nodes as far as possible, within five seconds.
-    pub async fn shut_down_gracefully(self: &Rc<Self>) {
-        if !self.lifecycle.has_joined()
-            || self.lifecycle.exit_reason().is_some()
-            || !self.has_active_peer()
-        {
-            return;
-        }
-        let began = self.rt.now();
-        let given = self.rt.timeout(HANDOVER_TIMEOUT, self.hand_over_all()).await;
-        let lead = self.rt.timeout(MAP_UPDATE_TIMEOUT, self.transfer_leadership()).await;
-        let down = self.rt.timeout(MAP_UPDATE_TIMEOUT, self.mark_self_down()).await;
-        tracing::info!(
-            handover_finished = given.is_ok(),
-            leadership_released = lead.is_ok(),
-            down_proposed = down.is_ok(),
-            elapsed_ms = u64::try_from(self.rt.now().since(began).as_millis()).unwrap_or(0),
-            "handed over partitions and Raft leadership before shutdown"
-        );
+    #[inline(never)]
+    pub fn shut_down_gracefully(self: &Rc<Self>) -> LocalBoxFuture<'_, ()> {
+        boxed(|| async move {
+            if !self.lifecycle.has_joined()
+                || self.lifecycle.exit_reason().is_some()
+                || !self.has_active_peer()
+            {
+                return;
+            }
+            let began = self.rt.now();
+            let given = self.rt.timeout(HANDOVER_TIMEOUT, self.hand_over_all()).await;
+            let lead = self.rt.timeout(MAP_UPDATE_TIMEOUT, self.transfer_leadership()).await;
+            let down = self.rt.timeout(MAP_UPDATE_TIMEOUT, self.mark_self_down()).await;
+            tracing::info!(
+                handover_finished = given.is_ok(),
+                leadership_released = lead.is_ok(),
+                down_proposed = down.is_ok(),
+                elapsed_ms = u64::try_from(self.rt.now().since(began).as_millis()).unwrap_or(0),
+                "handed over partitions and Raft leadership before shutdown"
+            );
+        })
     }
 
     /// Whether another node is active.

@@ -10,7 +10,8 @@ use bb_commitlog::{Log, LogError};
 use bb_consensus::{Consensus, CreateError, Role, Settings, StartError, StopReason, VoterNumber};
 use bb_context::Stream;
 use bb_proto::NodeId;
-use bb_runtime::Rt;
+use bb_runtime::{Rt, boxed};
+use futures_util::future::LocalBoxFuture;
 
 use super::network::{AddressOverrides, RaftNetwork};
 use super::state_machine::{MapStateMachine, ReplicatedState};
@@ -57,13 +58,14 @@ pub(crate) struct Voter {
 ///
 /// # Errors
 /// [`VoterError`].
-pub async fn create_raft_group(
-    rt: &Rt,
-    log: &Rc<Log>,
+#[inline(never)]
+pub fn create_raft_group<'a>(
+    rt: &'a Rt,
+    log: &'a Rc<Log>,
     number: u64,
     state: ClusterState,
-) -> Result<(), VoterError> {
-    found_raft_group(rt, log, number, 1, state).await.map(drop)
+) -> LocalBoxFuture<'a, Result<(), VoterError>> {
+    boxed(|| async move { found_raft_group(rt, log, number, 1, state).await.map(drop) })
 }
 
 /// Replaces the Raft stream with a new group of one voter, and returns the stream's contents.

@@ -10,8 +10,9 @@ use bb_context::event_queue::unix_ms;
 use bb_proto::meta::{decode, encode};
 use bb_proto::quorum::{QuorumSurvey, RestorePlan, RestoreQuorum};
 use bb_proto::{BODY_BYTES_MAX, Code, Failure, Kind, NodeId, ServiceClass};
+use bb_runtime::boxed;
 use bb_transport::{Address, Incoming, Outgoing, Response};
-use futures_util::future::join_all;
+use futures_util::future::{LocalBoxFuture, join_all};
 
 use super::record;
 use crate::Membership;
@@ -27,16 +28,19 @@ impl Membership {
     ///
     /// # Errors
     /// [`Code::Busy`] if the obstacle passes by itself, otherwise the reason for the refusal.
-    pub async fn handle_restore(
-        &self,
-        bfs: &dyn Bfs,
+    #[inline(never)]
+    pub fn handle_restore<'a>(
+        &'a self,
+        bfs: &'a dyn Bfs,
         request: Incoming,
-    ) -> Result<Response, Failure> {
-        Ok(Response::body(match request.header.kind {
-            Kind::QuorumSurvey => encode(&self.own_survey().await),
-            Kind::RestoreQuorum => encode(&self.restore(bfs, &decode(&request.body)?).await?),
-            kind => return Err(Failure::unhandled(kind)),
-        }))
+    ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
+        boxed(|| async move {
+            Ok(Response::body(match request.header.kind {
+                Kind::QuorumSurvey => encode(&self.own_survey().await),
+                Kind::RestoreQuorum => encode(&self.restore(bfs, &decode(&request.body)?).await?),
+                kind => return Err(Failure::unhandled(kind)),
+            }))
+        })
     }
 
     async fn restore(&self, bfs: &dyn Bfs, wanted: &RestoreQuorum) -> Result<RestorePlan, Failure> {
