@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use bb_context::Shared;
 use bb_proto::{Code, Failure, Kind, ServiceClass};
-use bb_runtime::{Backoff, Rt};
+use bb_runtime::{Backoff, Rt, boxed};
 use bb_transport::{Address, CallError, Caller, Outgoing};
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt};
 
 /// Timeout of one attempt.
@@ -37,48 +38,54 @@ struct PrimaryProcess {
 ///
 /// # Errors
 /// [`Code::Busy`] if a node does not reply within the retry timeout, or the first permanent error.
-pub async fn broadcast(
-    rt: &Rt,
-    caller: &dyn Caller,
-    shared: &Shared,
+#[inline(never)]
+pub fn broadcast<'a>(
+    rt: &'a Rt,
+    caller: &'a dyn Caller,
+    shared: &'a Shared,
     kind: Kind,
     body: Vec<u8>,
-) -> Result<(), Failure> {
-    let deadline = rt.now() + RETRY_TIMEOUT;
-    let mut acknowledged: BTreeSet<(u32, u64)> = BTreeSet::new();
-    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-    loop {
-        let mut remaining = primaries(shared);
-        remaining.retain(|process| !acknowledged.contains(&(process.node, process.incarnation)));
-        if remaining.is_empty() {
-            return Ok(());
-        }
-        let calls = remaining.iter().map(|process| {
-            let request = Outgoing::new(kind, ServiceClass::Client, ATTEMPT_TIMEOUT, body.clone());
-            let call = caller.call(&process.address, request.to(WHOLE_NODE, 0));
-            async move { ((process.node, process.incarnation), call.await) }
-        });
-        let replies: Vec<_> = stream::iter(calls).buffer_unordered(NODES_IN_FLIGHT).collect().await;
-        let mut last_error = None;
-        for (process, reply) in replies {
-            match reply {
-                Ok(_) => {
-                    acknowledged.insert(process);
-                }
-                Err(CallError::Refused(failure, _))
-                    if !matches!(failure.kind(), Code::Busy | Code::Fenced) =>
-                {
-                    return Err(failure);
-                }
-                Err(error) => last_error = Some((process.0, error)),
+) -> LocalBoxFuture<'a, Result<(), Failure>> {
+    boxed(|| async move {
+        let deadline = rt.now() + RETRY_TIMEOUT;
+        let mut acknowledged: BTreeSet<(u32, u64)> = BTreeSet::new();
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        loop {
+            let mut remaining = primaries(shared);
+            remaining
+                .retain(|process| !acknowledged.contains(&(process.node, process.incarnation)));
+            if remaining.is_empty() {
+                return Ok(());
             }
+            let calls = remaining.iter().map(|process| {
+                let request =
+                    Outgoing::new(kind, ServiceClass::Client, ATTEMPT_TIMEOUT, body.clone());
+                let call = caller.call(&process.address, request.to(WHOLE_NODE, 0));
+                async move { ((process.node, process.incarnation), call.await) }
+            });
+            let replies: Vec<_> =
+                stream::iter(calls).buffer_unordered(NODES_IN_FLIGHT).collect().await;
+            let mut last_error = None;
+            for (process, reply) in replies {
+                match reply {
+                    Ok(_) => {
+                        acknowledged.insert(process);
+                    }
+                    Err(CallError::Refused(failure, _))
+                        if !matches!(failure.kind(), Code::Busy | Code::Fenced) =>
+                    {
+                        return Err(failure);
+                    }
+                    Err(error) => last_error = Some((process.0, error)),
+                }
+            }
+            let Some((node, error)) = last_error else { continue };
+            if rt.now() + backoff.after(0) > deadline {
+                return Err(Failure::new(Code::Busy, format!("node {node}: {error}")));
+            }
+            rt.sleep(backoff.pause()).await;
         }
-        let Some((node, error)) = last_error else { continue };
-        if rt.now() + backoff.after(0) > deadline {
-            return Err(Failure::new(Code::Busy, format!("node {node}: {error}")));
-        }
-        rt.sleep(backoff.pause()).await;
-    }
+    })
 }
 
 fn primaries(shared: &Shared) -> Vec<PrimaryProcess> {

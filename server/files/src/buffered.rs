@@ -14,7 +14,9 @@ use bb_partition::file::FileRecord;
 use bb_proto::buffered::{BufferedList, BufferedListReply};
 use bb_proto::meta::{Credentials, decode, encode};
 use bb_proto::{Failure, Fid};
+use bb_runtime::boxed;
 use bb_transport::{Incoming, Response};
+use futures_util::future::LocalBoxFuture;
 
 use super::context::to_failure;
 use super::{FileService, fid_of};
@@ -46,47 +48,51 @@ impl FileService {
     ///
     /// # Errors
     /// The error of the directory's lookup, or a failure of the BFS or of a region's partition.
-    pub async fn list_buffered(
+    #[inline(never)]
+    pub fn list_buffered(
         &self,
         partition: Rc<Partition>,
         request: Incoming,
-    ) -> Result<Response, Failure> {
-        let BufferedList { credentials, directory, after } = decode(&request.body)?;
-        let caller = effective_credentials(&self.ctx.shared, credentials, &request.peer).await?;
-        // A NUL byte would make the path start at a handle that the caller was never issued.
-        if !directory.starts_with(b"/") || directory.contains(&0) {
-            return Err(Failure::errno(libc::EINVAL, "the directory's path is not absolute"));
-        }
-        let (mut reply, mut files) = (BufferedListReply::default(), Vec::new());
-        {
-            let state = partition.state();
-            let page = state.files.iter_after(after.map(Fid::from)).take(PAGE_FILES);
-            for (count, (fid, record)) in (1..).zip(page) {
-                reply.next = (count == PAGE_FILES).then(|| fid.into());
-                files.extend(may_be_listed(record).then(|| (fid, record.clone())));
+    ) -> LocalBoxFuture<'_, Result<Response, Failure>> {
+        boxed(|| async move {
+            let BufferedList { credentials, directory, after } = decode(&request.body)?;
+            let caller =
+                effective_credentials(&self.ctx.shared, credentials, &request.peer).await?;
+            // A NUL byte would make the path start at a handle that the caller was never issued.
+            if !directory.starts_with(b"/") || directory.contains(&0) {
+                return Err(Failure::errno(libc::EINVAL, "the directory's path is not absolute"));
             }
-        }
-        // Most partitions of a small buffer then need no call to the BFS.
-        if files.is_empty() {
-            return Ok(Response::body(encode(&reply)));
-        }
-        let failed = |error| to_failure(&error);
-        let mut view = View::new(&*self.ctx.bfs, caller, &directory).await.map_err(failed)?;
-        for (fid, record) in files {
-            let Names { path, has_others } = self.names_of(&record).await.map_err(failed)?;
-            let shown = match path {
-                Some(path) => view.relative_path(fid, &path).await.map_err(failed)?,
-                None => None,
-            };
-            if shown.is_some() || has_others {
-                let bytes = self.count(fid, &record).await?;
-                if bytes.dirty + bytes.pending + bytes.clean > 0 {
-                    reply.paths.extend(shown);
-                    reply.is_incomplete |= has_others;
+            let (mut reply, mut files) = (BufferedListReply::default(), Vec::new());
+            {
+                let state = partition.state();
+                let page = state.files.iter_after(after.map(Fid::from)).take(PAGE_FILES);
+                for (count, (fid, record)) in (1..).zip(page) {
+                    reply.next = (count == PAGE_FILES).then(|| fid.into());
+                    files.extend(may_be_listed(record).then(|| (fid, record.clone())));
                 }
             }
-        }
-        Ok(Response::body(encode(&reply)))
+            // Most partitions of a small buffer then need no call to the BFS.
+            if files.is_empty() {
+                return Ok(Response::body(encode(&reply)));
+            }
+            let failed = |error| to_failure(&error);
+            let mut view = View::new(&*self.ctx.bfs, caller, &directory).await.map_err(failed)?;
+            for (fid, record) in files {
+                let Names { path, has_others } = self.names_of(&record).await.map_err(failed)?;
+                let shown = match path {
+                    Some(path) => view.relative_path(fid, &path).await.map_err(failed)?,
+                    None => None,
+                };
+                if shown.is_some() || has_others {
+                    let bytes = self.count(fid, &record).await?;
+                    if bytes.dirty + bytes.pending + bytes.clean > 0 {
+                        reply.paths.extend(shown);
+                        reply.is_incomplete |= has_others;
+                    }
+                }
+            }
+            Ok(Response::body(encode(&reply)))
+        })
     }
 
     async fn names_of(&self, record: &FileRecord) -> Result<Names, BfsError> {

@@ -15,9 +15,9 @@ use bb_proto::lease::{
 use bb_proto::meta::{BfsHandle, Credentials, FileSize, FileTruncate, PFid, decode};
 use bb_proto::write_back::synthetic;
 use bb_proto::{Capability, Code, Commit, Failure, Fid, Kind, Rights};
-use bb_runtime::Instant;
+use bb_runtime::{Instant, boxed};
 use bb_transport::{Incoming, Role};
-use futures_util::future::{select, try_join_all};
+use futures_util::future::{LocalBoxFuture, select, try_join_all};
 
 use super::{FileContext, FileService, fid_of};
 
@@ -58,10 +58,16 @@ impl FileContext {
 
     /// Finds a path of a file. The kernel may report one from before another node's rename, so a
     /// lookup must confirm it.
-    pub async fn locate(&self, file: &BfsHandle) -> Option<(Vec<u8>, FoundFile)> {
-        let path = self.bfs.path_of(file).await.ok()??;
-        let found = self.bfs.lookup(&Credentials::default(), &path, true).await.ok()?;
-        (found.bfs_handle == *file).then_some((path, found))
+    #[inline(never)]
+    pub fn locate<'a>(
+        &'a self,
+        file: &'a BfsHandle,
+    ) -> LocalBoxFuture<'a, Option<(Vec<u8>, FoundFile)>> {
+        boxed(|| async move {
+            let path = self.bfs.path_of(file).await.ok()??;
+            let found = self.bfs.lookup(&Credentials::default(), &path, true).await.ok()?;
+            (found.bfs_handle == *file).then_some((path, found))
+        })
     }
 
     /// The trees that may have cached a file of any type.
@@ -83,10 +89,13 @@ impl FileContext {
     }
 
     /// Asks a regular file's partition whether the file may be cached.
-    pub async fn is_cacheable(&self, fid: Fid) -> Result<bool, Failure> {
-        let reply: FileCacheable =
-            self.call_file(Kind::FileCacheable, fid, &PFid::from(fid)).await?;
-        Ok(reply.is_cacheable)
+    #[inline(never)]
+    pub fn is_cacheable(&self, fid: Fid) -> LocalBoxFuture<'_, Result<bool, Failure>> {
+        boxed(|| async move {
+            let reply: FileCacheable =
+                self.call_file(Kind::FileCacheable, fid, &PFid::from(fid)).await?;
+            Ok(reply.is_cacheable)
+        })
     }
 
     /// Runs a change of one file's attributes or contents.
@@ -112,7 +121,15 @@ impl FileContext {
         if !self.has_trees() {
             return Ok(());
         }
-        Box::pin(self.change_file(file, async { Ok(()) })).await
+        self.recall_cached_file(file).await
+    }
+
+    #[inline(never)]
+    fn recall_cached_file<'a>(
+        &'a self,
+        file: &'a BfsHandle,
+    ) -> LocalBoxFuture<'a, Result<(), Failure>> {
+        boxed(|| async move { self.change_file(file, async { Ok(()) }).await })
     }
 
     /// Recalls a key that only the cache `holder` can have, and that it never gets again.
@@ -123,10 +140,13 @@ impl FileContext {
     }
 
     /// Empties all caches of a tree.
-    pub async fn recall_tree(&self, tree: u64) -> Result<(), Failure> {
-        let mut affected = Affected::default();
-        affected.add(&[tree], EVERYTHING);
-        self.hold(affected, async { Ok(()) }).await
+    #[inline(never)]
+    pub fn recall_tree(&self, tree: u64) -> LocalBoxFuture<'_, Result<(), Failure>> {
+        boxed(|| async move {
+            let mut affected = Affected::default();
+            affected.add(&[tree], EVERYTHING);
+            self.hold(affected, async { Ok(()) }).await
+        })
     }
 
     /// Runs `change` while no cache has the affected keys. After `Busy`, it may have taken effect.
@@ -176,23 +196,36 @@ impl FileContext {
     }
 
     /// Returns the time until which all owners hold the keys.
-    async fn acquire(&self, requests: &[Change]) -> Result<Instant, Failure> {
-        let deadline = self.rt.now() + RECALL_TIMEOUT;
-        while self.rt.now() < deadline {
-            let sent_at = self.rt.now();
-            let replies = try_join_all(requests.iter().map(|one| self.send_change(one))).await?;
-            let held_ms = replies.iter().map(|reply| reply.held_ms).min().unwrap_or(0);
-            let until = sent_at + Duration::from_millis(held_ms.into());
-            if self.rt.now() < until {
-                return Ok(until);
+    #[inline(never)]
+    fn acquire<'a>(
+        &'a self,
+        requests: &'a [Change],
+    ) -> LocalBoxFuture<'a, Result<Instant, Failure>> {
+        boxed(|| async move {
+            let deadline = self.rt.now() + RECALL_TIMEOUT;
+            while self.rt.now() < deadline {
+                let sent_at = self.rt.now();
+                let replies =
+                    try_join_all(requests.iter().map(|one| self.send_change(one))).await?;
+                let held_ms = replies.iter().map(|reply| reply.held_ms).min().unwrap_or(0);
+                let until = sent_at + Duration::from_millis(held_ms.into());
+                if self.rt.now() < until {
+                    return Ok(until);
+                }
             }
-        }
-        Err(Failure::new(Code::Busy, "waiting for another change in a cached tree"))
+            Err(Failure::new(Code::Busy, "waiting for another change in a cached tree"))
+        })
     }
 
-    async fn send_change(&self, request: &Change) -> Result<ChangeReply, Failure> {
-        let owner = owner_of(request.tree, self.shared.map().partition_count());
-        self.call(Kind::TreeChange, owner, request).await
+    #[inline(never)]
+    fn send_change<'a>(
+        &'a self,
+        request: &'a Change,
+    ) -> LocalBoxFuture<'a, Result<ChangeReply, Failure>> {
+        boxed(|| async move {
+            let owner = owner_of(request.tree, self.shared.map().partition_count());
+            self.call(Kind::TreeChange, owner, request).await
+        })
     }
 }
 

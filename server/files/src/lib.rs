@@ -29,6 +29,9 @@
 //! | `opens` | the table of open files, and per-file locks |
 //! | `dir_sync` | making new directory entries durable |
 //! | `context`, `broadcast` | requests to other partitions and to all nodes |
+//!
+//! Large futures that other crates await are boxed in non-generic `#[inline(never)]` functions. An
+//! `async fn` would be compiled, with all that it awaits, in each crate that polls it.
 
 mod append;
 pub mod blocks;

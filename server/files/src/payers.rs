@@ -3,15 +3,24 @@
 use bb_partition::Partition;
 use bb_proto::qos::{FilePayer, Payer};
 use bb_proto::{Code, Failure, Fid, SessionId};
+use bb_runtime::boxed;
+use futures_util::future::LocalBoxFuture;
 
 use super::service::FileService;
 
 impl FileService {
     /// The path of a file that has a record, if it is known.
-    pub async fn current_path(&self, partition: &Partition, fid: Fid) -> Option<Vec<u8>> {
-        let record = self.record(partition, fid)?;
-        let found = self.ctx.bfs.path_of(&self.bfs_handle(&record.key)).await;
-        found.ok().flatten().or_else(|| record.path.as_deref().map(Vec::from))
+    #[inline(never)]
+    pub fn current_path<'a>(
+        &'a self,
+        partition: &'a Partition,
+        fid: Fid,
+    ) -> LocalBoxFuture<'a, Option<Vec<u8>>> {
+        boxed(|| async move {
+            let record = self.record(partition, fid)?;
+            let found = self.ctx.bfs.path_of(&self.bfs_handle(&record.key)).await;
+            found.ok().flatten().or_else(|| record.path.as_deref().map(Vec::from))
+        })
     }
 
     pub(super) async fn payer(

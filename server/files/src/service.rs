@@ -22,9 +22,10 @@ use bb_proto::{
     Capability, Code, Commit, Failure, Fid, Kind, PartitionId, RegionIndex, Rights, ServiceClass,
     SessionId, Tick, TruncateEpoch,
 };
+use bb_runtime::boxed;
 use bb_runtime::sync::Semaphore;
 use bb_transport::{Incoming, Peer, Response, Role};
-use futures_util::future::join;
+use futures_util::future::{LocalBoxFuture, join};
 
 use super::context::{FileContext, fid_of};
 use super::dir_sync::DirSync;
@@ -122,88 +123,91 @@ impl FileService {
     ///
     /// # Errors
     /// The handler's error.
-    pub async fn handle(
+    #[inline(never)]
+    pub fn handle(
         self: Rc<Self>,
         partition: Rc<Partition>,
         request: Incoming,
-    ) -> Result<Response, Failure> {
-        let body = request.body.as_slice();
-        let peer = &request.peer;
-        let reply = match request.header.kind {
-            Kind::FileOpen => {
-                let message: FileOpen = decode(body)?;
-                let (fid, status) = (message.fid.into(), message.status);
-                let awaits_removal = message.awaits_removal;
-                let mut handle = self.open(&partition, message).await?;
-                if awaits_removal && let Some(began) = self.removals.began(fid) {
-                    Box::pin(self.await_removal(&partition, &handle, began)).await?;
+    ) -> LocalBoxFuture<'static, Result<Response, Failure>> {
+        boxed(|| async move {
+            let body = request.body.as_slice();
+            let peer = &request.peer;
+            let reply = match request.header.kind {
+                Kind::FileOpen => {
+                    let message: FileOpen = decode(body)?;
+                    let (fid, status) = (message.fid.into(), message.status);
+                    let awaits_removal = message.awaits_removal;
+                    let mut handle = self.open(&partition, message).await?;
+                    if awaits_removal && let Some(began) = self.removals.began(fid) {
+                        Box::pin(self.await_removal(&partition, &handle, began)).await?;
+                    }
+                    if let Some(contents) = &mut handle.contents {
+                        contents.kept_ctime_ns = self.kept_ctime(&partition, fid, status).await;
+                    }
+                    encode(&handle)
                 }
-                if let Some(contents) = &mut handle.contents {
-                    contents.kept_ctime_ns = self.kept_ctime(&partition, fid, status).await;
+                Kind::FileClose => {
+                    encode(&self.update_size(&partition, peer, decode(body)?, true).await?)
                 }
-                encode(&handle)
-            }
-            Kind::FileClose => {
-                encode(&self.update_size(&partition, peer, decode(body)?, true).await?)
-            }
-            Kind::FileSize => {
-                encode(&self.update_size(&partition, peer, decode(body)?, false).await?)
-            }
-            Kind::FileStat => {
-                let message: FileStat = decode(body)?;
-                if peer.role == Role::Client {
-                    // The client would take the size for the end of the file.
-                    self.check_quarantine(&partition, message.fid.into())?;
+                Kind::FileSize => {
+                    encode(&self.update_size(&partition, peer, decode(body)?, false).await?)
                 }
-                let state = self.stat(&partition, &message).await?;
-                if message.before_removal && !state.open {
-                    check_server(peer)?;
-                    let is_empty = state.known && state.size == 0;
-                    self.removals.begin(message.fid.into(), self.ctx.rt.now(), is_empty);
+                Kind::FileStat => {
+                    let message: FileStat = decode(body)?;
+                    if peer.role == Role::Client {
+                        // The client would take the size for the end of the file.
+                        self.check_quarantine(&partition, message.fid.into())?;
+                    }
+                    let state = self.stat(&partition, &message).await?;
+                    if message.before_removal && !state.open {
+                        check_server(peer)?;
+                        let is_empty = state.known && state.size == 0;
+                        self.removals.begin(message.fid.into(), self.ctx.rt.now(), is_empty);
+                    }
+                    encode(&state)
                 }
-                encode(&state)
-            }
-            Kind::FileCheck => encode(&self.check_and_count(&partition, &decode(body)?).await?),
-            Kind::FilePayer => encode(&Box::pin(self.payer(&partition, decode(body)?)).await?),
-            Kind::FileCacheable => {
-                encode(&self.cacheable(&partition, decode::<PFid>(body)?.into()))
-            }
-            Kind::FileTimes => {
-                self.set_times(&partition, &decode(body)?).await?;
-                encode(&Done {})
-            }
-            Kind::SetLocks => encode(&self.set_locks(&partition, peer, &decode(body)?).await?),
-            Kind::TestLock => encode(&self.test_lock(&partition, peer, &decode(body)?).await?),
-            Kind::FileRenamed => {
-                let message: FileRenamed = decode(body)?;
-                if message.has_replaced {
-                    self.note_overwritten(&partition, message.fid.into());
+                Kind::FileCheck => encode(&self.check_and_count(&partition, &decode(body)?).await?),
+                Kind::FilePayer => encode(&Box::pin(self.payer(&partition, decode(body)?)).await?),
+                Kind::FileCacheable => {
+                    encode(&self.cacheable(&partition, decode::<PFid>(body)?.into()))
                 }
-                self.set_path(&partition, message.fid.into(), &message.path).await?;
-                self.status_changed(&partition, message.fid.into()).await?;
-                encode(&Done {})
-            }
-            Kind::FileRegions => {
-                encode(&self.register_regions(&partition, peer, decode(body)?).await?)
-            }
-            Kind::FileTruncate => {
-                let message: FileTruncate = decode(body)?;
-                encode(&self.truncate(&partition, peer, &message).await?)
-            }
-            Kind::FileDrop => {
-                let message: FileDrop = decode(body)?;
-                self.handle_last_unlink(&partition, &message).await?;
-                encode(&Done {})
-            }
-            Kind::SessionClose => {
-                let message: SessionRenew = decode(body)?;
-                let served = BTreeMap::from([(partition.id(), partition.clone())]);
-                self.end_session(&served, SessionId(message.session)).await;
-                encode(&Done {})
-            }
-            kind => return Err(Failure::unhandled(kind)),
-        };
-        Ok(Response::body(reply))
+                Kind::FileTimes => {
+                    self.set_times(&partition, &decode(body)?).await?;
+                    encode(&Done {})
+                }
+                Kind::SetLocks => encode(&self.set_locks(&partition, peer, &decode(body)?).await?),
+                Kind::TestLock => encode(&self.test_lock(&partition, peer, &decode(body)?).await?),
+                Kind::FileRenamed => {
+                    let message: FileRenamed = decode(body)?;
+                    if message.has_replaced {
+                        self.note_overwritten(&partition, message.fid.into());
+                    }
+                    self.set_path(&partition, message.fid.into(), &message.path).await?;
+                    self.status_changed(&partition, message.fid.into()).await?;
+                    encode(&Done {})
+                }
+                Kind::FileRegions => {
+                    encode(&self.register_regions(&partition, peer, decode(body)?).await?)
+                }
+                Kind::FileTruncate => {
+                    let message: FileTruncate = decode(body)?;
+                    encode(&self.truncate(&partition, peer, &message).await?)
+                }
+                Kind::FileDrop => {
+                    let message: FileDrop = decode(body)?;
+                    self.handle_last_unlink(&partition, &message).await?;
+                    encode(&Done {})
+                }
+                Kind::SessionClose => {
+                    let message: SessionRenew = decode(body)?;
+                    let served = BTreeMap::from([(partition.id(), partition.clone())]);
+                    self.end_session(&served, SessionId(message.session)).await;
+                    encode(&Done {})
+                }
+                kind => return Err(Failure::unhandled(kind)),
+            };
+            Ok(Response::body(reply))
+        })
     }
 
     /// Handles a commit and, if the commit requests it, closes the open. Such a commit carries the
@@ -214,31 +218,34 @@ impl FileService {
     ///
     /// # Errors
     /// The commit handler's error.
-    pub async fn commit(
-        self: &Rc<Self>,
-        host: &Rc<PartitionHost>,
+    #[inline(never)]
+    pub fn commit<'a>(
+        self: &'a Rc<Self>,
+        host: &'a Rc<PartitionHost>,
         request: Incoming,
-    ) -> Result<Response, Failure> {
-        let Some((fid, open_id)) = Commit::closing(&request.body) else {
-            return host.clone().handle(request).await;
-        };
-        let partition = host.addressed(&request.header)?;
-        let named = self.make_name_durable(&partition, fid);
-        let (response, named) = join(host.clone().handle(request), named).await;
-        let response = response?;
-        if let Err(failure) = named {
-            tracing::debug!(
-                %fid,
-                %failure,
-                "cannot make the directory entry durable; the file stays open"
-            );
-            return Ok(response);
-        }
-        self.opens.remove(fid, open_id);
-        if let Some(record) = self.record(&partition, fid) {
-            self.after_close(&partition, fid, &record);
-        }
-        Ok(Response::body(Commit::OPEN_ENDED.to_vec()))
+    ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
+        boxed(|| async move {
+            let Some((fid, open_id)) = Commit::closing(&request.body) else {
+                return host.clone().handle(request).await;
+            };
+            let partition = host.addressed(&request.header)?;
+            let named = self.make_name_durable(&partition, fid);
+            let (response, named) = join(host.clone().handle(request), named).await;
+            let response = response?;
+            if let Err(failure) = named {
+                tracing::debug!(
+                    %fid,
+                    %failure,
+                    "cannot make the directory entry durable; the file stays open"
+                );
+                return Ok(response);
+            }
+            self.opens.remove(fid, open_id);
+            if let Some(record) = self.record(&partition, fid) {
+                self.after_close(&partition, fid, &record);
+            }
+            Ok(Response::body(Commit::OPEN_ENDED.to_vec()))
+        })
     }
 
     /// Logs a change of a file's record and applies it.
@@ -686,21 +693,28 @@ impl FileService {
     }
 
     /// Sums the bytes in each state over all regions.
-    pub async fn count(&self, fid: Fid, record: &FileRecord) -> Result<ByteCounts, Failure> {
-        let mut total = ByteCounts::default();
-        let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
-        let add = |one: ByteCounts| {
-            total.dirty += one.dirty;
-            total.pending += one.pending;
-            total.clean += one.clean;
-            total.deletable += one.deletable;
-            total.end = total.end.max(one.end);
-            total.fragments += one.fragments;
-            total.groups += one.groups;
-            total.unknown += one.unknown;
-        };
-        self.ctx.call_regions(Kind::RegionStat, fid, record.regions(), name, add).await?;
-        Ok(total)
+    #[inline(never)]
+    pub fn count<'a>(
+        &'a self,
+        fid: Fid,
+        record: &'a FileRecord,
+    ) -> LocalBoxFuture<'a, Result<ByteCounts, Failure>> {
+        boxed(|| async move {
+            let mut total = ByteCounts::default();
+            let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
+            let add = |one: ByteCounts| {
+                total.dirty += one.dirty;
+                total.pending += one.pending;
+                total.clean += one.clean;
+                total.deletable += one.deletable;
+                total.end = total.end.max(one.end);
+                total.fragments += one.fragments;
+                total.groups += one.groups;
+                total.unknown += one.unknown;
+            };
+            self.ctx.call_regions(Kind::RegionStat, fid, record.regions(), name, add).await?;
+            Ok(total)
+        })
     }
 
     async fn register_regions(
@@ -747,16 +761,28 @@ impl FileService {
     ///
     /// # Errors
     /// [`Code::Denied`] if the peer is not a server, or a decode error.
-    pub async fn end_session_here(
-        self: &Rc<Self>,
-        served: impl Iterator<Item = Rc<Partition>>,
-        request: &Incoming,
-    ) -> Result<Response, Failure> {
-        check_server(&request.peer)?;
-        let message: SessionRenew = decode(&request.body)?;
-        let served: BTreeMap<_, _> = served.map(|partition| (partition.id(), partition)).collect();
-        self.end_session(&served, SessionId(message.session)).await;
-        Ok(Response::body(encode(&Done {})))
+    pub fn end_session_here<'a>(
+        self: &'a Rc<Self>,
+        served: impl Iterator<Item = Rc<Partition>> + 'a,
+        request: &'a Incoming,
+    ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
+        self.serve_session_end(Box::new(served), request)
+    }
+
+    #[inline(never)]
+    fn serve_session_end<'a>(
+        self: &'a Rc<Self>,
+        served: Box<dyn Iterator<Item = Rc<Partition>> + 'a>,
+        request: &'a Incoming,
+    ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
+        boxed(|| async move {
+            check_server(&request.peer)?;
+            let message: SessionRenew = decode(&request.body)?;
+            let served: BTreeMap<_, _> =
+                served.map(|partition| (partition.id(), partition)).collect();
+            self.end_session(&served, SessionId(message.session)).await;
+            Ok(Response::body(encode(&Done {})))
+        })
     }
 
     /// Ends a session's opens. The client can no longer report how far it wrote, so each written

@@ -9,6 +9,8 @@ use bb_partition::file::{FileChange, FileMutation};
 use bb_partition::{Mutation, Partition};
 use bb_proto::meta::{BfsStamp, FileTimes, NewTime};
 use bb_proto::{Code, Failure, ServiceClass, TruncateEpoch};
+use bb_runtime::boxed;
+use futures_util::future::LocalBoxFuture;
 
 use super::context::{FileContext, fid_of, to_failure};
 use super::service::{FileService, check_tenure};
@@ -19,18 +21,24 @@ impl FileContext {
     ///
     /// # Errors
     /// Those of utimensat(2).
-    pub async fn set_times_on_bfs(&self, request: &FileTimes) -> Result<(), Failure> {
-        let (caller, path) = (&request.credentials, anchored(&request.bfs_handle, b""));
-        let now_ns = self.rt.wall().0;
-        let ns = |time: Option<NewTime>| time.map(|time| time.ns.unwrap_or(now_ns));
-        let times = Times { atime_ns: ns(request.atime), mtime_ns: ns(request.mtime) };
-        let set = || match [request.atime, request.mtime] {
-            [Some(NewTime { ns: None }), Some(NewTime { ns: None })] => {
-                self.bfs.touch(caller, &path)
-            }
-            _ => self.bfs.utimens(caller, &path, times),
-        };
-        confirmed(&*self.bfs, self.retry_if_stale(set).await).await.map_err(|e| to_failure(&e))
+    #[inline(never)]
+    pub fn set_times_on_bfs<'a>(
+        &'a self,
+        request: &'a FileTimes,
+    ) -> LocalBoxFuture<'a, Result<(), Failure>> {
+        boxed(|| async move {
+            let (caller, path) = (&request.credentials, anchored(&request.bfs_handle, b""));
+            let now_ns = self.rt.wall().0;
+            let ns = |time: Option<NewTime>| time.map(|time| time.ns.unwrap_or(now_ns));
+            let times = Times { atime_ns: ns(request.atime), mtime_ns: ns(request.mtime) };
+            let set = || match [request.atime, request.mtime] {
+                [Some(NewTime { ns: None }), Some(NewTime { ns: None })] => {
+                    self.bfs.touch(caller, &path)
+                }
+                _ => self.bfs.utimens(caller, &path, times),
+            };
+            confirmed(&*self.bfs, self.retry_if_stale(set).await).await.map_err(|e| to_failure(&e))
+        })
     }
 }
 

@@ -12,7 +12,9 @@ use bb_partition::file::record::{FileRecord, Truncate};
 use bb_partition::file::{FileChange, FileOutcome};
 use bb_proto::meta::{BfsStamp, FileState, FileTruncate, RegionTruncate};
 use bb_proto::{Capability, ClientSequence, Code, Failure, Fid, Kind, Rights, SessionId};
+use bb_runtime::boxed;
 use bb_transport::Peer;
+use futures_util::future::LocalBoxFuture;
 
 use super::context::{fid_of, to_failure};
 use super::service::{FileService, stale};
@@ -74,21 +76,24 @@ impl FileService {
     /// Resets a file to `size`, which it has on the BFS. This takes a new truncate epoch, because a
     /// client that knows a larger size would not report that its next write extends the file. The
     /// caller holds the file lock.
-    pub async fn reset_size(
-        self: &Rc<Self>,
-        partition: &Rc<Partition>,
+    #[inline(never)]
+    pub fn reset_size<'a>(
+        self: &'a Rc<Self>,
+        partition: &'a Rc<Partition>,
         tenure: Option<u64>,
         fid: Fid,
         size: u64,
-    ) -> Result<(), Failure> {
-        assert!(self.locks.is_locked(fid), "a reset of the size needs the file lock");
-        let sequence = ClientSequence(self.record(partition, fid).ok_or_else(stale)?.epoch.0);
-        let (session, process) = (Truncate::RESET, self.ctx.process());
-        let begin = FileChange::TruncateBegin { size, session, sequence, process };
-        self.change_within(partition, tenure, fid, begin).await?;
-        self.finish_truncate(partition, fid)
-            .await
-            .inspect_err(|_| self.finish_later(partition, fid))
+    ) -> LocalBoxFuture<'a, Result<(), Failure>> {
+        boxed(|| async move {
+            assert!(self.locks.is_locked(fid), "a reset of the size needs the file lock");
+            let sequence = ClientSequence(self.record(partition, fid).ok_or_else(stale)?.epoch.0);
+            let (session, process) = (Truncate::RESET, self.ctx.process());
+            let begin = FileChange::TruncateBegin { size, session, sequence, process };
+            self.change_within(partition, tenure, fid, begin).await?;
+            self.finish_truncate(partition, fid)
+                .await
+                .inspect_err(|_| self.finish_later(partition, fid))
+        })
     }
 
     /// Completes the truncate that the record shows as in progress. The caller holds the file lock.

@@ -12,6 +12,8 @@ use bb_partition::file::FileRecord;
 use bb_partition::region::mutation::RegionId;
 use bb_proto::meta::{ByteCounts, RegionName};
 use bb_proto::{Code, Failure, Fid, Kind, RegionIndex};
+use bb_runtime::boxed;
+use futures_util::future::LocalBoxFuture;
 
 use super::eviction::{SWEEP_BATCH, pace_sweep};
 use super::service::FileService;
@@ -25,25 +27,28 @@ impl FileService {
     ///
     /// # Errors
     /// [`Code::Busy`] during a truncate, or the error of a region or of the log.
-    pub async fn raise_to_regions(
-        &self,
-        partition: &Rc<Partition>,
+    #[inline(never)]
+    pub fn raise_to_regions<'a>(
+        &'a self,
+        partition: &'a Rc<Partition>,
         fid: Fid,
-        record: &FileRecord,
-    ) -> Result<(), Failure> {
-        // The record already has the new epoch, but a region may still report truncated data.
-        if record.rare().truncating.is_some() {
-            return Err(Failure::new(Code::Busy, "a truncate of the file is in progress"));
-        }
-        let (regions, mut end) = (self.regions_beyond_size(partition, fid, record), 0);
-        let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
-        let add = |counts: ByteCounts| end = counts.end.max(end);
-        self.ctx.call_regions(Kind::RegionStat, fid, regions, name, add).await?;
-        if end > record.size {
-            let raise = self.raise_to_data(fid, record, record.epoch, end).await?;
-            self.resize(record, self.change(partition, fid, raise)).await?;
-        }
-        Ok(())
+        record: &'a FileRecord,
+    ) -> LocalBoxFuture<'a, Result<(), Failure>> {
+        boxed(|| async move {
+            // The record already has the new epoch, but a region may still report truncated data.
+            if record.rare().truncating.is_some() {
+                return Err(Failure::new(Code::Busy, "a truncate of the file is in progress"));
+            }
+            let (regions, mut end) = (self.regions_beyond_size(partition, fid, record), 0);
+            let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
+            let add = |counts: ByteCounts| end = counts.end.max(end);
+            self.ctx.call_regions(Kind::RegionStat, fid, regions, name, add).await?;
+            if end > record.size {
+                let raise = self.raise_to_data(fid, record, record.epoch, end).await?;
+                self.resize(record, self.change(partition, fid, raise)).await?;
+            }
+            Ok(())
+        })
     }
 
     /// The regions that may have data beyond the size. A small file normally has none.

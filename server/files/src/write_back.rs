@@ -7,6 +7,8 @@ use bb_partition::Partition;
 use bb_partition::file::FileRecord;
 use bb_proto::meta::{ByteCounts, FileState};
 use bb_proto::{Failure, Fid, SessionId};
+use bb_runtime::boxed;
+use futures_util::future::LocalBoxFuture;
 
 use super::service::FileService;
 
@@ -21,7 +23,7 @@ impl FileService {
     pub async fn counts(&self, partition: &Partition, fid: Fid) -> Option<ByteCounts> {
         let record =
             self.live_record(partition, fid).filter(|it| self.is_worth_counting(fid, it))?;
-        Box::pin(self.count(fid, &record)).await.ok()
+        self.count(fid, &record).await.ok()
     }
 
     /// Whether a client has the file open, or may still reclaim an open of it.
@@ -53,24 +55,37 @@ impl FileService {
         if self.has_writer(fid) || record.size != record.stamp.size {
             return Ok(true);
         }
-        let counts = Box::pin(self.count(fid, &record)).await?;
+        let counts = self.count(fid, &record).await?;
         Ok(counts.dirty + counts.pending > 0)
     }
 
     /// Drops a file's record and data. `interrupt` runs first if a change of the backing file has
     /// begun, because its end will not be recorded.
-    pub async fn discard(
-        &self,
-        partition: &Rc<Partition>,
+    pub fn discard<'a>(
+        &'a self,
+        partition: &'a Rc<Partition>,
         fid: Fid,
-        interrupt: impl AsyncFnOnce() -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
-        let _lock = self.locks.lock(fid).await;
-        let is_changing =
-            |record: FileRecord| record.rare().sync.is_some() || record.rare().truncating.is_some();
-        if self.record(partition, fid).is_some_and(is_changing) {
-            interrupt().await?;
-        }
-        self.drop_file(partition, fid, true).await
+        interrupt: impl AsyncFnOnce() -> Result<(), Failure> + 'a,
+    ) -> LocalBoxFuture<'a, Result<(), Failure>> {
+        self.interrupt_and_drop(partition, fid, boxed(|| async move { interrupt().await }))
+    }
+
+    #[inline(never)]
+    fn interrupt_and_drop<'a>(
+        &'a self,
+        partition: &'a Rc<Partition>,
+        fid: Fid,
+        interrupt: LocalBoxFuture<'a, Result<(), Failure>>,
+    ) -> LocalBoxFuture<'a, Result<(), Failure>> {
+        boxed(|| async move {
+            let _lock = self.locks.lock(fid).await;
+            let is_changing = |record: FileRecord| {
+                record.rare().sync.is_some() || record.rare().truncating.is_some()
+            };
+            if self.record(partition, fid).is_some_and(is_changing) {
+                interrupt.await?;
+            }
+            self.drop_file(partition, fid, true).await
+        })
     }
 }

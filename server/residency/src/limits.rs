@@ -100,7 +100,7 @@ impl ResidencyService {
         let is_long = || self.record(job).is_ok_and(|record| record.size > BRIEF_BYTES_MAX);
         if job.requester.borrow().is_some()
             && (self.ctx.shared.rules_stamp().has_paths() || is_long())
-            && let Some(path) = Box::pin(self.files.current_path(&job.partition, job.fid)).await
+            && let Some(path) = self.files.current_path(&job.partition, job.fid).await
             && let Some(requester) = job.requester.borrow_mut().as_mut()
         {
             requester.path = path;

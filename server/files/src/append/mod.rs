@@ -17,7 +17,9 @@ use bb_context::authorize::check_capability;
 use bb_partition::PartitionHost;
 use bb_proto::meta::{RegionEnd, decode, encode};
 use bb_proto::{Code, Commit, Failure, Fid, Rights};
+use bb_runtime::boxed;
 use bb_transport::{Incoming, Response};
+use futures_util::future::LocalBoxFuture;
 
 use self::file_end::FileEnd;
 use super::FileService;
@@ -31,42 +33,48 @@ impl FileService {
     ///
     /// # Errors
     /// Those of a commit. After [`Code::Busy`] or [`Code::Fenced`], an append is in doubt.
-    pub async fn serve_append(
-        &self,
-        host: &PartitionHost,
+    #[inline(never)]
+    pub fn serve_append<'a>(
+        &'a self,
+        host: &'a PartitionHost,
         request: Incoming,
-    ) -> Result<Response, Failure> {
-        let partition = host.addressed(&request.header)?;
-        let commit = Commit::decode(&request.body)
-            .map_err(|error| Failure::new(Code::Invalid, error.to_string()))?;
-        check_capability(&self.ctx.shared, &commit.capability, Rights::WRITE, &request.peer)?;
-        let wanted = place::validate(&commit, partition.id())?;
-        let fid = commit.capability.fid;
-        let _lock = self.lock_end(fid).await?;
-        let mut end = FileEnd::find(self, &partition, fid, wanted.offset).await?;
-        end.check_known()?;
-        let outcome = end.append(host, request, commit).await?;
-        Ok(Response::body(encode(&end.reply(outcome))))
+    ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
+        boxed(|| async move {
+            let partition = host.addressed(&request.header)?;
+            let commit = Commit::decode(&request.body)
+                .map_err(|error| Failure::new(Code::Invalid, error.to_string()))?;
+            check_capability(&self.ctx.shared, &commit.capability, Rights::WRITE, &request.peer)?;
+            let wanted = place::validate(&commit, partition.id())?;
+            let fid = commit.capability.fid;
+            let _lock = self.lock_end(fid).await?;
+            let mut end = FileEnd::find(self, &partition, fid, wanted.offset).await?;
+            end.check_known()?;
+            let outcome = end.append(host, request, commit).await?;
+            Ok(Response::body(encode(&end.reply(outcome))))
+        })
     }
 
     /// Handles `RegionEnd`.
     ///
     /// # Errors
     /// The file has no record, or a partition is unavailable.
-    pub async fn serve_region_end(
-        &self,
-        host: &PartitionHost,
-        request: &Incoming,
-    ) -> Result<Response, Failure> {
-        let partition = host.addressed(&request.header)?;
-        let RegionEnd { fid, offset, reserve } = decode(&request.body)?;
-        let _lock = self.lock_end(fid.into()).await?;
-        let end = FileEnd::find(self, &partition, fid.into(), offset).await?;
-        if reserve > 0 {
-            end.check_known()?;
-        }
-        let outcome = end.reserve(reserve).await?;
-        Ok(Response::body(encode(&end.reply(outcome))))
+    #[inline(never)]
+    pub fn serve_region_end<'a>(
+        &'a self,
+        host: &'a PartitionHost,
+        request: &'a Incoming,
+    ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
+        boxed(|| async move {
+            let partition = host.addressed(&request.header)?;
+            let RegionEnd { fid, offset, reserve } = decode(&request.body)?;
+            let _lock = self.lock_end(fid.into()).await?;
+            let end = FileEnd::find(self, &partition, fid.into(), offset).await?;
+            if reserve > 0 {
+                end.check_known()?;
+            }
+            let outcome = end.reserve(reserve).await?;
+            Ok(Response::body(encode(&end.reply(outcome))))
+        })
     }
 
     async fn lock_end(&self, fid: Fid) -> Result<FileLock, Failure> {

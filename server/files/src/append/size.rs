@@ -7,6 +7,8 @@ use bb_partition::Partition;
 use bb_partition::file::{FileChange, FileOutcome, FileRecord};
 use bb_proto::meta::{AppendOutcome, AppendReply, FileSize, FileState, RegionEnd};
 use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, SessionId, TruncateEpoch};
+use bb_runtime::boxed;
+use futures_util::future::LocalBoxFuture;
 
 use super::file_end::FileEnd;
 use crate::service::{FileService, stale};
@@ -17,18 +19,21 @@ const RESERVE_ATTEMPTS: u32 = 4;
 impl FileService {
     /// Returns the change that raises the size to data that ends at `end` in `epoch`. It never
     /// exposes a part of an append.
-    pub async fn raise_to_data(
-        &self,
+    #[inline(never)]
+    pub fn raise_to_data<'a>(
+        &'a self,
         fid: Fid,
-        record: &FileRecord,
+        record: &'a FileRecord,
         epoch: TruncateEpoch,
         end: u64,
-    ) -> Result<FileChange, Failure> {
-        let is_at_boundary = end > 0 && end.trailing_zeros() >= u32::from(record.region_log2);
-        let found =
-            if is_at_boundary { self.region_end(fid, record, end - 1, 0).await? } else { None };
-        let (epoch, size) = found.map_or((epoch, end), |at| (TruncateEpoch(at.epoch), at.end));
-        Ok(FileChange::RaiseSize { epoch, size, mtime_ns: 0 })
+    ) -> LocalBoxFuture<'a, Result<FileChange, Failure>> {
+        boxed(|| async move {
+            let is_at_boundary = end > 0 && end.trailing_zeros() >= u32::from(record.region_log2);
+            let found =
+                if is_at_boundary { self.region_end(fid, record, end - 1, 0).await? } else { None };
+            let (epoch, size) = found.map_or((epoch, end), |at| (TruncateEpoch(at.epoch), at.end));
+            Ok(FileChange::RaiseSize { epoch, size, mtime_ns: 0 })
+        })
     }
 
     /// Reserves up to `len` bytes at the end of the file, and returns their offset.

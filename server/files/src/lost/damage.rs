@@ -8,6 +8,8 @@ use bb_partition::PartitionState;
 use bb_partition::redundancy::is_lost;
 use bb_proto::lost::{Damage, GroupDamageReply, Groups};
 use bb_proto::{Kind, Member, PartitionId, PgBody, PgDescriptor, PgId};
+use bb_runtime::boxed;
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt};
 
 use super::{GROUPS_MAX, IN_FLIGHT_MAX, call};
@@ -23,29 +25,34 @@ pub struct Verdicts {
 }
 
 /// Asks the home of each group, once.
-pub async fn query(ctx: &FileContext, pgs: &BTreeSet<PgId>) -> Verdicts {
-    let mut by_home: BTreeMap<PartitionId, Vec<PgId>> = BTreeMap::new();
-    for pg in pgs {
-        by_home.entry(pg.home).or_default().push(*pg);
-    }
-    let ask = async |pgs: &[PgId]| {
-        let groups = Groups { pgs: pgs.iter().map(|pg| (*pg).into()).collect() };
-        let reply = call::<_, GroupDamageReply>(ctx, Kind::GroupDamage, pgs[0].home, &groups).await;
-        (pgs.to_vec(), reply.ok().filter(|reply| reply.damage.len() == pgs.len()))
-    };
-    let batches = by_home.values().flat_map(|pgs| pgs.chunks(GROUPS_MAX));
-    let mut replies = stream::iter(batches).map(ask).buffer_unordered(IN_FLIGHT_MAX);
-    let mut verdicts = Verdicts::default();
-    while let Some((pgs, reply)) = replies.next().await {
-        let Some(reply) = reply else {
-            verdicts.unchecked.insert(pgs[0].home);
-            continue;
+#[inline(never)]
+pub fn query<'a>(ctx: &'a FileContext, pgs: &'a BTreeSet<PgId>) -> LocalBoxFuture<'a, Verdicts> {
+    boxed(|| async move {
+        let mut by_home: BTreeMap<PartitionId, Vec<PgId>> = BTreeMap::new();
+        for pg in pgs {
+            by_home.entry(pg.home).or_default().push(*pg);
+        }
+        let ask = async |pgs: &[PgId]| {
+            let groups = Groups { pgs: pgs.iter().map(|pg| (*pg).into()).collect() };
+            let reply =
+                call::<_, GroupDamageReply>(ctx, Kind::GroupDamage, pgs[0].home, &groups).await;
+            (pgs.to_vec(), reply.ok().filter(|reply| reply.damage.len() == pgs.len()))
         };
-        let damage = reply.damage.iter().map(|raw| Damage::try_from(*raw).unwrap_or(Damage::None));
-        let damaged = pgs.into_iter().zip(damage).filter(|(_, damage)| *damage != Damage::None);
-        verdicts.damaged.extend(damaged);
-    }
-    verdicts
+        let batches = by_home.values().flat_map(|pgs| pgs.chunks(GROUPS_MAX));
+        let mut replies = stream::iter(batches).map(ask).buffer_unordered(IN_FLIGHT_MAX);
+        let mut verdicts = Verdicts::default();
+        while let Some((pgs, reply)) = replies.next().await {
+            let Some(reply) = reply else {
+                verdicts.unchecked.insert(pgs[0].home);
+                continue;
+            };
+            let damage =
+                reply.damage.iter().map(|raw| Damage::try_from(*raw).unwrap_or(Damage::None));
+            let damaged = pgs.into_iter().zip(damage).filter(|(_, damage)| *damage != Damage::None);
+            verdicts.damaged.extend(damaged);
+        }
+        verdicts
+    })
 }
 
 /// Home's reply to `GroupDamage`.

@@ -27,6 +27,7 @@ use bb_cluster::{Change, PartitionEntry};
 use bb_partition::{Mutation, Partition, PartitionHost};
 use bb_proto::meta::{Done, decode, encode};
 use bb_proto::{Code, Failure, Header, Kind, PartitionId, ServiceClass};
+use bb_runtime::boxed;
 use bb_transport::{CallError, Incoming, Outgoing, Response};
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -72,6 +73,11 @@ impl LostService {
     /// Starts the background tasks. `recheck_blocks` makes this node's devices ask the homes about
     /// all their blocks.
     pub fn start(self: &Rc<Self>, recheck_blocks: impl Fn() + 'static) {
+        self.spawn_watchers(Box::new(recheck_blocks));
+    }
+
+    #[inline(never)]
+    fn spawn_watchers(self: &Rc<Self>, recheck_blocks: Box<dyn Fn()>) {
         self.ctx.rt.spawn(self.clone().watch_groups());
         self.ctx.rt.spawn(self.clone().watch_recreated(recheck_blocks));
     }
@@ -99,24 +105,29 @@ impl LostService {
     ///
     /// # Errors
     /// The handler's error.
-    pub async fn handle(&self, request: Incoming) -> Result<Response, Failure> {
-        let body = request.body.as_slice();
-        if request.header.kind == Kind::LostList {
-            return Ok(Response::body(encode(&self.list(&decode(body)?).await?)));
-        }
-        let partition = self.host.addressed(&request.header)?;
-        Ok(Response::body(match request.header.kind {
-            Kind::GroupDamage => {
-                encode(&damage::judge(&self.ctx.shared.map(), &partition.state(), &decode(body)?))
+    #[inline(never)]
+    pub fn handle(&self, request: Incoming) -> LocalBoxFuture<'_, Result<Response, Failure>> {
+        boxed(|| async move {
+            let body = request.body.as_slice();
+            if request.header.kind == Kind::LostList {
+                return Ok(Response::body(encode(&self.list(&decode(body)?).await?)));
             }
-            Kind::DropClean => {
-                drop_clean::serve(&partition, &decode(body)?).await?;
-                encode(&Done {})
-            }
-            Kind::FilePaths => encode(&list::paths(&partition, &decode(body)?)),
-            Kind::Survey => encode(&self.survey(&partition, &decode(body)?).await?),
-            kind => return Err(Failure::unhandled(kind)),
-        }))
+            let partition = self.host.addressed(&request.header)?;
+            Ok(Response::body(match request.header.kind {
+                Kind::GroupDamage => encode(&damage::judge(
+                    &self.ctx.shared.map(),
+                    &partition.state(),
+                    &decode(body)?,
+                )),
+                Kind::DropClean => {
+                    drop_clean::serve(&partition, &decode(body)?).await?;
+                    encode(&Done {})
+                }
+                Kind::FilePaths => encode(&list::paths(&partition, &decode(body)?)),
+                Kind::Survey => encode(&self.survey(&partition, &decode(body)?).await?),
+                kind => return Err(Failure::unhandled(kind)),
+            }))
+        })
     }
 }
 

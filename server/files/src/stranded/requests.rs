@@ -13,7 +13,9 @@ use bb_proto::stranded::{
     RegionSpan, StrandedDiscard, StrandedFile, StrandedList, StrandedListReply,
 };
 use bb_proto::{Capability, Code, Failure, Fid, Kind, RegionIndex, Rights, SessionId};
+use bb_runtime::boxed;
 use bb_transport::{Incoming, Peer, Response};
+use futures_util::future::LocalBoxFuture;
 use prost::Message;
 
 use super::StrandedService;
@@ -31,39 +33,43 @@ impl StrandedService {
     ///
     /// # Errors
     /// The handler's error.
-    pub async fn handle(&self, request: Incoming) -> Result<Response, Failure> {
-        if request.header.kind == Kind::RemovalQuery {
-            return Ok(Response::body(encode(&self.serve_removal_query(&request)?)));
-        }
-        let partition = self.host.addressed(&request.header)?;
-        let reply = match request.header.kind {
-            Kind::StrandedDiscard => {
-                let message: StrandedDiscard = decode(&request.body)?;
-                let verdict = self.authorize(&message.credentials, &request.peer).await.map(drop);
-                let action = format!("discard stranded file {}", Fid::from(message.fid));
-                log_command(&request.peer, &action, &verdict);
-                verdict?;
-                self.discard(&partition, &message).await?;
-                encode(&Done {})
+    #[inline(never)]
+    pub fn handle(&self, request: Incoming) -> LocalBoxFuture<'_, Result<Response, Failure>> {
+        boxed(|| async move {
+            if request.header.kind == Kind::RemovalQuery {
+                return Ok(Response::body(encode(&self.serve_removal_query(&request)?)));
             }
-            Kind::StrandedList => {
-                let message: StrandedList = decode(&request.body)?;
-                if !message.below.is_empty() {
-                    let reply = self.list_below(&partition, message, &request.peer).await?;
-                    return Ok(Response::body(encode(&reply)));
+            let partition = self.host.addressed(&request.header)?;
+            let reply = match request.header.kind {
+                Kind::StrandedDiscard => {
+                    let message: StrandedDiscard = decode(&request.body)?;
+                    let verdict =
+                        self.authorize(&message.credentials, &request.peer).await.map(drop);
+                    let action = format!("discard stranded file {}", Fid::from(message.fid));
+                    log_command(&request.peer, &action, &verdict);
+                    verdict?;
+                    self.discard(&partition, &message).await?;
+                    encode(&Done {})
                 }
-                let is_root = self.authorize(&message.credentials, &request.peer).await;
-                // A discard begins with a list, so this is where it is normally refused.
-                let is_root = is_root.inspect_err(|failure| {
-                    log_command(&request.peer, "list stranded files", &Err(failure.clone()));
-                })?;
-                // A capability that is signed for no user lets the group read nothing.
-                let reader = owner(&self.ctx.shared, &request.peer)?.filter(|_| is_root);
-                encode(&self.list(&partition, &message, reader).await?)
-            }
-            kind => return Err(Failure::unhandled(kind)),
-        };
-        Ok(Response::body(reply))
+                Kind::StrandedList => {
+                    let message: StrandedList = decode(&request.body)?;
+                    if !message.below.is_empty() {
+                        let reply = self.list_below(&partition, message, &request.peer).await?;
+                        return Ok(Response::body(encode(&reply)));
+                    }
+                    let is_root = self.authorize(&message.credentials, &request.peer).await;
+                    // A discard begins with a list, so this is where it is normally refused.
+                    let is_root = is_root.inspect_err(|failure| {
+                        log_command(&request.peer, "list stranded files", &Err(failure.clone()));
+                    })?;
+                    // A capability that is signed for no user lets the group read nothing.
+                    let reader = owner(&self.ctx.shared, &request.peer)?.filter(|_| is_root);
+                    encode(&self.list(&partition, &message, reader).await?)
+                }
+                kind => return Err(Failure::unhandled(kind)),
+            };
+            Ok(Response::body(reply))
+        })
     }
 
     /// A stranded file has no permissions left to check, so only root may read it. The

@@ -15,7 +15,8 @@ use bb_proto::stranded::StrandedTotals;
 use bb_proto::{Failure, Fid};
 use bb_runtime::limiter::{Rate, TokenBucket};
 use bb_runtime::sync::Notify;
-use bb_runtime::{Instant, Rt};
+use bb_runtime::{Instant, Rt, boxed};
+use futures_util::future::LocalBoxFuture;
 
 use super::StrandedService;
 use super::examine::{Candidate, Verdict, has_unsynced_attributes, is_worth_checking};
@@ -91,27 +92,30 @@ struct Pass {
 
 impl StrandedService {
     /// Runs the scan for the life of the process.
-    pub async fn run(self: Rc<Self>) {
-        let (scan, rt) = (&self.scan, &self.ctx.rt);
-        let mut pause = PAUSE_MIN;
-        loop {
-            if !scan.wanted.get() {
-                let _ = rt.timeout(pause, scan.wake.notified()).await;
+    #[inline(never)]
+    pub fn run(self: Rc<Self>) -> LocalBoxFuture<'static, ()> {
+        boxed(|| async move {
+            let (scan, rt) = (&self.scan, &self.ctx.rt);
+            let mut pause = PAUSE_MIN;
+            loop {
+                if !scan.wanted.get() {
+                    let _ = rt.timeout(pause, scan.wake.notified()).await;
+                }
+                let is_thorough = scan.wanted.replace(false) && self.can_scan_at_once();
+                let mut pass = Pass { is_thorough, ..Pass::default() };
+                let running = scan.running_since.replace(Some(rt.now()));
+                assert!(running.is_none(), "one pass runs at a time");
+                self.run_pass(&mut pass).await;
+                scan.running_since.set(None);
+                scan.passes.set(scan.passes.get() + 1);
+                scan.pass_ended.notify_all();
+                pause = if pass.is_unsettled {
+                    PAUSE_MIN
+                } else {
+                    (pause * 2).min(PAUSE_MAX + pass.cost * PAUSE_PER_COST)
+                };
             }
-            let is_thorough = scan.wanted.replace(false) && self.can_scan_at_once();
-            let mut pass = Pass { is_thorough, ..Pass::default() };
-            let running = scan.running_since.replace(Some(rt.now()));
-            assert!(running.is_none(), "one pass runs at a time");
-            self.run_pass(&mut pass).await;
-            scan.running_since.set(None);
-            scan.passes.set(scan.passes.get() + 1);
-            scan.pass_ended.notify_all();
-            pause = if pass.is_unsettled {
-                PAUSE_MIN
-            } else {
-                (pause * 2).min(PAUSE_MAX + pass.cost * PAUSE_PER_COST)
-            };
-        }
+        })
     }
 
     /// The totals for a status request. Starts a pass, and waits briefly for it if it is short.
