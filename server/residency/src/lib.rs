@@ -30,6 +30,9 @@
 //! | `blocked` | files that wait for such intents |
 //! | `read_through` | reads of unbuffered data from the BFS |
 //! | `partitions`, `error` | access to this node's partitions; error conversion |
+//!
+//! Large futures that other crates await are boxed in non-generic `#[inline(never)]` functions. An
+//! `async fn` would be compiled, with all that it awaits, in each crate that polls it.
 
 mod auto;
 mod batch;
@@ -75,9 +78,10 @@ use bb_partition::region::mutation::{RegionMutation, RegionOutcome};
 use bb_partition::{Mutation, Partition};
 use bb_pgio::View;
 use bb_proto::{Code, Failure, Kind, ServiceClass};
-use bb_runtime::Backoff;
 use bb_runtime::sync::Semaphore;
+use bb_runtime::{Backoff, boxed};
 use bb_transport::{Incoming, Response};
+use futures_util::future::LocalBoxFuture;
 
 use self::group_io::{GroupIo, SliceIo};
 
@@ -190,25 +194,33 @@ impl ResidencyService {
     ///
     /// # Errors
     /// The handler's error.
-    pub async fn serve(self: &Rc<Self>, request: Incoming) -> Result<Response, Failure> {
-        let partition =
-            || partitions::addressed(&*self.partitions, &self.ctx.shared, &request.header);
-        match request.header.kind {
-            Kind::FileOperation => self.serve_file_operation(partition()?, &request).await,
-            Kind::OperationStatus => {
-                partition()?;
-                self.serve_operation_status(&request).await
+    #[inline(never)]
+    pub fn serve(
+        self: &Rc<Self>,
+        request: Incoming,
+    ) -> LocalBoxFuture<'_, Result<Response, Failure>> {
+        boxed(|| async move {
+            let partition =
+                || partitions::addressed(&*self.partitions, &self.ctx.shared, &request.header);
+            match request.header.kind {
+                Kind::FileOperation => self.serve_file_operation(partition()?, &request).await,
+                Kind::OperationStatus => {
+                    partition()?;
+                    self.serve_operation_status(&request).await
+                }
+                Kind::ReadThrough => self.serve_read_through(&partition()?, &request).await,
+                Kind::RegionOperation => self.serve_region(partition()?, &request).await,
+                Kind::AutoOperation => self.serve_automatic(partition()?, &request).await,
+                Kind::UsageReport => self.serve_usage_report(&request),
+                Kind::PinnedSpace => {
+                    Ok(Response::body(bb_proto::meta::encode(&self.pinned_space())))
+                }
+                Kind::GroupUsage => self.serve_group_usage(&request).await,
+                Kind::OperationList => self.serve_operation_list(&request).await,
+                Kind::Flush => self.serve_flush(&request).await,
+                kind => Err(Failure::unhandled(kind)),
             }
-            Kind::ReadThrough => self.serve_read_through(&partition()?, &request).await,
-            Kind::RegionOperation => self.serve_region(partition()?, &request).await,
-            Kind::AutoOperation => self.serve_automatic(partition()?, &request).await,
-            Kind::UsageReport => self.serve_usage_report(&request),
-            Kind::PinnedSpace => Ok(Response::body(bb_proto::meta::encode(&self.pinned_space()))),
-            Kind::GroupUsage => self.serve_group_usage(&request).await,
-            Kind::OperationList => self.serve_operation_list(&request).await,
-            Kind::Flush => self.serve_flush(&request).await,
-            kind => Err(Failure::unhandled(kind)),
-        }
+        })
     }
 
     /// This incarnation of this node.

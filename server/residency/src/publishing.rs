@@ -11,6 +11,7 @@ use bb_partition::region::mutation::Range;
 use bb_proto::engine::FlushProgress;
 use bb_proto::meta::{BfsHandle, Residency as Kind};
 use bb_proto::{Code, Failure, Fid, PartitionId};
+use bb_runtime::boxed;
 use bb_runtime::sync::Notify;
 use futures_util::future::{Either, LocalBoxFuture, select};
 
@@ -84,41 +85,44 @@ impl ResidencyService {
     }
 
     /// Syncs a file for a pass, and returns the bytes written.
-    pub async fn sync_to_publish(
-        self: &Rc<Self>,
-        partition: &Rc<Partition>,
+    #[inline(never)]
+    pub fn sync_to_publish<'a>(
+        self: &'a Rc<Self>,
+        partition: &'a Rc<Partition>,
         fid: Fid,
         payer: Option<bb_proto::qos::Payer>,
-    ) -> Result<u64, Failure> {
-        let Publishing { waiting, began, .. } = &self.publishing;
-        let is_synced = || waiting.borrow().contains(&fid);
-        let Some(record) = partition.file(fid).filter(|it| may_need_sync(it) && !is_synced())
-        else {
-            return Ok(0);
-        };
-        if record.rare().truncating.is_none() {
-            let _ = self.files.raise_to_regions(partition, fid, &record).await;
-        }
-        let mut job =
-            FileJob::new(self.queue.new_op(), fid, partition.clone(), Kind::Sync, Range::ALL);
-        job.origin = Origin::Flush;
-        job.charge_to(payer);
-        let job = self.queue.submit(self, job);
-        // A requested sync that is ahead in the file's line keeps its turn until this pass ends.
-        let overtaken = async {
-            while !is_synced() {
-                began.notified().await;
+    ) -> LocalBoxFuture<'a, Result<u64, Failure>> {
+        boxed(|| async move {
+            let Publishing { waiting, began, .. } = &self.publishing;
+            let is_synced = || waiting.borrow().contains(&fid);
+            let Some(record) = partition.file(fid).filter(|it| may_need_sync(it) && !is_synced())
+            else {
+                return Ok(0);
+            };
+            if record.rare().truncating.is_none() {
+                let _ = self.files.raise_to_regions(partition, fid, &record).await;
             }
-        };
-        match select(pin!(job.result()), pin!(overtaken)).await {
-            // The record was evicted or dropped meanwhile.
-            Either::Left((Err(failure), _))
-                if failure.kind() == Code::StaleFile && self.record(&job).is_err() =>
-            {
-                Ok(0)
+            let mut job =
+                FileJob::new(self.queue.new_op(), fid, partition.clone(), Kind::Sync, Range::ALL);
+            job.origin = Origin::Flush;
+            job.charge_to(payer);
+            let job = self.queue.submit(self, job);
+            // A requested sync that is ahead in the file's line keeps its turn until this pass ends.
+            let overtaken = async {
+                while !is_synced() {
+                    began.notified().await;
+                }
+            };
+            match select(pin!(job.result()), pin!(overtaken)).await {
+                // The record was evicted or dropped meanwhile.
+                Either::Left((Err(failure), _))
+                    if failure.kind() == Code::StaleFile && self.record(&job).is_err() =>
+                {
+                    Ok(0)
+                }
+                Either::Left((result, _)) => result.map(|()| job.bytes_done.get()),
+                Either::Right(_) => Ok(0),
             }
-            Either::Left((result, _)) => result.map(|()| job.bytes_done.get()),
-            Either::Right(_) => Ok(0),
-        }
+        })
     }
 }

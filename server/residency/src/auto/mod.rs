@@ -38,8 +38,9 @@ use std::time::Duration;
 use bb_proto::Commit;
 use bb_proto::engine::EngineStatus;
 use bb_proto::needs::Need;
-use bb_runtime::Instant;
+use bb_runtime::{Instant, boxed};
 use bb_transport::{Incoming, Role};
+use futures_util::future::LocalBoxFuture;
 
 use self::pressure::{Portion, Pressure, Thresholds};
 use self::usage::Report;
@@ -52,6 +53,9 @@ use super::ResidencyService;
 const BUSY_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between the reports of an idle node.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Reports a shard's usage, and returns the cluster's if it is known.
+type SendReport = Box<dyn Fn(ShardUsage) -> LocalBoxFuture<'static, Option<Report>>>;
 
 /// The state of a node's engine.
 #[derive(Default)]
@@ -83,39 +87,56 @@ impl Engine {
 impl ResidencyService {
     /// Runs the engine until `space` returns `None`. `report` calls [`Self::report_shard`] on the
     /// node's first shard.
-    pub async fn run_engine(
+    pub fn run_engine(
         self: Rc<Self>,
-        space: impl Fn() -> Option<NodeSpace>,
-        report: impl AsyncFn(ShardUsage) -> Option<Report>,
-    ) {
-        let (rt, engine) = (&self.ctx.rt, &self.engine);
-        let (mut reported, mut due) = (ShardUsage::default(), Instant::default());
-        loop {
-            rt.sleep(BUSY_INTERVAL).await;
-            let Some(space) = space() else { return };
-            self.expire_holds();
-            self.check_quotas();
-            self.check_ages();
-            engine
-                .has_full_device
-                .set(space.devices.iter().any(|(_, (capacity, free))| *free < capacity / 8));
-            let thresholds = Thresholds::of(&self.ctx.shared.map().policy());
-            if thresholds.are_off() {
-                self.follow(None, thresholds);
-                rt.sleep(IDLE_INTERVAL).await;
-                continue;
+        space: impl Fn() -> Option<NodeSpace> + 'static,
+        report: impl AsyncFn(ShardUsage) -> Option<Report> + 'static,
+    ) -> LocalBoxFuture<'static, ()> {
+        let report = Rc::new(report);
+        let send_report: SendReport = Box::new(move |usage| {
+            let report = report.clone();
+            boxed(|| async move { report(usage).await })
+        });
+        self.engine_loop(Box::new(space), send_report)
+    }
+
+    #[inline(never)]
+    fn engine_loop(
+        self: Rc<Self>,
+        space: Box<dyn Fn() -> Option<NodeSpace>>,
+        report: SendReport,
+    ) -> LocalBoxFuture<'static, ()> {
+        boxed(|| async move {
+            let (rt, engine) = (&self.ctx.rt, &self.engine);
+            let (mut reported, mut due) = (ShardUsage::default(), Instant::default());
+            loop {
+                rt.sleep(BUSY_INTERVAL).await;
+                let Some(space) = space() else { return };
+                self.expire_holds();
+                self.check_quotas();
+                self.check_ages();
+                engine
+                    .has_full_device
+                    .set(space.devices.iter().any(|(_, (capacity, free))| *free < capacity / 8));
+                let thresholds = Thresholds::of(&self.ctx.shared.map().policy());
+                if thresholds.are_off() {
+                    self.follow(None, thresholds);
+                    rt.sleep(IDLE_INTERVAL).await;
+                    continue;
+                }
+                let own = self.measure(&space, thresholds);
+                if own == reported && rt.now() < due {
+                    continue;
+                }
+                let cluster = report(own.clone()).await;
+                let is_idle = cluster.as_ref().is_some_and(|cluster| cluster.usage.in_flight == 0);
+                self.follow(cluster, thresholds);
+                let is_settled =
+                    is_idle && engine.targets.all().iter().all(|t| t.spared.is_empty());
+                (reported, due) =
+                    (own, rt.now() + if is_settled { IDLE_INTERVAL } else { BUSY_INTERVAL });
             }
-            let own = self.measure(&space, thresholds);
-            if own == reported && rt.now() < due {
-                continue;
-            }
-            let cluster = report(own.clone()).await;
-            let is_idle = cluster.as_ref().is_some_and(|cluster| cluster.usage.in_flight == 0);
-            self.follow(cluster, thresholds);
-            let is_settled = is_idle && engine.targets.all().iter().all(|t| t.spared.is_empty());
-            (reported, due) =
-                (own, rt.now() + if is_settled { IDLE_INTERVAL } else { BUSY_INTERVAL });
-        }
+        })
     }
 
     /// Whether a device of this node has less than an eighth of its space left.
@@ -167,18 +188,21 @@ impl ResidencyService {
     }
 
     /// The engine's part of the node's status.
-    pub async fn engine_status(self: &Rc<Self>) -> EngineStatus {
-        let schedule = &self.engine.schedule;
-        let pinned_bytes = self.pinned_bytes().await;
-        let (paused_files, paused) = schedule.paused();
-        EngineStatus {
-            pinned_bytes,
-            operations: self.queue.unfinished(),
-            synced_bytes: schedule.done_bytes(Work::Sync),
-            purged_bytes: schedule.done_bytes(Work::Purge),
-            paused_files,
-            paused,
-            prestage_bytes: self.queue.prestage_backlog(),
-        }
+    #[inline(never)]
+    pub fn engine_status(self: &Rc<Self>) -> LocalBoxFuture<'_, EngineStatus> {
+        boxed(|| async move {
+            let schedule = &self.engine.schedule;
+            let pinned_bytes = self.pinned_bytes().await;
+            let (paused_files, paused) = schedule.paused();
+            EngineStatus {
+                pinned_bytes,
+                operations: self.queue.unfinished(),
+                synced_bytes: schedule.done_bytes(Work::Sync),
+                purged_bytes: schedule.done_bytes(Work::Purge),
+                paused_files,
+                paused,
+                prestage_bytes: self.queue.prestage_backlog(),
+            }
+        })
     }
 }

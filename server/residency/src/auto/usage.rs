@@ -14,8 +14,9 @@ use bb_proto::engine::Usage;
 use bb_proto::meta::{decode, encode};
 use bb_proto::needs::{Levels, Need, NeedId, UsageDetail};
 use bb_proto::{Code, DeviceId, Failure, Kind, NodeId, ServiceClass};
-use bb_runtime::Instant;
+use bb_runtime::{Instant, boxed};
 use bb_transport::{Incoming, Outgoing, Response};
+use futures_util::future::LocalBoxFuture;
 
 use super::BUSY_INTERVAL;
 use super::pressure::{TIGHT, Thresholds, WHOLE, share};
@@ -181,30 +182,33 @@ impl ResidencyService {
 
     /// Takes the usage of one of this node's shards, and returns the cluster's if it is known. The
     /// coordinator gets no more reports from a node with many shards than from a node with one.
-    pub async fn report_shard(&self, own: ShardUsage) -> Option<Report> {
-        let (shared, table, now) = (&self.ctx.shared, &self.engine.reports, self.ctx.rt.now());
-        let node = {
-            let mut by_shard = table.by_shard.borrow_mut();
-            by_shard.insert(own.shard, own);
-            let is_recent = table.reported.get().is_some_and(|at| now < at + BUSY_INTERVAL);
-            if is_recent || by_shard.len() < shared.shard.count as usize {
-                return table.cluster.borrow().clone();
-            }
-            let map = shared.map();
-            let devices_per_group = width(&map).div_ceil(map.data_nodes().count().max(1));
-            let free_shares = by_shard.values().flat_map(|one| &one.free_shares).copied();
-            let shards: Vec<&Report> = by_shard.values().map(|one| &one.report).collect();
-            let usage = Usage {
-                node: shared.node.0,
-                bottleneck_free_ppm: bottleneck(free_shares, devices_per_group),
-                ..sum(shards.iter().map(|one| &one.usage), devices_per_group)
+    #[inline(never)]
+    pub fn report_shard(&self, own: ShardUsage) -> LocalBoxFuture<'_, Option<Report>> {
+        boxed(|| async move {
+            let (shared, table, now) = (&self.ctx.shared, &self.engine.reports, self.ctx.rt.now());
+            let node = {
+                let mut by_shard = table.by_shard.borrow_mut();
+                by_shard.insert(own.shard, own);
+                let is_recent = table.reported.get().is_some_and(|at| now < at + BUSY_INTERVAL);
+                if is_recent || by_shard.len() < shared.shard.count as usize {
+                    return table.cluster.borrow().clone();
+                }
+                let map = shared.map();
+                let devices_per_group = width(&map).div_ceil(map.data_nodes().count().max(1));
+                let free_shares = by_shard.values().flat_map(|one| &one.free_shares).copied();
+                let shards: Vec<&Report> = by_shard.values().map(|one| &one.report).collect();
+                let usage = Usage {
+                    node: shared.node.0,
+                    bottleneck_free_ppm: bottleneck(free_shares, devices_per_group),
+                    ..sum(shards.iter().map(|one| &one.usage), devices_per_group)
+                };
+                Report { usage, detail: merge_details(&shards) }
             };
-            Report { usage, detail: merge_details(&shards) }
-        };
-        table.reported.set(Some(now));
-        let cluster = self.report(&node).await;
-        table.cluster.replace(cluster.clone());
-        cluster
+            table.reported.set(Some(now));
+            let cluster = self.report(&node).await;
+            table.cluster.replace(cluster.clone());
+            cluster
+        })
     }
 
     /// Reports this node's usage. Returns the cluster's, unless the coordinator cannot tell.
