@@ -107,7 +107,8 @@ impl ResidencyService {
             job.origin = Origin::Flush;
             job.charge_to(payer);
             let job = self.queue.submit(self, job);
-            // A requested sync that is ahead in the file's line keeps its turn until this pass ends.
+            // A requested sync that is ahead in the file's line keeps its turn until this pass
+            // ends.
             let overtaken = async {
                 while !is_synced() {
                     began.notified().await;

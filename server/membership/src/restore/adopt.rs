@@ -95,7 +95,7 @@ impl Membership {
                     Ok(Some(_)) => return self.restart_after_restore(),
                     Ok(None) => {}
                     Err(error) => {
-                        tracing::debug!(%error, "cannot look for a restored map; will retry")
+                        tracing::debug!(%error, "cannot look for a restored map; will retry");
                     }
                 }
                 self.rt.sleep(WATCH_INTERVAL).await;
