@@ -146,16 +146,14 @@ impl Shard {
                     let role = request.peer.role;
                     self.check_accepts_writes(role)?;
                     let reply = if kind == Kind::Commit {
-                        boxed(|| self.files.commit(&self.partitions, request)).await
+                        self.files.commit(&self.partitions, request).await
                     } else {
-                        boxed(|| self.files.serve_append(&self.partitions, request)).await
+                        self.files.serve_append(&self.partitions, request).await
                     };
                     self.check_accepts_writes(role)?;
                     reply
                 }
-                Kind::RegionEnd => {
-                    boxed(|| self.files.serve_region_end(&self.partitions, &request)).await
-                }
+                Kind::RegionEnd => self.files.serve_region_end(&self.partitions, &request).await,
                 Kind::CommitBatch => {
                     boxed(|| super::commit_batch::serve(self.clone(), request)).await
                 }
@@ -164,10 +162,8 @@ impl Shard {
             Handler::Partitions if kind == Kind::Risk => boxed(|| self.risk(&request)).await,
             Handler::Partitions => self.partitions.clone().handle(request).await,
             Handler::Replication => self.partitions.clone().handle_replica(request).await,
-            Handler::Membership => boxed(|| self.membership().handle(request)).await,
-            Handler::Restore => {
-                boxed(|| self.membership().handle_restore(&*self.ctx.bfs, request)).await
-            }
+            Handler::Membership => self.membership().handle(request).await,
+            Handler::Restore => self.membership().handle_restore(&*self.ctx.bfs, request).await,
             Handler::Rebalance => {
                 boxed(|| self.rebalancer.handle(&request, self.stores.values())).await
             }
@@ -178,7 +174,7 @@ impl Shard {
                 // partitions.
                 Kind::SessionClose if request.header.target == WHOLE_NODE => {
                     let partitions = self.partitions.partitions();
-                    boxed(|| self.files.end_session_here(partitions, &request)).await
+                    self.files.end_session_here(partitions, &request).await
                 }
                 Kind::Accounting => {
                     self.sessions.ledger().serve(self.partitions().collect(), &request).await
@@ -191,13 +187,11 @@ impl Shard {
             Handler::Files => {
                 let partition = self.partitions.addressed(&request.header)?;
                 match kind {
-                    Kind::BufferedList => {
-                        boxed(|| self.files.list_buffered(partition, request)).await
-                    }
-                    _ => boxed(|| self.files.clone().handle(partition, request)).await,
+                    Kind::BufferedList => self.files.list_buffered(partition, request).await,
+                    _ => self.files.clone().handle(partition, request).await,
                 }
             }
-            Handler::Residency => boxed(|| self.residency.serve(request)).await,
+            Handler::Residency => self.residency.serve(request).await,
             Handler::Leases => {
                 let partition = self.partitions.addressed(&request.header)?;
                 self.leases.handle(&partition, &request).await
@@ -206,8 +200,8 @@ impl Shard {
             Handler::Names => {
                 self.names.serve(&request, &|| self.check_accepts_writes(Role::Client)).await
             }
-            Handler::Lost => boxed(|| self.lost.handle(request)).await,
-            Handler::Stranded => boxed(|| self.stranded.handle(request)).await,
+            Handler::Lost => self.lost.handle(request).await,
+            Handler::Stranded => self.stranded.handle(request).await,
         }
     }
 

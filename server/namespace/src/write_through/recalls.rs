@@ -135,7 +135,7 @@ impl WriteThrough {
             // The directory is no longer at its path.
             Err(failure) if !is_retryable(&failure) => {
                 for tree in self.ctx.all_trees() {
-                    Box::pin(self.ctx.recall_tree(tree)).await?;
+                    self.ctx.recall_tree(tree).await?;
                 }
                 Ok(())
             }
