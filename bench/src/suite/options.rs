@@ -2,31 +2,24 @@
 
 use std::path::PathBuf;
 
+use clap::ArgGroup;
+
 use super::goals::OURS;
 use super::peers::{CEPH, MOOSE};
 use super::systems::OTHER;
 use super::workloads::{Benchmark, READ_CACHE_BYTES};
 
 /// The options that do not apply to `--listing` and `--walk`.
-const OTHER_MODES: [&str; 10] = [
-    "quick",
-    "only",
-    "systems",
-    "rounds",
-    "size",
-    "svg",
-    "instructions",
-    "rebuild",
-    "engine",
-    "against",
-];
-
-/// The options that do not apply to `--metadata` and `--calls`.
-const NOT_FOR_METADATA: [&str; 9] =
-    ["size", "only", "instructions", "cluster", "rebuild", "engine", "listing", "walk", "profile"];
+const NOT_FOR_MANY_FILES: [&str; 7] =
+    ["quick", "only", "systems", "rounds", "size", "svg", "against"];
 
 /// Arguments of `bench`.
 #[derive(clap::Args, Clone, Debug)]
+// A run has at most one mode. The flags of `many_files` form one mode together, and so do those of
+// `names`. Each mode lists the options that it rejects.
+#[command(group = ArgGroup::new("mode"))]
+#[command(group = ArgGroup::new("many_files").multiple(true).conflicts_with_all(["mode", "names"]))]
+#[command(group = ArgGroup::new("names").multiple(true).conflicts_with("mode"))]
 pub struct Options {
     /// Run fewer rounds and systems (about four minutes)
     #[arg(long)]
@@ -60,14 +53,14 @@ pub struct Options {
     pub json: Option<PathBuf>,
     /// Write a plot to this file
     #[arg(long, value_name = "FILE")]
-    #[arg(conflicts_with_all = ["calls", "write_back", "encryption", "python", "mpi"])]
     pub svg: Option<PathBuf>,
     /// Exit with an error if a goal is missed
     #[arg(long)]
     pub strict: bool,
     /// Count instructions instead of time, and compare with bench/instructions.json (needs
     /// valgrind)
-    #[arg(long, conflicts_with_all = ["quick", "smoke", "only", "systems", "json", "svg", "against"])]
+    #[arg(long, group = "mode")]
+    #[arg(conflicts_with_all = ["quick", "smoke", "only", "systems", "json", "svg", "against"])]
     pub instructions: bool,
     /// With --instructions: compare a server of four shards with a server of one instead
     #[arg(long, requires = "instructions", conflicts_with = "update_baseline")]
@@ -78,38 +71,42 @@ pub struct Options {
     /// Measure an existing cluster instead, in a new subdirectory of this directory of its backing
     /// file system. The clients use your own settings, such as BB_SERVERS
     #[arg(long, value_name = "DIRECTORY")]
-    #[arg(conflicts_with_all = ["systems", "instructions", "rebuild", "engine", "listing", "walk", "profile", "against", "strict"])]
+    #[arg(group = "mode", conflicts_with_all = ["systems", "against", "strict"])]
     pub cluster: Option<String>,
     /// Measure the rebuild after an ejection instead: its I/O, rate, throttling and memory
-    #[arg(long, conflicts_with_all = ["only", "systems", "svg", "instructions", "against", "rounds"])]
+    #[arg(long, group = "mode")]
+    #[arg(conflicts_with_all = ["only", "systems", "svg", "against", "rounds"])]
     pub rebuild: bool,
     /// Measure automatic sync and purge instead, on a buffer of --size
-    #[arg(long, conflicts_with_all = ["only", "systems", "svg", "instructions", "against", "rounds", "rebuild"])]
+    #[arg(long, group = "mode")]
+    #[arg(conflicts_with_all = ["only", "systems", "svg", "against", "rounds"])]
     pub engine: bool,
     /// Measure an ad hoc instance in memory instead: its start, its idle cost and its I/O
-    #[arg(long, conflicts_with_all = ["only", "systems", "svg", "instructions", "cluster", "rebuild", "engine", "listing", "walk", "profile", "metadata", "calls", "against"])]
+    #[arg(long, group = "mode", conflicts_with_all = ["only", "systems", "svg", "against"])]
     pub adhoc: bool,
     /// Measure limits, fair shares and a light user's latency instead (needs fio and root)
-    #[arg(long, conflicts_with_all = ["only", "systems", "svg", "instructions", "cluster", "rebuild", "engine", "listing", "walk", "profile", "metadata", "calls", "adhoc", "clients"])]
+    #[arg(long, group = "mode", conflicts_with_all = ["only", "systems", "svg", "clients"])]
     pub qos: bool,
     /// Measure transfers beside `bbctl cp` and rclone, and a mover's memory, instead
-    #[arg(long, conflicts_with_all = ["only", "systems", "svg", "instructions", "cluster", "rebuild", "engine", "listing", "walk", "profile", "metadata", "calls", "adhoc", "qos", "clients"])]
+    #[arg(long, group = "mode", conflicts_with_all = ["only", "systems", "svg", "clients"])]
     pub transfers: bool,
     /// Measure the tracer beside strace, a report of 57 million events, and the layer cache instead
-    #[arg(long, conflicts_with_all = ["only", "systems", "svg", "instructions", "cluster", "rebuild", "engine", "listing", "walk", "profile", "metadata", "calls", "adhoc", "qos", "clients", "transfers"])]
+    #[arg(long, group = "mode", conflicts_with_all = ["only", "systems", "svg", "clients"])]
     pub trace: bool,
     /// Count the mount's requests for `ls -l` of a directory of this many files instead [default:
     /// 10000]
     #[arg(long, value_name = "FILES", num_args = 0..=1, default_missing_value = "10000")]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..), conflicts_with_all = OTHER_MODES)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(group = "many_files", conflicts_with_all = NOT_FOR_MANY_FILES)]
     pub listing: Option<u64>,
     /// Measure the mount's memory during a walk of this many files instead [default: 1000000]
     #[arg(long, value_name = "FILES", num_args = 0..=1, default_missing_value = "1000000")]
-    #[arg(value_parser = clap::value_parser!(u64).range(1000..), conflicts_with_all = OTHER_MODES)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1000..))]
+    #[arg(group = "many_files", conflicts_with_all = NOT_FOR_MANY_FILES)]
     pub walk: Option<u64>,
     /// Measure names and small files instead, on the systems burstbay-2+1, mount-2+1, cached-2+1,
     /// timeout-2+1, write-back-2+1, cephfs-2+1 and moosefs (needs root)
-    #[arg(long, conflicts_with_all = NOT_FOR_METADATA)]
+    #[arg(long, group = "names", conflicts_with_all = ["only", "size"])]
     pub metadata: bool,
     /// The directory into which the packages of Ceph and MooseFS were unpacked
     /// [default: ./x downloads them; otherwise /]
@@ -117,32 +114,30 @@ pub struct Options {
     pub peers: Option<PathBuf>,
     /// Count BFS system calls and log flushes for an untar and a Python import instead, on
     /// mount-2+1, cached-2+1 and the bbfs of --against (needs strace and root)
-    #[arg(long, conflicts_with_all = NOT_FOR_METADATA)]
-    #[arg(conflicts_with_all = ["quick", "rounds", "clients", "peers"])]
+    #[arg(long, group = "names")]
+    #[arg(conflicts_with_all = ["only", "svg", "size", "quick", "rounds", "clients", "peers"])]
     pub calls: bool,
     /// Measure a write-back tree over a slow file system and with 1,000,000 names instead (needs
     /// strace and root)
-    #[arg(long, conflicts_with_all = NOT_FOR_METADATA)]
-    #[arg(conflicts_with_all = ["metadata", "calls", "systems", "peers", "adhoc", "qos", "transfers", "trace", "against"])]
+    #[arg(long, group = "mode")]
+    #[arg(conflicts_with_all = ["only", "systems", "svg", "against", "size", "peers"])]
     pub write_back: bool,
     /// Measure sequential I/O with and without encryption instead
-    #[arg(long, conflicts_with_all = &NOT_FOR_METADATA[1..])]
-    #[arg(conflicts_with_all = ["metadata", "calls", "systems", "peers", "adhoc", "qos", "transfers", "trace", "against", "write_back"])]
+    #[arg(long, group = "mode")]
+    #[arg(conflicts_with_all = ["only", "systems", "svg", "against", "peers"])]
     pub encryption: bool,
     /// Compare the Python package with the C API, and its checkpoints with CephFS, instead
-    #[arg(long, conflicts_with_all = &NOT_FOR_METADATA[1..])]
-    #[arg(conflicts_with_all = ["metadata", "calls", "adhoc", "qos", "transfers", "trace", "against", "write_back", "encryption"])]
+    #[arg(long, group = "mode", conflicts_with_all = ["only", "svg", "against"])]
     pub python: bool,
     /// Measure MPI-IO with each consistency, beside CephFS, instead (needs MPICH and root)
-    #[arg(long, conflicts_with_all = &NOT_FOR_METADATA[1..])]
-    #[arg(conflicts_with_all = ["metadata", "calls", "systems", "adhoc", "qos", "transfers", "trace", "against", "write_back", "encryption", "python"])]
+    #[arg(long, group = "mode", conflicts_with_all = ["only", "systems", "svg", "against"])]
     pub mpi: bool,
     /// The interpreter for --python, with the package and PyTorch [default: python3]
     #[arg(long, value_name = "PROGRAM", requires = "python")]
     pub interpreter: Option<PathBuf>,
     /// Write a flame graph of this benchmark to the --svg file (needs perf and root)
     #[arg(long, value_name = "BENCHMARK", requires = "svg")]
-    #[arg(conflicts_with_all = ["quick", "smoke", "only", "systems", "json", "instructions", "against"])]
+    #[arg(group = "mode", conflicts_with_all = ["quick", "smoke", "only", "systems", "json", "against"])]
     pub profile: Option<String>,
     /// Save the instruction counts as the new baseline
     #[arg(long, alias = "renew", requires = "instructions")]
@@ -263,6 +258,7 @@ impl Options {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use clap::error::ErrorKind;
 
     use super::*;
 
@@ -274,6 +270,65 @@ mod tests {
 
     fn rounds(line: &str) -> u64 {
         Line::parse_from(line.split(' ')).options.rounds()
+    }
+
+    /// Each mode, with the arguments that it requires.
+    const MODES: [&str; 17] = [
+        "--instructions",
+        "--cluster /directory",
+        "--rebuild",
+        "--engine",
+        "--adhoc",
+        "--qos",
+        "--transfers",
+        "--trace",
+        "--listing",
+        "--walk",
+        "--metadata",
+        "--calls",
+        "--write-back",
+        "--encryption",
+        "--python",
+        "--mpi",
+        "--profile seq-read --svg graph.svg",
+    ];
+
+    /// Returns false if the arguments conflict, and panics after any other error.
+    fn is_accepted(arguments: &str) -> bool {
+        match Line::try_parse_from(format!("bench {arguments}").split(' ')) {
+            Ok(_) => true,
+            Err(error) if error.kind() == ErrorKind::ArgumentConflict => false,
+            Err(error) => panic!("{arguments}: {error}"),
+        }
+    }
+
+    /// Returns the modes that accept `option`, separated by spaces.
+    fn modes_accepting(option: &str) -> String {
+        let modes = MODES.into_iter().filter(|mode| is_accepted(&format!("{mode} {option}")));
+        modes.collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn modes_exclude_each_other_except_for_two_pairs() {
+        let mut accepted_pairs = Vec::new();
+        for (index, first) in MODES.into_iter().enumerate() {
+            assert!(is_accepted(first), "{first}");
+            let pairs = MODES[index + 1..].iter().map(|second| format!("{first} {second}"));
+            accepted_pairs.extend(pairs.filter(|pair| is_accepted(pair)));
+        }
+        assert_eq!(accepted_pairs, ["--listing --walk", "--metadata --calls"]);
+    }
+
+    #[test]
+    fn modes_reject_options_that_do_not_apply() {
+        assert_eq!(modes_accepting("--only seq-read"), "--cluster /directory");
+        assert_eq!(modes_accepting("--systems ext4"), "--metadata --calls --python");
+        // The arguments of `--profile` include `--svg`, which must not be repeated.
+        assert_eq!(modes_accepting("--svg plot.svg"), "--cluster /directory --metadata");
+        assert_eq!(
+            modes_accepting("--against before"),
+            "--qos --transfers --trace --metadata --calls"
+        );
     }
 
     #[test]
