@@ -5,7 +5,6 @@
 //! docs/reference/performance.md.
 
 pub mod limits;
-pub mod null_server;
 pub mod process;
 pub mod reference;
 pub mod suite;

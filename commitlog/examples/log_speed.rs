@@ -1,6 +1,5 @@
-//! Benchmarks the log on a real device. `log_speed [DIRECTORY]` creates a temporary 1 GiB file
-//! there. It measures appends at several sizes and queue depths, then the replay of a nearly full
-//! ring.
+//! Measures the replay of a nearly full ring on a real device. `log_speed [DIRECTORY]` creates a
+//! temporary 1 GiB file there.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -16,10 +15,9 @@ use bb_runtime::uring::{UringOptions, executor};
 use bb_runtime::{BufPool, Rt, ThreadPool};
 use clap::Parser;
 
-const RUN: Duration = Duration::from_secs(2);
 const RING_BYTES: u64 = 1 << 30;
 
-/// Measure appends to the commit log, and its replay
+/// Measure the replay of the commit log
 #[derive(Parser)]
 struct Arguments {
     /// Directory for a temporary 1 GiB file
@@ -69,11 +67,6 @@ fn measure_all(path: &Path) {
             LogIdentity { log: LogUuid([1; 16]), cluster: ClusterUuid([2; 16]), nonce: Nonce(3) };
         let format = FormatOptions { zero_ring: false, ..FormatOptions::new(identity) };
         Log::format(&rt, &pool, &device, &format, &mut |_, _| ()).await.expect("formats");
-        for (len, depth) in [(256, 1), (256, 64), (1024, 256), (16_384, 32), (131_072, 16)] {
-            let log = open(&rt, &pool, &device).await.0;
-            measure_appends(&rt, &log, len, depth).await;
-            log.close().await.expect("closes");
-        }
         for len in [300, 4096] {
             let log = open(&rt, &pool, &device).await.0;
             fill(&rt, &log, len).await;
@@ -101,39 +94,6 @@ async fn open(rt: &Rt, pool: &BufPool, device: &DeviceRef) -> (Log, Count) {
     (log, count)
 }
 
-async fn measure_appends(rt: &Rt, log: &Log, len: usize, depth: u32) {
-    let (start, cpu, before) = (rt.now(), cpu_seconds(), log.stats());
-    let tasks: Vec<_> = (0..depth)
-        .map(|_| {
-            let (rt2, log) = (rt.clone(), log.clone());
-            rt.spawn(async move {
-                let record = vec![7; len];
-                while rt2.now().since(start) < RUN {
-                    if log.usage().client_free_bytes < RING_BYTES / 2 {
-                        let _ = log.checkpoint(StreamId(1), vec![1; 4096]);
-                    }
-                    let mut reservation = log.admit(Class::Client, len).await.expect("log space");
-                    let append =
-                        log.append(StreamId(1), &mut reservation, &record).expect("appends");
-                    append.durable.await.expect("durable");
-                }
-            })
-        })
-        .collect();
-    for task in tasks {
-        task.await.expect("not aborted");
-    }
-    let took = rt.now().since(start).as_secs_f64();
-    let after = log.stats();
-    let records = per_second(after.records - before.records, took);
-    println!(
-        "append {len:6} B depth {depth:3}: {records:8.0} rec/s {:7.1} MB/s {:6.1} rec/group {:6.2} us CPU/rec",
-        records * f64::from(u32::try_from(len).unwrap_or(u32::MAX)) / 1e6,
-        records / per_second(after.groups - before.groups, took),
-        (cpu_seconds() - cpu) * 1e6 / (records * took),
-    );
-}
-
 async fn fill(rt: &Rt, log: &Log, len: usize) {
     let record = vec![9; len];
     log.checkpoint(StreamId(1), vec![1; 4096]).expect("log space").durable.await.expect("durable");
@@ -151,10 +111,6 @@ async fn fill(rt: &Rt, log: &Log, len: usize) {
         let Some(last) = last else { return };
         last.durable.await.expect("durable");
     }
-}
-
-fn per_second(count: u64, seconds: f64) -> f64 {
-    f64::from(u32::try_from(count).unwrap_or(u32::MAX)) / seconds
 }
 
 /// User and system time of this process, in the kernel's ticks of 10 ms.
