@@ -1,10 +1,11 @@
 //! An LRU cache of open file descriptors, keyed by BFS handle.
 
-use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
 
 use bb_proto::meta::BfsHandle;
+use lru::LruCache;
 
 /// Handle type, handle bytes, birth time, and whether the descriptor is writable.
 type Key = (i32, Vec<u8>, i64, bool);
@@ -16,36 +17,32 @@ fn key(bfs_handle: &BfsHandle, writable: bool) -> Key {
 struct Entry {
     fd: Arc<OwnedFd>,
     inode: u64,
-    used: u64,
+    /// Whether it was used since the last [`FdCache::evict_idle`].
+    was_used: bool,
     /// The file's ctime and size at the last read.
     read_version: Option<(i64, u64)>,
 }
 
 /// The descriptor cache.
 pub(super) struct FdCache {
-    max: usize,
-    clock: u64,
-    /// The clock at the last [`Self::evict_idle`].
-    scanned: u64,
-    entries: BTreeMap<Key, Entry>,
+    entries: LruCache<Key, Entry>,
 }
 
 impl FdCache {
-    /// Creates an empty cache for at most `max` descriptors.
-    pub(super) const fn new(max: usize) -> Self {
-        Self { max, clock: 0, scanned: 0, entries: BTreeMap::new() }
+    /// Creates an empty cache for at most `max` descriptors, but at least one.
+    pub(super) fn new(max: usize) -> Self {
+        Self { entries: LruCache::sparse(NonZeroUsize::new(max).unwrap_or(NonZeroUsize::MIN)) }
     }
 
     /// Returns a cached descriptor for a file. If `writable` is set, only a writable one is
     /// returned.
     pub(super) fn get(&mut self, bfs_handle: &BfsHandle, writable: bool) -> Option<Arc<OwnedFd>> {
-        self.clock += 1;
         let mut key = key(bfs_handle, true);
-        if !self.entries.contains_key(&key) && !writable {
+        if !self.entries.contains(&key) && !writable {
             key.3 = false;
         }
         let entry = self.entries.get_mut(&key)?;
-        entry.used = self.clock;
+        entry.was_used = true;
         Some(entry.fd.clone())
     }
 
@@ -57,30 +54,22 @@ impl FdCache {
         fd: Arc<OwnedFd>,
         inode: u64,
     ) {
-        self.clock += 1;
-        if self.entries.len() >= self.max {
-            let oldest = self.entries.iter().min_by_key(|(_, e)| e.used).map(|(k, _)| k.clone());
-            if let Some(key) = oldest {
-                self.entries.remove(&key);
-            }
-        }
-        let entry = Entry { fd, inode, used: self.clock, read_version: None };
-        self.entries.insert(key(bfs_handle, writable), entry);
+        let entry = Entry { fd, inode, was_used: true, read_version: None };
+        self.entries.put(key(bfs_handle, writable), entry);
     }
 
     /// Notes a read from a file with the given ctime and size. Returns true unless the previous read
     /// through `fd` saw the same.
     pub(super) fn note_read(&mut self, fd: &Arc<OwnedFd>, version: (i64, u64)) -> bool {
-        let entry = self.entries.values_mut().find(|entry| Arc::ptr_eq(&entry.fd, fd));
-        entry.is_none_or(|entry| entry.read_version.replace(version) != Some(version))
+        let found = self.entries.iter_mut().find(|(_, entry)| Arc::ptr_eq(&entry.fd, fd));
+        found.is_none_or(|(_, entry)| entry.read_version.replace(version) != Some(version))
     }
 
     /// Evicts the read-only descriptors that were not used since the previous call. On NFS and FUSE,
     /// an open descriptor turns a direct unlink into a rename, so that the directory cannot be
     /// removed. A writable one stays, because it may have a writeback error to report.
     pub(super) fn evict_idle(&mut self) {
-        let scanned = std::mem::replace(&mut self.scanned, self.clock);
-        self.entries.retain(|key, entry| key.3 || entry.used > scanned);
+        self.entries.retain(|key, entry| std::mem::take(&mut entry.was_used) || key.3);
     }
 
     /// Evicts a file after an unlink. An open descriptor would keep its space allocated.
@@ -91,23 +80,54 @@ impl FdCache {
     /// Evicts all descriptors of a file.
     pub(super) fn evict(&mut self, bfs_handle: &BfsHandle) {
         for writable in [false, true] {
-            self.entries.remove(&key(bfs_handle, writable));
+            self.entries.pop(&key(bfs_handle, writable));
         }
     }
 
     /// Evicts the writable descriptor of a file.
     pub(super) fn evict_writable(&mut self, bfs_handle: &BfsHandle) -> Option<Arc<OwnedFd>> {
-        self.entries.remove(&key(bfs_handle, true)).map(|entry| entry.fd)
+        self.entries.pop(&key(bfs_handle, true)).map(|entry| entry.fd)
     }
 
     /// Returns weak references to all descriptors, so that the caller can scan them without holding
     /// the lock or keeping them open.
     pub(super) fn all(&self) -> Vec<Weak<OwnedFd>> {
-        self.entries.values().map(|entry| Arc::downgrade(&entry.fd)).collect()
+        self.entries.iter().map(|(_, entry)| Arc::downgrade(&entry.fd)).collect()
     }
 
     /// Evicts one descriptor.
     pub(super) fn evict_descriptor(&mut self, fd: &Arc<OwnedFd>) {
         self.entries.retain(|_, entry| !Arc::ptr_eq(&entry.fd, fd));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn handle(number: u8) -> BfsHandle {
+        BfsHandle { handle: vec![number], ..BfsHandle::default() }
+    }
+
+    fn put(cache: &mut FdCache, number: u8, writable: bool) {
+        let file = tempfile::tempfile().unwrap();
+        cache.put(&handle(number), writable, Arc::new(file.into()), number.into());
+    }
+
+    #[test]
+    fn evicts_the_least_recently_used_descriptor_and_idle_read_only_ones() {
+        let mut cache = FdCache::new(3);
+        put(&mut cache, 1, true);
+        put(&mut cache, 2, false);
+        put(&mut cache, 3, false);
+        assert!(cache.get(&handle(1), false).is_some());
+        put(&mut cache, 4, false);
+        assert!(cache.get(&handle(2), false).is_none());
+
+        cache.evict_idle();
+        assert!(cache.get(&handle(3), false).is_some());
+        cache.evict_idle();
+        let cached = [1, 3, 4].map(|number| cache.get(&handle(number), false).is_some());
+        assert_eq!(cached, [true, true, false]);
     }
 }
