@@ -221,13 +221,6 @@ impl RecoveredVoter {
         self.hard.term
     }
 
-    /// The voters at the last checkpoint; later changes are in the entries. Empty if there is no
-    /// checkpoint.
-    pub fn voters_at_checkpoint(&self) -> Vec<VoterNumber> {
-        let conf = self.snapshot.get_metadata().get_conf_state();
-        conf.voters.iter().map(|&voter| VoterNumber(voter)).collect()
-    }
-
     /// The index and the state machine snapshot of the last checkpoint.
     pub fn machine(&self) -> Option<(u64, &[u8])> {
         let index = self.snapshot.get_metadata().index;

@@ -171,12 +171,7 @@ pub struct LogInspection {
 }
 
 impl LogInspection {
-    /// Whether replay would succeed, in all rings.
-    pub fn is_replayable(&self) -> bool {
-        self.replay_failure().is_none()
-    }
-
-    /// The first reason why replay would fail.
+    /// The first reason why replay would fail, in any ring.
     pub fn replay_failure(&self) -> Option<&str> {
         match &self.replay {
             ReplayVerdict::WouldFail { why } => Some(why),
