@@ -9,6 +9,7 @@ pub mod observations;
 pub mod pacing;
 pub mod payer;
 pub mod shard_id;
+pub mod single_node;
 pub mod tree_counters;
 pub mod unmap;
 pub mod usage_table;

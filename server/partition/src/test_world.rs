@@ -6,18 +6,18 @@ use std::future::Future;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{ClusterMap, DeviceEntry, NodeEntry, PartitionEntry};
+use bb_cluster::ClusterMap;
 use bb_commitlog::{
     ClusterUuid, FormatOptions, Log, LogIdentity, LogUuid, Lsn, Nonce, Options, Replay,
     ReplayError, StreamId,
 };
-use bb_context::{Shared, Stream};
+use bb_context::{Shared, Stream, single_node};
 use bb_nvme::{DeviceRef, SimDisk, SimDiskOptions};
 use bb_proto::meta::{FileStat, FileState, FreeBlocks, decode, encode};
 use bb_proto::{
     BODY_BYTES_MAX, Capability, Commit, DeviceId, Failure, Fid, Fragment, Header, Incarnation,
-    Kind, Member, NodeId, OpId, PartitionId, PgBody, PgDescriptor, PgId, RegionIndex, Rights,
-    ServiceClass, SessionId, Tick, TruncateEpoch, partition_of,
+    Kind, Member, OpId, PartitionId, PgBody, PgDescriptor, PgId, RegionIndex, Rights, ServiceClass,
+    SessionId, Tick, TruncateEpoch, partition_of,
 };
 use bb_runtime::{BufPool, Executor, Rt};
 use bb_transport::{
@@ -162,39 +162,9 @@ impl Replay for OnlyPartitions {
 
 fn sample_map() -> ClusterMap {
     ClusterMap {
-        format: 1,
-        epoch: 1,
-        cluster: vec![1; 16],
-        bfs: vec![2; 16],
-        nodes: vec![NodeEntry {
-            id: 1,
-            address: "n1".into(),
-            incarnation: 1,
-            ..NodeEntry::default()
-        }],
-        devices: (0..4)
-            .map(|id| DeviceEntry {
-                id,
-                uuid: vec![9; 16],
-                incarnation: 1,
-                node: 1,
-                state: 0,
-                capacity_bytes: 1 << 30,
-                draining: false,
-                retired: false,
-            })
-            .collect(),
-        partitions: vec![
-            PartitionEntry { config: 3, primary: 1, ..PartitionEntry::default() };
-            PARTITIONS as usize
-        ],
-        data: 2,
-        parity: 1,
-        codec: 1,
         region_log2: u32::from(REGION_LOG2),
         window_ticks: u32::try_from(WINDOW).unwrap(),
-        deterministic: false,
-        ..ClusterMap::default()
+        ..single_node::map(PARTITIONS, 3)
     }
 }
 
@@ -244,14 +214,8 @@ impl World {
         let mut replay = OnlyPartitions(PartitionReplay::new());
         let log =
             Log::open(&process, &self.pool, &dev, Options::default(), &mut replay).await.unwrap();
-        let shared = Rc::new(Shared::new(
-            &process,
-            NodeId(1),
-            Address::from("n1"),
-            Incarnation(1),
-            self.map.borrow().clone(),
-            Tick(self.tick.get()),
-        ));
+        let map = self.map.borrow().clone();
+        let shared = single_node::shared(&process, Incarnation(1), map, Tick(self.tick.get()));
         let env = HostEnv {
             rt: process.clone(),
             pool: self.pool.clone(),

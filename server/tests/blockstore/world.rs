@@ -7,7 +7,7 @@ use std::future::Future;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{ClusterMap, DeviceEntry, NodeEntry, PartitionEntry};
+use bb_cluster::{ClusterMap, DeviceEntry};
 use bb_commitlog::{
     ClusterUuid, FormatOptions, Log, LogIdentity, LogUuid, Lsn, Nonce, Options, Replay,
     ReplayError, StreamId,
@@ -16,15 +16,15 @@ use bb_nvme::{Device, DeviceRef, SimDevice, SimDisk, SimDiskOptions};
 use bb_proto::meta::{PgStatus, PgStatusEntry, PgStatusReply, decode, encode};
 use bb_proto::rebuild::ReportCorrupt;
 use bb_proto::{
-    Capability, DeviceId, Failure, Fid, GetBlock, GetBlockReply, Incarnation, Kind, NodeId,
-    PartitionId, PgId, PutBlock, Rights, ServiceClass, SessionId, Tick,
+    Capability, DeviceId, Failure, Fid, GetBlock, GetBlockReply, Incarnation, Kind, PartitionId,
+    PgId, PutBlock, Rights, ServiceClass, SessionId, Tick,
 };
 use bb_runtime::{Buf, BufPool, Executor, Rt};
 use bb_server::blockstore::{
     BlockKey, BlockStore, BlockStoreConfig, DeviceIdentity, Env, Expected, OpenError, Recovery,
     RecoveryReport, Uuid, format_device, read_superblock,
 };
-use bb_server::context::{Shared, Stream};
+use bb_server::context::{Shared, Stream, single_node};
 use bb_transport::{Address, CallError, CallFuture, CallReply, Caller, LoadReport, Outgoing};
 
 pub const DEVICE: DeviceId = DeviceId(3);
@@ -45,35 +45,13 @@ pub fn identity() -> DeviceIdentity {
 }
 
 fn map() -> ClusterMap {
+    let device =
+        DeviceEntry { uuid: vec![5; 16], capacity_bytes: 0, ..single_node::device(DEVICE.0) };
     ClusterMap {
-        format: 1,
-        epoch: 1,
-        cluster: vec![9; 16],
-        bfs: vec![2; 16],
-        nodes: vec![NodeEntry {
-            id: 1,
-            address: "n1".into(),
-            incarnation: 1,
-            ..NodeEntry::default()
-        }],
-        devices: vec![DeviceEntry {
-            id: DEVICE.0,
-            uuid: vec![5; 16],
-            incarnation: 1,
-            node: 1,
-            state: 0,
-            capacity_bytes: 0,
-            draining: false,
-            retired: false,
-        }],
-        partitions: vec![PartitionEntry { config: 1, primary: 1, ..PartitionEntry::default() }; 4],
-        data: 2,
-        parity: 1,
-        codec: 1,
-        region_log2: 26,
+        cluster: CLUSTER.0.to_vec(),
+        devices: vec![device],
         window_ticks: WINDOW,
-        deterministic: false,
-        ..ClusterMap::default()
+        ..single_node::map(4, 1)
     }
 }
 
@@ -214,14 +192,7 @@ impl World {
         let log_dev: DeviceRef = self.log.attach();
         let opened = Log::open(&rt, &pool, &log_dev, Options::default(), &mut receiver).await;
         let log = Rc::new(opened.unwrap());
-        let shared = Rc::new(Shared::new(
-            &rt,
-            NodeId(1),
-            Address::from("n1"),
-            Incarnation(1),
-            map(),
-            Tick(self.tick.get()),
-        ));
+        let shared = single_node::shared(&rt, Incarnation(1), map(), Tick(self.tick.get()));
         let env = Env {
             rt: rt.clone(),
             pool: pool.clone(),

@@ -8,12 +8,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_bfs::process_id::ProcessId;
-use bb_cluster::{ClusterMap, DeviceEntry, NodeEntry, PartitionEntry};
+use bb_cluster::ClusterMap;
 use bb_commitlog::{
     ClusterUuid, FormatOptions, Log, LogIdentity, LogUuid, Lsn, Nonce, Options, Replay,
     ReplayError, StreamId,
 };
-use bb_context::{Context, Shared, Stream};
+use bb_context::{Context, Shared, Stream, single_node};
 use bb_files::{FileContext, FileService};
 use bb_namespace::write_back::WriteBack;
 use bb_nvme::{DeviceRef, SimDisk, SimDiskOptions};
@@ -31,8 +31,8 @@ use bb_proto::meta::{
 };
 use bb_proto::{
     Capability, Commit, Failure, Fid, Fragment, GetBlock, GetBlockReply, Header, Incarnation, Kind,
-    NodeId, OpId, PartitionId, PgBody, PgDescriptor, PgId, PutBlock, RegionIndex, Rights,
-    ServiceClass, SessionId, Tick, TruncateEpoch, partition_of,
+    OpId, PartitionId, PgBody, PgDescriptor, PgId, PutBlock, RegionIndex, Rights, ServiceClass,
+    SessionId, Tick, TruncateEpoch, partition_of,
 };
 use bb_runtime::{Buf, BufMut, BufPool, Executor, Rt};
 use bb_transport::{
@@ -244,40 +244,7 @@ fn fragment(offset: u64, pg_offset: usize, len: usize) -> Fragment {
 }
 
 fn map() -> ClusterMap {
-    let device = |id| DeviceEntry {
-        id,
-        uuid: vec![9; 16],
-        incarnation: 1,
-        node: 1,
-        state: 0,
-        capacity_bytes: 1 << 30,
-        draining: false,
-        retired: false,
-    };
-    ClusterMap {
-        format: 1,
-        epoch: 1,
-        cluster: vec![1; 16],
-        bfs: vec![2; 16],
-        nodes: vec![NodeEntry {
-            id: 1,
-            address: "n1".into(),
-            incarnation: 1,
-            ..NodeEntry::default()
-        }],
-        devices: (0..4).map(device).collect(),
-        partitions: vec![
-            PartitionEntry { config: 1, primary: 1, ..PartitionEntry::default() };
-            PARTITIONS as usize
-        ],
-        data: 2,
-        parity: 1,
-        codec: 0,
-        region_log2: u32::from(REGION_LOG2),
-        window_ticks: 60,
-        deterministic: false,
-        ..ClusterMap::default()
-    }
+    ClusterMap { codec: 0, region_log2: u32::from(REGION_LOG2), ..single_node::map(PARTITIONS, 1) }
 }
 
 /// Runs `test` in virtual time with an empty log and an empty backing file system.
@@ -322,14 +289,7 @@ impl World {
         let log =
             Log::open(&process, &self.pool, &dev, Options::default(), &mut replay).await.unwrap();
         let tick = Tick(1000 * incarnation.0);
-        let shared = Rc::new(Shared::new(
-            &process,
-            NodeId(1),
-            Address::from("n1"),
-            incarnation,
-            map(),
-            tick,
-        ));
+        let shared = single_node::shared(&process, incarnation, map(), tick);
         self.bfs.alive.borrow_mut().insert(ProcessId::new(1, incarnation.0));
         let ctx = Context {
             rt: process.clone(),
@@ -460,7 +420,7 @@ impl ServerProcess {
         let request = Outgoing::new(kind, ServiceClass::Client, deadline, body);
         let mut request = request.to(target.0, config);
         (request.payload, request.sink) = (payload, sink);
-        match self.caller.call(&Address::from("n1"), request).await {
+        match self.caller.call(&Address::from(single_node::ADDRESS), request).await {
             Ok(reply) => Ok(reply),
             Err(CallError::Refused(failure, _)) => Err(failure),
             Err(error) => panic!("{error}"),
