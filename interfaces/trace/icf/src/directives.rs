@@ -36,10 +36,11 @@ const UNINTERESTING: [&str; 4] = ["/proc/**", "/sys/**", "/dev/pts/*", "/dev/tty
 
 /// The entry of `known` that `word` names, in any letter case.
 fn choose(word: &str, what: &str, known: &[&'static str]) -> Result<&'static str, String> {
-    known.iter().copied().find(|it| it.eq_ignore_ascii_case(word)).ok_or_else(|| {
+    known.iter().copied().find(|entry| entry.eq_ignore_ascii_case(word)).ok_or_else(|| {
         let word: String = word.chars().take(40).collect();
-        let distance = |it: &&&str| strsim::osa_distance(&it.to_lowercase(), &word.to_lowercase());
-        match known.iter().min_by_key(distance).filter(|it| distance(it) <= 2) {
+        let distance =
+            |entry: &&&str| strsim::osa_distance(&entry.to_lowercase(), &word.to_lowercase());
+        match known.iter().min_by_key(distance).filter(|entry| distance(entry) <= 2) {
             Some(near) => format!("unknown {what} {word:?}; did you mean {near}?"),
             None => format!("unknown {what} {word:?}; there are {}", known.join(", ")),
         }
@@ -53,7 +54,7 @@ impl Setting {
             Token::Plus => None,
         });
         Some(words.collect::<Vec<_>>())
-            .filter(|it| !it.is_empty())
+            .filter(|words| !words.is_empty())
             .ok_or("the value is empty".into())
     }
 
@@ -72,7 +73,7 @@ impl Setting {
 
     fn number(&self, range: RangeInclusive<u32>) -> Result<u32, String> {
         let (word, first, last) = (self.single()?, range.start(), range.end());
-        let number = word.parse().ok().filter(|it| range.contains(it));
+        let number = word.parse().ok().filter(|number| range.contains(number));
         number.ok_or_else(|| format!("{word:?} is not a whole number from {first} to {last}"))
     }
 
@@ -84,14 +85,16 @@ impl Setting {
     /// A host or an interface. It must not look like an option of ssh.
     fn plain_name(&self) -> Result<String, String> {
         let word = self.single()?;
-        let is_plain = word.chars().all(|it| it.is_ascii_alphanumeric() || "._-:".contains(it));
+        let is_plain = word
+            .chars()
+            .all(|character| character.is_ascii_alphanumeric() || "._-:".contains(character));
         let is_name = is_plain && word.len() <= 100 && word.starts_with(char::is_alphanumeric);
         if is_name { Ok(word.to_owned()) } else { Err(format!("{word:?} is not a name")) }
     }
 
     fn patterns(&self, base: &[u8]) -> Result<Vec<Pattern>, String> {
         let words = self.words()?;
-        words.iter().flat_map(|word| word.split(':')).map(|it| Pattern::new(it, base)).collect()
+        words.iter().flat_map(|word| word.split(':')).map(|word| Pattern::new(word, base)).collect()
     }
 
     fn output_name(&self) -> Result<Vec<NamePart>, String> {
@@ -137,7 +140,8 @@ impl Builder<'_> {
     }
 
     fn uninteresting() -> Selection {
-        let exclude = UNINTERESTING.iter().filter_map(|it| Pattern::new(it, b"").ok()).collect();
+        let exclude =
+            UNINTERESTING.iter().filter_map(|pattern| Pattern::new(pattern, b"").ok()).collect();
         Selection { include: Vec::new(), exclude }
     }
 
@@ -156,9 +160,10 @@ impl Builder<'_> {
         if rule.proxy.is_some() {
             if proxy.directory.is_empty() {
                 let mut directories = rule.files.include.iter().map(Pattern::directory);
-                let first =
-                    directories.next().filter(|first| directories.all(|it| it.starts_with(first)));
-                let first = first.and_then(|it| str::from_utf8(it).ok()).unwrap_or_default();
+                let first = directories
+                    .next()
+                    .filter(|first| directories.all(|other| other.starts_with(first)));
+                let first = first.and_then(|bytes| str::from_utf8(bytes).ok()).unwrap_or_default();
                 proxy.directory = first.trim_end_matches('/').to_owned();
             }
             if proxy.host.is_empty() {
@@ -167,7 +172,8 @@ impl Builder<'_> {
                 return mistake("the layer proxy needs proxy.directory={PATH} for these patterns");
             }
             let directory = format!("{}/", proxy.directory).into_bytes();
-            let is_apart = |it: &[u8]| !it.starts_with(&directory) && !directory.starts_with(it);
+            let is_apart =
+                |other: &[u8]| !other.starts_with(&directory) && !directory.starts_with(other);
             if rule.files.include.iter().map(Pattern::directory).any(is_apart) {
                 return mistake("a pattern of these FILES lies outside proxy.directory");
             }
@@ -191,7 +197,7 @@ impl Builder<'_> {
         let layers = words.collect::<Result<Vec<_>, _>>()?;
         // The cache's own I/O is always traced, so `trc` may also stand below it.
         let places =
-            layers.iter().filter_map(|layer| LAYERS[1..].iter().position(|it| it == layer));
+            layers.iter().filter_map(|layer| LAYERS[1..].iter().position(|known| known == layer));
         if !places.is_sorted_by(|a, b| a < b) {
             return Err(format!("the order of the layers is {}", LAYERS.join(", ")));
         } else if layers.contains(&"paio") && !layers.contains(&"cache") {
@@ -218,9 +224,11 @@ impl Builder<'_> {
             }
             _ => {
                 let path = setting.single()?.trim_end_matches('/');
-                let is_name =
-                    |it: &str| !matches!(it, "" | "." | "..") && !it.contains(char::is_control);
-                if !path.strip_prefix('/').is_some_and(|it| it.split('/').all(is_name)) {
+                let is_name = |name: &str| {
+                    !matches!(name, "" | "." | "..") && !name.contains(char::is_control)
+                };
+                if !path.strip_prefix('/').is_some_and(|relative| relative.split('/').all(is_name))
+                {
                     return Err("expected a plain absolute path other than /".to_owned());
                 }
                 proxy.directory = path.to_owned();
@@ -231,7 +239,7 @@ impl Builder<'_> {
 
     fn probe(&mut self, probe: Probe, key: &str, setting: &Setting) -> Result<(), String> {
         let probes = &mut self.icf.probes;
-        let at = probes.iter().position(|it| it.probe == probe).unwrap_or_else(|| {
+        let at = probes.iter().position(|settings| settings.probe == probe).unwrap_or_else(|| {
             probes.push(ProbeSettings { probe, interval_ms: 500, devices: Selection::default() });
             probes.len() - 1
         });
@@ -240,7 +248,7 @@ impl Builder<'_> {
             _ => {
                 let words = setting.words()?;
                 let names =
-                    words.iter().map(|it| Pattern::new(it.trim_start_matches("/dev/"), b""));
+                    words.iter().map(|word| Pattern::new(word.trim_start_matches("/dev/"), b""));
                 probes[at].devices.include = names.collect::<Result<_, _>>()?;
             }
         }
@@ -285,7 +293,7 @@ impl Builder<'_> {
                 }
             }
             _ => {
-                let mut probes = Probe::ALL.iter().filter(|it| it.1 == name);
+                let mut probes = Probe::ALL.iter().filter(|(_, probe_name)| *probe_name == name);
                 probes.try_for_each(|(probe, _)| self.probe(*probe, key, setting))?;
             }
         }
@@ -293,14 +301,16 @@ impl Builder<'_> {
     }
 
     fn add(&mut self, Directive { line, name, settings }: &Directive) -> Result<(), Mistake> {
-        let name = choose(name, "directive", &KNOWN.map(|it| it.0))
+        let name = choose(name, "directive", &KNOWN.map(|(directive, _)| directive))
             .map_err(|message| Mistake { line: *line, message })?;
         // Patterns add to those before them, until a rule or its layers have come in between.
-        let includes = settings.iter().any(|it| it.key.eq_ignore_ascii_case("include"));
-        let has_layers =
-            self.draft.as_ref().is_some_and(|it| it.layers_line.or(it.proxy_line).is_some());
+        let includes = settings.iter().any(|setting| setting.key.eq_ignore_ascii_case("include"));
+        let has_layers = self
+            .draft
+            .as_ref()
+            .is_some_and(|draft| draft.layers_line.or(draft.proxy_line).is_some());
         let is_implicit =
-            self.draft.as_ref().is_none_or(|it| it.rule.files == Self::uninteresting());
+            self.draft.as_ref().is_none_or(|draft| draft.rule.files == Self::uninteresting());
         if name == "PROGRAMS"
             && std::mem::replace(&mut self.has_programs, true)
             && includes
@@ -315,7 +325,10 @@ impl Builder<'_> {
             self.end_rule()?;
             self.draft = Some(Draft::default());
         }
-        let keys = KNOWN.iter().find(|it| it.0 == name).map_or(&[][..], |it| it.1);
+        let keys = KNOWN
+            .iter()
+            .find(|(directive, _)| *directive == name)
+            .map_or(&[][..], |(_, keys)| *keys);
         settings.iter().try_for_each(|setting| {
             let key = choose(&setting.key, &format!("setting of {name}"), keys);
             key.and_then(|key| {
@@ -326,8 +339,11 @@ impl Builder<'_> {
     }
 
     fn check_cache(&self) -> Result<(), Mistake> {
-        let lines =
-            self.global.iter().filter(|it| matches!(it.0.0, "cache" | "paio")).map(|it| it.1.0);
+        let lines = self
+            .global
+            .iter()
+            .filter(|((directive, _), _)| matches!(*directive, "cache" | "paio"))
+            .map(|(_, (line, _))| *line);
         let (Some(line), cache) = (lines.max(), self.icf.cache) else { return Ok(()) };
         let message = if !self.icf.rules().any(|rule| rule.is_cached) {
             "no FILES have cache in LAYERS.use"
@@ -363,11 +379,11 @@ impl Icf {
         };
         let mut builder =
             Builder { icf, base, draft: None, has_programs: false, global: BTreeMap::new() };
-        syntax::parse(text)?.iter().try_for_each(|it| builder.add(it))?;
+        syntax::parse(text)?.iter().try_for_each(|directive| builder.add(directive))?;
         builder.end_section()?;
         builder.check_cache()?;
         builder.global.clear();
-        syntax::parse(options)?.iter().try_for_each(|it| builder.add(it))?;
+        syntax::parse(options)?.iter().try_for_each(|directive| builder.add(directive))?;
         Ok(builder.icf)
     }
 }

@@ -64,7 +64,7 @@ pub struct Run {
 impl Run {
     /// The value of [`VARIABLE`].
     pub fn encode(&self) -> String {
-        let flavor = self.flavor.map_or("", |it| Flavor::ALL[it as usize].1);
+        let flavor = self.flavor.map_or("", |flavor| Flavor::ALL[flavor as usize].1);
         let fields: [&OsStr; 10] = [
             self.id.as_ref(),
             self.spools.as_ref(),
@@ -79,15 +79,15 @@ impl Run {
         ];
         let links = self.links.iter().flat_map(|(from, to)| [from.as_os_str(), to.as_os_str()]);
         let fields =
-            fields.into_iter().chain(links).map(|it| percent_encode(it.as_bytes(), ESCAPED));
-        fields.map(|it| it.to_string()).collect::<Vec<_>>().join(",")
+            fields.into_iter().chain(links).map(|field| percent_encode(field.as_bytes(), ESCAPED));
+        fields.map(|field| field.to_string()).collect::<Vec<_>>().join(",")
     }
 
     /// The inverse of [`Self::encode`].
     pub fn decode(value: &[u8]) -> Option<Self> {
         let mut fields = value
-            .split(|it| *it == b',')
-            .map(|it| OsString::from_vec(percent_decode(it).collect()));
+            .split(|byte| *byte == b',')
+            .map(|field| OsString::from_vec(percent_decode(field).collect()));
         Some(Self {
             id: fields.next()?.into_string().ok()?,
             spools: fields.next()?.into(),
@@ -96,9 +96,12 @@ impl Run {
             directory: fields.next()?.into(),
             output: fields.next()?,
             instances: fields.next()?.into(),
-            flavor: fields
-                .next()
-                .map(|name| Flavor::ALL.iter().find(|it| name == it.1).map(|it| it.0))?,
+            flavor: fields.next().map(|name| {
+                Flavor::ALL
+                    .iter()
+                    .find(|(_, known, _)| name == *known)
+                    .map(|(flavor, _, _)| *flavor)
+            })?,
             text: fields.next()?.into_string().ok()?,
             options: fields.next()?.into_string().ok()?,
             links: std::iter::from_fn(|| Some((fields.next()?.into(), fields.next()?.into())))
@@ -129,7 +132,7 @@ impl Run {
     /// to. `None` if it has no links.
     pub fn resolved(&self, directory: &[u8]) -> Option<Vec<u8>> {
         let (_, to) =
-            self.links.iter().find(|it| it.0 == Path::new(OsStr::from_bytes(directory)))?;
+            self.links.iter().find(|(from, _)| from == Path::new(OsStr::from_bytes(directory)))?;
         let to = to.as_os_str().as_bytes();
         Some(to.strip_suffix(b"/").unwrap_or(to).to_vec())
     }
@@ -141,8 +144,11 @@ impl Run {
     pub fn resolve_links(&mut self) -> Result<(), Mistake> {
         let mut icf = self.icf()?;
         let proxies = icf.rules().filter_map(|rule| rule.proxy.as_ref());
-        let mut directories: Vec<PathBuf> = proxies.map(|it| it.directory.clone().into()).collect();
-        directories.extend(icf.patterns_mut().map(|it| OsStr::from_bytes(it.directory()).into()));
+        let mut directories: Vec<PathBuf> =
+            proxies.map(|proxy| proxy.directory.clone().into()).collect();
+        directories.extend(
+            icf.patterns_mut().map(|pattern| OsStr::from_bytes(pattern.directory()).into()),
+        );
         for from in directories {
             // The program may create the last directories.
             let to = from.ancestors().find_map(|existing| {
@@ -166,14 +172,17 @@ impl Run {
 
     /// This process's MPI rank, according to its launcher.
     pub fn rank(&self) -> Option<u32> {
-        let chosen = self.flavor.map(|it| Flavor::ALL[it as usize].2);
+        let chosen = self.flavor.map(|flavor| Flavor::ALL[flavor as usize].2);
         // A batch script has `SLURM_PROCID` too.
         let slurm = std::env::var_os("SLURM_STEP_ID").map(|_| "SLURM_PROCID");
-        let others = Flavor::ALL.map(|it| it.2).into_iter().chain(["PMIX_RANK", "PALS_RANKID"]);
+        let others = Flavor::ALL
+            .map(|(_, _, variable)| variable)
+            .into_iter()
+            .chain(["PMIX_RANK", "PALS_RANKID"]);
         chosen
             .into_iter()
             .chain(others)
             .chain(slurm)
-            .find_map(|it| std::env::var(it).ok()?.parse().ok())
+            .find_map(|variable| std::env::var(variable).ok()?.parse().ok())
     }
 }

@@ -183,6 +183,6 @@ impl Icf {
         let selections = self.sections.iter_mut().flat_map(|Section { programs, rules }| {
             rules.iter_mut().map(|rule| &mut rule.files).chain([programs])
         });
-        selections.flat_map(|it| it.include.iter_mut().chain(&mut it.exclude))
+        selections.flat_map(|selection| selection.include.iter_mut().chain(&mut selection.exclude))
     }
 }

@@ -55,8 +55,9 @@ const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('�
 
 impl<'a> Scanner<'a> {
     fn take_while(&mut self, accept: impl Fn(char) -> bool) -> &'a str {
-        let (taken, rest) =
-            self.rest.split_at(self.rest.find(|it| !accept(it)).unwrap_or(self.rest.len()));
+        let (taken, rest) = self
+            .rest
+            .split_at(self.rest.find(|character| !accept(character)).unwrap_or(self.rest.len()));
         self.line += taken.matches(['\n', '\r']).count() - taken.matches("\r\n").count();
         self.rest = rest;
         taken
@@ -68,9 +69,9 @@ impl<'a> Scanner<'a> {
 
     /// Skips white space and comments.
     fn skip(&mut self) {
-        self.take_while(|it| it.is_whitespace() || it == '\u{feff}');
+        self.take_while(|character| character.is_whitespace() || character == '\u{feff}');
         while self.take('#') {
-            self.take_while(|it| !"\n\r".contains(it));
+            self.take_while(|character| !"\n\r".contains(character));
             self.take_while(char::is_whitespace);
         }
     }
@@ -81,7 +82,7 @@ impl<'a> Scanner<'a> {
 
     fn expected(&self, what: &str) -> Mistake {
         let found: String =
-            self.rest.chars().take_while(|it| !it.is_whitespace()).take(30).collect();
+            self.rest.chars().take_while(|character| !character.is_whitespace()).take(30).collect();
         self.mistake(match found.as_str() {
             "" => format!("expected {what}"),
             _ => format!("expected {what}, but found {found:?}"),
@@ -89,7 +90,8 @@ impl<'a> Scanner<'a> {
     }
 
     fn name(&mut self, what: &str) -> Result<String, Mistake> {
-        let name = self.take_while(|it| it.is_ascii_alphanumeric() || it == '_');
+        let name =
+            self.take_while(|character| character.is_ascii_alphanumeric() || character == '_');
         if name.is_empty() { Err(self.expected(what)) } else { Ok(name.to_owned()) }
     }
 
@@ -109,7 +111,7 @@ impl<'a> Scanner<'a> {
                 return Err(self.mistake("a comment starts with #".into()));
             } else if self.rest.starts_with('{')
                 && self.line == unclosed.line
-                && matches!(tokens.last(), Some(Token::Word(it)) if !it.ends_with('='))
+                && matches!(tokens.last(), Some(Token::Word(word)) if !word.ends_with('='))
             {
                 return Err(
                     self.mistake("braces cannot be nested; write a list such as {*.a:*.b}".into())
@@ -120,16 +122,20 @@ impl<'a> Scanner<'a> {
                 tokens.push(Token::Plus);
             } else if let Some((_, end)) = QUOTES.iter().find(|(start, _)| self.take(*start)) {
                 tokens.push(Token::Quoted(
-                    self.take_while(|it| it != *end && !"\n\r".contains(it)).into(),
+                    self.take_while(|character| character != *end && !"\n\r".contains(character))
+                        .into(),
                 ));
                 if !self.take(*end) {
                     return Err(self.mistake("the quote is not closed".to_owned()));
                 }
-            } else if ![':', ',', ';'].into_iter().any(|it| self.take(it)) {
-                let is_end = |it: char| {
-                    it.is_whitespace() || ":,;{}\"".contains(it) || has_sums && it == '+'
+            } else if ![':', ',', ';'].into_iter().any(|separator| self.take(separator)) {
+                let is_end = |character: char| {
+                    character.is_whitespace()
+                        || ":,;{}\"".contains(character)
+                        || has_sums && character == '+'
                 };
-                tokens.push(Token::Word(self.take_while(|it| !is_end(it)).to_owned()));
+                tokens
+                    .push(Token::Word(self.take_while(|character| !is_end(character)).to_owned()));
             }
         }
     }
@@ -138,8 +144,12 @@ impl<'a> Scanner<'a> {
         let (key, line) = (self.name("the name of a setting")?, self.line);
         self.skip();
         let has_equals = self.take('=');
-        self.take_while(|it| " \t".contains(it));
-        let word = if has_equals { self.take_while(|it| it.is_ascii_alphanumeric()) } else { "" };
+        self.take_while(|character| " \t".contains(character));
+        let word = if has_equals {
+            self.take_while(|character| character.is_ascii_alphanumeric())
+        } else {
+            ""
+        };
         if !word.is_empty() {
             return Ok(Setting { line, key, tokens: vec![Token::Word(word.to_owned())] });
         }

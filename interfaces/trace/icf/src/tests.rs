@@ -21,7 +21,7 @@ fn examples_of_iot_select_programs_files_and_probes() {
     let section = icf.section(&[b"/opt/a.exe"]).unwrap();
     assert!(section.rule(b"/tmp/a/b").unwrap().is_traced && section.rule(b"/home/a").is_none());
     assert_eq!(
-        icf.probes.iter().map(|it| it.probe).collect::<Vec<_>>(),
+        icf.probes.iter().map(|settings| settings.probe).collect::<Vec<_>>(),
         [Probe::Disks, Probe::Memory]
     );
     assert!(
@@ -40,9 +40,9 @@ fn examples_of_iot_select_programs_files_and_probes() {
 #[test]
 fn each_rule_has_its_own_layers_and_proxy() {
     let icf = parse(LAYERS).unwrap();
-    let rules = icf.rules().map(|it| {
-        let proxy = it.proxy.clone().unwrap();
-        (it.is_traced, it.is_cached, proxy.host, proxy.directory, proxy.memory_bytes)
+    let rules = icf.rules().map(|rule| {
+        let proxy = rule.proxy.clone().unwrap();
+        (rule.is_traced, rule.is_cached, proxy.host, proxy.directory, proxy.memory_bytes)
     });
     let expected = [
         (true, true, "n1".into(), "/a".into(), None),
@@ -59,7 +59,8 @@ fn each_rule_has_its_own_layers_and_proxy() {
 #[test]
 fn each_program_gets_the_first_section_that_selects_it() {
     let icf = parse("PROGRAMS.include={a} FILES.include={*.x}\nPROGRAMS.include={a:b}").unwrap();
-    let traces_y = |program: &[u8]| icf.section(&[program]).map(|it| it.rule(b"/f.y").is_some());
+    let traces_y =
+        |program: &[u8]| icf.section(&[program]).map(|section| section.rule(b"/f.y").is_some());
     assert_eq!(
         [traces_y(b"/a"), traces_y(b"/b"), traces_y(b"/c")],
         [Some(false), Some(true), None]
@@ -72,8 +73,9 @@ fn patterns_in_a_row_form_one_selection() {
         "PROGRAMS.include={a} PROGRAMS.include={b} FILES.exclude={x*} FILES.include={*.a;*.b}
         FILES.include={*.c} LAYERS.use={cache} FILES.exclude={y*}";
     let icf = parse(text).unwrap();
-    let is_cached =
-        |path: &str| icf.section(&[b"/a"]).unwrap().rule(path.as_bytes()).map(|it| it.is_cached);
+    let is_cached = |path: &str| {
+        icf.section(&[b"/a"]).unwrap().rule(path.as_bytes()).map(|rule| rule.is_cached)
+    };
     assert_eq!(
         ["/f.b", "/f.c", "/x.a", "/y.a", "/f.d"].map(is_cached),
         [Some(true), Some(true), None, None, None]
@@ -118,7 +120,9 @@ fn run_survives_the_environment() {
         links,
         ..Run::default()
     };
-    assert!(run.encode().bytes().all(|it| it.is_ascii_alphanumeric() || b"%,/._-".contains(&it)));
+    assert!(
+        run.encode().bytes().all(|byte| byte.is_ascii_alphanumeric() || b"%,/._-".contains(&byte))
+    );
     assert_eq!(Run::decode(run.encode().as_bytes()).unwrap(), run);
     assert!(run.icf().unwrap().sections[0].rule(b"/lustre/s/file").is_some());
 }
@@ -128,7 +132,9 @@ fn fuzz_icf() {
     let run = |bytes: &[u8]| {
         let _ = Run::decode(bytes).map(|run| run.icf());
         let parsed = parse(&String::from_utf8_lossy(bytes));
-        parsed.inspect(|icf| _ = icf.section(&[bytes]).map(|it| it.rule(b"/tmp/a.dat"))).is_ok()
+        parsed
+            .inspect(|icf| _ = icf.section(&[bytes]).map(|section| section.rule(b"/tmp/a.dat")))
+            .is_ok()
     };
     let seeds = [
         ("good-programs", PROGRAMS),

@@ -25,7 +25,8 @@ enum Part {
 }
 
 fn class(chars: &mut std::iter::Peekable<std::str::Chars<'_>>) -> Option<Part> {
-    let (is_negated, mut ranges) = (chars.next_if(|it| "!^".contains(*it)).is_some(), Vec::new());
+    let (is_negated, mut ranges) =
+        (chars.next_if(|character| "!^".contains(*character)).is_some(), Vec::new());
     loop {
         match chars.next()? {
             ']' if !ranges.is_empty() => return Some(Part::Class(ranges, is_negated)),
@@ -58,7 +59,9 @@ impl Pattern {
         if !is_name && !text.starts_with("**") {
             let base = if text.starts_with('/') { &[][..] } else { base };
             directory.push(b'/');
-            for name in base.split(|it| *it == b'/').chain(literal.split('/').map(str::as_bytes)) {
+            for name in
+                base.split(|byte| *byte == b'/').chain(literal.split('/').map(str::as_bytes))
+            {
                 if !matches!(name, b"" | b".") {
                     directory.extend([name, b"/"].concat());
                 }
@@ -103,7 +106,7 @@ impl Pattern {
     /// Whether an absolute path or a name matches.
     pub fn matches(&self, path: &[u8]) -> bool {
         if self.is_name {
-            return matches(&self.rest, path.rsplit(|it| *it == b'/').next().unwrap_or(path));
+            return matches(&self.rest, path.rsplit(|byte| *byte == b'/').next().unwrap_or(path));
         }
         [&self.directory].into_iter().chain(&self.resolved).any(|directory| {
             let is_itself =
@@ -120,7 +123,9 @@ fn accepted(part: &Part, text: &[u8]) -> Option<usize> {
         (Part::Byte(wanted), found) => (*wanted == found).then_some(1),
         (Part::Class(ranges, is_negated), found) if found != b'/' => {
             let found = text[..text.len().min(4)].utf8_chunks().next()?.valid().chars().next();
-            let has = |it| ranges.iter().any(|(first, last)| (*first..=*last).contains(&it));
+            let has = |character| {
+                ranges.iter().any(|(first, last)| (*first..=*last).contains(&character))
+            };
             (found.is_some_and(has) != *is_negated).then(|| found.map_or(1, char::len_utf8))
         }
         _ => None,
@@ -136,12 +141,13 @@ fn matches(parts: &[Part], text: &[u8]) -> bool {
             None if at == text.len() => return true,
             Some(Part::Name) => name = Some((part, at)),
             Some(Part::Path | Part::Directories) => (name, path) = (None, Some((part, at))),
-            next => match next.and_then(|it| accepted(it, &text[at..])) {
+            next => match next.and_then(|part| accepted(part, &text[at..])) {
                 Some(len) => at += len,
                 None => {
-                    name = name.filter(|(_, from)| text.get(*from).is_some_and(|it| *it != b'/'));
+                    name =
+                        name.filter(|(_, from)| text.get(*from).is_some_and(|byte| *byte != b'/'));
                     let Some((star, from)) = name.as_mut().or(path.as_mut()) else { return false };
-                    let is_end = |it: &u8| parts[*star] != Part::Directories || *it == b'/';
+                    let is_end = |byte: &u8| parts[*star] != Part::Directories || *byte == b'/';
                     let Some(skipped) = text[*from..].iter().position(is_end) else { return false };
                     *from += skipped + 1;
                     (part, at) = (*star, *from);
@@ -188,7 +194,7 @@ mod tests {
         let fits = |taken: &[u8]| match first {
             Part::Name => !taken.contains(&b'/'),
             Part::Path => true,
-            Part::Directories => taken.last().is_none_or(|it| *it == b'/'),
+            Part::Directories => taken.last().is_none_or(|byte| *byte == b'/'),
             one => taken.len() == 1 && accepted(one, taken).is_some(),
         };
         (0..=text.len()).any(|len| fits(&text[..len]) && model(rest, &text[len..]))

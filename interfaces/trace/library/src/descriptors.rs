@@ -65,13 +65,15 @@ fn all() -> impl Iterator<Item = Descriptor> {
 
 /// A child's spool has seen no name yet.
 pub fn forget_numbers() {
-    all().for_each(|it| it.entry.number.store(0, Relaxed));
+    all().for_each(|descriptor| descriptor.entry.number.store(0, Relaxed));
     distrust_offsets();
 }
 
 /// After a fork, two processes move the offsets.
 pub extern "C" fn distrust_offsets() {
-    for Descriptor { entry, .. } in all().filter(|it| it.entry.state.load(Relaxed) == TRACED) {
+    for Descriptor { entry, .. } in
+        all().filter(|descriptor| descriptor.entry.state.load(Relaxed) == TRACED)
+    {
         entry.confirmed.store(0, Relaxed);
         entry.unchecked.store(0, Relaxed);
     }
@@ -81,7 +83,7 @@ pub extern "C" fn distrust_offsets() {
 pub fn forget_range(first: u32, last: u32) {
     if spool::owns_memory() {
         all()
-            .filter(|it| (first..=last).contains(&it.fd.cast_unsigned()))
+            .filter(|descriptor| (first..=last).contains(&descriptor.fd.cast_unsigned()))
             .for_each(Descriptor::forget);
     }
 }
@@ -116,8 +118,9 @@ impl Descriptor {
         if !settings::is_tracing() {
             return None;
         }
-        let known = Self::existing(fd).filter(|it| it.entry.state.load(Acquire) != UNKNOWN);
-        known.or_else(|| Self::adopt(fd)).filter(|it| it.is_traced())
+        let known =
+            Self::existing(fd).filter(|descriptor| descriptor.entry.state.load(Acquire) != UNKNOWN);
+        known.or_else(|| Self::adopt(fd)).filter(|descriptor| descriptor.is_traced())
     }
 
     #[inline]
@@ -169,7 +172,7 @@ impl Descriptor {
         let is_named = self.entry.state.load(Acquire) >= NAMED;
         if is_named {
             path.push(
-                self.path.iter().take(self.entry.len.load(Relaxed)).map(|it| it.load(Relaxed)),
+                self.path.iter().take(self.entry.len.load(Relaxed)).map(|byte| byte.load(Relaxed)),
             );
         }
         is_named

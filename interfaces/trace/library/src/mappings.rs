@@ -31,7 +31,7 @@ static COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// A child's spool has seen no name yet.
 pub fn forget_all() {
-    MAPPINGS.iter().take(COUNT.swap(0, Relaxed)).for_each(|it| it.file.store(0, Relaxed));
+    MAPPINGS.iter().take(COUNT.swap(0, Relaxed)).for_each(|mapping| mapping.file.store(0, Relaxed));
 }
 
 /// Records the event of a new mapping, which replaces the oldest.

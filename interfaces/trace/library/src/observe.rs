@@ -137,7 +137,7 @@ fn with_path(at: c_int, name: &[u8], record: impl FnOnce(&[u8])) {
     } else if at == libc::AT_FDCWD && !name.starts_with(b"/") {
         path.read_working_directory();
     } else if !name.starts_with(b"/")
-        && !Descriptor::existing(at).is_some_and(|it| it.copy_path(&mut path))
+        && !Descriptor::existing(at).is_some_and(|directory| directory.copy_path(&mut path))
         && !path.read_link(at)
     {
         return;
@@ -190,7 +190,7 @@ pub fn open<T: Outcome>(
     timed(Operation::Open, call, |spool, event, result| {
         let is_entered = event.errno == 0 && spool::owns_memory();
         let descriptor = is_entered.then(|| Descriptor::create(descriptor_of(result))).flatten();
-        descriptor.inspect(|it| it.forget());
+        descriptor.inspect(|descriptor| descriptor.forget());
         let name = path::argument(path, event.errno.into());
         if !name.is_empty() {
             with_path(at, name, |path| match descriptor {
@@ -198,7 +198,9 @@ pub fn open<T: Outcome>(
                 None => _ = settings::selects(path) && spool.push(event, path),
             });
         }
-        if let Some(descriptor) = descriptor.inspect(|it| it.resolve()).filter(|it| it.is_traced())
+        if let Some(descriptor) = descriptor
+            .inspect(|descriptor| descriptor.resolve())
+            .filter(|descriptor| descriptor.is_traced())
         {
             descriptor.record(spool, event);
         }
@@ -229,8 +231,11 @@ pub fn duplicated(old: c_int, new: c_int) -> c_int {
     if new >= 0 && new != old && settings::is_tracing() && spool::owns_memory() {
         let (errno, mut path) = (errno(), Path::new());
         match Descriptor::create(new) {
-            Some(it) if Descriptor::existing(old).is_some_and(|it| it.copy_path(&mut path)) => {
-                it.name(path.bytes());
+            Some(duplicate)
+                if Descriptor::existing(old)
+                    .is_some_and(|original| original.copy_path(&mut path)) =>
+            {
+                duplicate.name(path.bytes());
             }
             other => other.into_iter().for_each(Descriptor::forget),
         }

@@ -56,7 +56,9 @@ impl Path {
         for name in relative.split(|byte| *byte == b'/') {
             match name {
                 b"" | b"." => {}
-                b".." => self.len = self.bytes().iter().rposition(|it| *it == b'/').unwrap_or(0),
+                b".." => {
+                    self.len = self.bytes().iter().rposition(|byte| *byte == b'/').unwrap_or(0);
+                }
                 _ => self.push([b'/'].into_iter().chain(name.iter().copied())),
             }
         }
@@ -74,7 +76,7 @@ pub fn argument(text: Text<'_>, errno: c_int) -> &[u8] {
     if was_read
         || call!(SYS_faccessat, libc::AT_FDCWD, pointer, 0)
             .err()
-            .is_none_or(|it| it.0 != libc::EFAULT)
+            .is_none_or(|errno| errno.0 != libc::EFAULT)
     {
         return text.bytes().unwrap_or_default();
     }

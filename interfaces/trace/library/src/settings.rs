@@ -38,7 +38,8 @@ pub fn load() -> bool {
     let Some(run) = Run::current().filter(|_| !is_privileged) else { return false };
     let Ok(icf) = run.icf() else { return false };
     let (section, program) = Run::section(&icf, started_as.get().unwrap_or_default());
-    let section = section.filter(|it| it.rules.iter().any(|rule| rule.is_traced)).cloned();
+    let section =
+        section.filter(|section| section.rules.iter().any(|rule| rule.is_traced)).cloned();
     let (is_traced, rank, environment) =
         (section.is_some(), run.rank(), std::env::vars_os().collect());
     let is_first = SETTINGS.set(Settings { run, section, program, rank, environment }).is_ok();
@@ -50,7 +51,7 @@ pub fn load() -> bool {
 /// Starts to record calls, unless they wait for MPI.
 pub fn begin() {
     IS_TRACING.store(
-        get().is_some_and(|it| it.section.is_some()) && !WAITS_FOR_MPI.load(Relaxed),
+        get().is_some_and(|settings| settings.section.is_some()) && !WAITS_FOR_MPI.load(Relaxed),
         Relaxed,
     );
 }
@@ -61,7 +62,9 @@ pub fn get() -> Option<&'static Settings> {
 
 /// Whether calls on this absolute path are recorded.
 pub fn selects(path: &[u8]) -> bool {
-    get().and_then(|it| it.section.as_ref()?.rule(path)).is_some_and(|rule| rule.is_traced)
+    get()
+        .and_then(|settings| settings.section.as_ref()?.rule(path))
+        .is_some_and(|rule| rule.is_traced)
 }
 
 #[inline]
@@ -79,9 +82,11 @@ pub fn look_for_mpi() {
     unsafe {
         let loaded = MPI_LIBRARIES
             .iter()
-            .map(|it| libc::dlopen(it.as_ptr(), libc::RTLD_LAZY | libc::RTLD_NOLOAD));
-        let places = [libc::RTLD_DEFAULT].into_iter().chain(loaded.filter(|it| !it.is_null()));
-        let mut found = places.map(|it| libc::dlsym(it, c"PMPI_Initialized".as_ptr()) as usize);
+            .map(|name| libc::dlopen(name.as_ptr(), libc::RTLD_LAZY | libc::RTLD_NOLOAD));
+        let places =
+            [libc::RTLD_DEFAULT].into_iter().chain(loaded.filter(|handle| !handle.is_null()));
+        let mut found =
+            places.map(|handle| libc::dlsym(handle, c"PMPI_Initialized".as_ptr()) as usize);
         MPI_INITIALIZED.store(found.find(|address| *address != 0).unwrap_or(0), Relaxed);
         libc::dlerror();
     }

@@ -177,7 +177,7 @@ impl Process {
                 sys::stat_at(libc::AT_FDCWD, path, libc::AT_SYMLINK_NOFOLLOW)
             });
             // SAFETY: the call has no preconditions.
-            if found.is_ok_and(|it| it.st_uid != unsafe { libc::geteuid() }) {
+            if found.is_ok_and(|stat| stat.st_uid != unsafe { libc::geteuid() }) {
                 return Err(Errno(libc::EACCES));
             }
             match found.and_then(|_| create()) {

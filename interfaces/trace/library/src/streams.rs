@@ -21,7 +21,7 @@ type Close = unsafe extern "C-unwind" fn(*mut Stream) -> c_int;
 static REPLACED: [AtomicUsize; 4] = [const { AtomicUsize::new(0) }; 4];
 
 pub fn wrap() {
-    if settings::get().is_none_or(|it| it.section.is_none()) {
+    if settings::get().is_none_or(|settings| settings.section.is_none()) {
         return;
     }
     // The preload library would not find glibc's functions afterwards.

@@ -95,7 +95,7 @@ impl<'a> Ring<'a> {
             identity.start_ns,
             program.len() as u64,
         ];
-        self.header[IDENTITY_AT..].iter().zip(words).for_each(|(to, it)| to.store(it, Relaxed));
+        self.header[IDENTITY_AT..].iter().zip(words).for_each(|(to, word)| to.store(word, Relaxed));
         store_text(&self.header[PROGRAM_AT..], program);
         self.header[MAGIC_AT].store(MAGIC, Release);
     }

@@ -55,7 +55,7 @@ pub fn read(path: &Path, mut visit: impl FnMut(Chunk) -> Result<()>) -> Result<(
         .custom_flags(libc::O_NONBLOCK)
         .open(path)
         .map_err(cannot("open", path))?;
-    let is_lustre = rustix::fs::fstatfs(&file).is_ok_and(|it| it.f_type == LUSTRE_MAGIC);
+    let is_lustre = rustix::fs::fstatfs(&file).is_ok_and(|stat| stat.f_type == LUSTRE_MAGIC);
     let flags = FLAG_SYNC | if is_lustre { FLAG_DEVICE_ORDER } else { 0 };
     let name = std::path::absolute(path).map_err(cannot("open", path))?.into_os_string().into_vec();
     let (capacity, extents) = (u32::try_from(BATCH).unwrap_or(0), [RawExtent::default(); BATCH]);
@@ -80,14 +80,14 @@ pub fn read(path: &Path, mut visit: impl FnMut(Chunk) -> Result<()>) -> Result<(
             });
         }
         let found = &request.extents[..(request.mapped as usize).min(BATCH)];
-        let convert = |it: &RawExtent| {
+        let convert = |raw: &RawExtent| {
             // Newer releases of Lustre have the stripe's number in the upper half.
-            let device = if is_lustre { it.device & 0xffff } else { 0 };
+            let device = if is_lustre { raw.device & 0xffff } else { 0 };
             Extent {
-                logical: it.logical,
-                physical: it.physical,
-                bytes: it.length,
-                flags: it.flags,
+                logical: raw.logical,
+                physical: raw.physical,
+                bytes: raw.length,
+                flags: raw.flags,
                 device,
             }
         };
@@ -95,7 +95,8 @@ pub fn read(path: &Path, mut visit: impl FnMut(Chunk) -> Result<()>) -> Result<(
             (crate::collect::host_name(), vec![name.clone()], found.iter().map(convert).collect());
         let (clock_offset_ns, end_ns) = (offset_ns(), now_ns());
         visit(Chunk { host, clock_offset_ns, end_ns, names, extents, ..Chunk::default() })?;
-        let Some(last) = found.last().copied().filter(|it| it.flags & EXTENT_LAST == 0) else {
+        let Some(last) = found.last().copied().filter(|extent| extent.flags & EXTENT_LAST == 0)
+        else {
             return Ok(());
         };
         if is_lustre {

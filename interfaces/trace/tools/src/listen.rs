@@ -157,7 +157,7 @@ impl Listener {
                     summary.skipped_bytes += skipped;
                     error
                         .into_iter()
-                        .for_each(|it| summary.note(format!("a stream has failed: {it}")));
+                        .for_each(|error| summary.note(format!("a stream has failed: {error}")));
                 }
                 Err(_) => {}
             }
@@ -178,8 +178,8 @@ impl Listener {
                         busiest_file: summary
                             .files
                             .iter()
-                            .max_by_key(|it| it.totals.all().ns)
-                            .map(|it| it.shown_name()),
+                            .max_by_key(|file| file.totals.all().ns)
+                            .map(|file| file.shown_name()),
                     });
                 }
                 (shown_ns, shown) = (shown_ns + elapsed, now);

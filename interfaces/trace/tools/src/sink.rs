@@ -114,11 +114,13 @@ impl Sink {
             }
             Address::Unix(path) => {
                 let stream = UnixStream::connect(path)
-                    .and_then(|it| it.set_write_timeout(Some(TIMEOUT)).map(|()| it));
+                    .and_then(|stream| stream.set_write_timeout(Some(TIMEOUT)).map(|()| stream));
                 (path.clone(), socket(Box::new(stream.map_err(cannot("connect to", path))?)))
             }
             Address::File(path) => {
-                if path.metadata().is_ok_and(|it| !it.is_file()) && path != Path::new("/dev/null") {
+                if path.metadata().is_ok_and(|metadata| !metadata.is_file())
+                    && path != Path::new("/dev/null")
+                {
                     return Err(format!(
                         "cannot write '{}': it is not a regular file",
                         shown(path)
@@ -126,7 +128,7 @@ impl Sink {
                 }
                 let file = OpenOptions::new().read(true).append(true).create(true).open(path);
                 let claimed = |file: File| {
-                    run.map_or(Ok(()), |run| locked(&file, |it| claim(it, run))).map(|()| file)
+                    run.map_or(Ok(()), |run| locked(&file, |file| claim(file, run))).map(|()| file)
                 };
                 (
                     path.clone(),

@@ -86,14 +86,18 @@ export! {
         number: c_long, a: usize, b: usize, c: usize, d: usize, e: usize, f: usize
     ) -> c_long {
         let next = || match NEXT_SYSCALL.load(Relaxed) {
-            0 => finish(sys::decode(sys::raw(number, [a, b, c, d, e, f])).map(|it| it as c_long)),
+            0 => {
+                let result = sys::decode(sys::raw(number, [a, b, c, d, e, f]));
+                finish(result.map(|value| value as c_long))
+            }
             next => std::mem::transmute::<usize, Syscall>(next)(number, a, b, c, d, e, f),
         };
         let status = || c_int::try_from(next()).unwrap_or(-1);
         match number {
             libc::SYS_close => observe::close(sys::int_argument(a), status).into(),
             libc::SYS_close_range => {
-                closed_range([a, b, c].map(|it| sys::int_argument(it).cast_unsigned()), status()).into()
+                let range = [a, b, c].map(|argument| sys::int_argument(argument).cast_unsigned());
+                closed_range(range, status()).into()
             }
             libc::SYS_statx => on_path(Stat, sys::int_argument(a), Text::from_ptr(b as *const _), next),
             libc::SYS_io_setup | libc::SYS_io_uring_setup => {

@@ -73,7 +73,8 @@ bb_interpose::export! {
         operation: u32, path: *const c_char, start_ns: u64, offset: u64, bytes: u64
     ) -> () {
         let path = Text::from_ptr(path).bytes().unwrap_or_default();
-        if let Some(operation) = Operation::from_number(operation).filter(|it| it.is_of_cache())
+        if let Some(operation) = Operation::from_number(operation)
+            && operation.is_of_cache()
             && settings::is_tracing()
             && settings::selects(path)
             && let Some(spool) = Spool::of(true)

@@ -72,7 +72,8 @@ fn launcher_messages(run: &Run) -> Receiver<(u32, Vec<u8>)> {
     let ((sender, messages), directory) = (mpsc::channel(), run.spools.clone());
     let _ = std::thread::Builder::new().spawn(move || {
         for line in BufReader::new(std::io::stdin()).split(0).map_while(std::io::Result::ok) {
-            let (pid, name) = line.split_at(line.iter().position(|it| *it == b' ').unwrap_or(0));
+            let (pid, name) =
+                line.split_at(line.iter().position(|byte| *byte == b' ').unwrap_or(0));
             let pid = String::from_utf8_lossy(pid).parse().ok();
             pid.map(|pid| sender.send((pid, name[1..].to_vec())));
         }

@@ -96,15 +96,15 @@ impl<'a> Output<'a> {
             (NamePart::Text(text), _) => text.clone().into_bytes(),
             (NamePart::Host, _) => self.common.host.clone(),
             (NamePart::Program, None) => b"iot".to_vec(),
-            (NamePart::Program, Some(it)) => {
-                it.program.rsplit(|it| *it == b'/').next().unwrap_or_default().to_vec()
+            (NamePart::Program, Some(process)) => {
+                process.program.rsplit(|byte| *byte == b'/').next().unwrap_or_default().to_vec()
             }
             (NamePart::Pid, _) => {
-                process.map_or(std::process::id(), |it| it.pid).to_string().into_bytes()
+                process.map_or(std::process::id(), |process| process.pid).to_string().into_bytes()
             }
             (NamePart::Rank, _) => process
-                .and_then(|it| it.rank)
-                .map_or("none".into(), |it| it.to_string())
+                .and_then(|process| process.rank)
+                .map_or("none".into(), |rank| rank.to_string())
                 .into_bytes(),
         };
         let mut name: Vec<u8> = self.name.iter().flat_map(part).collect();
@@ -132,7 +132,9 @@ impl<'a> Output<'a> {
         let chunk = Chunk { run, host, clock_offset_ns, end_ns: now_ns(), ..chunk };
         let member = encode(&chunk);
         let result = match &mut self.sink {
-            Some(sink) => sink.as_mut().map_err(|why| why.clone()).and_then(|it| it.write(&member)),
+            Some(sink) => {
+                sink.as_mut().map_err(|why| why.clone()).and_then(|sink| sink.write(&member))
+            }
             None => self.write_own_file(chunk.process.as_ref(), &member),
         };
         let outcome = &mut self.outcome;

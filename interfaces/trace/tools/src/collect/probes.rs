@@ -73,7 +73,8 @@ fn sample(
     let mut sampler = Sampler { probe: settings.probe, last: BTreeMap::new(), last_ns: now_ns() };
     let mut is_last = false;
     loop {
-        if out.send(read().map(|it| sampler.advance(it, now_ns()))).is_err() || is_last {
+        if out.send(read().map(|readings| sampler.advance(readings, now_ns()))).is_err() || is_last
+        {
             return;
         }
         is_last = stop.recv_timeout(Duration::from_millis(settings.interval_ms))
@@ -85,7 +86,9 @@ impl Probes {
     /// The cluster's counters are the same everywhere, so only a collector with `connect` reads them.
     pub fn start(all: &[ProbeSettings], connect: Option<fn() -> Result<Counters>>) -> Self {
         let ((out, samples), mut running) = (mpsc::channel(), Vec::new());
-        for settings in all.iter().filter(|it| it.probe != Probe::Burstbay || connect.is_some()) {
+        for settings in
+            all.iter().filter(|settings| settings.probe != Probe::Burstbay || connect.is_some())
+        {
             let ((keep, stop), out, settings) = (mpsc::channel(), out.clone(), settings.clone());
             running.push(keep);
             let _ = std::thread::Builder::new().spawn(move || {
@@ -135,7 +138,11 @@ mod tests {
         let mut sampler = Sampler { probe: Probe::Disks, last: BTreeMap::new(), last_ns: 0 };
         let mut values = |second: u64, count: f64| -> Vec<f64> {
             let readings = vec![("a".into(), Unit::Bytes, count), ("b".into(), Unit::Level, 7.0)];
-            sampler.advance(readings, second * 1_000_000_000).iter().map(|it| it.value).collect()
+            sampler
+                .advance(readings, second * 1_000_000_000)
+                .iter()
+                .map(|sample| sample.value)
+                .collect()
         };
         let found =
             [values(1, 10.0), values(2, 10.0), values(4, 30.0), values(5, 30.0), values(6, 1.0)];

@@ -76,7 +76,7 @@ fn memory(text: &str) -> Vec<Reading> {
     let lines = text.lines().filter_map(|line| line.split_once(':'));
     let shown = ["MemAvailable", "Cached", "Dirty", "Writeback", "AnonPages"];
     let wanted =
-        lines.filter_map(|(name, rest)| Some((*shown.iter().find(|it| **it == name)?, rest)));
+        lines.filter_map(|(name, rest)| Some((*shown.iter().find(|known| **known == name)?, rest)));
     wanted
         .flat_map(|(name, rest)| {
             columns("", rest.split_whitespace(), &[(name, Unit::Level, 0, 1024.0)])
@@ -87,7 +87,11 @@ fn memory(text: &str) -> Vec<Reading> {
 /// A line of `stats` has a name, a count, the word "samples", a unit, and the minimum, maximum and sum.
 fn osc(root: &Path, is_selected: impl Fn(&str) -> bool) -> Vec<Reading> {
     let mut readings = Vec::new();
-    for entry in OSC_DIRECTORIES.iter().flat_map(|it| root.join(it).read_dir()).flatten().flatten()
+    for entry in OSC_DIRECTORIES
+        .iter()
+        .flat_map(|directory| root.join(directory).read_dir())
+        .flatten()
+        .flatten()
     {
         let name = entry.file_name().to_string_lossy().into_owned();
         let target = name.split("-osc-").next().unwrap_or(&name);
@@ -100,7 +104,8 @@ fn osc(root: &Path, is_selected: impl Fn(&str) -> bool) -> Vec<Reading> {
         for (line, bytes, calls) in
             [("read_bytes ", "read", "reads"), ("write_bytes ", "written", "writes")]
         {
-            let words = stats.lines().find_map(|it| it.strip_prefix(line)).unwrap_or("0 - - 0 0 0");
+            let words =
+                stats.lines().find_map(|row| row.strip_prefix(line)).unwrap_or("0 - - 0 0 0");
             let wanted = [(bytes, Unit::Bytes, 5, 1.0), (calls, Unit::Events, 0, 1.0)];
             readings.extend(columns(
                 target,
@@ -131,8 +136,9 @@ pub fn read(settings: &ProbeSettings, root: &Path) -> Result<Vec<Reading>> {
             let is_disk = |name: &str| root.join("sys/block").join(name).join("device").exists();
             let of_line = |line: &str| {
                 let mut words = line.split_whitespace().skip(2);
-                let name = words.next().filter(|it| is_selected(it));
-                let name = name.filter(|it| !settings.devices.include.is_empty() || is_disk(it));
+                let name = words.next().filter(|name| is_selected(name));
+                let name =
+                    name.filter(|name| !settings.devices.include.is_empty() || is_disk(name));
                 name.map(|name| columns(name, words, &DISK))
             };
             text("proc/diskstats")?.lines().filter_map(of_line).flatten().collect()
@@ -147,7 +153,9 @@ pub fn read(settings: &ProbeSettings, root: &Path) -> Result<Vec<Reading>> {
         }
         Probe::Osc | Probe::Burstbay => osc(root, is_selected),
     };
-    Some(readings).filter(|it| !it.is_empty()).ok_or_else(|| "it has found no device".to_owned())
+    Some(readings)
+        .filter(|readings| !readings.is_empty())
+        .ok_or_else(|| "readings has found no device".to_owned())
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ impl Mapping {
     fn new(path: &Path) -> Option<Self> {
         // The close of a writable descriptor would wake the collector.
         let bytes = usize::try_from(path.symlink_metadata().ok()?.len()).ok();
-        let bytes = bytes.filter(|it| [LARGE_BYTES, SMALL_BYTES].contains(it))?;
+        let bytes = bytes.filter(|size| [LARGE_BYTES, SMALL_BYTES].contains(size))?;
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -204,9 +204,10 @@ impl<'a> Spools<'a> {
     /// Opens new spools, and finishes those whose process has ended.
     pub fn scan(&mut self, starts: &mut Starts, output: &mut Output<'_>) {
         let paths =
-            fs::read_dir(self.directory).into_iter().flatten().flatten().map(|it| it.path());
+            fs::read_dir(self.directory).into_iter().flatten().flatten().map(|entry| entry.path());
         for path in paths.filter(|path| !self.all.contains_key(path)).collect::<Vec<_>>() {
-            let pid = path.file_name().and_then(|it| it.to_str()?.split('-').next()?.parse().ok());
+            let pid =
+                path.file_name().and_then(|name| name.to_str()?.split('-').next()?.parse().ok());
             let was_gone = pid.is_none_or(is_gone);
             if let Some((identity, spool)) = self.open(&path) {
                 if identity.is_exec {
@@ -217,8 +218,8 @@ impl<'a> Spools<'a> {
                 let _ = fs::remove_file(path);
             }
         }
-        let is_free = |_: &PathBuf, it: &mut Spool| {
-            flock(&it.mapping.file, FlockOperation::NonBlockingLockExclusive).is_ok()
+        let is_free = |_: &PathBuf, spool: &mut Spool| {
+            flock(&spool.mapping.file, FlockOperation::NonBlockingLockExclusive).is_ok()
         };
         let mut ended: Vec<_> = self.all.extract_if(.., is_free).collect();
         ended.sort_by_key(|(_, spool)| spool.pending.process.start_ns);
@@ -256,6 +257,6 @@ impl<'a> Spools<'a> {
     pub fn remove_directory(&self) -> bool {
         fs::remove_dir(self.directory)
             .err()
-            .is_none_or(|it| it.kind() != std::io::ErrorKind::DirectoryNotEmpty)
+            .is_none_or(|error| error.kind() != std::io::ErrorKind::DirectoryNotEmpty)
     }
 }

@@ -57,7 +57,7 @@ fn decode(member: &[u8]) -> Option<Chunk> {
     let chunk = (trailer(&data) == end).then(|| Chunk::decode(&data[..]).ok()).flatten()?;
     let names = chunk.names.len();
     let has_names = chunk.totals.len() <= names && (chunk.extents.is_empty() || names > 0);
-    (has_names && chunk.calls.as_ref().is_none_or(|it| it.is_valid(names))).then_some(chunk)
+    (has_names && chunk.calls.as_ref().is_none_or(|calls| calls.is_valid(names))).then_some(chunk)
 }
 
 /// Reads the chunks of a trace, in bounded memory.
@@ -129,7 +129,7 @@ impl<R: Read> Reader<R> {
                     return Ok(Some(chunk));
                 }
             }
-            let next = self.buffer[1..].windows(MAGIC.len()).position(|it| it == MAGIC);
+            let next = self.buffer[1..].windows(MAGIC.len()).position(|window| window == MAGIC);
             let len = 1 + next.unwrap_or(self.buffer.len() - MAGIC.len());
             self.skipped += self.buffer.drain(..len).len() as u64;
         }

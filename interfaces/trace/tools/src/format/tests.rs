@@ -112,6 +112,10 @@ fn fuzz_trace() {
     // These mutations get past the compression and the checksum.
     let names = ["good-calls", "good-sums", "good-host"].into_iter();
     let framed = |bytes: &[u8]| run(&member::frame(bytes).repeat(2));
-    target("chunk", names.zip(sample_chunks().map(|it| it.encode_to_vec())).collect(), &framed)
-        .check();
+    target(
+        "chunk",
+        names.zip(sample_chunks().map(|chunk| chunk.encode_to_vec())).collect(),
+        &framed,
+    )
+    .check();
 }

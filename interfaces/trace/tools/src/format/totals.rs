@@ -123,12 +123,12 @@ impl Access {
         self.sizes
             .iter()
             .take(SMALL_BYTES.ilog2() as usize)
-            .fold(0, |sum, it| sum.saturating_add(*it))
+            .fold(0, |sum, calls| sum.saturating_add(*calls))
     }
 
     /// All calls.
     pub fn calls(&self) -> u64 {
-        self.sizes.iter().fold(0, |sum, it| sum.saturating_add(*it))
+        self.sizes.iter().fold(0, |sum, calls| sum.saturating_add(*calls))
     }
 
     fn include(&mut self, start: u64, end: u64, classes: usize) {
@@ -140,11 +140,13 @@ impl Access {
 
 impl Totals {
     fn count_mut(&mut self, operation: u32) -> &mut Count {
-        let at = self.counts.iter().position(|it| it.operation == operation).unwrap_or_else(|| {
-            self.counts.reserve_exact(1);
-            self.counts.push(Count { operation, ..Count::default() });
-            self.counts.len() - 1
-        });
+        let at = self.counts.iter().position(|count| count.operation == operation).unwrap_or_else(
+            || {
+                self.counts.reserve_exact(1);
+                self.counts.push(Count { operation, ..Count::default() });
+                self.counts.len() - 1
+            },
+        );
         &mut self.counts[at]
     }
 
@@ -175,13 +177,17 @@ impl Totals {
         }
         let gap = last.map_or(0, |(end, _)| event.offset.wrapping_sub(end));
         add(&mut access.sequential, (gap == 0).into());
-        add(&mut access.strided, (gap != 0 && last.is_some_and(|it| it.1 == gap)).into());
+        add(
+            &mut access.strided,
+            (gap != 0 && last.is_some_and(|(_, last_gap)| last_gap == gap)).into(),
+        );
         *last = Some((end, gap));
     }
 
     /// Adds the other's sums, without the kinds of later releases.
     pub fn merge(&mut self, other: &Self) {
-        for count in other.counts.iter().filter(|it| Operation::from_number(it.operation).is_some())
+        for count in
+            other.counts.iter().filter(|count| Operation::from_number(count.operation).is_some())
         {
             self.count_mut(count.operation).merge(count);
         }
@@ -200,23 +206,25 @@ impl Totals {
     pub fn sum(&self, is_selected: impl Fn(Operation) -> bool) -> Count {
         let mut sum = Count::default();
         let is_selected =
-            |it: &&Count| Operation::from_number(it.operation).is_some_and(&is_selected);
-        self.counts.iter().filter(is_selected).for_each(|it| sum.merge(it));
+            |count: &&Count| Operation::from_number(count.operation).is_some_and(&is_selected);
+        self.counts.iter().filter(is_selected).for_each(|count| sum.merge(count));
         sum
     }
 
     /// The sums of one kind.
     pub fn of(&self, operation: Operation) -> Count {
-        self.sum(|it| it == operation)
+        self.sum(|other| other == operation)
     }
 
     /// The sum of the program's own calls.
     pub fn all(&self) -> Count {
-        self.sum(|it| !it.is_of_cache())
+        self.sum(|operation| !operation.is_of_cache())
     }
 
     /// The sum of the program's calls other than reads and writes.
     pub fn other(&self) -> Count {
-        self.sum(|it| !it.is_of_cache() && !matches!(it, Operation::Read | Operation::Write))
+        self.sum(|operation| {
+            !operation.is_of_cache() && !matches!(operation, Operation::Read | Operation::Write)
+        })
     }
 }

@@ -62,15 +62,24 @@ fn path_field(bytes: &[u8]) -> String {
 }
 
 fn process_fields(host: &[u8], pid: u32, rank: Option<u32>, program: &[u8]) -> String {
-    let rank = rank.map(|it| it.to_string()).unwrap_or_default();
+    let rank = rank.map(|rank| rank.to_string()).unwrap_or_default();
     format!("{},{pid},{rank},{}", path_field(host), path_field(program))
 }
 
 fn write_sums(out: &mut dyn Write, owner: &str, totals: &Totals) -> io::Result<()> {
-    let mut counts =
-        Operation::ALL.iter().map(|it| (it.name(), totals.of(*it))).filter(|it| it.1.calls > 0);
-    counts.try_for_each(|(name, it)| {
-        writeln!(out, "{owner},{name},{},{},{},{}", it.calls, it.bytes, Fixed(it.ns, 9), it.failed)
+    let mut counts = Operation::ALL
+        .iter()
+        .map(|operation| (operation.name(), totals.of(*operation)))
+        .filter(|(_, count)| count.calls > 0);
+    counts.try_for_each(|(name, count)| {
+        writeln!(
+            out,
+            "{owner},{name},{},{},{},{}",
+            count.calls,
+            count.bytes,
+            Fixed(count.ns, 9),
+            count.failed
+        )
     })
 }
 
@@ -82,42 +91,54 @@ fn write_rows(
     chunk: &Chunk,
 ) -> io::Result<()> {
     let since_start = |wall_ns: u64| Fixed(wall_ns.saturating_sub(start_ns), 9);
-    let names: Vec<String> = chunk.names.iter().map(|it| path_field(it)).collect();
+    let names: Vec<String> = chunk.names.iter().map(|name| path_field(name)).collect();
     match (table, &chunk.process) {
-        (Table::Calls, Some(it)) => {
-            let process = process_fields(&chunk.host, it.pid, it.rank, &it.program);
-            source.filter.events(chunk).try_for_each(|it| {
-                let (start, duration, name) =
-                    (since_start(it.start_ns), Fixed(it.duration_ns, 9), it.operation.name());
+        (Table::Calls, Some(process)) => {
+            let owner = process_fields(&chunk.host, process.pid, process.rank, &process.program);
+            source.filter.events(chunk).try_for_each(|event| {
+                let (start, duration, name) = (
+                    since_start(event.start_ns),
+                    Fixed(event.duration_ns, 9),
+                    event.operation.name(),
+                );
                 write!(
                     out,
-                    "{start},{duration},{process},{},{name},{},",
-                    it.thread, names[it.file as usize]
+                    "{start},{duration},{owner},{},{name},{},",
+                    event.thread, names[event.file as usize]
                 )?;
-                writeln!(out, "{},{},{},{}", it.offset, it.requested, it.bytes, it.errno)
+                writeln!(
+                    out,
+                    "{},{},{},{}",
+                    event.offset, event.requested, event.bytes, event.errno
+                )
             })
         }
         (Table::Probes, _) => chunk
             .samples
             .iter()
-            .filter(|it| source.filter.has_time(chunk.wall_ns(it.end_ns)))
-            .try_for_each(|it| {
-                let (host, probe, unit, name) = series_key(chunk, it);
+            .filter(|sample| source.filter.has_time(chunk.wall_ns(sample.end_ns)))
+            .try_for_each(|sample| {
+                let (host, probe, unit, name) = series_key(chunk, sample);
                 let [start, end] =
-                    [it.start_ns, it.end_ns].map(|it| since_start(chunk.wall_ns(it)));
+                    [sample.start_ns, sample.end_ns].map(|ns| since_start(chunk.wall_ns(ns)));
                 writeln!(
                     out,
                     "{start},{end},{},{}",
-                    [host, probe, name, unit].map(|it| field(&it)).join(","),
-                    it.value
+                    [host, probe, name, unit].map(|value| field(&value)).join(","),
+                    sample.value
                 )
             }),
         (Table::Extents, _) if source.filter.names(chunk).first() == Some(&true) => {
-            chunk.extents.iter().try_for_each(|it| {
+            chunk.extents.iter().try_for_each(|extent| {
                 writeln!(
                     out,
                     "{},{},{},{},{},{}",
-                    names[0], it.logical, it.physical, it.bytes, it.device, it.flags
+                    names[0],
+                    extent.logical,
+                    extent.physical,
+                    extent.bytes,
+                    extent.device,
+                    extent.flags
                 )
             })
         }
@@ -162,13 +183,17 @@ pub fn csv(
         Table::Files => summary
             .files
             .iter()
-            .try_for_each(|it| write_sums(out, &field(&it.shown_name()), &it.totals))
+            .try_for_each(|file| write_sums(out, &field(&file.shown_name()), &file.totals))
             .map_err(failed),
         Table::Processes => summary
             .processes
             .iter()
-            .try_for_each(|it| {
-                write_sums(out, &process_fields(&it.host, it.pid, it.rank, &it.program), &it.totals)
+            .try_for_each(|process| {
+                write_sums(
+                    out,
+                    &process_fields(&process.host, process.pid, process.rank, &process.program),
+                    &process.totals,
+                )
             })
             .map_err(failed),
         _ => source
@@ -189,11 +214,9 @@ fn write_events(
     chunk: &Chunk,
 ) -> io::Result<()> {
     let since_start = |wall_ns: u64| Fixed(wall_ns.saturating_sub(summary.span().start), 3);
-    for sample in chunk
-        .samples
-        .iter()
-        .filter(|it| it.value.is_finite() && source.filter.has_time(chunk.wall_ns(it.end_ns)))
-    {
+    for sample in chunk.samples.iter().filter(|sample| {
+        sample.value.is_finite() && source.filter.has_time(chunk.wall_ns(sample.end_ns))
+    }) {
         let (host, probe, unit, name) = series_key(chunk, sample);
         let name = json!(format!("{host} {probe} {name} ({unit})"));
         // A rate of 0 has no sample.
@@ -225,11 +248,11 @@ fn write_events(
         )?;
     }
     let names: Vec<String> =
-        chunk.names.iter().map(|it| json!(text::path(it)).to_string()).collect();
-    source.filter.events(chunk).try_for_each(|it| {
-        let (name, start, duration) = (it.operation.name(), since_start(it.start_ns), Fixed(it.duration_ns, 3));
-        write!(out, ",\n{{\"ph\":\"X\",\"cat\":\"io\",\"name\":\"{name}\",\"pid\":{pid},\"tid\":{},\"ts\":{start},\"dur\":{duration},", it.thread)?;
-        write!(out, "\"args\":{{\"file\":{},\"offset\":{},\"bytes\":{},\"errno\":{}}}}}", names[it.file as usize], it.offset, it.bytes, it.errno)
+        chunk.names.iter().map(|name| json!(text::path(name)).to_string()).collect();
+    source.filter.events(chunk).try_for_each(|event| {
+        let (name, start, duration) = (event.operation.name(), since_start(event.start_ns), Fixed(event.duration_ns, 3));
+        write!(out, ",\n{{\"ph\":\"X\",\"cat\":\"io\",\"name\":\"{name}\",\"pid\":{pid},\"tid\":{},\"ts\":{start},\"dur\":{duration},", event.thread)?;
+        write!(out, "\"args\":{{\"file\":{},\"offset\":{},\"bytes\":{},\"errno\":{}}}}}", names[event.file as usize], event.offset, event.bytes, event.errno)
     })
 }
 

@@ -37,49 +37,60 @@ enum Pattern {
     Random,
 }
 
-const SMALL: [(Operation, Pattern, &str, &str, &str); 6] = [
-    (
-        Write,
-        Pattern::Strided,
-        "small_strided_writes",
-        "small strided writes",
-        "Collect the records in memory or write them with collective MPI-IO. A burst buffer packs such writes into large blocks without a change to the program.",
-    ),
-    (
-        Write,
-        Pattern::Random,
-        "small_random_writes",
-        "small writes at scattered offsets",
-        "Write in order and in larger pieces, or write to a burst buffer, which packs them into large blocks.",
-    ),
-    (
-        Write,
-        Pattern::Sequential,
-        "small_writes",
-        "small sequential writes",
-        "Write at least 1 MiB at a time, for example with setvbuf. The layer cache does that without a change to the program.",
-    ),
-    (
-        Read,
-        Pattern::Strided,
-        "small_strided_reads",
-        "small strided reads",
-        "Read a large range once and pick the records in memory, or use collective MPI-IO. The layer cache helps if the stride is short.",
-    ),
-    (
-        Read,
-        Pattern::Random,
-        "small_random_reads",
-        "small reads at scattered offsets",
-        "Keep the file in memory with the layer cache if it fits, or stage it in a burst buffer with `bbctl prestage`.",
-    ),
-    (
-        Read,
-        Pattern::Sequential,
-        "small_reads",
-        "small sequential reads",
-        "Read at least 1 MiB at a time. The layer cache does that, with prefetch, without a change to the program.",
-    ),
+/// The wording of the finding about one kind of small transfer.
+struct SmallTransfer {
+    operation: Operation,
+    pattern: Pattern,
+    /// See [`Finding::kind`].
+    kind: &'static str,
+    /// What the finding's text calls these transfers.
+    words: &'static str,
+    remedy: &'static str,
+}
+
+const SMALL_TRANSFERS: [SmallTransfer; 6] = [
+    SmallTransfer {
+        operation: Write,
+        pattern: Pattern::Strided,
+        kind: "small_strided_writes",
+        words: "small strided writes",
+        remedy: "Collect the records in memory or write them with collective MPI-IO. A burst buffer packs such writes into large blocks without a change to the program.",
+    },
+    SmallTransfer {
+        operation: Write,
+        pattern: Pattern::Random,
+        kind: "small_random_writes",
+        words: "small writes at scattered offsets",
+        remedy: "Write in order and in larger pieces, or write to a burst buffer, which packs them into large blocks.",
+    },
+    SmallTransfer {
+        operation: Write,
+        pattern: Pattern::Sequential,
+        kind: "small_writes",
+        words: "small sequential writes",
+        remedy: "Write at least 1 MiB at a time, for example with setvbuf. The layer cache does that without a change to the program.",
+    },
+    SmallTransfer {
+        operation: Read,
+        pattern: Pattern::Strided,
+        kind: "small_strided_reads",
+        words: "small strided reads",
+        remedy: "Read a large range once and pick the records in memory, or use collective MPI-IO. The layer cache helps if the stride is short.",
+    },
+    SmallTransfer {
+        operation: Read,
+        pattern: Pattern::Random,
+        kind: "small_random_reads",
+        words: "small reads at scattered offsets",
+        remedy: "Keep the file in memory with the layer cache if it fits, or stage it in a burst buffer with `bbctl prestage`.",
+    },
+    SmallTransfer {
+        operation: Read,
+        pattern: Pattern::Sequential,
+        kind: "small_reads",
+        words: "small sequential reads",
+        remedy: "Read at least 1 MiB at a time. The layer cache does that, with prefetch, without a change to the program.",
+    },
 ];
 
 fn pattern(access: &Access) -> Pattern {
@@ -101,14 +112,14 @@ fn about_files(
     cost: impl Fn(&FileSums) -> Option<u64>,
     describe: impl Fn(&FileSums) -> String,
 ) -> Option<Finding> {
-    let files = summary.files.iter().filter(|it| it.is_stored() || it.name.is_empty());
+    let files = summary.files.iter().filter(|file| file.is_stored() || file.name.is_empty());
     let affected: Vec<_> = files.filter_map(|file| Some((cost(file)?, file))).collect();
-    let (_, worst) = affected.iter().max_by_key(|it| it.0)?;
+    let (_, worst) = affected.iter().max_by_key(|(ns, _)| *ns)?;
     let others = match affected.len() as u64 - 1 {
         0 => String::new(),
         count => format!(" The same holds for {}.", counted(count, "other file")),
     };
-    let ns = affected.iter().fold(0, |sum, it| it.0.saturating_add(sum));
+    let ns = affected.iter().fold(0, |sum, (ns, _)| ns.saturating_add(sum));
     let file = worst.is_stored().then(|| worst.shown_name());
     Some(Finding { kind, text: format!("{}{others}", describe(worst)), remedy, file, ns })
 }
@@ -118,7 +129,8 @@ fn subject(file: &FileSums) -> String {
 }
 
 fn small_transfers(summary: &Summary) -> impl Iterator<Item = Finding> {
-    SMALL.into_iter().filter_map(|(operation, wanted, kind, words, remedy)| {
+    SMALL_TRANSFERS.into_iter().filter_map(|transfer| {
+        let SmallTransfer { operation, pattern: wanted, kind, words, remedy } = transfer;
         let small = |file: &FileSums| {
             let access = if operation == Read { &file.totals.reads } else { &file.totals.writes }
                 .as_deref()?;
@@ -126,8 +138,12 @@ fn small_transfers(summary: &Summary) -> impl Iterator<Item = Finding> {
             let is_match = access.small() >= MANY.max(u64::from(file.processes) * MANY / 4)
                 && access.small() > access.calls() / 2
                 && pattern(access) == wanted;
-            let usual =
-                access.sizes.iter().zip(0..).max_by_key(|it| it.0).map_or(1, |it| 1_u64 << it.1);
+            let usual = access
+                .sizes
+                .iter()
+                .zip(0..)
+                .max_by_key(|(calls, _)| **calls)
+                .map_or(1, |(_, log2)| 1_u64 << log2);
             let ns =
                 if access.small_ns > 0 { access.small_ns } else { file.totals.of(operation).ns };
             is_match.then(|| (access.small(), usual, ns))
@@ -146,7 +162,7 @@ fn small_transfers(summary: &Summary) -> impl Iterator<Item = Finding> {
 
 fn repeated_reads(summary: &Summary) -> Option<Finding> {
     let span = |file: &FileSums| {
-        file.totals.reads.as_ref().map_or(0, |it| it.end.saturating_sub(it.start))
+        file.totals.reads.as_ref().map_or(0, |reads| reads.end.saturating_sub(reads.start))
     };
     let is_repeated = |file: &FileSums| {
         // Data that was written again is new.
@@ -164,7 +180,7 @@ fn repeated_reads(summary: &Summary) -> Option<Finding> {
     about_files(
         summary,
         ("repeated_reads", remedy),
-        |it| is_repeated(it).then(|| it.totals.of(Read).ns),
+        |file| is_repeated(file).then(|| file.totals.of(Read).ns),
         |file| {
             let (read, span) = (file.totals.of(Read).bytes, span(file));
             let times = read as f64 / span as f64;
@@ -203,7 +219,7 @@ fn many_calls(summary: &Summary) -> impl Iterator<Item = Finding> {
         about_files(
             summary,
             (kind, remedy),
-            |it| is_many(it).then(|| it.totals.of(operation).ns),
+            |file| is_many(file).then(|| file.totals.of(operation).ns),
             |file| {
                 format!(
                     "{} was {verb} {} times, which took {}.",
@@ -220,15 +236,15 @@ fn failed_transfers(summary: &Summary) -> Option<Finding> {
     let is_harmless =
         |errno: u32| [libc::EINTR, libc::EAGAIN, libc::EISDIR].contains(&errno.cast_signed());
     let failures = |file: &FileSums| {
-        let counts =
-            [Write, Operation::Sync, Operation::Close, Read].map(|it| (it, file.totals.of(it)));
+        let counts = [Write, Operation::Sync, Operation::Close, Read]
+            .map(|operation| (operation, file.totals.of(operation)));
         counts.into_iter().find(|(_, count)| count.errno != 0 && !is_harmless(count.errno))
     };
     let remedy = "Check that the program notices these errors. The file may be incomplete.";
     about_files(
         summary,
         ("failed_calls", remedy),
-        |it| failures(it).map(|it| it.1.ns),
+        |file| failures(file).map(|(_, count)| count.ns),
         |file| {
             let (operation, count) = failures(file).unwrap_or_default();
             let error = std::io::Error::from_raw_os_error(count.errno.cast_signed());
@@ -243,7 +259,8 @@ fn failed_transfers(summary: &Summary) -> Option<Finding> {
 
 fn wasteful_cache(summary: &Summary) -> Option<Finding> {
     let loads = |file: &FileSums| {
-        file.totals.sum(|it| matches!(it, Operation::CacheLoad | Operation::CachePrefetch))
+        file.totals
+            .sum(|operation| matches!(operation, Operation::CacheLoad | Operation::CachePrefetch))
     };
     let is_wasted = |file: &FileSums| {
         loads(file).calls >= MANY && loads(file).bytes / 4 > file.totals.of(Read).bytes
@@ -252,7 +269,7 @@ fn wasteful_cache(summary: &Summary) -> Option<Finding> {
     about_files(
         summary,
         ("wasteful_cache", remedy),
-        |it| is_wasted(it).then(|| loads(it).ns),
+        |file| is_wasted(file).then(|| loads(file).ns),
         |file| {
             let (loaded, read) = (bytes(loads(file).bytes), bytes(file.totals.of(Read).bytes));
             format!(
@@ -264,21 +281,26 @@ fn wasteful_cache(summary: &Summary) -> Option<Finding> {
 }
 
 fn missing_names(summary: &Summary) -> Option<Finding> {
-    let is_lookup = |it| matches!(it, Operation::Open | Operation::Stat | Operation::Access);
+    let is_lookup =
+        |operation| matches!(operation, Operation::Open | Operation::Stat | Operation::Access);
     let (all, mut directories, mut ns) =
         (summary.totals.sum(is_lookup), BTreeMap::<&[u8], u64>::new(), 0_u64);
-    for (file, count) in
-        summary.files.iter().map(|it| (it, it.totals.sum(is_lookup))).filter(|it| it.1.missing > 0)
+    for (file, count) in summary
+        .files
+        .iter()
+        .map(|file| (file, file.totals.sum(is_lookup)))
+        .filter(|(_, count)| count.missing > 0)
     {
-        let parent =
-            &file.name[..file.name.iter().rposition(|it| *it == b'/').map_or(0, |at| at.max(1))];
+        let parent = &file.name
+            [..file.name.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at.max(1))];
         let sum = directories.entry(parent).or_default();
         *sum = sum.saturating_add(count.missing);
         ns = ns.saturating_add((count.ns / count.calls.max(1)).saturating_mul(count.missing));
     }
-    let (directory, count) = directories.into_iter().max_by_key(|it| it.1)?;
-    let is_missing_there =
-        |it: &&FileSums| it.name.starts_with(directory) && it.totals.sum(is_lookup).missing > 0;
+    let (directory, count) = directories.into_iter().max_by_key(|(_, missing)| *missing)?;
+    let is_missing_there = |file: &&FileSums| {
+        file.name.starts_with(directory) && file.totals.sum(is_lookup).missing > 0
+    };
     let names = summary.files.iter().filter(is_missing_there).count();
     let place = if directory.is_empty() {
         String::new()
@@ -298,9 +320,12 @@ fn missing_names(summary: &Summary) -> Option<Finding> {
 }
 
 fn small_files(summary: &Summary) -> Option<Finding> {
-    let moved = |file: &FileSums| file.totals.sum(|it| matches!(it, Read | Write)).bytes;
+    let moved =
+        |file: &FileSums| file.totals.sum(|operation| matches!(operation, Read | Write)).bytes;
     let (mut count, mut sum) = (0, Count::default());
-    for file in summary.files.iter().filter(|it| it.is_stored() && (1..MIB).contains(&moved(it))) {
+    for file in
+        summary.files.iter().filter(|file| file.is_stored() && (1..MIB).contains(&moved(file)))
+    {
         count += 1;
         sum.merge(&file.totals.all());
     }
@@ -324,14 +349,17 @@ fn straggler(summary: &Summary) -> Option<Finding> {
                 .merge(&process.totals.all());
         });
     }
-    let (rank, (worst, host)) = ranks.iter().max_by_key(|it| it.1.0.ns)?;
+    let (rank, (worst, host)) = ranks.iter().max_by_key(|(_, (count, _))| count.ns)?;
     let median = |of: fn(&Count) -> u64| {
-        let mut others: Vec<u64> =
-            ranks.iter().filter(|it| it.0 != rank).map(|it| of(&it.1.0)).collect();
+        let mut others: Vec<u64> = ranks
+            .iter()
+            .filter(|(other, _)| *other != rank)
+            .map(|(_, (count, _))| of(count))
+            .collect();
         others.sort_unstable();
         others.get(others.len() / 2).copied()
     };
-    let (ns, moved) = (median(|it| it.ns)?, median(|it| it.bytes)?);
+    let (ns, moved) = (median(|count| count.ns)?, median(|count| count.bytes)?);
     let has_more_data = worst.bytes / 2 >= moved && worst.bytes - moved >= MIB;
     let is_late = worst.ns / 2 >= ns && (has_more_data || worst.ns - ns >= 100_000_000);
     is_late.then(|| Finding {
@@ -415,7 +443,7 @@ fn lock_waits(summary: &Summary) -> Option<Finding> {
     about_files(
         summary,
         ("lock_waits", remedy),
-        |it| Some(cost(it)).filter(|ns| *ns >= 1_000_000),
+        |file| Some(cost(file)).filter(|ns| *ns >= 1_000_000),
         |file| {
             format!("{} had locks that processes waited {} for.", subject(file), time(cost(file)))
         },
@@ -424,7 +452,7 @@ fn lock_waits(summary: &Summary) -> Option<Finding> {
 
 fn scattered_syncs(summary: &Summary) -> Option<Finding> {
     let count = costly(summary, Operation::Sync, MANY)?;
-    many_calls(summary).all(|it| it.kind != "frequent_syncs").then(|| Finding {
+    many_calls(summary).all(|finding| finding.kind != "frequent_syncs").then(|| Finding {
         kind: "frequent_syncs",
         text: format!("{} syncs of many files took {}.", count.calls, time(count.ns)),
         remedy: "Write fewer and larger files, or sync only those that a restart needs.",
@@ -447,6 +475,6 @@ pub fn findings(summary: &Summary) -> Vec<Finding> {
     let single = single.into_iter().filter_map(|find| find(summary));
     let mut others: Vec<_> =
         small_transfers(summary).chain(many_calls(summary)).chain(single).collect();
-    others.sort_by_key(|it| std::cmp::Reverse(it.ns));
+    others.sort_by_key(|finding| std::cmp::Reverse(finding.ns));
     verdict(summary).into_iter().chain(failed_transfers(summary)).chain(others).collect()
 }

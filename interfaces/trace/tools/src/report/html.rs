@@ -27,8 +27,8 @@ static FRAME: LazyLock<String> = LazyLock::new(|| {
     ];
     let lines = modules
         .iter()
-        .flat_map(|it| it.split_inclusive('\n'))
-        .filter(|it| !it.starts_with("import "));
+        .flat_map(|module| module.split_inclusive('\n'))
+        .filter(|line| !line.starts_with("import "));
     let script: String = lines.map(|line| line.trim_start_matches("export ")).collect();
     let page = include_str!("page/report.html");
     page.replace("/*STYLE*/", include_str!("page/report.css")).replace("/*SCRIPT*/", &script)
@@ -81,13 +81,14 @@ fn table<T: Serialize>(rows: impl Iterator<Item = T>) -> Vec<T> {
 
 fn extents(summary: &Summary) -> Vec<ExtentPlot> {
     let maps = summary.extents.iter().take(EXTENT_MAPS_MAX);
-    let step = maps.clone().map(|it| it.1.len()).sum::<usize>().div_ceil(EXTENTS_MAX).max(1);
+    let step =
+        maps.clone().map(|(_, extents)| extents.len()).sum::<usize>().div_ceil(EXTENTS_MAX).max(1);
     let plots = maps.map(|(path, all)| {
         let points = all
             .iter()
             .enumerate()
             .step_by(step)
-            .map(|(at, it)| (at, it.physical, it.bytes, it.device));
+            .map(|(at, extent)| (at, extent.physical, extent.bytes, extent.device));
         ExtentPlot { path: shorten(path.clone()), count: all.len(), points: points.collect() }
     });
     plots.collect()
@@ -103,13 +104,13 @@ pub fn html(source: &Source<'_>, summary: &Summary) -> Result<String> {
         plots.add(chunk, &source.filter);
         Ok(())
     })?;
-    let process = |it| {
-        let mut row = ProcessRow::new(summary, it);
+    let process = |sums| {
+        let mut row = ProcessRow::new(summary, sums);
         (row.host, row.program) = (shorten(row.host), shorten(row.program));
         row
     };
-    let file = |it| {
-        let mut row = FileRow::new(it);
+    let file = |sums| {
+        let mut row = FileRow::new(sums);
         row.path = shorten(row.path);
         row
     };

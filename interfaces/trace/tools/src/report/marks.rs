@@ -57,7 +57,7 @@ impl Marks {
     fn insert(&mut self, mark: &Mark) {
         let (time, place) = (self.shifts.0, self.shifts.1.unwrap_or(0));
         let cell = (mark.kind, mark.start_ns >> time, mark.end_ns >> time, mark.low >> place);
-        let known = self.last.filter(|it| it.0 == cell).map(|it| it.1);
+        let known = self.last.filter(|(last_cell, _)| *last_cell == cell).map(|(_, at)| at);
         let at = known.unwrap_or_else(|| *self.cells.entry(cell).or_insert(self.marks.len()));
         match self.marks.get_mut(at) {
             Some(present) => present.merge(mark),
@@ -69,7 +69,7 @@ impl Marks {
     pub fn add(&mut self, mark: &Mark) {
         self.insert(mark);
         while self.marks.len() > self.limit && self.shifts.0 < 63 {
-            self.shifts = (self.shifts.0 + 1, self.shifts.1.map(|it| (it + 1).min(63)));
+            self.shifts = (self.shifts.0 + 1, self.shifts.1.map(|shift| (shift + 1).min(63)));
             self.cells.clear();
             self.last = None;
             std::mem::take(&mut self.marks).iter().for_each(|mark| self.insert(mark));
@@ -78,15 +78,15 @@ impl Marks {
 
     /// Seven numbers for each mark: its kind, start, duration, low end, height, count and amount.
     pub fn numbers(&self) -> Vec<u64> {
-        let numbers = |it: &Mark| {
+        let numbers = |mark: &Mark| {
             [
-                it.kind.into(),
-                it.start_ns,
-                it.end_ns - it.start_ns,
-                it.low,
-                it.high - it.low,
-                it.count,
-                it.amount,
+                mark.kind.into(),
+                mark.start_ns,
+                mark.end_ns - mark.start_ns,
+                mark.low,
+                mark.high - mark.low,
+                mark.count,
+                mark.amount,
             ]
         };
         self.marks.iter().flat_map(numbers).collect()
@@ -118,15 +118,15 @@ mod tests {
                 .collect();
             calls.iter().for_each(|call| marks.add(call));
             assert!(marks.marks.len() <= 100 && (count > 100 || marks.marks == calls));
-            assert_eq!(marks.marks.iter().map(|it| it.amount).sum::<u64>(), count * 9);
-            let covers = |it: &Mark, call: &Mark| {
-                it.kind == call.kind
-                    && it.start_ns <= call.start_ns
-                    && call.end_ns <= it.end_ns
-                    && it.low <= call.low
-                    && call.high <= it.high
+            assert_eq!(marks.marks.iter().map(|mark| mark.amount).sum::<u64>(), count * 9);
+            let covers = |mark: &Mark, call: &Mark| {
+                mark.kind == call.kind
+                    && mark.start_ns <= call.start_ns
+                    && call.end_ns <= mark.end_ns
+                    && mark.low <= call.low
+                    && call.high <= mark.high
             };
-            assert!(calls.iter().all(|call| marks.marks.iter().any(|it| covers(it, call))));
+            assert!(calls.iter().all(|call| marks.marks.iter().any(|mark| covers(mark, call))));
         }
     }
 }

@@ -83,7 +83,7 @@ pub struct Plots<'a> {
 
 /// The files with the most time in transfers. Each gets the marks that it needs, or an equal share.
 fn file_marks(summary: &Summary) -> BTreeMap<usize, (usize, Marks)> {
-    let moves = |at: usize| summary.files[at].totals.sum(|it| kind(it) != OTHER);
+    let moves = |at: usize| summary.files[at].totals.sum(|operation| kind(operation) != OTHER);
     let mut files: Vec<usize> =
         (0..summary.files.len()).filter(|at| summary.files[*at].end > 0).collect();
     files.sort_by_cached_key(|at| {
@@ -108,16 +108,18 @@ fn file_marks(summary: &Summary) -> BTreeMap<usize, (usize, Marks)> {
 /// One row per rank, and one per process without a rank. Beyond the limit, neighbours share a row.
 fn rows(summary: &Summary) -> (Vec<u64>, Vec<String>) {
     let key = |at: usize| match &summary.processes[at] {
-        it if it.totals.all().calls == 0 => None,
-        it => Some(it.rank.map_or((1, it.times.start, at), |rank| (0, rank.into(), 0))),
+        process if process.totals.all().calls == 0 => None,
+        process => {
+            Some(process.rank.map_or((1, process.times.start, at), |rank| (0, rank.into(), 0)))
+        }
     };
     let mut lanes: BTreeMap<_, usize> =
         (0..summary.processes.len()).filter_map(|at| Some((key(at)?, at))).collect();
     let label = |at: &usize| {
-        let it = &summary.processes[*at];
-        let name = it.program.rsplit(|it| *it == b'/').next().unwrap_or_default();
-        it.rank.map_or_else(
-            || html::shorten(format!("{} {}", text::path(name), it.pid)),
+        let process = &summary.processes[*at];
+        let name = process.program.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+        process.rank.map_or_else(
+            || html::shorten(format!("{} {}", text::path(name), process.pid)),
             |rank| format!("rank {rank}"),
         )
     };
@@ -139,7 +141,8 @@ fn rows(summary: &Summary) -> (Vec<u64>, Vec<String>) {
 impl<'a> Plots<'a> {
     pub fn new(summary: &'a Summary) -> Self {
         let ((row_of, rows), span) = (rows(summary), summary.span());
-        let active = summary.series.iter().filter(|it| it.1.maximum > 0.0).take(SERIES_MAX);
+        let active =
+            summary.series.iter().filter(|(_, series)| series.maximum > 0.0).take(SERIES_MAX);
         Self {
             summary,
             files: file_marks(summary),
@@ -191,7 +194,9 @@ impl<'a> Plots<'a> {
     pub fn add(&mut self, chunk: &Chunk, filter: &Filter) {
         let (summary, span) = (self.summary, self.summary.span());
         let since_start = |time_ns| chunk.wall_ns(time_ns).saturating_sub(span.start);
-        for sample in chunk.samples.iter().filter(|it| filter.has_time(chunk.wall_ns(it.end_ns))) {
+        for sample in
+            chunk.samples.iter().filter(|sample| filter.has_time(chunk.wall_ns(sample.end_ns)))
+        {
             let Some(bins) = self.series.get_mut(&series_key(chunk, sample)) else { continue };
             let (start, end) =
                 (since_start(sample.start_ns), since_start(sample.end_ns.max(sample.start_ns)));
@@ -237,7 +242,7 @@ impl<'a> Plots<'a> {
             name,
             points: bins.values().map(point).collect(),
         });
-        let active = self.summary.series.values().filter(|it| it.maximum > 0.0).count();
+        let active = self.summary.series.values().filter(|series| series.maximum > 0.0).count();
         Drawn {
             files: files.into_iter().map(file).collect(),
             rows: &self.rows,

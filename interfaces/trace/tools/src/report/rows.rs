@@ -37,7 +37,8 @@ impl From<Count> for Sums {
 
 /// The sums of each kind of call that occurs.
 fn operations(totals: &Totals) -> BTreeMap<&'static str, Sums> {
-    let named = |it: &Count| Some((Operation::from_number(it.operation)?.name(), (*it).into()));
+    let named =
+        |count: &Count| Some((Operation::from_number(count.operation)?.name(), (*count).into()));
     totals.counts.iter().filter_map(named).collect()
 }
 
@@ -52,7 +53,10 @@ pub struct FileRow {
 
 impl FileRow {
     pub fn new(file: &FileSums) -> Self {
-        let ends = [&file.totals.reads, &file.totals.writes].into_iter().flatten().map(|it| it.end);
+        let ends = [&file.totals.reads, &file.totals.writes]
+            .into_iter()
+            .flatten()
+            .map(|access| access.end);
         let (path, operations) = (file.shown_name(), operations(&file.totals));
         Self {
             path,
@@ -105,16 +109,19 @@ pub struct SizeRow {
 /// The classes from the smallest to the largest that occurs.
 pub fn sizes(totals: &Totals) -> Vec<SizeRow> {
     let count = |access: &Option<Box<Access>>, at| {
-        access.as_ref().and_then(|it| it.sizes.get(at).copied()).unwrap_or(0)
+        access.as_ref().and_then(|access| access.sizes.get(at).copied()).unwrap_or(0)
     };
-    let classes =
-        [&totals.reads, &totals.writes].into_iter().flatten().map(|it| it.sizes.len()).max();
+    let classes = [&totals.reads, &totals.writes]
+        .into_iter()
+        .flatten()
+        .map(|access| access.sizes.len())
+        .max();
     let row = |at: usize| SizeRow {
         from_bytes: 1_u64 << at,
         reads: count(&totals.reads, at),
         writes: count(&totals.writes, at),
     };
-    (0..classes.unwrap_or(0)).map(row).skip_while(|it| it.reads == 0 && it.writes == 0).collect()
+    (0..classes.unwrap_or(0)).map(row).skip_while(|row| row.reads == 0 && row.writes == 0).collect()
 }
 
 #[derive(Serialize)]
@@ -209,7 +216,7 @@ pub fn json(summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
     let whole = Whole {
         overview: Overview::new(summary),
         processes: Lazy(|| {
-            summary.processes_by_time().into_iter().map(|it| ProcessRow::new(summary, it))
+            summary.processes_by_time().into_iter().map(|process| ProcessRow::new(summary, process))
         }),
         files: Lazy(|| summary.files_by_time().into_iter().map(FileRow::new)),
         probes: Lazy(|| probes(summary)),

@@ -98,7 +98,11 @@ impl Source<'_> {
             summary
                 .note("no call matches --file, --from and --to; --file needs detail 1 or 2".into());
         }
-        for path in self.paths.iter().filter(|it| it.metadata().is_ok_and(|it| it.len() == 0)) {
+        for path in self
+            .paths
+            .iter()
+            .filter(|path| path.metadata().is_ok_and(|metadata| metadata.len() == 0))
+        {
             summary.note(format!("'{}' is empty", shown(path)));
         }
         Ok(summary)

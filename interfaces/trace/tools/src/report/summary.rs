@@ -123,7 +123,7 @@ pub fn include(range: &mut Range<u64>, start: u64, end: u64) {
 }
 
 pub fn series_key(chunk: &Chunk, sample: &crate::format::Sample) -> SeriesKey {
-    let short = |it: &str| text::line(&it.chars().take(100).collect::<String>());
+    let short = |name: &str| text::line(&name.chars().take(100).collect::<String>());
     (
         short(&text::path(&chunk.host)),
         short(&sample.probe),
@@ -215,7 +215,7 @@ impl Summary {
     }
 
     fn add_totals(&mut self, process: usize, file: usize, totals: &Totals) {
-        let ids = [file, process].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
+        let ids = [file, process].map(|index| u32::try_from(index).unwrap_or(u32::MAX));
         let mut is_new =
             |writes| self.uses.len() < USES_MAX && self.uses.insert((ids[0], ids[1], writes));
         let (file, process) = (&mut self.files[file], &mut self.processes[process]);
@@ -223,7 +223,7 @@ impl Summary {
         file.writers += u32::from(totals.writes.is_some() && is_new(true));
         [&mut file.totals, &mut process.totals, &mut self.totals]
             .into_iter()
-            .for_each(|it| it.merge(totals));
+            .for_each(|sum| sum.merge(totals));
     }
 
     fn add_calls(&mut self, process: usize, chunk: &Chunk, filter: &Filter) {
@@ -268,7 +268,7 @@ impl Summary {
         for note in &chunk.notes {
             self.note(text::line(&note.chars().take(5_000).collect::<String>()));
         }
-        for sample in chunk.samples.iter().filter(|it| it.value.is_finite()) {
+        for sample in chunk.samples.iter().filter(|sample| sample.value.is_finite()) {
             let (key, start, end) = (
                 series_key(chunk, sample),
                 chunk.wall_ns(sample.start_ns),
@@ -284,14 +284,14 @@ impl Summary {
                 include(&mut series.times, start, end);
                 include(
                     &mut self.times,
-                    start.max(filter.window.as_ref().map_or(0, |it| it.start)),
+                    start.max(filter.window.as_ref().map_or(0, |window| window.start)),
                     end,
                 );
             }
         }
         let is_of_extents = chunk.process.is_none() && self.extent_count < EXTENTS_MAX;
         if let Some(name) =
-            chunk.names.first().filter(|it| is_of_extents && filter.files.contains(&[it]))
+            chunk.names.first().filter(|name| is_of_extents && filter.files.contains(&[name]))
         {
             self.extent_count += chunk.extents.len().max(100);
             self.extents.entry(text::path(name)).or_default().extend(&chunk.extents);
@@ -311,7 +311,7 @@ impl Summary {
         };
         let window = filter.window.clone().unwrap_or(0..u64::MAX);
         let [start, end] = [process.start_ns, chunk.end_ns]
-            .map(|it| chunk.wall_ns(it).min(window.end).max(window.start));
+            .map(|ns| chunk.wall_ns(ns).min(window.end).max(window.start));
         let sums = &mut self.processes[index];
         if sums.times.end == 0 {
             sums.spells = Spells::new(process.pid, start);
@@ -383,22 +383,23 @@ impl Summary {
     /// The files, those with the most time first.
     pub(super) fn files_by_time(&self) -> Vec<&FileSums> {
         let mut files: Vec<_> = self.files.iter().collect();
-        files.sort_by_cached_key(|it| std::cmp::Reverse(it.totals.all().ns));
+        files.sort_by_cached_key(|file| std::cmp::Reverse(file.totals.all().ns));
         files
     }
 
     /// The processes, those with the most time in calls first.
     pub(super) fn processes_by_time(&self) -> Vec<&ProcessSums> {
         let mut processes: Vec<_> = self.processes.iter().collect();
-        processes.sort_by_cached_key(|it| std::cmp::Reverse(it.totals.all().ns));
+        processes.sort_by_cached_key(|process| std::cmp::Reverse(process.totals.all().ns));
         processes
     }
 
     /// The reasons why the trace lacks something.
     pub fn warnings(&self) -> Vec<String> {
-        let unfinished = self.processes.iter().filter(|it| !it.has_ended).count() as u64;
+        let unfinished = self.processes.iter().filter(|process| !process.has_ended).count() as u64;
         // A batch system may kill a collector after it has stored the end of its last process.
-        let with_processes: BTreeSet<&[u8]> = self.processes.iter().map(|it| &*it.host).collect();
+        let with_processes: BTreeSet<&[u8]> =
+            self.processes.iter().map(|process| &*process.host).collect();
         let is_cut =
             |(host, open): &(&Vec<u8>, &i64)| **open > 0 && !with_processes.contains(&host[..]);
         let silent = self.collectors.iter().filter(is_cut).count() as u64;
@@ -433,8 +434,8 @@ impl Summary {
             ),
         ];
         own.into_iter()
-            .filter(|it| it.0 > 0)
-            .map(|it| it.1)
+            .filter(|(count, _)| *count > 0)
+            .map(|(_, warning)| warning)
             .chain(super::unseen::warnings(self))
             .chain(self.notes.iter().cloned())
             .collect()

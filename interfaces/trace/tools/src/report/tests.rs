@@ -39,7 +39,7 @@ fn kinds<I: Iterator<Item = Event>>(ranks: u32, calls: impl Fn(u32) -> I) -> Vec
             &Filter::default(),
         );
     }
-    findings(&summary).iter().map(|it| it.kind).collect()
+    findings(&summary).iter().map(|finding| finding.kind).collect()
 }
 
 #[test]

@@ -74,7 +74,7 @@ const SUMS: [&str; 8] = ["OPENS", "READS", "READ", "WRITES", "WRITTEN", "OTHER",
 
 fn sums(totals: &Totals) -> Vec<String> {
     let [opens, reads, writes] =
-        [Operation::Open, Operation::Read, Operation::Write].map(|it| totals.of(it));
+        [Operation::Open, Operation::Read, Operation::Write].map(|operation| totals.of(operation));
     vec![
         opens.calls.to_string(),
         reads.calls.to_string(),
@@ -92,12 +92,12 @@ pub fn headline(summary: &Summary) -> String {
     if summary.has_extents() && summary.processes.is_empty() {
         return format!("The extents of {}", counted(summary.extents.len() as u64, "file"));
     }
-    let hosts: BTreeSet<_> = summary.processes.iter().map(|it| &it.host).collect();
+    let hosts: BTreeSet<_> = summary.processes.iter().map(|process| &process.host).collect();
     let (span, calls) = (summary.span(), counted(summary.totals.all().calls, "call"));
     let (who, hosts) =
         (processes(summary.processes.len() as u64), counted(hosts.len() as u64, "host"));
-    let [read, written] =
-        [Operation::Read, Operation::Write].map(|it| bytes(summary.totals.of(it).bytes));
+    let [read, written] = [Operation::Read, Operation::Write]
+        .map(|operation| bytes(summary.totals.of(operation).bytes));
     format!(
         "{calls} of {who} on {hosts} in {}; {read} read, {written} written",
         time(span.end - span.start)
@@ -107,10 +107,13 @@ pub fn headline(summary: &Summary) -> String {
 fn write_extents(summary: &Summary, out: &mut dyn Write, rows: usize) -> io::Result<()> {
     for (name, extents) in &summary.extents {
         writeln!(out, "\n{name} has {}", counted(extents.len() as u64, "extent"))?;
-        let cells = extents.iter().take(rows).map(|it| {
-            let numbers =
-                [it.logical, it.physical, it.bytes, it.device.into()].map(|it| it.to_string());
-            let flags = EXTENT_FLAGS.iter().filter(|(bit, _)| it.flags & bit != 0).map(|it| it.1);
+        let cells = extents.iter().take(rows).map(|extent| {
+            let numbers = [extent.logical, extent.physical, extent.bytes, extent.device.into()]
+                .map(|number| number.to_string());
+            let flags = EXTENT_FLAGS
+                .iter()
+                .filter(|(bit, _)| extent.flags & bit != 0)
+                .map(|(_, flag)| *flag);
             numbers.into_iter().chain([flags.collect::<Vec<_>>().join(",")]).collect()
         });
         let headings = ["LOGICAL", "PHYSICAL", "BYTES", "DEVICE", "FLAGS"];
@@ -126,27 +129,33 @@ fn write_extents(summary: &Summary, out: &mut dyn Write, rows: usize) -> io::Res
 pub fn text(summary: &Summary, has_all_rows: bool, out: &mut dyn Write) -> io::Result<()> {
     let rows = if has_all_rows { usize::MAX } else { ROWS };
     writeln!(out, "{}", headline(summary))?;
-    summary.warnings().iter().try_for_each(|it| writeln!(out, "warning: {it}"))?;
+    summary.warnings().iter().try_for_each(|warning| writeln!(out, "warning: {warning}"))?;
     for finding in findings(summary) {
         writeln!(out, "\n* {}\n  {}", finding.text, finding.remedy)?;
     }
-    let kinds =
-        Operation::ALL.iter().map(|it| (it, summary.totals.of(*it))).filter(|it| it.1.calls > 0);
-    let kinds = kinds.map(|(kind, it)| {
+    let kinds = Operation::ALL
+        .iter()
+        .map(|kind| (kind, summary.totals.of(*kind)))
+        .filter(|(_, count)| count.calls > 0);
+    let kinds = kinds.map(|(kind, count)| {
         vec![
             kind.name().into(),
-            it.calls.to_string(),
-            bytes(it.bytes),
-            it.failed.to_string(),
-            time(it.ns),
+            count.calls.to_string(),
+            bytes(count.bytes),
+            count.failed.to_string(),
+            time(count.ns),
         ]
     });
     table(out, &["CALL", "COUNT", "BYTES", "FAILED", "TIME"], 1, &kinds.collect::<Vec<_>>(), 0)?;
 
-    let cells = summary.processes_by_time().into_iter().take(rows).map(|it| {
-        let rank = it.rank.map_or("-".to_owned(), |rank| rank.to_string());
-        [vec![path(&it.host), it.pid.to_string(), rank], sums(&it.totals), vec![path(&it.program)]]
-            .concat()
+    let cells = summary.processes_by_time().into_iter().take(rows).map(|process| {
+        let rank = process.rank.map_or("-".to_owned(), |rank| rank.to_string());
+        [
+            vec![path(&process.host), process.pid.to_string(), rank],
+            sums(&process.totals),
+            vec![path(&process.program)],
+        ]
+        .concat()
     });
     let headings = [&["HOST", "PID", "RANK"][..], &SUMS, &["PROGRAM"]].concat();
     table(
@@ -157,9 +166,11 @@ pub fn text(summary: &Summary, has_all_rows: bool, out: &mut dyn Write) -> io::R
         summary.processes.len().saturating_sub(rows),
     )?;
 
-    let files = summary.files_by_time().into_iter().filter(|it| !it.name.is_empty());
-    let cells: Vec<_> =
-        files.take(rows).map(|it| [sums(&it.totals), vec![it.shown_name()]].concat()).collect();
+    let files = summary.files_by_time().into_iter().filter(|file| !file.name.is_empty());
+    let cells: Vec<_> = files
+        .take(rows)
+        .map(|file| [sums(&file.totals), vec![file.shown_name()]].concat())
+        .collect();
     table(
         out,
         &[&SUMS[..], &["FILE"]].concat(),
@@ -168,12 +179,13 @@ pub fn text(summary: &Summary, has_all_rows: bool, out: &mut dyn Write) -> io::R
         summary.files.len().saturating_sub(rows),
     )?;
 
-    let active: Vec<_> = probes(summary).filter(|it| it.maximum > 0.0 || has_all_rows).collect();
-    let cells = active.iter().take(rows.saturating_mul(2)).map(|it| {
-        let names = [it.host, it.probe, it.name].map(str::to_owned);
+    let active: Vec<_> =
+        probes(summary).filter(|probe| probe.maximum > 0.0 || has_all_rows).collect();
+    let cells = active.iter().take(rows.saturating_mul(2)).map(|probe| {
+        let names = [probe.host, probe.probe, probe.name].map(str::to_owned);
         names
             .into_iter()
-            .chain([it.mean, it.maximum].map(|value| quantity(value, it.unit)))
+            .chain([probe.mean, probe.maximum].map(|value| quantity(value, probe.unit)))
             .collect()
     });
     let left_out = active.len().saturating_sub(rows.saturating_mul(2));
