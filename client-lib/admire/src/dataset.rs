@@ -93,6 +93,6 @@ pub extern "C" fn ADM_set_dataset_information(
         let command = caller.server.command("dataset hint").option("job", caller.required_job()?);
         let command = command.optional("lifespan", hints.lifespan).optional("usage", hints.usage);
         let command = command.optional("access", hints.access).flag("shared", hints.is_shared);
-        command.operands([name.to_bytes()]).run().map(drop)
+        command.operands([name.to_bytes()]).run()
     })
 }

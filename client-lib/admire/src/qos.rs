@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::ffi::{c_int, c_void};
 
 use bb_hosted::host_file::comparable;
-use serde_json::Value;
+use bb_hosted::json::FileStatus;
+use bb_hosted::json::qos::{Rate, Rule, RuleList};
+use bb_hosted::json::transfer::Limits;
 
 use crate::boundary::{
     Code, Out, Result, allocate_list, call, call_into, choice, create, destructors, given, invalid,
@@ -13,7 +15,7 @@ use crate::boundary::{
 use crate::dataset::Dataset;
 use crate::job::{self, Caller, JobHandle};
 use crate::nodes::Node;
-use crate::server::{Command, Server, items, text};
+use crate::server::{Command, Server};
 use crate::transfer::Transfer;
 
 /// `ADM_qos_class_t`
@@ -26,7 +28,7 @@ enum Class {
 const CLASSES: [Class; 2] = [Class::Bandwidth, Class::Operations];
 
 impl Class {
-    /// Its option and its JSON key.
+    /// Its option.
     fn key(self) -> &'static str {
         ["bandwidth", "operations"][self as usize]
     }
@@ -36,6 +38,13 @@ impl Class {
             (_, 0) => "none".to_owned(),
             (Self::Bandwidth, mib) => format!("{mib}MiB"),
             (Self::Operations, count) => count.to_string(),
+        }
+    }
+
+    fn rate(self, limits: &Limits) -> Option<u64> {
+        match self {
+            Self::Bandwidth => limits.bandwidth,
+            Self::Operations => limits.operations,
         }
     }
 
@@ -101,10 +110,10 @@ fn set_rule(server: &Server, scope: &'static str, name: &[u8], limit: &Limit) ->
     if limit.class == Class::Bandwidth {
         match command.clone().option("bfs-bandwidth", &value).run() {
             Err(error) if error.message.contains("tighten") => {}
-            result => return result.map(drop),
+            result => return result,
         }
     }
-    command.run().map(drop)
+    command.run()
 }
 
 /// The limits of a job and its nodes, which also apply to the job's storage.
@@ -124,7 +133,7 @@ fn set(caller: &Caller<'_>, entity: &Entity, limit: &Limit) -> Result<()> {
     let (scope, name, job_id) = match entity {
         Entity::Transfer(transfer) => {
             let value = limit.class.argument(limit.value);
-            return transfer.command("ops limit").option(limit.class.key(), value).run().map(drop);
+            return transfer.command("ops limit").option(limit.class.key(), value).run();
         }
         Entity::Dataset(dataset) => {
             let (server, path) = directory(caller, dataset)?;
@@ -139,23 +148,31 @@ fn set(caller: &Caller<'_>, entity: &Entity, limit: &Limit) -> Result<()> {
     job.instance().map_or(Ok(()), |instance| set_rule(&instance, scope, name.as_bytes(), limit))
 }
 
-/// The objects that have the entity's rates: the user's rule and the administrators'.
-fn rules(caller: &Caller<'_>, entity: &Entity) -> Result<Vec<Value>> {
+fn limits_of(rule: &Rule) -> Limits {
+    // The conversion fails for an unlimited rate, which is negative.
+    let limit = |rate: Option<Rate>| u64::try_from(rate?).ok();
+    Limits { bandwidth: limit(rule.bandwidth), operations: limit(rule.operations) }
+}
+
+/// The entity's rates: those of the user's rule and of the administrators'.
+fn rules(caller: &Caller<'_>, entity: &Entity) -> Result<Vec<Limits>> {
     let listed = |server: &Server, scope: &str, is_subject: &dyn Fn(&str) -> bool| {
-        let reply = server.command("qos list").run()?;
-        let matches = |rule: &&Value| rule["scope"] == scope && is_subject(text(&rule["name"]));
-        Ok(items(&reply["rules"]).iter().filter(matches).cloned().collect())
+        let RuleList { rules } = server.command("qos list").read()?;
+        let matches = |Rule { subject, .. }: &&Rule| {
+            subject.scope == scope && is_subject(subject.name.as_deref().unwrap_or_default())
+        };
+        Ok(rules.iter().filter(matches).map(limits_of).collect())
     };
     match entity {
-        Entity::Transfer(transfer) => Ok(vec![transfer.report()?.0["limits"].take()]),
+        Entity::Transfer(transfer) => Ok(vec![transfer.report()?.0.limits]),
         Entity::Job(id) => listed(caller.server, "job", &|name| name == id),
         Entity::Node(node) => {
             listed(caller.server, "node", &|name| comparable(name) == comparable(node.name()))
         }
         Entity::Dataset(dataset) => {
             let (server, path) = directory(caller, dataset)?;
-            let found = server.command("stat").operands([path]).run()?;
-            listed(&server, "path", &|name| found["path"] == name)
+            let found: FileStatus = server.command("stat").operands([path]).read()?;
+            listed(&server, "path", &|name| found.path == name)
         }
     }
 }
@@ -231,7 +248,7 @@ pub extern "C" fn ADM_get_qos_constraints(
         let entity = given(entity, "the entity")?;
         let rules = rules(&Caller::new(server, job)?, entity)?;
         let lowest = |class: Class| {
-            let rate = rules.iter().filter_map(|rule| rule[class.key()].as_u64()).min()?;
+            let rate = rules.iter().filter_map(|limits| class.rate(limits)).min()?;
             Some(Limit { entity: Some(entity.clone()), class, value: class.value(rate) })
         };
         allocate_list(CLASSES.into_iter().filter_map(lowest).collect())

@@ -2,6 +2,9 @@
 
 use bb_client::config::{instance, parse_addresses};
 use bb_hosted::bbctl;
+use bb_hosted::json::error::{ErrorLine, ErrorReport};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::boundary::{Code, Error, Result, Text, call, create, destructors, given, invalid};
@@ -64,8 +67,18 @@ impl Command<'_> {
         self
     }
 
-    /// The command's result, or the error that it reports.
-    pub fn run(self) -> Result<Value> {
+    /// Runs a command whose result the caller does not need.
+    pub fn run(self) -> Result<()> {
+        self.last_line().map(drop)
+    }
+
+    /// Runs the command, and returns its result.
+    pub fn read<T: DeserializeOwned>(self) -> Result<T> {
+        decode(&self.last_line()?)
+    }
+
+    /// The line with the command's result, which follows any progress, or else its first error.
+    pub fn last_line(self) -> Result<Value> {
         let Server { addresses, instance, .. } = self.server;
         let variables = [("BB_SERVERS", addresses), ("BB_INSTANCE", instance)];
         let variables = variables.map(|(name, value)| (name, value.as_deref()));
@@ -82,10 +95,8 @@ impl Command<'_> {
         let lines = output.stdout.split(|byte| *byte == b'\n');
         let mut objects: Vec<Value> =
             lines.filter_map(|line| serde_json::from_slice(line).ok()).collect();
-        if let Some(error) = objects.iter().map(|it| &it["error"]).find(|it| it.is_object()) {
-            // A usage error has no errno, and its text has the prefix of the parser.
-            let is_usage = error["errno"].is_null() && output.stderr.starts_with(b"error: ");
-            return Err(if is_usage { invalid(text(&error["message"])) } else { reported(error) });
+        if let Some(line) = objects.iter().find_map(|line| ErrorLine::deserialize(line).ok()) {
+            return Err(reported(line.error, &output.stderr));
         }
         objects.pop().ok_or_else(|| {
             let end = &output.stderr[output.stderr.len().saturating_sub(STDERR_BYTES_MAX)..];
@@ -95,8 +106,14 @@ impl Command<'_> {
     }
 }
 
-fn reported(error: &Value) -> Error {
-    let code = match error["errno"].as_str().unwrap_or_default() {
+pub fn decode<T: DeserializeOwned>(line: &Value) -> Result<T> {
+    T::deserialize(line)
+        .map_err(|why| Code::Subprocess.because(format!("cannot read the result of bbctl: {why}")))
+}
+
+fn reported(error: ErrorReport, stderr: &[u8]) -> Error {
+    let errno = error.errno.as_deref().unwrap_or_default();
+    let code = match errno {
         "EINVAL" | "ENAMETOOLONG" | "ENOTDIR" | "E2BIG" => Code::BadArguments,
         "ENOMEM" => Code::NoMemory,
         "EEXIST" => Code::Exists,
@@ -104,18 +121,10 @@ fn reported(error: &Value) -> Error {
         "EBUSY" => Code::Busy,
         "ENOSPC" | "EDQUOT" => Code::NoResources,
         "ETIMEDOUT" => Code::Timeout,
+        _ if error.is_usage(stderr) => Code::BadArguments,
         _ => Code::Other,
     };
-    let path = error["path"].as_str().map(str::to_owned);
-    Error { path, is_too_large: error["errno"] == "E2BIG", ..code.because(text(&error["message"])) }
-}
-
-pub fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-pub fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
+    Error { code, is_too_large: errno == "E2BIG", message: error.message, path: error.path }
 }
 
 pub fn instance_name(text: &str) -> Result<String> {
@@ -156,6 +165,6 @@ pub extern "C" fn ADM_server_set_launcher(server: Option<&mut Server>, name: Tex
 pub extern "C" fn ADM_ping(server: Option<&Server>) -> Code {
     call(|| {
         let command = given(server, "the server")?.command("ops policy");
-        command.option("timeout", PING_SECONDS).run().map(drop)
+        command.option("timeout", PING_SECONDS).run()
     })
 }

@@ -2,11 +2,12 @@
 
 use std::ffi::c_char;
 
-use serde_json::{Value, json};
+use bb_hosted::json::job::{JobResult, JobStatistics};
+use serde_json::json;
 
 use crate::boundary::{Code, Out, Result, Text, allocate_with_text, call_into};
 use crate::job::{Caller, JobHandle};
-use crate::server::Server;
+use crate::server::{Server, decode};
 
 /// `ADM_job_stats_t`
 #[repr(C)]
@@ -17,28 +18,32 @@ pub struct Statistics {
 }
 
 /// The figures of a job that exists, but of which the servers know no I/O.
-fn empty(job: &str, step: Option<&str>, warning: &str) -> Value {
-    json!({ "job_statistics": {
-        "job_id": job, "job_step": step, "runtime": "0s",
-        "number_of_operations": { "metadata": [], "data": [] },
-        "bytes": { "read": 0, "written": 0 },
-        "steps": [], "throttled": [], "partial": true, "warnings": [warning],
-    }})
+fn empty(job: &str, step: Option<&str>, warning: String) -> JobResult {
+    let job_statistics = JobStatistics {
+        job_id: job.to_owned(),
+        job_step: step.map(str::to_owned),
+        runtime: "0s".to_owned(),
+        partial: true,
+        warnings: vec![warning],
+        ..JobStatistics::default()
+    };
+    JobResult { job_statistics }
 }
 
 fn fetch(caller: &Caller<'_>, step: Option<&str>) -> Result<*mut Statistics> {
     let job = caller.required_job()?;
     let command = caller.server.command("job stats").optional("step", step);
-    let object = match command.operands([job]).run() {
+    // The program gets the whole line, with the keys that a later `bbctl` may add.
+    let object = match command.operands([job]).last_line() {
         Err(error) if error.code == Code::NotFound && caller.is_registered() => {
-            empty(job, step, &error.message)
+            json!(empty(job, step, error.message))
         }
         result => result?,
     };
-    let bytes = |key: &str| object["job_statistics"]["bytes"][key].as_u64().unwrap_or(0);
+    let bytes = decode::<JobResult>(&object)?.job_statistics.bytes;
     allocate_with_text(object.to_string().as_bytes(), |json| Statistics {
-        read_bytes: bytes("read"),
-        written_bytes: bytes("written"),
+        read_bytes: bytes.read,
+        written_bytes: bytes.written,
         json,
     })
 }

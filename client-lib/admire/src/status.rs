@@ -2,10 +2,9 @@
 
 use std::ffi::c_char;
 
-use serde_json::Value;
+use bb_hosted::json::transfer::{Transfer, TransferState};
 
 use crate::boundary::{Code, Result, allocate_with_text};
-use crate::server::text;
 
 /// `ADM_transfer_state_t`
 #[repr(C)]
@@ -32,25 +31,29 @@ pub struct Status {
 }
 
 /// A transfer in the JSON of `bbctl`.
-pub struct Report(pub Value);
+pub struct Report(pub Transfer);
 
 impl Report {
     pub fn id(&self) -> &str {
-        text(&self.0["id"])
+        &self.0.id
     }
 
     pub fn state(&self) -> State {
-        match text(&self.0["state"]) {
-            "queued" | "held" => State::Queued,
-            "running" => State::Running,
-            "done" => State::Finished,
-            "cancelled" => State::Cancelled,
-            _ => State::Failed,
+        match self.0.state {
+            TransferState::Queued | TransferState::Held => State::Queued,
+            TransferState::Running => State::Running,
+            TransferState::Done => State::Finished,
+            TransferState::Cancelled => State::Cancelled,
+            TransferState::Failed => State::Failed,
         }
     }
 
+    fn reason(&self) -> &str {
+        self.0.reason.as_deref().unwrap_or_default()
+    }
+
     pub fn is_held(&self) -> bool {
-        self.0["state"] == "held"
+        self.0.state == TransferState::Held
     }
 
     pub fn is_pending(&self) -> bool {
@@ -59,36 +62,35 @@ impl Report {
 
     /// Each target with its source.
     pub fn pairs(&self) -> impl Iterator<Item = [&str; 2]> {
-        crate::server::items(&self.0["routes"]).iter().flat_map(|route| {
-            let targets = crate::server::items(&route["targets"]).iter();
-            targets.map(|target| [text(&route["source"]), text(target)])
+        self.0.routes.iter().flat_map(|route| {
+            route.targets.iter().map(|target| [route.source.as_str(), target.as_str()])
         })
     }
 
     /// Succeeds if the transfer has.
     pub fn outcome(&self) -> Result<()> {
-        let (id, reason) = (self.id(), text(&self.0["reason"]));
-        Err(match self.state() {
-            State::Finished => return Ok(()),
-            State::Failed => Code::Other.because(format!("transfer {id} failed: {reason}")),
-            State::Cancelled => Code::Other.because(format!("transfer {id} was cancelled")),
-            State::Queued | State::Running => {
-                Code::Timeout.because(format!("transfer {id} is {}", text(&self.0["state"])))
-            }
+        let id = self.id();
+        let reason = self.reason();
+        Err(match self.0.state {
+            TransferState::Done => return Ok(()),
+            TransferState::Failed => Code::Other.because(format!("transfer {id} failed: {reason}")),
+            TransferState::Cancelled => Code::Other.because(format!("transfer {id} was cancelled")),
+            TransferState::Queued => Code::Timeout.because(format!("transfer {id} is queued")),
+            TransferState::Held => Code::Timeout.because(format!("transfer {id} is held")),
+            TransferState::Running => Code::Timeout.because(format!("transfer {id} is running")),
         })
     }
 
     pub fn allocate(&self) -> Result<*mut Status> {
-        let number = |key: &str| self.0[key].as_u64().unwrap_or(0);
         let error = self.outcome().err().filter(|_| !self.is_pending());
-        allocate_with_text(text(&self.0["reason"]).as_bytes(), |message| Status {
+        allocate_with_text(self.reason().as_bytes(), |message| Status {
             state: self.state(),
             error: error.map_or(Code::Success, |error| error.code),
             is_held: self.is_held(),
-            bytes_done: number("bytes_done"),
-            bytes_total: number("bytes_total"),
-            files_done: number("files_done"),
-            files_total: number("files_total"),
+            bytes_done: self.0.bytes_done,
+            bytes_total: self.0.bytes_total,
+            files_done: self.0.files_done,
+            files_total: self.0.files_total,
             message,
         })
     }

@@ -3,11 +3,13 @@
 //! The locks are taken in this order: `Storage::control`, those of a job, and then any other.
 
 use std::ffi::{c_char, c_int};
+use std::os::unix::ffi::OsStringExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bb_hosted::host_file::is_loopback;
-use serde_json::Value;
+use bb_hosted::json::TierList;
+use bb_hosted::json::instance::InstanceReport;
 
 use crate::boundary::{
     Code, Out, Result, Text, allocate_with_text, call, call_into, choice, create, destructors,
@@ -17,7 +19,7 @@ use crate::job::{self, JobHandle};
 use crate::names::Name;
 use crate::nodes::Resources;
 use crate::pfs;
-use crate::server::{Command, Server, instance_name, items};
+use crate::server::{Command, Server, instance_name};
 use crate::status::Report;
 use crate::storage_context::{Context, Mode};
 use crate::transfer::{Transfer, reports};
@@ -49,8 +51,8 @@ pub fn find(matches: impl Fn(&Storage) -> bool) -> Option<StorageHandle> {
 }
 
 /// The instance's status. `NotFound` if it does not exist.
-pub fn status(instance: &str) -> Result<Value> {
-    Server::default().command("adhoc status").operands([instance]).run()
+pub fn status(instance: &str) -> Result<InstanceReport> {
+    Server::default().command("adhoc status").operands([instance]).read()
 }
 
 /// Adds the servers to a command. Each entry of `nodes` is one.
@@ -88,8 +90,8 @@ impl Storage {
 
     /// Adopts the running instance, with its mount point.
     fn join(&mut self) -> Result<()> {
-        if let Some(path) = status(&self.name)?["mount_point"].as_str() {
-            self.mount_point = path.into();
+        if let Some(path) = status(&self.name)?.mount_point {
+            self.mount_point = path.into_os_string().into_vec();
         }
         self.is_deployed = true.into();
         Ok(())
@@ -110,7 +112,7 @@ impl Storage {
         let command = server.command("adhoc start").option("name", &self.name);
         let limit = (*walltime_minutes > 0).then(|| format!("{walltime_minutes}m"));
         let command = with_servers(command.optional("time-limit", limit), &nodes, names_hosts);
-        options.iter().fold(command, |it, (name, value)| it.option(name, value)).run().map(drop)
+        options.iter().fold(command, |it, (name, value)| it.option(name, value)).run()
     }
 
     fn deploy(&self) -> Result<()> {
@@ -131,7 +133,7 @@ impl Storage {
         }
         let server = Server::default();
         let command = with_servers(server.command("adhoc resize"), nodes, true);
-        command.operands([&self.name]).run().map(drop)
+        command.operands([&self.name]).run()
     }
 
     /// Follows a change of its job's nodes.
@@ -151,10 +153,10 @@ impl Storage {
 
     /// The server of the user's queue, and whether the queue is on this instance and ends with it.
     fn queue(&self, server: &Server) -> Result<(Server, bool)> {
-        let reply = server.command("tiers").run()?;
-        let tier = |name: &str| items(&reply["tiers"]).iter().find(|tier| tier["name"] == name);
-        let has_site = tier("lustre").is_some_and(|tier| tier["kind"] != "directory");
-        let location = tier("bb").and_then(|tier| tier["location"].as_str());
+        let TierList { tiers } = server.command("tiers").read()?;
+        let tier = |name: &str| tiers.iter().find(|tier| tier.name == name);
+        let has_site = tier("lustre").is_some_and(|tier| tier.kind != "directory");
+        let location = tier("bb").map(|tier| &tier.location);
         Ok(match location.and_then(|location| location.strip_prefix("instance ")) {
             Some(instance) => (server.clone(), instance == self.name),
             None if has_site => (server.clone(), false),
@@ -180,8 +182,8 @@ impl Storage {
         let uses = |report: &Report| {
             has_queue || report.pairs().flatten().any(|name| Name::may_be_on(name, &self.name))
         };
-        let reply = server.command("ops list").run()?;
-        let pending: Vec<_> = reports(&reply).filter(|it| it.is_pending() && uses(it)).collect();
+        let mut pending = reports(server.command("ops list"))?;
+        pending.retain(|report| report.is_pending() && uses(report));
         if let Some(held) = pending.iter().find(|report| report.is_held()) {
             let id = held.id();
             return Err(Code::Busy.because(format!("transfer {id} is held; release or cancel it")));

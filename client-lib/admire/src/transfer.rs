@@ -4,7 +4,7 @@ use std::ffi::{CString, c_char, c_int};
 use std::mem::MaybeUninit;
 use std::sync::{Arc, Mutex};
 
-use serde_json::Value;
+use bb_hosted::json::transfer::{TransferList, TransferResult};
 
 use crate::boundary::{
     Array, Code, Error, Out, Result, Text, allocate_list, c_string, call, call_into, choice,
@@ -14,7 +14,7 @@ use crate::dataset::Dataset;
 use crate::job::{Caller, JobHandle};
 use crate::names::Name;
 use crate::qos::{self, Limit};
-use crate::server::{Command, Server, items};
+use crate::server::{Command, Server};
 use crate::status::{Report, Status};
 
 /// A timeout from this length on is no limit. It is about 30 years.
@@ -38,8 +38,8 @@ impl Transfer {
 
     /// Runs `bbctl transfer`.
     pub fn submit(server: &Server, command: Command<'_>, names: &[Name]) -> Result<Self> {
-        let mut reply = command.operands(names.iter().map(Name::to_bytes)).run()?;
-        Ok(Self::new(server, &Report(reply["transfer"].take())))
+        let result: TransferResult = command.operands(names.iter().map(Name::to_bytes)).read()?;
+        Ok(Self::new(server, &Report(result.transfer)))
     }
 
     /// A command whose first operand is this transfer.
@@ -48,19 +48,23 @@ impl Transfer {
     }
 
     pub fn report(&self) -> Result<Report> {
-        Ok(Report(self.command("ops show").run()?["transfer"].take()))
+        Ok(Report(self.command("ops show").read::<TransferResult>()?.transfer))
     }
 
     /// The transfer's state at its end, or after `seconds`.
     pub fn wait(&self, seconds: Option<i64>) -> Result<Report> {
         let command = self.server.launching("ops wait").operands([self.id.as_bytes()]);
-        let waited = command.optional("for", seconds.map(|it| it.to_string())).run();
-        let listed = waited.as_ref().ok().and_then(|reply| reports(reply).next());
-        // The command also fails if the transfer does.
-        let report = listed.map_or_else(|| self.report(), Ok)?;
+        let waited = reports(command.optional("for", seconds.map(|it| it.to_string())));
         match waited {
-            Err(error) if report.is_pending() && error.code != Code::Timeout => Err(error),
-            _ => Ok(report),
+            Ok(listed) => listed.into_iter().next().map_or_else(|| self.report(), Ok),
+            // The command also fails if the transfer does.
+            Err(error) => {
+                let report = self.report()?;
+                if report.is_pending() && error.code != Code::Timeout {
+                    return Err(error);
+                }
+                Ok(report)
+            }
         }
     }
 
@@ -68,7 +72,7 @@ impl Transfer {
         let places = lock(&self.places);
         let command = self.server.launching("ops release");
         let command = command.optional("places", (*places != 0).then(|| places.to_string()));
-        command.operands([self.id.as_bytes()]).run().map(drop)
+        command.operands([self.id.as_bytes()]).run()
     }
 
     fn reorder(&self, places: c_int) -> Result<()> {
@@ -78,7 +82,7 @@ impl Transfer {
                 *deferred = deferred.saturating_add(places);
                 Ok(())
             }
-            result => result.map(drop).map_err(too_late),
+            result => result.map_err(too_late),
         }
     }
 
@@ -87,8 +91,9 @@ impl Transfer {
     }
 }
 
-pub fn reports(reply: &Value) -> impl Iterator<Item = Report> {
-    items(&reply["transfers"]).iter().cloned().map(Report)
+/// Runs a command that lists transfers.
+pub fn reports(command: Command<'_>) -> Result<Vec<Report>> {
+    Ok(command.read::<TransferList>()?.transfers.into_iter().map(Report).collect())
 }
 
 /// The calls on pending transfers do not find one that has started or ended.
@@ -304,7 +309,7 @@ pub extern "C" fn ADM_get_transfer_priority(
             let state = if report.is_held() { "is held" } else { "has ended" };
             return Err(Code::NotFound.because(format!("transfer {} {state}", report.id())));
         }
-        let position = report.0["position"].as_u64().unwrap_or(0);
+        let position = report.0.position.unwrap_or(0);
         priority.write(position.try_into().unwrap_or(c_int::MAX));
         Ok(())
     })
@@ -326,7 +331,7 @@ pub extern "C" fn ADM_cancel_transfer(
     _job: Option<&JobHandle>,
     transfer: Option<&Transfer>,
 ) -> Code {
-    on_transfer(server, transfer, |transfer| transfer.command("ops cancel").run().map(drop))
+    on_transfer(server, transfer, |transfer| transfer.command("ops cancel").run())
 }
 
 #[unsafe(no_mangle)]
@@ -346,8 +351,8 @@ pub extern "C" fn ADM_get_pending_transfers(
 ) -> Code {
     call_into(out, || {
         let server = given(server, "the server")?;
-        let reply = server.command("ops list").optional("job", job.map(|job| &job.id)).run()?;
-        let pending = reports(&reply).filter(Report::is_pending);
+        let listed = reports(server.command("ops list").optional("job", job.map(|job| &job.id)))?;
+        let pending = listed.into_iter().filter(Report::is_pending);
         allocate_list(pending.map(|report| Transfer::new(server, &report)).collect())
     })
 }

@@ -115,7 +115,7 @@ impl ConnectionSettings {
         let servers = usable_servers(&settings.servers).map_err(|error| {
             let message =
                 format!("cannot connect to {}: {}", settings.servers.join(", "), why(&error));
-            Error::new(error.errno(), message)
+            Error::connection(error.errno(), message)
         })?;
         let seconds = |name, setting: Duration| {
             arguments.timeout.or_else(|| config.is_set(name).then_some(setting.as_secs()))

@@ -4,14 +4,15 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::{fmt, io};
 
+use bb_hosted::json::error::{ErrorKind, ErrorReport};
 use bb_runtime::errno_name;
-use serde_json::{Value, json};
 
 use crate::text;
 
 /// A message for the user, with its errno and the path that it concerns, if there are any.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
+    kind: ErrorKind,
     message: String,
     errno: Option<i32>,
     path: Option<Vec<u8>>,
@@ -20,12 +21,23 @@ pub struct Error {
 impl Error {
     /// An error with its own message.
     pub fn new(errno: i32, message: impl Into<String>) -> Self {
-        Self { message: message.into(), errno: Some(errno), path: None }
+        Self { kind: ErrorKind::Failure, message: message.into(), errno: Some(errno), path: None }
     }
 
     /// An error with the strerror(3) text of `errno`.
     pub fn from_errno(errno: i32) -> Self {
         Self::new(errno, text::errno_text(errno))
+    }
+
+    /// An error for a cluster that the command could not connect to.
+    pub fn connection(errno: i32, message: impl Into<String>) -> Self {
+        Self { kind: ErrorKind::Connection, ..Self::new(errno, message) }
+    }
+
+    /// Marks an error after which the command exits with the status of a usage error.
+    #[must_use]
+    pub fn into_usage(self) -> Self {
+        Self { kind: ErrorKind::Usage, ..self }
     }
 
     /// Sets the path.
@@ -57,12 +69,13 @@ impl Error {
     }
 
     /// The value of the JSON key `error`.
-    pub fn to_json(&self) -> Value {
-        json!({
-            "message": self.message,
-            "errno": self.errno.and_then(errno_name),
-            "path": self.path.as_deref().map(text::json_path),
-        })
+    pub fn to_report(&self) -> ErrorReport {
+        ErrorReport {
+            kind: Some(self.kind),
+            message: self.message.clone(),
+            errno: self.errno.and_then(errno_name).map(str::to_owned),
+            path: self.path.as_deref().map(text::json_path),
+        }
     }
 }
 
@@ -74,7 +87,7 @@ impl fmt::Display for Error {
 
 impl From<String> for Error {
     fn from(message: String) -> Self {
-        Self { message, errno: None, path: None }
+        Self { kind: ErrorKind::Failure, message, errno: None, path: None }
     }
 }
 
@@ -98,7 +111,7 @@ impl From<bb_client::Error> for Error {
 
 impl From<io::Error> for Error {
     fn from(error: io::Error) -> Self {
-        Self { message: text::local_error(&error), errno: error.raw_os_error(), path: None }
+        Self { errno: error.raw_os_error(), ..text::local_error(&error).into() }
     }
 }
 
@@ -136,14 +149,29 @@ pub fn explain_refusal(error: &bb_client::Error) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
     fn json_has_the_errno_name_and_the_unescaped_path() {
         let error = Error::from_errno(libc::ENOENT).cannot("stat", b"/a\n");
         let message = "cannot stat '/a\\n': No such file or directory";
-        assert_eq!(error.to_json(), json!({"message": message, "errno": "ENOENT", "path": "/a\n"}));
-        let plain = Error::from("text").to_json();
-        assert_eq!(plain, json!({"message": "text", "errno": null, "path": null}));
+        assert_eq!(
+            json!(error.to_report()),
+            json!({"kind": "failure", "message": message, "errno": "ENOENT", "path": "/a\n"})
+        );
+        assert_eq!(
+            json!(Error::from("text").to_report()),
+            json!({"kind": "failure", "message": "text", "errno": null, "path": null})
+        );
+    }
+
+    #[test]
+    fn kind_survives_added_context() {
+        let error = Error::connection(libc::ETIMEDOUT, "text").cannot("read", b"/a");
+        assert_eq!(json!(error.to_report())["kind"], "connection");
+        let error = invalid("text").into_usage().context("option");
+        assert_eq!(json!(error.to_report())["kind"], "usage");
     }
 }

@@ -69,7 +69,7 @@ impl Session {
                     client_error(&error),
                     connect_hint(&error)
                 );
-                return Err(Error::new(error.errno(), message));
+                return Err(Error::connection(error.errno(), message));
             }
         };
         // A cached open would read and prestage each file that a command examines or purges.

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
+use bb_hosted::json;
 use bb_instances::directory::Instance;
 use bb_proto::bb_conf::{FILE_BYTES_MAX, decode, quote_bare_values};
 use bb_staging::connection::ConnectOptions;
@@ -251,19 +252,8 @@ fn describe(tier: &Tier) -> (&'static str, String) {
     }
 }
 
-/// A tier, as `bbctl tiers` shows it.
-#[derive(serde::Serialize)]
-pub struct Listed {
-    /// The name before the colon.
-    pub name: String,
-    /// Its kind, such as "buffer" or "alias".
-    pub kind: &'static str,
-    /// The place that it stands for.
-    pub location: String,
-}
-
 /// All tiers. This needs no connection.
-pub fn list(options: &ConnectOptions) -> Result<Vec<Listed>> {
+pub fn list(options: &ConnectOptions) -> Result<Vec<json::Tier>> {
     let network = HostNetwork::new()?;
     let tiers = Tiers::load()?;
     let clusters = Clusters::new(options, &network);
@@ -289,7 +279,7 @@ pub fn list(options: &ConnectOptions) -> Result<Vec<Listed>> {
                     None => ("instance", format!("({why})")),
                 },
             };
-        Listed { name: name.clone(), kind, location }
+        json::Tier { name: name.clone(), kind: kind.to_owned(), location }
     });
     Ok(rows.collect())
 }

@@ -63,10 +63,7 @@ pub fn bbctl(Bbctl { common: arguments, command }: &Bbctl) -> ExitCode {
 fn run_cp(arguments: &CommonArgs, cp: &Cp) -> ExitCode {
     let plan = match CopyPlan::new(cp) {
         Ok(plan) => plan,
-        Err(error) => {
-            report::error(error);
-            return ExitCode::from(USAGE);
-        }
+        Err(error) => return ExitCode::from(report::usage_error(error)),
     };
     if plan.destination == Operand::Stream {
         report::reserve_stdout();
@@ -74,7 +71,7 @@ fn run_cp(arguments: &CommonArgs, cp: &Cp) -> ExitCode {
     let mut status = FAILED;
     let failures = with_session(arguments, async |session| {
         if let Err(error) = cp::run(session, &plan).await {
-            session.report_error(error);
+            session.report_error(error.into_usage());
             status = USAGE;
         }
         session.failures()

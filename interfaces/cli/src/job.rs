@@ -7,12 +7,15 @@ use std::time::Duration;
 
 use bb_client::{BatchJob, Observer};
 use bb_health::table::{Table, left, right};
+use bb_hosted::json::job::{
+    Bytes, JobResult, JobStatistics, OperationCount, Operations, StepStatistics,
+};
 use bb_proto::accounting::{AccountingQuery, Call, MERGED_STEPS, Row, Usage, sum_rows};
 use bb_proto::qos::Throttled;
 use bb_runtime::Rt;
 use bb_staging::values::parse_job;
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::admin::qos::show::{label, wait_object};
 use crate::admin::{first_reply, observe_as};
@@ -147,7 +150,7 @@ async fn stats(rt: &Rt, observer: &Observer, connection: &Connection, what: &Sta
         return FAILED;
     }
     let output = if connection.json {
-        format!("{}\n", object(what, &total, &rows, &waits, &warnings))
+        format!("{}\n", json!(object(what, &total, &rows, &waits, &warnings)))
     } else {
         text(what, &total, &rows, &waits)
     };
@@ -173,19 +176,20 @@ fn runtime(usage: &Usage) -> String {
     format!("{}s", usage.first_age_ms.saturating_sub(usage.last_age_ms).saturating_add(500) / 1_000)
 }
 
-/// The ids, the runtime and the numbers of operations are strings, as in ADMIRE's interface.
-fn figures(usage: &Usage) -> Value {
-    let operations = |is_metadata| -> Value {
+fn operations(usage: &Usage) -> Operations {
+    let counts = |is_metadata| {
         let calls = Call::ALL.iter().filter(|call| call.is_metadata() == is_metadata);
-        calls
-            .map(|call| json!({ "type": call.name(), "ops": usage.count(*call).to_string() }))
-            .collect()
+        let count = |call: &Call| OperationCount {
+            name: call.name().to_owned(),
+            ops: usage.count(*call).to_string(),
+        };
+        calls.map(count).collect()
     };
-    json!({
-        "runtime": runtime(usage),
-        "number_of_operations": { "metadata": operations(true), "data": operations(false) },
-        "bytes": { "read": usage.read_bytes, "written": usage.written_bytes },
-    })
+    Operations { metadata: counts(true), data: counts(false) }
+}
+
+const fn transferred(usage: &Usage) -> Bytes {
+    Bytes { read: usage.read_bytes, written: usage.written_bytes }
 }
 
 fn object(
@@ -194,21 +198,26 @@ fn object(
     rows: &[Row],
     waits: &[Throttled],
     warnings: &[String],
-) -> Value {
-    let step = |row: &Row| {
-        let mut step = figures(&row.usage);
-        step["job_step"] = json!(Step(row.account.step).name());
-        step["uid"] = json!(row.account.uid);
-        step
+) -> JobResult {
+    let step = |row: &Row| StepStatistics {
+        uid: row.account.uid,
+        job_step: Step(row.account.step).name(),
+        runtime: runtime(&row.usage),
+        number_of_operations: operations(&row.usage),
+        bytes: transferred(&row.usage),
     };
-    let mut job = figures(total);
-    job["job_id"] = json!(what.job);
-    job["job_step"] = json!(what.step.map(Step::name));
-    job["steps"] = rows.iter().map(step).collect();
-    job["throttled"] = waits.iter().map(wait_object).collect();
-    job["partial"] = json!(!warnings.is_empty());
-    job["warnings"] = json!(warnings);
-    json!({ "job_statistics": job })
+    let job_statistics = JobStatistics {
+        job_id: what.job.clone(),
+        job_step: what.step.map(Step::name),
+        runtime: runtime(total),
+        number_of_operations: operations(total),
+        bytes: transferred(total),
+        steps: rows.iter().map(step).collect(),
+        throttled: waits.iter().map(wait_object).collect(),
+        partial: !warnings.is_empty(),
+        warnings: warnings.to_vec(),
+    };
+    JobResult { job_statistics }
 }
 
 fn text(what: &Stats, total: &Usage, rows: &[Row], waits: &[Throttled]) -> String {

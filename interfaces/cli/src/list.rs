@@ -4,6 +4,7 @@ use std::ffi::OsString;
 
 use bb_client::walk::{BufferTree, Node, Source};
 use bb_health::table::{Table, left, right};
+use bb_hosted::json::FileStatus;
 use bb_proto::meta::Attributes;
 use bb_staging::paths::{self, Effect};
 use bb_staging::session::Session;
@@ -126,10 +127,17 @@ pub fn print_attributes(path: &[u8], of: &Attributes) {
 }
 
 fn attributes_json(path: &[u8], of: &Attributes) -> Value {
-    json!({
-        "path": output::json_path(path), "inode": of.inode, "mode": of.mode, "links": of.links,
-        "uid": of.uid, "gid": of.gid, "size": of.size, "atime_ns": of.atime_ns,
-        "mtime_ns": of.mtime_ns, "ctime_ns": of.ctime_ns,
+    json!(FileStatus {
+        path: output::json_path(path),
+        inode: of.inode,
+        mode: of.mode,
+        links: of.links,
+        uid: of.uid,
+        gid: of.gid,
+        size: of.size,
+        atime_ns: of.atime_ns,
+        mtime_ns: of.mtime_ns,
+        ctime_ns: of.ctime_ns,
     })
 }
 

@@ -7,6 +7,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use bb_hosted::json::error::{ErrorLine, ErrorReport};
 use bb_staging::events::{self, Listener, Meter};
 use clap::Parser;
 use clap::error::ErrorKind;
@@ -36,7 +37,7 @@ fn reporter() -> MutexGuard<'static, Reporter> {
 impl Reporter {
     /// A write error is ignored, because the exit status already reports a failure.
     fn print_json(&self, error: &CommandError) {
-        let line = format!("{}\n", json!({ "error": error.to_json() }));
+        let line = format!("{}\n", json!(ErrorLine { error: error.to_report() }));
         let _ = if self.stdout_reserved {
             io::stderr().write_all(line.as_bytes())
         } else {
@@ -87,7 +88,7 @@ pub fn main<C: Parser>(program: &'static str, run: impl FnOnce(&C) -> ExitCode) 
         Ok(arguments) => run(&arguments),
         Err(error) if json && error.use_stderr() => {
             let _ = error.print();
-            reporter().print_json(&usage_message(&error).into());
+            reporter().print_json(&CommandError::from(usage_message(&error)).into_usage());
             ExitCode::from(USAGE)
         }
         Err(error) => error.exit(),
@@ -130,6 +131,12 @@ pub(crate) fn error(error: impl Into<CommandError>) {
     }
 }
 
+/// Reports a usage error, and returns the exit status.
+pub(crate) fn usage_error(mistake: impl Into<CommandError>) -> u8 {
+    error(mistake.into().into_usage());
+    USAGE
+}
+
 /// Prints a warning on standard error. It does not affect the exit status.
 pub(crate) fn warning(text: impl Display) {
     let program = reporter().program;
@@ -158,17 +165,23 @@ pub(crate) fn held_messages() -> Vec<String> {
     reporter().held.iter().flatten().map(ToString::to_string).collect()
 }
 
-/// Passes the object `summary` to `print`, unless standard output is reserved. If errors are held,
-/// it gains the keys `error` for the first one and `failures` for all.
+/// If there are `failures`, adds the keys `error` for the first one and `failures` for all.
+pub(crate) fn add_failures(summary: &mut Value, failures: &[CommandError]) {
+    let reports: Vec<ErrorReport> = failures.iter().map(CommandError::to_report).collect();
+    if let Some(first) = reports.first() {
+        summary["error"] = json!(first);
+        summary["failures"] = json!(reports);
+    }
+}
+
+/// Passes the object `summary` to `print`, unless standard output is reserved. It gains the errors
+/// that are held.
 pub(crate) fn summarize(mut summary: Value, print: impl FnOnce(Value)) {
     let (held, stdout_reserved) = {
         let mut reporter = reporter();
         (reporter.held.take().unwrap_or_default(), reporter.stdout_reserved)
     };
-    if let Some(first) = held.first() {
-        summary["error"] = first.to_json();
-        summary["failures"] = held.iter().map(CommandError::to_json).collect();
-    }
+    add_failures(&mut summary, &held);
     if stdout_reserved {
         let _ = io::stderr().write_all(format!("{summary}\n").as_bytes());
     } else {

@@ -14,7 +14,6 @@ use bb_staging::error::{Result, invalid};
 use bb_transfer::instance_end::finish_transfers;
 
 use self::arguments::AdhocCommand;
-use crate::USAGE;
 use crate::admin::rebuild_wait::Display;
 use crate::connection::{CommonArgs, ConnectionArgs};
 use crate::report::{self, status_of};
@@ -24,8 +23,8 @@ use crate::run::NOT_PREPARED;
 pub fn run(arguments: &CommonArgs, command: &AdhocCommand) -> ExitCode {
     let options = &arguments.connection;
     if !options.servers.is_empty() {
-        report::error(invalid("--server does not apply to instances, which are found by name"));
-        return ExitCode::from(USAGE);
+        let mistake = invalid("--server does not apply to instances, which are found by name");
+        return ExitCode::from(report::usage_error(mistake));
     }
     process::leave_preload_library();
     let plain = &options.options(arguments.net_if.clone());

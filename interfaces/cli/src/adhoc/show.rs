@@ -4,8 +4,9 @@ use std::fmt::Write as _;
 use std::io::Write as _;
 
 use bb_health::table::{Table, left, right};
+use bb_hosted::json::instance::InstanceReport;
 use bb_instances::directory::Instance;
-use bb_instances::status::Report;
+use bb_instances::status;
 use bb_staging::error::Result;
 use bb_staging::text::shown;
 use serde_json::{Value, json};
@@ -20,7 +21,7 @@ fn print(options: &ConnectionArgs, object: &Value, text: &str) -> Result<()> {
 }
 
 pub fn started(instance: &Instance, options: &ConnectionArgs) -> Result<()> {
-    let report = Report::polled(instance, &options.options(None))?;
+    let report = status::polled(instance, &options.options(None))?;
     let name = &report.name;
     let summary = summary(&report);
     let text = format!(
@@ -31,7 +32,7 @@ pub fn started(instance: &Instance, options: &ConnectionArgs) -> Result<()> {
 }
 
 pub fn resized(instance: &Instance, options: &ConnectionArgs) -> Result<()> {
-    let report = Report::polled(instance, &options.options(None))?;
+    let report = status::polled(instance, &options.options(None))?;
     print(options, &json!(report), &format!("instance {} has {}", report.name, summary(&report)))
 }
 
@@ -44,14 +45,14 @@ pub fn stopped(instance: &Instance, synced: Option<u64>, options: &ConnectionArg
 
 /// Returns the exit status.
 pub fn status(instance: &Instance, options: &ConnectionArgs) -> Result<u8> {
-    let report = Report::polled(instance, &options.options(None))?;
+    let report = status::polled(instance, &options.options(None))?;
     print(options, &json!(report), &text(&report))?;
     Ok(if report.state == "running" { 0 } else { HealthState::Degraded.exit_code() })
 }
 
 pub fn list(options: &ConnectionArgs) -> Result<()> {
-    let report = |instance: &Instance| Some(Report::new(instance, instance.state().ok()?, None));
-    let reports: Vec<Report> = Instance::all()?.iter().filter_map(report).collect();
+    let report = |instance: &Instance| Some(status::report(instance, instance.state().ok()?, None));
+    let reports: Vec<InstanceReport> = Instance::all()?.iter().filter_map(report).collect();
     let table = Table([
         left("NAME", 4).fit(reports.iter().map(|report| &report.name)),
         left("STATE", 8),
@@ -81,7 +82,7 @@ pub fn environment(instance: &Instance, preload: bool, options: &ConnectionArgs)
     print(options, &variables.collect(), &lines.collect::<Vec<_>>().join("\n"))
 }
 
-fn ending(report: &Report) -> String {
+fn ending(report: &InstanceReport) -> String {
     let at = |seconds: u64| time(seconds.cast_signed().saturating_mul(1_000_000_000));
     match (report.attached, report.deadline.map(at)) {
         (true, None) => "with its program".to_owned(),
@@ -91,7 +92,7 @@ fn ending(report: &Report) -> String {
     }
 }
 
-fn summary(report: &Report) -> String {
+fn summary(report: &InstanceReport) -> String {
     let capacity = bytes(report.servers.iter().filter_map(|server| server.capacity_bytes).sum());
     let place = report.directory.as_deref().map_or("memory".to_owned(), shown);
     let servers = counted(report.servers.len() as u64, "server");
@@ -99,12 +100,12 @@ fn summary(report: &Report) -> String {
     format!("{servers}, {capacity} in {place}, geometry {}{encrypted}", report.geometry)
 }
 
-fn text(report: &Report) -> String {
+fn text(report: &InstanceReport) -> String {
     let mut text = format!("instance {}: {}\n  {}\n", report.name, report.state, summary(report));
     let dirty = report.dirty_bytes.map(|dirty| format!(" ({} to sync)", bytes(dirty)));
     let backing = report.backing.as_deref().map(|path| shown(path) + &dirty.unwrap_or_default());
     let rows = [
-        ("placement", Some(format!("{:?}", report.placement).to_lowercase())),
+        ("placement", Some(report.placement.clone())),
         ("mount point", report.mount_point.as_deref().map(shown)),
         ("backing", backing.or(Some("none; the data ends with the instance".to_owned()))),
         ("ends", Some(ending(report))),

@@ -7,7 +7,6 @@ use serde_json::json;
 
 use super::{first_view, print_result};
 use crate::connection::Connection;
-use crate::error::CommandError;
 use crate::output::{bytes, counted};
 use crate::{FAILED, report};
 
@@ -19,10 +18,7 @@ pub(super) async fn run(rt: &Rt, observer: &Observer, connection: &Connection) -
     let status = if connection.json {
         let mut object = json!({ "files": files, "bytes": synced, "dirty_bytes": dirty });
         (object["names"], object["unpublished_names"]) = (json!(names), json!(unpublished_names));
-        if let Some(first) = failures.first() {
-            object["error"] = first.to_json();
-            object["failures"] = failures.iter().map(CommandError::to_json).collect();
-        }
+        report::add_failures(&mut object, &failures);
         print_result(object)
     } else {
         failures.iter().cloned().for_each(report::error);

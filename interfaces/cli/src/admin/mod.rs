@@ -126,5 +126,5 @@ fn report_unreachable(connection: &Connection, error: &bb_client::Error) {
     let servers = connection.servers.join(", ");
     let text =
         format!("cannot connect to {servers}: {}{}", client_error(error), connect_hint(error));
-    crate::report::error(crate::error::CommandError::new(error.errno(), text));
+    crate::report::error(crate::error::CommandError::connection(error.errno(), text));
 }

@@ -20,7 +20,7 @@ use super::setting_value::{Value, parse};
 use super::{POLL_TIMEOUT, first_reply, print_result};
 use crate::connection::Connection;
 use crate::error::CommandError;
-use crate::{FAILED, USAGE, report};
+use crate::{FAILED, report};
 
 /// Upper limit on `--timeout` for a change. It outlasts a Raft election.
 pub(super) const CHANGE_TIMEOUT_MAX: Duration = Duration::from_secs(15);
@@ -108,10 +108,7 @@ pub(super) async fn set(rt: &Rt, observer: &Observer, connection: &Connection, w
     let name = what.name.name;
     let mut change = match parse_change(what.name, &what.value) {
         Ok(change) => change,
-        Err(text) => {
-            report::error(CommandError::new(libc::EINVAL, text));
-            return USAGE;
-        }
+        Err(text) => return report::usage_error(CommandError::new(libc::EINVAL, text)),
     };
     let Some((old, old_annex)) = current(rt, observer, connection).await else { return FAILED };
     let result = async {

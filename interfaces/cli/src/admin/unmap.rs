@@ -204,9 +204,6 @@ fn object(devices: &[(u32, UnmapStatus)], threshold: i32, failures: &[CommandErr
     let devices: Vec<Value> = devices.iter().map(entry).collect();
     let mut object =
         json!({ "bytes": sent, "commands": commands, "threshold": threshold, "devices": devices });
-    if let Some(first) = failures.first() {
-        object["error"] = first.to_json();
-        object["failures"] = failures.iter().map(CommandError::to_json).collect();
-    }
+    report::add_failures(&mut object, failures);
     object
 }

@@ -242,10 +242,10 @@ pub async fn run(queue: &Queue<'_>, ops: &Ops) -> Result<(), CommandError> {
     if report::is_json() {
         let operations: Vec<Value> = operations.iter().map(residency::object).collect();
         let policy = if transfers.is_ok() { control::policy(queue, None).await.ok() } else { None };
-        let transfers = show::objects(queue, listed);
-        console::print_summary(
-            json!({ "operations": operations, "transfers": transfers, "policy": policy }),
-        );
+        let mut summary = json!(show::list(queue, listed));
+        summary["operations"] = json!(operations);
+        summary["policy"] = json!(policy);
+        console::print_summary(summary);
         return Ok(());
     }
     let rows = listed.iter().map(show::cells).chain(operations.iter().map(residency::cells));

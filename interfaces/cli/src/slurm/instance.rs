@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bb_instances::directory::Instance;
 use bb_instances::options::Start;
-use bb_instances::status::Report;
+use bb_instances::status;
 use bb_instances::{end, hosts, process, programs};
 use bb_staging::connection::ConnectOptions;
 use bb_transfer::instance_end::finish_transfers;
@@ -126,10 +126,10 @@ fn join(context: u32) -> Result<Instance> {
     let instance = Instance::named(&name)?;
     loop {
         let state =
-            Report::polled(&instance, &ConnectOptions::default()).ok().map(|report| report.state);
+            status::polled(&instance, &ConnectOptions::default()).ok().map(|report| report.state);
         // A killed server job leaves the instance's files behind.
         let server = server_job(&Jobs::read()?, context).map(Job::is_pending);
-        match (server, state) {
+        match (server, state.as_deref()) {
             (None, _) => return Err(no_context(context)),
             (Some(true), _) => {
                 return Err(format!("the job of context {context} is pending").into());

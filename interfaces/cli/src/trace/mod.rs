@@ -46,10 +46,8 @@ pub fn run(options: &ConnectionArgs, trace: &Trace) -> ExitCode {
     status_of(match &trace.tool {
         None => return launch::run(options, &trace.launch),
         Some(_) if trace.launch != Launch::default() => {
-            crate::report::error(
-                "these options apply to a program; put -- before one with this name",
-            );
-            return ExitCode::from(crate::USAGE);
+            let mistake = "these options apply to a program; put -- before one with this name";
+            return ExitCode::from(crate::report::usage_error(mistake));
         }
         Some(Tool::Report(what)) => show::report(what, options.json),
         Some(Tool::Export(what)) => show::export(what, options.json),

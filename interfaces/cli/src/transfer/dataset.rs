@@ -63,7 +63,7 @@ pub async fn run(queue: &Queue<'_>, command: &DatasetCommand) -> Result<()> {
         }
         DatasetCommand::Release { job, launch } => {
             let released = bb_transfer::job_end::run(queue, &required(job)?, *launch).await?;
-            console::print_summary(json!({ "transfers": show::objects(queue, &released) }));
+            console::print_summary(json!(show::list(queue, &released)));
             Ok(())
         }
         DatasetCommand::List { job } => {

@@ -7,6 +7,7 @@ pub mod show;
 use std::process::ExitCode;
 
 use bb_health::table::{Table, left};
+use bb_hosted::json::TierList;
 use bb_staging::error::Result;
 use bb_transfer::options::Transfer;
 use bb_transfer::queue::{Queue, handle};
@@ -17,7 +18,7 @@ use serde_json::json;
 
 use crate::connection::CommonArgs;
 use crate::output::line;
-use crate::{FAILED, USAGE, console, report};
+use crate::{FAILED, console, report};
 
 /// Connects to the queue of `user`, or else to the caller's, and calls `run`. The status is 1 if
 /// that has returned or reported an error.
@@ -40,10 +41,7 @@ pub fn with_queue(
 /// Runs the command.
 pub fn run(arguments: &CommonArgs, what: &Transfer) -> ExitCode {
     match check_syntax(what) {
-        Err(error) => {
-            report::error(error);
-            ExitCode::from(USAGE)
-        }
+        Err(error) => ExitCode::from(report::usage_error(error)),
         Ok(()) if what.check => ExitCode::SUCCESS,
         Ok(()) => with_queue(arguments, None, async |queue| submit(queue, what).await),
     }
@@ -60,7 +58,7 @@ async fn submit(queue: &Queue<'_>, what: &Transfer) -> Result<()> {
         entry = Waiter::new(queue, what.launch, None).end_of(entry).await?;
         wait::report_end(queue, &entry);
     }
-    console::print_summary(json!({ "transfer": show::object(&entry, queue.uid) }));
+    show::print_one(queue, &entry);
     Ok(())
 }
 
@@ -68,7 +66,7 @@ async fn submit(queue: &Queue<'_>, what: &Transfer) -> Result<()> {
 pub fn list_tiers(arguments: &CommonArgs) -> Result<()> {
     let all = tiers::list(&arguments.connection.options(None))?;
     let text = if arguments.connection.json {
-        json!({ "tiers": all }).to_string()
+        json!(TierList { tiers: all }).to_string()
     } else {
         let names = all.iter().map(|tier| &tier.name);
         let table = Table([left("tier", 9).fit(names), left("kind", 9), left("location", 0)]);

@@ -1,11 +1,13 @@
 //! Formats transfers for people and for programs.
 
+use bb_hosted::json::transfer::{self as printed, TransferList, TransferResult};
 use bb_proto::transfer::{Obstacle, State};
 use bb_staging::error::Result;
 use bb_transfer::describe::{hosts_without_mover, lines, obstacle, state};
 use bb_transfer::plan::{Dataset, Hints, Stage};
 use bb_transfer::queue::{Entry, Queue, handle};
-use serde_json::{Value, json};
+use clap::ValueEnum;
+use serde_json::json;
 
 use crate::output::{bytes, counted, line, time};
 use crate::{console, report};
@@ -23,12 +25,30 @@ fn routes(entry: &Entry) -> Vec<String> {
     routes.chain(hinted).map(|text| line(&text)).collect()
 }
 
+/// The spelling of a value on the command line.
+fn spelling(value: Option<impl ValueEnum>) -> Option<String> {
+    Some(value?.to_possible_value()?.get_name().to_owned())
+}
+
+fn printed_hints(hints: Hints) -> printed::Hints {
+    printed::Hints {
+        lifespan: spelling(hints.lifespan),
+        usage: spelling(hints.usage),
+        access: spelling(hints.access),
+        shared: hints.shared,
+    }
+}
+
 /// The hints as options.
 pub fn hints(hints: Hints) -> String {
-    let value = json!(hints);
-    let option = |name: &str| value[name].as_str().map(|text| format!("--{name} {text}"));
-    let options = ["lifespan", "usage", "access"].into_iter().filter_map(option);
-    options.chain(hints.shared.then(|| "--shared".to_owned())).collect::<Vec<_>>().join(" ")
+    let printed::Hints { lifespan, usage, access, shared } = printed_hints(hints);
+    let options = [
+        lifespan.map(|value| format!("--lifespan {value}")),
+        usage.map(|value| format!("--usage {value}")),
+        access.map(|value| format!("--access {value}")),
+        shared.then(|| "--shared".to_owned()),
+    ];
+    options.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 
 /// The cells of a transfer in the table of `bbctl ops`.
@@ -91,36 +111,58 @@ pub fn details(entry: &Entry) -> String {
 }
 
 /// A transfer in JSON.
-pub fn object(entry: &Entry, uid: u32) -> Value {
-    let (status, request) = (&entry.status, &entry.plan.request);
-    let (progress, limits) = (status.progress, status.transfer.limits);
+fn object(entry: &Entry, uid: u32) -> printed::Transfer {
+    let status = &entry.status;
+    let request = &entry.plan.request;
+    let progress = status.progress;
+    let limits = status.transfer.limits;
     let number = |number: u64| (number != 0).then_some(number);
     let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-    let routes = request.routes.iter();
-    let routes =
-        routes.map(|it| json!({ "source": it.source.text, "targets": names(&it.targets) }));
-    let operations = request.operations.iter();
-    let operations = operations.map(|it| json!({ "place": it.place, "command": it.command }));
+    let routes = request.routes.iter().map(|route| printed::Route {
+        source: route.source.text.clone(),
+        targets: route.targets.iter().map(|target| target.text.clone()).collect(),
+    });
+    let operations = request.operations.iter().map(|operation| {
+        let place = match operation.place {
+            Stage::InSitu => "in_situ",
+            Stage::InTransit => "in_transit",
+        };
+        printed::DataOperation { place: place.to_owned(), command: operation.command.clone() }
+    });
     let obstacle = ["", "no_mover", "dependency", "busy"][status.obstacle() as usize];
-    json!({
-        "id": handle(entry.id()), "operation": "transfer", "state": state(status.state()),
-        "uid": uid, "job": text(entry.job()), "position": number(status.position.into()),
-        "obstacle": text(obstacle), "waits_for": number(status.waits_for).map(handle),
-        "hosts_without_mover": hosts_without_mover(entry),
-        "routes": routes.collect::<Vec<_>>(), "data_operations": operations.collect::<Vec<_>>(),
-        "limits": { "bandwidth": number(limits.bandwidth), "operations": number(limits.operations) },
-        "hints": request.hints,
-        "bytes_done": progress.bytes_done, "bytes_total": progress.bytes_total,
-        "files_done": progress.files_done, "files_total": progress.files_total,
-        "files_skipped": progress.files_skipped, "files_failed": progress.files_failed,
-        "reason": text(&status.error), "note": text(&status.note),
-        "submitted_ms": status.submitted_ms, "started_ms": number(status.started_ms),
-        "ended_ms": number(status.ended_ms),
-    })
+    printed::Transfer {
+        id: handle(entry.id()),
+        operation: "transfer".to_owned(),
+        state: status.state().into(),
+        uid,
+        job: text(entry.job()),
+        position: number(status.position.into()),
+        obstacle: text(obstacle),
+        waits_for: number(status.waits_for).map(handle),
+        hosts_without_mover: hosts_without_mover(entry).into_iter().map(str::to_owned).collect(),
+        routes: routes.collect(),
+        data_operations: operations.collect(),
+        limits: printed::Limits {
+            bandwidth: number(limits.bandwidth),
+            operations: number(limits.operations),
+        },
+        hints: printed_hints(request.hints),
+        bytes_done: progress.bytes_done,
+        bytes_total: progress.bytes_total,
+        files_done: progress.files_done,
+        files_total: progress.files_total,
+        files_skipped: progress.files_skipped,
+        files_failed: progress.files_failed,
+        reason: text(&status.error),
+        note: text(&status.note),
+        submitted_ms: status.submitted_ms,
+        started_ms: number(status.started_ms),
+        ended_ms: number(status.ended_ms),
+    }
 }
 
 pub fn print_one(queue: &Queue<'_>, entry: &Entry) {
-    console::print_summary(json!({ "transfer": object(entry, queue.uid) }));
+    console::print_summary(json!(TransferResult { transfer: object(entry, queue.uid) }));
 }
 
 pub async fn show(queue: &Queue<'_>, id: u64) -> Result<()> {
@@ -132,6 +174,6 @@ pub async fn show(queue: &Queue<'_>, id: u64) -> Result<()> {
     Ok(())
 }
 
-pub fn objects(queue: &Queue<'_>, entries: &[Entry]) -> Vec<Value> {
-    entries.iter().map(|entry| object(entry, queue.uid)).collect()
+pub fn list(queue: &Queue<'_>, entries: &[Entry]) -> TransferList {
+    TransferList { transfers: entries.iter().map(|entry| object(entry, queue.uid)).collect() }
 }

@@ -22,7 +22,7 @@ use super::confirm;
 use crate::connection::ConnectionArgs;
 use crate::error::CommandError;
 use crate::output::{self, counted};
-use crate::{FAILED, USAGE, console, report};
+use crate::{FAILED, console, report};
 
 const TABLE: Table<5> = Table([
     left("id", 32),
@@ -40,8 +40,7 @@ pub fn run(command: &DataCommand, connection: &ConnectionArgs) -> ExitCode {
     if matches!(command, DataCommand::Discard(what) if !what.yes)
         && let Err(error) = confirm::require_terminal()
     {
-        report::error(error.to_string());
-        return ExitCode::from(USAGE);
+        return ExitCode::from(report::usage_error(error.to_string()));
     }
     let failures = console::run("bbadm", connection, None, async |session| {
         report::hold_errors();

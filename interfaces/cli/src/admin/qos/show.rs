@@ -1,8 +1,9 @@
 //! Rules and waits as text and as JSON.
 
 use bb_health::table::{Table, left, right};
+use bb_hosted::json::qos::{self as printed, RuleList};
 use bb_proto::qos::{Class, Payer, Rule, Scope, Subject, Throttled, UNLIMITED};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::output::{self, user_name};
 
@@ -23,11 +24,11 @@ pub fn label(subject: &Subject) -> String {
     format!("{}{name}{}", subject.scope().name(), owner.unwrap_or_default())
 }
 
-fn subject_object(subject: &Subject) -> Value {
+fn subject_object(subject: &Subject) -> printed::Subject {
     let uid = (subject.scope() == Scope::User).then_some(subject.uid);
     let given = || (!subject.name.is_empty()).then(|| output::json_path(&subject.name));
     let name = uid.map_or_else(given, user_name);
-    json!({ "scope": subject.scope().name(), "name": name, "uid": uid, "owner": subject.owner })
+    printed::Subject { scope: subject.scope().name().to_owned(), name, uid, owner: subject.owner }
 }
 
 fn weight(rule: &Rule) -> Option<f64> {
@@ -38,32 +39,36 @@ fn expires_ns(rule: &Rule) -> Option<i64> {
     i64::try_from(rule.expires_ms).ok().filter(|ms| *ms != 0)?.checked_mul(1_000_000)
 }
 
-pub fn object(rule: &Rule) -> Value {
-    let mut object = subject_object(&rule.subject);
-    for class in Class::ALL {
-        object[class.name().replace('-', "_")] = match rule.limit(class) {
-            Some(UNLIMITED) => json!(-1),
-            rate => json!(rate),
-        };
+pub fn object(rule: &Rule) -> printed::Rule {
+    let rate = |class| match rule.limit(class)? {
+        UNLIMITED => Some(printed::UNLIMITED),
+        rate => Some(rate.into()),
+    };
+    printed::Rule {
+        subject: subject_object(&rule.subject),
+        bandwidth: rate(Class::Bandwidth),
+        operations: rate(Class::Operations),
+        network: rate(Class::Network),
+        bfs_bandwidth: rate(Class::BfsBandwidth),
+        id: rule.id,
+        weight: weight(rule),
+        expires_ns: expires_ns(rule),
     }
-    object["id"] = json!(rule.id);
-    (object["weight"], object["expires_ns"]) = (json!(weight(rule)), json!(expires_ns(rule)));
-    object
 }
 
-pub fn wait_object(wait: &Throttled) -> Value {
-    json!({
-        "uid": (wait.uid != Payer::SYSTEM.uid).then_some(wait.uid),
-        "job_id": (!wait.job.is_empty()).then_some(&wait.job),
-        "rule": subject_object(&wait.subject),
-        "limit": wait.class().name(),
-        "waited_ms": wait.waited_ms,
-    })
+pub fn wait_object(wait: &Throttled) -> printed::Wait {
+    printed::Wait {
+        uid: (wait.uid != Payer::SYSTEM.uid).then_some(wait.uid),
+        job_id: (!wait.job.is_empty()).then(|| wait.job.clone()),
+        rule: subject_object(&wait.subject),
+        limit: wait.class().name().to_owned(),
+        waited_ms: wait.waited_ms,
+    }
 }
 
 pub fn list(rules: &[Rule], json: bool) -> String {
     if json {
-        return json!({ "rules": Vec::from_iter(rules.iter().map(object)) }).to_string();
+        return json!(RuleList { rules: rules.iter().map(object).collect() }).to_string();
     }
     if rules.is_empty() {
         return "no rules; users get equal shares under contention".to_owned();

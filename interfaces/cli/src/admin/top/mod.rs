@@ -113,10 +113,7 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &T
     let parse = |name: &str| parse_sort(name, &first.page(usize::MAX), connection.json);
     let sort = match what.sort.as_deref().map(parse).transpose() {
         Ok(sort) => sort,
-        Err(why) => {
-            crate::report::error(CommandError::new(libc::EINVAL, why));
-            return crate::USAGE;
-        }
+        Err(why) => return crate::report::usage_error(CommandError::new(libc::EINVAL, why)),
     };
     let has_screen = io::stdout().is_terminal() && std::env::var("TERM").as_deref() != Ok("dumb");
     if has_screen && !connection.json && what.count.is_none() {

@@ -35,7 +35,7 @@ pub fn table(waits: &[Throttled]) -> Option<Table> {
 
 pub fn objects(waits: &[Throttled]) -> Value {
     let object = |wait: &Throttled| {
-        let mut object = wait_object(wait);
+        let mut object = json!(wait_object(wait));
         object["wait_percent"] = json!(wait.recent_percent);
         object
     };

@@ -148,7 +148,8 @@ fn first_error(name: &str, output: &Output) -> Value {
     };
     let error = lines.iter().find_map(|line| line.get("error")).expect(name).clone();
     let keys: Vec<_> = error.as_object().expect(name).keys().collect();
-    assert_eq!(keys, ["errno", "message", "path"], "{name}");
+    assert_eq!(keys, ["errno", "kind", "message", "path"], "{name}");
+    assert_eq!(error["kind"] == "usage", output.status.code() == Some(2), "{name}: {error}");
     assert!(error["message"].as_str().is_some_and(|text| !text.is_empty()), "{name}");
     error
 }
@@ -209,6 +210,7 @@ fn results_and_errors_of_every_command_are_json() {
         let error = first_error(name, &output);
         assert!(error["message"].to_string().contains("cannot connect"), "{name}: {error}");
         assert!(error["errno"].is_string(), "{name}: {error}");
+        assert_eq!(error["kind"], "connection", "{name}: {error}");
     }
 }
 
@@ -218,7 +220,7 @@ fn errors_of_single_files_do_not_hide_the_results() {
     fs::write(cluster.path("f"), "text").expect("a file");
     let absent = |path: &str| {
         let message = format!("cannot stat '{path}': No such file or directory");
-        json!({ "message": message, "errno": "ENOENT", "path": path })
+        json!({ "kind": "failure", "message": message, "errno": "ENOENT", "path": path })
     };
     let cp = object(&run(&cluster, "bbctl cp", "x f bb:/").stdout);
     assert!(cp["files"] == 1 && cp["failures"] == json!([absent("x")]), "{cp}");
