@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 import errno
-import json
 import os
 import shutil
 import subprocess
 import sysconfig
 import tempfile
-from typing import IO, Any
+from typing import IO, Any, TypedDict
 
 from . import _native
 from ._connections import Settings
 from ._handles import Handle, Summary
+from ._output import Output
+
+
+class TransferReport(TypedDict):
+    """The keys of a transfer that this module reads. docs/reference/json.md has the others."""
+
+    id: str
+    state: str
+    files_done: int
+    bytes_done: int
+    reason: str | None
 
 
 class Bbctl:
@@ -34,13 +44,13 @@ class Bbctl:
     def start(self, *words: str) -> Command:
         return Command([self._program, "--json", *words], self._environment)
 
-    def run(self, *words: str) -> dict[str, Any]:
-        """Returns the command's result, or raises its error."""
-        result = self.start(*words).result(None)
-        assert result is not None
-        if isinstance(result.get("error"), dict):
-            raise _error_of(result["error"])
-        return result
+    def run(self, *words: str) -> Output:
+        """Returns the command's output, or raises its error."""
+        output = self.start(*words).output(None)
+        assert output is not None
+        if output.error is not None or not output.results:
+            raise output.exception()
+        return output
 
 
 class Command:
@@ -50,42 +60,35 @@ class Command:
         self._process: subprocess.Popen[bytes] | None = None
         self._owner = os.getpid()
         # A mover may inherit the output, so a pipe would not end.
-        self._output: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
+        self._stdout: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
+        self._stderr: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
         self._process = subprocess.Popen(
             words,
             env=environment,
             stdin=subprocess.DEVNULL,
-            stdout=self._output,
-            stderr=self._output,
+            stdout=self._stdout,
+            stderr=self._stderr,
             # Ctrl-C ends a wait, and leaves the handle usable.
             process_group=0,
         )
 
-    def result(self, seconds: float | None) -> dict[str, Any] | None:
+    def output(self, seconds: float | None) -> Output | None:
+        """Returns None if the command still runs after `seconds`."""
         assert self._process is not None
         try:
             self._process.wait(seconds)
         except subprocess.TimeoutExpired:
             return None
-        self._output.seek(0)
-        lines = self._output.read().split(b"\n")
-        objects: list[dict[str, Any]] = [json.loads(it) for it in lines if it.startswith(b'{"')]
-        text = b" ".join(lines).decode(errors="replace").strip()
-        if not objects:
-            return {"error": {"errno": "EIO", "message": f"bbctl ended without a result: {text}"}}
-        return {key: value for one in objects for key, value in one.items()}
+        self._stdout.seek(0)
+        self._stderr.seek(0)
+        return Output(self._stdout.read(), self._stderr.read())
 
     def __del__(self) -> None:
         if self._process is not None and self._owner == os.getpid():
             self._process.kill()
             self._process.wait()
-        self._output.close()
-
-
-def _error_of(error: dict[str, Any]) -> OSError:
-    number = getattr(errno, error["errno"] or "EINVAL", errno.EIO)
-    path = [error["path"]] if error.get("path") else []
-    return OSError(number, error["message"], *path)
+        self._stdout.close()
+        self._stderr.close()
 
 
 class Transfer(Handle[Summary]):
@@ -101,27 +104,31 @@ class Transfer(Handle[Summary]):
             if value is not None and value is not False:
                 words.append(option if value is True else f"{option}={value}")
         self._bbctl, self._waiter = Bbctl(settings), None
-        self.id: str = self._bbctl.run("transfer", *words, "--", *names)["transfer"]["id"]
+        output = self._bbctl.run("transfer", *words, "--", *names)
+        submitted: TransferReport = output.result("transfer")
+        self.id: str = submitted["id"]
 
     _waiter: Command | None
 
     def status(self) -> dict[str, Any]:
         """The state and the progress, as `bbctl --json ops show` prints them."""
-        return dict(self._bbctl.run("ops", "show", self.id)["transfer"])
+        return dict(self._bbctl.run("ops", "show", self.id).result("transfer"))
 
     def cancel(self) -> None:
         self._bbctl.run("ops", "cancel", self.id)
 
     def _poll(self, seconds: float) -> Summary | OSError | None:
         self._waiter = self._waiter or self._bbctl.start("ops", "wait", self.id)
-        result = self._waiter.result(seconds)
-        if result is None:
+        output = self._waiter.output(seconds)
+        if output is None:
             return None
         self._waiter = None
-        found = next(iter(result.get("transfers", [])), None)
+        # The command also reports an error if the transfer has failed, so the result comes first.
+        listed: list[TransferReport] = output.result("transfers")
+        found = next(iter(listed), None)
         if found is None or found["state"] not in ("done", "failed", "cancelled"):
             # The wait has failed, and the transfer may not have.
-            raise _error_of(result["error"])
+            raise output.exception()
         if found["state"] == "done":
             return Summary(found["files_done"], found["bytes_done"])
         number = errno.ECANCELED if found["state"] == "cancelled" else errno.EIO

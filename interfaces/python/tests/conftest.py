@@ -1,4 +1,7 @@
-"""testing/system/tests/real_server/python.rs starts the cluster, and describes it in the environment."""
+"""Fixtures for the cluster that testing/system/tests/real_server/python.rs starts.
+
+The environment describes that cluster.
+"""
 
 import contextlib
 import os

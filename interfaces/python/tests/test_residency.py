@@ -1,6 +1,7 @@
 import asyncio
 import errno
 import gzip
+import json
 import os
 import subprocess
 import time
@@ -8,6 +9,7 @@ import time
 import pytest
 
 import burstbay
+from burstbay._output import Output
 
 DATA = os.urandom(300_000)
 
@@ -99,5 +101,39 @@ def test_transfer(fs, here, tmp_path):
         fs.transfer(f"bb:{here}/d", tmp_path / "f", in_situ="false").wait()
     with pytest.raises(FileNotFoundError):
         fs.transfer(f"bb:{here}/missing", tmp_path / "g")
-    with pytest.raises(OSError, match="--colour"):
+    with pytest.raises(OSError, match="--colour") as raised:
         fs.transfer(f"bb:{here}/d", tmp_path / "g", colour="red")
+    assert raised.value.errno == errno.EINVAL
+
+
+def output_of(*lines, stderr=b""):
+    return Output("".join(json.dumps(line) + "\n" for line in lines).encode(), stderr)
+
+
+@pytest.mark.parametrize(
+    ("keys", "number"),
+    [
+        ({"kind": "usage"}, errno.EINVAL),
+        ({"kind": "failure"}, errno.EIO),
+        ({"kind": "of a later release"}, errno.EIO),
+        ({"kind": "connection", "errno": "ETIMEDOUT"}, errno.ETIMEDOUT),
+        # An older bbctl prints no kind.
+        ({}, errno.EINVAL),
+        ({"errno": "ENOENT"}, errno.ENOENT),
+    ],
+)
+def test_error_of_bbctl_gets_an_errno(keys, number):
+    error = {"message": "why", "errno": None, "path": None, **keys}
+    with pytest.raises(OSError, match="why") as raised:
+        output_of({"error": error}).result("transfer")
+    assert raised.value.errno == number
+
+
+def test_result_of_bbctl_is_told_from_progress_and_errors():
+    first = {"kind": "failure", "message": "first", "errno": "EIO", "path": None}
+    later = {**first, "message": "later"}
+    output = output_of({"done": False}, {"transfers": [1], "error": first}, {"error": later})
+    assert output.result("transfers") == [1]
+    assert output.exception().strerror == "first"
+    with pytest.raises(OSError, match="without a result: killed"):
+        output_of({"done": False}, stderr=b"killed\n").result("transfers")
