@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use super::invariant::holds;
+
 struct Slot<V> {
     value: V,
     bytes: usize,
@@ -40,11 +42,26 @@ impl<K: Ord + Clone, V> ClockMap<K, V> {
 
     pub fn insert(&mut self, key: K, value: V, bytes: usize) {
         let replaced = self.slots.insert(key, Slot { value, bytes, was_used: true });
-        self.bytes = self.bytes + bytes - replaced.map_or(0, |slot| slot.bytes);
+        self.bytes += bytes;
+        if let Some(slot) = replaced {
+            self.subtract(slot.bytes);
+        }
     }
 
     pub fn remove(&mut self, key: &K) {
-        self.bytes -= self.slots.remove(key).map_or(0, |slot| slot.bytes);
+        if let Some(slot) = self.slots.remove(key) {
+            self.subtract(slot.bytes);
+        }
+    }
+
+    /// Accounts for an entry that has left the map.
+    fn subtract(&mut self, bytes: usize) {
+        let is_counted = holds(bytes <= self.bytes, "a map counts the bytes of each entry");
+        self.bytes = self.bytes.saturating_sub(bytes);
+        let has_no_leak = !self.slots.is_empty() || self.bytes == 0;
+        if !is_counted || !holds(has_no_leak, "an empty map counts no bytes") {
+            *self = Self::default();
+        }
     }
 
     /// Evicts one entry. Returns false if all are pinned.

@@ -18,6 +18,7 @@ use bb_proto::meta::{
 use bb_proto::write_back::{DEFERRED_BYTES_MAX, FirstData, OpCreate, Spare, synthetic};
 
 use super::State;
+use super::invariant::holds;
 use super::local_open::LocalOpen;
 use super::own_changes::OwnChange;
 use super::query::Resolver;
@@ -242,6 +243,13 @@ impl LocalOpen {
         let (Deferred { step, spare, mode, .. }, client) = (deferred, &self.client);
         let (inner, pinned) = (&client.inner, self.pinned.borrow().clone());
         let pinned = pinned.ok_or_else(|| Error::errno_of(libc::EBADF, ""))?;
+        let size = pinned.answer.entry.as_ref().map(|entry| entry.attributes.size);
+        let len = pinned.data.len();
+        if !holds(size == Some(len as u64), "a deferred file has the size of its data")
+            || !holds(len <= DEFERRED_BYTES_MAX, "a deferred file fits its create")
+        {
+            return Err(Error::errno_of(libc::EIO, "internal error in a deferred create"));
+        }
         let mtime_ns = pinned.answer.entry.as_ref().map_or(0, |entry| entry.attributes.mtime_ns);
         // A new session needs a new id for the group.
         let op = || {

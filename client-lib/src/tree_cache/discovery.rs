@@ -32,7 +32,7 @@ impl Discovery {
 }
 
 impl State {
-    fn set_trees(&mut self, trees: &[TreeInfo]) {
+    pub(super) fn set_trees(&mut self, trees: &[TreeInfo]) {
         let convert = |info: &TreeInfo| Tree {
             id: info.id,
             is_write_back: info.mode() == TreeMode::WriteBack,
@@ -41,8 +41,12 @@ impl State {
         };
         let is_complete = |tree: &Tree| tree.fids.len() == tree.names.len() + 1;
         self.trees = trees.iter().map(convert).filter(is_complete).collect();
-        self.leases
-            .retain(|id, lease| lease.holder.is_some() || trees.iter().any(|tree| tree.id == *id));
+        // A change in flight must find the keys that it holds.
+        self.leases.retain(|id, lease| {
+            lease.holder.is_some()
+                || lease.exclusive.has_changes()
+                || trees.iter().any(|tree| tree.id == *id)
+        });
         if trees.is_empty() {
             self.store = Store::new(self.store.bytes_max());
         }

@@ -13,6 +13,8 @@ use bb_proto::meta::{Attributes, Credentials};
 use bb_proto::write_back::{NAME_BYTES_MAX, Spare, stripe_of};
 use bb_proto::{Fid, PartitionId};
 
+use super::invariant::holds;
+
 /// The memory of one name, and that of a directory in names.
 const NAME_BYTES: usize = 32;
 const DIRECTORY_NAMES: usize = 16;
@@ -127,13 +129,25 @@ impl Exclusive {
         is_alone
     }
 
+    /// True while a change of the cache's own is in flight.
+    pub fn has_changes(&self) -> bool {
+        !self.held.is_empty()
+    }
+
     /// Ends a change that began at `version`. Returns true if no other has begun since.
     pub fn release(&mut self, version: Version, keys: &[u64]) -> bool {
+        let mut were_held = true;
         for key in keys {
             match self.held.get_mut(key) {
                 Some(count) if *count > 1 => *count -= 1,
-                _ => _ = self.held.remove(key),
+                _ => were_held &= self.held.remove(key).is_some(),
             }
+        }
+        let is_ordered = version.sequence <= self.version().sequence;
+        if !holds(were_held, "a change holds its keys until it ends")
+            || !holds(is_ordered, "the cache's own version never goes back")
+        {
+            self.give_up();
         }
         let was_alone = self.is_current(version, keys);
         self.own.recall(keys);
@@ -162,13 +176,27 @@ impl Exclusive {
     }
 
     fn end_lease(&mut self, fid: Fid) {
-        self.names -=
-            self.directories.remove(&fid).map_or(0, |it| DIRECTORY_NAMES + it.names.len());
+        if let Some(directory) = self.directories.remove(&fid) {
+            self.subtract_names(DIRECTORY_NAMES + directory.names.len());
+        }
+    }
+
+    /// Accounts for names that the leased directories no longer have.
+    fn subtract_names(&mut self, count: usize) {
+        let names_min = self.directories.len() * DIRECTORY_NAMES;
+        let is_counted = holds(self.names >= count + names_min, "each leased name is counted");
+        self.names = self.names.saturating_sub(count);
+        let has_no_leak = !self.directories.is_empty() || self.names == 0;
+        if !is_counted || !holds(has_no_leak, "no name is counted without a leased directory") {
+            self.give_up();
+        }
     }
 
     /// Takes the lease on a new directory, unless the cache has changed it already.
     pub fn lease(&mut self, fid: Fid, directory: Directory, bytes_max: usize) {
         if self.own.is_current(directory.since.1, &[unleased_key(fid)]) {
+            // A reply may repeat the FID of a directory that is still listed.
+            self.end_lease(fid);
             self.make_room(bytes_max);
             self.names += DIRECTORY_NAMES;
             self.directories.insert(fid, directory);
@@ -193,7 +221,9 @@ impl Exclusive {
 
     pub fn remove_name(&mut self, directory: Fid, name: &[u8]) {
         let leased = self.directories.get_mut(&directory);
-        self.names -= usize::from(leased.is_some_and(|it| it.names.remove(&hash(name))));
+        if leased.is_some_and(|leased| leased.names.remove(&hash(name))) {
+            self.subtract_names(1);
+        }
     }
 
     /// The directory, if it is leased and certainly lacks `name`.

@@ -20,6 +20,7 @@ use futures_util::{StreamExt, stream};
 
 use super::deferred::Deferred;
 use super::exclusive::LocalUse;
+use super::invariant::holds;
 use super::query::Resolver;
 use super::resolve::{Resolved, verdict};
 use super::routes::{Step, is_about, kind_of};
@@ -212,6 +213,9 @@ impl LocalOpen {
     }
 
     pub(super) fn set_registered(&self, file: Option<File>) {
+        if !holds(self.registered.get().is_none(), "an open is registered once") {
+            return;
+        }
         // If the open was closed meanwhile, this drops the file.
         let _ = self.registered.set(file.filter(|_| self.pinned.take().is_some()));
         self.end_use();
@@ -374,6 +378,11 @@ impl Client {
         }
         let (found, capability) =
             (self.for_caller(contents.answer.entry.clone()?)?, contents.answer.capability.clone()?);
+        // A read would take missing bytes for the end of the file.
+        let is_complete = contents.data.len() as u64 == found.attributes.size;
+        if kind_of(&found) != libc::S_IFREG || !holds(is_complete, "cached contents are complete") {
+            return None;
+        }
         let id = state.add_use(inner, &step, found.handle.fid.into(), false);
         drop(state);
         let handle = FileHandle {

@@ -7,6 +7,7 @@ mod clock_map;
 mod deferred;
 mod discovery;
 mod exclusive;
+mod invariant;
 mod kernel;
 mod lease;
 mod local_open;
@@ -29,6 +30,7 @@ use futures_channel::oneshot;
 use futures_util::future::join_all;
 
 use self::discovery::Discovery;
+use self::invariant::holds;
 use self::lease::Lease;
 use self::local_open::{LocalOpens, Sweep};
 use self::routes::Tree;
@@ -99,6 +101,11 @@ impl State {
     /// The answer for `key`, if a call that is in progress at `now` may use it.
     fn valid_answer(&mut self, key: &Key, now: Instant) -> Option<Arc<Cached>> {
         let lease = self.leases.get_mut(&key.tree).filter(|lease| now < lease.expires)?;
+        // No recall would reach a lease without a watcher.
+        if !holds(lease.holder.is_some(), "a valid lease has a holder") {
+            lease.suspend();
+            return None;
+        }
         let Some(cached) = self.store.answer(key).filter(|cached| lease.covers(cached, now)) else {
             let leased =
                 lease.lacking(key.directory, &key.name).filter(|_| key.topic == Topic::Entry)?;

@@ -9,6 +9,7 @@ use bb_runtime::Instant;
 use prost::Message;
 
 use super::clock_map::ClockMap;
+use super::invariant::holds;
 use super::routes::Step;
 
 /// The most that the allocator adds to one allocation.
@@ -134,6 +135,7 @@ impl Store {
         let bytes = Answers::SLOT_BYTES + key.heap_bytes() + cached.bytes();
         if cached.is_cacheable() && self.make_room(bytes) {
             self.answers_for(&key).insert(key, cached.clone(), bytes);
+            self.check_limit();
         }
     }
 
@@ -149,6 +151,13 @@ impl Store {
         self.origins.remove(&fid);
         if self.make_room(Origins::SLOT_BYTES + heap_bytes) {
             self.origins.insert(fid, origin, Origins::SLOT_BYTES + heap_bytes);
+            self.check_limit();
+        }
+    }
+
+    fn check_limit(&mut self) {
+        if !holds(self.used_bytes() <= self.bytes_max, "the store keeps to its limit") {
+            *self = Self::new(self.bytes_max);
         }
     }
 

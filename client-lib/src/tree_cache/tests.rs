@@ -2,9 +2,10 @@ use std::time::Duration;
 
 use bb_proto::Fid;
 use bb_proto::lease::{Answer, LEASE, RecallLog, Version, WatchReply};
-use bb_proto::meta::{Credentials, SignedHandle};
+use bb_proto::meta::{Attributes, Credentials, SignedHandle};
 use proptest::prelude::*;
 
+use super::exclusive::{Directory, Exclusive};
 use super::routes::{Route, Step};
 use super::store::{Origin, Topic};
 use super::*;
@@ -127,4 +128,37 @@ fn only_a_root_and_the_places_below_it_have_a_route() {
         let route = state.route(Some(&base), name.as_bytes());
         assert_eq!(route.is_none(), outside.contains(&(fid, name)), "{fid} {name}");
     }
+}
+
+#[test]
+fn directory_that_is_leased_again_is_counted_once() {
+    // Room for the names of a few directories.
+    const BYTES_MAX: usize = 8 << 10;
+    let log = RecallLog::new(7);
+    let mut exclusive = Exclusive::default();
+    let since = (log.version(), exclusive.version());
+    let empty = || Directory {
+        since,
+        attributes: Attributes::default(),
+        stripes: vec![0],
+        names: Default::default(),
+    };
+    exclusive.lease(Fid(1), empty(), BYTES_MAX);
+    for _ in 0..100 {
+        exclusive.lease(Fid(2), empty(), BYTES_MAX);
+        exclusive.add_name(Fid(2), b"name", BYTES_MAX);
+    }
+    assert!(exclusive.directory(&log, Fid(1)).is_some());
+}
+
+#[test]
+fn change_in_flight_keeps_its_keys_after_its_tree_has_ended() {
+    let mut state = State::default();
+    state.exclusive(1).hold(&[5]);
+    let began = state.exclusive(1).version();
+    state.set_trees(&[]);
+    assert!(!state.exclusive(1).is_current(began, &[5]));
+    assert!(state.exclusive(1).release(began, &[5]));
+    state.set_trees(&[]);
+    assert!(state.leases.is_empty());
 }

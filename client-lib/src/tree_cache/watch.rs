@@ -9,6 +9,7 @@ use futures_channel::oneshot;
 use futures_util::future::join_all;
 
 use super::TreeCache;
+use super::invariant::holds;
 use super::lease::Lease;
 use crate::client::{Client, Inner};
 use crate::connection::rpc::{Request, Rpc};
@@ -120,6 +121,10 @@ impl Inner {
             let lease = state.leases.entry(tree).or_default();
             lease.used_at = self.rt().now();
             if lease.holder.is_none() {
+                let has_ended = lease.expires == Instant::ZERO && lease.waiters.is_none();
+                if !holds(has_ended, "a lease ends before the next one starts") {
+                    lease.suspend();
+                }
                 lease.count = lease.count.wrapping_add(1);
                 let holder = id | u64::from(lease.count);
                 (lease.holder, lease.waiters) = (Some(holder), Some(Vec::new()));
