@@ -4,6 +4,8 @@
 //! A [`Policy`] writes each entry. `bbctl cp` writes [in place](crate::in_place), and a transfer
 //! writes under a temporary name.
 
+use crate::error::{Error, Result};
+use crate::invariant::check;
 use crate::store::tree::{Kind, SourceAttributes};
 use bb_runtime::sync::Notify;
 use futures_util::lock::Mutex;
@@ -45,6 +47,8 @@ pub trait Policy {
         parent: Option<&Self::Directory>,
         copy: &mut Option<Self::Name>,
     );
+    /// Takes an internal error of the copier.
+    fn fail(&self, error: Error);
 }
 
 /// The limits of a copy.
@@ -110,9 +114,12 @@ pub async fn run<P: Policy>(policy: &P, items: impl Stream<Item = P::Item>, limi
         Copier { policy, limits, links: RefCell::default(), unsearchable: RefCell::default() };
     let mut current = None;
     let steps = items.map(|item| (advance::<P>(&mut current, &item), item));
-    steps.for_each_concurrent(limits.steps, |(directory, item)| copier.step(directory, item)).await;
+    let step = async |(directory, item)| {
+        copier.step(directory, item).await.unwrap_or_else(|error| policy.fail(error));
+    };
+    steps.for_each_concurrent(limits.steps, step).await;
     for directory in copier.unsearchable.take() {
-        copier.finish(&directory).await;
+        copier.finish(&directory).await.unwrap_or_else(|error| policy.fail(error));
     }
 }
 
@@ -149,14 +156,14 @@ async fn state_of<P: Policy>(directory: Option<&Rc<Directory<P>>>) -> Option<&P:
 }
 
 impl<P: Policy> Copier<'_, P> {
-    async fn step(&self, directory: Option<Rc<Directory<P>>>, item: P::Item) {
+    async fn step(&self, directory: Option<Rc<Directory<P>>>, item: P::Item) -> Result<()> {
         let visit = P::visit(&item);
         match &directory {
             _ if visit.is_leaving => {}
             Some(own) if visit.kind == Kind::Directory => {
                 let parent = state_of(own.parent.as_ref()).await;
                 let state = Box::pin(self.policy.enter(&item, parent)).await;
-                own.state.get_or_init(|| state);
+                check(own.state.set(state).is_ok(), "a directory is entered once")?;
                 own.on_created.notify_all();
             }
             parent => {
@@ -166,28 +173,32 @@ impl<P: Policy> Copier<'_, P> {
                 Box::pin(self.policy.entry(item, parent, &mut copy)).await;
             }
         }
-        self.count_down(directory).await;
+        self.count_down(directory).await
     }
 
     /// Ends one piece of a directory's work, and finishes the directories that have none left.
-    async fn count_down(&self, mut next: Option<Rc<Directory<P>>>) {
+    async fn count_down(&self, mut next: Option<Rc<Directory<P>>>) -> Result<()> {
         while let Some(directory) = next {
+            check(directory.unfinished.get() > 0, "a directory is finished after its entries")?;
             directory.unfinished.update(|count| count - 1);
             if directory.unfinished.get() > 0 {
-                return;
+                break;
             }
             next = directory.parent.clone();
             if P::visit(&directory.item).facts.mode & libc::S_IXUSR == 0 {
                 self.unsearchable.borrow_mut().push(directory);
             } else {
-                self.finish(&directory).await;
+                self.finish(&directory).await?;
             }
         }
+        Ok(())
     }
 
-    async fn finish(&self, directory: &Directory<P>) {
+    async fn finish(&self, directory: &Directory<P>) -> Result<()> {
+        check(directory.state.get().is_some(), "a directory is created before it is finished")?;
         let state = directory.created().await;
         Box::pin(self.policy.leave(&directory.item, state, directory.is_empty.get())).await;
+        Ok(())
     }
 
     /// The state that all names of a file share.

@@ -5,6 +5,7 @@ pub mod copier;
 pub mod error;
 pub mod events;
 pub mod in_place;
+mod invariant;
 pub mod paths;
 pub mod residency;
 pub mod session;

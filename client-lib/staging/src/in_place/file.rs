@@ -12,6 +12,7 @@ use futures_util::future::join;
 use super::{Copy, links};
 use crate::error::Error;
 use crate::events::Total;
+use crate::invariant::check;
 use crate::session::Session;
 use crate::store::location::Location;
 use crate::store::open_file::{Chunks, OpenFile, buffer_bytes, may_be_sparse, open_source};
@@ -137,18 +138,27 @@ async fn copy_data(
     let mut chunk = chunks.next().await.map_err(CopyError::Reading)?;
     while !chunk.is_empty() {
         let end = chunks.offset;
-        let write = writer.write(session, end - chunk.len() as u64, chunk);
+        let start = end - chunk.len() as u64;
+        check_order(written_end, start, skips_holes)?;
+        let write = writer.write(session, start, chunk);
         let (next, written) = join(chunks.next(), write).await;
         written.map_err(CopyError::Writing)?;
         chunk = next.map_err(CopyError::Reading)?;
         run.count_bytes(end - written_end);
         written_end = end;
     }
+    check_order(written_end, chunks.offset, skips_holes)?;
     if chunks.offset > written_end {
         writer.set_len(session, chunks.offset).await.map_err(CopyError::Writing)?;
         run.count_bytes(chunks.offset - written_end);
     }
     Ok(())
+}
+
+/// Checks the offset of the next chunk, or of the file's end, against the end of the last write.
+fn check_order(written_end: u64, next: u64, skips_holes: bool) -> Result<(), CopyError> {
+    check(next >= written_end, "a copy never moves backwards").map_err(CopyError::Reading)?;
+    check(skips_holes || next == written_end, "only a hole is skipped").map_err(CopyError::Reading)
 }
 
 /// Truncates the target. Fails if the target is the source, whose data would be lost before it is

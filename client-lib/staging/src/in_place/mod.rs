@@ -18,6 +18,7 @@ use futures_util::stream::{self, LocalBoxStream, StreamExt};
 use self::overlap::{Written, destinations_collide};
 use crate::error::Error;
 use crate::events::{self, Meter, Total};
+use crate::invariant::check;
 use crate::paths::{Effect, Resolver};
 use crate::session::Session;
 use crate::store::local_tree::LocalTree;
@@ -147,6 +148,7 @@ pub async fn run(session: &Session, plan: &Request) -> Result<Copied, Error> {
         bytes: Cell::new(0),
     };
     copy.execute(plan).await?;
+    copy.check_totals().unwrap_or_else(|error| session.report_error(error));
     Ok(Copied {
         files: copy.files.get(),
         directories: copy.directories.get(),
@@ -202,6 +204,15 @@ impl Copy<'_> {
         }
         Box::pin(policy::run(self, &trees)).await;
         Ok(())
+    }
+
+    /// Checks the accounting of a copy that has ended.
+    fn check_totals(&self) -> Result<(), Error> {
+        check(self.memory.free() == file::BUFFERS_BYTES_MAX, "all copy buffers are returned")?;
+        let are_slots_free = self.file_slots.free() == self.options.jobs as u64
+            && self.name_slots.free() == NAMESPACE_REQUESTS_MAX as u64;
+        check(are_slots_free, "no entry is still being copied")?;
+        check(self.hard_links.get() <= self.files.get(), "each hard link counts as a file")
     }
 
     /// A local path on the backing file system lacks the data that only the buffer has, so the

@@ -134,6 +134,10 @@ impl<'t> Policy for InPlace<'t> {
             _ => copy.skip("special file", &item),
         }
     }
+
+    fn fail(&self, error: Error) {
+        self.copy.report_error(error);
+    }
 }
 
 impl Copy<'_> {

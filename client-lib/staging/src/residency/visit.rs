@@ -4,6 +4,7 @@
 //! therefore walks again, and handles the inodes that it has not handled yet.
 
 use crate::error::{Error, Result};
+use crate::invariant::check;
 use crate::store::tree::{Entries, Entry, Kind, SourceAttributes};
 use bb_client::walk::Node;
 use bb_mutants::Mutant;
@@ -142,6 +143,8 @@ pub async fn files(
         for (identity, error) in std::mem::take(&mut history.missed) {
             let count = misses.entry(identity).or_default();
             *count += 1;
+            check(*count <= history.walks, "a walk misses a file at most once")
+                .unwrap_or_else(|broken| work.fail(broken));
             if history.walks == WALKS_MAX && *count >= MISSES_MAX {
                 let why = Error::new(libc::EAGAIN, format!("{error}; the names keep changing"));
                 work.fail(why.at(error.path().unwrap_or_default()));

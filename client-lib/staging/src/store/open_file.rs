@@ -15,6 +15,7 @@ use rustix::io::Errno;
 use super::location::Location;
 use super::tree::SourceAttributes;
 use crate::error::Error;
+use crate::invariant::check;
 use crate::session::Session;
 
 /// The size of one read: half a parity group.
@@ -82,8 +83,11 @@ impl<'a> Chunks<'a> {
         if self.ended {
             return Ok(Vec::new());
         }
+        // The caller would take an empty chunk for the end of the file.
+        check(self.offset < self.data_end, "a read starts before the next hole")?;
         let left = usize::try_from(self.data_end - self.offset).unwrap_or(usize::MAX);
         let len = chunk_len(self.size, self.offset).min(left);
+        check((1..=buffer_bytes(self.size)).contains(&len), "a read fits its copy buffer")?;
         let chunk = self.reader.read(self.session, self.offset, len).await?;
         self.ended = chunk.len() < len;
         self.offset += chunk.len() as u64;
@@ -162,7 +166,10 @@ impl OpenFile {
                 let mut done = 0;
                 while done < chunk.len() {
                     let write = file.pwrite(&chunk[done..], offset + done as u64);
-                    done += session.stalls.timed(write).await?;
+                    let written = session.stalls.timed(write).await?;
+                    let left = chunk.len() - done;
+                    check((1..=left).contains(&written), "a write takes a part of its data")?;
+                    done += written;
                 }
                 Ok(())
             }
@@ -267,7 +274,8 @@ impl OpenFile {
 
 async fn next_buffer_data(file: &bb_client::File, offset: u64) -> bb_client::Result<Range<u64>> {
     let data = async {
-        let start = file.seek_data(offset).await?;
+        // The result comes from servers, and must not move the copy backwards.
+        let start = file.seek_data(offset).await?.max(offset);
         Ok::<_, bb_client::Error>(start..file.seek_hole(start).await?.max(start + 1))
     };
     match data.await {

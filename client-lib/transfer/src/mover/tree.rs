@@ -226,6 +226,10 @@ impl Policy for TreeCopy<'_> {
         }
     }
 
+    fn fail(&self, error: Error) {
+        self.job.attempt.fail(&error);
+    }
+
     async fn entry(&self, item: Item, parent: Option<&Vec<Found>>, first: &mut Option<Vec<u8>>) {
         let job = self.job;
         let attempt = job.attempt;
