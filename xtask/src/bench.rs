@@ -56,7 +56,7 @@ const WITHOUT_PEERS: &[&str] = &[
 pub fn build_program(settings: Build, toolkit: Option<&Toolkit>) -> Result<PathBuf, String> {
     let mut cargo = cargo();
     cargo.args(["build", "--locked", "--package=bb-bench", "--bin=bench"]);
-    cargo.args(["--profile", settings.profile()]);
+    cargo.args(settings.arguments());
     toolkit.map_or(Ok(()), |toolkit| toolkit.configure(&mut cargo))?;
     start(&mut cargo)?;
     Ok(target_directory()?.join(settings.directory()).join("bench"))

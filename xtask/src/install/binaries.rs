@@ -65,6 +65,17 @@ impl Build {
         }
     }
 
+    /// Cargo's arguments that select these settings.
+    pub fn arguments(self) -> Vec<String> {
+        let mut arguments = vec![format!("--profile={}", self.profile())];
+        if matches!(self, Self::Install | Self::InstallWithLines) {
+            // .cargo/rustc-wrapper.sh then links some outputs without LTO. A user's RUSTFLAGS
+            // replace the flag, which only costs time.
+            arguments.push("--config=build.rustflags=['-Clinker-plugin-lto=no']".to_owned());
+        }
+        arguments
+    }
+
     /// The programs' directory, below the target directory.
     pub fn directory(self) -> &'static str {
         match self {
@@ -191,10 +202,13 @@ pub fn build_with(
         (None, Pgo::Generate(directory)) => directory.clone(),
         (None, _) => target_directory()?,
     };
-    let build = |profile: &str, selection: &[String]| {
+    let build = |profile: &[String], selection: &[String]| {
         let mut cargo = pgo.cargo();
-        cargo.args(["build", "--locked", "--profile", profile]).args(selection);
-        if settings == Build::Unoptimised && foreign.is_some() {
+        cargo.args(["build", "--locked"]).args(profile).args(selection);
+        if matches!(settings, Build::Install | Build::InstallWithLines) {
+            // The device benchmark uses a few lines of this large library.
+            cargo.arg("--config=profile.installed.package.bb-bench.opt-level=0");
+        } else if settings == Build::Unoptimised && foreign.is_some() {
             // No other build shares these crates.
             let cheapest = ["opt-level=0", "debug=false", "incremental=false"];
             cargo.args(cheapest.map(|setting| format!("--config=profile.dev.{setting}")));
@@ -214,13 +228,13 @@ pub fn build_with(
     let benchmark = (parts == Parts::All).then_some(BENCHMARK);
     let of_programs: Vec<String> = programs(parts).chain(benchmark).flat_map(select).collect();
     let binaries = if settings == Build::Release {
-        build("library", &of_libraries)?;
+        build(&["--profile=library".to_owned()], &of_libraries)?;
         if !of_programs.is_empty() {
-            build("release", &of_programs)?;
+            build(&settings.arguments(), &of_programs)?;
         }
         Binaries::built(parts, &target.join("library"), &target.join("release"))
     } else {
-        build(settings.profile(), &[of_libraries, of_programs].concat())?;
+        build(&settings.arguments(), &[of_libraries, of_programs].concat())?;
         let directory = target.join(settings.directory());
         Binaries::built(parts, &directory, &directory)
     };

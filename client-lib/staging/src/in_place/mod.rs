@@ -12,7 +12,9 @@ use std::fs::DirBuilder;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 
 use bb_client::walk::Walk;
+use bb_runtime::boxed;
 use bb_runtime::sync::Semaphore;
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, LocalBoxStream, StreamExt};
 
 use self::overlap::{Written, destinations_collide};
@@ -130,32 +132,38 @@ pub struct Request {
 ///
 /// # Errors
 /// The target is unusable.
-pub async fn run(session: &Session, plan: &Request) -> Result<Copied, Error> {
-    let copy = Copy {
-        session,
-        options: plan.options,
-        progress: events::listener().meter("copy"),
-        memory: Semaphore::new(file::BUFFERS_BYTES_MAX),
-        file_slots: Semaphore::new(plan.options.jobs as u64),
-        name_slots: Semaphore::new(NAMESPACE_REQUESTS_MAX as u64),
+#[inline(never)]
+pub fn run<'a>(
+    session: &'a Session,
+    plan: &'a Request,
+) -> LocalBoxFuture<'a, Result<Copied, Error>> {
+    boxed(|| async move {
+        let copy = Copy {
+            session,
+            options: plan.options,
+            progress: events::listener().meter("copy"),
+            memory: Semaphore::new(file::BUFFERS_BYTES_MAX),
+            file_slots: Semaphore::new(plan.options.jobs as u64),
+            name_slots: Semaphore::new(NAMESPACE_REQUESTS_MAX as u64),
 
-        destinations: RefCell::default(),
-        files: Cell::new(0),
-        directories: Cell::new(0),
-        skipped: Cell::new(0),
-        symbolic_links: Cell::new(0),
-        hard_links: Cell::new(0),
-        bytes: Cell::new(0),
-    };
-    copy.execute(plan).await?;
-    copy.check_totals().unwrap_or_else(|error| session.report_error(error));
-    Ok(Copied {
-        files: copy.files.get(),
-        directories: copy.directories.get(),
-        bytes: copy.bytes.get(),
-        skipped: copy.skipped.get(),
-        symbolic_links: copy.symbolic_links.get(),
-        hard_links: copy.hard_links.get(),
+            destinations: RefCell::default(),
+            files: Cell::new(0),
+            directories: Cell::new(0),
+            skipped: Cell::new(0),
+            symbolic_links: Cell::new(0),
+            hard_links: Cell::new(0),
+            bytes: Cell::new(0),
+        };
+        copy.execute(plan).await?;
+        copy.check_totals().unwrap_or_else(|error| session.report_error(error));
+        Ok(Copied {
+            files: copy.files.get(),
+            directories: copy.directories.get(),
+            bytes: copy.bytes.get(),
+            skipped: copy.skipped.get(),
+            symbolic_links: copy.symbolic_links.get(),
+            hard_links: copy.hard_links.get(),
+        })
     })
 }
 

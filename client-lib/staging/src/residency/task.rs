@@ -11,6 +11,7 @@ use crate::store::tree::{self, Entries};
 use crate::text;
 use bb_client::File;
 use bb_proto::meta::{OperationState, Residency};
+use bb_runtime::boxed;
 use futures_util::future::{LocalBoxFuture, Shared};
 use futures_util::stream::{self, StreamExt};
 use std::cell::{Cell, RefCell};
@@ -105,22 +106,30 @@ impl Task<'_> {
     }
 
     /// Runs the operation on the files at and below the `roots`.
-    pub async fn run(&self, session: &Session, roots: &[Vec<u8>]) -> Summary {
-        let mut job = Job::new(self, session);
-        job.measure_all(roots).await;
-        let mut synced = Synced::default();
-        if self.residency == Residency::Sync {
-            let options = SyncOptions { manner: self.manner(), files_first: self.force.is_some() };
-            synced = Box::pin(super::sync(session, roots, options, &job)).await;
-        } else {
-            Box::pin(super::apply(roots, &job)).await;
-        }
-        job.meter.finish();
-        let mut summary = job.summary.take();
-        if self.examines_dirty {
-            summary.unpublished_names = publish::count(session, roots).await;
-        }
-        Summary { bytes: summary.bytes + synced.published.bytes, synced, ..summary }
+    #[inline(never)]
+    pub fn run<'a>(
+        &'a self,
+        session: &'a Session,
+        roots: &'a [Vec<u8>],
+    ) -> LocalBoxFuture<'a, Summary> {
+        boxed(|| async move {
+            let mut job = Job::new(self, session);
+            job.measure_all(roots).await;
+            let mut synced = Synced::default();
+            if self.residency == Residency::Sync {
+                let options =
+                    SyncOptions { manner: self.manner(), files_first: self.force.is_some() };
+                synced = Box::pin(super::sync(session, roots, options, &job)).await;
+            } else {
+                Box::pin(super::apply(roots, &job)).await;
+            }
+            job.meter.finish();
+            let mut summary = job.summary.take();
+            if self.examines_dirty {
+                summary.unpublished_names = publish::count(session, roots).await;
+            }
+            Summary { bytes: summary.bytes + synced.published.bytes, synced, ..summary }
+        })
     }
 
     /// Only publishes the names at and below the `roots`.

@@ -36,8 +36,9 @@ use std::time::Duration;
 use bb_proto::transfer::{
     self, Action, Claim, Grant, Outcome, Policy, Progress, QueueReply, Report, Status,
 };
+use bb_runtime::boxed;
 use bb_staging::error::{Error, Result, invalid};
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, LocalBoxFuture, select};
 use siphasher::sip::SipHasher24;
 
 use self::attempt::Attempt;
@@ -85,43 +86,46 @@ impl Worker<'_> {
     }
 
     /// Runs parts until none is left, and returns their number.
-    pub async fn serve(&self) -> Result<u64> {
-        let mut lock = None;
-        if !self.mover.adopts {
-            match self.lock() {
-                Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => return Ok(0),
-                taken => lock = taken.ok(),
+    #[inline(never)]
+    pub fn serve(&self) -> LocalBoxFuture<'_, Result<u64>> {
+        boxed(|| async move {
+            let mut lock = None;
+            if !self.mover.adopts {
+                match self.lock() {
+                    Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => return Ok(0),
+                    taken => lock = taken.ok(),
+                }
             }
-        }
-        let (mut load, mut is_busy, mut wait_ms) = (Load::new(self.queue)?, true, 0);
-        let (mut is_leaving, mut parts) = (false, 0_u64);
-        while !(self.is_signalled)() {
-            let claim = Claim { mover: self.mover.clone(), wait_ms, is_busy };
-            let mut reply = self.queue.call(Some(Action::Claim(claim))).await?;
-            let claimed = reply.grant.zip(reply.transfers.pop());
-            wait_ms = CLAIM_WAIT_MS;
-            parts += u64::from(claimed.is_some());
-            if claimed.is_none() && !reply.has_work && !self.stays {
-                if std::mem::replace(&mut is_leaving, true) {
+            let (mut load, mut is_busy, mut wait_ms) = (Load::new(self.queue)?, true, 0);
+            let (mut is_leaving, mut parts) = (false, 0_u64);
+            while !(self.is_signalled)() {
+                let claim = Claim { mover: self.mover.clone(), wait_ms, is_busy };
+                let mut reply = self.queue.call(Some(Action::Claim(claim))).await?;
+                let claimed = reply.grant.zip(reply.transfers.pop());
+                wait_ms = CLAIM_WAIT_MS;
+                parts += u64::from(claimed.is_some());
+                if claimed.is_none() && !reply.has_work && !self.stays {
+                    if std::mem::replace(&mut is_leaving, true) {
+                        break;
+                    }
+                    // A submitter whose mover has found the lock taken is served by one more claim.
+                    lock = None;
+                    continue;
+                }
+                if std::mem::take(&mut is_leaving) && !self.mover.adopts {
+                    lock = self.lock().ok();
+                }
+                if let Some((grant, status)) = claimed
+                    && !self.carry_out(grant, &status, reply.is_authenticated).await?
+                {
                     break;
                 }
-                // A submitter whose mover has found the lock taken is served by one more claim.
-                lock = None;
-                continue;
+                is_busy = reply.policy() != Policy::Idle || load.is_busy().await;
             }
-            if std::mem::take(&mut is_leaving) && !self.mover.adopts {
-                lock = self.lock().ok();
-            }
-            if let Some((grant, status)) = claimed
-                && !self.carry_out(grant, &status, reply.is_authenticated).await?
-            {
-                break;
-            }
-            is_busy = reply.policy() != Policy::Idle || load.is_busy().await;
-        }
-        drop(lock);
+            drop(lock);
 
-        self.queue.call(Some(Action::Leave(self.mover.id))).await.map(|_| parts)
+            self.queue.call(Some(Action::Leave(self.mover.id))).await.map(|_| parts)
+        })
     }
 
     async fn report(
