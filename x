@@ -193,9 +193,13 @@ check_inferno() {
 }
 
 # These test suites are run as tools, and are not linked.
+check_fsx() {
+    use_tool fsx "$FSX" fsx || build_tool fsx "$FSX"
+}
+
 check_suites() {
     use_tool pjdfstest "$PJDFSTEST" pjdfstest || build_tool pjdfstest "$PJDFSTEST"
-    use_tool fsx "$FSX" fsx || build_tool fsx "$FSX"
+    check_fsx
 }
 
 # Debian's package is unpacked and not installed, because it would start Prometheus.
@@ -263,8 +267,8 @@ needs_of_step() {
         ansible) need "$BUILD_PACKAGES git python3-venv" ansible ;;
         seaweedfs) optional="$optional $CONDA_PACKAGES" ;;
         tests) need "$BUILD_PACKAGES" "nextest mpich" && optional="$optional $TEST_PACKAGES" ;;
-        more-tests) need "$BUILD_PACKAGES $TEST_PACKAGES" "nextest cbindgen suites promtool mpich" ;;
-        long-tests) needs_of_step more-tests && need "$LONG_PACKAGES" ;;
+        more-tests) need "$BUILD_PACKAGES $TEST_PACKAGES" "nextest cbindgen fsx promtool mpich" ;;
+        long-tests) needs_of_step more-tests && need "$LONG_PACKAGES" suites ;;
         guest) need "$BUILD_PACKAGES $GUEST_PACKAGES munge libmunge2" ;;
         vm) needs_of_step guest && need "$ACCEPT_PACKAGES" ;;
         portable | install) need "$BUILD_PACKAGES $INSTALL_PACKAGES $DEMO_PACKAGES" ;;

@@ -1,6 +1,6 @@
 //! `./x test`: the checks, in three tiers. CONTRIBUTING.md says what belongs in each.
 
-pub mod features;
+pub mod lists;
 mod nextest;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,7 +47,7 @@ const REST_STEPS: &[Step] = &[
 /// Steps that only `--long` or `--only` run.
 const LONG_STEPS: &[Step] = &[
     Step { name: "pure-rust", about: "the programs build without ISA-L", run: pure_rust },
-    Step { name: "long-tests", about: "the tests named real_long_*", run: long_tests },
+    Step { name: "long-tests", about: "the slow tests", run: long_tests },
     Step { name: "vm", about: "all tests and the whole demo in QEMU", run: whole_guest },
     Step { name: "long-sim", about: "240 fixed seeds, with every fault", run: long_sim },
     Step { name: "spdk", about: "no warnings in SPDK's unit and guest tests", run: spdk },

@@ -32,9 +32,7 @@ fn programs() -> PathBuf {
 fn can_mount() -> bool {
     let can = rustix::process::geteuid().is_root() && Path::new("/dev/fuse").exists();
     if !can {
-        let ci = std::env::var("CI").unwrap_or_default();
-        assert!(matches!(ci.as_str(), "" | "0" | "false"), "CI needs root and /dev/fuse");
-        println!("not run: a mount needs root and /dev/fuse");
+        bb_testkit::not_run("a mount needs root and /dev/fuse");
     }
     can
 }

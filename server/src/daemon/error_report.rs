@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::{DaemonError, FormatError};
 use crate::node::StartError;
 
-/// The value of the key `error`. `bbctl` and `bbadm` print the same keys.
+/// The value of the key `error`. `bbctl` and `bbadm` print the same keys, and `kind`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ErrorReport {
     /// The message, which may have several lines.

@@ -1,12 +1,13 @@
 //! Checks that every test named in docs/internals/failure-model.md exists. A simulator scenario
-//! counts as a test, and is named by the command that runs it. The table of features is checked too.
+//! counts as a test, and is named by the command that runs it. The lists of the test tiers are
+//! checked too.
 
 use std::collections::BTreeSet;
 
 use super::{files, report};
 use crate::Outcome;
 use crate::cargo::root;
-use crate::test::features;
+use crate::test::lists;
 
 const PAGE: &str = "docs/internals/failure-model.md";
 /// The prefixes of a command that runs a scenario.
@@ -37,9 +38,13 @@ pub fn check() -> Outcome {
     let missing = named.into_iter().filter(|name| !exists(name));
     let mut problems: Vec<_> =
         missing.map(|name| format!("{PAGE}: `{name}` does not exist")).collect();
-    for test in features::read()?.into_iter().flat_map(|feature| feature.tests) {
-        if !functions.contains(test.as_str()) {
-            problems.push(format!("{}: `{test}` does not exist", features::PAGE));
+    let of_features = lists::features()?.into_iter().flat_map(|feature| feature.tests).collect();
+    for (list, tests) in [(lists::FEATURES, of_features), (lists::SLOW_TESTS, lists::slow_tests()?)]
+    {
+        for test in tests {
+            if !functions.contains(test.rsplit("::").next().unwrap_or_default()) {
+                problems.push(format!("{list}: `{test}` does not exist"));
+            }
         }
     }
     report(&problems)

@@ -5,14 +5,17 @@ use std::path::Path;
 
 use bb_testkit::{NOT_RUN_VARIABLE, S3Server};
 
-use super::features;
+use super::lists::{self, Feature};
 use crate::Outcome;
 use crate::cargo::{cargo, run as start, target_directory};
 use crate::portable::{cached, download};
 use crate::vm::at;
 
-/// The tests of whole programs. `./x test` runs only those that the table of features names.
-const SYSTEM_TESTS: &str = "package(bb-system-tests) | (package(bb-bench) & kind(test))";
+/// The tests of whole programs and of simulated clusters. The first tier has only those that the
+/// tables of features name.
+const SYSTEM_TESTS: &str = "kind(test) & package(/^bb-(system-tests|bench|sim)$/)";
+/// Tests with such names are also marked `#[ignore]`, so that plain cargo leaves them out.
+const NAMED_LONG: &str = "test(/(^|::)real_long_/)";
 
 /// `./x` lists here the Debian packages that it could not install, because it does not run as root.
 const MISSING_VARIABLE: &str = "BB_MISSING_PACKAGES";
@@ -22,9 +25,9 @@ const MISSING_VARIABLE: &str = "BB_MISSING_PACKAGES";
 pub enum Tier {
     /// The tests of single crates, and one system test of each feature.
     First,
-    /// The other system tests.
+    /// The other system tests that are not slow.
     Rest,
-    /// The tests named `real_long_*`.
+    /// The tests named `real_long_*`, and those in the list of slow tests.
     Long,
 }
 
@@ -55,12 +58,12 @@ impl LeftOut {
 /// Runs the tests of `tier`, which must be built, as .config/nextest.toml describes. With
 /// `is_long`, the random tests run all their cases.
 pub fn run(tier: Tier, is_long: bool, left_out: &mut LeftOut) -> Outcome {
-    let features = features::read()?;
+    let features = lists::features()?;
     let mut impossible = Vec::new();
     for feature in &features {
         if let Some(package) = feature.packages.iter().find(|package| is_missing(package)) {
             left_out.lines.insert(format!("{}: needs the package {package}", feature.name));
-            impossible.push(feature);
+            impossible.extend(&feature.tests);
         }
     }
     let mut test = cargo();
@@ -72,7 +75,7 @@ pub fn run(tier: Tier, is_long: bool, left_out: &mut LeftOut) -> Outcome {
     };
     // The filters are long, so a file of their own keeps them off the screen.
     let configuration = target_directory()?.join("nextest-tiers.toml");
-    let text = tier_profiles(&features::filter(&features), &features::filter(impossible));
+    let text = tier_profiles(&features, &lists::slow_tests()?, &lists::filter(impossible));
     std::fs::write(&configuration, text).map_err(at(&configuration))?;
     test.arg(format!("--tool-config-file=x:{}", configuration.display()));
     // Tests of real processes wait much of the time, so four run together even on fewer cores.
@@ -95,13 +98,17 @@ fn is_missing(package: &str) -> bool {
     missing.split_whitespace().any(|name| name == package)
 }
 
-/// The default filters of nextest's profiles for the first two tiers.
-fn tier_profiles(of_features: &str, impossible: &str) -> String {
+/// Returns nextest's configuration with the filter of each tier's profile.
+fn tier_profiles(features: &[Feature], slow_tests: &[String], impossible: &str) -> String {
+    let of_features = lists::filter(features.iter().flat_map(|feature| &feature.tests));
+    let slow = lists::filter(slow_tests);
     format!(
         "[profile.ci]\n\
-         default-filter = '(not ({SYSTEM_TESTS}) | {of_features}) - {impossible}'\n\
+         default-filter = '(not ({SYSTEM_TESTS}) | {of_features}) - {slow} - {impossible}'\n\
          [profile.rest]\n\
-         default-filter = '({SYSTEM_TESTS}) - {of_features}'\n"
+         default-filter = '({SYSTEM_TESTS}) - {of_features} - {slow}'\n\
+         [profile.long]\n\
+         default-filter = '{NAMED_LONG} | {slow}'\n"
     )
 }
 

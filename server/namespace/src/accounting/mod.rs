@@ -216,7 +216,9 @@ impl Ledger {
                 // Without a lease, another node may be reporting the same partitions.
                 let has_lease = shared.lease.is_valid(shared.map().epoch);
                 page.uptime_ms = u64::MAX;
-                for partition in partitions.filter(|partition| has_lease && partition.serves()) {
+                for partition in
+                    partitions.iter().filter(|partition| has_lease && partition.serves())
+                {
                     page.partitions.push(partition.id().0);
                     let which = Selection { query, uid, keep_from, now };
                     add_table(&mut page, &mut rows, &partition.state().sessions.jobs.table, which);

@@ -74,7 +74,7 @@ fn names_in(path: &str) -> BTreeSet<String> {
 fn has(program: &str) -> bool {
     let found = Command::new(program).arg("--version").output().is_ok();
     if !found {
-        not_run(&format!("{program} is not installed; ./x test installs it"));
+        not_run(&format!("{program} is not installed; ./x test --rest installs it"));
     }
     found
 }

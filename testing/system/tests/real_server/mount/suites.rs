@@ -1,4 +1,4 @@
-//! Other people's test suites: pjdfstest and fsx. `./x test` installs them.
+//! Other people's test suites: pjdfstest and fsx. `./x test --long` installs them.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -19,7 +19,7 @@ const PASSED_MIN: u32 = 365;
 fn is_installed(program: &str) -> bool {
     let is_installed = Command::new(program).arg("--version").output().is_ok();
     if !is_installed {
-        not_run(&format!("{program} is not in PATH; ./x test installs it"));
+        not_run(&format!("{program} is not in PATH; ./x test --long installs it"));
     }
     is_installed
 }

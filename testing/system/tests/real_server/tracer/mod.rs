@@ -19,7 +19,8 @@ const LAYOUT: &str = r#"
     cp tests/real_server/tracer/*.{sh,py,c} tests/real_server/mount/fsx.toml "$1/src"
     for name in iot llfie ipsctl; do ln -s bbctl "$1/bin/$name"; done
     cp "$2" "$1/lib"
-    cp "$(command -v fsx)" "$1/bin""#;
+    # Only the later tiers install fsx, and its cases fail without it.
+    if command -v fsx; then cp "$(command -v fsx)" "$1/bin"; fi"#;
 
 fn user() -> User {
     let (user, mut layout) = (User::new(), Command::new("bash"));

@@ -1,10 +1,12 @@
-//! Reads the table of the tests that `./x test` runs for each feature.
+//! Reads the two lists that move tests into the first tier and into the last.
 
 use crate::cargo::root;
 use crate::vm::at;
 
-/// The page with the table.
-pub const PAGE: &str = "testing/features.md";
+/// The page with the tables of features.
+pub const FEATURES: &str = "testing/features.md";
+/// The file with the names of the tests that only `--long` runs.
+pub const SLOW_TESTS: &str = "testing/slow-tests.txt";
 
 /// A row of the table.
 #[derive(Debug, PartialEq, Eq)]
@@ -17,10 +19,21 @@ pub struct Feature {
     pub packages: Vec<String>,
 }
 
-/// Returns all rows.
-pub fn read() -> Result<Vec<Feature>, String> {
-    let path = root().join(PAGE);
-    Ok(parse(&std::fs::read_to_string(&path).map_err(at(&path))?))
+/// Returns the rows of all tables of features.
+pub fn features() -> Result<Vec<Feature>, String> {
+    Ok(parse(&read(FEATURES)?))
+}
+
+/// Returns the names of the slow tests, with their modules.
+pub fn slow_tests() -> Result<Vec<String>, String> {
+    let text = read(SLOW_TESTS)?;
+    let names = text.lines().map(str::trim).filter(|line| !line.is_empty());
+    Ok(names.filter(|line| !line.starts_with('#')).map(str::to_owned).collect())
+}
+
+fn read(file: &str) -> Result<String, String> {
+    let path = root().join(file);
+    std::fs::read_to_string(&path).map_err(at(&path))
 }
 
 fn parse(page: &str) -> Vec<Feature> {
@@ -38,10 +51,9 @@ fn code_spans(cell: &str) -> Vec<String> {
     cell.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
-/// Returns nextest's filter for the tests of `features`.
-pub fn filter<'a>(features: impl IntoIterator<Item = &'a Feature>) -> String {
-    let tests = features.into_iter().flat_map(|feature| &feature.tests);
-    let names: Vec<&str> = tests.map(String::as_str).collect();
+/// Returns nextest's filter for the tests with these names, in any module.
+pub fn filter<'a>(tests: impl IntoIterator<Item = &'a String>) -> String {
+    let names: Vec<&str> = tests.into_iter().map(String::as_str).collect();
     if names.is_empty() {
         return "none()".to_owned();
     }
@@ -59,8 +71,17 @@ mod tests {
         let tests = vec!["d".to_owned(), "e".to_owned()];
         let packages = vec!["f".to_owned()];
         assert_eq!(features, [Feature { name: "`b` c".to_owned(), tests, packages }]);
-        assert_eq!(filter(&features), "test(/(^|::)(d|e)$/)");
+        assert_eq!(filter(&features[0].tests), "test(/(^|::)(d|e)$/)");
         assert_eq!(filter([]), "none()");
+    }
+
+    #[test]
+    fn no_test_of_a_feature_is_listed_as_slow() {
+        let slow = slow_tests().unwrap();
+        assert!(!slow.is_empty());
+        for test in features().unwrap().iter().flat_map(|feature| &feature.tests) {
+            assert!(slow.iter().all(|name| name.rsplit("::").next() != Some(test)), "{test}");
+        }
     }
 
     /// `./x` reports only these packages as missing.
@@ -71,7 +92,7 @@ mod tests {
             .lines()
             .filter(|line| line.contains("TEST_PACKAGES=") || line.contains("CONDA_PACKAGES="));
         let installed: Vec<&str> = lists.flat_map(|line| line.split([' ', '"'])).collect();
-        for package in read().unwrap().iter().flat_map(|feature| &feature.packages) {
+        for package in features().unwrap().iter().flat_map(|feature| &feature.packages) {
             assert!(installed.contains(&package.as_str()), "{package}");
         }
     }
