@@ -1,19 +1,41 @@
 //! Follows the ad hoc instance that a connection uses, or that the user may have meant.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bb_client::config::{Config, instance};
 
-/// The key is in a shared directory, so not every call reads it. A restart takes longer than this.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The key is in a shared directory, where an open costs a request and a stat is cached. A stat
+/// shows a restart on this host at once, and only an open is sure to show one on another host.
+const READ_INTERVAL: Duration = Duration::from_millis(500);
 
 /// One run of an instance. A restart under the same name makes a new key.
 pub struct Run {
     key_file: String,
     key: Vec<u8>,
-    next_check: Mutex<Instant>,
+    last_read: Mutex<Reading>,
+}
+
+/// When the key file last had the key of the run.
+struct Reading {
+    at: Instant,
+    stamp: Option<Stamp>,
+}
+
+#[derive(PartialEq, Eq)]
+struct Stamp {
+    inode: u64,
+    ctime_s: i64,
+    ctime_ns: i64,
+}
+
+impl Stamp {
+    fn of(path: &str) -> Option<Self> {
+        let status = fs::metadata(path).ok()?;
+        Some(Self { inode: status.ino(), ctime_s: status.ctime(), ctime_ns: status.ctime_nsec() })
+    }
 }
 
 #[expect(clippy::disallowed_methods, reason = "Python's threads have no runtime")]
@@ -27,17 +49,19 @@ impl Run {
         let value = |wanted| config.set_values().find(|(name, _)| *name == wanted);
         value("instance").filter(|(_, name)| !name.is_empty())?;
         let key_file = value("key_file")?.1.to_owned();
-        Some(Self { key: fs::read(&key_file).ok()?, key_file, next_check: Mutex::new(now()) })
+        let last_read = Mutex::new(Reading { at: now(), stamp: Stamp::of(&key_file) });
+        Some(Self { key: fs::read(&key_file).ok()?, key_file, last_read })
     }
 
     pub fn was_replaced(&self) -> bool {
-        let mut next_check = self.next_check.lock().unwrap_or_else(PoisonError::into_inner);
-        if now() < *next_check {
+        let mut last_read = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
+        let stamp = Stamp::of(&self.key_file);
+        if stamp == last_read.stamp && now() < last_read.at + READ_INTERVAL {
             return false;
         }
         let was_replaced = fs::read(&self.key_file).is_ok_and(|key| key != self.key);
         if !was_replaced {
-            *next_check = now() + CHECK_INTERVAL;
+            *last_read = Reading { at: now(), stamp };
         }
         was_replaced
     }

@@ -120,3 +120,20 @@ def test_process_follows_an_instance_that_restarts(tmp_path, monkeypatch):
             assert fs.ls("/", detail=False) == [name]
         finally:
             subprocess.run([BBCTL, "adhoc", "stop", "again"], check=True)
+
+
+def test_new_key_of_an_instance_is_noticed_by_the_next_call(tmp_path, monkeypatch):
+    monkeypatch.setenv("BB_INSTANCE_HOME", str(tmp_path))
+    start = [BBCTL, "adhoc", "start", "--name=quick", "--memory=320MiB", "--time-limit=10m"]
+    subprocess.run(start, check=True)
+    key, new, old = tmp_path / "quick/key", tmp_path / "new", tmp_path / "old"
+    os.link(key, old)
+    try:
+        connection = burstbay.FileSystem(instance="quick")._connection
+        new.write_bytes(key.read_bytes()[::-1])
+        assert connection.is_usable
+        new.rename(key)
+        assert not connection.is_usable
+    finally:
+        old.rename(key)
+        subprocess.run([BBCTL, "adhoc", "stop", "quick"], check=True)
