@@ -74,7 +74,7 @@ impl State {
         entry: FoundEntry,
         data: Vec<u8>,
     ) -> Arc<Cached> {
-        let lease = self.leases.entry(step.tree).or_default();
+        let lease = self.leases.of(step.tree);
         let is_leased = lease.leased(step.directory_fid()).is_some();
         let (version, own) = (lease.version(), lease.exclusive.version());
         let keys = keys(step, entry.handle.fid.into());
@@ -117,7 +117,7 @@ impl Client {
         let caller = inner.session.identity.credentials(&self.credentials);
         let (mut state, mode) = (cache.lock(), mode & 0o777);
         let bytes_max = state.store.bytes_max();
-        let lease = state.leases.get_mut(&tree).filter(|lease| inner.rt().now() < lease.expires)?;
+        let lease = state.leases.get_mut(tree).filter(|lease| inner.rt().now() < lease.expires)?;
         let leased = lease
             .lacking(fid, &step.name)
             .filter(|it| it.grants(caller.uid, libc::S_IWUSR | libc::S_IXUSR))?;
@@ -196,7 +196,8 @@ impl LocalOpen {
             datas.iter().map(|it| it.len()).sum::<usize>(),
         );
         let (mut state, now) = (self.cache.lock(), self.client.inner.rt().now());
-        let is_valid = state.leases.get(&self.tree).is_some_and(|lease| lease.covers(&old, now));
+        let is_valid =
+            state.leases.by_tree().get(&self.tree).is_some_and(|lease| lease.covers(&old, now));
         let Some(mut entry) = old.answer.entry.clone().filter(|_| is_valid) else { return false };
         if start > old.data.len() || start + len > deferred.room.get() {
             return false;

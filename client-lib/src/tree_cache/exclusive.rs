@@ -85,15 +85,7 @@ pub struct Exclusive {
 
 impl Default for Exclusive {
     fn default() -> Self {
-        Self {
-            own: RecallLog::new(1),
-            held: BTreeMap::new(),
-            directories: BTreeMap::new(),
-            names: 0,
-            spares: BTreeMap::new(),
-            changed: BTreeMap::new(),
-            uses: BTreeMap::new(),
-        }
+        Self::new(1)
     }
 }
 
@@ -107,6 +99,19 @@ fn unleased_key(directory: Fid) -> u64 {
 }
 
 impl Exclusive {
+    /// A state for which only the versions of `term` can be current.
+    pub fn new(term: u64) -> Self {
+        Self {
+            own: RecallLog::new(term),
+            held: BTreeMap::new(),
+            directories: BTreeMap::new(),
+            names: 0,
+            spares: BTreeMap::new(),
+            changed: BTreeMap::new(),
+            uses: BTreeMap::new(),
+        }
+    }
+
     /// The version of the cache's own recalls.
     pub const fn version(&self) -> Version {
         self.own.version()

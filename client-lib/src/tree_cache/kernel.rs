@@ -41,17 +41,17 @@ impl State {
             return None;
         }
         let step = self.steps_towards_roots(base, path).find(|step| {
-            let lease = self.leases.get(&step.tree).filter(|_| step.is_outside);
+            let lease = self.leases.by_tree().get(&step.tree).filter(|_| step.is_outside);
             lease.is_some_and(|lease| (lease.serves_ancestors_from..lease.expires).contains(&now))
         })?;
-        self.leases.get_mut(&step.tree)?.ancestors_used_until = now + ANCESTOR_USE_TIME;
+        self.leases.get_mut(step.tree)?.ancestors_used_until = now + ANCESTOR_USE_TIME;
         Some(step)
     }
 
     /// The path of an ancestor that the kernel may have reached through the cache.
     fn path_in_doubt(&self, directory: Fid, now: Instant) -> Option<Vec<u8>> {
         self.trees.iter().find_map(|tree| {
-            let lease = self.leases.get(&tree.id);
+            let lease = self.leases.by_tree().get(&tree.id);
             lease.filter(|lease| now < lease.ancestors_used_until)?;
             let depth = tree.depth_of(Some(directory))?;
             let names = (1..tree.names.len()).contains(&depth).then(|| &tree.names[..depth])?;
@@ -64,7 +64,7 @@ impl State {
     fn stop_serving(&mut self, directory: Fid, now: Instant) -> Instant {
         let mut used_until = now;
         for tree in self.trees.iter().filter(|tree| tree.fids.contains(&directory)) {
-            let lease = self.leases.entry(tree.id).or_default();
+            let lease = self.leases.of(tree.id);
             lease.serves_ancestors_from = now + 2 * LEASE;
             used_until = used_until.max(lease.ancestors_used_until);
         }
@@ -98,7 +98,7 @@ impl TreeCache {
         let cached = state.valid_answer(&Key::new(&step, Topic::Entry, caller), now);
         let cached = cached.filter(|cached| is_about(cached, expected))?;
         state.note_origin(&step, &cached);
-        let lease = state.leases.get_mut(&step.tree)?;
+        let lease = state.leases.get_mut(step.tree)?;
         if !step.is_outside {
             lease.used_at = now;
         }

@@ -1,5 +1,6 @@
 //! The state of a holder's lease on one tree.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bb_proto::Fid;
@@ -17,6 +18,37 @@ const KERNEL_TIMEOUT: Duration = Duration::from_millis(50);
 const KERNEL_HOLD: Duration = Duration::from_millis(100);
 /// The kernel gets no timeouts for this long after a recall, so a series of changes waits only once.
 const KERNEL_PAUSE: Duration = Duration::from_secs(1);
+
+/// A cache's leases, by the id of their tree.
+#[derive(Default)]
+pub struct Leases {
+    by_tree: BTreeMap<u64, Lease>,
+    /// The number of leases so far. Answers can outlive a lease, so each has its own term for the
+    /// cache's own recalls.
+    created: u64,
+}
+
+impl Leases {
+    /// The lease of `tree`, which is created if there is none.
+    pub fn of(&mut self, tree: u64) -> &mut Lease {
+        self.by_tree.entry(tree).or_insert_with(|| {
+            self.created += 1;
+            Lease { exclusive: Exclusive::new(self.created), ..Lease::default() }
+        })
+    }
+
+    pub fn retain(&mut self, is_needed: impl FnMut(&u64, &mut Lease) -> bool) {
+        self.by_tree.retain(is_needed);
+    }
+
+    pub fn get_mut(&mut self, tree: u64) -> Option<&mut Lease> {
+        self.by_tree.get_mut(&tree)
+    }
+
+    pub const fn by_tree(&self) -> &BTreeMap<u64, Lease> {
+        &self.by_tree
+    }
+}
 
 #[derive(Default)]
 pub struct Lease {

@@ -146,7 +146,7 @@ impl LocalOpen {
     }
 
     pub(super) fn end_use(&self) {
-        if let Some(lease) = self.cache.lock().leases.get_mut(&self.tree) {
+        if let Some(lease) = self.cache.lock().leases.get_mut(self.tree) {
             lease.exclusive.uses.remove(&self.id);
         }
     }
@@ -157,7 +157,7 @@ impl LocalOpen {
 
     pub(super) fn is_valid(&self) -> bool {
         let (state, pinned) = (self.cache.lock(), self.pinned.borrow());
-        let both = state.leases.get(&self.tree).zip(pinned.as_ref());
+        let both = state.leases.by_tree().get(&self.tree).zip(pinned.as_ref());
         both.is_some_and(|(lease, cached)| lease.covers(cached, self.client.inner.rt().now()))
     }
 
@@ -355,7 +355,7 @@ impl Client {
             && !name.is_empty()
         {
             // Without the exclusive lease, a lookup would only add a request.
-            resolver.cache.lock().leases.get_mut(&tree)?.leased(directory.fid.into())?;
+            resolver.cache.lock().leases.get_mut(tree)?.leased(directory.fid.into())?;
         }
         let Resolved { step, cached } = resolver.resolve(base, path, follows).await?;
         if let Err(error) = verdict(&cached.answer) {

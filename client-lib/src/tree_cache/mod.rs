@@ -21,7 +21,6 @@ mod tests;
 mod watch;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bb_runtime::Instant;
@@ -31,7 +30,7 @@ use futures_util::future::join_all;
 
 use self::discovery::Discovery;
 use self::invariant::holds;
-use self::lease::Lease;
+use self::lease::Leases;
 use self::local_open::{LocalOpens, Sweep};
 use self::routes::Tree;
 use self::store::{Cached, Key, Store, Topic};
@@ -54,7 +53,7 @@ struct State {
     /// Its id as a holder of exclusive leases, once it has taken a lease.
     id: u64,
     trees: Vec<Tree>,
-    leases: BTreeMap<u64, Lease>,
+    leases: Leases,
     store: Store,
     /// Reaches each client that has made a local open.
     clients: Vec<UnboundedSender<Sweep>>,
@@ -100,7 +99,7 @@ impl TreeCache {
 impl State {
     /// The answer for `key`, if a call that is in progress at `now` may use it.
     fn valid_answer(&mut self, key: &Key, now: Instant) -> Option<Arc<Cached>> {
-        let lease = self.leases.get_mut(&key.tree).filter(|lease| now < lease.expires)?;
+        let lease = self.leases.get_mut(key.tree).filter(|lease| now < lease.expires)?;
         // No recall would reach a lease without a watcher.
         if !holds(lease.holder.is_some(), "a valid lease has a holder") {
             lease.suspend();

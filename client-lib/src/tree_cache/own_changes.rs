@@ -40,7 +40,7 @@ pub struct OwnChange {
 impl OwnChange {
     pub fn begin(cache: &TreeCache, tree: u64, keys: Vec<u64>) -> Self {
         let mut state = cache.lock();
-        let lease = state.leases.entry(tree).or_default();
+        let lease = state.leases.of(tree);
         let is_alone = lease.exclusive.hold(&keys);
         let began = (lease.version(), lease.exclusive.version());
         Self { cache: cache.clone(), tree, keys, began, is_alone, has_ended: false }
@@ -83,7 +83,7 @@ fn is_in_doubt(error: &Error) -> bool {
 
 impl State {
     pub fn exclusive(&mut self, tree: u64) -> &mut Exclusive {
-        &mut self.leases.entry(tree).or_default().exclusive
+        &mut self.leases.of(tree).exclusive
     }
 
     pub fn is_write_back(&self, tree: u64) -> bool {
@@ -106,7 +106,7 @@ impl State {
         reply: &NamespaceReply,
         partitions: u32,
     ) {
-        let (Some(detail), lease) = (&reply.tree, self.leases.entry(tree).or_default()) else {
+        let (Some(detail), lease) = (&reply.tree, self.leases.of(tree)) else {
             return;
         };
         for spare in &detail.spares {
@@ -321,7 +321,7 @@ impl Inner {
             && cache
                 .lock()
                 .leases
-                .get_mut(&tree)
+                .get_mut(tree)
                 .and_then(|lease| lease.leased(*directory))
                 .is_some()
         {

@@ -59,7 +59,7 @@ impl<'a> Resolver<'a> {
         let (holder, version, own, is_leased) = {
             let mut state = self.cache.lock();
             let (id, lease) =
-                (state.id, state.leases.get_mut(&step.tree).filter(|of| sent_at < of.expires)?);
+                (state.id, state.leases.get_mut(step.tree).filter(|of| sent_at < of.expires)?);
             (id, lease.version(), lease.exclusive.version(), lease.leased(directory).is_some())
         };
         let (mut answer, data) = self.query(step, &key.topic, version, holder).await?;

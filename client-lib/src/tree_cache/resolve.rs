@@ -113,7 +113,7 @@ impl Resolver<'_> {
             if state.valid_answer(&key, self.client.rt().now()).is_some() {
                 return true;
             }
-            let lease = state.leases.get_mut(&step.tree);
+            let lease = state.leases.get_mut(step.tree);
             let is_leased = lease.and_then(|lease| lease.leased(step.directory_fid())).is_some();
             if state.is_write_back(step.tree) && !is_leased {
                 return false;
@@ -209,7 +209,7 @@ impl Resolver<'_> {
 
     fn is_valid(&self, step: &Step, cached: &Cached) -> bool {
         let (state, now) = (self.cache.lock(), self.client.rt().now());
-        let lease = state.leases.get(&step.tree).filter(|_| cached.is_cacheable());
+        let lease = state.leases.by_tree().get(&step.tree).filter(|_| cached.is_cacheable());
         lease.is_some_and(|lease| lease.covers(cached, now))
     }
 

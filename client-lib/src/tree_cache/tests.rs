@@ -1,3 +1,4 @@
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bb_proto::Fid;
@@ -6,6 +7,7 @@ use bb_proto::meta::{Attributes, Credentials, SignedHandle};
 use proptest::prelude::*;
 
 use super::exclusive::{Directory, Exclusive};
+use super::lease::Lease;
 use super::routes::{Route, Step};
 use super::store::{Origin, Topic};
 use super::*;
@@ -160,5 +162,15 @@ fn change_in_flight_keeps_its_keys_after_its_tree_has_ended() {
     assert!(!state.exclusive(1).is_current(began, &[5]));
     assert!(state.exclusive(1).release(began, &[5]));
     state.set_trees(&[]);
-    assert!(state.leases.is_empty());
+    assert!(state.leases.by_tree().is_empty());
+}
+
+#[test]
+fn answer_from_a_dropped_lease_does_not_hide_a_later_own_change() {
+    let mut state = State::default();
+    state.exclusive(1).recall(&[4]);
+    let answered = state.exclusive(1).version();
+    state.set_trees(&[]);
+    state.exclusive(1).recall(&[5]);
+    assert!(!state.exclusive(1).is_current(answered, &[5]));
 }

@@ -32,7 +32,7 @@ impl Watcher {
     /// Returns `None` if the lease has been returned.
     fn with_lease<T>(&self, action: impl FnOnce(&mut Lease) -> T) -> Option<T> {
         let mut state = self.cache.lock();
-        state.leases.get_mut(&self.tree).filter(|of| of.holder == Some(self.holder)).map(action)
+        state.leases.get_mut(self.tree).filter(|of| of.holder == Some(self.holder)).map(action)
     }
 
     async fn run(self) -> Option<()> {
@@ -118,7 +118,7 @@ impl Inner {
                 state.id = self.rt().random_u64() & !LEASE_ID_MASK;
             }
             let id = state.id;
-            let lease = state.leases.entry(tree).or_default();
+            let lease = state.leases.of(tree);
             lease.used_at = self.rt().now();
             if lease.holder.is_none() {
                 let has_ended = lease.expires == Instant::ZERO && lease.waiters.is_none();
@@ -146,7 +146,7 @@ impl Inner {
             let (rpc, cache) = (self.rpc.clone(), cache.clone());
             Some(Watcher { rpc, cache, tree: *tree, holder: lease.holder? }.release())
         };
-        let releases: Vec<_> = cache.lock().leases.iter().filter_map(release).collect();
+        let releases: Vec<_> = cache.lock().leases.by_tree().iter().filter_map(release).collect();
         join_all(releases).await;
     }
 
