@@ -32,6 +32,16 @@ const URGENT_HANDOVER_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Length of a tick.
 const TICK: Duration = Duration::from_secs(1);
 
+impl LeaderState {
+    /// Forgets an earlier term. The leader enters a term again if it could not confirm its
+    /// leadership, and an ejection may have begun meanwhile.
+    fn enter(&mut self, term: u64) {
+        if self.term != term {
+            *self = Self { term, ..Self::default() };
+        }
+    }
+}
+
 impl Membership {
     pub(super) async fn lead_when_elected(self: Rc<Self>, voter: Rc<Voter>) {
         loop {
@@ -53,7 +63,7 @@ impl Membership {
     async fn lead(self: &Rc<Self>, voter: &Rc<Voter>) {
         let term = voter.consensus.term();
         tracing::info!(term, "elected Raft leader");
-        *self.leading.borrow_mut() = LeaderState { term, ..LeaderState::default() };
+        self.leading.borrow_mut().enter(term);
         // Never decide on a stale state.
         if voter.consensus.read_barrier().await.is_err() {
             return;
@@ -412,4 +422,20 @@ fn is_current_backfill(state: &ClusterState, replica: &FilledReplica) -> bool {
     state.map.partition(PartitionId(replica.partition)).is_some_and(|entry| {
         entry.config == replica.config && entry.filling.contains(&replica.node)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn running_ejection_is_forgotten_only_in_another_term() {
+        let mut leading = LeaderState::default();
+        leading.enter(3);
+        leading.ejections.current = Some(NodeId(2));
+        leading.enter(3);
+        assert_eq!(leading.ejections.current, Some(NodeId(2)));
+        leading.enter(4);
+        assert_eq!(leading.ejections.current, None);
+    }
 }
