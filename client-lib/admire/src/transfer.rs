@@ -54,7 +54,7 @@ impl Transfer {
     /// The transfer's state at its end, or after `seconds`.
     pub fn wait(&self, seconds: Option<i64>) -> Result<Report> {
         let command = self.server.launching("ops wait").operands([self.id.as_bytes()]);
-        let waited = reports(command.optional("for", seconds.map(|it| it.to_string())));
+        let waited = reports(command.optional("for", seconds.map(|seconds| seconds.to_string())));
         match waited {
             Ok(listed) => listed.into_iter().next().map_or_else(|| self.report(), Ok),
             // The command also fails if the transfer does.

@@ -21,9 +21,9 @@ fn server_report(
 ) -> ServerReport {
     let member = instance.member(slot).unwrap_or_default();
     let mut reports = view.into_iter().flatten().flat_map(|view| &view.reports);
-    let status =
-        reports.find(|it| Some(it.node) == member.node).and_then(|it| it.status.as_ref().ok());
-    let sum = |of: fn(&DeviceStatus) -> u64| status.map(|it| it.devices.iter().map(of).sum());
+    let report = reports.find(|report| Some(report.node) == member.node);
+    let status = report.and_then(|report| report.status.as_ref().ok());
+    let sum = |of: fn(&DeviceStatus) -> u64| status.map(|node| node.devices.iter().map(of).sum());
     let state = match status {
         Some(status) if status.has_lease => "running",
         None if !instance.is_alive(slot) && (member.has_served || !instance.is_controlled()) => {
@@ -46,7 +46,8 @@ fn server_report(
         used_bytes: sum(|device| device.used_bytes),
         written_bytes: sum(|device| device.written_bytes),
         read_bytes: sum(|device| device.read_bytes),
-        metadata_percent: status.map(|it| 100 * it.metadata_bytes / it.metadata_bytes_max.max(1)),
+        metadata_percent: status
+            .map(|node| 100 * node.metadata_bytes / node.metadata_bytes_max.max(1)),
     }
 }
 
@@ -101,7 +102,7 @@ pub fn polled(instance: &Instance, options: &ConnectOptions) -> Result<InstanceR
 /// Explains an `ENOSPC` that a program has got although the devices have room.
 pub fn warn_of_full_metadata(instance: &Instance, options: &ConnectOptions) {
     let is_full = |server: &ServerReport| server.metadata_percent >= Some(95);
-    if polled(instance, options).is_ok_and(|it| it.servers.iter().any(is_full)) {
+    if polled(instance, options).is_ok_and(|status| status.servers.iter().any(is_full)) {
         bb_staging::events::warning(
             "the instance had no room for more files; raise --files or --memory",
         );
