@@ -88,10 +88,12 @@ pub struct Options {
     #[arg(long, group = "mode", conflicts_with_all = ["only", "systems", "svg", "clients"])]
     pub qos: bool,
     /// Measure transfers beside `bbctl cp` and rclone, and a mover's memory, instead
-    #[arg(long, group = "mode", conflicts_with_all = ["only", "systems", "svg", "clients"])]
+    #[arg(long, group = "mode")]
+    #[arg(conflicts_with_all = ["only", "systems", "svg", "clients", "against"])]
     pub transfers: bool,
     /// Measure the tracer beside strace, a report of 57 million events, and the layer cache instead
-    #[arg(long, group = "mode", conflicts_with_all = ["only", "systems", "svg", "clients"])]
+    #[arg(long, group = "mode")]
+    #[arg(conflicts_with_all = ["only", "systems", "svg", "clients", "against"])]
     pub trace: bool,
     /// Count the mount's requests for `ls -l` of a directory of this many files instead [default:
     /// 10000]
@@ -159,6 +161,17 @@ pub struct Options {
 }
 
 impl Options {
+    /// Fails if an option lacks its mode. The parser lets that pass if another mode is given.
+    pub fn check(&self) -> Result<(), String> {
+        if !self.instructions && (self.shards || self.rules.is_some() || self.update_baseline) {
+            return Err("--shards, --rules and --update-baseline need --instructions".to_owned());
+        }
+        if !self.python && self.interpreter.is_some() {
+            return Err("--interpreter needs --python".to_owned());
+        }
+        Ok(())
+    }
+
     /// With `--profile`, narrows the run to that benchmark on `burstbay-2+1`, by default for one
     /// round.
     pub fn narrowed(&self) -> Self {
@@ -296,7 +309,7 @@ mod tests {
     /// Returns false if the arguments conflict, and panics after any other error.
     fn is_accepted(arguments: &str) -> bool {
         match Line::try_parse_from(format!("bench {arguments}").split(' ')) {
-            Ok(_) => true,
+            Ok(line) => line.options.check().is_ok(),
             Err(error) if error.kind() == ErrorKind::ArgumentConflict => false,
             Err(error) => panic!("{arguments}: {error}"),
         }
@@ -325,10 +338,11 @@ mod tests {
         assert_eq!(modes_accepting("--systems ext4"), "--metadata --calls --python");
         // The arguments of `--profile` include `--svg`, which must not be repeated.
         assert_eq!(modes_accepting("--svg plot.svg"), "--cluster /directory --metadata");
-        assert_eq!(
-            modes_accepting("--against before"),
-            "--qos --transfers --trace --metadata --calls"
-        );
+        assert_eq!(modes_accepting("--against before"), "--qos --metadata --calls");
+        for option in ["--shards", "--rules 5", "--update-baseline"] {
+            assert_eq!(modes_accepting(option), "--instructions");
+        }
+        assert_eq!(modes_accepting("--interpreter python3"), "--python");
     }
 
     #[test]

@@ -33,6 +33,7 @@ const REPEATS: u64 = 4;
 /// Fails if a prerequisite is missing, the run is interrupted, a measurement fails or is invalid,
 /// or a goal is missed under `--strict`.
 pub fn run(options: &Options) -> Result<(), String> {
+    options.check()?;
     clock::watch_signals();
     let options = &options.narrowed();
     let chosen = workloads::chosen(&options.only)?;
