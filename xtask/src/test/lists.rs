@@ -17,6 +17,8 @@ pub struct Feature {
     pub tests: Vec<String>,
     /// The Debian packages that those tests need, besides those of the build.
     pub packages: Vec<String>,
+    /// False if the row says "no root". A server for several users needs root.
+    pub needs_root: bool,
 }
 
 /// Returns the rows of all tables of features.
@@ -41,8 +43,10 @@ fn parse(page: &str) -> Vec<Feature> {
         let mut cells = line.strip_prefix('|')?.split('|');
         let name = cells.next()?.trim().to_owned();
         let tests = code_spans(cells.next()?);
-        let packages = code_spans(cells.next().unwrap_or_default());
-        (!tests.is_empty()).then_some(Feature { name, tests, packages })
+        let needs = cells.next().unwrap_or_default();
+        let packages = code_spans(needs);
+        let needs_root = !needs.contains("no root");
+        (!tests.is_empty()).then_some(Feature { name, tests, packages, needs_root })
     };
     page.lines().filter_map(row).collect()
 }
@@ -70,7 +74,9 @@ mod tests {
         let features = parse(page);
         let tests = vec!["d".to_owned(), "e".to_owned()];
         let packages = vec!["f".to_owned()];
-        assert_eq!(features, [Feature { name: "`b` c".to_owned(), tests, packages }]);
+        let name = "`b` c".to_owned();
+        assert_eq!(features, [Feature { name, tests, packages, needs_root: true }]);
+        assert!(!parse("| a | `b` | `c`, no root |")[0].needs_root);
         assert_eq!(filter(&features[0].tests), "test(/(^|::)(d|e)$/)");
         assert_eq!(filter([]), "none()");
     }

@@ -17,6 +17,10 @@ const SYSTEM_TESTS: &str = "kind(test) & package(/^bb-(system-tests|bench|sim)$/
 /// Tests with such names are also marked `#[ignore]`, so that plain cargo leaves them out.
 const NAMED_LONG: &str = "test(/(^|::)real_long_/)";
 
+/// The tests of single crates that act as several users on a backing file system.
+const CRATE_TESTS_FOR_ROOT: &str = "(package(bb-bfs) & test(/^posix::(identity::tests|tests|user_tests)::/) \
+                                    | package(xtask) & test(/^demo::restart::/))";
+
 /// `./x` lists here the Debian packages that it could not install, because it does not run as root.
 const MISSING_VARIABLE: &str = "BB_MISSING_PACKAGES";
 
@@ -59,13 +63,11 @@ impl LeftOut {
 /// `is_long`, the random tests run all their cases.
 pub fn run(tier: Tier, is_long: bool, left_out: &mut LeftOut) -> Outcome {
     let features = lists::features()?;
-    let mut impossible = Vec::new();
-    for feature in &features {
-        if let Some(package) = feature.packages.iter().find(|package| is_missing(package)) {
-            left_out.lines.insert(format!("{}: needs the package {package}", feature.name));
-            impossible.extend(&feature.tests);
-        }
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root && tier != Tier::First {
+        return Err("the tests of this tier need root".into());
     }
+    let impossible = leave_out(&features, is_root, left_out);
     let mut test = cargo();
     test.args(["nextest", "run", "--locked", "--workspace", "--tests"]);
     match tier {
@@ -75,7 +77,7 @@ pub fn run(tier: Tier, is_long: bool, left_out: &mut LeftOut) -> Outcome {
     };
     // The filters are long, so a file of their own keeps them off the screen.
     let configuration = target_directory()?.join("nextest-tiers.toml");
-    let text = tier_profiles(&features, &lists::slow_tests()?, &lists::filter(impossible));
+    let text = tier_profiles(&features, &lists::slow_tests()?, &impossible);
     std::fs::write(&configuration, text).map_err(at(&configuration))?;
     test.arg(format!("--tool-config-file=x:{}", configuration.display()));
     // Tests of real processes wait much of the time, so four run together even on fewer cores.
@@ -91,6 +93,26 @@ pub fn run(tier: Tier, is_long: bool, left_out: &mut LeftOut) -> Outcome {
     let reported = std::fs::read_to_string(&not_run).map_err(at(not_run.path()))?;
     left_out.lines.extend(reported.lines().map(str::to_owned));
     outcome
+}
+
+/// Returns nextest's filter for the tests that this user cannot run, and notes them.
+fn leave_out(features: &[Feature], is_root: bool, left_out: &mut LeftOut) -> String {
+    let mut tests = Vec::new();
+    for feature in features {
+        let need = match feature.packages.iter().find(|package| is_missing(package)) {
+            _ if feature.needs_root && !is_root => "root".to_owned(),
+            Some(package) => format!("the package {package}"),
+            None => continue,
+        };
+        left_out.lines.insert(format!("{}: needs {need}", feature.name));
+        tests.extend(&feature.tests);
+    }
+    let of_features = lists::filter(tests);
+    if is_root {
+        return of_features;
+    }
+    left_out.lines.insert("the backing file system, and the demo's restart: need root".to_owned());
+    format!("({of_features} | {CRATE_TESTS_FOR_ROOT})")
 }
 
 fn is_missing(package: &str) -> bool {
@@ -128,4 +150,18 @@ pub fn install_seaweedfs() -> Outcome {
     let package = format!("seaweedfs=={version}");
     let fill = |into: &Path| download(&package, into, "the S3 tests need it");
     cached(&target_directory()?.join("tools"), &format!("seaweedfs-{version}"), fill).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unprivileged_user_runs_the_trial_and_is_told_of_the_rest() {
+        let mut left_out = LeftOut::new();
+        let filter = leave_out(&lists::features().unwrap(), false, &mut left_out);
+        assert!(filter.contains("real_kill_9_loses") && filter.contains("package(bb-bfs)"));
+        assert!(!filter.contains("real_readme_and_first_job"));
+        assert!(left_out.lines.contains("a crash: needs root"));
+    }
 }
