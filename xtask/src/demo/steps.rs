@@ -161,9 +161,12 @@ impl<'a> Demo<'a> {
         node.kill()?;
         require_running(&mut copy)?;
         println!(
-            "server {number} (process {pid}; {} in the Raft group) killed after {} MiB: it served {} \
+            "server {number} (process {pid}; {}) killed after {} MiB: it served {} \
              partitions",
-            victim.raft_role,
+            match victim.raft_role.as_str() {
+                "-" => "not a Raft voter".to_owned(),
+                role => format!("Raft {role}"),
+            },
             copied >> 20,
             victim.primaries
         );

@@ -176,17 +176,17 @@ Authentication is off, so each of them can read and change all files of this clu
     };
     let text = format!(
         "The trial cluster is serving:\n{table}
-In another shell, as the same user:
+In any shell of the same user that has these programs in its PATH:
   export IM_CLIENT_CFG_FILE={client}
   bbadm cluster status          # healthy after a few seconds
   bbctl cp /bin/sh bb:/hello    # write into the buffer
-  bbctl sync /hello             # copy to the backing file system
+  bbctl sync bb:/hello          # copy to the backing file system
   ls -l {synced}
   bbfs {mount}    # mount the buffer; unmount it before you stop the cluster
 
 {others}
 The status page is {page}
-Ctrl-C stops the cluster and keeps its data."
+Ctrl-C or kill stops the cluster and keeps its data."
     );
     let object = json!({
         "state": "serving", "created": is_new, "client_config": client_config, "bfs": bfs,
