@@ -191,7 +191,14 @@ impl Inner {
         };
         let parallel = index(self.reading_bytes_max) / SEGMENT_BYTES;
         stream::iter(with_memory).for_each_concurrent(parallel, &fetch).await;
-        failure.into_inner().map_or(Ok(()), Err)
+        match failure.into_inner() {
+            None => Ok(()),
+            // The parts that had not begun were skipped.
+            Some(FetchError::Stale { extents, .. }) => {
+                Err(FetchError::Stale { extents, has_the_rest: false })
+            }
+            Some(error) => Err(error),
+        }
     }
 
     /// Sends a redirected request. Returns false if the general path is needed.

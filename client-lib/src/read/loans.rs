@@ -56,6 +56,11 @@ impl Loans {
         self.parts.clear();
     }
 
+    /// Copies the parts into `out`, and releases them.
+    pub(super) fn settle(&mut self, out: &mut [u8]) {
+        self.parts.drain(..).for_each(|(at, part)| copy(&mut out[at..at + part.len()], &part));
+    }
+
     /// Awaits `future`. If that takes long, copies the parts into `out` and releases them.
     pub(super) async fn hold_during<T>(
         &mut self,
@@ -69,7 +74,7 @@ impl Loans {
         {
             return output;
         }
-        self.parts.drain(..).for_each(|(at, part)| copy(&mut out[at..at + part.len()], &part));
+        self.settle(out);
         future.await
     }
 }

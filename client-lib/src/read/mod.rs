@@ -13,6 +13,7 @@ mod lookup;
 pub(crate) mod map_cache;
 pub(crate) mod read_through;
 pub(crate) mod readahead;
+mod retry;
 pub(crate) mod stranded;
 
 use std::collections::BTreeMap;
@@ -24,8 +25,7 @@ use std::rc::Rc;
 use amplification::{Amplification, pages};
 use bb_mutants::Mutant;
 use bb_pgio::{PgSlice, ReadError, ReadOptions};
-use bb_proto::meta::{self, PgStatus, PgStatusReply};
-use bb_proto::{Capability, Code, Kind, PgBody, PgDescriptor, PgId, Reader};
+use bb_proto::{Capability, Code, PgBody, PgDescriptor, PgId};
 use bb_runtime::sync::Permit;
 use cache::{CacheKey, FetchGuard, SEGMENT_BYTES};
 use futures_util::StreamExt;
@@ -34,17 +34,14 @@ use loans::Loans;
 use map_cache::{GrantedGroup, MapPage};
 use read_through::gaps_within;
 use readahead::{AccessPattern, LookupScope};
+use retry::{Retries, StaleExtent};
 
 use crate::client::Inner;
-use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
 use crate::file::File;
 use crate::file::inode::Inode;
 use crate::helpers::Helpers;
-use crate::waiting::Cause;
 
-/// Maximum attempts of a read whose fragment map turns out to be stale.
-const STALE_TRIES: u32 = 16;
 /// Groups up to this size are fetched whole, because the next read is likely to want the rest.
 pub(crate) const WHOLE_BYTES_MAX: u64 = 64 << 10;
 
@@ -195,19 +192,24 @@ impl Inner {
         // Apply the overlay before fetching the map. Data that leaves the overlay afterwards is in
         // that map.
         let mut holes = inode.overlay(&range, out, self.rpc.helpers());
-        let mut confirmed: Vec<PgDescriptor> = Vec::new();
-        let mut deadline = None;
+        let mut retries = Retries::default();
+        // The last extent of the whole read, while only its stale parts are repeated.
+        let mut last = None;
         for round in 0.. {
-            // A read can span many groups whose blocks have moved. Confirming one is progress.
-            let attempt = round - u32::try_from(confirmed.len()).unwrap_or(round);
-            if attempt >= STALE_TRIES {
-                break;
-            }
             let epoch = inode.epoch.get();
             let mut plans = Vec::new();
             for hole in &holes {
                 let capability = file.opened.capability.get();
                 self.plan(inode, &capability, hole, reach, &mut plans).await?;
+            }
+            if last.is_some() && !plans.iter().all(ReadExtent::is_buffered) {
+                // A truncate may have removed the parts that were read already.
+                last = None;
+                holes = inode.overlay(&range, out, self.rpc.helpers());
+                continue;
+            }
+            if round > 0 {
+                Box::pin(retries.prepare(self, &plans)).await?;
             }
             if file.needs_fresh_size() && plans.last().is_some_and(|last| !last.is_buffered()) {
                 // Ask before the fetch, which would overwrite `out` beyond a new end of the file.
@@ -233,40 +235,40 @@ impl Inner {
                 }
                 delivery => {
                     let target = (&mut *out, delivery.and_then(Delivery::loans));
-                    self.fetch_all(file, &plans, &range, target, order, &confirmed).await
+                    self.fetch_all(file, &plans, &range, target, order, &retries.confirmed).await
                 }
             };
             if let (Err(_), Some(Delivery::Borrowed(loans))) = (&fetched, &mut delivery) {
-                loans.clear();
+                loans.settle(out);
             }
+            last = last.or(plans.pop());
             match fetched {
-                Ok(()) if out.last() == Some(&0) && self.may_be_cut_off(file, plans.last()) => {
+                Ok(()) if out.last() == Some(&0) && self.may_be_cut_off(file, last.as_ref()) => {
                     return Box::pin(self.query_size(inode)).await.map(drop);
                 }
-                Ok(()) => return Ok(()),
-                Err(FetchError::Stale(descriptor)) => {
+                Ok(()) => break,
+                Err(FetchError::Stale { extents, has_the_rest }) => {
                     inode.maps.borrow_mut().invalidate();
-                    if attempt > 0 {
-                        // The new map still lists the group, so ask its home partition to confirm
-                        // the descriptor.
-                        confirmed.retain(|known| known.pg != descriptor.pg);
-                        confirmed.extend(self.confirm_descriptor(&descriptor).await?);
-                        let deadline = *deadline.get_or_insert_with(|| self.rpc.deadline());
-                        self.rpc.waiting(self.rpc.wait_until(deadline), Cause::BlocksMoved);
-                        self.rpc.back_off(attempt).await;
-                    }
+                    holes = match has_the_rest {
+                        true => {
+                            retry::overlay(inode, &extents, range.start, out, self.rpc.helpers())
+                        }
+                        false => inode.overlay(&range, out, self.rpc.helpers()),
+                    };
+                    last = last.filter(|_| has_the_rest);
+                    retries.note_stale(extents);
                 }
                 Err(FetchError::Session(used, error)) => {
-                    let is_last = attempt + 1 == STALE_TRIES;
-                    if is_last || !self.renew_capability(&error, inode, used).await {
+                    if !retries.may_renew() || !self.renew_capability(&error, inode, used).await {
                         return Err(error);
                     }
+                    last = None;
+                    holes = inode.overlay(&range, out, self.rpc.helpers());
                 }
                 Err(FetchError::Error(error)) => return Err(error),
             }
-            holes = inode.overlay(&range, out, self.rpc.helpers());
         }
-        Err(Error::Lost("the fragment map refers to blocks that no server holds".into()))
+        Ok(())
     }
 
     /// True if a read's `last` extent is a gap in a map that is newer than the known size. The map
@@ -387,14 +389,22 @@ impl Inner {
             return Ok(());
         }
         let mut gets: FuturesUnordered<_> = parts.into_iter().map(get).collect();
+        let mut stale = Vec::new();
         loop {
             let next = match &mut loans {
                 Some(loans) => loans.hold_during(self.rt(), out, gets.next()).await,
                 None => gets.next().await,
             };
-            let Some((plan, order, _permit, got)) = next else { return Ok(()) };
-            put(out, loans.as_deref_mut(), &plan, order, got?);
+            let Some((plan, order, _permit, got)) = next else { break };
+            match got {
+                Err(FetchError::Stale { extents, .. }) => stale.extend(extents),
+                got => put(out, loans.as_deref_mut(), &plan, order, got?),
+            }
         }
+        if stale.is_empty() {
+            return Ok(());
+        }
+        Err(FetchError::Stale { extents: stale, has_the_rest: true })
     }
 
     /// The extents to fetch, excluding gaps, each with the access pattern that applies to it.
@@ -494,7 +504,9 @@ impl Inner {
                     || self.read_group(&capability, descriptor, *pg_offset, len, options, order);
                 self.read_group_or_backing(file, &plan.range, (descriptor, *pg_offset), read)
                     .await
-                    .map_err(|error| FetchError::of(error, descriptor, capability.session))
+                    .map_err(|error| {
+                        FetchError::of(error, &plan.range, descriptor, capability.session)
+                    })
             }
         }
     }
@@ -618,22 +630,6 @@ impl Inner {
         }
         Ok(mine)
     }
-
-    /// Returns the home partition's descriptor if the group is committed. If it is not, the next
-    /// fragment map will not list it.
-    async fn confirm_descriptor(
-        self: &Rc<Self>,
-        stale: &PgDescriptor,
-    ) -> Result<Option<PgDescriptor>> {
-        let body = PgStatus { pgs: vec![stale.pg.into()], resolve: false, epoch: 0 };
-        let request = Request::new(Kind::PgStatus, meta::encode(&body));
-        let response = self.rpc.call(stale.pg.home, &request).await?;
-        let reply: PgStatusReply = meta::decode(&response.body)?;
-        match reply.entries.first() {
-            Some(entry) if entry.state == 1 => decode_descriptor(&entry.descriptor).map(Some),
-            _ => Ok(None),
-        }
-    }
 }
 
 /// Plans a range that no fragment covers.
@@ -701,15 +697,28 @@ fn split(plan: &ReadExtent, order: AccessPattern, parts: &mut Vec<(ReadExtent, A
 
 /// Why an extent could not be fetched.
 enum FetchError {
-    Stale(Box<PgDescriptor>),
+    /// The groups of these extents are gone, or have moved.
+    Stale {
+        extents: Vec<StaleExtent>,
+        /// True if all other extents have been delivered.
+        has_the_rest: bool,
+    },
     Session(bb_proto::SessionId, Error),
     Error(Error),
 }
 
 impl FetchError {
-    fn of(error: ReadError, descriptor: &PgDescriptor, used: bb_proto::SessionId) -> Self {
+    fn of(
+        error: ReadError,
+        range: &Range<u64>,
+        descriptor: &PgDescriptor,
+        used: bb_proto::SessionId,
+    ) -> Self {
         match error {
-            ReadError::Stale => Self::Stale(Box::new(descriptor.clone())),
+            ReadError::Stale => {
+                let extent = StaleExtent { range: range.clone(), pg: descriptor.pg };
+                Self::Stale { extents: vec![extent], has_the_rest: true }
+            }
             ReadError::Refused(failure) if failure.kind() == Code::NoSession => {
                 Self::Session(used, failure.into())
             }
@@ -735,10 +744,4 @@ fn copy_slices(pg_offset: usize, slices: &[PgSlice], to: &mut [u8], helpers: &He
     for (at, bytes, part) in overlaps(pg_offset, to.len(), slices) {
         helpers.copy(&mut to[at..at + part.len()], &bytes[part]);
     }
-}
-
-fn decode_descriptor(bytes: &[u8]) -> Result<PgDescriptor> {
-    let mut reader = Reader::new(bytes);
-    let descriptor = PgDescriptor::decode(&mut reader);
-    descriptor.map_err(|error| Error::Protocol(error.to_string()))
 }

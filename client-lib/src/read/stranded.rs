@@ -12,8 +12,9 @@ use bb_proto::{Capability, Fragment, Kind, LookupReply, RegionIndex, partition_o
 use futures_util::stream::{self, StreamExt};
 
 use super::cache::SEGMENT_BYTES;
+use super::index;
 use super::map_cache::GrantedGroup;
-use super::{STALE_TRIES, index};
+use super::retry::{ATTEMPTS_MAX, confirm_descriptor};
 use crate::client::{Client, Inner};
 use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
@@ -167,7 +168,7 @@ impl StrandedReader {
         let end = fragments.iter().map(|f| within(f).end).max().unwrap_or(0);
         // If the home partition confirms the group, a member without its block has lost it.
         let confirmed =
-            if attempt > 1 { inner.confirm_descriptor(&group.descriptor).await? } else { None };
+            if attempt > 1 { confirm_descriptor(inner, group.descriptor.pg).await? } else { None };
         let options = ReadOptions { stale_is_missing: confirmed.is_some() };
         let descriptor = confirmed.as_ref().unwrap_or(&group.descriptor);
         let share = ((end - start + 2 * SEGMENT_BYTES) as u64).min(inner.reading_bytes_max);
@@ -177,7 +178,7 @@ impl StrandedReader {
         let is_readable =
             match inner.io.read(&capability, descriptor, start, &mut bytes, options).await {
                 Ok(_) => true,
-                Err(ReadError::Stale) if attempt < STALE_TRIES => return Ok(None),
+                Err(ReadError::Stale) if attempt < ATTEMPTS_MAX => return Ok(None),
                 Err(ReadError::Stale | ReadError::Lost { .. }) => false,
                 Err(error) => return Err(error.into()),
             };
