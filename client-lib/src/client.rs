@@ -16,6 +16,7 @@ use bb_transport::{Address, Caller};
 use crate::accounting::counters::Counters;
 use crate::accounting::throttle::Throttle;
 use crate::accounting::usage::Meter;
+use crate::claims::Holders;
 use crate::connection::open_reclaim::reclaim_opens;
 use crate::connection::rpc::Rpc;
 use crate::connection::session::Session;
@@ -81,6 +82,7 @@ pub(crate) struct Inner {
     pub evicted_inodes: EvictedInodes,
     pub name_hints: NameHints,
     pub locks: Locks,
+    pub holders: Holders,
     pub trees: CacheUser,
     /// Number of namespace operations that have been sent.
     pub namespace_requests: Cell<u64>,
@@ -158,6 +160,7 @@ impl Client {
             evicted_inodes: EvictedInodes::default(),
             name_hints: NameHints::default(),
             locks: Locks::default(),
+            holders: Holders::default(),
             trees: CacheUser::new(),
             namespace_requests: Cell::new(0),
             budget: Semaphore::new(options.write_back_bytes),
@@ -262,6 +265,7 @@ impl Client {
     /// The first error of an asynchronous write.
     pub async fn disconnect(self) -> Result<()> {
         let result = self.inner.flush_all().await;
+        Box::pin(self.inner.release_claims()).await;
         self.inner.end_session().await;
         result
     }

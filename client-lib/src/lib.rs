@@ -9,6 +9,7 @@ extern crate self as bb_client;
 mod accounting;
 pub mod attribute_cache;
 pub mod blocking;
+mod claims;
 mod client;
 mod cluster;
 pub mod config;

@@ -64,6 +64,9 @@ pub struct Annex {
     /// (format 17).
     #[prost(message, optional, tag = "21")]
     pub domain_record: Option<crate::DomainRecord>,
+    /// File records may have fences, so an older server must refuse the stored annex.
+    #[prost(bool, tag = "22")]
+    pub has_format_19: bool,
 }
 
 /// Cluster settings. An unset field has its default, which the method of the same name returns.
@@ -191,6 +194,9 @@ pub enum AnnexChange {
     /// Starts or ends the maintenance of a failure domain.
     #[prost(message, tag = "59")]
     StopDomain(crate::StopDomain),
+    /// Records that every node can read format version 19.
+    #[prost(message, tag = "60")]
+    EnableFormat19(()),
 }
 
 /// See [`AnnexChange::Impairments`].

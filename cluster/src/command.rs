@@ -12,7 +12,7 @@ use crate::policy::Policy;
 use crate::trees::{TreeChange, TreeCommand};
 
 /// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
-pub const COMMAND_VERSION: u32 = 14;
+pub const COMMAND_VERSION: u32 = 15;
 /// The version that every release which supports rolling upgrades can apply.
 const BASE_VERSION: u32 = 3;
 /// The version of [`Command::enable_format_8`].
@@ -35,6 +35,8 @@ pub(crate) const SYNC_AGE_VERSION: u32 = 12;
 pub(crate) const FORMAT_16_VERSION: u32 = 13;
 /// The version of the commands for failure domains.
 pub(crate) const DOMAINS_VERSION: u32 = 14;
+/// The version of [`AnnexChange::EnableFormat19`].
+pub(crate) const FORMAT_19_VERSION: u32 = 15;
 
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Message)]
@@ -64,7 +66,7 @@ pub struct Command {
     /// A change of the annex. It counts only without a `change`.
     #[prost(
         oneof = "AnnexChange",
-        tags = "40, 41, 42, 43, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59"
+        tags = "40, 41, 42, 43, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60"
     )]
     pub annex: Option<AnnexChange>,
 }
@@ -174,6 +176,11 @@ impl ClusterMap {
     /// Whether every node can read stored format 13.
     pub const fn has_format_13(&self) -> bool {
         self.command_version >= FORMAT_13_VERSION
+    }
+
+    /// Whether every node can read stored format 19, and serves claims.
+    pub const fn has_format_19(&self) -> bool {
+        self.command_version >= FORMAT_19_VERSION
     }
 }
 
@@ -497,6 +504,7 @@ impl Command {
             AnnexChange::Tree(TreeCommand { change: Some(change) }) if change.needs_format_16() => {
                 FORMAT_16_VERSION
             }
+            AnnexChange::EnableFormat19(()) => FORMAT_19_VERSION,
             AnnexChange::EnableFormat13(()) => FORMAT_13_VERSION,
             AnnexChange::EnableFormat12(())
             | AnnexChange::Rules(_)

@@ -54,6 +54,7 @@ impl Command {
             (_, Some(AnnexChange::EnableFormat11(()))) => enabled(11),
             (_, Some(AnnexChange::EnableFormat12(()))) => enabled(12),
             (_, Some(AnnexChange::EnableFormat13(()))) => enabled(13),
+            (_, Some(AnnexChange::EnableFormat19(()))) => enabled(19),
             (_, Some(AnnexChange::Rules(command))) => {
                 Vec::from_iter(command.event(state.annex.rules()))
             }

@@ -11,7 +11,9 @@ use crate::limits::MASS_FAILURE_TICKS;
 use crate::map::{ClusterMap, MapError};
 
 /// Version of the encoded state. A newer one is refused.
-const FORMAT_VERSION: u32 = 9;
+const FORMAT_VERSION: u32 = 10;
+/// The version until format 19 is enabled.
+const VERSION_WITHOUT_CLAIMS: u32 = 9;
 /// The version until the first failure domain.
 const VERSION_WITHOUT_DOMAINS: u32 = 8;
 /// The version until write-back trees can follow their roots.
@@ -83,7 +85,8 @@ impl ClusterState {
         let has_annex = self.map.has_annex();
         StateWire {
             version: match has_annex {
-                true if self.annex.domain_record.is_some() => FORMAT_VERSION,
+                true if self.annex.has_format_19 => FORMAT_VERSION,
+                true if self.annex.domain_record.is_some() => VERSION_WITHOUT_CLAIMS,
                 true if self.annex.has_format_16 => VERSION_WITHOUT_DOMAINS,
                 true if self.annex.sync_age_seconds.is_some() => VERSION_WITHOUT_RELOCATION,
                 true if self.annex.has_format_14 => VERSION_WITHOUT_SYNC_AGE,

@@ -79,6 +79,7 @@ pub(crate) fn open_request(inode: &Inode, opened: &InodeOpen, kind: Kind) -> Req
         durable_name: false,
         open_id: opened.open_id.get(),
         mtime_ns: 0,
+        ends_holder: 0,
     });
     Request::new(kind, body)
 }

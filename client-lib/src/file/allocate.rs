@@ -65,6 +65,8 @@ impl File {
         let inner = &self.client.inner;
         let inode = &self.inode;
         self.begin_write().await?;
+        // Another client must not take the old size from its cache.
+        let _hold = self.claim_write(end - 1..end).await?;
         // The server ignores the size if another client has truncated the file meanwhile.
         while inner.query_size(inode).await?.size < end {
             let mtime_ns = inner.rt().wall().0;

@@ -96,6 +96,7 @@ impl File {
 
     /// The parts of `range` that may have data, including the committed writes of other clients.
     pub(super) async fn data_ranges(&self, range: Range<u64>) -> Result<Vec<Range<u64>>> {
+        self.check_writers(range.clone()).await?;
         self.client.inner.flush(&self.inode).await?;
         self.discard_cached_state();
         let registered = Registered::of(&self.client.inner.query_size(&self.inode).await?);
@@ -116,6 +117,7 @@ impl File {
     /// Returns the registered regions and the size. Returns `None` if the open does not permit
     /// reading the fragment map. The file then counts as having no holes.
     async fn begin_seek(&self, offset: u64) -> Result<Option<(Registered, u64)>> {
+        self.check_writers(offset..u64::MAX).await?;
         self.client.inner.flush(&self.inode).await?;
         let state = self.client.inner.query_size(&self.inode).await?;
         if offset >= self.inode.size() {

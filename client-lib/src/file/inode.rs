@@ -15,6 +15,7 @@ use bb_runtime::sync::{Notify, Permit, Semaphore};
 use bb_runtime::{Buf, BufMut, Instant};
 
 use super::ranges::subtract;
+use crate::claims::Holder;
 use crate::error::{Error, Result};
 use crate::helpers::Helpers;
 use crate::read::map_cache::MapCache;
@@ -72,6 +73,8 @@ pub(crate) struct Inode {
     pub joint_reads: RefCell<Option<Box<crate::read::joint::JointReads>>>,
     /// Serializes this client's appends.
     pub appending: OnceCell<Semaphore>,
+    /// The claims of its coherent opens.
+    pub holder: RefCell<Option<Rc<Holder>>>,
 }
 
 /// One open of a file.
@@ -230,6 +233,7 @@ impl Inode {
             joint_reads: RefCell::default(),
             maps: RefCell::default(),
             appending: OnceCell::new(),
+            holder: RefCell::default(),
         })
     }
 
@@ -524,6 +528,7 @@ mod tests {
             start: None,
             size_max: None,
             contents: None,
+            claim_stamp: 0,
         };
         Inode::new(&handle, b"/f", at(0))
     }

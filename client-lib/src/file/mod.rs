@@ -30,6 +30,7 @@ use self::close_to_open::ContentsVersion;
 use self::copy::copy;
 use self::inode::{Inode, InodeOpen};
 use crate::accounting::usage::Meter;
+use crate::claims::{Closing, Hold, Series};
 use crate::client::{Client, Inner};
 use crate::connection::open_reclaim::open_request;
 use crate::connection::rpc::Request;
@@ -60,6 +61,8 @@ pub struct File {
     /// For a local open in a tree. `inode` and `opened` then only identify the file.
     pub(crate) local: Option<Rc<LocalOpen>>,
     pub(crate) is_strict: Cell<bool>,
+    /// The pattern of its writes, once the file has had another writer.
+    pub(crate) series: RefCell<Option<Box<Series>>>,
     append: Cell<bool>,
     closed: Cell<bool>,
     /// Number of writes in progress through this handle.
@@ -145,6 +148,10 @@ impl Client {
         inode.path_rule.set((bb_proto::qos::Stamp(reply.rules), reply.path_rule));
         let was_dirty = inode.is_dirty() || dirty_before.contains(&fid);
         let opened = inode.add_open(&handle, flags, &self.credentials, sent_at, now);
+        self.inner.accept_claim(&inode, &handle, sent_at);
+        let lacks_claims = self.inner.holders.is_enabled.get()
+            && flags & libc::O_ACCMODE != libc::O_RDONLY
+            && !opened.claims();
         // Close-to-open consistency: state cached before this open may be stale.
         inode.maps.borrow_mut().invalidate();
         // A read at the end of a quarantined file must ask the server, which refuses it.
@@ -167,7 +174,8 @@ impl Client {
             version: ContentsVersion::of(&attributes, handle.contents)
                 .filter(|_| flags & libc::O_TRUNC == 0),
             local: None,
-            is_strict: self.inner.is_strict.clone(),
+            is_strict: Cell::new(self.inner.is_strict.get() || lacks_claims),
+            series: RefCell::default(),
             append: Cell::new(flags & libc::O_APPEND != 0),
             closed: Cell::new(false),
             writing: Cell::new(0),
@@ -246,6 +254,7 @@ impl File {
             version: ContentsVersion::of(&attributes, Some(settled)),
             local: None,
             is_strict: Cell::new(false),
+            series: RefCell::default(),
             append: Cell::new(false),
             closed: Cell::new(false),
             writing: Cell::new(0),
@@ -354,6 +363,9 @@ impl File {
             return Ok(len);
         }
         let file = self.current();
+        if file.may_miss_writes(&wanted) {
+            Box::pin(file.await_writers(&wanted)).await?;
+        }
         if wanted.end > file.inode.size() {
             // Boxed to keep this future small: few calls need it.
             if file.needs_fresh_size() {
@@ -501,18 +513,22 @@ impl File {
             Box::pin(self.begin_write()).await?;
         }
         let is_gated = self.inner().rpc.payers().is_active();
+        let hold;
         let len = if append {
             if is_gated {
                 Box::pin(self.admit(meter, len)).await?;
             }
             // Boxed to keep this future small, here and in `fsync`: few calls need it.
+            hold = Box::pin(self.claim_append()).await?;
             Box::pin(self.inner().append(&self.inode, datas, len)).await?
         } else if is_gated {
             let len = self.inode.writable_len(offset, len)?;
+            hold = self.claim_write(offset..offset + len as u64).await?;
             Box::pin(self.write_admitted(datas, offset, len, meter)).await?;
             len
         } else {
             let len = self.inode.writable_len(offset, len)?;
+            hold = self.claim_write(offset..offset + len as u64).await?;
             let (mut at, mut left) = (offset, len);
             for data in datas {
                 let data = &data[..data.len().min(left)];
@@ -523,9 +539,11 @@ impl File {
             len
         };
         meter.count_write(len);
+        let is_strict = hold.as_ref().is_some_and(Hold::is_strict) || self.is_strict.get();
+        drop(hold);
         if self.opened.flags & (libc::O_SYNC | libc::O_DSYNC) != 0 {
             self.fsync().await?;
-        } else if self.is_strict.get() {
+        } else if is_strict {
             let end = if append { self.inode.size() } else { offset + len as u64 };
             Box::pin(self.commit_write(end)).await?;
         }
@@ -581,6 +599,7 @@ impl File {
     pub async fn fstat(&self) -> Result<Attributes> {
         self.client.meter.count(Call::Stat);
         let Some(file) = self.unless_cached().await? else { return Ok(self.local_attributes()) };
+        file.check_size().await?;
         let mut attributes = file.query_attributes().await?.unwrap_or(file.attributes);
         let state = file.inner().query_size(&file.inode).await?;
         attributes.size = file.inode.size();
@@ -627,6 +646,9 @@ impl File {
 
     async fn truncate_unchecked(&self, size: u64) -> Result<()> {
         let inner = self.inner();
+        // The primary would recall the other writers too, but could not tell that they are
+        // suspended with this one.
+        self.check_writers(meta::WHOLE_FILE).await?;
         // This client's earlier writes must be ordered before the truncate.
         inner.flush(&self.inode).await?;
         loop {
@@ -732,11 +754,27 @@ async fn end_open(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<InodeOpen>) -> 
         close_in_background(inner, &inode, &opened).await;
         return Ok(());
     }
-    let flushed = inner.flush_for_close(&inode, &opened).await;
+    let closing = Closing::begin(&inode, &opened);
+    let closed = close_writer(&inner, &inode, &opened, &closing).await;
+    closing.finish(&inner, &inode, closed.is_ok());
+    closed
+}
+
+/// Writes the file back, and closes an open that may have written.
+async fn close_writer(
+    inner: &Rc<Inner>,
+    inode: &Rc<Inode>,
+    opened: &Rc<InodeOpen>,
+    closing: &Closing,
+) -> Result<()> {
+    let flushed = match closing.may_close_by_commit {
+        true => inner.flush_for_close(inode, opened).await,
+        false => inner.flush(inode).await.map(|()| false),
+    };
     if matches!(flushed, Ok(true)) {
         inode.name_is_durable.set(true);
-        inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));
-        inner.evict_if_unused(&inode);
+        inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, opened));
+        inner.evict_if_unused(inode);
         return Ok(());
     }
     let raise = match (&flushed, inode.committed_end.get()) {
@@ -759,19 +797,20 @@ async fn end_open(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<InodeOpen>) -> 
             durable_name,
             open_id: opened.open_id.get(),
             mtime_ns,
+            ends_holder: if flushed.is_ok() { closing.holder_id() } else { 0 },
         });
         let request = Request::new(Kind::FileClose, body);
         sent_at = inner.rt().now();
         match inner.rpc.call(inner.record_partition(inode.fid), &request).await {
-            Err(error) if inner.renew_capability(&error, &inode, capability.session).await => {}
+            Err(error) if inner.renew_capability(&error, inode, capability.session).await => {}
             sent => break sent,
         }
     };
-    inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));
-    inner.evict_if_unused(&inode);
+    inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, opened));
+    inner.evict_if_unused(inode);
     if sent.is_err() {
         // The close failed, but the server should still release the open.
-        close_in_background(inner.clone(), &inode, &opened).await;
+        close_in_background(inner.clone(), inode, opened).await;
     }
     flushed?;
     match sent {
@@ -909,6 +948,7 @@ impl Inner {
                 // Tells a restarted server that the file is open here.
                 open_id: inode.opens.borrow().first().map_or(0, |open| open.open_id.get()),
                 mtime_ns: inode.mtime_ns.get(),
+                ends_holder: 0,
             });
             let request = Request::new(Kind::FileSize, body);
             let sent_at = self.rt().now();

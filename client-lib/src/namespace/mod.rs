@@ -358,6 +358,7 @@ impl Inner {
             with_directory: detail == ReplyDetail::Directory,
             keeps_ctime: true,
             knows_write_back: true,
+            claims: self.holders.is_enabled.get(),
             holder,
             follows,
             op: Some(self.session.identity.request(op)),
@@ -404,6 +405,7 @@ impl Inner {
                     opened.capability.set(capability);
                     opened.open_id.set(handle.open_id);
                     inode.apply_handle(&capability, &handle, sent_at, self.rt().now());
+                    self.accept_claim(inode, &handle, sent_at);
                     if is_closed(&opened) {
                         // The open was closed meanwhile under its old id, so close the new one too.
                         close_in_background(self.clone(), inode, &opened).await;

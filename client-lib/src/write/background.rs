@@ -38,7 +38,7 @@ impl Inner {
     }
 
     /// Waits for the sealed groups, and then raises the size to `end`.
-    async fn send_sealed(self: &Rc<Self>, inode: &Rc<Inode>, end: u64) -> Result<()> {
+    pub async fn send_sealed(self: &Rc<Self>, inode: &Rc<Inode>, end: u64) -> Result<()> {
         let (epoch, mtime_ns) = (inode.epoch.get(), inode.mtime_ns.get());
         self.wait_for_sealed(inode).await?;
         // A size that included later writes would show their place as zeros.

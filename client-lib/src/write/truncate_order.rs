@@ -17,6 +17,7 @@ use bb_proto::meta::{self, FileStat, FileState};
 use bb_proto::{Fragment, Kind, TruncateEpoch};
 use bb_runtime::Instant;
 
+use crate::claims::{Holder, Standing, broken_claim};
 use crate::client::Inner;
 use crate::connection::rpc::Request;
 use crate::error::Result;
@@ -64,6 +65,10 @@ enum Prerequisite {
     AwaitOutcome,
     /// The group precedes the truncates after this epoch, and not all are applied to it.
     ApplyTruncates(TruncateEpoch),
+    /// The epoch may be that of a fence against this holder. See invariant 27 (claims).
+    ConfirmClaims(Rc<Holder>),
+    /// The claims of the group's data were broken, so it must never be committed.
+    Discard,
 }
 
 impl<'a> InFlightCommit<'a> {
@@ -110,6 +115,13 @@ fn prerequisite(inode: &Inode, group: &SealedGroup) -> Option<Prerequisite> {
         return None;
     }
     let epoch = inode.epoch.get();
+    if let Some(holder) = &*inode.holder.borrow() {
+        match holder.standing(epoch) {
+            Standing::Confirmed => {}
+            Standing::Unconfirmed => return Some(Prerequisite::ConfirmClaims(holder.clone())),
+            Standing::Broken => return Some(Prerequisite::Discard),
+        }
+    }
     let groups = inode.groups.borrow();
     let later = groups.iter().rev().take_while(|other| !std::ptr::eq(&raw const ***other, group));
     // A failed group can stay in doubt indefinitely, and the application gets its error.
@@ -130,8 +142,8 @@ impl Inner {
     /// Begins a commit once the group's order against the known truncates is decided, and those
     /// that it precedes are applied to it.
     pub async fn begin_commit_after_truncate<'a>(
-        &self,
-        inode: &'a Inode,
+        self: &Rc<Self>,
+        inode: &'a Rc<Inode>,
         group: &'a SealedGroup,
         deadline: Instant,
     ) -> Result<InFlightCommit<'a>> {
@@ -140,10 +152,14 @@ impl Inner {
             let left = deadline.since(self.rt().now());
             match prerequisite(inode, group) {
                 None => return Ok(InFlightCommit::begin(inode, group)),
+                Some(Prerequisite::Discard) => return Err(broken_claim()),
                 Some(_) if left.is_zero() => return Err(self.rpc.timed_out()),
                 Some(Prerequisite::AwaitOutcome) => {
                     // The next iteration reports a timeout.
                     let _ = self.rt().timeout(left, progress).await;
+                }
+                Some(Prerequisite::ConfirmClaims(holder)) => {
+                    self.confirm_claims(inode, &holder, deadline).await?;
                 }
                 Some(Prerequisite::ApplyTruncates(after)) => {
                     self.apply_truncates(inode, group, after).await?;

@@ -7,7 +7,8 @@ use super::{Effect, Outcome};
 use crate::annex::{Annex, AnnexChange, Impairments, Outage};
 use crate::command::{
     ANNEX_VERSION, CommandResult, DOMAINS_VERSION, FORMAT_11_VERSION, FORMAT_12_VERSION,
-    FORMAT_13_VERSION, FORMAT_16_VERSION, SYNC_AGE_VERSION, TREES_VERSION, WRITE_BACK_VERSION,
+    FORMAT_13_VERSION, FORMAT_16_VERSION, FORMAT_19_VERSION, SYNC_AGE_VERSION, TREES_VERSION,
+    WRITE_BACK_VERSION,
 };
 use crate::event::{Event, EventKind};
 use crate::map::{ClusterMap, NodeState};
@@ -19,12 +20,19 @@ fn set_sync_age(annex: &mut Annex, seconds: i64) {
     annex.has_format_13 = true;
 }
 
+fn enable_format_19(annex: &mut Annex) {
+    annex.has_format_12 = true;
+    annex.has_format_13 = true;
+    annex.has_format_19 = true;
+}
+
 impl ClusterState {
-    /// Gives a new cluster its `sync-age`. It has no older server to wait for.
+    /// Gives a new cluster its `sync-age` and the newest format. It has no older server to wait for.
     #[must_use]
     pub fn with_sync_age(mut self, seconds: i64) -> Self {
-        self.map.command_version = SYNC_AGE_VERSION;
+        self.map.command_version = FORMAT_19_VERSION;
         self.annex.epoch = self.map.epoch;
+        enable_format_19(&mut self.annex);
         set_sync_age(&mut self.annex, seconds);
         self
     }
@@ -47,6 +55,7 @@ impl ClusterState {
             }
             AnnexChange::EnableFormat12(()) => next.has_format_12 = true,
             AnnexChange::EnableFormat13(()) => next.has_format_13 = true,
+            AnnexChange::EnableFormat19(()) => enable_format_19(&mut next),
             AnnexChange::Rules(command) => {
                 next.qos.get_or_insert_default().apply(command, self.map.epoch + 1)?;
                 next.has_format_12 = true;
@@ -82,7 +91,9 @@ impl ClusterState {
             return Ok(Effect::Unchanged);
         }
         // The proposer has asked all nodes.
-        if next.domain_record.is_some() {
+        if next.has_format_19 {
+            self.map.command_version = self.map.command_version.max(FORMAT_19_VERSION);
+        } else if next.domain_record.is_some() {
             self.map.command_version = self.map.command_version.max(DOMAINS_VERSION);
         } else if next.has_format_16 {
             self.map.command_version = self.map.command_version.max(FORMAT_16_VERSION);

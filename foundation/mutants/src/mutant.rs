@@ -214,6 +214,38 @@ pub enum Mutant {
     /// Invariant 24: a strict read uses a cached size.
     CacheStrictSize,
 
+    // Claims
+    /// Invariant 27: a holder releases bytes whose data it has not committed.
+    ReleaseDirtyClaim,
+    /// Invariant 27: a holder releases the end of the file before the size includes it.
+    ReleaseBeforeSize,
+    /// Invariant 27: a holder keeps its cached fragment map when it gets a claim.
+    KeepMapAtGrant,
+    /// Invariant 27: a holder uses its claims after their term.
+    IgnoreClaimTerm,
+    /// Invariant 27: a holder commits in a new epoch without having its claims confirmed.
+    CommitUnconfirmed,
+    /// Invariant 27: a write does not recall the claims of readers.
+    KeepReadClaims,
+    /// Invariant 27: a read beyond the size recalls only the claims on its own bytes.
+    IgnoreClaimsBeyondSize,
+    /// Invariant 27: a write gets its bytes before one that has waited for them.
+    OvertakeWaitingWriter,
+    /// Invariant 27: a truncate recalls no claims.
+    TruncateUnderClaims,
+    /// Invariant 27: holders keep buffering while a writer that does not claim has the file open.
+    BufferBesideUnclaimed,
+    /// Invariant 27: a new primary grants claims before the holders have reclaimed theirs.
+    ClaimDuringGrace,
+    /// Invariant 27: a silent holder's claims are broken without a fence.
+    BreakWithoutFence,
+    /// Invariant 27: a fence does not raise the size to the committed data.
+    FenceWithoutSize,
+    /// Invariant 27: a new primary accepts a reclaim from before a fence.
+    ForgetFence,
+    /// Invariant 27: a holder that has just been resumed has the claims of a silent one broken.
+    BreakWithoutWaiting,
+
     // Cached trees
     /// Invariant 21: a holder gets the version of a recall without its keys.
     LoseRecall,

@@ -23,6 +23,8 @@ impl Rights {
     pub const PIN: Self = Self(8);
     /// A read from the backing file system also prestages the region (auto-prestage).
     pub const PROMOTE: Self = Self(16);
+    /// The open claims the bytes that it uses. See invariant 27 (claims).
+    pub const CLAIM: Self = Self(32);
     /// All rights. Used between servers.
     pub const SERVER: Self = Self(1 << 31);
 

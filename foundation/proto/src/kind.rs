@@ -435,6 +435,11 @@ kinds! {
     KeptTable = 192: 17, Device, None, Server, Blocks, None;
     /// Gives a group's home a block from a failed device.
     SalvageBlock = 193: 17, Partition, Examined, Server, Partitions, None;
+
+    /// Releases, renews and requests claims on byte ranges. Target: partition of (file, region 0).
+    Claim = 194: 18, Partition, Examined, Any, Files, File;
+    /// Renews a holder's claims, and waits for recalls. Target: as above.
+    ClaimWatch = 195: 18, Partition, Examined, Any, Files, None;
 }
 
 #[cfg(test)]

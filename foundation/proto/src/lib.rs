@@ -34,6 +34,7 @@ pub mod qos;
 pub mod quorum;
 pub mod quota;
 mod rail;
+mod range_set;
 pub mod rebalance;
 pub mod rebuild;
 pub mod salvage;
@@ -65,4 +66,5 @@ pub use ids::{
 pub use kind::Kind;
 pub use lookup::{LookupReply, Permission, Records};
 pub use rail::{Rail, RailProtocol, RailTraffic};
+pub use range_set::RangeSet;
 pub use wire::{DecodeError, Reader, Writer};

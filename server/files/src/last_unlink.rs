@@ -144,6 +144,7 @@ impl FileService {
                 }
             }
             self.evictions.note_drop(fid, self.ctx.shared.tick());
+            self.claims.borrow_mut().remove_file(fid);
             if !may_be_hidden && self.drop_in_one_write(partition, fid).await? {
                 self.forget(fid, &bfs_handle).await;
                 return Ok(());

@@ -13,6 +13,7 @@
 //! | `times` | setting times on the backing file system and in the record |
 //! | `blocks` | the space that stat reports |
 //! | `ctime` | hiding the changes that a sync makes to the ctime |
+//! | `claims` | the claims that keep the writers of a file coherent |
 //! | `lock_requests`, `lock_table` | the advisory locks of applications |
 //! | `limits` | refusing sizes and truncates that the backing file system would not accept |
 //! | `last_unlink` | dropping deleted files; resuming work after a restart |
@@ -37,6 +38,7 @@ mod append;
 pub mod blocks;
 mod broadcast;
 mod buffered;
+mod claims;
 pub mod context;
 pub mod ctime;
 mod dir_sync;

@@ -27,6 +27,7 @@ use bb_runtime::sync::Semaphore;
 use bb_transport::{Incoming, Peer, Response, Role};
 use futures_util::future::{LocalBoxFuture, join};
 
+use super::claims::ClaimTable;
 use super::context::{FileContext, fid_of};
 use super::dir_sync::DirSync;
 use super::eviction::Evictions;
@@ -47,6 +48,7 @@ pub struct FileService {
     /// The registrations of regions that are being logged.
     registrations: SingleFlight,
     pub(super) advisory: AdvisoryLocks,
+    pub(super) claims: RefCell<ClaimTable>,
     pub(super) evictions: Evictions,
     pub(super) removals: Removals,
     pub(super) overwritten: Overwritten,
@@ -95,6 +97,7 @@ impl FileService {
             append_locks: FileLocks::default(),
             registrations: SingleFlight::default(),
             advisory: AdvisoryLocks::new(grace),
+            claims: RefCell::default(),
             evictions: Evictions::default(),
             removals: Removals::default(),
             overwritten: Overwritten::default(),
@@ -110,6 +113,7 @@ impl FileService {
         let is_here = |fid| self.ctx.partition_of(fid, RegionIndex(0)) == partition;
         self.opens.remove_files(is_here);
         self.advisory.begin_grace(partition, is_here, self.ctx.rt.now());
+        self.claims.borrow_mut().begin_grace(partition, is_here, self.ctx.rt.now());
         self.evictions.begin_grace(is_here, self.ctx.shared.tick());
         self.opens.begin_grace(self.ctx.rt.now() + self.grace);
     }
@@ -157,6 +161,7 @@ impl FileService {
                     if peer.role == Role::Client {
                         // The client would take the size for the end of the file.
                         self.check_quarantine(&partition, message.fid.into())?;
+                        self.check_not_fencing(&partition, message.fid.into())?;
                     }
                     let state = self.stat(&partition, &message).await?;
                     if message.before_removal && !state.open {
@@ -177,6 +182,10 @@ impl FileService {
                 }
                 Kind::SetLocks => encode(&self.set_locks(&partition, peer, &decode(body)?).await?),
                 Kind::TestLock => encode(&self.test_lock(&partition, peer, &decode(body)?).await?),
+                Kind::Claim => encode(&self.serve_claim(&partition, peer, &decode(body)?)?),
+                Kind::ClaimWatch => {
+                    encode(&self.serve_claim_watch(&partition, peer, &decode(body)?).await?)
+                }
                 Kind::FileRenamed => {
                     let message: FileRenamed = decode(body)?;
                     if message.has_replaced {
@@ -241,6 +250,7 @@ impl FileService {
                 return Ok(response);
             }
             self.opens.remove(fid, open_id);
+            self.claims.borrow_mut().end_holder(fid, open_id);
             if let Some(record) = self.record(&partition, fid) {
                 self.after_close(&partition, fid, &record);
             }
@@ -331,11 +341,19 @@ impl FileService {
         let is_writer = opens_for_writing(&request);
         let lock = self.locks.lock(fid).await;
         self.prepare_record(partition, fid, &request).await?;
-        let record = self.record(partition, fid).ok_or_else(stale)?;
+        self.check_not_fencing(partition, fid)?;
+        let mut record = self.record(partition, fid).ok_or_else(stale)?;
         let holds_writers = request.is_ahead && self.cacheable(partition, fid).is_cacheable;
         self.register_open(fid, &request, &record, holds_writers)?;
-        let mut handle = self.open_reply(partition, fid, request, &record);
         drop(lock);
+        if let Some(ticket) = self.note_writer(fid, Rights(request.rights)) {
+            Box::pin(self.await_claims(partition, fid, ticket)).await?;
+            self.check_not_fencing(partition, fid)?;
+            record = self.record(partition, fid).ok_or_else(stale)?;
+        }
+        let claim_stamp = self.claim_at_open(partition, &request, &record);
+        let mut handle =
+            FileHandle { claim_stamp, ..self.open_reply(partition, fid, request, &record) };
         if is_writer {
             self.await_holds(fid).await;
         }
@@ -450,7 +468,9 @@ impl FileService {
             self.evictions.note_created_in_grace(fid);
         }
         if request.is_new {
-            self.opens.note_created(fid, self.ctx.rt.now());
+            let now = self.ctx.rt.now();
+            self.opens.note_created(fid, now);
+            self.claims.borrow_mut().note_created(partition.id(), fid, now);
         }
         // Do not wait for the log. Later changes to the file are logged after this one, and if the
         // record is lost, the client opens the file again.
@@ -515,6 +535,7 @@ impl FileService {
                     && self.ctx.is_settled(request.ctime_ns),
             }),
             bfs_handle: Some(request.bfs_handle),
+            claim_stamp: 0,
             start: if rights.allows(Rights::READ) {
                 self.small_file_data(partition, fid, record.size, request.owner)
             } else {
@@ -589,6 +610,7 @@ impl FileService {
         }
         let Some(record) = self.record(partition, fid) else {
             self.opens.remove(fid, request.open_id);
+            self.end_holder_at_close(&capability, request.ends_holder);
             let nothing_left = close && !request.durable_name;
             return if nothing_left { Ok(FileState::default()) } else { Err(stale()) };
         };
@@ -598,6 +620,7 @@ impl FileService {
             if !self.opens.add(fid, request.open_id, open) {
                 return Err(session_ended());
             }
+            self.note_writer(fid, capability.rights);
         }
         self.size_limit(&record).check(request.size)?;
         if request.size > record.size
@@ -615,9 +638,11 @@ impl FileService {
             0 => 0,
             len => Box::pin(self.reserve(partition, fid, len)).await?,
         };
+        self.check_not_fencing(partition, fid)?;
         let record = self.record(partition, fid).ok_or_else(stale)?;
         if close {
             self.opens.remove(fid, request.open_id);
+            self.end_holder_at_close(&capability, request.ends_holder);
             self.after_close(partition, fid, &record);
         }
         Ok(FileState { append_at, ..self.state(fid, &record) })

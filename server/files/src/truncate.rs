@@ -30,6 +30,7 @@ impl FileService {
         let capability = Capability::from(&request.capability);
         check_capability(&self.ctx.shared, &capability, Rights::WRITE, peer)?;
         let fid = capability.fid;
+        let _exclusion = self.exclude_holders(partition, fid, SessionId(request.session)).await?;
         let _lock = self.locks.lock(fid).await;
         if request.size > 0 {
             self.check_quarantine(partition, fid)?;
@@ -106,7 +107,8 @@ impl FileService {
         let Some(process) = record.rare().truncating else { return Ok(()) };
         let Some(last) = record.rare().truncates.last().copied() else { return Ok(()) };
         assert!(self.locks.is_locked(fid), "a truncate needs the file lock");
-        if process != self.ctx.process() {
+        // A fence makes no call on the BFS.
+        if process != self.ctx.process() && !last.is_fence() {
             // The previous owner's call may still hang in its kernel, and would truncate later
             // writes.
             let fenced = self.ctx.is_fenced(process).await;
@@ -122,6 +124,12 @@ impl FileService {
             self.change(partition, fid, resume).await?;
         }
         self.notify_truncate(&record, fid, last.size, false).await?;
+        if last.is_fence() && !Mutant::FenceWithoutSize.is_active() {
+            // A size that a writer reports in the old epoch no longer counts. Read the record
+            // again: a region may have been registered meanwhile.
+            let record = self.record(partition, fid).ok_or_else(stale)?;
+            self.raise_to_fenced_regions(partition, fid, &record).await?;
+        }
         let stamp = match last.session {
             Truncate::RESET => None,
             _ => self.truncate_bfs(&record, last.size).await?,

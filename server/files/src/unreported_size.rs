@@ -39,16 +39,26 @@ impl FileService {
             if record.rare().truncating.is_some() {
                 return Err(Failure::new(Code::Busy, "a truncate of the file is in progress"));
             }
-            let (regions, mut end) = (self.regions_beyond_size(partition, fid, record), 0);
-            let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
-            let add = |counts: ByteCounts| end = counts.end.max(end);
-            self.ctx.call_regions(Kind::RegionStat, fid, regions, name, add).await?;
-            if end > record.size {
-                let raise = self.raise_to_data(fid, record, record.epoch, end).await?;
-                self.resize(record, self.change(partition, fid, raise)).await?;
-            }
-            Ok(())
+            self.raise_to_fenced_regions(partition, fid, record).await
         })
+    }
+
+    /// Like [`Self::raise_to_regions`], also during a fence, which leaves no truncated data.
+    pub(super) async fn raise_to_fenced_regions(
+        &self,
+        partition: &Rc<Partition>,
+        fid: Fid,
+        record: &FileRecord,
+    ) -> Result<(), Failure> {
+        let (regions, mut end) = (self.regions_beyond_size(partition, fid, record), 0);
+        let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
+        let add = |counts: ByteCounts| end = counts.end.max(end);
+        self.ctx.call_regions(Kind::RegionStat, fid, regions, name, add).await?;
+        if end > record.size {
+            let raise = self.raise_to_data(fid, record, record.epoch, end).await?;
+            self.resize(record, self.change(partition, fid, raise)).await?;
+        }
+        Ok(())
     }
 
     /// The regions that may have data beyond the size. A small file normally has none.

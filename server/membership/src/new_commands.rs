@@ -72,10 +72,13 @@ impl Membership {
 
     async fn enable_newest_format(self: &Rc<Self>) -> Result<(), Failure> {
         self.enable_annex().await?;
-        let command = Command::annex(AnnexChange::EnableFormat13(()));
-        if self.shared.map().command_version < command.version {
-            self.check_version(command.version).await?;
-            self.propose_once(&command).await?;
+        // The first does not have to wait for the servers of the last release.
+        for format in [AnnexChange::EnableFormat13(()), AnnexChange::EnableFormat19(())] {
+            let command = Command::annex(format);
+            if self.shared.map().command_version < command.version {
+                self.check_version(command.version).await?;
+                self.propose_once(&command).await?;
+            }
         }
         Ok(())
     }

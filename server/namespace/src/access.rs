@@ -45,6 +45,7 @@ impl FileAccess {
         let close = FileSize {
             capability: (&Capability::server(fid)).into(),
             open_id: handle.open_id,
+            ends_holder: handle.open_id,
             ..FileSize::default()
         };
         self.ctx.call_file::<_, FileState>(Kind::FileClose, fid, &close).await.map(drop)
@@ -87,6 +88,7 @@ pub(super) fn handle_without_rights(fid: Fid, state: &FileState) -> FileHandle {
         start: None,
         size_max: None,
         contents: None,
+        claim_stamp: 0,
     }
 }
 

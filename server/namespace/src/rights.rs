@@ -20,7 +20,7 @@ use bb_proto::{Capability, Code, Failure, Fid, Rights, SessionId};
 use super::access::FileAccess;
 
 /// The rights that a reopen carries over. The client expects a new capability to cover the old one.
-const CARRIED_OVER: Rights = Rights::PIN.with(Rights::DEFERRED_WRITE);
+const CARRIED_OVER: Rights = Rights::PIN.with(Rights::DEFERRED_WRITE).with(Rights::CLAIM);
 
 impl FileAccess {
     /// Returns the rights of a capability that was issued to the caller for this file.
@@ -49,6 +49,16 @@ impl FileAccess {
         had.after_exchange().allows(wanted).then_some((proof, had))
     }
 
+    /// The rights for an open's access mode. A writer may claim once all servers can serve that.
+    pub(super) fn access_for(&self, request: &Request, op: &OpOpen) -> Rights {
+        let access = access_of(op.flags);
+        let claims = request.claims
+            && op.reopen.is_none()
+            && access.allows(Rights::WRITE)
+            && self.ctx.shared.map().has_format_19();
+        if claims { access.with(Rights::CLAIM) } else { access }
+    }
+
     /// Decides the rights for an open that the BFS has permitted. Clears the file's setuid and
     /// setgid bits if the open requires that.
     pub(super) async fn grant(
@@ -60,7 +70,7 @@ impl FileAccess {
         let reopen = self.valid_reopen(request, op);
         let had = reopen.filter(|(of, _)| of.bfs_handle == found.bfs_handle).map(|(_, had)| had);
         let carried_over = Rights(had.unwrap_or_default().0 & CARRIED_OVER.0);
-        let mut rights = access_of(op.flags).with(carried_over);
+        let mut rights = self.access_for(request, op).with(carried_over);
         let writes = rights.allows(Rights::WRITE);
         if !writes && had.is_none() && self.may_pin(request, op, &found.attributes).await? {
             rights = rights.with(Rights::PIN);
@@ -138,7 +148,7 @@ const fn write_clears_bits(caller: &Credentials, file: &Attributes) -> bool {
     caller.uid != 0 && set_id_bits(file.mode) != 0
 }
 
-pub(super) const fn access_of(flags: i32) -> Rights {
+const fn access_of(flags: i32) -> Rights {
     match flags & libc::O_ACCMODE {
         libc::O_RDONLY => Rights::READ,
         libc::O_WRONLY => Rights::WRITE,

@@ -145,6 +145,7 @@ fn files() -> Vec<FileMutation> {
         of(FileChange::Append { len: 1000 }),
         of(FileChange::RaiseSize { epoch: EPOCH, size: 20_000, mtime_ns: 6 }),
         of(begin),
+        of(FileChange::Fence { process: PROCESS }),
         of(FileChange::TruncateResume { process: PROCESS }),
         of(FileChange::TruncateDone { epoch: TruncateEpoch(6), stamp: guard }),
         of(FileChange::SetStamp { stamp: GUARD }),

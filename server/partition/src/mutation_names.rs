@@ -85,6 +85,7 @@ const fn file_change(change: &FileChange) -> &'static str {
         FileChange::Append { .. } => "file append",
         FileChange::AppendUpTo { .. } => "file append up to",
         FileChange::TruncateBegin { .. } => "file truncate begin",
+        FileChange::Fence { .. } => "file fence",
         FileChange::TruncateResume { .. } => "file truncate resume",
         FileChange::TruncateDone { .. } => "file truncate done",
         FileChange::SetStamp { .. } => "file set guard",

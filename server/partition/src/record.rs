@@ -31,7 +31,8 @@ use super::session::{SessionChange, SessionMutation};
 pub const RECORD_HEADER_BYTES: usize = 40;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"BBPR");
-const VERSION: u8 = 10;
+const VERSION: u8 = 11;
+const NAMES_VERSION: u8 = 10;
 const TRANSFERS_VERSION: u8 = 9;
 const QOS_VERSION: u8 = 8;
 const COMMITS_VERSION: u8 = 7;
@@ -123,7 +124,8 @@ pub fn number_record(record: &mut [u8], numbers: RecordNumbers, mutation: &Mutat
                 QOS_VERSION
             }
             Mutation::Transfer(_) => TRANSFERS_VERSION,
-            Mutation::Name(_) => VERSION,
+            Mutation::Name(_) => NAMES_VERSION,
+            Mutation::File(FileMutation { change: FileChange::Fence { .. }, .. }) => VERSION,
             _ => BASE_VERSION,
         },
         table: mutation.table() as u8,

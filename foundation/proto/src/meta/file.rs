@@ -37,6 +37,10 @@ pub struct FileHandle {
     /// The state of the file's contents, if the open requested it.
     #[prost(message, optional, tag = "13")]
     pub contents: Option<ContentsState>,
+    /// If not 0: the open has a claim on the whole file, with this [`super::ClaimReply::stamp`].
+    /// The id of its holder is `open_id`.
+    #[prost(fixed64, tag = "14")]
+    pub claim_stamp: u64,
 }
 
 /// Tells a client whether data that it cached during an earlier open is still valid.
@@ -233,6 +237,9 @@ pub struct FileSize {
     /// Modification time of the application's last write, in ns since 1970; 0 for none.
     #[prost(int64, tag = "7")]
     pub mtime_ns: i64,
+    /// For a close: the id of a holder whose claims end with it, or 0.
+    #[prost(fixed64, tag = "8")]
+    pub ends_holder: u64,
 }
 
 /// State of a file. Tags 24 and 25 belong to [`FileCheckReply`](super::FileCheckReply).

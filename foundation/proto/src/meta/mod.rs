@@ -5,6 +5,7 @@
 
 mod append;
 mod by_handle;
+mod claim;
 mod file;
 mod file_check_reply;
 mod lock;
@@ -20,6 +21,7 @@ use crate::ids::Fid;
 pub use crate::device_status::{DeviceHealth, DeviceStatus};
 pub use append::*;
 pub use by_handle::*;
+pub use claim::*;
 pub use file::*;
 pub use file_check_reply::FileCheckReply;
 pub use lock::*;

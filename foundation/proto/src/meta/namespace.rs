@@ -64,6 +64,9 @@ pub struct Namespace {
     /// The reply to an unlink may describe the directory, in [`NamespaceReply::entry`].
     #[prost(bool, tag = "77")]
     pub with_directory: bool,
+    /// An open for writing asks for [`crate::Rights::CLAIM`].
+    #[prost(bool, tag = "78")]
+    pub claims: bool,
     /// The operation.
     #[prost(
         oneof = "NamespaceOp",

@@ -7,6 +7,7 @@
 use std::rc::Rc;
 
 use bb_partition::file::quarantine;
+use bb_partition::file::record::Truncate;
 use bb_partition::region::UNKNOWN_RANGE;
 use bb_partition::region::mutation::{LostAction, Range, RegionId, RegionMutation};
 use bb_partition::size_limit::SizeLimit;
@@ -22,6 +23,10 @@ use bb_proto::{
 
 use crate::FileContext;
 use crate::service::{FileService, stale};
+
+fn truncate_in_progress() -> Failure {
+    Failure::new(Code::Busy, "a truncate of the file is in progress")
+}
 
 /// A region's view of the end of its file. It is valid under the file's append lock.
 pub(super) struct FileEnd<'a> {
@@ -65,6 +70,12 @@ impl<'a> FileEnd<'a> {
             .ok_or_else(|| Failure::new(Code::Invalid, "the offset is in another partition"))?;
         let start = u64::from(region.0) << file.region_log2;
         let range = start..start.saturating_add(1 << file.region_log2);
+        if file.truncating
+            && data.is_some_and(|(epoch, end)| epoch.0 < file.epoch && end > file.size)
+        {
+            // If the truncate is a fence, it keeps that data.
+            return Err(truncate_in_progress());
+        }
         let data = data.filter(|(epoch, _)| epoch.0 == file.epoch).map_or(0, |(_, end)| end);
         let (id, end) = (RegionId { fid, region }, file.size.max(data));
         let mut found = Self { ctx, partition, tenure, id, range, file, end };
@@ -120,6 +131,14 @@ impl<'a> FileEnd<'a> {
         self.partition.submit_within(self.tenure, ServiceClass::Client, mutation).await
     }
 
+    /// True if the file's latest truncate is a fence, which removes nothing.
+    async fn is_fencing(&self) -> Result<bool, Failure> {
+        let truncates_after = Some(self.file.epoch.saturating_sub(1));
+        let stat = FileStat { fid: self.id.fid.into(), truncates_after, ..FileStat::default() };
+        let truncates: FileState = self.ctx.call_file(Kind::FileStat, self.id.fid, &stat).await?;
+        Ok(truncates.size == Truncate::FENCE_SIZE)
+    }
+
     /// Moves the end off the region's boundary if an append spans that: back to the start of a head
     /// without a tail, or else on to the end of the next region's data.
     async fn decide_boundary(&mut self) -> Result<(), Failure> {
@@ -129,9 +148,9 @@ impl<'a> FileEnd<'a> {
             self.end = start;
             return Ok(());
         }
-        if self.file.truncating {
+        if self.file.truncating && !self.is_fencing().await? {
             // The next region may still report truncated data.
-            return Err(Failure::new(Code::Busy, "a truncate of the file is in progress"));
+            return Err(truncate_in_progress());
         }
         let name = RegionName { fid: self.id.fid.into(), region: self.next_region().0 };
         let next: ByteCounts =

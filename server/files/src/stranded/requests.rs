@@ -233,7 +233,8 @@ fn describe(
     open: bool,
 ) -> StrandedFile {
     let rare = record.rare();
-    let truncating = rare.truncating.and(rare.truncates.last()).map(|truncate| truncate.size);
+    let truncating = rare.truncating.and(rare.truncates.last()).filter(|last| !last.is_fence());
+    let truncating = truncating.map(|truncate| truncate.size);
     // A writer that died may not have reported its size. During a truncate, however, a region may
     // still hold bytes that were cut off.
     let size = if truncating.is_some() { record.size } else { record.size.max(bytes.end) };

@@ -216,7 +216,7 @@ impl InTree<'_> {
             let mut plan =
                 place.view.plan_temporary(caller, &place.node(caller).await?, op.mode)?;
             plan.opening =
-                Some(self.opening(plan.result, crate::rights::access_of(op.flags), None));
+                Some(self.opening(plan.result, self.access.access_for(self.request, op), None));
             Ok(Planned::Steps(plan))
         };
         let mut committed = self.commit(plan).await?;
@@ -251,8 +251,11 @@ impl InTree<'_> {
                 && op.flags & libc::O_ACCMODE != libc::O_RDONLY
                 && !self.access.has_path_rules()
             {
-                plan.opening =
-                    Some(self.opening(plan.result, crate::rights::access_of(op.flags), deferred));
+                plan.opening = Some(self.opening(
+                    plan.result,
+                    self.access.access_for(self.request, op),
+                    deferred,
+                ));
             }
             found.replace((None, Some((slot.partition, slot.stripe.stripe))));
             Ok(Planned::Steps(plan))

@@ -79,6 +79,12 @@ pub enum FileChange {
         /// The process that will call the BFS. See invariant 10 (fencing).
         process: ProcessId,
     },
+    /// The intent of a truncate that removes nothing. Its new epoch stops the commits of holders
+    /// whose claims are then broken. See invariant 27 (claims).
+    Fence {
+        /// The process that begins it.
+        process: ProcessId,
+    },
     /// Transfers the truncate intent to another process after its owner was fenced.
     TruncateResume {
         /// The new process.
@@ -283,6 +289,10 @@ impl Encoded for FileMutation {
                 put_u64(out, sequence.0);
                 process.encode(out);
             }
+            FileChange::Fence { process } => {
+                put_u8(out, 31);
+                process.encode(out);
+            }
             FileChange::TruncateResume { process } => {
                 put_u8(out, 6);
                 process.encode(out);
@@ -432,6 +442,7 @@ impl Encoded for FileMutation {
                 mtime_ns: take_i64(reader)?,
                 digest: take_u32(reader)?,
             },
+            31 => FileChange::Fence { process: ProcessId::decode(reader)? },
             _ => return Err(DecodeError::Field("file change")),
         };
         Ok(Self { fid, change })

@@ -58,6 +58,19 @@ impl Truncate {
     /// The session of a truncate that only resets a file to its size on the BFS, after its dirty
     /// data was discarded, or when it is created in an abandoned partition.
     pub const RESET: SessionId = SessionId(u64::MAX);
+    /// The size of a fence, which is a truncate that removes nothing. No client requests it, so its
+    /// session is [`Self::RESET`].
+    pub const FENCE_SIZE: u64 = u64::MAX;
+
+    pub(super) const fn fence(epoch: TruncateEpoch) -> Self {
+        // A reset has an epoch as its sequence number, which is never 0.
+        Self { epoch, size: Self::FENCE_SIZE, session: Self::RESET, sequence: ClientSequence(0) }
+    }
+
+    /// True for a fence. See [`super::FileChange::Fence`].
+    pub const fn is_fence(&self) -> bool {
+        self.size == Self::FENCE_SIZE
+    }
 }
 
 /// A sync in progress. Several primaries write the file during it, so the BFS stamp is not
@@ -231,6 +244,20 @@ impl FileRecord {
     /// True if the history has a truncate that a client requested.
     pub fn was_truncated(&self) -> bool {
         self.rare().truncates.iter().any(|truncate| truncate.session != Truncate::RESET)
+    }
+
+    /// True while a fence has begun and not completed.
+    pub fn is_fencing(&self) -> bool {
+        let rare = self.rare();
+        rare.truncating.is_some() && rare.truncates.last().is_some_and(Truncate::is_fence)
+    }
+
+    /// True if the file had a fence after `epoch`, or if the history is too short to tell.
+    pub fn may_be_fenced_after(&self, epoch: TruncateEpoch) -> bool {
+        let history = &self.rare().truncates;
+        let is_later = |truncate: &&Truncate| truncate.epoch > epoch;
+        history.iter().filter(is_later).count() >= TRUNCATES_MAX
+            || history.iter().filter(is_later).any(Truncate::is_fence)
     }
 
     /// Adds a truncate to the history. Sizes are never merged: clients discard data beyond the

@@ -276,6 +276,7 @@ fn apply_to(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
             rare.queue.shrink_to_fit();
         }),
         FileChange::TruncateBegin { .. }
+        | FileChange::Fence { .. }
         | FileChange::TruncateResume { .. }
         | FileChange::TruncateDone { .. } => return truncate(record, change),
         FileChange::SyncBegin { .. } | FileChange::SyncEnd { .. } => return sync(record, change),
@@ -330,6 +331,16 @@ fn truncate(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
                 session: *session,
                 sequence: *sequence,
             });
+            record.change_rare(|rare| rare.truncating = Some(*process));
+            FileOutcome::Truncating { epoch, is_retry: false }
+        }
+        FileChange::Fence { process } => {
+            if record.rare().truncating.is_some() {
+                return FileOutcome::Rejected(FileRejection::Truncating);
+            }
+            let epoch = TruncateEpoch(record.epoch.0.saturating_add(1));
+            record.epoch = epoch;
+            record.push_truncate(Truncate::fence(epoch));
             record.change_rare(|rare| rare.truncating = Some(*process));
             FileOutcome::Truncating { epoch, is_retry: false }
         }

@@ -209,6 +209,7 @@ fn changes() -> impl Strategy<Value = FileChange> {
         (0..3_u64).prop_map(|op| FileChange::Dequeue { op: OpId(op) }),
         (0..2000_u64).prop_map(|len| FileChange::AppendUpTo { len, size_max: 3000 }),
         (0..2000_u64, 0..40_u64).prop_map(|(size, sequence)| truncate(size, sequence)),
+        Just(FileChange::Fence { process: PROCESS }),
         Just(FileChange::TruncateResume { process: PROCESS }),
         (0..120_u64).prop_map(|epoch| done(TruncateEpoch(epoch))),
         stamp().prop_map(|stamp| FileChange::SetStamp { stamp }),

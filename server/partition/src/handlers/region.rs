@@ -74,7 +74,8 @@ impl PartitionHost {
             }
         }
         drop(fetch);
-        if !wanted.done {
+        // A fence removes nothing that a sync could write back.
+        if !wanted.done && wanted.size != crate::file::record::Truncate::FENCE_SIZE {
             self.drain_syncs(partition, id, request.header.deadline_ms).await?;
         }
         Ok(Response::body(encode(&Done {})))

@@ -1,0 +1,199 @@
+//! Builds a holder's requests, and applies their replies.
+
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_mutants::Mutant;
+use bb_proto::meta::{
+    CLAIM_RANGES_MAX, CLAIM_WANTS_MAX, ClaimMode, ClaimRange, ClaimReply, ClaimRequest, ClaimWant,
+    FileState, Reclaim, WHOLE_FILE,
+};
+use bb_proto::{RangeSet, TruncateEpoch};
+use bb_runtime::Instant;
+
+use super::holder::{Claims, Holder, Phase, Want, broken_claim};
+use crate::error::Error;
+use crate::file::inode::Inode;
+
+/// A refused want is repeated at this interval, even without news. That keeps its turn.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// The used claims are released after this many grants.
+const BATCH_GRANTS: usize = 512;
+
+/// A request, and the calls that wait for it.
+pub(super) struct Exchange {
+    pub request: ClaimRequest,
+    /// Those with a mode are in the order of the request's wants.
+    wants: Vec<Rc<Want>>,
+}
+
+fn to_wire(ranges: impl Iterator<Item = Range<u64>>) -> Vec<ClaimRange> {
+    ranges.take(CLAIM_RANGES_MAX).map(ClaimRange::from).collect()
+}
+
+impl Claims {
+    /// Returns the ranges to release now, and stops using them.
+    fn take_releases(&mut self, inode: &Inode) -> Vec<ClaimRange> {
+        let is_batch_due = self.grant_count >= BATCH_GRANTS;
+        if self.stamp == 0 || self.recalled.is_empty() && !self.releases_all && !is_batch_due {
+            return Vec::new();
+        }
+        let mut releases = self.recalled.clone();
+        if std::mem::take(&mut self.releases_all) {
+            releases.insert(WHOLE_FILE);
+        } else if is_batch_due {
+            self.grant_count = 0;
+            releases.extend(self.used.iter());
+        }
+        releases.subtract(&self.protected(inode));
+        let releases = to_wire(releases.iter());
+        for range in releases.iter().map(ClaimRange::bytes) {
+            self.withdraw(&range);
+            self.recalled.remove(&range);
+            self.append_from.take_if(|from| *from < range.end);
+        }
+        releases
+    }
+
+    fn reclaim(&mut self, inode: &Inode) -> Reclaim {
+        let mut ranges: RangeSet = self.protected(inode);
+        ranges.extend(self.usable.iter());
+        Reclaim { epoch: self.confirmed_epoch.0, ranges: to_wire(ranges.iter()) }
+    }
+
+    /// The next request, if one is due.
+    pub fn next_exchange(&mut self, inode: &Inode, now: Instant) -> Option<Exchange> {
+        let releases = self.take_releases(inode);
+        // A reclaim goes alone, because its reply may show that earlier data must be discarded.
+        let is_active = self.phase == Phase::Active && !self.must_reclaim;
+        let wants = self.wants.iter().filter(|want| is_active || want.mode.is_none());
+        let wants: Vec<_> = wants.take(CLAIM_WANTS_MAX).cloned().collect();
+        let ahead = if is_active { std::mem::take(&mut self.ahead) } else { Vec::new() };
+        let is_due = std::mem::take(&mut self.is_due)
+            || self.asked_at.is_none_or(|at| now.since(at) >= REPEAT_INTERVAL);
+        let asks = is_due && (self.must_reclaim || !wants.is_empty());
+        if !asks && releases.is_empty() && ahead.is_empty() {
+            return None;
+        }
+        self.asked_at = Some(now);
+        let to_want = |want: &Rc<Want>| {
+            let range = want.range.clone().into();
+            Some(ClaimWant { mode: want.mode?.into(), range, ticket: want.ticket.get() })
+        };
+        let request = ClaimRequest {
+            stamp: self.stamp,
+            releases,
+            wants: wants.iter().filter_map(to_want).collect(),
+            ahead: to_wire(ahead.into_iter()),
+            reclaim: self.must_reclaim.then(|| self.reclaim(inode)),
+            ..ClaimRequest::default()
+        };
+        Some(Exchange { request, wants })
+    }
+
+    /// Applies the recalls of a reply. Those of an earlier reply apply to its grants too.
+    pub fn apply_recalls(&mut self, recalls: &[ClaimRange], inode: &Inode) {
+        let earlier: Vec<_> = self.recalled.iter().collect();
+        earlier.iter().for_each(|range| self.withdraw(range));
+        for range in recalls.iter().map(ClaimRange::bytes).filter(|range| !range.is_empty()) {
+            self.recall(range, inode);
+        }
+    }
+
+    /// Forgets the claims that a former primary has granted.
+    fn start_afresh(&mut self) {
+        self.is_due |= std::mem::take(&mut self.must_reclaim);
+        self.withdraw(&WHOLE_FILE);
+        self.append_from = None;
+        self.recalled = RangeSet::default();
+    }
+}
+
+impl Exchange {
+    /// Applies the reply to the attempt that was sent at `sent_at`. Returns true if a want was
+    /// refused.
+    pub fn apply(
+        self,
+        reply: &ClaimReply,
+        holder: &Rc<Holder>,
+        inode: &Inode,
+        sent_at: Instant,
+    ) -> bool {
+        let mut claims = holder.claims.borrow_mut();
+        // A watch may have found meanwhile that the stamp is no longer known.
+        if claims.phase == Phase::Ended || claims.stamp != self.request.stamp {
+            return false;
+        }
+        if reply.stamp == 0 {
+            claims.lose_stamp();
+            return false;
+        }
+        if self.request.stamp == 0 {
+            claims.start_afresh();
+        }
+        let has_write = claims.holds.iter().any(|hold| hold.end != u64::MAX);
+        if reply.is_broken && (has_write || !inode.is_flushed()) {
+            claims.phase = Phase::Broken;
+            inode.fail(broken_claim());
+        }
+        if let Some(known) = reply.size {
+            let state = FileState { epoch: known.epoch, size: known.size, ..FileState::default() };
+            inode.apply_state(&state, sent_at, holder.rt.now());
+            inode.size_requested_at.set(sent_at);
+        }
+        let has_gained = !reply.granted.is_empty() || reply.tickets.contains(&0);
+        if has_gained && !Mutant::KeepMapAtGrant.is_active() {
+            inode.maps.borrow_mut().invalidate();
+        }
+        reply.granted.iter().for_each(|range| claims.add_exclusive(range.bytes()));
+        claims.read = reply.read.map(|range| range.bytes()).or(claims.read.take());
+        claims.append_from = reply.append_from.or(claims.append_from);
+        claims.is_strict = reply.is_strict;
+        claims.stamp = reply.stamp;
+        let is_refused = self.answer(reply, holder, &mut claims);
+        claims.apply_recalls(&reply.recalled, inode);
+        claims.renew(sent_at, TruncateEpoch(reply.epoch));
+        claims.used_at = claims.used_at.max(sent_at);
+        is_refused
+    }
+
+    fn answer(&self, reply: &ClaimReply, holder: &Rc<Holder>, claims: &mut Claims) -> bool {
+        let mut tickets = reply.tickets.iter().copied();
+        let mut is_refused = false;
+        for want in &self.wants {
+            let ticket = want.mode.map_or(0, |_| tickets.next().unwrap_or(u64::MAX));
+            want.ticket.set(ticket);
+            is_refused |= ticket != 0;
+            // A close that has begun meanwhile ends the claims.
+            let may_use = want.mode.is_none() || claims.phase == Phase::Active;
+            let position = claims.wants.iter().position(|other| Rc::ptr_eq(other, want));
+            let Some(position) = position.filter(|_| ticket == 0 && may_use) else { continue };
+            claims.wants.remove(position);
+            let range = match want.mode {
+                Some(ClaimMode::Write) => Some(want.range.clone()),
+                Some(ClaimMode::Append) => claims.append_from.map(|from| from..u64::MAX),
+                _ => None,
+            };
+            want.outcome.replace(Some(Ok(range.map(|range| holder.hold(claims, range)))));
+        }
+        holder.answered.notify_all();
+        is_refused
+    }
+
+    /// Keeps the releases of a request that got no reply for the next one.
+    pub fn abandon(&self, holder: &Holder) {
+        let mut claims = holder.claims.borrow_mut();
+        claims.recalled.extend(self.request.releases.iter().map(ClaimRange::bytes));
+        claims.is_due = true;
+    }
+
+    /// Fails the calls that wait for this request.
+    pub fn fail(&self, holder: &Holder, error: &Error) {
+        let is_failed = |want: &mut Rc<Want>| self.wants.iter().any(|own| Rc::ptr_eq(own, want));
+        for want in holder.claims.borrow_mut().wants.extract_if(.., is_failed) {
+            want.outcome.replace(Some(Err(error.clone())));
+        }
+        holder.answered.notify_all();
+    }
+}

@@ -1,0 +1,128 @@
+//! The claim that an open brings, and the claims that a close or an exit ends. Neither costs a
+//! request of its own.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_proto::Capability;
+use bb_proto::meta::{FileHandle, WHOLE_FILE};
+use bb_runtime::Instant;
+use futures_util::future::join_all;
+
+use super::holder::{Holder, Phase};
+use crate::client::Inner;
+use crate::file::inode::{Inode, InodeOpen};
+
+/// How long an exiting program waits for the release of its claims.
+const EXIT_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// The effect of one close on the file's claims.
+pub(crate) struct Closing {
+    /// The holder that ends with the close.
+    holder: Option<Rc<Holder>>,
+    /// False if a commit must not close the open, because it would end the wrong holder.
+    pub may_close_by_commit: bool,
+}
+
+impl Closing {
+    /// Stops the use of the claims if no other open needs them. The open is marked as closing.
+    pub fn begin(inode: &Inode, opened: &InodeOpen) -> Self {
+        let Some(holder) = inode.holder.borrow().clone() else {
+            return Self { holder: None, may_close_by_commit: true };
+        };
+        let is_named = holder.id == opened.open_id.get();
+        let mut claims = holder.claims.borrow_mut();
+        let ends = claims.phase == Phase::Active
+            && opened.claims()
+            && !inode.opens.borrow().iter().any(|open| open.claims() && !open.closing.get());
+        if !ends {
+            return Self { holder: None, may_close_by_commit: !is_named };
+        }
+        claims.phase = Phase::Closing;
+        drop(claims);
+        // The claims must not end before the size is known.
+        let carries_size = inode.unacked_end.get() <= inode.dirty_end();
+        Self { holder: Some(holder), may_close_by_commit: is_named && carries_size }
+    }
+
+    /// The id of the holder that the request should end, or 0.
+    pub fn holder_id(&self) -> u64 {
+        self.holder.as_ref().map_or(0, |holder| holder.id)
+    }
+
+    /// Completes the close. If it has failed, the holder ends when its data has an outcome.
+    pub fn finish(self, inner: &Rc<Inner>, inode: &Rc<Inode>, has_ended: bool) {
+        let Some(holder) = self.holder.filter(|holder| holder.phase() != Phase::Ended) else {
+            return;
+        };
+        if has_ended {
+            return inner.end_closed_holder(inode, &holder);
+        }
+        let mut claims = holder.claims.borrow_mut();
+        if claims.phase == Phase::Closing {
+            claims.phase = Phase::Draining;
+        }
+        drop(claims);
+        inner.serve_holder(inode, &holder);
+    }
+}
+
+impl Inner {
+    fn end_closed_holder(self: &Rc<Self>, inode: &Inode, holder: &Rc<Holder>) {
+        holder.end(inode);
+        if holder.claims.borrow().asked_at.is_some() {
+            // One of its requests may have arrived after the close.
+            self.rt().spawn(self.send_last(holder.id, holder.capability));
+        }
+    }
+
+    /// Takes the claim that the reply to an open has brought, if any.
+    pub fn accept_claim(self: &Rc<Self>, inode: &Rc<Inode>, handle: &FileHandle, sent_at: Instant) {
+        if handle.claim_stamp == 0 {
+            return;
+        }
+        let capability = Capability::from(&handle.capability);
+        let present = inode.holder.borrow().clone();
+        if let Some(present) = present {
+            let claims = present.claims.borrow();
+            // The file had no holder, so the close of one within its term has been served.
+            let is_closed = claims.phase == Phase::Closing && self.rt().now() < claims.valid_until;
+            drop(claims);
+            if !is_closed {
+                self.rt().spawn(self.send_last(handle.open_id, capability));
+                return;
+            }
+            self.end_closed_holder(inode, &present);
+        }
+        let holder = Holder::new(handle.open_id, self.rt(), capability);
+        let mut claims = holder.claims.borrow_mut();
+        claims.stamp = handle.claim_stamp;
+        claims.add_exclusive(WHOLE_FILE);
+        claims.renew(sent_at, bb_proto::TruncateEpoch(0));
+        drop(claims);
+        // This makes the present epoch count as confirmed, if the term has not ended.
+        holder.standing(inode.epoch.get());
+        inode.holder.replace(Some(holder));
+        self.serve_holder_later(inode);
+    }
+
+    /// Releases the claims of all files whose data is committed, for a program that exits or calls
+    /// exec. The next writer would otherwise wait until they can be broken.
+    pub async fn release_claims(self: &Rc<Self>) {
+        let has_holder = |inode: &&Rc<Inode>| inode.holder.borrow().is_some();
+        let inodes: Vec<_> = self.inodes.borrow().values().filter(has_holder).cloned().collect();
+        if inodes.is_empty() {
+            return;
+        }
+        let release = async |inode: Rc<Inode>| {
+            // The claims stay if this fails.
+            let _ = self.send_sealed(&inode, inode.unacked_end.get()).await;
+            let holder = inode.holder.borrow().clone();
+            if let Some(holder) = holder.filter(|it| it.claims.borrow().is_unneeded(&inode)) {
+                holder.end(&inode);
+                self.send_last(holder.id, holder.capability).await;
+            }
+        };
+        let _ = self.rt().timeout(EXIT_WAIT_MAX, join_all(inodes.into_iter().map(release))).await;
+    }
+}

@@ -1,0 +1,234 @@
+//! Claims on byte ranges, which make all writable opens of a file behave as on a local file system.
+//! See invariant 27 (claims) and decision 74.
+//!
+//! A coherent open buffers a write only under an exclusive claim, and uses its caches only under an
+//! exclusive or a shared one. For any other read, the file's primary first recalls the writes of
+//! other clients.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `holder` | the claims on one file, and the calls that use them |
+//! | `exchange` | the requests for claims, and their replies |
+//! | `tasks` | sending those, renewals, and the commits that recalls need |
+//! | `lifetime` | the claims that an open brings, and those that a close or an exit ends |
+//! | `series` | predicting the next writes |
+//! | `witness` | telling a dead holder from a suspended job |
+
+mod exchange;
+mod holder;
+mod lifetime;
+mod series;
+mod tasks;
+mod witness;
+
+use std::cell::{Cell, RefCell};
+use std::ops::Range;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use bb_proto::Rights;
+use bb_proto::meta::{ClaimMode, WHOLE_FILE};
+use bb_runtime::Instant;
+
+pub(crate) use self::holder::{Hold, Holder, Standing, broken_claim};
+use self::holder::{Phase, Want};
+pub(crate) use self::lifetime::Closing;
+pub(crate) use self::series::Series;
+use self::witness::Witness;
+use crate::client::{Client, Inner};
+use crate::error::Result;
+use crate::file::File;
+use crate::file::inode::{Inode, InodeOpen};
+use crate::waiting::Cause;
+
+/// The interval at which a waiting call reports its wait.
+const NOTICE_INTERVAL: Duration = Duration::from_secs(1);
+/// A byte beyond every size. A check of it confirms the size.
+const BEYOND_THE_END: Range<u64> = u64::MAX - 1..u64::MAX;
+
+/// The state that all holders of a client share.
+#[derive(Default)]
+pub(crate) struct Holders {
+    /// True if new writable opens are coherent.
+    pub is_enabled: Cell<bool>,
+    sequence: Cell<u64>,
+    witness: Cell<Witness>,
+    waiting_watches: Cell<u32>,
+    /// The files whose open has brought a claim, with its time, until their holders have tasks.
+    unserved: RefCell<Vec<(Weak<Inode>, Instant)>>,
+}
+
+impl Holders {
+    fn next_sequence(&self) -> u64 {
+        self.sequence.update(|sequence| sequence + 1);
+        self.sequence.get()
+    }
+}
+
+impl Client {
+    /// Chooses whether all later writable opens of this client and its clones are coherent. A read
+    /// through such an open sees every write that has returned through another, on any client. The
+    /// later of two writes wins, and the size counts both.
+    ///
+    /// Until all servers support that, the opens are [strict](File::make_strict) instead.
+    pub fn set_coherent(&self, is_coherent: bool) {
+        self.inner.holders.is_enabled.set(is_coherent);
+    }
+}
+
+impl InodeOpen {
+    /// True if the open is coherent.
+    pub fn claims(&self) -> bool {
+        self.capability.get().rights.allows(Rights::CLAIM)
+            && self.flags & libc::O_ACCMODE != libc::O_RDONLY
+    }
+}
+
+/// Takes a want from its holder when the call returns or is dropped.
+struct Waiting<'a> {
+    holder: &'a Holder,
+    want: Rc<Want>,
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.holder.claims.borrow_mut().wants.retain(|want| !Rc::ptr_eq(want, &self.want));
+    }
+}
+
+impl Inner {
+    /// Waits until the primary has granted a want. Returns `None` if the holder ends first.
+    async fn await_want(
+        self: &Rc<Self>,
+        (inode, holder): (&Rc<Inode>, &Rc<Holder>),
+        (mode, range): (Option<ClaimMode>, Range<u64>),
+        deadline: Instant,
+    ) -> Option<Result<Option<Hold>>> {
+        let want = Rc::new(Want { mode, range, ticket: Cell::new(0), outcome: RefCell::default() });
+        {
+            let mut claims = holder.claims.borrow_mut();
+            claims.wants.push(want.clone());
+            claims.is_due = true;
+        }
+        let waiting = Waiting { holder, want };
+        self.serve_holder(inode, holder);
+        loop {
+            let outcome = waiting.want.outcome.take();
+            if outcome.is_some() || holder.phase() == Phase::Ended {
+                return outcome;
+            }
+            if self.rt().now() >= deadline {
+                return Some(Err(self.rpc.timed_out()));
+            }
+            if waiting.want.ticket.get() != 0 {
+                let cause = Cause::Repeating("another writer of the file has yet to commit");
+                self.rpc.waiting(self.rpc.wait_until(deadline), cause);
+            }
+            // The next iteration reports a timeout.
+            let _ = self.rt().timeout(NOTICE_INTERVAL, holder.answered.notified()).await;
+        }
+    }
+
+    /// Asks the primary whether a holder's claims are unbroken. Its standing then tells.
+    pub async fn confirm_claims(
+        self: &Rc<Self>,
+        inode: &Rc<Inode>,
+        holder: &Rc<Holder>,
+        deadline: Instant,
+    ) -> Result<()> {
+        let confirmed = self.await_want((inode, holder), (None, WHOLE_FILE), deadline).await;
+        confirmed.transpose().map(drop)
+    }
+}
+
+impl File {
+    /// True if this open is [coherent](Client::set_coherent).
+    pub fn is_coherent(&self) -> bool {
+        self.current().opened.claims()
+    }
+
+    /// The file's holder, which this call starts if there is none.
+    fn holder(&self) -> Rc<Holder> {
+        let start = || {
+            let rt = self.client.inner.rt();
+            // The commit that closes an open also ends the holder with its id.
+            let id =
+                if self.opened.closing.get() { rt.random_u64() } else { self.opened.open_id.get() };
+            Holder::new(id, rt, self.opened.capability.get())
+        };
+        self.inode.holder.borrow_mut().get_or_insert_with(start).clone()
+    }
+
+    async fn ask(&self, mode: ClaimMode, range: &Range<u64>) -> Result<Option<Hold>> {
+        let inner = &self.client.inner;
+        let deadline = inner.rpc.deadline();
+        loop {
+            let (holder, want) = (self.holder(), (Some(mode), range.clone()));
+            if let Some(outcome) = inner.await_want((&self.inode, &holder), want, deadline).await {
+                return outcome;
+            }
+        }
+    }
+
+    /// Claims the bytes of a write, which may be buffered while the result lives.
+    pub(crate) async fn claim_write(&self, range: Range<u64>) -> Result<Option<Hold>> {
+        if !self.opened.claims() {
+            return Ok(None);
+        }
+        let holder = self.holder();
+        let hold = holder.try_write(&range);
+        if hold.is_none() || !holder.claims.borrow().is_whole {
+            self.predict(&holder, &range, hold.is_some());
+        }
+        if hold.is_some() { Ok(hold) } else { Box::pin(self.ask(ClaimMode::Write, &range)).await }
+    }
+
+    fn predict(&self, holder: &Rc<Holder>, write: &Range<u64>, was_claimed: bool) {
+        let mut series = self.series.borrow_mut();
+        let series = series.get_or_insert_default();
+        if !was_claimed {
+            series.note_miss();
+        }
+        let ahead = series.observe(write);
+        if !ahead.is_empty() {
+            holder.claims.borrow_mut().ahead.extend(ahead);
+            self.client.inner.serve_holder(&self.inode, holder);
+        }
+    }
+
+    /// Claims the end of the file for an append.
+    pub(crate) async fn claim_append(&self) -> Result<Option<Hold>> {
+        if !self.opened.claims() {
+            return Ok(None);
+        }
+        let hold = self.holder().try_append(self.inode.size());
+        if hold.is_some() { Ok(hold) } else { self.ask(ClaimMode::Append, &BEYOND_THE_END).await }
+    }
+
+    /// True if a read of `range` must first [await the writers](Self::await_writers).
+    pub(crate) fn may_miss_writes(&self, range: &Range<u64>) -> bool {
+        let is_claimed = |holder: &Rc<Holder>| holder.may_read(range, self.inode.size());
+        self.opened.claims()
+            && !range.is_empty()
+            && !self.inode.holder.borrow().as_ref().is_some_and(is_claimed)
+    }
+
+    /// Waits until other clients have committed their writes to `range`, and drops the cached
+    /// state that would hide them. It may claim the bytes around for later reads.
+    pub(crate) async fn await_writers(&self, range: &Range<u64>) -> Result<()> {
+        self.ask(ClaimMode::Read, range).await.map(drop)
+    }
+
+    /// Like [`Self::await_writers`], for a call that no reads follow.
+    pub(crate) async fn check_writers(&self, range: Range<u64>) -> Result<()> {
+        if self.may_miss_writes(&range) {
+            Box::pin(self.ask(ClaimMode::Check, &range)).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the size in the file's record counts the writes of other clients.
+    pub(crate) async fn check_size(&self) -> Result<()> {
+        self.check_writers(BEYOND_THE_END).await
+    }
+}

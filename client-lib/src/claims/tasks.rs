@@ -1,0 +1,288 @@
+//! The tasks of a holder. They never wait for the program, which may be waiting for the holder
+//! that has recalled them.
+
+use std::cell::Cell;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use bb_proto::meta::{self, ClaimReply, ClaimRequest, ClaimWatch};
+use bb_proto::{Capability, Kind, TruncateEpoch};
+use bb_runtime::Rt;
+use futures_util::future::{Either, select};
+
+use super::exchange::Exchange;
+use super::holder::{Holder, Phase};
+use crate::client::Inner;
+use crate::connection::rpc::Request;
+use crate::error::Result;
+use crate::file::inode::Inode;
+
+/// A holder whose data is committed ends after this long without a call.
+const IDLE_TIME: Duration = Duration::from_secs(1);
+/// The interval at which a holder checks its timeouts.
+const TICK: Duration = Duration::from_millis(125);
+/// The pause before a step that has failed or made no progress is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How long the primary keeps a watch. After a second, the client would poll the cluster map.
+const WATCH_TIME: Duration = Duration::from_millis(750);
+/// A lost watch is repeated well before the holder counts as silent.
+const WATCH_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// The most watches that wait at servers. Further holders ask at intervals.
+const WAITING_WATCHES_MAX: u32 = 256;
+/// A file that is closed within this time of its open costs no task and no request. A second
+/// writer waits for up to twice as long.
+const OPEN_DELAY: Duration = Duration::from_millis(5);
+/// A close normally ends its claims within this time.
+const CLOSE_DELAY: Duration = Duration::from_millis(500);
+
+impl Inner {
+    /// Starts a holder's tasks, unless they are running.
+    pub(super) fn serve_holder(self: &Rc<Self>, inode: &Rc<Inode>, holder: &Rc<Holder>) {
+        if std::mem::replace(&mut holder.claims.borrow_mut().is_served, true) {
+            return holder.changed.notify_all();
+        }
+        self.rt().spawn(send_requests(Rc::downgrade(self), inode.clone(), holder.clone()));
+        self.rt().spawn(watch(Rc::downgrade(self), inode.clone(), holder.clone()));
+    }
+
+    /// Starts the tasks of a holder that an open has made, unless the file is closed first.
+    pub(super) fn serve_holder_later(self: &Rc<Self>, inode: &Rc<Inode>) {
+        let mut unserved = self.holders.unserved.borrow_mut();
+        if unserved.is_empty() {
+            self.rt().spawn(serve_opens(Rc::downgrade(self), self.rt().clone()));
+        }
+        unserved.push((Rc::downgrade(inode), self.rt().cached_now()));
+    }
+
+    /// Tells the primary that a holder has ended. Its id may be in use again before that arrives,
+    /// so all attempts have the sequence number of now.
+    pub(super) fn send_last(
+        self: &Rc<Self>,
+        id: u64,
+        capability: Capability,
+    ) -> impl Future<Output = ()> + use<> {
+        let request = ClaimRequest {
+            capability: (&capability).into(),
+            holder: id,
+            sequence: self.holders.next_sequence(),
+            is_last: true,
+            ..ClaimRequest::default()
+        };
+        let request = Request::new(Kind::Claim, meta::encode(&request));
+        let (rpc, partition) = (self.rpc.clone(), self.record_partition(capability.fid));
+        async move {
+            // The next writer that needs the claims then has them broken.
+            if let Err(error) = rpc.call(partition, &request).await {
+                tracing::debug!(fid = %capability.fid, %error, "failed to release the claims");
+            }
+        }
+    }
+
+    async fn exchange(self: &Rc<Self>, inode: &Rc<Inode>, holder: &Rc<Holder>, mut step: Exchange) {
+        let capability = capability_for(inode, holder);
+        step.request.capability = (&capability).into();
+        step.request.holder = holder.id;
+        let sent_at = Cell::new(self.rt().now());
+        let build = |_is_retry| {
+            sent_at.set(self.rt().now());
+            let break_after = self.holders.witness.get().break_after(sent_at.get());
+            step.request.sequence = self.holders.next_sequence();
+            step.request.break_after_ms =
+                break_after.map(|after| u64::try_from(after.as_millis()).unwrap_or(u64::MAX));
+            Request::new(Kind::Claim, meta::encode(&step.request))
+        };
+        let partition = self.record_partition(inode.fid);
+        let reply = holder.unless_ended(self.rpc.call_with(partition, build)).await;
+        match reply.map(|reply| decode(&reply?.body)) {
+            Some(Ok(reply)) => {
+                if step.apply(&reply, holder, inode, sent_at.get()) {
+                    let mut witness = self.holders.witness.get();
+                    witness.note_refusal(self.rt().now());
+                    self.holders.witness.set(witness);
+                }
+                // The watch may be waiting for a stamp.
+                holder.changed.notify_all();
+            }
+            Some(Err(error)) => {
+                step.abandon(holder);
+                if !self.renew_capability(&error, inode, capability.session).await {
+                    step.fail(holder, &error);
+                }
+                self.rt().sleep(RETRY_PAUSE).await;
+            }
+            None => {}
+        }
+    }
+
+    /// Starts to commit the data that a recall waits for, once its writes have returned.
+    fn write_back_recalled(self: &Rc<Self>, inode: &Rc<Inode>, holder: &Rc<Holder>) {
+        let mut claims = holder.claims.borrow_mut();
+        if claims.recalled.is_empty()
+            || claims.is_writing_back
+            || claims.holds.iter().any(|hold| claims.recalled.overlaps(hold))
+        {
+            return;
+        }
+        claims.is_writing_back = true;
+        let (inner, inode, holder) = (self.clone(), inode.clone(), holder.clone());
+        self.rt().spawn(async move {
+            let before = (inode.is_flushed(), inode.unacked_end.get());
+            inner.seal(&inode);
+            let sent = inner.send_sealed(&inode, inode.unacked_end.get()).await;
+            // Its fsync or close reports the error. Until then, the claims protect what is left.
+            if sent.is_err() || before == (true, inode.unacked_end.get()) {
+                inner.rt().sleep(RETRY_PAUSE).await;
+            }
+            let mut claims = holder.claims.borrow_mut();
+            claims.is_writing_back = false;
+            claims.releases_all = true;
+            holder.changed.notify_all();
+        });
+    }
+
+    /// Sends one watch, and applies its reply.
+    async fn watch_once(&self, inode: &Inode, holder: &Holder, wait: Duration) -> Result<()> {
+        let stamp = holder.claims.borrow().stamp;
+        let watch = ClaimWatch {
+            capability: (&capability_for(inode, holder)).into(),
+            holder: holder.id,
+            stamp,
+            wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
+        };
+        let request = Request::new(Kind::ClaimWatch, meta::encode(&watch));
+        let sent_at = self.rt().now();
+        let call = self.rpc.call(self.record_partition(inode.fid), &request);
+        let reply = self.rt().timeout(WATCH_TIMEOUT, call).await;
+        let reply = decode(&reply.map_err(|_| self.rpc.timed_out())??.body)?;
+        if reply.stamp == 0 && holder.phase() == Phase::Closing {
+            // The close has probably ended the claims, and its reply is on its way.
+            self.rt().sleep(RETRY_PAUSE).await;
+        }
+        let mut claims = holder.claims.borrow_mut();
+        if claims.stamp != stamp {
+            return Ok(());
+        }
+        if reply.stamp == 0 {
+            claims.lose_stamp();
+        } else {
+            claims.apply_recalls(&reply.recalled, inode);
+            claims.renew(sent_at, TruncateEpoch(reply.epoch));
+            claims.is_due |= !claims.wants.is_empty();
+        }
+        holder.changed.notify_all();
+        Ok(())
+    }
+}
+
+fn decode(body: &[u8]) -> Result<ClaimReply> {
+    Ok(meta::decode(body)?)
+}
+
+/// The capability of a current open, which names the current session.
+fn capability_for(inode: &Inode, holder: &Holder) -> Capability {
+    let opens = inode.opens.borrow();
+    opens.iter().find(|open| open.claims()).map_or(holder.capability, |open| open.capability.get())
+}
+
+impl Holder {
+    /// Runs `work` until the holder ends. A retry after that could revive it at the primary.
+    async fn unless_ended<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let ended = async {
+            while self.phase() != Phase::Ended {
+                self.answered.notified().await;
+            }
+        };
+        let (work, ended) = (std::pin::pin!(work), std::pin::pin!(ended));
+        match select(ended, work).await {
+            Either::Left(_) => None,
+            Either::Right((output, _)) => Some(output),
+        }
+    }
+}
+
+/// Sends a holder's requests, one at a time, and ends the holder when it is idle.
+async fn send_requests(client: Weak<Inner>, inode: Rc<Inode>, holder: Rc<Holder>) {
+    while let Some(inner) = client.upgrade().filter(|_| holder.phase() != Phase::Ended) {
+        let changed = holder.changed.notified();
+        if holder.phase() == Phase::Broken {
+            // A sealed group fails at its commit.
+            inner.seal(&inode);
+        }
+        let now = inner.rt().now();
+        let is_idle = {
+            let claims = holder.claims.borrow();
+            let may_end = match claims.phase {
+                Phase::Active => now.since(claims.used_at) >= IDLE_TIME,
+                Phase::Draining | Phase::Broken => true,
+                Phase::Closing | Phase::Ended => false,
+            };
+            may_end && claims.is_unneeded(&inode)
+        };
+        if is_idle {
+            holder.end(&inode);
+            inner.rt().spawn(inner.send_last(holder.id, holder.capability));
+            return;
+        }
+        let exchange = holder.claims.borrow_mut().next_exchange(&inode, now);
+        inner.write_back_recalled(&inode, &holder);
+        match exchange {
+            Some(exchange) => Box::pin(inner.exchange(&inode, &holder, exchange)).await,
+            None => {
+                drop(inner);
+                // The next iteration checks the timeouts.
+                let _ = holder.rt.timeout(TICK, changed).await;
+            }
+        }
+    }
+}
+
+/// Renews a holder's claims, and receives its recalls.
+async fn watch(client: Weak<Inner>, inode: Rc<Inode>, holder: Rc<Holder>) {
+    while holder.phase() != Phase::Ended {
+        if holder.claims.borrow().stamp == 0 {
+            let _ = holder.rt.timeout(WATCH_TIME, holder.changed.notified()).await;
+            if client.strong_count() == 0 {
+                return;
+            }
+            continue;
+        }
+        let Some(inner) = client.upgrade() else { return };
+        let waiting = &inner.holders.waiting_watches;
+        let may_wait = waiting.get() < WAITING_WATCHES_MAX;
+        waiting.set(waiting.get() + u32::from(may_wait));
+        let wait = if may_wait { WATCH_TIME } else { Duration::ZERO };
+        let watched = holder.unless_ended(inner.watch_once(&inode, &holder, wait)).await;
+        waiting.set(waiting.get() - u32::from(may_wait));
+        drop(inner);
+        match watched {
+            Some(Err(error)) => {
+                tracing::debug!(fid = %inode.fid, %error, "failed to renew the claims; will retry");
+                holder.rt.sleep(RETRY_PAUSE).await;
+            }
+            Some(Ok(())) if !may_wait => holder.rt.sleep(WATCH_TIME).await,
+            _ => {}
+        }
+    }
+}
+
+/// Starts the tasks of the holders that have outlived their delay.
+async fn serve_opens(client: Weak<Inner>, rt: Rt) {
+    loop {
+        rt.sleep(OPEN_DELAY).await;
+        let Some(inner) = client.upgrade() else { return };
+        let mut unserved = inner.holders.unserved.borrow_mut();
+        unserved.retain(|(inode, opened_at)| {
+            let Some(inode) = inode.upgrade() else { return false };
+            let Some(holder) = inode.holder.borrow().clone() else { return false };
+            let delay = if holder.phase() == Phase::Closing { CLOSE_DELAY } else { OPEN_DELAY };
+            let is_due = rt.cached_now().since(*opened_at) >= delay;
+            if is_due {
+                inner.serve_holder(&inode, &holder);
+            }
+            !is_due
+        });
+        if unserved.is_empty() {
+            return;
+        }
+    }
+}

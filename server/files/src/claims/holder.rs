@@ -1,0 +1,70 @@
+//! The primary's record of one holder.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use bb_proto::meta::{CLAIM_RANGES_MAX, ClaimRange, WHOLE_FILE};
+use bb_proto::{RangeSet, SessionId};
+use bb_runtime::Instant;
+use bb_runtime::sync::Notify;
+
+use super::HolderId;
+
+/// One client's use of one file. It outlives the client's session, because a job that is suspended
+/// as a whole must find its claims again.
+pub(super) struct Holder {
+    /// The session of its latest request.
+    pub session: SessionId,
+    pub stamp: u64,
+    /// The sequence number of its latest request.
+    pub sequence: u64,
+    /// When its claims were last renewed.
+    pub seen_at: Instant,
+    /// The bytes that it has been asked for, and has not released.
+    pub recalled: RangeSet,
+    /// The holders that wait for this one.
+    pub waiters: BTreeSet<HolderId>,
+    /// True if its latest request was refused in part.
+    pub is_waiting: bool,
+    /// True if its next watch should return at once.
+    pub has_news: bool,
+    /// Ends the wait of its watch.
+    pub news: Notify,
+}
+
+impl Holder {
+    pub fn new(session: SessionId, stamp: u64, now: Instant) -> Self {
+        Self {
+            session,
+            stamp,
+            sequence: 0,
+            seen_at: now,
+            recalled: RangeSet::default(),
+            waiters: BTreeSet::new(),
+            is_waiting: false,
+            has_news: false,
+            news: Notify::new(),
+        }
+    }
+
+    pub fn wake(&mut self) {
+        self.has_news = true;
+        self.news.notify_all();
+    }
+
+    /// Asks the holder to release `range`.
+    pub fn recall(&mut self, range: &Range<u64>) {
+        if !self.recalled.contains(range) {
+            self.recalled.insert(range.clone());
+            self.wake();
+        }
+    }
+
+    /// The recalls for a reply. The list is complete, because the holder learns from it that its
+    /// claim for reads has expired.
+    pub fn recalls(&self) -> Vec<ClaimRange> {
+        let recalls: Vec<_> =
+            self.recalled.iter().take(CLAIM_RANGES_MAX + 1).map(ClaimRange::from).collect();
+        if recalls.len() > CLAIM_RANGES_MAX { vec![WHOLE_FILE.into()] } else { recalls }
+    }
+}

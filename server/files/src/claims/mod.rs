@@ -1,0 +1,25 @@
+//! Claims on byte ranges, which keep the writers of a file coherent. The primary of the file's
+//! record keeps them in memory. See invariant 27 (claims) and decision 74.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `requests` | the requests of holders |
+//! | `recalls` | recalls for truncates and for writers that do not claim; fences |
+//! | `table` | all files of a shard: the grace period and the limits |
+//! | `file` | one file: the rules that grant, recall and break claims |
+//! | `holder`, `exclusive` | the data structures of one file |
+
+mod exclusive;
+mod file;
+mod holder;
+mod recalls;
+mod requests;
+mod table;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use table::ClaimTable;
+
+/// Identifies one client's use of one file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct HolderId(u64);

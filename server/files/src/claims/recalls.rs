@@ -1,0 +1,199 @@
+//! The recalls that the primary needs for itself, and the fence that precedes a break.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_mutants::Mutant;
+use bb_partition::Partition;
+use bb_partition::file::FileChange;
+use bb_proto::meta::{CLAIM_SILENCE, ClaimMode, WHOLE_FILE};
+use bb_proto::{Code, Failure, Fid, RegionIndex, Rights, SessionId};
+use bb_runtime::Backoff;
+
+use super::file::{Effects, FileClaims, Need};
+use super::requests::writes_unclaimed;
+use crate::service::{FileService, check_tenure};
+
+/// The longest wait for holders within one request. Its sender then repeats it.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+const POLL_MIN: Duration = Duration::from_millis(1);
+const POLL_MAX: Duration = Duration::from_millis(100);
+
+/// Keeps a file from new claims until it is dropped.
+pub(crate) struct Exclusion<'a> {
+    service: &'a FileService,
+    fid: Fid,
+}
+
+impl Drop for Exclusion<'_> {
+    fn drop(&mut self) {
+        self.service.claims.borrow_mut().end_exclusion(self.fid);
+    }
+}
+
+impl FileService {
+    /// Takes the whole file from all holders but those of the truncating session, which has
+    /// committed its own data. The caller must not hold the file lock, which holders may need.
+    pub(crate) async fn exclude_holders<'a>(
+        self: &'a Rc<Self>,
+        partition: &Rc<Partition>,
+        fid: Fid,
+        truncater: SessionId,
+    ) -> Result<Exclusion<'a>, Failure> {
+        self.claims.borrow_mut().begin_exclusion(fid);
+        let exclusion = Exclusion { service: self, fid };
+        if self.ctx.shared.map().has_format_19() && !Mutant::TruncateUnderClaims.is_active() {
+            let is_clear = || {
+                self.recall_all(partition, fid, u64::MAX, Some(truncater))
+                    && !self.claims.borrow().is_in_grace(partition.id(), fid, self.ctx.rt.now())
+            };
+            self.await_holders(is_clear).await?;
+        }
+        Ok(exclusion)
+    }
+
+    /// Makes a file's holders strict, if an open with these rights writes without claims. Returns
+    /// the ticket of the claims that they must first release.
+    pub(crate) fn note_writer(&self, fid: Fid, rights: Rights) -> Option<u64> {
+        if !writes_unclaimed(rights) || self.claims.borrow().get(fid).is_none() {
+            return None;
+        }
+        Some(self.claims.borrow_mut().change(fid, |file| {
+            if !std::mem::replace(&mut file.is_strict, true) {
+                file.holders.values_mut().for_each(|holder| holder.recall(&WHOLE_FILE));
+            }
+            file.ticket()
+        }))
+    }
+
+    /// Waits until the claims that are older than `ticket` have ended.
+    pub(crate) async fn await_claims(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        fid: Fid,
+        ticket: u64,
+    ) -> Result<(), Failure> {
+        self.await_holders(|| self.recall_all(partition, fid, ticket, None)).await
+    }
+
+    async fn await_holders(&self, is_clear: impl Fn() -> bool) -> Result<(), Failure> {
+        let rt = &self.ctx.rt;
+        let deadline = rt.now() + WAIT_MAX;
+        let mut backoff = Backoff::new(POLL_MIN, POLL_MAX);
+        while !is_clear() {
+            if rt.now() >= deadline {
+                return Err(Failure::new(Code::Busy, "waiting for another writer of the file"));
+            }
+            rt.sleep(backoff.pause()).await;
+        }
+        Ok(())
+    }
+
+    /// Recalls the claims that are older than `ticket`. Returns true if none is left.
+    fn recall_all(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        fid: Fid,
+        ticket: u64,
+        exempt: Option<SessionId>,
+    ) -> bool {
+        let mut table = self.claims.borrow_mut();
+        if table.get(fid).is_none() {
+            return true;
+        }
+        let break_after = Some(CLAIM_SILENCE);
+        let need = Need { mode: ClaimMode::Write, range: WHOLE_FILE, before: ticket, break_after };
+        let mut effects = Effects::default();
+        let blockers = table.change(fid, |file| {
+            let now = self.ctx.rt.now();
+            file.recall(&need, |_, holder| Some(holder.session) == exempt, now, &mut effects)
+        });
+        table.note_broken(fid, &effects.broken);
+        drop(table);
+        self.after_recall(partition, fid, &effects);
+        blockers.is_empty()
+    }
+
+    pub(super) fn after_recall(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        fid: Fid,
+        did: &Effects,
+    ) {
+        if !did.broken.is_empty() {
+            tracing::warn!(
+                %fid,
+                writers = did.broken.len(),
+                "broke the claims of writers that do not respond; any data that they still \
+                 buffer is lost"
+            );
+        }
+        if !did.needs_fence || !self.claims.borrow_mut().fencing.insert(fid) {
+            return;
+        }
+        let (this, partition) = (self.clone(), partition.clone());
+        self.ctx.rt.spawn(async move {
+            // A waiting holder asks again, and so starts the next attempt.
+            if let Err(failure) = this.fence(&partition, fid).await {
+                tracing::debug!(%fid, %failure, "cannot fence the silent writers of a file");
+            }
+            this.claims.borrow_mut().fencing.remove(&fid);
+        });
+    }
+
+    /// Moves the file and its regions to a new truncate epoch. A holder whose term has ended must
+    /// have its claims confirmed before it commits in that epoch.
+    async fn fence(self: &Rc<Self>, partition: &Rc<Partition>, fid: Fid) -> Result<(), Failure> {
+        let tenure = partition.tenure();
+        let _lock = self.locks.lock(fid).await;
+        check_tenure(partition, tenure)?;
+        self.finish_truncate(partition, fid).await?;
+        let began_at = self.ctx.rt.now();
+        // Without a record, no commit succeeds before an open has made one in a new epoch.
+        if self.record(partition, fid).is_some() {
+            let fence = FileChange::Fence { process: self.ctx.process() };
+            self.change_within(partition, tenure, fid, fence).await?;
+            let finished = self.finish_truncate(partition, fid).await;
+            finished.inspect_err(|_| self.finish_later(partition, fid))?;
+        }
+        check_tenure(partition, tenure)?;
+        self.claims.borrow_mut().change(fid, |file: &mut FileClaims| {
+            file.fenced_at = began_at;
+            file.wake_waiting();
+        });
+        Ok(())
+    }
+
+    /// Refuses to report a size while a fence may still raise it. A client that learns of a new
+    /// epoch leaves the size of its committed data to the server.
+    pub(crate) fn check_not_fencing(&self, partition: &Partition, fid: Fid) -> Result<(), Failure> {
+        if partition.state().files.get(fid).is_some_and(|record| record.is_fencing()) {
+            return Err(Failure::new(Code::Busy, "a silent writer of the file is being fenced"));
+        }
+        Ok(())
+    }
+
+    /// From time to time, frees the memory of the claims that killed programs have left.
+    pub(super) fn sweep_claims(self: &Rc<Self>, partition: &Rc<Partition>) {
+        let now = self.ctx.rt.now();
+        if !self.claims.borrow_mut().begin_sweep(partition.id(), now) {
+            return;
+        }
+        let partition_of = |fid| self.ctx.partition_of(fid, RegionIndex(0));
+        let map = self.ctx.shared.map();
+        let has_moved = |fid| {
+            let entry = map.partition(partition_of(fid));
+            entry.is_none_or(|entry| entry.primary != self.ctx.shared.node.0)
+        };
+        let abandoned = self.claims.borrow().abandoned(now);
+        for fid in abandoned {
+            // The first sweep fences the holders, and the next one breaks their claims.
+            let is_free = has_moved(fid)
+                || partition_of(fid) == partition.id()
+                    && self.recall_all(partition, fid, u64::MAX, None);
+            if is_free {
+                self.claims.borrow_mut().remove_file(fid);
+            }
+        }
+    }
+}

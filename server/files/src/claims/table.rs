@@ -1,0 +1,155 @@
+//! The claims on all files of a shard, and the limits of their memory.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use bb_proto::meta::{CLAIM_SILENCE, CLAIM_TERM};
+use bb_proto::{Fid, PartitionId};
+use bb_runtime::Instant;
+
+use super::HolderId;
+use super::file::FileClaims;
+
+/// A new primary grants only reclaims for this long. The terms that its predecessor has granted
+/// end within that time, and a running holder finds the new primary.
+const GRACE: Duration = CLAIM_TERM.saturating_add(Duration::from_secs(1));
+/// The limits of [`FileClaims::weight`]. One unit takes about 100 bytes.
+const FILE_WEIGHT_MAX: usize = 1 << 19;
+const SHARD_WEIGHT_MAX: usize = 1 << 20;
+/// The claims of a killed program stay until they are in the way, or for this long. A suspended
+/// job looks the same.
+const ABANDONED_AFTER: Duration = Duration::from_secs(7 * 86_400);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// The number of broken holders that are remembered.
+const BROKEN_MAX: usize = 4_096;
+
+/// The times of a partition that this shard serves.
+struct Tenure {
+    grace_until: Instant,
+    /// The files that were created during the grace period.
+    new_files: BTreeSet<Fid>,
+    next_sweep: Instant,
+}
+
+/// The claims on the files whose records a shard has.
+#[derive(Default)]
+pub(crate) struct ClaimTable {
+    files: BTreeMap<Fid, Box<FileClaims>>,
+    weight: usize,
+    tenures: BTreeMap<PartitionId, Tenure>,
+    /// The number of truncates that keep a file from new claims.
+    exclusions: BTreeMap<Fid, u32>,
+    /// The files for which a fence is running.
+    pub(super) fencing: BTreeSet<Fid>,
+    /// The latest broken holders. A file's record, which shows its fences, may be evicted.
+    broken: VecDeque<(Fid, HolderId)>,
+}
+
+impl ClaimTable {
+    /// Starts the grace period of a newly served partition, whose files `is_here` selects.
+    pub fn begin_grace(&mut self, id: PartitionId, is_here: impl Fn(Fid) -> bool, now: Instant) {
+        self.remove_files(is_here);
+        let next_sweep = now + SWEEP_INTERVAL;
+        let tenure = Tenure { grace_until: now + GRACE, new_files: BTreeSet::new(), next_sweep };
+        self.tenures.insert(id, tenure);
+    }
+
+    /// Exempts a file that has just been created from the grace period.
+    pub fn note_created(&mut self, partition: PartitionId, fid: Fid, now: Instant) {
+        match self.tenures.get_mut(&partition) {
+            Some(tenure) if now < tenure.grace_until => _ = tenure.new_files.insert(fid),
+            Some(tenure) => tenure.new_files.clear(),
+            None => {}
+        }
+    }
+
+    /// True if the file may have a holder that has yet to reclaim.
+    pub(super) fn is_in_grace(&self, partition: PartitionId, fid: Fid, now: Instant) -> bool {
+        let tenure = self.tenures.get(&partition);
+        tenure.is_some_and(|tenure| now < tenure.grace_until && !tenure.new_files.contains(&fid))
+            && !bb_mutants::Mutant::ClaimDuringGrace.is_active()
+    }
+
+    pub(super) fn get(&self, fid: Fid) -> Option<&FileClaims> {
+        self.files.get(&fid).map(Box::as_ref)
+    }
+
+    /// Changes the claims on a file. Its entry exists for as long as it has a holder.
+    pub(super) fn change<T>(&mut self, fid: Fid, change: impl FnOnce(&mut FileClaims) -> T) -> T {
+        let file = self.files.entry(fid).or_default();
+        self.weight -= file.weight();
+        let result = change(file);
+        self.weight += file.weight();
+        if file.holders.is_empty() {
+            assert_eq!(file.weight(), 0, "every claim has a holder");
+            self.files.remove(&fid);
+        }
+        result
+    }
+
+    /// Ends a holder's claims, if it has any.
+    pub fn end_holder(&mut self, fid: Fid, holder: u64) {
+        if self.files.contains_key(&fid) {
+            self.change(fid, |file| file.remove_holder(HolderId(holder)));
+        }
+    }
+
+    /// Forgets the claims on a deleted file.
+    pub fn remove_file(&mut self, fid: Fid) {
+        self.weight -= self.files.remove(&fid).map_or(0, |file| file.weight());
+    }
+
+    fn remove_files(&mut self, is_removed: impl Fn(Fid) -> bool) {
+        for (_, file) in self.files.extract_if(.., |fid, _| is_removed(*fid)) {
+            self.weight -= file.weight();
+        }
+    }
+
+    pub(super) fn has_room(&self, fid: Fid) -> bool {
+        self.weight < SHARD_WEIGHT_MAX
+            && self.get(fid).map_or(0, FileClaims::weight) < FILE_WEIGHT_MAX
+    }
+
+    pub(super) fn is_excluded(&self, fid: Fid) -> bool {
+        self.exclusions.contains_key(&fid)
+    }
+
+    pub(super) fn begin_exclusion(&mut self, fid: Fid) {
+        *self.exclusions.entry(fid).or_default() += 1;
+    }
+
+    pub(super) fn end_exclusion(&mut self, fid: Fid) {
+        let count = self.exclusions.get_mut(&fid).expect("the exclusion has begun");
+        *count -= 1;
+        if *count == 0 {
+            self.exclusions.remove(&fid);
+            if let Some(file) = self.files.get_mut(&fid) {
+                file.wake_waiting();
+            }
+        }
+    }
+
+    pub(super) fn note_broken(&mut self, fid: Fid, holders: &[HolderId]) {
+        self.broken.extend(holders.iter().map(|holder| (fid, *holder)));
+        self.broken.drain(..self.broken.len().saturating_sub(BROKEN_MAX));
+    }
+
+    pub(super) fn was_broken(&self, fid: Fid, holder: HolderId) -> bool {
+        self.broken.contains(&(fid, holder))
+    }
+
+    /// Returns true once per interval for each partition.
+    pub(super) fn begin_sweep(&mut self, partition: PartitionId, now: Instant) -> bool {
+        let due = self.tenures.get_mut(&partition).filter(|tenure| tenure.next_sweep <= now);
+        due.map(|tenure| tenure.next_sweep = now + SWEEP_INTERVAL).is_some()
+    }
+
+    /// The files whose holders have all been silent for so long that their memory is worth more.
+    pub(super) fn abandoned(&self, now: Instant) -> Vec<Fid> {
+        let silence = if self.weight < SHARD_WEIGHT_MAX { ABANDONED_AFTER } else { CLAIM_SILENCE };
+        let is_abandoned = |file: &FileClaims| {
+            file.holders.values().all(|holder| now.since(holder.seen_at) >= silence)
+        };
+        self.files.iter().filter(|(_, file)| is_abandoned(file)).map(|(fid, _)| *fid).collect()
+    }
+}

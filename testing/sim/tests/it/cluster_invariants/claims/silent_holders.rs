@@ -1,0 +1,175 @@
+//! Holders that are killed, stopped or cut off.
+
+use std::time::Duration;
+
+use bb_client::File;
+use bb_sim::world::World;
+
+use super::super::{FAILOVER_TIME, REGION_BYTES, home_of, primary};
+use super::{Outcome, PATH, Process, ensure, failed, in_job, read};
+
+/// The longest delay that a killed program may cause.
+const DELAY_MAX: Duration = Duration::from_secs(10);
+
+async fn expect(file: &File, offset: u64, expected: &[u8]) -> Outcome {
+    let data = read(file, offset, expected.len()).await?;
+    ensure(data == expected, || format!("wrong data: {}", data.escape_ascii()))
+}
+
+async fn within(world: &World, limit: Duration, calls: impl Future<Output = Outcome>) -> Outcome {
+    world.rt.timeout(limit, calls).await.map_err(|_| format!("delayed for over {limit:?}"))?
+}
+
+/// Three ranks die with claims on a shared file and on one of their own.
+pub(super) fn kill_a_job(seed: u64) -> Outcome {
+    in_job(seed, async |world| {
+        let own_path = |rank: u64| format!("/job/{rank}").into_bytes();
+        let mut job = Vec::new();
+        for rank in 0..3 {
+            let process = Process::start(&world).await;
+            let files = [process.open(PATH).await, process.open(&own_path(rank)).await];
+            job.push((process, files));
+        }
+        // A full group is committed at once, but its size stays unreported for half a second.
+        let group = vec![7; 2 << 20];
+        job[0].1[1].pwrite(&group, REGION_BYTES).await.map_err(failed)?;
+        world.rt.sleep(Duration::from_millis(200)).await;
+        for (rank, (_, files)) in (0..).zip(&job) {
+            for file in files {
+                file.pwrite(b"lost", rank * 100).await.map_err(failed)?;
+            }
+        }
+        job.iter().for_each(|(process, _)| world.kill_client(&process.process));
+        let restarted = Process::start(&world).await;
+        let calls = async {
+            let shared = restarted.open(PATH).await;
+            for rank in 0..3 {
+                shared.pwrite(b"anew", rank * 100).await.map_err(failed)?;
+                let own = restarted.open(&own_path(rank)).await;
+                let size = own.size().await.map_err(failed)?;
+                let expected = if rank == 0 { 3 * REGION_BYTES } else { 0 };
+                ensure(size == expected, || format!("wrong size: {size} for rank {rank}"))?;
+                own.close().await.map_err(failed)?;
+            }
+            shared.close().await.map_err(failed)
+        };
+        within(&world, DELAY_MAX, calls).await
+    })
+}
+
+#[test]
+fn invariant_27_killed_job_delays_its_successor_once() {
+    assert_eq!(kill_a_job(0), Ok(()));
+}
+
+/// A rank is stopped with buffered data, which another rank overwrites. The odd seeds add a
+/// failover, after which only the file's record tells of the break.
+pub(super) fn stop_a_writer(seed: u64) -> Outcome {
+    in_job(seed, async |world| {
+        let (stopped, other) = (Process::start(&world).await, Process::start(&world).await);
+        let (stale, file) = (stopped.open(PATH).await, other.open(PATH).await);
+        file.pwrite(b"head", 0).await.map_err(failed)?;
+        stale.pwrite(b"stale", REGION_BYTES).await.map_err(failed)?;
+        let frozen = stopped.process.rt.freeze();
+        let elsewhere = async {
+            file.pwrite(b"free", REGION_BYTES + 5).await.map_err(failed)?;
+            expect(&file, 0, b"head").await
+        };
+        within(&world, Duration::from_millis(500), elsewhere).await?;
+        let overwrite =
+            async { file.pwrite(b"fresh", REGION_BYTES).await.map(drop).map_err(failed) };
+        within(&world, DELAY_MAX, overwrite).await?;
+        file.fsync().await.map_err(failed)?;
+        if seed % 2 == 1 {
+            primary(&world, home_of(file.fid(), 0)).take_out();
+            world.rt.sleep(FAILOVER_TIME).await;
+        }
+        // Its commit gets a start on the news that its claims are broken.
+        stopped.tap.is_muted.set(true);
+        drop(frozen);
+        world.rt.sleep(Duration::from_secs(5)).await;
+        stopped.tap.is_muted.set(false);
+        let synced = stale.fsync().await.map_err(|error| error.errno());
+        ensure(synced == Err(libc::EIO), || format!("the loss is not reported: {synced:?}"))?;
+        expect(&stale, REGION_BYTES, b"freshfree").await?;
+        let closed = stale.close().await.map_err(|error| error.errno());
+        ensure(closed == Err(libc::EIO), || format!("the loss is not reported: {closed:?}"))?;
+        expect(&file, REGION_BYTES, b"freshfree").await?;
+        // The process is not harmed beyond that open.
+        let again = stopped.open(PATH).await;
+        again.pwrite(b"again", REGION_BYTES).await.map_err(failed)?;
+        expect(&file, REGION_BYTES, b"again").await?;
+        again.close().await.map_err(failed)
+    })
+}
+
+#[test]
+fn invariant_27_broken_claim_is_reported_and_never_committed() {
+    assert_eq!((0..2).try_for_each(stop_a_writer), Ok(()));
+}
+
+#[test]
+fn invariant_27_stopped_writer_loses_nothing_unless_another_needs_its_bytes() {
+    let outcome = in_job(0, async |world| {
+        let (stopped, other) = (Process::start(&world).await, Process::start(&world).await);
+        let (kept, file) = (stopped.open(PATH).await, other.open(PATH).await);
+        file.pwrite(b"head", 0).await.map_err(failed)?;
+        kept.pwrite(b"kept", 4).await.map_err(failed)?;
+        let frozen = stopped.process.rt.freeze();
+        // The call is interrupted before it may have the claim broken.
+        let waited = world.rt.timeout(Duration::from_secs(5), read(&file, 4, 4)).await;
+        ensure(waited.is_err(), || format!("the read did not wait: {waited:?}"))?;
+        world.rt.sleep(super::LONG_PAUSE).await;
+        drop(frozen);
+        expect(&file, 0, b"headkept").await?;
+        kept.close().await.map_err(failed)
+    });
+    assert_eq!(outcome, Ok(()));
+}
+
+/// A rank is stopped with a claim for reads, which ends without a break.
+pub(super) fn stop_a_reader(seed: u64) -> Outcome {
+    in_job(seed, async |world| {
+        let (stopped, other) = (Process::start(&world).await, Process::start(&world).await);
+        let (cached, file) = (stopped.open(PATH).await, other.open(PATH).await);
+        file.pwrite(b"old", 0).await.map_err(failed)?;
+        expect(&cached, 0, b"old").await?;
+        let frozen = stopped.process.rt.freeze();
+        let overwrite = async { file.pwrite(b"new", 0).await.map(drop).map_err(failed) };
+        within(&world, Duration::from_secs(5), overwrite).await?;
+        drop(frozen);
+        expect(&cached, 0, b"new").await?;
+        cached.close().await.map_err(failed)
+    })
+}
+
+#[test]
+fn invariant_27_stopped_reader_delays_a_writer_for_one_term() {
+    assert_eq!(stop_a_reader(0), Ok(()));
+}
+
+/// A holder with buffered data reaches the new primary after another writer.
+pub(super) fn reclaim_late(seed: u64) -> Outcome {
+    in_job(seed, async |world| {
+        let (slow, other) = (Process::start(&world).await, Process::start(&world).await);
+        let (first, second) = (slow.open(PATH).await, other.open(PATH).await);
+        second.fsync().await.map_err(failed)?;
+        first.pwrite(b"one", 0).await.map_err(failed)?;
+        let frozen = slow.process.rt.freeze();
+        primary(&world, home_of(first.fid(), 0)).take_out();
+        let reader = super::super::client(&world).await;
+        reader.client.stat(PATH).await.map_err(failed)?;
+        // The new primary is serving.
+        let rt = world.rt.clone();
+        world.rt.spawn(async move {
+            rt.sleep(Duration::from_secs(2)).await;
+            drop(frozen);
+        });
+        expect(&second, 0, b"one").await
+    })
+}
+
+#[test]
+fn invariant_27_new_primary_waits_for_reclaims() {
+    assert_eq!(reclaim_late(0), Ok(()));
+}
