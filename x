@@ -267,7 +267,9 @@ needs_of_step() {
         ansible) need "$BUILD_PACKAGES git python3-venv" ansible ;;
         seaweedfs) optional="$optional $CONDA_PACKAGES" ;;
         tests) need "$BUILD_PACKAGES" "nextest mpich" && optional="$optional $TEST_PACKAGES" ;;
-        more-tests) need "$BUILD_PACKAGES $TEST_PACKAGES" "nextest cbindgen fsx promtool mpich" ;;
+        more-tests)
+            need "$BUILD_PACKAGES $TEST_PACKAGES shellcheck" "nextest cbindgen fsx promtool mpich"
+            ;;
         long-tests) needs_of_step more-tests && need "$LONG_PACKAGES" suites ;;
         guest) need "$BUILD_PACKAGES $GUEST_PACKAGES munge libmunge2" ;;
         vm) needs_of_step guest && need "$ACCEPT_PACKAGES" ;;

@@ -265,7 +265,6 @@ impl Client {
     /// The first error of an asynchronous write.
     pub async fn disconnect(self) -> Result<()> {
         let result = self.inner.flush_all().await;
-        Box::pin(self.inner.release_claims()).await;
         self.inner.end_session().await;
         result
     }

@@ -49,6 +49,7 @@ pub use bb_transport::auth::{Choice as Authentication, Mode as AuthenticationMod
 #[doc(hidden)]
 pub use bb_transport::rails::link_states;
 pub use bb_transport::rails::{InterfaceName, LOG_TARGET as RAILS_LOG_TARGET};
+pub use claims::{WriteGate, WritePass};
 pub use client::Client;
 pub use cluster::admin;
 pub use cluster::observe::{ClusterView, Observer};

@@ -80,10 +80,7 @@ impl OpenFile {
         credentials: Credentials,
     ) -> Result<Self> {
         let is_for_mpi = flags & libc::O_ACCMODE != libc::O_RDONLY && mpi::is_caller();
-        let is_strict = match library::settings()?.consistency {
-            Consistency::Auto => is_for_mpi,
-            chosen => chosen == Consistency::Strict,
-        };
+        let is_strict = library::settings()?.consistency == Consistency::Strict;
         let client = connection.client.acting_as(credentials.clone());
         let open = |flags| client.open_with_identity(path, flags, mode).map(|open| (open, flags));
         // ROMIO's collective write reads the gaps between its blocks, also in a write-only file.

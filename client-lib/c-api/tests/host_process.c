@@ -151,6 +151,9 @@ static void limited(int limit)
     else
         CHECK(limit > 5);
     set_limit(1024);
+    /* This may repeat the error. Without it, the next child would wait as after a crash. */
+    if (fd >= 0)
+        ime_native_close(fd);
     round_trip("unlimited");
 }
 

@@ -89,6 +89,7 @@ impl File {
         as_file, "File";
         fn write_back() -> ();
         fn make_strict() -> ();
+        fn await_size() -> ();
         fn allocate(mode: i32, offset: u64, len: u64) -> ();
         fn seek_data(offset: u64) -> u64;
         fn seek_hole(offset: u64) -> u64;

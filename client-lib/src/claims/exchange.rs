@@ -93,11 +93,11 @@ impl Claims {
     }
 
     /// Applies the recalls of a reply. Those of an earlier reply apply to its grants too.
-    pub fn apply_recalls(&mut self, recalls: &[ClaimRange], inode: &Inode) {
+    pub fn apply_recalls(&mut self, recalls: &[ClaimRange]) {
         let earlier: Vec<_> = self.recalled.iter().collect();
         earlier.iter().for_each(|range| self.withdraw(range));
         for range in recalls.iter().map(ClaimRange::bytes).filter(|range| !range.is_empty()) {
-            self.recall(range, inode);
+            self.recall(range);
         }
     }
 
@@ -132,7 +132,7 @@ impl Exchange {
         if self.request.stamp == 0 {
             claims.start_afresh();
         }
-        let has_write = claims.holds.iter().any(|hold| hold.end != u64::MAX);
+        let has_write = claims.holds.iter().any(|hold| hold.end != u64::MAX) || claims.has_passes();
         if reply.is_broken && (has_write || !inode.is_flushed()) {
             claims.phase = Phase::Broken;
             inode.fail(broken_claim());
@@ -145,6 +145,7 @@ impl Exchange {
         let has_gained = !reply.granted.is_empty() || reply.tickets.contains(&0);
         if has_gained && !Mutant::KeepMapAtGrant.is_active() {
             inode.maps.borrow_mut().invalidate();
+            claims.version = self.request.sequence;
         }
         reply.granted.iter().for_each(|range| claims.add_exclusive(range.bytes()));
         claims.read = reply.read.map(|range| range.bytes()).or(claims.read.take());
@@ -152,7 +153,7 @@ impl Exchange {
         claims.is_strict = reply.is_strict;
         claims.stamp = reply.stamp;
         let is_refused = self.answer(reply, holder, &mut claims);
-        claims.apply_recalls(&reply.recalled, inode);
+        claims.apply_recalls(&reply.recalled);
         claims.renew(sent_at, TruncateEpoch(reply.epoch));
         claims.used_at = claims.used_at.max(sent_at);
         is_refused

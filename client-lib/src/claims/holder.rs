@@ -10,6 +10,7 @@ use bb_proto::{Capability, RangeSet, TruncateEpoch};
 use bb_runtime::sync::Notify;
 use bb_runtime::{Instant, Rt};
 
+use super::gate::WriteGate;
 use crate::error::{Error, Result};
 use crate::file::inode::Inode;
 
@@ -53,6 +54,10 @@ pub(super) struct Claims {
     pub usable: RangeSet,
     /// True while those are the whole file.
     pub is_whole: bool,
+    /// It is open only while they are.
+    pub gate: Option<WriteGate>,
+    /// Changes with each reply that may show the writes of another client.
+    pub version: u64,
     /// The written part of them, which is released in batches.
     pub used: RangeSet,
     /// The number of ranges that were granted since the last batch.
@@ -145,6 +150,8 @@ impl Holder {
             confirmed_epoch: TruncateEpoch(0),
             usable: RangeSet::default(),
             is_whole: false,
+            gate: None,
+            version: 0,
             used: RangeSet::default(),
             grant_count: 0,
             read: None,
@@ -189,6 +196,8 @@ impl Holder {
     pub(super) fn try_write(self: &Rc<Self>, range: &Range<u64>) -> Option<Hold> {
         let mut claims = self.claims.borrow_mut();
         let is_claimed = claims.begin_use(self.rt.now()) && claims.is_exclusive(range);
+        // A write with a pass must not wait for the recall that waits for it.
+        let is_claimed = is_claimed || claims.has_passes();
         is_claimed.then(|| self.hold(&mut claims, range.clone()))
     }
 
@@ -233,10 +242,32 @@ impl Holder {
         Standing::Unconfirmed
     }
 
+    /// Opens the gate if the whole file is claimed, and returns it.
+    pub(super) fn gate(&self) -> WriteGate {
+        let mut claims = self.claims.borrow_mut();
+        let may_open = claims.is_whole
+            && !claims.is_strict
+            && claims.phase == Phase::Active
+            && self.rt.cached_now() < claims.valid_until;
+        let gate = claims.gate.get_or_insert_default();
+        if may_open {
+            gate.open();
+        } else {
+            gate.close();
+        }
+        gate.clone()
+    }
+
     /// Takes the holder from its inode. The calls that wait start another.
     pub(super) fn end(self: &Rc<Self>, inode: &Inode) {
         inode.holder.borrow_mut().take_if(|holder| Rc::ptr_eq(holder, self));
-        self.claims.borrow_mut().phase = Phase::Ended;
+        let mut claims = self.claims.borrow_mut();
+        if claims.phase == Phase::Broken {
+            // That size belongs to the data that was discarded.
+            inode.unacked_end.set(0);
+        }
+        claims.phase = Phase::Ended;
+        claims.close_gate();
         self.changed.notify_all();
         self.answered.notify_all();
     }
@@ -248,6 +279,14 @@ impl Claims {
         self.used_at = now;
         self.phase == Phase::Active
             && (now < self.valid_until || Mutant::IgnoreClaimTerm.is_active())
+    }
+
+    pub fn close_gate(&self) {
+        self.gate.iter().for_each(WriteGate::close);
+    }
+
+    pub fn has_passes(&self) -> bool {
+        self.gate.as_ref().is_some_and(WriteGate::has_passes)
     }
 
     fn is_exclusive(&self, range: &Range<u64>) -> bool {
@@ -262,6 +301,7 @@ impl Claims {
 
     /// Stops the use of all claims, because the primary does not know them.
     pub fn lose_stamp(&mut self) {
+        self.close_gate();
         self.stamp = 0;
         self.valid_until = Instant::ZERO;
         self.must_reclaim = true;
@@ -270,6 +310,7 @@ impl Claims {
 
     /// Stops new calls from using `range`.
     pub fn withdraw(&mut self, range: &Range<u64>) {
+        self.close_gate();
         self.is_whole = false;
         self.usable.remove(range);
         self.used.remove(range);
@@ -277,12 +318,8 @@ impl Claims {
     }
 
     /// Takes note of a recall. Another writer is near, so all claims that protect no data go too.
-    pub fn recall(&mut self, range: Range<u64>, inode: &Inode) {
+    pub fn recall(&mut self, range: Range<u64>) {
         self.withdraw(&range);
-        let end = inode.unacked_end.get();
-        if end > 0 && range.contains(&(end - 1)) && !self.owed_sizes.contains(&end) {
-            self.owed_sizes.push(end);
-        }
         if !self.recalled.contains(&range) {
             self.releases_all = true;
             self.recalled.insert(range);
@@ -293,6 +330,8 @@ impl Claims {
     /// the primary lacks.
     pub fn protected(&mut self, inode: &Inode) -> RangeSet {
         let mut protected: RangeSet = self.holds.iter().cloned().collect();
+        self.close_gate();
+        protected.extend(self.has_passes().then_some(WHOLE_FILE));
         if Mutant::ReleaseDirtyClaim.is_active() {
             return protected;
         }
@@ -307,6 +346,10 @@ impl Claims {
         let end = unreported_end(inode);
         self.owed_sizes.retain(|owed| inode.size_acknowledged.get() < *owed && *owed <= end);
         if end > 0 {
+            // A later write beyond it must not let the recall end before the size is raised.
+            if self.recalled.contains(&(end - 1..end)) && !self.owed_sizes.contains(&end) {
+                self.owed_sizes.push(end);
+            }
             protected.extend(self.owed_sizes.iter().chain([&end]).map(|end| end - 1..*end));
         }
         // The primary ends a claim for appends as a whole.
@@ -317,8 +360,10 @@ impl Claims {
 
     /// True if nothing depends on the claims.
     pub fn is_unneeded(&self, inode: &Inode) -> bool {
+        self.close_gate();
         // In the other phases, the calls that wait need the next holder.
         self.holds.is_empty()
+            && !self.has_passes()
             && (self.wants.is_empty() || self.phase != Phase::Active)
             && inode.is_flushed()
             && (unreported_end(inode) == 0 || self.phase != Phase::Active)

@@ -39,6 +39,7 @@ impl Closing {
             return Self { holder: None, may_close_by_commit: !is_named };
         }
         claims.phase = Phase::Closing;
+        claims.close_gate();
         drop(claims);
         // The claims must not end before the size is known.
         let carries_size = inode.unacked_end.get() <= inode.dirty_end();
@@ -97,6 +98,7 @@ impl Inner {
         let holder = Holder::new(handle.open_id, self.rt(), capability);
         let mut claims = holder.claims.borrow_mut();
         claims.stamp = handle.claim_stamp;
+        claims.version = self.holders.next_sequence();
         claims.add_exclusive(WHOLE_FILE);
         claims.renew(sent_at, bb_proto::TruncateEpoch(0));
         drop(claims);

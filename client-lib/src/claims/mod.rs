@@ -11,10 +11,12 @@
 //! | `exchange` | the requests for claims, and their replies |
 //! | `tasks` | sending those, renewals, and the commits that recalls need |
 //! | `lifetime` | the claims that an open brings, and those that a close or an exit ends |
+//! | `gate` | writes that another thread has already answered |
 //! | `series` | predicting the next writes |
 //! | `witness` | telling a dead holder from a suspended job |
 
 mod exchange;
+mod gate;
 mod holder;
 mod lifetime;
 mod series;
@@ -30,6 +32,7 @@ use bb_proto::Rights;
 use bb_proto::meta::{ClaimMode, WHOLE_FILE};
 use bb_runtime::Instant;
 
+pub use self::gate::{WriteGate, WritePass};
 pub(crate) use self::holder::{Hold, Holder, Standing, broken_claim};
 use self::holder::{Phase, Want};
 pub(crate) use self::lifetime::Closing;
@@ -77,7 +80,7 @@ impl Client {
 }
 
 impl InodeOpen {
-    /// True if the open is coherent.
+    /// True if the open has the right to claim.
     pub fn claims(&self) -> bool {
         self.capability.get().rights.allows(Rights::CLAIM)
             && self.flags & libc::O_ACCMODE != libc::O_RDONLY
@@ -144,7 +147,41 @@ impl Inner {
 impl File {
     /// True if this open is [coherent](Client::set_coherent).
     pub fn is_coherent(&self) -> bool {
-        self.current().opened.claims()
+        self.current().is_coherent.get()
+    }
+
+    /// Gives this open close-to-open consistency for the rest of its life. Other writers then see
+    /// its writes only after an fsync or a close.
+    pub fn make_close_to_open(&self) {
+        let file = self.current();
+        file.is_coherent.set(false);
+        file.is_strict.set(false);
+    }
+
+    /// For a coherent open, the gate from which a write needs a pass if its success is
+    /// [reported in advance](Self::acknowledgeable_end). Fetch it again after each write.
+    pub fn write_gate(&self) -> Option<WriteGate> {
+        let file = self.current();
+        let holder = file.inode.holder.borrow();
+        file.is_coherent.get().then(|| holder.as_ref().map(|it| it.gate()).unwrap_or_default())
+    }
+
+    /// For a cache above a coherent open: if two calls return the same number, no other client has
+    /// written the file between them. `None` if another may be writing.
+    pub fn claimed_version(&self) -> Option<u64> {
+        let file = self.current();
+        let holder = file.inode.holder.borrow();
+        let whole = holder.as_ref().filter(|it| it.may_read(&WHOLE_FILE, file.inode.size()))?;
+        Some(whole.claims.borrow().version)
+    }
+
+    /// Waits until the size that a stat reports counts the writes of other clients. It returns at
+    /// once unless the open is coherent and the file has another writer.
+    ///
+    /// # Errors
+    /// [`Error`](crate::Error).
+    pub async fn await_size(&self) -> Result<()> {
+        self.current().check_writers(BEYOND_THE_END).await
     }
 
     /// The file's holder, which this call starts if there is none.
@@ -172,7 +209,7 @@ impl File {
 
     /// Claims the bytes of a write, which may be buffered while the result lives.
     pub(crate) async fn claim_write(&self, range: Range<u64>) -> Result<Option<Hold>> {
-        if !self.opened.claims() {
+        if !self.is_coherent.get() {
             return Ok(None);
         }
         let holder = self.holder();
@@ -198,7 +235,7 @@ impl File {
 
     /// Claims the end of the file for an append.
     pub(crate) async fn claim_append(&self) -> Result<Option<Hold>> {
-        if !self.opened.claims() {
+        if !self.is_coherent.get() {
             return Ok(None);
         }
         let hold = self.holder().try_append(self.inode.size());
@@ -208,7 +245,7 @@ impl File {
     /// True if a read of `range` must first [await the writers](Self::await_writers).
     pub(crate) fn may_miss_writes(&self, range: &Range<u64>) -> bool {
         let is_claimed = |holder: &Rc<Holder>| holder.may_read(range, self.inode.size());
-        self.opened.claims()
+        self.is_coherent.get()
             && !range.is_empty()
             && !self.inode.holder.borrow().as_ref().is_some_and(is_claimed)
     }
@@ -225,10 +262,5 @@ impl File {
             Box::pin(self.ask(ClaimMode::Check, &range)).await?;
         }
         Ok(())
-    }
-
-    /// Waits until the size in the file's record counts the writes of other clients.
-    pub(crate) async fn check_size(&self) -> Result<()> {
-        self.check_writers(BEYOND_THE_END).await
     }
 }

@@ -119,6 +119,7 @@ impl Inner {
         let mut claims = holder.claims.borrow_mut();
         if claims.recalled.is_empty()
             || claims.is_writing_back
+            || claims.has_passes()
             || claims.holds.iter().any(|hold| claims.recalled.overlaps(hold))
         {
             return;
@@ -165,7 +166,7 @@ impl Inner {
         if reply.stamp == 0 {
             claims.lose_stamp();
         } else {
-            claims.apply_recalls(&reply.recalled, inode);
+            claims.apply_recalls(&reply.recalled);
             claims.renew(sent_at, TruncateEpoch(reply.epoch));
             claims.is_due |= !claims.wants.is_empty();
         }
@@ -211,6 +212,9 @@ async fn send_requests(client: Weak<Inner>, inode: Rc<Inode>, holder: Rc<Holder>
         let now = inner.rt().now();
         let is_idle = {
             let claims = holder.claims.borrow();
+            if now >= claims.valid_until {
+                claims.close_gate();
+            }
             let may_end = match claims.phase {
                 Phase::Active => now.since(claims.used_at) >= IDLE_TIME,
                 Phase::Draining | Phase::Broken => true,

@@ -36,7 +36,7 @@ pub struct NetworkSettings {
     pub(crate) places_locally: bool,
     pub(crate) space_timeout: Option<Duration>,
     pub(crate) is_scratch: bool,
-    pub(crate) is_strict: bool,
+    pub(crate) consistency: Consistency,
     pub(crate) helpers: HelperCount,
     /// The path is leaked, because this type is `Copy`.
     pub(crate) instance_key_file: Option<&'static CStr>,
@@ -101,7 +101,7 @@ impl Config {
             space_timeout: time("space_timeout"),
             instance_key_file: key_file.map(|path| &*Box::leak(path.into_boxed_c_str())),
             is_scratch: is_instance && self.text("mount_point").is_empty(),
-            is_strict: self.text("consistency") == Consistency::Strict.name(),
+            consistency: self.text("consistency").parse().unwrap_or_default(),
             queue_pairs_max: usize::try_from(queue_pairs).unwrap_or(usize::MAX),
             connect_rate: rate.divided_by(job.ranks.max(RATE_PARTS_MIN)),
             connect_timeout: time("connect_timeout")

@@ -13,7 +13,8 @@ use crate::error::Result;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Consistency {
-    /// Strict for the files that an MPI library opens for writing, and otherwise close-to-open.
+    /// All writable opens of a file behave as on a local file system. Read-only opens are
+    /// close-to-open.
     #[default]
     Auto,
     /// Each write is visible to all strict clients when it returns.

@@ -119,6 +119,7 @@ impl File {
         let file = self.current();
         file.writing.update(|writes| writes + 1);
         let _writing = WriteGuard(file);
+        let hold = file.claim_write(offset..offset + len as u64).await?;
         let mut at = offset;
         for (slab, part) in data.slabs.drain(..) {
             let end = at + part.len() as u64;
@@ -126,6 +127,9 @@ impl File {
             at = end;
         }
         meter.count_write(len);
+        if hold.is_some_and(|hold| hold.is_strict()) {
+            Box::pin(file.commit_write(at)).await?;
+        }
         Ok(len)
     }
 }

@@ -61,6 +61,7 @@ pub struct File {
     /// For a local open in a tree. `inode` and `opened` then only identify the file.
     pub(crate) local: Option<Rc<LocalOpen>>,
     pub(crate) is_strict: Cell<bool>,
+    pub(crate) is_coherent: Cell<bool>,
     /// The pattern of its writes, once the file has had another writer.
     pub(crate) series: RefCell<Option<Box<Series>>>,
     append: Cell<bool>,
@@ -149,9 +150,10 @@ impl Client {
         let was_dirty = inode.is_dirty() || dirty_before.contains(&fid);
         let opened = inode.add_open(&handle, flags, &self.credentials, sent_at, now);
         self.inner.accept_claim(&inode, &handle, sent_at);
+        let is_coherent = opened.claims();
         let lacks_claims = self.inner.holders.is_enabled.get()
             && flags & libc::O_ACCMODE != libc::O_RDONLY
-            && !opened.claims();
+            && !is_coherent;
         // Close-to-open consistency: state cached before this open may be stale.
         inode.maps.borrow_mut().invalidate();
         // A read at the end of a quarantined file must ask the server, which refuses it.
@@ -175,6 +177,7 @@ impl Client {
                 .filter(|_| flags & libc::O_TRUNC == 0),
             local: None,
             is_strict: Cell::new(self.inner.is_strict.get() || lacks_claims),
+            is_coherent: Cell::new(is_coherent),
             series: RefCell::default(),
             append: Cell::new(flags & libc::O_APPEND != 0),
             closed: Cell::new(false),
@@ -254,6 +257,7 @@ impl File {
             version: ContentsVersion::of(&attributes, Some(settled)),
             local: None,
             is_strict: Cell::new(false),
+            is_coherent: Cell::new(false),
             series: RefCell::default(),
             append: Cell::new(false),
             closed: Cell::new(false),
@@ -599,7 +603,7 @@ impl File {
     pub async fn fstat(&self) -> Result<Attributes> {
         self.client.meter.count(Call::Stat);
         let Some(file) = self.unless_cached().await? else { return Ok(self.local_attributes()) };
-        file.check_size().await?;
+        file.await_size().await?;
         let mut attributes = file.query_attributes().await?.unwrap_or(file.attributes);
         let state = file.inner().query_size(&file.inode).await?;
         attributes.size = file.inode.size();

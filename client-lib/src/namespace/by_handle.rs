@@ -137,7 +137,7 @@ impl File {
         let Some(file) = self.unless_cached().await? else {
             return Ok(self.local_attributes().size);
         };
-        file.check_size().await?;
+        file.await_size().await?;
         file.client.inner.query_size(&file.inode).await?;
         Ok(file.inode.size())
     }

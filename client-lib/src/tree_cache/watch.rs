@@ -1,5 +1,6 @@
 //! Takes, renews and returns leases, and acknowledges recalls.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use bb_proto::lease::{LEASE, LEASE_ID_MASK, Version, WAIT_MAX, Watch, WatchReply, owner_of};
@@ -150,8 +151,9 @@ impl Inner {
         join_all(releases).await;
     }
 
-    /// Returns the leases and closes the session, which ends all opens.
-    pub(crate) async fn end_session(&self) {
+    /// Returns the claims and leases, and closes the session, which ends all opens.
+    pub(crate) async fn end_session(self: &Rc<Self>) {
+        Box::pin(self.release_claims()).await;
         self.trees.opens.clear();
         self.return_leases().await;
         self.session.close().await;
@@ -159,10 +161,11 @@ impl Inner {
 }
 
 impl Client {
-    /// Returns the leases on cached trees, for a process that is about to exit or call exec without
+    /// Returns the leases on cached trees and the claims on files, for a process that is about to exit or call exec without
     /// [`Self::disconnect`]. Changes would otherwise wait until they expire. Open files stay usable,
     /// and a later call takes a new lease.
     pub async fn return_leases(&self) {
+        Box::pin(self.inner.release_claims()).await;
         self.inner.return_leases().await;
     }
 }

@@ -7,13 +7,13 @@ use crate::file::File;
 impl File {
     /// A write that ends at or below this offset can fail only as a buffered write does later, so
     /// a caller may report its success in advance. The result is 0 if the file has an error or
-    /// a tight QoS limit, is strict or coherent, or has yet to obtain the right to write.
+    /// a tight QoS limit, is strict, or has yet to obtain the right to write. A coherent open also
+    /// needs a pass from its [gate](Self::write_gate).
     pub fn acknowledgeable_end(&self) -> u64 {
         let file = self.current();
         let may_write = file.check_access(bb_proto::Rights::WRITE).is_ok()
             && file.local.is_none()
             && !file.is_strict()
-            && !file.is_coherent()
             && !file.opened.is_deferred()
             && file.may_queue_writes()
             && file.inode.check().is_ok();

@@ -78,7 +78,6 @@ impl Client {
                 note_progress();
             }
         }
-        Box::pin(self.inner.release_claims()).await;
         let timed_out = Error::errno_of(libc::ETIMEDOUT, "the cluster does not accept writes");
         failed.extend(left.iter().map(|inode| (inode.fid, timed_out.clone())));
         failed

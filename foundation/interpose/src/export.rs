@@ -1,6 +1,5 @@
 //! Exports functions, and finds the definitions that they replace.
 
-use std::ffi::CStr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Exports functions. `a | b` gives one function several names.
@@ -25,16 +24,12 @@ macro_rules! export {
     )+};
 }
 
-/// The address of the next definition of a function, or 0. See [`Next::address_or_else`] for `$find`.
+/// The address of the next definition of a function, or 0.
 #[macro_export]
 macro_rules! next_address {
     ($name:ident) => {{
         static NEXT: $crate::Next = $crate::Next::new(concat!(stringify!($name), "\0"));
         NEXT.address()
-    }};
-    ($name:ident, $find:expr) => {{
-        static NEXT: $crate::Next = $crate::Next::new(concat!(stringify!($name), "\0"));
-        NEXT.address_or_else($find)
     }};
 }
 
@@ -86,15 +81,6 @@ impl Next {
         self.address.load(Ordering::Relaxed)
     }
 
-    /// Like [`Self::address`], but asks `find` for a function that is not in the global scope.
-    pub fn address_or_else(&self, find: fn(&CStr) -> usize) -> usize {
-        if self.address() == 0 {
-            let found = CStr::from_bytes_with_nul(self.name.as_bytes()).map_or(0, find);
-            self.address.store(found, Ordering::Relaxed);
-        }
-        self.address.load(Ordering::Relaxed)
-    }
-
     /// The function's address, or 0.
     #[inline]
     pub fn address(&self) -> usize {
@@ -112,17 +98,14 @@ impl Next {
 /// definition with all arguments in place. Rust cannot pass on the variable arguments of `execl`.
 #[macro_export]
 macro_rules! export_with_hook {
-    ($hook:expr; $($name:ident)*) => {
-        $crate::export_with_hook!($hook, |_| 0; $($name)*);
-    };
-    ($hook:expr, $find:expr; $($name:ident)*) => {$(
+    ($hook:expr; $($name:ident)*) => {$(
         const _: () = {
             extern "C" fn prepare(first: usize) -> usize {
                 let before = $crate::errno();
                 let hook: fn(usize) -> _ = $hook;
                 hook(first);
                 $crate::set_errno(before);
-                match $crate::next_address!($name, $find) {
+                match $crate::next_address!($name) {
                     0 => ($crate::missing as *const ()).expose_provenance(),
                     address => address,
                 }

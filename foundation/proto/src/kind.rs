@@ -440,6 +440,8 @@ kinds! {
     Claim = 194: 18, Partition, Examined, Any, Files, File;
     /// Renews a holder's claims, and waits for recalls. Target: as above.
     ClaimWatch = 195: 18, Partition, Examined, Any, Files, None;
+    /// Lists the holders of a partition for its next primary. Target: the partition.
+    ClaimHandover = 196: 18, Partition, None, Server, Files, None;
 }
 
 #[cfg(test)]

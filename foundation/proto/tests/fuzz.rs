@@ -209,6 +209,7 @@ const MESSAGES: &[fn(&[u8]) -> bool] = &[
     round_trips::<meta::TestLock>,
     round_trips::<meta::ClaimRequest>,
     round_trips::<meta::ClaimWatch>,
+    round_trips::<meta::ClaimHandover>,
     round_trips::<meta::ClaimReply>,
     round_trips::<meta::LockReply>,
     round_trips::<meta::FileTruncate>,

@@ -10,7 +10,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use bb_client::WriteBuffers;
+use bb_client::{WriteBuffers, WriteGate, WritePass};
 use bb_runtime::sync::{Permit, Semaphore};
 
 /// The most bytes that wait for a worker: two parity groups per file, and a limit for the mount.
@@ -22,12 +22,24 @@ const JOB_BYTES: u64 = 4 << 10;
 /// The early writes that are queued, and the opens that may have more.
 #[derive(Default)]
 pub struct EarlyWrites {
-    /// [`bb_client::File::acknowledgeable_end`] after the last write, by handle.
-    limits: BTreeMap<u64, u64>,
+    /// By handle, as of the last write.
+    limits: BTreeMap<u64, Limit>,
     /// For those of the opens that have made a large write.
     pub buffers: BTreeMap<u64, WriteBuffers>,
     queued: BTreeMap<u64, Queued>,
     bytes: u64,
+}
+
+struct Limit {
+    /// [`bb_client::File::acknowledgeable_end`].
+    end: u64,
+    /// [`bb_client::File::write_gate`].
+    gate: Option<WriteGate>,
+}
+
+/// Keeps the claim of a queued write, if its open is coherent.
+pub struct Admission {
+    _pass: Option<WritePass>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -41,28 +53,28 @@ const fn cost(range: &Range<u64>) -> u64 {
 }
 
 impl EarlyWrites {
-    /// Permits an open's early writes up to the offset `limit`.
-    pub fn set_limit(&mut self, handle: u64, limit: u64) {
-        if limit == 0 {
+    /// Permits an open's early writes up to the offset `end`, while they get a pass from `gate`.
+    pub fn set_limit(&mut self, handle: u64, end: u64, gate: Option<WriteGate>) {
+        if end == 0 {
             self.limits.remove(&handle);
             self.buffers.remove(&handle);
         } else {
-            self.limits.insert(handle, limit);
+            self.limits.insert(handle, Limit { end, gate });
         }
     }
 
     /// Counts a write as queued, unless it must take the ordinary path.
-    pub fn begin(&mut self, node: u64, handle: u64, range: &Range<u64>) -> bool {
+    pub fn begin(&mut self, node: u64, handle: u64, range: &Range<u64>) -> Option<Admission> {
         let Queued { bytes, end } = self.queued.get(&node).copied().unwrap_or_default();
-        let is_permitted = self.limits.get(&handle).is_some_and(|limit| range.end <= *limit)
-            && bytes < FILE_BYTES_MAX
-            && self.bytes < ALL_BYTES_MAX;
-        if is_permitted {
-            self.bytes += cost(range);
-            self.queued
-                .insert(node, Queued { bytes: bytes + cost(range), end: end.max(range.end) });
-        }
-        is_permitted
+        let has_room = bytes < FILE_BYTES_MAX && self.bytes < ALL_BYTES_MAX;
+        let limit = self.limits.get(&handle).filter(|limit| has_room && range.end <= limit.end)?;
+        let pass = match &limit.gate {
+            Some(gate) => Some(gate.pass()?),
+            None => None,
+        };
+        self.bytes += cost(range);
+        self.queued.insert(node, Queued { bytes: bytes + cost(range), end: end.max(range.end) });
+        Some(Admission { _pass: pass })
     }
 
     /// Records that the client has a write.
@@ -115,16 +127,16 @@ mod tests {
     #[test]
     fn queue_is_bounded_and_counts_toward_the_size() {
         let (mut early, write) = (EarlyWrites::default(), 100..100 + (1 << 20));
-        assert!(!early.begin(1, 7, &write), "the first write obtains the right");
-        early.set_limit(7, write.end - 1);
-        assert!(!early.begin(1, 7, &write), "the program must get EFBIG");
-        early.set_limit(7, write.end);
-        assert_eq!((0..9).filter(|_| early.begin(1, 7, &write)).count(), 4);
-        assert_eq!((2..99).filter(|node| early.begin(*node, 7, &write)).count(), 60);
+        assert!(early.begin(1, 7, &write).is_none(), "the first write obtains the right");
+        early.set_limit(7, write.end - 1, None);
+        assert!(early.begin(1, 7, &write).is_none(), "the program must get EFBIG");
+        early.set_limit(7, write.end, None);
+        assert_eq!((0..9).filter(|_| early.begin(1, 7, &write).is_some()).count(), 4);
+        assert_eq!((2..99).filter(|node| early.begin(*node, 7, &write).is_some()).count(), 60);
         assert_eq!(early.size(1, 5), write.end);
         (0..4).for_each(|_| early.finish(1, &write));
         assert_eq!(early.size(1, 5), 5);
-        early.set_limit(7, 0);
-        assert!(!early.begin(1, 7, &write), "the file has an error");
+        early.set_limit(7, 0, None);
+        assert!(early.begin(1, 7, &write).is_none(), "the file has an error");
     }
 }

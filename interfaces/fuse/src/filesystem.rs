@@ -198,7 +198,11 @@ impl Filesystem for Bbfs {
             | InitFlags::FUSE_CACHE_SYMLINKS
             | InitFlags::FUSE_HANDLE_KILLPRIV_V2
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP;
-        let granted = wanted & config.capabilities();
+        let mut granted = wanted & config.capabilities();
+        if !granted.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP) {
+            // Writable opens then use the page cache. With this, the kernel asks before it reads.
+            granted |= InitFlags::FUSE_AUTO_INVAL_DATA & config.capabilities();
+        }
         let refused = |flags| std::io::Error::other(format!("FUSE lacks {flags:?}"));
         config.add_capabilities(granted).map_err(refused)?;
         self.0
@@ -480,12 +484,14 @@ impl Filesystem for Bbfs {
             // The lock keeps a new open from caching pages before the write is in the queue.
             let (mut nodes, range) = (lock(&self.0.nodes), offset..offset + len as u64);
             if nodes.get(id.0).is_some_and(|node| node.cached_opens == 0)
-                && lock(&self.0.early_writes).begin(id.0, handle.0, &range)
+                && let Some(admission) =
+                    { lock(&self.0.early_writes).begin(id.0, handle.0, &range) }
             {
                 let mount = self.0.clone();
                 let sent = self.0.workers.try_send(worker_of(handle), async move |worker| {
                     let open = worker.file(handle).expect("a release follows the writes");
                     FileCall { mount, worker, open }.write_early(buffer, len, offset, payer).await;
+                    drop(admission);
                 });
                 drop(nodes);
                 return reply.send(sent.and_then(|()| u32::try_from(len).map_err(|_| Errno::EIO)));

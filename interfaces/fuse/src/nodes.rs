@@ -22,6 +22,7 @@ use rustc_hash::{FxHashMap, FxHasher};
 use crate::attributes::is_directory;
 use crate::caller::Caller;
 use crate::mount::now;
+use crate::operations::WriterPages;
 
 /// The id of the root directory.
 pub const ROOT: u64 = 1;
@@ -105,6 +106,7 @@ pub struct Node {
     pub is_leased: bool,
     /// True once a process has requested a lock.
     pub was_locked: bool,
+    pub writer_pages: WriterPages,
     /// The contents in the kernel's page cache, if they are known.
     pub version: Option<ContentsVersion>,
     /// The values of [`Nodes::clock`] at the last change through this mount, and the last lookup.

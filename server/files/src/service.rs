@@ -109,11 +109,12 @@ impl FileService {
 
     /// Starts the grace period for a newly served partition. Opens recorded in an earlier tenure
     /// are discarded, because they may have been closed on another node.
-    pub fn begin_grace(&self, partition: PartitionId) {
+    pub fn begin_grace(&self, served: &Partition) {
+        let (partition, since) = (served.id(), served.tenure());
         let is_here = |fid| self.ctx.partition_of(fid, RegionIndex(0)) == partition;
         self.opens.remove_files(is_here);
         self.advisory.begin_grace(partition, is_here, self.ctx.rt.now());
-        self.claims.borrow_mut().begin_grace(partition, is_here, self.ctx.rt.now());
+        self.claims.borrow_mut().begin_grace(partition, since, is_here, self.ctx.rt.now());
         self.evictions.begin_grace(is_here, self.ctx.shared.tick());
         self.opens.begin_grace(self.ctx.rt.now() + self.grace);
     }
@@ -346,9 +347,7 @@ impl FileService {
         let holds_writers = request.is_ahead && self.cacheable(partition, fid).is_cacheable;
         self.register_open(fid, &request, &record, holds_writers)?;
         drop(lock);
-        if let Some(ticket) = self.note_writer(fid, Rights(request.rights)) {
-            Box::pin(self.await_claims(partition, fid, ticket)).await?;
-            self.check_not_fencing(partition, fid)?;
+        if self.await_holders_at_open(partition, &request).await? {
             record = self.record(partition, fid).ok_or_else(stale)?;
         }
         let claim_stamp = self.claim_at_open(partition, &request, &record);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bb_cluster::{Change, NewReplicas, Reconfigure};
 use bb_proto::local_health::LocalHealth;
-use bb_proto::{ConfigNumber, PartitionId};
+use bb_proto::{ConfigNumber, NodeId, PartitionId};
 
 use super::Membership;
 
@@ -24,7 +24,8 @@ impl Membership {
         let (partition, config) =
             (PartitionId(change.partition), ConfigNumber(change.entry.config));
         let log_write = Duration::from_micros(self.local_health().log_at_least_us.into());
-        shards.drain(partition, config, DRAIN_TIMEOUT + log_write * DRAIN_LOG_WRITES).await
+        let limit = DRAIN_TIMEOUT + log_write * DRAIN_LOG_WRITES;
+        shards.drain(partition, config, NodeId(change.entry.primary), limit).await
     }
 
     pub(super) fn local_health(&self) -> LocalHealth {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_proto::quorum::ReplicaEnd;
-use bb_proto::{ConfigNumber, PartitionId};
+use bb_proto::{ConfigNumber, NodeId, PartitionId};
 use bb_runtime::Instant;
 use futures_util::future::LocalBoxFuture;
 
@@ -43,11 +43,12 @@ pub trait LocalShards {
     fn end_lease(&self) -> LocalBoxFuture<'static, ()>;
 
     /// Blocks new requests to a served partition, and waits for those in flight. Returns false, and
-    /// resumes serving, if they do not end within `limit`.
+    /// resumes serving, if they do not end within `limit`. Otherwise it prepares `successor`.
     fn drain(
         &self,
         partition: PartitionId,
         config: ConfigNumber,
+        successor: NodeId,
         limit: Duration,
     ) -> LocalBoxFuture<'static, bool>;
 

@@ -350,7 +350,7 @@ fn on_serve(
     let (namespace, files, leases) = (namespace.clone(), files.clone(), leases.clone());
     let (sessions, residency) = (Rc::downgrade(sessions), Rc::downgrade(residency));
     Box::new(move |partition| {
-        files.begin_grace(partition.id());
+        files.begin_grace(partition);
         leases.begin_grace(partition.id());
         namespace.clone().resume(partition);
         files.resume(partition);

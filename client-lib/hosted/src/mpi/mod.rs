@@ -1,17 +1,17 @@
-//! Recognizes MPI libraries, for the consistency `auto`. See decision 67.
+//! Recognizes MPI libraries, for the faults of ROMIO's IME driver and for the tracer's cache.
 
 mod this_process;
 
 use std::io::{self, Read};
 
-pub use this_process::{is_caller, loaded_libraries};
+pub use this_process::is_caller;
 
 /// The file names of MPI libraries and of Open MPI's components start with one of these.
 const LIBRARY_PREFIXES: [&str; 7] =
     ["libmpi", "libpmpi", "libompi", "libmvapich", "libromio", "libmca_", "mca_"];
 
 /// A launcher sets one of these in each rank.
-pub const RANK_VARIABLES: [&str; 8] = [
+const RANK_VARIABLES: [&str; 8] = [
     "PMI_RANK",
     "PMI_ID",
     "PMIX_RANK",
@@ -27,7 +27,7 @@ const MARKER: &[u8] = b"cb_buffer_size";
 const CHUNK_BYTES: u64 = 256 << 10;
 
 /// True if `path` names a part of an MPI library.
-pub fn is_library(path: &[u8]) -> bool {
+fn is_library(path: &[u8]) -> bool {
     let name = memchr::memrchr(b'/', path).map_or(path, |slash| &path[slash + 1..]);
     LIBRARY_PREFIXES.iter().any(|prefix| name.starts_with(prefix.as_bytes()))
 }
@@ -36,7 +36,7 @@ pub fn is_library(path: &[u8]) -> bool {
 ///
 /// # Errors
 /// The error of a read.
-pub fn is_linked_into(mut program: impl Read) -> io::Result<bool> {
+fn is_linked_into(mut program: impl Read) -> io::Result<bool> {
     let mut window = Vec::new();
     while program.by_ref().take(CHUNK_BYTES).read_to_end(&mut window)? > 0 {
         if memchr::memmem::find(&window, MARKER).is_some() {

@@ -1,6 +1,6 @@
 //! Finds out whether an MPI library of this process has made the current call.
 
-use std::ffi::{CStr, CString};
+use std::ffi::CStr;
 use std::ops::Range;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
@@ -67,14 +67,6 @@ fn for_each_object(mut visit: &mut dyn FnMut(Object<'_>)) {
     // SAFETY: `visit` outlives the call.
     unsafe { libc::dl_iterate_phdr(Some(call), (&raw mut visit).cast()) };
     WALKS.fetch_sub(1, SeqCst);
-}
-
-/// The paths of all shared libraries of this process, in the order in which they were loaded.
-pub fn loaded_libraries() -> Vec<CString> {
-    let mut paths = Vec::new();
-    for_each_object(&mut |object| paths.push(object.path().to_owned()));
-    paths.retain(|path| !path.is_empty());
-    paths
 }
 
 /// True if an MPI library is on the calling thread's stack. In a rank whose MPI library is linked

@@ -854,6 +854,7 @@ fn operation(
             reply.attributes = Some(attributes_of(&file));
             reply.file = Some(Box::new(meta::FileHandle {
                 contents: None,
+                claim_stamp: 0,
                 capability: (&capability).into(),
                 region_log2: REGION_LOG2,
                 epoch: file.epoch,
@@ -925,6 +926,7 @@ fn identity_handle(file: &FakeFile) -> meta::FileHandle {
         start: None,
         size_max: None,
         contents: None,
+        claim_stamp: 0,
     }
 }
 

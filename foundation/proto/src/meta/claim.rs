@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use prost::Message;
 
-use super::PCapability;
+use super::{PCapability, PFid};
 
 /// A holder may use its claims for this long after it has sent a request that the primary accepts.
 pub const CLAIM_TERM: Duration = Duration::from_secs(3);
@@ -175,7 +175,7 @@ pub struct ClaimReply {
     /// The start of the holder's claim for appends, if the request has gained one.
     #[prost(uint64, optional, tag = "7")]
     pub append_from: Option<u64>,
-    /// Absent during a truncate.
+    /// Absent during a truncate, and for a quarantined file.
     #[prost(message, optional, tag = "8")]
     pub size: Option<ClaimedSize>,
     /// The file has a writer that does not claim. The holder must commit each write, and must not
@@ -185,4 +185,29 @@ pub struct ClaimReply {
     /// The reclaimed claims may have been broken, so the holder must not commit its data.
     #[prost(bool, tag = "10")]
     pub is_broken: bool,
+}
+
+/// A holder that a primary had when it handed over its partition.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct FormerHolder {
+    /// Its file.
+    #[prost(message, required, tag = "1")]
+    pub fid: PFid,
+    /// Its id.
+    #[prost(fixed64, tag = "2")]
+    pub holder: u64,
+    /// The sequence number of its latest request.
+    #[prost(uint64, tag = "3")]
+    pub sequence: u64,
+}
+
+/// All holders of a partition, from a primary that grants no further claim.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct ClaimHandover {
+    /// The sender's configuration. The list applies only to a tenure that begins with the next one.
+    #[prost(uint64, tag = "1")]
+    pub config: u64,
+    /// The holders.
+    #[prost(message, repeated, tag = "2")]
+    pub holders: Vec<FormerHolder>,
 }

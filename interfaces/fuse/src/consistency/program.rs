@@ -4,16 +4,15 @@ use std::fs::File;
 use std::io::{self, Read};
 
 use bb_client::Consistency;
-use bb_hosted::mpi::RANK_VARIABLES;
-use memchr::{memchr_iter, memmem, memrchr};
+use memchr::{memchr_iter, memrchr};
 
 const VARIABLE: &str = "BB_CONSISTENCY";
 const LOGGED_CHARS_MAX: usize = 40;
-/// Longer than any `stat`, and than a `status` with fewer than 300 groups.
+/// Longer than any `stat`.
 const TEXT_BYTES: usize = 4_096;
 
 /// Changes when a thread's id is reused or the thread calls exec.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ProgramId([u64; 5]);
 
 impl ProgramId {
@@ -37,49 +36,40 @@ impl ProgramId {
     }
 }
 
-/// The size of the code of a thread's libraries, which changes with each dlopen(3).
-pub fn library_kib(thread: u32) -> io::Result<u64> {
-    const LABEL: &[u8] = b"\nVmLib:";
-    let mut status = Vec::with_capacity(TEXT_BYTES);
-    File::open(format!("/proc/{thread}/status"))?.read_to_end(&mut status)?;
-    let value = memmem::find(&status, LABEL).map(|start| &status[start + LABEL.len()..]);
-    value.and_then(leading_number).ok_or_else(|| io::ErrorKind::InvalidData.into())
-}
-
 fn leading_number(text: &[u8]) -> Option<u64> {
     let word = text.trim_ascii_start().split(u8::is_ascii_whitespace).next()?;
     str::from_utf8(word).ok()?.parse().ok()
 }
 
-/// The variables of a program at its start.
-pub struct Environment {
-    /// The program's own setting. An invalid one has been logged.
-    pub consistency: Result<Option<Consistency>, ()>,
-    /// True if a launcher of parallel jobs has started the program.
-    pub is_rank: bool,
+/// The consistency in the environment of a program at its start.
+#[derive(Clone, Copy)]
+pub enum Setting {
+    Absent,
+    Chosen(Consistency),
+    /// The value has been logged.
+    Invalid,
 }
 
-impl Environment {
+impl Setting {
     pub fn of(thread: u32) -> io::Result<Self> {
         let environ = std::fs::read(format!("/proc/{thread}/environ"))?;
-        let entries: Vec<&[u8]> = environ.split(|byte| *byte == 0).collect();
-        let variable = |name: &str| {
-            entries.iter().find_map(|entry| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"="))
+        let mut entries = environ.split(|byte| *byte == 0);
+        let text =
+            entries.find_map(|entry| entry.strip_prefix(VARIABLE.as_bytes())?.strip_prefix(b"="));
+        let Some(text) = text.filter(|text| !text.trim_ascii().is_empty()) else {
+            return Ok(Self::Absent);
         };
-        let text = variable(VARIABLE).filter(|text| !text.trim_ascii().is_empty());
-        let parse = |text: &[u8]| {
-            let text = String::from_utf8_lossy(text);
-            text.parse().map_err(|reason| {
+        let text = String::from_utf8_lossy(text);
+        Ok(text.parse().map_or_else(
+            |reason| {
                 let value: String = text.chars().take(LOGGED_CHARS_MAX).collect();
                 tracing::warn!(
                     "refusing the opens of process {thread}: {VARIABLE}: {value:?} {reason}"
                 );
-            })
-        };
-        Ok(Self {
-            consistency: text.map(parse).transpose(),
-            is_rank: RANK_VARIABLES.into_iter().any(|name| variable(name).is_some()),
-        })
+                Self::Invalid
+            },
+            Self::Chosen,
+        ))
     }
 }
 

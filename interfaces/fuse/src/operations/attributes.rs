@@ -36,6 +36,7 @@ impl Call {
     }
 
     pub async fn get_attributes(self, id: u64) -> Described {
+        self.await_size(id).await?;
         let error = match self.client.lookup(self.target.place()).await {
             Ok(Entry { attributes, xattr_names, .. }) => {
                 return Ok(self.described(id, &attributes, xattr_names.as_deref()));

@@ -6,13 +6,11 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use bb_client::{FilledBuffers, Loans, Meter, WriteBuffers};
-use fuser::{Errno, FileAttr, ReplyData};
+use fuser::{Errno, ReplyData};
 
 use super::{FileCall, errno};
-use crate::attributes::to_kernel;
 use crate::caller::Payer;
 use crate::mount::{Mount, lock};
 use crate::workers::Worker;
@@ -129,15 +127,6 @@ impl FileCall {
         }
     }
 
-    /// Returns the node's attributes with the current size. That needs no backing file system.
-    pub async fn refresh_size(self) -> Result<(FileAttr, Duration), Errno> {
-        let size = self.open.file.size().await.map_err(errno)?;
-        let mut nodes = lock(&self.mount.nodes);
-        let node = nodes.get(self.open.node).ok_or(Errno::ESTALE)?;
-        node.attributes.size = lock(&self.mount.early_writes).size(self.open.node, size);
-        Ok((to_kernel(self.open.node, &node.attributes, &self.mount.callers), Duration::ZERO))
-    }
-
     fn meter(&self, payer: Option<Payer>) -> Option<Meter> {
         payer.map(|payer| self.worker.client.meter(payer.uid, payer.job.as_deref()))
     }
@@ -241,7 +230,7 @@ impl FileCall {
         {
             early_writes.buffers.insert(self.open.handle, buffers);
         }
-        early_writes.set_limit(self.open.handle, limit);
+        early_writes.set_limit(self.open.handle, limit, self.open.file.write_gate());
     }
 
     /// Also makes the data that other hosts have synced visible, as MPI-IO requires.

@@ -10,6 +10,7 @@ mod opens;
 mod parked;
 mod self_copy;
 mod shared_lookups;
+mod size;
 mod split_appends;
 
 use std::rc::Rc;
@@ -26,6 +27,7 @@ pub use self::names::Found;
 pub use self::opens::{OpenFile, Retries};
 pub use self::parked::ParkedFiles;
 pub use self::shared_lookups::SharedLookups;
+pub use self::size::WriterPages;
 use crate::caller::Caller;
 use crate::mount::Mount;
 use crate::nodes::Target;

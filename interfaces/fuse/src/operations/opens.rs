@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use bb_client::{Entry, File, LockOwner, Place};
+use bb_client::{Consistency, Entry, File, LockOwner, Place};
 use bb_proto::meta::Attributes;
 use bb_proto::write_back::may_be_in_tree;
 use fuser::{Errno, FileHandle, FopenFlags};
@@ -136,6 +136,20 @@ impl Call {
         open.map(|open| open.file.clone()).or_else(|| self.worker.parked.file_of(id))
     }
 
+    /// Waits until a node's size counts the writes of other hosts, if this one has a writer.
+    pub(super) async fn await_size(&self, id: u64) -> Result<(), Errno> {
+        if lock(&self.mount.nodes).get(id).is_none_or(|node| node.writers == 0) {
+            return Ok(());
+        }
+        let is_wanted = |open: &&Rc<OpenFile>| open.node == id && open.file.is_coherent();
+        let file =
+            self.worker.files.borrow().values().find(is_wanted).map(|open| open.file.clone());
+        match file {
+            Some(file) => file.await_size().await.map_err(errno),
+            None => Ok(()),
+        }
+    }
+
     /// If this lookup belongs to the second attempt of an open: opens and parks the file.
     pub(super) async fn open_for_retry(&self, name: &Name) -> Option<Entry> {
         let pid = self.caller.pid;
@@ -164,9 +178,9 @@ impl Call {
                 && file.flags() & libc::O_ACCMODE == flags & libc::O_ACCMODE
                 && held_until.is_none_or(|until| was_guessed && began < until)
         });
-        let is_strict = self.is_strict(kernel_flags).await?;
+        let consistency = self.consistency(kernel_flags).await?;
         if let Some(Parked { file, held_until, .. }) = parked {
-            self.apply_consistency(&file, is_strict).await?;
+            self.apply_consistency(&file, consistency).await?;
             let learned = held_until.map_or(Learned::Nothing, Learned::Held);
             return Ok(self.register(id, file, kernel_flags, learned));
         }
@@ -210,21 +224,32 @@ impl Call {
             retries.0.insert(pid, Retry { name, flags, expires: now() + RETRY_TIME });
         }
         let file = opened?;
-        self.apply_consistency(&file, is_strict).await?;
+        self.apply_consistency(&file, consistency).await?;
         Ok(self.register(id, Rc::new(file), kernel_flags, learned))
     }
 
-    async fn is_strict(&self, kernel_flags: i32) -> Result<bool, Errno> {
+    async fn consistency(&self, kernel_flags: i32) -> Result<Consistency, Errno> {
         // During execve(2), the caller holds locks that a look into /proc needs.
         if kernel_flags & FMODE_EXEC != 0 {
-            return Ok(false);
+            return Ok(Consistency::CloseToOpen);
         }
         let thread = Some(self.caller.pid).filter(|pid| self.mount.callers.is_visible(*pid));
-        let is_writable = kernel_flags & libc::O_ACCMODE != libc::O_RDONLY;
-        self.mount.consistency.is_strict(thread, is_writable).await
+        self.mount.consistency.choose(thread).await
     }
 
-    async fn apply_consistency(&self, file: &File, is_strict: bool) -> Result<(), Errno> {
+    async fn apply_consistency(&self, file: &File, chosen: Consistency) -> Result<(), Errno> {
+        let is_strict = match chosen {
+            Consistency::CloseToOpen => {
+                file.make_close_to_open();
+                false
+            }
+            // The clients of a mount with another setting claim nothing.
+            Consistency::Auto => {
+                self.mount.consistency.default != Consistency::Auto
+                    && file.flags() & libc::O_ACCMODE != libc::O_RDONLY
+            }
+            _ => true,
+        };
         if is_strict {
             Box::pin(file.make_strict()).await.map_err(errno)?;
             self.mount.consistency.strict_opens.fetch_add(1, Ordering::Relaxed);
@@ -258,7 +283,7 @@ impl Call {
         let flags = server_flags(kernel_flags)
             | libc::O_CREAT
             | kernel_flags & (libc::O_EXCL | libc::O_TRUNC);
-        let is_strict = self.is_strict(kernel_flags).await?;
+        let consistency = self.consistency(kernel_flags).await?;
         let opened = self.open_target(self.target.clone(), flags, mode).await;
         lock(&self.mount.nodes).note_change(name.0);
         // The name may have appeared since the kernel looked for it. The kernel must find it itself
@@ -266,7 +291,7 @@ impl Call {
         let (file, entry) = opened.map_err(|error| {
             if matches!(error, Errno::ELOOP | Errno::ENXIO) { Errno::ESTALE } else { error }
         })?;
-        self.apply_consistency(&file, is_strict).await?;
+        self.apply_consistency(&file, consistency).await?;
         if lock(&self.mount.nodes)
             .of_entry(&entry)
             .is_some_and(|node| node.worker != self.worker.index)
@@ -284,9 +309,9 @@ impl Call {
         mode: u32,
     ) -> Result<(Found, FileHandle, FopenFlags), Errno> {
         let flags = server_flags(kernel_flags) | libc::O_TMPFILE | kernel_flags & libc::O_EXCL;
-        let is_strict = self.is_strict(kernel_flags).await?;
+        let consistency = self.consistency(kernel_flags).await?;
         let (file, entry) = self.open_target(self.target.clone(), flags, mode).await?;
-        self.apply_consistency(&file, is_strict).await?;
+        self.apply_consistency(&file, consistency).await?;
         let created = self.register_new((parent, [].into()), &entry, file, kernel_flags);
         lock(&self.mount.nodes).set_name(created.0.attributes.ino.0, None);
         Ok(created)
@@ -395,7 +420,7 @@ impl FileCall {
         // Pages of a mapping may have been written since the last close.
         result = result.and(file.write_back().await);
         worker.files.borrow_mut().remove(&handle.0);
-        lock(&mount.early_writes).set_limit(handle.0, 0);
+        lock(&mount.early_writes).set_limit(handle.0, 0, None);
         drop(open);
         let fid = file.fid();
         if let Some(node) = lock(&mount.nodes).get(id) {

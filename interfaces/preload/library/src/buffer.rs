@@ -215,8 +215,8 @@ impl FileSystem for Buffer {
         );
         let open = Some(Open::new(file, connection(self.mount)?));
         let (path, inode) = ([self.root(), &target.path].concat(), entry.attributes.inode);
-        let mut file = BufferFile::new(self.mount, token.clone(), flags, path, inode, open);
-        file.choose_consistency()?;
+        let file = BufferFile::new(self.mount, token.clone(), flags, path, inode, open);
+        file.count_if_strict();
         if is_temporary {
             self.note_unlink()?;
         }

@@ -9,14 +9,15 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use bb_cache::{ALIGNMENT, Access, Activity, Cache, Device, Handle, Host, Settings, Stamp};
+use bb_client::Consistency;
 use bb_client::private_fd::{GuardedFd, is_private};
+use bb_hosted::mpi;
 use bb_icf::{CacheSettings, Section};
 use bb_intercept::{Errno, File, Layer, Lock, LockOwner, Opening, Result};
 use bb_interpose::sys::{self, call};
 use bb_spool::Operation;
 use libc::c_int;
 
-use crate::consistency::may_be_strict;
 use crate::mount::BUFFER;
 
 /// The cache's descriptors leave this share of the process's limit to the program.
@@ -68,13 +69,21 @@ fn cache(settings: CacheSettings) -> &'static Cache {
     }
 }
 
+/// True if other processes must see the transfers of an open with these flags at once.
+fn is_shared_at_once(flags: libc::c_int) -> bool {
+    match BUFFER.consistency {
+        Consistency::Auto => flags & libc::O_ACCMODE != libc::O_RDONLY && mpi::is_caller(),
+        chosen => chosen == Consistency::Strict,
+    }
+}
+
 impl Layer for CacheLayer {
     fn wants(&self, opening: &Opening<'_>) -> bool {
         // The size of these files says nothing about their contents.
         let is_generated = [&b"/proc/"[..], b"/sys/"].iter().any(|it| opening.path.starts_with(it));
         !is_generated
             && self.section.rule(opening.path).is_some_and(|rule| rule.is_cached)
-            && !may_be_strict(&BUFFER, opening.flags)
+            && !is_shared_at_once(opening.flags)
     }
 
     fn attach(&self, opening: &Opening<'_>, below: Box<dyn File>) -> Box<dyn File> {

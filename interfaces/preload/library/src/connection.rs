@@ -13,7 +13,6 @@ use bb_intercept::{Ending, Errno, Result};
 use bb_proto::Fid;
 
 use crate::buffer::report_loss;
-use crate::consistency::MpiOpen;
 use crate::listed::Listed;
 use crate::mount::Mount;
 
@@ -34,7 +33,6 @@ pub struct Process {
     connecting: Mutex<()>,
     /// Held while a thread changes the set of mapped files.
     pub mappings: Mutex<()>,
-    pub mpi_opens: Mutex<Vec<MpiOpen>>,
 }
 
 pub struct Connection {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
-use bb_client::{Place, blocking};
+use bb_client::{Consistency, Place, blocking};
 use bb_hosted::credentials;
 use bb_intercept::{Errno, File, KernelFile, Lock, LockKind, LockOwner, Result};
 use bb_proto::Fid;
@@ -15,7 +15,7 @@ use libc::c_int;
 use crate::connection::{Connection, connection, errno, is_in_use, lock};
 use crate::mount::Mount;
 use crate::position::stat_of;
-use crate::{consistency, listed, mapped, token};
+use crate::{listed, mapped, token};
 
 /// Maximum size of one client read. A read's plan takes memory in proportion to its size.
 const READ_BYTES_MAX: usize = 64 << 20;
@@ -29,8 +29,6 @@ pub struct BufferFile {
     /// `None` until an inherited file is first used.
     open: Mutex<Option<Arc<Open>>>,
     inode: u64,
-    /// True if the file must be strict after it has been opened again.
-    reopens_strictly: bool,
     /// Set once the transfers go through the kernel's mount.
     mapped: OnceLock<mapped::User>,
     /// The latest [`mapped::version`] at which reads, and writes, did not need the mount.
@@ -60,48 +58,13 @@ pub struct Open {
     connection: Arc<Connection>,
     /// Set once the open counts among the connection's written files.
     written: OnceLock<Fid>,
-    is_strict: AtomicBool,
-    /// The error of a write-back that no call of the program could return.
-    failure: OnceLock<Errno>,
 }
 
 impl Open {
     /// `file` was opened without `O_APPEND`.
     pub fn new(file: blocking::File, connection: Arc<Connection>) -> Self {
         connection.files.fetch_add(1, Ordering::AcqRel);
-        Self {
-            file,
-            appends: RwLock::new(false),
-            connection,
-            written: OnceLock::new(),
-            is_strict: AtomicBool::new(false),
-            failure: OnceLock::new(),
-        }
-    }
-
-    pub fn make_strict(&self) -> Result<()> {
-        if self.is_strict.swap(true, Ordering::AcqRel) {
-            return Ok(());
-        }
-        self.connection.strict_opens.fetch_add(1, Ordering::Relaxed);
-        self.file.make_strict().map_err(errno)
-    }
-
-    /// Sends the buffered writes, and makes the next read see those of other clients.
-    pub fn synchronize(&self) -> Result<()> {
-        let written = self.file.write_back();
-        self.file.discard_cached_state().and(written).map_err(errno)
-    }
-
-    /// Fetches the size and the truncate epoch.
-    pub fn learn_size(&self) -> Result<()> {
-        self.synchronize()?;
-        self.file.size().map(drop).map_err(errno)
-    }
-
-    /// Makes fsync and close fail.
-    pub fn fail(&self, error: Errno) {
-        self.failure.get_or_init(|| error);
+        Self { file, appends: RwLock::new(false), connection, written: OnceLock::new() }
     }
 
     fn note_write(&self, file: &BufferFile) -> Result<()> {
@@ -167,7 +130,6 @@ impl BufferFile {
             path,
             open: Mutex::new(open.map(Arc::new)),
             inode,
-            reopens_strictly: false,
             mapped: OnceLock::new(),
             unmapped_at: Default::default(),
             is_kept: AtomicBool::new(false),
@@ -178,13 +140,12 @@ impl BufferFile {
         }
     }
 
-    /// Applies the setting `consistency` to a file that the calling thread has just opened.
-    pub fn choose_consistency(&mut self) -> Result<()> {
-        if !consistency::may_be_strict(self.mount, self.flags) {
-            return Ok(());
+    /// Counts a file that the calling thread has just opened, if the client has made it strict.
+    pub fn count_if_strict(&self) {
+        if let Some(open) = self.current().filter(|_| self.mount.consistency == Consistency::Strict)
+        {
+            open.connection.strict_opens.fetch_add(1, Ordering::Relaxed);
         }
-        self.reopens_strictly = true;
-        consistency::adopt(self.mount, &self.open()?, self.inode)
     }
 
     /// The file, if it is open in a usable connection.
@@ -206,9 +167,6 @@ impl BufferFile {
         let connection = connection(self.mount)?;
         let client = connection.client.acting_as(credentials::current());
         let file = client.reopen(&token::identity(&self.token)?, self.flags).map_err(errno)?;
-        if self.reopens_strictly {
-            file.make_strict().map_err(errno)?;
-        }
         Ok(lock(&self.open).get_or_insert_with(|| Arc::new(Open::new(file, connection))).clone())
     }
 
@@ -229,9 +187,6 @@ impl BufferFile {
             call(&open.file)
                 .map_err(errno)
                 .inspect_err(|_| self.is_dirty.store(true, Ordering::Release))?;
-            if let Some(error) = open.failure.get() {
-                return Err(*error);
-            }
         }
         if self.has_lost.load(Ordering::Acquire) { Err(Errno(libc::EIO)) } else { Ok(()) }
     }
@@ -364,6 +319,9 @@ impl File for BufferFile {
     fn stat(&self, _: c_int) -> Result<libc::stat> {
         let open = self.open()?;
         let client = open.connection.client.acting_as(credentials::current());
+        if self.flags & libc::O_ACCMODE != libc::O_RDONLY {
+            open.file.await_size().map_err(errno)?;
+        }
         let mut attributes = match client.lookup(Place::Handle(&token::handle(&self.token)?)) {
             Ok(entry) => entry.attributes,
             // The file has no name any more, or the backing file system is down.

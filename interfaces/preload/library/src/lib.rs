@@ -4,13 +4,11 @@
 mod buffer;
 mod cached;
 mod connection;
-mod consistency;
 mod file;
 mod layers;
 mod listed;
 mod mapped;
 mod mount;
-mod mpi_calls;
 mod position;
 mod routed;
 mod token;

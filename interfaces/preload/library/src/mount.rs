@@ -33,8 +33,6 @@ pub struct Mount {
     /// Without a trailing slash.
     pub root: Vec<u8>,
     pub consistency: Consistency,
-    /// The number of ranks of this process's job.
-    pub launched_ranks: u64,
     device: OnceLock<u64>,
 }
 
@@ -84,7 +82,7 @@ fn load(overrides: Result<Overrides, String>) -> Config {
 
 impl Mount {
     fn new(number: u32, config: Config, root: &str) -> Self {
-        let Settings { consistency, launched_ranks, .. } = config.valid_settings();
+        let Settings { consistency, .. } = config.valid_settings();
         let instance = config
             .set_values()
             .find(|(name, _)| *name == "instance")
@@ -98,7 +96,6 @@ impl Mount {
             config,
             root: root.into(),
             consistency,
-            launched_ranks,
             device: OnceLock::new(),
         }
     }

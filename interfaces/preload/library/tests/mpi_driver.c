@@ -6,16 +6,22 @@
 
 #include "check.h"
 
-/* The child has a client of its own. It dies without a chance to send a buffered write. */
-static void write_in_child(const char *path, const char *text)
+/* The child has a client of its own. It keeps the file open, and never syncs it. */
+static pid_t write_in_child(const char *path, const char *text)
 {
-    int status;
-    if (fork() == 0) {
+    int written[2];
+    char byte = 0;
+    CHECK(pipe(written) == 0);
+    pid_t child = fork();
+    if (child == 0) {
         int fd = ime_native_open(path, O_RDWR, 0);
         CHECK(ime_native_pwrite(fd, text, strlen(text), 0) > 0);
-        raise(SIGKILL);
+        CHECK(write(written[1], &byte, 1) == 1);
+        pause();
     }
-    CHECK(wait(&status) > 0 && WIFSIGNALED(status));
+    close(written[1]);
+    CHECK(read(written[0], &byte, 1) == 1);
+    return child;
 }
 
 int main(int argc, char **argv)
@@ -24,10 +30,12 @@ int main(int argc, char **argv)
     CHECK(argc == 2);
     ime_native_init();
     int fd = ime_native_open(argv[1], O_CREAT | O_WRONLY, 0644);
-    write_in_child(argv[1], "old");
+    pid_t first = write_in_child(argv[1], "old");
     CHECK(ime_native_pread(fd, text, sizeof text, 0) == 3);
-    write_in_child(argv[1], "new");
+    pid_t second = write_in_child(argv[1], "new");
     CHECK(ime_native_pread(fd, text, 3, 0) == 3 && memcmp(text, "new", 3) == 0);
+    CHECK(kill(first, SIGKILL) == 0 && kill(second, SIGKILL) == 0);
+    CHECK(wait(NULL) > 0 && wait(NULL) > 0);
 
     FAILS(ime_native_pwrite(fd, "x", 1, INT64_MAX), EFBIG);
     FAILS(ime_native_fsync(fd), EFBIG);

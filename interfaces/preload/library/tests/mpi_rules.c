@@ -288,7 +288,7 @@ static void run(const char *prefix, void (*check)(void))
     MPI_File_close(&file);
 }
 
-/* The program's own opens must not be strict, although MPI has just used the stack. */
+/* Two opens without MPI-IO. */
 static void write_without_mpi(const char *prefix)
 {
     snprintf(path, sizeof path, "%sposix", prefix);

@@ -185,7 +185,8 @@ impl FileClaims {
         for range in &granted {
             self.exclusive.grant(id, &range.bytes(), RECLAIMED);
         }
-        if self.is_strict {
+        // Appenders reclaim the same bytes. Data that is left without a claim must not wait.
+        if self.is_strict || granted != ranges {
             self.holder(id).recall(&WHOLE_FILE);
         }
         granted

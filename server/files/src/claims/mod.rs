@@ -5,12 +5,14 @@
 //! |---|---|
 //! | `requests` | the requests of holders |
 //! | `recalls` | recalls for truncates and for writers that do not claim; fences |
+//! | `handover` | the list of holders for the next primary |
 //! | `table` | all files of a shard: the grace period and the limits |
 //! | `file` | one file: the rules that grant, recall and break claims |
 //! | `holder`, `exclusive` | the data structures of one file |
 
 mod exclusive;
 mod file;
+mod handover;
 mod holder;
 mod recalls;
 mod requests;

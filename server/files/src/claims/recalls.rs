@@ -6,16 +6,20 @@ use std::time::Duration;
 use bb_mutants::Mutant;
 use bb_partition::Partition;
 use bb_partition::file::FileChange;
-use bb_proto::meta::{CLAIM_SILENCE, ClaimMode, WHOLE_FILE};
+use bb_proto::meta::{CLAIM_SILENCE, CLAIM_TERM, ClaimMode, FileOpen, WHOLE_FILE};
 use bb_proto::{Code, Failure, Fid, RegionIndex, Rights, SessionId};
 use bb_runtime::Backoff;
 
 use super::file::{Effects, FileClaims, Need};
+use super::holder::Holder;
 use super::requests::writes_unclaimed;
 use crate::service::{FileService, check_tenure};
 
 /// The longest wait for holders within one request. Its sender then repeats it.
 const WAIT_MAX: Duration = Duration::from_secs(5);
+/// The longest wait of a read-only open. A holder may be waiting for the space that the opener is
+/// about to free.
+const READER_WAIT_MAX: Duration = Duration::from_secs(2);
 const POLL_MIN: Duration = Duration::from_millis(1);
 const POLL_MAX: Duration = Duration::from_millis(100);
 
@@ -47,7 +51,7 @@ impl FileService {
                 self.recall_all(partition, fid, u64::MAX, Some(truncater))
                     && !self.claims.borrow().is_in_grace(partition.id(), fid, self.ctx.rt.now())
             };
-            self.await_holders(is_clear).await?;
+            self.await_holders(WAIT_MAX, is_clear).await?;
         }
         Ok(exclusion)
     }
@@ -66,19 +70,58 @@ impl FileService {
         }))
     }
 
+    /// Waits for the holders that a new open must not overtake. Returns false if there are none.
+    pub(crate) async fn await_holders_at_open(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        open: &FileOpen,
+    ) -> Result<bool, Failure> {
+        let (fid, rights) = (Fid::from(open.fid), Rights(open.rights));
+        if let Some(ticket) = self.note_writer(fid, rights) {
+            Box::pin(self.await_claims(partition, fid, ticket)).await?;
+        } else if !rights.allows(Rights::WRITE) && self.claims.borrow().get(fid).is_some() {
+            Box::pin(self.collect_writes(fid, SessionId(open.session))).await;
+        } else {
+            return Ok(false);
+        }
+        self.check_not_fencing(partition, fid).map(|()| true)
+    }
+
     /// Waits until the claims that are older than `ticket` have ended.
-    pub(crate) async fn await_claims(
+    async fn await_claims(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         fid: Fid,
         ticket: u64,
     ) -> Result<(), Failure> {
-        self.await_holders(|| self.recall_all(partition, fid, ticket, None)).await
+        self.await_holders(WAIT_MAX, || self.recall_all(partition, fid, ticket, None)).await
     }
 
-    async fn await_holders(&self, is_clear: impl Fn() -> bool) -> Result<(), Failure> {
+    /// Has the running holders of other sessions commit their writes, for a read-only open. MPI
+    /// libraries pass a barrier before they close a file, and programs then open it for reading.
+    /// Such an open breaks no claim, and goes ahead without the data of a slow holder.
+    async fn collect_writes(&self, fid: Fid, reader: SessionId) {
+        let Some(before) = self.claims.borrow().get(fid).map(FileClaims::ticket) else { return };
+        let need = Need { mode: ClaimMode::Check, range: WHOLE_FILE, before, break_after: None };
+        let is_clear = || {
+            let now = self.ctx.rt.now();
+            let is_exempt = |_, holder: &Holder| {
+                holder.session == reader || now.since(holder.seen_at) >= CLAIM_TERM
+            };
+            let recall =
+                |file: &mut FileClaims| file.recall(&need, is_exempt, now, &mut Effects::default());
+            self.claims.borrow_mut().change(fid, recall).is_empty()
+        };
+        let _ = self.await_holders(READER_WAIT_MAX, is_clear).await;
+    }
+
+    async fn await_holders(
+        &self,
+        wait_max: Duration,
+        is_clear: impl Fn() -> bool,
+    ) -> Result<(), Failure> {
         let rt = &self.ctx.rt;
-        let deadline = rt.now() + WAIT_MAX;
+        let deadline = rt.now() + wait_max;
         let mut backoff = Backoff::new(POLL_MIN, POLL_MAX);
         while !is_clear() {
             if rt.now() >= deadline {

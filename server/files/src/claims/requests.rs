@@ -7,11 +7,12 @@ use bb_context::authorize::check_capability;
 use bb_mutants::Mutant;
 use bb_partition::Partition;
 use bb_partition::file::record::FileRecord;
+use bb_partition::replication::role::Phase;
 use bb_proto::meta::{
     CLAIM_RANGES_MAX, CLAIM_TERM, CLAIM_WANTS_MAX, ClaimMode, ClaimRange, ClaimReply, ClaimRequest,
     ClaimWatch, ClaimedSize, FileOpen, PCapability,
 };
-use bb_proto::{Capability, Code, Failure, Fid, Rights, SessionId, TruncateEpoch};
+use bb_proto::{Capability, Code, Failure, Fid, RegionIndex, Rights, SessionId, TruncateEpoch};
 use bb_transport::Peer;
 
 use super::HolderId;
@@ -39,7 +40,9 @@ impl FileService {
 
     fn may_grant(&self, partition: &Partition, fid: Fid, record: &FileRecord) -> bool {
         let table = self.claims.borrow();
-        record.rare().truncating.is_none()
+        // After a drain, the next primary has the list of holders.
+        matches!(partition.phase(), Some(Phase::Serving | Phase::Draining))
+            && record.rare().truncating.is_none()
             && !table.is_excluded(fid)
             && !table.is_in_grace(partition.id(), fid, self.ctx.rt.now())
     }
@@ -94,7 +97,10 @@ impl FileService {
     /// Ends the holder that a close names, if any.
     pub(crate) fn end_holder_at_close(&self, capability: &Capability, holder: u64) {
         if holder != 0 && capability.rights.allows(Rights::CLAIM) {
-            self.claims.borrow_mut().end_holder(capability.fid, holder);
+            let (fid, mut table) = (capability.fid, self.claims.borrow_mut());
+            table.end_holder(fid, holder);
+            let partition = self.ctx.partition_of(fid, RegionIndex(0));
+            table.note_arrival(partition, (fid, HolderId(holder)), u64::MAX);
         }
     }
 
@@ -106,17 +112,17 @@ impl FileService {
     ) -> Result<ClaimReply, Failure> {
         let Capability { fid, session, .. } = self.check_holder(&request.capability, peer)?;
         check_request(request)?;
-        if !self.admit_claim(fid, session, request)? {
+        let has_claims = self.admit_claim(fid, session, request)?;
+        let id = HolderId(request.holder);
+        if request.stamp == 0 {
+            self.claims.borrow_mut().note_arrival(partition.id(), (fid, id), request.sequence);
+        }
+        if !has_claims {
             return Ok(ClaimReply::default());
         }
-        let id = HolderId(request.holder);
         self.claims.borrow_mut().change(fid, |file| file.release(id, &request.releases));
         let record = self.record(partition, fid).filter(|record| !record.rare().dropping);
         let record = record.ok_or_else(stale)?;
-        if !request.wants.is_empty() {
-            // The holder would take the size for the end of the file.
-            self.check_quarantine(partition, fid)?;
-        }
         let conditions = Conditions {
             now: self.ctx.rt.now(),
             size: record.size,
@@ -125,9 +131,11 @@ impl FileService {
             has_room: self.claims.borrow().has_room(fid),
         };
         let size = ClaimedSize { epoch: record.epoch.0, size: record.size };
+        // The holder would take the size of a quarantined file for the end of its data.
+        let has_size = record.rare().truncating.is_none() && !self.is_quarantined(partition, fid);
         let mut reply = ClaimReply {
             epoch: record.epoch.0,
-            size: record.rare().truncating.is_none().then_some(size),
+            size: has_size.then_some(size),
             is_broken: self.is_reclaim_broken(fid, &record, request),
             ..ClaimReply::default()
         };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use bb_proto::meta::{CLAIM_SILENCE, CLAIM_TERM};
+use bb_proto::meta::{CLAIM_SILENCE, CLAIM_TERM, ClaimHandover, FormerHolder};
 use bb_proto::{Fid, PartitionId};
 use bb_runtime::Instant;
 
@@ -28,6 +28,9 @@ struct Tenure {
     grace_until: Instant,
     /// The files that were created during the grace period.
     new_files: BTreeSet<Fid>,
+    /// After a handover: the holders that have yet to reclaim, with their last sequence numbers.
+    /// Only their files have the grace period.
+    awaited: Option<BTreeMap<(Fid, HolderId), u64>>,
     next_sweep: Instant,
 }
 
@@ -37,6 +40,8 @@ pub(crate) struct ClaimTable {
     files: BTreeMap<Fid, Box<FileClaims>>,
     weight: usize,
     tenures: BTreeMap<PartitionId, Tenure>,
+    /// The lists of the primaries that are about to hand over to this shard.
+    handovers: BTreeMap<PartitionId, ClaimHandover>,
     /// The number of truncates that keep a file from new claims.
     exclusions: BTreeMap<Fid, u32>,
     /// The files for which a fence is running.
@@ -46,12 +51,68 @@ pub(crate) struct ClaimTable {
 }
 
 impl ClaimTable {
-    /// Starts the grace period of a newly served partition, whose files `is_here` selects.
-    pub fn begin_grace(&mut self, id: PartitionId, is_here: impl Fn(Fid) -> bool, now: Instant) {
+    /// Starts the grace period of a newly served partition, whose files `is_here` selects. Its
+    /// tenure began with the configuration `since`.
+    pub fn begin_grace(
+        &mut self,
+        id: PartitionId,
+        since: Option<u64>,
+        is_here: impl Fn(Fid) -> bool,
+        now: Instant,
+    ) {
         self.remove_files(is_here);
-        let next_sweep = now + SWEEP_INTERVAL;
-        let tenure = Tenure { grace_until: now + GRACE, new_files: BTreeSet::new(), next_sweep };
+        // In any configuration between the two, a primary may have granted more.
+        let is_adjacent = |list: &ClaimHandover| list.config.checked_add(1) == since;
+        let entry = |it: &FormerHolder| ((it.fid.into(), HolderId(it.holder)), it.sequence);
+        let handover = self.handovers.remove(&id).filter(is_adjacent);
+        let tenure = Tenure {
+            grace_until: now + GRACE,
+            new_files: BTreeSet::new(),
+            awaited: handover.map(|list| list.holders.iter().map(entry).collect()),
+            next_sweep: now + SWEEP_INTERVAL,
+        };
         self.tenures.insert(id, tenure);
+    }
+
+    pub(super) fn note_handover(&mut self, partition: PartitionId, handover: ClaimHandover) {
+        self.handovers.insert(partition, handover);
+    }
+
+    /// All who may use claims on a partition's files. Returns `None` if they are not known yet.
+    pub(super) fn holders_of(
+        &self,
+        partition: PartitionId,
+        is_here: impl Fn(Fid) -> bool,
+        now: Instant,
+    ) -> Option<Vec<FormerHolder>> {
+        let tenure = self.tenures.get(&partition)?;
+        let mut holders =
+            if now < tenure.grace_until { tenure.awaited.clone()? } else { BTreeMap::new() };
+        for (fid, file) in self.files.iter().filter(|(fid, _)| is_here(**fid)) {
+            holders.extend(file.holders.iter().map(|(id, holder)| ((*fid, *id), holder.sequence)));
+        }
+        let to_wire = |((fid, id), sequence): ((Fid, HolderId), u64)| FormerHolder {
+            fid: fid.into(),
+            holder: id.0,
+            sequence,
+        };
+        Some(holders.into_iter().map(to_wire).collect())
+    }
+
+    /// Notes that a holder has given up or reclaimed what it had at the former primary, with a
+    /// request of this sequence number.
+    pub(super) fn note_arrival(
+        &mut self,
+        partition: PartitionId,
+        key: (Fid, HolderId),
+        sequence: u64,
+    ) {
+        let tenure = self.tenures.get_mut(&partition);
+        let Some(awaited) = tenure.and_then(|tenure| tenure.awaited.as_mut()) else { return };
+        if awaited.get(&key).is_some_and(|last| *last < sequence) {
+            awaited.remove(&key);
+            self.files.get_mut(&key.0).into_iter().for_each(|file| file.wake_waiting());
+        }
     }
 
     /// Exempts a file that has just been created from the grace period.
@@ -65,8 +126,11 @@ impl ClaimTable {
 
     /// True if the file may have a holder that has yet to reclaim.
     pub(super) fn is_in_grace(&self, partition: PartitionId, fid: Fid, now: Instant) -> bool {
-        let tenure = self.tenures.get(&partition);
-        tenure.is_some_and(|tenure| now < tenure.grace_until && !tenure.new_files.contains(&fid))
+        let Some(tenure) = self.tenures.get(&partition) else { return false };
+        let holders = (fid, HolderId(0))..=(fid, HolderId(u64::MAX));
+        now < tenure.grace_until
+            && !tenure.new_files.contains(&fid)
+            && tenure.awaited.as_ref().is_none_or(|awaited| awaited.range(holders).next().is_some())
             && !bb_mutants::Mutant::ClaimDuringGrace.is_active()
     }
 

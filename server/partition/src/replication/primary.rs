@@ -72,7 +72,8 @@ impl Partition {
         self.with_primary(|primary| primary.since)
     }
 
-    pub(crate) fn phase(&self) -> Option<Phase> {
+    /// The phase of this node, if it is the primary.
+    pub fn phase(&self) -> Option<Phase> {
         self.role.borrow().phase()
     }
 

@@ -251,7 +251,7 @@ fn invariant_8_unlinked_file_is_dropped_after_a_renewed_grace() {
         node.files.resume(&partition);
         // The grace period from startup has ended.
         world.wait_ms(1_500).await;
-        node.files.begin_grace(node.partition(1).id());
+        node.files.begin_grace(&node.partition(1));
         drop(lock);
         world.wait_ms(500).await;
         assert!(partition.file(FID).is_some(), "clients may still reclaim their opens");
@@ -268,7 +268,7 @@ fn invariant_7_truncate_of_unlinked_file_skips_the_grace() {
         node.file(FileChange::SetHidden { hidden: true }).await;
         node.files.resume(&partition);
         world.wait_ms(500).await;
-        node.files.begin_grace(node.partition(1).id());
+        node.files.begin_grace(&node.partition(1));
         node.file(FileChange::TruncateBegin {
             size: 5,
             session: SessionId(1),

@@ -97,6 +97,7 @@ impl LocalShards for Links {
         &self,
         id: PartitionId,
         config: ConfigNumber,
+        successor: NodeId,
         limit: Duration,
     ) -> LocalBoxFuture<'static, bool> {
         let is_retired = self.own().is_some_and(|first| first.retire_from_faulty_mount());
@@ -112,7 +113,9 @@ impl LocalShards for Links {
             }
             let drained = ctx.rt.timeout(limit, partition.drained(config, ctx.shared.process()));
             let is_drained = drained.await.unwrap_or(false);
-            if !is_drained {
+            if is_drained {
+                shard.files().hand_over_claims(&partition, config, successor).await;
+            } else {
                 partition.end_hand_over(config);
             }
             is_drained

@@ -551,6 +551,7 @@ fn invariant_11_unmounted_bfs_fails_requests_and_drops_no_data() {
             assert_eq!(failure.kind(), Code::BfsUnavailable);
         }
         let fsync = encode(&FileSize {
+            ends_holder: 0,
             capability: handle.capability.clone(),
             epoch: handle.epoch,
             size: 0,

@@ -490,6 +490,7 @@ impl Client<'_> {
         kind: Kind,
     ) -> Result<FileState, Failure> {
         let request = FileSize {
+            ends_holder: 0,
             capability: handle.capability.clone(),
             epoch: handle.epoch,
             size,

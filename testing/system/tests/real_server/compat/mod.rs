@@ -52,6 +52,7 @@ fn fixtures_are_unchanged() {
         "../format-16",
         "../format-17",
         "../format-18",
+        "../format-19",
     ]
     .map(fixture)
     {

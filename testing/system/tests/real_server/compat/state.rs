@@ -246,6 +246,15 @@ fn real_cluster_state_of_format_18_is_read_written_and_synced() {
     });
 }
 
+#[test]
+fn real_cluster_state_of_format_19_is_read_written_and_synced() {
+    check_state(&fixture("../format-19"), |cluster, bfs| {
+        start_all(cluster, bfs);
+        cluster.bbctl_ok(&["sync", "/fenced"]);
+        assert!(fs::read(bfs.join("fenced")).expect("the file") == contents("/fenced", 70_000));
+    });
+}
+
 fn sync_age(cluster: &TestCluster) -> serde_json::Value {
     let (_, output) = crate::membership::bbadm(cluster, "get sync-age --json");
     serde_json::from_str::<serde_json::Value>(&output).expect("JSON")["sync-age"].take()

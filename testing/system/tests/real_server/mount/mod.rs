@@ -1,6 +1,7 @@
 //! The POSIX mount, `bbfs`. See docs/users/mount.md.
 
 mod cached_trees;
+mod coherence;
 mod data_path;
 mod expected_calls;
 mod failures;

@@ -1,4 +1,4 @@
-//! The consistency of MPI-IO between two clients, and the choice of the strict opens.
+//! The consistency of MPI-IO between two clients, and the setting `consistency`.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -128,19 +128,17 @@ fn real_mpi_io_keeps_the_rules_of_the_standard_between_clients() {
     for way in WAYS {
         let run = site.run(MPICH, way, &program, &[]);
         assert_eq!(run.output, ALL_RULES);
-        assert!(run.strict_opens > 0);
+        assert_eq!(run.strict_opens, 0);
     }
 }
 
 #[test]
-fn real_auto_is_strict_only_for_the_files_of_mpi_io() {
+fn real_only_the_setting_makes_opens_strict() {
     if !has_mpi() || !can_mount() {
         return;
     }
     let site = Site::new(TestCluster::started(single(256)));
     let program = site.compile("mpicc", "mpi_rules", "-O0");
-    assert_eq!(site.run(MPICH, Way::Preload, &program, &["synced"]).strict_opens, 0);
-    assert_eq!(site.run(MPICH, Way::Preload, &program, &["write_after_resize"]).strict_opens, 0);
     for way in [Way::Mounts, Way::Preload] {
         let strict_opens = |setting: &str, rule| {
             let launcher = format!("env BB_CONSISTENCY={setting} {MPICH}");
@@ -149,20 +147,6 @@ fn real_auto_is_strict_only_for_the_files_of_mpi_io() {
         assert_eq!(strict_opens("auto", "posix"), 0);
         assert_eq!(strict_opens("strict", "posix"), 4);
         assert_eq!(strict_opens("close-to-open", "atomic_independent"), 0);
-    }
-    let program = loading_late(site.compile("mpicc", "mpi_rules", "-shared -fPIC"));
-    for way in [Way::Mounts, Way::Preload] {
-        assert!(site.run(MPICH, way, &program, &["gap_after_sync"]).strict_opens > 0);
-    }
-    // A copy of `touch` with ROMIO's hint among its texts stands in for a static program.
-    let mut touch = fs::read("/usr/bin/touch").expect("reads");
-    let help = touch.windows(7).position(|text| text == b"Usage: ").expect("a help text");
-    touch[help..][..14].copy_from_slice(b"cb_buffer_size");
-    let marked = site.scratch().join("mpi_rules");
-    fs::write(&marked, touch).expect("writes");
-    for way in [Way::Mounts, Way::Preload] {
-        assert_eq!(site.run(MPICH, way, &["touch".into()], &[]).strict_opens, 0);
-        assert_eq!(site.run(MPICH, way, &[marked.clone().into()], &[]).strict_opens, 2);
     }
 }
 
@@ -182,7 +166,7 @@ fn real_job_overrides_the_consistency_of_a_shared_mount() {
 }
 
 #[test]
-fn real_ime_driver_is_strict_and_cannot_hide_a_failed_write() {
+fn real_ime_driver_cannot_hide_a_failed_write() {
     let cluster = TestCluster::started(single(256));
     let programs = Programs::new(&cluster, 60);
     let include = format!("-I{}", crate_directory().join("include").display());
@@ -194,12 +178,10 @@ fn real_ime_driver_is_strict_and_cannot_hide_a_failed_write() {
     let (directory, _) = programs.create_directory("driver");
     let mut command = Command::new("env");
     command.args(loading_late(vec![driver.into()])).arg(format!("{directory}/checkpoint"));
-    programs.prepare(command.env("IM_MONITOR_FILE", programs.path("monitor")));
+    programs.prepare(&mut command);
     let output = command.output().expect("runs");
     let log = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && log.contains("'/driver/checkpoint' failed"), "{log}");
-    let counters = fs::read_to_string(programs.path("monitor")).expect("the counters");
-    assert!(counters.contains("strict_opens 1\n"), "{counters}");
 }
 
 #[test]

@@ -90,18 +90,26 @@ fn strided_ranks_claim_and_commit_in_batches_and_read_back_from_their_caches() {
             Outcome::Ok(())
         });
         try_join_all(writes).await?;
-        let reads = ranks.iter().map(async |(rank, file, _)| {
-            let neighbour = (rank + 1) % 4;
-            for record in 0..RECORDS {
-                let data = read(file, offset_of(neighbour, record), RECORD_BYTES).await?;
-                assert_eq!(data, [neighbour + 1; RECORD_BYTES]);
-            }
-            Outcome::Ok(())
-        });
-        try_join_all(reads).await?;
+        let claims =
+            || ranks.iter().map(|(_, _, process)| process.tap.count(Kind::Claim)).sum::<u32>();
+        assert!(claims() < 4 * 25, "{}", claims());
+        let read_back = |records| {
+            try_join_all(ranks.iter().map(move |(rank, file, _)| async move {
+                let neighbour = (rank + 1) % 4;
+                for record in 0..records {
+                    let data = read(file, offset_of(neighbour, record), RECORD_BYTES).await?;
+                    assert_eq!(data, [neighbour + 1; RECORD_BYTES]);
+                }
+                Outcome::Ok(())
+            }))
+        };
+        // The first reads recall all writes.
+        read_back(1).await?;
+        let before = claims();
+        read_back(RECORDS).await?;
+        assert!(claims() - before < 4 * 5, "{}", claims() - before);
         for (_, _, process) in &ranks {
-            let counts = [Kind::Claim, Kind::Commit].map(|kind| process.tap.count(kind));
-            assert!(counts[0] < 50 && counts[1] < 15, "{counts:?}");
+            assert!(process.tap.count(Kind::Commit) < 10);
         }
         Ok(())
     });

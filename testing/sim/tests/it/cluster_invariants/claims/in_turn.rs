@@ -177,7 +177,7 @@ impl Job {
             drop(others);
         });
         self.check_read(&first.file, self.size().saturating_sub(50_000), 60_000).await?;
-        self.world.rt.sleep(Duration::from_secs(2)).await;
+        self.world.rt.sleep(Duration::from_secs(3)).await;
         Ok(())
     }
 
@@ -237,7 +237,10 @@ impl Job {
                 rank = index(self.world.draw(self.ranks.len() as u64));
                 self.history.push(format!("rank {rank}:"));
             }
-            self.step(rank).await?;
+            let stepped = self.step(rank).await;
+            let sizes: Vec<_> = self.ranks.iter().map(|rank| rank.file.size_hint()).collect();
+            self.history.push(format!("{:?}: sizes {sizes:?}", self.world.rt.now()));
+            stepped?;
         }
         for Rank { file, .. } in std::mem::take(&mut self.ranks) {
             file.close().await.map_err(failed)?;

@@ -173,3 +173,36 @@ pub(super) fn reclaim_late(seed: u64) -> Outcome {
 fn invariant_27_new_primary_waits_for_reclaims() {
     assert_eq!(reclaim_late(0), Ok(()));
 }
+
+/// After a planned handover, only the file of a holder that has yet to reclaim waits.
+#[test]
+fn invariant_27_handover_delays_only_the_files_with_holders() {
+    let hand_over = async |world: std::rc::Rc<World>| {
+        let (slow, other) = (Process::start(&world).await, Process::start(&world).await);
+        let mut paths = Vec::new();
+        for number in 0..24 {
+            paths.push(format!("/job/{number}").into_bytes());
+            other.open(&paths[number]).await.close().await.map_err(failed)?;
+        }
+        let (first, second) = (slow.open(PATH).await, other.open(PATH).await);
+        first.pwrite(b"one", 0).await.map_err(failed)?;
+        let frozen = slow.process.rt.freeze();
+        primary(&world, home_of(first.fid(), 0)).stop(FAILOVER_TIME).await;
+        let rewrite_all = async {
+            let rewrite = async |path: &Vec<u8>| {
+                let file = other.open(path).await;
+                file.pwrite(b"new", 0).await.map_err(failed)?;
+                file.close().await.map_err(failed)
+            };
+            futures_util::future::try_join_all(paths.iter().map(rewrite)).await.map(drop)
+        };
+        within(&world, Duration::from_secs(2), rewrite_all).await?;
+        let rt = world.rt.clone();
+        world.rt.spawn(async move {
+            rt.sleep(Duration::from_millis(200)).await;
+            drop(frozen);
+        });
+        within(&world, Duration::from_secs(2), expect(&second, 0, b"one")).await
+    };
+    assert_eq!(in_job(0, hand_over), Ok(()));
+}

@@ -1,0 +1,58 @@
+//! Tells a partition's next primary which files have holders, so that the others need no grace
+//! period. If the list is lost, all files get that period, as after a crash.
+
+use std::time::Duration;
+
+use bb_partition::Partition;
+use bb_proto::meta::{CLAIM_RANGES_MAX, ClaimHandover, Done, decode, encode};
+use bb_proto::{Code, ConfigNumber, Failure, Kind, NodeId, PartitionId, RegionIndex, ServiceClass};
+use bb_transport::{Incoming, Outgoing, Response};
+
+use crate::service::FileService;
+
+/// The partition serves no request meanwhile.
+const SEND_TIMEOUT: Duration = Duration::from_millis(250);
+
+impl FileService {
+    /// Sends the holders of a drained partition to `successor`. The partition grants no further
+    /// claim in `config`.
+    pub async fn hand_over_claims(
+        &self,
+        partition: &Partition,
+        config: ConfigNumber,
+        successor: NodeId,
+    ) {
+        let id = partition.id();
+        let is_here = |fid| self.ctx.partition_of(fid, RegionIndex(0)) == id;
+        let holders = self.claims.borrow().holders_of(id, is_here, self.ctx.rt.now());
+        let Some(holders) = holders.filter(|holders| holders.len() <= CLAIM_RANGES_MAX) else {
+            return;
+        };
+        let shared = &self.ctx.shared;
+        let Some(address) = shared.address_of(successor).filter(|_| shared.map().has_format_19())
+        else {
+            return;
+        };
+        let body = encode(&ClaimHandover { config: config.0, holders });
+        let request = Outgoing::new(Kind::ClaimHandover, ServiceClass::Client, SEND_TIMEOUT, body);
+        if let Err(error) = self.ctx.caller.call(&address, request.to(id.0, config.0)).await {
+            tracing::debug!(partition = id.0, %error, "failed to hand over the claims");
+        }
+    }
+
+    /// Keeps the holders of a partition for the takeover that follows.
+    ///
+    /// # Errors
+    /// The request is invalid.
+    pub fn serve_claim_handover(&self, request: &Incoming) -> Result<Response, Failure> {
+        let id = PartitionId(request.header.target);
+        let handover: ClaimHandover = decode(&request.body)?;
+        if self.ctx.shared.map().partition(id).is_none()
+            || handover.holders.len() > CLAIM_RANGES_MAX
+        {
+            return Err(Failure::new(Code::Invalid, "an invalid handover of claims"));
+        }
+        self.claims.borrow_mut().note_handover(id, handover);
+        Ok(Response::body(encode(&Done {})))
+    }
+}
