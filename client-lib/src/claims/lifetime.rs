@@ -120,7 +120,7 @@ impl Inner {
             // The claims stay if this fails.
             let _ = self.send_sealed(&inode, inode.unacked_end.get()).await;
             let holder = inode.holder.borrow().clone();
-            if let Some(holder) = holder.filter(|it| it.claims.borrow().is_unneeded(&inode)) {
+            if let Some(holder) = holder.filter(|held| held.claims.borrow().is_unneeded(&inode)) {
                 holder.end(&inode);
                 self.send_last(holder.id, holder.capability).await;
             }

@@ -163,7 +163,9 @@ impl File {
     pub fn write_gate(&self) -> Option<WriteGate> {
         let file = self.current();
         let holder = file.inode.holder.borrow();
-        file.is_coherent.get().then(|| holder.as_ref().map(|it| it.gate()).unwrap_or_default())
+        file.is_coherent
+            .get()
+            .then(|| holder.as_ref().map(|holder| holder.gate()).unwrap_or_default())
     }
 
     /// For a cache above a coherent open: if two calls return the same number, no other client has
@@ -171,7 +173,8 @@ impl File {
     pub fn claimed_version(&self) -> Option<u64> {
         let file = self.current();
         let holder = file.inode.holder.borrow();
-        let whole = holder.as_ref().filter(|it| it.may_read(&WHOLE_FILE, file.inode.size()))?;
+        let whole =
+            holder.as_ref().filter(|holder| holder.may_read(&WHOLE_FILE, file.inode.size()))?;
         Some(whole.claims.borrow().version)
     }
 
@@ -200,7 +203,8 @@ impl File {
         let inner = &self.client.inner;
         let deadline = inner.rpc.deadline();
         loop {
-            let (holder, want) = (self.holder(), (Some(mode), range.clone()));
+            let holder = self.holder();
+            let want = (Some(mode), range.clone());
             if let Some(outcome) = inner.await_want((&self.inode, &holder), want, deadline).await {
                 return outcome;
             }

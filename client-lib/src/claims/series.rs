@@ -69,7 +69,8 @@ impl Series {
     }
 
     fn predict_records(&mut self) -> Vec<Range<u64>> {
-        let (first, stride_bytes) = (self.run.start, self.stride_bytes);
+        let first = self.run.start;
+        let stride_bytes = self.stride_bytes;
         let start_of = |record: u64| first.saturating_add(record.saturating_mul(stride_bytes));
         if start_of(self.depth / 2) < self.predicted_until {
             return Vec::new();
@@ -107,7 +108,8 @@ mod tests {
     fn replay(writes: impl Iterator<Item = Range<u64>>) -> (u32, u32, u64) {
         let mut series = Series::default();
         let mut claimed = RangeSet::default();
-        let (mut misses, mut requests) = (0, 0);
+        let mut misses = 0;
+        let mut requests = 0;
         for write in writes {
             if !claimed.contains(&write) {
                 misses += 1;

@@ -69,7 +69,8 @@ impl Inner {
             ..ClaimRequest::default()
         };
         let request = Request::new(Kind::Claim, meta::encode(&request));
-        let (rpc, partition) = (self.rpc.clone(), self.record_partition(capability.fid));
+        let rpc = self.rpc.clone();
+        let partition = self.record_partition(capability.fid);
         async move {
             // The next writer that needs the claims then has them broken.
             if let Err(error) = rpc.call(partition, &request).await {
@@ -125,7 +126,9 @@ impl Inner {
             return;
         }
         claims.is_writing_back = true;
-        let (inner, inode, holder) = (self.clone(), inode.clone(), holder.clone());
+        let inner = self.clone();
+        let inode = inode.clone();
+        let holder = holder.clone();
         self.rt().spawn(async move {
             let before = (inode.is_flushed(), inode.unacked_end.get());
             inner.seal(&inode);
@@ -193,7 +196,8 @@ impl Holder {
                 self.answered.notified().await;
             }
         };
-        let (work, ended) = (std::pin::pin!(work), std::pin::pin!(ended));
+        let work = std::pin::pin!(work);
+        let ended = std::pin::pin!(ended);
         match select(ended, work).await {
             Either::Left(_) => None,
             Either::Right((output, _)) => Some(output),

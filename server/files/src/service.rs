@@ -110,7 +110,8 @@ impl FileService {
     /// Starts the grace period for a newly served partition. Opens recorded in an earlier tenure
     /// are discarded, because they may have been closed on another node.
     pub fn begin_grace(&self, served: &Partition) {
-        let (partition, since) = (served.id(), served.tenure());
+        let partition = served.id();
+        let since = served.tenure();
         let is_here = |fid| self.ctx.partition_of(fid, RegionIndex(0)) == partition;
         self.opens.remove_files(is_here);
         self.advisory.begin_grace(partition, is_here, self.ctx.rt.now());

@@ -50,7 +50,8 @@ impl FileService {
         fid: Fid,
         record: &FileRecord,
     ) -> Result<(), Failure> {
-        let (regions, mut end) = (self.regions_beyond_size(partition, fid, record), 0);
+        let regions = self.regions_beyond_size(partition, fid, record);
+        let mut end = 0;
         let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
         let add = |counts: ByteCounts| end = counts.end.max(end);
         self.ctx.call_regions(Kind::RegionStat, fid, regions, name, add).await?;

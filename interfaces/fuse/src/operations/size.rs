@@ -38,7 +38,8 @@ impl WriterPages {
 impl FileCall {
     /// Returns the node's attributes with the current size. That needs no backing file system.
     pub async fn refresh_size(self) -> Result<(FileAttr, Duration), Errno> {
-        let (file, id) = (&self.open.file, self.open.node);
+        let file = &self.open.file;
+        let id = self.open.node;
         // The kernel asks before each read of such an open, so the claims answer if they can.
         let is_cached_writer = self.open.is_cached && file.is_coherent();
         let size = if is_cached_writer {

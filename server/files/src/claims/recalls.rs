@@ -76,7 +76,8 @@ impl FileService {
         partition: &Rc<Partition>,
         open: &FileOpen,
     ) -> Result<bool, Failure> {
-        let (fid, rights) = (Fid::from(open.fid), Rights(open.rights));
+        let fid = Fid::from(open.fid);
+        let rights = Rights(open.rights);
         if let Some(ticket) = self.note_writer(fid, rights) {
             Box::pin(self.await_claims(partition, fid, ticket)).await?;
         } else if !rights.allows(Rights::WRITE) && self.claims.borrow().get(fid).is_some() {
@@ -174,7 +175,8 @@ impl FileService {
         if !did.needs_fence || !self.claims.borrow_mut().fencing.insert(fid) {
             return;
         }
-        let (this, partition) = (self.clone(), partition.clone());
+        let this = self.clone();
+        let partition = partition.clone();
         self.ctx.rt.spawn(async move {
             // A waiting holder asks again, and so starts the next attempt.
             if let Err(failure) = this.fence(&partition, fid).await {

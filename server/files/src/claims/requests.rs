@@ -68,7 +68,8 @@ impl FileService {
         open: &FileOpen,
         record: &FileRecord,
     ) -> u64 {
-        let (fid, session) = (Fid::from(open.fid), SessionId(open.session));
+        let fid = Fid::from(open.fid);
+        let session = SessionId(open.session);
         let is_alone = Rights(open.rights).allows(Rights::CLAIM.with(Rights::WRITE))
             && self.claims.borrow().get(fid).is_none()
             && self.may_grant(partition, fid, record)
@@ -79,7 +80,8 @@ impl FileService {
             return self.stamp_of_open(fid, open.open_id);
         }
         self.sweep_claims(partition);
-        let (id, stamp) = (HolderId(open.open_id), self.new_stamp());
+        let id = HolderId(open.open_id);
+        let stamp = self.new_stamp();
         self.claims.borrow_mut().change(fid, |file| {
             file.add_holder(id, session, stamp, self.ctx.rt.now());
             file.grant_whole(id);
@@ -97,7 +99,8 @@ impl FileService {
     /// Ends the holder that a close names, if any.
     pub(crate) fn end_holder_at_close(&self, capability: &Capability, holder: u64) {
         if holder != 0 && capability.rights.allows(Rights::CLAIM) {
-            let (fid, mut table) = (capability.fid, self.claims.borrow_mut());
+            let fid = capability.fid;
+            let mut table = self.claims.borrow_mut();
             table.end_holder(fid, holder);
             let partition = self.ctx.partition_of(fid, RegionIndex(0));
             table.note_arrival(partition, (fid, HolderId(holder)), u64::MAX);
@@ -166,7 +169,8 @@ impl FileService {
         session: SessionId,
         request: &ClaimRequest,
     ) -> Result<bool, Failure> {
-        let (id, now) = (HolderId(request.holder), self.ctx.rt.now());
+        let id = HolderId(request.holder);
+        let now = self.ctx.rt.now();
         self.claims.borrow_mut().change(fid, |file: &mut FileClaims| {
             if file.holders.get(&id).is_some_and(|holder| request.sequence <= holder.sequence) {
                 let overtaken = Failure::new(Code::Busy, "a later request has overtaken this one");

@@ -63,7 +63,8 @@ impl ClaimTable {
         self.remove_files(is_here);
         // In any configuration between the two, a primary may have granted more.
         let is_adjacent = |list: &ClaimHandover| list.config.checked_add(1) == since;
-        let entry = |it: &FormerHolder| ((it.fid.into(), HolderId(it.holder)), it.sequence);
+        let entry =
+            |former: &FormerHolder| ((former.fid.into(), HolderId(former.holder)), former.sequence);
         let handover = self.handovers.remove(&id).filter(is_adjacent);
         let tenure = Tenure {
             grace_until: now + GRACE,

@@ -20,7 +20,9 @@ fn compare_with_a_local_file(mounts: &[TestMount; 2], name: &str) {
     let files = mounts.each_ref().map(|mount| open(mount, false));
     let appenders = mounts.each_ref().map(|mount| open(mount, true));
     println!("comparing {name}");
-    let (mut model, mut random, mut host) = (Vec::new(), random(), 0);
+    let mut model = Vec::new();
+    let mut random = random();
+    let mut host = 0;
     for call in 0..CALLS {
         if random.u8(..3) == 0 {
             host = 1 - host;

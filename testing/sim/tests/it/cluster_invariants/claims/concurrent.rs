@@ -76,7 +76,8 @@ impl Model {
 
     async fn check_read(&self, file: &File, blocks: Range<u64>) -> Outcome {
         let began = self.tick();
-        let (start, end) = (offset_of(blocks.start), offset_of(blocks.end));
+        let start = offset_of(blocks.start);
+        let end = offset_of(blocks.end);
         let data = read(file, start, blocks.clone().count() * BLOCK_BYTES).await?;
         let valid = self.size(Some(began)).clamp(start, end)..=self.size(None).clamp(start, end);
         let reached = start + data.len() as u64;
@@ -157,7 +158,9 @@ fn run(seed: u64) -> Outcome {
         // Two ranks share a client, as on a mount.
         processes.push(processes[0].clone());
         let start = |(rank, process): (u64, &Rc<Process>)| {
-            let (world, model, own) = (world.clone(), model.clone(), process.clone());
+            let world = world.clone();
+            let model = model.clone();
+            let own = process.clone();
             process.process.rt.spawn(async move { run_rank(&world, &model, &own, rank).await })
         };
         let tasks: Vec<_> = (0..).zip(&processes).map(start).collect();
@@ -186,7 +189,9 @@ pub(super) fn take_turns(seed: u64) -> Outcome {
         let mut writers = Vec::new();
         for block in 0..2 {
             let process = Process::start(&world).await;
-            let (file, is_over, world) = (process.open(PATH).await, is_over.clone(), world.clone());
+            let file = process.open(PATH).await;
+            let is_over = is_over.clone();
+            let world = world.clone();
             writers.push(process.process.rt.spawn(async move {
                 while !is_over.get() {
                     file.pwrite(&[1; BLOCK_BYTES], offset_of(block)).await?;

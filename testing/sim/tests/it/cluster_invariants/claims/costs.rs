@@ -20,7 +20,8 @@ async fn write_and_read_back(process: &Process, path: &[u8]) -> Outcome {
 #[test]
 fn only_writer_never_asks_for_a_claim() {
     let outcome = in_job(0, async |world| {
-        let (first, second) = (Process::start(&world).await, Process::start(&world).await);
+        let first = Process::start(&world).await;
+        let second = Process::start(&world).await;
         for process in [&first, &second, &first] {
             write_and_read_back(process, PATH).await?;
             process.client().truncate(PATH, 0).await.map_err(failed)?;
@@ -36,7 +37,8 @@ fn only_writer_never_asks_for_a_claim() {
 #[test]
 fn idle_writer_ends_its_claims_and_its_requests() {
     let outcome = in_job(0, async |world| {
-        let (idle, other) = (Process::start(&world).await, Process::start(&world).await);
+        let idle = Process::start(&world).await;
+        let other = Process::start(&world).await;
         let log = idle.open(PATH).await;
         log.pwrite(b"line", 0).await.map_err(failed)?;
         world.rt.sleep(Duration::from_secs(3)).await;
@@ -56,7 +58,8 @@ fn idle_writer_ends_its_claims_and_its_requests() {
 #[test]
 fn exiting_writer_releases_its_claims() {
     let outcome = in_job(0, async |world| {
-        let (exiting, other) = (Process::start(&world).await, Process::start(&world).await);
+        let exiting = Process::start(&world).await;
+        let other = Process::start(&world).await;
         let unclosed = exiting.open(PATH).await;
         unclosed.pwrite(b"tail", 5 << 20).await.map_err(failed)?;
         exiting.client().clone().disconnect().await.map_err(failed)?;

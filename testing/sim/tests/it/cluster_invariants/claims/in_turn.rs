@@ -73,7 +73,8 @@ impl Job {
 
     /// Writes a stream or a series, whose prediction then turns out wrong.
     async fn write_pattern(&mut self, rank: usize) -> Outcome {
-        let (first, len) = (self.offset(), 1 + self.world.draw(600));
+        let first = self.offset();
+        let len = 1 + self.world.draw(600);
         let stride = len * (1 + self.world.draw(3));
         for record in 0..3 + self.world.draw(6) {
             self.write(rank, first + record * stride, index(len)).await?;
@@ -148,7 +149,8 @@ impl Job {
         let visitor = client(&self.world).await;
         visitor.client.set_strict(true);
         let file = visitor.client.open(PATH, FLAGS, 0o644).await.map_err(failed)?;
-        let (offset, len) = (self.offset(), self.len());
+        let offset = self.offset();
+        let len = self.len();
         for _ in 0..2 {
             self.check_read(&file, offset, len).await?;
             self.write(rank, offset, len).await?;
@@ -222,7 +224,8 @@ impl Job {
             63 if is_calm => self.fail_over(),
             64 => self.purge(rank).await?,
             _ => {
-                let (offset, len) = (self.offset(), self.len());
+                let offset = self.offset();
+                let len = self.len();
                 self.history.push(format!("read {len} at {offset}"));
                 self.check_read(&self.ranks[rank].file, offset, len).await?;
             }

@@ -51,7 +51,9 @@ impl Caller for Tapped {
         if !self.tap.is_muted.get() || !matches!(request.kind, Kind::Claim | Kind::ClaimWatch) {
             return self.caller.call(to, request);
         }
-        let (rt, tap, caller) = (self.rt.clone(), self.tap.clone(), self.caller.clone());
+        let rt = self.rt.clone();
+        let tap = self.tap.clone();
+        let caller = self.caller.clone();
         let to = to.clone();
         Box::pin(async move {
             while tap.is_muted.get() {

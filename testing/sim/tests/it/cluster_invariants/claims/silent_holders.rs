@@ -44,7 +44,7 @@ pub(super) fn kill_a_job(seed: u64) -> Outcome {
         let calls = async {
             let shared = restarted.open(PATH).await;
             for rank in 0..3 {
-                shared.pwrite(b"anew", rank * 100).await.map_err(failed)?;
+                shared.pwrite(b"next", rank * 100).await.map_err(failed)?;
                 let own = restarted.open(&own_path(rank)).await;
                 let size = own.size().await.map_err(failed)?;
                 let expected = if rank == 0 { 3 * REGION_BYTES } else { 0 };
@@ -66,8 +66,10 @@ fn invariant_27_killed_job_delays_its_successor_once() {
 /// failover, after which only the file's record tells of the break.
 pub(super) fn stop_a_writer(seed: u64) -> Outcome {
     in_job(seed, async |world| {
-        let (stopped, other) = (Process::start(&world).await, Process::start(&world).await);
-        let (stale, file) = (stopped.open(PATH).await, other.open(PATH).await);
+        let stopped = Process::start(&world).await;
+        let other = Process::start(&world).await;
+        let stale = stopped.open(PATH).await;
+        let file = other.open(PATH).await;
         file.pwrite(b"head", 0).await.map_err(failed)?;
         stale.pwrite(b"stale", REGION_BYTES).await.map_err(failed)?;
         let frozen = stopped.process.rt.freeze();
@@ -111,8 +113,10 @@ fn invariant_27_broken_claim_is_reported_and_never_committed() {
 #[test]
 fn invariant_27_stopped_writer_loses_nothing_unless_another_needs_its_bytes() {
     let outcome = in_job(0, async |world| {
-        let (stopped, other) = (Process::start(&world).await, Process::start(&world).await);
-        let (kept, file) = (stopped.open(PATH).await, other.open(PATH).await);
+        let stopped = Process::start(&world).await;
+        let other = Process::start(&world).await;
+        let kept = stopped.open(PATH).await;
+        let file = other.open(PATH).await;
         file.pwrite(b"head", 0).await.map_err(failed)?;
         kept.pwrite(b"kept", 4).await.map_err(failed)?;
         let frozen = stopped.process.rt.freeze();
@@ -130,8 +134,10 @@ fn invariant_27_stopped_writer_loses_nothing_unless_another_needs_its_bytes() {
 /// A rank is stopped with a claim for reads, which ends without a break.
 pub(super) fn stop_a_reader(seed: u64) -> Outcome {
     in_job(seed, async |world| {
-        let (stopped, other) = (Process::start(&world).await, Process::start(&world).await);
-        let (cached, file) = (stopped.open(PATH).await, other.open(PATH).await);
+        let stopped = Process::start(&world).await;
+        let other = Process::start(&world).await;
+        let cached = stopped.open(PATH).await;
+        let file = other.open(PATH).await;
         file.pwrite(b"old", 0).await.map_err(failed)?;
         expect(&cached, 0, b"old").await?;
         let frozen = stopped.process.rt.freeze();
@@ -151,8 +157,10 @@ fn invariant_27_stopped_reader_delays_a_writer_for_one_term() {
 /// A holder with buffered data reaches the new primary after another writer.
 pub(super) fn reclaim_late(seed: u64) -> Outcome {
     in_job(seed, async |world| {
-        let (slow, other) = (Process::start(&world).await, Process::start(&world).await);
-        let (first, second) = (slow.open(PATH).await, other.open(PATH).await);
+        let slow = Process::start(&world).await;
+        let other = Process::start(&world).await;
+        let first = slow.open(PATH).await;
+        let second = other.open(PATH).await;
         second.fsync().await.map_err(failed)?;
         first.pwrite(b"one", 0).await.map_err(failed)?;
         let frozen = slow.process.rt.freeze();
@@ -178,13 +186,15 @@ fn invariant_27_new_primary_waits_for_reclaims() {
 #[test]
 fn invariant_27_handover_delays_only_the_files_with_holders() {
     let hand_over = async |world: std::rc::Rc<World>| {
-        let (slow, other) = (Process::start(&world).await, Process::start(&world).await);
+        let slow = Process::start(&world).await;
+        let other = Process::start(&world).await;
         let mut paths = Vec::new();
         for number in 0..24 {
             paths.push(format!("/job/{number}").into_bytes());
             other.open(&paths[number]).await.close().await.map_err(failed)?;
         }
-        let (first, second) = (slow.open(PATH).await, other.open(PATH).await);
+        let first = slow.open(PATH).await;
+        let second = other.open(PATH).await;
         first.pwrite(b"one", 0).await.map_err(failed)?;
         let frozen = slow.process.rt.freeze();
         primary(&world, home_of(first.fid(), 0)).stop(FAILOVER_TIME).await;
