@@ -1,6 +1,6 @@
 //! Ends the process with the program's last thread, although this library has threads too.
 
-use crate::boundary::inside;
+use crate::boundary::{inside, leave};
 use crate::process::is_usable;
 use crate::signals::rescue;
 use crate::sys::{self, call};
@@ -11,6 +11,8 @@ pub fn note_thread_exit() {
         return;
     }
     let watch = || {
+        // This thread runs the program's exit handlers.
+        leave(false);
         while inside(|| Ok(has_program_thread())) != Ok(false) {
             rescue::sleep(std::time::Duration::from_millis(20));
         }

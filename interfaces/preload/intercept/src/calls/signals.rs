@@ -59,11 +59,11 @@ export! {
             IS_PASSING_ON.set(false);
             return status;
         }
-        if is_inside() || !process::is_owner() {
+        if !is_inside() && !process::is_owner() {
             return create(start, argument);
         }
         let call = Box::into_raw(Box::new((start, argument)));
-        let status = create(start_with_stack, call.cast());
+        let status = create(if is_inside() { start_inside } else { start_with_stack }, call.cast());
         if status != 0 {
             drop(Box::from_raw(call));
         }
@@ -82,6 +82,17 @@ fn set_handler(number: c_int, handler: usize, set: impl FnOnce() -> isize) -> is
     // The kernel must not have the default action even for a moment.
     let old = actions::exchange(number, Some(&actions::default_action()));
     finish(old.map(|old| old.sa_sigaction.cast_signed()))
+}
+
+/// A thread of the library stays inside it. If the client's call of libmunge waited for a layer, that
+/// layer would in turn wait for the client.
+unsafe extern "C-unwind" fn start_inside(call: *mut c_void) -> *mut c_void {
+    crate::boundary::enter();
+    // SAFETY: `pthread_create` has passed this box, with the thread's function and its argument.
+    unsafe {
+        let (start, argument) = *Box::from_raw(call.cast::<(Start, *mut c_void)>());
+        start(argument)
+    }
 }
 
 /// pthread_exit(3) unwinds through this function, so it holds no value with a destructor.

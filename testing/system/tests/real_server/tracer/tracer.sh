@@ -258,6 +258,9 @@ with_buffer() {
             same "$(query '.probes[] | select(.probe == "burstbay" and .name == "devices written") | .maximum > 0' run.trace)" true
     done
     same "$(query '.operations.cache_store.calls < 10' run.trace)" true
+    # While the cache stores its pages, the client's own thread calls munge for new connections.
+    trace -f cache.icf -- bbctl run -- sh -c 'for n in $(seq 20); do
+        timeout -s KILL 60 dd if=/dev/zero of=/bb/f bs=4k count=600 status=none || exit; done'
     # Without `bbctl run`, the layers leave the buffer's paths to the kernel.
     fails 1 'No such file' trace -f cache.icf -- cat /bb/g
 }
