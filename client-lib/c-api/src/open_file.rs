@@ -26,7 +26,7 @@ pub struct OpenFile {
     append: AtomicBool,
     credentials: Credentials,
     is_strict: bool,
-    /// True if an MPI library has opened the file for writing. ROMIO's driver ignores all failed
+    /// True if an MPI rank has opened the file for writing. ROMIO's driver ignores all failed
     /// transfers, so fsync and close must report them.
     is_for_mpi: bool,
     /// The value of [`fork::count`] at the open. `u64::MAX` if the file is inherited, or is already
@@ -79,7 +79,7 @@ impl OpenFile {
         mode: u32,
         credentials: Credentials,
     ) -> Result<Self> {
-        let is_for_mpi = flags & libc::O_ACCMODE != libc::O_RDONLY && mpi::is_caller();
+        let is_for_mpi = flags & libc::O_ACCMODE != libc::O_RDONLY && mpi::is_rank();
         let is_strict = library::settings()?.consistency == Consistency::Strict;
         let client = connection.client.acting_as(credentials.clone());
         let open = |flags| client.open_with_identity(path, flags, mode).map(|open| (open, flags));

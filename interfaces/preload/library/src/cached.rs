@@ -72,7 +72,7 @@ fn cache(settings: CacheSettings) -> &'static Cache {
 /// True if other processes must see the transfers of an open with these flags at once.
 fn is_shared_at_once(flags: libc::c_int) -> bool {
     match BUFFER.consistency {
-        Consistency::Auto => flags & libc::O_ACCMODE != libc::O_RDONLY && mpi::is_caller(),
+        Consistency::Auto => flags & libc::O_ACCMODE != libc::O_RDONLY && mpi::has_launcher(),
         chosen => chosen == Consistency::Strict,
     }
 }

@@ -1,10 +1,16 @@
-/* Stands in for ROMIO's IME driver, which Debian's MPICH lacks. It is built as a library with the
- * name of an MPI library. Like the driver, it reads a write-only file and ignores a failed write. */
+/* Stands in for ROMIO's IME driver, which Debian's MPICH lacks. It is built as a library, and
+ * runs without a launcher. Like the driver, it reads a write-only file and ignores a failed write. */
 #include <ime_native.h>
 #include <stdint.h>
 #include <sys/wait.h>
 
 #include "check.h"
+
+/* Every MPI library has this function. */
+int PMPI_Init(void)
+{
+    return 0;
+}
 
 /* The child has a client of its own. It keeps the file open, and never syncs it. */
 static pid_t write_in_child(const char *path, const char *text)
