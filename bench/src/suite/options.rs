@@ -131,7 +131,7 @@ pub struct Options {
     /// Compare the Python package with the C API, and its checkpoints with CephFS, instead
     #[arg(long, group = "mode", conflicts_with_all = ["only", "svg", "against"])]
     pub python: bool,
-    /// Measure MPI-IO with each consistency, beside CephFS, instead (needs MPICH and root)
+    /// Measure MPI-IO with each consistency, beside CephFS and MooseFS, instead (needs MPICH and root)
     #[arg(long, group = "mode", conflicts_with_all = ["only", "systems", "svg", "against"])]
     pub mpi: bool,
     /// The interpreter for --python, with the package and PyTorch [default: python3]

@@ -343,10 +343,10 @@ fn real_encryption_benchmark_measures_both_instances() {
 }
 
 #[test]
-#[ignore = "starts twenty MPI jobs: ./x test --long"]
+#[ignore = "starts forty MPI jobs: ./x test --long"]
 fn real_long_mpi_benchmark_measures_each_consistency() {
     let report = metadata_report(&["--mpi", "--clients=2"]);
-    for name in ["write mount auto", "collective preload auto", "read preload strict"] {
+    for name in ["random two-mounts auto", "collective preload auto", "read preload strict"] {
         assert!(report["figures"][name][0].as_f64() > Some(0.0), "{report:#}");
     }
 }
