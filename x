@@ -27,6 +27,8 @@ TEST_PACKAGES="strace iproute2 nftables munge libmunge2 g++ mpich libmpich-dev"
 TEST_PACKAGES="$TEST_PACKAGES libibverbs-dev librdmacm-dev jq xz-utils libibverbs1 librdmacm1"
 # The tests of file identity mount a directory through FUSE.
 TEST_PACKAGES="$TEST_PACKAGES bindfs fuse3"
+# fincore shows the pages that the mount keeps.
+TEST_PACKAGES="$TEST_PACKAGES util-linux-extra"
 # Programs that run on the mount. pjdfstest links libacl.
 TEST_PACKAGES="$TEST_PACKAGES acl attr libacl1-dev fio git rsync sqlite3 python3 python3-h5py python3-venv"
 # Backing file systems. The GlusterFS client package brings the brick server too, and no service.
@@ -35,8 +37,9 @@ TEST_PACKAGES="$TEST_PACKAGES mount e2fsprogs xfsprogs glusterfs-client"
 TEST_PACKAGES="$TEST_PACKAGES chromium"
 # The S3 tests take SeaweedFS from conda-forge, and create a certificate for it.
 TEST_PACKAGES="$TEST_PACKAGES $CONDA_PACKAGES openssl curl"
-# `--long` runs HDF5 and PnetCDF on both MPI libraries.
+# `--long` runs HDF5 and PnetCDF on both MPI libraries, and LAMMPS.
 LONG_PACKAGES="openmpi-bin libopenmpi-dev libhdf5-mpich-dev libhdf5-openmpi-dev libpnetcdf-dev"
+LONG_PACKAGES="$LONG_PACKAGES lammps"
 # The QEMU guest runs the host's programs. QEMU, the kernel and the NFS tools are unpacked, not
 # installed: see docs/internals/guest.md.
 GUEST_PACKAGES="kmod xz-utils e2fsprogs iproute2 libibverbs1 ibverbs-providers librdmacm1"

@@ -21,6 +21,7 @@ use crate::connection::open_reclaim::reclaim_opens;
 use crate::connection::rpc::Rpc;
 use crate::connection::session::Session;
 use crate::error::{Error, Result};
+use crate::file::changes::ChangeQueries;
 use crate::file::evicted_inodes::EvictedInodes;
 use crate::file::inode::Inode;
 use crate::locks::Locks;
@@ -83,6 +84,7 @@ pub(crate) struct Inner {
     pub name_hints: NameHints,
     pub locks: Locks,
     pub holders: Holders,
+    pub change_queries: ChangeQueries,
     pub trees: CacheUser,
     /// Number of namespace operations that have been sent.
     pub namespace_requests: Cell<u64>,
@@ -161,6 +163,7 @@ impl Client {
             name_hints: NameHints::default(),
             locks: Locks::default(),
             holders: Holders::default(),
+            change_queries: ChangeQueries::default(),
             trees: CacheUser::new(),
             namespace_requests: Cell::new(0),
             budget: Semaphore::new(options.write_back_bytes),
@@ -277,6 +280,7 @@ impl Inner {
 
     /// When a write with this deadline stops waiting for space.
     pub fn space_deadline(&self, deadline: Instant) -> Instant {
+        let deadline = self.rpc.extended(deadline);
         let Some(timeout) = self.space_timeout.get() else { return deadline };
         let earlier = self.options.command_timeout.saturating_sub(timeout);
         Instant::ZERO + deadline.since(Instant::ZERO).saturating_sub(earlier)
@@ -334,7 +338,7 @@ impl Inner {
         let mut attempt = 0;
         loop {
             match self.reopen(inode).await {
-                Err(error) if error.is(Code::BfsUnavailable) && self.rt().now() < deadline => {
+                Err(error) if error.is(Code::BfsUnavailable) && !self.rpc.is_overdue(deadline) => {
                     let cause = crate::waiting::Cause::Failed(&error);
                     self.rpc.waiting(self.rpc.wait_until(deadline), cause);
                     self.rpc.back_off(attempt).await;

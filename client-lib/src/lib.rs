@@ -57,6 +57,7 @@ pub use cluster::status::NodeReport;
 pub use connection::network::{executor, executor_for_daemon};
 pub use error::{Error, Result};
 pub use file::File;
+pub use file::changes::ChangeNumber;
 pub use file::close_to_open::ContentsVersion;
 pub use file::consistency::Consistency;
 pub use file::filled::{FilledBuffers, WriteBuffers};

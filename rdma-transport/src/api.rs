@@ -3,11 +3,11 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bb_proto::{Code, Failure, Header, Kind, Rail, ServiceClass, Tick};
-use bb_runtime::{Buf, BufMut};
+use bb_runtime::{Buf, BufMut, Instant};
 
 use crate::auth::Proven;
 
@@ -200,7 +200,7 @@ pub trait Caller {
 }
 
 /// The peer of a connection. It accompanies the connection's requests between reactors.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub struct Peer {
     /// Number of the connection, unique within this process.
     pub connection: u64,
@@ -210,9 +210,33 @@ pub struct Peer {
     pub host: Arc<str>,
     /// The peer's identity, if authentication established one.
     pub proven: Option<Proven>,
+    /// Tells whether the peer has left.
+    pub presence: Presence,
+}
+
+/// Tells when a connection ended, unless the server had asked for that. The kernel ends the
+/// connections of a killed process, but keeps those of a stopped one. Clones share their state.
+#[derive(Clone, Debug, Default)]
+pub struct Presence(Arc<OnceLock<Instant>>);
+
+impl Presence {
+    /// Records that the peer has left.
+    pub fn end(&self, now: Instant) {
+        self.0.get_or_init(|| now);
+    }
+
+    /// The time since the peer has left, or `None` if it has not.
+    pub fn absence(&self, now: Instant) -> Option<Duration> {
+        self.0.get().map(|ended| now.since(*ended))
+    }
 }
 
 impl Peer {
+    /// A peer that has not been authenticated.
+    pub fn new(connection: u64, role: Role, host: Arc<str>) -> Self {
+        Self { connection, role, host, proven: None, presence: Presence::default() }
+    }
+
     /// The user to charge for a request. Of authenticated clients, only root may name another user,
     /// because a mount acts for others.
     #[inline]

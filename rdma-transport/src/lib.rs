@@ -53,5 +53,5 @@ pub use tcp::{Socket, Tcp};
 
 pub use api::{
     Address, Answer, CallError, CallFuture, CallReply, Caller, HandleFuture, Incoming, LoadReport,
-    Outgoing, Peer, Response, Role, Service, ServiceReply, ServiceReplyFuture, Vitals,
+    Outgoing, Peer, Presence, Response, Role, Service, ServiceReply, ServiceReplyFuture, Vitals,
 };

@@ -26,7 +26,7 @@ impl LocalService {
             rt: rt.clone(),
             service,
             // Network connections never have number 0.
-            peer: Rc::new(Peer { connection: 0, role: Role::Server, host, proven: None }),
+            peer: Rc::new(Peer::new(0, Role::Server, host)),
             account: config.account,
             pool: config.pool.clone(),
         }

@@ -41,6 +41,8 @@ struct Connection {
     /// The connection uses the main address although the server has a rail for the peer.
     is_fallback: bool,
     refuses_data: bool,
+    /// True once the server has asked the client to close the connection.
+    is_dismissed: Cell<bool>,
 }
 
 /// Counts the connection until dropped.
@@ -104,13 +106,14 @@ pub(crate) async fn serve(
     // reproducible for a given seed.
     let number = server.rt.random_u64().max(1);
     let Negotiated { role, host, proven, .. } = negotiated;
-    let peer = Peer { connection: number, role, host: host.as_ref().into(), proven };
+    let peer = Peer { proven, ..Peer::new(number, role, host.as_ref().into()) };
     let connection = Rc::new(Connection {
         peer: Rc::new(peer),
         lane: negotiated.lane,
         used_ns: admitted.as_ref().map_or_else(Arc::default, |entry| entry.used_ns.clone()),
         is_fallback: server.config.connections.is_fallback(&*send, role),
         refuses_data: negotiated.refuses_data,
+        is_dismissed: Cell::new(false),
         outbox: Outbox::new(send),
         slots: Semaphore::new(server.config.requests_max),
         in_flight_bytes: Cell::new(0),
@@ -135,6 +138,9 @@ pub(crate) async fn serve(
     match ended {
         None => connection.drain().await,
         Some(error) => {
+            if !connection.is_dismissed.get() {
+                connection.peer.presence.end(server.rt.now());
+            }
             if error.is_protocol_violation() {
                 server.log_limiter.log_closed(&server.rt, &remote, &error);
             } else {
@@ -175,6 +181,7 @@ impl Connection {
     }
 
     fn send_close_notice(&self) {
+        self.is_dismissed.set(true);
         let ping = Header::request(Kind::Ping, self.lane.class());
         let notice = Header { flags: FLAG_REPLY, request: CLOSE_NOTICE, ..ping };
         self.outbox.push(Frame::new(notice, Vec::new(), Vec::new()).expect("an empty frame"), None);

@@ -147,6 +147,8 @@ impl Exchange {
             inode.maps.borrow_mut().invalidate();
             claims.version = self.request.sequence;
         }
+        // The grants are not usable before the reply's recalls have been applied.
+        claims.close_gate();
         reply.granted.iter().for_each(|range| claims.add_exclusive(range.bytes()));
         claims.read = reply.read.map(|range| range.bytes()).or(claims.read.take());
         claims.append_from = reply.append_from.or(claims.append_from);

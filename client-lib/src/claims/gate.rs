@@ -1,43 +1,82 @@
 //! Lets another thread report the success of writes before the client has them.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The bit of the state that admits new passes. The others count the passes.
-const OPEN: u64 = 1 << 63;
+use bb_proto::RangeSet;
 
-/// Issues passes while the client claims the whole file. A recall closes it, and then waits until
-/// all passes are dropped.
+/// Issues passes for the bytes that the client claims exclusively. A recall takes its bytes from the
+/// gate, and then waits until their passes are dropped.
 #[derive(Clone, Default)]
-pub struct WriteGate(Arc<AtomicU64>);
+pub struct WriteGate(Arc<Mutex<State>>);
 
-/// Keeps the whole file claimed for a write that is on its way to the client. Drop it when that
-/// write has returned.
-pub struct WritePass(WriteGate);
+#[derive(Default)]
+struct State {
+    is_open: bool,
+    /// A copy of the holder's usable claims.
+    usable: RangeSet,
+    /// The bytes of each pass, oldest first.
+    passes: VecDeque<Range<u64>>,
+}
+
+/// Keeps bytes claimed for a write that is on its way to the client. Drop it when that write has
+/// returned.
+pub struct WritePass {
+    gate: WriteGate,
+    range: Range<u64>,
+}
 
 impl WriteGate {
-    /// Returns a pass, unless the write has to wait for its own claim.
-    pub fn pass(&self) -> Option<WritePass> {
-        let admit = |state: u64| (state & OPEN != 0).then_some(state + 1);
-        let admitted = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, admit);
-        admitted.is_ok().then(|| WritePass(self.clone()))
+    /// A closed gate for these claims.
+    pub(super) fn new(usable: RangeSet) -> Self {
+        Self(Arc::new(Mutex::new(State { usable, ..State::default() })))
     }
 
-    pub(super) fn open(&self) {
-        self.0.fetch_or(OPEN, Ordering::AcqRel);
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn close(&self) {
-        self.0.fetch_and(!OPEN, Ordering::AcqRel);
+    /// Returns a pass for a write of `range`, unless it has to wait for its own claim.
+    pub fn pass(&self, range: &Range<u64>) -> Option<WritePass> {
+        let mut state = self.state();
+        if !state.is_open || range.is_empty() || !state.usable.contains(range) {
+            return None;
+        }
+        state.passes.push_back(range.clone());
+        Some(WritePass { gate: self.clone(), range: range.clone() })
     }
 
-    pub(super) fn has_passes(&self) -> bool {
-        self.0.load(Ordering::Acquire) & !OPEN != 0
+    pub(super) fn set_open(&self, is_open: bool) {
+        self.state().is_open = is_open;
+    }
+
+    pub(super) fn add(&self, range: Range<u64>) {
+        self.state().usable.insert(range);
+    }
+
+    pub(super) fn withdraw(&self, range: &Range<u64>) {
+        self.state().usable.remove(range);
+    }
+
+    /// True if the bytes of any pass satisfy `condition`.
+    pub(super) fn has_pass(&self, condition: impl FnMut(&Range<u64>) -> bool) -> bool {
+        self.state().passes.iter().any(condition)
+    }
+
+    /// Closes the gate, and adds the bytes of its passes to `protected`.
+    pub(super) fn close_into(&self, protected: &mut RangeSet) {
+        let mut state = self.state();
+        state.is_open = false;
+        protected.extend(state.passes.iter().cloned());
     }
 }
 
 impl Drop for WritePass {
     fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Ordering::AcqRel);
+        let passes = &mut self.gate.state().passes;
+        if let Some(at) = passes.iter().position(|range| *range == self.range) {
+            passes.remove(at);
+        }
     }
 }

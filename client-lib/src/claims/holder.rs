@@ -54,7 +54,7 @@ pub(super) struct Claims {
     pub usable: RangeSet,
     /// True while those are the whole file.
     pub is_whole: bool,
-    /// It is open only while they are.
+    /// Made at its first use, and kept equal to `usable`.
     pub gate: Option<WriteGate>,
     /// Changes with each reply that may show the writes of another client.
     pub version: u64,
@@ -197,7 +197,7 @@ impl Holder {
         let mut claims = self.claims.borrow_mut();
         let is_claimed = claims.begin_use(self.rt.now()) && claims.is_exclusive(range);
         // A write with a pass must not wait for the recall that waits for it.
-        let is_claimed = is_claimed || claims.has_passes();
+        let is_claimed = is_claimed || claims.has_pass(|pass| pass == range);
         is_claimed.then(|| self.hold(&mut claims, range.clone()))
     }
 
@@ -242,19 +242,14 @@ impl Holder {
         Standing::Unconfirmed
     }
 
-    /// Opens the gate if the whole file is claimed, and returns it.
+    /// Opens the gate if writes may be buffered, and returns it.
     pub(super) fn gate(&self) -> WriteGate {
-        let mut claims = self.claims.borrow_mut();
-        let may_open = claims.is_whole
-            && !claims.is_strict
+        let claims = &mut *self.claims.borrow_mut();
+        let may_open = !claims.is_strict
             && claims.phase == Phase::Active
             && self.rt.cached_now() < claims.valid_until;
-        let gate = claims.gate.get_or_insert_default();
-        if may_open {
-            gate.open();
-        } else {
-            gate.close();
-        }
+        let gate = claims.gate.get_or_insert_with(|| WriteGate::new(claims.usable.clone()));
+        gate.set_open(may_open);
         gate.clone()
     }
 
@@ -282,11 +277,16 @@ impl Claims {
     }
 
     pub fn close_gate(&self) {
-        self.gate.iter().for_each(WriteGate::close);
+        self.gate.iter().for_each(|gate| gate.set_open(false));
+    }
+
+    /// True if the bytes of any pass satisfy `condition`.
+    pub fn has_pass(&self, condition: impl FnMut(&Range<u64>) -> bool) -> bool {
+        self.gate.as_ref().is_some_and(|gate| gate.has_pass(condition))
     }
 
     pub fn has_passes(&self) -> bool {
-        self.gate.as_ref().is_some_and(WriteGate::has_passes)
+        self.has_pass(|_| true)
     }
 
     fn is_exclusive(&self, range: &Range<u64>) -> bool {
@@ -310,7 +310,7 @@ impl Claims {
 
     /// Stops new calls from using `range`.
     pub fn withdraw(&mut self, range: &Range<u64>) {
-        self.close_gate();
+        self.gate.iter().for_each(|gate| gate.withdraw(range));
         self.is_whole = false;
         self.usable.remove(range);
         self.used.remove(range);
@@ -330,8 +330,10 @@ impl Claims {
     /// the primary lacks.
     pub fn protected(&mut self, inode: &Inode) -> RangeSet {
         let mut protected: RangeSet = self.holds.iter().cloned().collect();
-        self.close_gate();
-        protected.extend(self.has_passes().then_some(WHOLE_FILE));
+        // A new pass could otherwise get bytes that the caller is about to release.
+        if let Some(gate) = self.gate.as_ref().filter(|_| !Mutant::IgnorePasses.is_active()) {
+            gate.close_into(&mut protected);
+        }
         if Mutant::ReleaseDirtyClaim.is_active() {
             return protected;
         }
@@ -373,6 +375,7 @@ impl Claims {
     pub fn add_exclusive(&mut self, range: Range<u64>) {
         self.is_whole |= range == WHOLE_FILE;
         self.grant_count += 1;
+        self.gate.iter().for_each(|gate| gate.add(range.clone()));
         self.usable.insert(range);
     }
 }

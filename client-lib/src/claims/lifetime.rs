@@ -116,7 +116,7 @@ impl Inner {
         if inodes.is_empty() {
             return;
         }
-        let release = async |inode: Rc<Inode>| {
+        let release = |inode: Rc<Inode>| async move {
             // The claims stay if this fails.
             let _ = self.send_sealed(&inode, inode.unacked_end.get()).await;
             let holder = inode.holder.borrow().clone();

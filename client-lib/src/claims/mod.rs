@@ -13,7 +13,6 @@
 //! | `lifetime` | the claims that an open brings, and those that a close or an exit ends |
 //! | `gate` | writes that another thread has already answered |
 //! | `series` | predicting the next writes |
-//! | `witness` | telling a dead holder from a suspended job |
 
 mod exchange;
 mod gate;
@@ -21,7 +20,6 @@ mod holder;
 mod lifetime;
 mod series;
 mod tasks;
-mod witness;
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -29,7 +27,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bb_proto::Rights;
-use bb_proto::meta::{ClaimMode, WHOLE_FILE};
+use bb_proto::meta::{CLAIM_SILENCE, ClaimMode, WHOLE_FILE, Witness};
 use bb_runtime::Instant;
 
 pub use self::gate::{WriteGate, WritePass};
@@ -37,7 +35,6 @@ pub(crate) use self::holder::{Hold, Holder, Standing, broken_claim};
 use self::holder::{Phase, Want};
 pub(crate) use self::lifetime::Closing;
 pub(crate) use self::series::Series;
-use self::witness::Witness;
 use crate::client::{Client, Inner};
 use crate::error::Result;
 use crate::file::File;
@@ -62,6 +59,20 @@ pub(crate) struct Holders {
 }
 
 impl Holders {
+    /// Records that the client is running, and waits for another that may be dead.
+    pub fn note_refusal(&self, now: Instant) {
+        let mut witness = self.witness.get();
+        witness.note_refusal(now.since(Instant::ZERO));
+        self.witness.set(witness);
+    }
+
+    fn break_after(&self, now: Instant) -> Option<Duration> {
+        if bb_mutants::Mutant::BreakWithoutWaiting.is_active() {
+            return Some(CLAIM_SILENCE);
+        }
+        self.witness.get().break_after(now.since(Instant::ZERO))
+    }
+
     fn next_sequence(&self) -> u64 {
         self.sequence.update(|sequence| sequence + 1);
         self.sequence.get()
@@ -120,7 +131,7 @@ impl Inner {
             if outcome.is_some() || holder.phase() == Phase::Ended {
                 return outcome;
             }
-            if self.rt().now() >= deadline {
+            if self.rpc.is_overdue(deadline) {
                 return Some(Err(self.rpc.timed_out()));
             }
             if waiting.want.ticket.get() != 0 {

@@ -86,7 +86,7 @@ impl Inner {
         let sent_at = Cell::new(self.rt().now());
         let build = |_is_retry| {
             sent_at.set(self.rt().now());
-            let break_after = self.holders.witness.get().break_after(sent_at.get());
+            let break_after = self.holders.break_after(sent_at.get());
             step.request.sequence = self.holders.next_sequence();
             step.request.break_after_ms =
                 break_after.map(|after| u64::try_from(after.as_millis()).unwrap_or(u64::MAX));
@@ -97,9 +97,7 @@ impl Inner {
         match reply.map(|reply| decode(&reply?.body)) {
             Some(Ok(reply)) => {
                 if step.apply(&reply, holder, inode, sent_at.get()) {
-                    let mut witness = self.holders.witness.get();
-                    witness.note_refusal(self.rt().now());
-                    self.holders.witness.set(witness);
+                    self.holders.note_refusal(self.rt().now());
                 }
                 // The watch may be waiting for a stamp.
                 holder.changed.notify_all();
@@ -120,7 +118,7 @@ impl Inner {
         let mut claims = holder.claims.borrow_mut();
         if claims.recalled.is_empty()
             || claims.is_writing_back
-            || claims.has_passes()
+            || claims.has_pass(|pass| claims.recalled.overlaps(pass))
             || claims.holds.iter().any(|hold| claims.recalled.overlaps(hold))
         {
             return;
@@ -220,7 +218,11 @@ async fn send_requests(client: Weak<Inner>, inode: Rc<Inode>, holder: Rc<Holder>
                 claims.close_gate();
             }
             let may_end = match claims.phase {
-                Phase::Active => now.since(claims.used_at) >= IDLE_TIME,
+                // Its end tells the primary that all its commits have been reported.
+                Phase::Active => {
+                    now.since(claims.used_at) >= IDLE_TIME
+                        && (!inode.has_unsent_writes() || inode.check().is_err())
+                }
                 Phase::Draining | Phase::Broken => true,
                 Phase::Closing | Phase::Ended => false,
             };

@@ -8,3 +8,4 @@ pub(crate) mod open_reclaim;
 pub(crate) mod process;
 pub(crate) mod rpc;
 pub(crate) mod session;
+mod suspension;

@@ -28,18 +28,23 @@ pub(crate) async fn reclaim_opens(client: Weak<Inner>, rt: Rt) {
         // An idle client may not refresh the map for a long time otherwise.
         inner.rpc.refresh_map().await;
         for inode in inodes {
-            let process = inner.rpc.process_of(inner.record_partition(inode.fid));
-            if process.is_some()
-                && inode.reclaimed_at.get() != process
-                && inner.reclaim_inode(&inode).await
-            {
-                inode.reclaimed_at.set(process);
-            }
+            inner.reclaim_if_moved(&inode).await;
         }
     }
 }
 
 impl Inner {
+    /// Reclaims a file's opens, unless its present primary has them.
+    pub async fn reclaim_if_moved(self: &Rc<Self>, inode: &Rc<Inode>) {
+        let process = self.rpc.process_of(self.record_partition(inode.fid));
+        if process.is_some()
+            && inode.reclaimed_at.get() != process
+            && self.reclaim_inode(inode).await
+        {
+            inode.reclaimed_at.set(process);
+        }
+    }
+
     /// Reclaims all opens of a file. Returns false if it must be retried.
     async fn reclaim_inode(self: &Rc<Self>, inode: &Rc<Inode>) -> bool {
         let opens = inode.opens.borrow().clone();

@@ -15,6 +15,7 @@ use bb_runtime::{Backoff, Buf, BufMut, BufPool, Rt};
 use bb_transport::server_list::{self, FirstMap};
 use bb_transport::{Address, CallError, CallFuture, CallReply, Caller, LoadReport, Outgoing};
 
+use super::suspension::Suspensions;
 use crate::accounting::counters::Counters;
 use crate::accounting::payers::{Payers, payer_of};
 use crate::error::{Error, Result};
@@ -58,6 +59,7 @@ struct Inner {
     slice: Option<Rc<str>>,
     counters: Cell<Counters>,
     notices: Notices,
+    suspensions: Rc<Suspensions>,
 }
 
 /// A request to a partition.
@@ -101,7 +103,9 @@ impl Rpc {
     ) -> Result<Self> {
         let own = payer_of(options.credentials.uid, options.own_job().as_ref());
         let payers = Rc::new(Payers::new(caller.clone(), own));
+        let command_timeout = options.command_timeout.min(COMMAND_TIMEOUT_MAX);
         let rpc = Self(Rc::new(Inner {
+            suspensions: Suspensions::watch(&rt, command_timeout),
             notices: Notices::new(rt.clone(), caller.clone()),
             batcher: CommitBatcher::new(rt.clone(), payers.clone()),
             payers,
@@ -119,7 +123,7 @@ impl Rpc {
             refreshed: Notify::new(),
             preferred_server: RefCell::default(),
             request_timeout: options.request_timeout,
-            command_timeout: options.command_timeout.min(COMMAND_TIMEOUT_MAX),
+            command_timeout,
             slice: options.slice.as_deref().map(Rc::from),
             counters: Cell::default(),
         }));
@@ -237,6 +241,33 @@ impl Rpc {
         self.0.rt.now() + self.0.command_timeout
     }
 
+    /// A later time than `deadline` if the process has been suspended since the call began.
+    pub fn extended(&self, deadline: bb_runtime::Instant) -> bb_runtime::Instant {
+        self.0.suspensions.extend(deadline)
+    }
+
+    /// True if a call with this deadline must give up.
+    pub fn is_overdue(&self, deadline: bb_runtime::Instant) -> bool {
+        self.0.rt.now() >= self.extended(deadline)
+    }
+
+    /// Runs `work`, unless the call with this deadline must give up first.
+    pub async fn within<T>(
+        &self,
+        deadline: bb_runtime::Instant,
+        work: impl Future<Output = T>,
+    ) -> Result<T> {
+        let mut work = std::pin::pin!(work);
+        loop {
+            let left = self.extended(deadline).since(self.0.rt.now());
+            match self.0.rt.timeout(left, &mut work).await {
+                Ok(output) => return Ok(output),
+                Err(_) if self.is_overdue(deadline) => return Err(self.timed_out()),
+                Err(_) => {}
+            }
+        }
+    }
+
     /// The wait of a call that fails at `deadline`, which came from [`Self::deadline`].
     pub fn wait_until(&self, deadline: bb_runtime::Instant) -> Wait {
         Wait::until(deadline, self.0.command_timeout)
@@ -318,7 +349,7 @@ impl Rpc {
                     self.refresh_map_for(wait).await;
                 }
             }
-            if self.0.rt.now() >= wait.deadline {
+            if self.is_overdue(wait.deadline) {
                 break;
             }
             self.back_off(attempt).await;
@@ -428,7 +459,7 @@ impl Rpc {
             if let Some(error) = last {
                 return Err(error);
             }
-            if self.0.rt.now() >= wait.deadline {
+            if self.is_overdue(wait.deadline) {
                 break;
             }
             self.back_off(attempt).await;

@@ -75,6 +75,7 @@ impl Inner {
         let (raise, mtime_ns) = (inode.unacked_end.get(), inode.mtime_ns.get());
         let may_write = inode.write_capability.get().rights.after_exchange().allows(Rights::WRITE);
         if may_write && (raise > 0 || mtime_ns != 0 || durable_name) {
+            let mtime_ns = inode.committed_mtime();
             self.update_size(inode, raise, 0, durable_name).await?;
             inode.name_is_durable.set(inode.name_is_durable.get() || durable_name);
             inode.mtime_acknowledged(mtime_ns);
@@ -91,6 +92,12 @@ impl Inode {
     /// True if the servers lack data, the size or the mtime of one of this client's writes.
     pub fn has_unsent_writes(&self) -> bool {
         self.is_dirty() || self.mtime_ns.get() != 0 || self.background.is_sending.get()
+    }
+
+    /// The pending mtime if all writes are committed, and otherwise 0. A size update that overtakes a
+    /// commit must leave the mtime pending, so that another one tells readers of that commit.
+    pub fn committed_mtime(&self) -> i64 {
+        if self.is_flushed() { self.mtime_ns.get() } else { 0 }
     }
 
     /// Records that a size update has carried `mtime_ns`. If the close sent it again, it would

@@ -354,10 +354,12 @@ impl Inode {
         }
     }
 
-    /// Records that a commit sent the mtime. Keeps it pending while other commits are in flight,
-    /// because they may send an older one.
+    /// Records that the last commit of a group sent the mtime. Keeps it pending while other commits
+    /// are to come. They may send an older one, or go to a partition that readers do not poll.
     pub fn mtime_sent(&self, mtime_ns: i64) {
-        if mtime_ns == self.mtime_ns.get() && self.groups.borrow().len() == 1 {
+        let is_last = self.groups.borrow().len() == 1 && self.open_group.borrow().is_none()
+            || bb_mutants::Mutant::ReportBeforeCommit.is_active();
+        if mtime_ns == self.mtime_ns.get() && is_last {
             self.mtime_ns.set(0);
         }
     }

@@ -1,6 +1,7 @@
 //! An open file.
 
 pub(crate) mod allocate;
+pub(crate) mod changes;
 pub(crate) mod close_to_open;
 pub(crate) mod consistency;
 pub(crate) mod copy;
@@ -26,6 +27,7 @@ use bb_proto::meta::{
 use bb_proto::{Code, Kind, Rights};
 use bb_runtime::Instant;
 
+use self::changes::ChangeNumber;
 use self::close_to_open::ContentsVersion;
 use self::copy::copy;
 use self::inode::{Inode, InodeOpen};
@@ -58,6 +60,7 @@ pub struct File {
     /// The attributes at the time of the open.
     pub(crate) attributes: Attributes,
     pub(crate) version: Option<ContentsVersion>,
+    pub(crate) change_number: Cell<Option<ChangeNumber>>,
     /// For a local open in a tree. `inode` and `opened` then only identify the file.
     pub(crate) local: Option<Rc<LocalOpen>>,
     pub(crate) is_strict: Cell<bool>,
@@ -175,6 +178,9 @@ impl Client {
             attributes,
             version: ContentsVersion::of(&attributes, handle.contents)
                 .filter(|_| flags & libc::O_TRUNC == 0),
+            change_number: Cell::new(
+                handle.contents.and_then(|state| ChangeNumber::from_wire(state.change_number)),
+            ),
             local: None,
             is_strict: Cell::new(self.inner.is_strict.get() || lacks_claims),
             is_coherent: Cell::new(is_coherent),
@@ -255,6 +261,7 @@ impl File {
             readahead: Rc::default(),
             attributes,
             version: ContentsVersion::of(&attributes, Some(settled)),
+            change_number: Cell::new(Some(ChangeNumber::LEASED)),
             local: None,
             is_strict: Cell::new(false),
             is_coherent: Cell::new(false),
@@ -586,9 +593,12 @@ impl File {
         inner.flush(&self.inode).await?;
         self.discard_cached_state();
         let inode = &self.inode;
-        let (raise, mtime_ns) = (inode.unacked_end.get(), inode.mtime_ns.get());
+        let raise = inode.unacked_end.get();
+        let mtime_ns = inode.committed_mtime();
         let may_write = inode.write_capability.get().rights.after_exchange().allows(Rights::WRITE);
-        if (raise > 0 || !inode.name_is_durable.get()) && may_write {
+        // The primary expects unreported commits only from holders, and from opens that cannot claim.
+        let must_report = mtime_ns != 0 && self.opened.claims() && inode.holder.borrow().is_none();
+        if (raise > 0 || !inode.name_is_durable.get() || must_report) && may_write {
             Box::pin(inner.update_size(inode, raise, 0, !inode.name_is_durable.get())).await?;
             inode.name_is_durable.set(true);
             inode.mtime_acknowledged(mtime_ns);

@@ -111,8 +111,12 @@ impl Inner {
         let mut request = SetLocks { owner, pid, ranges, holds, acquires, ..SetLocks::default() };
         let (reply, session) = loop {
             let capability = locks.capability();
-            if holds && capability.session != held.session {
-                return Err(lose(locks, owner));
+            let keeps_lapsed_locks = self.rpc.map().has_format_19();
+            if capability.session != held.session {
+                if holds && !keeps_lapsed_locks {
+                    return Err(lose(locks, owner));
+                }
+                request.former_session = held.session.0;
             }
             request.capability = (&capability).into();
             let build = |_| {
@@ -123,10 +127,14 @@ impl Inner {
             match self.rpc.call_with(self.record_partition(inode.fid), build).await {
                 Ok(reply) => break (meta::decode::<LockReply>(&reply.body)?, capability.session),
                 Err(error) if error.is(Code::NoSession) && !acquires => {
-                    if holds {
+                    if !holds {
+                        break (LockReply::default(), capability.session);
+                    }
+                    if !keeps_lapsed_locks
+                        || !self.renew_capability(&error, &inode, capability.session).await
+                    {
                         return Err(lose(locks, owner));
                     }
-                    break (LockReply::default(), capability.session);
                 }
                 Err(error) if self.renew_capability(&error, &inode, capability.session).await => {}
                 Err(error) => return Err(error),
@@ -172,7 +180,7 @@ fn lose(locks: &FileLocks, owner: LockOwnerId) -> Error {
     if let Some(holding) = locks.owners.borrow_mut().get_mut(&owner) {
         holding.ranges.clear();
     }
-    let detail = "a lock on the file expired while the cluster was unreachable";
+    let detail = "a lock on the file was lost while this process was stopped or cut off";
     let error = Error::errno_of(libc::EIO, detail);
     locks.inode().fail(error.clone());
     error

@@ -16,6 +16,7 @@ use bb_proto::{Code, Kind, Rights};
 use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
 use crate::file::File;
+use crate::file::changes::ChangeNumber;
 use crate::namespace::place::Place;
 
 pub(crate) use self::holdings::Locks;
@@ -83,7 +84,8 @@ impl File {
     /// Takes a lock. Waits for conflicting locks for at most `patience`, or without a limit if that
     /// is `None`. Deadlocks are not detected. The future may be dropped.
     ///
-    /// After a failover, the call also waits until other clients have reclaimed their locks.
+    /// After a failover, the call also waits until other clients have reclaimed their locks. It waits
+    /// as well until the conflicting locks of a killed process have ended.
     ///
     /// # Errors
     /// [`Error`], with `EAGAIN` if a conflict remains, and `EBADF` if the access mode of the open
@@ -97,9 +99,17 @@ impl File {
         file.check_lock_support().await?;
         let deadline = patience.map(|patience| rt.now() + patience);
         loop {
-            match file.try_lock(lock, &wanted).await? {
-                LockOutcome::Granted => break,
-                LockOutcome::Grace => rt.sleep(GRACE_RETRY_INTERVAL).await,
+            let reply = file.try_lock(lock, &wanted).await?;
+            match reply.outcome() {
+                LockOutcome::Granted => {
+                    file.change_number.set(ChangeNumber::from_wire(reply.change_number));
+                    break;
+                }
+                LockOutcome::Grace => {
+                    // A dead owner may have claims too, for which this wait then counts.
+                    file.client.inner.holders.note_refusal(rt.now());
+                    rt.sleep(GRACE_RETRY_INTERVAL).await;
+                }
                 _ => {
                     if let LockOwner::Flock(_) = lock.owner {
                         // As in Linux. Two owners that convert their locks would otherwise deadlock.
@@ -117,7 +127,7 @@ impl File {
         Ok(())
     }
 
-    async fn try_lock(&self, lock: &Lock, wanted: &LockRange) -> Result<LockOutcome> {
+    async fn try_lock(&self, lock: &Lock, wanted: &LockRange) -> Result<LockReply> {
         let (inner, owner) = (&self.client.inner, lock.owner.id());
         let locks = inner.locks_of(&self.inode, self.opened.capability.get());
         if !lock.exclusive && locks.ranges(owner).iter().any(|held| held.exclusive) {
@@ -127,10 +137,10 @@ impl File {
         let held = locks.ranges(owner);
         let ranges = ranges::replace(&held, &lock.range, Some(lock.exclusive));
         if !ranges::covers(&held, wanted) {
-            return Ok(inner.send_locks(&locks, owner, Some((lock.pid, ranges))).await?.outcome());
+            return inner.send_locks(&locks, owner, Some((lock.pid, ranges))).await;
         }
         locks.owners.borrow_mut().entry(owner).or_default().ranges = ranges;
-        Ok(inner.send_locks(&locks, owner, None).await?.outcome())
+        inner.send_locks(&locks, owner, None).await
     }
 
     /// Releases the locks of `owner` in `range`. Sends no request if the owner has none. The last

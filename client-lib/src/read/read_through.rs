@@ -189,7 +189,7 @@ impl Inner {
                 return Ok(payload.freeze());
             }
             tracing::warn!(host = %self.options.host, "read-through checksum mismatch; retrying");
-            if self.rt().now() >= deadline {
+            if self.rpc.is_overdue(deadline) {
                 break;
             }
             let why = "data from the backing file system is corrupted in transit";

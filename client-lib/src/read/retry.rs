@@ -53,7 +53,7 @@ impl Retries {
     /// so its home partition is asked to confirm the descriptor.
     pub async fn prepare(&mut self, inner: &Inner, plans: &[ReadExtent]) -> Result<()> {
         let deadline = *self.deadline.get_or_insert_with(|| inner.rpc.deadline());
-        if inner.rt().now() >= deadline {
+        if inner.rpc.is_overdue(deadline) {
             return Err(inner.rpc.timed_out());
         }
         let stale = std::mem::take(&mut self.stale);

@@ -130,7 +130,7 @@ impl Append<'_> {
     /// Waits before a retry, or fails with `error` after the deadline.
     async fn wait(&self, cause: Cause<'_>, attempt: u32, error: Error) -> Result<()> {
         let rpc = &self.inner.rpc;
-        if rpc.rt().now() >= self.deadline {
+        if rpc.is_overdue(self.deadline) {
             return Err(error);
         }
         rpc.waiting(rpc.wait_until(self.deadline), cause);

@@ -39,7 +39,7 @@ impl Inner {
 
     /// Waits for the sealed groups, and then raises the size to `end`.
     pub async fn send_sealed(self: &Rc<Self>, inode: &Rc<Inode>, end: u64) -> Result<()> {
-        let (epoch, mtime_ns) = (inode.epoch.get(), inode.mtime_ns.get());
+        let epoch = inode.epoch.get();
         self.wait_for_sealed(inode).await?;
         // A size that included later writes would show their place as zeros.
         let end = end.min(inode.unacked_end.get());
@@ -51,6 +51,7 @@ impl Inner {
             return Ok(());
         }
         inode.background.is_sending.set(true);
+        let mtime_ns = inode.committed_mtime();
         let sent = self.update_size(inode, end, 0, false).await;
         if sent.is_ok() {
             inode.mtime_acknowledged(mtime_ns);

@@ -209,7 +209,7 @@ impl Inner {
             if self.geometry().is_some() {
                 return Ok(());
             }
-            if self.rt().now() >= deadline {
+            if self.rpc.is_overdue(deadline) {
                 break;
             }
             self.rpc.waiting_for_devices(deadline, &self.options);

@@ -117,7 +117,9 @@ impl Inner {
                     if raise {
                         inode.size_raised(epoch, end, self.rt().now());
                     }
-                    inode.mtime_sent(mtime_ns);
+                    if !part.is_batched && *group.uncommitted.borrow() == part.fragments {
+                        inode.mtime_sent(mtime_ns);
+                    }
                     maybe_applied = false;
                     break CommitOutcome::Done { ended: reply.body == Commit::OPEN_ENDED };
                 }
@@ -137,7 +139,7 @@ impl Inner {
             if let CommitAction::Finish(end) = step {
                 break end;
             }
-            if self.rt().now() >= deadline {
+            if self.rpc.is_overdue(deadline) {
                 break CommitOutcome::Rejected(self.rpc.timed_out());
             }
             if !maybe_applied {
@@ -171,8 +173,7 @@ impl Inner {
         ended: CommitOutcome,
         deadline: bb_runtime::Instant,
     ) -> CommitOutcome {
-        let left = deadline.since(self.rt().now());
-        match self.rt().timeout(left, self.cancel(partition, pg, capability)).await {
+        match self.rpc.within(deadline, self.cancel(partition, pg, capability)).await {
             Ok(Ok(true)) => CommitOutcome::Done { ended: false },
             Ok(Ok(false)) => ended,
             _ => CommitOutcome::Unknown(match ended {

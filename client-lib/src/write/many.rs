@@ -68,10 +68,13 @@ impl Client {
             rt.now() + patience,
         );
         while !left.is_empty() && rt.now() < deadline {
+            let began = rt.now();
             if let Ok(Some((fid, result))) = rt.timeout(PROGRESS_INTERVAL, results.next()).await {
                 left.retain(|inode| inode.fid != fid);
                 failed.extend(result.err().map(|error| (fid, error)));
             }
+            // Any longer time was a suspension of the process.
+            deadline = deadline + rt.now().since(began).saturating_sub(2 * PROGRESS_INTERVAL);
             let work: usize = left.iter().map(|inode| 1 + inode.groups.borrow().len()).sum();
             if work < least && std::mem::replace(&mut least, work) != usize::MAX {
                 deadline = rt.now() + patience;

@@ -69,7 +69,7 @@ impl Inner {
                 // A truncate has removed the rest of the group.
                 Err(StoreError::Rewrite) if group.uncommitted.borrow().is_empty() => {}
                 Err(error @ (StoreError::Rewrite | StoreError::Smaller(_)))
-                    if self.rt().now() < deadline =>
+                    if !self.rpc.is_overdue(deadline) =>
                 {
                     let cause = match error {
                         StoreError::Smaller(Error::NoSpace) => Cause::BufferFull,
@@ -264,7 +264,7 @@ impl Inner {
                 let layout = PgLayout::fit(geometry, used, chunk_log2).with_codec(codec);
                 return Ok(Share { fragments, base, used, layout });
             }
-            if self.rt().now() >= deadline {
+            if self.rpc.is_overdue(deadline) {
                 break;
             }
             self.rpc.waiting_for_devices(deadline, &self.options);
@@ -333,7 +333,8 @@ impl Inner {
             }
             let is_full = matches!(error, WriteError::NoSpace { .. });
             let began = self.rpc.wait_until(deadline).began;
-            let deadline = if is_full { self.space_deadline(deadline) } else { deadline };
+            let deadline =
+                if is_full { self.space_deadline(deadline) } else { self.rpc.extended(deadline) };
             if self.rt().now() >= deadline {
                 return Err(StoreError::Failed(error.into(), Vec::new()));
             }
@@ -358,7 +359,7 @@ impl Inner {
     ) -> StoreError {
         let error = Error::from(failure.clone());
         match failure.kind() {
-            Code::BehindHorizon if self.rt().now() < deadline => {
+            Code::BehindHorizon if !self.rpc.is_overdue(deadline) => {
                 self.rpc.observe_tick(bb_proto::Tick(failure.value));
                 StoreError::Rewrite
             }
@@ -432,10 +433,7 @@ impl Inner {
             if !blocked {
                 return Ok(());
             }
-            let left = deadline.since(self.rt().now());
-            if left.is_zero() || self.rt().timeout(left, progress).await.is_err() {
-                return Err(self.rpc.timed_out());
-            }
+            Box::pin(self.rpc.within(deadline, progress)).await?;
         }
     }
 

@@ -149,7 +149,7 @@ impl Inner {
     ) -> Result<InFlightCommit<'a>> {
         loop {
             let progress = inode.progress.notified();
-            let left = deadline.since(self.rt().now());
+            let left = self.rpc.extended(deadline).since(self.rt().now());
             match prerequisite(inode, group) {
                 None => return Ok(InFlightCommit::begin(inode, group)),
                 Some(Prerequisite::Discard) => return Err(broken_claim()),

@@ -245,6 +245,16 @@ pub enum Mutant {
     ForgetFence,
     /// Invariant 27: a holder that has just been resumed has the claims of a silent one broken.
     BreakWithoutWaiting,
+    /// Invariant 27: the time for which a process was suspended counts towards its timeouts.
+    TimeOutWhileSuspended,
+    /// Invariant 27: a new primary takes a handover's list of holders for empty.
+    ForgetFormerHolders,
+    /// Invariant 27: a holder releases the bytes of a write that another thread has answered.
+    IgnorePasses,
+    /// Invariant 28: a file keeps its change number through a change.
+    KeepChangeNumber,
+    /// Invariant 28: a writer's last report precedes its last commit.
+    ReportBeforeCommit,
 
     // Cached trees
     /// Invariant 21: a holder gets the version of a recall without its keys.

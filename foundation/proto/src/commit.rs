@@ -338,9 +338,13 @@ impl Commit {
     /// Returns the file and the open that the commit closes, if any, without decoding the rest of
     /// the body.
     pub fn closing(body: &[u8]) -> Option<(Fid, u64)> {
+        Self::file_and_open(body).filter(|(_, open_id)| *open_id != 0)
+    }
+
+    /// Like [`Self::closing`], but also for a commit that closes nothing. Its open is 0.
+    pub fn file_and_open(body: &[u8]) -> Option<(Fid, u64)> {
         let wire: &CommitWire = Reader::new(body).take().ok()?;
-        let fid = Capability::from(&wire.capability).fid;
-        Some((fid, wire.closes.get())).filter(|(_, open_id)| *open_id != 0)
+        Some((Capability::from(&wire.capability).fid, wire.closes.get()))
     }
 
     /// Decodes a request body. Checks that the fragments are sorted, do not overlap in the file,

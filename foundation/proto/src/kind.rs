@@ -442,6 +442,8 @@ kinds! {
     ClaimWatch = 195: 18, Partition, Examined, Any, Files, None;
     /// Lists the holders of a partition for its next primary. Target: the partition.
     ClaimHandover = 196: 18, Partition, None, Server, Files, None;
+    /// Asks for the change numbers of open files. Target: partition of (each file, region 0).
+    FileChanges = 197: 18, Partition, Examined, Any, Files, None;
 }
 
 #[cfg(test)]

@@ -211,6 +211,8 @@ const MESSAGES: &[fn(&[u8]) -> bool] = &[
     round_trips::<meta::ClaimWatch>,
     round_trips::<meta::ClaimHandover>,
     round_trips::<meta::ClaimReply>,
+    round_trips::<meta::FileChanges>,
+    round_trips::<meta::FileChangesReply>,
     round_trips::<meta::LockReply>,
     round_trips::<meta::FileTruncate>,
     round_trips::<meta::FileDrop>,

@@ -69,7 +69,7 @@ impl EarlyWrites {
         let has_room = bytes < FILE_BYTES_MAX && self.bytes < ALL_BYTES_MAX;
         let limit = self.limits.get(&handle).filter(|limit| has_room && range.end <= limit.end)?;
         let pass = match &limit.gate {
-            Some(gate) => Some(gate.pass()?),
+            Some(gate) => Some(gate.pass(range)?),
             None => None,
         };
         self.bytes += cost(range);

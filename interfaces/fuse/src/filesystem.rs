@@ -480,10 +480,15 @@ impl Filesystem for Bbfs {
         let buffer = WriteData::copy(&self.0, handle.0, data, offset);
         let flags = (!write_flags.contains(WriteFlags::FUSE_WRITE_CACHE)).then_some(flags.0);
         let payer = flags.and_then(|_| self.0.callers.payer_of(request));
-        if flags.is_some_and(|flags| flags & (libc::O_APPEND | libc::O_DSYNC) == 0) {
+        {
             // The lock keeps a new open from caching pages before the write is in the queue.
             let (mut nodes, range) = (lock(&self.0.nodes), offset..offset + len as u64);
-            if nodes.get(id.0).is_some_and(|node| node.cached_opens == 0)
+            let has_no_pages = nodes.get(id.0).is_some_and(|node| {
+                node.kernel.note_extension(range.end);
+                node.cached_opens == 0
+            });
+            if has_no_pages
+                && flags.is_some_and(|flags| flags & (libc::O_APPEND | libc::O_DSYNC) == 0)
                 && let Some(admission) =
                     { lock(&self.0.early_writes).begin(id.0, handle.0, &range) }
             {

@@ -1,22 +1,46 @@
-//! Drops attributes, pages and inodes from the kernel's caches.
+//! Drops attributes, pages and inodes from the kernel's caches, and raises its size of a file.
 //!
-//! Dropping pages or an inode waits for locks that requests in flight hold. A worker would deadlock
-//! there, so each of the two has its own thread.
+//! All but the first wait for locks that requests in flight hold. A worker would deadlock there, so
+//! they have their own threads.
 
 use std::ffi::OsStr;
 use std::ops::Range;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 
-use fuser::{INodeNo, Notifier};
+use fuser::{INodeNo, Notifier, Session};
 use futures_channel::oneshot;
 
 use crate::daemon::spawn;
+use crate::filesystem::Bbfs;
 use crate::mount::{Mount, lock};
 
-/// The node, the bytes, and the sender that reports completion.
-type PageRequest = (u64, Range<u64>, oneshot::Sender<()>);
+/// A page stays locked while its read waits for the cluster. That must not hold up all other files.
+const PAGE_THREADS: usize = 4;
+const FUSE_NOTIFY_STORE: i32 = 4;
+
+struct PageRequest {
+    node: u64,
+    /// The bytes to drop.
+    range: Range<u64>,
+    /// The size to raise the kernel's to afterwards, or 0.
+    size: u64,
+    done: oneshot::Sender<()>,
+}
+
+/// The kernel's `fuse_out_header` and `fuse_notify_store_out`.
+#[repr(C)]
+struct StoreNotification {
+    len: u32,
+    code: i32,
+    unique: u64,
+    node: u64,
+    offset: u64,
+    size: u32,
+    padding: u32,
+}
 
 struct Channels {
     notifier: Notifier,
@@ -33,26 +57,62 @@ pub struct Invalidator {
 }
 
 /// Starts the threads, once the file system is mounted.
-pub fn start(mount: &Arc<Mount>, notifier: Notifier) -> Result<(), String> {
-    let ((pages, page_requests), (evict, evictions)) =
-        (mpsc::channel::<PageRequest>(), mpsc::sync_channel(1));
-    let for_pages = notifier.clone();
-    spawn("pages", move || {
-        for (id, range, done) in page_requests {
-            let signed = |value: u64| i64::try_from(value).unwrap_or(0);
-            // The length 0 stands for the rest of the file.
-            let _ = for_pages.inval_inode(
-                INodeNo(id),
-                signed(range.start),
-                signed(range.end - range.start),
-            );
-            let _ = done.send(());
-        }
-    })?;
+pub fn start(mount: &Arc<Mount>, session: &Session<Bbfs>) -> Result<(), String> {
+    let notifier = session.notifier();
+    let (pages, page_requests) = mpsc::channel::<PageRequest>();
+    let (evict, evictions) = mpsc::sync_channel(1);
+    let page_requests = Arc::new(Mutex::new(page_requests));
+    let device = session.as_fd().try_clone_to_owned();
+    let device = Arc::new(device.map_err(|error| format!("cannot use /dev/fuse: {error}"))?);
+    for _ in 0..PAGE_THREADS {
+        let requests = page_requests.clone();
+        let notifier = notifier.clone();
+        let device = device.clone();
+        spawn("pages", move || {
+            let next = || lock(&requests).recv().ok();
+            std::iter::from_fn(next).for_each(|request| serve_pages(request, &notifier, &device));
+        })?;
+    }
     let (owner, for_inodes) = (mount.clone(), notifier.clone());
     spawn("evict", move || evictions.iter().for_each(|()| evict_oldest(&owner, &for_inodes)))?;
     let _ = mount.invalidator.channels.set(Channels { notifier, pages, evict });
     Ok(())
+}
+
+fn serve_pages(request: PageRequest, notifier: &Notifier, device: &OwnedFd) {
+    let PageRequest { node, range, size, done } = request;
+    if !range.is_empty() {
+        let signed = |value: u64| i64::try_from(value).unwrap_or(0);
+        // The length 0 stands for the rest of the file.
+        let len = signed(range.end - range.start);
+        let _ = notifier.inval_inode(INodeNo(node), signed(range.start), len);
+    }
+    if size > 0 {
+        raise_size(device, node, size);
+    }
+    let _ = done.send(());
+}
+
+/// FUSE has no notification for a size. But the kernel raises the size to the end of stored data
+/// before it copies that data. This stores the last byte from an invalid address, so that the copy
+/// fails and changes no page. The real byte could overwrite a newer one in a mapped page.
+fn raise_size(device: &OwnedFd, node: u64, size: u64) {
+    let header_bytes = size_of::<StoreNotification>();
+    let mut header = StoreNotification {
+        len: u32::try_from(header_bytes + 1).expect("the header is small"),
+        code: FUSE_NOTIFY_STORE,
+        unique: 0,
+        node,
+        offset: size - 1,
+        size: 1,
+        padding: 0,
+    };
+    let parts = [
+        libc::iovec { iov_base: (&raw mut header).cast(), iov_len: header_bytes },
+        libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 1 },
+    ];
+    // SAFETY: the kernel only reads the parts, and fails with `EFAULT` at the second.
+    unsafe { libc::writev(device.as_raw_fd(), parts.as_ptr(), 2) };
 }
 
 /// The kernel keeps every inode until it runs short of memory, and the mount needs a node for each.
@@ -90,11 +150,16 @@ impl Invalidator {
     /// Starts to write back and drop the pages in a range of a file. The result completes when that
     /// is done.
     pub fn pages(&self, id: u64, range: Range<u64>) -> oneshot::Receiver<()> {
-        let (sender, done) = oneshot::channel();
+        self.pages_and_size(id, range, 0)
+    }
+
+    /// Like [`Self::pages`], and then raises the kernel's size of the file to `size`.
+    pub fn pages_and_size(&self, node: u64, range: Range<u64>, size: u64) -> oneshot::Receiver<()> {
+        let (done, completion) = oneshot::channel();
         if let Some(channels) = self.channels.get() {
-            let _ = channels.pages.send((id, range, sender));
+            let _ = channels.pages.send(PageRequest { node, range, size, done });
         }
-        done
+        completion
     }
 
     /// Starts an eviction if `nodes` is too many.

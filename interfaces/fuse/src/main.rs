@@ -90,7 +90,7 @@ fn run(invocation: &Invocation, options: &Options) -> Result<(), String> {
     let session = mount_point.mount(Bbfs(mount.clone()), source, options);
     let result = session.and_then(|session| {
         mount.device.get_or_init(|| mount_point.device());
-        invalidate::start(&mount, session.notifier())?;
+        invalidate::start(&mount, &session)?;
         daemon::handle_signals(mount.clone(), mount_point.clone(), options.stop_timeout_seconds)?;
         tracing::info!("mounted on {mount_point}");
         service.report_ready(&mount, &mount_point)?;

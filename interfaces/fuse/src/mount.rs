@@ -112,6 +112,7 @@ impl Mount {
         let mut ttl = self.entry_timeout.max(SAME_CALL_TTL);
         if let Some(node) = nodes.get(id) {
             node.attributes = *attributes;
+            node.kernel.note_reply(size);
             node.is_leased = false;
             node.recent_until = None;
             node.xattr_names = xattr_names.map(|names| (names.to_vec(), now() + ttl));

@@ -14,7 +14,7 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bb_client::{ContentsVersion, Entry, Handle, Place};
+use bb_client::{ChangeNumber, ContentsVersion, Entry, Handle, Place};
 use bb_proto::meta::Attributes;
 use fuser::Errno;
 use rustc_hash::{FxHashMap, FxHasher};
@@ -22,7 +22,7 @@ use rustc_hash::{FxHashMap, FxHasher};
 use crate::attributes::is_directory;
 use crate::caller::Caller;
 use crate::mount::now;
-use crate::operations::WriterPages;
+use crate::operations::KernelFile;
 
 /// The id of the root directory.
 pub const ROOT: u64 = 1;
@@ -106,7 +106,11 @@ pub struct Node {
     pub is_leased: bool,
     /// True once a process has requested a lock.
     pub was_locked: bool,
-    pub writer_pages: WriterPages,
+    pub kernel: KernelFile,
+    /// The kernel's attributes, and the pages in use, have all changes up to this number.
+    pub change_number: Option<ChangeNumber>,
+    /// Like `change_number`, but it also covers the pages that no open uses at present.
+    pub pages_number: Option<ChangeNumber>,
     /// The contents in the kernel's page cache, if they are known.
     pub version: Option<ContentsVersion>,
     /// The values of [`Nodes::clock`] at the last change through this mount, and the last lookup.

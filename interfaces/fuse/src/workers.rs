@@ -40,6 +40,10 @@ pub struct Worker {
     pub parked: ParkedFiles,
     pub shared_lookups: SharedLookups,
     pub turns: Turns,
+    /// Orders the drops of a file's outdated pages.
+    pub page_turns: Turns,
+    /// True while a task polls the open files for changes.
+    pub is_following: Cell<bool>,
     /// The requests in progress, by their id. A message interrupts one.
     requests: RefCell<BTreeMap<u64, oneshot::Sender<()>>>,
     handles: Cell<u64>,
@@ -261,6 +265,8 @@ fn run(
             parked: ParkedFiles::default(),
             shared_lookups: SharedLookups::default(),
             turns: Turns::default(),
+            page_turns: Turns::default(),
+            is_following: Cell::new(false),
             requests: RefCell::default(),
             handles: Cell::new(0),
         });

@@ -264,7 +264,7 @@ fn disconnect_is_relayed_for_connection_without_requests() {
     executor.block_on(async {
         let echo = Echo::new(&rt, &pool(2));
         let (relay, _host) = relayed(&rt, echo.clone());
-        let peer = Peer { connection: 1, role: Role::Client, host: "x".into(), proven: None };
+        let peer = Peer::new(1, Role::Client, "x".into());
         relay.disconnected(&peer);
         rt.sleep(Duration::from_millis(1)).await;
         assert_eq!(echo.disconnected.get(), 1);

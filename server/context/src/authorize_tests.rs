@@ -68,7 +68,7 @@ impl World {
 
 fn peer(role: Role, uid: Option<u32>) -> Peer {
     let proven = uid.map(|uid| Proven { uid, gid: 60 });
-    Peer { connection: 1, role, host: "host".into(), proven }
+    Peer { proven, ..Peer::new(1, role, "host".into()) }
 }
 
 fn user(uid: u32) -> Peer {

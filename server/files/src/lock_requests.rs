@@ -11,7 +11,9 @@ use std::time::Duration;
 use bb_context::authorize::check_capability;
 use bb_partition::Partition;
 use bb_partition::file::FileChange;
-use bb_proto::meta::{LOCK_RANGES_MAX, LockOutcome, LockRange, LockReply, SetLocks, TestLock};
+use bb_proto::meta::{
+    CLAIM_SILENCE, LOCK_RANGES_MAX, LockOutcome, LockRange, LockReply, SetLocks, TestLock,
+};
 use bb_proto::{Capability, Code, Failure, Fid, PartitionId, Rights};
 use bb_runtime::Instant;
 use bb_transport::Peer;
@@ -39,7 +41,7 @@ pub(super) struct AdvisoryLocks {
 impl AdvisoryLocks {
     /// Clients renew their locks twelve times per session `lease`.
     pub fn new(lease: Duration) -> Self {
-        let table = RefCell::new(LockTable::new(2 * lease));
+        let table = RefCell::new(LockTable::new(2 * lease, CLAIM_SILENCE.max(lease / 8)));
         Self { table, grace_periods: RefCell::default(), grace: lease / 3 }
     }
 
@@ -93,14 +95,18 @@ impl FileService {
             self.advisory.note_first_lock(partition.id(), fid, self.ctx.rt.now());
             self.change(partition, fid, FileChange::SetLocked).await?;
         }
-        if self.opens.has_ended(session) {
+        // A release also ends a lapsed lock.
+        if self.opens.has_ended(session) && !request.ranges.is_empty() {
             return Err(session_ended());
         }
         let (recovery, now) = (self.lock_recovery(partition, fid), self.ctx.rt.now());
         let mut table = self.advisory.table.borrow_mut();
-        table
-            .set(fid, (session, request.owner), request, recovery, now)
-            .ok_or_else(|| Failure::new(Code::Busy, "a later lock request has overtaken this one"))
+        let reply = table
+            .set(fid, (session, request.owner), request, &peer.presence, recovery, now)
+            .ok_or_else(|| {
+                Failure::new(Code::Busy, "a later lock request has overtaken this one")
+            })?;
+        Ok(LockReply { change_number: self.settled_change_number(fid, session), ..reply })
     }
 
     pub(super) async fn test_lock(
@@ -119,13 +125,13 @@ impl FileService {
                 return Ok(reply(LockOutcome::Grace));
             }
             let (conflict, changed) = {
-                let table = self.advisory.table.borrow();
+                let mut table = self.advisory.table.borrow_mut();
                 (table.conflict(fid, owner, &request.range, rt.now()), table.changed(fid))
             };
             let (Some(conflict), Some(changed)) = (conflict, changed) else {
                 return Ok(reply(LockOutcome::Granted));
             };
-            if rt.now() >= deadline {
+            if rt.now() >= deadline || conflict.outcome() == LockOutcome::Grace {
                 return Ok(conflict);
             }
             let _ = rt.timeout(deadline.since(rt.now()), changed).await;

@@ -15,6 +15,8 @@ use bb_runtime::Instant;
 use bb_runtime::sync::{Permit, Semaphore};
 use futures_util::future::{FutureExt, LocalBoxFuture};
 
+use super::changes::ChangeNumbers;
+
 /// How long an ended session is remembered, at about 40 bytes each. This is much longer than a
 /// request can be in flight between servers or wait for a file lock.
 const ENDED_SESSION_RETENTION: Retention =
@@ -43,13 +45,13 @@ pub struct Opener {
 }
 
 /// The opens of the files whose records this node has.
-#[derive(Default)]
 pub struct Opens {
     /// Opens by file and open id.
     files: RefCell<BTreeMap<(Fid, u64), Open>>,
     /// An index by session. Every node is notified of every session's end, so ending one must not
     /// scan all opens.
     sessions: RefCell<BTreeSet<(SessionId, Fid, u64)>>,
+    pub(super) changes: RefCell<ChangeNumbers>,
     grace_until: std::cell::Cell<Instant>,
     /// Files that were created during the grace period, so that this node has seen all their opens.
     new_files: RefCell<BTreeSet<Fid>>,
@@ -60,9 +62,18 @@ pub struct Opens {
 }
 
 impl Opens {
-    /// Creates an empty table. Until `grace_until`, every file counts as open.
-    pub fn new(grace_until: Instant) -> Self {
-        Self { grace_until: std::cell::Cell::new(grace_until), ..Self::default() }
+    /// Creates an empty table. Until `grace_until`, every file counts as open. The change numbers
+    /// start at `random`.
+    pub fn new(grace_until: Instant, random: u64) -> Self {
+        Self {
+            files: RefCell::default(),
+            sessions: RefCell::default(),
+            changes: RefCell::new(ChangeNumbers::new(random)),
+            grace_until: std::cell::Cell::new(grace_until),
+            new_files: RefCell::default(),
+            ended: RefCell::default(),
+            ends: RefCell::default(),
+        }
     }
 
     /// Extends the grace period, so that the clients of a newly served partition can reclaim their
@@ -76,6 +87,7 @@ impl Opens {
         self.files.borrow_mut().retain(|(fid, _), _| !which(*fid));
         self.sessions.borrow_mut().retain(|(_, fid, _)| !which(*fid));
         self.new_files.borrow_mut().retain(|fid| !which(*fid));
+        self.changes.borrow_mut().remove_files(which);
         self.assert_indexed();
     }
 
@@ -115,10 +127,16 @@ impl Opens {
         }
         let mut before = None;
         let renew = |known: &mut Open| {
-            before = Some(known.session);
+            before = Some(*known);
             *known = Open { opener: open.opener.or(known.opener), ..open };
         };
         self.files.borrow_mut().entry((fid, open_id)).and_modify(renew).or_insert(open);
+        if before.is_none_or(|before| before.rights != open.rights) {
+            let mut changes = self.changes.borrow_mut();
+            changes.add_open(fid, open.rights);
+            before.inspect(|before| changes.remove_open(fid, before.rights));
+        }
+        let before = before.map(|before| before.session);
         if before != Some(open.session) {
             let mut sessions = self.sessions.borrow_mut();
             if let Some(before) = before {
@@ -140,6 +158,7 @@ impl Opens {
         if let Some(open) = self.files.borrow_mut().remove(&(fid, open_id)) {
             let was_indexed = self.sessions.borrow_mut().remove(&(open.session, fid, open_id));
             assert!(was_indexed, "an open is indexed under its session");
+            self.changes.borrow_mut().remove_open(fid, open.rights);
         }
     }
 
@@ -191,6 +210,7 @@ impl Opens {
         let mut wrote = BTreeMap::<Fid, bool>::new();
         for (_, fid, open_id) in sessions.extract_if(session_range, |(_, fid, _)| here(*fid)) {
             let open = files.remove(&(fid, open_id)).expect("both tables have each open");
+            self.changes.borrow_mut().remove_open(fid, open.rights);
             *wrote.entry(fid).or_default() |= open.rights.allows(Rights::WRITE);
         }
         wrote.into_iter().collect()
@@ -268,7 +288,7 @@ mod tests {
 
     #[test]
     fn invariant_8_open_after_session_end_is_rejected() {
-        let opens = Opens::new(at(0));
+        let opens = Opens::new(at(0), 0);
         assert!(opens.add(FID, 1, open(1)));
         assert!(opens.add(FID, 2, open(2)));
         assert_eq!(opens.end_session(SessionId(1), at(10), |_| true), [(FID, false)]);
@@ -302,7 +322,7 @@ mod tests {
 
     #[test]
     fn new_file_is_exempt_from_the_grace_period_until_its_partition_moves() {
-        let opens = Opens::new(at(10));
+        let opens = Opens::new(at(10), 0);
         opens.note_created(Fid(1), at(1));
         assert!(!opens.is_open(Fid(1), at(2)) && opens.is_open(Fid(2), at(2)));
         opens.remove_files(|_| true);
@@ -311,7 +331,7 @@ mod tests {
 
     #[test]
     fn end_session_removes_only_that_sessions_opens() {
-        let opens = Opens::new(at(0));
+        let opens = Opens::new(at(0), 0);
         assert!((1..=5).all(|fid| opens.add(Fid(fid), 2, open(1))));
         assert!(opens.add(Fid(1), 1, Open { rights: Rights::WRITE, ..open(1) }));
         assert!(opens.add(Fid(2), 2, open(2)), "reclaimed by the client's next session");

@@ -85,7 +85,7 @@ pub(super) fn check_tenure(partition: &Partition, tenure: Option<u64>) -> Result
 impl FileService {
     /// Creates the service with no known opens. `grace` is how long clients have to reclaim theirs.
     pub fn new(ctx: FileContext, grace: Duration) -> Rc<Self> {
-        let opens = Opens::new(ctx.rt.now() + grace);
+        let opens = Opens::new(ctx.rt.now() + grace, ctx.rt.random_u64());
         let (locks, background_tasks) = (FileLocks::default(), RefCell::default());
         let finishing = Semaphore::new(BACKGROUND_TASKS_MAX);
         let names = Rc::default();
@@ -173,6 +173,7 @@ impl FileService {
                     }
                     encode(&state)
                 }
+                Kind::FileChanges => encode(&self.change_numbers(&decode(body)?)?),
                 Kind::FileCheck => encode(&self.check_and_count(&partition, &decode(body)?).await?),
                 Kind::FilePayer => encode(&Box::pin(self.payer(&partition, decode(body)?)).await?),
                 Kind::FileCacheable => {
@@ -236,12 +237,18 @@ impl FileService {
         request: Incoming,
     ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
         boxed(|| async move {
-            let Some((fid, open_id)) = Commit::closing(&request.body) else {
+            let Some((fid, open_id)) = Commit::file_and_open(&request.body) else {
                 return host.clone().handle(request).await;
             };
+            if open_id == 0 {
+                let response = host.clone().handle(request).await;
+                self.note_change(fid);
+                return response;
+            }
             let partition = host.addressed(&request.header)?;
             let named = self.make_name_durable(&partition, fid);
             let (response, named) = join(host.clone().handle(request), named).await;
+            self.note_change(fid);
             let response = response?;
             if let Err(failure) = named {
                 tracing::debug!(
@@ -279,9 +286,18 @@ impl FileService {
         fid: Fid,
         change: FileChange,
     ) -> Result<FileOutcome, Failure> {
+        let changes_contents = matches!(
+            change,
+            FileChange::TruncateBegin { .. }
+                | FileChange::TruncateDone { .. }
+                | FileChange::Rebase { .. }
+        );
         let mutation = Mutation::File(FileMutation { fid, change });
-        let submitted = partition.submit_within(tenure, ServiceClass::Client, mutation);
-        match submitted.await?.file()? {
+        let outcome = partition.submit_within(tenure, ServiceClass::Client, mutation).await;
+        if changes_contents {
+            self.note_change(fid);
+        }
+        match outcome?.file()? {
             FileOutcome::Rejected(rejection) => Err(rejection_to_failure(rejection)),
             outcome => Ok(outcome),
         }
@@ -528,6 +544,7 @@ impl FileService {
                 is_quarantined,
                 kept_ctime_ns: None,
                 held_unsynced_bytes: None,
+                change_number: self.settled_change_number(fid, session),
                 mtime_ns: record.mtime_ns,
                 is_settled: !is_quarantined
                     && !self.has_writer(fid)
@@ -629,6 +646,9 @@ impl FileService {
             let (epoch, size) = (TruncateEpoch(request.epoch), request.size);
             let raise = FileChange::RaiseSize { epoch, size, mtime_ns: request.mtime_ns };
             self.change(partition, fid, raise).await?;
+        }
+        if changes {
+            self.note_change(fid);
         }
         if request.durable_name {
             // Size and mtime are already logged, even if this fails.
@@ -824,13 +844,15 @@ impl FileService {
             let Some(partition) = at(fid) else { continue };
             if wrote {
                 self.recover_size(partition, fid).await;
+                self.note_change(fid);
             }
             if let Some(record) = self.record(partition, fid) {
                 self.after_close(partition, fid, &record);
             }
         }
         // The next holder of a lock must see the final sizes.
-        self.advisory.table.borrow_mut().end_session(session, |fid| at(fid).is_some());
+        let now = self.ctx.rt.now();
+        self.advisory.table.borrow_mut().end_session(session, now, |fid| at(fid).is_some());
     }
 }
 

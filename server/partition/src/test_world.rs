@@ -112,7 +112,7 @@ impl FakeCluster {
 }
 
 fn peer(role: Role) -> Rc<Peer> {
-    Rc::new(Peer { connection: 1, role, host: "test".into(), proven: None })
+    Rc::new(Peer::new(1, role, "test".into()))
 }
 
 /// One machine, across restarts of its server.

@@ -21,7 +21,7 @@ async fn send(
     body: Vec<u8>,
 ) -> Result<Response, Failure> {
     let header = Header { fence: 1, ..Header::request(kind, ServiceClass::Client) };
-    let peer = Rc::new(Peer { connection: 1, role, host: "reader".into(), proven: None });
+    let peer = Rc::new(Peer::new(1, role, "reader".into()));
     process.store.serve(Incoming { header, body, payload: None, peer }).await
 }
 

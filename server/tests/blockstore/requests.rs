@@ -367,7 +367,7 @@ fn invariant_17_client_cannot_claim_the_reserve_with_its_service_class() {
                 header: Header { fence: 1, ..Header::request(Kind::PutBlock, class) },
                 body: put_of(block, 18, 12).encode(),
                 payload: Some(process.payload(&content(block, 18)).await),
-                peer: Rc::new(Peer { connection: 1, role, host: "writer".into(), proven: None }),
+                peer: Rc::new(Peer::new(1, role, "writer".into())),
             };
             process.store.serve(request).await.map(drop).map_err(|failure| failure.kind())
         };

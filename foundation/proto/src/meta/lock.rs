@@ -57,6 +57,10 @@ pub struct SetLocks {
     /// True if `ranges` has more than the owner was granted before.
     #[prost(bool, tag = "7")]
     pub acquires: bool,
+    /// The session in which the owner was granted its locks, if that has since been replaced. They
+    /// pass to the new one unless another owner has taken them. Otherwise 0.
+    #[prost(fixed64, tag = "8")]
+    pub former_session: u64,
 }
 
 /// Asks whether a lock could be granted, and changes nothing.
@@ -105,4 +109,7 @@ pub struct LockReply {
     /// True if that owner is in the caller's session.
     #[prost(bool, tag = "4")]
     pub is_local: bool,
+    /// For `SetLocks`: as [`ContentsState::change_number`](super::ContentsState::change_number).
+    #[prost(fixed64, tag = "5")]
+    pub change_number: u64,
 }

@@ -13,6 +13,7 @@ mod namespace;
 mod open;
 mod residency;
 mod status;
+mod witness;
 
 use prost::Message;
 
@@ -29,6 +30,7 @@ pub use namespace::*;
 pub use open::OpOpen;
 pub use residency::*;
 pub use status::*;
+pub use witness::Witness;
 
 /// Encodes a body.
 pub fn encode<M: Message>(message: &M) -> Vec<u8> {

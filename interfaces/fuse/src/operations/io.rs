@@ -247,7 +247,13 @@ impl FileCall {
     }
 
     pub async fn allocate(self, mode: i32, offset: u64, len: u64) -> Result<(), Errno> {
-        self.open.file.allocate(mode, offset, len).await.map_err(errno)
+        self.open.file.allocate(mode, offset, len).await.map_err(errno)?;
+        if mode & libc::FALLOC_FL_KEEP_SIZE == 0
+            && let Some(node) = lock(&self.mount.nodes).get(self.open.node)
+        {
+            node.kernel.note_extension(offset + len);
+        }
+        Ok(())
     }
 
     pub async fn seek(self, offset: i64, whence: i32) -> Result<i64, Errno> {

@@ -56,8 +56,7 @@ impl FileCall {
         let lock = Lock { owner, range, exclusive: kind == libc::F_WRLCK, pid };
         open.file.lock(&lock, (!waits).then_some(patience)).await.map_err(errno)?;
         // The previous holder may have changed the file.
-        self.mount.expire_attributes(open.node);
-        self.drop_cached_pages(0..u64::MAX).await;
+        self.drop_outdated_pages().await;
         Ok(())
     }
 

@@ -1,6 +1,7 @@
 //! The requests. Each function runs on a worker, and returns what [`crate::filesystem`] replies.
 
 mod attributes;
+mod changes;
 mod control;
 mod directories;
 mod io;
@@ -27,7 +28,7 @@ pub use self::names::Found;
 pub use self::opens::{OpenFile, Retries};
 pub use self::parked::ParkedFiles;
 pub use self::shared_lookups::SharedLookups;
-pub use self::size::WriterPages;
+pub use self::size::KernelFile;
 use crate::caller::Caller;
 use crate::mount::Mount;
 use crate::nodes::Target;

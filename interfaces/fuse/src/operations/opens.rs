@@ -5,7 +5,7 @@
 //! the kernel repeats the call once. So that the second attempt cannot lose the same race, its
 //! lookup opens the file at once and parks it for the open that follows.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -19,7 +19,7 @@ use fuser::{Errno, FileHandle, FopenFlags};
 use super::names::Found;
 use super::parked::Parked;
 use super::split_appends::SplitAppends;
-use super::{Call, FileCall, errno};
+use super::{Call, FileCall, changes, errno};
 use crate::mount::{SAME_CALL_TTL, lock, now};
 use crate::nodes::{HeldSize, Name, Node};
 
@@ -35,6 +35,9 @@ pub struct OpenFile {
     pub handle: u64,
     /// True if reads and writes go through the page cache.
     pub is_cached: bool,
+    /// True if the mount polls the file for changes that its cached pages hide.
+    pub follows_changes: bool,
+    pub is_polling: Cell<bool>,
     pub appends: SplitAppends,
     /// The owners that have locked through this open. The kernel does not release the locks of an
     /// open file description.
@@ -182,7 +185,7 @@ impl Call {
         if let Some(Parked { file, held_until, .. }) = parked {
             self.apply_consistency(&file, consistency).await?;
             let learned = held_until.map_or(Learned::Nothing, Learned::Held);
-            return Ok(self.register(id, file, kernel_flags, learned));
+            return Ok(self.register(id, file, kernel_flags, consistency, learned));
         }
         let (name, size, named) = {
             let mut nodes = lock(&self.mount.nodes);
@@ -225,7 +228,7 @@ impl Call {
         }
         let file = opened?;
         self.apply_consistency(&file, consistency).await?;
-        Ok(self.register(id, Rc::new(file), kernel_flags, learned))
+        Ok(self.register(id, Rc::new(file), kernel_flags, consistency, learned))
     }
 
     async fn consistency(&self, kernel_flags: i32) -> Result<Consistency, Errno> {
@@ -298,7 +301,7 @@ impl Call {
         {
             return Err(Errno::ESTALE);
         }
-        Ok(self.register_new(name, &entry, file, kernel_flags))
+        Ok(self.register_new(name, &entry, file, kernel_flags, consistency))
     }
 
     /// Creates a file without a name in the directory `parent`, which is the target.
@@ -312,7 +315,8 @@ impl Call {
         let consistency = self.consistency(kernel_flags).await?;
         let (file, entry) = self.open_target(self.target.clone(), flags, mode).await?;
         self.apply_consistency(&file, consistency).await?;
-        let created = self.register_new((parent, [].into()), &entry, file, kernel_flags);
+        let created =
+            self.register_new((parent, [].into()), &entry, file, kernel_flags, consistency);
         lock(&self.mount.nodes).set_name(created.0.attributes.ino.0, None);
         Ok(created)
     }
@@ -323,10 +327,12 @@ impl Call {
         entry: &Entry,
         file: File,
         kernel_flags: i32,
+        consistency: Consistency,
     ) -> (Found, FileHandle, FopenFlags) {
         let found = self.found(name, entry, self.worker.index);
         let id = found.attributes.ino.0;
-        let (handle, flags) = self.register(id, Rc::new(file), kernel_flags, Learned::Nothing);
+        let (handle, flags) =
+            self.register(id, Rc::new(file), kernel_flags, consistency, Learned::Nothing);
         (Found { attributes_ttl: Duration::ZERO, ..found }, handle, flags)
     }
 
@@ -336,6 +342,7 @@ impl Call {
         id: u64,
         file: Rc<File>,
         kernel_flags: i32,
+        consistency: Consistency,
         learned: Learned,
     ) -> (FileHandle, FopenFlags) {
         let is_cached = match file.flags() & libc::O_ACCMODE {
@@ -349,8 +356,15 @@ impl Call {
             _ => !self.mount.can_map_direct_files.load(Ordering::Relaxed),
         };
         let handle = self.worker.new_handle();
+        // The pages of a writer are checked before each read.
+        let follows_changes = is_cached && consistency == Consistency::Auto && !file.is_coherent();
+        if follows_changes {
+            changes::follow(&self.mount, &self.worker);
+        }
         let open = OpenFile {
             handle,
+            follows_changes,
+            is_polling: Cell::new(false),
             file,
             node: id,
             is_cached,
@@ -364,13 +378,32 @@ impl Call {
         if let Some(node) = lock(&self.mount.nodes).get(id) {
             let version =
                 open.file.version_at_open().filter(|_| !open.is_writable() && node.writers == 0);
-            flags.set(FopenFlags::FOPEN_KEEP_CACHE, version.is_some() && version == node.version);
+            let number = open.file.change_number();
+            // A file has no version while another host has it open for writing.
+            let is_unchanged = match version {
+                Some(_) => version == node.version,
+                None => number.is_some() && number == node.pages_number && node.writers == 0,
+            };
+            flags.set(FopenFlags::FOPEN_KEEP_CACHE, is_unchanged && !open.is_writable());
             node.version = version;
+            // Nothing is known of the pages that an uncached open or a writer leaves.
+            node.pages_number = number.filter(|_| is_cached && !open.is_writable());
             are_attributes_current = node.is_leased
                 && version.is_some()
                 && node.attributes.size == open.file.size_hint();
             if let Some((_, name)) = &node.name {
                 open.file.set_label(name.clone());
+            }
+            // A needless notification could discard the size that another process awaits. An old
+            // kernel keeps the attributes of an open file, but only for cached readers.
+            let may_keep = self.mount.can_map_direct_files.load(Ordering::Relaxed)
+                || node.writers > 0
+                || is_cached && !open.is_writable();
+            are_attributes_current |=
+                may_keep && node.opens > 0 && number.is_some() && number == node.change_number;
+            if is_cached || node.cached_opens == 0 {
+                node.change_number = number;
+                node.kernel.size_at_open = open.file.size_hint();
             }
             node.opens += 1;
             node.writers += u32::from(open.is_writable());

@@ -1,12 +1,13 @@
 //! Answers the kernel's question for a file's size, which precedes a seek or a read.
 //!
-//! The kernel discards the reply if any notification for the file arrives meanwhile. So stale pages
-//! are not dropped from here. The reply has a new mtime instead, for which the kernel drops them.
+//! The kernel discards the reply if the file meanwhile gets a write, other attributes or a
+//! notification. The call then goes on with the old size and the old pages. So the mount drops
+//! outdated pages and raises the size by notifications, which always take effect. Only the reply can
+//! lower a size.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bb_proto::meta::Attributes;
 use fuser::{Errno, FileAttr};
 
 use super::{FileCall, errno};
@@ -16,22 +17,50 @@ use crate::mount::lock;
 /// How long an old kernel may read a file without writers from its cache before it asks again.
 const READER_SIZE_TTL: Duration = Duration::from_secs(1);
 
-/// The state of the pages that a kernel before Linux 6.6 caches for a file's writers.
+/// The mount's knowledge of the kernel's size and pages of a file.
 #[derive(Clone, Copy, Default)]
-pub struct WriterPages {
-    /// The [`bb_client::File::claimed_version`] under which they were read.
+pub struct KernelFile {
+    /// The kernel's size is at least this. `None` until its first attributes, which always apply.
+    size_min: Option<u64>,
+    /// The kernel's size, unless it has discarded a reply.
+    size_expected: u64,
+    /// The size at the last open, which has dropped or validated all pages, until it changes.
+    pub size_at_open: u64,
+    /// The [`bb_client::File::claimed_version`] under which a kernel before Linux 6.6 has read the
+    /// pages of a writer.
     claimed_version: Option<u64>,
-    /// Rises whenever they may be stale. It is added to the mtime, but never to that of a stat.
-    generation: i64,
 }
 
-impl WriterPages {
-    fn generation_for(&mut self, claimed_version: Option<u64>) -> i64 {
-        if claimed_version.is_none() || claimed_version != self.claimed_version {
-            self.claimed_version = claimed_version;
-            self.generation += 1;
+/// The way in which a size reaches the kernel.
+#[derive(Debug, PartialEq, Eq)]
+enum Delivery {
+    Reply,
+    Notification { drops_pages: bool },
+}
+
+impl KernelFile {
+    /// Records the size in a reply.
+    pub fn note_reply(&mut self, size: u64) {
+        self.size_min = Some(self.size_min.map_or(size, |min| min.min(size)));
+        self.size_expected = size;
+        if size != self.size_at_open {
+            self.size_at_open = 0;
         }
-        self.generation
+    }
+
+    /// Records that the kernel raises its size to `end`, as for a write.
+    pub fn note_extension(&mut self, end: u64) {
+        self.size_min = self.size_min.max(Some(end));
+        self.size_expected = self.size_expected.max(end);
+    }
+
+    fn delivery(&self, size: u64, has_stale_pages: bool) -> Delivery {
+        let is_known = self.size_min.is_some_and(|min| size <= min);
+        if size < self.size_expected || is_known && !has_stale_pages {
+            return Delivery::Reply;
+        }
+        // The page at the old end of the file has zeros in place of the new bytes.
+        Delivery::Notification { drops_pages: has_stale_pages || size != self.size_at_open }
     }
 }
 
@@ -48,19 +77,52 @@ impl FileCall {
             file.size().await
         };
         let size = size.map_err(errno)?;
+        let size = lock(&self.mount.early_writes).size(id, size);
+        let claimed_version = if is_cached_writer { file.claimed_version() } else { None };
+        let before = lock(&self.mount.nodes).get(id).ok_or(Errno::ESTALE)?.kernel;
+        let has_stale_pages = is_cached_writer
+            && (claimed_version.is_none() || claimed_version != before.claimed_version);
+        let delivery = before.delivery(size, has_stale_pages);
+        if let Delivery::Notification { drops_pages } = delivery {
+            let pages = 0..if drops_pages { u64::MAX } else { 0 };
+            let _ = self.mount.invalidator.pages_and_size(id, pages, size).await;
+        }
         let mut nodes = lock(&self.mount.nodes);
         let node = nodes.get(id).ok_or(Errno::ESTALE)?;
-        node.attributes.size = lock(&self.mount.early_writes).size(id, size);
-        let mut mtime_ns = node.attributes.mtime_ns;
-        if is_cached_writer {
-            let generation = node.writer_pages.generation_for(file.claimed_version());
-            mtime_ns = mtime_ns.saturating_add(generation);
+        node.attributes.size = size;
+        let mut attributes = node.attributes;
+        if delivery == Delivery::Reply {
+            node.kernel.note_reply(size);
+            // A failed write may have left the kernel with this size. A new mtime drops its pages too.
+            attributes.mtime_ns = attributes.mtime_ns.saturating_add(has_stale_pages.into());
+        } else {
+            node.kernel.note_extension(size);
+            node.kernel.claimed_version = claimed_version.or(node.kernel.claimed_version);
         }
         let is_asked_at_each_read = !self.mount.can_map_direct_files.load(Ordering::Relaxed)
             && node.writers == 0
             && node.cached_opens == node.opens;
         let ttl = if is_asked_at_each_read { READER_SIZE_TTL } else { Duration::ZERO };
-        let attributes = Attributes { mtime_ns, ..node.attributes };
         Ok((to_kernel(id, &attributes, &self.mount.callers), ttl))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_smaller_or_a_known_size_is_left_to_the_reply() {
+        let mut kernel = KernelFile::default();
+        kernel.note_reply(10);
+        kernel.note_extension(20);
+        assert_eq!(kernel.delivery(20, false), Delivery::Reply);
+        assert_eq!(kernel.delivery(20, true), Delivery::Notification { drops_pages: true });
+        assert_eq!(kernel.delivery(15, true), Delivery::Reply);
+        // The kernel may discard this one.
+        kernel.note_reply(30);
+        kernel.size_at_open = 30;
+        assert_eq!(kernel.delivery(30, false), Delivery::Notification { drops_pages: false });
+        assert_eq!(kernel.delivery(40, false), Delivery::Notification { drops_pages: true });
     }
 }

@@ -49,8 +49,9 @@ impl FileService {
             let _lock = self.lock_end(fid).await?;
             let mut end = FileEnd::find(self, &partition, fid, wanted.offset).await?;
             end.check_known()?;
-            let outcome = end.append(host, request, commit).await?;
-            Ok(Response::body(encode(&end.reply(outcome))))
+            let outcome = end.append(host, request, commit).await;
+            self.note_change(fid);
+            Ok(Response::body(encode(&end.reply(outcome?))))
         })
     }
 

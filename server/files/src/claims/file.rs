@@ -7,8 +7,8 @@ use std::time::Duration;
 use bb_mutants::Mutant;
 use bb_proto::SessionId;
 use bb_proto::meta::{
-    CLAIM_RANGES_MAX, CLAIM_SILENCE, CLAIM_TERM, ClaimMode, ClaimRange, ClaimReply, ClaimRequest,
-    ClaimWant, WHOLE_FILE,
+    CLAIM_RANGES_MAX, CLAIM_TERM, ClaimMode, ClaimRange, ClaimReply, ClaimRequest, ClaimWant,
+    WHOLE_FILE, Witness,
 };
 use bb_runtime::Instant;
 
@@ -90,6 +90,8 @@ pub(super) struct FileClaims {
     pub is_strict: bool,
     /// When the newest completed fence began.
     pub fenced_at: Instant,
+    /// The waits of truncates, and of the opens of writers that do not claim.
+    pub witness: Witness,
 }
 
 const fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
@@ -152,6 +154,16 @@ impl FileClaims {
         assert_eq!(self.holders.len(), 1, "only a file's single holder gets all of it");
         self.exclusive.release_all(id);
         self.grant(id, &WHOLE_FILE);
+    }
+
+    /// Makes the holder of the whole file release all that protects no data, for a second writer.
+    /// The first would otherwise be in that writer's way everywhere if it were stopped.
+    pub fn recall_unused(&mut self, writer: SessionId) {
+        let last_byte = u64::MAX - 1..u64::MAX;
+        let holder = self.exclusive.overlapping(&last_byte).next().map(|claim| claim.holder);
+        if let Some(id) = holder.filter(|id| self.holders[id].session != writer) {
+            self.holder(id).recall(&last_byte);
+        }
     }
 
     fn grant(&mut self, id: HolderId, range: &Range<u64>) {
@@ -327,10 +339,10 @@ impl FileClaims {
     ) -> BTreeSet<HolderId> {
         let mut blockers = self.recall_writers(need, &is_exempt);
         for id in blockers.clone() {
-            let seen_at = self.holders[&id].seen_at;
-            if need.break_after.is_none_or(|after| now.since(seen_at) < after.max(CLAIM_SILENCE)) {
+            if !self.holders[&id].counts_as_dead(need.break_after, now) {
                 continue;
             }
+            let seen_at = self.holders[&id].seen_at;
             // Within its term, the holder would have adopted the fence's epoch without asking.
             if seen_at + TERM_END <= self.fenced_at || Mutant::BreakWithoutFence.is_active() {
                 self.remove_holder(id);

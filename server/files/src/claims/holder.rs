@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::time::Duration;
 
-use bb_proto::meta::{CLAIM_RANGES_MAX, ClaimRange, WHOLE_FILE};
+use bb_proto::meta::{CLAIM_RANGES_MAX, CLAIM_SILENCE, ClaimRange, WHOLE_FILE};
 use bb_proto::{RangeSet, SessionId};
 use bb_runtime::Instant;
 use bb_runtime::sync::Notify;
+use bb_transport::{Peer, Presence};
 
 use super::HolderId;
 
@@ -20,6 +22,8 @@ pub(super) struct Holder {
     pub sequence: u64,
     /// When its claims were last renewed.
     pub seen_at: Instant,
+    /// The connection of its latest request. That of an open may be another server's.
+    presence: Option<Presence>,
     /// The bytes that it has been asked for, and has not released.
     pub recalled: RangeSet,
     /// The holders that wait for this one.
@@ -39,12 +43,28 @@ impl Holder {
             stamp,
             sequence: 0,
             seen_at: now,
+            presence: None,
             recalled: RangeSet::default(),
             waiters: BTreeSet::new(),
             is_waiting: false,
             has_news: false,
             news: Notify::new(),
         }
+    }
+
+    pub fn note_request(&mut self, peer: &Peer, now: Instant) {
+        self.seen_at = now;
+        self.presence = Some(peer.presence.clone());
+    }
+
+    /// True if its claims may be broken. A holder that has lost its connection is not suspended, so
+    /// that needs no [witness](bb_proto::meta::Witness), from which `break_after` comes.
+    pub fn counts_as_dead(&self, break_after: Option<Duration>, now: Instant) -> bool {
+        let silence = now.since(self.seen_at);
+        let absence = self.presence.as_ref().and_then(|presence| presence.absence(now));
+        silence >= CLAIM_SILENCE
+            && (break_after.is_some_and(|after| silence >= after)
+                || absence.is_some_and(|absence| absence >= CLAIM_SILENCE))
     }
 
     pub fn wake(&mut self) {

@@ -20,6 +20,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use requests::writes_unclaimed;
 pub(crate) use table::ClaimTable;
 
 /// Identifies one client's use of one file.

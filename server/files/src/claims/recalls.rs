@@ -8,7 +8,7 @@ use bb_partition::Partition;
 use bb_partition::file::FileChange;
 use bb_proto::meta::{CLAIM_SILENCE, CLAIM_TERM, ClaimMode, FileOpen, WHOLE_FILE};
 use bb_proto::{Code, Failure, Fid, RegionIndex, Rights, SessionId};
-use bb_runtime::Backoff;
+use bb_runtime::{Backoff, Instant};
 
 use super::file::{Effects, FileClaims, Need};
 use super::holder::Holder;
@@ -22,6 +22,17 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 const READER_WAIT_MAX: Duration = Duration::from_secs(2);
 const POLL_MIN: Duration = Duration::from_millis(1);
 const POLL_MAX: Duration = Duration::from_millis(100);
+
+/// The reason for which the primary recalls a whole file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Recaller {
+    /// This session has committed its own data, and keeps its claims.
+    Truncate(SessionId),
+    /// The open of a writer that does not claim waits for the claims before this ticket.
+    Open { ticket: u64 },
+    /// The holders are abandoned, so their silence is enough for a break.
+    Sweep,
+}
 
 /// Keeps a file from new claims until it is dropped.
 pub(crate) struct Exclusion<'a> {
@@ -48,7 +59,7 @@ impl FileService {
         let exclusion = Exclusion { service: self, fid };
         if self.ctx.shared.map().has_format_19() && !Mutant::TruncateUnderClaims.is_active() {
             let is_clear = || {
-                self.recall_all(partition, fid, u64::MAX, Some(truncater))
+                self.recall_all(partition, fid, Recaller::Truncate(truncater))
                     && !self.claims.borrow().is_in_grace(partition.id(), fid, self.ctx.rt.now())
             };
             self.await_holders(WAIT_MAX, is_clear).await?;
@@ -80,10 +91,14 @@ impl FileService {
         let rights = Rights(open.rights);
         if let Some(ticket) = self.note_writer(fid, rights) {
             Box::pin(self.await_claims(partition, fid, ticket)).await?;
-        } else if !rights.allows(Rights::WRITE) && self.claims.borrow().get(fid).is_some() {
-            Box::pin(self.collect_writes(fid, SessionId(open.session))).await;
-        } else {
+        } else if self.claims.borrow().get(fid).is_none() {
             return Ok(false);
+        } else if rights.allows(Rights::WRITE) {
+            let writer = SessionId(open.session);
+            self.claims.borrow_mut().change(fid, |file| file.recall_unused(writer));
+            return Ok(false);
+        } else {
+            Box::pin(self.collect_writes(fid, SessionId(open.session))).await;
         }
         self.check_not_fencing(partition, fid).map(|()| true)
     }
@@ -95,7 +110,8 @@ impl FileService {
         fid: Fid,
         ticket: u64,
     ) -> Result<(), Failure> {
-        self.await_holders(WAIT_MAX, || self.recall_all(partition, fid, ticket, None)).await
+        self.await_holders(WAIT_MAX, || self.recall_all(partition, fid, Recaller::Open { ticket }))
+            .await
     }
 
     /// Has the running holders of other sessions commit their writes, for a read-only open. MPI
@@ -106,6 +122,7 @@ impl FileService {
         let need = Need { mode: ClaimMode::Check, range: WHOLE_FILE, before, break_after: None };
         let is_clear = || {
             let now = self.ctx.rt.now();
+            // That exempts every holder whose claims could be broken.
             let is_exempt = |_, holder: &Holder| {
                 holder.session == reader || now.since(holder.seen_at) >= CLAIM_TERM
             };
@@ -133,24 +150,35 @@ impl FileService {
         Ok(())
     }
 
-    /// Recalls the claims that are older than `ticket`. Returns true if none is left.
+    /// Recalls all claims that `recaller` needs. Returns true if none is left.
     fn recall_all(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         fid: Fid,
-        ticket: u64,
-        exempt: Option<SessionId>,
+        recaller: Recaller,
     ) -> bool {
         let mut table = self.claims.borrow_mut();
         if table.get(fid).is_none() {
             return true;
         }
-        let break_after = Some(CLAIM_SILENCE);
-        let need = Need { mode: ClaimMode::Write, range: WHOLE_FILE, before: ticket, break_after };
+        let now = self.ctx.rt.now();
         let mut effects = Effects::default();
         let blockers = table.change(fid, |file| {
-            let now = self.ctx.rt.now();
-            file.recall(&need, |_, holder| Some(holder.session) == exempt, now, &mut effects)
+            let clock = now.since(Instant::ZERO);
+            let break_after =
+                if recaller == Recaller::Sweep || Mutant::BreakWithoutWaiting.is_active() {
+                    Some(CLAIM_SILENCE)
+                } else {
+                    file.witness.break_after(clock)
+                };
+            let before = if let Recaller::Open { ticket } = recaller { ticket } else { u64::MAX };
+            let need = Need { mode: ClaimMode::Write, range: WHOLE_FILE, before, break_after };
+            let is_exempt = |_, holder: &Holder| recaller == Recaller::Truncate(holder.session);
+            let blockers = file.recall(&need, is_exempt, now, &mut effects);
+            if !blockers.is_empty() {
+                file.witness.note_refusal(clock);
+            }
+            blockers
         });
         table.note_broken(fid, &effects.broken);
         drop(table);
@@ -235,7 +263,7 @@ impl FileService {
             // The first sweep fences the holders, and the next one breaks their claims.
             let is_free = has_moved(fid)
                 || partition_of(fid) == partition.id()
-                    && self.recall_all(partition, fid, u64::MAX, None);
+                    && self.recall_all(partition, fid, Recaller::Sweep);
             if is_free {
                 self.claims.borrow_mut().remove_file(fid);
             }

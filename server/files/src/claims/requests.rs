@@ -21,7 +21,7 @@ use crate::opens::Open;
 use crate::service::{FileService, stale};
 
 /// True for a writer of a released client, and for one that is strict or close-to-open.
-pub(super) const fn writes_unclaimed(rights: Rights) -> bool {
+pub(crate) const fn writes_unclaimed(rights: Rights) -> bool {
     rights.after_exchange().allows(Rights::WRITE) && !rights.allows(Rights::CLAIM)
 }
 
@@ -53,7 +53,7 @@ impl FileService {
     }
 
     fn has_unclaimed_writer(&self, fid: Fid) -> bool {
-        self.opens.any(fid, |open| writes_unclaimed(open.rights))
+        self.opens.changes.borrow().has_unclaimed_writer(fid)
     }
 
     fn new_stamp(&self) -> u64 {
@@ -115,7 +115,7 @@ impl FileService {
     ) -> Result<ClaimReply, Failure> {
         let Capability { fid, session, .. } = self.check_holder(&request.capability, peer)?;
         check_request(request)?;
-        let has_claims = self.admit_claim(fid, session, request)?;
+        let has_claims = self.admit_claim(fid, session, peer, request)?;
         let id = HolderId(request.holder);
         if request.stamp == 0 {
             self.claims.borrow_mut().note_arrival(partition.id(), (fid, id), request.sequence);
@@ -144,7 +144,6 @@ impl FileService {
         };
         let mut table = self.claims.borrow_mut();
         let effects = table.change(fid, |file| {
-            // The search is repeated only while it finds one, because a file may have many opens.
             file.is_strict = file.is_strict && self.has_unclaimed_writer(fid);
             if let Some(reclaim) = request.reclaim.as_ref().filter(|_| !reply.is_broken) {
                 reply.granted = file.reclaim(id, &reclaim.ranges);
@@ -167,6 +166,7 @@ impl FileService {
         &self,
         fid: Fid,
         session: SessionId,
+        peer: &Peer,
         request: &ClaimRequest,
     ) -> Result<bool, Failure> {
         let id = HolderId(request.holder);
@@ -191,7 +191,7 @@ impl FileService {
             };
             holder.session = session;
             holder.sequence = request.sequence;
-            holder.seen_at = now;
+            holder.note_request(peer, now);
             // This request is the answer to any news.
             holder.has_news = false;
             Ok(true)
@@ -217,7 +217,7 @@ impl FileService {
         let id = HolderId(request.holder);
         let news = self.claims.borrow_mut().change(fid, |file| {
             let holder = file.holders.get_mut(&id).filter(|known| known.stamp == request.stamp)?;
-            holder.seen_at = self.ctx.rt.now();
+            holder.note_request(peer, self.ctx.rt.now());
             (!holder.has_news).then(|| holder.news.notified())
         });
         if let Some(news) = news {

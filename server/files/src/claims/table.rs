@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bb_proto::meta::{CLAIM_SILENCE, CLAIM_TERM, ClaimHandover, FormerHolder};
-use bb_proto::{Fid, PartitionId};
+use bb_proto::{Fid, PartitionId, SessionId};
 use bb_runtime::Instant;
 
 use super::HolderId;
@@ -75,7 +75,10 @@ impl ClaimTable {
         self.tenures.insert(id, tenure);
     }
 
-    pub(super) fn note_handover(&mut self, partition: PartitionId, handover: ClaimHandover) {
+    pub(super) fn note_handover(&mut self, partition: PartitionId, mut handover: ClaimHandover) {
+        if bb_mutants::Mutant::ForgetFormerHolders.is_active() {
+            handover.holders.clear();
+        }
         self.handovers.insert(partition, handover);
     }
 
@@ -137,6 +140,11 @@ impl ClaimTable {
 
     pub(super) fn get(&self, fid: Fid) -> Option<&FileClaims> {
         self.files.get(&fid).map(Box::as_ref)
+    }
+
+    /// True if another session has a holder of the file.
+    pub fn has_other_holder(&self, fid: Fid, session: SessionId) -> bool {
+        self.get(fid).is_some_and(|file| file.holders.values().any(|held| held.session != session))
     }
 
     /// Changes the claims on a file. Its entry exists for as long as it has a holder.

@@ -126,12 +126,7 @@ impl Net {
                     deadline_ms: u32::try_from(request.deadline.as_millis()).unwrap(),
                     ..Header::request(kind, request.class)
                 };
-                let peer = Rc::new(Peer {
-                    connection: 1,
-                    role: Role::Server,
-                    host: "test".into(),
-                    proven: None,
-                });
+                let peer = Rc::new(Peer::new(1, Role::Server, "test".into()));
                 let payload = request.payload.first().cloned();
                 let incoming = Incoming { header, body: request.body, payload, peer };
                 let reply = match kind {

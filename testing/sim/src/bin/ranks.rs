@@ -36,6 +36,9 @@ struct Arguments {
     /// Let each rank write this many records strictly, so that each is a parity group
     #[arg(long, value_name = "RECORDS", conflicts_with = "groups", value_parser = clap::value_parser!(u64).range(1..))]
     strict: Option<u64>,
+    /// Use close-to-open consistency instead of claims
+    #[arg(long, conflicts_with = "strict")]
+    close_to_open: bool,
     /// Instead, measure the share of a simulated link of 200 Gb/s that one stream uses
     #[arg(long, exclusive = true)]
     stream: bool,
@@ -77,6 +80,7 @@ fn main() -> ExitCode {
         files_each: arguments.files,
         file_bytes: arguments.file_bytes as usize,
         strict_records_each: arguments.strict,
+        is_coherent: !arguments.close_to_open,
     };
     let result = if arguments.stream {
         print_streams()

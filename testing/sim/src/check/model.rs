@@ -89,6 +89,11 @@ impl Model {
         Self { writes_may_fail: true, ..Self::default() }
     }
 
+    /// Makes this such a model from now on.
+    pub const fn let_writes_fail(&mut self) {
+        self.writes_may_fail = true;
+    }
+
     /// Advances the event counter and returns the new moment.
     pub fn next_moment(&mut self) -> Moment {
         self.now += 1;

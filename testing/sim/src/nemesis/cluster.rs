@@ -663,7 +663,7 @@ impl ClusterNemesis {
         let server = &world.machines[at].address;
         let mode = world.draw(3);
         self.ctx.log_event(|| format!("partition of c{number} and {server:?}, mode {mode}"));
-        world.tally.borrow_mut().partitions += 1;
+        self.ctx.note_client_partition();
         match mode {
             0 => world.net.block(&client, server),
             1 => world.net.block(server, &client),

@@ -193,7 +193,7 @@ async fn partition_client(ctx: &RunContext, hosts: &[Rc<ClientHost>], longest: D
     let client = Address::from(format!("client{number}").as_str());
     let mode = world.draw(3);
     ctx.log_event(|| format!("partition of c{number}, mode {mode}"));
-    world.tally.borrow_mut().partitions += 1;
+    ctx.note_client_partition();
     match mode {
         0 => world.net.block(&client, &world.first().address),
         1 => world.net.block(&world.first().address, &client),

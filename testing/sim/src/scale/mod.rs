@@ -60,6 +60,8 @@ pub struct ScaleSpec {
     pub file_bytes: usize,
     /// If present, each rank writes this many records strictly instead of `groups_each` groups.
     pub strict_records_each: Option<u64>,
+    /// False if the ranks have close-to-open consistency, and claim nothing.
+    pub is_coherent: bool,
 }
 
 impl Default for ScaleSpec {
@@ -75,6 +77,7 @@ impl Default for ScaleSpec {
             files_each: 50,
             file_bytes: SMALL_BYTES,
             strict_records_each: None,
+            is_coherent: true,
         }
     }
 }
@@ -154,7 +157,9 @@ async fn count(rt: &Rt, spec: &ScaleSpec) -> Result<PhaseCounts, String> {
     for _ in 0..spec.ranks {
         let options =
             ClientOptions { request_timeout: Duration::from_secs(60), ..ClientOptions::default() };
-        ranks.push(world.connect(options).await?);
+        let rank = world.connect(options).await?;
+        rank.client.set_coherent(spec.is_coherent && spec.strict_records_each.is_none());
+        ranks.push(rank);
     }
     create_shared_file(&ranks[0]).await?;
     let mut counted = PhaseCounts {

@@ -24,6 +24,33 @@ const MAP_AGE: Duration = Duration::from_secs(1);
 /// One version of a file that is changed out of band: when it was written, and its contents.
 pub type ExternalVersion = (Moment, Vec<u8>);
 
+/// The client hosts whose writable opens are coherent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Claimers {
+    /// No host, as with close-to-open consistency.
+    None,
+    /// Every second host. The others stand for released clients.
+    Some,
+    /// Every host, as by default.
+    All,
+}
+
+impl Claimers {
+    /// Seven shares no factor with the cycles of the scenarios and of authentication.
+    fn of(seed: u64) -> Self {
+        match seed % 7 {
+            0..3 => Self::None,
+            3 => Self::Some,
+            _ => Self::All,
+        }
+    }
+
+    /// True if the opens of this host are coherent.
+    pub const fn include(self, host: usize) -> bool {
+        matches!(self, Self::All) || matches!(self, Self::Some) && host.is_multiple_of(2)
+    }
+}
+
 /// The state that all tasks of a run share.
 pub struct RunContext {
     /// The simulated world.
@@ -32,6 +59,10 @@ pub struct RunContext {
     pub seed: u64,
     /// The scenario.
     pub scenario: Scenario,
+    /// The hosts that use claims.
+    pub claimers: Claimers,
+    /// True once a client with claims has been cut off.
+    may_break_claims: Cell<bool>,
     /// The oracle for file contents and sizes.
     pub model: RefCell<Model>,
     /// The oracle for file names.
@@ -70,6 +101,8 @@ impl RunContext {
             world: world.clone(),
             seed,
             scenario: world.setup.scenario,
+            claimers: Claimers::of(seed),
+            may_break_claims: Cell::new(false),
             model: RefCell::new(model),
             names: Names::default(),
             dirs: Names::default(),
@@ -171,6 +204,16 @@ impl RunContext {
         }
     }
 
+    /// Records that a client is being cut off. Invariant 27 lets others break its claims, so its
+    /// writes may then be lost with an error.
+    pub fn note_client_partition(&self) {
+        self.world.tally.borrow_mut().partitions += 1;
+        if self.claimers != Claimers::None {
+            self.may_break_claims.set(true);
+            self.model.borrow_mut().let_writes_fail();
+        }
+    }
+
     /// Counts a completed operation.
     pub fn count(&self, what: &'static str, how: &'static str) {
         *self.outcomes.borrow_mut().entry((what, how)).or_default() += 1;
@@ -216,6 +259,9 @@ impl RunContext {
                 let seconds = self.world.rt.now().since(begun).as_secs() + 1;
                 seconds >= u64::from(self.world.setup.window_ticks / 2)
                     && error.to_string().contains("may or may not contain it")
+            }
+            libc::EIO if self.may_break_claims.get() => {
+                error.to_string().contains("did not respond while another one needed")
             }
             libc::ESTALE => gone,
             _ => false,

@@ -92,6 +92,7 @@ pub async fn run_client_host(ctx: Rc<RunContext>, host: Rc<ClientHost>, number: 
             }
         };
         refused = 0;
+        process.client.set_coherent(ctx.claimers.include(number));
         ctx.log_event(|| format!("c{} starts on host {number}", process.actor.0));
         *host.process.borrow_mut() = Some(process.clone());
         let worker = Worker {

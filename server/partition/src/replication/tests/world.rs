@@ -478,12 +478,7 @@ impl World {
                 fence: request.fence,
                 ..Header::request(request.kind, request.class)
             };
-            let peer = Rc::new(Peer {
-                connection: 1,
-                role: Role::Server,
-                host: "test".into(),
-                proven: None,
-            });
+            let peer = Rc::new(Peer::new(1, Role::Server, "test".into()));
             let incoming = Incoming { header, body: request.body.clone(), payload: None, peer };
             let host = process.host.clone();
             let handled = process.rt.spawn(async move { host.handle_replica(incoming).await });

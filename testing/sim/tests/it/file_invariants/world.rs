@@ -151,7 +151,7 @@ impl ServerProcess {
     ) -> Result<Response, Failure> {
         let header =
             Header { target: target.0, fence: 1, ..Header::request(kind, ServiceClass::Client) };
-        let peer = Rc::new(Peer { connection: 1, role, host: "test".into(), proven: None });
+        let peer = Rc::new(Peer::new(1, role, "test".into()));
         let request = Incoming { header, body, payload: None, peer };
         if kind == Kind::SessionClose && target.0 == bb_server::files::WHOLE_NODE {
             return self.files.end_session_here(self.host.partitions(), &request).await;

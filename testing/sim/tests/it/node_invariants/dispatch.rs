@@ -58,7 +58,7 @@ fn header(shard: &Shard, kind: Kind) -> Header {
 /// Sends a request as an authenticated client, and returns its failure.
 async fn send(shard: &Rc<Shard>, uid: u32, header: Header, body: Vec<u8>) -> Option<Failure> {
     let proven = Some(Proven { uid, gid: uid });
-    let peer = Rc::new(Peer { connection: 1, role: Role::Client, host: "login".into(), proven });
+    let peer = Rc::new(Peer { proven, ..Peer::new(1, Role::Client, "login".into()) });
     match shard.clone().handle(Incoming { header, body, payload: None, peer }).await {
         Ok(reply) if header.kind == Kind::QosRules => {
             decode::<RulesReply>(&reply.body).expect("valid").refusal
@@ -159,8 +159,7 @@ fn activity_shows_a_user_only_their_own_accounts() {
         process.client.report_usage().await;
         for (uid, expected) in [(USER, vec![USER]), (0, vec![USER, USER + 1])] {
             let proven = Some(Proven { uid, gid: uid });
-            let peer =
-                Rc::new(Peer { connection: 1, role: Role::Client, host: "login".into(), proven });
+            let peer = Rc::new(Peer { proven, ..Peer::new(1, Role::Client, "login".into()) });
             let body = encode(&ActivityRequest { accounts: 10, by_host: true, history: false });
             let request =
                 Incoming { header: header(shard, Kind::Activity), body, payload: None, peer };

@@ -1,12 +1,16 @@
-//! The writers of one file on two mounts, without fsync or locks (invariant 27).
+//! The writers and readers of one file on two mounts, without fsync (invariants 27 and 28).
 
 use std::fs::{File, OpenOptions};
 use std::io::{Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bb_testkit::clock;
 
 use super::one_server;
-use crate::support::mount::{TestMount, can_mount};
-use crate::support::random;
+use crate::support::mount::{TestMount, can_mount, output_of};
+use crate::support::{TestCluster, random};
 
 const CALLS: u32 = 600;
 
@@ -71,6 +75,69 @@ fn take_over_from_the_only_writer(mounts: &[TestMount; 2], name: &str) {
     assert!(last[..record.len()] == record);
 }
 
+/// The kernel discards the reply with the size if another thread writes or locks meanwhile.
+fn read_beside_a_busy_thread(mounts: &[TestMount; 2], name: &str) {
+    let open = |mount: &TestMount| -> File {
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(false);
+        options.open(mount.path().join(name)).expect("opens")
+    };
+    let [remote, mut local] = mounts.each_ref().map(open);
+    let is_done = AtomicBool::new(false);
+    let disturb = || {
+        while !is_done.load(Ordering::Relaxed) {
+            let file = open(&mounts[1]);
+            file.lock().expect("locks");
+            file.write_all_at(b"busy", 0).expect("writes");
+        }
+    };
+    let mut check = |number: u8| -> std::io::Result<bool> {
+        let end = 10_000 + 1_000 * u64::from(number);
+        remote.write_all_at(&[number; 2_000], end - 2_000)?;
+        if number.is_multiple_of(2) {
+            return Ok(local.seek(SeekFrom::End(0))? == end);
+        }
+        let mut data = [0; 2_001];
+        Ok(local.read_at(&mut data, end - 2_000)? == 2_000 && data[..2_000] == [number; 2_000])
+    };
+    let wrong: Vec<u8> = std::thread::scope(|scope| {
+        scope.spawn(disturb);
+        let wrong = (1..=100).filter(|number| !check(*number).unwrap_or(false)).collect();
+        is_done.store(true, Ordering::Relaxed);
+        wrong
+    });
+    assert!(wrong.is_empty(), "{name}: wrong results after the writes {wrong:?}");
+}
+
+/// The change keeps the size, so only the mount's poll can reveal it.
+fn follow_a_writer(mounts: &[TestMount; 2], name: &str) {
+    let writer = File::create(mounts[0].path().join(name)).expect("creates");
+    writer.write_all_at(&[0; 10_000], 0).expect("writes");
+    let reader = File::open(mounts[1].path().join(name)).expect("opens");
+    for version in 0..2 {
+        writer.write_all_at(&[version], 0).expect("writes");
+        let is_seen = || {
+            let mut first = [9];
+            reader.read_exact_at(&mut first, 0).expect("reads");
+            Ok(first == [version])
+        };
+        clock::wait("the reader sees the write", 30, is_seen).expect("the reader follows");
+    }
+}
+
+/// The writer has the file open, but does not write.
+fn keep_the_pages_of_an_unchanged_file(mounts: &[TestMount; 2], name: &str) {
+    let paths = mounts.each_ref().map(|mount| mount.path().join(name));
+    std::fs::write(&paths[0], vec![1; 1 << 20]).expect("writes");
+    let _writer = OpenOptions::new().write(true).open(&paths[0]).expect("opens");
+    let is_kept = || {
+        std::fs::read(&paths[1]).expect("reads");
+        let pages = output_of(Command::new("fincore").args(["-no", "PAGES"]).arg(&paths[1]));
+        Ok(pages.trim() != "0")
+    };
+    clock::wait("a new open keeps the pages", 30, is_kept).expect("the pages stay");
+}
+
 #[test]
 fn real_writers_on_two_mounts_agree_without_fsync() {
     if !can_mount() {
@@ -83,5 +150,22 @@ fn real_writers_on_two_mounts_agree_without_fsync() {
         let mounts = [(); 2].map(|()| start(&cluster, &[]));
         compare_with_a_local_file(&mounts, name);
         take_over_from_the_only_writer(&mounts, &format!("{name}-only"));
+        read_beside_a_busy_thread(&mounts, &format!("{name}-busy"));
+        follow_a_writer(&mounts, &format!("{name}-followed"));
+        keep_the_pages_of_an_unchanged_file(&mounts, &format!("{name}-unchanged"));
     }
+}
+
+#[test]
+#[ignore = "needs LAMMPS and Open MPI: ./x test --long"]
+fn real_long_lammps_is_killed_and_restarted_on_two_mounts() {
+    if !can_mount() {
+        return;
+    }
+    let cluster = TestCluster::balanced(4, "2+1", None);
+    let mounts = [(); 2].map(|()| TestMount::new(&cluster, &[]));
+    let plain = cluster.path("plain");
+    std::fs::create_dir(&plain).expect("mkdir");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real_server/mount/lammps.sh");
+    output_of(Command::new(script).args([mounts[0].path(), mounts[1].path(), &plain]));
 }

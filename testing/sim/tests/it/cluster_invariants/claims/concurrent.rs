@@ -49,14 +49,29 @@ impl Model {
         self.clock.get()
     }
 
-    async fn write(&self, file: &File, blocks: Range<u64>) -> Outcome {
+    async fn write(
+        &self,
+        world: &World,
+        file: &File,
+        blocks: Range<u64>,
+        is_early: bool,
+    ) -> Outcome {
         let number = self.writes.borrow().len();
         let word = u16::try_from(number).expect("few writes").to_le_bytes();
         let data = word.repeat(blocks.clone().count() * BLOCK_BYTES / 2);
         let offset = offset_of(blocks.start);
         self.writes.borrow_mut().push(Write { blocks, began: self.tick(), returned: LATER });
+        let range = offset..offset + data.len() as u64;
+        let gate = file.write_gate().filter(|_| is_early);
+        let pass = gate.and_then(|gate| gate.pass(&range));
+        if pass.is_some() {
+            // As on a mount, the write returns before the client has it.
+            self.writes.borrow_mut()[number].returned = self.tick();
+            world.sleep_up_to(Duration::from_millis(20)).await;
+        }
         file.pwrite(&data, offset).await.map_err(failed)?;
-        self.writes.borrow_mut()[number].returned = self.tick();
+        let write = &mut self.writes.borrow_mut()[number];
+        write.returned = write.returned.min(self.tick());
         Ok(())
     }
 
@@ -105,15 +120,17 @@ async fn run_rank(world: &World, model: &Model, process: &Process, rank: u64) ->
     let open = async || process.client().open(PATH, FLAGS, 0o644).await.map_err(failed);
     let mut file = open().await?;
     let mut own_blocks = (rank..BLOCKS).step_by(usize::try_from(RANKS).expect("small")).cycle();
+    // A rank that shares its client would have to wait for its neighbour's early writes.
+    let is_early = rank == 1;
     for call in 0..CALLS {
         // The file grows during the run.
         let first = world.draw(1 + call * BLOCKS / CALLS);
         let blocks = first..BLOCKS.min(first + 1 + world.draw(4));
         match world.draw(20) {
-            0..5 => model.write(&file, blocks).await?,
+            0..5 => model.write(world, &file, blocks, is_early).await?,
             5..9 => {
                 let block = own_blocks.next().expect("the blocks repeat");
-                model.write(&file, block..block + 1).await?;
+                model.write(world, &file, block..block + 1, is_early).await?;
             }
             9 | 10 => model.check_size(&file).await?,
             11 => {
@@ -148,7 +165,7 @@ async fn inject_faults(world: &World, fid: bb_proto::Fid) {
     }
 }
 
-fn run(seed: u64) -> Outcome {
+pub(super) fn run(seed: u64) -> Outcome {
     in_job(seed, async |world| {
         let model = Rc::new(Model::new());
         let mut processes = Vec::new();

@@ -2,7 +2,9 @@
 
 mod concurrent;
 mod costs;
+mod full_buffer;
 mod in_turn;
+mod readers;
 mod silent_holders;
 
 use std::cell::{Cell, RefCell};
@@ -72,12 +74,16 @@ struct Process {
 
 impl Process {
     async fn start(world: &World) -> Self {
+        Self::start_with(world, ClientOptions::default()).await
+    }
+
+    async fn start_with(world: &World, options: ClientOptions) -> Self {
         let tap = Rc::new(Tap::default());
         let wrap = |caller| -> Rc<dyn Caller> {
             Rc::new(Tapped { rt: world.rt.clone(), tap: tap.clone(), caller })
         };
         let credentials = Credentials { uid: 0, gid: 0, groups: Vec::new(), umask: 0o022 };
-        let options = ClientOptions { credentials, ..ClientOptions::default() };
+        let options = ClientOptions { credentials, ..options };
         let process = world.connect_as(options, 64 << 20, wrap).await.expect("connects");
         process.client.set_coherent(true);
         Self { process, tap }
@@ -96,12 +102,20 @@ impl Process {
 
 /// Runs a test in a cluster of four nodes. The seed also chooses the kind of the directory /job.
 fn in_job<F: Future<Output = Outcome>>(seed: u64, test: impl FnOnce(Rc<World>) -> F) -> Outcome {
+    in_job_with(seed, |setup| setup, test)
+}
+
+fn in_job_with<F: Future<Output = Outcome>>(
+    seed: u64,
+    adjust: impl FnOnce(Setup) -> Setup,
+    test: impl FnOnce(Rc<World>) -> F,
+) -> Outcome {
     let executor = Executor::simulated(seed);
     let rt = executor.rt();
     let outcome = executor.block_on(async {
         let setup = Setup::draw(&rt, Scenario::NodesCalm);
         let setup = Setup { nodes: 4, devices: 2, data: 2, parity: 1, partitions: 8, ..setup };
-        let world = World::new(&rt, setup);
+        let world = World::new(&rt, adjust(setup));
         world.start_cluster(0).await.expect("a cluster");
         rt.sleep(FAILOVER_TIME * 2).await;
         let owner = super::client(&world).await;
@@ -143,7 +157,7 @@ async fn read(file: &File, offset: u64, len: usize) -> Result<Vec<u8>, String> {
 #[test]
 fn invariant_27_mutants_are_detected() {
     use bb_mutants::Mutant;
-    let detectors: [(Mutant, fn(u64) -> Outcome); 15] = [
+    let detectors: [(Mutant, fn(u64) -> Outcome); 20] = [
         (Mutant::ReleaseDirtyClaim, in_turn::run),
         (Mutant::ReleaseBeforeSize, in_turn::run),
         (Mutant::KeepMapAtGrant, in_turn::run),
@@ -152,6 +166,7 @@ fn invariant_27_mutants_are_detected() {
         (Mutant::TruncateUnderClaims, in_turn::run),
         (Mutant::BufferBesideUnclaimed, in_turn::run),
         (Mutant::BreakWithoutWaiting, in_turn::run),
+        (Mutant::IgnorePasses, concurrent::run),
         (Mutant::OvertakeWaitingWriter, concurrent::take_turns),
         (Mutant::ClaimDuringGrace, silent_holders::reclaim_late),
         (Mutant::IgnoreClaimTerm, silent_holders::stop_a_reader),
@@ -159,6 +174,10 @@ fn invariant_27_mutants_are_detected() {
         (Mutant::BreakWithoutFence, silent_holders::stop_a_writer),
         (Mutant::ForgetFence, silent_holders::stop_a_writer),
         (Mutant::FenceWithoutSize, silent_holders::kill_a_job),
+        (Mutant::ForgetFormerHolders, silent_holders::hand_over),
+        (Mutant::TimeOutWhileSuspended, silent_holders::suspend_a_job),
+        (Mutant::KeepChangeNumber, readers::follow_a_writer),
+        (Mutant::ReportBeforeCommit, readers::follow_a_writer),
     ];
     let escapes = |(mutant, detector): &(Mutant, fn(u64) -> Outcome)| {
         let _injection = mutant.inject();

@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-use bb_client::File;
+use bb_client::{ClientOptions, File, Lock, LockOwner};
 use bb_sim::world::World;
 
 use super::super::{FAILOVER_TIME, REGION_BYTES, home_of, primary};
-use super::{Outcome, PATH, Process, ensure, failed, in_job, read};
+use super::{LONG_PAUSE, Outcome, PATH, Process, ensure, failed, in_job, read};
 
 /// The longest delay that a killed program may cause.
 const DELAY_MAX: Duration = Duration::from_secs(10);
+const EXCLUSIVE: Lock =
+    Lock { owner: LockOwner::Flock(1), range: 0..u64::MAX, exclusive: true, pid: 1 };
 
 async fn expect(file: &File, offset: u64, expected: &[u8]) -> Outcome {
     let data = read(file, offset, expected.len()).await?;
@@ -123,10 +125,28 @@ fn invariant_27_stopped_writer_loses_nothing_unless_another_needs_its_bytes() {
         // The call is interrupted before it may have the claim broken.
         let waited = world.rt.timeout(Duration::from_secs(5), read(&file, 4, 4)).await;
         ensure(waited.is_err(), || format!("the read did not wait: {waited:?}"))?;
-        world.rt.sleep(super::LONG_PAUSE).await;
+        world.rt.sleep(LONG_PAUSE).await;
         drop(frozen);
         expect(&file, 0, b"headkept").await?;
         kept.close().await.map_err(failed)
+    });
+    assert_eq!(outcome, Ok(()));
+}
+
+#[test]
+fn invariant_27_first_writer_keeps_only_its_bytes_once_a_second_has_opened() {
+    let outcome = in_job(0, async |world| {
+        let stopped = Process::start(&world).await;
+        let other = Process::start(&world).await;
+        let kept = stopped.open(PATH).await;
+        kept.pwrite(b"kept", 0).await.map_err(failed)?;
+        let file = other.open(PATH).await;
+        world.rt.sleep(Duration::from_millis(50)).await;
+        let frozen = stopped.process.rt.freeze();
+        let elsewhere = async { file.pwrite(b"free", 4).await.map(drop).map_err(failed) };
+        within(&world, Duration::from_millis(500), elsewhere).await?;
+        drop(frozen);
+        expect(&file, 0, b"keptfree").await
     });
     assert_eq!(outcome, Ok(()));
 }
@@ -183,9 +203,8 @@ fn invariant_27_new_primary_waits_for_reclaims() {
 }
 
 /// After a planned handover, only the file of a holder that has yet to reclaim waits.
-#[test]
-fn invariant_27_handover_delays_only_the_files_with_holders() {
-    let hand_over = async |world: std::rc::Rc<World>| {
+pub(super) fn hand_over(seed: u64) -> Outcome {
+    in_job(seed, async |world| {
         let slow = Process::start(&world).await;
         let other = Process::start(&world).await;
         let mut paths = Vec::new();
@@ -213,6 +232,80 @@ fn invariant_27_handover_delays_only_the_files_with_holders() {
             drop(frozen);
         });
         within(&world, Duration::from_secs(2), expect(&second, 0, b"one")).await
-    };
-    assert_eq!(in_job(0, hand_over), Ok(()));
+    })
+}
+
+#[test]
+fn invariant_27_handover_delays_only_the_files_with_holders() {
+    assert_eq!(hand_over(0), Ok(()));
+}
+
+/// A job is suspended for longer than its command timeout, with a lock, buffered data, groups in
+/// flight and a call that waits. The rank that truncates resumes first.
+pub(super) fn suspend_a_job(seed: u64) -> Outcome {
+    in_job(seed, async |world| {
+        let options = || ClientOptions { command_timeout: LONG_PAUSE / 3, ..Default::default() };
+        let writer = Process::start_with(&world, options()).await;
+        let other = Process::start_with(&world, options()).await;
+        let file = writer.open(PATH).await;
+        let waiting = other.open(PATH).await;
+        let log = writer.open(b"/job/log").await;
+        log.lock(&EXCLUSIVE, None).await.map_err(failed)?;
+        log.pwrite(b"kept, cut", 0).await.map_err(failed)?;
+        let data = vec![7; 5 << 20];
+        file.pwrite(&data, 0).await.map_err(failed)?;
+        let late = writer.process.rt.freeze();
+        let rt = other.process.rt.clone();
+        let read = rt.spawn(async move { read(&waiting, 0, 4).await });
+        world.rt.sleep(Duration::from_millis(100)).await;
+        let early = rt.freeze();
+        world.rt.sleep(LONG_PAUSE).await;
+        drop(early);
+        let rt = world.rt.clone();
+        world.rt.spawn(async move {
+            rt.sleep(Duration::from_secs(3)).await;
+            drop(late);
+        });
+        other.client().truncate(b"/job/log", 4).await.map_err(failed)?;
+        let first = read.await.map_err(|_| "the read was cancelled")??;
+        ensure(first == [7; 4], || format!("wrong data: {first:?}"))?;
+        world.rt.sleep(LONG_PAUSE).await;
+        let refused = other.open(b"/job/log").await.lock(&EXCLUSIVE, Some(Duration::ZERO)).await;
+        ensure(refused.is_err(), || "the lock was lost".to_owned())?;
+        log.close().await.map_err(failed)?;
+        file.close().await.map_err(failed)?;
+        expect(&other.open(b"/job/log").await, 0, b"kept").await?;
+        expect(&other.open(PATH).await, 0, &data).await
+    })
+}
+
+#[test]
+fn invariant_27_job_that_is_suspended_beyond_its_timeout_loses_nothing() {
+    assert_eq!(suspend_a_job(0), Ok(()));
+}
+
+/// HDF5 locks its file without waiting, and gives up if that fails.
+#[test]
+fn invariant_18_lock_ends_soon_after_a_kill_but_outlasts_a_stop() {
+    let outcome = in_job(0, async |world| {
+        let first = Process::start(&world).await;
+        let held = first.open(PATH).await;
+        held.lock(&EXCLUSIVE, None).await.map_err(failed)?;
+        let restarted = Process::start(&world).await;
+        let file = restarted.open(PATH).await;
+        let frozen = first.process.rt.freeze();
+        let refused =
+            file.lock(&EXCLUSIVE, Some(2 * DELAY_MAX)).await.map_err(|error| error.errno());
+        ensure(refused == Err(libc::EAGAIN), || format!("two owners: {refused:?}"))?;
+        drop(frozen);
+        held.pwrite(b"lost", 0).await.map_err(failed)?;
+        world.kill_client(&first.process);
+        let calls = async {
+            world.rt.sleep(Duration::from_millis(100)).await;
+            file.lock(&EXCLUSIVE, Some(Duration::ZERO)).await.map_err(failed)?;
+            file.pwrite(b"next", 0).await.map(drop).map_err(failed)
+        };
+        within(&world, DELAY_MAX, calls).await
+    });
+    assert_eq!(outcome, Ok(()));
 }
