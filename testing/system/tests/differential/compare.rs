@@ -5,12 +5,13 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::Ordering;
 
 use bb_client::blocking::Client;
 use bb_proto::meta::Residency;
 use bb_testkit::{ServerSpec, Thresholds, clock};
 
-use crate::model::epilogue;
+use crate::model::{IMITATES_OLD_KERNEL, epilogue};
 use crate::processes::{Processes, Reply, STEP_SECONDS, reap_orphans};
 use crate::program::{ACCESSES, FILE_BYTES_MAX, NAMES, Op, RACE_RECORDS, REGION_BYTES, Step};
 use crate::support::TestCluster;
@@ -39,12 +40,21 @@ pub struct Site {
     pub cluster: TestCluster,
     has_low_thresholds: bool,
     runs: u64,
-    /// Whether the programs run in a write-back tree.
-    pub is_write_back: bool,
+    pub variant: Variant,
+}
+
+/// The ways in which sites differ.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Variant {
+    Default,
+    /// The programs run in a write-back tree.
+    WriteBack,
+    /// The mounts work as before Linux 6.6.
+    OldKernel,
 }
 
 impl Site {
-    pub fn start(is_write_back: bool) -> Self {
+    pub fn start(variant: Variant) -> Self {
         rustix::process::set_child_subreaper(Some(rustix::process::getpid())).expect("prctl");
         // The text continues the table `[cluster]`.
         let tables = format!("region = {REGION_BYTES}\n");
@@ -57,19 +67,26 @@ impl Site {
         cc.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/differential/interpreter.c"));
         output_of(cc.arg("-o").arg(cluster.path("interpreter")));
         cluster.wait_until_balanced(120).expect("the cluster forms");
-        if is_write_back {
+        if variant == Variant::WriteBack {
             fs::create_dir(cluster.bfs().join(TREE)).expect("mkdir");
             cluster.bbctl_ok(&["tree", "write-back", &format!("/{TREE}")]);
         }
-        let mounts = [(); 2].map(|()| TestMount::new(&cluster, &[]));
+        let is_old = variant == Variant::OldKernel;
+        IMITATES_OLD_KERNEL.store(is_old, Ordering::Relaxed);
+        let mount = if is_old { TestMount::on_old_kernel } else { TestMount::new };
+        let mounts = [(); 2].map(|()| mount(&cluster, &[]));
         Self {
             client: cluster.client(60),
             mounts,
             cluster,
             has_low_thresholds: false,
             runs: 0,
-            is_write_back,
+            variant,
         }
+    }
+
+    fn is_write_back(&self) -> bool {
+        self.variant == Variant::WriteBack
     }
 
     /// Returns false, and prints the logs, if a server or a mount has failed.
@@ -111,7 +128,7 @@ impl Site {
                 .map_err(|message| Failure { at: 0, message })?;
         }
         self.runs += 1;
-        let name = format!("{}run{}", if self.is_write_back { "tree/" } else { "" }, self.runs);
+        let name = format!("{}run{}", if self.is_write_back() { "tree/" } else { "" }, self.runs);
         let mut run = Run::new(self, &name).expect("prepares the directories");
         let result =
             program.iter().chain(&epilogue(program)).enumerate().try_for_each(|(at, step)| {
@@ -147,7 +164,7 @@ impl<'a> Run<'a> {
     fn new(site: &'a Site, name: &'a str) -> Outcome<Self> {
         let (plain, backing) = (site.cluster.path(name), site.cluster.bfs().join(name));
         // In a write-back tree, this gives the first mount an exclusive lease.
-        let tested = if site.is_write_back { &site.mounts[0].join(name) } else { &backing };
+        let tested = if site.is_write_back() { &site.mounts[0].join(name) } else { &backing };
         for directory in [&plain, tested] {
             fs::create_dir_all(directory.join("d"))?;
             (0..STABLE_ENTRIES).try_for_each(|n| fs::write(directory.join(format!("s{n}")), ""))?;
@@ -184,7 +201,7 @@ impl<'a> Run<'a> {
                 compare(&contents(&self.plain, first)?, &contents(&self.backing, first)?)
             }
             // The backing file system has the name only after a sync.
-            Op::SameAsBacking if self.site.is_write_back => Ok(()),
+            Op::SameAsBacking if self.site.is_write_back() => Ok(()),
             Op::Settle => self.settle(first),
             Op::KeepsTimes => {
                 let before = self.tested.take(step)?;

@@ -11,7 +11,7 @@ mod program;
 mod support;
 mod visibility;
 
-use compare::{Failure, Site};
+use compare::{Failure, Site, Variant};
 use generate::{generate, shrink};
 use program::{Step, parse, text};
 use support::mount::can_mount;
@@ -33,7 +33,7 @@ fn restore(site: &mut Site) {
         // The crash is already a failure, and a panic here would lose its shrunk program.
         site.cluster.check_logs().unwrap_or_else(|errors| println!("{errors}"));
         site.cluster.allow_errors(&[""]);
-        *site = Site::start(site.is_write_back);
+        *site = Site::start(site.variant);
     }
 }
 
@@ -75,28 +75,34 @@ fn listed(lines: &str) -> impl Iterator<Item = (String, Vec<Step>)> {
 
 #[test]
 fn real_random_programs_behave_as_in_a_plain_directory() {
-    run_programs(6, false);
+    run_programs(6, Variant::Default);
 }
 
 #[test]
 fn real_random_programs_in_a_write_back_tree_behave_as_in_a_plain_directory() {
-    run_programs(6, true);
+    run_programs(6, Variant::WriteBack);
 }
 
 #[test]
 #[ignore = "too slow for CI: ./x test --long"]
 fn real_long_more_random_programs_in_a_write_back_tree() {
-    run_programs(40, true);
+    run_programs(40, Variant::WriteBack);
 }
 
 #[test]
 #[ignore = "too slow for CI: ./x test --long"]
 fn real_long_more_random_programs_behave_as_in_a_plain_directory() {
-    run_programs(40, false);
+    run_programs(40, Variant::Default);
+}
+
+#[test]
+#[ignore = "too slow for CI: ./x test --long"]
+fn real_long_random_programs_on_the_mount_for_old_kernels() {
+    run_programs(40, Variant::OldKernel);
 }
 
 /// Runs the programs that the environment selects, or else the regressions and `seeds` seeds.
-fn run_programs(seeds: u64, is_write_back: bool) {
+fn run_programs(seeds: u64, variant: Variant) {
     if !can_mount() {
         return;
     }
@@ -117,7 +123,7 @@ fn run_programs(seeds: u64, is_write_back: bool) {
         }
     };
 
-    let mut site = Site::start(is_write_back);
+    let mut site = Site::start(variant);
     let loss = "start p0 mount; open p0 fd0 a rdwr creat; write p0 fd0 9 1; end p0 exit; discard a";
     assert!(site.run(&parse(loss)).is_err_and(|failure| failure.at > 4), "a loss goes unnoticed");
     let (start, mut reports, mut count, mut steps) = (now(), Vec::new(), 0, 0);

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::program::{
     ACCESSES, APPEND, CLOEXEC, CREAT, ENDINGS, EXCL, FILE_BYTES_MAX, MODES, NAMES, Op, PROCESSES,
@@ -15,6 +16,9 @@ use crate::visibility::{ALL, Change, Client, History, Kind, SIZE, View};
 
 /// The indices of the two names in a directory.
 const IN_DIRECTORY: [usize; 2] = [3, 4];
+
+/// True while the mounts work as before Linux 6.6.
+pub static IMITATES_OLD_KERNEL: AtomicBool = AtomicBool::new(false);
 
 static IS_OLD_KERNEL: LazyLock<bool> = LazyLock::new(|| {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").expect("a release");
@@ -327,7 +331,8 @@ impl Model {
             reads,
             writes,
             appends: has(APPEND),
-            can_share: !(has(APPEND) && *IS_OLD_KERNEL),
+            can_share: !(has(APPEND)
+                && (*IS_OLD_KERNEL || IMITATES_OLD_KERNEL.load(Ordering::Relaxed))),
             offset: Some(0),
         });
         self.processes.get_mut(&p)?.descriptors.insert(fd, descriptor);
@@ -450,9 +455,17 @@ impl Model {
         if !open.reads {
             return Some(0);
         }
-        history
-            .is_current(view, range)
-            .then(|| range.end.min(history.size).saturating_sub(range.start))
+        self.is_shown(view, range).then(|| range.end.min(history.size).saturating_sub(range.start))
+    }
+
+    /// True if a read, a seek or an fstat must show all changes of `range`.
+    fn is_shown(&self, view: View, range: &Range<usize>) -> bool {
+        let open = self.descriptions[view.description];
+        let history = &self.files[open.file].history;
+        match open.writes {
+            true => history.is_current_for_writer(view, range),
+            false => history.is_current(view, range),
+        }
     }
 
     fn race(&mut self, views: [View; 2], len: usize) -> Option<()> {
@@ -481,6 +494,8 @@ impl Model {
         let view = self.view(p, fd)?;
         let open = self.descriptions[view.description];
         let is_mapped = self.is_mapped_writable(open.file);
+        let knows_size = self.is_shown(view, &SIZE);
+        let knows_data = self.is_shown(view, &ALL);
         if matches!(step.op, Op::Ftruncate | Op::Allocate | Op::Zero) {
             self.require_mount_access(view)?;
         }
@@ -517,11 +532,13 @@ impl Model {
             }
             Op::Pread => self.read(view, &(first..first + second)).map(drop)?,
             Op::ReadAll => {
-                require(open.reads && is_current && (open.can_share || READS[first] != "shared"))?;
+                let is_mapping = matches!(READS[first], "private" | "shared");
+                require(open.reads && if is_mapping { is_current } else { knows_data })?;
+                require(open.can_share || READS[first] != "shared")?;
             }
             Op::Seek => self.descriptions[view.description].offset = Some(first),
             Op::SeekEnd => {
-                require(file.history.is_current(view, &SIZE))?;
+                require(knows_size)?;
                 self.descriptions[view.description].offset = Some(size);
             }
             Op::Tell => require(open.offset.is_some())?,
@@ -541,10 +558,7 @@ impl Model {
                 file.history.reveal(view, |_| true);
             }
             // The attributes of an open file are always current.
-            Op::Fstat => require(
-                file.history.is_current(view, &SIZE)
-                    || file.history.is_current_at_open(view.client),
-            )?,
+            Op::Fstat => require(knows_size || file.history.is_current_at_open(view.client))?,
             Op::Fchmod => {}
             Op::SetMtime => {
                 require(process.is_root && file.history.is_current_at_open(view.client))?;
@@ -637,7 +651,7 @@ impl Model {
 }
 
 #[test]
-fn writes_of_another_client_are_promised_only_from_close_to_open() {
+fn writes_of_another_client_are_promised_to_writers_and_after_a_close() {
     let is_promised = |access: &str, rest: &str| {
         let program = crate::program::parse(&format!(
             "start p0 {access}; start p1 {access}; open p0 fd0 a rdwr creat; open p1 fd0 a rdwr -
@@ -645,11 +659,12 @@ fn writes_of_another_client_are_promised_only_from_close_to_open() {
         ));
         promised(&program) == program
     };
-    for rest in ["cat p1 a", "close p0 fd0; read p1 fd0 1", "write p1 fd0 1 2", "end p0 SIGKILL"] {
+    for rest in ["cat p1 a", "open p1 fd1 a rdonly -; read p1 fd1 1", "end p0 SIGKILL"] {
         assert!(is_promised("mount", rest) && !is_promised("preload", rest), "{rest}");
     }
     for rest in [
-        "pwrite p1 fd0 10 1 2",
+        "read p1 fd0 1",
+        "write p1 fd0 1 2",
         "close p0 fd0; fsync p1 fd0; read p1 fd0 1",
         "end p0 SIGTERM; cat p1 a",
         "rename p0 a b; cat p1 b",

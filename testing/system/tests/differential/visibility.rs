@@ -1,4 +1,4 @@
-//! Close-to-open consistency for one file: which client must see which change.
+//! The consistency of one file: which client must see which change.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -90,13 +90,21 @@ impl History {
         self.changes.iter().all(|change| !change.affects(range) || change.is_seen_by(view))
     }
 
-    /// Records a change. Returns `None` if it races with a change that another client buffers.
+    /// Like [`Self::is_current`], for a read or a seek through a view that may write. Claims show it
+    /// all changes but those through a mapping.
+    pub fn is_current_for_writer(&self, view: View, range: &Range<usize>) -> bool {
+        let stores = self.changes.iter().filter(|change| matches!(change.kind, Kind::Store(_)));
+        stores.filter(|store| store.affects(range)).all(|store| store.is_seen_by(view))
+    }
+
+    /// Records a change. Returns `None` if it races with a change that another client buffers. Claims
+    /// order all changes but those through a mapping.
     pub fn record(&mut self, author: View, kind: Kind, written: Range<usize>) -> Option<()> {
-        let races = |other: &Change| match kind {
-            Kind::Resize => true,
-            Kind::Append | Kind::Store(_) if other.kind == kind => false,
-            Kind::Append if other.affects(&SIZE) => true,
-            _ => overlap(&other.written, &written),
+        let races = |other: &Change| match (kind, other.kind) {
+            (Kind::Store(_), _) if other.kind == kind => false,
+            (Kind::Resize, Kind::Store(_)) => true,
+            (Kind::Store(_), _) | (_, Kind::Store(_)) => overlap(&other.written, &written),
+            _ => false,
         };
         if self.buffered_elsewhere(author.client).any(races) {
             return None;
