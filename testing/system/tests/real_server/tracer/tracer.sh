@@ -259,6 +259,7 @@ with_buffer() {
     done
     same "$(query '.operations.cache_store.calls < 10' run.trace)" true
     # While the cache stores its pages, the client's own thread calls munge for new connections.
+    # shellcheck disable=SC2016 # The inner shell expands the variables.
     trace -f cache.icf -- bbctl run -- sh -c 'for n in $(seq 20); do
         timeout -s KILL 60 dd if=/dev/zero of=/bb/f bs=4k count=600 status=none || exit; done'
     # Without `bbctl run`, the layers leave the buffer's paths to the kernel.
