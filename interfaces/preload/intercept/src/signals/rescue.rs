@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, AtomicU64};
 use std::time::Duration;
 
 use super::{block_all, change_mask, deferred};
-use crate::boundary::{Errno, Result, inside, is_inside};
+use crate::boundary::{Errno, Result, inside, is_inside, leave};
 use crate::file_system::{Ending, FileSystem};
 use crate::process;
 use crate::sys::{self, call};
@@ -83,6 +83,8 @@ fn wake_all() {
 }
 
 fn serve() {
+    // This thread ends the process's files and session as a thread of the program would.
+    leave(false);
     TAKES_PART.set(true);
     while STATE.load(Acquire) == IDLE {
         sleep_while(IDLE, Duration::from_secs(86_400));

@@ -57,6 +57,10 @@ fn keepers(cluster: &TestCluster) -> usize {
 fn real_dying_process_keeps_its_writes_and_frees_its_locks() {
     let cluster = TestCluster::balanced(3, "2+1", None);
     run_plain_and_preloaded(&cluster, "dying", &cluster.path("absent"));
+    // A session that is left to expire would last for a minute, and delay the next holder of a lock.
+    cluster.wait("all sessions have ended", 20, |status| {
+        status["nodes"].as_array().expect("nodes").iter().all(|node| node["sessions"] == 0)
+    });
 }
 
 #[test]
