@@ -166,7 +166,8 @@ fn limited_user_does_not_slow_another_on_the_same_mount() {
             let [alone] = rates(world, 2, [&of_bob]).await;
             limit(world, &Subject::user(ALICE), Class::Bandwidth, MIB).await;
             let of_alice = start(ALICE, if library == Current { 64 } else { 2 });
-            let [limited, beside] = rates(world, 10, [&of_alice, &of_bob]).await;
+            // A write counts when it is buffered, and the fsyncs of 64 files repeat every 16 s.
+            let [limited, beside] = rates(world, 32, [&of_alice, &of_bob]).await;
             assert_near("limited", limited, MIB);
             assert_near("beside", beside, alone);
         }
