@@ -210,4 +210,8 @@ pub struct ClaimHandover {
     /// The holders.
     #[prost(message, repeated, tag = "2")]
     pub holders: Vec<FormerHolder>,
+    /// The rest of the sender's own grace period, in which holders of an earlier primary that it
+    /// does not know may still reclaim. 0 if the list is complete.
+    #[prost(uint32, tag = "3")]
+    pub incomplete_ms: u32,
 }

@@ -1,5 +1,6 @@
 //! Tells a partition's next primary which files have holders, so that the others need no grace
-//! period. If the list is lost, all files get that period, as after a crash.
+//! period. If the list is lost, all files get that period, as after a crash. A primary that is in that
+//! period itself passes on only its rest, so that handovers in quick succession do not renew it.
 
 use std::time::Duration;
 
@@ -24,8 +25,8 @@ impl FileService {
     ) {
         let id = partition.id();
         let is_here = |fid| self.ctx.partition_of(fid, RegionIndex(0)) == id;
-        let holders = self.claims.borrow().holders_of(id, is_here, self.ctx.rt.now());
-        let Some(holders) = holders.filter(|holders| holders.len() <= CLAIM_RANGES_MAX) else {
+        let list = self.claims.borrow().handover_of(id, config, is_here, self.ctx.rt.now());
+        let Some(list) = list.filter(|list| list.holders.len() <= CLAIM_RANGES_MAX) else {
             return;
         };
         let shared = &self.ctx.shared;
@@ -33,7 +34,7 @@ impl FileService {
         else {
             return;
         };
-        let body = encode(&ClaimHandover { config: config.0, holders });
+        let body = encode(&list);
         let request = Outgoing::new(Kind::ClaimHandover, ServiceClass::Client, SEND_TIMEOUT, body);
         if let Err(error) = self.ctx.caller.call(&address, request.to(id.0, config.0)).await {
             tracing::debug!(partition = id.0, %error, "failed to hand over the claims");

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bb_proto::meta::{CLAIM_SILENCE, CLAIM_TERM, ClaimHandover, FormerHolder};
-use bb_proto::{Fid, PartitionId, SessionId};
+use bb_proto::{ConfigNumber, Fid, PartitionId, SessionId};
 use bb_runtime::Instant;
 
 use super::HolderId;
@@ -13,6 +13,8 @@ use super::file::FileClaims;
 /// A new primary grants only reclaims for this long. The terms that its predecessor has granted
 /// end within that time, and a running holder finds the new primary.
 const GRACE: Duration = CLAIM_TERM.saturating_add(Duration::from_secs(1));
+/// A new cluster's first primary has this tenure. No other has granted claims before it.
+const FIRST_TENURE: u64 = 2;
 /// The limits of [`FileClaims::weight`]. One unit takes about 100 bytes.
 const FILE_WEIGHT_MAX: usize = 1 << 19;
 const SHARD_WEIGHT_MAX: usize = 1 << 20;
@@ -25,12 +27,14 @@ const BROKEN_MAX: usize = 4_096;
 
 /// The times of a partition that this shard serves.
 struct Tenure {
+    /// The end of the wait for the holders in `awaited`.
     grace_until: Instant,
+    /// The end of the wait for holders that are in no list, as after a crash. It concerns all files.
+    unknown_until: Instant,
     /// The files that were created during the grace period.
     new_files: BTreeSet<Fid>,
     /// After a handover: the holders that have yet to reclaim, with their last sequence numbers.
-    /// Only their files have the grace period.
-    awaited: Option<BTreeMap<(Fid, HolderId), u64>>,
+    awaited: BTreeMap<(Fid, HolderId), u64>,
     next_sweep: Instant,
 }
 
@@ -66,10 +70,16 @@ impl ClaimTable {
         let entry =
             |former: &FormerHolder| ((former.fid.into(), HolderId(former.holder)), former.sequence);
         let handover = self.handovers.remove(&id).filter(is_adjacent);
+        let unknown_for = match &handover {
+            Some(list) => Duration::from_millis(list.incomplete_ms.into()).min(GRACE),
+            None if since == Some(FIRST_TENURE) => Duration::ZERO,
+            None => GRACE,
+        };
         let tenure = Tenure {
             grace_until: now + GRACE,
+            unknown_until: now + unknown_for,
             new_files: BTreeSet::new(),
-            awaited: handover.map(|list| list.holders.iter().map(entry).collect()),
+            awaited: handover.iter().flat_map(|list| &list.holders).map(entry).collect(),
             next_sweep: now + SWEEP_INTERVAL,
         };
         self.tenures.insert(id, tenure);
@@ -78,20 +88,22 @@ impl ClaimTable {
     pub(super) fn note_handover(&mut self, partition: PartitionId, mut handover: ClaimHandover) {
         if bb_mutants::Mutant::ForgetFormerHolders.is_active() {
             handover.holders.clear();
+            handover.incomplete_ms = 0;
         }
         self.handovers.insert(partition, handover);
     }
 
-    /// All who may use claims on a partition's files. Returns `None` if they are not known yet.
-    pub(super) fn holders_of(
+    /// The list for the next primary of a partition, which is in the configuration `config`.
+    pub(super) fn handover_of(
         &self,
         partition: PartitionId,
+        config: ConfigNumber,
         is_here: impl Fn(Fid) -> bool,
         now: Instant,
-    ) -> Option<Vec<FormerHolder>> {
+    ) -> Option<ClaimHandover> {
         let tenure = self.tenures.get(&partition)?;
         let mut holders =
-            if now < tenure.grace_until { tenure.awaited.clone()? } else { BTreeMap::new() };
+            if now < tenure.grace_until { tenure.awaited.clone() } else { BTreeMap::new() };
         for (fid, file) in self.files.iter().filter(|(fid, _)| is_here(**fid)) {
             holders.extend(file.holders.iter().map(|(id, holder)| ((*fid, *id), holder.sequence)));
         }
@@ -100,7 +112,12 @@ impl ClaimTable {
             holder: id.0,
             sequence,
         };
-        Some(holders.into_iter().map(to_wire).collect())
+        let incomplete_ms = tenure.unknown_until.since(now).as_micros().div_ceil(1_000);
+        Some(ClaimHandover {
+            config: config.0,
+            holders: holders.into_iter().map(to_wire).collect(),
+            incomplete_ms: u32::try_from(incomplete_ms).unwrap_or(u32::MAX),
+        })
     }
 
     /// Notes that a holder has given up or reclaimed what it had at the former primary, with a
@@ -111,8 +128,7 @@ impl ClaimTable {
         key: (Fid, HolderId),
         sequence: u64,
     ) {
-        let tenure = self.tenures.get_mut(&partition);
-        let Some(awaited) = tenure.and_then(|tenure| tenure.awaited.as_mut()) else { return };
+        let Some(Tenure { awaited, .. }) = self.tenures.get_mut(&partition) else { return };
         if awaited.get(&key).is_some_and(|last| *last < sequence) {
             awaited.remove(&key);
             self.files.get_mut(&key.0).into_iter().for_each(|file| file.wake_waiting());
@@ -134,7 +150,7 @@ impl ClaimTable {
         let holders = (fid, HolderId(0))..=(fid, HolderId(u64::MAX));
         now < tenure.grace_until
             && !tenure.new_files.contains(&fid)
-            && tenure.awaited.as_ref().is_none_or(|awaited| awaited.range(holders).next().is_some())
+            && (now < tenure.unknown_until || tenure.awaited.range(holders).next().is_some())
             && !bb_mutants::Mutant::ClaimDuringGrace.is_active()
     }
 

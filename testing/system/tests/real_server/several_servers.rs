@@ -81,6 +81,10 @@ fn real_rolling_restart_does_not_stall_writers() {
             cluster.stop(at);
             let ended = began.elapsed();
             pause(1_500);
+            // A write that still waits would not count.
+            let later = now();
+            clock::wait("every worker's progress", 60, || Ok(writes.all_progressed(later)))
+                .expect("ends");
             let longest = writes.longest_after(began);
             println!(
                 "server {} (leader: {led}) exited in {:.2} s, longest write {:.2} s",

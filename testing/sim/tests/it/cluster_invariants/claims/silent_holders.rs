@@ -240,6 +240,25 @@ fn invariant_27_handover_delays_only_the_files_with_holders() {
     assert_eq!(hand_over(0), Ok(()));
 }
 
+#[test]
+fn invariant_27_handover_does_not_renew_the_grace_period_of_a_restart() {
+    let outcome = in_job(0, async |world| {
+        let writer = Process::start(&world).await;
+        let file = writer.open(PATH).await;
+        let machine = primary(&world, home_of(file.fid(), 0));
+        file.close().await.map_err(failed)?;
+        machine.auto_restart.set(false);
+        machine.kill();
+        assert!(machine.start_until_serving(FAILOVER_TIME).await);
+        world.rt.sleep(Duration::from_secs(3)).await;
+        machine.stop(FAILOVER_TIME).await;
+        let rewrite =
+            async { writer.open(PATH).await.pwrite(b"new", 0).await.map(drop).map_err(failed) };
+        within(&world, Duration::from_secs(3), rewrite).await
+    });
+    assert_eq!(outcome, Ok(()));
+}
+
 /// A job is suspended for longer than its command timeout, with a lock, buffered data, groups in
 /// flight and a call that waits. The rank that truncates resumes first.
 pub(super) fn suspend_a_job(seed: u64) -> Outcome {
