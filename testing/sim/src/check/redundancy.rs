@@ -172,7 +172,12 @@ impl Survey {
         for group in self.groups.iter().filter(|group| !is_exempt(group.id)) {
             for (index, member) in group.members.iter().enumerate() {
                 let (id, device) = (group.id, member.device);
-                let runs = world.find_device(device).is_some_and(|it| it.0.node().is_some());
+                let node = world.find_device(device).and_then(|(machine, _)| machine.node());
+                // A node that starts with `--give-up` knows of the failure before the others do.
+                let runs = node.is_some_and(|node| {
+                    let map = node.context().shared.map();
+                    map.device(device).is_none_or(|entry| entry.state() != DeviceState::Failed)
+                });
                 if !runs || self.is_failed(device) || world.has_lost_blocks(device.0) {
                     continue;
                 }
