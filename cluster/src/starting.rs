@@ -5,6 +5,7 @@ use std::time::Duration;
 
 // These words are part of the protocol: a starting server refuses handshakes with them.
 const STARTING: &str = "the server is starting: ";
+const WAITING: &str = "waiting for the backing file system";
 const LOG: &str = "replaying the commit log";
 const BFS: &str = "checking the backing file system";
 const DEVICES: &str = "recovering the data devices";
@@ -12,6 +13,12 @@ const DEVICES: &str = "recovering the data devices";
 /// How far a start has got. A later point compares as greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum StartProgress {
+    /// The backing file system refuses the node's lock file, for a cause that can pass. The node
+    /// keeps trying, and all its progress afterwards is new.
+    Waiting {
+        /// The error of the last attempt.
+        errno: i32,
+    },
     /// The shards replay their rings.
     Log {
         /// MiB read.
@@ -35,6 +42,11 @@ pub enum StartProgress {
 impl fmt::Display for StartProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Waiting { errno } => {
+                // The transport cuts the words "(os error" and all after them from a refusal.
+                let cause = std::io::Error::from_raw_os_error(*errno).to_string();
+                write!(f, "{WAITING}: {}", cause.replace("os error", "errno"))
+            }
             Self::Log { done, total } => write!(f, "{LOG}, {done} of {total} MiB"),
             Self::Bfs => f.write_str(BFS),
             Self::Devices { done, total, blocks } => {
@@ -53,9 +65,11 @@ impl StartProgress {
     /// Finds a [`Self::refusal`] in the text of a connection error.
     pub fn from_refusal(error: &str) -> Option<Self> {
         let (_, text) = error.split_once(STARTING)?;
-        let mut numbers = text.split([' ', ',']).filter_map(|word| word.parse::<u64>().ok());
+        let mut numbers = text.split([' ', ',', ')']).filter_map(|word| word.parse::<u64>().ok());
         let mut next = || numbers.next();
-        if text.starts_with(LOG) {
+        if text.starts_with(WAITING) {
+            Some(Self::Waiting { errno: i32::try_from(next()?).ok()? })
+        } else if text.starts_with(LOG) {
             Some(Self::Log { done: next()?, total: next()? })
         } else if text.starts_with(DEVICES) {
             Some(Self::Devices { done: next()?, total: next()?, blocks: next()? })
@@ -66,7 +80,8 @@ impl StartProgress {
 }
 
 /// Tells a start that advances from one that is stuck. Only a point beyond all earlier ones counts,
-/// so a server that keeps crashing during its start is stuck too.
+/// so a server that keeps crashing during its start is stuck too. One that waits for the backing
+/// file system is never stuck, because the fault is not its own.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StartWatch {
     furthest: Option<(StartProgress, Duration)>,
@@ -75,7 +90,8 @@ pub struct StartWatch {
 impl StartWatch {
     /// Notes the progress at the time `now`.
     pub fn observe(&mut self, progress: StartProgress, now: Duration) {
-        if self.furthest.is_none_or(|(furthest, _)| progress > furthest) {
+        let is_waiting = matches!(progress, StartProgress::Waiting { .. });
+        if is_waiting || self.furthest.is_none_or(|(furthest, _)| progress > furthest) {
             self.furthest = Some((progress, now));
         }
     }
@@ -93,6 +109,7 @@ mod tests {
     #[test]
     fn refusals_keep_their_words_and_their_order() {
         let points = [
+            "waiting for the backing file system: No space left on device (errno 28)",
             "replaying the commit log, 9 of 900 MiB",
             "replaying the commit log, 10 of 70 MiB",
             "checking the backing file system",

@@ -8,7 +8,7 @@ use crate::ids::{ClusterUuid, LogUuid, Lsn, Nonce, StreamId};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
     /// There is no superblock. The device was never formatted, or the format was interrupted.
-    #[error("{device}: not a commit log (format it first, or check the path)")]
+    #[error("{device}: not a commit log; check the path, and format only a new node")]
     NotALog {
         /// The device.
         device: String,

@@ -20,7 +20,9 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::time::Duration;
 
+use crate::ownership::NodeRecord;
 use crate::process_id::ProcessId;
+use bb_proto::NodeId;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, DirEntry, Space};
 use bb_proto::traffic::BfsTraffic;
 use bb_runtime::{Buf, BufMut};
@@ -351,6 +353,17 @@ pub trait Bfs {
     /// other calls, is not counted in [`Bfs::calls`], and works after [`Bfs::retire`].
     fn probe(&self) -> BfsFuture<()> {
         self.check()
+    }
+
+    /// Tests that the file system has room, and accepts a new file with data. Each `node` uses a
+    /// name of its own. Like [`Bfs::probe`], the call neither queues behind others nor is counted.
+    fn probe_writes(&self, _node: NodeId) -> BfsFuture<()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Reads what `node` has recorded about its latest start, if that is valid.
+    fn node_record(&self, _node: NodeId) -> BfsFuture<Option<NodeRecord>> {
+        Box::pin(std::future::ready(Ok(None)))
     }
 
     /// Ends this process's work on files and names for good. No further change starts. Every call

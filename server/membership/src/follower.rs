@@ -8,7 +8,8 @@ use bb_cluster::{ClusterMap, MapDelta};
 use bb_context::lease::{DenialTimer, exit_after};
 use bb_proto::cluster::{Filled, Lease as LeaseRequest, LeaseReply};
 use bb_proto::meta::{GetMap, GetMapReply, decode};
-use bb_proto::{Code, Kind, NodeId, Tick};
+use bb_proto::{Code, Failure, Kind, NodeId, Tick};
+use bb_transport::Address;
 use futures_util::future::select;
 
 use super::lease_log::LeaseLog;
@@ -167,15 +168,29 @@ impl Membership {
 
     /// Fetches the latest map from `from`, or from the leader.
     pub(super) async fn fetch_map(self: &Rc<Self>, from: Option<NodeId>) {
-        let request = GetMap {
-            epoch: self.shared.map().epoch,
-            deltas: true,
-            annex_epoch: Some(self.shared.annex().epoch),
-        };
+        let request = self.map_request();
         let result = match from {
             Some(node) => self.call_node(node, Kind::GetMap, &request).await,
             None => self.call_leader(Kind::GetMap, &request).await,
         };
+        self.accept_map_reply(result);
+    }
+
+    /// Fetches the latest map from a peer whose address the current map lacks.
+    pub(super) async fn fetch_map_at(self: &Rc<Self>, address: &Address) {
+        let result = self.call_address(address, Kind::GetMap, &self.map_request()).await;
+        self.accept_map_reply(result);
+    }
+
+    fn map_request(&self) -> GetMap {
+        GetMap {
+            epoch: self.shared.map().epoch,
+            deltas: true,
+            annex_epoch: Some(self.shared.annex().epoch),
+        }
+    }
+
+    fn accept_map_reply(self: &Rc<Self>, result: Result<Vec<u8>, Failure>) {
         match result.and_then(|body| decode::<GetMapReply>(&body)) {
             Ok(reply) => self.apply_map_update(&reply),
             Err(failure) => tracing::debug!(%failure, "failed to fetch the cluster map"),

@@ -7,6 +7,7 @@
 //! | `phases` | the phases of this process, from its join to its exit |
 //! | `raft` | a voter: Raft storage, state machine and network |
 //! | `follower` | joining, lease renewal and map updates |
+//! | `moved_peers` | finding peers at new addresses without a Raft leader |
 //! | `annex` | distributing the annex of the map |
 //! | `domain` | the node's failure domain and its maintenance |
 //! | `events` | recording and reading cluster events |
@@ -49,6 +50,7 @@ mod leader;
 mod lease_log;
 mod link_monitor;
 mod local;
+mod moved_peers;
 mod new_commands;
 mod phases;
 mod propose;

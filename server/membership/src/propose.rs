@@ -11,7 +11,7 @@ use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::meta::{decode, encode};
 use bb_proto::{Code, DeviceId, Failure, Kind, NodeId, ServiceClass};
 use bb_runtime::boxed;
-use bb_transport::{CallError, Outgoing};
+use bb_transport::{Address, CallError, Outgoing};
 use futures_util::future::LocalBoxFuture;
 use prost::Message;
 
@@ -26,16 +26,23 @@ impl Membership {
         kind: Kind,
         message: &M,
     ) -> Result<Vec<u8>, Failure> {
-        let busy = |why: &dyn std::fmt::Display| Failure::new(Code::Busy, why.to_string());
-        let address = self
-            .shared
-            .address_of(node)
-            .ok_or_else(|| busy(&"the node is not in the cluster map"))?;
+        let unknown = || Failure::new(Code::Busy, "the node is not in the cluster map");
+        let address = self.shared.address_of(node).ok_or_else(unknown)?;
+        self.call_address(&address, kind, message).await
+    }
+
+    /// Calls the node that listens at `address`.
+    pub(super) async fn call_address<M: Message>(
+        &self,
+        address: &Address,
+        kind: Kind,
+        message: &M,
+    ) -> Result<Vec<u8>, Failure> {
         let request = Outgoing::new(kind, ServiceClass::Control, RPC_TIMEOUT, encode(message));
-        match self.caller.call(&address, request).await {
+        match self.caller.call(address, request).await {
             Ok(reply) => Ok(reply.body),
             Err(CallError::Refused(failure, _)) => Err(failure),
-            Err(error) => Err(busy(&error)),
+            Err(error) => Err(Failure::new(Code::Busy, error.to_string())),
         }
     }
 

@@ -47,7 +47,11 @@ impl Membership {
 
     /// Lets the leader exclude this node before it rejoins over a link that has just failed.
     pub(super) async fn report_before_joining(&self) -> Result<(), Failure> {
-        if !self.has_broken_links() {
+        // A node that has moved has new links. Its peers may have moved too, so that its probes fail
+        // and it cannot call the leader, even if that is itself.
+        let known_address = self.shared.address_of(self.shared.node);
+        let has_moved = known_address.is_some_and(|known| known != self.shared.address);
+        if has_moved || !self.has_broken_links() {
             return Ok(());
         }
         match self.call_leader(Kind::Report, &self.own_report()).await {

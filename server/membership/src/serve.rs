@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use bb_cluster::{Command, MapUpdate, NodeEntry, Reconfigure};
+use bb_cluster::{Command, MapUpdate, NodeEntry, NodeState, Reconfigure};
 use bb_consensus::VoterNumber;
 use bb_proto::cluster::{
     Filled, HandOver, Heartbeat, Lease as LeaseRequest, Propose, ProposeReply, RaftMessages,
@@ -71,6 +71,11 @@ impl Membership {
             self.sync_from_raft(voter);
         }
         let chunk_log2 = self.shared.chunk.encode();
+        // A node that has never started has a map without its annex. Other servers need both.
+        let own = self.shared.map().node(self.shared.node).map(NodeEntry::state);
+        if request.annex_epoch.is_some() && own == Some(NodeState::Joining) {
+            return GetMapReply { chunk_log2, ..GetMapReply::default() };
+        }
         let mut reply =
             GetMapReply { chunk_log2, ..self.map_update(request.epoch, request.deltas) };
         if request.epoch < self.shared.map().epoch {

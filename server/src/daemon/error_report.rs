@@ -38,6 +38,7 @@ pub(super) fn cause(error: &DaemonError) -> Cause {
         E::Config(errors) => (errors.errno, Some(errors.path.display().to_string())),
         E::Unsupported { device: path, .. }
         | E::NotBlank { path, .. }
+        | E::LogMisplaced { configured: path, .. }
         | E::Key(KeyError::Exposed { path, .. } | KeyError::Length { path, .. }) => {
             (None, Some(path.clone()))
         }

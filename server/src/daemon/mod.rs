@@ -28,6 +28,8 @@ mod signals;
 mod signature;
 mod survey;
 
+use bb_bfs::BfsError;
+use bb_bfs::fencing::LockError;
 use bb_bfs::ownership::OwnershipError;
 use bb_bfs::posix::SetupError;
 use bb_commitlog::LogError;
@@ -54,6 +56,11 @@ pub use restart::Restart;
 pub use run::{Slowdown, run};
 pub use salvage::{SalvageEvent, salvage};
 pub use service_manager::notify_restart;
+
+/// What to do with a server that its cluster no longer accepts.
+const REJOIN_ADVICE: &str = "Its devices may hold the only copy of some data: if `bbadm cluster \
+    lost` lists files, run `bbd salvage` here first. Then, to rejoin as a new, empty node, set \
+    `join` in [cluster] and run `bbd format --force`";
 
 /// An error that ends the process.
 #[derive(Debug, thiserror::Error)]
@@ -151,14 +158,22 @@ pub enum DaemonError {
     #[error("the server must restart: {0}")]
     MustRestart(String),
     /// The cluster refuses this node with its current log.
-    #[error(
-        "{0}; not restarting. To rejoin as a new, empty node, set `join` in [cluster] and run \
-         `bbd format --force`"
-    )]
+    #[error("{0}; not restarting. {REJOIN_ADVICE}")]
     NodeRemoved(String),
     /// The commit log does not exist.
     #[error("{0}; if this node is new, run `bbd format` first")]
     LogMissing(bb_nvme::OpenError),
+    /// The configured log is none, and one of the configured data devices is.
+    #[error(
+        "{configured} is not a commit log, but the data device {found} is one; the devices have \
+         probably exchanged their names, so correct the paths in bb.conf, or use /dev/disk/by-id"
+    )]
+    LogMisplaced {
+        /// The configured log.
+        configured: String,
+        /// The data device that holds a log.
+        found: String,
+    },
     /// A running server holds the log.
     #[error("{0}. A running server holds its commit log exclusively; stop it first")]
     LogInUse(bb_nvme::OpenError),
@@ -196,6 +211,12 @@ impl DaemonError {
     /// | 1 | any other error |
     pub const fn exit_code(&self) -> u8 {
         match self {
+            // An outage of the backing file system passes, so the service manager must retry.
+            Self::Start(
+                StartError::Bfs(BfsError::Errno(_) | BfsError::Unavailable(_))
+                | StartError::Locks(LockError::Bfs(_))
+                | StartError::Setup(SetupError::Open { .. } | SetupError::Os { .. }),
+            ) => 1,
             Self::Config(_)
             | Self::Environment(_)
             | Self::Shards(_)
@@ -212,6 +233,7 @@ impl DaemonError {
             | Self::LogFailed(_)
             | Self::NodeRemoved(_)
             | Self::LogMissing(_)
+            | Self::LogMisplaced { .. }
             | Self::LogInUse(_) => 3,
             Self::Replay(_) => 4,
             // EX_TEMPFAIL of sysexits.h.

@@ -18,6 +18,8 @@ use crate::node::{self, StartError};
 
 /// How often a running server reads the marker.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two attempts to write the node record.
+const RECORD_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long a takeover waits for the servers of the old cluster to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -78,13 +80,22 @@ pub(super) fn name_cluster(files: &OwnershipFiles, cluster: ClusterUuid) -> Resu
     Ok(locked.set_owner(Owner::Migrating(cluster))?)
 }
 
-/// Records the incarnation that has just started. A full file system must not stop the server.
-pub(super) fn register_start(config: &Config, shared: &Shared) {
-    let map = shared.map();
+/// Records the incarnation that has just started. A full file system must not stop the server, so
+/// after a failure it keeps trying in the background: peers may need the address in the record.
+pub(super) fn register_start(rt: &Rt, config: &Config, shared: &Shared) {
+    let map = ClusterMap::clone(&shared.map());
     let record = record(config, cluster_of(&map), shared.node.0, shared.incarnation.0);
-    if let Err(error) = register(&OwnershipFiles::new(&config.bfs.path), &map, &record) {
-        tracing::warn!(%error, "cannot record this start on the backing file system");
-    }
+    let files = OwnershipFiles::new(&config.bfs.path);
+    let attempt = move || register(&files, &map, &record);
+    let Err(error) = attempt() else { return };
+    tracing::warn!(%error, "cannot record this start on the backing file system; will retry");
+    let clock = rt.clone();
+    rt.spawn(async move {
+        let thread = ThreadPool::new("bfs-record", 1, 1);
+        while !matches!(thread.run(attempt.clone()).await, Ok(Ok(()))) {
+            clock.sleep(RECORD_RETRY_DELAY).await;
+        }
+    });
 }
 
 /// Writes a node's record, and ends the marker's migration if it was the last one missing.

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bb_bfs::posix::{Limits, PosixBfs};
+use bb_cluster::StartProgress;
 use bb_nvme::{DeviceAddress, DeviceLoan, DeviceRef, Opener};
 use bb_proto::DeviceId;
-use bb_runtime::uring::{self, Uring};
+use bb_runtime::uring::{self, RingFd, Uring};
 use bb_runtime::{Rt, allow_many_open_files, mailbox, wake_without_preempting};
 use bb_transport::{Address, LogLimiter};
 use futures_util::future;
@@ -30,7 +31,7 @@ use super::survey::survey;
 use super::{DaemonError, check_providers, kernel, opener, ownership, shard_count};
 use crate::config::{AuthConfig, Config, MetricsConfig};
 use crate::monitoring::Monitoring;
-use crate::node::Shard;
+use crate::node::{Shard, StartTracker};
 
 /// How long requests in flight may run after a signal. It is short because some of them wait for
 /// other servers, which may in turn wait for this one.
@@ -174,7 +175,13 @@ async fn serve(
     manager.follow(tracker.clone());
     let start = Box::pin(reactor.start_shards(opener, Some(log), own_wiring));
     let address = Address::from(config.node.listen.as_str());
-    let (local, reported_at) = tracker.report_during(rt, &*reactor.network, &address, start).await;
+    let start = Box::pin(tracker.report_during(rt, &*reactor.network, &address, start));
+    let stop = uring.adopt(stop);
+    let stopped = Box::pin(stopped_while_waiting(rt, uring, &tracker, &stop));
+    let (local, reported_at) = match future::select(start, stopped).await {
+        future::Either::Left((started, _)) => started,
+        future::Either::Right((outcome, _)) => return outcome,
+    };
     let local = local?;
     if let Some(address) = reported_at {
         wait_until_unbound(rt, &address).await;
@@ -184,7 +191,7 @@ async fn serve(
     if let Some(monitoring) = &mut monitoring {
         monitoring.attach(&node, process.connections.clone());
     }
-    ownership::register_start(config, &shared);
+    ownership::register_start(rt, config, &shared);
     for finding in differences(config, &shared.map(), Some(shared.node.0)) {
         tracing::warn!("{}", finding.detail.message);
     }
@@ -221,7 +228,7 @@ async fn serve(
     let reactors = std::iter::once(own_jobs).chain(others.device_jobs.iter().cloned()).collect();
     let dispatcher = DeviceDispatcher { reactor, node: &node, reactors };
     let stopped =
-        dispatcher.serve_until(Box::pin(until_stopped(config, uring, &node, &others, stop)));
+        dispatcher.serve_until(Box::pin(until_stopped(config, uring, &node, &others, &stop)));
     let adder = DeviceAdder { reactor, shards: &local.shards, opener };
     let outcome = adder.serve_until(jobs, stopped).await;
     if outcome.is_ok() {
@@ -244,6 +251,23 @@ async fn serve(
     outcome
 }
 
+/// Waits for a termination signal once the start waits for the backing file system, because that
+/// may last for ever. Any other start runs to its end first.
+async fn stopped_while_waiting(
+    rt: &Rt,
+    uring: &Uring,
+    tracker: &StartTracker,
+    signals: &RingFd,
+) -> Result<(), DaemonError> {
+    while !matches!(tracker.progress(), StartProgress::Waiting { .. }) {
+        rt.sleep(Duration::from_millis(200)).await;
+    }
+    let signal = uring.poll_fd(signals, libc::POLLIN).await;
+    signal.map_err(|error| DaemonError::Os { context: "cannot wait for signals", error })?;
+    tracing::info!("stopping");
+    Ok(())
+}
+
 /// A dropped listener keeps its port until the kernel has cancelled its accept. If the port stays
 /// in use, the next listener reports that.
 async fn wait_until_unbound(rt: &Rt, address: &Address) {
@@ -253,22 +277,21 @@ async fn wait_until_unbound(rt: &Rt, address: &Address) {
     }
 }
 
-/// Waits for a termination signal, the maintenance of the node's domain, or a fatal error.
+/// Waits for a termination signal, an administrator's order to stop, or a fatal error.
 async fn until_stopped(
     config: &Config,
     uring: &Uring,
     node: &Shard,
     others: &SecondaryReactors,
-    signals: OwnedFd,
+    signals: &RingFd,
 ) -> Result<(), DaemonError> {
-    let signals = uring.adopt(signals);
     let signal = async {
         let maintenance = std::pin::pin!(node.membership().wait_for_maintenance());
-        let signal = std::pin::pin!(uring.poll_fd(&signals, libc::POLLIN));
+        let signal = std::pin::pin!(uring.poll_fd(signals, libc::POLLIN));
         if let future::Either::Left((result, _)) = future::select(signal, maintenance).await {
             return result.map(drop);
         }
-        tracing::info!("an administrator has stopped this node's domain for maintenance");
+        tracing::info!("an administrator has stopped this node's domain, or the whole cluster");
         Ok(())
     };
     let failed = async {

@@ -3,6 +3,8 @@
 //! The result never decides whether a device is formatted. blkid(8) knows more formats, but cannot
 //! read a namespace that a user-space driver has attached.
 
+pub(super) const COMMIT_LOG: &str = "a Burstbay commit log";
+pub(super) const DATA_DEVICE: &str = "a Burstbay data device";
 const LVM: &str = "an LVM physical volume";
 const GPT: &str = "a GPT partition table";
 
@@ -21,8 +23,8 @@ const SIGNATURES: &[(usize, &[u8], &str)] = &[
     (4096, b"EFI PART", GPT),
     // FAT and NTFS boot sectors end with these bytes too.
     (510, b"\x55\xAA", "an MBR partition table or a boot sector"),
-    (0, &bb_commitlog::format::SUPERBLOCK_MAGIC, "a Burstbay commit log"),
-    (0, b"BBDATA\r\n", "a Burstbay data device"),
+    (0, &bb_commitlog::format::SUPERBLOCK_MAGIC, COMMIT_LOG),
+    (0, b"BBDATA\r\n", DATA_DEVICE),
 ];
 
 /// Describes the format whose signature is in `head`, the first bytes of a device.

@@ -1,6 +1,6 @@
 //! Finds the shards of this node and their devices, before its memory and reactors are placed.
 
-use bb_commitlog::Layout;
+use bb_commitlog::{Layout, LogError};
 use bb_nvme::{DeviceAddress, OpenError};
 use bb_runtime::Rt;
 use bb_runtime::uring::Uring;
@@ -22,7 +22,8 @@ pub(super) struct Survey {
 }
 
 /// Reads the superblocks, and closes all devices again. Only the reactor that opens a device can
-/// use it. Apart from a log that cannot be opened, all errors are left to the start.
+/// use it. Apart from a log that cannot be opened or is misplaced, all errors
+/// are left to the start.
 pub(super) async fn survey(config: &Config, rt: &Rt, uring: &Uring) -> Result<Survey, DaemonError> {
     let pool = super::map_pool(config, BUFFER_BYTES)?;
     let mut opener = opener(config, rt, uring, &pool);
@@ -33,8 +34,18 @@ pub(super) async fn survey(config: &Config, rt: &Rt, uring: &Uring) -> Result<Su
         _ => error.into(),
     })?;
     let addresses = || config.devices.iter().map(|store| store.address.clone());
-    let Some(layout) = Layout::read(&log, &pool).await.ok().filter(|layout| layout.rings() > 1)
-    else {
+    let layout = Layout::read(&log, &pool).await;
+    if matches!(layout, Err(LogError::NotALog { .. })) {
+        for address in addresses() {
+            if let Ok(device) = opener.open(&address).await
+                && Layout::read(&device, &pool).await.is_ok()
+            {
+                let configured = config.log.address.to_string();
+                return Err(DaemonError::LogMisplaced { configured, found: address.to_string() });
+            }
+        }
+    }
+    let Some(layout) = layout.ok().filter(|layout| layout.rings() > 1) else {
         let (layout, unusable) = Default::default();
         return Ok(Survey { layout, devices: vec![addresses().collect()], unusable });
     };

@@ -2,12 +2,13 @@
 //! incarnation and its lock on the backing file system.
 
 use std::rc::Rc;
+use std::time::Duration;
 
-use bb_bfs::fencing::{LockTest, RENEWAL_INTERVAL, take_lock};
+use bb_bfs::fencing::{LockError, LockTest, RENEWAL_INTERVAL, take_lock};
 use bb_bfs::process_id::ProcessId;
 use bb_bfs::{Bfs, BfsError};
 use bb_blockstore::Uuid;
-use bb_cluster::{ClusterMap, ClusterState, DeviceState, PlanLimits};
+use bb_cluster::{ClusterMap, ClusterState, DeviceState};
 use bb_commitlog::Log;
 use bb_context::Context;
 use bb_context::shard_id::ShardId;
@@ -18,7 +19,22 @@ use bb_proto::{DeviceId, Incarnation, NodeId};
 
 use super::replay::Replayed;
 use super::shards::startup::{Admitted, FoundDevices};
-use super::{NodeResources, Shard, StartError};
+use super::{NodeResources, Shard, StartError, StartTracker};
+
+/// The errors of a backing file system that pass without any change to this server: it is full,
+/// out of inodes or read-only, or it has lost its own servers.
+const PASSING_ERRORS: [i32; 8] = [
+    libc::ENOSPC,
+    libc::EDQUOT,
+    libc::EROFS,
+    libc::EIO,
+    libc::ESTALE,
+    libc::ENOTCONN,
+    libc::ESHUTDOWN,
+    libc::ETIMEDOUT,
+];
+/// Time between two attempts to create the lock file.
+const LOCK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A callback that decides whether a process may start, before it changes any state.
 pub type Admission<'a> = &'a dyn Fn(&ClusterMap, ProcessId) -> Result<(), StartError>;
@@ -60,16 +76,39 @@ pub(super) async fn check_node(
 pub(super) async fn begin_incarnation(
     ctx: &Context,
     replayed: &mut Replayed,
-    limits: PlanLimits,
+    resources: &NodeResources,
+    tracker: &StartTracker,
 ) -> Result<MembershipInit, StartError> {
     lock_test(ctx, &ctx.shared.map()).at_start().await?;
-    take_lock(&ctx.rt, &*ctx.bfs, ctx.shared.process()).await?;
+    if resources.in_job {
+        // The user waits for the job's instance, and needs the error at once.
+        take_lock(&ctx.rt, &*ctx.bfs, ctx.shared.process()).await?;
+    } else {
+        take_lock_patiently(ctx, tracker).await?;
+    }
     let local = std::mem::take(&mut replayed.local);
     let local = LocalStore::new(ctx.rt.clone(), ctx.log.clone(), local);
     local.begin_incarnation(ctx.shared.incarnation).await?;
     let mut raft_log = std::mem::take(&mut replayed.raft_log);
     adopt_restored_map(ctx, &local, &mut raft_log).await?;
-    Ok(MembershipInit { local, raft_log, limits })
+    Ok(MembershipInit { local, raft_log, limits: resources.plan })
+}
+
+/// Takes this incarnation's lock, and waits for as long as the cause of a failure can pass. The
+/// leader learns of the wait from `tracker`, and does not eject the node.
+async fn take_lock_patiently(ctx: &Context, tracker: &StartTracker) -> Result<(), LockError> {
+    loop {
+        match take_lock(&ctx.rt, &*ctx.bfs, ctx.shared.process()).await {
+            Err(LockError::Bfs(BfsError::Errno(errno))) if PASSING_ERRORS.contains(&errno) => {
+                tracker.update(|own| own.bfs_errno = Some(errno));
+                ctx.rt.sleep(LOCK_RETRY_DELAY).await;
+            }
+            result => {
+                tracker.update(|own| own.bfs_errno = None);
+                return result;
+            }
+        }
+    }
 }
 
 impl Shard {

@@ -53,6 +53,7 @@ mod stores;
 mod supervision;
 mod trees;
 mod unmap;
+mod write_probe;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::ops::Range;
@@ -198,6 +199,7 @@ pub struct Shard {
     /// The budget of the whole node's block tables.
     block_table_bytes_max: u64,
     bfs_probe: Rc<bfs_probe::BfsProbe>,
+    write_probe: Rc<write_probe::WriteProbe>,
     mount_monitor: Rc<mount_monitor::MountMonitor>,
     log_unmapper: Rc<bb_context::unmap::Unmapper>,
     stopping: Cell<bool>,

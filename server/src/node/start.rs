@@ -129,6 +129,7 @@ impl Shard {
             shard.membership.get_or_init(|| membership).start(shard.links.clone());
             rt.spawn(shard.clone().watch_locks());
             rt.spawn(shard.membership().clone().exit_on_down_notice(shard.ctx.bfs.clone()));
+            rt.spawn(shard.membership().clone().find_moved_peers(shard.ctx.bfs.clone()));
             rt.spawn(shard.membership().clone().report_blockers());
             rt.spawn(shard.membership().clone().watch_for_restore(shard.ctx.bfs.clone()));
             rt.spawn(super::activity::record(rt.clone(), Rc::downgrade(&shard)));
@@ -165,7 +166,8 @@ impl Shard {
                 }
                 let ctx = context(check_node(resources, &log, id, &replayed, &found).await?);
                 admit(&ctx.shared.map(), ctx.shared.process())?;
-                let init = begin_incarnation(&ctx, &mut replayed, resources.plan).await?;
+                let init =
+                    begin_incarnation(&ctx, &mut replayed, resources, &wiring.tracker).await?;
                 let Shared { node, incarnation, chunk, .. } = *ctx.shared;
                 for other in others {
                     let (map, tick) = ((*ctx.shared.map()).clone(), ctx.shared.tick());
@@ -270,6 +272,7 @@ impl Shard {
             metadata_bytes_max,
             block_table_bytes_max: budgets.block_table_bytes,
             bfs_probe: Rc::default(),
+            write_probe: Rc::default(),
             mount_monitor: Rc::default(),
             log_unmapper: Rc::default(),
             stopping: false.into(),

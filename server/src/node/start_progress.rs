@@ -20,6 +20,8 @@ pub(super) struct ShardProgress {
     pub log_bytes_done: u64,
     pub log_bytes: u64,
     pub is_replayed: bool,
+    /// The error for which the start waits for the backing file system.
+    pub bfs_errno: Option<i32>,
     pub is_admitted: bool,
     pub devices_done: u64,
     pub devices: u64,
@@ -55,7 +57,9 @@ impl StartTracker {
     pub fn progress(&self) -> StartProgress {
         let shards = self.lock();
         let sum = |of: fn(&ShardProgress) -> u64| shards.iter().map(of).sum::<u64>();
-        if shards.iter().any(|shard| shard.is_admitted) {
+        if let Some(errno) = shards.iter().find_map(|shard| shard.bfs_errno) {
+            StartProgress::Waiting { errno }
+        } else if shards.iter().any(|shard| shard.is_admitted) {
             StartProgress::Devices {
                 done: sum(|shard| shard.devices_done),
                 total: sum(|shard| shard.devices),
@@ -103,7 +107,10 @@ impl StartTracker {
 
     async fn log_periodically(&self, rt: &Rt) {
         loop {
-            tracing::info!("starting: {}", self.progress());
+            match self.progress() {
+                waiting @ StartProgress::Waiting { .. } => tracing::warn!("starting: {waiting}"),
+                progress => tracing::info!("starting: {progress}"),
+            }
             rt.sleep(LOG_INTERVAL).await;
         }
     }

@@ -7,7 +7,7 @@ use bb_proto::meta::{self, ByteCounts, DeviceStatus, NodeStatus, ShardStatus, St
 use bb_proto::traffic::NodeTraffic;
 use bb_proto::{DeviceId, Failure};
 use bb_transport::{Incoming, Response};
-use futures_util::future::join;
+use futures_util::future::join3;
 
 use super::Shard;
 use super::request_stats::RequestStats;
@@ -47,10 +47,12 @@ impl Shard {
     pub(crate) async fn figures(&self, request: StatusRequest) -> Figures {
         let probe = self.bfs_probe.problem(&self.ctx.rt, || self.ctx.bfs.check());
         let shards = self.links.call_all(async move |shard| shard.own_figures(request).await);
-        let (mut bfs_problem, shards) = join(probe, shards).await;
+        let node = self.ctx.shared.node;
+        let writes = self.write_probe.problem(&self.ctx.rt, || self.ctx.bfs.probe_writes(node));
+        let (mut bfs_problem, write_problem, shards) = join3(probe, writes, shards).await;
         if bfs_problem.is_empty() {
             // The probe passes through only one of the pools.
-            bfs_problem = self.mount_monitor.problem().unwrap_or_default();
+            bfs_problem = self.mount_monitor.problem().or(write_problem).unwrap_or_default();
         }
         let (mut all, mut statuses) = (Figures::default(), Vec::new());
         for Figures { status, requests, log, devices, block_tables } in shards {

@@ -40,7 +40,7 @@ pub enum AdminCommand {
     Top(super::top::Top),
     /// Test whether the cluster accepts writes, for a batch scheduler.
     ///
-    /// It does if every partition is served, the backing file system is available on every server,
+    /// It does if every partition is served, the backing file system accepts writes from every server,
     /// and a parity group can be placed. A degraded cluster may accept writes.
     ///
     /// Exit status: 0 if it does, 1 if it does not or no server replies, 2 for a usage error.
@@ -97,7 +97,8 @@ Exit status:
   0  healthy: everything is fully redundant, and every node is active and reachable
   3  degraded: everything is served, but a node is missing, a replica is being
      backfilled, a parity group has a missing or corrupt block or two blocks on one
-     node, or the cluster is too small for its configured redundancy
+     node, the cluster is too small for its configured redundancy, or jobs cannot
+     write or sync because the buffer or the backing file system is full or read-only
   4  unavailable: some metadata is not served, too few devices are active for writes,
      or a parity group is missing more blocks than parity can reconstruct
      (see `bbadm cluster lost`)

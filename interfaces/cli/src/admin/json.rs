@@ -104,6 +104,9 @@ fn start_object(progress: StartProgress) -> Value {
         StartProgress::Log { done, total } => {
             json!({ "phase": "log", "done": done, "total": total })
         }
+        StartProgress::Waiting { errno } => {
+            json!({ "phase": "waiting", "errno": bb_runtime::errno_name(errno) })
+        }
         StartProgress::Bfs => json!({ "phase": "bfs" }),
         StartProgress::Devices { done, total, blocks } => {
             json!({ "phase": "devices", "done": done, "total": total, "blocks": blocks })

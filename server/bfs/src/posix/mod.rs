@@ -38,6 +38,7 @@ mod traffic;
 #[cfg(test)]
 mod user_tests;
 mod write_once;
+mod write_probe;
 mod xattrs;
 
 use std::ops::Range;
@@ -47,6 +48,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bb_commitlog::ClusterUuid;
+use bb_proto::NodeId;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, Space};
 use bb_proto::traffic::BfsTraffic;
 use bb_runtime::{Buf, BufMut, ThreadPool};
@@ -177,7 +179,7 @@ impl PosixBfs {
             data: ThreadPool::new("bfs-data", limits.data_threads, limits.waiting_max),
             barriers: ThreadPool::new("bfs-barrier", limits.data_threads, limits.waiting_max),
             exit: ThreadPool::new("bfs-exit", 1, 1),
-            probes: ThreadPool::new("bfs-probe", 2, 2),
+            probes: ThreadPool::new("bfs-probe", 3, 3),
         })
     }
 
@@ -512,6 +514,17 @@ impl Bfs for PosixBfs {
             inner.check()?;
             inner.root().identity.verdict.scheme()?;
             inner.statvfs().map(drop)
+        })
+    }
+
+    fn probe_writes(&self, node: NodeId) -> BfsFuture<()> {
+        self.submit(&self.probes, move |inner| inner.probe_writes(node))
+    }
+
+    fn node_record(&self, node: NodeId) -> BfsFuture<Option<crate::ownership::NodeRecord>> {
+        self.submit(&self.names, move |inner| {
+            let record = OwnershipFiles::new(&inner.path).record(node.0);
+            record.map_err(|error| BfsError::Unavailable(error.to_string()))
         })
     }
 

@@ -204,7 +204,7 @@ impl OwnershipFiles {
         self.private.join(format!("node.{node}"))
     }
 
-    fn record(&self, node: u32) -> Result<Option<NodeRecord>> {
+    pub(super) fn record(&self, node: u32) -> Result<Option<NodeRecord>> {
         let path = self.record_path(node);
         let bytes = unless_missing(fs::read(&path)).map_err(failed("read", &path))?;
         Ok(bytes.and_then(|bytes| node_record::decode(&bytes)))

@@ -58,8 +58,11 @@ fn address_in(map: &ClusterMap, voter: VoterNumber) -> Option<String> {
 impl Net for RaftNetwork {
     fn send(&self, to: VoterNumber, messages: Vec<Vec<u8>>) {
         // The voter's applied state may be ahead of the current map or, on a new voter, behind it.
-        let known = address_in(&self.replicated.state().map, to);
-        let Some(address) = known.or_else(|| address_in(&self.shared.map(), to)) else { return };
+        let state = self.replicated.state();
+        let current = self.shared.map();
+        let mut maps = [&state.map, &*current];
+        maps.sort_by_key(|map| std::cmp::Reverse(map.epoch));
+        let Some(address) = maps.into_iter().find_map(|map| address_in(map, to)) else { return };
         let address = self.address_overrides.resolve(to, address);
         let own_address = self.shared.address.0.to_string();
         let body = encode(&RaftMessages { messages, from: self.own.0, address: own_address });

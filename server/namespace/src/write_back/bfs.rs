@@ -214,6 +214,8 @@ impl Bfs for TreeBfs {
         post_down_notice(process: ProcessId) -> BfsFuture<()>;
         has_down_notice(process: ProcessId) -> BfsFuture<bool>;
         probe() -> BfsFuture<()>;
+        probe_writes(node: bb_proto::NodeId) -> BfsFuture<()>;
+        node_record(node: bb_proto::NodeId) -> BfsFuture<Option<bb_bfs::ownership::NodeRecord>>;
         retire() -> ();
         drain_changes() -> BfsFuture<()>;
         flush_writes() -> BfsFuture<()>;

@@ -11,9 +11,14 @@ use super::Finding;
 use super::cluster::Cluster;
 use super::store::{Contents, Store};
 use crate::daemon::format::{ignored_size, link_target};
+use crate::daemon::{DaemonError, signature};
 
 /// `stores` starts with the log.
 pub(super) fn check(stores: &[Store], cluster: Option<&Cluster>) -> Vec<Finding> {
+    // The other findings would only be its consequences, and some of them advise a format.
+    if let Some(error) = misplaced_log(stores) {
+        return vec![Finding::of("log", &error)];
+    }
     let mut findings = Vec::new();
     for (at, store) in stores.iter().enumerate() {
         let is_same = |other: &&Store| store.inode().is_some() && other.inode() == store.inode();
@@ -34,14 +39,29 @@ pub(super) fn check(stores: &[Store], cluster: Option<&Cluster>) -> Vec<Finding>
     findings
 }
 
+/// Detects that the configured log is none, and a configured data device is one.
+fn misplaced_log(stores: &[Store]) -> Option<DaemonError> {
+    let (log, devices) = stores.split_first()?;
+    let is_log =
+        |store: &&Store| matches!(store.contents, Contents::Other(Some(signature::COMMIT_LOG)));
+    let found = devices.iter().find(is_log).filter(|_| log.is_formatted_log() == Some(false))?;
+    Some(DaemonError::LogMisplaced {
+        configured: log.config.address.to_string(),
+        found: found.config.address.to_string(),
+    })
+}
+
 fn before_format(stores: &[Store]) -> Vec<Finding> {
     let lacks_log = stores[0].is_formatted_log() == Some(false);
     let judge = |store: &Store| match &store.contents {
         Contents::Unusable(finding) => Some(finding.clone()),
+        Contents::Other(Some(signature::DATA_DEVICE)) => {
+            Some(store.warning("is a data device, and not a commit log; correct `path` in [log]"))
+        }
         Contents::Other(contents) => Some(store.not_blank(*contents)),
         Contents::Data(superblock) if lacks_log => Some(store.warning(&format!(
             "belongs to cluster {}, but {} is not a formatted commit log; correct `path` in [log], \
-             or format the node again",
+             or replace the node if its log is lost",
             superblock.cluster, stores[0].config.address
         ))),
         _ => None,

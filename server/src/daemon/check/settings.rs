@@ -98,8 +98,8 @@ fn membership(config: &Config, entry: &NodeEntry) -> Vec<Finding> {
     let (id, listen, mut findings) = (entry.id, &config.node.listen, Vec::new());
     if entry.has_left() || entry.damaged {
         let text = format!(
-            "the cluster no longer accepts node {id} with this commit log; to rejoin as a new, \
-             empty node, set `join` in [cluster] and run `bbd format --force`"
+            "the cluster no longer accepts node {id} with this commit log. {}",
+            crate::daemon::REJOIN_ADVICE
         );
         findings.push(Finding::unusable("log", text));
     }

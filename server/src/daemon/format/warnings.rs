@@ -54,7 +54,7 @@ fn about_node(logged: &LoggedNode, joined: Option<ClusterUuid>) -> Option<Format
     let warning = if is_alone {
         format!(
             "cluster {cluster} holds {dirty_bytes} bytes of dirty data{names}, which formatting destroys; \
-             `bbctl sync -r /` on the running cluster saves it"
+             `bbadm cluster flush` on the running cluster saves it"
         )
     } else {
         let effect = if joined == Some(cluster) {
@@ -65,7 +65,7 @@ fn about_node(logged: &LoggedNode, joined: Option<ClusterUuid>) -> Option<Format
         format!(
             "formatting destroys the blocks of node {node} of cluster {cluster}, whose partitions \
              held {dirty_bytes} bytes of dirty data{names} when it stopped, and other nodes may hold \
-             more; {effect}"
+             more; {effect}; if `bbadm cluster lost` lists files, run `bbd salvage` first"
         )
     };
     Some(FormatWarning { warning, dirty_bytes: Some(*dirty_bytes) })

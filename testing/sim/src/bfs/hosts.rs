@@ -17,6 +17,7 @@ pub(super) struct Host {
     hangs: Cell<bool>,
     hangs_writes: Cell<bool>,
     fails: Cell<bool>,
+    lacks_inodes: Cell<bool>,
     pub(super) pool_blocked_at: Cell<Option<Instant>>,
     /// Each blocked call holds a reference.
     hung_calls: Rc<()>,
@@ -38,6 +39,11 @@ impl Host {
             }
         }
         Ok(())
+    }
+
+    /// Fails while the host cannot create its lock file.
+    pub(super) fn create_file(&self) -> Result<(), BfsError> {
+        if self.lacks_inodes.get() { Err(BfsError::Errno(libc::ENOSPC)) } else { Ok(()) }
     }
 
     /// Waits while calls of this kind hang. Fails if the host loses power meanwhile.
@@ -101,6 +107,11 @@ impl Shared {
 }
 
 impl SimBfs {
+    /// Makes the servers of a host find no free inode for their lock files, or ends that.
+    pub fn exhaust_inodes(&self, host: usize, are_exhausted: bool) {
+        self.shared.host(host).lacks_inodes.set(are_exhausted);
+    }
+
     /// Blocks or releases all calls of a host. They outlive their process, but not a power cut.
     pub fn hang_mount(&self, host: usize, hangs: bool) {
         let host = self.shared.host(host);

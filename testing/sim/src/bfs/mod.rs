@@ -17,10 +17,11 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_proto::Fid;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, Space};
+use bb_proto::{Fid, NodeId};
 use bb_runtime::sync::Notify;
 use bb_runtime::{Buf, BufMut, Instant, Rt};
+use bb_server::bfs::ownership::NodeRecord;
 use bb_server::bfs::{
     Bfs, BfsCalls, BfsError, BfsFuture, BfsProperties, DirPage, FoundFile, LockStatus, NewEntry,
     Times, XattrCall,
@@ -139,6 +140,7 @@ struct Shared {
     replaced: Cell<bool>,
     locks: RefCell<Locks>,
     hosts: RefCell<BTreeMap<usize, Rc<Host>>>,
+    node_records: RefCell<BTreeMap<u32, NodeRecord>>,
     /// The source of choices that must not disturb the run's main random sequence.
     random: RefCell<fastrand::Rng>,
     /// When each fault last affected a call.
@@ -171,6 +173,11 @@ pub struct SimBfs {
 }
 
 impl SimBfs {
+    /// Stores the record of a server that has started.
+    pub(crate) fn write_node_record(&self, record: NodeRecord) {
+        self.shared.node_records.borrow_mut().insert(record.node, record);
+    }
+
     /// Creates an empty file system. Its calls run in their own task domain.
     pub fn new(rt: &Rt, uuid: [u8; 16]) -> Self {
         Self {
@@ -185,6 +192,7 @@ impl SimBfs {
                 replaced: Cell::new(false),
                 locks: RefCell::default(),
                 hosts: RefCell::default(),
+                node_records: RefCell::default(),
                 random: RefCell::new(fastrand::Rng::with_seed(0)),
                 last: RefCell::default(),
             }),
@@ -585,8 +593,10 @@ impl Bfs for SimProcess {
 
     fn hold_lock(&self, process: ProcessId) -> BfsFuture<()> {
         let (shared, owner) = (self.shared.clone(), self.process_state.clone());
+        let host = self.host();
         self.call(CallKind::Lock, move |_| {
             shared.unavailable()?;
+            host.create_file()?;
             shared.locks.borrow_mut().hold(process, &owner, shared.rt.now())
         })
     }
@@ -618,6 +628,11 @@ impl Bfs for SimProcess {
         Box::pin(async move {
             shared.execute(&state, CallKind::Other, |_| shared.unavailable(), |_| ()).await
         })
+    }
+
+    fn node_record(&self, node: NodeId) -> BfsFuture<Option<NodeRecord>> {
+        let record = self.shared.node_records.borrow().get(&node.0).cloned();
+        Box::pin(std::future::ready(self.shared.unavailable().map(|()| record)))
     }
 
     fn retire(&self) {

@@ -8,6 +8,7 @@ use bb_commitlog::{Layout, Options};
 use bb_nvme::DeviceRef;
 use bb_proto::DeviceId;
 use bb_runtime::{BufPool, Rt};
+use bb_server::bfs::ownership::{NodeRecord, cluster_of};
 use bb_server::node::shards::{NodeLayout, ReactorWiring};
 use bb_server::node::{NodeResources, Shard};
 use bb_server::{
@@ -189,6 +190,13 @@ impl Machine {
         service: Rc<dyn Service>,
     ) -> Result<Server, String> {
         let shared = &node.context().shared;
+        self.site.bfs.write_node_record(NodeRecord {
+            cluster: cluster_of(&shared.map()),
+            node: shared.node.0,
+            incarnation: shared.incarnation.0,
+            location: 0,
+            address: process.address.0.to_string(),
+        });
         let (cluster, incarnation) = (shared.map().cluster.clone(), shared.incarnation.0);
         let identity = Identity { cluster, incarnation, ..process.identity };
         let settings = ServerConfig::new(identity, process.pools[0].clone());

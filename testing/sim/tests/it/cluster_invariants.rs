@@ -658,6 +658,31 @@ fn two_servers_reconnect_after_one_changes_its_address() {
 }
 
 #[test]
+fn cluster_returns_after_all_servers_have_changed_their_addresses() {
+    in_cluster(5, |world| async move {
+        let writer = client(&world).await;
+        let data = bytes_of(300_000, 1);
+        let file = writer.client.open(b"/f", FLAGS, 0o644).await.expect("opened");
+        file.pwrite(&data, 0).await.expect("written");
+        file.close().await.expect("closed");
+        world.kill_client(&writer);
+        world.machines.iter().for_each(|machine| kill_and_keep_down(machine));
+        for (number, machine) in world.machines.iter().enumerate() {
+            // The first server takes the last one's old address, where the clients look too.
+            let address = match number {
+                0 => world.machines[4].address.clone(),
+                _ => Address::from(format!("elsewhere{number}").as_str()),
+            };
+            *machine.moved_to.borrow_mut() = Some(address);
+            machine.auto_restart.set(true);
+        }
+        world.rt.sleep(FAILOVER_TIME * 3).await;
+        assert!(world.machines.iter().all(|machine| machine.is_serving()));
+        expect_bytes(&world, b"/f", &data).await;
+    });
+}
+
+#[test]
 fn writes_after_a_graceful_shutdown_do_not_wait_for_a_lease() {
     const FILES: usize = 24;
     // Shorter than the half second between lease replies, which would also announce the new map.

@@ -114,6 +114,11 @@ fn real_salvage_reads_an_ejected_node_and_a_failed_device() {
     cluster.wait("groups are lost", 60, |status| status["groups"]["lost"].as_u64() > Some(0));
     assert!(bbadm(&cluster, 4, "cluster lost").contains("bbd salvage"));
 
+    for command in ["run", "format"] {
+        let refusal = cluster.servers[3].command().arg(command).output().expect("starts");
+        assert!(String::from_utf8_lossy(&refusal.stderr).contains("bbd salvage"), "{refusal:?}");
+    }
+
     let image = cluster.path("image");
     fs::write(&image, &saved[0].1).expect("writes");
     assert!(matches!(salvage(&cluster, 2, std::slice::from_ref(&image)), (Some(0), 1..)));

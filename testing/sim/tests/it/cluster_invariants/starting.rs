@@ -1,4 +1,5 @@
-//! A node is not ejected while its start advances, and is ejected when that is stuck.
+//! A node is not ejected while its start advances or waits for the backing file system, and is
+//! ejected when it is stuck.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -84,5 +85,23 @@ fn node_whose_replay_is_stuck_is_ejected() {
         let (_machine, node) = replay_slowly(&world).await;
         world.rt.sleep(Duration::from_secs(15)).await;
         assert!(is_ejected(&world, node));
+    });
+}
+
+#[test]
+fn node_that_waits_for_a_free_inode_is_not_ejected_and_starts_by_itself() {
+    in_cluster(|world| async move {
+        let policy = Policy { eject_after_s: Some(GRACE_SECONDS), ..Policy::default() };
+        Operator::new(&world).expect("an operator").set(policy).await.expect("set");
+        let machine = &world.machines[3];
+        let node = machine.node().expect("it runs").context().shared.node;
+        kill_and_keep_down(machine);
+        world.bfs.exhaust_inodes(3, true);
+        machine.start();
+        world.rt.sleep(Duration::from_secs(60)).await;
+        assert!(!machine.is_serving() && !is_ejected(&world, node));
+        world.bfs.exhaust_inodes(3, false);
+        world.rt.sleep(Duration::from_secs(10)).await;
+        assert!(machine.is_serving());
     });
 }
