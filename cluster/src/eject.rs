@@ -69,6 +69,12 @@ pub enum EjectRefusal {
     /// Only the node's return or a new node can restore the redundancy.
     #[error("too few nodes would remain to restore the redundancy; start the node, or add one")]
     NoSpareNode,
+    /// The other devices are too full for the rebuild, so the node's return is the only remedy.
+    #[error(
+        "its blocks would not fit on the other nodes; start the node, add one, or sync and purge \
+         files"
+    )]
+    NoSpace,
     /// No node of this failure domain is active.
     #[error("its whole domain {0} is down; start the servers, or eject each of them")]
     DomainDown(String),
@@ -84,6 +90,8 @@ pub struct EjectSurvey {
     pub raft_voters: Vec<BTreeSet<u64>>,
     /// The summed replies about [`devices_in_use`].
     pub risk: RiskReply,
+    /// The node's blocks do not fit on the other devices. Only an automatic ejection finds that out.
+    pub lacks_space: bool,
 }
 
 /// The devices of `node` that may hold blocks.
@@ -152,8 +160,14 @@ impl EjectSurvey {
             return Err(EjectRefusal::UnknownRisk(count));
         }
         // An ejected node cannot return with its blocks or its vote. A damaged one cannot anyway.
-        if mode == EjectMode::Automatic && !node.damaged && !self.can_replace(map, node) {
+        if mode != EjectMode::Automatic || node.damaged {
+            return Ok(());
+        }
+        if !self.can_replace(map, node) {
             return Err(EjectRefusal::NoSpareNode);
+        }
+        if self.lacks_space {
+            return Err(EjectRefusal::NoSpace);
         }
         Ok(())
     }

@@ -79,7 +79,7 @@ pub use placement::{
     Candidate, Occupied, Placement, PlacementRules, RandomBelow, choose_additional_members,
     choose_members, preferred_nodes,
 };
-pub use plan::{Plan, PlanInput, PlanLimits, plan, voter_target};
+pub use plan::{Plan, PlanInput, PlanLimits, has_final_replicas, plan, voter_target};
 pub use policy::{Policy, SETTINGS, setting_named};
 pub use qos::{RuleCommand, RuleSet, bucket_coordinator};
 pub use rebuild_watch::RebuildWatch;
@@ -88,7 +88,7 @@ pub use reports::{FaultyLink, PROBE_WINDOW, Reports, probe_interval};
 pub use restore::{GENERATION_STRIDE, RestoreError, newest_survey, plan_restore, restored_state};
 pub use setting::{Setting, SettingValue, Unit};
 pub use slices::{DEFAULT_SLICE, parse_slice, slice_label, slice_labels, write_candidates};
-pub use space::{rebuild_shortfall, writable_bytes};
+pub use space::{RebuildSpace, rebuild_shortfall, writable_bytes};
 pub use starting::{StartProgress, StartWatch};
 pub use state::ClusterState;
 pub use trees::{

@@ -409,6 +409,22 @@ impl ClusterMap {
         self.nodes.iter().filter(|node| node.holds_data())
     }
 
+    /// The data nodes that are down and can return, in id order.
+    #[doc(hidden)]
+    pub fn startable_nodes(&self) -> impl Iterator<Item = &NodeEntry> {
+        let down = self.nodes.iter().filter(|node| node.state() == NodeState::Down);
+        down.filter(|node| !node.witness && !node.damaged)
+    }
+
+    /// The advice for an operation that lacks an active data node.
+    #[doc(hidden)]
+    pub fn how_to_gain_a_node(&self) -> String {
+        self.startable_nodes().next().map_or_else(
+            || "add a node".to_owned(),
+            |node| format!("start node {}, which is down", node.id),
+        )
+    }
+
     /// The partition entries with their ids.
     pub fn numbered(&self) -> impl Iterator<Item = (u32, &PartitionEntry)> {
         (0_u32..).zip(&self.partitions)

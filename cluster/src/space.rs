@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use bb_proto::DeviceId;
+use bb_proto::meta::{DeviceStatus, NodeStatus};
 use bb_proto::rebuild::RebuildDemand;
 
-use crate::geometry::{FailureDomain, layout_over};
+use crate::geometry::{FailureDomain, candidates, layout_over};
 use crate::map::ClusterMap;
 use crate::placement::Candidate;
 
@@ -37,6 +38,45 @@ pub fn writable_bytes(
         }
     }
     u64::try_from(total).unwrap_or(u64::MAX)
+}
+
+/// What the rebuild of a node would do to the free space.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RebuildSpace {
+    /// At least this many bytes would find no room.
+    pub shortfall_bytes: u64,
+    /// The rebuild would take all the space that clients can use.
+    pub fills_buffer: bool,
+}
+
+impl RebuildSpace {
+    /// Compares the `demand` of `node` with the free space in the other nodes' `statuses`. A device
+    /// without a status counts as full.
+    pub fn of<'a>(
+        map: &ClusterMap,
+        node: u32,
+        demand: &RebuildDemand,
+        statuses: impl IntoIterator<Item = &'a NodeStatus>,
+    ) -> Self {
+        let reported = statuses.into_iter().flat_map(|status| &status.devices);
+        let devices: BTreeMap<DeviceId, &DeviceStatus> =
+            reported.map(|device| (DeviceId(device.device), device)).collect();
+        let mut spares = candidates(map, None, |_| 0);
+        spares.retain(|spare| spare.node != node);
+        // A rebuild may also use the reserve.
+        let unused = |id: DeviceId| {
+            let device = devices.get(&id);
+            device.map_or(0, |device| device.capacity_bytes.saturating_sub(device.used_bytes))
+        };
+        let for_clients = spares.iter().map(|spare| {
+            let free_bytes = devices.get(&spare.device).and_then(|device| device.free_bytes);
+            free_bytes.unwrap_or_else(|| unused(spare.device))
+        });
+        Self {
+            fills_buffer: demand.bytes > 0 && demand.bytes >= for_clients.sum::<u64>(),
+            shortfall_bytes: rebuild_shortfall(demand, &spares, unused),
+        }
+    }
 }
 
 /// The bytes of a rebuild that cannot fit in the `free` bytes of `spares`. It is a lower bound.

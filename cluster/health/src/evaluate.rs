@@ -98,6 +98,13 @@ impl NodeHealth<'_> {
         }
     }
 
+    /// The partitions that the node does not serve, although it is their active primary in the map.
+    pub(crate) fn waiting_partitions(&self) -> u32 {
+        let serving = self.status.filter(|status| status.has_lease);
+        let served = serving.map_or(0, |status| status.replicas.serving);
+        if self.entry.is_active() { self.primaries.saturating_sub(served) } else { 0 }
+    }
+
     fn is_healthy(&self) -> bool {
         matches!(self.state(), "active" | "left")
     }
@@ -258,6 +265,9 @@ pub fn evaluate<'a>(
     check_rebuild(&health, &mut problems);
     check_groups(&health, &mut problems);
     check_spread(&health, &mut problems);
+    if !crate::space::obstacles(&health, None).is_empty() {
+        problems.push(Problem::SpaceExhausted);
+    }
     if !health.rebuild.is_current && problems.iter().all(|p| p.severity() == HealthState::Healthy) {
         problems.push(Problem::Counting);
     }
@@ -315,16 +325,7 @@ fn check_partitions(health: &Health<'_>, problems: &mut Vec<Problem>) {
     if down > lost {
         problems.push(Problem::PartitionsDown(down - lost));
     }
-    // Count the partitions whose primary is active in the map but is not serving them.
-    let waiting: u32 = health
-        .nodes
-        .iter()
-        .filter(|node| node.entry.is_active())
-        .map(|node| {
-            let serving = node.status.filter(|status| status.has_lease);
-            node.primaries.saturating_sub(serving.map_or(0, |status| status.replicas.serving))
-        })
-        .sum();
+    let waiting: u32 = health.nodes.iter().map(NodeHealth::waiting_partitions).sum();
     if waiting > 0 {
         problems.push(Problem::PartitionsWaiting(waiting));
     }

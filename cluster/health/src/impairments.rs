@@ -21,9 +21,11 @@ impl Health<'_> {
         }
         let links = annex.unresolved_links.iter();
         let links = links.map(|link| Problem::LinkBroken { node: link.node, peer: link.peer });
-        let nodes = annex.impaired().map(|impairment| Problem::NodeImpaired(describe(impairment)));
-        let blockers = annex.fencing.blockers.iter().map(crate::fencing::describe);
-        let nodes = blockers.map(Problem::NodeImpaired).chain(nodes);
+        let impaired = annex.impaired().map(|impairment| (impairment.node, describe(impairment)));
+        let blockers = annex.fencing.blockers.iter();
+        let blockers = blockers.map(|wait| (wait.node, crate::fencing::describe(wait)));
+        let nodes =
+            blockers.chain(impaired).map(|(node, text)| Problem::NodeImpaired { node, text });
         // A cause precedes its consequences.
         self.problems.splice(..0, links.chain(nodes));
         self.problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity()));
@@ -36,9 +38,9 @@ impl Health<'_> {
     /// The messages about impaired nodes and broken links.
     pub fn impairment_messages(&self) -> Vec<String> {
         let is_cause = |problem: &&Problem| {
-            matches!(problem, Problem::NodeImpaired(_) | Problem::LinkBroken { .. })
+            matches!(problem, Problem::NodeImpaired { .. } | Problem::LinkBroken { .. })
         };
-        self.problems.iter().filter(is_cause).map(Problem::to_string).collect()
+        self.problems.iter().filter(is_cause).map(|problem| self.explain(problem)).collect()
     }
 }
 

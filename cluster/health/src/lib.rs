@@ -4,6 +4,7 @@ pub mod connections;
 pub mod domains;
 pub mod engine;
 mod evaluate;
+mod explain;
 pub mod fencing;
 pub mod impairments;
 pub mod pins;

@@ -4,7 +4,8 @@ use std::fmt;
 
 use super::evaluate::HealthState;
 
-/// One finding about the cluster. `Display` gives the wording of the text output.
+/// One finding about the cluster. `Display` describes it, and [`crate::Health::explain`] adds
+/// the hosts, and any next step that depends on the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[expect(missing_docs, reason = "each variant's comment explains its fields")]
 pub enum Problem {
@@ -27,7 +28,7 @@ pub enum Problem {
     /// A node that is not serving. `error` is empty if the node replied or was not queried.
     NodeInactive { node: u32, state: &'static str, error: String },
     /// The description of a node that runs but is partly broken.
-    NodeImpaired(String),
+    NodeImpaired { node: u32, text: String },
     /// A broken link of which neither end can be excluded.
     LinkBroken { node: u32, peer: u32 },
     /// A node cannot use the backing file system.
@@ -58,6 +59,8 @@ pub enum Problem {
     GroupsUnplaceable(u64),
     /// Blocks that cannot be rebuilt because the devices are full.
     RebuildWithoutSpace(u64),
+    /// The devices, a log or a metadata budget are so full that writers wait. A warning has details.
+    SpaceExhausted,
     /// Nothing is known to be wrong, but the nodes have not counted their groups under this map.
     Counting,
     /// New parity groups cannot survive a node failure.
@@ -77,7 +80,7 @@ impl Problem {
             | Self::TooFewNodesForReplicas { .. }
             | Self::PartitionsAbandoned(_)
             | Self::NodeInactive { .. }
-            | Self::NodeImpaired(_)
+            | Self::NodeImpaired { .. }
             | Self::Bfs { .. }
             | Self::DevicesStopped(_)
             | Self::DevicesFailed(_)
@@ -87,6 +90,7 @@ impl Problem {
             | Self::BlocksCorrupt(_)
             | Self::GroupsUnplaceable(_)
             | Self::RebuildWithoutSpace(_)
+            | Self::SpaceExhausted
             | Self::Counting
             | Self::TooFewNodesForParity { .. } => HealthState::Degraded,
             Self::PartitionsLost(_)
@@ -130,7 +134,7 @@ impl Problem {
                 format!("node {node} is {state}")
             }
             Self::NodeInactive { node, state, error } => format!("node {node} is {state}: {error}"),
-            Self::NodeImpaired(text) => text.clone(),
+            Self::NodeImpaired { text, .. } => text.clone(),
             Self::LinkBroken { node, peer } => format!(
                 "the link between nodes {node} and {peer} is broken, and the cluster can spare \
                  neither; repair the link, and any other node that is down or impaired"
@@ -168,6 +172,7 @@ impl Problem {
             Self::RebuildWithoutSpace(count) => {
                 format!("{count} blocks cannot be rebuilt: the devices are full")
             }
+            Self::SpaceExhausted => "writers wait for space".to_owned(),
             Self::Counting => {
                 "redundancy is not confirmed yet: the nodes are counting their parity groups"
                     .to_owned()
@@ -228,12 +233,13 @@ impl fmt::Display for Problem {
                 write!(f, "node {node} has no lease")
             }
             // These need no other wording than in JSON.
-            Self::NodeImpaired(_)
+            Self::NodeImpaired { .. }
             | Self::LinkBroken { .. }
             | Self::NodeInactive { .. }
             | Self::Bfs { .. }
             | Self::Smart { .. }
             | Self::TooManyStopped
+            | Self::SpaceExhausted
             | Self::Counting => f.write_str(&self.json_value()),
             Self::DevicesStopped(list) => write!(
                 f,
@@ -244,9 +250,8 @@ impl fmt::Display for Problem {
             Self::DevicesFailed(list) => {
                 write!(f, "the rebuild is unfinished; failed devices: {list}")
             }
-            Self::NodesRemoved(list) => {
-                write!(f, "the rebuild is unfinished; ejected nodes: {list}")
-            }
+            // The counts do not tell which of the ejected nodes still has blocks to rebuild.
+            Self::NodesRemoved(_) => f.write_str("the rebuild after an ejection is unfinished"),
             Self::FilesStranded { files, bytes } => write!(
                 f,
                 "stranded files: {files}, with {} of dirty data; they cannot be reached on the \
@@ -256,7 +261,7 @@ impl fmt::Display for Problem {
             Self::GroupsUnreadable(count) => write!(
                 f,
                 "unreadable parity groups: {count}; more blocks are missing than parity can \
-                 reconstruct; start any nodes that are down"
+                 reconstruct"
             ),
             Self::GroupsDegraded(count) => write!(
                 f,

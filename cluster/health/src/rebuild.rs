@@ -54,11 +54,11 @@ impl Rebuild {
         counts.pending_blocks > 0 || counts.unplaceable_groups > 0 || counts.lost_groups > 0
     }
 
-    /// The estimated time to completion, if there is work and a rate.
-    fn seconds_left(&self) -> Option<u64> {
-        let RebuildStatus { pending_bytes, bytes_per_second, .. } = self.counts;
-        (pending_bytes > 0 && bytes_per_second > 0)
-            .then(|| pending_bytes.div_ceil(bytes_per_second))
+    /// The estimated time to completion, if there is a rate, and work that has space to proceed.
+    pub fn seconds_left(counts: &RebuildStatus) -> Option<u64> {
+        let can_proceed = counts.pending_blocks > counts.no_space_blocks;
+        (can_proceed && counts.bytes_per_second > 0)
+            .then(|| counts.pending_bytes.div_ceil(counts.bytes_per_second))
     }
 
     /// A JSON value.
@@ -82,7 +82,7 @@ impl Rebuild {
         if counts.pending_blocks > 0 {
             text += &format!(": {} left", amount(counts.pending_blocks, counts.pending_bytes));
         }
-        if let Some(seconds) = self.seconds_left() {
+        if let Some(seconds) = Self::seconds_left(counts) {
             text += &format!(", {}/s, about {}", bytes(counts.bytes_per_second), rounded(seconds));
         }
         if counts.done_blocks > 0 {
@@ -101,7 +101,7 @@ impl Rebuild {
             "state": self.state(), "current": self.is_current,
             "pending_blocks": counts.pending_blocks, "pending_bytes": counts.pending_bytes,
             "done_blocks": counts.done_blocks, "done_bytes": counts.done_bytes,
-            "bytes_per_second": counts.bytes_per_second, "seconds_left": self.seconds_left(),
+            "bytes_per_second": counts.bytes_per_second, "seconds_left": Self::seconds_left(counts),
             "no_space_blocks": counts.no_space_blocks, "corrupt_blocks": counts.corrupt_blocks,
             "repaired_blocks": counts.repaired_blocks,
         })

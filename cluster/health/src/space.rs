@@ -1,5 +1,5 @@
-//! The warnings of `bbadm cluster status` about exhausted space. They do not affect the cluster's
-//! state, because a full buffer has lost neither data nor redundancy.
+//! The warnings of `bbadm cluster status` about exhausted space. A cluster in which writers wait for
+//! space is degraded, although it has lost neither data nor redundancy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,8 +48,15 @@ fn remedy(health: &Health<'_>, slice: Option<&str>) -> String {
     pins::remedy(health, slice).unwrap_or_else(|| REMEDY.to_owned())
 }
 
+/// The warnings that make the writers of `slice` wait, or those without a slice.
+pub fn obstacles(health: &Health<'_>, slice: Option<&str>) -> Vec<Warning> {
+    let mut warnings = warnings_for(health, slice);
+    warnings.retain(|warning| warning.kind != "devices_full");
+    warnings
+}
+
 /// The warnings that concern the writers of `slice`, or those without a slice.
-pub fn warnings_for(health: &Health<'_>, slice: Option<&str>) -> Vec<Warning> {
+fn warnings_for(health: &Health<'_>, slice: Option<&str>) -> Vec<Warning> {
     let metadata = on_nodes(health, |s| is_exhausted(s.metadata_free_bytes, s.metadata_bytes_max))
         .map(|(nodes, named)| Warning {
             kind: "metadata_full",

@@ -58,7 +58,7 @@ pub fn warning(health: &Health<'_>) -> Option<Warning> {
     }
     let (nodes, all) = live_voters(health);
     let remedy = if nodes.len() < all {
-        "start the voters that are down"
+        "start or replace the voters that are down"
     } else if are_too_few(health) || all < health.voters.len() {
         "the leader is adding voters"
     } else {

@@ -125,6 +125,7 @@ fn drain_blocked(health: &Health<'_>) -> Option<Warning> {
         (0, blocks) => format!("the other devices have no space for {blocks} blocks"),
         (groups, _) => format!("too few other nodes or devices remain for {groups} parity groups"),
     };
+    let remedy = map.how_to_gain_a_node();
     let active = map.devices.iter().filter(|device| device.state() == DeviceState::Active);
     health.only_drains().then(|| Warning {
         kind: "drain_blocked",
@@ -132,7 +133,7 @@ fn drain_blocked(health: &Health<'_>) -> Option<Warning> {
             active.filter(|device| map.is_draining(device)).map(|device| device.node),
         )),
         message: format!(
-            "the drain cannot finish: {cause}; add capacity, sync and purge files, or cancel it"
+            "the drain cannot finish: {cause}; {remedy}, sync and purge files, or cancel it"
         ),
     })
 }

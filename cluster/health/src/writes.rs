@@ -25,13 +25,17 @@ pub fn write_obstacles(health: &Health<'_>, slice: Option<&str>) -> Vec<String> 
                 | Problem::TooFewDevices { .. }
         )
     };
-    let mut obstacles: Vec<String> =
-        health.problems.iter().filter(stops_writers).map(ToString::to_string).collect();
+    let mut obstacles: Vec<String> = health
+        .problems
+        .iter()
+        .filter(stops_writers)
+        .map(|problem| health.explain(problem))
+        .collect();
     if health.map.partitions.iter().any(bb_cluster::PartitionEntry::is_unexamined) {
         obstacles.push("abandoned partitions are being examined, and serve no file yet".to_owned());
     }
-    let space = crate::space::warnings_for(health, slice).into_iter();
-    obstacles.extend(space.filter(|w| w.kind != "devices_full").map(|warning| warning.message));
+    let space = crate::space::obstacles(health, slice);
+    obstacles.extend(space.into_iter().map(|warning| warning.message));
     if let Some(slice) = slice {
         let label = slice_label(slice);
         if !health.map.slices().contains(slice) {

@@ -18,7 +18,8 @@ pub(super) fn drain(map: &mut ClusterMap, drain: Drain) -> Outcome {
         if others < wanted {
             return Err(format!(
                 "too few nodes would remain: the metadata needs {wanted} that are active and not \
-                 draining, and has {others} without this one; add a node first"
+                 draining, and has {others} without this one; first {}",
+                map.how_to_gain_a_node()
             ));
         }
     }

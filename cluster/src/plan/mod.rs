@@ -15,6 +15,7 @@ use std::time::Duration;
 use bb_proto::{NodeId, PartitionId};
 
 pub use self::voters::voter_target;
+use crate::annex::Annex;
 use crate::command::{Change, Command, NewReplicas, Reconfigure};
 use crate::domains::Domains;
 use crate::map::{ClusterMap, PartitionEntry};
@@ -98,17 +99,7 @@ impl Plan {
 /// Plans the next steps, deterministically. The plan is empty for a fully replicated, balanced
 /// cluster.
 pub fn plan(map: &ClusterMap, input: &PlanInput<'_>, limits: &PlanLimits) -> Plan {
-    let mut round = Round::new(map, input, limits);
-    round.finish_backfills();
-    let is_complete = round.start_backfills();
-    round.relieve_impaired();
-    if is_complete {
-        // Move replicas only when none is missing.
-        round.evacuate(Condition::Draining);
-        round.spread_replicas();
-        round.balance_replicas();
-        round.balance_primaries();
-    }
+    let round = plan_round(map, input, limits);
     let mut plan = Plan { commands: Vec::new(), handovers: round.handovers };
     let changes: Vec<NewReplicas> = round
         .changes
@@ -121,6 +112,45 @@ pub fn plan(map: &ClusterMap, input: &PlanInput<'_>, limits: &PlanLimits) -> Pla
     );
     plan.commands.extend(voters::plan_voters(map, input, limits));
     plan
+}
+
+fn plan_round<'a>(
+    map: &'a ClusterMap,
+    input: &'a PlanInput<'a>,
+    limits: &'a PlanLimits,
+) -> Round<'a> {
+    let mut round = Round::new(map, input, limits);
+    round.finish_backfills();
+    let is_complete = round.start_backfills();
+    round.relieve_impaired();
+    if is_complete {
+        // Move replicas only when none is missing.
+        round.evacuate(Condition::Draining);
+        round.spread_replicas();
+        round.balance_replicas();
+        round.balance_primaries();
+    }
+    round
+}
+
+/// Whether every served partition has its replicas where the planner will leave them. With unequal
+/// domains, the nodes' counts can then still differ widely.
+pub fn has_final_replicas(map: &ClusterMap, annex: &Annex) -> bool {
+    let mut served = map.partitions.iter().filter(|entry| map.is_active(entry.primary));
+    if served.any(|entry| !entry.filling.is_empty()) {
+        return false;
+    }
+    let input = PlanInput {
+        // The leader matters only for the choice of voters.
+        leader: NodeId(0),
+        time_in_state: &BTreeMap::new(),
+        backfilled: &BTreeSet::new(),
+        load: &BTreeMap::new(),
+        impaired: &annex.impaired().map(|impairment| NodeId(impairment.node)).collect(),
+        domains: &annex.domains().table(),
+    };
+    let limits = PlanLimits { stable_after: Duration::ZERO, ..PlanLimits::default() };
+    plan_round(map, &input, &limits).changes.is_empty()
 }
 
 /// Keeps a command far below the maximum size of a log entry.

@@ -27,6 +27,7 @@ fn survey(map: &ClusterMap) -> EjectSurvey {
         reachable: map.nodes.iter().filter(|n| n.is_active()).map(|n| n.id).collect(),
         raft_voters: vec![map.nodes.iter().map(|n| n.voter).filter(|id| *id != 0).collect()],
         risk: RiskReply { partitions: (0..map.partition_count()).collect(), ..Default::default() },
+        lacks_space: false,
     }
 }
 
@@ -79,8 +80,11 @@ fn automatic_ejection_needs_a_spare_node_unless_the_node_cannot_return() {
     apply(&mut state, Change::Down, 4);
     let crowded = |survey: &mut EjectSurvey| survey.risk.unplaceable_groups = 1;
     assert_eq!(verdicts(&state.map, 4, crowded), [Some(EjectRefusal::NoSpareNode), None, None]);
+    let full = |survey: &mut EjectSurvey| survey.lacks_space = true;
+    assert_eq!(verdicts(&state.map, 4, full), [Some(EjectRefusal::NoSpace), None, None]);
     apply(&mut state, Change::Damaged, 4);
     assert_eq!(verdicts(&state.map, 4, crowded), [None, None, None]);
+    assert_eq!(verdicts(&state.map, 4, full), [None, None, None]);
 }
 
 #[test]

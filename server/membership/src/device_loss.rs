@@ -77,22 +77,27 @@ impl Membership {
     }
 
     /// The devices of `node` that are active in `map` but do not serve, if the node replies.
-    pub(super) async fn stopped_devices(
-        &self,
-        map: &ClusterMap,
-        node: &NodeEntry,
-    ) -> Option<Vec<u32>> {
+    async fn stopped_devices(&self, map: &ClusterMap, node: &NodeEntry) -> Option<Vec<u32>> {
+        Some(stopped_devices(map, &self.ask_status(node).await?))
+    }
+
+    /// The status of `node`, if that node replies.
+    pub(super) async fn ask_status(&self, node: &NodeEntry) -> Option<NodeStatus> {
         let body = encode(&StatusRequest { passive: true });
         let request = Outgoing::new(Kind::NodeStatus, ServiceClass::Control, STATUS_TIMEOUT, body);
         let reply = self.caller.call(&Address::from(node.address.as_str()), request).await.ok()?;
-        let status: NodeStatus = decode(&reply.body).ok()?;
-        let serves = |id: u32| {
-            status.devices.iter().any(|device| device.device == id && device.problem.is_empty())
-        };
-        let active = map
-            .devices
-            .iter()
-            .filter(|entry| entry.node == node.id && entry.state() == DeviceState::Active);
-        Some(active.map(|entry| entry.id).filter(|id| !serves(*id)).collect())
+        decode::<NodeStatus>(&reply.body).ok().filter(|status| status.node == node.id)
     }
+}
+
+/// The devices of a node that are active in `map`, but do not serve according to its `status`.
+pub(super) fn stopped_devices(map: &ClusterMap, status: &NodeStatus) -> Vec<u32> {
+    let serves = |id: u32| {
+        status.devices.iter().any(|device| device.device == id && device.problem.is_empty())
+    };
+    let active = map
+        .devices
+        .iter()
+        .filter(|entry| entry.node == status.node && entry.state() == DeviceState::Active);
+    active.map(|entry| entry.id).filter(|id| !serves(*id)).collect()
 }

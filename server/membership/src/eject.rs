@@ -16,16 +16,17 @@ use std::time::Duration;
 
 use bb_cluster::{
     Change, ClusterMap, Command, EjectMode, EjectRefusal, EjectSurvey, Ejection, NodeEntry,
-    devices_in_use, last_replicas, membership_digest, overdue_nodes,
+    RebuildSpace, devices_in_use, last_replicas, membership_digest, overdue_nodes,
 };
 use bb_proto::eject::{DeferredEjection, Eject, EjectReply};
-use bb_proto::meta::{decode, encode};
-use bb_proto::rebuild::{Risk, RiskReply};
+use bb_proto::meta::{NodeStatus, decode, encode};
+use bb_proto::rebuild::{RebuildDemand, Risk, RiskReply};
 use bb_proto::{Code, Failure, Kind, NodeId, ServiceClass};
 use bb_runtime::{Instant, boxed};
 use bb_transport::{Address, CallError, Incoming, Outgoing, Role};
 use futures_util::future::{Either, LocalBoxFuture, join_all, select};
 
+use super::device_loss::stopped_devices;
 use super::raft::voter::Voter;
 use super::{Membership, RETRY_DELAY};
 
@@ -292,7 +293,7 @@ impl Membership {
             if node.has_left() || verdict.is_err() {
                 return Ok(Judgement { map, node, survey: EjectSurvey::default(), verdict });
             }
-            let survey = self.survey_risk(voter, &map, &node).await;
+            let survey = self.survey_risk(voter, &map, &node, mode).await;
             self.check_term(voter, term)?;
             let verdict = survey.judge(&map, &node, mode);
             let ignores_risk = mode == EjectMode::Forced && !request.preview && verdict.is_ok();
@@ -303,15 +304,22 @@ impl Membership {
         }
     }
 
-    async fn survey_risk(&self, voter: &Voter, map: &ClusterMap, node: &NodeEntry) -> EjectSurvey {
+    async fn survey_risk(
+        &self,
+        voter: &Voter,
+        map: &ClusterMap,
+        node: &NodeEntry,
+        mode: EjectMode,
+    ) -> EjectSurvey {
         let greet = async |other: &NodeEntry| {
             // The heartbeat also proves that no other node has taken the address.
             let heartbeat = self.heartbeat(other.id, other.incarnation);
             self.call_node(other.node_id(), Kind::Heartbeat, &heartbeat).await.ok()?;
-            Some((other.id, self.stopped_devices(map, other).await?))
+            self.ask_status(other).await
         };
         let replies = join_all(map.nodes.iter().filter(|other| other.is_active()).map(greet)).await;
-        let (reachable, stopped): (Vec<u32>, Vec<_>) = replies.into_iter().flatten().unzip();
+        let statuses: Vec<NodeStatus> = replies.into_iter().flatten().collect();
+        let reachable: Vec<u32> = statuses.iter().map(|status| status.node).collect();
         let risk_of = async |devices: Vec<u32>| {
             let question = Risk { devices };
             let asked = map.data_nodes().filter(|other| reachable.contains(&other.id));
@@ -320,7 +328,8 @@ impl Membership {
             RiskReply::sum(replies.into_iter().flatten().filter(|reply| reply.epoch >= map.epoch))
         };
         let own = devices_in_use(map, node);
-        let stopped = stopped.concat();
+        let stopped: Vec<u32> =
+            statuses.iter().flat_map(|status| stopped_devices(map, status)).collect();
         let risk = if own.is_empty() {
             RiskReply::default()
         } else if stopped.is_empty() {
@@ -330,6 +339,9 @@ impl Membership {
             let RiskReply { blocks, bytes, .. } = risk_of(own.clone()).await;
             RiskReply { blocks, bytes, ..risk_of([own, stopped].concat()).await }
         };
+        let lacks_space = mode == EjectMode::Automatic
+            && risk.bytes > 0
+            && self.lacks_space(map, node, risk.bytes, &statuses).await;
         let leading = self.leading.borrow();
         let status = voter.consensus.status();
         let configurations = [status.voters, status.voters_outgoing].into_iter();
@@ -342,12 +354,46 @@ impl Membership {
                 .map(|voters| voters.iter().map(|voter| voter.0).collect())
                 .collect(),
             risk,
+            lacks_space,
         }
     }
 
+    /// Whether the `held_bytes` of `node` would not fit on the nodes that have sent `statuses`.
+    async fn lacks_space(
+        &self,
+        map: &ClusterMap,
+        node: &NodeEntry,
+        held_bytes: u64,
+        statuses: &[NodeStatus],
+    ) -> bool {
+        // The calculation below is a lower bound, but a rebuild that waits for space is a proof.
+        if statuses.iter().any(|status| status.rebuild.no_space_blocks > 0) {
+            return true;
+        }
+        let question = Risk { devices: devices_in_use(map, node) };
+        let has_replied =
+            |other: &&NodeEntry| statuses.iter().any(|status| status.node == other.id);
+        let asked = map.data_nodes().filter(has_replied);
+        let calls = asked.map(|other| self.ask_about(other, Kind::RebuildDemand, &question));
+        let replies: Option<Vec<RebuildDemand>> = join_all(calls).await.into_iter().collect();
+        // Without all replies, as from older servers, only the totals are compared.
+        let total = RebuildDemand { bytes: held_bytes, ..RebuildDemand::default() };
+        let demand = replies.map_or(total, RebuildDemand::sum);
+        RebuildSpace::of(map, node.id, &demand, statuses).shortfall_bytes > 0
+    }
+
     pub(super) async fn ask_risk(&self, node: &NodeEntry, question: &Risk) -> Option<RiskReply> {
-        let request =
-            Outgoing::new(Kind::Risk, ServiceClass::Control, RISK_TIMEOUT, encode(question));
+        self.ask_about(node, Kind::Risk, question).await
+    }
+
+    /// Sends a request that makes `node` scan its groups for blocks on some devices.
+    async fn ask_about<Reply: prost::Message + Default>(
+        &self,
+        node: &NodeEntry,
+        kind: Kind,
+        question: &Risk,
+    ) -> Option<Reply> {
+        let request = Outgoing::new(kind, ServiceClass::Control, RISK_TIMEOUT, encode(question));
         let reply = self.caller.call(&Address::from(node.address.as_str()), request).await.ok()?;
         decode(&reply.body).ok()
     }

@@ -68,7 +68,7 @@ fn notes(health: &Health<'_>) -> Vec<Value> {
             _ if problem.severity() == HealthState::Healthy => ("warning", None),
             _ => (problem.severity().name(), None),
         };
-        (level, node, problem.to_string())
+        (level, node, health.explain(problem))
     });
     let warnings = bb_health::warnings(health).into_iter().map(names::warning);
     let all = problems.chain(warnings.map(|message| ("warning", None, message)));

@@ -158,9 +158,7 @@ impl Work {
 
     /// An estimate from the current rate.
     pub fn seconds_left(&self) -> Option<u64> {
-        let RebuildStatus { pending_bytes, bytes_per_second, .. } = self.rebuild;
-        (pending_bytes > 0 && bytes_per_second > 0)
-            .then(|| pending_bytes.div_ceil(bytes_per_second))
+        bb_health::Rebuild::seconds_left(&self.rebuild)
     }
 }
 
@@ -176,15 +174,19 @@ fn rebuilt(map: &ClusterMap, work: &Work) -> Outcome {
     let groups = |count| counted(count, "parity group");
     let metadata = redundancy(map);
     let down = map.nodes.iter().find(|node| node.state() == NodeState::Down && !node.witness);
-    if work.rebuild.lost_groups > 0 {
+    if metadata.given_up > 0 {
+        let lost = counted(metadata.given_up.into(), "metadata partition");
+        Outcome::Blocked(format!("{lost} lost the last replica; see `bbadm cluster lost`"))
+    } else if work.rebuild.lost_groups > 0 {
         let lost = groups(work.rebuild.lost_groups);
         blocked(format!("{lost} cannot be reconstructed; `bbadm cluster lost` lists the files"))
     } else if work.rebuild.unplaceable_groups > 0 {
         let unplaceable = groups(work.rebuild.unplaceable_groups);
-        blocked(format!("too few nodes remain for {unplaceable}; add a node"))
+        blocked(format!("too few nodes remain for {unplaceable}; {}", map.how_to_gain_a_node()))
     } else if metadata.possible < metadata.wanted {
         let wanted = metadata.wanted;
-        blocked(format!("too few nodes remain for {wanted} metadata replicas; add a node"))
+        let remedy = map.how_to_gain_a_node();
+        blocked(format!("too few nodes remain for {wanted} metadata replicas; {remedy}"))
     } else if work.impaired_groups == 0 && metadata.is_full() {
         Outcome::Done
     } else if let Some(node) = down {
@@ -233,8 +235,13 @@ impl Drain<'_> {
             let left = counted(risk.blocks, "block");
             let why = match (risk.immovable_groups, work.rebuild.lost_groups) {
                 (0, 0) => return Outcome::Running,
-                (0, _) => "their groups are unreadable; `bbadm cluster lost` lists the files",
-                _ => "too few nodes or devices remain; add one, or cancel the drain",
+                (0, _) => {
+                    "their groups are unreadable; `bbadm cluster lost` lists the files".to_owned()
+                }
+                _ => format!(
+                    "too few nodes or devices remain; {}, or cancel the drain",
+                    map.how_to_gain_a_node()
+                ),
             };
             return Outcome::Blocked(format!("cannot move the last {left}: {why}"));
         }

@@ -119,7 +119,7 @@ Node states:
   no lease     running, but must not serve until its lease is renewed
   unreachable  active in the cluster map, but this command cannot reach it
   down         its partitions have failed over, and its devices are offline
-  damaged      its commit log has lost records; format the node again
+  damaged      its commit log has lost records; replace the node
   left         permanently removed from the cluster
 
 Node columns:
@@ -238,9 +238,9 @@ pub enum ClusterCommand {
     /// With --wait, --timeout limits the time without progress. The rebuild continues if the
     /// command is interrupted, and the same command resumes the wait.
     ///
-    /// Exit status: 0 if the node is ejected and, with --wait, redundancy is full again; 3 if too
-    /// few nodes remain for that, data was lost or the wait timed out; 1 if the ejection is refused
-    /// or fails.
+    /// Exit status: 0 if the node is ejected and, with --wait, redundancy is full again; 3 if data
+    /// was or may have been lost, too few nodes remain for the rebuild, or the wait timed out; 1 if
+    /// the ejection is refused or fails.
     Eject(super::eject::EjectArgs),
     /// Show, start or stop the rebalancing of blocks among the devices.
     ///

@@ -34,7 +34,8 @@ pub(super) async fn run(
         health.connections = observer.connections(&view, super::POLL_TIMEOUT).await;
     }
     let mut causes = health.impairment_messages();
-    causes.extend(health.problems.iter().filter_map(further_cause));
+    let further = health.problems.iter().filter(|problem| is_further_cause(problem));
+    causes.extend(further.map(|problem| health.explain(problem)));
     causes.extend(bb_health::rails::warning(&health).map(|warning| warning.message));
     let lines: String = causes.iter().flat_map(|cause| ["\n! ", cause.as_str()]).collect();
     if bb_health::pins::are_wanted(&health) {
@@ -57,17 +58,14 @@ pub(super) async fn run(
     if accepts { printed } else { FAILED }
 }
 
-/// Describes a node that does not serve, or lost data. Neither is an obstacle to writes.
-fn further_cause(problem: &Problem) -> Option<String> {
-    match problem {
-        Problem::NodeInactive { state: "down", error, .. } if !error.is_empty() => {
-            Some(format!("{problem}; check its server, host and network"))
-        }
+/// Whether a node does not serve, or data is lost. Neither is an obstacle to writes.
+const fn is_further_cause(problem: &Problem) -> bool {
+    matches!(
+        problem,
         Problem::NodeInactive { .. }
-        | Problem::PartitionsAbandoned(_)
-        | Problem::DevicesStopped(_)
-        | Problem::RangesUnknown(_)
-        | Problem::GroupsLost(_) => Some(problem.to_string()),
-        _ => None,
-    }
+            | Problem::PartitionsAbandoned(_)
+            | Problem::DevicesStopped(_)
+            | Problem::RangesUnknown(_)
+            | Problem::GroupsLost(_)
+    )
 }

@@ -112,7 +112,8 @@ async fn check_placement(
         if risk.unplaceable_groups > 0 {
             let groups = counted(risk.unplaceable_groups, "parity group");
             let text = format!(
-                "too few nodes would remain to keep the redundancy of {groups}; add a node first"
+                "too few nodes would remain to keep the redundancy of {groups}; first {}",
+                map.how_to_gain_a_node()
             );
             return Err(CommandError::new(libc::EBUSY, text));
         }

@@ -3,6 +3,7 @@
 use std::io::{IsTerminal, Write};
 
 use bb_client::{ClusterMap, ClusterView, NodeEntry, Observer};
+use bb_cluster::RebuildSpace;
 use bb_instances::admin::eject::send;
 use bb_instances::admin::rebuild::Goal;
 use bb_proto::eject::{Eject, EjectReply};
@@ -11,8 +12,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::node_name::{describe, resolve};
-use super::rebuild_space::RebuildSpace;
-use super::{POLL_TIMEOUT, confirm, rebuild_wait, report_unreachable};
+use super::{POLL_TIMEOUT, confirm, rebuild_space, rebuild_wait, report_loss, report_unreachable};
 use crate::connection::Connection;
 use crate::error::CommandError;
 use crate::output::{bytes, counted};
@@ -46,25 +46,47 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &E
             return FAILED;
         }
     };
-    match eject(observer, &view, what, connection.json).await {
-        Ok(epoch) if what.wait => {
-            rebuild_wait::wait(rt, observer, connection, epoch, Goal::Rebuilt).await
-        }
-        Ok(_) => 0,
+    let ejection = match eject(observer, &view, what, connection.json).await {
+        Ok(ejection) => ejection,
         Err(error) => {
             report::error(error);
-            FAILED
+            return FAILED;
         }
+    };
+    let loss_status = describe_loss(&ejection).map(|loss| report_loss(&loss));
+    let mut status = 0;
+    if what.wait {
+        status = rebuild_wait::wait(rt, observer, connection, ejection.epoch, Goal::Rebuilt).await;
     }
+    loss_status.unwrap_or(status)
 }
 
-/// Returns the epoch of a map that shows the ejection.
+/// Describes what an ejection has cost, if it has cost data or may have.
+fn describe_loss(ejection: &EjectReply) -> Option<String> {
+    let partitions = |count: u32| counted(count.into(), "metadata partition");
+    let mut losses = Vec::new();
+    if ejection.last_replicas > 0 {
+        losses.push(format!("{} lost the last replica", partitions(ejection.last_replicas)));
+    }
+    if ejection.risk.lost_groups > 0 {
+        let groups = counted(ejection.risk.lost_groups, "parity group");
+        losses.push(format!("{groups} cannot be reconstructed"));
+    }
+    if losses.is_empty() && ejection.unknown_partitions > 0 {
+        let unknown = partitions(ejection.unknown_partitions);
+        losses.push(format!("data may be lost, because {unknown} could not be examined"));
+    }
+    (!losses.is_empty()).then(|| losses.join(", and "))
+}
+
+/// Returns the leader's reply to the ejection. If this command has ejected no node, the reply has
+/// only the epoch of the map.
 async fn eject(
     observer: &Observer,
     view: &ClusterView,
     what: &EjectArgs,
     as_json: bool,
-) -> Result<u64, CommandError> {
+) -> Result<EjectReply, CommandError> {
     let node = resolve(&view.map, &what.node)?;
     let cannot = |error: CommandError| error.context(format_args!("cannot eject node {}", node.id));
     let ask = async |preview| {
@@ -80,12 +102,13 @@ async fn eject(
     } else {
         ask(true).await?
     };
-    let (mut epoch, mut space) = (preview.epoch, RebuildSpace::default());
+    let mut ejection = EjectReply { epoch: preview.epoch, ..EjectReply::default() };
+    let mut space = RebuildSpace::default();
     if !preview.ejected {
         if preview.risk.bytes > 0 {
-            space = RebuildSpace::query(observer, view, node, preview.risk.bytes).await;
+            space = rebuild_space::query(observer, view, node, preview.risk.bytes).await;
         }
-        let mut text = preview_text(&view.map, node, &preview) + &space.text();
+        let mut text = preview_text(&view.map, node, &preview) + &rebuild_space::text(space);
         let stopped = bb_health::stopped_devices(
             &view.map,
             view.reports.iter().flat_map(|report| &report.status),
@@ -114,9 +137,13 @@ async fn eject(
             confirm::require_terminal().and_then(|()| confirm::ask(&question)).map_err(cannot)?;
         }
         if !what.dry_run {
-            let reply = ask(false).await?;
-            check(&reply)?;
-            epoch = reply.epoch;
+            ejection = ask(false).await?;
+            check(&ejection)?;
+            // A forced ejection does not wait for the failover that it causes, so its own survey
+            // may be less complete than the preview's.
+            ejection.unknown_partitions =
+                preview.unknown_partitions.min(ejection.unknown_partitions);
+            ejection.risk.lost_groups = preview.risk.lost_groups.max(ejection.risk.lost_groups);
         }
     }
     let result = if as_json {
@@ -148,7 +175,7 @@ async fn eject(
     // The node is ejected even if the output is closed.
     let _ = writeln!(std::io::stdout(), "{result}");
     check(&preview)?;
-    Ok(epoch)
+    Ok(ejection)
 }
 
 fn preview_text(map: &ClusterMap, node: &NodeEntry, reply: &EjectReply) -> String {
@@ -174,6 +201,11 @@ fn preview_text(map: &ClusterMap, node: &NodeEntry, reply: &EjectReply) -> Strin
     }
     if node.voter != 0 && !map.vote_can_move(node) {
         text.push_str("  no other node can take over its Raft vote\n");
+    }
+    if node.holds_data() && !node.draining && risk.blocks > 0 {
+        let id = node.id;
+        let drain = format!("`bbadm cluster drain {id}`");
+        text.extend(["  it is running, so ", &drain, " can copy its data first\n"]);
     }
     text
 }

@@ -418,13 +418,16 @@ fn warning_names_pins_only_if_they_fill_the_buffer() {
 }
 
 #[test]
-fn exhausted_space_is_a_warning_and_not_a_problem() {
+fn exhausted_space_is_a_warning_and_degrades_the_cluster_if_writers_wait() {
     let kinds = |change: &dyn Fn(&mut NodeStatus)| {
         let mut view = view();
         view.reports.iter_mut().flat_map(|report| &mut report.status).for_each(change);
         let health = health(&view);
         let json = super::super::json::object(&health);
-        assert_eq!((health.state().exit_code(), &json["problems"]), (0, &json!([])));
+        let writers_wait = !bb_health::write_obstacles(&health, None).is_empty();
+        let expected =
+            if writers_wait { (3, json!(["writers wait for space"])) } else { (0, json!([])) };
+        assert_eq!((health.state().exit_code(), json["problems"].clone()), expected);
         let warnings = json["warnings"].as_array().expect("an array");
         let text = super::super::table::text(&health, false);
         assert_eq!(text.matches("\n! warning: ").count(), warnings.len(), "{text}");
@@ -471,4 +474,39 @@ fn lost_rail_is_a_warning_about_the_end_with_more_evidence() {
     assert_eq!(named(&view, &[(1, "r3"), (3, "r1")]), Some(vec![1, 3]));
     fail_over(&mut view, 3);
     assert_eq!(named(&view, &[(1, "r3")]), None);
+}
+
+#[test]
+fn problem_names_the_host_its_domain_and_the_next_step() {
+    let mut view = view();
+    fail_over(&mut view, 3);
+    view.reports[0].status.as_mut().unwrap().unreadable_groups = 1;
+    let names = [(3, "rack2".to_owned())].into();
+    let domain_record = Some(bb_cluster::DomainRecord { names, ..Default::default() });
+    let text = |view: &ClusterView| {
+        let mut health = health(view);
+        health.add_annex(Annex { domain_record: domain_record.clone(), ..Annex::default() });
+        super::super::table::text(&health, false)
+    };
+    let down = text(&view);
+    let problems = down.lines().filter(|line| line.starts_with("! ") && !line.contains("warning"));
+    let problems: Vec<&str> = problems.collect();
+    assert_eq!(problems.len(), 3, "{down}");
+    assert!(problems.iter().all(|line| line.ends_with("[node 3 at n3:1 in rack2]")), "{down}");
+    assert!(down.contains("reconstruct; start the nodes that are down"), "{down}");
+
+    view.map.nodes[2].damaged = true;
+    let damaged = text(&view);
+    assert!(damaged.contains("so replace the node") && !damaged.contains("start the"), "{damaged}");
+}
+
+#[test]
+fn blocked_rebuild_has_no_estimate() {
+    let mut view = view();
+    let counts = first_counts(&mut view);
+    counts.pending_blocks = 29;
+    counts.no_space_blocks = 29;
+    counts.pending_bytes = 29 << 20;
+    counts.bytes_per_second = 1 << 20;
+    assert_eq!(health(&view).rebuild.text(), "blocked: 29 blocks (29.00 MiB) left");
 }

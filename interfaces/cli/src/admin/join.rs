@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use bb_client::config::usable_servers;
 use bb_client::{ClusterView, Observer};
+use bb_cluster::{Annex, has_final_replicas};
 use bb_health::voters;
 use bb_runtime::Rt;
 use bb_staging::connection::why;
 use clap::Args;
 use serde_json::json;
 
-use super::health::{Health, HealthState, NodeHealth, health};
+use super::health::{Health, HealthState, NodeHealth, annex, health};
 use super::{POLL_TIMEOUT, report_unreachable};
 use crate::FAILED;
 use crate::connection::Connection;
@@ -116,7 +117,10 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &J
     let mut shown = None;
     loop {
         let (progress, error) = match observer.poll(POLL_TIMEOUT).await {
-            Ok(view) => (progress(&view, &what.address), None),
+            Ok(view) => {
+                let annex = annex(observer, &view).await;
+                (progress(&view, &annex, &what.address), None)
+            }
             Err(error) => (JoinProgress::Unreachable, Some(error)),
         };
         if shown.as_ref() != Some(&progress) {
@@ -165,7 +169,7 @@ fn print(progress: &JoinProgress, as_json: bool, terminal: bool) {
     let _ = out.flush();
 }
 
-fn progress(view: &ClusterView, address: &str) -> JoinProgress {
+fn progress(view: &ClusterView, annex: &Annex, address: &str) -> JoinProgress {
     let health = health(view);
     // A node that was formatted twice has old entries with the same address.
     let node = health.nodes.iter().rfind(|node| is_same_address(&node.entry.address, address));
@@ -176,12 +180,14 @@ fn progress(view: &ClusterView, address: &str) -> JoinProgress {
     }
     let votes = node.entry.voter != 0;
     let progress = if !node.entry.witness {
+        let share = share(&health, annex, node);
         JoinProgress::Active {
             id,
             replicas: node.replicas,
-            share: fair_share(&health),
+            share,
             backfilling: node.backfilling,
-            done: holds_its_share(&health, node),
+            // In the final distribution, two nodes can differ by one replica.
+            done: node.backfilling == 0 && node.replicas + 1 >= share,
         }
     } else if votes || voters::are_too_few(&health) {
         JoinProgress::Witness { id, votes }
@@ -200,21 +206,23 @@ fn is_same_address(one: &str, other: &str) -> bool {
     one.eq_ignore_ascii_case(other) || numeric(one).is_some_and(|one| Some(one) == numeric(other))
 }
 
-/// Replicas per node if they are evenly distributed.
-fn fair_share(health: &Health<'_>) -> u32 {
+/// The replicas that `node` is expected to get: an even share, or fewer if it has all that its
+/// failure domain allows.
+fn share(health: &Health<'_>, annex: &Annex, node: &NodeHealth<'_>) -> u32 {
     let holding = health.nodes.iter().filter(|node| node.entry.holds_data()).count();
     let copies = health.map.partitions.len() * health.redundancy.possible as usize;
-    u32::try_from(copies / holding.max(1)).unwrap_or(u32::MAX)
-}
-
-fn holds_its_share(health: &Health<'_>, node: &NodeHealth<'_>) -> bool {
-    // In the final distribution, two nodes can differ by one replica.
-    node.backfilling == 0 && node.replicas + 1 >= fair_share(health)
+    let even = u32::try_from(copies / holding.max(1)).unwrap_or(u32::MAX);
+    if node.replicas + 1 < even && has_final_replicas(health.map, annex) {
+        node.replicas
+    } else {
+        even
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use bb_client::{NodeEntry, NodeReport, NodeState};
+    use bb_client::{NodeEntry, NodeReport, NodeState, PartitionEntry};
+    use bb_cluster::DomainRecord;
 
     use super::super::health::tests::{fail_over, view};
     use super::*;
@@ -222,13 +230,16 @@ mod tests {
     #[test]
     fn three_nodes_have_joined_only_with_a_spare_voter() {
         let mut view = view();
-        assert!(progress(&view, "n3:1").is_done());
+        assert!(progress(&view, &Annex::default(), "n3:1").is_done());
         // The map lists the third voter before the Raft group does.
         view.reports[1].status.as_mut().expect("a reply").voters = vec![1, 2];
-        assert_eq!(progress(&view, "n3:1"), JoinProgress::NoSpareVoter(3));
+        assert_eq!(progress(&view, &Annex::default(), "n3:1"), JoinProgress::NoSpareVoter(3));
         (view.map.nodes[2].state, view.map.nodes[2].voter) = (NodeState::Joining as i32, 0);
         view.map.partitions.iter_mut().for_each(|p| (p.primary, p.backups) = (1, vec![2]));
-        assert!(progress(&view, "n2:1").is_done(), "two nodes cannot have a spare");
+        assert!(
+            progress(&view, &Annex::default(), "n2:1").is_done(),
+            "two nodes cannot have a spare"
+        );
     }
 
     #[test]
@@ -237,12 +248,39 @@ mod tests {
         let (address, status) = ("w:1".to_owned(), view.reports[0].status.clone());
         view.reports.push(NodeReport { node: 4, address: address.clone(), status });
         view.map.nodes.push(NodeEntry { id: 4, address, witness: true, ..NodeEntry::default() });
-        assert_eq!(progress(&view, "w:1"), JoinProgress::Standby(4));
+        assert_eq!(progress(&view, &Annex::default(), "w:1"), JoinProgress::Standby(4));
         assert!(JoinProgress::Standby(4).is_done());
         fail_over(&mut view, 3);
-        assert_eq!(progress(&view, "w:1"), JoinProgress::NoSpareVoter(4));
+        assert_eq!(progress(&view, &Annex::default(), "w:1"), JoinProgress::NoSpareVoter(4));
         (view.map.nodes[2].state, view.map.nodes[2].voter) = (NodeState::Left as i32, 0);
-        assert_eq!(progress(&view, "w:1"), JoinProgress::Witness { id: 4, votes: false });
+        assert_eq!(
+            progress(&view, &Annex::default(), "w:1"),
+            JoinProgress::Witness { id: 4, votes: false }
+        );
+    }
+
+    #[test]
+    fn node_in_a_larger_domain_has_joined_with_less_than_an_even_share() {
+        let mut view = view();
+        let address = "n4:1".to_owned();
+        let status = view.reports[0].status.clone();
+        view.reports.push(NodeReport { node: 4, address: address.clone(), status });
+        view.map.nodes.push(NodeEntry { id: 4, address, ..NodeEntry::default() });
+        view.map.backups = 2;
+        let entry = PartitionEntry { primary: 2, backups: vec![1, 3], ..PartitionEntry::default() };
+        view.map.partitions = vec![entry; 16];
+        let racks = [(1, "a"), (2, "b"), (3, "c"), (4, "a")];
+        let names = racks.map(|(node, name)| (node, name.to_owned())).into();
+        let domain_record = Some(DomainRecord { names, ..DomainRecord::default() });
+        let annex = Annex { domain_record, ..Annex::default() };
+        assert!(!progress(&view, &annex, "n4:1").is_done());
+        for entry in &mut view.map.partitions[..8] {
+            entry.backups = vec![3, 4];
+        }
+        let done =
+            JoinProgress::Active { id: 4, replicas: 8, share: 8, backfilling: 0, done: true };
+        assert_eq!(progress(&view, &annex, "n4:1"), done);
+        assert!(!progress(&view, &Annex::default(), "n4:1").is_done());
     }
 
     #[test]

@@ -21,6 +21,7 @@ pub fn object(health: &Health<'_>) -> Value {
         "cluster": uuid(&map.cluster),
         "state": state_value(health.state()),
         "problems": problems,
+        "explanations": Vec::from_iter(health.problems.iter().map(|problem| health.explain(problem))),
         "warnings": warnings(health).iter().map(warning_object).collect::<Vec<_>>(),
         "impairments": health.annex.impaired().map(impairment_object).collect::<Vec<_>>(),
         "epoch": map.epoch,

@@ -128,3 +128,13 @@ fn report_unreachable(connection: &Connection, error: &bb_client::Error) {
         format!("cannot connect to {servers}: {}{}", client_error(error), connect_hint(error));
     crate::report::error(crate::error::CommandError::connection(error.errno(), text));
 }
+
+/// Reports that a forced command has made data unreadable, and returns the exit status for that.
+fn report_loss(loss: &str) -> u8 {
+    let text = format!(
+        "{loss}; `bbadm cluster lost` lists the damage, and `bbd salvage` can copy blocks from \
+         devices that are still readable"
+    );
+    crate::report::error(crate::error::CommandError::new(libc::EIO, text));
+    health::HealthState::Degraded.exit_code()
+}

@@ -63,7 +63,7 @@ pub fn text(health: &Health<'_>, devices: bool) -> String {
         out.push('\n');
     }
     for problem in &health.problems {
-        let _ = writeln!(out, "! {}", line(&problem.to_string()));
+        let _ = writeln!(out, "! {}", line(&health.explain(problem)));
     }
     for warning in &warnings {
         let _ = writeln!(out, "! warning: {}", line(&warning.message));

@@ -4,6 +4,7 @@
 mod appends;
 mod claims;
 mod domains;
+mod ejection;
 mod engine;
 mod events;
 mod fencing;

@@ -38,8 +38,12 @@ fn real_file_of_an_abandoned_partition_never_reads_as_its_old_contents() {
     }
     cluster.kill(2);
     cluster.wait("the node is down", 60, |status| status["nodes"][2]["state"] == "down");
-    let bbadm = |line: &str| output_of(cluster.client_command("bbadm").args(line.split(' ')));
-    bbadm("--timeout 60 cluster eject 3 --yes --force");
+    let ejected =
+        super::salvage::bbadm(&cluster, 3, "--timeout 60 cluster eject 3 --yes --force --wait");
+    assert!(
+        ejected.contains("lost the last replica") && !ejected.contains("finished"),
+        "{ejected}"
+    );
 
     let open = |name: &str| client.open(format!("/{name}").as_bytes(), libc::O_RDONLY, 0).map(drop);
     let mut lost = Vec::new();

@@ -108,9 +108,9 @@ fn real_salvage_reads_an_ejected_node_and_a_failed_device() {
     cluster.kill(3);
     let saved = take_away(&cluster, &[2]);
     for device in devices.as_array().expect("devices") {
-        bbadm(&cluster, 0, &format!("device remove {} --force --yes", device["device"]));
+        bbadm(&cluster, 3, &format!("device remove {} --force --yes", device["device"]));
     }
-    bbadm(&cluster, 0, "cluster eject 4 --force --yes");
+    bbadm(&cluster, 3, "cluster eject 4 --force --yes");
     cluster.wait("groups are lost", 60, |status| status["groups"]["lost"].as_u64() > Some(0));
     assert!(bbadm(&cluster, 4, "cluster lost").contains("bbd salvage"));
 

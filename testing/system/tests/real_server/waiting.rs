@@ -89,7 +89,7 @@ fn real_full_buffer_is_named_by_writers_and_by_status() {
     let stopped = cluster.client_command("bbadm").args(["cluster", "rebalance", "stop"]).status();
     assert!(stopped.expect("bbadm starts").success());
     let programs = Programs::new(&cluster, 60);
-    let (code, before) = cluster.code_and_status();
+    let (_, before) = cluster.code_and_status();
     assert_eq!(before["warnings"][0]["kind"], "no_spare_voter");
     assert_eq!(before["warnings"][1], json!(null));
     let (client, data) = (cluster.client(2), bytes(1, 4 << 20));
@@ -114,9 +114,8 @@ fn real_full_buffer_is_named_by_writers_and_by_status() {
     assert!(bar.contains("copy") && bar.ends_with("\x1b[2K"), "the bar is not erased: {bar:?}");
 
     let (code_when_full, status) = cluster.code_and_status();
-    assert_eq!(code_when_full, code);
-    assert_eq!(status["state"], before["state"]);
-    assert!(!status["problems"].to_string().contains("full"), "{status}");
+    assert_eq!(code_when_full, 3);
+    assert!(status["problems"].to_string().contains("writers wait for space"), "{status}");
     assert_eq!(status["warnings"][0]["kind"], "buffer_full", "{status}");
     assert!(status_text(&cluster, "30").contains("\n! warning: the buffer is full"));
 

@@ -298,14 +298,15 @@ impl History {
 }
 
 fn describe(health: &Health<'_>, problem: &Problem) -> String {
+    let text = health.explain(problem);
     match problem {
         Problem::NodeInactive { node, .. } => health
             .annex
             .outage(*node)
-            .map(|outage| format!("{problem} (since {})", super::events::time(outage.since_ms))),
+            .map(|outage| format!("{text} (since {})", super::events::time(outage.since_ms))),
         _ => None,
     }
-    .unwrap_or_else(|| problem.to_string())
+    .unwrap_or(text)
 }
 
 fn progress(health: &Health<'_>) -> Vec<String> {

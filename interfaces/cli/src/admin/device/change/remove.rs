@@ -9,7 +9,7 @@ use bb_proto::rebuild::RiskReply;
 use serde_json::json;
 
 use super::{Cluster, PATIENCE, RETRY_DELAY, entry, obstacle};
-use crate::admin::{confirm, rebuild_wait};
+use crate::admin::{confirm, rebuild_wait, report_loss};
 use crate::error::CommandError;
 use crate::output::{bytes, counted};
 
@@ -31,6 +31,19 @@ enum Method {
     Drain,
     /// It is retired at once, and its blocks are rebuilt from parity.
     Retire,
+    /// It is retired at once, although this many groups need it, or may need it if that is 0.
+    Sacrifice { lost_groups: u64 },
+}
+
+impl Method {
+    /// Describes the data that the removal loses, or may lose.
+    fn loss(self) -> Option<String> {
+        let Self::Sacrifice { lost_groups } = self else { return None };
+        Some(match lost_groups {
+            0 => "data may be lost, because some partitions did not reply".to_owned(),
+            _ => format!("{} cannot be reconstructed", counted(lost_groups, "parity group")),
+        })
+    }
 }
 
 impl Cluster<'_> {
@@ -43,7 +56,7 @@ impl Cluster<'_> {
             DeviceState::Active => self.choose_method(id, how).await?,
         };
         let after = match method {
-            Method::Retire => self.retire(&view.map, device).await?,
+            Method::Retire | Method::Sacrifice { .. } => self.retire(&view.map, device).await?,
             Method::Drain => {
                 let after = self.propose(&view.map, drain(device, true)).await?;
                 let text = "is draining, and will be retired when it is empty";
@@ -51,19 +64,20 @@ impl Cluster<'_> {
                 after
             }
         };
+        let loss_status = method.loss().map(|loss| report_loss(&loss));
         if !how.wait {
-            return Ok(0);
+            return Ok(loss_status.unwrap_or(0));
         }
         let goal = match method {
             Method::Drain => Goal::Emptied { devices: &[id], node: None },
-            Method::Retire => Goal::Rebuilt,
+            Method::Retire | Method::Sacrifice { .. } => Goal::Rebuilt,
         };
         let (rt, epoch) = (self.rt, after.map.epoch);
         let status = rebuild_wait::wait(rt, self.observer, self.connection, epoch, goal).await;
         if status == 0 && method == Method::Drain {
             self.finish_drain(id).await?;
         }
-        Ok(status)
+        Ok(loss_status.unwrap_or(status))
     }
 
     /// Shows what the removal of a healthy device means, and obtains the confirmation.
@@ -87,7 +101,11 @@ impl Cluster<'_> {
             return Err(CommandError::new(obstacle.errno, text));
         }
         let (method, effect) = if is_blocked {
-            (Method::Retire, format!("They will not be copied: {loss}"))
+            let method = match risk.lost_groups {
+                0 if is_known => Method::Retire,
+                lost_groups => Method::Sacrifice { lost_groups },
+            };
+            (method, format!("They will not be copied: {loss}"))
         } else {
             (Method::Drain, "They will be copied first".to_owned())
         };
