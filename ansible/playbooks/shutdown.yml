@@ -52,6 +52,11 @@
         node: "{{ bb.server.node }}"
       when: bb.flush and [inventory_hostname] == bb_plan.running[:1]
 
+    - name: Stop the cluster without failovers
+      burstbay.deploy.stop:
+        node: "{{ bb.server.node }}"
+      when: "[inventory_hostname] == bb_plan.running[:1]"
+
     - name: Stop the servers
       burstbay.deploy.server:
         node: "{{ bb.server.node }}"

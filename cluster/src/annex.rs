@@ -67,6 +67,14 @@ pub struct Annex {
     /// File records may have fences, so an older server must refuse the stored annex.
     #[prost(bool, tag = "22")]
     pub has_format_19: bool,
+    /// See [`Self::former_replicas`]. If it is present, an older server must refuse the stored annex
+    /// (format 20).
+    #[prost(message, optional, tag = "23")]
+    pub former_record: Option<crate::FormerReplicas>,
+    /// An administrator has ordered all servers to stop, and no server has started since. No node
+    /// is marked down or ejected automatically meanwhile.
+    #[prost(bool, tag = "24")]
+    pub is_stopping: bool,
 }
 
 /// Cluster settings. An unset field has its default, which the method of the same name returns.
@@ -194,9 +202,18 @@ pub enum AnnexChange {
     /// Starts or ends the maintenance of a failure domain.
     #[prost(message, tag = "59")]
     StopDomain(crate::StopDomain),
-    /// Records that every node can read format version 19.
+    /// Records that every node can read format version 19. Only older servers propose it.
     #[prost(message, tag = "60")]
     EnableFormat19(()),
+    /// Records that every node can read format version 20.
+    #[prost(message, tag = "61")]
+    EnableFormat20(()),
+    /// Forgets the former replicas of some partitions, so that their primaries may commit.
+    #[prost(message, tag = "62")]
+    Outdate(crate::Outdate),
+    /// Sets [`Annex::is_stopping`].
+    #[prost(message, tag = "63")]
+    StopCluster(()),
 }
 
 /// See [`AnnexChange::Impairments`].
@@ -234,6 +251,12 @@ impl Annex {
     pub fn rules(&self) -> &crate::RuleSet {
         static NONE: crate::RuleSet = crate::RuleSet { epoch: 0, last_id: 0, rules: Vec::new() };
         self.qos.as_ref().unwrap_or(&NONE)
+    }
+
+    /// The dropped replicas that still have all committed records.
+    pub fn former_replicas(&self) -> &crate::FormerReplicas {
+        static NONE: crate::FormerReplicas = crate::FormerReplicas::NONE;
+        self.former_record.as_ref().unwrap_or(&NONE)
     }
 
     /// The impairments that are in force.

@@ -12,7 +12,7 @@ use crate::policy::Policy;
 use crate::trees::{TreeChange, TreeCommand};
 
 /// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
-pub const COMMAND_VERSION: u32 = 15;
+pub const COMMAND_VERSION: u32 = 16;
 /// The version that every release which supports rolling upgrades can apply.
 const BASE_VERSION: u32 = 3;
 /// The version of [`Command::enable_format_8`].
@@ -37,6 +37,8 @@ pub(crate) const FORMAT_16_VERSION: u32 = 13;
 pub(crate) const DOMAINS_VERSION: u32 = 14;
 /// The version of [`AnnexChange::EnableFormat19`].
 pub(crate) const FORMAT_19_VERSION: u32 = 15;
+/// The version of the commands of format 20.
+pub(crate) const FORMAT_20_VERSION: u32 = 16;
 
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Message)]
@@ -66,7 +68,7 @@ pub struct Command {
     /// A change of the annex. It counts only without a `change`.
     #[prost(
         oneof = "AnnexChange",
-        tags = "40, 41, 42, 43, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60"
+        tags = "40, 41, 42, 43, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63"
     )]
     pub annex: Option<AnnexChange>,
 }
@@ -504,6 +506,9 @@ impl Command {
             AnnexChange::Tree(TreeCommand { change: Some(change) }) if change.needs_format_16() => {
                 FORMAT_16_VERSION
             }
+            AnnexChange::EnableFormat20(())
+            | AnnexChange::Outdate(_)
+            | AnnexChange::StopCluster(()) => FORMAT_20_VERSION,
             AnnexChange::EnableFormat19(()) => FORMAT_19_VERSION,
             AnnexChange::EnableFormat13(()) => FORMAT_13_VERSION,
             AnnexChange::EnableFormat12(())

@@ -8,7 +8,7 @@ use bb_proto::{DeviceId, NodeId};
 use crate::annex::{Annex, AnnexChange, Impairment};
 use crate::command::{Change, Command};
 use crate::event::{Event, EventKind};
-use crate::map::{ClusterMap, NodeState, Quota, Recovery};
+use crate::map::{NodeState, PartitionEntry, Quota, Recovery};
 use crate::policy::SETTINGS;
 use crate::slices::slice_label;
 use crate::state::ClusterState;
@@ -35,6 +35,7 @@ impl Command {
                     }
                 })
             }
+            (None, Some(AnnexChange::StopCluster(()))) => Some("stop all servers".to_owned()),
             (None, Some(AnnexChange::Settings(new))) => {
                 Some(format!("switch rebalancing {}", on_or_off(new.rebalance?)))
             }
@@ -49,12 +50,13 @@ impl Command {
             vec![Event::new(EventKind::Settings, 0, text).because("all servers are upgraded")]
         };
         let mut events = match (&self.change, &self.annex) {
-            (Some(change), _) => self.describe_change(&state.map, change),
+            (Some(change), _) => self.describe_change(state, change),
             (_, Some(AnnexChange::Enable(()))) => enabled(9),
             (_, Some(AnnexChange::EnableFormat11(()))) => enabled(11),
             (_, Some(AnnexChange::EnableFormat12(()))) => enabled(12),
             (_, Some(AnnexChange::EnableFormat13(()))) => enabled(13),
             (_, Some(AnnexChange::EnableFormat19(()))) => enabled(19),
+            (_, Some(AnnexChange::EnableFormat20(()))) => enabled(20),
             (_, Some(AnnexChange::Rules(command))) => {
                 Vec::from_iter(command.event(state.annex.rules()))
             }
@@ -85,7 +87,8 @@ impl Command {
         Vec::from_iter(self.admin_action().map(|action| Event::new(kind, node, action)))
     }
 
-    fn describe_change(&self, map: &ClusterMap, change: &Change) -> Vec<Event> {
+    fn describe_change(&self, state: &ClusterState, change: &Change) -> Vec<Event> {
+        let map = &state.map;
         let owner = |device| map.device(DeviceId(device)).map_or(0, |entry| entry.node);
         let one = |kind, node, text: String| vec![Event::new(kind, node, text)];
         match change {
@@ -104,15 +107,17 @@ impl Command {
                     _ => "started",
                 };
                 let text = format!("{verb} as incarnation {}", started.incarnation);
-                one(EventKind::Up, started.node, text)
+                let mut events = one(EventKind::Up, started.node, text);
+                events.extend(taken_over(state, started.node));
+                events
             }
             // Only a server that stops proposes `Down` without a term.
-            Change::Down(name) if self.term == 0 => down(map, name.node, "clean shutdown"),
-            Change::Down(name) => down(map, name.node, "unresponsive"),
-            Change::Suspend(name) => down(map, name.node, "the node is being ejected"),
-            Change::Damaged(name) => down(map, name.node, "corrupt commit log"),
-            Change::Leave(leave) => removed(map, leave.node, "left the cluster"),
-            Change::Eject(ejection) => removed(map, ejection.node, "ejected"),
+            Change::Down(name) if self.term == 0 => down(state, name.node, "clean shutdown"),
+            Change::Down(name) => down(state, name.node, "unresponsive"),
+            Change::Suspend(name) => down(state, name.node, "the node is being ejected"),
+            Change::Damaged(name) => down(state, name.node, "corrupt commit log"),
+            Change::Leave(leave) => removed(state, leave.node, "left the cluster"),
+            Change::Eject(ejection) => removed(state, ejection.node, "ejected"),
             Change::DeviceFailed(name) => {
                 one(EventKind::Device, owner(name.device), format!("device {} failed", name.device))
             }
@@ -135,10 +140,16 @@ impl Command {
 }
 
 /// A failover is one event, however many partitions it moves.
-fn down(map: &ClusterMap, node: u32, cause: &str) -> Vec<Event> {
+fn down(state: &ClusterState, node: u32, cause: &str) -> Vec<Event> {
+    let map = &state.map;
     let mut events = vec![Event::new(EventKind::Down, node, "marked down").because(cause)];
-    let served = || map.partitions.iter().filter(|entry| entry.primary == node);
-    let (all, stuck) = (served().count(), served().filter(|e| e.backups.is_empty()).count());
+    let served = || map.numbered().filter(|(_, entry)| entry.primary == node);
+    let has_successor = |(id, entry): &(u32, &PartitionEntry)| {
+        let mut former = state.annex.former_replicas().nodes(*id);
+        !entry.backups.is_empty() || former.any(|other| map.is_active(other))
+    };
+    let all = served().count();
+    let stuck = all - served().filter(has_successor).count();
     if all > 0 && map.is_active(node) {
         let text = match stuck {
             0 => format!("{} failed over", partitions(all)),
@@ -150,9 +161,19 @@ fn down(map: &ClusterMap, node: u32, cause: &str) -> Vec<Event> {
     events
 }
 
-fn removed(map: &ClusterMap, node: u32, text: &str) -> Vec<Event> {
+/// The event of a starting node that is a former replica of partitions that are down.
+fn taken_over(state: &ClusterState, node: u32) -> Option<Event> {
+    let map = &state.map;
+    let down = map.numbered().filter(|(_, entry)| !map.is_active(entry.primary));
+    let former = state.annex.former_replicas();
+    let count = down.filter(|(id, _)| former.nodes(*id).any(|other| other == node)).count();
+    let event = Event::new(EventKind::Failover, node, format!("took over {}", partitions(count)));
+    (count > 0).then(|| event.because("it has all records of their last replica, which is down"))
+}
+
+fn removed(state: &ClusterState, node: u32, text: &str) -> Vec<Event> {
     let mut events = vec![Event::new(EventKind::Eject, node, text)];
-    let held = map.partitions.iter().filter(|entry| entry.includes(node)).count();
+    let held = state.annex.former_replicas().lost_without(&state.map, node);
     if held > 0 {
         let lost = Event::new(EventKind::Lost, node, format!("abandoned {}", partitions(held)));
         events.push(lost.because(format!("node {node} had the last replica")));

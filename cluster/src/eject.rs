@@ -102,7 +102,7 @@ pub fn devices_in_use(map: &ClusterMap, node: &NodeEntry) -> Vec<u32> {
 }
 
 /// The number of partitions whose only replica is on `node`.
-pub fn last_replicas(map: &ClusterMap, node: &NodeEntry) -> u32 {
+fn last_replicas(map: &ClusterMap, node: &NodeEntry) -> u32 {
     let sole = map.partitions.iter().filter(|p| p.primary == node.id && p.backups.is_empty());
     u32::try_from(sole.count()).unwrap_or(u32::MAX)
 }
@@ -234,7 +234,10 @@ pub fn overdue_nodes(
 ) -> Vec<NodeId> {
     let Ok(seconds) = u64::try_from(state.map.policy().eject_after_s()) else { return Vec::new() };
     let grace = Duration::from_secs(seconds);
-    if leading_for < grace.min(ELECTION_DELAY) || since_outage.is_some_and(|time| time < grace) {
+    if state.annex.is_stopping
+        || leading_for < grace.min(ELECTION_DELAY)
+        || since_outage.is_some_and(|time| time < grace)
+    {
         return Vec::new();
     }
     let is_overdue = |node: &&NodeEntry| {

@@ -52,7 +52,10 @@ pub(crate) fn recreate_empty(
     })
 }
 
-fn highest_weight(partition: PartitionId, nodes: impl Iterator<Item = u32>) -> Option<u32> {
+pub(crate) fn highest_weight(
+    partition: PartitionId,
+    nodes: impl Iterator<Item = u32>,
+) -> Option<u32> {
     nodes.max_by_key(|node| (weight(HashPurpose::Partition, partition.0, *node), *node))
 }
 

@@ -15,6 +15,7 @@ mod execute;
 mod failover;
 mod failure_detector;
 mod fencing;
+mod former_replicas;
 mod geometry;
 mod heartbeat_graph;
 mod history;
@@ -57,8 +58,7 @@ pub use domains::{
     DomainId, DomainRecord, Domains, Maintenance, SetDomain, StopDomain, parse_domain,
 };
 pub use eject::{
-    EjectMode, EjectRefusal, EjectSurvey, devices_in_use, last_replicas, membership_digest,
-    overdue_nodes,
+    EjectMode, EjectRefusal, EjectSurvey, devices_in_use, membership_digest, overdue_nodes,
 };
 pub use event::{EVENT_LOG_BYTES_MAX, Event, EventKind, EventLog, EventQuery};
 pub use failover::fail_over;
@@ -66,6 +66,7 @@ pub use failure_detector::{
     DownDecision, LeaseHistory, LivenessView, Suspicion, decide_down, leases_expire_at,
 };
 pub use fencing::{Blockers, Fence, FenceRun, FencingRecord};
+pub use former_replicas::{FormerReplicas, Outdate, Tenure};
 pub use geometry::{FailureDomain, Layout, candidates, layout, layout_over};
 pub use heartbeat_graph::{MONITORS_PER_NODE, monitored_by, monitors_of};
 pub use history::{MapHistory, MapUpdate};

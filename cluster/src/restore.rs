@@ -15,6 +15,7 @@ use crate::annex::Annex;
 use crate::check;
 use crate::command::CommandResult;
 use crate::event::{Event, EventKind, EventLog};
+use crate::execute::Consequences;
 use crate::failover::fail_over;
 use crate::map::{ClusterMap, MapError, NodeEntry, NodeState, PartitionEntry};
 use crate::state::ClusterState;
@@ -167,6 +168,9 @@ pub fn restored_state(
     }
     // The impairments were admitted while the lost nodes still counted as healthy.
     state.annex.impairments.clear();
+    // The lost voters may have let primaries commit without their former replicas.
+    state.annex.former_record.iter_mut().for_each(prost::Message::clear);
+    state.annex.is_stopping = false;
     (state.annex.epoch, state.events.last) = (start, start);
     let restore = Event::new(EventKind::Restore, 0, "restored the Raft majority");
     let mut events = vec![restore.because("requested by an administrator")];
@@ -177,7 +181,7 @@ pub fn restored_state(
         }
     }
     events.iter_mut().for_each(|event| event.time_ms = now_ms);
-    state.record_change(&events, &CommandResult::default());
+    state.record_change(&events, &CommandResult::default(), &Consequences::default());
     Ok(state)
 }
 

@@ -11,7 +11,9 @@ use crate::limits::MASS_FAILURE_TICKS;
 use crate::map::{ClusterMap, MapError};
 
 /// Version of the encoded state. A newer one is refused.
-const FORMAT_VERSION: u32 = 10;
+const FORMAT_VERSION: u32 = 11;
+/// The version until format 20 is enabled.
+const VERSION_WITHOUT_FORMER_REPLICAS: u32 = 10;
 /// The version until format 19 is enabled.
 const VERSION_WITHOUT_CLAIMS: u32 = 9;
 /// The version until the first failure domain.
@@ -85,7 +87,8 @@ impl ClusterState {
         let has_annex = self.map.has_annex();
         StateWire {
             version: match has_annex {
-                true if self.annex.has_format_19 => FORMAT_VERSION,
+                true if self.annex.former_record.is_some() => FORMAT_VERSION,
+                true if self.annex.has_format_19 => VERSION_WITHOUT_FORMER_REPLICAS,
                 true if self.annex.domain_record.is_some() => VERSION_WITHOUT_CLAIMS,
                 true if self.annex.has_format_16 => VERSION_WITHOUT_DOMAINS,
                 true if self.annex.sync_age_seconds.is_some() => VERSION_WITHOUT_RELOCATION,
@@ -120,12 +123,16 @@ impl ClusterState {
             check::check(map)?;
         }
         let map = wire.map.unwrap_or_default();
+        let annex = wire.annex.unwrap_or_default();
+        if !annex.former_replicas().fit(&map) {
+            return Err(MapError::Inconsistent("a former replica is out of order or out of range"));
+        }
         Ok(Self {
             map,
             tick: Tick(wire.tick),
             former_lease_ms: wire.former_lease_ms,
             former_tick: Tick(wire.former_tick),
-            annex: wire.annex.unwrap_or_default(),
+            annex,
             events: wire.events.unwrap_or_default(),
         })
     }

@@ -6,13 +6,34 @@ use prost::Message;
 use super::{Effect, Outcome};
 use crate::annex::{Annex, AnnexChange, Impairments, Outage};
 use crate::command::{
-    ANNEX_VERSION, CommandResult, DOMAINS_VERSION, FORMAT_11_VERSION, FORMAT_12_VERSION,
-    FORMAT_13_VERSION, FORMAT_16_VERSION, FORMAT_19_VERSION, SYNC_AGE_VERSION, TREES_VERSION,
-    WRITE_BACK_VERSION,
+    ANNEX_VERSION, Change, CommandResult, DOMAINS_VERSION, FORMAT_11_VERSION, FORMAT_12_VERSION,
+    FORMAT_13_VERSION, FORMAT_16_VERSION, FORMAT_19_VERSION, FORMAT_20_VERSION, SYNC_AGE_VERSION,
+    TREES_VERSION, WRITE_BACK_VERSION,
 };
 use crate::event::{Event, EventKind};
+use crate::former_replicas::{FormerReplica, FormerReplicas};
 use crate::map::{ClusterMap, NodeState};
 use crate::state::ClusterState;
+
+/// What a command means for the annex, if it takes effect.
+#[derive(Default)]
+pub(crate) struct Consequences {
+    dropped: Vec<FormerReplica>,
+    starts_a_server: bool,
+}
+
+impl Consequences {
+    /// Examines `change` before it is applied to `map`.
+    pub(super) fn of(change: Option<&Change>, map: &ClusterMap) -> Self {
+        let dropped = match change {
+            Some(Change::Down(name) | Change::Suspend(name)) => {
+                FormerReplicas::dropped_with(map, name.node)
+            }
+            _ => Vec::new(),
+        };
+        Self { dropped, starts_a_server: matches!(change, Some(Change::Started(_))) }
+    }
+}
 
 fn set_sync_age(annex: &mut Annex, seconds: i64) {
     annex.sync_age_seconds = Some(seconds);
@@ -26,13 +47,18 @@ fn enable_format_19(annex: &mut Annex) {
     annex.has_format_19 = true;
 }
 
+fn enable_format_20(annex: &mut Annex) {
+    enable_format_19(annex);
+    annex.former_record.get_or_insert_default();
+}
+
 impl ClusterState {
     /// Gives a new cluster its `sync-age` and the newest format. It has no older server to wait for.
     #[must_use]
     pub fn with_sync_age(mut self, seconds: i64) -> Self {
-        self.map.command_version = FORMAT_19_VERSION;
+        self.map.command_version = FORMAT_20_VERSION;
         self.annex.epoch = self.map.epoch;
-        enable_format_19(&mut self.annex);
+        enable_format_20(&mut self.annex);
         set_sync_age(&mut self.annex, seconds);
         self
     }
@@ -56,6 +82,14 @@ impl ClusterState {
             AnnexChange::EnableFormat12(()) => next.has_format_12 = true,
             AnnexChange::EnableFormat13(()) => next.has_format_13 = true,
             AnnexChange::EnableFormat19(()) => enable_format_19(&mut next),
+            AnnexChange::EnableFormat20(()) => enable_format_20(&mut next),
+            AnnexChange::Outdate(command) => {
+                next.former_record.iter_mut().for_each(|record| record.outdate(&self.map, command));
+            }
+            AnnexChange::StopCluster(()) => {
+                enable_format_20(&mut next);
+                next.is_stopping = true;
+            }
             AnnexChange::Rules(command) => {
                 next.qos.get_or_insert_default().apply(command, self.map.epoch + 1)?;
                 next.has_format_12 = true;
@@ -91,7 +125,9 @@ impl ClusterState {
             return Ok(Effect::Unchanged);
         }
         // The proposer has asked all nodes.
-        if next.has_format_19 {
+        if next.former_record.is_some() {
+            self.map.command_version = self.map.command_version.max(FORMAT_20_VERSION);
+        } else if next.has_format_19 {
             self.map.command_version = self.map.command_version.max(FORMAT_19_VERSION);
         } else if next.domain_record.is_some() {
             self.map.command_version = self.map.command_version.max(DOMAINS_VERSION);
@@ -113,7 +149,12 @@ impl ClusterState {
     }
 
     /// Completes a change of the map: records its events, and updates the annex.
-    pub(crate) fn record_change(&mut self, events: &[Event], executed: &CommandResult) {
+    pub(crate) fn record_change(
+        &mut self,
+        events: &[Event],
+        executed: &CommandResult,
+        consequences: &Consequences,
+    ) {
         // A voter of an older release may apply the same command, and keeps no such state.
         if !self.map.has_annex() {
             return;
@@ -126,6 +167,10 @@ impl ClusterState {
                 next.outages.push(Outage { node, since_ms, cause });
             }
             self.events.append(Event { node, ..event.clone() });
+        }
+        next.is_stopping &= !consequences.starts_a_server;
+        if let Some(record) = &mut next.former_record {
+            record.follow(&mut self.map, &consequences.dropped);
         }
         let map = &self.map;
         let is_down = |id| map.node(NodeId(id)).is_some_and(|node| node.state() == NodeState::Down);

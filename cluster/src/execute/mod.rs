@@ -14,6 +14,7 @@ mod voters;
 
 use bb_proto::Tick;
 
+pub(crate) use self::annex::Consequences;
 use crate::check;
 use crate::command::{COMMAND_VERSION, Change, Command, CommandResult, FORMAT_8_VERSION};
 use crate::map::ClusterMap;
@@ -41,6 +42,7 @@ impl ClusterState {
         assert!(command.version <= COMMAND_VERSION, "cannot apply a command of a newer version");
         let mut executed = CommandResult::default();
         let lease_before = self.longest_lease_ms();
+        let consequences = Consequences::of(command.change.as_ref(), &self.map);
         let outcome = match &command.change {
             None if command.format_8.is_none() && command.annex.is_none() => {
                 Err("command contains no change".into())
@@ -52,6 +54,9 @@ impl ClusterState {
             }
             Some(Change::Down(_) | Change::Suspend(_)) if command.term == 0 => {
                 Err("Down must carry the leader's term".into())
+            }
+            Some(Change::Down(_) | Change::Suspend(_)) if self.annex.is_stopping => {
+                Err("the cluster is stopping".into())
             }
             Some(Change::Create(map)) => self.create(map),
             _ if self.map.epoch == 0 => Err("the cluster has not been created".into()),
@@ -79,7 +84,7 @@ impl ClusterState {
                     self.former_lease_ms = lease_before;
                     self.former_tick = self.tick;
                 }
-                self.record_change(&command.events, &executed);
+                self.record_change(&command.events, &executed, &consequences);
             }
             Ok(Effect::Unchanged) => {}
             Err(why) => executed.rejection = why,
@@ -91,6 +96,7 @@ impl ClusterState {
         let tick = self.tick;
         let map = &mut self.map;
         let domains = self.annex.domains();
+        let former = self.annex.former_replicas();
         match change {
             Change::Create(_) => Err("the cluster already exists".into()),
             Change::Tick(tick) => self.advance(Tick(tick.tick)),
@@ -106,9 +112,9 @@ impl ClusterState {
                 nodes::down(map, tick, *name, is_allowed)
             }
             Change::Suspend(name) => nodes::down(map, tick, *name, true),
-            Change::Eject(ejection) => nodes::eject(map, *ejection, executed),
+            Change::Eject(ejection) => nodes::eject(map, former, *ejection, executed),
             Change::Damaged(name) => nodes::damaged(map, tick, *name),
-            Change::Leave(leave) => nodes::leave(map, *leave, executed),
+            Change::Leave(leave) => nodes::leave(map, former, *leave, executed),
             Change::DeviceFailed(name) => nodes::device_failed(map, *name),
             Change::AddDevice(add) => devices::add(map, add, executed),
             Change::RetireDevice(name) => devices::retire(map, *name),

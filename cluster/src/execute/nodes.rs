@@ -11,6 +11,7 @@ use crate::command::{
 use crate::domains::DomainRecord;
 use crate::eject::membership_digest;
 use crate::failover::{fail_over, recreate_empty};
+use crate::former_replicas::FormerReplicas;
 use crate::limits::{MASS_FAILURE_TICKS, NAME_BYTES_MAX, NODES_MAX};
 use crate::map::{ClusterMap, DeviceEntry, DeviceState, NodeEntry, NodeState};
 
@@ -264,6 +265,7 @@ pub(super) fn damaged(map: &mut ClusterMap, tick: Tick, name: NodeIncarnation) -
 /// Removes a node that the leader has judged dispensable. The planner then replaces its vote.
 pub(super) fn eject(
     map: &mut ClusterMap,
+    former: &FormerReplicas,
     ejection: Ejection,
     executed: &mut CommandResult,
 ) -> Outcome {
@@ -282,12 +284,18 @@ pub(super) fn eject(
         return Err(format!("the voters would lose quorum without node {id}"));
     }
     let incarnation = entry.incarnation;
-    leave(map, Leave { node: id, incarnation, abandon_partitions }, executed)
+    leave(map, former, Leave { node: id, incarnation, abandon_partitions }, executed)
 }
 
 /// Removes a node and its devices permanently. The last replica of a partition is dropped only on
-/// the operator's request. The partition is then recreated empty on another node.
-pub(super) fn leave(map: &mut ClusterMap, leave: Leave, executed: &mut CommandResult) -> Outcome {
+/// the operator's request. The partition then waits for a former replica, or is recreated empty on
+/// another node if it has none.
+pub(super) fn leave(
+    map: &mut ClusterMap,
+    former: &FormerReplicas,
+    leave: Leave,
+    executed: &mut CommandResult,
+) -> Outcome {
     let entry = node(map, leave.node)?;
     if entry.has_left() {
         return Ok(Effect::Unchanged);
@@ -316,10 +324,12 @@ pub(super) fn leave(map: &mut ClusterMap, leave: Leave, executed: &mut CommandRe
     if !held.is_empty() && others.is_empty() {
         return Err("no active node is left to recreate the partitions on".into());
     }
+    executed.last_replicas.retain(|id| !former.exist_for(*id));
     for id in held {
-        let entry = &mut map.partitions[id as usize];
-        if let Some(next) = recreate_empty(PartitionId(id), entry, others.iter().copied()) {
-            *entry = next;
+        let entry = &map.partitions[id as usize];
+        let recreate = || recreate_empty(PartitionId(id), entry, others.iter().copied());
+        if let Some(next) = former.take_over(map, id).or_else(recreate) {
+            map.partitions[id as usize] = next;
         }
     }
     for device in map.devices.iter_mut().filter(|d| d.node == leave.node) {

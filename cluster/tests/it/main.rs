@@ -7,6 +7,7 @@ mod domains;
 mod eject;
 mod events;
 mod failure_detector;
+mod former_replicas;
 mod impairment;
 mod placement;
 mod planner;

@@ -126,6 +126,10 @@ pub enum Mutant {
     ServeWithoutLease,
     /// The leader marks a node down before the node's lease has expired.
     SkipLeaseWait,
+    /// Invariant 29: a primary commits while the cluster takes its former replicas for complete.
+    CommitBesideFormerReplicas,
+    /// Invariant 29: a node that returns deletes its former replicas.
+    DeleteFormerReplicas,
     /// The leader ignores reports of broken links.
     IgnoreBrokenLinks,
     /// An excluded node rejoins while its link is still broken.

@@ -31,7 +31,8 @@ impl Membership {
                     AnnexChange::Tree(_)
                     | AnnexChange::JobRetention(_)
                     | AnnexChange::SyncAge(_)
-                    | AnnexChange::StopDomain(_),
+                    | AnnexChange::StopDomain(_)
+                    | AnnexChange::StopCluster(()),
                 ),
             ) => {
                 self.check_annex_command(&command).await?;

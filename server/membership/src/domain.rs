@@ -50,9 +50,16 @@ impl Membership {
         let annex = self.shared.annex();
         let order = annex.domains().maintenance.get(&self.shared.node.0);
         order.is_some_and(|order| order.incarnation == self.shared.incarnation.0)
+            || self.is_cluster_stopping()
     }
 
-    /// Waits until an administrator stops this node's domain. The caller then shuts down cleanly.
+    /// Whether all servers must stop. The start of this process has ended any earlier order.
+    pub(super) fn is_cluster_stopping(&self) -> bool {
+        self.has_joined() && self.shared.annex().is_stopping
+    }
+
+    /// Waits until an administrator stops this node's domain or the whole cluster. The caller then
+    /// shuts down cleanly.
     pub async fn wait_for_maintenance(&self) {
         loop {
             let changed = self.changed.notified();

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bb_cluster::{
     Change, ClusterMap, Command, EjectMode, EjectRefusal, EjectSurvey, Ejection, NodeEntry,
-    RebuildSpace, devices_in_use, last_replicas, membership_digest, overdue_nodes,
+    RebuildSpace, devices_in_use, membership_digest, overdue_nodes,
 };
 use bb_proto::eject::{DeferredEjection, Eject, EjectReply};
 use bb_proto::meta::{NodeStatus, decode, encode};
@@ -65,6 +65,8 @@ struct Judgement {
     map: ClusterMap,
     node: NodeEntry,
     survey: EjectSurvey,
+    /// The partitions that the ejection would abandon.
+    lost_partitions: u32,
     verdict: Result<(), EjectRefusal>,
 }
 
@@ -76,7 +78,7 @@ impl Judgement {
             epoch: self.map.epoch,
             risk: RiskReply { partitions: Vec::new(), ..self.survey.risk },
             unknown_partitions: self.survey.unknown_partitions(&self.map, &self.node),
-            last_replicas: last_replicas(&self.map, &self.node),
+            last_replicas: self.lost_partitions,
         }
     }
 }
@@ -284,6 +286,8 @@ impl Membership {
                 let text = format!("the cluster has no node {}", request.node);
                 return Err(Failure::new(Code::Invalid, text));
             };
+            let lost = voter.replicated.state().annex.former_replicas().lost_without(&map, node.id);
+            let lost_partitions = u32::try_from(lost).unwrap_or(u32::MAX);
             let verdict = match mode {
                 EjectMode::Automatic => {
                     voter.replicated.state().annex.domains().check_ejection(&map, &node)
@@ -291,14 +295,20 @@ impl Membership {
                 EjectMode::Requested | EjectMode::Forced => Ok(()),
             };
             if node.has_left() || verdict.is_err() {
-                return Ok(Judgement { map, node, survey: EjectSurvey::default(), verdict });
+                return Ok(Judgement {
+                    map,
+                    node,
+                    survey: EjectSurvey::default(),
+                    lost_partitions,
+                    verdict,
+                });
             }
             let survey = self.survey_risk(voter, &map, &node, mode).await;
             self.check_term(voter, term)?;
             let verdict = survey.judge(&map, &node, mode);
             let ignores_risk = mode == EjectMode::Forced && !request.preview && verdict.is_ok();
             if ignores_risk || survey.is_settled(&map, &node) || self.rt.now() >= deadline {
-                return Ok(Judgement { map, node, survey, verdict });
+                return Ok(Judgement { map, node, survey, lost_partitions, verdict });
             }
             self.rt.sleep(2 * RETRY_DELAY).await;
         }

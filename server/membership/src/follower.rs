@@ -292,6 +292,7 @@ mod tests {
                 changed: Notify::new(),
                 leader: Cell::default(),
                 backfilled: RefCell::default(),
+                outdating: RefCell::default(),
                 leading: RefCell::default(),
                 limits: bb_cluster::PlanLimits::default(),
                 reporting: RefCell::default(),

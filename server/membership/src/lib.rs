@@ -17,6 +17,7 @@
 //! | `fence`, `blockers` | fencing the processes that are down; publishing those that block work |
 //! | `starting` | following the starts of nodes that are down |
 //! | `handover` | moving the primary role to a backup |
+//! | `outdate` | letting a primary commit without its former replicas |
 //! | `shutdown` | handing over all roles before a clean exit |
 //! | `heartbeat` | monitoring peers |
 //! | `link_monitor` | probing the links on which requests get no reply |
@@ -52,6 +53,7 @@ mod link_monitor;
 mod local;
 mod moved_peers;
 mod new_commands;
+mod outdate;
 mod phases;
 mod propose;
 mod raft;
@@ -120,6 +122,8 @@ pub struct Membership {
     leader: Cell<Option<NodeId>>,
     /// Completed backfills to report to the leader.
     backfilled: RefCell<BTreeSet<FilledReplica>>,
+    /// The tenures of this node that wait for the permission to commit.
+    outdating: RefCell<BTreeSet<bb_cluster::Tenure>>,
     leading: RefCell<LeaderState>,
     limits: PlanLimits,
     /// Nodes whose corrupt logs are being reported.
@@ -177,6 +181,7 @@ impl Membership {
             changed: Notify::new(),
             leader: Cell::new(None),
             backfilled: RefCell::default(),
+            outdating: RefCell::default(),
             leading: RefCell::default(),
             limits: init.limits,
             reporting: RefCell::default(),

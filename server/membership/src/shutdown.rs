@@ -2,18 +2,21 @@
 //! Raft leadership, and then marks itself down in the map. Without the last step, writers would
 //! wait for the missing backup until the leader detects the failure.
 //!
+//! If the whole cluster stops, the roles stay where they are. Only the order must reach all servers.
+//!
 //! Every step has a timeout. The cluster handles whatever is left as it would after a crash.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::{
-    Change, Command, NewReplicas, NodeIncarnation, PartitionEntry, Reconfigure, fail_over,
+    Change, Command, NewReplicas, NodeEntry, NodeIncarnation, PartitionEntry, Reconfigure,
+    fail_over,
 };
 use bb_mutants::Mutant;
-use bb_proto::PartitionId;
+use bb_proto::{Kind, PartitionId};
 use bb_runtime::boxed;
-use futures_util::future::{FutureExt, LocalBoxFuture};
+use futures_util::future::{FutureExt, LocalBoxFuture, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::{Membership, RETRY_DELAY};
@@ -22,6 +25,8 @@ use super::{Membership, RETRY_DELAY};
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the leadership transfer, and again for `Down`: one election timeout each.
 const MAP_UPDATE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for passing the order to stop on to the other servers.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Keeps a command far below the maximum size of a log entry.
 const CHANGES_PER_COMMAND: usize = 1024;
 
@@ -36,6 +41,10 @@ impl Membership {
             {
                 return;
             }
+            if self.is_cluster_stopping() {
+                let _ = self.rt.timeout(ORDER_TIMEOUT, self.pass_on_stop_order()).await;
+                return;
+            }
             let began = self.rt.now();
             let given = self.rt.timeout(HANDOVER_TIMEOUT, self.hand_over_all()).await;
             let lead = self.rt.timeout(MAP_UPDATE_TIMEOUT, self.transfer_leadership()).await;
@@ -48,6 +57,27 @@ impl Membership {
                 "handed over partitions and Raft leadership before shutdown"
             );
         })
+    }
+
+    /// On a voter, waits until every other server has this map or has stopped. They could not learn
+    /// of the order once the voters are gone.
+    async fn pass_on_stop_order(&self) {
+        if self.current_voter().is_none() {
+            return;
+        }
+        let map = self.shared.map();
+        let inform = async |peer: &NodeEntry| {
+            // A heartbeat makes the peer fetch the map from this node.
+            let heartbeat = self.heartbeat(peer.id, peer.incarnation);
+            while self.call_node(peer.node_id(), Kind::Heartbeat, &heartbeat).await.is_ok()
+                && self.ask_status(peer).await.is_some_and(|status| status.epoch < map.epoch)
+            {
+                self.rt.sleep(RETRY_DELAY).await;
+            }
+        };
+        let peers =
+            map.nodes.iter().filter(|node| node.is_active() && node.id != self.shared.node.0);
+        join_all(peers.map(inform)).await;
     }
 
     /// Whether another node is active.

@@ -145,6 +145,8 @@ pub struct PartitionHost {
     pub(super) rebuild: Rebuild,
     /// Partitions being recreated here, whose first snapshot is not yet durable.
     pub(super) recreating: RefCell<BTreeSet<PartitionId>>,
+    /// The partitions whose backfill snapshot is not durable yet.
+    pub(super) installing: RefCell<BTreeSet<PartitionId>>,
     /// Participants that confirmed holding fragments of a group, and so will report their release
     /// themselves. Losing this set in a restart only costs another query.
     pub(super) holders: RefCell<BTreeSet<(PgId, PartitionId)>>,
@@ -186,6 +188,7 @@ impl PartitionHost {
             parked_at: Cell::new(0),
             rebuild: Rebuild::default(),
             recreating: RefCell::default(),
+            installing: RefCell::default(),
             holders: RefCell::default(),
             truncate_fetches: SingleFlight::default(),
             commits: Default::default(),

@@ -206,6 +206,16 @@ pub enum ClusterCommand {
     /// Exit status: 0 if no dirty data is left; 1 if a file could not be synced, dirty data
     /// remains, or --timeout passed without progress.
     Flush,
+    /// Stop all servers, without failovers or ejections.
+    ///
+    /// Every partition keeps its replicas, so the stopped cluster survives the loss of as many
+    /// servers as the running one. Unsynced data stays in the buffer, unless you run `flush` first.
+    /// The servers exit with status 0, and can be started again in any order. With munge, the
+    /// command needs root or the administrators' group.
+    ///
+    /// Exit status: 0 if no server replies any more, 1 if the command is refused or a server still
+    /// runs after 30 s.
+    Stop(super::stop::StopArgs),
     /// Show or change the directories with auto-prestage.
     ///
     /// When a program reads a file below such a directory from the backing file system, the region

@@ -5,7 +5,8 @@ use std::process::ExitCode;
 use super::arguments::{AdminCommand, Bbadm, ClusterCommand};
 use super::{
     auto_prestage, availability, data, device, domain, drain, eject, events, flush, join, lost,
-    observe, qos, quota, rebalance, restore_quorum, scrub, settings, status, top, trees, unmap,
+    observe, qos, quota, rebalance, restore_quorum, scrub, settings, status, stop, top, trees,
+    unmap,
 };
 use crate::documents;
 
@@ -43,6 +44,11 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
         AdminCommand::Cluster { command: ClusterCommand::Domain { command } } => {
             observe(connection, async |rt, observer, connection| {
                 domain::run(rt, observer, connection, command).await
+            })
+        }
+        AdminCommand::Cluster { command: ClusterCommand::Stop(what) } => {
+            observe(connection, async |rt, observer, connection| {
+                stop::run(rt, observer, connection, what).await
             })
         }
         AdminCommand::Cluster { command: ClusterCommand::Drain(what) } => {

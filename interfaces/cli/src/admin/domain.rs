@@ -76,7 +76,8 @@ pub async fn run(
         if is_checked && nodes.iter().any(|node| view.map.is_active(*node)) {
             check_dispensable(observer, &view, name, &nodes).await?;
         }
-        propose(observer, &view, StopDomain { domain: name.clone(), seconds }).await?;
+        let order = StopDomain { domain: name.clone(), seconds };
+        propose(observer, &view, &Command::annex(AnnexChange::StopDomain(order))).await?;
         if seconds > 0 {
             wait_until_stopped(rt, observer, &nodes).await?;
         }
@@ -150,17 +151,17 @@ async fn check_dispensable(
     Err(CommandError::new(libc::EBUSY, format!("{}; {advice}", obstacles.join("; "))))
 }
 
-async fn propose(
+/// Proposes an order to stop.
+pub(super) async fn propose(
     observer: &Observer,
     view: &ClusterView,
-    order: StopDomain,
+    command: &Command,
 ) -> Result<(), CommandError> {
     if health::health(view).leader.is_none() {
         let text = "the cluster has no Raft leader; start the voters that are down";
         return Err(CommandError::new(libc::EBUSY, text));
     }
-    let command = Command::annex(AnnexChange::StopDomain(order));
-    let result = observer.propose_command(&view.map, &command, STEP_TIMEOUT).await;
+    let result = observer.propose_command(&view.map, command, STEP_TIMEOUT).await;
     let rejection = result.map_err(|error| explain_refusal(&error))?.rejection;
     if rejection.is_empty() { Ok(()) } else { Err(CommandError::new(libc::EINVAL, rejection)) }
 }

@@ -31,6 +31,7 @@ mod scrub_output;
 mod setting_value;
 pub mod settings;
 mod status;
+pub mod stop;
 mod table;
 pub mod top;
 pub mod trees;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use bb_cluster::{ClusterMap, PartitionEntry};
+use bb_cluster::{ClusterMap, FormerReplicas, PartitionEntry};
 use bb_commitlog::Pace;
 use bb_mutants::Mutant;
 use bb_proto::meta::ReplicaCounts;
@@ -14,17 +14,52 @@ use super::role::{Phase, ReplicaRole};
 use crate::host::PartitionHost;
 use crate::replay::Replica;
 
+/// What the annex and the lease add to a partition's entry in the map.
+#[derive(Clone, Copy)]
+struct Standing {
+    /// See [`PartitionHost::follow_map`].
+    authoritative: bool,
+    /// The partition may have former replicas.
+    has_former: bool,
+    /// This node may be one of them.
+    is_former: bool,
+}
+
+impl Standing {
+    /// `former` is `None` if the former replicas under `map` are unknown.
+    fn of(
+        map: &ClusterMap,
+        id: PartitionId,
+        me: NodeId,
+        former: Option<&FormerReplicas>,
+        authoritative: bool,
+    ) -> Self {
+        let lacks_replicas = map.partitions[id.0 as usize].replica_count() <= map.backups as usize;
+        let has_former = lacks_replicas && former.is_none_or(|former| former.exist_for(id.0));
+        let is_listed = former.is_none_or(|former| former.nodes(id.0).any(|node| node == me.0));
+        Self {
+            authoritative,
+            has_former: has_former && !Mutant::CommitBesideFormerReplicas.is_active(),
+            is_former: has_former && is_listed && !Mutant::DeleteFormerReplicas.is_active(),
+        }
+    }
+}
+
 impl PartitionHost {
     /// Updates all replicas to match the current map. `authoritative` means that this process is
     /// active in the map, and the map is at least as new as its first lease. Only then are unlisted
-    /// replicas removed.
+    /// replicas removed, unless they are former replicas.
     pub fn follow_map(self: &Rc<Self>, authoritative: bool) {
         let map = self.env.shared.map();
+        let annex = self.env.shared.annex();
+        // The annex is installed first. If its map has not followed, it tells nothing about this one.
+        let former = (annex.epoch <= map.epoch).then(|| annex.former_replicas());
         let restarted = self.restarted(&map);
         let entries = (0..).map(PartitionId).zip(&map.partitions);
         for (id, entry) in entries.filter(|(id, _)| self.env.shared.shard.has(*id)) {
             self.reset_backfills(id, entry, &restarted);
-            self.follow_entry(id, entry, authoritative);
+            let standing = Standing::of(&map, id, self.env.shared.node, former, authoritative);
+            self.follow_entry(id, entry, standing);
             for node in entry.backups.iter().copied().map(NodeId) {
                 if restarted.contains(&node)
                     && let Some(partition) = self.replica(id).filter(|p| p.tenure().is_some())
@@ -61,8 +96,13 @@ impl PartitionHost {
         });
     }
 
-    fn follow_entry(self: &Rc<Self>, id: PartitionId, entry: &PartitionEntry, authoritative: bool) {
+    fn follow_entry(self: &Rc<Self>, id: PartitionId, entry: &PartitionEntry, standing: Standing) {
+        let Standing { authoritative, has_former, is_former } = standing;
         let me = self.env.shared.node.0;
+        // A former replica may be in the middle of its backfill. The installation ends with this call.
+        if entry.primary == me && self.installing.borrow().contains(&id) {
+            return;
+        }
         let config = ConfigNumber(entry.config);
         if entry.primary == me && self.must_recreate(id, entry) {
             self.recreate(id, entry.born);
@@ -93,16 +133,25 @@ impl PartitionHost {
         }
         let newer = config > partition.config();
         partition.config.set(config);
+        let is_held = entry.primary == me && has_former;
+        if is_held {
+            partition.hold_commits();
+        }
         if entry.primary == me {
             self.become_primary(&partition, entry, newer);
         } else if entry.backups.contains(&me) {
             become_backup(&partition);
         } else if entry.filling.contains(&me) {
             await_backfill(&partition);
-        } else if authoritative {
-            self.remove(&partition);
+        } else if authoritative && !is_former {
+            return self.remove(&partition);
         } else {
             partition.set_role(ReplicaRole::Absent);
+        }
+        if is_held {
+            partition.ask_for_release();
+        } else {
+            partition.release_commits();
         }
     }
 
@@ -173,6 +222,7 @@ impl PartitionHost {
             }
             _ if same_tenure && !newer => {}
             _ => {
+                self.incoming.borrow_mut().discard(partition.id());
                 partition.begin_tenure(entry.since);
                 let config = partition.config();
                 self.env.rt.spawn(self.clone().take_over(partition.clone(), config));

@@ -14,6 +14,7 @@ use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
+use bb_cluster::Tenure;
 use bb_commitlog::Pace;
 use bb_proto::{Code, ConfigNumber, Failure, Fid, NodeId, PartitionId, ServiceClass, Writer};
 use bb_runtime::Rt;
@@ -22,6 +23,7 @@ use futures_channel::oneshot;
 
 use crate::file::{FileChange, FileMutation, FileRecord, FileTable};
 
+use super::hold::Hold;
 use super::journal::{Journal, JournalFuture};
 use super::role::{Phase, ReplicaRole};
 use super::tail::{Tail, TailRecord};
@@ -54,11 +56,13 @@ pub struct Partition {
     pub(crate) promised: Cell<ConfigNumber>,
     /// The commit point reported by other replicas.
     pub(crate) reported_commit: Cell<u64>,
+    /// Whether a primary may commit beyond `reported_commit`.
+    pub(super) hold: Cell<Hold>,
     /// Notified on every change to the tail.
     pub(crate) progress: Notify,
     changed: Notify,
     pending: RefCell<PendingAppends>,
-    outbox: Rc<dyn ReplicationOutbox>,
+    pub(super) outbox: Rc<dyn ReplicationOutbox>,
     meter: Rc<MemoryMeter>,
     /// Number of operations in flight on the backing file system that have no log record of their
     /// own.
@@ -89,6 +93,9 @@ pub trait ReplicationOutbox {
 
     /// Signals that the commit point has moved, so that `node` is notified soon.
     fn committed(&self, partition: PartitionId, node: NodeId);
+
+    /// Signals that a primary cannot commit a record, because its partition has former replicas.
+    fn held_back(&self, tenure: Tenure);
 }
 
 /// Memory accounting shared by all replicas of a node.
@@ -245,6 +252,7 @@ impl Partition {
             tail: RefCell::new(tail),
             config: Cell::new(config),
             promised: Cell::new(ConfigNumber(0)),
+            hold: Cell::new(Hold::Free),
             progress: Notify::new(),
             changed: Notify::new(),
             pending: RefCell::default(),
@@ -477,7 +485,9 @@ impl Partition {
     /// The highest sequence that this replica knows to be committed.
     pub(crate) fn commit_point(&self) -> u64 {
         let tail = self.tail.borrow();
-        let known = self.role.borrow().commit_point(self.reported_commit.get(), tail.durable());
+        let reported = self.reported_commit.get();
+        let known = self.role.borrow().commit_point(reported, tail.durable());
+        let known = if self.hold.get() == Hold::Free { known } else { known.min(reported) };
         known.min(tail.durable()).max(tail.applied())
     }
 
@@ -490,6 +500,9 @@ impl Partition {
         }
         if point > before {
             self.announce_commit_point();
+        }
+        if self.hold.get() == Hold::Held {
+            self.ask_for_release();
         }
         self.progress.notify_all();
     }

@@ -6,6 +6,7 @@ pub(crate) mod backfill;
 pub(crate) mod backup;
 pub mod engine;
 mod freeze;
+mod hold;
 pub mod journal;
 pub(crate) mod primary;
 pub(crate) mod replicator;

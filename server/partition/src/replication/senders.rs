@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
+use bb_cluster::Tenure;
 use bb_commitlog::Pace;
 use bb_proto::{ConfigNumber, NodeId, PartitionId};
 
@@ -68,6 +69,12 @@ impl ReplicationOutbox for Replicators {
             replicator.mark_committed(partition);
         }
     }
+
+    fn held_back(&self, tenure: Tenure) {
+        if let Some(host) = self.host.borrow().upgrade() {
+            host.membership().outdate_former_replicas(tenure);
+        }
+    }
 }
 
 /// The calls from replicas to the membership service.
@@ -79,6 +86,9 @@ pub trait MembershipHooks {
     /// already wait. The caller repeats this until the partition's configuration changes.
     fn backfilled(&self, partition: PartitionId, config: ConfigNumber, node: NodeId);
 
+    /// Requests a map without the partition's former replicas, so that its primary may commit.
+    fn outdate_former_replicas(&self, tenure: Tenure);
+
     /// Requests a newer map, from `from` or from the leader.
     fn refresh_map(&self, from: Option<NodeId>);
 }
@@ -89,5 +99,6 @@ pub struct NoMembership;
 impl MembershipHooks for NoMembership {
     fn report_corrupt_log(&self, _: NodeId, _: &str) {}
     fn backfilled(&self, _: PartitionId, _: ConfigNumber, _: NodeId) {}
+    fn outdate_former_replicas(&self, _: Tenure) {}
     fn refresh_map(&self, _: Option<NodeId>) {}
 }

@@ -224,8 +224,15 @@ impl PartitionHost {
         }
         let written = self.journal.checkpoint(id, snapshot)?;
         let partition = self.adopt_replica(replica);
-        written.await?;
+        self.installing.borrow_mut().insert(id);
+        let result = written.await;
+        self.installing.borrow_mut().remove(&id);
+        result?;
         partition.installed();
+        let map = self.env.shared.map();
+        if map.partition(id).is_some_and(|entry| entry.primary == self.env.shared.node.0) {
+            self.follow_map(false);
+        }
         tracing::debug!(partition = id.0, "installed a backfill snapshot");
         Ok(())
     }

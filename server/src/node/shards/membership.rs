@@ -60,6 +60,10 @@ impl MembershipHooks for Links {
         self.post(0, move |first| first.membership().backfilled(partition, config, node));
     }
 
+    fn outdate_former_replicas(&self, tenure: bb_cluster::Tenure) {
+        self.post(0, move |first| first.membership().outdate_former_replicas(tenure));
+    }
+
     fn refresh_map(&self, from: Option<NodeId>) {
         self.post(0, move |first| first.membership().refresh_map(from));
     }

@@ -45,7 +45,8 @@ impl World {
         let devices: Vec<DeviceRef> =
             machine.disks.iter().map(|disk| -> DeviceRef { disk.attach() }).collect();
         let plan = FormatPlan {
-            sync_age_seconds: None,
+            // It is off, but the cluster starts with the newest format, like one of `bbd format`.
+            sync_age_seconds: Some(-1),
             node: 1,
             address: machine.address.0.to_string(),
             bfs: [7; 16],

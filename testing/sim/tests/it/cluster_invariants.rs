@@ -21,6 +21,7 @@ mod quota;
 mod rebalance;
 mod rebuild;
 mod shards;
+mod shutdown;
 mod slices;
 mod small_files;
 mod staging;

@@ -94,7 +94,7 @@ fn real_small_files_beyond_inline_budget_go_to_devices() {
 }
 
 /// A mounted tmpfs. It is unmounted on drop.
-struct Tmpfs(PathBuf);
+pub struct Tmpfs(pub PathBuf);
 
 impl Drop for Tmpfs {
     fn drop(&mut self) {

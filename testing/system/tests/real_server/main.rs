@@ -7,6 +7,7 @@ mod adhoc;
 mod admire;
 mod authority;
 mod automatic;
+mod bad_days;
 mod bbd_check;
 mod bbd_json;
 mod broken_links;

@@ -202,6 +202,10 @@ impl MembershipHooks for Leader {
         });
     }
 
+    fn outdate_former_replicas(&self, tenure: bb_cluster::Tenure) {
+        panic!("{tenure:?} is held back, although this world has no annex");
+    }
+
     fn refresh_map(&self, _: Option<NodeId>) {
         let world = self.world.upgrade().expect("the world outlives its nodes");
         world.deliver_map(self.of);

@@ -53,6 +53,7 @@ fn fixtures_are_unchanged() {
         "../format-17",
         "../format-18",
         "../format-19",
+        "../format-20",
     ]
     .map(fixture)
     {

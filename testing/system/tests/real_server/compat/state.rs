@@ -255,6 +255,21 @@ fn real_cluster_state_of_format_19_is_read_written_and_synced() {
     });
 }
 
+#[test]
+fn real_cluster_state_of_format_20_is_read_written_and_synced() {
+    check_state(&fixture("../format-20"), |cluster, _| {
+        // The third server is a former replica of the partitions that only the first one has.
+        (1..3).for_each(|index| cluster.spawn(index));
+        cluster.wait("a takeover", 60, |status| {
+            status["raft"]["leader"].is_number()
+                && status["nodes"][0]["state"] == "down"
+                && status["partitions"]["down"] == 0
+        });
+        cluster.spawn(0);
+        cluster.wait("a healthy cluster", 60, |status| status["state"] == "full");
+    });
+}
+
 fn sync_age(cluster: &TestCluster) -> serde_json::Value {
     let (_, output) = crate::membership::bbadm(cluster, "get sync-age --json");
     serde_json::from_str::<serde_json::Value>(&output).expect("JSON")["sync-age"].take()

@@ -15,7 +15,7 @@ use crate::support::{TestCluster, write};
 
 /// Each command, with arguments that succeed and arguments that fail. They run in this order.
 /// `bbadm device` must not change this machine, so it is only given names that do not exist.
-const CASES: [(&str, Option<&str>, Option<&str>); 87] = [
+const CASES: [(&str, Option<&str>, Option<&str>); 88] = [
     ("bbctl mkdir", Some("/d"), Some("/d")),
     ("bbctl cp", Some("bb:/f bb:/d/g"), Some("bb:/absent bb:/d")),
     ("bbctl cat", Some("/f"), Some("/absent")),
@@ -89,6 +89,7 @@ const CASES: [(&str, Option<&str>, Option<&str>); 87] = [
     ("bbadm cluster unmap", Some(""), Some("--threshold 101")),
     ("bbadm cluster eject", None, Some("9 --yes")),
     ("bbadm cluster drain", None, Some("9")),
+    ("bbadm cluster stop", None, Some("")),
     ("bbadm cluster domain stop", None, Some("absent --for 1h")),
     ("bbadm cluster domain resume", None, Some("absent")),
     ("bbadm cluster rebalance", Some("start"), None),

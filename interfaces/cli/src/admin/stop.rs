@@ -1,0 +1,88 @@
+//! `bbadm cluster stop`: stops all servers, and leaves their roles where they are.
+
+use std::time::Duration;
+
+use bb_client::{ClusterView, NodeEntry, Observer};
+use bb_cluster::{AnnexChange, Command};
+use bb_proto::Kind;
+use bb_proto::meta::{NodeStatus, StatusRequest};
+use bb_runtime::Rt;
+use clap::Args;
+use futures_util::future::join_all;
+use serde_json::json;
+
+use super::domain::propose;
+use super::{POLL_TIMEOUT, confirm, first_view, health, print_result};
+use crate::connection::Connection;
+use crate::error::CommandError;
+use crate::output::{bytes, counted};
+use crate::{FAILED, report};
+
+/// Covers the spread of the order, and the requests in flight.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// `stop`
+#[derive(Args, Debug)]
+pub struct StopArgs {
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    pub yes: bool,
+}
+
+/// Runs the command. Returns the exit status.
+pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &StopArgs) -> u8 {
+    let Some(view) = first_view(rt, observer, connection).await else { return FAILED };
+    let counts = health::health(&view).bytes;
+    let unsynced_bytes = counts.dirty + counts.pending;
+    let replied = view.reports.iter().flat_map(|report| &report.status);
+    let nodes: Vec<u32> = replied.map(|status| status.node).collect();
+    if let Err(error) = stop(rt, observer, &view, what).await {
+        report::error(error.context("cannot stop the cluster"));
+        return FAILED;
+    }
+    if connection.json {
+        return print_result(json!({ "nodes": nodes, "unsynced_bytes": unsynced_bytes }));
+    }
+    let stopped = format!("stopped {}", counted(nodes.len() as u64, "server"));
+    match unsynced_bytes {
+        0 => print_result(stopped),
+        _ => print_result(format!(
+            "{stopped}; the buffer keeps {} of unsynced data",
+            bytes(unsynced_bytes)
+        )),
+    }
+}
+
+async fn stop(
+    rt: &Rt,
+    observer: &Observer,
+    view: &ClusterView,
+    what: &StopArgs,
+) -> Result<(), CommandError> {
+    if !what.yes {
+        confirm::require_terminal()?;
+        confirm::ask("Stop all servers? Clients then wait until the servers start again.")?;
+    }
+    propose(observer, view, &Command::annex(AnnexChange::StopCluster(()))).await?;
+    let deadline = rt.now() + STOP_TIMEOUT;
+    loop {
+        // A poll would fail as soon as the servers of --server have stopped.
+        let members = view.map.nodes.iter().filter(|node| !node.has_left());
+        let running = join_all(members.map(|node| if_running(observer, node))).await;
+        let Some(node) = running.into_iter().flatten().next() else { return Ok(()) };
+        if rt.now() >= deadline {
+            let text =
+                format!("node {} at {} still runs; stop it on its host", node.id, node.address);
+            return Err(CommandError::new(libc::ETIMEDOUT, text));
+        }
+        rt.sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn if_running<'a>(observer: &Observer, node: &'a NodeEntry) -> Option<&'a NodeEntry> {
+    let request = StatusRequest { passive: true };
+    let reply: Result<NodeStatus, _> =
+        observer.request(&node.address, Kind::NodeStatus, &request, POLL_TIMEOUT).await;
+    reply.is_ok().then_some(node)
+}

@@ -1,0 +1,44 @@
+//! Obtains the permission to commit in partitions that have former replicas. See invariant 29
+//! (former replicas).
+
+use std::rc::Rc;
+
+use bb_cluster::{AnnexChange, Command, Outdate, Tenure};
+
+use super::Membership;
+
+/// Keeps a command far below the maximum size of a log entry.
+const TENURES_PER_COMMAND: usize = 1024;
+
+impl Membership {
+    /// Has the cluster forget the former replicas of a partition that this node serves. The requests
+    /// that arrive during one command share the next.
+    pub fn outdate_former_replicas(self: &Rc<Self>, tenure: Tenure) {
+        let mut pending = self.outdating.borrow_mut();
+        if pending.is_empty() {
+            self.rt.spawn(self.clone().propose_outdates());
+        }
+        pending.insert(tenure);
+    }
+
+    /// Runs until the map has answered every request, or has ended its tenure.
+    async fn propose_outdates(self: Rc<Self>) {
+        loop {
+            let tenures: Vec<Tenure> =
+                self.outdating.borrow().iter().take(TENURES_PER_COMMAND).copied().collect();
+            self.propose(Command::annex(AnnexChange::Outdate(Outdate { tenures }))).await;
+            self.fetch_map(None).await;
+            let map = self.shared.map();
+            let annex = self.shared.annex();
+            let mut pending = self.outdating.borrow_mut();
+            pending.retain(|tenure| {
+                let entry = map.partition(bb_proto::PartitionId(tenure.partition));
+                entry.is_some_and(|entry| entry.since == tenure.since)
+                    && annex.former_replicas().exist_for(tenure.partition)
+            });
+            if pending.is_empty() || !self.is_running() {
+                return;
+            }
+        }
+    }
+}
