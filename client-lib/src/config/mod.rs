@@ -83,6 +83,20 @@ struct Value {
     is_valid: bool,
 }
 
+/// One setting of a [`Config`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EffectiveSetting {
+    /// Its name in the configuration file.
+    pub name: &'static str,
+    /// The canonical text, or the text as written if it is among [`Config::errors`].
+    pub value: String,
+    /// Where the value comes from, such as `default` or `environment BB_SERVERS`.
+    pub source: String,
+    /// False for a setting of IME that is accepted, but whose feature does not exist.
+    pub has_effect: bool,
+}
+
 /// Values that a program sets, typically from its command line.
 #[derive(Clone, Debug, Default)]
 pub struct Overrides(BTreeMap<&'static str, String>);
@@ -261,22 +275,31 @@ impl Config {
         Err(ConfigError { message: messages.join("; "), ..first.clone() })
     }
 
-    /// Formats one line per setting: `name = value (source; effect)`.
-    pub fn show(&self) -> String {
-        let mut out = String::new();
-        for definition in DEFINITIONS {
-            let Some(value) = self.values.get(definition.name) else { continue };
-            let origin = match &value.origin {
+    /// Every setting with its value and source, in the order of the manual.
+    pub fn effective(&self) -> impl Iterator<Item = EffectiveSetting> {
+        DEFINITIONS.iter().filter_map(|definition| {
+            let value = self.values.get(definition.name)?;
+            let source = match &value.origin {
                 Origin::Program => "set by the program".to_owned(),
                 Origin::Environment(name) => format!("environment {name}"),
                 Origin::File { path, .. } => format!("file {path}"),
                 Origin::Default => "default".to_owned(),
             };
-            let effect = match definition.effect {
-                Effect::Works => "",
-                Effect::None => "; has no effect",
-            };
-            let _ = writeln!(out, "{} = {} ({origin}{effect})", definition.name, value.text);
+            Some(EffectiveSetting {
+                name: definition.name,
+                value: value.text.clone(),
+                source,
+                has_effect: definition.effect == Effect::Works,
+            })
+        })
+    }
+
+    /// Formats one line per setting: `name = value (source; effect)`.
+    pub fn show(&self) -> String {
+        let mut out = String::new();
+        for EffectiveSetting { name, value, source, has_effect } in self.effective() {
+            let effect = if has_effect { "" } else { "; has no effect" };
+            let _ = writeln!(out, "{name} = {value} ({source}{effect})");
         }
         out
     }

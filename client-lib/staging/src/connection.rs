@@ -62,6 +62,18 @@ pub struct ConnectOptions {
     pub interfaces: Option<Interfaces>,
 }
 
+impl ConnectOptions {
+    /// Reads the environment and the configuration file. The chosen servers override both.
+    pub fn load_config(&self) -> Result<Config, Error> {
+        let mut overrides = Overrides::new();
+        if !self.servers.is_empty() {
+            let set = overrides.set("servers", Some(&self.servers.join(",")));
+            set.map_err(|message| Error::new(libc::EINVAL, message))?;
+        }
+        Ok(Config::load(&overrides))
+    }
+}
+
 /// The whole list is one value: clap would take a plain `Vec` for a repeated option.
 pub type Interfaces = Vec<InterfaceName>;
 
@@ -89,12 +101,7 @@ pub struct ConnectionSettings {
 impl ConnectionSettings {
     /// Reads the settings, and logs warnings about them.
     pub fn new(arguments: &ConnectOptions) -> Result<Self, Error> {
-        let mut overrides = Overrides::new();
-        if !arguments.servers.is_empty() {
-            let set = overrides.set("servers", Some(&arguments.servers.join(",")));
-            set.map_err(|message| Error::new(libc::EINVAL, message))?;
-        }
-        Self::from_config(&Config::load(&overrides), arguments)
+        Self::from_config(&arguments.load_config()?, arguments)
     }
 
     /// Applies settings that the caller has loaded, and logs warnings about them.

@@ -52,6 +52,13 @@ pub enum Command {
     /// Show the size, used space and free space of the buffer and the backing file system
     #[command(after_help = example("df"))]
     Df(Df),
+    /// Show the client's settings, and where each comes from.
+    ///
+    /// The commands, the libraries and the mount use these values when they start in this
+    /// environment, unless their own options override them. No server is contacted. The exit status
+    /// is 1 if a value or the configuration file is invalid.
+    #[command(after_help = example("settings"))]
+    Settings,
     /// Show how much data Unix groups hold in the buffer, and their quotas.
     ///
     /// A file counts for the group that owns it. A group may pass its limit, and the servers then

@@ -23,6 +23,7 @@ pub fn bbctl(Bbctl { common: arguments, command }: &Bbctl) -> ExitCode {
         Command::Adhoc(what) => return crate::adhoc::run(arguments, what),
         Command::Trace(what) => return crate::trace::run(&arguments.connection, what),
         Command::Slurm(what) => return crate::slurm::run(what),
+        Command::Settings => return crate::settings::run(&arguments.connection),
         Command::Job(job) => return job::run(&arguments.connection, job),
         Command::Cat(cat) => {
             report::reserve_stdout();

@@ -7,7 +7,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ("Work with files", &["ls", "stat", "cat", "cp", "mv", "rm", "mkdir", "tree"]),
     ("Run programs", &["run", "adhoc", "trace"]),
     ("Copy between tiers", &["transfer", "tiers", "dataset", "mover"]),
-    ("Check usage and limits", &["df", "job", "quota", "qos"]),
+    ("Check usage, limits and settings", &["df", "job", "quota", "qos", "settings"]),
 ];
 
 /// The end of a command's help.

@@ -23,6 +23,7 @@ mod output;
 mod progress;
 mod residency;
 mod run;
+mod settings;
 mod slurm;
 mod space;
 mod statistics;

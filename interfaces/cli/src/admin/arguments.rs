@@ -50,6 +50,17 @@ pub enum AdminCommand {
     /// The command prints the oldest event first, with its local time and its cause. With --json, it
     /// prints one object per line. It works as long as one Raft voter replies.
     Events(super::events::EventsArgs),
+    /// Collect what a bug report needs into one archive.
+    ///
+    /// The archive has the versions, the cluster's status, settings, events and figures, and this
+    /// machine's configuration, metrics and logs. Run the command as root on each server or client
+    /// that is affected. It also works while the cluster is down.
+    ///
+    /// The archive contains no key, no comment of bb.conf and no fence command. It does contain host
+    /// names, and the logs can name files and users, so read it before you publish it.
+    ///
+    /// Exit status: 0 if the archive is written, even if parts are missing; otherwise 1.
+    Report(super::bug_report::ReportArgs),
     /// Set and show the rules for quality of service: limits on rates, and weights
     Qos {
         /// The operation

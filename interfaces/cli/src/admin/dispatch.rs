@@ -4,9 +4,9 @@ use std::process::ExitCode;
 
 use super::arguments::{AdminCommand, Bbadm, ClusterCommand};
 use super::{
-    auto_prestage, availability, data, device, domain, drain, eject, events, flush, join, lost,
-    observe, qos, quota, rebalance, restore_quorum, scrub, settings, status, stop, top, trees,
-    unmap,
+    auto_prestage, availability, bug_report, data, device, domain, drain, eject, events, flush,
+    join, lost, observe, qos, quota, rebalance, restore_quorum, scrub, settings, status, stop, top,
+    trees, unmap,
 };
 use crate::documents;
 
@@ -26,6 +26,7 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
         AdminCommand::Events(what) => observe(connection, async |rt, observer, connection| {
             events::run(rt, observer, connection, what).await
         }),
+        AdminCommand::Report(what) => bug_report::run(what, connection),
         AdminCommand::Qos { command } => qos::as_admin(command, connection),
         AdminCommand::Quota { command } => quota::run(command, connection),
         AdminCommand::Data { command } => data::run(command, connection),

@@ -4,6 +4,7 @@
 pub mod arguments;
 pub mod auto_prestage;
 pub mod availability;
+pub mod bug_report;
 mod confirm;
 pub mod data;
 pub mod device;

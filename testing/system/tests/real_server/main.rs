@@ -61,6 +61,7 @@ mod rails;
 mod reactors;
 mod rebalance;
 mod rebuild;
+mod report;
 mod salvage;
 mod scrub;
 mod second_cluster;

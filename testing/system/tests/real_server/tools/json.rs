@@ -15,7 +15,7 @@ use crate::support::{TestCluster, write};
 
 /// Each command, with arguments that succeed and arguments that fail. They run in this order.
 /// `bbadm device` must not change this machine, so it is only given names that do not exist.
-const CASES: [(&str, Option<&str>, Option<&str>); 88] = [
+const CASES: [(&str, Option<&str>, Option<&str>); 90] = [
     ("bbctl mkdir", Some("/d"), Some("/d")),
     ("bbctl cp", Some("bb:/f bb:/d/g"), Some("bb:/absent bb:/d")),
     ("bbctl cat", Some("/f"), Some("/absent")),
@@ -29,6 +29,7 @@ const CASES: [(&str, Option<&str>, Option<&str>); 88] = [
     ("bbctl pin", Some("/f"), Some("/d/../f")),
     ("bbctl unpin", Some("/f"), Some("/absent")),
     ("bbctl tiers", Some(""), None),
+    ("bbctl settings", Some(""), None),
     ("bbctl transfer", Some("--wait bb:/f bfs:/f"), Some("bb:/absent bb:/a")),
     ("bbctl mover", Some(""), None),
     ("bbctl dataset hint", Some("bb:/f --job 1 --shared"), Some("absent:/f --job 1")),
@@ -47,6 +48,7 @@ const CASES: [(&str, Option<&str>, Option<&str>); 88] = [
     ("bbadm cluster flush", Some(""), None),
     ("bbadm top", Some("--count 1 --interval 0.1"), None),
     ("bbadm health", Some(""), Some("--slice a/b")),
+    ("bbadm report", Some("--output report.tar.gz"), Some("--output report.tar.gz")),
     ("bbadm events", Some(""), Some("--node 9")),
     ("bbadm quota set", Some("4242 1TB"), Some("4242 0")),
     ("bbadm quota list", Some(""), Some("no-such-group")),
@@ -192,6 +194,8 @@ fn results_and_errors_of_every_command_are_json() {
     let local = [
         "bbctl run",
         "bbctl tiers",
+        "bbctl settings",
+        "bbadm report",
         "bbadm device list",
         "bbadm device setup",
         "bbadm device release",
