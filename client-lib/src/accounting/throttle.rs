@@ -20,6 +20,7 @@ use crate::client::{Client, Inner};
 use crate::connection::rpc::{Request, Rpc};
 use crate::error::Result;
 use crate::file::File;
+use crate::file::inode::Inode;
 use crate::namespace::ReplyDetail;
 use crate::read::{ReadExtent, index};
 use crate::waiting::{Cause, Wait};
@@ -28,6 +29,8 @@ use crate::waiting::{Cause, Wait};
 const PIECE_BYTES_MIN: u64 = 1 << 20;
 /// The session's server has reported the newest rules. After this time, any server is asked.
 const TERMS_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a read or write waits for the rule of its file's directory.
+const PATH_RULE_TIMEOUT: Duration = Duration::from_secs(1);
 const GATE_LIFETIME: Duration = Duration::from_secs(300);
 /// The bytes of several users' writes that wait for memory in the order of their arrival.
 const WRITE_WINDOW_BYTES: u64 = 1 << 20;
@@ -163,6 +166,33 @@ impl Client {
         };
         inner.throttle.directories.rule_of(inner.rt(), (stamp, self.credentials.uid), op, ask).await
     }
+
+    /// Looks up the rule of an open file after the rules have changed. That needs the backing file
+    /// system, and the file's reads and writes do not. If the reply is late, they go on under the
+    /// file's earlier rule until it arrives.
+    async fn renew_path_rule(
+        &self,
+        inode: &Rc<Inode>,
+        mut probe: NamespaceOp,
+        stamp: Stamp,
+    ) -> Result<()> {
+        let earlier = inode.path_rule.get();
+        inode.path_rule.set((stamp, earlier.1));
+        let client = self.clone();
+        let inode = Rc::downgrade(inode);
+        let lookup = self.inner.rt().spawn(async move {
+            let found = client.path_rule(&mut probe).await;
+            if let Some(inode) = inode.upgrade().filter(|inode| inode.path_rule.get().0 == stamp) {
+                // After a failure, the next call asks again.
+                inode.path_rule.set(found.as_ref().map_or(earlier, |rule| (stamp, *rule)));
+            }
+            found.map(drop)
+        });
+        match self.inner.rt().timeout(PATH_RULE_TIMEOUT, lookup).await {
+            Ok(Ok(result)) => result,
+            _ => Ok(()),
+        }
+    }
 }
 
 impl File {
@@ -171,13 +201,13 @@ impl File {
         let (inner, file) = (&self.client.inner, self.current());
         let (stamp, known) = (inner.rpc.payers().stamp(), &file.inode.path_rule);
         if known.get().0 < stamp && file.local.is_none() {
-            let rule = match file.proof().filter(|_| stamp.has_paths()) {
+            match file.proof().filter(|_| stamp.has_paths()) {
                 Some(proof) => {
-                    Box::pin(self.client.path_rule(&mut NamespaceOp::Fstat(proof))).await?
+                    let probe = NamespaceOp::Fstat(proof);
+                    Box::pin(self.client.renew_path_rule(&file.inode, probe, stamp)).await?;
                 }
-                None => 0,
-            };
-            known.update(|known| known.max((stamp, rule)));
+                None => known.set((stamp, 0)),
+            }
         }
         let gate = inner.gate(meter, known.get().1).await?;
         if file.local.is_none() {

@@ -188,3 +188,18 @@ fn servers_limit_a_client_that_only_claims_to_draw_tokens() {
         }
     });
 }
+
+#[test]
+fn new_rule_does_not_make_an_open_file_wait_for_a_hung_backing_file_system() {
+    on_servers(3, async |world| {
+        limit(world, &Subject::new(Scope::Path, "/a"), Class::Bandwidth, MIB).await;
+        let job = Job::start(world, ALICE, 1, Current).await;
+        job.repeat(Work::Write, "/a/own");
+        world.rt.sleep(SECOND * 2).await;
+        (0..3).for_each(|host| world.bfs.hang_mount(host, true));
+        limit(world, &Subject::user(BOB), Class::Bandwidth, MIB).await;
+        world.rt.sleep(SECOND * 4).await;
+        let [done] = rates(world, 5, [&job.done]).await;
+        assert_near("the directory's rule", done, MIB);
+    });
+}
