@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_client::Client;
+use bb_client::{Client, ClientOptions};
 use bb_cluster::{AnnexChange, Command};
 use bb_runtime::Executor;
 use bb_sim::scenario::profile::Scenario;
@@ -83,7 +83,7 @@ async fn count_readable(
     }
     // Only K nodes fail over in a minute, and those that stopped first may count.
     world.rt.sleep(Duration::from_secs(80)).await;
-    let reader = client(world).await;
+    let reader = world.connect(ClientOptions::default()).await?;
     let read = async |number| {
         let file = reader.client.open(&path_of(number), libc::O_RDONLY, 0).await.ok()?;
         let mut data = vec![0; FILE_BYTES + 1];

@@ -181,7 +181,7 @@ fn invariant_27_mutants_are_detected() {
     ];
     let escapes = |(mutant, detector): &(Mutant, fn(u64) -> Outcome)| {
         let _injection = mutant.inject();
-        (0..12).try_for_each(detector).is_ok()
+        (0..48).try_for_each(detector).is_ok()
     };
     let escaped: Vec<_> = detectors.into_iter().filter(escapes).map(|(mutant, _)| mutant).collect();
     assert_eq!(escaped, []);
