@@ -40,7 +40,8 @@ async fn devices_are_shared_by_user(world: &World) {
     let disks = Vec::from_iter(world.machines.iter().flat_map(|machine| &machine.disks));
     disks.iter().for_each(|disk| disk.limit_bandwidth(BANDWIDTH / disks.len() as u64));
     let (one, many) = (flood(world, ALICE, 1, 1_024).await, flood(world, BOB, 32, 1).await);
-    let [of_one, of_many] = rates(world, 3, [&one.moved, &many.moved]).await;
+    // Over three seconds, the ratio varies by 15 % in both directions.
+    let [of_one, of_many] = rates(world, 15, [&one.moved, &many.moved]).await;
     assert_near("1 beside 32 clients", of_one, of_many);
     drop(one);
     // Random placement and hedged puts leave some capacity unused.
