@@ -143,6 +143,10 @@ impl FileService {
                     return Ok(());
                 }
             }
+            if may_be_hidden {
+                // The file was open at its unlink, so that did not note it for its creator's open.
+                self.removals.begin(fid, self.ctx.rt.now(), record.size == 0);
+            }
             self.evictions.note_drop(fid, self.ctx.shared.tick());
             self.claims.borrow_mut().remove_file(fid);
             if !may_be_hidden && self.drop_in_one_write(partition, fid).await? {
