@@ -64,12 +64,12 @@ fn listed(lines: &str) -> impl Iterator<Item = (String, Vec<Step>)> {
         lines.lines().zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with('#'));
     lines.map(|(line, number)| {
         let program = parse(line);
-        assert_eq!(
-            text(&model::promised(&program)),
-            text(&program),
-            "a step has no promised result"
-        );
-        (format!("line {number}"), program)
+        let promised = model::promised(&program);
+        // An old kernel runs the program without the steps that only a new one promises.
+        if !model::is_old_kernel() {
+            assert_eq!(text(&promised), text(&program), "a step has no promised result");
+        }
+        (format!("line {number}"), promised)
     })
 }
 

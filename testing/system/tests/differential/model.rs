@@ -25,6 +25,10 @@ static IS_OLD_KERNEL: LazyLock<bool> = LazyLock::new(|| {
     release.split('.').map_while(|part| part.parse::<u32>().ok()).lt([6, 6])
 });
 
+pub fn is_old_kernel() -> bool {
+    *IS_OLD_KERNEL || IMITATES_OLD_KERNEL.load(Ordering::Relaxed)
+}
+
 #[derive(Clone, Default)]
 struct File {
     history: History,
@@ -331,8 +335,7 @@ impl Model {
             reads,
             writes,
             appends: has(APPEND),
-            can_share: !(has(APPEND)
-                && (*IS_OLD_KERNEL || IMITATES_OLD_KERNEL.load(Ordering::Relaxed))),
+            can_share: !(has(APPEND) && is_old_kernel()),
             offset: Some(0),
         });
         self.processes.get_mut(&p)?.descriptors.insert(fd, descriptor);
