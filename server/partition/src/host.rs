@@ -301,8 +301,14 @@ impl PartitionHost {
         }
         let partition = self.replica(id).ok_or_else(|| not_primary(id))?;
         // A drain waits for the truncates, removals and syncs that send these requests.
-        let continues_work =
-            matches!(header.kind, Kind::RegionTruncate | Kind::RegionDrop | Kind::RegionStat);
+        let continues_work = matches!(
+            header.kind,
+            Kind::RegionTruncate
+                | Kind::RegionDrop
+                | Kind::RegionStat
+                | Kind::FileStat
+                | Kind::FileDrop
+        );
         match partition.phase() {
             Some(Phase::Serving) => {}
             Some(Phase::Draining) if continues_work => {}
