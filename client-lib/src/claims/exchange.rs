@@ -191,9 +191,12 @@ impl Exchange {
         claims.is_due = true;
     }
 
-    /// Fails the calls that wait for this request.
+    /// Fails the calls that wait for this request. All calls wait for a reclaim, although it goes
+    /// without their wants.
     pub fn fail(&self, holder: &Holder, error: &Error) {
-        let is_failed = |want: &mut Rc<Want>| self.wants.iter().any(|own| Rc::ptr_eq(own, want));
+        let is_failed = |want: &mut Rc<Want>| {
+            self.request.reclaim.is_some() || self.wants.iter().any(|own| Rc::ptr_eq(own, want))
+        };
         for want in holder.claims.borrow_mut().wants.extract_if(.., is_failed) {
             want.outcome.replace(Some(Err(error.clone())));
         }

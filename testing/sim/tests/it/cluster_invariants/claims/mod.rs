@@ -13,12 +13,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_client::{Client, ClientOptions, File};
-use bb_proto::Kind;
-use bb_proto::meta::Credentials;
+use bb_proto::meta::{ClaimReply, Credentials, encode};
+use bb_proto::{Failure, Kind};
 use bb_runtime::{Executor, Rt};
 use bb_sim::scenario::profile::Scenario;
 use bb_sim::world::{ClientProcess, Setup, World};
-use bb_transport::{Address, CallFuture, Caller, Outgoing};
+use bb_transport::{Address, CallError, CallFuture, Caller, LoadReport, Outgoing};
 
 use super::{FAILOVER_TIME, FLAGS};
 
@@ -33,6 +33,8 @@ type Outcome = Result<(), String>;
 struct Tap {
     counts: RefCell<BTreeMap<Kind, u32>>,
     is_muted: Cell<bool>,
+    /// Imitates a primary that has forgotten the holder, and refuses its requests.
+    is_rejected: Cell<bool>,
 }
 
 impl Tap {
@@ -50,6 +52,18 @@ struct Tapped {
 impl Caller for Tapped {
     fn call(&self, to: &Address, request: Outgoing) -> CallFuture {
         *self.tap.counts.borrow_mut().entry(request.kind).or_default() += 1;
+        if self.tap.is_rejected.get() && request.kind == Kind::Claim {
+            let refusal = CallError::Refused(Failure::errno(libc::EIO, ""), LoadReport::default());
+            return Box::pin(std::future::ready(Err(refusal)));
+        }
+        if self.tap.is_rejected.get() && request.kind == Kind::ClaimWatch {
+            let call = self.caller.call(to, request);
+            return Box::pin(async move {
+                let mut reply = call.await?;
+                reply.body = encode(&ClaimReply::default());
+                Ok(reply)
+            });
+        }
         if !self.tap.is_muted.get() || !matches!(request.kind, Kind::Claim | Kind::ClaimWatch) {
             return self.caller.call(to, request);
         }

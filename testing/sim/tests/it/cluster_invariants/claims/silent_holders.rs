@@ -202,6 +202,24 @@ fn invariant_27_new_primary_waits_for_reclaims() {
     assert_eq!(reclaim_late(0), Ok(()));
 }
 
+/// A primary refuses a reclaim, for example, if it has dropped the file.
+#[test]
+fn call_that_waits_for_a_refused_reclaim_gets_its_error() {
+    let outcome = in_job(0, async |world| {
+        let process = Process::start(&world).await;
+        process.tap.is_rejected.set(true);
+        let file = process.open(PATH).await;
+        file.pwrite(b"one", 0).await.map_err(failed)?;
+        world.rt.sleep(Duration::from_millis(900)).await;
+        within(&world, Duration::from_secs(2), async {
+            let errno = file.pread(&mut [0; 3], 0).await.map_err(|error| error.errno());
+            ensure(errno == Err(libc::EIO), || format!("the read returned {errno:?}"))
+        })
+        .await
+    });
+    assert_eq!(outcome, Ok(()));
+}
+
 /// After a planned handover, only the file of a holder that has yet to reclaim waits.
 pub(super) fn hand_over(seed: u64) -> Outcome {
     in_job(seed, async |world| {
