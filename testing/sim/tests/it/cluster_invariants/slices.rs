@@ -130,7 +130,8 @@ fn slice_that_pins_fill_leaves_the_other_to_its_own_thresholds() {
         write(&writer.client, "/pinned", 0, &contents(34 * MIB, 2)).await;
         check_bystanders(&world, &other.client).await;
         // The skipped regions are chosen once their own slice fills, and it is not emptied.
-        for file in 0..16 {
+        // The thresholds apply to each device, so every device must reach them.
+        for file in 0..32 {
             write(&other.client, &format!("/f{file}"), 0, &contents(2 * MIB, file)).await;
             world.rt.sleep(Duration::from_secs(1)).await;
         }
