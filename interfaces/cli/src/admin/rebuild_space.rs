@@ -23,8 +23,8 @@ pub(super) async fn query(
     let question = Risk { devices: devices_in_use(&view.map, node) };
     let reachable = || view.reports.iter().filter(|report| report.status.is_ok());
     let calls = reachable().filter(|report| view.map.is_active(report.node)).map(|report| {
-        let (address, kind) = (&report.address, Kind::RebuildDemand);
-        observer.request::<_, RebuildDemand>(address, kind, &question, SCAN_TIMEOUT)
+        let kind = Kind::RebuildDemand;
+        observer.request::<_, RebuildDemand>(&report.address, kind, &question, SCAN_TIMEOUT)
     });
     // Without all replies, as from older servers, only the totals are compared.
     let replies: Result<Vec<_>, _> = join_all(calls).await.into_iter().collect();

@@ -24,7 +24,9 @@ fn real_exhausted_bfs_is_unhealthy_and_delays_a_start_until_it_has_room() {
     cluster.start(0);
     write(&cluster.client(30), "/f", &bytes(1, 100_000)).expect("writes");
     let use_all_inodes = |prefix: &str| {
-        (0..).take_while(|n| fs::write(bfs.join(format!("{prefix}{n}")), "").is_ok()).count()
+        (0..)
+            .take_while(|number| fs::write(bfs.join(format!("{prefix}{number}")), "").is_ok())
+            .count()
     };
     assert!(use_all_inodes("a") > 0);
     cluster.wait("the status shows it", 30, |status| status["nodes"][0]["bfs_problem"] != "");
