@@ -67,18 +67,19 @@ impl Hosted {
 
     async fn truncate(&self, number: u64, inode: &Inode, size: u64) -> Result<(), Failure> {
         let now_ns = Some(self.view.trees.ctx.rt.wall().0);
+        // A sync only extends the file to the size that the record has already.
         if inode.backing.is_none() {
+            let changed_ns = now_ns.filter(|_| !self.is_only_syncing(number));
             return self
                 .change(Local {
                     size: Some(size),
-                    mtime_ns: now_ns,
-                    ctime_ns: now_ns,
+                    mtime_ns: changed_ns,
+                    ctime_ns: changed_ns,
                     ..self.local(number)
                 })
                 .await;
         }
         self.view.on_bfs(|| self.bfs().check()).await?;
-        // A sync only extends the file to the size that the record has already.
         let is_sync = self.is_only_syncing(number);
         if !is_sync {
             self.claim(number, Purpose::Data, size).await?;
