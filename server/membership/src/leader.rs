@@ -9,13 +9,13 @@ use bb_cluster::{
     Change, ClusterState, Command, DownDecision, LivenessView, NodeIncarnation, NodeState,
     PlanInput, Reconfigure, Suspicion, Tick, decide_down, plan,
 };
-use bb_consensus::VoterNumber;
 use bb_mutants::Mutant;
 use bb_proto::cluster::{FilledReplica, HandOver, Lease as LeaseRequest, LeaseReply, Suspect};
 use bb_proto::{Code, ConfigNumber, Failure, Incarnation, Kind, NodeId, PartitionId};
 use prost::Message;
 
 use super::raft::voter::Voter;
+use super::voter_changes::is_changing_voters;
 use super::{LeaderState, Membership, outcome};
 
 /// Interval of the leader's main loop.
@@ -87,7 +87,6 @@ impl Membership {
                     self.spawn_proposal(voter, command);
                 }
                 self.plan(voter, term);
-                self.change_voters(voter);
             }
             if polls % POLLS_PER_TRANSFER == 0 {
                 self.step_down_if_draining(voter);
@@ -212,7 +211,7 @@ impl Membership {
         }
     }
 
-    fn plan(&self, voter: &Rc<Voter>, term: u64) {
+    fn plan(self: &Rc<Self>, voter: &Rc<Voter>, term: u64) {
         let now = self.now();
         let next = {
             let state = voter.replicated.state();
@@ -238,16 +237,14 @@ impl Membership {
             };
             plan(&state.map, &known, &self.limits)
         };
+        let mut voters = Vec::new();
         for command in next.commands {
-            // The present Raft configuration may still need an active voter that the map would drop.
-            if let Some(Change::Voters(wanted)) = &command.change
-                && wanted.voters.iter().any(|v| !v.votes && self.shared.map().is_active(v.node))
-                && is_changing_voters(voter)
-            {
-                continue;
+            match command.change {
+                Some(Change::Voters(wanted)) => voters = wanted.voters,
+                _ => self.spawn_proposal(voter, Command { term, ..command }),
             }
-            self.spawn_proposal(voter, Command { term, ..command });
         }
+        self.change_voters(voter, term, voters);
         self.request_handovers(voter, next.handovers);
     }
 
@@ -282,32 +279,6 @@ impl Membership {
                 bb_transport::Outgoing::new(Kind::HandOver, class, super::RPC_TIMEOUT, body);
             self.rt.spawn(self.caller.call(&address, request));
         }
-    }
-
-    /// Makes the Raft group's membership match the map.
-    fn change_voters(&self, voter: &Rc<Voter>) {
-        let wanted = voters_in_map(voter);
-        let status = voter.consensus.status();
-        if wanted.is_empty() || wanted == status.voters || voter.changing.replace(true) {
-            return;
-        }
-        let voter = voter.clone();
-        let rt = self.rt.clone();
-        self.rt.spawn(async move {
-            let change = voter.consensus.change_voters(wanted.clone());
-            match rt.timeout(Duration::from_secs(60), change).await {
-                Ok(Ok(())) => tracing::info!(?wanted, "changed the Raft voters"),
-                Ok(Err(error)) => {
-                    tracing::debug!(%error, "failed to change the Raft voters; will retry");
-                }
-                Err(_) => tracing::warn!(
-                    ?wanted,
-                    "new Raft voters did not catch up within 60 s; will retry"
-                ),
-            }
-            let was_changing = voter.changing.replace(false);
-            assert!(was_changing, "one change of voters runs at a time");
-        });
     }
 
     /// Grants a lease.
@@ -404,18 +375,6 @@ impl Membership {
         let hint = self.leader().filter(|leader| *leader != self.shared.node);
         Failure::new(Code::NotLeader, "").with_value(hint.map_or(0, |node| node.0.into()))
     }
-}
-
-fn voters_in_map(voter: &Voter) -> BTreeSet<VoterNumber> {
-    let state = voter.replicated.state();
-    let voters = state.map.nodes.iter().filter(|node| node.voter != 0);
-    voters.map(|node| VoterNumber(node.voter)).collect()
-}
-
-/// Whether the Raft group's membership has yet to follow the map.
-fn is_changing_voters(voter: &Voter) -> bool {
-    let status = voter.consensus.status();
-    status.voters != voters_in_map(voter) || !status.voters_outgoing.is_empty()
 }
 
 fn is_current_backfill(state: &ClusterState, replica: &FilledReplica) -> bool {

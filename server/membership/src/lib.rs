@@ -13,6 +13,7 @@
 //! | `events` | recording and reading cluster events |
 //! | `propose` | sending commands to the leader |
 //! | `leader` | the tick, lease grants, failure detection and planning |
+//! | `voter_changes` | replacing voters without a risk to the majority |
 //! | `eject` | ejecting nodes, on request and after the grace period |
 //! | `fence`, `blockers` | fencing the processes that are down; publishing those that block work |
 //! | `starting` | following the starts of nodes that are down |
@@ -65,6 +66,7 @@ mod shutdown;
 mod starting;
 #[cfg(test)]
 mod test_log;
+mod voter_changes;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -150,6 +152,8 @@ struct LeaderState {
     /// The configuration and time of the last handover request for each partition.
     handover_requests: BTreeMap<PartitionId, (ConfigNumber, Duration)>,
     ejections: eject::Ejections,
+    /// The voters of the Raft group after this term's last change, once that is durable.
+    confirmed_voters: Option<BTreeSet<bb_consensus::VoterNumber>>,
     /// The starts of nodes that are down, by node and by the tick at which it went down.
     starts: BTreeMap<(u32, u64), StartWatch>,
 }
