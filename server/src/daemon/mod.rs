@@ -2,6 +2,7 @@
 //!
 //! `bbd` is a thin wrapper around this module, so other programs can embed a server.
 
+mod absent_bfs;
 mod add_device;
 mod auth;
 mod check;

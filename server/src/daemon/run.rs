@@ -28,7 +28,7 @@ use super::reactors::{SecondaryReactors, log_stopped};
 use super::service_manager::{Phase, ServiceManager};
 use super::signals::{Signals, reload_on_hangup};
 use super::survey::survey;
-use super::{DaemonError, check_providers, kernel, opener, ownership, shard_count};
+use super::{DaemonError, absent_bfs, check_providers, kernel, opener, ownership, shard_count};
 use crate::config::{AuthConfig, Config, MetricsConfig};
 use crate::monitoring::Monitoring;
 use crate::node::{Shard, StartTracker};
@@ -86,7 +86,8 @@ fn run_once(
     allow_many_open_files();
     let auth = Auth::new(&config.auth)?;
     super::choose_users(&config.auth);
-    let bfs = PosixBfs::open(&config.bfs.path, bfs_limits(config))?;
+    let bfs = PosixBfs::open(&config.bfs.path, bfs_limits(config))
+        .inspect_err(|error| absent_bfs::report(config, &kernel.options(), error))?;
     // Declared before the executor, so that it is dropped after all tasks.
     let _lock = LockGuard::new(bfs.clone())?;
     let mut options = kernel.options();
