@@ -149,6 +149,9 @@ pub struct Outage {
     /// The cause, as in the event log.
     #[prost(string, tag = "3")]
     pub cause: String,
+    /// A server has since tried to start from an old copy of the node's disks, and was refused.
+    #[prost(bool, tag = "4")]
+    pub has_old_copy: bool,
 }
 
 /// The commands for the annex and the event log. List a new tag in [`crate::Command`] too.
@@ -208,12 +211,15 @@ pub enum AnnexChange {
     /// Records that every node can read format version 20.
     #[prost(message, tag = "61")]
     EnableFormat20(()),
-    /// Forgets the former replicas of some partitions, so that their primaries may commit.
+    /// Outdates the former replicas of some partitions, so that their primaries may commit.
     #[prost(message, tag = "62")]
     Outdate(crate::Outdate),
     /// Sets [`Annex::is_stopping`].
     #[prost(message, tag = "63")]
     StopCluster(()),
+    /// Sets [`Outage::has_old_copy`] for this node.
+    #[prost(uint32, tag = "64")]
+    OldCopy(u32),
 }
 
 /// See [`AnnexChange::Impairments`].
@@ -253,7 +259,7 @@ impl Annex {
         self.qos.as_ref().unwrap_or(&NONE)
     }
 
-    /// The dropped replicas that still have all committed records.
+    /// The dropped replicas whose nodes keep their copies.
     pub fn former_replicas(&self) -> &crate::FormerReplicas {
         static NONE: crate::FormerReplicas = crate::FormerReplicas::NONE;
         self.former_record.as_ref().unwrap_or(&NONE)

@@ -68,7 +68,7 @@ pub struct Command {
     /// A change of the annex. It counts only without a `change`.
     #[prost(
         oneof = "AnnexChange",
-        tags = "40, 41, 42, 43, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63"
+        tags = "40, 41, 42, 43, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64"
     )]
     pub annex: Option<AnnexChange>,
 }
@@ -508,6 +508,7 @@ impl Command {
             }
             AnnexChange::EnableFormat20(())
             | AnnexChange::Outdate(_)
+            | AnnexChange::OldCopy(_)
             | AnnexChange::StopCluster(()) => FORMAT_20_VERSION,
             AnnexChange::EnableFormat19(()) => FORMAT_19_VERSION,
             AnnexChange::EnableFormat13(()) => FORMAT_13_VERSION,

@@ -70,6 +70,10 @@ impl Command {
                 };
                 vec![Event::new(EventKind::Settings, new.node, text)]
             }
+            (_, Some(AnnexChange::OldCopy(node))) => {
+                let refused = Event::new(EventKind::Down, *node, "start refused");
+                vec![refused.because("the server has an old copy of its disks")]
+            }
             (_, Some(AnnexChange::Impairments(new))) => impairments(&state.annex, &new.all),
             (
                 _,
@@ -173,10 +177,13 @@ fn taken_over(state: &ClusterState, node: u32) -> Option<Event> {
 
 fn removed(state: &ClusterState, node: u32, text: &str) -> Vec<Event> {
     let mut events = vec![Event::new(EventKind::Eject, node, text)];
-    let held = state.annex.former_replicas().lost_without(&state.map, node);
-    if held > 0 {
-        let lost = Event::new(EventKind::Lost, node, format!("abandoned {}", partitions(held)));
-        events.push(lost.because(format!("node {node} had the last replica")));
+    let loss = state.annex.former_replicas().loss_without(&state.map, node);
+    for (count, verb) in [(loss.emptied, "abandoned"), (loss.rolled_back, "rolled back")] {
+        if count > 0 {
+            let text = format!("{verb} {}", partitions(count as usize));
+            let lost = Event::new(EventKind::Lost, node, text);
+            events.push(lost.because(format!("node {node} had the last replica")));
+        }
     }
     events
 }

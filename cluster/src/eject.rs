@@ -60,6 +60,9 @@ pub enum EjectRefusal {
         "node {0} does not reply, so the risk is unknown; retry, or accept a loss with --force"
     )]
     Unreachable(u32),
+    /// This node has just started, and may lack some of its blocks.
+    #[error("node {0} is still checking its blocks after a start, so the risk is unknown; retry")]
+    Checking(u32),
     /// The groups of this many partitions could not be examined.
     #[error(
         "{0} metadata partitions are unavailable, so the risk is unknown; retry, or accept a loss \
@@ -88,6 +91,8 @@ pub struct EjectSurvey {
     /// The voter ids of each configuration in which Raft currently needs a majority. They lag
     /// behind the map while the voters change.
     pub raft_voters: Vec<BTreeSet<u64>>,
+    /// The nodes that have not yet confirmed that they have all their blocks.
+    pub checking: BTreeSet<u32>,
     /// The summed replies about [`devices_in_use`].
     pub risk: RiskReply,
     /// The node's blocks do not fit on the other devices. Only an automatic ejection finds that out.
@@ -124,6 +129,7 @@ impl EjectSurvey {
         let voters = map.nodes.iter().filter(|n| n.voter != 0 && !n.has_left()).map(|n| n.voter);
         let voters: BTreeSet<u64> = voters.collect();
         self.unreachable(map, node).next().is_none()
+            && self.checking_other(node).is_none()
             && self.unknown_partitions(map, node) as usize <= down
             && self.raft_voters.iter().all(|in_raft| *in_raft == voters)
     }
@@ -156,6 +162,9 @@ impl EjectSurvey {
         if stores_data && let Some(other) = self.unreachable(map, node).find(|n| !n.witness) {
             return Err(EjectRefusal::Unreachable(other.id));
         }
+        if stores_data && let Some(other) = self.checking_other(node) {
+            return Err(EjectRefusal::Checking(other));
+        }
         if let count @ 1.. = self.unknown_partitions(map, node) {
             return Err(EjectRefusal::UnknownRisk(count));
         }
@@ -170,6 +179,10 @@ impl EjectSurvey {
             return Err(EjectRefusal::NoSpace);
         }
         Ok(())
+    }
+
+    fn checking_other(&self, node: &NodeEntry) -> Option<u32> {
+        self.checking.iter().copied().find(|other| *other != node.id)
     }
 
     fn unreachable<'a>(

@@ -34,9 +34,9 @@ pub fn fail_over(
     Some(next)
 }
 
-/// Returns the entry of an abandoned partition, recreated empty on the node with the highest
-/// rendezvous weight.
-pub(crate) fn recreate_empty(
+/// Returns the entry of an abandoned partition, recreated on the node with the highest rendezvous
+/// weight.
+pub(crate) fn recreate(
     partition: PartitionId,
     entry: &PartitionEntry,
     nodes: impl Iterator<Item = u32>,

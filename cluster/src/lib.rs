@@ -66,7 +66,7 @@ pub use failure_detector::{
     DownDecision, LeaseHistory, LivenessView, Suspicion, decide_down, leases_expire_at,
 };
 pub use fencing::{Blockers, Fence, FenceRun, FencingRecord};
-pub use former_replicas::{FormerReplicas, Outdate, Tenure};
+pub use former_replicas::{FormerReplicas, Outdate, PartitionLoss, Rollback, Tenure};
 pub use geometry::{FailureDomain, Layout, candidates, layout, layout_over};
 pub use heartbeat_graph::{MONITORS_PER_NODE, monitored_by, monitors_of};
 pub use history::{MapHistory, MapUpdate};

@@ -149,7 +149,7 @@ pub struct PartitionEntry {
     /// The last replica is corrupt. The operator must decide what happens to the partition.
     #[prost(bool, tag = "6")]
     pub lost: bool,
-    /// The configuration number at which the partition was recreated empty after the operator
+    /// The configuration number at which the partition was recreated after the operator
     /// abandoned it, or 0 if it never was. Replica state from earlier configurations is stale. A
     /// recreated partition does not reply "unknown" until its loss is accepted: see invariant 1
     /// (orphan blocks).

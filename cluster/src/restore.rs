@@ -169,7 +169,9 @@ pub fn restored_state(
     // The impairments were admitted while the lost nodes still counted as healthy.
     state.annex.impairments.clear();
     // The lost voters may have let primaries commit without their former replicas.
-    state.annex.former_record.iter_mut().for_each(prost::Message::clear);
+    if let Some(record) = &mut state.annex.former_record {
+        record.outdate_if(&state.map, |_| true);
+    }
     state.annex.is_stopping = false;
     (state.annex.epoch, state.events.last) = (start, start);
     let restore = Event::new(EventKind::Restore, 0, "restored the Raft majority");

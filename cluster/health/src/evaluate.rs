@@ -76,7 +76,9 @@ impl NodeHealth<'_> {
             (NodeState::Down, None) => "down",
             (NodeState::Joining, _) => "joining",
             (NodeState::Active, None) => "unreachable",
-            (NodeState::Active, Some(status)) if !status.has_joined => "restarting",
+            (NodeState::Active, Some(status)) if !status.has_joined && !status.has_lease => {
+                "restarting"
+            }
             (NodeState::Active, Some(status)) if !status.has_lease => "no lease",
             (NodeState::Active, Some(_)) => "active",
         }
@@ -360,6 +362,9 @@ fn check_nodes(health: &Health<'_>, problems: &mut Vec<Problem>) {
     }
     for status in health.nodes.iter().filter_map(|node| node.status) {
         let node = status.node;
+        if status.is_checking_blocks() {
+            problems.push(Problem::CheckingBlocks(node));
+        }
         if !status.bfs_problem.is_empty() {
             problems.push(Problem::Bfs { node, error: status.bfs_problem.clone() });
         }

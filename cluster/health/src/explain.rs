@@ -46,6 +46,7 @@ impl Health<'_> {
             }
             Problem::PartitionsDegraded { .. } => "wait for the backfill",
             Problem::NodeInactive { state, error, .. } => step_for_node(state, error),
+            Problem::CheckingBlocks(_) => "wait for the check, which has any missing block rebuilt",
             Problem::Bfs { .. } => "check its mount, and the free space and inodes",
             Problem::Smart { .. } => "replace the drive",
             Problem::TooManyStopped => "restore the stopped devices",
@@ -95,6 +96,7 @@ impl Health<'_> {
             |devices: Vec<&DeviceEntry>| devices.iter().map(|device| device.node).collect();
         match problem {
             Problem::NodeInactive { node, .. }
+            | Problem::CheckingBlocks(node)
             | Problem::NodeImpaired { node, .. }
             | Problem::Bfs { node, .. }
             | Problem::Smart { node, .. } => BTreeSet::from([*node]),
@@ -148,9 +150,10 @@ fn step_for_node(state: &str, error: &str) -> &'static str {
     match (StartProgress::from_refusal(error), state) {
         (_, "damaged") => "its commit log has lost records, so replace the node",
         (Some(StartProgress::Waiting { .. }), _) => {
-            "it starts by itself when the backing file system accepts a new file"
+            "check that the file system is mounted there, and has room"
         }
         (Some(_), _) => "wait for its start",
+        (None, "refused") => "restore its current disks, or replace the node",
         (None, "joining" | "down for maintenance") => "start its server",
         (None, "restarting") => "if this lasts, read its log",
         (None, "no lease") => "check its network paths to the Raft voters",

@@ -18,6 +18,13 @@ impl Health<'_> {
                 *state = "down for maintenance";
                 error.clear();
             }
+            if let Problem::NodeInactive { node, state: state @ "down", error } = problem
+                && annex.outage(*node).is_some_and(|outage| outage.has_old_copy)
+                && bb_cluster::StartProgress::from_refusal(error).is_none()
+            {
+                *state = "refused";
+                "its server has an old copy of its disks".clone_into(error);
+            }
         }
         let links = annex.unresolved_links.iter();
         let links = links.map(|link| Problem::LinkBroken { node: link.node, peer: link.peer });

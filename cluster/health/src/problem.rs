@@ -27,6 +27,8 @@ pub enum Problem {
     RangesUnknown(u64),
     /// A node that is not serving. `error` is empty if the node replied or was not queried.
     NodeInactive { node: u32, state: &'static str, error: String },
+    /// A node that has started, and has not yet confirmed that it has all its blocks.
+    CheckingBlocks(u32),
     /// The description of a node that runs but is partly broken.
     NodeImpaired { node: u32, text: String },
     /// A broken link of which neither end can be excluded.
@@ -80,6 +82,7 @@ impl Problem {
             | Self::TooFewNodesForReplicas { .. }
             | Self::PartitionsAbandoned(_)
             | Self::NodeInactive { .. }
+            | Self::CheckingBlocks(_)
             | Self::NodeImpaired { .. }
             | Self::Bfs { .. }
             | Self::DevicesStopped(_)
@@ -134,6 +137,9 @@ impl Problem {
                 format!("node {node} is {state}")
             }
             Self::NodeInactive { node, state, error } => format!("node {node} is {state}: {error}"),
+            Self::CheckingBlocks(node) => {
+                format!("node {node} has started, and is checking that it has all its blocks")
+            }
             Self::NodeImpaired { text, .. } => text.clone(),
             Self::LinkBroken { node, peer } => format!(
                 "the link between nodes {node} and {peer} is broken, and the cluster can spare \
@@ -239,6 +245,7 @@ impl fmt::Display for Problem {
             | Self::Bfs { .. }
             | Self::Smart { .. }
             | Self::TooManyStopped
+            | Self::CheckingBlocks(_)
             | Self::SpaceExhausted
             | Self::Counting => f.write_str(&self.json_value()),
             Self::DevicesStopped(list) => write!(
@@ -279,8 +286,8 @@ impl fmt::Display for Problem {
             ),
             Self::BlocksCorrupt(count) => write!(
                 f,
-                "corrupt blocks that are not repaired yet: {count}; the servers' logs name the \
-                 devices"
+                "corrupt or missing blocks that are being repaired: {count}; `bbadm cluster events` \
+                 or the servers' logs name the devices"
             ),
             Self::GroupsUnplaceable(count) => write!(
                 f,

@@ -90,6 +90,10 @@ impl ClusterState {
                 enable_format_20(&mut next);
                 next.is_stopping = true;
             }
+            AnnexChange::OldCopy(node) => {
+                let outage = next.outages.iter_mut().find(|outage| outage.node == *node);
+                outage.ok_or_else(|| format!("node {node} is not down"))?.has_old_copy = true;
+            }
             AnnexChange::Rules(command) => {
                 next.qos.get_or_insert_default().apply(command, self.map.epoch + 1)?;
                 next.has_format_12 = true;
@@ -164,13 +168,14 @@ impl ClusterState {
             let node = if event.is(EventKind::Join) { executed.node } else { event.node };
             if event.is(EventKind::Down) && next.outage(node).is_none() {
                 let (since_ms, cause) = (event.time_ms, event.cause.clone());
-                next.outages.push(Outage { node, since_ms, cause });
+                next.outages.push(Outage { node, since_ms, cause, has_old_copy: false });
             }
             self.events.append(Event { node, ..event.clone() });
         }
         next.is_stopping &= !consequences.starts_a_server;
         if let Some(record) = &mut next.former_record {
-            record.follow(&mut self.map, &consequences.dropped);
+            let now_ms = events.first().map_or(0, |event| event.time_ms);
+            record.follow(&mut self.map, &consequences.dropped, self.tick, now_ms);
         }
         let map = &self.map;
         let is_down = |id| map.node(NodeId(id)).is_some_and(|node| node.state() == NodeState::Down);

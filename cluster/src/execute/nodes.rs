@@ -10,7 +10,7 @@ use crate::command::{
 };
 use crate::domains::DomainRecord;
 use crate::eject::membership_digest;
-use crate::failover::{fail_over, recreate_empty};
+use crate::failover::{fail_over, recreate};
 use crate::former_replicas::FormerReplicas;
 use crate::limits::{MASS_FAILURE_TICKS, NAME_BYTES_MAX, NODES_MAX};
 use crate::map::{ClusterMap, DeviceEntry, DeviceState, NodeEntry, NodeState};
@@ -288,8 +288,8 @@ pub(super) fn eject(
 }
 
 /// Removes a node and its devices permanently. The last replica of a partition is dropped only on
-/// the operator's request. The partition then waits for a former replica, or is recreated empty on
-/// another node if it has none.
+/// the operator's request. The partition then waits for a former replica. If it has none, it is
+/// rolled back to an outdated replica, or else recreated empty on another node.
 pub(super) fn leave(
     map: &mut ClusterMap,
     former: &FormerReplicas,
@@ -327,8 +327,11 @@ pub(super) fn leave(
     executed.last_replicas.retain(|id| !former.exist_for(*id));
     for id in held {
         let entry = &map.partitions[id as usize];
-        let recreate = || recreate_empty(PartitionId(id), entry, others.iter().copied());
-        if let Some(next) = former.take_over(map, id).or_else(recreate) {
+        let next = former
+            .take_over(map, id)
+            .or_else(|| former.roll_back(map, id))
+            .or_else(|| recreate(PartitionId(id), entry, others.iter().copied()));
+        if let Some(next) = next {
             map.partitions[id as usize] = next;
         }
     }

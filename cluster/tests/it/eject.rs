@@ -1,5 +1,6 @@
 //! The decisions about ejection, and the `Eject` command.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::common::*;
@@ -24,6 +25,7 @@ fn apply(state: &mut ClusterState, change: fn(NodeIncarnation) -> Change, node: 
 /// A survey in which all active nodes have replied, and nothing is at risk.
 fn survey(map: &ClusterMap) -> EjectSurvey {
     EjectSurvey {
+        checking: BTreeSet::new(),
         reachable: map.nodes.iter().filter(|n| n.is_active()).map(|n| n.id).collect(),
         raft_voters: vec![map.nodes.iter().map(|n| n.voter).filter(|id| *id != 0).collect()],
         risk: RiskReply { partitions: (0..map.partition_count()).collect(), ..Default::default() },

@@ -130,6 +130,10 @@ pub enum Mutant {
     CommitBesideFormerReplicas,
     /// Invariant 29: a node that returns deletes its former replicas.
     DeleteFormerReplicas,
+    /// Invariant 30: a node starts although its log has a lower mark than the BFS.
+    TrustOldCopy,
+    /// Invariant 30: a node that has started does not check its blocks.
+    SkipBlockCheck,
     /// The leader ignores reports of broken links.
     IgnoreBrokenLinks,
     /// An excluded node rejoins while its link is still broken.

@@ -44,6 +44,12 @@ pub struct EjectReply {
     /// Partitions whose last replica is on the node.
     #[prost(uint32, tag = "6")]
     pub last_replicas: u32,
+    /// Those of `last_replicas` that continue from an outdated replica. The others start empty.
+    #[prost(uint32, tag = "7")]
+    pub rolled_back: u32,
+    /// They lose no change from before this Unix time, in milliseconds.
+    #[prost(uint64, optional, tag = "8")]
+    pub complete_until_ms: Option<u64>,
 }
 
 /// A node that is overdue for automatic ejection, and that the leader keeps.

@@ -444,6 +444,9 @@ kinds! {
     ClaimHandover = 196: 18, Partition, None, Server, Files, None;
     /// Asks for the change numbers of open files. Target: partition of (each file, region 0).
     FileChanges = 197: 18, Partition, Examined, Any, Files, None;
+
+    /// A member asks which blocks some of its devices must have. Target: home.
+    ExpectedBlocks = 198: 19, Partition, Examined, Server, Partitions, None;
 }
 
 #[cfg(test)]

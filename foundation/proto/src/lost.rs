@@ -80,9 +80,16 @@ pub struct LostRange {
     /// The exclusive end offset.
     #[prost(uint64, tag = "2")]
     pub end: u64,
-    /// The reason.
+    /// The reason: a [`Damage`], or [`Self::OUTDATED`].
     #[prost(enumeration = "Damage", tag = "3")]
     pub damage: i32,
+}
+
+impl LostRange {
+    /// The range has data from before the rollback of its partition, and may have been overwritten
+    /// since. It is readable once the loss is accepted. The client library exports [`Damage`], so
+    /// that cannot gain a variant.
+    pub const OUTDATED: i32 = 4;
 }
 
 impl LostFile {

@@ -6,6 +6,39 @@ use prost::Message;
 
 use crate::meta::{BlockName, PPgId};
 
+/// Asks a home for one page of the blocks that some devices must have.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct ExpectedBlocks {
+    /// The devices.
+    #[prost(uint32, repeated, tag = "1")]
+    pub devices: Vec<u32>,
+    /// The start of the page.
+    #[prost(message, required, tag = "2")]
+    pub from: GroupCursor,
+}
+
+/// A position in the group table of a partition. The default is its start.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct GroupCursor {
+    /// The tenure of the primary. In any other, the position stands for the start.
+    #[prost(uint64, tag = "1")]
+    pub tenure: u64,
+    /// The index in the table.
+    #[prost(uint32, tag = "2")]
+    pub index: u32,
+}
+
+/// The reply to [`ExpectedBlocks`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct ExpectedBlocksReply {
+    /// The blocks that are not yet known to be corrupt, each as the report of its absence.
+    #[prost(message, repeated, tag = "1")]
+    pub blocks: Vec<ReportCorrupt>,
+    /// The start of the next page, unless this is the last.
+    #[prost(message, optional, tag = "2")]
+    pub next: Option<GroupCursor>,
+}
+
 /// The rebuild of the groups whose home a node serves. Sum it over the nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct RebuildStatus {

@@ -234,6 +234,8 @@ const MESSAGES: &[fn(&[u8]) -> bool] = &[
     round_trips::<bb_proto::rebalance::RebalanceReport>,
     round_trips::<bb_proto::rebalance::MoveBlock>,
     round_trips::<bb_proto::rebuild::RebuildDemand>,
+    round_trips::<bb_proto::rebuild::ExpectedBlocks>,
+    round_trips::<bb_proto::rebuild::ExpectedBlocksReply>,
     round_trips::<bb_proto::quorum::RestoreQuorum>,
     round_trips::<bb_proto::quorum::QuorumSurvey>,
     round_trips::<bb_proto::stranded::StrandedList>,

@@ -40,6 +40,11 @@ pub fn time(ns: i64) -> String {
     format_time(ns, c"%Y-%m-%d %H:%M:%S")
 }
 
+/// Like [`time`], for a Unix time in milliseconds.
+pub fn time_ms(ms: u64) -> String {
+    time(i64::try_from(ms).unwrap_or(0).saturating_mul(1_000_000))
+}
+
 /// Like [`time`], with a format of strftime(3).
 pub fn format_time(ns: i64, format: &CStr) -> String {
     let seconds: libc::time_t = ns.div_euclid(1_000_000_000);

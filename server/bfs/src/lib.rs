@@ -9,6 +9,7 @@
 pub mod acl;
 pub mod anchor;
 pub mod fencing;
+pub mod framing;
 mod fsync_errors;
 mod locks;
 pub mod ownership;
@@ -390,6 +391,23 @@ pub trait Bfs {
     /// Reads a file that [`Bfs::create_private`] made, if it exists. The file is durable afterwards.
     fn read_private(&self, _name: &str) -> BfsFuture<Option<Vec<u8>>> {
         Box::pin(std::future::ready(Ok(None)))
+    }
+
+    /// Creates or replaces a *note*: a file in the private directory that is only evidence, so that
+    /// a crash may bring its previous version back. Calls on notes run in order. They neither queue
+    /// behind other calls nor are counted.
+    fn write_note(&self, _name: &str, _bytes: Vec<u8>) -> BfsFuture<()> {
+        Box::pin(std::future::ready(Err(BfsError::Errno(libc::EOPNOTSUPP))))
+    }
+
+    /// Reads a note, if it exists.
+    fn read_note(&self, _name: &str) -> BfsFuture<Option<Vec<u8>>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+
+    /// Removes a note. Returns false if it did not exist.
+    fn remove_note(&self, _name: &str) -> BfsFuture<bool> {
+        Box::pin(std::future::ready(Ok(false)))
     }
 
     /// False if no name in an absolute path is a symbolic link, as far as the path exists.

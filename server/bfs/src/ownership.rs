@@ -144,19 +144,15 @@ pub enum OwnershipError {
         /// The address of the running server.
         address: String,
     },
-    /// The node has been started from a later state of this log.
+    /// The node has run with a later state of this log.
     #[error(
-        "this commit log is an old copy: it ends at incarnation {logged}, but node {node} has \
-         reached incarnation {recorded}; restore the current log and devices, or remove \
-         .burstbay/node.{node} from the backing file system to accept the loss of later writes"
+        "this commit log is an old copy, so node {node} would lack writes that it has \
+         acknowledged; restore its current log and devices, or replace the node as the manual \
+         describes under \"An old copy of a server's disks\""
     )]
     OldCopy {
         /// The node id.
         node: u32,
-        /// The last incarnation in the log.
-        logged: u64,
-        /// The incarnation in the node's record.
-        recorded: u64,
     },
 }
 
@@ -244,7 +240,7 @@ impl NodeTrace {
         }
         let logged = process.incarnation.0.saturating_sub(1);
         if logged < record.incarnation {
-            return Err(OwnershipError::OldCopy { node, logged, recorded: record.incarnation });
+            return Err(OwnershipError::OldCopy { node });
         }
         Ok(())
     }

@@ -24,6 +24,7 @@
 //! across an await.
 
 mod allocator;
+mod audit;
 mod bitmap;
 mod budget;
 mod checkpoint;

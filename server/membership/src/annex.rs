@@ -74,8 +74,13 @@ impl Membership {
 
     /// Adds the annex to a reply, if the caller wants it and has an older one.
     pub(super) fn with_annex(&self, reply: GetMapReply, known: Option<u64>) -> GetMapReply {
-        let annex = self.shared.annex();
-        if known.is_none_or(|epoch| epoch >= annex.epoch) {
+        let Some(known) = known else { return reply };
+        let mut annex = self.shared.annex();
+        // A node that has just started has only its stored map, which needs the stored annex.
+        if annex.epoch == 0 {
+            annex = Rc::new(self.local.annex());
+        }
+        if known >= annex.epoch {
             return reply;
         }
         GetMapReply { annex: annex.encode_to_vec(), ..reply }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bb_cluster::{
     Change, ClusterMap, Command, EjectMode, EjectRefusal, EjectSurvey, Ejection, NodeEntry,
-    RebuildSpace, devices_in_use, membership_digest, overdue_nodes,
+    PartitionLoss, RebuildSpace, devices_in_use, membership_digest, overdue_nodes,
 };
 use bb_proto::eject::{DeferredEjection, Eject, EjectReply};
 use bb_proto::meta::{NodeStatus, decode, encode};
@@ -65,8 +65,7 @@ struct Judgement {
     map: ClusterMap,
     node: NodeEntry,
     survey: EjectSurvey,
-    /// The partitions that the ejection would abandon.
-    lost_partitions: u32,
+    loss: PartitionLoss,
     verdict: Result<(), EjectRefusal>,
 }
 
@@ -78,7 +77,9 @@ impl Judgement {
             epoch: self.map.epoch,
             risk: RiskReply { partitions: Vec::new(), ..self.survey.risk },
             unknown_partitions: self.survey.unknown_partitions(&self.map, &self.node),
-            last_replicas: self.lost_partitions,
+            last_replicas: self.loss.emptied + self.loss.rolled_back,
+            rolled_back: self.loss.rolled_back,
+            complete_until_ms: self.loss.complete_until_ms,
         }
     }
 }
@@ -286,8 +287,7 @@ impl Membership {
                 let text = format!("the cluster has no node {}", request.node);
                 return Err(Failure::new(Code::Invalid, text));
             };
-            let lost = voter.replicated.state().annex.former_replicas().lost_without(&map, node.id);
-            let lost_partitions = u32::try_from(lost).unwrap_or(u32::MAX);
+            let loss = voter.replicated.state().annex.former_replicas().loss_without(&map, node.id);
             let verdict = match mode {
                 EjectMode::Automatic => {
                     voter.replicated.state().annex.domains().check_ejection(&map, &node)
@@ -295,20 +295,14 @@ impl Membership {
                 EjectMode::Requested | EjectMode::Forced => Ok(()),
             };
             if node.has_left() || verdict.is_err() {
-                return Ok(Judgement {
-                    map,
-                    node,
-                    survey: EjectSurvey::default(),
-                    lost_partitions,
-                    verdict,
-                });
+                return Ok(Judgement { map, node, survey: EjectSurvey::default(), loss, verdict });
             }
             let survey = self.survey_risk(voter, &map, &node, mode).await;
             self.check_term(voter, term)?;
             let verdict = survey.judge(&map, &node, mode);
             let ignores_risk = mode == EjectMode::Forced && !request.preview && verdict.is_ok();
             if ignores_risk || survey.is_settled(&map, &node) || self.rt.now() >= deadline {
-                return Ok(Judgement { map, node, survey, lost_partitions, verdict });
+                return Ok(Judgement { map, node, survey, loss, verdict });
             }
             self.rt.sleep(2 * RETRY_DELAY).await;
         }
@@ -362,6 +356,10 @@ impl Membership {
             raft_voters: configurations
                 .filter(|voters| !voters.is_empty())
                 .map(|voters| voters.iter().map(|voter| voter.0).collect())
+                .collect(),
+            checking: (statuses.iter())
+                .filter(|status| status.is_checking_blocks())
+                .map(|status| status.node)
                 .collect(),
             risk,
             lacks_space,

@@ -42,6 +42,9 @@ struct LocalRecord {
     /// From version 3 on. It has trees from version 4 on, and QoS rules from version 5 on.
     #[prost(message, optional, tag = "8")]
     annex: Option<Annex>,
+    /// See [`LocalState::mark`]. A release that ignores this field does not use it.
+    #[prost(uint64, optional, tag = "9")]
+    mark: Option<u64>,
 }
 
 /// The local state after replay.
@@ -55,6 +58,7 @@ pub struct LocalState {
     shards: Option<u32>,
     chunk: ChunkSize,
     annex: Option<Annex>,
+    mark: Option<u64>,
 }
 
 impl LocalState {
@@ -120,6 +124,7 @@ impl LocalState {
         }
         self.tick = self.tick.max(record.tick.unwrap_or(0));
         self.incarnation = self.incarnation.max(record.incarnation.unwrap_or(0));
+        self.mark = self.mark.max(record.mark);
         self.node = record.node.unwrap_or(self.node);
         self.shards = record.shards.or(self.shards);
         self.annex = record.annex.or(self.annex.take());
@@ -138,6 +143,7 @@ impl LocalState {
             incarnation: Some(self.incarnation),
             node: Some(self.node),
             annex: self.annex.clone(),
+            mark: self.mark,
         }
         .encode_to_vec()
     }
@@ -158,6 +164,11 @@ impl LocalState {
     /// Incarnation of the last process; 0 before the first.
     pub const fn incarnation(&self) -> Incarnation {
         Incarnation(self.incarnation)
+    }
+
+    /// A number that rises while the node is active. A copy of the log has the number of its time.
+    pub fn mark(&self) -> u64 {
+        self.mark.unwrap_or(0)
     }
 
     /// This node's id.
@@ -207,6 +218,22 @@ impl LocalStore {
             self.state.borrow_mut().incarnation = incarnation.0;
             Ok(())
         })
+    }
+
+    /// Raises [`LocalState::mark`] durably, and returns it.
+    ///
+    /// # Errors
+    /// If the log fails.
+    pub async fn raise_mark(&self) -> Result<u64, LogError> {
+        // The state changes first, because a checkpoint may supersede the record at any time.
+        let mark = self.state.borrow().mark() + 1;
+        self.state.borrow_mut().mark = Some(mark);
+        let version = self.state.borrow().version();
+        let record = LocalRecord { version, mark: Some(mark), ..LocalRecord::default() };
+        let bytes = record.encode_to_vec();
+        let mut reservation = self.log.admit(Class::Control, bytes.len()).await?;
+        self.log.append(Stream::Node.id(), &mut reservation, &bytes)?.durable.await?;
+        Ok(mark)
     }
 
     /// The last map that was persisted, without the changes that start-up makes to its copy.

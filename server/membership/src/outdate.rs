@@ -11,7 +11,7 @@ use super::Membership;
 const TENURES_PER_COMMAND: usize = 1024;
 
 impl Membership {
-    /// Has the cluster forget the former replicas of a partition that this node serves. The requests
+    /// Has the cluster outdate the former replicas of a partition that this node serves. The requests
     /// that arrive during one command share the next.
     pub fn outdate_former_replicas(self: &Rc<Self>, tenure: Tenure) {
         let mut pending = self.outdating.borrow_mut();

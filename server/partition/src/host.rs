@@ -346,6 +346,7 @@ impl PartitionHost {
                 Kind::MoveBlock => self.serve_move_block(&partition, &request).await,
                 Kind::SalvageBlock => self.serve_salvage_block(partition, &request).await,
                 Kind::ReportCorrupt => self.serve_report_corrupt(&partition, &request).await,
+                Kind::ExpectedBlocks => self.serve_expected_blocks(&partition, &request).await,
                 Kind::Lookup => self.serve_lookup(&partition, &request),
                 Kind::GetInline => self.serve_inline(&partition, &request),
                 Kind::RegionTruncate => self.serve_truncate(&partition, &request).await,

@@ -47,6 +47,7 @@ pub mod redundancy;
 pub mod region;
 pub mod replay;
 pub mod replication;
+pub mod rollback;
 pub mod scrub;
 pub mod session;
 #[cfg(test)]

@@ -8,7 +8,7 @@ use bb_files::stamp::{UNKNOWN_NS, stamp_of};
 use bb_mutants::Mutant;
 use bb_partition::Mutation;
 use bb_partition::file::record::{FileRecord, RUN_REGIONS};
-use bb_partition::file::{FileChange, FileMutation};
+use bb_partition::file::{FileChange, FileMutation, quarantine};
 use bb_proto::meta::{
     Attributes, BfsHandle, BfsStamp, ByteCounts, RegionName, RegionOperation, RegionOperationReply,
     Residency as Kind, decode, encode,
@@ -149,6 +149,8 @@ impl ResidencyService {
         }
         if job.resumed {
             self.await_predecessor(job).await?;
+        } else {
+            quarantine::check(&self.ctx.shared.map(), &job.partition.state(), job.fid)?;
         }
         // The fast path has no rounds between which it could wait.
         if self.ctx.shared.rules_stamp().has_rules() && self.is_small(job, &record) {

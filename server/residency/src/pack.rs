@@ -14,6 +14,7 @@ use bb_partition::pg::mutation::InlineBytes;
 use bb_partition::region::fragment_map::ExtentLocation;
 use bb_partition::region::is_packable;
 use bb_partition::region::mutation::RegionId;
+use bb_partition::rollback::{self, OutdatedGroups};
 use bb_pgio::{PgLayout, Sealed};
 use bb_proto::{Failure, Fid, Fragment, OpId, PG_DATA_BYTES_MAX, PgId, TruncateEpoch};
 use bb_runtime::{Backoff, Buf, BufMut};
@@ -121,6 +122,12 @@ impl ResidencyService {
         geometry: Geometry,
         freed_bytes: u64,
     ) -> Result<u64, Failure> {
+        // In a new group, outdated data would no longer be recognized.
+        if let Some(outdated) = OutdatedGroups::of(&self.ctx.shared, partition.id())
+            && packing.parts.iter().any(|part| outdated.contain(part.pg))
+        {
+            return Err(rollback::refusal());
+        }
         let _moving = self.marks.begin_move(packing.fid).await?;
         let len = packing.len();
         let chunk = self.ctx.shared.chunk.log2_for(len, packing.parts.len());

@@ -24,6 +24,7 @@ use bb_partition::region::fragment_map::{ExtentLocation, MappedExtent, PgRef};
 use bb_partition::region::mutation::{
     Range, RegionMutation, RegionOutcome, RegionRejection, Written,
 };
+use bb_partition::rollback;
 use bb_partition::state::PartitionState;
 use bb_pgio::{ReadError, ReadOptions};
 use bb_proto::meta::{
@@ -76,6 +77,7 @@ impl ResidencyService {
         job: &RegionJob,
         partition: &Rc<Partition>,
     ) -> Result<RegionOperationReply, Failure> {
+        rollback::check_region(&self.ctx.shared, &partition.state(), job.request.id)?;
         let result = self.sync_rounds(job, partition).await;
         // The descriptor for region 0 is still needed at the end of the sync session.
         if job.request.id.region != RegionIndex(0) {

@@ -48,9 +48,8 @@ pub(super) fn render(sample: &Sample, shows_names: bool) -> Reply {
 
 #[rustfmt::skip]
 fn membership(out: &mut Families, status: &NodeStatus) {
-    let is_serving = status.has_joined && status.has_lease;
     out.add_all(&[], &[
-        ("serving", "1 if the server has joined the cluster and holds a lease.", is_serving.into()),
+        ("serving", "1 if the server has joined the cluster and holds a lease.", status.has_lease.into()),
         ("incarnation", "A number that rises with each start of the server.", status.incarnation),
         ("map_epoch", "The version of the server's cluster map.", status.epoch),
         ("raft_term", "The Raft term, or 0 if the server is not a voter.", status.term),

@@ -56,7 +56,12 @@ fn large_status(events: Vec<Event>) -> Value {
     let mut health = bb_health::evaluate(&map, |node| replies.get(&node.0).ok_or_else(String::new));
     let cause = ImpairmentCause::SlowLog as i32;
     health.add_annex(Annex {
-        outages: vec![Outage { node: 7, since_ms: 70, cause: "unresponsive".to_owned() }],
+        outages: vec![Outage {
+            node: 7,
+            since_ms: 70,
+            cause: "unresponsive".to_owned(),
+            has_old_copy: false,
+        }],
         impairments: vec![Impairment { node: 8, cause, since_ms: 80, ..Impairment::default() }],
         ..Annex::default()
     });

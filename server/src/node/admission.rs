@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_bfs::fencing::{LockError, LockTest, RENEWAL_INTERVAL, take_lock};
+use bb_bfs::ownership::OwnershipError;
 use bb_bfs::process_id::ProcessId;
 use bb_bfs::{Bfs, BfsError};
 use bb_blockstore::Uuid;
@@ -19,7 +20,7 @@ use bb_proto::{DeviceId, Incarnation, NodeId};
 
 use super::replay::Replayed;
 use super::shards::startup::{Admitted, FoundDevices};
-use super::{NodeResources, Shard, StartError, StartTracker};
+use super::{NodeResources, Shard, StartError, StartTracker, old_copy};
 
 /// The errors of a backing file system that pass without any change to this server: it is full,
 /// out of inodes or read-only, or it has lost its own servers.
@@ -70,6 +71,22 @@ pub(super) async fn check_node(
     let incarnation = Incarnation(local.incarnation().0 + 1);
     let chunk = resources.memory.chunk.unwrap_or(local.chunk());
     Ok(Admitted { node, incarnation, map, tick: local.tick(), chunk })
+}
+
+/// Asks `admit`, and checks that the log, which has `mark`, is no old copy. Changes nothing.
+pub(super) async fn check_start(
+    ctx: &Context,
+    admit: Admission<'_>,
+    mark: u64,
+) -> Result<(), StartError> {
+    let mut checked = admit(&ctx.shared.map(), ctx.shared.process());
+    if checked.is_ok() {
+        checked = old_copy::check_mark(ctx, mark).await;
+    }
+    if matches!(checked, Err(StartError::Ownership(OwnershipError::OldCopy { .. }))) {
+        old_copy::report_refusal(ctx).await;
+    }
+    checked
 }
 
 /// Tests the peers' locks, takes this incarnation's lock, and logs the incarnation.

@@ -18,6 +18,7 @@
 //! | `qos` | admits requests under the QoS rules |
 //! | `trees` | the barrier between the states of a tree |
 //! | `failed_devices` | gives up a stopped device if that is safe, and keeps its block table |
+//! | `old_copy`, `block_check` | refuse an old copy of the log; find the blocks that the devices lack |
 //! | `checkpoint` | keeps the log short |
 //! | `unmap` | unmaps the commit log, and serves the administrator's unmap request |
 //! | `bfs_probe` | probes the backing file system for status requests |
@@ -29,6 +30,7 @@ mod additions;
 mod admin_commands;
 mod admission;
 mod bfs_probe;
+mod block_check;
 mod checkpoint;
 pub(crate) mod commit_batch;
 mod devices;
@@ -38,6 +40,7 @@ mod inspect;
 mod log_monitor;
 mod logged;
 mod mount_monitor;
+mod old_copy;
 mod qos;
 mod rebuild_report;
 mod record_names;
@@ -162,6 +165,9 @@ pub enum StartError {
     OtherShard,
 }
 
+/// How long a stopping server waits for its last notes on the backing file system.
+const LAST_NOTES_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Former name of [`Shard`].
 pub type Node = Shard;
 
@@ -202,6 +208,7 @@ pub struct Shard {
     write_probe: Rc<write_probe::WriteProbe>,
     mount_monitor: Rc<mount_monitor::MountMonitor>,
     log_unmapper: Rc<bb_context::unmap::Unmapper>,
+    block_check: block_check::BlockCheck,
     stopping: Cell<bool>,
     history: activity::History,
     requests: RefCell<request_stats::RequestStats>,
@@ -287,6 +294,10 @@ impl Shard {
     /// If the log fails.
     pub async fn stop(&self) -> Result<(), LogError> {
         self.membership().stop();
+        let inventories = self.links.call_all(async |shard| shard.lost.write_inventory().await);
+        let notes = futures_util::future::join(self.mark_log(), inventories);
+        // The backing file system may hang.
+        let _ = self.ctx.rt.timeout(LAST_NOTES_TIMEOUT, notes).await;
         let stopped = self.links.call_all(async |shard| {
             shard.stopping.set(true);
             // Background work may still have mutations in flight to the log.

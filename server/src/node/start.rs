@@ -34,7 +34,7 @@ use bb_residency::ResidencyService;
 use bb_runtime::{BufPool, Rt};
 use bb_transport::{Address, Caller};
 
-use super::admission::{Admission, begin_incarnation, check_node};
+use super::admission::{Admission, begin_incarnation, check_node, check_start};
 use super::devices::DeviceChanges;
 use super::failed_devices::FailedDevices;
 use super::replay::Replayed;
@@ -128,6 +128,7 @@ impl Shard {
             let membership = Membership::new(&shard.ctx, init)?;
             shard.membership.get_or_init(|| membership).start(shard.links.clone());
             rt.spawn(shard.clone().watch_locks());
+            rt.spawn(shard.clone().keep_marking());
             rt.spawn(shard.membership().clone().exit_on_down_notice(shard.ctx.bfs.clone()));
             rt.spawn(shard.membership().clone().find_moved_peers(shard.ctx.bfs.clone()));
             rt.spawn(shard.membership().clone().report_blockers());
@@ -165,7 +166,7 @@ impl Shard {
                     other.add_devices(&mut found).await?;
                 }
                 let ctx = context(check_node(resources, &log, id, &replayed, &found).await?);
-                admit(&ctx.shared.map(), ctx.shared.process())?;
+                check_start(&ctx, admit, replayed.local.mark()).await?;
                 let init =
                     begin_incarnation(&ctx, &mut replayed, resources, &wiring.tracker).await?;
                 let Shared { node, incarnation, chunk, .. } = *ctx.shared;
@@ -275,6 +276,7 @@ impl Shard {
             write_probe: Rc::default(),
             mount_monitor: Rc::default(),
             log_unmapper: Rc::default(),
+            block_check: Default::default(),
             stopping: false.into(),
             history: Default::default(),
             requests: std::cell::RefCell::default(),
@@ -298,6 +300,7 @@ impl Shard {
         rt.spawn(bb_membership::sample_unresponsive_peers(self.ctx.clone()));
         self.start_log_unmap();
         self.stores.values().for_each(|store| self.start_store(&store));
+        rt.spawn(self.clone().check_blocks(self.ctx.log.head()));
         rt.spawn(self.clone().watch_devices());
         rt.spawn(self.clone().drop_unneeded_tables());
         rt.spawn(background::run(Rc::downgrade(&self.partitions)));

@@ -63,6 +63,7 @@ impl Shard {
             all.log.add(&log);
             all.devices.extend(devices);
         }
+        let has_checked_blocks = statuses.iter().all(|status| status.has_joined);
         let (shared, membership) = (&self.ctx.shared, self.membership());
         let (log, bfs_calls) = (self.ctx.log.device(), self.ctx.bfs.calls());
         all.status = NodeStatus {
@@ -75,7 +76,7 @@ impl Shard {
             term: membership.term(),
             voters: membership.raft_voters(),
             deferred_ejections: membership.deferred_ejections(),
-            has_joined: membership.has_joined(),
+            has_joined: membership.has_joined() && has_checked_blocks,
             log_written_bytes: all.log.write.bytes,
             log_flushes: all.log.flushes(),
             log_read_bytes: all.log.read.bytes,
@@ -142,6 +143,8 @@ impl Shard {
             engine: Some(engine),
             sessions: sum(|state| state.sessions.iter().count() as u64),
             has_lease: self.has_lease(),
+            // See `NodeStatus::is_checking_blocks`. Without a lease, the check cannot run.
+            has_joined: !(self.has_lease() && self.is_checking_blocks()),
             replicas,
             degraded_groups: degraded.groups,
             unreadable_groups: degraded.unreadable,

@@ -59,7 +59,8 @@ pub struct NodeStatus {
     /// True if the node holds a lease and may serve as a primary.
     #[prost(bool, tag = "17")]
     pub has_lease: bool,
-    /// True if this server process is registered in the cluster map.
+    /// True if this server process is registered in the cluster map, and is not
+    /// [checking its blocks](Self::is_checking_blocks).
     #[prost(bool, tag = "18")]
     pub has_joined: bool,
     /// The node's replicas by role.
@@ -139,6 +140,12 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
+    /// Whether the node serves, but has not yet confirmed that it has all its blocks. The client
+    /// library exports this struct, so it cannot gain a field for that.
+    pub const fn is_checking_blocks(&self) -> bool {
+        self.has_lease && !self.has_joined
+    }
+
     /// The names and attributes in write-back trees that differ on the backing file system.
     ///
     /// Programs build this struct with literals, so it cannot gain a field. The count is in

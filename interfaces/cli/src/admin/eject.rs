@@ -15,7 +15,7 @@ use super::node_name::{describe, resolve};
 use super::{POLL_TIMEOUT, confirm, rebuild_space, rebuild_wait, report_loss, report_unreachable};
 use crate::connection::Connection;
 use crate::error::CommandError;
-use crate::output::{bytes, counted};
+use crate::output::{bytes, counted, time_ms};
 use crate::{FAILED, report};
 
 /// `eject`
@@ -61,12 +61,24 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &E
     loss_status.unwrap_or(status)
 }
 
+/// The partitions that start again empty.
+const fn emptied(ejection: &EjectReply) -> u32 {
+    ejection.last_replicas.saturating_sub(ejection.rolled_back)
+}
+
 /// Describes what an ejection has cost, if it has cost data or may have.
 fn describe_loss(ejection: &EjectReply) -> Option<String> {
     let partitions = |count: u32| counted(count.into(), "metadata partition");
     let mut losses = Vec::new();
-    if ejection.last_replicas > 0 {
-        losses.push(format!("{} lost the last replica", partitions(ejection.last_replicas)));
+    if let count @ 1.. = emptied(ejection) {
+        losses.push(format!("{} lost the last replica", partitions(count)));
+    }
+    if ejection.rolled_back > 0 {
+        let count = partitions(ejection.rolled_back);
+        let since = time_ms(ejection.complete_until_ms());
+        losses.push(format!(
+            "{count} fell back to an outdated replica, which lacks changes since {since}"
+        ));
     }
     if ejection.risk.lost_groups > 0 {
         let groups = counted(ejection.risk.lost_groups, "parity group");
@@ -160,6 +172,8 @@ async fn eject(
             "lost_bytes": risk.lost_bytes,
             "unplaceable_groups": risk.unplaceable_groups,
             "lost_partitions": preview.last_replicas,
+            "rolled_back_partitions": preview.rolled_back,
+            "complete_until_ms": preview.complete_until_ms,
             "unknown_partitions": preview.unknown_partitions,
             "shortfall_bytes": space.shortfall_bytes,
             "fills_buffer": space.fills_buffer,
@@ -187,10 +201,14 @@ fn preview_text(map: &ClusterMap, node: &NodeEntry, reply: &EjectReply) -> Strin
         bytes(risk.bytes)
     );
     let lost = format!("would be LOST, with up to {} of data", bytes(risk.lost_bytes));
+    let since = time_ms(reply.complete_until_ms());
+    let rolled_back =
+        format!("would fall back to an outdated replica, and LOSE changes since {since}");
     let (group, partition) = ("parity group", "metadata partition");
     for (count, noun, effect) in [
         (risk.lost_groups, group, lost.as_str()),
-        (reply.last_replicas.into(), partition, "would be LOST, and recreated empty"),
+        (emptied(reply).into(), partition, "would be LOST, and recreated empty"),
+        (reply.rolled_back.into(), partition, rolled_back.as_str()),
         (reply.unknown_partitions.into(), partition, "could not be examined"),
         (risk.exposed_groups, group, "would not survive another failure before the rebuild"),
         (risk.unplaceable_groups, group, "could not regain full redundancy without a new node"),

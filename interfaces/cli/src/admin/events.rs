@@ -200,7 +200,7 @@ fn row(event: &Event, json: bool) -> String {
         });
         return object.to_string();
     }
-    let time = output::time(i64::try_from(event.time_ms).unwrap_or(0).saturating_mul(1_000_000));
+    let time = output::time_ms(event.time_ms);
     let node = node.map_or_else(|| "-".to_owned(), |node| node.to_string());
     let text = cause.map_or_else(|| event.text.clone(), |cause| format!("{}: {cause}", event.text));
     line(&TABLE.row([&time, &event.kind, &node, &text]))

@@ -178,6 +178,9 @@ fn progress(view: &ClusterView, annex: &Annex, address: &str) -> JoinProgress {
     if node.state() != "active" {
         return JoinProgress::Inactive { id, state: node.state() };
     }
+    if node.status.is_some_and(bb_proto::meta::NodeStatus::is_checking_blocks) {
+        return JoinProgress::Inactive { id, state: "checking its blocks" };
+    }
     let votes = node.entry.voter != 0;
     let progress = if !node.entry.witness {
         let share = share(&health, annex, node);

@@ -19,7 +19,7 @@ use crate::output::{self, counted};
 use crate::{FAILED, report};
 
 const TABLE: Table<4> =
-    Table([left("state", 7), right("offset", 16), right("length", 14), left("path", 0)]);
+    Table([left("state", 8), right("offset", 16), right("length", 14), left("path", 0)]);
 
 /// The exit status if data is offline or the listing is incomplete.
 const UNCERTAIN: u8 = 3;
@@ -31,10 +31,12 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The tables in the help. Clap would reflow them in a doc comment.
 pub const REFERENCE: &str = "\
 States:
-  lost     more blocks have failed or are corrupt than parity can reconstruct
-  unknown  the range was recorded in an abandoned partition, and may have held
-           unsynced data
-  offline  the data is readable again when the nodes that are down return
+  lost      more blocks have failed or are corrupt than parity can reconstruct
+  unknown   the range was recorded in an abandoned partition, and may have held
+            unsynced data
+  outdated  the data is from an outdated replica of its partition, and may have
+            been overwritten since; it is readable after --accept
+  offline   the data is readable again when the nodes that are down return
 
 Exit status:
   0  no data is lost or offline
@@ -48,9 +50,9 @@ With --accept, the exit status is 0 on success and 1 on failure.";
 /// `lost`
 #[derive(Args, Debug)]
 pub struct Lost {
-    /// Instead of listing, accept the loss of the abandoned partitions. Their files then read as on
-    /// the backing file system, where they may be old or empty. Blocks that no file refers to are
-    /// freed. Listed ranges stay listed
+    /// Instead of listing, accept the loss of the abandoned partitions. Their outdated data becomes
+    /// readable, and their unlisted files read as on the backing file system. Blocks that no file
+    /// refers to are freed. Lost and unknown ranges stay listed
     #[arg(long)]
     pub accept: bool,
 }
@@ -135,8 +137,14 @@ async fn list(
     } else {
         0
     };
+    let annex = super::health::annex(observer, view).await;
+    let rollbacks = annex.former_replicas().rollbacks();
+    let complete_until_ms = rollbacks.iter().map(|rollback| rollback.complete_until_ms).min();
     if json {
         let mut object = object(&listing, &abandoned);
+        object["rolled_back_partitions"] =
+            rollbacks.iter().map(|rollback| rollback.partition).collect();
+        object["complete_until_ms"] = complete_until_ms.into();
         object["stopped_devices"] = stopped.iter().map(|device| device.id).collect();
         if !stopped.is_empty() {
             object["complete"] = false.into();
@@ -144,6 +152,15 @@ async fn list(
         return Ok((object.to_string(), status));
     }
     let mut text = text(&listing, &abandoned);
+    if let Some(time_ms) = complete_until_ms {
+        let _ = write!(
+            text,
+            "\n! {} fell back to an outdated replica; after `--accept`, an outdated range may lack \
+             the writes since {}",
+            counted(rollbacks.len() as u64, "partition"),
+            output::time_ms(time_ms)
+        );
+    }
     if !stopped.is_empty() {
         let devices = bb_health::device_list(&stopped);
         let _ = write!(
@@ -154,8 +171,9 @@ async fn list(
     Ok((text, status))
 }
 
-const fn name(damage: Damage) -> &'static str {
-    match damage {
+fn name(range: &LostRange) -> &'static str {
+    match range.damage() {
+        _ if range.damage == LostRange::OUTDATED => "outdated",
         Damage::Lost => "lost",
         Damage::Offline => "offline",
         Damage::Unknown | Damage::None => "unknown",
@@ -166,17 +184,19 @@ const fn length(range: &LostRange) -> u64 {
     range.end.saturating_sub(range.start)
 }
 
-fn total_bytes(listing: &LostListing, damage: Damage) -> u64 {
+fn total_bytes(listing: &LostListing, damage: impl Into<i32>) -> u64 {
+    let damage = damage.into();
     let ranges = listing.files.iter().flat_map(|file| &file.ranges);
-    ranges.filter(|range| range.damage() == damage).map(length).fold(0, u64::saturating_add)
+    ranges.filter(|range| range.damage == damage).map(length).fold(0, u64::saturating_add)
 }
 
 fn is_any_lost(listing: &LostListing) -> bool {
-    listing.files.iter().flat_map(|file| &file.ranges).any(|r| r.damage() != Damage::Offline)
+    let mut ranges = listing.files.iter().flat_map(|file| &file.ranges);
+    ranges.any(|range| matches!(name(range), "lost" | "unknown"))
 }
 
 fn object(listing: &LostListing, abandoned: &[u32]) -> Value {
-    let range = |range: &LostRange| json!({ "offset": range.start, "length": length(range), "state": name(range.damage()) });
+    let range = |range: &LostRange| json!({ "offset": range.start, "length": length(range), "state": name(range) });
     let file = |file: &LostFile| {
         json!({
             "id": Fid::from(file.fid).to_string(),
@@ -188,6 +208,7 @@ fn object(listing: &LostListing, abandoned: &[u32]) -> Value {
         "files": listing.files.iter().map(file).collect::<Vec<_>>(),
         "lost_bytes": total_bytes(listing, Damage::Lost),
         "unknown_bytes": total_bytes(listing, Damage::Unknown),
+        "outdated_bytes": total_bytes(listing, LostRange::OUTDATED),
         "offline_bytes": total_bytes(listing, Damage::Offline),
         "complete": listing.unchecked_partitions.is_empty() && abandoned.is_empty(),
         "unchecked_partitions": listing.unchecked_partitions,
@@ -213,13 +234,17 @@ fn text(listing: &LostListing, abandoned: &[u32]) -> String {
                 output::path(&file.path)
             };
             for range in &file.ranges {
-                let state = name(range.damage());
+                let state = name(range);
                 line(TABLE.row([&state, &range.start, &length(range), &path]));
             }
         }
-        let total = |damage| output::bytes(total_bytes(listing, damage));
+        let total = |damage: Damage| output::bytes(total_bytes(listing, damage));
+        let outdated = match total_bytes(listing, LostRange::OUTDATED) {
+            0 => String::new(),
+            bytes => format!(", {} outdated", output::bytes(bytes)),
+        };
         line(format!(
-            "{}: {} lost, {} unknown, {} offline",
+            "{}: {} lost, {} unknown, {} offline{outdated}",
             counted(listing.files.len() as u64, "file"),
             total(Damage::Lost),
             total(Damage::Unknown),
@@ -242,17 +267,13 @@ fn text(listing: &LostListing, abandoned: &[u32]) -> String {
     }
     if !abandoned.is_empty() {
         line(format!(
-            "! the list is incomplete: the cluster has {}",
+            "! the list is incomplete: the cluster has {}, and files that were first written in \
+             the last seconds before the failure may be missing",
             counted(abandoned.len() as u64, "abandoned partition")
         ));
         line(
-            "! every older file that belongs there fails with EIO, because it may have lost \
-             unsynced data; `bbctl sync -r /` names those files"
-                .to_owned(),
-        );
-        line(
-            "! after `bbadm cluster lost --accept`, they read as on the backing file system, where \
-             they may be old or empty"
+            "! every older file that belongs there fails with EIO; after `bbadm cluster lost \
+             --accept`, the unlisted ones read as on the backing file system"
                 .to_owned(),
         );
     }

@@ -23,6 +23,7 @@ mod marker;
 mod mount;
 mod names;
 mod node_record;
+mod notes;
 mod owner;
 mod ownership_files;
 mod probe;
@@ -113,6 +114,8 @@ pub struct PosixBfs {
     /// Runs the calls before an exit, when hung reads may occupy the other threads.
     exit: ThreadPool,
     probes: ThreadPool,
+    /// One thread, so that an older version of a note never replaces a newer one.
+    notes: ThreadPool,
 }
 
 /// State shared with the pool threads.
@@ -180,6 +183,7 @@ impl PosixBfs {
             barriers: ThreadPool::new("bfs-barrier", limits.data_threads, limits.waiting_max),
             exit: ThreadPool::new("bfs-exit", 1, 1),
             probes: ThreadPool::new("bfs-probe", 3, 3),
+            notes: ThreadPool::new("bfs-note", 1, limits.waiting_max),
         })
     }
 
@@ -554,6 +558,21 @@ impl Bfs for PosixBfs {
     fn read_private(&self, name: &str) -> BfsFuture<Option<Vec<u8>>> {
         let name = name.to_owned();
         self.submit(&self.data, move |inner| inner.read_private(&name))
+    }
+
+    fn write_note(&self, name: &str, bytes: Vec<u8>) -> BfsFuture<()> {
+        let name = name.to_owned();
+        self.submit(&self.notes, move |inner| inner.write_note(&name, &bytes))
+    }
+
+    fn read_note(&self, name: &str) -> BfsFuture<Option<Vec<u8>>> {
+        let name = name.to_owned();
+        self.submit(&self.notes, move |inner| inner.read_note(&name))
+    }
+
+    fn remove_note(&self, name: &str) -> BfsFuture<bool> {
+        let name = name.to_owned();
+        self.submit(&self.notes, move |inner| inner.remove_note(&name))
     }
 
     fn commit_metadata(&self) -> BfsFuture<()> {

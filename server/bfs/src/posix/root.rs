@@ -48,10 +48,7 @@ pub enum SetupError {
         error: MarkerError,
     },
     /// The directory already belongs to a cluster.
-    #[error(
-        "{path} is already the backing file system of a cluster; to use it for a new cluster, \
-         remove {path}/.burstbay"
-    )]
+    #[error("{path} is already the backing file system of a cluster")]
     AlreadyFormatted {
         /// The directory.
         path: String,

@@ -4,8 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::time::Duration;
 
 use bb_partition::region::mutation::Range;
+use bb_partition::rollback::OutdatedGroups;
 use bb_partition::{Partition, PartitionState};
 use bb_proto::lost::{
     Damage, FilePaths, FilePathsReply, LostFile, LostList, LostListReply, LostRange, Position,
@@ -22,6 +24,9 @@ const PAGE_STEPS: usize = 65_536;
 const PAGE_RANGES: usize = 4_096;
 /// Maximum number of files in one page. Each path takes up to 4 KiB in the reply.
 const PAGE_FILES: usize = 96;
+
+/// How long the path of a file in a write-back tree may take. Its directories may be offline.
+const PATH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An unsynced range, which may be damaged.
 struct Candidate {
@@ -119,9 +124,13 @@ impl LostService {
         for candidate in &page.candidates {
             let Candidate { fid, range, .. } = *candidate;
             let damage = self.damage_of(&candidate.partition.state(), candidate.pg, &verdicts);
-            if damage == Damage::None {
-                continue;
-            }
+            let outdated = OutdatedGroups::of(&self.ctx.shared, candidate.partition.id());
+            let is_outdated = outdated.zip(candidate.pg).is_some_and(|(old, pg)| old.contain(pg));
+            let damage = match damage {
+                Damage::None if is_outdated => LostRange::OUTDATED,
+                Damage::None => continue,
+                damage => damage.into(),
+            };
             if reply.files.last().is_none_or(|file| Fid::from(file.fid) != fid) {
                 if reply.files.len() == PAGE_FILES {
                     reply.finished = candidate.number;
@@ -131,7 +140,7 @@ impl LostService {
                 reply.files.push(LostFile { fid: fid.into(), ..LostFile::default() });
             }
             if let Some(file) = reply.files.last_mut() {
-                file.push(LostRange { start: range.start, end: range.end, damage: damage.into() });
+                file.push(LostRange { start: range.start, end: range.end, damage });
             }
         }
         let unchecked = &verdicts.unchecked | &self.add_paths(&mut reply.files).await;
@@ -168,11 +177,23 @@ impl LostService {
         };
         join_all(by_partition.into_iter().map(ask)).await.into_iter().flatten().collect()
     }
-}
 
-/// Handles `FilePaths`.
-pub(super) fn paths(partition: &Partition, request: &FilePaths) -> FilePathsReply {
-    let path_of = |fid: Fid| Some(partition.file(fid)?.path?.to_vec());
-    let files = request.files.iter().take(PAGE_FILES);
-    FilePathsReply { paths: files.map(|fid| path_of((*fid).into()).unwrap_or_default()).collect() }
+    /// Handles `FilePaths`.
+    pub(super) async fn paths(&self, partition: &Partition, request: &FilePaths) -> FilePathsReply {
+        let files = request.files.iter().take(PAGE_FILES);
+        let paths = join_all(files.map(|fid| self.path_of(partition, (*fid).into()))).await;
+        FilePathsReply { paths: paths.into_iter().map(Option::unwrap_or_default).collect() }
+    }
+
+    async fn path_of(&self, partition: &Partition, fid: Fid) -> Option<Vec<u8>> {
+        let record = partition.file(fid)?;
+        // In a write-back tree, the record has only a label with the inode number.
+        if record.key.tree().is_some() {
+            let found = self.ctx.bfs.path_of(&self.files.bfs_handle(&record.key));
+            if let Ok(Ok(Some(path))) = self.ctx.rt.timeout(PATH_TIMEOUT, found).await {
+                return Some(path);
+            }
+        }
+        Some(record.path?.to_vec())
+    }
 }

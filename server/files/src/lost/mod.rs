@@ -11,11 +11,15 @@
 //! | `list` | the administrator's listing |
 //! | `examine` | a recreated partition restores what the other partitions know of its contents |
 //! | `survey` | the other partitions' replies to it |
+//! | `reconcile` | the further steps of a partition that was rolled back |
+//! | `inventory` | names the unsynced files on the backing file system, in case their records are lost |
 
 pub mod damage;
 mod drop_clean;
 mod examine;
+mod inventory;
 mod list;
+mod reconcile;
 mod survey;
 
 use std::cell::RefCell;
@@ -57,6 +61,7 @@ pub struct LostService {
     changes: Rc<dyn MapChanges>,
     /// The recreated partitions that this node is examining.
     examinations: RefCell<BTreeMap<PartitionId, examine::Progress>>,
+    inventory: inventory::Written,
 }
 
 impl LostService {
@@ -67,7 +72,9 @@ impl LostService {
         host: Rc<PartitionHost>,
         changes: Rc<dyn MapChanges>,
     ) -> Rc<Self> {
-        Rc::new(Self { ctx, files, host, changes, examinations: RefCell::default() })
+        let examinations = RefCell::default();
+        let inventory = inventory::Written::default();
+        Rc::new(Self { ctx, files, host, changes, examinations, inventory })
     }
 
     /// Starts the background tasks. `recheck_blocks` makes this node's devices ask the homes about
@@ -79,6 +86,7 @@ impl LostService {
     #[inline(never)]
     fn spawn_watchers(self: &Rc<Self>, recheck_blocks: Box<dyn Fn()>) {
         self.ctx.rt.spawn(self.clone().watch_groups());
+        self.ctx.rt.spawn(self.clone().keep_inventory());
         self.ctx.rt.spawn(self.clone().watch_recreated(recheck_blocks));
     }
 
@@ -123,7 +131,7 @@ impl LostService {
                     drop_clean::serve(&partition, &decode(body)?).await?;
                     encode(&Done {})
                 }
-                Kind::FilePaths => encode(&list::paths(&partition, &decode(body)?)),
+                Kind::FilePaths => encode(&self.paths(&partition, &decode(body)?).await),
                 Kind::Survey => encode(&self.survey(&partition, &decode(body)?).await?),
                 kind => return Err(Failure::unhandled(kind)),
             }))

@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use bb_partition::handlers::pg::COMMITTED;
 use bb_partition::region::mutation::{LostAction, PurgeMode, Range, RegionMutation};
 use bb_partition::{Mutation, Partition};
 use bb_proto::lost::{Position, Subject, Survey, SurveyReply, SurveyedRegion, SurveyedStub};
 use bb_proto::{Code, Failure, Fid, PartitionId, PgBody, PgId, RegionIndex, Writer};
 
 use super::drop_clean::drops;
+use super::reconcile::select_at_home;
 use super::{GROUPS_MAX, LostService, submit_all};
 
 /// Maximum number of files and regions that one page visits.
@@ -28,7 +30,7 @@ impl LostService {
         }
         let from = request.from.map_or((Fid(0), 0), |from| (from.fid.into(), from.offset));
         match request.subject() {
-            Subject::Stubs => stubs(partition, abandoned, request.after.map(PgId::from)).await,
+            Subject::Stubs => self.stubs(partition, abandoned, request.after.map(PgId::from)).await,
             Subject::Regions => self.regions(partition, abandoned, from).await,
             Subject::Files if !self.has_file_records(partition) => {
                 Err(Failure::new(Code::Busy, "the partition is still restoring its file records"))
@@ -97,7 +99,9 @@ impl LostService {
             if record.rare().dropping || !(is_written || record.may_have_unsynced_data()) {
                 continue;
             }
-            let size = if self.files.may_have_writer(fid) { u64::MAX } else { record.size };
+            // No open survives in a partition that is itself being examined.
+            let may_grow = self.files.may_have_writer(fid) && !self.is_unexamined(partition.id());
+            let size = if may_grow { u64::MAX } else { record.size };
             let region_bytes = 1_u64 << record.region_log2;
             let start_of = |region: RegionIndex| u64::from(region.0).saturating_mul(region_bytes);
             for region in record.regions().filter(|r| (resume_at..size).contains(&start_of(*r))) {
@@ -118,41 +122,44 @@ impl LostService {
         }
         reply
     }
-}
 
-/// Reports the stubs whose home was `abandoned`. The data of an inline group was only at its home,
-/// so its fragments become unknown ranges instead.
-async fn stubs(
-    partition: &Rc<Partition>,
-    abandoned: PartitionId,
-    after: Option<PgId>,
-) -> Result<SurveyReply, Failure> {
-    let mut reply = SurveyReply::default();
-    let inline = {
-        let state = partition.state();
-        let stubs = state.pgs.iter().filter(|(_, pg)| pg.home.is_none());
-        let mut page = BTreeSet::new();
-        for id in stubs.map(|(_, pg)| pg.descriptor.pg) {
-            if id.home == abandoned && Some(id) > after {
-                page.insert(id);
+    /// Reports the stubs whose home was `abandoned`. The data of an inline group was only at its home,
+    /// so its fragments become unknown ranges instead, unless the home's outdated replica has it.
+    async fn stubs(
+        &self,
+        partition: &Rc<Partition>,
+        abandoned: PartitionId,
+        after: Option<PgId>,
+    ) -> Result<SurveyReply, Failure> {
+        let mut reply = SurveyReply::default();
+        let inline = {
+            let state = partition.state();
+            let stubs = state.pgs.iter().filter(|(_, pg)| pg.home.is_none());
+            let mut page = BTreeSet::new();
+            for id in stubs.map(|(_, pg)| pg.descriptor.pg) {
+                if id.home == abandoned && Some(id) > after {
+                    page.insert(id);
+                }
+                if page.len() > GROUPS_MAX {
+                    page.pop_last();
+                }
             }
-            if page.len() > GROUPS_MAX {
-                page.pop_last();
+            reply.after = page.last().filter(|_| page.len() == GROUPS_MAX).map(|id| (*id).into());
+            let mut inline = Vec::new();
+            for pg in page.iter().filter_map(|id| state.pgs.find(*id)) {
+                if matches!(pg.descriptor.body, PgBody::Inline { .. }) {
+                    inline.push(pg.descriptor.pg);
+                    continue;
+                }
+                let mut out = Writer::default();
+                pg.descriptor.encode(&mut out);
+                reply.stubs.push(SurveyedStub { fid: pg.fid.into(), descriptor: out.finish() });
             }
-        }
-        reply.after = page.last().filter(|_| page.len() == GROUPS_MAX).map(|id| (*id).into());
-        let mut inline = Vec::new();
-        for pg in page.iter().filter_map(|id| state.pgs.find(*id)) {
-            if matches!(pg.descriptor.body, PgBody::Inline { .. }) {
-                inline.push(pg.descriptor.pg);
-                continue;
-            }
-            let mut out = Writer::default();
-            pg.descriptor.encode(&mut out);
-            reply.stubs.push(SurveyedStub { fid: pg.fid.into(), descriptor: out.finish() });
-        }
-        drops(&state, inline.into_iter(), LostAction::MarkUnknown)
-    };
-    submit_all(partition, partition.tenure(), inline).await?;
-    Ok(reply)
+            inline
+        };
+        let lost = select_at_home(&self.ctx, &inline, |entry| entry.state != COMMITTED).await?;
+        let marks = drops(&partition.state(), lost.into_iter(), LostAction::MarkUnknown);
+        submit_all(partition, partition.tenure(), marks).await?;
+        Ok(reply)
+    }
 }

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bb_bfs::BfsError;
 use bb_cluster::{ClusterMap, ClusterState, MapError};
@@ -17,6 +18,9 @@ use super::network::{AddressOverrides, RaftNetwork};
 use super::state_machine::{MapStateMachine, ReplicatedState};
 use super::storage::{Mirror, RaftReplay, RaftStorage, StorageHandle};
 use crate::{Membership, RETRY_DELAY};
+
+/// How long a voter tries to report its own corrupt log. The leader first waits for its lease.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An error from starting a voter.
 #[derive(Debug, thiserror::Error)]
@@ -232,6 +236,15 @@ impl Membership {
         }
     }
 
+    /// Has this node marked as damaged, because its log has lost entries. A restart would only find
+    /// that again.
+    async fn give_up_log(self: &Rc<Self>, why: String) {
+        drop(self.end_lease());
+        let report = self.report_corruption(self.shared.node, &why);
+        let _ = self.rt.timeout(REPORT_TIMEOUT, report).await;
+        self.exit_permanently(why);
+    }
+
     /// Installs each map that the Raft group commits.
     async fn follow_raft(self: Rc<Self>, voter: &Rc<Voter>) {
         loop {
@@ -240,6 +253,9 @@ impl Membership {
             if let Some(why) = voter.consensus.stopped() {
                 if self.lifecycle.is_stopped() || matches!(why, StopReason::Shutdown) {
                     return;
+                }
+                if matches!(why, StopReason::LogLost { .. }) {
+                    return self.give_up_log(why.to_string()).await;
                 }
                 return self.request_exit(format!("the Raft voter has stopped: {why}"));
             }

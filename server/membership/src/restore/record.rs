@@ -1,17 +1,11 @@
 //! The file `restored-map.CLUSTER.GENERATION` in the private directory of the backing file system.
-//!
-//! ```text
-//! 0   magic    "BBRM"
-//! 4   version  a newer one is rejected
-//! 8   crc      CRC32C of the body
-//! 12  body     the first Raft snapshot of the generation; in version 1, only its map
-//! ```
+//! Its body is the first Raft snapshot of the generation, or in version 1 only its map.
 
+use bb_bfs::framing::{Framed, Framing};
 use bb_bfs::ownership::cluster_of;
 use bb_bfs::process_id::ProcessId;
 use bb_bfs::{Bfs, BfsError, PRIVATE_DIRECTORY};
 use bb_cluster::{ClusterMap, ClusterState};
-use bb_erasure::crc32c;
 
 const MAGIC: [u8; 4] = *b"BBRM";
 const VERSION: u32 = 2;
@@ -66,22 +60,12 @@ fn encode(state: &ClusterState) -> Vec<u8> {
     } else {
         (VERSION_MAP_ONLY, state.map.encode_map())
     };
-    [&MAGIC[..], &version.to_le_bytes(), &crc32c(&body).to_le_bytes(), &body].concat()
+    Framing { magic: MAGIC, version }.encode(&body)
 }
 
 fn decode(bytes: &[u8]) -> Result<ClusterState, String> {
-    let fields = || {
-        let (version, rest) = bytes.strip_prefix(&MAGIC)?.split_first_chunk()?;
-        let (crc, body) = rest.split_first_chunk()?;
-        Some((u32::from_le_bytes(*version), u32::from_le_bytes(*crc), body))
-    };
-    let (version, crc, body) = fields().ok_or("not a restored cluster map")?;
-    if version > VERSION {
-        return Err(format!("version {version} is newer than this program"));
-    }
-    if version == 0 || crc != crc32c(body) {
-        return Err("the file is corrupt".to_owned());
-    }
+    let framing = Framing { magic: MAGIC, version: VERSION };
+    let Framed { version, body } = framing.decode(bytes).map_err(|error| error.to_string())?;
     let state = if version == VERSION_MAP_ONLY {
         ClusterMap::decode_map(body).map(|map| ClusterState { map, ..ClusterState::default() })
     } else {

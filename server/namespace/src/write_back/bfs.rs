@@ -221,6 +221,9 @@ impl Bfs for TreeBfs {
         flush_writes() -> BfsFuture<()>;
         create_private(name: &str, writer: ProcessId, bytes: Vec<u8>) -> BfsFuture<()>;
         read_private(name: &str) -> BfsFuture<Option<Vec<u8>>>;
+        write_note(name: &str, bytes: Vec<u8>) -> BfsFuture<()>;
+        read_note(name: &str) -> BfsFuture<Option<Vec<u8>>>;
+        remove_note(name: &str) -> BfsFuture<bool>;
         may_have_links(path: &[u8]) -> BfsFuture<bool>;
         lookup_with_xattrs(caller: &Credentials, path: &[u8], no_follow: bool)
             -> BfsFuture<(FoundFile, Option<Vec<u8>>)>;

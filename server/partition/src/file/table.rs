@@ -9,7 +9,7 @@ use bb_proto::{DecodeError, Fid, Reader, RegionIndex, Tick, TruncateEpoch, Write
 
 use super::mutation::{FileChange, FileMutation, FileOutcome, FileRejection};
 use super::queued::QUEUE_MAX;
-use super::record::{FileRecord, HandleKey, RUN_REGIONS, SyncSession, Truncate};
+use super::record::{FileRecord, HandleKey, RUN_REGIONS, SyncSession, Truncate, recorded_mtime};
 use crate::pieces::{Pieces, at_once};
 use crate::table::{
     ApplyContext, Encoded, FileRecords, PartitionTable, TruncateState, put_len, put_u64, take_len,
@@ -71,6 +71,37 @@ impl FileTable {
     /// Consumes the table, and returns its records.
     pub fn into_records(self) -> impl Iterator<Item = FileRecord> {
         self.records.into_values()
+    }
+
+    /// The table with which an outdated replica starts again. It has only the files that may have
+    /// unsynced data or wait for their removal. They have no operation in progress, and no history
+    /// of truncates, which would exempt them from the quarantine.
+    #[must_use]
+    pub(crate) fn rolled_back(self) -> Self {
+        let mut table = Self { epoch_floor: self.epoch_floor, ..Self::default() };
+        for (fid, mut record) in self.records {
+            table.epoch_floor = table.epoch_floor.max(record.epoch);
+            let is_removed = record.rare().hidden || record.rare().dropping;
+            if !is_removed && !record.may_have_unsynced_data() {
+                continue;
+            }
+            if record.mtime_ns == 0 {
+                // The history may be the only sign of a write.
+                record.mtime_ns = recorded_mtime(record.stamp.mtime_ns);
+            }
+            record.synced = false;
+            record.forget_kept_ctime();
+            record.change_rare(|rare| {
+                rare.truncates = Vec::new();
+                rare.truncating = None;
+                rare.sync = None;
+                rare.queue = Vec::new();
+                rare.pinned = false;
+            });
+            table.memory_bytes += record.memory_bytes();
+            table.records.insert(fid, record);
+        }
+        table
     }
 
     /// Number of records.
@@ -179,17 +210,18 @@ impl FileTable {
         else {
             return FileOutcome::Rejected(FileRejection::TooLarge);
         };
-        let key = HandleKey { handle_type: 0, handle: Box::default(), birth_ns: 0 };
-        let stamp = BfsStamp::default();
-        match self.create(fid, &FileChange::Create { key, region_log2, epoch, stamp, path: None }) {
-            FileOutcome::Done => self.change(fid, |record| {
-                (record.size, record.epoch) = (record.size.max(end), record.epoch.max(epoch));
-                record.register(0, 1);
-                record.register(region / RUN_REGIONS, region % RUN_REGIONS + 1);
-                FileOutcome::Done
-            }),
-            rejected => rejected,
+        // A partition that was rolled back may have the record already.
+        if !self.records.contains_key(&fid) {
+            let key = HandleKey { handle_type: 0, handle: Box::default(), birth_ns: 0 };
+            let stamp = BfsStamp::default();
+            self.create(fid, &FileChange::Create { key, region_log2, epoch, stamp, path: None });
         }
+        self.change(fid, |record| {
+            (record.size, record.epoch) = (record.size.max(end), record.epoch.max(epoch));
+            record.register(0, 1);
+            record.register(region / RUN_REGIONS, region % RUN_REGIONS + 1);
+            FileOutcome::Done
+        })
     }
 }
 

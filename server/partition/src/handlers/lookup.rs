@@ -16,6 +16,7 @@ use crate::region::Region;
 use crate::region::fragment_map::{ExtentLocation, MappedExtent, PgRef};
 use crate::region::mutation::RegionId;
 use crate::replication::engine::Partition;
+use crate::rollback::{self, OutdatedGroups};
 use crate::state::PartitionState;
 
 /// Size of one page of a lookup reply, well below the maximum body size.
@@ -56,6 +57,11 @@ impl PartitionHost {
             (Some(records), _) => page.add_records(fid, region, records),
             (None, Some((region, at))) => page.add_rest_of_group(region, at),
             (None, None) => {}
+        }
+        if let Some(outdated) = OutdatedGroups::of(&self.env.shared, partition.id())
+            && page.reply.groups.iter().any(|(group, _)| outdated.contain(group.pg))
+        {
+            return Err(rollback::refusal());
         }
         Ok(Response::body(page.reply.encode()))
     }

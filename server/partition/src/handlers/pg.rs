@@ -20,8 +20,10 @@ use crate::state::PartitionState;
 
 /// The state that a reply gives for a parity group of which this partition has no record.
 pub const UNKNOWN: u32 = 0;
-const COMMITTED: u32 = 1;
-const DEAD: u32 = 2;
+/// The state of a group that has been committed, and is still needed.
+pub const COMMITTED: u32 = 1;
+/// The state of a group that has been committed, and is no longer needed.
+pub const DEAD: u32 = 2;
 const UNDECIDED: u32 = 3;
 
 impl PartitionHost {

@@ -10,8 +10,10 @@
 //! | `relocate` | moves one block for rebalancing |
 //! | `salvage` | replaces one block with a copy from its failed member |
 //! | `notify` | tells participants and former members about replacements |
+//! | `expected` | lists the blocks that a member must have |
 //! | `serve` | corruption reports, stub updates and risk queries |
 
+mod expected;
 mod notify;
 mod queue;
 mod relocate;

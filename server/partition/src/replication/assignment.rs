@@ -13,6 +13,7 @@ use super::engine::Partition;
 use super::role::{Phase, ReplicaRole};
 use crate::host::PartitionHost;
 use crate::replay::Replica;
+use crate::rollback;
 
 /// What the annex and the lease add to a partition's entry in the map.
 #[derive(Clone, Copy)]
@@ -21,8 +22,10 @@ struct Standing {
     authoritative: bool,
     /// The partition may have former replicas.
     has_former: bool,
-    /// This node may be one of them.
-    is_former: bool,
+    /// This node may be a former or an outdated replica.
+    keeps_copy: bool,
+    /// Whether an abandoned partition continues from this node's copy, if that is known.
+    is_rolled_back: Option<bool>,
 }
 
 impl Standing {
@@ -36,11 +39,12 @@ impl Standing {
     ) -> Self {
         let lacks_replicas = map.partitions[id.0 as usize].replica_count() <= map.backups as usize;
         let has_former = lacks_replicas && former.is_none_or(|former| former.exist_for(id.0));
-        let is_listed = former.is_none_or(|former| former.nodes(id.0).any(|node| node == me.0));
+        let is_listed = lacks_replicas && former.is_none_or(|former| former.has_copy(id.0, me.0));
         Self {
             authoritative,
             has_former: has_former && !Mutant::CommitBesideFormerReplicas.is_active(),
-            is_former: has_former && is_listed && !Mutant::DeleteFormerReplicas.is_active(),
+            keeps_copy: is_listed && !Mutant::DeleteFormerReplicas.is_active(),
+            is_rolled_back: former.map(|former| former.rollback(id.0).is_some()),
         }
     }
 }
@@ -48,7 +52,7 @@ impl Standing {
 impl PartitionHost {
     /// Updates all replicas to match the current map. `authoritative` means that this process is
     /// active in the map, and the map is at least as new as its first lease. Only then are unlisted
-    /// replicas removed, unless they are former replicas.
+    /// replicas removed, unless they are former or outdated replicas.
     pub fn follow_map(self: &Rc<Self>, authoritative: bool) {
         let map = self.env.shared.map();
         let annex = self.env.shared.annex();
@@ -97,7 +101,7 @@ impl PartitionHost {
     }
 
     fn follow_entry(self: &Rc<Self>, id: PartitionId, entry: &PartitionEntry, standing: Standing) {
-        let Standing { authoritative, has_former, is_former } = standing;
+        let Standing { authoritative, has_former, keeps_copy, is_rolled_back } = standing;
         let me = self.env.shared.node.0;
         // A former replica may be in the middle of its backfill. The installation ends with this call.
         if entry.primary == me && self.installing.borrow().contains(&id) {
@@ -105,7 +109,10 @@ impl PartitionHost {
         }
         let config = ConfigNumber(entry.config);
         if entry.primary == me && self.must_recreate(id, entry) {
-            self.recreate(id, entry.born);
+            // Otherwise a newer map is on its way.
+            if let Some(is_rolled_back) = is_rolled_back {
+                self.recreate(id, entry.born, is_rolled_back);
+            }
             return;
         }
         let Some(partition) = self.replica(id) else {
@@ -143,7 +150,7 @@ impl PartitionHost {
             become_backup(&partition);
         } else if entry.filling.contains(&me) {
             await_backfill(&partition);
-        } else if authoritative && !is_former {
+        } else if authoritative && !keeps_copy {
             return self.remove(&partition);
         } else {
             partition.set_role(ReplicaRole::Absent);
@@ -166,16 +173,25 @@ impl PartitionHost {
             || self.recreating.borrow().contains(&id)
     }
 
-    /// Makes the empty partition durable, then processes the map again.
-    fn recreate(self: &Rc<Self>, id: PartitionId, born: u64) {
+    /// Makes the empty or rolled-back partition durable, then processes the map again.
+    fn recreate(self: &Rc<Self>, id: PartitionId, born: u64, is_rolled_back: bool) {
         if !self.recreating.borrow_mut().insert(id) {
             return;
         }
-        tracing::warn!(
-            partition = id.0,
-            "recreating an abandoned partition empty; its previous contents are lost"
-        );
-        let replica = Replica::recreated(id, ConfigNumber(born));
+        let born = ConfigNumber(born);
+        let replica = if let Some(outdated) = self.replica(id).filter(|_| is_rolled_back) {
+            tracing::warn!(
+                partition = id.0,
+                "rolling an abandoned partition back to this node's outdated replica"
+            );
+            rollback::restore(outdated.copy(), born)
+        } else {
+            tracing::warn!(
+                partition = id.0,
+                "recreating an abandoned partition empty; its previous contents are lost"
+            );
+            Replica::recreated(id, born)
+        };
         let snapshot = replica.snapshot();
         if let Some(stale) = self.replicas.borrow_mut().remove(&id) {
             stale.discard();

@@ -603,6 +603,14 @@ impl Partition {
         self.progress.notify_all();
     }
 
+    /// A copy of the state and the tail.
+    pub(crate) fn copy(&self) -> Replica {
+        let tail = self.tail.borrow();
+        let records = tail.records().map(|logged| logged.record.as_slice());
+        let snapshot = crate::snapshot::encode_snapshot(&self.state.borrow(), records);
+        Replica::decode(self.id, &snapshot).expect("a replica's own snapshot is valid")
+    }
+
     /// Encodes the state without the tail. Equal replicas give equal bytes.
     pub fn state_bytes(&self) -> Vec<u8> {
         let mut out = Writer::default();

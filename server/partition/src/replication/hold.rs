@@ -1,5 +1,5 @@
 //! Holds back a primary's commits while its partition has former replicas. They lack every later
-//! record, so the cluster must forget them first. See invariant 29 (former replicas).
+//! record, so the cluster must outdate them first. See invariant 29 (former replicas).
 
 use bb_cluster::Tenure;
 
@@ -13,7 +13,7 @@ pub(super) enum Hold {
     Free,
     /// It is a primary with former replicas, and has had no record to commit.
     Held,
-    /// It has a record to commit, and has asked the cluster to forget them.
+    /// It has a record to commit, and has asked the cluster to outdate them.
     Asked,
 }
 
@@ -31,12 +31,16 @@ impl Partition {
         }
     }
 
-    /// Asks the cluster to forget the former replicas, if a record waits. During a takeover's
+    /// Asks the cluster to outdate the former replicas, if a record waits. During a takeover's
     /// query, the other replicas may yet show that it is committed.
     pub(super) fn ask_for_release(&self) {
         let has_record = self.tail.borrow().end() > self.reported_commit.get();
         let since = self.tenure().filter(|_| has_record && self.phase() != Some(Phase::Querying));
         if let Some(since) = since {
+            let tail = self.tail.borrow();
+            let cause =
+                tail.records().last().map(|last| crate::mutation_names::name_of(&last.mutation));
+            tracing::debug!(partition = self.id.0, cause, "a record outdates the former replicas");
             self.hold.set(Hold::Asked);
             self.outbox.held_back(Tenure { partition: self.id.0, since });
         }

@@ -141,6 +141,7 @@ struct Shared {
     locks: RefCell<Locks>,
     hosts: RefCell<BTreeMap<usize, Rc<Host>>>,
     node_records: RefCell<BTreeMap<u32, NodeRecord>>,
+    notes: RefCell<BTreeMap<String, Vec<u8>>>,
     /// The source of choices that must not disturb the run's main random sequence.
     random: RefCell<fastrand::Rng>,
     /// When each fault last affected a call.
@@ -178,6 +179,16 @@ impl SimBfs {
         self.shared.node_records.borrow_mut().insert(record.node, record);
     }
 
+    /// Removes a node's record, as an operator does to let it start from an old copy of its disks.
+    pub fn remove_node_record(&self, node: u32) {
+        self.shared.node_records.borrow_mut().remove(&node);
+    }
+
+    /// The names of the servers' notes.
+    pub fn note_names(&self) -> Vec<String> {
+        self.shared.notes.borrow().keys().cloned().collect()
+    }
+
     /// Creates an empty file system. Its calls run in their own task domain.
     pub fn new(rt: &Rt, uuid: [u8; 16]) -> Self {
         Self {
@@ -193,6 +204,7 @@ impl SimBfs {
                 locks: RefCell::default(),
                 hosts: RefCell::default(),
                 node_records: RefCell::default(),
+                notes: RefCell::default(),
                 random: RefCell::new(fastrand::Rng::with_seed(0)),
                 last: RefCell::default(),
             }),
@@ -633,6 +645,21 @@ impl Bfs for SimProcess {
     fn node_record(&self, node: NodeId) -> BfsFuture<Option<NodeRecord>> {
         let record = self.shared.node_records.borrow().get(&node.0).cloned();
         Box::pin(std::future::ready(self.shared.unavailable().map(|()| record)))
+    }
+
+    fn write_note(&self, name: &str, bytes: Vec<u8>) -> BfsFuture<()> {
+        let write = |()| drop(self.shared.notes.borrow_mut().insert(name.to_owned(), bytes));
+        Box::pin(std::future::ready(self.shared.unavailable().map(write)))
+    }
+
+    fn read_note(&self, name: &str) -> BfsFuture<Option<Vec<u8>>> {
+        let read = |()| self.shared.notes.borrow().get(name).cloned();
+        Box::pin(std::future::ready(self.shared.unavailable().map(read)))
+    }
+
+    fn remove_note(&self, name: &str) -> BfsFuture<bool> {
+        let remove = |()| self.shared.notes.borrow_mut().remove(name).is_some();
+        Box::pin(std::future::ready(self.shared.unavailable().map(remove)))
     }
 
     fn retire(&self) {
