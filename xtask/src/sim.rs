@@ -97,6 +97,8 @@ fn test_arguments(seeds: Seeds) -> Vec<String> {
     );
     let trees = if seeds == Seeds::Long { "--seeds 80" } else { "--seeds 4 --operations 1100" };
     all.extend(["trees", "write-back"].map(|kind| format!("--{kind} {trees}")));
+    let procedures = if seeds == Seeds::Long { 450 } else { 18 };
+    all.push(format!("--scenario procedures --seeds {procedures}"));
     all.push("--write-back --seed 4 --seeds 2 --operations 600".to_owned());
     all
 }

@@ -26,7 +26,7 @@ use crate::scenario::profile::{Feature, Features, Scenario};
 use crate::scenario::rebalance::RebalanceTest;
 use crate::scenario::rebuild::RebuildTest;
 use crate::scenario::truncate_race;
-use crate::scenario::{local_locks, partition_loss, trees, write_back};
+use crate::scenario::{local_locks, partition_loss, procedures, trees, write_back};
 use crate::workload::{ClientHost, RunContext, register_names, run_client_host};
 use crate::world::{Operator, Setup, World};
 
@@ -121,6 +121,7 @@ pub fn run(spec: &RunSpec) -> RunOutcome {
     let explained = |line: &String| {
         (features.has(Feature::DeviceFails)
             || spec.scenario.is_rebuild()
+            || spec.scenario == Scenario::Procedures
             || features.has(Feature::CorruptDevices) && spec.scenario.is_multi_node())
             && line.contains("data device")
             || corrupted && LOG_CORRUPTION_ERRORS.iter().any(|text| line.contains(text))
@@ -171,8 +172,14 @@ async fn simulate(rt: &Rt, spec: &RunSpec, shared: &RefCell<Option<Rc<RunContext
         rebuild if rebuild.is_rebuild() => 1,
         _ => usize::from(may_join && world.one_in(2)),
     };
+    if spec.scenario == Scenario::Procedures {
+        procedures::prepare(&world, spec.seed);
+    }
     if let Err(why) = world.start_cluster(late).await {
         return ctx.violation(why);
+    }
+    if spec.scenario == Scenario::Procedures {
+        return Box::pin(procedures::run(&ctx)).await.unwrap_or_else(|why| ctx.violation(why));
     }
     if spec.scenario == Scenario::WriteBackDirect {
         return Box::pin(write_back::direct::run(&ctx))

@@ -31,7 +31,7 @@ struct Arguments {
     /// partial-rail, partial-large-packets, partial-isolated, partial-frozen, partial-mount,
     /// partial-all-mounts, partial-hung-write, partial-slow-log, site-grow, site-any, trees-calm,
     /// trees-holders, trees-failover, trees-none, write-back-calm, write-back-holders,
-    /// write-back-failover, write-back-failures, write-back-direct, write-back-rules
+    /// write-back-failover, write-back-failures, write-back-direct, write-back-rules, procedures
     #[arg(long, alias = "family", value_name = "NAME")]
     scenario: Option<Scenario>,
     /// Run only the rebuild scenarios, which the seeds take in turn

@@ -6,6 +6,7 @@ pub mod file_systems;
 pub mod local_locks;
 mod many_devices;
 pub mod partition_loss;
+pub mod procedures;
 pub mod profile;
 pub mod rack;
 pub mod rebalance;

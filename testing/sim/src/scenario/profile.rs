@@ -241,6 +241,8 @@ pub enum Scenario {
     WriteBackDirect,
     /// Directed tests of such changes.
     WriteBackRules,
+    /// An operator follows a procedure of the manual, while up to K servers are lost for good.
+    Procedures,
 }
 
 impl Scenario {
@@ -324,6 +326,7 @@ impl Scenario {
             .chain([Self::SiteGrow, Self::SiteAny])
             .chain(Self::TREES)
             .chain(Self::WRITE_BACK.into_iter().take(6))
+            .chain([Self::Procedures])
     }
 
     /// The scenario of up to 16 nodes for a seed. Any 20 consecutive seeds cover all of them.
@@ -416,6 +419,7 @@ impl Scenario {
             Self::WriteBackFailures => "write-back-failures",
             Self::WriteBackDirect => "write-back-direct",
             Self::WriteBackRules => "write-back-rules",
+            Self::Procedures => "procedures",
         }
     }
 
@@ -436,6 +440,7 @@ impl Scenario {
                 | Self::NodesAny
                 | Self::NodesRdma
                 | Self::NodesRails
+                | Self::Procedures
         ) || self.is_rebuild()
             || self.is_large()
             || self.is_trees()
@@ -529,7 +534,8 @@ impl Scenario {
             | Self::WriteBackCalm
             | Self::WriteBackFailures
             | Self::WriteBackDirect
-            | Self::WriteBackRules => &[],
+            | Self::WriteBackRules
+            | Self::Procedures => &[],
             Self::WriteBackFailover => {
                 return Features::random_subset(
                     rt,

@@ -11,7 +11,7 @@ use bb_proto::meta::{GetMap, GetMapReply, decode, encode};
 use bb_proto::{DeviceId, Kind, NodeId, PgId, ServiceClass};
 use bb_runtime::{BufPool, Rt};
 use bb_server::fencing::test_locks_before_join;
-use bb_server::node::{self, FormatPlan, JoinPlan};
+use bb_server::node::{self, DeviceChangeError, FormatPlan, JoinPlan};
 use bb_transport::{Caller, Client, ClientConfig, Identity, Outgoing, Role};
 
 use super::machine::POOL_BYTES;
@@ -197,6 +197,32 @@ impl World {
         let leave =
             Leave { node: node.id, incarnation: node.incarnation, abandon_partitions: force };
         Operator::new(self)?.propose(Change::Leave(leave)).await
+    }
+
+    /// Swaps the failed or retired disk `at` of a running machine for a blank one.
+    ///
+    /// # Errors
+    /// The server has stopped, or refuses the change.
+    pub async fn replace_device(&self, machine: &Machine, at: usize) -> Result<(), String> {
+        let old = machine.devices.borrow()[at];
+        let node = machine.node().ok_or("a server is not running")?;
+        machine.wipe_disk(&machine.disks[at]);
+        let blank = machine.disks[at].attach();
+        let shard = self.choose(node.shards.clone(), 1).remove(0);
+        let replaced = node.context().rt.clone().spawn(async move {
+            for shard in &node.shards {
+                match shard.retire_device(DeviceId(old)).await {
+                    Err(DeviceChangeError::NotHere(_)) => {}
+                    retired => retired?,
+                }
+            }
+            shard.add_device(blank).await
+        });
+        let new = replaced.await.map_err(text)?;
+        let new = new.map_err(|error| format!("cannot replace device {old}: {error}"))?;
+        machine.devices.borrow_mut()[at] = new.0;
+        self.tally.borrow_mut().devices_replaced += 1;
+        Ok(())
     }
 
     /// The disk and byte range of a block, if its server is running and has the block.

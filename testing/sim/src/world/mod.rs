@@ -141,10 +141,16 @@ impl Setup {
         let (nodes, data, parity) = match rt.random_below(4) {
             // The quorum survives the loss of both replicas of a partition.
             _ if scenario == Scenario::WriteBackFailures => (5, 2, 1),
+            // A node can be drained, and N can rise.
+            _ if scenario == Scenario::Procedures => {
+                pick(&[(4, 2, 1), (5, 2, 1), (6, 2, 1), (6, 2, 2)])
+            }
             0 => pick(&[(5, 3, 2), (5, 2, 2), (6, 3, 2), (7, 4, 2)]),
             _ => pick(&[(3, 2, 1), (4, 2, 1), (5, 2, 1), (4, 3, 1), (3, 1, 1), (3, 3, 1)]),
         };
-        let devices = 1 + usize::try_from(rt.random_below(2)).unwrap_or(0);
+        // A device can be replaced only if its node has another.
+        let has_two_devices = scenario == Scenario::Procedures || rt.random_below(2) == 1;
+        let devices = 1 + usize::from(has_two_devices);
         let small_mib = (SMALL_CLUSTER_MIB / (nodes * devices)).max(DEVICE_MIB_MIN);
         let (features, namespace_percent) = (scenario.features(rt), scenario.namespace_percent(rt));
         let device_mib = if features.has(Feature::FillsUp) { small_mib } else { 96 };
@@ -245,6 +251,8 @@ pub struct Site {
     pub metadata_bytes_max: Cell<u64>,
     /// The size at which future server processes split a directory of a write-back tree.
     pub split_entries: Cell<u32>,
+    /// The concurrent backfills that future server processes allow each node.
+    pub backfills_per_node: Cell<u32>,
     /// The buffers of each shard of future server processes, in bytes.
     pub pool_bytes: Cell<usize>,
     /// The failure domain of each machine's future server processes. Further machines have none.
@@ -284,6 +292,7 @@ impl World {
             tally: RefCell::default(),
             metadata_bytes_max: Cell::new(64 << 20),
             split_entries: Cell::new(4),
+            backfills_per_node: Cell::new(bb_cluster::PlanLimits::default().backfills_per_node),
             pool_bytes: Cell::new(machine::POOL_BYTES),
             domains: RefCell::default(),
             traffic: Rc::default(),

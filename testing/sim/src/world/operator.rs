@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bb_cluster::{AnnexChange, AnnexSettings, Change, Command, CommandResult, Policy};
+use bb_health::{Problem, evaluate};
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::eject::{Eject, EjectReply};
 use bb_proto::meta::{NodeStatus, decode, encode};
@@ -144,13 +145,25 @@ impl<'a> Operator<'a> {
     /// # Errors
     /// The leader keeps refusing, or does not reply.
     pub async fn eject(&self, node: u32) -> Result<(), String> {
-        let body = encode(&Eject { node, ..Eject::default() });
+        self.request_ejection(Eject { node, ..Eject::default() }).await
+    }
+
+    /// Ejects a node, even if that loses data.
+    ///
+    /// # Errors
+    /// As for [`Self::eject`].
+    pub async fn eject_by_force(&self, node: u32) -> Result<(), String> {
+        self.request_ejection(Eject { node, force: true, ..Eject::default() }).await
+    }
+
+    async fn request_ejection(&self, request: Eject) -> Result<(), String> {
+        let body = encode(&request);
         let ejected = self.retry(async |server| {
             let reply = self.call(server, Kind::Eject, body.clone()).await?;
             let reply: EjectReply = decode(&reply).map_err(text)?;
             if reply.ejected { Ok(()) } else { Err(reply.refusal) }
         });
-        ejected.await.map_err(|why| format!("cannot eject node {node}: {why}"))
+        ejected.await.map_err(|why| format!("cannot eject node {}: {why}", request.node))
     }
 
     /// Changes the settings that `policy` sets.
@@ -190,6 +203,18 @@ impl<'a> Operator<'a> {
             rt.sleep(Duration::from_secs(1)).await;
         }
         Err(format!("the scrub of the partitions {:?} does not finish", start.partitions))
+    }
+
+    /// The problems that `bbadm cluster status` would report.
+    pub async fn problems(&self) -> Vec<Problem> {
+        let map = self.world.map().unwrap_or_default();
+        let annex = self.world.annex();
+        let replies = self.status().await;
+        let mut health = evaluate(&map, |node| {
+            replies.iter().find(|reply| reply.node == node.0).ok_or_else(String::new)
+        });
+        health.add_annex((*annex).clone());
+        health.problems
     }
 
     /// The status of each serving node that replies.

@@ -237,6 +237,7 @@ impl Machine {
             return PlanLimits::default();
         }
         PlanLimits {
+            backfills_per_node: self.site.backfills_per_node.get(),
             stable_after: Duration::from_secs(3),
             voter_grace: Duration::from_secs(15),
             ..PlanLimits::default()

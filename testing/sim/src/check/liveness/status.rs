@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bb_cluster::ImpairmentCause;
-use bb_health::{Problem, evaluate};
+use bb_health::Problem;
 
 use super::membership::Membership;
 use crate::world::{Operator, PartialFault, PartialKind, World};
@@ -12,13 +12,7 @@ use crate::world::{Operator, PartialFault, PartialKind, World};
 const DIAGNOSIS_TIME: Duration = Duration::from_secs(15);
 
 async fn problems(world: &World) -> Result<Vec<Problem>, String> {
-    let (map, annex) = (world.map().unwrap_or_default(), world.annex());
-    let replies = Operator::new(world)?.status().await;
-    let mut health = evaluate(&map, |node| {
-        replies.iter().find(|reply| reply.node == node.0).ok_or_else(String::new)
-    });
-    health.add_annex((*annex).clone());
-    Ok(health.problems)
+    Ok(Operator::new(world)?.problems().await)
 }
 
 fn mentions(problems: &[Problem], node: u32, text: &str) -> bool {

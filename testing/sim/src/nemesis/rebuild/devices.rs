@@ -7,7 +7,6 @@ use bb_cluster::candidates;
 use bb_nvme::FaultRates;
 use bb_proto::DeviceId;
 use bb_proto::meta::NodeStatus;
-use bb_server::node::DeviceChangeError;
 
 use super::{RebuildNemesis, connect};
 use crate::check::redundancy::{REBUILD_TIMEOUT, Survey};
@@ -64,23 +63,7 @@ impl RebuildNemesis<'_> {
                     continue;
                 }
                 self.ctx.log_event(|| format!("device {old} on {} is replaced", disk.name()));
-                let node = machine.node().ok_or("a server is not running")?;
-                machine.wipe_disk(disk);
-                let (rt, blank) = (node.context().rt.clone(), disk.attach());
-                let shard = world.choose(node.shards.clone(), 1).remove(0);
-                let replaced = rt.spawn(async move {
-                    for shard in &node.shards {
-                        match shard.retire_device(DeviceId(old)).await {
-                            Err(DeviceChangeError::NotHere(_)) => {}
-                            retired => retired?,
-                        }
-                    }
-                    shard.add_device(blank).await
-                });
-                let new = replaced.await.map_err(|error| error.to_string())?;
-                let new = new.map_err(|error| format!("cannot replace device {old}: {error}"))?;
-                machine.devices.borrow_mut()[at] = new.0;
-                world.tally.borrow_mut().devices_replaced += 1;
+                world.replace_device(machine, at).await?;
             }
         }
         Ok(())
