@@ -62,6 +62,8 @@ fn only_force_accepts_a_loss_or_an_unknown_risk() {
     assert_eq!(incomplete, unless_forced(EjectRefusal::UnknownRisk(1)));
     let silent = verdicts(map, 4, |s| s.reachable.retain(|node| *node != 5));
     assert_eq!(silent, unless_forced(EjectRefusal::Unreachable(5)));
+    let checking = verdicts(map, 4, |survey| survey.checking = [4, 5].into());
+    assert_eq!(checking, unless_forced(EjectRefusal::Checking(5)));
     state.map.partitions[0].backups.clear();
     assert_eq!(verdicts(&state.map, 1, |_| {}), unless_forced(EjectRefusal::LastReplicas(1)));
 }

@@ -92,6 +92,29 @@ fn partition_with_a_former_replica_is_neither_lost_nor_abandoned() {
 }
 
 #[test]
+fn forced_ejection_prefers_an_outdated_replica_to_an_empty_partition() {
+    let mut state = without_its_backup();
+    let since = state.map.partitions[0].since;
+    outdate(&mut state, since);
+    suspend(&mut state, 2);
+    let mut without_a_copy = state.clone();
+    let backup = name(&state, 3);
+    apply(&mut without_a_copy, Change::Damaged(backup));
+
+    for (mut state, falls_back) in [(state, true), (without_a_copy, false)] {
+        let loss = state.annex.former_replicas().loss_without(&state.map, 2);
+        assert_eq!((loss.rolled_back, loss.emptied), (falls_back.into(), (!falls_back).into()));
+        let incarnation = name(&state, 2).incarnation;
+        apply(&mut state, Change::Leave(Leave { node: 2, incarnation, abandon_partitions: true }));
+        let entry = &state.map.partitions[0];
+        assert!(entry.is_abandoned());
+        assert_eq!(entry.primary == 3, falls_back);
+        assert_eq!(state.annex.former_replicas().rollback(0).is_some(), falls_back);
+        assert_eq!(ClusterState::decode_snapshot(&state.encode_snapshot()), Ok(state));
+    }
+}
+
+#[test]
 fn corrupt_or_superfluous_former_replica_is_forgotten() {
     let mut damaged = without_its_backup();
     let backup = name(&damaged, 3);

@@ -4,6 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::process::Command;
 
+use bb_testkit::clock::wait;
 use rustix::mount::{MountFlags, mount, mount_remount};
 
 use super::full::Tmpfs;
@@ -45,6 +46,36 @@ fn real_exhausted_bfs_is_unhealthy_and_delays_a_start_until_it_has_room() {
     assert!(read(&cluster.client(30), "/f") == bytes(1, 100_000));
     bbadm(&cluster, 0, "health");
     cluster.stop(0);
+}
+
+#[test]
+fn real_server_without_its_bfs_tells_the_cluster_what_it_waits_for() {
+    let mut cluster = TestCluster::started(spec(vec![server(1, 64); 3]));
+    cluster.wait_until_full(60);
+    cluster.stop(2);
+    let mount_point = cluster.path("unmounted");
+    fs::create_dir(&mount_point).expect("created");
+    let config = cluster.servers[2].config();
+    let mounted = fs::read_to_string(&config).expect("reads");
+    let unmounted = mounted.replace(
+        &format!("\"{}\"", cluster.bfs().display()),
+        &format!("\"{}\"", mount_point.display()),
+    );
+    assert_ne!(mounted, unmounted);
+    fs::write(&config, unmounted).expect("writes");
+
+    // The service manager restarts a server that exits with status 1.
+    wait("the leader and the status know the cause", 60, || {
+        cluster.spawn(2);
+        let problems = cluster.status()["problems"].to_string();
+        assert_eq!(cluster.servers[2].wait_for_exit(30)?.code(), Some(1), "{}", cluster.log(2));
+        let is_kept = (0..2).any(|index| cluster.log(index).contains("that is down is starting"));
+        Ok(is_kept && problems.contains("waiting for the backing file system"))
+    })
+    .expect("known");
+    fs::write(&config, mounted).expect("writes");
+    cluster.start(2);
+    cluster.wait_until_full(60);
 }
 
 #[test]

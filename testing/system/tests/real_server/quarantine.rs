@@ -37,6 +37,12 @@ fn real_file_of_an_abandoned_partition_never_reads_as_its_old_contents() {
         write(&client, &format!("/{name}"), b"new").expect("written");
     }
     cluster.kill(2);
+    // Whether the inventory has these recent files depends on timing. The quarantine does not.
+    for entry in fs::read_dir(cluster.bfs().join(".burstbay")).expect("listed").flatten() {
+        if entry.file_name().to_string_lossy().starts_with("unsynced.3.") {
+            fs::remove_file(entry.path()).expect("removed");
+        }
+    }
     cluster.wait("the node is down", 60, |status| status["nodes"][2]["state"] == "down");
     let ejected =
         super::salvage::bbadm(&cluster, 3, "--timeout 60 cluster eject 3 --yes --force --wait");
