@@ -9,7 +9,9 @@ use std::time::Duration;
 use bb_proto::accounting::UsageDelta;
 use bb_proto::meta::{self, SessionOpen, SessionOpenReply, SessionRenew, SessionRenewReply};
 use bb_proto::qos::Stamp;
-use bb_proto::{Code, Kind, PartitionId, PgId, SessionId, Tick, partition_of_session};
+use bb_proto::{
+    Code, Kind, PartitionId, PgId, SessionId, Tick, partition_of_session, session_of_key,
+};
 use bb_runtime::Instant;
 use bb_transport::CallError;
 
@@ -19,6 +21,9 @@ use crate::accounting::usage::Meters;
 use crate::error::Result;
 use crate::options::ClientOptions;
 use crate::waiting::Wait;
+
+/// Enough to find a partition that is served, even if only one in a hundred is.
+const KEY_DRAWS_MAX: usize = 1_000;
 
 /// The longest time for which a client holds back its usage. A killed process loses that much.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -82,14 +87,24 @@ impl Session {
         Ok(session)
     }
 
+    /// Draws a random key. It prefers one whose partition is not down.
+    fn draw_key(&self) -> Vec<u8> {
+        let rt = self.rpc.rt();
+        let map = self.rpc.map();
+        let draw = || [rt.random_u64().to_le_bytes(), rt.random_u64().to_le_bytes()].concat();
+        let is_served = |key: &Vec<u8>| {
+            let partition = partition_of_session(session_of_key(key), map.partition_count());
+            map.partition(partition).is_some_and(|entry| map.is_active(entry.primary))
+        };
+        std::iter::repeat_with(draw).take(KEY_DRAWS_MAX).find(is_served).unwrap_or_else(draw)
+    }
+
     async fn open_now(&self) -> Result<()> {
         let rt = self.rpc.rt();
         // Use a new key for each attempt: this key's partition may be down while another's is up.
         let body = || {
-            let mut key = rt.random_u64().to_le_bytes().to_vec();
-            key.extend(rt.random_u64().to_le_bytes());
             meta::encode(&SessionOpen {
-                key,
+                key: self.draw_key(),
                 host: self.options.host.clone(),
                 pid: self.options.pid,
                 job: self.options.job,

@@ -149,6 +149,11 @@ pub fn partition_of_session(session: SessionId, partitions: u32) -> PartitionId 
     reduce(xxhash_rust::xxh3::xxh3_64(&session.0.to_le_bytes()), partitions)
 }
 
+/// Derives a session id as XXH3-64 of the client's key, so that a retry reaches the same partition.
+pub fn session_of_key(key: &[u8]) -> SessionId {
+    SessionId(xxhash_rust::xxh3::xxh3_64(key).max(1))
+}
+
 /// The partition that holds a user's transfer queue. It is part of the format.
 pub fn partition_of_user(uid: u32, partitions: u32) -> PartitionId {
     reduce(xxhash_rust::xxh3::xxh3_64(&uid.to_le_bytes()), partitions)

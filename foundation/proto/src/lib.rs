@@ -61,7 +61,7 @@ pub use frame::{
 pub use ids::{
     ClientSequence, ConfigNumber, DeviceId, Epoch, Fid, Incarnation, MEMBERS_MAX, NodeId, OpId,
     PartitionId, PgId, RegionIndex, SessionId, Tick, TruncateEpoch, partition_of,
-    partition_of_session, partition_of_user,
+    partition_of_session, partition_of_user, session_of_key,
 };
 pub use kind::Kind;
 pub use lookup::{LookupReply, Permission, Records};

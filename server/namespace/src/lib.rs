@@ -68,8 +68,9 @@ use std::time::Duration;
 use bb_proto::meta::NamespaceReply;
 use bb_proto::{Failure, SessionId};
 
+pub use bb_proto::session_of_key;
 pub use front::Namespace;
-pub use sessions::{FindPartition, SessionService, session_of_key};
+pub use sessions::{FindPartition, SessionService};
 
 use bb_partition::Partition;
 

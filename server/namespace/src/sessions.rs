@@ -15,6 +15,7 @@ use bb_proto::meta::{
     Done, Namespace as Request, SessionOpen, SessionOpenReply, SessionRenew, SessionRenewReply,
     decode, encode,
 };
+use bb_proto::session_of_key;
 use bb_proto::{Code, Failure, Kind, PartitionId, ServiceClass, SessionId, partition_of_session};
 use bb_runtime::boxed;
 use bb_transport::{Incoming, Peer, Response, Role};
@@ -56,11 +57,6 @@ pub struct SessionService {
     connections: OnceCell<RefCell<BTreeMap<SessionId, Weak<Peer>>>>,
     ledger: Ledger,
     limits: Limits,
-}
-
-/// Derives a session id as XXH3-64 of the client's key, so that a retry reaches the same partition.
-pub fn session_of_key(key: &[u8]) -> SessionId {
-    SessionId(xxhash_rust::xxh3::xxh3_64(key).max(1))
 }
 
 fn is_known(partition: &Partition, session: SessionId) -> bool {

@@ -234,3 +234,20 @@ fn data_of_abandoned_partitions_fails_and_is_listed_until_it_is_cleared() {
         .await;
     });
 }
+
+#[test]
+fn client_connects_at_once_while_some_partitions_are_down() {
+    in_cluster(5, |world| async move {
+        kill_two_nodes(&world).await;
+        world.rt.sleep(Duration::from_secs(70)).await;
+        let map = world.map().expect("a map");
+        assert!(map.partitions.iter().any(|entry| !map.is_active(entry.primary)));
+        for _ in 0..30 {
+            let began = world.rt.now();
+            let process = client(&world).await;
+            assert!(world.rt.now().since(began) < Duration::from_millis(500));
+            assert_eq!(process.client.counters().repeated, 0);
+            world.kill_client(&process);
+        }
+    });
+}
