@@ -64,6 +64,9 @@ pub struct Rollback {
     /// The partition has lost no change from before this Unix time, in milliseconds.
     #[prost(uint64, tag = "4")]
     pub complete_until_ms: u64,
+    /// From this configuration number on, the lost primary had every commit of the replica.
+    #[prost(uint64, tag = "5")]
+    pub outdated_in: u64,
 }
 
 /// What the forced ejection of a node would do to the partitions whose only replica it has.
@@ -243,6 +246,7 @@ impl FormerReplicas {
                     born: entry.born,
                     tick: tick.0,
                     complete_until_ms: former.dropped_ms,
+                    outdated_in: former.outdated_in,
                 });
             }
         }

@@ -91,10 +91,14 @@ impl LostService {
     async fn examine(&self, partition: &Rc<Partition>, progress: Progress) -> Result<(), Failure> {
         let id = partition.id();
         self.survey_all(partition, progress, Subject::Stubs).await?;
-        self.survey_all(partition, progress, Subject::Regions).await?;
-        self.restore_from_inventory(partition, progress.tenure).await?;
-        self.examinations.borrow_mut().insert(id, Progress { has_file_records: true, ..progress });
+        let inventory = self.await_last_inventory(id).await;
         let rollback = self.ctx.shared.annex().former_replicas().rollback(id.0);
+        if rollback.is_some_and(|rollback| inventory.config >= rollback.outdated_in) {
+            self.forget_superseded_files(partition, progress.tenure, &inventory.ids()).await?;
+        }
+        self.survey_all(partition, progress, Subject::Regions).await?;
+        self.restore_from_inventory(partition, progress.tenure, &inventory).await?;
+        self.examinations.borrow_mut().insert(id, Progress { has_file_records: true, ..progress });
         if rollback.is_some() {
             self.apply_missed_truncates(partition, progress.tenure).await?;
             self.drop_freed_groups(partition, progress.tenure).await?;
@@ -107,6 +111,7 @@ impl LostService {
                 self.ctx.rt.sleep(POLL_INTERVAL).await;
             }
         }
+        self.identify_files(partition, &inventory).await;
         let examined = RecoverPartitions {
             partitions: vec![RecreatedPartition { partition: id.0, born: progress.born }],
             recovery: Recovery::Examined.into(),

@@ -16,13 +16,14 @@ use bb_partition::file::{FileChange, FileMutation, FileRecord};
 use bb_partition::region::Region;
 use bb_partition::region::mutation::RegionId;
 use bb_partition::{Mutation, Partition, PartitionState};
-use bb_proto::meta::PFid;
+use bb_proto::meta::{BfsHandle, PFid};
 use bb_proto::{Failure, Fid, PartitionId, RegionIndex, TruncateEpoch};
 use bb_runtime::limiter::Rate;
+use futures_util::stream::{self, StreamExt};
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{LostService, POLL_INTERVAL, submit_all};
+use super::{BFS_CALLS_IN_FLIGHT, LostService, POLL_INTERVAL, submit_all};
 
 const FRAMING: Framing = Framing { magic: *b"BBUN", version: 1 };
 /// The shortest time between two inventories of a shard.
@@ -43,6 +44,24 @@ struct Inventory {
     tenures: Vec<Tenure>,
     #[prost(message, repeated, tag = "3")]
     files: Vec<UnsyncedFile>,
+    /// The configuration number of each tenure's partition, from before the files were listed.
+    #[prost(uint64, repeated, tag = "4")]
+    configs: Vec<u64>,
+}
+
+/// What the last inventory of an abandoned partition says about it.
+#[derive(Default)]
+pub(super) struct LastInventory {
+    /// The partition's configuration number, or 0 if it has no inventory.
+    pub config: u64,
+    files: Vec<UnsyncedFile>,
+}
+
+impl LastInventory {
+    /// The unsynced files.
+    pub fn ids(&self) -> BTreeSet<Fid> {
+        self.files.iter().map(|file| file.fid.into()).collect()
+    }
 }
 
 /// The fields of a file record from which its loss can be described.
@@ -58,6 +77,9 @@ struct UnsyncedFile {
     epoch: u64,
     #[prost(uint32, tag = "5")]
     region_log2: u32,
+    /// Without the UUID of the file system. A file of a write-back tree has none.
+    #[prost(message, optional, tag = "6")]
+    handle: Option<BfsHandle>,
 }
 
 /// What a shard has last written, so that an idle one writes nothing.
@@ -103,10 +125,15 @@ impl LostService {
         if self.inventory.states.borrow().as_ref() == Some(&states) {
             return;
         }
+        let map = self.ctx.shared.map();
+        let config_of = |tenure: &Tenure| {
+            map.partition(PartitionId(tenure.partition)).map_or(0, |entry| entry.config)
+        };
         let head = Inventory {
-            cluster: self.ctx.shared.map().cluster.clone(),
+            cluster: map.cluster.clone(),
             tenures: states.iter().map(|(tenure, _)| *tenure).collect(),
             files: Vec::new(),
+            configs: states.iter().map(|(tenure, _)| config_of(tenure)).collect(),
         };
         let mut body = head.encode_to_vec();
         for partition in &partitions {
@@ -161,12 +188,14 @@ impl LostService {
         let is_unsynced = first.is_some_and(Region::has_unsynced)
             || record.size != record.stamp.size
             || has_other_regions && (record.may_have_unsynced_data() || self.files.has_writer(fid));
+        let handle = || BfsHandle { bfs: Vec::new(), ..self.files.bfs_handle(&record.key) };
         is_unsynced.then(|| UnsyncedFile {
             fid: fid.into(),
             path: path.to_vec(),
             size: record.size,
             epoch: record.epoch.0,
             region_log2: record.region_log2.into(),
+            handle: record.key.tree().is_none().then(handle),
         })
     }
 
@@ -196,24 +225,30 @@ impl LostService {
         Ok(())
     }
 
-    /// Restores a record with a path for each file of an abandoned partition that its last inventory
-    /// lists, and that has none. It waits while the backing file system is unavailable.
+    /// Reads the last inventory of an abandoned partition. It waits while the backing file system is
+    /// unavailable.
+    pub(super) async fn await_last_inventory(&self, id: PartitionId) -> LastInventory {
+        loop {
+            match self.last_inventory(id).await {
+                Ok(inventory) => return inventory,
+                Err(error) => tracing::debug!(%error, "cannot read an inventory; will retry"),
+            }
+            self.ctx.rt.sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Restores a record with a path for each file of an inventory that has none.
     pub(super) async fn restore_from_inventory(
         &self,
         partition: &Rc<Partition>,
         tenure: u64,
+        inventory: &LastInventory,
     ) -> Result<(), Failure> {
-        let mut files = loop {
-            match self.last_inventory(partition.id()).await {
-                Ok(files) => break files,
-                Err(error) => tracing::debug!(%error, "cannot read an inventory; will retry"),
-            }
-            self.ctx.rt.sleep(POLL_INTERVAL).await;
-        };
         // The record of an outdated replica describes the data that the partition has.
-        files.retain(|file| {
+        let lacks_record = |file: &&UnsyncedFile| {
             partition.state().files.get(file.fid.into()).is_none_or(FileRecord::is_unidentified)
-        });
+        };
+        let files: Vec<&UnsyncedFile> = inventory.files.iter().filter(lacks_record).collect();
         let change = |file: &UnsyncedFile, change| {
             Mutation::File(FileMutation { fid: file.fid.into(), change })
         };
@@ -230,11 +265,30 @@ impl LostService {
         submit_all(partition, Some(tenure), paths).await
     }
 
-    /// The files of a partition in the inventory of its latest tenure on a node that is not active.
-    async fn last_inventory(&self, id: PartitionId) -> Result<Vec<UnsyncedFile>, BfsError> {
+    /// Gives the restored records their handles, so that their files do not count as stranded. After
+    /// a failure, the first open or stat does that.
+    pub(super) async fn identify_files(
+        &self,
+        partition: &Rc<Partition>,
+        inventory: &LastInventory,
+    ) {
+        let identify = async |file: &UnsyncedFile| {
+            let Some(handle) = file.handle.clone() else { return };
+            let fid = Fid::from(file.fid);
+            let handle = BfsHandle { bfs: self.ctx.bfs.uuid().to_vec(), ..handle };
+            let _lock = self.files.locks.lock(fid).await;
+            if let Err(failure) = self.files.identify(partition, fid, &handle).await {
+                tracing::debug!(%fid, %failure, "cannot identify a file of an inventory");
+            }
+        };
+        stream::iter(&inventory.files).for_each_concurrent(BFS_CALLS_IN_FLIGHT, &identify).await;
+    }
+
+    /// The inventory of a partition's latest tenure on a node that is not active.
+    async fn last_inventory(&self, id: PartitionId) -> Result<LastInventory, BfsError> {
         let map = self.ctx.shared.map();
         let mut latest = None;
-        let mut files = Vec::new();
+        let mut last = LastInventory::default();
         for node in map.nodes.iter().filter(|node| !node.is_active()) {
             for shard in 0.. {
                 let name = note_name(node.id, shard);
@@ -244,18 +298,19 @@ impl LostService {
                     tracing::warn!(name, "ignoring an inventory that is corrupt or foreign");
                     continue;
                 };
-                let tenure = found.tenures.iter().find(|tenure| tenure.partition == id.0);
-                let since = tenure.map(|tenure| tenure.since);
+                let at = found.tenures.iter().position(|tenure| tenure.partition == id.0);
+                let since = at.map(|at| found.tenures[at].since);
                 if since > latest {
                     latest = since;
-                    files = found.files;
-                    files.retain(|file| {
+                    last.config = at.and_then(|at| found.configs.get(at)).copied().unwrap_or(0);
+                    last.files = found.files;
+                    last.files.retain(|file| {
                         self.ctx.partition_of(file.fid.into(), RegionIndex(0)) == id
                     });
                 }
             }
         }
-        Ok(files)
+        Ok(last)
     }
 }
 

@@ -44,6 +44,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub const GROUPS_MAX: usize = 1024;
 /// Maximum number of requests or mutations that one task has in flight.
 const IN_FLIGHT_MAX: usize = 64;
+/// Maximum number of files that an examination checks on the backing file system concurrently.
+const BFS_CALLS_IN_FLIGHT: usize = 4;
 /// Interval between checks for new failures, and between retries.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

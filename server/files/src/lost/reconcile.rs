@@ -6,22 +6,78 @@
 //! | a truncate | the history in the file's record | It is applied. |
 //! | a group was freed | its home no longer has it | Its fragments become unknown ranges. |
 //! | the file was synced or removed | its record shows no unsynced data | The region is dropped. |
+//! | the same, and the record is outdated too | a later inventory lacks the file, and it has changed on the BFS | The record and the region are dropped, if it has no other. |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use bb_bfs::BfsError;
+use bb_partition::file::{FileChange, FileMutation, FileRecord};
 use bb_partition::handlers::pg::{DEAD, UNKNOWN};
 use bb_partition::region::mutation::{LostAction, PurgeMode, Range, RegionId, RegionMutation};
 use bb_partition::{Mutation, Partition};
-use bb_proto::meta::{FileStat, FileState, PgStatus, PgStatusEntry, PgStatusReply};
-use bb_proto::{Code, Failure, Kind, PartitionId, PgId, RegionIndex, TruncateEpoch};
+use bb_proto::meta::{BfsStamp, FileStat, FileState, PgStatus, PgStatusEntry, PgStatusReply};
+use bb_proto::{Code, Failure, Fid, Kind, PartitionId, PgId, RegionIndex, TruncateEpoch};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use super::drop_clean::drops;
-use super::{GROUPS_MAX, IN_FLIGHT_MAX, LostService, call, submit_all};
+use super::{BFS_CALLS_IN_FLIGHT, GROUPS_MAX, IN_FLIGHT_MAX, LostService, call, submit_all};
 use crate::FileContext;
+use crate::stamp::stamp_of;
 
 impl LostService {
+    /// Forgets the files whose outdated data is older than the backing file system's. `unsynced` has
+    /// the files of an inventory that is later than the outdated replica.
+    ///
+    /// A file with several regions stays, and is in conflict. Without its record, nothing would keep
+    /// a sync from writing the outdated data that other partitions may have of it.
+    pub(super) async fn forget_superseded_files(
+        &self,
+        partition: &Rc<Partition>,
+        tenure: u64,
+        unsynced: &BTreeSet<Fid>,
+    ) -> Result<(), Failure> {
+        let is_candidate = |(fid, record): &(Fid, &FileRecord)| {
+            let is_named =
+                record.path.is_some() && !record.rare().hidden && !record.rare().dropping;
+            let is_on_bfs = !record.is_unidentified() && record.key.tree().is_none();
+            let has_one_region = record.regions().all(|region| region == RegionIndex(0));
+            is_named && is_on_bfs && has_one_region && !unsynced.contains(fid)
+        };
+        let candidates: Vec<Fid> = partition
+            .state()
+            .files
+            .iter_after(None)
+            .filter(is_candidate)
+            .map(|(fid, _)| fid)
+            .collect();
+        let checks = stream::iter(candidates).map(|fid| self.later_stamp(partition, fid));
+        let found: Vec<Option<(Fid, BfsStamp)>> =
+            checks.buffer_unordered(BFS_CALLS_IN_FLIGHT).collect().await;
+        let superseded: Vec<(Fid, BfsStamp)> = found.into_iter().flatten().collect();
+        let regions: Vec<RegionId> =
+            superseded.iter().map(|&(fid, _)| RegionId { fid, region: RegionIndex(0) }).collect();
+        drop_regions(partition, tenure, &regions).await?;
+        let change = |fid, change| Mutation::File(FileMutation { fid, change });
+        let rebases =
+            superseded.iter().map(|&(fid, stamp)| change(fid, FileChange::Rebase { stamp }));
+        submit_all(partition, Some(tenure), rebases).await?;
+        let evictions =
+            superseded.iter().map(|&(fid, _)| change(fid, FileChange::EvictWithRegions));
+        submit_all(partition, Some(tenure), evictions).await
+    }
+
+    /// The stamp of a file that has changed on the backing file system, or was removed there.
+    async fn later_stamp(&self, partition: &Partition, fid: Fid) -> Option<(Fid, BfsStamp)> {
+        let record = partition.file(fid)?;
+        let handle = self.files.bfs_handle(&record.key);
+        match self.ctx.retry_if_stale(|| self.ctx.bfs.stat(&handle)).await {
+            Ok(found) => (stamp_of(&found) != record.stamp).then(|| (fid, stamp_of(&found))),
+            Err(BfsError::Errno(libc::ESTALE)) => Some((fid, BfsStamp::default())),
+            Err(_) => None,
+        }
+    }
+
     /// Applies the truncates that the regions have missed, as far as a surviving record lists them.
     pub(super) async fn apply_missed_truncates(
         &self,
@@ -92,6 +148,14 @@ pub(super) async fn drop_synced_regions(
 ) -> Result<(), Failure> {
     let mut regions: Vec<RegionId> = partition.state().regions.iter().map(|(id, _)| *id).collect();
     regions.retain(|id| !unsynced.contains(id));
+    drop_regions(partition, tenure, &regions).await
+}
+
+async fn drop_regions(
+    partition: &Rc<Partition>,
+    tenure: u64,
+    regions: &[RegionId],
+) -> Result<(), Failure> {
     let range = Range { start: 0, end: u64::MAX };
     let purges =
         regions.iter().map(|&id| RegionMutation::Purge { id, range, mode: PurgeMode::All });

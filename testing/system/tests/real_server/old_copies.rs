@@ -99,6 +99,8 @@ fn real_forced_ejection_keeps_the_files_of_a_server_that_stopped_earlier() {
         write(&client, path, &bytes(seed, 200_000)).expect("writes");
     }
     cluster.stop(1);
+    write(&client, "/early0", &bytes(99, 200_000)).expect("writes");
+    cluster.bbctl_ok(&["sync", "/early0"]);
     write(&client, "/late", b"only on the first server").expect("writes");
     client.disconnect().expect("ends");
     // A server that stops brings its inventory up to date.
@@ -115,6 +117,7 @@ fn real_forced_ejection_keeps_the_files_of_a_server_that_stopped_earlier() {
     let listing = lost_listing(&cluster, |listing| damage_of(listing, "/late").is_some());
     assert_eq!(damage_of(&listing, "/late"), Some("unknown"));
     assert!(listing["complete_until_ms"].is_u64(), "{listing:#}");
+    assert!(bbadm(&cluster, 0, "data list").starts_with("0 stranded files"));
     for path in &early {
         assert!(matches!(damage_of(&listing, path), None | Some("outdated")), "{listing:#}");
     }
@@ -127,7 +130,8 @@ fn real_forced_ejection_keeps_the_files_of_a_server_that_stopped_earlier() {
     .expect("accepted");
     lost_listing(&cluster, |listing| listing["outdated_bytes"] == 0 && listing["complete"] == true);
     let client = cluster.client(60);
-    for (seed, path) in (0..).zip(&early) {
+    assert!(read(&client, "/early0") == bytes(99, 200_000));
+    for (seed, path) in (0..).zip(&early).skip(1) {
         assert!(read(&client, path) == bytes(seed, 200_000), "{path}");
     }
     let late = client.open(b"/late", libc::O_RDONLY, 0).expect("opens");

@@ -79,10 +79,10 @@ fn forced_ejection_falls_back_to_an_outdated_replica() {
         let writer = client(&world).await;
         let client = &writer.client;
         let far = REGION_BYTES;
-        for path in ["/kept", "/rewritten", "/late"] {
+        for path in ["/kept", "/rewritten", "/late", "/synced", "/removed"] {
             create(&world, client, path, 0).await;
         }
-        for path in ["/kept", "/rewritten"] {
+        for path in ["/kept", "/rewritten", "/synced", "/removed"] {
             write(client, path, 0, b"old data").await;
         }
         for path in ["/far-kept", "/far-synced", "/far-cut"] {
@@ -101,10 +101,14 @@ fn forced_ejection_falls_back_to_an_outdated_replica() {
         stopped.stop(FAILOVER_TIME).await;
         write(client, "/rewritten", 0, b"new data").await;
         write(client, "/late", 0, b"new data").await;
+        write(client, "/synced", 0, b"new data").await;
+        client.unlink(b"/removed").await.expect("unlinked");
         write(client, "/far-synced", far, b"new data").await;
         // A file counts as synced only if no writer can reclaim its open after the failover.
         world.rt.sleep(6 * FAILOVER_TIME).await;
-        sync(client, "/far-synced").await.expect("synced");
+        for path in ["/synced", "/far-synced"] {
+            sync(client, path).await.expect("synced");
+        }
         client.truncate(b"/far-cut", far + 3).await.expect("truncated");
         client.truncate(b"/far-cut", far + 5).await.expect("extended");
         world.rt.sleep(INVENTORY_TIME).await;
@@ -137,6 +141,7 @@ fn forced_ejection_falls_back_to_an_outdated_replica() {
         assert_eq!(read(client, "/kept", 0).await, Ok(b"old data".to_vec()));
         assert_eq!(read(client, "/rewritten", 0).await, Ok(b"old data".to_vec()));
         assert_eq!(read(client, "/late", 0).await, Err(libc::EIO));
+        assert_eq!(read(client, "/synced", 0).await, Ok(b"new data".to_vec()));
         assert_eq!(read(client, "/far-kept", far).await, Ok(b"old data".to_vec()));
         assert_eq!(read(client, "/far-synced", far).await, Ok(b"new data".to_vec()));
         run(client, "/far-cut", Residency::PurgeLost).await;
