@@ -96,6 +96,11 @@ impl StartWatch {
         }
     }
 
+    /// The progress at the latest advance.
+    pub fn progress(&self) -> Option<StartProgress> {
+        self.furthest.map(|(progress, _)| progress)
+    }
+
     /// Whether the start has advanced in the `period` before `now`.
     pub fn has_advanced(&self, period: Duration, now: Duration) -> bool {
         self.furthest.is_some_and(|(_, at)| now.saturating_sub(at) < period)

@@ -287,11 +287,22 @@ impl Config {
             };
             Some(EffectiveSetting {
                 name: definition.name,
-                value: value.text.clone(),
+                value: self.derived_default(definition.name).unwrap_or_else(|| value.text.clone()),
                 source,
                 has_effect: definition.effect == Effect::Works,
             })
         })
+    }
+
+    /// The value of a setting that is not set, if its default depends on other settings.
+    fn derived_default(&self, name: &str) -> Option<String> {
+        let seconds = |time: std::time::Duration| time.as_secs_f64().to_string();
+        match name {
+            _ if self.is_set(name) => None,
+            "connect_timeout" => Some(seconds(self.network().connect_timeout)),
+            "space_timeout" => Some(seconds(self.valid_settings().command_timeout)),
+            _ => None,
+        }
     }
 
     /// Formats one line per setting: `name = value (source; effect)`.

@@ -164,6 +164,7 @@ mod tests {
             assert_eq!(config(bad).errors().len(), 1, "{bad}");
         }
         assert_eq!(config("").network().connect_timeout.as_millis(), 3000);
+        assert!(config("").show().contains("\nconnect_timeout = 3 (default)\n"));
         assert_eq!(config("BB_RESOLVE_TIMEOUT=5s").network().connect_timeout.as_millis(), 10_600);
         assert_eq!(
             config("IM_RPC_CONN_NO_ACTIVITY_TIMEOUT_SECONDS=0").network().idle_timeout,

@@ -40,9 +40,18 @@ impl Health<'_> {
         let can_start_a_node = self.map.startable_nodes().next().is_some();
         Some(match problem {
             Problem::PartitionsLost(_) => "run `bbd log-inspect` there, and `bbadm cluster lost`",
+            Problem::PartitionsDown(_) => {
+                "if one is lost for good, `bbadm cluster eject NODE --dry-run` shows what that costs"
+            }
+            Problem::PartitionsWaiting(_) if self.has_silent_primary() => {
+                "their failover follows, and can take a minute after several failures"
+            }
             Problem::PartitionsWaiting(_) => "if this lasts, read the log of the primary",
             Problem::PartitionsDegraded { backfilling: 0, .. } if can_start_a_node => {
                 "start the nodes that are down"
+            }
+            Problem::PartitionsDegraded { .. } if self.has_partitions_down() => {
+                "a backfill waits while its partition is down"
             }
             Problem::PartitionsDegraded { .. } => "wait for the backfill",
             Problem::NodeInactive { state, error, .. } => step_for_node(state, error),
@@ -68,8 +77,7 @@ impl Health<'_> {
             }
             Problem::SpaceExhausted => "a warning below has the remedy",
             Problem::Counting => "ask again in a few seconds",
-            Problem::PartitionsDown(_)
-            | Problem::NoLeader
+            Problem::NoLeader
             | Problem::TooFewNodesForReplicas { .. }
             | Problem::PartitionsAbandoned(_)
             | Problem::RangesUnknown(_)
@@ -84,6 +92,15 @@ impl Health<'_> {
             | Problem::TooFewNodesForParity { .. }
             | Problem::TooFewDevices { .. } => return None,
         })
+    }
+
+    /// Whether a primary that is still active in the map does not reply.
+    fn has_silent_primary(&self) -> bool {
+        self.nodes.iter().any(|node| node.waiting_partitions() > 0 && node.status.is_none())
+    }
+
+    fn has_partitions_down(&self) -> bool {
+        self.problems.iter().any(|problem| matches!(problem, Problem::PartitionsDown(_)))
     }
 
     /// The nodes that cause a problem, as far as the status shows them.

@@ -286,8 +286,8 @@ impl fmt::Display for Problem {
             ),
             Self::BlocksCorrupt(count) => write!(
                 f,
-                "corrupt or missing blocks that are being repaired: {count}; `bbadm cluster events` \
-                 or the servers' logs name the devices"
+                "corrupt or missing blocks that are being repaired: {count}; `bbadm events` or \
+                 the servers' logs name the devices"
             ),
             Self::GroupsUnplaceable(count) => write!(
                 f,

@@ -52,6 +52,8 @@ pub(super) struct Ejections {
     /// The node that is being ejected on request. It may not rejoin, and other ejections wait.
     pub(super) current: Option<NodeId>,
     deferred: BTreeMap<NodeId, Deferral>,
+    /// The overdue nodes that are kept because they are starting.
+    starting: Vec<NodeId>,
 }
 
 /// A refused automatic ejection.
@@ -131,9 +133,10 @@ impl Membership {
     pub fn deferred_ejections(&self) -> Vec<DeferredEjection> {
         let leading = self.leading.borrow();
         let deferred = leading.ejections.deferred.iter();
-        deferred
-            .map(|(node, why)| DeferredEjection { node: node.0, reason: why.refusal.to_string() })
-            .collect()
+        let refused = deferred.map(|(node, why)| (*node, why.refusal.to_string()));
+        let starting = leading.ejections.starting.iter();
+        let kept = refused.chain(starting.map(|node| (*node, self.describe_start(*node))));
+        kept.map(|(node, reason)| DeferredEjection { node: node.0, reason }).collect()
     }
 
     pub(super) async fn handle_eject(
@@ -435,9 +438,10 @@ impl Membership {
                 }
                 overdue_nodes(&state, now.since(elected_at), outage_at.map(|at| now.since(at)))
             };
-            overdue.retain(|node| !self.is_starting(*node));
+            let starting = overdue.extract_if(.., |node| self.is_starting(*node)).collect();
             let next = {
                 let ejections = &mut self.leading.borrow_mut().ejections;
+                ejections.starting = starting;
                 ejections.deferred.retain(|node, _| overdue.contains(node));
                 let is_due = |node: &NodeId| {
                     ejections.deferred.get(node).is_none_or(|known| known.retry_at <= now)

@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{NodeEntry, NodeState, StartProgress};
+use bb_cluster::{NodeEntry, NodeState, StartProgress, StartWatch};
 use bb_proto::{Kind, NodeId, ServiceClass};
 use bb_transport::{Address, Outgoing};
 use futures_util::future::join_all;
@@ -56,6 +56,19 @@ impl Membership {
         let watch = map.node(node).and_then(|entry| leading.starts.get(&outage_of(entry)));
         watch.is_some_and(|watch| watch.has_advanced(grace, self.now()))
             || self.is_waiting_for_links(node)
+    }
+
+    /// Why a node is kept for which [`Self::is_starting`] holds.
+    pub(super) fn describe_start(&self, node: NodeId) -> String {
+        let map = self.shared.map();
+        let leading = self.leading.borrow();
+        let watch = map.node(node).and_then(|entry| leading.starts.get(&outage_of(entry)));
+        match watch.and_then(StartWatch::progress) {
+            Some(progress) if !self.is_waiting_for_links(node) => {
+                format!("its server is starting ({progress})")
+            }
+            _ => "its server runs, and waits for its links".to_owned(),
+        }
     }
 }
 

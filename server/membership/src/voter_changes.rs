@@ -66,7 +66,7 @@ impl Membership {
                 }
             }
             Ok(Err(error)) => {
-                tracing::debug!(%error, "failed to change the Raft voters; will retry")
+                tracing::debug!(%error, "failed to change the Raft voters; will retry");
             }
             Err(_) => {
                 tracing::warn!(?wanted, "new Raft voters did not catch up within 60 s; will retry");

@@ -2,7 +2,7 @@
 
 use std::io::{IsTerminal, Write};
 
-use bb_client::{ClusterMap, ClusterView, NodeEntry, Observer};
+use bb_client::{ClusterView, NodeEntry, Observer};
 use bb_cluster::RebuildSpace;
 use bb_instances::admin::eject::send;
 use bb_instances::admin::rebuild::Goal;
@@ -120,7 +120,7 @@ async fn eject(
         if preview.risk.bytes > 0 {
             space = rebuild_space::query(observer, view, node, preview.risk.bytes).await;
         }
-        let mut text = preview_text(&view.map, node, &preview) + &rebuild_space::text(space);
+        let mut text = preview_text(view, node, &preview) + &rebuild_space::text(space);
         let stopped = bb_health::stopped_devices(
             &view.map,
             view.reports.iter().flat_map(|report| &report.status),
@@ -192,11 +192,14 @@ async fn eject(
     Ok(ejection)
 }
 
-fn preview_text(map: &ClusterMap, node: &NodeEntry, reply: &EjectReply) -> String {
+fn preview_text(view: &ClusterView, node: &NodeEntry, reply: &EjectReply) -> String {
     let risk = &reply.risk;
+    // Only the partitions that are served can count their blocks.
+    let is_counted = reply.unknown_partitions == 0 && reply.last_replicas == 0;
     let mut text = format!(
-        "{} holds {} ({})\n",
+        "{} holds {}{} ({})\n",
         describe(node),
+        if is_counted { "" } else { "at least " },
         counted(risk.blocks, "block"),
         bytes(risk.bytes)
     );
@@ -217,10 +220,11 @@ fn preview_text(map: &ClusterMap, node: &NodeEntry, reply: &EjectReply) -> Strin
             text.extend(["  ", &counted(count, noun), " ", effect, "\n"]);
         }
     }
-    if node.voter != 0 && !map.vote_can_move(node) {
+    if node.voter != 0 && !view.map.vote_can_move(node) {
         text.push_str("  no other node can take over its Raft vote\n");
     }
-    if node.holds_data() && !node.draining && risk.blocks > 0 {
+    let replies = view.reports.iter().any(|report| report.node == node.id && report.status.is_ok());
+    if replies && node.holds_data() && !node.draining && risk.blocks > 0 {
         let id = node.id;
         let drain = format!("`bbadm cluster drain {id}`");
         text.extend(["  it is running, so ", &drain, " can copy its data first\n"]);

@@ -256,7 +256,9 @@ fn text(listing: &LostListing, abandoned: &[u32]) -> String {
     }
     if is_any_lost(listing) {
         line(
-            "! to clear a file, rewrite or delete it, or run `bbctl sync` and `bbctl purge`".into(),
+            "! to clear a file with lost or unknown ranges, rewrite or delete it, or run `bbctl sync` \
+             and `bbctl purge`"
+                .into(),
         );
     }
     if !listing.unchecked_partitions.is_empty() {

@@ -92,7 +92,8 @@ fn node_whose_replay_is_stuck_is_ejected() {
 fn node_that_waits_for_a_free_inode_is_not_ejected_and_starts_by_itself() {
     in_cluster(|world| async move {
         let policy = Policy { eject_after_s: Some(GRACE_SECONDS), ..Policy::default() };
-        Operator::new(&world).expect("an operator").set(policy).await.expect("set");
+        let operator = Operator::new(&world).expect("an operator");
+        operator.set(policy).await.expect("set");
         let machine = &world.machines[3];
         let node = machine.node().expect("it runs").context().shared.node;
         kill_and_keep_down(machine);
@@ -100,6 +101,9 @@ fn node_that_waits_for_a_free_inode_is_not_ejected_and_starts_by_itself() {
         machine.start();
         world.rt.sleep(Duration::from_secs(60)).await;
         assert!(!machine.is_serving() && !is_ejected(&world, node));
+        let statuses = operator.status().await;
+        let mut deferred = statuses.iter().flat_map(|status| &status.deferred_ejections);
+        assert!(deferred.any(|ejection| ejection.reason.contains("No space left")));
         world.bfs.exhaust_inodes(3, false);
         world.rt.sleep(Duration::from_secs(10)).await;
         assert!(machine.is_serving());
