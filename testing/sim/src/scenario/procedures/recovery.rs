@@ -49,7 +49,12 @@ impl Shift<'_> {
         let lost = self.losses.counted();
         for Acknowledged { file, missing } in &files {
             let must_survive = missing.union(&lost).count() <= self.losses.tolerated();
-            let reading = read(client, file).await;
+            let mut reading = read(client, file).await;
+            // A rollback makes a tree forget that it has published a file.
+            let may_be_hidden = has_lost_partitions && load.is_in_tree();
+            if reading != Reading::Intact && may_be_hidden && self.is_on_bfs(file) {
+                reading = Reading::Intact;
+            }
             self.ctx.count("file", if reading == Reading::Intact { "intact" } else { "lost" });
             if reading != Reading::Intact && (must_survive || !has_lost_partitions) {
                 let path = &file.path;
@@ -59,6 +64,16 @@ impl Shift<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Whether the backing file system has the file, under its name or as a conflicting copy.
+    fn is_on_bfs(&self, file: &FixedFile) -> bool {
+        let start = usize::try_from(file.offset).unwrap_or(usize::MAX);
+        let conflict = format!("{}.conflict-", file.path);
+        self.world.bfs.files().iter().any(|(path, contents)| {
+            let has_name = path == file.path.as_bytes() || path.starts_with(conflict.as_bytes());
+            has_name && contents.get(start..) == Some(&file.bytes[..])
+        })
     }
 
     async fn replace_dead_servers(&self) -> Result<(), String> {
