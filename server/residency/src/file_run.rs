@@ -23,6 +23,7 @@ use super::queue::Runner;
 use super::region::STILL_RUNNING;
 use super::rights::check_pin;
 use super::small_sync::{SmallIntent, SmallOutcome};
+use super::unfinished::Synced;
 use super::{ResidencyService, error};
 
 /// Number of regions of a file that are processed concurrently: a minimum, and a number per node so
@@ -252,9 +253,13 @@ impl ResidencyService {
         self.file_ctx.settle(if mtime_ns == 0 { self.ctx.rt.wall().0 } else { mtime_ns }).await;
         loop {
             let whole = job.is_whole() && result.is_ok();
+            let checked = async { self.check_synced(job.fid, &self.record(job)?).await };
+            // The session must be able to end while a region is unavailable.
+            let synced =
+                checked.await.unwrap_or(if whole { Synced::Completely } else { Synced::Partly });
             let ended = {
                 let _lock = self.files.lock(job.fid).await;
-                self.try_end_session(job, whole).await
+                self.try_end_session(job, whole, synced).await
             };
             match ended {
                 Ok(size) => return result.and(size),
@@ -282,6 +287,7 @@ impl ResidencyService {
         &self,
         job: &FileJob,
         whole: bool,
+        synced: Synced,
     ) -> Result<Result<(), Failure>, Failure> {
         let record = self.record(job)?;
         let bfs_handle = self.bfs_handle(&record);
@@ -289,7 +295,8 @@ impl ResidencyService {
         self.check_bfs_for(job).await?;
         let mut attributes_set = Ok(());
         if record.rare().truncating.is_none() {
-            attributes_set = self.sync_size_and_time(job.fid, &record, &bfs_handle, whole).await;
+            attributes_set =
+                self.sync_size_and_time(job.fid, &record, &bfs_handle, whole, synced).await;
         }
         // Close the file before the stat, because a close may change its attributes. If this fails,
         // no descriptor is open.
@@ -319,6 +326,7 @@ impl ResidencyService {
         record: &FileRecord,
         bfs_handle: &BfsHandle,
         whole: bool,
+        synced: Synced,
     ) -> Result<(), Failure> {
         let bfs = &self.ctx.bfs;
         let found = self.stat(record).await?;
@@ -326,7 +334,7 @@ impl ResidencyService {
         if !grows && record.mtime_ns == 0 {
             return Ok(());
         }
-        let set = self.set_size_and_time(record, bfs_handle, grows).await;
+        let set = self.set_size_and_time(record, bfs_handle, grows, synced).await;
         if Mutant::TrustLooseChange.is_active() {
             return set;
         }
@@ -349,6 +357,7 @@ impl ResidencyService {
         record: &FileRecord,
         bfs_handle: &BfsHandle,
         grows: bool,
+        synced: Synced,
     ) -> Result<(), Failure> {
         let bfs = &self.ctx.bfs;
         if grows {
@@ -356,7 +365,7 @@ impl ResidencyService {
             let grown = bfs.truncate(bfs_handle, record.size).await;
             error::confirm(&**bfs, grown, "setting the size").await?;
         }
-        if let mtime_ns @ Some(_) = bb_partition::file::record::reported_mtime(record.mtime_ns) {
+        if let mtime_ns @ Some(_) = synced.mtime_ns(record) {
             let times = bb_bfs::Times { atime_ns: None, mtime_ns };
             let set = bfs.set_times(bfs_handle, times).await;
             error::confirm(&**bfs, set, "setting the times").await?;

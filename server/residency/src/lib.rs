@@ -21,6 +21,7 @@
 //! | `region` | the region-level half, and purge |
 //! | `sync`, `batch` | the rounds of a sync, and planning of their I/O |
 //! | `small_sync` | the fast path that runs both halves of a small file's sync together |
+//! | `unfinished` | the mtime of a partly synced file |
 //! | `lost` | counting and discarding lost data |
 //! | `prestage` | prestage of a region |
 //! | `pack` | packing inline groups into full parity groups |
@@ -65,6 +66,7 @@ mod small_sync;
 mod sync;
 #[cfg(test)]
 mod tests;
+mod unfinished;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;

@@ -23,6 +23,7 @@ use super::batch::{SyncRound, written};
 use super::file_jobs::FileJob;
 use super::region_request::{RegionJob, RegionRequest};
 use super::sync::{ROUND_EXTENTS_MAX, RoundProgress};
+use super::unfinished::Synced;
 use super::{ResidencyService, error};
 
 /// The size of the smallest region. It also limits the data whose fsync holds the file lock.
@@ -103,7 +104,8 @@ impl ResidencyService {
         if progress.is_complete(&round)
             && let Some((_lock, record)) = self.lock_for_end(job, region, &round).await
         {
-            let set_times = || self.set_size_and_time(&record, &region.request.bfs_handle, false);
+            let handle = &region.request.bfs_handle;
+            let set_times = || self.set_size_and_time(&record, handle, false, Synced::Completely);
             let is_late = Mutant::TrustLooseChange.is_active();
             if !is_late {
                 times_set = set_times().await;

@@ -36,6 +36,7 @@ mod transfers;
 mod tree_cache;
 mod tree_leases;
 mod tree_registry;
+mod unfinished;
 mod usage;
 mod write_back;
 
