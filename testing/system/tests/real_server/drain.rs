@@ -33,7 +33,10 @@ fn real_drain_empties_the_leader_under_load_at_full_redundancy() {
     let status = cluster.status();
     assert_eq!(status["nodes"][index]["copies"], 0);
     assert_eq!(status["nodes"][index]["draining"], true);
-    assert!(voters(&status).len() == 3 && !voters(&status).contains(&(node as u64)), "{status:#}");
+    // The drain waits only for the data.
+    cluster.wait("the vote moves", 30, |status| {
+        voters(status).len() == 3 && !voters(status).contains(&(node as u64))
+    });
     expect(&cluster, &format!("drain {}", other + 1), 1, "too few nodes would remain");
 
     expect(&cluster, &format!("eject {node} --yes"), 0, "holds 0 blocks");

@@ -187,11 +187,12 @@ fn real_corrupt_device_causes_few_lines_and_a_count() {
         }
     }
     client.disconnect().expect("ends");
-    cluster.stop(0);
+    // The server keeps running, because a start would find the damage before the reader does.
     let device = OpenOptions::new().write(true).open(cluster.server_file("device1"));
+    let device = device.expect("the device");
     // The superblocks are in the first mebibyte.
-    device.expect("the device").write_all_at(&vec![0xa5; 63 << 20], 1 << 20).expect("garbage");
-    cluster.start(0);
+    device.write_all_at(&vec![0xa5; 63 << 20], 1 << 20).expect("garbage");
+    device.sync_all().expect("flushed");
 
     let mut reader = programs.command("read_files");
     reader.arg(format!("ime://{}/read", programs.backing.display())).arg(FILES.to_string());
