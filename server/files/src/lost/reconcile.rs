@@ -102,7 +102,8 @@ impl LostService {
         partition: &Partition,
         id: RegionId,
     ) -> Result<Option<Mutation>, Failure> {
-        let found = partition.state().regions.get(id).map(|it| (it.epoch(), it.region_log2()));
+        let found =
+            partition.state().regions.get(id).map(|region| (region.epoch(), region.region_log2()));
         let Some((applied, region_log2)) = found else { return Ok(None) };
         let query = FileStat {
             fid: id.fid.into(),

@@ -169,7 +169,8 @@ impl Shift<'_> {
         let has_role = || {
             let map = self.world.map().unwrap_or_default();
             let has_replica = map.partitions.iter().any(|entry| entry.includes(node));
-            let has_vote = map.node(bb_proto::NodeId(node)).is_some_and(|it| map.vote_can_move(it));
+            let has_vote =
+                map.node(bb_proto::NodeId(node)).is_some_and(|entry| map.vote_can_move(entry));
             (has_replica || has_vote).then(|| format!("node {node} has a replica or a vote"))
         };
         self.world.wait_for(HEALING_TIME, has_role).await?;
