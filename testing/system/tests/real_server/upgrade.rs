@@ -2,8 +2,9 @@
 //! and `BB_CLIENT_PROGRAMS` to the clients of the release `BB_CLIENT_RELEASE`. Without them, the
 //! test replaces this build by itself.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::Write;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,9 +15,10 @@ use bb_proto::transfer::{Action, Part, Transfer};
 use bb_testkit::{ClusterSpec, clock};
 
 use crate::load::{Model, Stop, check, check_backing, under_load};
+use crate::mount::directory_leases::lease;
 use crate::native_api::mpi::has_mpi;
 use crate::support::cluster::{server, spec};
-use crate::support::mount::{TestMount, can_mount, output_of};
+use crate::support::mount::{TestMount, bbfs, can_mount, output_of};
 use crate::support::programs::{Programs, compile_posix};
 use crate::support::{TestCluster, bbd, bytes, pause, random, read};
 
@@ -200,6 +202,10 @@ fn real_rolling_upgrade_keeps_clients_running() {
                 use_tree(cluster, mount, round + 1);
             }
         });
+        if let Some(mount) = &mount {
+            install(&bbfs(), &installed.path().join("bbfs"));
+            change_leased_directory(&cluster, mount, &TestMount::new(&cluster, &[]));
+        }
         drop(guard);
         model.extend(writer.map(|w| ("/open".to_owned(), w.join().expect("no write failed"))));
         model.extend(job.map(|job| ("/checkpoint".to_owned(), job.join().expect("the job runs"))));
@@ -219,6 +225,25 @@ fn real_rolling_upgrade_keeps_clients_running() {
             created,
             if clients_know_trees() { Ok(()) } else { Err(Some(libc::EOPNOTSUPP)) }
         );
+    }
+}
+
+/// Switches directory leases on, as the manual advises after an upgrade. The old mount knows no
+/// leases, but its changes must show at once on a new mount that has one.
+fn change_leased_directory(cluster: &TestCluster, old: &TestMount, new: &TestMount) {
+    const FILE: &str = "job/latest/f";
+    assert!(accepts(cluster, ("bbadm", "cluster set directory-leases on")));
+    let leased = new.join("job/latest");
+    for round in 0..5 {
+        fs::create_dir_all(old.join("job/latest")).expect("mkdir");
+        fs::write(old.join(FILE), "data").expect("writes");
+        lease(new, FILE);
+        fs::set_permissions(old.join("job/latest"), Permissions::from_mode(0o700)).expect("chmod");
+        assert_eq!(fs::metadata(&leased).expect("exists").mode() & 0o777, 0o700);
+        lease(new, FILE);
+        fs::rename(old.join("job/latest"), old.join(&format!("job/{round}"))).expect("renames");
+        let late = fs::write(new.join(FILE), "late").map_err(|error| error.raw_os_error());
+        assert_eq!(late, Err(Some(libc::ENOENT)));
     }
 }
 

@@ -19,7 +19,7 @@ fn requests(mount: &TestMount, file: &Path) -> u64 {
 }
 
 /// Examines a file until all directories above it are leased.
-fn lease(mount: &TestMount, file: &str) {
+pub fn lease(mount: &TestMount, file: &str) {
     let file = mount.join(file);
     let is_leased = || Ok((0..50).any(|_| requests(mount, &file) == 1));
     bb_testkit::clock::wait("the leases", 60, is_leased).expect("a stat takes one request");

@@ -3,7 +3,7 @@
 mod cached_trees;
 mod coherence;
 mod data_path;
-mod directory_leases;
+pub mod directory_leases;
 mod expected_calls;
 mod failures;
 mod jobs;
