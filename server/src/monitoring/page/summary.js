@@ -21,10 +21,11 @@ function ranges(ids) {
   return firsts.map((id, at) => (id === lasts[at] ? id : `${id}–${lasts[at]}`)).join(", ");
 }
 
-/** The address of a single node, and the failure domains. @param {Server[]} nodes */
-function places(nodes) {
+/** One text for several nodes that are down, with their failure domains. @param {Server[]} nodes */
+function outage(nodes) {
+  const text = `${nodes.length} nodes do not serve: ${ranges(nodes.map((node) => node.id))}`;
   const domains = [...new Set(nodes.flatMap((node) => node.domain ?? []))];
-  return [...(nodes.length === 1 ? [nodes[0].address] : []), ...(domains.length > 0 ? [`in ${domains.join(", ")}`] : [])];
+  return domains.length > 0 ? `${text} · in ${domains.join(", ")}` : text;
 }
 
 /** @param {Status} status */
@@ -37,8 +38,7 @@ function showNotes({ notes, nodes, time_ms }) {
   const timeOf = (/** @type {Note} */ note) => nodes.find((node) => node.id === note.node)?.since_ms ?? [];
   const banners = (down.length > DOWN_NOTES_MAX ? [down] : down.map((note) => [note])).map((group) => {
     const [ids, times] = [group.flatMap((note) => note.node ?? []), group.flatMap(timeOf)];
-    const what = group.length > 1 ? `${group.length} nodes do not serve: ${ranges(ids)}` : group[0].text;
-    const text = [what, ...places(nodes.filter((node) => ids.includes(node.id)))].join(" · ");
+    const text = group.length > 1 ? outage(nodes.filter((node) => ids.includes(node.id))) : group[0].text;
     return item("down", times.length > 0 ? `${text} · ${since(Math.min(...times), time_ms)}` : text);
   });
   const all = [...banners, ...notes.filter((note) => note.level !== "down").map((note) => item(note.level, note.text))];

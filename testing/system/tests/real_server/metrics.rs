@@ -214,6 +214,8 @@ fn real_status_page_shows_traffic_a_dead_node_and_its_own_outage() {
     browser
         .wait_while(&format!("{is_down} && {}", text("redundancy", "reduced|rebuilding")), || ());
     assert_eq!(browser.evaluate(&text("notes", "node 4 is down.*since")), true);
+    let banner = browser.evaluate("document.querySelector('.note.down').innerText").to_string();
+    assert_eq!(banner.matches(&cluster.addresses()[3]).count(), 1, "{banner}");
     browser.wait_while(&text("events", "marked down"), || ());
     let order = "[...document.querySelectorAll('.node')].map(row => row.cells[0].innerText).join()";
     assert_eq!(browser.evaluate(order), "4,1,2,3");
