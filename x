@@ -344,8 +344,8 @@ check_steps() {
     case $tools in *ansible*) check_ansible ;; esac
 }
 
-# Prints the time of a first build in the profile $1, which takes $2 minutes on the machine
-# of CONTRIBUTING.md.
+# Prints the time of a first build in the profile $1, which takes $2 minutes on the Xeon of
+# docs/reference/performance.md.
 announce_build() {
     [ -x "${CARGO_TARGET_DIR:-target}/$1/bbd" ] ||
         say "the first build takes about $2 minutes on two slow cores; this machine has $(nproc)"
