@@ -175,6 +175,10 @@ pub trait Caller {
     /// [`CallError::Rejected`]. A caller that has no network ignores this.
     fn set_cluster(&self, _cluster: Vec<u8>) {}
 
+    /// Lets later connections share their encryption with these threads. A caller that has no network
+    /// ignores this.
+    fn set_workers(&self, _workers: std::rc::Weak<dyn crate::encryption::Workers>) {}
+
     /// The number of servers that this caller should spread its writes over, if it cannot keep a
     /// fast connection to each.
     fn write_peers_max(&self) -> Option<usize> {

@@ -8,21 +8,25 @@
 //!
 //! If both Hello messages say so, a TLS handshake follows them, and all later frames are encrypted.
 
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 use bb_proto::meta::Hello;
 use bb_proto::{Code, FLAG_ERROR, FLAG_REPLY, Failure, Header, Kind, meta};
 
 use crate::Role;
 use crate::api::CONNECTION_LIMIT;
-use crate::auth::{self, AuthError, Binding, Method, Proven, Received, Step};
-use crate::encryption::{Carrier, Choice, Encryption, Policy, Side};
+use crate::auth::{self, AuthError, Method, NoAuth, Proven, Received, Step};
+use crate::encryption::{
+    Carrier, Choice, Encryption, Offer, Policy, ServerKey, Side, TlsRequest, TlsSession, Workers,
+};
 use crate::link::{Frame, Lane, Limits, Link, LinkError};
 
 /// Oldest protocol version that this build supports.
 pub const VERSION_MIN: u32 = 3;
 /// Newest protocol version that this build supports.
-pub const VERSION_MAX: u32 = 21;
+pub const VERSION_MAX: u32 = 22;
+/// The first protocol version whose servers encrypt by default.
+const VERSION_ENCRYPTED: u32 = 22;
 /// Oldest protocol version between servers. An older server cannot apply this one's records.
 const SERVER_VERSION_MIN: u32 = 7;
 
@@ -65,6 +69,9 @@ pub struct Identity {
 pub(crate) const OTHER_CLUSTER: &str = "the server belongs to another cluster; check its address";
 
 const NEEDS_AUTHENTICATION: &str = "required encryption needs authentication";
+const WRONG_SERVER_KEY: &str = "the server does not have the cluster key that this client expects; \
+                                if that key was changed, write the output of `bbd public-key` to \
+                                the client's server.pub or `server_key_file`";
 
 /// The result of a successful handshake.
 #[derive(Debug)]
@@ -85,6 +92,22 @@ pub(crate) struct Negotiated {
     /// The accepting side takes no file data on this connection.
     pub(crate) refuses_data: bool,
     pub(crate) is_encrypted: bool,
+}
+
+/// The security that earlier connections have had.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Minimum {
+    pub(crate) is_authenticated: bool,
+    pub(crate) is_encrypted: bool,
+}
+
+/// The options of the connecting side.
+#[derive(Default)]
+pub(crate) struct Dialing {
+    /// The caller is an administrator's tool.
+    pub(crate) is_admin: bool,
+    pub(crate) minimum: Minimum,
+    pub(crate) workers: Option<Weak<dyn Workers>>,
 }
 
 /// What the accepting side grants to a connection.
@@ -184,11 +207,12 @@ async fn encrypt(
     identity: &Identity,
     side: Side,
     (lane, request, reply): (Lane, &[u8], &[u8]),
-) -> Result<Binding, LinkError> {
+    workers: Option<Weak<dyn Workers>>,
+) -> Result<TlsSession, LinkError> {
     let protection = identity.auth.protection().ok_or(LinkError::Protocol("encryption is off"))?;
     let context =
         [&[lane as u8][..], &(request.len() as u64).to_le_bytes(), request, reply].concat();
-    link.recv.encrypt(&protection.keys, side, &context).await
+    link.recv.encrypt(TlsRequest { keys: &protection.keys, side, context: &context, workers }).await
 }
 
 /// Runs the handshake as the connecting side.
@@ -196,8 +220,9 @@ pub(crate) async fn initiate(
     link: &mut Link,
     lane: Lane,
     identity: &Identity,
-    is_admin: bool,
+    dialing: Dialing,
 ) -> Result<Negotiated, HandshakeError> {
+    let Dialing { is_admin, minimum, workers } = dialing;
     let mut exchange = identity.auth.initiate();
     let role = identity.role;
     let mut method = identity.auth.name().to_owned();
@@ -228,12 +253,16 @@ pub(crate) async fn initiate(
             (Kind::Hello, None) => {
                 let (reply, role) = read_hello(&body)?;
                 check_reply(&reply, identity)?;
-                let first_step = (reply.auth_method.as_str(), reply.auth.as_slice());
-                policy.check(carrier_of(link), reply.encrypts, first_step).map_err(rejected)?;
+                check_security(&reply, identity, minimum, carrier_of(link))?;
                 if reply.encrypts {
-                    exchange.bind(
-                        encrypt(link, identity, Side::Connecting, (lane, &request, &body)).await?,
-                    );
+                    let hellos = (lane, request.as_slice(), body.as_slice());
+                    let session =
+                        encrypt(link, identity, Side::Connecting, hellos, workers.clone()).await?;
+                    let required = required_key(&reply, identity);
+                    if required.is_some() && required != session.server_key {
+                        return Err(rejected(WRONG_SERVER_KEY));
+                    }
+                    exchange.bind(session.binding);
                 }
                 (method, cluster) = (reply.auth_method, reply.cluster);
                 negotiated = Some(Negotiated {
@@ -260,7 +289,7 @@ pub(crate) async fn initiate(
                 let negotiated =
                     negotiated.ok_or_else(|| rejected("the server sent no Hello message"))?;
                 let proven = exchange.proven();
-                if policy.mode == Encryption::Required && proven.is_none() {
+                if policy.mode.is_required() && proven.is_none() {
                     return Err(rejected(NEEDS_AUTHENTICATION));
                 }
                 return Ok(Negotiated { proven, ..negotiated });
@@ -286,6 +315,12 @@ fn check_reply(reply: &Hello, identity: &Identity) -> Result<(), HandshakeError>
         return Err(rejected(OTHER_CLUSTER));
     }
     if !identity.auth.accepts(&reply.auth_method) {
+        if identity.role == Role::Client && reply.auth_method == NoAuth.name() {
+            return Err(rejected(
+                "the server does not authenticate; to trust it anyway, write method = \"none\" under \
+                 [auth] in the client's bb.conf, or set BB_AUTH=none",
+            ));
+        }
         let (theirs, ours) = (&reply.auth_method, identity.auth.name());
         return Err(rejected(format!(
             "the server uses authentication method {theirs:?}, but this side is configured for \
@@ -293,6 +328,36 @@ fn check_reply(reply: &Hello, identity: &Identity) -> Result<(), HandshakeError>
         )));
     }
     Ok(())
+}
+
+/// The TLS key that the server must present. The method `key` proves the cluster key by itself.
+fn required_key(reply: &Hello, identity: &Identity) -> Option<ServerKey> {
+    let key = identity.auth.protection()?.server_key;
+    key.filter(|_| reply.auth_method != auth::OwnerKey::METHOD)
+}
+
+/// Checks the server's choices against the settings, and against the earlier connections.
+fn check_security(
+    reply: &Hello,
+    identity: &Identity,
+    minimum: Minimum,
+    carrier: Carrier,
+) -> Result<(), HandshakeError> {
+    if minimum.is_authenticated && reply.auth_method == NoAuth.name() {
+        return Err(rejected(
+            "the server no longer authenticates; a running client does not accept that",
+        ));
+    }
+    if minimum.is_encrypted && carrier == Carrier::Socket && !reply.encrypts {
+        return Err(rejected(
+            "the server no longer encrypts; a running client does not accept that",
+        ));
+    }
+    let mut policy = Policy::of(&*identity.auth);
+    if required_key(reply, identity).is_some() {
+        policy.mode = Encryption::Required;
+    }
+    policy.check(carrier, reply.encrypts, &reply.auth_method, &reply.auth).map_err(rejected)
 }
 
 /// Runs the handshake as the accepting side. `admit` is called once the peer is authenticated, and
@@ -315,10 +380,15 @@ pub(crate) async fn respond<T>(
         Err(why) => return reject(link, lane, why).await,
     };
     let (mut exchange, policy) = (identity.auth.respond(), Policy::of(&*identity.auth));
-    let encrypts = match policy.choose(carrier_of(link), request.encrypts) {
+    let offer = match role {
+        _ if request.encrypts => Offer::Tls,
+        Role::Server if version < VERSION_ENCRYPTED => Offer::NoneBeforeUpgrade,
+        Role::Server | Role::Client => Offer::None,
+    };
+    let encrypts = match policy.choose(carrier_of(link), offer) {
         Ok(Choice::Encrypt) => true,
         Ok(Choice::Plain(mark)) => {
-            mark.into_iter().for_each(|mark| exchange.mark(mark));
+            exchange.mark(mark);
             false
         }
         Err(why) => return reject(link, lane, why.to_owned()).await,
@@ -356,7 +426,7 @@ pub(crate) async fn respond<T>(
         };
         let starts_tls = encrypts && kind == Kind::Hello;
         if done && !starts_tls {
-            if policy.mode == Encryption::Required && exchange.proven().is_none() {
+            if policy.mode.is_required() && exchange.proven().is_none() {
                 return reject(link, lane, NEEDS_AUTHENTICATION.to_owned()).await;
             }
             let admitted = match admit(&negotiated) {
@@ -373,8 +443,8 @@ pub(crate) async fn respond<T>(
         link.send.send(vec![frame(kind, 0, lane, body.clone())?]).await?;
         if starts_tls {
             pace().await;
-            exchange
-                .bind(encrypt(link, identity, Side::Accepting, (lane, &greeting, &body)).await?);
+            let hellos = (lane, greeting.as_slice(), body.as_slice());
+            exchange.bind(encrypt(link, identity, Side::Accepting, hellos, None).await?.binding);
         }
         let (header, body) = link.recv.head(Limits::HANDSHAKE).await?;
         if header.kind != Kind::Auth || header.flags != 0 {
@@ -404,7 +474,9 @@ fn check_request(request: &Hello, role: Role, identity: &Identity) -> Result<u32
     {
         return Err("only the cluster's owner can connect, with BB_INSTANCE or BB_KEY_FILE".into());
     }
-    let server_chooses = role == Role::Client && request.auth_method == auth::AUTO;
+    // A client with a key may accept munge too.
+    let server_chooses = role == Role::Client
+        && [auth::AUTO, auth::OwnerKey::METHOD].contains(&request.auth_method.as_str());
     if request.auth_method != identity.auth.name() && !server_chooses {
         return Err(format!(
             "the server uses authentication method {:?}; configure the same method on both sides",
@@ -499,7 +571,8 @@ mod fuzz_tests {
         let terms = |_, _| Terms { credit_bytes: 0, refuses_data: false };
         let accepted =
             respond(&mut link(), &identity(), terms, |_| Ok(()), async || ()).now_or_never();
-        let connected = initiate(&mut link(), Lane::Bulk, &identity(), false).now_or_never();
+        let connected =
+            initiate(&mut link(), Lane::Bulk, &identity(), Dialing::default()).now_or_never();
         assert!(
             matches!((accepted, connected), (Some(Err(_)), Some(Err(_)))),
             "the peer has no key"

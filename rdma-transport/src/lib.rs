@@ -40,7 +40,7 @@ pub mod verbs;
 
 pub use admission::{ConnectionLimits, ConnectionTable};
 pub use budget::BudgetShare;
-pub use client::{Account, Client, ClientConfig, ClientStats, LinkProbe};
+pub use client::{Account, Client, ClientConfig, ClientStats, LinkProbe, RenewAuth};
 pub use codec::{Decoder, decode_stream};
 pub use handover::{HandoverReceiver, HandoverSender, hand_over};
 pub use handshake::{Identity, VERSION_MAX, VERSION_MIN};

@@ -10,7 +10,7 @@ use bb_proto::{FrameError, Header, ServiceClass};
 use bb_runtime::{Buf, BufMut};
 
 use crate::Address;
-use crate::encryption::{BindingFuture, Keys, Side};
+use crate::encryption::{TlsFuture, TlsRequest};
 use crate::rails::Route;
 
 /// A boxed future that is not `Send`.
@@ -152,14 +152,8 @@ pub trait LinkRecv {
     /// Discards the last frame's payload.
     fn skip_payload(&mut self) -> LocalFuture<'_, Result<(), LinkError>>;
 
-    /// On a socket: runs the TLS handshake, after which both halves are encrypted. The result
-    /// depends on the session and on `context`.
-    fn encrypt<'a>(
-        &'a mut self,
-        _keys: &'a Keys,
-        _side: Side,
-        _context: &'a [u8],
-    ) -> BindingFuture<'a> {
+    /// On a socket: runs the TLS handshake, after which both halves are encrypted.
+    fn encrypt<'a>(&'a mut self, _request: TlsRequest<'a>) -> TlsFuture<'a> {
         Box::pin(async { Err(LinkError::Protocol("this link cannot be encrypted")) })
     }
 

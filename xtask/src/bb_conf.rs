@@ -132,23 +132,17 @@ fn client_keys(manual: &str) -> Result<String, String> {
     Ok(page + &roff(&format!("{}.", ignored.join(", "))))
 }
 
-/// The sample of a server, with munge and metrics.
+/// The sample of a server, with metrics.
 pub fn server_sample() -> Result<String, String> {
-    let sample = set(&read("docs/reference/bb.conf")?, "[auth]", "method", Some("\"munge\""))?;
-    Ok(require_munge(&set(&sample, "[metrics]", "enabled", Some("true"))?))
+    set(&read("docs/reference/bb.conf")?, "[metrics]", "enabled", Some("true"))
 }
 
-/// The sample of a client, which accepts only servers that use munge.
+/// The sample of a client.
 pub fn client_sample() -> Result<String, String> {
     let sample = set(&read("docs/reference/bb.conf")?, CLIENT, "servers", None)?;
     let table = sample.lines().skip_while(|line| *line != CLIENT).take_while(|l| !l.is_empty());
     let title = "# Sample configuration of a client: /etc/burstbay/bb.conf. See bb.conf(5).\n\n";
-    Ok(require_munge(&table.fold(title.to_owned(), |all, line| all + line + "\n")))
-}
-
-fn require_munge(sample: &str) -> String {
-    let key = "# Reject servers that do not authenticate.\nauth = \"munge\"\n";
-    sample.replace(&format!("\n{CLIENT}\n"), &format!("\n{CLIENT}\n{key}"))
+    Ok(table.fold(title.to_owned(), |all, line| all + line + "\n"))
 }
 
 /// Uncomments a key, and gives it the value `new` if there is one.

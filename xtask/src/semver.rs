@@ -21,8 +21,9 @@ use api::Api;
 const CRATES: [&str; 7] =
     [api::LIBRARY, "bb_cluster", "bb_erasure", "bb_pgio", "bb_proto", "bb_runtime", "bb_transport"];
 
-/// Enums that may gain variants. The protocol cannot grow without new request kinds.
-const GROWING_ENUMS: [(&str, &str); 1] = [("bb_proto", "Kind")];
+/// Enums that may gain variants. The protocol cannot grow without new request kinds, and CHANGELOG.md
+/// announces the new authentication modes.
+const GROWING_ENUMS: [(&str, &str); 2] = [("bb_proto", "Kind"), ("bb_transport", "Mode")];
 
 const RUSTDOC_FLAGS: &str = "-Zunstable-options --output-format=json --document-private-items \
                              --document-hidden-items --cap-lints=allow";

@@ -56,9 +56,8 @@ pub fn configure_clients(instance: &Instance, state: &State) -> Result<()> {
     let mut set = |key: &str, value: &str| client.insert(key.to_owned(), value.into());
     set("servers", &instance.seeds(state).join(","));
     set("key_file", "key");
-    if spec.encrypts {
-        set("encryption", spec.encryption());
-    }
+    set("auth", "key");
+    set("encryption", spec.encryption());
     for (key, value) in &spec.verbs_settings {
         set(key, value);
     }

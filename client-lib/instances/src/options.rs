@@ -53,7 +53,7 @@ pub struct Shape {
     /// Where new data goes [default: spread]
     #[arg(long, value_enum, ignore_case = true)]
     pub placement: Option<Placement>,
-    /// Encrypt all connections; the setting encryption = required implies this
+    /// Use no verbs, which cannot be encrypted; the setting encryption = required implies this
     #[arg(long)]
     pub encrypt: bool,
     /// End the instance after this time, such as 90m or 2h30m

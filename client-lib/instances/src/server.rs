@@ -180,8 +180,10 @@ impl Server {
         });
         if !rails.is_empty() {
             let port = verbs_port(self.address.port());
-            let rail =
-                |ip: &IpAddr| json!({ "address": SocketAddr::new(*ip, port), "protocol": "verbs" });
+            let rail = |ip: &IpAddr| {
+                let address = SocketAddr::new(*ip, port);
+                json!({ "address": address, "protocol": "verbs", "trusted": true })
+            };
             config["rail"] = rails.iter().map(rail).collect();
             config["network"] = json!(spec.verbs_settings);
         }

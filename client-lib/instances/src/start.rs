@@ -118,14 +118,16 @@ fn spec(start: &Start, interfaces: Option<&Interfaces>) -> Result<Spec> {
     };
     let interface = interfaces.and_then(|all| all.first());
     let config = Config::load(&Overrides::new());
-    let encrypts =
-        shape.encrypt || config.set_values().any(|setting| setting == ("encryption", "required"));
+    let has_encryption =
+        |value| config.set_values().any(|setting| setting == ("encryption", value));
+    let encrypts = shape.encrypt || !has_encryption("off");
     let verbs = interfaces
         .into_iter()
         .flatten()
         .filter(|interface| interface.protocol == RailProtocol::Verbs);
     let mut verbs_interfaces: Vec<String> = verbs.map(|interface| interface.name.clone()).collect();
-    if encrypts && !verbs_interfaces.is_empty() {
+    // Otherwise, naming a verbs interface states that the user trusts its fabric.
+    if (shape.encrypt || has_encryption("required")) && !verbs_interfaces.is_empty() {
         events::warning("the instance uses TCP, because verbs cannot be encrypted");
         verbs_interfaces.clear();
     }

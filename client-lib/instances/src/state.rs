@@ -47,7 +47,7 @@ pub struct Spec {
     /// The servers sync all the time, not only near the end.
     #[serde(default)]
     pub syncs_continuously: bool,
-    /// All connections must be encrypted.
+    /// TCP connections must be encrypted.
     #[serde(default)]
     pub encrypts: bool,
     /// The servers of the site's cluster, whose queue may have transfers of the instance. An agent may

@@ -80,7 +80,7 @@ pub fn report(
         path: instance.path.clone(),
         memory_bytes: state.spec.memory_bytes,
         geometry: format!("{}+{}", state.spec.data, state.spec.parity),
-        encrypted: state.spec.encrypts,
+        encrypted: state.spec.encrypts && state.spec.verbs_interfaces.is_empty(),
         placement: placement.to_owned(),
         directory: state.spec.directory,
         backing: state.spec.backing,

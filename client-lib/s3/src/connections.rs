@@ -26,7 +26,7 @@ pub(crate) fn agent(
 ) -> Result<Agent, Error> {
     let roots = if is_https { certificates(ca_bundle)? } else { Vec::new() };
     #[expect(deprecated, reason = "ring lacks post-quantum key exchange, but builds much faster")]
-    let provider = rustls::crypto::ring::default_provider();
+    let provider = rustls::crypto::aws_lc_rs::default_provider();
     let tls = TlsConfig::builder()
         .unversioned_rustls_crypto_provider(Arc::new(provider))
         .root_certs(RootCerts::Specific(Arc::new(roots)));

@@ -79,8 +79,9 @@ pub const DEFINITIONS: &[Definition] = settings! {
         ("/p/cscratch", "/imefusemnt", "/c");
     "auto_mount" ["BB_AUTO_MOUNT"] [] = "1", Works, flag, ("0", "1", "0");
     "auth" ["BB_AUTH"] [] = "auto", Works, authentication, ("munge", "auto", "munge");
-    "encryption" ["BB_ENCRYPTION"] [] = "preferred", Works, encryption, ("off", "required", "off");
+    "encryption" ["BB_ENCRYPTION"] [] = "", Works, encryption, ("off", "required", "off");
     "key_file" ["BB_KEY_FILE"] [] = "", Works, path, ("/a", "/b", "/c");
+    "server_key_file" ["BB_SERVER_KEY_FILE"] [] = "", Works, path, ("/a", "/b", "/c");
     "munge_socket" ["BB_MUNGE_SOCKET"] [] = "", Works, path, ("/a", "/b", "/c");
     "server_uid" ["BB_SERVER_UID"] [] = "", Works, uid, ("7", "8", "9");
     "slice" ["BB_SLICE"] [] = "", Works, slice, ("1", "juwels", "0");

@@ -6,11 +6,14 @@ use std::ffi::CString;
 use bb_proto::bb_conf::{FILE_BYTES_MAX, decode_lossy};
 
 use super::fuse_conf::{self, FuseConf};
-use super::{ConfigError, Origin, abridged, keys, syntax};
+use super::{ConfigError, Origin, abridged, key_files, keys, syntax};
 use crate::connection::process;
 
 /// The default configuration files, in search order.
 pub const DEFAULT_PATHS: [&str; 2] = ["/etc/ddn/ime/ime.conf", "/etc/burstbay/bb.conf"];
+
+/// The default of `server_key_file`, if it exists beside the configuration file.
+const SERVER_KEY_NAME: &str = "server.pub";
 
 /// The settings of a configuration file.
 #[derive(Debug, Default)]
@@ -21,29 +24,55 @@ pub struct Contents {
     pub unused_lines: Vec<String>,
 }
 
-/// Reads the file `named`, or if that is empty, the first of `defaults` that exists.
+/// The settings that protect a client's traffic, each with its values from the weakest on. Values
+/// that are not listed count as the strongest.
+const SECURITY: [(&str, &[&str]); 6] = [
+    ("auth", &["none", "auto"]),
+    ("encryption", &["off", "preferred"]),
+    ("key_file", &[]),
+    ("server_key_file", &[]),
+    ("munge_socket", &[]),
+    ("server_uid", &[]),
+];
+
+/// Reads the file `named`, or if that is empty, the first of `defaults` that exists. The last of
+/// `defaults` is the site's bb.conf.
 pub fn read(named: &str, defaults: &[&str]) -> Result<Contents, ConfigError> {
-    if !named.is_empty() {
-        let missing = || ConfigError::invalid(format!("{named}: configuration file not found"));
-        return guarded(named, &text(named)?.ok_or_else(missing)?);
-    }
-    for path in defaults {
-        if let Some(text) = text(path)? {
-            return guarded(path, &text);
+    let candidates = if named.is_empty() { defaults } else { &[named] };
+    for path in candidates {
+        let Some(text) = text(path)? else { continue };
+        let mut found = contents(path, &text)?;
+        if let Some(site) = defaults.last().filter(|site| *site != path)
+            && path.ends_with("/ime.conf")
+        {
+            keep_security(&mut found, site)?;
         }
+        return Ok(found);
     }
-    Ok(Contents::default())
+    if named.is_empty() {
+        return Ok(Contents::default());
+    }
+    Err(ConfigError::invalid(format!("{named}: configuration file not found")))
 }
 
-/// Like [`contents`]. The tools can ignore a file that has a mistake, and would then send clear
-/// text. If the file seems to require encryption, its mistake therefore counts as one in that setting.
-fn guarded(path: &str, text: &str) -> Result<Contents, ConfigError> {
-    contents(path, text).map_err(|error| {
-        let requires = |line: &str| line.contains("encrypt") && line.contains("requi");
-        let text = text.to_ascii_lowercase();
-        let is_required = text.lines().filter_map(|line| line.split('#').next()).any(requires);
-        ConfigError { setting: is_required.then_some("encryption").or(error.setting), ..error }
-    })
+/// An ime.conf replaces the site's bb.conf, and must not weaken it. Of each setting that concerns
+/// security, the stricter value applies, and otherwise that of bb.conf.
+fn keep_security(ime: &mut Contents, site_path: &str) -> Result<(), ConfigError> {
+    let Some(text) = text(site_path)? else { return Ok(()) };
+    let mut site = contents(site_path, &text)?;
+    for (name, weak_values) in SECURITY {
+        let strength = |value: &str| {
+            let is_value = |weak: &&str| weak.eq_ignore_ascii_case(value.trim());
+            weak_values.iter().position(is_value).unwrap_or(weak_values.len())
+        };
+        let Some(of_site) = site.values.remove(name).filter(|(text, _)| !text.is_empty()) else {
+            continue;
+        };
+        if ime.values.get(name).is_none_or(|(text, _)| strength(text) <= strength(&of_site.0)) {
+            ime.values.insert(name, of_site);
+        }
+    }
+    Ok(())
 }
 
 /// The text of a file, or `None` if the file does not exist.
@@ -71,6 +100,19 @@ pub fn contents(path: &str, text_of_file: &str) -> Result<Contents, ConfigError>
     let values = assigned.values.into_iter();
     let mut values: BTreeMap<_, _> =
         values.map(|(name, (text, line))| (name, (text, origin(path, line)))).collect();
+    // Without a method, a server uses its key unless it runs as root. Only its user can read that.
+    if let Some((key, line)) = assigned.implied_key
+        && process::credentials(0).uid != 0
+        && let Ok(key) = super::absolute(&key, &origin(path, line))
+        && key_files::read_cluster_key(&key).is_ok()
+    {
+        values.entry("key_file").or_insert((key, origin(path, line)));
+    }
+    // This needs no line in the file, which programs of release 0.5 would reject.
+    let server_key = format!("{}/{SERVER_KEY_NAME}", super::directory_of(path));
+    if !values.contains_key("server_key_file") && text(&server_key)?.is_some() {
+        values.insert("server_key_file", (server_key.clone(), origin(&server_key, 1)));
+    }
     let warnings = assigned.warnings.iter().map(|warning| format!("{path}: {warning}")).collect();
     let mut warnings = abridged(path, warnings);
     // ime-fuse.conf, a shell fragment in the same directory, may supply the mount points.
@@ -108,6 +150,38 @@ mod tests {
         assert_eq!(read("", &[&missing, &present]).expect("good").values["pgeom"].0, "2+1");
         assert!(read("", &[&missing]).expect("good").values.is_empty());
         assert!(read("", &[directory, &present]).is_err());
+    }
+
+    #[test]
+    fn ime_conf_does_not_weaken_bb_conf() {
+        let scratch = tempfile::tempdir().expect("a temporary directory");
+        let directory = scratch.path().to_str().expect("UTF-8");
+        let (ime, site) = (format!("{directory}/ime.conf"), format!("{directory}/bb.conf"));
+        let effective = |of_ime: &str, of_site: &str, name| {
+            std::fs::write(&ime, format!("client {{ {of_ime} }}")).expect("a file");
+            std::fs::write(&site, format!("[client]\n{of_site}")).expect("a file");
+            let [found, named] = ["", &ime].map(|named| {
+                read(named, &[&ime, &site]).map(|mut it| it.values.remove(name).map(|it| it.0))
+            });
+            assert_eq!(found, named);
+            found.map(Option::unwrap_or_default)
+        };
+        for (of_ime, of_site, name, expected) in [
+            ("", "auth = 'munge'", "auth", "munge"),
+            ("auth: None;", "auth = 'auto'", "auth", "auto"),
+            ("auth: munge;", "auth = 'none'", "auth", "munge"),
+            ("encryption: off;", "encryption = 'required'", "encryption", "required"),
+            ("encryption: required;", "encryption = 'preferred'", "encryption", "required"),
+            ("server_key_file: /a;", "server_key_file = '/b'", "server_key_file", "/b"),
+            ("", "servers = 'a'", "servers", ""),
+        ] {
+            assert_eq!(effective(of_ime, of_site, name).as_deref(), Ok(expected), "{of_site}");
+        }
+        let server_key = format!("{directory}/server.pub");
+        std::fs::write(&server_key, "").expect("a file");
+        assert_eq!(effective("", "", "server_key_file"), Ok(server_key));
+        assert_eq!(effective("", "[auth]\nmethod = 'none'", "auth").as_deref(), Ok("none"));
+        assert!(effective("", "auht = 'munge'", "auth").is_err());
     }
 
     #[global_allocator]

@@ -1,12 +1,8 @@
-//! Finds the settings of an ad hoc instance, and reads a cluster's key.
-
-use std::ffi::CString;
-
-use bb_transport::auth::{ClusterKey, KEY_BYTES, OwnerKey};
+//! Finds the settings of an ad hoc instance.
 
 use super::definitions::Definition;
 use super::file::{self, Contents};
-use super::{Config, ConfigError, Environment};
+use super::{ConfigError, Environment};
 
 /// The clients' configuration in an instance's directory. It appears when the instance is ready.
 pub const CLIENT_FILE: &str = "client.conf";
@@ -15,12 +11,13 @@ pub const MOUNT_VARIABLE: &str = "BB_INSTANCE_MOUNT";
 const NAME_BYTES_MAX: usize = 128;
 
 /// The settings that describe a site's cluster. Their variables do not apply to an instance.
-const OF_CLUSTER: [&str; 9] = [
+const OF_CLUSTER: [&str; 10] = [
     "config_file",
     "servers",
     "mount_point",
     "auth",
     "key_file",
+    "server_key_file",
     "slice",
     "net_if",
     "pgeom",
@@ -80,22 +77,4 @@ pub(super) fn read(instance: &str, environment: &Environment) -> Result<Contents
         file::contents(&path, &file::text(&path)?.ok_or(ConfigError::invalid(missing))?)
     };
     read().map_err(|error| ConfigError { setting: Some("instance"), ..error })
-}
-
-impl Config {
-    /// Reads the key, if the settings select the method `key`.
-    pub(super) fn read_key(&self) -> Result<Option<OwnerKey>, ConfigError> {
-        let invalid = |text: &str| ConfigError::invalid(format!("key_file: {text}"));
-        let path = match (self.text("auth"), self.text("key_file")) {
-            ("key", "") => return Err(invalid("the method \"key\" needs this setting")),
-            (_, "") => return Ok(None),
-            ("munge", _) => return Err(invalid("the setting conflicts with auth = \"munge\"")),
-            (_, path) => path,
-        };
-        let name = CString::new(path).map_err(|_| invalid("the path contains a NUL byte"))?;
-        let bytes = crate::connection::process::read_file(&name, KEY_BYTES + 1)
-            .map_err(|error| ConfigError::system(path, &error))?;
-        let wrong = |_| invalid(&format!("{path} is not a key of {KEY_BYTES} bytes"));
-        Ok(Some(OwnerKey::new(&ClusterKey::new(bytes.try_into().map_err(wrong)?))))
-    }
 }

@@ -28,6 +28,8 @@ pub struct Assigned {
     pub warnings: Vec<String>,
     /// The line and key of each entry that has neither an effect nor a warning.
     pub unused: BTreeSet<(usize, String)>,
+    /// The path and line of the cluster key, if the file is a server's and names no method.
+    pub implied_key: Option<(String, usize)>,
 }
 
 /// # Errors
@@ -54,6 +56,7 @@ pub fn assign(document: &Document) -> Result<Assigned, String> {
     let mut values: BTreeMap<_, _> =
         known.into_iter().map(|(name, entry)| (name, (entry.value.clone(), entry.line))).collect();
     add_server_values(document, &mut values);
+    let implied_key = implied_key(document);
     unknown.sort_by_key(|entry| entry.line);
     if document.has_tables
         && let Some(entry) = unknown.iter().find(|entry| entry.section == CLIENT)
@@ -68,7 +71,7 @@ pub fn assign(document: &Document) -> Result<Assigned, String> {
             None => _ = unused.insert((entry.line, excerpt(&entry.key))),
         }
     }
-    Ok(Assigned { values, warnings, unused })
+    Ok(Assigned { values, warnings, unused, implied_key })
 }
 
 /// The warning for two values of one setting, unless the section `client` refines a general one.
@@ -103,24 +106,41 @@ fn keys_in(section: &str) -> impl Iterator<Item = (&'static str, &'static Defini
     })
 }
 
+fn server_entry<'a>(document: &'a Document, section: &str, key: &str) -> Option<&'a Entry> {
+    let mut entries = document.entries.iter().filter(|_| document.has_tables);
+    entries.find(|entry| entry.section == section && entry.key == key)
+}
+
+fn implied_key(document: &Document) -> Option<(String, usize)> {
+    let listen = server_entry(document, "node", "listen")?;
+    if server_entry(document, "auth", "method").is_some() {
+        return None;
+    }
+    let default = (bb_transport::auth::KEY_FILE_NAME.to_owned(), listen.line);
+    Some(server_entry(document, "auth", "key").map_or(default, |key| (key.value.clone(), key.line)))
+}
+
 /// A server's own configuration file is enough for a client on the same machine.
 fn add_server_values(document: &Document, values: &mut BTreeMap<&'static str, (String, usize)>) {
-    let find = |section: &str, key: &str| {
-        let mut entries = document.entries.iter().filter(|_| document.has_tables);
-        entries.find(|entry| entry.section == section && entry.key == key)
-    };
+    let find = |section, key| server_entry(document, section, key);
     let servers = [find("node", "listen"), find("cluster", "join")];
     if let Some(first) = servers.iter().flatten().next() {
         let list: Vec<&str> = servers.iter().flatten().map(|entry| &*entry.value).collect();
         values.entry("servers").or_insert((list.join(","), first.line));
     }
-    if find("auth", "method").is_some_and(|entry| entry.value.trim().eq_ignore_ascii_case("key"))
-        && let Some(entry) = find("auth", "key")
-    {
-        values.entry("key_file").or_insert((entry.value.clone(), entry.line));
-    }
-    if let Some(entry) = find("auth", "munge_socket") {
-        values.entry("munge_socket").or_insert((entry.value.clone(), entry.line));
+    let has_method = |name: &str| {
+        find("auth", "method").is_some_and(|entry| entry.value.trim().eq_ignore_ascii_case(name))
+    };
+    let shared = [
+        ("key_file", find("auth", "key").filter(|_| has_method("key"))),
+        ("auth", find("auth", "method").filter(|_| has_method("none"))),
+        ("encryption", find("auth", "encryption")),
+        ("munge_socket", find("auth", "munge_socket")),
+    ];
+    for (name, entry) in shared {
+        if let Some(entry) = entry {
+            values.entry(name).or_insert((entry.value.clone(), entry.line));
+        }
     }
 }
 

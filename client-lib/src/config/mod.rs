@@ -8,6 +8,7 @@ pub mod fuse_conf;
 #[doc(hidden)]
 pub mod instance;
 mod job_size;
+mod key_files;
 mod keys;
 mod network;
 mod servers;
@@ -136,7 +137,8 @@ pub struct Config {
     unused_lines: Vec<String>,
     /// The size of the job according to its launcher.
     launched: job_size::JobSize,
-    key: Option<bb_transport::auth::OwnerKey>,
+    key_file: Option<key_files::KeyFile>,
+    keys: bb_transport::auth::ClientKeys,
 }
 
 type Environment = BTreeMap<String, String>;
@@ -189,9 +191,8 @@ impl Config {
                 }
             }
         }
-        match config.read_key() {
-            Ok(key) => config.key = key,
-            Err(error) => config.errors.push(ConfigError { setting: Some("key_file"), ..error }),
+        if let Err(error) = config.read_keys() {
+            config.errors.push(error);
         }
         let is_set = |name: &str| {
             matches!(config.values[name].origin, Origin::Program | Origin::Environment(_))
@@ -300,6 +301,8 @@ impl Config {
         match name {
             _ if self.is_set(name) => None,
             "connect_timeout" => Some(seconds(self.network().connect_timeout)),
+            "encryption" if self.text("auth") == "none" => Some("preferred".to_owned()),
+            "encryption" => Some("required".to_owned()),
             "space_timeout" => Some(seconds(self.valid_settings().command_timeout)),
             _ => None,
         }

@@ -5,12 +5,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_runtime::limiter::Rate;
-use bb_transport::ClientConfig;
-use bb_transport::auth::{Choice, Method, OwnerKey};
+use bb_transport::auth::{Choice, ClientKeys, Method};
 use bb_transport::encryption::Encryption;
+use bb_transport::{ClientConfig, RenewAuth};
 
 use super::Config;
 use super::job_size::JobSize;
+use super::key_files::KeyFile;
 use crate::helpers::HelperCount;
 use crate::{Consistency, GrowthLimit};
 
@@ -32,7 +33,8 @@ pub struct NetworkSettings {
     pub(crate) traffic_class: Option<u8>,
     pub(crate) ack_timeout: Option<u8>,
     pub(crate) is_admin: bool,
-    pub(crate) key: Option<OwnerKey>,
+    pub(crate) keys: ClientKeys,
+    key_file: Option<KeyFile>,
     encryption: Encryption,
     pub(crate) places_locally: bool,
     pub(crate) space_timeout: Option<Duration>,
@@ -98,9 +100,17 @@ impl NetworkSettings {
         }
     }
 
-    /// The authentication method: `key` if there is a key, and otherwise `choice`.
+    /// The authentication and encryption of the connections.
     pub(crate) fn method(&self, choice: &Choice) -> Rc<dyn Method> {
-        self.encryption.with(self.key.map_or_else(|| choice.method(), OwnerKey::method), false)
+        choice.method_with(self.encryption, self.keys)
+    }
+
+    /// Builds [`Self::method`] again from the file of the keys. An instance with another key is
+    /// another instance, so its clients keep their key.
+    pub(crate) fn renewal(self, choice: &Choice) -> Option<RenewAuth> {
+        let key_file = self.key_file.filter(|_| self.instance_key_file.is_none())?;
+        let choice = choice.clone();
+        Some(Rc::new(move || Some(choice.method_with(self.encryption, key_file.read().ok()?))))
     }
 }
 
@@ -126,9 +136,9 @@ impl Config {
         let is_instance = !self.text("instance").is_empty();
         let key_file = CString::new(self.text("key_file")).ok().filter(|_| is_instance);
         NetworkSettings {
-            key: self.key,
-            encryption: Encryption::from_name(self.text("encryption"))
-                .unwrap_or(Encryption::Required),
+            keys: self.keys,
+            key_file: self.key_file,
+            encryption: Encryption::from_name(self.text("encryption")).unwrap_or_default(),
             places_locally: self.text("data_placement_type") == "LOCAL",
             space_timeout: time("space_timeout"),
             instance_key_file: key_file.map(|path| &*Box::leak(path.into_boxed_c_str())),

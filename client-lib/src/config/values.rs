@@ -155,7 +155,7 @@ pub fn stack(text: &str) -> Parsed {
 }
 
 pub fn authentication(text: &str) -> Parsed {
-    one_of(text, ["auto", "munge", "key"])
+    one_of(text, ["auto", "munge", "key", "none"])
 }
 
 pub fn encryption(text: &str) -> Parsed {

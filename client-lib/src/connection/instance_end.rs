@@ -4,12 +4,13 @@
 use std::cell::Cell;
 use std::ffi::CStr;
 use std::io::ErrorKind;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bb_proto::{Failure, Rail};
 use bb_runtime::{Instant, Rt};
 use bb_transport::auth::KEY_BYTES;
+use bb_transport::encryption::Workers;
 use bb_transport::{
     Account, Address, CallError, CallFuture, Caller, LinkProbe, LoadReport, Outgoing,
 };
@@ -83,6 +84,10 @@ impl Caller for UntilEnd {
 
     fn set_cluster(&self, cluster: Vec<u8>) {
         self.transport.set_cluster(cluster);
+    }
+
+    fn set_workers(&self, workers: Weak<dyn Workers>) {
+        self.transport.set_workers(workers);
     }
 
     fn write_peers_max(&self) -> Option<usize> {

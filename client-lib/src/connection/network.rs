@@ -103,6 +103,7 @@ pub(crate) fn transport(
     config.connect_limit = settings.connect_timeout;
     config.idle_limit = settings.idle_timeout;
     config.is_admin = settings.is_admin;
+    config.renew_auth = settings.renewal(&options.auth);
     let (rt, resolve_timeout) = (executor.rt(), settings.resolve_timeout);
     let network = SystemNetwork::new(&rt, ring, pool);
     let defaults = VerbsSettings::default();

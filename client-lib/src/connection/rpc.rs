@@ -41,7 +41,7 @@ struct Inner {
     pool: BufPool,
     /// Evicted from when the pool is empty.
     cache: Rc<PgCache>,
-    helpers: Helpers,
+    helpers: Rc<Helpers>,
     caller: Rc<dyn Caller>,
     payers: Rc<Payers>,
     batcher: Rc<CommitBatcher>,
@@ -104,12 +104,14 @@ impl Rpc {
         let own = payer_of(options.credentials.uid, options.own_job().as_ref());
         let payers = Rc::new(Payers::new(caller.clone(), own));
         let command_timeout = options.command_timeout.min(COMMAND_TIMEOUT_MAX);
+        let helpers = Rc::new(Helpers::new(rt.clone()));
+        caller.set_workers(Rc::<Helpers>::downgrade(&helpers));
         let rpc = Self(Rc::new(Inner {
             suspensions: Suspensions::watch(&rt, command_timeout),
             notices: Notices::new(rt.clone(), caller.clone()),
             batcher: CommitBatcher::new(rt.clone(), payers.clone()),
             payers,
-            helpers: Helpers::new(rt.clone()),
+            helpers,
             rt,
             cache: PgCache::new(pool.clone(), options.read_cache_bytes),
             pool,

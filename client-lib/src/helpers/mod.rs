@@ -1,7 +1,7 @@
-//! Spreads a fast client's copies, parity and checksums over several cores (decision 71). The jobs
+//! Spreads a fast client's copies, parity, checksums and encryption over several cores (decision 71). The jobs
 //! make no decisions, so the simulator runs the same protocol without threads.
 
-mod shared_copy;
+mod shared_work;
 mod threads;
 
 use std::cell::Cell;
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bb_runtime::{Instant, Rt};
+use bb_transport::encryption::Workers;
 use futures_channel::oneshot;
 
 pub(crate) use self::threads::Threads;
@@ -127,7 +128,7 @@ impl Helpers {
         if from.len() < JOB_BYTES_MIN {
             copy(to, from);
         } else if self.accepts(from.len()) {
-            shared_copy::run(&self.threads, to, from);
+            shared_work::run_copy(&self.threads, to, from);
         } else {
             parallel_part(|| copy(to, from));
         }
@@ -138,6 +139,18 @@ impl Helpers {
     }
 }
 
+impl Workers for Helpers {
+    fn share(&self, bytes: usize, parts: usize, work: &(dyn Fn(usize) + Sync)) {
+        // The other jobs have counted these bytes, and have started the threads if they are needed.
+        let is_wanted = matches!(self.count.get(), HelperCount::Fixed(_)) || self.is_busy(0);
+        if bytes >= JOB_BYTES_MIN && is_wanted && self.threads.have_room() {
+            shared_work::run(&self.threads, parts, work);
+        } else {
+            parallel_part(|| (0..parts).for_each(work));
+        }
+    }
+}
+
 impl Drop for Helpers {
     fn drop(&mut self) {
         self.threads.stop();
@@ -145,8 +158,7 @@ impl Drop for Helpers {
 }
 
 impl crate::Client {
-    /// The bytes of file data that reads and positioned writes have copied in user space so far,
-    /// except for encryption.
+    /// The bytes of file data that reads and positioned writes have copied in user space so far.
     pub fn copied_bytes(&self) -> u64 {
         self.inner.rpc.helpers().copied_bytes.get()
     }
@@ -179,6 +191,23 @@ mod tests {
         };
         assert!(!requests_at(64 << 10, 1) && !requests_at(1 << 20, 2000));
         assert!(requests_at(1 << 20, 100));
+    }
+
+    #[test]
+    fn helpers_take_parts_of_the_cipher() {
+        let (executor, _ring) = crate::executor().unwrap();
+        let helpers = Helpers::new(executor.rt());
+        helpers.count.set(HelperCount::Fixed(1));
+        helpers.accepts(JOB_BYTES_MIN);
+        let names = std::sync::Mutex::new(Vec::new());
+        while !names.lock().unwrap().contains(&Some("bb-helper".to_owned())) {
+            names.lock().unwrap().clear();
+            helpers.share(JOB_BYTES_MIN, 4, &|_| {
+                names.lock().unwrap().push(std::thread::current().name().map(str::to_owned));
+                std::thread::yield_now();
+            });
+            assert_eq!(names.lock().unwrap().len(), 4);
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bb_client::config::{Config, ConfigError, NetworkSettings, Overrides, usable_servers};
+use bb_client::config::{Config, NetworkSettings, Overrides, usable_servers};
 use bb_client::{ClientOptions, InterfaceName, NOTICE_TARGET, Observer};
 use bb_runtime::Executor;
 
@@ -14,43 +14,6 @@ use crate::error::Error;
 const TIMEOUT_SECONDS: u64 = 600;
 /// The minimum size of the payload buffer pool. A quarter of it can hold unacknowledged writes.
 const POOL_BYTES: usize = 256 << 20;
-
-/// Settings that a tool never replaces with their defaults.
-const ESSENTIAL: [&str; 8] = [
-    "instance",
-    "servers",
-    "auth",
-    "encryption",
-    "key_file",
-    "munge_socket",
-    "server_uid",
-    "slice",
-];
-/// The other settings that affect a tool.
-const USED: [&str; 22] = [
-    "space_timeout",
-    "mount_point",
-    "fuse_mount_point",
-    "command_timeout",
-    "init_timeout",
-    "rpc_client_timeout",
-    "net_if",
-    "job_ranks",
-    "ranks_per_node",
-    "queue_pairs",
-    "connect_rate",
-    "connect_timeout",
-    "resolve_timeout",
-    "relaxed_ordering",
-    "traffic_class",
-    "ack_timeout",
-    "pgeom",
-    "data_placement_type",
-    "disable_ra",
-    "rd_buffers",
-    "wr_buffers",
-    "job_tracking_enabled",
-];
 
 /// The choices of a caller that override the settings.
 #[derive(Clone, Debug, Default)]
@@ -107,19 +70,12 @@ impl ConnectionSettings {
 
     /// Applies settings that the caller has loaded, and logs warnings about them.
     pub fn from_config(config: &Config, arguments: &ConnectOptions) -> Result<Self, Error> {
-        let names_servers = !arguments.servers.is_empty()
-            || std::env::var("BB_SERVERS").is_ok_and(|list| !list.trim().is_empty());
         for warning in config.warnings() {
             tracing::warn!(target: NOTICE_TARGET, "{warning}");
         }
-        for error in config.errors() {
-            if is_fatal(error, names_servers, config.is_set("config_file")) {
-                return Err(Error::new(error.errno(), error.to_string()));
-            }
-            let ignored = if error.setting.is_some() { "setting" } else { "file" };
-            tracing::warn!(target: NOTICE_TARGET, "{error}; ignoring the {ignored}");
-        }
-        let settings = config.valid_settings().tracking_jobs_by_default();
+        let settings =
+            config.settings().map_err(|error| Error::new(error.errno(), error.to_string()))?;
+        let settings = settings.tracking_jobs_by_default();
         let servers = usable_servers(&settings.servers).map_err(|error| {
             let message =
                 format!("cannot connect to {}: {}", settings.servers.join(", "), why(&error));
@@ -168,16 +124,6 @@ impl ConnectionSettings {
     pub fn connect_timeout(&self) -> Duration {
         self.options.connect_timeout.unwrap_or(self.options.command_timeout)
     }
-}
-
-/// A user who names the servers must not be locked out by a mistake in the site's file. Nor does a
-/// default file that only the server may read concern the user.
-fn is_fatal(error: &ConfigError, names_servers: bool, names_file: bool) -> bool {
-    error.is_shortage()
-        || match error.setting {
-            Some(name) => ESSENTIAL.contains(&name) || !names_servers && USED.contains(&name),
-            None => !names_servers && (names_file || error.cause != Some(libc::EACCES)),
-        }
 }
 
 /// The reason why an address is unusable. "No route to host" would hide that a name is misspelt.

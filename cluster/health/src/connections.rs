@@ -91,7 +91,12 @@ pub(crate) fn encryption_warning(health: &Health<'_>) -> Option<Warning> {
         (nodes, format!("connections from {}{more} are not encrypted; {remedy}", peers.join(", ")))
     } else {
         let count = counted(off.len() as u64, "node");
-        (off, format!("encryption is off on {count}; set `encryption` under [auth] there"))
+        (
+            off,
+            format!(
+                "encryption is off on {count}; upgrade the server, or remove `encryption` under [auth] there"
+            ),
+        )
     };
     (!nodes.is_empty()).then_some(Warning { kind: "unencrypted_connections", nodes, message })
 }

@@ -51,7 +51,7 @@ fn no_authentication(health: &Health<'_>) -> Option<Warning> {
         kind: "no_authentication",
         nodes,
         message: "authentication is off, so anyone who can connect can act as any user or as a \
-                  server; set method = \"munge\" under [auth] in bb.conf"
+                  server; remove method = \"none\" under [auth] in bb.conf"
             .to_owned(),
     })
 }

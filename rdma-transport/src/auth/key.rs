@@ -5,12 +5,15 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
+use aws_lc_rs::hmac;
 use rustix::rand::{GetRandomFlags, getrandom};
 use siphasher::sip128::SipHasher24;
 use subtle::ConstantTimeEq;
 
 /// Length of a key.
 pub const KEY_BYTES: usize = 32;
+/// The name of the key's file, unless a configuration gives another.
+pub const KEY_FILE_NAME: &str = "cluster.key";
 
 /// Why a key cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -72,6 +75,11 @@ impl ClusterKey {
     /// Wraps existing key bytes.
     pub const fn new(bytes: [u8; KEY_BYTES]) -> Self {
         Self(bytes)
+    }
+
+    /// A key that exists only in this process.
+    pub(crate) fn random() -> io::Result<Self> {
+        random().map(Self)
     }
 
     /// Reads a key file. It must be owned by this process's user or by root, and be accessible only
@@ -136,6 +144,12 @@ impl ClusterKey {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
             Err(error) => Err(failed(error)),
         }
+    }
+
+    /// Derives the seed of a key pair for one purpose.
+    pub(crate) fn seed(&self, purpose: &str) -> [u8; 32] {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), purpose.as_bytes());
+        tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
     }
 
     /// Derives a key for one purpose in one cluster. It reveals nothing about other derived keys.

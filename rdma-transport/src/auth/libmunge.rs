@@ -26,6 +26,8 @@ const SUCCESS: c_int = 0;
 /// Errors that do not mean a bad credential: internal error, out of memory, socket error and
 /// timeout.
 const UNAVAILABLE_ERRORS: [c_int; 4] = [1, 5, 6, 7];
+/// Errors of a genuine credential if a clock is wrong or has jumped: expired, rewound and replayed.
+const CLOCK_ERRORS: [c_int; 3] = [15, 16, 17];
 
 type Context = *mut c_void;
 
@@ -159,6 +161,8 @@ impl MungeCall {
             Err(MungeError::Unavailable(format!(
                 "{why} (check that munged is running on this machine)"
             )))
+        } else if CLOCK_ERRORS.contains(&result) {
+            Err(MungeError::Unavailable(format!("{why} (check the clocks of both machines)")))
         } else {
             Err(MungeError::Rejected(why))
         }

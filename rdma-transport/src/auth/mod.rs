@@ -13,8 +13,8 @@ use std::rc::Rc;
 use crate::Role;
 use crate::encryption::Protection;
 
-pub use choice::{AUTO, Choice, Mode};
-pub use key::{ClusterKey, KEY_BYTES, KeyError, SubKey};
+pub use choice::{AUTO, Choice, ClientKeys, Mode};
+pub use key::{ClusterKey, KEY_BYTES, KEY_FILE_NAME, KeyError, SubKey};
 pub use libmunge::LibMunge;
 pub use munge::{Decoded, Munge, MungeError, MungeFuture, Munged};
 pub use owner_key::OwnerKey;
@@ -56,7 +56,7 @@ pub enum AuthError {
     /// The peer's credentials were rejected. Retrying will not help.
     #[error("{0}")]
     Refused(String),
-    /// The local authentication service is unavailable. A retry may succeed.
+    /// The local authentication service is unavailable, or the clocks differ. A retry may succeed.
     #[error("{0}")]
     NotNow(String),
 }
@@ -104,7 +104,7 @@ pub trait Method {
     /// Starts an exchange as the accepting side.
     fn respond(&self) -> Box<dyn Exchange>;
 
-    /// The encryption of the connections, if any. See [`crate::encryption::Encryption::with`].
+    /// The encryption of the connections, if any. See [`crate::encryption::Encryption`].
     fn protection(&self) -> Option<&Protection> {
         None
     }

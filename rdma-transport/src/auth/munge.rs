@@ -43,7 +43,7 @@ pub enum MungeError {
     /// The credential is invalid.
     #[error("{0}")]
     Rejected(String),
-    /// munge is unavailable on this machine, possibly only temporarily.
+    /// munge is unavailable on this machine, or its clock differs from the peer's. Both can pass.
     #[error("{0}")]
     Unavailable(String),
 }
@@ -101,15 +101,18 @@ struct Inner {
 }
 
 impl Munge {
+    /// The method's name in a Hello.
+    pub const METHOD: &str = "munge";
+
     /// For a client. Servers must run as one of `server_uids`.
     pub fn client(munged: Rc<dyn Munged>, server_uids: Vec<u32>) -> Self {
-        Self { name: "munge", inner: Rc::new(Inner { munged, server_uids, key: None }) }
+        Self { name: Self::METHOD, inner: Rc::new(Inner { munged, server_uids, key: None }) }
     }
 
     /// For a server. Other servers must run as the same user and have the same key.
     pub fn server(munged: Rc<dyn Munged>, own_uid: u32, key: ClusterKey) -> Self {
         Self {
-            name: "munge",
+            name: Self::METHOD,
             inner: Rc::new(Inner { munged, server_uids: vec![own_uid], key: Some(key) }),
         }
     }

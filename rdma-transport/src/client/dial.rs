@@ -10,11 +10,11 @@ use super::Inner;
 use super::probe::LARGE_PING_BYTES;
 use super::routes::{Attempt, Connected, RouteSlot, Routes, SlotState};
 use crate::client_conn::Conn;
-use crate::handshake::{self, HandshakeError, Identity};
+use crate::handshake::{self, Dialing, HandshakeError, Identity};
 use crate::link::{Lane, LinkError};
 use crate::rails::{Route, fallback_forbidden};
 use crate::verbs::AtLimit;
-use crate::{CallError, LoadReport, Role};
+use crate::{Address, CallError, LoadReport, Role};
 
 /// How long control and metadata wait for a tier before they try the next one too: leases must
 /// not expire over a dead rail. Bulk waits for the whole attempt, to keep payload on the best rail.
@@ -171,7 +171,7 @@ impl Inner {
         let dial = async {
             self.rt.sleep_until(not_before).await;
             self.count(|stats| stats.attempts += 1);
-            self.dial(slot, routes.lane).await
+            self.dial(&routes.peer, slot, routes.lane).await
         };
         let mut result = self.closed.or(dial).await.unwrap_or_else(|| Err(timed_out()));
         // The handshake also succeeds on a rail that drops only large packets.
@@ -256,6 +256,7 @@ impl Inner {
     /// includes its cause for the log.
     pub(super) async fn dial(
         &self,
+        peer: &Address,
         slot: &RouteSlot,
         lane: Lane,
     ) -> Result<(Rc<Conn>, Vec<u8>), (CallError, String)> {
@@ -271,11 +272,19 @@ impl Inner {
             (call_error, error.to_string())
         })?;
         slot.state.borrow_mut().was_reached = true;
-        let identity =
-            Identity { cluster: self.cluster.borrow().clone(), ..self.config.identity.clone() };
+        let identity = Identity {
+            cluster: self.cluster.borrow().clone(),
+            auth: self.trust.method(),
+            ..self.config.identity.clone()
+        };
+        let dialing = Dialing {
+            is_admin: self.config.is_admin,
+            minimum: self.trust.minimum(peer),
+            workers: self.workers.borrow().clone(),
+        };
         let doublings = std::mem::take(&mut slot.state.borrow_mut().slow_handshakes);
         let left = (began + limit.saturating_mul(1 << doublings)).since(self.rt.now());
-        let greeting = handshake::initiate(&mut link, lane, &identity, self.config.is_admin);
+        let greeting = handshake::initiate(&mut link, lane, &identity, dialing);
         let greeted = self.rt.timeout(left, greeting).await;
         let Ok(greeted) = greeted else {
             if identity.role == Role::Client {
@@ -287,7 +296,7 @@ impl Inner {
         let error = match greeted {
             Ok(agreed) => {
                 tracing::debug!(%route, host = %agreed.host, ?lane, "connected");
-                self.is_accepted.set(true);
+                self.trust.accepted(peer, &agreed);
                 let conn = Conn::start(&self.rt, link, &agreed, self.config.clone());
                 return Ok((conn, agreed.cluster));
             }
@@ -314,14 +323,7 @@ impl Inner {
         if let Some(shortage) = self.shortage(errno, route) {
             return Err((shortage, why));
         }
-        let error = match error {
-            HandshakeError::LocalUnavailable(why) if !self.is_accepted.get() => {
-                CallError::Rejected(why)
-            }
-            HandshakeError::Rejected(why) => CallError::Rejected(why),
-            _ => NOT_CONNECTED,
-        };
-        Err((error, why))
+        Err((self.trust.failed(error), why))
     }
 
     /// The error for a local shortage of descriptors or memory. A client reports it to the program,

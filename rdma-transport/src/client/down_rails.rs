@@ -50,7 +50,7 @@ impl Inner {
             return false;
         }
         let slot = RouteSlot { route: route.clone(), state: RefCell::default() };
-        match self.dial(&slot, Lane::Control).await {
+        match self.dial(&slot.route.address, &slot, Lane::Control).await {
             Ok((conn, _)) => {
                 let works = self.carries_large(&conn, Lane::Control).await;
                 conn.close(&LinkError::Closed);

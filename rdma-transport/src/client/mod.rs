@@ -7,16 +7,19 @@ mod outages;
 mod probe;
 mod queue_pairs;
 mod routes;
+mod trust;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bb_proto::{Code, Failure, Header, Rail, RailProtocol};
 use bb_runtime::limiter::Rate;
 use bb_runtime::{BufPool, Rt};
 
+pub use self::trust::RenewAuth;
+use crate::encryption::Workers;
 use crate::handshake::Identity;
 use crate::latch::Latch;
 use crate::link::{Frame, Lane, LinkError, Network};
@@ -74,6 +77,8 @@ pub struct ClientConfig {
     pub idle_limit: Option<Duration>,
     /// Use the connections that servers reserve for administrators.
     pub is_admin: bool,
+    /// Replaces the identity's method after a refusal, because the cluster key may have changed.
+    pub renew_auth: Option<RenewAuth>,
 }
 
 impl ClientConfig {
@@ -99,6 +104,7 @@ impl ClientConfig {
             connect_rate: Rate::per_second(200),
             idle_limit: None,
             is_admin: false,
+            renew_auth: None,
         }
     }
 }
@@ -137,8 +143,8 @@ struct Inner {
     failed_peers: RefCell<BTreeSet<Address>>,
     local: RefCell<Option<(Address, LocalService)>>,
     closed: Latch,
-    /// At least one server has accepted this client, so local authentication is known to work.
-    is_accepted: Cell<bool>,
+    trust: trust::Trust,
+    workers: RefCell<Option<Weak<dyn Workers>>>,
     log_limiter: LogLimiter,
     stats: Cell<ClientStats>,
 }
@@ -157,6 +163,7 @@ impl Client {
                 rt: rt.clone(),
                 network,
                 cluster: RefCell::new(config.identity.cluster.clone()),
+                trust: trust::Trust::new(&config),
                 config: Rc::new(config),
                 tiers: RefCell::default(),
                 routes: RefCell::default(),
@@ -168,7 +175,7 @@ impl Client {
                 failed_peers: RefCell::default(),
                 local: RefCell::default(),
                 closed: Latch::default(),
-                is_accepted: Cell::new(false),
+                workers: RefCell::default(),
                 log_limiter: LogLimiter::default(),
                 stats: Cell::default(),
             }),
@@ -249,6 +256,10 @@ impl Caller for Client {
 
     fn set_cluster(&self, cluster: Vec<u8>) {
         Self::set_cluster(self, cluster);
+    }
+
+    fn set_workers(&self, workers: Weak<dyn Workers>) {
+        *self.inner.workers.borrow_mut() = Some(workers);
     }
 
     fn write_peers_max(&self) -> Option<usize> {

@@ -90,7 +90,7 @@ impl LinkProbe {
         if let Some(conn) = slot.live() {
             return Some(conn);
         }
-        let mut dial = Box::pin(self.client.dial(slot, Lane::Control));
+        let mut dial = Box::pin(self.client.dial(&slot.route.address, slot, Lane::Control));
         let early = self.client.rt.timeout(patience, &mut dial).await;
         let is_slow = !matches!(early, Ok(Ok(_))) && slot.state.borrow().was_reached;
         if is_slow && let Some(conn) = self.established() {

@@ -1,18 +1,15 @@
-//! TLS 1.3 by rustls, without any I/O.
+//! The TLS 1.3 handshake by rustls, without any I/O.
 //!
-//! The server's key is ephemeral, and the client accepts any. Both sides then sign a value that is
-//! exported from the session into their authentication, which is what identifies them.
+//! The handshake accepts any server key. Both sides then sign a value that is exported from the
+//! session into their authentication, which identifies them. A client may also require a certain key.
 
-use std::cell::{OnceCell, RefCell};
-use std::io::{ErrorKind, IoSlice, Read, Write};
+use std::cell::OnceCell;
 use std::net::Ipv4Addr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use ring::rand::SystemRandom;
-use ring::signature::Ed25519KeyPair;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ClientConfig, ClientConnection, Resumption};
-use rustls::crypto::ring::{cipher_suite, kx_group, sign};
+use rustls::crypto::aws_lc_rs::{cipher_suite, default_provider, kx_group};
 use rustls::crypto::{
     CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key,
 };
@@ -21,36 +18,41 @@ use rustls::server::{
     AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage, ServerConfig, ServerConnection,
 };
 use rustls::sign::CertifiedKey;
-use rustls::{Connection, DigitallySignedStruct, Error, SignatureScheme};
+use rustls::{Connection, DigitallySignedStruct, Error, KeyLog, SignatureScheme};
 
-use super::Side;
-use crate::auth::Binding;
+use super::records::{self, Opener, Sealer, Secret};
+use super::server_key::signing_key;
+use super::{ServerKey, Side, TlsSession};
+use crate::auth::ClusterKey;
 use crate::link::LinkError;
 
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-Burstbay-Authentication";
 
 /// The TLS configurations of one thread, made on first use. No session is resumed, so they hold no
 /// state of a connection.
-#[derive(Default)]
 pub struct Keys {
-    client: OnceCell<Result<Arc<ClientConfig>, Error>>,
-    server: OnceCell<Result<Arc<ServerConfig>, Error>>,
+    cluster_key: Option<ClusterKey>,
+    client: OnceCell<Result<ClientConfig, Error>>,
+    server: OnceCell<Result<ServerConfig, Error>>,
 }
 
-#[expect(deprecated, reason = "ring lacks post-quantum key exchange, but builds much faster")]
+impl Keys {
+    /// The accepting side signs with the key that follows from `cluster_key`, or with a random one.
+    pub const fn new(cluster_key: Option<ClusterKey>) -> Self {
+        Self { cluster_key, client: OnceCell::new(), server: OnceCell::new() }
+    }
+}
+
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
-        cipher_suites: vec![
-            cipher_suite::TLS13_AES_128_GCM_SHA256,
-            cipher_suite::TLS13_AES_256_GCM_SHA384,
-            cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
-        ],
+        // The record layer implements this suite.
+        cipher_suites: vec![cipher_suite::TLS13_AES_128_GCM_SHA256],
         kx_groups: vec![kx_group::X25519],
-        ..rustls::crypto::ring::default_provider()
+        ..default_provider()
     })
 }
 
-fn client_config() -> Result<Arc<ClientConfig>, Error> {
+fn client_config() -> Result<ClientConfig, Error> {
     let provider = provider();
     let verifier = Arc::new(AnyKey(provider.signature_verification_algorithms));
     let mut config = ClientConfig::builder_with_provider(provider)
@@ -59,13 +61,14 @@ fn client_config() -> Result<Arc<ClientConfig>, Error> {
         .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
     (config.resumption, config.enable_sni) = (Resumption::disabled(), false);
-    Ok(Arc::new(config))
+    Ok(config)
 }
 
-fn server_config() -> Result<Arc<ServerConfig>, Error> {
-    let encoded = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new())
-        .map_err(|_| Error::FailedToGetRandomBytes)?;
-    let key = sign::any_eddsa_type(&encoded.as_ref().into())?;
+fn server_config(cluster_key: Option<&ClusterKey>) -> Result<ServerConfig, Error> {
+    let key = match cluster_key {
+        Some(cluster_key) => signing_key(cluster_key),
+        None => signing_key(&ClusterKey::random().map_err(|_| Error::FailedToGetRandomBytes)?),
+    };
     let public = key.public_key().ok_or(Error::General("the key has no public part".to_owned()))?;
     let certified = CertifiedKey::new(vec![public.to_vec().into()], key.clone());
     let mut config = ServerConfig::builder_with_provider(provider())
@@ -73,7 +76,7 @@ fn server_config() -> Result<Arc<ServerConfig>, Error> {
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::new(certified))));
     (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
-    Ok(Arc::new(config))
+    Ok(config)
 }
 
 /// Accepts any raw public key whose holder has signed the handshake.
@@ -119,93 +122,123 @@ impl ServerCertVerifier for AnyKey {
     }
 }
 
-/// The TLS state of a connection, which both of its halves share.
-pub(crate) struct Session {
-    connection: RefCell<Connection>,
-    /// The process that has made the session.
-    pid: u32,
+/// Receives the traffic secrets of one connection. rustls's other ways to hand a session over lack
+/// either the exporter or key updates.
+#[derive(Default)]
+struct Secrets {
+    client: OnceLock<Secret>,
+    server: OnceLock<Secret>,
+}
+
+impl std::fmt::Debug for Secrets {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Secrets(..)")
+    }
+}
+
+impl KeyLog for Secrets {
+    fn log(&self, label: &str, _client_random: &[u8], secret: &[u8]) {
+        let slot = match label {
+            "CLIENT_TRAFFIC_SECRET_0" => &self.client,
+            "SERVER_TRAFFIC_SECRET_0" => &self.server,
+            _ => return,
+        };
+        if let Ok(secret) = secret.try_into() {
+            slot.get_or_init(|| secret);
+        }
+    }
+}
+
+/// One side of a handshake.
+pub(crate) struct Handshake {
+    connection: Connection,
+    secrets: Arc<Secrets>,
 }
 
 fn local_failure(error: &Error) -> LinkError {
     std::io::Error::other(format!("cannot start TLS: {error}")).into()
 }
 
-impl Session {
+fn connection(keys: &Keys, side: Side, secrets: Arc<Secrets>) -> Result<Connection, Error> {
+    match side {
+        Side::Connecting => {
+            let mut config = keys.client.get_or_init(client_config).clone()?;
+            config.key_log = secrets;
+            let name = ServerName::from(Ipv4Addr::UNSPECIFIED);
+            Ok(ClientConnection::new(Arc::new(config), name)?.into())
+        }
+        Side::Accepting => {
+            let shared = keys.server.get_or_init(|| server_config(keys.cluster_key.as_ref()));
+            let mut config = shared.clone()?;
+            config.key_log = secrets;
+            Ok(ServerConnection::new(Arc::new(config))?.into())
+        }
+    }
+}
+
+impl Handshake {
     pub fn new(keys: &Keys, side: Side) -> Result<Self, LinkError> {
-        let connection = match side {
-            Side::Connecting => keys.client.get_or_init(client_config).clone().and_then(|config| {
-                let name = ServerName::from(Ipv4Addr::UNSPECIFIED);
-                ClientConnection::new(config, name).map(Connection::from)
-            }),
-            Side::Accepting => (keys.server.get_or_init(server_config).clone())
-                .and_then(|config| ServerConnection::new(config).map(Connection::from)),
-        };
-        let mut connection = connection.map_err(|error| local_failure(&error))?;
-        // The caller bounds what it encrypts at once.
-        connection.set_buffer_limit(None);
-        Ok(Self { connection: RefCell::new(connection), pid: std::process::id() })
+        let secrets = Arc::new(Secrets::default());
+        let connection =
+            connection(keys, side, secrets.clone()).map_err(|error| local_failure(&error))?;
+        Ok(Self { connection, secrets })
     }
 
-    pub fn is_handshaking(&self) -> bool {
-        self.connection.borrow().is_handshaking()
+    pub fn is_complete(&self) -> bool {
+        !self.connection.is_handshaking()
     }
 
-    /// A value that only the two ends of this session have, if they agree on `context`.
-    pub fn binding(&self, context: &[u8]) -> Result<Binding, LinkError> {
-        let connection = self.connection.borrow();
-        let exported = connection.export_keying_material([0; 32], EXPORTER_LABEL, Some(context));
-        exported.map_err(|error| local_failure(&error))
-    }
-
-    /// Encrypts `parts`, and appends all records that are due to `wire`.
-    pub fn encrypt(&self, parts: &[IoSlice<'_>], wire: &mut Vec<u8>) -> Result<(), LinkError> {
-        // A forked child would encrypt other data with the nonces that its parent uses next.
-        if std::process::id() != self.pid {
-            return Err(LinkError::Closed);
+    /// The records that are due to be sent.
+    pub fn output(&mut self) -> Result<Vec<u8>, LinkError> {
+        let mut wire = Vec::new();
+        while self.connection.wants_write() {
+            self.connection.write_tls(&mut wire)?;
         }
-        let mut connection = self.connection.borrow_mut();
-        let len: usize = parts.iter().map(|part| part.len()).sum();
-        if len > 0 && connection.writer().write_vectored(parts)? != len {
-            return Err(LinkError::Closed);
-        }
-        while connection.wants_write() {
-            connection.write_tls(wire)?;
+        Ok(wire)
+    }
+
+    /// Processes the peer's records.
+    pub fn feed(&mut self, mut wire: &[u8]) -> Result<(), LinkError> {
+        while !wire.is_empty() {
+            let read = self.connection.read_tls(&mut wire);
+            if read.map_err(|_| LinkError::Protocol("a TLS message is too long"))? == 0 {
+                return Err(LinkError::Closed);
+            }
+            let processed = self.connection.process_new_packets();
+            processed.map_err(|_| LinkError::Protocol("the peer has violated the TLS protocol"))?;
         }
         Ok(())
     }
 
-    /// Processes some bytes from the start of `wire`, and removes them.
-    pub fn feed(&self, wire: &mut &[u8]) -> Result<(), LinkError> {
-        let mut connection = self.connection.borrow_mut();
-        if connection
-            .read_tls(wire)
-            .map_err(|_| LinkError::Protocol("a TLS message is too long"))?
-            == 0
-        {
-            return Err(LinkError::Closed);
-        }
-        connection.process_new_packets().map(drop).map_err(|error| {
-            LinkError::Protocol(match error {
-                Error::DecryptError => "a TLS record was changed or replayed in transit",
-                _ => "the peer has violated the TLS protocol",
-            })
+    /// Describes the completed session. Only its two ends have the binding, and only if they agree on
+    /// `context`.
+    pub fn session(&self, context: &[u8]) -> Result<TlsSession, LinkError> {
+        let exported =
+            self.connection.export_keying_material([0; 32], EXPORTER_LABEL, Some(context));
+        let presented = self.connection.peer_certificates().and_then(<[_]>::first);
+        Ok(TlsSession {
+            binding: exported.map_err(|error| local_failure(&error))?,
+            server_key: presented.and_then(|key| ServerKey::decode(key)),
         })
     }
 
-    /// Decrypts from `wire` until that is empty or `out` is full. Returns the length of the result.
-    pub fn decrypt(&self, wire: &mut &[u8], out: &mut [u8]) -> Result<usize, LinkError> {
-        let mut len = 0;
-        while len < out.len() {
-            let read = self.connection.borrow_mut().reader().read(&mut out[len..]);
-            match read {
-                Ok(bytes @ 1..) => len += bytes,
-                Err(error) if error.kind() == ErrorKind::WouldBlock && wire.is_empty() => break,
-                Err(error) if error.kind() == ErrorKind::WouldBlock => self.feed(wire)?,
-                _ if len > 0 => break,
-                _ => return Err(LinkError::Closed),
-            }
-        }
-        Ok(len)
+    /// Hands the session to the record layer. rustls has not used the traffic keys, because it sends
+    /// no tickets.
+    pub fn finish(self) -> Result<(Sealer, Opener), LinkError> {
+        assert!(self.is_complete() && !self.connection.wants_write());
+        let (Some(client), Some(server)) = (self.secrets.client.get(), self.secrets.server.get())
+        else {
+            return Err(local_failure(&Error::HandshakeNotComplete));
+        };
+        Ok(match self.connection {
+            Connection::Client(_) => records::directions(*client, *server),
+            Connection::Server(_) => records::directions(*server, *client),
+        })
+    }
+
+    #[cfg(test)]
+    pub fn into_rustls(self) -> Connection {
+        self.connection
     }
 }
 
@@ -213,27 +246,17 @@ impl Session {
 mod tests {
     use super::*;
 
-    #[test]
-    fn session_of_another_process_encrypts_nothing() {
-        let mut session = Session::new(&Keys::default(), Side::Connecting).unwrap();
-        let mut wire = Vec::new();
-        session.pid += 1;
-        assert!(session.encrypt(&[IoSlice::new(b"data")], &mut wire).is_err() && wire.is_empty());
-        session.pid -= 1;
-        assert!(session.encrypt(&[], &mut wire).is_ok() && !wire.is_empty());
-    }
-
     /// The first message of a client.
     fn client_hello() -> Vec<u8> {
-        let (session, mut wire) = (Session::new(&Keys::default(), Side::Connecting), Vec::new());
-        session.and_then(|session| session.encrypt(&[], &mut wire)).expect("a session");
-        wire
+        let handshake = Handshake::new(&Keys::new(None), Side::Connecting);
+        handshake.and_then(|mut handshake| handshake.output()).expect("a handshake")
     }
 
-    thread_local!(static KEYS: Keys = Keys::default());
+    thread_local!(static KEYS: Keys = const { Keys::new(None) });
 
     bb_fuzz::parser!(fuzz_tls_records, [client_hello()], |bytes: bytes| {
-        let session = KEYS.with(|keys| Session::new(keys, Side::Accepting)).expect("a session");
-        session.decrypt(&mut &*bytes, &mut [0; 64]).is_ok_and(|len| len == 0)
+        let handshake = KEYS.with(|keys| Handshake::new(keys, Side::Accepting));
+        let mut handshake = handshake.expect("a handshake");
+        handshake.feed(bytes).is_ok() && !handshake.is_complete()
     });
 }

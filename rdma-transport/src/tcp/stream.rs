@@ -3,16 +3,16 @@
 use std::cell::OnceCell;
 use std::io::ErrorKind;
 use std::net::Shutdown;
+use std::ops::Range;
 use std::rc::{Rc, Weak};
 
 use bb_proto::Header;
 use bb_runtime::uring::{Receive, RingFd, SendBuffer, Uring};
 use bb_runtime::{BufMut, Redirect};
 
-use super::encrypted::{self, Decrypting};
-use crate::auth::Binding;
+use super::encrypted::{self, Decrypting, Encrypting};
 use crate::codec::Decoder;
-use crate::encryption::{BindingFuture, Keys, Session, Side};
+use crate::encryption::{TlsFuture, TlsRequest, TlsSession};
 use crate::handover::ConnectionCount;
 use crate::link::{Frame, Limits, LinkError, LinkRecv, LinkSend, LocalFuture};
 
@@ -66,7 +66,7 @@ impl TcpRecv {
         let wanted = free.len();
         let when = if self.is_drained { Receive::WhenReady } else { Receive::AtOnce };
         let (result, memory) = if let Some(tls) = &mut self.decrypting {
-            (Box::pin(tls.read(&mut memory[free], false)).await, memory)
+            (tls.read(&mut memory[free], false).await, memory)
         } else {
             let (result, memory) = self.uring.recv_bytes(&self.fd, memory, free, when).await;
             (result.map_err(LinkError::from), memory)
@@ -104,12 +104,12 @@ impl TcpRecv {
             self.read_bytes = READ_BYTES_MIN;
         }
         let mut at = self.decoder.take_payload(&mut buf);
-        if let Some(redirect) = buf.redirect().filter(|_| self.decrypting.is_none()).cloned() {
+        if let Some(redirect) = buf.redirect().cloned() {
             at = Box::pin(self.fill_redirected(&redirect, &mut buf, at)).await?;
         }
         while at < len {
             let received = if let Some(tls) = &mut self.decrypting {
-                Box::pin(tls.read(&mut buf[at..], true)).await?
+                tls.read(&mut buf[at..], true).await?
             } else {
                 let (result, back) = self.uring.recv(&self.fd, buf, at..len).await;
                 buf = back;
@@ -138,36 +138,55 @@ impl TcpRecv {
         redirect.with_bytes(|bytes| bytes[..buffered].copy_from_slice(&buf[..buffered]));
         let mut at = buffered;
         while at < buf.len() {
-            match redirect.with_bytes(|bytes| self.fd.recv_now(&mut bytes[at..])) {
-                Some(Ok(0)) => return Err(LinkError::Closed),
-                Some(Ok(received)) => {
-                    at += received;
-                    self.decoder.payload_received_directly(received);
-                }
-                Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => {
-                    self.uring.poll_fd(&self.fd, libc::POLLIN).await?;
-                }
-                // The kernel reports EFAULT for pages that the program unprotects on demand.
-                Some(Err(_)) | None => {
-                    redirect.with_bytes(|bytes| buf[..at].copy_from_slice(&bytes[..at]));
-                    return Ok(at);
-                }
-            }
+            let Some(received) = self.receive_into(redirect, at..buf.len()).await? else {
+                redirect.with_bytes(|bytes| buf[..at].copy_from_slice(&bytes[..at]));
+                return Ok(at);
+            };
+            at += received;
+            self.decoder.payload_received_directly(received);
         }
         redirect.mark_filled(at - buffered);
         Ok(at)
     }
 
-    async fn start_tls(&mut self, session: Session, context: &[u8]) -> Result<Binding, LinkError> {
+    /// Receives at least one byte into a range of the caller's memory. Returns `None` if that memory
+    /// cannot be used.
+    async fn receive_into(
+        &mut self,
+        redirect: &Redirect,
+        range: Range<usize>,
+    ) -> Result<Option<usize>, LinkError> {
+        loop {
+            if let Some(tls) = &mut self.decrypting {
+                let read = redirect.with_bytes(|bytes| tls.read_now(&mut bytes[range.clone()]));
+                match read.transpose()? {
+                    Some(0) => tls.receive(range.len()).await?,
+                    received => return Ok(received),
+                }
+                continue;
+            }
+            match redirect.with_bytes(|bytes| self.fd.recv_now(&mut bytes[range.clone()])) {
+                Some(Ok(0)) => return Err(LinkError::Closed),
+                Some(Ok(received)) => return Ok(Some(received)),
+                Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => {
+                    self.uring.poll_fd(&self.fd, libc::POLLIN).await?;
+                }
+                // The kernel reports EFAULT for pages that the program unprotects on demand.
+                Some(Err(_)) | None => return Ok(None),
+            }
+        }
+    }
+
+    async fn start_tls(&mut self, request: TlsRequest<'_>) -> Result<TlsSession, LinkError> {
         // They would count as bytes of the authenticated peer.
         if !self.decoder.is_empty() {
             return Err(LinkError::Protocol("unencrypted bytes follow the Hello message"));
         }
-        let session = Rc::new(session);
-        self.decrypting =
-            Some(Box::new(Decrypting::start(&self.uring, &self.fd, session.clone()).await?));
+        let started = encrypted::start(&self.uring, &self.fd, request).await?;
+        self.decrypting = Some(Box::new(started.decrypting));
         let sender = self.sender.upgrade().ok_or(LinkError::Closed)?;
-        sender.session.get_or_init(|| session).binding(context)
+        sender.encrypting.get_or_init(|| Box::new(started.encrypting));
+        Ok(started.session)
     }
 
     async fn skip(&mut self) -> Result<(), LinkError> {
@@ -202,32 +221,27 @@ impl LinkRecv for TcpRecv {
         Box::pin(self.skip())
     }
 
-    fn encrypt<'a>(
-        &'a mut self,
-        keys: &'a Keys,
-        side: Side,
-        context: &'a [u8],
-    ) -> BindingFuture<'a> {
-        Box::pin(async move { self.start_tls(Session::new(keys, side)?, context).await })
+    fn encrypt<'a>(&'a mut self, request: TlsRequest<'a>) -> TlsFuture<'a> {
+        Box::pin(self.start_tls(request))
     }
 }
 
 pub(super) struct TcpSend {
     uring: Uring,
     fd: RingFd,
-    session: OnceCell<Rc<Session>>,
+    encrypting: OnceCell<Box<Encrypting>>,
 }
 
 impl TcpSend {
     pub(super) fn new(uring: &Uring, fd: &RingFd) -> Self {
-        Self { uring: uring.clone(), fd: fd.clone(), session: OnceCell::new() }
+        Self { uring: uring.clone(), fd: fd.clone(), encrypting: OnceCell::new() }
     }
 }
 
 impl LinkSend for TcpSend {
     fn send(&self, frames: Vec<Frame>) -> LocalFuture<'_, Result<(), LinkError>> {
-        if let Some(session) = self.session.get() {
-            return Box::pin(encrypted::send(&self.uring, &self.fd, session, gather(frames)));
+        if let Some(tls) = self.encrypting.get() {
+            return bb_runtime::boxed(|| tls.send(&self.uring, &self.fd, gather(frames)));
         }
         bb_runtime::boxed(|| async move { Ok(self.uring.send(&self.fd, gather(frames)).await?) })
     }
@@ -302,13 +316,7 @@ mod tests {
             payload.iter().for_each(|buf| expected.extend_from_slice(buf));
         }
         let parts = gather(sizes.map(|(body_bytes, payload)| frame(body_bytes, payload)).into());
-        let found: Vec<&[u8]> = parts
-            .iter()
-            .map(|part| match part {
-                SendBuffer::Bytes(bytes) => bytes.as_slice(),
-                SendBuffer::Buf(buf) => buf,
-            })
-            .collect();
+        let found: Vec<&[u8]> = parts.iter().map(SendBuffer::bytes).collect();
         assert!(found.concat() == expected && found.iter().all(|part| !part.is_empty()));
         assert_eq!(found.iter().filter(|part| part.len() == long).count(), 2);
     }

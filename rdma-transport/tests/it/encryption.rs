@@ -10,7 +10,7 @@ use bb_runtime::Rt;
 use bb_runtime::uring::Uring;
 use bb_transport::auth::{ClusterKey, NoAuth, OwnerKey};
 use bb_transport::encryption::Encryption::{self, Off, Preferred, Required};
-use bb_transport::encryption::{Keys, Side};
+use bb_transport::encryption::{Keys, Side, TlsRequest};
 use bb_transport::link::{Frame, Limits, Link, LinkError};
 use bb_transport::{
     Address, CallError, Caller, Client, ClientConfig, Identity, Role, ServerConfig, Tcp,
@@ -24,7 +24,8 @@ use crate::tcp::{run, serve};
 const LONG: Duration = Duration::from_secs(60);
 
 fn with_key(role: Role, encryption: Encryption) -> Identity {
-    let auth = encryption.with(OwnerKey::new(&ClusterKey::new([1; 32])).method(), false);
+    let auth =
+        encryption.for_server(OwnerKey::new(&ClusterKey::new([1; 32])).method(), None, false);
     Identity { auth, ..identity(role, "host") }
 }
 
@@ -96,7 +97,7 @@ fn settings_decide_and_the_status_counts() {
 fn without_authentication_only_preferred_encrypts() {
     run(|rt, uring| async move {
         let plain = |role, mode: Encryption| Identity {
-            auth: mode.with(NoAuth::shared(), false),
+            auth: mode.for_server(NoAuth::shared(), None, false),
             ..identity(role, "host")
         };
         let config = ServerConfig::new(plain(Role::Server, Preferred), pool(64));
@@ -110,6 +111,10 @@ fn without_authentication_only_preferred_encrypts() {
             ping(&requiring, server.address()).await.unwrap_err().contains("does not authenticate")
         );
     });
+}
+
+const fn tls<'a>(keys: &'a Keys, side: Side, context: &'a [u8]) -> TlsRequest<'a> {
+    TlsRequest { keys, side, context, workers: None }
 }
 
 /// Passes one frame of the handshake on, after `change` if it is a Hello.
@@ -138,12 +143,12 @@ impl Proxy {
         let request = forward(&mut client, &server, self.request).await?;
         let reply = forward(&mut server, &client, self.reply).await?;
         let length = (request.len() as u64).to_le_bytes();
-        let (context, keys) = ([&[2][..], &length, &request, &reply].concat(), Keys::default());
+        let (context, keys) = ([&[2][..], &length, &request, &reply].concat(), Keys::new(None));
         if self.to_client {
-            client.recv.encrypt(&keys, Side::Accepting, &context).await?;
+            client.recv.encrypt(tls(&keys, Side::Accepting, &context)).await?;
         }
         if self.to_server {
-            server.recv.encrypt(&keys, Side::Connecting, &context).await?;
+            server.recv.encrypt(tls(&keys, Side::Connecting, &context)).await?;
         }
         forward(&mut client, &server, |_| ()).await?;
         forward(&mut server, &client, |_| ()).await.map(drop)
@@ -235,12 +240,12 @@ fn unauthenticated_peer_gets_bounded_time_and_memory() {
 fn tls_handshakes_are_paced() {
     run(|rt, uring| async move {
         let ((server, _), keys, began) =
-            (serve(&rt, &uring, config(Required)).await, Keys::default(), rt.now());
+            (serve(&rt, &uring, config(Required)).await, Keys::new(None), rt.now());
         let greet = async |_| {
             let mut link = Tcp::network(&uring).connect(server.address()).await.unwrap();
             link.send.send(vec![offer()]).await.unwrap();
             link.recv.head(Limits::HANDSHAKE).await.unwrap();
-            link.recv.encrypt(&keys, Side::Connecting, &[]).await.unwrap();
+            link.recv.encrypt(tls(&keys, Side::Connecting, &[])).await.unwrap();
         };
         join_all((0..51).map(greet)).await;
         assert!(rt.now().since(began) >= Duration::from_millis(50));

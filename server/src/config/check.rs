@@ -5,16 +5,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bb_commitlog::RINGS_MAX;
-use bb_context::auth::signer::Group;
 use bb_erasure::Geometry;
 use bb_runtime::uring::IoDriver;
-use bb_transport::encryption::Encryption;
 use bb_transport::{BudgetShare, host_port};
 use toml::Spanned;
 
-use super::raw::{RawAuth, RawCluster, RawConfig, RawNode};
+use super::raw::{RawCluster, RawConfig, RawNode};
 use super::values::scalar_text;
-use super::{AuthConfig, BfsConfig, ClusterConfig, Config, KeyLines, NodeConfig};
+use super::{BfsConfig, ClusterConfig, Config, KeyLines, NodeConfig};
 use crate::node::PARTITIONS_MAX;
 
 /// The buffer space with which a shard can serve every service class. See invariant 14 (no deadlock
@@ -137,7 +135,7 @@ impl Validator<'_> {
         let nvme_timeout = *node.nvme_timeout.get_ref();
         let text = "nvme_timeout must be 1 to 3600 seconds";
         self.require(&node.nvme_timeout, (1..=3600).contains(&nvme_timeout), text);
-        let mut auth = self.auth(&raw.auth);
+        let mut auth = self.auth(&raw.auth, rustix::process::geteuid().is_root());
         let cluster = self.cluster(&raw.cluster);
         let joins = !raw.cluster.join.is_empty();
         self.require(&raw.node, joins || !node.witness, "a witness must set `join` in [cluster]");
@@ -216,47 +214,6 @@ impl Validator<'_> {
             "io_driver must be \"auto\", \"io_uring\" or \"epoll\"",
         );
         driver.unwrap_or(IoDriver::Auto)
-    }
-
-    fn auth(&mut self, raw: &RawAuth) -> AuthConfig {
-        let method = raw.method.get_ref().trim().to_ascii_lowercase();
-        let text = "method must be \"none\", \"munge\" or \"key\"";
-        self.require(&raw.method, ["none", "munge", "key"].contains(&method.as_str()), text);
-        let encryption = Encryption::from_name(raw.encryption.get_ref().trim());
-        let text = "encryption must be \"off\", \"preferred\" or \"required\"";
-        self.require(&raw.encryption, encryption.is_some(), text);
-        let text = "encryption = \"required\" needs authentication; set method = \"munge\"";
-        self.require(
-            &raw.encryption,
-            encryption != Some(Encryption::Required) || method != "none",
-            text,
-        );
-        AuthConfig {
-            encryption: encryption.unwrap_or_default(),
-            trusts_verbs: false,
-            munge: method == "munge",
-            single_user: method == "key",
-            key: self.absolute(&raw.key),
-            munge_socket: raw.munge_socket.as_ref().map(|socket| self.absolute(socket)),
-            admin_group: raw.admin_group.as_ref().and_then(|group| self.group(group)),
-        }
-    }
-
-    /// An empty string means no group, which suits a generated file.
-    fn group(&mut self, raw: &Spanned<toml::Value>) -> Option<Group> {
-        let text = scalar_text(raw.get_ref());
-        if text.is_empty() {
-            return None;
-        }
-        let group = if text.trim_start_matches('-').bytes().all(|byte| byte.is_ascii_digit()) {
-            // The kernel reserves the highest id.
-            text.parse().ok().filter(|id| *id != u32::MAX).map(Group::Id)
-        } else {
-            let is_name = !text.contains(|c: char| c.is_control() || ":,".contains(c));
-            (raw.get_ref().is_str() && is_name).then_some(Group::Name(text))
-        };
-        self.require(raw, group.is_some(), "admin_group must be the name or number of one group");
-        group
     }
 
     fn cluster(&mut self, raw: &RawCluster) -> ClusterConfig {

@@ -1,5 +1,6 @@
 //! `bb.conf`, the configuration of one node. The whole file is validated before anything starts.
 
+mod auth;
 mod bytes;
 mod check;
 mod fence;
@@ -24,16 +25,15 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bb_context::auth::signer::Group;
 use bb_proto::bb_conf;
 use bb_runtime::uring::IoDriver;
-use bb_transport::encryption::Encryption;
 use serde::Deserialize;
 use toml::de::DeTable;
 
 use check::Validator;
 use raw::RawConfig;
 
+pub use auth::AuthConfig;
 pub use bytes::{Bytes, parse_bytes};
 pub(crate) use check::BUFFER_BYTES_MIN;
 pub use fence::FenceConfig;
@@ -140,36 +140,6 @@ pub struct BfsConfig {
     pub threads: usize,
     /// The most stripes of a large file on Lustre, unless its directory has a layout.
     pub stripe_count: u16,
-}
-
-/// `[auth]`
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AuthConfig {
-    /// Whether munge authenticates users.
-    pub munge: bool,
-    /// Whether the method is `key`: the server serves only its own user, and needs no root.
-    pub single_user: bool,
-    /// Path of the cluster key.
-    pub key: PathBuf,
-    /// Path of munged's socket, if it differs from Debian's default.
-    pub munge_socket: Option<PathBuf>,
-    /// With munge, the group whose members may change the cluster, besides root.
-    pub admin_group: Option<Group>,
-    /// Whether TCP connections are encrypted.
-    pub encryption: Encryption,
-    /// Whether all verbs rails are marked as trusted.
-    pub trusts_verbs: bool,
-}
-
-impl AuthConfig {
-    /// The warning for authentication method "none".
-    pub const NO_AUTH_WARNING: &str = "authentication is off (method \"none\" in [auth]), so clients are trusted: anyone who \
-         can connect can act as any user, including root, or as a server";
-
-    /// False if clients are trusted.
-    pub const fn is_on(&self) -> bool {
-        self.munge || self.single_user
-    }
 }
 
 /// `[cluster]`

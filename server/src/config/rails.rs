@@ -44,13 +44,9 @@ impl Validator<'_> {
             let is_trusted = rail.trusted.as_ref().is_some_and(|it| *it.get_ref());
             if RailProtocol::from_name(rail.protocol.get_ref().trim()) == Some(RailProtocol::Verbs)
             {
-                let text = "a verbs rail is never encrypted; with encryption = \"required\", add \
-                            trusted = true to it, or use protocol = \"tcp\"";
-                self.require(
-                    &rail.protocol,
-                    is_trusted || encryption != Encryption::Required,
-                    text,
-                );
+                let text = "a verbs rail is never encrypted; add trusted = true to it if the site \
+                            trusts its fabric, or use protocol = \"tcp\"";
+                self.require(&rail.protocol, is_trusted || !encryption.is_required(), text);
                 trusts_all &= is_trusted;
             } else if let Some(trusted) = &rail.trusted {
                 let text = "only a verbs rail can be trusted; a TCP rail follows `encryption`";
@@ -120,10 +116,12 @@ mod tests {
         let required = "method = 'munge'\nencryption = 'Required'";
         assert_eq!(with(trusted, required), Ok((Encryption::Required, true)));
         assert_eq!(with(verbs, "encryption = 'preferred'"), Ok((Encryption::Preferred, false)));
-        assert_eq!(with(verbs, ""), Ok((Encryption::Off, false)));
+        assert_eq!(with(verbs, "method = 'none'"), Ok((Encryption::Off, false)));
+        assert_eq!(with(trusted, ""), Ok((Encryption::Unset, true)));
         for (rail, auth, text) in [
             (verbs, required, "add trusted = true"),
-            (trusted, "encryption = 'required'", "needs authentication"),
+            (verbs, "", "add trusted = true"),
+            (trusted, "method = 'none'\nencryption = 'required'", "needs authentication"),
             (trusted, "encryption = 'on'", "must be"),
             ("protocol = 'tcp'\ntrusted = true", required, "only a verbs rail"),
         ] {

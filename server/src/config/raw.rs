@@ -80,26 +80,14 @@ pub(super) struct RawBfs {
     pub(super) stripe_count: Spanned<u16>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct RawAuth {
-    pub(super) method: Spanned<String>,
-    pub(super) key: Spanned<PathBuf>,
+    pub(super) method: Option<Spanned<String>>,
+    pub(super) key: Option<Spanned<PathBuf>>,
     pub(super) munge_socket: Option<Spanned<PathBuf>>,
     pub(super) admin_group: Option<Spanned<toml::Value>>,
-    pub(super) encryption: Spanned<String>,
-}
-
-impl Default for RawAuth {
-    fn default() -> Self {
-        Self {
-            method: without_span("none".to_owned()),
-            key: without_span(PathBuf::from("/etc/burstbay/cluster.key")),
-            munge_socket: None,
-            admin_group: None,
-            encryption: without_span("off".to_owned()),
-        }
-    }
+    pub(super) encryption: Option<Spanned<String>>,
 }
 
 #[derive(Deserialize)]

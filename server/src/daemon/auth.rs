@@ -6,7 +6,7 @@ use std::rc::Rc;
 use bb_context::auth::signer::{Group, SecurityConfig};
 use bb_context::auth::unix_groups::OsGroups;
 use bb_runtime::Rt;
-use bb_transport::auth::{ClusterKey, LibMunge, Method, Munge, NoAuth, OwnerKey};
+use bb_transport::auth::{ClusterKey, KeyError, LibMunge, Method, Munge, NoAuth, OwnerKey};
 use bb_transport::encryption::Encryption;
 
 use super::DaemonError;
@@ -17,6 +17,42 @@ use crate::config::AuthConfig;
 pub fn choose_users(config: &AuthConfig) {
     if config.single_user {
         bb_bfs::posix::serve_single_user();
+    }
+}
+
+/// The ways forward for a cluster that has run without authentication.
+pub(super) const CHOICES: &str = "bb.conf has no `method` under [auth], and servers now \
+    authenticate by default. If this cluster has run without authentication, choose one of:\n  \
+    (1) Keep it so, which lets anyone act as root: write method = \"none\" under [auth] in the \
+    bb.conf of all servers and clients.\n  \
+    (2) Secure it: let the jobs end, stop all servers, give each the same cluster key (32 random bytes, mode 0600), \
+    run munge on all machines if the servers run as root, and start the servers";
+
+/// Checks that munge works on this machine, if it is the method.
+pub(super) fn check_munge(config: &AuthConfig) -> Result<(), DaemonError> {
+    if config.munge {
+        LibMunge::inline(config.munge_socket.clone()).check()?;
+    }
+    Ok(())
+}
+
+/// Reads the cluster key.
+///
+/// # Errors
+/// The key cannot be used, or the method `none` has no key.
+pub fn load_key(config: &AuthConfig) -> Result<ClusterKey, DaemonError> {
+    if !config.is_on() {
+        return Err(DaemonError::NoKey);
+    }
+    ClusterKey::load(&config.key).map_err(|error| key_error(config, error))
+}
+
+pub(super) fn key_error(config: &AuthConfig, error: KeyError) -> DaemonError {
+    match error {
+        KeyError::Missing { .. } if config.is_method_implied => {
+            DaemonError::NoKeyForDefaultMethod(error)
+        }
+        error => error.into(),
     }
 }
 
@@ -34,11 +70,9 @@ pub(super) struct Auth {
 impl Auth {
     /// Checks that the configured method works on this machine, before anything is served.
     pub fn new(config: &AuthConfig) -> Result<Self, DaemonError> {
-        let key = config.is_on().then(|| ClusterKey::load(&config.key)).transpose()?;
+        let key = config.is_on().then(|| load_key(config)).transpose()?;
         let (munge_socket, single_user) = (config.munge_socket.clone(), config.single_user);
-        if config.munge {
-            LibMunge::inline(munge_socket.clone()).check()?;
-        }
+        check_munge(config)?;
         // A holder of the key is authenticated with the server's own group.
         let own_group = single_user.then(|| Group::Id(rustix::process::getegid().as_raw()));
         let admin_group = own_group.or_else(|| config.admin_group.clone());
@@ -48,7 +82,7 @@ impl Auth {
 
     /// Builds the method for one reactor's connections.
     pub fn method(&self) -> Rc<dyn Method> {
-        self.encryption.with(self.authentication(), self.trusts_verbs)
+        self.encryption.for_server(self.authentication(), self.key.clone(), self.trusts_verbs)
     }
 
     fn authentication(&self) -> Rc<dyn Method> {

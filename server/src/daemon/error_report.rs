@@ -49,7 +49,10 @@ pub(super) fn cause(error: &DaemonError) -> Cause {
             let implied = is_full.then_some(libc::ENOSPC).or(is_absent.then_some(libc::ENOENT));
             (error.raw_os_error().or(implied), Some(path.clone()))
         }
-        E::Key(KeyError::Missing { path }) => (Some(libc::ENOENT), Some(path.clone())),
+        E::Key(KeyError::Missing { path })
+        | E::NoKeyForDefaultMethod(KeyError::Missing { path }) => {
+            (Some(libc::ENOENT), Some(path.clone()))
+        }
         E::Kernel(error) => (error.error.raw_os_error(), None),
         E::Ring(UringError::Memory(error) | UringError::Io(error) | UringError::Epoll(error))
         | E::Os { error, .. } => (error.raw_os_error(), None),

@@ -18,7 +18,7 @@ use bb_erasure::CodecId;
 use bb_nvme::{DeviceRef, Opener};
 use bb_runtime::uring::Uring;
 use bb_runtime::{BufPool, Rt};
-use bb_transport::auth::{ClusterKey, LibMunge};
+use bb_transport::auth::ClusterKey;
 use rustix::rand::{GetRandomFlags, getrandom};
 use serde::Serialize;
 
@@ -34,7 +34,7 @@ use bb_bfs::fencing::test_locks_before_join;
 use bb_bfs::ownership::{Marker, Owner, Past, cluster_of};
 use bb_bfs::posix::{self, OwnershipFiles};
 
-use super::auth::Auth;
+use super::auth::{Auth, check_munge};
 use super::{
     DaemonError, StoreReport, check_providers, kernel, opener, ownership, pool, shard_count,
 };
@@ -197,9 +197,7 @@ impl<'a> Format<'a> {
     ) -> Result<Self, DaemonError> {
         let creates_cluster = config.cluster.join.is_empty();
         let auth = if creates_cluster && config.auth.is_on() && !config.auth.key.exists() {
-            if config.auth.munge {
-                LibMunge::inline(config.auth.munge_socket.clone()).check()?;
-            }
+            check_munge(&config.auth)?;
             None
         } else {
             Some(Auth::new(&config.auth)?)

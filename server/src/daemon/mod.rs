@@ -42,7 +42,7 @@ use bb_transport::auth::{KeyError, MungeError};
 use crate::config::{Config, ConfigErrors};
 use crate::node::StartError;
 
-pub use auth::choose_users;
+pub use auth::{choose_users, load_key};
 pub use check::{
     BfsCheck, CheckReport, ClusterSettings, Finding, Severity, SizingReport, StoreReport, check,
     first_node_geometry,
@@ -181,8 +181,20 @@ pub enum DaemonError {
     /// The cluster key cannot be used.
     #[error("cluster key: {0}")]
     Key(#[from] KeyError),
+    /// The running servers do not authenticate, and the configuration names no method.
+    #[error("the running servers do not authenticate.\n{}", auth::CHOICES)]
+    ClusterWithoutAuth,
+    /// A command needs the cluster key, and the method is `none`.
+    #[error("the cluster has no key, because bb.conf has method = \"none\" under [auth]")]
+    NoKey,
+    /// The cluster key is missing, and the configuration names no method.
+    #[error("cluster key: {0}.\n{choices}", choices = auth::CHOICES)]
+    NoKeyForDefaultMethod(KeyError),
     /// munge does not work on this machine.
-    #[error("{0}")]
+    #[error(
+        "{0}. The server authenticates its users with munge; install and start it, or serve only \
+         the server's own user with method = \"key\" under [auth]"
+    )]
     Munge(#[from] MungeError),
     /// The inspection found that replay would fail.
     #[error("replay would fail: {0}")]
@@ -223,6 +235,9 @@ impl DaemonError {
             | Self::Shards(_)
             | Self::Unsupported { .. }
             | Self::Key(_)
+            | Self::NoKey
+            | Self::ClusterWithoutAuth
+            | Self::NoKeyForDefaultMethod(_)
             | Self::Munge(_)
             | Self::Format(FormatError::TakeOverWithJoin) => 2,
             Self::Open(_)

@@ -26,7 +26,7 @@ const SHIPPED: [&str; 10] = [
 const FILE_NAMES: [&str; 5] = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE"];
 /// Directories of vendored code with its own licence, by crate.
 const VENDORED: [(&str, &str); 2] =
-    [("ring", "third_party/fiat"), ("ring", "src/polyfill/once_cell")];
+    [("aws-lc-sys", "aws-lc"), ("aws-lc-sys", "aws-lc/third_party/fiat")];
 const INTRODUCTION: &str = "\
 Burstbay's programs and libraries contain Rust's standard library (MIT OR Apache-2.0, copyright The
 Rust Project Contributors) and the following crates. Their licence files follow the list.

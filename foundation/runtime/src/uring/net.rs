@@ -41,7 +41,8 @@ pub enum Receive {
 }
 
 impl SendBuffer {
-    fn bytes(&self) -> &[u8] {
+    /// The bytes to send.
+    pub fn bytes(&self) -> &[u8] {
         match self {
             SendBuffer::Bytes(bytes) => bytes,
             SendBuffer::Buf(buf) => buf,
@@ -179,10 +180,19 @@ impl Uring {
     /// On a process-owned ring, data that the socket accepts immediately bypasses the ring, because
     /// its completion would needlessly wake the sleeping thread.
     pub async fn send(&self, fd: &RingFd, parts: Vec<SendBuffer>) -> io::Result<()> {
+        self.send_and_return(fd, parts).await.map(drop)
+    }
+
+    /// Like [`Self::send`], and returns the parts for reuse.
+    pub async fn send_and_return(
+        &self,
+        fd: &RingFd,
+        parts: Vec<SendBuffer>,
+    ) -> io::Result<Vec<SendBuffer>> {
         let total: usize = parts.iter().map(|part| part.bytes().len()).sum();
         let ring = match &self.backend {
             Backend::Ring(ring) => ring,
-            Backend::Epoll(poller) => return poller.send(fd, &parts, total).await,
+            Backend::Epoll(poller) => return poller.send(fd, &parts, total).await.map(|()| parts),
         };
         let mut parts = parts;
         let mut sent = 0;
@@ -209,7 +219,7 @@ impl Uring {
                 Err(error) => return Err(error),
             }
         }
-        Ok(())
+        Ok(parts)
     }
 
     /// Waits until a descriptor has one of `events` (`POLLIN`, `POLLOUT`, ...), and returns those

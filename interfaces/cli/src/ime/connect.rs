@@ -33,12 +33,6 @@ pub fn configure(common: &Common) -> Result<(Connection, u64), CommandError> {
         overrides.set(setting, value.as_deref()).map_err(invalid)?;
     }
     let mut config = Config::load(&overrides);
-    // With BB_SERVERS, an unusable file would only cause a warning. The file that -c names may be
-    // that of another cluster.
-    let unusable = config.errors().iter().find(|error| error.setting.is_none());
-    if let Some(error) = unusable.filter(|_| common.config.is_some()) {
-        return Err(invalid(error.to_string()));
-    }
     if !config.is_set("servers")
         && let Some(mount) = mounts::find(&common.paths)
     {

@@ -111,7 +111,7 @@ fn summarize(path: &Path, config: &Config, report: &CheckReport, errors: usize) 
         let method = if config.auth.munge { "munge" } else { "key" };
         outln!("authentication: {method}, cluster key {}", config.auth.key.display());
     }
-    outln!("encryption under [auth]: {}", config.auth.encryption.name());
+    outln!("encryption: {}", config.auth.encryption.name());
     if let Ok(kernel) = daemon::KernelReport::of(config) {
         kernel.messages.iter().for_each(|message| outln!("{message}"));
     }

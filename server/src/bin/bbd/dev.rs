@@ -160,20 +160,7 @@ fn announce(
     }
     let client_config = directory.client_config();
     let [client, synced, mount] = [&client_config, &bfs, &mount_point].map(|path| quoted(path));
-    let all: Vec<String> = addresses.iter().map(|one| one.listen.to_string()).collect();
-    let (all, page) = (all.join(","), objects[0]["status_page"].as_str().unwrap_or_default());
-    let others = match directory.key() {
-        Some(_) => {
-            "Only you can connect, because the servers ask for the key in that directory.".into()
-        }
-        None => format!(
-            "\
-Other users cannot enter that directory. To mount the buffer for them too, choose another place:
-  mkdir -p /mnt/bb-trial && bbfs /mnt/bb-trial
-For the commands, they set BB_SERVERS={all} instead.
-Authentication is off, so each of them can read and change all files of this cluster."
-        ),
-    };
+    let page = objects[0]["status_page"].as_str().unwrap_or_default();
     let text = format!(
         "The trial cluster is serving:\n{table}
 In any shell of the same user that has these programs in its PATH:
@@ -184,7 +171,7 @@ In any shell of the same user that has these programs in its PATH:
   ls -l {synced}
   bbfs {mount}    # mount the buffer; unmount it before you stop the cluster
 
-{others}
+Only you can connect, because the servers ask for the key in that directory.
 The status page, which every local user can read, is {page}
 Ctrl-C or kill stops the cluster and keeps its data."
     );

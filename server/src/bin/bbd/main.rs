@@ -17,6 +17,7 @@ use std::process::ExitCode;
 use bb_proto::DeviceId;
 use bb_server::config::Config;
 use bb_server::daemon::{self, DaemonError, FormatOptions, InspectOptions, Restart, Slowdown};
+use bb_transport::encryption::ServerKey;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use serde_json::json;
 
@@ -99,6 +100,11 @@ enum Command {
     /// invalid configuration; 3 = a device or the commit log is missing or unusable, or the backing
     /// file system is another cluster's.
     Check,
+    /// Print the servers' public key, for /etc/burstbay/server.pub on the clients.
+    ///
+    /// A client with that file accepts only servers that have the cluster key. The output is not
+    /// secret, and is the same on all servers.
+    PublicKey,
     /// Accept a backing file system whose files were restored or copied.
     ///
     /// Servers refuse such a file system, because the buffer's data belongs to the original files.
@@ -139,8 +145,8 @@ enum Command {
     /// Run a trial cluster on files and loopback, and print how to use it.
     ///
     /// DIR gets the servers' devices and the backing file system. If it already holds a trial
-    /// cluster, that cluster starts again with its data. Root's cluster serves all users without
-    /// authentication. Another user's cluster serves only that user.
+    /// cluster, that cluster starts again with its data. The cluster serves only the user who
+    /// runs it.
     ///
     /// SIGINT, SIGTERM and SIGHUP stop the cluster. If a server exits, the others keep running, and
     /// SIGUSR1 starts it again.
@@ -213,6 +219,7 @@ fn execute(arguments: &Arguments) -> Result<ExitCode, DaemonError> {
         }
         Command::TakeOver => take_over(path, json)?,
         Command::Check => return Ok(check::run(path, json)),
+        Command::PublicKey => public_key(path, json)?,
         &Command::Adopt { drop_birth_time } => {
             let config = Config::load(path)?;
             daemon::choose_users(&config.auth);
@@ -280,6 +287,17 @@ fn run(path: &Path, options: &RunOptions, json: bool) -> Result<(), DaemonError>
         outcome => outcome?,
     }
     announce("stopped");
+    Ok(())
+}
+
+fn public_key(path: &Path, json: bool) -> Result<(), DaemonError> {
+    let config = Config::load(path)?;
+    let key = ServerKey::of(&daemon::load_key(&config.auth)?);
+    if json {
+        print_json(&json!({ "public_key": key.to_string() }));
+    } else {
+        outln!("{key}");
+    }
     Ok(())
 }
 

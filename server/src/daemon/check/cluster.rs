@@ -1,5 +1,6 @@
 //! Finds the map of the cluster that a node belongs to or would join.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use bb_bfs::posix::OwnershipFiles;
@@ -7,12 +8,14 @@ use bb_cluster::ClusterMap;
 use bb_commitlog::LogIdentity;
 use bb_nvme::DeviceRef;
 use bb_pgio::ChunkSize;
+use bb_transport::auth::{Method, NoAuth};
 use bb_transport::{Address, Client, ClientConfig, Identity, Role, Tcp};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::store::{Contents, Store};
 use super::{Finding, Reactor};
 use crate::config::Config;
+use crate::daemon::DaemonError;
 use crate::daemon::auth::Auth;
 use crate::daemon::format::{get_map, status};
 use crate::node::{self, StartError};
@@ -40,7 +43,18 @@ pub(super) async fn find(
     findings: &mut Vec<Finding>,
 ) -> Option<Cluster> {
     if let (&Contents::Log(layout), Some(device)) = (&log.contents, device) {
-        if let Some(cluster) = ask_own_cluster(config, reactor, layout.identity(0)).await {
+        let log_identity = layout.identity(0);
+        if let Ok(auth) = configured_auth(config)
+            && let Some(cluster) = ask_own_cluster(config, reactor, auth, log_identity).await
+        {
+            return Some(cluster);
+        }
+        // A restart with the default method would lock this server out of such a cluster.
+        if config.auth.is_method_implied
+            && let Some(cluster) =
+                ask_own_cluster(config, reactor, NoAuth::shared(), log_identity).await
+        {
+            findings.push(Finding::of("auth", &DaemonError::ClusterWithoutAuth));
             return Some(cluster);
         }
         match node::read_logged_node(&reactor.rt, &reactor.pool, device, &[]).await {
@@ -69,7 +83,7 @@ pub(super) async fn find(
     if peers.is_empty() {
         return None;
     }
-    match ask(config, reactor, &peers, |_| true).await {
+    match async { ask(reactor, configured_auth(config)?, &peers, |_| true).await }.await {
         Ok((map, chunk)) => {
             let mut nodes = map.nodes.iter().filter(|node| may_be_member && !node.has_left());
             let node = nodes.find(|node| node.address == config.node.listen).map(|node| node.id);
@@ -84,7 +98,12 @@ pub(super) async fn find(
     }
 }
 
-async fn ask_own_cluster(config: &Config, reactor: &Reactor, log: LogIdentity) -> Option<Cluster> {
+async fn ask_own_cluster(
+    config: &Config,
+    reactor: &Reactor,
+    auth: Rc<dyn Method>,
+    log: LogIdentity,
+) -> Option<Cluster> {
     // `listen` may have been edited since this node's server started.
     let files = OwnershipFiles::new(&config.bfs.path);
     let evidence = files.marker().ok().flatten().and_then(|marker| files.evidence(marker).ok());
@@ -95,18 +114,18 @@ async fn ask_own_cluster(config: &Config, reactor: &Reactor, log: LogIdentity) -
         peers.push(config.node.listen.clone());
     }
     let own_id = |map: &ClusterMap| map.nodes.iter().find(|n| n.log == log.log.0).map(|n| n.id);
-    let (map, chunk) = ask(config, reactor, &peers, |map| own_id(map).is_some()).await.ok()?;
+    let (map, chunk) = ask(reactor, auth, &peers, |map| own_id(map).is_some()).await.ok()?;
     Some(Cluster { node: own_id(&map), map, chunk, rings: None })
 }
 
 /// Returns the first map that one of `peers` sends and `is_wanted` accepts.
 async fn ask(
-    config: &Config,
     reactor: &Reactor,
+    auth: Rc<dyn Method>,
     peers: &[String],
     is_wanted: impl Fn(&ClusterMap) -> bool,
 ) -> Result<(ClusterMap, ChunkSize), String> {
-    let client = &client(config, reactor)?;
+    let client = &client(reactor, auth);
     let request = |peer: &String| {
         let peer = Address::from(peer.as_str());
         async move {
@@ -129,17 +148,20 @@ async fn ask(
 
 /// Asks this node's server, which alone can read a log that it drives from user space.
 async fn ask_rings(config: &Config, reactor: &Reactor) -> Option<(u32, u64)> {
-    let client = client(config, reactor).ok()?;
+    let client = client(reactor, configured_auth(config).ok()?);
     let reply = status(&client, &config.node.listen).await;
     client.close();
     let reply = reply.ok().filter(|reply| reply.log_bytes > 0)?;
     Some((u32::try_from(reply.shards.len()).ok()?.max(1), reply.log_bytes))
 }
 
-fn client(config: &Config, reactor: &Reactor) -> Result<Client, String> {
-    let auth = Auth::new(&config.auth).map_err(|error| error.to_string())?.method();
+fn configured_auth(config: &Config) -> Result<Rc<dyn Method>, String> {
+    Auth::new(&config.auth).map(|auth| auth.method()).map_err(|error| error.to_string())
+}
+
+fn client(reactor: &Reactor, auth: Rc<dyn Method>) -> Client {
     let host = "bbd check".into();
     let identity = Identity { role: Role::Client, host, cluster: Vec::new(), incarnation: 0, auth };
     let settings = ClientConfig::new(identity, reactor.pool.clone());
-    Ok(Client::new(&reactor.rt, Tcp::network(&reactor.uring), settings))
+    Client::new(&reactor.rt, Tcp::network(&reactor.uring), settings)
 }

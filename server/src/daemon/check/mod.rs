@@ -14,7 +14,7 @@ mod store;
 
 use bb_runtime::uring::Uring;
 use bb_runtime::{BufPool, Rt};
-use bb_transport::auth::{ClusterKey, KeyError, LibMunge};
+use bb_transport::auth::{ClusterKey, KeyError};
 use serde::Serialize;
 
 use self::cluster::Cluster;
@@ -28,6 +28,7 @@ use bb_context::auth::signer::Group;
 use bb_context::auth::unix_groups::lookup_group_id;
 
 use self::store::{Contents, Store};
+use super::auth::{check_munge, key_error};
 use super::{DaemonError, check_format, check_providers, kernel, ownership, shard_count};
 use crate::config::{AuthConfig, Config};
 
@@ -91,7 +92,6 @@ pub fn check(config: &Config) -> CheckReport {
     let mut findings = Vec::new();
     findings.extend(check_providers(config).err().map(|error| Finding::of("device", &error)));
     findings.extend(spdk::check(config));
-    findings.extend(auth(config));
     findings.extend(admin_group(&config.auth));
     let fence = config.fence.as_ref().and_then(super::fence_command::problem);
     findings.extend(fence.map(|text| Finding::warning("fence", text)));
@@ -105,6 +105,10 @@ pub fn check(config: &Config) -> CheckReport {
     }
     let node = cluster.as_ref().and_then(|cluster| cluster.node);
     let formatted = if node.is_some() { Some(true) } else { stores[0].is_formatted_log() };
+    // A cluster without authentication has no key either, and one error says enough.
+    if !findings.iter().any(|finding| finding.subject == "auth" && finding.exit_code != 0) {
+        findings.extend(auth(config, formatted == Some(true)));
+    }
     findings.extend(devices::check(&stores, cluster.as_ref()));
     if let Some(Cluster { map, .. }) = &cluster {
         findings.extend(differences(config, map, node));
@@ -173,22 +177,25 @@ fn read(
     }))
 }
 
-fn auth(Config { auth: config, node, rails, .. }: &Config) -> Vec<Finding> {
+fn auth(Config { auth: config, node, rails, .. }: &Config, is_formatted: bool) -> Vec<Finding> {
     if !config.is_on() {
         let mut addresses = rails.iter().map(|rail| &rail.address).chain([&node.listen]);
         let is_local = addresses.all(|address| bb_health::is_loopback(address));
         let finding = if is_local { Finding::note } else { Finding::warning };
         return vec![finding("auth", AuthConfig::NO_AUTH_WARNING.to_owned())];
     }
-    let key = ClusterKey::load(&config.key).err().map(|error| {
-        // `bbd format` creates the key on the first server, so it may not exist yet.
-        let is_missing = matches!(error, KeyError::Missing { .. });
-        let finding = Finding::of("auth", &error.into());
-        if is_missing { finding.into_warning() } else { finding }
+    // Before the format, which creates the key, a machine may still be incomplete. Afterwards these
+    // faults would keep the server from starting again.
+    let key = ClusterKey::load(&config.key).err().map(|error| match error {
+        KeyError::Missing { .. } if !is_formatted => {
+            Finding::of("auth", &error.into()).into_warning()
+        }
+        error => Finding::of("auth", &key_error(config, error)),
     });
-    let munge = config.munge.then(|| LibMunge::inline(config.munge_socket.clone()));
-    let munge = munge.and_then(|munge| munge.check().err());
-    let munge = munge.map(|error| Finding::of("auth", &error.into()).into_warning());
+    let munge = check_munge(config).err().map(|error| {
+        let finding = Finding::of("auth", &error);
+        if is_formatted { finding } else { finding.into_warning() }
+    });
     key.into_iter().chain(munge).collect()
 }
 

@@ -6,7 +6,7 @@
 //! | `serverN/` | `bb.conf`, the messages in `bbd.log`, the commit log and the devices |
 //! | `bfs/`, `mnt/` | the backing file system, and a mount point |
 //! | `client.conf` | the configuration of clients |
-//! | `cluster.key` | unless root created the cluster: the key of its owner |
+//! | `cluster.key` | the key of its owner |
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{ErrorKind, Write};
@@ -15,6 +15,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use bb_server::config::Config;
+use bb_transport::auth::{ClusterKey, KEY_FILE_NAME};
 use serde::{Deserialize, Serialize};
 
 use super::servers::{POLL_INTERVAL, pause};
@@ -42,6 +43,7 @@ struct Marker {
     device_bytes: u64,
     /// False until every server has joined. Such a cluster has no data, and is created again.
     formatted: bool,
+    /// False if root created the cluster with release 0.5 or earlier, which gave it no key.
     #[serde(default)]
     single_user: bool,
 }
@@ -62,12 +64,30 @@ impl Marker {
         };
         let geometry = options.geometry.as_deref().unwrap_or(widest).replace(' ', "");
         let device_bytes = options.device_size.unwrap_or(1 << 30);
-        let single_user = !rustix::process::geteuid().is_root();
-        Self { directory, servers, geometry, device_bytes, formatted: false, single_user }
+        Self { directory, servers, geometry, device_bytes, formatted: false, single_user: true }
     }
 
-    fn key(&self) -> Option<PathBuf> {
-        self.single_user.then(|| self.directory.join("cluster.key"))
+    fn key(&self) -> PathBuf {
+        self.directory.join(KEY_FILE_NAME)
+    }
+
+    fn auth_table(&self) -> String {
+        format!("\n[auth]\nmethod = \"key\"\nkey = {}\n", toml_path(&self.key()))
+    }
+
+    /// Gives a key to a cluster that has none. Its servers are stopped.
+    fn add_key(&mut self) -> Result<(), String> {
+        ClusterKey::create(&self.key()).map_err(|error| error.to_string())?;
+        for index in 0..self.servers.into() {
+            let path = self.server(index).join("bb.conf");
+            let text = fs::read_to_string(&path).map_err(at(&path))?;
+            // The user may have added the table, and an interrupted start too.
+            if !text.contains("[auth]") {
+                replace(&path, &(text + &self.auth_table()))?;
+            }
+        }
+        self.single_user = true;
+        self.save()
     }
 
     /// Fails unless this cluster can start as the one that `wanted` describes.
@@ -110,9 +130,7 @@ impl Marker {
             0 => format!("geometry = {}\npartitions = 16", toml::Value::from(&*self.geometry)),
             _ => format!("join = [\"{first}\"]"),
         };
-        let auth =
-            |key: PathBuf| format!("\n[auth]\nmethod = \"key\"\nkey = {}\n", toml_path(&key));
-        let auth = self.key().map(auth).unwrap_or_default();
+        let auth = self.auth_table();
         format!(
             "[node]\nlisten = \"{listen}\"\nbuffers = \"128MiB\"\nhuge_pages = false\n\n\
              [log]\n{log}\n\n[[device]]\n{one}\n\n[[device]]\n{two}\n\n[bfs]\npath = {bfs}\n\n\
@@ -147,8 +165,11 @@ impl Directory {
         require_text(&path)?;
         let (lock, wanted) = (lock(&path)?, Marker::new(path.clone(), options));
         match read_marker(&path)? {
-            Some(marker) if marker.formatted => {
+            Some(mut marker) if marker.formatted => {
                 marker.accept(&wanted, options)?;
+                if !marker.single_user {
+                    marker.add_key()?;
+                }
                 return Ok(Self { marker, lock });
             }
             Some(unfinished) => remove_unfinished(&Marker { directory: path, ..unfinished })?,
@@ -158,8 +179,7 @@ impl Directory {
                     "{path} is not empty and holds no trial cluster; choose a new directory"
                 ));
             }
-            // Without authentication, any user can create a setuid program on the backing file
-            // system. This mode keeps them from running it there.
+            // The backing file system and the logs are the owner's alone, like the cluster.
             None => lock.set_permissions(Permissions::from_mode(0o700)).map_err(at(&path))?,
         }
         wanted.save()?;
@@ -202,11 +222,6 @@ impl Directory {
         self.marker.directory.join("mnt")
     }
 
-    /// The key, if the cluster serves only its owner.
-    pub fn key(&self) -> Option<PathBuf> {
-        self.marker.key()
-    }
-
     pub fn client_config(&self) -> PathBuf {
         self.marker.directory.join("client.conf")
     }
@@ -233,12 +248,12 @@ impl Directory {
     pub fn configure_clients(&self, addresses: &[Addresses]) -> Result<(), String> {
         let servers: Vec<String> = addresses.iter().map(|one| one.listen.to_string()).collect();
         let (servers, bfs) = (toml::Value::from(servers), toml_path(&self.bfs()));
+        let key = toml_path(&self.marker.key());
         let text = format!(
             "# bbd dev writes this file at every start.\n\
-             [client]\nservers = {servers}\nmount_point = {bfs}\n"
+             [client]\nservers = {servers}\nmount_point = {bfs}\nkey_file = {key}\n"
         );
-        let key = self.key().map(|key| format!("key_file = {}\n", toml_path(&key)));
-        replace(&self.client_config(), &(text + &key.unwrap_or_default()))
+        replace(&self.client_config(), &text)
     }
 
     /// Reads the addresses from the servers' configuration files, which the user may have edited.
