@@ -5,6 +5,9 @@ cd "$(dirname "$0")"
 
 # Debian packages. docs/admin/admin-guide.md lists them too.
 BUILD_PACKAGES="gcc libc6-dev libisal-dev libmimalloc-dev pkg-config"
+# The clusters that root starts for a test or a benchmark authenticate as a site's do.
+MUNGE_PACKAGES=
+[ "$(id -u)" != 0 ] || MUNGE_PACKAGES="munge libmunge2"
 # `./x demo` mounts the buffer, if this machine has FUSE.
 DEMO_PACKAGES=
 [ ! -e /dev/fuse ] || DEMO_PACKAGES="fuse3 mount"
@@ -292,7 +295,7 @@ needs_of_step() {
             ;;
         clippy | spdk) check_component clippy clippy && need "$BUILD_PACKAGES" ;;
         # The units and man pages are checked with systemd-analyze and groff.
-        packages) need "$BUILD_PACKAGES dpkg-dev rpm systemd groff-base cmake git python3-venv" ;;
+        packages) need "$BUILD_PACKAGES $MUNGE_PACKAGES dpkg-dev rpm systemd groff-base cmake git python3-venv" ;;
         dist) needs_of_step packages && need "$INSTALL_PACKAGES $DIST_PACKAGES" ;;
         python) need python3-venv ansible ;;
         wheel) need "$BUILD_PACKAGES $INSTALL_PACKAGES git munge libmunge2 python3-venv" ;;
@@ -306,8 +309,8 @@ needs_of_step() {
         long-tests) needs_of_step more-tests && need "$LONG_PACKAGES" suites ;;
         guest) need "$BUILD_PACKAGES $GUEST_PACKAGES munge libmunge2" ;;
         vm) needs_of_step guest && need "$ACCEPT_PACKAGES" ;;
-        portable | install) need "$BUILD_PACKAGES $INSTALL_PACKAGES $DEMO_PACKAGES" ;;
-        upgrade) need "$BUILD_PACKAGES $DEMO_PACKAGES git" ;;
+        portable | install) need "$BUILD_PACKAGES $MUNGE_PACKAGES $INSTALL_PACKAGES $DEMO_PACKAGES" ;;
+        upgrade) need "$BUILD_PACKAGES $MUNGE_PACKAGES $DEMO_PACKAGES git" ;;
         semver) need "$BUILD_PACKAGES git" semver_checks ;;
         *) need "$BUILD_PACKAGES" ;;
     esac
@@ -387,9 +390,9 @@ case "$command $* " in
 esac
 case $command in
     test) check_steps "$@" ;;
-    pgo) check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" "$PGO_PACKAGES" ;;
+    pgo) check_packages "$BUILD_PACKAGES" "$MUNGE_PACKAGES" "$INSTALL_PACKAGES" "$PGO_PACKAGES" ;;
     bench)
-        check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" "$DEMO_PACKAGES" iproute2
+        check_packages "$BUILD_PACKAGES" "$MUNGE_PACKAGES" "$INSTALL_PACKAGES" "$DEMO_PACKAGES" iproute2
         case " $* " in
             *" --profile "* | *" --profile="*) check_inferno ;;
             *" --python "*) check_packages python3-venv ;;
@@ -411,10 +414,10 @@ case $command in
         esac
         check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" "$DIST_PACKAGES"
         ;;
-    cross-test) check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" "$CROSS_PACKAGES" ;;
+    cross-test) check_packages "$BUILD_PACKAGES" "$MUNGE_PACKAGES" "$INSTALL_PACKAGES" "$CROSS_PACKAGES" ;;
     headers) check_packages "$BUILD_PACKAGES" && check_cbindgen ;;
     vm)
-        check_packages "$BUILD_PACKAGES" "$GUEST_PACKAGES" "$ACCEPT_PACKAGES"
+        check_packages "$BUILD_PACKAGES" "$MUNGE_PACKAGES" "$GUEST_PACKAGES" "$ACCEPT_PACKAGES"
         case " $* " in
             *" --lustre"*) check_packages munge libmunge2 fuse3 attr libacl1-dev python3 && check_suites ;;
         esac

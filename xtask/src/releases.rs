@@ -14,10 +14,13 @@ pub struct Release {
 }
 
 /// The start of the rolling upgrade. Set it at each release.
-pub const LAST: Release = Release { name: "0.4", commit: "a87d4d8e" };
+pub const LAST: Release = Release { name: "0.5", commit: "6d6c5373" };
 /// The releases whose clients and Rust API must still work.
-pub const SUPPORTED: [Release; 3] =
-    [Release { name: "0.2", commit: "ef04dbb" }, Release { name: "0.3", commit: "5d8bb0a2" }, LAST];
+pub const SUPPORTED: [Release; 3] = [
+    Release { name: "0.3", commit: "5d8bb0a2" },
+    Release { name: "0.4", commit: "a87d4d8e" },
+    LAST,
+];
 
 /// Cargo's arguments for a build that is used once.
 pub const QUICK_BUILD: [&str; 3] = [

@@ -261,9 +261,9 @@ fn upgrade() -> Outcome {
         println!("upgrading from {}, with clients of {}", releases::LAST.name, release.name);
         let mut test = cargo();
         test.args(["test", "--locked", "--workspace", "--test=real_server", "--", "upgrade::"]);
+        test.arg("--test-threads=1");
         test.env("BB_TEST_BUILT", "1").env("BB_PREVIOUS_PROGRAMS", &servers);
-        test.env("BB_CLIENT_PROGRAMS", release.programs()?);
-        start(test.env("BB_CLIENT_RELEASE", release.name))?;
+        start(test.env("BB_CLIENT_PROGRAMS", release.programs()?))?;
     }
     Ok(())
 }

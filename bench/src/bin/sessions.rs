@@ -10,7 +10,7 @@ use bb_proto::meta::{self, SessionOpen};
 use bb_proto::{Code, Kind, ServiceClass};
 use bb_runtime::{BufPool, Rt};
 use bb_testkit::{ClusterSpec, LocalCluster, ServerSpec};
-use bb_transport::auth::NoAuth;
+use bb_transport::auth::Choice;
 use bb_transport::{
     Address, CallError, Caller, Client, ClientConfig, Identity, Outgoing, Role, Tcp,
 };
@@ -89,7 +89,7 @@ fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
         host: "bench".into(),
         cluster: Vec::new(),
         incarnation: 0,
-        auth: NoAuth::shared(),
+        auth: Choice::default().method(),
     };
     let (rt, config) = (executor.rt(), ClientConfig::new(identity, BufPool::new(4 << 20, false)?));
     let client = |_| Client::new(&rt, Tcp::network(&ring), config.clone());

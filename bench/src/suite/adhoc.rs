@@ -22,7 +22,7 @@ use crate::process::{self, Counters};
 /// As many as the reference has, with its geometry.
 const SERVERS: u32 = 4;
 const MEMORY: &str = "/dev/shm";
-pub(super) const BENCHMARK_SECONDS: u64 = 240;
+const BENCHMARK_SECONDS: u64 = 240;
 /// Each goal, its text, its benchmark, and that of the reference, which has no shared files.
 const TRANSFERS: [(&str, &str, &str, &str); 4] = [
     ("14d", "sequential writes / reference on memory", "seq-write", "seq-write"),
@@ -35,17 +35,17 @@ const TRANSFERS: [(&str, &str, &str, &str); 4] = [
 pub(super) type Figures = BTreeMap<String, Vec<f64>>;
 
 /// An instance, which is stopped on drop.
-pub(super) struct Instance {
-    pub bbctl: PathBuf,
-    pub home: PathBuf,
+struct Instance {
+    bbctl: PathBuf,
+    home: PathBuf,
 }
 
 impl Instance {
-    /// Starts the servers, with room for `size` bytes. `more` is empty, or has further options.
-    pub fn start(&self, size: u64, more: &str) -> Result<Value, String> {
+    /// Starts the servers, with room for `size` bytes.
+    fn start(&self, size: u64) -> Result<Value, String> {
         let mib = (size >> 20) * 5 / 4 + 512;
         self.call(&format!(
-            "start --name=bench --hosts=localhost --servers={SERVERS} --geometry=2+1 --time-limit=1h --memory={mib}MiB {more}"
+            "start --name=bench --hosts=localhost --servers={SERVERS} --geometry=2+1 --time-limit=1h --memory={mib}MiB"
         ))
     }
 
@@ -82,7 +82,7 @@ pub fn run(
             |name: &str, value| figures.entry(name.to_owned()).or_default().push(value);
         let (instance, began) =
             (Instance { bbctl: programs.join("bbctl"), home: home.clone() }, clock::now());
-        let started = instance.start(size, "")?;
+        let started = instance.start(size)?;
         record("start_seconds", began.elapsed().as_secs_f64());
         let (mib, percent) = idle_cost(&started, if options.smoke { 200 } else { 10_000 });
         record("empty_mib", mib);
@@ -104,11 +104,11 @@ pub fn run(
     report(options, &goals(&figures), json!({ "figures": figures }))
 }
 
-pub(super) fn megabytes_per_second(work: &Work) -> f64 {
+fn megabytes_per_second(work: &Work) -> f64 {
     work.bytes as f64 / work.seconds / 1e6
 }
 
-pub(super) fn arguments(benchmark: &Benchmark, options: &Options, path: &str) -> Vec<Vec<String>> {
+fn arguments(benchmark: &Benchmark, options: &Options, path: &str) -> Vec<Vec<String>> {
     let (Benchmark { phase, len, .. }, ranks) = (benchmark, options.clients);
     let bytes = options.size_wanted() / ranks / len * len;
     let of_rank = |rank| {

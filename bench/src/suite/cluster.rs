@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use bb_testkit::{ClusterSpec, LocalCluster, Mount, Munge, Server, ServerSpec, Store};
+use bb_testkit::{ClusterSpec, LocalCluster, Mount, Server, ServerSpec, Store};
 use serde_json::Value;
 
 use super::load::remove_user_settings;
@@ -97,9 +97,9 @@ impl Dimensions {
 
 /// What a cluster relies on, if that differs from the default.
 #[derive(Clone, Default)]
-pub struct Surroundings<'a> {
-    /// It authenticates the clients.
-    pub munge: Option<&'a Munge>,
+pub struct Surroundings {
+    /// The traffic is not encrypted, like that of the peers.
+    pub is_plain: bool,
     /// The root of the backing file system, instead of a directory on the disk.
     pub bfs: Option<PathBuf>,
 }
@@ -137,7 +137,7 @@ impl Cluster {
     /// # Errors
     /// As for [`Self::start_with`].
     pub fn start_at(
-        Surroundings { munge, bfs }: Surroundings<'_>,
+        Surroundings { is_plain, bfs }: Surroundings,
         change: &dyn Fn(ServerSpec) -> ServerSpec,
         place: &Workdir,
         programs: &Path,
@@ -146,7 +146,6 @@ impl Cluster {
     ) -> Result<Self, String> {
         let server = ServerSpec {
             buffer_bytes: Some(128 << 20),
-            tables: munge.map(|munge| munge.section(name)).unwrap_or_default(),
             ..ServerSpec::new(
                 Store::File { bytes: shape.log_bytes },
                 (0..DEVICES).map(|_| Store::File { bytes: shape.device_bytes() }).collect(),
@@ -160,10 +159,11 @@ impl Cluster {
                 format!("--testing-slow-log={}", shape.slower.log),
             ];
         }
-        let socket = munge.map(|munge| munge.socket().display().to_string());
+        let encryption = is_plain.then_some("off");
         let mut local = LocalCluster::create(ClusterSpec {
             bfs,
-            munge_socket: munge.map(Munge::socket),
+            encryption,
+            client_environment: Vec::from_iter(encryption.map(|mode| ("BB_ENCRYPTION", mode))),
             geometry: shape.geometry.to_string(),
             partitions: servers[0].buffer_bytes.and(Some(64)),
             // Reads must come from the buffer, and the measured sync must find all data dirty.
@@ -171,12 +171,15 @@ impl Cluster {
             ..ClusterSpec::new(programs, &place.folder(name)?, servers)
         })?;
         let (work, configuration) = (local.bfs().join("work"), local.directory().join("ime.conf"));
+        let socket = local.munge_socket();
+        let mut security = String::new();
+        security.extend(socket.map(|path| format!("    munge_socket: {};\n", path.display())));
+        security.extend(encryption.map(|mode| format!("    encryption: {mode};\n")));
         let text = format!(
             "ime_bfs {{\n    mount_point: {};\n}}\nclient {{\n    servers: {};\n    \
-             command_timeout: 60;\n    init_timeout: 30;\n{}}}\n",
+             command_timeout: 60;\n    init_timeout: 30;\n{security}}}\n",
             local.bfs().display(),
             local.addresses().join(", "),
-            socket.map(|socket| format!("    munge_socket: {socket};\n")).unwrap_or_default()
         );
         fs::create_dir(&work)
             .and_then(|()| fs::write(&configuration, text))

@@ -1,62 +1,48 @@
-//! `bench --encryption`: an ad hoc instance with and without TLS. The method is in README.md.
+//! The cost of encryption: each interface beside a twin whose traffic is not encrypted.
 
-use std::path::Path;
+use super::goals::{self, Bound, Goal, OURS};
+use super::sample::Sample;
+use super::statistic::Samples;
+use super::systems::{MOUNT, PLAIN, PLAIN_MOUNT};
 
-use serde_json::json;
+/// The systems of `--encryption`.
+pub const SYSTEMS: [&str; 4] = [OURS, PLAIN, MOUNT, PLAIN_MOUNT];
+/// Its benchmarks.
+pub const BENCHMARKS: [&str; 4] = ["seq-write", "seq-read", "small-create", "small-read"];
 
-use super::adhoc::{BENCHMARK_SECONDS, Figures, Instance, arguments, megabytes_per_second};
-use super::goals::{Bound, Goal};
-use super::load::Loader;
-use super::many_files::report;
-use super::options::Options;
-use super::statistic::spread;
-use super::workdir::Workdir;
-use super::{output, workloads};
+const RATE_MIN: f64 = 0.75;
+const CPU_MAX: f64 = 1.4;
 
-/// Each goal, its text and its benchmark.
-const GOALS: [(&str, &str, &str); 2] = [
-    ("19a", "sequential writes, encrypted / plain", "seq-write"),
-    ("19b", "sequential reads, encrypted / plain", "seq-read"),
+/// The number and the text of a goal.
+type Label = (&'static str, &'static str);
+
+/// For each of [`BENCHMARKS`], the labels of its rate and its CPU time.
+const OF_C_API: [[Label; 2]; 4] = [
+    [("19a", "C API, large writes: encrypted / plain"), ("19ac", "the same, CPU time")],
+    [("19b", "C API, large reads: encrypted / plain"), ("19bc", "the same, CPU time")],
+    [("19c", "C API, small creates: encrypted / plain"), ("19cc", "the same, CPU time")],
+    [("19d", "C API, small reads: encrypted / plain"), ("19dc", "the same, CPU time")],
 ];
-const SYSTEMS: [(&str, &str); 2] = [("encrypted", "--encrypt"), ("plain", "")];
+const OF_MOUNT: [[Label; 2]; 4] = [
+    [("19e", "mount, large writes: encrypted / plain"), ("19ec", "the same, CPU time")],
+    [("19f", "mount, large reads: encrypted / plain"), ("19fc", "the same, CPU time")],
+    [("19g", "mount, small creates: encrypted / plain"), ("19gc", "the same, CPU time")],
+    [("19h", "mount, small reads: encrypted / plain"), ("19hc", "the same, CPU time")],
+];
 
-/// Runs the rounds, each on two new instances, and prints the goals.
-pub fn run(
-    options: &Options,
-    workdir: &Workdir,
-    programs: &Path,
-    library: &Path,
-) -> Result<(), String> {
-    let home = workdir.folder("instances")?;
-    let loader =
-        Loader::compile(&workdir.folder("client")?, library)?.on_instance(home.join("bench"));
-    let mut figures = Figures::new();
-    for round in 1..=options.rounds() {
-        output::progress(&format!("bench: round {round} of {}", options.rounds()));
-        for (system, option) in SYSTEMS {
-            let instance = Instance { bbctl: programs.join("bbctl"), home: home.clone() };
-            instance.start(options.size_wanted(), option)?;
-            for (_, _, name) in GOALS {
-                let ranks = arguments(
-                    workloads::find(name).ok_or("an unknown benchmark")?,
-                    options,
-                    "ime://",
-                );
-                let work = loader.run(&ranks, None, BENCHMARK_SECONDS, || ())?;
-                figures
-                    .entry(format!("{name} {system}"))
-                    .or_default()
-                    .push(megabytes_per_second(&work));
-            }
+/// Compares the rates, and the CPU time of clients and servers together.
+pub fn goals(samples: &Samples<'_>) -> Vec<Goal> {
+    let mut goals = Vec::new();
+    for (encrypted, plain, labels) in [(OURS, PLAIN, OF_C_API), (MOUNT, PLAIN_MOUNT, OF_MOUNT)] {
+        for (benchmark, [of_rate, of_cpu]) in BENCHMARKS.into_iter().zip(labels) {
+            let goal = |(number, text): Label, bound, figure: fn(&Sample) -> Option<f64>| {
+                let of_plain = |round| samples.find(round, benchmark, plain).and_then(figure);
+                let measured = samples.ratio((benchmark, encrypted), figure, of_plain);
+                Goal { number, text, bound, measured }
+            };
+            goals.push(goal(of_rate, Bound::AtLeast(RATE_MIN), goals::rate));
+            goals.push(goal(of_cpu, Bound::AtMost(CPU_MAX), goals::cpu));
         }
     }
-    for (name, rates) in &figures {
-        output::out(&format!("{name:<20} {:>6.0} MB/s", spread(rates).map_or(0.0, |it| it.median)));
-    }
-    let goals = GOALS.map(|(number, text, name)| {
-        let [encrypted, plain] = SYSTEMS.map(|(system, _)| &figures[&format!("{name} {system}")]);
-        let ratios: Vec<f64> = encrypted.iter().zip(plain).map(|(a, b)| a / b).collect();
-        Goal { number, text, bound: Bound::AtLeast(0.7), measured: spread(&ratios) }
-    });
-    report(options, &goals, json!({ "figures": figures }))
+    goals
 }

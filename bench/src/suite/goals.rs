@@ -76,11 +76,11 @@ impl Goal {
     }
 }
 
-fn rate(sample: &Sample) -> Option<f64> {
+pub(super) fn rate(sample: &Sample) -> Option<f64> {
     Some(sample.rate(workloads::find(sample.benchmark)?.unit))
 }
 
-fn cpu(sample: &Sample) -> Option<f64> {
+pub(super) fn cpu(sample: &Sample) -> Option<f64> {
     Some(sample.cpu_per_gb())
 }
 

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 
 use clap::ArgGroup;
 
+use super::encryption;
 use super::goals::OURS;
 use super::peers::{CEPH, MOOSE};
-use super::systems::OTHER;
+use super::systems::{OTHER, PLAIN, PLAIN_MOUNT};
 use super::workloads::{Benchmark, READ_CACHE_BYTES};
 
 /// The options that do not apply to `--listing` and `--walk`.
@@ -32,7 +33,7 @@ pub struct Options {
     pub only: Vec<String>,
     /// Measure only these systems: direct, floor-2+1 (the reference data path), ext4, burstbay-1+0,
     /// burstbay-2+1, burstbay-4+2, mount-2+1, preload-2+1, gluster-2+1, cephfs-2+1, moosefs,
-    /// mount-direct, three-2+1, slow-2+1, slow-log-2+1
+    /// mount-direct, burstbay-plain, mount-plain, three-2+1, slow-2+1, slow-log-2+1
     #[arg(long, value_name = "SYSTEM", num_args = 1.., value_delimiter = ',')]
     pub systems: Vec<String>,
     /// Number of rounds [default: 5; quick: 2; smoke: 1]
@@ -127,7 +128,7 @@ pub struct Options {
     #[arg(long, group = "mode")]
     #[arg(conflicts_with_all = ["only", "systems", "svg", "against", "size", "peers"])]
     pub write_back: bool,
-    /// Measure sequential I/O with and without encryption instead
+    /// Measure only large and small files, with and without encryption
     #[arg(long, group = "mode")]
     #[arg(conflicts_with_all = ["only", "systems", "svg", "against", "peers"])]
     pub encryption: bool,
@@ -183,6 +184,11 @@ impl Options {
     /// With `--profile`, narrows the run to that benchmark on `burstbay-2+1`, by default for one
     /// round.
     pub fn narrowed(&self) -> Self {
+        if self.encryption {
+            let only = encryption::BENCHMARKS.map(str::to_owned).to_vec();
+            let systems = encryption::SYSTEMS.map(str::to_owned).to_vec();
+            return Self { only, systems, ..self.clone() };
+        }
         let Some(benchmark) = self.profile.clone() else { return self.clone() };
         let systems = vec![OURS.to_owned()];
         Self { only: vec![benchmark], systems, rounds: self.rounds.or(Some(1)), ..self.clone() }
@@ -263,6 +269,9 @@ impl Options {
         }
         if [CEPH, MOOSE, super::systems::DIRECT_MOUNT].contains(&system) {
             return self.metadata || !(self.smoke || self.quick);
+        }
+        if [PLAIN, PLAIN_MOUNT].contains(&system) {
+            return !(self.smoke || self.quick);
         }
         // The short forms keep the system that the goals apply to and its baselines.
         let leave_out: &[&str] = if self.smoke {

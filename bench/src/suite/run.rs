@@ -66,10 +66,6 @@ pub fn run(options: &Options) -> Result<(), String> {
         let library = library(options, &programs)?;
         return adhoc::run(options, &Workdir::create(&directory)?, &programs, &library);
     }
-    if options.encryption {
-        let library = library(options, &programs)?;
-        return encryption::run(options, &Workdir::create(&directory)?, &programs, &library);
-    }
     if options.python {
         let library = library(options, &programs)?;
         return super::python::run(options, &Workdir::create(&directory)?, &programs, &library);
@@ -236,7 +232,8 @@ fn print_results(
         cores: cores(),
     };
     let summaries = summaries(chosen, &runner.names, &machine);
-    let goals = goals::goals(&machine);
+    let mut goals = goals::goals(&machine);
+    goals.extend(encryption::goals(&machine.samples));
     output::out(&format!("{}\n{}", table::benchmarks(&summaries), table::limits(&runner.limits)));
     output::out(&devices(&machine, OURS, chosen));
     output::out(&format!("{}\n{}", small_files(&machine, OURS), table::goals(&goals)));

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use bb_testkit::ServerSpec;
 
-use super::cluster::{Cluster, Dimensions, Geometry, NO_SLOWDOWN, Slowdown};
+use super::cluster::{Cluster, Dimensions, Geometry, NO_SLOWDOWN, Slowdown, Surroundings};
 use super::existing::Existing;
 use super::gluster::{Gluster, Missing};
 use super::load::Loader;
@@ -14,10 +14,11 @@ use super::system::{Kind, System};
 use super::workdir::{Workdir, free_bytes};
 
 /// The Burstbay systems: name, number of servers, geometry.
-const CLUSTERS: [(&str, u64, Geometry); 4] = [
+const CLUSTERS: [(&str, u64, Geometry); 5] = [
     ("burstbay-1+0", 1, Geometry { data: 1, parity: 0 }),
     ("burstbay-2+1", 4, Geometry { data: 2, parity: 1 }),
     ("burstbay-4+2", 6, Geometry { data: 4, parity: 2 }),
+    (PLAIN, 4, Geometry { data: 2, parity: 1 }),
     (OTHER, 4, Geometry { data: 2, parity: 1 }),
 ];
 /// Another build of Burstbay; see `--against`.
@@ -30,6 +31,10 @@ pub const PRELOAD_LIBRARY: &str = "libbb_preload.so";
 pub const MOUNT: &str = "mount-2+1";
 /// Like [`MOUNT`], with large files read without the page cache. It runs only the large transfers.
 pub const DIRECT_MOUNT: &str = "mount-direct";
+/// Like `burstbay-2+1`, without encryption.
+pub const PLAIN: &str = "burstbay-plain";
+/// Like [`MOUNT`], without encryption.
+pub const PLAIN_MOUNT: &str = "mount-plain";
 /// A cluster like `burstbay-2+1`, through the preload library.
 pub const PRELOAD: &str = "preload-2+1";
 /// The reference data path.
@@ -101,7 +106,7 @@ fn disk_bytes(options: &Options, size: u64) -> u64 {
             sum += shape(options, servers, geometry, size).disk_bytes();
         }
     }
-    for name in [MOUNT, DIRECT_MOUNT, PRELOAD] {
+    for name in [MOUNT, PLAIN_MOUNT, DIRECT_MOUNT, PRELOAD] {
         sum += u64::from(options.wants(name)) * posix_shape(options, size).disk_bytes();
     }
     for (name, halves) in
@@ -223,7 +228,9 @@ impl Posix<'_> {
     /// # Errors
     /// Fails if the cluster does not start.
     pub fn add_mount(&self, systems: &mut Systems) -> Result<(), String> {
-        for (name, arguments) in [(MOUNT, &[][..]), (DIRECT_MOUNT, &["-o", "direct_read_mib=1"])] {
+        for name in [MOUNT, PLAIN_MOUNT, DIRECT_MOUNT] {
+            let arguments: &[&str] =
+                if name == DIRECT_MOUNT { &["-o", "direct_read_mib=1"] } else { &[] };
             if self.options.wants(name) {
                 let mut cluster = self.cluster(name)?;
                 match cluster.mount_with(arguments) {
@@ -278,7 +285,8 @@ fn start_servers(
     let servers = shape.servers;
     super::output::progress(&format!("bench: {name}: formatting and starting {servers} servers"));
     let by_default = |server| ServerSpec { buffer_bytes: None, ..server };
-    Cluster::start_with(&by_default, workdir, programs, name, shape)
+    let around = Surroundings { is_plain: [PLAIN, PLAIN_MOUNT].contains(&name), bfs: None };
+    Cluster::start_at(around, &by_default, workdir, programs, name, shape)
         .map_err(|error| format!("{name}: {error}"))
 }
 

@@ -352,16 +352,18 @@ fn real_engine_benchmark_measures_all_goals() {
 }
 
 #[test]
-fn real_encryption_benchmark_measures_both_instances() {
+fn real_encryption_benchmark_compares_both_interfaces() {
     let scratch = Scratch::new();
     let file = scratch.0.path().join("encryption.json");
     let output =
         scratch.bench(&["--encryption", "--json"]).arg(&file).output().expect("bench starts");
     assert!(output.status.success(), "{output:?}");
     let report: Value = serde_json::from_slice(&fs::read(&file).expect("a file")).expect("JSON");
-    for name in ["seq-write encrypted", "seq-read encrypted", "seq-read plain"] {
-        assert!(report["figures"][name][0].as_f64() > Some(0.0), "{report:#}");
-    }
+    let goals = report["goals"].as_array().expect("goals").iter();
+    let is_own = |goal: &&Value| goal["number"].as_str().is_some_and(|it| it.starts_with("19"));
+    let is_measured = |goal: &&Value| goal["verdict"] != "not measured";
+    // A smoke run can end within one tick of the CPU clock, so only the eight rates are certain.
+    assert!(goals.filter(is_own).filter(is_measured).count() >= 8, "{report:#}");
 }
 
 #[test]

@@ -9,8 +9,10 @@ use std::sync::Mutex;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::auth::{KEY_FILE, Prepared};
+use crate::munge::write_secret;
 use crate::ports::Port;
-use crate::{ClusterSpec, Process, Result, Server, at, clock, tie_to_parent};
+use crate::{Auth, ClusterSpec, Process, Result, Server, ServerSpec, at, clock, tie_to_parent};
 
 /// Limit for `bbd format`, which may write whole devices.
 const FORMAT_SECONDS: u64 = 1800;
@@ -44,6 +46,7 @@ pub struct LocalCluster {
     spec: ClusterSpec,
     bfs: PathBuf,
     pub(crate) allowed_errors: Mutex<Vec<&'static str>>,
+    auth: Prepared,
     _ports: Vec<Port>,
     /// Declared last, so that it is removed after the servers have been killed.
     directory: TempDir,
@@ -64,8 +67,14 @@ impl LocalCluster {
             fs::create_dir(server.directory()).map_err(at(server.directory()))?;
             servers.push(server);
         }
+        let auth = if spec.servers.iter().all(ServerSpec::has_auth_table) {
+            Prepared::default()
+        } else {
+            spec.auth.prepare(directory.path())?
+        };
+        let allowed_errors = Mutex::default();
         let mut cluster =
-            Self { servers, spec, bfs, allowed_errors: Mutex::default(), _ports: ports, directory };
+            Self { servers, spec, bfs, allowed_errors, auth, _ports: ports, directory };
         cluster.configure()?;
         Ok(cluster)
     }
@@ -75,10 +84,28 @@ impl LocalCluster {
         self.spec.servers = self.servers.iter().map(|server| server.spec.clone()).collect();
         let addresses = self.addresses();
         for (index, server) in self.servers.iter().enumerate() {
-            let text = self.spec.configuration(index, &addresses, server.directory(), &self.bfs);
+            let (directory, auth) = (server.directory(), &self.auth.table);
+            let text = self.spec.configuration(index, &addresses, directory, &self.bfs, auth);
             fs::write(server.config(), text).map_err(at(server.config()))?;
         }
         Ok(())
+    }
+
+    /// Writes every `bb.conf` with another method, and creates the cluster key if it is missing. The
+    /// servers use the method from their next start.
+    pub fn set_auth(&mut self, auth: Auth) -> Result<()> {
+        self.auth = auth.prepare(self.directory.path())?;
+        let key = self.directory.path().join(KEY_FILE);
+        if auth != Auth::None && !key.exists() {
+            write_secret(&key, 32)?;
+        }
+        self.configure()
+    }
+
+    /// The socket of the munged that [`Auth::Munge`] has started, for a client without this process's
+    /// environment.
+    pub fn munge_socket(&self) -> Option<PathBuf> {
+        self.auth.munge.as_ref().map(|munge| munge.socket())
     }
 
     /// The cluster's directory. Callers may put their own files in it.
@@ -134,7 +161,6 @@ impl LocalCluster {
         let mut command = Command::new(self.spec.programs.join(program));
         command.args(["--server", &self.addresses().join(",")]);
         command.envs(self.spec.client_environment.iter().copied()).stdin(Stdio::null());
-        command.envs(self.spec.munge_socket.iter().map(|socket| ("BB_MUNGE_SOCKET", socket)));
         tie_to_parent(self.spec.kernel.filter().apply(&mut command));
         command
     }

@@ -3,6 +3,7 @@
 //! Describe the cluster with a [`ClusterSpec`], write its files with [`LocalCluster::create`], and
 //! bring it up with [`LocalCluster::bootstrap`].
 
+mod auth;
 mod automatic;
 pub mod clock;
 mod cluster;
@@ -18,6 +19,7 @@ mod server;
 mod skip;
 mod spec;
 
+pub use auth::Auth;
 pub use automatic::Thresholds;
 pub use cluster::{LocalCluster, Status};
 pub use kernel::{CallFilter, Kernel};

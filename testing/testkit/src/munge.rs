@@ -12,6 +12,16 @@ use crate::{Process, Result, at, clock, tie_to_parent};
 
 const START_SECONDS: u64 = 20;
 
+/// Writes random bytes to a file that only its owner can read.
+pub(crate) fn write_secret(path: &Path, len: usize) -> Result<()> {
+    let mut secret = vec![0; len];
+    fs::File::open("/dev/urandom")
+        .and_then(|mut random| random.read_exact(&mut secret))
+        .and_then(|()| fs::write(path, secret))
+        .and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(0o600)))
+        .map_err(at(path))
+}
+
 /// A running munged, in a directory that all users can read.
 #[derive(Debug)]
 pub struct Munge {
@@ -34,12 +44,7 @@ impl Munge {
         let folder = directory.path();
         fs::set_permissions(folder, fs::Permissions::from_mode(0o755)).map_err(at(folder))?;
         let key = folder.join("munge.key");
-        let mut secret = [0; 128];
-        fs::File::open("/dev/urandom")
-            .and_then(|mut random| random.read_exact(&mut secret))
-            .and_then(|()| fs::write(&key, secret))
-            .and_then(|()| fs::set_permissions(&key, fs::Permissions::from_mode(0o600)))
-            .map_err(at(&key))?;
+        write_secret(&key, 128)?;
         let file = |option: &str, name: &str| format!("--{option}={}", folder.join(name).display());
         let output = folder.join("output");
         let mut command = Command::new(program);

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::{Kernel, Result, free_addresses};
+use crate::{Auth, Kernel, Result, free_addresses};
 
 /// The log or a data device of a server.
 #[derive(Clone, Debug)]
@@ -102,6 +102,10 @@ impl ServerSpec {
         Self { shards: Some(shards), buffer_bytes: Some(buffer_bytes), ..self }
     }
 
+    pub(crate) fn has_auth_table(&self) -> bool {
+        self.tables.contains("[auth]")
+    }
+
     /// A server whose log and data devices are files.
     pub fn on_files(log_bytes: u64, devices: usize, device_bytes: u64) -> Self {
         let device = Store::File { bytes: device_bytes };
@@ -134,8 +138,10 @@ pub struct ClusterSpec {
     pub format_arguments: Vec<String>,
     /// Environment variables for `bbctl` and `bbadm`.
     pub client_environment: Vec<(&'static str, &'static str)>,
-    /// The socket through which those programs and the mount reach munged.
-    pub munge_socket: Option<PathBuf>,
+    /// The authentication of the servers whose `tables` have no `[auth]`.
+    pub auth: Auth,
+    /// `encryption` in that table.
+    pub encryption: Option<&'static str>,
     /// How long a status request waits for a server that does not reply.
     pub status_timeout_seconds: u64,
     /// The time between two status requests. Polling takes CPU time from the servers.
@@ -160,7 +166,8 @@ impl ClusterSpec {
             logs: None,
             format_arguments: Vec::new(),
             client_environment: Vec::new(),
-            munge_socket: None,
+            auth: Auth::default(),
+            encryption: None,
             status_timeout_seconds: 5,
             poll_interval_ms: 50,
             detachable: false,
@@ -177,13 +184,14 @@ impl ClusterSpec {
     }
 
     /// The `bb.conf` of server `index`, whose files are in `directory`. `addresses` has the address
-    /// of every server.
+    /// of every server, and `auth_table` is the default for `[auth]`.
     pub(crate) fn configuration(
         &self,
         index: usize,
         addresses: &[String],
         directory: &Path,
         bfs: &Path,
+        auth_table: &str,
     ) -> String {
         let server = &self.servers[index];
         let mut text = format!("[node]\nid = {}\nlisten = \"{}\"\n", index + 1, addresses[index]);
@@ -200,6 +208,10 @@ impl ClusterSpec {
         text += &format!("\n[bfs]\npath = {}\n", quoted(server.bfs.as_deref().unwrap_or(bfs)));
         text.extend(server.metrics.iter().map(|at| format!("\n[metrics]\nlisten = \"{at}\"\n")));
         text.extend(server.show_names.then_some("show_names = true\n"));
+        if !server.has_auth_table() {
+            text += auth_table;
+            text.extend(self.encryption.map(|mode| format!("encryption = \"{mode}\"\n")));
+        }
         text += &format!("\n[cluster]\ngeometry = \"{}\"\n", self.geometry);
         text.extend(self.partitions.map(|count| format!("partitions = {count}\n")));
         if index == 0 && !self.automatic {
@@ -215,7 +227,7 @@ impl ClusterSpec {
     }
 }
 
-fn quoted(path: &Path) -> toml::Value {
+pub(crate) fn quoted(path: &Path) -> toml::Value {
     toml::Value::String(path.display().to_string())
 }
 
@@ -229,7 +241,7 @@ mod tests {
         let spec = ClusterSpec::new(directory, directory, vec![ServerSpec::on_files(1, 2, 3); 2]);
         let addresses = free_addresses(2).unwrap();
         let [first, second] = [0, 1].map(|index| -> toml::Table {
-            spec.configuration(index, &addresses, directory, directory).parse().unwrap()
+            spec.configuration(index, &addresses, directory, directory, "").parse().unwrap()
         });
         assert!(first["cluster"].get("join").is_none());
         assert_eq!(second["cluster"]["join"][0], first["node"]["listen"]);

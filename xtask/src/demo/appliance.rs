@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use bb_testkit::{ClusterSpec, LocalCluster, ServerSpec};
+use bb_testkit::{Auth, ClusterSpec, LocalCluster, ServerSpec};
 use serde_json::Value;
 
 use super::source::{self, Source, Wanted};
@@ -101,7 +101,8 @@ fn steps(task: &Task, logs: &Path) -> Outcome {
     let servers = (1..).zip(controllers.chunks_exact(2)).map(|(number, pair)| {
         let devices = [1, 2].map(|namespace| node::store(&pair[1], namespace, task.provider));
         let rail = |ip| {
-            format!("\n[[rail]]\naddress = \"{ip}:{}\"\nprotocol = \"verbs\"\n", 7500 + number)
+            let address = format!("{ip}:{}", 7500 + number);
+            format!("\n[[rail]]\naddress = \"{address}\"\nprotocol = \"verbs\"\ntrusted = true\n")
         };
         ServerSpec {
             address: Some(format!("127.0.0.1:{}", 7400 + number)),
@@ -123,6 +124,7 @@ fn steps(task: &Task, logs: &Path) -> Outcome {
         poll_interval_ms: 400,
         // The demo shows that reads come from the buffer, so the backing files must stay empty.
         automatic: false,
+        auth: Auth::Key,
         ..ClusterSpec::new(&task.programs, disk, servers.collect())
     })?;
     node::bind_controllers(&cluster)?;

@@ -3,7 +3,7 @@
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use bb_testkit::{ClusterSpec, ServerSpec};
+use bb_testkit::{Auth, ClusterSpec, ServerSpec};
 
 use super::source::Source;
 use crate::cargo::root;
@@ -43,7 +43,7 @@ pub fn spec(programs: &Path, source: &Source, shards: u32) -> Result<ClusterSpec
         let server = ServerSpec::on_files(log_bytes, DEVICES, device_bytes).with_shards(shards);
         let spec = ClusterSpec::new(programs, &parent, vec![server; SERVERS]);
         // The first steps show that reads come from the buffer, so the backing files must stay empty.
-        return Ok(ClusterSpec { automatic: false, ..spec });
+        return Ok(ClusterSpec { automatic: false, auth: Auth::Key, ..spec });
     }
     Err(format!("no usable directory for the demo (set TMPDIR): {}", reasons.join("; ")))
 }

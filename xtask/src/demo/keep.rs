@@ -40,6 +40,7 @@ pub fn leave_running(cluster: &mut LocalCluster) -> String {
     format!(
         "The servers are still running (processes {pids}). Try:\n  \
          export BB_SERVERS={servers}\n  \
+         export BB_KEY_FILE={directory}/cluster.key\n  \
          export BB_FUSE_MOUNT={mount_point}\n  \
          {programs}/bbadm cluster status\n  \
          {programs}/bbadm top\n  \

@@ -191,6 +191,7 @@ mod tests {
         let servers = vec![ServerSpec::on_files(64 << 20, 3, 64 << 20)];
         let mut spec = ClusterSpec::new(&target.join("debug"), &target, servers);
         (spec.partitions, spec.format_arguments) = (Some(4), vec!["--sparse".to_owned()]);
+        spec.auth = bb_testkit::Auth::Key;
         let mut cluster = LocalCluster::create(spec).unwrap();
         cluster.bootstrap().unwrap();
         let mut report = Report::default();

@@ -3,8 +3,6 @@
 use std::path::Path;
 use std::time::Instant;
 
-use bb_testkit::Munge;
-
 use super::backing::Backing;
 use super::plan::{Dataset, Sizes};
 use super::report::Report;
@@ -57,12 +55,11 @@ pub fn run(
     namespace::enter()?;
     site::check_reachable(&workdir.path)?;
     let notes = initial_notes(options);
-    let munge = Munge::start("bench")?;
     let tools = Tools::install(sizes, workdir, programs, library)?;
     let mut stacks = Vec::new();
     for &name in &backings {
         let stack = Backing::start(options, workdir, name)
-            .and_then(|backing| Stack::start(backing, workdir, programs, &munge, shape));
+            .and_then(|backing| Stack::start(backing, workdir, programs, shape));
         stacks.push(stack.map_err(|why| format!("{name}: {why}"))?);
     }
     let sources = workdir.folder("sources")?;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use bb_testkit::{Mount, Munge, ServerSpec};
+use bb_testkit::{Mount, ServerSpec};
 
 use super::backing::Backing;
 use crate::suite::cluster::{Cluster, Dimensions, Surroundings};
@@ -37,13 +37,12 @@ impl Stack {
         backing: Backing,
         workdir: &Workdir,
         programs: &Path,
-        munge: &Munge,
         shape: Dimensions,
     ) -> Result<Self, String> {
         let name = format!("on-{}", backing.name);
         let servers = shape.servers;
         output::progress(&format!("bench: {name}: formatting and starting {servers} servers"));
-        let around = Surroundings { munge: Some(munge), bfs: Some(backing.server_root.clone()) };
+        let around = Surroundings { is_plain: false, bfs: Some(backing.server_root.clone()) };
         let by_default = |server| ServerSpec { buffer_bytes: None, ..server };
         let cluster = Cluster::start_at(around, &by_default, workdir, programs, &name, shape)?;
         let started = clock::now();

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use bb_testkit::Munge;
 use serde_json::{Map, Value, json};
 
 use super::package::Package;
@@ -153,13 +152,12 @@ pub fn run(
         targets::selected(options, &[OURS, MOUNT, TIMEOUT, CACHED, WRITE_BACK, CEPH, MOOSE])?;
     namespace::enter()?;
     site::check_reachable(&workdir.path)?;
-    let munge = Munge::start("bench")?;
     let mut loader = Loader::compile(&workdir.folder("client")?, library)?;
     loader.user = Some(USER);
     let loader = &loader;
     let package = &Package::pack(options, workdir)?;
     let mut missing = Vec::new();
-    let targets = targets::start(options, workdir, programs, &munge, &names, &mut missing)?;
+    let targets = targets::start(options, workdir, programs, &names, &mut missing)?;
     if targets.is_empty() {
         return Err("none of the selected systems started".to_owned());
     }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Instant;
 
-use bb_testkit::{Mount, Munge, ServerSpec};
+use bb_testkit::{Mount, ServerSpec};
 
 use super::site::{self, BELOW_WORK};
 use crate::suite::cluster::{Cluster, Surroundings};
@@ -110,7 +110,6 @@ pub fn start(
     options: &Options,
     workdir: &Workdir,
     programs: &Path,
-    munge: &Munge,
     names: &[&'static str],
     missing: &mut Vec<(&'static str, String)>,
 ) -> Result<Vec<Target>, String> {
@@ -136,7 +135,7 @@ pub fn start(
         let sharing: Vec<_> = sharing.iter().copied().filter(|name| names.contains(name)).collect();
         let Some(first) = sharing.first() else { continue };
         let bfs = backing.as_ref().map(|backing| backing.join(first));
-        let around = Surroundings { munge: Some(munge), bfs };
+        let around = Surroundings { is_plain: false, bfs };
         let cluster =
             Rc::new(start_cluster_at(around, options, workdir, programs, first, (&[], 0))?);
         for name in sharing {
@@ -187,7 +186,7 @@ pub fn start_cluster(
 }
 
 fn start_cluster_at(
-    around: Surroundings<'_>,
+    around: Surroundings,
     options: &Options,
     workdir: &Workdir,
     programs: &Path,

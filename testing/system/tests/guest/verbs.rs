@@ -25,7 +25,9 @@ const FILE_BYTES: usize = 4 << 20;
 
 fn rail(network: u8, port: u16, traffic: &str) -> String {
     let address = format!("10.7{network}.0.1:{port}");
-    format!("[[rail]]\naddress = '{address}'\nprotocol = 'verbs'\ntraffic = '{traffic}'\n")
+    format!(
+        "[[rail]]\naddress = '{address}'\nprotocol = 'verbs'\ntraffic = '{traffic}'\ntrusted = true\n"
+    )
 }
 
 /// A server on files with one verbs rail.
@@ -214,7 +216,7 @@ fn short_ring_reads_arrive_in_registered_buffers() {
 fn trusted_rail_carries_data_although_encryption_is_required() {
     let munged = Munged::start("trusted").expect("munged");
     let (auth, rail) = (munged.section("cluster.key"), rail(1, 7400, "all"));
-    let tables = format!("{auth}encryption = 'required'\n{rail}trusted = true\n");
+    let tables = format!("{auth}encryption = 'required'\n{rail}");
     let mut spec = guest_spec(vec![ServerSpec { tables, ..on_files() }]);
     spec.client_environment.push(("BB_MUNGE_SOCKET", munged.socket().display().to_string().leak()));
     let node = TestCluster::started(spec);

@@ -66,6 +66,7 @@ mod report;
 mod salvage;
 mod scrub;
 mod second_cluster;
+mod secure_defaults;
 mod service_manager;
 mod settings;
 mod several_servers;

@@ -1,5 +1,5 @@
 //! A rolling upgrade under load. `./x test --long` sets `BB_PREVIOUS_PROGRAMS` to the last release,
-//! and `BB_CLIENT_PROGRAMS` to the clients of the release `BB_CLIENT_RELEASE`. Without them, the
+//! and `BB_CLIENT_PROGRAMS` to the clients of an earlier one. Without them, the
 //! test replaces this build by itself.
 
 use std::fs::{self, File, Permissions};
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bb_client::Observer;
 use bb_proto::transfer::{Action, Part, Transfer};
-use bb_testkit::{ClusterSpec, clock};
+use bb_testkit::{Auth, ClusterSpec, clock};
 
 use crate::load::{Model, Stop, check, check_backing, under_load};
 use crate::mount::directory_leases::lease;
@@ -20,16 +20,11 @@ use crate::native_api::mpi::has_mpi;
 use crate::support::cluster::{server, spec};
 use crate::support::mount::{TestMount, bbfs, can_mount, output_of};
 use crate::support::programs::{Programs, compile_posix};
-use crate::support::{TestCluster, bbd, bytes, pause, random, read};
+use crate::support::{TestCluster, bbd, bytes, pause, random, read, write};
 
 fn install(file: &Path, link: &Path) {
     let _ = fs::remove_file(link);
     std::os::unix::fs::symlink(file, link).expect("links");
-}
-
-/// Write-back trees came with release 0.3.
-fn clients_know_trees() -> bool {
-    !std::env::var("BB_CLIENT_RELEASE").is_ok_and(|release| release == "0.2")
 }
 
 /// Whether the servers have enabled the format that transfers need.
@@ -178,8 +173,7 @@ fn real_rolling_upgrade_keeps_clients_running() {
     let library = Programs::new(&cluster, 60);
     install(&old.join("libbb_capi.so"), &library.path("lib/libbb_client.so.1"));
     let mount = can_mount().then(|| TestMount::new(&cluster, &[]));
-    let tree_user = mount.as_ref().filter(|_| clients_know_trees());
-    if let Some(mount) = tree_user {
+    if let Some(mount) = &mount {
         fs::create_dir(mount.join("live-tree")).expect("mkdir");
         cluster.bbctl_ok(&["tree", "write-back", "/live-tree"]);
         use_tree(&cluster, mount, 0);
@@ -197,8 +191,6 @@ fn real_rolling_upgrade_keeps_clients_running() {
             use_library(&library, round);
             if let Some(mount) = &mount {
                 use_mount(cluster, mount, round);
-            }
-            if let Some(mount) = tree_user {
                 use_tree(cluster, mount, round + 1);
             }
         });
@@ -213,19 +205,72 @@ fn real_rolling_upgrade_keeps_clients_running() {
     });
     check(&cluster, &model);
     check_backing(&cluster, &model);
-    if tree_user.is_some() {
-        cluster.bbctl_ok(&["tree", "off", "/live-tree"]);
-    }
+    assert_all_encrypted(&cluster);
     if let Some(mount) = &mount {
+        cluster.bbctl_ok(&["tree", "off", "/live-tree"]);
         limits_apply(&cluster, mount);
         assert!(accepts(&cluster, NEW_COMMANDS[1]));
-        let created =
-            fs::write(mount.join("new-tree/f"), "data").map_err(|error| error.raw_os_error());
-        assert_eq!(
-            created,
-            if clients_know_trees() { Ok(()) } else { Err(Some(libc::EOPNOTSUPP)) }
-        );
+        fs::write(mount.join("new-tree/f"), "data").expect("writes");
     }
+}
+
+/// The configuration has never mentioned encryption, and the old clients still run.
+fn assert_all_encrypted(cluster: &TestCluster) {
+    let status = cluster.status();
+    for node in status["nodes"].as_array().expect("nodes") {
+        let connections = &node["connections"];
+        assert!(connections["encrypted"].as_u64() > Some(0), "{status}");
+        assert!(connections["unencrypted"] == 0 && connections["encryption"] == "required");
+    }
+}
+
+/// Follows CHANGELOG.md: the check stops the upgrade, and then both of its choices work.
+#[test]
+fn real_upgrade_without_authentication_stops_and_names_both_choices() {
+    let previous = std::env::var_os("BB_PREVIOUS_PROGRAMS").map(PathBuf::from);
+    let installed = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
+    let programs = installed.path().to_owned();
+    install(&previous.map_or_else(bbd, |previous| previous.join("bbd")), &programs.join("bbd"));
+    for program in ["bbctl", "bbadm"] {
+        install(&bbd().with_file_name(program), &programs.join(program));
+    }
+    let servers = vec![server(1, 256); 3];
+    // The data must stay unsynced.
+    let spec = ClusterSpec { programs, auth: Auth::None, automatic: false, ..spec(servers) };
+    let mut cluster = TestCluster::started(spec);
+    cluster.wait_until_full(60);
+    let data = bytes(1, 1 << 20);
+    write(&cluster.client(60), "/unsynced", &data).expect("writes");
+    install(&bbd(), &installed.path().join("bbd"));
+
+    let config = cluster.servers[0].config();
+    let assert_check_stops = |cluster: &TestCluster| {
+        let original = fs::read_to_string(&config).expect("reads");
+        fs::write(&config, original.replace("\nmethod =", "\n# method =")).expect("writes");
+        let output = cluster.bbd(&["check"]).output().expect("bbd starts");
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(text.contains("(1) Keep it so") && text.contains("(2) Secure it"), "{text}");
+        assert_eq!(output.status.code(), Some(2));
+        fs::write(&config, original).expect("writes");
+    };
+    assert_check_stops(&cluster);
+
+    for index in 0..2 {
+        output_of(cluster.servers[index].command().arg("check"));
+        cluster.stop(index);
+        cluster.start(index);
+        cluster.wait_until_full(120);
+    }
+    assert!(read(&cluster.client(60), "/unsynced") == data);
+
+    // A key and a working munge must not let a single server restart either.
+    cluster.set_auth(Auth::Munge).expect("configures");
+    assert_check_stops(&cluster);
+    cluster.shut_down(60);
+    (0..3).for_each(|index| cluster.spawn(index));
+    cluster.wait_until_full(120);
+    assert!(read(&cluster.client(60), "/unsynced") == data);
+    assert_all_encrypted(&cluster);
 }
 
 /// Switches directory leases on, as the manual advises after an upgrade. The old mount knows no
@@ -282,10 +327,6 @@ fn upgrade_servers(cluster: &mut TestCluster, after_each: impl Fn(&TestCluster, 
             let before = writes.count();
             after_each(cluster, index);
             clock::wait("more writes", 60, || Ok(writes.count() > before + 50)).expect("writes");
-            // The old tool cannot enter a write-back tree.
-            if !clients_know_trees() && index + 1 == cluster.servers.len() {
-                assert!(accepts(cluster, ("bbctl", "tree off /new-tree")));
-            }
             cluster.bbctl_ok(&["sync", "-r", "/"]);
         }
     })
