@@ -15,6 +15,12 @@
         name: burstbay.deploy.common
         tasks_from: survey
 
+    # A mount that has stayed up needs munge as soon as the first server starts with it.
+    - name: Set up munge on all hosts first
+      ansible.builtin.include_role:
+        name: burstbay.deploy.common
+      when: bb_plan.enables_munge
+
 - name: Deploy the servers
   hosts: burstbay_servers
   gather_facts: false

@@ -25,7 +25,7 @@
       burstbay.deploy.mount:
         path: "{{ bb.mount_point }}"
         state: unmounted
-      when: bb.mount_point | length > 0
+      when: bb.unmount and bb.mount_point | length > 0
       ignore_unreachable: true
       ignore_errors: true
       register: bb_unmounted

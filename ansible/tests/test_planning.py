@@ -3,36 +3,9 @@
 from typing import Any
 
 import pytest
-from sites import site
+from surveys import situation, survey
 
 from plugins.plugin_utils.planning import Situation, plan, problems
-from plugins.plugin_utils.render import describe_cluster
-
-ALL = ("a", "b", "c", "x")
-
-
-def survey(munge: str | None, cluster: str | None, **server: Any) -> dict[str, Any]:
-    state = {
-        "running": cluster is not None,
-        "has_marker": cluster is not None,
-        "has_bfs": True,
-        "auth": "munge",
-        "encryption": "off",
-        "unit_path": "",
-        "missing_addresses": [],
-        "not_blank": [],
-        "unlisted_devices": [],
-    }
-    keys = {"munge": munge, "cluster": cluster}
-    return {"fingerprints": keys, "clock_offset": 0, "server": {**state, **server}}
-
-
-def situation(munge: str | None, cluster: str | None, **hosts: Any) -> Situation:
-    """A host that is None does not reply."""
-    client = {"fingerprints": {"munge": munge}, "clock_offset": 0}
-    surveys = {**{name: survey(munge, cluster) for name in "abc"}, "x": client, **hosts}
-    surveys = {name: found for name, found in surveys.items() if found}
-    return Situation("deploy", describe_cluster(site()), surveys, ALL)
 
 
 def sources(now: Situation) -> dict[str, tuple[str, bool]]:
@@ -44,15 +17,6 @@ def test_fresh_site_creates_a_cluster_and_both_keys() -> None:
     now = situation(None, None)
     assert sources(now) == {"munge": ("a", True), "cluster": ("a", True)}
     assert plan(now)["creates_cluster"]
-
-
-def test_running_cluster_must_prefer_encryption_before_it_requires_it() -> None:
-    now = situation("m", "k")
-    now.cluster["encryption"] = "required"
-    assert "preferred first" in problems(now)[0]
-    for state in now.servers.values():
-        state["encryption"] = "preferred"
-    assert problems(now) == []
 
 
 def test_munge_key_of_a_client_is_adopted() -> None:
@@ -85,7 +49,7 @@ def test_key_is_not_created_while_its_holders_are_unreachable() -> None:
         (survey("other", "k"), "the munge keys differ: one is on a, c, x; another on b"),
         (survey("m", "other"), "the cluster keys differ"),
         (survey("m", "k", has_marker=False), "b: the cluster's backing file system is not mounted"),
-        (survey("m", "k", auth="none"), "run shutdown.yml first"),
+        (survey("m", "k", auth="key"), "run shutdown.yml first"),
         (survey("m", "k", not_blank=["/dev/data0"]), "b: /dev/data0 contains data"),
         (survey("m", "k", unlisted_devices=["/dev/old"]), "replace_device.yml"),
         (survey("m", "k", missing_addresses=["192.0.2.2"]), "no interface has"),

@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 from pathlib import Path
+from typing import Any
 
 import pytest
 from sites import site
@@ -80,11 +81,12 @@ def test_bbd_judges_further_keys(key: str, tmp_path: Path, *, is_known: bool) ->
             ["did you mean burstbay_buffers?", "bb01.example.org and 9 more", "burstbay_reactors"],
         ),
         ("upgrade", {"burstbay_address": "192.0.2.1"}, ["192.0.2.1:7400 is used more than once"]),
+        ("upgrade", {"burstbay_rails": [{"address": "192.0.2.1"}]}, ["Add `trusted: true`"]),
         ("replace_node", {"burstbay_node": "login1.example.org"}, ["a host of burstbay_servers"]),
     ],
 )
 def test_broken_inventory_ends_the_playbook_at_its_first_task(
-    playbook: str, variables: dict[str, str], messages: list[str], tmp_path: Path
+    playbook: str, variables: dict[str, Any], messages: list[str], tmp_path: Path
 ) -> None:
     path = COLLECTION / f"playbooks/{playbook}.yml"
     # If the validation let the playbook continue, `false` would run in place of ssh.

@@ -113,7 +113,7 @@ def test_munge_is_on_and_metrics_stay_local_by_default() -> None:
     [
         {"buffers": "1GiB"},
         {"server_settings": {"node": {"restart": False}}},
-        {"rails": [{"address": "192.0.2.7"}]},
+        {"rails": [{"address": "192.0.2.7", "trusted": True}]},
         {"server_environment": {"A": "1"}},
     ],
 )

@@ -19,8 +19,8 @@ FABRIC = "tcp://192.0.2.9:4420/nqn.2016-06.io.spdk:cnode1"
         ({"address": "192.0.2.1:7400"}, "without a port"),
         ({"address": "192.0.2.300"}, "is not an IP address"),
         ({"port": 70000}, "burstbay_port must be 1 to 65535"),
-        ({"rails": [{"address": "ib0"}]}, "burstbay_rails[0].address"),
-        ({"rails": [{"address": "192.0.2.7", "port": 0}]}, "port must be 1 to 65535"),
+        ({"rails": [{"address": "ib0", "trusted": True}]}, "burstbay_rails[0].address"),
+        ({"rails": [{"address": "192.0.2.7", "port": 0, "protocol": "tcp"}]}, "port must be 1 to"),
         ({"devices": []}, "burstbay_devices is empty"),
         ({"witness": True}, "a witness stores no data"),
         ({"devices": [{"path": "/dev/log0"}]}, "/dev/log0 is listed twice"),
@@ -86,7 +86,8 @@ def test_conflict_between_hosts_is_reported(variables: dict[str, Any], message: 
 
 
 def test_valid_site_has_no_problems() -> None:
-    hosts = site(address="2001:db8::2", rails=[{"address": "2001:db8::2"}], log={"nvmeof": FABRIC})
+    rail = {"address": "2001:db8::2", "trusted": True}
+    hosts = site(address="2001:db8::2", rails=[rail], log={"nvmeof": FABRIC})
     assert [problem for host in hosts.values() for problem in check_host(host)] == []
     assert list(check_cluster(hosts)) == []
 

@@ -23,7 +23,7 @@ class ActionModule(Action):
         hidden = [name for name, survey in surveys.items() if survey["has_ime_conf"]]
         if hidden:
             self._display.warning(
-                f"{len(hidden)} hosts, such as {hidden[0]}, have /etc/ddn/ime/ime.conf, which "
-                "clients read instead of /etc/burstbay/bb.conf"
+                f"{len(hidden)} hosts, such as {hidden[0]}, have /etc/ddn/ime/ime.conf, so "
+                "clients take only the security settings from /etc/burstbay/bb.conf"
             )
         return planning.plan(now)

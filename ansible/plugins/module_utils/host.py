@@ -8,6 +8,8 @@ from typing import Any, Callable, Dict, List, NamedTuple, Optional, Sequence
 from ansible.module_utils.basic import AnsibleModule
 
 CONFIG = "/etc/burstbay/bb.conf"
+SERVER_KEY_FILE = "/etc/burstbay/server.pub"
+HEADER = "# Managed by Ansible. Change the inventory instead of this file.\n"
 SERVER_UNIT = "bbd.service"
 # The variable through which a running server shows the settings that it was started with.
 SETTINGS_VARIABLE = "BURSTBAY_SETTINGS_DIGEST"
@@ -40,14 +42,14 @@ class Host:
         found: Optional[str] = self.module.get_bin_path(program, opt_dirs=["/usr/local/bin"])
         return packaged if os.path.exists(packaged) else found
 
-    def attempt(self, program: str, *arguments: str) -> Output:
-        """Runs a program without a shell, and returns its result."""
+    def attempt(self, program: str, *arguments: str, config: str = CONFIG) -> Output:
+        """Runs a program without a shell, and returns its result. A client reads `config`."""
         path = self.find(program)
         if path is None:
             raise HostError(f"{program} is not installed on this host")
         # An ime.conf would otherwise take precedence over bb.conf.
         environment = {
-            "IM_CLIENT_CFG_FILE": CONFIG,
+            "IM_CLIENT_CFG_FILE": config,
             "LC_ALL": "C",
             "DEBIAN_FRONTEND": "noninteractive",
         }

@@ -1,6 +1,7 @@
 """Writes or removes several files and creates directories, in one task."""
 
 import os
+import stat
 from typing import List
 
 from ..module_utils import atomic
@@ -18,6 +19,8 @@ OPTIONS: Json = {
             "content": {"type": "str"},
             # A command that receives the new file as its last argument.
             "validate": {"type": "list", "elements": "str", "default": []},
+            # Whether all users must be able to read it. Otherwise an existing file keeps its mode.
+            "public": {"type": "bool", "default": False},
         },
     },
 }
@@ -29,6 +32,15 @@ def exists(directory: str) -> bool:
     return not name or (os.path.isdir(parent) and name in os.listdir(parent))
 
 
+def write(host: Host, file: Json) -> None:
+    if file["content"]:
+        atomic.replace(host, file["path"], file["content"], file["validate"])
+    else:
+        os.unlink(file["path"])
+    if file["public"]:
+        os.chmod(file["path"], 0o644)
+
+
 def apply(host: Host) -> Json:
     changed = [path for path in host.params["directories"] if not exists(path)]
     if not host.check_mode:
@@ -38,17 +50,13 @@ def apply(host: Host) -> Json:
     for file in host.params["files"]:
         path, new = file["path"], file["content"] or None
         old = atomic.read(path)
-        if old == new:
+        if old == new and (not file["public"] or os.stat(path).st_mode & stat.S_IROTH):
             continue
         changed.append(path)
         headers = {"before_header": path, "after_header": path}
         diff.append({"before": old or "", "after": new or "", **headers})
-        if host.check_mode:
-            continue
-        if new is None:
-            os.unlink(path)
-        else:
-            atomic.replace(host, path, new, file["validate"])
+        if not host.check_mode:
+            write(host, file)
     return {"changed": bool(changed), "paths": changed, "diff": diff}
 
 

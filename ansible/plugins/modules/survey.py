@@ -11,6 +11,7 @@ from typing import Optional
 from ..module_utils import atomic, stores
 from ..module_utils.host import (
     CONFIG,
+    HEADER,
     SERVER_UNIT,
     Cluster,
     Host,
@@ -20,6 +21,7 @@ from ..module_utils.host import (
     run_module,
 )
 from ..module_utils.keys import fingerprint
+from ..module_utils.programs import server_identity
 
 OPTIONS: Json = {
     "key_paths": {"type": "dict", "required": True, "no_log": False},
@@ -60,20 +62,30 @@ def is_local(address: str) -> bool:
     return True
 
 
-def survey_server(host: Host, server: Json) -> Json:
+def setting(config: str, table: str, key: str) -> Optional[str]:
+    """Returns a value of bb.conf in lower case, or None if it is not written."""
+    pattern = rf"""(?mi)^\s*\[{table}\].*\n(?:(?!\s*\[).*\n)*?\s*{key}\s*=\s*["']?([\w/.]+)"""
+    found = re.search(pattern, config)
+    return found[1].lower() if found else None
+
+
+def survey_server(host: Host, server: Json, config: str) -> Json:
     unit = host.unit(SERVER_UNIT)
-    config = atomic.read(CONFIG) or ""
+    identity = server_identity(host, CONFIG)
     is_configured = re.search(r"(?m)^\s*\[node\]", config) is not None
-    uses_munge = re.search(r"""(?mi)^\s*method\s*=\s*["']?munge""", config) is not None
-    encryption = re.search(r"""(?mis)^\s*\[auth\][^[]*?^\s*encryption\s*=\s*["']?(\w+)""", config)
+    # The default is munge only for a new program, and in a cluster that has a key.
+    method = setting(config, "auth", "method") or ("munge" if identity["public_key"] else "none")
     names = [] if is_configured else [server["log"], *server["devices"]]
     # systemd remembers a deleted unit file until its next reload.
     unit_path = unit.get("FragmentPath", "")
     result = {
         "running": is_running(unit),
         "unit_path": unit_path if os.path.exists(unit_path) else "",
-        "auth": "munge" if uses_munge else "none",
-        "encryption": encryption[1].lower() if encryption else "off",
+        "auth": method if is_configured else None,
+        "encryption": setting(config, "auth", "encryption"),
+        "identity": identity,
+        # Whether the running server has proved that it has the pinned key.
+        "matches_pin": False,
         "has_bfs": os.path.isdir(server["bfs_path"]),
         "has_marker": os.path.exists(os.path.join(server["bfs_path"], ".burstbay", "marker")),
         "missing_addresses": [address for address in server["addresses"] if not is_local(address)],
@@ -84,6 +96,8 @@ def survey_server(host: Host, server: Json) -> Json:
     }
     if unit["ActiveState"] == "active":
         status = Cluster(host, [server["listen"]], STATUS_TIMEOUT_SECONDS).status()
+        is_pinned = setting(config, "client", "server_key_file") is not None
+        result["matches_pin"] = is_pinned and bool(status["nodes"])
         for node in members_at(status, server["listen"])[-1:]:
             if node["reachable"]:
                 result["new_devices"], old = stores.compare(server["devices"], node["devices"])
@@ -94,12 +108,15 @@ def survey_server(host: Host, server: Json) -> Json:
 def survey(host: Host) -> Json:
     keys = {name: head(path) for name, path in host.params["key_paths"].items()}
     server = host.params["server"]
+    config = atomic.read(CONFIG) or ""
+    origin = "managed" if config.startswith(HEADER) else "manual"
     return {
         "changed": False,
+        "config": origin if config else "absent",
         "fingerprints": {n: None if key is None else fingerprint(key) for n, key in keys.items()},
         "has_munge_user": has_user("munge"),
         "has_ime_conf": os.path.exists("/etc/ddn/ime/ime.conf"),
-        "server": survey_server(host, server) if server else None,
+        "server": survey_server(host, server, config) if server else None,
         # The clock is read last, so that the controller can compare it with its own.
         "time": time.time(),
     }

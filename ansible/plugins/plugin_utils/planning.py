@@ -13,6 +13,9 @@ from .render import KEY_PATHS, Json
 CLOCK_SKEW_SECONDS_MAX = 240
 KEY_BYTES = {"munge": 128, "cluster": 32}
 KEY_OWNERS = {"munge": "munge", "cluster": "root"}
+# The results of `_encryption_mode` with which two servers cannot connect.
+ENCRYPTION_CONFLICTS = ({"required", "off"}, {"required", "old and off"}, {"default", "off"})
+STOP_SERVERS = "shutdown.yml -e burstbay_unmount=false"
 
 
 @dataclass
@@ -95,22 +98,59 @@ def _server(now: Situation, name: str, server: Json) -> Iterator[str]:
         yield f"{name}: {server['unit_path']} hides the packaged unit; stop bbd and remove the file"
 
 
-def _authentication(now: Situation) -> Iterator[str]:
-    method = now.cluster["auth"]
-    others = [name for name, s in now.servers.items() if s["running"] and s["auth"] != method]
-    if others:
+def _method(now: Situation) -> Iterator[str]:
+    method, is_upgrade = now.cluster["auth"], now.operation == "upgrade"
+    # An upgrade distributes no keys, so it cannot change the method of stopped servers either.
+    others = {
+        name: server["auth"]
+        for name, server in now.servers.items()
+        if server["auth"] not in (None, method) and (server["running"] or is_upgrade)
+    }
+    names = _names(list(others))
+    if set(others.values()) == {"none"}:
         yield (
-            f"burstbay_auth is {method}, but these servers run with another method: "
-            f"{_names(others)}. All servers must change it together, so run shutdown.yml first"
+            f"burstbay_auth is munge, but these servers have no authentication: {names}. Choose: "
+            "(1) To keep running without authentication, set burstbay_auth: none, which writes "
+            "`none` for servers and clients and allows a rolling upgrade. (2) To use munge, stop "
+            f"all servers with `{STOP_SERVERS}`, and run deploy.yml, which sets munge and a "
+            "cluster key and starts them. Mounts and dirty data survive that, and so do open "
+            "files, except in clients of release 0.5"
         )
-    running = {server["encryption"] for server in now.servers.values() if server["running"]}
-    if {"off", "required"} <= {*running, now.cluster["encryption"]}:
+    elif others:
         yield (
-            "a server that requires encryption cannot reach one that has it off; deploy "
-            "burstbay_encryption: preferred first"
+            f"burstbay_auth is {method}, but these servers have another method: {names}. All "
+            "servers must change it together, so run shutdown.yml first, and then deploy.yml"
         )
+
+
+def _encryption_mode(written: str | None, *, is_old: bool) -> str:
+    """Unlike a written `required`, the default accepts clear text from an old server."""
+    if is_old and written in (None, "off"):
+        return "old and off"
+    return written or "default"
+
+
+def _encryption(now: Situation) -> Iterator[str]:
+    running = [server for server in now.servers.values() if server["running"]]
+    modes = set()
+    for server in running:
+        is_old = server["identity"]["is_old"]
+        stays_old = is_old and now.operation != "upgrade"
+        modes.add(_encryption_mode(server["encryption"], is_old=is_old))
+        modes.add(_encryption_mode(now.cluster["encryption"], is_old=stays_old))
+    is_authenticated = all(server["auth"] != "none" for server in running)
+    if is_authenticated and any(conflict <= modes for conflict in ENCRYPTION_CONFLICTS):
+        is_first_use = now.operation == "upgrade" and "old and off" in modes
+        yield (
+            "a server that requires encryption cannot reach one that has it off; "
+            + ("remove burstbay_encryption for this upgrade, or " if is_first_use else "")
+            + "deploy burstbay_encryption: preferred first"
+        )
+
+
+def _clocks(now: Situation) -> Iterator[str]:
     offsets = {name: survey["clock_offset"] for name, survey in now.surveys.items()}
-    if method == "munge" and offsets:
+    if now.cluster["auth"] == "munge" and offsets:
         slow, *_ = ordered = sorted(offsets, key=offsets.__getitem__)
         skew = offsets[ordered[-1]] - offsets[slow]
         if skew > CLOCK_SKEW_SECONDS_MAX:
@@ -140,19 +180,71 @@ def _key_problems(now: Situation, key: str) -> Iterator[str]:
             )
 
 
+def _changed_cluster_key(now: Situation) -> Iterator[str]:
+    """A pin or token from the new key would lock the clients out of the running servers."""
+    is_removed = set(now.holders("cluster")) == {None}
+    changed = []
+    for name, server in now.servers.items():
+        identity = server["identity"]
+        differs = identity["public_key"] not in (None, identity["pinned_key"])
+        if (server["running"] and is_removed) or (server["matches_pin"] and differs):
+            changed.append(name)
+    if changed:
+        yield (
+            f"{KEY_PATHS['cluster']} was changed or removed while these servers ran: "
+            f"{_names(changed)}. All servers must change the key together, so run "
+            f"`{STOP_SERVERS}` first, and then deploy.yml"
+        )
+
+
+def _upgrade(now: Situation) -> Iterator[str]:
+    if any(name in now.selected for name in now.cluster["listen"]):
+        yield from (f"{name} is unreachable, so no server can stop" for name in now.unreachable)
+    foreign = []
+    for name, survey in now.surveys.items():
+        is_new_server = name in now.servers and now.servers[name]["auth"] is None
+        if name in now.selected and (survey["config"] == "manual" or is_new_server):
+            foreign.append(name)
+    if foreign:
+        yield (
+            "upgrade.yml rewrites bb.conf from the inventory, but deploy.yml has not configured "
+            f"these hosts: {_names(foreign)}. Run deploy.yml first, which does not upgrade"
+        )
+
+
 def problems(now: Situation) -> list[str]:
     """Returns the reasons not to run the operation."""
     if now.operation == "shutdown":
         text = "a shutdown must include all servers, because the others would eject those that stop"
         return [f"{text}; left out: {_names(now.left_out)}"] if now.left_out else []
     found = list(_creation(now))
-    if now.operation == "upgrade":
-        return found + [f"{name} is unreachable, so no server can stop" for name in now.unreachable]
     for name, server in now.servers.items():
         if name in now.selected:
             found.extend(_server(now, name, server))
-    found.extend(_authentication(now))
-    return found or [problem for key in KEY_PATHS for problem in _key_problems(now, key)]
+    found.extend([*_method(now), *_encryption(now)])
+    # A client with a wrong clock or munge key does not endanger an upgrade.
+    is_upgrade = now.operation == "upgrade"
+    found.extend(_upgrade(now) if is_upgrade else _clocks(now))
+    keys = ["cluster"] if is_upgrade else list(KEY_PATHS)
+    found = found or [problem for key in keys for problem in _key_problems(now, key)]
+    return found or list(_changed_cluster_key(now))
+
+
+def server_key(cluster: Json, identities: Mapping[str, Json]) -> str | None:
+    """Returns the public key that the hosts may pin. Raises ValueError.
+
+    `identities` has the servers that replied. The first pin waits until all servers are known to
+    be new. After that, a server that is down or old does not remove the pin from any host.
+    """
+    new = {name: identity for name, identity in identities.items() if not identity["is_old"]}
+    was_pinned = any(identity["pinned_key"] for identity in new.values())
+    if cluster["auth"] == "none" or not (was_pinned or new.keys() == cluster["listen"].keys()):
+        return None
+    for identity in new.values():
+        if identity["public_key"]:
+            return str(identity["public_key"])
+    name, identity = next(iter(new.items()))
+    raise ValueError(f"No server can derive its public key. {name}: {identity['problem']}")
 
 
 def _key_transfer(now: Situation, key: str) -> dict[str, Any] | None:
@@ -173,8 +265,11 @@ def _key_transfer(now: Situation, key: str) -> dict[str, Any] | None:
 def plan(now: Situation) -> Json:
     """Returns the decisions for an operation that has no `problems`."""
     transfers = [_key_transfer(now, key) for key in KEY_PATHS]
+    methods = {server["auth"] for server in now.servers.values()}
     return {
         "creates_cluster": not now.exists,
+        "enables_munge": now.cluster["auth"] == "munge" and "none" in methods,
+        "identities": {name: server["identity"] for name, server in now.servers.items()},
         "running": [name for name, server in now.servers.items() if server["running"]],
         "transfers": [transfer for transfer in transfers if transfer],
     }

@@ -5,21 +5,33 @@ from __future__ import annotations
 import hashlib
 import posixpath
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
-from ..module_utils.host import CONFIG, SETTINGS_VARIABLE
+from ..module_utils.host import CONFIG, HEADER, SERVER_KEY_FILE, SETTINGS_VARIABLE
 from ..module_utils.quoting import environment_file, toml_table, unit_instance, unit_word, word
 from ..module_utils.stores import name_of
 from . import qos
 from .values import MIB, endpoint, size_bytes
 from .variables import Settings
 
-HEADER = "# Managed by Ansible. Change the inventory instead of this file.\n"
 KEY_PATHS = {"munge": "/etc/munge/munge.key", "cluster": "/etc/burstbay/cluster.key"}
 # Huge pages for queues and for SPDK's heap, as in `bbadm device setup`.
 DRIVER_BYTES = 128 * MIB
 
 Json = dict[str, Any]
+
+
+class Trust(NamedTuple):
+    """The state of the hosts that decides how a client authenticates the servers."""
+
+    # The servers' public key, if all of them can prove that they have it.
+    server_key: str | None = None
+    # Clients of release 0.5 reject `server_key_file` and `auth = "none"`.
+    is_client_old: bool = False
+
+
+# Before the survey, nothing is known about the hosts.
+NO_KEY = Trust()
 
 
 def _stores(host: Settings) -> list[Json]:
@@ -61,7 +73,7 @@ def describe_cluster(hosts: Mapping[str, Settings]) -> Json:
         "data_servers": sum(not host["witness"] for host in servers.values()),
         "bfs_path": servers[founder]["bfs_path"],
         "auth": servers[founder]["auth"],
-        "encryption": servers[founder]["encryption"] or "off",
+        "encryption": servers[founder]["encryption"],
         "munge_key_file": servers[founder]["munge_key_file"],
         "listen": {name: endpoint(host["address"], host["port"]) for name, host in servers.items()},
         "metrics": {n: _metrics_address(h, is_monitored=is_monitored) for n, h in servers.items()},
@@ -89,20 +101,31 @@ def package_names(host: Settings, *, has_client_verbs: bool) -> list[str]:
     return [name for name, is_needed in needs.items() if is_needed]
 
 
-def _client_table(host: Settings, cluster: Json) -> str:
+def _client_table(host: Settings, cluster: Json, trust: Trust) -> str:
+    # With `preferred` in place of `off`, a running mount follows when encryption is turned on.
+    encryption = "preferred" if host["encryption"] == "off" else host["encryption"]
+    can_pin = trust.server_key and encryption != "preferred" and not trust.is_client_old
     return toml_table(
         "[client]",
         {
             "servers": list(cluster["listen"].values()),
             "mount_point": cluster["bfs_path"],
             "fuse_mount_point": host.get("mount_point") or None,
-            "auth": "munge" if host["auth"] == "munge" else None,
-            "encryption": "required" if host["encryption"] == "required" else None,
+            "auth": None if host["auth"] == "none" and trust.is_client_old else host["auth"],
+            "encryption": encryption,
+            "server_key_file": SERVER_KEY_FILE if can_pin and host["pin_servers"] else None,
             "munge_socket": host["munge_socket"],
             "slice": host["slice"],
             **(host.get("client_settings") or {}),
         },
     )
+
+
+def _key_files(trust: Trust) -> list[Json]:
+    """The file precedes bb.conf, which names it. It is never removed, as a mount may reread it."""
+    if not trust.server_key:
+        return []
+    return [{"path": SERVER_KEY_FILE, "content": f"{trust.server_key}\n", "public": True}]
 
 
 def managed_tables(host: Settings, metrics: str | None, log_level: str | None) -> dict[str, Json]:
@@ -168,7 +191,6 @@ def _server_config(name: str, host: Settings, cluster: Json, *, is_founder: bool
             _server_tables(host, cluster["metrics"][name], host["log_level"]),
             *(toml_table("[[device]]", dict(sorted(d.items()))) for d in host["devices"]),
             toml_table("[cluster]", {**membership, **_further_keys(host, "cluster")}),
-            _client_table(host, cluster),
         ]
     )
 
@@ -182,14 +204,15 @@ def _drop_in(host: Settings, directories: list[str], digest: str) -> str:
     )
 
 
-def _server(name: str, host: Settings, cluster: Json) -> Json:
+def _server(name: str, host: Settings, cluster: Json, trust: Trust) -> Json:
     stores = _stores(host)
     directories = sorted({posixpath.dirname(store["path"]) for store in stores if store["size"]})
     environment = environment_file(host["server_environment"])
     drivers = sorted({store["driver"] for store in stores if store["driver"]})
     at_start = [_server_tables(host, cluster["metrics"][name], None), environment, *drivers]
     digest = hashlib.sha256("\0".join(at_start).encode()).hexdigest()[:16]
-    config = _server_config(name, host, cluster, is_founder=False)
+    client_table = _client_table(host, cluster, trust)
+    config = _server_config(name, host, cluster, is_founder=False) + client_table
     needs_huge_pages = any(not store["path"] for store in stores)
     huge_page_bytes = size_bytes(host["buffers"]) + DRIVER_BYTES if needs_huge_pages else 0
     listen = cluster["listen"][name]
@@ -201,7 +224,7 @@ def _server(name: str, host: Settings, cluster: Json) -> Json:
         },
         "config": config,
         "digest": digest,
-        "founder_config": _server_config(name, host, cluster, is_founder=True),
+        "founder_config": _server_config(name, host, cluster, is_founder=True) + client_table,
         "controllers": sorted({store["pci"].lower() for store in stores if store["pci"]}),
         "huge_page_bytes": size_bytes(host["huge_pages"] or str(huge_page_bytes)),
         "driver_bytes": DRIVER_BYTES if needs_huge_pages and not host["huge_pages"] else 0,
@@ -209,6 +232,7 @@ def _server(name: str, host: Settings, cluster: Json) -> Json:
         "quotas": {group: size_bytes(str(size)) for group, size in (host["quotas"] or {}).items()},
         "qos_rules": [qos.rule(entry) for entry in host["qos_rules"] or []],
         "files": [
+            *_key_files(trust),
             {"path": CONFIG, "content": config, "validate": ["bbd", "check", "--config"]},
             {"path": "/etc/burstbay/bbd.env", "content": environment and HEADER + environment},
             {
@@ -219,10 +243,11 @@ def _server(name: str, host: Settings, cluster: Json) -> Json:
     }
 
 
-def _client(host: Settings, cluster: Json) -> Json:
+def _client(host: Settings, cluster: Json, trust: Trust) -> Json:
     files = []
     if "server" not in host["roles"]:
-        files.append({"path": CONFIG, "content": HEADER + _client_table(host, cluster)})
+        config = HEADER + _client_table(host, cluster, trust)
+        files = [*_key_files(trust), {"path": CONFIG, "content": config, "public": True}]
     if host["mount_point"]:
         options = " ".join(f"-o {word(option)}" for option in host["mount_options"])
         files.append(
@@ -234,7 +259,7 @@ def _client(host: Settings, cluster: Json) -> Json:
     return {"directories": [host["mount_point"]] if host["mount_point"] else [], "files": files}
 
 
-def describe_host(name: str, host: Settings, cluster: Json) -> Json:
+def describe_host(name: str, host: Settings, cluster: Json, trust: Trust = NO_KEY) -> Json:
     """Returns the host's settings, and the arguments of the roles' tasks."""
     return {
         **host,
@@ -244,6 +269,6 @@ def describe_host(name: str, host: Settings, cluster: Json) -> Json:
             "directory": host["package_directory"],
             "version": host["version"],
         },
-        "server": _server(name, host, cluster) if "server" in host["roles"] else None,
-        "client": _client(host, cluster) if "client" in host["roles"] else None,
+        "server": _server(name, host, cluster, trust) if "server" in host["roles"] else None,
+        "client": _client(host, cluster, trust) if "client" in host["roles"] else None,
     }

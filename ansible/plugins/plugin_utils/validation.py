@@ -140,6 +140,7 @@ def _network(host: Settings) -> Problems:
         yield from _attempt("burstbay_metrics_address", host_name, host["metrics_address"])
     if len(host["rails"]) > RAILS_MAX:
         yield f"burstbay_rails has more than {RAILS_MAX} rails"
+    must_encrypt = host["auth"] != "none" and host["encryption"] in (None, "required")
     for at, rail in enumerate(host["rails"]):
         name = f"burstbay_rails[{at}]"
         yield from _attempt(f"{name}.address", host_name, rail["address"], allow_name=False)
@@ -149,8 +150,11 @@ def _network(host: Settings) -> Problems:
         is_verbs = rail["protocol"] == "verbs"
         if rail["trusted"] and not is_verbs:
             yield f"{name}.trusted applies only to a verbs rail"
-        elif is_verbs and not rail["trusted"] and host["encryption"] == "required":
-            yield f"{name} is never encrypted; set its trusted to true, or its protocol to tcp"
+        elif is_verbs and not rail["trusted"] and must_encrypt:
+            yield (
+                f"{name} is a verbs rail, which is never encrypted. Add `trusted: true` to it if "
+                "the fabric needs no encryption, or set its protocol to tcp"
+            )
 
 
 def _memory(host: Settings) -> Problems:

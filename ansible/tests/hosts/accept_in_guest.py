@@ -49,12 +49,15 @@ def verdicts(result: Json) -> list[str]:
 
 
 def configure() -> None:
+    verbs = {"protocol": "verbs", "trusted": True}
     tables: list[tuple[str, Json]] = [
         ("[node]", {"listen": LISTEN, "buffers": "128MiB", "shards": 1}),
-        *(("[[rail]]", {"address": f"{ip}:7500", "protocol": "verbs"}) for ip in RAILS),
+        *(("[[rail]]", {"address": f"{ip}:7500", **verbs}) for ip in RAILS),
         ("[log]", LOG),
         ("[[device]]", DEVICE),
         ("[bfs]", {"path": "/mnt"}),
+        # The guest runs no munged. The clients find the key in this table.
+        ("[auth]", {"method": "key", "key": str(Path(CONFIG).with_name("cluster.key"))}),
         ("[cluster]", {"geometry": "1+0", "partitions": 4}),
         ("[client]", {"servers": [LISTEN]}),
     ]

@@ -1,7 +1,5 @@
 ---
-burstbay_auth: munge
-# On a running cluster without encryption, deploy `preferred` first.
-burstbay_encryption: required
+# By default, munge authenticates all hosts, TCP is encrypted, and the clients pin the servers' key.
 
 # The hosts install Burstbay from their repositories. To use the output of `./x dist` instead:
 # burstbay_package_directory: /srv/burstbay/dist

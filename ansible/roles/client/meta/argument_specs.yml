@@ -15,6 +15,10 @@ argument_specs:
         type: list
         elements: str
         default: []
+      burstbay_unmount:
+        description: Whether shutdown.yml unmounts the buffer. If it does not, the mount waits for the servers.
+        type: bool
+        default: true
       burstbay_ime_compat:
         description: Whether to install the ime-* commands and /opt/ddn/ime.
         type: bool

@@ -10,9 +10,13 @@ argument_specs:
         choices: [munge, none]
         default: munge
       burstbay_encryption:
-        description: Whether TCP connections are encrypted. Without it, they are not.
+        description: Whether TCP connections are encrypted. By default, they must be, unless the method is C(none).
         type: str
         choices: ["off", preferred, required]
+      burstbay_pin_servers:
+        description: Whether the host's clients accept only servers that have the cluster key. Client libraries of release 0.5 need false.
+        type: bool
+        default: true
       burstbay_manage_munge:
         description: Whether the roles install munge, distribute its key and start it.
         type: bool

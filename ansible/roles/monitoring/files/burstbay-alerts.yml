@@ -13,6 +13,7 @@ groups:
           summary: "Burstbay server {{ $labels.instance }} does not answer"
           description: >-
             Check the host and `systemctl status bbd`. The cluster has less redundancy without it.
+            If the scrape fails with status 401, give Prometheus the output of `bbd monitoring-token`.
       - alert: BurstbayServerNotServing
         expr: >-
           burstbay_serving == 0
@@ -101,7 +102,7 @@ groups:
         annotations:
           summary: "Burstbay cluster {{ $labels.cluster_id }} runs without authentication"
           description: >-
-            Anyone who can connect can act as any user. Enable munge.
+            Anyone who can connect can act as any user. Replace the method `none` with munge.
       - alert: BurstbayDeviceFailed
         expr: >-
           burstbay_device_up == 0

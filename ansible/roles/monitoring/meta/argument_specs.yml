@@ -20,6 +20,9 @@ argument_specs:
         description: The unit of Prometheus.
         type: str
         default: prometheus.service
+      burstbay_prometheus_user:
+        description: The name or number of the user that may read the token of the metrics. The default is the user of that unit.
+        type: str
       burstbay_prometheus_url:
         description: The address at which Grafana reaches Prometheus.
         type: str

@@ -38,13 +38,18 @@
         validate: [promtool, check, rules]
   notify: Reload Prometheus
 
+- name: Give Prometheus the token of the metrics
+  ansible.builtin.include_tasks: token.yml
+  when: bb_cluster.auth != 'none'
+
 - name: Add the job to the configuration of Prometheus
   burstbay.deploy.prometheus_job:
     config: "{{ bb.prometheus_config }}"
     rules: "{{ bb_directory }}/burstbay-alerts.yml"
     targets: "{{ bb_directory }}/targets.yml"
     interval_seconds: "{{ bb.scrape_interval }}"
-  when: bb.prometheus_edit
+    credentials: "{{ bb_token_path }}"
+    edit: "{{ bb.prometheus_edit }}"
   notify: Reload Prometheus
 
 - name: Start Prometheus

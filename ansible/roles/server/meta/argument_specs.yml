@@ -36,7 +36,7 @@ argument_specs:
             choices: [all, clients, servers]
             default: all
           trusted:
-            description: Permits a verbs rail, which is never encrypted, although encryption is required.
+            description: States that the fabric needs no encryption. A verbs rail needs it while encryption is required, as it is by default.
             type: bool
       burstbay_log:
         description: The device of the commit log. It has exactly one of C(path), C(pci) and C(nvmeof).
