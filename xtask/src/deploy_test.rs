@@ -8,6 +8,7 @@ mod installation;
 mod maintenance;
 mod monitoring;
 mod playbook;
+mod security;
 pub mod site;
 
 use std::fs::File;
@@ -18,12 +19,16 @@ use bb_testkit::clock;
 
 pub use self::image::Debian;
 use self::site::Site;
-use crate::Outcome;
 use crate::cargo::{quoted, run as start, target_directory};
+use crate::install::{Binaries, Parts};
 use crate::vm::at;
+use crate::{Outcome, dist};
 
 /// A step's description, and the function that performs and checks it.
 pub type Step = (&'static str, fn(&mut Site) -> Outcome);
+
+/// The steps that prepare the hosts for others start with these words. `--only` keeps them.
+const PREPARING: [&str; 3] = ["boot", "deploy, ", "start the verifying workload"];
 
 /// Each step starts from the state that the previous one has left.
 const STEPS: &[Step] = &[
@@ -34,6 +39,10 @@ const STEPS: &[Step] = &[
     ("deploy, without keys in the output", installation::deploy),
     ("a second run and --check report no change", installation::deploy_again),
     ("a user runs an IME job script through the mount", installation::job),
+    ("security: a client refuses a server with another cluster key", security::pin),
+    ("security: the metrics need the token of Prometheus", security::token),
+    ("security: unsafe upgrades are refused", security::upgrade_refusals),
+    ("security: a new cluster key changes the pin and the token", security::change_cluster_key),
     ("start the verifying workload", Site::start_workload),
     ("every dashboard query returns data", monitoring::dashboard),
     ("the log level reloads, and the journal has priorities", faults::reload),
@@ -62,6 +71,13 @@ pub struct Arguments {
     /// Upgrade to the packages in this directory [default: build release 2]
     #[arg(long, value_name = "DIRECTORY", requires = "packages")]
     upgrade_packages: Option<PathBuf>,
+    /// Package the programs and libraries that cargo has built in this directory, such as
+    /// target/debug
+    #[arg(long, value_name = "DIRECTORY", conflicts_with = "packages")]
+    programs: Option<PathBuf>,
+    /// Run only the steps whose title contains this text, and those that prepare the hosts
+    #[arg(long, value_name = "TEXT")]
+    only: Option<String>,
     /// After a failure or the last step, keep the hosts running until Ctrl-C
     #[arg(long)]
     keep: bool,
@@ -69,10 +85,28 @@ pub struct Arguments {
 
 /// Runs all steps up to the first failure.
 pub fn run(arguments: &Arguments) -> Outcome {
+    let steps = select(STEPS, arguments.only.as_deref(), &PREPARING)?;
     let (directory, _lock) = lock_directory()?;
-    let old = packages(arguments.packages.as_deref(), 1, &directory)?;
-    let new = packages(arguments.upgrade_packages.as_deref(), 2, &directory)?;
-    run_on_site(&directory, Debian::Bookworm, [old, new], STEPS, arguments.keep)
+    let programs = arguments.programs.as_deref();
+    let old = packages(arguments.packages.as_deref(), programs, 1, &directory)?;
+    let new = if steps.iter().any(|(title, _)| title.starts_with("a rolling upgrade")) {
+        packages(arguments.upgrade_packages.as_deref(), programs, 2, &directory)?
+    } else {
+        old.clone()
+    };
+    run_on_site(&directory, Debian::Bookworm, [old, new], &steps, arguments.keep)
+}
+
+/// Returns the steps with `only` in their title, and the earlier ones that start with a word of
+/// `preparing`.
+pub fn select(steps: &[Step], only: Option<&str>, preparing: &[&str]) -> Result<Vec<Step>, String> {
+    let text = only.unwrap_or_default();
+    let last = steps.iter().rposition(|(title, _)| title.contains(text));
+    let mut steps = steps[..=last.ok_or(format!("no step has '{text}' in its title"))?].to_vec();
+    steps.retain(|(title, _)| {
+        title.contains(text) || preparing.iter().any(|word| title.starts_with(word))
+    });
+    Ok(steps)
 }
 
 /// Returns the directory for the image, the hosts and the logs, and the lock on it.
@@ -128,15 +162,26 @@ fn run_steps(site: &mut Site, steps: &[Step]) -> Outcome {
     Ok(())
 }
 
-/// Returns the absolute path of the given packages, or builds that release.
-pub fn packages(given: Option<&Path>, release: u32, directory: &Path) -> Result<PathBuf, String> {
+/// Returns the absolute path of the given packages, or makes that release from `programs` or from
+/// the source.
+pub fn packages(
+    given: Option<&Path>,
+    programs: Option<&Path>,
+    release: u32,
+    directory: &Path,
+) -> Result<PathBuf, String> {
     if let Some(given) = given {
         return given.canonicalize().map_err(at(given));
     }
     let output = directory.join(format!("release-{release}"));
     remove(&output)?;
-    let mut dist = crate::cargo::command("./x");
-    start(dist.args(["dist", "--release", &release.to_string(), "--output"]).arg(&output))?;
+    if let Some(programs) = programs {
+        let programs = programs.canonicalize().map_err(at(programs))?;
+        dist::build(&Binaries::built(Parts::All, &programs, &programs), &[], release, &output)?;
+    } else {
+        let mut x = crate::cargo::command("./x");
+        start(x.args(["dist", "--release", &release.to_string(), "--output"]).arg(&output))?;
+    }
     Ok(output)
 }
 

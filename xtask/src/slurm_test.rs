@@ -5,17 +5,16 @@
 //! checks.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde_json::json;
 
+use crate::Outcome;
 use crate::cargo::{command, output, root};
 use crate::deploy_test::hosts::{NAMES, address};
 use crate::deploy_test::site::{CLIENT, Site};
 use crate::deploy_test::{self, Debian, Step};
-use crate::install::{Binaries, Parts};
 use crate::vm::at;
-use crate::{Outcome, dist};
 
 const SERVER: &str = "bb1";
 const CONTROLLER: &str = "bb2";
@@ -113,26 +112,12 @@ pub fn run(arguments: &Arguments) -> Outcome {
 
 /// Like [`run`], with other steps.
 pub fn run_steps(arguments: &Arguments, steps: &[Step]) -> Outcome {
-    let text = arguments.only.as_deref().unwrap_or_default();
-    let last = steps.iter().rposition(|(title, _)| title.contains(text));
-    let mut steps = steps[..=last.ok_or(format!("no step has '{text}' in its title"))?].to_vec();
-    steps.retain(|(title, _)| {
-        title.contains(text) || PREPARING.iter().any(|it| title.starts_with(it))
-    });
+    let steps = deploy_test::select(steps, arguments.only.as_deref(), &PREPARING)?;
     let (directory, _lock) = deploy_test::lock_directory()?;
-    let packages = match &arguments.programs {
-        Some(programs) => package(programs, directory.join("programs"))?,
-        None => deploy_test::packages(arguments.packages.as_deref(), 1, &directory)?,
-    };
+    let (given, programs) = (arguments.packages.as_deref(), arguments.programs.as_deref());
+    let packages = deploy_test::packages(given, programs, 1, &directory)?;
     let packages = [packages.clone(), packages];
     deploy_test::run_on_site(&directory, arguments.debian, packages, &steps, arguments.keep)
-}
-
-fn package(programs: &Path, output: PathBuf) -> Result<PathBuf, String> {
-    let programs = programs.canonicalize().map_err(at(programs))?;
-    deploy_test::remove(&output)?;
-    dist::build(&Binaries::built(Parts::All, &programs, &programs), &[], 1, &output)?;
-    Ok(output)
 }
 
 /// Calls functions of jobs.sh on a host.

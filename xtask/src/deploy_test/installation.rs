@@ -2,12 +2,14 @@
 
 use super::ensure;
 use super::hosts::NAMES;
+use super::security::TOKEN_FILE;
 use super::site::{CLIENT, SERVERS, Site, USER_DIRECTORY, device_path};
 use crate::Outcome;
 use crate::cargo::list;
 
 const MUNGE_KEY: &str = "/etc/munge/munge.key";
-const CLUSTER_KEY: &str = "/etc/burstbay/cluster.key";
+/// The path of the key that only the servers have.
+pub const CLUSTER_KEY: &str = "/etc/burstbay/cluster.key";
 
 /// Gives a fresh host the account that the site's directory service would provide.
 pub fn boot_host(site: &mut Site, name: &'static str) -> Outcome {
@@ -59,6 +61,7 @@ pub fn deploy(site: &mut Site) -> Outcome {
     let site_key = site.hosts.run(CLIENT, "base64 -w0 /root/site.key")?;
     let cluster_key = site.hosts.run("bb1", &format!("base64 -w0 {CLUSTER_KEY}"))?;
     site.hosts.run(CLIENT, &format!("test ! -e {CLUSTER_KEY}"))?;
+    let token = site.hosts.run(CLIENT, &format!("grep . {TOKEN_FILE}"))?;
     for name in NAMES {
         let key = site.hosts.run(name, &format!("base64 -w0 {MUNGE_KEY}"))?;
         ensure(key == site_key, format!("{name} does not have the site's munge key"))?;
@@ -66,6 +69,7 @@ pub fn deploy(site: &mut Site) -> Outcome {
         for (place, text) in [("Ansible's output", &run.output), ("a journal", &journal)] {
             let leaks = [&site_key, &cluster_key].iter().any(|key| text.contains(&key[..24]));
             ensure(!leaks, format!("{place} contains a key"))?;
+            ensure(!text.contains(&token), format!("{place} contains the token"))?;
         }
     }
     Ok(())
