@@ -14,10 +14,9 @@ use ureq::{Agent, AsSendBody, Body, SendBody};
 use crate::error::printable;
 use crate::profile::Identity;
 use crate::retry::Backoff;
+use crate::signature::Signer;
 use crate::{Error, StreamedPart, check_key, xml};
 
-/// Each attempt has its own signature. The margin is for a server whose clock is ahead.
-const SIGNATURE_SECONDS: u64 = 900;
 /// A page of 1,000 keys of 1,024 bytes, each percent-encoded, has under 4 MiB.
 const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
 /// A server that refuses a large body closes the connection, and its reply would be lost. Such a
@@ -199,10 +198,16 @@ impl Client {
     }
 
     fn attempt(&self, request: &Request<'_>) -> Result<Reply, Failure> {
-        let mut builder = http::Request::builder()
-            .method(request.method.to_str())
-            .uri(self.url(request).as_str());
-        for (name, value) in &request.headers {
+        let url = self.url(request);
+        let mut headers = request.headers.clone();
+        if let Some(credentials) = &self.identity.credentials {
+            let signer =
+                Signer { credentials, region: self.address.region(), time: jiff::Timestamp::now() };
+            signer.sign(request.method, &url, &mut headers);
+        }
+        let mut builder =
+            http::Request::builder().method(request.method.to_str()).uri(url.as_str());
+        for (name, value) in headers {
             builder = builder.header(name, value);
         }
         if request.body.len() >= EXPECT_CONTINUE_BYTES || request.stream.is_some() {
@@ -239,26 +244,12 @@ impl Client {
     fn url(&self, request: &Request<'_>) -> url::Url {
         let mut url =
             self.address.object_url(if request.is_listing { "" } else { request.subject });
-        let query = request.query.iter().map(|(name, value)| (*name, *value));
-        let Some(credentials) = &self.identity.credentials else {
-            let encode =
-                |(name, value)| format!("{name}={}", utf8_percent_encode(value, QUERY_ESCAPES));
-            let query = query.map(encode).collect::<Vec<_>>().join("&");
-            url.set_query(Some(query.as_str()).filter(|query| !query.is_empty()));
-            return url;
+        let encode = |(name, value): (_, &&str)| {
+            format!("{name}={}", utf8_percent_encode(value, QUERY_ESCAPES))
         };
-        rusty_s3::signing::sign(
-            &jiff::Timestamp::now(),
-            request.method,
-            url,
-            credentials.key(),
-            credentials.secret(),
-            credentials.token(),
-            self.address.region(),
-            SIGNATURE_SECONDS,
-            query,
-            request.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())),
-        )
+        let query = request.query.iter().map(encode).collect::<Vec<_>>().join("&");
+        url.set_query(Some(query.as_str()).filter(|query| !query.is_empty()));
+        url
     }
 
     fn error(&self, request: &Request<'_>, failure: &Failure, attempts: u32) -> Error {
@@ -292,11 +283,8 @@ impl Client {
         let credentials = self.identity.credentials.iter();
         let secrets = credentials.flat_map(|keys| [Some(keys.secret()), keys.token()]).flatten();
         let cause = secrets.fold(cause.to_owned(), |cause, secret| cause.replace(secret, "..."));
-        let is_query = |word: &str| {
-            let word = word.to_ascii_lowercase();
-            word.contains("x-amz-") && (word.contains('=') || word.contains("%3d"))
-        };
-        let words = cause.split(' ').map(|word| if is_query(word) { "..." } else { word });
+        let words =
+            cause.split(' ').map(|word| if word.contains("Signature=") { "..." } else { word });
         words.collect::<Vec<_>>().join(" ").chars().take(500).collect()
     }
 }

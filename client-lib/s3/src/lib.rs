@@ -14,6 +14,7 @@ mod names;
 mod object;
 mod profile;
 mod retry;
+mod signature;
 mod streamed;
 #[cfg(test)]
 mod tests;

@@ -177,12 +177,22 @@ fn invalid_replies_are_errors() {
 #[test]
 fn message_omits_secrets_that_the_server_quotes() {
     let mock = Mock::start(|_, request| {
-        let url = request.head.split(' ').nth(1).unwrap().replace('&', "&amp;");
-        let message = format!("<Message>{url} {SECRET} {TOKEN}\nend</Message>");
+        let signed = request.head.lines().find(|line| line.starts_with("authorization")).unwrap();
+        let signature = signed.rsplit(' ').next().unwrap();
+        let message = format!("<Message>{signature} {SECRET} {TOKEN}\nend</Message>");
         reply(403, &[], &format!("<Error><Code>Denied</Code>{message}</Error>"))
     });
     assert_fails(mock.bucket(1).delete("k"), EACCES, "Denied: ... ... ...\\nend; the keys came");
-    assert!(mock.requests()[0].contains("X-Amz-Security-Token=mock%2Ftoken%2B"));
+}
+
+#[test]
+fn signature_and_session_token_are_in_headers_and_not_in_the_url() {
+    let mock = Mock::sequence([reply(204, &[], "")]);
+    mock.bucket(1).delete("k").unwrap();
+    let head = mock.requests().remove(0);
+    assert!(head.starts_with("DELETE /b/k HTTP/1.1\r\n"), "{head}");
+    assert!(head.contains(&format!("\nx-amz-security-token: {TOKEN}\r\n")), "{head}");
+    assert!(head.contains(";x-amz-security-token,Signature="), "{head}");
 }
 
 #[test]
