@@ -31,7 +31,10 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ("cluster/consensus", "foundation/mutants foundation/proto foundation/runtime"),
     ("cluster", "foundation/proto foundation/runtime rdma-transport"),
     ("cluster/health", "foundation/proto cluster"),
-    ("interfaces/trace/tools", "cluster/health interfaces/trace/spool interfaces/trace/icf"),
+    (
+        "interfaces/trace/tools",
+        "rdma-transport cluster/health interfaces/trace/spool interfaces/trace/icf",
+    ),
     ("cluster/qos", "foundation/proto foundation/runtime rdma-transport cluster"),
     (
         "cluster/pgio",

@@ -15,6 +15,7 @@ use bb_instances::{directory, process};
 use bb_staging::error::{cannot, invalid};
 use bb_staging::text::shown;
 use bb_trace_tools::collect::{Outcome, announcement, host_name};
+use bb_trace_tools::sink::Address;
 use serde_json::json;
 
 use super::arguments::Launch;
@@ -94,7 +95,8 @@ fn describe(launch: &Launch) -> Result<(Run, Icf)> {
     run.options = directives(launch, &run.icf().map_err(mistake)?);
     run.resolve_links().map_err(mistake)?;
     let icf = run.icf().map_err(mistake)?;
-    if icf.rules().any(|rule| rule.proxy.is_some()) {
+    let has_receiver = !matches!(Address::parse(&run.output, &run.directory), Address::File(_));
+    if has_receiver || icf.rules().any(|rule| rule.proxy.is_some()) {
         run.instances = bb_client::config::instance::home().map_err(invalid)?.into();
     }
     Ok((run, icf))

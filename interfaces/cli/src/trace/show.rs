@@ -5,6 +5,7 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use bb_client::config::instance;
 use bb_icf::{Pattern, Selection};
 use bb_instances::directory;
 use bb_instances::process::Caught;
@@ -15,7 +16,7 @@ use bb_trace_tools::format::{Reader, encode};
 use bb_trace_tools::listen::Listener;
 use bb_trace_tools::report as render;
 use bb_trace_tools::report::{Filter, Source, Summary, Table};
-use bb_trace_tools::sink::{Address, Sink};
+use bb_trace_tools::sink::Sink;
 use serde_json::json;
 
 use super::Result;
@@ -142,13 +143,13 @@ pub fn export(what: &Export, is_json: bool) -> Result<()> {
 /// Creates a trace file, or empties an old one.
 fn create(path: &Path) -> Result<Sink> {
     let id = format!("{:x}", u64::from_le_bytes(directory::random()?));
-    Ok(Sink::open(&Address::File(path.into()), Some(&id))?)
+    Ok(Sink::file(path, Some(&id))?)
 }
 
 pub fn listen(what: &Listen, is_json: bool) -> Result<()> {
     let (stop, listener) = (
         Caught::watch(&[libc::SIGINT, libc::SIGTERM, libc::SIGHUP])?,
-        Listener::bind(&what.address)?,
+        Listener::bind(&what.address, instance::home()?.as_ref())?,
     );
     let sink = what.collect.as_deref().map(create).transpose()?;
     let say = |object: serde_json::Value, text: String| {

@@ -49,7 +49,7 @@ pub struct Run {
     pub directory: PathBuf,
     /// The argument of `-c`, or empty.
     pub output: OsString,
-    /// The directory of the user's instances, or empty without proxies.
+    /// The directory of the user's instances and trace key. Empty without proxies and a receiver.
     pub instances: PathBuf,
     /// The argument of `-m`.
     pub flavor: Option<Flavor>,

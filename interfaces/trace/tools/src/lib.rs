@@ -9,6 +9,7 @@ pub mod report;
 pub mod sink;
 
 mod clock;
+mod handshake;
 
 pub use bb_spool::{Event, Operation};
 

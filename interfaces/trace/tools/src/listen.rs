@@ -1,7 +1,8 @@
 //! The receiver: accepts the streams of collectors, merges them, and follows their sums.
 
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::net::TcpListener;
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::sync::Arc;
@@ -10,15 +11,19 @@ use std::time::Duration;
 
 use bb_health::text::{bytes, counted};
 use bb_spool::Operation;
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
 
 use crate::clock::{SECOND_NS, now_ns, seconds};
 use crate::format::{Chunk, Reader};
+use crate::handshake::Key;
 use crate::report::Summary;
 use crate::sink::{Address, Sink};
 use crate::{Result, cannot};
 
 /// One for each host of a run.
 const CONNECTIONS_MAX: usize = 4_096;
+/// A silent peer keeps its thread for no longer.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 enum Message {
@@ -86,7 +91,14 @@ fn receive(stream: impl Read, out: &SyncSender<Message>) {
     let _ = out.send(Message::Closed(reader.skipped, error));
 }
 
-fn accept<S: Read + Send + 'static>(
+fn authenticate(stream: &mut (impl Read + Write + AsFd), key: &Key) -> io::Result<()> {
+    set_socket_timeout(&*stream, Timeout::Recv, Some(HANDSHAKE_TIMEOUT))?;
+    key.admit(stream)?;
+    Ok(set_socket_timeout(&*stream, Timeout::Recv, None)?)
+}
+
+fn accept<S: Read + Write + AsFd + Send + 'static>(
+    key: Key,
     mut next: impl FnMut() -> io::Result<S> + Send + 'static,
 ) -> io::Result<Receiver<Message>> {
     let (out, messages) = mpsc::sync_channel(16);
@@ -94,10 +106,16 @@ fn accept<S: Read + Send + 'static>(
     std::thread::Builder::new().spawn(move || {
         loop {
             match next() {
-                Ok(stream) if Arc::strong_count(&out) <= CONNECTIONS_MAX => {
+                Ok(mut stream) if Arc::strong_count(&out) <= CONNECTIONS_MAX => {
                     let own = out.clone();
+                    let key = key.clone();
                     let _ = std::thread::Builder::new().spawn(move || {
-                        let _ = own.send(Message::Opened).map(|()| receive(stream, &own));
+                        // Another user's connection leaves no mark, not even a note in the report.
+                        if authenticate(&mut stream, &key).is_ok()
+                            && own.send(Message::Opened).is_ok()
+                        {
+                            receive(stream, &own);
+                        }
                     });
                 }
                 // The sender reports its failure.
@@ -109,16 +127,18 @@ fn accept<S: Read + Send + 'static>(
 }
 
 impl Listener {
-    /// Listens on `tcp://HOST:PORT`, on `unix:PATH`, or on a port of the loopback address.
+    /// Listens on `tcp://HOST:PORT`, on `unix:PATH`, or on a port of the loopback address. Admits
+    /// only the collectors that can read the key in the user's state directory `home`.
     ///
     /// # Errors
     /// A message that names the address.
-    pub fn bind(text: &str) -> Result<Self> {
+    pub fn bind(text: &str, home: &Path) -> Result<Self> {
+        let key = Key::load_or_create(home)?;
         let failed = cannot("listen on", Path::new(text));
         let address = match Address::parse(text.as_ref(), Path::new("")) {
             Address::Unix(path) => {
                 let listener = UnixListener::bind(&path).map_err(&failed)?;
-                let messages = accept(move || Ok(listener.accept()?.0)).map_err(&failed)?;
+                let messages = accept(key, move || Ok(listener.accept()?.0)).map_err(&failed)?;
                 return Ok(Self { address: text.to_owned(), messages, socket_file: Some(path) });
             }
             Address::Tcp(address) => address,
@@ -127,7 +147,7 @@ impl Listener {
         };
         let listener = TcpListener::bind(address).map_err(&failed)?;
         let address = format!("tcp://{}", listener.local_addr().map_err(&failed)?);
-        let messages = accept(move || Ok(listener.accept()?.0)).map_err(&failed)?;
+        let messages = accept(key, move || Ok(listener.accept()?.0)).map_err(&failed)?;
         Ok(Self { address, messages, socket_file: None })
     }
 
@@ -192,5 +212,45 @@ impl Listener {
 impl Drop for Listener {
     fn drop(&mut self) {
         self.socket_file.as_ref().map(std::fs::remove_file);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Shutdown, TcpStream};
+
+    use bb_icf::Run;
+
+    use super::*;
+    use crate::format::encode;
+
+    fn member(note: &str) -> Vec<u8> {
+        encode(&Chunk { notes: vec![note.to_owned()], ..Chunk::default() })
+    }
+
+    #[test]
+    fn receiver_admits_only_the_collectors_of_its_user() {
+        let home = tempfile::tempdir().unwrap();
+        let other_home = tempfile::tempdir().unwrap();
+        Key::load_or_create(other_home.path()).unwrap();
+        let listener = Listener::bind("0", home.path()).unwrap();
+        let address = Address::parse(listener.address.as_ref(), Path::new(""));
+        let open =
+            |home: &Path| Sink::open(&address, &Run { instances: home.into(), ..Run::default() });
+
+        assert!(open(other_home.path()).is_err_and(|why| why.contains("another user")));
+        assert!(open(&home.path().join("none")).is_err_and(|why| why.contains("does not exist")));
+        // One peer skips the handshake, and one gives a wrong signature.
+        for start in [&[][..], &[0; 32]] {
+            let mut stream = TcpStream::connect(listener.address.replace("tcp://", "")).unwrap();
+            stream.write_all(&[start, &member("foreign")].concat()).unwrap();
+            let _ = stream.shutdown(Shutdown::Write);
+            let _ = stream.read_to_end(&mut Vec::new());
+        }
+        open(home.path()).unwrap().write(&member("own")).unwrap();
+
+        let stored = home.path().join("trace");
+        listener.run(Sink::file(&stored, None).ok(), true, || false, |_| ()).unwrap();
+        assert_eq!(std::fs::read(stored).unwrap(), member("own"));
     }
 }

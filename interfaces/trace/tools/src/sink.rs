@@ -2,17 +2,21 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bb_icf::Run;
 use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
 
 use crate::format::Reader;
+use crate::handshake::Key;
 use crate::{Result, cannot, shown};
 
 /// A receiver that accepts nothing for so long has failed.
@@ -96,50 +100,52 @@ fn connect(address: &str) -> io::Result<TcpStream> {
     for address in address.to_socket_addrs()? {
         result = result.or_else(|_| TcpStream::connect_timeout(&address, TIMEOUT));
     }
-    result.and_then(|stream| stream.set_write_timeout(Some(TIMEOUT)).map(|()| stream))
+    result
 }
 
 impl Sink {
-    /// Opens the destination of the run with this id. Without one, a file keeps its contents.
+    /// Opens the destination of a run.
     ///
     /// # Errors
     /// A message that names the destination.
-    pub fn open(address: &Address, run: Option<&str>) -> Result<Self> {
-        let socket = |stream: Box<dyn Write + Send>| Stream::Socket(Some(stream));
-        let (name, stream) = match address {
-            Address::Tcp(text) => {
-                let name = PathBuf::from(text);
-                let stream = connect(text).map_err(cannot("connect to", &name))?;
-                (name, socket(Box::new(stream)))
-            }
-            Address::Unix(path) => {
-                let stream = UnixStream::connect(path)
-                    .and_then(|stream| stream.set_write_timeout(Some(TIMEOUT)).map(|()| stream));
-                (path.clone(), socket(Box::new(stream.map_err(cannot("connect to", path))?)))
-            }
-            Address::File(path) => {
-                if path.metadata().is_ok_and(|metadata| !metadata.is_file())
-                    && path != Path::new("/dev/null")
-                {
-                    return Err(format!(
-                        "cannot write '{}': it is not a regular file",
-                        shown(path)
-                    ));
-                }
-                let file = OpenOptions::new().read(true).append(true).create(true).open(path);
-                let claimed = |file: File| {
-                    run.map_or(Ok(()), |run| locked(&file, |file| claim(file, run))).map(|()| file)
-                };
-                (
-                    path.clone(),
-                    Stream::File(
-                        file.and_then(claimed).map_err(cannot("write", path))?,
-                        Vec::new(),
-                    ),
-                )
-            }
-        };
-        Ok(Self { name, stream })
+    pub fn open(address: &Address, run: &Run) -> Result<Self> {
+        match address {
+            Address::Tcp(text) => Self::socket(connect(text), Path::new(text), run),
+            Address::Unix(path) => Self::socket(UnixStream::connect(path), path, run),
+            Address::File(path) => Self::file(path, Some(&run.id)),
+        }
+    }
+
+    fn socket<S>(connected: io::Result<S>, name: &Path, run: &Run) -> Result<Self>
+    where
+        S: Read + Write + AsFd + Send + 'static,
+    {
+        let failed = cannot("connect to", name);
+        let mut socket = connected.map_err(&failed)?;
+        for direction in [Timeout::Recv, Timeout::Send] {
+            set_socket_timeout(&socket, direction, Some(TIMEOUT))
+                .map_err(|errno| failed(errno.into()))?;
+        }
+        Key::load(&run.instances)?.greet(&mut socket).map_err(&failed)?;
+        Ok(Self { name: name.to_owned(), stream: Stream::Socket(Some(Box::new(socket))) })
+    }
+
+    /// Opens the file of the run with this id. Without one, the file keeps its contents.
+    ///
+    /// # Errors
+    /// A message that names the file.
+    pub fn file(path: &Path, run: Option<&str>) -> Result<Self> {
+        if path.metadata().is_ok_and(|metadata| !metadata.is_file())
+            && path != Path::new("/dev/null")
+        {
+            return Err(format!("cannot write '{}': it is not a regular file", shown(path)));
+        }
+        let file = OpenOptions::new().read(true).append(true).create(true).open(path);
+        let file = file.map_err(cannot("write", path))?;
+        if let Some(run) = run {
+            locked(&file, |file| claim(file, run)).map_err(cannot("write", path))?;
+        }
+        Ok(Self { name: path.to_owned(), stream: Stream::File(file, Vec::new()) })
     }
 
     /// Appends a member.

@@ -66,7 +66,7 @@ impl<'a> Output<'a> {
             ..Chunk::default()
         };
         let address = (!run.output.is_empty()).then(|| Address::parse(&run.output, &run.directory));
-        let sink = address.map(|address| Sink::open(&address, Some(&run.id)));
+        let sink = address.map(|address| Sink::open(&address, run));
         let (files, first, of_host, outcome) = Default::default();
         let mut output = Self {
             run,
@@ -118,7 +118,7 @@ impl<'a> Output<'a> {
         let path =
             self.first.clone().filter(|_| process.is_none()).unwrap_or_else(|| self.path(process));
         let run = (!self.files.contains(&path)).then_some(&*self.run.id);
-        let mut sink = Sink::open(&Address::File(path.clone()), run)?;
+        let mut sink = Sink::file(&path, run)?;
         let first = self.first.get_or_insert_with(|| path.clone());
         let first = shown(first.strip_prefix(&self.run.directory).unwrap_or(first));
         self.files.insert(path);

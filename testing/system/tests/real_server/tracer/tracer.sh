@@ -206,13 +206,20 @@ END
 hosts() {
     simulate_hosts
     bbctl trace listen tcp://127.0.0.1:0 --once -c received.trace >heard &
+    local receiver=$!
     await test -s heard
+    BB_INSTANCE_HOME=$HOME/other bbctl trace listen unix:other.socket --once >other &
+    local other=$!
+    await test -s other
+    fails 125 'another user' bbctl trace -c unix:other.socket true
+    BB_INSTANCE_HOME=$HOME/other bbctl trace -c unix:other.socket true
+    wait $other
     # The second host's shell loads the tracer after its own /dev/shm is mounted, as under an MPI launcher.
     # shellcheck disable=SC2016 # the traced shell expands these
     local script='echo a >here; list=$LD_PRELOAD; unset LD_PRELOAD
         ssh n1 "LD_PRELOAD=$list dd if=/dev/zero of=there count=5 status=none"; sleep 2.5'
     bbctl trace -c "$(sed 's/listening on //' heard)" -- sh -c "$script"
-    wait $!
+    wait $receiver
     grep 'calls from' heard
     trace -- sh -c "${script%;*}"
     for file in received.trace run.trace; do
