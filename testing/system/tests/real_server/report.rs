@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
@@ -17,11 +18,13 @@ fn real_report_collects_what_it_can_and_no_secret() {
     spec.serve_metrics().expect("free ports");
     let mut cluster = TestCluster::started(spec);
     let config = cluster.path("with-fence.conf");
-    let secrets = "# hunter1\n[fence]\ncommand = [\"/bin/ipmi\",\n\"-P\", \"hunter2\"]\n";
+    let secrets =
+        "# hunter1\n[fence]\ncommand = [\"/bin/ipmi\",\n\"-P\", \"hunter2\", \"{host}\"]\n";
     let text = fs::read_to_string(cluster.server_file("bb.conf")).expect("reads");
     fs::write(&config, text + secrets).expect("writes");
     let log = cluster.path("job.log");
-    fs::write(&log, "a line of the job\n").expect("writes");
+    fs::write(&log, "a line of the job\nWARN output of the fence command output=hunter3\n")
+        .expect("writes");
     let collect = |cluster: &TestCluster, name: &str| {
         let archive = cluster.path(name);
         let [to, config, log] = [&archive, &config, &log].map(|path| path.display());
@@ -49,6 +52,23 @@ fn real_report_collects_what_it_can_and_no_secret() {
     let (summary, all) = collect(&cluster, "dead.tar.gz");
     assert!(summary.contains("status.txt") && summary.contains("cannot connect"), "{summary}");
     assert!(all.contains("a line of the job"));
+}
+
+#[test]
+fn report_of_a_broken_configuration_quotes_no_secret() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let config = directory.path().join("bb.conf");
+    let archive = directory.path().join("report.tar.gz");
+    // The client reads the same file, and its error message quotes the last line.
+    let text = "[node]\nid = 7\n[fencing]\ncommand = \"/bin/ipmi\",\n\"-P\", \"hunter2\"\n";
+    fs::write(&config, text).expect("writes");
+    let address = bb_testkit::free_addresses(1).expect("a port").remove(0);
+    let mut command = Command::new(Path::new(crate::support::bbctl()).with_file_name("bbadm"));
+    command.env_clear().env("IM_CLIENT_CFG_FILE", &config).env("AWS_SESSION_TOKEN", "hunter3");
+    command.args(["--server", &address, "--timeout", "1", "report", "--config"]).arg(&config);
+    output_of(command.arg("--output").arg(&archive));
+    let all = output_of(Command::new("tar").arg("-xzOf").arg(archive));
+    assert!(all.contains("id = 7") && !all.contains("hunter"), "{all}");
 }
 
 #[test]

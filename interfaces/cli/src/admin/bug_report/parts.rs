@@ -6,6 +6,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use bb_proto::bb_conf::{FILE_BYTES_MAX, decode_lossy};
+
 use super::{ReportArgs, configuration};
 use crate::connection::ConnectionArgs;
 
@@ -13,6 +15,11 @@ use crate::connection::ConnectionArgs;
 const LOG_BYTES_MAX: u64 = 16 << 20;
 /// How long each query waits for the cluster, unless `--timeout` is given.
 const TIMEOUT_SECONDS: u64 = 10;
+
+/// Marks the server's log message that quotes the fence command, which may print its arguments.
+const FENCE_OUTPUT: &[u8] = b"output of the fence command";
+/// Replaces the client's error messages if they may quote its file, which is often the server's.
+const INVALID_SETTINGS: &str = "the client's settings are invalid; `bbctl settings` says why";
 
 /// The files that are the output of this program, with its arguments.
 const QUERIES: [(&str, &str); 8] = [
@@ -49,39 +56,60 @@ impl Part {
 
 /// Collects all parts. The queries run side by side, because each may wait for its timeout.
 pub(super) fn collect(arguments: &ReportArgs, connection: &ConnectionArgs) -> Vec<Part> {
+    let settings = client_settings(connection);
     std::thread::scope(|scope| {
         let queries = QUERIES.map(|(name, words)| (name, scope.spawn(|| query(connection, words))));
-        let mut parts = local_parts(arguments, connection);
+        let mut parts = local_parts(arguments);
         for (name, thread) in queries {
             let contents = thread.join().unwrap_or_else(|_| Err("the query failed".to_owned()));
+            let contents = contents.map_err(|why| settings.clone().err().unwrap_or(why));
             parts.push(Part::new(name, contents));
         }
+        parts.push(Part::new("client-settings.txt", settings));
         parts
     })
 }
 
-fn local_parts(arguments: &ReportArgs, connection: &ConnectionArgs) -> Vec<Part> {
-    let settings = connection.options(None).load_config().map_err(|error| error.to_string());
-    let mut parts = vec![
-        Part::new("versions.txt", Ok(versions().into())),
-        Part::new("client-settings.txt", settings.map(|config| config.show().into())),
-    ];
-    let config = fs::read_to_string(&arguments.config).map_err(about(&arguments.config));
-    let config = config.map(|text| configuration::without_secrets(&text));
+/// The known settings. No other variable of the environment is copied.
+fn client_settings(connection: &ConnectionArgs) -> Contents {
+    match connection.options(None).load_config() {
+        Ok(config) if config.errors().is_empty() => Ok(config.show().into()),
+        _ => Err(INVALID_SETTINGS.to_owned()),
+    }
+}
+
+fn local_parts(arguments: &ReportArgs) -> Vec<Part> {
+    let mut parts = vec![Part::new("versions.txt", Ok(versions().into()))];
+    let config = read_config(&arguments.config).map_err(about(&arguments.config));
+    let config = config.map(|text| configuration::harmless_part(&text));
     if let Some(address) = config.as_deref().ok().and_then(configuration::metrics_address) {
-        parts.push(Part::new("metrics.txt", scrape(&address)));
+        parts.push(Part::new("metrics.txt", scrape(&address, &arguments.config)));
     }
     parts.push(Part::new("bb.conf", config.map(String::into_bytes)));
     for (name, selection) in JOURNALS {
         let mut journal = Command::new("journalctl");
         journal.args(["--quiet", "--no-pager", "--output=short-iso-precise"]);
-        parts.push(Part::new(name, output_of(journal.args(selection.split(' ')))));
+        let log = output_of(journal.args(selection.split(' ')));
+        parts.push(Part::new(name, log.map(|log| without_fence_output(&log))));
     }
     for (number, path) in (1..).zip(&arguments.logs) {
         let name = format!("logs/{number}-{}", path.file_name().unwrap_or_default().display());
-        parts.push(Part::new(&name, read_end(path).map_err(about(path))));
+        let log = read_end(path).map_err(about(path));
+        parts.push(Part::new(&name, log.map(|log| without_fence_output(&log))));
     }
     parts
+}
+
+fn read_config(path: &Path) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    open_regular(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    decode_lossy(&bytes).map_err(io::Error::other)
+}
+
+fn without_fence_output(log: &[u8]) -> Vec<u8> {
+    let is_quote = |line: &[u8]| line.windows(FENCE_OUTPUT.len()).any(|part| part == FENCE_OUTPUT);
+    let lines = log.split_inclusive(|byte| *byte == b'\n');
+    lines.filter(|line| !is_quote(line)).flatten().copied().collect()
 }
 
 fn about(path: &Path) -> impl Fn(io::Error) -> String {
@@ -113,20 +141,35 @@ fn output_of(command: &mut Command) -> Contents {
     Ok(output.stdout)
 }
 
-fn scrape(address: &str) -> Contents {
+/// Only `bbd` knows where its key is. Its error message may quote the configuration.
+fn monitoring_token(config: &Path) -> Option<String> {
+    let mut command = Command::new(bb_instances::process::sibling("bbd").ok()?);
+    let output = output_of(command.arg("--config").arg(config).arg("monitoring-token")).ok()?;
+    Some(String::from_utf8(output).ok()?.trim_end().to_owned())
+}
+
+fn scrape(address: &str, config: &Path) -> Contents {
     let url = format!("http://{address}/metrics");
     let timeout = Some(Duration::from_secs(TIMEOUT_SECONDS));
     let agent =
         ureq::Agent::config_builder().proxy(None).timeout_global(timeout).build().new_agent();
-    let body = agent.get(&url).call().and_then(|mut response| response.body_mut().read_to_vec());
+    let mut request = agent.get(&url);
+    if let Some(token) = monitoring_token(config) {
+        request = request.header("Authorization", format!("Bearer {token}"));
+    }
+    let body = request.call().and_then(|mut response| response.body_mut().read_to_vec());
     body.map_err(|error| format!("{url}: {error}"))
 }
 
-fn read_end(path: &Path) -> io::Result<Vec<u8>> {
+fn open_regular(path: &Path) -> io::Result<File> {
     if !fs::metadata(path)?.is_file() {
         return Err(io::Error::other("not a regular file"));
     }
-    let mut file = File::open(path)?;
+    File::open(path)
+}
+
+fn read_end(path: &Path) -> io::Result<Vec<u8>> {
+    let mut file = open_regular(path)?;
     file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_BYTES_MAX)))?;
     let mut bytes = Vec::new();
     file.take(LOG_BYTES_MAX).read_to_end(&mut bytes)?;
