@@ -40,6 +40,7 @@ use bb_runtime::{BufPool, Rt, ThreadPool};
 use bb_transport::auth::{KeyError, MungeError};
 
 use crate::config::{Config, ConfigErrors};
+use crate::monitoring::Token;
 use crate::node::StartError;
 
 pub use auth::choose_users;
@@ -181,6 +182,9 @@ pub enum DaemonError {
     /// The cluster key cannot be used.
     #[error("cluster key: {0}")]
     Key(#[from] KeyError),
+    /// The monitoring token was requested of a server without a key.
+    #[error("there is no token, because [auth] has method = \"none\"; the HTTP port is open")]
+    NoToken,
     /// munge does not work on this machine.
     #[error("{0}")]
     Munge(#[from] MungeError),
@@ -198,6 +202,14 @@ pub enum DaemonError {
         /// The OS error.
         error: std::io::Error,
     },
+}
+
+/// The token for the metrics and the status page, or `None` if authentication is off.
+///
+/// # Errors
+/// [`DaemonError::Key`].
+pub fn monitoring_token(config: &Config) -> Result<Option<String>, DaemonError> {
+    Ok(Token::load(&config.auth)?.map(Token::text))
 }
 
 impl DaemonError {

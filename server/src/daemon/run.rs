@@ -30,7 +30,7 @@ use super::signals::{Signals, reload_on_hangup};
 use super::survey::survey;
 use super::{DaemonError, absent_bfs, check_providers, kernel, opener, ownership, shard_count};
 use crate::config::{AuthConfig, Config, MetricsConfig};
-use crate::monitoring::Monitoring;
+use crate::monitoring::{Monitoring, Token};
 use crate::node::{Shard, StartTracker};
 
 /// How long requests in flight may run after a signal. It is short because some of them wait for
@@ -98,7 +98,11 @@ fn run_once(
     let rt = executor.rt();
     let manager = ServiceManager::start(&rt);
     rt.spawn(reload_on_hangup(uring.clone(), signals.reload, config.file.clone()));
-    let monitoring = config.metrics.as_ref().map(start_monitoring).transpose()?;
+    let monitoring = config
+        .metrics
+        .as_ref()
+        .map(|metrics| start_monitoring(metrics, &config.auth))
+        .transpose()?;
     let survey = executor.block_on(Box::pin(survey(config, &rt, &uring)))?;
     let shards = survey.layout.shards();
     shard_count::difference(config, shards).inspect(|text| tracing::warn!("{text}"));
@@ -138,8 +142,8 @@ struct Services {
     stop: OwnedFd,
 }
 
-fn start_monitoring(config: &MetricsConfig) -> Result<Monitoring, DaemonError> {
-    Monitoring::start(config).map_err(|error| DaemonError::Listen {
+fn start_monitoring(config: &MetricsConfig, auth: &AuthConfig) -> Result<Monitoring, DaemonError> {
+    Monitoring::start(config, Token::load(auth)?).map_err(|error| DaemonError::Listen {
         address: format!("{} (metrics)", config.listen),
         why: error.to_string(),
         errno: error.raw_os_error(),

@@ -51,22 +51,23 @@ impl Reply {
 
     fn encode(&self, with_body: bool) -> Vec<u8> {
         let Self { status, reason, content_type, body } = self;
+        let challenge = if *status == 401 { "WWW-Authenticate: Bearer\r\n" } else { "" };
         let head = format!(
             "HTTP/1.1 {status} {reason}\r\nContent-Type: {content_type}\r\nContent-Length: {}\r\n\
              Allow: GET, HEAD\r\nCache-Control: no-store\r\nConnection: close\r\n\
-             {SECURITY_HEADERS}\r\n",
+             {challenge}{SECURITY_HEADERS}\r\n",
             body.len()
         );
         (head + if with_body { body } else { "" }).into_bytes()
     }
 }
 
-/// Serves for ever. `get` receives the path of a request, without its query.
+/// Serves for ever.
 pub(super) async fn serve<F: Future<Output = Reply> + 'static>(
     rt: Rt,
     uring: Uring,
     listener: TcpListener,
-    get: impl Fn(String) -> F + 'static,
+    get: impl Fn(Request) -> F + 'static,
 ) {
     let (listener, get) = (uring.adopt(listener.into()), Rc::new(get));
     let open = Rc::new(RefCell::new(BTreeMap::new()));
@@ -94,11 +95,14 @@ async fn exchange<F: Future<Output = Reply>>(
     rt: &Rt,
     uring: &Uring,
     socket: &RingFd,
-    get: &impl Fn(String) -> F,
+    get: &impl Fn(Request) -> F,
 ) -> io::Result<()> {
     let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
     let bytes = match rt.timeout(TIMEOUT, receive(uring, socket)).await.map_err(timed_out)?? {
-        Ok(Request { path, is_head }) => get(path).await.encode(!is_head),
+        Ok(request) => {
+            let with_body = !request.is_head;
+            get(request).await.encode(with_body)
+        }
         Err(refusal) => refusal.encode(true),
     };
     let sent = uring.send(socket, vec![SendBuffer::Bytes(bytes)]);
@@ -113,8 +117,11 @@ async fn exchange<F: Future<Output = Reply>>(
     rt.timeout(LINGER, discard).await.map_err(timed_out)
 }
 
-struct Request {
-    path: String,
+pub(super) struct Request {
+    /// Without the query.
+    pub path: String,
+    /// The bearer token, or empty.
+    pub token: String,
     is_head: bool,
 }
 
@@ -149,7 +156,19 @@ fn parse(head: &[u8]) -> Result<Option<Request>, Reply> {
         return Err(Reply::error(405, "Method Not Allowed", "this server is read-only"));
     }
     let path = request.path.and_then(|target| target.split('?').next()).unwrap_or_default();
-    Ok(Some(Request { path: path.to_owned(), is_head: request.method == Some("HEAD") }))
+    let token = request.headers.iter().find_map(bearer_token).unwrap_or_default();
+    Ok(Some(Request {
+        path: path.to_owned(),
+        token: token.to_owned(),
+        is_head: request.method == Some("HEAD"),
+    }))
+}
+
+fn bearer_token<'a>(header: &httparse::Header<'a>) -> Option<&'a str> {
+    let (scheme, token) = str::from_utf8(header.value).ok()?.split_once(' ')?;
+    let is_bearer =
+        header.name.eq_ignore_ascii_case("authorization") && scheme.eq_ignore_ascii_case("bearer");
+    is_bearer.then(|| token.trim())
 }
 
 #[cfg(test)]
@@ -158,7 +177,7 @@ mod fuzz_tests {
 
     bb_fuzz::parser!(
         fuzz_http_requests,
-        ["GET /metrics?a HTTP/1.1\r\nHost: a\r\n\r\n"],
+        ["GET /metrics?a HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer 0f\r\n\r\n"],
         |bytes: bytes| parse(bytes).is_ok()
     );
 }

@@ -7,6 +7,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `http` | the HTTP server and its limits |
+//! | `token` | the token that all documents need |
 //! | `sample` | takes samples on the first reactor |
 //! | `metrics`, `families` | the list of metrics; their encoding |
 //! | `page` | the files of the status page |
@@ -23,6 +24,7 @@ mod sample;
 mod status;
 #[cfg(test)]
 mod tests;
+mod token;
 mod usage;
 
 use std::cell::RefCell;
@@ -43,9 +45,10 @@ use futures_util::future;
 
 use crate::config::MetricsConfig;
 use crate::node::Shard;
-use http::Reply;
+use http::{Reply, Request};
 use names::Names;
 use sample::{Details, Query, Sample};
+pub(crate) use token::Token;
 
 /// How long a document is served again.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -53,6 +56,9 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 const SLOW_MAX_AGE: Duration = Duration::from_secs(10);
 /// A sample waits 2 s for a dead node, and up to 3 s for its own parts.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(6);
+
+const NO_TOKEN: &str = "this port needs the header `Authorization: Bearer TOKEN`; \
+    `bbd monitoring-token` prints the token on a server";
 
 /// The HTTP server. It replies that the node is starting until [`Self::attach`] is called, and ends
 /// when it is dropped.
@@ -62,14 +68,14 @@ pub(crate) struct Monitoring {
 }
 
 impl Monitoring {
-    /// Listens on the configured address.
-    pub fn start(config: &MetricsConfig) -> io::Result<Self> {
+    /// Listens on the configured address. Without a token, the port is open.
+    pub fn start(config: &MetricsConfig, token: Option<Token>) -> io::Result<Self> {
         let (address, show_names) = (config.listen.as_str(), config.show_names);
         let listener = TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
         let ((node, attached), (stop, stopped)) = (oneshot::channel(), oneshot::channel());
         std::thread::Builder::new().name("monitoring".to_owned()).spawn(move || {
-            if let Err(error) = run(listener, show_names, attached, stopped) {
+            if let Err(error) = run(listener, show_names, token, attached, stopped) {
                 tracing::error!(%error, "cannot serve the metrics and the status page");
             }
         })?;
@@ -89,6 +95,7 @@ impl Monitoring {
 fn run(
     listener: TcpListener,
     show_names: bool,
+    token: Option<Token>,
     attached: oneshot::Receiver<Sender<Query>>,
     stopped: oneshot::Receiver<()>,
 ) -> Result<(), uring::UringError> {
@@ -99,13 +106,15 @@ fn run(
         rt: executor.rt(),
         node: attached.into(),
         sender: None.into(),
+        token,
         names: Names::new(executor.rt(), show_names),
         metrics: Cache::new(MAX_AGE),
         status: Cache::new(MAX_AGE),
         history: Cache::new(SLOW_MAX_AGE),
         quotas: Cache::new(SLOW_MAX_AGE),
     });
-    let serve = http::serve(executor.rt(), uring, listener, move |path| site.clone().get(path));
+    let serve =
+        http::serve(executor.rt(), uring, listener, move |request| site.clone().get(request));
     executor.block_on(future::select(Box::pin(serve), stopped));
     Ok(())
 }
@@ -114,6 +123,7 @@ struct Site {
     rt: Rt,
     node: RefCell<oneshot::Receiver<Sender<Query>>>,
     sender: RefCell<Option<Sender<Query>>>,
+    token: Option<Token>,
     names: Names,
     metrics: Cache,
     status: Cache,
@@ -136,8 +146,15 @@ impl Cache {
 }
 
 impl Site {
-    async fn get(self: Rc<Self>, path: String) -> Reply {
-        match path.as_str() {
+    async fn get(self: Rc<Self>, request: Request) -> Reply {
+        // A browser must load the page's code before it can send the token. The code has no data.
+        if let Some(file) = page::file(&request.path) {
+            return file;
+        }
+        if self.token.is_some_and(|token| !token.admits(&request.token)) {
+            return Reply::error(401, "Unauthorized", NO_TOKEN);
+        }
+        match request.path.as_str() {
             "/metrics" => {
                 self.cached(&self.metrics, Query::Metrics, |sample| {
                     metrics::render(&sample, self.names.are_shown)
@@ -164,13 +181,11 @@ impl Site {
                 };
                 self.cached(&self.quotas, Query::Quotas, render).await
             }
-            path => page::file(path).unwrap_or_else(|| {
-                Reply::error(
-                    404,
-                    "Not Found",
-                    "the status page is at /, and the metrics at /metrics",
-                )
-            }),
+            _ => Reply::error(
+                404,
+                "Not Found",
+                "the status page is at /, and the metrics at /metrics",
+            ),
         }
     }
 

@@ -8,6 +8,7 @@ pub mod clock;
 mod cluster;
 mod kernel;
 mod log_check;
+mod monitoring;
 mod mount;
 mod munge;
 mod nvmf;

@@ -16,7 +16,7 @@ pub fn leave_running(cluster: &mut LocalCluster) -> String {
     let running = cluster.servers.iter().filter(|server| server.pid().is_some());
     let servers = running.map(Server::address).collect::<Vec<_>>().join(",");
     let mut running = cluster.servers.iter().filter(|server| server.pid().is_some());
-    let page = running.find_map(|server| server.spec.metrics.clone()).unwrap_or_default();
+    let page = running.find_map(|server| server.status_page().ok()).unwrap_or_default();
     let pids = cluster.detach().iter().map(u32::to_string).collect::<Vec<_>>().join(" ");
     let mount_point = cluster.directory().join("mount");
     let mounted = mount(cluster.programs(), &servers, &mount_point);
@@ -47,7 +47,7 @@ pub fn leave_running(cluster: &mut LocalCluster) -> String {
          {programs}/bbctl ls -l /\n  \
          {programs}/bbctl run -- du -sh ime://data\n\
          {about_mount}\n\
-         The status page is http://{page}/, and the metrics are at http://{page}/metrics.\n\
+         The status page is {page}\n\
          The backing file system is {directory}/bfs. To stop and remove everything:\n  \
          {unmount}kill {pids}; rm -rf {directory}"
     )

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use bb_proto::bb_conf::parse_size;
-use bb_server::daemon::ErrorReport;
+use bb_server::config::Config;
+use bb_server::daemon::{DaemonError, ErrorReport, monitoring_token};
 use serde_json::{Value, json};
 
 use self::directory::{Addresses, Directory};
@@ -102,7 +103,8 @@ fn serve(options: &Options, output: Output) -> Result<std::convert::Infallible, 
         servers.start(0..directory.count())?;
     }
     directory.configure_clients(&addresses)?;
-    announce(&directory, &addresses, &servers, is_new, output);
+    let fragment = page_fragment(&directory).map_err(|error| error.to_string())?;
+    announce(&directory, &addresses, &fragment, &servers, is_new, output);
     let stop = supervise(&mut servers, output);
     output.progress("stopping the servers");
     Err(stop)
@@ -140,9 +142,16 @@ fn supervise(servers: &mut Servers<'_>, output: Output) -> Stop {
     }
 }
 
+/// The end of the status page's URL. A browser sends a fragment to no server or proxy.
+fn page_fragment(directory: &Directory) -> Result<String, DaemonError> {
+    let token = monitoring_token(&Config::load(&directory.config(0))?)?;
+    Ok(token.map(|token| format!("#token={token}")).unwrap_or_default())
+}
+
 fn announce(
     directory: &Directory,
     addresses: &[Addresses],
+    fragment: &str,
     servers: &Servers<'_>,
     is_new: bool,
     output: Output,
@@ -151,7 +160,7 @@ fn announce(
     let (mut table, mut objects) = (String::new(), Vec::new());
     for (index, Addresses { listen, metrics }) in addresses.iter().enumerate() {
         let (number, log) = (index + 1, directory.log(index));
-        let (pid, page) = (servers.pid(index).unwrap_or(0), format!("http://{metrics}/"));
+        let (pid, page) = (servers.pid(index).unwrap_or(0), format!("http://{metrics}/{fragment}"));
         table += &format!("  server {number}: {listen}, process {pid}, log {}\n", log.display());
         objects.push(json!({
             "server": number, "listen": listen, "pid": pid, "status_page": page,
@@ -185,7 +194,7 @@ In any shell of the same user that has these programs in its PATH:
   bbfs {mount}    # mount the buffer; unmount it before you stop the cluster
 
 {others}
-The status page, which every local user can read, is {page}
+The status page is {page}
 Ctrl-C or kill stops the cluster and keeps its data."
     );
     let object = json!({

@@ -136,6 +136,15 @@ enum Command {
         #[arg(value_name = "PATH")]
         paths: Vec<PathBuf>,
     },
+    /// Print the token that the status page and the metrics need.
+    ///
+    /// Send it in the header `Authorization: Bearer TOKEN`, or open the page as
+    /// `http://HOST:PORT/#token=TOKEN`. The token is derived from the cluster key, and is the same
+    /// on all servers. The command reads only the configuration and that key.
+    ///
+    /// Exit status: 0 = printed; 1 = authentication is off, so there is no token; 2 = invalid
+    /// configuration or key.
+    MonitoringToken,
     /// Run a trial cluster on files and loopback, and print how to use it.
     ///
     /// DIR gets the servers' devices and the backing file system. If it already holds a trial
@@ -224,6 +233,7 @@ fn execute(arguments: &Arguments) -> Result<ExitCode, DaemonError> {
             daemon::log_inspect(&config, InspectOptions { json, records }, &mut out)?;
         }
         Command::Salvage { paths } => return salvage::run(&Config::load(path)?, paths, json),
+        Command::MonitoringToken => monitoring_token(path, json)?,
         Command::Dev(options) => {
             return Ok(dev::run(options, path != Path::new(DEFAULT_CONFIG), json));
         }
@@ -280,6 +290,16 @@ fn run(path: &Path, options: &RunOptions, json: bool) -> Result<(), DaemonError>
         outcome => outcome?,
     }
     announce("stopped");
+    Ok(())
+}
+
+fn monitoring_token(path: &Path, json: bool) -> Result<(), DaemonError> {
+    let token = daemon::monitoring_token(&Config::load(path)?)?.ok_or(DaemonError::NoToken)?;
+    if json {
+        print_json(&json!({ "token": token }));
+    } else {
+        outln!("{token}");
+    }
     Ok(())
 }
 

@@ -14,9 +14,19 @@ const TIMEOUT_MS = 10000;
 
 let wantsHistory = true;
 
+/** The token comes in the fragment, which no server or proxy sees. The page's links replace that. */
+function token() {
+  const given = /^#token=([0-9a-f]+)$/i.exec(location.hash)?.[1];
+  if (given) sessionStorage.setItem("token", given);
+  return sessionStorage.getItem("token");
+}
+
 /** @param {string} path */
 async function get(path) {
-  const reply = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  const headers = new Headers();
+  if (token()) headers.set("Authorization", `Bearer ${token()}`);
+  const reply = await fetch(path, { headers, signal: AbortSignal.timeout(TIMEOUT_MS) });
+  byId("locked").hidden = reply.status !== 401;
   if (!reply.ok) throw new Error((await reply.text()).trim());
   return reply.json();
 }
@@ -67,7 +77,7 @@ async function poll() {
   } catch (error) {
     showFailure(error instanceof Error ? error.message : String(error));
   }
-  byId("stale").hidden = isCurrent;
+  byId("stale").hidden = isCurrent || !byId("locked").hidden;
   document.querySelector("main")?.classList.toggle("stale", !isCurrent);
   setTimeout(poll, POLL_MS);
 }

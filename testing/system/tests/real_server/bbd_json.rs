@@ -80,7 +80,9 @@ fn real_every_bbd_command_reports_its_errors_as_json() {
     assert!(error["message"].as_str().is_some_and(|text| text.contains("wrong size")), "{error}");
 
     fs::remove_file(&config).expect("removes");
-    for command in ["run", "format", "check", "adopt", "take-over", "log-inspect"] {
+    for command in
+        ["run", "format", "check", "adopt", "take-over", "log-inspect", "monitoring-token"]
+    {
         let error = &run(&cluster, &[command], 2)["error"];
         assert_eq!((&error["errno"], &error["path"]), (&json!("ENOENT"), &json!(config)));
     }

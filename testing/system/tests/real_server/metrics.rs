@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use bb_client::{BatchJob, ClientOptions};
-use bb_testkit::{ClusterSpec, Store, clock};
+use bb_testkit::{ClusterSpec, Server, ServerSpec, Store, clock};
 use browser::Browser;
 
 use crate::support::cluster::{server, single, spec};
@@ -28,10 +28,9 @@ const CONDITIONAL: [&str; 5] = [
     "burstbay_device_wear_ratio",
 ];
 
-pub fn with_metrics(mut spec: ClusterSpec) -> (ClusterSpec, Vec<String>) {
+pub fn with_metrics(mut spec: ClusterSpec) -> ClusterSpec {
     spec.serve_metrics().expect("free ports");
-    let addresses = spec.servers.iter().filter_map(|server| server.metrics.clone()).collect();
-    (spec, addresses)
+    spec
 }
 
 /// Sends `request`, and returns the status and the body of the reply.
@@ -45,10 +44,8 @@ fn exchange(address: &str, request: &[u8]) -> (u16, String) {
 }
 
 #[track_caller]
-pub fn get(address: &str, path: &str) -> String {
-    let (status, body) = exchange(address, format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes());
-    assert_eq!(status, 200, "{body}");
-    body
+pub fn get(server: &Server, path: &str) -> String {
+    server.scrape(path).expect("the server replies")
 }
 
 /// The sum of the series `burstbay_NAME` whose labels contain `label`.
@@ -81,13 +78,12 @@ fn has(program: &str) -> bool {
 
 #[test]
 fn metrics_count_the_work_and_match_the_alerts_the_dashboard_and_the_manual() {
-    let (spec, addresses) = with_metrics(single(64));
-    let cluster = TestCluster::started(spec);
+    let cluster = TestCluster::started(with_metrics(single(64)));
     let client = cluster.client(60);
     write(&client, "/private-name", &bytes(1, FILE_BYTES)).expect("writes");
     assert_eq!(read(&cluster.client(60), "/private-name").len(), FILE_BYTES);
     assert!(client.open(b"/missing", libc::O_RDONLY, 0).is_err());
-    let scrape = get(&addresses[0], "/metrics");
+    let scrape = get(&cluster.servers[0], "/metrics");
     let size = FILE_BYTES as f64;
     let data = |name| sum(&scrape, name, "") - sum(&scrape, name, "device=\"log\"");
     assert_eq!(sum(&scrape, "buffered_bytes", "dirty"), size);
@@ -99,11 +95,12 @@ fn metrics_count_the_work_and_match_the_alerts_the_dashboard_and_the_manual() {
     // One node cannot hold two replicas.
     assert_eq!(sum(&scrape, "cluster_health", "degraded"), 1.0);
     assert_eq!(sum(&scrape, "device_up", ""), 4.0);
-    assert!(!(scrape.clone() + &get(&addresses[0], "/status.json")).contains("private-name"));
+    assert!(!(scrape.clone() + &get(&cluster.servers[0], "/status.json")).contains("private-name"));
 
-    let has_rebalance = || Ok(sum(&get(&addresses[0], "/metrics"), "cluster_rebalance", "") == 1.0);
+    let has_rebalance =
+        || Ok(sum(&get(&cluster.servers[0], "/metrics"), "cluster_rebalance", "") == 1.0);
     clock::wait("the first poll of the rebalance", 30, has_rebalance).expect("it has a state");
-    let scrape = get(&addresses[0], "/metrics");
+    let scrape = get(&cluster.servers[0], "/metrics");
     let served = scrape.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let served: BTreeSet<String> = served.chain(CONDITIONAL).map(str::to_owned).collect();
     assert_eq!(names_in("docs/reference/metrics.md"), served);
@@ -119,14 +116,16 @@ fn metrics_count_the_work_and_match_the_alerts_the_dashboard_and_the_manual() {
         assert!(lint.wait().expect("exits").success());
     }
     cluster.bbctl_ok(&["sync", "/private-name"]);
-    let is_synced = || Ok(sum(&get(&addresses[0], "/metrics"), "buffered_bytes", "clean") == size);
+    let is_synced =
+        || Ok(sum(&get(&cluster.servers[0], "/metrics"), "buffered_bytes", "clean") == size);
     clock::wait("a new sample", 30, is_synced).expect("the data is clean");
 }
 
 #[test]
 fn http_server_is_read_only_and_limits_its_peers() {
-    let (spec, addresses) = with_metrics(single(64));
-    let (mut cluster, address) = (TestCluster::formatted(spec), addresses[0].as_str());
+    let mut cluster = TestCluster::formatted(with_metrics(single(64)));
+    let address = &cluster.servers[0].metrics_address().expect("has a port").to_owned();
+    let header = cluster.servers[0].authorization().expect("has a token");
     let taken = TcpListener::bind(address).expect("binds");
     let (status, log) = cluster.try_start().expect_err("the port is taken");
     assert!(status.code() == Some(1) && log.contains("(metrics)"), "{log}");
@@ -137,8 +136,8 @@ fn http_server_is_read_only_and_limits_its_peers() {
     let long = format!("GET /{} HTTP/1.1\r\n\r\n", "a".repeat(20_000));
     let many = format!("GET / HTTP/1.1\r\n{}\r\n", "A: b\r\n".repeat(200));
     for (request, status) in [
-        ("GET /metrics?a=b HTTP/1.0\r\n\r\n", 200),
-        ("GET /../bb.conf HTTP/1.1\r\n\r\n", 404),
+        (&*format!("GET /metrics?a=b HTTP/1.0\r\n{header}\r\n\r\n"), 200),
+        (&format!("GET /../bb.conf HTTP/1.1\r\n{header}\r\n\r\n"), 404),
         ("POST /metrics HTTP/1.1\r\nContent-Length: 2\r\n\r\nab", 405),
         ("\x16\x03\x01 TLS", 400),
         (&long, 431),
@@ -151,7 +150,62 @@ fn http_server_is_read_only_and_limits_its_peers() {
     // The port is free again at once, although connections are open.
     cluster.stop(0);
     cluster.start(0);
-    assert_eq!(sum(&get(address, "/metrics"), "incarnation", ""), 2.0);
+    assert_eq!(sum(&get(&cluster.servers[0], "/metrics"), "incarnation", ""), 2.0);
+}
+
+/// Servers that authenticate with a new key in `directory`.
+fn with_key(directory: &Path, servers: usize) -> ClusterSpec {
+    let tables = format!("\n[auth]\nmethod = 'key'\nkey = {:?}\n", directory.join("key"));
+    with_metrics(spec(vec![ServerSpec { tables, ..server(4, 64) }; servers]))
+}
+
+#[test]
+fn real_http_port_needs_the_token_of_the_cluster_key() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut cluster = TestCluster::unformatted(with_key(directory.path(), 2));
+    cluster.format(0..1).expect("formats");
+    cluster.start(0);
+    let token = cluster.servers[0].monitoring_token().expect("runs").expect("has a key");
+    assert_eq!(cluster.servers[1].monitoring_token(), Ok(Some(token.clone())), "before its format");
+    let printed = cluster.bbd(&["--json", "monitoring-token"]).output().expect("starts");
+    assert_eq!(printed.stdout, format!("{{\"token\":\"{token}\"}}\n").as_bytes());
+
+    let address = cluster.servers[0].metrics_address().expect("has a port");
+    let fetch = |path: &str, header: &str| {
+        exchange(address, format!("GET {path} HTTP/1.1\r\n{header}\r\n\r\n").as_bytes())
+    };
+    let wrong = format!("Authorization: Bearer {}", "0".repeat(32));
+    let cut = format!("Authorization: Bearer {}", &token[..31]);
+    for path in ["/metrics", "/status.json", "/history.json", "/quotas.json"] {
+        for header in ["A: b", "Authorization: Bearer ", &wrong, &cut] {
+            let (status, body) = fetch(path, header);
+            assert!(status == 401 && body.contains("bbd monitoring-token"), "{path}: {body}");
+        }
+        assert_eq!(fetch(path, &format!("authorization: bearer {token}")).0, 200, "{path}");
+    }
+    assert!(!cluster.log(0).contains(&token));
+
+    let config = cluster.servers[1].config();
+    let text = std::fs::read_to_string(&config).expect("reads");
+    std::fs::write(config, text.replace("method = 'key'", "method = 'none'")).expect("writes");
+    assert_eq!(cluster.servers[1].monitoring_token(), Ok(None));
+}
+
+#[test]
+fn real_status_page_asks_for_the_token_and_takes_it_from_the_fragment() {
+    if !has("chromium") {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut cluster = TestCluster::formatted(with_key(directory.path(), 1));
+    cluster.start(0);
+    let page = cluster.servers[0].status_page().expect("has a page");
+    let mut browser = Browser::open(page.split_once('#').expect("has a token").0);
+    let asks = "document.body?.innerText.includes('bbd monitoring-token')";
+    browser.wait_while(asks, || ());
+    browser.evaluate(&format!("location.href = '{page}'"));
+    browser.wait_while(&format!("document.querySelector('.node') != null && !{asks}"), || ());
+    assert_eq!(browser.exceptions, Vec::<serde_json::Value>::new());
 }
 
 #[test]
@@ -164,8 +218,7 @@ fn real_status_page_shows_traffic_a_dead_node_and_its_own_outage() {
     servers[0].show_names = true;
     servers[1].devices[0] =
         Store::Keys(format!("path = {:?}\nsize = \"128M\"", directory.path().join(MARKUP)));
-    let (spec, addresses) =
-        with_metrics(ClusterSpec { status_timeout_seconds: 1, ..spec(servers) });
+    let spec = with_metrics(ClusterSpec { status_timeout_seconds: 1, ..spec(servers) });
     let mut cluster = TestCluster::started(spec);
     cluster.wait_until_balanced(60).expect("the cluster forms");
     let quota = cluster.client_command("bbadm").args(["quota", "set", "987654", "1TiB"]).output();
@@ -179,8 +232,8 @@ fn real_status_page_shows_traffic_a_dead_node_and_its_own_outage() {
         write(&client, &format!("/private-name-{}", round % 16), &data).expect("writes");
     };
 
-    let site = format!("http://{}/", addresses[0]);
-    let mut browser = Browser::open(&site);
+    let site = format!("http://{}/", cluster.servers[0].metrics_address().expect("has a port"));
+    let mut browser = Browser::open(&cluster.servers[0].status_page().expect("has a page"));
     let count = |selector: &str, count| {
         format!("document.querySelectorAll('{selector}').length == {count}")
     };
@@ -193,7 +246,8 @@ fn real_status_page_shows_traffic_a_dead_node_and_its_own_outage() {
     let usage =
         [text("jobs", "<img src"), text("quotas", "987654"), text("latency-legend", "s fsync")];
     browser.wait_while(&usage.join(" && "), &mut work);
-    let others = ["/status.json", "/quotas.json"].map(|path| get(&addresses[1], path)).concat();
+    let others =
+        ["/status.json", "/quotas.json"].map(|path| get(&cluster.servers[1], path)).concat();
     assert!(!others.contains("\"job\":\"") && others.contains("\"group\":null"), "{others}");
     assert_eq!(browser.evaluate(&text("slices", "4 of 4")), true);
     assert_eq!(browser.evaluate(&count(".node .badge.active", 4)), true);
@@ -222,7 +276,7 @@ fn real_status_page_shows_traffic_a_dead_node_and_its_own_outage() {
     browser.evaluate("document.querySelector('#nodes button').click()");
     assert_eq!(browser.evaluate(order), "1,2,3,4");
     // This server has not been asked before.
-    let has_history = || Ok(get(&addresses[2], "/history.json").contains("age_ms"));
+    let has_history = || Ok(get(&cluster.servers[2], "/history.json").contains("age_ms"));
     clock::wait("the history", 60, has_history).expect("the nodes have recorded a period");
     assert_eq!(browser.evaluate(&count(".device.offline", 4)), true);
     browser.screenshot("degraded.png");

@@ -33,6 +33,7 @@ fn real_rules_limit_users_and_survive_a_restart() {
         shell.env("SCRIPT", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real_server/qos.sh"));
         shell.env("PROGRAMS", bbd().parent().unwrap()).env("PRELOAD", preload_library());
         shell.env("CLUSTER", cluster.directory()).env("BB_SERVERS", cluster.addresses().join(","));
+        shell.env("AUTHORIZATION", cluster.servers[0].authorization().unwrap());
         let output = output_of(shell.env("BB_MUNGE_SOCKET", munged.socket()));
         println!("{output}");
     };

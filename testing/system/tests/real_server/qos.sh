@@ -53,7 +53,8 @@ rights() {
 metrics() {
     grep -rh -A 1 --include bb.conf '^\[metrics' "$CLUSTER" |
         grep -o '127[0-9.]*:[0-9]*' | while read -r address; do
-        { printf 'GET /metrics HTTP/1.0\r\n\r\n' >&0 && cat; } <>"/dev/tcp/${address/://}"
+        { printf 'GET /metrics HTTP/1.0\r\n%s\r\n\r\n' "$AUTHORIZATION" >&0 && cat; } \
+            <>"/dev/tcp/${address/://}"
     done
 }
 

@@ -43,7 +43,7 @@ fn warned(report: &Value) -> Vec<&str> {
 #[test]
 fn real_server_of_38_tb_gets_the_sizes_that_check_predicts() {
     let spec = ClusterSpec { geometry: "8+2".to_owned(), partitions: None, ..small(1) };
-    let (spec, addresses) = with_metrics(spec);
+    let spec = with_metrics(spec);
     let mut cluster = TestCluster::unformatted(spec);
     let drive = |number: u32| sparse(&cluster, &format!("drive{number}"), 384 * TB / 100);
     let (log, devices) = (drive(0), (1..=10).map(drive).collect());
@@ -75,7 +75,7 @@ fn real_server_of_38_tb_gets_the_sizes_that_check_predicts() {
     // The formatted sizes stay.
     configure(&mut cluster, "memory = '128GiB'\nlog_size = '8GiB'", "expected_nodes = 110");
     cluster.start(0);
-    let (after, scrape) = (check(&cluster, 0), get(&addresses[0], "/metrics"));
+    let (after, scrape) = (check(&cluster, 0), get(&cluster.servers[0], "/metrics"));
     assert_eq!(after["sizing"]["partitions"], 256);
     for (key, metric) in [
         ("log_bytes", "commit_log_capacity_bytes"),

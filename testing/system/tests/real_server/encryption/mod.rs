@@ -27,7 +27,6 @@ const SECRET: &str = "the diagnosis is confidential\n";
 struct Site {
     cluster: TestCluster,
     munged: Munged,
-    pages: Vec<String>,
 }
 
 impl Site {
@@ -35,10 +34,10 @@ impl Site {
         let munged = Munged::start(name).map_err(|missing| not_run(&missing)).ok()?;
         let tables = format!("{}encryption = '{encryption}'\n", munged.section("cluster.key"));
         let one = |_| ServerSpec { tables: tables.clone(), ..server(1, 256) };
-        let (mut spec, pages) = with_metrics(spec((0..servers).map(one).collect()));
+        let mut spec = with_metrics(spec((0..servers).map(one).collect()));
         spec.client_environment
             .push(("BB_MUNGE_SOCKET", munged.socket().display().to_string().leak()));
-        Some(Self { cluster: TestCluster::started(spec), munged, pages })
+        Some(Self { cluster: TestCluster::started(spec), munged })
     }
 
     fn client(&self) -> Client {
@@ -225,7 +224,7 @@ fn real_cluster_moves_to_required_encryption_by_rolling_restarts() {
 
     site.roll(("preferred", "required"), |index| work(index + 3));
     site.refuses("off", "BB_ENCRYPTION set to \"off\"");
-    let page = || get(&site.pages[0], "/status.json");
+    let page = || get(&site.cluster.servers[0], "/status.json");
     site.cluster.wait("the page's setting", 30, |_| page().contains(r#""encryption":"required; "#));
     assert!(
         (0..6).all(|index| read(&site.client(), &format!("/{index}")) == bytes(index, 1 << 20))

@@ -13,7 +13,8 @@ in_buffer() { bbctl frag-stat --json "$1" | jq -rs ".[0] | $2"; }
 
 # has_read_bfs BYTES: the first server has read exactly so much from the backing file system.
 has_read_bfs() {
-    curl -s --noproxy '*' "http://$METRICS/metrics" | grep "^burstbay_bfs_read_bytes_total.* $1\$"
+    curl -s --noproxy '*' -H "$AUTHORIZATION" "http://$METRICS/metrics" |
+        grep "^burstbay_bfs_read_bytes_total.* $1\$"
 }
 
 # The processes of this test's movers.

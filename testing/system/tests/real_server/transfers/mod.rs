@@ -32,7 +32,7 @@ impl Site {
         let tables = if has_munge { munged.section("cluster.key") } else { String::new() };
         let mut spec = if servers == 1 { single(256) } else { spec(vec![server(1, 256); servers]) };
         spec.servers.iter_mut().for_each(|server| server.tables.clone_from(&tables));
-        let (mut spec, metrics) = crate::metrics::with_metrics(spec);
+        let mut spec = crate::metrics::with_metrics(spec);
         spec.client_environment
             .push(("BB_MUNGE_SOCKET", munged.socket().display().to_string().leak()));
         let cluster = TestCluster::started(spec);
@@ -55,7 +55,11 @@ impl Site {
                 .expect("the site is set up");
         }
         chown(prefix.path().join("home"), Some(USER), Some(USER)).expect("the site is set up");
-        let environment = vec![("METRICS".to_owned(), metrics[0].clone())];
+        let first = &cluster.servers[0];
+        let environment = vec![
+            ("METRICS".to_owned(), first.metrics_address().expect("has a port").to_owned()),
+            ("AUTHORIZATION".to_owned(), first.authorization().expect("has a token")),
+        ];
         Some(Self { prefix, cluster, munged, environment })
     }
 
