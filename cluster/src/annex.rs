@@ -279,6 +279,13 @@ impl Annex {
         Self::decode(bytes).map_err(|error| MapError::Decode(error.to_string()))
     }
 
+    /// The annex as a client gets it, without the paths of trees and rules. The tools only count the
+    /// trees.
+    #[must_use]
+    pub fn for_clients(&self) -> Self {
+        Self { trees: vec![crate::Tree::default(); self.trees.len()], qos: None, ..self.clone() }
+    }
+
     /// The rules for quality of service.
     pub fn rules(&self) -> &crate::RuleSet {
         static NONE: crate::RuleSet = crate::RuleSet { epoch: 0, last_id: 0, rules: Vec::new() };

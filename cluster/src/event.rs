@@ -95,6 +95,20 @@ impl Event {
     pub fn is(&self, kind: EventKind) -> bool {
         self.kind == kind.name()
     }
+
+    /// The event without the paths of users' directories. The log holds only text, also from
+    /// earlier releases. A path may contain anything, so each text ends where its first path starts.
+    #[must_use]
+    pub fn without_paths(&self) -> Self {
+        if !self.is(EventKind::Tree) && !self.is(EventKind::Settings) {
+            return self.clone();
+        }
+        let cut = |text: &str| match text.split_once(" /") {
+            Some((start, _)) => format!("{start} (path hidden)"),
+            None => text.to_owned(),
+        };
+        Self { text: cut(&self.text), cause: cut(&self.cause), ..self.clone() }
+    }
 }
 
 /// Makes a text short, and safe for a terminal. It may quote a host name or a command's output.

@@ -3,6 +3,7 @@
 //! The history stores only the epoch at which each entry last changed. That takes 8 bytes per entry
 //! regardless of uptime, and an entry that changed several times is sent once.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use prost::Message;
@@ -24,6 +25,25 @@ pub enum MapUpdate {
     Whole(Vec<u8>),
 }
 
+/// The recipient of a map.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Audience {
+    /// A server or an administrator.
+    Trusted,
+    /// An ordinary user, who does not get [`ClusterMap::auto_prestage`].
+    User,
+}
+
+impl Audience {
+    /// The map as this audience may see it.
+    pub fn view(self, map: &ClusterMap) -> Cow<'_, ClusterMap> {
+        match self {
+            Self::Trusted => Cow::Borrowed(map),
+            Self::User => Cow::Owned(ClusterMap { auto_prestage: Vec::new(), ..map.clone() }),
+        }
+    }
+}
+
 /// Epochs of the last change of each entry.
 #[derive(Debug)]
 pub struct MapHistory {
@@ -34,7 +54,7 @@ pub struct MapHistory {
     devices: Vec<u64>,
     partitions: Vec<u64>,
     whole_bytes: usize,
-    cache: BTreeMap<u64, MapUpdate>,
+    cache: BTreeMap<(u64, Audience), MapUpdate>,
 }
 
 impl MapHistory {
@@ -75,17 +95,18 @@ impl MapHistory {
     /// Returns the update from epoch `from` to `map`, which must be the map last passed to
     /// `changed`. The update is the shorter of the delta and the whole map. It is the whole map if
     /// `from` predates the history.
-    pub fn update(&mut self, map: &ClusterMap, from: u64) -> MapUpdate {
+    pub fn update(&mut self, map: &ClusterMap, from: u64, audience: Audience) -> MapUpdate {
         debug_assert_eq!(map.epoch, self.epoch, "the history must belong to this map");
         if from >= self.epoch {
             return MapUpdate::Current;
         }
         // All epochs that predate the history share one cache entry.
         let from = if from < self.since { 0 } else { from };
-        if let Some(ready) = self.cache.get(&from) {
+        if let Some(ready) = self.cache.get(&(from, audience)) {
             return ready.clone();
         }
-        let update = match self.delta(map, from) {
+        let map = audience.view(map);
+        let update = match self.delta(&map, from) {
             Some(delta) if delta.encoded_len() < self.whole_bytes => {
                 MapUpdate::Delta(delta.encode_delta())
             }
@@ -95,7 +116,7 @@ impl MapHistory {
             // Evict the oldest epoch, which is requested least often.
             self.cache.pop_first();
         }
-        self.cache.insert(from, update.clone());
+        self.cache.insert((from, audience), update.clone());
         update
     }
 

@@ -69,7 +69,7 @@ pub use fencing::{Blockers, Fence, FenceRun, FencingRecord};
 pub use former_replicas::{FormerReplicas, Outdate, PartitionLoss, Rollback, Tenure};
 pub use geometry::{FailureDomain, Layout, candidates, layout, layout_over};
 pub use heartbeat_graph::{MONITORS_PER_NODE, monitored_by, monitors_of};
-pub use history::{MapHistory, MapUpdate};
+pub use history::{Audience, MapHistory, MapUpdate};
 pub use impairment::{ImpairmentDecision, ImpairmentInput, decide_impairments};
 pub use limits::MASS_FAILURE_TICKS;
 pub use map::{

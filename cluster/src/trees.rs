@@ -200,7 +200,16 @@ impl Tree {
         String::from_utf8_lossy(&self.path).replace(char::is_control, "?")
     }
 
-    /// The part that users see.
+    /// Names the tree in a message to the user `uid`, who may be unable to list its path.
+    pub fn name_for(&self, uid: u32) -> String {
+        if uid == 0 || uid == self.uid {
+            format!("the tree {}", self.label())
+        } else {
+            format!("a tree of user {}", self.uid)
+        }
+    }
+
+    /// The part that clients get.
     pub fn info(&self) -> TreeInfo {
         let mut info = TreeInfo::default();
         (info.id, info.mode, info.state, info.uid) = (self.id, self.mode, self.state, self.uid);
@@ -362,8 +371,8 @@ impl Annex {
             Some(old) if old.path == new.path && old.fids == new.fids => return Ok(()),
             Some(old) => {
                 let relation = if old.encloses(new) { "lies in" } else { "contains" };
-                let old = old.label();
-                return Err(format!("it {relation} the tree {old}, and trees cannot be nested"));
+                let old = old.name_for(new.uid);
+                return Err(format!("it {relation} {old}, and trees cannot be nested"));
             }
             None => {}
         }

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bb_cluster::{
-    Change, ClusterMap, ClusterState, Command, Join, MapDelta, MapHistory, MapUpdate, NewDevice,
-    NodeEntry, NodeIncarnation, PartitionEntry, PlanInput, PlanLimits, Reconfigure, Started,
-    monitors_of, plan, redundancy,
+    Audience, Change, ClusterMap, ClusterState, Command, Join, MapDelta, MapHistory, MapUpdate,
+    NewDevice, NodeEntry, NodeIncarnation, PartitionEntry, PlanInput, PlanLimits, Reconfigure,
+    Started, monitors_of, plan, redundancy,
 };
 use bb_proto::cluster::LeaseReply;
 use bb_proto::meta::encode;
@@ -165,7 +165,7 @@ fn main() -> Result<(), String> {
     let (down, took) = timed(|| run(&mut state, Change::Down(name)));
     down?;
     history.changed(&before, &state.map);
-    let (update, cut) = timed(|| history.update(&state.map, before.epoch));
+    let (update, cut) = timed(|| history.update(&state.map, before.epoch, Audience::Trusted));
     let MapUpdate::Delta(delta) = &update else { return Err("not a delta".to_owned()) };
     let (applied, apply) =
         timed(|| MapDelta::decode_delta(delta).map(|delta| delta.apply(&before)));

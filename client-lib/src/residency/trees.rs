@@ -32,7 +32,7 @@ impl Client {
         reply.trees.pop().ok_or_else(|| Error::Protocol("missing tree".to_owned()))
     }
 
-    /// All trees, sorted by path.
+    /// All trees, sorted by path. A path is empty if the caller may not see it.
     ///
     /// # Errors
     /// `EOPNOTSUPP` if no server is upgraded, or a timeout.

@@ -124,7 +124,7 @@ impl Client {
             .write_back_trees()
             .await?
             .into_iter()
-            .find(|tree| Some(tree.id) == id)
+            .find(|tree| Some(tree.id) == id && !tree.path.is_empty())
             .map(|tree| tree.path))
     }
 

@@ -68,7 +68,7 @@ proptest! {
             }
         }
         for base in &old {
-            let got = match history.update(&first.map, base.epoch) {
+            let got = match history.update(&first.map, base.epoch, Audience::Trusted) {
                 MapUpdate::Current => base.clone(),
                 MapUpdate::Whole(bytes) => ClusterMap::decode_map(&bytes).expect("decodes"),
                 MapUpdate::Delta(bytes) => {
@@ -82,7 +82,7 @@ prop_assert!(refused);
             };
             prop_assert_eq!(&got, &first.map);
         }
-        prop_assert!(matches!(history.update(&first.map, 1), MapUpdate::Whole(_)) || first.map.epoch == 1);
+        prop_assert!(matches!(history.update(&first.map, 1, Audience::Trusted), MapUpdate::Whole(_)) || first.map.epoch == 1);
     }
 
     #[test]
@@ -95,7 +95,7 @@ prop_assert!(refused);
         let gone = Change::Down(name(&state, 3));
         run(&mut state, gone);
         history.changed(&before, &state.map);
-        let MapUpdate::Delta(delta) = history.update(&state.map, before.epoch) else {
+        let MapUpdate::Delta(delta) = history.update(&state.map, before.epoch, Audience::Trusted) else {
             panic!("a delta is shorter here");
         };
         for mut bytes in [state.encode_snapshot(), command.encode_command(), delta] {
@@ -204,7 +204,8 @@ fn delta_of_a_large_cluster_is_small() {
     let down = Change::Down(name(&state, 5));
     assert_eq!(run(&mut state, down).rejection, "");
     history.changed(&before, &state.map);
-    let MapUpdate::Delta(bytes) = history.update(&state.map, before.epoch) else {
+    let MapUpdate::Delta(bytes) = history.update(&state.map, before.epoch, Audience::Trusted)
+    else {
         panic!("a delta is shorter");
     };
     let whole = state.map.encode_map().len();

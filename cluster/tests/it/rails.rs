@@ -1,7 +1,7 @@
 //! The rails that a node announces when it starts.
 
 use crate::common::{cluster, run, started};
-use bb_cluster::{Change, ClusterMap, ClusterState, MapHistory, MapUpdate, Started};
+use bb_cluster::{Audience, Change, ClusterMap, ClusterState, MapHistory, MapUpdate, Started};
 use bb_proto::{Rail, RailProtocol, RailTraffic};
 
 fn rail(address: &str) -> Rail {
@@ -23,7 +23,7 @@ fn each_start_replaces_the_rails_of_its_node() {
         assert_eq!(restart(&mut state, rails), "");
         assert_eq!(state.map.rails(), [("n1", &[][..]), ("n2", rails)]);
         history.changed(&before, &state.map);
-        let received = match history.update(&state.map, before.epoch) {
+        let received = match history.update(&state.map, before.epoch, Audience::Trusted) {
             MapUpdate::Delta(bytes) => {
                 bb_cluster::MapDelta::decode_delta(&bytes).and_then(|delta| delta.apply(&before))
             }

@@ -60,7 +60,8 @@ pub struct TreeInfo {
     /// Identifies the tree. It is never 0 and never reused.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// The root's path, without symbolic links.
+    /// The root's path, without symbolic links. It is empty if the caller may not see it, and so
+    /// are `fids` and `former_paths`.
     #[prost(bytes = "vec", tag = "2")]
     pub path: Vec<u8>,
     /// A [`TreeMode`].

@@ -26,7 +26,7 @@ pub enum TreeCommand {
     Cached(Roots),
     /// Keep all names below empty directories that you own in the buffer, until a sync
     WriteBack(Roots),
-    /// List the trees of all users
+    /// List your trees, and those in directories that you can list
     List,
     /// Discard the state of cached trees, after a direct change on the backing file system
     Refresh(Roots),
@@ -162,7 +162,9 @@ async fn end_patiently(session: &Session, root: &[u8]) -> Result<TreeInfo, Error
 
 async fn list(session: &Session) -> Vec<TreeInfo> {
     let report = |error| session.report_error(explain(error).context("cannot list the trees"));
-    session.client.trees().await.map_err(report).unwrap_or_default()
+    let mut trees = session.client.trees().await.map_err(report).unwrap_or_default();
+    trees.retain(|tree| !tree.path.is_empty());
+    trees
 }
 
 /// True if the caller can see that an active tree's root is no longer at its path.

@@ -7,6 +7,7 @@ use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::meta::{GetMapReply, decode};
 use bb_proto::{Code, Failure, Kind};
 use bb_runtime::boxed;
+use bb_transport::Role;
 use futures_util::future::LocalBoxFuture;
 use prost::Message;
 
@@ -73,7 +74,12 @@ impl Membership {
     }
 
     /// Adds the annex to a reply, if the caller wants it and has an older one.
-    pub(super) fn with_annex(&self, reply: GetMapReply, known: Option<u64>) -> GetMapReply {
+    pub(super) fn with_annex(
+        &self,
+        reply: GetMapReply,
+        known: Option<u64>,
+        role: Role,
+    ) -> GetMapReply {
         let Some(known) = known else { return reply };
         let mut annex = self.shared.annex();
         // A node that has just started has only its stored map, which needs the stored annex.
@@ -83,6 +89,10 @@ impl Membership {
         if known >= annex.epoch {
             return reply;
         }
-        GetMapReply { annex: annex.encode_to_vec(), ..reply }
+        let annex = match role {
+            Role::Server => annex.encode_to_vec(),
+            Role::Client => annex.for_clients().encode_to_vec(),
+        };
+        GetMapReply { annex, ..reply }
     }
 }

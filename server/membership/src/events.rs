@@ -4,10 +4,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::{Command, Event, EventKind, EventLog, EventQuery, RebuildWatch};
+use bb_context::authorize::visible_user;
 use bb_context::event_queue::unix_ms;
 use bb_proto::meta::decode;
 use bb_proto::{Code, Failure, Kind, NodeId};
 use bb_runtime::boxed;
+use bb_transport::Peer;
 use futures_util::future::LocalBoxFuture;
 
 use super::Membership;
@@ -38,6 +40,19 @@ impl Membership {
                 &self.call_node(voter, Kind::Events, &EventQuery { local: true, ..query }).await?,
             )
         })
+    }
+
+    /// Reads the event log for a peer. Only administrators see paths.
+    pub(super) async fn events_for(
+        &self,
+        query: EventQuery,
+        peer: &Peer,
+    ) -> Result<EventLog, Failure> {
+        let mut log = self.events(query).await?;
+        if visible_user(&self.shared, peer).await != Ok(None) {
+            log.events = log.events.iter().map(Event::without_paths).collect();
+        }
+        Ok(log)
     }
 
     /// Proposes the queued events, once the annex is enabled.

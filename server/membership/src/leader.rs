@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::{
-    Change, ClusterState, Command, DownDecision, LivenessView, NodeIncarnation, NodeState,
-    PlanInput, Reconfigure, Suspicion, Tick, decide_down, plan,
+    Audience, Change, ClusterState, Command, DownDecision, LivenessView, NodeIncarnation,
+    NodeState, PlanInput, Reconfigure, Suspicion, Tick, decide_down, plan,
 };
 use bb_mutants::Mutant;
 use bb_proto::cluster::{FilledReplica, HandOver, Lease as LeaseRequest, LeaseReply, Suspect};
@@ -17,6 +17,7 @@ use prost::Message;
 use super::raft::voter::Voter;
 use super::voter_changes::is_changing_voters;
 use super::{LeaderState, Membership, outcome};
+use bb_transport::Role;
 
 /// Interval of the leader's main loop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -341,7 +342,11 @@ impl Membership {
             lease_ms: state.map.lease_ms,
             epoch: state.map.epoch,
             tick: state.tick.0,
-            map: Some(self.with_annex(self.map_update(request.epoch, true), request.annex_epoch)),
+            map: Some(self.with_annex(
+                self.map_update(request.epoch, true, Audience::Trusted),
+                request.annex_epoch,
+                Role::Server,
+            )),
             grant: leading.grants,
         })
     }

@@ -1,9 +1,11 @@
 //! Handlers for membership requests from other nodes, and for map requests from clients.
 
 use std::rc::Rc;
+use std::time::Duration;
 
-use bb_cluster::{Command, MapUpdate, NodeEntry, NodeState, Reconfigure};
+use bb_cluster::{Audience, Command, MapUpdate, NodeEntry, NodeState, Reconfigure};
 use bb_consensus::VoterNumber;
+use bb_context::authorize::visible_user;
 use bb_proto::cluster::{
     Filled, HandOver, Heartbeat, Lease as LeaseRequest, Propose, ProposeReply, RaftMessages,
     Suspect,
@@ -11,11 +13,14 @@ use bb_proto::cluster::{
 use bb_proto::meta::{Done, GetMap, GetMapReply, decode, encode};
 use bb_proto::{Code, Failure, Kind, NodeId};
 use bb_runtime::boxed;
-use bb_transport::{Incoming, Response};
+use bb_transport::{Incoming, Peer, Response};
 use futures_util::future::LocalBoxFuture;
 
 use super::raft::voter::Voter;
 use super::{Membership, ViewChange};
+
+/// How long a request for the map waits for the server's user database.
+const GROUP_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Membership {
     /// Handles a membership request.
@@ -30,8 +35,8 @@ impl Membership {
         boxed(|| async move {
             let body = request.body.as_slice();
             let reply = match request.header.kind {
-                Kind::GetMap => encode(&self.get_map(decode(body)?)),
-                Kind::Events => encode(&self.events(decode(body)?).await?),
+                Kind::GetMap => encode(&self.get_map(decode(body)?, &request.peer).await),
+                Kind::Events => encode(&self.events_for(decode(body)?, &request.peer).await?),
                 Kind::AdminPropose => encode(&self.handle_admin_propose(&request).await?),
                 Kind::Eject => encode(&self.handle_eject(&request).await?),
                 Kind::Raft => {
@@ -66,10 +71,23 @@ impl Membership {
         })
     }
 
-    fn get_map(self: &Rc<Self>, request: GetMap) -> GetMapReply {
+    /// A failover must not depend on the user database. If that fails, an administrator therefore
+    /// gets the map of an ordinary user.
+    async fn audience(&self, peer: &Peer) -> Audience {
+        if self.shared.map().auto_prestage.is_empty() {
+            return Audience::Trusted;
+        }
+        match self.rt.timeout(GROUP_LOOKUP_TIMEOUT, visible_user(&self.shared, peer)).await {
+            Ok(Ok(None)) => Audience::Trusted,
+            _ => Audience::User,
+        }
+    }
+
+    async fn get_map(self: &Rc<Self>, request: GetMap, peer: &Peer) -> GetMapReply {
         if let Some(voter) = &*self.voter.borrow() {
             self.sync_from_raft(voter);
         }
+        let audience = self.audience(peer).await;
         let chunk_log2 = self.shared.chunk.encode();
         // A node that has never started has a map without its annex. Other servers need both.
         let own = self.shared.map().node(self.shared.node).map(NodeEntry::state);
@@ -77,11 +95,11 @@ impl Membership {
             return GetMapReply { chunk_log2, ..GetMapReply::default() };
         }
         let mut reply =
-            GetMapReply { chunk_log2, ..self.map_update(request.epoch, request.deltas) };
+            GetMapReply { chunk_log2, ..self.map_update(request.epoch, request.deltas, audience) };
         if request.epoch < self.shared.map().epoch {
             reply.domains = self.local.domains().by_node;
         }
-        self.with_annex(reply, request.annex_epoch)
+        self.with_annex(reply, request.annex_epoch, peer.role)
     }
 
     /// Installs the map and tick from this voter's applied state.
@@ -101,13 +119,14 @@ impl Membership {
     }
 
     /// Returns the update from `epoch` to the current map.
-    pub(super) fn map_update(&self, epoch: u64, deltas: bool) -> GetMapReply {
+    pub(super) fn map_update(&self, epoch: u64, deltas: bool, audience: Audience) -> GetMapReply {
         let map = self.shared.map();
         if !deltas {
-            let map = if epoch >= map.epoch { Vec::new() } else { map.encode_map() };
+            let map =
+                if epoch >= map.epoch { Vec::new() } else { audience.view(&map).encode_map() };
             return GetMapReply { map, ..GetMapReply::default() };
         }
-        match self.history.borrow_mut().update(&map, epoch) {
+        match self.history.borrow_mut().update(&map, epoch, audience) {
             MapUpdate::Current => GetMapReply::default(),
             MapUpdate::Delta(delta) => GetMapReply { delta, ..GetMapReply::default() },
             MapUpdate::Whole(map) => GetMapReply { map, ..GetMapReply::default() },

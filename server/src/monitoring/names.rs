@@ -1,5 +1,5 @@
-//! Decides which names the page reveals. It has no authentication, so it names no job, user or group
-//! unless `show_names` is set, and never a file.
+//! Decides which names the page reveals. Its token is shared and travels in clear text, so it names
+//! no job, user or group unless `show_names` is set, and never a file.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -67,25 +67,21 @@ impl Names {
         Some(name.clone())
     }
 
-    /// The text and the cause of an event.
-    pub fn event<'a>(&self, event: &'a Event) -> (&'a str, &'a str) {
-        // The text ends with a path, and the cause can have a user and another path.
-        if event.is(EventKind::Tree) {
-            let end = event.text.find(" tree ").map_or(0, |start| start + " tree".len());
-            let shows_cause = self.are_shown && event.cause.starts_with("requested by ");
-            return (&event.text[..end], if shows_cause { &event.cause } else { "" });
+    /// An event as the page shows it.
+    pub fn event(&self, event: &Event) -> Event {
+        let mut event = event.without_paths();
+        if self.are_shown {
+            return event;
         }
-        let changes = |subject: &str| event.is(EventKind::Settings) && event.text.contains(subject);
-        let text = if changes("auto-prestage") {
-            "changed auto-prestage for a directory"
-        } else if changes("QoS") && (!self.are_shown || changes(" path ")) {
-            "changed a QoS rule"
-        } else if changes("quota") && !self.are_shown {
-            "changed the quota of a group"
-        } else {
-            event.text.as_str()
-        };
-        (text, event.cause.as_str())
+        if event.is(EventKind::Tree) {
+            // It names the user.
+            event.cause.clear();
+        } else if event.is(EventKind::Settings) && event.text.contains("QoS") {
+            "changed a QoS rule".clone_into(&mut event.text);
+        } else if event.is(EventKind::Settings) && event.text.contains("quota") {
+            "changed the quota of a group".clone_into(&mut event.text);
+        }
+        event
     }
 }
 

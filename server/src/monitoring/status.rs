@@ -92,13 +92,13 @@ fn rebalance(status: &RebalanceStatus) -> Value {
 }
 
 fn event(event: &Event, names: &Names) -> Value {
-    let (what, cause) = names.event(event);
+    let event = names.event(event);
     json!({
         "time_ms": event.time_ms,
         "kind": event.kind,
         "node": event.node,
-        "text": text::line(what),
-        "cause": text::line(cause),
+        "text": text::line(&event.text),
+        "cause": text::line(&event.cause),
     })
 }
 

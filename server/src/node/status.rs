@@ -1,6 +1,7 @@
 //! The reply to a status request.
 
 use bb_cluster::DeviceState;
+use bb_context::authorize::visible_user;
 use bb_nvme::DeviceStats;
 use bb_partition::PartitionState;
 use bb_proto::meta::{self, ByteCounts, DeviceStatus, NodeStatus, ShardStatus, StatusRequest};
@@ -35,7 +36,16 @@ pub(crate) struct BlockTables {
 
 impl Shard {
     pub(super) async fn serve_status(&self, request: &Incoming) -> Result<Response, Failure> {
-        Ok(Response::body(meta::encode(&self.status(meta::decode(&request.body)?).await)))
+        let mut status = self.status(meta::decode(&request.body)?).await;
+        // The error of a sync can quote a name in a write-back tree.
+        if let Some(engine) = status.engine.as_mut().filter(|engine| !engine.paused.is_empty())
+            && visible_user(&self.ctx.shared, &request.peer).await != Ok(None)
+        {
+            for file in &mut engine.paused {
+                "only administrators see the reason".clone_into(&mut file.reason);
+            }
+        }
+        Ok(Response::body(meta::encode(&status)))
     }
 
     /// The status of the whole node. Call it on the first shard.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bb_cluster::bucket_coordinator;
 use bb_context::Shared;
-use bb_context::authorize::check_server;
+use bb_context::authorize::{check_server, owner};
 use bb_context::payer::verified;
 use bb_proto::accounting::{JOB_BYTES_MAX, clipped};
 use bb_proto::meta::{decode, encode};
@@ -44,7 +44,13 @@ impl Coordinator {
     }
 
     pub fn serve_terms(&self, request: &Incoming) -> Result<Response, Failure> {
-        Ok(Response::body(encode(&self.terms(decode(&request.body)?, &request.peer)?.1)))
+        let peer = &request.peer;
+        let (_, mut terms) = self.terms(decode(&request.body)?, peer)?;
+        // The data path must not wait for the user database, so administrators are not exempt.
+        if let Some(uid @ 1..) = owner(&self.shared, peer)? {
+            terms.limits.iter_mut().for_each(|limit| limit.subject.hide_path_from(uid));
+        }
+        Ok(Response::body(encode(&terms)))
     }
 
     pub async fn serve_draw(&self, request: &Incoming) -> Result<Response, Failure> {

@@ -17,6 +17,7 @@ use bb_proto::{Code, Failure};
 use bb_transport::{Incoming, Peer, Response};
 
 use crate::rule_path::{normalized, real_directory};
+use crate::viewer::Viewer;
 
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -43,10 +44,7 @@ impl RuleRegistry {
         let user = user.or_else(|| request.as_user.then(|| peer.user(request.uid)));
         self.membership.catch_up().await?;
         let Some(mut change) = request.change else {
-            let annex = shared.annex();
-            let rules = annex.rules().rules.iter();
-            let visible = rules.filter(|rule| user.is_none_or(|uid| may_apply(&rule.subject, uid)));
-            return Ok(RulesReply { rules: visible.cloned().collect(), ..RulesReply::default() });
+            return Ok(RulesReply { rules: self.list(user, peer).await?, ..RulesReply::default() });
         };
         // An unprivileged user's `bbadm` can only mean that user's own traffic in these cases.
         let is_own = |uid: &u32| {
@@ -70,6 +68,28 @@ impl RuleRegistry {
         let has_changed = stored() != before;
         let rule = stored().unwrap_or_else(|| Rule { subject: subject.clone(), ..Rule::default() });
         Ok(RulesReply { rules: vec![rule], has_changed, refusal: None })
+    }
+
+    /// All rules, or those that can concern `user` and name no directory that is hidden from them.
+    async fn list(&self, user: Option<u32>, peer: &Peer) -> Result<Vec<Rule>, Failure> {
+        let annex = self.ctx.shared.annex();
+        let mut viewer = Viewer::of(&self.ctx, peer).await?;
+        let mut listed = Vec::new();
+        for rule in &annex.rules().rules {
+            let subject = &rule.subject;
+            if user.is_some_and(|uid| !may_apply(subject, uid)) {
+                continue;
+            }
+            if let Some(viewer) = &mut viewer
+                && subject.scope() == Scope::Path
+                && subject.owner.is_none()
+                && !viewer.may_see(&subject.name).await?
+            {
+                continue;
+            }
+            listed.push(rule.clone());
+        }
+        Ok(listed)
     }
 
     fn command(&self, change: Option<RuleChange>) -> Command {

@@ -83,10 +83,14 @@ impl Waits {
         let with_times = visible.map(|(key, row)| {
             let [oldest, .., newest] = row.borrow().earlier_ms;
             let percent = (newest - oldest).div_ceil(10 * RECENT_STEPS as u64).min(100);
+            let mut key = key.clone();
+            if let Some(uid) = only {
+                key.subject.hide_path_from(uid);
+            }
             Throttled {
                 waited_ms: row.borrow_mut().advance(self.rt.now()),
                 recent_percent: percent as u32,
-                ..key.clone()
+                ..key
             }
         });
         with_times.collect()

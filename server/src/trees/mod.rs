@@ -3,10 +3,12 @@
 //! | module | purpose |
 //! |---|---|
 //! | `roots` | resolves a root and its ancestors, and checks the caller's rights |
+//! | `listing` | finds trees for a user, and hides the paths that the user may not see |
 //! | `following` | follows the root of a write-back tree after a direct move |
 //! | `stages` | takes a tree through its states, with a barrier on all primaries between them |
 
 mod following;
+mod listing;
 mod roots;
 mod stages;
 
@@ -74,32 +76,17 @@ impl TreeRegistry {
         }
         let (annex, mut reply) = (self.ctx.shared.annex(), TreeReply::default());
         match action {
-            TreeAction::List(()) => reply.trees.extend(annex.trees.iter().map(Tree::info)),
+            TreeAction::List(()) => {
+                reply.trees = self.describe(&annex.trees, &caller, peer).await?
+            }
             TreeAction::Moved(()) => {
-                reply.trees.extend(self.follow_roots().await.iter().map(Tree::info));
+                reply.trees = self.describe(&self.follow_roots().await, &caller, peer).await?;
             }
             TreeAction::Get(id) => match annex.tree(id) {
-                Some(tree) => reply.trees.push(tree.info()),
+                Some(tree) => reply.trees = self.describe([tree], &caller, peer).await?,
                 None => self.barrier(TreeBarrier::default()).await?,
             },
-            TreeAction::Find(path) => {
-                let mut path = crate::rule_path::normalized(&path)?;
-                // The former path of a moved tree names it, unless another tree is there.
-                if annex.tree_of(&path).is_none()
-                    && let Some(moved) = annex
-                        .trees
-                        .iter()
-                        .find(|tree| tree.info().former_paths.last() == Some(&path))
-                {
-                    path.clone_from(&moved.path);
-                }
-                // A root that was removed directly cannot be resolved.
-                if annex.trees.iter().all(|tree| tree.path != path) {
-                    path = crate::rule_path::real_directory(&self.ctx, &caller, &path).await?.0;
-                }
-                reply.trees.extend(annex.tree_of(&path).map(Tree::info));
-                reply.is_root = reply.trees.iter().any(|tree| tree.path == path);
-            }
+            TreeAction::Find(path) => reply = self.find(&path, &caller, peer).await?,
             TreeAction::Cache(path) => {
                 let new = self.new_tree(&caller, &path, TreeMode::Cached).await?;
                 reply.trees.push(self.start(new, &cause).await?.info());

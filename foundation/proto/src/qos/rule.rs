@@ -101,6 +101,15 @@ impl Subject {
     pub fn is_user(&self) -> bool {
         matches!(self.scope(), Scope::User | Scope::DefaultUser)
     }
+
+    /// Clears the path of a rule that is not the user's own. A client can claim to be subject to any
+    /// path's rule, so that claim must not reveal the path.
+    #[doc(hidden)]
+    pub fn hide_path_from(&mut self, uid: u32) {
+        if self.scope() == Scope::Path && self.owner != Some(uid) {
+            self.name.clear();
+        }
+    }
 }
 
 /// Control characters are escaped.

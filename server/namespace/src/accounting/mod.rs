@@ -224,6 +224,9 @@ impl Ledger {
                     add_table(&mut page, &mut rows, &partition.state().sessions.jobs.table, which);
                 }
             }
+            if let Some(uid) = uid {
+                page.throttled.iter_mut().for_each(|wait| wait.subject.hide_path_from(uid));
+            }
             page.rows = rows.into_iter().map(|(account, usage)| Row { account, usage }).collect();
             Ok(Response::body(encode(&merge(vec![page]))))
         })

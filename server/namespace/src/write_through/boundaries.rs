@@ -60,7 +60,8 @@ impl WriteThrough {
 fn check_movable(annex: &Annex, intent: &NamespaceIntent) -> Result<(), Failure> {
     let mut changed = intent.source.iter().chain(&intent.victim);
     changed.find_map(|file| annex.trees_through(fid_of(file)).next()).map_or(Ok(()), |tree| {
-        let why = format!("turn off the tree {} first, with `bbctl tree off`", tree.label());
+        let tree = tree.name_for(intent.request.credentials.uid);
+        let why = format!("turn off {tree} first, with `bbctl tree off`");
         Err(Failure::errno(libc::EBUSY, why))
     })
 }

@@ -53,6 +53,7 @@ mod old_copies;
 mod old_kernels;
 mod partial_faults;
 mod permissions;
+mod privacy;
 mod python;
 mod qos;
 mod quarantine;

@@ -153,7 +153,7 @@ impl View {
             let payer = Some(Payer { uid: self.tree.uid, ..Payer::default() });
             let job = Job { id: details.ending, payer, ..self.job(Scope::End, ROOT) };
             let state = self.publish(job).await?;
-            // The list of trees is public, so this names no path.
+            // All users can read a tree's failure, so this names no path.
             state.failures.into_iter().next().map_or(Ok(()), |first| {
                 let why = match state.failed {
                     _ if first.failure.errno == libc::EEXIST => {

@@ -3,20 +3,22 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_cluster::{AutoPrestage, Change};
 use bb_proto::activity::{ActivityRequest, NodeActivity};
 use bb_proto::kind::{Caller, Scope};
-use bb_proto::meta::{Credentials, PgStatus, decode, encode};
-use bb_proto::qos::{RuleChange, RulesReply, RulesRequest, Subject};
+use bb_proto::meta::{Credentials, GetMap, PgStatus, decode, encode};
+use bb_proto::qos::{self, Class, GetTerms, Payer, RuleChange, RulesReply, RulesRequest, Subject};
 use bb_proto::quota::{GroupUsageRequest, QuotaOrder};
 use bb_proto::stranded::{StrandedDiscard, StrandedList};
 use bb_proto::transfer::QueueRequest;
+use bb_proto::tree::{TreeAction, TreeReply, TreeRequest};
 use bb_proto::unmap::Unmap;
 use bb_proto::{Code, DeviceId, Failure, Header, Kind, PartitionId, ServiceClass};
 use bb_runtime::Executor;
 use bb_server::files::WHOLE_NODE;
 use bb_server::node::Shard;
 use bb_sim::scenario::profile::Scenario;
-use bb_sim::world::{Setup, World};
+use bb_sim::world::{Operator, Setup, World};
 use bb_transport::auth::Proven;
 use bb_transport::{CallError, Incoming, Outgoing, Peer, Role, Service};
 
@@ -159,14 +161,64 @@ fn activity_shows_a_user_only_their_own_accounts() {
         }
         process.client.report_usage().await;
         for (uid, expected) in [(USER, vec![USER]), (0, vec![USER, USER + 1])] {
-            let proven = Some(Proven { uid, gid: uid });
-            let peer = Rc::new(Peer { proven, ..Peer::new(1, Role::Client, "login".into()) });
             let body = encode(&ActivityRequest { accounts: 10, by_host: true, history: false });
-            let request =
-                Incoming { header: header(shard, Kind::Activity), body, payload: None, peer };
-            let reply = shard.clone().handle(request).await.expect("served");
-            let reply: NodeActivity = decode(&reply.body).expect("valid");
+            let reply = reply_to(shard, uid, Kind::Activity, body).await;
+            let reply: NodeActivity = decode(&reply).expect("valid");
             assert_eq!(Vec::from_iter(reply.accounts.iter().map(|row| row.account.uid)), expected);
+        }
+    });
+}
+
+/// The body of the reply to an authenticated client.
+async fn reply_to(shard: &Rc<Shard>, uid: u32, kind: Kind, body: Vec<u8>) -> Vec<u8> {
+    let proven = Some(Proven { uid, gid: uid });
+    let peer = Rc::new(Peer { proven, ..Peer::new(1, Role::Client, "login".into()) });
+    let request = Incoming { header: header(shard, kind), body, payload: None, peer };
+    shard.clone().handle(request).await.expect("served").body
+}
+
+/// The commands print only parts of these replies.
+#[test]
+fn replies_to_a_user_contain_no_private_path() {
+    on_node(async |world, shard| {
+        let process = world.connect(Default::default()).await.expect("connected");
+        let path = b"/private/secret";
+        process.client.mkdir(b"/private", 0o700).await.expect("created");
+        process.client.mkdir(path, 0o755).await.expect("created");
+        let tree = process.client.cache_tree(path).await.expect("started").id;
+        let operator = Operator::new(world).expect("an operator");
+        let subject = Subject::new(qos::Scope::Path, path);
+        operator.set_rule(RuleChange::limit(subject, Class::Operations, 9)).await.expect("set");
+        let prestage = Change::AutoPrestage(AutoPrestage { directory: path.into(), on: true });
+        operator.propose(prestage).await.expect("set");
+
+        let about_trees = |action| {
+            let credentials = Credentials { uid: USER, gid: USER, ..Credentials::default() };
+            encode(&TreeRequest { credentials, action: Some(action) })
+        };
+        let epoch = shard.context().shared.map().epoch;
+        let payer = Payer { uid: USER, path: 1, ..Payer::default() };
+        let names_it = |reply: Vec<u8>| reply.windows(path.len()).any(|part| part == path);
+        for (kind, body) in [
+            (Kind::GetMap, encode(&GetMap { epoch: 0, deltas: false, annex_epoch: None })),
+            (Kind::GetMap, encode(&GetMap { epoch: 0, deltas: true, annex_epoch: None })),
+            (Kind::GetMap, encode(&GetMap { epoch: epoch - 1, deltas: true, annex_epoch: None })),
+            (Kind::Events, Vec::new()),
+            (Kind::Tree, about_trees(TreeAction::List(()))),
+            (Kind::Tree, about_trees(TreeAction::Get(tree))),
+            (Kind::QosRules, Vec::new()),
+            (Kind::QosTerms, encode(&GetTerms { payer, stamp: 0 })),
+        ] {
+            assert!(names_it(reply_to(shard, 0, kind, body.clone()).await), "{kind:?} for root");
+            assert!(!names_it(reply_to(shard, USER, kind, body).await), "{kind:?}");
+        }
+        let annex = encode(&GetMap { epoch, deltas: true, annex_epoch: Some(0) });
+        assert!(!names_it(reply_to(shard, USER, Kind::GetMap, annex).await));
+        // A right guess gets the same answer as a wrong one.
+        for guess in [&path[..], b"/private/other"] {
+            let find = about_trees(TreeAction::Find(guess.into()));
+            let reply = reply_to(shard, USER, Kind::Tree, find).await;
+            assert_eq!(decode::<TreeReply>(&reply).expect("valid").errno, libc::EACCES);
         }
     });
 }

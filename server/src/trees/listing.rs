@@ -1,0 +1,78 @@
+//! Finds trees for a user, and hides the paths that the user may not see.
+
+use bb_cluster::Tree;
+use bb_proto::Failure;
+use bb_proto::meta::Credentials;
+use bb_proto::tree::{TreeInfo, TreeReply};
+use bb_transport::Peer;
+
+use super::TreeRegistry;
+use crate::rule_path::{normalized, real_directory};
+use crate::viewer::Viewer;
+
+impl TreeRegistry {
+    /// Describes the trees to the peer. A hidden tree stays in the list without its path, because
+    /// clients compare the list with the digest of all trees, and look up the ids of their handles.
+    pub(super) async fn describe(
+        &self,
+        trees: impl IntoIterator<Item = &Tree>,
+        caller: &Credentials,
+        peer: &Peer,
+    ) -> Result<Vec<TreeInfo>, Failure> {
+        let mut listed: Vec<TreeInfo> = trees.into_iter().map(Tree::info).collect();
+        if listed.iter().all(|tree| tree.uid == caller.uid) {
+            return Ok(listed);
+        }
+        let Some(mut viewer) = Viewer::of(&self.ctx, peer).await? else { return Ok(listed) };
+        for tree in listed.iter_mut().filter(|tree| tree.uid != caller.uid) {
+            let former_paths = std::mem::take(&mut tree.former_paths);
+            if !viewer.may_see(&tree.path).await? {
+                tree.path.clear();
+                tree.fids.clear();
+                continue;
+            }
+            for former in former_paths {
+                if viewer.may_see(&former).await? {
+                    tree.former_paths.push(former);
+                }
+            }
+        }
+        Ok(listed)
+    }
+
+    /// Returns the tree that contains `path`, if any.
+    pub(super) async fn find(
+        &self,
+        path: &[u8],
+        caller: &Credentials,
+        peer: &Peer,
+    ) -> Result<TreeReply, Failure> {
+        let annex = self.ctx.shared.annex();
+        let mut path = normalized(path)?;
+        // The former path of a moved tree names it, unless another tree is there.
+        if annex.tree_of(&path).is_none() {
+            let was_there = |tree: &TreeInfo| tree.former_paths.last() == Some(&path);
+            let moved = annex.trees.iter().filter(|tree| was_there(&tree.info()));
+            let moved = self.describe(moved, caller, peer).await?;
+            if let Some(tree) = moved.into_iter().find(was_there) {
+                path = tree.path;
+            }
+        }
+        // A root that was removed directly cannot be resolved. Any other user must resolve the
+        // path, so that the reply confirms no guess about a private directory.
+        let is_own_root = match annex.trees.iter().find(|tree| tree.path == path) {
+            Some(tree) => {
+                tree.uid == caller.uid || self.check_control(tree, caller, peer).await.is_ok()
+            }
+            None => false,
+        };
+        if !is_own_root {
+            path = real_directory(&self.ctx, caller, &path).await?.0;
+        }
+        let Some(tree) = annex.tree_of(&path) else { return Ok(TreeReply::default()) };
+        let mut trees = self.describe([tree], caller, peer).await?;
+        // The caller has shown that it knows this path.
+        trees[0].path.clone_from(&tree.path);
+        Ok(TreeReply { trees, is_root: tree.path == path, ..TreeReply::default() })
+    }
+}
