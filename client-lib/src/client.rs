@@ -20,7 +20,7 @@ use crate::buffers::Growth;
 use crate::claims::Holders;
 use crate::connection::open_reclaim::reclaim_opens;
 use crate::connection::rpc::Rpc;
-use crate::connection::session::Session;
+use crate::connection::session::{Session, SessionEnd};
 use crate::directory_cache::DirectoryCache;
 use crate::error::{Error, Result};
 use crate::file::changes::ChangeQueries;
@@ -29,6 +29,7 @@ use crate::file::inode::Inode;
 use crate::locks::Locks;
 use crate::namespace::ReplyDetail;
 use crate::namespace::name_hints::NameHints;
+use crate::namespace::reopen::Opens;
 use crate::options::ClientOptions;
 use crate::pace::{BaseLatency, Pace};
 use crate::read::cache::PgCache;
@@ -323,19 +324,21 @@ impl Inner {
         Some(usable)
     }
 
-    /// Replaces the session `lost`, which a server no longer knows, and reopens all files. If
+    /// Replaces the session `lost`, which a server no longer accepts, and reopens all files. If
     /// another task has started the recovery, waits for it to finish.
-    async fn recover(self: &Rc<Self>, lost: SessionId) -> Result<()> {
+    async fn recover(self: &Rc<Self>, lost: SessionId, end: SessionEnd) -> Result<()> {
         let _one = self.recovering.acquire(1).await;
         let mut lost = lost;
+        let mut end = end;
         for _ in 0..RECOVERY_ATTEMPTS {
-            if !self.session.replace(lost).await? {
+            if !self.session.replace(lost, end).await? {
                 return Ok(());
             }
             lost = self.session.id();
             if self.reopen_all().await {
                 return Ok(());
             }
+            end = SessionEnd::Expired;
         }
         Err(Error::errno_of(
             libc::EIO,
@@ -348,11 +351,12 @@ impl Inner {
     async fn reopen_with_retry(
         self: &Rc<Self>,
         inode: &Rc<Inode>,
+        which: Opens,
         deadline: Instant,
     ) -> Result<()> {
         let mut attempt = 0;
         loop {
-            match self.reopen(inode).await {
+            match self.reopen(inode, which).await {
                 Err(error) if error.is(Code::BfsUnavailable) && !self.rpc.is_overdue(deadline) => {
                     let cause = crate::waiting::Cause::Failed(&error);
                     self.rpc.waiting(self.rpc.wait_until(deadline), cause);
@@ -369,7 +373,7 @@ impl Inner {
         let nodes: Vec<Rc<Inode>> = self.inodes.borrow().values().cloned().collect();
         let deadline = self.rpc.deadline();
         for inode in nodes {
-            match self.reopen_with_retry(&inode, deadline).await {
+            match self.reopen_with_retry(&inode, Opens::Outdated, deadline).await {
                 Ok(()) => {}
                 Err(error) if error.is(Code::NoSession) => return false,
                 Err(error) => inode.fail(error),
@@ -381,7 +385,21 @@ impl Inner {
     /// Recovers if `error` reports that the session `used` is lost. Returns true if a new session
     /// is open.
     pub async fn recover_session(self: &Rc<Self>, error: &Error, used: SessionId) -> bool {
-        error.is(Code::NoSession) && Box::pin(self.recover(used)).await.is_ok()
+        let end = if error.is_revoked() { SessionEnd::Revoked } else { SessionEnd::Expired };
+        error.is(Code::NoSession) && Box::pin(self.recover(used, end)).await.is_ok()
+    }
+
+    /// Repeats the opens that a recovery has missed: those that were refused then, and those that
+    /// were in flight in the former session.
+    pub async fn reopen_outdated(self: &Rc<Self>, inode: &Rc<Inode>) -> Result<()> {
+        let one = self.recovering.acquire(1).await;
+        let session = self.session.id();
+        let reopened = self.reopen_with_retry(inode, Opens::Outdated, self.rpc.deadline()).await;
+        drop(one);
+        match reopened {
+            Err(error) if !self.recover_session(&error, session).await => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Like [`Self::recover_session`], for a request that carried a capability of `used`. Returns
@@ -395,7 +413,13 @@ impl Inner {
         if error.is(Code::StaleFile) {
             return Box::pin(self.reopen_after_restart(inode)).await;
         }
-        self.recover_session(error, used).await && inode.session() != used
+        if !self.recover_session(error, used).await {
+            return false;
+        }
+        if inode.uses_session(used) && Box::pin(self.reopen_outdated(inode)).await.is_err() {
+            return false;
+        }
+        !inode.uses_session(used)
     }
 
     /// Handles a `StaleFile` reply. A file record that holds nothing but an open is not durable
@@ -412,7 +436,7 @@ impl Inner {
             return self.rt().now().since(when) < REOPEN_GRACE;
         }
         let session = self.session.id();
-        match self.reopen_with_retry(inode, self.rpc.deadline()).await {
+        match self.reopen_with_retry(inode, Opens::All, self.rpc.deadline()).await {
             Ok(()) => {
                 inode.reopened_at.set(process().map(|process| (process, self.rt().now())));
                 !inode.opens.borrow().is_empty()
@@ -428,7 +452,8 @@ impl Inner {
     pub async fn writable(self: &Rc<Self>, inode: &Inode) -> Result<SessionId> {
         let session = inode.write_capability.get().session;
         if session != self.session.id() {
-            Box::pin(self.recover(session)).await?;
+            // The recovery that has replaced the session may still be reopening files.
+            drop(Box::pin(self.recovering.acquire(1)).await);
         }
         let session = inode.write_capability.get().session;
         if session == self.session.id() {

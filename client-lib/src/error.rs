@@ -89,6 +89,7 @@ impl Error {
             Self::Refused(failure) => match failure.kind() {
                 Code::NoSpace => libc::ENOSPC,
                 Code::Denied => libc::EACCES,
+                Code::NoSession if failure.is_revoked() => libc::EACCES,
                 Code::Invalid => libc::EINVAL,
                 Code::Unsupported => libc::EOPNOTSUPP,
                 Code::Cancelled => libc::ECANCELED,
@@ -107,6 +108,11 @@ impl Error {
     /// True if a server rejected the request with this code.
     pub fn is(&self, code: Code) -> bool {
         matches!(self, Self::Refused(failure) if failure.kind() == code)
+    }
+
+    /// See [`Failure::revoked`].
+    pub(crate) const fn is_revoked(&self) -> bool {
+        matches!(self, Self::Refused(failure) if failure.is_revoked())
     }
 }
 

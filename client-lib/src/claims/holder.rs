@@ -91,8 +91,8 @@ pub(super) struct Claims {
 pub(crate) struct Holder {
     pub(super) id: u64,
     pub(super) rt: Rt,
-    /// The capability of its first open, for requests after the last one has been closed.
-    pub(super) capability: Capability,
+    /// The capability of its latest request, for requests after the last open has been closed.
+    pub(super) capability: Cell<Capability>,
     pub(super) claims: RefCell<Claims>,
     /// Wakes the holder's tasks.
     pub(super) changed: Notify,
@@ -172,7 +172,7 @@ impl Holder {
         Rc::new(Self {
             id,
             rt: rt.clone(),
-            capability,
+            capability: Cell::new(capability),
             claims: RefCell::new(claims),
             changed: Notify::new(),
             answered: Notify::new(),

@@ -73,7 +73,7 @@ impl Inner {
         holder.end(inode);
         if holder.claims.borrow().asked_at.is_some() {
             // One of its requests may have arrived after the close.
-            self.rt().spawn(self.send_last(holder.id, holder.capability));
+            self.rt().spawn(self.send_last(holder.id, holder.capability.get()));
         }
     }
 
@@ -122,7 +122,7 @@ impl Inner {
             let holder = inode.holder.borrow().clone();
             if let Some(holder) = holder.filter(|held| held.claims.borrow().is_unneeded(&inode)) {
                 holder.end(&inode);
-                self.send_last(holder.id, holder.capability).await;
+                self.send_last(holder.id, holder.capability.get()).await;
             }
         };
         let _ = self.rt().timeout(EXIT_WAIT_MAX, join_all(inodes.into_iter().map(release))).await;

@@ -182,8 +182,10 @@ fn decode(body: &[u8]) -> Result<ClaimReply> {
 
 /// The capability of a current open, which names the current session.
 fn capability_for(inode: &Inode, holder: &Holder) -> Capability {
-    let opens = inode.opens.borrow();
-    opens.iter().find(|open| open.claims()).map_or(holder.capability, |open| open.capability.get())
+    if let Some(open) = inode.opens.borrow().iter().find(|open| open.claims()) {
+        holder.capability.set(open.capability.get());
+    }
+    holder.capability.get()
 }
 
 impl Holder {
@@ -230,7 +232,7 @@ async fn send_requests(client: Weak<Inner>, inode: Rc<Inode>, holder: Rc<Holder>
         };
         if is_idle {
             holder.end(&inode);
-            inner.rt().spawn(inner.send_last(holder.id, holder.capability));
+            inner.rt().spawn(inner.send_last(holder.id, holder.capability.get()));
             return;
         }
         let exchange = holder.claims.borrow_mut().next_exchange(&inode, now);

@@ -49,6 +49,7 @@ impl Inner {
     async fn reclaim_inode(self: &Rc<Self>, inode: &Rc<Inode>) -> bool {
         let opens = inode.opens.borrow().clone();
         for opened in opens.iter().filter(|opened| !opened.closing.get()) {
+            let session = opened.capability.get().session;
             let request = open_request(inode, opened, Kind::FileSize);
             let result = self.rpc.call_once(self.record_partition(inode.fid), request).await;
             if opened.closing.get() {
@@ -61,6 +62,12 @@ impl Inner {
             }
             match result {
                 Ok(_) => {}
+                // An idle file must be open again before the grace period ends, too.
+                Err(CallError::Refused(failure, _)) if failure.is_revoked() => {
+                    if !self.recover_session(&failure.into(), session).await {
+                        return false;
+                    }
+                }
                 // The session or the file was lost. The next call on the file handles that.
                 Err(CallError::Refused(failure, _))
                     if matches!(failure.kind(), Code::NoSession | Code::StaleFile) => {}

@@ -30,11 +30,21 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a close retries. It covers the handover of a partition, and delays a program's exit.
 const CLOSE_RETRY_PERIOD: Duration = Duration::from_secs(3);
 
+/// Why the servers refuse a session.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SessionEnd {
+    Expired,
+    /// The servers have another key or authentication method.
+    Revoked,
+}
+
 /// A session and its sequence numbers.
 pub(crate) struct Session {
     pub rpc: Rpc,
     options: Rc<ClientOptions>,
     id: Cell<SessionId>,
+    /// The number of earlier sessions that have expired, and whose locks have thus lapsed.
+    expiries: Cell<u32>,
     lease: Cell<Duration>,
     next: Cell<u64>,
     in_flight: RefCell<BTreeSet<u64>>,
@@ -71,6 +81,7 @@ impl Session {
             rpc,
             options,
             id: Cell::default(),
+            expiries: Cell::new(0),
             lease: Cell::default(),
             next: Cell::new(1),
             in_flight: RefCell::default(),
@@ -136,6 +147,11 @@ impl Session {
         self.id.get()
     }
 
+    /// The number of this client's sessions that have expired.
+    pub fn expiries(&self) -> u32 {
+        self.expiries.get()
+    }
+
     /// The partition that owns the session.
     pub fn partition(&self) -> PartitionId {
         partition_of_session(self.id.get(), self.rpc.map().partition_count())
@@ -143,11 +159,19 @@ impl Session {
 
     /// Opens a new session in place of `lost`, unless that has been done. Calls must be serialized.
     /// Returns true if this call opened it, in which case the caller must reopen the files.
-    pub async fn replace(&self, lost: SessionId) -> Result<bool> {
+    pub async fn replace(&self, lost: SessionId, end: SessionEnd) -> Result<bool> {
         if self.id.get() != lost {
             return Ok(false);
         }
-        tracing::warn!("session {lost} expired or was lost; opening a new one");
+        match end {
+            SessionEnd::Expired => {
+                tracing::warn!("session {lost} expired or was lost; opening a new one");
+                self.expiries.set(self.expiries.get().wrapping_add(1));
+            }
+            SessionEnd::Revoked => {
+                tracing::info!("the servers' key or authentication has changed; reopening files");
+            }
+        }
         self.open_now().await?;
         Ok(true)
     }

@@ -18,6 +18,7 @@ use super::ranges::subtract;
 use crate::claims::Holder;
 use crate::error::{Error, Result};
 use crate::helpers::Helpers;
+use crate::namespace::place::Handle;
 use crate::read::map_cache::MapCache;
 use crate::write::background::{Background, CutState};
 use crate::write::packer::{Packer, Placed, cut};
@@ -32,6 +33,8 @@ pub(crate) struct Inode {
     pub path: RefCell<Vec<u8>>,
     /// Names the file in messages, if it was opened without a path.
     pub label: RefCell<Option<Arc<[u8]>>>,
+    /// The directory in which the file had that name, unless it is the root.
+    pub directory: RefCell<Option<Handle>>,
     /// The QoS rule of the file's directory, as of a version of the rules.
     pub path_rule: Cell<(bb_proto::qos::Stamp, u32)>,
     pub opens: RefCell<Vec<Rc<InodeOpen>>>,
@@ -213,6 +216,7 @@ impl Inode {
             size_max: Cell::new(size_max(handle)),
             path: RefCell::new(path.to_vec()),
             label: RefCell::default(),
+            directory: RefCell::default(),
             path_rule: Cell::default(),
             opens: RefCell::default(),
             reclaimed_at: Cell::new(None),
@@ -407,11 +411,10 @@ impl Inode {
         self.open_group.borrow().is_none() && self.groups.borrow().is_empty()
     }
 
-    /// The session that the file is open in.
-    pub fn session(&self) -> SessionId {
-        let opens = self.opens.borrow();
-        let first = opens.first().map(|o| o.capability.get().session);
-        first.unwrap_or(self.write_capability.get().session)
+    /// True if a request for the file may still take a capability of `session`.
+    pub fn uses_session(&self, session: SessionId) -> bool {
+        self.write_capability.get().session == session
+            || self.opens.borrow().iter().any(|open| open.capability.get().session == session)
     }
 
     pub fn region_of(&self, offset: u64) -> RegionIndex {

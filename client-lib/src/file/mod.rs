@@ -191,6 +191,9 @@ impl Client {
             closed: Cell::new(false),
             writing: Cell::new(0),
         };
+        if file.opened.capability.get().session != self.inner.session.id() {
+            Box::pin(self.inner.reopen_outdated(&file.inode)).await?;
+        }
         if was_evicted_meanwhile || reordered {
             // The reply's size may be stale. Another open of the file may have sent a new size in
             // its close after the server replied to this open. Or the file may have been shortened

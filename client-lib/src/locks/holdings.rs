@@ -23,6 +23,8 @@ pub(super) struct Holding {
     pub ranges: Vec<LockRange>,
     /// The session in which they were granted.
     pub session: SessionId,
+    /// The number of sessions that had expired by then.
+    pub expiries: u32,
 }
 
 /// The locks in one file.
@@ -109,7 +111,9 @@ impl Inner {
         let (holds, acquires) = (!held.ranges.is_empty(), wanted.is_some());
         let (pid, ranges) = wanted.unwrap_or((held.pid, held.ranges));
         let mut request = SetLocks { owner, pid, ranges, holds, acquires, ..SetLocks::default() };
+        let mut expiries;
         let (reply, session) = loop {
+            expiries = self.session.expiries();
             let capability = locks.capability();
             let keeps_lapsed_locks = self.rpc.map().has_format_19();
             if capability.session != held.session {
@@ -117,6 +121,7 @@ impl Inner {
                     return Err(lose(locks, owner));
                 }
                 request.former_session = held.session.0;
+                request.was_revoked = held.expiries == expiries;
             }
             request.capability = (&capability).into();
             let build = |_| {
@@ -142,7 +147,7 @@ impl Inner {
         };
         match reply.outcome() {
             LockOutcome::Granted if !request.ranges.is_empty() => {
-                let holding = Holding { pid, ranges: request.ranges, session };
+                let holding = Holding { pid, ranges: request.ranges, session, expiries };
                 locks.owners.borrow_mut().insert(owner, holding);
             }
             LockOutcome::Lost => return Err(lose(locks, owner)),

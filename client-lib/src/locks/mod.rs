@@ -192,14 +192,21 @@ impl File {
 
     async fn send_test(&self, lock: &Lock, wait: Duration) -> Result<LockReply> {
         let inner = &self.client.inner;
-        let body = meta::encode(&TestLock {
-            capability: (&self.opened.capability.get()).into(),
-            owner: lock.owner.id(),
-            range: lock.wanted()?,
-            wait_ms: u32::try_from(wait.as_micros().div_ceil(1000)).unwrap_or(u32::MAX),
-        });
-        let request = Request { server_wait: wait, ..Request::new(Kind::TestLock, body) };
-        Ok(meta::decode(&inner.rpc.call(inner.record_partition(self.fid()), &request).await?.body)?)
+        loop {
+            let capability = self.opened.capability.get();
+            let body = meta::encode(&TestLock {
+                capability: (&capability).into(),
+                owner: lock.owner.id(),
+                range: lock.wanted()?,
+                wait_ms: u32::try_from(wait.as_micros().div_ceil(1000)).unwrap_or(u32::MAX),
+            });
+            let request = Request { server_wait: wait, ..Request::new(Kind::TestLock, body) };
+            match inner.rpc.call(inner.record_partition(self.fid()), &request).await {
+                Err(error)
+                    if inner.renew_capability(&error, &self.inode, capability.session).await => {}
+                reply => return Ok(meta::decode(&reply?.body)?),
+            }
+        }
     }
 
     /// A failed write must not keep the lock. Its error stays for fsync and close.

@@ -241,10 +241,9 @@ impl Client {
             Ok(reply)
         };
         let file = self.open_with(path, flags, || request).await?;
-        if let Place::Name(_, name) = place
-            && flags & libc::O_ACCMODE != libc::O_RDONLY
-        {
+        if let Place::Name(directory, name) = place {
             file.set_label(name.into());
+            file.set_directory(Some(directory.clone()));
         }
         let mut entry = Entry::required(found)?;
         entry.attributes.size = file.size_hint();

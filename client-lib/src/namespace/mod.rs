@@ -8,14 +8,15 @@ pub(crate) mod name_hints;
 pub(crate) mod open_ahead;
 pub(crate) mod place;
 pub(crate) mod removed;
+pub(crate) mod reopen;
 pub(crate) mod temporary;
 
 use std::rc::Rc;
 
 use bb_proto::activity::Timed;
 use bb_proto::meta::{
-    self, Attributes, DirEntry, Namespace, NamespaceOp, NamespaceReply, OpChown, OpMode, OpOpen,
-    OpPath, OpReaddir, OpRename, OpTimes, OpTruncate, Reopen, Space,
+    self, Attributes, DirEntry, Namespace, NamespaceOp, NamespaceReply, OpChown, OpMode, OpPath,
+    OpReaddir, OpRename, OpTimes, OpTruncate, Space,
 };
 use bb_proto::qos::Stamp;
 use bb_proto::{Capability, Fid, Kind};
@@ -23,8 +24,7 @@ use bb_proto::{Capability, Fid, Kind};
 use crate::client::{Client, Inner};
 use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
-use crate::file::close_in_background;
-use crate::file::inode::{Inode, InodeOpen};
+use crate::file::inode::Inode;
 
 /// The longest path that open(2) accepts. It always fits in a frame body.
 const PATH_BYTES_MAX: usize = 4095;
@@ -382,55 +382,5 @@ impl Inner {
         let reply = reply?;
         self.rpc.payers().note_stamp(Stamp(reply.rules), self.rt().cached_now());
         Ok(self.session.identity.reply(reply))
-    }
-
-    /// Repeats all opens of the file in the current session.
-    pub async fn reopen(self: &Rc<Self>, inode: &Rc<Inode>) -> Result<()> {
-        let opens = inode.opens.borrow().clone();
-        let is_closed = |opened: &Rc<InodeOpen>| {
-            !inode.opens.borrow().iter().any(|open| Rc::ptr_eq(open, opened))
-        };
-        for opened in opens {
-            if is_closed(&opened) {
-                continue;
-            }
-            let flags = opened.flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC);
-            let path = inode.path.borrow().clone();
-            let reopen = inode.bfs_handle.clone().map(|binding| Reopen {
-                capability: (&opened.capability.get()).into(),
-                bfs_handle: binding,
-            });
-            let op = NamespaceOp::Open(OpOpen { path, flags, mode: 0, reopen });
-            let sent_at = self.rt().now();
-            let reply = self
-                .namespace_op_once(
-                    &opened.credentials,
-                    op,
-                    ReplyDetail::Attributes,
-                    Tracking::default(),
-                )
-                .await?;
-            match reply.file {
-                Some(handle) if Capability::from(&handle.capability).fid == inode.fid => {
-                    let capability = Capability::from(&handle.capability);
-                    opened.capability.set(capability);
-                    opened.open_id.set(handle.open_id);
-                    inode.apply_handle(&capability, &handle, sent_at, self.rt().now());
-                    self.accept_claim(inode, &handle, sent_at);
-                    if is_closed(&opened) {
-                        // The open was closed meanwhile under its old id, so close the new one too.
-                        close_in_background(self.clone(), inode, &opened).await;
-                    }
-                }
-                _ => {
-                    return Err(Error::errno_of(
-                        libc::ESTALE,
-                        "cannot reopen: the path now names a different file",
-                    ));
-                }
-            }
-        }
-        inode.maps.borrow_mut().invalidate();
-        Ok(())
     }
 }

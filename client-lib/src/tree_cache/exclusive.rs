@@ -122,6 +122,10 @@ impl Exclusive {
         self.own.is_current(version, keys) && !keys.iter().any(|key| self.held.contains_key(key))
     }
 
+    pub fn forget_spares(&mut self) {
+        self.spares.clear();
+    }
+
     pub fn recall(&mut self, keys: &[u64]) {
         self.own.recall(keys);
     }

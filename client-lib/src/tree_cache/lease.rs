@@ -97,6 +97,10 @@ impl Lease {
     /// Applies the reply to a watch. Returns true if it has recalls.
     pub fn apply(&mut self, reply: &WatchReply, sent_at: Instant, now: Instant) -> bool {
         let has_recalls = self.version() != reply.recalls.version;
+        if self.version().term != reply.recalls.version.term {
+            // The servers may have restarted with another key.
+            self.exclusive.forget_spares();
+        }
         self.log.apply(&reply.recalls);
         self.expires = sent_at + Duration::from_millis(reply.lease_ms.into()).min(LEASE);
         if self.waiters.take().is_none() && has_recalls {

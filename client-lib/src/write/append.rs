@@ -227,7 +227,8 @@ impl Append<'_> {
     async fn commit(&self, part: &StoredPart, end: u64) -> Result<bool> {
         let (inner, inode, pg) = (self.inner, self.inode, part.descriptor.pg);
         let mtime_ns = inner.rt().wall().0;
-        let request = part.request(inode.epoch.get(), end, mtime_ns);
+        let epoch = inode.epoch.get();
+        let request = part.request(epoch, end, mtime_ns);
         let (mut attempt, mut is_repeated) = (0, false);
         loop {
             let sent_at = inner.rt().now();
@@ -252,11 +253,43 @@ impl Append<'_> {
                 // Corrupt: the inline data was corrupted in transit.
                 error if error.is(Code::SlotAhead) || error.is(Code::Corrupt) => {}
                 error if error.is(Code::StaleFile) && inner.reopen_after_restart(inode).await => {}
+                error if inner.recover_session(error, pg.session).await => {
+                    return match is_repeated {
+                        true => Box::pin(self.resolve_in_doubt(part, end, epoch, mtime_ns)).await,
+                        false => Ok(false),
+                    };
+                }
                 _ => return Err(error),
             }
             self.wait(Cause::Failed(&error), attempt, error.clone()).await?;
             attempt += 1;
         }
+    }
+
+    /// Finds out whether an earlier attempt has committed a part whose capability is now revoked.
+    async fn resolve_in_doubt(
+        &self,
+        part: &StoredPart,
+        end: u64,
+        epoch: TruncateEpoch,
+        mtime_ns: i64,
+    ) -> Result<bool> {
+        let inode = self.inode;
+        let pg = part.descriptor.pg;
+        if !self.inner.cancel(pg.home, pg, &part.capability).await? {
+            return Ok(false);
+        }
+        // The part begins at `end` or later.
+        let reached = end + part.len as u64;
+        if inode.region_of(reached - 1) != inode.region_of(end) {
+            // The next region may lack its tail.
+            return Err(unknown_outcome());
+        }
+        if epoch == inode.epoch.get() {
+            inode.note_write(reached);
+        }
+        inode.maps.borrow_mut().invalidate();
+        self.conclude(AppendOutcome::Done, pg.home, mtime_ns, true)
     }
 
     /// Adopts the end of the file. A size that lags behind it is raised like that of any write.

@@ -47,7 +47,8 @@ codes! {
     /// No space for data or metadata on this node. Place the parity group elsewhere, or fail with
     /// ENOSPC if no node has space.
     NoSpace = 8 => "no space",
-    /// The session has expired or was lost. Open a new one and reopen the files.
+    /// The session has expired, was lost or is [revoked](Failure::revoked). Open a new one and
+    /// reopen the files.
     NoSession = 9 => "session expired",
     /// The capability does not permit the request.
     Denied = 10 => "permission denied",
@@ -96,6 +97,9 @@ pub struct Failure {
 }
 
 impl Failure {
+    /// The value that marks a [`Code::NoSession`] as [revoked](Self::revoked).
+    const REVOKED: u64 = 1;
+
     /// Creates an error with a human-readable description.
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
         Self { code: code as u32, errno: 0, value: 0, detail: detail.into() }
@@ -104,6 +108,17 @@ impl Failure {
     /// A failed system call.
     pub fn errno(errno: i32, detail: impl Into<String>) -> Self {
         Self { code: Code::Errno as u32, errno, value: 0, detail: detail.into() }
+    }
+
+    /// The refusal of a session or capability that was not issued to the peer under the servers'
+    /// present key and method. The session has not expired, so its locks have not lapsed.
+    pub fn revoked(detail: impl Into<String>) -> Self {
+        Self::new(Code::NoSession, detail).with_value(Self::REVOKED)
+    }
+
+    /// True for a failure from [`Self::revoked`].
+    pub const fn is_revoked(&self) -> bool {
+        matches!(self.kind(), Code::NoSession) && self.value == Self::REVOKED
     }
 
     /// The reply of a service or router that lacks the code for a kind.
@@ -127,7 +142,8 @@ impl Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.errno == 0 {
-            f.write_str(self.kind().text())?;
+            let code = if self.is_revoked() { Code::Denied } else { self.kind() };
+            f.write_str(code.text())?;
         } else {
             let errno = std::io::Error::from_raw_os_error(self.errno);
             match self.kind() {

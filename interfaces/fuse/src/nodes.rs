@@ -316,6 +316,15 @@ impl Nodes {
         self.aliases.insert(number, id);
     }
 
+    /// Gives a node a newer handle of its file. The kernel never looks up a working directory again,
+    /// and after a change of the cluster key, each use of the old handle costs the server a lookup.
+    pub fn renew_handle(&mut self, id: u64, handle: Handle) {
+        let known = self.nodes.get_mut(&id).and_then(|node| node.handle.as_mut());
+        if let Some(known) = known.filter(|known| known.fid() == handle.fid()) {
+            *known = handle;
+        }
+    }
+
     /// Notes a request of the thread `pid` on a node.
     pub fn note_use(&mut self, id: u64, pid: u32) {
         if let Some(node) = self.nodes.get_mut(&id)

@@ -197,13 +197,13 @@ pub async fn check_queue(
 /// Checks that the peer owns the session. Root is not exempt.
 ///
 /// # Errors
-/// [`Code::Denied`], or [`Code::NoSession`] for a session opened before authentication was enabled.
+/// [`Code::Denied`], or [`Failure::revoked`] for a session opened before authentication was enabled.
 pub fn check_session(shared: &Shared, owner: Option<u32>, peer: &Peer) -> Result<(), Failure> {
     let Some(uid) = authenticated_uid(shared, peer)? else { return Ok(()) };
     match owner {
         Some(owner) if owner == uid => Ok(()),
         Some(_) => Err(denied("the session belongs to another user")),
-        None => Err(Failure::new(Code::NoSession, "the session was opened without authentication")),
+        None => Err(Failure::revoked("the session was opened without authentication")),
     }
 }
 
@@ -298,7 +298,8 @@ impl IgnoredGroups {
 /// on, a client's capability must carry the signature issued to that user at open.
 ///
 /// # Errors
-/// [`Code::Denied`].
+/// [`Code::Denied`], or [`Failure::revoked`] for a wrong signature. The key or the method may have
+/// changed, and the client then opens its files again.
 pub fn check_authentic(
     shared: &Shared,
     capability: &Capability,
@@ -309,7 +310,7 @@ pub fn check_authentic(
     }
     match (authenticated_uid(shared, peer)?, shared.security()) {
         (Some(uid), Some(security)) if !security.signer().verify(capability, uid) => {
-            Err(denied("the capability was not issued to this user"))
+            Err(Failure::revoked("the capability was not issued to this user under this key"))
         }
         _ => Ok(()),
     }
@@ -318,7 +319,7 @@ pub fn check_authentic(
 /// Checks that a capability is authentic and grants `wanted`.
 ///
 /// # Errors
-/// [`Code::Denied`].
+/// As for [`check_authentic`].
 pub fn check_capability(
     shared: &Shared,
     capability: &Capability,
@@ -338,7 +339,7 @@ pub fn check_capability(
 /// in the capability's signature field.
 ///
 /// # Errors
-/// [`Code::Denied`].
+/// As for [`check_authentic`].
 pub fn check_block_read(
     shared: &Shared,
     capability: &Capability,
@@ -361,7 +362,7 @@ pub fn check_block_read(
 /// blocks, or a capability to read the file.
 ///
 /// # Errors
-/// [`Code::Denied`].
+/// As for [`check_authentic`].
 pub fn check_inline_read(
     shared: &Shared,
     capability: &Capability,

@@ -84,7 +84,7 @@ fn pg(session: u64) -> PgId {
 }
 
 fn is_denied(result: Result<(), Failure>) -> bool {
-    result.is_err_and(|failure| failure.kind() == Code::Denied)
+    result.is_err_and(|failure| failure.kind() == Code::Denied || failure.is_revoked())
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn invariant_17_session_belongs_to_its_user() {
         assert!(is_denied(check_session(&shared, Some(USER), &user(uid))));
     }
     let before = check_session(&shared, None, &user(USER)).unwrap_err();
-    assert_eq!(before.kind(), Code::NoSession, "the client opens another");
+    assert!(before.is_revoked(), "the client opens another");
     assert_eq!(owner(&shared, &user(USER)), Ok(Some(USER)));
     assert!(owner(&shared, &peer(Role::Client, None)).is_err());
     check_operation(&shared, Some(USER), &user(USER)).unwrap();

@@ -136,7 +136,9 @@ impl LockTable {
         Some(match (recovery, conflict) {
             (Recovery::Complete, _) if reclaims => reply(LockOutcome::Lost),
             // The former primary may have given them to another owner.
-            (Recovery::Grace, _) if reclaims && request.former_session != 0 => {
+            (Recovery::Grace, _)
+                if reclaims && request.former_session != 0 && !request.was_revoked =>
+            {
                 reply(LockOutcome::Lost)
             }
             (Recovery::Grace, _) if request.acquires => reply(LockOutcome::Grace),

@@ -63,6 +63,18 @@ impl Namespace {
         }
     }
 
+    /// Runs a read-only operation for the caller of `request`, in preparation for that request.
+    pub(crate) async fn probe(
+        &self,
+        partition: &Rc<Partition>,
+        request: &Request,
+        op: Op,
+    ) -> Result<NamespaceReply, Failure> {
+        assert!(op.is_read_only(), "a probe changes nothing");
+        let probe = Request { op: Some(op), opens_ahead: false, leases: None, ..request.clone() };
+        boxed(|| self.read(partition, probe)).await
+    }
+
     /// Runs a lookup that asks for a lease on `expected`.
     async fn lookup_with_lease(
         &self,
@@ -227,7 +239,12 @@ impl NamespaceService for Namespace {
         mut request: Request,
     ) -> NamespaceFuture<NamespaceReply> {
         Box::pin(async move {
-            self.access.anchor_paths(&mut request)?;
+            for handle in self.access.anchor_paths(&mut request)? {
+                boxed(|| self.check_handle(&partition, &request, &handle)).await?;
+            }
+            if self.has_invalid_proof(&request) {
+                Box::pin(self.renew_proof(&partition, &mut request)).await?;
+            }
             request.opens_ahead &= matches!(&request.op, Some(Op::Lookup(op)) if op.no_follow);
             // A delayed duplicate of an open would never be closed.
             if request.op.as_ref().is_some_and(Op::is_read_only) && !request.opens_ahead {

@@ -4,8 +4,8 @@ use bb_bfs::anchor::{anchored, is_name};
 use bb_bfs::is_for_servers;
 use bb_context::authorize::{handle_signature, is_handle_authentic};
 use bb_files::fid_of;
+use bb_proto::Failure;
 use bb_proto::meta::{BfsHandle, Namespace as Request, NamespaceOp, SignedHandle};
-use bb_proto::{Code, Failure};
 
 use super::access::FileAccess;
 
@@ -25,9 +25,12 @@ impl FileAccess {
         }
     }
 
-    /// Verifies the handles in a request, and replaces them with anchored paths. Every request
-    /// passes here first, so that a client cannot send an anchored path itself.
-    pub(crate) fn anchor_paths(&self, request: &mut Request) -> Result<(), Failure> {
+    /// Replaces the handles in a request with anchored paths. Every request passes here first, so
+    /// that a client cannot send an anchored path itself.
+    ///
+    /// Returns the handles whose signatures do not verify. The caller must check or refuse them.
+    pub(crate) fn anchor_paths(&self, request: &mut Request) -> Result<Vec<BfsHandle>, Failure> {
+        let mut unverified = Vec::new();
         let (bases, op) = match request.op.take() {
             Some(NamespaceOp::At(at)) => ([at.base, at.to_base], at.op),
             op => ([None, None], op),
@@ -59,13 +62,13 @@ impl FileAccess {
                 |owner| is_handle_authentic(&self.ctx.shared, fid, owner, &base.signature);
             // Root's mount also presents the handles of the user for whom it acts.
             if !was_issued_to(request.owner) && !was_issued_to(Some(request.credentials.uid)) {
-                return Err(Failure::new(Code::Denied, "the handle was not issued to this user"));
+                unverified.push(base.bfs_handle.clone());
             }
             if (1..=PATH_BYTES_MAX).contains(&base.location.len()) {
                 self.ctx.bfs.suggest_location(&base.bfs_handle, &base.location);
             }
             *path = anchored(&base.bfs_handle, path);
         }
-        Ok(())
+        Ok(unverified)
     }
 }

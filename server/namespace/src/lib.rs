@@ -44,6 +44,7 @@
 //! | `access` | the steps of an open that both back ends share |
 //! | `contents` | reading a file's data on a server |
 //! | `handles` | signed handles, and the paths that start at them |
+//! | `renewal` | handles and proofs of opens from before a change of the key or the method |
 //! | `rights` | the rights that an open grants; setuid and setgid files |
 //! | `limits` | QoS rules and fair shares |
 
@@ -55,6 +56,7 @@ mod front;
 mod handles;
 pub mod leases;
 mod limits;
+mod renewal;
 mod rights;
 mod sessions;
 pub mod write_back;

@@ -246,6 +246,26 @@ impl NamespaceOp {
         [Some(follows), None]
     }
 
+    /// The proof that the caller has the operation's file open.
+    pub const fn proof(&self) -> Option<&Reopen> {
+        match self {
+            Self::Open(op) => op.reopen.as_ref(),
+            Self::Fstat(proof) | Self::BeginWrite(proof) => Some(proof),
+            Self::NextData(op) => Some(&op.file),
+            _ => None,
+        }
+    }
+
+    /// See [`Self::proof`].
+    pub const fn proof_mut(&mut self) -> Option<&mut Reopen> {
+        match self {
+            Self::Open(op) => op.reopen.as_mut(),
+            Self::Fstat(proof) | Self::BeginWrite(proof) => Some(proof),
+            Self::NextData(op) => Some(&mut op.file),
+            _ => None,
+        }
+    }
+
     /// The operation's first path, and the target of a rename or link.
     pub fn paths_mut(&mut self) -> [Option<&mut Vec<u8>>; 2] {
         let path = match self {

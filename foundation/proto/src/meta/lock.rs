@@ -61,6 +61,9 @@ pub struct SetLocks {
     /// pass to the new one unless another owner has taken them. Otherwise 0.
     #[prost(fixed64, tag = "8")]
     pub former_session: u64,
+    /// True if that session has not expired, but was [revoked](crate::Failure::revoked).
+    #[prost(bool, tag = "9")]
+    pub was_revoked: bool,
 }
 
 /// Asks whether a lock could be granted, and changes nothing.

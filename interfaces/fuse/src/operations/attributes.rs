@@ -10,7 +10,7 @@ use fuser::{Errno, FileAttr, FileHandle};
 
 use super::self_copy::refuse_size_of_self_copy;
 use super::{Call, errno};
-use crate::attributes::is_regular;
+use crate::attributes::{is_directory, is_regular};
 use crate::caches::{ACL_PREFIX, CAPABILITY_XATTR};
 use crate::mount::{SAME_CALL_TTL, lock, now};
 use crate::nodes::ROOT;
@@ -40,7 +40,10 @@ impl Call {
     pub async fn get_attributes(self, id: u64) -> Described {
         self.await_size(id).await?;
         let error = match self.client.lookup(self.target.place()).await {
-            Ok(Entry { attributes, xattr_names, .. }) => {
+            Ok(Entry { attributes, xattr_names, handle, .. }) => {
+                if is_directory(&attributes) {
+                    lock(&self.mount.nodes).renew_handle(id, handle);
+                }
                 if attributes.size == 0 {
                     refuse_size_of_self_copy(&self.mount, &self.client, self.caller.pid, id)
                         .await?;

@@ -342,7 +342,9 @@ impl Call {
         if !is_cached {
             flags = FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
         }
-        if let Some(node) = lock(&self.mount.nodes).get(id) {
+        let mut nodes = lock(&self.mount.nodes);
+        open.file.set_directory(nodes.handles_upwards(id).nth(1).cloned());
+        if let Some(node) = nodes.get(id) {
             let version =
                 open.file.version_at_open().filter(|_| !open.is_writable() && node.writers == 0);
             let number = open.file.change_number();
@@ -381,6 +383,7 @@ impl Call {
             node.cached_opens += u32::from(is_cached);
             node.mappable_opens += u32::from(open.is_mappable());
         }
+        drop(nodes);
         if !are_attributes_current {
             self.mount.invalidator.attributes(id);
         }

@@ -20,7 +20,7 @@ use bb_proto::lease::{file_key, listing_key};
 use bb_proto::meta::{
     Credentials, Namespace as Request, NamespaceOp, OpAt, OpPath, SignedHandle, encode,
 };
-use bb_proto::{Capability, Failure, Fid, Kind, SessionId};
+use bb_proto::{Capability, Code, Failure, Fid, Kind, SessionId};
 use bb_runtime::BufPool;
 use bb_transport::{Peer, Response};
 use xxhash_rust::xxh3::xxh3_128;
@@ -132,7 +132,10 @@ impl Queries {
             op: Some(NamespaceOp::At(Box::new(at))),
             ..Request::default()
         };
-        self.namespace.access.anchor_paths(&mut request)?;
+        if !self.namespace.access.anchor_paths(&mut request)?.is_empty() {
+            // The client then sends a namespace request, which checks the caller's permissions.
+            return Err(Failure::new(Code::Denied, "the handle was not issued to this user"));
+        }
         Ok(request)
     }
 

@@ -52,12 +52,11 @@ impl InTree<'_> {
                 && may_be_in_tree(*number)
                 && is_handle_authentic(shared, ticket, self.request.owner, &op.spare.ticket)
         });
-        let (_, number) =
-            number.ok_or_else(|| Failure::new(Code::Denied, "the spare handle is invalid"))?;
+        // After a change of the key, the file gets another number, and the client writes its data.
+        let deferred = number.map(|(_, number)| (op, number));
         let truncates = if Mutant::LateCreateTruncates.is_active() { libc::O_TRUNC } else { 0 };
         let flags = op.access & libc::O_ACCMODE | libc::O_CREAT | truncates;
-        self.open(&OpOpen { flags, mode: op.mode & 0o777, ..OpOpen::default() }, Some((op, number)))
-            .await
+        self.open(&OpOpen { flags, mode: op.mode & 0o777, ..OpOpen::default() }, deferred).await
     }
 
     pub async fn open(

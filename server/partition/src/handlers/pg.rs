@@ -34,7 +34,15 @@ impl PartitionHost {
     ) -> Result<Response, Failure> {
         let cancel: CancelCommit = decode(&request.body)?;
         let (pg, capability) = (PgId::from(cancel.pg), Capability::from(&cancel.capability));
-        check_capability(&self.env.shared, &capability, Rights::WRITE, &request.peer)?;
+        match check_capability(&self.env.shared, &capability, Rights::WRITE, &request.peer) {
+            // A commit with this capability is refused too, whenever it arrives. The reply changes
+            // nothing, and reveals no more than `PgStatus`.
+            Err(failure) if failure.is_revoked() => {
+                let committed = partition.state().pgs.was_committed(pg);
+                return Ok(Response::body(encode(&CancelCommitReply { committed })));
+            }
+            checked => checked?,
+        }
         if capability.session != pg.session {
             return Err(Failure::new(Code::Denied, "the group belongs to another session"));
         }

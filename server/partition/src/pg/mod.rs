@@ -528,11 +528,16 @@ impl PgTable {
 
     /// Cancels a commit. Returns true, and changes nothing, if it was already applied.
     pub fn cancel(&mut self, id: PgId) -> bool {
-        if self.reference(id).is_some() || self.tombstone(id) == Some(Tombstone::Removed) {
+        if self.was_committed(id) {
             return true;
         }
         self.add_tombstone(id, Tombstone::Cancelled);
         false
+    }
+
+    /// True if the group is recorded, or was recorded and has been removed since.
+    pub fn was_committed(&self, id: PgId) -> bool {
+        self.reference(id).is_some() || self.tombstone(id) == Some(Tombstone::Removed)
     }
 
     /// Advances the horizon and expires the tombstones that it passes. It never moves back.

@@ -537,7 +537,8 @@ async fn unauthorized_client(world: &Rc<World>) -> Result<(), String> {
         let map = map.to(0, config);
         for (what, request) in [("a block", block), ("a fragment map", map)] {
             match process.caller.call(&address, request).await {
-                Err(CallError::Refused(failure, _)) if failure.kind() == Code::Denied => {}
+                Err(CallError::Refused(failure, _))
+                    if failure.kind() == Code::Denied || failure.is_revoked() => {}
                 Err(CallError::Refused(failure, _)) => {
                     return Err(format!("request for {what} with {rights:?}: {failure}"));
                 }

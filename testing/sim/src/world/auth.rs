@@ -9,18 +9,20 @@ use bb_transport::auth::{
     ClusterKey, Exchange, KEY_BYTES, Method, NoAuth, Proven, Received, Step, StepFuture,
 };
 
-use super::Setup;
+use super::{Setup, Site};
 
 impl Setup {
     /// The authentication method of a user's process.
     pub(super) fn auth_method(&self, uid: u32) -> Rc<dyn Method> {
         if self.authenticates { Rc::new(User(uid)) } else { NoAuth::shared() }
     }
+}
 
+impl Site {
     /// The servers' key and group database.
     pub(super) fn security(&self) -> Option<SecurityConfig> {
-        self.authenticates.then(|| SecurityConfig {
-            key: ClusterKey::new([7; KEY_BYTES]),
+        self.key.get().map(|byte| SecurityConfig {
+            key: ClusterKey::new([byte; KEY_BYTES]),
             groups: Rc::new(NoGroups),
             admin_group: None,
         })

@@ -255,6 +255,8 @@ pub struct Site {
     pub backfills_per_node: Cell<u32>,
     /// The buffers of each shard of future server processes, in bytes.
     pub pool_bytes: Cell<usize>,
+    /// Each byte of the cluster key of future server processes. Without one, they trust all peers.
+    pub key: Cell<Option<u8>>,
     /// The failure domain of each machine's future server processes. Further machines have none.
     pub domains: RefCell<Vec<String>>,
     /// The servers' request counters, if enabled.
@@ -294,6 +296,7 @@ impl World {
             split_entries: Cell::new(4),
             backfills_per_node: Cell::new(bb_cluster::PlanLimits::default().backfills_per_node),
             pool_bytes: Cell::new(machine::POOL_BYTES),
+            key: Cell::new(setup.authenticates.then_some(7)),
             domains: RefCell::default(),
             traffic: Rc::default(),
             clients: Cell::new(0),

@@ -146,7 +146,7 @@ impl Machine {
         let (pack_above_bytes, pack_groups_min) = if is_hot { PACK_ABOVE_HOT } else { PACK_ABOVE };
         let own = process.devices.iter().filter(|(owner, _)| *owner == shard);
         Ok(NodeResources {
-            security: self.site.setup.security(),
+            security: self.site.security(),
             address: process.address.clone(),
             rails: self.rails(),
             slice: self.site.setup.slices.get(self.number()).copied().unwrap_or("").to_owned(),

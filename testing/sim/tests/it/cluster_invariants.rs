@@ -16,6 +16,7 @@ mod handover;
 mod links;
 mod lost;
 mod mounts_and_logs;
+mod new_key;
 mod old_copies;
 mod qos;
 mod quarantine;

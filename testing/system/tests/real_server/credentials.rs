@@ -61,7 +61,8 @@ fn populate(cluster: &TestCluster, auth: Authentication) {
     root.chmod(b"/secret", 0o600).expect("chmod");
     root.mkdir(b"/mine", 0o755).expect("mkdir");
     root.chown(b"/mine", Some(USER), Some(USER)).expect("chown");
-    let handle = root.lookup(Place::Path(b"/mine")).expect("looks up").handle;
+    root.mkdir(b"/closed", 0o700).expect("mkdir");
+    let handle = root.mkdir_at(Place::Path(b"/closed/open"), 0o777).expect("mkdir").handle;
     write(&root, "/handle", &handle.to_bytes()).expect("written");
     assert_eq!(read(&root, "/secret"), bytes(1, 300_000));
     root.disconnect().expect("disconnects");
@@ -140,7 +141,7 @@ fn unprivileged_part() {
     write(&user, "/mine/own", &bytes(2, 500_000)).expect("written");
     assert_eq!(read(&user, "/mine/own"), bytes(2, 500_000));
     assert_eq!(errno(open(&user, b"/secret")), libc::EACCES);
-    // A handle skips the permissions of the ancestors, so it works only for its own user.
+    // A handle skips the permissions of the ancestors, so another user must be able to look it up.
     let own = user.lookup(Place::Path(b"/mine")).expect("looks up").handle;
     user.lookup(Place::Name(&own, b"own")).expect("the user's handle works");
     let roots = Handle::from_bytes(&read(&user, "/handle")).expect("a handle");
@@ -185,7 +186,7 @@ async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring,
     let map = observer.expect("memory").poll(Duration::from_secs(10)).await.expect("a map").map;
     let partition = (3, map.partition(PartitionId(3)).expect("there").config);
     assert_eq!(map.devices.len(), 4);
-    for rights in [Rights::READ, Rights::SERVER] {
+    for (rights, refusal) in [(Rights::READ, Code::NoSession), (Rights::SERVER, Code::Denied)] {
         let lookup = Lookup {
             capability: (&forged(rights)).into(),
             offset: 0,
@@ -195,7 +196,7 @@ async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring,
             records: None,
         };
         let reply = send(&authenticated, Kind::Lookup, partition, meta::encode(&lookup)).await;
-        assert_eq!(reply, Err(Code::Denied), "{rights:?}");
+        assert_eq!(reply, Err(refusal), "{rights:?}");
         let pg = PgId { slot: Tick(1), session: SessionId(5), sequence: 1, home: PartitionId(1) };
         let get = GetBlock {
             pg,
@@ -210,7 +211,7 @@ async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring,
         for device in &map.devices {
             let to = (device.id, device.incarnation);
             let reply = send(&authenticated, Kind::GetBlock, to, get.encode()).await;
-            assert_eq!(reply, Err(Code::Denied), "device {}", device.id);
+            assert_eq!(reply, Err(refusal), "device {}", device.id);
         }
     }
     for kind in [Kind::Namespace, Kind::SessionRenew] {

@@ -49,6 +49,7 @@ mod mount;
 mod mount_load;
 mod mounts_and_logs;
 mod native_api;
+mod new_key;
 mod old_copies;
 mod old_kernels;
 mod partial_faults;
