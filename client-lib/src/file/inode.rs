@@ -280,7 +280,14 @@ impl Inode {
         let has_writer = self.write_capability.get().rights.allows(Rights::WRITE);
         let rights =
             if has_writer { capability.rights } else { capability.rights.after_exchange() };
-        if rights.allows(Rights::WRITE) {
+        // On a mount, one capability commits the data of all users. Root's would keep a setuid bit.
+        let clears_set_id = |open: &Rc<InodeOpen>| {
+            let rights = open.capability.get().rights;
+            rights.allows(Rights::WRITE) && !rights.allows(Rights::KEEP_SET_ID)
+        };
+        let yields =
+            rights.allows(Rights::KEEP_SET_ID) && self.opens.borrow().iter().any(clears_set_id);
+        if rights.allows(Rights::WRITE) && !yields {
             self.write_capability.set(*capability);
         }
         self.size_max.set(size_max(handle));

@@ -42,6 +42,10 @@ fn xattr_op(place: Place<'_>, name: &[u8]) -> Result<OpXattr> {
     Ok(OpXattr { path, no_follow, name: name.to_vec(), ..OpXattr::default() })
 }
 
+pub(super) const fn has_set_id_bit(mode: u32) -> bool {
+    mode & (libc::S_ISUID | libc::S_ISGID) != 0
+}
+
 impl Client {
     /// Changes the owner, then the mode, then the times, and returns the file's new entry.
     ///
@@ -52,8 +56,8 @@ impl Client {
         place: Place<'_>,
         changes: AttributeChanges,
     ) -> Result<Entry> {
-        if changes.mtime.is_some() {
-            self.flush_before_utimens(place).await?;
+        if changes.mtime.is_some() || changes.mode.is_some_and(has_set_id_bit) {
+            self.flush_at(place).await?;
         }
         let new = |time| match time {
             SetTime::Now => NewTime { ns: None },
@@ -66,8 +70,9 @@ impl Client {
         self.entry_of(place.wrap(None, NamespaceOp::SetAttributes(op))).await
     }
 
-    /// Sends the file's buffered writes and their time, which would otherwise replace the new one.
-    async fn flush_before_utimens(&self, place: Place<'_>) -> Result<()> {
+    /// Sends the file's buffered writes and their time, which would otherwise replace a new time, or
+    /// clear a new setuid bit.
+    pub(super) async fn flush_at(&self, place: Place<'_>) -> Result<()> {
         let has_writes = self.inner.inodes.borrow().values().any(|inode| inode.has_unsent_writes());
         let fid = match place {
             Place::Handle(handle) => handle.fid(),

@@ -235,6 +235,9 @@ impl Client {
     /// [`Error`].
     pub async fn chmod(&self, path: &[u8], mode: u32) -> Result<()> {
         let op = OpMode { path: validate_path(path)?, mode };
+        if attributes::has_set_id_bit(mode) {
+            Box::pin(self.flush_at(crate::Place::Path(path))).await?;
+        }
         self.namespace_op(NamespaceOp::Chmod(op)).await.map(drop)
     }
 

@@ -25,6 +25,8 @@ impl Rights {
     pub const PROMOTE: Self = Self(16);
     /// The open claims the bytes that it uses. See invariant 27 (claims).
     pub const CLAIM: Self = Self(32);
+    /// Writes leave the setuid and setgid bits alone. Only root's opens get it.
+    pub const KEEP_SET_ID: Self = Self(64);
     /// All rights. Used between servers.
     pub const SERVER: Self = Self(1 << 31);
 

@@ -23,7 +23,7 @@ use std::time::Duration;
 use bb_context::pacing::Pacing;
 use bb_partition::file::{FileChange, FileRecord, quarantine};
 use bb_partition::{Partition, PartitionState};
-use bb_proto::meta::{BfsHandle, BfsStamp, RegionName};
+use bb_proto::meta::{Attributes, BfsHandle, RegionName};
 use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, Tick, TruncateEpoch};
 use bb_runtime::limiter::Rate;
 use bb_runtime::sync::Semaphore;
@@ -31,7 +31,6 @@ use bb_runtime::{Instant, Rt};
 
 use super::context::to_failure;
 use super::service::FileService;
-use super::stamp::stamp_of;
 
 /// Maximum number of evictions in flight per shard. Each waits for one or two log writes.
 const EVICTIONS_IN_FLIGHT: u64 = 64;
@@ -119,8 +118,8 @@ impl Evictions {
         self.took_over_at.set(now);
     }
 
-    /// Notes that the record of a deleted file is being dropped. See
-    /// [`FileService::stamp_if_evicted`].
+    /// Notes that the record of a deleted file is being dropped, or that the file's mode has changed. See
+    /// [`FileService::stat_if_evicted`].
     pub(super) fn note_drop(&self, fid: Fid, now: Tick) {
         self.evicted_at(fid).set(now);
     }
@@ -182,22 +181,22 @@ impl FileService {
         Err(Failure::new(Code::Busy, "the file's record is being removed"))
     }
 
-    /// For a file without a record: reads its stamp again if it may have been evicted since `tick`.
+    /// For a file without a record: reads its attributes again if it may have been evicted since `tick`.
     /// A stamp that a request carries from that time could predate a sync or truncate.
     ///
     /// Fails with [`Code::StaleFile`] if the file was deleted. Its stamp lacks the dropped data.
-    pub(super) async fn stamp_if_evicted(
+    pub(super) async fn stat_if_evicted(
         &self,
         fid: Fid,
         bfs_handle: &BfsHandle,
         tick: Tick,
-    ) -> Result<Option<BfsStamp>, Failure> {
+    ) -> Result<Option<Attributes>, Failure> {
         let last = self.evictions.evicted_at(fid).get().max(self.evictions.took_over_at.get());
         if tick.0 > last.0 + TICK_LAG_MAX {
             return Ok(None);
         }
         let found = self.ctx.retry_if_stale(|| self.ctx.bfs.stat(bfs_handle)).await;
-        found.map(|found| Some(stamp_of(&found))).map_err(|error| to_failure(&error))
+        found.map(Some).map_err(|error| to_failure(&error))
     }
 
     /// Whether a client may have an open of the file that it has not yet reported to this node.

@@ -7,8 +7,8 @@ use bb_partition::Partition;
 use bb_partition::file::FileChange;
 use bb_partition::file::record::FileRecord;
 use bb_proto::meta::{
-    BfsStamp, FileCheck, FileCheckReply, FileState, RegionOperation, RegionOperationReply,
-    Residency,
+    Attributes, BfsStamp, FileCheck, FileCheckReply, FileState, RegionOperation,
+    RegionOperationReply, Residency,
 };
 use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, Tick};
 
@@ -102,8 +102,8 @@ impl FileService {
         if let Some(record) = self.record(partition, fid) {
             return Ok((!record.rare().dropping).then(|| self.state(fid, &record)));
         }
-        match self.stamp_if_evicted(fid, &request.bfs_handle, Tick(request.tick)).await {
-            Ok(Some(BfsStamp { size, mtime_ns })) => {
+        match self.stat_if_evicted(fid, &request.bfs_handle, Tick(request.tick)).await {
+            Ok(Some(Attributes { size, mtime_ns, .. })) => {
                 Ok(Some(FileState { known: true, size, mtime_ns, ..FileState::default() }))
             }
             Ok(None) => Ok(Some(FileState::default())),

@@ -6,7 +6,9 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `service` | open, close, stat, size updates, region registration |
+//! | `service` | open, close, stat, size updates |
+//! | `registration` | entering a file's regions in its record |
+//! | `set_id` | clearing the setuid and setgid bits before a change |
 //! | `append` | appends, which the primary of the file's last region serves |
 //! | `truncate` | the truncate protocol, invariant 7 (truncate) |
 //! | `unreported_size` | raising the size to the data of a writer that has died |
@@ -63,9 +65,11 @@ mod owners;
 mod payers;
 mod quarantine;
 mod racing_opens;
+mod registration;
 mod removal_turns;
 mod retention;
 mod service;
+mod set_id;
 pub mod stamp;
 mod stranded;
 pub mod successors;

@@ -6,17 +6,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_bfs::set_id_bits;
 use bb_context::authorize::{check_capability, check_server, group_permission, signed};
-use bb_partition::file::record::{FileRecord, HandleKey, PATH_BYTES_MAX, RUN_REGIONS};
-use bb_partition::file::{FileChange, FileMutation, FileOutcome, FileRejection, has_run};
+use bb_partition::file::record::{FileRecord, HandleKey, PATH_BYTES_MAX};
+use bb_partition::file::{FileChange, FileMutation, FileOutcome, FileRejection};
 use bb_partition::handlers::lookup::lookup_fragments;
 use bb_partition::handlers::single_flight::SingleFlight;
 use bb_partition::table::FileRecords;
 use bb_partition::{Mutation, Partition, PartitionHost};
 use bb_proto::meta::{
-    BfsHandle, ByteCounts, ContentsState, Done, FileDrop, FileHandle, FileOpen, FileRegions,
-    FileRenamed, FileSize, FileStart, FileStat, FileState, FileTruncate, PFid, RegionName,
-    RegionSlices, SessionRenew, WRITER_HOLD, decode, encode,
+    Attributes, BfsHandle, BfsStamp, ByteCounts, ContentsState, Done, FileDrop, FileHandle,
+    FileOpen, FileRenamed, FileSize, FileStart, FileStat, FileState, FileTruncate, PFid,
+    RegionName, RegionSlices, SessionRenew, SetIdStep, WRITER_HOLD, decode, encode,
 };
 use bb_proto::{
     Capability, Code, Commit, Failure, Fid, Kind, PartitionId, RegionIndex, Rights, ServiceClass,
@@ -39,6 +40,7 @@ use super::quarantine::SIZE_MIN;
 use super::racing_opens::Removals;
 use super::removal_turns::RemovalTurns;
 use super::retention::WaitingDrops;
+use super::stamp::stamp_of;
 use super::successors::{OwnedPath, Successors};
 
 /// Serves the files of this node's partitions.
@@ -50,7 +52,7 @@ pub struct FileService {
     /// Serializes the appends to the files that end in this shard's regions.
     pub(super) append_locks: FileLocks,
     /// The registrations of regions that are being logged.
-    registrations: SingleFlight,
+    pub(super) registrations: SingleFlight,
     pub(super) advisory: AdvisoryLocks,
     pub(super) claims: RefCell<ClaimTable>,
     pub(super) evictions: Evictions,
@@ -71,10 +73,6 @@ pub struct FileService {
 const START_BYTES_MAX: u64 = 1 << 20;
 /// The open reply omits them if the encoded fragment map exceeds this size, in bytes.
 const START_FRAGMENTS_BYTES_MAX: usize = 2 << 10;
-
-/// A registration waits for this many others of its file, which may make it unnecessary. A run is
-/// registered by doubling. Ranks that write in different runs each need their own.
-const REGISTRATION_WAITS_MAX: u32 = RUN_REGIONS.ilog2() + 1;
 
 /// Maximum number of files that are finished in the background concurrently.
 const BACKGROUND_TASKS_MAX: u64 = 16;
@@ -181,6 +179,11 @@ impl FileService {
                         self.removal_turns.serve(message.fid.into(), turn, self.ctx.rt.now())?;
                     }
                     let state = self.stat(&partition, &message).await?;
+                    if message.set_id() != SetIdStep::None {
+                        check_server(peer)?;
+                        let fid = message.fid.into();
+                        Box::pin(self.serve_set_id(&partition, fid, message.set_id())).await?;
+                    }
                     if message.before_removal && !state.open {
                         check_server(peer)?;
                         let is_empty = state.known && state.size == 0;
@@ -438,9 +441,17 @@ impl FileService {
             && Box::pin(self.is_gone(&request.bfs_handle)).await;
         let known = self.record(partition, fid);
         let stays = |record: &FileRecord| record.key == key && !record.rare().dropping;
+        let mut is_set_id = request.is_set_id;
         if !known.as_ref().is_some_and(stays) || partition.has_pending_removal(fid) {
             let replaced_epoch = known.as_ref().map(|record| record.epoch);
-            self.create_record(partition, request, key, replaced_epoch, is_deleted).await?;
+            let current = self.current_attributes(request, &key, is_deleted).await?;
+            is_set_id |= current.is_some_and(|file| set_id_bits(file.mode) != 0);
+            let stamp = current.as_ref().map_or(request.stamp, stamp_of);
+            self.create_record(partition, request, key, replaced_epoch, stamp).await?;
+        }
+        if is_set_id {
+            // Its fence directly follows a new record in the log, so that no commit gets between.
+            Box::pin(self.note_set_id(partition, fid)).await?;
         }
         if is_deleted {
             self.change(partition, fid, FileChange::SetDeleted).await?;
@@ -466,6 +477,22 @@ impl FileService {
         Ok(())
     }
 
+    /// Reads the attributes for a new record again, if those in the request may be out of date.
+    async fn current_attributes(
+        &self,
+        request: &FileOpen,
+        key: &HandleKey,
+        is_deleted: bool,
+    ) -> Result<Option<Attributes>, Failure> {
+        let fid = Fid::from(request.fid);
+        match is_deleted && self.removals.was_empty(fid) {
+            true => Ok(None),
+            // The inode of a write-back tree may not be applied yet.
+            false if request.is_new && key.tree().is_some() => Ok(None),
+            false => self.stat_if_evicted(fid, &request.bfs_handle, Tick(request.tick)).await,
+        }
+    }
+
     /// Logs a new record for an open. `replaced_epoch` is that of the file's present record, if it
     /// has one.
     async fn create_record(
@@ -474,18 +501,9 @@ impl FileService {
         request: &FileOpen,
         key: HandleKey,
         replaced_epoch: Option<TruncateEpoch>,
-        is_deleted: bool,
+        stamp: BfsStamp,
     ) -> Result<(), Failure> {
         let fid = Fid::from(request.fid);
-        let stamp = match is_deleted && self.removals.was_empty(fid) {
-            true => request.stamp,
-            // The inode of a write-back tree may not be applied yet.
-            false if request.is_new && key.tree().is_some() => request.stamp,
-            false => {
-                let current = self.stamp_if_evicted(fid, &request.bfs_handle, Tick(request.tick));
-                current.await?.unwrap_or(request.stamp)
-            }
-        };
         let epoch = partition.state().files.first_epoch(self.ctx.shared.tick());
         let seen = replaced_epoch.map_or(0, |replaced| replaced.0);
         let region_log2 = self.ctx.shared.map().region_log2;
@@ -682,6 +700,9 @@ impl FileService {
             self.note_writer(fid, capability.rights);
         }
         self.size_limit(&record).check(request.size)?;
+        if request.size > record.size && request.epoch == record.epoch.0 || request.append > 0 {
+            self.clear_set_id_for(partition, &capability, &record).await?;
+        }
         if request.size > record.size
             || (request.mtime_ns != 0 && request.mtime_ns != record.mtime_ns)
         {
@@ -802,46 +823,6 @@ impl FileService {
             self.ctx.call_regions(Kind::RegionStat, fid, record.regions(), name, add).await?;
             Ok(total)
         })
-    }
-
-    async fn register_regions(
-        &self,
-        partition: &Rc<Partition>,
-        peer: &Peer,
-        request: FileRegions,
-    ) -> Result<FileState, Failure> {
-        let capability = Capability::from(&request.capability);
-        check_capability(&self.ctx.shared, &capability, Rights::WRITE, peer)?;
-        let fid = capability.fid;
-        self.check_quarantine(partition, fid)?;
-        let record = self.record(partition, fid).ok_or_else(stale)?;
-        if !has_run(request.run, record.region_log2) {
-            // The commit to such a region fails with `EFBIG`. An error here would make a client that
-            // does not know the limit discard the valid writes in the same group.
-            return Ok(self.state(fid, &record));
-        }
-        if !(1..=RUN_REGIONS).contains(&request.regions) {
-            return Err(Failure::new(
-                Code::Invalid,
-                "the region count of a run must be from 1 to 1,024",
-            ));
-        }
-        let last = RegionIndex(request.run * RUN_REGIONS + request.regions - 1);
-        // All ranks of a shared file ask for the same regions at about the same time.
-        let (mut record, key) = (record, (partition.id(), fid));
-        for _ in 0..REGISTRATION_WAITS_MAX {
-            if record.is_registered(last) || !self.registrations.wait(key).await {
-                break;
-            }
-            record = self.record(partition, fid).ok_or_else(stale)?;
-        }
-        if !record.is_registered(last) {
-            let _in_flight = self.registrations.start(key);
-            let register = FileChange::Register { run: request.run, regions: request.regions };
-            self.change(partition, fid, register).await?;
-        }
-        let record = self.record(partition, fid).ok_or_else(stale)?;
-        Ok(self.state(fid, &record))
     }
 
     /// Ends a session's opens in all partitions that this node serves.

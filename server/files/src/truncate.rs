@@ -49,6 +49,7 @@ impl FileService {
         }
         if retried_epoch.is_none() {
             self.check_truncate(&capability, &known, request.size).await?;
+            self.clear_set_id_for(partition, &capability, &known).await?;
             if request.size < known.stamp.size {
                 self.note_overwritten(partition, fid);
             }
@@ -95,6 +96,25 @@ impl FileService {
                 .await
                 .inspect_err(|_| self.finish_later(partition, fid))
         })
+    }
+
+    /// Runs a fence: a truncate that removes nothing. The caller holds the file lock.
+    pub(super) async fn begin_epoch(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        tenure: Option<u64>,
+        fid: Fid,
+    ) -> Result<(), Failure> {
+        assert!(self.locks.is_locked(fid), "a fence needs the file lock");
+        self.finish_truncate(partition, fid).await?;
+        // Without a record, no commit succeeds before an open has made one in a new epoch.
+        if self.live_record(partition, fid).is_none() {
+            return Ok(());
+        }
+        let fence = FileChange::Fence { process: self.ctx.process() };
+        self.change_within(partition, tenure, fid, fence).await?;
+        let finished = self.finish_truncate(partition, fid).await;
+        finished.inspect_err(|_| self.finish_later(partition, fid))
     }
 
     /// Completes the truncate that the record shows as in progress. The caller holds the file lock.

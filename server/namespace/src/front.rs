@@ -18,6 +18,7 @@ use super::write_through::directory_leases::is_directory;
 use super::{NamespaceFuture, NamespaceService};
 use crate::access::{FileAccess, crosses_boundary, split_last};
 use crate::duplicates::{Duplicates, OperationId, check_tenure, no_session};
+use crate::set_id;
 use crate::write_back::WriteBack;
 use crate::write_back::operations::Places;
 use crate::write_back::routing::{Place, Target, Walker};
@@ -101,7 +102,7 @@ impl Namespace {
         Ok(reply)
     }
 
-    async fn change(
+    pub(crate) async fn change(
         &self,
         partition: &Rc<Partition>,
         mut request: Request,
@@ -249,6 +250,8 @@ impl NamespaceService for Namespace {
             // A delayed duplicate of an open would never be closed.
             if request.op.as_ref().is_some_and(Op::is_read_only) && !request.opens_ahead {
                 self.read(&partition, request).await
+            } else if let Some(target) = request.op.as_ref().and_then(set_id::target_of) {
+                boxed(|| self.change_to_set_id(&partition, request, target)).await
             } else {
                 self.change(&partition, request).await
             }

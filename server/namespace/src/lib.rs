@@ -46,6 +46,7 @@
 //! | `handles` | signed handles, and the paths that start at them |
 //! | `renewal` | handles and proofs of opens from before a change of the key or the method |
 //! | `rights` | the rights that an open grants; setuid and setgid files |
+//! | `set_id` | the chmod that sets a setuid or setgid bit |
 //! | `limits` | QoS rules and fair shares |
 
 mod access;
@@ -59,6 +60,7 @@ mod limits;
 mod renewal;
 mod rights;
 mod sessions;
+mod set_id;
 pub mod write_back;
 mod write_through;
 

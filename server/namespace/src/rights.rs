@@ -8,6 +8,9 @@
 //! [`Rights::DEFERRED_WRITE`], which no data server accepts. Before its first write the client
 //! exchanges it for [`Rights::WRITE`], and the exchange clears the bits. For a client that does not
 //! support the exchange, the open clears them.
+//!
+//! Bits that are set after the open or the exchange are cleared by the next commit or change of the
+//! size. See `set_id`.
 
 use bb_bfs::{BfsError, FoundFile, set_id_bits};
 use bb_context::authorize::signed;
@@ -51,7 +54,10 @@ impl FileAccess {
 
     /// The rights for an open's access mode. A writer may claim once all servers can serve that.
     pub(super) fn access_for(&self, request: &Request, op: &OpOpen) -> Rights {
-        let access = access_of(op.flags);
+        let mut access = access_of(op.flags);
+        if access.allows(Rights::WRITE) && request.credentials.uid == 0 {
+            access = access.with(Rights::KEEP_SET_ID);
+        }
         let claims = request.claims
             && op.reopen.is_none()
             && access.allows(Rights::WRITE)

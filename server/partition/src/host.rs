@@ -19,6 +19,7 @@ use bb_runtime::{BufPool, Rt, boxed};
 use bb_transport::{Address, CallError, CallReply, Caller, Incoming, Outgoing, Response};
 use futures_util::future::{LocalBoxFuture, join_all};
 
+use super::handlers::set_id::CheckedEpochs;
 use super::handlers::single_flight::SingleFlight;
 use super::mutation::Mutation;
 use super::pg::mutation::PgMutation;
@@ -152,6 +153,7 @@ pub struct PartitionHost {
     pub(super) holders: RefCell<BTreeSet<(PgId, PartitionId)>>,
     /// Fetches of a file's truncate state that are in flight.
     pub(super) truncate_fetches: SingleFlight,
+    pub(super) checked_epochs: CheckedEpochs,
     pub(super) commits: super::commits_in_flight::CommitsInFlight,
 }
 
@@ -191,6 +193,7 @@ impl PartitionHost {
             installing: RefCell::default(),
             holders: RefCell::default(),
             truncate_fetches: SingleFlight::default(),
+            checked_epochs: CheckedEpochs::default(),
             commits: Default::default(),
         });
         host.outbox.set_host(&host);

@@ -193,6 +193,9 @@ pub struct FileOpen {
     /// The file's owner on the backing file system.
     #[prost(message, optional, tag = "21")]
     pub file_owner: Option<super::FileOwner>,
+    /// The file has a setuid or setgid bit that a write clears.
+    #[prost(bool, tag = "22")]
+    pub is_set_id: bool,
 }
 
 /// Requests the state of a file after checking it for an out-of-band change. Sent by the session's
@@ -408,6 +411,23 @@ pub struct FileStat {
     /// fails with `EAGAIN` during the turn of another operation.
     #[prost(message, optional, tag = "5")]
     pub turn: Option<super::RemovalTurn>,
+    /// What the sender, a server, needs done about the file's setuid and setgid bits.
+    #[prost(enumeration = "SetIdStep", tag = "6")]
+    pub set_id: i32,
+}
+
+/// See [`FileStat::set_id`]. The reply has the file's state from before the step.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, prost::Enumeration)]
+#[repr(i32)]
+pub enum SetIdStep {
+    /// Nothing.
+    None = 0,
+    /// A user other than root is about to commit: clear the bits.
+    BeforeCommit = 1,
+    /// The bits are about to be set: have the writers commit what they have buffered.
+    BeforeChmod = 2,
+    /// The bits have been set: make the next commit check them.
+    AfterChmod = 3,
 }
 
 /// Registers the first regions of a run of 1,024.

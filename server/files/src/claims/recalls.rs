@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bb_mutants::Mutant;
 use bb_partition::Partition;
-use bb_partition::file::FileChange;
 use bb_proto::meta::{CLAIM_SILENCE, CLAIM_TERM, ClaimMode, FileOpen, WHOLE_FILE};
 use bb_proto::{Code, Failure, Fid, RegionIndex, Rights, SessionId};
 use bb_runtime::{Backoff, Instant};
@@ -117,7 +116,7 @@ impl FileService {
     /// Has the running holders of other sessions commit their writes, for a read-only open. MPI
     /// libraries pass a barrier before they close a file, and programs then open it for reading.
     /// Such an open breaks no claim, and goes ahead without the data of a slow holder.
-    async fn collect_writes(&self, fid: Fid, reader: SessionId) {
+    pub(crate) async fn collect_writes(&self, fid: Fid, reader: SessionId) {
         let Some(before) = self.claims.borrow().get(fid).map(FileClaims::ticket) else { return };
         let need = Need { mode: ClaimMode::Check, range: WHOLE_FILE, before, break_after: None };
         let is_clear = || {
@@ -222,13 +221,7 @@ impl FileService {
         check_tenure(partition, tenure)?;
         self.finish_truncate(partition, fid).await?;
         let began_at = self.ctx.rt.now();
-        // Without a record, no commit succeeds before an open has made one in a new epoch.
-        if self.record(partition, fid).is_some() {
-            let fence = FileChange::Fence { process: self.ctx.process() };
-            self.change_within(partition, tenure, fid, fence).await?;
-            let finished = self.finish_truncate(partition, fid).await;
-            finished.inspect_err(|_| self.finish_later(partition, fid))?;
-        }
+        self.begin_epoch(partition, tenure, fid).await?;
         check_tenure(partition, tenure)?;
         self.claims.borrow_mut().change(fid, |file: &mut FileClaims| {
             file.fenced_at = began_at;

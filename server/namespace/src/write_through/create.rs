@@ -11,7 +11,7 @@ use std::rc::Rc;
 use bb_bfs::anchor::is_anchored;
 use bb_bfs::fencing::Waiter;
 use bb_bfs::process_id::ProcessId;
-use bb_bfs::{BfsError, FoundFile};
+use bb_bfs::{BfsError, FoundFile, set_id_bits};
 use bb_files::ctime::status_of;
 use bb_files::fid_of;
 use bb_mutants::Mutant;
@@ -240,6 +240,7 @@ impl WriteThrough {
             status: request.keeps_ctime.then(|| status_of(&found.attributes)),
             is_new: found.created,
             file_owner: Some((&found.attributes).into()),
+            is_set_id: set_id_bits(found.attributes.mode) != 0,
             uid: Some(request.credentials.uid),
             path_rule,
             created_after: if found.created { self.abandoned_at(found) } else { 0 },

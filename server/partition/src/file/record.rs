@@ -299,6 +299,12 @@ impl FileRecord {
             || history.iter().filter(is_later).any(Truncate::is_fence)
     }
 
+    /// False if the file has had no setuid or setgid bit since the record was created. A fence follows
+    /// the chmod that sets one, and the open that finds one.
+    pub fn may_be_set_id(&self) -> bool {
+        self.may_be_fenced_after(TruncateEpoch(0))
+    }
+
     /// Adds a truncate to the history. Sizes are never merged: clients discard data beyond the
     /// size in [`Self::truncate_state`], so it must not be too small.
     pub fn push_truncate(&mut self, truncate: Truncate) {

@@ -110,6 +110,9 @@ impl PartitionHost {
                 CommitCheck::Reject(rejection) => return Err(self.to_failure(rejection)),
                 CommitCheck::Apply => Vec::new(),
             };
+            if self.needs_set_id_check(partition, &commit) {
+                Box::pin(self.file_state_for(&commit, commit.epoch, class)).await?;
+            }
             if let Some(response) =
                 self.log_commit(partition, tenure, &commit, &inline, catch_up, class).await?
             {
@@ -314,11 +317,11 @@ impl PartitionHost {
         let known = partition.state().regions.region_log2(fid);
         let region_log2 = match known {
             Some(region_log2) => region_log2,
-            None => self.fetch_truncate_state(fid, commit.epoch, None, class).await?.region_log2,
+            None => self.fetch_truncate_state(commit, commit.epoch, None, class).await?.region_log2,
         };
         let mut catch_up = Vec::new();
         for id in self.regions_of(partition, commit, region_log2)? {
-            catch_up.extend(self.region_catch_up(partition, id, commit.epoch, class).await?);
+            catch_up.extend(self.region_catch_up(partition, id, commit, class).await?);
         }
         Ok(catch_up)
     }
@@ -327,9 +330,10 @@ impl PartitionHost {
         &self,
         partition: &Rc<Partition>,
         id: RegionId,
-        wanted: TruncateEpoch,
+        commit: &Commit,
         class: ServiceClass,
     ) -> Result<Option<RegionMutation>, Failure> {
+        let wanted = commit.epoch;
         let at = partition.state().regions.get(id).map(crate::region::Region::epoch);
         if at.is_some_and(|epoch| epoch >= wanted) {
             return Ok(None);
@@ -338,21 +342,20 @@ impl PartitionHost {
         // latest truncate, and whether that is still in progress.
         let before = TruncateEpoch(wanted.0.saturating_sub(1));
         let truncates =
-            self.fetch_truncate_state(id.fid, at.unwrap_or(before), Some(id.region), class).await?;
+            self.fetch_truncate_state(commit, at.unwrap_or(before), Some(id.region), class).await?;
         truncate(id, wanted, &truncates).map(Some)
     }
 
     /// Fetches the file's truncate state from its partition, for a region at epoch `after`.
     async fn fetch_truncate_state(
         &self,
-        fid: Fid,
+        commit: &Commit,
         after: TruncateEpoch,
         region: Option<RegionIndex>,
         class: ServiceClass,
     ) -> Result<TruncateState, Failure> {
         let unregistered = || Failure::new(Code::RegionUnknown, "register the region first");
-        let owner = self.partition_of(fid, RegionIndex(0));
-        let file = self.file_state(owner, fid, after, class).await?;
+        let file = self.file_state_for(commit, after, class).await?;
         if !file.known {
             return Err(stale());
         }
@@ -378,7 +381,16 @@ impl PartitionHost {
     ) -> Result<FileState, Failure> {
         let request =
             FileStat { fid: fid.into(), truncates_after: Some(after.0), ..FileStat::default() };
-        match self.call_partition(Kind::FileStat, class, owner, &request).await {
+        self.send_stat(owner, &request, class).await
+    }
+
+    pub(super) async fn send_stat(
+        &self,
+        owner: bb_proto::PartitionId,
+        request: &FileStat,
+        class: ServiceClass,
+    ) -> Result<FileState, Failure> {
+        match self.call_partition(Kind::FileStat, class, owner, request).await {
             Ok(reply) => decode(&reply.body),
             // Permanent errors: the file does not exist, or its partition is lost.
             Err(CallError::Refused(failure, _))

@@ -7,4 +7,5 @@ pub(crate) mod free_before_commit;
 pub mod lookup;
 pub mod pg;
 pub mod region;
+pub(crate) mod set_id;
 pub mod single_flight;

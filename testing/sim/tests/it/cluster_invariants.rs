@@ -26,6 +26,7 @@ mod rebalance;
 mod rebuild;
 mod retention;
 mod rollback;
+mod set_id;
 mod shards;
 mod shutdown;
 mod slices;

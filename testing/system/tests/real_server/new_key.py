@@ -41,7 +41,8 @@ api.mkdir(top, 0o700)
 files = {name: api.open(f"{top}/{name}", CREATE, 0o600) for name in ("plain", "old", "gone")}
 files["log"] = api.open(f"{top}/log", CREATE | os.O_APPEND, 0o600)
 files["0400"] = api.open(f"{top}/0400", os.O_CREAT | os.O_WRONLY, 0o400)
-api.rename(f"{top}/old", f"{top}/new")
+# The C API has no rename, so its file is renamed on the backing file system.
+os.rename(*(f"{top}/{name}".removeprefix("ime://") for name in ("old", "new")))
 api.unlink(f"{top}/gone")
 if not library:
     fcntl.flock(files["plain"], fcntl.LOCK_EX)

@@ -30,6 +30,7 @@ fn real_open_files_survive_munge_and_a_new_key() {
     let options = format!("munge_socket={}", munged.socket().display());
     let mount = TestMount::new(&cluster, &["-o", &options]);
     let programs = Programs::new(&cluster, 60);
+    fs::set_permissions(programs.path(""), fs::Permissions::from_mode(0o755)).expect("chmod");
     let preload_root = mount.directory.path().join("preloaded");
 
     let mut under_preload = preloaded(&cluster, &preload_root);

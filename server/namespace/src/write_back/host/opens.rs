@@ -85,6 +85,7 @@ impl Hosted {
             tick: shared.tick().0,
             with_contents: true,
             is_new,
+            is_set_id: bb_bfs::set_id_bits(inode.mode) != 0,
             is_ahead: opening.is_ahead,
             uid: Some(opening.uid),
             path_rule: opening.path_rule,

@@ -55,3 +55,38 @@ fn real_mount_gives_each_user_their_own_rights() {
         output_of(&mut mount.shell("rm -r ./*"));
     }
 }
+
+/// Bob opens each file before Alice sets its bits.
+const EARLIER_OPENS: &str = r#"
+import mmap, os
+def as_user(uid, call):
+    os.setegid(uid), os.seteuid(uid)
+    try: return call()
+    finally: os.seteuid(0), os.setegid(0)
+def store(fd):
+    with mmap.mmap(fd, 3) as mapping: mapping[:3] = b"new"
+changes = dict(write=lambda fd: os.pwrite(fd, b"new", 0), append=lambda fd: os.write(fd, b"new"),
+               truncate=lambda fd: os.ftruncate(fd, 1), map=store, nothing=lambda fd: None)
+os.umask(0)
+for name, change in changes.items():
+    as_user(4242, lambda: os.close(os.open(name, os.O_CREAT, 0o666)))
+    fd = as_user(4243, lambda: os.open(name, os.O_RDWR | (os.O_APPEND if name == "append" else 0)))
+    as_user(4243, lambda: os.write(fd, b"old"))
+    as_user(4242, lambda: os.chmod(f"{os.environ['OTHER']}/{name}", 0o6755))
+    as_user(4243, lambda: (change(fd), os.close(fd)))
+    mode = os.stat(f"{os.environ['BFS']}/{name}").st_mode & 0o7777
+    assert mode == (0o6755 if name == "nothing" else 0o755), (name, oct(mode))
+"#;
+
+#[test]
+fn real_change_through_an_earlier_open_clears_the_setuid_bits() {
+    if !can_mount() {
+        return;
+    }
+    let cluster = super::one_server();
+    let mount = TestMount::new(&cluster, &[]);
+    let other = TestMount::new(&cluster, &[]);
+    let mut python = std::process::Command::new("/usr/bin/python3");
+    python.args(["-c", EARLIER_OPENS]).current_dir(mount.path());
+    output_of(python.env("OTHER", other.path()).env("BFS", cluster.bfs()));
+}
