@@ -18,6 +18,7 @@ use super::write_through::directory_leases::is_directory;
 use super::{NamespaceFuture, NamespaceService};
 use crate::access::{FileAccess, crosses_boundary, split_last};
 use crate::duplicates::{Duplicates, OperationId, check_tenure, no_session};
+use crate::set_id;
 use crate::write_back::WriteBack;
 use crate::write_back::operations::Places;
 use crate::write_back::routing::{Place, Target, Walker};
@@ -63,6 +64,18 @@ impl Namespace {
         }
     }
 
+    /// Runs a read-only operation for the caller of `request`, in preparation for that request.
+    pub(crate) async fn probe(
+        &self,
+        partition: &Rc<Partition>,
+        request: &Request,
+        op: Op,
+    ) -> Result<NamespaceReply, Failure> {
+        assert!(op.is_read_only(), "a probe changes nothing");
+        let probe = Request { op: Some(op), opens_ahead: false, leases: None, ..request.clone() };
+        boxed(|| self.read(partition, probe)).await
+    }
+
     /// Runs a lookup that asks for a lease on `expected`.
     async fn lookup_with_lease(
         &self,
@@ -89,7 +102,7 @@ impl Namespace {
         Ok(reply)
     }
 
-    async fn change(
+    pub(crate) async fn change(
         &self,
         partition: &Rc<Partition>,
         mut request: Request,
@@ -227,11 +240,18 @@ impl NamespaceService for Namespace {
         mut request: Request,
     ) -> NamespaceFuture<NamespaceReply> {
         Box::pin(async move {
-            self.access.anchor_paths(&mut request)?;
+            for handle in self.access.anchor_paths(&mut request)? {
+                boxed(|| self.check_handle(&partition, &request, &handle)).await?;
+            }
+            if self.has_invalid_proof(&request) {
+                Box::pin(self.renew_proof(&partition, &mut request)).await?;
+            }
             request.opens_ahead &= matches!(&request.op, Some(Op::Lookup(op)) if op.no_follow);
             // A delayed duplicate of an open would never be closed.
             if request.op.as_ref().is_some_and(Op::is_read_only) && !request.opens_ahead {
                 self.read(&partition, request).await
+            } else if let Some(target) = request.op.as_ref().and_then(set_id::target_of) {
+                boxed(|| self.change_to_set_id(&partition, request, target)).await
             } else {
                 self.change(&partition, request).await
             }

@@ -44,7 +44,9 @@
 //! | `access` | the steps of an open that both back ends share |
 //! | `contents` | reading a file's data on a server |
 //! | `handles` | signed handles, and the paths that start at them |
+//! | `renewal` | handles and proofs of opens from before a change of the key or the method |
 //! | `rights` | the rights that an open grants; setuid and setgid files |
+//! | `set_id` | the chmod that sets a setuid or setgid bit |
 //! | `limits` | QoS rules and fair shares |
 
 mod access;
@@ -55,8 +57,10 @@ mod front;
 mod handles;
 pub mod leases;
 mod limits;
+mod renewal;
 mod rights;
 mod sessions;
+mod set_id;
 pub mod write_back;
 mod write_through;
 
