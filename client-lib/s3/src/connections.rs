@@ -25,7 +25,6 @@ pub(crate) fn agent(
     stall_timeout: Duration,
 ) -> Result<Agent, Error> {
     let roots = if is_https { certificates(ca_bundle)? } else { Vec::new() };
-    #[expect(deprecated, reason = "ring lacks post-quantum key exchange, but builds much faster")]
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     let tls = TlsConfig::builder()
         .unversioned_rustls_crypto_provider(Arc::new(provider))

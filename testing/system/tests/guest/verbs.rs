@@ -144,7 +144,7 @@ fn short_grown_buffers_carry_data_and_are_unpinned() {
         host: "test".into(),
         cluster: Vec::new(),
         incarnation: 0,
-        auth: Rc::new(NoAuth),
+        auth: bb_client::Authentication::default().method(),
     };
     let mut config = ClientConfig::new(identity, pool.clone());
     config.connect_limit = Duration::from_secs(60);

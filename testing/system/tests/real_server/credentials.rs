@@ -15,6 +15,7 @@ use bb_proto::{ServiceClass, SessionId, Tick};
 use bb_runtime::BufPool;
 use bb_testkit::{ClusterSpec, Kernel, ServerSpec};
 use bb_transport::auth::{Choice, LibMunge, Munge, NoAuth};
+use bb_transport::encryption::Encryption;
 use bb_transport::{Address, CallError, Caller, ClientConfig, Identity, Outgoing, Role, Tcp};
 
 use crate::support::cluster::{server, single, spec};
@@ -243,7 +244,7 @@ async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring,
         Rc::new(Munge::client(munged(), vec![0])),
         Rc::new(Munge::server(munged(), 0, made_up)),
     ] {
-        let server = caller(Role::Server, auth);
+        let server = caller(Role::Server, Encryption::Preferred.for_server(auth, None, false));
         let limit = Duration::from_secs(10);
         let request = Outgoing::new(Kind::Ping, ServiceClass::Control, limit, Vec::new());
         let refused = server.call(&to, request).await.err();

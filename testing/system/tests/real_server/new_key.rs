@@ -5,9 +5,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
-use bb_testkit::{ServerSpec, tie_to_parent};
+use bb_testkit::{Auth, ClusterSpec, tie_to_parent};
 
-use crate::support::cluster::{server, spec};
+use crate::support::cluster::single;
 use crate::support::mount::{TestMount, can_mount};
 use crate::support::munged::Munged;
 use crate::support::programs::{Programs, library, preloaded};
@@ -24,8 +24,7 @@ fn real_open_files_survive_munge_and_a_new_key() {
         Ok(munged) => munged,
         Err(missing) => return not_run(&missing),
     };
-    let tables = "[auth]\nmethod = \"none\"\n".to_owned();
-    let mut cluster = TestCluster::started(spec(vec![ServerSpec { tables, ..server(4, 256) }]));
+    let mut cluster = TestCluster::started(ClusterSpec { auth: Auth::None, ..single(256) });
     fs::set_permissions(cluster.bfs(), fs::Permissions::from_mode(0o1777)).expect("chmod");
     let options = format!("munge_socket={}", munged.socket().display());
     let mount = TestMount::new(&cluster, &["-o", &options]);
