@@ -15,8 +15,19 @@ use bb_transport::Peer;
 pub(crate) struct Viewer<'a> {
     bfs: &'a dyn Bfs,
     caller: Credentials,
-    /// The results of access(2), by path and mode. Most paths share their upper directories.
-    permitted: BTreeMap<(Vec<u8>, i32), bool>,
+    /// The directories that have been checked. Most paths share their upper directories.
+    checked: BTreeMap<Vec<u8>, Standing>,
+}
+
+/// A user's relation to a directory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    /// The user cannot list it.
+    Outsider,
+    /// The user can list it.
+    Reader,
+    /// The user owns it, or was granted write access that other users lack.
+    Member,
 }
 
 impl<'a> Viewer<'a> {
@@ -26,36 +37,55 @@ impl<'a> Viewer<'a> {
         let Some(proven) = user.and(peer.proven) else { return Ok(None) };
         let claimed = Credentials { uid: proven.uid, gid: proven.gid, ..Credentials::default() };
         let caller = effective_credentials(&ctx.shared, claimed, peer).await?;
-        Ok(Some(Self { bfs: &*ctx.bfs, caller, permitted: BTreeMap::new() }))
+        Ok(Some(Self { bfs: &*ctx.bfs, caller, checked: BTreeMap::new() }))
     }
 
     /// Whether the user can find the canonical `path` by listing directories. The walk starts at
-    /// "/", or at a directory that the user may write to: many sites let users search /scratch but
-    /// not list it, and users still know their own directories there.
+    /// "/", or at a directory of which the user is a member: many sites let users search /scratch
+    /// but not list it, and users still know their own directories there.
     pub async fn may_see(&mut self, path: &[u8]) -> Result<bool, Failure> {
         for directory in ancestors(path) {
-            if directory != path && !self.is_permitted(directory, libc::R_OK).await? {
-                return Ok(false);
-            }
-            if self.is_permitted(directory, libc::W_OK).await? {
-                break;
+            let standing = match self.checked.get(directory) {
+                Some(known) => *known,
+                None => self.standing(directory).await?,
+            };
+            self.checked.insert(directory.to_vec(), standing);
+            match standing {
+                Standing::Member => break,
+                Standing::Outsider if directory != path => return Ok(false),
+                Standing::Outsider | Standing::Reader => {}
             }
         }
         Ok(true)
     }
 
-    async fn is_permitted(&mut self, path: &[u8], mode: i32) -> Result<bool, Failure> {
-        let key = (path.to_vec(), mode);
-        if let Some(known) = self.permitted.get(&key) {
-            return Ok(*known);
+    async fn standing(&self, path: &[u8]) -> Result<Standing, Failure> {
+        let lookup = self.bfs.lookup(&self.caller, path, true).await;
+        let Some(found) = self.unless_refused(lookup).await? else { return Ok(Standing::Outsider) };
+        if found.attributes.uid == self.caller.uid {
+            return Ok(Standing::Member);
         }
+        if !self.is_permitted(path, libc::R_OK).await? {
+            return Ok(Standing::Outsider);
+        }
+        let is_open_to_all = found.attributes.mode & libc::S_IWOTH != 0;
+        if !is_open_to_all && self.is_permitted(path, libc::W_OK).await? {
+            return Ok(Standing::Member);
+        }
+        Ok(Standing::Reader)
+    }
+
+    async fn is_permitted(&self, path: &[u8], mode: i32) -> Result<bool, Failure> {
         let access = self.bfs.access(&self.caller, path, mode.cast_unsigned()).await;
-        let is_permitted = match confirmed(self.bfs, access).await {
-            Ok(()) => true,
-            Err(BfsError::Errno(_)) => false,
-            Err(error) => return Err(to_failure(&error)),
-        };
-        self.permitted.insert(key, is_permitted);
-        Ok(is_permitted)
+        Ok(self.unless_refused(access).await?.is_some())
+    }
+
+    /// Only an outage of the backing file system fails the whole listing.
+    async fn unless_refused<T>(&self, result: Result<T, BfsError>) -> Result<Option<T>, Failure> {
+        match confirmed(self.bfs, result).await {
+            Ok(value) => Ok(Some(value)),
+            Err(BfsError::Errno(_)) => Ok(None),
+            Err(error) => Err(to_failure(&error)),
+        }
     }
 }

@@ -163,7 +163,7 @@ fn with_key(directory: &Path, servers: usize) -> ClusterSpec {
 fn real_http_port_needs_the_token_of_the_cluster_key() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut cluster = TestCluster::unformatted(with_key(directory.path(), 2));
-    cluster.format(0..1).expect("formats");
+    cluster.format(0);
     cluster.start(0);
     let token = cluster.servers[0].monitoring_token().expect("runs").expect("has a key");
     assert_eq!(cluster.servers[1].monitoring_token(), Ok(Some(token.clone())), "before its format");

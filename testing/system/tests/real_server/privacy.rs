@@ -96,9 +96,10 @@ fn real_listings_show_private_paths_only_to_their_owners_and_administrators() {
 fn real_users_work_in_trees_below_a_directory_that_they_cannot_list() {
     let Some(site) = Site::start("privacy-work") else { return };
     site.mkdir("scratch", ROOT, 0o711);
-    site.mkdir("scratch/project", ANN, 0o777);
+    site.mkdir("scratch/project", ANN, 0o770);
+    chown(site.cluster.bfs().join("scratch/project"), None, Some(BEN)).expect("sets");
     site.mkdir("scratch/project/output", ANN, 0o777);
-    site.mkdir("scratch/hidden", ANN, 0o755);
+    site.mkdir("scratch/hidden", ANN, 0o777);
     site.run(ANN, 0, "bbctl tree write-back /scratch/project/output /scratch/hidden");
     site.run(ANN, 0, "bbctl cp /etc/passwd bb:/scratch/hidden/file");
     let listed = site.run(BEN, 0, "bbctl tree list");

@@ -18,7 +18,7 @@ use bb_runtime::Executor;
 use bb_server::files::WHOLE_NODE;
 use bb_server::node::Shard;
 use bb_sim::scenario::profile::Scenario;
-use bb_sim::world::{Operator, Setup, World};
+use bb_sim::world::{Setup, World};
 use bb_transport::auth::Proven;
 use bb_transport::{CallError, Incoming, Outgoing, Peer, Role, Service};
 
@@ -186,11 +186,12 @@ fn replies_to_a_user_contain_no_private_path() {
         process.client.mkdir(b"/private", 0o700).await.expect("created");
         process.client.mkdir(path, 0o755).await.expect("created");
         let tree = process.client.cache_tree(path).await.expect("started").id;
-        let operator = Operator::new(world).expect("an operator");
         let subject = Subject::new(qos::Scope::Path, path);
-        operator.set_rule(RuleChange::limit(subject, Class::Operations, 9)).await.expect("set");
+        let change = Some(RuleChange::limit(subject, Class::Operations, 9));
+        let rule = RulesRequest { change, ..RulesRequest::default() };
+        reply_to(shard, 0, Kind::QosRules, encode(&rule)).await;
         let prestage = Change::AutoPrestage(AutoPrestage { directory: path.into(), on: true });
-        operator.propose(prestage).await.expect("set");
+        process.client.change_cluster(prestage).await.expect("set");
 
         let about_trees = |action| {
             let credentials = Credentials { uid: USER, gid: USER, ..Credentials::default() };

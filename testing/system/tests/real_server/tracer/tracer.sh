@@ -208,9 +208,9 @@ hosts() {
     bbctl trace listen tcp://127.0.0.1:0 --once -c received.trace >heard &
     local receiver=$!
     await test -s heard
-    BB_INSTANCE_HOME=$HOME/other bbctl trace listen unix:other.socket --once >other &
+    BB_INSTANCE_HOME=$HOME/other bbctl trace listen unix:other.socket --once >other.out &
     local other=$!
-    await test -s other
+    await test -s other.out
     fails 125 'another user' bbctl trace -c unix:other.socket true
     BB_INSTANCE_HOME=$HOME/other bbctl trace -c unix:other.socket true
     wait $other
