@@ -240,7 +240,7 @@ fn abort_uploads_selects_by_key_and_time_on_every_page() {
         reply(204, &[], ""),
     ]);
     mock.bucket(1).abort_uploads("k", 5_500_000_000).unwrap();
-    let expected = ["prefix=k&", "uploadId=first&", "upload-id-marker=first&", "uploadId=second&"];
+    let expected = ["prefix=k&", "uploadId=first ", "upload-id-marker=first&", "uploadId=second "];
     assert_eq!(mock.requests().len(), expected.len());
     for (request, part) in mock.requests().iter().zip(expected) {
         assert!(request.contains(part), "{request}");
