@@ -77,7 +77,7 @@ impl TreeRegistry {
         let (annex, mut reply) = (self.ctx.shared.annex(), TreeReply::default());
         match action {
             TreeAction::List(()) => {
-                reply.trees = self.describe(&annex.trees, &caller, peer).await?
+                reply.trees = self.describe(&annex.trees, &caller, peer).await?;
             }
             TreeAction::Moved(()) => {
                 reply.trees = self.describe(&self.follow_roots().await, &caller, peer).await?;
