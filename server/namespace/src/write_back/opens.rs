@@ -56,7 +56,12 @@ impl InTree<'_> {
         let deferred = number.map(|(_, number)| (op, number));
         let truncates = if Mutant::LateCreateTruncates.is_active() { libc::O_TRUNC } else { 0 };
         let flags = op.access & libc::O_ACCMODE | libc::O_CREAT | truncates;
-        self.open(&OpOpen { flags, mode: op.mode & 0o777, ..OpOpen::default() }, deferred).await
+        let open = OpOpen { flags, mode: op.mode & 0o777, ..OpOpen::default() };
+        let mut reply = self.open(&open, deferred).await?;
+        if let Some(detail) = &mut reply.tree {
+            detail.is_written &= deferred.is_some();
+        }
+        Ok(reply)
     }
 
     pub async fn open(
