@@ -98,12 +98,15 @@ fn invariant_17_write_after_a_restart_clears_the_bits() {
 fn earlier_writes_and_those_of_root_keep_the_bits() {
     in_cluster(4, async |world| {
         let [ann, ben] = users(&world).await;
+        ben.set_coherent(true);
         for path in [&b"/d/f"[..], b"/t/f"] {
             let buffered = share(&ann, &ben, path, 0).await;
             buffered.pwrite(b"before", remote_offset(&buffered)).await.expect("written");
             ann.chmod(path, 0o4777).await.expect("chmod");
             world.rt.sleep(Duration::from_secs(5)).await;
+            assert_eq!(mode_of(&ann, path).await, 0o4777, "after the write-back");
             buffered.close().await.expect("closed");
+            assert_eq!(mode_of(&ann, path).await, 0o4777, "after the close");
             let roots = user(&ben, 0).open(path, libc::O_RDWR, 0).await.expect("opened");
             write(&roots, 0).await;
             roots.truncate(1).await.expect("truncated");
