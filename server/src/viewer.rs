@@ -44,7 +44,12 @@ impl<'a> Viewer<'a> {
     /// "/", or at a directory of which the user is a member: many sites let users search /scratch
     /// but not list it, and users still know their own directories there.
     pub async fn may_see(&mut self, path: &[u8]) -> Result<bool, Failure> {
-        for directory in ancestors(path) {
+        self.may_see_from(b"/", path).await
+    }
+
+    /// Like [`Self::may_see`], for a user who knows `start`, which is `path` or a directory above it.
+    pub async fn may_see_from(&mut self, start: &[u8], path: &[u8]) -> Result<bool, Failure> {
+        for directory in ancestors(path).take_while(|directory| directory.len() >= start.len()) {
             let standing = match self.checked.get(directory) {
                 Some(known) => *known,
                 None => self.standing(directory).await?,
@@ -52,7 +57,7 @@ impl<'a> Viewer<'a> {
             self.checked.insert(directory.to_vec(), standing);
             match standing {
                 Standing::Member => break,
-                Standing::Outsider if directory != path => return Ok(false),
+                Standing::Outsider if directory != path || directory == start => return Ok(false),
                 Standing::Outsider | Standing::Reader => {}
             }
         }

@@ -174,8 +174,11 @@ impl Cluster {
 
     fn start_tree(&self, view: &ClusterView) -> Result<()> {
         let credentials = self.connection.options.credentials.clone();
-        let request =
-            TreeRequest { credentials, action: Some(TreeAction::WriteBack(b"/".to_vec())) };
+        let request = TreeRequest {
+            credentials,
+            action: Some(TreeAction::WriteBack(b"/".to_vec())),
+            from: None,
+        };
         let node = view.map.data_nodes().next().ok_or_else(|| invalid("no server has joined"))?;
         let call = self.observer.request(&node.address, Kind::Tree, &request, REQUEST_TIMEOUT * 5);
         match self.executor.block_on(call)? {

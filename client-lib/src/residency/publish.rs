@@ -1,7 +1,7 @@
 //! Publishes the names of write-back trees: gives them to the backing file system.
 
 use bb_proto::meta::{Attributes, NamespaceOp};
-use bb_proto::tree::{TreeInfo, TreeMode};
+use bb_proto::tree::{TreeAction, TreeInfo, TreeMode};
 use bb_proto::write_back::{OpPublish, PublishState};
 
 use crate::client::Client;
@@ -44,7 +44,7 @@ impl Client {
     /// [`Error`](crate::Error).
     pub async fn unpublished(&self, place: Place<'_>) -> Result<u64> {
         let mut names = 0;
-        let trees = self.write_back_trees().await?;
+        let trees = self.write_back_trees_from(place).await?;
         // An ad hoc instance without a backing directory has no place for its names.
         if trees.iter().all(|tree| tree.path != b"/") {
             for target in self.publish_targets(place, &trees).await? {
@@ -111,6 +111,19 @@ impl Client {
         self.write_back_trees().await.is_ok_and(|trees| trees.iter().all(|tree| tree.id != id))
     }
 
+    /// The write-back trees, with the paths of those that the caller can find from `place`.
+    async fn write_back_trees_from(&self, place: Place<'_>) -> Result<Vec<TreeInfo>> {
+        let trees = self.write_back_trees().await?;
+        if trees.iter().all(|tree| !tree.path.is_empty()) {
+            return Ok(trees);
+        }
+        let place = if let Place::Path(path) = place { Place::NoFollow(path) } else { place };
+        let from = self.lookup(place).await?.handle.fid().into();
+        let mut trees = self.tree_request_from(TreeAction::List(()), Some(from)).await?.trees;
+        trees.retain(|tree| tree.mode() == TreeMode::WriteBack);
+        Ok(trees)
+    }
+
     /// The roots of the trees below `place` that the caller can read, or else `place` itself.
     async fn publish_targets<'a>(
         &self,
@@ -138,7 +151,7 @@ impl Client {
         waits: bool,
         mut progress: impl FnMut(&PublishState),
     ) -> Result<PublishState> {
-        let (trees, mut all) = (self.write_back_trees().await?, PublishState::default());
+        let (trees, mut all) = (self.write_back_trees_from(place).await?, PublishState::default());
         all.ended = true;
         for target in self.publish_targets(place, &trees).await? {
             let id = self.inner.rt().random_u64().max(1);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bb_proto::meta::PFid;
 use bb_proto::tree::{TreeAction, TreeInfo, TreeMode, TreeReply, TreeRequest, TreeState};
 use bb_proto::{Code, Kind, meta};
 
@@ -114,8 +115,17 @@ impl Client {
     }
 
     pub(crate) async fn tree_request(&self, action: TreeAction) -> Result<TreeReply> {
+        self.tree_request_from(action, None).await
+    }
+
+    /// See [`TreeRequest::from`].
+    pub(super) async fn tree_request_from(
+        &self,
+        action: TreeAction,
+        from: Option<PFid>,
+    ) -> Result<TreeReply> {
         let credentials = self.inner.session.identity.credentials(&self.credentials);
-        let body = meta::encode(&TreeRequest { credentials, action: Some(action) });
+        let body = meta::encode(&TreeRequest { credentials, action: Some(action), from });
         let reply: TreeReply = match self.inner.rpc.call_any(Kind::Tree, || body.clone()).await {
             Err(error) if error.is(Code::Unsupported) => {
                 let why = "all servers must first run this release";

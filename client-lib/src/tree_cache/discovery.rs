@@ -84,7 +84,7 @@ impl Inner {
 
     async fn active_trees(&self) -> Option<Vec<TreeInfo>> {
         let credentials = self.session.identity.credentials(&self.options.credentials);
-        let request = TreeRequest { credentials, action: Some(TreeAction::List(())) };
+        let request = TreeRequest { credentials, action: Some(TreeAction::List(())), from: None };
         // The client is connected to this server already, and has the digest from it.
         let (map, (node, _)) = (self.rpc.map(), self.rpc.process_of(self.session.partition())?);
         let call = self.rpc.call_node(&map.node(node)?.address, Kind::Tree, meta::encode(&request));

@@ -106,6 +106,10 @@ pub struct TreeRequest {
     /// `None` for an action of a later release.
     #[prost(oneof = "TreeAction", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub action: Option<TreeAction>,
+    /// For [`TreeAction::List`]: a directory that the caller has found. The reply also has the paths
+    /// of the trees that the caller can find from there.
+    #[prost(message, optional, tag = "12")]
+    pub from: Option<PFid>,
 }
 
 /// The actions of [`TreeRequest`]. Each is idempotent.

@@ -2,7 +2,8 @@
 
 use bb_cluster::Tree;
 use bb_proto::Failure;
-use bb_proto::meta::Credentials;
+use bb_proto::meta::{Credentials, PFid};
+use bb_proto::stranded::ancestors;
 use bb_proto::tree::{TreeInfo, TreeReply};
 use bb_transport::Peer;
 
@@ -13,9 +14,11 @@ use crate::viewer::Viewer;
 impl TreeRegistry {
     /// Describes the trees to the peer. A hidden tree stays in the list without its path, because
     /// clients compare the list with the digest of all trees, and look up the ids of their handles.
+    /// The caller has found the directory `from`.
     pub(super) async fn describe(
         &self,
         trees: impl IntoIterator<Item = &Tree>,
+        from: Option<PFid>,
         caller: &Credentials,
         peer: &Peer,
     ) -> Result<Vec<TreeInfo>, Failure> {
@@ -26,7 +29,9 @@ impl TreeRegistry {
         let Some(mut viewer) = Viewer::of(&self.ctx, peer).await? else { return Ok(listed) };
         for tree in listed.iter_mut().filter(|tree| tree.uid != caller.uid) {
             let former_paths = std::mem::take(&mut tree.former_paths);
-            if !viewer.may_see(&tree.path).await? {
+            let depth = tree.fids.iter().rev().position(|fid| Some(*fid) == from);
+            let start = depth.and_then(|depth| ancestors(&tree.path).nth(depth));
+            if !viewer.may_see_from(start.unwrap_or(b"/"), &tree.path).await? {
                 tree.path.clear();
                 tree.fids.clear();
                 continue;
@@ -53,7 +58,7 @@ impl TreeRegistry {
         if annex.tree_of(&path).is_none() {
             let was_there = |tree: &TreeInfo| tree.former_paths.last() == Some(&path);
             let moved = annex.trees.iter().filter(|tree| was_there(&tree.info()));
-            let moved = self.describe(moved, caller, peer).await?;
+            let moved = self.describe(moved, None, caller, peer).await?;
             if let Some(tree) = moved.into_iter().find(was_there) {
                 path = tree.path;
             }
@@ -70,7 +75,7 @@ impl TreeRegistry {
             path = real_directory(&self.ctx, caller, &path).await?.0;
         }
         let Some(tree) = annex.tree_of(&path) else { return Ok(TreeReply::default()) };
-        let mut trees = self.describe([tree], caller, peer).await?;
+        let mut trees = self.describe([tree], None, caller, peer).await?;
         // The caller has shown that it knows this path.
         trees[0].path.clone_from(&tree.path);
         Ok(TreeReply { trees, is_root: tree.path == path, ..TreeReply::default() })

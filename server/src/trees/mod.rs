@@ -77,13 +77,14 @@ impl TreeRegistry {
         let (annex, mut reply) = (self.ctx.shared.annex(), TreeReply::default());
         match action {
             TreeAction::List(()) => {
-                reply.trees = self.describe(&annex.trees, &caller, peer).await?;
+                reply.trees = self.describe(&annex.trees, request.from, &caller, peer).await?;
             }
             TreeAction::Moved(()) => {
-                reply.trees = self.describe(&self.follow_roots().await, &caller, peer).await?;
+                reply.trees =
+                    self.describe(&self.follow_roots().await, None, &caller, peer).await?;
             }
             TreeAction::Get(id) => match annex.tree(id) {
-                Some(tree) => reply.trees = self.describe([tree], &caller, peer).await?,
+                Some(tree) => reply.trees = self.describe([tree], None, &caller, peer).await?,
                 None => self.barrier(TreeBarrier::default()).await?,
             },
             TreeAction::Find(path) => reply = self.find(&path, &caller, peer).await?,

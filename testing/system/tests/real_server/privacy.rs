@@ -109,4 +109,13 @@ fn real_users_work_in_trees_below_a_directory_that_they_cannot_list() {
     site.run(BEN, 0, "bbctl mkdir /scratch/project/output/new");
     site.run(BEN, 0, "bbctl sync -r /scratch/project");
     assert!(site.cluster.bfs().join("scratch/project/output/new").is_dir());
+
+    // Ben knows this directory, but neither owns it nor can find it.
+    site.mkdir("scratch/known", ANN, 0o755);
+    site.mkdir("scratch/known/output", ANN, 0o777);
+    site.run(ANN, 0, "bbctl tree write-back /scratch/known/output");
+    site.run(BEN, 0, "bbctl mkdir /scratch/known/output/new");
+    assert!(!site.run(BEN, 0, "bbctl tree list").contains("known"));
+    site.run(BEN, 0, "bbctl sync -r /scratch/known");
+    assert!(site.cluster.bfs().join("scratch/known/output/new").is_dir());
 }

@@ -195,7 +195,7 @@ fn replies_to_a_user_contain_no_private_path() {
 
         let about_trees = |action| {
             let credentials = Credentials { uid: USER, gid: USER, ..Credentials::default() };
-            encode(&TreeRequest { credentials, action: Some(action) })
+            encode(&TreeRequest { credentials, action: Some(action), from: None })
         };
         let epoch = shard.context().shared.map().epoch;
         let payer = Payer { uid: USER, path: 1, ..Payer::default() };
