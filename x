@@ -5,9 +5,8 @@ cd "$(dirname "$0")"
 
 # Debian packages. docs/admin/admin-guide.md lists them too.
 BUILD_PACKAGES="gcc libc6-dev libisal-dev libmimalloc-dev pkg-config"
-# The clusters that root starts for a test or a benchmark authenticate as a site's do.
-MUNGE_PACKAGES=
-[ "$(id -u)" != 0 ] || MUNGE_PACKAGES="munge libmunge2"
+# The clusters of tests and benchmarks authenticate as a site's do.
+MUNGE_PACKAGES="munge libmunge2"
 # `./x demo` mounts the buffer, if this machine has FUSE.
 DEMO_PACKAGES=
 [ ! -e /dev/fuse ] || DEMO_PACKAGES="fuse3 mount"

@@ -34,7 +34,7 @@ pub(crate) struct Inode {
     /// Names the file in messages, if it was opened without a path.
     pub label: RefCell<Option<Arc<[u8]>>>,
     /// The directory in which the file had that name, unless it is the root.
-    pub directory: RefCell<Option<Handle>>,
+    pub directory: Cell<Option<Handle>>,
     /// The QoS rule of the file's directory, as of a version of the rules.
     pub path_rule: Cell<(bb_proto::qos::Stamp, u32)>,
     pub opens: RefCell<Vec<Rc<InodeOpen>>>,
@@ -216,7 +216,7 @@ impl Inode {
             size_max: Cell::new(size_max(handle)),
             path: RefCell::new(path.to_vec()),
             label: RefCell::default(),
-            directory: RefCell::default(),
+            directory: Cell::default(),
             path_rule: Cell::default(),
             opens: RefCell::default(),
             reclaimed_at: Cell::new(None),

@@ -28,7 +28,7 @@ impl File {
     /// [label](Self::set_label).
     #[doc(hidden)]
     pub fn set_directory(&self, directory: Option<Handle>) {
-        self.inode.directory.replace(directory);
+        self.inode.directory.set(directory);
     }
 }
 
@@ -91,7 +91,8 @@ impl Inner {
         let Some(name) = inode.label.borrow().clone().filter(|_| is_not_found) else {
             return by_path;
         };
-        let directory = inode.directory.borrow().clone();
+        let directory = inode.directory.take();
+        inode.directory.set(directory.clone());
         let in_root = [b"/", &name[..]].concat();
         let place = match &directory {
             Some(directory) => Place::Name(directory, &name),

@@ -196,7 +196,7 @@ pub(super) fn own_uid() -> u32 {
 }
 
 /// Cryptographically secure random bytes.
-pub(super) fn random() -> io::Result<[u8; 32]> {
+pub(crate) fn random() -> io::Result<[u8; 32]> {
     let mut bytes = [0_u8; 32];
     // `getrandom` never returns a short read for a request this small.
     if getrandom(&mut bytes, GetRandomFlags::empty())? != bytes.len() {

@@ -14,6 +14,7 @@ use crate::Role;
 use crate::encryption::Protection;
 
 pub use choice::{AUTO, Choice, ClientKeys, Mode};
+pub(crate) use key::random;
 pub use key::{ClusterKey, KEY_BYTES, KEY_FILE_NAME, KeyError, SubKey};
 pub use libmunge::LibMunge;
 pub use munge::{Decoded, Munge, MungeError, MungeFuture, Munged};

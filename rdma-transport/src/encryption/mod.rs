@@ -1,6 +1,7 @@
 //! The encryption of connections. See decision 64.
 
 mod policy;
+mod provider;
 pub(crate) mod records;
 mod server_key;
 mod tls;

@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn derivation_is_stable_and_depends_on_the_cluster_key() {
         let key = ServerKey::of(&ClusterKey::new([1; 32]));
-        assert_eq!(key.to_string(), "GOLDEN");
+        assert_eq!(key.to_string(), "MCowBQYDK2VwAyEAnHxd8fcS6jdx38TBTYpxvvW3X+XcgZV2E9sep+Xzlqg=");
         assert_ne!(key, ServerKey::of(&ClusterKey::new([2; 32])));
         assert_eq!(format!(" {key}\r\n").parse(), Ok(key));
         for text in ["", "AAAA", &key.to_string()[4..], &format!("{key}\n{key}")] {

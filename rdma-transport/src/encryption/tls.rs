@@ -9,10 +9,7 @@ use std::sync::{Arc, OnceLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ClientConfig, ClientConnection, Resumption};
-use rustls::crypto::aws_lc_rs::{cipher_suite, default_provider, kx_group};
-use rustls::crypto::{
-    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key,
-};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::{
     AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage, ServerConfig, ServerConnection,
@@ -20,6 +17,7 @@ use rustls::server::{
 use rustls::sign::CertifiedKey;
 use rustls::{Connection, DigitallySignedStruct, Error, KeyLog, SignatureScheme};
 
+use super::provider::provider;
 use super::records::{self, Opener, Sealer, Secret};
 use super::server_key::signing_key;
 use super::{ServerKey, Side, TlsSession};
@@ -41,15 +39,6 @@ impl Keys {
     pub const fn new(cluster_key: Option<ClusterKey>) -> Self {
         Self { cluster_key, client: OnceCell::new(), server: OnceCell::new() }
     }
-}
-
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(CryptoProvider {
-        // The record layer implements this suite.
-        cipher_suites: vec![cipher_suite::TLS13_AES_128_GCM_SHA256],
-        kx_groups: vec![kx_group::X25519],
-        ..default_provider()
-    })
 }
 
 fn client_config() -> Result<ClientConfig, Error> {

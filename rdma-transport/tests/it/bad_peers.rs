@@ -8,7 +8,9 @@ use crate::common::{Echo, EchoSpec, identity, pool};
 use bb_proto::meta::Hello;
 use bb_proto::{FLAG_ERROR, FLAG_REPLY, Failure, Header, Kind, ServiceClass, meta};
 use bb_runtime::{Executor, Rt};
-use bb_transport::auth::{AuthError, Choice, Exchange, Method, NoAuth, Received, Step, StepFuture};
+use bb_transport::auth::{
+    AuthError, Choice, Exchange, Method, Mode, NoAuth, Received, Step, StepFuture,
+};
 use bb_transport::link::{Frame, Limits, Link, LinkError};
 use bb_transport::sim::{SimNet, SimNetConfig};
 use bb_transport::{
@@ -323,21 +325,23 @@ fn authentication_can_take_several_steps_and_fail() {
 }
 
 #[test]
-fn auto_method_is_accepted_from_clients_but_not_servers() {
+fn only_a_client_that_allows_it_uses_a_server_without_authentication() {
     simulate(|rt, net| async move {
         let server = serve(&rt, &net, server_config()).await;
-        let attempt = async |role| {
+        let attempt = async |role, mode| {
             let pool = pool(4);
             let mut identity = identity(role, "peer");
-            identity.auth = Choice::default().method();
+            identity.auth = Choice { mode, ..Choice::default() }.method();
             let config = ClientConfig::new(identity, pool.clone());
             let client = Client::new(&rt, net.host(&rt, "peer"), config);
             let request = EchoSpec::new(1).request(&pool, 5 * SECOND).expect("free buffers");
             client.call(server.address(), request).await.map(|_| ())
         };
-        attempt(Role::Client).await.expect("falls back to method none");
-        let refused = attempt(Role::Server).await;
-        assert!(matches!(refused, Err(CallError::Rejected(_))), "{refused:?}");
+        attempt(Role::Client, Mode::None).await.expect("uses the method none");
+        for (role, mode) in [(Role::Client, Mode::Auto), (Role::Server, Mode::None)] {
+            let refused = attempt(role, mode).await;
+            assert!(matches!(refused, Err(CallError::Rejected(_))), "{refused:?}");
+        }
     });
 }
 

@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn a_verbs_rail_may_share_its_address_with_tcp() {
         let rails = [
-            ("10.0.0.1:7400", "protocol = \"Verbs\""),
+            ("10.0.0.1:7400", "protocol = \"Verbs\"\ntrusted = true"),
             ("[2001:DB8::1]:7", "protocol = \"tcp\"\ntraffic = \"servers\""),
         ];
         let expected = [
@@ -131,14 +131,14 @@ mod tests {
 
     #[test]
     fn a_bad_rail_is_reported_with_its_line() {
-        let verbs = "protocol = \"verbs\"";
+        let verbs = "protocol = \"verbs\"\ntrusted = true";
         let cases: [(&[_], _, _); 6] = [
             (&[("ib0", verbs)], 10, "IP address"),
             (&[("0.0.0.0:7400", verbs)], 10, "IP address"),
             (&[("10.1.0.1:1", "protocol = \"ofi\"")], 11, "\"verbs\" or \"tcp\""),
             (&[("10.1.0.1:1", "protocol = \"tcp\"\ntraffic = \"x\"")], 12, "\"clients\""),
             (&[("10.0.0.1:7400", "protocol = \"tcp\"")], 10, "`listen` already"),
-            (&[("10.1.0.1:1", verbs), ("10.1.0.1:1", verbs)], 13, "twice"),
+            (&[("10.1.0.1:1", verbs), ("10.1.0.1:1", verbs)], 14, "twice"),
         ];
         for (rails, line, text) in cases {
             let errors = parse(rails).unwrap_err();

@@ -1,3 +1,5 @@
+use bb_context::auth::signer::Group;
+
 use super::*;
 
 const GOOD: &str = r#"
@@ -94,8 +96,8 @@ fn admin_group_is_a_name_or_a_number() {
 }
 
 #[test]
-fn auth_defaults_to_none_and_rejects_invalid_values() {
-    assert!(!Config::parse(GOOD).expect("good").auth.munge);
+fn auth_is_on_by_default_and_rejects_invalid_values() {
+    assert!(Config::parse(GOOD).expect("good").auth.is_on());
     let with = |auth: &str| Config::parse(&format!("{GOOD}[auth]\n{auth}\n"));
     let munge = with("method = \"munge\"\nkey = \"/k\"").expect("good").auth;
     assert!(munge.munge && munge.key == Path::new("/k"));

@@ -9,7 +9,7 @@ use bb_testkit::ServerSpec;
 use rustix::process::{Gid, Uid};
 
 use crate::support::cluster::{server, single, spec};
-use crate::support::munged::Munged;
+use crate::support::munged::{Munged, munge_variable};
 use crate::support::{TestCluster, bbadm, bbctl, bytes, is_root, not_run};
 
 /// The resolver rejects an unknown interface without asking a name server.
@@ -19,7 +19,7 @@ const MISSING_HOST: &str = "[::1%no-such-if]";
 /// Returns its exit status and its standard error.
 fn run(program: &str, file: &Path, variables: &[(&str, &str)], words: &[&str]) -> (i32, String) {
     let mut command = Command::new(program);
-    command.env_clear().envs(variables.iter().copied()).args(words);
+    command.env_clear().envs(munge_variable()).envs(variables.iter().copied()).args(words);
     command.env("IM_CLIENT_CFG_FILE", file.file_name().expect("a name"));
     let output = command.current_dir(file.parent().expect("a directory")).output().expect("starts");
     (output.status.code().expect("exits"), String::from_utf8_lossy(&output.stderr).into_owned())

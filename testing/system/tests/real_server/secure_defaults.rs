@@ -5,15 +5,13 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Output};
-use std::time::Duration;
 
-use bb_client::blocking::Client;
-use bb_client::config::{Config, Overrides};
 use bb_testkit::{Auth, ClusterSpec, Munge, Process, clock, free_addresses, tie_to_parent};
 use bb_transport::auth::{ClusterKey, LibMunge, MungeError, Munged};
 use futures_util::FutureExt;
 
 use crate::support::cluster::{server, single, spec};
+use crate::support::programs::preloaded;
 use crate::support::{TestCluster, bbctl, bbd, bytes, read, write};
 
 const USER: u32 = 4242;
@@ -42,26 +40,13 @@ fn edit_config(cluster: &TestCluster, index: usize, old: &str, new: &str) {
     fs::write(&path, text.replace(old, new)).unwrap();
 }
 
-/// A client with these settings, whose calls give up after `seconds`.
-fn client(cluster: &TestCluster, settings: &[(&str, &str)], seconds: u64) -> Client {
-    let mut overrides = Overrides::new();
-    for (name, value) in settings {
-        overrides.set(name, Some(value)).unwrap();
-    }
-    let settings = Config::load(&overrides).settings().unwrap();
-    let mut options = settings.options();
-    options.command_timeout = Duration::from_secs(seconds);
-    let addresses: Vec<&str> = cluster.servers.iter().map(|server| server.address()).collect();
-    Client::connect_with(&addresses, options, 32 << 20, settings.network).unwrap()
-}
-
 #[test]
 fn real_server_of_root_uses_munge_or_refuses_to_start() {
     let mut cluster = TestCluster::unformatted(single(64));
     edit_config(&cluster, 0, "method = \"munge\"\n", "");
     cluster.format(0);
     cluster.start(0);
-    cluster.wait_until_full(60);
+    cluster.wait("a status", 60, |_| true);
     let connections = &cluster.status()["nodes"][0]["connections"];
     assert!(connections["encrypted"].as_u64() > Some(0) && connections["unencrypted"] == 0);
     assert_succeeds(cluster.bbctl_command(&["ls", "/"]).env("BB_AUTH", "munge"));
@@ -133,8 +118,8 @@ fn real_running_client_follows_a_new_key_but_never_to_less_security() {
         fs::write(&pinned, assert_succeeds(&mut cluster.bbd(&["public-key"]))).unwrap();
     };
     publish(&cluster);
-    let strict = client(&cluster, &[("server_key_file", pinned.to_str().unwrap())], 60);
-    let lenient = client(&cluster, &[("auth", "none")], 3);
+    let strict = cluster.configured_client(&[("server_key_file", pinned.to_str().unwrap())], 60);
+    let lenient = cluster.configured_client(&[("auth", "none")], 3);
     cluster.stop(0);
     fs::remove_file(cluster.path("cluster.key")).unwrap();
     ClusterKey::create(&cluster.path("cluster.key")).unwrap();
@@ -145,14 +130,16 @@ fn real_running_client_follows_a_new_key_but_never_to_less_security() {
     cluster.stop(0);
     edit_config(&cluster, 0, "[auth]\n", "[auth]\nencryption = 'off'\n");
     cluster.start(0);
-    write(&client(&cluster, &[("auth", "none")], 60), "/of-a-new-client", b"data").unwrap();
+    write(&cluster.configured_client(&[("auth", "none")], 60), "/of-a-new-client", b"data")
+        .unwrap();
     write(&lenient, "/unencrypted", b"data").unwrap_err();
 
-    let unencrypted = client(&cluster, &[("auth", "none")], 3);
+    let unencrypted = cluster.configured_client(&[("auth", "none")], 3);
     cluster.stop(0);
     cluster.set_auth(Auth::None).unwrap();
     cluster.start(0);
-    write(&client(&cluster, &[("auth", "none")], 60), "/of-a-new-client", b"data").unwrap();
+    write(&cluster.configured_client(&[("auth", "none")], 60), "/of-a-new-client", b"data")
+        .unwrap();
     write(&unencrypted, "/unauthenticated", b"data").unwrap_err();
     assert!(["unencrypted", "unauthenticated"].iter().all(|it| !cluster.bfs().join(it).exists()));
     cluster.stop(0);
@@ -185,6 +172,17 @@ fn real_open_files_keep_their_writes_while_one_server_refuses_the_client() {
         file.close().unwrap();
     }
     assert!(paths.iter().all(|path| read(&client, path) == data));
+}
+
+/// The library closes its session after the C library has run the destructors of the process.
+#[test]
+fn real_program_can_connect_while_it_exits() {
+    let cluster = TestCluster::started(spec(vec![server(1, 64); 3]));
+    let mount_point = cluster.path("absent");
+    let script = "for n in $(seq 20); do echo $n >$0/$n; cat $0/$n; done";
+    let mut shell = preloaded(&cluster, &mount_point);
+    let output = assert_succeeds(shell.args(["bash", "-ec", script]).arg(&mount_point));
+    assert_eq!(output.lines().count(), 20, "{output}");
 }
 
 /// A wrong clock yields the same kind of error, but a test cannot set the clock of one process.

@@ -240,7 +240,8 @@ fn real_upgrade_without_authentication_stops_and_names_both_choices() {
     let mut cluster = TestCluster::started(spec);
     cluster.wait_until_full(60);
     let data = bytes(1, 1 << 20);
-    write(&cluster.client(60), "/unsynced", &data).expect("writes");
+    let client = |cluster: &TestCluster| cluster.configured_client(&[], 60);
+    write(&client(&cluster), "/unsynced", &data).expect("writes");
     install(&bbd(), &installed.path().join("bbd"));
 
     let config = cluster.servers[0].config();
@@ -261,7 +262,7 @@ fn real_upgrade_without_authentication_stops_and_names_both_choices() {
         cluster.start(index);
         cluster.wait_until_full(120);
     }
-    assert!(read(&cluster.client(60), "/unsynced") == data);
+    assert!(read(&client(&cluster), "/unsynced") == data);
 
     // A key and a working munge must not let a single server restart either.
     cluster.set_auth(Auth::Munge).expect("configures");
@@ -269,7 +270,7 @@ fn real_upgrade_without_authentication_stops_and_names_both_choices() {
     cluster.shut_down(60);
     (0..3).for_each(|index| cluster.spawn(index));
     cluster.wait_until_full(120);
-    assert!(read(&cluster.client(60), "/unsynced") == data);
+    assert!(read(&client(&cluster), "/unsynced") == data);
     assert_all_encrypted(&cluster);
 }
 

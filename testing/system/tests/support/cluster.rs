@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bb_client::ClientOptions;
 use bb_client::blocking::Client;
+use bb_client::config::{Config, Overrides};
 use bb_testkit::{ClusterSpec, LocalCluster, ServerSpec};
 use serde_json::Value;
 
@@ -190,6 +191,19 @@ impl TestCluster {
     pub fn client_with(&self, options: ClientOptions) -> Client {
         let addresses: Vec<&str> = self.servers.iter().map(|server| server.address()).collect();
         Client::connect(&addresses, options, 32 << 20).expect("connects")
+    }
+
+    /// A client in this process with these settings, whose calls give up after `timeout_seconds`.
+    pub fn configured_client(&self, settings: &[(&str, &str)], timeout_seconds: u64) -> Client {
+        let mut overrides = Overrides::new();
+        for (name, value) in settings {
+            overrides.set(name, Some(value)).expect("a valid setting");
+        }
+        let settings = Config::load(&overrides).settings().expect("valid settings");
+        let command_timeout = Duration::from_secs(timeout_seconds);
+        let options = ClientOptions { command_timeout, ..settings.options() };
+        let addresses: Vec<&str> = self.servers.iter().map(|server| server.address()).collect();
+        Client::connect_with(&addresses, options, 32 << 20, settings.network).expect("connects")
     }
 
     /// A `bbctl` command.

@@ -1,10 +1,16 @@
 //! A private munged, with the settings that a client of the tests needs for it.
 
+use std::ffi::OsString;
 use std::ops::Deref;
 
 use bb_client::{Authentication, AuthenticationMode};
 use bb_testkit::Munge;
 use bb_transport::auth::LibMunge;
+
+/// The test kit's `BB_MUNGE_SOCKET`, for a command whose environment is cleared.
+pub fn munge_variable() -> Option<(&'static str, OsString)> {
+    Some(("BB_MUNGE_SOCKET", std::env::var_os("BB_MUNGE_SOCKET")?))
+}
 
 pub struct Munged(Munge);
 

@@ -12,6 +12,7 @@ use tempfile::TempDir;
 
 use crate::support::cluster::single;
 use crate::support::mount::{bbfs, can_mount, output_of};
+use crate::support::munged::munge_variable;
 use crate::support::programs::{hercules_library, library, preload_library};
 use crate::support::{TestCluster, bbd, is_root, not_run};
 
@@ -66,6 +67,7 @@ impl User {
         let mut shell = Command::new("bash");
         shell.arg("-c").arg(format!("for file in ../src/*.sh; do source $file; done; {script}"));
         shell.env_clear().env("PATH", format!("{}:/usr/bin:/bin", self.path("bin").display()));
+        shell.envs(munge_variable());
         shell.env("HOME", self.path("home")).current_dir(self.path("home"));
         if is_root() {
             shell.uid(UNPRIVILEGED).gid(UNPRIVILEGED);

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use bb_testkit::{ClusterSpec, ServerSpec, Store};
+use bb_testkit::{Auth, ClusterSpec, ServerSpec, Store};
 use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change, unmount};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 use serde_json::Value;
@@ -371,6 +371,8 @@ fn check_state(stored: &Path, start: fn(&mut TestCluster, &Path)) {
     };
     let mut cluster = TestCluster::unformatted(ClusterSpec { bfs: Some(bfs.0.clone()), ..spec });
     unpack(&stored.join("servers.tar.xz"), cluster.directory());
+    // The stored clusters had no authentication, and thus no key.
+    cluster.set_auth(Auth::Munge).expect("creates a key");
     start(&mut cluster, &bfs.0);
 
     // Every file has the residency that the old version reported, and its contents.

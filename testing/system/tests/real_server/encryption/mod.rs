@@ -9,7 +9,6 @@ use std::process::Output;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bb_client::ClientOptions;
 use bb_client::blocking::Client;
 use bb_testkit::ServerSpec;
 use serde_json::Value;
@@ -37,14 +36,15 @@ impl Site {
         let mut spec = with_metrics(spec((0..servers).map(one).collect()));
         spec.client_environment
             .push(("BB_MUNGE_SOCKET", munged.socket().display().to_string().leak()));
+        // Unlike the default, this follows the servers from `off` to `required`.
+        spec.client_environment.push(("BB_ENCRYPTION", "preferred"));
         Some(Self { cluster: TestCluster::started(spec), munged })
     }
 
     fn client(&self) -> Client {
-        self.cluster.client_with(ClientOptions {
-            auth: self.munged.authentication(),
-            ..ClientOptions::default()
-        })
+        let socket = self.munged.socket().display().to_string();
+        self.cluster
+            .configured_client(&[("munge_socket", &socket), ("encryption", "preferred")], 60)
     }
 
     fn bbctl(&self, encryption: &str, arguments: &[&str]) -> Output {

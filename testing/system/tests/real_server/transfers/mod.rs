@@ -29,12 +29,16 @@ struct Site {
 impl Site {
     fn start(servers: usize, has_munge: bool) -> Option<Self> {
         let munged = Munged::start("transfers").map_err(|missing| not_run(&missing)).ok()?;
-        let tables = if has_munge { munged.section("cluster.key") } else { String::new() };
+        let (tables, auth) = match has_munge {
+            true => (munged.section("cluster.key"), "munge"),
+            false => ("[auth]\nmethod = 'none'\n".to_owned(), "none"),
+        };
         let mut spec = if servers == 1 { single(256) } else { spec(vec![server(1, 256); servers]) };
         spec.servers.iter_mut().for_each(|server| server.tables.clone_from(&tables));
         let mut spec = crate::metrics::with_metrics(spec);
         spec.client_environment
             .push(("BB_MUNGE_SOCKET", munged.socket().display().to_string().leak()));
+        spec.client_environment.push(("BB_AUTH", auth));
         let cluster = TestCluster::started(spec);
         fs::set_permissions(cluster.bfs(), Permissions::from_mode(0o1777))
             .expect("the site is set up");
@@ -57,6 +61,7 @@ impl Site {
         chown(prefix.path().join("home"), Some(USER), Some(USER)).expect("the site is set up");
         let first = &cluster.servers[0];
         let environment = vec![
+            ("BB_AUTH".to_owned(), auth.to_owned()),
             ("METRICS".to_owned(), first.metrics_address().expect("has a port").to_owned()),
             ("AUTHORIZATION".to_owned(), first.authorization().expect("has a token")),
         ];

@@ -3,7 +3,7 @@
 
 /// With munge, the servers would accept only groups that their host's database gives the user.
 fn run(commands: &str) {
-    super::scripts::run("jobs", 1, false, &format!("prepare; {commands}"));
+    super::scripts::run("jobs", 1, &format!("prepare; {commands}"));
 }
 
 #[test]

@@ -9,25 +9,17 @@ use bb_testkit::{ClusterSpec, tie_to_parent};
 
 use crate::support::cluster::{server, single, spec};
 use crate::support::mount::{bbfs, can_mount, output_of};
-use crate::support::munged::Munged;
+use crate::support::munged::munge_variable;
 use crate::support::programs::{library, preload_library};
-use crate::support::{TestCluster, bbadm, bbctl, bbd, not_run};
+use crate::support::{TestCluster, bbadm, bbctl, bbd};
 
 /// Runs `commands` as root, in mount and pid namespaces that end with them. They can use the files of
 /// the `directory` beside this one, which are in `$SITE/src`.
-pub fn run(directory: &str, servers: usize, has_munge: bool, commands: &str) {
+pub fn run(directory: &str, servers: usize, commands: &str) {
     if !can_mount() {
         return;
     }
-    let munged = match Munged::start("scripts") {
-        Ok(munged) => munged,
-        Err(missing) => return not_run(&missing),
-    };
-    let mut spec = if servers == 1 { single(256) } else { spec(vec![server(1, 256); servers]) };
-    if has_munge {
-        spec.servers.iter_mut().for_each(|server| server.tables = munged.section("cluster.key"));
-    }
-    spec.client_environment.push(("BB_MUNGE_SOCKET", munged.socket().display().to_string().leak()));
+    let spec = if servers == 1 { single(256) } else { spec(vec![server(1, 256); servers]) };
     // Every user can reach this directory, and unlike /tmp it is not in memory.
     let cluster = TestCluster::started(ClusterSpec { parent: "/var/tmp".into(), ..spec });
     let site = cluster.directory();
@@ -44,7 +36,7 @@ pub fn run(directory: &str, servers: usize, has_munge: bool, commands: &str) {
     shell.args(["--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "bash", "-c"]);
     shell.arg(format!("for file in src/*.sh; do source $file; done; {commands}"));
     shell.env_clear().env("PATH", format!("{}/bin:/usr/bin:/bin", site.display()));
-    shell.env("BB_SERVERS", cluster.addresses().join(",")).env("BB_MUNGE_SOCKET", munged.socket());
+    shell.env("BB_SERVERS", cluster.addresses().join(",")).envs(munge_variable());
     shell.env("SITE", site).env("B", cluster.bfs()).env("M", site.join("mnt"));
     shell.env("CONFIG", cluster.servers[0].config()).current_dir(site);
     output_of(tie_to_parent(&mut shell));

@@ -8,7 +8,7 @@ use crate::support::random;
 
 /// The cases choose for themselves whether the library has a mount.
 fn run(servers: usize, commands: &str) {
-    super::scripts::run("two_paths", servers, true, &format!("export BB_AUTO_MOUNT=0; {commands}"));
+    super::scripts::run("two_paths", servers, &format!("export BB_AUTO_MOUNT=0; {commands}"));
 }
 
 #[test]
