@@ -15,20 +15,10 @@
         name: burstbay.deploy.common
         tasks_from: survey
 
-    - name: Find the key to pin
-      ansible.builtin.import_role:
-        name: burstbay.deploy.common
-        tasks_from: pin
-
-    - name: Derive the configuration
-      ansible.builtin.import_role:
-        name: burstbay.deploy.common
-        tasks_from: configuration
-
-    - name: Create the directories of device files, and the key file that bb.conf names
+    - name: Create the directories of device files
       burstbay.deploy.files:
         directories: "{{ bb.server.directories }}"
-        files: "{{ bb.server.files | selectattr('path', 'eq', '/etc/burstbay/server.pub') | list }}"
+        files: []
 
     - name: Add the new devices, and move or rebuild the blocks of the old ones
       burstbay.deploy.devices:

@@ -15,11 +15,6 @@
         name: burstbay.deploy.common
         tasks_from: survey
 
-    - name: Find the key that is pinned already
-      ansible.builtin.import_role:
-        name: burstbay.deploy.common
-        tasks_from: pin
-
 # Only a new program can derive the token, which Prometheus needs from the first restart on.
 - name: Install the packages on the first server
   hosts: burstbay_servers
@@ -62,25 +57,25 @@
         digest: "{{ bb.server.digest }}"
       when: bb_plan.running | length > 0
 
-- name: Find the key of the upgraded servers
-  hosts: burstbay_servers:burstbay_clients
-  gather_facts: false
-  become: true
-  tasks:
-    - name: Find the key to pin
-      ansible.builtin.import_role:
-        name: burstbay.deploy.common
-        tasks_from: pin
-
 # A running mount keeps its old program, so that no job is interrupted.
 - name: Upgrade the clients, and pin the key on all hosts
   hosts: burstbay_servers:burstbay_clients
   gather_facts: false
   become: true
-  # A host must not wait for the others between its packages and its configuration.
-  strategy: host_pinned
   tasks:
-    - name: Upgrade
+    # New programs need the method `none` in bb.conf as soon as they are installed.
+    - name: Write the configuration
+      burstbay.deploy.files:
+        files: "{{ bb.client.files }}"
+      when: bb.server is none and bb_survey.config != 'absent'
+
+    - name: Upgrade the packages
+      burstbay.deploy.packages:
+        wanted: "{{ bb.packages }}"
+        upgrade: true
+      when: bb.server is none and bb.install
+
+    - name: Pin the servers' key
       ansible.builtin.import_role:
         name: burstbay.deploy.common
-        tasks_from: upgrade
+        tasks_from: pin

@@ -45,16 +45,8 @@ class ScriptedHost(Host):
         return done.returncode, done.stdout, done.stderr
 
 
-def test_built_programs_count_as_new() -> None:
-    assert (BUILT / "bbctl").exists()
-    assert not programs.is_client_old(ScriptedHost(BUILT))
+def test_built_server_counts_as_new() -> None:
     assert not programs.is_bbd_old(ScriptedHost(BUILT))
-
-
-def test_client_without_the_setting_is_old(tmp_path: Path) -> None:
-    host = ScriptedHost(tmp_path)
-    assert programs.is_client_old(host.install(bbctl="echo key_file"))
-    assert not programs.is_client_old(host.install(bbctl="echo server_key_file"))
 
 
 @pytest.mark.parametrize(
@@ -67,7 +59,7 @@ def test_client_without_the_setting_is_old(tmp_path: Path) -> None:
 )
 def test_identity_of_a_stopped_server(bbd: str, expected: tuple[Any, ...], tmp_path: Path) -> None:
     host = ScriptedHost(tmp_path).install(bbd=bbd, systemctl="echo MainPID=0")
-    found = programs.server_identity(host, "bb.conf")
+    found = programs.server_identity(host)
     assert (found["is_old"], found["public_key"], found["problem"]) == expected
 
 
@@ -80,7 +72,7 @@ def test_server_is_old_until_it_restarts(tmp_path: Path) -> None:
             program.unlink()
             host = ScriptedHost(tmp_path)
             host.install(bbd=NEW_BBD, systemctl=f"echo MainPID={process.pid}")
-            assert programs.server_identity(host, "bb.conf")["is_old"]
+            assert programs.server_identity(host)["is_old"]
         finally:
             process.kill()
 
@@ -139,6 +131,15 @@ def test_public_file_becomes_readable(tmp_path: Path) -> None:
     host = ScriptedHost(tmp_path, directories=[], files=[file])
     assert [files.apply(host)["changed"], files.apply(host)["changed"]] == [True, False]
     assert path.stat().st_mode & 0o777 == 0o644
+
+
+def test_public_file_without_content_is_removed(tmp_path: Path) -> None:
+    path = tmp_path / "server.pub"
+    path.write_text("key")
+    file = {"path": str(path), "content": "", "validate": [], "public": True}
+    host = ScriptedHost(tmp_path, directories=[], files=[file])
+    assert [files.apply(host)["changed"], files.apply(host)["changed"]] == [True, False]
+    assert not path.exists()
 
 
 def test_setting_is_read_only_from_its_table() -> None:

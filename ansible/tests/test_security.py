@@ -8,61 +8,53 @@ from sites import server, settings, site
 from surveys import NEW, OLD, situation, survey
 
 from plugins.plugin_utils.planning import Situation, plan, problems, server_key
-from plugins.plugin_utils.render import Trust, describe_cluster, describe_host
+from plugins.plugin_utils.render import describe_cluster, describe_host
 from plugins.plugin_utils.validation import check_host
 
 CONFIG, PIN = "/etc/burstbay/bb.conf", "/etc/burstbay/server.pub"
-KEYED = Trust("public")
 
 
-def files(role: str, trust: Trust, **variables: Any) -> dict[str, str]:
+def files(role: str, **variables: Any) -> dict[str, str]:
     hosts = {**site(**variables), "x": settings(["client"], **variables)}
     name = {"server": "b", "client": "x"}[role]
-    described = describe_host(name, hosts[name], describe_cluster(hosts), trust)
+    described = describe_host(name, hosts[name], describe_cluster(hosts))
     return {file["path"]: file["content"] for file in described[role]["files"]}
 
 
 @pytest.mark.parametrize("role", ["server", "client"])
 @pytest.mark.parametrize(
-    ("variables", "trust", "expected"),
+    ("variables", "expected"),
     [
-        ({}, KEYED, {"auth": "munge", "server_key_file": PIN}),
-        ({}, Trust(), {"auth": "munge"}),
-        ({}, Trust("public", is_client_old=True), {"auth": "munge"}),
-        ({"pin_servers": False}, KEYED, {"auth": "munge"}),
-        (
-            {"encryption": "required"},
-            KEYED,
-            {"auth": "munge", "encryption": "required", "server_key_file": PIN},
-        ),
-        ({"encryption": "preferred"}, KEYED, {"auth": "munge", "encryption": "preferred"}),
-        ({"encryption": "off"}, KEYED, {"auth": "munge", "encryption": "preferred"}),
-        ({"auth": "none"}, Trust(), {"auth": "none"}),
-        ({"auth": "none"}, Trust(is_client_old=True), {}),
+        ({}, {"auth": "munge"}),
+        ({"encryption": "required"}, {"auth": "munge", "encryption": "required"}),
+        ({"encryption": "preferred"}, {"auth": "munge", "encryption": "preferred"}),
+        ({"encryption": "off"}, {"auth": "munge", "encryption": "preferred"}),
+        ({"auth": "none"}, {}),
     ],
 )
-def test_client_table_suits_the_inventory_and_the_programs(
-    role: str, variables: dict[str, Any], trust: Trust, expected: dict[str, str]
+def test_client_table_suits_both_releases(
+    role: str, variables: dict[str, Any], expected: dict[str, str]
 ) -> None:
-    config = tomllib.loads(files(role, trust, **variables)[CONFIG])
+    config = tomllib.loads(files(role, **variables)[CONFIG])
     keys = ("auth", "encryption", "server_key_file")
     assert {key: value for key, value in config["client"].items() if key in keys} == expected
     if role == "server":
         assert config["auth"]["method"] == variables.get("auth", "munge")
         assert config["auth"].get("encryption") == variables.get("encryption")
+    else:
+        assert config.get("auth") == ({"method": "none"} if "auth" in variables else None)
 
 
 @pytest.mark.parametrize("role", ["server", "client"])
-def test_key_is_written_before_the_file_that_names_it(role: str) -> None:
-    written = files(role, KEYED)
+@pytest.mark.parametrize(
+    "variables", [{"auth": "none"}, {"encryption": "preferred"}, {"encryption": "off"}]
+)
+def test_pin_is_removed_before_a_weaker_setting(role: str, variables: dict[str, Any]) -> None:
+    written = files(role, **variables)
     assert list(written)[:2] == [PIN, CONFIG]
-    assert written[PIN] == "public\n"
-    assert PIN not in files(role, Trust())
-
-
-def test_pin_restarts_no_server() -> None:
-    drop_in = "/etc/systemd/system/bbd.service.d/50-ansible.conf"
-    assert files("server", KEYED)[drop_in] == files("server", Trust())[drop_in]
+    assert written[PIN] == ""
+    assert server_key({**describe_cluster(site()), **variables}, dict.fromkeys("abc", NEW)) is None
+    assert PIN not in {**files(role), **files(role, encryption="required")}
 
 
 @pytest.mark.parametrize(
@@ -87,11 +79,11 @@ def test_first_pin_waits_for_the_last_server() -> None:
     assert server_key(cluster, {"a": unpinned, "b": unpinned, "c": OLD}) is None
     assert server_key(cluster, {"a": unpinned, "b": unpinned}) is None
     assert server_key(cluster, dict.fromkeys("abc", unpinned)) == "public"
-    assert server_key({**cluster, "auth": "none"}, dict.fromkeys("abc", NEW)) is None
 
 
-def test_pin_stays_while_a_server_is_down_or_old() -> None:
-    assert server_key(describe_cluster(site()), {"a": OLD, "b": NEW}) == "public"
+def test_pin_stays_while_a_server_is_down_but_not_if_one_is_old() -> None:
+    assert server_key(describe_cluster(site()), {"b": NEW}) == "public"
+    assert server_key(describe_cluster(site()), {"a": OLD, "b": NEW}) is None
 
 
 def test_pin_is_not_dropped_if_no_server_can_derive_it() -> None:

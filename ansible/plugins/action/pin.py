@@ -1,4 +1,4 @@
-"""Returns the servers' public key as `server_key`, which is empty while no host may pin it."""
+"""Returns the `content` of server.pub, which is empty if the hosts must have no pin."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ class ActionModule(Action):
             if "identity" in report:
                 identities[name] = plain(report["identity"])
         try:
-            return {"server_key": planning.server_key(cluster, identities) or ""}
+            key = planning.server_key(cluster, identities)
         except ValueError as error:
             # Check mode has installed no programs and no cluster key.
             if self._task.check_mode:
-                return {"server_key": ""}
+                return {"content": ""}
             return {"failed": True, "msg": str(error)}
+        return {"content": f"{key}\n" if key else ""}

@@ -42,14 +42,14 @@ class Host:
         found: Optional[str] = self.module.get_bin_path(program, opt_dirs=["/usr/local/bin"])
         return packaged if os.path.exists(packaged) else found
 
-    def attempt(self, program: str, *arguments: str, config: str = CONFIG) -> Output:
-        """Runs a program without a shell, and returns its result. A client reads `config`."""
+    def attempt(self, program: str, *arguments: str) -> Output:
+        """Runs a program without a shell, and returns its result."""
         path = self.find(program)
         if path is None:
             raise HostError(f"{program} is not installed on this host")
         # An ime.conf would otherwise take precedence over bb.conf.
         environment = {
-            "IM_CLIENT_CFG_FILE": config,
+            "IM_CLIENT_CFG_FILE": CONFIG,
             "LC_ALL": "C",
             "DEBIAN_FRONTEND": "noninteractive",
         }

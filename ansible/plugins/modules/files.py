@@ -33,10 +33,10 @@ def exists(directory: str) -> bool:
 
 
 def write(host: Host, file: Json) -> None:
-    if file["content"]:
-        atomic.replace(host, file["path"], file["content"], file["validate"])
-    else:
+    if not file["content"]:
         os.unlink(file["path"])
+        return
+    atomic.replace(host, file["path"], file["content"], file["validate"])
     if file["public"]:
         os.chmod(file["path"], 0o644)
 
@@ -50,7 +50,8 @@ def apply(host: Host) -> Json:
     for file in host.params["files"]:
         path, new = file["path"], file["content"] or None
         old = atomic.read(path)
-        if old == new and (not file["public"] or os.stat(path).st_mode & stat.S_IROTH):
+        is_hidden = old and file["public"] and not os.stat(path).st_mode & stat.S_IROTH
+        if old == new and not is_hidden:
             continue
         changed.append(path)
         headers = {"before_header": path, "after_header": path}

@@ -71,7 +71,7 @@ def setting(config: str, table: str, key: str) -> Optional[str]:
 
 def survey_server(host: Host, server: Json, config: str) -> Json:
     unit = host.unit(SERVER_UNIT)
-    identity = server_identity(host, CONFIG)
+    identity = server_identity(host)
     is_configured = re.search(r"(?m)^\s*\[node\]", config) is not None
     # The default is munge only for a new program, and in a cluster that has a key.
     method = setting(config, "auth", "method") or ("munge" if identity["public_key"] else "none")
@@ -96,8 +96,7 @@ def survey_server(host: Host, server: Json, config: str) -> Json:
     }
     if unit["ActiveState"] == "active":
         status = Cluster(host, [server["listen"]], STATUS_TIMEOUT_SECONDS).status()
-        is_pinned = setting(config, "client", "server_key_file") is not None
-        result["matches_pin"] = is_pinned and bool(status["nodes"])
+        result["matches_pin"] = bool(identity["pinned_key"] and status["nodes"])
         for node in members_at(status, server["listen"])[-1:]:
             if node["reachable"]:
                 result["new_devices"], old = stores.compare(server["devices"], node["devices"])

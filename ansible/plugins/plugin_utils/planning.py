@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from .render import KEY_PATHS, Json
+from .render import KEY_PATHS, Json, must_encrypt
 
 # munge rejects a credential whose time differs by more than 300 s. The rest is a margin for drift.
 CLOCK_SKEW_SECONDS_MAX = 240
@@ -231,19 +231,20 @@ def problems(now: Situation) -> list[str]:
 
 
 def server_key(cluster: Json, identities: Mapping[str, Json]) -> str | None:
-    """Returns the public key that the hosts may pin. Raises ValueError.
+    """Returns the public key to pin, or None if the hosts must have no pin. Raises ValueError.
 
     `identities` has the servers that replied. The first pin waits until all servers are known to
-    be new. After that, a server that is down or old does not remove the pin from any host.
+    be new. After that, a server that is down does not remove the pin from any host.
     """
-    new = {name: identity for name, identity in identities.items() if not identity["is_old"]}
-    was_pinned = any(identity["pinned_key"] for identity in new.values())
-    if cluster["auth"] == "none" or not (was_pinned or new.keys() == cluster["listen"].keys()):
+    if not must_encrypt(cluster) or any(identity["is_old"] for identity in identities.values()):
         return None
-    for identity in new.values():
+    was_pinned = any(identity["pinned_key"] for identity in identities.values())
+    if not was_pinned and identities.keys() != cluster["listen"].keys():
+        return None
+    for identity in identities.values():
         if identity["public_key"]:
             return str(identity["public_key"])
-    name, identity = next(iter(new.items()))
+    name, identity = next(iter(identities.items()))
     raise ValueError(f"No server can derive its public key. {name}: {identity['problem']}")
 
 

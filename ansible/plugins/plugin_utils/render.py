@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import posixpath
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 from ..module_utils.host import CONFIG, HEADER, SERVER_KEY_FILE, SETTINGS_VARIABLE
 from ..module_utils.quoting import environment_file, toml_table, unit_instance, unit_word, word
@@ -21,17 +21,9 @@ DRIVER_BYTES = 128 * MIB
 Json = dict[str, Any]
 
 
-class Trust(NamedTuple):
-    """The state of the hosts that decides how a client authenticates the servers."""
-
-    # The servers' public key, if all of them can prove that they have it.
-    server_key: str | None = None
-    # Clients of release 0.5 reject `server_key_file` and `auth = "none"`.
-    is_client_old: bool = False
-
-
-# Before the survey, nothing is known about the hosts.
-NO_KEY = Trust()
+def must_encrypt(settings: Json) -> bool:
+    """Whether a host or the cluster requires encryption. Only then do the clients have a pin."""
+    return settings["auth"] != "none" and settings["encryption"] in (None, "required")
 
 
 def _stores(host: Settings) -> list[Json]:
@@ -101,19 +93,18 @@ def package_names(host: Settings, *, has_client_verbs: bool) -> list[str]:
     return [name for name, is_needed in needs.items() if is_needed]
 
 
-def _client_table(host: Settings, cluster: Json, trust: Trust) -> str:
+def _client_table(host: Settings, cluster: Json) -> str:
+    """Has only settings that release 0.5 accepts, because a job may bring its own library."""
     # With `preferred` in place of `off`, a running mount follows when encryption is turned on.
     encryption = "preferred" if host["encryption"] == "off" else host["encryption"]
-    can_pin = trust.server_key and encryption != "preferred" and not trust.is_client_old
     return toml_table(
         "[client]",
         {
             "servers": list(cluster["listen"].values()),
             "mount_point": cluster["bfs_path"],
             "fuse_mount_point": host.get("mount_point") or None,
-            "auth": None if host["auth"] == "none" and trust.is_client_old else host["auth"],
+            "auth": "munge" if host["auth"] == "munge" else None,
             "encryption": encryption,
-            "server_key_file": SERVER_KEY_FILE if can_pin and host["pin_servers"] else None,
             "munge_socket": host["munge_socket"],
             "slice": host["slice"],
             **(host.get("client_settings") or {}),
@@ -121,11 +112,9 @@ def _client_table(host: Settings, cluster: Json, trust: Trust) -> str:
     )
 
 
-def _key_files(trust: Trust) -> list[Json]:
-    """The file precedes bb.conf, which names it. It is never removed, as a mount may reread it."""
-    if not trust.server_key:
-        return []
-    return [{"path": SERVER_KEY_FILE, "content": f"{trust.server_key}\n", "public": True}]
+def _pin_removal(host: Settings) -> list[Json]:
+    """Precedes bb.conf, because a client rejects a pin together with the method `none`."""
+    return [] if must_encrypt(host) else [{"path": SERVER_KEY_FILE, "content": ""}]
 
 
 def managed_tables(host: Settings, metrics: str | None, log_level: str | None) -> dict[str, Json]:
@@ -191,6 +180,7 @@ def _server_config(name: str, host: Settings, cluster: Json, *, is_founder: bool
             _server_tables(host, cluster["metrics"][name], host["log_level"]),
             *(toml_table("[[device]]", dict(sorted(d.items()))) for d in host["devices"]),
             toml_table("[cluster]", {**membership, **_further_keys(host, "cluster")}),
+            _client_table(host, cluster),
         ]
     )
 
@@ -204,15 +194,14 @@ def _drop_in(host: Settings, directories: list[str], digest: str) -> str:
     )
 
 
-def _server(name: str, host: Settings, cluster: Json, trust: Trust) -> Json:
+def _server(name: str, host: Settings, cluster: Json) -> Json:
     stores = _stores(host)
     directories = sorted({posixpath.dirname(store["path"]) for store in stores if store["size"]})
     environment = environment_file(host["server_environment"])
     drivers = sorted({store["driver"] for store in stores if store["driver"]})
     at_start = [_server_tables(host, cluster["metrics"][name], None), environment, *drivers]
     digest = hashlib.sha256("\0".join(at_start).encode()).hexdigest()[:16]
-    client_table = _client_table(host, cluster, trust)
-    config = _server_config(name, host, cluster, is_founder=False) + client_table
+    config = _server_config(name, host, cluster, is_founder=False)
     needs_huge_pages = any(not store["path"] for store in stores)
     huge_page_bytes = size_bytes(host["buffers"]) + DRIVER_BYTES if needs_huge_pages else 0
     listen = cluster["listen"][name]
@@ -224,7 +213,7 @@ def _server(name: str, host: Settings, cluster: Json, trust: Trust) -> Json:
         },
         "config": config,
         "digest": digest,
-        "founder_config": _server_config(name, host, cluster, is_founder=True) + client_table,
+        "founder_config": _server_config(name, host, cluster, is_founder=True),
         "controllers": sorted({store["pci"].lower() for store in stores if store["pci"]}),
         "huge_page_bytes": size_bytes(host["huge_pages"] or str(huge_page_bytes)),
         "driver_bytes": DRIVER_BYTES if needs_huge_pages and not host["huge_pages"] else 0,
@@ -232,7 +221,7 @@ def _server(name: str, host: Settings, cluster: Json, trust: Trust) -> Json:
         "quotas": {group: size_bytes(str(size)) for group, size in (host["quotas"] or {}).items()},
         "qos_rules": [qos.rule(entry) for entry in host["qos_rules"] or []],
         "files": [
-            *_key_files(trust),
+            *_pin_removal(host),
             {"path": CONFIG, "content": config, "validate": ["bbd", "check", "--config"]},
             {"path": "/etc/burstbay/bbd.env", "content": environment and HEADER + environment},
             {
@@ -243,11 +232,13 @@ def _server(name: str, host: Settings, cluster: Json, trust: Trust) -> Json:
     }
 
 
-def _client(host: Settings, cluster: Json, trust: Trust) -> Json:
+def _client(host: Settings, cluster: Json) -> Json:
     files = []
     if "server" not in host["roles"]:
-        config = HEADER + _client_table(host, cluster, trust)
-        files = [*_key_files(trust), {"path": CONFIG, "content": config, "public": True}]
+        # Release 0.5 rejects `auth = "none"` under [client], and ignores this table.
+        auth = toml_table("[auth]", {"method": "none"}) if host["auth"] == "none" else ""
+        config = HEADER + auth + _client_table(host, cluster)
+        files = [*_pin_removal(host), {"path": CONFIG, "content": config, "public": True}]
     if host["mount_point"]:
         options = " ".join(f"-o {word(option)}" for option in host["mount_options"])
         files.append(
@@ -259,7 +250,7 @@ def _client(host: Settings, cluster: Json, trust: Trust) -> Json:
     return {"directories": [host["mount_point"]] if host["mount_point"] else [], "files": files}
 
 
-def describe_host(name: str, host: Settings, cluster: Json, trust: Trust = NO_KEY) -> Json:
+def describe_host(name: str, host: Settings, cluster: Json) -> Json:
     """Returns the host's settings, and the arguments of the roles' tasks."""
     return {
         **host,
@@ -269,6 +260,6 @@ def describe_host(name: str, host: Settings, cluster: Json, trust: Trust = NO_KE
             "directory": host["package_directory"],
             "version": host["version"],
         },
-        "server": _server(name, host, cluster, trust) if "server" in host["roles"] else None,
-        "client": _client(host, cluster, trust) if "client" in host["roles"] else None,
+        "server": _server(name, host, cluster) if "server" in host["roles"] else None,
+        "client": _client(host, cluster) if "client" in host["roles"] else None,
     }

@@ -10,7 +10,7 @@ from typing import Any
 
 from ..module_utils.stores import name_of
 from . import qos
-from .render import managed_tables
+from .render import managed_tables, must_encrypt
 from .values import MIB, endpoint, host_name, size_bytes
 from .variables import PREFIX, Settings
 
@@ -140,7 +140,6 @@ def _network(host: Settings) -> Problems:
         yield from _attempt("burstbay_metrics_address", host_name, host["metrics_address"])
     if len(host["rails"]) > RAILS_MAX:
         yield f"burstbay_rails has more than {RAILS_MAX} rails"
-    must_encrypt = host["auth"] != "none" and host["encryption"] in (None, "required")
     for at, rail in enumerate(host["rails"]):
         name = f"burstbay_rails[{at}]"
         yield from _attempt(f"{name}.address", host_name, rail["address"], allow_name=False)
@@ -150,7 +149,7 @@ def _network(host: Settings) -> Problems:
         is_verbs = rail["protocol"] == "verbs"
         if rail["trusted"] and not is_verbs:
             yield f"{name}.trusted applies only to a verbs rail"
-        elif is_verbs and not rail["trusted"] and must_encrypt:
+        elif is_verbs and not rail["trusted"] and must_encrypt(host):
             yield (
                 f"{name} is a verbs rail, which is never encrypted. Add `trusted: true` to it if "
                 "the fabric needs no encryption, or set its protocol to tcp"

@@ -45,13 +45,28 @@ systemd-run --unit impostor --service-type notify bbd --config "$PWD/bb.conf" ru
 /// Requires that all hosts pin the key of the servers, and returns that key.
 fn require_pins(site: &Site) -> Result<String, String> {
     let key = site.hosts.run("bb1", "bbd public-key")?;
-    let script = format!(
-        "grep -q '^server_key_file' {CONFIG}; runuser -u user -- cat /etc/burstbay/server.pub"
-    );
+    let script = "runuser -u user -- cat /etc/burstbay/server.pub";
     for name in NAMES {
-        ensure(site.hosts.run(name, &script)? == key, format!("{name} pins another key"))?;
+        ensure(site.hosts.run(name, script)? == key, format!("{name} pins another key"))?;
     }
     Ok(key)
+}
+
+/// Returns shell commands after which clients read a copy of bb.conf that has no pin beside it.
+fn unpin() -> String {
+    format!("cp {CONFIG} /root/bb.conf; export IM_CLIENT_CFG_FILE=/root/bb.conf")
+}
+
+/// Requires the pins, the token and encryption, which an upgrade from release 0.5 must add.
+pub fn require_defaults(site: &mut Site) -> Outcome {
+    require_pins(site)?;
+    for name in SERVERS {
+        let status = format!("bbadm --server {}:7400 cluster status", address(name));
+        let script = format!("{}; ! BB_ENCRYPTION=off {status} 2>&1", unpin());
+        let refusal = site.hosts.run(CLIENT, &script)?;
+        ensure(refusal.contains("encryption"), format!("{name} accepts clear text: {refusal}"))?;
+    }
+    token(site)
 }
 
 /// The client without its pin shows that only the pin stops the copy.
@@ -60,11 +75,7 @@ pub fn pin(site: &mut Site) -> Outcome {
     let listen = format!("{}:7500", address("bb3"));
     site.hosts.run("bb3", &format!("listen={listen}\n{START_IMPOSTOR}"))?;
     let copy = format!("bbctl --server {listen} --timeout 5 cp /etc/hostname");
-    let without_pin = format!(
-        "grep -v '^server_key_file' {CONFIG} >/root/unpinned.conf
-         unshare --mount sh -ec 'mount --bind /root/unpinned.conf {CONFIG}; {copy} bb:/unpinned'"
-    );
-    site.hosts.run(CLIENT, &without_pin)?;
+    site.hosts.run(CLIENT, &format!("{}; {copy} bb:/unpinned", unpin()))?;
     let refusal = site.hosts.run(CLIENT, &format!("! {copy} bb:/pinned 2>&1"))?;
     println!("        {refusal}");
     let script = "systemctl stop impostor; ls /srv/impostor/bfs; rm -r /srv/impostor";

@@ -15,6 +15,11 @@
     directories: "{{ bb.client.directories }}"
     files: "{{ bb.client.files }}"
 
+- name: Pin the servers' key
+  ansible.builtin.import_role:
+    name: burstbay.deploy.common
+    tasks_from: pin
+
 - name: Mount the buffer
   burstbay.deploy.mount:
     path: "{{ bb.mount_point }}"

@@ -13,10 +13,6 @@ argument_specs:
         description: Whether TCP connections are encrypted. By default, they must be, unless the method is C(none).
         type: str
         choices: ["off", preferred, required]
-      burstbay_pin_servers:
-        description: Whether the host's clients accept only servers that have the cluster key. Client libraries of release 0.5 need false.
-        type: bool
-        default: true
       burstbay_manage_munge:
         description: Whether the roles install munge, distribute its key and start it.
         type: bool

@@ -30,9 +30,3 @@
   when:
     - "'munge' in bb.survey.key_paths"
     - not (ansible_check_mode and bb_packages is changed)
-
-- name: Find the key to pin
-  ansible.builtin.import_tasks: pin.yml
-
-- name: Derive the configuration
-  ansible.builtin.import_tasks: configuration.yml

@@ -13,6 +13,11 @@
 - name: Prepare the host
   ansible.builtin.import_tasks: prepare.yml
 
+- name: Pin the servers' key
+  ansible.builtin.import_role:
+    name: burstbay.deploy.common
+    tasks_from: pin
+
 - name: Create the cluster
   ansible.builtin.include_tasks: create.yml
   when: bb_plan.creates_cluster

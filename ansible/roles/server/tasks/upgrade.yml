@@ -1,15 +1,12 @@
 ---
 # A server that restarts itself runs the installed program, so its rails must be trusted and its
 # method written before the new one arrives.
-- name: Derive the configuration
-  ansible.builtin.import_role:
-    name: burstbay.deploy.common
-    tasks_from: configuration
-
 - name: Prepare the host
   ansible.builtin.import_tasks: prepare.yml
 
-- name: Install the new programs
-  ansible.builtin.import_role:
-    name: burstbay.deploy.common
-    tasks_from: upgrade
+- name: Upgrade the packages
+  burstbay.deploy.packages:
+    wanted: "{{ bb.packages }}"
+    upgrade: true
+  when: bb.install
+  register: bb_upgrade
